@@ -1,6 +1,6 @@
 //! Connection settings that a token or the login service assigns to a client.
 
-use crate::permissions::find;
+use crate::permissions::find_json_field;
 use serde_json::Value;
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ pub(crate) fn parse_mount_point(text: &str) -> Result<Arc<str>, String> {
 
 /// Reads a mount point that must be present. Appends a slash, so that tenant `a` cannot reach tenant `ab`.
 pub(crate) fn read_required_mount_point(object: &Value, path: &str) -> Result<Arc<str>, String> {
-    match find(object, path) {
+    match find_json_field(object, path) {
         Some(Value::String(text)) if !text.is_empty() => {
             parse_mount_point(&format!("{}/", text.strip_suffix('/').unwrap_or(text)))
         }

@@ -9,13 +9,13 @@ use std::sync::LazyLock;
 /// An HMAC under a random per-process key. Caches store it instead of the secret that it was computed from.
 pub(crate) type Digest = [u8; 32];
 
-pub(crate) fn digest(parts: &[&[u8]]) -> Digest {
-    static KEY: LazyLock<hmac::Key> = LazyLock::new(|| {
+pub(crate) fn keyed_digest(parts: &[&[u8]]) -> Digest {
+    static DIGEST_KEY: LazyLock<hmac::Key> = LazyLock::new(|| {
         let mut key = [0; 32];
         entropy::fill(&mut key);
         hmac::Key::new(hmac::HMAC_SHA256, &key)
     });
-    let mut context = hmac::Context::with_key(&KEY);
+    let mut context = hmac::Context::with_key(&DIGEST_KEY);
     for part in parts {
         context.update(&(part.len() as u64).to_le_bytes());
         context.update(part);
@@ -27,7 +27,7 @@ pub(crate) fn digest(parts: &[&[u8]]) -> Digest {
 pub(crate) struct RecentMap<K, V> {
     capacity: usize,
     current: HashMap<K, V, foldhash::fast::RandomState>,
-    /// The older generation of entries. When `current` is full, it replaces this map.
+    /// The older generation of entries. When `current` is full, its entries replace the ones in this map.
     previous: HashMap<K, V, foldhash::fast::RandomState>,
 }
 
@@ -82,6 +82,6 @@ mod tests {
 
     #[test]
     fn a_digest_separates_its_parts() {
-        assert_ne!(digest(&[b"a", b"bc"]), digest(&[b"ab", b"c"]));
+        assert_ne!(keyed_digest(&[b"a", b"bc"]), keyed_digest(&[b"ab", b"c"]));
     }
 }

@@ -5,33 +5,33 @@ use crate::file::PasswordFile;
 use crate::jwt::{Jwt, shown_user};
 use crate::operators::SingleSignOn;
 use crate::throttle::Throttle;
-use crate::verifier::Verifier;
+use crate::verifier::PasswordVerifier;
 use crate::{AllowedMethods, FileError, Identity, Proof};
 use nightjar_dynsec::Directory;
 use nightjar_platform::clock::Clock;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-/// The methods in their default order.
-const DEFAULT_CHAIN: [&str; 6] = ["certificate", "dynsec", "password", "jwt", "http", "scram"];
+/// The authentication methods, in the order in which they are tried by default.
+const DEFAULT_METHOD_ORDER: [&str; 6] = ["certificate", "dynsec", "password", "jwt", "http", "scram"];
 
 /// All configured authentication methods. A configuration reload creates a new `Auth`.
 pub struct Auth {
-    pub(super) chain: Vec<String>,
+    pub(super) method_order: Vec<String>,
     has_configured_method: bool,
     uses_certificate_user_names: bool,
-    /// The listeners that accept anonymous clients only by default, because no method is configured.
+    /// The listeners that accept anonymous clients only because no authentication method is configured.
     anonymous_by_default_listeners: Vec<String>,
     /// Whether any listener has an empty list of authentication methods, and so does not verify user names.
     has_unchecked_listener: bool,
-    pub(super) file: Option<Arc<PasswordFile>>,
+    pub(super) password_file: Option<Arc<PasswordFile>>,
     pub(super) jwt: Option<Jwt>,
     pub(super) callout: Option<Callout>,
     /// Single sign-on, which applies only to the admin API.
     pub(super) sso: Option<SingleSignOn>,
-    /// The dynamic security users.
-    pub(super) directory: OnceLock<Directory>,
-    pub(super) verifier: Verifier,
+    /// The directory of dynamic security users, which the broker sets once.
+    pub(super) dynsec_directory: OnceLock<Directory>,
+    pub(super) password_verifier: PasswordVerifier,
     pub(super) throttle: Arc<Throttle>,
     pub(super) clock: Clock,
 }
@@ -64,29 +64,30 @@ impl Auth {
             problems.push(error);
             None
         });
-        let verifier = Verifier::new(settings, clock.clone(), previous.map(|previous| &previous.verifier))
-            .map_err(|error| vec![FileError { key: "auth.hash_threads", text: error.to_string() }])?;
+        let verifier =
+            PasswordVerifier::new(settings, clock.clone(), previous.map(|previous| &previous.password_verifier))
+                .map_err(|error| vec![FileError { key: "auth.hash_threads", text: error.to_string() }])?;
         if !problems.is_empty() {
             return Err(problems);
         }
         Ok(Self {
-            chain: settings.chain.clone().unwrap_or_else(|| DEFAULT_CHAIN.map(str::to_owned).to_vec()),
+            method_order: settings.chain.clone().unwrap_or_else(|| DEFAULT_METHOD_ORDER.map(str::to_owned).to_vec()),
             has_configured_method: settings.is_configured(certificates),
             uses_certificate_user_names: certificates,
             anonymous_by_default_listeners: Vec::new(),
             has_unchecked_listener: false,
-            file: file.map(Arc::new),
+            password_file: file.map(Arc::new),
             jwt,
             callout,
             sso: None,
-            directory: OnceLock::new(),
-            verifier,
+            dynsec_directory: OnceLock::new(),
+            password_verifier: verifier,
             throttle: Arc::new(Throttle::new(settings, clock.clone(), previous.map(|previous| &*previous.throttle))),
             clock,
         })
     }
 
-    /// Sets the listeners that accept anonymous clients only by default, because no method is configured.
+    /// Sets the listeners that accept anonymous clients only because no authentication method is configured.
     #[must_use]
     pub fn with_unsaid(self, listeners: Vec<String>) -> Self {
         Self { anonymous_by_default_listeners: listeners, ..self }
@@ -120,7 +121,7 @@ impl Auth {
         if may_be_token && !is_known() { "(unknown user)" } else { shown_user(user) }
     }
 
-    /// Whether no method is configured. Then only anonymous clients can connect.
+    /// Whether no authentication method is configured. In that case, only anonymous clients can connect.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.has_configured_method && self.directory().is_none()
@@ -131,13 +132,14 @@ impl Auth {
     #[doc(hidden)]
     pub fn settings_warnings(&self, settings: &nightjar_config::internal::Auth) -> Vec<String> {
         let token_warnings = match &self.jwt {
-            Some(jwt) => jwt.warnings(settings),
+            Some(jwt) => jwt.settings_warnings(settings),
             None if settings.jwt_issuer.is_some() => {
                 vec!["auth.jwt_issuer has no effect without keys: set auth.jwt_discovery or auth.jwt_jwks"]
             }
             None => Vec::new(),
         };
-        let skipped = settings.password_file.as_ref().zip(self.file.as_ref().and_then(|file| file.skipped_lines));
+        let skipped =
+            settings.password_file.as_ref().zip(self.password_file.as_ref().and_then(|file| file.skipped_lines));
         let skipped = skipped.map(|(path, (count, first))| {
             format!("{}:{first}: this line has no colon and is skipped ({count} in total)", path.display())
         });
@@ -177,25 +179,27 @@ impl Auth {
     /// Makes the next login of this client ask the HTTP service again. Cached password checks need no invalidation,
     /// because each is keyed by the stored hash.
     pub fn forget_login(&self, client_id: &str) {
-        self.callout.iter().for_each(|callout| callout.forget(nightjar_policy::internal::sent_client_id(client_id)));
+        self.callout
+            .iter()
+            .for_each(|callout| callout.forget_cached_verdicts(nightjar_policy::internal::sent_client_id(client_id)));
     }
 
     /// The names in the password file, in no particular order.
     pub fn password_users(&self) -> impl Iterator<Item = &str> {
-        self.file.iter().flat_map(|file| file.names())
+        self.password_file.iter().flat_map(|file| file.user_names())
     }
 
     /// Whether the password file has this user.
     #[must_use]
     pub fn has_password_user(&self, name: &str) -> bool {
-        self.file.as_ref().is_some_and(|file| file.get(name).is_some())
+        self.password_file.as_ref().is_some_and(|file| file.get(name).is_some())
     }
 
     /// The fingerprint of a user's entry in the password file.
     #[doc(hidden)]
     #[must_use]
     pub fn password_entry(&self, name: &str) -> Option<u64> {
-        Some(self.file.as_ref()?.get(name)?.fingerprint)
+        Some(self.password_file.as_ref()?.get(name)?.fingerprint)
     }
 
     /// Whether the HTTP service is asked about clients without credentials, on a listener that allows `methods`.
@@ -210,7 +214,7 @@ impl Auth {
     pub fn offers(&self, method: &str, methods: Option<&[String]>) -> bool {
         let is_configured = match method {
             "certificate" => self.uses_certificate_user_names,
-            "password" | "scram" => self.file.is_some(),
+            "password" | "scram" => self.password_file.is_some(),
             "jwt" => self.jwt.is_some(),
             "http" => self.callout.is_some(),
             _ => self.directory().is_some(),
@@ -218,7 +222,7 @@ impl Auth {
         is_configured && self.is_method_allowed(method, methods)
     }
 
-    /// Whether a method can assign groups or access rights to a client.
+    /// Whether any configured authentication method can assign groups or access rights to a client.
     #[must_use]
     pub fn may_grant(&self) -> bool {
         self.jwt.is_some() || self.callout.is_some()
@@ -226,7 +230,7 @@ impl Auth {
 
     /// Whether `method` is in `auth.chain` and among a listener's `methods`, regardless of whether it is configured.
     pub(crate) fn is_method_allowed(&self, method: &str, methods: Option<&[String]>) -> bool {
-        self.chain.iter().any(|name| name == method)
+        self.method_order.iter().any(|name| name == method)
             && methods.is_none_or(|methods| methods.iter().any(|name| name == method))
     }
 
@@ -248,11 +252,11 @@ impl Auth {
         match identity.proof {
             Proof::None => true,
             Proof::Service(fingerprint) => {
-                self.callout.as_ref().is_some_and(|callout| callout.fingerprint() == fingerprint)
+                self.callout.as_ref().is_some_and(|callout| callout.url_fingerprint() == fingerprint)
             }
             Proof::PasswordEntry(fingerprint) => {
                 let user = identity.user.as_deref().unwrap_or_default();
-                self.file.as_ref().is_some_and(|file| file.has_fingerprint(user, fingerprint))
+                self.password_file.as_ref().is_some_and(|file| file.user_has_fingerprint(user, fingerprint))
             }
             Proof::User(fingerprint) => {
                 self.is_user_unchanged(identity.user.as_deref().unwrap_or_default(), fingerprint)

@@ -28,24 +28,24 @@ struct ScramUser {
     iterations: NonZeroU32,
     salt_len: usize,
     /// A digest of the user's lines in the password file, used as key material for fake salts.
-    secret: [u8; 32],
+    fake_salt_secret: [u8; 32],
 }
 
 /// One user's entry in the password file.
 #[derive(Debug, Default)]
 pub(super) struct UserEntry {
     /// The hash against which plain passwords are verified.
-    pub(super) password: Option<StoredHash>,
-    /// The keys for SCRAM.
-    pub(super) scram: Option<Hash>,
+    pub(super) password_hash: Option<StoredHash>,
+    /// The user's stored keys for SCRAM authentication, if the file has any.
+    pub(super) scram_keys: Option<Hash>,
     /// A short hash of the user's lines in the file, used to detect that a reload has changed them.
     pub(super) fingerprint: u64,
     /// A full-length digest of the user's lines in the file. It must stay secret, because fake SCRAM salts are derived
     /// from it.
-    digest: [u8; 32],
+    secret_digest: [u8; 32],
 }
 
-/// The name and hash in a line; `None` if the line has no user.
+/// Splits a line of the password file into user name and hash. Returns `None` if the line names no user.
 #[must_use]
 pub fn parse_line(line: &str) -> Option<(&str, &str)> {
     if line.trim_start().starts_with('#') {
@@ -93,10 +93,10 @@ impl PasswordFile {
         if !errors.is_empty() {
             return Err(errors);
         }
-        let scram_user = |(name, user): (&String, &UserEntry)| match &user.scram {
+        let scram_user = |(name, user): (&String, &UserEntry)| match &user.scram_keys {
             Some(Hash::Scram(ScramKeys { iterations, salt, .. })) => Some((
                 fingerprint(&[name.as_bytes()]),
-                ScramUser { iterations: *iterations, salt_len: salt.len(), secret: user.digest },
+                ScramUser { iterations: *iterations, salt_len: salt.len(), fake_salt_secret: user.secret_digest },
             )),
             _ => None,
         };
@@ -111,18 +111,18 @@ impl PasswordFile {
         let hash = StoredHash::parse(text)?;
         let user = self.users.entry(name.to_owned()).or_default();
         let is_duplicate = match hash.as_scram() {
-            Some(keys) => user.scram.replace(keys.clone()).is_some(),
-            None => user.password.replace(hash).is_some(),
+            Some(keys) => user.scram_keys.replace(keys.clone()).is_some(),
+            None => user.password_hash.replace(hash).is_some(),
         };
         if is_duplicate {
             return Err(format!("user {name:?} is listed more than once"));
         }
         user.fingerprint = fingerprint(&[&user.fingerprint.to_le_bytes(), name.as_bytes(), text.as_bytes()]);
-        user.digest = hmac_sha256(&user.digest, text.as_bytes());
+        user.secret_digest = hmac_sha256(&user.secret_digest, text.as_bytes());
         Ok(())
     }
 
-    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn user_names(&self) -> impl Iterator<Item = &str> {
         self.users.keys().map(String::as_str)
     }
 
@@ -131,12 +131,12 @@ impl PasswordFile {
     }
 
     /// Whether the user exists, and its entry in the password file still has this fingerprint.
-    pub(super) fn has_fingerprint(&self, name: &str, line: u64) -> bool {
+    pub(super) fn user_has_fingerprint(&self, name: &str, line: u64) -> bool {
         self.users.get(name).is_some_and(|user| user.fingerprint == line)
     }
 
     /// Whether any user has SCRAM keys.
-    pub(super) fn has_scram(&self) -> bool {
+    pub(super) fn has_scram_users(&self) -> bool {
         !self.scram_users.is_empty()
     }
 
@@ -150,7 +150,7 @@ impl PasswordFile {
         let mut next = self.scram_users.range(name_hash..).chain(&self.scram_users).map(|(_, user)| user);
         let first = next.next()?;
         let second = next.next().unwrap_or(first);
-        let key = hmac_sha256(&first.secret, &second.secret);
+        let key = hmac_sha256(&first.fake_salt_secret, &second.fake_salt_secret);
         let block = |number: u8| hmac_sha256(&key, &[&[number], name.as_bytes()].concat());
         Some((first.iterations, (0..=u8::MAX).flat_map(block).take(first.salt_len).collect()))
     }
@@ -168,8 +168,8 @@ mod tests {
             "# comment: no user\nno colon here\n ann : {hash} \nann:{scram}\nbob:{hash} # pump\n #cid:{hash}\n\n"
         );
         let file = PasswordFile::parse(&good).unwrap();
-        assert!(file.get("ann").unwrap().scram.is_some() && file.get("bob").is_some() && file.has_scram());
-        assert_eq!((file.names().count(), file.skipped_lines), (2, Some((1, 2))));
+        assert!(file.get("ann").unwrap().scram_keys.is_some() && file.get("bob").is_some() && file.has_scram_users());
+        assert_eq!((file.user_names().count(), file.skipped_lines), (2, Some((1, 2))));
         let bad = format!("ann:{hash}\nann:{hash}\n:{hash}\nbob:plain\n");
         let lines: Vec<_> = PasswordFile::parse(&bad).unwrap_err().into_iter().map(|(line, _)| line).collect();
         assert_eq!(lines, [2, 3, 4]);
@@ -187,8 +187,8 @@ mod tests {
         let (before, after) =
             (PasswordFile::parse(&format!("ann:{one}")), PasswordFile::parse(&format!("ann:{other}")));
         let line = before.unwrap().get("ann").unwrap().fingerprint;
-        assert!(!after.unwrap().has_fingerprint("ann", line));
+        assert!(!after.unwrap().user_has_fingerprint("ann", line));
         let same = PasswordFile::parse(&format!("bob:{other}\nann:{one}")).unwrap();
-        assert!(same.has_fingerprint("ann", line));
+        assert!(same.user_has_fingerprint("ann", line));
     }
 }

@@ -20,7 +20,7 @@ use std::borrow::Cow;
 use std::num::NonZeroU32;
 use subtle::ConstantTimeEq as _;
 
-/// Parameters for new hashes: OWASP's recommendation for argon2id, which takes 19 MiB.
+/// The argon2id memory cost for new hashes. This and the next two parameters follow OWASP's recommendation.
 const ARGON2_MEMORY_KIB: u32 = 19_456;
 const ARGON2_PASSES: u32 = 2;
 const ARGON2_LANES: u32 = 1;
@@ -32,7 +32,7 @@ const MIN_ARGON2_BUFFER_BYTES: usize = 33 << 20;
 /// Upper limits for the cost parameters of stored hashes. Higher values are a mistake or an attempt to overload the
 /// broker.
 const MAX_MEMORY_KIB: u32 = 1 << 20;
-const MAX_ITERATIONS: u32 = 10_000_000;
+const MAX_HASH_ITERATIONS: u32 = 10_000_000;
 const UNKNOWN_FORMAT_ERROR: &str = "expected a hash that begins with $argon2id$v=19$, $7$, $6$ or $scram-sha-256$";
 
 /// A password hash.
@@ -100,7 +100,7 @@ impl Hash {
                 Ok(Self::Argon2id { costs, salt, hash })
             }
             ["", "7", iterations, salt, hash] => {
-                let iterations = iterations.parse().ok().filter(|n: &NonZeroU32| n.get() <= MAX_ITERATIONS);
+                let iterations = iterations.parse().ok().filter(|n: &NonZeroU32| n.get() <= MAX_HASH_ITERATIONS);
                 let iterations = iterations.ok_or("expected an iteration count after $7$")?;
                 let (salt, hash) = (decode_base64(&STANDARD, salt)?, decode_sha512(hash)?);
                 Ok(Self::Pbkdf2 { iterations, salt, hash })
@@ -110,7 +110,8 @@ impl Hash {
             }
             ["", "scram-sha-256", iterations, salt, stored, server] => {
                 let iterations = iterations.strip_prefix("i=").and_then(|text| text.parse().ok());
-                let iterations = iterations.filter(|n: &NonZeroU32| n.get() <= MAX_ITERATIONS).ok_or("expected i=…")?;
+                let iterations =
+                    iterations.filter(|n: &NonZeroU32| n.get() <= MAX_HASH_ITERATIONS).ok_or("expected i=…")?;
                 let key = |text| -> Result<[u8; 32], &'static str> {
                     decode_base64(&STANDARD, text)?.try_into().map_err(|_| "expected keys of 32 bytes")
                 };
@@ -144,7 +145,7 @@ impl Hash {
         Self::Scram(ScramKeys::derive(&normalize_password(password), salt, SCRAM_ITERATIONS))
     }
 
-    /// Whether `password` matches. The duration depends on the hash's parameters.
+    /// Whether `password` matches this hash. The time that the check takes depends on the hash's cost parameters.
     #[must_use]
     pub fn verify(&self, password: &[u8]) -> bool {
         match self {
@@ -268,7 +269,7 @@ mod tests {
 
     #[test]
     fn hashes_with_long_salts_are_parsed() {
-        // The format of mosquitto 2.1: 64 bytes of salt, 64 of hash, and its own parameters.
+        // Build a hash as mosquitto 2.1 does: with a 64-byte salt, a 64-byte hash, and mosquitto's cost parameters.
         let (salt, costs) = ((0..64).collect::<Vec<u8>>(), (8_192, 1, 1));
         let hash = argon2id(b"pw", costs, &salt, 64).unwrap();
         let text = Hash::Argon2id { costs, salt, hash }.to_text();

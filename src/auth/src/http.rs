@@ -37,7 +37,8 @@ pub(crate) fn is_loopback(url: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
-/// A client for `url`, which follows no redirects. It trusts the CAs in the file `ca`, or else those of the system.
+/// Builds an HTTP client for `url` that follows no redirects. The client trusts the CAs in the file `ca`, or else those
+/// of the system.
 pub(crate) fn build_agent(
     url: &str,
     timeout: Duration,

@@ -77,13 +77,13 @@ pub struct Credentials<'a> {
     pub methods: Option<&'a [String]>,
 }
 
-/// Further facts about a connection, for the HTTP service.
+/// Details about a client's connection that are sent to the HTTP authentication service.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ConnectionDetails {
     /// The subject of the verified client certificate (RFC 4514).
     pub certificate_subject: Option<String>,
-    /// The common name in that subject.
+    /// The common name (CN) in the subject of the verified client certificate.
     pub certificate_common_name: Option<String>,
     /// The client's TCP port; 0 if it has none.
     pub port: u16,
@@ -138,9 +138,9 @@ impl Identity {
     /// Wraps the identity for a connection. All anonymous clients without a name share one value.
     #[must_use]
     pub fn shared(self) -> Arc<Self> {
-        static ANONYMOUS: LazyLock<Arc<Identity>> = LazyLock::new(|| Arc::new(Identity::anonymous(None)));
-        if self.user.is_none() && self.method == ANONYMOUS.method && !self.lacks_credentials {
-            Arc::clone(&ANONYMOUS)
+        static ANONYMOUS_IDENTITY: LazyLock<Arc<Identity>> = LazyLock::new(|| Arc::new(Identity::anonymous(None)));
+        if self.user.is_none() && self.method == ANONYMOUS_IDENTITY.method && !self.lacks_credentials {
+            Arc::clone(&ANONYMOUS_IDENTITY)
         } else {
             Arc::new(self)
         }
@@ -240,7 +240,7 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    fn invalid(reason: impl Into<String>) -> Self {
+    fn bad_credentials(reason: impl Into<String>) -> Self {
         Self { denied: Denied::BadCredentials, reason: reason.into() }
     }
 }

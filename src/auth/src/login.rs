@@ -2,14 +2,14 @@
 
 use crate::chain::Auth;
 use crate::scram::{self, Exchange, Step};
-use crate::throttle::{Guess, Source};
+use crate::throttle::{Guess, LoginSource};
 use crate::users::can_authenticate_dynsec_users;
 use crate::{ConnectionDetails, Credentials, Denied, Identity, MethodResult, Proof, Refusal, fingerprint};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 impl Auth {
-    /// [`Self::login`] without connection details, and without the cause of a refusal.
+    /// Like [`Self::login`], but takes no connection details and does not return the cause of a refusal.
     ///
     /// # Errors
     /// When the client is refused.
@@ -45,10 +45,11 @@ impl Auth {
                 Err(Denied::NoCredentials.into())
             };
         }
-        // The futures are boxed to keep this function's future small for anonymous clients, which do not get here.
+        // Box the futures, so that this function's future stays small. Most anonymous clients return earlier, and so
+        // avoid the allocation.
         let mut identity = match self.callout.as_ref().filter(|_| asks_service) {
             Some(callout) => {
-                let source = Source { address: attempt.address, certificate: None, client_id: attempt.client_id };
+                let source = LoginSource { address: attempt.address, certificate: None, client_id: attempt.client_id };
                 let mut guess = self.throttle.begin_attempt(source, None, None);
                 // Skip throttling, because there is no password to guess.
                 guess.exempt_from_limits();
@@ -58,7 +59,9 @@ impl Auth {
         };
         // A token or the HTTP service may name another user than CONNECT does.
         if self.has_borrowed_name(&identity) {
-            return Err(Refusal::invalid("a dynamic security user must log in with its own password or a certificate"));
+            return Err(Refusal::bad_credentials(
+                "a dynamic security user must log in with its own password or a certificate",
+            ));
         }
         // The expiry of a dynamic security user applies to every method.
         let user_expires = identity.owner().and_then(|user| self.dynsec_login(user)?.expires);
@@ -73,7 +76,7 @@ impl Auth {
                 && (!is_dynsec_user || can_authenticate_dynsec_users(method))
         };
         let certificate = attempt.certificate_user.or(details.certificate_subject.as_deref());
-        let source = Source { address: attempt.address, certificate, client_id: attempt.client_id };
+        let source = LoginSource { address: attempt.address, certificate, client_id: attempt.client_id };
         let mut guess = self.throttle.begin_attempt(source, attempt.user, attempt.password);
         // Verify a token first, so that a method that precedes `jwt` in the chain cannot throttle a valid token.
         let mut token = match self.jwt.as_ref().filter(|_| applies("jwt") && self.is_method_allowed("jwt", None)) {
@@ -86,7 +89,7 @@ impl Auth {
             guess.exempt_from_limits();
         }
         let mut probable_cause = None;
-        for method in self.chain.iter().map(String::as_str).filter(|method| applies(method)) {
+        for method in self.method_order.iter().map(String::as_str).filter(|method| applies(method)) {
             let result = match (method, attempt.certificate_user) {
                 ("certificate", Some(user)) => {
                     return Ok(Identity { user: Some(user.into()), method: "certificate", ..Identity::default() });
@@ -98,7 +101,7 @@ impl Auth {
                 },
                 ("dynsec", _) => self.check_dynsec_password(attempt, &mut guess).await?,
                 ("password", _) => self.check_password(attempt, &mut guess).await?,
-                ("http", _) => self.ask_service(attempt, details, &guess).await?,
+                ("http", _) => self.ask_http_service(attempt, details, &guess).await?,
                 _ => continue,
             };
             match result {
@@ -107,22 +110,24 @@ impl Auth {
                 MethodResult::Unknown(cause) => probable_cause = probable_cause.or(cause),
             }
         }
-        if self.file.is_some() || self.directory().is_some() {
+        if self.password_file.is_some() || self.directory().is_some() {
             // Verify against a dummy hash, so that an unknown user takes as long as an existing one.
             let account = fingerprint(&[attempt.user.unwrap_or_default().as_bytes()]);
-            self.verifier.verify(account, || None, attempt.password, &mut guess).await?;
+            self.password_verifier.verify(account, || None, attempt.password, &mut guess).await?;
         } else if self.callout.is_none() && self.offers("jwt", attempt.methods) {
             probable_cause.get_or_insert("the credentials contain no JWT; opaque tokens are not supported");
         }
         guess.record_failure()?;
-        Err(probable_cause.map_or_else(|| Denied::BadCredentials.into(), Refusal::invalid))
+        Err(probable_cause.map_or_else(|| Denied::BadCredentials.into(), Refusal::bad_credentials))
     }
 
     async fn check_password(&self, attempt: &Credentials<'_>, guess: &mut Guess) -> Result<MethodResult, Denied> {
-        let (Some(file), Some(name)) = (&self.file, attempt.user) else { return Ok(MethodResult::Unknown(None)) };
+        let (Some(file), Some(name)) = (&self.password_file, attempt.user) else {
+            return Ok(MethodResult::Unknown(None));
+        };
         let Some(user) = file.get(name) else { return Ok(MethodResult::Unknown(None)) };
-        let hash = || user.password.clone().or_else(|| user.scram.clone().map(Into::into));
-        if !self.verifier.verify(user.fingerprint, hash, attempt.password, guess).await? {
+        let hash = || user.password_hash.clone().or_else(|| user.scram_keys.clone().map(Into::into));
+        if !self.password_verifier.verify(user.fingerprint, hash, attempt.password, guess).await? {
             return Ok(MethodResult::Rejected(Denied::BadCredentials.into()));
         }
         let proof = Proof::PasswordEntry(user.fingerprint);
@@ -134,7 +139,7 @@ impl Auth {
         }))
     }
 
-    async fn ask_service(
+    async fn ask_http_service(
         &self,
         attempt: &Credentials<'_>,
         details: &ConnectionDetails,
@@ -154,8 +159,8 @@ impl Auth {
     /// Starts an enhanced authentication (AUTH packets of MQTT 5). `None` if the method is not offered.
     #[must_use]
     pub fn start_exchange(&self, method: &str, methods: Option<&[String]>) -> Option<Exchange> {
-        let file = self.file.as_ref().filter(|file| file.has_scram())?;
-        let offered = method == scram::METHOD && self.is_method_allowed("scram", methods);
+        let file = self.password_file.as_ref().filter(|file| file.has_scram_users())?;
+        let offered = method == scram::SCRAM_METHOD_NAME && self.is_method_allowed("scram", methods);
         offered.then(|| Exchange::new(Arc::clone(file)))
     }
 
@@ -169,18 +174,18 @@ impl Auth {
         address: Option<IpAddr>,
         data: &[u8],
     ) -> Result<Step, Denied> {
-        let step = match exchange.step(data) {
+        let step = match exchange.handle_client_message(data) {
             // SCRAM checks the password file, which cannot authenticate a dynamic security user of the same name.
             Step::Done(identity, _) if self.has_borrowed_name(&identity) => Step::Failed,
             step => step,
         };
         // Every SCRAM proof is different, so throttling counts each wrong one as a new guess.
-        let source = Source { address, certificate: None, client_id: &exchange.client_id };
-        let mut guess = self.throttle.begin_attempt(source, exchange.user(), Some(data));
+        let source = LoginSource { address, certificate: None, client_id: &exchange.client_id };
+        let mut guess = self.throttle.begin_attempt(source, exchange.claimed_user(), Some(data));
         match step {
             Step::Failed => guess.record_failure().and(Err(Denied::BadCredentials)),
             Step::Done(..) => guess.record_success().and(Ok(step)),
-            Step::Continue(_) => guess.check().and(Ok(step)),
+            Step::Continue(_) => guess.check_not_throttled().and(Ok(step)),
         }
     }
 }
@@ -214,11 +219,11 @@ mod tests {
             Self { dir, clock: Clock::manual(Wall(1_000)), settings }
         }
 
-        fn auth(&self, previous: Option<&Auth>) -> Auth {
+        fn build_auth(&self, previous: Option<&Auth>) -> Auth {
             Auth::from_settings(&self.settings, false, self.clock.clone(), previous).unwrap()
         }
 
-        fn write(&self, users: &str) {
+        fn write_password_file(&self, users: &str) {
             fs::write(self.dir.path().join("passwords"), users).unwrap();
         }
     }
@@ -236,7 +241,7 @@ mod tests {
         }
     }
 
-    /// A line with a cheap hash, in mosquitto's oldest format.
+    /// Creates a password file line in mosquitto's oldest hash format, which is fast to verify.
     fn password_line(user: &str, password: &str) -> String {
         use base64::Engine as _;
         let encode = |bytes: &[u8]| base64::engine::general_purpose::STANDARD.encode(bytes);
@@ -249,7 +254,7 @@ mod tests {
     #[tokio::test]
     async fn only_the_right_password_authenticates() {
         let fixture = Fixture::new(&password_line("ann", "pw"));
-        let auth = fixture.auth(None);
+        let auth = fixture.build_auth(None);
         let identity = auth.authenticate(&credentials(Some("ann"), Some("pw"))).await.unwrap();
         assert_eq!((identity.owner().map(|user| &**user), identity.method), (Some("ann"), "password"));
         for (user, password, denied) in [
@@ -276,7 +281,7 @@ mod tests {
     #[tokio::test]
     async fn wrong_credentials_never_make_a_client_anonymous() {
         let fixture = Fixture::new(&password_line("ann", "pw"));
-        let auth = fixture.auth(None);
+        let auth = fixture.build_auth(None);
         let open = |user, password| Credentials { anonymous: true, ..credentials(user, password) };
         assert_eq!(auth.authenticate(&open(None, None)).await.unwrap().method, "anonymous");
         assert!(auth.authenticate(&open(Some("ann"), Some("no"))).await.is_err());
@@ -287,7 +292,7 @@ mod tests {
                 None,
                 "an empty name counts as no name"
             );
-            let closed = fixture.auth(None).authenticate(&credentials(Some(""), password)).await;
+            let closed = fixture.build_auth(None).authenticate(&credentials(Some(""), password)).await;
             assert_eq!(
                 closed.err(),
                 Some(Denied::BadCredentials),
@@ -305,11 +310,13 @@ mod tests {
     #[tokio::test]
     async fn a_reload_revokes_changed_credentials() {
         let fixture = Fixture::new(&(password_line("ann", "pw") + &password_line("bob", "pw")));
-        let before = fixture.auth(None);
+        let before = fixture.build_auth(None);
         let ann = before.authenticate(&credentials(Some("ann"), Some("pw"))).await.unwrap();
         let bob = before.authenticate(&credentials(Some("bob"), Some("pw"))).await.unwrap();
-        fixture.write(&(password_line("ann", "pw") + &password_line("bob", "new") + &password_line("eve", "pw")));
-        let after = fixture.auth(Some(&before));
+        fixture.write_password_file(
+            &(password_line("ann", "pw") + &password_line("bob", "new") + &password_line("eve", "pw")),
+        );
+        let after = fixture.build_auth(Some(&before));
         let here = AllowedMethods { anonymous: true, methods: None };
         assert!(after.still_stands(&ann, &here) && !after.still_stands(&bob, &here));
         let certificates = ["certificate".to_owned()];
@@ -322,7 +329,7 @@ mod tests {
             after.authenticate(&credentials(Some("bob"), Some("pw"))).await.is_err(),
             "the cached password is tied to the old hash"
         );
-        fixture.write("ann:nonsense\n");
+        fixture.write_password_file("ann:nonsense\n");
         let problems =
             Auth::from_settings(&fixture.settings, false, fixture.clock.clone(), Some(&after)).err().unwrap();
         assert!(problems[0].text.contains("passwords:1: expected a hash"), "{problems:?}");
@@ -331,7 +338,7 @@ mod tests {
     #[tokio::test]
     async fn a_certificate_authenticates_where_it_is_allowed() {
         let fixture = Fixture::new(&password_line("ann", "pw"));
-        let auth = fixture.auth(None);
+        let auth = fixture.build_auth(None);
         let credentials = Credentials { certificate_user: Some("dev"), ..credentials(None, None) };
         assert_eq!(auth.authenticate(&credentials).await.unwrap().method, "certificate");
         let only = ["password".to_owned()];

@@ -6,8 +6,8 @@
 use crate::chain::Auth;
 use crate::hash::StoredHash;
 use crate::jwt::Jwt;
-use crate::permissions::string_list;
-use crate::throttle::Source;
+use crate::permissions::parse_string_list;
+use crate::throttle::LoginSource;
 use crate::{Denied, FileError, MethodResult, fingerprint};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -51,7 +51,7 @@ fn into_sso_error(FileError { key, text }: FileError) -> FileError {
 
 fn read_audiences(token: &str) -> Option<Vec<String>> {
     let claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()?;
-    Some(string_list(&claims["aud"]).ok()?.into_iter().map(str::to_owned).collect())
+    Some(parse_string_list(&claims["aud"]).ok()?.into_iter().map(str::to_owned).collect())
 }
 
 impl Auth {
@@ -150,11 +150,12 @@ impl Auth {
         password: &str,
         address: Option<IpAddr>,
     ) -> Result<(), Denied> {
-        let source = Source { address, certificate: Some(ADMIN_THROTTLE_SOURCE), client_id: ADMIN_THROTTLE_SOURCE };
+        let source =
+            LoginSource { address, certificate: Some(ADMIN_THROTTLE_SOURCE), client_id: ADMIN_THROTTLE_SOURCE };
         let password = Some(password.as_bytes());
         let mut guess = self.throttle.begin_attempt(source, Some(name), password);
         let account = fingerprint(&[ADMIN_THROTTLE_SOURCE, name, hash.unwrap_or_default()].map(str::as_bytes));
-        if self.verifier.verify(account, || StoredHash::parse(hash?).ok(), password, &mut guess).await? {
+        if self.password_verifier.verify(account, || StoredHash::parse(hash?).ok(), password, &mut guess).await? {
             return guess.record_success();
         }
         guess.record_failure().and(Err(Denied::BadCredentials))

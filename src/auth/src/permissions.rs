@@ -4,8 +4,8 @@ use nightjar_policy::{Grant, Grants};
 use serde_json::Value;
 
 /// Finds a field by its name or dotted path. Names may contain dots themselves, as in `https://example.org/roles`.
-pub(crate) fn find<'v>(object: &'v Value, path: &str) -> Option<&'v Value> {
-    let nested = |(dot, _): (usize, _)| find(object.get(&path[..dot])?, &path[dot + 1..]);
+pub(crate) fn find_json_field<'v>(object: &'v Value, path: &str) -> Option<&'v Value> {
+    let nested = |(dot, _): (usize, _)| find_json_field(object.get(&path[..dot])?, &path[dot + 1..]);
     object.get(path).or_else(|| path.match_indices('.').find_map(nested))
 }
 
@@ -20,21 +20,21 @@ pub(crate) fn is_superuser(value: &Value) -> bool {
 }
 
 /// A list of strings, or a single string as a list.
-pub(crate) fn string_list(value: &Value) -> Result<Vec<&str>, String> {
+pub(crate) fn parse_string_list(value: &Value) -> Result<Vec<&str>, String> {
     let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
     items.iter().map(Value::as_str).collect::<Option<_>>().ok_or_else(|| "expected a list of strings".to_owned())
 }
 
 /// Allows `action` (`publish`, `subscribe` or `all`) on a list of filters.
 pub(crate) fn add_filters(grants: &mut Grants, action: &str, filters: &Value) -> Result<(), String> {
-    add_each_filter(grants, grant_for(action)?, filters)
+    add_each_filter(grants, grant_for_action(action)?, filters)
 }
 
 fn add_each_filter(grants: &mut Grants, grant: Grant, filters: &Value) -> Result<(), String> {
-    string_list(filters)?.into_iter().try_for_each(|filter| add_filter(grants, grant, filter))
+    parse_string_list(filters)?.into_iter().try_for_each(|filter| add_filter(grants, grant, filter))
 }
 
-/// Adds an ACL of EMQX: a list of rules, or an object with lists of allowed filters.
+/// Adds an ACL in EMQX's format to `grants`. The ACL is a list of rules, or an object with lists of allowed filters.
 pub(crate) fn add_acl(grants: &mut Grants, acl: &Value) -> Result<(), String> {
     match acl {
         Value::Array(rules) => rules.iter().try_for_each(|rule| add_rule(grants, rule)),
@@ -48,10 +48,11 @@ pub(crate) fn add_acl(grants: &mut Grants, acl: &Value) -> Result<(), String> {
 }
 
 fn add_rule(grants: &mut Grants, rule: &Value) -> Result<(), String> {
-    const FIELDS: [&str; 7] = ["id", "permission", "action", "topic", "topics", "qos", "retain"];
+    const KNOWN_RULE_FIELDS: [&str; 7] = ["id", "permission", "action", "topic", "topics", "qos", "retain"];
     let fields = rule.as_object().ok_or("expected each rule to be an object")?;
     // An unknown field may restrict the rule, so ignoring it could widen access.
-    if let Some((field, _)) = fields.iter().find(|(field, value)| !value.is_null() && !FIELDS.contains(&field.as_str()))
+    if let Some((field, _)) =
+        fields.iter().find(|(field, value)| !value.is_null() && !KNOWN_RULE_FIELDS.contains(&field.as_str()))
     {
         return Err(format!("the rule field {field:?} is not supported"));
     }
@@ -81,14 +82,14 @@ fn add_rule(grants: &mut Grants, rule: &Value) -> Result<(), String> {
     add_each_filter(grants, grant, filters.ok_or("expected each rule to have a topic")?)
 }
 
-/// Like [`grant_for`], but relative to the mount point, because EMQX authorizes a topic before mounting it.
+/// Like [`grant_for_action`], but relative to the mount point, because EMQX authorizes a topic before mounting it.
 fn emqx_grant_for(action: &str) -> Result<Grant, String> {
-    let mut grant = grant_for(action)?;
+    let mut grant = grant_for_action(action)?;
     grant.relative = true;
     Ok(grant)
 }
 
-fn grant_for(action: &str) -> Result<Grant, String> {
+fn grant_for_action(action: &str) -> Result<Grant, String> {
     let mut grant = Grant::default();
     (grant.publish, grant.subscribe) = match action {
         "publish" | "pub" => (true, false),

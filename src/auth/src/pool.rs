@@ -1,4 +1,4 @@
-//! Threads for slow checks, with a bounded queue. When it is full, requests fail at once.
+//! A thread pool for slow credential checks. When its bounded queue is full, new jobs fail at once.
 
 use nightjar_platform::task;
 use std::io;
@@ -15,7 +15,7 @@ pub(super) struct Pool {
     queue_capacity: usize,
 }
 
-/// The queue is full.
+/// The error for a job that cannot be submitted because the pool's queue is full.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PoolFull;
 
@@ -48,7 +48,7 @@ impl Pool {
         let (sender, receiver) = oneshot::channel();
         let job = Box::new(move || {
             if !sender.is_closed() {
-                // The caller may have stopped waiting.
+                // Ignore a failed send, because the caller may have stopped waiting for the result.
                 let _ = sender.send(job());
             }
         });

@@ -15,15 +15,15 @@ use base64::engine::general_purpose::STANDARD;
 use nightjar_platform::entropy;
 use std::sync::Arc;
 
-/// The method's name in CONNECT and AUTH.
-pub(super) const METHOD: &str = "SCRAM-SHA-256";
+/// The name of this authentication method in CONNECT and AUTH packets.
+pub(super) const SCRAM_METHOD_NAME: &str = "SCRAM-SHA-256";
 /// The size limit for a client message. The exchange keeps several copies of it for a client that is not yet
 /// authenticated.
 const MAX_MESSAGE_BYTES: usize = 1024;
 
 /// The server's state of one client's SCRAM exchange.
 pub struct Exchange {
-    file: Arc<PasswordFile>,
+    password_file: Arc<PasswordFile>,
     /// The user name that the client claims.
     claimed_user: Option<String>,
     pub(super) client_id: String,
@@ -48,7 +48,7 @@ pub enum Step {
 
 impl Exchange {
     pub(super) fn new(file: Arc<PasswordFile>) -> Self {
-        Self { file, claimed_user: None, client_id: String::new(), state: ExchangeState::AwaitFirst }
+        Self { password_file: file, claimed_user: None, client_id: String::new(), state: ExchangeState::AwaitFirst }
     }
 
     /// Sets the client identifier, which throttling uses to distinguish clients at one address.
@@ -58,18 +58,18 @@ impl Exchange {
     }
 
     /// The user name that the client claims, once it was received.
-    pub(super) fn user(&self) -> Option<&str> {
+    pub(super) fn claimed_user(&self) -> Option<&str> {
         self.claimed_user.as_deref()
     }
 
     /// Handles a message of the client.
-    pub(super) fn step(&mut self, data: &[u8]) -> Step {
+    pub(super) fn handle_client_message(&mut self, data: &[u8]) -> Step {
         let mut nonce = [0; 18];
         entropy::fill(&mut nonce);
         self.step_with_nonce(data, &STANDARD.encode(nonce))
     }
 
-    /// Like [`Self::step`], with a given server nonce.
+    /// Like [`Self::handle_client_message`], with a given server nonce.
     fn step_with_nonce(&mut self, data: &[u8], nonce: &str) -> Step {
         let state = std::mem::replace(&mut self.state, ExchangeState::Finished);
         let (Ok(message), true) = (std::str::from_utf8(data), data.len() <= MAX_MESSAGE_BYTES) else {
@@ -102,8 +102,8 @@ impl Exchange {
         if !authzid.is_empty() && authzid.strip_prefix("a=").and_then(unescape_user_name)? != user {
             return None;
         }
-        let entry = self.file.get(&user);
-        let keys = entry.and_then(|entry| match &entry.scram {
+        let entry = self.password_file.get(&user);
+        let keys = entry.and_then(|entry| match &entry.scram_keys {
             Some(Hash::Scram(keys)) => Some(keys.clone()),
             _ => None,
         });
@@ -120,7 +120,7 @@ impl Exchange {
 
     /// Fake keys for an unknown user, so that its challenge looks like a real one. No proof matches them.
     fn fake_keys(&self, user: &str) -> Option<ScramKeys> {
-        let (iterations, salt) = self.file.fake_challenge(user)?;
+        let (iterations, salt) = self.password_file.fake_challenge(user)?;
         let mut stored = [0; 32];
         entropy::fill(&mut stored);
         Some(ScramKeys { iterations, salt, stored_key: stored, server_key: stored })
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
     use std::num::NonZeroU32;
 
-    /// The example of RFC 7677 section 3: user "user", password "pencil".
+    /// Creates the exchange from the example in RFC 7677 section 3, with user "user" and password "pencil".
     fn example_exchange() -> Exchange {
         let salt = STANDARD.decode("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap();
         let mut salted = [0; 32];
@@ -194,45 +194,48 @@ mod tests {
         Exchange::new(Arc::new(PasswordFile::read(&path).unwrap()))
     }
 
-    const CLIENT_FIRST: &[u8] = b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO";
+    const CLIENT_FIRST_MESSAGE: &[u8] = b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO";
     const SERVER_NONCE: &str = "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
-    const CLIENT_FINAL: &str =
+    const CLIENT_FINAL_MESSAGE: &str =
         "c=biws,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=";
 
     #[test]
     fn the_example_of_rfc_7677() {
         let mut exchange = example_exchange();
-        let Step::Continue(challenge) = exchange.step_with_nonce(CLIENT_FIRST, SERVER_NONCE) else {
+        let Step::Continue(challenge) = exchange.step_with_nonce(CLIENT_FIRST_MESSAGE, SERVER_NONCE) else {
             panic!("a challenge")
         };
         let expected = "r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096";
         assert_eq!(challenge, expected.as_bytes());
-        let Step::Done(identity, end) = exchange.step_with_nonce(CLIENT_FINAL.as_bytes(), "") else {
+        let Step::Done(identity, end) = exchange.step_with_nonce(CLIENT_FINAL_MESSAGE.as_bytes(), "") else {
             panic!("the proof is valid")
         };
         assert_eq!(end.unwrap(), b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
         assert_eq!((identity.user.as_deref(), identity.method), (Some("user"), "scram"));
-        assert!(matches!(exchange.step(CLIENT_FINAL.as_bytes()), Step::Failed), "an exchange cannot be reused");
+        assert!(
+            matches!(exchange.handle_client_message(CLIENT_FINAL_MESSAGE.as_bytes()), Step::Failed),
+            "an exchange cannot be reused"
+        );
     }
 
     #[test]
     fn any_difference_in_a_message_fails() {
         for last in [
-            CLIENT_FINAL.replace("p=dH", "p=eH"),
-            CLIENT_FINAL.replace("c=biws", "c=eSws"),
-            CLIENT_FINAL.replace("r=rO", "r=sO"),
-            CLIENT_FINAL.replace(",p=", ",x=1,p="),
+            CLIENT_FINAL_MESSAGE.replace("p=dH", "p=eH"),
+            CLIENT_FINAL_MESSAGE.replace("c=biws", "c=eSws"),
+            CLIENT_FINAL_MESSAGE.replace("r=rO", "r=sO"),
+            CLIENT_FINAL_MESSAGE.replace(",p=", ",x=1,p="),
             "c=biws".to_owned(),
             String::new(),
         ] {
             let mut exchange = example_exchange();
-            assert!(matches!(exchange.step_with_nonce(CLIENT_FIRST, SERVER_NONCE), Step::Continue(_)));
-            assert!(matches!(exchange.step(last.as_bytes()), Step::Failed), "{last}");
+            assert!(matches!(exchange.step_with_nonce(CLIENT_FIRST_MESSAGE, SERVER_NONCE), Step::Continue(_)));
+            assert!(matches!(exchange.handle_client_message(last.as_bytes()), Step::Failed), "{last}");
         }
         for first in
             ["p=tls-unique,,n=user,r=x", "n,,n=user,r=", "n,,n=,r=x", "n,a=other,n=user,r=x", "n,,r=x", "\u{1F}"]
         {
-            assert!(matches!(example_exchange().step(first.as_bytes()), Step::Failed), "{first}");
+            assert!(matches!(example_exchange().handle_client_message(first.as_bytes()), Step::Failed), "{first}");
         }
     }
 
@@ -248,7 +251,7 @@ mod tests {
         let mut exchange = example_exchange();
         let _ = exchange.step_with_nonce(b"n,,n=nobody,r=abc", "def");
         let last = b"c=biws,r=abcdef,p=AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
-        assert!(matches!(exchange.step(last), Step::Failed));
+        assert!(matches!(exchange.handle_client_message(last), Step::Failed));
     }
 
     #[test]

@@ -22,8 +22,8 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// The capacity of each map in [`Tables`].
-const TABLE_CAPACITY: usize = 50_000;
+/// The capacity of each map in [`ThrottleTables`].
+const THROTTLE_TABLE_CAPACITY: usize = 50_000;
 const HOUR_MILLIS: u64 = 3_600_000;
 /// The failures allowed per hour for a user name and for an address, as multiples of `auth.backoff_after`.
 const USER_BUDGET_MULTIPLIER: u64 = 25;
@@ -31,7 +31,7 @@ const ADDRESS_BUDGET_MULTIPLIER: u64 = 100;
 
 /// A keyed hash of an address, user name or client ID. The names themselves are not stored, because clients control
 /// their size.
-type Key = u64;
+type HashedKey = u64;
 
 #[derive(Clone, Copy)]
 enum LastLogin {
@@ -39,45 +39,46 @@ enum LastLogin {
     Failed(Tick),
 }
 
-/// The failure count and blocking time of one [`Limit`].
+/// The recent login failures that count against one [`ThrottleLimit`], and the time until which that limit blocks
+/// logins.
 #[derive(Clone, Copy, Default)]
-struct Counter {
+struct FailureCounter {
     /// For backoff, the number of failures. For a budget, the amount used, where one failure adds `HOUR_MILLIS`.
-    level: u64,
+    failure_level: u64,
     updated_at: u64,
     blocked_until: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum Limit {
-    User(Key),
-    Address(Key),
-    UserRetries(Key),
-    AddressRetries(Key),
+enum ThrottleLimit {
+    User(HashedKey),
+    Address(HashedKey),
+    UserRetries(HashedKey),
+    AddressRetries(HashedKey),
 }
 
 /// The throttling state. It is split into separate bounded maps, so that successful logins cannot evict failure
 /// counters.
-struct Tables {
-    last_logins: RecentMap<Key, LastLogin>,
-    accepted_users: RecentMap<Key, ()>,
-    counted_credentials: RecentMap<Key, ()>,
-    counters: RecentMap<Limit, Counter>,
+struct ThrottleTables {
+    last_logins: RecentMap<HashedKey, LastLogin>,
+    accepted_users: RecentMap<HashedKey, ()>,
+    counted_credentials: RecentMap<HashedKey, ()>,
+    counters: RecentMap<ThrottleLimit, FailureCounter>,
 }
 
-/// The throttling settings, and the state, which survives a reload.
+/// Limits password guessing. Holds the throttling settings and the failure counters, which survive a reload.
 pub(crate) struct Throttle {
-    backoff_after: u64,
+    failures_before_backoff: u64,
     first_delay_millis: u64,
     max_delay_millis: u64,
     clock: Clock,
     hasher: RandomState,
-    tables: Arc<Mutex<Tables>>,
+    tables: Arc<Mutex<ThrottleTables>>,
 }
 
 /// Where a login comes from. A client certificate cannot be forged, so each one gets its own limits.
 #[derive(Clone, Copy)]
-pub(crate) struct Source<'a> {
+pub(crate) struct LoginSource<'a> {
     pub(crate) address: Option<IpAddr>,
     pub(crate) certificate: Option<&'a str>,
     pub(crate) client_id: &'a str,
@@ -85,14 +86,14 @@ pub(crate) struct Source<'a> {
 
 impl Throttle {
     pub(crate) fn new(settings: &nightjar_config::internal::Auth, clock: Clock, previous: Option<&Self>) -> Self {
-        let empty = || Tables {
-            last_logins: RecentMap::new(TABLE_CAPACITY),
-            accepted_users: RecentMap::new(TABLE_CAPACITY),
-            counted_credentials: RecentMap::new(TABLE_CAPACITY),
-            counters: RecentMap::new(TABLE_CAPACITY),
+        let empty = || ThrottleTables {
+            last_logins: RecentMap::new(THROTTLE_TABLE_CAPACITY),
+            accepted_users: RecentMap::new(THROTTLE_TABLE_CAPACITY),
+            counted_credentials: RecentMap::new(THROTTLE_TABLE_CAPACITY),
+            counters: RecentMap::new(THROTTLE_TABLE_CAPACITY),
         };
         Self {
-            backoff_after: settings.backoff_after.max(1).into(),
+            failures_before_backoff: settings.backoff_after.max(1).into(),
             first_delay_millis: millis(settings.backoff_first),
             max_delay_millis: millis(settings.backoff_max),
             clock,
@@ -104,7 +105,7 @@ impl Throttle {
     /// Starts tracking one login.
     pub(crate) fn begin_attempt(
         self: &Arc<Self>,
-        source: Source<'_>,
+        source: LoginSource<'_>,
         user: Option<&str>,
         secret: Option<&[u8]>,
     ) -> Guess {
@@ -113,7 +114,14 @@ impl Throttle {
         // Clients without a client ID are indistinguishable, so treat each as one that has not logged in before.
         let client = (!source.client_id.is_empty()).then(|| self.hasher.hash_one((user, source.client_id)));
         let credentials = self.hasher.hash_one((user, secret));
-        Guess { throttle: Arc::clone(self), address, user, client, credentials, is_exempt: false }
+        Guess {
+            throttle: Arc::clone(self),
+            address_key: address,
+            user_key: user,
+            client_key: client,
+            credentials_key: credentials,
+            is_exempt: false,
+        }
     }
 
     /// How long failures are remembered, in milliseconds.
@@ -122,24 +130,24 @@ impl Throttle {
     }
 
     /// Returns `counter` updated for one more failed login, including how long `limit` now blocks logins.
-    fn add_failure(&self, limit: Limit, counter: Counter, Tick(now): Tick) -> Counter {
+    fn add_failure(&self, limit: ThrottleLimit, counter: FailureCounter, Tick(now): Tick) -> FailureCounter {
         let elapsed = now.saturating_sub(counter.updated_at);
         let budget = |multiple: u64| {
-            let per_hour = multiple * self.backoff_after;
-            let level = counter.level.saturating_sub(elapsed.saturating_mul(per_hour)) + HOUR_MILLIS;
+            let per_hour = multiple * self.failures_before_backoff;
+            let level = counter.failure_level.saturating_sub(elapsed.saturating_mul(per_hour)) + HOUR_MILLIS;
             (level, level.saturating_sub((per_hour - 1) * HOUR_MILLIS).div_ceil(per_hour))
         };
         let (level, delay) = match limit {
-            Limit::User(_) => budget(USER_BUDGET_MULTIPLIER),
-            Limit::Address(_) | Limit::AddressRetries(_) => budget(ADDRESS_BUDGET_MULTIPLIER),
-            Limit::UserRetries(_) => {
-                let failures = if elapsed > self.retention_millis() { 1 } else { counter.level + 1 };
+            ThrottleLimit::User(_) => budget(USER_BUDGET_MULTIPLIER),
+            ThrottleLimit::Address(_) | ThrottleLimit::AddressRetries(_) => budget(ADDRESS_BUDGET_MULTIPLIER),
+            ThrottleLimit::UserRetries(_) => {
+                let failures = if elapsed > self.retention_millis() { 1 } else { counter.failure_level + 1 };
                 let doubled =
                     |times: u64| self.first_delay_millis.saturating_mul(1 << times.min(32)).min(self.max_delay_millis);
-                (failures, failures.checked_sub(self.backoff_after).map_or(0, doubled))
+                (failures, failures.checked_sub(self.failures_before_backoff).map_or(0, doubled))
             }
         };
-        Counter { level, updated_at: now, blocked_until: now + delay }
+        FailureCounter { failure_level: level, updated_at: now, blocked_until: now + delay }
     }
 }
 
@@ -150,10 +158,10 @@ impl Throttle {
 #[derive(Clone)]
 pub(crate) struct Guess {
     throttle: Arc<Throttle>,
-    address: Key,
-    user: Key,
-    client: Option<Key>,
-    credentials: Key,
+    address_key: HashedKey,
+    user_key: HashedKey,
+    client_key: Option<HashedKey>,
+    credentials_key: HashedKey,
     is_exempt: bool,
 }
 
@@ -164,7 +172,7 @@ impl Guess {
     }
 
     /// Fails if a throttling limit forbids verifying the credentials now.
-    pub(crate) fn check(&self) -> Result<(), Denied> {
+    pub(crate) fn check_not_throttled(&self) -> Result<(), Denied> {
         self.check_limits(&mut self.throttle.tables.lock(), self.throttle.clock.tick()).map(drop)
     }
 
@@ -173,8 +181,8 @@ impl Guess {
     pub(crate) fn record_success(&self) -> Result<(), Denied> {
         let mut tables = self.throttle.tables.lock();
         self.check_limits(&mut tables, self.throttle.clock.tick())?;
-        tables.accepted_users.insert(self.user, ());
-        if let Some(client) = self.client {
+        tables.accepted_users.insert(self.user_key, ());
+        if let Some(client) = self.client_key {
             tables.last_logins.insert(client, LastLogin::Succeeded);
         }
         Ok(())
@@ -184,11 +192,13 @@ impl Guess {
     pub(crate) fn record_failure(&mut self) -> Result<(), Denied> {
         let (mut tables, now) = (self.throttle.tables.lock(), self.throttle.clock.tick());
         let limits = self.check_limits(&mut tables, now)?;
-        if std::mem::replace(&mut self.is_exempt, true) || tables.counted_credentials.get(self.credentials).is_some() {
+        if std::mem::replace(&mut self.is_exempt, true)
+            || tables.counted_credentials.get(self.credentials_key).is_some()
+        {
             return Ok(());
         }
-        tables.counted_credentials.insert(self.credentials, ());
-        if let Some(client) = self.client {
+        tables.counted_credentials.insert(self.credentials_key, ());
+        if let Some(client) = self.client_key {
             tables.last_logins.insert(client, LastLogin::Failed(now));
         }
         for limit in limits.into_iter().flatten() {
@@ -199,16 +209,16 @@ impl Guess {
     }
 
     /// Returns the limits that apply to this login, or fails if one of them has been reached.
-    fn check_limits(&self, tables: &mut Tables, now: Tick) -> Result<[Option<Limit>; 2], Denied> {
-        let (user, address) = match self.client.and_then(|client| tables.last_logins.get(client)) {
+    fn check_limits(&self, tables: &mut ThrottleTables, now: Tick) -> Result<[Option<ThrottleLimit>; 2], Denied> {
+        let (user, address) = match self.client_key.and_then(|client| tables.last_logins.get(client)) {
             _ if self.is_exempt => return Ok([None; 2]),
             Some(LastLogin::Succeeded) => return Ok([None; 2]),
             Some(LastLogin::Failed(at)) if now.since(*at) <= self.throttle.retention_millis() => {
-                (Limit::UserRetries(self.user), Limit::AddressRetries(self.address))
+                (ThrottleLimit::UserRetries(self.user_key), ThrottleLimit::AddressRetries(self.address_key))
             }
-            _ => (Limit::User(self.user), Limit::Address(self.address)),
+            _ => (ThrottleLimit::User(self.user_key), ThrottleLimit::Address(self.address_key)),
         };
-        let limits = [Some(user), tables.accepted_users.get(self.user).is_none().then_some(address)];
+        let limits = [Some(user), tables.accepted_users.get(self.user_key).is_none().then_some(address)];
         let blocked = limits.into_iter().filter_map(|limit| Some(tables.counters.get(limit?)?.blocked_until));
         match blocked.max().map_or(0, |until| until.saturating_sub(now.0)) {
             0 => Ok(limits),
@@ -223,15 +233,15 @@ mod tests {
     use nightjar_base::Wall;
     use std::time::Duration;
 
-    fn throttle() -> Arc<Throttle> {
+    fn new_throttle() -> Arc<Throttle> {
         Arc::new(Throttle::new(&nightjar_config::internal::Auth::default(), Clock::manual(Wall(0)), None))
     }
 
-    fn guess(throttle: &Arc<Throttle>, client_id: &str, user: &str, password: usize) -> Guess {
+    fn begin_guess(throttle: &Arc<Throttle>, client_id: &str, user: &str, password: usize) -> Guess {
         // All addresses are in one /64 network.
         let address = Some(IpAddr::from([0xfd00, 0, 0, 1, 0, 0, 0, password as u16]));
         throttle.begin_attempt(
-            Source { address, certificate: None, client_id },
+            LoginSource { address, certificate: None, client_id },
             Some(user),
             Some(&password.to_le_bytes()),
         )
@@ -242,11 +252,11 @@ mod tests {
 
     /// Simulates an attacker for two hours. Returns how many guesses were verified rather than throttled in each hour.
     fn guesses_per_hour(names: &[NameGenerator]) -> [usize; 2] {
-        let (throttle, mut answered, mut counts) = (throttle(), [0; 2], vec![0; names.len()]);
+        let (throttle, mut answered, mut counts) = (new_throttle(), [0; 2], vec![0; names.len()]);
         for second in 0..7_200 {
             for (names, count) in names.iter().zip(&mut counts) {
                 while let (client_id, user) = names(*count)
-                    && guess(&throttle, &client_id, &user, answered[0] + answered[1]).record_failure().is_ok()
+                    && begin_guess(&throttle, &client_id, &user, answered[0] + answered[1]).record_failure().is_ok()
                 {
                     *count += 1;
                     answered[second / 3_600] += 1;
@@ -274,15 +284,15 @@ mod tests {
         for (shared_user, new_id, new_password) in
             [(true, true, false), (true, false, true), (false, true, false), (false, false, true)]
         {
-            let throttle = throttle();
+            let throttle = new_throttle();
             let user = |device: usize| if shared_user { "fleet".to_owned() } else { device.to_string() };
             for round in 1..=360 {
                 for device in 0..200 {
                     let number = |is_new| if is_new { 200 * round + device } else { device };
-                    let _ = guess(&throttle, &number(new_id).to_string(), &user(device), number(new_password))
+                    let _ = begin_guess(&throttle, &number(new_id).to_string(), &user(device), number(new_password))
                         .record_failure();
                 }
-                let valid = guess(&throttle, &format!("valid{round}"), &user(200 + round), usize::MAX);
+                let valid = begin_guess(&throttle, &format!("valid{round}"), &user(200 + round), usize::MAX);
                 assert_eq!(valid.record_success(), Ok(()), "{shared_user} {new_id} {new_password}, round {round}");
                 throttle.clock.advance(Duration::from_secs(30));
             }
@@ -291,12 +301,12 @@ mod tests {
 
     #[test]
     fn a_guesser_does_not_lock_out_known_clients_and_users() {
-        let throttle = throttle();
-        let login = |client_id, user| guess(&throttle, client_id, user, usize::MAX).record_success().is_ok();
+        let throttle = new_throttle();
+        let login = |client_id, user| begin_guess(&throttle, client_id, user, usize::MAX).record_success().is_ok();
         assert!(login("pump", "ann") && login("lamp", "bob"));
         for number in 0..2_000 {
-            let _ = guess(&throttle, "", "ann", number).record_failure();
-            let _ = guess(&throttle, "", &number.to_string(), number).record_failure();
+            let _ = begin_guess(&throttle, "", "ann", number).record_failure();
+            let _ = begin_guess(&throttle, "", &number.to_string(), number).record_failure();
         }
         assert!(login("pump", "ann") && login("new", "bob"));
         assert!(!login("new", "ann") && !login("new", "cid"), "the logins above reset no limit");
@@ -304,9 +314,9 @@ mod tests {
 
     #[test]
     fn concurrent_guesses_beyond_the_limit_get_no_result() {
-        let throttle = throttle();
-        let mut guesses: Vec<_> = (0..100).map(|number| guess(&throttle, "client", "ann", number)).collect();
-        assert!(guesses.iter().all(|guess| guess.check().is_ok()));
+        let throttle = new_throttle();
+        let mut guesses: Vec<_> = (0..100).map(|number| begin_guess(&throttle, "client", "ann", number)).collect();
+        assert!(guesses.iter().all(|guess| guess.check_not_throttled().is_ok()));
         assert_eq!(guesses[1..].iter_mut().flat_map(Guess::record_failure).count(), 11);
         assert_eq!(guesses[0].record_success(), Err(Denied::Banned { millis: 1_000 }));
     }

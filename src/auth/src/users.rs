@@ -30,13 +30,13 @@ pub fn check_hashes(commands: &mut [Command], notes: &mut FileNotes) {
 impl Auth {
     /// Sets the directory of dynamic security users. The broker calls this once; later calls have no effect.
     pub fn use_directory(&self, directory: Directory) {
-        let _ = self.directory.set(directory);
+        let _ = self.dynsec_directory.set(directory);
     }
 
     /// The directory of users, if dynamic security is enabled.
     #[must_use]
     pub fn directory(&self) -> Option<&Directory> {
-        self.directory.get().filter(|directory| directory.is_on())
+        self.dynsec_directory.get().filter(|directory| directory.is_on())
     }
 
     pub(crate) fn dynsec_login(&self, name: &str) -> Option<Login> {
@@ -88,7 +88,7 @@ impl Auth {
         let password = Arc::new(Zeroizing::new(password.into_bytes()));
         for _ in 0..MAX_HASH_ATTEMPTS {
             let password = Arc::clone(&password);
-            match self.verifier.pool.run(move || Hash::make(&password).to_text()).await {
+            match self.password_verifier.pool.run(move || Hash::make(&password).to_text()).await {
                 Ok(hash) => return Ok(PasswordHash(hash.into())),
                 Err(_) => task::sleep(HASH_RETRY_DELAY).await,
             }
@@ -105,10 +105,10 @@ impl Auth {
         let Some(login) = self.dynsec_login(name) else { return Ok(MethodResult::Unknown(None)) };
         let hash = || login.password.as_ref().and_then(|PasswordHash(text)| StoredHash::parse(text).ok());
         let account = login_fingerprint(name, &login);
-        if !self.verifier.verify(account, hash, attempt.password, guess).await? {
+        if !self.password_verifier.verify(account, hash, attempt.password, guess).await? {
             return Ok(MethodResult::Rejected(Denied::BadCredentials.into()));
         }
-        // Checked after the password, so that the response time does not reveal a disabled user.
+        // Check this only after verifying the password, so that the response time does not reveal a disabled user.
         if let Some(why) = self.dynsec_rejection_reason(name, attempt.client_id) {
             return Ok(MethodResult::Rejected(Denied::KeptOut(why).into()));
         }

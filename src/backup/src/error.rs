@@ -33,7 +33,7 @@ pub enum BackupError {
     Unfinished {
         /// The file.
         path: PathBuf,
-        /// The reason that the broker recorded.
+        /// The reason for aborting the backup, as the broker recorded it in the file.
         why: String,
     },
     /// A newer version has written the file.

@@ -19,8 +19,8 @@ use std::io::{self, BufReader, Read as _, Write};
 use std::path::PathBuf;
 
 /// The current format version. Raise it for a new kind of part, or any change that an older reader would misinterpret.
-const FORMAT_VERSION: u32 = 1;
-pub(crate) const MAGIC: &[u8; 16] = b"NIGHTJAR BACKUP\n";
+const BACKUP_FORMAT_VERSION: u32 = 1;
+pub(crate) const BACKUP_FILE_MAGIC: &[u8; 16] = b"NIGHTJAR BACKUP\n";
 /// The maximum length of a part. A longer part is treated as damage, so that a corrupt length cannot exhaust memory.
 const MAX_PART_BYTES: u32 = 256 << 20;
 const READ_BUFFER_BYTES: usize = 256 << 10;
@@ -39,7 +39,7 @@ pub(crate) enum PartKind {
     File = 4,
     /// The last part of the file: an [`End`] value, encoded as JSON.
     End = 5,
-    /// The reason why the broker aborted the backup. Replaces all remaining parts.
+    /// The reason why the broker aborted the backup. This part is written in place of all remaining parts.
     Failed = 6,
 }
 
@@ -130,7 +130,7 @@ impl fmt::Display for Summary {
     }
 }
 
-fn checksum(number: u64, head: &[u8], content: &[&[u8]]) -> u32 {
+fn part_checksum(number: u64, head: &[u8], content: &[&[u8]]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&number.to_le_bytes());
     hasher.update(head);
@@ -147,12 +147,12 @@ pub(crate) struct Writer<W> {
 
 impl<W: Write> Writer<W> {
     pub(crate) fn begin(mut out: W, created: Wall, broker: String, shards: u16) -> io::Result<Self> {
-        out.write_all(MAGIC)?;
-        let mut writer = Self { out, part_count: 0, bytes_written: MAGIC.len() as u64 };
+        out.write_all(BACKUP_FILE_MAGIC)?;
+        let mut writer = Self { out, part_count: 0, bytes_written: BACKUP_FILE_MAGIC.len() as u64 };
         let version = env!("CARGO_PKG_VERSION").to_owned();
         writer.write_json(
             PartKind::Begin,
-            &Begin { format: FORMAT_VERSION, version, created: created.0, broker, shards },
+            &Begin { format: BACKUP_FORMAT_VERSION, version, created: created.0, broker, shards },
         )?;
         Ok(writer)
     }
@@ -169,7 +169,7 @@ impl<W: Write> Writer<W> {
         head[1..].copy_from_slice(&length.to_le_bytes());
         self.out.write_all(&head)?;
         content.iter().try_for_each(|bytes| self.out.write_all(bytes))?;
-        self.out.write_all(&checksum(self.part_count, &head, content).to_le_bytes())?;
+        self.out.write_all(&part_checksum(self.part_count, &head, content).to_le_bytes())?;
         self.part_count += 1;
         self.bytes_written += u64::from(length) + 9;
         Ok(())
@@ -186,12 +186,12 @@ impl<W: Write> Writer<W> {
 pub(crate) struct Reader {
     path: PathBuf,
     input: BufReader<File>,
-    length: u64,
+    file_length: u64,
     /// The file offset at which the next part begins.
-    offset: u64,
+    next_part_offset: u64,
     part_count: u64,
-    content: Vec<u8>,
-    pub(crate) begin: Begin,
+    part_content: Vec<u8>,
+    pub(crate) header: Begin,
 }
 
 impl Reader {
@@ -209,32 +209,32 @@ impl Reader {
         let mut reader = Self {
             path: path.to_owned(),
             input: BufReader::with_capacity(READ_BUFFER_BYTES, file),
-            length,
-            offset: 0,
+            file_length: length,
+            next_part_offset: 0,
             part_count: 0,
-            content: Vec::new(),
-            begin,
+            part_content: Vec::new(),
+            header: begin,
         };
-        let mut magic = [0; MAGIC.len()];
-        if reader.input.read_exact(&mut magic).is_err() || magic != *MAGIC {
+        let mut magic = [0; BACKUP_FILE_MAGIC.len()];
+        if reader.input.read_exact(&mut magic).is_err() || magic != *BACKUP_FILE_MAGIC {
             return Err(BackupError::NoBackup(path.to_owned()));
         }
-        reader.offset = MAGIC.len() as u64;
+        reader.next_part_offset = BACKUP_FILE_MAGIC.len() as u64;
         if reader.read_next_part()? != PartKind::Begin {
-            return Err(reader.damage_error(MAGIC.len() as u64, "the header is missing"));
+            return Err(reader.damage_error(BACKUP_FILE_MAGIC.len() as u64, "the header is missing"));
         }
-        reader.begin = reader.parse_json()?;
-        if reader.begin.format > FORMAT_VERSION {
-            return Err(reader.newer_format_error(format!("format {}", reader.begin.format)));
+        reader.header = reader.parse_json()?;
+        if reader.header.format > BACKUP_FORMAT_VERSION {
+            return Err(reader.newer_format_error(format!("format {}", reader.header.format)));
         }
         Ok(reader)
     }
 
     /// Reads the next part.
     pub(crate) fn read_next_part(&mut self) -> Result<PartKind, BackupError> {
-        let at = self.offset;
+        let at = self.next_part_offset;
         let mut head = [0; 5];
-        let remaining = self.length.saturating_sub(at);
+        let remaining = self.file_length.saturating_sub(at);
         if remaining < head.len() as u64 {
             return Err(self.damage_error(at, "the file ends before its last part"));
         }
@@ -250,22 +250,22 @@ impl Reader {
         if length > MAX_PART_BYTES {
             return Err(self.damage_error(at, "the part exceeds the maximum length"));
         }
-        self.content.resize(length as usize, 0);
+        self.part_content.resize(length as usize, 0);
         let mut crc = [0; 4];
-        let read = self.input.read_exact(&mut self.content).and_then(|()| self.input.read_exact(&mut crc));
+        let read = self.input.read_exact(&mut self.part_content).and_then(|()| self.input.read_exact(&mut crc));
         read.map_err(|source| BackupError::io(&self.path, source))?;
-        if u32::from_le_bytes(crc) != checksum(self.part_count, &head, &[&self.content]) {
+        if u32::from_le_bytes(crc) != part_checksum(self.part_count, &head, &[&self.part_content]) {
             return Err(self.damage_error(at, "the part has an invalid checksum"));
         }
         self.part_count += 1;
-        self.offset += size;
+        self.next_part_offset += size;
         match PartKind::from_u8(head[0]) {
             Some(PartKind::Failed) => {
-                let why = String::from_utf8_lossy(&self.content).into_owned();
+                let why = String::from_utf8_lossy(&self.part_content).into_owned();
                 Err(BackupError::Unfinished { path: self.path.clone(), why })
             }
-            Some(PartKind::End) if self.offset != self.length => {
-                Err(self.damage_error(self.offset, "unexpected data follows the last part"))
+            Some(PartKind::End) if self.next_part_offset != self.file_length => {
+                Err(self.damage_error(self.next_part_offset, "unexpected data follows the last part"))
             }
             Some(kind) => Ok(kind),
             None => Err(self.damage_error(at, &format!("unknown part kind {}", head[0]))),
@@ -274,31 +274,33 @@ impl Reader {
 
     /// Parses the current part as JSON.
     pub(crate) fn parse_json<T: DeserializeOwned>(&self) -> Result<T, BackupError> {
-        let parsed = serde_json::from_slice(&self.content);
-        parsed.map_err(|error| self.damage_error(self.offset - self.content.len() as u64 - 9, &error.to_string()))
+        let parsed = serde_json::from_slice(&self.part_content);
+        parsed.map_err(|error| {
+            self.damage_error(self.next_part_offset - self.part_content.len() as u64 - 9, &error.to_string())
+        })
     }
 
     /// The shard number and rows of the current part.
-    pub(crate) fn rows(&self) -> Result<(u16, &[u8]), BackupError> {
-        let rows = self.content.split_first_chunk().map(|(shard, rows)| (u16::from_le_bytes(*shard), rows));
-        let rows = rows.filter(|(shard, _)| *shard < self.begin.shards);
-        rows.ok_or_else(|| self.damage_error(self.offset, "the preceding rows belong to no shard"))
+    pub(crate) fn current_part_rows(&self) -> Result<(u16, &[u8]), BackupError> {
+        let rows = self.part_content.split_first_chunk().map(|(shard, rows)| (u16::from_le_bytes(*shard), rows));
+        let rows = rows.filter(|(shard, _)| *shard < self.header.shards);
+        rows.ok_or_else(|| self.damage_error(self.next_part_offset, "the preceding rows belong to no shard"))
     }
 
     /// The file name and content of the current part.
-    pub(crate) fn file(&self) -> Result<(&str, &[u8]), BackupError> {
-        let name = self.content.iter().position(|byte| *byte == 0).map(|end| self.content.split_at(end));
+    pub(crate) fn current_part_file(&self) -> Result<(&str, &[u8]), BackupError> {
+        let name = self.part_content.iter().position(|byte| *byte == 0).map(|end| self.part_content.split_at(end));
         let name = name.and_then(|(name, content)| Some((std::str::from_utf8(name).ok()?, &content[1..])));
-        name.ok_or_else(|| self.damage_error(self.offset, "the preceding file has no name"))
+        name.ok_or_else(|| self.damage_error(self.next_part_offset, "the preceding file has no name"))
     }
 
     /// The number of bytes read so far.
-    pub(crate) fn position(&self) -> u64 {
-        self.offset
+    pub(crate) fn bytes_read(&self) -> u64 {
+        self.next_part_offset
     }
 
-    pub(crate) fn length(&self) -> u64 {
-        self.length
+    pub(crate) fn file_length(&self) -> u64 {
+        self.file_length
     }
 
     pub(crate) fn damage_error(&self, offset: u64, what: &str) -> BackupError {
@@ -306,7 +308,7 @@ impl Reader {
     }
 
     pub(crate) fn newer_format_error(&self, what: String) -> BackupError {
-        BackupError::Newer { path: self.path.clone(), version: self.begin.version.clone(), what }
+        BackupError::Newer { path: self.path.clone(), version: self.header.version.clone(), what }
     }
 }
 
@@ -317,9 +319,9 @@ mod tests {
     use crate::inspect;
 
     /// Writes a backup with a header of the given format, followed by `parts`.
-    fn write(path: &std::path::Path, format: u32, parts: &[(PartKind, &[u8])]) {
+    fn write_test_backup(path: &std::path::Path, format: u32, parts: &[(PartKind, &[u8])]) {
         let mut writer = Writer { out: File::create(path).unwrap(), part_count: 0, bytes_written: 0 };
-        writer.out.write_all(MAGIC).unwrap();
+        writer.out.write_all(BACKUP_FILE_MAGIC).unwrap();
         let begin = Begin { format, version: "7.8.9".to_owned(), created: 5, broker: "ab".to_owned(), shards: 0 };
         writer.write_json(PartKind::Begin, &begin).unwrap();
         parts.iter().for_each(|(kind, content)| writer.write_part(*kind, &[content]).unwrap());
@@ -332,17 +334,19 @@ mod tests {
         let path = directory.path().join("backup");
         let end = serde_json::to_vec(&End { held: ShardTotals::default() }).unwrap();
         let read = || inspect(&path, &mut |_, _| {});
-        write(&path, FORMAT_VERSION, &[(PartKind::File, b"bridges.toml\0x"), (PartKind::End, &end)]);
+        write_test_backup(&path, BACKUP_FORMAT_VERSION, &[(PartKind::File, b"bridges.toml\0x"), (PartKind::End, &end)]);
         assert_eq!(read().unwrap().files, ["bridges.toml"]);
-        for (format, named) in [(FORMAT_VERSION + 1, &b"bridges.toml\0x"[..]), (FORMAT_VERSION, b"users\0x")] {
-            write(&path, format, &[(PartKind::File, named), (PartKind::End, &end)]);
+        for (format, named) in
+            [(BACKUP_FORMAT_VERSION + 1, &b"bridges.toml\0x"[..]), (BACKUP_FORMAT_VERSION, b"users\0x")]
+        {
+            write_test_backup(&path, format, &[(PartKind::File, named), (PartKind::End, &end)]);
             let error = read().unwrap_err();
             assert!(matches!(&error, BackupError::Newer { version, .. } if version == "7.8.9"), "{error}");
             assert!(error.to_string().contains("use 7.8.9 or later"), "{error}");
         }
-        write(&path, FORMAT_VERSION, &[(PartKind::Failed, b"the disk is full")]);
+        write_test_backup(&path, BACKUP_FORMAT_VERSION, &[(PartKind::Failed, b"the disk is full")]);
         assert!(matches!(read(), Err(BackupError::Unfinished { why, .. }) if why == "the disk is full"));
-        write(&path, FORMAT_VERSION, &[]);
+        write_test_backup(&path, BACKUP_FORMAT_VERSION, &[]);
         assert!(matches!(read(), Err(BackupError::Damaged { .. })));
     }
 }

@@ -16,7 +16,7 @@ const TEMPORARY_SUFFIX: &str = ".part";
 #[derive(Debug)]
 pub struct NewFile {
     path: PathBuf,
-    part: PathBuf,
+    temporary_path: PathBuf,
     file: File,
     unsynced_bytes: u64,
 }
@@ -30,21 +30,21 @@ impl NewFile {
         // Keep a symbolic link, and replace its target.
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        remove_abandoned(directory, &|name| path.file_name() == Some(name.as_ref()));
+        remove_abandoned_temporary_files(directory, &|name| path.file_name() == Some(name.as_ref()));
         let mut part = path.as_os_str().to_owned();
         part.push(format!(".{:08x}{TEMPORARY_SUFFIX}", entropy::u64() >> 32));
         let part = PathBuf::from(part);
         let file = atomic_file::create_private(&part)?;
-        // The lock stops `remove_abandoned` from deleting the file. If the file system does not support locks, that
-        // function cannot lock the file either, and leaves it alone.
+        // The lock stops `remove_abandoned_temporary_files` from deleting the file. If the file system does not support
+        // locks, that function cannot lock the file either, and leaves it alone.
         let _ = file.try_lock();
-        Ok(Self { path, part, file, unsynced_bytes: 0 })
+        Ok(Self { path, temporary_path: part, file, unsynced_bytes: 0 })
     }
 
     /// The path of the temporary file.
     #[must_use]
     pub fn part(&self) -> &Path {
-        &self.part
+        &self.temporary_path
     }
 
     /// Syncs the file and renames it to its final path.
@@ -52,12 +52,12 @@ impl NewFile {
     /// # Errors
     /// When an I/O operation fails.
     pub fn finish(self) -> io::Result<()> {
-        atomic_file::put_in_place(&self.file, &self.part, &self.path)
+        atomic_file::put_in_place(&self.file, &self.temporary_path, &self.path)
     }
 }
 
 /// Removes unlocked temporary files in `directory` whose final name satisfies `matches_name`.
-pub(crate) fn remove_abandoned(directory: &Path, matches_name: &dyn Fn(&str) -> bool) {
+pub(crate) fn remove_abandoned_temporary_files(directory: &Path, matches_name: &dyn Fn(&str) -> bool) {
     let is_part = |name: &str| {
         let parts = name.strip_suffix(TEMPORARY_SUFFIX).and_then(|name| name.rsplit_once('.'));
         parts.is_some_and(|(name, tag)| tag.len() == 8 && u32::from_str_radix(tag, 16).is_ok() && matches_name(name))
@@ -89,8 +89,8 @@ impl Write for NewFile {
 
 impl Drop for NewFile {
     fn drop(&mut self) {
-        // After `finish`, the file has been renamed and this does nothing.
-        let _ = fs::remove_file(&self.part);
+        // Delete the temporary file. This does nothing after `finish`, which has renamed the file.
+        let _ = fs::remove_file(&self.temporary_path);
     }
 }
 

@@ -23,7 +23,7 @@ pub struct Restored {
 }
 
 /// The files in a data directory that a backup may hold.
-const KNOWN_FILES: &[&str] = &["bridges.toml"];
+const RESTORABLE_FILE_NAMES: &[&str] = &["bridges.toml"];
 
 /// The decoded content of a backup part.
 enum Part<'a> {
@@ -41,23 +41,23 @@ fn read_parts(
     let mut shards = 0;
     loop {
         let part = match reader.read_next_part()? {
-            PartKind::Rows => reader.rows().map(|(shard, rows)| Part::Rows(ShardId(shard), rows))?,
+            PartKind::Rows => reader.current_part_rows().map(|(shard, rows)| Part::Rows(ShardId(shard), rows))?,
             PartKind::Shard => match reader.parse_json::<ShardEnd>()? {
-                end if end.shard == shards && shards < reader.begin.shards => {
+                end if end.shard == shards && shards < reader.header.shards => {
                     shards += 1;
                     Part::Shard(end)
                 }
-                _ => return Err(reader.damage_error(reader.position(), "the preceding part ends a different shard")),
+                _ => return Err(reader.damage_error(reader.bytes_read(), "the preceding part ends a different shard")),
             },
-            PartKind::File => match reader.file()? {
-                (name, content) if KNOWN_FILES.contains(&name) => Part::File(name, content),
+            PartKind::File => match reader.current_part_file()? {
+                (name, content) if RESTORABLE_FILE_NAMES.contains(&name) => Part::File(name, content),
                 (name, _) => return Err(reader.newer_format_error(format!("the part {name:?}"))),
             },
-            PartKind::End if shards == reader.begin.shards => return reader.parse_json(),
-            _ => return Err(reader.damage_error(reader.position(), "the preceding part is out of order")),
+            PartKind::End if shards == reader.header.shards => return reader.parse_json(),
+            _ => return Err(reader.damage_error(reader.bytes_read(), "the preceding part is out of order")),
         };
         visit(part, reader)?;
-        progress(reader.position(), reader.length());
+        progress(reader.bytes_read(), reader.file_length());
     }
 }
 
@@ -75,12 +75,12 @@ pub fn inspect_from(source: &mut Source, progress: Progress<'_>) -> Result<Summa
         Ok(())
     })?;
     Ok(Summary {
-        created: Wall(reader.begin.created),
-        version: reader.begin.version.clone(),
-        shards: reader.begin.shards,
+        created: Wall(reader.header.created),
+        version: reader.header.version.clone(),
+        shards: reader.header.shards,
         totals: held,
         files,
-        bytes: reader.length(),
+        bytes: reader.file_length(),
     })
 }
 
@@ -96,11 +96,11 @@ pub fn restore_from(
     progress: Progress<'_>,
 ) -> Result<Restored, BackupError> {
     let mut reader = Reader::open(source)?;
-    let previous_id = u64::from_str_radix(&reader.begin.broker, 16).unwrap_or_default();
+    let previous_id = u64::from_str_radix(&reader.header.broker, 16).unwrap_or_default();
     // Keep the bits of the broker ID by which remote brokers recognize this broker's bridges, so that the bridges can
     // resume their remote sessions.
     let node = previous_id & LASTING | entropy::u64() & !LASTING;
-    let mut restoration = Restoration::begin(directory, node, reader.begin.shards)?;
+    let mut restoration = Restoration::begin(directory, node, reader.header.shards)?;
     let mut restored = Restored::default();
     read_parts(&mut reader, progress, &mut |part, reader| {
         match part {

@@ -3,7 +3,7 @@
 //! File names contain the broker's ID, and a broker touches only its own files. Other brokers may share the directory,
 //! and a broker that has lost its data must not replace its earlier backups with empty ones.
 
-use crate::new_file::remove_abandoned;
+use crate::new_file::remove_abandoned_temporary_files;
 use crate::service::Backups;
 use crate::{BackupError, Summary};
 use nightjar_base::{Tick, Wall, millis};
@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// How often to check whether a backup is due or the settings have changed.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const SCHEDULE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before retrying a failed backup, unless the schedule's interval is shorter.
-const RETRY_DELAY: Duration = Duration::from_secs(60);
+const FAILED_BACKUP_RETRY_DELAY: Duration = Duration::from_secs(60);
 const FILE_NAME_PREFIX: &str = "nightjar-";
 const FILE_NAME_SUFFIX: &str = ".backup";
 
@@ -59,19 +59,20 @@ impl Backups {
                 let result = self.create_backup(schedule).await;
                 // If another backup is running, try again at the next poll.
                 if !matches!(result, Err(BackupError::Busy)) {
-                    let delay = if result.is_ok() { schedule.every } else { schedule.every.min(RETRY_DELAY) };
+                    let delay =
+                        if result.is_ok() { schedule.every } else { schedule.every.min(FAILED_BACKUP_RETRY_DELAY) };
                     due = Tick(now.0.saturating_add(millis(delay)));
                     self.record_result(result, started);
                 }
             }
-            task::sleep(POLL_INTERVAL).await;
+            task::sleep(SCHEDULE_POLL_INTERVAL).await;
         }
     }
 
     /// Switches to a new schedule. Returns when its first backup is due, taking existing backup files into account.
     fn switch_to_schedule(&self, schedule: Option<&Schedule>) -> Tick {
         let (now, tick) = (self.clock.now(), self.clock.tick());
-        let broker = self.handle.broker_id_hex();
+        let broker = self.broker_handle.broker_id_hex();
         let newest = schedule.and_then(|schedule| newest_backup_time(&schedule.folder, &broker, now));
         let mut status = self.status.lock();
         status.every_seconds = schedule.map(|schedule| schedule.every.as_secs());
@@ -84,9 +85,9 @@ impl Backups {
 
     async fn create_backup(self: &Arc<Self>, schedule: &Schedule) -> Result<(PathBuf, Summary), BackupError> {
         let backup = self.begin().await?;
-        let (broker, now, schedule) = (self.handle.broker_id_hex(), self.clock.now(), schedule.clone());
+        let (broker, now, schedule) = (self.broker_handle.broker_id_hex(), self.clock.now(), schedule.clone());
         let work = move || {
-            let (directory, name) = (&schedule.folder, file_name(now, &broker));
+            let (directory, name) = (&schedule.folder, backup_file_name(now, &broker));
             let write = || {
                 if schedule.makes_folder {
                     create_directory(directory)?;
@@ -125,8 +126,8 @@ fn add_read_only_hint(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{error}: under systemd, add the directory to the service's ReadWritePaths="))
 }
 
-/// A name such as `nightjar-2026-12-23T07-00-00Z-5f3a9c01d2e4b768.backup`. Names sort by date.
-fn file_name(at: Wall, broker: &str) -> String {
+/// Builds a backup file name such as `nightjar-2026-12-23T07-00-00Z-5f3a9c01d2e4b768.backup`. Such names sort by date.
+fn backup_file_name(at: Wall, broker: &str) -> String {
     let date = Time(at).to_string().replace(':', "-");
     format!("{FILE_NAME_PREFIX}{}Z-{broker}{FILE_NAME_SUFFIX}", date.split('.').next().unwrap_or_default())
 }
@@ -145,7 +146,7 @@ fn is_own_backup(name: &str, broker: &str) -> bool {
 }
 
 /// The names of this broker's scheduled backups in `directory`, oldest first.
-fn own_backups(directory: &Path, broker: &str) -> io::Result<Vec<String>> {
+fn list_own_backups(directory: &Path, broker: &str) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(directory)? {
         names.extend(entry?.file_name().into_string().ok().filter(|name| is_own_backup(name, broker)));
@@ -160,13 +161,13 @@ fn newest_backup_time(directory: &Path, broker: &str, now: Wall) -> Option<Wall>
         let since = fs::metadata(directory.join(name)).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
         Some(Wall(millis(since)))
     };
-    own_backups(directory, broker).ok()?.iter().filter_map(written).filter(|at| *at <= now).max()
+    list_own_backups(directory, broker).ok()?.iter().filter_map(written).filter(|at| *at <= now).max()
 }
 
 /// Removes all but the newest `keep` backups, and any temporary files left by a crash.
 fn remove_old_backups(schedule: &Schedule, broker: &str, now: Wall) -> io::Result<()> {
-    remove_abandoned(&schedule.folder, &|name| is_own_backup(name, broker));
-    let (mut names, present) = (own_backups(&schedule.folder, broker)?, file_name(now, broker));
+    remove_abandoned_temporary_files(&schedule.folder, &|name| is_own_backup(name, broker));
+    let (mut names, present) = (list_own_backups(&schedule.folder, broker)?, backup_file_name(now, broker));
     // Files dated in the future were written earlier by a clock that was ahead, so treat them as the oldest.
     let later = names.partition_point(|name| *name <= present);
     names.rotate_left(later);
@@ -183,13 +184,13 @@ mod tests {
     fn pruning_keeps_the_newest_backups_and_other_files() {
         let directory = tempfile::tempdir().unwrap();
         let (path, day) = (directory.path(), |day: u64| Wall(day * 86_400_000));
-        let own = |number| file_name(day(number), "0a");
+        let own = |number| backup_file_name(day(number), "0a");
         let others = [
             "another file".to_owned(),
             "nightjar-before-upgrade.backup".to_owned(),
             "nightjar-data.tar.part".to_owned(),
-            file_name(day(0), "0b"),
-            format!("{}.00000078.part", file_name(day(0), "0b")),
+            backup_file_name(day(0), "0b"),
+            format!("{}.00000078.part", backup_file_name(day(0), "0b")),
         ];
         // The backups of days 900 and 901 simulate a clock that was ahead.
         let all = [0, 1, 2, 3, 4, 900, 901].map(own).into_iter().chain([format!("{}.00000077.part", own(3))]);

@@ -45,10 +45,10 @@ pub struct BackupStatus {
 /// Creates backups of the running broker.
 pub struct Backups {
     store: Store,
-    pub(crate) handle: Handle,
+    pub(crate) broker_handle: Handle,
     cluster: Option<Arc<dyn ClusterHandle>>,
     pub(crate) clock: Clock,
-    files: FileSource,
+    read_state_files: FileSource,
     pub(crate) status: Mutex<BackupStatus>,
 }
 
@@ -62,7 +62,14 @@ impl Backups {
         clock: Clock,
         files: FileSource,
     ) -> Arc<Self> {
-        Arc::new(Self { store, handle, cluster, clock, files, status: Mutex::default() })
+        Arc::new(Self {
+            store,
+            broker_handle: handle,
+            cluster,
+            clock,
+            read_state_files: files,
+            status: Mutex::default(),
+        })
     }
 
     /// The current backup status.
@@ -79,7 +86,7 @@ impl Backups {
         if std::mem::replace(&mut self.status.lock().running, true) {
             return Err(BackupError::Busy);
         }
-        let backup = Backup { backups: Arc::clone(self), created: self.clock.now() };
+        let backup = Backup { backups: Arc::clone(self), started_at: self.clock.now() };
         if let Some(cluster) = &self.cluster {
             for shard in (0..self.store.shard_count()).map(ShardId) {
                 if !cluster.read_barrier(shard).await {
@@ -94,7 +101,7 @@ impl Backups {
 /// A backup in progress. No other backup can start until it is dropped.
 pub struct Backup {
     backups: Arc<Backups>,
-    created: Wall,
+    started_at: Wall,
 }
 
 impl Drop for Backup {
@@ -143,13 +150,13 @@ impl Backup {
 
     fn write_backup(&self, out: impl Write) -> io::Result<Summary> {
         task::lower_priority();
-        let Backups { store, handle, .. } = &*self.backups;
+        let Backups { store, broker_handle: handle, .. } = &*self.backups;
         let out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, out);
-        let mut writer = Writer::begin(out, self.created, handle.broker_id_hex(), store.shard_count())?;
+        let mut writer = Writer::begin(out, self.started_at, handle.broker_id_hex(), store.shard_count())?;
         match self.write_parts(&mut writer) {
             Ok((totals, files)) => {
                 let (bytes, version) = (writer.finish()?, env!("CARGO_PKG_VERSION").to_owned());
-                Ok(Summary { created: self.created, version, shards: store.shard_count(), totals, files, bytes })
+                Ok(Summary { created: self.started_at, version, shards: store.shard_count(), totals, files, bytes })
             }
             Err(error) => {
                 // Best effort: this write fails too if `out` caused the error.
@@ -161,7 +168,7 @@ impl Backup {
     }
 
     fn write_parts<W: Write>(&self, writer: &mut Writer<W>) -> io::Result<(ShardTotals, Vec<String>)> {
-        let Backups { store, clock, files, .. } = &*self.backups;
+        let Backups { store, clock, read_state_files: files, .. } = &*self.backups;
         let (mut totals, mut names) = (ShardTotals::default(), Vec::new());
         for number in 0..store.shard_count() {
             let shard = number.to_le_bytes();
@@ -180,7 +187,7 @@ impl Backup {
     }
 
     fn record_success(&self) {
-        self.backups.status.lock().last_at = Some(Time(self.created));
+        self.backups.status.lock().last_at = Some(Time(self.started_at));
     }
 }
 

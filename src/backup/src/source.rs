@@ -11,18 +11,18 @@ use std::path::{Path, PathBuf};
 #[non_exhaustive]
 pub struct Source {
     name: PathBuf,
-    /// `None` if the name is a path to open.
+    /// The open file, or `None` if it must still be opened by using `name` as its path.
     file: Option<File>,
 }
 
 impl Source {
-    /// The file at `path`, which is opened when it is read.
+    /// Creates a source for the file at `path`. The file is not opened until it is read.
     #[must_use]
     pub fn from_path(path: &Path) -> Self {
         Self { name: path.to_owned(), file: None }
     }
 
-    /// An open file, which needs no directory entry. It is read from its beginning.
+    /// Creates a source for an already open file, which may be unlinked. The file is read from its beginning.
     #[must_use]
     pub fn from_file(file: File, name: impl Into<PathBuf>) -> Self {
         Self { name: name.into(), file: Some(file) }

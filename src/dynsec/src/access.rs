@@ -60,7 +60,7 @@ pub enum Decision<'r> {
     ByAcl(&'r Role, &'r Acl),
     /// The role denies every filter with a wildcard.
     ByWildcard(&'r Role),
-    /// No ACL matches, and default access allows it.
+    /// No ACL matches, and the default access allows the action.
     Default,
     /// No ACL matches, and default access does not allow the action. Other sources of permissions may still allow it.
     Open,
@@ -121,13 +121,13 @@ impl State {
     }
 
     pub(crate) fn all_roles_of(&self, user: &User) -> Vec<Arc<Role>> {
-        let own = self.roles_of(&user.roles).into_iter().map(|(role, _)| Arc::clone(role));
-        let groups = self.groups_of(&user.groups).into_iter().flat_map(|(group, _)| self.group_roles(group));
+        let own = self.resolve_roles(&user.roles).into_iter().map(|(role, _)| Arc::clone(role));
+        let groups = self.resolve_groups(&user.groups).into_iter().flat_map(|(group, _)| self.group_roles(group));
         own.chain(groups).collect()
     }
 
     pub(crate) fn group_roles(&self, group: &Group) -> Vec<Arc<Role>> {
-        self.roles_of(&group.roles).into_iter().map(|(role, _)| Arc::clone(role)).collect()
+        self.resolve_roles(&group.roles).into_iter().map(|(role, _)| Arc::clone(role)).collect()
     }
 }
 
@@ -141,7 +141,7 @@ impl Role {
 }
 
 impl RoleRights {
-    /// These rights, ignoring the user's binding to a client identifier.
+    /// Returns these rights without the restriction of the user to one client identifier.
     #[must_use]
     pub fn unbound(self) -> Self {
         Self { kept_out: self.kept_out.filter(|why| *why != KeptOut::Bound), ..self }

@@ -4,7 +4,7 @@ use crate::command::Refusal;
 use crate::effect::Effect;
 use crate::model::{DefaultAccess, User};
 use crate::request::Asked;
-use crate::state::{Names, State};
+use crate::state::{NamesById, State};
 use crate::view::{GroupView, RoleView, UserConnections, UserView};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
@@ -20,13 +20,13 @@ const RESPONSE_TOO_LARGE: Refusal =
 /// A read-only command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
-    /// One user.
+    /// Gets the user with this name.
     User(Arc<str>),
-    /// One group.
+    /// Gets the group with this name.
     Group(Arc<str>),
-    /// One role.
+    /// Gets the role with this name.
     Role(Arc<str>),
-    /// A page of users.
+    /// Lists one page of users.
     Users {
         /// Whether to return full details instead of names.
         verbose: bool,
@@ -35,7 +35,7 @@ pub enum Query {
         /// The number of entries to skip.
         offset: usize,
     },
-    /// A page of groups.
+    /// Lists one page of groups.
     Groups {
         /// Whether to return full details instead of names.
         verbose: bool,
@@ -44,7 +44,7 @@ pub enum Query {
         /// The number of entries to skip.
         offset: usize,
     },
-    /// A page of roles.
+    /// Lists one page of roles.
     Roles {
         /// Whether to return full details instead of names.
         verbose: bool,
@@ -53,11 +53,11 @@ pub enum Query {
         /// The number of entries to skip.
         offset: usize,
     },
-    /// The group of connections without a user name.
+    /// Gets the group that applies to connections without a user name.
     AnonymousGroup,
-    /// The default access, which applies if no ACL matches.
+    /// Gets the default access, which applies if no ACL matches.
     Defaults,
-    /// The numbers of users, groups, roles and changes.
+    /// Gets the numbers of users, groups, roles and changes.
     Details,
 }
 
@@ -115,7 +115,7 @@ impl Reply {
         Self { command, correlation: asked.correlation.clone(), data, error, effect: None }
     }
 
-    /// Adds an explanation, unless it is empty.
+    /// Attaches an explanation of the command's effect to this reply, unless the explanation is empty.
     #[must_use]
     pub fn with_effect(self, effect: Effect) -> Self {
         Self { effect: Some(effect).filter(|effect| *effect != Effect::default()), ..self }
@@ -134,7 +134,7 @@ impl Reply {
     }
 
     /// Creates the reply to a query on `$CONTROL/broker/v1`. `asked.task` holds the command name and the reply's data.
-    pub(crate) fn about_broker(asked: &Asked<(&'static str, Value)>) -> Self {
+    pub(crate) fn for_broker_query(asked: &Asked<(&'static str, Value)>) -> Self {
         let name = asked.task.as_ref().map_or("", |(name, _)| name);
         Self::new(asked, name, asked.task.clone().map(|(_, told)| Some(Told::Small(told))))
     }
@@ -169,17 +169,17 @@ pub type UserRange = RangeInclusive<Arc<str>>;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub enum Told {
-    /// One user.
+    /// The result of a query for one user.
     User {
         /// The user's details.
         client: UserView,
     },
-    /// One group.
+    /// The result of a query for one group.
     Group {
         /// The group's details.
         group: GroupView,
     },
-    /// One role.
+    /// The result of a query for one role.
     Role {
         /// The role's details.
         role: RoleView,
@@ -193,16 +193,16 @@ pub enum Told {
 /// One page of a list of users, groups or roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    field: &'static str,
-    items: Items,
-    total: usize,
+    json_key: &'static str,
+    items: PageItems,
+    total_count: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Items {
-    Names(Vec<Arc<str>>),
-    /// Each user is converted to a view only during serialization, to save memory.
-    Users(Vec<Arc<User>>, Arc<Names>, UserConnections),
+enum PageItems {
+    NamesById(Vec<Arc<str>>),
+    /// Users with full details. Each is converted to a view only during serialization, to save memory.
+    Users(Vec<Arc<User>>, Arc<NamesById>, UserConnections),
     Groups(Vec<GroupView>),
     Roles(Vec<RoleView>),
 }
@@ -211,18 +211,18 @@ impl Serialize for Page {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         use serde::ser::SerializeMap as _;
         let mut object = serializer.serialize_map(None)?;
-        object.serialize_entry(self.field, &self.items)?;
-        object.serialize_entry("totalCount", &self.total)?;
+        object.serialize_entry(self.json_key, &self.items)?;
+        object.serialize_entry("totalCount", &self.total_count)?;
         object.end()
     }
 }
 
-impl Serialize for Items {
+impl Serialize for PageItems {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Names(names) => names.serialize(serializer),
+            Self::NamesById(names) => names.serialize(serializer),
             Self::Users(users, names, connections) => {
-                serializer.collect_seq(users.iter().map(|user| UserView::of(user, names, connections)))
+                serializer.collect_seq(users.iter().map(|user| UserView::from_user(user, names, connections)))
             }
             Self::Groups(groups) => groups.serialize(serializer),
             Self::Roles(roles) => roles.serialize(serializer),
@@ -236,17 +236,17 @@ impl Told {
     pub fn users(&self) -> Option<UserRange> {
         let (first, last) = match self {
             Self::User { client } => (&client.username, &client.username),
-            Self::Page(Page { items: Items::Users(users, ..), .. }) => (&users.first()?.name, &users.last()?.name),
+            Self::Page(Page { items: PageItems::Users(users, ..), .. }) => (&users.first()?.name, &users.last()?.name),
             _ => return None,
         };
         Some(Arc::clone(first)..=Arc::clone(last))
     }
 
-    /// Adds the connections of [those users](Self::users).
+    /// Adds the connection addresses of the users in the range that [`Self::users`] returns.
     pub fn set_connections(&mut self, connections: UserConnections) {
         match self {
             Self::User { client } => client.set_connections(&connections),
-            Self::Page(Page { items: Items::Users(.., slot), .. }) => *slot = connections,
+            Self::Page(Page { items: PageItems::Users(.., slot), .. }) => *slot = connections,
             _ => {}
         }
     }
@@ -258,10 +258,10 @@ impl Told {
             Self::Group { group } => 1 + group.clients.len(),
             Self::Role { role } => 1 + role.acls.len(),
             Self::Page(page) => match &page.items {
-                Items::Names(names) => names.len(),
-                Items::Users(users, ..) => users.len(),
-                Items::Groups(groups) => groups.iter().map(|group| 1 + group.clients.len()).sum(),
-                Items::Roles(roles) => roles.iter().map(|role| 1 + role.acls.len()).sum(),
+                PageItems::NamesById(names) => names.len(),
+                PageItems::Users(users, ..) => users.len(),
+                PageItems::Groups(groups) => groups.iter().map(|group| 1 + group.clients.len()).sum(),
+                PageItems::Roles(roles) => roles.iter().map(|role| 1 + role.acls.len()).sum(),
             },
         }
     }
@@ -275,7 +275,7 @@ pub(crate) struct Answers {
 }
 
 impl Answers {
-    pub(crate) fn add(&mut self, state: &State, query: &Query) {
+    pub(crate) fn answer_query(&mut self, state: &State, query: &Query) {
         let told = if self.item_count < MAX_RESPONSE_ITEMS { state.tell(query) } else { Err(RESPONSE_TOO_LARGE) };
         self.item_count += told.as_ref().map_or(0, Told::item_count);
         self.results.push(told);
@@ -288,36 +288,42 @@ impl State {
     /// # Errors
     /// When there is no such user, group or role.
     pub fn tell(&self, query: &Query) -> Result<Told, Refusal> {
-        let page = |field, items, total| Told::Page(Page { field, items, total });
+        let page = |field, items, total| Told::Page(Page { json_key: field, items, total_count: total });
         Ok(match *query {
-            Query::User(ref name) => {
-                Told::User { client: self.user_view(self.user(name).ok_or(Refusal::NO_USER)?, &UserConnections::new()) }
-            }
+            Query::User(ref name) => Told::User {
+                client: self.user_view(self.user(name).ok_or(Refusal::USER_NOT_FOUND)?, &UserConnections::new()),
+            },
             Query::Group(ref name) => {
-                Told::Group { group: self.group_view(self.groups.get(name).ok_or(Refusal::NO_GROUP)?) }
+                Told::Group { group: self.group_view(self.groups.get(name).ok_or(Refusal::GROUP_NOT_FOUND)?) }
             }
-            Query::Role(ref name) => Told::Role { role: RoleView::of(self.roles.get(name).ok_or(Refusal::NO_ROLE)?) },
+            Query::Role(ref name) => {
+                Told::Role { role: RoleView::of(self.roles.get(name).ok_or(Refusal::ROLE_NOT_FOUND)?) }
+            }
             Query::Users { verbose, count, offset } => {
                 let users = self.users().skip(offset).take(count);
                 let items = match verbose {
-                    true => Items::Users(users.cloned().collect(), Arc::clone(&self.names), UserConnections::new()),
-                    false => Items::Names(users.map(|user| Arc::clone(&user.name)).collect()),
+                    true => PageItems::Users(
+                        users.cloned().collect(),
+                        Arc::clone(&self.group_and_role_names),
+                        UserConnections::new(),
+                    ),
+                    false => PageItems::NamesById(users.map(|user| Arc::clone(&user.name)).collect()),
                 };
                 page("clients", items, self.users.len())
             }
             Query::Groups { verbose, count, offset } => {
                 let groups = self.groups().skip(offset).take(count);
                 let items = match verbose {
-                    true => Items::Groups(groups.map(|group| self.group_view(group)).collect()),
-                    false => Items::Names(groups.map(|group| Arc::clone(&group.name)).collect()),
+                    true => PageItems::Groups(groups.map(|group| self.group_view(group)).collect()),
+                    false => PageItems::NamesById(groups.map(|group| Arc::clone(&group.name)).collect()),
                 };
                 page("groups", items, self.groups.len())
             }
             Query::Roles { verbose, count, offset } => {
                 let roles = self.roles().skip(offset).take(count);
                 let items = match verbose {
-                    true => Items::Roles(roles.map(|role| RoleView::of(role)).collect()),
-                    false => Items::Names(roles.map(|role| Arc::clone(&role.name)).collect()),
+                    true => PageItems::Roles(roles.map(|role| RoleView::of(role)).collect()),
+                    false => PageItems::NamesById(roles.map(|role| Arc::clone(&role.name)).collect()),
                 };
                 page("roles", items, self.roles.len())
             }

@@ -2,7 +2,9 @@
 
 use crate::access::Act;
 use crate::answer::{Answers, Query, Told};
-use crate::command::{AclSpec, Command, GroupDetails, List, Refusal, RoleDetails, UserDetails, changed_defaults};
+use crate::command::{
+    AclSpec, Command, GroupDetails, List, Refusal, RoleDetails, UserDetails, apply_default_access_change,
+};
 use crate::concerned::Concerned;
 use crate::endpoint::Endpoint;
 use crate::model::{Acl, AclKind, Group, Held, Id, PasswordHash, Role, Texts, User};
@@ -11,17 +13,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The result of a command: whether it changed anything, or why it was refused.
-type Outcome = Result<bool, Refusal>;
+type CommandOutcome = Result<bool, Refusal>;
 /// One result per command or query.
 type Results<T> = Vec<Result<T, Refusal>>;
 
-/// The role of the first administrator.
-const ADMIN_ROLE: &str = "admin";
+/// The name of the role that is created for the first administrator.
+const ADMIN_ROLE_NAME: &str = "admin";
 
 impl State {
     /// Applies the commands in order; each succeeds or fails independently. A query `(n, query)` is answered after the
     /// first `n` commands. Returns the commands' outcomes, the affected clients and the query results.
-    pub(crate) fn apply(
+    pub(crate) fn apply_commands(
         &mut self,
         commands: Vec<Command>,
         queries: &[(usize, Query)],
@@ -32,12 +34,12 @@ impl State {
         let (count, kept) = (commands.len(), self.kept_methods());
         for command in commands {
             while let Some((_, query)) = queries.next_if(|(position, _)| *position <= outcomes.len()) {
-                answers.add(self, query);
+                answers.answer_query(self, query);
             }
             if command == Command::Clear && self.settings.is_on {
                 cleared.extend(self.users().map(|user| (user.id, Arc::clone(&user.name))));
             }
-            let outcome = self.apply_one(command, &mut concerned);
+            let outcome = self.apply_command(command, &mut concerned);
             if outcome == Err(Refusal::NOT_AUTHORIZED) {
                 outcomes.resize(count, Err(Refusal::NOT_AUTHORIZED));
                 answers.results.extend(queries.by_ref().map(|_| Err(Refusal::NOT_AUTHORIZED)));
@@ -49,61 +51,64 @@ impl State {
         cleared.retain(|(_, name)| !self.users.contains_key(name));
         cleared.iter().for_each(|(id, name)| self.reserve_removed_name(*id, name));
         // Creating or deleting an `@unrestricted-*` group changes the rights of clients that are not its members.
-        concerned.everyone |= self.kept_methods() != kept;
+        concerned.affects_everyone |= self.kept_methods() != kept;
         if self.settings != before {
             self.mark_settings_changed();
         }
-        queries.for_each(|(_, query)| answers.add(self, query));
+        queries.for_each(|(_, query)| answers.answer_query(self, query));
         (outcomes, concerned, answers.results)
     }
 
-    fn apply_one(&mut self, command: Command, concerned: &mut Concerned) -> Outcome {
+    fn apply_command(&mut self, command: Command, concerned: &mut Concerned) -> CommandOutcome {
         self.check_enabling(&command)?;
         match command {
             Command::CreateUser(name, details) => self.create_user(name, *details, concerned),
             Command::ModifyUser(name, details) => self.modify_user(&name, *details, concerned),
             Command::DeleteUser(name) => {
                 if !self.remove_user(&name) {
-                    return Err(Refusal::NO_USER);
+                    return Err(Refusal::USER_NOT_FOUND);
                 }
-                concerned.users.insert(name);
+                concerned.changed_users.insert(name);
                 Ok(true)
             }
             Command::AddUserRole { user, role, priority } => {
                 let (user, role) = (self.find_user(&user)?, self.find_role(&role)?.id);
-                let added = self.change_user(&user, concerned, |user| add_held(&mut user.roles, role, priority));
+                let added =
+                    self.change_user(&user, concerned, |user| add_role_or_group(&mut user.roles, role, priority));
                 // mosquitto reports a duplicate role as "Internal error", and existing tools expect that text.
                 if added { Ok(true) } else { Err(Refusal::exists("Internal error")) }
             }
             Command::RemoveUserRole { user, role } => {
                 let (user, role) = (self.find_user(&user)?, self.find_role(&role)?.id);
-                Ok(self.change_user(&user, concerned, |user| remove_held(&mut user.roles, role)))
+                Ok(self.change_user(&user, concerned, |user| remove_role_or_group(&mut user.roles, role)))
             }
             Command::CreateGroup(name, details) => self.create_group(name, *details, concerned),
             Command::ModifyGroup(name, details) => self.modify_group(&name, *details, concerned),
             Command::DeleteGroup(name) => self.delete_group(&name, concerned),
             Command::AddGroupUser { group, user, priority } => {
                 let (user, group) = (self.find_user(&user)?, self.find_group(&group)?.id);
-                let added = self.change_user(&user, concerned, |user| add_held(&mut user.groups, group, priority));
+                let added =
+                    self.change_user(&user, concerned, |user| add_role_or_group(&mut user.groups, group, priority));
                 if added { Ok(true) } else { Err(Refusal::exists("Client is already in this group")) }
             }
             Command::RemoveGroupUser { group, user } => {
                 let (user, group) = (self.find_user(&user)?, self.find_group(&group)?.id);
-                Ok(self.change_user(&user, concerned, |user| remove_held(&mut user.groups, group)))
+                Ok(self.change_user(&user, concerned, |user| remove_role_or_group(&mut user.groups, group)))
             }
             Command::AddGroupRole { group, role, priority } => {
                 let (group, role) = (self.find_group(&group)?, self.find_role(&role)?.id);
-                let added = self.change_group_roles(&group, concerned, |roles| add_held(roles, role, priority));
+                let added =
+                    self.change_group_roles(&group, concerned, |roles| add_role_or_group(roles, role, priority));
                 if added { Ok(true) } else { Err(Refusal::exists("Group is already in this role")) }
             }
             Command::RemoveGroupRole { group, role } => {
                 let (group, role) = (self.find_group(&group)?, self.find_role(&role)?.id);
-                Ok(self.change_group_roles(&group, concerned, |roles| remove_held(roles, role)))
+                Ok(self.change_group_roles(&group, concerned, |roles| remove_role_or_group(roles, role)))
             }
             Command::CreateRole(name, details) => self.create_role(name, *details),
             Command::ModifyRole(name, details) => self.modify_role(&name, *details, concerned),
             Command::DeleteRole(name) => {
-                let role = self.roles.remove(&name).ok_or(Refusal::NO_ROLE)?;
+                let role = self.roles.remove(&name).ok_or(Refusal::ROLE_NOT_FOUND)?;
                 self.mark_groups_with_role_changed(role.id, concerned);
                 concerned.former_holders.push(Arc::new(self.remove_group_or_role(role.id)));
                 Ok(true)
@@ -113,13 +118,13 @@ impl State {
             Command::SetAnonymousGroup(group) => {
                 let group = group.map(|group| self.find_group(&group).map(|group| group.id)).transpose()?;
                 let has_changed = std::mem::replace(&mut self.settings.anonymous_group, group) != group;
-                concerned.anonymous |= has_changed;
+                concerned.affects_anonymous |= has_changed;
                 Ok(has_changed)
             }
             Command::SetDefaults(change) => {
-                let defaults = changed_defaults(self.settings.defaults, change);
+                let defaults = apply_default_access_change(self.settings.defaults, change);
                 let has_changed = std::mem::replace(&mut self.settings.defaults, defaults) != defaults;
-                concerned.everyone |= has_changed;
+                concerned.affects_everyone |= has_changed;
                 Ok(has_changed)
             }
             Command::Initialize { user, password } => self.initialize(user, password, concerned),
@@ -127,11 +132,11 @@ impl State {
             Command::Clear => {
                 let users: Vec<Arc<str>> = self.users.keys().cloned().collect();
                 concerned.former_holders.push(Arc::new(users.into_iter().collect()));
-                (concerned.everyone, concerned.anonymous) = (true, true);
+                (concerned.affects_everyone, concerned.affects_anonymous) = (true, true);
                 self.clear();
                 Ok(true)
             }
-            Command::AskedBy(asker) => self.authorizes(&asker).then_some(false).ok_or(Refusal::NOT_AUTHORIZED),
+            Command::AskedBy(asker) => self.may_make_changes(&asker).then_some(false).ok_or(Refusal::NOT_AUTHORIZED),
             Command::PutUser(name, details) => match self.users.contains_key(&name) {
                 true => self.modify_user(&name, *details, concerned),
                 false => self.create_user(name, *details, concerned),
@@ -147,7 +152,7 @@ impl State {
             Command::ForgetRemoved(users) => {
                 users.iter().for_each(|user| self.release_removed_name(user));
                 // A new user may have one of these names, and a bridge may run as that user, so refresh its rights.
-                concerned.rights_changed.extend(users.into_iter().map(|(name, _)| name));
+                concerned.users_to_refresh.extend(users.into_iter().map(|(name, _)| name));
                 Ok(false)
             }
         }
@@ -156,27 +161,27 @@ impl State {
     fn set_enabled(&mut self, on: bool, concerned: &mut Concerned) -> bool {
         let has_changed = std::mem::replace(&mut self.settings.is_on, on) != on;
         self.settings.has_been_on |= on;
-        concerned.everyone |= has_changed;
+        concerned.affects_everyone |= has_changed;
         has_changed
     }
 
     fn find_user(&self, name: &str) -> Result<Arc<User>, Refusal> {
-        self.users.get(name).cloned().ok_or(Refusal::NO_USER)
+        self.users.get(name).cloned().ok_or(Refusal::USER_NOT_FOUND)
     }
 
     fn find_group(&self, name: &str) -> Result<Arc<Group>, Refusal> {
-        self.groups.get(name).cloned().ok_or(Refusal::NO_GROUP)
+        self.groups.get(name).cloned().ok_or(Refusal::GROUP_NOT_FOUND)
     }
 
     fn find_role(&self, name: &str) -> Result<Arc<Role>, Refusal> {
-        self.roles.get(name).cloned().ok_or(Refusal::NO_ROLE)
+        self.roles.get(name).cloned().ok_or(Refusal::ROLE_NOT_FOUND)
     }
 
     /// Resolves the role names in `list`. For a repeated name, the first priority applies.
     fn find_roles(&self, list: &List, malformed: Refusal) -> Result<Vec<Held>, Refusal> {
         let mut held = Vec::with_capacity(list.members.len());
         for (name, priority) in &list.members {
-            add_held(&mut held, self.find_role(name)?.id, *priority);
+            add_role_or_group(&mut held, self.find_role(name)?.id, *priority);
         }
         if list.is_malformed { Err(malformed) } else { Ok(held) }
     }
@@ -185,18 +190,20 @@ impl State {
     fn find_groups(&self, list: &List, missing: Refusal) -> Result<Vec<Held>, Refusal> {
         let mut held = Vec::with_capacity(list.members.len());
         for (name, priority) in &list.members {
-            add_held(&mut held, self.groups.get(name).ok_or_else(|| missing.clone())?.id, *priority);
+            add_role_or_group(&mut held, self.groups.get(name).ok_or_else(|| missing.clone())?.id, *priority);
         }
         let malformed = Refusal::invalid("'groups' contains an object with an invalid 'groupname'");
         if list.is_malformed { Err(malformed) } else { Ok(held) }
     }
 
-    fn create_user(&mut self, name: Arc<str>, details: UserDetails, concerned: &mut Concerned) -> Outcome {
+    fn create_user(&mut self, name: Arc<str>, details: UserDetails, concerned: &mut Concerned) -> CommandOutcome {
         if self.users.contains_key(&name) {
             return Err(Refusal::exists("Client already exists"));
         }
-        let roles = details.roles.as_ref().map(|list| self.find_roles(list, Refusal::BAD_ROLES)).transpose()?;
-        let groups = details.groups.as_ref().map(|list| self.find_groups(list, Refusal::NO_GROUP)).transpose()?;
+        let roles =
+            details.roles.as_ref().map(|list| self.find_roles(list, Refusal::MALFORMED_ROLE_LIST)).transpose()?;
+        let groups =
+            details.groups.as_ref().map(|list| self.find_groups(list, Refusal::GROUP_NOT_FOUND)).transpose()?;
         let user = User {
             id: self.allocate_id(),
             name: Arc::clone(&name),
@@ -210,14 +217,15 @@ impl State {
         };
         self.put_user(user);
         // A client may have logged in under this name by another method, and the new user changes its rights.
-        concerned.users.insert(name);
+        concerned.changed_users.insert(name);
         Ok(true)
     }
 
-    fn modify_user(&mut self, name: &str, details: UserDetails, concerned: &mut Concerned) -> Outcome {
+    fn modify_user(&mut self, name: &str, details: UserDetails, concerned: &mut Concerned) -> CommandOutcome {
         let old = self.find_user(name)?;
         let missing = Refusal::missing("'groups' contains an object with a 'groupname' that does not exist");
-        let roles = details.roles.as_ref().map(|list| self.find_roles(list, Refusal::BAD_ROLES)).transpose()?;
+        let roles =
+            details.roles.as_ref().map(|list| self.find_roles(list, Refusal::MALFORMED_ROLE_LIST)).transpose()?;
         let groups = details.groups.as_ref().map(|list| self.find_groups(list, missing)).transpose()?;
         let mut user = User::clone(&old);
         user.password = details.password.or(user.password);
@@ -234,12 +242,13 @@ impl State {
     /// Replaces `old` with `new` if they differ, and returns whether they did.
     fn replace_user(&mut self, old: &User, mut new: User, concerned: &mut Concerned) -> bool {
         // Ignore references to deleted roles and groups when comparing.
-        let existing = |held: &[Held]| held.iter().filter(|held| self.exists(held.id)).copied().collect::<Vec<_>>();
+        let existing =
+            |held: &[Held]| held.iter().filter(|held| self.group_or_role_exists(held.id)).copied().collect::<Vec<_>>();
         (new.roles, new.groups) = (existing(&new.roles), existing(&new.groups));
         let has_same_rights = have_same_entries(&existing(&old.roles), &new.roles)
             && have_same_entries(&existing(&old.groups), &new.groups);
         if !has_same_rights || !new.has_same_credentials(old) {
-            concerned.users.insert(Arc::clone(&new.name));
+            concerned.changed_users.insert(Arc::clone(&new.name));
         } else if new.texts == old.texts {
             return false;
         }
@@ -252,13 +261,13 @@ impl State {
         change(&mut new) && self.replace_user(user, new, concerned)
     }
 
-    fn create_group(&mut self, name: Arc<str>, details: GroupDetails, concerned: &mut Concerned) -> Outcome {
+    fn create_group(&mut self, name: Arc<str>, details: GroupDetails, concerned: &mut Concerned) -> CommandOutcome {
         if self.groups.contains_key(&name) {
             return Err(Refusal::exists("Group already exists"));
         }
         let malformed = Refusal::invalid("Internal error");
         let roles = details.roles.as_ref().map(|list| self.find_roles(list, malformed)).transpose()?;
-        details.users.iter().try_for_each(|list| self.check_members(list))?;
+        details.users.iter().try_for_each(|list| self.check_members_exist(list))?;
         let texts = Texts { name: details.text_name, description: details.text_description };
         let id = self.allocate_id();
         self.put_group(Group { id, name, texts, roles: roles.unwrap_or_default() });
@@ -268,7 +277,7 @@ impl State {
         Ok(true)
     }
 
-    fn check_members(&self, list: &List) -> Result<(), Refusal> {
+    fn check_members_exist(&self, list: &List) -> Result<(), Refusal> {
         if list.members.iter().any(|(name, _)| !self.users.contains_key(name)) {
             return Err(Refusal::missing("'clients' contains an object with a 'username' that does not exist"));
         }
@@ -278,19 +287,21 @@ impl State {
         Ok(())
     }
 
-    fn modify_group(&mut self, name: &str, details: GroupDetails, concerned: &mut Concerned) -> Outcome {
+    fn modify_group(&mut self, name: &str, details: GroupDetails, concerned: &mut Concerned) -> CommandOutcome {
         let old = self.find_group(name)?;
-        let roles = details.roles.as_ref().map(|list| self.find_roles(list, Refusal::BAD_ROLES)).transpose()?;
-        details.users.iter().try_for_each(|list| self.check_members(list))?;
+        let roles =
+            details.roles.as_ref().map(|list| self.find_roles(list, Refusal::MALFORMED_ROLE_LIST)).transpose()?;
+        details.users.iter().try_for_each(|list| self.check_members_exist(list))?;
         let mut group = Group::clone(&old);
         group.texts.name = details.text_name.or(group.texts.name);
         group.texts.description = details.text_description.or(group.texts.description);
         group.roles = roles.unwrap_or(group.roles);
-        group.roles.retain(|held| self.exists(held.id));
-        let old_roles: Vec<Held> = old.roles.iter().filter(|held| self.exists(held.id)).copied().collect();
+        group.roles.retain(|held| self.group_or_role_exists(held.id));
+        let old_roles: Vec<Held> =
+            old.roles.iter().filter(|held| self.group_or_role_exists(held.id)).copied().collect();
         let mut has_changed = group.texts != old.texts;
         if !have_same_entries(&old_roles, &group.roles) {
-            concerned.changed.insert(group.id);
+            concerned.changed_roles_and_groups.insert(group.id);
             has_changed = true;
         }
         if has_changed {
@@ -309,21 +320,21 @@ impl State {
         let leaving: Vec<Arc<User>> = leaving.filter_map(|name| self.users.get(name).cloned()).collect();
         let mut has_changed = false;
         for user in leaving {
-            has_changed |= self.change_user(&user, concerned, |user| remove_held(&mut user.groups, group));
+            has_changed |= self.change_user(&user, concerned, |user| remove_role_or_group(&mut user.groups, group));
         }
         for (name, priority) in list.members {
             let Some(user) = self.users.get(&name).cloned() else { continue };
             let held = Held { id: group, priority };
             has_changed |= !user.groups.contains(&held)
                 && self.change_user(&user, concerned, |user| {
-                    remove_held(&mut user.groups, group);
-                    add_held(&mut user.groups, group, priority)
+                    remove_role_or_group(&mut user.groups, group);
+                    add_role_or_group(&mut user.groups, group, priority)
                 });
         }
         has_changed
     }
 
-    fn delete_group(&mut self, name: &str, concerned: &mut Concerned) -> Outcome {
+    fn delete_group(&mut self, name: &str, concerned: &mut Concerned) -> CommandOutcome {
         let group = self.find_group(name)?;
         if self.settings.anonymous_group == Some(group.id) {
             return Err(Refusal::invalid("Deleting the anonymous group is forbidden"));
@@ -340,44 +351,44 @@ impl State {
         change: impl FnOnce(&mut Vec<Held>) -> bool,
     ) -> bool {
         let mut new = group.clone();
-        new.roles.retain(|held| self.exists(held.id));
+        new.roles.retain(|held| self.group_or_role_exists(held.id));
         if !change(&mut new.roles) {
             return false;
         }
-        concerned.changed.insert(group.id);
+        concerned.changed_roles_and_groups.insert(group.id);
         self.put_group(new);
         true
     }
 
-    fn create_role(&mut self, name: Arc<str>, details: RoleDetails) -> Outcome {
+    fn create_role(&mut self, name: Arc<str>, details: RoleDetails) -> CommandOutcome {
         if self.roles.contains_key(&name) {
             return Err(Refusal::exists("Role already exists"));
         }
         let texts = Texts { name: details.text_name, description: details.text_description };
         let (id, allows_wildcards) = (self.allocate_id(), details.allows_wildcards.unwrap_or(true));
-        let acls = Role::sorted(details.acls.unwrap_or_default());
+        let acls = Role::sort_and_dedup_acls(details.acls.unwrap_or_default());
         self.put_role(Role { id, name, texts, allows_wildcards, acls });
         Ok(true)
     }
 
-    fn modify_role(&mut self, name: &str, details: RoleDetails, concerned: &mut Concerned) -> Outcome {
+    fn modify_role(&mut self, name: &str, details: RoleDetails, concerned: &mut Concerned) -> CommandOutcome {
         let old = self.roles.get(name).cloned().ok_or(Refusal::missing("Role does not exist"))?;
         let mut role = Role::clone(&old);
         role.texts.name = details.text_name.or(role.texts.name);
         role.texts.description = details.text_description.or(role.texts.description);
         role.allows_wildcards = details.allows_wildcards.unwrap_or(role.allows_wildcards);
-        role.acls = details.acls.map_or(role.acls, Role::sorted);
+        role.acls = details.acls.map_or(role.acls, Role::sort_and_dedup_acls);
         Ok(self.replace_role(&old, role, concerned))
     }
 
     fn mark_groups_with_role_changed(&self, role: Id, concerned: &mut Concerned) {
         let groups = self.groups.values().filter(|group| contains_id(&group.roles, role));
-        concerned.changed.extend(groups.map(|group| group.id));
+        concerned.changed_roles_and_groups.extend(groups.map(|group| group.id));
     }
 
     fn replace_role(&mut self, old: &Role, new: Role, concerned: &mut Concerned) -> bool {
         if (old.allows_wildcards, &old.acls) != (new.allows_wildcards, &new.acls) {
-            if concerned.changed.insert(new.id) {
+            if concerned.changed_roles_and_groups.insert(new.id) {
                 self.mark_groups_with_role_changed(new.id, concerned);
             }
         } else if old.texts == new.texts {
@@ -387,20 +398,20 @@ impl State {
         true
     }
 
-    fn add_acl(&mut self, name: &str, acl: Result<Acl, Refusal>, concerned: &mut Concerned) -> Outcome {
+    fn add_acl(&mut self, name: &str, acl: Result<Acl, Refusal>, concerned: &mut Concerned) -> CommandOutcome {
         let old = self.find_role(name)?;
         let mut role = Role::clone(&old);
-        if !role.add(acl?) {
+        if !role.add_acl(acl?) {
             return Err(Refusal::ACL_EXISTS);
         }
         Ok(self.replace_role(&old, role, concerned))
     }
 
-    fn remove_acl(&mut self, name: &str, acl: Result<AclSpec, Refusal>, concerned: &mut Concerned) -> Outcome {
+    fn remove_acl(&mut self, name: &str, acl: Result<AclSpec, Refusal>, concerned: &mut Concerned) -> CommandOutcome {
         let old = self.find_role(name)?;
         let AclSpec { kind, topic } = acl?;
         let mut role = Role::clone(&old);
-        let at = role.find(kind, &topic).ok_or(Refusal::missing("ACL not found"))?;
+        let at = role.find_acl_index(kind, &topic).ok_or(Refusal::missing("ACL not found"))?;
         role.acls.remove(at);
         Ok(self.replace_role(&old, role, concerned))
     }
@@ -411,7 +422,7 @@ impl State {
     /// When the command would be refused.
     pub fn check_enabling(&self, command: &Command) -> Result<(), Refusal> {
         let admin_role_lacks_control = |user| {
-            self.roles.get(ADMIN_ROLE).is_some_and(|role| !role.allows(user, Act::Send, Endpoint::Users.topic()))
+            self.roles.get(ADMIN_ROLE_NAME).is_some_and(|role| !role.allows(user, Act::Send, Endpoint::Users.topic()))
         };
         match command {
             Command::Switch(true) if self.users.is_empty() => {
@@ -431,11 +442,14 @@ impl State {
         }
     }
 
-    fn initialize(&mut self, user: Arc<str>, password: PasswordHash, concerned: &mut Concerned) -> Outcome {
-        if !self.roles.contains_key(ADMIN_ROLE) {
-            self.create_role(ADMIN_ROLE.into(), RoleDetails { acls: Some(admin_acls()), ..RoleDetails::default() })?;
+    fn initialize(&mut self, user: Arc<str>, password: PasswordHash, concerned: &mut Concerned) -> CommandOutcome {
+        if !self.roles.contains_key(ADMIN_ROLE_NAME) {
+            self.create_role(
+                ADMIN_ROLE_NAME.into(),
+                RoleDetails { acls: Some(admin_acls()), ..RoleDetails::default() },
+            )?;
         }
-        let roles = Some(List::of([ADMIN_ROLE.into()]));
+        let roles = Some(List::of([ADMIN_ROLE_NAME.into()]));
         self.create_user(user, UserDetails { password: Some(password), roles, ..UserDetails::default() }, concerned)?;
         self.set_enabled(true, concerned);
         Ok(true)
@@ -457,7 +471,7 @@ fn contains_id(held: &[Held], id: Id) -> bool {
     held.iter().any(|held| held.id == id)
 }
 
-fn add_held(held: &mut Vec<Held>, id: Id, priority: i32) -> bool {
+fn add_role_or_group(held: &mut Vec<Held>, id: Id, priority: i32) -> bool {
     let is_new = !contains_id(held, id);
     if is_new {
         held.push(Held { id, priority });
@@ -465,7 +479,7 @@ fn add_held(held: &mut Vec<Held>, id: Id, priority: i32) -> bool {
     is_new
 }
 
-fn remove_held(held: &mut Vec<Held>, id: Id) -> bool {
+fn remove_role_or_group(held: &mut Vec<Held>, id: Id) -> bool {
     let before = held.len();
     held.retain(|held| held.id != id);
     held.len() < before

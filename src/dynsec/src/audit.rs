@@ -17,7 +17,8 @@ const MAX_LISTED_MEMBERS: usize = 100;
 /// The sender of a request for changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Asker {
-    /// The user name and client identifier, or the way in which an operator authenticated.
+    /// Identifies the sender: an MQTT client by its user name and client ID, or an operator by its authentication
+    /// method.
     pub who: String,
     /// The sender's address.
     pub address: String,
@@ -50,7 +51,7 @@ pub struct Audit {
 
 impl Audit {
     /// Creates the audit record of a request; `None` if the request does not name its sender.
-    pub(crate) fn of(request: &[Command]) -> Option<Self> {
+    pub(crate) fn from_request(request: &[Command]) -> Option<Self> {
         let [Command::AskedBy(asker), commands @ ..] = request else { return None };
         let commands = match commands.first() {
             Some(Command::Clear) => vec![("import", describe_import(commands))],
@@ -63,7 +64,7 @@ impl Audit {
 impl State {
     /// Whether `asker` may make changes at this position in the log. The node that received the request has checked
     /// this too, but possibly against stale state.
-    pub(crate) fn authorizes(&self, asker: &Asker) -> bool {
+    pub(crate) fn may_make_changes(&self, asker: &Asker) -> bool {
         let Some(AskingClient { user, client_id, login }) = &asker.client else { return true };
         let rights = self.rights(user.as_deref(), client_id, asker.at);
         user.as_ref().and_then(|user| self.login(user)) == *login

@@ -11,7 +11,7 @@ use std::sync::Arc;
 /// A list of user, group or role names, each with a priority.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct List {
-    /// The names.
+    /// The names, each with its priority.
     pub members: Vec<(Arc<str>, i32)>,
     /// Whether an invalid entry followed these names. As in mosquitto, the names are looked up before that error is
     /// reported.
@@ -28,7 +28,7 @@ impl List {
 /// The attributes that a command sets on a user. `None` leaves an attribute unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserDetails {
-    /// The password.
+    /// The hash of the user's new password.
     pub password: Option<PasswordHash>,
     /// The only client identifier that the user may use; `Some(None)` removes the binding.
     pub client_id: Option<Option<Arc<str>>>,
@@ -197,12 +197,12 @@ impl Command {
     /// The approximate size of the command in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
-        const BASE_BYTES: usize = 256;
+        const COMMAND_OVERHEAD_BYTES: usize = 256;
         let list = |list: &Option<List>| list.as_ref().map_or(0, |list| list.members.len() * 48);
-        BASE_BYTES
+        COMMAND_OVERHEAD_BYTES
             + match self {
                 Self::CreateUser(_, details) | Self::ModifyUser(_, details) | Self::PutUser(_, details) => {
-                    BASE_BYTES + list(&details.roles) + list(&details.groups)
+                    COMMAND_OVERHEAD_BYTES + list(&details.roles) + list(&details.groups)
                 }
                 Self::CreateGroup(_, details) | Self::ModifyGroup(_, details) | Self::PutGroup(_, details) => {
                     list(&details.roles) + list(&details.users)
@@ -217,7 +217,7 @@ impl Command {
 }
 
 /// The default access after a [`Command::SetDefaults`] with this `change`.
-pub(crate) fn changed_defaults(mut defaults: DefaultAccess, change: [Option<bool>; 4]) -> DefaultAccess {
+pub(crate) fn apply_default_access_change(mut defaults: DefaultAccess, change: [Option<bool>; 4]) -> DefaultAccess {
     for ((_, value), new) in defaults.named_flags().into_iter().zip(change) {
         *value = new.unwrap_or(*value);
     }
@@ -248,10 +248,10 @@ pub struct Refusal {
 impl Refusal {
     /// The sender is not authorized.
     pub const NOT_AUTHORIZED: Self = Self::invalid("Not authorized");
-    pub(crate) const NO_USER: Self = Self::missing("Client not found");
-    pub(crate) const NO_GROUP: Self = Self::missing("Group not found");
-    pub(crate) const NO_ROLE: Self = Self::missing("Role not found");
-    pub(crate) const BAD_ROLES: Self = Self::invalid("'roles' not an array or missing/invalid rolename");
+    pub(crate) const USER_NOT_FOUND: Self = Self::missing("Client not found");
+    pub(crate) const GROUP_NOT_FOUND: Self = Self::missing("Group not found");
+    pub(crate) const ROLE_NOT_FOUND: Self = Self::missing("Role not found");
+    pub(crate) const MALFORMED_ROLE_LIST: Self = Self::invalid("'roles' not an array or missing/invalid rolename");
     pub(crate) const ACL_EXISTS: Self = Self::exists("ACL with this topic already exists");
 
     /// A refusal because an object does not exist.

@@ -27,20 +27,20 @@ pub struct Applied {
 }
 
 /// The queries of a request, in order, each with the number of commands before it.
-pub(crate) type Queries = Vec<(usize, Query)>;
+pub(crate) type PositionedQueries = Vec<(usize, Query)>;
 
 /// A shared handle to the users, groups and roles. Only the log's state machine changes them.
 #[derive(Clone, Default)]
-pub struct Directory(Arc<Shared>);
+pub struct Directory(Arc<DirectoryInner>);
 
 #[derive(Default)]
-struct Shared {
+struct DirectoryInner {
     /// A copy of `state.settings.is_on`, so that a broker without dynamic security never takes the lock.
-    is_on: AtomicBool,
+    is_enabled: AtomicBool,
     has_been_on: AtomicBool,
     state: RwLock<State>,
     /// The queries of this node's requests that are proposed but not yet applied, by request ID.
-    pending_queries: Mutex<HashMap<u64, Queries>>,
+    pending_queries: Mutex<HashMap<u64, PositionedQueries>>,
 }
 
 impl fmt::Debug for Directory {
@@ -54,7 +54,7 @@ impl Directory {
     #[inline]
     #[must_use]
     pub fn is_on(&self) -> bool {
-        self.0.is_on.load(Ordering::Acquire)
+        self.0.is_enabled.load(Ordering::Acquire)
     }
 
     /// Whether dynamic security has ever been enabled.
@@ -66,7 +66,7 @@ impl Directory {
 
     /// Locks the state for reading. Hold the guard briefly, because log entries cannot be applied meanwhile.
     pub fn read(&self) -> RwLockReadGuard<'_, State> {
-        // Ignore poisoning: a reader cannot leave the state inconsistent.
+        // Ignore lock poisoning, because a reader cannot leave the state inconsistent.
         self.0.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -74,14 +74,15 @@ impl Directory {
         let mut state: RwLockWriteGuard<'_, State> = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut state);
         self.0.has_been_on.store(state.settings().has_been_on, Ordering::Release);
-        self.0.is_on.store(state.settings().is_on, Ordering::Release);
+        self.0.is_enabled.store(state.settings().is_on, Ordering::Release);
         result
     }
 
     /// Applies the commands of a request in order. Each succeeds or fails independently.
     pub fn apply(&self, request: u64, commands: Vec<Command>) -> Applied {
-        let (audit, queries) = (Audit::of(&commands), self.lock_pending_queries().remove(&request).unwrap_or_default());
-        let (outcomes, concerned, told) = self.modify_state(|state| state.apply(commands, &queries));
+        let (audit, queries) =
+            (Audit::from_request(&commands), self.lock_pending_queries().remove(&request).unwrap_or_default());
+        let (outcomes, concerned, told) = self.modify_state(|state| state.apply_commands(commands, &queries));
         Applied { request, outcomes, concerned, audit, told }
     }
 
@@ -98,11 +99,11 @@ impl Directory {
     /// Answers the queries of a request from the current state.
     pub fn ask<'q>(&self, queries: impl Iterator<Item = &'q Query>) -> Vec<Result<Told, Refusal>> {
         let mut answers = Answers::default();
-        queries.for_each(|query| answers.add(&self.read(), query));
+        queries.for_each(|query| answers.answer_query(&self.read(), query));
         answers.results
     }
 
-    fn lock_pending_queries(&self) -> MutexGuard<'_, HashMap<u64, Queries>> {
+    fn lock_pending_queries(&self) -> MutexGuard<'_, HashMap<u64, PositionedQueries>> {
         self.0.pending_queries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -121,7 +122,7 @@ impl Directory {
     /// Loads a row from the database. Returns false if it conflicts with the rows loaded before.
     #[must_use]
     pub fn restore(&self, id: Id, row: Row) -> bool {
-        self.modify_state(|state| state.restore(id, row))
+        self.modify_state(|state| state.restore_row(id, row))
     }
 
     /// Swaps the state with that of `other`, which must not be in use. All clones of this handle then see the new

@@ -3,7 +3,7 @@
 use crate::access::{Act, covers};
 use crate::command::{Command, Refusal, RefusalKind, UserDetails};
 use crate::model::{Acl, AclKind, Held, Role, User};
-use crate::shadowing::{describe_overridden_acl, overlaps};
+use crate::shadowing::{describe_overridden_acl, filters_overlap};
 use crate::state::State;
 use crate::unrestricted::LoginMethod;
 use nightjar_base::Wall;
@@ -46,7 +46,7 @@ impl State {
     pub fn fallback_of(&self, command: &Command) -> Option<String> {
         let Command::RemoveAcl(name, Ok(spec)) = command else { return None };
         let role = self.roles.get(name)?;
-        let removed = &role.acls[role.find(spec.kind, &spec.topic)?];
+        let removed = &role.acls[role.find_acl_index(spec.kind, &spec.topic)?];
         let verb = if removed.allow { "allows" } else { "denies" };
         match role.acls.iter().find(|other| *other != removed && other.covers(removed)) {
             Some(other) => {
@@ -64,12 +64,13 @@ impl State {
         match command {
             Command::AddAcl(name, Ok(acl)) if *refusal == Refusal::ACL_EXISTS => {
                 let role = self.roles.get(name)?;
-                let existing = &role.acls[role.find(acl.kind, &acl.topic)?];
+                let existing = &role.acls[role.find_acl_index(acl.kind, &acl.topic)?];
                 let fix = if existing == acl { "" } else { "; remove that ACL first (`role forget`)" };
                 Some(format!("role {name} already has `{existing}`{fix}"))
             }
             Command::RemoveAcl(name, Ok(spec)) if refusal.kind == RefusalKind::Missing => {
-                let is_similar = |acl: &&Acl| acl.kind.act() == spec.kind.act() && overlaps(&acl.topic, &spec.topic);
+                let is_similar =
+                    |acl: &&Acl| acl.kind.act() == spec.kind.act() && filters_overlap(&acl.topic, &spec.topic);
                 let similar = self.roles.get(name)?.acls.iter().find(is_similar)?;
                 Some(format!("type and topic must match exactly; role {name} has `{similar}`"))
             }
@@ -143,7 +144,8 @@ impl State {
     /// Names a group through which the user has the role.
     fn describe_inheritance(&self, user: &User, role: &Role) -> Option<String> {
         let is_role = |held: &Held| held.id == role.id;
-        let (group, _) = self.groups_of(&user.groups).into_iter().find(|(group, _)| group.roles.iter().any(is_role))?;
+        let (group, _) =
+            self.resolve_groups(&user.groups).into_iter().find(|(group, _)| group.roles.iter().any(is_role))?;
         Some(format!("user {} has role {} through group {}", user.name, role.name, group.name))
     }
 
@@ -153,7 +155,7 @@ impl State {
         let allowing = |act| {
             role.acls
                 .iter()
-                .filter(move |other| other.allow && other.kind.act() == act && overlaps(&other.topic, topic))
+                .filter(move |other| other.allow && other.kind.act() == act && filters_overlap(&other.topic, topic))
         };
         let is_allowed = |act| defaults.allows(act) || allowing(act).next().is_some();
         match (acl.kind.act(), acl.allow) {
@@ -215,12 +217,12 @@ impl Acl {
     #[doc(hidden)]
     #[must_use]
     pub fn typo(&self) -> Option<String> {
-        const QUOTES: [char; 7] = ['\'', '"', '`', '‘', '’', '“', '”'];
+        const QUOTE_CHARACTERS: [char; 7] = ['\'', '"', '`', '‘', '’', '“', '”'];
         let topic = &*self.topic;
         let has_placeholder = |text: &str| text.contains("%u") || text.contains("%c");
         let why = if topic.contains('*') {
             "`*` is not a wildcard and matches only itself; use + for one level or # for all remaining levels"
-        } else if topic.starts_with(QUOTES) || topic.ends_with(QUOTES) {
+        } else if topic.starts_with(QUOTE_CHARACTERS) || topic.ends_with(QUOTE_CHARACTERS) {
             "the quotes are part of the filter"
         } else if topic.trim() != topic {
             "the surrounding whitespace is part of the filter"

@@ -2,12 +2,12 @@
 
 use crate::answer::{Reply, Response};
 use crate::command::Refusal;
-use crate::request::{UNKNOWN_COMMAND, read_commands};
+use crate::request::{UNKNOWN_COMMAND_TEXT, read_commands};
 use serde::Serialize;
 use serde_json::json;
 
 /// This topic and all topics below it are reserved.
-const CONTROL_PREFIX: &str = "$CONTROL";
+const CONTROL_TOPIC_PREFIX: &str = "$CONTROL";
 
 /// The target of a control request. The response is published on the request topic followed by `/response`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ impl Endpoint {
         [Self::Users, Self::Broker].into_iter().find(|endpoint| endpoint.topic() == topic)
     }
 
-    fn topics(self) -> (&'static str, &'static str) {
+    fn request_and_response_topics(self) -> (&'static str, &'static str) {
         match self {
             Self::Users => ("$CONTROL/dynamic-security/v1", "$CONTROL/dynamic-security/v1/response"),
             Self::Broker => ("$CONTROL/broker/v1", "$CONTROL/broker/v1/response"),
@@ -35,20 +35,20 @@ impl Endpoint {
     /// The topic of requests.
     #[must_use]
     pub fn topic(self) -> &'static str {
-        self.topics().0
+        self.request_and_response_topics().0
     }
 
     /// The topic of responses.
     #[must_use]
     pub fn response_topic(self) -> &'static str {
-        self.topics().1
+        self.request_and_response_topics().1
     }
 }
 
 /// Whether a topic or filter is under `$CONTROL`, where only an explicit ACL grants access.
 #[must_use]
 pub fn is_control_topic(topic: &str) -> bool {
-    topic.strip_prefix(CONTROL_PREFIX).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    topic.strip_prefix(CONTROL_TOPIC_PREFIX).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// A listener, serialized with mosquitto's field names.
@@ -78,9 +78,9 @@ pub fn answer_about_broker(payload: &[u8], listeners: &[OpenListener]) -> Respon
             Ok(("listPlugins", json!({"plugins": [users]})))
         }
         "listlisteners" => Ok(("listListeners", json!({"listeners": listeners}))),
-        _ => Err(Refusal::invalid(UNKNOWN_COMMAND)),
+        _ => Err(Refusal::invalid(UNKNOWN_COMMAND_TEXT)),
     });
-    Response { responses: asked.iter().map(Reply::about_broker).collect() }
+    Response { responses: asked.iter().map(Reply::for_broker_query).collect() }
 }
 
 #[cfg(test)]

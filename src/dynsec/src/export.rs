@@ -3,7 +3,7 @@
 
 use crate::import::{FileNotes, covers_reserved_in_v20, has_placeholder};
 use crate::model::{Acl, Group, NO_PRIORITY, PasswordHash, Role, User};
-use crate::state::{Names, State};
+use crate::state::{NamesById, State};
 use crate::view::{GroupView, Member, RoleView, sorted_members};
 use nightjar_base::Wall;
 use nightjar_mqtt::topic::levels;
@@ -48,8 +48,8 @@ pub struct File {
 /// The users of a file. Each is converted to an entry only during serialization, to save memory.
 #[derive(Debug)]
 struct Users {
-    all: Vec<Arc<User>>,
-    names: Arc<Names>,
+    users: Vec<Arc<User>>,
+    group_and_role_names: Arc<NamesById>,
     edition: Edition,
     now: Wall,
 }
@@ -106,7 +106,7 @@ enum FilePassword<'u> {
 impl<'u> FilePassword<'u> {
     /// The user's password in the format of `edition`; `None` if there is none, or if that version cannot read its
     /// hash.
-    fn of(user: &'u User, edition: Edition) -> Option<Self> {
+    fn from_user(user: &'u User, edition: Edition) -> Option<Self> {
         let PasswordHash(hash) = user.password.as_ref()?;
         match (edition, &hash.split('$').collect::<Vec<_>>()[..]) {
             (Edition::V21, _) => Some(Self::New { encoded_password: hash }),
@@ -120,7 +120,7 @@ impl<'u> FilePassword<'u> {
 
 impl Serialize for Users {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.all.iter().map(|user| {
+        serializer.collect_seq(self.users.iter().map(|user| {
             let has_ended = user.expires.is_some_and(|end| end <= self.now);
             Entry {
                 username: &user.name,
@@ -130,8 +130,8 @@ impl Serialize for Users {
                 disabled: user.disabled || has_ended,
                 disabled_by_end: has_ended && !user.disabled,
                 expires: user.expires.map(Wall::to_date_time),
-                roles: sorted_members("rolename", &user.roles, &self.names),
-                password: FilePassword::of(user, self.edition),
+                roles: sorted_members("rolename", &user.roles, &self.group_and_role_names),
+                password: FilePassword::from_user(user, self.edition),
             }
         }))
     }
@@ -141,7 +141,7 @@ impl Users {
     /// Adds one note for each difference in mosquitto's behaviour, listing the affected users.
     fn note_differences(&self, notes: &mut FileNotes) {
         let mut note = |what: &str, concerns: &dyn Fn(&User) -> bool| {
-            let users = self.all.iter().filter(|user| concerns(user));
+            let users = self.users.iter().filter(|user| concerns(user));
             let names = users.fold(String::new(), |names, user| names + &format!(" {:?}", user.name));
             if !names.is_empty() {
                 notes.add(format!("{what}:{names}"));
@@ -158,7 +158,7 @@ impl Users {
             }
             Edition::V20 => {
                 note("these users need a new password, since mosquitto 2.0 cannot read their hashes", &|user| {
-                    user.password.is_some() && FilePassword::of(user, Edition::V20).is_none()
+                    user.password.is_some() && FilePassword::from_user(user, Edition::V20).is_none()
                 })
             }
         }
@@ -170,7 +170,12 @@ impl State {
     #[must_use]
     pub fn to_file(&self, edition: Edition, now: Wall) -> (File, FileNotes) {
         let mut notes = FileNotes::default();
-        let clients = Users { all: self.users().cloned().collect(), names: Arc::clone(&self.names), edition, now };
+        let clients = Users {
+            users: self.users().cloned().collect(),
+            group_and_role_names: Arc::clone(&self.group_and_role_names),
+            edition,
+            now,
+        };
         clients.note_differences(&mut notes);
         let role = |role: &Arc<Role>| match edition {
             Edition::V20 => role_for_v20(role, &mut notes),
@@ -217,7 +222,7 @@ fn role_for_v20(role: &Role, notes: &mut FileNotes) -> RoleView {
         }
         acls.push(acl);
     }
-    let mut view = RoleView::of(&Role { acls: Role::sorted(acls), ..role.clone() });
+    let mut view = RoleView::of(&Role { acls: Role::sort_and_dedup_acls(acls), ..role.clone() });
     view.allowwildcardsubs = None;
     view
 }

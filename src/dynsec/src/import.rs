@@ -8,17 +8,17 @@
 use crate::command::{Command, GroupDetails, List, RoleDetails, UserDetails};
 use crate::json::{Fields, validate_name};
 use crate::model::{Acl, AclKind, DefaultAccess, PasswordHash, Role};
-use crate::schema::{FILE, Object, truncate_for_message};
+use crate::schema::{FILE_SCHEMA, Object, truncate_for_message};
 use nightjar_base::Wall;
 use nightjar_mqtt::topic::{levels, validate_filter};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The reserved topics that a leading wildcard also covers in mosquitto 2.0.
-const RESERVED_FILTERS: [&str; 3] = ["$SYS/#", "$CONTROL/#", "$share/#"];
+const RESERVED_TOPIC_FILTERS: [&str; 3] = ["$SYS/#", "$CONTROL/#", "$share/#"];
 
 /// The maximum number of notes that are kept about a file, to bound memory. Further notes are only counted.
-const MAX_NOTES: usize = 10_000;
+const MAX_NOTES_PER_FILE: usize = 10_000;
 
 /// Notes about an imported or exported file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,28 +39,28 @@ impl FileNotes {
 /// When the text is not such a file, or has wrongly typed fields (one line each). Other entries that mosquitto would ignore
 /// are skipped with a note.
 pub fn read_file(text: &str) -> Result<(Vec<Command>, FileNotes), String> {
-    let file = &Object::parse(text, FILE).map_err(|error| match error.is_data() {
+    let file = &Object::parse(text, FILE_SCHEMA).map_err(|error| match error.is_data() {
         true => "expected an object with clients, groups and roles".to_owned(),
         false => format!("expected JSON: {error}"),
     })?;
-    file.check_file()?;
-    if !["clients", "groups", "roles"].iter().any(|list| file.has(list)) {
+    file.check_file_field_types()?;
+    if !["clients", "groups", "roles"].iter().any(|list| file.has_field(list)) {
         return Err("expected clients, groups and roles, found none of them".to_owned());
     }
-    let mut reader = Reader::new(file);
+    let mut reader = SecurityFileReader::new(file);
     let mut commands = vec![Command::Clear];
     reader.read_roles(file, &mut commands);
     reader.read_groups(file, &mut commands);
     reader.read_users(file, &mut commands);
-    if reader.users.is_empty() {
+    if reader.imported_user_names.is_empty() {
         return Err("the file has no users, so no administrator would remain".to_owned());
     }
     let mut anonymous = file.fields().text("anonymousGroup").filter(|name| !name.is_empty());
-    if let Some(name) = anonymous.take_if(|name| !reader.groups.contains(*name)) {
-        reader.note(format!("anonymousGroup is ignored: group {:?} does not exist", truncate_for_message(name)));
+    if let Some(name) = anonymous.take_if(|name| !reader.imported_group_names.contains(*name)) {
+        reader.add_note(format!("anonymousGroup is ignored: group {:?} does not exist", truncate_for_message(name)));
     }
     commands.push(Command::SetAnonymousGroup(anonymous.map(Arc::from)));
-    let defaults = file.object("defaultACLAccess");
+    let defaults = file.nested_object("defaultACLAccess");
     let defaults = defaults.as_ref().map(Object::fields);
     let allowed = |name| Some(defaults.and_then(|fields| fields.flag(name)).unwrap_or(false));
     commands.push(Command::SetDefaults(DefaultAccess::default().named_flags().map(|(name, _)| allowed(name))));
@@ -72,16 +72,16 @@ pub fn read_file(text: &str) -> Result<(Vec<Command>, FileNotes), String> {
 }
 
 #[derive(Default)]
-struct Reader {
+struct SecurityFileReader {
     /// Whether mosquitto 2.0 wrote the file.
-    is_v20: bool,
+    is_from_mosquitto_20: bool,
     /// The names of all users in the file, collected in advance.
     listed_users: BTreeSet<Arc<str>>,
     notes: FileNotes,
     omitted_note_count: usize,
-    roles: BTreeSet<Arc<str>>,
-    groups: BTreeSet<Arc<str>>,
-    users: BTreeSet<Arc<str>>,
+    imported_role_names: BTreeSet<Arc<str>>,
+    imported_group_names: BTreeSet<Arc<str>>,
+    imported_user_names: BTreeSet<Arc<str>>,
     /// The groups of each user, with their priorities.
     memberships: BTreeMap<Arc<str>, Vec<(Arc<str>, i32)>>,
 }
@@ -100,7 +100,7 @@ pub(crate) fn has_placeholder(acl: &Acl) -> bool {
     !acl.kind.is_literal() && levels(&acl.topic).any(|level| matches!(level, "%c" | "%u"))
 }
 
-impl Reader {
+impl SecurityFileReader {
     fn new(file: &Object<'_>) -> Self {
         let (mut reader, mut has_old, mut has_new) = (Self::default(), false, false);
         file.for_each_in("clients", |user| {
@@ -109,11 +109,11 @@ impl Reader {
             has_new |= fields.get("encoded_password").is_some();
             reader.listed_users.extend(read_text_field(fields, "username"));
         });
-        Self { is_v20: has_old && !has_new, ..reader }
+        Self { is_from_mosquitto_20: has_old && !has_new, ..reader }
     }
 
-    fn note(&mut self, note: String) {
-        if self.notes.notes.len() < MAX_NOTES { self.notes.add(note) } else { self.omitted_note_count += 1 }
+    fn add_note(&mut self, note: String) {
+        if self.notes.notes.len() < MAX_NOTES_PER_FILE { self.notes.add(note) } else { self.omitted_note_count += 1 }
     }
 
     /// Calls `read` for each entry of a list that has a valid, unique name in `field`. Returns the names.
@@ -127,26 +127,25 @@ impl Reader {
         file.for_each_in(list, |entry| {
             number += 1;
             match entry.fields().text(field).and_then(validate_name).filter(|name| !name.is_empty()) {
-                None => self.note(format!("{list}: entry {number} is skipped: it has no valid {field}")),
+                None => self.add_note(format!("{list}: entry {number} is skipped: it has no valid {field}")),
                 Some(name) if seen.insert(Arc::clone(&name)) => {
                     if let Some(unknown) = entry.first_unknown_field.as_deref().map(truncate_for_message) {
-                        self.note(format!(
+                        self.add_note(format!(
                             "{list}: {:?}: the unknown field {unknown:?} is ignored",
                             truncate_for_message(&name)
                         ));
                     }
                     read(self, name, entry);
                 }
-                Some(name) => {
-                    self.note(format!("{list}: {name:?} is listed more than once: only the first entry is imported"))
-                }
+                Some(name) => self
+                    .add_note(format!("{list}: {name:?} is listed more than once: only the first entry is imported")),
             }
         });
         seen
     }
 
     fn read_roles(&mut self, file: &Object<'_>, commands: &mut Vec<Command>) {
-        self.roles = self.read_named_entries(file, ("roles", "rolename"), |reader, name, entry| {
+        self.imported_role_names = self.read_named_entries(file, ("roles", "rolename"), |reader, name, entry| {
             let fields = entry.fields();
             let mut acls = Vec::new();
             entry.for_each_in("acls", |acl| acls.extend(reader.read_acl(truncate_for_message(&name), acl)));
@@ -154,7 +153,7 @@ impl Reader {
                 text_name: read_text_field(fields, "textname"),
                 text_description: read_text_field(fields, "textdescription"),
                 allows_wildcards: fields.flag("allowwildcardsubs"),
-                acls: Some(if reader.is_v20 { reader.convert_v20_acls(&name, acls) } else { acls }),
+                acls: Some(if reader.is_from_mosquitto_20 { reader.convert_v20_acls(&name, acls) } else { acls }),
             };
             commands.push(Command::CreateRole(name, Box::new(details)));
         });
@@ -168,36 +167,41 @@ impl Reader {
         };
         let acl = read(value.fields());
         if acl.is_none() {
-            self.note(format!("role {role:?}: the ACL {value} is skipped: its acltype or topic is missing or invalid"));
+            self.add_note(format!(
+                "role {role:?}: the ACL {value} is skipped: its acltype or topic is missing or invalid"
+            ));
         }
         acl
     }
 
-    /// Converts a role's ACLs from mosquitto 2.0, which matches filters differently, so that everything that was denied
-    /// stays denied.
+    /// Converts a role's ACLs from mosquitto 2.0, which matches filters differently. The conversion ensures that
+    /// everything that was denied stays denied.
     fn convert_v20_acls(&mut self, role: &str, old: Vec<Acl>) -> Vec<Acl> {
         if let Some(acl) = old.iter().find(|acl| has_placeholder(acl)) {
-            self.note(format!(
+            self.add_note(format!(
                 "role {role:?}: {acl}: Nightjar replaces %c with the client ID and %u with the user name; \
                  mosquitto 2.0 matched them literally"
             ));
         }
         if let Some(acl) = old.iter().find(|acl| covers_reserved_in_v20(acl) && acl.allow) {
-            self.note(format!(
+            self.add_note(format!(
                 "role {role:?}: {acl} also matched $SYS, $CONTROL and $share in mosquitto 2.0; in Nightjar, add \
                  separate ACLs to allow those topics"
             ));
         }
         let mut acls = Vec::with_capacity(old.len());
-        for acl in Role::sorted(old) {
+        for acl in Role::sort_and_dedup_acls(old) {
             acls.push(acl.clone());
             if covers_reserved_in_v20(&acl) && !acl.allow {
-                self.note(format!(
+                self.add_note(format!(
                     "role {role:?}: {acl} also matched reserved topics in mosquitto 2.0, so deny ACLs are added for {}",
-                    RESERVED_FILTERS.join(", ")
+                    RESERVED_TOPIC_FILTERS.join(", ")
                 ));
                 acls.extend(
-                    ["#"].into_iter().chain(RESERVED_FILTERS).map(|topic| Acl { topic: topic.into(), ..acl.clone() }),
+                    ["#"]
+                        .into_iter()
+                        .chain(RESERVED_TOPIC_FILTERS)
+                        .map(|topic| Acl { topic: topic.into(), ..acl.clone() }),
                 );
             }
         }
@@ -219,20 +223,20 @@ impl Reader {
                 entry.fields().text(field).and_then(validate_name).map(|name| (name, entry.fields().priority()));
             match named {
                 Some((name, priority)) if is_known(self, &name) => known.push((name, priority)),
-                _ => self.note(format!("{context}: {list}: {entry} is skipped: the file does not define it")),
+                _ => self.add_note(format!("{context}: {list}: {entry} is skipped: the file does not define it")),
             }
         });
         known
     }
 
     fn read_groups(&mut self, file: &Object<'_>, commands: &mut Vec<Command>) {
-        self.groups = self.read_named_entries(file, ("groups", "groupname"), |reader, name, entry| {
+        self.imported_group_names = self.read_named_entries(file, ("groups", "groupname"), |reader, name, entry| {
             let fields = entry.fields();
             let context = format!("group {:?}", truncate_for_message(&name));
             let roles = reader.read_references(
                 entry,
                 ("roles", "rolename"),
-                |reader, role| reader.roles.contains(role),
+                |reader, role| reader.imported_role_names.contains(role),
                 &context,
             );
             let users = reader.read_references(
@@ -255,21 +259,21 @@ impl Reader {
     }
 
     fn read_users(&mut self, file: &Object<'_>, commands: &mut Vec<Command>) {
-        self.users = self.read_named_entries(file, ("clients", "username"), |reader, name, entry| {
+        self.imported_user_names = self.read_named_entries(file, ("clients", "username"), |reader, name, entry| {
             let fields = entry.fields();
             let context = format!("user {:?}", truncate_for_message(&name));
             let roles = reader.read_references(
                 entry,
                 ("roles", "rolename"),
-                |reader, role| reader.roles.contains(role),
+                |reader, role| reader.imported_role_names.contains(role),
                 &context,
             );
             reader.note_unlisted_groups(&name, entry, &context);
             let password = read_password_hash(fields);
             if password.is_none() {
-                reader.note(format!("{context} has no password and cannot log in until one is set"));
+                reader.add_note(format!("{context} has no password and cannot log in until one is set"));
             }
-            let (disabled, expires) = reader.read_expiry(fields, &context);
+            let (disabled, expires) = reader.read_disabled_and_expiry(fields, &context);
             let details = UserDetails {
                 password,
                 client_id: Some(read_text_field(fields, "clientid").filter(|id| !id.is_empty())),
@@ -291,19 +295,19 @@ impl Reader {
             self.memberships.get(name).into_iter().flatten().map(|(group, _)| Arc::clone(group)).collect();
         user.for_each_in("groups", |group| {
             if group.fields().text("groupname").is_none_or(|group| !joined.contains(group)) {
-                self.note(format!("{context}: groups: {group} is ignored: list the user in the group's clients"));
+                self.add_note(format!("{context}: groups: {group} is ignored: list the user in the group's clients"));
             }
         });
     }
 
     /// Reads whether a user is disabled, and its expiry time.
-    fn read_expiry(&mut self, fields: Fields<'_>, context: &str) -> (bool, Option<Wall>) {
+    fn read_disabled_and_expiry(&mut self, fields: Fields<'_>, context: &str) -> (bool, Option<Wall>) {
         let is_set = |field| fields.flag(field) == Some(true);
-        match crate::request::read_expires(fields) {
+        match crate::request::read_expiry_time(fields) {
             Ok(Some(Some(end))) => (is_set("disabled") && !is_set("disabled_by_end"), Some(end)),
             Ok(_) => (is_set("disabled"), None),
             Err(refusal) => {
-                self.note(format!("{context} is disabled: {refusal}"));
+                self.add_note(format!("{context} is disabled: {refusal}"));
                 (true, None)
             }
         }

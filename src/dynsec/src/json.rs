@@ -12,7 +12,7 @@ const MAX_STRING_BYTES: usize = 65_535;
 pub(crate) struct Fields<'j>(pub(crate) &'j Map<String, Value>);
 
 impl<'j> Fields<'j> {
-    pub(crate) fn of(value: &'j Value) -> Option<Self> {
+    pub(crate) fn from_value(value: &'j Value) -> Option<Self> {
         value.as_object().map(Self)
     }
 

@@ -107,8 +107,8 @@ pub struct Role {
 
 impl Role {
     /// Inserts an ACL in evaluation order. Returns false if the role already has one of the same kind and topic.
-    pub(crate) fn add(&mut self, acl: Acl) -> bool {
-        if self.find(acl.kind, &acl.topic).is_some() {
+    pub(crate) fn add_acl(&mut self, acl: Acl) -> bool {
+        if self.find_acl_index(acl.kind, &acl.topic).is_some() {
             return false;
         }
         let at = self.acls.partition_point(|other| other.evaluation_order_key() <= acl.evaluation_order_key());
@@ -117,14 +117,14 @@ impl Role {
     }
 
     /// Sorts ACLs into evaluation order, keeping only the first of each kind and topic.
-    pub(crate) fn sorted(mut acls: Vec<Acl>) -> Vec<Acl> {
+    pub(crate) fn sort_and_dedup_acls(mut acls: Vec<Acl>) -> Vec<Acl> {
         let mut seen = HashSet::with_capacity(acls.len());
         acls.retain(|acl| seen.insert((acl.kind, Arc::clone(&acl.topic))));
         acls.sort_by_key(Acl::evaluation_order_key);
         acls
     }
 
-    pub(crate) fn find(&self, kind: AclKind, topic: &str) -> Option<usize> {
+    pub(crate) fn find_acl_index(&self, kind: AclKind, topic: &str) -> Option<usize> {
         self.acls.iter().position(|acl| acl.kind == kind && *acl.topic == *topic)
     }
 }

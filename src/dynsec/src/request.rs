@@ -4,7 +4,7 @@ use crate::answer::Query;
 use crate::command::{AclSpec, Command, GroupDetails, List, Refusal, RoleDetails, UserDetails};
 use crate::json::{Fields, validate_name};
 use crate::model::{Acl, AclKind, DefaultAccess, PasswordHash};
-use crate::schema::check_command;
+use crate::schema::check_command_field_types;
 use nightjar_base::Wall;
 use nightjar_base::internal::JsonSize;
 use nightjar_mqtt::topic;
@@ -14,7 +14,7 @@ use std::fmt;
 use std::sync::Arc;
 
 /// The error text for an unknown command. Also used as the command name when replying to input that names no command.
-pub(crate) const UNKNOWN_COMMAND: &str = "Unknown command";
+pub(crate) const UNKNOWN_COMMAND_TEXT: &str = "Unknown command";
 
 /// A plain-text password from a request.
 #[derive(Clone, PartialEq, Eq)]
@@ -73,7 +73,7 @@ pub fn read_typed_request(payload: &[u8]) -> Vec<Asked> {
     read_commands(payload, |command, fields| {
         let task = read_task(command, fields)?;
         if matches!(task, Task::Change(_)) {
-            check_command(fields).map_err(Refusal::invalid_because)?;
+            check_command_field_types(fields).map_err(Refusal::invalid_because)?;
         }
         Ok(task)
     })
@@ -85,15 +85,15 @@ const MAX_PARSED_BYTES: u64 = 140 << 20;
 /// Parses a request. `read` receives each command's name in lower case, and its fields.
 pub(crate) fn read_commands<T>(payload: &[u8], read: impl Fn(&str, Fields<'_>) -> Result<T, Refusal>) -> Vec<Asked<T>> {
     if JsonSize::of(payload).memory() > MAX_PARSED_BYTES {
-        return vec![Asked::refused(UNKNOWN_COMMAND, "Request has too many JSON values: split it")];
+        return vec![Asked::refused(UNKNOWN_COMMAND_TEXT, "Request has too many JSON values: split it")];
     }
-    // Input after the first JSON value is ignored.
+    // Parse only the first JSON value of the payload, and ignore any input after it.
     let mut values = serde_json::Deserializer::from_slice(payload).into_iter::<Value>();
     let Some(Ok(request)) = values.next() else {
-        return vec![Asked::refused(UNKNOWN_COMMAND, "Payload not valid JSON")];
+        return vec![Asked::refused(UNKNOWN_COMMAND_TEXT, "Payload not valid JSON")];
     };
-    let Some(commands) = Fields::of(&request).and_then(|fields| fields.list("commands")) else {
-        return vec![Asked::refused(UNKNOWN_COMMAND, "Invalid/missing commands")];
+    let Some(commands) = Fields::from_value(&request).and_then(|fields| fields.list("commands")) else {
+        return vec![Asked::refused(UNKNOWN_COMMAND_TEXT, "Invalid/missing commands")];
     };
     let mut all = Vec::with_capacity(commands.len());
     for command in commands {
@@ -113,8 +113,8 @@ fn read_command<T>(
     read: impl Fn(&str, Fields<'_>) -> Result<T, Refusal>,
 ) -> Result<Asked<T>, Box<Asked<T>>> {
     let refused = |name, why| Box::new(Asked::refused(name, why));
-    let fields = Fields::of(command).ok_or_else(|| refused(UNKNOWN_COMMAND, "Command not an object"))?;
-    let name = fields.text("command").ok_or_else(|| refused(UNKNOWN_COMMAND, "Missing command"))?;
+    let fields = Fields::from_value(command).ok_or_else(|| refused(UNKNOWN_COMMAND_TEXT, "Command not an object"))?;
+    let name = fields.text("command").ok_or_else(|| refused(UNKNOWN_COMMAND_TEXT, "Missing command"))?;
     let correlation = match fields.get("correlationData") {
         None => None,
         Some(Value::String(text)) => Some(text.clone()),
@@ -160,14 +160,14 @@ fn read_task(command: &str, fields: Fields<'_>) -> Result<Task, Refusal> {
         "removeroleacl" => change(Command::RemoveAcl(role()?, read_acl_spec(fields))),
         // An empty name unsets the anonymous group.
         "setanonymousgroup" => change(Command::SetAnonymousGroup(Some(group()?).filter(|name| !name.is_empty()))),
-        "setdefaultaclaccess" => change(Command::SetDefaults(read_defaults(fields)?)),
+        "setdefaultaclaccess" => change(Command::SetDefaults(read_default_access(fields)?)),
         _ => read_query(command, fields).map(Task::Query),
     }
 }
 
 fn read_query(command: &str, fields: Fields<'_>) -> Result<Query, Refusal> {
     let count = fields.number("count").filter(|count| *count >= 0);
-    // Mosquitto returns one entry for a count of 0.
+    // Treat a count of 0 as 1, because mosquitto returns one entry in that case.
     let count = count.map_or(usize::MAX, |count| usize::try_from(count).unwrap_or(usize::MAX).max(1));
     let offset = usize::try_from(fields.number("offset").unwrap_or(0).max(0)).unwrap_or(usize::MAX);
     let verbose = fields.flag("verbose").unwrap_or(false);
@@ -181,7 +181,7 @@ fn read_query(command: &str, fields: Fields<'_>) -> Result<Query, Refusal> {
         "getanonymousgroup" => Query::AnonymousGroup,
         "getdefaultaclaccess" => Query::Defaults,
         "getdetails" => Query::Details,
-        _ => return Err(Refusal::invalid(UNKNOWN_COMMAND)),
+        _ => return Err(Refusal::invalid(UNKNOWN_COMMAND_TEXT)),
     })
 }
 
@@ -211,7 +211,7 @@ fn require_non_empty(name: Arc<str>, text: &'static str) -> Result<Arc<str>, Ref
 }
 
 /// Reads an optional string field. Any other type is an error.
-fn read_text(fields: Fields<'_>, field: &str, invalid: &'static str) -> Result<Option<Arc<str>>, Refusal> {
+fn read_optional_string(fields: Fields<'_>, field: &str, invalid: &'static str) -> Result<Option<Arc<str>>, Refusal> {
     match fields.get(field) {
         None => Ok(None),
         Some(value) => value.as_str().map(|text| Some(text.into())).ok_or(Refusal::invalid(invalid)),
@@ -226,13 +226,13 @@ fn read_client_id(fields: Fields<'_>, invalid: Refusal) -> Result<Option<Option<
     Ok(Some(Some(id).filter(|id| !id.is_empty())))
 }
 
-fn read_disabled(fields: Fields<'_>) -> Result<Option<bool>, Refusal> {
+fn read_disabled_flag(fields: Fields<'_>) -> Result<Option<bool>, Refusal> {
     let invalid = Refusal::invalid("disabled: expected true or false");
     fields.get("disabled").map(|value| value.as_bool().ok_or(invalid)).transpose()
 }
 
 /// Reads a user's expiry time: a date, or an empty string or `null` for never. Mosquitto has no such field.
-pub(crate) fn read_expires(fields: Fields<'_>) -> Result<Option<Option<Wall>>, Refusal> {
+pub(crate) fn read_expiry_time(fields: Fields<'_>) -> Result<Option<Option<Wall>>, Refusal> {
     match fields.get("expires") {
         None => Ok(None),
         Some(Value::Null) => Ok(Some(None)),
@@ -251,7 +251,7 @@ fn read_names(fields: Fields<'_>, list: &str, field: &str) -> Option<List> {
     let value = fields.get(list)?;
     let Some(entries) = value.as_array() else { return Some(List { members: Vec::new(), is_malformed: true }) };
     let entry = |entry| {
-        let fields = Fields::of(entry)?;
+        let fields = Fields::from_value(entry)?;
         Some((validate_name(fields.text(field)?)?, fields.priority()))
     };
     let members: Vec<_> = entries.iter().map_while(entry).collect();
@@ -272,14 +272,14 @@ fn read_create_user(fields: Fields<'_>) -> Result<Change, Refusal> {
 
 /// Reads the attributes and the password of a new user.
 fn read_new_user(fields: Fields<'_>) -> Result<(Box<UserDetails>, Option<Arc<str>>), Refusal> {
-    let password = read_text(fields, "password", "Invalid/missing password")?;
+    let password = read_optional_string(fields, "password", "Invalid/missing password")?;
     let details = UserDetails {
         password: None,
         client_id: read_client_id(fields, Refusal::invalid("Invalid/missing client id"))?,
-        text_name: read_text(fields, "textname", "Invalid/missing textname")?,
-        text_description: read_text(fields, "textdescription", "Invalid/missing textdescription")?,
-        disabled: read_disabled(fields)?,
-        expires: read_expires(fields)?,
+        text_name: read_optional_string(fields, "textname", "Invalid/missing textname")?,
+        text_description: read_optional_string(fields, "textdescription", "Invalid/missing textdescription")?,
+        disabled: read_disabled_flag(fields)?,
+        expires: read_expiry_time(fields)?,
         roles: read_names(fields, "roles", "rolename"),
         groups: read_names_if_list(fields, "groups", "groupname"),
     };
@@ -298,7 +298,7 @@ fn read_modify_user(fields: Fields<'_>) -> Result<Change, Refusal> {
         text_name: optional("textname"),
         text_description: optional("textdescription"),
         disabled: None,
-        expires: read_expires(fields)?,
+        expires: read_expiry_time(fields)?,
         roles: read_names(fields, "roles", "rolename"),
         groups: read_names_if_list(fields, "groups", "groupname"),
     };
@@ -322,8 +322,8 @@ fn with_password(command: Command, password: Option<&str>) -> Change {
 
 fn read_new_group(fields: Fields<'_>) -> Result<Box<GroupDetails>, Refusal> {
     Ok(Box::new(GroupDetails {
-        text_name: read_text(fields, "textname", "Invalid/missing textname")?,
-        text_description: read_text(fields, "textdescription", "Invalid/missing textdescription")?,
+        text_name: read_optional_string(fields, "textname", "Invalid/missing textname")?,
+        text_description: read_optional_string(fields, "textdescription", "Invalid/missing textdescription")?,
         roles: read_names(fields, "roles", "rolename"),
         users: None,
     }))
@@ -344,8 +344,8 @@ fn read_new_role(fields: Fields<'_>) -> Result<Box<RoleDetails>, Refusal> {
         Some(value) => Some(value.as_bool().ok_or(Refusal::invalid("Invalid allowwildcardsubs"))?),
     };
     Ok(Box::new(RoleDetails {
-        text_name: read_text(fields, "textname", "Invalid/missing textname")?,
-        text_description: read_text(fields, "textdescription", "Invalid/missing textdescription")?,
+        text_name: read_optional_string(fields, "textname", "Invalid/missing textname")?,
+        text_description: read_optional_string(fields, "textdescription", "Invalid/missing textdescription")?,
         allows_wildcards,
         acls: read_acls(fields)?,
     }))
@@ -366,7 +366,7 @@ pub(crate) fn read_acls(fields: Fields<'_>) -> Result<Option<Vec<Acl>>, Refusal>
     let (mut acls, mut seen) = (Vec::with_capacity(entries.len()), HashMap::with_capacity(entries.len()));
     for (number, entry) in (1..).zip(entries) {
         let invalid = |text: &str| Refusal::invalid_because(format!("Invalid ACL {number}: {text}"));
-        let fields = Fields::of(entry).ok_or_else(|| invalid("not an object"))?;
+        let fields = Fields::from_value(entry).ok_or_else(|| invalid("not an object"))?;
         let acl = read_acl(fields).map_err(|refusal| invalid(&refusal.text))?;
         match seen.insert((acl.kind, Arc::clone(&acl.topic)), (acl.priority, acl.allow)) {
             Some(same) if same == (acl.priority, acl.allow) => {}
@@ -391,10 +391,10 @@ fn read_acl(fields: Fields<'_>) -> Result<Acl, Refusal> {
     Ok(Acl { kind, topic, priority: fields.acl_priority(), allow: fields.flag("allow").unwrap_or(false) })
 }
 
-fn read_defaults(fields: Fields<'_>) -> Result<[Option<bool>; 4], Refusal> {
+fn read_default_access(fields: Fields<'_>) -> Result<[Option<bool>; 4], Refusal> {
     let entries = fields.list("acls").ok_or(Refusal::invalid("Missing/invalid actions array"))?;
     let (mut change, names) = ([None; 4], DefaultAccess::default().named_flags().map(|(name, _)| name));
-    for fields in entries.iter().filter_map(Fields::of) {
+    for fields in entries.iter().filter_map(Fields::from_value) {
         let kind = fields.text("acltype").unwrap_or_default();
         let at = names.iter().position(|name| name.eq_ignore_ascii_case(kind));
         if let (Some(at), Some(allow)) = (at, fields.flag("allow")) {
@@ -417,7 +417,7 @@ pub enum ObjectKind {
 
 /// Rejects fields that the command would otherwise ignore silently (as mosquitto does), so that a successful reply is
 /// never misleading.
-fn check_fields(kind: ObjectKind, fields: Fields<'_>) -> Result<(), Refusal> {
+fn reject_ignored_fields(kind: ObjectKind, fields: Fields<'_>) -> Result<(), Refusal> {
     let own: &[&str] = match kind {
         ObjectKind::User => {
             &["username", "password", "clientid", "disabled", "expires", "roles", "groups", "connections"]
@@ -434,7 +434,7 @@ fn check_fields(kind: ObjectKind, fields: Fields<'_>) -> Result<(), Refusal> {
     if let Some(list) = ["roles", "groups", "clients", "acls"].into_iter().find(is_no_list) {
         return invalid(format!("{list}: expected a list"));
     }
-    check_command(fields).map_err(Refusal::invalid_because)?;
+    check_command_field_types(fields).map_err(Refusal::invalid_because)?;
     if fields.text("password") == Some("") {
         return Err(Refusal::invalid("Empty password is not allowed"));
     }
@@ -447,8 +447,8 @@ impl Change {
     /// # Errors
     /// If the name or any field is invalid, or a field would be ignored.
     pub fn put(kind: ObjectKind, called: &str, object: &Value) -> Result<Self, Refusal> {
-        let fields = Fields::of(object).ok_or(Refusal::invalid("expected an object"))?;
-        check_fields(kind, fields)?;
+        let fields = Fields::from_value(object).ok_or(Refusal::invalid("expected an object"))?;
+        reject_ignored_fields(kind, fields)?;
         let called = validate_name(called).filter(|name| !name.is_empty());
         let called = called.ok_or(Refusal::invalid("expected a name without control characters"))?;
         Ok(match kind {

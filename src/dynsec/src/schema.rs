@@ -16,7 +16,7 @@ const MAX_DESCRIBED_ERRORS: usize = 20;
 const MAX_QUOTED_CHARS: usize = 200;
 
 #[derive(Clone, Copy)]
-pub(crate) enum Type {
+pub(crate) enum FieldType {
     Text,
     Flag,
     Number,
@@ -26,129 +26,138 @@ pub(crate) enum Type {
 
 /// The names and types of an object's known fields. The value of the first field identifies the object in error
 /// messages.
-pub(crate) type Schema = &'static [(&'static str, Type)];
+pub(crate) type Schema = &'static [(&'static str, FieldType)];
 
-const HELD_ROLES: Type = Type::List(&[("rolename", Type::Text), ("priority", Type::Number)]);
-const HELD_GROUPS: Type = Type::List(&[("groupname", Type::Text), ("priority", Type::Number)]);
-const MEMBERS: Type = Type::List(&[("username", Type::Text), ("priority", Type::Number)]);
-const ACLS: Type =
-    Type::List(&[("topic", Type::Text), ("acltype", Type::Text), ("allow", Type::Flag), ("priority", Type::Number)]);
+const ROLE_LIST_TYPE: FieldType = FieldType::List(&[("rolename", FieldType::Text), ("priority", FieldType::Number)]);
+const GROUP_LIST_TYPE: FieldType = FieldType::List(&[("groupname", FieldType::Text), ("priority", FieldType::Number)]);
+const MEMBER_LIST_TYPE: FieldType = FieldType::List(&[("username", FieldType::Text), ("priority", FieldType::Number)]);
+const ACL_LIST_TYPE: FieldType = FieldType::List(&[
+    ("topic", FieldType::Text),
+    ("acltype", FieldType::Text),
+    ("allow", FieldType::Flag),
+    ("priority", FieldType::Number),
+]);
 
-const USER: Schema = &[
-    ("username", Type::Text),
-    ("password", Type::Text),
-    ("salt", Type::Text),
-    ("iterations", Type::Number),
-    ("encoded_password", Type::Text),
-    ("clientid", Type::Text),
-    ("textname", Type::Text),
-    ("textdescription", Type::Text),
-    ("disabled", Type::Flag),
-    ("disabled_by_end", Type::Flag),
-    ("expires", Type::Text),
-    ("roles", HELD_ROLES),
-    ("groups", HELD_GROUPS),
+const USER_SCHEMA: Schema = &[
+    ("username", FieldType::Text),
+    ("password", FieldType::Text),
+    ("salt", FieldType::Text),
+    ("iterations", FieldType::Number),
+    ("encoded_password", FieldType::Text),
+    ("clientid", FieldType::Text),
+    ("textname", FieldType::Text),
+    ("textdescription", FieldType::Text),
+    ("disabled", FieldType::Flag),
+    ("disabled_by_end", FieldType::Flag),
+    ("expires", FieldType::Text),
+    ("roles", ROLE_LIST_TYPE),
+    ("groups", GROUP_LIST_TYPE),
 ];
-const GROUP: Schema = &[
-    ("groupname", Type::Text),
-    ("textname", Type::Text),
-    ("textdescription", Type::Text),
-    ("roles", HELD_ROLES),
-    ("clients", MEMBERS),
+const GROUP_SCHEMA: Schema = &[
+    ("groupname", FieldType::Text),
+    ("textname", FieldType::Text),
+    ("textdescription", FieldType::Text),
+    ("roles", ROLE_LIST_TYPE),
+    ("clients", MEMBER_LIST_TYPE),
 ];
-const ROLE: Schema = &[
-    ("rolename", Type::Text),
-    ("textname", Type::Text),
-    ("textdescription", Type::Text),
-    ("allowwildcardsubs", Type::Flag),
-    ("acls", ACLS),
+const ROLE_SCHEMA: Schema = &[
+    ("rolename", FieldType::Text),
+    ("textname", FieldType::Text),
+    ("textdescription", FieldType::Text),
+    ("allowwildcardsubs", FieldType::Flag),
+    ("acls", ACL_LIST_TYPE),
 ];
-const DEFAULTS: Schema = &[
-    ("publishClientSend", Type::Flag),
-    ("publishClientReceive", Type::Flag),
-    ("subscribe", Type::Flag),
-    ("unsubscribe", Type::Flag),
+const DEFAULT_ACCESS_SCHEMA: Schema = &[
+    ("publishClientSend", FieldType::Flag),
+    ("publishClientReceive", FieldType::Flag),
+    ("subscribe", FieldType::Flag),
+    ("unsubscribe", FieldType::Flag),
 ];
 
 /// The top-level fields of mosquitto's `dynamic-security.json`.
-pub(crate) const FILE: Schema = &[
-    ("clients", Type::List(USER)),
-    ("groups", Type::List(GROUP)),
-    ("roles", Type::List(ROLE)),
-    ("anonymousGroup", Type::Text),
-    ("defaultACLAccess", Type::Object(DEFAULTS)),
+pub(crate) const FILE_SCHEMA: Schema = &[
+    ("clients", FieldType::List(USER_SCHEMA)),
+    ("groups", FieldType::List(GROUP_SCHEMA)),
+    ("roles", FieldType::List(ROLE_SCHEMA)),
+    ("anonymousGroup", FieldType::Text),
+    ("defaultACLAccess", FieldType::Object(DEFAULT_ACCESS_SCHEMA)),
 ];
 
 /// The optional fields of all commands that change something.
-const COMMAND: Schema = &[
-    ("command", Type::Text),
-    ("password", Type::Text),
-    ("clientid", Type::Text),
-    ("textname", Type::Text),
-    ("textdescription", Type::Text),
-    ("disabled", Type::Flag),
-    ("allow", Type::Flag),
-    ("allowwildcardsubs", Type::Flag),
-    ("priority", Type::Number),
-    ("roles", HELD_ROLES),
-    ("groups", HELD_GROUPS),
-    ("clients", MEMBERS),
-    ("acls", ACLS),
+const COMMAND_SCHEMA: Schema = &[
+    ("command", FieldType::Text),
+    ("password", FieldType::Text),
+    ("clientid", FieldType::Text),
+    ("textname", FieldType::Text),
+    ("textdescription", FieldType::Text),
+    ("disabled", FieldType::Flag),
+    ("allow", FieldType::Flag),
+    ("allowwildcardsubs", FieldType::Flag),
+    ("priority", FieldType::Number),
+    ("roles", ROLE_LIST_TYPE),
+    ("groups", GROUP_LIST_TYPE),
+    ("clients", MEMBER_LIST_TYPE),
+    ("acls", ACL_LIST_TYPE),
 ];
 
 /// A JSON object whose lists and nested objects are parsed on demand.
 pub(crate) struct Object<'t> {
     text: &'t str,
     schema: Schema,
-    raw_known_fields: BTreeMap<&'static str, (Type, &'t str)>,
-    scalars: Map<String, Value>,
+    raw_known_fields: BTreeMap<&'static str, (FieldType, &'t str)>,
+    scalar_fields: Map<String, Value>,
     /// The name of the first field in the object that is not in the schema.
     pub(crate) first_unknown_field: Option<String>,
 }
 
 impl<'t> Object<'t> {
     pub(crate) fn parse(text: &'t str, schema: Schema) -> serde_json::Result<Self> {
-        let empty =
-            Self { text, schema, raw_known_fields: BTreeMap::new(), scalars: Map::new(), first_unknown_field: None };
+        let empty = Self {
+            text,
+            schema,
+            raw_known_fields: BTreeMap::new(),
+            scalar_fields: Map::new(),
+            first_unknown_field: None,
+        };
         let mut parser = serde_json::Deserializer::from_str(text);
         let mut object = parser.deserialize_map(empty)?;
         parser.end()?;
         for (name, (_, text)) in object.raw_known_fields.iter().filter(|(_, (_, text))| !text.starts_with(['[', '{'])) {
-            object.scalars.insert((*name).to_owned(), serde_json::from_str(text)?);
+            object.scalar_fields.insert((*name).to_owned(), serde_json::from_str(text)?);
         }
         Ok(object)
     }
 
     /// The known fields other than lists and objects.
     pub(crate) fn fields(&self) -> Fields<'_> {
-        Fields(&self.scalars)
+        Fields(&self.scalar_fields)
     }
 
-    pub(crate) fn has(&self, name: &str) -> bool {
+    pub(crate) fn has_field(&self, name: &str) -> bool {
         self.raw_known_fields.contains_key(name)
     }
 
-    pub(crate) fn object(&self, name: &str) -> Option<Self> {
-        let &(Type::Object(schema), text) = self.raw_known_fields.get(name)? else { return None };
+    pub(crate) fn nested_object(&self, name: &str) -> Option<Self> {
+        let &(FieldType::Object(schema), text) = self.raw_known_fields.get(name)? else { return None };
         Self::parse(text, schema).ok()
     }
 
     /// Visits the objects of a list.
     pub(crate) fn for_each_in(&self, list: &str, mut visit: impl FnMut(&Self)) {
-        if let Some(&(Type::List(schema), text)) = self.raw_known_fields.get(list) {
+        if let Some(&(FieldType::List(schema), text)) = self.raw_known_fields.get(list) {
             for_each_item(text, |item| Self::parse(item, schema).iter().for_each(&mut visit));
         }
     }
 
     /// Checks the types of all known fields of a file. The error has one line per field.
-    pub(crate) fn check_file(&self) -> Result<(), String> {
+    pub(crate) fn check_file_field_types(&self) -> Result<(), String> {
         let mut errors = TypeErrors::default();
         errors.check_fields(self, &String::new);
         // Every value is a slice of the file's text, so pointer subtraction gives its offset in the file.
         let offset = |value: &str| value.as_ptr().addr() - self.text.as_ptr().addr();
-        errors.described.sort_by_key(|(value, _)| offset(value));
+        errors.described_errors.sort_by_key(|(value, _)| offset(value));
         let (mut line, mut counted, mut lines) = (1, 0, Vec::new());
-        for (value, error) in &errors.described {
+        for (value, error) in &errors.described_errors {
             line += self.text[counted..offset(value)].matches('\n').count();
             counted = offset(value);
             lines.push(format!("line {line}: {error}"));
@@ -160,10 +169,10 @@ impl<'t> Object<'t> {
     }
 }
 
-/// Shows the known scalar fields. Must not be used for a user's entry, whose fields include a password hash.
+/// Formats the object's known scalar fields. Must not be used for a user's entry, whose fields include a password hash.
 impl fmt::Display for Object<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(truncate_for_message(&serde_json::to_string(&self.scalars).map_err(|_| fmt::Error)?))
+        f.write_str(truncate_for_message(&serde_json::to_string(&self.scalar_fields).map_err(|_| fmt::Error)?))
     }
 }
 
@@ -183,7 +192,7 @@ impl<'t> Visitor<'t> for Object<'t> {
         while let Some((key, value)) = map.next_entry::<String, &RawValue>()? {
             match self.schema.iter().find(|(name, _)| name.eq_ignore_ascii_case(&key)) {
                 // If a field appears in several capitalizations, the one that matches the schema exactly wins.
-                Some(&(name, kind)) if name == key || !self.has(name) => {
+                Some(&(name, kind)) if name == key || !self.has_field(name) => {
                     self.raw_known_fields.insert(name, (kind, value.get()));
                 }
                 Some(_) => {}
@@ -196,9 +205,9 @@ impl<'t> Visitor<'t> for Object<'t> {
 
 /// Visits the items of a list that is known to be valid JSON. `null` has no items.
 fn for_each_item<'t>(list: &'t str, visit: impl FnMut(&'t str)) {
-    struct Items<F>(F);
+    struct ListItemVisitor<F>(F);
 
-    impl<'t, F: FnMut(&'t str)> Visitor<'t> for Items<F> {
+    impl<'t, F: FnMut(&'t str)> Visitor<'t> for ListItemVisitor<F> {
         type Value = ();
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -213,29 +222,29 @@ fn for_each_item<'t>(list: &'t str, visit: impl FnMut(&'t str)) {
         }
     }
 
-    let _ = serde_json::Deserializer::from_str(list).deserialize_seq(Items(visit));
+    let _ = serde_json::Deserializer::from_str(list).deserialize_seq(ListItemVisitor(visit));
 }
 
 /// Checks the types of a command's optional fields, and reports the first error.
-pub(crate) fn check_command(fields: Fields<'_>) -> Result<(), String> {
+pub(crate) fn check_command_field_types(fields: Fields<'_>) -> Result<(), String> {
     let text = serde_json::to_string(fields.0).map_err(|error| error.to_string())?;
     let mut errors = TypeErrors::default();
-    errors.check_fields(&Object::parse(&text, COMMAND).map_err(|error| error.to_string())?, &String::new);
-    errors.described.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))
+    errors.check_fields(&Object::parse(&text, COMMAND_SCHEMA).map_err(|error| error.to_string())?, &String::new);
+    errors.described_errors.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))
 }
 
 #[derive(Default)]
 struct TypeErrors<'t> {
     /// The first errors, each as the offending value and a message. Messages never quote the value, which may be a
     /// password.
-    described: Vec<(&'t str, String)>,
+    described_errors: Vec<(&'t str, String)>,
     undescribed_count: usize,
 }
 
 impl<'t> TypeErrors<'t> {
     fn add(&mut self, value: &'t str, message: impl FnOnce() -> String) {
-        if self.described.len() < MAX_DESCRIBED_ERRORS {
-            self.described.push((value, message()))
+        if self.described_errors.len() < MAX_DESCRIBED_ERRORS {
+            self.described_errors.push((value, message()))
         } else {
             self.undescribed_count += 1
         }
@@ -245,19 +254,19 @@ impl<'t> TypeErrors<'t> {
         for (name, &(kind, value)) in &object.raw_known_fields {
             // Accept `null`, which serializers write for an unset string or list, except for flags: they control
             // access, so they must be explicit.
-            if value != "null" || matches!(kind, Type::Flag) {
+            if value != "null" || matches!(kind, FieldType::Flag) {
                 self.check_value(value, kind, &|| prefix() + name);
             }
         }
     }
 
-    fn check_value(&mut self, value: &'t str, kind: Type, place: &dyn Fn() -> String) {
+    fn check_value(&mut self, value: &'t str, kind: FieldType, place: &dyn Fn() -> String) {
         let expected = match kind {
-            Type::Text => "a string",
-            Type::Flag => "true or false",
-            Type::Number => "a number",
-            Type::Object(_) => "an object",
-            Type::List(_) => "a list",
+            FieldType::Text => "a string",
+            FieldType::Flag => "true or false",
+            FieldType::Number => "a number",
+            FieldType::Object(_) => "an object",
+            FieldType::List(_) => "a list",
         };
         let found = match value.as_bytes().first() {
             Some(b'"') => "a string",
@@ -269,16 +278,16 @@ impl<'t> TypeErrors<'t> {
         };
         match kind {
             _ if found != expected => self.add(value, || format!("{}: expected {expected}, found {found}", place())),
-            Type::List(schema) => {
+            FieldType::List(schema) => {
                 let mut index = 0_usize;
                 for_each_item(value, |item| {
-                    self.check_value(item, Type::Object(schema), &|| format!("{}[{index}]", place()));
+                    self.check_value(item, FieldType::Object(schema), &|| format!("{}[{index}]", place()));
                     index += 1;
                 });
             }
-            Type::Object(schema) => match Object::parse(value, schema) {
+            FieldType::Object(schema) => match Object::parse(value, schema) {
                 Ok(object) => self.check_fields(&object, &|| match schema[0] {
-                    (field, Type::Text) => {
+                    (field, FieldType::Text) => {
                         format!(
                             "{} ({:?}): ",
                             place(),
@@ -289,7 +298,7 @@ impl<'t> TypeErrors<'t> {
                 }),
                 Err(_) => self.add(value, || format!("{}: invalid Unicode escape, or number out of range", place())),
             },
-            Type::Text | Type::Flag | Type::Number => {}
+            FieldType::Text | FieldType::Flag | FieldType::Number => {}
         }
     }
 }

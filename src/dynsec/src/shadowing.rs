@@ -32,12 +32,12 @@ impl Acl {
 
     /// Whether this ACL allows some of what `other` denies.
     fn partly_overrides(&self, other: &Self) -> bool {
-        self.allow && !other.allow && self.kind.act() == other.kind.act() && overlaps(&self.topic, &other.topic)
+        self.allow && !other.allow && self.kind.act() == other.kind.act() && filters_overlap(&self.topic, &other.topic)
     }
 }
 
 /// Whether some topic matches both filters, for some values of the `%c` and `%u` placeholders.
-pub(crate) fn overlaps(one: &str, other: &str) -> bool {
+pub(crate) fn filters_overlap(one: &str, other: &str) -> bool {
     if one.starts_with('$') != other.starts_with('$') {
         return false;
     }
@@ -96,7 +96,7 @@ impl State {
 
     /// Reports the ACLs that are evaluated before a new ACL and override it.
     pub(crate) fn explain_shadowing(&self, role: &Role, acl: &Acl, effect: &mut Effect) {
-        let Some(at) = role.find(acl.kind, &acl.topic) else { return };
+        let Some(at) = role.find_acl_index(acl.kind, &acl.topic) else { return };
         let (earlier, name) = (&role.acls[..at], &role.name);
         if let Some(first) = earlier.iter().find(|other| other.covers(acl)) {
             let fix = if first.allow == acl.allow {

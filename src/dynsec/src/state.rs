@@ -9,10 +9,10 @@ use std::fmt;
 use std::sync::Arc;
 
 /// The ID of the row that holds the settings.
-const SETTINGS_ID: Id = 0;
+const SETTINGS_ROW_ID: Id = 0;
 
 /// The names of groups and roles, by ID.
-pub(crate) type Names = HashMap<Id, Arc<str>>;
+pub(crate) type NamesById = HashMap<Id, Arc<str>>;
 
 /// Users, groups and roles.
 #[derive(Default)]
@@ -22,18 +22,18 @@ pub struct State {
     pub(crate) groups: BTreeMap<Arc<str>, Arc<Group>>,
     pub(crate) roles: BTreeMap<Arc<str>, Arc<Role>>,
     /// The names of groups and roles by ID, shared with responses that are still being serialized.
-    pub(crate) names: Arc<Names>,
+    pub(crate) group_and_role_names: Arc<NamesById>,
     /// For each role, the users that have it directly. For each group, its members.
-    holders: HashMap<Id, BTreeSet<Arc<str>>>,
+    holders_by_id: HashMap<Id, BTreeSet<Arc<str>>>,
     /// The users that have an expiry time, ordered by it.
-    expirations: BTreeSet<(Wall, Arc<str>)>,
+    users_by_expiry: BTreeSet<(Wall, Arc<str>)>,
     /// Deleted users that may still have sessions.
     removed_users: BTreeSet<(Arc<str>, Id)>,
     /// Rows that are not yet written to the database; `None` for a row to delete.
     dirty_rows: BTreeMap<Id, Option<Row>>,
 }
 
-/// Shows only counts, since there may be very many users.
+/// Prints only the numbers of users, groups and roles, because there may be very many users.
 impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (users, groups, roles) = (self.users.len(), self.groups.len(), self.roles.len());
@@ -138,9 +138,9 @@ impl State {
     }
 
     /// The users whose expiry time is in the interval `(after, until]`.
-    pub(crate) fn expiring_between(&self, after: Wall, until: Wall) -> impl Iterator<Item = &Arc<str>> {
+    pub(crate) fn users_expiring_between(&self, after: Wall, until: Wall) -> impl Iterator<Item = &Arc<str>> {
         let first = (Wall(after.0.saturating_add(1)), Arc::from(""));
-        self.expirations.range(first..).take_while(move |(end, _)| *end <= until).map(|(_, name)| name)
+        self.users_by_expiry.range(first..).take_while(move |(end, _)| *end <= until).map(|(_, name)| name)
     }
 
     /// The names and IDs of the deleted users that may still have sessions.
@@ -156,20 +156,20 @@ impl State {
     }
 
     /// The roles in `held` that still exist, with their priorities, in evaluation order.
-    pub(crate) fn roles_of(&self, held: &[Held]) -> Vec<(&Arc<Role>, i32)> {
+    pub(crate) fn resolve_roles(&self, held: &[Held]) -> Vec<(&Arc<Role>, i32)> {
         let mut found: Vec<_> = held
             .iter()
-            .filter_map(|entry| Some((self.roles.get(self.names.get(&entry.id)?)?, entry.priority)))
+            .filter_map(|entry| Some((self.roles.get(self.group_and_role_names.get(&entry.id)?)?, entry.priority)))
             .collect();
         found.sort_unstable_by_key(|(role, priority)| (Reverse(*priority), &role.name));
         found
     }
 
     /// The groups in `held` that still exist, with their priorities, in evaluation order.
-    pub(crate) fn groups_of(&self, held: &[Held]) -> Vec<(&Arc<Group>, i32)> {
+    pub(crate) fn resolve_groups(&self, held: &[Held]) -> Vec<(&Arc<Group>, i32)> {
         let mut found: Vec<_> = held
             .iter()
-            .filter_map(|entry| Some((self.groups.get(self.names.get(&entry.id)?)?, entry.priority)))
+            .filter_map(|entry| Some((self.groups.get(self.group_and_role_names.get(&entry.id)?)?, entry.priority)))
             .collect();
         found.sort_unstable_by_key(|(group, priority)| (Reverse(*priority), &group.name));
         found
@@ -177,21 +177,21 @@ impl State {
 
     /// The group of connections without a user name.
     pub(crate) fn anonymous_group(&self) -> Option<&Arc<Group>> {
-        self.groups.get(self.names.get(&self.settings.anonymous_group?)?)
+        self.groups.get(self.group_and_role_names.get(&self.settings.anonymous_group?)?)
     }
 
     /// The users that have this role directly, or are in this group.
     pub(crate) fn holders(&self, id: Id) -> impl Iterator<Item = &Arc<str>> {
-        self.holders.get(&id).into_iter().flatten()
+        self.holders_by_id.get(&id).into_iter().flatten()
     }
 
     pub(crate) fn holder_count(&self, id: Id) -> usize {
-        self.holders.get(&id).map_or(0, BTreeSet::len)
+        self.holders_by_id.get(&id).map_or(0, BTreeSet::len)
     }
 
     /// Whether a group or role with this ID exists.
-    pub(crate) fn exists(&self, id: Id) -> bool {
-        self.names.contains_key(&id)
+    pub(crate) fn group_or_role_exists(&self, id: Id) -> bool {
+        self.group_and_role_names.contains_key(&id)
     }
 
     pub(crate) fn allocate_id(&mut self) -> Id {
@@ -231,25 +231,25 @@ impl State {
         }
     }
 
-    /// Updates the `holders` and `expirations` indexes for a changed user.
+    /// Updates the `holders_by_id` and `users_by_expiry` indexes for a changed user.
     fn update_indexes(&mut self, before: Option<&User>, after: Option<&User>) {
         let end = |user: Option<&User>| user.and_then(|user| Some((user.expires?, Arc::clone(&user.name))));
         if let Some(old) = end(before) {
-            self.expirations.remove(&old);
+            self.users_by_expiry.remove(&old);
         }
-        self.expirations.extend(end(after));
+        self.users_by_expiry.extend(end(after));
         let held = |user: Option<&User>| -> BTreeSet<Id> {
             user.into_iter().flat_map(|user| user.roles.iter().chain(&user.groups)).map(|held| held.id).collect()
         };
         let (old, new) = (held(before), held(after));
         for id in old.difference(&new) {
-            if let (Some(users), Some(user)) = (self.holders.get_mut(id), before) {
+            if let (Some(users), Some(user)) = (self.holders_by_id.get_mut(id), before) {
                 users.remove(&user.name);
             }
         }
         for id in new.difference(&old) {
             if let Some(user) = after {
-                self.holders.entry(*id).or_default().insert(Arc::clone(&user.name));
+                self.holders_by_id.entry(*id).or_default().insert(Arc::clone(&user.name));
             }
         }
     }
@@ -257,7 +257,7 @@ impl State {
     /// Inserts a group, replacing any group with the same name.
     pub(crate) fn put_group(&mut self, group: Group) {
         let group = Arc::new(group);
-        Arc::make_mut(&mut self.names).insert(group.id, Arc::clone(&group.name));
+        Arc::make_mut(&mut self.group_and_role_names).insert(group.id, Arc::clone(&group.name));
         self.dirty_rows.insert(group.id, Some(Row::Group(Arc::clone(&group))));
         self.groups.insert(Arc::clone(&group.name), group);
     }
@@ -265,7 +265,7 @@ impl State {
     /// Inserts a role, replacing any role with the same name.
     pub(crate) fn put_role(&mut self, role: Role) {
         let role = Arc::new(role);
-        Arc::make_mut(&mut self.names).insert(role.id, Arc::clone(&role.name));
+        Arc::make_mut(&mut self.group_and_role_names).insert(role.id, Arc::clone(&role.name));
         self.dirty_rows.insert(role.id, Some(Row::Role(Arc::clone(&role))));
         self.roles.insert(Arc::clone(&role.name), role);
     }
@@ -273,13 +273,13 @@ impl State {
     /// Removes a group or role from the indexes, and returns the users that held it. Those users keep the dangling ID,
     /// because rewriting each of their database rows would be slow.
     pub(crate) fn remove_group_or_role(&mut self, id: Id) -> BTreeSet<Arc<str>> {
-        Arc::make_mut(&mut self.names).remove(&id);
+        Arc::make_mut(&mut self.group_and_role_names).remove(&id);
         self.dirty_rows.insert(id, None);
-        self.holders.remove(&id).unwrap_or_default()
+        self.holders_by_id.remove(&id).unwrap_or_default()
     }
 
     pub(crate) fn mark_settings_changed(&mut self) {
-        self.dirty_rows.insert(SETTINGS_ID, Some(Row::Settings(self.settings.clone())));
+        self.dirty_rows.insert(SETTINGS_ROW_ID, Some(Row::Settings(self.settings.clone())));
     }
 
     /// Removes all users, groups and roles.
@@ -288,7 +288,7 @@ impl State {
         let groups = std::mem::take(&mut self.groups).into_values().map(|group| group.id);
         let roles = std::mem::take(&mut self.roles).into_values().map(|role| role.id);
         self.dirty_rows.extend(users.chain(groups).chain(roles).map(|id| (id, None)));
-        (self.names, self.holders, self.expirations) = Default::default();
+        (self.group_and_role_names, self.holders_by_id, self.users_by_expiry) = Default::default();
         self.settings.anonymous_group = None;
     }
 
@@ -302,22 +302,22 @@ impl State {
     }
 
     /// Loads a row from the database. Returns false if its ID is wrong or another row has the same name.
-    pub(crate) fn restore(&mut self, id: Id, row: Row) -> bool {
+    pub(crate) fn restore_row(&mut self, id: Id, row: Row) -> bool {
         match row {
             Row::Settings(settings) => {
                 self.settings = settings;
-                id == SETTINGS_ID
+                id == SETTINGS_ROW_ID
             }
             Row::User(user) => {
                 self.update_indexes(None, Some(&user));
                 user.id == id && self.users.insert(Arc::clone(&user.name), user).is_none()
             }
             Row::Group(group) => {
-                Arc::make_mut(&mut self.names).insert(id, Arc::clone(&group.name));
+                Arc::make_mut(&mut self.group_and_role_names).insert(id, Arc::clone(&group.name));
                 group.id == id && self.groups.insert(Arc::clone(&group.name), group).is_none()
             }
             Row::Role(role) => {
-                Arc::make_mut(&mut self.names).insert(id, Arc::clone(&role.name));
+                Arc::make_mut(&mut self.group_and_role_names).insert(id, Arc::clone(&role.name));
                 role.id == id && self.roles.insert(Arc::clone(&role.name), role).is_none()
             }
             Row::Removed(name) => self.removed_users.insert((name, id)),

@@ -7,28 +7,28 @@
 use crate::command::{Command, GroupDetails};
 use crate::state::State;
 
-const GROUP_PREFIX: &str = "@unrestricted-";
+const UNRESTRICTED_GROUP_PREFIX: &str = "@unrestricted-";
 
 /// How a client that is not a dynamic-security user logs in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum LoginMethod {
-    /// The password file, including SCRAM.
+    /// The client logs in through the password file, with a plain password or SCRAM.
     Password,
-    /// A token.
+    /// The client logs in with a JSON Web Token.
     Jwt,
-    /// The HTTP callout.
+    /// The HTTP authentication service accepts the client.
     Http,
-    /// A client certificate.
+    /// The client logs in with a TLS certificate.
     Certificate,
-    /// The `local_user` of a bridge.
+    /// The client is a bridge that runs as its `local_user`.
     Bridge,
-    /// No credentials.
+    /// The client sends no credentials.
     Anonymous,
 }
 
 impl LoginMethod {
-    /// All methods.
+    /// Iterates over all login methods.
     pub fn all() -> impl Iterator<Item = Self> {
         [Self::Password, Self::Jwt, Self::Http, Self::Certificate, Self::Bridge, Self::Anonymous].into_iter()
     }
@@ -45,10 +45,10 @@ impl LoginMethod {
         Self::all().find(|method| method.group() == group)
     }
 
-    /// The name, as in `auth.chain`.
+    /// The login method's name, as it is written in `auth.chain`.
     #[must_use]
     pub fn name(self) -> &'static str {
-        &self.group()[GROUP_PREFIX.len()..]
+        &self.group()[UNRESTRICTED_GROUP_PREFIX.len()..]
     }
 
     /// The name of the group whose existence keeps clients of this login method unrestricted.

@@ -4,17 +4,17 @@
 //! directly.
 
 use crate::model::{Acl, Group, Held, NO_PRIORITY, Role, User};
-use crate::state::{Names, State};
+use crate::state::{NamesById, State};
 use serde::Serialize;
 use serde::ser::{SerializeMap as _, Serializer};
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// The addresses of connections, by user.
+/// The addresses of each user's connections, by user name.
 pub type UserConnections = HashMap<String, Vec<String>>;
 
-/// A role, group or user in a list: the JSON key of its name, the name, and its priority.
+/// A list item that names a role, group or user. Its fields are the JSON key for the name, the name, and the priority.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Member(&'static str, Arc<str>, i32);
 
@@ -70,7 +70,7 @@ pub(crate) mod schema {
 }
 
 /// The roles or groups in `held` that still exist, in evaluation order.
-pub(crate) fn sorted_members(field: &'static str, held: &[Held], names: &Names) -> Vec<Member> {
+pub(crate) fn sorted_members(field: &'static str, held: &[Held], names: &NamesById) -> Vec<Member> {
     let member = |held: &Held| Some(Member(field, Arc::clone(names.get(&held.id)?), held.priority));
     let mut found: Vec<Member> = held.iter().filter_map(member).collect();
     found.sort_unstable_by(|one, other| (Reverse(one.2), &one.1).cmp(&(Reverse(other.2), &other.1)));
@@ -117,7 +117,7 @@ struct Connection {
 }
 
 impl UserView {
-    pub(crate) fn of(user: &User, names: &Names, connections: &UserConnections) -> Self {
+    pub(crate) fn from_user(user: &User, names: &NamesById, connections: &UserConnections) -> Self {
         let mut view = Self {
             clientid: user.client_id.clone(),
             connections: Vec::new(),
@@ -218,7 +218,7 @@ impl State {
     /// The view of a user for a response.
     #[must_use]
     pub fn user_view(&self, user: &User, connections: &UserConnections) -> UserView {
-        UserView::of(user, &self.names, connections)
+        UserView::from_user(user, &self.group_and_role_names, connections)
     }
 
     /// The view of a group for a response.
@@ -232,7 +232,7 @@ impl State {
         GroupView {
             clients: self.holders(group.id).map(|name| Member("username", Arc::clone(name), priority(name))).collect(),
             groupname: Arc::clone(&group.name),
-            roles: sorted_members("rolename", &group.roles, &self.names),
+            roles: sorted_members("rolename", &group.roles, &self.group_and_role_names),
             textdescription: group.texts.description.clone(),
             textname: group.texts.name.clone(),
         }

@@ -11,10 +11,10 @@ use nightjar_platform::clock::thread_processor_time;
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-const CASES: &str = include_str!("cases.jsonl");
+const RECORDED_MOSQUITTO_CASES: &str = include_str!("cases.jsonl");
 
 /// Deliberate differences from mosquitto: the case, the step, the reason, and Nightjar's response.
-const DIFFERENCES: &[(&str, usize, &str, &str)] = &[
+const DIFFERENCES_FROM_MOSQUITTO: &[(&str, usize, &str, &str)] = &[
     (
         "exchange/role-create-bad-acls-are-left-out",
         0,
@@ -43,7 +43,7 @@ const DIFFERENCES: &[(&str, usize, &str, &str)] = &[
 ];
 
 fn cases_of_kind(kind: &str) -> Vec<Value> {
-    let all = CASES.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let all = RECORDED_MOSQUITTO_CASES.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let found: Vec<Value> = all.filter(|case| case["kind"] == kind).collect();
     assert!(!found.is_empty(), "no case of the kind {kind}");
     found
@@ -51,8 +51,8 @@ fn cases_of_kind(kind: &str) -> Vec<Value> {
 
 /// A fake hash, because a real one is slow. No two are equal, as if they were salted.
 fn fake_hash(password: &str) -> PasswordHash {
-    static SALT: AtomicU64 = AtomicU64::new(0);
-    PasswordHash(format!("{} {password}", SALT.fetch_add(1, Ordering::Relaxed)).into())
+    static NEXT_SALT: AtomicU64 = AtomicU64::new(0);
+    PasswordHash(format!("{} {password}", NEXT_SALT.fetch_add(1, Ordering::Relaxed)).into())
 }
 
 fn is_hash_of(hash: &PasswordHash, password: &str) -> bool {
@@ -93,7 +93,7 @@ fn apply_setup_commands(directory: &Directory, commands: &Value) {
 
 #[test]
 fn requests_are_answered_as_mosquitto_does() {
-    let mut differences = DIFFERENCES.to_vec();
+    let mut differences = DIFFERENCES_FROM_MOSQUITTO.to_vec();
     for case in cases_of_kind("exchange") {
         let (directory, id) = (initial_directory(), case["id"].as_str().unwrap());
         for (number, step) in case["steps"].as_array().unwrap().iter().enumerate() {

@@ -3,7 +3,7 @@
 use bincode::Options;
 use nightjar_shard::internal::Op;
 
-/// The ID of a batch. The batches of one process for one shard are numbered from 1.
+/// The ID of a batch of operations. Each process numbers its batches for each shard from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Batch {
     /// The incarnation (one run of a node's process) that proposed the batch.
@@ -12,7 +12,7 @@ pub struct Batch {
     pub sequence: u64,
 }
 
-fn options() -> impl Options {
+fn bincode_options() -> impl Options {
     bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes()
 }
 
@@ -21,7 +21,7 @@ fn options() -> impl Options {
 /// # Panics
 /// Never: operations hold only values that can be encoded.
 pub fn encode_ops(ops: &[Op], out: &mut Vec<u8>) {
-    options().serialize_into(out, ops).expect("ops are always serializable, and writing to a Vec cannot fail");
+    bincode_options().serialize_into(out, ops).expect("ops are always serializable, and writing to a Vec cannot fail");
 }
 
 /// Decodes the result of [`encode_ops`].
@@ -29,18 +29,18 @@ pub fn encode_ops(ops: &[Op], out: &mut Vec<u8>) {
 /// # Errors
 /// When the bytes are not a valid encoding of operations.
 pub fn decode_ops(bytes: &[u8]) -> Result<Vec<Op>, bincode::Error> {
-    options().with_limit(bytes.len() as u64).deserialize(bytes)
+    bincode_options().with_limit(bytes.len() as u64).deserialize(bytes)
 }
 
-/// The version of the encoding of a batch within an entry.
-const BATCH_FORMAT: u8 = 1;
+/// The format version of an encoded batch within a Raft log entry.
+const BATCH_FORMAT_VERSION: u8 = 1;
 
 /// Appends an encoded batch to `out`: format version, length of the operations, incarnation, sequence, operations.
 ///
 /// # Panics
 /// Never: a batch is far smaller than 4 GiB.
 pub fn encode_batch(batch: Batch, ops: &[Op], out: &mut Vec<u8>) {
-    out.push(BATCH_FORMAT);
+    out.push(BATCH_FORMAT_VERSION);
     let at = out.len();
     out.extend_from_slice(&[0; 4]);
     out.extend_from_slice(&batch.incarnation.to_le_bytes());
@@ -54,7 +54,7 @@ pub fn encode_batch(batch: Batch, ops: &[Op], out: &mut Vec<u8>) {
 /// The ID of the first batch in an entry, without decoding its operations.
 #[must_use]
 pub fn first_batch(entry: &[u8]) -> Option<Batch> {
-    let ids = entry.strip_prefix(&[BATCH_FORMAT])?.get(4..20)?;
+    let ids = entry.strip_prefix(&[BATCH_FORMAT_VERSION])?.get(4..20)?;
     let (incarnation, sequence) = ids.split_first_chunk()?;
     let sequence = u64::from_le_bytes(sequence.try_into().ok()?);
     Some(Batch { incarnation: u64::from_le_bytes(*incarnation), sequence })
@@ -73,7 +73,7 @@ pub fn decode_batches(mut bytes: &[u8]) -> Result<Vec<(Batch, Vec<Op>)>, bincode
     let malformed = |what: &str| Err(bincode::ErrorKind::Custom(what.to_owned()).into());
     let mut batches = Vec::new();
     while let Some((&format, rest)) = bytes.split_first() {
-        if format != BATCH_FORMAT {
+        if format != BATCH_FORMAT_VERSION {
             return malformed("a batch has an unknown format");
         }
         let header = rest.split_first_chunk().and_then(|(length, rest)| {

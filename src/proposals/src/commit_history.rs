@@ -10,50 +10,55 @@
 use nightjar_base::Tick;
 use std::collections::VecDeque;
 
-/// The time that a node may take to apply a committed entry, in addition to the duration of two commits. A slower node
-/// gets no lease.
+/// The time that a node may take to apply a committed entry, in addition to the duration of two commits. A node that
+/// takes longer is denied its lease.
 const MAX_LAG_MS: u64 = 1_000;
-/// The maximum extra time allowed for slow commits.
+/// The maximum time that is added to [`MAX_LAG_MS`] when commits are slow.
 const MAX_EXTRA_LAG_MS: u64 = 9_000;
 /// The time between two samples of the commit indexes, in milliseconds.
 const SAMPLE_INTERVAL_MS: u64 = 100;
 /// How long a reported commit latency stays in effect before a lower report can replace it.
 const COMMIT_LATENCY_WINDOW_MS: u64 = 1_000;
 
-/// The current and recent commit indexes of all groups.
+/// The current and recent commit indexes of all Raft groups.
 #[derive(Debug, Default)]
 pub(crate) struct CommitHistory {
-    /// For each group, the highest index that any node has applied.
-    committed: Vec<u64>,
-    /// Earlier values of `committed`, oldest first. At most one is older than the maximum allowed lag.
-    samples: VecDeque<(Tick, Vec<u64>)>,
+    /// For each Raft group, the highest log index that any node has applied.
+    commit_indexes: Vec<u64>,
+    /// Earlier values of `commit_indexes`, oldest first. At most one is older than the maximum allowed lag.
+    commit_index_samples: VecDeque<(Tick, Vec<u64>)>,
     /// The highest commit latency that a node has recently reported, in milliseconds.
-    commit_ms: u64,
-    /// When `commit_ms` was reported.
+    commit_latency_ms: u64,
+    /// When `commit_latency_ms` was reported.
     commit_reported_at: Tick,
 }
 
 impl CommitHistory {
     /// Records a node's applied index for each group, and the commit latency of the groups that the node leads.
-    pub(crate) fn record(&mut self, applied: &[u64], commit_ms: u32, now: Tick) {
-        if u64::from(commit_ms) >= self.commit_ms || now.since(self.commit_reported_at) >= COMMIT_LATENCY_WINDOW_MS {
-            (self.commit_ms, self.commit_reported_at) = (commit_ms.into(), now);
+    pub(crate) fn record_node_report(&mut self, applied: &[u64], commit_ms: u32, now: Tick) {
+        if u64::from(commit_ms) >= self.commit_latency_ms
+            || now.since(self.commit_reported_at) >= COMMIT_LATENCY_WINDOW_MS
+        {
+            (self.commit_latency_ms, self.commit_reported_at) = (commit_ms.into(), now);
         }
-        self.committed.resize(self.committed.len().max(applied.len()), 0);
-        self.committed.iter_mut().zip(applied).for_each(|(committed, applied)| *committed = (*committed).max(*applied));
-        if self.samples.back().is_none_or(|(at, _)| now.since(*at) >= SAMPLE_INTERVAL_MS) {
-            self.samples.push_back((now, self.committed.clone()));
+        self.commit_indexes.resize(self.commit_indexes.len().max(applied.len()), 0);
+        self.commit_indexes
+            .iter_mut()
+            .zip(applied)
+            .for_each(|(committed, applied)| *committed = (*committed).max(*applied));
+        if self.commit_index_samples.back().is_none_or(|(at, _)| now.since(*at) >= SAMPLE_INTERVAL_MS) {
+            self.commit_index_samples.push_back((now, self.commit_indexes.clone()));
         }
-        while self.samples.get(1).is_some_and(|(at, _)| now.since(*at) >= MAX_LAG_MS + MAX_EXTRA_LAG_MS) {
-            self.samples.pop_front();
+        while self.commit_index_samples.get(1).is_some_and(|(at, _)| now.since(*at) >= MAX_LAG_MS + MAX_EXTRA_LAG_MS) {
+            self.commit_index_samples.pop_front();
         }
     }
 
     /// Whether a node with these applied indexes is within the allowed lag. A node that reports no indexes counts as
     /// caught up.
     pub(crate) fn is_caught_up(&self, applied: &[u64], now: Tick) -> bool {
-        let within_ms = MAX_LAG_MS + (2 * self.commit_ms).min(MAX_EXTRA_LAG_MS);
-        let due = self.samples.iter().rfind(|(at, _)| now.since(*at) >= within_ms);
+        let within_ms = MAX_LAG_MS + (2 * self.commit_latency_ms).min(MAX_EXTRA_LAG_MS);
+        let due = self.commit_index_samples.iter().rfind(|(at, _)| now.since(*at) >= within_ms);
         due.is_none_or(|(_, committed)| committed.iter().zip(applied).all(|(committed, applied)| applied >= committed))
     }
 }
@@ -66,7 +71,7 @@ mod tests {
     fn a_node_is_caught_up_with_entries_committed_a_second_ago() {
         let mut history = CommitHistory::default();
         assert!(history.is_caught_up(&[0, 0], Tick(5_000)), "nothing is known yet");
-        history.record(&[7, 1], 0, Tick(5_000));
+        history.record_node_report(&[7, 1], 0, Tick(5_000));
         assert!(history.is_caught_up(&[6, 1], Tick(5_000 + MAX_LAG_MS - 1)));
         let late = Tick(5_000 + MAX_LAG_MS);
         assert!(!history.is_caught_up(&[6, 1], late) && !history.is_caught_up(&[9, 0], late));
@@ -82,9 +87,9 @@ mod tests {
             let mut history = CommitHistory::default();
             for now in (10_000..30_000).step_by(75) {
                 // Only the leader reports a commit latency.
-                history.record(&[now], commit_ms, Tick(now));
-                history.record(&[now - lag], 0, Tick(now));
-                assert!(history.samples.len() < 103, "{}", history.samples.len());
+                history.record_node_report(&[now], commit_ms, Tick(now));
+                history.record_node_report(&[now - lag], 0, Tick(now));
+                assert!(history.commit_index_samples.len() < 103, "{}", history.commit_index_samples.len());
                 if now > 20_000 {
                     assert_eq!(
                         history.is_caught_up(&[now - lag], Tick(now)),
@@ -100,21 +105,21 @@ mod tests {
     fn a_stuck_node_falls_behind_despite_slow_commits() {
         let mut history = CommitHistory::default();
         for (now, commit_ms) in (0..60_000).step_by(19).zip([4_000, 0, 0, 0].into_iter().cycle()) {
-            history.record(&[now + 1], commit_ms, Tick(now));
+            history.record_node_report(&[now + 1], commit_ms, Tick(now));
             assert_eq!(history.is_caught_up(&[0], Tick(now)), now < 9_000, "at {now}");
         }
-        history.record(&[70_000], 0, Tick(61_000));
+        history.record_node_report(&[70_000], 0, Tick(61_000));
         assert!(!history.is_caught_up(&[58_000], Tick(61_000)), "commits are fast again");
     }
 
     #[test]
     fn an_entry_applied_by_any_node_counts_as_committed() {
         let mut history = CommitHistory::default();
-        history.record(&[3, 0], 0, Tick(0));
-        history.record(&[0, 4], 0, Tick(10));
-        history.record(&[1, 1], 0, Tick(100));
+        history.record_node_report(&[3, 0], 0, Tick(0));
+        history.record_node_report(&[0, 4], 0, Tick(10));
+        history.record_node_report(&[1, 1], 0, Tick(100));
         let late = Tick(100 + MAX_LAG_MS);
-        history.record(&[3, 3], 0, late);
+        history.record_node_report(&[3, 3], 0, late);
         assert!(!history.is_caught_up(&[3, 3], late) && history.is_caught_up(&[3, 4], late));
     }
 }

@@ -70,6 +70,6 @@ impl LocalRoutes {
     /// Whether `filter` has a subscriber.
     #[must_use]
     pub fn contains(&self, filter: &str) -> bool {
-        self.filters.contains_key(filter)
+        self.subscriber_counts.contains_key(filter)
     }
 }

@@ -68,15 +68,15 @@ fn digest(message: &Message) -> u64 {
 /// The outgoing messages for one process of another node.
 #[derive(Debug, Default)]
 pub struct ForwardQueue {
-    waiting: VecDeque<Bytes>,
+    queued_messages: VecDeque<Bytes>,
     /// The sending processes that have ended, and whose end must be announced to the receiver before any further
     /// messages.
     ended_incarnations: Vec<IncarnationId>,
     queued_bytes: usize,
     /// The batch that was sent and is not acknowledged yet.
-    in_flight: Option<Bytes>,
+    in_flight_batch: Option<Bytes>,
     last_batch_number: u64,
-    /// The total number of messages packed into batches.
+    /// The total number of messages that this queue has packed into batches.
     packed_messages: u64,
 }
 
@@ -89,7 +89,7 @@ impl ForwardQueue {
         }
         let bytes = encode(forwarded);
         self.queued_bytes += bytes.len();
-        self.waiting.push_back(bytes);
+        self.queued_messages.push_back(bytes);
         true
     }
 
@@ -107,13 +107,13 @@ impl ForwardQueue {
 
     /// The size of the queued messages and the batch in flight.
     pub fn waiting_bytes(&self) -> usize {
-        self.queued_bytes + self.in_flight.as_ref().map_or(0, Bytes::len)
+        self.queued_bytes + self.in_flight_batch.as_ref().map_or(0, Bytes::len)
     }
 
-    /// The total number of messages appended.
+    /// The total number of messages that have been appended to this queue.
     #[must_use]
     pub fn pushed(&self) -> u64 {
-        self.packed_messages + self.waiting.len() as u64
+        self.packed_messages + self.queued_messages.len() as u64
     }
 
     /// The total number of messages sent, including the batch in flight.
@@ -124,31 +124,31 @@ impl ForwardQueue {
 
     /// The batch to send from `from` to `to`: the batch in flight if there is one, or else a new batch.
     pub fn next_batch(&mut self, from: IncarnationId, to: IncarnationId) -> Option<Bytes> {
-        if self.in_flight.is_none() {
-            self.in_flight =
+        if self.in_flight_batch.is_none() {
+            self.in_flight_batch =
                 self.ended_incarnations.pop().map(|ended| encode_batch_header(ended, to, END_BATCH_NUMBER).freeze());
         }
-        if self.in_flight.is_none() && !self.waiting.is_empty() {
+        if self.in_flight_batch.is_none() && !self.queued_messages.is_empty() {
             self.last_batch_number += 1;
             let mut out = encode_batch_header(from, to, self.last_batch_number);
-            while let Some(next) = self.waiting.front() {
+            while let Some(next) = self.queued_messages.front() {
                 if out.len() > BATCH_HEADER_BYTES && out.len() + next.len() > MAX_BATCH_BYTES {
                     break;
                 }
                 out.extend_from_slice(next);
                 self.queued_bytes -= next.len();
-                self.waiting.pop_front();
+                self.queued_messages.pop_front();
                 self.packed_messages += 1;
             }
-            self.in_flight = Some(out.freeze());
+            self.in_flight_batch = Some(out.freeze());
         }
-        self.in_flight.clone()
+        self.in_flight_batch.clone()
     }
 
     /// Removes the batch in flight after the receiver has acknowledged it. Returns whether more messages are queued.
     pub fn acknowledge(&mut self) -> bool {
-        self.in_flight = None;
-        !self.waiting.is_empty()
+        self.in_flight_batch = None;
+        !self.queued_messages.is_empty()
     }
 
     /// Drops all messages, which then count as [sent](Self::sent). The receiver may already have the batch in flight.
@@ -214,10 +214,10 @@ impl ForwardDedup {
     }
 }
 
-const FLAG_PLAIN: u8 = 4;
+const FLAG_NON_SHARED_DELIVERY: u8 = 4;
 const FLAG_RETAIN: u8 = 8;
-const FLAG_EXPIRES: u8 = 16;
-const FLAG_PUBLICATION: u8 = 32;
+const FLAG_HAS_EXPIRY: u8 = 16;
+const FLAG_HAS_PUBLICATION: u8 = 32;
 const FLAG_RETRANSMITTED: u8 = 64;
 
 fn encode(forwarded: &Forwarded) -> Bytes {
@@ -227,15 +227,15 @@ fn encode(forwarded: &Forwarded) -> Bytes {
     let again = publication.is_some_and(|publication| publication.again);
     out.put_u8(
         message.qos as u8
-            | flag(*plain, FLAG_PLAIN)
+            | flag(*plain, FLAG_NON_SHARED_DELIVERY)
             | flag(message.retain, FLAG_RETAIN)
-            | flag(message.expires.is_some(), FLAG_EXPIRES)
-            | flag(publication.is_some(), FLAG_PUBLICATION)
+            | flag(message.expires.is_some(), FLAG_HAS_EXPIRY)
+            | flag(publication.is_some(), FLAG_HAS_PUBLICATION)
             | flag(again, FLAG_RETRANSMITTED),
     );
     out.put_u8(*hops);
     for part in [message.topic_bytes(), message.properties(), message.payload()] {
-        put_bytes(&mut out, part);
+        put_length_prefixed(&mut out, part);
     }
     if let Some(expires) = message.expires {
         out.put_u64_le(expires.0);
@@ -249,11 +249,11 @@ fn encode(forwarded: &Forwarded) -> Bytes {
     // The format allows 255 shared subscriptions per message. Other nodes serve the rest.
     let groups = &groups[..groups.len().min(255)];
     out.put_u8(u8::try_from(groups.len()).expect("the list was truncated to 255"));
-    groups.iter().for_each(|group| put_bytes(&mut out, group.as_bytes()));
+    groups.iter().for_each(|group| put_length_prefixed(&mut out, group.as_bytes()));
     out.freeze()
 }
 
-fn put_bytes(out: &mut BytesMut, part: &[u8]) {
+fn put_length_prefixed(out: &mut BytesMut, part: &[u8]) {
     out.put_u32_le(u32::try_from(part.len()).expect("parts of an MQTT packet have less than 256 MiB"));
     out.extend_from_slice(part);
 }
@@ -261,26 +261,30 @@ fn put_bytes(out: &mut BytesMut, part: &[u8]) {
 fn decode(input: &mut Bytes) -> Option<Forwarded> {
     let (flags, hops) = (input.try_get_u8().ok()?, input.try_get_u8().ok()?);
     let is_set = |bit| flags & bit != 0;
-    let (topic, properties, payload) = (get_bytes(input)?, get_bytes(input)?, get_bytes(input)?);
+    let (topic, properties, payload) =
+        (get_length_prefixed(input)?, get_length_prefixed(input)?, get_length_prefixed(input)?);
     let mut message = Message::new(std::str::from_utf8(&topic).ok()?, &properties, &payload);
     message.qos = QoS::from_bits(flags & 3)?;
     message.retain = is_set(FLAG_RETAIN);
-    message.expires = if is_set(FLAG_EXPIRES) { Some(Wall(input.try_get_u64_le().ok()?)) } else { None };
-    let publication =
-        if is_set(FLAG_PUBLICATION) { Some(get_publication(input, is_set(FLAG_RETRANSMITTED)).ok()?) } else { None };
+    message.expires = if is_set(FLAG_HAS_EXPIRY) { Some(Wall(input.try_get_u64_le().ok()?)) } else { None };
+    let publication = if is_set(FLAG_HAS_PUBLICATION) {
+        Some(decode_publication(input, is_set(FLAG_RETRANSMITTED)).ok()?)
+    } else {
+        None
+    };
     let count = input.try_get_u8().ok()?;
-    let group = |_| Some(Arc::from(std::str::from_utf8(&get_bytes(input)?).ok()?));
+    let group = |_| Some(Arc::from(std::str::from_utf8(&get_length_prefixed(input)?).ok()?));
     let groups = (0..count).map(group).collect::<Option<_>>()?;
-    Some(Forwarded { message: Arc::new(message), plain: is_set(FLAG_PLAIN), groups, hops, publication })
+    Some(Forwarded { message: Arc::new(message), plain: is_set(FLAG_NON_SHARED_DELIVERY), groups, hops, publication })
 }
 
-fn get_publication(input: &mut Bytes, again: bool) -> Result<Publication, TryGetError> {
+fn decode_publication(input: &mut Bytes, again: bool) -> Result<Publication, TryGetError> {
     let session = (ShardId(input.try_get_u16_le()?), SessionId(input.try_get_u64_le()?));
     let id = PublicationId { session, number: input.try_get_u64_le()? };
     Ok(Publication { id, digest: input.try_get_u64_le()?, again })
 }
 
-fn get_bytes(input: &mut Bytes) -> Option<Bytes> {
+fn get_length_prefixed(input: &mut Bytes) -> Option<Bytes> {
     let length = usize::try_from(input.try_get_u32_le().ok()?).ok()?;
     (length <= input.len()).then(|| input.split_to(length))
 }
@@ -290,8 +294,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const A: IncarnationId = IncarnationId(1);
-    const B: IncarnationId = IncarnationId(2);
+    const INCARNATION_A: IncarnationId = IncarnationId(1);
+    const INCARNATION_B: IncarnationId = IncarnationId(2);
 
     fn forwarded_message(number: u8, size: usize) -> Forwarded {
         let mut message = Message::new("a/topic", &[number], &vec![number; size]);
@@ -307,13 +311,13 @@ mod tests {
         let all: Vec<_> = (0..9).map(|number| forwarded_message(number, 100_000)).collect();
         assert!(all.iter().all(|one| queue.push(one)));
         let mut received = Vec::new();
-        while let Some(batch) = queue.next_batch(A, B) {
+        while let Some(batch) = queue.next_batch(INCARNATION_A, INCARNATION_B) {
             assert!(batch.len() <= MAX_BATCH_BYTES);
-            assert_eq!(ForwardDedup::sender(&batch), Some(A));
-            received.extend(dedup.accept(B, batch.clone()).unwrap());
-            assert_eq!(dedup.accept(B, batch.clone()), Some(Vec::new()));
-            assert_eq!(dedup.accept(A, batch.clone()), None, "it is for another process");
-            assert_eq!(queue.next_batch(A, B), Some(batch), "resent until acknowledged");
+            assert_eq!(ForwardDedup::sender(&batch), Some(INCARNATION_A));
+            received.extend(dedup.accept(INCARNATION_B, batch.clone()).unwrap());
+            assert_eq!(dedup.accept(INCARNATION_B, batch.clone()), Some(Vec::new()));
+            assert_eq!(dedup.accept(INCARNATION_A, batch.clone()), None, "it is for another process");
+            assert_eq!(queue.next_batch(INCARNATION_A, INCARNATION_B), Some(batch), "resent until acknowledged");
             queue.acknowledge();
             assert_eq!((queue.sent(), queue.pushed()), (received.len() as u64, 9));
         }
@@ -323,19 +327,19 @@ mod tests {
 
     #[test]
     fn each_incarnation_has_separate_batch_numbers() {
-        const C: IncarnationId = IncarnationId(3);
+        const INCARNATION_C: IncarnationId = IncarnationId(3);
         let (one, mut dedup) = (forwarded_message(1, 10), ForwardDedup::default());
-        for own in [B, C] {
+        for own in [INCARNATION_B, INCARNATION_C] {
             let mut queue = ForwardQueue::default();
             queue.push(&one);
-            let batch = queue.next_batch(A, own).unwrap();
+            let batch = queue.next_batch(INCARNATION_A, own).unwrap();
             assert_eq!(dedup.accept(own, batch.clone()), Some(vec![one.clone()]));
             assert_eq!(dedup.accept(own, batch), Some(Vec::new()));
         }
         assert_eq!(dedup.0.len(), 2);
-        dedup.forget(B);
+        dedup.forget(INCARNATION_B);
         assert_eq!(dedup.0.len(), 1);
-        dedup.forget(A);
+        dedup.forget(INCARNATION_A);
         assert_eq!(dedup.0.len(), 0);
     }
 
@@ -343,40 +347,46 @@ mod tests {
     fn a_dropped_batch_is_ignored_after_a_later_one() {
         let (mut queue, mut dedup) = (ForwardQueue::default(), ForwardDedup::default());
         queue.push(&forwarded_message(1, 10));
-        let dropped = queue.next_batch(A, B).unwrap();
+        let dropped = queue.next_batch(INCARNATION_A, INCARNATION_B).unwrap();
         queue.push(&forwarded_message(2, 10));
         queue.clear();
-        assert_eq!((queue.sent(), queue.waiting_bytes(), queue.next_batch(A, B)), (2, 0, None));
+        assert_eq!((queue.sent(), queue.waiting_bytes(), queue.next_batch(INCARNATION_A, INCARNATION_B)), (2, 0, None));
         queue.push(&forwarded_message(3, 10));
-        assert_eq!(dedup.accept(B, queue.next_batch(A, B).unwrap()), Some(vec![forwarded_message(3, 10)]));
-        assert_eq!(dedup.accept(B, dropped), Some(Vec::new()));
+        assert_eq!(
+            dedup.accept(INCARNATION_B, queue.next_batch(INCARNATION_A, INCARNATION_B).unwrap()),
+            Some(vec![forwarded_message(3, 10)])
+        );
+        assert_eq!(dedup.accept(INCARNATION_B, dropped), Some(Vec::new()));
     }
 
     #[test]
     fn the_end_of_a_process_is_announced_before_the_next_messages() {
-        const ENDED: IncarnationId = IncarnationId(3);
+        const ENDED_INCARNATION: IncarnationId = IncarnationId(3);
         let (mut late, mut queue, mut dedup) =
             (ForwardQueue::default(), ForwardQueue::default(), ForwardDedup::default());
         late.push(&forwarded_message(1, 10));
         queue.push(&forwarded_message(2, 10));
-        queue.announce_end(ENDED);
+        queue.announce_end(ENDED_INCARNATION);
         for expected in [vec![], vec![forwarded_message(2, 10)]] {
-            let batch = queue.next_batch(A, B).unwrap();
+            let batch = queue.next_batch(INCARNATION_A, INCARNATION_B).unwrap();
             assert_eq!(ForwardDedup::is_end(&batch), expected.is_empty());
-            assert_eq!(dedup.accept(B, batch), Some(expected));
-            assert_eq!(dedup.accept(B, late.next_batch(ENDED, B).unwrap()), Some(Vec::new()));
+            assert_eq!(dedup.accept(INCARNATION_B, batch), Some(expected));
+            assert_eq!(
+                dedup.accept(INCARNATION_B, late.next_batch(ENDED_INCARNATION, INCARNATION_B).unwrap()),
+                Some(Vec::new())
+            );
             queue.acknowledge();
         }
-        assert_eq!((queue.sent(), queue.next_batch(A, B)), (1, None));
+        assert_eq!((queue.sent(), queue.next_batch(INCARNATION_A, INCARNATION_B)), (1, None));
     }
 
     #[test]
     fn a_truncated_batch_is_refused() {
         let mut queue = ForwardQueue::default();
         queue.push(&forwarded_message(1, 10));
-        let batch = queue.next_batch(A, B).unwrap();
+        let batch = queue.next_batch(INCARNATION_A, INCARNATION_B).unwrap();
         for cut in BATCH_HEADER_BYTES + 1..batch.len() {
-            assert_eq!(ForwardDedup::default().accept(B, batch.slice(..cut)), None);
+            assert_eq!(ForwardDedup::default().accept(INCARNATION_B, batch.slice(..cut)), None);
         }
     }
 

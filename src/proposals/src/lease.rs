@@ -53,10 +53,10 @@ pub struct Lease {
     /// The latest `generation` of the lease for which this node has caught up, by applying everything that was
     /// committed before that generation began.
     caught_up_generation: Option<u64>,
-    /// The end of the last lease in which this node was allowed to acknowledge.
+    /// The expiry time of the most recent lease under which this node was allowed to acknowledge client packets.
     held_until: Option<Tick>,
     is_relinquished: bool,
-    streak: Option<Streak>,
+    grant_streak: Option<Streak>,
 }
 
 impl Lease {
@@ -70,7 +70,7 @@ impl Lease {
         if until <= now || self.is_relinquished {
             return None;
         }
-        let continues = std::mem::replace(&mut self.streak, streak).is_some_and(|before| Some(before) == streak);
+        let continues = std::mem::replace(&mut self.grant_streak, streak).is_some_and(|before| Some(before) == streak);
         if !self.is_running(now) && !continues {
             self.generation += 1;
         }
@@ -101,7 +101,7 @@ impl Lease {
 
     /// Ends the lease, because this node has fallen behind and is delaying other nodes.
     pub fn lapse(&mut self) {
-        (self.expires_at, self.streak) = (None, None);
+        (self.expires_at, self.grant_streak) = (None, None);
     }
 
     /// Ends the lease permanently, because this process is shutting down.
@@ -115,19 +115,19 @@ impl Lease {
         self.expires_at.is_some_and(|until| now < until)
     }
 
-    /// Whether this node may acknowledge.
+    /// Whether this node holds a valid lease and has caught up, so that it may acknowledge client packets.
     #[must_use]
     pub fn is_held(&self, now: Tick) -> bool {
         self.is_running(now) && self.caught_up_generation == Some(self.generation)
     }
 
-    /// The end of the last lease in which this node was allowed to acknowledge.
+    /// The expiry time of the most recent lease under which this node was allowed to acknowledge client packets.
     #[must_use]
     pub fn held_until(&self) -> Option<Tick> {
         self.held_until
     }
 
-    /// Whether this node may acknowledge now, or was allowed to within the last `patience_ms`.
+    /// Whether this node may acknowledge client packets now, or was allowed to within the last `patience_ms`.
     #[must_use]
     pub fn was_held(&self, patience_ms: u64, now: Tick) -> bool {
         self.held_until.is_some_and(|until| now < until.plus_millis(patience_ms))
@@ -141,15 +141,15 @@ const SERVING_TIMEOUT_MS: u64 = 6_000;
 /// The leases that the leader of the control group has granted.
 #[derive(Debug)]
 pub struct LeaseGrantor {
-    /// A majority last confirmed the leadership of any earlier grantor at or before this time.
+    /// The latest time at which a majority can have confirmed the leadership of an earlier grantor.
     predecessor_confirmed_at: Tick,
-    /// For each node, the leadership confirmation time on which its latest lease is based.
-    granted: BTreeMap<NodeId, Tick>,
+    /// For each node, the time of the leadership confirmation on which the node's latest lease is based.
+    lease_starts: BTreeMap<NodeId, Tick>,
     /// For each node that is suspected to be dead: the latest incarnation passed to [`revoke`](Self::revoke) since the
     /// node's last grant, and the time of the first such call.
-    first_suspected: BTreeMap<NodeId, (IncarnationId, Tick)>,
-    /// The incarnation of each node that gets no more leases.
-    revoked: BTreeMap<NodeId, IncarnationId>,
+    suspected_dead_since: BTreeMap<NodeId, (IncarnationId, Tick)>,
+    /// For each node, the incarnation whose leases were revoked and that gets no new ones.
+    revoked_incarnations: BTreeMap<NodeId, IncarnationId>,
     /// The time of the first grant in the current [`Streak`] of each node.
     streak_starts: BTreeMap<NodeId, Tick>,
     commit_history: CommitHistory,
@@ -157,8 +157,8 @@ pub struct LeaseGrantor {
     client_counts: BTreeMap<NodeId, u32>,
     /// When each node last renewed its lease while it was caught up.
     caught_up_at: BTreeMap<NodeId, Tick>,
-    /// The incarnations that have clients and whose last renewal was denied.
-    stranded: BTreeMap<NodeId, IncarnationId>,
+    /// For each node, the incarnation that still has clients although its last lease renewal was denied.
+    denied_with_clients: BTreeMap<NodeId, IncarnationId>,
 }
 
 impl LeaseGrantor {
@@ -167,14 +167,14 @@ impl LeaseGrantor {
     pub fn new(since: Tick) -> Self {
         Self {
             predecessor_confirmed_at: since,
-            granted: BTreeMap::new(),
-            first_suspected: BTreeMap::new(),
-            revoked: BTreeMap::new(),
+            lease_starts: BTreeMap::new(),
+            suspected_dead_since: BTreeMap::new(),
+            revoked_incarnations: BTreeMap::new(),
             streak_starts: BTreeMap::new(),
             commit_history: CommitHistory::default(),
             client_counts: BTreeMap::new(),
             caught_up_at: BTreeMap::new(),
-            stranded: BTreeMap::new(),
+            denied_with_clients: BTreeMap::new(),
         }
     }
 
@@ -190,7 +190,7 @@ impl LeaseGrantor {
         proved: Tick,
         now: Tick,
     ) -> Result<(), Denial> {
-        self.commit_history.record(&renewal.applied, renewal.commit_ms, now);
+        self.commit_history.record_node_report(&renewal.applied, renewal.commit_ms, now);
         let is_caught_up = self.commit_history.is_caught_up(&renewal.applied, now);
         if is_caught_up {
             self.client_counts.insert(node, renewal.clients);
@@ -203,15 +203,15 @@ impl LeaseGrantor {
         } else if separation.set_aside(grantor, &self.client_counts, now).contains(&node) {
             Err(Denial::SetAside)
         } else {
-            if self.granted.get(&node).is_none_or(|last| now.since(*last) >= LEASE_MS + LEASE_MARGIN_MS) {
+            if self.lease_starts.get(&node).is_none_or(|last| now.since(*last) >= LEASE_MS + LEASE_MARGIN_MS) {
                 self.streak_starts.insert(node, now);
             }
             self.grant(node, renewal.incarnation, proved).then_some(()).ok_or(Denial::Fenced)
         };
         if renewed.is_err() && renewal.clients > 0 {
-            self.stranded.insert(node, renewal.incarnation);
+            self.denied_with_clients.insert(node, renewal.incarnation);
         } else {
-            self.stranded.remove(&node);
+            self.denied_with_clients.remove(&node);
         }
         renewed
     }
@@ -226,7 +226,7 @@ impl LeaseGrantor {
     /// dead, so that no node buffers messages for it and its clients can resume their sessions elsewhere at once.
     #[must_use]
     pub fn is_stranded(&self, node: NodeId, incarnation: IncarnationId) -> bool {
-        self.stranded.get(&node) == Some(&incarnation)
+        self.denied_with_clients.get(&node) == Some(&incarnation)
     }
 
     /// Grants a lease to `incarnation` of `node`, unless it was revoked. `proved` is when the leadership was last
@@ -236,8 +236,8 @@ impl LeaseGrantor {
         if self.is_revoked(node, incarnation) {
             return false;
         }
-        self.first_suspected.remove(&node);
-        let last = self.granted.entry(node).or_insert(proved);
+        self.suspected_dead_since.remove(&node);
+        let last = self.lease_starts.entry(node).or_insert(proved);
         *last = proved.max(*last);
         true
     }
@@ -247,7 +247,7 @@ impl LeaseGrantor {
     #[must_use]
     pub fn has_ended(&self, node: NodeId, version: u16, now: Tick) -> bool {
         let last = self
-            .granted
+            .lease_starts
             .get(&node)
             .copied()
             .unwrap_or(self.predecessor_confirmed_at)
@@ -268,14 +268,15 @@ impl LeaseGrantor {
         silence_ms: u64,
         now: Tick,
     ) -> bool {
-        let first_suspected = self.first_suspected.entry(node).or_insert((incarnation, now));
+        let first_suspected = self.suspected_dead_since.entry(node).or_insert((incarnation, now));
         if first_suspected.0 != incarnation {
             *first_suspected = (incarnation, now);
         }
-        let silent =
-            now.since(self.granted.get(&node).copied().unwrap_or(self.predecessor_confirmed_at).max(first_suspected.1));
+        let silent = now.since(
+            self.lease_starts.get(&node).copied().unwrap_or(self.predecessor_confirmed_at).max(first_suspected.1),
+        );
         if silent >= silence_ms && self.has_ended(node, version, now) {
-            self.revoked.insert(node, incarnation);
+            self.revoked_incarnations.insert(node, incarnation);
         }
         self.is_revoked(node, incarnation)
     }
@@ -284,7 +285,7 @@ impl LeaseGrantor {
     /// again.
     #[must_use]
     pub fn is_revoked(&self, node: NodeId, incarnation: IncarnationId) -> bool {
-        self.revoked.get(&node) == Some(&incarnation)
+        self.revoked_incarnations.get(&node) == Some(&incarnation)
     }
 }
 
@@ -293,7 +294,7 @@ mod tests {
     use super::*;
 
     const NODE: NodeId = NodeId(7);
-    const VERSION: u16 = 2;
+    const PROTOCOL_VERSION: u16 = 2;
 
     #[test]
     fn a_late_renewal_needs_no_catch_up_within_a_streak() {
@@ -384,78 +385,114 @@ mod tests {
     fn a_new_grantor_waits_for_the_leases_of_the_old_one() {
         let begin = Tick(10_000);
         let mut lease_grantor = LeaseGrantor::new(begin);
-        assert!(!lease_grantor.has_ended(NODE, VERSION, begin.plus_millis(LEASE_MS + LEASE_MARGIN_MS - 1)));
-        assert!(lease_grantor.has_ended(NODE, VERSION, begin.plus_millis(LEASE_MS + LEASE_MARGIN_MS)));
+        assert!(!lease_grantor.has_ended(NODE, PROTOCOL_VERSION, begin.plus_millis(LEASE_MS + LEASE_MARGIN_MS - 1)));
+        assert!(lease_grantor.has_ended(NODE, PROTOCOL_VERSION, begin.plus_millis(LEASE_MS + LEASE_MARGIN_MS)));
         let granted = begin.plus_millis(500);
         assert!(lease_grantor.grant(NODE, IncarnationId(1), granted));
-        assert!(!lease_grantor.has_ended(NODE, VERSION, granted.plus_millis(LEASE_MS + LEASE_MARGIN_MS - 1)));
-        assert!(lease_grantor.has_ended(NODE, VERSION, granted.plus_millis(LEASE_MS + LEASE_MARGIN_MS)));
+        assert!(!lease_grantor.has_ended(NODE, PROTOCOL_VERSION, granted.plus_millis(LEASE_MS + LEASE_MARGIN_MS - 1)));
+        assert!(lease_grantor.has_ended(NODE, PROTOCOL_VERSION, granted.plus_millis(LEASE_MS + LEASE_MARGIN_MS)));
     }
 
     #[test]
     fn a_revoked_incarnation_gets_no_lease() {
-        const SILENCE_MS: u64 = 2_000;
+        const SILENCE_BEFORE_REVOCATION_MS: u64 = 2_000;
         let (old, new) = (IncarnationId(1), IncarnationId(2));
         let mut lease_grantor = LeaseGrantor::new(Tick(0));
         assert!(lease_grantor.grant(NODE, old, Tick(500)));
-        assert!(!lease_grantor.revoke(NODE, old, VERSION, SILENCE_MS, Tick(500)));
-        assert!(!lease_grantor.revoke(NODE, old, VERSION, SILENCE_MS, Tick(500 + SILENCE_MS - 1)));
+        assert!(!lease_grantor.revoke(NODE, old, PROTOCOL_VERSION, SILENCE_BEFORE_REVOCATION_MS, Tick(500)));
+        assert!(!lease_grantor.revoke(
+            NODE,
+            old,
+            PROTOCOL_VERSION,
+            SILENCE_BEFORE_REVOCATION_MS,
+            Tick(500 + SILENCE_BEFORE_REVOCATION_MS - 1)
+        ));
         assert!(
-            !lease_grantor.revoke(NODE, old, VERSION, 3, Tick(500 + LEASE_MS)),
+            !lease_grantor.revoke(NODE, old, PROTOCOL_VERSION, 3, Tick(500 + LEASE_MS)),
             "the lease may be valid even after the silence limit"
         );
-        assert!(lease_grantor.revoke(NODE, old, VERSION, SILENCE_MS, Tick(500 + SILENCE_MS)));
+        assert!(lease_grantor.revoke(
+            NODE,
+            old,
+            PROTOCOL_VERSION,
+            SILENCE_BEFORE_REVOCATION_MS,
+            Tick(500 + SILENCE_BEFORE_REVOCATION_MS)
+        ));
         // The node returns while the other nodes are being told that it is down, and still gets no lease.
-        assert!(lease_grantor.is_revoked(NODE, old) && !lease_grantor.grant(NODE, old, Tick(600 + SILENCE_MS)));
-        assert!(lease_grantor.revoke(NODE, old, VERSION, SILENCE_MS, Tick(700 + SILENCE_MS)));
+        assert!(
+            lease_grantor.is_revoked(NODE, old)
+                && !lease_grantor.grant(NODE, old, Tick(600 + SILENCE_BEFORE_REVOCATION_MS))
+        );
+        assert!(lease_grantor.revoke(
+            NODE,
+            old,
+            PROTOCOL_VERSION,
+            SILENCE_BEFORE_REVOCATION_MS,
+            Tick(700 + SILENCE_BEFORE_REVOCATION_MS)
+        ));
         // The revocation does not affect the node's next incarnation.
         assert!(lease_grantor.grant(NODE, new, Tick(9_000)));
-        assert!(!lease_grantor.revoke(NODE, new, VERSION, SILENCE_MS, Tick(9_000)));
-        assert!(!lease_grantor.revoke(NODE, new, VERSION, SILENCE_MS, Tick(9_000 + SILENCE_MS - 1)));
-        assert!(lease_grantor.revoke(NODE, new, VERSION, SILENCE_MS, Tick(9_000 + SILENCE_MS)));
+        assert!(!lease_grantor.revoke(NODE, new, PROTOCOL_VERSION, SILENCE_BEFORE_REVOCATION_MS, Tick(9_000)));
+        assert!(!lease_grantor.revoke(
+            NODE,
+            new,
+            PROTOCOL_VERSION,
+            SILENCE_BEFORE_REVOCATION_MS,
+            Tick(9_000 + SILENCE_BEFORE_REVOCATION_MS - 1)
+        ));
+        assert!(lease_grantor.revoke(
+            NODE,
+            new,
+            PROTOCOL_VERSION,
+            SILENCE_BEFORE_REVOCATION_MS,
+            Tick(9_000 + SILENCE_BEFORE_REVOCATION_MS)
+        ));
     }
 
     #[test]
     fn an_exclusion_ends_when_the_preferred_node_stops_renewing() {
-        const OTHER: NodeId = NodeId(8);
+        const OTHER_NODE: NodeId = NodeId(8);
         let (mut lease_grantor, mut separation) = (LeaseGrantor::new(Tick(0)), Separation::default());
         let mut renew = |node, clients, now| {
-            separation.record(&[(NODE, OTHER)].into(), Tick(now));
+            separation.record(&[(NODE, OTHER_NODE)].into(), Tick(now));
             let renewal = Renewal { incarnation: IncarnationId(1), clients, commit_ms: 0, applied: vec![5] };
             lease_grantor.renew((node, &renewal), (NodeId(9), &mut separation), Tick(now), Tick(now))
         };
-        assert!((0..=2_000).step_by(100).all(|now| renew(OTHER, 9, now).is_ok()));
+        assert!((0..=2_000).step_by(100).all(|now| renew(OTHER_NODE, 9, now).is_ok()));
         assert!(
             (2_000..2_000 + SERVING_TIMEOUT_MS).step_by(100).all(|now| renew(NODE, 1, now) == Err(Denial::SetAside))
         );
         assert_eq!(renew(NODE, 1, 2_000 + SERVING_TIMEOUT_MS), Ok(()));
-        assert_eq!(renew(OTHER, 0, 2_100 + SERVING_TIMEOUT_MS), Err(Denial::SetAside));
+        assert_eq!(renew(OTHER_NODE, 0, 2_100 + SERVING_TIMEOUT_MS), Err(Denial::SetAside));
     }
 
     #[test]
     fn only_a_caught_up_and_reachable_node_gets_a_lease() {
-        const OTHER: NodeId = NodeId(8);
+        const OTHER_NODE: NodeId = NodeId(8);
         let (mut lease_grantor, mut separation) = (LeaseGrantor::new(Tick(0)), Separation::default());
         let mut renew = |node, applied, pairs: &[(NodeId, NodeId)], now| {
             separation.record(&pairs.iter().copied().collect(), Tick(now));
             let renewal = Renewal { incarnation: IncarnationId(1), clients: 1, commit_ms: 0, applied: vec![applied] };
             let renewed = lease_grantor.renew((node, &renewal), (NodeId(9), &mut separation), Tick(now), Tick(now));
-            (renewed, lease_grantor.has_ended(node, VERSION, Tick(now)))
+            (renewed, lease_grantor.has_ended(node, PROTOCOL_VERSION, Tick(now)))
         };
         for now in (0..1_000).step_by(100) {
-            assert_eq!([renew(NODE, 5, &[], now), renew(OTHER, 4, &[], now)], [(Ok(()), false); 2]);
+            assert_eq!([renew(NODE, 5, &[], now), renew(OTHER_NODE, 4, &[], now)], [(Ok(()), false); 2]);
         }
-        assert_eq!(renew(OTHER, 4, &[], 1_000), (Err(Denial::Behind), false), "its last lease has not ended");
-        assert_eq!(renew(OTHER, 4, &[], 1_300), (Err(Denial::Behind), true), "its last lease has ended");
-        assert_eq!(renew(OTHER, 5, &[], 1_400), (Ok(()), false));
-        let partitioned = [(NODE, OTHER)];
+        assert_eq!(renew(OTHER_NODE, 4, &[], 1_000), (Err(Denial::Behind), false), "its last lease has not ended");
+        assert_eq!(renew(OTHER_NODE, 4, &[], 1_300), (Err(Denial::Behind), true), "its last lease has ended");
+        assert_eq!(renew(OTHER_NODE, 5, &[], 1_400), (Ok(()), false));
+        let partitioned = [(NODE, OTHER_NODE)];
         for now in (1_500..2_500).step_by(100) {
-            assert_eq!([renew(NODE, 5, &partitioned, now), renew(OTHER, 5, &partitioned, now)], [(Ok(()), false); 2]);
+            assert_eq!(
+                [renew(NODE, 5, &partitioned, now), renew(OTHER_NODE, 5, &partitioned, now)],
+                [(Ok(()), false); 2]
+            );
         }
         assert_eq!(renew(NODE, 5, &partitioned, 2_500), (Err(Denial::SetAside), false));
-        assert_eq!(renew(OTHER, 5, &partitioned, 2_500), (Ok(()), false));
+        assert_eq!(renew(OTHER_NODE, 5, &partitioned, 2_500), (Ok(()), false));
         let is_stranded = |node, incarnation| lease_grantor.is_stranded(node, IncarnationId(incarnation));
-        assert!(is_stranded(NODE, 1) && !is_stranded(OTHER, 1));
+        assert!(is_stranded(NODE, 1) && !is_stranded(OTHER_NODE, 1));
         assert!(!is_stranded(NODE, 2), "the next process requests no lease while it catches up");
     }
 
@@ -475,8 +512,8 @@ mod tests {
                     // At the earliest, the next grantor is elected when a majority last confirmed the current one.
                     let next = LeaseGrantor::new(Tick(granted.0 - age));
                     for now in (900..2_700).step_by(11).map(Tick) {
-                        assert!(!(lease.is_held(now) && lease_grantor.has_ended(NODE, VERSION, now)));
-                        assert!(!(lease.is_held(now) && next.has_ended(NODE, VERSION, now)));
+                        assert!(!(lease.is_held(now) && lease_grantor.has_ended(NODE, PROTOCOL_VERSION, now)));
+                        assert!(!(lease.is_held(now) && next.has_ended(NODE, PROTOCOL_VERSION, now)));
                     }
                 }
             }

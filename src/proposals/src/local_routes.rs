@@ -16,40 +16,40 @@ const MAX_BYTES_PER_OP: usize = 1 << 20;
 /// The filters of this node's transient subscribers, with the number of subscribers.
 #[derive(Debug, Default)]
 pub struct LocalRoutes {
-    pub(crate) filters: HashMap<Arc<str>, u32>,
+    pub(crate) subscriber_counts: HashMap<Arc<str>, u32>,
     /// The filters whose weight may differ from the weight published to the control group.
-    changed: BTreeSet<Arc<str>>,
-    /// The [weight](Self::weight) of each filter as this incarnation has published it to the control group.
-    published: HashMap<Arc<str>, usize>,
-    /// Counts the changes to the routes, and so identifies their current version.
+    changed_filters: BTreeSet<Arc<str>>,
+    /// The [weight](Self::route_weight) of each filter as this incarnation has published it to the control group.
+    published_weights: HashMap<Arc<str>, usize>,
+    /// The current version of this node's routes. It increases with every change to them.
     version: u64,
 }
 
 impl LocalRoutes {
     /// Adds a subscriber of `filter`. Returns whether the published routes must change.
     pub fn added(&mut self, filter: &str) -> bool {
-        let before = self.weight(filter);
-        let known = self.filters.get_key_value(filter).map(|(filter, _)| Arc::clone(filter));
+        let before = self.route_weight(filter);
+        let known = self.subscriber_counts.get_key_value(filter).map(|(filter, _)| Arc::clone(filter));
         let filter = known.unwrap_or_else(|| filter.into());
-        *self.filters.entry(Arc::clone(&filter)).or_default() += 1;
+        *self.subscriber_counts.entry(Arc::clone(&filter)).or_default() += 1;
         self.record_change(filter, before)
     }
 
     /// Removes a subscriber of `filter`. Returns whether the published routes must change.
     pub fn removed(&mut self, filter: &str) -> bool {
-        let before = self.weight(filter);
-        let Some((filter, count)) = self.filters.remove_entry(filter) else { return false };
+        let before = self.route_weight(filter);
+        let Some((filter, count)) = self.subscriber_counts.remove_entry(filter) else { return false };
         if count > 1 {
-            self.filters.insert(Arc::clone(&filter), count - 1);
+            self.subscriber_counts.insert(Arc::clone(&filter), count - 1);
         }
         self.record_change(filter, before)
     }
 
     /// Marks a filter as changed if its weight differs from `before`. Returns whether it differs.
     fn record_change(&mut self, filter: Arc<str>, before: usize) -> bool {
-        let has_changed = self.weight(&filter) != before;
+        let has_changed = self.route_weight(&filter) != before;
         if has_changed {
-            self.changed.insert(filter);
+            self.changed_filters.insert(filter);
             self.version += 1;
         }
         has_changed
@@ -58,8 +58,8 @@ impl LocalRoutes {
     /// The weight with which a filter's route is published: 0 without subscribers, and otherwise 1. For a shared
     /// subscription it grows by one whenever the number of members doubles, so that other nodes can balance messages
     /// across nodes.
-    fn weight(&self, filter: &str) -> usize {
-        match self.filters.get(filter) {
+    fn route_weight(&self, filter: &str) -> usize {
+        match self.subscriber_counts.get(filter) {
             None => 0,
             Some(count) if topic::is_shared(filter) => MEMBER_LEVELS.min(count.ilog2() as usize + 1),
             Some(_) => 1,
@@ -67,14 +67,14 @@ impl LocalRoutes {
     }
 
     fn published_weight(&self, filter: &str) -> usize {
-        self.published.get(filter).copied().unwrap_or_default()
+        self.published_weights.get(filter).copied().unwrap_or_default()
     }
 
     /// Marks all routes as unpublished, because this process continues as a new incarnation.
     pub fn reset_published(&mut self) {
-        self.published.clear();
+        self.published_weights.clear();
         self.version += 1;
-        self.changed = self.filters.keys().cloned().collect();
+        self.changed_filters = self.subscriber_counts.keys().cloned().collect();
     }
 
     /// The current version of the routes. All nodes learn its changes once they are committed.
@@ -88,8 +88,8 @@ impl LocalRoutes {
     #[must_use]
     pub fn next_op(&self, incarnation: IncarnationId) -> Option<(ControlOp, Option<u64>)> {
         let (mut added, mut removed, mut bytes, mut is_complete) = (Vec::new(), Vec::new(), 0, true);
-        for filter in &self.changed {
-            match self.weight(filter) {
+        for filter in &self.changed_filters {
+            match self.route_weight(filter) {
                 weight if weight == self.published_weight(filter) => continue,
                 0 => removed.push(Arc::clone(filter)),
                 weight => added.extend(repeat_n(Arc::clone(filter), weight)),
@@ -107,13 +107,14 @@ impl LocalRoutes {
     /// Records that an operation of [`Self::next_op`] is committed.
     pub fn committed(&mut self, op: &ControlOp) {
         let ControlOp::Routes { added, removed, .. } = op else { return };
-        self.published.extend(added.chunk_by(|one, other| one == other).map(|same| (Arc::clone(&same[0]), same.len())));
+        self.published_weights
+            .extend(added.chunk_by(|one, other| one == other).map(|same| (Arc::clone(&same[0]), same.len())));
         for filter in removed {
-            self.published.remove(filter);
+            self.published_weights.remove(filter);
         }
-        let mut changed = std::mem::take(&mut self.changed);
-        changed.retain(|filter| self.weight(filter) != self.published_weight(filter));
-        self.changed = changed;
+        let mut changed = std::mem::take(&mut self.changed_filters);
+        changed.retain(|filter| self.route_weight(filter) != self.published_weight(filter));
+        self.changed_filters = changed;
     }
 }
 

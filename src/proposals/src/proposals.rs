@@ -24,16 +24,16 @@ use std::collections::VecDeque;
 pub struct ProposalQueue {
     shards: Vec<ShardProposals>,
     /// For each submission from `first_open_submission` onwards, the number of batches that it still waits for.
-    open_submissions: VecDeque<u32>,
+    batches_left_by_submission: VecDeque<u32>,
     first_open_submission: u64,
 }
 
 impl ProposalQueue {
-    /// The queue of a process whose submissions are numbered from 1.
+    /// Creates an empty queue for the process `incarnation`. Its submissions are numbered from 1.
     #[must_use]
     pub fn new(incarnation: u64, shards: u16) -> Self {
         let shards = (0..shards).map(|_| ShardProposals::new(incarnation)).collect();
-        Self { shards, open_submissions: VecDeque::new(), first_open_submission: 1 }
+        Self { shards, batches_left_by_submission: VecDeque::new(), first_open_submission: 1 }
     }
 
     /// Sets the sync latency in milliseconds if the disks are slow enough to require pipelining, or `None` otherwise.
@@ -46,11 +46,11 @@ impl ProposalQueue {
     #[doc(hidden)]
     pub fn submit_ops(&mut self, counts: &[usize], ops: &mut VecDeque<(ShardId, Op)>, now: Tick) {
         for &count in counts {
-            let submission = self.first_open_submission + self.open_submissions.len() as u64;
-            self.open_submissions.push_back(0);
+            let submission = self.first_open_submission + self.batches_left_by_submission.len() as u64;
+            self.batches_left_by_submission.push_back(0);
             for (shard, op) in ops.drain(..count) {
-                if self.shards[usize::from(shard.0)].add(submission, op, now) {
-                    *self.open_submissions.back_mut().expect("the submission was pushed above") += 1;
+                if self.shards[usize::from(shard.0)].add_op(submission, op, now) {
+                    *self.batches_left_by_submission.back_mut().expect("the submission was pushed above") += 1;
                 }
             }
         }
@@ -61,37 +61,37 @@ impl ProposalQueue {
     pub fn next_batches(&mut self, shard: ShardId, now: Tick) -> Vec<Bytes> {
         let shard_proposals = &mut self.shards[usize::from(shard.0)];
         while shard_proposals.can_pack_batch(now) {
-            shard_proposals.pack(now);
+            shard_proposals.pack_next_batch(now);
         }
         if shard_proposals.sent_batches == 0 {
             shard_proposals.last_progress_at = now;
         }
         let unsent = shard_proposals
-            .in_flight
+            .in_flight_batches
             .iter()
             .skip(shard_proposals.sent_batches)
-            .map(|batch| batch.entry.clone())
+            .map(|batch| batch.encoded_entry.clone())
             .collect();
-        shard_proposals.sent_batches = shard_proposals.in_flight.len();
+        shard_proposals.sent_batches = shard_proposals.in_flight_batches.len();
         unsent
     }
 
     /// Schedules all in-flight batches of `shard` for resending, because the leader may have changed.
     pub fn resend_all(&mut self, shard: ShardId) {
-        self.shards[usize::from(shard.0)].resend(0);
+        self.shards[usize::from(shard.0)].schedule_resend(0);
     }
 
     /// Schedules the in-flight batches of every [overdue](Self::overdue) shard for resending.
     pub fn resend_overdue(&mut self, now: Tick) {
         for shard_proposals in self.shards.iter_mut().filter(|shard_proposals| shard_proposals.is_overdue(now)) {
-            shard_proposals.resend(shard_proposals.consecutive_timeouts + 1);
+            shard_proposals.schedule_resend(shard_proposals.consecutive_timeouts + 1);
         }
     }
 
     /// The number of times that the in-flight batches of `shard` were resent.
     #[must_use]
     pub fn round(&self, shard: ShardId) -> u64 {
-        self.shards[usize::from(shard.0)].round
+        self.shards[usize::from(shard.0)].resend_round
     }
 
     /// Records that a batch sent in `round` was rejected. Only the first rejection in a round triggers a resend.
@@ -118,7 +118,7 @@ impl ProposalQueue {
             .filter_map(|(number, proposals)| Some((shard_id(number), proposals.waiting_since()?)))
     }
 
-    /// The bytes of the batches in flight of `shard`.
+    /// The total size in bytes of the in-flight batches of `shard`.
     #[must_use]
     pub fn in_flight_bytes(&self, shard: ShardId) -> usize {
         self.shards[usize::from(shard.0)].in_flight_bytes()
@@ -159,13 +159,13 @@ impl ProposalQueue {
 
     fn complete_batches_up_to(&mut self, shard: ShardId, sequence: u64, now: Tick) {
         let shard_proposals = &mut self.shards[usize::from(shard.0)];
-        while let Some(batch) = shard_proposals.in_flight.pop_front_if(|batch| batch.sequence <= sequence) {
+        while let Some(batch) = shard_proposals.in_flight_batches.pop_front_if(|batch| batch.sequence <= sequence) {
             shard_proposals.sent_batches = shard_proposals.sent_batches.saturating_sub(1);
             shard_proposals.record_applied_batch(&batch, now);
-            for submission in batch.submissions {
+            for submission in batch.completed_submissions {
                 if let Some(pending) = submission
                     .checked_sub(self.first_open_submission)
-                    .and_then(|at| self.open_submissions.get_mut(at as usize))
+                    .and_then(|at| self.batches_left_by_submission.get_mut(at as usize))
                 {
                     *pending -= 1;
                 }
@@ -173,9 +173,9 @@ impl ProposalQueue {
         }
     }
 
-    /// The last submission up to which everything is applied on this node.
+    /// Returns the position of the last submission up to which all operations are applied on this node.
     pub fn completed(&mut self) -> Position {
-        while self.open_submissions.pop_front_if(|pending| *pending == 0).is_some() {
+        while self.batches_left_by_submission.pop_front_if(|pending| *pending == 0).is_some() {
             self.first_open_submission += 1;
         }
         Position(self.first_open_submission - 1)
@@ -194,7 +194,8 @@ impl ProposalQueue {
     /// The shards that have batches to pack or to send.
     pub fn ready(&self, now: Tick) -> impl Iterator<Item = ShardId> {
         let is_ready = move |shard_proposals: &ShardProposals| {
-            shard_proposals.sent_batches < shard_proposals.in_flight.len() || shard_proposals.can_pack_batch(now)
+            shard_proposals.sent_batches < shard_proposals.in_flight_batches.len()
+                || shard_proposals.can_pack_batch(now)
         };
         self.shards
             .iter()
@@ -214,8 +215,8 @@ mod tests {
     use super::*;
     use crate::batch::decode_own_ops;
     use crate::shard_proposals::{
-        CLIENT_REGROUP_DELAY_MS, FEW_OPS, FULL_BATCH_BYTES, FULL_BATCH_OPS, LARGE_ACK_BATCH_MAX_DELAY_MS,
-        MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_IN_FLIGHT_BATCHES, MAX_IN_FLIGHT_BYTES, MIN_RESEND_TIMEOUT_MS,
+        CLIENT_REGROUP_DELAY_MS, FULL_BATCH_BYTES, FULL_BATCH_OPS, LARGE_ACK_BATCH_MAX_DELAY_MS, MAX_BATCH_BYTES,
+        MAX_BATCH_OPS, MAX_IN_FLIGHT_BATCHES, MAX_IN_FLIGHT_BYTES, MAX_SMALL_BATCH_OPS, MIN_RESEND_TIMEOUT_MS,
         PIPELINE_DELAY_MS, SMALL_ACK_BATCH_MAX_DELAY_MS, no_op,
     };
     use nightjar_base::SessionId;
@@ -353,7 +354,7 @@ mod tests {
         assert_eq!(apply_batch(&mut queue, 0, 2), 3);
         // A large number of acknowledgements is sent sooner, because acknowledged messages count against the queue
         // limits until then.
-        for sequence in 0..=FEW_OPS as u64 {
+        for sequence in 0..=MAX_SMALL_BATCH_OPS as u64 {
             queue.submit_ops(&[1], &mut [(shard, acknowledge(sequence))].into(), Tick(9));
         }
         assert_eq!(queue.due(), Some(Tick(9 + LARGE_ACK_BATCH_MAX_DELAY_MS)));
@@ -362,7 +363,7 @@ mod tests {
     #[test]
     fn ops_wait_2_ms_for_the_clients_of_the_last_batch() {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
-        let few: &[u16] = &[0; FEW_OPS];
+        let few: &[u16] = &[0; MAX_SMALL_BATCH_OPS];
         submit(&mut queue, &[few, few]);
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1, "there is no previous batch");
         submit(&mut queue, &[few, &[0]]);

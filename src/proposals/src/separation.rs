@@ -12,8 +12,8 @@ use nightjar_base::{NodeId, Tick};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long a pair may be reported as unreachable before one node is excluded. The reports themselves start after more
-/// than a second of silence.
+/// How long two nodes may be reported as unable to reach each other before one of them loses its lease. The reports
+/// themselves start after more than a second of silence.
 const PARTITION_GRACE_MS: u64 = 1_000;
 /// If no reachability report is recorded for this long, this process was probably paused, so the partition timers
 /// restart.
@@ -23,17 +23,17 @@ const REPORT_GAP_MS: u64 = 900;
 #[derive(Debug, Default)]
 pub struct Separation {
     unreachable_since: BTreeMap<(NodeId, NodeId), Tick>,
-    last_report: Tick,
-    excluded: BTreeSet<NodeId>,
+    last_report_at: Tick,
+    excluded_nodes: BTreeSet<NodeId>,
 }
 
 impl Separation {
     /// Records all pairs in which one node currently cannot reach the other. Call this several times per second.
     pub fn record(&mut self, pairs: &BTreeSet<(NodeId, NodeId)>, now: Tick) {
-        if now.since(self.last_report) >= REPORT_GAP_MS {
+        if now.since(self.last_report_at) >= REPORT_GAP_MS {
             self.unreachable_since.clear();
         }
-        self.last_report = now;
+        self.last_report_at = now;
         self.unreachable_since.retain(|pair, _| pairs.contains(pair));
         for pair in pairs {
             self.unreachable_since.entry(*pair).or_insert(now);
@@ -53,7 +53,7 @@ impl Separation {
             .iter()
             .filter(|((one, other), since)| is_persistent(**since) && wants_lease(one) && wants_lease(other));
         let mut pairs: Vec<(NodeId, NodeId)> = pairs.map(|(pair, _)| *pair).collect();
-        let previously_excluded = std::mem::take(&mut self.excluded);
+        let previously_excluded = std::mem::take(&mut self.excluded_nodes);
         while !pairs.is_empty() {
             let count = |node: NodeId| pairs.iter().filter(|(one, other)| *one == node || *other == node).count();
             let nodes = pairs.iter().flat_map(|(one, other)| [*one, *other]);
@@ -63,9 +63,9 @@ impl Separation {
             });
             let Some(next) = next else { break };
             pairs.retain(|(one, other)| *one != next && *other != next);
-            self.excluded.insert(next);
+            self.excluded_nodes.insert(next);
         }
-        &self.excluded
+        &self.excluded_nodes
     }
 }
 
@@ -73,10 +73,10 @@ impl Separation {
 mod tests {
     use super::*;
 
-    const A: NodeId = NodeId(1);
-    const B: NodeId = NodeId(2);
-    const C: NodeId = NodeId(3);
-    const D: NodeId = NodeId(4);
+    const NODE_A: NodeId = NodeId(1);
+    const NODE_B: NodeId = NodeId(2);
+    const NODE_C: NodeId = NodeId(3);
+    const NODE_D: NodeId = NodeId(4);
 
     struct Cluster {
         separation: Separation,
@@ -88,7 +88,7 @@ mod tests {
             Self { separation: Separation::default(), now: Tick(0) }
         }
 
-        /// Reports these pairs as unreachable for `for_ms`.
+        /// Reports these pairs of nodes as unable to reach each other for `for_ms` milliseconds.
         fn partition(&mut self, pairs: &[(NodeId, NodeId)], for_ms: u64) {
             let end = self.now.plus_millis(for_ms);
             while self.now < end {
@@ -98,7 +98,7 @@ mod tests {
             self.separation.record(&pairs.iter().copied().collect(), self.now);
         }
 
-        fn set_aside(&mut self, grantor: NodeId, clients: &[(NodeId, u32)]) -> Vec<NodeId> {
+        fn excluded_nodes(&mut self, grantor: NodeId, clients: &[(NodeId, u32)]) -> Vec<NodeId> {
             let clients = clients.iter().copied().collect();
             self.separation.set_aside(grantor, &clients, self.now).iter().copied().collect()
         }
@@ -107,44 +107,52 @@ mod tests {
     #[test]
     fn the_partitioned_node_with_fewer_clients_is_excluded() {
         let mut cluster = Cluster::new();
-        cluster.partition(&[(A, B)], PARTITION_GRACE_MS - 1);
-        assert_eq!(cluster.set_aside(C, &[(A, 20), (B, 5), (C, 0)]), []);
-        cluster.partition(&[(A, B)], 1);
-        assert_eq!(cluster.set_aside(C, &[(A, 20), (C, 0)]), [], "B has not asked for a lease");
-        assert_eq!(cluster.set_aside(C, &[(A, 20), (B, 5), (C, 0)]), [B]);
-        assert_eq!(cluster.set_aside(C, &[(A, 1), (B, 5), (C, 0)]), [B], "the clients do not move back and forth");
+        cluster.partition(&[(NODE_A, NODE_B)], PARTITION_GRACE_MS - 1);
+        assert_eq!(cluster.excluded_nodes(NODE_C, &[(NODE_A, 20), (NODE_B, 5), (NODE_C, 0)]), []);
+        cluster.partition(&[(NODE_A, NODE_B)], 1);
+        assert_eq!(cluster.excluded_nodes(NODE_C, &[(NODE_A, 20), (NODE_C, 0)]), [], "B has not asked for a lease");
+        assert_eq!(cluster.excluded_nodes(NODE_C, &[(NODE_A, 20), (NODE_B, 5), (NODE_C, 0)]), [NODE_B]);
+        assert_eq!(
+            cluster.excluded_nodes(NODE_C, &[(NODE_A, 1), (NODE_B, 5), (NODE_C, 0)]),
+            [NODE_B],
+            "the clients do not move back and forth"
+        );
         cluster.partition(&[], 100);
-        assert_eq!(cluster.set_aside(C, &[(A, 1), (B, 5), (C, 0)]), []);
-        cluster.partition(&[(A, B)], PARTITION_GRACE_MS);
-        assert_eq!(cluster.set_aside(C, &[(A, 1), (B, 5), (C, 0)]), [A]);
-        assert_eq!(cluster.set_aside(A, &[(A, 1), (B, 5)]), [B], "only the grantor could renew a lease");
+        assert_eq!(cluster.excluded_nodes(NODE_C, &[(NODE_A, 1), (NODE_B, 5), (NODE_C, 0)]), []);
+        cluster.partition(&[(NODE_A, NODE_B)], PARTITION_GRACE_MS);
+        assert_eq!(cluster.excluded_nodes(NODE_C, &[(NODE_A, 1), (NODE_B, 5), (NODE_C, 0)]), [NODE_A]);
+        assert_eq!(
+            cluster.excluded_nodes(NODE_A, &[(NODE_A, 1), (NODE_B, 5)]),
+            [NODE_B],
+            "only the grantor could renew a lease"
+        );
     }
 
     #[test]
     fn the_node_with_most_unreachable_peers_is_excluded_first() {
         let mut cluster = Cluster::new();
-        let clients = [(A, 0), (B, 1), (C, 99), (D, 1)];
-        cluster.partition(&[(A, C), (B, C), (C, D)], PARTITION_GRACE_MS);
-        assert_eq!(cluster.set_aside(A, &clients), [C]);
+        let clients = [(NODE_A, 0), (NODE_B, 1), (NODE_C, 99), (NODE_D, 1)];
+        cluster.partition(&[(NODE_A, NODE_C), (NODE_B, NODE_C), (NODE_C, NODE_D)], PARTITION_GRACE_MS);
+        assert_eq!(cluster.excluded_nodes(NODE_A, &clients), [NODE_C]);
         let mut cluster = Cluster::new();
-        cluster.partition(&[(A, B), (C, D)], PARTITION_GRACE_MS);
-        assert_eq!(cluster.set_aside(NodeId(5), &clients), [A, D], "one of each pair");
+        cluster.partition(&[(NODE_A, NODE_B), (NODE_C, NODE_D)], PARTITION_GRACE_MS);
+        assert_eq!(cluster.excluded_nodes(NodeId(5), &clients), [NODE_A, NODE_D], "one of each pair");
     }
 
     #[test]
     fn a_grantor_with_several_unreachable_peers_excludes_itself() {
         let mut cluster = Cluster::new();
-        cluster.partition(&[(A, B), (A, C), (A, D)], PARTITION_GRACE_MS);
-        assert_eq!(cluster.set_aside(A, &[(A, 99), (B, 1), (C, 1), (D, 1)]), [A]);
-        assert_eq!(cluster.set_aside(A, &[(A, 1), (B, 99)]), [B], "the other two are dead");
+        cluster.partition(&[(NODE_A, NODE_B), (NODE_A, NODE_C), (NODE_A, NODE_D)], PARTITION_GRACE_MS);
+        assert_eq!(cluster.excluded_nodes(NODE_A, &[(NODE_A, 99), (NODE_B, 1), (NODE_C, 1), (NODE_D, 1)]), [NODE_A]);
+        assert_eq!(cluster.excluded_nodes(NODE_A, &[(NODE_A, 1), (NODE_B, 99)]), [NODE_B], "the other two are dead");
     }
 
     #[test]
     fn a_process_pause_restarts_the_partition_timers() {
         let mut cluster = Cluster::new();
-        cluster.partition(&[(A, B)], 800);
+        cluster.partition(&[(NODE_A, NODE_B)], 800);
         cluster.now = cluster.now.plus_millis(9_000);
-        cluster.partition(&[(A, B)], 500);
-        assert_eq!(cluster.set_aside(C, &[(A, 20), (B, 5)]), []);
+        cluster.partition(&[(NODE_A, NODE_B)], 500);
+        assert_eq!(cluster.excluded_nodes(NODE_C, &[(NODE_A, 20), (NODE_B, 5)]), []);
     }
 }

@@ -22,14 +22,14 @@ pub(crate) const MAX_IN_FLIGHT_BYTES: usize = 4 * 1024 * 1024;
 /// a batch hardly depends on its size.
 pub(crate) const FULL_BATCH_OPS: usize = 128;
 pub(crate) const FULL_BATCH_BYTES: usize = 32 * 1024;
-/// The maximum batching delay for up to [`FEW_OPS`] operations that no client waits for, such as subscribers'
-/// acknowledgements. Acknowledged messages remain in their queues during the delay.
+/// The maximum batching delay for up to [`MAX_SMALL_BATCH_OPS`] operations that no client waits for, such as
+/// subscribers' acknowledgements. Acknowledged messages remain in their queues during the delay.
 pub(crate) const SMALL_ACK_BATCH_MAX_DELAY_MS: u64 = 1_000;
-/// The maximum batching delay for more than [`FEW_OPS`] operations that no client waits for.
+/// The maximum batching delay for more than [`MAX_SMALL_BATCH_OPS`] operations that no client waits for.
 pub(crate) const LARGE_ACK_BATCH_MAX_DELAY_MS: u64 = 20;
 /// The number of pending operations above which the `LARGE_ACK_BATCH_MAX_DELAY_MS` and `CLIENT_REGROUP_DELAY_MS` limits
 /// apply, instead of those for a small batch.
-pub(crate) const FEW_OPS: usize = 8;
+pub(crate) const MAX_SMALL_BATCH_OPS: usize = 8;
 /// After a batch is applied, its clients usually send more operations at once. The next batch waits up to this long for
 /// the rest of them, so that the clients share one batch instead of alternating between two.
 pub(crate) const CLIENT_REGROUP_DELAY_MS: u64 = 2;
@@ -48,10 +48,10 @@ const MAX_TRANSFER_MS: u64 = 30_000;
 pub(crate) struct InFlightBatch {
     packed_at: Tick,
     pub(crate) sequence: u64,
-    pub(crate) entry: Bytes,
+    pub(crate) encoded_entry: Bytes,
     pub(crate) op_count: usize,
     /// The submissions whose last operation for this shard is in the batch.
-    pub(crate) submissions: Vec<u64>,
+    pub(crate) completed_submissions: Vec<u64>,
 }
 
 /// The pending operations and in-flight batches of one shard.
@@ -68,24 +68,25 @@ pub(crate) struct ShardProposals {
     added_ops: u64,
     /// The total number of operations that have been packed into batches.
     packed_ops: u64,
-    /// The submissions with operations that are not packed yet, each with the number of its last operation.
-    submissions: VecDeque<(u64, u64)>,
-    last_sequence: u64,
-    pub(crate) in_flight: VecDeque<InFlightBatch>,
+    /// The submissions that wait for operations that are not packed yet. Each is paired with the value of `added_ops`
+    /// at the last such operation.
+    unpacked_submissions: VecDeque<(u64, u64)>,
+    last_batch_sequence: u64,
+    pub(crate) in_flight_batches: VecDeque<InFlightBatch>,
     /// The number of in-flight batches that have been sent since the last resend was scheduled.
     pub(crate) sent_batches: usize,
     /// The number of times that all in-flight batches were resent.
-    pub(crate) round: u64,
+    pub(crate) resend_round: u64,
     /// The number of timeouts since a batch was last applied or the leader changed.
     pub(crate) consecutive_timeouts: usize,
     /// When the oldest in-flight batch was sent, or when a batch was last applied. The resend timeout counts from this
     /// time.
     pub(crate) last_progress_at: Tick,
-    /// The time from packing to applying the last batch.
+    /// The latency of the most recently applied batch, measured from packing it to applying it.
     last_latency_ms: u64,
     /// The expected number of operations in the next batch, assuming that every client in the last batch sends another
     /// one.
-    pub(crate) expected_ops: usize,
+    pub(crate) expected_next_batch_ops: usize,
     /// The disks' sync latency in milliseconds if they are slow enough to require pipelining, or `None` otherwise.
     pub(crate) slow_sync_ms: Option<u64>,
 }
@@ -93,7 +94,7 @@ pub(crate) struct ShardProposals {
 /// Whether a client waits for the operation. No client waits for subscribers' acknowledgements, so they are sent with
 /// later operations: a separate batch would cost all nodes as much as a message. The same holds for QoS 0 messages in
 /// streams, until `pending_bytes` is large enough to require backpressure.
-fn is_awaited(op: &Op, pending_bytes: usize) -> bool {
+fn is_awaited_by_client(op: &Op, pending_bytes: usize) -> bool {
     match op {
         Op::RemoveEntries { .. } => false,
         Op::RecordUnacknowledged { .. } => pending_bytes >= FULL_BATCH_BYTES,
@@ -115,7 +116,8 @@ fn is_broker_op(op: &Op) -> bool {
     }
 }
 
-/// An operation without effect. It replaces a dropped one, so that the others keep their positions.
+/// Creates an operation without effect. It takes the place of a dropped operation, so that the others keep their
+/// positions.
 pub(crate) fn no_op() -> Op {
     Op::RemoveEntries { session: SessionId(0), sequences: Vec::new() }
 }
@@ -127,31 +129,31 @@ impl ShardProposals {
 
     /// Adds an operation of a submission. Returns whether it is the first one that the submission waits for in this
     /// shard.
-    pub(crate) fn add(&mut self, submission: u64, op: Op, now: Tick) -> bool {
+    pub(crate) fn add_op(&mut self, submission: u64, op: Op, now: Tick) -> bool {
         if self.pending_ops.is_empty() {
             self.pending_since = now;
         }
-        let is_awaited = is_awaited(&op, self.pending_bytes);
+        let is_awaited = is_awaited_by_client(&op, self.pending_bytes);
         self.pending_bytes += op.weight();
         self.pending_ops.push(op);
         self.added_ops += 1;
-        match self.submissions.back_mut() {
+        match self.unpacked_submissions.back_mut() {
             _ if !is_awaited => false,
             Some((last, end)) if *last == submission => {
                 *end = self.added_ops;
                 false
             }
             _ => {
-                self.submissions.push_back((submission, self.added_ops));
+                self.unpacked_submissions.push_back((submission, self.added_ops));
                 true
             }
         }
     }
 
     /// Schedules all in-flight batches for resending.
-    pub(crate) fn resend(&mut self, consecutive_timeouts: usize) {
+    pub(crate) fn schedule_resend(&mut self, consecutive_timeouts: usize) {
         (self.sent_batches, self.consecutive_timeouts) = (0, consecutive_timeouts);
-        self.round += 1;
+        self.resend_round += 1;
     }
 
     pub(crate) fn restart_as(&mut self, incarnation: u64, now: Wall) {
@@ -161,36 +163,42 @@ impl ShardProposals {
         let fence_op = Op::DetachIncarnation { incarnation: self.incarnation, now };
         self.incarnation = incarnation;
         let (mut ops, mut submissions) = (vec![fence_op], VecDeque::new());
-        for batch in self.in_flight.drain(..) {
-            ops.extend(decode_own_ops(&batch.entry));
+        for batch in self.in_flight_batches.drain(..) {
+            ops.extend(decode_own_ops(&batch.encoded_entry));
             let end = ops.len() as u64;
-            submissions.extend(batch.submissions.into_iter().map(|submission| (submission, end)));
+            submissions.extend(batch.completed_submissions.into_iter().map(|submission| (submission, end)));
         }
         let (packed, before) = (self.packed_ops, ops.len() as u64);
-        submissions.extend(self.submissions.drain(..).map(|(submission, end)| (submission, end - packed + before)));
+        submissions
+            .extend(self.unpacked_submissions.drain(..).map(|(submission, end)| (submission, end - packed + before)));
         ops.append(&mut self.pending_ops);
         ops.iter_mut().filter(|op| !is_broker_op(op)).for_each(|op| *op = no_op());
-        (self.added_ops, self.packed_ops, self.last_sequence, self.sent_batches) = (ops.len() as u64, 0, 0, 0);
+        (self.added_ops, self.packed_ops, self.last_batch_sequence, self.sent_batches) = (ops.len() as u64, 0, 0, 0);
         self.pending_bytes = ops.iter().map(Op::weight).sum();
-        (self.pending_ops, self.submissions) = (ops, submissions);
+        (self.pending_ops, self.unpacked_submissions) = (ops, submissions);
     }
 
     /// When the pending operations should be packed into a batch.
     pub(crate) fn next_batch_due_at(&self) -> Option<Tick> {
-        if let Some(newest) = self.in_flight.back() {
-            let has_room = self.in_flight.len() < MAX_IN_FLIGHT_BATCHES && self.in_flight_bytes() < MAX_IN_FLIGHT_BYTES;
+        if let Some(newest) = self.in_flight_batches.back() {
+            let has_room =
+                self.in_flight_batches.len() < MAX_IN_FLIGHT_BATCHES && self.in_flight_bytes() < MAX_IN_FLIGHT_BYTES;
             // A commit takes less than two syncs. Spread the in-flight batches evenly over that time.
             let spread_ms =
                 self.slow_sync_ms.map_or(u64::MAX, |sync_ms| 2 * sync_ms / (MAX_IN_FLIGHT_BATCHES as u64 + 1));
-            let delay_ms = spread_ms.min(PIPELINE_DELAY_MS << self.in_flight.len());
-            return (has_room && !self.submissions.is_empty()).then(|| newest.packed_at.plus_millis(delay_ms));
+            let delay_ms = spread_ms.min(PIPELINE_DELAY_MS << self.in_flight_batches.len());
+            return (has_room && !self.unpacked_submissions.is_empty()).then(|| newest.packed_at.plus_millis(delay_ms));
         }
         let due = match self.pending_ops.len() {
-            count if self.submissions.is_empty() => {
-                let delay = if count > FEW_OPS { LARGE_ACK_BATCH_MAX_DELAY_MS } else { SMALL_ACK_BATCH_MAX_DELAY_MS };
+            count if self.unpacked_submissions.is_empty() => {
+                let delay = if count > MAX_SMALL_BATCH_OPS {
+                    LARGE_ACK_BATCH_MAX_DELAY_MS
+                } else {
+                    SMALL_ACK_BATCH_MAX_DELAY_MS
+                };
                 self.pending_since.plus_millis(delay)
             }
-            count if count > FEW_OPS && count < self.expected_ops => {
+            count if count > MAX_SMALL_BATCH_OPS && count < self.expected_next_batch_ops => {
                 self.last_progress_at.plus_millis(CLIENT_REGROUP_DELAY_MS)
             }
             _ => self.pending_since,
@@ -201,7 +209,7 @@ impl ShardProposals {
     /// Whether a new batch is due and fits within the in-flight limits.
     pub(crate) fn can_pack_batch(&self, now: Tick) -> bool {
         let is_full = || self.pending_ops.len() >= FULL_BATCH_OPS || self.pending_bytes >= FULL_BATCH_BYTES;
-        match self.in_flight.len() {
+        match self.in_flight_batches.len() {
             0 => is_full() || self.next_batch_due_at().is_some_and(|due| now >= due),
             1..MAX_IN_FLIGHT_BATCHES if is_full() => self.in_flight_bytes() < MAX_IN_FLIGHT_BYTES,
             _ => self.next_batch_due_at().is_some_and(|due| now >= due),
@@ -211,7 +219,7 @@ impl ShardProposals {
     /// Records that the oldest batch, which is no longer in flight, was applied.
     pub(crate) fn record_applied_batch(&mut self, batch: &InFlightBatch, now: Tick) {
         (self.last_latency_ms, self.consecutive_timeouts) = (now.since(batch.packed_at), 0);
-        (self.last_progress_at, self.expected_ops) = (now, self.pending_ops.len() + batch.op_count);
+        (self.last_progress_at, self.expected_next_batch_ops) = (now, self.pending_ops.len() + batch.op_count);
     }
 
     /// Whether the in-flight batches have made no progress for too long. The timeout grows with their size and with
@@ -226,15 +234,15 @@ impl ShardProposals {
 
     /// When the oldest operations began to wait, or `None` if no client waits for any operation.
     pub(crate) fn waiting_since(&self) -> Option<Tick> {
-        let is_awaited =
-            !self.submissions.is_empty() || self.in_flight.iter().any(|batch| !batch.submissions.is_empty());
+        let is_awaited = !self.unpacked_submissions.is_empty()
+            || self.in_flight_batches.iter().any(|batch| !batch.completed_submissions.is_empty());
         let unpacked_since = self.pending_since.max(self.last_progress_at);
-        is_awaited.then(|| self.in_flight.front().map_or(unpacked_since, |oldest| oldest.packed_at))
+        is_awaited.then(|| self.in_flight_batches.front().map_or(unpacked_since, |oldest| oldest.packed_at))
     }
 
     /// The bytes of all batches in flight.
     pub(crate) fn in_flight_bytes(&self) -> usize {
-        self.in_flight.iter().map(|batch| batch.entry.len()).sum()
+        self.in_flight_batches.iter().map(|batch| batch.encoded_entry.len()).sum()
     }
 
     /// The number of operations in the next batch: as many as fit, but at least one. This sums the actual sizes,
@@ -248,10 +256,10 @@ impl ShardProposals {
         self.pending_ops.iter().take(MAX_BATCH_OPS).take_while(fits).count().max(1)
     }
 
-    /// Packs the next batch.
-    pub(crate) fn pack(&mut self, now: Tick) {
-        self.last_sequence += 1;
-        let batch = Batch { incarnation: self.incarnation, sequence: self.last_sequence };
+    /// Packs pending operations into the next batch, and adds that batch to the in-flight list.
+    pub(crate) fn pack_next_batch(&mut self, now: Tick) {
+        self.last_batch_sequence += 1;
+        let batch = Batch { incarnation: self.incarnation, sequence: self.last_batch_sequence };
         let mut entry = Vec::new();
         let count = self.next_batch_len();
         encode_batch(batch, &self.pending_ops[..count], &mut entry);
@@ -260,15 +268,15 @@ impl ShardProposals {
         // A submission whose operations are in several batches waits for the last one, since the operations of a shard
         // keep their order.
         let mut submissions = Vec::new();
-        while let Some((submission, _)) = self.submissions.pop_front_if(|(_, end)| *end <= self.packed_ops) {
+        while let Some((submission, _)) = self.unpacked_submissions.pop_front_if(|(_, end)| *end <= self.packed_ops) {
             submissions.push(submission);
         }
-        self.in_flight.push_back(InFlightBatch {
+        self.in_flight_batches.push_back(InFlightBatch {
             packed_at: now,
-            sequence: self.last_sequence,
-            entry: entry.into(),
+            sequence: self.last_batch_sequence,
+            encoded_entry: entry.into(),
             op_count: count,
-            submissions,
+            completed_submissions: submissions,
         });
     }
 }

@@ -12,12 +12,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Message and byte totals over all shards.
 #[derive(Debug)]
 pub(crate) struct UsageTotals {
-    queued: AtomicU64,
+    queued_count: AtomicU64,
     queued_bytes: AtomicU64,
-    retained: AtomicU64,
+    retained_count: AtomicU64,
     retained_bytes: AtomicU64,
-    /// Each shard's contribution to the totals. Locked only while the shard's lock is held.
-    shards: Box<[Mutex<Stored>]>,
+    /// Each shard's contribution to the totals. An entry is locked only while the lock of its shard is held.
+    totals_by_shard: Box<[Mutex<Stored>]>,
 }
 
 /// The limit that a new message would exceed.
@@ -34,40 +34,40 @@ pub enum Full {
 impl UsageTotals {
     pub(crate) fn new(shards: usize) -> Self {
         Self {
-            queued: AtomicU64::new(0),
+            queued_count: AtomicU64::new(0),
             queued_bytes: AtomicU64::new(0),
-            retained: AtomicU64::new(0),
+            retained_count: AtomicU64::new(0),
             retained_bytes: AtomicU64::new(0),
-            shards: (0..shards).map(|_| Mutex::default()).collect(),
+            totals_by_shard: (0..shards).map(|_| Mutex::default()).collect(),
         }
     }
 
     /// Updates the totals with a shard's current contents. The caller must hold the shard's lock.
     pub(crate) fn update_shard(&self, shard: usize, now: Stored) {
-        let before = std::mem::replace(&mut *self.shards[shard].lock(), now);
+        let before = std::mem::replace(&mut *self.totals_by_shard[shard].lock(), now);
         // Wrapping arithmetic keeps the sums correct in any order of updates.
         let add = |sum: &AtomicU64, before: u64, now: u64| {
             if now != before {
                 sum.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
             }
         };
-        add(&self.queued, before.queued, now.queued);
+        add(&self.queued_count, before.queued, now.queued);
         add(&self.queued_bytes, before.queued_bytes, now.queued_bytes);
-        add(&self.retained, before.retained, now.retained);
+        add(&self.retained_count, before.retained, now.retained);
         add(&self.retained_bytes, before.retained_bytes, now.retained_bytes);
     }
 
     fn read(&self) -> Stored {
         Stored {
-            queued: self.queued.load(Ordering::Relaxed),
+            queued: self.queued_count.load(Ordering::Relaxed),
             queued_bytes: self.queued_bytes.load(Ordering::Relaxed),
-            retained: self.retained.load(Ordering::Relaxed),
+            retained: self.retained_count.load(Ordering::Relaxed),
             retained_bytes: self.retained_bytes.load(Ordering::Relaxed),
         }
     }
 
     /// The total size of all queued and retained messages.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(crate) fn stored_bytes(&self) -> u64 {
         let Stored { queued_bytes, retained_bytes, .. } = self.read();
         queued_bytes.saturating_add(retained_bytes)
     }

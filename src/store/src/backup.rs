@@ -11,7 +11,7 @@
 use crate::Store;
 use crate::core::Core;
 use crate::record::encode_change;
-use crate::snapshot::{CHUNK_BYTES, RowChunk, read_chunk};
+use crate::snapshot::{RowChunk, SNAPSHOT_CHUNK_BYTES, read_chunk};
 use nightjar_base::{FrozenRows, ShardId};
 use nightjar_platform::thread;
 use nightjar_shard::Shard;
@@ -23,7 +23,7 @@ use std::time::Duration;
 /// because it is downloaded more slowly than the data changes.
 const MAX_BUFFERED_BYTES: usize = 256 << 20;
 /// How often a backup checks whether the checkpoint that it requested has finished.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const CHECKPOINT_WAIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The number of polls after which a waiting backup requests another checkpoint.
 const POLLS_PER_CHECKPOINT_REQUEST: u32 = 200;
 
@@ -33,17 +33,17 @@ pub(crate) type RowSink<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
 /// Counts and sizes of a shard's contents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShardTotals {
-    /// Sessions.
+    /// The number of sessions.
     pub sessions: u64,
-    /// Messages in queues, and delayed messages.
+    /// The number of queued and delayed messages.
     pub queued: u64,
-    /// The bytes in queues.
+    /// The total size of the queued messages.
     pub queued_bytes: u64,
-    /// Retained messages.
+    /// The number of retained messages.
     pub retained: u64,
     /// The total size of the retained messages.
     pub retained_bytes: u64,
-    /// Users, groups and roles, and the admin API's accounts, keys and webhooks.
+    /// The number of users, groups and roles, plus the admin API's accounts, keys and webhooks.
     pub users: u64,
 }
 
@@ -78,7 +78,7 @@ impl ShardTotals {
 /// The last checkpoint changes that a backup must send, with the log index and totals of the state that they produce.
 pub(crate) struct CopiedState {
     pub(crate) changes: Vec<FrozenRows>,
-    pub(crate) index: u64,
+    pub(crate) log_index: u64,
     pub(crate) totals: ShardTotals,
 }
 
@@ -86,25 +86,25 @@ pub(crate) struct CopiedState {
 #[derive(Default)]
 pub(crate) struct BackupFeed {
     /// The number of backups started so far, which is also the ID of the latest backup.
-    latest_id: u64,
+    latest_backup_id: u64,
     /// The changes that checkpoints have written to the tables and the backup has not sent yet. `None` unless a backup
     /// is running.
-    written: Option<Vec<FrozenRows>>,
+    unsent_changes: Option<Vec<FrozenRows>>,
     buffered_bytes: usize,
     /// Why the backup cannot continue.
-    failure: Option<&'static str>,
+    failure_reason: Option<&'static str>,
 }
 
 impl BackupFeed {
     /// Starts a backup and returns its ID. Any earlier backup that is still running will fail.
     pub(crate) fn begin(&mut self) -> u64 {
-        let latest_id = self.latest_id + 1;
-        *self = Self { latest_id, written: Some(Vec::new()), ..Self::default() };
+        let latest_id = self.latest_backup_id + 1;
+        *self = Self { latest_backup_id: latest_id, unsent_changes: Some(Vec::new()), ..Self::default() };
         latest_id
     }
 
     pub(crate) fn record_written(&mut self, changes: FrozenRows) {
-        let Some(written) = &mut self.written else { return };
+        let Some(written) = &mut self.unsent_changes else { return };
         self.buffered_bytes +=
             changes.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len)).sum::<usize>();
         written.push(changes);
@@ -114,23 +114,23 @@ impl BackupFeed {
     }
 
     pub(crate) fn fail(&mut self, why: &'static str) {
-        if self.written.take().is_some() {
-            self.failure = Some(why);
+        if self.unsent_changes.take().is_some() {
+            self.failure_reason = Some(why);
         }
     }
 
-    pub(crate) fn take(&mut self, backup_id: u64) -> io::Result<Vec<FrozenRows>> {
-        if backup_id != self.latest_id {
+    pub(crate) fn take_unsent_changes(&mut self, backup_id: u64) -> io::Result<Vec<FrozenRows>> {
+        if backup_id != self.latest_backup_id {
             return Err(io::Error::other("another backup was started"));
         }
         self.buffered_bytes = 0;
-        let failure = self.failure.unwrap_or("the backup has already ended");
-        self.written.as_mut().map(std::mem::take).ok_or_else(|| io::Error::other(failure))
+        let failure = self.failure_reason.unwrap_or("the backup has already ended");
+        self.unsent_changes.as_mut().map(std::mem::take).ok_or_else(|| io::Error::other(failure))
     }
 
     pub(crate) fn end(&mut self, backup_id: u64) {
-        if backup_id == self.latest_id {
-            self.written = None;
+        if backup_id == self.latest_backup_id {
+            self.unsent_changes = None;
         }
     }
 }
@@ -158,14 +158,14 @@ fn copy_shard(core: &Core, shard: ShardId, backup_id: u64, out: RowSink<'_>) -> 
         let state = core.shards[usize::from(shard.0)].lock();
         (state.applied(), ShardTotals::from_shard(&state))
     };
-    if feed.state().point.index < applied {
+    if feed.checkpointed_state().point.index < applied {
         core.request_checkpoint();
     }
     let mut last_key = Vec::new();
     loop {
-        check_running(core)?;
-        feed.take_written(backup_id)?.iter().try_for_each(|changes| write_changes(changes, out))?;
-        let RowChunk { rows, last_key: last } =
+        check_store_running(core)?;
+        feed.take_backup_changes(backup_id)?.iter().try_for_each(|changes| write_changes(changes, out))?;
+        let RowChunk { encoded_rows: rows, last_key: last } =
             read_chunk(&*core.engine, shard, &last_key).map_err(io::Error::other)?;
         if rows.is_empty() {
             break;
@@ -175,27 +175,27 @@ fn copy_shard(core: &Core, shard: ShardId, backup_id: u64, out: RowSink<'_>) -> 
     }
     let mut polls: u32 = 0;
     loop {
-        if let Some(CopiedState { changes, index, totals }) = feed.finish_backup(backup_id, applied)? {
+        if let Some(CopiedState { changes, log_index: index, totals }) = feed.finish_backup(backup_id, applied)? {
             changes.iter().try_for_each(|changes| write_changes(changes, out))?;
             return Ok(if index == applied { initial_totals } else { totals });
         }
-        if core.counters.checkpoint_held.load(Ordering::Relaxed) {
+        if core.counters.are_checkpoints_paused.load(Ordering::Relaxed) {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 "the disk is nearly full: checkpoints are paused until space is freed",
             ));
         }
-        check_running(core)?;
-        thread::sleep(POLL_INTERVAL);
+        check_store_running(core)?;
+        thread::sleep(CHECKPOINT_WAIT_POLL_INTERVAL);
         polls = polls.wrapping_add(1);
         if polls.is_multiple_of(POLLS_PER_CHECKPOINT_REQUEST) {
             core.request_checkpoint();
         }
-        feed.take_written(backup_id)?.iter().try_for_each(|changes| write_changes(changes, out))?;
+        feed.take_backup_changes(backup_id)?.iter().try_for_each(|changes| write_changes(changes, out))?;
     }
 }
 
-fn check_running(core: &Core) -> io::Result<()> {
+fn check_store_running(core: &Core) -> io::Result<()> {
     if core.is_stopping() { Err(io::Error::other("the broker is shutting down")) } else { Ok(()) }
 }
 
@@ -203,7 +203,7 @@ fn write_changes(changes: &FrozenRows, out: RowSink<'_>) -> io::Result<()> {
     let mut rows = Vec::new();
     for row in changes.iter() {
         encode_change(&mut rows, row);
-        if rows.len() > CHUNK_BYTES {
+        if rows.len() > SNAPSHOT_CHUNK_BYTES {
             out(&rows)?;
             rows.clear();
         }

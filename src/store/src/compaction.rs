@@ -10,13 +10,15 @@ use nightjar_base::Tick;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// A compaction is due when the database file is larger than this multiple of the live data, plus [`SLACK_BYTES`].
-const MAX_AMPLIFICATION: u64 = 4;
+/// A compaction is due when the database file is larger than this multiple of the live data, plus
+/// [`TOLERATED_DEAD_BYTES`].
+const MAX_SPACE_AMPLIFICATION: u64 = 4;
 /// The dead space that never triggers a compaction. It equals five sled segments: the first one, plus the four that a
 /// nearly empty database cycles through.
-const SLACK_BYTES: u64 = 40 << 20;
-/// Replaces [`SLACK_BYTES`] while checkpoints are paused for lack of disk space.
-const FULL_DISK_SLACK_BYTES: u64 = 16 << 20;
+const TOLERATED_DEAD_BYTES: u64 = 40 << 20;
+/// The dead space that is tolerated instead of [`TOLERATED_DEAD_BYTES`] while checkpoints are paused for lack of disk
+/// space.
+const FULL_DISK_DEAD_BYTES: u64 = 16 << 20;
 /// Free space that a compaction needs besides the copy: sled fills its last segment when it opens, and the journal
 /// must remain writable.
 const MIN_WORKING_SPACE_BYTES: u64 = 10 << 20;
@@ -26,7 +28,7 @@ const MAX_DELAY_AFTER_FAILURE_MS: u64 = 600_000;
 /// too low, and each attempt rewrites the whole file.
 const MAX_DELAY_AFTER_NO_GAIN_MS: u64 = 86_400_000;
 
-/// The disk space of a store, and the state of its compaction.
+/// A store's disk usage and compaction status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiskUsage {
@@ -42,7 +44,7 @@ pub struct DiskUsage {
     pub is_volatile: bool,
     /// Whether a compaction is running or has been requested.
     pub is_compacting: bool,
-    /// Compactions completed by this process.
+    /// The number of compactions that this process has completed.
     pub compactions: u64,
     /// The error of the most recent compaction, if it failed.
     pub compaction_error: Option<String>,
@@ -61,7 +63,7 @@ impl Store {
     /// Requests a compaction of the tables, unless one is running. [`Self::disk_usage`] reports the result.
     pub fn compact(&self) {
         {
-            let mut status = self.core.compaction.lock();
+            let mut status = self.core.compaction_status.lock();
             status.is_requested |= !status.is_running;
         }
         self.core.request_checkpoint();
@@ -74,14 +76,14 @@ impl Store {
         // Read the compaction status before the sizes, so that the sizes are current when a compaction is reported as
         // finished.
         let (is_compacting, compactions, compaction_error) = {
-            let status = core.compaction.lock();
+            let status = core.compaction_status.lock();
             (status.is_requested || status.is_running, status.completed_count, status.error.clone())
         };
         let allocated_bytes = core.engine.size().0;
         DiskUsage {
             live_bytes: TableSize::measure(core).live_bytes.min(allocated_bytes),
             allocated_bytes,
-            journal_allocated_bytes: core.segments.size().allocated + core.segment_pool.spare_bytes(),
+            journal_allocated_bytes: core.segments.size().allocated_bytes + core.segment_pool.spare_bytes(),
             capacity_bytes: core.files.capacity(),
             is_volatile: core.files.is_volatile(),
             is_compacting,
@@ -115,27 +117,29 @@ impl TableSize {
     }
 
     fn is_bloated(self, slack_bytes: u64) -> bool {
-        self.file_bytes > MAX_AMPLIFICATION * self.live_bytes + slack_bytes
+        self.file_bytes > MAX_SPACE_AMPLIFICATION * self.live_bytes + slack_bytes
     }
 }
 
-/// Delays the next compaction after one that has failed, or has left the file bloated.
+/// The delay before the next compaction, after a compaction has failed or has left the file bloated.
 #[derive(Clone, Copy)]
-struct Backoff {
+struct CompactionBackoff {
     delay_ms: u64,
     until: Tick,
-    size: TableSize,
+    table_size: TableSize,
 }
 
-impl Backoff {
-    fn after(previous: Option<Self>, now: Tick, size: TableSize, max_delay_ms: u64) -> Self {
+impl CompactionBackoff {
+    fn next_after_attempt(previous: Option<Self>, now: Tick, size: TableSize, max_delay_ms: u64) -> Self {
         let delay_ms = previous.map_or(MIN_RETRY_DELAY_MS, |previous| previous.delay_ms * 4).min(max_delay_ms);
-        Self { delay_ms, until: now.plus_millis(delay_ms), size }
+        Self { delay_ms, until: now.plus_millis(delay_ms), table_size: size }
     }
 
     /// Whether the next compaction may start. The delay ends early if the live data has halved or the file has doubled.
     fn has_ended(self, now: Tick, size: TableSize) -> bool {
-        now >= self.until || size.live_bytes < self.size.live_bytes / 2 || size.file_bytes / 2 > self.size.file_bytes
+        now >= self.until
+            || size.live_bytes < self.table_size.live_bytes / 2
+            || size.file_bytes / 2 > self.table_size.file_bytes
     }
 }
 
@@ -144,7 +148,7 @@ pub(crate) struct Compactor {
     core: Arc<Core>,
     /// The size of the tables when the running compaction started, or `None` if no compaction is running.
     size_at_start: Option<TableSize>,
-    backoff: Option<Backoff>,
+    backoff: Option<CompactionBackoff>,
 }
 
 impl Compactor {
@@ -158,7 +162,7 @@ impl Compactor {
 
     /// Whether an operator has asked for a compaction.
     pub(crate) fn is_requested(&self) -> bool {
-        self.core.compaction.lock().is_requested
+        self.core.compaction_status.lock().is_requested
     }
 
     /// Whether the tables have enough dead space for a compaction, counting deletions that await a checkpoint.
@@ -171,21 +175,25 @@ impl Compactor {
             && !was_installing
             && !is_installing()
             && self.backoff.is_none_or(|backoff| backoff.has_ended(self.core.config.clock.tick(), size))
-            && size.is_bloated(self.slack_bytes())
+            && size.is_bloated(self.tolerated_dead_bytes())
     }
 
-    fn slack_bytes(&self) -> u64 {
-        if self.core.counters.checkpoint_held.load(Ordering::Relaxed) { FULL_DISK_SLACK_BYTES } else { SLACK_BYTES }
+    fn tolerated_dead_bytes(&self) -> u64 {
+        if self.core.counters.are_checkpoints_paused.load(Ordering::Relaxed) {
+            FULL_DISK_DEAD_BYTES
+        } else {
+            TOLERATED_DEAD_BYTES
+        }
     }
 
     pub(crate) fn start(&mut self) {
         let size = TableSize::measure(&self.core);
         {
-            let mut status = self.core.compaction.lock();
+            let mut status = self.core.compaction_status.lock();
             (status.is_requested, status.is_running) = (false, true);
         }
         self.size_at_start = Some(size);
-        match self.check_space(size.live_bytes + size.live_bytes / 4) {
+        match self.check_space_for_copy(size.live_bytes + size.live_bytes / 4) {
             Ok(()) => {
                 tracing::info!(live_bytes = size.live_bytes, file_bytes = size.file_bytes, "compacting the database")
             }
@@ -198,7 +206,7 @@ impl Compactor {
     /// # Errors
     /// The reason for a fatal error, after which the tables must not be written.
     pub(crate) fn step(&mut self) -> Result<bool, String> {
-        let error = match self.check_space(0).map(|()| self.core.engine.compact()) {
+        let error = match self.check_space_for_copy(0).map(|()| self.core.engine.compact()) {
             Ok(Ok(CompactionStep::Copied)) => return Ok(false),
             Ok(Ok(CompactionStep::Finished)) => None,
             Ok(Err(EngineError::Lost(reason))) => return Err(reason),
@@ -217,7 +225,7 @@ impl Compactor {
         }
     }
 
-    fn check_space(&self, copy_bytes: u64) -> Result<(), String> {
+    fn check_space_for_copy(&self, copy_bytes: u64) -> Result<(), String> {
         let (needed, free) = (copy_bytes + MIN_WORKING_SPACE_BYTES, self.core.files.free_space().unwrap_or(u64::MAX));
         if free >= needed {
             return Ok(());
@@ -231,7 +239,7 @@ impl Compactor {
         let after = TableSize::measure(&self.core);
         let (now, size) =
             (self.core.config.clock.tick(), TableSize { live_bytes: before.live_bytes, file_bytes: after.file_bytes });
-        let backoff = |max_delay_ms| Backoff::after(self.backoff, now, size, max_delay_ms);
+        let backoff = |max_delay_ms| CompactionBackoff::next_after_attempt(self.backoff, now, size, max_delay_ms);
         self.backoff = if let Some(error) = &error {
             self.core.engine.cancel_compaction();
             tracing::warn!(%error, "the database was not compacted; no data is lost");
@@ -242,9 +250,9 @@ impl Compactor {
                 bytes_after = after.file_bytes,
                 "the database was compacted"
             );
-            after.is_bloated(self.slack_bytes()).then(|| backoff(MAX_DELAY_AFTER_NO_GAIN_MS))
+            after.is_bloated(self.tolerated_dead_bytes()).then(|| backoff(MAX_DELAY_AFTER_NO_GAIN_MS))
         };
-        let mut status = self.core.compaction.lock();
+        let mut status = self.core.compaction_status.lock();
         status.completed_count += u64::from(error.is_none());
         (status.is_running, status.error) = (false, error);
     }
@@ -268,7 +276,7 @@ mod tests {
     fn a_file_is_bloated_when_it_is_large_and_mostly_dead() {
         let sizes = [(0, 40), (0, 41), (100, 440), (100, 441)];
         assert_eq!(
-            sizes.map(|(live, file)| table_size_in_mib(live, file).is_bloated(SLACK_BYTES)),
+            sizes.map(|(live, file)| table_size_in_mib(live, file).is_bloated(TOLERATED_DEAD_BYTES)),
             [false, true, false, true]
         );
     }
@@ -277,7 +285,7 @@ mod tests {
     fn a_backoff_grows_to_its_limit_and_ends_early_when_the_size_changes() {
         let (size, mut previous) = (table_size_in_mib(10, 200), None);
         for delay in [10_000, 40_000, 100_000, 100_000] {
-            let backoff = *previous.insert(Backoff::after(previous, Tick(0), size, 100_000));
+            let backoff = *previous.insert(CompactionBackoff::next_after_attempt(previous, Tick(0), size, 100_000));
             assert!(!backoff.has_ended(Tick(delay - 1), size) && backoff.has_ended(Tick(delay), size));
             assert!(
                 backoff.has_ended(Tick(0), table_size_in_mib(4, 200))

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// When a message is acknowledged.
+/// The point at which the store acknowledges a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
     /// After the message is synced to disk. A power failure loses no acknowledged message.
     Sync,
     /// After the message is written. The disk is synced at this interval, which bounds the loss in a power failure.
     Interval(Duration),
-    /// Immediately. Nothing is written to disk.
+    /// The message is acknowledged immediately. Nothing is written to disk.
     Memory,
 }
 
@@ -24,7 +24,7 @@ pub type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
 pub struct StoreConfig {
     /// The data directory, created if it does not exist.
     pub folder: PathBuf,
-    /// When a message is acknowledged.
+    /// The point at which the store acknowledges a message.
     pub durability: Durability,
     /// The number of shards for a *new* directory (1 to 1024). An existing directory keeps its shard count.
     pub shards: u16,

@@ -57,11 +57,12 @@ pub struct Stray {
 /// The contents of a data directory. The directory stays locked until this value is dropped.
 pub struct Contents {
     shards: Vec<Shard>,
-    tables: Overlay,
+    tables: OverlaidTables,
     damage: Vec<Damage>,
-    strays: Vec<Stray>,
-    /// Keeps the directory locked: through the store if it is intact, or directly if it is damaged.
-    _open: (Option<Store>, Option<DirectoryLock>),
+    stray_messages: Vec<Stray>,
+    /// Holds the data directory's lock. The store holds it for an intact directory, and the `DirectoryLock` for a
+    /// damaged one.
+    _directory_lock: (Option<Store>, Option<DirectoryLock>),
 }
 
 impl Contents {
@@ -99,7 +100,7 @@ impl Contents {
     /// Messages in queues of sessions that could not be read. Some may have been delivered.
     #[must_use]
     pub fn strays(&self) -> &[Stray] {
-        &self.strays
+        &self.stray_messages
     }
 
     fn from_intact(opened: RecoveredStore) -> Self {
@@ -115,8 +116,8 @@ impl Contents {
                 damage.push(Damage { file: core.files.directory().to_owned(), offset: 0, what: error.to_string() });
             }
         }
-        let tables = Overlay::new(Arc::clone(&core.engine), NewerRows::new());
-        Self { shards, tables, damage, strays: Vec::new(), _open: (Some(opened.store), None) }
+        let tables = OverlaidTables::new(Arc::clone(&core.engine), NewerRows::new());
+        Self { shards, tables, damage, stray_messages: Vec::new(), _directory_lock: (Some(opened.store), None) }
     }
 
     /// Salvages a damaged directory. `open_error` is the error with which normal recovery rejected it.
@@ -126,20 +127,20 @@ impl Contents {
         let base = salvage.open_tables(directory);
         let segments = list_segments(&files)?;
         salvage.read_journal(&files, &segments, &mut Salvage::add_checkpoint_entry);
-        let checkpoints = std::mem::take(&mut salvage.groups).into_iter().flat_map(|group| group.rows);
-        let tables = Overlay::new(base, checkpoints.collect());
-        if let Ok(Some(identity)) = StoreIdentity::read(&*tables.base) {
-            salvage.shards = identity.shards;
+        let checkpoints = std::mem::take(&mut salvage.checkpoints_by_group).into_iter().flat_map(|group| group.rows);
+        let tables = OverlaidTables::new(base, checkpoints.collect());
+        if let Ok(Some(identity)) = StoreIdentity::read(&*tables.base_tables) {
+            salvage.shard_count = identity.shard_count;
         }
         let table_damage =
             |error: TablesError| Damage { file: directory.join("sled"), offset: 0, what: error.to_string() };
         let mut shards = Vec::new();
-        for number in 0..salvage.shards {
+        for number in 0..salvage.shard_count {
             let damage = &mut salvage.damage;
             let mut damaged = |error| damage.push(table_damage(error));
             shards.push(Shard::load_readable(ShardId(number), &tables, &mut damaged));
         }
-        salvage.damage.extend(tables.gaps.take().into_iter().map(table_damage));
+        salvage.damage.extend(tables.skipped_range_errors.take().into_iter().map(table_damage));
         // Report why recovery failed if nothing else explains it: missing rows cause no read error, or only errors
         // about the rows that depend on them.
         if salvage.damage.is_empty() || open_error.to_string().contains(LOST_ROWS_MESSAGE) {
@@ -161,23 +162,24 @@ impl Contents {
                 }
             }
         }
-        Ok(Self { shards, tables, damage: salvage.damage, strays, _open: (None, Some(lock)) })
+        Ok(Self { shards, tables, damage: salvage.damage, stray_messages: strays, _directory_lock: (None, Some(lock)) })
     }
 }
 
 /// Applies the log entries that follow the shard's applied index.
 fn apply_log(files: &dyn Files, shard: &mut Shard, log: &Log) -> io::Result<()> {
-    let last = log.last().index;
+    let last = log.last_entry_id().index;
     let mut effects = Vec::new();
     while shard.applied() < last {
-        let found = log.find(shard.applied() + 1, last + 1, LOG_READ_BYTES)?;
+        let found = log.find_entries(shard.applied() + 1, last + 1, LOG_READ_BYTES)?;
         for entry in read_payloads(files, &found)? {
             shard.note_index(entry.point.index);
             if entry.content != Content::Batches {
                 continue;
             }
             for (batch, ops) in decode_batches(&entry.payload).map_err(io::Error::other)? {
-                // A rejected batch is a duplicate, or comes from a fenced process.
+                // Ignore the outcome, because a batch is rejected only if it is a duplicate or comes from a fenced
+                // process.
                 let _ = shard.apply_ops(entry.point.index, batch.incarnation, batch.sequence, ops, &mut effects);
                 effects.clear();
             }
@@ -189,21 +191,21 @@ fn apply_log(files: &dyn Files, shard: &mut Shard, log: &Log) -> io::Result<()> 
 /// The data and damage found so far in a damaged directory.
 #[derive(Default)]
 struct Salvage {
-    shards: u16,
-    groups: Vec<JournalCheckpoints>,
+    shard_count: u16,
+    checkpoints_by_group: Vec<JournalCheckpoints>,
     damage: Vec<Damage>,
 }
 
-/// Rows by key. `None` marks a deleted row.
+/// Rows from the journal that override those in the tables, by key. `None` marks a deleted row.
 type NewerRows = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// The rows of a group's checkpoints as recorded in the journal, which can replace rows that the tables have lost.
 #[derive(Default)]
 struct JournalCheckpoints {
     scan: GroupScan,
-    /// The merged rows of the latest gapless run of checkpoints, which ends at `index`.
+    /// The merged rows of the latest gapless run of checkpoints, which ends at `last_checkpoint_index`.
     rows: NewerRows,
-    index: u64,
+    last_checkpoint_index: u64,
 }
 
 impl Salvage {
@@ -212,22 +214,22 @@ impl Salvage {
             return;
         }
         let at = usize::from(entry.shard.0);
-        self.groups.resize_with(self.groups.len().max(at + 1), JournalCheckpoints::default);
-        let group = &mut self.groups[at];
+        self.checkpoints_by_group.resize_with(self.checkpoints_by_group.len().max(at + 1), JournalCheckpoints::default);
+        let group = &mut self.checkpoints_by_group[at];
         // Ignore a part that does not fit the checkpoint being assembled, because a later checkpoint replaces that one.
         let _ = group.scan.add_checkpoint_part(entry);
         let Some(checkpoint) = group.scan.checkpoint.take() else { return };
         let mut changes = Vec::new();
-        for part in checkpoint.payloads.iter().filter_map(|payload| Part::parse(payload)) {
+        for part in checkpoint.part_payloads.iter().filter_map(|payload| Part::parse(payload)) {
             // If a checkpoint is missing before this one, discard the rows collected so far, because it may have
             // changed them.
-            if part.base > group.index {
+            if part.base_index > group.last_checkpoint_index {
                 group.rows.clear();
             }
-            let _ = part.changes(&mut changes);
+            let _ = part.decode_changes_into(&mut changes);
         }
         group.rows.extend(changes.into_iter().map(|Change { key, value }| (key, value)));
-        group.index = checkpoint.index;
+        group.last_checkpoint_index = checkpoint.index;
     }
 
     fn open_tables(&mut self, directory: &Path) -> Arc<dyn TableEngine> {
@@ -245,12 +247,12 @@ impl Salvage {
         }
     }
 
-    /// Calls `each` with every entry that can be read.
+    /// Calls `each` with every journal entry that can be read.
     fn read_journal(&mut self, files: &DiskFiles, segments: &[u64], each: &mut dyn FnMut(&mut Self, &Entry<'_>)) {
         for (number, first) in segments.iter().enumerate() {
             let mut found = |found: SegmentItem<'_>| {
                 match found {
-                    SegmentItem::Segment(shards) => self.shards = self.shards.max(shards),
+                    SegmentItem::Segment(shards) => self.shard_count = self.shard_count.max(shards),
                     SegmentItem::Damage(damage) => self.damage.push(damage),
                     SegmentItem::Record(record) => {
                         let read = record.for_each_entry(|entry| {
@@ -265,7 +267,7 @@ impl Salvage {
                 }
                 Ok(())
             };
-            // The callback never fails.
+            // Ignore the result, because the callback never fails.
             let _ = read_segment(files, *first, segments.get(number + 1).copied(), &mut found);
         }
     }
@@ -292,14 +294,14 @@ fn apply_entry(shard: &mut Shard, log: &mut BTreeMap<u64, Vec<u8>>, entry: &Entr
 fn apply_ops(shard: &mut Shard, index: u64, ops: Vec<Op>, strays: &mut Vec<Stray>) {
     let mut effects = Vec::new();
     for op in ops {
-        collect_strays(shard, &op, strays);
+        collect_stray_messages(shard, &op, strays);
         shard.apply_op(index, op, &mut effects);
         effects.clear();
     }
 }
 
 /// Collects the messages that an operation addresses to missing sessions.
-fn collect_strays(shard: &Shard, op: &Op, strays: &mut Vec<Stray>) {
+fn collect_stray_messages(shard: &Shard, op: &Op, strays: &mut Vec<Stray>) {
     let mut collect = |message: &Arc<Message>, targets: &[Target]| {
         for target in targets.iter().filter(|target| shard.session(target.session).is_none()) {
             let (session, message) = ((shard.id(), target.session), Arc::clone(message));
@@ -321,26 +323,26 @@ fn collect_strays(shard: &Shard, op: &Op, strays: &mut Vec<Stray>) {
 }
 
 /// A view of the tables with newer rows layered on top.
-struct Overlay {
-    base: Arc<dyn TableEngine>,
-    rows: NewerRows,
+struct OverlaidTables {
+    base_tables: Arc<dyn TableEngine>,
+    newer_rows: NewerRows,
     /// The errors for unreadable ranges that scans have skipped.
-    gaps: RefCell<Vec<TablesError>>,
+    skipped_range_errors: RefCell<Vec<TablesError>>,
 }
 
-impl Overlay {
+impl OverlaidTables {
     fn new(base: Arc<dyn TableEngine>, rows: NewerRows) -> Self {
-        Self { base, rows, gaps: RefCell::default() }
+        Self { base_tables: base, newer_rows: rows, skipped_range_errors: RefCell::default() }
     }
 }
 
-impl Tables for Overlay {
+impl Tables for OverlaidTables {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, TablesError> {
-        self.rows.get(key).map_or_else(|| self.base.get(key), |changed| Ok(changed.clone()))
+        self.newer_rows.get(key).map_or_else(|| self.base_tables.get(key), |changed| Ok(changed.clone()))
     }
 
     fn range(&self, from: &[u8], to: &[u8], each: RowVisitor<'_>) -> Result<(), TablesError> {
-        let mut newer = self.rows.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))).peekable();
+        let mut newer = self.newer_rows.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))).peekable();
         let mut has_ended = false;
         let mut with_newer = |key: &[u8], value: &[u8]| {
             let mut is_replaced = false;
@@ -357,7 +359,9 @@ impl Tables for Overlay {
             has_ended = each(key, value).is_break();
             if has_ended { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        range_with_gaps(&*self.base, (from, to), &mut with_newer, &mut |error| self.gaps.borrow_mut().push(error));
+        range_with_gaps(&*self.base_tables, (from, to), &mut with_newer, &mut |error| {
+            self.skipped_range_errors.borrow_mut().push(error)
+        });
         while !has_ended && let Some((changed, now)) = newer.next() {
             has_ended = now.as_ref().is_some_and(|now| each(changed, now).is_break());
         }
@@ -377,7 +381,7 @@ mod tests {
         base.write(&[put(b"b", b"1"), put(b"c", b"1"), put(b"d", b"1"), put(b"x", b"1")]).unwrap();
         let rows = [("a", Some("2")), ("c", None), ("d", Some("2")), ("e", Some("2"))];
         let rows = rows.map(|(key, value)| (key.as_bytes().to_vec(), value.map(|value| value.as_bytes().to_vec())));
-        let tables = Overlay::new(base, rows.into());
+        let tables = OverlaidTables::new(base, rows.into());
         let read = |limit: usize| {
             let mut found = String::new();
             let mut each = |key: &[u8], value: &[u8]| {

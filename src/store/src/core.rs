@@ -45,17 +45,17 @@ pub(crate) enum JournalRequest {
 pub(crate) struct CheckpointJob {
     pub(crate) request: JournalRequest,
     /// Notified when the result is durable. Dropped if the write fails.
-    pub(crate) done: SyncSender<()>,
+    pub(crate) done_sender: SyncSender<()>,
 }
 
 /// Called on the journal thread when the associated write is durable. Dropped if the write fails.
 pub(crate) type DurableCallback = Box<dyn FnOnce() + Send>;
 
-/// A change of a group's log that the journal thread has to write.
+/// A write to a Raft group's log that is queued for the journal thread.
 pub(crate) struct LogJob {
     pub(crate) group: ShardId,
     pub(crate) write: LogWrite,
-    pub(crate) done: Option<DurableCallback>,
+    pub(crate) on_durable: Option<DurableCallback>,
 }
 
 pub(crate) enum LogWrite {
@@ -68,8 +68,8 @@ pub(crate) enum LogWrite {
 }
 
 impl LogWrite {
-    /// The approximate encoded size in a record.
-    pub(crate) fn size(&self) -> usize {
+    /// The approximate number of bytes that this write takes in a journal record.
+    pub(crate) fn encoded_size(&self) -> usize {
         match self {
             Self::Append(entries) => entries.iter().map(|entry| entry.payload.len() + 24).sum(),
             Self::Vote(vote) => vote.len() + 24,
@@ -85,47 +85,48 @@ impl LogWrite {
 }
 
 /// The state that only a cluster node has.
-pub(crate) struct Replicated {
+pub(crate) struct ReplicationState {
     /// The state of the control group.
-    pub(crate) control: Arc<Mutex<dyn StateMachine>>,
+    pub(crate) control_state: Arc<Mutex<dyn StateMachine>>,
     /// The log of each group.
     pub(crate) logs: Box<[Mutex<Log>]>,
     /// Notifies the cluster that there are new submissions to replicate.
     pub(crate) on_submit: Box<dyn Fn() + Send + Sync>,
-    /// Limit for log entries of all groups that are cached in memory.
+    /// The maximum total size of the log entries that all Raft groups cache in memory.
     pub(crate) max_cached_bytes: usize,
 }
 
-/// Work for the journal thread.
+/// The submissions and jobs that are waiting for the journal thread.
 #[derive(Default)]
-pub(crate) struct Queue {
+pub(crate) struct JournalQueue {
     pub(crate) ops: VecDeque<(ShardId, Op)>,
     pub(crate) submissions: VecDeque<Submission>,
     pub(crate) checkpoint_job: Option<CheckpointJob>,
-    pub(crate) jobs: VecDeque<LogJob>,
+    pub(crate) log_jobs: VecDeque<LogJob>,
     /// When the oldest urgent submission was made, in the clock's microseconds.
     pub(crate) oldest_urgent_at_micros: u64,
     /// The position of the newest submission.
     pub(crate) last_submitted_position: u64,
     /// Whether a queued submission must be processed without deferral.
-    pub(crate) is_urgent: bool,
+    pub(crate) has_urgent_submission: bool,
     /// Whether the thread that consumes this queue will poll it again within [`DEFERRAL`](crate::DEFERRAL), so that
     /// deferred submissions need not wake it.
-    pub(crate) is_polling: bool,
+    pub(crate) is_being_polled: bool,
     /// Whether the journal thread is asleep and must be woken for new work.
     pub(crate) is_writer_asleep: bool,
-    /// In a cluster: the submission queue was emptied, so the next submission must call [`Replicated::on_submit`].
+    /// Whether the next submission must call [`ReplicationState::on_submit`], because a cluster node has emptied this
+    /// queue.
     pub(crate) must_notify_on_submit: bool,
     pub(crate) stop: bool,
     /// Whether the journal thread has ended. Later submissions are never acknowledged.
     pub(crate) closed: bool,
 }
 
-impl Queue {
+impl JournalQueue {
     /// Called when a [`DEFERRAL`](crate::DEFERRAL) has elapsed. If the queue is empty, polling stops and the next
     /// submission wakes the consumer.
     pub(crate) fn end_deferral(&mut self) {
-        self.is_polling &= !self.submissions.is_empty();
+        self.is_being_polled &= !self.submissions.is_empty();
     }
 }
 
@@ -136,47 +137,48 @@ pub(crate) struct CheckpointSignal {
     pub(crate) stop: bool,
     /// Whether to abandon the running checkpoint, because the shutdown timeout has expired. Changes that are not in the
     /// tables remain in the journal.
-    pub(crate) abandon: bool,
+    pub(crate) must_abandon_checkpoint: bool,
 }
 
 pub(crate) struct Core {
     pub(crate) config: StoreConfig,
-    pub(crate) node: u64,
+    pub(crate) node_id: u64,
     pub(crate) files: Arc<dyn Files>,
     pub(crate) engine: Arc<dyn TableEngine>,
     pub(crate) segment_pool: Arc<SegmentPool>,
     pub(crate) segments: Arc<SegmentList>,
     pub(crate) shards: Box<[Mutex<Shard>]>,
-    /// By group: the last applied entry and the members. Locked only while the group's state is locked.
+    /// For each Raft group, its last applied log entry and its members. An entry is locked only while the group's state
+    /// is locked.
     pub(crate) applied_states: Box<[Mutex<AppliedState>]>,
     /// For each group, the log index up to which the effect handler has processed all effects.
     pub(crate) visible_indexes: Box<[AtomicU64]>,
-    /// By group: the index of the last checkpoint.
+    /// For each Raft group, the log index of its last checkpoint.
     pub(crate) checkpointed_indexes: Box<[AtomicU64]>,
-    /// By group: whether a checkpoint or a snapshot installation is writing the group's rows.
+    /// For each Raft group, whether a checkpoint or a snapshot installation is writing its rows.
     pub(crate) is_writing_rows: Box<[AtomicBool]>,
-    /// By group: passes checkpoint changes to a concurrent backup or snapshot copy.
+    /// For each Raft group, the feed that passes its checkpoint changes to a concurrent backup or snapshot copy.
     pub(crate) checkpoint_feeds: Box<[CheckpointFeed]>,
     /// The replication state, which is set only on a cluster node.
-    pub(crate) replicated: OnceLock<Replicated>,
-    /// By group: the last measured contributions to `overlay_bytes` and `unbounded_overlay_bytes`.
-    pub(crate) overlay_sizes: Box<[[AtomicUsize; 2]]>,
+    pub(crate) replicated: OnceLock<ReplicationState>,
+    /// For each Raft group, its last measured contributions to `overlay_bytes` and `unbounded_overlay_bytes`.
+    pub(crate) overlay_bytes_by_group: Box<[[AtomicUsize; 2]]>,
     pub(crate) overlay_bytes: AtomicUsize,
     /// The part of `overlay_bytes` that grows without bound unless publishers are slowed down.
     pub(crate) unbounded_overlay_bytes: AtomicUsize,
     /// The part of `unbounded_overlay_bytes` that the running checkpoint holds until it has written the tables. The
     /// value is capped at the checkpoint threshold, so that publishers can always write that much in addition.
-    pub(crate) frozen_bytes: AtomicUsize,
+    pub(crate) checkpoint_in_progress_bytes: AtomicUsize,
     pub(crate) usage: UsageTotals,
-    /// The token that identifies the current queue reservations.
+    /// The token that identifies the currently valid reservations of queue capacity.
     pub(crate) reservation_token: AtomicU64,
-    pub(crate) queue: Mutex<Queue>,
+    pub(crate) queue: Mutex<JournalQueue>,
     pub(crate) writer_wakeup: Condvar,
     /// The position of the newest submission that has been applied.
     pub(crate) applied_position: AtomicU64,
     /// The position of the newest submission that is applied and as durable as the durability setting requires.
     pub(crate) durable_position: AtomicU64,
-    pub(crate) pending_bytes: AtomicUsize,
+    pub(crate) pending_submission_bytes: AtomicUsize,
     /// The size of the journal, in bytes that recovery would read.
     pub(crate) journal_bytes: AtomicU64,
     /// The part of `journal_bytes` that checkpoints can free.
@@ -186,7 +188,7 @@ pub(crate) struct Core {
     pub(crate) journal_write_limit: AtomicU64,
     pub(crate) checkpoint_signal: Mutex<CheckpointSignal>,
     pub(crate) checkpoint_wakeup: Condvar,
-    pub(crate) compaction: Mutex<CompactionStatus>,
+    pub(crate) compaction_status: Mutex<CompactionStatus>,
     /// Whether the store is stopping, in which case no thread may wait for disk space.
     pub(crate) stopping: AtomicBool,
     pub(crate) health: HealthCell,
@@ -199,12 +201,12 @@ pub(crate) struct Core {
 
 impl Core {
     /// Queues a job for the journal thread. Returns false if the thread has exited.
-    pub(crate) fn push_job(&self, job: LogJob) -> bool {
+    pub(crate) fn push_log_job(&self, job: LogJob) -> bool {
         let mut queue = self.queue.lock();
         if queue.closed {
             return false;
         }
-        queue.jobs.push_back(job);
+        queue.log_jobs.push_back(job);
         let wake = std::mem::take(&mut queue.is_writer_asleep);
         drop(queue);
         if wake {
@@ -218,23 +220,23 @@ impl Core {
         self.stopping.load(Ordering::Relaxed) || self.checkpoint_signal.lock().stop
     }
 
-    /// Claims exclusive write access to the rows of `group` until [`Self::release_rows`]. Returns false if another
+    /// Claims exclusive write access to the rows of `group` until [`Self::release_row_claim`]. Returns false if another
     /// writer has it.
     pub(crate) fn try_claim_rows(&self, group: usize) -> bool {
         !self.is_writing_rows[group].swap(true, Ordering::Acquire)
     }
 
-    pub(crate) fn release_rows(&self, group: usize) {
+    pub(crate) fn release_row_claim(&self, group: usize) {
         self.is_writing_rows[group].store(false, Ordering::Release);
     }
 
-    /// The number of groups: the shards, and in a cluster the control group.
+    /// The number of Raft groups: one per shard, plus the control group in a cluster.
     pub(crate) fn group_count(&self) -> usize {
         self.shards.len() + usize::from(self.replicated.get().is_some())
     }
 
-    /// Calls `work` with the state of a group and its applied entry, both locked.
-    pub(crate) fn with_state<T>(
+    /// Locks a Raft group's state machine and its [`AppliedState`], and calls `work` with both.
+    pub(crate) fn with_group_state<T>(
         &self,
         group: usize,
         work: impl FnOnce(&mut dyn StateMachine, &mut AppliedState) -> T,
@@ -243,12 +245,12 @@ impl Core {
             Some(shard) => work(&mut *shard.lock(), &mut self.applied_states[group].lock()),
             None => {
                 let replicated = self.replicated.get().expect("only a cluster has a control group");
-                work(&mut *replicated.control.lock(), &mut self.applied_states[group].lock())
+                work(&mut *replicated.control_state.lock(), &mut self.applied_states[group].lock())
             }
         }
     }
 
-    pub(crate) fn is_memory(&self) -> bool {
+    pub(crate) fn is_in_memory(&self) -> bool {
         self.config.durability == Durability::Memory
     }
 
@@ -264,7 +266,7 @@ impl Core {
     pub(crate) fn update_state_totals(&self, group: usize, state: &dyn StateMachine) {
         let size = state.overlay_bytes();
         let sums = [(&self.overlay_bytes, size), (&self.unbounded_overlay_bytes, size - state.bounded_overlay_bytes())];
-        for ((sum, size), share) in sums.into_iter().zip(&self.overlay_sizes[group]) {
+        for ((sum, size), share) in sums.into_iter().zip(&self.overlay_bytes_by_group[group]) {
             // Wrapping arithmetic keeps the sum correct in any order of updates.
             sum.fetch_add(size.wrapping_sub(share.swap(size, Ordering::Relaxed)), Ordering::Relaxed);
         }
@@ -281,8 +283,8 @@ impl Core {
     /// Refreshes the cached journal sizes.
     pub(crate) fn update_journal_size(&self) {
         let size = self.segments.size();
-        self.journal_bytes.store(size.used, Ordering::Relaxed);
-        self.finished_journal_bytes.store(size.finished, Ordering::Relaxed);
+        self.journal_bytes.store(size.used_bytes, Ordering::Relaxed);
+        self.finished_journal_bytes.store(size.freeable_bytes, Ordering::Relaxed);
     }
 
     /// Whether the journal is so large that segments should be freed early.
@@ -299,17 +301,19 @@ impl Core {
     pub(crate) fn exceeds_write_limit(&self) -> bool {
         let planned = self.journal_write_limit.load(Ordering::Relaxed);
         planned != u64::MAX
-            && self.counters.bytes.load(Ordering::Relaxed) + self.pending_bytes.load(Ordering::Relaxed) as u64 > planned
+            && self.counters.journal_bytes_written.load(Ordering::Relaxed)
+                + self.pending_submission_bytes.load(Ordering::Relaxed) as u64
+                > planned
     }
 
     /// Whether the changes in memory are twice the size that starts a checkpoint. The tables cannot keep up then,
     /// and publishers must be slowed down before memory runs out.
     pub(crate) fn is_overlay_too_large(&self) -> bool {
-        !self.is_memory()
+        !self.is_in_memory()
             && self
                 .unbounded_overlay_bytes
                 .load(Ordering::Relaxed)
-                .saturating_add(self.frozen_bytes.load(Ordering::Relaxed))
+                .saturating_add(self.checkpoint_in_progress_bytes.load(Ordering::Relaxed))
                 > self.config.checkpoint_overlay_bytes.saturating_mul(2)
     }
 
@@ -323,8 +327,8 @@ impl Core {
     }
 
     /// Reports a fatal error: nothing can be acknowledged any more.
-    pub(crate) fn fail(&self, why: &str) {
-        self.health.fail(why.to_owned());
+    pub(crate) fn report_fatal_error(&self, why: &str) {
+        self.health.mark_failed(why.to_owned());
         self.stopping.store(true, Ordering::Relaxed);
         (self.config.fatal)(why);
     }

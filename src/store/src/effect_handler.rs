@@ -6,19 +6,19 @@ use nightjar_shard::internal::Effect;
 /// Handles the effects of applied operations. Runs on the journal thread after a batch is durable
 /// and applied, so every acknowledgement waits for it.
 pub trait EffectHandler: Send {
-    /// The effects of a batch on one shard, in the order of its ops. The shard is not locked. Effects left in `effects`
-    /// are dropped.
+    /// Handles the effects of a batch on one shard, in the order of the batch's operations. The shard is not locked.
+    /// Effects left in `effects` are dropped.
     fn effects(&mut self, shard: ShardId, effects: &mut Vec<Effect>);
 
     /// Called once per batch. Everything up to `position` is [applied](crate::Store::applied), and its waiters have
     /// been called.
     fn applied(&mut self, position: Position);
 
-    /// The state of `shard` will be replaced by a snapshot from another node, since this node was too far behind. No
-    /// effects describe the change. Only in a cluster.
+    /// Called on a cluster node that is too far behind, before a snapshot from another node replaces the state of
+    /// `shard`. No effects describe that change.
     fn replacing(&mut self, _shard: ShardId) {}
 
-    /// The state of `shard` was replaced.
+    /// Called after a snapshot has replaced the state of `shard`.
     fn replaced(&mut self, _shard: ShardId) {}
 }
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// Another process uses this directory.
-    #[error("the data directory {} is in use by another process{}", folder.display(), pid_text(*pid))]
+    #[error("the data directory {} is in use by another process{}", folder.display(), describe_lock_holder(*pid))]
     Locked {
         /// The directory.
         folder: PathBuf,
@@ -25,7 +25,7 @@ pub enum StoreError {
         what: String,
     },
     /// The tables (sled) are damaged or do not belong to this journal.
-    #[error("the database in {} is damaged{}: {what}", folder.display(), key_text(key.as_deref()))]
+    #[error("the database in {} is damaged{}: {what}", folder.display(), describe_damaged_key(key.as_deref()))]
     Tables {
         /// The directory of the tables.
         folder: PathBuf,
@@ -39,7 +39,7 @@ pub enum StoreError {
     NewerFormat {
         /// The file with that format.
         file: PathBuf,
-        /// Its format version.
+        /// The format version of that file.
         found: u32,
         /// The newest format that this version supports.
         known: u32,
@@ -47,7 +47,7 @@ pub enum StoreError {
     /// The operating system refused an operation.
     #[error("{action} {}: {source}", path.display())]
     Io {
-        /// The operation.
+        /// The operation that failed, as it is worded in the error message.
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
@@ -75,16 +75,16 @@ impl StoreError {
         matches!(self, Self::Corrupt { .. } | Self::Tables { .. })
     }
 
-    /// An error of the operating system during `action` on `path`.
+    /// Creates the error for an I/O operation (`action`) that has failed on `path`.
     pub fn io(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         Self::Io { action, path: path.into(), source }
     }
 }
 
-fn pid_text(pid: Option<u32>) -> String {
+fn describe_lock_holder(pid: Option<u32>) -> String {
     pid.map_or_else(String::new, |pid| format!(" (process {pid})"))
 }
 
-fn key_text(key: Option<&str>) -> String {
+fn describe_damaged_key(key: Option<&str>) -> String {
     key.map_or_else(String::new, |key| format!(" at key {key}"))
 }

@@ -48,7 +48,7 @@ pub(crate) fn lock_data_directory(directory: &Path) -> Result<(DiskFiles, Direct
         let source = io::Error::new(io::ErrorKind::NotFound, "this is not a data directory");
         return Err(StoreError::io("cannot read", directory, source));
     }
-    Ok((DiskFiles::new(directory)?, DirectoryLock::take(directory)?))
+    Ok((DiskFiles::new(directory)?, DirectoryLock::acquire(directory)?))
 }
 
 fn write_line(out: &mut dyn Write, text: &str) -> io::Result<()> {
@@ -96,16 +96,16 @@ pub(crate) fn read_segment(
         Ok(content) => content,
         Err(error) => return each(damage(0, error.to_string())),
     };
-    let header = match readable_header(&content, &path) {
+    let header = match parse_header_ignoring_length(&content, &path) {
         Ok(header) => header,
         Err(error) => return each(damage(0, error.to_string())),
     };
-    each(SegmentItem::Segment(header.shards))?;
-    if header.length != content.len() as u64 {
-        each(damage(content.len(), format!("the file has {} of {} bytes", content.len(), header.length)))?;
+    each(SegmentItem::Segment(header.shard_count))?;
+    if header.segment_length != content.len() as u64 {
+        each(damage(content.len(), format!("the file has {} of {} bytes", content.len(), header.segment_length)))?;
     }
     let (mut offset, mut next) = (HEADER_BLOCK_BYTES, first);
-    while let Some((at, record)) = Record::find(&content, offset, header.salt) {
+    while let Some((at, record)) = Record::find_next_valid(&content, offset, header.salt) {
         if at != offset {
             each(damage(offset, format!("{} bytes", at - offset)))?;
         }
@@ -113,7 +113,8 @@ pub(crate) fn read_segment(
         offset = at + record.len();
         next = record.number + 1;
     }
-    // Without a later record in this segment, only the next segment's number shows that records are missing at the end.
+    // If no intact record follows in this segment, compare with the next segment's first record number to detect
+    // missing records.
     match next_segment.filter(|beyond| next < *beyond) {
         Some(beyond) => each(damage(offset, format!("records {next} to {} are lost", beyond - 1))),
         None => Ok(()),
@@ -121,7 +122,7 @@ pub(crate) fn read_segment(
 }
 
 /// Parses a segment header without checking the length of the file.
-fn readable_header(content: &[u8], path: &Path) -> Result<Header, StoreError> {
+fn parse_header_ignoring_length(content: &[u8], path: &Path) -> Result<Header, StoreError> {
     let mut padded = content.to_vec();
     let length = super::record::u64_at(content, 32).filter(|&length| length < 8 << 30).unwrap_or_default();
     padded.resize(usize::try_from(length).unwrap_or_default(), 0);

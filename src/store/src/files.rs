@@ -13,7 +13,7 @@ use super::segment_pool::is_preallocated;
 
 /// The amount of background I/O issued at a time, which bounds how long a journal sync waits behind it. It is twice a
 /// full record, so that background work outpaces the journal on disks with slow syncs.
-pub(crate) const STEP_BYTES: u64 = 2 << 20;
+pub(crate) const BACKGROUND_IO_STEP_BYTES: u64 = 2 << 20;
 
 /// One open file.
 pub(crate) trait File: Send + Sync {
@@ -39,8 +39,8 @@ pub(crate) trait Files: Send + Sync {
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Removes a file that is not needed after a crash, freeing [`STEP_BYTES`] at a time. On a file system that
-    /// discards freed blocks immediately, removing a whole segment keeps the disk busy for about 20 ms.
+    /// Removes a file that is not needed after a crash, freeing [`BACKGROUND_IO_STEP_BYTES`] at a time. On a file
+    /// system that discards freed blocks immediately, removing a whole segment keeps the disk busy for about 20 ms.
     fn remove_in_steps(&self, name: &str) -> io::Result<()> {
         self.remove(name)
     }
@@ -50,7 +50,7 @@ pub(crate) trait Files: Send + Sync {
     fn sync_directory(&self) -> io::Result<()>;
     /// Makes the next reads come from the disk: see [`drop_cached_pages`].
     fn drop_cached_pages(&self) -> io::Result<()>;
-    /// Bytes that an unprivileged process may still write.
+    /// The free bytes on the file system that an unprivileged process may still use.
     fn free_space(&self) -> io::Result<u64>;
     /// The size of the file system, if it is known.
     fn capacity(&self) -> Option<u64> {
@@ -62,7 +62,7 @@ pub(crate) trait Files: Send + Sync {
     }
 }
 
-/// Files on disk.
+/// The implementation of [`Files`] for a real directory on disk.
 pub(crate) struct DiskFiles {
     directory: PathBuf,
 }
@@ -74,7 +74,7 @@ impl DiskFiles {
         Ok(Self { directory: directory.to_owned() })
     }
 
-    fn options() -> OpenOptions {
+    fn open_options() -> OpenOptions {
         let mut options = OpenOptions::new();
         options.read(true).write(true).mode(0o600);
         options
@@ -102,16 +102,16 @@ pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
     std::fs::File::open(directory)?.sync_all()
 }
 
-/// See [`Files::remove_in_steps`].
+/// Removes a large file by freeing its blocks a few at a time. See [`Files::remove_in_steps`].
 pub(crate) fn remove_in_steps(path: &Path) -> io::Result<()> {
-    let file = DiskFiles::options().open(path);
+    let file = DiskFiles::open_options().open(path);
     std::fs::remove_file(path)?;
     // Ignore errors: closing the file then frees its remaining blocks at once.
     let _ = file.and_then(|file| {
         let metadata = file.metadata()?;
         // Do not truncate a file that has other hard links, such as in a copy of the directory.
-        let steps = if metadata.nlink() == 0 { metadata.len() / STEP_BYTES } else { 0 };
-        (0..steps).rev().try_for_each(|step| file.set_len(step * STEP_BYTES))
+        let steps = if metadata.nlink() == 0 { metadata.len() / BACKGROUND_IO_STEP_BYTES } else { 0 };
+        (0..steps).rev().try_for_each(|step| file.set_len(step * BACKGROUND_IO_STEP_BYTES))
     });
     Ok(())
 }
@@ -152,12 +152,12 @@ impl Files for DiskFiles {
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        let file = Self::options().create(true).truncate(true).open(self.directory.join(name))?;
+        let file = Self::open_options().create(true).truncate(true).open(self.directory.join(name))?;
         Ok(Arc::new(DiskFile(file)))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(DiskFile(Self::options().open(self.directory.join(name))?)))
+        Ok(Arc::new(DiskFile(Self::open_options().open(self.directory.join(name))?)))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -232,7 +232,7 @@ impl File for DiskFile {
 }
 
 /// Whether the disk or the quota is full. This is the only I/O error that is treated as transient.
-pub(crate) fn is_full(error: &io::Error) -> bool {
+pub(crate) fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -243,7 +243,7 @@ pub(crate) struct DirectoryLock {
 
 impl DirectoryLock {
     /// Locks `directory` for this process.
-    pub(crate) fn take(directory: &Path) -> Result<Self, StoreError> {
+    pub(crate) fn acquire(directory: &Path) -> Result<Self, StoreError> {
         let path = directory.join("lock");
         let failed = |source| StoreError::io("cannot lock", path.clone(), source);
         let mut file = OpenOptions::new()

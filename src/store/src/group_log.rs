@@ -48,7 +48,7 @@ pub enum Content {
 }
 
 impl Content {
-    pub(crate) fn kind(self) -> EntryKind {
+    pub(crate) fn to_entry_kind(self) -> EntryKind {
         match self {
             Self::Blank => EntryKind::Blank,
             Self::Members => EntryKind::Members,
@@ -56,7 +56,7 @@ impl Content {
         }
     }
 
-    pub(crate) fn from_kind(kind: EntryKind) -> Option<Self> {
+    pub(crate) fn from_entry_kind(kind: EntryKind) -> Option<Self> {
         match kind {
             EntryKind::Blank => Some(Self::Blank),
             EntryKind::Members => Some(Self::Members),
@@ -77,12 +77,12 @@ pub struct LogEntry {
     pub payload: Bytes,
 }
 
-/// Where a payload is on disk.
+/// The location of a log entry's payload in the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskLocation {
     /// The number of the segment's first record, which identifies the file.
     pub(crate) segment: u64,
-    /// The offset in that file.
+    /// The payload's offset in the segment file.
     pub(crate) offset: u64,
 }
 
@@ -90,7 +90,7 @@ pub(crate) struct DiskLocation {
 struct IndexedEntry {
     term: u64,
     content: Content,
-    length: u32,
+    payload_length: u32,
     location: Option<DiskLocation>,
     payload: Payload,
 }
@@ -142,13 +142,13 @@ impl FoundEntry {
 
 /// The largest gap between two entries that a single read spans, because one large read is faster than two small ones.
 const MAX_GAP_BYTES: u64 = 64 << 10;
-/// The largest read, unless a single entry is larger.
+/// The maximum size of one disk read, unless a single log entry is larger.
 const MAX_READ_BYTES: u64 = 1 << 20;
 
 /// Reads the payloads of `entries`, coalescing reads of nearby entries.
 pub(crate) fn read_payloads(files: &dyn Files, entries: &[FoundEntry]) -> io::Result<Vec<LogEntry>> {
     let mut read = Vec::with_capacity(entries.len());
-    // The segment, offset and bytes of the last read.
+    // The buffer holds the most recent disk read, as its segment, offset and bytes.
     let mut buffer = (0, 0, Bytes::new());
     for (number, entry) in entries.iter().enumerate() {
         let &FoundEntry { point, content, length, ref payload } = entry;
@@ -207,57 +207,64 @@ pub struct LogState {
     pub vote: Option<Bytes>,
 }
 
-/// The log of one group.
+/// The Raft log of one group, as an in-memory index of its entries in the journal.
 #[derive(Debug, Default)]
 pub(crate) struct Log {
-    purged: EntryId,
-    /// The last purge that is on disk.
-    durable_purged: EntryId,
-    /// The index of the first of `entries`. Follows `purged`, except in a log that began after index 1 and was never
-    /// purged.
-    first: u64,
+    last_purged: EntryId,
+    /// The last purged entry whose purge has been written to disk.
+    last_durably_purged: EntryId,
+    /// The log index of the first element of `entries`. It directly follows `last_purged`, except in a log that began
+    /// after index 1 and was never purged.
+    first_index: u64,
     /// Entries with consecutive indexes.
     entries: VecDeque<IndexedEntry>,
     vote: Option<Bytes>,
-    /// Bytes of cached payloads.
+    /// The total size of the payloads that are cached in memory.
     cached_bytes: usize,
     /// The number of leading `entries` that are known to have had their payloads evicted from memory.
-    evicted_count: usize,
+    evicted_entry_count: usize,
 }
 
 impl Log {
-    /// A log that begins after `purged`.
+    /// Creates an empty log that begins after the entry `purged`.
     pub(crate) fn starting_after(purged: EntryId, vote: Option<Bytes>) -> Self {
-        Self { purged, durable_purged: purged, vote, ..Self::default() }
+        Self { last_purged: purged, last_durably_purged: purged, vote, ..Self::default() }
     }
 
     pub(crate) fn state(&self) -> LogState {
-        LogState { purged: self.purged, first: self.first, last: self.last(), vote: self.vote.clone() }
+        LogState {
+            purged: self.last_purged,
+            first: self.first_index,
+            last: self.last_entry_id(),
+            vote: self.vote.clone(),
+        }
     }
 
-    pub(crate) fn last(&self) -> EntryId {
-        let last =
-            |indexed: &IndexedEntry| EntryId { term: indexed.term, index: self.first + self.entries.len() as u64 - 1 };
-        self.entries.back().map_or(self.purged, last)
+    pub(crate) fn last_entry_id(&self) -> EntryId {
+        let last = |indexed: &IndexedEntry| EntryId {
+            term: indexed.term,
+            index: self.first_index + self.entries.len() as u64 - 1,
+        };
+        self.entries.back().map_or(self.last_purged, last)
     }
 
     pub(crate) fn vote(&self) -> Option<&Bytes> {
         self.vote.as_ref()
     }
 
-    pub(crate) fn purged(&self) -> EntryId {
-        self.purged
+    pub(crate) fn last_purged(&self) -> EntryId {
+        self.last_purged
     }
 
     /// The last entry whose purge is on disk. Entries up to it are not needed even after a crash.
-    pub(crate) fn durable_purged(&self) -> EntryId {
-        self.durable_purged
+    pub(crate) fn last_durably_purged(&self) -> EntryId {
+        self.last_durably_purged
     }
 
     /// Records that the purge up to `point` is on disk.
     pub(crate) fn record_durable_purge(&mut self, point: EntryId) {
-        if point.index > self.durable_purged.index {
-            self.durable_purged = point;
+        if point.index > self.last_durably_purged.index {
+            self.last_durably_purged = point;
         }
     }
 
@@ -267,12 +274,12 @@ impl Log {
 
     /// Appends an entry. Returns false if it does not follow the last entry. The first entry may have any index.
     pub(crate) fn push(&mut self, entry: &LogEntry, location: Option<DiskLocation>) -> bool {
-        let is_first = self.entries.is_empty() && self.purged == EntryId::default();
-        if entry.point.index != self.last().index + 1 && !is_first {
+        let is_first = self.entries.is_empty() && self.last_purged == EntryId::default();
+        if entry.point.index != self.last_entry_id().index + 1 && !is_first {
             return false;
         }
         if self.entries.is_empty() {
-            self.first = entry.point.index;
+            self.first_index = entry.point.index;
         }
         let length = u32::try_from(entry.payload.len()).expect("an entry is bounded far below 4 GiB");
         self.cached_bytes += entry.payload.len();
@@ -280,7 +287,7 @@ impl Log {
         self.entries.push_back(IndexedEntry {
             term: entry.point.term,
             content: entry.content,
-            length,
+            payload_length: length,
             location,
             payload,
         });
@@ -296,32 +303,33 @@ impl Log {
 
     /// Removes the entries after `index`.
     pub(crate) fn truncate(&mut self, index: u64) {
-        let keep = usize::try_from((index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
+        let keep = usize::try_from((index + 1).saturating_sub(self.first_index)).unwrap_or(usize::MAX);
         for indexed in self.entries.drain(keep.min(self.entries.len())..) {
             self.cached_bytes -= indexed.payload.cached_bytes();
         }
-        self.evicted_count = self.evicted_count.min(self.entries.len());
+        self.evicted_entry_count = self.evicted_entry_count.min(self.entries.len());
     }
 
     /// Removes the entries up to `point`, which may be after the last one.
     pub(crate) fn purge(&mut self, point: EntryId) {
-        if point.index < self.purged.index {
+        if point.index < self.last_purged.index {
             return;
         }
-        let count = usize::try_from((point.index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
+        let count = usize::try_from((point.index + 1).saturating_sub(self.first_index)).unwrap_or(usize::MAX);
         let purged_count = count.min(self.entries.len());
         for indexed in self.entries.drain(..purged_count) {
             self.cached_bytes -= indexed.payload.cached_bytes();
         }
-        self.evicted_count = self.evicted_count.saturating_sub(purged_count);
-        self.first = self.first.max(point.index + 1);
-        self.purged = point;
+        self.evicted_entry_count = self.evicted_entry_count.saturating_sub(purged_count);
+        self.first_index = self.first_index.max(point.index + 1);
+        self.last_purged = point;
     }
 
     /// Evicts the oldest payloads that are on disk until at most `max_bytes` are cached.
     pub(crate) fn evict_payloads(&mut self, max_bytes: usize) {
         while self.cached_bytes > max_bytes {
-            let Some(indexed) = self.entries.get_mut(self.evicted_count).filter(|indexed| indexed.location.is_some())
+            let Some(indexed) =
+                self.entries.get_mut(self.evicted_entry_count).filter(|indexed| indexed.location.is_some())
             else {
                 return;
             };
@@ -329,14 +337,14 @@ impl Log {
                 self.cached_bytes -= bytes.len();
                 indexed.payload = Payload::Evicted(crc32fast::hash(bytes));
             }
-            self.evicted_count += 1;
+            self.evicted_entry_count += 1;
         }
     }
 
     /// The term of the entry at `index`, which may be the last purged entry.
     pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
-        if index == self.purged.index {
-            return Some(self.purged.term);
+        if index == self.last_purged.index {
+            return Some(self.last_purged.term);
         }
         self.get(index).map(|indexed| indexed.term)
     }
@@ -346,18 +354,18 @@ impl Log {
     ///
     /// # Errors
     /// When an entry is missing.
-    pub(crate) fn find(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<FoundEntry>> {
+    pub(crate) fn find_entries(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<FoundEntry>> {
         let mut found = Vec::new();
         let mut bytes = 0;
         for index in from..to {
             let indexed = self.get(index).ok_or_else(|| {
-                let (first, last) = (self.first, self.last().index);
+                let (first, last) = (self.first_index, self.last_entry_id().index);
                 io::Error::new(
                     io::ErrorKind::NotFound,
                     format!("entry {index} is not in the log, which has entries {first} to {last}"),
                 )
             })?;
-            let length = indexed.length as usize;
+            let length = indexed.payload_length as usize;
             bytes += length;
             if bytes > max_bytes && !found.is_empty() {
                 break;
@@ -376,12 +384,12 @@ impl Log {
     }
 
     fn get(&self, index: u64) -> Option<&IndexedEntry> {
-        let location = index.checked_sub(self.first)?;
+        let location = index.checked_sub(self.first_index)?;
         self.entries.get(usize::try_from(location).ok()?)
     }
 
     fn get_mut(&mut self, index: u64) -> Option<&mut IndexedEntry> {
-        let location = index.checked_sub(self.first)?;
+        let location = index.checked_sub(self.first_index)?;
         self.entries.get_mut(usize::try_from(location).ok()?)
     }
 }
@@ -401,7 +409,7 @@ mod tests {
     }
 
     fn read_entries(log: &Log, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<LogEntry>> {
-        read_payloads(&NoFiles, &log.find(from, to, max_bytes)?)
+        read_payloads(&NoFiles, &log.find_entries(from, to, max_bytes)?)
     }
 
     fn read_entry_ids(log: &Log, from: u64, to: u64) -> Vec<EntryId> {
@@ -413,12 +421,12 @@ mod tests {
         let mut log = Log::default();
         assert!(log.push(&log_entry(1, 3), None), "openraft's own tests begin anywhere");
         assert_eq!(
-            (read_entry_ids(&log, 3, 4).len(), log.last().index, log.state().purged),
+            (read_entry_ids(&log, 3, 4).len(), log.last_entry_id().index, log.state().purged),
             (1, 3, EntryId::default())
         );
 
         let mut log = Log::starting_after(EntryId { term: 1, index: 4 }, None);
-        assert_eq!(log.last(), EntryId { term: 1, index: 4 });
+        assert_eq!(log.last_entry_id(), EntryId { term: 1, index: 4 });
         assert!(!log.push(&log_entry(2, 6), None));
         assert!(
             log.push(&log_entry(2, 5), None) && log.push(&log_entry(2, 6), None) && log.push(&log_entry(2, 7), None)
@@ -438,10 +446,10 @@ mod tests {
         log.purge(EntryId { term: 1, index: 2 });
         assert_eq!(read_entry_ids(&log, 3, 4).len(), 1);
         log.purge(EntryId { term: 4, index: 90 });
-        assert_eq!((log.last(), log.cached_bytes), (EntryId { term: 4, index: 90 }, 0));
+        assert_eq!((log.last_entry_id(), log.cached_bytes), (EntryId { term: 4, index: 90 }, 0));
         assert!(log.push(&log_entry(4, 91), None));
         log.purge(EntryId { term: 1, index: 2 });
-        assert_eq!(log.purged().index, 90);
+        assert_eq!(log.last_purged().index, 90);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Writes records into the segments of the journal.
 
-use super::files::{File, Files, is_full};
+use super::files::{File, Files, is_disk_full};
 use super::record::RecordBuilder;
 use super::segment::{self, ChecksumSalt, HEADER_BLOCK_BYTES, Header};
 use crate::group_log::DiskLocation;
@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// reserve file.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 /// The page size of the page cache on most machines.
-const PAGE_BYTES: u64 = 4096;
+const OS_PAGE_BYTES: u64 = 4096;
 
 /// Why a record could not be written.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(crate) enum AppendError {
 
 impl AppendError {
     fn from_io_error(error: io::Error) -> Self {
-        if is_full(&error) { Self::Full(error) } else { Self::Broken(error) }
+        if is_disk_full(&error) { Self::Full(error) } else { Self::Broken(error) }
     }
 }
 
@@ -39,11 +39,11 @@ pub(crate) struct Segment {
     pub(crate) first_record: u64,
     pub(crate) length: u64,
     /// The offset after the segment's last record.
-    pub(crate) used: u64,
+    pub(crate) used_bytes: u64,
     /// Whether at least one record of the segment is durable. Only then may older segments be freed, because the first
     /// record repeats their Raft votes and purge positions.
     pub(crate) has_synced_record: bool,
-    /// By group: the newest index among its entries.
+    /// For each Raft group, the newest log index among its entries in this segment.
     pub(crate) newest_indexes: Vec<u64>,
 }
 
@@ -51,18 +51,18 @@ pub(crate) struct Segment {
 #[derive(Clone, Copy)]
 pub(crate) struct JournalSize {
     /// The bytes that recovery would read.
-    pub(crate) used: u64,
-    /// The part of `used` that checkpoints can free. It excludes the active segment.
-    pub(crate) finished: u64,
+    pub(crate) used_bytes: u64,
+    /// The part of `used_bytes` that checkpoints can free. It excludes the active segment.
+    pub(crate) freeable_bytes: u64,
     /// The disk space of all segments.
-    pub(crate) allocated: u64,
+    pub(crate) allocated_bytes: u64,
 }
 
 /// The segments in use, oldest first. The last one is being written.
 #[derive(Default)]
 pub(crate) struct SegmentList {
     segments: Mutex<VecDeque<Segment>>,
-    /// The bytes in old segments that are kept only for followers.
+    /// The size of the old segments that are kept only because Raft followers may still need their entries.
     bytes_kept_for_followers: AtomicU64,
 }
 
@@ -71,23 +71,27 @@ impl SegmentList {
         self.segments.lock().push_back(segment);
     }
 
-    /// Undoes [`Self::take_obsolete`].
+    /// Returns a segment that [`Self::take_obsolete_segment`] has removed to the front of the list.
     pub(crate) fn put_back(&self, segment: Segment) {
         self.segments.lock().push_front(segment);
     }
 
     pub(crate) fn size(&self) -> JournalSize {
         let segments = self.segments.lock();
-        let used: u64 = segments.iter().map(|segment| segment.used).sum();
+        let used: u64 = segments.iter().map(|segment| segment.used_bytes).sum();
         let kept = self.bytes_kept_for_followers.load(Ordering::Relaxed);
-        let finished = used.saturating_sub(segments.back().map_or(0, |last| last.used) + kept);
-        JournalSize { used, finished, allocated: segments.iter().map(|segment| segment.length).sum() }
+        let finished = used.saturating_sub(segments.back().map_or(0, |last| last.used_bytes) + kept);
+        JournalSize {
+            used_bytes: used,
+            freeable_bytes: finished,
+            allocated_bytes: segments.iter().map(|segment| segment.length).sum(),
+        }
     }
 
     /// Records that entries were appended to the last segment.
     fn record_append(&self, used: u64, entries: &[(ShardId, u64)]) {
         if let Some(last) = self.segments.lock().back_mut() {
-            last.used = used;
+            last.used_bytes = used;
             for &(shard, index) in entries {
                 let newest = &mut last.newest_indexes[usize::from(shard.0)];
                 *newest = index.max(*newest);
@@ -96,14 +100,14 @@ impl SegmentList {
     }
 
     /// Removes the last segment, which has no records, because another one replaces it under the same name.
-    fn pop_empty(&self) {
+    fn pop_empty_segment(&self) {
         self.segments.lock().pop_back();
     }
 
     /// Records that the last segment is synced.
-    fn mark_synced(&self) {
+    fn mark_last_segment_synced(&self) {
         if let Some(last) = self.segments.lock().back_mut() {
-            last.has_synced_record = last.used > HEADER_BLOCK_BYTES as u64;
+            last.has_synced_record = last.used_bytes > HEADER_BLOCK_BYTES as u64;
         }
     }
 
@@ -114,7 +118,7 @@ impl SegmentList {
         let mut newer = 0;
         newest_indexes(segments.iter().rev().skip_while(|segment| {
             let is_recent = newer < bytes;
-            newer += segment.used;
+            newer += segment.used_bytes;
             is_recent
         }))
     }
@@ -131,15 +135,15 @@ impl SegmentList {
     }
 
     /// The size of the segments that must be kept until the next checkpoint, given each group's checkpointed index.
-    pub(crate) fn bytes_after(&self, checkpointed: &[u64]) -> u64 {
+    pub(crate) fn bytes_after_checkpoints(&self, checkpointed: &[u64]) -> u64 {
         let segments = self.segments.lock();
         let first = segments.iter().position(|segment| !all_at_or_below(&segment.newest_indexes, checkpointed));
         let (Some(first), Some(current)) = (first, segments.back()) else { return 0 };
-        segments.range(first..).map(|segment| segment.length).sum::<u64>() - current.length + current.used
+        segments.range(first..).map(|segment| segment.length).sum::<u64>() - current.length + current.used_bytes
     }
 
     /// The length of the segment that is being written.
-    pub(crate) fn current_length(&self) -> u64 {
+    pub(crate) fn active_segment_length(&self) -> u64 {
         self.segments.lock().back().map_or(0, |current| current.length)
     }
 
@@ -148,7 +152,7 @@ impl SegmentList {
         let segments = self.segments.lock();
         let is_passed = |segment: &&Segment| all_at_or_below(&segment.newest_indexes, checkpointed);
         let finished = segments.iter().take(segments.len().saturating_sub(1));
-        let kept = finished.take_while(is_passed).map(|segment| segment.used).sum();
+        let kept = finished.take_while(is_passed).map(|segment| segment.used_bytes).sum();
         self.bytes_kept_for_followers.store(kept, Ordering::Relaxed);
     }
 
@@ -159,7 +163,7 @@ impl SegmentList {
         let mut newer = 0;
         let older = segments.iter().rev().skip_while(|segment| {
             let is_recent = newer < bytes;
-            newer += segment.used;
+            newer += segment.used_bytes;
             is_recent
         });
         older.map(|segment| segment.newest_indexes[group]).max().unwrap_or(0)
@@ -167,7 +171,7 @@ impl SegmentList {
 
     /// Removes and returns the oldest segment if nothing needs it: each group's entries in it are at or below
     /// `unneeded`, and a later segment repeats its log state.
-    pub(crate) fn take_obsolete(&self, unneeded: &[u64]) -> Option<Segment> {
+    pub(crate) fn take_obsolete_segment(&self, unneeded: &[u64]) -> Option<Segment> {
         let mut segments = self.segments.lock();
         if !segments.iter().skip(1).any(|segment| segment.has_synced_record) {
             return None;
@@ -176,7 +180,8 @@ impl SegmentList {
     }
 }
 
-/// By group: the newest index in `segments`, which are ordered from new to old. `None` if there are none.
+/// For each Raft group, the newest log index in `segments`, which are ordered from new to old. `None` if there are no
+/// segments.
 fn newest_indexes<'a>(mut segments: impl Iterator<Item = &'a Segment>) -> Option<Vec<u64>> {
     let mut newest = segments.next()?.newest_indexes.clone();
     for segment in segments {
@@ -190,16 +195,16 @@ fn all_at_or_below(newest_indexes: &[u64], passed: &[u64]) -> bool {
     newest_indexes.iter().zip(passed).all(|(newest, passed)| newest <= passed)
 }
 
-/// Writes records. Used by the journal thread only.
+/// Appends records to the journal's segment files. Only the journal thread uses it.
 pub(crate) struct Journal {
     files: Arc<dyn Files>,
     segment_pool: Arc<SegmentPool>,
     segments: Arc<SegmentList>,
-    node: u64,
-    replicated: bool,
-    current: Option<ActiveSegment>,
-    /// By group: the newest index that was written.
-    indexes: Vec<u64>,
+    node_id: u64,
+    is_replicated: bool,
+    active_segment: Option<ActiveSegment>,
+    /// For each Raft group, the newest log index that was written to the journal.
+    newest_log_indexes: Vec<u64>,
     /// The number of the next record.
     next_record_number: u64,
     /// All records up to this number are on disk.
@@ -210,12 +215,12 @@ struct ActiveSegment {
     file: Arc<dyn File>,
     salt: ChecksumSalt,
     length: u64,
-    offset: u64,
+    write_offset: u64,
     /// Whether the next record must start a new segment, even if it would fit.
     is_closed: bool,
 }
 
-/// Where a recovered journal continues.
+/// The end of a recovered journal, at which new records are appended.
 pub(crate) struct JournalEnd {
     pub(crate) next_record_number: u64,
     /// The first record number, length and end offset of the last segment.
@@ -236,8 +241,8 @@ impl Journal {
         let current = match end.last_segment {
             Some((first, length, offset)) => {
                 let file = files.open(&segment::file_name(first))?;
-                let salt = ChecksumSalt { node, first_record: first };
-                Some(ActiveSegment { file, salt, length, offset, is_closed: end.has_older_format })
+                let salt = ChecksumSalt { node_id: node, first_record: first };
+                Some(ActiveSegment { file, salt, length, write_offset: offset, is_closed: end.has_older_format })
             }
             None => None,
         };
@@ -246,10 +251,10 @@ impl Journal {
             files,
             segment_pool,
             segments,
-            node,
-            replicated,
-            current,
-            indexes,
+            node_id: node,
+            is_replicated: replicated,
+            active_segment: current,
+            newest_log_indexes: indexes,
             next_record_number: next,
             last_synced_record_number: synced,
         })
@@ -258,32 +263,34 @@ impl Journal {
     /// Switches to the format of a cluster node. This starts a new segment, whose header has an index for the control
     /// group.
     pub(crate) fn switch_to_replicated(&mut self) -> io::Result<()> {
-        if !self.replicated {
+        if !self.is_replicated {
             self.sync().map_err(|error| match error {
                 AppendError::Full(error) | AppendError::Broken(error) => error,
             })?;
-            self.replicated = true;
+            self.is_replicated = true;
             self.close_segment();
-            self.indexes.push(0);
+            self.newest_log_indexes.push(0);
         }
         Ok(())
     }
 
     /// Makes the next record begin a new segment.
     pub(crate) fn close_segment(&mut self) {
-        self.current.iter_mut().for_each(|current| current.is_closed = true);
+        self.active_segment.iter_mut().for_each(|current| current.is_closed = true);
     }
 
     /// Whether a record of `size` bytes needs a new segment.
     fn needs_new_segment(&self, size: u64) -> bool {
-        self.current.as_ref().is_none_or(|current| current.is_closed || current.offset + size > current.length)
+        self.active_segment
+            .as_ref()
+            .is_none_or(|current| current.is_closed || current.write_offset + size > current.length)
     }
 
     /// Whether a record of `size` bytes would be the first of its segment. The current segment may be empty after a
     /// crash.
     pub(crate) fn would_be_first_in_segment(&self, size: u64) -> bool {
         self.needs_new_segment(size)
-            || self.current.as_ref().is_some_and(|current| current.offset == HEADER_BLOCK_BYTES as u64)
+            || self.active_segment.as_ref().is_some_and(|current| current.write_offset == HEADER_BLOCK_BYTES as u64)
     }
 
     /// Writes the record in `builder` without syncing it, and returns its location. `entries` lists the shard and index
@@ -303,26 +310,26 @@ impl Journal {
             self.begin_segment(size + reserve, small_segment)?;
         }
         let (next, synced) = (self.next_record_number, self.last_synced_record_number);
-        let Some(current) = &mut self.current else {
+        let Some(current) = &mut self.active_segment else {
             return Err(AppendError::Broken(io::Error::other("the journal has no segment")));
         };
         builder.finish(next, synced, current.salt);
         // If the record reaches into a new page, pad it with zeros to the end of that page. Otherwise the kernel first
         // reads the page from disk, queued behind other reads.
-        let end = current.offset + size;
-        let begins_page = end > current.offset.next_multiple_of(PAGE_BYTES);
-        let zeros = if begins_page { end.next_multiple_of(PAGE_BYTES).min(current.length) - end } else { 0 };
+        let end = current.write_offset + size;
+        let begins_page = end > current.write_offset.next_multiple_of(OS_PAGE_BYTES);
+        let zeros = if begins_page { end.next_multiple_of(OS_PAGE_BYTES).min(current.length) - end } else { 0 };
         // Unlike a failed sync, a write that fails because the disk is full can be repeated: the same bytes go to the
         // same place.
-        let written = builder.with_padding(zeros as usize, |bytes| current.file.write_at(current.offset, bytes));
+        let written = builder.with_padding(zeros as usize, |bytes| current.file.write_at(current.write_offset, bytes));
         written.map_err(AppendError::from_io_error)?;
-        let location = DiskLocation { segment: current.salt.first_record, offset: current.offset };
-        current.offset += size;
+        let location = DiskLocation { segment: current.salt.first_record, offset: current.write_offset };
+        current.write_offset += size;
         self.next_record_number += 1;
-        self.segment_pool.record_write(size);
-        self.segments.record_append(current.offset, entries);
+        self.segment_pool.count_written_bytes(size);
+        self.segments.record_append(current.write_offset, entries);
         for &(shard, index) in entries {
-            let newest = &mut self.indexes[usize::from(shard.0)];
+            let newest = &mut self.newest_log_indexes[usize::from(shard.0)];
             *newest = index.max(*newest);
         }
         Ok(location)
@@ -334,9 +341,9 @@ impl Journal {
         if self.is_synced() {
             return Ok(());
         }
-        if let Some(current) = &self.current {
+        if let Some(current) = &self.active_segment {
             current.file.sync().map_err(AppendError::Broken)?;
-            self.segments.mark_synced();
+            self.segments.mark_last_segment_synced();
         }
         self.last_synced_record_number = self.next_record_number - 1;
         Ok(())
@@ -350,17 +357,23 @@ impl Journal {
         // Sync the current segment first, because recovery accepts an incomplete write only in the last segment.
         self.sync()?;
         let needed = HEADER_BLOCK_BYTES as u64 + record;
-        let preferred = self.segment_pool.next_length(self.segments.size());
+        let preferred = self.segment_pool.choose_next_segment_length(self.segments.size());
         let length = if small_segment { preferred.min(SMALL_SEGMENT_BYTES) } else { preferred }.max(needed);
         let (name, length) = match self.segment_pool.take_spare(needed) {
             Some(spare) => spare,
-            None => {
-                (self.segment_pool.create(length, FillMode::Immediate).map_err(AppendError::from_io_error)?, length)
-            }
+            None => (
+                self.segment_pool.create_spare_file(length, FillMode::Immediate).map_err(AppendError::from_io_error)?,
+                length,
+            ),
         };
-        let salt = ChecksumSalt { node: self.node, first_record: self.next_record_number };
-        let header =
-            Header { salt, shards: self.shard_count(), length, replicated: self.replicated, has_older_format: false };
+        let salt = ChecksumSalt { node_id: self.node_id, first_record: self.next_record_number };
+        let header = Header {
+            salt,
+            shard_count: self.shard_count(),
+            segment_length: length,
+            is_replicated: self.is_replicated,
+            has_older_format: false,
+        };
         let file = self.activate_segment(&name, header).map_err(|error| {
             // If the removal fails, the file is harmless: recovery ignores files that are not named like a segment.
             let _ = self.files.remove(&name);
@@ -368,30 +381,32 @@ impl Journal {
         })?;
         self.files.sync_directory().map_err(AppendError::Broken)?;
         // After a crash the last segment may have no records. The new one has replaced it under the same name.
-        if self.current.as_ref().is_some_and(|current| current.salt.first_record == salt.first_record) {
-            self.segments.pop_empty();
+        if self.active_segment.as_ref().is_some_and(|current| current.salt.first_record == salt.first_record) {
+            self.segments.pop_empty_segment();
         }
-        let newest = vec![0; self.indexes.len()];
+        let newest = vec![0; self.newest_log_indexes.len()];
         self.segments.push(Segment {
             first_record: salt.first_record,
             length,
-            used: HEADER_BLOCK_BYTES as u64,
+            used_bytes: HEADER_BLOCK_BYTES as u64,
             has_synced_record: false,
             newest_indexes: newest,
         });
-        self.current = Some(ActiveSegment { file, salt, length, offset: HEADER_BLOCK_BYTES as u64, is_closed: false });
-        self.segment_pool.wake();
+        self.active_segment =
+            Some(ActiveSegment { file, salt, length, write_offset: HEADER_BLOCK_BYTES as u64, is_closed: false });
+        self.segment_pool.wake_preallocation_thread();
         Ok(())
     }
 
     fn shard_count(&self) -> u16 {
-        u16::try_from(self.indexes.len() - usize::from(self.replicated)).expect("there are at most 1024 shards")
+        u16::try_from(self.newest_log_indexes.len() - usize::from(self.is_replicated))
+            .expect("there are at most 1024 shards")
     }
 
     /// Turns the prepared file `name` into a segment. Its header is on disk before it gets a segment's name.
     fn activate_segment(&self, name: &str, header: Header) -> io::Result<Arc<dyn File>> {
         let file = self.files.open(name)?;
-        file.write_at(0, &header.encode(&self.indexes))?;
+        file.write_at(0, &header.encode(&self.newest_log_indexes))?;
         file.sync()?;
         self.files.rename(name, &segment::file_name(header.salt.first_record))?;
         Ok(file)
@@ -429,7 +444,7 @@ mod tests {
             list.push(Segment {
                 first_record: first,
                 length: 100,
-                used: 100,
+                used_bytes: 100,
                 has_synced_record: true,
                 newest_indexes: newest,
             });

@@ -11,27 +11,27 @@ pub const BUCKET_BOUNDS_MICROS: [u64; 16] = [
 /// A histogram that one thread writes.
 #[derive(Default)]
 pub(crate) struct Histogram {
-    counts: [AtomicU64; BUCKET_BOUNDS_MICROS.len() + 1],
-    sum: AtomicU64,
+    bucket_counts: [AtomicU64; BUCKET_BOUNDS_MICROS.len() + 1],
+    sum_micros: AtomicU64,
 }
 
 impl Histogram {
     /// Records one duration.
     pub(crate) fn record(&self, micros: u64) {
         let bucket = BUCKET_BOUNDS_MICROS.partition_point(|bound| *bound < micros);
-        self.counts[bucket].fetch_add(1, Ordering::Relaxed);
-        self.sum.fetch_add(micros, Ordering::Relaxed);
+        self.bucket_counts[bucket].fetch_add(1, Ordering::Relaxed);
+        self.sum_micros.fetch_add(micros, Ordering::Relaxed);
     }
 
     pub(crate) fn read(&self) -> Latency {
         Latency {
-            counts: std::array::from_fn(|bucket| self.counts[bucket].load(Ordering::Relaxed)),
-            sum_micros: self.sum.load(Ordering::Relaxed),
+            counts: std::array::from_fn(|bucket| self.bucket_counts[bucket].load(Ordering::Relaxed)),
+            sum_micros: self.sum_micros.load(Ordering::Relaxed),
         }
     }
 }
 
-/// A copy of a histogram.
+/// A snapshot of a latency histogram.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Latency {
     /// How many durations are in each bucket of [`BUCKET_BOUNDS_MICROS`], and above all of them.
@@ -56,7 +56,7 @@ impl Latency {
         for (bucket, count) in self.counts.iter().enumerate() {
             if *count > 0 && below + count >= wanted {
                 let low = bucket.checked_sub(1).map_or(0, |before| BUCKET_BOUNDS_MICROS[before]);
-                // The last bucket has no upper bound.
+                // The last bucket has no upper bound, so use its lower bound instead.
                 let high = BUCKET_BOUNDS_MICROS.get(bucket).copied().unwrap_or(low);
                 return low + (high - low) * (wanted - below) / count;
             }

@@ -145,7 +145,7 @@ impl Store {
     /// This node's ID: a random number, created with the directory.
     #[must_use]
     pub fn node(&self) -> u64 {
-        self.core.node
+        self.core.node_id
     }
 
     /// Locks a shard for reading. This blocks the journal thread, so hold the lock briefly, and never two at a time.
@@ -177,8 +177,8 @@ impl Store {
         self.core.config.durability
     }
 
-    /// By group: the log index up to which compaction would free old journal segments. `None` unless the journal holds
-    /// more than a quarter of its budget.
+    /// For each Raft group, the index up to which its log must be compacted to free old journal segments. `None` unless
+    /// the journal holds more than a quarter of its budget.
     #[must_use]
     pub fn compaction_targets(&self) -> Option<Vec<u64>> {
         self.core.segments.newest_before_recent(self.core.journal_budget() / 4)

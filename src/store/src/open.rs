@@ -2,19 +2,19 @@
 
 use super::checkpoint::scheduler::Scheduler;
 use super::config::{Durability, StoreConfig};
-use super::core::{CheckpointSignal, Core, Queue, Replicated};
-use super::files::{DirectoryLock, DiskFiles, Files, is_full};
+use super::core::{CheckpointSignal, Core, JournalQueue, ReplicationState};
+use super::files::{DirectoryLock, DiskFiles, Files, is_disk_full};
 use super::internal::EffectHandler;
 use super::journal::{AppendError, Journal, SegmentList};
 use super::log_writer;
 use super::quarantine::finish_quarantine;
 use super::record::{EntryKind, RecordBuilder};
-use super::recovery::{Recovered, recover, tables_error};
+use super::recovery::{RecoveredState, recover, tables_error};
 use super::restore::{postpone_session_expiry, recover_interrupted_restore, resume_session_expiry};
 use super::sled::{OpenError, SledEngine};
 use super::state_machine::StateMachine;
 use super::stats::{Counters, HealthCell};
-use super::writer::{STANDALONE_TERM, Writer};
+use super::writer::{JournalThread, STANDALONE_RAFT_TERM};
 use super::{DiscardEffects, Store, StoreError};
 use crate::account::UsageTotals;
 use crate::backup::ShardTotals;
@@ -22,8 +22,8 @@ use crate::checkpoint::feed::CheckpointFeed;
 use crate::group_log::{EntryId, Log};
 use crate::replicated::{Applier, SubmissionQueue};
 use crate::segment_pool::{SegmentPool, free_space_for_start};
-use crate::table_engine::{AppliedState, MemoryEngine, StoreIdentity, TableEngine, chunks};
-use crate::unlocked_reads::MAX_READERS;
+use crate::table_engine::{AppliedState, MemoryEngine, StoreIdentity, TableEngine, split_into_write_chunks};
+use crate::unlocked_reads::MAX_READER_THREADS;
 use bytes::Bytes;
 use nightjar_base::ShardId;
 use nightjar_platform::entropy;
@@ -45,7 +45,7 @@ const OPEN_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub struct RecoveredStore {
     pub(crate) store: Store,
     journal: Option<Journal>,
-    /// By group: the logs, if this is the directory of a cluster node.
+    /// The log of each Raft group, if the directory belongs to a cluster node.
     pub(crate) logs: Option<Vec<Log>>,
 }
 
@@ -67,7 +67,7 @@ impl RecoveredStore {
         // Opening writes to disk: sled writes when it opens, and recovery completes an interrupted checkpoint. Only I/O
         // and table errors can result from a full disk.
         let needs_space = match &opened {
-            Err(StoreError::Io { source, .. }) => is_full(source) || has_no_space(),
+            Err(StoreError::Io { source, .. }) => is_disk_full(source) || has_no_space(),
             Err(StoreError::Tables { .. }) => has_no_space(),
             _ => false,
         };
@@ -92,7 +92,7 @@ impl RecoveredStore {
     }
 
     fn open_directory(config: &StoreConfig, files: &Arc<DiskFiles>) -> Result<Self, StoreError> {
-        let lock = DirectoryLock::take(&config.folder)?;
+        let lock = DirectoryLock::acquire(&config.folder)?;
         finish_quarantine(files)?;
         recover_interrupted_restore(files)?;
         Self::open_locked(config.clone(), files, Some(lock))
@@ -122,13 +122,14 @@ impl RecoveredStore {
     ) -> Result<Self, StoreError> {
         let failed = |source| StoreError::io("cannot prepare the journal in", config.folder.clone(), source);
         let segments = Arc::new(SegmentList::default());
-        let new_identity = StoreIdentity { node: config.node.unwrap_or_else(entropy::u64), shards: config.shards };
-        let Recovered { identity, shards, applied_states, logs, journal_end } =
+        let new_identity =
+            StoreIdentity { node_id: config.node.unwrap_or_else(entropy::u64), shard_count: config.shards };
+        let RecoveredState { identity, shards, applied_states, logs, journal_end } =
             recover(&*files, &*engine, &segments, new_identity)?;
-        if identity.shards != config.shards {
+        if identity.shard_count != config.shards {
             tracing::warn!(
                 configured = config.shards,
-                kept = identity.shards,
+                kept = identity.shard_count,
                 "the number of shards is fixed when the data directory is created"
             );
         }
@@ -137,14 +138,14 @@ impl RecoveredStore {
             config.segment_bytes,
             config.reserve_bytes,
             config.free_space_floor,
-            segments.size().allocated,
+            segments.size().allocated_bytes,
         )
         .map_err(failed)?;
         let indexes = match &logs {
-            Some(logs) => logs.iter().map(|log| log.last().index).collect(),
+            Some(logs) => logs.iter().map(|log| log.last_entry_id().index).collect(),
             None => shards.iter().map(Shard::applied).collect(),
         };
-        let node = (identity.node, logs.is_some());
+        let node = (identity.node_id, logs.is_some());
         let mut journal = Journal::new(
             Arc::clone(&files),
             Arc::clone(&segment_pool),
@@ -161,7 +162,7 @@ impl RecoveredStore {
             engine.write(&[identity.to_row()]).map_err(|error| tables_error(&*files, error.into()))?;
         }
         let core =
-            new_core(config, identity.node, files, engine, (segment_pool, segments), (shards, applied_states), lock);
+            new_core(config, identity.node_id, files, engine, (segment_pool, segments), (shards, applied_states), lock);
         Ok(Self { store: Store { core: Arc::new(core) }, journal: Some(journal), logs })
     }
 
@@ -200,7 +201,7 @@ impl RecoveredStore {
             resume_session_expiry(&core.config.folder)?;
         }
         let segment_pool = Arc::clone(&core.segment_pool);
-        let writer = Writer::new(Arc::clone(core), handler, self.journal);
+        let writer = JournalThread::new(Arc::clone(core), handler, self.journal);
         let checkpointer = Scheduler::new(Arc::clone(core));
         let prepare = move || {
             if has_journal {
@@ -231,9 +232,9 @@ pub struct Replication {
     pub control: Arc<Mutex<dyn StateMachine>>,
     /// Called when a submission arrives after the submission queue was emptied.
     pub submitted: Box<dyn Fn() + Send + Sync>,
-    /// Limit for log entries of all groups that are cached in memory.
+    /// The maximum total size of the log entries that all Raft groups cache in memory.
     pub most_held: usize,
-    /// Set if a standalone node founds the cluster.
+    /// The initial state of the Raft groups, if a standalone node with data founds the cluster.
     pub founding: Option<InitialGroupState>,
 }
 
@@ -249,7 +250,7 @@ impl RecoveredStore {
     #[must_use]
     pub fn reach(&self) -> Vec<(EntryId, EntryId)> {
         let applied_states = self.store.core.applied_states.iter().map(|applied_state| applied_state.lock().point);
-        self.logs.iter().flatten().map(Log::last).zip(applied_states).collect()
+        self.logs.iter().flatten().map(Log::last_entry_id).zip(applied_states).collect()
     }
 
     /// The totals of all shards.
@@ -293,7 +294,8 @@ impl RecoveredStore {
         let applier = Applier::new(Arc::clone(&core), handler);
         let proposals = SubmissionQueue::new(Arc::clone(&core));
         let logs = logs.into_iter().map(Mutex::new).collect();
-        let replicated = Replicated { control, logs, on_submit: submitted, max_cached_bytes: most_held };
+        let replicated =
+            ReplicationState { control_state: control, logs, on_submit: submitted, max_cached_bytes: most_held };
         if core.replicated.set(replicated).is_err() {
             return Err(StoreError::Setting("the store has already been started"));
         }
@@ -315,12 +317,12 @@ fn create_group_logs(
                 "start and stop the standalone node once more: the cluster needs a checkpoint of its journal",
             ));
         }
-        let point = EntryId { term: STANDALONE_TERM, index };
+        let point = EntryId { term: STANDALONE_RAFT_TERM, index };
         match founding.filter(|_| index > 0) {
             Some(InitialGroupState { vote, members }) => {
                 let state = AppliedState { point, members: members.clone() };
                 rows.push(state.to_row(ShardId(u16::try_from(number).expect("there are at most 1024 shards"))));
-                core.checkpoint_feeds[number].replaced(&state);
+                core.checkpoint_feeds[number].finish_replacing_rows(&state);
                 *core.applied_states[number].lock() = state;
                 core.visible_indexes[number].store(index, Ordering::Release);
                 logs.push(Log::starting_after(point, Some(vote.clone())));
@@ -332,14 +334,14 @@ fn create_group_logs(
         }
     }
     logs.push(Log::default());
-    let written = chunks(&rows).try_for_each(|chunk| core.engine.write(chunk));
+    let written = split_into_write_chunks(&rows).try_for_each(|chunk| core.engine.write(chunk));
     written.map_err(|error| tables_error(&*core.files, error.into()))?;
     let failed = |source| StoreError::io("cannot prepare the journal in", core.config.folder.clone(), source);
     // Segments of a standalone node have no index for the control group.
     journal.switch_to_replicated().map_err(failed)?;
     let mut builder = RecordBuilder::default();
     builder.reset();
-    log_writer::write_preamble(&logs, &mut builder);
+    log_writer::write_segment_preamble(&logs, &mut builder);
     let written = journal.append(&mut builder, &[], false, 0).and_then(|_| journal.sync());
     written.map_err(|error| match error {
         AppendError::Full(error) | AppendError::Broken(error) => failed(error),
@@ -357,14 +359,15 @@ fn check_config(config: &StoreConfig) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Writes the first record: this node is the only voter of each shard's group, as a Raft log would begin.
+/// Writes the journal's first record. Like the start of a Raft log, it declares this node the only voter of each
+/// shard's group.
 fn write_initial_membership(journal: &mut Journal, identity: StoreIdentity) -> std::io::Result<()> {
     let mut builder = RecordBuilder::default();
     builder.reset();
-    for number in 0..identity.shards {
-        builder.add_entry(ShardId(number), EntryKind::Membership, 0, STANDALONE_TERM, |out| {
+    for number in 0..identity.shard_count {
+        builder.add_entry(ShardId(number), EntryKind::Membership, 0, STANDALONE_RAFT_TERM, |out| {
             out.extend_from_slice(&1_u32.to_le_bytes());
-            out.extend_from_slice(&identity.node.to_le_bytes());
+            out.extend_from_slice(&identity.node_id.to_le_bytes());
         });
     }
     let written = journal.append(&mut builder, &[], false, 0).and_then(|_| journal.sync());
@@ -392,7 +395,7 @@ fn new_core(
             .iter()
             .map(|applied_state| AtomicU64::new(applied_state.point.index))
             .collect(),
-        overlay_sizes: applied_states.iter().map(|_| Default::default()).collect(),
+        overlay_bytes_by_group: applied_states.iter().map(|_| Default::default()).collect(),
         unbounded_overlay_bytes: AtomicUsize::new(0),
         applied_states: applied_states.into_iter().map(Mutex::new).collect(),
         replicated: OnceLock::new(),
@@ -402,26 +405,26 @@ fn new_core(
         // may still be applied.
         reservation_token: AtomicU64::new(config.clock.now().0 << 16),
         shards: shards.into_iter().map(Mutex::new).collect(),
-        queue: Mutex::new(Queue::default()),
+        queue: Mutex::new(JournalQueue::default()),
         writer_wakeup: Condvar::default(),
         applied_position: AtomicU64::new(0),
         durable_position: AtomicU64::new(0),
-        pending_bytes: AtomicUsize::new(0),
+        pending_submission_bytes: AtomicUsize::new(0),
         journal_bytes: AtomicU64::new(0),
-        frozen_bytes: AtomicUsize::new(0),
+        checkpoint_in_progress_bytes: AtomicUsize::new(0),
         finished_journal_bytes: AtomicU64::new(0),
         journal_write_limit: AtomicU64::new(u64::MAX),
         checkpoint_signal: Mutex::new(CheckpointSignal::default()),
         checkpoint_wakeup: Condvar::default(),
-        compaction: Mutex::default(),
+        compaction_status: Mutex::default(),
         stopping: AtomicBool::new(false),
         health: HealthCell::default(),
         counters: Counters::default(),
         threads: Mutex::new(Vec::new()),
-        reader_permits: Arc::new(Semaphore::new(MAX_READERS)),
+        reader_permits: Arc::new(Semaphore::new(MAX_READER_THREADS)),
         lock: Mutex::new(lock),
         config,
-        node,
+        node_id: node,
         files,
         engine,
         segment_pool,

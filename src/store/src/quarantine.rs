@@ -83,7 +83,7 @@ pub(crate) fn is_store_data(entry: &DirEntry) -> bool {
     let is_snapshot = group.is_some_and(|group| snapshot::file_name(ShardId(group)) == name);
     match entry.path().is_dir() {
         true => is_database_directory(name),
-        false => is_snapshot || segment::parse_name(name).is_some() || name == CLUSTER_NOTE,
+        false => is_snapshot || segment::parse_file_name(name).is_some() || name == CLUSTER_NOTE,
     }
 }
 
@@ -100,7 +100,7 @@ pub(crate) fn finish_quarantine(files: &DiskFiles) -> Result<(), StoreError> {
         }
     }
     // Create a lock file in the quarantine directory, because that file marks it as a data directory.
-    drop(DirectoryLock::take(&unfinished)?);
+    drop(DirectoryLock::acquire(&unfinished)?);
     sync_directory(&unfinished).and_then(|()| files.sync_directory()).map_err(failed)?;
     std::fs::rename(&unfinished, directory.join(QUARANTINE_DIRECTORY))
         .and_then(|()| files.sync_directory())

@@ -15,7 +15,7 @@ use nightjar_shard::Change;
 /// Length of a record's header.
 pub(crate) const RECORD_HEADER_BYTES: usize = 32;
 const ENTRY_HEADER_BYTES: usize = 24;
-const MAGIC: u32 = u32::from_le_bytes(*b"NJR1");
+const RECORD_MAGIC: u32 = u32::from_le_bytes(*b"NJR1");
 const DELETED_VALUE_LENGTH: u32 = u32::MAX;
 
 /// The kind of a record entry.
@@ -61,7 +61,7 @@ impl EntryKind {
     }
 }
 
-/// One group's part of a record.
+/// An entry in a journal record. Each entry belongs to one Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Entry<'a> {
     pub(crate) shard: ShardId,
@@ -111,7 +111,7 @@ impl RecordBuilder {
         self.buffer.extend_from_slice(&index.to_le_bytes());
         self.buffer.extend_from_slice(&term.to_le_bytes());
         write(&mut self.buffer);
-        let length = length_u32(self.buffer.len() - start - ENTRY_HEADER_BYTES);
+        let length = length_as_u32(self.buffer.len() - start - ENTRY_HEADER_BYTES);
         self.buffer[start + 4..start + 8].copy_from_slice(&length.to_le_bytes());
         self.entry_count += 1;
         start + ENTRY_HEADER_BYTES
@@ -122,15 +122,16 @@ impl RecordBuilder {
         self.buffer.len()
     }
 
-    /// Completes the record with its number, for the segment that `salt` belongs to.
+    /// Completes the record by writing its header, with a checksum for the segment that `salt` identifies. Returns its
+    /// bytes.
     pub(crate) fn finish(&mut self, number: u64, synced: u64, salt: ChecksumSalt) -> &[u8] {
-        let body = length_u32(self.buffer.len() - RECORD_HEADER_BYTES);
-        self.buffer[0..4].copy_from_slice(&MAGIC.to_le_bytes());
+        let body = length_as_u32(self.buffer.len() - RECORD_HEADER_BYTES);
+        self.buffer[0..4].copy_from_slice(&RECORD_MAGIC.to_le_bytes());
         self.buffer[4..8].copy_from_slice(&body.to_le_bytes());
         self.buffer[12..16].copy_from_slice(&self.entry_count.to_le_bytes());
         self.buffer[16..24].copy_from_slice(&number.to_le_bytes());
         self.buffer[24..32].copy_from_slice(&synced.to_le_bytes());
-        let crc = checksum(salt, &self.buffer);
+        let crc = record_checksum(salt, &self.buffer);
         self.buffer[8..12].copy_from_slice(&crc.to_le_bytes());
         &self.buffer
     }
@@ -145,13 +146,13 @@ impl RecordBuilder {
     }
 }
 
-fn length_u32(length: usize) -> u32 {
+fn length_as_u32(length: usize) -> u32 {
     u32::try_from(length).expect("a submission is a few packets of at most 256 MiB each, far below 4 GiB")
 }
 
-fn checksum(salt: ChecksumSalt, record: &[u8]) -> u32 {
+fn record_checksum(salt: ChecksumSalt, record: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&salt.node.to_le_bytes());
+    hasher.update(&salt.node_id.to_le_bytes());
     hasher.update(&salt.first_record.to_le_bytes());
     hasher.update(&record[4..8]);
     hasher.update(&record[12..]);
@@ -170,22 +171,22 @@ pub(crate) struct Record<'a> {
 impl<'a> Record<'a> {
     /// Parses the record at the start of `bytes`. `None` if it is incomplete, damaged or of another segment.
     pub(crate) fn parse(bytes: &'a [u8], salt: ChecksumSalt) -> Option<Self> {
-        let number = Self::claimed_number(bytes)?;
+        let number = Self::unverified_record_number(bytes)?;
         let length = RECORD_HEADER_BYTES.checked_add(u32_at(bytes, 4)? as usize)?;
         // Reject stale records of a recycled segment by their number, which is cheaper than computing the checksum.
         if number < salt.first_record {
             return None;
         }
         let bytes = bytes.get(..length)?;
-        if u32_at(bytes, 8)? != checksum(salt, bytes) {
+        if u32_at(bytes, 8)? != record_checksum(salt, bytes) {
             return None;
         }
         Some(Self { number, last_synced_number: u64_at(bytes, 24)?, entry_count: u32_at(bytes, 12)?, bytes })
     }
 
     /// The record number at the start of `bytes`, if they look like a record.
-    fn claimed_number(bytes: &[u8]) -> Option<u64> {
-        if u32_at(bytes, 0)? != MAGIC {
+    fn unverified_record_number(bytes: &[u8]) -> Option<u64> {
+        if u32_at(bytes, 0)? != RECORD_MAGIC {
             return None;
         }
         u64_at(bytes, 16)
@@ -197,7 +198,7 @@ impl<'a> Record<'a> {
     pub(crate) fn is_damaged_record(bytes: &[u8], next: u64, first: u64) -> bool {
         let known_synced = first.saturating_sub(1)..next;
         let field_matches = [
-            u32_at(bytes, 0) == Some(MAGIC),
+            u32_at(bytes, 0) == Some(RECORD_MAGIC),
             u64_at(bytes, 16) == Some(next),
             u64_at(bytes, 24).is_some_and(|synced| known_synced.contains(&synced)),
         ];
@@ -205,8 +206,8 @@ impl<'a> Record<'a> {
     }
 
     /// The first valid record of this segment at or after `from`, with its offset.
-    pub(crate) fn find(bytes: &'a [u8], from: usize, salt: ChecksumSalt) -> Option<(usize, Self)> {
-        let magic = MAGIC.to_le_bytes();
+    pub(crate) fn find_next_valid(bytes: &'a [u8], from: usize, salt: ChecksumSalt) -> Option<(usize, Self)> {
+        let magic = RECORD_MAGIC.to_le_bytes();
         let mut at = from;
         while let Some(skip) = bytes.get(at..)?.iter().position(|&byte| byte == magic[0]) {
             at += skip;
@@ -228,7 +229,7 @@ impl<'a> Record<'a> {
         let mut rest = &self.bytes[RECORD_HEADER_BYTES..];
         for _ in 0..self.entry_count {
             let at = self.bytes.len() - rest.len();
-            let (entry, after) = split_entry(rest, at).ok_or("an entry is malformed")?;
+            let (entry, after) = parse_next_entry(rest, at).ok_or("an entry is malformed")?;
             each(entry)?;
             rest = after;
         }
@@ -236,7 +237,7 @@ impl<'a> Record<'a> {
     }
 }
 
-fn split_entry(bytes: &[u8], at: usize) -> Option<(Entry<'_>, &[u8])> {
+fn parse_next_entry(bytes: &[u8], at: usize) -> Option<(Entry<'_>, &[u8])> {
     let head = bytes.get(..ENTRY_HEADER_BYTES)?;
     let length = u32_at(head, 4)? as usize;
     let payload = bytes.get(ENTRY_HEADER_BYTES..ENTRY_HEADER_BYTES.checked_add(length)?)?;
@@ -262,31 +263,31 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
 /// The length of the header of a checkpoint [`Part`].
 const PART_HEADER_BYTES: usize = 16;
 
-/// A part of a checkpoint. Its changes turn the tables as of index `base` into the tables as of the entry's index.
+/// A part of a checkpoint. Its changes turn the tables as of `base_index` into the tables as of the entry's index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Part<'a> {
-    /// The index of the tables before the checkpoint.
-    pub(crate) base: u64,
+    /// The log index that the tables had reached before this checkpoint.
+    pub(crate) base_index: u64,
     /// The number of this part, from 0.
-    pub(crate) part: u32,
-    /// The number of parts.
-    pub(crate) parts: u32,
-    changes: &'a [u8],
+    pub(crate) part_number: u32,
+    /// The total number of parts in the checkpoint.
+    pub(crate) part_count: u32,
+    encoded_changes: &'a [u8],
 }
 
 /// Splits `changes` into one or more checkpoint entry payloads of about `limit` bytes. Payloads are built lazily,
 /// because together they are as large as all changes.
-pub(crate) fn encode_parts<'a, I>(base: u64, changes: I, limit: usize) -> impl Iterator<Item = Vec<u8>>
+pub(crate) fn encode_checkpoint_parts<'a, I>(base: u64, changes: I, limit: usize) -> impl Iterator<Item = Vec<u8>>
 where
     I: Iterator<Item = ChangedRow<'a>> + Clone,
 {
-    let part_sizes = plan_parts(changes.clone(), limit);
-    let parts = length_u32(part_sizes.len());
+    let part_sizes = plan_checkpoint_parts(changes.clone(), limit);
+    let parts = length_as_u32(part_sizes.len());
     let mut rest = changes;
     part_sizes.into_iter().enumerate().map(move |(part, (count, size))| {
         let mut payload = Vec::with_capacity(PART_HEADER_BYTES + size);
         payload.extend_from_slice(&base.to_le_bytes());
-        payload.extend_from_slice(&length_u32(part).to_le_bytes());
+        payload.extend_from_slice(&length_as_u32(part).to_le_bytes());
         payload.extend_from_slice(&parts.to_le_bytes());
         rest.by_ref().take(count).for_each(|row| encode_change(&mut payload, row));
         payload
@@ -294,7 +295,7 @@ where
 }
 
 /// Divides `changes` into checkpoint parts of about `limit` bytes. Returns each part's number of changes and size.
-fn plan_parts<'a>(changes: impl Iterator<Item = ChangedRow<'a>>, limit: usize) -> Vec<(usize, usize)> {
+fn plan_checkpoint_parts<'a>(changes: impl Iterator<Item = ChangedRow<'a>>, limit: usize) -> Vec<(usize, usize)> {
     let mut part_sizes = Vec::new();
     let (mut count, mut bytes) = (0, 0);
     for (key, value) in changes {
@@ -311,9 +312,9 @@ fn plan_parts<'a>(changes: impl Iterator<Item = ChangedRow<'a>>, limit: usize) -
 
 /// Appends a changed row to `body`. A deleted row has no value.
 pub(crate) fn encode_change(body: &mut Vec<u8>, (key, value): ChangedRow<'_>) {
-    body.extend_from_slice(&length_u32(key.len()).to_le_bytes());
+    body.extend_from_slice(&length_as_u32(key.len()).to_le_bytes());
     match value {
-        Some(value) => body.extend_from_slice(&length_u32(value.len()).to_le_bytes()),
+        Some(value) => body.extend_from_slice(&length_as_u32(value.len()).to_le_bytes()),
         None => body.extend_from_slice(&DELETED_VALUE_LENGTH.to_le_bytes()),
     }
     body.extend_from_slice(key);
@@ -324,17 +325,17 @@ impl<'a> Part<'a> {
     /// Parses the payload of a checkpoint entry.
     pub(crate) fn parse(payload: &'a [u8]) -> Option<Self> {
         let part = Self {
-            base: u64_at(payload, 0)?,
-            part: u32_at(payload, 8)?,
-            parts: u32_at(payload, 12)?,
-            changes: payload.get(PART_HEADER_BYTES..)?,
+            base_index: u64_at(payload, 0)?,
+            part_number: u32_at(payload, 8)?,
+            part_count: u32_at(payload, 12)?,
+            encoded_changes: payload.get(PART_HEADER_BYTES..)?,
         };
-        (part.part < part.parts).then_some(part)
+        (part.part_number < part.part_count).then_some(part)
     }
 
     /// Appends the part's changes to `out`. Returns `None` if they are malformed.
-    pub(crate) fn changes(&self, out: &mut Vec<Change>) -> Option<()> {
-        decode_changes(self.changes, out)
+    pub(crate) fn decode_changes_into(&self, out: &mut Vec<Change>) -> Option<()> {
+        decode_changes(self.encoded_changes, out)
     }
 }
 
@@ -361,7 +362,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const SALT: ChecksumSalt = ChecksumSalt { node: 7, first_record: 100 };
+    const SALT: ChecksumSalt = ChecksumSalt { node_id: 7, first_record: 100 };
 
     fn build_sample_record(builder: &mut RecordBuilder) -> Vec<u8> {
         builder.reset();
@@ -412,8 +413,8 @@ mod tests {
     #[test]
     fn a_record_of_another_segment_or_node_is_ignored() {
         let bytes = build_sample_record(&mut RecordBuilder::default());
-        assert_eq!(Record::parse(&bytes, ChecksumSalt { node: 7, first_record: 99 }), None);
-        assert_eq!(Record::parse(&bytes, ChecksumSalt { node: 8, first_record: 100 }), None);
+        assert_eq!(Record::parse(&bytes, ChecksumSalt { node_id: 7, first_record: 99 }), None);
+        assert_eq!(Record::parse(&bytes, ChecksumSalt { node_id: 8, first_record: 100 }), None);
     }
 
     #[test]
@@ -422,8 +423,8 @@ mod tests {
         let mut file = b"NJR1 this is none NNJ".to_vec();
         let at = file.len();
         file.extend_from_slice(&bytes);
-        assert_eq!(Record::find(&file, 0, SALT).unwrap().0, at);
-        assert_eq!(Record::find(&file, at + 1, SALT), None);
+        assert_eq!(Record::find_next_valid(&file, 0, SALT).unwrap().0, at);
+        assert_eq!(Record::find_next_valid(&file, at + 1, SALT), None);
     }
 
     #[test]
@@ -431,16 +432,19 @@ mod tests {
         let put =
             |n: u8| Change { key: vec![n; 3], value: (!n.is_multiple_of(3)).then(|| vec![n; 10 * usize::from(n)]) };
         let changes: Vec<Change> = (0..20).map(put).collect();
-        let parts: Vec<Vec<u8>> = encode_parts(5, changes.iter().map(Change::as_row), 300).collect();
+        let parts: Vec<Vec<u8>> = encode_checkpoint_parts(5, changes.iter().map(Change::as_row), 300).collect();
         assert!(parts.len() > 3);
         let mut joined = Vec::new();
         for (number, payload) in parts.iter().enumerate() {
             let part = Part::parse(payload).unwrap();
-            assert_eq!((part.base, part.part as usize, part.parts as usize), (5, number, parts.len()));
-            part.changes(&mut joined).unwrap();
+            assert_eq!(
+                (part.base_index, part.part_number as usize, part.part_count as usize),
+                (5, number, parts.len())
+            );
+            part.decode_changes_into(&mut joined).unwrap();
         }
         let plain = |list: &[Change]| list.iter().map(|c| (c.key.clone(), c.value.clone())).collect::<Vec<_>>();
         assert_eq!(plain(&joined), plain(&changes));
-        assert_eq!(encode_parts(5, std::iter::empty(), 300).count(), 1);
+        assert_eq!(encode_checkpoint_parts(5, std::iter::empty(), 300).count(), 1);
     }
 }

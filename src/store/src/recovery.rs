@@ -12,9 +12,9 @@ use super::journal::{JournalEnd, Segment, SegmentList};
 use super::record::{Entry, EntryKind, Part, u64_at};
 use super::segment::{self, Header, scan};
 use super::snapshot::{self, SnapshotInstall};
-use super::writer::STANDALONE_TERM;
+use super::writer::STANDALONE_RAFT_TERM;
 use crate::group_log::{Content, DiskLocation, EntryId, Log, LogEntry};
-use crate::table_engine::{AppliedState, StoreIdentity, TableEngine, chunks};
+use crate::table_engine::{AppliedState, StoreIdentity, TableEngine, split_into_write_chunks};
 use bytes::Bytes;
 use nightjar_base::ShardId;
 use nightjar_proposals::internal::decode_ops;
@@ -23,12 +23,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// The state that recovery has rebuilt from the tables and the journal.
-pub(crate) struct Recovered {
+pub(crate) struct RecoveredState {
     pub(crate) identity: StoreIdentity,
     pub(crate) shards: Vec<Shard>,
-    /// By group: the applied state of its rows in the tables.
+    /// For each Raft group, the applied state of its rows in the tables.
     pub(crate) applied_states: Vec<AppliedState>,
-    /// By group: the logs, if the journal is a cluster node's.
+    /// The log of each Raft group, if a cluster node wrote the journal.
     pub(crate) logs: Option<Vec<Log>>,
     pub(crate) journal_end: JournalEnd,
 }
@@ -39,7 +39,7 @@ pub(crate) fn recover(
     engine: &dyn TableEngine,
     segments: &SegmentList,
     new_identity: StoreIdentity,
-) -> Result<Recovered, StoreError> {
+) -> Result<RecoveredState, StoreError> {
     // Sync the directory too, so that recovery sees only entries that survive a power failure.
     let is_on_disk = files.drop_cached_pages().and_then(|()| files.sync_directory());
     is_on_disk.map_err(|source| StoreError::io("cannot sync", files.directory(), source))?;
@@ -51,40 +51,44 @@ pub(crate) fn recover(
         return Err(StoreError::Corrupt { file, offset: 0, what });
     }
     let mut journal_scan = JournalScan::new(files, identity);
-    for number in identity.iter().flat_map(|identity| 0..=identity.shards) {
+    for number in identity.iter().flat_map(|identity| 0..=identity.shard_count) {
         let state = AppliedState::read(engine, ShardId(number)).map_err(|error| tables_error(files, error))?;
-        journal_scan.groups.push(GroupScan { checkpointed: state.point.index, ..GroupScan::default() });
+        journal_scan.groups.push(GroupScan { checkpointed_index: state.point.index, ..GroupScan::default() });
     }
     for (at, &first) in names.iter().enumerate() {
         journal_scan.scan_segment(first, at + 1 == names.len())?;
     }
     let identity = journal_scan.identity.or(identity).unwrap_or(new_identity);
     let (mut shards, mut applied_states) = (Vec::new(), Vec::new());
-    for number in 0..identity.shards + u16::from(journal_scan.replicated) {
+    for number in 0..identity.shard_count + u16::from(journal_scan.is_replicated) {
         let id = ShardId(number);
         let start_index = journal_scan.start_indexes.get(usize::from(number)).copied().unwrap_or_default();
-        let applied_state =
-            finish_checkpoint(files, engine, (id, start_index), journal_scan.groups.get_mut(usize::from(number)))?;
-        if number < identity.shards {
+        let applied_state = finish_interrupted_checkpoint(
+            files,
+            engine,
+            (id, start_index),
+            journal_scan.groups.get_mut(usize::from(number)),
+        )?;
+        if number < identity.shard_count {
             shards.push(load_shard(files, engine, id, applied_state.point.index)?);
         }
         applied_states.push(applied_state);
     }
-    replay(files, &journal_scan.segments, &mut shards)?;
-    let logs = if journal_scan.replicated { Some(journal_scan.take_logs(files, &applied_states)?) } else { None };
+    replay_journal(files, &journal_scan.segments, &mut shards)?;
+    let logs = if journal_scan.is_replicated { Some(journal_scan.take_logs(files, &applied_states)?) } else { None };
     let journal_end = JournalEnd {
         next_record_number: journal_scan.next_record_number.unwrap_or(1),
         last_segment: journal_scan.last_segment,
         has_older_format: journal_scan.has_older_format,
     };
     journal_scan.segments.into_iter().for_each(|segment| segments.push(segment));
-    Ok(Recovered { identity, shards, applied_states, logs, journal_end })
+    Ok(RecoveredState { identity, shards, applied_states, logs, journal_end })
 }
 
 /// The first record of each segment, in order.
 pub(crate) fn list_segments(files: &dyn Files) -> Result<Vec<u64>, StoreError> {
     let list = files.list().map_err(|source| StoreError::io("cannot list", files.directory(), source))?;
-    Ok(list.iter().filter_map(|(name, _)| segment::parse_name(name)).collect())
+    Ok(list.iter().filter_map(|(name, _)| segment::parse_file_name(name)).collect())
 }
 
 fn read_segment(files: &dyn Files, first: u64) -> Result<(PathBuf, Vec<u8>), StoreError> {
@@ -97,22 +101,22 @@ fn read_segment(files: &dyn Files, first: u64) -> Result<(PathBuf, Vec<u8>), Sto
     }
 }
 
-/// The first pass over the journal: checks everything, applies nothing.
+/// The first pass over the journal. It verifies every record, but applies none.
 struct JournalScan<'a> {
     files: &'a dyn Files,
     identity: Option<StoreIdentity>,
     /// Whether a cluster node has written a segment.
-    replicated: bool,
+    is_replicated: bool,
     /// Whether the last segment has an older format version.
     has_older_format: bool,
     segments: Vec<Segment>,
     groups: Vec<GroupScan>,
-    /// By group: the newest index before the first segment.
+    /// For each Raft group, its newest log index before the journal's first segment.
     start_indexes: Vec<u64>,
     next_record_number: Option<u64>,
     last_segment: Option<(u64, u64, u64)>,
     /// The file and end offset of the previous segment, used in the error for a missing segment.
-    previous_end: Option<(PathBuf, usize)>,
+    previous_segment_end: Option<(PathBuf, usize)>,
 }
 
 /// The result of the journal scan for one group.
@@ -121,20 +125,20 @@ pub(crate) struct GroupScan {
     /// The index of the newest entry written by a standalone node.
     newest_index: Option<u64>,
     /// The checkpoint index of the tables. Checkpoints up to this index are skipped to save memory.
-    checkpointed: u64,
+    checkpointed_index: u64,
     partial_checkpoint: Option<Checkpoint>,
     pub(crate) checkpoint: Option<Checkpoint>,
     log: Log,
     /// The last index of a gap in the log, or 0 if there is none. A gap is damage unless a later purge covers it.
     gap_end_index: u64,
-    install: Option<SnapshotInstall>,
+    snapshot_install: Option<SnapshotInstall>,
 }
 
 pub(crate) struct Checkpoint {
-    base: u64,
+    base_index: u64,
     pub(crate) index: u64,
-    parts: u32,
-    pub(crate) payloads: Vec<Vec<u8>>,
+    part_count: u32,
+    pub(crate) part_payloads: Vec<Vec<u8>>,
 }
 
 impl<'a> JournalScan<'a> {
@@ -142,14 +146,14 @@ impl<'a> JournalScan<'a> {
         Self {
             files,
             identity,
-            replicated: false,
+            is_replicated: false,
             has_older_format: false,
             segments: Vec::new(),
             groups: Vec::new(),
             start_indexes: Vec::new(),
             next_record_number: None,
             last_segment: None,
-            previous_end: None,
+            previous_segment_end: None,
         }
     }
 
@@ -161,7 +165,7 @@ impl<'a> JournalScan<'a> {
         if self.segments.is_empty() {
             self.start_indexes = start_indexes;
         }
-        self.replicated |= header.replicated;
+        self.is_replicated |= header.is_replicated;
         let mut newest = vec![0; header.group_count()];
         let group_scans = &mut self.groups;
         group_scans.resize_with(newest.len(), GroupScan::default);
@@ -178,14 +182,14 @@ impl<'a> JournalScan<'a> {
             self.repair_last_segment(first, &header, &path, &content, end)?;
         }
         self.next_record_number = Some(end.next_record_number);
-        self.last_segment = Some((first, header.length, end.offset as u64));
+        self.last_segment = Some((first, header.segment_length, end.offset as u64));
         self.has_older_format = header.has_older_format;
-        self.previous_end = Some((path, end.offset));
+        self.previous_segment_end = Some((path, end.offset));
         let (used, has_record) = (end.offset as u64, end.offset > segment::HEADER_BLOCK_BYTES);
         self.segments.push(Segment {
             first_record: first,
-            length: header.length,
-            used,
+            length: header.segment_length,
+            used_bytes: used,
             has_synced_record: has_record,
             newest_indexes: newest,
         });
@@ -200,14 +204,14 @@ impl<'a> JournalScan<'a> {
                 format!("the header belongs to another segment, which begins with record {}", header.salt.first_record),
             ));
         }
-        if let (Some(next), Some((before, offset))) = (self.next_record_number, &self.previous_end)
+        if let (Some(next), Some((before, offset))) = (self.next_record_number, &self.previous_segment_end)
             && next != first
         {
             let what = format!("record {next} is damaged or missing: the next segment begins with record {first}");
             return Err(corruption_error(before, *offset, what));
         }
-        let found = StoreIdentity { node: header.salt.node, shards: header.shards };
-        if found.shards == 0 || *self.identity.get_or_insert(found) != found {
+        let found = StoreIdentity { node_id: header.salt.node_id, shard_count: header.shard_count };
+        if found.shard_count == 0 || *self.identity.get_or_insert(found) != found {
             return Err(corruption_error(path, 12, "the segment belongs to another data directory".to_owned()));
         }
         Ok(())
@@ -225,7 +229,7 @@ impl<'a> JournalScan<'a> {
     ) -> Result<(), StoreError> {
         let zero_tail = || -> io::Result<()> {
             let file = self.files.open(&segment::file_name(first))?;
-            if end.torn {
+            if end.has_torn_tail {
                 tracing::warn!(
                     file = %path.display(), offset = end.offset, record = end.next_record_number,
                     "the last record of the journal is damaged and is discarded: this is normal after a crash \
@@ -233,7 +237,7 @@ impl<'a> JournalScan<'a> {
                 );
                 let rest = content.get(end.offset..).unwrap_or_default();
                 let used = rest.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1);
-                let used = used.min(usize::try_from(header.length).unwrap_or(usize::MAX));
+                let used = used.min(usize::try_from(header.segment_length).unwrap_or(usize::MAX));
                 file.write_at(end.offset as u64, &vec![0; used])?;
             }
             file.sync()
@@ -242,7 +246,7 @@ impl<'a> JournalScan<'a> {
     }
 }
 
-/// Limit for each group's cached log entries during the scan.
+/// The maximum size of the log entries that each Raft group caches in memory during the journal scan.
 const MAX_CACHED_BYTES: usize = 1 << 20;
 
 impl JournalScan<'_> {
@@ -252,7 +256,7 @@ impl JournalScan<'_> {
         let mut logs = Vec::new();
         for (number, (group_scan, applied_state)) in self.groups.iter_mut().zip(applied_states).enumerate() {
             let mut log = std::mem::take(&mut group_scan.log);
-            let (purged, last, at) = (log.purged().index, log.last().index, applied_state.point.index);
+            let (purged, last, at) = (log.last_purged().index, log.last_entry_id().index, applied_state.point.index);
             if group_scan.gap_end_index > 0 || purged > at {
                 let what = format!("group {number}: entries up to {purged} are missing, its applied state is {at}");
                 return Err(corruption_error(files.directory(), 0, what));
@@ -262,7 +266,7 @@ impl JournalScan<'_> {
                 // checkpoint.
                 log.purge(applied_state.point);
             }
-            log.record_durable_purge(log.purged());
+            log.record_durable_purge(log.last_purged());
             logs.push(log);
         }
         Ok(logs)
@@ -283,10 +287,10 @@ impl GroupScan {
                     ));
                 }
                 self.newest_index = Some(entry.index);
-                self.log.purge(EntryId { term: STANDALONE_TERM, index: entry.index });
+                self.log.purge(EntryId { term: STANDALONE_RAFT_TERM, index: entry.index });
                 Ok(())
             }
-            EntryKind::Checkpoint if entry.index <= self.checkpointed => Ok(()),
+            EntryKind::Checkpoint if entry.index <= self.checkpointed_index => Ok(()),
             EntryKind::Checkpoint => self.add_checkpoint_part(entry),
             EntryKind::Blank | EntryKind::Members | EntryKind::Batches => self.add_log_entry(entry, location),
             EntryKind::Vote => {
@@ -303,8 +307,8 @@ impl GroupScan {
             }
             EntryKind::Install => {
                 let install = SnapshotInstall::decode(entry.payload).ok_or("an installation is malformed")?;
-                self.purge(install.point());
-                self.install = Some(install);
+                self.purge(install.last_included_entry());
+                self.snapshot_install = Some(install);
                 Ok(())
             }
         }
@@ -319,10 +323,10 @@ impl GroupScan {
 
     /// Adds an entry of a group's log.
     fn add_log_entry(&mut self, entry: &Entry<'_>, location: DiskLocation) -> Result<(), String> {
-        let content = Content::from_kind(entry.kind).ok_or("not an entry of a log")?;
+        let content = Content::from_entry_kind(entry.kind).ok_or("not an entry of a log")?;
         let point = EntryId { term: entry.term, index: entry.index };
-        let last = self.log.last().index;
-        if entry.index <= self.log.purged().index {
+        let last = self.log.last_entry_id().index;
+        if entry.index <= self.log.last_purged().index {
             // Skip an entry that was purged while its write was still queued on this node. It was already durable on
             // other nodes.
             return Ok(());
@@ -344,17 +348,20 @@ impl GroupScan {
     /// replaced by the next one. The oldest checkpoint may lack its first parts, if their segment was deleted.
     pub(crate) fn add_checkpoint_part(&mut self, entry: &Entry<'_>) -> Result<(), String> {
         let part = Part::parse(entry.payload).ok_or("a checkpoint's part is malformed")?;
-        if part.part == 0 {
-            let (base, index, parts) = (part.base, entry.index, part.parts);
-            self.partial_checkpoint = Some(Checkpoint { base, index, parts, payloads: Vec::new() });
+        if part.part_number == 0 {
+            let (base, index, parts) = (part.base_index, entry.index, part.part_count);
+            self.partial_checkpoint =
+                Some(Checkpoint { base_index: base, index, part_count: parts, part_payloads: Vec::new() });
         }
         let Some(partial) = &mut self.partial_checkpoint else { return Ok(()) };
-        let next = u32::try_from(partial.payloads.len()).unwrap_or(u32::MAX);
-        if (part.base, entry.index, part.parts, part.part) != (partial.base, partial.index, partial.parts, next) {
+        let next = u32::try_from(partial.part_payloads.len()).unwrap_or(u32::MAX);
+        if (part.base_index, entry.index, part.part_count, part.part_number)
+            != (partial.base_index, partial.index, partial.part_count, next)
+        {
             return Err(format!("shard {}: a part of checkpoint {} is missing", entry.shard, entry.index));
         }
-        partial.payloads.push(entry.payload.to_vec());
-        if next + 1 == partial.parts {
+        partial.part_payloads.push(entry.payload.to_vec());
+        if next + 1 == partial.part_count {
             self.checkpoint = self.partial_checkpoint.take();
         }
         Ok(())
@@ -366,7 +373,7 @@ pub(crate) const LOST_ROWS_MESSAGE: &str = "rows are lost";
 
 /// Completes the last checkpoint or snapshot of a group if a crash has interrupted it. Returns the applied state of its
 /// rows.
-fn finish_checkpoint(
+fn finish_interrupted_checkpoint(
     files: &dyn Files,
     engine: &dyn TableEngine,
     (id, start_index): (ShardId, u64),
@@ -378,18 +385,22 @@ fn finish_checkpoint(
     let mut state = applied_state()?;
     if let Some(group_scan) = group {
         group_scan.partial_checkpoint = None;
-        if let Some(install) = group_scan.install.take().filter(|found| found.point().index > state.point.index) {
+        if let Some(install) =
+            group_scan.snapshot_install.take().filter(|found| found.last_included_entry().index > state.point.index)
+        {
             snapshot::install_rows(files, engine, id, &install).map_err(store_error)?;
             state = applied_state()?;
         }
         // A checkpoint contains only changes, so it can be applied only to tables that are at its base index.
-        let fits = |found: &Checkpoint| found.base == state.point.index && found.index > state.point.index;
+        let fits = |found: &Checkpoint| found.base_index == state.point.index && found.index > state.point.index;
         if let Some(checkpoint) = group_scan.checkpoint.take().filter(fits) {
             apply_checkpoint(engine, id, checkpoint).map_err(store_error)?;
             state = applied_state()?;
         }
-        let (newest, index) =
-            (group_scan.newest_index.unwrap_or(state.point.index).max(group_scan.log.last().index), state.point.index);
+        let (newest, index) = (
+            group_scan.newest_index.unwrap_or(state.point.index).max(group_scan.log.last_entry_id().index),
+            state.point.index,
+        );
         if newest < index {
             return Err(damaged(format!(
                 "the database has shard {id} up to {index}, but the journal ends with {newest}"
@@ -420,23 +431,24 @@ fn load_shard(files: &dyn Files, engine: &dyn TableEngine, id: ShardId, index: u
 
 /// Writes an interrupted checkpoint into the tables, a part at a time, so that it is not in memory twice.
 fn apply_checkpoint(engine: &dyn TableEngine, id: ShardId, checkpoint: Checkpoint) -> Result<(), TablesError> {
-    let Checkpoint { index, payloads, .. } = checkpoint;
+    let Checkpoint { index, part_payloads: payloads, .. } = checkpoint;
     let mut last = AppliedState::standalone(index).to_row(id);
     for payload in payloads {
         let mut changes = Vec::new();
-        let part = Part::parse(&payload).and_then(|part| part.changes(&mut changes));
+        let part = Part::parse(&payload).and_then(|part| part.decode_changes_into(&mut changes));
         part.ok_or_else(|| TablesError::Damaged(format!("checkpoint {index} of shard {id} is malformed")))?;
         // In a replicated group the last change is the applied-state row.
-        last = changes.pop_if(|change| AppliedState::is_row(change, id)).unwrap_or(last);
-        chunks(&changes).try_for_each(|chunk| engine.write_unsynced(chunk))?;
+        last = changes.pop_if(|change| AppliedState::is_applied_state_row(change, id)).unwrap_or(last);
+        split_into_write_chunks(&changes).try_for_each(|chunk| engine.write_unsynced(chunk))?;
     }
     // Sync before writing the applied-state row, because that row marks all other rows as durable.
     engine.sync()?;
     Ok(engine.write(&[last])?)
 }
 
-/// The second pass: applies the ops after each shard's checkpoint, in order and without gaps.
-fn replay(files: &dyn Files, segments: &[Segment], shards: &mut [Shard]) -> Result<(), StoreError> {
+/// Runs the second pass over the journal, which applies the operations after each shard's checkpoint, in order and
+/// without gaps.
+fn replay_journal(files: &dyn Files, segments: &[Segment], shards: &mut [Shard]) -> Result<(), StoreError> {
     let mut effects = Vec::new();
     for segment in segments {
         if segment.newest_indexes.iter().zip(&*shards).all(|(&newest, shard)| newest <= shard.applied()) {

@@ -41,7 +41,7 @@ impl Store {
     /// The applied state of the group's latest checkpoint. Any new snapshot is at least this recent.
     #[must_use]
     pub fn checkpointed_state(&self, group: ShardId) -> AppliedState {
-        self.core.checkpoint_feeds[usize::from(group.0)].state()
+        self.core.checkpoint_feeds[usize::from(group.0)].checkpointed_state()
     }
 
     /// Copies the state of `group` for followers that are too far behind. Blocks while it reads the tables. Only one
@@ -53,7 +53,7 @@ impl Store {
         SnapshotCopy::create(&self.core, group)
     }
 
-    /// Copies the state of `group`, and starts reading it. `None` if that fails, which is logged.
+    /// Copies the state of `group`, and returns a reader for the copy. On failure, logs the error and returns `None`.
     #[must_use]
     pub fn send_snapshot(&self, group: ShardId) -> Option<SnapshotReader> {
         let copy = self.copy_snapshot(group);
@@ -68,7 +68,12 @@ impl Store {
     /// When the snapshot file cannot be created.
     pub fn receive_snapshot(&self, group: ShardId, point: EntryId) -> io::Result<SnapshotWriter> {
         let core = Arc::clone(&self.core);
-        Ok(SnapshotWriter { core, group, file: SnapshotFile::create(&*self.core.files, group)?, point })
+        Ok(SnapshotWriter {
+            core,
+            group,
+            file: SnapshotFile::create(&*self.core.files, group)?,
+            last_included_entry: point,
+        })
     }
 
     /// The last applied entry of `group`, and its members at that time.

@@ -32,8 +32,8 @@ use std::sync::Arc;
 /// A restore or import fails below this much free disk space, because sled handles a full disk badly.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 
-const RESTORE_ACTION: &str = "cannot restore into";
-const IMPORT_ACTION: &str = "cannot import into";
+const RESTORE_ERROR_PREFIX: &str = "cannot restore into";
+const IMPORT_ERROR_PREFIX: &str = "cannot import into";
 const CLUSTER_RESTORE_ERROR: &str = "the directory belongs to a node of a cluster. While the cluster is running, \
     the node gets its data from the others: `nightjar ctl cluster replace`. To restore the cluster, \
     stop all nodes, give each an empty directory, and restore into one";
@@ -53,13 +53,13 @@ pub struct RestoredShard {
 pub struct Restoration {
     directory: PathBuf,
     /// The prefix of error messages, which names the operation.
-    action: &'static str,
+    error_prefix: &'static str,
     /// Whether this operation created the directory.
     is_new_directory: bool,
     /// The staging directory in which the new state is built.
-    staging: PathBuf,
+    staging_directory: PathBuf,
     /// The store of the staging directory, or `None` while it is closed.
-    store: Option<Store>,
+    staging_store: Option<Store>,
     shards: Vec<Shard>,
     lock: Option<DirectoryLock>,
 }
@@ -70,9 +70,9 @@ impl Restoration {
     /// # Errors
     /// The same as those of [`Self::begin`].
     pub fn check(directory: &Path) -> Result<(), StoreError> {
-        let failed = |source| StoreError::io(RESTORE_ACTION, directory, source);
+        let failed = |source| StoreError::io(RESTORE_ERROR_PREFIX, directory, source);
         if directory.exists() && swap::is_data_directory(directory).map_err(failed)? {
-            Self::lock(directory, RESTORE_ACTION, swap::RESTORE_STAGING_DIRECTORY)?.check_unused()?;
+            Self::lock(directory, RESTORE_ERROR_PREFIX, swap::RESTORE_STAGING_DIRECTORY)?.check_directory_unused()?;
         }
         Ok(())
     }
@@ -82,10 +82,10 @@ impl Restoration {
     /// # Errors
     /// When the directory is in use, is damaged, is neither empty nor a data directory, or holds sessions or messages.
     pub fn begin(directory: &Path, node: u64, shards: u16) -> Result<Self, StoreError> {
-        let mut restoration = Self::lock(directory, RESTORE_ACTION, swap::RESTORE_STAGING_DIRECTORY)?;
+        let mut restoration = Self::lock(directory, RESTORE_ERROR_PREFIX, swap::RESTORE_STAGING_DIRECTORY)?;
         // Remove the leftovers of an interrupted restore.
-        restoration.remove_staging().map_err(|source| restoration.error(source))?;
-        restoration.check_unused()?;
+        restoration.remove_staging_directory().map_err(|source| restoration.io_error(source))?;
+        restoration.check_directory_unused()?;
         restoration.open(Some(node), shards)?;
         Ok(restoration)
     }
@@ -95,9 +95,9 @@ impl Restoration {
     /// # Errors
     /// When the directory is in use, is damaged, is neither empty nor a data directory, or belongs to a cluster node.
     pub fn begin_with_present(directory: &Path, shards: u16) -> Result<Self, StoreError> {
-        let mut restoration = Self::lock(directory, IMPORT_ACTION, swap::IMPORT_STAGING_DIRECTORY)?;
+        let mut restoration = Self::lock(directory, IMPORT_ERROR_PREFIX, swap::IMPORT_STAGING_DIRECTORY)?;
         recover_interrupted_restore(&DiskFiles::new(directory)?)?;
-        let Some(existing) = restoration.open_existing(CLUSTER_IMPORT_ERROR)? else {
+        let Some(existing) = restoration.open_existing_store(CLUSTER_IMPORT_ERROR)? else {
             restoration.open(None, shards)?;
             return Ok(restoration);
         };
@@ -111,10 +111,10 @@ impl Restoration {
             loop {
                 let chunk = read_chunk(&*core.engine, id, &after);
                 let chunk = chunk.map_err(|what| tables_error(&*core.files, TablesError::Damaged(what)))?;
-                if chunk.rows.is_empty() {
+                if chunk.encoded_rows.is_empty() {
                     break;
                 }
-                restoration.write_rows(id, &chunk.rows)?;
+                restoration.write_rows(id, &chunk.encoded_rows)?;
                 after = chunk.last_key;
             }
         }
@@ -127,19 +127,27 @@ impl Restoration {
             swap::is_data_directory(directory).map_err(|source| StoreError::io(action, directory, source))?;
         }
         create_directory(directory)?;
-        let lock = Some(DirectoryLock::take(directory)?);
+        let lock = Some(DirectoryLock::acquire(directory)?);
         let (directory, staging) = (directory.to_owned(), directory.join(staging));
-        Ok(Self { directory, action, is_new_directory, staging, store: None, shards: Vec::new(), lock })
+        Ok(Self {
+            directory,
+            error_prefix: action,
+            is_new_directory,
+            staging_directory: staging,
+            staging_store: None,
+            shards: Vec::new(),
+            lock,
+        })
     }
 
     /// Opens the directory's existing state, if any. `cluster_error` is the error message for a cluster node's
     /// directory.
-    fn open_existing(&mut self, cluster_error: &str) -> Result<Option<RecoveredStore>, StoreError> {
+    fn open_existing_store(&mut self, cluster_error: &str) -> Result<Option<RecoveredStore>, StoreError> {
         let files = Arc::new(DiskFiles::new(&self.directory)?);
         finish_quarantine(&files)?;
-        swap::finish(&files)?;
+        swap::finish_swap(&files)?;
         let is_node = self.directory.join(CLUSTER_NOTE).is_file();
-        if !is_node && !swap::has_data(&self.directory).map_err(|source| self.error(source))? {
+        if !is_node && !swap::has_store_data(&self.directory).map_err(|source| self.io_error(source))? {
             return Ok(None);
         }
         if !is_node {
@@ -149,13 +157,13 @@ impl Restoration {
                 return Ok(Some(opened));
             }
         }
-        Err(self.error(io::Error::new(io::ErrorKind::AlreadyExists, cluster_error)))
+        Err(self.io_error(io::Error::new(io::ErrorKind::AlreadyExists, cluster_error)))
     }
 
     /// Checks that the directory holds no sessions, messages or users. An empty state left by an earlier broker run is
     /// accepted.
-    fn check_unused(&mut self) -> Result<(), StoreError> {
-        let totals = self.open_existing(CLUSTER_RESTORE_ERROR)?.map(|opened| opened.totals()).unwrap_or_default();
+    fn check_directory_unused(&mut self) -> Result<(), StoreError> {
+        let totals = self.open_existing_store(CLUSTER_RESTORE_ERROR)?.map(|opened| opened.totals()).unwrap_or_default();
         if totals == ShardTotals::default() {
             return Ok(());
         }
@@ -166,34 +174,38 @@ impl Restoration {
             "it holds {sessions}, {queued} queued and {retained}, {users} users and roles: \
              choose another directory, or move the data with `nightjar store set-aside --yes --data {data}`"
         );
-        Err(self.error(io::Error::new(io::ErrorKind::AlreadyExists, what)))
+        Err(self.io_error(io::Error::new(io::ErrorKind::AlreadyExists, what)))
     }
 
     fn open(&mut self, node: Option<u64>, shards: u16) -> Result<(), StoreError> {
-        self.check_space()?;
-        let config =
-            StoreConfig { node, shards, sled_cache_bytes: STREAMING_CACHE_BYTES, ..StoreConfig::new(&self.staging) };
+        self.check_free_space()?;
+        let config = StoreConfig {
+            node,
+            shards,
+            sled_cache_bytes: STREAMING_CACHE_BYTES,
+            ..StoreConfig::new(&self.staging_directory)
+        };
         self.shards = (0..shards).map(|number| Shard::new(ShardId(number))).collect();
-        self.store = Some(RecoveredStore::open(config)?.store);
-        sync_directory(&self.directory).map_err(|source| self.error(source))
+        self.staging_store = Some(RecoveredStore::open(config)?.store);
+        sync_directory(&self.directory).map_err(|source| self.io_error(source))
     }
 
-    fn store(&self) -> &Store {
-        self.store.as_ref().expect("the store is open from `begin` to `finish` or `drop`")
+    fn staging_store(&self) -> &Store {
+        self.staging_store.as_ref().expect("the store is open from `begin` to `finish` or `drop`")
     }
 
-    fn error(&self, source: io::Error) -> StoreError {
-        StoreError::io(self.action, &self.directory, source)
+    fn io_error(&self, source: io::Error) -> StoreError {
+        StoreError::io(self.error_prefix, &self.directory, source)
     }
 
     fn tables_error(&self, error: impl Into<TablesError>) -> StoreError {
-        tables_error(&*self.store().core.files, error.into())
+        tables_error(&*self.staging_store().core.files, error.into())
     }
 
-    fn check_space(&self) -> Result<(), StoreError> {
+    fn check_free_space(&self) -> Result<(), StoreError> {
         if DiskFiles::new(&self.directory)?.free_space().is_ok_and(|free| free < MIN_FREE_BYTES) {
             let what = "the disk is full: the new data needs about three times the size of its messages, plus 32 MiB";
-            return Err(self.error(io::Error::new(io::ErrorKind::StorageFull, what)));
+            return Err(self.io_error(io::Error::new(io::ErrorKind::StorageFull, what)));
         }
         Ok(())
     }
@@ -217,8 +229,8 @@ impl Restoration {
     /// # Errors
     /// When the rows cannot be written.
     pub fn write(&self, changes: &[Change]) -> Result<(), StoreError> {
-        self.check_space()?;
-        write_rows(&*self.store().core.engine, changes).map_err(|error| self.tables_error(error))
+        self.check_free_space()?;
+        write_rows(&*self.staging_store().core.engine, changes).map_err(|error| self.tables_error(error))
     }
 
     /// Loads `shard`, except for its retained messages. Call this after all its rows have been added.
@@ -226,7 +238,7 @@ impl Restoration {
     /// # Errors
     /// When the rows are damaged or of a newer format.
     pub fn load_shard(&mut self, shard: ShardId) -> Result<RestoredShard, StoreError> {
-        let engine = Arc::clone(&self.store().core.engine);
+        let engine = Arc::clone(&self.staging_store().core.engine);
         engine.sync().map_err(|error| self.tables_error(error))?;
         let loaded = Shard::load_without_retained(shard, &*engine);
         let (state, (retained, retained_bytes)) = loaded.map_err(|error| self.tables_error(error))?;
@@ -243,7 +255,7 @@ impl Restoration {
 
     /// Mutable access to the shard of a client identifier, topic or shared subscription.
     pub fn shard_of(&mut self, key: &str) -> &mut Shard {
-        let shard = self.store().shard_of(key);
+        let shard = self.staging_store().shard_of(key);
         &mut self.shards[usize::from(shard.0)]
     }
 
@@ -252,7 +264,7 @@ impl Restoration {
     /// # Errors
     /// When the changes cannot be written.
     pub fn save(&mut self) -> Result<(), StoreError> {
-        let engine = Arc::clone(&self.store().core.engine);
+        let engine = Arc::clone(&self.staging_store().core.engine);
         for number in 0..self.shards.len() {
             if self.shards[number].is_dirty() {
                 let changes = self.shards[number].freeze(&*engine).map_err(|error| self.tables_error(error))?;
@@ -268,7 +280,7 @@ impl Restoration {
     /// # Errors
     /// When the file cannot be written.
     pub fn add_file(&mut self, name: &str, content: &[u8]) -> Result<(), StoreError> {
-        let path = self.staging.join(name);
+        let path = self.staging_directory.join(name);
         atomic_file::write_atomic(&path, content).map_err(|source| StoreError::io("cannot write", path, source))
     }
 
@@ -277,7 +289,7 @@ impl Restoration {
     /// # Errors
     /// When the marker file cannot be written.
     pub fn stop_time(&mut self, now: Wall) -> Result<(), StoreError> {
-        first_start::pause_session_expiry(&self.staging, now)
+        first_start::pause_session_expiry(&self.staging_directory, now)
     }
 
     /// Moves the new state into place, after which a broker can start with the directory.
@@ -287,40 +299,42 @@ impl Restoration {
     /// opened.
     pub fn finish(mut self) -> Result<(), StoreError> {
         self.save()?;
-        let engine = Arc::clone(&self.store().core.engine);
+        let engine = Arc::clone(&self.staging_store().core.engine);
         for shard in self.shards.iter().filter(|shard| shard.applied() > 0) {
             self.write(&[AppliedState::standalone(shard.applied()).to_row(shard.id())])?;
         }
         engine.sync().map_err(|error| self.tables_error(error))?;
         drop(engine);
-        self.store = None;
+        self.staging_store = None;
         // Reopen the tables once, because sled records the end of its log only when it opens. Otherwise sled would
         // mistake later damage for the end of its log.
-        wait_until_closed(&self.staging.join("sled")).map_err(|source| self.error(source))?;
-        let reopened = SledEngine::open(&self.staging.join("sled"), STREAMING_CACHE_BYTES);
-        drop(reopened.map_err(|error| self.error(io::Error::other(error)))?);
-        let closed = wait_until_closed(&self.staging.join("sled"))
+        wait_until_closed(&self.staging_directory.join("sled")).map_err(|source| self.io_error(source))?;
+        let reopened = SledEngine::open(&self.staging_directory.join("sled"), STREAMING_CACHE_BYTES);
+        drop(reopened.map_err(|error| self.io_error(io::Error::other(error)))?);
+        let closed = wait_until_closed(&self.staging_directory.join("sled"))
             .and_then(|()| wait_until_closed(&self.directory.join("sled")));
-        closed.and_then(|()| swap::commit(&self.directory, &self.staging)).map_err(|source| self.error(source))?;
+        closed
+            .and_then(|()| swap::commit_staged_state(&self.directory, &self.staging_directory))
+            .map_err(|source| self.io_error(source))?;
         self.is_new_directory = false;
-        swap::finish(&DiskFiles::new(&self.directory)?)
+        swap::finish_swap(&DiskFiles::new(&self.directory)?)
     }
 
-    fn remove_staging(&self) -> io::Result<()> {
-        if !self.staging.exists() {
+    fn remove_staging_directory(&self) -> io::Result<()> {
+        if !self.staging_directory.exists() {
             return Ok(());
         }
-        wait_until_closed(&self.staging.join("sled"))?;
-        fs::remove_dir_all(&self.staging)
+        wait_until_closed(&self.staging_directory.join("sled"))?;
+        fs::remove_dir_all(&self.staging_directory)
     }
 }
 
 impl Drop for Restoration {
     fn drop(&mut self) {
-        self.store = None;
+        self.staging_store = None;
         // Ignore errors, because the next restore or import removes any leftovers.
         if !self.shards.is_empty() {
-            let _ = self.remove_staging();
+            let _ = self.remove_staging_directory();
         }
         if self.is_new_directory {
             let _ = fs::remove_file(self.directory.join("lock")).and_then(|()| fs::remove_dir(&self.directory));

@@ -13,13 +13,13 @@ pub(crate) const HEADER_BLOCK_BYTES: usize = 12 << 10;
 /// The version of the records' content. Raise it for any change, so that an older program reports a newer directory
 /// instead of a damaged one. The operations of an optional feature are the exception, because a higher version would
 /// prevent a rollback for all other users.
-const CONTENT_VERSION: u32 = 2;
+const RECORD_CONTENT_VERSION: u32 = 2;
 /// The format versions that this release writes. A cluster node uses the replicated format, whose journal contains the
 /// Raft logs of all shards and of the control group.
-const STANDALONE_FORMAT: u32 = 2 * CONTENT_VERSION + 1;
-const REPLICATED_FORMAT: u32 = 2 * CONTENT_VERSION + 2;
-const MAGIC: &[u8; 8] = b"NIGHTJAR";
-const HEADER_BYTES: usize = 64;
+const STANDALONE_FORMAT_VERSION: u32 = 2 * RECORD_CONTENT_VERSION + 1;
+const REPLICATED_FORMAT_VERSION: u32 = 2 * RECORD_CONTENT_VERSION + 2;
+const SEGMENT_MAGIC: &[u8; 8] = b"NIGHTJAR";
+const FIXED_HEADER_BYTES: usize = 64;
 const START_INDEXES_CRC_OFFSET: usize = 40;
 
 /// Values that each record's checksum covers in addition to the record, so that a record is valid only in its own
@@ -27,7 +27,7 @@ const START_INDEXES_CRC_OFFSET: usize = 40;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ChecksumSalt {
     /// The node ID, a random number.
-    pub(crate) node: u64,
+    pub(crate) node_id: u64,
     /// The number of the segment's first record.
     pub(crate) first_record: u64,
 }
@@ -36,10 +36,10 @@ pub(crate) struct ChecksumSalt {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) salt: ChecksumSalt,
-    pub(crate) shards: u16,
-    pub(crate) length: u64,
+    pub(crate) shard_count: u16,
+    pub(crate) segment_length: u64,
     /// Whether a cluster node wrote the segment.
-    pub(crate) replicated: bool,
+    pub(crate) is_replicated: bool,
     /// Whether the segment has an older format version. Nothing is appended to such a segment.
     pub(crate) has_older_format: bool,
 }
@@ -49,8 +49,8 @@ pub(crate) fn file_name(first: u64) -> String {
     format!("journal-{first:016x}")
 }
 
-/// The first record's number, if this is the name of a segment.
-pub(crate) fn parse_name(name: &str) -> Option<u64> {
+/// Parses a segment's file name into the number of its first record. Returns `None` for any other file name.
+pub(crate) fn parse_file_name(name: &str) -> Option<u64> {
     let digits = name.strip_prefix("journal-")?;
     (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok())?
 }
@@ -60,49 +60,54 @@ impl Header {
     /// journal that starts with this segment cannot recover tables that are older than those indexes.
     pub(crate) fn encode(&self, start_indexes: &[u64]) -> Vec<u8> {
         let mut block = vec![0; HEADER_BLOCK_BYTES];
-        block[0..8].copy_from_slice(MAGIC);
-        let format = if self.replicated { REPLICATED_FORMAT } else { STANDALONE_FORMAT };
+        block[0..8].copy_from_slice(SEGMENT_MAGIC);
+        let format = if self.is_replicated { REPLICATED_FORMAT_VERSION } else { STANDALONE_FORMAT_VERSION };
         block[8..12].copy_from_slice(&format.to_le_bytes());
-        block[12..14].copy_from_slice(&self.shards.to_le_bytes());
-        block[16..24].copy_from_slice(&self.salt.node.to_le_bytes());
+        block[12..14].copy_from_slice(&self.shard_count.to_le_bytes());
+        block[16..24].copy_from_slice(&self.salt.node_id.to_le_bytes());
         block[24..32].copy_from_slice(&self.salt.first_record.to_le_bytes());
-        block[32..40].copy_from_slice(&self.length.to_le_bytes());
-        let table = HEADER_BYTES..HEADER_BYTES + 8 * start_indexes.len();
+        block[32..40].copy_from_slice(&self.segment_length.to_le_bytes());
+        let table = FIXED_HEADER_BYTES..FIXED_HEADER_BYTES + 8 * start_indexes.len();
         let encoded: Vec<u8> = start_indexes.iter().flat_map(|index| index.to_le_bytes()).collect();
         block[table].copy_from_slice(&encoded);
         block[START_INDEXES_CRC_OFFSET..START_INDEXES_CRC_OFFSET + 4]
             .copy_from_slice(&crc32fast::hash(&encoded).to_le_bytes());
-        let crc = crc32fast::hash(&block[..HEADER_BYTES - 4]);
-        block[HEADER_BYTES - 4..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc32fast::hash(&block[..FIXED_HEADER_BYTES - 4]);
+        block[FIXED_HEADER_BYTES - 4..FIXED_HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
         block
     }
 
     /// Reads and checks the header of `file`.
     pub(crate) fn parse(content: &[u8], file: &Path) -> Result<Self, StoreError> {
         let corrupt = |offset, what: &str| StoreError::Corrupt { file: file.to_owned(), offset, what: what.to_owned() };
-        if content.get(0..8) != Some(MAGIC.as_slice()) {
+        if content.get(0..8) != Some(SEGMENT_MAGIC.as_slice()) {
             return Err(corrupt(0, "this is not a journal segment"));
         }
         // Format and checksum are at the same offsets in every format.
-        let crc = u32_at(content, HEADER_BYTES - 4).ok_or_else(|| corrupt(0, "the header is truncated"))?;
-        if crc != crc32fast::hash(&content[..HEADER_BYTES - 4]) {
+        let crc = u32_at(content, FIXED_HEADER_BYTES - 4).ok_or_else(|| corrupt(0, "the header is truncated"))?;
+        if crc != crc32fast::hash(&content[..FIXED_HEADER_BYTES - 4]) {
             return Err(corrupt(0, "the header's checksum is wrong"));
         }
         let format = u32_at(content, 8).unwrap_or_default();
-        if format > REPLICATED_FORMAT {
-            return Err(StoreError::NewerFormat { file: file.to_owned(), found: format, known: REPLICATED_FORMAT });
+        if format > REPLICATED_FORMAT_VERSION {
+            return Err(StoreError::NewerFormat {
+                file: file.to_owned(),
+                found: format,
+                known: REPLICATED_FORMAT_VERSION,
+            });
         }
         let number = |at| u64_at(content, at).unwrap_or_default();
         let header = Self {
-            salt: ChecksumSalt { node: number(16), first_record: number(24) },
-            shards: u16::from_le_bytes([content[12], content[13]]),
-            length: number(32),
-            replicated: format.is_multiple_of(2),
-            has_older_format: format < STANDALONE_FORMAT,
+            salt: ChecksumSalt { node_id: number(16), first_record: number(24) },
+            shard_count: u16::from_le_bytes([content[12], content[13]]),
+            segment_length: number(32),
+            is_replicated: format.is_multiple_of(2),
+            has_older_format: format < STANDALONE_FORMAT_VERSION,
         };
-        if header.length != content.len() as u64 {
-            let what = format!("the segment is {} bytes long, its header says {}", content.len(), header.length);
-            return Err(corrupt(header.length.min(content.len() as u64), &what));
+        if header.segment_length != content.len() as u64 {
+            let what =
+                format!("the segment is {} bytes long, its header says {}", content.len(), header.segment_length);
+            return Err(corrupt(header.segment_length.min(content.len() as u64), &what));
         }
         if content.len() < HEADER_BLOCK_BYTES {
             return Err(corrupt(0, "the segment is shorter than a header block"));
@@ -112,15 +117,15 @@ impl Header {
 
     /// The number of groups in the segment: the shards, and in a cluster the control group.
     pub(crate) fn group_count(&self) -> usize {
-        usize::from(self.shards) + usize::from(self.replicated)
+        usize::from(self.shard_count) + usize::from(self.is_replicated)
     }
 
-    /// By group: the newest index when the segment was created.
+    /// For each Raft group, its newest log index at the time when the segment was created.
     pub(crate) fn start_indexes(&self, content: &[u8], file: &Path) -> Result<Vec<u64>, StoreError> {
-        let table = content.get(HEADER_BYTES..HEADER_BYTES + 8 * self.group_count()).unwrap_or_default();
+        let table = content.get(FIXED_HEADER_BYTES..FIXED_HEADER_BYTES + 8 * self.group_count()).unwrap_or_default();
         if u32_at(content, START_INDEXES_CRC_OFFSET) != Some(crc32fast::hash(table)) {
             let what = "the checksum of the header's indexes is wrong".to_owned();
-            return Err(StoreError::Corrupt { file: file.to_owned(), offset: HEADER_BYTES as u64, what });
+            return Err(StoreError::Corrupt { file: file.to_owned(), offset: FIXED_HEADER_BYTES as u64, what });
         }
         Ok((0..self.group_count()).filter_map(|group| u64_at(table, 8 * group)).collect())
     }
@@ -135,7 +140,7 @@ pub(crate) struct SegmentEnd {
     pub(crate) next_record_number: u64,
     /// Whether the last record is invalid. No later record shows whether a crash or disk damage was the cause. Its
     /// remains must be zeroed before the next record is written.
-    pub(crate) torn: bool,
+    pub(crate) has_torn_tail: bool,
 }
 
 /// Calls `each` with every record of the segment, in order. Returns where they end.
@@ -159,8 +164,8 @@ pub(crate) fn scan<'a>(
     let rest = content.get(offset..).unwrap_or_default();
     let mut torn = Record::is_damaged_record(rest, next, header.salt.first_record);
     let mut from = 1;
-    while let Some((at, later)) = Record::find(rest, from, header.salt) {
-        // A later record marks this one as synced, so a crash cannot explain the damage.
+    while let Some((at, later)) = Record::find_next_valid(rest, from, header.salt) {
+        // A later record marks the invalid record as synced, so a crash cannot explain the damage.
         if later.number > next && later.last_synced_number >= next {
             let what = format!("record {next} is damaged: record {} follows at offset {}", later.number, offset + at);
             return Err(corrupt(offset, what));
@@ -168,7 +173,7 @@ pub(crate) fn scan<'a>(
         torn = true;
         from = at + later.len();
     }
-    Ok(SegmentEnd { offset, next_record_number: next, torn })
+    Ok(SegmentEnd { offset, next_record_number: next, has_torn_tail: torn })
 }
 
 #[cfg(test)]
@@ -178,11 +183,17 @@ mod tests {
     use super::*;
     use nightjar_base::ShardId;
 
-    const SALT: ChecksumSalt = ChecksumSalt { node: 3, first_record: 50 };
-    const LENGTH: usize = HEADER_BLOCK_BYTES + 2000;
+    const SALT: ChecksumSalt = ChecksumSalt { node_id: 3, first_record: 50 };
+    const TEST_SEGMENT_BYTES: usize = HEADER_BLOCK_BYTES + 2000;
 
     fn header() -> Header {
-        Header { salt: SALT, shards: 4, length: LENGTH as u64, replicated: false, has_older_format: false }
+        Header {
+            salt: SALT,
+            shard_count: 4,
+            segment_length: TEST_SEGMENT_BYTES as u64,
+            is_replicated: false,
+            has_older_format: false,
+        }
     }
 
     /// Builds a segment with the records `numbers`, each of which marks `number - lag` as synced. Also returns their
@@ -196,7 +207,7 @@ mod tests {
             builder.add_entry(ShardId(1), EntryKind::Ops, number, 1, |out| out.extend_from_slice(&[number as u8; 40]));
             content.extend_from_slice(builder.finish(number, number - lag, SALT));
         }
-        content.resize(LENGTH, 0);
+        content.resize(TEST_SEGMENT_BYTES, 0);
         (content, starts)
     }
 
@@ -214,14 +225,14 @@ mod tests {
     fn scan_reads_all_records() {
         let (content, _) = build_segment(&[50, 51, 52], 1);
         let (numbers, end) = scan_record_numbers(&content).unwrap();
-        assert_eq!((numbers, end.next_record_number, end.torn), (vec![50, 51, 52], 53, false));
+        assert_eq!((numbers, end.next_record_number, end.has_torn_tail), (vec![50, 51, 52], 53, false));
     }
 
     #[test]
     fn start_indexes_are_stored_with_a_checksum() {
         let (mut content, _) = build_segment(&[50], 1);
         assert_eq!(header().start_indexes(&content, Path::new("x")).unwrap(), [4, 5, 6, 7]);
-        content[HEADER_BYTES + 9] ^= 1;
+        content[FIXED_HEADER_BYTES + 9] ^= 1;
         assert!(header().start_indexes(&content, Path::new("x")).is_err());
     }
 
@@ -251,7 +262,11 @@ mod tests {
                 let mut damaged = content.clone();
                 damaged[byte] ^= 1 << bit;
                 let (numbers, found) = scan_record_numbers(&damaged).unwrap();
-                assert_eq!((numbers, found.next_record_number, found.torn), (vec![50, 51], 52, true), "byte {byte}");
+                assert_eq!(
+                    (numbers, found.next_record_number, found.has_torn_tail),
+                    (vec![50, 51], 52, true),
+                    "byte {byte}"
+                );
             }
         }
     }
@@ -275,7 +290,7 @@ mod tests {
         let (mut content, starts) = build_segment(&[50, 51, 52, 53], 3);
         content[starts[1] + 40] ^= 1;
         let (numbers, end) = scan_record_numbers(&content).unwrap();
-        assert_eq!((numbers, end.next_record_number, end.torn), (vec![50], 51, true));
+        assert_eq!((numbers, end.next_record_number, end.has_torn_tail), (vec![50], 51, true));
     }
 
     #[test]
@@ -287,13 +302,15 @@ mod tests {
     #[test]
     fn a_wrong_length_is_refused() {
         let (content, _) = build_segment(&[50, 51], 1);
-        for length in [0, 7, 63, 64, HEADER_BLOCK_BYTES - 1, HEADER_BLOCK_BYTES, LENGTH / 2, LENGTH - 1] {
+        for length in
+            [0, 7, 63, 64, HEADER_BLOCK_BYTES - 1, HEADER_BLOCK_BYTES, TEST_SEGMENT_BYTES / 2, TEST_SEGMENT_BYTES - 1]
+        {
             assert!(matches!(scan_record_numbers(&content[..length]), Err(StoreError::Corrupt { .. })), "{length}");
         }
         let mut longer = content.clone();
         longer.push(0);
         assert!(matches!(scan_record_numbers(&longer), Err(StoreError::Corrupt { .. })));
-        assert!(matches!(scan_record_numbers(&vec![0; LENGTH]), Err(StoreError::Corrupt { .. })));
+        assert!(matches!(scan_record_numbers(&vec![0; TEST_SEGMENT_BYTES]), Err(StoreError::Corrupt { .. })));
     }
 
     #[test]
@@ -301,8 +318,8 @@ mod tests {
         let (mut content, _) = build_segment(&[50], 1);
         content[8] = 7;
         assert!(matches!(scan_record_numbers(&content), Err(StoreError::Corrupt { .. })));
-        let crc = crc32fast::hash(&content[..HEADER_BYTES - 4]);
-        content[HEADER_BYTES - 4..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc32fast::hash(&content[..FIXED_HEADER_BYTES - 4]);
+        content[FIXED_HEADER_BYTES - 4..FIXED_HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
         assert!(matches!(scan_record_numbers(&content), Err(StoreError::NewerFormat { found: 7, known: 6, .. })));
     }
 
@@ -316,7 +333,7 @@ mod tests {
         };
         let operations = (0..).take_while(is_known).count();
         assert_eq!(
-            (CONTENT_VERSION, operations),
+            (RECORD_CONTENT_VERSION, operations),
             (2, 58),
             "raise CONTENT_VERSION, unless only an optional feature writes the operation"
         );
@@ -324,9 +341,9 @@ mod tests {
 
     #[test]
     fn segment_names_sort_like_their_numbers() {
-        assert_eq!(parse_name(&file_name(0x1f)), Some(0x1f));
-        assert_eq!(parse_name("journal-1f"), None);
-        assert_eq!(parse_name("spare-0000000000000000"), None);
+        assert_eq!(parse_file_name(&file_name(0x1f)), Some(0x1f));
+        assert_eq!(parse_file_name("journal-1f"), None);
+        assert_eq!(parse_file_name("spare-0000000000000000"), None);
         assert!(file_name(9) < file_name(10) && file_name(255) < file_name(256));
     }
 }

@@ -2,7 +2,7 @@
 //! journal.
 //! Overwriting existing blocks halves the time of a sync, and filling a file takes tens of milliseconds.
 
-use crate::files::{Files, STEP_BYTES, is_full};
+use crate::files::{BACKGROUND_IO_STEP_BYTES, Files, is_disk_full};
 use crate::journal::JournalSize;
 use nightjar_platform::thread::Condvar;
 use parking_lot::Mutex;
@@ -15,13 +15,14 @@ use std::time::Duration;
 const FIRST_SEGMENT_BYTES: u64 = 4 << 20;
 /// The minimum segment length, even on a nearly full disk. See [`SegmentPool::max_journal_bytes`].
 const MIN_SEGMENT_BYTES: u64 = 64 << 10;
-const RESERVE_FILE: &str = "reserve";
-/// Reserved space that is released only when starting on a full disk, because sled writes while opening.
+const RESERVE_FILE_NAME: &str = "reserve";
+/// The name of a file whose disk space is released only when starting on a full disk, because sled writes while
+/// opening.
 const START_RESERVE_FILE: &str = "reserve-for-start";
 const START_RESERVE_BYTES: u64 = 1 << 20;
-const SPARE_PREFIX: &str = "spare-";
+const SPARE_FILE_PREFIX: &str = "spare-";
 const MIN_READY_FILES: usize = 1;
-/// This many freed segments are kept even if the load is low or space is scarce.
+/// The number of freed segments that are kept for reuse even if the load is low or space is scarce.
 const ALWAYS_KEPT_FILES: usize = 2;
 /// The journal size from which a periodic checkpoint justifies its disk writes. A restart replays about this much.
 pub(crate) const CHECKPOINT_JOURNAL_BYTES: u64 = 4 * FIRST_SEGMENT_BYTES;
@@ -36,14 +37,14 @@ pub(crate) fn free_space_for_start(files: &dyn Files) -> bool {
 
 /// Whether a file exists only to reserve disk space.
 pub(crate) fn is_preallocated(name: &str) -> bool {
-    name == RESERVE_FILE || name == START_RESERVE_FILE || name.starts_with(SPARE_PREFIX)
+    name == RESERVE_FILE_NAME || name == START_RESERVE_FILE || name.starts_with(SPARE_FILE_PREFIX)
 }
 
-/// Preallocated segments, and the reserve: a file that is deleted when the disk is full.
+/// The pool of preallocated journal segments. It also owns the reserve file, which is deleted when the disk is full.
 pub(crate) struct SegmentPool {
     files: Arc<dyn Files>,
-    max_length: u64,
-    reserve_bytes: u64,
+    configured_segment_length: u64,
+    configured_reserve_bytes: u64,
     free_space_floor: u64,
     /// The space available to the journal at the last measurement: its segments, the spare files and the free space.
     available_bytes: AtomicU64,
@@ -56,10 +57,10 @@ pub(crate) struct SegmentPool {
 
 #[derive(Default)]
 struct PoolState {
-    /// Preallocated files and their lengths.
-    ready: Vec<(String, u64)>,
+    /// The names and lengths of the preallocated files that are ready to become segments.
+    spare_files: Vec<(String, u64)>,
     /// The length of files that are allocated from now on.
-    next_length: u64,
+    next_segment_length: u64,
     next_spare_number: u64,
     /// The length of the reserve file, or 0 if there is none.
     reserve_file_bytes: u64,
@@ -72,7 +73,7 @@ struct PoolState {
 pub(crate) enum FillMode {
     /// As fast as possible, because a writer is waiting for the file.
     Immediate,
-    /// In the background, with a sync after every [`STEP_BYTES`]. Aborted when the store stops.
+    /// In the background, with a sync after every [`BACKGROUND_IO_STEP_BYTES`]. Aborted when the store stops.
     Incremental,
 }
 
@@ -88,8 +89,8 @@ impl SegmentPool {
     ) -> io::Result<Arc<Self>> {
         let mut pool = Self {
             files,
-            max_length,
-            reserve_bytes,
+            configured_segment_length: max_length,
+            configured_reserve_bytes: reserve_bytes,
             free_space_floor,
             available_bytes: AtomicU64::new(u64::MAX),
             written_bytes_by_period: Default::default(),
@@ -97,21 +98,24 @@ impl SegmentPool {
             wakeup: Condvar::default(),
         };
         let free = pool.measure_space(journal_allocated)?;
-        let mut state =
-            PoolState { next_length: pool.max_segment_length().min(FIRST_SEGMENT_BYTES), ..PoolState::default() };
+        let mut state = PoolState {
+            next_segment_length: pool.max_segment_length().min(FIRST_SEGMENT_BYTES),
+            ..PoolState::default()
+        };
         for (name, length) in pool.files.list()? {
-            if name == RESERVE_FILE {
+            if name == RESERVE_FILE_NAME {
                 // Keep a reserve file of the wrong length if the disk is too full to create a new one.
-                let is_wanted = length == pool.reserve_length() || free < pool.min_free_bytes() + pool.reserve_length();
+                let is_wanted =
+                    length == pool.reserve_file_length() || free < pool.min_free_bytes() + pool.reserve_file_length();
                 state.reserve_file_bytes = if is_wanted { length } else { 0 };
             } else if name == START_RESERVE_FILE {
                 state.has_start_reserve = length == pool.start_reserve_length();
-            } else if let Some(number) = name.strip_prefix(SPARE_PREFIX) {
+            } else if let Some(number) = name.strip_prefix(SPARE_FILE_PREFIX) {
                 state.next_spare_number = number
                     .parse()
                     .map_or(state.next_spare_number, |number: u64| state.next_spare_number.max(number + 1));
-                if length == state.next_length && !name.ends_with(".new") {
-                    state.ready.push((name, length));
+                if length == state.next_segment_length && !name.ends_with(".new") {
+                    state.spare_files.push((name, length));
                 } else {
                     pool.files.remove(&name)?;
                 }
@@ -126,12 +130,12 @@ impl SegmentPool {
     }
 
     fn start_reserve_length(&self) -> u64 {
-        START_RESERVE_BYTES.min(self.reserve_bytes)
+        START_RESERVE_BYTES.min(self.configured_reserve_bytes)
     }
 
     fn create_start_reserve(&self) -> io::Result<()> {
         if self.start_reserve_length() > 0 {
-            self.fill(START_RESERVE_FILE, self.start_reserve_length(), FillMode::Immediate)?;
+            self.create_zeroed_file(START_RESERVE_FILE, self.start_reserve_length(), FillMode::Immediate)?;
         }
         self.state.lock().has_start_reserve = true;
         Ok(())
@@ -147,7 +151,7 @@ impl SegmentPool {
     /// The size of the files that can be deleted when the disk is full.
     pub(crate) fn spare_bytes(&self) -> u64 {
         let state = self.state.lock();
-        state.ready.iter().map(|(_, length)| length).sum::<u64>() + state.reserve_file_bytes
+        state.spare_files.iter().map(|(_, length)| length).sum::<u64>() + state.reserve_file_bytes
     }
 
     /// The journal's maximum size: a quarter of the available space, because the tables need space too.
@@ -163,11 +167,11 @@ impl SegmentPool {
     /// files reusable.
     fn max_segment_length(&self) -> u64 {
         let share = self.max_journal_bytes() / 8;
-        self.max_length.min((1 << share.ilog2()).max(MIN_SEGMENT_BYTES))
+        self.configured_segment_length.min((1 << share.ilog2()).max(MIN_SEGMENT_BYTES))
     }
 
-    fn reserve_length(&self) -> u64 {
-        self.reserve_bytes.min((1 << self.fraction_of_available(32).max(1).ilog2()).max(MIN_SEGMENT_BYTES))
+    fn reserve_file_length(&self) -> u64 {
+        self.configured_reserve_bytes.min((1 << self.fraction_of_available(32).max(1).ilog2()).max(MIN_SEGMENT_BYTES))
     }
 
     /// The free space that preallocation must leave.
@@ -176,7 +180,7 @@ impl SegmentPool {
     }
 
     /// Counts bytes that were written to the journal.
-    pub(crate) fn record_write(&self, bytes: u64) {
+    pub(crate) fn count_written_bytes(&self, bytes: u64) {
         self.written_bytes_by_period[0].fetch_add(bytes, Ordering::Relaxed);
     }
 
@@ -201,8 +205,8 @@ impl SegmentPool {
             newer = period.swap(newer, Ordering::Relaxed);
         }
         let mut state = self.state.lock();
-        if self.is_oversized(state.next_length) {
-            state.next_length = self.recently_written_bytes().next_power_of_two().max(FIRST_SEGMENT_BYTES);
+        if self.is_oversized(state.next_segment_length) {
+            state.next_segment_length = self.recently_written_bytes().next_power_of_two().max(FIRST_SEGMENT_BYTES);
         }
     }
 
@@ -210,69 +214,70 @@ impl SegmentPool {
     ///
     /// # Errors
     /// When no file can be created. Then all files stay, because the journal may need them on a full disk.
-    pub(crate) fn replace_oversized(&self) -> io::Result<()> {
+    pub(crate) fn replace_oversized_spares(&self) -> io::Result<()> {
         let (length, is_ready) = {
             let state = self.state.lock();
-            (state.next_length, state.ready.iter().any(|(_, length)| !self.is_oversized(*length)))
+            (state.next_segment_length, state.spare_files.iter().any(|(_, length)| !self.is_oversized(*length)))
         };
         if !is_ready {
             if self.files.free_space()? <= length + self.min_free_bytes() / 2 {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            let name = self.create(length, FillMode::Incremental)?;
-            self.state.lock().ready.push((name, length));
+            let name = self.create_spare_file(length, FillMode::Incremental)?;
+            self.state.lock().spare_files.push((name, length));
         }
-        let oversized: Vec<_> = self.state.lock().ready.extract_if(.., |file| self.is_oversized(file.1)).collect();
-        oversized.into_iter().for_each(|(name, length)| self.delete(name, length));
+        let oversized: Vec<_> =
+            self.state.lock().spare_files.extract_if(.., |file| self.is_oversized(file.1)).collect();
+        oversized.into_iter().for_each(|(name, length)| self.delete_spare_file(name, length));
         Ok(())
     }
 
     /// Deletes the preallocated files in excess of `max_bytes` or of the recent write volume.
-    pub(crate) fn trim(&self, max_bytes: u64) {
+    pub(crate) fn delete_surplus_spares(&self, max_bytes: u64) {
         let wanted = self.recently_written_bytes().max(CHECKPOINT_JOURNAL_BYTES).min(max_bytes);
         let surplus = {
             let mut state = self.state.lock();
-            let kept = usize::try_from(wanted / state.next_length.max(1)).unwrap_or(usize::MAX);
-            let kept = kept.max(ALWAYS_KEPT_FILES).min(state.ready.len());
-            state.ready.split_off(kept)
+            let kept = usize::try_from(wanted / state.next_segment_length.max(1)).unwrap_or(usize::MAX);
+            let kept = kept.max(ALWAYS_KEPT_FILES).min(state.spare_files.len());
+            state.spare_files.split_off(kept)
         };
-        surplus.into_iter().for_each(|(name, length)| self.delete(name, length));
+        surplus.into_iter().for_each(|(name, length)| self.delete_spare_file(name, length));
     }
 
     /// The length of the next segment. It grows with the journal, limited by the recent write volume.
-    pub(crate) fn next_length(&self, journal: JournalSize) -> u64 {
+    pub(crate) fn choose_next_segment_length(&self, journal: JournalSize) -> u64 {
         // If the free space cannot be measured, the previous measurement stays in effect.
-        let _ = self.measure_space(journal.allocated);
+        let _ = self.measure_space(journal.allocated_bytes);
         let mut state = self.state.lock();
-        let wanted = journal.used.min(self.recently_written_bytes()).next_power_of_two();
-        state.next_length = state.next_length.max(wanted).min(self.max_segment_length());
-        state.next_length
+        let wanted = journal.used_bytes.min(self.recently_written_bytes()).next_power_of_two();
+        state.next_segment_length = state.next_segment_length.max(wanted).min(self.max_segment_length());
+        state.next_segment_length
     }
 
-    /// A preallocated file of at least `needed` bytes, and its length.
+    /// Takes a preallocated file of at least `needed` bytes from the pool. Returns its name and length.
     pub(crate) fn take_spare(&self, needed: u64) -> Option<(String, u64)> {
         let mut state = self.state.lock();
-        let index = state.ready.iter().position(|(_, length)| *length >= needed)?;
-        Some(state.ready.swap_remove(index))
+        let index = state.spare_files.iter().position(|(_, length)| *length >= needed)?;
+        Some(state.spare_files.swap_remove(index))
     }
 
     /// Creates a file of this length, syncs it, and returns its name.
-    pub(crate) fn create(&self, length: u64, mode: FillMode) -> io::Result<String> {
-        let name = self.new_name();
+    pub(crate) fn create_spare_file(&self, length: u64, mode: FillMode) -> io::Result<String> {
+        let name = self.next_spare_name();
         let unfinished = format!("{name}.new");
-        self.fill(&unfinished, length, mode)?;
+        self.create_zeroed_file(&unfinished, length, mode)?;
         self.files.rename(&unfinished, &name).inspect_err(|_| drop(self.files.remove(&unfinished)))?;
         Ok(name)
     }
 
-    fn new_name(&self) -> String {
+    fn next_spare_name(&self) -> String {
         let mut state = self.state.lock();
         state.next_spare_number += 1;
-        format!("{SPARE_PREFIX}{}", state.next_spare_number - 1)
+        format!("{SPARE_FILE_PREFIX}{}", state.next_spare_number - 1)
     }
 
     /// Creates and syncs a zero-filled file of this length. Removes the file on failure.
-    fn fill(&self, name: &str, length: u64, mode: FillMode) -> io::Result<()> {
+    fn create_zeroed_file(&self, name: &str, length: u64, mode: FillMode) -> io::Result<()> {
         let write = || {
             let file = self.files.create(name)?;
             let zeros = vec![0; FILL_BLOCK_BYTES];
@@ -281,7 +286,7 @@ impl SegmentPool {
                 let size = (length - at).min(FILL_BLOCK_BYTES as u64);
                 file.write_at(at, &zeros[..usize::try_from(size).unwrap_or(FILL_BLOCK_BYTES)])?;
                 at += size;
-                if mode == FillMode::Incremental && at < length && at.is_multiple_of(STEP_BYTES) {
+                if mode == FillMode::Incremental && at < length && at.is_multiple_of(BACKGROUND_IO_STEP_BYTES) {
                     file.sync()?;
                     if self.state.lock().stop {
                         return Err(io::ErrorKind::Interrupted.into());
@@ -295,10 +300,10 @@ impl SegmentPool {
 
     /// Renames an obsolete segment so that it can be passed to [`Self::recycle`]. Deletes it instead if a full disk has
     /// no room for the new name. The caller must sync the directory afterwards.
-    pub(crate) fn retire(&self, segment: &str) -> io::Result<Option<String>> {
-        let name = self.new_name();
+    pub(crate) fn retire_segment(&self, segment: &str) -> io::Result<Option<String>> {
+        let name = self.next_spare_name();
         match self.files.rename(segment, &name) {
-            Err(error) if is_full(&error) => self.files.remove(segment).map(|()| None),
+            Err(error) if is_disk_full(&error) => self.files.remove(segment).map(|()| None),
             renamed => renamed.map(|()| Some(name)),
         }
     }
@@ -307,24 +312,24 @@ impl SegmentPool {
     /// already be durable, or a crash could restore the old name with a new header or with only some of its records.
     pub(crate) fn recycle(&self, name: String, length: u64) {
         let mut state = self.state.lock();
-        if length == state.next_length {
-            return state.ready.push((name, length));
+        if length == state.next_segment_length {
+            return state.spare_files.push((name, length));
         }
         drop(state);
-        self.delete(name, length);
+        self.delete_spare_file(name, length);
     }
 
     /// Deletes a preallocated file. If that fails, the file is used again, or deleted when the disk is full.
-    fn delete(&self, name: String, length: u64) {
+    fn delete_spare_file(&self, name: String, length: u64) {
         if self.files.remove_in_steps(&name).is_err_and(|error| error.kind() != io::ErrorKind::NotFound) {
-            self.state.lock().ready.push((name, length));
+            self.state.lock().spare_files.push((name, length));
         }
     }
 
     /// Deletes the reserve and all preallocated files but one. Returns whether that freed anything.
-    pub(crate) fn release_space(&self) -> bool {
+    pub(crate) fn delete_reserve_and_spares(&self) -> bool {
         self.state.lock().reserve_file_bytes = 0;
-        let mut freed = self.files.remove(RESERVE_FILE).is_ok();
+        let mut freed = self.files.remove(RESERVE_FILE_NAME).is_ok();
         while let Some(name) = self.pop_spare_above(MIN_READY_FILES) {
             freed |= self.files.remove(&name).is_ok();
         }
@@ -333,11 +338,11 @@ impl SegmentPool {
 
     fn pop_spare_above(&self, count: usize) -> Option<String> {
         let mut state = self.state.lock();
-        if state.ready.len() > count { state.ready.pop().map(|(name, _)| name) } else { None }
+        if state.spare_files.len() > count { state.spare_files.pop().map(|(name, _)| name) } else { None }
     }
 
     /// Wakes the preallocation thread, so that it replaces missing files.
-    pub(crate) fn wake(&self) {
+    pub(crate) fn wake_preallocation_thread(&self) {
         self.wakeup.notify_one();
     }
 
@@ -347,12 +352,13 @@ impl SegmentPool {
         self.wakeup.notify_all();
     }
 
-    /// The thread's main function: keeps one preallocated file and the reserve while there is disk space.
+    /// The main function of the preallocation thread. It keeps one spare segment and the reserve file while there is
+    /// disk space.
     pub(crate) fn run(&self) {
         loop {
             let prepared = self.fill_pool();
             if let Err(error) = &prepared
-                && !is_full(error)
+                && !is_disk_full(error)
                 && error.kind() != io::ErrorKind::Interrupted
             {
                 tracing::warn!(%error, "cannot prepare a journal segment");
@@ -363,7 +369,7 @@ impl SegmentPool {
             }
             if !matches!(prepared, Ok(true)) {
                 self.wakeup.wait_for(&mut state, Duration::from_secs(1));
-            } else if state.ready.len() >= MIN_READY_FILES {
+            } else if state.spare_files.len() >= MIN_READY_FILES {
                 self.wakeup.wait(&mut state);
             }
         }
@@ -373,37 +379,42 @@ impl SegmentPool {
     /// so that it does not take the space of the checkpoint that must free the journal.
     fn add_spare(&self, wanted: u64, free: u64) -> io::Result<()> {
         let length = wanted.min(1 << (free / 4).max(MIN_SEGMENT_BYTES).ilog2());
-        let name = self.create(length, FillMode::Incremental)?;
+        let name = self.create_spare_file(length, FillMode::Incremental)?;
         if length > MIN_SEGMENT_BYTES && self.files.free_space().is_ok_and(|free| free < length) {
             // The disk has filled up while the file was written, so give the space back.
-            self.delete(name, length);
+            self.delete_spare_file(name, length);
         } else {
-            self.state.lock().ready.push((name, length));
+            self.state.lock().spare_files.push((name, length));
         }
         Ok(())
     }
 
-    /// Allocates missing files. Returns whether the pool is full now.
+    /// Creates the spare segment and reserve files that are missing. Returns whether the pool is now complete.
     fn fill_pool(&self) -> io::Result<bool> {
         let (ready, length, reserve) = {
             let state = self.state.lock();
-            (state.ready.len(), state.next_length, state.reserve_file_bytes > 0 || self.reserve_bytes == 0)
+            (
+                state.spare_files.len(),
+                state.next_segment_length,
+                state.reserve_file_bytes > 0 || self.configured_reserve_bytes == 0,
+            )
         };
         let space = self.files.free_space()?;
         if ready < MIN_READY_FILES && space > length + self.min_free_bytes() / 2 {
             self.add_spare(length, space)?;
         }
-        if !reserve && space > self.reserve_length() + self.min_free_bytes() {
-            let length = self.reserve_length();
-            self.fill(RESERVE_FILE, length, FillMode::Incremental)?;
+        if !reserve && space > self.reserve_file_length() + self.min_free_bytes() {
+            let length = self.reserve_file_length();
+            self.create_zeroed_file(RESERVE_FILE_NAME, length, FillMode::Incremental)?;
             self.state.lock().reserve_file_bytes = length;
         }
         if !self.state.lock().has_start_reserve && space > self.start_reserve_length() + self.min_free_bytes() {
             self.create_start_reserve()?;
         }
         let state = self.state.lock();
-        let has_reserves = (state.reserve_file_bytes > 0 || self.reserve_bytes == 0) && state.has_start_reserve;
-        Ok(state.ready.len() >= MIN_READY_FILES && has_reserves)
+        let has_reserves =
+            (state.reserve_file_bytes > 0 || self.configured_reserve_bytes == 0) && state.has_start_reserve;
+        Ok(state.spare_files.len() >= MIN_READY_FILES && has_reserves)
     }
 }
 
@@ -414,45 +425,54 @@ mod tests {
     use crate::files::DiskFiles;
     use crate::simulated_disk::SimDisk;
 
-    const LENGTH: u64 = 4 * STEP_BYTES;
+    const TEST_FILE_BYTES: u64 = 4 * BACKGROUND_IO_STEP_BYTES;
 
     #[test]
     fn background_fill_syncs_in_steps_and_aborts_on_stop() {
         let disk = SimDisk::new(1);
-        let pool = SegmentPool::open(Arc::new(disk.clone()), LENGTH, 0, 0, 0).unwrap();
+        let pool = SegmentPool::open(Arc::new(disk.clone()), TEST_FILE_BYTES, 0, 0, 0).unwrap();
         for (mode, syncs) in [(FillMode::Immediate, 1), (FillMode::Incremental, 4)] {
             let before = disk.syncs();
-            pool.create(LENGTH, mode).unwrap();
+            pool.create_spare_file(TEST_FILE_BYTES, mode).unwrap();
             assert_eq!(disk.syncs() - before, syncs);
         }
         pool.stop();
-        assert!(pool.create(LENGTH, FillMode::Incremental).is_err());
-        assert_eq!(disk.used(), 2 * LENGTH);
+        assert!(pool.create_spare_file(TEST_FILE_BYTES, FillMode::Incremental).is_err());
+        assert_eq!(disk.used(), 2 * TEST_FILE_BYTES);
     }
 
     #[test]
     fn a_spare_leaves_room_for_a_checkpoint_on_a_nearly_full_disk() {
         let disk = SimDisk::new(1);
-        let pool = SegmentPool::open(Arc::new(disk.clone()), LENGTH, 0, 0, 0).unwrap();
-        pool.state.lock().next_length = LENGTH;
-        disk.set_capacity(LENGTH + LENGTH / 4);
-        pool.add_spare(LENGTH, 8 * LENGTH).unwrap();
+        let pool = SegmentPool::open(Arc::new(disk.clone()), TEST_FILE_BYTES, 0, 0, 0).unwrap();
+        pool.state.lock().next_segment_length = TEST_FILE_BYTES;
+        disk.set_capacity(TEST_FILE_BYTES + TEST_FILE_BYTES / 4);
+        pool.add_spare(TEST_FILE_BYTES, 8 * TEST_FILE_BYTES).unwrap();
         assert_eq!(disk.used(), 0, "the disk filled up during the allocation");
         pool.fill_pool().unwrap();
-        assert_eq!(disk.used(), LENGTH / 4);
+        assert_eq!(disk.used(), TEST_FILE_BYTES / 4);
     }
 
     #[test]
     fn freed_segments_are_kept_while_the_load_lasts() {
         let disk = SimDisk::new(1);
-        let pool = SegmentPool::open(Arc::new(disk.clone()), LENGTH, 0, 0, 0).unwrap();
-        pool.record_write(5 * LENGTH);
-        assert_eq!(pool.next_length(JournalSize { used: LENGTH, finished: 0, allocated: 0 }), LENGTH);
-        (0..5).for_each(|_| pool.recycle(pool.create(LENGTH, FillMode::Immediate).unwrap(), LENGTH));
-        for expected in [4 * LENGTH, 4 * LENGTH, FIRST_SEGMENT_BYTES] {
+        let pool = SegmentPool::open(Arc::new(disk.clone()), TEST_FILE_BYTES, 0, 0, 0).unwrap();
+        pool.count_written_bytes(5 * TEST_FILE_BYTES);
+        assert_eq!(
+            pool.choose_next_segment_length(JournalSize {
+                used_bytes: TEST_FILE_BYTES,
+                freeable_bytes: 0,
+                allocated_bytes: 0
+            }),
+            TEST_FILE_BYTES
+        );
+        (0..5).for_each(|_| {
+            pool.recycle(pool.create_spare_file(TEST_FILE_BYTES, FillMode::Immediate).unwrap(), TEST_FILE_BYTES)
+        });
+        for expected in [4 * TEST_FILE_BYTES, 4 * TEST_FILE_BYTES, FIRST_SEGMENT_BYTES] {
             pool.end_load_period();
-            pool.replace_oversized().unwrap();
-            pool.trim(4 * LENGTH);
+            pool.replace_oversized_spares().unwrap();
+            pool.delete_surplus_spares(4 * TEST_FILE_BYTES);
             assert_eq!(disk.used(), expected);
         }
     }
@@ -461,14 +481,14 @@ mod tests {
     fn a_surplus_segment_is_truncated_unless_it_has_other_hard_links() {
         let (directory, copies) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let files = Arc::new(DiskFiles::new(directory.path()).unwrap());
-        let pool = SegmentPool::open(files.clone(), LENGTH, 0, 0, 0).unwrap();
-        for (is_linked, left) in [(false, 0), (true, LENGTH)] {
-            let name = pool.create(LENGTH, FillMode::Immediate).unwrap();
+        let pool = SegmentPool::open(files.clone(), TEST_FILE_BYTES, 0, 0, 0).unwrap();
+        for (is_linked, left) in [(false, 0), (true, TEST_FILE_BYTES)] {
+            let name = pool.create_spare_file(TEST_FILE_BYTES, FillMode::Immediate).unwrap();
             let file = std::fs::File::open(directory.path().join(&name)).unwrap();
             if is_linked {
                 std::fs::hard_link(directory.path().join(&name), copies.path().join("copy")).unwrap();
             }
-            pool.recycle(pool.retire(&name).unwrap().unwrap(), LENGTH);
+            pool.recycle(pool.retire_segment(&name).unwrap().unwrap(), TEST_FILE_BYTES);
             assert_eq!((files.list().unwrap(), file.metadata().unwrap().len()), (Vec::new(), left));
         }
     }

@@ -47,7 +47,7 @@ impl Store {
         }
         {
             let mut signal = core.checkpoint_signal.lock();
-            (signal.stop, signal.abandon) = (true, timeout.is_zero());
+            (signal.stop, signal.must_abandon_checkpoint) = (true, timeout.is_zero());
         }
         core.checkpoint_wakeup.notify_all();
         let mut threads = std::mem::take(&mut *core.threads.lock());
@@ -55,7 +55,7 @@ impl Store {
         let started = clock.tick();
         while threads.last().is_some_and(|checkpoint| !checkpoint.is_finished()) {
             if Duration::from_millis(clock.tick().since(started)) >= timeout {
-                core.checkpoint_signal.lock().abandon = true;
+                core.checkpoint_signal.lock().must_abandon_checkpoint = true;
                 break;
             }
             thread::sleep(Duration::from_millis(1));

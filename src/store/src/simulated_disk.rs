@@ -43,43 +43,43 @@ impl Random {
 #[derive(Default)]
 struct Inode {
     /// The content in the page cache, which is what reads return.
-    content: Vec<u8>,
-    durable: Vec<u8>,
-    unsynced: Vec<(usize, Vec<u8>)>,
+    cached_content: Vec<u8>,
+    durable_content: Vec<u8>,
+    unsynced_writes: Vec<(usize, Vec<u8>)>,
     /// The number of syncs of this file.
-    syncs: u64,
+    sync_count: u64,
 }
 
-enum NameChange {
+enum DirectoryChange {
     Create(String, usize),
     Rename(String, String),
     Remove(String),
 }
 
-type Names = BTreeMap<String, usize>;
+type InodesByName = BTreeMap<String, usize>;
 
 struct DiskState {
     inodes: Vec<Inode>,
-    names: Names,
-    durable_names: Names,
-    unsynced_names: Vec<NameChange>,
+    inodes_by_name: InodesByName,
+    durable_names: InodesByName,
+    unsynced_directory_changes: Vec<DirectoryChange>,
     random: Random,
-    calls: u64,
+    io_call_count: u64,
     power_cut_at_call: u64,
     single_failure_at_call: u64,
-    capacity: u64,
-    syncs: u64,
+    capacity_bytes: u64,
+    sync_count: u64,
     drops_syncs: bool,
-    process: u64,
+    current_process_id: u64,
 }
 
-/// The disk as one process sees it; clones belong to the same process.
+/// A simulated disk as one simulated process sees it. Clones of a handle belong to the same process.
 #[derive(Clone)]
 pub struct SimDisk {
     state: Arc<Mutex<DiskState>>,
     latency: Arc<DiskLatency>,
     /// The process that owns this handle. Threads left over from a killed process cannot write to the disk.
-    process: u64,
+    process_id: u64,
 }
 
 fn power_off_error() -> io::Error {
@@ -92,55 +92,55 @@ fn bad_block_error() -> io::Error {
 
 impl DiskState {
     /// Counts one I/O call to the disk. Returns `Ok(true)` if the power fails during this call.
-    fn count_call(&mut self, process: u64) -> io::Result<bool> {
-        if process != self.process {
+    fn count_io_call(&mut self, process: u64) -> io::Result<bool> {
+        if process != self.current_process_id {
             return Err(power_off_error());
         }
-        self.calls += 1;
-        if self.calls > self.power_cut_at_call {
+        self.io_call_count += 1;
+        if self.io_call_count > self.power_cut_at_call {
             Err(power_off_error())
         } else {
-            Ok(self.calls == self.power_cut_at_call)
+            Ok(self.io_call_count == self.power_cut_at_call)
         }
     }
 
     /// Whether this call should return the one-time injected error.
     fn take_single_failure(&mut self) -> bool {
-        let fails = self.calls >= self.single_failure_at_call;
+        let fails = self.io_call_count >= self.single_failure_at_call;
         if fails {
             self.single_failure_at_call = u64::MAX;
         }
         fails
     }
 
-    fn used(&self) -> u64 {
-        self.names.values().map(|&inode| self.inodes[inode].content.len() as u64).sum()
+    fn used_bytes(&self) -> u64 {
+        self.inodes_by_name.values().map(|&inode| self.inodes[inode].cached_content.len() as u64).sum()
     }
 
-    fn change_name(&mut self, change: NameChange, process: u64) -> io::Result<()> {
-        let loses_power = self.count_call(process)?;
+    fn apply_directory_change(&mut self, change: DirectoryChange, process: u64) -> io::Result<()> {
+        let loses_power = self.count_io_call(process)?;
         if loses_power && self.random.below(2) == 0 {
             return Err(power_off_error());
         }
-        apply_name_change(&mut self.names, &change)?;
-        self.unsynced_names.push(change);
+        apply_name_change(&mut self.inodes_by_name, &change)?;
+        self.unsynced_directory_changes.push(change);
         if loses_power { Err(power_off_error()) } else { Ok(()) }
     }
 
-    fn inode(&self, name: &str) -> io::Result<usize> {
-        self.names.get(name).copied().ok_or_else(|| io::ErrorKind::NotFound.into())
+    fn find_inode(&self, name: &str) -> io::Result<usize> {
+        self.inodes_by_name.get(name).copied().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 }
 
-fn apply_name_change(names: &mut Names, change: &NameChange) -> io::Result<()> {
+fn apply_name_change(names: &mut InodesByName, change: &DirectoryChange) -> io::Result<()> {
     let missing = || io::Error::from(io::ErrorKind::NotFound);
     match change {
-        NameChange::Create(name, inode) => drop(names.insert(name.clone(), *inode)),
-        NameChange::Rename(from, to) => {
+        DirectoryChange::Create(name, inode) => drop(names.insert(name.clone(), *inode)),
+        DirectoryChange::Rename(from, to) => {
             let inode = names.remove(from).ok_or_else(missing)?;
             names.insert(to.clone(), inode);
         }
-        NameChange::Remove(name) => drop(names.remove(name).ok_or_else(missing)?),
+        DirectoryChange::Remove(name) => drop(names.remove(name).ok_or_else(missing)?),
     }
     Ok(())
 }
@@ -156,43 +156,47 @@ impl SimDisk {
     pub fn new(seed: u64) -> Self {
         let state = Arc::new(Mutex::new(DiskState {
             inodes: Vec::new(),
-            names: Names::new(),
-            durable_names: Names::new(),
-            unsynced_names: Vec::new(),
+            inodes_by_name: InodesByName::new(),
+            durable_names: InodesByName::new(),
+            unsynced_directory_changes: Vec::new(),
             random: Random(seed),
-            calls: 0,
+            io_call_count: 0,
             power_cut_at_call: u64::MAX,
             single_failure_at_call: u64::MAX,
-            capacity: u64::MAX,
-            syncs: 0,
+            capacity_bytes: u64::MAX,
+            sync_count: 0,
             drops_syncs: false,
-            process: 0,
+            current_process_id: 0,
         }));
-        Self { state, latency: Arc::default(), process: 0 }
+        Self { state, latency: Arc::default(), process_id: 0 }
     }
 
-    /// Cuts the power during the `n`th call from now.
+    /// Cuts the power during the `n`th I/O call from now.
     pub fn fail_in(&self, n: u64) {
         let mut state = self.state.lock();
-        state.power_cut_at_call = state.calls + n.max(1);
+        state.power_cut_at_call = state.io_call_count + n.max(1);
     }
 
     /// Fails the first write or sync at or after the `n`th call from now. As on Linux, the failed data never reaches
     /// the disk, but reads still return it from the cache.
     pub fn fail_once_in(&self, n: u64) {
         let mut state = self.state.lock();
-        state.single_failure_at_call = state.calls + n.max(1);
+        state.single_failure_at_call = state.io_call_count + n.max(1);
     }
 
     pub fn set_capacity(&self, bytes: u64) {
-        self.state.lock().capacity = bytes;
+        self.state.lock().capacity_bytes = bytes;
     }
 
     /// Returns a handle to the same disk for a restarted process. Handles of earlier processes stop working.
     pub fn next_process(&self) -> Self {
         let mut state = self.state.lock();
-        state.process += 1;
-        Self { state: Arc::clone(&self.state), latency: Arc::clone(&self.latency), process: state.process }
+        state.current_process_id += 1;
+        Self {
+            state: Arc::clone(&self.state),
+            latency: Arc::clone(&self.latency),
+            process_id: state.current_process_id,
+        }
     }
 
     /// Sets the duration of each sync and each table write, in the simulated time that [`Self::advance`] controls.
@@ -211,31 +215,39 @@ impl SimDisk {
 
     /// Whether the journal thread is waiting for the disk, so that the simulation may advance time.
     pub fn holds_journal(&self) -> bool {
-        self.latency.holds_journal()
+        self.latency.is_blocking_journal()
     }
 
-    /// From now on syncs report success without effect, except the first one of each file.
+    /// Makes all later syncs report success without effect, except the first sync of each file.
     pub fn drop_syncs(&self) {
         self.state.lock().drops_syncs = true;
     }
 
     pub fn used(&self) -> u64 {
-        self.state.lock().used()
+        self.state.lock().used_bytes()
     }
 
     pub fn calls(&self) -> u64 {
-        self.state.lock().calls
+        self.state.lock().io_call_count
     }
 
     pub fn syncs(&self) -> u64 {
-        self.state.lock().syncs
+        self.state.lock().sync_count
     }
 
     /// Simulates a power cycle. Any subset of the unsynced 512-byte sectors survives, as does any prefix of the
     /// unsynced directory changes.
     pub fn power_cut(&self) {
         let mut state = self.state.lock();
-        let DiskState { inodes, names, durable_names, unsynced_names, random, drops_syncs, .. } = &mut *state;
+        let DiskState {
+            inodes,
+            inodes_by_name: names,
+            durable_names,
+            unsynced_directory_changes: unsynced_names,
+            random,
+            drops_syncs,
+            ..
+        } = &mut *state;
         let kept = random.below(unsynced_names.len() as u64 + 1);
         for change in unsynced_names.drain(..).take(usize::try_from(kept).unwrap()) {
             let _ = apply_name_change(durable_names, &change);
@@ -243,7 +255,7 @@ impl SimDisk {
         *names = durable_names.clone();
         for inode in inodes {
             let survival_mode = if *drops_syncs { 0 } else { random.below(4) };
-            for (offset, bytes) in std::mem::take(&mut inode.unsynced) {
+            for (offset, bytes) in std::mem::take(&mut inode.unsynced_writes) {
                 let mut at = 0;
                 while at < bytes.len() {
                     let end = (((offset + at) / SECTOR_BYTES + 1) * SECTOR_BYTES - offset).min(bytes.len());
@@ -253,12 +265,12 @@ impl SimDisk {
                         _ => random.below(2) == 0,
                     };
                     if survives {
-                        write_content(&mut inode.durable, offset + at, &bytes[at..end]);
+                        write_content(&mut inode.durable_content, offset + at, &bytes[at..end]);
                     }
                     at = end;
                 }
             }
-            inode.content = inode.durable.clone();
+            inode.cached_content = inode.durable_content.clone();
         }
         state.power_cut_at_call = u64::MAX;
     }
@@ -268,13 +280,17 @@ impl SimDisk {
         let image = Self::new(0);
         {
             let (state, mut copy) = (self.state.lock(), image.state.lock());
-            for (name, &inode) in &state.names {
-                let content = state.inodes[inode].content.clone();
+            for (name, &inode) in &state.inodes_by_name {
+                let content = state.inodes[inode].cached_content.clone();
                 let at = copy.inodes.len();
-                copy.inodes.push(Inode { durable: content.clone(), content, ..Inode::default() });
-                copy.names.insert(name.clone(), at);
+                copy.inodes.push(Inode {
+                    durable_content: content.clone(),
+                    cached_content: content,
+                    ..Inode::default()
+                });
+                copy.inodes_by_name.insert(name.clone(), at);
             }
-            copy.durable_names = copy.names.clone();
+            copy.durable_names = copy.inodes_by_name.clone();
         }
         image
     }
@@ -282,11 +298,11 @@ impl SimDisk {
     /// Corrupts a file, both in the cache and on the disk.
     pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.state.lock();
-        let at = state.inode(name).unwrap();
+        let at = state.find_inode(name).unwrap();
         let inode = &mut state.inodes[at];
-        change(&mut inode.content);
-        inode.durable = inode.content.clone();
-        inode.unsynced.clear();
+        change(&mut inode.cached_content);
+        inode.durable_content = inode.cached_content.clone();
+        inode.unsynced_writes.clear();
     }
 }
 
@@ -299,9 +315,9 @@ impl File for SimFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.disk.state.lock();
         let offset = usize::try_from(offset).unwrap();
-        let loses_power = state.count_call(self.disk.process)?;
-        let growth = (offset + bytes.len()).saturating_sub(state.inodes[self.inode].content.len());
-        if growth > 0 && state.used() + growth as u64 > state.capacity {
+        let loses_power = state.count_io_call(self.disk.process_id)?;
+        let growth = (offset + bytes.len()).saturating_sub(state.inodes[self.inode].cached_content.len());
+        if growth > 0 && state.used_bytes() + growth as u64 > state.capacity_bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let fails = state.take_single_failure();
@@ -309,8 +325,8 @@ impl File for SimFile {
             if loses_power || fails { state.random.below(bytes.len() as u64 + 1) } else { bytes.len() as u64 };
         let bytes = &bytes[..usize::try_from(written).unwrap()];
         let inode = &mut state.inodes[self.inode];
-        write_content(&mut inode.content, offset, bytes);
-        inode.unsynced.push((offset, bytes.to_vec()));
+        write_content(&mut inode.cached_content, offset, bytes);
+        inode.unsynced_writes.push((offset, bytes.to_vec()));
         if fails {
             return Err(bad_block_error());
         }
@@ -318,13 +334,13 @@ impl File for SimFile {
     }
 
     fn read_all(&self) -> io::Result<Vec<u8>> {
-        Ok(self.disk.state.lock().inodes[self.inode].content.clone())
+        Ok(self.disk.state.lock().inodes[self.inode].cached_content.clone())
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let state = self.disk.state.lock();
         let from = usize::try_from(offset).unwrap();
-        let content = state.inodes[self.inode].content.get(from..from + buffer.len());
+        let content = state.inodes[self.inode].cached_content.get(from..from + buffer.len());
         buffer.copy_from_slice(content.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?);
         Ok(())
     }
@@ -332,22 +348,22 @@ impl File for SimFile {
     fn sync(&self) -> io::Result<()> {
         self.disk.latency.wait();
         let mut state = self.disk.state.lock();
-        if state.count_call(self.disk.process)? {
+        if state.count_io_call(self.disk.process_id)? {
             return Err(power_off_error());
         }
         if state.take_single_failure() {
-            state.inodes[self.inode].unsynced.clear();
+            state.inodes[self.inode].unsynced_writes.clear();
             return Err(bad_block_error());
         }
-        state.syncs += 1;
+        state.sync_count += 1;
         let drops_syncs = state.drops_syncs;
         let inode = &mut state.inodes[self.inode];
-        inode.syncs += 1;
-        if drops_syncs && inode.syncs > 1 {
+        inode.sync_count += 1;
+        if drops_syncs && inode.sync_count > 1 {
             return Ok(());
         }
-        for (offset, bytes) in std::mem::take(&mut inode.unsynced) {
-            write_content(&mut inode.durable, offset, &bytes);
+        for (offset, bytes) in std::mem::take(&mut inode.unsynced_writes) {
+            write_content(&mut inode.durable_content, offset, &bytes);
         }
         Ok(())
     }
@@ -362,47 +378,49 @@ impl Files for SimDisk {
         let mut state = self.state.lock();
         let inode = state.inodes.len();
         state.inodes.push(Inode::default());
-        state.change_name(NameChange::Create(name.to_owned(), inode), self.process)?;
+        state.apply_directory_change(DirectoryChange::Create(name.to_owned(), inode), self.process_id)?;
         Ok(Arc::new(SimFile { disk: self.clone(), inode }))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        let inode = self.state.lock().inode(name)?;
+        let inode = self.state.lock().find_inode(name)?;
         Ok(Arc::new(SimFile { disk: self.clone(), inode }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.state.lock().change_name(NameChange::Rename(from.to_owned(), to.to_owned()), self.process)
+        self.state
+            .lock()
+            .apply_directory_change(DirectoryChange::Rename(from.to_owned(), to.to_owned()), self.process_id)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.state.lock().change_name(NameChange::Remove(name.to_owned()), self.process)
+        self.state.lock().apply_directory_change(DirectoryChange::Remove(name.to_owned()), self.process_id)
     }
 
     fn list(&self) -> io::Result<Vec<(String, u64)>> {
         let state = self.state.lock();
-        let length = |inode: &usize| state.inodes[*inode].content.len() as u64;
-        Ok(state.names.iter().map(|(name, inode)| (name.clone(), length(inode))).collect())
+        let length = |inode: &usize| state.inodes[*inode].cached_content.len() as u64;
+        Ok(state.inodes_by_name.iter().map(|(name, inode)| (name.clone(), length(inode))).collect())
     }
 
     fn sync_directory(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        if state.count_call(self.process)? {
+        if state.count_io_call(self.process_id)? {
             return Err(power_off_error());
         }
         if state.take_single_failure() {
             return Err(bad_block_error());
         }
-        state.durable_names = state.names.clone();
-        state.unsynced_names.clear();
+        state.durable_names = state.inodes_by_name.clone();
+        state.unsynced_directory_changes.clear();
         Ok(())
     }
 
     fn drop_cached_pages(&self) -> io::Result<()> {
         for inode in &mut self.state.lock().inodes {
-            inode.content = inode.durable.clone();
-            for (offset, bytes) in &inode.unsynced {
-                write_content(&mut inode.content, *offset, bytes);
+            inode.cached_content = inode.durable_content.clone();
+            for (offset, bytes) in &inode.unsynced_writes {
+                write_content(&mut inode.cached_content, *offset, bytes);
             }
         }
         Ok(())
@@ -410,7 +428,7 @@ impl Files for SimDisk {
 
     fn free_space(&self) -> io::Result<u64> {
         let state = self.state.lock();
-        Ok(state.capacity.saturating_sub(state.used()))
+        Ok(state.capacity_bytes.saturating_sub(state.used_bytes()))
     }
 }
 
@@ -480,7 +498,7 @@ impl TableEngine for SimTables {
         let (loses_power, is_applied, fails) = {
             let mut state = self.disk.state.lock();
             let loses_power =
-                state.count_call(self.disk.process).map_err(|error| EngineError::Lost(error.to_string()))?;
+                state.count_io_call(self.disk.process_id).map_err(|error| EngineError::Lost(error.to_string()))?;
             let is_applied = state.random.below(2) == 0;
             let fails = self.failure_rate > 0 && state.random.below(self.failure_rate) == 0;
             (loses_power, is_applied, fails)
@@ -497,7 +515,7 @@ impl TableEngine for SimTables {
     /// Inserts new keys with empty values, as the sled engine does for large rows.
     fn preinsert_keys(&self, changes: &[Change]) -> Result<(), EngineError> {
         let state = self.disk.state.lock();
-        if state.process != self.disk.process || state.calls >= state.power_cut_at_call {
+        if state.current_process_id != self.disk.process_id || state.io_call_count >= state.power_cut_at_call {
             return Err(EngineError::Lost(power_off_error().to_string()));
         }
         let new = changes.iter().filter(|row| row.value.is_some() && matches!(self.rows.get(&row.key), Ok(None)));
@@ -521,6 +539,6 @@ impl Store {
     /// Whether the journal thread is idle, so that a test may advance the time.
     pub fn is_idle(&self) -> bool {
         let queue = self.core.queue.lock();
-        queue.closed || (queue.is_writer_asleep && queue.jobs.is_empty() && queue.checkpoint_job.is_none())
+        queue.closed || (queue.is_writer_asleep && queue.log_jobs.is_empty() && queue.checkpoint_job.is_none())
     }
 }

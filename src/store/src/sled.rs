@@ -21,12 +21,12 @@ pub(crate) use errors::OpenError;
 pub use failed_reads::install_recovery_guard;
 pub(crate) use files::wait_until_closed;
 
-use super::files::{drop_cached_pages, is_full, sync_directory};
+use super::files::{drop_cached_pages, is_disk_full, sync_directory};
 use crate::table_engine::{CompactionStep, EngineError, TableEngine};
 use compaction::PartialCopy;
-use errors::{catch_errors, catch_panic, closed_error, fatal_write_error, tables_error};
+use errors::{catch_errors, catch_panic, database_closed_error, fatal_write_error, tables_error};
 use failed_reads::{FailedRead, stop_at_failed_read};
-use files::{allocate, remove_unfinished_snapshots, restrict_permissions};
+use files::{preallocate_segments, remove_unfinished_snapshots, restrict_permissions};
 use nightjar_platform::{disk, entropy};
 use nightjar_shard::{Change, Tables, TablesError};
 use parking_lot::{Mutex, RwLock};
@@ -38,12 +38,12 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 /// The length of sled's segments. It is large because sled stores a page above a quarter of a segment in a separate
 /// file, which it never syncs. A page can have more than 16 rows, with topics of up to 64 KiB.
-const SEGMENT_BYTES: usize = 8 << 20;
+const SLED_SEGMENT_BYTES: usize = 8 << 20;
 /// sled's log is synced whenever its end passes a multiple of this size, which includes every segment boundary. That is
 /// needed because sled overwrites an old segment as soon as its rows are in a completed segment, even an unsynced one.
 /// sled never overwrites a segment within a batch, which matters because even a few small rows can cause pages of large
 /// rows to be rewritten.
-const SYNC_INTERVAL_BYTES: i64 = SEGMENT_BYTES as i64 / 4;
+const SYNC_INTERVAL_BYTES: i64 = SLED_SEGMENT_BYTES as i64 / 4;
 /// sled rewrites a whole page when it splits it, so a run of new rows would be written several times. For at least
 /// `MIN_PREINSERT_ROWS` rows of this size, the keys are inserted first, and the values follow after the splits.
 const LARGE_ROW_BYTES: usize = 2048;
@@ -65,13 +65,13 @@ const MAX_CACHE_ACCESSES_PER_ROW: usize = 64;
 /// An empty file in sled's directory that records that a read has found damage.
 const DAMAGE_MARKER_FILE: &str = "verify-at-startup";
 
-/// sled's default tree in its own directory.
+/// The table engine that stores rows in the default tree of a sled database.
 pub(crate) struct SledEngine {
     directory: PathBuf,
     cache_bytes: u64,
     open: RwLock<Option<OpenDatabase>>,
-    /// The running compaction. Every writer holds this lock, and takes it before `open`.
-    copy: Mutex<Option<PartialCopy>>,
+    /// The partial copy of the running compaction, if any. Every writer holds this lock, and takes it before `open`.
+    compaction_copy: Mutex<Option<PartialCopy>>,
 }
 
 struct OpenDatabase {
@@ -88,7 +88,7 @@ struct Database(Option<sled::Db>);
 
 impl Database {
     /// The end of the written part of sled's log. The result of `flush` omits what sled's own threads have written.
-    fn log_end(&self) -> i64 {
+    fn log_end_offset(&self) -> i64 {
         self.context.pagecache.log.stable_offset() + 1
     }
 }
@@ -117,7 +117,7 @@ impl OpenDatabase {
     /// Runs a write. A disk error is fatal. After any other error, the write can be retried once sled is reopened.
     fn write(&self, work: impl FnOnce(&Self) -> Result<(), sled::Error>) -> Result<(), EngineError> {
         match catch_panic(|| work(self))? {
-            Err(sled::Error::Io(error)) if !is_full(&error) => Err(fatal_write_error(&error)),
+            Err(sled::Error::Io(error)) if !is_disk_full(&error) => Err(fatal_write_error(&error)),
             Err(error) => Err(tables_error(error).into()),
             Ok(()) => Ok(()),
         }
@@ -129,16 +129,21 @@ fn is_sync_due(log_end: i64, synced_log_end: i64) -> bool {
     log_end / SYNC_INTERVAL_BYTES != synced_log_end / SYNC_INTERVAL_BYTES
 }
 
-fn sync(file: &std::fs::File) -> Result<(), EngineError> {
+fn sync_data_file(file: &std::fs::File) -> Result<(), EngineError> {
     file.sync_data().map_err(|error| fatal_write_error(&error))
 }
 
 impl SledEngine {
     /// Opens or creates the tables in `directory`.
     pub(crate) fn open(directory: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
-        compaction::clean_up(directory)?;
+        compaction::clean_up_interrupted_compaction(directory)?;
         let open = open(directory, cache_bytes)?;
-        Ok(Self { directory: directory.to_owned(), cache_bytes, open: RwLock::new(Some(open)), copy: Mutex::default() })
+        Ok(Self {
+            directory: directory.to_owned(),
+            cache_bytes,
+            open: RwLock::new(Some(open)),
+            compaction_copy: Mutex::default(),
+        })
     }
 
     /// Opens the tables in the state that precedes damage in their newest segment. sled rejects such a directory
@@ -154,7 +159,7 @@ impl SledEngine {
         opened
     }
 
-    fn apply(&self, chunk: &[Change]) -> Result<(), EngineError> {
+    fn apply_changes(&self, chunk: &[Change]) -> Result<(), EngineError> {
         let mut batch = sled::Batch::default();
         for change in chunk {
             match &change.value {
@@ -162,7 +167,7 @@ impl SledEngine {
                 None => batch.remove(change.key.as_slice()),
             }
         }
-        let mut copy = self.copy.lock();
+        let mut copy = self.compaction_copy.lock();
         let applied = self.write_exclusive(|open| {
             open.database.apply_batch(batch)?;
             let loaded = disk::bytes_read_since_last_call().unwrap_or(0) / chunk.len().max(1);
@@ -171,7 +176,7 @@ impl SledEngine {
             })
         });
         match (&mut *copy, &applied) {
-            (Some(copy), Ok(())) => copy.mirror(chunk),
+            (Some(copy), Ok(())) => copy.mirror_write(chunk),
             (Some(copy), Err(error)) => copy.invalidate(error.to_string()),
             (None, _) => {}
         }
@@ -181,11 +186,11 @@ impl SledEngine {
     /// Flushes sled's buffers. Then syncs if `is_due` holds for the log's current end and its end at the last sync.
     fn flush(&self, is_due: impl FnOnce(i64, i64) -> bool) -> Result<(), EngineError> {
         let open = self.open.read_recursive();
-        let open = open.as_ref().ok_or_else(|| tables_error(closed_error()))?;
+        let open = open.as_ref().ok_or_else(|| tables_error(database_closed_error()))?;
         open.write(|open| open.database.flush().map(drop))?;
-        let log_end = open.database.log_end();
+        let log_end = open.database.log_end_offset();
         if is_due(log_end, open.synced_log_end.load(Ordering::Relaxed)) {
-            sync(&open.file)?;
+            sync_data_file(&open.file)?;
             open.synced_log_end.store(log_end, Ordering::Relaxed);
         }
         Ok(())
@@ -193,7 +198,7 @@ impl SledEngine {
 
     /// Runs a write under the exclusive lock, because concurrent reads and writes have caused deadlocks in sled.
     fn write_exclusive(&self, work: impl FnOnce(&OpenDatabase) -> Result<(), sled::Error>) -> Result<(), EngineError> {
-        self.open.write().as_ref().ok_or_else(|| tables_error(closed_error()))?.write(work)
+        self.open.write().as_ref().ok_or_else(|| tables_error(database_closed_error()))?.write(work)
     }
 
     /// The number of leading `keys` that are new and have no existing row between them.
@@ -209,7 +214,7 @@ impl SledEngine {
         // Take the lock recursively, because a reader may read again during a range scan while a checkpoint waits to
         // write.
         let open = self.open.read_recursive();
-        catch_errors(|| work(open.as_ref().ok_or_else(closed_error)?)).inspect_err(|error| {
+        catch_errors(|| work(open.as_ref().ok_or_else(database_closed_error)?)).inspect_err(|error| {
             if matches!(error, TablesError::Damaged(_)) {
                 // If the marker file cannot be created, the next read that finds damage tries again.
                 let _ = std::fs::File::create(self.directory.join(DAMAGE_MARKER_FILE));
@@ -225,7 +230,7 @@ fn open(directory: &Path, cache_bytes: u64) -> Result<OpenDatabase, OpenError> {
     drop_cached_pages(directory)?;
     // Disable sled's flusher thread: only checkpoints write, and they sync explicitly.
     let config = sled::Config::new().path(directory).cache_capacity(cache_bytes);
-    let config = config.segment_size(SEGMENT_BYTES).flush_every_ms(None);
+    let config = config.segment_size(SLED_SEGMENT_BYTES).flush_every_ms(None);
     let database = match catch_panic(|| stop_at_failed_read(|| config.open()))? {
         Ok(Ok(database)) => Database(Some(database)),
         Ok(Err(sled::Error::Io(error))) => return Err(error.into()),
@@ -242,7 +247,7 @@ fn open(directory: &Path, cache_bytes: u64) -> Result<OpenDatabase, OpenError> {
     if let Some(parent) = directory.parent() {
         sync_directory(parent)?;
     }
-    Ok(OpenDatabase { synced_log_end: database.log_end().into(), database, file })
+    Ok(OpenDatabase { synced_log_end: database.log_end_offset().into(), database, file })
 }
 
 impl Tables for SledEngine {
@@ -288,12 +293,12 @@ impl TableEngine for SledEngine {
     }
 
     fn write(&self, chunk: &[Change]) -> Result<(), EngineError> {
-        self.apply(chunk)?;
+        self.apply_changes(chunk)?;
         self.sync()
     }
 
     fn write_unsynced(&self, chunk: &[Change]) -> Result<(), EngineError> {
-        self.apply(chunk)?;
+        self.apply_changes(chunk)?;
         self.flush(is_sync_due)
     }
 
@@ -303,7 +308,7 @@ impl TableEngine for SledEngine {
         let mut rest = &keys[..];
         // The empty placeholder rows are not mirrored to a running compaction, because their real values are written
         // next.
-        let _writing = self.copy.lock();
+        let _writing = self.compaction_copy.lock();
         while rest.len() >= MIN_PREINSERT_ROWS {
             let (run, after) = rest.split_at(self.count_new_keys(rest)?);
             if run.len() < MIN_PREINSERT_ROWS {
@@ -326,7 +331,7 @@ impl TableEngine for SledEngine {
     }
 
     fn reserve(&self, bytes: u64, room: u64) -> std::io::Result<()> {
-        self.open.read_recursive().as_ref().map_or(Ok(()), |open| allocate(&open.file, bytes, room))
+        self.open.read_recursive().as_ref().map_or(Ok(()), |open| preallocate_segments(&open.file, bytes, room))
     }
 
     fn size(&self) -> (u64, u64) {
@@ -340,18 +345,18 @@ impl TableEngine for SledEngine {
     fn reopen(&self) -> Result<(), EngineError> {
         // Abandon a running compaction: reopening may lose unsynced rows that its copy has, and a full disk needs the
         // copy's space.
-        self.discard_copy();
+        self.discard_compaction_copy();
         let mut current = self.open.write();
         if let Some(OpenDatabase { database, file, .. }) = current.take() {
             drop(database);
-            sync(&file)?;
+            sync_data_file(&file)?;
         }
         *current = Some(open(&self.directory, self.cache_bytes).map_err(TablesError::from)?);
         Ok(())
     }
 
     fn close(&self) {
-        drop(self.copy.lock().take());
+        drop(self.compaction_copy.lock().take());
         drop(self.open.write().take());
         if let Err(error) = wait_until_closed(&self.directory) {
             tracing::warn!(%error, "the database is still locked");
@@ -359,11 +364,11 @@ impl TableEngine for SledEngine {
     }
 
     fn compact(&self) -> Result<CompactionStep, EngineError> {
-        self.copy_step()
+        self.run_compaction_step()
     }
 
     fn cancel_compaction(&self) {
-        self.discard_copy();
+        self.discard_compaction_copy();
     }
 }
 
@@ -371,10 +376,10 @@ impl TableEngine for SledEngine {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::table_engine::chunks;
-    use crate::tests::until;
+    use crate::table_engine::split_into_write_chunks;
+    use crate::tests::wait_until;
 
-    fn put(key: &[u8], value: &[u8]) -> Change {
+    fn put_change(key: &[u8], value: &[u8]) -> Change {
         Change { key: key.to_vec(), value: Some(value.to_vec()) }
     }
 
@@ -384,14 +389,14 @@ mod tests {
         let path = directory.path().join("sled");
         {
             let engine = SledEngine::open(&path, 1 << 20).unwrap();
-            engine.write(&[put(b"a", b"1"), put(b"b", b"2"), put(b"c", b"3")]).unwrap();
+            engine.write(&[put_change(b"a", b"1"), put_change(b"b", b"2"), put_change(b"c", b"3")]).unwrap();
             engine.write(&[Change { key: b"b".to_vec(), value: None }]).unwrap();
-            // sled's threads may hold its lock for a moment after it was closed.
-            until("the tables open again", || engine.reopen().is_ok());
+            // Retry, because sled's threads may hold its file lock for a moment after the database was closed.
+            wait_until("the tables open again", || engine.reopen().is_ok());
         }
         std::fs::write(path.join("snap.0000000000000FFF.generating"), b"half").unwrap();
         let mut opened = None;
-        until("the tables open", || {
+        wait_until("the tables open", || {
             opened = SledEngine::open(&path, 1 << 20).ok();
             opened.is_some()
         });
@@ -410,8 +415,10 @@ mod tests {
     fn sled_loads_pages_in_the_calling_thread() {
         let directory = tempfile::tempdir().unwrap();
         let engine = SledEngine::open(directory.path(), 1 << 20).unwrap();
-        engine.write(&[put(b"a", &[7; 12_000]), put(b"b", b"1"), put(b"c", &[7; 12_000])]).unwrap();
-        until("the tables open again", || engine.reopen().is_ok());
+        engine
+            .write(&[put_change(b"a", &[7; 12_000]), put_change(b"b", b"1"), put_change(b"c", &[7; 12_000])])
+            .unwrap();
+        wait_until("the tables open again", || engine.reopen().is_ok());
         disk::bytes_read_since_last_call();
         assert!(engine.read(|open| open.database.contains_key(b"b")).unwrap());
         assert!(disk::bytes_read_since_last_call().unwrap() > 24_000);
@@ -426,7 +433,7 @@ mod tests {
             let open = engine.open.read();
             let open = open.as_ref().unwrap();
             open.database.flush().unwrap();
-            (open.database.log_end(), open.synced_log_end.load(Ordering::Relaxed))
+            (open.database.log_end_offset(), open.synced_log_end.load(Ordering::Relaxed))
         };
         let mut max_written = 0;
         let mut write = |chunk: Vec<Change>| {
@@ -435,28 +442,28 @@ mod tests {
             let (log_end, synced_log_end) = ends();
             assert!(
                 log_end - synced_log_end < SYNC_INTERVAL_BYTES
-                    && log_end / SEGMENT_BYTES as i64 == synced_log_end / SEGMENT_BYTES as i64
+                    && log_end / SLED_SEGMENT_BYTES as i64 == synced_log_end / SLED_SEGMENT_BYTES as i64
             );
             max_written = max_written.max(log_end - before);
         };
         // Create long queues, then append a short message to each of them per checkpoint.
         for (queue, pages) in (0..200).flat_map(|queue| [(queue, 0..4), (queue, 4..8)]) {
-            write(pages.map(|page| put(&[queue, page], &[7; 12_000])).collect());
+            write(pages.map(|page| put_change(&[queue, page], &[7; 12_000])).collect());
         }
-        (8..20).for_each(|page| write((0..200).map(|queue| put(&[queue, page], b"short")).collect()));
-        assert!(max_written > SEGMENT_BYTES as i64, "{max_written} bytes for one chunk");
+        (8..20).for_each(|page| write((0..200).map(|queue| put_change(&[queue, page], b"short")).collect()));
+        assert!(max_written > SLED_SEGMENT_BYTES as i64, "{max_written} bytes for one chunk");
     }
 
     #[test]
     fn preinserted_large_rows_are_written_about_once() {
         let directory = tempfile::tempdir().unwrap();
         let engine = SledEngine::open(directory.path(), 64 << 20).unwrap();
-        engine.write(&[put(&[1, 200], b"between"), put(&[2, 0], b"replaced")]).unwrap();
+        engine.write(&[put_change(&[1, 200], b"between"), put_change(&[2, 0], b"replaced")]).unwrap();
         let rows: Vec<Change> =
-            (0..4).flat_map(|queue| (0..150).map(move |page| put(&[queue, page], &[page; 12_000]))).collect();
+            (0..4).flat_map(|queue| (0..150).map(move |page| put_change(&[queue, page], &[page; 12_000]))).collect();
         engine.preinsert_keys(&rows).unwrap();
-        chunks(&rows).for_each(|chunk| engine.write_unsynced(chunk).unwrap());
-        let log_end = engine.open.read().as_ref().unwrap().database.log_end();
+        split_into_write_chunks(&rows).for_each(|chunk| engine.write_unsynced(chunk).unwrap());
+        let log_end = engine.open.read().as_ref().unwrap().database.log_end_offset();
         assert!(log_end < 600 * 12_000 * 3 / 2, "{log_end}");
         rows.iter().for_each(|row| assert_eq!(engine.get(&row.key).unwrap(), row.value));
         assert_eq!(engine.get(&[1, 200]).unwrap().unwrap(), b"between");

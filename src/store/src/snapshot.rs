@@ -12,16 +12,16 @@ use super::files::{File, Files};
 use super::record::{u32_at, u64_at};
 use crate::checkpoint::AMPLE_SPACE_BYTES;
 use crate::group_log::EntryId;
-use crate::table_engine::{AppliedState, TableEngine, chunks, file_error};
+use crate::table_engine::{AppliedState, TableEngine, classify_file_error, split_into_write_chunks};
 use nightjar_base::ShardId;
 use nightjar_shard::{Change, TablesError};
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// Bytes of rows in a chunk, unless a single row is larger.
-pub(crate) const CHUNK_BYTES: usize = 128 << 10;
-/// Bytes read from a file at a time.
+/// The maximum size of the rows in one snapshot chunk, unless a single row is larger.
+pub(crate) const SNAPSHOT_CHUNK_BYTES: usize = 128 << 10;
+/// The number of bytes that are read from a snapshot file at a time.
 const FILE_READ_BYTES: usize = 1 << 20;
 /// The maximum number of rows deleted in one write.
 const MAX_ROWS_PER_DELETE: usize = 4096;
@@ -29,34 +29,39 @@ const MAX_ROWS_PER_DELETE: usize = 4096;
 /// A received snapshot in a file, which will replace a group's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SnapshotInstall {
-    point: EntryId,
-    length: u64,
+    last_included_entry: EntryId,
+    file_length: u64,
     checksum: u32,
-    file: String,
+    file_name: String,
 }
 
 impl SnapshotInstall {
     /// The last entry that the snapshot includes.
-    pub(crate) fn point(&self) -> EntryId {
-        self.point
+    pub(crate) fn last_included_entry(&self) -> EntryId {
+        self.last_included_entry
     }
 
-    pub(crate) fn file(&self) -> &str {
-        &self.file
+    pub(crate) fn file_name(&self) -> &str {
+        &self.file_name
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = self.point.encode().to_vec();
-        bytes.extend_from_slice(&self.length.to_le_bytes());
+        let mut bytes = self.last_included_entry.encode().to_vec();
+        bytes.extend_from_slice(&self.file_length.to_le_bytes());
         bytes.extend_from_slice(&self.checksum.to_le_bytes());
-        bytes.extend_from_slice(self.file.as_bytes());
+        bytes.extend_from_slice(self.file_name.as_bytes());
         bytes
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let point = EntryId::decode(bytes.get(..16)?)?;
         let file = std::str::from_utf8(bytes.get(28..)?).ok()?.to_owned();
-        Some(Self { point, length: u64_at(bytes, 16)?, checksum: u32_at(bytes, 24)?, file })
+        Some(Self {
+            last_included_entry: point,
+            file_length: u64_at(bytes, 16)?,
+            checksum: u32_at(bytes, 24)?,
+            file_name: file,
+        })
     }
 }
 
@@ -65,16 +70,16 @@ pub(crate) fn file_name(group: ShardId) -> String {
     format!("snapshot-{:04x}", group.0)
 }
 
-fn key_range(group: ShardId) -> (Vec<u8>, Vec<u8>) {
+fn group_key_range(group: ShardId) -> (Vec<u8>, Vec<u8>) {
     let from = group.0.to_be_bytes().to_vec();
     let to = [from.as_slice(), &[u8::MAX]].concat();
     (from, to)
 }
 
-/// Rows of a snapshot.
+/// One chunk of a snapshot's encoded rows.
 #[derive(Default)]
 pub(crate) struct RowChunk {
-    pub(crate) rows: Vec<u8>,
+    pub(crate) encoded_rows: Vec<u8>,
     /// The key of the last row.
     pub(crate) last_key: Vec<u8>,
 }
@@ -82,15 +87,15 @@ pub(crate) struct RowChunk {
 /// Reads the next chunk of a group's rows after the key `after`, or from the start if `after` is empty. An empty chunk
 /// marks the end.
 pub(crate) fn read_chunk(engine: &dyn TableEngine, group: ShardId, after: &[u8]) -> Result<RowChunk, String> {
-    let (mut from, to) = key_range(group);
+    let (mut from, to) = group_key_range(group);
     if !after.is_empty() {
         // Appending a zero byte gives the smallest key after `after`.
         from = [after, &[0]].concat();
     }
     let mut chunk = RowChunk::default();
     let read = engine.range(&from, &to, &mut |key, value| {
-        let RowChunk { rows, last_key: last } = &mut chunk;
-        if !rows.is_empty() && rows.len() + key.len() + value.len() > CHUNK_BYTES {
+        let RowChunk { encoded_rows: rows, last_key: last } = &mut chunk;
+        if !rows.is_empty() && rows.len() + key.len() + value.len() > SNAPSHOT_CHUNK_BYTES {
             return ControlFlow::Break(());
         }
         push_row(rows, key, value);
@@ -153,7 +158,12 @@ impl SnapshotFile {
     pub(crate) fn finish(self, files: &dyn Files, point: EntryId) -> io::Result<SnapshotInstall> {
         self.file.sync()?;
         files.sync_directory()?;
-        Ok(SnapshotInstall { point, length: self.length, checksum: self.hasher.finalize(), file: self.name })
+        Ok(SnapshotInstall {
+            last_included_entry: point,
+            file_length: self.length,
+            checksum: self.hasher.finalize(),
+            file_name: self.name,
+        })
     }
 }
 
@@ -164,27 +174,27 @@ pub(crate) fn install_rows(
     group: ShardId,
     install: &SnapshotInstall,
 ) -> Result<(), TablesError> {
-    let damaged = |what: &str| TablesError::Damaged(format!("{}: {what}", install.file));
-    let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", install.file));
-    let file = files.open(&install.file).map_err(|error| file_error(&named(error)))?;
+    let damaged = |what: &str| TablesError::Damaged(format!("{}: {what}", install.file_name));
+    let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", install.file_name));
+    let file = files.open(&install.file_name).map_err(|error| classify_file_error(&named(error)))?;
     let mut hasher = crc32fast::Hasher::new();
-    read_file(&*file, install.length, |bytes| {
+    read_snapshot_file(&*file, install.file_length, |bytes| {
         hasher.update(bytes);
         Ok(())
     })?;
     if hasher.finalize() != install.checksum {
         return Err(damaged("the snapshot has an invalid checksum"));
     }
-    delete_rows(engine, group)?;
-    let has_ample_space = files.free_space().is_ok_and(|free| free >= AMPLE_SPACE_BYTES + install.length);
+    delete_group_rows(engine, group)?;
+    let has_ample_space = files.free_space().is_ok_and(|free| free >= AMPLE_SPACE_BYTES + install.file_length);
     let (mut rest, mut applied_state) = (Vec::new(), None);
-    read_file(&*file, install.length, |bytes| {
+    read_snapshot_file(&*file, install.file_length, |bytes| {
         rest.extend_from_slice(bytes);
         let mut changes = Vec::new();
         let parsed = parse_rows(&rest, &mut changes);
         rest.drain(..parsed);
         // The applied-state row is written last, so that an interrupted installation is repeated.
-        if changes.last().is_some_and(|last| AppliedState::is_row(last, group)) {
+        if changes.last().is_some_and(|last| AppliedState::is_applied_state_row(last, group)) {
             applied_state = changes.pop();
         }
         if changes.iter().any(|change| !change.key.starts_with(&group.0.to_be_bytes())) {
@@ -201,7 +211,7 @@ pub(crate) fn install_rows(
     Ok(engine.write(&[applied_state])?)
 }
 
-fn read_file(
+fn read_snapshot_file(
     file: &dyn File,
     length: u64,
     mut each: impl FnMut(&[u8]) -> Result<(), TablesError>,
@@ -210,7 +220,7 @@ fn read_file(
     let mut at = 0;
     while at < length {
         let count = usize::try_from(length - at).unwrap_or(FILE_READ_BYTES).min(FILE_READ_BYTES);
-        file.read_at(at, &mut buffer[..count]).map_err(|error| file_error(&error))?;
+        file.read_at(at, &mut buffer[..count]).map_err(|error| classify_file_error(&error))?;
         each(&buffer[..count])?;
         at += count as u64;
     }
@@ -231,8 +241,8 @@ fn parse_rows(bytes: &[u8], out: &mut Vec<Change>) -> usize {
 }
 
 /// Deletes all rows of a group.
-fn delete_rows(engine: &dyn TableEngine, group: ShardId) -> Result<(), TablesError> {
-    let (from, to) = key_range(group);
+fn delete_group_rows(engine: &dyn TableEngine, group: ShardId) -> Result<(), TablesError> {
+    let (from, to) = group_key_range(group);
     loop {
         let mut changes = Vec::new();
         engine.range(&from, &to, &mut |key, _| {
@@ -248,5 +258,5 @@ fn delete_rows(engine: &dyn TableEngine, group: ShardId) -> Result<(), TablesErr
 
 /// Writes rows without syncing each chunk. After a power failure, the caller must write them again.
 pub(crate) fn write_rows(engine: &dyn TableEngine, changes: &[Change]) -> Result<(), TablesError> {
-    Ok(chunks(changes).try_for_each(|chunk| engine.write_unsynced(chunk))?)
+    Ok(split_into_write_chunks(changes).try_for_each(|chunk| engine.write_unsynced(chunk))?)
 }

@@ -10,7 +10,9 @@
 
 use crate::core::Core;
 use crate::files::File;
-use crate::snapshot::{CHUNK_BYTES, RowChunk, applied_state_chunk, encoded_rows, file_name, push_row, read_chunk};
+use crate::snapshot::{
+    RowChunk, SNAPSHOT_CHUNK_BYTES, applied_state_chunk, encoded_rows, file_name, push_row, read_chunk,
+};
 use crate::table_engine::AppliedState;
 use nightjar_base::{FrozenRows, ShardId};
 use std::collections::HashMap;
@@ -30,9 +32,9 @@ pub struct SnapshotCopy {
     state: AppliedState,
     file: Arc<dyn File>,
     /// The file ranges of the rows as they were first read, one per chunk, in key order.
-    rows: Vec<FileRange>,
+    original_chunks: Vec<FileRange>,
     /// The newest version of each row that changed during the copy, or `None` if the row was deleted.
-    changed: HashMap<Vec<u8>, Option<FileRange>>,
+    changed_rows: HashMap<Vec<u8>, Option<FileRange>>,
     /// The file ranges of the rows that changed during the copy, grouped into chunks.
     changed_chunks: Vec<Vec<FileRange>>,
 }
@@ -41,13 +43,13 @@ impl SnapshotCopy {
     /// Copies the rows of `group`. Blocks on file I/O.
     pub(crate) fn create(core: &Core, group: ShardId) -> io::Result<Self> {
         let feed = &core.checkpoint_feeds[usize::from(group.0)];
-        let number = feed.begin_copy();
-        let result = Self::copy(core, group, || feed.take_changes(number));
-        feed.end_copy(number);
+        let number = feed.begin_snapshot_copy();
+        let result = Self::copy_rows(core, group, || feed.take_snapshot_copy_changes(number));
+        feed.end_snapshot_copy(number);
         result
     }
 
-    fn copy(
+    fn copy_rows(
         core: &Core,
         group: ShardId,
         take_changes: impl Fn() -> Option<(Vec<FrozenRows>, AppliedState)>,
@@ -61,7 +63,7 @@ impl SnapshotCopy {
             if core.is_stopping() {
                 return Err(io::Error::other("the store is shutting down"));
             }
-            let RowChunk { rows: read, last_key: last } =
+            let RowChunk { encoded_rows: read, last_key: last } =
                 read_chunk(&*core.engine, group, &last_key).map_err(io::Error::other)?;
             let is_end = read.is_empty();
             if !is_end {
@@ -78,8 +80,8 @@ impl SnapshotCopy {
                 break state;
             }
         };
-        let changed_chunks = into_chunks(changed.values().copied().flatten().collect());
-        Ok(Self { group, state, file: writer.file, rows, changed, changed_chunks })
+        let changed_chunks = group_into_chunks(changed.values().copied().flatten().collect());
+        Ok(Self { group, state, file: writer.file, original_chunks: rows, changed_rows: changed, changed_chunks })
     }
 
     /// The last entry that the snapshot includes, and the members at that time.
@@ -93,19 +95,19 @@ impl SnapshotCopy {
     /// # Errors
     /// When the file cannot be read.
     pub fn chunk(&self, number: usize) -> io::Result<Option<Vec<u8>>> {
-        if let Some(range) = self.rows.get(number) {
+        if let Some(range) = self.original_chunks.get(number) {
             let rows = self.read(*range)?;
-            if self.changed.is_empty() {
+            if self.changed_rows.is_empty() {
                 return Ok(Some(rows));
             }
             let mut unchanged = Vec::with_capacity(rows.len());
-            for (key, row) in encoded_rows(&rows).filter(|(key, _)| !self.changed.contains_key(*key)) {
+            for (key, row) in encoded_rows(&rows).filter(|(key, _)| !self.changed_rows.contains_key(*key)) {
                 debug_assert!(row.len() > key.len());
                 unchanged.extend_from_slice(row);
             }
             return Ok(Some(unchanged));
         }
-        let number = number - self.rows.len();
+        let number = number - self.original_chunks.len();
         if let Some(ranges) = self.changed_chunks.get(number) {
             let mut rows = Vec::new();
             for range in ranges {
@@ -130,7 +132,7 @@ pub struct SnapshotReader {
 }
 
 impl SnapshotReader {
-    /// A reader at the first chunk.
+    /// Creates a reader that starts at the first chunk of `copy`.
     #[must_use]
     pub fn new(copy: Arc<SnapshotCopy>) -> Self {
         Self { copy, next_chunk_number: 0 }
@@ -153,13 +155,13 @@ impl SnapshotReader {
     }
 }
 
-/// Groups rows into chunks of up to [`CHUNK_BYTES`], in file order.
-fn into_chunks(mut ranges: Vec<FileRange>) -> Vec<Vec<FileRange>> {
+/// Groups rows into chunks of up to [`SNAPSHOT_CHUNK_BYTES`], in file order.
+fn group_into_chunks(mut ranges: Vec<FileRange>) -> Vec<Vec<FileRange>> {
     ranges.sort_unstable_by_key(|range| range.offset);
-    let (mut chunks, mut bytes) = (Vec::<Vec<FileRange>>::new(), CHUNK_BYTES);
+    let (mut chunks, mut bytes) = (Vec::<Vec<FileRange>>::new(), SNAPSHOT_CHUNK_BYTES);
     for range in ranges {
         bytes += range.length;
-        match chunks.last_mut().filter(|_| bytes <= CHUNK_BYTES) {
+        match chunks.last_mut().filter(|_| bytes <= SNAPSHOT_CHUNK_BYTES) {
             Some(chunk) => chunk.push(range),
             None => {
                 chunks.push(vec![range]);
@@ -173,7 +175,7 @@ fn into_chunks(mut ranges: Vec<FileRange>) -> Vec<Vec<FileRange>> {
 struct CopyWriter {
     file: Arc<dyn File>,
     length: u64,
-    /// The maximum file length, which leaves space for the journal and the tables.
+    /// The maximum length of the snapshot copy's file, chosen to leave disk space for the journal and the tables.
     max_length: u64,
 }
 

@@ -28,26 +28,25 @@ pub enum Health {
 /// Statistics at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Syncs of the journal.
+    /// The number of journal syncs.
     pub syncs: u64,
-    /// Batches applied.
+    /// The number of batches applied.
     pub batches: u64,
-    /// Ops applied.
+    /// The number of operations applied.
     pub ops: u64,
-    /// Bytes written to the journal.
+    /// The number of bytes written to the journal.
     pub bytes: u64,
     /// Duration of the last write and sync, in milliseconds.
     pub last_sync_millis: u64,
     /// Durations of write and sync, for each synced batch.
     pub sync_times: Latency,
-    /// For each batch, how long its first submission waited until it was durable and applied: the longest wait in the
-    /// batch.
+    /// The longest wait in each batch: the time from the batch's first submission until it was durable and applied.
     pub ack_times: Latency,
     /// The number of completed checkpoints, counting each shard separately.
     pub checkpoints: u64,
-    /// Rows that checkpoints wrote or removed.
+    /// The number of rows that checkpoints have written or removed.
     pub rows: u64,
-    /// Errors of the tables. The store retries after each.
+    /// The number of errors in the tables. The store retries the write after each error.
     pub tables_errors: u64,
     /// Whether checkpoints wait for free disk space.
     pub checkpoint_held: bool,
@@ -64,10 +63,10 @@ pub struct Stats {
 /// The counters behind [`Stats`].
 #[derive(Default)]
 pub(crate) struct Counters {
-    pub(crate) syncs: AtomicU64,
-    pub(crate) batches: AtomicU64,
-    pub(crate) ops: AtomicU64,
-    pub(crate) bytes: AtomicU64,
+    pub(crate) sync_count: AtomicU64,
+    pub(crate) applied_batches: AtomicU64,
+    pub(crate) applied_ops: AtomicU64,
+    pub(crate) journal_bytes_written: AtomicU64,
     pub(crate) last_sync_millis: AtomicU64,
     /// When the last sync ended, in microseconds.
     pub(crate) sync_ended_micros: AtomicU64,
@@ -75,10 +74,10 @@ pub(crate) struct Counters {
     pub(crate) write_started_micros: AtomicU64,
     pub(crate) sync_times: Histogram,
     pub(crate) ack_times: Histogram,
-    pub(crate) checkpoints: AtomicU64,
-    pub(crate) rows: AtomicU64,
+    pub(crate) completed_checkpoints: AtomicU64,
+    pub(crate) checkpointed_rows: AtomicU64,
     pub(crate) tables_errors: AtomicU64,
-    pub(crate) checkpoint_held: AtomicBool,
+    pub(crate) are_checkpoints_paused: AtomicBool,
 }
 
 impl Counters {
@@ -89,17 +88,17 @@ impl Counters {
     pub(crate) fn read(&self) -> Stats {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         Stats {
-            syncs: get(&self.syncs),
-            batches: get(&self.batches),
-            ops: get(&self.ops),
-            bytes: get(&self.bytes),
+            syncs: get(&self.sync_count),
+            batches: get(&self.applied_batches),
+            ops: get(&self.applied_ops),
+            bytes: get(&self.journal_bytes_written),
             last_sync_millis: get(&self.last_sync_millis),
             sync_times: self.sync_times.read(),
             ack_times: self.ack_times.read(),
-            checkpoints: get(&self.checkpoints),
-            rows: get(&self.rows),
+            checkpoints: get(&self.completed_checkpoints),
+            rows: get(&self.checkpointed_rows),
             tables_errors: get(&self.tables_errors),
-            checkpoint_held: self.checkpoint_held.load(Ordering::Relaxed),
+            checkpoint_held: self.are_checkpoints_paused.load(Ordering::Relaxed),
             ..Stats::default()
         }
     }
@@ -127,7 +126,7 @@ impl HealthCell {
     }
 
     /// Records that the disk is full, and logs it the first time.
-    pub(crate) fn stall(&self, why: String, since: Tick) {
+    pub(crate) fn mark_stalled(&self, why: String, since: Tick) {
         let mut state = self.state.lock();
         if *state == Health::Writable {
             tracing::error!(%why, "the journal cannot be written: acknowledgements are paused until writes succeed");
@@ -136,7 +135,7 @@ impl HealthCell {
         }
     }
 
-    pub(crate) fn recover(&self, clock: &Clock) {
+    pub(crate) fn mark_writable_again(&self, clock: &Clock) {
         if self.is_writable() {
             return;
         }
@@ -148,7 +147,7 @@ impl HealthCell {
         }
     }
 
-    pub(crate) fn fail(&self, why: String) {
+    pub(crate) fn mark_failed(&self, why: String) {
         self.writable.store(false, Ordering::Relaxed);
         *self.state.lock() = Health::Failed { why };
     }

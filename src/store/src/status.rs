@@ -29,12 +29,12 @@ impl Store {
     pub fn lacks_space(&self) -> bool {
         !self.core.health.is_writable()
             || self.core.exceeds_write_limit()
-            || (self.core.counters.checkpoint_held.load(Ordering::Relaxed) && self.congested())
+            || (self.core.counters.are_checkpoints_paused.load(Ordering::Relaxed) && self.congested())
     }
 
-    /// Whether pending submissions or changes that await a checkpoint exceed their memory limits.
+    /// Whether the pending submissions, or the changes that await a checkpoint, exceed their memory limit.
     fn exceeds_memory_limits(&self) -> bool {
-        self.core.pending_bytes.load(Ordering::Relaxed) > self.core.config.pending_bytes
+        self.core.pending_submission_bytes.load(Ordering::Relaxed) > self.core.config.pending_bytes
             || self.core.is_overlay_too_large()
     }
 
@@ -64,7 +64,7 @@ impl Store {
 
     /// Reports a fatal error of a component that builds on the store, as if the store itself had failed.
     pub fn fail(&self, why: &str) {
-        self.core.fail(why);
+        self.core.report_fatal_error(why);
     }
 
     /// The current statistics.
@@ -74,7 +74,7 @@ impl Store {
             journal_bytes: self.core.journal_bytes.load(Ordering::Relaxed),
             journal_budget: self.core.journal_budget(),
             overlay_bytes: self.core.overlay_bytes.load(Ordering::Relaxed) as u64,
-            pending_bytes: self.core.pending_bytes.load(Ordering::Relaxed) as u64,
+            pending_bytes: self.core.pending_submission_bytes.load(Ordering::Relaxed) as u64,
             ..self.core.counters.read()
         }
     }
@@ -83,12 +83,12 @@ impl Store {
     /// Returns the elapsed time of the write in progress if that is longer.
     #[must_use]
     pub fn recent_sync_millis(&self) -> u64 {
-        const RECENT_MICROS: u64 = 10_000_000;
+        const RECENT_SYNC_WINDOW_MICROS: u64 = 10_000_000;
         let (counters, now) = (&self.core.counters, self.core.config.clock.micros());
         let since = |time: &AtomicU64| now.saturating_sub(time.load(Ordering::Relaxed));
         let is_running = counters.write_started_micros.load(Ordering::Relaxed) > 0;
         let running = if is_running { since(&counters.write_started_micros) / 1000 } else { 0 };
-        let is_recent = since(&counters.sync_ended_micros) < RECENT_MICROS;
+        let is_recent = since(&counters.sync_ended_micros) < RECENT_SYNC_WINDOW_MICROS;
         let last = if is_recent { counters.last_sync_millis.load(Ordering::Relaxed) } else { 0 };
         last.max(running)
     }

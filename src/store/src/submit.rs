@@ -23,7 +23,7 @@ pub trait Waiter: Send + Sync {
 
 /// How soon a submission is written and synced.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Priority {
+enum SubmissionPriority {
     Synced,
     Unsynced,
     Deferred,
@@ -51,7 +51,7 @@ impl Store {
     /// Never waits for a disk. After [`Store::stop`] `ops` are dropped and `waiter` is never called.
     #[doc(hidden)]
     pub fn submit_ops(&self, ops: &mut Vec<(ShardId, Op)>, waiter: Option<Arc<dyn Waiter>>) -> Position {
-        self.enqueue(ops, waiter, Priority::Synced)
+        self.enqueue_submission(ops, waiter, SubmissionPriority::Synced)
     }
 
     /// Submits `ops` that no acknowledgement depends on.
@@ -61,19 +61,24 @@ impl Store {
     /// committed like any other submission.
     #[doc(hidden)]
     pub fn submit_ops_unsynced(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
-        self.enqueue(ops, None, Priority::Unsynced)
+        self.enqueue_submission(ops, None, SubmissionPriority::Unsynced)
     }
 
     /// Like [`Self::submit_ops_unsynced`], but `ops` may wait up to [`DEFERRAL`] to share a write with other
     /// submissions.
     #[doc(hidden)]
     pub fn submit_ops_deferred(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
-        self.enqueue(ops, None, Priority::Deferred)
+        self.enqueue_submission(ops, None, SubmissionPriority::Deferred)
     }
 
-    fn enqueue(&self, ops: &mut Vec<(ShardId, Op)>, waiter: Option<Arc<dyn Waiter>>, priority: Priority) -> Position {
+    fn enqueue_submission(
+        &self,
+        ops: &mut Vec<(ShardId, Op)>,
+        waiter: Option<Arc<dyn Waiter>>,
+        priority: SubmissionPriority,
+    ) -> Position {
         let bytes = ops.iter().map(|(_, op)| op.weight()).sum();
-        self.core.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.core.pending_submission_bytes.fetch_add(bytes, Ordering::Relaxed);
         let mut queue = self.core.queue.lock();
         queue.last_submitted_position += 1;
         let position = Position(queue.last_submitted_position);
@@ -85,15 +90,15 @@ impl Store {
             op_count: ops.len(),
             bytes,
             waiter,
-            needs_sync: priority == Priority::Synced,
+            needs_sync: priority == SubmissionPriority::Synced,
         });
         queue.ops.extend(ops.drain(..));
         // A deferred submission waits only if the queue is already being polled. Otherwise the consuming thread has to
         // be woken anyway, so it processes the submission at once.
-        if priority == Priority::Deferred && std::mem::replace(&mut queue.is_polling, true) {
+        if priority == SubmissionPriority::Deferred && std::mem::replace(&mut queue.is_being_polled, true) {
             return position;
         }
-        if !std::mem::replace(&mut queue.is_urgent, true) {
+        if !std::mem::replace(&mut queue.has_urgent_submission, true) {
             queue.oldest_urgent_at_micros = self.core.config.clock.micros();
         }
         if let Some(replicated) = self.core.replicated.get() {
@@ -123,7 +128,7 @@ impl Store {
         self.barrier(Arc::new(SubmitAfterPending { store: self.clone(), ops: Mutex::new(ops) }));
     }
 
-    /// The highest position that is applied. All submissions up to it are durable, except trailing
+    /// The position of the newest applied submission. All submissions up to it are durable, except trailing
     /// [unsynced](Self::submit_ops_unsynced) ones.
     #[must_use]
     pub fn applied(&self) -> Position {
@@ -134,7 +139,7 @@ impl Store {
         self.core.durable_position.load(Ordering::Acquire) >= position.0
     }
 
-    /// The highest position that was assigned.
+    /// The position of the newest submission.
     #[must_use]
     pub fn submitted(&self) -> Position {
         Position(self.core.queue.lock().last_submitted_position)
@@ -146,7 +151,7 @@ impl Store {
             return;
         }
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        self.barrier(Arc::new(NotifyTask(Mutex::new(Some(sender)))));
+        self.barrier(Arc::new(AsyncWaiter(Mutex::new(Some(sender)))));
         if receiver.await.is_err() {
             std::future::pending::<()>().await;
         }
@@ -159,7 +164,7 @@ impl Store {
             return true;
         }
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-        self.barrier(Arc::new(NotifyThread(sender)));
+        self.barrier(Arc::new(BlockingWaiter(sender)));
         receiver.recv_timeout(timeout).is_ok()
     }
 
@@ -189,26 +194,26 @@ impl Store {
     /// Like [`Store::wait_idle`], for threads that may block.
     pub fn wait_idle_blocking(&self, timeout: Duration) {
         for _ in 0..2 {
-            // The caller continues even after a timeout.
+            // Ignore a timeout, because the caller continues in either case.
             let _ = self.wait_blocking(self.submitted(), timeout);
         }
     }
 }
 
-struct NotifyTask(Mutex<Option<tokio::sync::oneshot::Sender<()>>>);
+struct AsyncWaiter(Mutex<Option<tokio::sync::oneshot::Sender<()>>>);
 
-impl Waiter for NotifyTask {
+impl Waiter for AsyncWaiter {
     fn durable(self: Arc<Self>, _: Position) {
         if let Some(sender) = self.0.lock().take() {
-            // The task that waited may have been dropped.
+            // Ignore a failed send, because the waiting task may have been dropped.
             let _ = sender.send(());
         }
     }
 }
 
-struct NotifyThread(std::sync::mpsc::SyncSender<()>);
+struct BlockingWaiter(std::sync::mpsc::SyncSender<()>);
 
-impl Waiter for NotifyThread {
+impl Waiter for BlockingWaiter {
     fn durable(self: Arc<Self>, _: Position) {
         let _ = self.0.try_send(());
     }

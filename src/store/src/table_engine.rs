@@ -1,7 +1,7 @@
 //! The interface of the table engine, and the rows that belong to the store itself.
 
 use crate::group_log::EntryId;
-use crate::writer::STANDALONE_TERM;
+use crate::writer::STANDALONE_RAFT_TERM;
 use bytes::Bytes;
 use nightjar_base::{FrozenRows, ShardId};
 use nightjar_shard::{Change, Tables, TablesError};
@@ -32,7 +32,7 @@ pub(crate) trait TableEngine: Tables + Send + Sync {
     fn reserve(&self, _bytes: u64, _room: u64) -> io::Result<()> {
         Ok(())
     }
-    /// The disk space of the tables, and the part of it that is only preallocated.
+    /// Returns the disk space of the tables in bytes, and how much of that space is only preallocated.
     fn size(&self) -> (u64, u64) {
         (0, 0)
     }
@@ -83,7 +83,7 @@ impl From<EngineError> for TablesError {
 }
 
 /// Classifies an error of a file that the tables are read from.
-pub(crate) fn file_error(error: &io::Error) -> TablesError {
+pub(crate) fn classify_file_error(error: &io::Error) -> TablesError {
     if is_environment_error(error) {
         TablesError::Unavailable(error.to_string())
     } else {
@@ -105,7 +105,7 @@ const MAX_CHUNK_ROWS: usize = 256;
 const MAX_CHUNK_BYTES: usize = 256 << 10;
 
 /// Splits `changes` into chunks for [`TableEngine::write`].
-pub(crate) fn chunks(changes: &[Change]) -> impl Iterator<Item = &[Change]> {
+pub(crate) fn split_into_write_chunks(changes: &[Change]) -> impl Iterator<Item = &[Change]> {
     let mut rest = changes;
     std::iter::from_fn(move || {
         let mut bytes = 0;
@@ -122,7 +122,7 @@ pub(crate) fn chunks(changes: &[Change]) -> impl Iterator<Item = &[Change]> {
 
 /// Splits frozen changes into batches for [`TableEngine::preinsert_keys`]. Batches are built lazily, because together
 /// they are as large as all changes.
-pub(crate) fn frozen_batches(rows: &FrozenRows) -> impl Iterator<Item = Vec<Change>> {
+pub(crate) fn split_into_preinsert_batches(rows: &FrozenRows) -> impl Iterator<Item = Vec<Change>> {
     const CHUNKS_PER_BATCH: usize = 8;
     let mut rows = rows.iter();
     std::iter::from_fn(move || {
@@ -139,30 +139,31 @@ pub(crate) fn frozen_batches(rows: &FrozenRows) -> impl Iterator<Item = Vec<Chan
 }
 
 /// Prefix of the store's own keys. Keys of shards begin with the shard's number, which is lower.
-const STORE_PREFIX: [u8; 2] = [0xff, 0xff];
-/// Format of the store's own rows.
-const ROW_FORMAT: u8 = 1;
+const STORE_KEY_PREFIX: [u8; 2] = [0xff, 0xff];
+/// The format version of the rows that belong to the store itself rather than to a shard.
+const STORE_ROW_FORMAT: u8 = 1;
 /// Format of the applied-state row of a replicated group.
 const APPLIED_STATE_FORMAT: u8 = 2;
 
 /// Node ID and number of shards, as stored in the tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StoreIdentity {
-    pub(crate) node: u64,
-    pub(crate) shards: u16,
+    pub(crate) node_id: u64,
+    pub(crate) shard_count: u16,
 }
 
 fn identity_key() -> Vec<u8> {
-    [STORE_PREFIX.as_slice(), b"identity"].concat()
+    [STORE_KEY_PREFIX.as_slice(), b"identity"].concat()
 }
 
-fn checkpoint_key(shard: ShardId) -> Vec<u8> {
-    [STORE_PREFIX.as_slice(), b"checkpoint", &shard.0.to_be_bytes()].concat()
+fn applied_state_key(shard: ShardId) -> Vec<u8> {
+    [STORE_KEY_PREFIX.as_slice(), b"checkpoint", &shard.0.to_be_bytes()].concat()
 }
 
 impl StoreIdentity {
     pub(crate) fn to_row(self) -> Change {
-        let value = [&[ROW_FORMAT], self.node.to_le_bytes().as_slice(), &self.shards.to_le_bytes()].concat();
+        let value =
+            [&[STORE_ROW_FORMAT], self.node_id.to_le_bytes().as_slice(), &self.shard_count.to_le_bytes()].concat();
         Change { key: identity_key(), value: Some(value) }
     }
 
@@ -171,7 +172,7 @@ impl StoreIdentity {
         let Some(value) = tables.get(&key)? else { return Ok(None) };
         let fields = parse_fields::<10>(&key, &value)?;
         let (node, shards) = fields.split_at(8);
-        Ok(Some(Self { node: parse_number(node), shards: u16::from_le_bytes([shards[0], shards[1]]) }))
+        Ok(Some(Self { node_id: parse_number(node), shard_count: u16::from_le_bytes([shards[0], shards[1]]) }))
     }
 }
 
@@ -187,25 +188,25 @@ pub struct AppliedState {
 impl AppliedState {
     /// The applied state of a standalone node.
     pub(crate) fn standalone(index: u64) -> Self {
-        Self { point: EntryId { term: STANDALONE_TERM, index }, members: Bytes::new() }
+        Self { point: EntryId { term: STANDALONE_RAFT_TERM, index }, members: Bytes::new() }
     }
 
     /// The row that stores this state, written with the last chunk of a checkpoint. A standalone node uses the older
     /// format.
     pub(crate) fn to_row(&self, group: ShardId) -> Change {
-        let mut value = vec![ROW_FORMAT];
+        let mut value = vec![STORE_ROW_FORMAT];
         value.extend_from_slice(&self.point.index.to_le_bytes());
-        if !self.members.is_empty() || self.point.term != STANDALONE_TERM {
+        if !self.members.is_empty() || self.point.term != STANDALONE_RAFT_TERM {
             value[0] = APPLIED_STATE_FORMAT;
             value.extend_from_slice(&self.point.term.to_le_bytes());
             value.extend_from_slice(&self.members);
         }
-        Change { key: checkpoint_key(group), value: Some(value) }
+        Change { key: applied_state_key(group), value: Some(value) }
     }
 
     /// Reads the applied state of a group's rows. Returns the default if the group has no checkpoint.
     pub(crate) fn read(tables: &dyn Tables, group: ShardId) -> Result<Self, TablesError> {
-        let key = checkpoint_key(group);
+        let key = applied_state_key(group);
         let Some(value) = tables.get(&key)? else { return Ok(Self::default()) };
         if value.first() != Some(&APPLIED_STATE_FORMAT) {
             return Ok(Self::standalone(parse_number(&parse_fields::<8>(&key, &value)?)));
@@ -216,15 +217,15 @@ impl AppliedState {
     }
 
     /// Whether `change` is the applied-state row of `group`.
-    pub(crate) fn is_row(change: &Change, group: ShardId) -> bool {
-        change.key == checkpoint_key(group)
+    pub(crate) fn is_applied_state_row(change: &Change, group: ShardId) -> bool {
+        change.key == applied_state_key(group)
     }
 }
 
 fn parse_fields<const N: usize>(key: &[u8], value: &[u8]) -> Result<[u8; N], TablesError> {
     match value.split_first() {
-        Some((&ROW_FORMAT, rest)) => rest.try_into().map_err(|_| TablesError::corrupt(key, "wrong length")),
-        Some((&found, _)) if found > ROW_FORMAT => Err(TablesError::newer(key, found, ROW_FORMAT)),
+        Some((&STORE_ROW_FORMAT, rest)) => rest.try_into().map_err(|_| TablesError::corrupt(key, "wrong length")),
+        Some((&found, _)) if found > STORE_ROW_FORMAT => Err(TablesError::newer(key, found, STORE_ROW_FORMAT)),
         _ => Err(TablesError::corrupt(key, "unknown format")),
     }
 }
@@ -283,22 +284,22 @@ mod tests {
     #[test]
     fn chunks_respect_their_limits_and_the_order() {
         let changes: Vec<Change> = (0..1000).map(|n| change(n, n * 37 % 9000)).collect();
-        let cut: Vec<&[Change]> = chunks(&changes).collect();
+        let cut: Vec<&[Change]> = split_into_write_chunks(&changes).collect();
         assert_eq!(cut.concat(), changes);
         let frozen: FrozenRows = changes.iter().cloned().collect();
-        assert_eq!(frozen_batches(&frozen).flatten().collect::<Vec<_>>(), cut.concat());
+        assert_eq!(split_into_preinsert_batches(&frozen).flatten().collect::<Vec<_>>(), cut.concat());
         for chunk in cut {
             let bytes: usize = chunk.iter().map(|c| c.key.len() + c.value.as_ref().unwrap().len()).sum();
             assert!(chunk.len() <= MAX_CHUNK_ROWS && bytes <= MAX_CHUNK_BYTES);
         }
-        assert_eq!(chunks(&[change(1, MAX_CHUNK_BYTES + 1), change(2, 1)]).count(), 2);
-        assert_eq!(chunks(&[]).count(), 0);
+        assert_eq!(split_into_write_chunks(&[change(1, MAX_CHUNK_BYTES + 1), change(2, 1)]).count(), 2);
+        assert_eq!(split_into_write_chunks(&[]).count(), 0);
     }
 
     #[test]
     fn environment_errors_are_not_damage() {
         use rustix::io::Errno;
-        let is_damage = |error: io::Error| matches!(file_error(&error), TablesError::Damaged(_));
+        let is_damage = |error: io::Error| matches!(classify_file_error(&error), TablesError::Damaged(_));
         for errno in [Errno::NOSPC, Errno::ACCESS, Errno::MFILE, Errno::IO, Errno::ROFS, Errno::DQUOT] {
             assert!(!is_damage(errno.into()), "{errno}");
         }
@@ -312,7 +313,7 @@ mod tests {
         let engine = MemoryEngine::default();
         assert_eq!(StoreIdentity::read(&engine).unwrap(), None);
         assert_eq!(AppliedState::read(&engine, ShardId(3)).unwrap(), AppliedState::default());
-        let identity = StoreIdentity { node: u64::MAX - 5, shards: 16 };
+        let identity = StoreIdentity { node_id: u64::MAX - 5, shard_count: 16 };
         let (standalone, point) = (AppliedState::standalone(0x0102_0304_0506), EntryId { term: 77, index: 1 << 40 });
         let replicated = AppliedState { point, members: Bytes::from_static(b"members") };
         engine.write(&[identity.to_row(), standalone.to_row(ShardId(3)), replicated.to_row(ShardId(5))]).unwrap();

@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// The number of fetched rows above which a sequential reader discards them.
 const MAX_FETCHED_ROWS: usize = 256;
 /// The maximum number of threads that read on behalf of async tasks.
-pub(crate) const MAX_READERS: usize = 4;
+pub(crate) const MAX_READER_THREADS: usize = 4;
 
 struct FetchedRow {
     version: u64,
@@ -24,7 +24,7 @@ struct FetchedRow {
 #[derive(Default)]
 pub(crate) struct FetchedRows {
     rows: RefCell<HashMap<Vec<u8>, FetchedRow>>,
-    missing: RefCell<Vec<(Vec<u8>, u64)>>,
+    missing_keys: RefCell<Vec<(Vec<u8>, u64)>>,
 }
 
 fn not_fetched_error() -> TablesError {
@@ -36,7 +36,7 @@ impl Tables for FetchedRows {
         if let Some(row) = self.rows.borrow().get(key) {
             return Ok(row.value.clone());
         }
-        self.missing.borrow_mut().push((key.to_vec(), 0));
+        self.missing_keys.borrow_mut().push((key.to_vec(), 0));
         Err(not_fetched_error())
     }
 
@@ -45,7 +45,7 @@ impl Tables for FetchedRows {
     }
 
     fn prepare(&self, wanted: &mut dyn Iterator<Item = (Vec<u8>, u64)>) -> Result<(), TablesError> {
-        let (rows, mut missing) = (self.rows.borrow(), self.missing.borrow_mut());
+        let (rows, mut missing) = (self.rows.borrow(), self.missing_keys.borrow_mut());
         missing.extend(wanted.filter(|(key, version)| rows.get(key).is_none_or(|row| row.version != *version)));
         if missing.is_empty() { Ok(()) } else { Err(not_fetched_error()) }
     }
@@ -54,12 +54,12 @@ impl Tables for FetchedRows {
 impl FetchedRows {
     /// Whether a reader that uses each row for only one step should discard the cache before fetching more rows.
     pub(crate) fn should_discard(&self) -> bool {
-        self.rows.borrow().len() > MAX_FETCHED_ROWS && !self.missing.borrow().is_empty()
+        self.rows.borrow().len() > MAX_FETCHED_ROWS && !self.missing_keys.borrow().is_empty()
     }
 
     /// Reads the missing rows from `tables`. Returns whether any rows were missing.
-    pub(crate) fn fetch(&self, tables: &dyn Tables) -> Result<bool, TablesError> {
-        let missing = std::mem::take(&mut *self.missing.borrow_mut());
+    pub(crate) fn fetch_missing_rows(&self, tables: &dyn Tables) -> Result<bool, TablesError> {
+        let missing = std::mem::take(&mut *self.missing_keys.borrow_mut());
         let any = !missing.is_empty();
         for (key, version) in missing {
             let value = tables.get(&key)?;
@@ -90,7 +90,7 @@ impl Store {
                 }
                 read(&shard, &fetched)
             };
-            if !fetched.fetch(self.tables())? {
+            if !fetched.fetch_missing_rows(self.tables())? {
                 return result;
             }
         }
@@ -125,6 +125,6 @@ impl Store {
     ) -> Option<Result<T, TablesError>> {
         let fetched = FetchedRows::default();
         let result = read(&self.lock(shard), &fetched);
-        fetched.missing.into_inner().is_empty().then_some(result)
+        fetched.missing_keys.into_inner().is_empty().then_some(result)
     }
 }

@@ -5,7 +5,7 @@
 //! shares a later sync.
 
 use super::config::Durability;
-use super::core::{CheckpointJob, Core, JournalRequest, LogJob, Queue, Submission};
+use super::core::{CheckpointJob, Core, JournalQueue, JournalRequest, LogJob, Submission};
 use super::internal::EffectHandler;
 use super::journal::{AppendError, Journal};
 use super::log_writer::LogJobs;
@@ -25,8 +25,8 @@ use std::time::Duration;
 /// The size at which a journal record takes no more submissions. A record can be larger, because a submission is never
 /// split.
 pub(crate) const RECORD_TARGET_BYTES: usize = 1 << 20;
-/// The only term of a standalone node.
-pub(crate) const STANDALONE_TERM: u64 = 1;
+/// The Raft term of a standalone node, which never changes.
+pub(crate) const STANDALONE_RAFT_TERM: u64 = 1;
 /// The longest time that a record stays unsynced with `durability = "sync"`. Each sync rewrites a disk block, so a
 /// shorter time multiplies the writes of a small installation.
 const MAX_SYNC_DELAY: Duration = Duration::from_secs(5);
@@ -34,21 +34,21 @@ const MAX_SYNC_DELAY: Duration = Duration::from_secs(5);
 const MAX_UNSYNCED_BYTES: usize = 256 << 10;
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(crate) struct Writer {
+pub(crate) struct JournalThread {
     core: Arc<Core>,
-    handler: Box<dyn EffectHandler>,
-    /// `None` with `durability = "memory"`.
+    effect_handler: Box<dyn EffectHandler>,
+    /// The journal, or `None` with `durability = "memory"`.
     journal: Option<Journal>,
-    builder: RecordBuilder,
-    work: WorkBatch,
-    /// By shard: the index of its newest entry.
-    indexes: Vec<u64>,
-    /// By shard: its ops in the current record.
+    record_builder: RecordBuilder,
+    fetched_work: WorkBatch,
+    /// For each shard, the log index of its newest journal entry.
+    newest_index_by_shard: Vec<u64>,
+    /// For each shard, its operations in the journal record that is being built.
     ops_by_shard: Vec<Vec<Op>>,
     /// The shards in the current record, and the indexes of their entries.
-    entries: Vec<(ShardId, u64)>,
+    record_entries: Vec<(ShardId, u64)>,
     waiters: Vec<(Arc<dyn Waiter>, Position)>,
-    jobs: LogJobs,
+    log_jobs: LogJobs,
     effects: Vec<Effect>,
     last_position: u64,
     /// When the oldest unsynced record was written.
@@ -60,7 +60,7 @@ pub(crate) struct Writer {
 #[derive(Default)]
 struct RecordTotals {
     bytes: usize,
-    ops: u64,
+    op_count: u64,
     needs_sync: bool,
 }
 
@@ -70,36 +70,36 @@ struct WorkBatch {
     ops: VecDeque<(ShardId, Op)>,
     submissions: VecDeque<Submission>,
     checkpoint_job: Option<CheckpointJob>,
-    jobs: VecDeque<LogJob>,
+    log_jobs: VecDeque<LogJob>,
     /// When the oldest urgent submission was made.
     oldest_urgent_at_micros: Option<u64>,
 }
 
 impl WorkBatch {
     fn is_empty(&self) -> bool {
-        self.submissions.is_empty() && self.checkpoint_job.is_none() && self.jobs.is_empty()
+        self.submissions.is_empty() && self.checkpoint_job.is_none() && self.log_jobs.is_empty()
     }
 }
 
-/// Why the thread ends.
+/// The reason why the journal thread ends.
 enum StopReason {
     Requested,
     Failed(String),
 }
 
-impl Writer {
+impl JournalThread {
     pub(crate) fn new(core: Arc<Core>, handler: Box<dyn EffectHandler>, journal: Option<Journal>) -> Self {
         let indexes: Vec<u64> = core.shards.iter().map(|shard| shard.lock().applied()).collect();
         Self {
-            handler,
+            effect_handler: handler,
             journal,
-            builder: RecordBuilder::default(),
-            work: WorkBatch::default(),
+            record_builder: RecordBuilder::default(),
+            fetched_work: WorkBatch::default(),
             ops_by_shard: indexes.iter().map(|_| Vec::new()).collect(),
-            indexes,
-            entries: Vec::new(),
+            newest_index_by_shard: indexes,
+            record_entries: Vec::new(),
             waiters: Vec::new(),
-            jobs: LogJobs::default(),
+            log_jobs: LogJobs::default(),
             effects: Vec::new(),
             last_position: 0,
             unsynced_since: core.config.clock.tick(),
@@ -108,25 +108,25 @@ impl Writer {
         }
     }
 
-    /// The thread's main function.
+    /// The main function of the journal thread.
     pub(crate) fn run(mut self) {
-        let stop = catch_unwind(AssertUnwindSafe(|| self.serve()));
+        let stop = catch_unwind(AssertUnwindSafe(|| self.run_until_stopped()));
         {
             let mut queue = self.core.queue.lock();
             queue.closed = true;
             queue.checkpoint_job = None;
-            queue.jobs.clear();
+            queue.log_jobs.clear();
         }
-        self.work.checkpoint_job = None;
-        self.work.jobs.clear();
+        self.fetched_work.checkpoint_job = None;
+        self.fetched_work.log_jobs.clear();
         match stop {
             Ok(StopReason::Requested) => {}
-            Ok(StopReason::Failed(why)) => self.core.fail(&why),
-            Err(_) => self.core.fail("the journal's thread panicked"),
+            Ok(StopReason::Failed(why)) => self.core.report_fatal_error(&why),
+            Err(_) => self.core.report_fatal_error("the journal's thread panicked"),
         }
     }
 
-    fn serve(&mut self) -> StopReason {
+    fn run_until_stopped(&mut self) -> StopReason {
         loop {
             if !self.fetch_work() {
                 return match self.sync() {
@@ -134,7 +134,7 @@ impl Writer {
                     Err(stop) => stop,
                 };
             }
-            while !self.work.is_empty() {
+            while !self.fetched_work.is_empty() {
                 if let Err(stop) = self.write_batch() {
                     return stop;
                 }
@@ -151,14 +151,17 @@ impl Writer {
         let mut queue = core.queue.lock();
         // In a cluster, submissions go to the groups first and come back as log entries.
         let replicated = core.replicated.get().is_some();
-        while (replicated || !queue.is_urgent) && queue.checkpoint_job.is_none() && queue.jobs.is_empty() {
+        while (replicated || !queue.has_urgent_submission)
+            && queue.checkpoint_job.is_none()
+            && queue.log_jobs.is_empty()
+        {
             if queue.stop {
                 if replicated || queue.submissions.is_empty() {
                     return false;
                 }
                 break;
             }
-            let deferral = (queue.is_polling && !replicated).then_some(DEFERRAL);
+            let deferral = (queue.is_being_polled && !replicated).then_some(DEFERRAL);
             queue.is_writer_asleep = true;
             let is_due = match self.time_until_sync().into_iter().chain(deferral).min() {
                 None => {
@@ -175,21 +178,29 @@ impl Writer {
                 break;
             }
         }
-        let Queue { ops, submissions, checkpoint_job, jobs, oldest_urgent_at_micros, is_urgent, .. } = &mut *queue;
-        self.work.checkpoint_job = checkpoint_job.take();
-        std::mem::swap(jobs, &mut self.work.jobs);
+        let JournalQueue {
+            ops,
+            submissions,
+            checkpoint_job,
+            log_jobs: jobs,
+            oldest_urgent_at_micros,
+            has_urgent_submission: is_urgent,
+            ..
+        } = &mut *queue;
+        self.fetched_work.checkpoint_job = checkpoint_job.take();
+        std::mem::swap(jobs, &mut self.fetched_work.log_jobs);
         if !replicated {
-            self.work.oldest_urgent_at_micros = std::mem::take(is_urgent).then_some(*oldest_urgent_at_micros);
-            std::mem::swap(ops, &mut self.work.ops);
-            std::mem::swap(submissions, &mut self.work.submissions);
+            self.fetched_work.oldest_urgent_at_micros = std::mem::take(is_urgent).then_some(*oldest_urgent_at_micros);
+            std::mem::swap(ops, &mut self.fetched_work.ops);
+            std::mem::swap(submissions, &mut self.fetched_work.submissions);
         }
         true
     }
 
     /// Writes, syncs and applies one record.
     fn write_batch(&mut self) -> Result<(), StopReason> {
-        let RecordTotals { bytes, ops, needs_sync } = self.fill_record();
-        let checkpoint_job = self.work.checkpoint_job.take();
+        let RecordTotals { bytes, op_count: ops, needs_sync } = self.fill_record();
+        let checkpoint_job = self.fetched_work.checkpoint_job.take();
         let request = checkpoint_job.as_ref().map(|job| &job.request);
         self.encode_record(request);
         let begins_segment = matches!(request, Some(JournalRequest::NewSegment));
@@ -197,14 +208,15 @@ impl Writer {
             journal.close_segment();
         }
         // Log writes count as awaited, because Raft treats an entry as stored once its job completes.
-        let is_awaited = needs_sync || !self.work.jobs.is_empty();
-        let must_sync = self.jobs.encode(&mut self.work.jobs, &mut self.builder, &mut self.entries);
+        let is_awaited = needs_sync || !self.fetched_work.log_jobs.is_empty();
+        let must_sync =
+            self.log_jobs.encode(&mut self.fetched_work.log_jobs, &mut self.record_builder, &mut self.record_entries);
         let syncs_acks = self.core.config.durability == Durability::Sync;
-        let is_sync_due = is_awaited || self.unsynced_bytes + self.builder.len() > MAX_UNSYNCED_BYTES;
+        let is_sync_due = is_awaited || self.unsynced_bytes + self.record_builder.len() > MAX_UNSYNCED_BYTES;
         // Write a record into a new segment even if it is empty, because older segments are freed only after that.
-        let has_record = begins_segment || !self.builder.is_empty();
-        self.store_record(has_record, request.is_some() || must_sync || (syncs_acks && is_sync_due))?;
-        self.jobs.complete();
+        let has_record = begins_segment || !self.record_builder.is_empty();
+        self.append_and_sync_record(has_record, request.is_some() || must_sync || (syncs_acks && is_sync_due))?;
+        self.log_jobs.call_durable_callbacks();
         if self.core.replicated.get().is_some() {
             self.finish_checkpoint_job(checkpoint_job);
             return Ok(());
@@ -214,25 +226,25 @@ impl Writer {
         if !syncs_acks || self.unsynced_bytes == 0 {
             self.core.durable_position.store(self.last_position, Ordering::Release);
         }
-        self.core.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.core.pending_submission_bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.finish_checkpoint_job(checkpoint_job);
         for (waiter, position) in self.waiters.drain(..) {
             waiter.durable(position);
         }
-        self.handler.applied(Position(self.last_position));
-        if let Some(oldest) = self.work.oldest_urgent_at_micros.filter(|_| needs_sync) {
+        self.effect_handler.applied(Position(self.last_position));
+        if let Some(oldest) = self.fetched_work.oldest_urgent_at_micros.filter(|_| needs_sync) {
             let waited = self.core.config.clock.micros().saturating_sub(oldest);
             self.core.counters.ack_times.record(waited);
         }
-        Counters::add(&self.core.counters.batches, 1);
-        Counters::add(&self.core.counters.ops, ops);
+        Counters::add(&self.core.counters.applied_batches, 1);
+        Counters::add(&self.core.counters.applied_ops, ops);
         Ok(())
     }
 
     fn finish_checkpoint_job(&self, checkpoint_job: Option<CheckpointJob>) {
         if let Some(checkpoint_job) = checkpoint_job {
             // Ignore the result, because the checkpoint thread may have stopped waiting.
-            let _ = checkpoint_job.done.try_send(());
+            let _ = checkpoint_job.done_sender.try_send(());
         }
         if self.core.needs_checkpoint() {
             self.core.request_checkpoint();
@@ -242,18 +254,18 @@ impl Writer {
     /// Moves whole submissions into `ops_by_shard` until the record is full.
     fn fill_record(&mut self) -> RecordTotals {
         let mut totals = RecordTotals::default();
-        self.entries.clear();
-        while let Some(submission) = self.work.submissions.pop_front() {
+        self.record_entries.clear();
+        while let Some(submission) = self.fetched_work.submissions.pop_front() {
             self.last_position += 1;
             totals.bytes += submission.bytes;
-            totals.ops += submission.op_count as u64;
+            totals.op_count += submission.op_count as u64;
             totals.needs_sync |= submission.needs_sync;
-            for (shard, op) in self.work.ops.drain(..submission.op_count) {
+            for (shard, op) in self.fetched_work.ops.drain(..submission.op_count) {
                 let bucket = &mut self.ops_by_shard[usize::from(shard.0)];
                 if bucket.is_empty() {
-                    let index = &mut self.indexes[usize::from(shard.0)];
+                    let index = &mut self.newest_index_by_shard[usize::from(shard.0)];
                     *index += 1;
-                    self.entries.push((shard, *index));
+                    self.record_entries.push((shard, *index));
                 }
                 bucket.push(op);
             }
@@ -268,23 +280,24 @@ impl Writer {
     }
 
     fn encode_record(&mut self, request: Option<&JournalRequest>) {
-        self.builder.reset();
+        self.record_builder.reset();
         if self.journal.is_none() {
             return;
         }
-        for &(shard, index) in &self.entries {
+        for &(shard, index) in &self.record_entries {
             let ops = &self.ops_by_shard[usize::from(shard.0)];
-            self.builder.add_entry(shard, EntryKind::Ops, index, STANDALONE_TERM, |out| encode_ops(ops, out));
+            self.record_builder
+                .add_entry(shard, EntryKind::Ops, index, STANDALONE_RAFT_TERM, |out| encode_ops(ops, out));
         }
         if let Some(JournalRequest::Part { shard, index, payload }) = request {
             let write = |out: &mut Vec<u8>| out.extend_from_slice(payload);
-            self.builder.add_entry(*shard, EntryKind::Checkpoint, *index, STANDALONE_TERM, write);
-            self.entries.push((*shard, *index));
+            self.record_builder.add_entry(*shard, EntryKind::Checkpoint, *index, STANDALONE_RAFT_TERM, write);
+            self.record_entries.push((*shard, *index));
         }
     }
 
     /// Appends the record if `write` is set, syncs the journal if `sync` is set, and records the time that this takes.
-    fn store_record(&mut self, write: bool, sync: bool) -> Result<(), StopReason> {
+    fn append_and_sync_record(&mut self, write: bool, sync: bool) -> Result<(), StopReason> {
         if !write && self.unsynced_bytes == 0 {
             return Ok(());
         }
@@ -310,16 +323,22 @@ impl Writer {
         let Some(journal) = &mut self.journal else { return Ok(()) };
         let mut small_segment = false;
         let location = loop {
-            match self.jobs.append(&self.core, journal, &mut self.builder, &self.entries, small_segment) {
+            match self.log_jobs.append_record(
+                &self.core,
+                journal,
+                &mut self.record_builder,
+                &self.record_entries,
+                small_segment,
+            ) {
                 Ok(location) => break location,
-                Err(AppendError::Broken(error)) => return Err(write_failed(&error)),
+                Err(AppendError::Broken(error)) => return Err(write_failure_reason(&error)),
                 Err(AppendError::Full(error)) => {
-                    if !self.core.segment_pool.release_space() {
+                    if !self.core.segment_pool.delete_reserve_and_spares() {
                         // Do not report the wait for space as disk latency.
                         self.core.counters.write_started_micros.store(0, Ordering::Relaxed);
                         let why =
                             format!("{error}: free space on the disk with {}", self.core.files.directory().display());
-                        self.core.health.stall(why, self.core.config.clock.tick());
+                        self.core.health.mark_stalled(why, self.core.config.clock.tick());
                         // Request a checkpoint even on a full disk, because it may free segments without writing
                         // anything.
                         self.core.request_checkpoint();
@@ -334,14 +353,14 @@ impl Writer {
                 }
             }
         };
-        self.jobs.set_locations(&self.core, location);
-        self.core.health.recover(&self.core.config.clock);
-        Counters::add(&self.core.counters.bytes, self.builder.len() as u64);
+        self.log_jobs.record_entry_locations(&self.core, location);
+        self.core.health.mark_writable_again(&self.core.config.clock);
+        Counters::add(&self.core.counters.journal_bytes_written, self.record_builder.len() as u64);
         self.core.update_journal_size();
         if self.unsynced_bytes == 0 {
             self.unsynced_since = self.core.config.clock.tick();
         }
-        self.unsynced_bytes += self.builder.len();
+        self.unsynced_bytes += self.record_builder.len();
         Ok(())
     }
 
@@ -350,9 +369,9 @@ impl Writer {
             && !journal.is_synced()
         {
             journal.sync().map_err(|error| match error {
-                AppendError::Full(error) | AppendError::Broken(error) => write_failed(&error),
+                AppendError::Full(error) | AppendError::Broken(error) => write_failure_reason(&error),
             })?;
-            Counters::add(&self.core.counters.syncs, 1);
+            Counters::add(&self.core.counters.sync_count, 1);
         }
         self.unsynced_bytes = 0;
         Ok(())
@@ -375,7 +394,7 @@ impl Writer {
     }
 
     fn apply_ops(&mut self) {
-        for &(id, index) in &self.entries {
+        for &(id, index) in &self.record_entries {
             let bucket = &mut self.ops_by_shard[usize::from(id.0)];
             if bucket.is_empty() {
                 continue;
@@ -387,12 +406,12 @@ impl Writer {
                 }
                 self.core.update_state_totals(usize::from(id.0), &*shard);
             }
-            self.handler.effects(id, &mut self.effects);
+            self.effect_handler.effects(id, &mut self.effects);
             self.effects.clear();
         }
     }
 }
 
-fn write_failed(error: &std::io::Error) -> StopReason {
+fn write_failure_reason(error: &std::io::Error) -> StopReason {
     StopReason::Failed(format!("the journal could not be written: {error}"))
 }

@@ -2,7 +2,7 @@
 
 use super::{emqx, vernemq};
 use crate::assignment::{parse_mount_point, read_required_mount_point};
-use crate::permissions::{add_filters, string_list};
+use crate::permissions::{add_filters, parse_string_list};
 use crate::{ConnectionDetails, Credentials, Identity};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -18,20 +18,20 @@ pub(super) enum Verdict {
     Allow(Identity),
     Deny,
     UnknownUser,
-    /// Status 404: an unknown user, or a wrong URL.
+    /// The service answered with status 404, which means either an unknown user or a wrong URL.
     NotFound,
 }
 
 impl Verdict {
     /// The client ID that the service has assigned.
-    pub(super) fn client_id(&self) -> Option<&str> {
+    pub(super) fn assigned_client_id(&self) -> Option<&str> {
         let Self::Allow(identity) = self else { return None };
         identity.assignment()?.client_id.as_deref()
     }
 }
 
 /// Builds the fields of the authentication request in the given format.
-pub(super) fn request_fields(
+pub(super) fn build_request_fields(
     format: HttpFormat,
     attempt: &Credentials<'_>,
     details: &ConnectionDetails,
@@ -164,7 +164,7 @@ fn parse_verdict(
         Emqx => emqx::parse_verdict(response, now),
         VerneMq => vernemq::parse_verdict(response, now),
         GoAuthJson => go_auth_verdict(response),
-        _ => nightjar_verdict(response, now),
+        _ => parse_nightjar_verdict(response, now),
     }
 }
 
@@ -191,7 +191,7 @@ pub(super) fn optional_field<'v, T>(
     value.map(|value| read(value).ok_or_else(|| format!("the field {name:?} has the wrong type"))).transpose()
 }
 
-fn nightjar_verdict(response: &Value, now: Wall) -> Result<Verdict, String> {
+fn parse_nightjar_verdict(response: &Value, now: Wall) -> Result<Verdict, String> {
     if !response["allow"].as_bool().ok_or_else(|| wrong_format_error("\"allow\" to be true or false"))? {
         return Ok(Verdict::Deny);
     }
@@ -202,7 +202,7 @@ fn nightjar_verdict(response: &Value, now: Wall) -> Result<Verdict, String> {
                 .map_err(|cause| format!("{action}: {cause}"))?;
         }
     }
-    let groups = optional_field(response, "groups", |groups| string_list(groups).ok())?.unwrap_or_default();
+    let groups = optional_field(response, "groups", |groups| parse_string_list(groups).ok())?.unwrap_or_default();
     Ok(Verdict::Allow(Identity {
         user: response["user"].as_str().map(Into::into),
         groups: groups.into_iter().map(Into::into).collect(),

@@ -4,7 +4,7 @@ mod emqx;
 mod format;
 mod vernemq;
 
-use crate::cache::{Digest, RecentMap, digest};
+use crate::cache::{Digest, RecentMap, keyed_digest};
 use crate::pool::Pool;
 use crate::throttle::Guess;
 use crate::{
@@ -24,7 +24,7 @@ use ureq::Agent;
 
 /// The maximum number of queued requests per thread.
 const MAX_QUEUED_PER_THREAD: usize = 64;
-/// Size limit for a response.
+/// The maximum size of the HTTP authentication service's response.
 const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
 const NOT_FOUND_MESSAGE: &str = "the authentication service returned 404: auth.http_url is probably wrong";
 
@@ -33,8 +33,8 @@ pub(crate) struct Callout {
     endpoint: Arc<Endpoint>,
     pool: Arc<Pool>,
     cache_ttl_millis: u64,
-    /// The last verdict for each client.
-    cache: Mutex<RecentMap<Digest, CachedVerdict>>,
+    /// The service's most recent verdict for each client, keyed by [`cache_key`].
+    verdict_cache: Mutex<RecentMap<Digest, CachedVerdict>>,
     not_found_log: LogThrottle,
 }
 
@@ -43,14 +43,14 @@ struct Endpoint {
     url: String,
     authorization_header: Option<String>,
     format: HttpFormat,
-    body: HttpBody,
+    body_encoding: HttpBody,
     mount_point_field: Option<String>,
 }
 
 struct CachedVerdict {
     /// The fingerprint of the client ID.
     client_id_fingerprint: u64,
-    password: Digest,
+    password_digest: Digest,
     expires: Tick,
     verdict: Verdict,
 }
@@ -70,7 +70,7 @@ impl Callout {
             url: url.clone(),
             authorization_header: settings.http_token.as_ref().map(|token| format!("Bearer {}", token.reveal())),
             format: settings.http_format,
-            body: settings.http_body,
+            body_encoding: settings.http_body,
             mount_point_field: settings.http_mount_point_field.clone(),
         };
         let (threads, pool) = (settings.http_concurrency, previous.map(|previous| &previous.pool));
@@ -79,21 +79,21 @@ impl Callout {
             endpoint: Arc::new(endpoint),
             pool: pool.map_err(|cause| error(cause.to_string()))?,
             cache_ttl_millis: millis(settings.http_cache),
-            cache: Mutex::new(RecentMap::new(settings.http_cache_size)),
+            verdict_cache: Mutex::new(RecentMap::new(settings.http_cache_size)),
             not_found_log: LogThrottle::new(Duration::from_secs(600)),
         }))
     }
 
     /// A hash of the service's URL, used to detect that a reload has changed the URL.
-    pub(crate) fn fingerprint(&self) -> u64 {
+    pub(crate) fn url_fingerprint(&self) -> u64 {
         fingerprint(&[self.endpoint.url.as_bytes()])
     }
 
     /// Drops the cached verdicts for `client_id`, and for the empty client ID: a client whose ID the broker assigned
     /// has logged in with an empty one.
-    pub(crate) fn forget(&self, client_id: &str) {
+    pub(crate) fn forget_cached_verdicts(&self, client_id: &str) {
         let client_ids = [client_id, ""].map(|id| fingerprint(&[id.as_bytes()]));
-        self.cache.lock().retain(|cached| !client_ids.contains(&cached.client_id_fingerprint));
+        self.verdict_cache.lock().retain(|cached| !client_ids.contains(&cached.client_id_fingerprint));
     }
 
     /// Whether the service is also asked about clients without credentials. EMQX and VerneMQ do that, so services in
@@ -114,15 +114,15 @@ impl Callout {
             MethodResult::Accepted(identity) => identity,
             // If the service does not know the client, only EMQX 4 falls back to its `allow_anonymous` setting.
             MethodResult::Unknown(None) if self.endpoint.format == HttpFormat::Emqx4 => Identity::default(),
-            MethodResult::Unknown(Some(cause)) => return Err(Refusal::invalid(cause)),
+            MethodResult::Unknown(Some(cause)) => return Err(Refusal::bad_credentials(cause)),
             _ => {
-                return Err(Refusal::invalid(
+                return Err(Refusal::bad_credentials(
                     "the authentication service did not approve this client without credentials",
                 ));
             }
         };
         let method = if identity.user.is_some() { "http" } else { "anonymous" };
-        Ok(Identity { method, proof: Proof::Service(self.fingerprint()), lacks_credentials: true, ..identity })
+        Ok(Identity { method, proof: Proof::Service(self.url_fingerprint()), lacks_credentials: true, ..identity })
     }
 
     /// Checks credentials against the cache or the service. An accepted identity has a user name only if the service
@@ -134,35 +134,42 @@ impl Callout {
         guess: &Guess,
         clock: &Clock,
     ) -> Result<MethodResult, Denied> {
-        guess.check()?;
+        guess.check_not_throttled()?;
         let client = cache_key(attempt, details);
-        let password = digest(&[&client, attempt.password.unwrap_or_default()]);
+        let password = keyed_digest(&[&client, attempt.password.unwrap_or_default()]);
         let verdict = match self.cached_verdict(client, password, clock) {
             Some(verdict) => verdict,
             None => {
                 let expires = clock.tick().plus_millis(self.cache_ttl_millis);
                 let verdict = self
-                    .send_request(format::request_fields(self.endpoint.format, attempt, details), guess, clock)
+                    .send_request(format::build_request_fields(self.endpoint.format, attempt, details), guess, clock)
                     .await?;
-                let client_id = fingerprint(&[verdict.client_id().unwrap_or(attempt.client_id).as_bytes()]);
-                self.cache.lock().insert(
+                let client_id = fingerprint(&[verdict.assigned_client_id().unwrap_or(attempt.client_id).as_bytes()]);
+                self.verdict_cache.lock().insert(
                     client,
-                    CachedVerdict { client_id_fingerprint: client_id, password, expires, verdict: verdict.clone() },
+                    CachedVerdict {
+                        client_id_fingerprint: client_id,
+                        password_digest: password,
+                        expires,
+                        verdict: verdict.clone(),
+                    },
                 );
                 verdict
             }
         };
         Ok(match verdict {
             Verdict::Allow(identity) if identity.expires.is_some_and(|expires| expires < clock.now()) => {
-                MethodResult::Rejected(Refusal::invalid("the authentication service returned an expiry in the past"))
+                MethodResult::Rejected(Refusal::bad_credentials(
+                    "the authentication service returned an expiry in the past",
+                ))
             }
             Verdict::Allow(identity) => MethodResult::Accepted(Identity {
                 method: "http",
-                proof: Proof::Service(self.fingerprint()),
+                proof: Proof::Service(self.url_fingerprint()),
                 ..identity
             }),
             Verdict::Deny => {
-                MethodResult::Rejected(Refusal::invalid("the authentication service refused the credentials"))
+                MethodResult::Rejected(Refusal::bad_credentials("the authentication service refused the credentials"))
             }
             Verdict::UnknownUser => MethodResult::Unknown(None),
             Verdict::NotFound => MethodResult::Unknown(Some(NOT_FOUND_MESSAGE)),
@@ -170,12 +177,12 @@ impl Callout {
     }
 
     fn cached_verdict(&self, client: Digest, password: Digest, clock: &Clock) -> Option<Verdict> {
-        let mut cache = self.cache.lock();
+        let mut cache = self.verdict_cache.lock();
         let cached = cache.get(client)?;
         let has_expired = |identity: &Identity| identity.expires.is_some_and(|expires| expires <= clock.now());
         let is_stale = cached.expires <= clock.tick()
             || matches!(&cached.verdict, Verdict::Allow(identity) if has_expired(identity));
-        if cached.password == password && !is_stale {
+        if cached.password_digest == password && !is_stale {
             return Some(cached.verdict.clone());
         }
         // Evict the entry. Otherwise, while the service is down, an attacker could test passwords against the cache
@@ -186,8 +193,9 @@ impl Callout {
 
     async fn send_request(&self, fields: Map<String, Value>, guess: &Guess, clock: &Clock) -> Result<Verdict, Denied> {
         let (endpoint, guess) = (Arc::clone(&self.endpoint), guess.clone());
-        // Check again, because the requests queued before this one may have reached a throttling limit.
-        let job = move || guess.check().and_then(|()| endpoint.post(&fields).map_err(Denied::Unavailable));
+        // Check the throttling limits again, because the requests queued before this one may have reached one of them.
+        let job =
+            move || guess.check_not_throttled().and_then(|()| endpoint.post(&fields).map_err(Denied::Unavailable));
         let (status, body) = self.pool.run(job).await.map_err(|_| Denied::Busy)??;
         if status == 404 && self.not_found_log.admit(clock.tick()).is_some() {
             tracing::warn!(url = shown_address(&self.endpoint.url), "{NOT_FOUND_MESSAGE}");
@@ -210,7 +218,7 @@ fn cache_key(attempt: &Credentials<'_>, details: &ConnectionDetails) -> Digest {
         details.certificate_subject.as_deref(),
         details.certificate_common_name.as_deref(),
     ];
-    digest(&parts.map(|part| part.unwrap_or_default().as_bytes()))
+    keyed_digest(&parts.map(|part| part.unwrap_or_default().as_bytes()))
 }
 
 impl Endpoint {
@@ -223,7 +231,7 @@ impl Endpoint {
             if matches!(self.format, HttpFormat::VerneMq | HttpFormat::Auto) {
                 request = request.header("vernemq-hook", "auth_on_register");
             }
-            if self.body == HttpBody::Json {
+            if self.body_encoding == HttpBody::Json {
                 return request.send_json(fields);
             }
             let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);

@@ -1,7 +1,7 @@
 //! Tests the verdict cache, and responses that must not authenticate a client.
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::throttle::{Source, Throttle};
+use crate::throttle::{LoginSource, Throttle};
 use nightjar_base::Wall;
 use nightjar_platform::task;
 use std::io::{Read as _, Write as _};
@@ -55,7 +55,7 @@ fn credentials_with_password<'a>(password: &'a [u8]) -> Credentials<'a> {
 
 async fn authenticate_password(callout: &Callout, password: &[u8], clock: &Clock) -> Result<MethodResult, Denied> {
     let throttle = Arc::new(Throttle::new(&nightjar_config::internal::Auth::default(), clock.clone(), None));
-    let guess = throttle.begin_attempt(Source { address: None, certificate: None, client_id: "" }, None, None);
+    let guess = throttle.begin_attempt(LoginSource { address: None, certificate: None, client_id: "" }, None, None);
     callout.authenticate(&credentials_with_password(password), &ConnectionDetails::default(), &guess, clock).await
 }
 

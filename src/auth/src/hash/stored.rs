@@ -1,6 +1,6 @@
 //! Every hash format that a password can be verified against, including those that Nightjar never writes.
 
-use super::{Hash, MAX_ITERATIONS, UNKNOWN_FORMAT_ERROR, decode_base64};
+use super::{Hash, MAX_HASH_ITERATIONS, UNKNOWN_FORMAT_ERROR, decode_base64};
 use base64::engine::general_purpose::STANDARD;
 use ring::pbkdf2;
 use std::num::NonZeroU32;
@@ -8,10 +8,10 @@ use std::num::NonZeroU32;
 /// A password hash: a [`Hash`], bcrypt (`$2a$`, `$2b$`, `$2y$`), or mosquitto-go-auth's `PBKDF2$…`.
 #[derive(Clone)]
 #[non_exhaustive]
-pub struct StoredHash(Format);
+pub struct StoredHash(HashFormat);
 
 #[derive(Clone)]
-enum Format {
+enum HashFormat {
     Native(Hash),
     Bcrypt(String),
     GoAuth { algorithm: pbkdf2::Algorithm, iterations: NonZeroU32, salt: String, hash: Vec<u8> },
@@ -25,7 +25,7 @@ impl std::fmt::Debug for StoredHash {
 
 impl From<Hash> for StoredHash {
     fn from(hash: Hash) -> Self {
-        Self(Format::Native(hash))
+        Self(HashFormat::Native(hash))
     }
 }
 
@@ -42,7 +42,7 @@ impl StoredHash {
                 if !(4..=16).contains(&parts.get_cost()) {
                     return Err("expected a bcrypt cost of 4 to 16");
                 }
-                Ok(Self(Format::Bcrypt(text.to_owned())))
+                Ok(Self(HashFormat::Bcrypt(text.to_owned())))
             }
             ["PBKDF2", digest, iterations, salt, hash] => {
                 let algorithm = match digest {
@@ -50,13 +50,13 @@ impl StoredHash {
                     "sha256" => pbkdf2::PBKDF2_HMAC_SHA256,
                     _ => return Err("expected sha512 or sha256 after PBKDF2$"),
                 };
-                let iterations = iterations.parse().ok().filter(|count: &NonZeroU32| count.get() <= MAX_ITERATIONS);
+                let iterations = iterations.parse().ok().filter(|count: &NonZeroU32| count.get() <= MAX_HASH_ITERATIONS);
                 let iterations = iterations.ok_or("expected 1 to 10,000,000 iterations")?;
                 let hash = decode_base64(&STANDARD, hash)?;
                 if !(16..=256).contains(&hash.len()) {
                     return Err("expected a hash of 16 to 256 bytes");
                 }
-                Ok(Self(Format::GoAuth { algorithm, iterations, salt: salt.to_owned(), hash }))
+                Ok(Self(HashFormat::GoAuth { algorithm, iterations, salt: salt.to_owned(), hash }))
             }
             _ => Hash::parse(text).map(Self::from).map_err(|error| match error {
                 UNKNOWN_FORMAT_ERROR => {
@@ -67,13 +67,13 @@ impl StoredHash {
         }
     }
 
-    /// Whether `password` matches. The duration depends on the hash's parameters.
+    /// Whether `password` matches this hash. The time that the check takes depends on the hash's cost parameters.
     #[must_use]
     pub fn verify(&self, password: &[u8]) -> bool {
         match &self.0 {
-            Format::Native(hash) => hash.verify(password),
-            Format::Bcrypt(text) => bcrypt::verify(password, text).unwrap_or(false),
-            Format::GoAuth { algorithm, iterations, salt, hash } => {
+            HashFormat::Native(hash) => hash.verify(password),
+            HashFormat::Bcrypt(text) => bcrypt::verify(password, text).unwrap_or(false),
+            HashFormat::GoAuth { algorithm, iterations, salt, hash } => {
                 // Try the salt as base64 and as plain text: its encoding is a go-auth setting, which the hash does not
                 // record.
                 let matches = |salt: &[u8]| pbkdf2::verify(*algorithm, *iterations, salt, password, hash).is_ok();
@@ -85,7 +85,7 @@ impl StoredHash {
     /// The hash, if it holds SCRAM keys.
     pub(crate) fn as_scram(&self) -> Option<&Hash> {
         match &self.0 {
-            Format::Native(hash @ Hash::Scram(_)) => Some(hash),
+            HashFormat::Native(hash @ Hash::Scram(_)) => Some(hash),
             _ => None,
         }
     }
@@ -95,16 +95,22 @@ impl StoredHash {
 mod tests {
     use super::*;
 
-    const BCRYPT: &str = "$2b$06$abcdefghijklmnopqrstuuxLa0AkDDSrQ9VwNnETzOsObiucpMYgC";
-    /// Computed with Python's hashlib, with a salt in base64 and one in UTF-8.
-    const PBKDF2: [&str; 2] = [
+    const BCRYPT_TEST_HASH: &str = "$2b$06$abcdefghijklmnopqrstuuxLa0AkDDSrQ9VwNnETzOsObiucpMYgC";
+    /// PBKDF2 test hashes computed with Python's hashlib. One has a base64 salt, and the other a UTF-8 salt.
+    const PBKDF2_TEST_HASHES: [&str; 2] = [
         "PBKDF2$sha512$100$c2FsdA==$YFYvFQMCJFMlv7DspQaLVvSMduPUKhGY2ZjRz7/ixt4=",
         "PBKDF2$sha256$100$salt$oTSX846k2MZdrrIy1rijbcWZvuHMyUAl",
     ];
 
     #[test]
     fn hashes_of_other_brokers_are_verified() {
-        for text in [BCRYPT, &BCRYPT.replace("$2b", "$2a"), &BCRYPT.replace("$2b", "$2y"), PBKDF2[0], PBKDF2[1]] {
+        for text in [
+            BCRYPT_TEST_HASH,
+            &BCRYPT_TEST_HASH.replace("$2b", "$2a"),
+            &BCRYPT_TEST_HASH.replace("$2b", "$2y"),
+            PBKDF2_TEST_HASHES[0],
+            PBKDF2_TEST_HASHES[1],
+        ] {
             let hash = StoredHash::parse(text).expect(text);
             assert!(hash.verify(b"secret") && !hash.verify(b"Secret"), "{text}");
         }
@@ -112,8 +118,9 @@ mod tests {
 
     #[test]
     fn truncated_and_too_expensive_hashes_are_refused() {
-        let expensive = [BCRYPT.replace("$06$", "$31$"), PBKDF2[0].replace("$100$", "$999999999$")];
-        for text in [&BCRYPT[..59], "PBKDF2$sha512$100$salt$", &expensive[0], &expensive[1]] {
+        let expensive =
+            [BCRYPT_TEST_HASH.replace("$06$", "$31$"), PBKDF2_TEST_HASHES[0].replace("$100$", "$999999999$")];
+        for text in [&BCRYPT_TEST_HASH[..59], "PBKDF2$sha512$100$salt$", &expensive[0], &expensive[1]] {
             assert!(StoredHash::parse(text).is_err(), "{text}");
         }
     }

@@ -1,16 +1,16 @@
 //! Turns the claims of a correctly signed token into an identity.
 
-use super::LEEWAY_SECONDS;
+use super::CLOCK_SKEW_SECONDS;
 use crate::Identity;
 use crate::assignment::read_required_mount_point;
-use crate::permissions::{add_acl, add_filters, find, is_superuser, string_list};
+use crate::permissions::{add_acl, add_filters, find_json_field, is_superuser, parse_string_list};
 use nightjar_base::Wall;
 use nightjar_policy::Grants;
 use serde_json::Value;
 use std::sync::{Arc, Once};
 
 /// The value of a `jwt_*_claim` setting that means: use the claim with the conventional name, if the token has it.
-const AUTO: &str = "auto";
+const AUTO_CLAIM_NAME: &str = "auto";
 
 /// Extracts the user name, groups and permissions from a token's claims, according to the `auth.jwt_*` settings.
 pub(super) struct ClaimReader {
@@ -26,20 +26,26 @@ impl ClaimReader {
 
     /// Builds the client's identity from `claims`, or returns the reason for refusing the token. `is_from_provider` is
     /// true if the signing key was downloaded from an identity provider.
-    pub(super) fn identity(&self, claims: &Value, client_id: &str, is_from_provider: bool) -> Result<Identity, String> {
+    pub(super) fn read_identity(
+        &self,
+        claims: &Value,
+        client_id: &str,
+        is_from_provider: bool,
+    ) -> Result<Identity, String> {
         let settings = &self.settings;
         require_claim(claims, "issuer", "iss", settings.jwt_issuer.as_slice())?;
         require_claim(claims, "audience", &settings.jwt_audience_claim, &settings.jwt_audience.0)?;
         let name = &settings.jwt_user_claim;
-        let user = find(claims, name).and_then(Value::as_str).filter(|user| !user.is_empty());
+        let user = find_json_field(claims, name).and_then(Value::as_str).filter(|user| !user.is_empty());
         let user =
             user.ok_or_else(|| format!("the token has no user name in the claim {name} (auth.jwt_user_claim)"))?;
         let binding = match settings.jwt_client_id_claim.as_deref() {
             // Ignore `client_id` in a provider's token: in OAuth it names the application (RFC 9068 section 2.2).
-            Some(AUTO) => Some("client_id").filter(|name| !is_from_provider && claims.get(name).is_some()),
+            Some(AUTO_CLAIM_NAME) => Some("client_id").filter(|name| !is_from_provider && claims.get(name).is_some()),
             other => other,
         };
-        if let Some(name) = binding.filter(|name| find(claims, name).is_none_or(|bound| bound != client_id)) {
+        if let Some(name) = binding.filter(|name| find_json_field(claims, name).is_none_or(|bound| bound != client_id))
+        {
             return Err(format!(
                 "the token's {name} claim does not match the client ID; set auth.jwt_client_id_claim = \"none\" to \
                  skip this check"
@@ -47,11 +53,11 @@ impl ClaimReader {
         }
         let seconds = claims["exp"].as_f64().unwrap_or_default();
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "casts of floats saturate")]
-        let expires = Wall(((seconds + LEEWAY_SECONDS as f64) * 1000.0) as u64);
+        let expires = Wall(((seconds + CLOCK_SKEW_SECONDS as f64) * 1000.0) as u64);
         let mut identity = Identity {
             user: Some(user.into()),
-            groups: self.groups(claims)?,
-            grants: self.grants(claims)?.map(Arc::new),
+            groups: self.read_groups(claims)?,
+            grants: self.read_grants(claims)?.map(Arc::new),
             expires: Some(expires),
             method: "jwt",
             ..Identity::default()
@@ -63,12 +69,12 @@ impl ClaimReader {
         Ok(identity)
     }
 
-    fn groups(&self, claims: &Value) -> Result<Vec<Arc<str>>, String> {
+    fn read_groups(&self, claims: &Value) -> Result<Vec<Arc<str>>, String> {
         let name = self.settings.jwt_groups_claim.as_str();
-        let groups = match (name, find(claims, name)) {
+        let groups = match (name, find_json_field(claims, name)) {
             // Tolerate a missing or malformed claim with the default name, since it may be meant for another
             // application.
-            ("groups", groups) => groups.and_then(|groups| string_list(groups).ok()).unwrap_or_default(),
+            ("groups", groups) => groups.and_then(|groups| parse_string_list(groups).ok()).unwrap_or_default(),
             (_, None | Some(Value::Null)) => {
                 self.missing_groups_log
                     .call_once(|| tracing::warn!(claim = name, "a token lacks the configured groups claim"));
@@ -76,31 +82,37 @@ impl ClaimReader {
             }
             // Scopes are one space-separated string (RFC 8693 section 4.2).
             ("scope" | "scp", Some(Value::String(scopes))) => scopes.split_whitespace().collect(),
-            (_, Some(groups)) => string_list(groups).map_err(|cause| invalid_claim_error(name, &cause))?,
+            (_, Some(groups)) => parse_string_list(groups).map_err(|cause| invalid_claim_error(name, &cause))?,
         };
         Ok(groups.into_iter().map(Into::into).collect())
     }
 
     /// The token's permissions; `None` if it does not restrict the client.
-    fn grants(&self, claims: &Value) -> Result<Option<Grants>, String> {
-        if self.settings.jwt_superuser_claim.as_ref().and_then(|name| find(claims, name)).is_some_and(is_superuser) {
+    fn read_grants(&self, claims: &Value) -> Result<Option<Grants>, String> {
+        if self
+            .settings
+            .jwt_superuser_claim
+            .as_ref()
+            .and_then(|name| find_json_field(claims, name))
+            .is_some_and(is_superuser)
+        {
             return Ok(Some(Grants::superuser()));
         }
         let acl_claim = self.settings.jwt_acl_claim.as_deref();
         let lists = [("publish", &*self.settings.jwt_publish_claim), ("subscribe", &self.settings.jwt_subscribe_claim)];
         let mut grants = None;
         // Add the ACL before the lists of allowed filters, so that its deny rules take precedence.
-        if let Some((name, acl)) = acl_claim.and_then(|name| Some((name, find(claims, name)?))) {
+        if let Some((name, acl)) = acl_claim.and_then(|name| Some((name, find_json_field(claims, name)?))) {
             add_acl(grants.get_or_insert_default(), acl).map_err(|cause| invalid_claim_error(name, &cause))?;
         }
         for (action, setting) in lists {
-            let name = if setting == AUTO { action } else { setting };
-            if let Some(filters) = find(claims, name) {
+            let name = if setting == AUTO_CLAIM_NAME { action } else { setting };
+            if let Some(filters) = find_json_field(claims, name) {
                 add_filters(grants.get_or_insert_default(), action, filters)
                     .map_err(|cause| invalid_claim_error(name, &cause))?;
             }
         }
-        let configured = acl_claim.or(lists.into_iter().map(|(_, name)| name).find(|name| *name != AUTO));
+        let configured = acl_claim.or(lists.into_iter().map(|(_, name)| name).find(|name| *name != AUTO_CLAIM_NAME));
         if let (None, Some(claim)) = (&grants, configured) {
             self.missing_permissions_log.call_once(|| {
                 tracing::warn!(
@@ -117,9 +129,11 @@ impl ClaimReader {
 
 /// Checks that the claim `name` is or contains one of the `expected` issuers or audiences.
 fn require_claim(claims: &Value, what: &str, name: &str, expected: &[String]) -> Result<(), String> {
-    match find(claims, name) {
+    match find_json_field(claims, name) {
         _ if expected.is_empty() => Ok(()),
-        Some(found) if string_list(found).is_ok_and(|values| expected.iter().any(|one| values.contains(&&**one))) => {
+        Some(found)
+            if parse_string_list(found).is_ok_and(|values| expected.iter().any(|one| values.contains(&&**one))) =>
+        {
             Ok(())
         }
         Some(found) => Err(format!("the token's {what} does not match auth.jwt_{what}: it is {found}")),

@@ -13,7 +13,7 @@ use std::sync::Arc;
 pub(super) const MAX_KEY_SET_BYTES: u64 = 4 << 20;
 
 pub(super) struct Key {
-    /// The `kid` that tokens refer to.
+    /// The key ID (`kid`) by which a token's header selects this key.
     pub(super) id: Option<String>,
     pub(super) key: DecodingKey,
     /// A hash of the key material, used to detect that the key has been removed or replaced.
@@ -21,13 +21,13 @@ pub(super) struct Key {
 }
 
 /// The locally configured sources of verification keys: two files and a shared secret.
-pub(super) struct LocalKeys {
-    pub(super) jwks: Option<PathBuf>,
-    pub(super) public_key: Option<PathBuf>,
+pub(super) struct LocalKeySources {
+    pub(super) jwks_file: Option<PathBuf>,
+    pub(super) public_key_file: Option<PathBuf>,
     pub(super) secret: Option<Secret>,
 }
 
-impl LocalKeys {
+impl LocalKeySources {
     pub(super) fn read(&self) -> Result<Arc<[Key]>, Vec<FileError>> {
         let (mut keys, mut errors) = (Vec::new(), Vec::new());
         let mut read = |key, path: Option<&Path>, parse: fn(&str) -> Result<Vec<Key>, String>| {
@@ -37,10 +37,10 @@ impl LocalKeys {
                 Err(cause) => errors.push(FileError { key, text: format!("{}: {cause}", path.display()) }),
             }
         };
-        read("auth.jwt_jwks", self.jwks.as_deref(), |text| {
+        read("auth.jwt_jwks", self.jwks_file.as_deref(), |text| {
             parse_key_set(&serde_json::from_str(text).map_err(|error| format!("expected a JWKS: {error}"))?, true)
         });
-        read("auth.jwt_public_key", self.public_key.as_deref(), parse_public_key);
+        read("auth.jwt_public_key", self.public_key_file.as_deref(), parse_public_key);
         if let Some(secret) = self.secret.as_ref().map(|secret| secret.reveal().as_bytes()) {
             keys.push(Key { id: None, key: DecodingKey::from_secret(secret), fingerprint: fingerprint(&[secret]) });
         }

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use claims::ClaimReader;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Header, Validation, decode, decode_header};
-use keys::{Key, LocalKeys};
+use keys::{Key, LocalKeySources};
 use nightjar_base::Tick;
 use nightjar_config::TokenIn;
 use parking_lot::Mutex;
@@ -20,8 +20,8 @@ use serde_json::Value;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Tolerated clock difference in seconds.
-const LEEWAY_SECONDS: u64 = 30;
+/// The clock skew, in seconds, that is tolerated when checking a token's validity period.
+const CLOCK_SKEW_SECONDS: u64 = 30;
 /// How many leading characters are decoded to distinguish a token from a name. Every token header is longer.
 const TOKEN_PREFIX_CHARS: usize = 12;
 /// Size limit for tokens.
@@ -44,12 +44,12 @@ pub fn is_token(text: &str) -> bool {
 
 /// Verifies tokens against the accepted keys and the required claims.
 pub(crate) struct Jwt {
-    local_key_sources: LocalKeys,
+    local_key_sources: LocalKeySources,
     local_keys: Mutex<Arc<[Key]>>,
     provider: Option<Provider>,
-    algorithms: Vec<Algorithm>,
+    allowed_algorithms: Vec<Algorithm>,
     claim_reader: ClaimReader,
-    token_in: TokenIn,
+    token_location: TokenIn,
 }
 
 /// Why a token is refused.
@@ -66,9 +66,9 @@ impl Jwt {
         settings: &nightjar_config::internal::Auth,
         previous: Option<&Self>,
     ) -> Result<Option<Self>, Vec<FileError>> {
-        let local = LocalKeys {
-            jwks: settings.jwks_file().map(Path::to_owned),
-            public_key: settings.jwt_public_key.clone(),
+        let local = LocalKeySources {
+            jwks_file: settings.jwks_file().map(Path::to_owned),
+            public_key_file: settings.jwt_public_key.clone(),
             secret: settings.jwt_secret.clone(),
         };
         let local_keys = local.read()?;
@@ -77,20 +77,20 @@ impl Jwt {
         if local_keys.is_empty() && provider.is_none() {
             return Ok(None);
         }
-        signature::install();
+        signature::install_crypto_provider();
         Ok(Some(Self {
             local_key_sources: local,
             local_keys: Mutex::new(local_keys),
             provider,
             // No name fails to parse, because the algorithm names were validated when the configuration was loaded.
-            algorithms: settings.jwt_algorithms.iter().flatten().filter_map(|name| name.parse().ok()).collect(),
+            allowed_algorithms: settings.jwt_algorithms.iter().flatten().filter_map(|name| name.parse().ok()).collect(),
             claim_reader: ClaimReader::new(settings),
-            token_in: settings.jwt_from,
+            token_location: settings.jwt_from,
         }))
     }
 
     /// Warnings about settings that accept more tokens than the operator probably intends.
-    pub(crate) fn warnings(&self, settings: &nightjar_config::internal::Auth) -> Vec<&'static str> {
+    pub(crate) fn settings_warnings(&self, settings: &nightjar_config::internal::Auth) -> Vec<&'static str> {
         let mut warnings = Vec::new();
         if settings.jwt_audience.0.is_empty() {
             warnings.push("auth.jwt_audience is not set: tokens that were issued for other services are accepted");
@@ -110,7 +110,7 @@ impl Jwt {
 
     /// Whether clients send their token in the user name field.
     pub(crate) fn expects_token_in_user_name(&self) -> bool {
-        self.token_in == TokenIn::Username
+        self.token_location == TokenIn::Username
     }
 
     pub(crate) fn reload_key_files(&self) -> Result<(), Vec<FileError>> {
@@ -122,11 +122,11 @@ impl Jwt {
     }
 
     pub(crate) fn poll_keys(&self, now: Tick) -> bool {
-        self.provider.as_ref().is_some_and(|provider| provider.poll(now))
+        self.provider.as_ref().is_some_and(|provider| provider.poll_key_download(now))
     }
 
     pub(crate) fn download_error(&self) -> Option<String> {
-        self.provider.as_ref()?.error()
+        self.provider.as_ref()?.download_error()
     }
 
     /// Whether the key with this fingerprint is still accepted.
@@ -159,10 +159,11 @@ impl Jwt {
         };
         let mut result = self.verify(token, &header, client_id);
         if let (Err(TokenError::UnknownKey | TokenError::Signature), Some(provider)) = (&result, &self.provider) {
-            provider.refresh(now).await;
+            provider.refresh_keys(now).await;
             result = self.verify(token, &header, client_id);
         }
-        result.map_or_else(|error| MethodResult::Rejected(self.refusal(error, &header)), MethodResult::Accepted)
+        result
+            .map_or_else(|error| MethodResult::Rejected(self.refusal_for_error(error, &header)), MethodResult::Accepted)
     }
 
     fn verify(&self, token: &str, header: &Header, client_id: &str) -> Result<Identity, TokenError> {
@@ -172,11 +173,11 @@ impl Jwt {
         if header.crit.is_some() {
             return invalid("requires a header extension (crit), and none is supported");
         }
-        if !self.algorithms.is_empty() && !self.algorithms.contains(&header.alg) {
+        if !self.allowed_algorithms.is_empty() && !self.allowed_algorithms.contains(&header.alg) {
             return invalid(&format!("uses the algorithm {:?}, which is not in auth.jwt_algorithms", header.alg));
         }
         let mut validation = Validation::new(header.alg);
-        (validation.validate_aud, validation.validate_nbf, validation.leeway) = (false, true, LEEWAY_SECONDS);
+        (validation.validate_aud, validation.validate_nbf, validation.leeway) = (false, true, CLOCK_SKEW_SECONDS);
         let fits = |key: &&Key| {
             (header.kid.is_none() || key.id.is_none() || key.id == header.kid)
                 && key.key.family() == header.alg.family()
@@ -186,7 +187,7 @@ impl Jwt {
             for key in keys.iter().filter(fits) {
                 match decode::<Value>(token, &key.key, &validation).map_err(jsonwebtoken::errors::Error::into_kind) {
                     Ok(token) => {
-                        let identity = self.claim_reader.identity(&token.claims, client_id, is_from_provider);
+                        let identity = self.claim_reader.read_identity(&token.claims, client_id, is_from_provider);
                         return Ok(Identity {
                             proof: Proof::Key(key.fingerprint),
                             ..identity.map_err(TokenError::Invalid)?
@@ -205,10 +206,10 @@ impl Jwt {
         Err(error)
     }
 
-    fn refusal(&self, error: TokenError, header: &Header) -> Refusal {
+    fn refusal_for_error(&self, error: TokenError, header: &Header) -> Refusal {
         match (error, self.download_error()) {
-            (TokenError::Invalid(reason), _) => Refusal::invalid(reason),
-            (TokenError::Signature, _) => Refusal::invalid("the token's signature is invalid"),
+            (TokenError::Invalid(reason), _) => Refusal::bad_credentials(reason),
+            (TokenError::Signature, _) => Refusal::bad_credentials("the token's signature is invalid"),
             // The key set is unavailable, so the token may well be valid. Tell the client to try again.
             (TokenError::UnknownKey, Some(cause)) => Refusal {
                 reason: format!("the token has an unknown key, and the key set cannot be downloaded: {cause}"),
@@ -216,13 +217,16 @@ impl Jwt {
             },
             (TokenError::UnknownKey, None) => {
                 let id: String = header.kid.iter().flat_map(|id| id.chars()).take(64).collect();
-                Refusal::invalid(format!("the token is signed with an unknown key ({:?}, kid {id:?})", header.alg))
+                Refusal::bad_credentials(format!(
+                    "the token is signed with an unknown key ({:?}, kid {id:?})",
+                    header.alg
+                ))
             }
         }
     }
 }
 
-/// The probable mistake, if the client seems to have sent a token that cannot be parsed.
+/// Describes the client's probable mistake, if it seems to have sent a token that cannot be parsed.
 fn diagnose_unreadable_token(field: &str, other_field: &str) -> Option<&'static str> {
     if field.strip_prefix("Bearer ").is_some_and(is_token) {
         Some("the token must be sent without the prefix Bearer")

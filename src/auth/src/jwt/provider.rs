@@ -12,37 +12,37 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The timeout of one request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for each HTTP request to the identity provider.
+const KEY_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum interval between unscheduled downloads, which follow a token with an unknown key or a failed download.
 const MIN_DOWNLOAD_INTERVAL_MILLIS: u64 = 5_000;
 
 pub(super) struct Provider {
-    source: Source,
+    source: KeySetSource,
     refresh_interval_millis: u64,
-    /// The tick of the next scheduled download. A reload resets it.
+    /// The time of the next scheduled key download. A configuration reload resets this time.
     next_refresh_tick: AtomicU64,
-    /// Kept across reloads while the URL stays the same.
-    state: Arc<Mutex<State>>,
+    /// The downloaded keys and the download status. They survive a configuration reload if the URL stays the same.
+    state: Arc<Mutex<DownloadState>>,
     /// A semaphore with one permit, which the download thread holds while it runs.
     download_permit: Arc<tokio::sync::Semaphore>,
 }
 
 #[derive(Clone)]
-struct Source {
+struct KeySetSource {
     /// The URL of the key set, or of the discovery document of `issuer`.
     url: String,
     issuer: Option<String>,
-    ca: Option<PathBuf>,
+    ca_file: Option<PathBuf>,
 }
 
 #[derive(Default)]
-struct State {
+struct DownloadState {
     keys: Arc<[Key]>,
     /// Whether `keys` has changed since the last poll.
-    has_changed: bool,
+    have_keys_changed: bool,
     /// Why the last download failed.
-    error: Option<String>,
+    download_error: Option<String>,
     /// The earliest tick at which an unknown key or a failed download may trigger another download.
     earliest_unscheduled_tick: u64,
     cache_file: Option<PathBuf>,
@@ -66,8 +66,8 @@ impl Provider {
             (true, Some(_), _) => return error("expected either discovery or a URL in auth.jwt_jwks, found both"),
         };
         http::check_url(issuer.as_ref().unwrap_or(&url)).map_err(|text| FileError { key, text })?;
-        let source = Source { url, issuer, ca: settings.jwt_ca.clone() };
-        source.agent(&source.url)?;
+        let source = KeySetSource { url, issuer, ca_file: settings.jwt_ca.clone() };
+        source.build_http_agent(&source.url)?;
         let (state, download_permit) = match previous.filter(|previous| previous.source.url == source.url) {
             Some(previous) => (Arc::clone(&previous.state), Arc::clone(&previous.download_permit)),
             None => (Arc::default(), Arc::new(tokio::sync::Semaphore::new(1))),
@@ -90,8 +90,8 @@ impl Provider {
     }
 
     /// Why the last download failed, if it did.
-    pub(super) fn error(&self) -> Option<String> {
-        self.state.lock().error.clone()
+    pub(super) fn download_error(&self) -> Option<String> {
+        self.state.lock().download_error.clone()
     }
 
     /// Loads the keys that an earlier process stored in `path`, and stores future downloads there.
@@ -104,17 +104,17 @@ impl Provider {
     }
 
     /// Starts a download if one is due. Returns whether the keys have changed since the last call.
-    pub(super) fn poll(&self, now: Tick) -> bool {
+    pub(super) fn poll_key_download(&self, now: Tick) -> bool {
         if now.0 >= self.next_refresh_tick.load(Ordering::Relaxed) && self.start_download() {
             self.next_refresh_tick.store(now.0 + self.refresh_interval_millis, Ordering::Relaxed);
-        } else if self.error().is_some() {
+        } else if self.download_error().is_some() {
             self.start_unscheduled_download(now);
         }
-        std::mem::take(&mut self.state.lock().has_changed)
+        std::mem::take(&mut self.state.lock().have_keys_changed)
     }
 
     /// Downloads the keys if the rate limit allows it, and waits for any download in progress.
-    pub(super) async fn refresh(&self, now: Tick) {
+    pub(super) async fn refresh_keys(&self, now: Tick) {
         self.start_unscheduled_download(now);
         drop(self.download_permit.acquire().await);
     }
@@ -122,7 +122,7 @@ impl Provider {
     fn start_unscheduled_download(&self, now: Tick) {
         let mut state = self.state.lock();
         // The first download is exempt from the rate limit, so that a key rotation right after startup is noticed.
-        let is_first = state.keys.is_empty() && state.error.is_none();
+        let is_first = state.keys.is_empty() && state.download_error.is_none();
         if now.0 >= state.earliest_unscheduled_tick && self.start_download() && !is_first {
             state.earliest_unscheduled_tick = now.0 + MIN_DOWNLOAD_INTERVAL_MILLIS;
         }
@@ -141,21 +141,21 @@ impl Provider {
     }
 }
 
-impl Source {
-    fn agent(&self, url: &str) -> Result<ureq::Agent, FileError> {
-        http::build_agent(url, REQUEST_TIMEOUT, "auth.jwt_ca", self.ca.as_deref())
+impl KeySetSource {
+    fn build_http_agent(&self, url: &str) -> Result<ureq::Agent, FileError> {
+        http::build_agent(url, KEY_DOWNLOAD_TIMEOUT, "auth.jwt_ca", self.ca_file.as_deref())
     }
 
-    fn download_and_store(&self, state: &Mutex<State>) {
+    fn download_and_store(&self, state: &Mutex<DownloadState>) {
         let url = shown_address(&self.url);
         let (set, keys) = match self.download() {
             Ok(downloaded) => downloaded,
             Err(error) => {
                 let mut state = state.lock();
-                if state.error.as_ref() != Some(&error) {
+                if state.download_error.as_ref() != Some(&error) {
                     tracing::warn!(url, error, cached_keys = state.keys.len(), "cannot download the key set; retrying");
                 }
-                state.error = Some(error);
+                state.download_error = Some(error);
                 return;
             }
         };
@@ -167,10 +167,10 @@ impl Source {
         }
         let mut state = state.lock();
         let has_changed = !state.keys.iter().map(|key| key.fingerprint).eq(keys.iter().map(|key| key.fingerprint));
-        if state.error.take().is_some() || has_changed {
+        if state.download_error.take().is_some() || has_changed {
             tracing::info!(url, keys = keys.len(), "downloaded the key set");
         }
-        state.has_changed |= has_changed;
+        state.have_keys_changed |= has_changed;
         state.keys = keys.into();
     }
 
@@ -196,7 +196,8 @@ impl Source {
 
     fn get_json(&self, url: &str) -> Result<Value, String> {
         http::check_url(url)?;
-        let request = self.agent(url).map_err(|error| error.text)?.get(url).header("Accept", "application/json, */*");
+        let request =
+            self.build_http_agent(url).map_err(|error| error.text)?.get(url).header("Accept", "application/json, */*");
         match http::read_response(request.call(), url, MAX_KEY_SET_BYTES)? {
             (200, body) => serde_json::from_slice(&body).map_err(|error| format!("expected JSON: {error}")),
             (status @ 300..=399, _) => Err(format!("status {status}: redirects are not followed; use the final URL")),

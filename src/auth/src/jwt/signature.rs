@@ -7,7 +7,7 @@ use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind};
 use ring::hmac;
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 
-static PROVIDER: CryptoProvider = CryptoProvider {
+static RING_CRYPTO_PROVIDER: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::Provider("the broker does not sign tokens".to_owned()).into()),
     verifier_factory: |algorithm, key| {
         if key.family() != algorithm.family() {
@@ -20,9 +20,9 @@ static PROVIDER: CryptoProvider = CryptoProvider {
 };
 
 /// Makes `jsonwebtoken` use this module.
-pub(super) fn install() {
-    // The only error is that a provider is already installed.
-    let _ = PROVIDER.install_default();
+pub(super) fn install_crypto_provider() {
+    // Ignore the error, which only means that a crypto provider is already installed.
+    let _ = RING_CRYPTO_PROVIDER.install_default();
 }
 
 /// Verifies one signature with the algorithm from the token's header.

@@ -7,14 +7,14 @@ use rustls_pki_types::PrivatePkcs8KeyDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde_json::json;
 
-const SECRET: &str = "a secret of some length";
+const HMAC_SECRET: &str = "a secret of some length";
 
 type Signer<'a> = &'a dyn Fn(&[u8]) -> Vec<u8>;
 
 fn jwt_with_settings(settings: impl FnOnce(&mut nightjar_config::internal::Auth)) -> Jwt {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("secret");
-    std::fs::write(&file, SECRET).unwrap();
+    std::fs::write(&file, HMAC_SECRET).unwrap();
     let environment = vec![("NIGHTJAR_AUTH__JWT_SECRET_FILE".into(), file.into_os_string())];
     let sources = nightjar_config::Sources { environment, ..nightjar_config::Sources::default() };
     let mut auth = nightjar_config::internal::Config::load(&sources).unwrap().config.auth;
@@ -38,7 +38,7 @@ fn hmac_token(name: &str, algorithm: hmac::Algorithm, secret: &str, claims: &Val
 }
 
 fn sign(claims: &Value) -> String {
-    hmac_token("HS256", hmac::HMAC_SHA256, SECRET, claims)
+    hmac_token("HS256", hmac::HMAC_SHA256, HMAC_SECRET, claims)
 }
 
 fn authenticate_token(jwt: &Jwt, token: &str) -> MethodResult {
@@ -75,7 +75,7 @@ fn invalid_tokens_are_refused() {
         sign(&claims)
     };
     let other_key = hmac_token("HS256", hmac::HMAC_SHA256, "another", &good);
-    let other_hash = hmac_token("HS512", hmac::HMAC_SHA512, SECRET, &good);
+    let other_hash = hmac_token("HS512", hmac::HMAC_SHA512, HMAC_SECRET, &good);
     for token in [
         with("exp", json!(expiry_in(-120))),
         with("exp", Value::Null),
@@ -95,7 +95,7 @@ fn invalid_tokens_are_refused() {
     }
     assert!(matches!(authenticate_token(&jwt, "a password"), MethodResult::Unknown(None)));
     let extended = json!({"alg": "HS256", "crit": ["b64"], "b64": true});
-    let key = hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes());
+    let key = hmac::Key::new(hmac::HMAC_SHA256, HMAC_SECRET.as_bytes());
     let extended = build_token(&extended, &good, |signed| hmac::sign(&key, signed).as_ref().to_vec());
     assert!(matches!(authenticate_token(&jwt, &extended), MethodResult::Rejected(_)), "RFC 7515 section 4.1.11");
     let unsigned = "eyJhbGciOiJub25lIn0.eyJzdWIiOiJhbm4ifQ.";

@@ -2,8 +2,8 @@
 
 use crate::lines::Selector;
 use crate::lines::line::{
-    DamageLine, DeliveryState, End, FORMAT, GroupLine, Head, Line, MessageLine, SessionLine, SubscriptionLine,
-    Unreleased,
+    DamageLine, DeliveryState, EXPORT_FORMAT_VERSION, End, GroupLine, Head, Line, MessageLine, SessionLine,
+    SubscriptionLine, Unreleased,
 };
 use crate::lines::timestamp::Timestamp;
 use crate::{Counts, Selection};
@@ -53,7 +53,7 @@ pub fn export(
     let total = contents.shards().iter().map(messages).sum();
     let progress = &mut |done| progress(done, total);
     let (selector, exported) = (Selector::new(selection), Exported::default());
-    let mut exporter = Exporter { contents, selector, out, progress, exported };
+    let mut exporter = Exporter { contents, selector, out, report_progress: progress, summary: exported };
     let has_new_fields = |session: &&Session| {
         mount_point(session).is_some() || (session.client_id().starts_with(BRIDGE_PREFIX) && session.queued() > 0)
     };
@@ -63,45 +63,50 @@ pub fn export(
                 || shard.delayed_users().next().is_some()
                 || shard.sessions_where(has_new_fields).next().is_some())
     };
-    let format = if contents.shards().iter().any(needs_newest_format) { FORMAT } else { 1 };
+    let format = if contents.shards().iter().any(needs_newest_format) { EXPORT_FORMAT_VERSION } else { 1 };
     let version = env!("CARGO_PKG_VERSION").to_owned();
-    exporter.write(&Line::Export(Head { format, version, exported_at: Timestamp(now) }))?;
+    exporter.write_line(&Line::Export(Head { format, version, exported_at: Timestamp(now) }))?;
     contents.damage().iter().try_for_each(|damage| exporter.write_damage(damage))?;
     contents.shards().iter().try_for_each(|shard| exporter.write_retained(shard))?;
     for shard in contents.shards() {
         shard.sessions().try_for_each(|session| exporter.write_session(shard, session))?;
     }
     for shard in contents.shards() {
-        shard.groups().try_for_each(|(share, queue)| exporter.write_group(shard, share, queue))?;
+        shard.groups().try_for_each(|(share, queue)| exporter.write_shared_queue(shard, share, queue))?;
     }
-    contents.shards().iter().filter(|_| selection.is_all()).try_for_each(|shard| exporter.write_delayed(shard))?;
+    contents
+        .shards()
+        .iter()
+        .filter(|_| selection.selects_everything())
+        .try_for_each(|shard| exporter.write_delayed(shard))?;
     for shard in contents.shards() {
         shard.dead_letter_queues(SessionId(0)).try_for_each(|queue| exporter.write_dead_letters(shard, queue))?;
     }
-    for stray in contents.strays().iter().filter(|_| selection.is_all()) {
+    for stray in contents.strays().iter().filter(|_| selection.selects_everything()) {
         let (shard, session) = stray.session;
         let lost_session = Some(format!("{session} of shard {shard}"));
-        exporter.write(&Line::Queued(MessageLine { lost_session, ..MessageLine::new(&stray.message, stray.qos) }))?;
+        exporter
+            .write_line(&Line::Queued(MessageLine { lost_session, ..MessageLine::new(&stray.message, stray.qos) }))?;
     }
-    let Counts { retained, sessions, queued, damaged, .. } = exporter.exported.counts;
-    exporter.write(&Line::End(End { retained, sessions, queued, damaged }))?;
+    let Counts { retained, sessions, queued, damaged, .. } = exporter.summary.counts;
+    exporter.write_line(&Line::End(End { retained, sessions, queued, damaged }))?;
     exporter.out.flush()?;
     let has_users = |shard: &Shard| shard.directory().read().counts() != (0, 0, 0);
-    let lacks_users = selection.is_all() && contents.shards().iter().any(has_users);
-    Ok(Exported { lacks_users, unmatched: exporter.selector.unmatched(), ..exporter.exported })
+    let lacks_users = selection.selects_everything() && contents.shards().iter().any(has_users);
+    Ok(Exported { lacks_users, unmatched: exporter.selector.describe_first_unmatched(), ..exporter.summary })
 }
 
 struct Exporter<'a> {
     contents: &'a Contents,
     selector: Selector<'a>,
     out: &'a mut dyn Write,
-    progress: &'a mut dyn FnMut(u64),
-    exported: Exported,
+    report_progress: &'a mut dyn FnMut(u64),
+    summary: Exported,
 }
 
 impl Exporter<'_> {
-    fn write(&mut self, line: &Line) -> io::Result<()> {
-        let counts = &mut self.exported.counts;
+    fn write_line(&mut self, line: &Line) -> io::Result<()> {
+        let counts = &mut self.summary.counts;
         match line {
             Line::Retained(_) => counts.retained += 1,
             Line::Session(_) => counts.sessions += 1,
@@ -110,18 +115,22 @@ impl Exporter<'_> {
             Line::Damage(_) => counts.damaged += 1,
             Line::Export(_) | Line::Group(_) | Line::End(_) => {}
         }
-        (self.progress)(counts.retained + counts.queued);
+        (self.report_progress)(counts.retained + counts.queued);
         serde_json::to_writer(&mut *self.out, line)?;
         self.out.write_all(b"\n")
     }
 
     fn write_damage(&mut self, damage: &Damage) -> io::Result<()> {
         let Damage { file, offset, what } = damage;
-        self.write(&Line::Damage(DamageLine { file: file.display().to_string(), offset: *offset, what: what.clone() }))
+        self.write_line(&Line::Damage(DamageLine {
+            file: file.display().to_string(),
+            offset: *offset,
+            what: what.clone(),
+        }))
     }
 
     fn write_unreadable(&mut self, subject: &str, error: &TablesError) -> io::Result<()> {
-        self.write(&Line::Damage(DamageLine { file: subject.to_owned(), offset: 0, what: error.to_string() }))
+        self.write_line(&Line::Damage(DamageLine { file: subject.to_owned(), offset: 0, what: error.to_string() }))
     }
 
     fn write_retained(&mut self, shard: &Shard) -> io::Result<()> {
@@ -135,7 +144,7 @@ impl Exporter<'_> {
             }
             for RetainedMessage { message, at, .. } in found {
                 let line = MessageLine::new(&message, message.qos);
-                self.write(&Line::Retained(MessageLine { retained_at: Some(Timestamp(at)), ..line }))?;
+                self.write_line(&Line::Retained(MessageLine { retained_at: Some(Timestamp(at)), ..line }))?;
             }
         }
         Ok(())
@@ -149,7 +158,7 @@ impl Exporter<'_> {
                 let user = publisher.and_then(|publisher| publisher.user).as_deref().map(str::to_owned);
                 let (client_id, publish_at) = (client_id.as_deref().map(str::to_owned), Some(Timestamp(due)));
                 let line = MessageLine::new(&message, message.qos);
-                self.write(&Line::Delayed(MessageLine {
+                self.write_line(&Line::Delayed(MessageLine {
                     client_id,
                     user,
                     publish_at,
@@ -172,7 +181,7 @@ impl Exporter<'_> {
                 reason: Some(queue.dead_letter_info()?.reason.name().to_owned()),
                 arrived_us: entry.arrived,
                 history: entry.history.clone().or_else(|| entry.clone().leaving(queue.id(), "").history),
-                ..queued_line(entry, entry.qos)
+                ..line_for_queue_entry(entry, entry.qos)
             })
         })
     }
@@ -191,7 +200,7 @@ impl Exporter<'_> {
         // queued message may therefore have been sent.
         let first_unsent = if session.attached() { session.next_sequence() } else { session.first_unsent() };
         let next = session.entries_from(first_unsent).next().unwrap_or(session.next_sequence());
-        self.write(&Line::Session(SessionLine {
+        self.write_line(&Line::Session(SessionLine {
             client_id: client_id.to_string(),
             user: session.user().map(ToString::to_string),
             mount_point: mount_point(session).map(str::to_owned),
@@ -203,10 +212,10 @@ impl Exporter<'_> {
         // Omit a bridge's subscriptions, because the bridge derives them from its rules. If they were imported without
         // the bridge, they would fill a queue that has no consumer.
         let is_bridge = client_id.starts_with(BRIDGE_PREFIX);
-        self.exported.lacks_bridges |= is_bridge;
+        self.summary.lacks_bridges |= is_bridge;
         for (filter, subscribed) in session.subscriptions().filter(|_| !is_bridge) {
             let line = SubscriptionLine::new(client_id, filter, subscribed.options, subscribed.replay.is_some());
-            self.write(&Line::Subscription(line))?;
+            self.write_line(&Line::Subscription(line))?;
         }
         let explicit_packet_ids: HashMap<u64, u16> = session.packet_ids().collect();
         let in_flight_end = session.in_flight_end().min(first_unsent).max(session.certainly_sent());
@@ -223,13 +232,13 @@ impl Exporter<'_> {
                 state,
                 packet_id,
                 arrived_us: entry.arrived.filter(|_| is_bridge),
-                ..queued_line(entry, entry.qos)
+                ..line_for_queue_entry(entry, entry.qos)
             })
         })
     }
 
     /// Writes the queue of a shared subscription: all of it, or only the messages in flight to the selected sessions.
-    fn write_group(&mut self, shard: &Shard, share: &str, queue: &Session) -> io::Result<()> {
+    fn write_shared_queue(&mut self, shard: &Shard, share: &str, queue: &Session) -> io::Result<()> {
         let (contents, selects_all) = (self.contents, self.selector.selects_all());
         let client_of = |session_key: (ShardId, SessionId)| {
             let session = contents.shards().get(usize::from(session_key.0.0))?.session(session_key.1)?;
@@ -238,7 +247,7 @@ impl Exporter<'_> {
         let members = queue.holders().filter_map(client_of);
         let members: HashMap<_, _> = members.filter(|(_, client_id)| self.selector.selects_client(client_id)).collect();
         if selects_all {
-            self.write(&Line::Group(GroupLine { share: share.to_owned() }))?;
+            self.write_line(&Line::Group(GroupLine { share: share.to_owned() }))?;
         } else if members.is_empty() {
             return Ok(());
         }
@@ -249,14 +258,20 @@ impl Exporter<'_> {
             if let Some((holder, client_id)) = member.filter(|(holder, _)| holder.qos > QoS::AtMostOnce) {
                 let state = Some(if entry.pubrec_received { DeliveryState::Received } else { DeliveryState::Sent });
                 let (client_id, packet_id) = (Some(client_id.to_string()), Some(holder.packet_id));
-                return Some(MessageLine { client_id, share, state, packet_id, ..queued_line(entry, holder.qos) });
+                return Some(MessageLine {
+                    client_id,
+                    share,
+                    state,
+                    packet_id,
+                    ..line_for_queue_entry(entry, holder.qos)
+                });
             }
             // A QoS 2 message must not go to another member of the shared subscription, even if the session of the
             // member that it was sent to is gone [MQTT-4.8.2-5].
             let is_undeliverable = |holder: &&Holder| holder.session.is_none() && holder.qos == QoS::ExactlyOnce;
             let is_pending = selects_all && !entry.pubrec_received && !holder.is_some_and(is_undeliverable);
             let state = (holder.is_some() || entry.sequence < queue.first_unsent()).then_some(DeliveryState::MaybeSent);
-            is_pending.then(|| MessageLine { share, state, ..queued_line(entry, entry.qos) })
+            is_pending.then(|| MessageLine { share, state, ..line_for_queue_entry(entry, entry.qos) })
         })
     }
 
@@ -283,8 +298,8 @@ impl Exporter<'_> {
                 let unreadable = session.entries_from(from).next().unwrap_or(end);
                 Ok::<_, io::Error>(unreadable + 1)
             })?;
-            entries.iter().filter_map(line_of).try_for_each(|line| self.write(&kind(line)))?;
-            // Always advance, so that the loop terminates.
+            entries.iter().filter_map(line_of).try_for_each(|line| self.write_line(&kind(line)))?;
+            // Advance by at least one sequence number, so that the loop terminates.
             from = next.max(from + 1);
         }
         Ok(())
@@ -297,7 +312,7 @@ fn outlives_connection(session: &Session) -> bool {
     session.expiry() != 0 || session.will().is_some()
 }
 
-fn queued_line(entry: &Entry, qos: QoS) -> MessageLine {
+fn line_for_queue_entry(entry: &Entry, qos: QoS) -> MessageLine {
     let line = MessageLine::new(&entry.message, qos);
     MessageLine {
         payload: line.payload.filter(|_| !entry.pubrec_received),

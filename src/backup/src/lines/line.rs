@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 /// The newest version of the export format. Exports without dead letters or messages for bridges have version 1, which
 /// older releases can read.
-pub(crate) const FORMAT: u32 = 2;
+pub(crate) const EXPORT_FORMAT_VERSION: u32 = 2;
 /// The maximum length of an MQTT string.
 const MAX_TEXT_BYTES: usize = 65_535;
 /// The highest subscription identifier.
@@ -48,7 +48,7 @@ pub(crate) enum Line {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Head {
     pub(crate) format: u32,
-    /// The version of Nightjar.
+    /// The Nightjar version that wrote the export.
     pub(crate) version: String,
     pub(crate) exported_at: Timestamp,
 }
@@ -61,7 +61,7 @@ pub(crate) struct DamageLine {
     pub(crate) what: String,
 }
 
-/// The totals in the last line, which are only informational.
+/// The last line of an export. Its totals are only informational.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct End {
@@ -126,7 +126,7 @@ pub(crate) struct SubscriptionLine {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct GroupLine {
-    /// `$share/group/filter`.
+    /// The shared subscription, in the form `$share/group/filter`.
     pub(crate) share: String,
 }
 
@@ -157,7 +157,7 @@ pub(crate) struct MessageLine {
     /// The arrival time of a dead letter or a message for a bridge, in microseconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) arrived_us: Option<ArrivalTime>,
-    /// Where a dead letter was first queued, and the last error.
+    /// For a dead letter, its delivery history: where it was first queued, and the last delivery error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<Box<History>>,
     /// The reason why the message became a dead letter.
@@ -244,21 +244,21 @@ fn decode_text_or_base64(key: &str, text: Option<&String>, base64: Option<&Strin
 }
 
 /// Checks that `text` is a valid MQTT string. `field` names it in the error message.
-pub(crate) fn check_text(field: &str, text: &str) -> Result<(), String> {
+pub(crate) fn check_mqtt_string(field: &str, text: &str) -> Result<(), String> {
     if text.len() > MAX_TEXT_BYTES {
         return Err(format!("{field}: expected at most {MAX_TEXT_BYTES} bytes, found {}", text.len()));
     }
     if text.contains('\0') { Err(format!("{field}: MQTT does not allow the character U+0000")) } else { Ok(()) }
 }
 
-fn check_identifier(field: &str, identifier: u32) -> Result<(), String> {
+fn check_subscription_identifier(field: &str, identifier: u32) -> Result<(), String> {
     match identifier {
         1..=MAX_SUBSCRIPTION_IDENTIFIER => Ok(()),
         other => Err(format!("{field}: expected 1 to {MAX_SUBSCRIPTION_IDENTIFIER}, found {other}")),
     }
 }
 
-pub(crate) fn qos(number: u8) -> Result<QoS, String> {
+pub(crate) fn parse_qos(number: u8) -> Result<QoS, String> {
     QoS::from_bits(number).filter(|_| number < 3).ok_or_else(|| format!("qos: expected 0, 1 or 2, found {number}"))
 }
 
@@ -288,7 +288,7 @@ impl MessageLine {
     }
 
     /// Converts the line to a message, or describes why it is invalid.
-    pub(crate) fn message(&self) -> Result<Message, String> {
+    pub(crate) fn to_message(&self) -> Result<Message, String> {
         topic::validate_name(self.topic.as_bytes()).map_err(|error| format!("topic {:?}: {error}", self.topic))?;
         let payload = decode_text_or_base64("payload", self.payload.as_ref(), self.payload_base64.as_ref())?;
         let correlation = "correlation_data";
@@ -300,10 +300,12 @@ impl MessageLine {
         if data.as_ref().is_some_and(|data| data.len() > MAX_TEXT_BYTES) {
             return Err(format!("{correlation}: expected at most {MAX_TEXT_BYTES} bytes"));
         }
-        self.content_type.iter().try_for_each(|text| check_text("content_type", text))?;
+        self.content_type.iter().try_for_each(|text| check_mqtt_string("content_type", text))?;
         let mut user = self.user_properties.iter().flat_map(|(name, value)| [name, value]);
-        user.try_for_each(|text| check_text("user_properties", text))?;
-        self.subscription_identifiers.iter().try_for_each(|id| check_identifier("subscription_identifiers", *id))?;
+        user.try_for_each(|text| check_mqtt_string("user_properties", text))?;
+        self.subscription_identifiers
+            .iter()
+            .try_for_each(|id| check_subscription_identifier("subscription_identifiers", *id))?;
         let payload = payload.unwrap_or_default();
         let mut properties = Vec::new();
         let all = [
@@ -318,7 +320,7 @@ impl MessageLine {
             return Err("the message exceeds the maximum MQTT packet size of 256 MiB".to_owned());
         }
         let mut message = Message::new(&self.topic, &properties, &payload);
-        message.qos = qos(self.qos)?;
+        message.qos = parse_qos(self.qos)?;
         message.retain = self.retain;
         message.expires = self.expires_at.map(|at| at.0);
         Ok(message)
@@ -337,11 +339,11 @@ impl MessageLine {
     }
 
     /// The inverse of [`Self::from_will`].
-    pub(crate) fn will(&self) -> Result<Will, String> {
+    pub(crate) fn to_will(&self) -> Result<Will, String> {
         if self.expires_at.is_some() {
             return Err("will: expected expiry_seconds (counted from publication), found expires_at".to_owned());
         }
-        let mut message = self.message().map_err(|what| format!("will: {what}"))?;
+        let mut message = self.to_message().map_err(|what| format!("will: {what}"))?;
         message.expires = self.expiry_seconds.map(|seconds| Wall::default().plus_seconds(seconds.into()));
         Ok(Will { message: Arc::new(message), delay: self.delay_seconds.unwrap_or_default() })
     }
@@ -362,7 +364,7 @@ impl SubscriptionLine {
         }
     }
 
-    pub(crate) fn options(&self) -> Result<SubscriptionOptions, String> {
+    pub(crate) fn to_subscription_options(&self) -> Result<SubscriptionOptions, String> {
         topic::parse_filter(&self.filter).map_err(|error| format!("filter {:?}: {error}", self.filter))?;
         let retain_handling = match self.retain_handling {
             0 => RetainHandling::Always,
@@ -371,12 +373,18 @@ impl SubscriptionLine {
             other => return Err(format!("retain_handling: expected 0, 1 or 2, found {other}")),
         };
         let identifier = self.identifier;
-        identifier.map_or(Ok(()), |identifier| check_identifier("identifier", identifier))?;
+        identifier.map_or(Ok(()), |identifier| check_subscription_identifier("identifier", identifier))?;
         if self.no_local && topic::is_shared(&self.filter) {
             return Err("no_local: MQTT does not allow this option on a shared subscription".to_owned());
         }
         let (no_local, retain_as_published) = (self.no_local, self.retain_as_published);
-        Ok(SubscriptionOptions { qos: qos(self.qos)?, no_local, retain_as_published, retain_handling, identifier })
+        Ok(SubscriptionOptions {
+            qos: parse_qos(self.qos)?,
+            no_local,
+            retain_as_published,
+            retain_handling,
+            identifier,
+        })
     }
 }
 
@@ -406,7 +414,7 @@ mod tests {
             let is_text = std::str::from_utf8(payload).is_ok();
             assert!(text.contains(r#""type":"retained""#) && text.contains("payload_base64") != is_text, "{text}");
             let Line::Retained(read) = serde_json::from_str(&text).unwrap() else { panic!("{text}") };
-            assert_eq!(read.message().unwrap(), message);
+            assert_eq!(read.to_message().unwrap(), message);
         }
     }
 

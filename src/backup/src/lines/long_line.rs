@@ -5,7 +5,8 @@ use std::io::{self, BufRead, Read as _, Seek, SeekFrom};
 /// Lines up to this size are read at once. Longer lines are first checked against the size limit and the available
 /// memory.
 pub(super) const SHORT_LINE_BYTES: u64 = 1 << 20;
-/// The largest MQTT payload (256 MiB) with every byte escaped, and room for the other fields.
+/// The maximum length of an export line. It fits the largest MQTT payload (256 MiB) with every byte escaped, plus the
+/// other fields.
 const MAX_LINE_BYTES: u64 = 513 << 20;
 /// How many copies of a payload can exist on its way from the line to the store.
 const MAX_PAYLOAD_COPIES: usize = 7;
@@ -29,19 +30,19 @@ pub(super) fn read_line(input: &mut (impl BufRead + Seek), line: &mut Vec<u8>) -
         )));
     }
     let copies = length.saturating_mul(MAX_PAYLOAD_COPIES);
-    check_memory(length, copies)?;
+    check_memory_available(length, copies)?;
     input.seek(SeekFrom::Start(position))?;
     line.reserve_exact(rest);
     input.take(rest as u64).read_to_end(line)?;
-    check_memory(length, copies.saturating_add(count_values(line).saturating_mul(BYTES_PER_JSON_VALUE)))
+    check_memory_available(length, copies.saturating_add(count_json_values(line).saturating_mul(BYTES_PER_JSON_VALUE)))
 }
 
 /// Checks that `needed` bytes can be allocated, because a failed allocation inside the JSON parser would abort the
 /// process.
-fn check_memory(length: usize, needed: usize) -> io::Result<()> {
+fn check_memory_available(length: usize, needed: usize) -> io::Result<()> {
     let mut reserved = Vec::<u8>::new();
     let result = reserved.try_reserve_exact(needed);
-    // The optimizer may remove an unused allocation.
+    // Pass the allocation to `black_box`, because the optimizer could otherwise remove it as unused.
     std::hint::black_box(reserved);
     result.map_err(|_| {
         let (length, needed) = (length >> 20, needed >> 20);
@@ -50,7 +51,7 @@ fn check_memory(length: usize, needed: usize) -> io::Result<()> {
 }
 
 /// An upper bound on the number of nested JSON values.
-fn count_values(json: &[u8]) -> usize {
+fn count_json_values(json: &[u8]) -> usize {
     let (mut count, mut in_string, mut is_escaped) = (0, false, false);
     for byte in json {
         match byte {

@@ -35,7 +35,7 @@ impl Selection {
         self.retained.iter().find_map(describe_error).map_or(Ok(()), Err)
     }
 
-    pub(crate) fn is_all(&self) -> bool {
+    pub(crate) fn selects_everything(&self) -> bool {
         self.retained.is_empty() && self.clients.is_empty()
     }
 }
@@ -54,7 +54,7 @@ impl<'a> Selector<'a> {
     }
 
     pub(crate) fn selects_all(&self) -> bool {
-        self.selection.is_all()
+        self.selection.selects_everything()
     }
 
     pub(crate) fn selects_topic(&mut self, name: &str) -> bool {
@@ -68,7 +68,7 @@ impl<'a> Selector<'a> {
     }
 
     /// An error message for the first selected client or filter that matched nothing.
-    pub(crate) fn unmatched(&self) -> Option<String> {
+    pub(crate) fn describe_first_unmatched(&self) -> Option<String> {
         let client = self.unmatched_clients.first().map(|client| format!("no session exists for client {client:?}"));
         client
             .or_else(|| self.unmatched_filters.first().map(|filter| format!("no retained message matches {filter:?}")))
@@ -78,15 +78,15 @@ impl<'a> Selector<'a> {
 /// The number of exported or imported items of each kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Retained messages.
+    /// The number of retained messages.
     pub retained: u64,
-    /// Sessions.
+    /// The number of sessions.
     pub sessions: u64,
-    /// Subscriptions.
+    /// The number of subscriptions.
     pub subscriptions: u64,
-    /// Queued and delayed messages.
+    /// The number of queued and delayed messages.
     pub queued: u64,
-    /// Parts of the data directory that could not be read.
+    /// The number of parts of the data directory that could not be read.
     pub damaged: u64,
 }
 

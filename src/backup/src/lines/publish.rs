@@ -2,7 +2,7 @@
 
 use crate::lines::Selector;
 use crate::lines::line::Line;
-use crate::lines::read::{Lines, check};
+use crate::lines::read::{ExportReader, validate_export};
 use crate::{ImportError, Selection, Source};
 use nightjar_base::Wall;
 use nightjar_config::Remote;
@@ -107,8 +107,8 @@ pub async fn publish_from(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Published, ImportError> {
     // The server applies its own topic limits.
-    let counts = check(source, selection, None, &mut |_| {})?;
-    let (mut lines, mut selector) = (Lines::open(source)?, Selector::new(selection));
+    let counts = validate_export(source, selection, None, &mut |_| {})?;
+    let (mut lines, mut selector) = (ExportReader::open(source)?, Selector::new(selection));
     let failed = |what: String| ImportError::Server { server: server.address.to_string(), what };
     let connection = Connection::open(server).await.map_err(|error| failed(error.to_string()))?;
     let result = Published { damaged: counts.damaged, ..Published::default() };
@@ -119,39 +119,39 @@ pub async fn publish_from(
         in_flight: VecDeque::new(),
         last_packet_id: 0,
         consecutive_disconnects: 0,
-        result,
+        summary: result,
     };
     while let Some(line) = lines.next()? {
         let Line::Retained(line) = line else { continue };
         if !selector.selects_topic(&line.topic) {
             continue;
         }
-        let message = line.message().map_err(|what| lines.error(what))?;
+        let message = line.to_message().map_err(|what| lines.error_at_current_line(what))?;
         if line.topic.starts_with('$') {
-            publisher.result.reserved += 1;
+            publisher.summary.reserved += 1;
         } else if message.is_expired(now) {
-            publisher.result.expired += 1;
+            publisher.summary.expired += 1;
         } else if let Err(error) = publisher.publish(lines.line_number(), message).await {
             return Err(failed(publisher.describe_error(&error, counts.retained)));
         }
-        progress(publisher.result.published, counts.retained);
+        progress(publisher.summary.published, counts.retained);
     }
     match publisher.finish().await {
-        Ok(()) => Ok(publisher.result),
+        Ok(()) => Ok(publisher.summary),
         Err(error) => Err(failed(publisher.describe_error(&error, counts.retained))),
     }
 }
 
 /// A message that the server has not acknowledged yet.
 struct InFlightMessage {
-    line: u64,
+    line_number: u64,
     message: Message,
     packet_id: u16,
 }
 
 impl InFlightMessage {
     fn line_and_topic(&self) -> String {
-        format!("line {}, {}", self.line, nightjar_telemetry::escape(self.message.topic()))
+        format!("line {}, {}", self.line_number, nightjar_telemetry::escape(self.message.topic()))
     }
 }
 
@@ -164,13 +164,13 @@ struct Publisher<'a> {
     last_packet_id: u16,
     /// The number of consecutive messages on which the server has disconnected.
     consecutive_disconnects: u32,
-    result: Published,
+    summary: Published,
 }
 
 impl Publisher<'_> {
     async fn publish(&mut self, line: u64, message: Message) -> Result<(), ServerError> {
         self.last_packet_id = self.last_packet_id.checked_add(1).unwrap_or(1);
-        let next = InFlightMessage { line, message, packet_id: self.last_packet_id };
+        let next = InFlightMessage { line_number: line, message, packet_id: self.last_packet_id };
         if !self.connection.buffer_publish(&next, self.now) {
             self.record_outcome(&next, Err("the message exceeds the server's maximum packet size"));
             return Ok(());
@@ -246,7 +246,7 @@ impl Publisher<'_> {
     }
 
     fn record_outcome(&mut self, pending: &InFlightMessage, outcome: Result<(), &str>) {
-        let (result, Connection { version, max_qos, .. }) = (&mut self.result, &self.connection);
+        let (result, Connection { mqtt_version: version, max_qos, .. }) = (&mut self.summary, &self.connection);
         if let Err(why) = outcome {
             result.refused += 1;
             if result.reasons.len() < MAX_LISTED_REJECTIONS {
@@ -263,9 +263,9 @@ impl Publisher<'_> {
         }
     }
 
-    /// Formats an error together with the progress out of `total` messages.
+    /// Formats an error message that also says how many of the `total` messages were published.
     fn describe_error(&self, error: &ServerError, total: u64) -> String {
-        let Published { published, refused, .. } = self.result;
+        let Published { published, refused, .. } = self.summary;
         let first = self
             .in_flight
             .front()
@@ -311,9 +311,9 @@ impl Response {
 
 struct Connection {
     socket: Socket,
-    version: Version,
-    input: Vec<u8>,
-    output: Vec<u8>,
+    mqtt_version: Version,
+    read_buffer: Vec<u8>,
+    write_buffer: Vec<u8>,
     /// The highest QoS that the server supports, from its CONNACK.
     max_qos: QoS,
     max_packet_bytes: usize,
@@ -323,17 +323,17 @@ struct Connection {
 impl Connection {
     /// Connects with MQTT 5, and falls back to 3.1.1 if the server does not support it.
     async fn open(server: &Server) -> Result<Self, ServerError> {
-        match Self::open_as(Version::V5, server).await {
+        match Self::open_with_version(Version::V5, server).await {
             Err(
                 ServerError::Closed
                 | ServerError::Decode(_)
                 | ServerError::Refused(ReasonCode::UnsupportedProtocolVersion | ReasonCode::MalformedPacket),
-            ) => Self::open_as(Version::V311, server).await,
+            ) => Self::open_with_version(Version::V311, server).await,
             connected => connected,
         }
     }
 
-    async fn open_as(version: Version, server: &Server) -> Result<Self, ServerError> {
+    async fn open_with_version(version: Version, server: &Server) -> Result<Self, ServerError> {
         let address = &server.address;
         let target = Target {
             authority: address.authority(),
@@ -346,7 +346,15 @@ impl Connection {
         let socket = task::timeout(RESPONSE_TIMEOUT, dial(&target)).await??;
         let (input, output) = Default::default();
         let (max_qos, max_packet_bytes, max_in_flight) = (QoS::ExactlyOnce, usize::MAX, MAX_IN_FLIGHT.into());
-        let mut connection = Self { socket, version, input, output, max_qos, max_packet_bytes, max_in_flight };
+        let mut connection = Self {
+            socket,
+            mqtt_version: version,
+            read_buffer: input,
+            write_buffer: output,
+            max_qos,
+            max_packet_bytes,
+            max_in_flight,
+        };
         let mut connect = Connect::new(version, format!("nightjar-import-{:08x}", entropy::u64() >> 32));
         connect.username.clone_from(&server.username);
         connect.password.clone_from(&server.password);
@@ -372,7 +380,7 @@ impl Connection {
     }
 
     fn buffer_packet(&mut self, packet: &Packet) {
-        encode(packet, self.version, &mut self.output);
+        encode(packet, self.mqtt_version, &mut self.write_buffer);
     }
 
     /// Buffers a PUBLISH, or returns false if it is too large for the server. QoS 0 is raised to 1 where possible,
@@ -382,9 +390,9 @@ impl Connection {
         let packet_id = if qos == QoS::AtMostOnce { 0 } else { pending.packet_id };
         let (parts, delivery) =
             (pending.message.parts(now), Delivery { qos, retain: true, packet_id, ..Delivery::default() });
-        let fits = publish_size(self.version, &parts, &delivery) <= self.max_packet_bytes;
+        let fits = publish_size(self.mqtt_version, &parts, &delivery) <= self.max_packet_bytes;
         if fits {
-            encode_publish(self.version, &parts, &delivery, &mut self.output);
+            encode_publish(self.mqtt_version, &parts, &delivery, &mut self.write_buffer);
         }
         fits
     }
@@ -392,9 +400,9 @@ impl Connection {
     /// Writes all buffered packets to the socket.
     async fn flush(&mut self) -> Result<(), ServerError> {
         let mut sent = 0;
-        while sent < self.output.len() || self.socket.holds_back() {
-            let written = match sent < self.output.len() {
-                true => self.socket.try_write(&self.output[sent..]),
+        while sent < self.write_buffer.len() || self.socket.holds_back() {
+            let written = match sent < self.write_buffer.len() {
+                true => self.socket.try_write(&self.write_buffer[sent..]),
                 false => self.socket.try_flush().map(|()| 0),
             };
             match written {
@@ -405,23 +413,23 @@ impl Connection {
                 Err(error) => return Err(error.into()),
             }
         }
-        self.output.clear();
+        self.write_buffer.clear();
         Ok(())
     }
 
     /// Waits for the next packet.
     async fn receive(&mut self) -> Result<Response, ServerError> {
         loop {
-            if let Some(frame) = frame::peek(&self.input, MAX_RESPONSE_BYTES, self.version)? {
-                let (packet, size) = (Response::decode(&frame, self.version)?, frame.size);
-                self.input.drain(..size);
+            if let Some(frame) = frame::peek(&self.read_buffer, MAX_RESPONSE_BYTES, self.mqtt_version)? {
+                let (packet, size) = (Response::decode(&frame, self.mqtt_version)?, frame.size);
+                self.read_buffer.drain(..size);
                 return Ok(packet);
             }
             task::timeout(RESPONSE_TIMEOUT, self.socket.readable()).await??;
-            let length = self.input.len();
-            self.input.resize(length + READ_BUFFER_BYTES, 0);
-            let read = self.socket.try_read(&mut self.input[length..]);
-            self.input.truncate(length + read.as_ref().copied().unwrap_or(0));
+            let length = self.read_buffer.len();
+            self.read_buffer.resize(length + READ_BUFFER_BYTES, 0);
+            let read = self.socket.try_read(&mut self.read_buffer[length..]);
+            self.read_buffer.truncate(length + read.as_ref().copied().unwrap_or(0));
             match read {
                 Ok(0) => return Err(ServerError::Closed),
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Err(ServerError::Closed),

@@ -1,9 +1,9 @@
 //! Reads exports. The whole file is validated before any line is used.
 
 use crate::Source;
-use crate::format::MAGIC;
+use crate::format::BACKUP_FILE_MAGIC;
 use crate::lines::Selector;
-use crate::lines::line::{DeliveryState, FORMAT, Line, MessageLine, SessionLine, check_text};
+use crate::lines::line::{DeliveryState, EXPORT_FORMAT_VERSION, Line, MessageLine, SessionLine, check_mqtt_string};
 use crate::lines::long_line::{SHORT_LINE_BYTES, read_line};
 use crate::{Counts, Selection};
 use nightjar_broker::Limits;
@@ -36,29 +36,29 @@ pub struct LineError {
 ///
 /// # Errors
 /// The first invalid line. The error text also lists the errors of later lines.
-pub(crate) fn check(
+pub(crate) fn validate_export(
     source: &mut Source,
     selection: &Selection,
     limits: Option<&Limits>,
     retained: &mut dyn FnMut(&str),
 ) -> Result<Counts, LineError> {
-    let (mut lines, mut selector) = (Lines::open(source)?, Selector::new(selection));
+    let (mut lines, mut selector) = (ExportReader::open(source)?, Selector::new(selection));
     let path = source.name();
     let (mut counts, mut is_open, mut is_empty) = (Counts::default(), false, true);
     let truncated = |found: &str| format!("expected the line of type \"end\", found {found}: the export is truncated");
     let mut errors = Vec::new();
     while errors.len() < access::MAX_COUNTED_ERRORS
-        && let Some(text) = lines.next_text()?
+        && let Some(text) = lines.next_line_bytes()?
     {
         let checked = parse(text).and_then(|line| {
             check_line(&line)?;
             let limits = limits.filter(|_| is_selected(&line, &mut selector));
-            limits.map_or(Ok(()), |limits| check_limits(&line, limits)).map(|()| line)
+            limits.map_or(Ok(()), |limits| check_topic_limits(&line, limits)).map(|()| line)
         });
-        let Ok(line) = checked.map_err(|what| errors.push(lines.error(what))) else { continue };
+        let Ok(line) = checked.map_err(|what| errors.push(lines.error_at_current_line(what))) else { continue };
         is_empty = false;
         match &line {
-            Line::Export(_) if is_open => errors.push(lines.error(truncated("another export"))),
+            Line::Export(_) if is_open => errors.push(lines.error_at_current_line(truncated("another export"))),
             Line::Export(_) => is_open = true,
             Line::End(_) => is_open = false,
             Line::Damage(_) => counts.damaged += 1,
@@ -81,10 +81,10 @@ pub(crate) fn check(
         return Err(LineError { path: path.to_owned(), line: first.line, what: shown.join("\n") });
     }
     if is_open {
-        return Err(lines.error(truncated("the end of the file")));
+        return Err(lines.error_at_current_line(truncated("the end of the file")));
     }
     let empty_error = is_empty.then(|| "expected lines of JSON, found an empty file".to_owned());
-    match empty_error.or_else(|| selector.unmatched()) {
+    match empty_error.or_else(|| selector.describe_first_unmatched()) {
         Some(what) => Err(LineError { path: path.to_owned(), line: None, what }),
         None => Ok(counts),
     }
@@ -105,7 +105,7 @@ pub(crate) fn is_selected(line: &Line, selector: &mut Selector<'_>) -> bool {
 
 fn check_line(line: &Line) -> Result<(), String> {
     match line {
-        Line::Export(head) if head.format > FORMAT => {
+        Line::Export(head) if head.format > EXPORT_FORMAT_VERSION => {
             let (format, version) = (head.format, &head.version);
             Err(format!("format {format} was written by Nightjar {version}: use that version or a later one"))
         }
@@ -124,25 +124,25 @@ fn check_line(line: &Line) -> Result<(), String> {
         Line::Retained(message) if message.client_id.is_some() || message.share.is_some() => {
             Err("a retained message does not belong to a queue: remove client_id and share".to_owned())
         }
-        Line::Retained(message) => match message.message()?.payload().is_empty() {
+        Line::Retained(message) => match message.to_message()?.payload().is_empty() {
             true => Err("expected a payload: an empty payload deletes a retained message".to_owned()),
             false => Ok(()),
         },
         Line::Session(session) => check_session(session),
-        Line::Subscription(subscription) => subscription.options().map(drop),
-        Line::Group(group) => check_share(&group.share),
-        Line::Queued(message) => check_queued(message),
-        Line::Delayed(message) => message.message().map(drop),
+        Line::Subscription(subscription) => subscription.to_subscription_options().map(drop),
+        Line::Group(group) => check_shared_subscription(&group.share),
+        Line::Queued(message) => check_queued_message(message),
+        Line::Delayed(message) => message.to_message().map(drop),
         Line::DeadLetter(message) => {
-            check_text("client_id", message.client_id.as_deref().ok_or("client_id: expected the destination")?)?;
+            check_mqtt_string("client_id", message.client_id.as_deref().ok_or("client_id: expected the destination")?)?;
             Reason::of_dead_letter(message.reason.as_deref().unwrap_or_default())?;
-            message.message().map(drop)
+            message.to_message().map(drop)
         }
     }
 }
 
 /// Rejects the topics and filters that the broker would reject from an MQTT client.
-fn check_limits(line: &Line, limits: &Limits) -> Result<(), String> {
+fn check_topic_limits(line: &Line, limits: &Limits) -> Result<(), String> {
     let (topic, filter) = match line {
         Line::Retained(message) | Line::Queued(message) | Line::Delayed(message) | Line::DeadLetter(message) => {
             (Some(&message.topic), message.share.as_ref())
@@ -161,8 +161,8 @@ fn check_session(session: &SessionLine) -> Result<(), String> {
     if session.client_id.is_empty() {
         return Err("client_id: expected a non-empty client ID".to_owned());
     }
-    check_text("client_id", &session.client_id)?;
-    session.user.iter().try_for_each(|user| check_text("user", user))?;
+    check_mqtt_string("client_id", &session.client_id)?;
+    session.user.iter().try_for_each(|user| check_mqtt_string("user", user))?;
     if session.expiry_seconds == Some(0) && session.will.is_none() {
         return Err("expiry_seconds: 0 expires the session immediately; use a positive number, or null for no expiry"
             .to_owned());
@@ -176,17 +176,17 @@ fn check_session(session: &SessionLine) -> Result<(), String> {
             return Err("unreleased: expected a packet_id, and a digest of 16 hexadecimal digits".to_owned());
         }
     }
-    session.will.as_ref().map_or(Ok(()), |will| will.will().map(drop))
+    session.will.as_ref().map_or(Ok(()), |will| will.to_will().map(drop))
 }
 
-fn check_share(share: &str) -> Result<(), String> {
+fn check_shared_subscription(share: &str) -> Result<(), String> {
     let parsed = topic::parse_filter(share).map_err(|error| format!("share {share:?}: {error}"))?;
     parsed.share.map(drop).ok_or_else(|| format!("share: expected $share/group/filter, found {share:?}"))
 }
 
-fn check_queued(message: &MessageLine) -> Result<(), String> {
+fn check_queued_message(message: &MessageLine) -> Result<(), String> {
     let MessageLine { client_id, share, state, packet_id, .. } = message;
-    share.iter().try_for_each(|share| check_share(share))?;
+    share.iter().try_for_each(|share| check_shared_subscription(share))?;
     let is_in_flight = matches!(state, Some(DeliveryState::Sent | DeliveryState::Received));
     let is_received = *state == Some(DeliveryState::Received);
     let what = if client_id.is_none() && share.is_none() {
@@ -203,20 +203,20 @@ fn check_queued(message: &MessageLine) -> Result<(), String> {
         "qos: expected 1 or 2 for a message in flight to a member of a shared subscription"
     } else {
         // A message in the `Received` state needs only its packet identifier.
-        return if is_received { Ok(()) } else { message.message().map(drop) };
+        return if is_received { Ok(()) } else { message.to_message().map(drop) };
     };
     Err(what.to_owned())
 }
 
 /// Reads and parses the lines of an export.
-pub(crate) struct Lines {
+pub(crate) struct ExportReader {
     path: PathBuf,
     input: BufReader<File>,
-    text: Vec<u8>,
-    number: u64,
+    line_buffer: Vec<u8>,
+    line_number: u64,
 }
 
-impl Lines {
+impl ExportReader {
     pub(crate) fn open(source: &mut Source) -> Result<Self, LineError> {
         let (file, path) = (source.open(), source.name());
         let failed = |what: &dyn ToString| LineError { path: path.to_owned(), line: None, what: what.to_string() };
@@ -229,39 +229,40 @@ impl Lines {
             [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{', 0, ..] | [0, b'{', ..] => {
                 Err(failed(&"expected UTF-8, found UTF-16: save the file as UTF-8"))
             }
-            begin if begin.starts_with(MAGIC) => Err(failed(
+            begin if begin.starts_with(BACKUP_FILE_MAGIC) => Err(failed(
                 &"this is a backup: restore it with `nightjar store restore`, or convert it to JSON Lines with \
                      `store export --backup`",
             )),
-            _ => Ok(Self { path: path.to_owned(), input, text: Vec::new(), number: 0 }),
+            _ => Ok(Self { path: path.to_owned(), input, line_buffer: Vec::new(), line_number: 0 }),
         }
     }
 
-    /// The next line that is not empty.
+    /// Reads and parses the next non-empty line. Returns `None` at the end of the file.
     pub(crate) fn next(&mut self) -> Result<Option<Line>, LineError> {
-        self.next_text()?.map(parse).transpose().map_err(|what| self.error(what))
+        self.next_line_bytes()?.map(parse).transpose().map_err(|what| self.error_at_current_line(what))
     }
 
-    fn next_text(&mut self) -> Result<Option<&[u8]>, LineError> {
+    fn next_line_bytes(&mut self) -> Result<Option<&[u8]>, LineError> {
         loop {
-            self.number += 1;
-            read_line(&mut self.input, &mut self.text).map_err(|error| self.error(error.to_string()))?;
-            if self.text.is_empty() {
+            self.line_number += 1;
+            read_line(&mut self.input, &mut self.line_buffer)
+                .map_err(|error| self.error_at_current_line(error.to_string()))?;
+            if self.line_buffer.is_empty() {
                 return Ok(None);
             }
-            if !trim_line(&self.text).is_empty() {
-                return Ok(Some(trim_line(&self.text)));
+            if !trim_line(&self.line_buffer).is_empty() {
+                return Ok(Some(trim_line(&self.line_buffer)));
             }
         }
     }
 
     /// The number of the line read last.
     pub(crate) fn line_number(&self) -> u64 {
-        self.number
+        self.line_number
     }
 
-    pub(crate) fn error(&self, what: String) -> LineError {
-        LineError { path: self.path.clone(), line: Some(self.number), what: access::shorten(what) }
+    pub(crate) fn error_at_current_line(&self, what: String) -> LineError {
+        LineError { path: self.path.clone(), line: Some(self.line_number), what: access::shorten(what) }
     }
 }
 

@@ -11,12 +11,12 @@ pub(crate) mod scheduler;
 
 use super::backup::ShardTotals;
 use super::core::{CheckpointJob, Core, JournalRequest};
-use super::record::encode_parts;
+use super::record::encode_checkpoint_parts;
 use super::segment;
 use super::stats::Counters;
 use crate::compaction::TableSize;
 use crate::state_machine::StateMachine;
-use crate::table_engine::{AppliedState, EngineError, chunks, frozen_batches};
+use crate::table_engine::{AppliedState, EngineError, split_into_preinsert_batches, split_into_write_chunks};
 use crate::unlocked_reads::FetchedRows;
 use nightjar_base::{FrozenRows, ShardId};
 use nightjar_platform::thread;
@@ -51,9 +51,9 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 struct Checkpointer {
     core: Arc<Core>,
-    /// For each group, its checkpointed index as it was before the latest round of checkpoints.
-    previous_checkpoints: Vec<u64>,
-    /// The size of the stored messages at the last check that found enough free space.
+    /// For each Raft group, the log index of its checkpoint before the latest round of checkpoints.
+    previous_checkpoint_indexes: Vec<u64>,
+    /// The size of the stored messages when the disk last had enough free space. Later growth is measured against it.
     baseline_stored_bytes: u64,
     /// Whether at least [`AMPLE_SPACE_BYTES`] of disk space was free when the current round of checkpoints began.
     has_ample_space: bool,
@@ -66,8 +66,13 @@ impl Checkpointer {
     fn new(core: Arc<Core>) -> Self {
         let previous_checkpoints = vec![0; core.checkpointed_indexes.len()];
         // sled reuses dead space, so a file that once held more messages can take them again without growing.
-        let stored = core.usage.bytes() + TableSize::measure(&core).reusable_bytes();
-        Self { core, previous_checkpoints, baseline_stored_bytes: stored, has_ample_space: false }
+        let stored = core.usage.stored_bytes() + TableSize::measure(&core).reusable_bytes();
+        Self {
+            core,
+            previous_checkpoint_indexes: previous_checkpoints,
+            baseline_stored_bytes: stored,
+            has_ample_space: false,
+        }
     }
 
     fn checkpointed_index(&self, group: usize) -> u64 {
@@ -79,13 +84,13 @@ impl Checkpointer {
     fn checkpoint_groups(&mut self, with_shards: bool) -> Result<(), CheckpointAborted> {
         let is_paused = self.is_disk_nearly_full();
         for group in 0..self.core.group_count() {
-            let applied = self.core.with_state(group, |state, _| state.applied());
+            let applied = self.core.with_group_state(group, |state, _| state.applied());
             if applied <= self.checkpointed_index(group) || (!with_shards && group < self.core.shards.len()) {
-                self.previous_checkpoints[group] = self.checkpointed_index(group);
+                self.previous_checkpoint_indexes[group] = self.checkpointed_index(group);
             } else if !is_paused && self.core.try_claim_rows(group) {
                 let done = self.checkpoint_group(group);
-                self.core.frozen_bytes.store(0, Ordering::Relaxed);
-                self.core.release_rows(group);
+                self.core.checkpoint_in_progress_bytes.store(0, Ordering::Relaxed);
+                self.core.release_row_claim(group);
                 done?;
             }
         }
@@ -105,7 +110,7 @@ impl Checkpointer {
     fn set_write_limit(&self, changes: u64, space: u64) {
         // Subtract 1 from the factor, because the journal already holds one copy of the existing changes.
         let allowance = space.saturating_sub((SPACE_PER_CHANGE - 1) * changes) / SPACE_PER_CHANGE;
-        let written = self.core.counters.bytes.load(Ordering::Relaxed);
+        let written = self.core.counters.journal_bytes_written.load(Ordering::Relaxed);
         self.core.journal_write_limit.store(written + allowance.max(JOURNAL_HEADROOM_BYTES), Ordering::Relaxed);
     }
 
@@ -119,14 +124,15 @@ impl Checkpointer {
     /// is preallocated. If the stored data has grown, space must also remain for deleting it later, because deletions
     /// are written before they free anything.
     fn is_disk_nearly_full(&mut self) -> bool {
-        if self.core.is_memory() {
+        if self.core.is_in_memory() {
             return false;
         }
-        let (changes, stored) = (self.core.overlay_bytes.load(Ordering::Relaxed) as u64, self.core.usage.bytes());
+        let (changes, stored) =
+            (self.core.overlay_bytes.load(Ordering::Relaxed) as u64, self.core.usage.stored_bytes());
         let floor = self.core.config.free_space_floor;
         let journal = self.core.segments.size();
-        self.trim_spares();
-        let free = match self.core.segment_pool.measure_space(journal.allocated) {
+        self.trim_spare_segments();
+        let free = match self.core.segment_pool.measure_space(journal.allocated_bytes) {
             Ok(free) => free,
             Err(error) => {
                 tracing::warn!(%error, "cannot determine the free disk space");
@@ -139,9 +145,9 @@ impl Checkpointer {
             false
         } else {
             let (tables, reserved) = self.core.engine.size();
-            let total_space = free + journal.allocated + tables;
+            let total_space = free + journal.allocated_bytes + tables;
             // Finished journal segments may count for half of the required free space, because checkpoints free them.
-            let (free_now, free_after_trim) = (free + reserved, free + reserved + journal.finished);
+            let (free_now, free_after_trim) = (free + reserved, free + reserved + journal.freeable_bytes);
             self.set_write_limit(changes, free_now.saturating_sub(floor.min(total_space / 6)));
             let has_floor = free_now >= 3 * changes + floor.min(total_space / 6)
                 && free_after_trim >= 3 * changes + floor.min(total_space / 3);
@@ -156,7 +162,7 @@ impl Checkpointer {
             let may_grow = has_floor || stored <= self.baseline_stored_bytes + MAX_GROWTH_BYTES;
             !(may_grow && 2 * changes <= room && self.core.engine.reserve(2 * changes, room).is_ok())
         };
-        if is_paused != self.core.counters.checkpoint_held.swap(is_paused, Ordering::Relaxed) {
+        if is_paused != self.core.counters.are_checkpoints_paused.swap(is_paused, Ordering::Relaxed) {
             let folder = self.core.files.directory().display();
             if is_paused {
                 tracing::warn!(%folder, "the disk is nearly full: checkpoints are paused until space is freed");
@@ -169,29 +175,29 @@ impl Checkpointer {
 
     fn checkpoint_group(&mut self, number: usize) -> Result<(), CheckpointAborted> {
         let id = ShardId(u16::try_from(number).expect("there are at most 1025 groups"));
-        let [_, unbounded] = &self.core.overlay_sizes[number];
+        let [_, unbounded] = &self.core.overlay_bytes_by_group[number];
         let frozen_bytes = unbounded.load(Ordering::Relaxed).min(self.core.config.checkpoint_overlay_bytes);
         let (applied_state, totals, changes) = self.freeze_group(number)?;
-        self.core.frozen_bytes.store(frozen_bytes, Ordering::Relaxed);
+        self.core.checkpoint_in_progress_bytes.store(frozen_bytes, Ordering::Relaxed);
         let applied_states = [applied_state.to_row(id)];
-        if !self.core.is_memory() {
+        if !self.core.is_in_memory() {
             // A standalone node omits the applied-state row from the journal, because recovery derives it from the
             // index.
             let trailing_rows: &[Change] = if applied_state.members.is_empty() { &[] } else { &applied_states };
-            self.write_parts(id, applied_state.point.index, &changes, trailing_rows)?;
+            self.write_parts_to_journal(id, applied_state.point.index, &changes, trailing_rows)?;
         }
         let feed = &self.core.checkpoint_feeds[number];
-        feed.begin(&changes, &applied_state, totals);
+        feed.begin_checkpoint(&changes, &applied_state, totals);
         self.write_tables(&changes, &applied_states)?;
-        feed.end();
-        self.core.with_state(number, |state, _| {
+        feed.end_checkpoint();
+        self.core.with_group_state(number, |state, _| {
             state.thaw();
             self.core.update_state_totals(number, state);
         });
-        self.previous_checkpoints[number] = self.checkpointed_index(number);
+        self.previous_checkpoint_indexes[number] = self.checkpointed_index(number);
         self.core.checkpointed_indexes[number].store(applied_state.point.index, Ordering::Release);
-        Counters::add(&self.core.counters.checkpoints, 1);
-        Counters::add(&self.core.counters.rows, changes.len() as u64);
+        Counters::add(&self.core.counters.completed_checkpoints, 1);
+        Counters::add(&self.core.counters.checkpointed_rows, changes.len() as u64);
         Ok(())
     }
 
@@ -199,13 +205,13 @@ impl Checkpointer {
     /// long. Returns the applied state, the totals and the changes.
     fn freeze_group(&self, number: usize) -> Result<(AppliedState, ShardTotals, FrozenRows), CheckpointAborted> {
         let replicated = self.core.replicated.get().is_some();
-        while !self.core.with_state(number, |state, _| state.prepare_freeze(FREEZE_WORK_PER_STEP)) {}
+        while !self.core.with_group_state(number, |state, _| state.prepare_freeze(FREEZE_WORK_PER_STEP)) {}
         let position = |state: &dyn StateMachine, applied_state: &AppliedState| {
             let applied = if replicated { applied_state.clone() } else { AppliedState::standalone(state.applied()) };
             (applied, state.totals())
         };
         let frozen_position = loop {
-            let frozen_position = self.core.with_state(number, |state, applied| {
+            let frozen_position = self.core.with_group_state(number, |state, applied| {
                 (!state.is_within_entry()).then(|| state.begin_freeze().then(|| position(state, applied)))
             });
             match frozen_position {
@@ -219,10 +225,10 @@ impl Checkpointer {
         let (mut pause, mut rows) = (MIN_RETRY_DELAY, FetchedRows::default());
         loop {
             self.check_not_abandoned()?;
-            if self.core.with_state(number, |state, _| state.is_within_entry()) {
+            if self.core.with_group_state(number, |state, _| state.is_within_entry()) {
                 thread::sleep(FAN_OUT_PAUSE);
             }
-            let (frozen, (applied_state, totals)) = self.core.with_state(number, |state, applied| {
+            let (frozen, (applied_state, totals)) = self.core.with_group_state(number, |state, applied| {
                 let frozen = state.continue_freeze(&rows, FREEZE_WORK_PER_STEP);
                 self.core.update_state_totals(number, state);
                 (frozen, frozen_position.clone().unwrap_or_else(|| position(state, applied)))
@@ -232,7 +238,10 @@ impl Checkpointer {
                 rows = FetchedRows::default();
                 continue;
             }
-            match rows.fetch(&*self.core.engine).and_then(|fetched| if fetched { Ok(None) } else { frozen }) {
+            match rows
+                .fetch_missing_rows(&*self.core.engine)
+                .and_then(|fetched| if fetched { Ok(None) } else { frozen })
+            {
                 Ok(Some(changes)) => return Ok((applied_state, totals, changes)),
                 Ok(None) => {}
                 Err(error) => self.reopen_tables(&error.to_string(), &mut pause)?,
@@ -241,7 +250,7 @@ impl Checkpointer {
     }
 
     /// Writes the changes into the journal in parts, so that memory does not hold a second copy of them.
-    fn write_parts(
+    fn write_parts_to_journal(
         &self,
         shard: ShardId,
         index: u64,
@@ -249,9 +258,11 @@ impl Checkpointer {
         trailing_rows: &[Change],
     ) -> Result<(), CheckpointAborted> {
         let base = self.checkpointed_index(usize::from(shard.0));
-        for payload in
-            encode_parts(base, changes.iter().chain(trailing_rows.iter().map(Change::as_row)), MAX_PART_BYTES)
-        {
+        for payload in encode_checkpoint_parts(
+            base,
+            changes.iter().chain(trailing_rows.iter().map(Change::as_row)),
+            MAX_PART_BYTES,
+        ) {
             self.check_not_abandoned()?;
             // The journal write limit is meant for publishers only, so raise it by the size of this checkpoint part.
             let with_part = |planned: u64| planned.checked_add(payload.len() as u64);
@@ -269,7 +280,7 @@ impl Checkpointer {
             if queue.closed {
                 return Err(CheckpointAborted);
             }
-            queue.checkpoint_job = Some(CheckpointJob { request, done });
+            queue.checkpoint_job = Some(CheckpointJob { request, done_sender: done });
             self.core.writer_wakeup.notify_one();
         }
         thread::recv(&written).map_err(|_| CheckpointAborted)
@@ -282,12 +293,13 @@ impl Checkpointer {
             let engine = &self.core.engine;
             // Write the rows without syncing, because recovery can restore them from the journal. The applied-state row
             // is written after the sync, and marks them as durable.
-            let written =
-                frozen_batches(changes).take_while(|_| self.check_not_abandoned().is_ok()).try_for_each(|batch| {
+            let written = split_into_preinsert_batches(changes)
+                .take_while(|_| self.check_not_abandoned().is_ok())
+                .try_for_each(|batch| {
                     if self.has_ample_space {
                         engine.preinsert_keys(&batch)?;
                     }
-                    chunks(&batch)
+                    split_into_write_chunks(&batch)
                         .take_while(|_| self.check_not_abandoned().is_ok())
                         .try_for_each(|chunk| engine.write_unsynced(chunk))
                 });
@@ -296,7 +308,7 @@ impl Checkpointer {
             match written {
                 Ok(()) => return Ok(()),
                 Err(EngineError::Retry(error)) => self.reopen_tables(&error.to_string(), &mut pause)?,
-                Err(EngineError::Lost(why)) => return Err(self.fail(&why)),
+                Err(EngineError::Lost(why)) => return Err(self.report_fatal_error(&why)),
             }
         }
     }
@@ -316,7 +328,7 @@ impl Checkpointer {
         *pause = (*pause * 2).min(MAX_RETRY_DELAY);
         match self.core.engine.reopen() {
             Ok(()) => Ok(()),
-            Err(EngineError::Lost(why)) => Err(self.fail(&why)),
+            Err(EngineError::Lost(why)) => Err(self.report_fatal_error(&why)),
             Err(EngineError::Retry(error)) => {
                 tracing::error!(%error, "cannot reopen the database");
                 Ok(())
@@ -326,19 +338,19 @@ impl Checkpointer {
 
     /// Fails once the shutdown timeout has expired. Recovery treats the abandoned checkpoint like a crash.
     fn check_not_abandoned(&self) -> Result<(), CheckpointAborted> {
-        if self.core.checkpoint_signal.lock().abandon { Err(CheckpointAborted) } else { Ok(()) }
+        if self.core.checkpoint_signal.lock().must_abandon_checkpoint { Err(CheckpointAborted) } else { Ok(()) }
     }
 
-    fn fail(&self, why: &str) -> CheckpointAborted {
-        self.core.fail(why);
+    fn report_fatal_error(&self, why: &str) -> CheckpointAborted {
+        self.core.report_fatal_error(why);
         CheckpointAborted
     }
 
     /// For each group, the index up to which the journal is obsolete. Unpurged log entries are kept for followers.
-    fn unneeded_indexes(&self) -> Vec<u64> {
-        let Some(replicated) = self.core.replicated.get() else { return self.previous_checkpoints.clone() };
-        let purged = replicated.logs.iter().map(|log| log.lock().durable_purged().index);
-        self.previous_checkpoints
+    fn obsolete_log_indexes(&self) -> Vec<u64> {
+        let Some(replicated) = self.core.replicated.get() else { return self.previous_checkpoint_indexes.clone() };
+        let purged = replicated.logs.iter().map(|log| log.lock().last_durably_purged().index);
+        self.previous_checkpoint_indexes
             .iter()
             .zip(purged)
             .map(|(previous_checkpoints, purged)| purged.min(*previous_checkpoints))
@@ -346,9 +358,9 @@ impl Checkpointer {
     }
 
     fn trim_journal(&self) -> Result<(), CheckpointAborted> {
-        while let Some(old) = self.core.segments.take_obsolete(&self.unneeded_indexes()) {
+        while let Some(old) = self.core.segments.take_obsolete_segment(&self.obsolete_log_indexes()) {
             let name = segment::file_name(old.first_record);
-            let retired = match self.core.segment_pool.retire(&name) {
+            let retired = match self.core.segment_pool.retire_segment(&name) {
                 Ok(retired) => retired,
                 // Treat a missing file as removed, or it would block the removal of all later segments forever.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
@@ -360,23 +372,23 @@ impl Checkpointer {
                 }
             };
             if let Err(error) = self.core.files.sync_directory() {
-                return Err(self.fail(&format!("the data directory could not be synced: {error}")));
+                return Err(self.report_fatal_error(&format!("the data directory could not be synced: {error}")));
             }
             retired.into_iter().for_each(|name| self.core.segment_pool.recycle(name, old.length));
         }
-        self.core.segments.record_kept_for_followers(&self.previous_checkpoints);
+        self.core.segments.record_kept_for_followers(&self.previous_checkpoint_indexes);
         self.core.update_journal_size();
-        self.trim_spares();
+        self.trim_spare_segments();
         Ok(())
     }
 
     /// Deletes the spare segment files that exceed the journal's budget. When disk space is low, keeps only the
     /// minimum, because the tables may need the space.
-    fn trim_spares(&self) {
+    fn trim_spare_segments(&self) {
         let core = &self.core;
         let changes = core.overlay_bytes.load(Ordering::Relaxed) as u64;
         let is_space_low = core.files.free_space().is_ok_and(|free| self.is_space_low(free, changes));
-        core.segment_pool.trim(if is_space_low { 0 } else { core.journal_budget() });
+        core.segment_pool.delete_surplus_spares(if is_space_low { 0 } else { core.journal_budget() });
     }
 
     /// Whether `free` is so low that the space for a checkpoint of `changes` bytes must be budgeted.

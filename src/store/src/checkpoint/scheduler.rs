@@ -1,7 +1,7 @@
 //! The checkpoint thread: decides when to write a checkpoint and when to compact.
 //!
-//! A round starts on request, and every [`ROUND_INTERVAL`]. A periodic round writes a checkpoint only if the benefit
-//! justifies the disk writes. Between rounds the thread compacts the tables.
+//! A round starts on request, and every [`CHECKPOINT_ROUND_INTERVAL`]. A periodic round writes a checkpoint only if the
+//! benefit justifies the disk writes. Between rounds the thread compacts the tables.
 
 use super::{CheckpointAborted, Checkpointer, MIN_RETRY_DELAY};
 use crate::compaction::Compactor;
@@ -17,9 +17,9 @@ use std::time::Duration;
 
 /// The longest time between two rounds of checkpoints. It is also the period over which the journal's write load is
 /// measured.
-const ROUND_INTERVAL: Duration = Duration::from_secs(10);
+const CHECKPOINT_ROUND_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum pause between two rounds, and between two steps of a compaction.
-const MIN_PAUSE: Duration = Duration::from_millis(5);
+const MIN_PAUSE_BETWEEN_STEPS: Duration = Duration::from_millis(5);
 const MAX_COMPACTION_PAUSE: Duration = Duration::from_millis(200);
 
 pub(crate) struct Scheduler {
@@ -33,9 +33,9 @@ pub(crate) struct Scheduler {
     load_period_start: Tick,
 }
 
-/// Why the thread has woken up.
+/// The reason why the checkpoint thread has woken up.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Wakeup {
+enum WakeupReason {
     Request,
     Timeout,
     Stop,
@@ -57,43 +57,44 @@ impl Scheduler {
         }
     }
 
-    /// The thread's main function.
+    /// The main function of the checkpoint thread.
     pub(crate) fn run(mut self) {
-        if catch_unwind(AssertUnwindSafe(|| self.serve())).is_err() {
-            self.core.fail("the checkpoint's thread panicked");
+        if catch_unwind(AssertUnwindSafe(|| self.run_until_stopped())).is_err() {
+            self.core.report_fatal_error("the checkpoint's thread panicked");
         }
     }
 
-    fn serve(&mut self) -> Result<(), CheckpointAborted> {
-        // Called for its side effect: it preallocates the disk space that sled needs at the next start.
+    fn run_until_stopped(&mut self) -> Result<(), CheckpointAborted> {
+        // Call this check only for its side effect, which is to preallocate the disk space that sled needs at the next
+        // start.
         self.checkpointer.is_disk_nearly_full();
         self.checkpointer.clear_write_limit();
         if self.compactor.is_due() {
             self.core.request_checkpoint();
         }
-        let round_interval = self.core.config.checkpoint_interval.min(ROUND_INTERVAL);
-        let mut compaction_pause = MIN_PAUSE;
+        let round_interval = self.core.config.checkpoint_interval.min(CHECKPOINT_ROUND_INTERVAL);
+        let mut compaction_pause = MIN_PAUSE_BETWEEN_STEPS;
         loop {
             let until_round = round_interval.saturating_sub(self.elapsed(self.last_round_at));
-            let wakeup = self.wait(if self.compactor.is_running() { compaction_pause } else { until_round });
-            if wakeup == Wakeup::Stop {
+            let wakeup = self.wait_for_wakeup(if self.compactor.is_running() { compaction_pause } else { until_round });
+            if wakeup == WakeupReason::Stop {
                 self.compactor.cancel();
                 // Changes that the final checkpoint cannot write remain in the journal.
                 self.checkpointer.checkpoint_groups(true)?;
                 // An extra round frees a long journal, so that the next start need not read it. A short journal is
                 // kept, because its segments can be recycled.
-                let is_long = self.core.segments.size().finished > self.core.journal_budget() / 8;
+                let is_long = self.core.segments.size().freeable_bytes > self.core.journal_budget() / 8;
                 return if is_long { self.checkpointer.checkpoint_groups(false) } else { Ok(()) };
             }
             let began = self.clock.tick();
-            if wakeup == Wakeup::Request || self.elapsed(self.last_round_at) >= round_interval {
-                self.run_round(wakeup == Wakeup::Request)?;
+            if wakeup == WakeupReason::Request || self.elapsed(self.last_round_at) >= round_interval {
+                self.run_checkpoint_round(wakeup == WakeupReason::Request)?;
             }
             // Compact for as long as the checkpoint took, so that under load both get an equal share of the thread.
             self.compact_for(self.elapsed(began))?;
             // Pause for twice as long as the work took. The compaction then runs for a third of the time, so that it
             // delays few acknowledgements.
-            compaction_pause = (2 * self.elapsed(began)).clamp(MIN_PAUSE, MAX_COMPACTION_PAUSE);
+            compaction_pause = (2 * self.elapsed(began)).clamp(MIN_PAUSE_BETWEEN_STEPS, MAX_COMPACTION_PAUSE);
         }
     }
 
@@ -101,10 +102,10 @@ impl Scheduler {
     fn compact_for(&mut self, duration: Duration) -> Result<(), CheckpointAborted> {
         let began = self.clock.tick();
         while self.compactor.is_running() && !self.core.is_stopping() {
-            if self.compactor.step().map_err(|reason| self.checkpointer.fail(&reason))? {
+            if self.compactor.step().map_err(|reason| self.checkpointer.report_fatal_error(&reason))? {
                 // The compacted file has no dead space left that additional messages could reuse.
                 self.checkpointer.baseline_stored_bytes =
-                    self.checkpointer.baseline_stored_bytes.min(self.core.usage.bytes());
+                    self.checkpointer.baseline_stored_bytes.min(self.core.usage.stored_bytes());
             }
             if self.elapsed(began) >= duration {
                 break;
@@ -117,7 +118,7 @@ impl Scheduler {
         Duration::from_millis(self.clock.tick().since(since))
     }
 
-    fn wait(&self, timeout: Duration) -> Wakeup {
+    fn wait_for_wakeup(&self, timeout: Duration) -> WakeupReason {
         let mut signal = self.core.checkpoint_signal.lock();
         while !signal.requested && !signal.stop {
             if self.core.checkpoint_wakeup.wait_for(&mut signal, timeout) {
@@ -125,13 +126,13 @@ impl Scheduler {
             }
         }
         match std::mem::take(&mut signal.requested) {
-            _ if signal.stop => Wakeup::Stop,
-            true => Wakeup::Request,
-            false => Wakeup::Timeout,
+            _ if signal.stop => WakeupReason::Stop,
+            true => WakeupReason::Request,
+            false => WakeupReason::Timeout,
         }
     }
 
-    fn run_round(&mut self, is_requested: bool) -> Result<(), CheckpointAborted> {
+    fn run_checkpoint_round(&mut self, is_requested: bool) -> Result<(), CheckpointAborted> {
         // Decide on a compaction before the checkpoint, but start it afterwards, so that it does not copy rows that are
         // already deleted in memory.
         let (must_compact, is_bloated) = (self.compactor.is_requested(), self.compactor.is_due());
@@ -142,7 +143,7 @@ impl Scheduler {
         }
         // Resize the journal right after the checkpoint has freed segments, so that a new small segment can reuse one
         // of them instead of filling a file with zeros.
-        if self.elapsed(self.load_period_start) >= ROUND_INTERVAL && !self.core.is_memory() {
+        if self.elapsed(self.load_period_start) >= CHECKPOINT_ROUND_INTERVAL && !self.core.is_in_memory() {
             self.load_period_start = self.clock.tick();
             self.fit_journal_to_load()?;
         }
@@ -150,7 +151,7 @@ impl Scheduler {
             self.compactor.start();
         }
         // If followers still need the journal, another checkpoint cannot free it: retry less often.
-        thread::sleep(if self.core.is_journal_large() { MIN_RETRY_DELAY } else { MIN_PAUSE });
+        thread::sleep(if self.core.is_journal_large() { MIN_RETRY_DELAY } else { MIN_PAUSE_BETWEEN_STEPS });
         self.last_round_at = self.clock.tick();
         Ok(())
     }
@@ -161,9 +162,9 @@ impl Scheduler {
             (0..self.core.group_count()).map(|group| self.checkpointer.checkpointed_index(group)).collect();
         let journal_limit = CHECKPOINT_JOURNAL_BYTES.min(self.core.journal_budget() / 4);
         // Without a disk, a checkpoint costs no writes and frees the rows of delivered messages.
-        self.core.is_memory()
+        self.core.is_in_memory()
             || self.elapsed(self.last_checkpoint_at) >= self.core.config.checkpoint_interval
-            || self.core.segments.bytes_after(&checkpointed) >= journal_limit
+            || self.core.segments.bytes_after_checkpoints(&checkpointed) >= journal_limit
             || self.core.overlay_bytes.load(Ordering::Relaxed) as u64 >= CHECKPOINT_JOURNAL_BYTES
             // Checkpoint changes to users promptly, because a cluster node that restarts without a quorum has only the
             // users and accounts of its last checkpoint.
@@ -177,8 +178,8 @@ impl Scheduler {
         // Skip this if the journal is stalled on a full disk: its thread would not reply, and it depends on this thread
         // to free segments.
         if self.core.health.is_writable()
-            && pool.replace_oversized().is_ok()
-            && pool.is_oversized(self.core.segments.current_length())
+            && pool.replace_oversized_spares().is_ok()
+            && pool.is_oversized(self.core.segments.active_segment_length())
         {
             self.checkpointer.request_and_wait(JournalRequest::NewSegment)?;
         }

@@ -5,7 +5,7 @@ use nightjar_shard::{RowVisitor, Tables, TablesError};
 use std::ops::ControlFlow;
 
 /// The maximum key length. Shorter keys are padded with zeros, so that they can be treated as numbers.
-const KEY_BYTES: usize = 24;
+const MAX_KEY_BYTES: usize = 24;
 
 /// Like [`Tables::range`], but skips unreadable ranges and reports each of them to `damaged`.
 pub(crate) fn range_with_gaps(
@@ -40,10 +40,10 @@ fn next_readable_key(last: &[u8], is_readable: &dyn Fn(&[u8]) -> bool) -> Option
         key
     };
     let mut base = last.to_vec();
-    base.resize(KEY_BYTES, 0);
+    base.resize(MAX_KEY_BYTES, 0);
     let (mut unreadable, mut found) = (base.clone(), None);
     // Exponential search. Each probe is a prefix of `last`, then a 1 where `last` has a 0, then zeros.
-    for bit in (0..KEY_BYTES * 8).rev() {
+    for bit in (0..MAX_KEY_BYTES * 8).rev() {
         if base[bit / 8] & mask(bit) != 0 {
             base[bit / 8] &= !mask(bit);
             continue;
@@ -57,7 +57,7 @@ fn next_readable_key(last: &[u8], is_readable: &dyn Fn(&[u8]) -> bool) -> Option
     }
     // Binary search, starting from the last unreadable key.
     let (mut readable, step) = found?;
-    for bit in step + 1..KEY_BYTES * 8 {
+    for bit in step + 1..MAX_KEY_BYTES * 8 {
         let key = with_bit(unreadable.clone(), bit);
         if key != unreadable && is_readable(&key) {
             readable = key;
@@ -67,7 +67,7 @@ fn next_readable_key(last: &[u8], is_readable: &dyn Fn(&[u8]) -> bool) -> Option
     }
     // The key of the first readable row may lack some of the trailing zeros.
     let shortest = readable.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
-    (shortest..=KEY_BYTES).map(|length| readable[..length].to_vec()).find(|key| is_readable(key))
+    (shortest..=MAX_KEY_BYTES).map(|length| readable[..length].to_vec()).find(|key| is_readable(key))
 }
 
 #[cfg(test)]
@@ -75,13 +75,13 @@ mod tests {
     use super::*;
     use std::collections::BTreeMap;
 
-    /// Rows in pages of ten. The pages listed in `unreadable` are unreadable.
-    struct Pages {
+    /// Mock tables whose rows are stored in pages of ten. Reading a page that is listed in `unreadable` fails.
+    struct PagedTables {
         rows: BTreeMap<Vec<u8>, Vec<u8>>,
         unreadable: Vec<usize>,
     }
 
-    impl Tables for Pages {
+    impl Tables for PagedTables {
         fn get(&self, _: &[u8]) -> Result<Option<Vec<u8>>, TablesError> {
             Ok(None)
         }
@@ -105,7 +105,7 @@ mod tests {
         let key = |n: u64| [&[0, 0, 4 + (n / 500) as u8][..], &n.to_be_bytes(), &[0, 0]].concat();
         for unreadable in [vec![], vec![0], vec![3], vec![49, 50], vec![7, 30, 99]] {
             let pages =
-                Pages { rows: (0..1000).map(|n| (key(n), Vec::new())).collect(), unreadable: unreadable.clone() };
+                PagedTables { rows: (0..1000).map(|n| (key(n), Vec::new())).collect(), unreadable: unreadable.clone() };
             let (mut found, mut gaps) = (Vec::new(), 0);
             let mut each = |key: &[u8], _: &[u8]| {
                 found.push(key.to_vec());

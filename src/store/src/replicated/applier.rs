@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 /// Applies committed entries. The thread that runs the Raft groups owns the only instance.
 pub struct Applier {
     core: Arc<Core>,
-    pub(super) handler: Box<dyn EffectHandler>,
+    pub(super) effect_handler: Box<dyn EffectHandler>,
     effects: Vec<Effect>,
     partial_entries: BTreeMap<ShardId, PartialEntry>,
     /// The number of effects produced since [`Self::should_yield`] last returned true.
@@ -34,14 +34,20 @@ const EFFECTS_PER_YIELD: usize = 2048;
 #[derive(Default)]
 struct PartialEntry {
     /// The operations of the current batch that are not applied yet.
-    ops: std::vec::IntoIter<Op>,
-    batches: std::vec::IntoIter<(Batch, Vec<Op>)>,
+    remaining_ops: std::vec::IntoIter<Op>,
+    remaining_batches: std::vec::IntoIter<(Batch, Vec<Op>)>,
     outcomes: Vec<(Batch, BatchOutcome)>,
 }
 
 impl Applier {
     pub(crate) fn new(core: Arc<Core>, handler: Box<dyn EffectHandler>) -> Self {
-        Self { core, handler, effects: Vec::new(), partial_entries: BTreeMap::new(), effects_since_yield: 0 }
+        Self {
+            core,
+            effect_handler: handler,
+            effects: Vec::new(),
+            partial_entries: BTreeMap::new(),
+            effects_since_yield: 0,
+        }
     }
 
     /// Applies an entry of a shard's group, then calls `each` with the outcome of each batch. No lock is held during
@@ -80,18 +86,18 @@ impl Applier {
         let mut rest = match self.partial_entries.remove(&shard) {
             Some(rest) => rest,
             None => PartialEntry {
-                batches: decode_batches(&entry.payload).map_err(invalid)?.into_iter(),
+                remaining_batches: decode_batches(&entry.payload).map_err(invalid)?.into_iter(),
                 ..PartialEntry::default()
             },
         };
         if self.apply_next_slice(shard, entry.point, &mut rest) {
             rest.outcomes.into_iter().for_each(|(batch, outcome)| each(batch, outcome));
-            Counters::add(&self.core.counters.batches, 1);
+            Counters::add(&self.core.counters.applied_batches, 1);
         } else {
             self.partial_entries.insert(shard, rest);
         }
         self.effects_since_yield += self.effects.len();
-        self.handler.effects(shard, &mut self.effects);
+        self.effect_handler.effects(shard, &mut self.effects);
         self.effects.clear();
         Ok(())
     }
@@ -100,20 +106,20 @@ impl Applier {
     fn apply_next_slice(&mut self, shard: ShardId, point: EntryId, rest: &mut PartialEntry) -> bool {
         let at = usize::from(shard.0);
         let mut state = self.core.shards[at].lock();
-        // An entry without batches counts as applied too.
+        // Record the index first, so that an entry without batches also counts as applied.
         state.note_index(point.index);
         state.continue_op(&mut self.effects);
         while !state.is_within_op() {
-            if let Some(op) = rest.ops.next() {
+            if let Some(op) = rest.remaining_ops.next() {
                 state.begin_op(point.index, op, &mut self.effects);
-            } else if let Some((batch, ops)) = rest.batches.next() {
-                Counters::add(&self.core.counters.ops, ops.len() as u64);
+            } else if let Some((batch, ops)) = rest.remaining_batches.next() {
+                Counters::add(&self.core.counters.applied_ops, ops.len() as u64);
                 // Pass no operations, so that this call only checks and records the batch ID. The loop applies the
                 // operations one at a time.
                 let outcome = state.apply_ops(point.index, batch.incarnation, batch.sequence, [], &mut self.effects);
                 rest.outcomes.push((batch, outcome));
                 if outcome == BatchOutcome::Applied {
-                    rest.ops = ops.into_iter();
+                    rest.remaining_ops = ops.into_iter();
                 }
             } else {
                 self.core.applied_states[at].lock().point = point;
@@ -141,7 +147,7 @@ impl Applier {
 
     /// Marks an entry as applied without changing the state. `members`, if given, replaces the group's membership.
     pub fn skip_entry(&mut self, group: ShardId, point: EntryId, members: Option<Bytes>) {
-        self.core.with_state(usize::from(group.0), |state, applied_state| {
+        self.core.with_group_state(usize::from(group.0), |state, applied_state| {
             state.note_index(point.index);
             applied_state.point = point;
             if let Some(members) = members {
@@ -160,12 +166,12 @@ impl Applier {
         self.core.update_state_totals(at, &*state);
     }
 
-    /// Reports everything applied to `group` so far as visible. Called once after several entries.
+    /// Reports everything applied to `group` so far as visible. Call this once after applying a run of log entries.
     pub fn publish_applied(&mut self, group: ShardId) {
         let at = usize::from(group.0);
         let index = self.core.applied_states[at].lock().point.index;
         self.core.visible_indexes[at].store(index, Ordering::Release);
-        self.handler.applied(Position(self.core.applied_position.load(Ordering::Acquire)));
+        self.effect_handler.applied(Position(self.core.applied_position.load(Ordering::Acquire)));
         if self.core.needs_checkpoint() {
             self.core.request_checkpoint();
         }

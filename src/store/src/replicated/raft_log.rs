@@ -24,20 +24,20 @@ impl GroupLog {
         Self { core, group }
     }
 
-    fn log(&self) -> parking_lot::MutexGuard<'_, crate::group_log::Log> {
+    fn lock_log(&self) -> parking_lot::MutexGuard<'_, crate::group_log::Log> {
         let replicated = self.core.replicated.get().expect("only a replicated store has group logs");
         replicated.logs[usize::from(self.group.0)].lock()
     }
 
     fn push_job(&self, change: LogWrite, done: Option<DurableCallback>) -> io::Result<()> {
-        let job = LogJob { group: self.group, write: change, done };
-        if self.core.push_job(job) { Ok(()) } else { Err(io::Error::other("the store has stopped")) }
+        let job = LogJob { group: self.group, write: change, on_durable: done };
+        if self.core.push_log_job(job) { Ok(()) } else { Err(io::Error::other("the store has stopped")) }
     }
 
-    /// The first and last entry, and the last vote.
+    /// Returns the log's first and last entry, and the last saved Raft vote.
     #[must_use]
     pub fn state(&self) -> LogState {
-        self.log().state()
+        self.lock_log().state()
     }
 
     /// Appends entries, the first of which must follow the last one of the log.
@@ -45,11 +45,11 @@ impl GroupLog {
     /// # Errors
     /// When an index is not consecutive, or the store has stopped.
     pub fn append(&self, entries: Vec<LogEntry>, done: DurableCallback) -> io::Result<()> {
-        // The log stays locked until the job is queued, so that jobs have the order of the log.
-        let mut log = self.log();
+        // Keep the log locked until the job is queued, so that the journal thread writes the jobs in log order.
+        let mut log = self.lock_log();
         for entry in &entries {
             if !log.push(entry, None) {
-                let (at, last) = (entry.point.index, log.last().index);
+                let (at, last) = (entry.point.index, log.last_entry_id().index);
                 return Err(io::Error::other(format!("group {}: entry {at} does not follow {last}", self.group)));
             }
         }
@@ -61,7 +61,7 @@ impl GroupLog {
     /// # Errors
     /// When the store has stopped.
     pub fn truncate(&self, index: u64, done: DurableCallback) -> io::Result<()> {
-        let mut log = self.log();
+        let mut log = self.lock_log();
         log.truncate(index);
         self.push_job(LogWrite::Truncate(index), Some(done))
     }
@@ -71,7 +71,7 @@ impl GroupLog {
     /// # Errors
     /// When the store has stopped.
     pub fn save_vote(&self, vote: Bytes, done: DurableCallback) -> io::Result<()> {
-        let mut log = self.log();
+        let mut log = self.lock_log();
         log.set_vote(vote.clone());
         self.push_job(LogWrite::Vote(vote), Some(done))
     }
@@ -82,7 +82,7 @@ impl GroupLog {
     /// When the store has stopped.
     pub fn purge(&self, point: EntryId) -> io::Result<()> {
         let on_durable = on_purge_durable(&self.core, self.group, point);
-        let mut log = self.log();
+        let mut log = self.lock_log();
         log.purge(point);
         self.push_job(LogWrite::Purge(point), Some(on_durable))
     }
@@ -92,10 +92,10 @@ impl GroupLog {
     /// # Errors
     /// When an entry is missing or cannot be read.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<LogEntry>> {
-        let found = self.log().find(from, to, max_bytes)?;
-        self.read_found(&found).or_else(|error| {
+        let found = self.lock_log().find_entries(from, to, max_bytes)?;
+        self.read_found_entries(&found).or_else(|error| {
             // If the entries were purged meanwhile, their segment may have been recycled. Report the purge instead.
-            self.log().find(from, to, max_bytes).and(Err(error))
+            self.lock_log().find_entries(from, to, max_bytes).and(Err(error))
         })
     }
 
@@ -104,18 +104,18 @@ impl GroupLog {
     /// # Errors
     /// When an entry is missing.
     pub fn read_cached(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Option<Vec<LogEntry>>> {
-        let found = self.log().find(from, to, max_bytes)?;
-        if found.iter().all(FoundEntry::is_cached) { self.read_found(&found).map(Some) } else { Ok(None) }
+        let found = self.lock_log().find_entries(from, to, max_bytes)?;
+        if found.iter().all(FoundEntry::is_cached) { self.read_found_entries(&found).map(Some) } else { Ok(None) }
     }
 
-    fn read_found(&self, found: &[FoundEntry]) -> io::Result<Vec<LogEntry>> {
+    fn read_found_entries(&self, found: &[FoundEntry]) -> io::Result<Vec<LogEntry>> {
         read_payloads(&*self.core.files, found)
     }
 
     /// The term of the entry at `index`, if it is known.
     #[must_use]
     pub fn term_at(&self, index: u64) -> Option<u64> {
-        self.log().term_at(index)
+        self.lock_log().term_at(index)
     }
 
     /// The index up to which entries must be purged even if followers still need them, because the journal exceeds both
@@ -124,7 +124,7 @@ impl GroupLog {
     pub fn too_long_up_to(&self) -> u64 {
         let core = &self.core;
         let (budget, free) = (core.journal_budget(), core.files.free_space().unwrap_or(u64::MAX));
-        let max_bytes = if core.counters.checkpoint_held.load(Ordering::Relaxed) {
+        let max_bytes = if core.counters.are_checkpoints_paused.load(Ordering::Relaxed) {
             budget / 4
         } else {
             budget.max(MIN_FOLLOWER_LOG_BYTES).max(core.engine.size().0.saturating_mul(2)).min(free / 2)

@@ -21,7 +21,7 @@ pub struct SnapshotWriter {
     pub(super) core: Arc<Core>,
     pub(super) group: ShardId,
     pub(super) file: SnapshotFile,
-    pub(super) point: EntryId,
+    pub(super) last_included_entry: EntryId,
 }
 
 impl SnapshotWriter {
@@ -39,7 +39,7 @@ impl SnapshotWriter {
     /// # Errors
     /// When the snapshot is damaged or the store cannot be written, which is also reported as fatal.
     pub fn install(self, applier: &Mutex<Applier>) -> io::Result<AppliedState> {
-        let Self { core, group, file: incoming, point } = self;
+        let Self { core, group, file: incoming, last_included_entry: point } = self;
         let at = usize::from(group.0);
         let is_shard = at < core.shards.len();
         let install = incoming.finish(&*core.files, point)?;
@@ -47,9 +47,9 @@ impl SnapshotWriter {
         while !core.try_claim_rows(at) {
             thread::sleep(CHECKPOINT_POLL_INTERVAL);
         }
-        core.checkpoint_feeds[at].begin_replacing();
+        core.checkpoint_feeds[at].begin_replacing_rows();
         if is_shard {
-            applier.lock().handler.replacing(group);
+            applier.lock().effect_handler.replacing(group);
             // Install an empty state, so that no reader uses the old state with the new tables. The control group is
             // exempt: it does not read the tables, and its routes are needed until the new ones are loaded.
             replace_state(&core, at, &MemoryEngine::default(), |_, _| {})?;
@@ -57,13 +57,13 @@ impl SnapshotWriter {
         let finished = snapshot::install_rows(&*core.files, &*core.engine, group, &install).map_err(io::Error::other);
         let applied_state = finished.and_then(|()| load_state(&core, group)).inspect_err(|error| {
             // The installation is recorded in the journal, so the next start completes it or reports the error.
-            core.fail(&format!("cannot install a snapshot of group {group}: {error}"));
+            core.report_fatal_error(&format!("cannot install a snapshot of group {group}: {error}"));
         })?;
-        core.release_rows(at);
+        core.release_row_claim(at);
         // Ignore a failure to delete the file, because the next snapshot overwrites it.
-        let _ = core.files.remove(install.file());
+        let _ = core.files.remove(install.file_name());
         if is_shard {
-            applier.lock().handler.replaced(group);
+            applier.lock().effect_handler.replaced(group);
         }
         Ok(applied_state)
     }
@@ -76,7 +76,7 @@ pub(crate) const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 fn journal_snapshot_install(core: &Arc<Core>, group: ShardId, install: snapshot::SnapshotInstall) -> io::Result<()> {
     let replicated = core.replicated.get().expect("snapshots are received only for a store that is replicated");
     let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-    let on_durable = on_purge_durable(core, group, install.point());
+    let on_durable = on_purge_durable(core, group, install.last_included_entry());
     let done: DurableCallback = Box::new(move || {
         on_durable();
         let _ = sender.send(());
@@ -85,8 +85,8 @@ fn journal_snapshot_install(core: &Arc<Core>, group: ShardId, install: snapshot:
         let mut log = replicated.logs[usize::from(group.0)].lock();
         // Entries after the snapshot stay: the cluster has already truncated those that conflict, and may have appended
         // more.
-        log.purge(install.point());
-        core.push_job(LogJob { group, write: LogWrite::Install(install), done: Some(done) });
+        log.purge(install.last_included_entry());
+        core.push_log_job(LogJob { group, write: LogWrite::Install(install), on_durable: Some(done) });
     }
     thread::recv(&receiver).map_err(|_| io::Error::other("the store has stopped"))
 }
@@ -99,9 +99,9 @@ fn replace_state(
     tables: &dyn Tables,
     then: impl FnOnce(&dyn StateMachine, &mut AppliedState),
 ) -> io::Result<()> {
-    let load = core.with_state(at, |state, _| state.loader());
+    let load = core.with_group_state(at, |state, _| state.loader());
     let mut loaded = load.map(|load| load(tables)).transpose().map_err(io::Error::other)?;
-    core.with_state(at, |state, applied_state| {
+    core.with_group_state(at, |state, applied_state| {
         match &mut loaded {
             Some(loaded) => state.swap(loaded),
             None => state.reload(tables).map_err(io::Error::other)?,
@@ -119,7 +119,7 @@ fn load_state(core: &Core, group: ShardId) -> io::Result<AppliedState> {
         *current = applied_state.clone();
         core.update_state_totals(at, state);
     })?;
-    core.checkpoint_feeds[at].replaced(&applied_state);
+    core.checkpoint_feeds[at].finish_replacing_rows(&applied_state);
     core.checkpointed_indexes[at].store(applied_state.point.index, Ordering::Release);
     Ok(applied_state)
 }

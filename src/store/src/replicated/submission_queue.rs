@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Submissions that have to be committed. There is one queue, owned by the replicator.
+/// The submissions that are waiting to be committed through Raft. The cluster's replicator owns the only instance.
 pub struct SubmissionQueue {
     core: Arc<Core>,
     waiters: VecDeque<(usize, Option<Arc<dyn Waiter>>)>,
@@ -24,7 +24,7 @@ impl SubmissionQueue {
     #[doc(hidden)]
     pub fn take_ops(&mut self, counts: &mut Vec<usize>, ops: &mut VecDeque<(ShardId, Op)>) -> Position {
         let mut queue = self.core.queue.lock();
-        (queue.must_notify_on_submit, queue.is_urgent) = (true, false);
+        (queue.must_notify_on_submit, queue.has_urgent_submission) = (true, false);
         ops.append(&mut queue.ops);
         for Submission { op_count, bytes, waiter, .. } in queue.submissions.drain(..) {
             counts.push(op_count);
@@ -37,7 +37,7 @@ impl SubmissionQueue {
     /// again within [`DEFERRAL`](crate::DEFERRAL).
     #[must_use]
     pub fn defers(&self) -> bool {
-        self.core.queue.lock().is_polling
+        self.core.queue.lock().is_being_polled
     }
 
     /// Reports that [`DEFERRAL`](crate::DEFERRAL) has elapsed.
@@ -52,7 +52,7 @@ impl SubmissionQueue {
         self.core.durable_position.store(position.0, Ordering::Release);
         for number in before + 1..=position.0 {
             let Some((bytes, waiter)) = self.waiters.pop_front() else { return };
-            self.core.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            self.core.pending_submission_bytes.fetch_sub(bytes, Ordering::Relaxed);
             if let Some(waiter) = waiter {
                 waiter.durable(Position(number));
             }

@@ -12,7 +12,8 @@ use nightjar_shard::{Shard, TablesError};
 use std::fs;
 use std::path::Path;
 
-/// The marker file. It contains the start of the pause in milliseconds since the Unix epoch.
+/// The name of the file that marks session expiry as paused. It contains the start of the pause in milliseconds since
+/// the Unix epoch.
 pub(super) const PAUSE_MARKER_FILE: &str = "not-started-since";
 
 pub(super) fn pause_session_expiry(directory: &Path, now: Wall) -> Result<(), StoreError> {
@@ -31,7 +32,7 @@ pub(crate) fn postpone_session_expiry(
     let marker = fs::read_to_string(files.directory().join(PAUSE_MARKER_FILE));
     let Some(since) = marker.ok().and_then(|text| text.parse().ok()).map(Wall) else { return Ok(()) };
     let delay = || -> Result<(), TablesError> {
-        for number in 0..StoreIdentity::read(engine)?.map_or(0, |identity| identity.shards) {
+        for number in 0..StoreIdentity::read(engine)?.map_or(0, |identity| identity.shard_count) {
             let (mut shard, _) = Shard::load_without_retained(ShardId(number), engine)?;
             shard.delay_sessions(since, now);
             write_rows(engine, &shard.freeze(engine)?)?;
@@ -42,7 +43,7 @@ pub(crate) fn postpone_session_expiry(
     pause_session_expiry(files.directory(), now)
 }
 
-/// Ends the pause when a broker starts with the directory.
+/// Ends the pause of session expiry. Called when a broker starts with the data directory.
 pub(crate) fn resume_session_expiry(directory: &Path) -> Result<(), StoreError> {
     let path = directory.join(PAUSE_MARKER_FILE);
     if !path.exists() {

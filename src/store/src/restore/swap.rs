@@ -20,13 +20,13 @@ use std::path::Path;
 
 pub(super) const RESTORE_STAGING_DIRECTORY: &str = "restore.unfinished";
 pub(super) const IMPORT_STAGING_DIRECTORY: &str = "import.unfinished";
-const COMMITTED_DIRECTORY: &str = "new-state.whole";
-const MOVING_DIRECTORY: &str = "new-state.moving";
+const COMMITTED_STATE_DIRECTORY: &str = "new-state.whole";
+const MOVING_STATE_DIRECTORY: &str = "new-state.moving";
 /// Entries that do not prevent a directory from counting as empty. They come from the file system, the macOS Finder, or
 /// a broker whose data was quarantined.
-const IGNORED_ENTRIES: [&str; 3] = ["lost+found", ".DS_Store", "backups"];
+const IGNORED_DIRECTORY_ENTRIES: [&str; 3] = ["lost+found", ".DS_Store", "backups"];
 
-fn entries(directory: &Path) -> io::Result<Vec<DirEntry>> {
+fn list_directory(directory: &Path) -> io::Result<Vec<DirEntry>> {
     fs::read_dir(directory)?.collect()
 }
 
@@ -36,37 +36,39 @@ fn name_of(entry: &DirEntry) -> String {
 
 /// Whether a broker has used the directory. Returns an error for any other directory that is not empty.
 pub(super) fn is_data_directory(directory: &Path) -> io::Result<bool> {
-    let mut names: Vec<String> = entries(directory)?.iter().map(name_of).collect();
-    if directory.join("lock").is_file() || names.iter().any(|name| segment::parse_name(name).is_some()) {
+    let mut names: Vec<String> = list_directory(directory)?.iter().map(name_of).collect();
+    if directory.join("lock").is_file() || names.iter().any(|name| segment::parse_file_name(name).is_some()) {
         return Ok(true);
     }
-    names.retain(|name| !IGNORED_ENTRIES.contains(&name.as_str()));
+    names.retain(|name| !IGNORED_DIRECTORY_ENTRIES.contains(&name.as_str()));
     let Some(name) = names.iter().min() else { return Ok(false) };
     let what = format!("it is not a data directory, and contains {name:?}: choose an empty or new directory");
     Err(io::Error::new(io::ErrorKind::DirectoryNotEmpty, what))
 }
 
 /// Whether the directory contains store data.
-pub(super) fn has_data(directory: &Path) -> io::Result<bool> {
-    Ok(entries(directory)?.iter().any(is_store_data))
+pub(super) fn has_store_data(directory: &Path) -> io::Result<bool> {
+    Ok(list_directory(directory)?.iter().any(is_store_data))
 }
 
 /// Commits the complete state in `staging` as the new state of `directory`. The caller must hold the directory lock.
-pub(super) fn commit(directory: &Path, staging: &Path) -> io::Result<()> {
+pub(super) fn commit_staged_state(directory: &Path, staging: &Path) -> io::Result<()> {
     Store::give_to_owner(directory)?;
     sync_directory(staging)?;
-    fs::rename(staging, directory.join(COMMITTED_DIRECTORY))?;
+    fs::rename(staging, directory.join(COMMITTED_STATE_DIRECTORY))?;
     sync_directory(directory)
 }
 
-/// Completes the swap after [`commit`]. The caller must hold the directory lock.
-pub(super) fn finish(files: &DiskFiles) -> Result<(), StoreError> {
+/// Completes the swap after [`commit_staged_state`]. The caller must hold the directory lock.
+pub(super) fn finish_swap(files: &DiskFiles) -> Result<(), StoreError> {
     let directory = files.directory();
-    let (committed, moving) = (directory.join(COMMITTED_DIRECTORY), directory.join(MOVING_DIRECTORY));
+    let (committed, moving) = (directory.join(COMMITTED_STATE_DIRECTORY), directory.join(MOVING_STATE_DIRECTORY));
     let swap = || {
         if committed.exists() {
             // Spare segments hold records of the old journal, which the new journal could mistake for its own.
-            for entry in entries(directory)?.iter().filter(|entry| is_store_data(entry) || is_spare_segment(entry)) {
+            for entry in
+                list_directory(directory)?.iter().filter(|entry| is_store_data(entry) || is_spare_segment(entry))
+            {
                 let path = entry.path();
                 if entry.file_type()?.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }?;
             }
@@ -75,7 +77,7 @@ pub(super) fn finish(files: &DiskFiles) -> Result<(), StoreError> {
             files.sync_directory()?;
         }
         if moving.exists() {
-            for entry in entries(&moving)?.iter().filter(|entry| entry.file_name() != "lock") {
+            for entry in list_directory(&moving)?.iter().filter(|entry| entry.file_name() != "lock") {
                 fs::rename(entry.path(), directory.join(entry.file_name()))?;
             }
             files.sync_directory()?;
@@ -103,7 +105,7 @@ pub(crate) fn recover_interrupted_restore(files: &DiskFiles) -> Result<(), Store
         tracing::warn!("an import was interrupted: nothing was imported");
         fs::remove_dir_all(&importing).map_err(|source| StoreError::io("cannot remove", importing, source))?;
     }
-    finish(files)
+    finish_swap(files)
 }
 
 impl Store {
@@ -126,10 +128,10 @@ impl Store {
             first_start::PAUSE_MARKER_FILE,
             RESTORE_STAGING_DIRECTORY,
             IMPORT_STAGING_DIRECTORY,
-            COMMITTED_DIRECTORY,
-            MOVING_DIRECTORY,
+            COMMITTED_STATE_DIRECTORY,
+            MOVING_STATE_DIRECTORY,
         ];
-        let mut pending = entries(directory)?;
+        let mut pending = list_directory(directory)?;
         pending.retain(|entry| {
             is_store_data(entry) || is_preallocated(&name_of(entry)) || others.contains(&name_of(entry).as_str())
         });
@@ -141,7 +143,7 @@ impl Store {
                 lchown(entry.path(), Some(owner.uid()), Some(owner.gid()))?;
             }
             if found.is_dir() {
-                pending.extend(entries(&entry.path())?);
+                pending.extend(list_directory(&entry.path())?);
             }
         }
         Ok(())

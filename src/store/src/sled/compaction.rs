@@ -9,7 +9,7 @@
 
 use super::{STREAMING_CACHE_BYTES, SledEngine, is_sync_due, open, wait_until_closed};
 use crate::files::{remove_in_steps, sync_directory};
-use crate::table_engine::{CompactionStep, EngineError, TableEngine, chunks, file_error};
+use crate::table_engine::{CompactionStep, EngineError, TableEngine, classify_file_error, split_into_write_chunks};
 use nightjar_shard::{Change, TablesError};
 use std::fs::{self, File};
 use std::io;
@@ -17,8 +17,8 @@ use std::ops::Bound;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-const COPY_EXTENSION: &str = "compacting";
-const REPLACED_EXTENSION: &str = "replaced";
+const COPY_DIRECTORY_EXTENSION: &str = "compacting";
+const REPLACED_DIRECTORY_EXTENSION: &str = "replaced";
 /// The maximum number of bytes and rows that one compaction step copies. Smaller steps cost more, because each step
 /// rewrites the last page of the previous one.
 const MAX_STEP_BYTES: usize = 1 << 20;
@@ -28,22 +28,23 @@ const MIN_PREINSERT_ROW_BYTES: usize = 128;
 
 /// Whether `name` is one of sled's directories in a data directory.
 pub(crate) fn is_database_directory(name: &str) -> bool {
-    name == "sled" || matches!(name.strip_prefix("sled."), Some(COPY_EXTENSION | REPLACED_EXTENSION))
+    name == "sled"
+        || matches!(name.strip_prefix("sled."), Some(COPY_DIRECTORY_EXTENSION | REPLACED_DIRECTORY_EXTENSION))
 }
 
 /// The new database that a running compaction is filling.
 pub(super) struct PartialCopy {
     target: Box<SledEngine>,
-    /// The copy has all rows up to this key.
-    last_key: Option<Vec<u8>>,
+    /// The last key that was copied. The copy contains all rows up to this key.
+    last_copied_key: Option<Vec<u8>>,
     /// The error after which the copy may differ from the original database, if one has occurred.
     error: Option<String>,
 }
 
 impl PartialCopy {
     /// Repeats a write to the original database in the copy, for those rows whose keys have already been copied.
-    pub(super) fn mirror(&mut self, chunk: &[Change]) {
-        let (Some(last_key), None) = (&self.last_key, &self.error) else { return };
+    pub(super) fn mirror_write(&mut self, chunk: &[Change]) {
+        let (Some(last_key), None) = (&self.last_copied_key, &self.error) else { return };
         let written = self.write(chunk.iter().filter(|row| row.key <= *last_key));
         self.error = written.err().map(|error| error.to_string());
     }
@@ -72,22 +73,22 @@ impl PartialCopy {
         if bytes >= rows.len() * MIN_PREINSERT_ROW_BYTES {
             let keys: Vec<_> =
                 rows.iter().map(|row| Change { key: row.key.clone(), value: Some(Vec::new()) }).collect();
-            chunks(&keys).try_for_each(|chunk| self.write(chunk.iter()))?;
+            split_into_write_chunks(&keys).try_for_each(|chunk| self.write(chunk.iter()))?;
         }
-        chunks(rows).try_for_each(|chunk| self.write(chunk.iter()))?;
-        self.last_key = rows.last().map(|row| row.key.clone());
+        split_into_write_chunks(rows).try_for_each(|chunk| self.write(chunk.iter()))?;
+        self.last_copied_key = rows.last().map(|row| row.key.clone());
         Ok(())
     }
 }
 
 impl SledEngine {
-    pub(super) fn copy_step(&self) -> Result<CompactionStep, EngineError> {
-        let mut slot = self.copy.lock();
-        let mut copy = slot.take().map_or_else(|| self.create_copy(), Ok)?;
+    pub(super) fn run_compaction_step(&self) -> Result<CompactionStep, EngineError> {
+        let mut slot = self.compaction_copy.lock();
+        let mut copy = slot.take().map_or_else(|| self.create_compaction_copy(), Ok)?;
         if let Some(error) = copy.error {
             return Err(TablesError::Unavailable(error).into());
         }
-        let (rows, bytes) = self.rows_after(copy.last_key.as_deref())?;
+        let (rows, bytes) = self.rows_after(copy.last_copied_key.as_deref())?;
         if !rows.is_empty() {
             // A failed write to the copy is not fatal, because nothing depends on the copy yet.
             copy.append(&rows, bytes).map_err(TablesError::from)?;
@@ -96,26 +97,26 @@ impl SledEngine {
         }
         self.replace_with(*copy.target)?;
         drop(slot);
-        self.discard_copy();
+        self.discard_compaction_copy();
         Ok(CompactionStep::Finished)
     }
 
     /// Ends a compaction, and deletes the directory that is not in use.
-    pub(super) fn discard_copy(&self) {
-        *self.copy.lock() = None;
-        if let Err(error) = clean_up(&self.directory) {
+    pub(super) fn discard_compaction_copy(&self) {
+        *self.compaction_copy.lock() = None;
+        if let Err(error) = clean_up_interrupted_compaction(&self.directory) {
             tracing::warn!(
                 %error, directory = %self.directory.display(), "cannot delete the files left by a compaction"
             );
         }
     }
 
-    fn create_copy(&self) -> Result<PartialCopy, TablesError> {
-        check_replaceable(&self.directory)
-            .and_then(|()| clean_up(&self.directory))
+    fn create_compaction_copy(&self) -> Result<PartialCopy, TablesError> {
+        check_directory_replaceable(&self.directory)
+            .and_then(|()| clean_up_interrupted_compaction(&self.directory))
             .map_err(|error| unavailable_error(&error))?;
-        let target = Self::open(&self.directory.with_extension(COPY_EXTENSION), STREAMING_CACHE_BYTES)?;
-        Ok(PartialCopy { target: Box::new(target), last_key: None, error: None })
+        let target = Self::open(&self.directory.with_extension(COPY_DIRECTORY_EXTENSION), STREAMING_CACHE_BYTES)?;
+        Ok(PartialCopy { target: Box::new(target), last_copied_key: None, error: None })
     }
 
     /// Reads the rows after `key` that the next compaction step copies. Returns them with their total size.
@@ -142,9 +143,9 @@ impl SledEngine {
     /// open.
     fn replace_with(&self, copy: Self) -> Result<(), EngineError> {
         copy.sync().map_err(TablesError::from)?;
-        let copy_end = copy.read(|open| Ok(open.database.log_end()))?;
+        let copy_end = copy.read(|open| Ok(open.database.log_end_offset()))?;
         let (current, copied) = (&self.directory, copy.directory.clone());
-        let replaced = current.with_extension(REPLACED_EXTENSION);
+        let replaced = current.with_extension(REPLACED_DIRECTORY_EXTENSION);
         // sled remembers its path, so the copy has to be opened again under its final name.
         drop(copy);
         wait_until_closed(&copied).map_err(|error| unavailable_error(&error))?;
@@ -152,9 +153,10 @@ impl SledEngine {
         let parent = File::open(parent_of(current)).map_err(|error| unavailable_error(&error))?;
         let rename = |from: &Path, to: &Path| fs::rename(from, to).and_then(|()| parent.sync_all());
         let renamed = rename(current, &replaced).and_then(|()| rename(&copied, current));
-        let opened = renamed.map_err(|error| file_error(&error)).and_then(|()| Ok(open(current, self.cache_bytes)?));
+        let opened =
+            renamed.map_err(|error| classify_file_error(&error)).and_then(|()| Ok(open(current, self.cache_bytes)?));
         // Check the length of the copy's log, because sled silently treats damage as the end of its log.
-        let verified = opened.and_then(|new| match new.database.log_end() >= copy_end {
+        let verified = opened.and_then(|new| match new.database.log_end_offset() >= copy_end {
             true => Ok(new),
             false => Err(TablesError::Unavailable("the disk did not return all of the copy".to_owned())),
         });
@@ -203,7 +205,7 @@ fn parent_of(directory: &Path) -> &Path {
 }
 
 /// Fails if the operator has put the database on another volume. A compaction would move it back.
-fn check_replaceable(directory: &Path) -> io::Result<()> {
+fn check_directory_replaceable(directory: &Path) -> io::Result<()> {
     let metadata = fs::symlink_metadata(directory)?;
     if metadata.is_dir() && metadata.dev() == fs::metadata(parent_of(directory))?.dev() {
         return Ok(());
@@ -216,12 +218,13 @@ fn check_replaceable(directory: &Path) -> io::Result<()> {
 
 /// Cleans up after a compaction that was interrupted at any point: leaves the complete database in `directory`, and
 /// deletes the other one.
-pub(super) fn clean_up(directory: &Path) -> io::Result<()> {
+pub(super) fn clean_up_interrupted_compaction(directory: &Path) -> io::Result<()> {
     if directory.extension().is_some() {
         // `directory` is the compaction's own copy, which has nothing to clean up.
         return Ok(());
     }
-    let (copied, replaced) = (directory.with_extension(COPY_EXTENSION), directory.with_extension(REPLACED_EXTENSION));
+    let (copied, replaced) =
+        (directory.with_extension(COPY_DIRECTORY_EXTENSION), directory.with_extension(REPLACED_DIRECTORY_EXTENSION));
     match (directory.try_exists()?, copied.try_exists()?, replaced.try_exists()?) {
         (_, false, false) => return Ok(()),
         (false, _, true) => fs::rename(&replaced, directory)?,
@@ -264,7 +267,7 @@ mod tests {
         rows
     }
 
-    fn write_random(engine: &SledEngine, model: &mut Rows, random: &mut Random) {
+    fn write_random_changes(engine: &SledEngine, model: &mut Rows, random: &mut Random) {
         let mut chunk = Vec::new();
         for _ in 0..50 {
             let key = random.below(2_000).to_be_bytes().to_vec();
@@ -278,7 +281,7 @@ mod tests {
         engine.write(&chunk).unwrap();
     }
 
-    fn names(directory: &Path) -> Vec<String> {
+    fn sorted_file_names(directory: &Path) -> Vec<String> {
         fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
     }
 
@@ -287,15 +290,15 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let path = data.path().join("sled");
         let (engine, mut model, mut random) = (SledEngine::open(&path, 1 << 20).unwrap(), Rows::new(), Random(7));
-        (0..100).for_each(|_| write_random(&engine, &mut model, &mut random));
+        (0..100).for_each(|_| write_random_changes(&engine, &mut model, &mut random));
         let (before, mut steps) = (engine.size().0, 0);
         while engine.compact().unwrap() != CompactionStep::Finished {
-            write_random(&engine, &mut model, &mut random);
+            write_random_changes(&engine, &mut model, &mut random);
             steps += 1;
         }
         assert!(steps > 3 && engine.size().0 < before, "{steps} steps, {before} to {:?}", engine.size());
-        assert_eq!(names(data.path()), ["sled"]);
-        write_random(&engine, &mut model, &mut random);
+        assert_eq!(sorted_file_names(data.path()), ["sled"]);
+        write_random_changes(&engine, &mut model, &mut random);
         drop(engine);
         wait_until_closed(&path).unwrap();
         assert!(rows_of(&SledEngine::open(&path, 1 << 20).unwrap()) == model);
@@ -306,13 +309,13 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let path = data.path().join("sled");
         let (engine, mut model, mut random) = (SledEngine::open(&path, 1 << 20).unwrap(), Rows::new(), Random(8));
-        write_random(&engine, &mut model, &mut random);
+        write_random_changes(&engine, &mut model, &mut random);
         assert!(matches!(engine.compact(), Ok(CompactionStep::Copied)));
         let copy = File::options().write(true).open(data.path().join("sled.compacting/db")).unwrap();
         std::os::unix::fs::FileExt::write_all_at(&copy, b"damage", copy.metadata().unwrap().len() / 2).unwrap();
         assert!(matches!(engine.compact(), Err(EngineError::Retry(_))));
         engine.cancel_compaction();
-        write_random(&engine, &mut model, &mut random);
+        write_random_changes(&engine, &mut model, &mut random);
         drop(engine);
         wait_until_closed(&path).unwrap();
         assert!(rows_of(&SledEngine::open(&path, 1 << 20).unwrap()) == model);
@@ -332,9 +335,10 @@ mod tests {
                 fs::create_dir(data.path().join(name)).unwrap();
                 fs::write(data.path().join(name).join("db"), name).unwrap();
             }
-            let content = clean_up(&data.path().join("sled")).and_then(|()| fs::read(data.path().join("sled/db")));
+            let content = clean_up_interrupted_compaction(&data.path().join("sled"))
+                .and_then(|()| fs::read(data.path().join("sled/db")));
             assert_eq!(content.ok().as_deref(), kept.map(str::as_bytes));
-            assert_eq!(names(data.path()).len(), if kept.is_some() { 1 } else { 3 });
+            assert_eq!(sorted_file_names(data.path()).len(), if kept.is_some() { 1 } else { 3 });
         }
     }
 

@@ -1,8 +1,8 @@
 //! Converts sled's errors and panics into the store's error types.
 
 use super::failed_reads::parse_os_error;
-use crate::files::is_full;
-use crate::table_engine::{EngineError, file_error};
+use crate::files::is_disk_full;
+use crate::table_engine::{EngineError, classify_file_error};
 use nightjar_shard::TablesError;
 use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -20,14 +20,14 @@ pub(crate) enum OpenError {
 
 impl From<std::io::Error> for OpenError {
     fn from(error: std::io::Error) -> Self {
-        if is_full(&error) { Self::Full(error) } else { Self::Tables(file_error(&error)) }
+        if is_disk_full(&error) { Self::Full(error) } else { Self::Tables(classify_file_error(&error)) }
     }
 }
 
 impl From<OpenError> for TablesError {
     fn from(error: OpenError) -> Self {
         match error {
-            OpenError::Full(error) => file_error(&error),
+            OpenError::Full(error) => classify_file_error(&error),
             OpenError::Tables(error) => error,
         }
     }
@@ -37,13 +37,13 @@ pub(super) fn fatal_write_error(error: &std::io::Error) -> EngineError {
     EngineError::Lost(format!("the database could not be written: {error}"))
 }
 
-pub(super) fn closed_error() -> sled::Error {
+pub(super) fn database_closed_error() -> sled::Error {
     sled::Error::Io(std::io::Error::new(ErrorKind::NotConnected, "the database was closed after an error"))
 }
 
 pub(super) fn tables_error(error: sled::Error) -> TablesError {
     match error {
-        sled::Error::Io(error) => file_error(&error),
+        sled::Error::Io(error) => classify_file_error(&error),
         error => TablesError::Damaged(error.to_string()),
     }
 }
@@ -59,8 +59,10 @@ pub(super) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, TablesError>
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("unknown");
-            Err(parse_os_error(text)
-                .map_or_else(|| TablesError::Damaged(format!("sled panicked: {text}")), |error| file_error(&error)))
+            Err(parse_os_error(text).map_or_else(
+                || TablesError::Damaged(format!("sled panicked: {text}")),
+                |error| classify_file_error(&error),
+            ))
         }
     }
 }

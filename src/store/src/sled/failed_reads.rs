@@ -31,12 +31,12 @@ const HEADER_SCAN_END_PREFIX: &str = "ordering before clearing tears: ";
 const LOG_END_PREFIXES: [&str; 2] = ["unable to load new segment: ", "failed to read log message at lid "];
 
 /// The number of segment headers that the current recovery has not read yet. Only one recovery runs at a time.
-static UNREAD_HEADERS: AtomicU64 = AtomicU64::new(0);
+static UNREAD_SEGMENT_HEADERS: AtomicU64 = AtomicU64::new(0);
 static RECOVERY_LOCK: Mutex<()> = Mutex::new(());
-static IS_INSTALLED: Mutex<bool> = Mutex::new(false);
+static IS_GUARD_INSTALLED: Mutex<bool> = Mutex::new(false);
 static HOST_LOGGER: OnceLock<Option<Box<dyn log::Log>>> = OnceLock::new();
-/// The level that the host program has set, while a recovery overrides it.
-static HOST_LEVEL: Mutex<Option<log::LevelFilter>> = Mutex::new(None);
+/// The log level that the host program has set. It is saved here while sled's recovery overrides the level.
+static HOST_LOG_LEVEL: Mutex<Option<log::LevelFilter>> = Mutex::new(None);
 
 thread_local! {
     /// Whether this thread is within [`stop_at_failed_read`].
@@ -52,7 +52,7 @@ struct RecoveryGuard;
 /// The logger of the host program, if its level includes `level`.
 fn host_logger(level: log::Level) -> Option<&'static dyn log::Log> {
     let logger = HOST_LOGGER.get()?.as_deref()?;
-    (level <= HOST_LEVEL.lock().unwrap_or_else(log::max_level)).then_some(logger)
+    (level <= HOST_LOG_LEVEL.lock().unwrap_or_else(log::max_level)).then_some(logger)
 }
 
 impl log::Log for RecoveryGuard {
@@ -82,15 +82,15 @@ impl log::Log for RecoveryGuard {
 
 fn check_log_line(line: &str) -> Result<(), FailedRead> {
     if line.starts_with(HEADER_READ_PREFIX) {
-        UNREAD_HEADERS.fetch_sub(1, Ordering::SeqCst);
+        UNREAD_SEGMENT_HEADERS.fetch_sub(1, Ordering::SeqCst);
     } else if !IS_RECOVERING.get() {
     } else if line.starts_with(HEADER_SCAN_START_PREFIX) {
         let segments = line.rsplit(' ').next().and_then(|number| number.parse().ok());
-        UNREAD_HEADERS.store(segments.unwrap_or(u64::MAX), Ordering::SeqCst);
+        UNREAD_SEGMENT_HEADERS.store(segments.unwrap_or(u64::MAX), Ordering::SeqCst);
     } else if line.starts_with(HEADER_SCAN_END_PREFIX) {
         // From here on, the trace level only adds an irrelevant line for each record.
-        log::set_max_level(HOST_LEVEL.lock().unwrap_or(log::LevelFilter::Off).max(log::LevelFilter::Debug));
-        if let unread @ 1.. = UNREAD_HEADERS.load(Ordering::SeqCst) {
+        log::set_max_level(HOST_LOG_LEVEL.lock().unwrap_or(log::LevelFilter::Off).max(log::LevelFilter::Debug));
+        if let unread @ 1.. = UNREAD_SEGMENT_HEADERS.load(Ordering::SeqCst) {
             return Err(FailedRead(format!("the disk has failed to read {unread} of the database's segment headers")));
         }
     } else if LOG_END_PREFIXES.iter().any(|start| line.starts_with(start))
@@ -117,7 +117,7 @@ pub(super) fn parse_os_error(text: &str) -> Option<std::io::Error> {
 /// # Errors
 /// When the process already has a logger.
 pub fn install_recovery_guard(logger: Option<Box<dyn log::Log>>) -> Result<(), log::SetLoggerError> {
-    let mut is_installed = IS_INSTALLED.lock();
+    let mut is_installed = IS_GUARD_INSTALLED.lock();
     log::set_logger(&RecoveryGuard)?;
     HOST_LOGGER.get_or_init(|| logger);
     *is_installed = true;
@@ -131,7 +131,7 @@ pub(super) fn stop_at_failed_read<T>(open: impl FnOnce() -> T) -> Result<T, Fail
         // This fails if any logger is installed, including the guard.
         let _ = install_recovery_guard(None);
     }
-    if !*IS_INSTALLED.lock() {
+    if !*IS_GUARD_INSTALLED.lock() {
         tracing::warn!(
             "a disk read error while the database opens would go undetected and could damage it; call \
              nightjar::install_recovery_guard in place of log::set_logger"
@@ -140,12 +140,12 @@ pub(super) fn stop_at_failed_read<T>(open: impl FnOnce() -> T) -> Result<T, Fail
     }
     let _recovery_lock = RECOVERY_LOCK.lock();
     let host_level = log::max_level();
-    *HOST_LEVEL.lock() = Some(host_level);
+    *HOST_LOG_LEVEL.lock() = Some(host_level);
     IS_RECOVERING.set(true);
     log::set_max_level(log::LevelFilter::Trace);
     let opened = catch_unwind(AssertUnwindSafe(open));
     log::set_max_level(host_level);
-    *HOST_LEVEL.lock() = None;
+    *HOST_LOG_LEVEL.lock() = None;
     IS_RECOVERING.set(false);
     opened.map_err(|unwound| unwound.downcast().map_or_else(|panic| resume_unwind(panic), |failed| *failed))
 }

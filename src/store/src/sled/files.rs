@@ -1,7 +1,7 @@
 //! Manages sled's files directly: their lock, permissions, preallocation and crash leftovers.
 
-use super::SEGMENT_BYTES;
-use crate::files::{is_full, sync_directory};
+use super::SLED_SEGMENT_BYTES;
+use crate::files::{is_disk_full, sync_directory};
 use nightjar_platform::disk;
 use rustix::fs::{FlockOperation, flock};
 use std::fs::Permissions;
@@ -51,13 +51,13 @@ pub(super) fn restrict_permissions(directory: &Path) -> std::io::Result<()> {
 /// Preallocates the rest of the last segment and whole segments for `bytes` more, but at most `room` bytes in total.
 /// sled fills its last segment with zeros when it opens, so this lets it start on a full disk. Rounding up covers
 /// sled's write overhead.
-pub(super) fn allocate(file: &std::fs::File, bytes: u64, room: u64) -> std::io::Result<()> {
-    let segment = SEGMENT_BYTES as u64;
+pub(super) fn preallocate_segments(file: &std::fs::File, bytes: u64, room: u64) -> std::io::Result<()> {
+    let segment = SLED_SEGMENT_BYTES as u64;
     let length = file.metadata()?.len();
     let end = length.next_multiple_of(segment) + bytes.next_multiple_of(segment);
     match disk::preallocate(file, length, (end - length).min(room).max(1)) {
         // Ignore other errors, because some file systems do not support preallocation.
-        Err(error) if is_full(&error) => Err(error),
+        Err(error) if is_disk_full(&error) => Err(error),
         _ => Ok(()),
     }
 }

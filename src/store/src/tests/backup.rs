@@ -1,6 +1,6 @@
 //! Online backups of shards, and the data directories restored from them.
 
-use super::{RecordingHandler, enqueue, retain, retained, small_config, until};
+use super::{RecordingHandler, enqueue_op, retain_topic_op, retained_payload, small_config, wait_until};
 use crate::backup::BackupFeed;
 use crate::{Contents, Durability, Restoration, RestoredShard, Store, StoreConfig};
 use nightjar_base::{FrozenRows, SessionId, ShardId, Wall};
@@ -18,7 +18,7 @@ fn start(directory: &Path) -> Store {
 }
 
 fn retained_number(store: &Store, topic: &str) -> u64 {
-    retained(store, topic).map_or(0, |payload| String::from_utf8(payload).unwrap().parse().unwrap())
+    retained_payload(store, topic).map_or(0, |payload| String::from_utf8(payload).unwrap().parse().unwrap())
 }
 
 /// Backs up the store's only shard, and restores it into a new directory.
@@ -48,8 +48,8 @@ impl Drop for SetWhenDropped<'_> {
 fn a_backup_is_consistent_and_includes_earlier_writes() {
     let directory = tempfile::tempdir().unwrap();
     let store = start(&directory.path().join("data"));
-    // Enough topics to need several chunks.
-    let mut ops = (0..4_000).map(|n| retain(&store, &format!("many/{n}"), &[9; 200])).collect();
+    // Retain enough topics that the backup needs several chunks.
+    let mut ops = (0..4_000).map(|n| retain_topic_op(&store, &format!("many/{n}"), &[9; 200])).collect();
     store.submit_ops(&mut ops, None);
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -57,7 +57,8 @@ fn a_backup_is_consistent_and_includes_earlier_writes() {
             for n in 1_u64.. {
                 let text = n.to_string();
                 // "a" sorts before all other topics, and "z" after them.
-                let mut ops = ["a", "many/17", "z"].map(|topic| retain(&store, topic, text.as_bytes())).to_vec();
+                let mut ops =
+                    ["a", "many/17", "z"].map(|topic| retain_topic_op(&store, topic, text.as_bytes())).to_vec();
                 let position = store.submit_ops(&mut ops, None);
                 assert!(store.wait_blocking(position, super::WAIT_TIMEOUT));
                 if is_done.load(Ordering::Relaxed) {
@@ -66,7 +67,7 @@ fn a_backup_is_consistent_and_includes_earlier_writes() {
             }
         });
         let _stop_writer = SetWhenDropped(&is_done);
-        until("all topics are there", || retained_number(&store, "z") > 0);
+        wait_until("all topics are there", || retained_number(&store, "z") > 0);
         for round in 0..10 {
             let before = retained_number(&store, "a");
             let to = directory.path().join(format!("copy-{round}"));
@@ -74,7 +75,7 @@ fn a_backup_is_consistent_and_includes_earlier_writes() {
             let opened = Store::open(config(&to)).unwrap();
             let all = ["a", "many/17", "z"].map(|topic| retained_number(opened.store(), topic));
             assert!(all[0] >= before && all == [all[0]; 3], "round {round}: {all:?}, {before} before");
-            until("there is something new", || retained_number(&store, "a") > all[0]);
+            wait_until("there is something new", || retained_number(&store, "a") > all[0]);
         }
     });
     store.stop();
@@ -85,8 +86,8 @@ fn a_copy_in_memory_mode_needs_no_disk() {
     let directory = tempfile::tempdir().unwrap();
     let config = StoreConfig { durability: Durability::Memory, ..config(directory.path()) };
     let store = Store::open(config).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
-    store.submit_ops(&mut vec![retain(&store, "a", b"1")], None);
-    until("it is applied", || retained_number(&store, "a") == 1);
+    store.submit_ops(&mut vec![retain_topic_op(&store, "a", b"1")], None);
+    wait_until("it is applied", || retained_number(&store, "a") == 1);
     assert_eq!(back_up_and_restore(&store, &directory.path().join("copy")).totals.retained, 1);
     store.stop();
 }
@@ -98,16 +99,16 @@ fn a_backup_fails_when_too_many_changes_are_buffered() {
     feed.record_written(rows(1));
     let first = feed.begin();
     feed.record_written(rows(300 << 20));
-    assert_eq!(feed.take(first).unwrap().len(), 1, "a single checkpoint is taken, however large it is");
+    assert_eq!(feed.take_unsent_changes(first).unwrap().len(), 1, "a single checkpoint is taken, however large it is");
     feed.record_written(rows(150 << 20));
     feed.record_written(rows(150 << 20));
-    assert!(feed.take(first).unwrap_err().to_string().contains("changes faster"));
+    assert!(feed.take_unsent_changes(first).unwrap_err().to_string().contains("changes faster"));
     let second = feed.begin();
-    assert!(feed.take(first).unwrap_err().to_string().contains("another backup"));
+    assert!(feed.take_unsent_changes(first).unwrap_err().to_string().contains("another backup"));
     feed.end(first);
-    assert!(feed.take(second).unwrap().is_empty());
+    assert!(feed.take_unsent_changes(second).unwrap().is_empty());
     feed.end(second);
-    assert!(feed.take(second).is_err());
+    assert!(feed.take_unsent_changes(second).is_err());
 }
 
 #[test]
@@ -116,9 +117,9 @@ fn readable_data_is_salvaged_from_a_damaged_directory() {
     let (intact, damaged) = (directory.path().join("whole"), directory.path().join("damaged"));
     let config = StoreConfig { checkpoint_interval: Duration::from_secs(3_600), ..config(&intact) };
     let store = Store::open(config.clone()).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
-    let mut ops = (0..50).map(|n| retain(&store, &format!("t/{n}"), &[9; 300])).collect::<Vec<_>>();
-    // This session does not exist.
-    ops.push(enqueue(ShardId(0), SessionId(77), b"stray"));
+    let mut ops = (0..50).map(|n| retain_topic_op(&store, &format!("t/{n}"), &[9; 300])).collect::<Vec<_>>();
+    // Enqueue a message for a session that does not exist.
+    ops.push(enqueue_op(ShardId(0), SessionId(77), b"stray"));
     let position = store.submit_ops(&mut ops, None);
     assert!(store.wait_blocking(position, super::WAIT_TIMEOUT));
     // Copy only the journal, as a killed process leaves it, and truncate its segments.

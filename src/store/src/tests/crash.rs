@@ -7,32 +7,32 @@ use std::collections::{BTreeMap, VecDeque};
 const TOPICS: [&str; 6] = ["a", "b/c", "d", "e/f/g", "h", "i/j"];
 const CLIENTS: [&str; 3] = ["one", "two", "three"];
 
-/// The expected state.
+/// The retained messages and queues that the store is expected to contain.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Model {
+struct ExpectedState {
     retained: BTreeMap<&'static str, Vec<u8>>,
     queues: BTreeMap<&'static str, VecDeque<(u64, Vec<u8>)>>,
     next_sequences: BTreeMap<&'static str, u64>,
 }
 
-struct Run {
+struct CrashTest {
     disk: SimDisk,
     tables: Arc<SimTables>,
     durability: Durability,
     random: Random,
-    model: Model,
+    model: ExpectedState,
     sessions: BTreeMap<&'static str, (ShardId, SessionId)>,
     submission_count: u64,
 }
 
-impl Run {
+impl CrashTest {
     fn new(seed: u64, durability: Durability, failure_rate: u64) -> Self {
         let disk = SimDisk::new(seed);
         let tables = Arc::new(SimTables::new(&disk, failure_rate));
-        let (model, sessions) = (Model::default(), BTreeMap::new());
+        let (model, sessions) = (ExpectedState::default(), BTreeMap::new());
         let mut run = Self { disk, tables, durability, random: Random(seed), model, sessions, submission_count: 0 };
         let store = run.open().start_standalone(Box::new(RecordingHandler::default())).unwrap();
-        submit_and_wait(&store, CLIENTS.iter().map(|client| attach(&store, client)).collect());
+        submit_and_wait(&store, CLIENTS.iter().map(|client| attach_op(&store, client)).collect());
         for client in CLIENTS {
             let shard = store.shard_of(client);
             let guard = store.lock(shard);
@@ -49,7 +49,7 @@ impl Run {
         loop {
             match open(small_config(self.durability), &self.disk, &self.tables) {
                 Ok(opened) => return opened,
-                // Temporary errors of tables and disk: open again, as a service manager does.
+                // After a temporary error of the tables or the disk, open the store again, as a service manager would.
                 Err(error)
                     if ["simulated failure", "a block cannot"].iter().any(|text| error.to_string().contains(text)) => {}
                 Err(error) => panic!("does not open: {error}"),
@@ -57,15 +57,15 @@ impl Run {
         }
     }
 
-    fn read_actual_state(&self, store: &Store) -> Model {
-        let mut model = Model { next_sequences: self.model.next_sequences.clone(), ..Model::default() };
+    fn read_actual_state(&self, store: &Store) -> ExpectedState {
+        let mut model = ExpectedState { next_sequences: self.model.next_sequences.clone(), ..ExpectedState::default() };
         for topic in TOPICS {
-            if let Some(payload) = retained(store, topic) {
+            if let Some(payload) = retained_payload(store, topic) {
                 model.retained.insert(topic, payload);
             }
         }
         for (client, &(shard, session)) in &self.sessions {
-            model.queues.insert(client, queue(store, shard, session).into());
+            model.queues.insert(client, queued_messages(store, shard, session).into());
             let next = store.lock(shard).session(session).unwrap().next_sequence();
             model.next_sequences.insert(client, next);
         }
@@ -84,7 +84,7 @@ impl Run {
                 0 => {
                     let topic = TOPICS[self.random.below(TOPICS.len() as u64) as usize];
                     self.model.retained.insert(topic, mark.clone());
-                    ops.push(retain(store, topic, &mark));
+                    ops.push(retain_topic_op(store, topic, &mark));
                 }
                 1 => {
                     let client = CLIENTS[self.random.below(CLIENTS.len() as u64) as usize];
@@ -92,7 +92,7 @@ impl Run {
                     let next = self.model.next_sequences.get_mut(client).unwrap();
                     self.model.queues.get_mut(client).unwrap().push_back((*next, mark.clone()));
                     *next += 1;
-                    ops.push(enqueue(shard, session, &mark));
+                    ops.push(enqueue_op(shard, session, &mark));
                 }
                 _ => {
                     let client = CLIENTS[self.random.below(CLIENTS.len() as u64) as usize];
@@ -136,7 +136,7 @@ impl Run {
         &mut self,
         steps: u64,
         arm: impl FnOnce(&SimDisk),
-    ) -> (Store, Vec<Model>, Arc<LastPosition>) {
+    ) -> (Store, Vec<ExpectedState>, Arc<LastPosition>) {
         let store = self.open().start_standalone(Box::new(RecordingHandler::default())).unwrap();
         assert_eq!(self.read_actual_state(&store), self.model);
         arm(&self.disk);
@@ -156,7 +156,7 @@ impl Run {
         (store, history, acknowledged)
     }
 
-    fn assert_recovered_state(&mut self, history: &[Model], acknowledged: &LastPosition) {
+    fn assert_recovered_state(&mut self, history: &[ExpectedState], acknowledged: &LastPosition) {
         let acknowledged = usize::try_from(acknowledged.0.lock().0).unwrap();
         let store = self.open().store().clone();
         let found = self.read_actual_state(&store);
@@ -174,7 +174,7 @@ impl Run {
 #[test]
 fn a_power_cut_at_any_call_loses_nothing_acknowledged() {
     for seed in 0..40 {
-        let mut run = Run::new(seed, Durability::Sync, 0);
+        let mut run = CrashTest::new(seed, Durability::Sync, 0);
         for _ in 0..8 {
             let (steps, calls) = (1 + run.random.below(120), 1 + run.random.below(150));
             run.run_until_power_cut(steps, calls);
@@ -185,7 +185,7 @@ fn a_power_cut_at_any_call_loses_nothing_acknowledged() {
 #[test]
 fn a_power_cut_at_each_of_the_first_calls_loses_nothing() {
     for calls in 1..80 {
-        let mut run = Run::new(1000 + calls, Durability::Sync, 0);
+        let mut run = CrashTest::new(1000 + calls, Durability::Sync, 0);
         run.run_until_power_cut(40, calls);
         run.run_until_power_cut(40, calls);
     }
@@ -196,7 +196,7 @@ fn a_power_cut_at_each_of_the_first_calls_loses_nothing() {
 #[test]
 fn a_failed_write_or_sync_and_then_a_power_cut_lose_nothing() {
     for seed in 0..40 {
-        let mut run = Run::new(4000 + seed, Durability::Sync, 0);
+        let mut run = CrashTest::new(4000 + seed, Durability::Sync, 0);
         for _ in 0..4 {
             let (steps, calls) = (1 + run.random.below(120), 1 + run.random.below(100));
             run.run_with_bad_block(steps, calls);
@@ -209,7 +209,7 @@ fn a_failed_write_or_sync_and_then_a_power_cut_lose_nothing() {
 #[test]
 fn temporary_table_errors_lose_nothing() {
     for seed in 0..4 {
-        let mut run = Run::new(2000 + seed, Durability::Sync, 40);
+        let mut run = CrashTest::new(2000 + seed, Durability::Sync, 40);
         for _ in 0..4 {
             run.run_until_power_cut(100, 150);
         }
@@ -219,7 +219,7 @@ fn temporary_table_errors_lose_nothing() {
 #[test]
 fn interval_durability_restores_an_older_consistent_state() {
     for seed in 0..25 {
-        let mut run = Run::new(3000 + seed, Durability::Interval(Duration::from_millis(2)), 0);
+        let mut run = CrashTest::new(3000 + seed, Durability::Interval(Duration::from_millis(2)), 0);
         for _ in 0..6 {
             let (steps, calls) = (1 + run.random.below(120), 1 + run.random.below(200));
             run.run_until_power_cut(steps, calls);
@@ -241,14 +241,14 @@ fn the_first_start_survives_a_power_cut_at_every_call() {
             .unwrap()
             .start_standalone(Box::new(RecordingHandler::default()))
             .unwrap();
-        submit_and_wait(&store, vec![retain(&store, "t", b"1")]);
+        submit_and_wait(&store, vec![retain_topic_op(&store, "t", b"1")]);
         store.stop();
     }
 }
 
 #[test]
 fn a_clean_stop_checkpoints_everything() {
-    let mut run = Run::new(7, Durability::Sync, 0);
+    let mut run = CrashTest::new(7, Durability::Sync, 0);
     let store = run.open().start_standalone(Box::new(RecordingHandler::default())).unwrap();
     for _ in 0..300 {
         let ops = run.next_submission(&store);
@@ -262,7 +262,7 @@ fn a_clean_stop_checkpoints_everything() {
 
 #[test]
 fn a_stop_that_abandons_its_checkpoint_loses_nothing() {
-    let (mut run, mut abandoned) = (Run::new(7, Durability::Sync, 0), 0);
+    let (mut run, mut abandoned) = (CrashTest::new(7, Durability::Sync, 0), 0);
     // Different timeouts abandon the checkpoint at different points.
     for timeout_ms in [0, 1, 0, 1, 0, 1, 0, 2, 0, 3, 0] {
         let store = run.open().start_standalone(Box::new(RecordingHandler::default())).unwrap();
@@ -273,7 +273,7 @@ fn a_stop_that_abandons_its_checkpoint_loses_nothing() {
         store.clone().stop_within(std::time::Duration::from_millis(timeout_ms));
         let is_behind = |group: usize| {
             let checkpointed = store.core.checkpointed_indexes[group].load(std::sync::atomic::Ordering::Acquire);
-            store.core.with_state(group, |state, _| state.applied()) > checkpointed
+            store.core.with_group_state(group, |state, _| state.applied()) > checkpointed
         };
         abandoned += usize::from((0..store.core.group_count()).any(is_behind));
         drop(store);

@@ -26,7 +26,7 @@ fn disk_with_journal_only(count: u64) -> (SimDisk, Arc<SimTables>) {
     let (disk, tables) = new_disk_and_tables(1);
     let store = start(config_without_checkpoints(), &disk, &tables);
     for number in 0..count {
-        submit_and_wait(&store, vec![retain(&store, &format!("t/{number}"), &[7; 100])]);
+        submit_and_wait(&store, vec![retain_topic_op(&store, &format!("t/{number}"), &[7; 100])]);
     }
     // Cut the power, so that stopping the store cannot write a final checkpoint.
     disk.fail_in(1);
@@ -49,24 +49,24 @@ fn submissions_are_applied_and_reported_in_order() {
         .unwrap();
     let waiter = Arc::new(LastPosition::default());
     for number in 0..1000 {
-        let mut ops = vec![attach(&store, &format!("client {number}"))];
+        let mut ops = vec![attach_op(&store, &format!("client {number}"))];
         let position = store.submit_ops(&mut ops, Some(Arc::clone(&waiter) as _));
         assert!(ops.is_empty());
         assert_eq!(position, Position(number + 1));
     }
     assert_eq!(store.barrier(Arc::clone(&waiter) as _), Position(1001));
-    until("all waiters", || *waiter.0.lock() == Position(1001));
-    until("the watermark", || handler.0.lock().applied.last() == Some(&Position(1001)));
+    wait_until("all waiters", || *waiter.0.lock() == Position(1001));
+    wait_until("the watermark", || handler.0.lock().applied_positions.last() == Some(&Position(1001)));
     assert_eq!((store.applied(), store.submitted()), (Position(1001), Position(1001)));
     let recorded = handler.0.lock();
     assert_eq!(recorded.effects.len(), 1000);
-    assert!(recorded.applied.is_sorted());
+    assert!(recorded.applied_positions.is_sorted());
     for (shard, effect) in &recorded.effects {
         let Effect::Attached { client_id, .. } = effect else { panic!("{effect:?}") };
         assert_eq!(*shard, store.shard_of(client_id));
     }
     drop(recorded);
-    until("the count of the last batch", || store.stats().ops == 1000);
+    wait_until("the count of the last batch", || store.stats().ops == 1000);
     assert!(store.stats().syncs < 1000);
     assert!(!store.congested());
     store.stop();
@@ -78,9 +78,9 @@ fn submissions_after_a_stop_are_dropped() {
     let store = start(config_without_checkpoints(), &disk, &tables);
     let other = store.clone();
     store.stop();
-    let position = submit(&other, vec![retain(&other, "t", b"1")]);
+    let position = submit(&other, vec![retain_topic_op(&other, "t", b"1")]);
     assert!(!other.wait_blocking(position, Duration::from_millis(20)));
-    assert_eq!(retained(&other, "t"), None);
+    assert_eq!(retained_payload(&other, "t"), None);
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn a_truncated_tail_never_reappears() {
     // Writes these topics, and returns the disk as a killed process would leave it.
     let killed = |disk: &SimDisk, tables: &Arc<SimTables>, topics: &[&str]| {
         let store = start(config(), disk, tables);
-        topics.iter().for_each(|topic| submit_and_wait(&store, vec![retain(&store, topic, &[7; 100])]));
+        topics.iter().for_each(|topic| submit_and_wait(&store, vec![retain_topic_op(&store, topic, &[7; 100])]));
         let image = disk.image();
         store.stop();
         (image.clone(), Arc::new(SimTables::new(&image, 0)))
@@ -146,7 +146,7 @@ fn a_truncated_tail_never_reappears() {
     disk.damage(&segment::file_name(1), |content| content[last - 20] ^= 1);
     let (disk, tables) = killed(&disk, &tables, &["t/4"]);
     let opened = open(config(), &disk, &tables).unwrap();
-    let found = ["t/1", "t/2", "t/3", "t/4"].map(|topic| retained(opened.store(), topic).is_some());
+    let found = ["t/1", "t/2", "t/3", "t/4"].map(|topic| retained_payload(opened.store(), topic).is_some());
     assert_eq!(found, [true, false, false, true]);
 }
 
@@ -154,7 +154,7 @@ fn a_truncated_tail_never_reappears() {
 fn a_missing_segment_is_refused() {
     let (disk, tables) = disk_with_journal_only(900);
     let names: Vec<String> = disk.list().unwrap().into_iter().map(|(name, _)| name).collect();
-    let journal: Vec<&String> = names.iter().filter(|name| segment::parse_name(name).is_some()).collect();
+    let journal: Vec<&String> = names.iter().filter(|name| segment::parse_file_name(name).is_some()).collect();
     assert!(journal.len() >= 3);
     disk.remove(journal[1]).unwrap();
     assert!(matches!(expect_open_error(&disk, &tables), StoreError::Corrupt { .. }));
@@ -169,17 +169,17 @@ fn lost_tables_are_rebuilt_only_from_a_complete_journal() {
     let (disk, _) = disk_with_journal_only(20);
     let empty = Arc::new(SimTables::new(&disk, 0));
     let opened = open(config_without_checkpoints(), &disk, &empty).unwrap();
-    assert_eq!(retained(opened.store(), "t/19"), Some(vec![7; 100]));
+    assert_eq!(retained_payload(opened.store(), "t/19"), Some(vec![7; 100]));
 
     let (disk, tables) = new_disk_and_tables(3);
     let store = start(small_config(Durability::Sync), &disk, &tables);
     for number in 0..2000 {
-        submit(&store, vec![retain(&store, &format!("t/{}", number % 50), &[7; 100])]);
+        submit(&store, vec![retain_topic_op(&store, &format!("t/{}", number % 50), &[7; 100])]);
         if number % 100 == 0 {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
-    until("trimmed", || disk.open(&segment::file_name(1)).is_err());
+    wait_until("trimmed", || disk.open(&segment::file_name(1)).is_err());
     store.stop();
     let empty = Arc::new(SimTables::new(&disk, 0));
     assert!(expect_open_error(&disk, &empty).is_damage());
@@ -197,29 +197,29 @@ fn temporary_table_errors_are_not_reported_as_damage() {
 fn a_full_disk_stalls_and_recovers_by_itself() {
     let (disk, tables) = new_disk_and_tables(1);
     let store = start(StoreConfig { reserve_bytes: 0, ..config_without_checkpoints() }, &disk, &tables);
-    submit_and_wait(&store, vec![retain(&store, "before", b"1")]);
-    until("a spare", || disk.used() >= 128 << 10);
+    submit_and_wait(&store, vec![retain_topic_op(&store, "before", b"1")]);
+    wait_until("a spare", || disk.used() >= 128 << 10);
     disk.set_capacity(disk.used());
     let mut number = 0;
-    until("the stall", || {
+    wait_until("the stall", || {
         number += 1;
-        submit(&store, vec![retain(&store, &format!("t/{}", number % 10), &[1; 4000])]);
+        submit(&store, vec![retain_topic_op(&store, &format!("t/{}", number % 10), &[1; 4000])]);
         matches!(store.health(), Health::Stalled { .. })
     });
     let stuck = store.applied();
     assert!(store.congested());
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!(store.applied(), stuck, "nothing is acknowledged that is not written");
-    assert_eq!(retained(&store, "before"), Some(b"1".to_vec()));
+    assert_eq!(retained_payload(&store, "before"), Some(b"1".to_vec()));
     disk.set_capacity(u64::MAX);
     let last = store.submitted();
     assert!(store.wait_blocking(last, WAIT_TIMEOUT));
     assert_eq!(store.health(), Health::Writable);
-    submit_and_wait(&store, vec![retain(&store, "after", b"2")]);
+    submit_and_wait(&store, vec![retain_topic_op(&store, "after", b"2")]);
     store.stop();
     let opened = open(config_without_checkpoints(), &disk, &tables).unwrap();
-    assert_eq!(retained(opened.store(), "after"), Some(b"2".to_vec()));
-    assert_eq!(retained(opened.store(), "t/0"), Some(vec![1; 4000]));
+    assert_eq!(retained_payload(opened.store(), "after"), Some(b"2".to_vec()));
+    assert_eq!(retained_payload(opened.store(), "t/0"), Some(vec![1; 4000]));
 }
 
 #[test]
@@ -228,17 +228,17 @@ fn the_reserve_is_used_first_and_restored_later() {
     let config = StoreConfig { reserve_bytes: 256 << 10, ..config_without_checkpoints() };
     let store = start(config, &disk, &tables);
     let has_reserve = || disk.open("reserve").is_ok();
-    until("the reserve and a spare", || has_reserve() && disk.used() >= 384 << 10);
+    wait_until("the reserve and a spare", || has_reserve() && disk.used() >= 384 << 10);
     disk.set_capacity(disk.used());
     let mut number = 0;
-    until("the reserve to be used", || {
+    wait_until("the reserve to be used", || {
         number += 1;
-        submit_and_wait(&store, vec![retain(&store, &format!("t/{}", number % 10), &[1; 4000])]);
+        submit_and_wait(&store, vec![retain_topic_op(&store, &format!("t/{}", number % 10), &[1; 4000])]);
         !has_reserve()
     });
     assert_eq!(store.health(), Health::Writable);
     disk.set_capacity(u64::MAX);
-    until("the reserve again", has_reserve);
+    wait_until("the reserve again", has_reserve);
     store.stop();
 }
 
@@ -247,8 +247,8 @@ fn a_store_on_a_full_disk_can_be_stopped() {
     let (disk, tables) = new_disk_and_tables(1);
     let store = start(StoreConfig { reserve_bytes: 0, ..config_without_checkpoints() }, &disk, &tables);
     disk.set_capacity(disk.used());
-    until("the stall", || {
-        submit(&store, vec![retain(&store, "t", &[1; 4000])]);
+    wait_until("the stall", || {
+        submit(&store, vec![retain_topic_op(&store, "t", &[1; 4000])]);
         !matches!(store.health(), Health::Writable)
     });
     store.stop();
@@ -258,18 +258,18 @@ fn a_store_on_a_full_disk_can_be_stopped() {
 fn checkpoints_wait_for_disk_space_and_slow_publishers_down() {
     let (disk, tables) = new_disk_and_tables(1);
     let store = start(config_without_checkpoints(), &disk, &tables);
-    until("the start", || disk.open("reserve").is_ok());
+    wait_until("the start", || disk.open("reserve").is_ok());
     disk.set_capacity(disk.used() + (256 << 10));
     let mut number = 0;
-    until("congestion", || {
+    wait_until("congestion", || {
         number += 1;
-        submit(&store, vec![retain(&store, &format!("t/{number}"), &[1; 4000])]);
+        submit(&store, vec![retain_topic_op(&store, &format!("t/{number}"), &[1; 4000])]);
         store.congested()
     });
-    until("the pause is reported", || store.stats().checkpoint_held);
+    wait_until("the pause is reported", || store.stats().checkpoint_held);
     assert_eq!(store.stats().checkpoints, 0);
     disk.set_capacity(u64::MAX);
-    until("the journal is trimmed", || !store.congested());
+    wait_until("the journal is trimmed", || !store.congested());
     store.stop();
 }
 
@@ -280,15 +280,17 @@ fn the_rows_of_a_running_checkpoint_count_towards_backpressure() {
         StoreConfig { checkpoint_overlay_bytes: 100_000, journal_budget: 64 << 20, ..config_without_checkpoints() };
     let store = start(config, &disk, &tables);
     tables.set_paused(true);
-    let add = |bytes| submit_and_wait(&store, vec![retain(&store, "t", &vec![1; bytes])]);
+    let add = |bytes| submit_and_wait(&store, vec![retain_topic_op(&store, "t", &vec![1; bytes])]);
     add(120_000);
-    until("the checkpoint is in the journal", || store.core.counters.bytes.load(Ordering::Relaxed) > 240_000);
+    wait_until("the checkpoint is in the journal", || {
+        store.core.counters.journal_bytes_written.load(Ordering::Relaxed) > 240_000
+    });
     add(50_000);
     assert!(!store.is_behind_with_checkpoints());
     add(120_000);
     assert!(store.is_behind_with_checkpoints());
     tables.set_paused(false);
-    until("backpressure ends", || !store.congested());
+    wait_until("backpressure ends", || !store.congested());
     store.stop();
 }
 
@@ -299,12 +301,12 @@ fn a_long_segment_on_a_nearly_full_disk_does_not_block_publishers() {
     let config = StoreConfig { segment_bytes: 16 << 20, journal_budget: 64 << 20, ..small_config(Durability::Sync) };
     let store = start(config, &disk, &tables);
     for number in 0..1500_u32 {
-        submit_and_wait(&store, vec![retain(&store, &format!("t/{}", number % 20), &[1; 10_000])]);
+        submit_and_wait(&store, vec![retain_topic_op(&store, &format!("t/{}", number % 20), &[1; 10_000])]);
     }
     disk.set_capacity(disk.used() + (4 << 20));
     for number in 0..3000_u32 {
-        until("room", || !store.congested());
-        submit_and_wait(&store, vec![retain(&store, &format!("t/{}", number % 20), &[2; 10_000])]);
+        wait_until("room", || !store.congested());
+        submit_and_wait(&store, vec![retain_topic_op(&store, &format!("t/{}", number % 20), &[2; 10_000])]);
     }
     store.stop();
 }
@@ -317,13 +319,13 @@ fn the_journal_stays_within_its_budget_and_recycles_segments() {
         while store.congested() {
             std::thread::sleep(Duration::from_millis(1));
         }
-        submit(&store, vec![retain(&store, &format!("t/{}", number % 20), &[1; 1000])]);
+        submit(&store, vec![retain_topic_op(&store, &format!("t/{}", number % 20), &[1; 1000])]);
     }
     let last = store.submitted();
     assert!(store.wait_blocking(last, WAIT_TIMEOUT));
     assert!(disk.used() < 2 << 20, "{} bytes for 4 MB of ops", disk.used());
     // An idle store frees all segments but the current one.
-    until("an idle journal", || store.stats().journal_bytes < 128 << 10);
+    wait_until("an idle journal", || store.stats().journal_bytes < 128 << 10);
     store.stop();
 }
 
@@ -332,14 +334,14 @@ fn a_message_larger_than_a_segment_is_stored() {
     let (disk, tables) = new_disk_and_tables(1);
     let store = start(config_without_checkpoints(), &disk, &tables);
     let payload = vec![3; 300 << 10];
-    submit_and_wait(&store, vec![retain(&store, "large", &payload)]);
-    submit_and_wait(&store, vec![retain(&store, "small", b"1")]);
+    submit_and_wait(&store, vec![retain_topic_op(&store, "large", &payload)]);
+    submit_and_wait(&store, vec![retain_topic_op(&store, "small", b"1")]);
     disk.fail_in(1);
     store.stop();
     disk.power_cut();
     let opened = open(config_without_checkpoints(), &disk, &tables).unwrap();
-    assert_eq!(retained(opened.store(), "large"), Some(payload));
-    assert_eq!(retained(opened.store(), "small"), Some(b"1".to_vec()));
+    assert_eq!(retained_payload(opened.store(), "large"), Some(payload));
+    assert_eq!(retained_payload(opened.store(), "small"), Some(b"1".to_vec()));
 }
 
 #[test]
@@ -349,14 +351,14 @@ fn a_failed_sync_is_fatal() {
     let sink = Arc::clone(&reasons);
     let fatal = Arc::new(move |why: &str| sink.lock().push(why.to_owned()));
     let store = start(StoreConfig { fatal, ..config_without_checkpoints() }, &disk, &tables);
-    submit_and_wait(&store, vec![retain(&store, "t", b"1")]);
+    submit_and_wait(&store, vec![retain_topic_op(&store, "t", b"1")]);
     let (acknowledged, calls) = (store.applied(), disk.calls());
     disk.fail_in(1);
-    submit(&store, vec![retain(&store, "t", b"2")]);
-    until("the end", || matches!(store.health(), Health::Failed { .. }));
+    submit(&store, vec![retain_topic_op(&store, "t", b"2")]);
+    wait_until("the end", || matches!(store.health(), Health::Failed { .. }));
     assert!(disk.calls() > calls && store.congested());
     assert_eq!((store.applied(), reasons.lock().len()), (acknowledged, 1));
-    assert_eq!(retained(&store, "t"), Some(b"1".to_vec()), "nothing is visible that is not durable");
+    assert_eq!(retained_payload(&store, "t"), Some(b"1".to_vec()), "nothing is visible that is not durable");
     store.stop();
 }
 
@@ -366,23 +368,23 @@ fn interval_durability_syncs_periodically_and_memory_never() {
     let config =
         StoreConfig { durability: Durability::Interval(Duration::from_millis(5)), ..config_without_checkpoints() };
     let store = start(config, &disk, &tables);
-    until("the start", || disk.open("reserve").is_ok());
+    wait_until("the start", || disk.open("reserve").is_ok());
     let before = store.stats().syncs;
     for number in 0..50 {
-        submit_and_wait(&store, vec![retain(&store, "t", &[number])]);
+        submit_and_wait(&store, vec![retain_topic_op(&store, "t", &[number])]);
     }
     assert!(store.stats().syncs - before < 45);
     let written = store.stats().syncs;
-    until("the last sync", || store.stats().syncs > before && store.stats().syncs >= written);
+    wait_until("the last sync", || store.stats().syncs > before && store.stats().syncs >= written);
     assert!(disk.syncs() > 0);
     store.stop();
 
     let store = Store::open(StoreConfig { durability: Durability::Memory, ..config_without_checkpoints() }).unwrap();
     let store = store.start_standalone(Box::new(RecordingHandler::default())).unwrap();
-    submit_and_wait(&store, vec![retain(&store, "t", b"1"), retain(&store, "u", b"2")]);
+    submit_and_wait(&store, vec![retain_topic_op(&store, "t", b"1"), retain_topic_op(&store, "u", b"2")]);
     store.checkpoint();
-    until("a checkpoint", || store.stats().checkpoints > 0);
-    assert_eq!((retained(&store, "t"), store.stats().bytes), (Some(b"1".to_vec()), 0));
+    wait_until("a checkpoint", || store.stats().checkpoints > 0);
+    assert_eq!((retained_payload(&store, "t"), store.stats().bytes), (Some(b"1".to_vec()), 0));
     assert!(!std::path::Path::new("simulated").exists());
     store.stop();
 }

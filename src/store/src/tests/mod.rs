@@ -28,7 +28,7 @@ pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Default)]
 pub(super) struct RecordedEffects {
     pub(super) effects: Vec<(ShardId, Effect)>,
-    pub(super) applied: Vec<Position>,
+    pub(super) applied_positions: Vec<Position>,
 }
 
 #[derive(Clone, Default)]
@@ -40,7 +40,7 @@ impl EffectHandler for RecordingHandler {
     }
 
     fn applied(&mut self, position: Position) {
-        self.0.lock().applied.push(position);
+        self.0.lock().applied_positions.push(position);
     }
 }
 
@@ -71,12 +71,12 @@ pub(super) fn small_config(durability: Durability) -> StoreConfig {
     }
 }
 
-pub(super) fn retain(store: &Store, topic: &str, payload: &[u8]) -> (ShardId, Op) {
+pub(super) fn retain_topic_op(store: &Store, topic: &str, payload: &[u8]) -> (ShardId, Op) {
     let message = Arc::new(Message::new(topic, &[], payload));
     (store.shard_of(topic), Op::Retain { message, now: Wall(1) })
 }
 
-pub(super) fn attach(store: &Store, client: &str) -> (ShardId, Op) {
+pub(super) fn attach_op(store: &Store, client: &str) -> (ShardId, Op) {
     let op = Op::Attach {
         client_id: client.into(),
         user: None,
@@ -90,19 +90,19 @@ pub(super) fn attach(store: &Store, client: &str) -> (ShardId, Op) {
     (store.shard_of(client), op)
 }
 
-pub(super) fn enqueue(shard: ShardId, session: SessionId, payload: &[u8]) -> (ShardId, Op) {
+pub(super) fn enqueue_op(shard: ShardId, session: SessionId, payload: &[u8]) -> (ShardId, Op) {
     let message = Arc::new(Message::new("a/topic", &[], payload));
     let target = Target { session, qos: QoS::AtLeastOnce, retain: false, identifiers: Vec::new(), share: None };
     (shard, Op::Enqueue { message, targets: vec![target], now: Wall(1) })
 }
 
-pub(super) fn retained(store: &Store, topic: &str) -> Option<Vec<u8>> {
+pub(super) fn retained_payload(store: &Store, topic: &str) -> Option<Vec<u8>> {
     let found = store.lock(store.shard_of(topic)).retained(store.tables(), topic).unwrap();
     found.map(|(message, _)| message.payload().to_vec())
 }
 
 /// All messages in a session's queue.
-pub(super) fn queue(store: &Store, shard: ShardId, session: SessionId) -> Vec<(u64, Vec<u8>)> {
+pub(super) fn queued_messages(store: &Store, shard: ShardId, session: SessionId) -> Vec<(u64, Vec<u8>)> {
     let guard = store.lock(shard);
     let (mut from, mut entries) = (0, Vec::new());
     loop {
@@ -116,7 +116,7 @@ pub(super) fn queue(store: &Store, shard: ShardId, session: SessionId) -> Vec<(u
     }
 }
 
-pub(super) fn until(what: &str, mut condition: impl FnMut() -> bool) {
+pub(super) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting for {what}");

@@ -17,9 +17,9 @@ fn start(directory: &Path) -> Store {
 fn fill_directory(directory: &Path) {
     let store = start(directory);
     for number in 0..200 {
-        submit(&store, vec![retain(&store, &format!("t/{number}"), &[9; 300])]);
+        submit(&store, vec![retain_topic_op(&store, &format!("t/{number}"), &[9; 300])]);
     }
-    until("a checkpoint", || store.stats().checkpoints > 0);
+    wait_until("a checkpoint", || store.stats().checkpoints > 0);
     store.stop();
 }
 
@@ -30,7 +30,7 @@ fn acknowledged_messages_survive_a_restart() {
     fill_directory(&path);
     let opened = Store::open(config(&path)).unwrap();
     for number in 0..200 {
-        assert_eq!(retained(opened.store(), &format!("t/{number}")), Some(vec![9; 300]), "{number}");
+        assert_eq!(retained_payload(opened.store(), &format!("t/{number}")), Some(vec![9; 300]), "{number}");
     }
     let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode(&path), 0o700);
@@ -106,9 +106,9 @@ fn lost_records_at_the_end_of_a_segment_are_exported_as_damage() {
     let config = StoreConfig { checkpoint_interval: Duration::from_secs(3_600), ..config(&original) };
     let store = Store::open(config).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
     for number in 0..300 {
-        submit(&store, vec![retain(&store, &format!("t/{number}"), &[9; 300])]);
+        submit(&store, vec![retain_topic_op(&store, &format!("t/{number}"), &[9; 300])]);
     }
-    until("all is written", || store.applied() >= store.submitted());
+    wait_until("all is written", || store.applied() >= store.submitted());
     // Copy the files of a running store, as a kill leaves them: a clean stop would free the older segments.
     std::fs::create_dir(&path).unwrap();
     let mut segments = Vec::new();
@@ -155,7 +155,7 @@ fn damaged_tables_never_open_as_empty_ones() {
                 // The journal was still complete, or sled restored the file.
                 Ok(opened) => {
                     for number in 0..200 {
-                        let found = retained(opened.store(), &format!("t/{number}"));
+                        let found = retained_payload(opened.store(), &format!("t/{number}"));
                         assert_eq!(found, Some(vec![9; 300]), "{file} {cut}: t/{number}");
                     }
                 }
@@ -169,7 +169,7 @@ fn a_task_can_wait_for_a_position() {
     let directory = tempfile::tempdir().unwrap();
     let store = start(directory.path());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let position = submit(&store, vec![retain(&store, "t", b"1")]);
+    let position = submit(&store, vec![retain_topic_op(&store, "t", b"1")]);
     runtime.block_on(store.wait(position));
     assert!(store.applied() >= position);
     runtime.block_on(store.wait(position));

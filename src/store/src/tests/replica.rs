@@ -12,7 +12,7 @@ use nightjar_shard::Shard;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-const GROUPS: u16 = 3;
+const GROUP_COUNT: u16 = 3;
 
 /// The store and applier of a cluster node.
 struct Node {
@@ -30,7 +30,7 @@ impl Node {
 }
 
 fn start(opened: RecoveredStore, founding: Option<InitialGroupState>) -> Node {
-    let control: Arc<Mutex<dyn StateMachine>> = Arc::new(Mutex::new(Shard::new(ShardId(GROUPS))));
+    let control: Arc<Mutex<dyn StateMachine>> = Arc::new(Mutex::new(Shard::new(ShardId(GROUP_COUNT))));
     let replication = Replication { control, submitted: Box::new(|| {}), most_held: 2000, founding };
     let (store, applier, _) = opened.start_replica(Box::new(RecordingHandler::default()), replication).unwrap();
     Node { store, applier: Mutex::new(applier) }
@@ -58,19 +58,19 @@ fn retained_value(store: &Store, group: ShardId) -> u64 {
 /// The expected log of one group.
 #[derive(Default)]
 struct GroupModel {
-    /// Appended entries by index: term and value.
+    /// The term and value of each appended log entry, by index.
     entries: BTreeMap<u64, (u64, u64)>,
     term: u64,
-    applied: u64,
-    purged: u64,
+    applied_index: u64,
+    purged_index: u64,
     /// Entries up to this index were purged, but the purge may not be on disk, so the journal may still contain them.
     pending_purge_index: u64,
-    /// The last index that was reported as durable.
-    durable: Arc<AtomicU64>,
+    /// The last log index that the store has reported as durable.
+    durable_index: Arc<AtomicU64>,
     durable_vote_term: Arc<AtomicU64>,
 }
 
-struct Run {
+struct ReplicaCrashTest {
     disk: SimDisk,
     tables: Arc<SimTables>,
     random: Random,
@@ -78,11 +78,11 @@ struct Run {
     last_value: u64,
 }
 
-impl Run {
+impl ReplicaCrashTest {
     fn new(seed: u64) -> Self {
         let disk = SimDisk::new(seed);
         let tables = Arc::new(SimTables::new(&disk, 0));
-        let log_model = (0..GROUPS).map(|_| GroupModel { term: 1, ..GroupModel::default() }).collect();
+        let log_model = (0..GROUP_COUNT).map(|_| GroupModel { term: 1, ..GroupModel::default() }).collect();
         Self { disk, tables, random: Random(seed), groups: log_model, last_value: 0 }
     }
 
@@ -92,11 +92,11 @@ impl Run {
 
     /// Performs one random log or state operation on a random group, and updates the model.
     fn perform_random_action(&mut self, node: &Node) {
-        let number = usize::try_from(self.random.below(GROUPS.into())).unwrap();
+        let number = usize::try_from(self.random.below(GROUP_COUNT.into())).unwrap();
         let group = ShardId(number as u16);
         let log = node.store.group_log(group);
         let log_model = &mut self.groups[number];
-        let last = log_model.entries.last_key_value().map_or(log_model.purged, |(index, _)| *index);
+        let last = log_model.entries.last_key_value().map_or(log_model.purged_index, |(index, _)| *index);
         match self.random.below(60) {
             0 => {
                 log_model.term += 1;
@@ -107,36 +107,37 @@ impl Run {
                 });
                 let _ = log.save_vote(vote, done);
             }
-            1..=4 if last > log_model.applied => {
+            1..=4 if last > log_model.applied_index => {
                 // A new leader truncates uncommitted entries.
-                let keep = log_model.applied + self.random.below(last - log_model.applied);
+                let keep = log_model.applied_index + self.random.below(last - log_model.applied_index);
                 log_model.term += 1;
                 log_model.entries.split_off(&(keep + 1));
                 // Use a new counter, so that late durability callbacks for the truncated entries are ignored.
-                log_model.durable = Arc::new(AtomicU64::new(log_model.durable.load(Ordering::SeqCst).min(keep)));
+                log_model.durable_index =
+                    Arc::new(AtomicU64::new(log_model.durable_index.load(Ordering::SeqCst).min(keep)));
                 let _ = log.truncate(keep, Box::new(|| {}));
             }
             5..=10 => {
                 let checkpointed = log.checkpointed();
-                if checkpointed > log_model.purged {
+                if checkpointed > log_model.purged_index {
                     let term = log.term_at(checkpointed).unwrap();
                     let _ = log.purge(EntryId { term, index: checkpointed });
-                    (log_model.purged, log_model.pending_purge_index) =
+                    (log_model.purged_index, log_model.pending_purge_index) =
                         (checkpointed, checkpointed.max(log_model.pending_purge_index));
                     log_model.entries = log_model.entries.split_off(&(checkpointed + 1));
                 }
             }
             11..=30 => {
                 // Everything durable on this node counts as committed.
-                let durable = log_model.durable.load(Ordering::SeqCst);
-                while log_model.applied < durable {
-                    let next = log_model.applied + 1;
+                let durable = log_model.durable_index.load(Ordering::SeqCst);
+                while log_model.applied_index < durable {
+                    let next = log_model.applied_index + 1;
                     let entry = log.read(next, next + 1, 0).unwrap().remove(0);
                     node.applier
                         .lock()
                         .apply_batches(group, &entry, |_, applied| assert_eq!(applied, BatchOutcome::Applied))
                         .unwrap();
-                    log_model.applied = next;
+                    log_model.applied_index = next;
                 }
                 node.applier.lock().publish_applied(group);
             }
@@ -148,7 +149,7 @@ impl Run {
                     log_model.entries.insert(index, (log_model.term, self.last_value));
                     entries.push(retain_entry(EntryId { term: log_model.term, index }, self.last_value));
                 }
-                let durable = Arc::clone(&log_model.durable);
+                let durable = Arc::clone(&log_model.durable_index);
                 let done = Box::new(move || {
                     durable.fetch_max(last + count, Ordering::SeqCst);
                 });
@@ -167,7 +168,7 @@ impl Run {
         node.store.stop();
         self.disk.power_cut();
         let node = self.open();
-        for number in 0..usize::from(GROUPS) {
+        for number in 0..usize::from(GROUP_COUNT) {
             self.assert_log_matches_model(&node, number);
         }
         node.store.stop();
@@ -183,7 +184,7 @@ impl Run {
             "vote {vote} of {}",
             log_model.term
         );
-        let (durable, last) = (log_model.durable.load(Ordering::SeqCst), state.last.index);
+        let (durable, last) = (log_model.durable_index.load(Ordering::SeqCst), state.last.index);
         assert!(last >= durable, "group {number}: {durable} were on disk, {last} are there");
         // Unconfirmed entries may or may not exist, including entries whose truncation was not durable.
         log_model.entries.split_off(&(last + 1));
@@ -209,30 +210,30 @@ impl Run {
             }
         }
         let applied = node.store.applied_state(group);
-        assert!(applied.point.index <= log_model.applied && applied.point.index >= state.purged.index);
+        assert!(applied.point.index <= log_model.applied_index && applied.point.index >= state.purged.index);
         assert_eq!(node.store.lock(group).applied(), applied.point.index);
-        for index in applied.point.index + 1..=log_model.applied {
+        for index in applied.point.index + 1..=log_model.applied_index {
             let found = log.read(index, index + 1, 0).unwrap().remove(0);
             node.applier
                 .lock()
                 .apply_batches(group, &found, |_, applied| assert_eq!(applied, BatchOutcome::Applied))
                 .unwrap();
         }
-        if let Some((_, expected)) = log_model.entries.get(&log_model.applied) {
-            assert_eq!(retained_value(&node.store, group), *expected, "group {number} at {}", log_model.applied);
+        if let Some((_, expected)) = log_model.entries.get(&log_model.applied_index) {
+            assert_eq!(retained_value(&node.store, group), *expected, "group {number} at {}", log_model.applied_index);
         }
-        log_model.purged = state.purged.index;
+        log_model.purged_index = state.purged.index;
         let durable_vote_term = log_model.durable_vote_term.load(Ordering::SeqCst).max(vote);
         log_model.durable_vote_term = Arc::new(AtomicU64::new(durable_vote_term));
-        let last = log_model.entries.last_key_value().map_or(log_model.purged, |(index, _)| *index);
-        log_model.durable = Arc::new(AtomicU64::new(durable.min(last)));
+        let last = log_model.entries.last_key_value().map_or(log_model.purged_index, |(index, _)| *index);
+        log_model.durable_index = Arc::new(AtomicU64::new(durable.min(last)));
     }
 }
 
 #[test]
 fn logs_votes_and_states_survive_power_cuts() {
     for seed in 0..30 {
-        let mut run = Run::new(seed);
+        let mut run = ReplicaCrashTest::new(seed);
         for _ in 0..8 {
             let calls = 5 + run.random.below(120);
             run.run_until_power_cut(150, calls);
@@ -254,9 +255,9 @@ fn an_entry_without_batches_counts_as_applied() {
 }
 
 /// Opens a store with retries, because sled's threads may hold its lock for a moment after it was closed.
-fn reopen(open: impl Fn() -> Result<RecoveredStore, StoreError>) -> Node {
+fn reopen_node(open: impl Fn() -> Result<RecoveredStore, StoreError>) -> Node {
     let mut opened = None;
-    until("the store opens again", || {
+    wait_until("the store opens again", || {
         opened = open().ok();
         opened.is_some()
     });
@@ -275,7 +276,7 @@ fn installing_a_snapshot_keeps_later_log_entries() {
         from.applier.lock().apply_batches(group, &retain_entry(point(index), index), |_, _| {}).unwrap();
     }
     from.store.checkpoint();
-    until("a checkpoint", || from.store.group_log(group).checkpointed() == 3);
+    wait_until("a checkpoint", || from.store.group_log(group).checkpointed() == 3);
     // The follower has applied nothing yet, and appends more entries while it receives the snapshot.
     let log = to.store.group_log(group);
     log.append((1..=4).map(|index| retain_entry(point(index), index)).collect(), Box::new(|| {})).unwrap();
@@ -297,7 +298,7 @@ fn installing_a_snapshot_keeps_later_log_entries() {
     drop((outgoing, log));
     to.stop();
     from.stop();
-    let to = reopen(|| open(1));
+    let to = reopen_node(|| open(1));
     check(&to);
     to.stop();
 }
@@ -318,10 +319,10 @@ fn applied_entries_become_visible_with_publish_applied() {
     node.applier.lock().publish_applied(group);
     assert_eq!(indexes(&node.store), (1, 1, 0));
     node.store.checkpoint();
-    until("a checkpoint", || node.store.group_log(group).checkpointed() == 1);
+    wait_until("a checkpoint", || node.store.group_log(group).checkpointed() == 1);
     node.stop();
     // After a restart, all applied entries are visible at once, because no client has effects pending.
-    let node = reopen(open);
+    let node = reopen_node(open);
     assert_eq!(indexes(&node.store), (1, 1, 0));
     node.stop();
 }
@@ -337,8 +338,8 @@ fn a_standalone_node_cannot_open_the_directory_of_a_cluster_node() {
     start(open(), None).store.stop();
 }
 
-/// The retained messages of these topics in the rows of a snapshot, and the index of its state.
-fn retained_in(copy: &SnapshotCopy, group: ShardId, topics: &[String]) -> (Vec<u64>, u64) {
+/// Returns the values retained on these topics in a snapshot, and the log index at which the snapshot was taken.
+fn retained_values_in_snapshot(copy: &SnapshotCopy, group: ShardId, topics: &[String]) -> (Vec<u64>, u64) {
     let (mut rows, mut number) = (BTreeMap::new(), 0);
     while let Some(chunk) = copy.chunk(number).unwrap() {
         for (key, row) in encoded_rows(&chunk) {
@@ -373,7 +374,7 @@ fn a_snapshot_copy_is_consistent_despite_concurrent_checkpoints() {
         let entry = LogEntry { point: EntryId { term: 1, index }, content: Content::Batches, payload: payload.into() };
         node.applier.lock().apply_batches(group, &entry, |_, _| {}).unwrap();
         node.store.checkpoint();
-        until("a checkpoint", || node.store.group_log(group).checkpointed() == index);
+        wait_until("a checkpoint", || node.store.group_log(group).checkpointed() == index);
     };
     apply(1);
     let overlapping = AtomicU64::new(0);
@@ -384,7 +385,7 @@ fn a_snapshot_copy_is_consistent_despite_concurrent_checkpoints() {
             let copy = node.store.copy_snapshot(group).unwrap();
             let index = copy.applied_state().point.index;
             let expected = vec![index; topics.len() - usize::from(index.is_multiple_of(2))];
-            assert_eq!(retained_in(&copy, group, &topics), (expected, index));
+            assert_eq!(retained_values_in_snapshot(&copy, group, &topics), (expected, index));
             overlapping.fetch_add(u64::from(index > before), Ordering::SeqCst);
         }
     });

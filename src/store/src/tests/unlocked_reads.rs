@@ -6,7 +6,7 @@ use nightjar_shard::{Change, RowVisitor, Tables, TablesError};
 use parking_lot::Condvar;
 use std::sync::atomic::Ordering;
 
-/// Tables whose rows cannot be read for a while.
+/// Mock tables whose reads can be blocked, to simulate a slow disk.
 #[derive(Default)]
 struct SlowTables {
     rows: MemoryEngine,
@@ -21,7 +21,7 @@ impl SlowTables {
         self.changed.notify_all();
     }
 
-    fn waiting(&self) -> usize {
+    fn waiting_read_count(&self) -> usize {
         self.state.lock().1
     }
 }
@@ -59,16 +59,16 @@ fn a_slow_read_does_not_block_other_operations() {
     let disk = Arc::new(SimDisk::new(1));
     let opened = RecoveredStore::open_with(small_config(Durability::Sync), disk, Arc::clone(&tables) as _, None);
     let store = opened.unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
-    submit_and_wait(&store, vec![attach(&store, "reader")]);
+    submit_and_wait(&store, vec![attach_op(&store, "reader")]);
     let shard = store.shard_of("reader");
     let session = store.lock(shard).session_id_by_client("reader").unwrap();
     let large = vec![7; 40_000];
     for payload in [b"old".as_slice(), &large] {
-        submit_and_wait(&store, vec![enqueue(shard, session, payload), retain(&store, "large", payload)]);
+        submit_and_wait(&store, vec![enqueue_op(shard, session, payload), retain_topic_op(&store, "large", payload)]);
     }
     for shard in [shard, store.shard_of("large")] {
         let checkpointed = &store.core.checkpointed_indexes[usize::from(shard.0)];
-        until("all is in the tables", || checkpointed.load(Ordering::Acquire) == store.lock(shard).applied());
+        wait_until("all is in the tables", || checkpointed.load(Ordering::Acquire) == store.lock(shard).applied());
     }
 
     tables.set_blocked(true);
@@ -84,15 +84,15 @@ fn a_slow_read_does_not_block_other_operations() {
             (read.unwrap(), page, retained.unwrap().unwrap().0)
         })
     };
-    until("the reader waits for the disk", || tables.waiting() > 0);
-    submit_and_wait(&store, vec![enqueue(shard, session, b"new")]);
+    wait_until("the reader waits for the disk", || tables.waiting_read_count() > 0);
+    submit_and_wait(&store, vec![enqueue_op(shard, session, b"new")]);
     assert!(!reader.is_finished());
 
     // A waiting task does not block its thread.
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let read = store.read_in_task(store.shard_of("large"), |shard, tables| shard.retained(tables, "large"));
     let unblock = async {
-        until("the task waits for the disk", || tables.waiting() > 1);
+        wait_until("the task waits for the disk", || tables.waiting_read_count() > 1);
         tables.set_blocked(false);
     };
     let (read, ()) = runtime.block_on(async { tokio::join!(biased; read, unblock) });
