@@ -39,13 +39,13 @@ impl ControlClient {
     /// Commits `op`, and waits until it is applied on this node. Returns false if every attempt within `COMMIT_TIMEOUT`
     /// failed.
     ///
-    /// If this node is the leader, the entry is awaited without a timeout, because a retry would only append a
+    /// If this node is the leader, it waits for the commit without a timeout, because a retry would only append a
     /// duplicate. A caller with a deadline applies its own timeout.
     pub(crate) async fn commit(&self, op: &ControlOp) -> bool {
         let Ok(bytes) = op.encode().map(Bytes::from) else { return false };
         let begin = self.node.clock.tick();
         let control = self.groups.control();
-        let mut timeout = REQUEST_TIMEOUT + self.groups.write_time();
+        let mut timeout = REQUEST_TIMEOUT + self.groups.replicated_write_timeout();
         while self.node.clock.tick().since(begin) < millis(COMMIT_TIMEOUT) {
             let leadership = control.leadership();
             if let Some(index) = self.propose(&bytes, &mut timeout).await {
@@ -67,9 +67,10 @@ impl ControlClient {
         if leader == self.node.id {
             return control.propose(bytes.clone()).await.ok().map(|point| point.index);
         }
-        let request = ClusterRequest::ProposeControl.to_group(control.id(), bytes.clone());
+        let request = ClusterRequest::ProposeControl.request_for_group(control.id(), bytes.clone());
         let is_replaced = async {
-            // A leader that has transferred its leadership may still answer.
+            // Ignore leadership changes at first, because a leader that has transferred its leadership may still
+            // answer.
             task::sleep(REQUEST_TIMEOUT).await;
             control.leadership_changed(leadership).await
         };

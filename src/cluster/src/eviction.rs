@@ -1,7 +1,9 @@
 //! Closes a client's connection at another node when the client connects to this one.
 
 use crate::failure_detector::monitor::HealthMonitor;
-use crate::health::timeouts::{COMMIT_TIMEOUT, OPERATION_TIMEOUT, REQUEST_TIMEOUT, RETRY_INTERVAL, UNREADY_AFTER_MS};
+use crate::health::timeouts::{
+    COMMIT_TIMEOUT, MULTI_STEP_OPERATION_TIMEOUT, REQUEST_TIMEOUT, RETRY_INTERVAL, UNREADY_AFTER_MS,
+};
 use crate::local_node::LocalNode;
 use crate::node_down::Fencer;
 use crate::replication::barrier::Barriers;
@@ -28,7 +30,12 @@ pub(crate) struct Evictor {
 impl Evictor {
     /// Asks the process `incarnation` to close a client's connection. Returns true when no more operations of that connection
     /// can arrive, and false after a timeout or if this node starts to redirect its clients.
-    pub(crate) async fn evict(self: Arc<Self>, incarnation: IncarnationId, client_id: ClientId, epoch: u64) -> bool {
+    pub(crate) async fn evict_remote_connection(
+        self: Arc<Self>,
+        incarnation: IncarnationId,
+        client_id: ClientId,
+        epoch: u64,
+    ) -> bool {
         let begin = self.node.clock.tick();
         let mut payload = BytesMut::new();
         payload.put_u64_le(incarnation.0);
@@ -37,8 +44,9 @@ impl Evictor {
         let payload = payload.freeze();
         // Give up if this node is denied its lease: it may never reach the node with the connection, although other
         // nodes can.
-        let is_excluded = || self.barriers.denial().is_some() && !self.barriers.had_quorum(UNREADY_AFTER_MS);
-        while self.node.clock.tick().since(begin) < millis(OPERATION_TIMEOUT)
+        let is_excluded =
+            || self.barriers.lease_denial_reason().is_some() && !self.barriers.had_quorum(UNREADY_AFTER_MS);
+        while self.node.clock.tick().since(begin) < millis(MULTI_STEP_OPERATION_TIMEOUT)
             && !self.health.has_lost_quorum()
             && !is_excluded()
         {
@@ -47,10 +55,10 @@ impl Evictor {
             }
             let Some(owner) = self.node.control.lock().node_of(incarnation).map(Node::id) else {
                 let shards = (0..self.node.store.shard_count()).map(ShardId);
-                let fenced = self.node.fence(incarnation, shards);
+                let fenced = self.node.submit_fence_ops(incarnation, shards);
                 return task::timeout(COMMIT_TIMEOUT, self.node.store.wait(fenced)).await.is_ok();
             };
-            let request = ClusterRequest::Evict.to_node(payload.clone());
+            let request = ClusterRequest::Evict.request_for_node(payload.clone());
             let mut answer = self.rpc_client.call(owner, ConnectionClass::Bulk, request, REQUEST_TIMEOUT);
             // Wait briefly before asking the leader to mark the node as down, because a healthy node answers promptly.
             let early = task::timeout(2 * RETRY_INTERVAL, &mut answer).await;
@@ -72,8 +80,8 @@ impl Evictor {
         false
     }
 
-    /// Waits until this node has applied the end of the client's connection with this `epoch`. On slow disks, that
-    /// takes longer than the timeout of the eviction request.
+    /// Waits until this node has applied the end of the client's connection with this `epoch`. On slow disks, this can
+    /// take longer than the eviction request's timeout.
     async fn wait_until_detached(&self, client_id: &ClientId, epoch: u64) {
         let mut applied = self.replicator_state.applied_signal();
         let shard = self.node.store.shard_of(client_id);
@@ -90,8 +98,12 @@ impl Evictor {
 }
 
 /// Closes a client connection on this node at the request of another node.
-pub(crate) async fn handle(node: &LocalNode, broker: &Broker, mut payload: Bytes) -> Result<Bytes, RemoteError> {
-    let malformed = |why| RemoteError::new(error_code::MALFORMED, why);
+pub(crate) async fn handle_evict_request(
+    node: &LocalNode,
+    broker: &Broker,
+    mut payload: Bytes,
+) -> Result<Bytes, RemoteError> {
+    let malformed = |why| RemoteError::new(error_code::REQUEST_MALFORMED, why);
     let truncated = |_| malformed("malformed request");
     let incarnation = IncarnationId(payload.try_get_u64_le().map_err(truncated)?);
     let epoch = payload.try_get_u64_le().map_err(truncated)?;

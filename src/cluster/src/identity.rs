@@ -69,7 +69,7 @@ impl ClusterIdentity {
     }
 
     /// The addresses of the other nodes.
-    pub(crate) fn others(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn other_node_addresses(&self) -> impl Iterator<Item = &String> {
         let own = self.own.map(|(own, _)| own);
         self.nodes.iter().filter(move |(node, _)| Some(**node) != own).map(|(_, address)| address)
     }
@@ -125,7 +125,7 @@ pub(crate) fn former_identity(folder: &Path) -> Result<Option<ClusterIdentity>, 
 pub(crate) struct IdentityFile {
     directory: PathBuf,
     current: Mutex<Option<ClusterIdentity>>,
-    /// Serializes background writes.
+    /// Ensures that only one background write of the file runs at a time.
     write_lock: Mutex<()>,
 }
 
@@ -150,7 +150,7 @@ impl IdentityFile {
     /// Writes the current identity on a blocking thread, and logs a failure.
     pub(crate) async fn save(self: Arc<Self>) {
         let save = move || {
-            // Reading under this lock ensures that the last write has the newest identity.
+            // Read the identity while holding the write lock, so that the last write stores the newest identity.
             let _writing = self.write_lock.lock();
             let identity = self.lock().clone();
             identity.map_or(Ok(()), |identity| identity.write(&self.directory))

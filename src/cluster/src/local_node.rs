@@ -1,6 +1,6 @@
 //! The basic facts about this node, which exist before it knows its cluster.
 
-use crate::rpc::{Peer, registered_version};
+use crate::rpc::{Peer, version_to_register};
 use crate::settings::ClusterSettings;
 use nightjar_base::{IncarnationId, NodeId, Position, ShardId};
 use nightjar_control::{Control, NodeRegistration};
@@ -21,8 +21,8 @@ pub(crate) struct LocalNode {
     pub(crate) store: Store,
     /// The state of the control group, as far as this node has applied its log.
     pub(crate) control: Arc<Mutex<Control>>,
-    /// The random ID of this process. It is shared with the replicator, which replaces it when the cluster declares
-    /// this process dead.
+    /// The random ID of this process. The replicator shares this value, and replaces it when the cluster declares this
+    /// process dead.
     incarnation: Arc<AtomicU64>,
 }
 
@@ -66,7 +66,7 @@ impl LocalNode {
             name: Arc::clone(&self.settings.name),
             address: Arc::clone(&self.settings.address),
             client_address: self.settings.client_address.clone(),
-            version: registered_version(self.settings.protocol, self.cluster_protocol()),
+            version: version_to_register(self.settings.protocol, self.cluster_protocol()),
         }
     }
 
@@ -78,7 +78,11 @@ impl LocalNode {
 
     /// Submits operations to `shards` that detach the sessions of the dead process `incarnation` and make the shards
     /// ignore its late batches.
-    pub(crate) fn fence(&self, incarnation: IncarnationId, shards: impl Iterator<Item = ShardId>) -> Position {
+    pub(crate) fn submit_fence_ops(
+        &self,
+        incarnation: IncarnationId,
+        shards: impl Iterator<Item = ShardId>,
+    ) -> Position {
         let now = self.clock.now();
         let mut ops = shards.map(|shard| (shard, Op::DetachIncarnation { incarnation: incarnation.0, now })).collect();
         self.store.submit_ops(&mut ops, None)

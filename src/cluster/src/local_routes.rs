@@ -14,46 +14,47 @@ use tokio::sync::{Notify, watch};
 
 /// How long the removal of a route is delayed, so that it can share a log entry with another change. A stale route only
 /// costs traffic.
-const REMOVAL_DELAY: Duration = Duration::from_millis(250);
+const ROUTE_REMOVAL_DELAY: Duration = Duration::from_millis(250);
 
 /// The topic filters of this node's transient subscribers, and the progress of committing their changes to the control
 /// group.
 #[derive(Default)]
 pub(super) struct RoutePublisher {
     filters: Mutex<LocalRoutes>,
-    changed: Notify,
-    removed: Notify,
-    /// The version of `filters` up to which everything is committed.
+    publish_now: Notify,
+    route_removed: Notify,
+    /// The latest version of `filters` whose changes are all committed to the control group.
     committed_version: watch::Sender<u64>,
 }
 
 impl RoutePublisher {
     pub(super) fn add(&self, filter: &str) {
         if self.filters.lock().added(filter) {
-            self.changed.notify_one();
+            self.publish_now.notify_one();
         }
     }
 
     pub(super) fn remove(&self, filter: &str) {
         if self.filters.lock().removed(filter) {
-            // Remove shared subscriptions at once: a stale route would send their messages on a detour.
-            if is_shared(filter) { self.changed.notify_one() } else { self.removed.notify_one() }
+            // Remove the routes of shared subscriptions at once, because a stale route would send their messages to a
+            // node without members.
+            if is_shared(filter) { self.publish_now.notify_one() } else { self.route_removed.notify_one() }
         }
     }
 
     /// Schedules all filters to be published again, because this process continues under a new incarnation ID.
-    pub(super) fn reset(&self) {
+    pub(super) fn republish_all(&self) {
         self.filters.lock().reset_published();
-        self.changed.notify_one();
+        self.publish_now.notify_one();
     }
 
     async fn wait_for_change(&self) {
         let removal_is_due = async {
-            self.removed.notified().await;
-            task::sleep(REMOVAL_DELAY).await;
+            self.route_removed.notified().await;
+            task::sleep(ROUTE_REMOVAL_DELAY).await;
         };
         tokio::select! {
-            () = self.changed.notified() => {}
+            () = self.publish_now.notified() => {}
             () = removal_is_due => {}
         }
     }
@@ -63,7 +64,7 @@ impl RoutePublisher {
         let mut published = self.committed_version.subscribe();
         let version = self.filters.lock().version();
         if *published.borrow() < version {
-            self.changed.notify_one();
+            self.publish_now.notify_one();
         }
         async move {
             if published.wait_for(|published| *published >= version).await.is_err() {
@@ -74,7 +75,11 @@ impl RoutePublisher {
 }
 
 /// Publishes the filters of this node's transient subscribers, until the task is dropped.
-pub(super) async fn publish(routes: Arc<RoutePublisher>, node: Arc<LocalNode>, control: Arc<ControlClient>) {
+pub(super) async fn run_route_publisher(
+    routes: Arc<RoutePublisher>,
+    node: Arc<LocalNode>,
+    control: Arc<ControlClient>,
+) {
     loop {
         let incarnation = node.incarnation();
         let (op, now) = {
@@ -94,8 +99,8 @@ pub(super) async fn publish(routes: Arc<RoutePublisher>, node: Arc<LocalNode>, c
         }
         let is_current = || node.incarnation() == incarnation && control.state().node_of(incarnation).is_some();
         let mut is_committed = control.commit(&op).await;
-        // Retry until the operation is known to be committed. One that timed out may still be committed later, and the
-        // next operation would not undo it.
+        // Retry until the operation is known to be committed. An operation that timed out may still be committed later,
+        // and the next operation would not undo it.
         while !is_committed && is_current() && Safeguard::RepeatRoutes.is_on() {
             task::sleep(RETRY_INTERVAL).await;
             is_committed = control.commit(&op).await;

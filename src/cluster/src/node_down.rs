@@ -9,7 +9,7 @@
 
 use crate::control_group::ControlClient;
 use crate::failure_detector::monitor::HealthMonitor;
-use crate::health::timeouts::{POLL_INTERVAL, READ_TIMEOUT, Timeouts};
+use crate::health::timeouts::{POLL_INTERVAL, QUICK_REQUEST_TIMEOUT, Timeouts};
 use crate::local_node::LocalNode;
 use crate::raft::Groups;
 use crate::replication::barrier::Barriers;
@@ -34,7 +34,7 @@ pub(crate) struct Fencer {
     health: Arc<HealthMonitor>,
     /// This node's pending requests that the leader mark a process as down. All waiters for one process share a
     /// request, which is cancelled when the last waiter is dropped.
-    requests: Mutex<HashMap<IncarnationId, WeakShared<BoxFuture<'static, ()>>>>,
+    pending_mark_down_requests: Mutex<HashMap<IncarnationId, WeakShared<BoxFuture<'static, ()>>>>,
 }
 
 impl Fencer {
@@ -46,19 +46,19 @@ impl Fencer {
         control: Arc<ControlClient>,
         health: Arc<HealthMonitor>,
     ) -> Self {
-        Self { local, network, groups, barriers, control, health, requests: Mutex::default() }
+        Self { local, network, groups, barriers, control, health, pending_mark_down_requests: Mutex::default() }
     }
 
-    /// Marks every node as down that has not responded for long, still has clients although it is denied a lease, or
-    /// had its lease revoked by a request that ended before `NodeDown` was committed. Runs on the control group's
-    /// leader.
+    /// Marks a node as down in three cases: it has been silent for a long time, it still has clients although it is
+    /// denied a lease, or its lease was revoked by a request that ended before `NodeDown` was committed. Runs on the
+    /// control group's leader.
     pub(crate) async fn mark_silent_nodes(&self) {
         let nodes: Vec<Node> = {
-            let view = self.health.view();
+            let view = self.health.health_snapshot();
             let is_silent = |node: &&Node| {
-                let is_reached = view.node(node.id()).is_reached;
+                let is_reachable = view.node(node.id()).is_reachable;
                 let is_stranded = self.barriers.is_stranded(node);
-                node.id() != self.local.id && (!is_reached || is_stranded || self.barriers.is_revoked(node))
+                node.id() != self.local.id && (!is_reachable || is_stranded || self.barriers.is_revoked(node))
             };
             self.control.state().members().filter(is_silent).cloned().collect()
         };
@@ -80,8 +80,8 @@ impl Fencer {
         }
         let op = ControlOp::NodeDown { id, incarnation, now: self.local.clock.now() };
         if let Ok(bytes) = op.encode() {
-            // If the proposal fails, the next leader finds the node silent as well.
-            let timeout = 2 * READ_TIMEOUT + 2 * self.groups.write_time();
+            // A failed proposal needs no retry, because the next leader will also find the node silent.
+            let timeout = 2 * QUICK_REQUEST_TIMEOUT + 2 * self.groups.replicated_write_timeout();
             let proposed = task::timeout(timeout, self.groups.control().propose(bytes.into())).await;
             // Rejections are not logged, because a leader rejects every attempt while it transfers its leadership.
             if !matches!(proposed, Ok(Err(_))) {
@@ -92,16 +92,19 @@ impl Fencer {
 
     /// Handles another node's request to mark a process as down, as soon as that is safe. Runs on the control group's
     /// leader, and answers with a log index at which the process is down.
-    pub(crate) async fn handle_request(&self, mut payload: Bytes) -> Result<Bytes, RemoteError> {
-        let malformed = |_| RemoteError::new(error_code::MALFORMED, "malformed request");
+    pub(crate) async fn handle_mark_down_request(&self, mut payload: Bytes) -> Result<Bytes, RemoteError> {
+        let malformed = |_| RemoteError::new(error_code::REQUEST_MALFORMED, "malformed request");
         let incarnation = IncarnationId(payload.try_get_u64_le().map_err(malformed)?);
-        let starting = || RemoteError::new(error_code::STARTING, "this node is still starting");
+        let starting = || RemoteError::new(error_code::NODE_STARTING, "this node is still starting");
         let begin = self.local.clock.tick();
         if !self.can_determine_liveness(incarnation).await {
             return Err(starting());
         }
         let is_other = incarnation != self.local.incarnation();
-        while is_other && self.groups.control().leads() && self.local.clock.tick().since(begin) < millis(READ_TIMEOUT) {
+        while is_other
+            && self.groups.control().leads()
+            && self.local.clock.tick().since(begin) < millis(QUICK_REQUEST_TIMEOUT)
+        {
             let node = {
                 let control = self.control.state();
                 match control.node_of(incarnation) {
@@ -109,13 +112,13 @@ impl Fencer {
                     None => return Ok(Bytes::copy_from_slice(&control.applied().to_le_bytes())),
                 }
             };
-            let silence_ms = Timeouts::takeover_after_ms(self.health.view().node(node.id()).is_disconnected);
+            let silence_ms = Timeouts::takeover_after_ms(self.health.health_snapshot().node(node.id()).is_disconnected);
             self.mark_down(&node, silence_ms).await;
             if self.control.state().node_of(incarnation).is_some() {
                 task::sleep(POLL_INTERVAL).await;
             }
         }
-        Err(RemoteError::new(error_code::NOT_DOWN, "the node still responds, or its lease has not expired yet"))
+        Err(RemoteError::new(error_code::PROCESS_NOT_DOWN, "the node still responds, or its lease has not expired yet"))
     }
 
     /// Whether this node's control state is current enough to tell if the process `incarnation` is down. If the process
@@ -128,7 +131,7 @@ impl Fencer {
     /// Asks the leader to mark the unresponsive process `incarnation` as down, and waits until this node has applied that.
     pub(crate) async fn wait_until_down(self: &Arc<Self>, incarnation: IncarnationId) {
         let request = {
-            let mut requests = self.requests.lock();
+            let mut requests = self.pending_mark_down_requests.lock();
             requests.retain(|_, request| request.upgrade().is_some_and(|request| request.peek().is_none()));
             requests.get(&incarnation).and_then(WeakShared::upgrade).unwrap_or_else(|| {
                 let request: BoxFuture<'static, ()> = Box::pin(Arc::clone(self).ask_until_down(incarnation));
@@ -144,10 +147,11 @@ impl Fencer {
         let payload = Bytes::copy_from_slice(&incarnation.0.to_le_bytes());
         loop {
             let answer = match self.groups.control().leader() {
-                Some(leader) if leader == self.local.id => self.handle_request(payload.clone()).await.ok(),
+                Some(leader) if leader == self.local.id => self.handle_mark_down_request(payload.clone()).await.ok(),
                 Some(leader) => {
-                    let request = ClusterRequest::MarkDown.to_group(self.groups.control().id(), payload.clone());
-                    self.network.call(leader, ConnectionClass::Heartbeat, request, 2 * READ_TIMEOUT).await.ok()
+                    let request =
+                        ClusterRequest::MarkDown.request_for_group(self.groups.control().id(), payload.clone());
+                    self.network.call(leader, ConnectionClass::Heartbeat, request, 2 * QUICK_REQUEST_TIMEOUT).await.ok()
                 }
                 None => None,
             };

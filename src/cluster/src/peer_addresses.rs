@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How long connections to a removed node are kept, in milliseconds, so that the node learns of its removal. Its last
-/// lease ends within this time.
+/// How long connections to a removed node are kept, in milliseconds, so that the node learns of its removal. The node's
+/// last lease ends within this time.
 const REMOVED_NODE_GRACE_MS: u64 = 3_000;
 
 /// Whether `node` was removed within the last `REMOVED_NODE_GRACE_MS`. The removal time may come from a clock that is ahead
@@ -37,7 +37,7 @@ impl PeerAddresses {
     }
 
     /// Connects to all nodes of the cluster, and saves their addresses in the data directory.
-    pub(crate) fn update(&self) {
+    pub(crate) fn update_network_and_identity(&self) {
         let addresses = {
             let control = self.local.control.lock();
             let now = self.local.clock.now();
@@ -61,25 +61,26 @@ impl PeerAddresses {
     }
 
     /// Records the address that a peer announced in its handshake.
-    pub(crate) fn record_announced(&self, peer: &Peer) {
+    pub(crate) fn record_announced_address(&self, peer: &Peer) {
         if !peer.address.is_empty() {
-            self.record(peer.node, &peer.address);
+            self.record_address(peer.node, &peer.address);
         }
     }
 
     /// Records that `node` is at `address`, and reconnects if it has moved.
-    pub(crate) fn record(&self, node: NodeId, address: &str) {
+    pub(crate) fn record_address(&self, node: NodeId, address: &str) {
         let registered =
             self.local.control.lock().node(node).map(|node| (Arc::clone(node.name()), Arc::clone(node.address())));
         let Some((name, registered)) = registered else { return };
-        if self.moved.lock().record(node, &registered, address) {
+        if self.moved.lock().record_address(node, &registered, address) {
             tracing::info!(%node, name = &*name, from = %registered, to = address, "a node has moved to another address");
-            self.update();
+            self.update_network_and_identity();
         }
     }
 }
 
-/// The new addresses that nodes have announced. Each applies as long as the control state still has the old address.
+/// The new addresses that nodes have announced. Each announcement applies only while the control state still has that
+/// node's old address.
 #[derive(Debug, Default)]
 struct MovedNodes(BTreeMap<NodeId, AddressChange>);
 
@@ -92,7 +93,7 @@ struct AddressChange {
 impl MovedNodes {
     /// Records that `node`, whose address in the control state is `registered`, is now at `address`. Returns whether
     /// that changed anything.
-    fn record(&mut self, node: NodeId, registered: &str, address: &str) -> bool {
+    fn record_address(&mut self, node: NodeId, registered: &str, address: &str) -> bool {
         if registered == address {
             return self.0.remove(&node).is_some();
         }
@@ -127,12 +128,14 @@ mod tests {
             addresses.remove(&NODE).unwrap_or_default()
         };
         assert!(
-            !moved.record(NODE, "a:1", "a:1") && moved.record(NODE, "a:1", "a:2") && !moved.record(NODE, "a:1", "a:2")
+            !moved.record_address(NODE, "a:1", "a:1")
+                && moved.record_address(NODE, "a:1", "a:2")
+                && !moved.record_address(NODE, "a:1", "a:2")
         );
         assert_eq!(correct(&mut moved, "a:1"), "a:2");
         assert_eq!(correct(&mut moved, "a:3"), "a:3", "it has registered");
         assert_eq!(correct(&mut moved, "a:1"), "a:1", "that move is over");
-        assert!(moved.record(NODE, "a:1", "a:2") && moved.record(NODE, "a:1", "a:1"));
+        assert!(moved.record_address(NODE, "a:1", "a:2") && moved.record_address(NODE, "a:1", "a:1"));
         assert_eq!(correct(&mut moved, "a:1"), "a:1");
     }
 }

@@ -86,7 +86,7 @@ impl ClusterRequest {
     ];
 
     /// The number that identifies this kind of request on the wire.
-    pub(crate) fn number(self) -> u8 {
+    pub(crate) fn wire_number(self) -> u8 {
         match self {
             Self::Raft(rpc) => rpc as u8,
             Self::Propose => 16,
@@ -109,23 +109,23 @@ impl ClusterRequest {
     }
 
     /// The request with this number; `None` if there is none.
-    pub(crate) fn from_number(number: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|request| request.number() == number)
+    pub(crate) fn from_wire_number(number: u8) -> Option<Self> {
+        Self::ALL.into_iter().find(|request| request.wire_number() == number)
     }
 
     /// Builds a request addressed to `group` on the called node.
-    pub(crate) fn to_group(self, group: ShardId, payload: Bytes) -> Request {
-        Request { group: group.0, kind: self.number(), payload }
+    pub(crate) fn request_for_group(self, group: ShardId, payload: Bytes) -> Request {
+        Request { group: group.0, kind: self.wire_number(), payload }
     }
 
     /// Builds a request addressed to the called node itself.
-    pub(crate) fn to_node(self, payload: Bytes) -> Request {
-        Request { group: 0, kind: self.number(), payload }
+    pub(crate) fn request_for_node(self, payload: Bytes) -> Request {
+        Request { group: 0, kind: self.wire_number(), payload }
     }
 }
 
-/// Codes of [`RemoteError`](crate::rpc::RemoteError). Those from [`RemoteError::WIRE`](crate::rpc::RemoteError::WIRE) on
-/// belong to the RPC layer.
+/// The error codes of [`RemoteError`](crate::rpc::RemoteError). Codes from
+/// [`RemoteError::WIRE`](crate::rpc::RemoteError::WIRE) upwards are reserved for the RPC layer.
 pub(crate) mod error_code {
     pub(crate) const RAFT_MALFORMED: u32 = 1;
     pub(crate) const RAFT_STOPPED: u32 = 2;
@@ -139,23 +139,23 @@ pub(crate) mod error_code {
     /// The caller gets no lease, because it lacks entries that were committed a second ago or cannot reach another
     /// node.
     pub(crate) const LEASE_DENIED: u32 = 84;
-    pub(crate) const STARTING: u32 = 96;
+    pub(crate) const NODE_STARTING: u32 = 96;
     pub(crate) const OTHER_INCARNATION: u32 = 97;
-    pub(crate) const MALFORMED: u32 = 98;
+    pub(crate) const REQUEST_MALFORMED: u32 = 98;
     pub(crate) const CONTROL_NOT_LEADER: u32 = 99;
     /// The caller has left the cluster or was replaced.
-    pub(crate) const REMOVED: u32 = 100;
+    pub(crate) const CALLER_REMOVED: u32 = 100;
     /// The request is still in progress, and the caller should retry.
-    pub(crate) const NOT_YET: u32 = 101;
+    pub(crate) const STILL_IN_PROGRESS: u32 = 101;
     pub(crate) const JOIN_REFUSED: u32 = 112;
     pub(crate) const JOIN_MALFORMED: u32 = 113;
     pub(crate) const HEARTBEAT_MALFORMED: u32 = 128;
     /// The process was not marked as down, because it still responds or its lease has not expired.
-    pub(crate) const NOT_DOWN: u32 = 144;
+    pub(crate) const PROCESS_NOT_DOWN: u32 = 144;
     /// The new configuration is invalid, so the node keeps its current one.
-    pub(crate) const NOT_RELOADED: u32 = 160;
+    pub(crate) const RELOAD_FAILED: u32 = 160;
     /// The admin API could not answer the query.
-    pub(crate) const NOT_ANSWERED: u32 = 176;
+    pub(crate) const QUERY_FAILED: u32 = 176;
 }
 
 #[cfg(test)]
@@ -164,11 +164,13 @@ mod tests {
 
     #[test]
     fn request_numbers_are_stable() {
-        let numbers = ClusterRequest::ALL.map(ClusterRequest::number);
+        let numbers = ClusterRequest::ALL.map(ClusterRequest::wire_number);
         assert_eq!(numbers, [1, 2, 3, 4, 5, 6, 7, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31]);
         assert!(
-            ClusterRequest::ALL.iter().all(|request| ClusterRequest::from_number(request.number()) == Some(*request))
+            ClusterRequest::ALL
+                .iter()
+                .all(|request| ClusterRequest::from_wire_number(request.wire_number()) == Some(*request))
         );
-        assert_eq!([0, 8, 15, 32, u8::MAX].map(ClusterRequest::from_number), [None; 5]);
+        assert_eq!([0, 8, 15, 32, u8::MAX].map(ClusterRequest::from_wire_number), [None; 5]);
     }
 }

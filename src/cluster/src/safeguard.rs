@@ -1,4 +1,5 @@
-//! Safeguards that the simulation disables to prove that its checks notice. In production, all are always enabled.
+//! Safeguards that the simulation disables to prove that its checks detect the resulting violations. In production, all
+//! are always enabled.
 
 /// A rule without which the cluster violates a guarantee during some fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,13 +64,13 @@ pub(crate) enum Safeguard {
 #[cfg(test)]
 thread_local! {
     /// The disabled safeguards. A thread-local is enough, because a simulated cluster runs on one thread.
-    pub(crate) static SWITCHED_OFF: std::cell::RefCell<Vec<Safeguard>> = const { std::cell::RefCell::new(Vec::new()) };
+    pub(crate) static DISABLED_SAFEGUARDS: std::cell::RefCell<Vec<Safeguard>> = const { std::cell::RefCell::new(Vec::new()) };
 }
 
 impl Safeguard {
     pub(crate) fn is_on(self) -> bool {
         #[cfg(test)]
-        if SWITCHED_OFF.with_borrow(|off| off.contains(&self)) {
+        if DISABLED_SAFEGUARDS.with_borrow(|off| off.contains(&self)) {
             return false;
         }
         true

@@ -61,7 +61,8 @@ pub struct MemberOptions {
     pub grace_period: Duration,
     /// How long a draining node keeps its clients.
     pub drain_delay: Duration,
-    /// How long a node must be down until a new node with its address replaces it. `None` waits for an operator.
+    /// How long a node must be down before a new node with its address replaces it. With `None`, only an operator can
+    /// replace a node.
     pub replace_after: Option<Duration>,
     /// Whether this node only votes and stores data.
     pub is_witness: bool,

@@ -18,7 +18,8 @@ impl Control {
     /// Never fails: an invalid op changes nothing and causes [`ControlEffect::Refused`].
     pub fn apply(&mut self, index: u64, op: ControlOp, effects: &mut Vec<ControlEffect>) {
         self.applied_index = index;
-        // Route changes are by far the most frequent ops and do not affect bridges.
+        // Skip the copy of the bridges for route changes, which are by far the most frequent ops and do not affect
+        // bridges.
         let bridges = (!matches!(op, ControlOp::Routes { .. })).then(|| self.bridges.clone());
         if let Err(refusal) = self.apply_op(op, effects) {
             effects.push(ControlEffect::Refused(refusal));
@@ -103,7 +104,7 @@ impl Control {
             return Err(Refusal::BadSettings);
         }
         for member in members {
-            check_version(member.version, protocol)?;
+            check_protocol_version(member.version, protocol)?;
         }
         (self.settings, self.protocol_version) = (Some(settings), protocol);
         for member in members {
@@ -149,7 +150,7 @@ impl Control {
             past_incarnations: Vec::new(),
         };
         self.nodes.insert(start.id, node);
-        self.rows.nodes.insert(start.id);
+        self.dirty_rows.changed_nodes.insert(start.id);
         Ok(())
     }
 
@@ -195,7 +196,7 @@ impl Control {
         node.address = start.address.clone();
         node.client_address = start.client_address.clone();
         node.version = start.version;
-        self.rows.nodes.insert(start.id);
+        self.dirty_rows.changed_nodes.insert(start.id);
         effects.push(ControlEffect::NodesChanged);
         Ok(())
     }
@@ -237,7 +238,7 @@ impl Control {
         let node = self.member_mut(id)?;
         if node.stage != stage {
             (node.stage, node.changed_at) = (stage, now);
-            self.rows.nodes.insert(id);
+            self.dirty_rows.changed_nodes.insert(id);
             effects.push(ControlEffect::NodesChanged);
         }
         Ok(())
@@ -266,8 +267,8 @@ impl Control {
         }
         self.set_stage(new, Stage::Active, now, effects)?;
         self.remove_node(old, now, effects);
-        if self.placement.replace(old, new) {
-            self.rows.placement_changed = true;
+        if self.placement.replace_voter(old, new) {
+            self.dirty_rows.placement_changed = true;
             effects.push(ControlEffect::PlacementChanged);
         }
         Ok(())
@@ -283,7 +284,7 @@ impl Control {
         }
         if self.placement != placement {
             self.placement = placement;
-            self.rows.placement_changed = true;
+            self.dirty_rows.placement_changed = true;
             effects.push(ControlEffect::PlacementChanged);
         }
         Ok(())
@@ -294,7 +295,7 @@ impl Control {
             return Err(Refusal::Overtaken);
         }
         self.overrides = BridgeOverrides { number: after + 1, text };
-        self.rows.overlay_changed = true;
+        self.dirty_rows.overrides_changed = true;
         effects.push(ControlEffect::OverlayChanged);
         Ok(())
     }
@@ -317,7 +318,7 @@ impl Control {
         if let Some(node) = self.nodes.get_mut(&id) {
             (node.stage, node.changed_at, node.slot) = (Stage::Gone, now, None);
         }
-        self.rows.nodes.insert(id);
+        self.dirty_rows.changed_nodes.insert(id);
         effects.push(ControlEffect::NodesChanged);
     }
 
@@ -325,7 +326,7 @@ impl Control {
     fn end_incarnation(&mut self, id: NodeId, effects: &mut Vec<ControlEffect>) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let (Some(slot), Some(incarnation)) = (node.slot, node.end_incarnation()) else { return };
-        self.rows.nodes.insert(id);
+        self.dirty_rows.changed_nodes.insert(id);
         effects.push(ControlEffect::IncarnationDown { incarnation, node: id });
         if self.routes.remove_node_routes(slot) {
             effects.push(ControlEffect::RoutesChanged);
@@ -336,7 +337,7 @@ impl Control {
 
 /// Checks that a node whose newest protocol is `version` can use the `current` protocol. A node supports its newest
 /// version and the one before.
-pub(crate) fn check_version(version: u16, current: u16) -> ApplyResult {
+pub(crate) fn check_protocol_version(version: u16, current: u16) -> ApplyResult {
     if version == current || version.checked_sub(1) == Some(current) {
         return Ok(());
     }

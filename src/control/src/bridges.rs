@@ -22,7 +22,7 @@ use std::sync::Arc;
 /// The owner of a bridge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
-    /// The node.
+    /// The node that runs the bridge.
     pub node: NodeId,
     /// The incarnation (process ID) of the node that runs the bridge.
     pub incarnation: IncarnationId,
@@ -72,7 +72,8 @@ impl Control {
         }
     }
 
-    /// Takes the bridge from its owner and reassigns it. The same node is chosen again only if no other can run it.
+    /// Takes the bridge from its owner and reassigns it. The previous owner is chosen again only if no other node can
+    /// run the bridge.
     pub(crate) fn apply_bridge_released(&mut self, name: &str, incarnation: IncarnationId) {
         let Some(bridge) = self.bridges.get_mut(name) else { return };
         let Some(owner) = bridge.owner.filter(|owner| owner.incarnation == incarnation) else { return };
@@ -120,7 +121,7 @@ impl Control {
         self.bridges = bridges;
     }
 
-    /// The number of bridges on each node.
+    /// Counts the bridges that each node owns.
     fn bridge_counts_by_node(&self) -> BTreeMap<NodeId, usize> {
         let mut loads = BTreeMap::new();
         for owner in self.bridges.values().filter_map(|bridge| bridge.owner) {
@@ -146,7 +147,7 @@ impl Control {
         before: &BTreeMap<Arc<str>, Bridge>,
         effects: &mut Vec<ControlEffect>,
     ) {
-        self.rows.bridges_changed |= *before != self.bridges;
+        self.dirty_rows.bridges_changed |= *before != self.bridges;
         let mut report = |name: &Arc<str>, owner, release| {
             effects.push(ControlEffect::BridgesChanged { name: name.clone(), owner, release });
         };

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The newest row format that this release can read and write.
-const VERSION: u8 = 1;
+const ROW_FORMAT_VERSION: u8 = 1;
 
-/// Size limit for a decoded row. The longest is a filter of 64 KiB with all its share names.
+/// The size limit for a decoded row. The longest row holds a filter of 64 KiB with all its share names.
 const MAX_ROW_BYTES: u64 = 1 << 29;
 
 #[derive(Serialize, Deserialize)]
@@ -50,20 +50,20 @@ pub(crate) struct RouteV1 {
     pub(crate) filter: String,
     /// The nodes with a non-shared subscription to the filter, as one bit per node slot.
     pub(crate) nodes: u64,
-    /// Each share name with the bit set of the nodes that have members. The name is repeated with the nodes that have
-    /// at least two members, at least four, and so on.
+    /// Each share name, with the bit set of the nodes that have members of that shared subscription. Further entries
+    /// with the same name hold the nodes with at least two members, at least four, and so on.
     pub(crate) groups: Vec<(String, u64)>,
 }
 
-fn options() -> impl Options {
+fn bincode_options() -> impl Options {
     bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(MAX_ROW_BYTES)
 }
 
 /// Encodes `value` after the format version.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(128);
-    bytes.push(VERSION);
-    options()
+    bytes.push(ROW_FORMAT_VERSION);
+    bincode_options()
         .serialize_into(&mut bytes, value)
         .expect("writing to a Vec cannot fail, and no row approaches the size limit");
     bytes
@@ -72,8 +72,10 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
 /// The inverse of [`encode`].
 pub(crate) fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, TablesError> {
     match bytes.split_first() {
-        Some((&VERSION, rest)) => options().deserialize(rest).map_err(|error| TablesError::corrupt(key, error)),
-        Some((&found, _)) if found > VERSION => Err(TablesError::newer(key, found, VERSION)),
+        Some((&ROW_FORMAT_VERSION, rest)) => {
+            bincode_options().deserialize(rest).map_err(|error| TablesError::corrupt(key, error))
+        }
+        Some((&found, _)) if found > ROW_FORMAT_VERSION => Err(TablesError::newer(key, found, ROW_FORMAT_VERSION)),
         Some((found, _)) => Err(TablesError::corrupt(key, format_args!("unknown format {found}"))),
         None => Err(TablesError::corrupt(key, "it is empty")),
     }

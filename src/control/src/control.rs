@@ -1,6 +1,6 @@
 //! The control group's state and its read accessors.
 
-use crate::apply::check_version;
+use crate::apply::check_protocol_version;
 use crate::bridges::Bridge;
 use crate::effect::Refusal;
 use crate::freeze::DirtyRows;
@@ -26,7 +26,7 @@ pub struct Control {
     pub(crate) routes: Routes,
     pub(crate) bridges: BTreeMap<Arc<str>, Bridge>,
     pub(crate) overrides: BridgeOverrides,
-    pub(crate) rows: DirtyRows,
+    pub(crate) dirty_rows: DirtyRows,
 }
 
 /// Settings that were changed at run time and override the config file of every node.
@@ -52,7 +52,7 @@ impl Control {
             routes: Routes::default(),
             bridges: BTreeMap::new(),
             overrides: BridgeOverrides::default(),
-            rows: DirtyRows::default(),
+            dirty_rows: DirtyRows::default(),
         }
     }
 
@@ -99,7 +99,7 @@ impl Control {
     /// [`Refusal::Version`], or [`Refusal::NotFormed`].
     pub fn admits(&self, version: u16) -> Result<(), Refusal> {
         self.settings.ok_or(Refusal::NotFormed)?;
-        check_version(version, self.protocol_version)
+        check_protocol_version(version, self.protocol_version)
     }
 
     /// All nodes sorted by id, including those that have left.
@@ -186,7 +186,7 @@ impl Control {
     /// The approximate memory used by the routes, in bytes. The cost grows with the number of filters.
     #[must_use]
     pub fn routes_memory(&self) -> usize {
-        self.routes.memory()
+        self.routes.memory_bytes()
     }
 
     /// All bridges, sorted by name.

@@ -25,7 +25,7 @@ pub enum ControlEffect {
     RoutesChanged,
     /// A bridge has a new owner, or its owner must release it.
     BridgesChanged {
-        /// The bridge.
+        /// The name of the bridge.
         name: Arc<str>,
         /// The current owner.
         owner: Option<Owner>,

@@ -12,41 +12,41 @@ use std::sync::Arc;
 /// The rows that the next freeze must write, and bookkeeping about the stored rows.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyRows {
-    pub(crate) nodes: BTreeSet<NodeId>,
+    pub(crate) changed_nodes: BTreeSet<NodeId>,
     pub(crate) placement_changed: bool,
     pub(crate) bridges_changed: bool,
-    pub(crate) overlay_changed: bool,
+    pub(crate) overrides_changed: bool,
     /// The number of parts in which each node's row is stored.
-    pub(crate) node_parts: BTreeMap<NodeId, u16>,
-    pub(crate) placement_parts: u16,
-    pub(crate) bridges_parts: u16,
-    pub(crate) overlay_parts: u16,
+    pub(crate) node_part_counts: BTreeMap<NodeId, u16>,
+    pub(crate) placement_part_count: u16,
+    pub(crate) bridges_part_count: u16,
+    pub(crate) overrides_part_count: u16,
     /// The applied log index that the last freeze captured for a checkpoint.
     pub(crate) last_frozen_index: u64,
     /// The row changes that were captured for a checkpoint and are not yet known to be written, sorted by key.
-    frozen: Arc<Vec<Change>>,
+    frozen_changes: Arc<Vec<Change>>,
 }
 
 impl Control {
     /// Whether any log entry was applied since the state was last frozen for a checkpoint.
     #[must_use]
     pub fn is_dirty(&self) -> bool {
-        self.applied_index != self.rows.last_frozen_index
+        self.applied_index != self.dirty_rows.last_frozen_index
     }
 
     /// The approximate size in bytes of the row changes that the next checkpoint must write.
     #[must_use]
     pub fn overlay_bytes(&self) -> usize {
-        (self.rows.nodes.len() + self.routes.dirty_entries.len() + self.routes.deleted_rows.len()) * 128
+        (self.dirty_rows.changed_nodes.len() + self.routes.dirty_entries.len() + self.routes.deleted_rows.len()) * 128
     }
 
     /// Captures the state for a checkpoint. Returns the rows to write or delete since the last freeze, sorted by key.
-    /// They include the applied index.
+    /// One of the rows stores the applied index.
     ///
     /// Until [`thaw`](Self::thaw) is called, each further freeze also returns the changes of the previous one.
     pub fn freeze(&mut self) -> Arc<Vec<Change>> {
         if !self.is_dirty() {
-            return self.rows.frozen.clone();
+            return self.dirty_rows.frozen_changes.clone();
         }
         let mut changes = Vec::new();
         let meta = MetaV1 {
@@ -59,40 +59,40 @@ impl Control {
         self.freeze_nodes(&mut changes);
         self.freeze_placement(&mut changes);
         self.freeze_bridges(&mut changes);
-        self.freeze_overlay(&mut changes);
+        self.freeze_overrides(&mut changes);
         freeze_routes(self.group_number, &mut self.routes, &mut changes);
-        self.rows.last_frozen_index = self.applied_index;
+        self.dirty_rows.last_frozen_index = self.applied_index;
 
         changes.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         debug_assert!(changes.windows(2).all(|pair| pair[0].key < pair[1].key), "each row changes at most once");
-        self.rows.frozen = Arc::new(Change::overlay(&self.rows.frozen, changes));
-        self.rows.frozen.clone()
+        self.dirty_rows.frozen_changes = Arc::new(Change::overlay(&self.dirty_rows.frozen_changes, changes));
+        self.dirty_rows.frozen_changes.clone()
     }
 
-    /// Discards the frozen changes. Call this once they are written to the tables.
+    /// Discards the changes that [`freeze`](Self::freeze) captured. Call this once they are written to the tables.
     pub fn thaw(&mut self) {
-        self.rows.frozen = Arc::default();
+        self.dirty_rows.frozen_changes = Arc::default();
     }
 
     fn freeze_nodes(&mut self, changes: &mut Vec<Change>) {
-        for id in std::mem::take(&mut self.rows.nodes) {
+        for id in std::mem::take(&mut self.dirty_rows.changed_nodes) {
             let Some(node) = self.nodes.get(&id) else { continue };
-            let old = self.rows.node_parts.entry(id).or_default();
+            let old = self.dirty_rows.node_part_counts.entry(id).or_default();
             *old = parts::put(changes, &keys::node_key(self.group_number, id), codec::encode(&node_row(node)), *old);
         }
     }
 
     fn freeze_placement(&mut self, changes: &mut Vec<Change>) {
-        if std::mem::take(&mut self.rows.placement_changed) {
+        if std::mem::take(&mut self.dirty_rows.placement_changed) {
             let base = keys::single_row_key(self.group_number, RowKind::Placement);
-            let old = &mut self.rows.placement_parts;
+            let old = &mut self.dirty_rows.placement_part_count;
             *old = parts::put(changes, &base, codec::encode(&self.placement), *old);
         }
     }
 
     /// Writes all bridges into one row, since there are few.
     fn freeze_bridges(&mut self, changes: &mut Vec<Change>) {
-        if std::mem::take(&mut self.rows.bridges_changed) {
+        if std::mem::take(&mut self.dirty_rows.bridges_changed) {
             let row = |(name, bridge): (&Arc<str>, &crate::Bridge)| BridgeV1 {
                 name: name.clone(),
                 wanted: bridge.wanted_by.0,
@@ -101,15 +101,15 @@ impl Control {
             };
             let bridges: Vec<BridgeV1> = self.bridges.iter().map(row).collect();
             let base = keys::single_row_key(self.group_number, RowKind::Bridges);
-            let old = &mut self.rows.bridges_parts;
+            let old = &mut self.dirty_rows.bridges_part_count;
             *old = parts::put(changes, &base, codec::encode(&bridges), *old);
         }
     }
 
-    fn freeze_overlay(&mut self, changes: &mut Vec<Change>) {
-        if std::mem::take(&mut self.rows.overlay_changed) {
+    fn freeze_overrides(&mut self, changes: &mut Vec<Change>) {
+        if std::mem::take(&mut self.dirty_rows.overrides_changed) {
             let base = keys::single_row_key(self.group_number, RowKind::Overlay);
-            let old = &mut self.rows.overlay_parts;
+            let old = &mut self.dirty_rows.overrides_part_count;
             *old = parts::put(changes, &base, codec::encode(&self.overrides), *old);
         }
     }
@@ -142,7 +142,8 @@ fn freeze_routes(group: u16, routes: &mut Routes, changes: &mut Vec<Change>) {
         entry.row_number = row;
         entry.part_count = parts::put(changes, &keys::route_key(group, row), value, entry.part_count);
     }
-    // Deleted row numbers are freed last, because a row may change only once per freeze.
+    // Free the numbers of deleted rows last, so that this freeze cannot reuse them. A row may change only once per
+    // freeze.
     for (row, count) in std::mem::take(&mut routes.deleted_rows) {
         parts::remove(changes, &keys::route_key(group, row), count);
         routes.free_row_numbers.push(row);

@@ -23,8 +23,8 @@ impl RowKind {
             .copied()
     }
 
-    /// Length of the key without the part number.
-    pub(crate) fn base_length(self) -> usize {
+    /// The length in bytes of a key of this kind, without the part number.
+    pub(crate) fn key_length_without_part(self) -> usize {
         3 + match self {
             Self::Meta | Self::Placement | Self::Bridges | Self::Overlay => 0,
             Self::Node => 8,
@@ -41,7 +41,7 @@ pub(crate) fn key_range(group: u16) -> (Vec<u8>, Vec<u8>) {
     (from, to)
 }
 
-/// The key of a row type with only one row.
+/// The key for a row kind that has only one row.
 pub(crate) fn single_row_key(group: u16, kind: RowKind) -> Vec<u8> {
     let mut key = Vec::with_capacity(16);
     key.extend_from_slice(&group.to_be_bytes());

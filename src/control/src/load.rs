@@ -22,7 +22,7 @@ impl Control {
 
     fn restore_row(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
         let kind = base.get(2).and_then(|&kind| RowKind::from_u8(kind));
-        let Some(kind) = kind.filter(|kind| kind.base_length() == base.len()) else {
+        let Some(kind) = kind.filter(|kind| kind.key_length_without_part() == base.len()) else {
             return Err(TablesError::corrupt(base, "unknown key"));
         };
         match kind {
@@ -30,9 +30,11 @@ impl Control {
             RowKind::Node => self.restore_node(base, codec::decode(base, value)?, parts)?,
             RowKind::Placement => {
                 let placement: Placement = codec::decode(base, value)?;
-                (self.placement, self.rows.placement_parts) = (placement, parts);
+                (self.placement, self.dirty_rows.placement_part_count) = (placement, parts);
             }
-            RowKind::Overlay => (self.overrides, self.rows.overlay_parts) = (codec::decode(base, value)?, parts),
+            RowKind::Overlay => {
+                (self.overrides, self.dirty_rows.overrides_part_count) = (codec::decode(base, value)?, parts)
+            }
             RowKind::Bridges => self.restore_bridges(base, codec::decode(base, value)?, parts)?,
             RowKind::Route => self.restore_route(base, codec::decode(base, value)?, parts)?,
         }
@@ -40,7 +42,7 @@ impl Control {
     }
 
     fn restore_meta(&mut self, meta: MetaV1) {
-        (self.applied_index, self.rows.last_frozen_index) = (meta.applied, meta.applied);
+        (self.applied_index, self.dirty_rows.last_frozen_index) = (meta.applied, meta.applied);
         (self.settings, self.protocol_version) = (meta.settings, meta.protocol);
         self.routes.epoch = meta.routes_epoch;
     }
@@ -74,7 +76,7 @@ impl Control {
             past_incarnations: row.past_incarnations,
         };
         self.nodes.insert(id, node);
-        self.rows.node_parts.insert(id, parts);
+        self.dirty_rows.node_part_counts.insert(id, parts);
         Ok(())
     }
 
@@ -87,7 +89,7 @@ impl Control {
             };
             self.bridges.insert(row.name, bridge);
         }
-        self.rows.bridges_parts = parts;
+        self.dirty_rows.bridges_part_count = parts;
         Ok(())
     }
 
@@ -98,7 +100,7 @@ impl Control {
             groups.push((share, self.decode_node_set(base, nodes)?));
         }
         let number = u32::try_from(keys::trailing_number(base)).expect("the key of a route ends with 32 bits");
-        if !self.routes.restore(number, parts, &row.filter, nodes, groups) {
+        if !self.routes.restore_entry(number, parts, &row.filter, nodes, groups) {
             return Err(TablesError::corrupt(base, "its filter is invalid, has another row, or has no nodes"));
         }
         Ok(())

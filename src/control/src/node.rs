@@ -33,11 +33,11 @@ pub enum Stage {
     Gone,
 }
 
-/// A node.
+/// A cluster node, as the control state records it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     pub(crate) id: NodeId,
-    /// `None` after the node has left.
+    /// The node's position in a [`NodeSet`]. `None` after the node has left.
     pub(crate) slot: Option<NodeSlot>,
     pub(crate) stage: Stage,
     pub(crate) incarnation: Option<IncarnationId>,

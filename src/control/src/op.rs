@@ -11,9 +11,9 @@ use std::sync::Arc;
 use thiserror::Error;
 
 /// The format version of new ops.
-const VERSION: u8 = 1;
+const OP_FORMAT_VERSION: u8 = 1;
 
-/// Size limit for an op, well below that of messages between nodes.
+/// The size limit for an encoded op, in bytes. It is well below the size limit for messages between nodes.
 pub const MAX_OP: u64 = 4 * 1024 * 1024;
 
 /// A change of the control group's state.
@@ -40,7 +40,7 @@ pub enum ControlOp {
     },
     /// Changes the protocol version. Every node that has not left must support it.
     ProtocolRaised {
-        /// The new version, one more than before.
+        /// The new protocol version, which must be one higher than the current one.
         to: u16,
     },
     /// Adds a new node, which must first receive the state.
@@ -59,7 +59,7 @@ pub enum ControlOp {
     },
     /// A joining node has received the state and may get shards. Ignored in other stages, since the op may be late.
     NodeUp {
-        /// The node.
+        /// The ID of the node that has received the state.
         id: NodeId,
         /// The ID of the node's current process. The op is refused for any other.
         incarnation: IncarnationId,
@@ -68,7 +68,7 @@ pub enum ControlOp {
     },
     /// A node's process has ended, or was unreachable for so long that it counts as ended.
     NodeDown {
-        /// The node.
+        /// The ID of the node whose process has ended.
         id: NodeId,
         /// The ID of the node's current process. The op is refused for any other.
         incarnation: IncarnationId,
@@ -77,14 +77,14 @@ pub enum ControlOp {
     },
     /// Starts moving a node's shards and bridges to other nodes.
     NodeDraining {
-        /// The node.
+        /// The ID of the node to drain.
         id: NodeId,
         /// When the op was proposed.
         now: Wall,
     },
     /// Removes a node permanently.
     NodeLeft {
-        /// The node.
+        /// The ID of the node to remove.
         id: NodeId,
         /// When the op was proposed.
         now: Wall,
@@ -100,7 +100,7 @@ pub enum ControlOp {
     },
     /// Sets the desired placement.
     PlacementSet {
-        /// The placement.
+        /// The desired voters of every Raft group.
         placement: Placement,
     },
     /// Changes the routes of an incarnation's transient subscribers: adds the filters that gained their first
@@ -117,7 +117,7 @@ pub enum ControlOp {
     },
     /// A node's process has this bridge in its configuration and can run it.
     BridgeWanted {
-        /// The bridge.
+        /// The name of the bridge.
         name: Arc<str>,
         /// The process that can run the bridge. The op is refused if that process has ended.
         incarnation: IncarnationId,
@@ -125,21 +125,21 @@ pub enum ControlOp {
     /// A node's process no longer has this bridge in its configuration. If it owns the bridge, it must stop and release
     /// the bridge.
     BridgeUnwanted {
-        /// The bridge.
+        /// The name of the bridge.
         name: Arc<str>,
         /// The process whose configuration has changed.
         incarnation: IncarnationId,
     },
     /// The owner has stopped the bridge.
     BridgeReleased {
-        /// The bridge.
+        /// The name of the bridge.
         name: Arc<str>,
         /// The process that owns the bridge. The op is ignored for any other.
         incarnation: IncarnationId,
     },
     /// Cancels the draining of a node. Ignored in other stages.
     NodeResumed {
-        /// The node.
+        /// The ID of the draining node.
         id: NodeId,
         /// The ID of the node's current process. The op is refused for any other.
         incarnation: IncarnationId,
@@ -169,7 +169,7 @@ pub struct Settings {
 /// The details with which a node's process registers in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRegistration {
-    /// The node.
+    /// The ID of the node that registers.
     pub id: NodeId,
     /// The random ID of this process of the node.
     pub incarnation: IncarnationId,
@@ -187,7 +187,7 @@ pub struct NodeRegistration {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum OpError {
     /// A newer release wrote the op in this format version.
-    #[error("the operation has format {0}, but this version supports formats up to {VERSION}")]
+    #[error("the operation has format {0}, but this version supports formats up to {OP_FORMAT_VERSION}")]
     Newer(u8),
     /// The bytes are damaged.
     #[error("the operation is damaged: {0}")]
@@ -197,7 +197,7 @@ pub enum OpError {
     TooLarge,
 }
 
-fn options() -> impl Options {
+fn bincode_options() -> impl Options {
     bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(MAX_OP)
 }
 
@@ -205,11 +205,11 @@ impl ControlOp {
     /// Encodes the op.
     ///
     /// # Errors
-    /// [`OpError::TooLarge`].
+    /// Returns [`OpError::TooLarge`] if the encoded op would exceed [`MAX_OP`].
     pub fn encode(&self) -> Result<Vec<u8>, OpError> {
-        let mut bytes = vec![VERSION];
+        let mut bytes = vec![OP_FORMAT_VERSION];
         // Writing to a `Vec` only fails at the size limit.
-        options().serialize_into(&mut bytes, self).map_err(|_| OpError::TooLarge)?;
+        bincode_options().serialize_into(&mut bytes, self).map_err(|_| OpError::TooLarge)?;
         Ok(bytes)
     }
 
@@ -219,8 +219,10 @@ impl ControlOp {
     /// When the bytes are damaged or of a newer format.
     pub fn decode(bytes: &[u8]) -> Result<Self, OpError> {
         match bytes.split_first() {
-            Some((&VERSION, rest)) => options().deserialize(rest).map_err(|error| OpError::Corrupt(error.to_string())),
-            Some((&found, _)) if found > VERSION => Err(OpError::Newer(found)),
+            Some((&OP_FORMAT_VERSION, rest)) => {
+                bincode_options().deserialize(rest).map_err(|error| OpError::Corrupt(error.to_string()))
+            }
+            Some((&found, _)) if found > OP_FORMAT_VERSION => Err(OpError::Newer(found)),
             Some((found, _)) => Err(OpError::Corrupt(format!("unknown format {found}"))),
             None => Err(OpError::Corrupt("it is empty".to_owned())),
         }

@@ -31,7 +31,7 @@ impl Placement {
     }
 
     /// Replaces `old` with `new` in every group. Returns whether `old` was a voter in any.
-    pub(crate) fn replace(&mut self, old: NodeId, new: NodeId) -> bool {
+    pub(crate) fn replace_voter(&mut self, old: NodeId, new: NodeId) -> bool {
         let mut had_shards = false;
         for voters in self.shards.iter_mut().chain([&mut self.control]) {
             let Some(at) = voters.iter().position(|&id| id == old) else { continue };
@@ -64,8 +64,9 @@ impl Control {
         let voters = voter_count(present.len(), away.len(), replicas);
         let ids: Vec<NodeId> = voter_candidates(&present, witnesses, voters).iter().map(|node| node.id).collect();
         let away: Vec<NodeId> = away.iter().map(|node| node.id).collect();
-        let planner = Planner::new(&ids, witnesses, usize::from(settings.shards), &self.placement.shards);
-        // More nodes will be added or come back, so moving the single voter of a shard would be wasted work.
+        let planner = PlacementPlanner::new(&ids, witnesses, usize::from(settings.shards), &self.placement.shards);
+        // Do not move the single voter of a shard that should have more. The move would be wasted, because more nodes
+        // will be added or come back.
         let postpones_balancing = voters == 1 && replicas > 1;
         let mut shards = planner.plan(voters.min(ids.len()), !postpones_balancing, &ids);
         for (number, shard) in shards.iter_mut().enumerate() {
@@ -92,14 +93,15 @@ fn voter_candidates<'a>(present: &[&'a Node], witnesses: &BTreeSet<NodeId>, vote
 }
 
 /// The largest odd number up to `count`. An even number of voters tolerates no more failures than one voter fewer.
-fn largest_odd(count: usize) -> usize {
+fn round_down_to_odd(count: usize) -> usize {
     if count.is_multiple_of(2) { count.saturating_sub(1) } else { count }
 }
 
-/// The number of voters in a group: an odd number up to `limit`. A single absent node keeps its vote, because four of
-/// five voters tolerate one more failure, as three of three do. With two absent, three of five would tolerate none.
+/// Returns the number of voters for a group: an odd number up to `limit`. A single absent node keeps its vote, because
+/// a group with four of five voters up tolerates one more failure, just like a full group of three. With two nodes
+/// absent the group shrinks, because three of five voters would tolerate no failure.
 fn voter_count(present: usize, away: usize, limit: usize) -> usize {
-    largest_odd((present + away).min(limit)).min((present | 1).max(MIN_VOTERS))
+    round_down_to_odd((present + away).min(limit)).min((present | 1).max(MIN_VOTERS))
 }
 
 /// Fills a group that has too few present voters with absent nodes: first its former voters, then any that are needed
@@ -110,7 +112,7 @@ fn fill_with_absent_nodes(group: &mut Vec<NodeId>, former: &[NodeId], away: &[No
     let missing = voters.min(MIN_VOTERS).saturating_sub(group.len());
     let others: Vec<NodeId> = away.iter().filter(|id| !group.contains(id)).take(missing).copied().collect();
     group.extend(others);
-    group.truncate(largest_odd(group.len()));
+    group.truncate(round_down_to_odd(group.len()));
 }
 
 /// Chooses the control group's voters. Keeps the current voters that are in `present`, then prefers nodes that are up,
@@ -125,7 +127,7 @@ fn choose_control_voters(present: &[&Node], current: &[NodeId], count: usize) ->
 }
 
 /// A placement that is being computed. Nodes are represented by their indices in the sorted list of node IDs.
-struct Planner {
+struct PlacementPlanner {
     /// The voters of each shard, preferred leader first.
     shards: Vec<Vec<usize>>,
     /// The number of shards that each node votes in.
@@ -136,7 +138,7 @@ struct Planner {
     is_witness: Vec<bool>,
 }
 
-impl Planner {
+impl PlacementPlanner {
     /// Starts from the current placement, limited to `ids`: the sorted nodes that may have shards.
     fn new(ids: &[NodeId], witnesses: &BTreeSet<NodeId>, shards: usize, current: &[Vec<NodeId>]) -> Self {
         let mut planner = Self {
@@ -189,8 +191,9 @@ impl Planner {
                 self.vote_counts[node] += 1;
             }
         }
-        while let Some(path) = find_balancing_path(&self.vote_counts, |node| self.vote_transfers(node, &kept)) {
-            for Transfer { shard, position: at, to_node: to } in path {
+        while let Some(path) = find_balancing_path(&self.vote_counts, |node| self.possible_vote_transfers(node, &kept))
+        {
+            for RoleTransfer { shard, voter_position: at, to_node: to } in path {
                 let old = std::mem::replace(&mut self.shards[shard][at], to);
                 self.vote_counts[old] -= 1;
                 self.vote_counts[to] += 1;
@@ -199,18 +202,18 @@ impl Planner {
     }
 
     /// Lists the ways to give another node one of the votes that this plan has added to `node`.
-    fn vote_transfers(&self, node: usize, kept: &[usize]) -> Vec<Transfer> {
+    fn possible_vote_transfers(&self, node: usize, kept: &[usize]) -> Vec<RoleTransfer> {
         let mut steps = Vec::new();
         for (number, (shard, &kept)) in self.shards.iter().zip(kept).enumerate() {
             let Some(at) = shard.iter().skip(kept).position(|&voter| voter == node) else { continue };
             let others = (0..self.vote_counts.len()).filter(|other| !shard.contains(other));
-            steps.extend(others.map(|to| Transfer { shard: number, position: kept + at, to_node: to }));
+            steps.extend(others.map(|to| RoleTransfer { shard: number, voter_position: kept + at, to_node: to }));
         }
         steps
     }
 
-    /// Moves single votes from the busiest to the least busy node until they differ by at most one. Each move brings
-    /// both nearer to their final load, so there are no unnecessary moves.
+    /// Moves single votes from the busiest to the least busy node until their vote counts differ by at most one. Each
+    /// move brings both nodes nearer to their final load, so there are no unnecessary moves.
     fn balance_votes(&mut self) {
         let nodes = 0..self.vote_counts.len();
         loop {
@@ -244,8 +247,9 @@ impl Planner {
             shard.swap(0, first_server.unwrap_or(0));
             self.leader_counts[shard[0]] += 1;
         }
-        while let Some(path) = find_balancing_path(&self.leader_counts, |node| self.leadership_transfers(node)) {
-            for Transfer { shard, position: at, to_node: to } in path {
+        while let Some(path) = find_balancing_path(&self.leader_counts, |node| self.possible_leadership_transfers(node))
+        {
+            for RoleTransfer { shard, voter_position: at, to_node: to } in path {
                 let voters = &mut self.shards[shard];
                 self.leader_counts[voters[0]] -= 1;
                 self.leader_counts[to] += 1;
@@ -255,27 +259,31 @@ impl Planner {
     }
 
     /// Lists the ways to pass the leadership of one of `node`'s shards to another voter that is not a witness.
-    fn leadership_transfers(&self, node: usize) -> Vec<Transfer> {
+    fn possible_leadership_transfers(&self, node: usize) -> Vec<RoleTransfer> {
         let led = self.shards.iter().enumerate().filter(|(_, shard)| shard.first() == Some(&node));
         let others = |(number, shard)| {
             let shard: &Vec<usize> = shard;
-            shard.iter().enumerate().skip(1).map(move |(at, &to)| Transfer { shard: number, position: at, to_node: to })
+            shard.iter().enumerate().skip(1).map(move |(at, &to)| RoleTransfer {
+                shard: number,
+                voter_position: at,
+                to_node: to,
+            })
         };
         led.flat_map(others).filter(|step| !self.is_witness[step.to_node]).collect()
     }
 }
 
-/// The transfer of a vote or a leadership, at `position` among the voters of `shard`, to `to_node`.
+/// The transfer of a vote or a leadership, at `voter_position` among the voters of `shard`, to `to_node`.
 #[derive(Clone, Copy)]
-struct Transfer {
+struct RoleTransfer {
     shard: usize,
-    position: usize,
+    voter_position: usize,
     to_node: usize,
 }
 
 /// Finds a chain of transfers from a node to another whose load is lower by at least two. Each transfer starts at the
 /// node where the previous one ended. If there is no such chain, `loads` cannot be made more even.
-fn find_balancing_path(loads: &[usize], steps: impl Fn(usize) -> Vec<Transfer>) -> Option<Vec<Transfer>> {
+fn find_balancing_path(loads: &[usize], steps: impl Fn(usize) -> Vec<RoleTransfer>) -> Option<Vec<RoleTransfer>> {
     let mut sources: Vec<usize> = (0..loads.len()).filter(|&node| loads[node] >= 2).collect();
     sources.sort_by_key(|&node| (Reverse(loads[node]), node));
     sources.into_iter().find_map(|source| find_balancing_path_from(source, loads, &steps))
@@ -284,10 +292,10 @@ fn find_balancing_path(loads: &[usize], steps: impl Fn(usize) -> Vec<Transfer>) 
 fn find_balancing_path_from(
     source: usize,
     loads: &[usize],
-    steps: &impl Fn(usize) -> Vec<Transfer>,
-) -> Option<Vec<Transfer>> {
+    steps: &impl Fn(usize) -> Vec<RoleTransfer>,
+) -> Option<Vec<RoleTransfer>> {
     // For each visited node, the previous node and the transfer that led from it.
-    let mut reached_by: Vec<Option<(usize, Transfer)>> = vec![None; loads.len()];
+    let mut reached_by: Vec<Option<(usize, RoleTransfer)>> = vec![None; loads.len()];
     let mut queue = VecDeque::from([source]);
     while let Some(node) = queue.pop_front() {
         if loads[node] + 2 <= loads[source] {

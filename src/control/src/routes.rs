@@ -43,7 +43,7 @@ impl GroupRoute {
 #[derive(Default)]
 pub(crate) struct RouteEntry {
     /// The filter's position in the trie. `None` if this slab entry is unused.
-    location: Option<Place>,
+    trie_position: Option<Place>,
     /// The entry's row number. Valid only while `part_count` is not 0.
     pub(crate) row_number: u32,
     pub(crate) part_count: u16,
@@ -53,7 +53,7 @@ pub(crate) struct RouteEntry {
     groups: Option<Box<Vec<GroupRoute>>>,
 }
 
-/// All routes.
+/// The routing table, which maps each topic filter to the nodes that have transient subscribers for it.
 #[derive(Default)]
 pub(crate) struct Routes {
     trie: Trie,
@@ -63,9 +63,9 @@ pub(crate) struct Routes {
     pub(crate) dirty_entries: BTreeSet<u32>,
     /// The rows that the next checkpoint must delete, as (row number, number of parts).
     pub(crate) deleted_rows: Vec<(u32, u16)>,
-    /// All used row numbers are below this.
+    /// The row number to allocate when none is free. All row numbers in use are below it.
     pub(crate) next_row_number: u32,
-    /// Free row numbers.
+    /// Unused row numbers, which are allocated before `next_row_number`.
     pub(crate) free_row_numbers: Vec<u32>,
 }
 
@@ -166,7 +166,7 @@ impl Routes {
     fn get_or_create_entry(&mut self, filter: &str) -> u32 {
         let place = self.trie.make(filter);
         self.trie.slot(place).unwrap_or_else(|| {
-            let number = self.entries.insert(RouteEntry { location: Some(place), ..RouteEntry::default() });
+            let number = self.entries.insert(RouteEntry { trie_position: Some(place), ..RouteEntry::default() });
             self.trie.set_slot(place, number);
             number
         })
@@ -194,13 +194,13 @@ impl Routes {
         if entry.part_count > 0 {
             self.deleted_rows.push((entry.row_number, entry.part_count));
         }
-        if let Some(place) = entry.location {
+        if let Some(place) = entry.trie_position {
             self.trie.prune(place);
         }
     }
 
-    /// Frees memory when most of it is unused. The cost is proportional to the removals since the last compaction, so
-    /// it is amortized constant.
+    /// Frees the table's memory when most of it is unused. The cost is proportional to the number of removals since the
+    /// last compaction, so the amortized cost per removal is constant.
     fn compact(&mut self) {
         let (live, occupied) = self.trie.fill();
         let (live, occupied) = (live + self.entries.live(), occupied + self.entries.occupied());
@@ -210,7 +210,7 @@ impl Routes {
         let numbers = self.entries.compact();
         let nodes = self.trie.compact(&numbers);
         for entry in self.entries.iter_mut() {
-            entry.location = entry.location.map(|place| place.moved(&nodes));
+            entry.trie_position = entry.trie_position.map(|place| place.moved(&nodes));
         }
         self.dirty_entries = self.dirty_entries.iter().map(|&number| numbers[number as usize]).collect();
     }
@@ -246,14 +246,14 @@ impl Routes {
     }
 
     fn filter_text(&self, entry: &RouteEntry) -> Option<String> {
-        entry.location.map(|place| self.trie.filter(place))
+        entry.trie_position.map(|place| self.trie.filter(place))
     }
 
     pub(crate) fn len(&self) -> usize {
         self.entries.live()
     }
 
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let group = |group: &GroupRoute| size_of::<GroupRoute>() + group.key.len() + 16 + size_of_val(&*group.levels);
         let groups: usize = self.entries.iter().flat_map(RouteEntry::groups).map(group).sum();
         self.trie.memory() + self.entries.memory() + groups
@@ -278,7 +278,7 @@ impl Routes {
     }
 
     /// Restores an entry from a row. Returns false if the filter is invalid or already loaded, or the row has no nodes.
-    pub(crate) fn restore(
+    pub(crate) fn restore_entry(
         &mut self,
         row: u32,
         parts: u16,

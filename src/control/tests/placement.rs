@@ -12,13 +12,13 @@ const NOW: Wall = Wall(1);
 /// A cluster whose placement follows the plan.
 struct Cluster {
     control: Control,
-    index: u64,
+    last_log_index: u64,
     next_node_number: u64,
 }
 
 impl Cluster {
     fn new(nodes: u64, shards: u16, replicas: u8) -> Self {
-        let mut cluster = Self { control: Control::new(7), index: 0, next_node_number: nodes };
+        let mut cluster = Self { control: Control::new(7), last_log_index: 0, next_node_number: nodes };
         let settings = Settings { cluster: 1, shards, replicas };
         let members = (0..nodes).map(registration).collect();
         cluster.apply(ControlOp::Form { settings, protocol: 1, members, now: NOW });
@@ -26,8 +26,8 @@ impl Cluster {
     }
 
     fn apply(&mut self, op: ControlOp) {
-        self.index += 1;
-        self.control.apply(self.index, op, &mut Vec::new());
+        self.last_log_index += 1;
+        self.control.apply(self.last_log_index, op, &mut Vec::new());
     }
 
     /// Applies the plan. Returns the previous and the new placement.
@@ -77,7 +77,7 @@ fn max_minus_min(counts: &BTreeMap<NodeId, usize>) -> usize {
     counts.values().max().unwrap() - counts.values().min().unwrap()
 }
 
-fn votes(placement: &Placement) -> BTreeSet<(usize, NodeId)> {
+fn shard_voter_pairs(placement: &Placement) -> BTreeSet<(usize, NodeId)> {
     let shards = placement.shards.iter().enumerate();
     shards.flat_map(|(shard, voters)| voters.iter().map(move |&id| (shard, id))).collect()
 }
@@ -175,7 +175,7 @@ proptest! {
         cluster.apply_plan();
         let id = cluster.add_node();
         let (before, after) = cluster.apply_plan();
-        let added: Vec<_> = votes(&after).difference(&votes(&before)).copied().collect();
+        let added: Vec<_> = shard_voter_pairs(&after).difference(&shard_voter_pairs(&before)).copied().collect();
         prop_assert!(added.iter().all(|&(_, node)| node == id));
         prop_assert_eq!(added.len(), usize::from(shards) * 3 / (nodes as usize + 1));
     }
@@ -199,7 +199,7 @@ proptest! {
         }
         let after = cluster.control.plan();
         assert_balanced(&cluster, &after);
-        let added = votes(&after).difference(&votes(&before)).count();
+        let added = shard_voter_pairs(&after).difference(&shard_voter_pairs(&before)).count();
         prop_assert_eq!(added, min_added_votes(&cluster.serving_nodes(), &before.shards));
     }
 }
@@ -207,7 +207,13 @@ proptest! {
 /// Finds by exhaustive search the fewest votes that must be added to reach a balanced placement with three voters per
 /// shard.
 fn min_added_votes(nodes: &[NodeId], before: &[Vec<NodeId>]) -> usize {
-    fn search(nodes: &[NodeId], before: &[Vec<NodeId>], loads: &mut Vec<usize>, added: usize, best: &mut usize) {
+    fn search_placements(
+        nodes: &[NodeId],
+        before: &[Vec<NodeId>],
+        loads: &mut Vec<usize>,
+        added: usize,
+        best: &mut usize,
+    ) {
         let Some((shard, rest)) = before.split_first() else {
             if loads.iter().max().unwrap() - loads.iter().min().unwrap() <= 1 {
                 *best = added.min(*best);
@@ -219,13 +225,13 @@ fn min_added_votes(nodes: &[NodeId], before: &[Vec<NodeId>]) -> usize {
             let new = chosen.iter().filter(|&&at| !shard.contains(&nodes[at])).count();
             if added + new < *best {
                 chosen.iter().for_each(|&at| loads[at] += 1);
-                search(nodes, rest, loads, added + new, best);
+                search_placements(nodes, rest, loads, added + new, best);
                 chosen.iter().for_each(|&at| loads[at] -= 1);
             }
         }
     }
     let mut best = usize::MAX;
-    search(nodes, before, &mut vec![0; nodes.len()], 0, &mut best);
+    search_placements(nodes, before, &mut vec![0; nodes.len()], 0, &mut best);
     best
 }
 

@@ -12,7 +12,7 @@ const NOW: Wall = Wall(5);
 
 struct Cluster {
     control: Control,
-    index: u64,
+    last_log_index: u64,
 }
 
 /// A registration. By convention, the first incarnation of node n is n, and later ones are multiples of 100.
@@ -31,7 +31,7 @@ fn registration(number: u64, incarnation: u64) -> NodeRegistration {
 
 impl Cluster {
     fn new(nodes: u64) -> Self {
-        let mut cluster = Self { control: Control::new(4), index: 0 };
+        let mut cluster = Self { control: Control::new(4), last_log_index: 0 };
         let settings = Settings { cluster: 1, shards: 4, replicas: 3 };
         let members = (1..=nodes).map(|node| registration(node, node)).collect();
         cluster.apply(ControlOp::Form { settings, protocol: 3, members, now: NOW });
@@ -39,9 +39,9 @@ impl Cluster {
     }
 
     fn apply(&mut self, op: ControlOp) -> Vec<ControlEffect> {
-        self.index += 1;
+        self.last_log_index += 1;
         let mut effects = Vec::new();
-        self.control.apply(self.index, op, &mut effects);
+        self.control.apply(self.last_log_index, op, &mut effects);
         effects
     }
 
@@ -85,7 +85,7 @@ impl Cluster {
 
 #[test]
 fn ops_are_refused_before_the_cluster_forms_and_it_forms_once() {
-    let mut cluster = Cluster { control: Control::new(4), index: 0 };
+    let mut cluster = Cluster { control: Control::new(4), last_log_index: 0 };
     assert_eq!(
         cluster.apply_expecting_refusal(ControlOp::NodeJoined { start: registration(1, 1), now: NOW }),
         Refusal::NotFormed
@@ -250,26 +250,26 @@ fn routes_and_group_routes_are_separate() {
 
 #[test]
 fn group_routes_have_levels_for_member_counts() {
-    const GROUP: &str = "$share/g/a";
+    const SHARED_FILTER: &str = "$share/g/a";
     let mut cluster = Cluster::new(3);
     let levels = |cluster: &Cluster| {
         let mut groups = Vec::new();
         cluster.control.groups_for("a", &mut groups);
         groups.iter().flat_map(|group| &group.levels).map(|nodes| nodes.len()).collect::<Vec<_>>()
     };
-    cluster.change_routes(1, &[GROUP], &[]);
-    cluster.change_routes(2, &[GROUP; 3], &[]);
-    cluster.change_routes(3, &[GROUP; 2], &[]);
+    cluster.change_routes(1, &[SHARED_FILTER], &[]);
+    cluster.change_routes(2, &[SHARED_FILTER; 3], &[]);
+    cluster.change_routes(3, &[SHARED_FILTER; 2], &[]);
     assert_eq!(levels(&cluster), [3, 2, 1]);
     let rows = freeze_to_rows(&mut cluster);
     cluster.control = Control::load(4, &rows).unwrap();
     assert_eq!(levels(&cluster), [3, 2, 1]);
     // Repeating an op changes nothing, and the latest op replaces earlier ones.
-    assert_eq!(cluster.change_routes(3, &[GROUP; 2], &[]), []);
-    assert_eq!(cluster.change_routes(2, &[GROUP], &[]), [ControlEffect::RoutesChanged]);
+    assert_eq!(cluster.change_routes(3, &[SHARED_FILTER; 2], &[]), []);
+    assert_eq!(cluster.change_routes(2, &[SHARED_FILTER], &[]), [ControlEffect::RoutesChanged]);
     assert_eq!(levels(&cluster), [3, 1]);
-    cluster.change_routes(3, &[], &[GROUP]);
-    cluster.change_routes(1, &[GROUP; 99], &[]);
+    cluster.change_routes(3, &[], &[SHARED_FILTER]);
+    cluster.change_routes(1, &[SHARED_FILTER; 99], &[]);
     assert_eq!(levels(&cluster), [&[2][..], &[1; MEMBER_LEVELS - 1]].concat());
 }
 
@@ -320,7 +320,7 @@ fn a_draining_node_releases_a_bridge_after_stopping_it() {
     assert_eq!(cluster.bridge_owner("one"), Some(2));
     // The previous owner gets the bridge back if no other node can run it.
     let effects = cluster.apply(release(2));
-    let owner = Some(Owner { node: NodeId(2), incarnation: IncarnationId(2), since: cluster.index });
+    let owner = Some(Owner { node: NodeId(2), incarnation: IncarnationId(2), since: cluster.last_log_index });
     assert_eq!(effects, [ControlEffect::BridgesChanged { name: "one".into(), owner, release: false }]);
 }
 

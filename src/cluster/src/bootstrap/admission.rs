@@ -8,7 +8,7 @@ use crate::local_node::LocalNode;
 use crate::operator::commands;
 use crate::operator::pending::OperatorRequests;
 use crate::requests::error_code;
-use crate::rpc::{RemoteError, registered_version};
+use crate::rpc::{RemoteError, version_to_register};
 use bytes::Bytes;
 use nightjar_control::ControlOp;
 use std::time::Duration;
@@ -26,11 +26,11 @@ pub(crate) struct Admission<'a> {
 
 impl Admission<'_> {
     pub(super) async fn handle_join(&self, payload: &[u8]) -> Result<Bytes, RemoteError> {
-        let response = self.admit(decode(payload)?).await;
+        let response = self.admit_node(decode(payload)?).await;
         response.map(|response| encode(&response)).map_err(|why| RemoteError::new(error_code::JOIN_REFUSED, why))
     }
 
-    async fn admit(&self, request: JoinRequest) -> Result<JoinResponse, String> {
+    async fn admit_node(&self, request: JoinRequest) -> Result<JoinResponse, String> {
         let JoinRequest { mut registration, shards, former } = request;
         let identity = self.identity.lock().clone().ok_or("this node is not in a cluster yet")?;
         let lost = match self.control.zip(self.replace_after) {
@@ -49,7 +49,7 @@ impl Admission<'_> {
                     settings.shards
                 ));
             }
-            registration.version = registered_version(registration.version, control.protocol());
+            registration.version = version_to_register(registration.version, control.protocol());
             control.admits(registration.version).map_err(|refusal| refusal.to_string())?;
             let is_replaceable = |id| lost == Some(id) || self.requests.is_replaceable(id);
             let is_automatic = self.replace_after.is_some();

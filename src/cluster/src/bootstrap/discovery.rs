@@ -3,13 +3,15 @@
 //! One node, the founder, forms the cluster alone and the others join it. The founder is the node with standalone data,
 //! or else the node with the lowest ID. There is only one founder, because all nodes must first see the same members.
 
-use crate::bootstrap::messages::{JOIN, JoinRequest, JoinResponse, PROBE, ProbeReply, decode, encode};
+use crate::bootstrap::messages::{
+    JOIN_REQUEST_KIND, JoinRequest, JoinResponse, PROBE_REQUEST_KIND, ProbeReply, decode, encode,
+};
 use crate::bootstrap::rejoin;
-use crate::health::timeouts::{CHECK_INTERVAL, OPERATION_TIMEOUT, REQUEST_TIMEOUT};
+use crate::health::timeouts::{MULTI_STEP_OPERATION_TIMEOUT, PERIODIC_CHECK_INTERVAL, REQUEST_TIMEOUT};
 use crate::identity::{ClusterIdentity, IdentityFile, former_identity};
 use crate::local_node::LocalNode;
 use crate::operator::pending::OperatorRequests;
-use crate::rpc::{CallError, RemoteError, RpcClient, legacy_version};
+use crate::rpc::{CallError, RemoteError, RpcClient, version_for_legacy_peers};
 use crate::settings::InitialMembers;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -26,10 +28,10 @@ pub(crate) struct Discovery {
     identity: Arc<IdentityFile>,
     requests: Arc<OperatorRequests>,
     /// Whether the data directory has the data of a standalone node.
-    has_state: bool,
+    has_standalone_data: bool,
     /// The initial members that this node has found. Other nodes compare them with their own list before forming a
     /// cluster.
-    visible_members: Mutex<Vec<NodeId>>,
+    found_initial_members: Mutex<Vec<NodeId>>,
 }
 
 impl Discovery {
@@ -37,9 +39,9 @@ impl Discovery {
         node: Arc<LocalNode>,
         identity: Arc<IdentityFile>,
         requests: Arc<OperatorRequests>,
-        has_state: bool,
+        has_standalone_data: bool,
     ) -> Self {
-        Self { node, identity, requests, has_state, visible_members: Mutex::default() }
+        Self { node, identity, requests, has_standalone_data, found_initial_members: Mutex::default() }
     }
 
     /// Finds the cluster of this node, or forms it.
@@ -49,17 +51,20 @@ impl Discovery {
         let mut report = |message: String| {
             if reported != message {
                 tracing::info!("{message}");
-                self.requests.record_waiting(&message);
+                self.requests.record_waiting_status(&message);
                 reported = message;
             }
         };
         loop {
             let (addresses, expected) = match &former {
                 None => self.initial_members_to_probe().await,
-                // A node with damaged data never forms a cluster, because its former cluster still has all of its data.
-                Some(former) => (former.others().cloned().chain(self.initial_members_to_probe().await.0).collect(), 0),
+                // A node with damaged data never forms a new cluster, because its former cluster still has a copy of
+                // that data.
+                Some(former) => {
+                    (former.other_node_addresses().cloned().chain(self.initial_members_to_probe().await.0).collect(), 0)
+                }
             };
-            let probes = addresses.iter().map(|address| self.probe(rpc_client, address));
+            let probes = addresses.iter().map(|address| self.probe_address(rpc_client, address));
             let (mut others, mut refused) = (Vec::new(), None);
             for (address, answer) in addresses.iter().zip(join_all(probes).await) {
                 match answer {
@@ -71,28 +76,33 @@ impl Discovery {
                 }
             }
             dedup_by_node(&mut others);
-            // Try every member, because an operator may have allowed the replacement on only one of them.
+            // Try to join through every member, because an operator may have told only one of them that this node may
+            // replace a lost node.
             for (address, _) in others.iter().filter(|(_, reply)| reply.cluster.is_some()) {
-                match self.join(rpc_client, address, former.as_ref()).await {
+                match self.request_join(rpc_client, address, former.as_ref()).await {
                     Ok(identity) => return self.identity.create(identity),
                     Err(why) => refused = Some(format!("cannot join through {address}: {why}")),
                 }
             }
             if let Some(why) = refused {
-                self.requests.record_refused(&why);
+                self.requests.record_join_refusal(&why);
                 report(why);
             } else if others.len() + 1 >= expected && expected > 0 {
                 if let Some(identity) = self.try_form_cluster(&others)? {
                     return self.identity.create(identity);
                 }
             } else {
-                self.visible_members.lock().clear();
+                self.found_initial_members.lock().clear();
                 match expected {
-                    0 => report(former.as_ref().map_or_else(|| self.requests.waiting_reason(), rejoin::waiting_reason)),
+                    0 => report(
+                        former
+                            .as_ref()
+                            .map_or_else(|| self.requests.bootstrap_status_message(), rejoin::rejoin_status_message),
+                    ),
                     _ => report(format!("waiting for the initial members: {} of {expected} found", others.len() + 1)),
                 }
             }
-            task::sleep(CHECK_INTERVAL / 2).await;
+            task::sleep(PERIODIC_CHECK_INTERVAL / 2).await;
         }
     }
 
@@ -104,7 +114,7 @@ impl Discovery {
                 (others.cloned().collect(), nodes.len())
             }
             InitialMembers::Dns { name, count } => {
-                // The DNS name may not resolve yet. The next round retries.
+                // The DNS name may not resolve yet. The next round of probes resolves it again.
                 let addresses = net::resolve(name).await.unwrap_or_default();
                 (addresses.iter().map(ToString::to_string).collect(), *count)
             }
@@ -112,17 +122,22 @@ impl Discovery {
         }
     }
 
-    pub(super) async fn probe(&self, rpc_client: &dyn RpcClient, address: &str) -> Result<ProbeReply, CallError> {
-        let answer = rpc_client.probe(address, PROBE, encode(&self.probe_reply()), REQUEST_TIMEOUT).await?;
+    pub(super) async fn probe_address(
+        &self,
+        rpc_client: &dyn RpcClient,
+        address: &str,
+    ) -> Result<ProbeReply, CallError> {
+        let answer =
+            rpc_client.probe(address, PROBE_REQUEST_KIND, encode(&self.build_probe_reply()), REQUEST_TIMEOUT).await?;
         decode(&answer).map_err(CallError::Refused)
     }
 
-    fn probe_reply(&self) -> ProbeReply {
+    fn build_probe_reply(&self) -> ProbeReply {
         let cluster = self.identity.lock().as_ref().map(|identity| identity.cluster);
-        // A node that has not finished joining admits no other node.
+        // Report no cluster until this node has finished joining, because it cannot admit other nodes before then.
         let cluster = cluster.filter(|_| self.node.control.lock().settings().is_some());
-        let visible_members = self.visible_members.lock().iter().map(|node| node.0).collect();
-        ProbeReply { node: self.node.id.0, has_state: self.has_state, cluster, visible_members }
+        let visible_members = self.found_initial_members.lock().iter().map(|node| node.0).collect();
+        ProbeReply { node: self.node.id.0, has_state: self.has_standalone_data, cluster, visible_members }
     }
 
     /// Forms the cluster if all initial members see each other and this node is the founder.
@@ -130,11 +145,11 @@ impl Discovery {
         let mut all: Vec<u64> = others.iter().map(|(_, reply)| reply.node).chain([self.node.id.0]).collect();
         all.sort_unstable();
         all.dedup();
-        *self.visible_members.lock() = all.iter().copied().map(NodeId).collect();
+        *self.found_initial_members.lock() = all.iter().copied().map(NodeId).collect();
         let mut with_state: Vec<u64> =
             others.iter().filter(|(_, reply)| reply.has_state).map(|(_, reply)| reply.node).collect();
-        with_state.extend(self.has_state.then_some(self.node.id.0));
-        if with_state.len() > 1 && self.has_state {
+        with_state.extend(self.has_standalone_data.then_some(self.node.id.0));
+        if with_state.len() > 1 && self.has_standalone_data {
             return Err(io::Error::other(
                 "several initial members have standalone sessions or messages: all but one must start \
              with an empty data directory",
@@ -148,21 +163,21 @@ impl Discovery {
         tracing::info!(members = all.len(), "founding the cluster");
         let cluster = ClusterIdentity::new_cluster_id(self.node.id.0);
         let nodes = BTreeMap::from([(self.node.id, self.node.settings.address.to_string())]);
-        Ok(Some(ClusterIdentity { cluster, founder: true, own: self.stored_identity(), nodes }))
+        Ok(Some(ClusterIdentity { cluster, founder: true, own: self.own_id_and_shards(), nodes }))
     }
 
     /// This node's ID and shard count, for the identity file.
-    fn stored_identity(&self) -> Option<(NodeId, u16)> {
+    fn own_id_and_shards(&self) -> Option<(NodeId, u16)> {
         Some((self.node.id, self.node.store.shard_count()))
     }
 
-    async fn join(
+    async fn request_join(
         &self,
         rpc_client: &dyn RpcClient,
         address: &str,
         former: Option<&ClusterIdentity>,
     ) -> Result<ClusterIdentity, String> {
-        if self.has_state {
+        if self.has_standalone_data {
             return Err(
                 "this node has standalone sessions or messages, which only the founding node of a cluster can keep"
                     .to_owned(),
@@ -171,12 +186,14 @@ impl Discovery {
         let former = former.and_then(|former| former.own).map(|(node, _)| node);
         let registration = self.node.registration();
         let mut request = JoinRequest { registration, shards: self.node.store.shard_count(), former };
-        let mut answer = rpc_client.probe(address, JOIN, encode(&request), OPERATION_TIMEOUT).await;
+        let mut answer =
+            rpc_client.probe(address, JOIN_REQUEST_KIND, encode(&request), MULTI_STEP_OPERATION_TIMEOUT).await;
         if let Err(CallError::Refused(_)) = answer {
             // An older release does not negotiate the protocol version, so retry with a version that it accepts. If the
             // retry fails too, the first refusal is reported.
-            request.registration.version = legacy_version(self.node.settings.protocol);
-            let older = rpc_client.probe(address, JOIN, encode(&request), OPERATION_TIMEOUT).await;
+            request.registration.version = version_for_legacy_peers(self.node.settings.protocol);
+            let older =
+                rpc_client.probe(address, JOIN_REQUEST_KIND, encode(&request), MULTI_STEP_OPERATION_TIMEOUT).await;
             answer = older.or(answer);
         }
         let answer = answer.map_err(|error| match error {
@@ -187,13 +204,13 @@ impl Discovery {
         let mut nodes: BTreeMap<NodeId, String> =
             nodes.into_iter().map(|(node, node_address)| (NodeId(node), node_address)).collect();
         nodes.insert(self.node.id, self.node.settings.address.to_string());
-        Ok(ClusterIdentity { cluster, founder: false, own: self.stored_identity(), nodes })
+        Ok(ClusterIdentity { cluster, founder: false, own: self.own_id_and_shards(), nodes })
     }
 
     /// Answers the probe of a node that searches for its cluster.
     pub(super) fn handle_probe(&self, payload: &[u8]) -> Result<Bytes, RemoteError> {
         let _: ProbeReply = decode(payload)?;
-        Ok(encode(&self.probe_reply()))
+        Ok(encode(&self.build_probe_reply()))
     }
 }
 

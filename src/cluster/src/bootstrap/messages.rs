@@ -9,14 +9,14 @@ use nightjar_control::NodeRegistration;
 use serde::{Deserialize, Serialize};
 
 /// The kind of a request that asks for a node's state and the initial members that it has found.
-pub(super) const PROBE: u8 = 1;
+pub(super) const PROBE_REQUEST_KIND: u8 = 1;
 /// The kind of a request that asks a cluster member to admit the caller.
-pub(super) const JOIN: u8 = 2;
+pub(super) const JOIN_REQUEST_KIND: u8 = 2;
 
 /// The size limit for probe and join messages.
 const MAX_MESSAGE_BYTES: u64 = 64 << 10;
 
-/// The state of a node, for other nodes that look for their cluster.
+/// The state that nodes exchange in probes, from which each decides whether to join or form a cluster.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ProbeReply {
     pub(super) node: u64,
@@ -31,7 +31,7 @@ pub(super) struct ProbeReply {
 pub(super) struct JoinRequest {
     pub(super) registration: NodeRegistration,
     pub(super) shards: u16,
-    /// The id that the node had before its data was damaged.
+    /// The ID that the joining node had before its data was damaged, if it is rejoining.
     pub(super) former: Option<NodeId>,
 }
 

@@ -24,7 +24,7 @@ use crate::rpc::RemoteError;
 use bytes::Bytes;
 
 /// The error with which a removed node stops.
-const REMOVED_MESSAGE: &str =
+const NODE_REMOVED_MESSAGE: &str =
     "this node has left the cluster or was replaced: use an empty data directory to join as a new node";
 
 /// Answers a probe or a join request from a node that may not belong to the cluster yet.
@@ -35,8 +35,8 @@ pub(crate) async fn handle_probe(
     payload: &[u8],
 ) -> Result<Bytes, RemoteError> {
     match kind {
-        messages::PROBE => discovery.handle_probe(payload),
-        messages::JOIN => admission.handle_join(payload).await,
+        messages::PROBE_REQUEST_KIND => discovery.handle_probe(payload),
+        messages::JOIN_REQUEST_KIND => admission.handle_join(payload).await,
         _ => Err(RemoteError::new(error_code::JOIN_MALFORMED, "unknown request")),
     }
 }

@@ -1,7 +1,7 @@
 //! Searches for nodes that have restarted at other addresses.
 //!
-//! A node that has moved normally announces its address when it connects to the others. If they have all moved too, each node
-//! looks for the others at the addresses in its configuration.
+//! A node that has moved normally announces its new address when it connects to the other nodes. If all nodes have
+//! moved, no such connection succeeds, so each node probes the addresses in its configuration.
 
 use crate::bootstrap::discovery::Discovery;
 use crate::failure_detector::monitor::HealthMonitor;
@@ -16,10 +16,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The interval between searches. The first search waits as long, so that nodes can connect at their old addresses.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between searches. The first search is delayed by one interval, so that nodes can first connect at their
+/// old addresses.
+const NODE_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The search for moved nodes while this node starts.
+/// The startup task that searches for cluster members whose addresses have changed.
 pub(crate) struct MovedNodeSearch {
     pub(crate) node: Arc<LocalNode>,
     pub(crate) rpc_client: Arc<dyn RpcClient>,
@@ -33,15 +34,15 @@ impl MovedNodeSearch {
     /// their known address.
     pub(crate) async fn run(self, cluster: u128, ready: watch::Receiver<bool>) {
         loop {
-            task::sleep(SEARCH_INTERVAL).await;
+            task::sleep(NODE_SEARCH_INTERVAL).await;
             if *ready.borrow() {
                 return;
             }
             let (known, silent) = {
-                let view = self.health.view();
+                let view = self.health.health_snapshot();
                 let control = self.node.control.lock();
                 let known: Vec<String> = control.members().map(|node| node.address().to_string()).collect();
-                let is_silent = |node: &NodeId| !view.node(*node).is_reached;
+                let is_silent = |node: &NodeId| !view.node(*node).is_reachable;
                 (known, control.members().map(Node::id).filter(is_silent).collect::<Vec<_>>())
             };
             if silent.is_empty() {
@@ -50,13 +51,14 @@ impl MovedNodeSearch {
             let mut addresses = self.discovery.initial_members_to_probe().await.0;
             addresses.retain(|address| !known.contains(address));
             let replies =
-                join_all(addresses.iter().map(|address| self.discovery.probe(&*self.rpc_client, address))).await;
+                join_all(addresses.iter().map(|address| self.discovery.probe_address(&*self.rpc_client, address)))
+                    .await;
             for (address, reply) in addresses.iter().zip(replies) {
                 if let Ok(reply) = reply
                     && reply.cluster == Some(cluster)
                     && silent.contains(&NodeId(reply.node))
                 {
-                    self.peer_addresses.record(NodeId(reply.node), address);
+                    self.peer_addresses.record_address(NodeId(reply.node), address);
                 }
             }
         }

@@ -9,7 +9,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 
 /// The number of connections from other nodes that may wait to be accepted.
-const BACKLOG: i32 = 128;
+const LISTEN_BACKLOG: i32 = 128;
 
 /// The TCP port on which other nodes connect. Its certificates can be replaced before and after it is opened.
 pub(crate) struct ClusterPort(Mutex<PortState>);
@@ -33,7 +33,7 @@ impl ClusterPort {
 
     /// Starts to listen, and passes the requests of other nodes to `handler`.
     pub(crate) fn open(&self, node: &LocalNode, handler: Arc<dyn RpcHandler>) -> io::Result<Arc<dyn Network>> {
-        let listener = net::bind(node.settings.listen, false, BACKLOG)?;
+        let listener = net::bind(node.settings.listen, false, LISTEN_BACKLOG)?;
         let own_peer = node.as_peer();
         let network = {
             let mut state = self.0.lock();

@@ -1,10 +1,10 @@
 //! Tells the broker whether this node can serve clients. This last stage of startup runs until the node stops.
 
-use crate::bootstrap::REMOVED_MESSAGE;
+use crate::bootstrap::NODE_REMOVED_MESSAGE;
 use crate::cluster_time::ClusterTime;
 use crate::failure_detector::monitor::HealthMonitor;
-use crate::health::stall::Stall;
-use crate::health::timeouts::{CHECK_INTERVAL, POLL_INTERVAL};
+use crate::health::stall::StallReason;
+use crate::health::timeouts::{PERIODIC_CHECK_INTERVAL, POLL_INTERVAL};
 use crate::local_node::LocalNode;
 use crate::replication::barrier::Barriers;
 use nightjar_broker::Broker;
@@ -14,7 +14,7 @@ use std::io;
 use tokio::sync::watch;
 
 /// The components that the loop in [`Self::run`] reads to decide whether this node is ready for clients.
-pub(crate) struct Readiness<'a> {
+pub(crate) struct ReadinessLoop<'a> {
     pub(crate) node: &'a LocalNode,
     pub(crate) is_witness: bool,
     pub(crate) broker: &'a Broker,
@@ -23,13 +23,13 @@ pub(crate) struct Readiness<'a> {
     pub(crate) time: &'a ClusterTime,
 }
 
-impl Readiness<'_> {
+impl ReadinessLoop<'_> {
     /// Keeps `ready` up to date, and redirects clients after a long loss of quorum. Returns only when this node is removed.
     pub(crate) async fn run(&self, ready: &watch::Sender<bool>) -> io::Result<()> {
         let mut had_quorum = false;
         let mut has_served = false;
         loop {
-            let stage = self.stage();
+            let stage = self.own_membership_stage();
             let has_joined = stage.is_some_and(|stage| stage != Stage::Joining);
             // Serving clients requires the cluster time, because replicated operations carry timestamps.
             let has_quorum = has_joined
@@ -49,22 +49,22 @@ impl Readiness<'_> {
             had_quorum = has_quorum;
             if has_quorum {
                 has_served = true;
-                self.time.record_served();
+                self.time.record_clients_served();
             }
             ready.send_replace(has_quorum && stage != Some(Stage::Draining));
             if has_served && self.health.has_lost_quorum() {
-                let others_serve =
-                    self.barriers.denial().is_some() || self.barriers.stall() == Some(Stall::Checkpoints);
+                let others_serve = self.barriers.lease_denial_reason().is_some()
+                    || self.barriers.stall_reason() == Some(StallReason::Checkpoints);
                 self.broker.send_elsewhere(others_serve);
             }
-            if self.stage() == Some(Stage::Gone) {
-                return Err(io::Error::other(REMOVED_MESSAGE));
+            if self.own_membership_stage() == Some(Stage::Gone) {
+                return Err(io::Error::other(NODE_REMOVED_MESSAGE));
             }
-            task::sleep(if has_served { CHECK_INTERVAL } else { POLL_INTERVAL }).await;
+            task::sleep(if has_served { PERIODIC_CHECK_INTERVAL } else { POLL_INTERVAL }).await;
         }
     }
 
-    fn stage(&self) -> Option<Stage> {
+    fn own_membership_stage(&self) -> Option<Stage> {
         self.node.control.lock().node(self.node.id).map(Node::stage)
     }
 }

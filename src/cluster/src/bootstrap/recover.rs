@@ -23,7 +23,7 @@ use std::time::Duration;
 /// The size limit of the in-memory log cache, in bytes.
 const MAX_CACHED_LOG_BYTES: usize = 64 << 20;
 /// The timeout for one journal write.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+const JOURNAL_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason why recovery of a data directory failed.
 #[derive(Debug, thiserror::Error)]
@@ -78,9 +78,9 @@ pub fn recover(opened: RecoveredStore, folder: &Path, clock: &Clock) -> Result<R
         most_held: MAX_CACHED_LOG_BYTES,
         founding: None,
     };
-    // Nothing is applied here, so the applier is not used.
+    // Recovery only appends log entries and applies none to the store, so the applier is not used.
     let (store, _applier, _proposals) = opened.start_replica(Box::new(DiscardEffects), replication)?;
-    let result = write_recovery(&store, &mut plan, &mut identity, (folder, clock.now()));
+    let result = write_recovery_entries(&store, &mut plan, &mut identity, (folder, clock.now()));
     store.stop();
     let removed = result?;
     let name = |id: NodeId| plan.node(id).map_or_else(|| id.to_string(), |node| node.name().to_string());
@@ -88,7 +88,7 @@ pub fn recover(opened: RecoveredStore, folder: &Path, clock: &Clock) -> Result<R
     Ok(Recovered { cluster: identity.name(), node, removed: removed.into_iter().map(name).collect() })
 }
 
-fn write_recovery(
+fn write_recovery_entries(
     store: &Store,
     plan: &mut Control,
     identity: &mut ClusterIdentity,
@@ -101,16 +101,16 @@ fn write_recovery(
         if knows_members && group != control {
             continue;
         }
-        let entries = read_log(store, group)?;
+        let entries = read_group_log(store, group)?;
         if !knows_members && !entries.iter().any(is_members_entry) {
             return Err(RecoverError::NoState(group.0));
         }
         if group == control {
-            apply_log(plan, entries.into_iter().filter(|entry| entry.point.index > state.point.index))?;
+            apply_control_log(plan, entries.into_iter().filter(|entry| entry.point.index > state.point.index))?;
         }
     }
     let own = NodeId(store.node());
-    let (ops, removed) = remove_others(plan, own, now)?;
+    let (ops, removed) = remove_other_nodes(plan, own, now)?;
     let address = plan.node(own).map(|node| node.address().to_string()).unwrap_or_default();
     // Write the new cluster ID before changing the logs, so that a half-recovered node cannot act as a member of the
     // old cluster.
@@ -139,13 +139,15 @@ fn write_recovery(
         pending_writes += 2;
     }
     for _ in 0..pending_writes {
-        write_done.recv_timeout(WRITE_TIMEOUT).map_err(|_| io::Error::other("the journal cannot be written"))?;
+        write_done
+            .recv_timeout(JOURNAL_WRITE_TIMEOUT)
+            .map_err(|_| io::Error::other("the journal cannot be written"))?;
     }
     Ok(removed)
 }
 
 /// All entries in the log of a group.
-fn read_log(store: &Store, group: ShardId) -> io::Result<Vec<LogEntry>> {
+fn read_group_log(store: &Store, group: ShardId) -> io::Result<Vec<LogEntry>> {
     let log = store.group_log(group);
     let state = log.state();
     if state.first == 0 || state.first > state.last.index {
@@ -154,8 +156,9 @@ fn read_log(store: &Store, group: ShardId) -> io::Result<Vec<LogEntry>> {
     log.read(state.first, state.last.index + 1, usize::MAX)
 }
 
-/// Applies all control operations of the log, committed or not: the new cluster commits all of them.
-fn apply_log(plan: &mut Control, entries: impl Iterator<Item = LogEntry>) -> Result<(), RecoverError> {
+/// Applies all control operations in `entries` to `plan`, even uncommitted ones, because the new cluster will commit
+/// them.
+fn apply_control_log(plan: &mut Control, entries: impl Iterator<Item = LogEntry>) -> Result<(), RecoverError> {
     for entry in entries.filter(|entry| entry.content == Content::Batches) {
         let op = ControlOp::decode(&entry.payload).map_err(|error| RecoverError::Log(error.to_string()))?;
         plan.apply(entry.point.index, op, &mut Vec::new());
@@ -163,8 +166,13 @@ fn apply_log(plan: &mut Control, entries: impl Iterator<Item = LogEntry>) -> Res
     Ok(())
 }
 
-/// Returns the operations that remove all nodes except `own`, and the removed nodes. Also applies them to `plan`.
-fn remove_others(plan: &mut Control, own: NodeId, now: Wall) -> Result<(Vec<ControlOp>, Vec<NodeId>), RecoverError> {
+/// Returns the operations that remove all nodes except `own`, and the IDs of those nodes. Also applies the operations
+/// to `plan`.
+fn remove_other_nodes(
+    plan: &mut Control,
+    own: NodeId,
+    now: Wall,
+) -> Result<(Vec<ControlOp>, Vec<NodeId>), RecoverError> {
     if plan.settings().is_none() {
         return Err(RecoverError::NoState(plan.group()));
     }
@@ -207,7 +215,7 @@ fn apply_or_fail(plan: &mut Control, op: &ControlOp) -> Result<(), RecoverError>
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::tests::fixtures::{apply, formed_control};
+    use crate::tests::fixtures::{apply_control_op, formed_control};
 
     #[test]
     fn recovery_removes_all_other_nodes() {
@@ -215,12 +223,15 @@ mod tests {
             let mut control = formed_control(3);
             let own = NodeId(2);
             if stage == Stage::Draining {
-                apply(&mut control, ControlOp::NodeDraining { id: own, now: Wall(0) });
+                apply_control_op(&mut control, ControlOp::NodeDraining { id: own, now: Wall(0) });
             }
             if down {
-                apply(&mut control, ControlOp::NodeDown { id: own, incarnation: IncarnationId(2), now: Wall(0) });
+                apply_control_op(
+                    &mut control,
+                    ControlOp::NodeDown { id: own, incarnation: IncarnationId(2), now: Wall(0) },
+                );
             }
-            let (ops, removed) = remove_others(&mut control, own, Wall(1)).unwrap();
+            let (ops, removed) = remove_other_nodes(&mut control, own, Wall(1)).unwrap();
             assert_eq!(removed, [NodeId(1), NodeId(3)]);
             assert!(control.members().all(|node| node.id() == own && node.is_serving()), "{ops:?}");
             let placement = control.placement();
@@ -231,9 +242,9 @@ mod tests {
     #[test]
     fn a_removed_node_cannot_recover_a_cluster() {
         let mut control = formed_control(2);
-        apply(&mut control, ControlOp::NodeLeft { id: NodeId(2), now: Wall(0) });
-        assert!(matches!(remove_others(&mut control, NodeId(2), Wall(1)), Err(RecoverError::Gone)));
-        assert!(matches!(remove_others(&mut control, NodeId(7), Wall(1)), Err(RecoverError::Gone)));
-        assert!(matches!(remove_others(&mut Control::new(2), NodeId(1), Wall(1)), Err(RecoverError::NoState(2))));
+        apply_control_op(&mut control, ControlOp::NodeLeft { id: NodeId(2), now: Wall(0) });
+        assert!(matches!(remove_other_nodes(&mut control, NodeId(2), Wall(1)), Err(RecoverError::Gone)));
+        assert!(matches!(remove_other_nodes(&mut control, NodeId(7), Wall(1)), Err(RecoverError::Gone)));
+        assert!(matches!(remove_other_nodes(&mut Control::new(2), NodeId(1), Wall(1)), Err(RecoverError::NoState(2))));
     }
 }

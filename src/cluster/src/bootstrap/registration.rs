@@ -1,14 +1,14 @@
 //! Registers this process with the control group after a start.
 
-use crate::bootstrap::REMOVED_MESSAGE;
+use crate::bootstrap::NODE_REMOVED_MESSAGE;
 use crate::cluster_time::ClusterTime;
 use crate::control_group::ControlClient;
-use crate::health::timeouts::{CHECK_INTERVAL, REQUEST_TIMEOUT};
+use crate::health::timeouts::{PERIODIC_CHECK_INTERVAL, REQUEST_TIMEOUT};
 use crate::identity::ClusterIdentity;
 use crate::local_node::LocalNode;
 use crate::raft::Groups;
 use crate::requests::{ClusterRequest, error_code};
-use crate::rpc::{CallError, ConnectionClass, RpcClient, registered_version};
+use crate::rpc::{CallError, ConnectionClass, RpcClient, version_to_register};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use nightjar_control::{ControlOp, Settings, Stage};
@@ -16,7 +16,7 @@ use nightjar_platform::task;
 use std::io;
 
 /// The components needed to register this process with the control group.
-pub(crate) struct Registration<'a> {
+pub(crate) struct ProcessRegistrar<'a> {
     pub(crate) node: &'a LocalNode,
     pub(crate) identity: &'a ClusterIdentity,
     pub(crate) rpc_client: &'a dyn RpcClient,
@@ -25,7 +25,7 @@ pub(crate) struct Registration<'a> {
     pub(crate) time: &'a ClusterTime,
 }
 
-impl Registration<'_> {
+impl ProcessRegistrar<'_> {
     /// Forms the cluster if this node is the founder. Then registers this process with the control group.
     pub(crate) async fn run(&self) -> io::Result<()> {
         if self.identity.founder && self.control.state().settings().is_none() {
@@ -45,27 +45,27 @@ impl Registration<'_> {
                     control.settings().is_some(),
                     registered,
                     control.protocol(),
-                    control.admits(registered_version(version, control.protocol())),
+                    control.admits(version_to_register(version, control.protocol())),
                 )
             };
-            // The operations below need the cluster time. A removed node must not wait for that time, because no node
-            // reports it to a non-member.
+            // The operations below need the cluster time. A removed node must not wait for that time, because the other
+            // nodes report it only to members.
             let is_member = registered.is_some_and(|(stage, _)| stage != Stage::Gone) && admitted.is_ok();
             if (is_member || !is_formed && self.identity.founder) && !self.time.wait_until_known().await {
                 if self.was_removed().await {
-                    return Err(io::Error::other(REMOVED_MESSAGE));
+                    return Err(io::Error::other(NODE_REMOVED_MESSAGE));
                 }
                 continue;
             }
             let registration = self.node.registration();
             let now = self.node.clock.now();
             let op = match registered {
-                Some((Stage::Gone, _)) => return Err(io::Error::other(REMOVED_MESSAGE)),
+                Some((Stage::Gone, _)) => return Err(io::Error::other(NODE_REMOVED_MESSAGE)),
                 Some((_, incarnation)) if incarnation == Some(registration.incarnation) => return Ok(()),
                 Some(_) => match admitted {
                     Ok(()) => ControlOp::NodeStarted { start: registration, now },
-                    // A cluster never returns to an older protocol version, but it may have raised it while this node was
-                    // down.
+                    // A cluster never returns to an older protocol version, but it may have raised its version while
+                    // this node was down.
                     Err(why) if caught_up || cluster_protocol > version => {
                         return Err(io::Error::other(format!("this binary is incompatible with the cluster: {why}")));
                     }
@@ -81,9 +81,9 @@ impl Registration<'_> {
                         tracing::info!("waiting for the cluster's state");
                     }
                     if self.was_removed().await {
-                        return Err(io::Error::other(REMOVED_MESSAGE));
+                        return Err(io::Error::other(NODE_REMOVED_MESSAGE));
                     }
-                    task::sleep(CHECK_INTERVAL / 2).await;
+                    task::sleep(PERIODIC_CHECK_INTERVAL / 2).await;
                     continue;
                 }
                 None => {
@@ -95,9 +95,9 @@ impl Registration<'_> {
                     ControlOp::Form { settings, protocol: version, members: vec![registration], now }
                 }
             };
-            // This node's replica may not know yet that it was removed.
+            // The commit may fail because this node was removed, which its own replica may not show yet.
             if !self.control.commit(&op).await && self.was_removed().await {
-                return Err(io::Error::other(REMOVED_MESSAGE));
+                return Err(io::Error::other(NODE_REMOVED_MESSAGE));
             }
         }
     }
@@ -106,12 +106,12 @@ impl Registration<'_> {
     async fn was_removed(&self) -> bool {
         let incarnation = Bytes::copy_from_slice(&self.node.incarnation().0.to_le_bytes());
         let requests = self.identity.nodes.keys().filter(|node| **node != self.node.id).map(|&node| {
-            let request = ClusterRequest::RenewLease.to_group(self.groups.control().id(), incarnation.clone());
+            let request = ClusterRequest::RenewLease.request_for_group(self.groups.control().id(), incarnation.clone());
             self.rpc_client.call(node, ConnectionClass::Bulk, request, REQUEST_TIMEOUT)
         });
         let answers = join_all(requests).await;
         let is_removed =
-            |error: &CallError| matches!(error, CallError::Refused(why) if why.code == error_code::REMOVED);
+            |error: &CallError| matches!(error, CallError::Refused(why) if why.code == error_code::CALLER_REMOVED);
         answers.iter().any(|answer| answer.as_ref().is_err_and(is_removed))
     }
 }

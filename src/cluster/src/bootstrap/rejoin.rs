@@ -18,7 +18,7 @@ use std::path::Path;
 /// Returns `damage` if there is no other node to copy the data from, or if the data cannot be quarantined.
 pub fn prepare_rejoin(config: &StoreConfig, damage: StoreError) -> Result<(), StoreError> {
     let identity = ClusterIdentity::read(&config.folder).ok().flatten();
-    if !identity.is_some_and(|identity| identity.own.is_some() && identity.others().next().is_some()) {
+    if !identity.is_some_and(|identity| identity.own.is_some() && identity.other_node_addresses().next().is_some()) {
         return Err(damage);
     }
     match nightjar_store::set_aside_within(&config.folder, config.free_space_floor) {
@@ -43,7 +43,7 @@ pub fn shards_before(folder: &Path) -> Result<Option<u16>, StoreError> {
 }
 
 /// The status message of a node that is waiting to rejoin.
-pub(crate) fn waiting_reason(former: &ClusterIdentity) -> String {
+pub(crate) fn rejoin_status_message(former: &ClusterIdentity) -> String {
     format!("waiting for another node of the cluster {} to readmit this node", former.name())
 }
 
@@ -59,7 +59,7 @@ pub(crate) fn log_quarantined_data(folder: &Path) {
 /// `is_replaceable` allows that.
 ///
 /// # Errors
-/// Returns the reason why the replacement is not possible, or not yet.
+/// Returns the reason why the replacement is impossible or must wait.
 pub(crate) fn nodes_to_replace(
     control: &Control,
     registration: &NodeRegistration,
@@ -97,7 +97,7 @@ pub(crate) fn nodes_to_replace(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::tests::fixtures::{apply, formed_control};
+    use crate::tests::fixtures::{apply_control_op, formed_control};
     use nightjar_base::{IncarnationId, Wall};
     use nightjar_control::ControlOp;
     use std::fs;
@@ -107,7 +107,7 @@ mod tests {
         StoreError::Corrupt { file: PathBuf::from("journal"), offset: 7, what: "spoilt".to_owned() }
     }
 
-    fn identity(nodes: &[u64]) -> ClusterIdentity {
+    fn identity_with_nodes(nodes: &[u64]) -> ClusterIdentity {
         let nodes = nodes.iter().map(|id| (NodeId(*id), format!("n{id}:1"))).collect();
         ClusterIdentity { cluster: 5, founder: false, own: Some((NodeId(1), 16)), nodes }
     }
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn damaged_data_is_quarantined_with_the_node_identity() {
-        let identity = identity(&[1, 2, 3]);
+        let identity = identity_with_nodes(&[1, 2, 3]);
         let (folder, config) = create_data_directory(Some(&identity));
         let path = folder.path();
         assert_eq!(former_identity(path).unwrap(), None);
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn quarantining_resumes_after_a_crash() {
-        let identity = identity(&[1, 2]);
+        let identity = identity_with_nodes(&[1, 2]);
         for moved in [&[][..], &["cluster"], &["journal-0000000000000001", "sled"]] {
             let (folder, _) = create_data_directory(Some(&identity));
             let path = folder.path();
@@ -168,7 +168,9 @@ mod tests {
 
     #[test]
     fn damaged_data_stays_without_other_nodes_or_without_space() {
-        for stored_identity in [None, Some(identity(&[1])), Some(ClusterIdentity { own: None, ..identity(&[1, 2]) })] {
+        for stored_identity in
+            [None, Some(identity_with_nodes(&[1])), Some(ClusterIdentity { own: None, ..identity_with_nodes(&[1, 2]) })]
+        {
             let (folder, config) = create_data_directory(stored_identity.as_ref());
             let files_before = file_names(folder.path());
             assert!(
@@ -177,7 +179,7 @@ mod tests {
             );
             assert_eq!(file_names(folder.path()), files_before, "{stored_identity:?}");
         }
-        let (folder, config) = create_data_directory(Some(&identity(&[1, 2])));
+        let (folder, config) = create_data_directory(Some(&identity_with_nodes(&[1, 2])));
         let files_before = file_names(folder.path());
         let config = StoreConfig { free_space_floor: u64::MAX, ..config };
         assert!(prepare_rejoin(&config, damage_error()).is_err());
@@ -200,7 +202,10 @@ mod tests {
         };
         let (fresh, former_id) = (registration(9, "n1:1"), Some(NodeId(1)));
         assert!(nodes_to_replace(&control, &fresh, former_id).unwrap_err().contains("not marked down yet"));
-        apply(&mut control, ControlOp::NodeDown { id: NodeId(1), incarnation: IncarnationId(1), now: Wall(0) });
+        apply_control_op(
+            &mut control,
+            ControlOp::NodeDown { id: NodeId(1), incarnation: IncarnationId(1), now: Wall(0) },
+        );
         assert_eq!(nodes_to_replace(&control, &fresh, former_id), Ok(vec![NodeId(1)]));
         assert_eq!(nodes_to_replace(&control, &registration(9, "elsewhere:1"), former_id), Ok(vec![NodeId(1)]));
         // A joining node may reuse only the address that it had under its former ID.
@@ -210,9 +215,9 @@ mod tests {
         assert!(nodes_to_replace(&control, &fresh, None).unwrap_err().contains("cluster replace"));
         assert_eq!(nodes_to_replace(&control, &registration(9, "n9:1"), None), Ok(vec![]));
 
-        apply(&mut control, ControlOp::NodeJoined { start: fresh.clone(), now: Wall(0) });
+        apply_control_op(&mut control, ControlOp::NodeJoined { start: fresh.clone(), now: Wall(0) });
         assert_eq!(nodes_to_replace(&control, &fresh, former_id), Ok(vec![NodeId(1)]), "asked again");
-        apply(&mut control, ControlOp::NodeReplaced { old: NodeId(1), new: NodeId(9), now: Wall(0) });
+        apply_control_op(&mut control, ControlOp::NodeReplaced { old: NodeId(1), new: NodeId(9), now: Wall(0) });
         assert_eq!(nodes_to_replace(&control, &fresh, former_id), Ok(vec![]), "the replacement is already done");
         assert!(nodes_to_replace(&control, &registration(10, "n1:1"), former_id).unwrap_err().contains("was replaced"));
     }

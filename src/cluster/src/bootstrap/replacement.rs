@@ -19,8 +19,8 @@ pub(super) async fn find_lost_member(
     let uptime = clock.tick();
     let is_lost = |node: &&Node| **node.address() == *address && has_been_down_for(node, delay, now, uptime);
     let id = control.state().members().find(is_lost)?.id();
-    // The member's disk may only be unmounted, but its data is unusable after a replacement. So require that every
-    // shard has a majority without that member.
+    // The member may still return, for example if its disk is only unmounted, but a replacement makes its data
+    // unusable. So require that every shard has a majority without that member.
     let has_majorities = task::timeout(REQUEST_TIMEOUT, control.barriers.read_barrier_all()).await == Ok(true);
     has_majorities.then_some(id)
 }
@@ -34,14 +34,17 @@ fn has_been_down_for(node: &Node, delay: Duration, now: Wall, uptime: Tick) -> b
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::fixtures::{apply, formed_control};
+    use crate::tests::fixtures::{apply_control_op, formed_control};
     use nightjar_base::IncarnationId;
     use nightjar_control::ControlOp;
 
     #[test]
     fn only_downtime_that_this_process_has_seen_counts() {
         let mut control = formed_control(2);
-        apply(&mut control, ControlOp::NodeDown { id: NodeId(1), incarnation: IncarnationId(1), now: Wall(5_000) });
+        apply_control_op(
+            &mut control,
+            ControlOp::NodeDown { id: NodeId(1), incarnation: IncarnationId(1), now: Wall(5_000) },
+        );
         let is_lost = |id, now, uptime| {
             let node = control.node(NodeId(id)).expect("it is a member");
             has_been_down_for(node, Duration::from_secs(10), Wall(now), Tick(uptime))

@@ -5,64 +5,65 @@ use nightjar_base::Wall;
 
 /// Clocks that differ by at most this many milliseconds count as equal, because a health report may take this long to
 /// arrive.
-const TOLERANCE_MS: u64 = 1_000;
+const CLOCK_TOLERANCE_MS: u64 = 1_000;
 
-/// The clock readings from which the cluster time is chosen. To make them comparable, each is expressed as the start
-/// time of this process according to that clock.
+/// The clock readings from which the cluster time is chosen. To make the readings comparable, each is expressed as the
+/// start time of this process according to that clock.
 #[derive(Debug)]
-pub(super) struct Clocks<'a> {
+pub(super) struct ClockReadings<'a> {
     /// The clock of this machine.
-    pub(super) machine: Wall,
+    pub(super) system_clock: Wall,
     /// The cluster time, if this process has already served clients with it.
-    pub(super) shared: Option<Wall>,
+    pub(super) cluster_time: Option<Wall>,
     pub(super) peers: &'a [PeerClock],
     /// The number of nodes in the cluster.
-    pub(super) nodes: usize,
+    pub(super) node_count: usize,
     /// The latest timestamp in the control state, which is a lower bound for the current time.
-    pub(super) recorded: Wall,
+    pub(super) last_recorded_time: Wall,
 }
 
-impl Clocks<'_> {
+impl ClockReadings<'_> {
     fn system_clocks(&self) -> Vec<Wall> {
-        self.peers.iter().map(|peer| peer.machine).chain([self.machine]).collect()
+        self.peers.iter().map(|peer| peer.system_clock).chain([self.system_clock]).collect()
     }
 
     /// The median system clock, if a majority of the nodes agree with it.
     pub(super) fn majority_time(&self) -> Option<Wall> {
         let median = lower_median(self.system_clocks())?;
-        let agree = self.system_clocks().into_iter().filter(|machine| are_close(*machine, median)).count();
-        (agree * 2 > self.nodes).then_some(median)
+        let agree = self.system_clocks().into_iter().filter(|machine| are_within_tolerance(*machine, median)).count();
+        (agree * 2 > self.node_count).then_some(median)
     }
 
     /// Returns the time up to which sessions and messages may safely expire if `chosen` becomes the cluster time. If
-    /// two clocks disagree, this may be the earlier one, because the later clock may itself have produced the recorded
-    /// time.
+    /// two system clocks disagree, the result may be the earlier clock's time, because the later clock may itself have
+    /// produced the last recorded timestamp.
     pub(super) fn safe_expiry_time(&self, chosen: Wall) -> Wall {
-        let is_reported = self.peers.iter().any(|peer| peer.shared.is_some());
-        let earlier = lower_median(self.system_clocks()).filter(|earlier| !is_reported && !are_close(*earlier, chosen));
+        let is_reported = self.peers.iter().any(|peer| peer.cluster_time.is_some());
+        let earlier = lower_median(self.system_clocks())
+            .filter(|earlier| !is_reported && !are_within_tolerance(*earlier, chosen));
         earlier.map_or(chosen, |earlier| earlier.min(chosen))
     }
 
     /// Chooses the cluster time. Returns `None` if no node reports it and `may_decide` is false.
-    pub(super) fn choose(&self, may_decide: bool) -> Option<Wall> {
-        let shared = self.peers.iter().filter_map(|peer| Some(peer.shared?.now)).chain(self.shared);
-        let chosen = match (self.shared, lower_median(shared.collect())) {
+    pub(super) fn choose_cluster_time(&self, may_decide: bool) -> Option<Wall> {
+        let shared = self.peers.iter().filter_map(|peer| Some(peer.cluster_time?.now)).chain(self.cluster_time);
+        let chosen = match (self.cluster_time, lower_median(shared.collect())) {
             (Some(_), _) if self.majority_time().is_some() => self.majority_time()?,
-            (Some(own), Some(shared)) if are_close(own, shared) => own,
+            (Some(own), Some(shared)) if are_within_tolerance(own, shared) => own,
             (_, Some(shared)) => shared,
-            (_, None) if may_decide => median_nearest_to(self.system_clocks(), self.recorded)?,
+            (_, None) if may_decide => median_nearest_to(self.system_clocks(), self.last_recorded_time)?,
             (_, None) => return None,
         };
         // Prefer the local clock when it is close, so that its small corrections take effect.
-        Some(if are_close(chosen, self.machine) { self.machine } else { chosen })
+        Some(if are_within_tolerance(chosen, self.system_clock) { self.system_clock } else { chosen })
     }
 }
 
-pub(super) fn are_close(one: Wall, other: Wall) -> bool {
-    one.0.abs_diff(other.0) <= TOLERANCE_MS
+pub(super) fn are_within_tolerance(one: Wall, other: Wall) -> bool {
+    one.0.abs_diff(other.0) <= CLOCK_TOLERANCE_MS
 }
 
-/// The median. Of two middle values it returns the earlier, because late expiry does less harm than early expiry.
+/// Returns the median, or the earlier of two middle values, because late expiry does less harm than early expiry.
 fn lower_median(mut times: Vec<Wall>) -> Option<Wall> {
     times.sort_unstable();
     times.get(times.len().checked_sub(1)? / 2).copied()
@@ -80,7 +81,7 @@ fn median_nearest_to(mut times: Vec<Wall>, recorded: Wall) -> Option<Wall> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::report::SharedTime;
+    use crate::health::report::ReportedClusterTime;
     use nightjar_base::NodeId;
 
     const HOUR_MS: u64 = 3_600_000;
@@ -89,17 +90,33 @@ mod tests {
     const DAY_BEHIND: Wall = Wall(976 * HOUR_MS);
 
     /// Builds peer clocks from pairs of system clock and, if the peer knows it, cluster time.
-    fn peers(clocks: &[(Wall, Option<Wall>)]) -> Vec<PeerClock> {
-        let shared = |time: Option<Wall>| time.map(|now| SharedTime { now, untrusted_ms: 0 });
+    fn peer_clocks(clocks: &[(Wall, Option<Wall>)]) -> Vec<PeerClock> {
+        let shared = |time: Option<Wall>| time.map(|now| ReportedClusterTime { now, untrusted_jump_ms: 0 });
         let clocks = clocks.iter().zip(2..);
         clocks
-            .map(|((machine, time), id)| PeerClock { node: NodeId(id), machine: *machine, shared: shared(*time) })
+            .map(|((machine, time), id)| PeerClock {
+                node: NodeId(id),
+                system_clock: *machine,
+                cluster_time: shared(*time),
+            })
             .collect()
     }
 
     /// The time that a node of a three-node cluster chooses.
-    fn choose(machine: Wall, shared: Option<Wall>, others: &[(Wall, Option<Wall>)], may_decide: bool) -> Option<Wall> {
-        Clocks { machine, shared, peers: &peers(others), nodes: 3, recorded: Wall(0) }.choose(may_decide)
+    fn chosen_time(
+        machine: Wall,
+        shared: Option<Wall>,
+        others: &[(Wall, Option<Wall>)],
+        may_decide: bool,
+    ) -> Option<Wall> {
+        ClockReadings {
+            system_clock: machine,
+            cluster_time: shared,
+            peers: &peer_clocks(others),
+            node_count: 3,
+            last_recorded_time: Wall(0),
+        }
+        .choose_cluster_time(may_decide)
     }
 
     #[test]
@@ -107,24 +124,27 @@ mod tests {
         for machine in [DAY_AHEAD, DAY_BEHIND, CORRECT_TIME] {
             for other in [DAY_AHEAD, DAY_BEHIND, CORRECT_TIME] {
                 // The reported cluster time wins over the system clocks of all nodes.
-                assert_eq!(choose(machine, None, &[(other, Some(CORRECT_TIME))], false), Some(CORRECT_TIME));
+                assert_eq!(chosen_time(machine, None, &[(other, Some(CORRECT_TIME))], false), Some(CORRECT_TIME));
                 assert_eq!(
-                    choose(machine, None, &[(other, Some(CORRECT_TIME)), (other, None)], true),
+                    chosen_time(machine, None, &[(other, Some(CORRECT_TIME)), (other, None)], true),
                     Some(CORRECT_TIME)
                 );
             }
-            assert_eq!(choose(machine, None, &[(CORRECT_TIME, None)], false), None, "another node may know it");
+            assert_eq!(chosen_time(machine, None, &[(CORRECT_TIME, None)], false), None, "another node may know it");
         }
     }
 
     #[test]
     fn without_cluster_time_the_earlier_of_two_clocks_is_chosen() {
-        assert_eq!(choose(DAY_AHEAD, None, &[(CORRECT_TIME, None)], true), Some(CORRECT_TIME));
-        assert_eq!(choose(CORRECT_TIME, None, &[(DAY_AHEAD, None)], true), Some(CORRECT_TIME));
-        assert_eq!(choose(CORRECT_TIME, None, &[(DAY_BEHIND, None)], true), Some(DAY_BEHIND));
-        assert_eq!(choose(DAY_BEHIND, None, &[(CORRECT_TIME, None), (CORRECT_TIME, None)], true), Some(CORRECT_TIME));
-        assert_eq!(choose(DAY_AHEAD, None, &[(DAY_BEHIND, None), (CORRECT_TIME, None)], true), Some(CORRECT_TIME));
-        assert_eq!(choose(DAY_AHEAD, None, &[], true), Some(DAY_AHEAD), "there is no other");
+        assert_eq!(chosen_time(DAY_AHEAD, None, &[(CORRECT_TIME, None)], true), Some(CORRECT_TIME));
+        assert_eq!(chosen_time(CORRECT_TIME, None, &[(DAY_AHEAD, None)], true), Some(CORRECT_TIME));
+        assert_eq!(chosen_time(CORRECT_TIME, None, &[(DAY_BEHIND, None)], true), Some(DAY_BEHIND));
+        assert_eq!(
+            chosen_time(DAY_BEHIND, None, &[(CORRECT_TIME, None), (CORRECT_TIME, None)], true),
+            Some(CORRECT_TIME)
+        );
+        assert_eq!(chosen_time(DAY_AHEAD, None, &[(DAY_BEHIND, None), (CORRECT_TIME, None)], true), Some(CORRECT_TIME));
+        assert_eq!(chosen_time(DAY_AHEAD, None, &[], true), Some(DAY_AHEAD), "there is no other");
     }
 
     #[test]
@@ -154,25 +174,25 @@ mod tests {
     fn only_a_majority_of_clocks_changes_cluster_time() {
         for other in [DAY_AHEAD, DAY_BEHIND] {
             assert_eq!(
-                choose(CORRECT_TIME, Some(CORRECT_TIME), &[(other, Some(CORRECT_TIME))], true),
+                chosen_time(CORRECT_TIME, Some(CORRECT_TIME), &[(other, Some(CORRECT_TIME))], true),
                 Some(CORRECT_TIME)
             );
             assert_eq!(
-                choose(other, Some(CORRECT_TIME), &[(CORRECT_TIME, Some(CORRECT_TIME))], true),
+                chosen_time(other, Some(CORRECT_TIME), &[(CORRECT_TIME, Some(CORRECT_TIME))], true),
                 Some(CORRECT_TIME)
             );
             assert_eq!(
-                choose(other, Some(CORRECT_TIME), &[], true),
+                chosen_time(other, Some(CORRECT_TIME), &[], true),
                 Some(CORRECT_TIME),
                 "an isolated node keeps its time"
             );
             assert_eq!(
-                choose(other, Some(other), &[(CORRECT_TIME, Some(other)), (CORRECT_TIME, Some(other))], true),
+                chosen_time(other, Some(other), &[(CORRECT_TIME, Some(other)), (CORRECT_TIME, Some(other))], true),
                 Some(CORRECT_TIME)
             );
             // After a partition, the nodes converge on one time.
             assert_eq!(
-                choose(
+                chosen_time(
                     other,
                     Some(other),
                     &[(Wall(HOUR_MS), Some(CORRECT_TIME)), (Wall(2 * HOUR_MS), Some(CORRECT_TIME))],
@@ -181,9 +201,9 @@ mod tests {
                 Some(CORRECT_TIME)
             );
         }
-        let (late, own) = (Wall(CORRECT_TIME.0 + TOLERANCE_MS), Some(CORRECT_TIME));
+        let (late, own) = (Wall(CORRECT_TIME.0 + CLOCK_TOLERANCE_MS), Some(CORRECT_TIME));
         assert_eq!(
-            choose(late, own, &[(CORRECT_TIME, own), (CORRECT_TIME, own)], true),
+            chosen_time(late, own, &[(CORRECT_TIME, own), (CORRECT_TIME, own)], true),
             Some(late),
             "reports arrive late"
         );

@@ -11,9 +11,9 @@
 
 mod choice;
 
-use crate::cluster_time::choice::{Clocks, are_close};
-use crate::health::peers::Peers;
-use crate::health::report::SharedTime;
+use crate::cluster_time::choice::{ClockReadings, are_within_tolerance};
+use crate::health::peers::PeerTracker;
+use crate::health::report::ReportedClusterTime;
 use crate::health::timeouts::{POLL_INTERVAL, REQUEST_TIMEOUT};
 use crate::identity::IdentityFile;
 use crate::local_node::LocalNode;
@@ -29,18 +29,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How long to wait after the first attempt to synchronize before nodes that refuse connections count as down.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long this process tries to reach the other nodes for their clocks. After that, it stops waiting for nodes that
+/// refuse connections.
+const PEER_CONNECT_WAIT: Duration = Duration::from_secs(1);
 
 /// The latest timestamp that the control state has recorded for any node's start, shutdown or change of stage.
 ///
 /// The maximum is kept here because the control state overwrites a node's timestamp at its next change.
 #[derive(Debug, Default)]
-pub(crate) struct RecordedTime(AtomicU64);
+pub(crate) struct LatestRecordedTime(AtomicU64);
 
-impl RecordedTime {
+impl LatestRecordedTime {
     /// Raises the stored time to the latest timestamp in `control`, and returns the result.
-    pub(crate) fn update(&self, control: &Control) -> Wall {
+    pub(crate) fn raise_to_latest(&self, control: &Control) -> Wall {
         let latest = control.nodes().map(Node::since).max();
         let latest = latest.filter(|_| Safeguard::RecordedTime.is_on()).unwrap_or_default();
         Wall(self.0.fetch_max(latest.0, Ordering::Relaxed)).max(latest)
@@ -53,16 +54,16 @@ pub(crate) struct ClusterTime {
     broker: Arc<Broker>,
     identity: Arc<IdentityFile>,
     control_group: Arc<Group>,
-    peers: Arc<Mutex<Peers>>,
-    recorded: Arc<RecordedTime>,
-    /// When this process first tried to synchronize.
-    first_attempt: Mutex<Option<Tick>>,
+    peers: Arc<Mutex<PeerTracker>>,
+    recorded: Arc<LatestRecordedTime>,
+    /// The time at which this process first tried to determine the cluster time.
+    first_sync_attempt_at: Mutex<Option<Tick>>,
     is_known: AtomicBool,
     /// Whether this process has used the cluster time to serve clients. Only then does it report that time to other
     /// nodes.
-    has_served: AtomicBool,
-    /// The start time that this process chose from a clock that may be ahead. Cleared once a majority of the clocks
-    /// agree.
+    has_served_clients: AtomicBool,
+    /// The start time of this process, if it was taken from a clock that may be ahead. Cleared once a majority of the
+    /// system clocks agree.
     unconfirmed_start_time: Mutex<Option<Wall>>,
     /// Whether the system clock differs from the cluster time.
     system_clock_differs: AtomicBool,
@@ -74,8 +75,8 @@ impl ClusterTime {
         broker: Arc<Broker>,
         identity: Arc<IdentityFile>,
         control_group: Arc<Group>,
-        peers: Arc<Mutex<Peers>>,
-        recorded: Arc<RecordedTime>,
+        peers: Arc<Mutex<PeerTracker>>,
+        recorded: Arc<LatestRecordedTime>,
     ) -> Self {
         Self {
             node,
@@ -84,9 +85,9 @@ impl ClusterTime {
             control_group,
             peers,
             recorded,
-            first_attempt: Mutex::default(),
+            first_sync_attempt_at: Mutex::default(),
             is_known: AtomicBool::default(),
-            has_served: AtomicBool::default(),
+            has_served_clients: AtomicBool::default(),
             unconfirmed_start_time: Mutex::default(),
             system_clock_differs: AtomicBool::default(),
         }
@@ -98,56 +99,63 @@ impl ClusterTime {
     }
 
     /// Records that this process is using the cluster time to serve clients.
-    pub(crate) fn record_served(&self) {
-        self.has_served.store(true, Ordering::Relaxed);
+    pub(crate) fn record_clients_served(&self) {
+        self.has_served_clients.store(true, Ordering::Relaxed);
     }
 
     /// The cluster time to report to other nodes, once this process has served clients.
-    pub(crate) fn shared_time(&self) -> Option<SharedTime> {
-        let untrusted_ms = self.broker.untrusted_time();
-        let has_served = self.has_served.load(Ordering::Relaxed);
-        has_served.then(|| SharedTime { now: self.node.clock.now(), untrusted_ms })
+    pub(crate) fn time_to_report(&self) -> Option<ReportedClusterTime> {
+        let untrusted_jump_ms = self.broker.untrusted_time();
+        let has_served_clients = self.has_served_clients.load(Ordering::Relaxed);
+        has_served_clients.then(|| ReportedClusterTime { now: self.node.clock.now(), untrusted_jump_ms })
     }
 
     /// Sets the clock of this process to the cluster time, if that can be determined yet.
     pub(crate) fn synchronize(&self) {
         let clock = &self.node.clock;
         let now = clock.tick();
-        let waited = now.since(*self.first_attempt.lock().get_or_insert(now));
-        let (peers, answered) = self.peers.lock().clocks(waited >= millis(CONNECT_TIMEOUT), now);
+        let waited = now.since(*self.first_sync_attempt_at.lock().get_or_insert(now));
+        let (peers, answered) = self.peers.lock().clocks_and_answer_count(waited >= millis(PEER_CONNECT_WAIT), now);
         let machine = clock.machine_start_time();
-        let has_served = self.has_served.load(Ordering::Relaxed);
+        let has_served_clients = self.has_served_clients.load(Ordering::Relaxed);
         let in_use = || Wall(clock.now().0.saturating_sub(now.0));
         let nodes = self.node.control.lock().members().count();
-        let recorded = Wall(self.recorded.update(&self.node.control.lock()).0.saturating_sub(now.0));
-        let clocks = Clocks { machine, shared: has_served.then(in_use), peers: &peers, nodes, recorded };
+        let recorded = Wall(self.recorded.raise_to_latest(&self.node.control.lock()).0.saturating_sub(now.0));
+        let clocks = ClockReadings {
+            system_clock: machine,
+            cluster_time: has_served_clients.then(in_use),
+            peers: &peers,
+            node_count: nodes,
+            last_recorded_time: recorded,
+        };
         // Require the clocks of only a majority of the voters: any node that can commit has heard from that many.
         let voters = self.control_group.members().voters;
         let known: BTreeSet<u64> = peers.iter().map(|peer| peer.node.0).chain([self.node.id.0]).collect();
         let is_majority = voters.is_empty() || voters.intersection(&known).count() * 2 > voters.len();
         let all_answered = answered + 1 >= nodes || waited >= millis(REQUEST_TIMEOUT);
-        let Some(start_time) = clocks.choose(is_majority && all_answered) else { return };
+        let Some(start_time) = clocks.choose_cluster_time(is_majority && all_answered) else { return };
         clock.set_start_time(start_time);
-        if !has_served {
+        if !has_served_clients {
             // A sole voter gets its lease before the control state is loaded from the log. So also check the identity
             // file to learn whether the cluster has other nodes.
             let saved_nodes = self.identity.lock().as_ref().map_or(0, |identity| identity.nodes.len());
             let is_alone = peers.is_empty() && nodes.max(saved_nodes) > 1 && Safeguard::DistrustLoneClock.is_on();
             let earliest = if is_alone { Wall(0) } else { clocks.safe_expiry_time(start_time) };
             *self.unconfirmed_start_time.lock() = (earliest < start_time).then_some(start_time);
-            let untrusted = peers.iter().filter_map(|peer| peer.shared).map(|time| time.untrusted_ms).max();
+            let untrusted = peers.iter().filter_map(|peer| peer.cluster_time).map(|time| time.untrusted_jump_ms).max();
             self.broker.adopt_time(untrusted.unwrap_or(start_time.0 - earliest.0));
         } else if let Some(before) = clocks.majority_time().and_then(|_| self.unconfirmed_start_time.lock().take()) {
             // Report a forward correction to the broker as a clock jump, so that deadlines set by the slow clock get
-            // the usual extra hour.
-            let jump_ms = if are_close(start_time, before) { 0 } else { start_time.0.saturating_sub(before.0) };
+            // the hour of grace that follows any jump.
+            let jump_ms =
+                if are_within_tolerance(start_time, before) { 0 } else { start_time.0.saturating_sub(before.0) };
             self.broker.adopt_time(jump_ms);
         }
         self.is_known.store(true, Ordering::Relaxed);
-        self.log_difference(machine, start_time);
+        self.log_clock_difference(machine, start_time);
     }
 
-    fn log_difference(&self, machine: Wall, start_time: Wall) {
+    fn log_clock_difference(&self, machine: Wall, start_time: Wall) {
         let differs = machine != start_time;
         if self.system_clock_differs.swap(differs, Ordering::Relaxed) != differs {
             let seconds = machine.0.abs_diff(start_time.0) / 1000;
@@ -162,7 +170,7 @@ impl ClusterTime {
 
     /// Discards the cluster time that this process chose provisionally at startup, and waits up to a timeout until it
     /// is chosen again.
-    pub(crate) async fn choose_again(&self) {
+    pub(crate) async fn choose_time_again(&self) {
         self.is_known.store(false, Ordering::Relaxed);
         self.synchronize();
         self.wait_until_known().await;

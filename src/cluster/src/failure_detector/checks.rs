@@ -3,12 +3,12 @@
 use crate::failure_detector::FailureDetector;
 use crate::failure_detector::monitor::{HealthMonitor, group_health};
 use crate::health::leadership::GroupHealth;
-use crate::health::report::{FULL_REPORT_MIN_PROTOCOL, Slowness};
+use crate::health::report::{FULL_REPORT_MIN_PROTOCOL, LeaderSlowness};
 use crate::health::slow_leader::{self, LeaderLogProgress};
-use crate::health::stall::{self, Stall};
-use crate::health::view::View;
+use crate::health::stall::{self, StallReason};
+use crate::health::view::HealthView;
 use crate::raft::Group;
-use crate::rpc::transfer_time;
+use crate::rpc::payload_time_allowance;
 use crate::safeguard::Safeguard;
 use nightjar_base::millis;
 use nightjar_broker::Shortage;
@@ -20,8 +20,8 @@ impl FailureDetector {
     /// shard lacks a leader.
     pub(super) fn check_own_health(&self) {
         let HealthMonitor { node, groups, barriers, .. } = &*self.health;
-        let view = self.health.view();
-        barriers.record_separated(&view.separated_pairs());
+        let view = self.health.health_snapshot();
+        barriers.record_unreachable_pairs(&view.unreachable_node_pairs());
         groups.set_sync_ms(view.slowest_sync_ms());
         let has_leader =
             |group: &Arc<Group>| group.leader().is_some_and(|leader| view.can_lead(leader, &group.members()));
@@ -31,72 +31,74 @@ impl FailureDetector {
             *since = if all_have_leaders { None } else { since.or(Some(node.clock.tick())) };
         }
         if Safeguard::GiveUpWhenStalled.is_on() {
-            barriers.set_stall(self.find_stall(&view));
+            barriers.set_stall_reason(self.find_stall(&view));
         }
         if Safeguard::ReplaceSlowLeader.is_on() {
             self.check_own_commits(&view);
         }
     }
 
-    fn find_stall(&self, view: &View) -> Option<Stall> {
+    fn find_stall(&self, view: &HealthView) -> Option<StallReason> {
         let HealthMonitor { node, groups, replicator_state, .. } = &*self.health;
         let is_reported = node.cluster_protocol() >= FULL_REPORT_MIN_PROTOCOL;
         let now = node.clock.tick();
-        let lags = self.health.checkpoint_lag.lock().observe(node.store.is_behind_with_checkpoints(), now);
+        let lags =
+            self.health.checkpoint_lag.lock().record_and_check_sustained(node.store.is_behind_with_checkpoints(), now);
         let another_keeps_up = || {
-            view.reports().any(|(id, report)| {
+            view.reachable_peer_reports().any(|(id, report)| {
                 let serves = node.control.lock().node(id).is_some_and(|other| view.accepts_clients(other));
                 serves && report.condition.is_healthy() && report.condition.shortage < Shortage::Messages
             })
         };
         if lags && is_reported && another_keeps_up() && Safeguard::GiveUpWhenCheckpointsLag.is_on() {
-            return Some(Stall::Checkpoints);
+            return Some(StallReason::Checkpoints);
         }
         let timeout_ms = self.health.timeouts().stalled_after_ms();
         let mut awaited = replicator_state.shards_with_pending_batches();
         // Large batches get extra time to reach the leader.
-        awaited.retain(|(_, waited_ms, bytes)| *waited_ms >= timeout_ms + millis(transfer_time(*bytes)));
+        awaited.retain(|(_, waited_ms, bytes)| *waited_ms >= timeout_ms + millis(payload_time_allowance(*bytes)));
         let mut late_groups = awaited.into_iter().filter_map(|(shard, ..)| groups.get(shard));
         late_groups
             .any(|group| stall::should_stop_renewing_lease(view, group.leader(), &group.members(), is_reported))
-            .then_some(Stall::Submissions)
+            .then_some(StallReason::Submissions)
     }
 
     /// Detects whether this node is a slow leader. Groups that no other voter could lead are ignored.
-    fn check_own_commits(&self, view: &View) {
+    fn check_own_commits(&self, view: &HealthView) {
         let HealthMonitor { node, groups, .. } = &*self.health;
         let timeouts = self.health.timeouts();
         let now = node.clock.tick();
-        let led =
-            groups.all().filter(|group| group.leads() && slow_leader::is_replaceable(view, &group.members(), timeouts));
+        let led = groups
+            .all()
+            .filter(|group| group.leads() && slow_leader::can_others_commit_alone(view, &group.members(), timeouts));
         let logs: Vec<LeaderLogProgress> = led
             .map(|group| {
                 let (_, last, applied) = group.progress();
                 LeaderLogProgress {
                     group: group.id(),
-                    last,
-                    applied,
+                    last_index: last,
+                    applied_index: applied,
                     has_late_proposers: slow_leader::has_late_proposers(view, group.id()),
                 }
             })
             .collect();
         let mut slow_leader = self.health.slow_leader.lock();
         let before = slow_leader.slowness(now);
-        slow_leader.observe(&logs, timeouts.slow_commit_ms(), now);
-        if view.node(node.id).report.slowness == Some(Slowness::Distant) {
+        slow_leader.check_log_progress(&logs, timeouts.slow_commit_ms(), now);
+        if view.node(node.id).report.slowness == Some(LeaderSlowness::Distant) {
             slow_leader.record_high_latency(now);
         }
         if slow_leader.slowness(now) > before {
             tracing::warn!("replication is slow at this node: other nodes are preferred as leaders");
-            self.check_now();
+            self.request_heartbeat_round();
         }
     }
 
-    /// Starts an election in every group that needs one, if it is this node's turn to be the candidate. A needless
-    /// election is harmless.
+    /// Starts an election in every group that needs one, if it is this node's turn to be the candidate. An election
+    /// that turns out to be unnecessary does no harm.
     pub(super) fn start_due_elections(&self) {
         let HealthMonitor { node, groups, .. } = &*self.health;
-        let view = self.health.view();
+        let view = self.health.health_snapshot();
         let timeouts = self.health.timeouts();
         let now = node.clock.tick();
         let control = node.control.lock();
@@ -111,8 +113,8 @@ impl FailureDetector {
             if elections.try_claim_turn(
                 id,
                 leadership,
-                (delay_ms, timeouts.election),
-                &health.candidates(),
+                (delay_ms, timeouts.election_timeout_ms),
+                &health.ranked_candidates(),
                 node.id,
                 now,
             ) {

@@ -1,13 +1,13 @@
 //! Every node sends its health report to every other node, and gets theirs in return.
 //!
-//! Once a second, heartbeats are padded to a full packet until one is answered. A link that drops full-size packets,
-//! for example because of a wrong MTU, therefore counts as down.
+//! Once a second, heartbeats are padded to a full-size packet until the peer answers a padded one. A link that drops
+//! full-size packets, for example because of a wrong MTU, therefore counts as down.
 
 use crate::failure_detector::FailureDetector;
 use crate::failure_detector::monitor::HealthMonitor;
-use crate::failure_detector::report_codec::{decode, encode, pad};
+use crate::failure_detector::report_codec::{decode, encode, pad_report};
 use crate::health::report::{BACKPRESSURE_REPORT_MIN_PROTOCOL, FULL_REPORT_MIN_PROTOCOL, HealthReport};
-use crate::health::timeouts::CHECK_INTERVAL;
+use crate::health::timeouts::PERIODIC_CHECK_INTERVAL;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{CallError, ConnectionClass, RemoteError};
 use crate::safeguard::Safeguard;
@@ -24,15 +24,15 @@ impl FailureDetector {
     pub(crate) async fn run(self: Arc<Self>) {
         let interval = self.health.node.settings.timing.heartbeat;
         let mut heartbeat = task::interval(interval);
-        self.check_now();
+        self.request_heartbeat_round();
         let mut suspected = BTreeSet::new();
         loop {
             let is_due = tokio::select! {
                 _ = heartbeat.tick() => true,
                 () = self.heartbeat_requested.notified() => true,
-                () = task::sleep(CHECK_INTERVAL), if interval > CHECK_INTERVAL => false,
+                () = task::sleep(PERIODIC_CHECK_INTERVAL), if interval > PERIODIC_CHECK_INTERVAL => false,
             };
-            let (nodes, marked_down) = self.watched_nodes();
+            let (nodes, marked_down) = self.all_and_down_nodes();
             let others: Vec<NodeId> = {
                 let mut peers = self.health.peers.lock();
                 peers.set_nodes(&nodes, &marked_down);
@@ -45,11 +45,11 @@ impl FailureDetector {
             }
             self.time.synchronize();
             self.check_own_health();
-            let current = self.health.suspected();
+            let current = self.health.suspected_nodes();
             if current != suspected {
                 // The set of suspected nodes has changed. Report that at once, because an election needs a majority to
                 // suspect the leader.
-                self.check_now();
+                self.request_heartbeat_round();
                 suspected = current;
                 self.invalidate_routes();
             }
@@ -60,52 +60,53 @@ impl FailureDetector {
     /// Invalidates the broker's cached routes, because routes to shared subscriptions avoid the nodes that are
     /// suspected to be down.
     ///
-    /// A suspicion can begin and end between two periodic checks, so the heartbeat that ends it must call this too.
+    /// A suspicion can begin and end between two periodic checks, so this must also be called when a heartbeat ends a
+    /// suspicion.
     fn invalidate_routes(&self) {
         self.health.broker.routes_changed();
     }
 
-    /// The nodes of the cluster, and the subset that is marked as down.
-    fn watched_nodes(&self) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
+    /// Returns all nodes of the cluster, and the subset of them that is marked as down.
+    fn all_and_down_nodes(&self) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
         let voters = self.health.groups.control().members().voters;
         let control = self.health.node.control.lock();
-        // After a start, the log is ahead of the control state until a leader announces the commit index. Electing that
-        // leader may need voters that appear only in the log.
+        // After a start, the control log may name voters that the control state lacks until a leader announces the
+        // commit index. Watch those voters too, because electing that leader may need them.
         let only_in_log = voters.into_iter().map(NodeId).filter(|voter| control.node(*voter).is_none());
         (control.members().map(Node::id).chain(only_in_log).collect(), control.down_members().map(Node::id).collect())
     }
 
     async fn send_heartbeat(self: Arc<Self>, peer: NodeId) {
         let HealthMonitor { node, peers, replicator_state, .. } = &*self.health;
-        let report = encode(&self.own_report());
+        let report = encode(&self.build_own_report());
         let sent_at = node.clock.tick();
         let is_padded = node.cluster_protocol() >= FULL_REPORT_MIN_PROTOCOL
             && Safeguard::PadHeartbeats.is_on()
             && peers.lock().needs_padding(peer, sent_at);
-        let request = ClusterRequest::Heartbeat.to_node(if is_padded { pad(report) } else { report });
+        let request = ClusterRequest::Heartbeat.request_for_node(if is_padded { pad_report(report) } else { report });
         let timeout = Duration::from_millis(self.health.timeouts().suspect_after_ms());
         let answer = self.rpc_client.call(peer, ConnectionClass::Heartbeat, request, timeout).await;
         let has_changed = {
             let mut peers = peers.lock();
             let now = node.clock.tick();
-            let suspected_before = peers.suspected(now);
+            let suspected_before = peers.suspected_nodes(now);
             match answer.map(decode) {
                 Ok(Some(report)) => {
-                    replicator_state.large_entries.record_reported(report.large_entry_ms, now);
-                    peers.on_reply(peer, report, now);
+                    replicator_state.large_entries.record_reported_extension(report.large_entry_ms, now);
+                    peers.on_heartbeat_reply(peer, report, now);
                     peers.on_round_trip(peer, sent_at, now);
                     if is_padded {
                         peers.on_padded_reply(peer, now);
                     }
                 }
                 Err(CallError::Unreachable) => peers.connection_lost(peer),
-                Err(CallError::TimedOut) => peers.on_silence(peer, sent_at),
+                Err(CallError::TimedOut) => peers.on_heartbeat_timeout(peer, sent_at),
                 Ok(None) | Err(_) => return,
             }
-            peers.suspected(now) != suspected_before
+            peers.suspected_nodes(now) != suspected_before
         };
         if has_changed {
-            self.check_now();
+            self.request_heartbeat_round();
             self.invalidate_routes();
         }
         self.time.synchronize();
@@ -119,22 +120,22 @@ impl FailureDetector {
         let has_changed = {
             let mut peers = self.health.peers.lock();
             let now = self.health.node.clock.tick();
-            let suspected_before = peers.suspected(now);
-            peers.on_request(from, report, now);
-            peers.suspected(now) != suspected_before
+            let suspected_before = peers.suspected_nodes(now);
+            peers.on_heartbeat_request(from, report, now);
+            peers.suspected_nodes(now) != suspected_before
         };
         if has_changed {
             self.invalidate_routes();
         }
         self.time.synchronize();
         self.start_due_elections();
-        Ok(encode(&self.own_report()))
+        Ok(encode(&self.build_own_report()))
     }
 
     /// The report to send to other nodes, limited to the fields of the cluster's protocol version.
-    fn own_report(&self) -> HealthReport {
+    fn build_own_report(&self) -> HealthReport {
         let HealthMonitor { node, broker, groups, replicator_state, .. } = &*self.health;
-        let mut own = std::mem::take(&mut self.health.view().node_mut(node.id).report);
+        let mut own = std::mem::take(&mut self.health.health_snapshot().node_mut(node.id).report);
         let now = node.clock.tick();
         if node.cluster_protocol() >= FULL_REPORT_MIN_PROTOCOL {
             let late_ms = self.health.timeouts().late_after_ms();
@@ -144,16 +145,20 @@ impl FailureDetector {
                 .filter(|(_, waited_ms, _)| *waited_ms >= late_ms)
                 .map(|(shard, ..)| shard)
                 .collect();
-            own.time = self.time.shared_time();
+            own.cluster_time = self.time.time_to_report();
             own.condition.blocks_publishers =
                 node.cluster_protocol() >= BACKPRESSURE_REPORT_MIN_PROTOCOL && broker.blocks_publishers();
             own.large_entry_ms = replicator_state.large_entries.own_allowance_ms(now);
         } else {
-            own = HealthReport { unreachable: own.unreachable, is_witness: own.is_witness, ..HealthReport::default() };
+            own = HealthReport {
+                suspected_nodes: own.suspected_nodes,
+                is_witness: own.is_witness,
+                ..HealthReport::default()
+            };
         }
         HealthReport {
             led_groups: groups.all().filter(|group| group.leads()).map(|group| group.id()).collect(),
-            clock: Wall(node.clock.machine_start_time().0.saturating_add(now.0)),
+            system_clock: Wall(node.clock.machine_start_time().0.saturating_add(now.0)),
             has_no_clients_left: broker.is_emptied(),
             ..own
         }

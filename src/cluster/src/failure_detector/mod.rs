@@ -35,7 +35,7 @@ impl FailureDetector {
     }
 
     /// Starts a round of heartbeats at once.
-    pub(crate) fn check_now(&self) {
+    pub(crate) fn request_heartbeat_round(&self) {
         self.heartbeat_requested.notify_one();
     }
 }

@@ -1,13 +1,13 @@
 //! Collects heartbeats, lease state and disk timings as inputs for the decisions in [`crate::health`].
 
 use crate::health::leadership::GroupHealth;
-use crate::health::peers::Peers;
-use crate::health::report::{Condition, HealthReport, Slowness};
+use crate::health::peers::PeerTracker;
+use crate::health::report::{HealthReport, LeaderSlowness, ServingCondition};
 use crate::health::serving::{LeaseLoss, ServingState};
-use crate::health::slow_leader::{self, SlowLeader};
+use crate::health::slow_leader::{self, SlowLeaderDetector};
 use crate::health::stall::CheckpointLag;
 use crate::health::timeouts::{Timeouts, UNREADY_AFTER_MS};
-use crate::health::view::View;
+use crate::health::view::HealthView;
 use crate::local_node::LocalNode;
 use crate::raft::{Group, Groups};
 use crate::replication::barrier::Barriers;
@@ -28,8 +28,8 @@ pub(crate) struct HealthMonitor {
     pub(super) groups: Arc<Groups>,
     pub(super) barriers: Arc<Barriers>,
     pub(super) replicator_state: Arc<ReplicatorState>,
-    pub(super) peers: Arc<Mutex<Peers>>,
-    pub(super) slow_leader: Mutex<SlowLeader>,
+    pub(super) peers: Arc<Mutex<PeerTracker>>,
+    pub(super) slow_leader: Mutex<SlowLeaderDetector>,
     pub(super) checkpoint_lag: Mutex<CheckpointLag>,
     /// The time since which some shard has had no leader that can commit.
     pub(super) leaderless_since: Mutex<Option<Tick>>,
@@ -45,7 +45,7 @@ impl HealthMonitor {
         replicator_state: Arc<ReplicatorState>,
     ) -> Self {
         Self {
-            peers: Arc::new(Mutex::new(empty_peers(&node))),
+            peers: Arc::new(Mutex::new(new_peer_tracker(&node))),
             node,
             options,
             broker,
@@ -59,18 +59,18 @@ impl HealthMonitor {
     }
 
     /// The shared record of the heartbeats received from other nodes, which includes their clocks.
-    pub(crate) fn shared_peers(&self) -> Arc<Mutex<Peers>> {
+    pub(crate) fn shared_peers(&self) -> Arc<Mutex<PeerTracker>> {
         Arc::clone(&self.peers)
     }
 
     pub(crate) fn timeouts(&self) -> Timeouts {
         Timeouts {
-            heartbeat: millis(self.node.settings.timing.heartbeat),
-            grace_period: millis(self.options.grace_period),
-            write: millis(self.groups.write_time()),
-            election: millis(self.groups.election_time()),
-            transfer: millis(self.groups.transfer_time()),
-            large_entry: self.replicator_state.large_entries.allowance_ms(self.node.clock.tick()),
+            heartbeat_interval_ms: millis(self.node.settings.timing.heartbeat),
+            grace_period_ms: millis(self.options.grace_period),
+            write_timeout_ms: millis(self.groups.replicated_write_timeout()),
+            election_timeout_ms: millis(self.groups.election_time_allowed()),
+            leadership_transfer_timeout_ms: millis(self.groups.leadership_transfer_timeout()),
+            large_entry_allowance_ms: self.replicator_state.large_entries.allowance_ms(self.node.clock.tick()),
         }
     }
 
@@ -82,10 +82,10 @@ impl HealthMonitor {
         };
         let loss = LeaseLoss {
             elapsed_ms: lost_at.map(|lost_at| now.since(lost_at)),
-            is_denied: self.barriers.denial().is_some(),
-            running_ms: self.replicator_state.pause_detector.running_ms(now),
+            is_denied: self.barriers.lease_denial_reason().is_some(),
+            ms_since_resume: self.replicator_state.pause_detector.ms_since_resume(now),
         };
-        loss.state(self.timeouts())
+        loss.serving_state(self.timeouts())
     }
 
     /// Whether this node holds its lease, or lost it so recently that it still counts as ready.
@@ -105,8 +105,8 @@ impl HealthMonitor {
     }
 
     /// The nodes that do not answer this node's heartbeats.
-    pub(crate) fn suspected(&self) -> BTreeSet<NodeId> {
-        self.peers.lock().suspected(self.node.clock.tick())
+    pub(crate) fn suspected_nodes(&self) -> BTreeSet<NodeId> {
+        self.peers.lock().suspected_nodes(self.node.clock.tick())
     }
 
     /// The milliseconds for which either direction between this node and `peer` has been silent.
@@ -114,51 +114,52 @@ impl HealthMonitor {
         self.peers.lock().silent_ms(peer, self.node.clock.tick())
     }
 
-    /// The health of all nodes. The caller may hold the lock of the control state.
-    pub(crate) fn view(&self) -> View {
+    /// Takes a snapshot of the health of all nodes. The caller may hold the lock of the control state.
+    pub(crate) fn health_snapshot(&self) -> HealthView {
         let now = self.node.clock.tick();
-        let mut own = local_report(&self.node, self.options, Some(&self.broker), self.serving_state());
+        let mut own = base_health_report(&self.node, self.options, Some(&self.broker), self.serving_state());
         own.slowness = self.slow_leader.lock().slowness(now);
-        own.condition.checkpoints_lag = self.checkpoint_lag.lock().is_recent(now);
+        own.condition.checkpoints_lag = self.checkpoint_lag.lock().has_lagged_recently(now);
         let mut view = self.peers.lock().view(own, now);
         if slow_leader::has_high_latency_to_majority(&view, &self.groups.control().members()) {
-            view.node_mut(self.node.id).report.slowness = Some(Slowness::Distant);
+            view.node_mut(self.node.id).report.slowness = Some(LeaderSlowness::Distant);
         }
         view
     }
 }
 
-/// The view of a node whose Raft groups do not run yet: it has no lease, and has heard from no other node.
-pub(crate) fn initial_view(node: &LocalNode, options: MemberOptions, broker: Option<&Broker>) -> View {
-    empty_peers(node).view(local_report(node, options, broker, ServingState::Redirecting), node.clock.tick())
+/// Builds the health snapshot for a node whose Raft groups have not started. Such a node has no lease, and has heard
+/// from no other node.
+pub(crate) fn initial_health_snapshot(node: &LocalNode, options: MemberOptions, broker: Option<&Broker>) -> HealthView {
+    new_peer_tracker(node).view(base_health_report(node, options, broker, ServingState::Redirecting), node.clock.tick())
 }
 
-pub(crate) fn group_health<'a>(view: &'a View, control: &'a Control, group: &Group) -> GroupHealth<'a> {
+pub(crate) fn group_health<'a>(view: &'a HealthView, control: &'a Control, group: &Group) -> GroupHealth<'a> {
     GroupHealth { view, control, id: group.id(), leadership: group.leadership(), members: group.members() }
 }
 
-fn empty_peers(node: &LocalNode) -> Peers {
-    let timeouts = Timeouts { heartbeat: millis(node.settings.timing.heartbeat), ..Timeouts::default() };
-    Peers::new(node.id, timeouts.suspect_after_ms())
+fn new_peer_tracker(node: &LocalNode) -> PeerTracker {
+    let timeouts = Timeouts { heartbeat_interval_ms: millis(node.settings.timing.heartbeat), ..Timeouts::default() };
+    PeerTracker::new(node.id, timeouts.suspect_after_ms())
 }
 
 /// Builds the part of this node's health report that does not depend on the periodic checks.
-fn local_report(
+fn base_health_report(
     node: &LocalNode,
     options: MemberOptions,
     broker: Option<&Broker>,
     state: ServingState,
 ) -> HealthReport {
-    // A store that cannot be written counts as a hung disk.
+    // Report a store that cannot be written as a hung disk, by giving it the maximum sync time.
     let sync_ms = u32::try_from(node.store.recent_sync_millis()).ok().filter(|_| node.store.is_writable());
     HealthReport {
         is_witness: options.is_witness,
         lacks_lease: state != ServingState::Serving,
         sync_ms: sync_ms.unwrap_or(u32::MAX),
-        condition: Condition {
+        condition: ServingCondition {
             lacks_quorum: state >= ServingState::Unready,
             shortage: broker.map_or(Shortage::None, Broker::shortage),
-            ..Condition::default()
+            ..ServingCondition::default()
         },
         ..HealthReport::default()
     }

@@ -28,7 +28,7 @@ use std::sync::Arc;
 /// The state of live message forwarding between this node and the others.
 #[derive(Default)]
 pub(super) struct Forwarding {
-    /// The queue for each other process, with the task that sends it.
+    /// The forward queue for each remote process, with the task that sends the queued messages.
     peers: Mutex<HashMap<IncarnationId, (Arc<ForwardPeer>, task::AbortOnDrop)>>,
     dedup: Mutex<ForwardDedup>,
 }
@@ -39,7 +39,7 @@ impl Forwarding {
         let peer = self.peers.lock().get(&to).map(|(peer, _)| Arc::clone(peer));
         let queued = peer.is_some_and(|peer| {
             let queued = peer.queue.lock().push(message);
-            peer.wake.notify_one();
+            peer.wake_sender.notify_one();
             queued
         });
         if !queued {
@@ -48,27 +48,28 @@ impl Forwarding {
     }
 
     /// Whether any forward queue is so long that publishers must wait.
-    pub(super) fn is_behind(&self) -> bool {
+    pub(super) fn is_any_queue_backlogged(&self) -> bool {
         self.peers.lock().values().any(|(peer, _)| peer.queue.lock().is_behind())
     }
 
-    /// Drops all queues.
+    /// Drops all forward queues, with their messages.
     pub(super) fn clear(&self) {
         self.peers.lock().clear();
     }
 
-    /// Deletes the record by which duplicate batches from an ended process were detected.
-    pub(super) fn forget(&self, incarnation: IncarnationId) {
+    /// Forgets which batches were received from the ended process `incarnation`. That record was used to detect
+    /// duplicates.
+    pub(super) fn forget_ended_sender(&self, incarnation: IncarnationId) {
         self.dedup.lock().forget(incarnation);
     }
 
-    /// Returns a future that completes when all currently queued messages are delivered or dropped. `None` if there are
-    /// none.
+    /// Returns a future that completes when all currently queued messages are delivered or dropped. Returns `None` if
+    /// no messages are queued.
     pub(super) fn wait_until_queues_drain(&self) -> Option<BoxFuture<()>> {
         let waiting = |(peer, _): &(Arc<ForwardPeer>, _)| {
             let pushed = peer.queue.lock().pushed();
-            let waits = *peer.finished_count.borrow() < pushed;
-            waits.then(|| (peer.finished_count.subscribe(), pushed))
+            let waits = *peer.delivered_or_dropped_count.borrow() < pushed;
+            waits.then(|| (peer.delivered_or_dropped_count.subscribe(), pushed))
         };
         let waiting: Vec<_> = self.peers.lock().values().filter_map(waiting).collect();
         if waiting.is_empty() || !Safeguard::WaitForForwarded.is_on() {
@@ -76,21 +77,22 @@ impl Forwarding {
         }
         Some(Box::pin(async move {
             for (mut settled, pushed) in waiting {
-                // The wait fails if the queue is dropped.
+                // The wait fails if the queue is dropped, which also drops its messages.
                 let _ = settled.wait_for(|settled| *settled >= pushed).await;
             }
         }))
     }
 
     /// The bytes of messages that wait to be sent to other processes.
-    pub(super) fn waiting_bytes(&self) -> u64 {
+    pub(super) fn queued_message_bytes(&self) -> u64 {
         self.peers.lock().values().map(|(peer, _)| peer.queue.lock().waiting_bytes() as u64).sum()
     }
 
     /// Creates a queue for each new process of another node, and drops the queues of dead processes.
     ///
-    /// Call this before applying the next entry of the control group, which may add a route to a new process.
-    pub(super) fn update_peers(&self, local: &LocalNode, sender: &Arc<ForwardSender>) {
+    /// Call this before applying the next entry of the control group, because that entry may add a route to a new
+    /// process.
+    pub(super) fn update_peer_queues(&self, local: &LocalNode, sender: &Arc<ForwardSender>) {
         let nodes: Vec<(NodeId, IncarnationId)> =
             local.control.lock().members().filter_map(|node| Some((node.id(), node.incarnation()?))).collect();
         let mut peers = self.peers.lock();
@@ -100,12 +102,13 @@ impl Forwarding {
         for incarnation in ended.into_iter().filter(|_| Safeguard::AnnounceFences.is_on()) {
             for (peer, _) in peers.values() {
                 peer.queue.lock().announce_end(incarnation);
-                peer.wake.notify_one();
+                peer.wake_sender.notify_one();
             }
         }
         if !nodes.contains(&(local.id, local.incarnation())) {
-            // Create no queues while this process is unregistered, because other nodes would reject its messages. If it
-            // was just fenced, this also withholds the messages that its old connections publish while they close.
+            // Create no queues while this process is unregistered, because other nodes would reject its messages. If
+            // this process was just fenced, returning here also withholds the messages that its old connections publish
+            // while they close.
             return;
         }
         for &(node, incarnation) in nodes.iter().filter(|(node, _)| *node != local.id) {
@@ -122,18 +125,18 @@ impl Forwarding {
         &self,
         local: &LocalNode,
         broker: &Broker,
-        is_resuming: bool,
+        is_resuming_from_pause: bool,
         payload: Bytes,
     ) -> Result<Bytes, RemoteError> {
-        if is_resuming {
+        if is_resuming_from_pause {
             // Reject the batch for now: the cluster may have declared this process dead during its pause, and its
             // clients may be connected elsewhere.
-            return Err(RemoteError::new(error_code::STARTING, "this process was paused: retry the request"));
+            return Err(RemoteError::new(error_code::NODE_STARTING, "this process was paused: retry the request"));
         }
         let unknown = ForwardDedup::sender(&payload).filter(|sender| local.control.lock().node_of(*sender).is_none());
         if let Some(sender) = unknown.filter(|_| Safeguard::FenceForwarded.is_on()) {
-            // Discard a batch from an ended process without an error. After an error, an older release would resend it
-            // forever, blocking all later batches from that node.
+            // Discard a batch from an ended process without an error. After an error, an older release would resend the
+            // batch forever, blocking all later batches from that node.
             let has_ended = ForwardDedup::is_end(&payload) || local.former_node_name(sender).is_some();
             let not_known = || RemoteError::new(error_code::OTHER_INCARNATION, "the sending process is not known yet");
             return has_ended.then(Bytes::new).ok_or_else(not_known);

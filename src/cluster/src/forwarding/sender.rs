@@ -20,8 +20,8 @@ use tokio::sync::{Notify, watch};
 
 /// The time without an answer after which a batch is resent, in milliseconds.
 const RESEND_AFTER_MS: u64 = 1_000;
-/// The assumed throughput of a slow link. The resend interval grows with the bytes already sent at this rate, so that
-/// copies do not pile up.
+/// The assumed throughput of a slow link. A batch is resent only after the bytes already sent could have arrived at
+/// this rate, so that copies of the batch do not pile up.
 const SLOW_LINK_BYTES_PER_MS: u64 = 16;
 /// The timeout for an answer to one copy of a batch, in resend intervals. It is long so that a slow link is not
 /// mistaken for a broken one.
@@ -31,21 +31,27 @@ const ANSWER_TIMEOUT_IN_RESEND_INTERVALS: u32 = 60;
 pub(super) struct ForwardPeer {
     node: NodeId,
     pub(super) queue: Mutex<ForwardQueue>,
-    pub(super) wake: Notify,
+    pub(super) wake_sender: Notify,
     /// The number of messages that the remote process has confirmed, or that were dropped.
-    pub(super) finished_count: watch::Sender<u64>,
+    pub(super) delivered_or_dropped_count: watch::Sender<u64>,
 }
 
 impl ForwardPeer {
     pub(super) fn new(node: NodeId) -> Self {
-        Self { node, queue: Mutex::default(), wake: Notify::new(), finished_count: watch::Sender::default() }
+        Self {
+            node,
+            queue: Mutex::default(),
+            wake_sender: Notify::new(),
+            delivered_or_dropped_count: watch::Sender::default(),
+        }
     }
 }
 
 impl Drop for ForwardPeer {
     /// Counts all unconfirmed messages as dropped, because the remote process has ended or was declared dead.
     fn drop(&mut self) {
-        (*self.finished_count.borrow()..self.queue.get_mut().pushed()).for_each(|_| nightjar_broker::count_dropped());
+        (*self.delivered_or_dropped_count.borrow()..self.queue.get_mut().pushed())
+            .for_each(|_| nightjar_broker::count_dropped());
     }
 }
 
@@ -64,7 +70,7 @@ impl ForwardSender {
         loop {
             let batch = peer.queue.lock().next_batch(self.node.incarnation(), incarnation);
             let Some(batch) = batch else {
-                peer.wake.notified().await;
+                peer.wake_sender.notified().await;
                 continue;
             };
             let has_arrived = tokio::select! {
@@ -77,9 +83,10 @@ impl ForwardSender {
                 queue.acknowledge();
             } else {
                 queue.clear();
-                (*peer.finished_count.borrow()..queue.sent()).for_each(|_| nightjar_broker::count_dropped());
+                (*peer.delivered_or_dropped_count.borrow()..queue.sent())
+                    .for_each(|_| nightjar_broker::count_dropped());
             }
-            peer.finished_count.send_replace(queue.sent());
+            peer.delivered_or_dropped_count.send_replace(queue.sent());
         }
     }
 
@@ -87,14 +94,14 @@ impl ForwardSender {
     async fn send_until_answered(&self, node: NodeId, batch: Bytes) {
         let (mut calls, mut sent_bytes) = (FuturesUnordered::new(), 0);
         loop {
-            while self.replicator_state.is_resuming() {
+            while self.replicator_state.is_resuming_from_pause() {
                 // Send nothing right after a pause: if this process was declared dead, its clients have published newer
                 // messages elsewhere.
                 task::sleep(RETRY_INTERVAL).await;
             }
             sent_bytes += batch.len() as u64;
             let resend_after = Duration::from_millis(RESEND_AFTER_MS + sent_bytes / SLOW_LINK_BYTES_PER_MS);
-            let request = ClusterRequest::Forward.to_node(batch.clone());
+            let request = ClusterRequest::Forward.request_for_node(batch.clone());
             calls.push(self.rpc_client.call(
                 node,
                 ConnectionClass::Bulk,
@@ -119,16 +126,16 @@ impl ForwardSender {
             Duration::from_millis(timeout_ms.saturating_sub(self.health.silent_ms(peer)))
         };
         loop {
-            // Sleep for at least the retry interval: a timer that is due before all others would cost each batch a
-            // system call.
+            // Sleep for at least the retry interval. A shorter timer would be the runtime's earliest, and setting it
+            // would cost a system call for each batch.
             task::sleep(remaining().max(RETRY_INTERVAL)).await;
-            // Keep the queue if the leader does not answer this node's lease requests, because this node will be fenced
-            // instead. Also keep it in clusters with older releases, whose nodes do not disconnect their clients.
-            let is_decided = || self.barriers.may_acknowledge() || self.barriers.denial().is_some();
+            // Keep the queue if the leader does not answer this node's lease requests, because this node will then be
+            // fenced. Also keep the queue in clusters with older releases, whose nodes do not disconnect their clients.
+            let is_decided = || self.barriers.may_acknowledge() || self.barriers.lease_denial_reason().is_some();
             if remaining().is_zero()
                 && self.node.cluster_protocol() >= FULL_REPORT_MIN_PROTOCOL
                 && is_decided()
-                && !self.replicator_state.is_resuming()
+                && !self.replicator_state.is_resuming_from_pause()
             {
                 return;
             }

@@ -6,21 +6,21 @@ use crate::raft::Leadership;
 use nightjar_base::{NodeId, ShardId, Tick};
 use std::collections::BTreeMap;
 
-/// The maximum number of times that failed elections double the time allowed for a running election.
+/// The time allowed for an election doubles after each failed one, at most this many times.
 const MAX_SLOT_DOUBLINGS: u32 = 3;
 
-/// A group without a leader.
+/// The election state of a Raft group that needs a new leader.
 #[derive(Debug)]
 struct LeaderlessGroup {
     leadership: Leadership,
-    /// The number of elections without a winner.
+    /// The number of consecutive elections that have produced no leader.
     failed_elections: u32,
-    since: Tick,
+    leaderless_since: Tick,
     /// The number of the time slot in which this node last started an election.
     last_campaign_slot: Option<u64>,
 }
 
-/// The groups without a leader.
+/// Tracks the Raft groups that need a new leader, and decides when it is this node's turn to campaign in each.
 #[derive(Debug, Default)]
 pub(crate) struct ElectionSchedule(BTreeMap<ShardId, LeaderlessGroup>);
 
@@ -45,8 +45,12 @@ impl ElectionSchedule {
         own: NodeId,
         now: Tick,
     ) -> bool {
-        let new =
-            |failed| LeaderlessGroup { leadership, failed_elections: failed, since: now, last_campaign_slot: None };
+        let new = |failed| LeaderlessGroup {
+            leadership,
+            failed_elections: failed,
+            leaderless_since: now,
+            last_campaign_slot: None,
+        };
         let election = self.0.entry(group).or_insert_with(|| new(0));
         if election.leadership != leadership {
             *election = new(election.failed_elections + u32::from(election.leadership.leader.is_none()));
@@ -56,7 +60,7 @@ impl ElectionSchedule {
         } else {
             grace_ms
         };
-        let Some(waited) = now.since(election.since).checked_sub(grace) else { return false };
+        let Some(waited) = now.since(election.leaderless_since).checked_sub(grace) else { return false };
         let slot = waited / election_ms;
         let count = u64::try_from(candidates.len()).unwrap_or(u64::MAX);
         let Some(position) = slot.checked_rem(count).and_then(|position| usize::try_from(position).ok()) else {
@@ -74,13 +78,13 @@ impl ElectionSchedule {
 mod tests {
     use super::*;
 
-    const ELECTION_MS: u64 = 400;
+    const ELECTION_DURATION_MS: u64 = 400;
     const GROUP: ShardId = ShardId(5);
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
     const C: NodeId = NodeId(3);
 
-    fn leadership(term: u64) -> Leadership {
+    fn leadership_in_term(term: u64) -> Leadership {
         Leadership { term, leader: Some(A) }
     }
 
@@ -89,33 +93,89 @@ mod tests {
         let (mut b_schedule, mut c_schedule) = (ElectionSchedule::default(), ElectionSchedule::default());
         let order = [B, C];
         for round in 0..3 {
-            let begin = round * 2 * ELECTION_MS;
-            for now in (begin..begin + 2 * ELECTION_MS).step_by(50) {
-                let b = b_schedule.try_claim_turn(GROUP, leadership(1), (0, ELECTION_MS), &order, B, Tick(now));
-                let c = c_schedule.try_claim_turn(GROUP, leadership(1), (0, ELECTION_MS), &order, C, Tick(now));
+            let begin = round * 2 * ELECTION_DURATION_MS;
+            for now in (begin..begin + 2 * ELECTION_DURATION_MS).step_by(50) {
+                let b = b_schedule.try_claim_turn(
+                    GROUP,
+                    leadership_in_term(1),
+                    (0, ELECTION_DURATION_MS),
+                    &order,
+                    B,
+                    Tick(now),
+                );
+                let c = c_schedule.try_claim_turn(
+                    GROUP,
+                    leadership_in_term(1),
+                    (0, ELECTION_DURATION_MS),
+                    &order,
+                    C,
+                    Tick(now),
+                );
                 assert_eq!(b, now == begin, "{now}");
-                assert_eq!(c, now == begin + ELECTION_MS, "{now}");
+                assert_eq!(c, now == begin + ELECTION_DURATION_MS, "{now}");
             }
         }
         assert!(
-            !b_schedule.try_claim_turn(GROUP, leadership(1), (0, ELECTION_MS), &[], B, Tick(9_000)),
+            !b_schedule.try_claim_turn(GROUP, leadership_in_term(1), (0, ELECTION_DURATION_MS), &[], B, Tick(9_000)),
             "there are no candidates"
         );
         // The schedule restarts at the first slot when the leadership changes, or after the group had a leader.
-        assert!(b_schedule.try_claim_turn(GROUP, leadership(2), (0, ELECTION_MS), &order, B, Tick(9_000)));
-        assert!(!b_schedule.try_claim_turn(GROUP, leadership(2), (0, ELECTION_MS), &order, B, Tick(9_010)));
+        assert!(b_schedule.try_claim_turn(
+            GROUP,
+            leadership_in_term(2),
+            (0, ELECTION_DURATION_MS),
+            &order,
+            B,
+            Tick(9_000)
+        ));
+        assert!(!b_schedule.try_claim_turn(
+            GROUP,
+            leadership_in_term(2),
+            (0, ELECTION_DURATION_MS),
+            &order,
+            B,
+            Tick(9_010)
+        ));
         b_schedule.record_leader_found(GROUP);
-        assert!(b_schedule.try_claim_turn(GROUP, leadership(2), (0, ELECTION_MS), &order, B, Tick(9_020)));
+        assert!(b_schedule.try_claim_turn(
+            GROUP,
+            leadership_in_term(2),
+            (0, ELECTION_DURATION_MS),
+            &order,
+            B,
+            Tick(9_020)
+        ));
     }
 
     #[test]
     fn an_uncertain_leader_has_a_grace_period() {
         let mut schedule = ElectionSchedule::default();
-        assert!(!schedule.try_claim_turn(GROUP, leadership(1), (600, ELECTION_MS), &[B], B, Tick(1_000)));
-        assert!(!schedule.try_claim_turn(GROUP, leadership(1), (600, ELECTION_MS), &[B], B, Tick(1_599)));
-        assert!(schedule.try_claim_turn(GROUP, leadership(1), (600, ELECTION_MS), &[B], B, Tick(1_600)));
+        assert!(!schedule.try_claim_turn(
+            GROUP,
+            leadership_in_term(1),
+            (600, ELECTION_DURATION_MS),
+            &[B],
+            B,
+            Tick(1_000)
+        ));
+        assert!(!schedule.try_claim_turn(
+            GROUP,
+            leadership_in_term(1),
+            (600, ELECTION_DURATION_MS),
+            &[B],
+            B,
+            Tick(1_599)
+        ));
+        assert!(schedule.try_claim_turn(
+            GROUP,
+            leadership_in_term(1),
+            (600, ELECTION_DURATION_MS),
+            &[B],
+            B,
+            Tick(1_600)
+        ));
         assert!(
-            !schedule.try_claim_turn(GROUP, leadership(2), (600, ELECTION_MS), &[B], B, Tick(1_700)),
+            !schedule.try_claim_turn(GROUP, leadership_in_term(2), (600, ELECTION_DURATION_MS), &[B], B, Tick(1_700)),
             "another leadership has only begun"
         );
     }
@@ -124,25 +184,43 @@ mod tests {
     fn running_elections_get_more_time_after_each_failure() {
         let mut schedule = ElectionSchedule::default();
         let election = |term| Leadership { term, leader: None };
-        assert!(schedule.try_claim_turn(GROUP, leadership(1), (0, ELECTION_MS), &[B], B, Tick(0)));
+        assert!(schedule.try_claim_turn(GROUP, leadership_in_term(1), (0, ELECTION_DURATION_MS), &[B], B, Tick(0)));
         let mut begin = 10;
-        for (term, slot_ms) in
-            [(2, ELECTION_MS), (3, 2 * ELECTION_MS), (4, 4 * ELECTION_MS), (5, 8 * ELECTION_MS), (6, 8 * ELECTION_MS)]
-        {
-            assert!(!schedule.try_claim_turn(GROUP, election(term), (0, ELECTION_MS), &[B], B, Tick(begin)));
+        for (term, slot_ms) in [
+            (2, ELECTION_DURATION_MS),
+            (3, 2 * ELECTION_DURATION_MS),
+            (4, 4 * ELECTION_DURATION_MS),
+            (5, 8 * ELECTION_DURATION_MS),
+            (6, 8 * ELECTION_DURATION_MS),
+        ] {
+            assert!(!schedule.try_claim_turn(GROUP, election(term), (0, ELECTION_DURATION_MS), &[B], B, Tick(begin)));
             assert!(!schedule.try_claim_turn(
                 GROUP,
                 election(term),
-                (0, ELECTION_MS),
+                (0, ELECTION_DURATION_MS),
                 &[B],
                 B,
                 Tick(begin + slot_ms - 1)
             ));
-            assert!(schedule.try_claim_turn(GROUP, election(term), (0, ELECTION_MS), &[B], B, Tick(begin + slot_ms)));
+            assert!(schedule.try_claim_turn(
+                GROUP,
+                election(term),
+                (0, ELECTION_DURATION_MS),
+                &[B],
+                B,
+                Tick(begin + slot_ms)
+            ));
             begin += slot_ms + 10;
         }
         schedule.record_leader_found(GROUP);
-        assert!(!schedule.try_claim_turn(GROUP, election(7), (0, ELECTION_MS), &[B], B, Tick(begin)));
-        assert!(schedule.try_claim_turn(GROUP, election(7), (0, ELECTION_MS), &[B], B, Tick(begin + ELECTION_MS)));
+        assert!(!schedule.try_claim_turn(GROUP, election(7), (0, ELECTION_DURATION_MS), &[B], B, Tick(begin)));
+        assert!(schedule.try_claim_turn(
+            GROUP,
+            election(7),
+            (0, ELECTION_DURATION_MS),
+            &[B],
+            B,
+            Tick(begin + ELECTION_DURATION_MS)
+        ));
     }
 }

@@ -2,9 +2,9 @@
 //! See `docs/dev/failover.md`.
 //!
 //! ```text
-//! heartbeats ─► Peers ─► View ─┬─► leadership: who leads a group
-//!                              ├─► stall: whether this node asks for a lease
-//!                   the lease ─┴─► serving: what its clients see
+//! heartbeats ─► PeerTracker ─► HealthView ─┬─► leadership: who leads a group
+//!                                          ├─► stall: whether this node asks for a lease
+//!                               the lease ─┴─► serving: what its clients see
 //! ```
 //!
 //! | file | contents |

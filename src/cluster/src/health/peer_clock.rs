@@ -1,6 +1,6 @@
 //! The clocks of other nodes, as their health reports show them.
 
-use crate::health::report::{HealthReport, SharedTime};
+use crate::health::report::{HealthReport, ReportedClusterTime};
 use nightjar_base::{NodeId, Tick, Wall};
 
 /// The clock readings of another node. To make them comparable, each is expressed as the start time of the local
@@ -9,16 +9,16 @@ use nightjar_base::{NodeId, Tick, Wall};
 pub(crate) struct PeerClock {
     pub(crate) node: NodeId,
     /// The node's system clock.
-    pub(crate) machine: Wall,
+    pub(crate) system_clock: Wall,
     /// The cluster time, if the node knows it.
-    pub(crate) shared: Option<SharedTime>,
+    pub(crate) cluster_time: Option<ReportedClusterTime>,
 }
 
 impl PeerClock {
     /// Extracts the clock readings from a health report that arrived at `now`.
     pub(crate) fn new(node: NodeId, report: &HealthReport, now: Tick) -> Self {
         let start_time = |wall: Wall| Wall(wall.0.saturating_sub(now.0));
-        let shared = report.time.map(|time| SharedTime { now: start_time(time.now), ..time });
-        Self { node, machine: start_time(report.clock), shared }
+        let shared = report.cluster_time.map(|time| ReportedClusterTime { now: start_time(time.now), ..time });
+        Self { node, system_clock: start_time(report.system_clock), cluster_time: shared }
     }
 }

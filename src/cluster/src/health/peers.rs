@@ -3,29 +3,30 @@
 use crate::health::peer_clock::PeerClock;
 use crate::health::report::HealthReport;
 use crate::health::timeouts::{FAULT_AFTER_MS, LONG_ROUND_TRIP_MS};
-use crate::health::view::{NodeHealth, View};
+use crate::health::view::{HealthView, NodeHealth};
 use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, Tick};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The state of another node.
+/// The record of the heartbeats exchanged with one other node.
 #[derive(Debug, Default)]
 struct PeerState {
-    /// The time of the first heartbeat exchanged with the peer, or of the first one that it left unanswered. From then
-    /// on, heartbeats are expected in both directions.
-    first_contact: Option<Tick>,
+    /// The time from which heartbeats are expected in both directions. It is set by the first heartbeat that is
+    /// exchanged with the peer, or that the peer leaves unanswered.
+    first_contact_at: Option<Tick>,
     /// The time of the peer's last response.
-    last_reply: Option<Tick>,
-    /// The time of the peer's last request. The two directions can fail independently.
-    last_request: Option<Tick>,
+    last_reply_at: Option<Tick>,
+    /// The time of the peer's last heartbeat request. It is tracked separately from responses, because each direction
+    /// of a link can fail alone.
+    last_request_at: Option<Tick>,
     /// When the peer last answered a heartbeat that was padded to a full-size packet.
     last_padded_reply: Option<Tick>,
     /// The time since which every round trip to the peer has been too long to keep a lease alive.
     high_latency_since: Option<Tick>,
     /// Whether this node's connection to the peer is down.
     is_disconnected: bool,
-    /// Whether the cluster has marked the peer as down. It may still be a voter or a group's last leader, so it is
-    /// tracked and counts again as soon as it responds.
+    /// Whether the cluster has marked the peer as down. Such a peer is still tracked, because it may be a voter or a
+    /// group's last leader. It counts as reachable again as soon as it responds.
     is_marked_down: bool,
     report: HealthReport,
     clock: Option<PeerClock>,
@@ -33,36 +34,37 @@ struct PeerState {
 
 impl PeerState {
     fn has_high_latency(&self) -> bool {
-        self.high_latency_since.zip(self.last_reply).is_some_and(|(since, last)| last.since(since) >= FAULT_AFTER_MS)
+        self.high_latency_since.zip(self.last_reply_at).is_some_and(|(since, last)| last.since(since) >= FAULT_AFTER_MS)
     }
 
     fn silent_ms(&self, now: Tick) -> u64 {
-        let contacts = [self.last_reply, self.last_request].into_iter().filter_map(|last| last.or(self.first_contact));
+        let contacts =
+            [self.last_reply_at, self.last_request_at].into_iter().filter_map(|last| last.or(self.first_contact_at));
         contacts.map(|last| now.since(last)).max().unwrap_or(0)
     }
 }
 
-/// The health of all other nodes.
+/// Records the heartbeats and health reports of all other nodes.
 #[derive(Debug)]
-pub(crate) struct Peers {
-    own: NodeId,
+pub(crate) struct PeerTracker {
+    own_id: NodeId,
     /// The milliseconds without a heartbeat after which a node is suspected to be down.
-    timeout_ms: u64,
+    suspect_after_ms: u64,
     peers: BTreeMap<NodeId, PeerState>,
 }
 
-impl Peers {
+impl PeerTracker {
     /// Creates an empty record for the node `own`, which suspects a peer to be down after `timeout_ms` without a
     /// heartbeat.
     pub(crate) fn new(own: NodeId, timeout_ms: u64) -> Self {
-        Self { own, timeout_ms, peers: BTreeMap::new() }
+        Self { own_id: own, suspect_after_ms: timeout_ms, peers: BTreeMap::new() }
     }
 
     /// Sets the cluster's nodes and the subset that is marked as down. A node that has just started is not suspected
     /// before its first contact.
     pub(crate) fn set_nodes(&mut self, nodes: &BTreeSet<NodeId>, marked_down: &BTreeSet<NodeId>) {
         self.peers.retain(|node, _| nodes.contains(node));
-        for node in nodes.iter().filter(|node| **node != self.own) {
+        for node in nodes.iter().filter(|node| **node != self.own_id) {
             let peer = self.peers.entry(*node).or_default();
             let is_marked_down = marked_down.contains(node);
             if peer.is_marked_down && !is_marked_down {
@@ -75,16 +77,16 @@ impl Peers {
         }
     }
 
-    /// All other nodes.
+    /// The IDs of all nodes except this one.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.peers.keys().copied()
     }
 
     /// Records that `node` has answered a heartbeat with this health report.
-    pub(crate) fn on_reply(&mut self, node: NodeId, report: HealthReport, now: Tick) {
+    pub(crate) fn on_heartbeat_reply(&mut self, node: NodeId, report: HealthReport, now: Tick) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.first_contact.get_or_insert(now);
-            (peer.last_reply, peer.is_disconnected, peer.clock) =
+            peer.first_contact_at.get_or_insert(now);
+            (peer.last_reply_at, peer.is_disconnected, peer.clock) =
                 (Some(now), false, Some(PeerClock::new(node, &report, now)));
             peer.report = report;
         }
@@ -115,24 +117,24 @@ impl Peers {
     /// Records a heartbeat request from `node`. This does not prove that this node's own requests reach `node`.
     ///
     /// On a slow link, responses overtake queued requests, whose reports are then stale.
-    pub(crate) fn on_request(&mut self, node: NodeId, report: HealthReport, now: Tick) {
+    pub(crate) fn on_heartbeat_request(&mut self, node: NodeId, report: HealthReport, now: Tick) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.first_contact.get_or_insert(now);
-            peer.last_request = Some(now);
+            peer.first_contact_at.get_or_insert(now);
+            peer.last_request_at = Some(now);
             // Ignore stale reports only while responses arrive: otherwise a peer whose clock was set back would be
             // ignored forever.
-            let answers = peer.last_reply.is_some_and(|last| now.since(last) < self.timeout_ms);
-            if !(answers && report.clock < peer.report.clock && Safeguard::IgnoreOldReports.is_on()) {
+            let answers = peer.last_reply_at.is_some_and(|last| now.since(last) < self.suspect_after_ms);
+            if !(answers && report.system_clock < peer.report.system_clock && Safeguard::IgnoreOldReports.is_on()) {
                 (peer.clock, peer.report) = (Some(PeerClock::new(node, &report, now)), report);
             }
         }
     }
 
-    /// Records that a heartbeat sent at `sent_at` timed out. The node may have been silent since before this process
-    /// started.
-    pub(crate) fn on_silence(&mut self, node: NodeId, sent_at: Tick) {
+    /// Records that a heartbeat sent to `node` at `sent_at` timed out. This starts the count of the node's silence if
+    /// it has not been heard from since this process started.
+    pub(crate) fn on_heartbeat_timeout(&mut self, node: NodeId, sent_at: Tick) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.first_contact.get_or_insert(sent_at);
+            peer.first_contact_at.get_or_insert(sent_at);
         }
     }
 
@@ -146,7 +148,7 @@ impl Peers {
     /// Returns the clock readings of the responding nodes, and the number of nodes that have responded. With
     /// `count_unreachable`, that number includes disconnected nodes. Callers pass `true` only after a delay, because
     /// the first connection attempt always fails.
-    pub(crate) fn clocks(&self, count_unreachable: bool, now: Tick) -> (Vec<PeerClock>, usize) {
+    pub(crate) fn clocks_and_answer_count(&self, count_unreachable: bool, now: Tick) -> (Vec<PeerClock>, usize) {
         let responding = self.peers.values().filter(|peer| !self.is_suspected(peer, now));
         let has_answered = |peer: &&PeerState| peer.clock.is_some() || count_unreachable && peer.is_disconnected;
         let answered = self.peers.values().filter(has_answered).count();
@@ -154,7 +156,7 @@ impl Peers {
     }
 
     fn is_suspected(&self, peer: &PeerState, now: Tick) -> bool {
-        peer.is_disconnected || peer.silent_ms(now) >= self.timeout_ms
+        peer.is_disconnected || peer.silent_ms(now) >= self.suspect_after_ms
     }
 
     /// The milliseconds for which either direction between this node and `node` has been silent.
@@ -163,17 +165,17 @@ impl Peers {
     }
 
     /// The nodes that do not answer this node's heartbeats.
-    pub(crate) fn suspected(&self, now: Tick) -> BTreeSet<NodeId> {
+    pub(crate) fn suspected_nodes(&self, now: Tick) -> BTreeSet<NodeId> {
         self.peers.iter().filter(|(_, peer)| self.is_suspected(peer, now)).map(|(node, _)| *node).collect()
     }
 
-    /// Takes a snapshot of the health of all nodes. `own` is this node's report, to which the suspected nodes are
-    /// added.
-    pub(crate) fn view(&self, own: HealthReport, now: Tick) -> View {
+    /// Takes a snapshot of the health of all nodes. `own` is this node's health report; the snapshot adds the suspected
+    /// nodes to it.
+    pub(crate) fn view(&self, own: HealthReport, now: Tick) -> HealthView {
         let health = |peer: &PeerState| {
-            let silence_ms = peer.last_reply.max(peer.last_request).map(|last| now.since(last));
+            let silence_ms = peer.last_reply_at.max(peer.last_request_at).map(|last| now.since(last));
             NodeHealth {
-                is_reached: silence_ms.is_some() && !self.is_suspected(peer, now),
+                is_reachable: silence_ms.is_some() && !self.is_suspected(peer, now),
                 is_disconnected: peer.is_disconnected,
                 is_marked_down: peer.is_marked_down,
                 has_high_latency: peer.has_high_latency(),
@@ -181,22 +183,22 @@ impl Peers {
                 report: peer.report.clone(),
             }
         };
-        let report = HealthReport { unreachable: self.suspected(now), ..own };
-        let own = (self.own, NodeHealth { is_reached: true, report, ..NodeHealth::default() });
-        View::new(self.own, self.peers.iter().map(|(node, peer)| (*node, health(peer))).chain([own]).collect())
+        let report = HealthReport { suspected_nodes: self.suspected_nodes(now), ..own };
+        let own = (self.own_id, NodeHealth { is_reachable: true, report, ..NodeHealth::default() });
+        HealthView::new(self.own_id, self.peers.iter().map(|(node, peer)| (*node, health(peer))).chain([own]).collect())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::report::Condition;
+    use crate::health::report::ServingCondition;
     use crate::health::slow_leader::has_late_proposers as is_shard_awaited;
     use crate::health::timeouts::HUNG_AFTER_MS;
     use crate::raft::Members;
     use nightjar_base::{ShardId, Wall};
 
-    const TIMEOUT: u64 = 600;
+    const SUSPECT_AFTER_MS: u64 = 600;
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
     const C: NodeId = NodeId(3);
@@ -205,8 +207,8 @@ mod tests {
         [A, B, C].into()
     }
 
-    fn peers_of_node_a() -> Peers {
-        let mut peers = Peers::new(A, TIMEOUT);
+    fn peers_of_node_a() -> PeerTracker {
+        let mut peers = PeerTracker::new(A, SUSPECT_AFTER_MS);
         peers.set_nodes(&all_nodes(), &[].into());
         peers
     }
@@ -214,12 +216,12 @@ mod tests {
     #[test]
     fn a_leader_is_awaited_by_most_of_the_nodes_that_have_a_quorum() {
         let has_late_proposers = |others: [(bool, bool); 4]| {
-            let mut peers = Peers::new(A, TIMEOUT);
+            let mut peers = PeerTracker::new(A, SUSPECT_AFTER_MS);
             peers.set_nodes(&(1..=5).map(NodeId).collect(), &[].into());
             for (node, (is_late, lacks_quorum)) in (2..).zip(others) {
                 let late_shards = is_late.then_some(ShardId(0)).into_iter().collect();
-                let condition = Condition { lacks_quorum, late_shards, ..Condition::default() };
-                peers.on_reply(NodeId(node), HealthReport { condition, ..HealthReport::default() }, Tick(0));
+                let condition = ServingCondition { lacks_quorum, late_shards, ..ServingCondition::default() };
+                peers.on_heartbeat_reply(NodeId(node), HealthReport { condition, ..HealthReport::default() }, Tick(0));
             }
             is_shard_awaited(&view(&peers, Tick(0)), ShardId(0))
         };
@@ -233,63 +235,64 @@ mod tests {
         );
     }
 
-    fn view(peers: &Peers, now: Tick) -> View {
+    fn view(peers: &PeerTracker, now: Tick) -> HealthView {
         peers.view(HealthReport::default(), now)
     }
 
     fn report_suspecting(nodes: &[NodeId]) -> HealthReport {
-        HealthReport { unreachable: nodes.iter().copied().collect(), ..HealthReport::default() }
+        HealthReport { suspected_nodes: nodes.iter().copied().collect(), ..HealthReport::default() }
     }
 
-    fn exchange_heartbeat(peers: &mut Peers, node: NodeId, report: &HealthReport, now: Tick) {
-        peers.on_reply(node, report.clone(), now);
-        peers.on_request(node, report.clone(), now);
+    fn exchange_heartbeat(peers: &mut PeerTracker, node: NodeId, report: &HealthReport, now: Tick) {
+        peers.on_heartbeat_reply(node, report.clone(), now);
+        peers.on_heartbeat_request(node, report.clone(), now);
     }
 
     #[test]
     fn a_node_is_reached_from_its_first_contact_until_it_is_silent() {
-        let mut health = Peers::new(A, TIMEOUT);
+        let mut health = PeerTracker::new(A, SUSPECT_AFTER_MS);
         let other = NodeId(2);
         health.set_nodes(&BTreeSet::from([A, other]), &[].into());
-        assert!(view(&health, Tick(0)).node(A).is_reached && !view(&health, Tick(0)).node(other).is_reached);
-        health.on_reply(other, HealthReport::default(), Tick(10));
+        assert!(view(&health, Tick(0)).node(A).is_reachable && !view(&health, Tick(0)).node(other).is_reachable);
+        health.on_heartbeat_reply(other, HealthReport::default(), Tick(10));
         assert!(
-            view(&health, Tick(10)).node(other).is_reached && !view(&health, Tick(10 + TIMEOUT)).node(other).is_reached
+            view(&health, Tick(10)).node(other).is_reachable
+                && !view(&health, Tick(10 + SUSPECT_AFTER_MS)).node(other).is_reachable
         );
     }
 
     #[test]
     fn a_stale_request_does_not_replace_a_newer_report() {
         let (mut peers, with_clock) =
-            (peers_of_node_a(), |clock, report| HealthReport { clock: Wall(clock), ..report });
-        peers.on_reply(B, with_clock(900, report_suspecting(&[C])), Tick(0));
-        peers.on_request(B, with_clock(100, report_suspecting(&[])), Tick(1));
+            (peers_of_node_a(), |clock, report| HealthReport { system_clock: Wall(clock), ..report });
+        peers.on_heartbeat_reply(B, with_clock(900, report_suspecting(&[C])), Tick(0));
+        peers.on_heartbeat_request(B, with_clock(100, report_suspecting(&[])), Tick(1));
         assert!(view(&peers, Tick(1)).suspects(B, C));
-        peers.on_request(B, with_clock(200, report_suspecting(&[])), Tick(TIMEOUT));
-        assert!(!view(&peers, Tick(TIMEOUT)).suspects(B, C), "its clock may have been set back");
+        peers.on_heartbeat_request(B, with_clock(200, report_suspecting(&[])), Tick(SUSPECT_AFTER_MS));
+        assert!(!view(&peers, Tick(SUSPECT_AFTER_MS)).suspects(B, C), "its clock may have been set back");
     }
 
     #[test]
     fn a_node_is_suspected_when_either_direction_is_silent() {
         let mut peers = peers_of_node_a();
-        assert_eq!(peers.suspected(Tick(9 * TIMEOUT)), [].into(), "nothing was heard of them yet");
+        assert_eq!(peers.suspected_nodes(Tick(9 * SUSPECT_AFTER_MS)), [].into(), "nothing was heard of them yet");
         exchange_heartbeat(&mut peers, B, &HealthReport::default(), Tick(0));
-        peers.on_request(C, HealthReport::default(), Tick(0));
-        assert_eq!(peers.suspected(Tick(TIMEOUT - 1)), [].into());
-        assert_eq!(peers.suspected(Tick(TIMEOUT)), [B, C].into());
+        peers.on_heartbeat_request(C, HealthReport::default(), Tick(0));
+        assert_eq!(peers.suspected_nodes(Tick(SUSPECT_AFTER_MS - 1)), [].into());
+        assert_eq!(peers.suspected_nodes(Tick(SUSPECT_AFTER_MS)), [B, C].into());
         exchange_heartbeat(&mut peers, B, &HealthReport::default(), Tick(500));
-        peers.on_reply(C, HealthReport::default(), Tick(500));
-        assert_eq!(peers.suspected(Tick(TIMEOUT)), [C].into(), "it answers, but nothing comes from it");
-        peers.on_request(C, HealthReport::default(), Tick(700));
-        assert_eq!(peers.suspected(Tick(700)), [].into());
+        peers.on_heartbeat_reply(C, HealthReport::default(), Tick(500));
+        assert_eq!(peers.suspected_nodes(Tick(SUSPECT_AFTER_MS)), [C].into(), "it answers, but nothing comes from it");
+        peers.on_heartbeat_request(C, HealthReport::default(), Tick(700));
+        assert_eq!(peers.suspected_nodes(Tick(700)), [].into());
         assert!(!view(&peers, Tick(700)).node(C).is_disconnected);
         peers.connection_lost(C);
         assert!(view(&peers, Tick(700)).node(C).is_disconnected);
-        assert_eq!(peers.suspected(Tick(700)), [C].into(), "at once");
-        peers.on_request(C, HealthReport::default(), Tick(701));
-        assert_eq!(peers.suspected(Tick(701)), [C].into(), "it asks, but cannot be reached");
-        peers.on_reply(C, HealthReport::default(), Tick(702));
-        assert_eq!(peers.suspected(Tick(702)), [].into());
+        assert_eq!(peers.suspected_nodes(Tick(700)), [C].into(), "at once");
+        peers.on_heartbeat_request(C, HealthReport::default(), Tick(701));
+        assert_eq!(peers.suspected_nodes(Tick(701)), [C].into(), "it asks, but cannot be reached");
+        peers.on_heartbeat_reply(C, HealthReport::default(), Tick(702));
+        assert_eq!(peers.suspected_nodes(Tick(702)), [].into());
     }
 
     #[test]
@@ -302,8 +305,8 @@ mod tests {
         assert!(view(&peers, now).majority_suspects(C, &Members::of_voters([1, 2, 3])));
         assert!(!view(&peers, now).majority_suspects(B, &Members::of_voters([1, 2, 3])));
         // Reports of suspected nodes and of nodes that do not vote are ignored.
-        assert!(!view(&peers, Tick(100 + TIMEOUT)).majority_suspects(C, &Members::of_voters([1, 2, 3])));
-        let mut peers = Peers::new(A, TIMEOUT);
+        assert!(!view(&peers, Tick(100 + SUSPECT_AFTER_MS)).majority_suspects(C, &Members::of_voters([1, 2, 3])));
+        let mut peers = PeerTracker::new(A, SUSPECT_AFTER_MS);
         peers.set_nodes(&[A, B, C, NodeId(4)].into(), &[].into());
         peers.connection_lost(C);
         exchange_heartbeat(&mut peers, NodeId(4), &report_suspecting(&[C]), now);
@@ -319,37 +322,41 @@ mod tests {
         let (mut peers, now) = (peers_of_node_a(), Tick(0));
         exchange_heartbeat(&mut peers, B, &HealthReport::default(), now);
         exchange_heartbeat(&mut peers, C, &report_suspecting(&[B]), now);
-        assert_eq!(view(&peers, now).separated_pairs(), [(B, C)].into());
+        assert_eq!(view(&peers, now).unreachable_node_pairs(), [(B, C)].into());
         peers.connection_lost(C);
-        assert_eq!(view(&peers, now).separated_pairs(), [(A, C)].into(), "nothing is known of what C reaches now");
+        assert_eq!(
+            view(&peers, now).unreachable_node_pairs(),
+            [(A, C)].into(),
+            "nothing is known of what C reaches now"
+        );
         peers.set_nodes(&all_nodes(), &[C].into());
-        assert_eq!(view(&peers, now).separated_pairs(), [].into(), "it is down");
+        assert_eq!(view(&peers, now).unreachable_node_pairs(), [].into(), "it is down");
     }
 
     #[test]
     fn clocks_of_nodes_that_respond_are_known() {
         let (mut peers, now) = (peers_of_node_a(), Tick(1_000));
-        let report = HealthReport { clock: Wall(7_000), ..HealthReport::default() };
+        let report = HealthReport { system_clock: Wall(7_000), ..HealthReport::default() };
         let clock = |node| PeerClock::new(node, &report, now);
-        assert_eq!(peers.clocks(true, now), (vec![], 0));
+        assert_eq!(peers.clocks_and_answer_count(true, now), (vec![], 0));
         exchange_heartbeat(&mut peers, B, &report, now);
-        assert_eq!(peers.clocks(true, now), (vec![clock(B)], 1));
+        assert_eq!(peers.clocks_and_answer_count(true, now), (vec![clock(B)], 1));
         peers.connection_lost(C);
-        assert_eq!(peers.clocks(false, now), (vec![clock(B)], 1));
-        assert_eq!(peers.clocks(true, now), (vec![clock(B)], 2));
+        assert_eq!(peers.clocks_and_answer_count(false, now), (vec![clock(B)], 1));
+        assert_eq!(peers.clocks_and_answer_count(true, now), (vec![clock(B)], 2));
         exchange_heartbeat(&mut peers, C, &report, now);
         peers.connection_lost(B);
-        assert_eq!(peers.clocks(false, now), (vec![clock(C)], 2));
+        assert_eq!(peers.clocks_and_answer_count(false, now), (vec![clock(C)], 2));
     }
 
     #[test]
     fn a_node_that_responds_but_sends_no_requests_is_suspected() {
         let mut peers = peers_of_node_a();
-        for now in [0, TIMEOUT / 2, TIMEOUT - 1] {
-            peers.on_reply(C, HealthReport::default(), Tick(now));
-            assert_eq!(peers.suspected(Tick(now)), [].into());
+        for now in [0, SUSPECT_AFTER_MS / 2, SUSPECT_AFTER_MS - 1] {
+            peers.on_heartbeat_reply(C, HealthReport::default(), Tick(now));
+            assert_eq!(peers.suspected_nodes(Tick(now)), [].into());
         }
-        assert_eq!(peers.suspected(Tick(TIMEOUT)), [C].into());
+        assert_eq!(peers.suspected_nodes(Tick(SUSPECT_AFTER_MS)), [C].into());
     }
 
     #[test]
@@ -374,7 +381,7 @@ mod tests {
         assert!(peers.nodes().eq([B]));
         peers.set_nodes(&all_nodes(), &[].into());
         assert_eq!(
-            peers.suspected(Tick(TIMEOUT)),
+            peers.suspected_nodes(Tick(SUSPECT_AFTER_MS)),
             [B].into(),
             "known peers keep their state, and new ones are not suspected yet"
         );
@@ -397,6 +404,6 @@ mod tests {
         assert!(view(&peers, now).majority_suspects(B, &Members::of_voters([1, 2, 3])));
         peers.connection_lost(C);
         peers.set_nodes(&all_nodes(), &[].into());
-        assert_eq!(peers.suspected(now), [B].into(), "C has started and has time");
+        assert_eq!(peers.suspected_nodes(now), [B].into(), "C has started and has time");
     }
 }

@@ -4,48 +4,49 @@ use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::Shortage;
 use std::collections::BTreeSet;
 
-/// The first protocol version whose reports have more than the clock, unreachable nodes, led groups, `has_no_clients_left` and
-/// `is_witness`.
+/// The first protocol version with full health reports. Older reports contain only the clock, the unreachable nodes,
+/// the led groups, `has_no_clients_left` and `is_witness`.
 pub(crate) const FULL_REPORT_MIN_PROTOCOL: u16 = 3;
-/// The first protocol version that reports [`Condition::blocks_publishers`].
+/// The first protocol version that reports [`ServingCondition::blocks_publishers`].
 pub(crate) const BACKPRESSURE_REPORT_MIN_PROTOCOL: u16 = 5;
 
 /// A node's report of its own health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HealthReport {
     /// The nodes that do not answer the sender's heartbeats.
-    pub(crate) unreachable: BTreeSet<NodeId>,
+    pub(crate) suspected_nodes: BTreeSet<NodeId>,
     pub(crate) led_groups: BTreeSet<ShardId>,
     /// The sender's system clock.
-    pub(crate) clock: Wall,
+    pub(crate) system_clock: Wall,
     /// Whether the sender is draining and has no clients left.
     pub(crate) has_no_clients_left: bool,
     /// Whether the sender is a witness, which only votes and stores data.
     pub(crate) is_witness: bool,
     /// The cluster time, if the sender knows it.
-    pub(crate) time: Option<SharedTime>,
+    pub(crate) cluster_time: Option<ReportedClusterTime>,
     pub(crate) lacks_lease: bool,
     /// The way in which the sender has recently been a slow leader, if any.
-    pub(crate) slowness: Option<Slowness>,
+    pub(crate) slowness: Option<LeaderSlowness>,
     /// The duration of the sender's last disk sync, in milliseconds.
     pub(crate) sync_ms: u32,
     /// The extra time that other nodes get to replicate a large entry from the sender, in milliseconds.
     pub(crate) large_entry_ms: u16,
-    pub(crate) condition: Condition,
+    pub(crate) condition: ServingCondition,
 }
 
 /// The cluster time, as reported by a node that has served clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SharedTime {
+pub(crate) struct ReportedClusterTime {
     pub(crate) now: Wall,
     /// The size of a recent forward jump of the time, in milliseconds. Deadlines that the jump skipped are not treated
     /// as expired yet.
-    pub(crate) untrusted_ms: u64,
+    pub(crate) untrusted_jump_ms: u64,
 }
 
-/// The problems that keep a node from serving clients. They change more slowly than the state of its lease.
+/// The problems that keep a node from serving clients. These problems change more slowly than the state of the node's
+/// lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Condition {
+pub(crate) struct ServingCondition {
     /// Whether the node has had no lease for a while, or is denied one.
     pub(crate) lacks_quorum: bool,
     /// The shards in which batches that the node has proposed are overdue.
@@ -58,23 +59,23 @@ pub(crate) struct Condition {
     pub(crate) shortage: Shortage,
 }
 
-impl Condition {
+impl ServingCondition {
     /// Whether batches that the node has proposed are overdue in any shard.
-    pub(crate) fn is_late(&self) -> bool {
+    pub(crate) fn has_overdue_batches(&self) -> bool {
         !self.late_shards.is_empty()
     }
 
     /// Whether the node can acknowledge its clients' messages without delay.
     pub(crate) fn is_healthy(&self) -> bool {
-        !self.lacks_quorum && !self.is_late() && !self.checkpoints_lag
+        !self.lacks_quorum && !self.has_overdue_batches() && !self.checkpoints_lag
     }
 }
 
 /// The ways in which a leader can be slow, from mildest to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Slowness {
-    /// Other nodes' proposals to the leader are overdue. The cause may also be those nodes' own links, which becomes
-    /// apparent once one of them leads.
+pub(crate) enum LeaderSlowness {
+    /// Other nodes' proposals to the leader are overdue. The cause may instead be those nodes' own links, which becomes
+    /// apparent once one of those nodes leads.
     Awaited,
     /// The leader commits its entries slowly.
     Commits,

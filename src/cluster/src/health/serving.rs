@@ -2,20 +2,20 @@
 //! use the result.
 
 use crate::health::timeouts::{Timeouts, UNREADY_AFTER_MS};
-use crate::health::view::View;
+use crate::health::view::HealthView;
 use crate::safeguard::Safeguard;
 use nightjar_base::NodeId;
 use nightjar_broker::Shortage;
 use nightjar_control::Control;
 
-/// How a node treats its clients. Regaining the lease returns it to `Serving` from any state.
+/// How a node treats its clients. A node that regains its lease returns to `Serving` from any state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ServingState {
     /// The node has its lease.
     Serving,
     /// The node has just lost its lease, and delays acknowledgements and new connections.
     Waiting,
-    /// Like `Waiting`, and `/readyz` fails.
+    /// The node still delays acknowledgements and new connections, and `/readyz` fails.
     Unready,
     /// The node disconnects its clients.
     Redirecting,
@@ -30,34 +30,36 @@ pub(crate) struct LeaseLoss {
     pub(crate) is_denied: bool,
     /// The milliseconds since this process last resumed from a pause. The pause does not use up the grace period,
     /// because the process could not request a lease.
-    pub(crate) running_ms: u64,
+    pub(crate) ms_since_resume: u64,
 }
 
 impl LeaseLoss {
-    pub(crate) fn state(self, timeouts: Timeouts) -> ServingState {
+    pub(crate) fn serving_state(self, timeouts: Timeouts) -> ServingState {
         match self.elapsed_ms {
             Some(..UNREADY_AFTER_MS) if !self.is_denied => ServingState::Waiting,
-            Some(elapsed) if elapsed.min(self.running_ms) < timeouts.redirect_after_ms() => ServingState::Unready,
+            Some(elapsed) if elapsed.min(self.ms_since_resume) < timeouts.redirect_after_ms() => ServingState::Unready,
             _ => ServingState::Redirecting,
         }
     }
 }
 
-/// The serving nodes that have more memory or disk space than this one. The node with the most always accepts clients.
-pub(crate) fn nodes_with_more_capacity(view: &View, control: &Control) -> Vec<NodeId> {
-    let own = view.node(view.own).report.condition.shortage;
-    let roomier =
-        view.reports().filter(|(_, report)| !report.condition.lacks_quorum && report.condition.shortage < own);
+/// Returns the serving nodes that have more memory or disk space than this one. The result is empty on the node with
+/// the most, so that node always accepts clients.
+pub(crate) fn nodes_with_more_capacity(view: &HealthView, control: &Control) -> Vec<NodeId> {
+    let own = view.node(view.own_id).report.condition.shortage;
+    let roomier = view
+        .reachable_peer_reports()
+        .filter(|(_, report)| !report.condition.lacks_quorum && report.condition.shortage < own);
     let serves = |id: &NodeId| control.node(*id).is_some_and(|node| view.accepts_clients(node));
     roomier.map(|(id, _)| id).filter(|id| serves(id) && Safeguard::LeaveToRoomier.is_on()).collect()
 }
 
 /// Whether another node accepts messages without delay, and is no shorter of memory or disk space than this node.
-pub(crate) fn another_accepts_publishers(view: &View, control: &Control) -> bool {
-    let own = view.node(view.own).report.condition.shortage;
-    view.reports().any(|(id, report)| {
+pub(crate) fn another_accepts_publishers(view: &HealthView, control: &Control) -> bool {
+    let own = view.node(view.own_id).report.condition.shortage;
+    view.reachable_peer_reports().any(|(id, report)| {
         let condition = &report.condition;
-        id != view.own
+        id != view.own_id
             && condition.is_healthy()
             && !condition.blocks_publishers
             && condition.shortage <= own
@@ -66,8 +68,8 @@ pub(crate) fn another_accepts_publishers(view: &View, control: &Control) -> bool
 }
 
 /// The reason to redirect clients if this node is short of memory or disk space and other nodes have more.
-pub(crate) fn lack_of_room(view: &View, control: &Control) -> Option<&'static str> {
-    let why = match view.node(view.own).report.condition.shortage {
+pub(crate) fn lack_of_room(view: &HealthView, control: &Control) -> Option<&'static str> {
+    let why = match view.node(view.own_id).report.condition.shortage {
         Shortage::None => return None,
         Shortage::RetainedTopics | Shortage::Subscriptions => {
             "its memory is near limits.memory_high_watermark, and other nodes have more room"
@@ -83,20 +85,23 @@ mod tests {
     use super::ServingState::{Redirecting, Unready, Waiting};
     use super::*;
 
-    fn state(elapsed_ms: u64, is_denied: bool, running_ms: u64) -> ServingState {
-        let timeouts = Timeouts { grace_period: 15_000, ..Timeouts::default() };
-        LeaseLoss { elapsed_ms: Some(elapsed_ms), is_denied, running_ms }.state(timeouts)
+    fn state_after_loss(elapsed_ms: u64, is_denied: bool, ms_since_resume: u64) -> ServingState {
+        let timeouts = Timeouts { grace_period_ms: 15_000, ..Timeouts::default() };
+        LeaseLoss { elapsed_ms: Some(elapsed_ms), is_denied, ms_since_resume }.serving_state(timeouts)
     }
 
     #[test]
     fn clients_stay_for_the_grace_period() {
-        let states = [0, 1_499, 1_500, 14_999, 15_000].map(|elapsed| state(elapsed, false, u64::MAX));
+        let states = [0, 1_499, 1_500, 14_999, 15_000].map(|elapsed| state_after_loss(elapsed, false, u64::MAX));
         assert_eq!(states, [Waiting, Waiting, Unready, Unready, Redirecting]);
-        assert_eq!(state(0, true, u64::MAX), Unready);
+        assert_eq!(state_after_loss(0, true, u64::MAX), Unready);
     }
 
     #[test]
     fn a_pause_does_not_count_as_part_of_the_grace_period() {
-        assert_eq!([0, 14_999, 15_000].map(|running| state(60_000, false, running)), [Unready, Unready, Redirecting]);
+        assert_eq!(
+            [0, 14_999, 15_000].map(|running| state_after_loss(60_000, false, running)),
+            [Unready, Unready, Redirecting]
+        );
     }
 }

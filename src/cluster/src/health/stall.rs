@@ -15,14 +15,14 @@
 
 use crate::health::slow_leader::is_majority_late;
 use crate::health::timeouts::{FAULT_AFTER_MS, STABLE_AFTER_MS};
-use crate::health::view::View;
+use crate::health::view::HealthView;
 use crate::raft::Members;
 use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, Tick};
 
 /// The reason why a node stops renewing its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stall {
+pub(crate) enum StallReason {
     Submissions,
     Checkpoints,
 }
@@ -36,21 +36,22 @@ pub(crate) struct CheckpointLag {
 
 impl CheckpointLag {
     /// Records whether checkpoints currently lag. Returns whether they have lagged for `FAULT_AFTER_MS` without a break.
-    pub(crate) fn observe(&mut self, lags: bool, now: Tick) -> bool {
+    pub(crate) fn record_and_check_sustained(&mut self, lags: bool, now: Tick) -> bool {
         self.lagging_since = lags.then(|| self.lagging_since.unwrap_or(now));
         self.last_lagged_at = if lags { Some(now) } else { self.last_lagged_at };
         self.lagging_since.is_some_and(|since| now.since(since) >= FAULT_AFTER_MS)
     }
 
-    /// Whether checkpoints have lagged recently. If all nodes are overloaded, they lag at different times.
-    pub(crate) fn is_recent(&self, now: Tick) -> bool {
+    /// Whether checkpoints have lagged recently. Recent lag counts because overloaded nodes do not all lag at the same
+    /// moment.
+    pub(crate) fn has_lagged_recently(&self, now: Tick) -> bool {
         self.last_lagged_at.is_some_and(|last| now.since(last) < 3 * STABLE_AFTER_MS)
     }
 }
 
 /// Whether hung disks keep a group from committing.
-pub(crate) fn is_blocked_by_disks(view: &View, members: &Members) -> bool {
-    view.hung_nodes().iter().any(|node| members.voters.contains(&node.0))
+pub(crate) fn is_blocked_by_disks(view: &HealthView, members: &Members) -> bool {
+    view.nodes_with_hung_disks().iter().any(|node| members.voters.contains(&node.0))
         && !view.can_commit(members, None)
         && Safeguard::NoticeHangingMajority.is_on()
 }
@@ -58,20 +59,21 @@ pub(crate) fn is_blocked_by_disks(view: &View, members: &Members) -> bool {
 /// Whether an overdue batch for a group means that this node should stop renewing its lease. `is_lateness_reported` is
 /// false if the cluster has older nodes, which do not report overdue batches.
 pub(crate) fn should_stop_renewing_lease(
-    view: &View,
+    view: &HealthView,
     leader: Option<NodeId>,
     members: &Members,
     is_lateness_reported: bool,
 ) -> bool {
     match leader.filter(|leader| view.can_lead(*leader, members) && !is_blocked_by_disks(view, members)) {
         None => true,
-        Some(leader) if leader == view.own => !view.is_majority(members, |id, node| {
+        Some(leader) if leader == view.own_id => !view.is_voter_majority(members, |id, node| {
             id == leader || node.condition().is_some_and(|condition| !condition.lacks_quorum)
         }),
         Some(leader) => {
-            let late = view.reports().filter(|(_, report)| report.condition.is_late()).count();
-            let is_shared =
-                view.node(leader).report.condition.is_late() || is_majority_late(late + 1, view.reports().count());
+            let late =
+                view.reachable_peer_reports().filter(|(_, report)| report.condition.has_overdue_batches()).count();
+            let is_shared = view.node(leader).report.condition.has_overdue_batches()
+                || is_majority_late(late + 1, view.reachable_peer_reports().count());
             is_lateness_reported && !is_shared
         }
     }
@@ -84,9 +86,15 @@ mod tests {
     #[test]
     fn checkpoint_lag_must_be_continuous_and_is_remembered() {
         let mut lag = CheckpointLag::default();
-        assert!(!lag.is_recent(Tick(0)));
+        assert!(!lag.has_lagged_recently(Tick(0)));
         let samples = [(true, 0), (false, 1_900), (true, 2_000), (true, 3_999), (true, 4_000), (false, 4_400)];
-        assert_eq!(samples.map(|(lags, now)| lag.observe(lags, Tick(now))), [false, false, false, false, true, false]);
-        assert!(lag.is_recent(Tick(3_999 + 3 * STABLE_AFTER_MS)) && !lag.is_recent(Tick(4_000 + 3 * STABLE_AFTER_MS)));
+        assert_eq!(
+            samples.map(|(lags, now)| lag.record_and_check_sustained(lags, Tick(now))),
+            [false, false, false, false, true, false]
+        );
+        assert!(
+            lag.has_lagged_recently(Tick(3_999 + 3 * STABLE_AFTER_MS))
+                && !lag.has_lagged_recently(Tick(4_000 + 3 * STABLE_AFTER_MS))
+        );
     }
 }

@@ -3,24 +3,25 @@
 use nightjar_proposals::{LEASE_MS, RENEWAL_INTERVAL_MS};
 use std::time::Duration;
 
-/// The interval for polling something that a client waits for.
+/// The interval for polling a condition that a client is waiting for.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The pause before a failed request is repeated.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 /// The interval of all periodic checks. It is independent of the heartbeat interval.
-pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(400);
+pub(crate) const PERIODIC_CHECK_INTERVAL: Duration = Duration::from_millis(400);
 /// The timeout for a request that needs no disk access.
-pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const QUICK_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The default timeout for a request to another node.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for one attempt to commit or to catch up.
-pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const SINGLE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for a commit on slow disks, including retries.
 pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for an operation with several steps: a join, an eviction or a reload.
-pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const MULTI_STEP_OPERATION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A node is not ready when it has had no lease, or a shard no leader, for this long. An election takes less.
+/// A node is not ready once it has had no lease, or a shard has had no leader, for this long. A normal election is
+/// shorter.
 pub(crate) const UNREADY_AFTER_MS: u64 = 1_500;
 /// The duration after which a symptom counts as a fault. Symptoms are a late commit, long round trips, lagging
 /// checkpoints and a closed port.
@@ -30,8 +31,8 @@ pub(crate) const FAULT_AFTER_MS: u64 = 2_000;
 pub(crate) const TAKEOVER_AFTER_MS: u64 = 1_000;
 /// The duration after which a disk sync, or catching up after a pause, counts as hung.
 pub(crate) const HUNG_AFTER_MS: u64 = 5_000;
-/// How long a change in a node's health must last before voters and preferred leaders are adjusted to it. A restart
-/// takes less.
+/// How long a change in a node's health must last before voters and preferred leaders are adjusted to it. A normal
+/// restart is shorter, and so changes nothing.
 pub(crate) const STABLE_AFTER_MS: u64 = 10_000;
 /// How long a node that was a slow leader stays the last choice in elections.
 pub(crate) const SLOW_LEADER_DEMOTION_MS: u64 = 600_000;
@@ -42,29 +43,29 @@ pub(crate) const LONG_ROUND_TRIP_MS: u64 = LEASE_MS / 3;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Timeouts {
     /// The interval between heartbeats (`cluster.heartbeat`).
-    pub(crate) heartbeat: u64,
+    pub(crate) heartbeat_interval_ms: u64,
     /// How long clients stay connected to a node without a lease (`cluster.grace_period`).
-    pub(crate) grace_period: u64,
-    /// The time allowed for a replicated write, given the slowest disk. The next two fields are the same for an
-    /// election and a leadership transfer.
-    pub(crate) write: u64,
-    pub(crate) election: u64,
-    pub(crate) transfer: u64,
+    pub(crate) grace_period_ms: u64,
+    /// The time allowed for a replicated write, given the slowest disk. The next two fields are the times allowed for
+    /// an election and for a leadership transfer.
+    pub(crate) write_timeout_ms: u64,
+    pub(crate) election_timeout_ms: u64,
+    pub(crate) leadership_transfer_timeout_ms: u64,
     /// The extra time allowed while large log entries are being replicated.
-    pub(crate) large_entry: u64,
+    pub(crate) large_entry_allowance_ms: u64,
 }
 
 impl Timeouts {
     /// The time without a heartbeat after which a node is suspected to be down, and other nodes take over the groups
     /// that it leads.
     pub(crate) fn suspect_after_ms(self) -> u64 {
-        3 * self.heartbeat
+        3 * self.heartbeat_interval_ms
     }
 
     /// The commit time at which a leader counts as slow. It exceeds the time to detect a dead follower, so that the
     /// leader is not blamed for one.
     pub(crate) fn slow_commit_ms(self) -> u64 {
-        FAULT_AFTER_MS.max(self.suspect_after_ms() + 2 * self.heartbeat) + self.load_allowance_ms()
+        FAULT_AFTER_MS.max(self.suspect_after_ms() + 2 * self.heartbeat_interval_ms) + self.load_allowance_ms()
     }
 
     /// How long a batch may be pending before its node stops renewing its lease.
@@ -72,15 +73,16 @@ impl Timeouts {
         2 * UNREADY_AFTER_MS + self.load_allowance_ms()
     }
 
-    /// How long a batch may be pending before its node reports it as overdue. Nodes with the same problem thus learn of
-    /// each other before they stop renewing their leases.
+    /// How long a batch may be pending before its node reports it as overdue. This is shorter than the time until a
+    /// stall, so that nodes with the same problem learn of each other before they stop renewing their leases.
     pub(crate) fn late_after_ms(self) -> u64 {
         self.stalled_after_ms() / 2
     }
 
-    /// The time without a lease after which a node disconnects its clients. Elections on slow disks take longer.
+    /// The time without a lease after which a node disconnects its clients. It is extended on slow disks, where
+    /// elections take longer.
     pub(crate) fn redirect_after_ms(self) -> u64 {
-        self.grace_period + 2 * self.write
+        self.grace_period_ms + 2 * self.write_timeout_ms
     }
 
     /// The time without a lease after which the cluster declares a node's process dead, and publishes the wills of its
@@ -108,7 +110,7 @@ impl Timeouts {
     }
 
     fn load_allowance_ms(self) -> u64 {
-        2 * self.write + self.large_entry
+        2 * self.write_timeout_ms + self.large_entry_allowance_ms
     }
 }
 
@@ -119,7 +121,12 @@ mod tests {
     #[test]
     fn leadership_moves_before_clients_are_disconnected() {
         for (write, grace_period) in [(0, 5_000), (0, 15_000), (4_000, 5_000), (10_000, 300_000)] {
-            let timeouts = Timeouts { heartbeat: 400, grace_period, write, ..Timeouts::default() };
+            let timeouts = Timeouts {
+                heartbeat_interval_ms: 400,
+                grace_period_ms: grace_period,
+                write_timeout_ms: write,
+                ..Timeouts::default()
+            };
             let order = [
                 LEASE_MS,
                 Timeouts::takeover_after_ms(false),

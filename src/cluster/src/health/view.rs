@@ -1,25 +1,25 @@
 //! A snapshot of the health of all nodes, as seen by this node.
 
-use crate::health::report::{Condition, HealthReport};
+use crate::health::report::{HealthReport, ServingCondition};
 use crate::health::timeouts::HUNG_AFTER_MS;
 use crate::raft::Members;
 use nightjar_base::NodeId;
 use nightjar_control::Node;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The health of one node in a [`View`].
+/// The health of one node in a [`HealthView`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeHealth {
     /// Whether heartbeats have recently passed in both directions.
-    pub(crate) is_reached: bool,
-    /// Whether the local connection to the node is down.
+    pub(crate) is_reachable: bool,
+    /// Whether this node's connection to the node is down.
     pub(crate) is_disconnected: bool,
     pub(crate) is_marked_down: bool,
     /// Whether round trips to the node are too long to keep a lease alive.
     pub(crate) has_high_latency: bool,
     /// The time since the node last sent anything. `None` if it never did, or if it is the local node.
     pub(crate) silence_ms: Option<u64>,
-    /// The node's last report, which is stale unless `is_reached` is set.
+    /// The node's last report, which is stale unless `is_reachable` is set.
     pub(crate) report: HealthReport,
 }
 
@@ -29,22 +29,22 @@ impl NodeHealth {
     }
 
     /// The problems that the node last reported. `None` if it is unreachable.
-    pub(crate) fn condition(&self) -> Option<&Condition> {
-        self.is_reached.then_some(&self.report.condition)
+    pub(crate) fn condition(&self) -> Option<&ServingCondition> {
+        self.is_reachable.then_some(&self.report.condition)
     }
 }
 
 /// A snapshot of the health of all nodes, including this one.
 #[derive(Debug)]
-pub(crate) struct View {
-    pub(crate) own: NodeId,
+pub(crate) struct HealthView {
+    pub(crate) own_id: NodeId,
     nodes: BTreeMap<NodeId, NodeHealth>,
     unknown_node_health: NodeHealth,
 }
 
-impl View {
+impl HealthView {
     pub(crate) fn new(own: NodeId, nodes: BTreeMap<NodeId, NodeHealth>) -> Self {
-        Self { own, nodes, unknown_node_health: NodeHealth::default() }
+        Self { own_id: own, nodes, unknown_node_health: NodeHealth::default() }
     }
 
     pub(crate) fn node(&self, id: NodeId) -> &NodeHealth {
@@ -56,12 +56,12 @@ impl View {
     }
 
     fn reachable_nodes(&self) -> impl Iterator<Item = (NodeId, &NodeHealth)> {
-        self.nodes.iter().filter(|(_, node)| node.is_reached).map(|(id, node)| (*id, node))
+        self.nodes.iter().filter(|(_, node)| node.is_reachable).map(|(id, node)| (*id, node))
     }
 
     /// The reports of the other reachable nodes.
-    pub(crate) fn reports(&self) -> impl Iterator<Item = (NodeId, &HealthReport)> {
-        self.reachable_nodes().filter(|(id, _)| *id != self.own).map(|(id, node)| (id, &node.report))
+    pub(crate) fn reachable_peer_reports(&self) -> impl Iterator<Item = (NodeId, &HealthReport)> {
+        self.reachable_nodes().filter(|(id, _)| *id != self.own_id).map(|(id, node)| (id, &node.report))
     }
 
     /// The nodes whose last report said that they are witnesses.
@@ -76,38 +76,38 @@ impl View {
 
     /// Whether `observer` suspects `node` to be down, according to the observer's last health report.
     pub(crate) fn suspects(&self, observer: NodeId, node: NodeId) -> bool {
-        self.node(observer).report.unreachable.contains(&node)
+        self.node(observer).report.suspected_nodes.contains(&node)
     }
 
     /// The nodes that `observer` cannot reach, except those that the cluster has already marked as down.
     pub(crate) fn unreachable_from(&self, observer: NodeId) -> impl Iterator<Item = NodeId> {
-        self.node(observer).report.unreachable.iter().copied().filter(|node| !self.node(*node).is_marked_down)
+        self.node(observer).report.suspected_nodes.iter().copied().filter(|node| !self.node(*node).is_marked_down)
     }
 
     /// Whether the predicate is true for a majority of the voters.
-    pub(crate) fn is_majority(&self, members: &Members, predicate: impl Fn(NodeId, &NodeHealth) -> bool) -> bool {
+    pub(crate) fn is_voter_majority(&self, members: &Members, predicate: impl Fn(NodeId, &NodeHealth) -> bool) -> bool {
         members.is_majority(|voter| predicate(NodeId(voter), self.node(NodeId(voter))))
     }
 
     /// Whether most voters suspect `node` to be down.
     pub(crate) fn majority_suspects(&self, node: NodeId, members: &Members) -> bool {
-        let suspects = |voter: &NodeId| self.node(*voter).is_reached && self.suspects(*voter, node);
+        let suspects = |voter: &NodeId| self.node(*voter).is_reachable && self.suspects(*voter, node);
         members.voters.iter().copied().map(NodeId).filter(suspects).count() * 2 > members.voters.len()
     }
 
-    /// Whether `node` is reachable and reaches a majority of the voters. Raft keeps a leader without a majority, but it
-    /// commits nothing.
+    /// Whether `node` is reachable and reaches a majority of the voters. Under Raft, a leader without a majority stays
+    /// the leader, but commits nothing.
     pub(crate) fn can_lead(&self, node: NodeId, members: &Members) -> bool {
-        self.node(node).is_reached && self.is_majority(members, |voter, _| !self.suspects(node, voter))
+        self.node(node).is_reachable && self.is_voter_majority(members, |voter, _| !self.suspects(node, voter))
     }
 
     /// Whether a majority of the voters are reachable and have working disks, not counting the node `without`.
     pub(crate) fn can_commit(&self, members: &Members, without: Option<NodeId>) -> bool {
-        self.is_majority(members, |id, node| Some(id) != without && node.is_reached && !node.has_hung_disk())
+        self.is_voter_majority(members, |id, node| Some(id) != without && node.is_reachable && !node.has_hung_disk())
     }
 
     /// The reachable nodes whose disks hang.
-    pub(crate) fn hung_nodes(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn nodes_with_hung_disks(&self) -> BTreeSet<NodeId> {
         self.reachable_nodes().filter(|(_, node)| node.has_hung_disk()).map(|(id, _)| id).collect()
     }
 
@@ -122,7 +122,7 @@ impl View {
     }
 
     /// All pairs of running nodes in which at least one cannot reach the other.
-    pub(crate) fn separated_pairs(&self) -> BTreeSet<(NodeId, NodeId)> {
+    pub(crate) fn unreachable_node_pairs(&self) -> BTreeSet<(NodeId, NodeId)> {
         self.reachable_nodes()
             .flat_map(|(id, _)| self.unreachable_from(id).map(move |other| (id.min(other), id.max(other))))
             .collect()

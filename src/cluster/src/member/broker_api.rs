@@ -60,14 +60,14 @@ impl ClusterHandle for Member {
     }
 
     fn others_have_more_room(&self) -> bool {
-        serving::lack_of_room(&self.view(), &self.node.control.lock()).is_some()
+        serving::lack_of_room(&self.health_snapshot(), &self.node.control.lock()).is_some()
     }
 
     fn others_accept_publishers(&self) -> bool {
         // Older protocol versions do not report backpressure, so all nodes could wrongly rely on each other and become
         // unready at once.
         self.protocol() >= BACKPRESSURE_REPORT_MIN_PROTOCOL
-            && serving::another_accepts_publishers(&self.view(), &self.node.control.lock())
+            && serving::another_accepts_publishers(&self.health_snapshot(), &self.node.control.lock())
     }
 
     fn is_witness(&self) -> bool {
@@ -75,7 +75,7 @@ impl ClusterHandle for Member {
     }
 
     fn is_resuming(&self) -> bool {
-        self.running.get().is_some_and(|running| running.replicator_state.is_resuming())
+        self.running.get().is_some_and(|running| running.replicator_state.is_resuming_from_pause())
     }
 
     fn leads(&self, shard: ShardId) -> bool {
@@ -100,8 +100,8 @@ impl ClusterHandle for Member {
 
     fn read_barrier(&self, shard: ShardId) -> BoxFuture<bool> {
         let Some(running) = self.running.get() else { return Box::pin(std::future::ready(false)) };
-        // Attach no sessions before this process is registered with the control group. Nothing would detach them if the
-        // process died.
+        // Attach no sessions before this process is registered with the control group, because nothing would detach
+        // those sessions if the process died.
         if self.node.control.lock().node(self.node.id).and_then(Node::incarnation) != Some(self.incarnation()) {
             return Box::pin(std::future::ready(false));
         }
@@ -130,7 +130,7 @@ impl ClusterHandle for Member {
     }
 
     fn suspected_processes(&self) -> Vec<IncarnationId> {
-        let suspected = self.running.get().map(|running| running.health.suspected()).unwrap_or_default();
+        let suspected = self.running.get().map(|running| running.health.suspected_nodes()).unwrap_or_default();
         suspected.into_iter().filter_map(|node| self.node.control.lock().node(node)?.incarnation()).collect()
     }
 
@@ -158,16 +158,18 @@ impl ClusterHandle for Member {
 
     fn counts(&self) -> ClusterCounts {
         let groups = self.running.get().map(|running| &*running.groups);
-        status::counts(&self.view(), &self.node.control.lock(), groups)
+        status::cluster_counts(&self.health_snapshot(), &self.node.control.lock(), groups)
     }
 
     fn is_behind(&self) -> bool {
-        self.forwarding.is_behind()
+        self.forwarding.is_any_queue_backlogged()
     }
 
     fn evict(&self, incarnation: IncarnationId, client_id: ClientId, epoch: u64) -> BoxFuture<bool> {
         match self.running.get() {
-            Some(running) => Box::pin(Arc::clone(&running.evictor).evict(incarnation, client_id, epoch)),
+            Some(running) => {
+                Box::pin(Arc::clone(&running.evictor).evict_remote_connection(incarnation, client_id, epoch))
+            }
             None => Box::pin(std::future::ready(false)),
         }
     }
@@ -179,7 +181,7 @@ impl ClusterHandle for Member {
 
     fn connected_users(&self) -> BoxFuture<Vec<String>> {
         let Some(member) = self.weak_self.upgrade() else { return Box::pin(std::future::ready(Vec::new())) };
-        Box::pin(async move { user_connections::users_elsewhere(&member.node, || member.rpc_client()).await })
+        Box::pin(async move { user_connections::users_on_other_nodes(&member.node, || member.rpc_client()).await })
     }
 
     fn others_follow_users(&self) -> BoxFuture<bool> {

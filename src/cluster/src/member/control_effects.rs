@@ -1,6 +1,6 @@
 //! Passes the effects of committed control operations to the components of this node that they affect.
 
-use crate::cluster_time::RecordedTime;
+use crate::cluster_time::LatestRecordedTime;
 use crate::member::Member;
 use crate::reconcile::drain::Drain;
 use crate::replication::replicator::ControlListener;
@@ -12,11 +12,11 @@ use std::sync::{Arc, Weak};
 /// Receives the effects of committed control operations. It may be called while the Raft groups start, before
 /// `Member::running` is set.
 pub(super) struct ControlEffects {
-    /// Weak, because the member owns the replicator, which owns this listener.
+    /// The member that owns this listener through its replicator. The reference is weak to avoid a cycle.
     pub(super) member: Weak<Member>,
     pub(super) broker: Arc<Broker>,
     pub(super) drain: Arc<Drain>,
-    pub(super) recorded_time: Arc<RecordedTime>,
+    pub(super) recorded_time: Arc<LatestRecordedTime>,
 }
 
 impl ControlListener for ControlEffects {
@@ -29,7 +29,7 @@ impl ControlListener for ControlEffects {
                 ControlEffect::IncarnationDown { incarnation, node } => {
                     let name = member.node.control.lock().node(node).map(|node| Arc::clone(node.name()));
                     tracing::info!(%node, name = name.as_deref(), home = %incarnation, %incarnation, "node process ended");
-                    member.forwarding.forget(incarnation);
+                    member.forwarding.forget_ended_sender(incarnation);
                     // A process that is shutting down has marked itself as down, and need not continue under a new
                     // incarnation ID.
                     if let Some(running) = running_unless_stopping() {
@@ -40,10 +40,10 @@ impl ControlListener for ControlEffects {
                 ControlEffect::NodesChanged => {
                     // Before `running` is set, this process is not registered, so it needs no forward queues.
                     if let Some(running) = running_unless_stopping() {
-                        member.forwarding.update_peers(&member.node, &running.forward_sender);
+                        member.forwarding.update_peer_queues(&member.node, &running.forward_sender);
                     }
-                    self.recorded_time.update(&member.node.control.lock());
-                    self.drain.update_broker_drain_state(&member.view());
+                    self.recorded_time.raise_to_latest(&member.node.control.lock());
+                    self.drain.update_broker_drain_state(&member.health_snapshot());
                     member.wake_reconciler.notify_one();
                 }
                 ControlEffect::PlacementChanged => member.wake_reconciler.notify_one(),
@@ -58,7 +58,7 @@ impl ControlListener for ControlEffects {
 
     fn on_fenced(&self, _: IncarnationId) {
         let Some(member) = self.member.upgrade() else { return };
-        member.routes.reset();
+        member.routes.republish_all();
         member.wake_reconciler.notify_one();
         self.broker.close_unacknowledged(true);
         // The queued messages came from connections that are now closed. Their clients republish them at another node.

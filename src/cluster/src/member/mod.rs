@@ -20,14 +20,14 @@ use crate::bootstrap::port::ClusterPort;
 use crate::failure_detector::monitor;
 use crate::forwarding::Forwarding;
 use crate::health::timeouts::REQUEST_TIMEOUT;
-use crate::health::view::View;
+use crate::health::view::HealthView;
 use crate::identity::IdentityFile;
 use crate::local_node::LocalNode;
 use crate::local_routes::RoutePublisher;
 use crate::member::request_handler::RequestHandler;
 use crate::member::startup::RunningCluster;
 use crate::operator::pending::OperatorRequests;
-use crate::operator::queries::Queries;
+use crate::operator::queries::QueryResponder;
 use crate::operator::reload::Reloader;
 use crate::reconcile::bridge_assignment::Bridges;
 use crate::rpc::RpcClient;
@@ -54,15 +54,16 @@ pub struct Member {
     bridges: Arc<Bridges>,
     operator_requests: Arc<OperatorRequests>,
     reloader: Reloader,
-    queries: Queries,
+    queries: QueryResponder,
     /// Wakes the reconcile loop after a change of the nodes, the placement of shards or the bridges.
     wake_reconciler: Arc<Notify>,
     /// Whether this node serves clients.
     ready: watch::Sender<bool>,
     pub(crate) stopping: watch::Sender<bool>,
-    /// Set after construction by [`Self::set_options`], which is public API.
+    /// The optional settings. They are set after construction, by the public method [`Self::set_options`].
     options: OnceLock<MemberOptions>,
-    /// Set after construction, because the broker is created with this member as its cluster handle.
+    /// The local broker. It is set after construction, because the broker is created with this member as its cluster
+    /// handle.
     broker: OnceLock<Arc<Broker>>,
     /// The components that need the Raft groups. Set once the node has found its cluster.
     pub(crate) running: OnceLock<RunningCluster>,
@@ -97,7 +98,7 @@ impl Member {
             identity,
             operator_requests,
             reloader: Reloader::default(),
-            queries: Queries::default(),
+            queries: QueryResponder::default(),
             wake_reconciler,
             ready: watch::Sender::new(false),
             stopping: watch::Sender::new(false),
@@ -172,7 +173,7 @@ impl Member {
         }
     }
 
-    /// Watches whether this node serves clients.
+    /// Returns a receiver that shows whether this node serves clients.
     #[must_use]
     pub fn readiness(&self) -> watch::Receiver<bool> {
         self.ready.subscribe()
@@ -185,11 +186,11 @@ impl Member {
         self.running.get().is_some_and(|running| running.health.has_quorum())
     }
 
-    /// The health of all nodes. The caller may hold the lock of the control state.
-    fn view(&self) -> View {
+    /// Takes a snapshot of the health of all nodes. The caller may hold the lock of the control state.
+    fn health_snapshot(&self) -> HealthView {
         match self.running.get() {
-            Some(running) => running.health.view(),
-            None => monitor::initial_view(&self.node, self.options(), self.broker.get().map(Arc::as_ref)),
+            Some(running) => running.health.health_snapshot(),
+            None => monitor::initial_health_snapshot(&self.node, self.options(), self.broker.get().map(Arc::as_ref)),
         }
     }
 

@@ -82,7 +82,7 @@ impl Member {
     /// # Errors
     /// Returns the reason for the failure, phrased to follow the node's name in a sentence.
     pub async fn query(self: Arc<Self>, node: String, question: Bytes) -> Result<Bytes, String> {
-        queries::query(&self.node, self.rpc_client(), &node, question).await
+        queries::query_node(&self.node, self.rpc_client(), &node, question).await
     }
 
     /// Sets the handler that reloads this node's configuration when another node requests it. The handler returns
@@ -97,7 +97,7 @@ impl Member {
     /// Lists the other nodes of the cluster. If `ask` is true, each node reloads its configuration and reports its
     /// result and warnings.
     pub async fn reload_others_with_warnings(self: Arc<Self>, ask: bool) -> Vec<(NodeReload, Vec<String>)> {
-        reload::reload_others(&self.node, self.rpc_client(), ask).await
+        reload::reload_other_nodes(&self.node, self.rpc_client(), ask).await
     }
 
     /// The cluster's status, as seen by this node.
@@ -105,23 +105,23 @@ impl Member {
     pub fn status(&self) -> Status {
         let running = self.running.get();
         let cluster = self.identity.lock().as_ref().map(ClusterIdentity::name);
-        status::build(&StatusInputs {
+        status::build_status(&StatusInputs {
             local: &self.node,
             requests: &self.operator_requests,
             broker: self.broker.get(),
             barriers: running.map(|running| &*running.barriers),
             groups: running.map(|running| GroupView::all(&running.groups)).unwrap_or_default(),
-            cluster,
-            view: self.view(),
+            cluster_id: cluster,
+            view: self.health_snapshot(),
             has_leaderless_shard: running.is_some_and(|running| running.health.has_leaderless_shard()),
-            forward_waiting_bytes: self.forwarding.waiting_bytes(),
+            forward_waiting_bytes: self.forwarding.queued_message_bytes(),
         })
     }
 
-    /// The IDs of the witnesses. A node learns the role of another one from its first heartbeat.
+    /// The IDs of the nodes that are witnesses. Another node is listed only after its first heartbeat has arrived.
     #[must_use]
     pub fn witnesses(&self) -> Vec<String> {
-        self.view().witnesses().iter().map(ToString::to_string).collect()
+        self.health_snapshot().witnesses().iter().map(ToString::to_string).collect()
     }
 
     /// Sets the bridges that this node has in its configuration and can run.
@@ -149,7 +149,7 @@ impl Member {
     /// another node may have taken the bridge over.
     #[must_use]
     pub fn runs_bridge(&self, name: &str) -> Option<bool> {
-        self.may_acknowledge().then(|| self.bridges.owns(name))
+        self.may_acknowledge().then(|| self.bridges.owns_bridge(name))
     }
 
     /// Reports that this node has stopped a bridge that it was asked to release.
@@ -166,7 +166,7 @@ impl Member {
     /// Watches the version number of the bridge settings that were changed at run time.
     #[must_use]
     pub fn bridge_override_changes(&self) -> watch::Receiver<u64> {
-        self.bridges.watch_overrides()
+        self.bridges.watch_overrides_version()
     }
 
     /// Replaces the run-time bridge settings on all nodes with `text`, which is based on their version `after`. Returns

@@ -2,7 +2,7 @@
 
 use crate::bootstrap::admission::Admission;
 use crate::health::report::FULL_REPORT_MIN_PROTOCOL;
-use crate::health::timeouts::ATTEMPT_TIMEOUT;
+use crate::health::timeouts::SINGLE_ATTEMPT_TIMEOUT;
 use crate::local_node::LocalNode;
 use crate::member::Member;
 use crate::member::startup::RunningCluster;
@@ -17,8 +17,9 @@ use nightjar_platform::task;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The time after which a request that is still being handled is answered with `NOT_YET`, so that the caller retries.
-const NOT_YET_AFTER: Duration = Duration::from_secs(1);
+/// The time after which a request that is still being handled is answered with `STILL_IN_PROGRESS`, so that the caller
+/// retries.
+const IN_PROGRESS_REPLY_AFTER: Duration = Duration::from_secs(1);
 
 /// The adapter through which the RPC layer calls the [`Member`].
 pub(crate) struct RequestHandler(pub(crate) Arc<Member>);
@@ -30,7 +31,7 @@ impl RpcHandler for RequestHandler {
         _: ConnectionClass,
         request: Request,
     ) -> BoxFuture<'static, Result<Bytes, RemoteError>> {
-        Box::pin(Arc::clone(&self.0).answer(from.clone(), request))
+        Box::pin(Arc::clone(&self.0).answer_request(from.clone(), request))
     }
 
     fn probe(&self, kind: u8, payload: Bytes) -> BoxFuture<'static, Result<Bytes, RemoteError>> {
@@ -51,40 +52,40 @@ impl RpcHandler for RequestHandler {
         if class == ConnectionClass::Heartbeat
             && let Some(running) = self.0.running.get()
         {
-            running.failure_detector.check_now();
+            running.failure_detector.request_heartbeat_round();
         }
     }
 }
 
 impl Member {
-    async fn answer(self: Arc<Self>, from: Peer, request: Request) -> Result<Bytes, RemoteError> {
-        let starting = || RemoteError::new(error_code::STARTING, "this node is still starting");
+    async fn answer_request(self: Arc<Self>, from: Peer, request: Request) -> Result<Bytes, RemoteError> {
+        let starting = || RemoteError::new(error_code::NODE_STARTING, "this node is still starting");
         let running = self.running.get().ok_or_else(starting)?;
         let Request { group, kind, payload } = request;
         let unknown = || RemoteError::new(RemoteError::NOT_UNDERSTOOD, format!("unknown request type {kind}"));
         let group = ShardId(group);
-        let request = ClusterRequest::from_number(kind).ok_or_else(unknown)?;
+        let request = ClusterRequest::from_wire_number(kind).ok_or_else(unknown)?;
         // A connection limits its concurrent requests. All requests except Raft's therefore get a timeout, so that they
         // cannot use up that limit and block Raft.
         if let ClusterRequest::Raft(rpc) = request {
-            return answer_raft(running, &from, rpc, group, payload).await;
+            return answer_raft_request(running, &from, rpc, group, payload).await;
         }
         // This future takes several kilobytes. It is boxed so that Raft requests, which return above, do not allocate
         // that space.
-        let answer = Box::pin(self.dispatch(running, &from, request, group, payload));
-        let not_yet = |_| RemoteError::new(error_code::NOT_YET, "the request has not completed yet: retry");
+        let answer = Box::pin(self.dispatch_request(running, &from, request, group, payload));
+        let not_yet = |_| RemoteError::new(error_code::STILL_IN_PROGRESS, "the request has not completed yet: retry");
         let limit = match request {
-            ClusterRequest::Propose | ClusterRequest::ProposeControl => ATTEMPT_TIMEOUT,
-            ClusterRequest::Reload | ClusterRequest::Query => ATTEMPT_TIMEOUT,
+            ClusterRequest::Propose | ClusterRequest::ProposeControl => SINGLE_ATTEMPT_TIMEOUT,
+            ClusterRequest::Reload | ClusterRequest::Query => SINGLE_ATTEMPT_TIMEOUT,
             // Allow more time for a caller with an older release, which does not detect by itself that the evicted
             // connection has ended.
-            ClusterRequest::Evict if self.node.cluster_protocol() < FULL_REPORT_MIN_PROTOCOL => ATTEMPT_TIMEOUT,
-            _ => NOT_YET_AFTER,
+            ClusterRequest::Evict if self.node.cluster_protocol() < FULL_REPORT_MIN_PROTOCOL => SINGLE_ATTEMPT_TIMEOUT,
+            _ => IN_PROGRESS_REPLY_AFTER,
         };
         task::timeout(limit, answer).await.map_err(not_yet)?
     }
 
-    async fn dispatch(
+    async fn dispatch_request(
         &self,
         running: &RunningCluster,
         from: &Peer,
@@ -93,7 +94,7 @@ impl Member {
         payload: Bytes,
     ) -> Result<Bytes, RemoteError> {
         match request {
-            ClusterRequest::Raft(rpc) => answer_raft(running, from, rpc, group, payload).await,
+            ClusterRequest::Raft(rpc) => answer_raft_request(running, from, rpc, group, payload).await,
             ClusterRequest::Propose => running.replicator.handle_proposal(from.node, group, &payload).await,
             ClusterRequest::RenewLease => {
                 check_not_removed(&self.node, from.node)?;
@@ -106,46 +107,46 @@ impl Member {
             ClusterRequest::Forward => self.forwarding.handle_batch(
                 &self.node,
                 &running.broker,
-                running.replicator_state.is_resuming(),
+                running.replicator_state.is_resuming_from_pause(),
                 payload,
             ),
-            ClusterRequest::Evict => eviction::handle(&self.node, &running.broker, payload).await,
+            ClusterRequest::Evict => eviction::handle_evict_request(&self.node, &running.broker, payload).await,
             ClusterRequest::ProposeControl => {
                 check_not_removed(&self.node, from.node)?;
                 let entry = Bytes::copy_from_slice(&payload);
                 ControlOp::decode(&entry)
-                    .map_err(|error| RemoteError::new(error_code::MALFORMED, error.to_string()))?;
+                    .map_err(|error| RemoteError::new(error_code::REQUEST_MALFORMED, error.to_string()))?;
                 let committed = running.replicator.propose_control(entry).await;
                 let point =
                     committed.map_err(|error| RemoteError::new(error_code::CONTROL_NOT_LEADER, error.to_string()))?;
                 Ok(Bytes::copy_from_slice(&point.index.to_le_bytes()))
             }
             ClusterRequest::Heartbeat => {
-                running.peer_addresses.record_announced(from);
+                running.peer_addresses.record_announced_address(from);
                 running.failure_detector.handle_heartbeat(from.node, payload)
             }
-            ClusterRequest::MarkDown => running.fencer.handle_request(payload).await,
+            ClusterRequest::MarkDown => running.fencer.handle_mark_down_request(payload).await,
             ClusterRequest::LeaderContact => running.barriers.handle_leader_contact(from.node, payload),
             ClusterRequest::ConfirmLeader => running.barriers.handle_confirm_leader(from.node, payload),
-            ClusterRequest::Reload => self.reloader.handle().await,
-            ClusterRequest::Query => self.queries.handle(payload).await,
-            ClusterRequest::UserConnections => user_connections::handle(&running.broker, &payload),
+            ClusterRequest::Reload => self.reloader.handle_reload_request().await,
+            ClusterRequest::Query => self.queries.answer_query(payload).await,
+            ClusterRequest::UserConnections => user_connections::answer_user_query(&running.broker, &payload),
         }
     }
 }
 
-/// Rejects a node that has left the cluster. Otherwise it would keep acting as a member, or wait for entries that never
-/// arrive.
+/// Rejects the requests of a node that has left the cluster. Otherwise that node would keep acting as a member, or wait
+/// for entries that never arrive.
 fn check_not_removed(local: &LocalNode, node: NodeId) -> Result<(), RemoteError> {
     match local.control.lock().node(node).map(nightjar_control::Node::stage) {
         Some(Stage::Gone) => {
-            Err(RemoteError::new(error_code::REMOVED, "this node has left the cluster or was replaced"))
+            Err(RemoteError::new(error_code::CALLER_REMOVED, "this node has left the cluster or was replaced"))
         }
         _ => Ok(()),
     }
 }
 
-async fn answer_raft(
+async fn answer_raft_request(
     running: &RunningCluster,
     from: &Peer,
     rpc: RaftRpc,

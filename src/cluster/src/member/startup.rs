@@ -1,10 +1,10 @@
 //! Starts a [`Member`]: builds the parts that need the Raft groups, lowest layer first, and starts their tasks.
 
 use crate::bootstrap::moved_nodes::MovedNodeSearch;
-use crate::bootstrap::readiness::Readiness;
-use crate::bootstrap::registration::Registration;
+use crate::bootstrap::readiness::ReadinessLoop;
+use crate::bootstrap::registration::ProcessRegistrar;
 use crate::bootstrap::rejoin;
-use crate::cluster_time::{ClusterTime, RecordedTime};
+use crate::cluster_time::{ClusterTime, LatestRecordedTime};
 use crate::control_group::ControlClient;
 use crate::eviction::Evictor;
 use crate::failure_detector::FailureDetector;
@@ -72,7 +72,7 @@ impl Member {
         });
         let (groups, replicator_state) =
             start_groups(&self.node, broker, Arc::clone(&network) as _, opened, identity.founder, listener).await?;
-        let running = self.assemble(broker, network, groups, replicator_state, recorded_time);
+        let running = self.assemble_running_cluster(broker, network, groups, replicator_state, recorded_time);
         let mut tasks = vec![
             task::spawn_owned(Arc::clone(&running.replicator).run()),
             task::spawn_owned(Arc::clone(&running.barriers).run()),
@@ -91,18 +91,18 @@ impl Member {
             peer_addresses: Arc::clone(&running.peer_addresses),
         };
         let _search = task::spawn_owned(search.run(identity.cluster, self.readiness()));
-        self.register(running, &identity).await?;
-        self.serve(running, drain).await
+        self.register_process(running, &identity).await?;
+        self.serve_clients(running, drain).await
     }
 
     /// Builds the components that depend on the Raft groups, without starting any task.
-    fn assemble(
+    fn assemble_running_cluster(
         &self,
         broker: &Arc<Broker>,
         network: Arc<dyn Network>,
         groups: Arc<Groups>,
         replicator_state: Arc<ReplicatorState>,
-        recorded_time: Arc<RecordedTime>,
+        recorded_time: Arc<LatestRecordedTime>,
     ) -> RunningCluster {
         let node = &self.node;
         let rpc_client = Arc::clone(&network) as Arc<dyn RpcClient>;
@@ -194,19 +194,19 @@ impl Member {
         }
     }
 
-    async fn register(&self, running: &RunningCluster, identity: &ClusterIdentity) -> io::Result<()> {
+    async fn register_process(&self, running: &RunningCluster, identity: &ClusterIdentity) -> io::Result<()> {
         let RunningCluster { network, groups, control, time, .. } = running;
-        Registration { node: &self.node, identity, rpc_client: &**network, groups, control, time }.run().await
+        ProcessRegistrar { node: &self.node, identity, rpc_client: &**network, groups, control, time }.run().await
     }
 
     /// Starts the tasks that need a registered process, and serves clients while this node holds its lease.
-    async fn serve(&self, running: &RunningCluster, drain: Arc<Drain>) -> io::Result<()> {
+    async fn serve_clients(&self, running: &RunningCluster, drain: Arc<Drain>) -> io::Result<()> {
         let RunningCluster { broker, barriers, control, time, health, reconciler, .. } = running;
         // Choose the cluster time again: only after registering has this node applied all members and timestamps that
         // the cluster has recorded.
-        time.choose_again().await;
+        time.choose_time_again().await;
         let _tasks = [
-            task::spawn_owned(local_routes::publish(
+            task::spawn_owned(local_routes::run_route_publisher(
                 Arc::clone(&self.routes),
                 Arc::clone(&self.node),
                 Arc::clone(control),
@@ -215,7 +215,7 @@ impl Member {
             task::spawn_owned(drain.run(Arc::clone(health))),
         ];
         let is_witness = self.options().is_witness;
-        Readiness { node: &self.node, is_witness, broker, barriers, health, time }.run(&self.ready).await
+        ReadinessLoop { node: &self.node, is_witness, broker, barriers, health, time }.run(&self.ready).await
     }
 }
 

@@ -1,6 +1,6 @@
 //! The suggested actions in the cluster's status.
 
-use crate::health::view::View;
+use crate::health::view::HealthView;
 use crate::operator::status::NodeStatus;
 use nightjar_base::NodeId;
 use nightjar_control::{Control, Stage};
@@ -17,14 +17,16 @@ pub(super) enum Impairment {
     /// The node cannot reach a third node that the local node reaches.
     PartlyConnected,
     DiskHangs,
-    /// The node has no quorum although the local node has one, so it probably lags behind.
+    /// The node has no quorum although the local node has one, so its replica probably lags behind.
     Lags,
-    /// Like `Lags`, and the node reports that its submissions or checkpoints are late.
+    /// The node has no quorum although the local node has one, and reports that its submissions or checkpoints are
+    /// late.
     IsStalled,
 }
 
-/// The suggested actions, one sentence each, most urgent first. `impaired` is keyed by node ID.
-pub(super) fn advice(
+/// Returns the actions to suggest to the operator, one sentence each, most urgent first. `impaired` is keyed by node
+/// ID.
+pub(super) fn suggested_actions(
     nodes: &[NodeStatus],
     impaired: &BTreeMap<String, Impairment>,
     cannot_acknowledge: Option<&str>,
@@ -60,7 +62,7 @@ pub(super) fn advice(
             ),
         });
     }
-    // A replacement is a membership change, which needs a majority.
+    // Suggest a replacement only if most nodes are up, because a membership change needs a majority.
     let can_replace = nodes.iter().filter(|node| node.up).count() * 2 > nodes.len();
     for (name, id) in down.into_iter().map(|node| (&node.name, argument(node))) {
         advice.push(if can_replace {
@@ -109,15 +111,17 @@ pub(super) fn witness_advice(up: &BTreeSet<NodeId>, witnesses: &BTreeSet<NodeId>
 }
 
 /// The impaired nodes, by node ID.
-pub(super) fn impaired_nodes(view: &View, control: &Control, has_quorum: bool) -> BTreeMap<String, Impairment> {
+pub(super) fn impaired_nodes(view: &HealthView, control: &Control, has_quorum: bool) -> BTreeMap<String, Impairment> {
     let impairment = |id: NodeId| match view.node(id).condition() {
-        None => view.reports().any(|(other, _)| !view.suspects(other, id)).then_some(Impairment::Unreachable),
+        None => {
+            view.reachable_peer_reports().any(|(other, _)| !view.suspects(other, id)).then_some(Impairment::Unreachable)
+        }
         Some(_) if view.node(id).has_hung_disk() => Some(Impairment::DiskHangs),
-        Some(_) if view.unreachable_from(id).any(|other| !view.suspects(view.own, other)) => {
+        Some(_) if view.unreachable_from(id).any(|other| !view.suspects(view.own_id, other)) => {
             Some(Impairment::PartlyConnected)
         }
         Some(condition) if !has_quorum || !condition.lacks_quorum => None,
-        Some(condition) if condition.is_late() || condition.checkpoints_lag => Some(Impairment::IsStalled),
+        Some(condition) if condition.has_overdue_batches() || condition.checkpoints_lag => Some(Impairment::IsStalled),
         Some(_) => Some(Impairment::Lags),
     };
     control.members().filter_map(|node| Some((node.id().to_string(), impairment(node.id())?))).collect()
@@ -127,7 +131,7 @@ pub(super) fn impaired_nodes(view: &View, control: &Control, has_quorum: bool) -
 mod tests {
     use super::*;
     use crate::operator::status::tests::node_statuses;
-    use crate::tests::fixtures::{apply, formed_control};
+    use crate::tests::fixtures::{apply_control_op, formed_control};
     use nightjar_base::Wall;
     use nightjar_control::ControlOp;
 
@@ -137,7 +141,7 @@ mod tests {
             let mut control = formed_control(nodes);
             assert_eq!(single_voter_advice(&control), None);
             let voters = control.plan_with_witnesses(&[].into(), &[].into()).shards[0].len();
-            apply(&mut control, ControlOp::NodeDraining { id: NodeId(1), now: Wall(0) });
+            apply_control_op(&mut control, ControlOp::NodeDraining { id: NodeId(1), now: Wall(0) });
             assert_eq!(
                 voters > 1 && control.plan_with_witnesses(&[].into(), &[].into()).shards[0].len() == 1,
                 expects_advice
@@ -153,7 +157,7 @@ mod tests {
             for node in &mut nodes[1..=down] {
                 node.up = false;
             }
-            let lines = advice(&nodes, &BTreeMap::new(), None, 0);
+            let lines = suggested_actions(&nodes, &BTreeMap::new(), None, 0);
             assert_eq!(lines.len(), down, "{lines:?}");
             for line in lines {
                 assert!(line.contains("is down: start it"), "{line}");
@@ -165,7 +169,7 @@ mod tests {
     #[test]
     fn advice_names_the_node_and_the_command() {
         let mut nodes = node_statuses(3);
-        let advice = |nodes: &[NodeStatus], why, missing| advice(nodes, &BTreeMap::new(), why, missing);
+        let advice = |nodes: &[NodeStatus], why, missing| suggested_actions(nodes, &BTreeMap::new(), why, missing);
         assert!(advice(&nodes, None, 0).is_empty());
         assert!(advice(&nodes, None, 2)[0].contains("being copied"));
         nodes[1].up = false;

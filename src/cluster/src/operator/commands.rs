@@ -9,8 +9,8 @@
 
 use crate::control_group::ControlClient;
 use crate::failure_detector::monitor::HealthMonitor;
-use crate::health::timeouts::{ATTEMPT_TIMEOUT, COMMIT_TIMEOUT, OPERATION_TIMEOUT};
-use crate::health::view::View;
+use crate::health::timeouts::{COMMIT_TIMEOUT, MULTI_STEP_OPERATION_TIMEOUT, SINGLE_ATTEMPT_TIMEOUT};
+use crate::health::view::HealthView;
 use crate::node_down::Fencer;
 use crate::operator::error::CommandError;
 use crate::operator::pending::OperatorRequests;
@@ -25,7 +25,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// The valid numbers of voters per shard, as for `cluster.replicas`.
-const VALID_REPLICAS: RangeInclusive<u8> = 1..=7;
+const VALID_REPLICA_COUNTS: RangeInclusive<u8> = 1..=7;
 
 /// A command of an operator. Nodes are given by id, name or address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,13 +68,13 @@ fn find_node<'a>(control: &'a Control, text: &str) -> Result<&'a Node, CommandEr
 }
 
 /// Checks that a node other than `id` accepts clients.
-fn check_not_last_server(control: &Control, view: &View, id: NodeId) -> Result<(), CommandError> {
+fn check_not_last_server(control: &Control, view: &HealthView, id: NodeId) -> Result<(), CommandError> {
     let has_other = control.members().any(|other| other.id() != id && view.accepts_clients(other));
     if has_other { Ok(()) } else { Err(CommandError::Last(id)) }
 }
 
 /// Checks whether `node` can be drained.
-fn check_can_drain(control: &Control, view: &View, node: &Node) -> Result<(), CommandError> {
+fn check_can_drain(control: &Control, view: &HealthView, node: &Node) -> Result<(), CommandError> {
     if node.stage() == Stage::Joining {
         return Err(CommandError::Stage(node.id(), stage_name(node.stage())));
     }
@@ -82,11 +82,16 @@ fn check_can_drain(control: &Control, view: &View, node: &Node) -> Result<(), Co
 }
 
 /// Checks whether `node` can be removed.
-fn check_can_leave(control: &Control, view: &View, node: &Node, groups: &[GroupView]) -> Result<(), CommandError> {
+fn check_can_leave(
+    control: &Control,
+    view: &HealthView,
+    node: &Node,
+    groups: &[GroupView],
+) -> Result<(), CommandError> {
     let id = node.id();
     check_not_last_server(control, view, id)?;
     if node.incarnation().is_some() && !is_drained(node, groups) {
-        let needing = groups.iter().filter(|group| group.needs(id)).count();
+        let needing = groups.iter().filter(|group| group.is_leader_or_voter(id)).count();
         let why = match node.stage() {
             Stage::Draining => format!("it is still a leader or voter in {needing} of the Raft groups"),
             _ => format!("run `nightjar ctl cluster drain {id}` first"),
@@ -95,7 +100,7 @@ fn check_can_leave(control: &Control, view: &View, node: &Node, groups: &[GroupV
     }
     let is_up = |voter: &&u64| {
         **voter != id.0
-            && !view.suspects(view.own, NodeId(**voter))
+            && !view.suspects(view.own_id, NodeId(**voter))
             && control.node(NodeId(**voter)).is_some_and(|voter_node| voter_node.incarnation().is_some())
     };
     for group in groups.iter().filter(|group| group.members.voters.contains(&id.0)) {
@@ -133,8 +138,8 @@ pub(crate) struct NodeCommands<'a> {
 
 impl NodeCommands<'_> {
     pub(crate) async fn drain(&self, node: &str) -> Result<(), CommandError> {
-        check_formed(self.control)?;
-        let view = self.health.view();
+        check_cluster_formed(self.control)?;
+        let view = self.health.health_snapshot();
         let id = {
             let control = self.control.state();
             let node = find_node(&control, node)?;
@@ -149,7 +154,7 @@ impl NodeCommands<'_> {
     }
 
     pub(crate) async fn resume(&self, node: &str) -> Result<(), CommandError> {
-        check_formed(self.control)?;
+        check_cluster_formed(self.control)?;
         let (id, incarnation) = {
             let control = self.control.state();
             let node = find_node(&control, node)?;
@@ -166,10 +171,10 @@ impl NodeCommands<'_> {
     }
 
     pub(crate) async fn leave(&self, node: &str) -> Result<(), CommandError> {
-        check_formed(self.control)?;
+        check_cluster_formed(self.control)?;
         self.mark_down_if_silent(node).await?;
         let groups = GroupView::all(self.groups);
-        let view = self.health.view();
+        let view = self.health.health_snapshot();
         let id = {
             let control = self.control.state();
             let node = find_node(&control, node)?;
@@ -186,7 +191,7 @@ impl NodeCommands<'_> {
     }
 
     pub(crate) async fn replace(&self, old: &str, new: Option<&str>) -> Result<(), CommandError> {
-        check_formed(self.control)?;
+        check_cluster_formed(self.control)?;
         self.mark_down_if_silent(old).await?;
         let (old, new) = {
             let control = self.control.state();
@@ -208,15 +213,15 @@ impl NodeCommands<'_> {
     /// already shows it as down.
     async fn mark_down_if_silent(&self, node: &str) -> Result<(), CommandError> {
         let (id, incarnation) = find_node(&self.control.state(), node).map(|node| (node.id(), node.incarnation()))?;
-        if let Some(incarnation) = incarnation.filter(|_| !self.health.view().node(id).is_reached) {
-            // If other nodes still reach the node, this fails and the caller sees that it is up.
-            let _ = task::timeout(ATTEMPT_TIMEOUT, self.fencer.wait_until_down(incarnation)).await;
+        if let Some(incarnation) = incarnation.filter(|_| !self.health.health_snapshot().node(id).is_reachable) {
+            // If other nodes still reach the node, this wait times out, and the caller then finds that the node is up.
+            let _ = task::timeout(SINGLE_ATTEMPT_TIMEOUT, self.fencer.wait_until_down(incarnation)).await;
         }
         Ok(())
     }
 }
 
-/// Replaces `old` by `new`, which votes only after it has caught up; see [`reconcile`](crate::reconcile).
+/// Replaces the node `old` with `new`, which votes only after it has caught up; see [`reconcile`](crate::reconcile).
 pub(crate) async fn replace_node(
     control: &ControlClient,
     requests: &OperatorRequests,
@@ -232,8 +237,8 @@ pub(crate) async fn replace_node(
 
 /// Sets the number of voters per shard. The [reconcile loop](crate::reconcile) then changes each group.
 pub(crate) async fn set_replicas(control: &ControlClient, replicas: u8) -> Result<(), CommandError> {
-    check_formed(control)?;
-    if !VALID_REPLICAS.contains(&replicas) {
+    check_cluster_formed(control)?;
+    if !VALID_REPLICA_COUNTS.contains(&replicas) {
         return Err(CommandError::Replicas(replicas));
     }
     let is_set = |state: &Control| state.settings().is_some_and(|settings| settings.replicas == replicas);
@@ -247,24 +252,24 @@ pub(crate) async fn set_bridge_overrides(
     after: u64,
     text: Arc<str>,
 ) -> Result<bool, CommandError> {
-    commit(control, &ControlOp::OverlaySet { after, text: Arc::clone(&text) }).await?;
+    commit_with_timeout(control, &ControlOp::OverlaySet { after, text: Arc::clone(&text) }).await?;
     let current = control.state().overlay().clone();
     if current.number > after + 1 { Err(CommandError::Overtaken) } else { Ok(current.text == text) }
 }
 
-fn check_formed(control: &ControlClient) -> Result<(), CommandError> {
+fn check_cluster_formed(control: &ControlClient) -> Result<(), CommandError> {
     if control.state().settings().is_some() { Ok(()) } else { Err(CommandError::NotFormed) }
 }
 
 /// Commits an operator's change within a timeout.
-async fn commit(control: &ControlClient, op: &ControlOp) -> Result<(), CommandError> {
-    check_formed(control)?;
+async fn commit_with_timeout(control: &ControlClient, op: &ControlOp) -> Result<(), CommandError> {
+    check_cluster_formed(control)?;
     // Check for a majority first. A leader without one would keep the change in its log, and apply it whenever the
     // other nodes return.
     let majority_answers = async { while !control.read_barrier().await {} };
     let is_committed =
         async { task::timeout(COMMIT_TIMEOUT, majority_answers).await.is_ok() && control.commit(op).await };
-    if task::timeout(OPERATION_TIMEOUT, is_committed).await == Ok(true) {
+    if task::timeout(MULTI_STEP_OPERATION_TIMEOUT, is_committed).await == Ok(true) {
         Ok(())
     } else {
         Err(CommandError::NoAgreement)
@@ -277,49 +282,52 @@ async fn commit_and_verify(
     op: &ControlOp,
     done: impl Fn(&Control) -> bool,
 ) -> Result<(), CommandError> {
-    commit(control, op).await?;
+    commit_with_timeout(control, op).await?;
     if done(&control.state()) { Ok(()) } else { Err(CommandError::Overtaken) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::operator::status::tests::group;
-    use crate::tests::fixtures::{apply, formed_control};
+    use crate::operator::status::tests::group_with_voters;
+    use crate::tests::fixtures::{apply_control_op, formed_control};
     use nightjar_base::{IncarnationId, Wall};
 
     fn mark_down(control: &mut Control, id: u64) {
-        apply(control, ControlOp::NodeDown { id: NodeId(id), incarnation: IncarnationId(id), now: Wall(0) });
+        apply_control_op(control, ControlOp::NodeDown { id: NodeId(id), incarnation: IncarnationId(id), now: Wall(0) });
     }
 
-    fn node<'a>(control: &'a Control, name: &str) -> &'a Node {
+    fn node_by_name<'a>(control: &'a Control, name: &str) -> &'a Node {
         find_node(control, name).expect("the node exists")
     }
 
     fn check_can_leave(control: &Control, node: &Node, groups: &[GroupView]) -> Result<(), CommandError> {
-        super::check_can_leave(control, &View::new(NodeId(1), [].into()), node, groups)
+        super::check_can_leave(control, &HealthView::new(NodeId(1), [].into()), node, groups)
     }
 
     fn check_can_drain(control: &Control, node: &Node) -> Result<(), CommandError> {
-        super::check_can_drain(control, &View::new(NodeId(1), [].into()), node)
+        super::check_can_drain(control, &HealthView::new(NodeId(1), [].into()), node)
     }
 
     #[test]
     fn a_witness_cannot_take_over_from_the_last_server() {
-        let (control, mut view) = (formed_control(2), View::new(NodeId(1), [].into()));
+        let (control, mut view) = (formed_control(2), HealthView::new(NodeId(1), [].into()));
         view.node_mut(NodeId(2)).report.is_witness = true;
-        assert_eq!(super::check_can_drain(&control, &view, node(&control, "n1")), Err(CommandError::Last(NodeId(1))));
-        assert_eq!(super::check_can_drain(&control, &view, node(&control, "n2")), Ok(()));
+        assert_eq!(
+            super::check_can_drain(&control, &view, node_by_name(&control, "n1")),
+            Err(CommandError::Last(NodeId(1)))
+        );
+        assert_eq!(super::check_can_drain(&control, &view, node_by_name(&control, "n2")), Ok(()));
     }
 
     #[test]
     fn nodes_are_found_by_id_name_or_address() {
         let mut control = formed_control(3);
         for text in ["n2", "n2:1", &NodeId(2).to_string()] {
-            assert_eq!(node(&control, text).id(), NodeId(2));
+            assert_eq!(node_by_name(&control, text).id(), NodeId(2));
         }
         assert_eq!(find_node(&control, "n9"), Err(CommandError::Unknown("n9".to_owned())));
-        apply(&mut control, ControlOp::NodeLeft { id: NodeId(2), now: Wall(0) });
+        apply_control_op(&mut control, ControlOp::NodeLeft { id: NodeId(2), now: Wall(0) });
         assert_eq!(find_node(&control, "n2"), Err(CommandError::Unknown("n2".to_owned())));
         assert_eq!(find_node(&control, &NodeId(2).to_string()), Err(CommandError::Gone(NodeId(2))));
     }
@@ -337,44 +345,44 @@ mod tests {
         };
         let settings = nightjar_control::Settings { cluster: 1, shards: 1, replicas: 3 };
         let members = vec![start(1), start(2), start(12)];
-        apply(&mut control, ControlOp::Form { settings, protocol: 1, members, now: Wall(0) });
-        assert_eq!(node(&control, "node2").id(), NodeId(2));
+        apply_control_op(&mut control, ControlOp::Form { settings, protocol: 1, members, now: Wall(0) });
+        assert_eq!(node_by_name(&control, "node2").id(), NodeId(2));
         assert_eq!(find_node(&control, "node"), Err(CommandError::Unknown("node".to_owned())));
     }
 
     #[test]
     fn the_last_serving_node_cannot_be_drained() {
         let mut control = formed_control(2);
-        assert_eq!(check_can_drain(&control, node(&control, "n1")), Ok(()));
+        assert_eq!(check_can_drain(&control, node_by_name(&control, "n1")), Ok(()));
         mark_down(&mut control, 2);
-        assert_eq!(check_can_drain(&control, node(&control, "n1")), Err(CommandError::Last(NodeId(1))));
-        assert_eq!(check_can_leave(&control, node(&control, "n1"), &[]), Err(CommandError::Last(NodeId(1))));
+        assert_eq!(check_can_drain(&control, node_by_name(&control, "n1")), Err(CommandError::Last(NodeId(1))));
+        assert_eq!(check_can_leave(&control, node_by_name(&control, "n1"), &[]), Err(CommandError::Last(NodeId(1))));
     }
 
     #[test]
     fn a_node_can_leave_if_a_majority_stays() {
         let mut control = formed_control(3);
-        let groups = [group(0, &[1, 2, 3]), group(1, &[1]), group(2, &[1])];
-        let refused = check_can_leave(&control, node(&control, "n3"), &groups);
+        let groups = [group_with_voters(0, &[1, 2, 3]), group_with_voters(1, &[1]), group_with_voters(2, &[1])];
+        let refused = check_can_leave(&control, node_by_name(&control, "n3"), &groups);
         assert!(matches!(refused, Err(CommandError::NotDrained(..))), "{refused:?}");
-        apply(&mut control, ControlOp::NodeDraining { id: NodeId(3), now: Wall(0) });
-        let refused = check_can_leave(&control, node(&control, "n3"), &groups);
+        apply_control_op(&mut control, ControlOp::NodeDraining { id: NodeId(3), now: Wall(0) });
+        let refused = check_can_leave(&control, node_by_name(&control, "n3"), &groups);
         assert!(refused.is_err_and(|refused| refused.to_string().ends_with("voter in 1 of the Raft groups")));
-        assert_eq!(check_can_leave(&control, node(&control, "n3"), &groups[1..]), Ok(()));
+        assert_eq!(check_can_leave(&control, node_by_name(&control, "n3"), &groups[1..]), Ok(()));
         mark_down(&mut control, 3);
-        assert_eq!(check_can_leave(&control, node(&control, "n3"), &groups), Ok(()));
+        assert_eq!(check_can_leave(&control, node_by_name(&control, "n3"), &groups), Ok(()));
         mark_down(&mut control, 2);
-        let lost = [group(0, &[1, 2, 3])];
+        let lost = [group_with_voters(0, &[1, 2, 3])];
         let mut four = formed_control(4);
         [2, 3].into_iter().for_each(|id| mark_down(&mut four, id));
-        assert_eq!(check_can_leave(&four, node(&four, "n3"), &lost), Err(CommandError::Majority(NodeId(3), 0)));
+        assert_eq!(check_can_leave(&four, node_by_name(&four, "n3"), &lost), Err(CommandError::Majority(NodeId(3), 0)));
     }
 
     #[test]
     fn only_a_node_that_is_down_is_replaced_by_one_that_is_up() {
         let mut control = formed_control(3);
         let replace = |control: &Control, old: &str, new: Option<&str>| {
-            check_can_replace(node(control, old), new.map(|new| node(control, new)))
+            check_can_replace(node_by_name(control, old), new.map(|new| node_by_name(control, new)))
         };
         assert_eq!(replace(&control, "n1", None), Err(CommandError::Up(NodeId(1))));
         mark_down(&mut control, 1);

@@ -29,7 +29,7 @@ pub enum CommandError {
     /// The name belongs to several nodes.
     #[error("several nodes have the name {0:?}: specify an ID or address")]
     Ambiguous(String),
-    /// The node was removed before.
+    /// The node has already been removed from the cluster.
     #[error("node {0} has left the cluster or was replaced")]
     Gone(NodeId),
     /// The command is not valid at the node's membership stage, such as joining or draining.
@@ -62,7 +62,7 @@ pub enum CommandError {
          see `nightjar ctl cluster status`"
     )]
     NoAgreement,
-    /// Another change was committed first.
+    /// A conflicting change was committed at about the same time as this command.
     #[error("the command was not applied because of a concurrent change: see `nightjar ctl cluster status`")]
     Overtaken,
 }

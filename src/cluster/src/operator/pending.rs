@@ -4,18 +4,18 @@ use nightjar_base::{NodeId, Tick};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 
-/// The requests of operators to this node since its start.
+/// The requests that operators have made to this node since it started, with their progress.
 #[derive(Debug, Default)]
 pub(crate) struct OperatorRequests(Mutex<PendingRequests>);
 
 #[derive(Debug, Default)]
 struct PendingRequests {
     bootstrap: Option<BootstrapRequest>,
-    waiting_for: Option<String>,
+    waiting_status: Option<String>,
     /// The reason why the cluster last refused to admit this node.
-    last_refusal: Option<String>,
+    last_join_refusal: Option<String>,
     /// The nodes that a new node with the same address may replace.
-    replaceable: BTreeSet<NodeId>,
+    replaceable_nodes: BTreeSet<NodeId>,
     /// The time, address and shard count of the last join request that had the wrong shard count.
     shard_mismatch: Option<(Tick, String, u16)>,
 }
@@ -27,7 +27,8 @@ pub(super) enum BootstrapRequest {
 }
 
 impl OperatorRequests {
-    /// For a node without configured members: the addresses to probe, and the expected number of initial members.
+    /// Returns the addresses to probe and the expected number of initial members, according to the operator's `join` or
+    /// `form` command.
     pub(crate) fn initial_members_to_probe(&self) -> (Vec<String>, usize) {
         match &self.0.lock().bootstrap {
             None => (Vec::new(), 0),
@@ -37,7 +38,7 @@ impl OperatorRequests {
     }
 
     /// The status message of a node that has no configured members and no cluster yet.
-    pub(crate) fn waiting_reason(&self) -> String {
+    pub(crate) fn bootstrap_status_message(&self) -> String {
         match &self.0.lock().bootstrap {
             Some(BootstrapRequest::Join(address)) => format!("waiting for {address} to respond as a cluster node"),
             _ => "waiting to be told which cluster to join (nightjar ctl cluster join, or form)".to_owned(),
@@ -45,22 +46,22 @@ impl OperatorRequests {
     }
 
     /// Sets whether this node joins or forms a cluster, and clears the reason why an earlier join was refused.
-    pub(super) fn set_bootstrap(&self, request: BootstrapRequest) {
+    pub(super) fn request_bootstrap(&self, request: BootstrapRequest) {
         let mut requests = self.0.lock();
         requests.bootstrap = Some(request);
-        requests.last_refusal = None;
+        requests.last_join_refusal = None;
     }
 
-    pub(super) fn last_refusal(&self) -> Option<String> {
-        self.0.lock().last_refusal.clone()
+    pub(super) fn last_join_refusal(&self) -> Option<String> {
+        self.0.lock().last_join_refusal.clone()
     }
 
-    pub(crate) fn record_waiting(&self, what: &str) {
-        self.0.lock().waiting_for = Some(what.to_owned());
+    pub(crate) fn record_waiting_status(&self, what: &str) {
+        self.0.lock().waiting_status = Some(what.to_owned());
     }
 
-    pub(crate) fn record_refused(&self, why: &str) {
-        self.0.lock().last_refusal = Some(why.to_owned());
+    pub(crate) fn record_join_refusal(&self, why: &str) {
+        self.0.lock().last_join_refusal = Some(why.to_owned());
     }
 
     pub(crate) fn record_shard_mismatch(&self, now: Tick, address: String, shards: u16) {
@@ -76,20 +77,20 @@ impl OperatorRequests {
     }
 
     pub(super) fn allow_replacement(&self, node: NodeId) {
-        self.0.lock().replaceable.insert(node);
+        self.0.lock().replaceable_nodes.insert(node);
     }
 
-    pub(crate) fn waiting_for(&self) -> Option<String> {
-        self.0.lock().waiting_for.clone()
+    pub(crate) fn waiting_status(&self) -> Option<String> {
+        self.0.lock().waiting_status.clone()
     }
 
     /// Whether a new node may replace `node`.
     pub(crate) fn is_replaceable(&self, node: NodeId) -> bool {
-        self.0.lock().replaceable.contains(&node)
+        self.0.lock().replaceable_nodes.contains(&node)
     }
 
     pub(crate) fn record_replaced(&self, node: NodeId) {
-        self.0.lock().replaceable.remove(&node);
+        self.0.lock().replaceable_nodes.remove(&node);
     }
 }
 
@@ -101,10 +102,10 @@ mod tests {
     fn a_waiting_node_asks_the_given_address() {
         let requests = OperatorRequests::default();
         assert_eq!(requests.initial_members_to_probe(), (vec![], 0));
-        requests.set_bootstrap(BootstrapRequest::Join("a:1".to_owned()));
+        requests.request_bootstrap(BootstrapRequest::Join("a:1".to_owned()));
         assert_eq!(requests.initial_members_to_probe(), (vec!["a:1".to_owned()], 0));
-        assert!(requests.waiting_reason().contains("a:1"));
-        requests.set_bootstrap(BootstrapRequest::Form);
+        assert!(requests.bootstrap_status_message().contains("a:1"));
+        requests.request_bootstrap(BootstrapRequest::Form);
         assert_eq!(requests.initial_members_to_probe(), (vec![], 1));
     }
 }

@@ -12,7 +12,7 @@ use nightjar_broker::BoxFuture;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-/// The timeout for a query. Results from the other nodes are then shown without the slow node.
+/// The timeout for a query to one node. After a timeout, the results are shown without that node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Handles a query from another node. Returns the response or an error message.
@@ -20,24 +20,25 @@ pub type QueryHandler = Box<dyn Fn(Bytes) -> BoxFuture<Result<Bytes, String>> + 
 
 /// The handler for queries from other nodes. It is set once the admin API can answer them.
 #[derive(Default)]
-pub(crate) struct Queries(OnceLock<QueryHandler>);
+pub(crate) struct QueryResponder(OnceLock<QueryHandler>);
 
-impl Queries {
+impl QueryResponder {
     /// Sets the handler. Later calls are ignored.
     pub(crate) fn set_handler(&self, handler: QueryHandler) {
         let _ = self.0.set(handler);
     }
 
     /// Answers a query from another node.
-    pub(crate) async fn handle(&self, question: Bytes) -> Result<Bytes, RemoteError> {
+    pub(crate) async fn answer_query(&self, question: Bytes) -> Result<Bytes, RemoteError> {
         let answer = self.0.get();
-        let answer = answer.ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is still starting"))?;
-        answer(question).await.map_err(|why| RemoteError::new(error_code::NOT_ANSWERED, why))
+        let answer =
+            answer.ok_or_else(|| RemoteError::new(error_code::NODE_STARTING, "this node is still starting"))?;
+        answer(question).await.map_err(|why| RemoteError::new(error_code::QUERY_FAILED, why))
     }
 }
 
 /// Sends a query to the node with the ID `node`. `rpc_client` is `None` until this node is in a cluster.
-pub(crate) async fn query(
+pub(crate) async fn query_node(
     local: &LocalNode,
     rpc_client: Option<&dyn RpcClient>,
     node: &str,
@@ -46,7 +47,7 @@ pub(crate) async fn query(
     let found = local.control.lock().nodes().map(nightjar_control::Node::id).find(|id| id.to_string() == node);
     let id: NodeId = found.ok_or("is not in the cluster")?;
     let rpc_client = rpc_client.ok_or("cannot be queried: this node is not in a cluster yet")?;
-    let request = ClusterRequest::Query.to_node(question);
+    let request = ClusterRequest::Query.request_for_node(question);
     let answer = rpc_client.call(id, ConnectionClass::Snapshot, request, QUERY_TIMEOUT).await;
     answer.map_err(|error| match error {
         CallError::Unreachable => "does not answer".to_owned(),

@@ -1,7 +1,7 @@
 //! The commands `join` and `form`, for a node that belongs to no cluster yet. They leave a request for discovery, and wait for
 //! its outcome.
 
-use crate::health::timeouts::{OPERATION_TIMEOUT, RETRY_INTERVAL};
+use crate::health::timeouts::{MULTI_STEP_OPERATION_TIMEOUT, RETRY_INTERVAL};
 use crate::identity::{IdentityFile, former_identity};
 use crate::local_node::LocalNode;
 use crate::operator::error::CommandError;
@@ -27,21 +27,21 @@ impl SetupCommands<'_> {
         if self.node.settings.initial_members != InitialMembers::ByOperator {
             return Err(CommandError::Configured);
         }
-        self.requests.set_bootstrap(request);
+        self.requests.request_bootstrap(request);
         Ok(())
     }
 
     pub(crate) async fn join(&self, address: String) -> Result<(), CommandError> {
-        if !is_address(&address) {
+        if !is_host_and_port(&address) {
             return Err(CommandError::Address(address));
         }
         self.set_bootstrap_request(BootstrapRequest::Join(address.clone()))?;
         let begin = self.node.clock.tick();
-        while self.node.clock.tick().since(begin) < millis(OPERATION_TIMEOUT) {
+        while self.node.clock.tick().since(begin) < millis(MULTI_STEP_OPERATION_TIMEOUT) {
             if self.identity.lock().is_some() {
                 return Ok(());
             }
-            if let Some(why) = self.requests.last_refusal() {
+            if let Some(why) = self.requests.last_join_refusal() {
                 return Err(CommandError::NotLetIn(why));
             }
             task::sleep(RETRY_INTERVAL).await;
@@ -55,7 +55,7 @@ impl SetupCommands<'_> {
         }
         self.set_bootstrap_request(BootstrapRequest::Form)?;
         let begin = self.node.clock.tick();
-        while self.node.clock.tick().since(begin) < millis(OPERATION_TIMEOUT) {
+        while self.node.clock.tick().since(begin) < millis(MULTI_STEP_OPERATION_TIMEOUT) {
             if self.node.control.lock().settings().is_some() {
                 return Ok(());
             }
@@ -66,7 +66,7 @@ impl SetupCommands<'_> {
 }
 
 /// Whether `text` is a host and a port.
-fn is_address(text: &str) -> bool {
+fn is_host_and_port(text: &str) -> bool {
     let is_port = |port: &str| port.parse::<u16>().is_ok_and(|port| port > 0);
     text.rsplit_once(':')
         .is_some_and(|(host, port)| !host.is_empty() && !host.contains(char::is_whitespace) && is_port(port))
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn an_address_needs_a_host_and_a_port() {
         for (text, good) in [("a:1", true), ("[::1]:7883", true), ("a", false), (":1", false), ("a:0", false)] {
-            assert_eq!(is_address(text), good, "{text}");
+            assert_eq!(is_host_and_port(text), good, "{text}");
         }
     }
 }

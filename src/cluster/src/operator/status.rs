@@ -2,10 +2,12 @@
 
 use crate::health::report::FULL_REPORT_MIN_PROTOCOL;
 use crate::health::serving;
-use crate::health::stall::{self, Stall};
-use crate::health::view::View;
+use crate::health::stall::{self, StallReason};
+use crate::health::view::HealthView;
 use crate::local_node::LocalNode;
-use crate::operator::advice::{BACKPRESSURE_ADVICE, advice, impaired_nodes, single_voter_advice, witness_advice};
+use crate::operator::advice::{
+    BACKPRESSURE_ADVICE, impaired_nodes, single_voter_advice, suggested_actions, witness_advice,
+};
 use crate::operator::pending::OperatorRequests;
 use crate::raft::{Group, Groups, Members};
 use crate::replication::barrier::Barriers;
@@ -123,7 +125,7 @@ impl GroupView {
     }
 
     /// Whether `node` is the leader or a voter of this group.
-    pub(crate) fn needs(&self, node: NodeId) -> bool {
+    pub(crate) fn is_leader_or_voter(&self, node: NodeId) -> bool {
         self.leader == Some(node) || self.members.voters.contains(&node.0)
     }
 }
@@ -139,7 +141,7 @@ pub(crate) fn stage_name(stage: Stage) -> &'static str {
 
 /// Whether `node` is draining and is neither leader nor voter in any group.
 pub(crate) fn is_drained(node: &Node, groups: &[GroupView]) -> bool {
-    node.stage() == Stage::Draining && !groups.iter().any(|group| group.needs(node.id()))
+    node.stage() == Stage::Draining && !groups.iter().any(|group| group.is_leader_or_voter(node.id()))
 }
 
 fn node_status(node: &Node, own: NodeId, groups: &[GroupView], replaceable: bool) -> NodeStatus {
@@ -147,7 +149,7 @@ fn node_status(node: &Node, own: NodeId, groups: &[GroupView], replaceable: bool
     let (control, shards) = groups.split_last().map_or((None, groups), |(control, shards)| (Some(control), shards));
     let in_control = match control {
         Some(control) if control.leader == Some(id) => "leader",
-        Some(control) if control.needs(id) => "voter",
+        Some(control) if control.is_leader_or_voter(id) => "voter",
         _ => "follower",
     };
     NodeStatus {
@@ -212,27 +214,27 @@ pub(crate) struct StatusInputs<'a> {
     pub(crate) requests: &'a OperatorRequests,
     /// The local broker. `None` until [`Member::run`](crate::Member::run) is called.
     pub(crate) broker: Option<&'a Arc<Broker>>,
-    /// `None` until the Raft groups run.
+    /// This node's barriers and lease. `None` until the Raft groups have started.
     pub(crate) barriers: Option<&'a Barriers>,
     /// The state of each Raft group. Empty until the groups have started.
     pub(crate) groups: Vec<GroupView>,
     /// The cluster ID, if this node belongs to a cluster.
-    pub(crate) cluster: Option<String>,
-    pub(crate) view: View,
+    pub(crate) cluster_id: Option<String>,
+    pub(crate) view: HealthView,
     /// Whether some shard has had no working leader for a while.
     pub(crate) has_leaderless_shard: bool,
     pub(crate) forward_waiting_bytes: u64,
 }
 
-pub(crate) fn build(inputs: &StatusInputs<'_>) -> Status {
-    let StatusInputs { local, requests, broker, groups, cluster, view, .. } = inputs;
+pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
+    let StatusInputs { local, requests, broker, groups, cluster_id: cluster, view, .. } = inputs;
     let in_touch = !view.node(local.id).report.condition.lacks_quorum;
     let has_backpressure = broker.is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
     let control = local.control.lock();
     let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
     let state = state_name(&control, local.id, local.incarnation(), cluster.is_some());
     let waiting_for = match state {
-        "waiting" => requests.waiting_for(),
+        "waiting" => requests.waiting_status(),
         "starting" => {
             control.settings().and_then(|_| control.admits(local.settings.protocol).err()).map(|why| why.to_string())
         }
@@ -259,7 +261,7 @@ pub(crate) fn build(inputs: &StatusInputs<'_>) -> Status {
     let cannot_acknowledge = cannot_acknowledge_reason(inputs, &control, in_touch);
     let is_witness = view.node(local.id).report.is_witness;
     let lack_of_room = serving::lack_of_room(view, &control).filter(|_| !is_witness);
-    let mut advice = advice(
+    let mut advice = suggested_actions(
         &nodes,
         &impaired_nodes(view, &control, in_touch),
         cannot_acknowledge.as_deref(),
@@ -296,7 +298,7 @@ pub(crate) fn build(inputs: &StatusInputs<'_>) -> Status {
 
 /// The shards without a working leader. Raft reports the old leader until a new one is elected, even if it is dead or
 /// has lost its majority.
-fn shards_without_leader(view: &View, shards: &[GroupView], is_sustained: bool) -> Vec<u16> {
+fn shards_without_leader(view: &HealthView, shards: &[GroupView], is_sustained: bool) -> Vec<u16> {
     let lacks_leader =
         |shard: &&GroupView| shard.leader.is_none_or(|leader| is_sustained && !view.can_lead(leader, &shard.members));
     shards.iter().filter(lacks_leader).map(|shard| shard.id.0).collect()
@@ -304,24 +306,24 @@ fn shards_without_leader(view: &View, shards: &[GroupView], is_sustained: bool) 
 
 /// The nodes in `up` that have current data: they hold a lease and their disks work. If no node has a quorum, only the
 /// disks are considered.
-fn up_to_date_nodes(view: &View, up: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+fn up_to_date_nodes(view: &HealthView, up: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let with_quorum: BTreeSet<NodeId> =
         up.iter().copied().filter(|id| !view.node(*id).report.condition.lacks_quorum).collect();
-    (if with_quorum.is_empty() { up } else { &with_quorum }) - &view.hung_nodes()
+    (if with_quorum.is_empty() { up } else { &with_quorum }) - &view.nodes_with_hung_disks()
 }
 
 /// The reason why this node cannot acknowledge messages, if any.
 fn cannot_acknowledge_reason(inputs: &StatusInputs<'_>, control: &Control, has_quorum: bool) -> Option<String> {
-    const NO_MAJORITY: &str = "no majority of the nodes is reachable, or no leader is elected yet";
+    const NO_MAJORITY_REASON: &str = "no majority of the nodes is reachable, or no leader is elected yet";
     let view = &inputs.view;
     let Some((barriers, (control_group, shards))) = inputs.barriers.zip(inputs.groups.split_last()) else {
-        return Some(NO_MAJORITY.to_owned());
+        return Some(NO_MAJORITY_REASON.to_owned());
     };
-    if !has_quorum && let Some(denial) = barriers.denial() {
+    if !has_quorum && let Some(denial) = barriers.lease_denial_reason() {
         return Some(denial);
     }
-    let why = if !has_quorum && control_group.leader.is_none_or(|leader| !view.node(leader).is_reached) {
-        NO_MAJORITY
+    let why = if !has_quorum && control_group.leader.is_none_or(|leader| !view.node(leader).is_reachable) {
+        NO_MAJORITY_REASON
     } else if inputs.has_leaderless_shard {
         "the leader of a shard is down and no other node has taken over yet, or most of its voters are down"
     } else if shards.iter().any(|shard| stall::is_blocked_by_disks(view, &shard.members)) {
@@ -329,14 +331,14 @@ fn cannot_acknowledge_reason(inputs: &StatusInputs<'_>, control: &Control, has_q
     } else if has_quorum {
         return None;
     } else {
-        let others_have_leases = view.reports().any(|(_, report)| !report.lacks_lease);
-        match barriers.stall() {
-            Some(Stall::Submissions) => "its writes are not reaching the shard's leader or voters",
-            Some(Stall::Checkpoints) => "its checkpoints lag behind those of other nodes",
+        let others_have_leases = view.reachable_peer_reports().any(|(_, report)| !report.lacks_lease);
+        match barriers.stall_reason() {
+            Some(StallReason::Submissions) => "its writes are not reaching the shard's leader or voters",
+            Some(StallReason::Checkpoints) => "its checkpoints lag behind those of other nodes",
             None if control.protocol() >= FULL_REPORT_MIN_PROTOCOL && others_have_leases => {
                 "its replicas lag behind those of other nodes"
             }
-            None => NO_MAJORITY,
+            None => NO_MAJORITY_REASON,
         }
     };
     Some(why.to_owned())
@@ -344,25 +346,25 @@ fn cannot_acknowledge_reason(inputs: &StatusInputs<'_>, control: &Control, has_q
 
 /// Whether `node` is running and responds. The control state alone is not enough: it marks an unresponsive node as down
 /// only later, and only with a majority.
-pub(super) fn is_up(view: &View, node: &Node) -> bool {
-    node.incarnation().is_some() && view.node(node.id()).is_reached
+pub(super) fn is_up(view: &HealthView, node: &Node) -> bool {
+    node.incarnation().is_some() && view.node(node.id()).is_reachable
 }
 
 /// The time of the last contact with `node`, or else the time of its last recorded change.
-fn last_seen(view: &View, node: &Node, now: Wall) -> Wall {
+fn last_seen(view: &HealthView, node: &Node, now: Wall) -> Wall {
     view.node(node.id()).silence_ms.map_or(node.since(), |silence| Wall(now.0.saturating_sub(silence)))
 }
 
 /// Whether a draining node has no clients left. Nodes with older releases do not report that.
-pub(super) fn has_no_clients_left(broker: Option<&Broker>, view: &View, node: &Node) -> bool {
-    match broker.filter(|_| node.id() == view.own) {
+pub(super) fn has_no_clients_left(broker: Option<&Broker>, view: &HealthView, node: &Node) -> bool {
+    match broker.filter(|_| node.id() == view.own_id) {
         Some(broker) => broker.is_emptied(),
         None => node.version() < 2 || node.incarnation().is_none() || view.node(node.id()).report.has_no_clients_left,
     }
 }
 
-/// Statistics for `$SYS`.
-pub(crate) fn counts(view: &View, control: &Control, groups: Option<&Groups>) -> ClusterCounts {
+/// Computes the cluster statistics that are published under `$SYS`.
+pub(crate) fn cluster_counts(view: &HealthView, control: &Control, groups: Option<&Groups>) -> ClusterCounts {
     let leads = groups.map_or(0, |groups| groups.shards().filter(|shard| shard.leads()).count());
     let up = control.members().filter(|node| is_up(view, node)).count();
     ClusterCounts { nodes: control.members().count(), up, leads }
@@ -371,7 +373,7 @@ pub(crate) fn counts(view: &View, control: &Control, groups: Option<&Groups>) ->
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::tests::fixtures::{apply, formed_control};
+    use crate::tests::fixtures::{apply_control_op, formed_control};
     use nightjar_control::ControlOp;
 
     /// Creates the statuses of `count` nodes that are all up.
@@ -380,7 +382,7 @@ pub(crate) mod tests {
     }
 
     /// A group with these voters, led by the first.
-    pub(crate) fn group(id: u16, voters: &[u64]) -> GroupView {
+    pub(crate) fn group_with_voters(id: u16, voters: &[u64]) -> GroupView {
         let members = Members { voters: voters.iter().copied().collect(), ..Members::default() };
         GroupView { id: ShardId(id), leader: voters.first().copied().map(NodeId), members, unapplied_entries: 0 }
     }
@@ -388,12 +390,12 @@ pub(crate) mod tests {
     #[test]
     fn a_node_is_drained_when_no_group_needs_it() {
         let mut control = formed_control(3);
-        let groups = [group(0, &[1, 2, 3]), group(1, &[2]), group(2, &[1])];
+        let groups = [group_with_voters(0, &[1, 2, 3]), group_with_voters(1, &[2]), group_with_voters(2, &[1])];
         let drained = |control: &Control, id: u64, groups: &[GroupView]| {
             is_drained(control.node(NodeId(id)).expect("the node exists"), groups)
         };
         assert!(!drained(&control, 3, &[]), "it is not even draining");
-        apply(&mut control, ControlOp::NodeDraining { id: NodeId(3), now: Wall(0) });
+        apply_control_op(&mut control, ControlOp::NodeDraining { id: NodeId(3), now: Wall(0) });
         assert!(!drained(&control, 3, &groups));
         assert!(drained(&control, 3, &groups[1..]));
         let shown = node_status(control.node(NodeId(2)).expect("the node exists"), NodeId(1), &groups, false);

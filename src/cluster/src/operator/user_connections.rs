@@ -2,7 +2,7 @@
 //! latest permissions.
 
 use crate::failure_detector::monitor::HealthMonitor;
-use crate::health::timeouts::ATTEMPT_TIMEOUT;
+use crate::health::timeouts::SINGLE_ATTEMPT_TIMEOUT;
 use crate::local_node::LocalNode;
 use crate::operator::status::is_up;
 use crate::requests::{ClusterRequest, error_code};
@@ -18,17 +18,17 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The timeout for a node's response. Client tools time out after five seconds.
+/// The timeout for a node's response. It is well below the five seconds after which client tools time out.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
-enum Question<'a> {
+enum UserQuery<'a> {
     /// Requests the connections of the users in this inclusive range of names.
     Connections(&'a str, &'a str),
     IsFollowing,
 }
 
-/// Asks the other nodes that are up about their users.
+/// Asks the other running nodes about the users that are connected to them.
 pub(crate) struct RemoteUsers {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) rpc_client: Arc<dyn RpcClient>,
@@ -38,19 +38,19 @@ pub(crate) struct RemoteUsers {
 impl RemoteUsers {
     /// The user and the address of each connection that these users have to other nodes.
     pub(crate) async fn connections(&self, users: UserRange) -> Vec<(String, String)> {
-        let answers: Vec<Vec<_>> = self.ask_all(&Question::Connections(users.start(), users.end())).await;
+        let answers: Vec<Vec<_>> = self.ask_running_nodes(&UserQuery::Connections(users.start(), users.end())).await;
         answers.into_iter().flatten().collect()
     }
 
     /// Whether another node is still updating the rights of its sessions after a change of users.
     pub(crate) async fn is_updating_rights(&self) -> bool {
-        self.ask_all(&Question::IsFollowing).await.contains(&true)
+        self.ask_running_nodes(&UserQuery::IsFollowing).await.contains(&true)
     }
 
     /// Sends `question` to the other nodes that are up, and returns the answers that arrive within the timeout.
-    async fn ask_all<T: DeserializeOwned>(&self, question: &Question<'_>) -> Vec<T> {
+    async fn ask_running_nodes<T: DeserializeOwned>(&self, question: &UserQuery<'_>) -> Vec<T> {
         let others: Vec<NodeId> = {
-            let view = self.health.view();
+            let view = self.health.health_snapshot();
             let control = self.local.control.lock();
             let others = control.members().filter(|node| node.id() != self.local.id && is_up(&view, node));
             others.map(|node| node.id()).collect()
@@ -64,12 +64,12 @@ impl RemoteUsers {
 /// clients before its first heartbeat arrives.
 ///
 /// `rpc_client` is called for each attempt, and returns `None` until this node is in a cluster.
-pub(crate) async fn users_elsewhere<'a>(
+pub(crate) async fn users_on_other_nodes<'a>(
     local: &LocalNode,
     rpc_client: impl Fn() -> Option<&'a dyn RpcClient>,
 ) -> Vec<String> {
     let last = char::MAX.to_string();
-    let question = Question::Connections("", &last);
+    let question = UserQuery::Connections("", &last);
     let ask = async |node| loop {
         if let Some(rpc_client) = rpc_client()
             && let Some(connections) = ask_node_about_users::<Vec<(String, String)>>(rpc_client, node, &question).await
@@ -80,28 +80,28 @@ pub(crate) async fn users_elsewhere<'a>(
     };
     let others: Vec<NodeId> =
         local.control.lock().members().map(|node| node.id()).filter(|id| *id != local.id).collect();
-    let answers = join_all(others.into_iter().map(|node| task::timeout(ATTEMPT_TIMEOUT, ask(node)))).await;
+    let answers = join_all(others.into_iter().map(|node| task::timeout(SINGLE_ATTEMPT_TIMEOUT, ask(node)))).await;
     answers.into_iter().flatten().flatten().map(|(user, _)| user).collect()
 }
 
 async fn ask_node_about_users<T: DeserializeOwned>(
     rpc_client: &dyn RpcClient,
     node: NodeId,
-    question: &Question<'_>,
+    question: &UserQuery<'_>,
 ) -> Option<T> {
-    let request = ClusterRequest::UserConnections.to_node(Bytes::from(bincode::serialize(question).ok()?));
+    let request = ClusterRequest::UserConnections.request_for_node(Bytes::from(bincode::serialize(question).ok()?));
     let answer = rpc_client.call(node, ConnectionClass::Snapshot, request, QUERY_TIMEOUT).await;
     bincode::deserialize(&answer.ok()?).ok()
 }
 
 /// Answers another node's question about the users that are connected to this node.
-pub(crate) fn handle(broker: &Broker, question: &[u8]) -> Result<Bytes, RemoteError> {
-    let malformed = |error: bincode::Error| RemoteError::new(error_code::MALFORMED, error.to_string());
+pub(crate) fn answer_user_query(broker: &Broker, question: &[u8]) -> Result<Bytes, RemoteError> {
+    let malformed = |error: bincode::Error| RemoteError::new(error_code::REQUEST_MALFORMED, error.to_string());
     let answer = match bincode::deserialize(question).map_err(malformed)? {
-        Question::Connections(first, last) => {
+        UserQuery::Connections(first, last) => {
             bincode::serialize(&broker.user_connections_here(first.into()..=last.into()))
         }
-        Question::IsFollowing => bincode::serialize(&broker.is_following_users()),
+        UserQuery::IsFollowing => bincode::serialize(&broker.is_following_users()),
     };
     answer.map(Bytes::from).map_err(malformed)
 }

@@ -23,16 +23,16 @@ const MAX_REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum number of unanswered requests.
 const MAX_IN_FLIGHT: usize = 16;
 
-type Append = AppendEntriesRequest<Types>;
+type AppendRequest = AppendEntriesRequest<Types>;
 type AppendResult = Result<StreamAppendResult<Types>, RPCError<Types>>;
 
 /// The outcome of one append request.
-struct Answer {
+struct AppendOutcome {
     outcome: Result<AppendEntriesResponse<Types>, PeerError>,
-    /// The log IDs of the entry that precedes the request, and of its last entry.
-    before: Option<RaftLogId>,
-    last: Option<RaftLogId>,
-    bytes: usize,
+    /// The log ID of the entry that precedes the request's entries.
+    prev_log_id: Option<RaftLogId>,
+    last_log_id: Option<RaftLogId>,
+    request_bytes: usize,
     /// Whether the request was sent before the previous one was answered.
     is_pipelined: bool,
     /// Whether this is one part of a split openraft request, with more parts to follow. openraft gets one response for
@@ -46,9 +46,9 @@ struct AppendPipeline<'s, S> {
     peer: &'s mut RaftPeer,
     usual_timeout: Duration,
     requests: UnsentRequests<S>,
-    in_flight: FuturesOrdered<BoxFuture<'static, Answer>>,
+    in_flight: FuturesOrdered<BoxFuture<'static, AppendOutcome>>,
     bytes_in_flight: usize,
-    last_sent: InstantOf<Types>,
+    last_sent_at: InstantOf<Types>,
     /// The last entry that the follower has acknowledged so far, while a request is being sent in several parts.
     last_acknowledged_part: Option<RaftLogId>,
     is_finished: bool,
@@ -56,33 +56,37 @@ struct AppendPipeline<'s, S> {
 
 /// Sends the append requests in `input`, split into parts of the size that the follower can handle. Returns the
 /// responses in order, up to and including the first failure.
-pub(super) fn send<'s, S>(peer: &'s mut RaftPeer, input: S, usual_timeout: Duration) -> BoxStream<'s, AppendResult>
+pub(super) fn send_pipelined<'s, S>(
+    peer: &'s mut RaftPeer,
+    input: S,
+    usual_timeout: Duration,
+) -> BoxStream<'s, AppendResult>
 where
-    S: Stream<Item = Append> + Send + Unpin + 'static,
+    S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
 {
     let pipeline = AppendPipeline {
         peer,
         usual_timeout,
-        requests: UnsentRequests { input: input.fuse(), rest: None },
+        requests: UnsentRequests { input: input.fuse(), unsent_remainder: None },
         in_flight: FuturesOrdered::new(),
         bytes_in_flight: 0,
-        last_sent: Types::now(),
+        last_sent_at: Types::now(),
         last_acknowledged_part: None,
         is_finished: false,
     };
     Box::pin(unfold(pipeline, AppendPipeline::next))
 }
 
-impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
+impl<S: Stream<Item = AppendRequest> + Unpin> AppendPipeline<'_, S> {
     async fn next(mut self) -> Option<(AppendResult, Self)> {
         while !self.is_finished {
-            let max_bytes = self.peer.pace.max_bytes();
+            let max_bytes = self.peer.pace.max_request_bytes();
             if self.in_flight.is_empty() {
                 let request = self.requests.next(max_bytes).await?;
-                self.send(request);
+                self.send_request(request);
             }
             let has_room = self.in_flight.len() < MAX_IN_FLIGHT && self.bytes_in_flight < max_bytes;
-            let pause = self.request_interval().saturating_sub(self.last_sent.elapsed());
+            let pause = self.request_interval().saturating_sub(self.last_sent_at.elapsed());
             tokio::select! {
                 biased;
                 Some(answer) = self.in_flight.next() => {
@@ -91,7 +95,7 @@ impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
                     }
                 }
                 request = self.requests.next_after_pause(pause, max_bytes), if has_room && !self.requests.is_empty() => {
-                    request.into_iter().for_each(|request| self.send(request));
+                    request.into_iter().for_each(|request| self.send_request(request));
                 }
             }
         }
@@ -102,35 +106,53 @@ impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
     /// how long a response can take.
     fn request_interval(&self) -> Duration {
         self.peer
-            .slow_sync()
+            .sync_time_if_slow()
             .map_or(MAX_REQUEST_INTERVAL, |sync| (2 * sync / MAX_IN_FLIGHT as u32).min(MAX_REQUEST_INTERVAL))
     }
 
-    fn send(&mut self, request: Append) {
+    fn send_request(&mut self, request: AppendRequest) {
         let begin = Types::now();
         let timeout = self.peer.pace.timeout(self.usual_timeout);
-        let before = request.prev_log_id;
+        let prev_log_id = request.prev_log_id;
         let is_pipelined = !self.in_flight.is_empty();
-        let has_more_parts = self.requests.rest.is_some();
-        let last = request.entries.last().map(RaftEntry::log_id).or(before);
-        let request = codec::encode_append(request);
+        let has_more_parts = self.requests.unsent_remainder.is_some();
+        let last_log_id = request.entries.last().map(RaftEntry::log_id).or(prev_log_id);
+        let request = codec::encode_append_request(request);
         let bytes = request.len();
-        let answer = self.peer.append(request, timeout);
+        let answer = self.peer.send_append(request, timeout);
         self.in_flight.push_back(Box::pin(async move {
             let outcome = answer.await;
-            Answer { outcome, before, last, bytes, is_pipelined, has_more_parts, elapsed: begin.elapsed(), timeout }
+            AppendOutcome {
+                outcome,
+                prev_log_id,
+                last_log_id,
+                request_bytes: bytes,
+                is_pipelined,
+                has_more_parts,
+                elapsed: begin.elapsed(),
+                timeout,
+            }
         }));
         self.bytes_in_flight += bytes;
-        self.last_sent = begin;
+        self.last_sent_at = begin;
     }
 
     /// Handles a response. Returns the result for openraft, unless more parts of its request follow.
-    fn handle_response(&mut self, answer: Answer) -> Option<AppendResult> {
-        let Answer { mut outcome, before, last, bytes, is_pipelined, has_more_parts, elapsed, timeout } = answer;
+    fn handle_response(&mut self, answer: AppendOutcome) -> Option<AppendResult> {
+        let AppendOutcome {
+            mut outcome,
+            prev_log_id,
+            last_log_id,
+            request_bytes: bytes,
+            is_pipelined,
+            has_more_parts,
+            elapsed,
+            timeout,
+        } = answer;
         self.bytes_in_flight -= bytes;
         match &outcome {
             // Do not adapt the pace to a request without entries, whose response time says little about the disk.
-            _ if before == last => {}
+            _ if prev_log_id == last_log_id => {}
             Ok(_) => self.peer.pace.record_response(elapsed),
             Err(PeerError::Call(CallError::TimedOut)) => self.peer.pace.record_timeout(timeout),
             Err(_) => {}
@@ -141,14 +163,14 @@ impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
         let partial = self.last_acknowledged_part.take();
         let result = match outcome {
             Ok(AppendEntriesResponse::Success) if has_more_parts => {
-                self.last_acknowledged_part = last;
+                self.last_acknowledged_part = last_log_id;
                 return None;
             }
             // Report a partial success, because the follower has stored the earlier parts of this request.
             Err(_) if partial.is_some() => Ok(Ok(partial)),
-            outcome => outcome.map(|answer| answer.into_stream_result(before, last)),
+            outcome => outcome.map(|answer| answer.into_stream_result(prev_log_id, last_log_id)),
         };
-        self.is_finished = !matches!(&result, Ok(Ok(matching)) if *matching == last);
+        self.is_finished = !matches!(&result, Ok(Ok(matching)) if *matching == last_log_id);
         Some(result.map_err(Into::into))
     }
 }
@@ -157,36 +179,37 @@ impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
 struct UnsentRequests<S> {
     input: Fuse<S>,
     /// The remainder of a request that exceeded the size limit.
-    rest: Option<Append>,
+    unsent_remainder: Option<AppendRequest>,
 }
 
-impl<S: Stream<Item = Append> + Unpin> UnsentRequests<S> {
+impl<S: Stream<Item = AppendRequest> + Unpin> UnsentRequests<S> {
     fn is_empty(&self) -> bool {
-        self.rest.is_none() && self.input.is_done()
+        self.unsent_remainder.is_none() && self.input.is_done()
     }
 
     /// Returns the next request, with at most about `max_bytes` of entries. This method is cancel safe.
-    async fn next(&mut self, max_bytes: usize) -> Option<Append> {
-        let mut request = match self.rest.take() {
+    async fn next(&mut self, max_bytes: usize) -> Option<AppendRequest> {
+        let mut request = match self.unsent_remainder.take() {
             Some(rest) => rest,
             None => self.input.next().await?,
         };
-        let entries = split_off(&mut request.entries, max_bytes);
+        let entries = split_off_excess_entries(&mut request.entries, max_bytes);
         if !entries.is_empty() {
             let prev_log_id = request.entries.last().map(RaftEntry::log_id);
-            self.rest = Some(Append { vote: request.vote, prev_log_id, entries, leader_commit: request.leader_commit });
+            self.unsent_remainder =
+                Some(AppendRequest { vote: request.vote, prev_log_id, entries, leader_commit: request.leader_commit });
         }
         Some(request)
     }
 
-    async fn next_after_pause(&mut self, pause: Duration, max_bytes: usize) -> Option<Append> {
+    async fn next_after_pause(&mut self, pause: Duration, max_bytes: usize) -> Option<AppendRequest> {
         task::sleep(pause).await;
         self.next(max_bytes).await
     }
 }
 
 /// Truncates `entries` to `max_bytes`, keeping at least one entry, and returns the removed entries.
-fn split_off(entries: &mut Vec<RaftEntry>, max_bytes: usize) -> Vec<RaftEntry> {
+fn split_off_excess_entries(entries: &mut Vec<RaftEntry>, max_bytes: usize) -> Vec<RaftEntry> {
     let mut bytes = 0;
     let exceeds = |entry: &RaftEntry| {
         if let EntryPayload::Normal(proposal) = &entry.payload {

@@ -9,7 +9,7 @@
 
 use crate::raft::types::{
     RaftDecodeError, RaftEntry, RaftLogId, RaftSnapshotMeta, RaftVote, Types, decode_stored_members,
-    encode_stored_members, entry_id_of, from_journal_entry, log_id_of, to_journal_entry, vote,
+    encode_stored_members, entry_id_of, from_journal_entry, log_id_of, new_vote, to_journal_entry,
 };
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use nightjar_store::{Content, EntryId, LogEntry};
@@ -24,71 +24,71 @@ const ENTRY_HEADER_BYTES: usize = 21;
 
 /// Decodes the fields of a message in order.
 struct MessageReader {
-    rest: Bytes,
+    unread_bytes: Bytes,
     message_kind: &'static str,
 }
 
 impl MessageReader {
     fn new(bytes: Bytes, message_kind: &'static str) -> Result<Self, RaftDecodeError> {
-        let mut reader = Self { rest: bytes, message_kind };
-        if reader.u8()? == FORMAT_VERSION { Ok(reader) } else { Err(RaftDecodeError(message_kind)) }
+        let mut reader = Self { unread_bytes: bytes, message_kind };
+        if reader.read_u8()? == FORMAT_VERSION { Ok(reader) } else { Err(RaftDecodeError(message_kind)) }
     }
 
-    fn u8(&mut self) -> Result<u8, RaftDecodeError> {
-        self.rest.try_get_u8().map_err(|_| RaftDecodeError(self.message_kind))
+    fn read_u8(&mut self) -> Result<u8, RaftDecodeError> {
+        self.unread_bytes.try_get_u8().map_err(|_| RaftDecodeError(self.message_kind))
     }
 
-    fn u32(&mut self) -> Result<u32, RaftDecodeError> {
-        self.rest.try_get_u32_le().map_err(|_| RaftDecodeError(self.message_kind))
+    fn read_u32(&mut self) -> Result<u32, RaftDecodeError> {
+        self.unread_bytes.try_get_u32_le().map_err(|_| RaftDecodeError(self.message_kind))
     }
 
-    fn u64(&mut self) -> Result<u64, RaftDecodeError> {
-        self.rest.try_get_u64_le().map_err(|_| RaftDecodeError(self.message_kind))
+    fn read_u64(&mut self) -> Result<u64, RaftDecodeError> {
+        self.unread_bytes.try_get_u64_le().map_err(|_| RaftDecodeError(self.message_kind))
     }
 
-    fn bool(&mut self) -> Result<bool, RaftDecodeError> {
-        match self.u8()? {
+    fn read_bool(&mut self) -> Result<bool, RaftDecodeError> {
+        match self.read_u8()? {
             0 => Ok(false),
             1 => Ok(true),
             _ => Err(RaftDecodeError(self.message_kind)),
         }
     }
 
-    fn bytes(&mut self) -> Result<Bytes, RaftDecodeError> {
-        let length = self.u32()? as usize;
-        if length > self.rest.len() {
+    fn read_bytes(&mut self) -> Result<Bytes, RaftDecodeError> {
+        let length = self.read_u32()? as usize;
+        if length > self.unread_bytes.len() {
             return Err(RaftDecodeError(self.message_kind));
         }
-        Ok(self.rest.split_to(length))
+        Ok(self.unread_bytes.split_to(length))
     }
 
-    fn entry_id(&mut self) -> Result<EntryId, RaftDecodeError> {
-        Ok(EntryId { term: self.u64()?, index: self.u64()? })
+    fn read_entry_id(&mut self) -> Result<EntryId, RaftDecodeError> {
+        Ok(EntryId { term: self.read_u64()?, index: self.read_u64()? })
     }
 
-    fn log_id(&mut self) -> Result<Option<RaftLogId>, RaftDecodeError> {
-        self.entry_id().map(log_id_of)
+    fn read_log_id(&mut self) -> Result<Option<RaftLogId>, RaftDecodeError> {
+        self.read_entry_id().map(log_id_of)
     }
 
-    fn vote(&mut self) -> Result<RaftVote, RaftDecodeError> {
-        Ok(vote(self.u64()?, self.u64()?, self.bool()?))
+    fn read_vote(&mut self) -> Result<RaftVote, RaftDecodeError> {
+        Ok(new_vote(self.read_u64()?, self.read_u64()?, self.read_bool()?))
     }
 
-    fn entry(&mut self) -> Result<RaftEntry, RaftDecodeError> {
-        let point = self.entry_id()?;
-        let content = match self.u8()? {
+    fn read_entry(&mut self) -> Result<RaftEntry, RaftDecodeError> {
+        let point = self.read_entry_id()?;
+        let content = match self.read_u8()? {
             0 => Content::Blank,
             1 => Content::Members,
             2 => Content::Batches,
             _ => return Err(RaftDecodeError(self.message_kind)),
         };
         // Copy the payload, so that the log does not keep the much larger message buffer alive.
-        let payload = Bytes::copy_from_slice(&self.bytes()?);
+        let payload = Bytes::copy_from_slice(&self.read_bytes()?);
         from_journal_entry(LogEntry { point, content, payload })
     }
 
     fn expect_end(self) -> Result<(), RaftDecodeError> {
-        if self.rest.is_empty() { Ok(()) } else { Err(RaftDecodeError(self.message_kind)) }
+        if self.unread_bytes.is_empty() { Ok(()) } else { Err(RaftDecodeError(self.message_kind)) }
     }
 }
 
@@ -118,7 +118,7 @@ fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-pub(super) fn encode_append(request: AppendEntriesRequest<Types>) -> Bytes {
+pub(super) fn encode_append_request(request: AppendEntriesRequest<Types>) -> Bytes {
     let entries: Vec<LogEntry> = request.entries.into_iter().map(to_journal_entry).collect();
     let size = entries.iter().map(|entry| ENTRY_HEADER_BYTES + entry.payload.len()).sum::<usize>();
     let mut out = new_message(64 + size);
@@ -138,14 +138,14 @@ pub(super) fn encode_append(request: AppendEntriesRequest<Types>) -> Bytes {
     out.freeze()
 }
 
-pub(super) fn decode_append(bytes: Bytes) -> Result<AppendEntriesRequest<Types>, RaftDecodeError> {
+pub(super) fn decode_append_request(bytes: Bytes) -> Result<AppendEntriesRequest<Types>, RaftDecodeError> {
     let max_entries = bytes.len() / ENTRY_HEADER_BYTES;
     let mut reader = MessageReader::new(bytes, "append request")?;
-    let (vote, prev_log_id, leader_commit) = (reader.vote()?, reader.log_id()?, reader.log_id()?);
-    let count = reader.u32()? as usize;
+    let (vote, prev_log_id, leader_commit) = (reader.read_vote()?, reader.read_log_id()?, reader.read_log_id()?);
+    let count = reader.read_u32()? as usize;
     let mut entries = Vec::with_capacity(count.min(max_entries));
     for _ in 0..count {
-        entries.push(reader.entry()?);
+        entries.push(reader.read_entry()?);
     }
     reader.expect_end()?;
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
@@ -171,11 +171,11 @@ pub(super) fn encode_append_response(response: &AppendEntriesResponse<Types>) ->
 pub(super) fn decode_append_response(bytes: Bytes) -> Result<AppendEntriesResponse<Types>, RaftDecodeError> {
     let message_kind = "append response";
     let mut reader = MessageReader::new(bytes, message_kind)?;
-    let response = match reader.u8()? {
+    let response = match reader.read_u8()? {
         0 => AppendEntriesResponse::Success,
-        1 => AppendEntriesResponse::PartialSuccess(reader.log_id()?),
+        1 => AppendEntriesResponse::PartialSuccess(reader.read_log_id()?),
         2 => AppendEntriesResponse::Conflict,
-        3 => AppendEntriesResponse::HigherVote(reader.vote()?),
+        3 => AppendEntriesResponse::HigherVote(reader.read_vote()?),
         _ => return Err(RaftDecodeError(message_kind)),
     };
     reader.expect_end().map(|()| response)
@@ -191,8 +191,8 @@ pub(super) fn encode_vote_request(request: &VoteRequest<Types>) -> Bytes {
 
 pub(super) fn decode_vote_request(bytes: Bytes) -> Result<VoteRequest<Types>, RaftDecodeError> {
     let mut reader = MessageReader::new(bytes, "vote request")?;
-    let mut request = VoteRequest::new(reader.vote()?, reader.log_id()?);
-    request.leadership_transfer = reader.bool()?;
+    let mut request = VoteRequest::new(reader.read_vote()?, reader.read_log_id()?);
+    request.leadership_transfer = reader.read_bool()?;
     reader.expect_end().map(|()| request)
 }
 
@@ -206,11 +206,11 @@ pub(super) fn encode_vote_response(response: &VoteResponse<Types>) -> Bytes {
 
 pub(super) fn decode_vote_response(bytes: Bytes) -> Result<VoteResponse<Types>, RaftDecodeError> {
     let mut reader = MessageReader::new(bytes, "vote response")?;
-    let (vote, last, granted) = (reader.vote()?, reader.log_id()?, reader.bool()?);
+    let (vote, last, granted) = (reader.read_vote()?, reader.read_log_id()?, reader.read_bool()?);
     reader.expect_end().map(|()| VoteResponse::new(vote, last, granted))
 }
 
-pub(super) fn encode_transfer(request: &TransferLeaderRequest<Types>) -> Bytes {
+pub(super) fn encode_leadership_transfer(request: &TransferLeaderRequest<Types>) -> Bytes {
     let mut out = new_message(64);
     put_vote(&mut out, request.from_leader());
     out.put_u64_le(*request.to_node_id());
@@ -218,14 +218,14 @@ pub(super) fn encode_transfer(request: &TransferLeaderRequest<Types>) -> Bytes {
     out.freeze()
 }
 
-pub(super) fn decode_transfer(bytes: Bytes) -> Result<TransferLeaderRequest<Types>, RaftDecodeError> {
+pub(super) fn decode_leadership_transfer(bytes: Bytes) -> Result<TransferLeaderRequest<Types>, RaftDecodeError> {
     let mut reader = MessageReader::new(bytes, "transfer of leadership")?;
-    let (from, to, last) = (reader.vote()?, reader.u64()?, reader.log_id()?);
+    let (from, to, last) = (reader.read_vote()?, reader.read_u64()?, reader.read_log_id()?);
     reader.expect_end().map(|()| TransferLeaderRequest::new(from, to, last))
 }
 
 /// Encodes the header of a snapshot transfer: the leader's vote and the snapshot's metadata.
-pub(super) fn encode_snapshot(vote: &RaftVote, meta: &RaftSnapshotMeta) -> Bytes {
+pub(super) fn encode_snapshot_header(vote: &RaftVote, meta: &RaftSnapshotMeta) -> Bytes {
     let mut out = new_message(256);
     put_vote(&mut out, vote);
     put_log_id(&mut out, meta.last_log_id);
@@ -233,10 +233,10 @@ pub(super) fn encode_snapshot(vote: &RaftVote, meta: &RaftSnapshotMeta) -> Bytes
     out.freeze()
 }
 
-pub(super) fn decode_snapshot(bytes: Bytes) -> Result<(RaftVote, RaftSnapshotMeta), RaftDecodeError> {
+pub(super) fn decode_snapshot_header(bytes: Bytes) -> Result<(RaftVote, RaftSnapshotMeta), RaftDecodeError> {
     let mut reader = MessageReader::new(bytes, "snapshot")?;
-    let (vote, last_log_id) = (reader.vote()?, reader.log_id()?);
-    let last_membership = decode_stored_members(&reader.bytes()?)?;
+    let (vote, last_log_id) = (reader.read_vote()?, reader.read_log_id()?);
+    let last_membership = decode_stored_members(&reader.read_bytes()?)?;
     reader.expect_end().map(|()| (vote, SnapshotMeta { last_log_id, last_membership }))
 }
 
@@ -244,15 +244,15 @@ pub(super) fn decode_snapshot(bytes: Bytes) -> Result<(RaftVote, RaftSnapshotMet
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ChunkId {
     /// The ID of the transfer, which the receiver chooses at random.
-    pub(super) transfer: u64,
+    pub(super) transfer_id: u64,
     pub(super) number: u32,
 }
 
 impl ChunkId {
     /// Encodes a message that consists of this ID and `content`.
-    pub(super) fn encode_with(self, content: &[u8]) -> Bytes {
+    pub(super) fn encode_with_content(self, content: &[u8]) -> Bytes {
         let mut out = new_message(12 + content.len());
-        out.put_u64_le(self.transfer);
+        out.put_u64_le(self.transfer_id);
         out.put_u32_le(self.number);
         out.extend_from_slice(content);
         out.freeze()
@@ -261,8 +261,8 @@ impl ChunkId {
     /// Splits a message into its ID and content.
     pub(super) fn decode_with_content(bytes: Bytes) -> Result<(Self, Bytes), RaftDecodeError> {
         let mut reader = MessageReader::new(bytes, "snapshot chunk")?;
-        let id = Self { transfer: reader.u64()?, number: reader.u32()? };
-        Ok((id, reader.rest))
+        let id = Self { transfer_id: reader.read_u64()?, number: reader.read_u32()? };
+        Ok((id, reader.unread_bytes))
     }
 }
 
@@ -274,7 +274,7 @@ pub(super) fn encode_snapshot_response(response: &SnapshotResponse<Types>) -> By
 
 pub(super) fn decode_snapshot_response(bytes: Bytes) -> Result<SnapshotResponse<Types>, RaftDecodeError> {
     let mut reader = MessageReader::new(bytes, "snapshot response")?;
-    let vote = reader.vote()?;
+    let vote = reader.read_vote()?;
     reader.expect_end().map(|()| SnapshotResponse::new(vote))
 }
 
@@ -291,7 +291,7 @@ mod tests {
         log_id_of(EntryId { term, index })
     }
 
-    fn members() -> Membership<u64, EmptyNode> {
+    fn sample_membership() -> Membership<u64, EmptyNode> {
         let nodes: BTreeMap<u64, EmptyNode> = (1..=3).map(|node| (node, EmptyNode::new())).collect();
         Membership::new(vec![BTreeSet::from([1, 2])], nodes).unwrap()
     }
@@ -307,24 +307,24 @@ mod tests {
         let entries = vec![
             RaftEntry::new_blank(id(2, 5).unwrap()),
             RaftEntry::new(id(2, 6).unwrap(), EntryPayload::Normal(Proposal(Bytes::from_static(b"ops")))),
-            RaftEntry::new_membership(id(2, 7).unwrap(), members()),
+            RaftEntry::new_membership(id(2, 7).unwrap(), sample_membership()),
         ];
         let request = AppendEntriesRequest {
-            vote: vote(2, 9, true),
+            vote: new_vote(2, 9, true),
             prev_log_id: id(1, 4),
             entries: entries.clone(),
             leader_commit: None,
         };
-        let bytes = encode_append(request.clone());
-        let read = decode_append(bytes.clone()).unwrap();
+        let bytes = encode_append_request(request.clone());
+        let read = decode_append_request(bytes.clone()).unwrap();
         assert_eq!((read.vote, read.prev_log_id, read.leader_commit), (request.vote, request.prev_log_id, None));
         assert_eq!(read.entries, entries);
-        assert!(rejects_wrong_lengths(&bytes, decode_append));
+        assert!(rejects_wrong_lengths(&bytes, decode_append_request));
         for answer in [
             AppendEntriesResponse::Success,
             AppendEntriesResponse::PartialSuccess(id(1, 2)),
             AppendEntriesResponse::Conflict,
-            AppendEntriesResponse::HigherVote(vote(8, 1, false)),
+            AppendEntriesResponse::HigherVote(new_vote(8, 1, false)),
         ] {
             let bytes = encode_append_response(&answer);
             assert_eq!(decode_append_response(bytes.clone()).unwrap(), answer);
@@ -334,28 +334,31 @@ mod tests {
 
     #[test]
     fn votes_transfers_and_snapshots_are_encoded_exactly() {
-        let mut request = VoteRequest::new(vote(3, 4, false), id(2, 8));
+        let mut request = VoteRequest::new(new_vote(3, 4, false), id(2, 8));
         request.leadership_transfer = true;
         let bytes = encode_vote_request(&request);
         assert_eq!(decode_vote_request(bytes.clone()).unwrap(), request);
         assert!(rejects_wrong_lengths(&bytes, decode_vote_request));
 
-        let response = VoteResponse::new(vote(3, 4, false), None, true);
+        let response = VoteResponse::new(new_vote(3, 4, false), None, true);
         let bytes = encode_vote_response(&response);
         assert_eq!(decode_vote_response(bytes.clone()).unwrap(), response);
         assert!(rejects_wrong_lengths(&bytes, decode_vote_response));
 
-        let transfer = TransferLeaderRequest::new(vote(3, 4, true), 7, id(3, 9));
-        let bytes = encode_transfer(&transfer);
-        assert_eq!(decode_transfer(bytes.clone()).unwrap(), transfer);
-        assert!(rejects_wrong_lengths(&bytes, decode_transfer));
+        let transfer = TransferLeaderRequest::new(new_vote(3, 4, true), 7, id(3, 9));
+        let bytes = encode_leadership_transfer(&transfer);
+        assert_eq!(decode_leadership_transfer(bytes.clone()).unwrap(), transfer);
+        assert!(rejects_wrong_lengths(&bytes, decode_leadership_transfer));
 
-        let meta = SnapshotMeta { last_log_id: id(3, 9), last_membership: StoredMembership::new(id(1, 1), members()) };
-        let bytes = encode_snapshot(&vote(3, 4, true), &meta);
-        assert_eq!(decode_snapshot(bytes.clone()).unwrap(), (vote(3, 4, true), meta));
-        assert!(rejects_wrong_lengths(&bytes, decode_snapshot));
-        let id = ChunkId { transfer: u64::MAX - 3, number: 7 };
-        let chunk = id.encode_with(b"rows");
+        let meta = SnapshotMeta {
+            last_log_id: id(3, 9),
+            last_membership: StoredMembership::new(id(1, 1), sample_membership()),
+        };
+        let bytes = encode_snapshot_header(&new_vote(3, 4, true), &meta);
+        assert_eq!(decode_snapshot_header(bytes.clone()).unwrap(), (new_vote(3, 4, true), meta));
+        assert!(rejects_wrong_lengths(&bytes, decode_snapshot_header));
+        let id = ChunkId { transfer_id: u64::MAX - 3, number: 7 };
+        let chunk = id.encode_with_content(b"rows");
         assert_eq!(ChunkId::decode_with_content(chunk.clone()).unwrap(), (id, Bytes::from_static(b"rows")));
         assert!((0..chunk.len() - 4).all(|length| ChunkId::decode_with_content(chunk.slice(..length)).is_err()));
     }

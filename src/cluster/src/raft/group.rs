@@ -5,13 +5,13 @@ use super::kept_log::LogRetention;
 use super::log_store::LogStore;
 use super::members::Members;
 use super::network::RaftNetworkClients;
-use super::types::{Proposal, RaftDecodeError, RaftVote, Types, entry_id_of, log_id_of, vote};
+use super::types::{Proposal, RaftDecodeError, RaftVote, Types, entry_id_of, log_id_of, new_vote};
 use crate::raft::codec;
 use crate::raft::commit_notices::Proposers;
 use crate::raft::snapshot_receiver::SnapshotReceiver;
 use crate::raft::snapshot_sender::SnapshotOffers;
 use crate::raft::state_machine::GroupStateMachine;
-use crate::raft::timing::DiskPace;
+use crate::raft::timing::DiskTiming;
 use crate::requests::{RaftRpc, error_code};
 use crate::rpc::RemoteError;
 use bytes::Bytes;
@@ -30,7 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A placeholder node ID. It matches no real node, because node IDs are random.
-const NO_NODE: u64 = 0;
+const PLACEHOLDER_NODE_ID: u64 = 0;
 /// The maximum number of elections that this node starts after a failed leadership transfer.
 const MAX_TRANSFER_TRIES: usize = 4;
 
@@ -67,7 +67,7 @@ pub enum GroupError {
     },
 }
 
-/// A term and its leader. The same node may lead again in a later term, with others in between.
+/// A Raft term and its leader. The term distinguishes separate periods in which the same node leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
     /// The Raft term.
@@ -90,9 +90,9 @@ pub struct Group {
     pub(super) log: GroupLog,
     log_retention: LogRetention,
     proposers: Arc<Proposers>,
-    disk_pace: Arc<DiskPace>,
+    disk_timing: Arc<DiskTiming>,
     snapshot_receiver: SnapshotReceiver,
-    /// When this node last started an election because a candidate had an older log than its own.
+    /// The last time that this node started an election because a candidate's log was older than this node's log.
     last_campaign_permit: Mutex<Option<InstantOf<Types>>>,
 }
 
@@ -103,14 +103,19 @@ impl Group {
         raft_config: Arc<Config>,
         config: &GroupsConfig,
         up_nodes: &Arc<Mutex<BTreeSet<NodeId>>>,
-        disk_pace: &Arc<DiskPace>,
+        disk_timing: &Arc<DiskTiming>,
     ) -> Result<Self, GroupError> {
         let rpc_client = Arc::clone(&config.rpc_client);
-        let pace = Arc::clone(disk_pace);
-        let is_shard = id.0 < config.store.shard_count();
+        let pace = Arc::clone(disk_timing);
+        let is_shard_group = id.0 < config.store.shard_count();
         let proposers = Arc::default();
-        let network =
-            RaftNetworkClients { rpc_client, group: id, is_shard, disk_pace: pace, proposers: Arc::clone(&proposers) };
+        let network = RaftNetworkClients {
+            rpc_client,
+            group: id,
+            is_shard_group,
+            disk_timing: pace,
+            proposers: Arc::clone(&proposers),
+        };
         let log = config.store.group_log(id);
         let applier = Arc::clone(&config.applier);
         let apply_handler = Arc::clone(&config.apply_handler);
@@ -131,9 +136,9 @@ impl Group {
             snapshot_offers,
             up_nodes: Arc::clone(up_nodes),
         };
-        let disk_pace = Arc::clone(disk_pace);
+        let disk_timing = Arc::clone(disk_timing);
         let last_campaign_permit = Mutex::default();
-        Ok(Self { id, node, raft, log, log_retention, proposers, disk_pace, snapshot_receiver, last_campaign_permit })
+        Ok(Self { id, node, raft, log, log_retention, proposers, disk_timing, snapshot_receiver, last_campaign_permit })
     }
 
     fn refusal_error(&self, why: impl std::fmt::Display) -> GroupError {
@@ -181,8 +186,8 @@ impl Group {
             return Bytes::new();
         }
         let log_id = log_id_of(point);
-        codec::encode_append(AppendEntriesRequest {
-            vote: vote(point.term, self.node.0, true),
+        codec::encode_append_request(AppendEntriesRequest {
+            vote: new_vote(point.term, self.node.0, true),
             prev_log_id: log_id,
             entries: Vec::new(),
             leader_commit: log_id,
@@ -199,18 +204,18 @@ impl Group {
         let mut pending = self.proposers.begin_proposal(from);
         let point = proposal.await?;
         let notice = self.commit_notice(point);
-        pending.notified_index = if notice.is_empty() { 0 } else { point.index };
+        pending.notified_commit_index = if notice.is_empty() { 0 } else { point.index };
         Ok(notice)
     }
 
     /// Handles a commit notice from the leader by applying the committed entries.
     pub async fn on_commit_notice(&self, notice: Bytes) {
-        let Ok(request) = codec::decode_append(notice.clone()) else { return };
+        let Ok(request) = codec::decode_append_request(notice.clone()) else { return };
         // The log entry arrives on another connection, possibly after the notice, so wait for it first.
         let index = entry_id_of(request.prev_log_id).index;
         let mut metrics = self.raft.metrics();
         let has_entry = async { while self.progress().1 < index && metrics.changed().await.is_ok() {} };
-        let _ = task::timeout(self.disk_pace.election_time(), has_entry).await;
+        let _ = task::timeout(self.disk_timing.election_time_allowed(), has_entry).await;
         // If this fails, the proposal is sent again, and its answer carries a new notice.
         let _ = self.handle(RaftRpc::Append, notice).await;
     }
@@ -231,9 +236,10 @@ impl Group {
     /// Adds a learner. With `wait`, returns once the learner has replicated the log up to its own membership entry.
     ///
     /// # Errors
-    /// As [`propose`](Self::propose), or during another change of members.
+    /// Fails in the same cases as [`propose`](Self::propose), and during another membership change.
     pub async fn add_learner(&self, node: NodeId, wait: bool) -> Result<(), GroupError> {
-        // openraft's own wait would return at once, because `raft_config` sets an unlimited lag threshold.
+        // Do not use openraft's own wait, which would return at once because `raft_config` sets an unlimited lag
+        // threshold.
         let added = self.raft.add_learner(node.0, EmptyNode::new(), false).await;
         let entry = entry_id_of(Some(added.map_err(|error| self.convert_write_error(error))?.log_id));
         if wait { self.wait_for_member(node, entry).await } else { Ok(()) }
@@ -254,7 +260,7 @@ impl Group {
     /// Changes the voters. Former voters become learners, and the nodes in `removed` leave the group.
     ///
     /// # Errors
-    /// As [`propose`](Self::propose), or during another change of members.
+    /// Fails in the same cases as [`propose`](Self::propose), and during another membership change.
     pub async fn change_voters(&self, voters: &BTreeSet<NodeId>, removed: &BTreeSet<NodeId>) -> Result<(), GroupError> {
         let voters: BTreeSet<u64> = voters.iter().map(|node| node.0).collect();
         let changed = self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), true).await;
@@ -270,14 +276,15 @@ impl Group {
     /// Completes a membership change that an earlier leader left in joint consensus.
     ///
     /// # Errors
-    /// As [`propose`](Self::propose), or while the joint configuration is not committed.
+    /// Fails in the same cases as [`propose`](Self::propose), and while the joint configuration is not committed.
     pub async fn finish_change_of_voters(&self) -> Result<(), GroupError> {
         let changed = self.raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), true).await;
         changed.map(drop).map_err(|error| self.convert_write_error(error))
     }
 
-    /// Makes `to` the leader, if a majority confirms that this node leads. The group accepts no proposals meanwhile. If no
-    /// member takes over in time, this node starts elections until one leads.
+    /// Transfers the leadership to the node `to`, if a majority confirms that this node leads. The group accepts no
+    /// proposals during the transfer. If no member takes over in time, this node starts elections until the group has a
+    /// leader.
     ///
     /// # Errors
     /// When the group has stopped.
@@ -287,7 +294,7 @@ impl Group {
             return Ok(());
         }
         // Confirm the leadership first: if a new leader was already elected, the steps below would depose it.
-        if !matches!(task::timeout(self.disk_pace.election_time(), self.read_index()).await, Ok(Ok(_))) {
+        if !matches!(task::timeout(self.disk_timing.election_time_allowed(), self.read_index()).await, Ok(Ok(_))) {
             return Ok(());
         }
         self.raft.trigger().transfer_leader(to.0).await.map_err(|error| self.refusal_error(error))?;
@@ -307,7 +314,7 @@ impl Group {
     async fn await_new_leader_with_timeout(&self, term: u64) -> bool {
         let begin = Types::now();
         loop {
-            let rest = self.disk_pace.transfer_time().saturating_sub(begin.elapsed());
+            let rest = self.disk_timing.leadership_transfer_timeout().saturating_sub(begin.elapsed());
             if rest.is_zero() {
                 return false;
             }
@@ -331,7 +338,7 @@ impl Group {
     /// count it. The election then starts as if leadership had been transferred to this node.
     async fn campaign_after_term(&self, term: u64) -> Result<(), GroupError> {
         let max_entry = EntryId { term: u64::MAX, index: u64::MAX };
-        let mut request = VoteRequest::new(RaftVote::new(term, NO_NODE), log_id_of(max_entry));
+        let mut request = VoteRequest::new(RaftVote::new(term, PLACEHOLDER_NODE_ID), log_id_of(max_entry));
         request.leadership_transfer = true;
         let answer = self.raft.vote(request).await.map_err(|error| self.refusal_error(error))?;
         if !answer.vote_granted {
@@ -429,7 +436,8 @@ impl Group {
         (metrics.current_term, last, entry_id_of(metrics.last_applied).index)
     }
 
-    /// The followers that lack the newest entry, each with its last replicated index. Only the leader knows them.
+    /// The followers that lack the newest entry, each with its last replicated index. Only the leader has this
+    /// information.
     #[must_use]
     pub fn lagging_followers(&self) -> Vec<(NodeId, u64)> {
         let metrics = self.raft.metrics();
@@ -469,8 +477,8 @@ impl Group {
 
     /// Purges checkpointed log entries, except the newest and any that a member needs to catch up.
     ///
-    /// With `up_to`, even the newest entries are purged up to that index. If they are not checkpointed yet, this
-    /// requests a checkpoint, and a later call purges them.
+    /// With `up_to`, even the newest entries are purged up to that index. If those entries are not checkpointed yet,
+    /// this call requests a checkpoint, and a later call purges them.
     ///
     /// # Errors
     /// When the group has stopped.
@@ -488,7 +496,7 @@ impl Group {
             trigger.snapshot().await.map_err(|error| self.refusal_error(error))?;
         }
         let members = members.into_iter().map(|(node, matched)| (NodeId(node), entry_id_of(matched).index));
-        match self.log_retention.last_purgeable(checkpointed, up_to, members).checked_sub(1) {
+        match self.log_retention.last_purgeable_index(checkpointed, up_to, members).checked_sub(1) {
             Some(last) => trigger.purge_log(last).await.map_err(|error| self.refusal_error(error)),
             None => Ok(()),
         }
@@ -516,7 +524,7 @@ impl Group {
 
     /// Stops the group on this node.
     pub async fn stop(&self) {
-        // The group may have stopped already.
+        // Ignore the error, which means that the group has already stopped.
         let _ = self.raft.shutdown().await;
     }
 
@@ -524,13 +532,13 @@ impl Group {
     pub(super) async fn handle(&self, kind: RaftRpc, payload: Bytes) -> Result<Bytes, RemoteError> {
         match kind {
             RaftRpc::Append => {
-                let request = codec::decode_append(payload).map_err(malformed_error)?;
+                let request = codec::decode_append_request(payload).map_err(malformed_error)?;
                 let answer = self.raft.append_entries(request).await.map_err(stopped_error)?;
                 Ok(codec::encode_append_response(&answer))
             }
             RaftRpc::Vote => {
                 let request = codec::decode_vote_request(payload).map_err(malformed_error)?;
-                Ok(codec::encode_vote_response(&self.vote(request).await.map_err(stopped_error)?))
+                Ok(codec::encode_vote_response(&self.handle_vote_request(request).await.map_err(stopped_error)?))
             }
             RaftRpc::PreVote => {
                 let request = codec::decode_vote_request(payload).map_err(malformed_error)?;
@@ -539,7 +547,7 @@ impl Group {
                 Ok(codec::encode_vote_response(&answer))
             }
             RaftRpc::Transfer => {
-                let request = codec::decode_transfer(payload).map_err(malformed_error)?;
+                let request = codec::decode_leadership_transfer(payload).map_err(malformed_error)?;
                 let _ = self.raft.handle_transfer_leader(request).await.map_err(stopped_error)?;
                 Ok(Bytes::new())
             }
@@ -560,14 +568,15 @@ impl Group {
         let candidate = request.vote.leader_id;
         if known.committed && known.leader_id.voted_for == candidate.voted_for && known.leader_id.term < candidate.term
         {
-            let _ = self.raft.handle_transfer_leader(TransferLeaderRequest::new(known, NO_NODE, None)).await?;
+            let _ =
+                self.raft.handle_transfer_leader(TransferLeaderRequest::new(known, PLACEHOLDER_NODE_ID, None)).await?;
         }
         Ok(())
     }
 
     /// Handles a vote request. If a candidate tries to replace a dead leader but has an older log than this node, it
     /// cannot get this vote. This node then starts the next election itself, unless it is the leader being replaced.
-    async fn vote(&self, request: VoteRequest<Types>) -> Result<VoteResponse<Types>, RaftError<Types>> {
+    async fn handle_vote_request(&self, request: VoteRequest<Types>) -> Result<VoteResponse<Types>, RaftError<Types>> {
         let (is_forced, term, last) = (request.leadership_transfer, request.vote.leader_id.term, request.last_log_id);
         let answer = self.raft.vote(request).await?;
         let has_older_log = is_forced && !answer.vote_granted && last < answer.last_log_id;
@@ -590,7 +599,7 @@ impl Group {
     /// cannot prevent this: it resets whenever the group has a leader, and each of these elections has a winner.
     fn try_acquire_campaign_permit(&self) -> bool {
         let mut last = self.last_campaign_permit.lock();
-        let is_allowed = last.is_none_or(|last| last.elapsed() >= self.disk_pace.election_time());
+        let is_allowed = last.is_none_or(|last| last.elapsed() >= self.disk_timing.election_time_allowed());
         if is_allowed {
             *last = Some(Types::now());
         }

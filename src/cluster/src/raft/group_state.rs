@@ -1,7 +1,7 @@
 //! A member's term and commit index, from which other nodes derive the read index without a heartbeat round per group.
 
 use super::group::Group;
-use super::types::{decode_vote, entry_id_of, vote};
+use super::types::{decode_vote, entry_id_of, new_vote};
 use nightjar_store::EntryId;
 use openraft::type_config::async_runtime::WatchReceiver as _;
 
@@ -25,7 +25,7 @@ impl Group {
                 let committed = entry_id_of(state.cluster_committed().copied());
                 let term = committed.term;
                 let members = entry_id_of(*state.membership_state.effective().log_id());
-                let leads = *state.vote_ref() == vote(term, node, true);
+                let leads = *state.vote_ref() == new_vote(term, node, true);
                 leads.then_some(GroupState { term, committed: committed.index, members })
             });
             if let Ok(Some(leading)) = state.await {

@@ -2,7 +2,7 @@
 
 use super::ApplyHandler;
 use super::group::{Group, GroupError};
-use super::timing::{DiskPace, RaftTiming, raft_config};
+use super::timing::{DiskTiming, RaftTiming, raft_config};
 use crate::requests::RaftRpc;
 use crate::rpc::{RemoteError, RpcClient};
 use crate::safeguard::Safeguard;
@@ -34,7 +34,7 @@ pub struct GroupsConfig {
 pub struct Groups {
     groups: Vec<Arc<Group>>,
     up_nodes: Arc<Mutex<BTreeSet<NodeId>>>,
-    disk_pace: Arc<DiskPace>,
+    disk_timing: Arc<DiskTiming>,
 }
 
 impl Groups {
@@ -50,14 +50,14 @@ impl Groups {
             [config.shard_timing, config.control_timing].map(|timing| raft_config(timing, may_lose_entries));
         let mut groups = Vec::new();
         let up_nodes = Arc::default();
-        let disk_pace = Arc::default();
+        let disk_timing = Arc::default();
         for id in 0..=config.store.shard_count() {
             let raft_config = if id < config.store.shard_count() { &for_shards } else { &for_control };
             let group =
-                Group::start(ShardId(id), node, Arc::clone(raft_config), &config, &up_nodes, &disk_pace).await?;
+                Group::start(ShardId(id), node, Arc::clone(raft_config), &config, &up_nodes, &disk_timing).await?;
             groups.push(Arc::new(group));
         }
-        Ok(Self { groups, up_nodes, disk_pace })
+        Ok(Self { groups, up_nodes, disk_timing })
     }
 
     /// Sets the nodes that are up. Log entries are retained for those nodes while they catch up.
@@ -68,28 +68,28 @@ impl Groups {
     /// Sets the time that the slowest disk takes for a sync.
     pub(crate) fn set_sync_ms(&self, sync_ms: u32) {
         if Safeguard::FollowDisks.is_on() {
-            self.disk_pace.set_sync_ms(sync_ms);
+            self.disk_timing.set_sync_ms(sync_ms);
         }
     }
 
     /// The sync time of the cluster's slowest disk. `None` if all disks are fast.
-    pub(crate) fn slow_sync(&self) -> Option<Duration> {
-        self.disk_pace.slow_sync()
+    pub(crate) fn sync_time_if_slow(&self) -> Option<Duration> {
+        self.disk_timing.sync_time_if_slow()
     }
 
     /// The time allowed for the leader and then a follower to write an entry to disk.
-    pub(crate) fn write_time(&self) -> Duration {
-        self.disk_pace.write_time()
+    pub(crate) fn replicated_write_timeout(&self) -> Duration {
+        self.disk_timing.replicated_write_timeout()
     }
 
     /// The time allowed for an election in which no node fails.
-    pub(crate) fn election_time(&self) -> Duration {
-        self.disk_pace.election_time()
+    pub(crate) fn election_time_allowed(&self) -> Duration {
+        self.disk_timing.election_time_allowed()
     }
 
     /// The time allowed for a leadership transfer.
-    pub(crate) fn transfer_time(&self) -> Duration {
-        self.disk_pace.transfer_time()
+    pub(crate) fn leadership_transfer_timeout(&self) -> Duration {
+        self.disk_timing.leadership_transfer_timeout()
     }
 
     /// The group of a shard.

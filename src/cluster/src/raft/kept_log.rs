@@ -25,7 +25,7 @@ pub(super) struct LogRetention {
 impl LogRetention {
     /// Returns the last index that may be purged, given a checkpoint at the index `checkpointed`. `up_to` allows
     /// purging even the newest entries up to that index. `members` has each member's last replicated index.
-    pub(super) fn last_purgeable(
+    pub(super) fn last_purgeable_index(
         &self,
         checkpointed: u64,
         up_to: Option<u64>,
@@ -33,7 +33,8 @@ impl LogRetention {
     ) -> u64 {
         let unneeded = checkpointed.saturating_sub(self.min_kept_entries).max(up_to.unwrap_or(0));
         let purged = self.log.state().purged.index;
-        // Keep no entries for a member that needs already purged ones, because it gets a snapshot anyway.
+        // Keep no entries for a member that needs entries that are already purged, because that member will get a
+        // snapshot anyway.
         let catching_up = {
             let up_nodes = self.up_nodes.lock();
             members.filter(|(node, index)| *index >= purged && up_nodes.contains(node)).map(|(_, index)| index).min()

@@ -22,7 +22,7 @@ pub(super) struct LogStore(pub(super) GroupLog);
 
 impl LogStore {
     /// Reads the entries in `from..to` that the log still has. The range uses openraft's indexes.
-    async fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
+    async fn read_entries(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
         loop {
             let state = self.0.state();
             let from = from.max(state.first.saturating_sub(1)) + 1;
@@ -63,11 +63,11 @@ impl RaftLogReader<Types> for LogStore {
             Bound::Excluded(to) => *to,
             Bound::Unbounded => u64::MAX,
         };
-        self.read(from, to, usize::MAX).await
+        self.read_entries(from, to, usize::MAX).await
     }
 
     async fn limited_get_log_entries(&mut self, from: u64, to: u64) -> io::Result<Vec<RaftEntry>> {
-        self.read(from, to, READ_CHUNK_BYTES).await
+        self.read_entries(from, to, READ_CHUNK_BYTES).await
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<RaftVote>> {

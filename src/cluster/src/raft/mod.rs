@@ -37,10 +37,11 @@ mod types;
 /// The initial state of each group when a standalone node with data founds a cluster.
 #[must_use]
 pub fn initial_state(node: nightjar_base::NodeId) -> nightjar_store::InitialGroupState {
-    types::initial_state(node.0)
+    types::initial_group_state(node.0)
 }
 
-/// Returns the vote to save and the entry to append that make `node` the only voter of the group with this log.
+/// Returns the vote to save and the entry to append in order to make `node` the only voter of a group, given the state
+/// of that group's log.
 ///
 /// # Errors
 /// When the vote in the log cannot be decoded.

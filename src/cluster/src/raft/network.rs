@@ -5,9 +5,9 @@ use crate::raft::append_pace::AppendPace;
 use crate::raft::append_pipeline;
 use crate::raft::codec;
 use crate::raft::commit_notices::{self, Proposers};
-use crate::raft::snapshot_sender::SendError;
+use crate::raft::snapshot_sender::SnapshotSendError;
 use crate::raft::state_machine::SnapshotData;
-use crate::raft::timing::DiskPace;
+use crate::raft::timing::DiskTiming;
 use crate::requests::{ClusterRequest, RaftRpc};
 use crate::rpc::{CallError, ConnectionClass, RpcClient};
 use bytes::Bytes;
@@ -29,26 +29,26 @@ use std::time::Duration;
 
 /// The maximum timeout of an append request on fast disks. openraft would allow far longer in groups with rare
 /// heartbeats, and a lost request would block replication for that long.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_FAST_APPEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Creates the clients for the members of a group.
+/// Creates openraft's network clients, one for each other member of a group and class of connection.
 pub(super) struct RaftNetworkClients {
     pub(super) rpc_client: Arc<dyn RpcClient>,
     pub(super) group: ShardId,
-    pub(super) is_shard: bool,
-    pub(super) disk_pace: Arc<DiskPace>,
+    pub(super) is_shard_group: bool,
+    pub(super) disk_timing: Arc<DiskTiming>,
     pub(super) proposers: Arc<Proposers>,
 }
 
 impl RaftNetworkClients {
-    fn peer(&self, to: u64, class: ConnectionClass) -> RaftPeer {
+    fn new_peer_client(&self, to: u64, class: ConnectionClass) -> RaftPeer {
         RaftPeer {
             rpc_client: Arc::clone(&self.rpc_client),
             group: self.group,
             to: NodeId(to),
             class,
-            disk_pace: Arc::clone(&self.disk_pace),
-            is_shard: self.is_shard,
+            disk_timing: Arc::clone(&self.disk_timing),
+            is_shard_group: self.is_shard_group,
             proposers: Arc::clone(&self.proposers),
             pace: AppendPace::default(),
         }
@@ -59,15 +59,15 @@ impl RaftNetworkFactory<Types> for RaftNetworkClients {
     type Network = RaftPeer;
 
     async fn new_client(&mut self, target: u64, _: &EmptyNode) -> RaftPeer {
-        self.peer(target, ConnectionClass::Bulk)
+        self.new_peer_client(target, ConnectionClass::Bulk)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, _: &EmptyNode) -> RaftPeer {
-        self.peer(target, ConnectionClass::Heartbeat)
+        self.new_peer_client(target, ConnectionClass::Heartbeat)
     }
 
     async fn new_snapshot_client(&mut self, target: u64, _: &EmptyNode) -> RaftPeer {
-        self.peer(target, ConnectionClass::Snapshot)
+        self.new_peer_client(target, ConnectionClass::Snapshot)
     }
 }
 
@@ -80,8 +80,8 @@ pub(super) struct RaftPeer {
     group: ShardId,
     to: NodeId,
     class: ConnectionClass,
-    disk_pace: Arc<DiskPace>,
-    is_shard: bool,
+    disk_timing: Arc<DiskTiming>,
+    is_shard_group: bool,
     proposers: Arc<Proposers>,
     pub(super) pace: AppendPace,
 }
@@ -102,7 +102,7 @@ pub(super) enum PeerError {
 impl From<PeerError> for RPCError<Types> {
     fn from(error: PeerError) -> Self {
         match error {
-            // openraft retries these after a pause, and all other errors at once.
+            // openraft pauses before it retries an `Unreachable` error, and retries all other errors at once.
             PeerError::Call(CallError::Unreachable | CallError::Refused(_)) => Unreachable::new(&error).into(),
             _ => NetworkError::new(&error).into(),
         }
@@ -126,23 +126,23 @@ impl RaftPeer {
         payload: Bytes,
         timeout: Duration,
     ) -> impl Future<Output = Result<Bytes, CallError>> + use<> {
-        let request = ClusterRequest::Raft(rpc).to_group(self.group, payload);
+        let request = ClusterRequest::Raft(rpc).request_for_group(self.group, payload);
         self.rpc_client.call(self.to, class, request, timeout)
     }
 
     /// The timeout for an append request. It allows for the disk writes that the follower already has in progress.
-    fn answer_timeout(&self, option: &RPCOption) -> Duration {
-        option.soft_ttl().min(REQUEST_TIMEOUT).max(self.disk_pace.write_time())
+    fn append_timeout(&self, option: &RPCOption) -> Duration {
+        option.soft_ttl().min(MAX_FAST_APPEND_TIMEOUT).max(self.disk_timing.replicated_write_timeout())
     }
 
     /// The sync time of the slowest disk. `None` if the disks are fast, or for the control group, which publishers do
     /// not wait for.
-    pub(super) fn slow_sync(&self) -> Option<Duration> {
-        self.disk_pace.slow_sync().filter(|_| self.is_shard)
+    pub(super) fn sync_time_if_slow(&self) -> Option<Duration> {
+        self.disk_timing.sync_time_if_slow().filter(|_| self.is_shard_group)
     }
 
     /// Sends an encoded append request.
-    pub(super) fn append(
+    pub(super) fn send_append(
         &self,
         request: Bytes,
         timeout: Duration,
@@ -172,7 +172,7 @@ impl RaftPeer {
         };
         let call = |rpc, payload, timeout| self.call(ConnectionClass::Snapshot, rpc, payload, timeout);
         offer.send(self.to, &vote, call).await.map_err(|error| match error {
-            SendError::Call(error) => StreamingError::<Types>::from(PeerError::from(error)),
+            SnapshotSendError::Call(error) => StreamingError::<Types>::from(PeerError::from(error)),
             error => NetworkError::new(&error).into(),
         })
     }
@@ -187,7 +187,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        Ok(self.append(codec::encode_append(request), self.answer_timeout(&option)).await?)
+        Ok(self.send_append(codec::encode_append_request(request), self.append_timeout(&option)).await?)
     }
 
     fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> BoxFuture<'s, AppendStream<'s>>
@@ -202,12 +202,12 @@ impl RaftNetworkV2<Types> for RaftPeer {
             client.notify(
                 to,
                 class,
-                ClusterRequest::Raft(RaftRpc::Append).to_group(group, codec::encode_append(notice)),
+                ClusterRequest::Raft(RaftRpc::Append).request_for_group(group, codec::encode_append_request(notice)),
             );
         };
-        let input = commit_notices::divert_notices(input, self.proposers.for_node(to).subscribe(), send_notice);
-        let timeout = self.answer_timeout(&option);
-        Box::pin(async move { Ok(append_pipeline::send(self, input, timeout)) })
+        let input = commit_notices::divert_commit_notices(input, self.proposers.for_node(to).subscribe(), send_notice);
+        let timeout = self.append_timeout(&option);
+        Box::pin(async move { Ok(append_pipeline::send_pipelined(self, input, timeout)) })
     }
 
     async fn vote(
@@ -244,7 +244,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        let payload = codec::encode_transfer(&request);
+        let payload = codec::encode_leadership_transfer(&request);
         self.call(ConnectionClass::Heartbeat, RaftRpc::Transfer, payload, option.soft_ttl())
             .await
             .map_err(PeerError::from)?;

@@ -32,7 +32,7 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 const MAX_CHUNKS_IN_FLIGHT: u8 = 16;
 
 /// The response to the latest message, available once that message is handled.
-type LastAnswer = watch::Receiver<Option<Result<Bytes, RemoteError>>>;
+type AnswerReceiver = watch::Receiver<Option<Result<Bytes, RemoteError>>>;
 
 #[derive(Default)]
 enum TransferState {
@@ -41,21 +41,21 @@ enum TransferState {
     Receiving {
         /// The chunk that must come next.
         next: ChunkId,
-        /// Chunks that arrived before `next`.
+        /// The chunks that arrived before the chunk `next`, keyed by chunk number.
         out_of_order: BTreeMap<u32, Bytes>,
-        /// `None` after a failed write.
+        /// The writer of the snapshot file. `None` after a failed write.
         writer: Arc<parking_lot::Mutex<Option<SnapshotWriter>>>,
         /// The response to the previous chunk.
-        last: Option<LastAnswer>,
+        last: Option<AnswerReceiver>,
     },
     Installing {
         last: ChunkId,
-        result: LastAnswer,
+        result: AnswerReceiver,
     },
 }
 
 impl TransferState {
-    fn last_answer(&self) -> Option<&LastAnswer> {
+    fn last_answer(&self) -> Option<&AnswerReceiver> {
         match self {
             Self::Idle => None,
             Self::Receiving { last, .. } => last.as_ref(),
@@ -80,26 +80,26 @@ impl SnapshotReceiver {
     /// Handles one message of a transfer.
     pub(super) async fn handle(&self, kind: RaftRpc, payload: Bytes) -> Result<Bytes, RemoteError> {
         match kind {
-            RaftRpc::SnapshotBegin => self.begin(payload).await,
+            RaftRpc::SnapshotBegin => self.begin_transfer(payload).await,
             RaftRpc::SnapshotChunk => self.receive_chunk(payload).await,
-            _ => self.finish(payload).await,
+            _ => self.finish_transfer(payload).await,
         }
     }
 
-    async fn begin(&self, head: Bytes) -> Result<Bytes, RemoteError> {
-        let (_, meta) = codec::decode_snapshot(head).map_err(malformed_error)?;
+    async fn begin_transfer(&self, head: Bytes) -> Result<Bytes, RemoteError> {
+        let (_, meta) = codec::decode_snapshot_header(head).map_err(malformed_error)?;
         let mut state = self.lock_when_idle().await;
         // Drop any unfinished transfer first, because the new one writes to the same file.
         *state = TransferState::Idle;
         let writer = self.store.receive_snapshot(self.group, entry_id_of(meta.last_log_id)).map_err(stopped_error)?;
-        let next = ChunkId { transfer: entropy::u64(), number: 0 };
+        let next = ChunkId { transfer_id: entropy::u64(), number: 0 };
         *state = TransferState::Receiving {
             next,
             out_of_order: BTreeMap::new(),
             writer: Arc::new(parking_lot::Mutex::new(Some(writer))),
             last: None,
         };
-        Ok(next.encode_with(&[MAX_CHUNKS_IN_FLIGHT]))
+        Ok(next.encode_with_content(&[MAX_CHUNKS_IN_FLIGHT]))
     }
 
     /// Waits until no chunk is being written and no snapshot is being installed, and then locks the state.
@@ -121,15 +121,15 @@ impl SnapshotReceiver {
     async fn receive_chunk(&self, payload: Bytes) -> Result<Bytes, RemoteError> {
         let (id, rows) = ChunkId::decode_with_content(payload).map_err(malformed_error)?;
         let answer = match &mut *self.state.lock().await {
-            TransferState::Receiving { next, .. } if next.transfer != id.transfer => {
+            TransferState::Receiving { next, .. } if next.transfer_id != id.transfer_id => {
                 return Err(unknown_transfer_error());
             }
             TransferState::Receiving { next, last: Some(last), .. } if id.number < next.number => last.clone(),
             TransferState::Receiving { next, out_of_order, .. }
                 if (1..MAX_CHUNKS_IN_FLIGHT.into()).contains(&id.number.wrapping_sub(next.number)) =>
             {
-                // Buffer this early chunk and answer at once. The sender also waits for the response to the missing
-                // chunk, which is sent only after both are written.
+                // Buffer this early chunk and answer at once. That is safe, because the sender also waits for the
+                // response to the missing chunk, which is sent only after both chunks are written.
                 out_of_order.insert(id.number, rows);
                 return Ok(Bytes::new());
             }
@@ -160,14 +160,14 @@ impl SnapshotReceiver {
         wait_for_answer(answer).await
     }
 
-    async fn finish(&self, payload: Bytes) -> Result<Bytes, RemoteError> {
+    async fn finish_transfer(&self, payload: Bytes) -> Result<Bytes, RemoteError> {
         let (id, head) = ChunkId::decode_with_content(payload).map_err(malformed_error)?;
         let answer = {
             let mut state = self.state.lock().await;
             match &*state {
                 TransferState::Receiving { next, writer, .. } if *next == id => {
                     let writer = writer.lock().take().ok_or_else(unknown_transfer_error)?;
-                    let result = self.install(head, writer)?;
+                    let result = self.spawn_install(head, writer)?;
                     *state = TransferState::Installing { last: id, result: result.clone() };
                     result
                 }
@@ -178,8 +178,8 @@ impl SnapshotReceiver {
         wait_for_answer(answer).await
     }
 
-    fn install(&self, head: Bytes, writer: SnapshotWriter) -> Result<LastAnswer, RemoteError> {
-        let (vote, meta) = codec::decode_snapshot(head).map_err(malformed_error)?;
+    fn spawn_install(&self, head: Bytes, writer: SnapshotWriter) -> Result<AnswerReceiver, RemoteError> {
+        let (vote, meta) = codec::decode_snapshot_header(head).map_err(malformed_error)?;
         let raft = self.raft.clone();
         Ok(spawn_response(async move {
             let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(writer) };
@@ -201,16 +201,16 @@ impl SnapshotReceiver {
 }
 
 /// Runs `work` in its own task, so that it completes even if the caller is cancelled.
-fn spawn_response(work: impl Future<Output = Result<Bytes, RemoteError>> + Send + 'static) -> LastAnswer {
+fn spawn_response(work: impl Future<Output = Result<Bytes, RemoteError>> + Send + 'static) -> AnswerReceiver {
     let (sender, result) = watch::channel(None);
     drop(task::spawn(async move {
-        // The caller may have been cancelled.
+        // Sending fails if the caller was cancelled, and the response is then not needed.
         let _ = sender.send(Some(work.await));
     }));
     result
 }
 
-async fn wait_for_answer(mut answer: LastAnswer) -> Result<Bytes, RemoteError> {
+async fn wait_for_answer(mut answer: AnswerReceiver) -> Result<Bytes, RemoteError> {
     let answer = answer.wait_for(Option::is_some).await.map_err(stopped_error)?;
     answer.clone().unwrap_or_else(|| Err(unknown_transfer_error()))
 }

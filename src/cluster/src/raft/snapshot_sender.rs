@@ -6,7 +6,7 @@
 //! 4. The member installs the snapshot.
 
 use crate::raft::codec::{self, ChunkId};
-use crate::raft::snapshot_window::Window;
+use crate::raft::snapshot_window::ChunkWindow;
 use crate::raft::state_machine::snapshot_meta;
 use crate::raft::types::{RaftVote, Types};
 use crate::requests::{RaftRpc, error_code};
@@ -27,21 +27,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The timeout for one request of a snapshot transfer. After a timeout, a chunk is resent with a longer one, because
+/// The timeout for one request of a snapshot transfer. A chunk that times out is resent with a longer timeout, because
 /// several groups may share a slow link. The final request is simply repeated while the follower installs the snapshot.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const TRANSFER_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CHUNK_TIMEOUT: Duration = Duration::from_secs(80);
 /// The base timeout for a follower to install a snapshot. `INSTALL_TIMEOUT_PER_CHUNK` is added for each chunk.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
+const BASE_INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 const INSTALL_TIMEOUT_PER_CHUNK: Duration = Duration::from_millis(100);
 /// The delay after copying the rows for a snapshot has failed, which usually means that the disk is full.
 const COPY_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// How long an unused snapshot copy is kept. The link may recover soon, or the leader may not know yet that the
-/// follower has installed the snapshot.
-const COPY_RETENTION: Duration = Duration::from_secs(30);
+/// How long an unused snapshot copy is kept. The copy may be needed again, because the link may recover soon, or the
+/// leader may not know yet that the follower has installed the snapshot.
+const UNUSED_COPY_RETENTION: Duration = Duration::from_secs(30);
 
 /// A snapshot copy that is created once and shared by all waiters.
-type SharedCopy = Shared<BoxFuture<'static, Result<Arc<SnapshotCopy>, Arc<io::Error>>>>;
+type SharedSnapshotCopy = Shared<BoxFuture<'static, Result<Arc<SnapshotCopy>, Arc<io::Error>>>>;
 
 /// A snapshot that the leader makes available to lagging followers. While it is offered, the log retains the entries
 /// that follow it.
@@ -49,18 +49,18 @@ pub(super) struct SnapshotOffer {
     group: ShardId,
     store: Store,
     /// The applied state when the offer was created. The snapshot may be newer.
-    state: AppliedState,
-    copy: Mutex<Option<SharedCopy>>,
+    applied_state: AppliedState,
+    copy: Mutex<Option<SharedSnapshotCopy>>,
     /// For each follower that is receiving the snapshot: the next chunk to send, and how many chunks may be in flight.
     transfers: Mutex<BTreeMap<NodeId, (ChunkId, u8)>>,
-    last_used: Mutex<InstantOf<Types>>,
+    last_used_at: Mutex<InstantOf<Types>>,
     /// Set when the offer has ended, so the log entries after the snapshot may be purged.
     is_withdrawn: AtomicBool,
 }
 
 /// Why a snapshot was not sent.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SendError {
+pub(super) enum SnapshotSendError {
     #[error(transparent)]
     Call(#[from] CallError),
     #[error("the snapshot cannot be read: {0}")]
@@ -71,24 +71,25 @@ pub(super) enum SendError {
     Outdated,
 }
 
-impl From<io::Error> for SendError {
+impl From<io::Error> for SnapshotSendError {
     fn from(error: io::Error) -> Self {
         Self::Read(Arc::new(error))
     }
 }
 
-/// The snapshot of a group that is offered now, if any.
+/// Holds the snapshot that a group's leader currently offers to lagging followers, if any.
 #[derive(Default)]
 pub(super) struct SnapshotOffers(Mutex<Option<Arc<SnapshotOffer>>>);
 
 impl SnapshotOffers {
     /// Returns the snapshot that is currently offered if its rows are already copied, or else offers a new snapshot at
     /// the newest checkpoint.
-    pub(super) fn offer(&self, store: &Store, group: ShardId) -> Arc<SnapshotOffer> {
+    pub(super) fn current_or_new_offer(&self, store: &Store, group: ShardId) -> Arc<SnapshotOffer> {
         let mut current = self.0.lock();
         // The offer may date from an earlier term, and another leader's snapshot may have replaced the log since.
         let purged = store.group_log(group).state().purged.index;
-        let is_useful = |offer: &&Arc<SnapshotOffer>| offer.has_live_copy() && purged <= offer.state.point.index;
+        let is_useful =
+            |offer: &&Arc<SnapshotOffer>| offer.has_live_copy() && purged <= offer.applied_state.point.index;
         if let Some(offer) = current.as_ref().filter(is_useful) {
             return Arc::clone(offer);
         }
@@ -103,7 +104,7 @@ impl SnapshotOffers {
     pub(super) fn offered_index(&self) -> Option<u64> {
         let mut current = self.0.lock();
         current.take_if(|offer| !offer.has_live_copy() && Arc::strong_count(offer) == 1);
-        current.as_ref().map(|offer| offer.state.point.index)
+        current.as_ref().map(|offer| offer.applied_state.point.index)
     }
 
     /// Withdraws the offered snapshot, because the log retained for it has grown too long.
@@ -120,27 +121,27 @@ impl SnapshotOffer {
         Arc::new(Self {
             group,
             store: store.clone(),
-            state: store.checkpointed_state(group),
+            applied_state: store.checkpointed_state(group),
             copy: Mutex::default(),
             transfers: Mutex::default(),
-            last_used: Mutex::new(Types::now()),
+            last_used_at: Mutex::new(Types::now()),
             is_withdrawn: AtomicBool::new(false),
         })
     }
 
     /// The applied state when the offer was created. The snapshot may be newer.
-    pub(super) fn state(&self) -> &AppliedState {
-        &self.state
+    pub(super) fn applied_state(&self) -> &AppliedState {
+        &self.applied_state
     }
 
     /// Whether the snapshot's rows have been copied, and the copy is in use or was used recently.
     fn has_live_copy(self: &Arc<Self>) -> bool {
         let has_copy = self.copy.lock().as_ref().is_some_and(|copy| !matches!(copy.peek(), Some(Err(_))));
-        has_copy && (Arc::strong_count(self) > 1 || self.last_used.lock().elapsed() < COPY_RETENTION)
+        has_copy && (Arc::strong_count(self) > 1 || self.last_used_at.lock().elapsed() < UNUSED_COPY_RETENTION)
     }
 
     /// Returns the copy of the snapshot's rows. The first call creates it.
-    pub(super) async fn copy(&self) -> Result<Arc<SnapshotCopy>, Arc<io::Error>> {
+    pub(super) async fn get_or_create_copy(&self) -> Result<Arc<SnapshotCopy>, Arc<io::Error>> {
         let copy = {
             let mut copy = self.copy.lock();
             copy.get_or_insert_with(|| {
@@ -151,73 +152,75 @@ impl SnapshotOffer {
             .clone()
         };
         let copied = copy.await;
-        *self.last_used.lock() = Types::now();
+        *self.last_used_at.lock() = Types::now();
         copied
     }
 
-    /// Sends the snapshot to `to`, and returns its answer once it is installed. `call` sends one request.
+    /// Sends the snapshot to the node `to`, and returns that node's answer once it has installed the snapshot. `call`
+    /// sends one request.
     pub(super) async fn send<F>(
         &self,
         to: NodeId,
         vote: &RaftVote,
         call: impl Fn(RaftRpc, Bytes, Duration) -> F,
-    ) -> Result<SnapshotResponse<Types>, SendError>
+    ) -> Result<SnapshotResponse<Types>, SnapshotSendError>
     where
         F: Future<Output = Result<Bytes, CallError>>,
     {
         let known = self.transfers.lock().get(&to).copied();
         if known.is_none() {
             // Check that the member is reachable before creating a copy for it.
-            let empty_chunk = ChunkId { transfer: 0, number: 0 }.encode_with(&[]);
-            let answer = call(RaftRpc::SnapshotChunk, empty_chunk, ANSWER_TIMEOUT).await;
+            let empty_chunk = ChunkId { transfer_id: 0, number: 0 }.encode_with_content(&[]);
+            let answer = call(RaftRpc::SnapshotChunk, empty_chunk, TRANSFER_REQUEST_TIMEOUT).await;
             answer.map(drop).or_else(|error| if is_unknown_transfer_error(&error) { Ok(()) } else { Err(error) })?;
         }
         if self.is_withdrawn.load(Ordering::Relaxed) {
-            return Err(SendError::Withdrawn);
+            return Err(SnapshotSendError::Withdrawn);
         }
-        let copy = match self.copy().await {
+        let copy = match self.get_or_create_copy().await {
             Ok(copy) => copy,
             Err(error) => {
                 tracing::warn!(%error, group = self.group.0, node = %to, "cannot create a snapshot for a follower");
                 task::sleep(COPY_RETRY_DELAY).await;
-                return Err(SendError::Read(error));
+                return Err(SnapshotSendError::Read(error));
             }
         };
-        let head = codec::encode_snapshot(vote, &snapshot_meta(copy.applied_state())?);
+        let head = codec::encode_snapshot_header(vote, &snapshot_meta(copy.applied_state())?);
         let (mut next, limit) = match known {
             Some(transfer) => transfer,
-            None => {
-                self.record_transfer_start(to, call(RaftRpc::SnapshotBegin, head.clone(), ANSWER_TIMEOUT).await?)?
-            }
+            None => self.record_transfer_start(
+                to,
+                call(RaftRpc::SnapshotBegin, head.clone(), TRANSFER_REQUEST_TIMEOUT).await?,
+            )?,
         };
-        let mut window = Window::new(limit);
+        let mut window = ChunkWindow::new(limit);
         let mut in_flight = FuturesOrdered::new();
         loop {
             if self.is_withdrawn.load(Ordering::Relaxed) {
-                return Err(SendError::Withdrawn);
+                return Err(SnapshotSendError::Withdrawn);
             }
             while in_flight.len() < window.size() {
                 let id = ChunkId { number: next.number + in_flight.len() as u32, ..next };
                 in_flight.push_back(self.send_chunk(to, Arc::clone(&copy), id, &call));
             }
             let Some(round_trip) = in_flight.next().await.transpose()?.flatten() else { break };
-            window.record(round_trip);
+            window.record_round_trip(round_trip);
             next.number += 1;
             self.transfers.lock().insert(to, (next, limit));
-            *self.last_used.lock() = Types::now();
+            *self.last_used_at.lock() = Types::now();
         }
         let installed = async {
             loop {
-                match call(RaftRpc::SnapshotEnd, next.encode_with(&head), ANSWER_TIMEOUT).await {
+                match call(RaftRpc::SnapshotEnd, next.encode_with_content(&head), TRANSFER_REQUEST_TIMEOUT).await {
                     // The installation is still running, or a message was lost. Poll again.
                     Err(CallError::TimedOut) => {}
                     answer => return answer,
                 }
             }
         };
-        let timeout = INSTALL_TIMEOUT + INSTALL_TIMEOUT_PER_CHUNK * next.number;
+        let timeout = BASE_INSTALL_TIMEOUT + INSTALL_TIMEOUT_PER_CHUNK * next.number;
         let answer = task::timeout(timeout, installed).await.unwrap_or(Err(CallError::TimedOut));
-        *self.last_used.lock() = Types::now();
+        *self.last_used_at.lock() = Types::now();
         let answer = answer.map_err(|error| self.handle_failed_call(to, error))?;
         let answer = codec::decode_snapshot_response(answer).map_err(io::Error::other)?;
         if answer.vote != *vote {
@@ -225,7 +228,7 @@ impl SnapshotOffer {
             // transfer: if this node leads again, openraft treats any vote except a later one as success.
             self.transfers.lock().remove(&to);
         }
-        if answer.vote >= *vote { Ok(answer) } else { Err(SendError::Outdated) }
+        if answer.vote >= *vote { Ok(answer) } else { Err(SnapshotSendError::Outdated) }
     }
 
     /// Sends one chunk, and returns its round-trip time. Returns `None` if `id` is past the last chunk.
@@ -235,16 +238,16 @@ impl SnapshotOffer {
         copy: Arc<SnapshotCopy>,
         id: ChunkId,
         call: &impl Fn(RaftRpc, Bytes, Duration) -> F,
-    ) -> Result<Option<Duration>, SendError>
+    ) -> Result<Option<Duration>, SnapshotSendError>
     where
         F: Future<Output = Result<Bytes, CallError>>,
     {
         let Some(rows) = task::blocking("snapshot", move || copy.chunk(id.number as usize)).await?? else {
             return Ok(None);
         };
-        let chunk = id.encode_with(&rows);
+        let chunk = id.encode_with_content(&rows);
         let started = Types::now();
-        let mut timeout = ANSWER_TIMEOUT;
+        let mut timeout = TRANSFER_REQUEST_TIMEOUT;
         while let Err(error) = call(RaftRpc::SnapshotChunk, chunk.clone(), timeout).await {
             timeout *= 2;
             if error != CallError::TimedOut || timeout > MAX_CHUNK_TIMEOUT {
@@ -254,7 +257,7 @@ impl SnapshotOffer {
         Ok(Some(started.elapsed()))
     }
 
-    fn record_transfer_start(&self, to: NodeId, answer: Bytes) -> Result<(ChunkId, u8), SendError> {
+    fn record_transfer_start(&self, to: NodeId, answer: Bytes) -> Result<(ChunkId, u8), SnapshotSendError> {
         let (first, window) = ChunkId::decode_with_content(answer).map_err(io::Error::other)?;
         let transfer = (first, window.first().copied().unwrap_or(1));
         self.transfers.lock().insert(to, transfer);
@@ -263,7 +266,7 @@ impl SnapshotOffer {
 
     /// Converts the error of a failed call. If the follower does not know the transfer or could not write it, the
     /// transfer is forgotten so that the next attempt starts over.
-    fn handle_failed_call(&self, to: NodeId, error: CallError) -> SendError {
+    fn handle_failed_call(&self, to: NodeId, error: CallError) -> SnapshotSendError {
         if matches!(error, CallError::Refused(_)) {
             self.transfers.lock().remove(&to);
         }

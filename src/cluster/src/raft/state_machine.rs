@@ -26,7 +26,7 @@ const MAX_ENTRIES_PER_FLUSH: usize = 64;
 pub(super) enum SnapshotData {
     /// A local snapshot that this node can send.
     Offered(Arc<SnapshotOffer>),
-    /// A file that was received completely.
+    /// A snapshot file that was completely received from the leader.
     Received(SnapshotWriter),
 }
 
@@ -38,10 +38,11 @@ pub trait ApplyHandler: Send + Sync {
     /// When the entry cannot be decoded. The group stops.
     fn apply(&self, group: ShardId, entry: &LogEntry, applier: &mut Applier) -> io::Result<()>;
 
-    /// Called after several entries, so that their effects are handled together.
+    /// Called after several entries have been applied, so that their effects can be handled together.
     fn flush(&self, group: ShardId, applier: &mut Applier);
 
-    /// The state of `group` is about to be replaced by a snapshot. This node must not acknowledge meanwhile.
+    /// Called before the state of `group` is replaced by a snapshot. This node must not acknowledge messages during the
+    /// replacement.
     fn snapshot_arrived(&self, _group: ShardId) {}
 
     /// Called after the state of `group` was replaced by a snapshot. Given the incarnation ID of a process, `proposed`
@@ -53,7 +54,7 @@ pub trait ApplyHandler: Send + Sync {
 pub(super) struct GroupStateMachine {
     pub(super) group: ShardId,
     pub(super) store: Store,
-    /// Shared by all groups of the node.
+    /// Applies entries to the store. All groups of the node share it.
     pub(super) applier: Arc<Mutex<Applier>>,
     pub(super) apply_handler: Arc<dyn ApplyHandler>,
     pub(super) snapshot_offers: Arc<SnapshotOffers>,
@@ -101,7 +102,7 @@ pub(super) fn snapshot_meta(applied_state: &AppliedState) -> io::Result<RaftSnap
 }
 
 fn snapshot_from_offer(offer: Arc<SnapshotOffer>) -> io::Result<RaftSnapshot> {
-    Ok(Snapshot { meta: snapshot_meta(offer.state())?, snapshot: SnapshotData::Offered(offer) })
+    Ok(Snapshot { meta: snapshot_meta(offer.applied_state())?, snapshot: SnapshotData::Offered(offer) })
 }
 
 impl RaftStateMachine<Types> for GroupStateMachine {
@@ -149,7 +150,7 @@ impl RaftStateMachine<Types> for GroupStateMachine {
             SnapshotData::Received(writer) => writer,
             // The sender is in the same process, as in openraft's own tests.
             SnapshotData::Offered(offer) => {
-                let mut reader = SnapshotReader::new(offer.copy().await.map_err(io::Error::other)?);
+                let mut reader = SnapshotReader::new(offer.get_or_create_copy().await.map_err(io::Error::other)?);
                 let mut writer = self.store.receive_snapshot(self.group, entry_id_of(meta.last_log_id))?;
                 while let Some(chunk) = reader.next_chunk()? {
                     writer.write_chunk(&chunk)?;
@@ -166,12 +167,13 @@ impl RaftStateMachine<Types> for GroupStateMachine {
         Ok(())
     }
 
-    /// Must return quickly, because openraft applies no entries during the call.
+    /// Returns the snapshot to offer to followers. This must be fast, because openraft applies no entries during the
+    /// call.
     async fn get_current_snapshot(&mut self) -> io::Result<Option<RaftSnapshot>> {
         if self.store.group_log(self.group).checkpointed() == 0 {
             return Ok(None);
         }
-        snapshot_from_offer(self.snapshot_offers.offer(&self.store, self.group)).map(Some)
+        snapshot_from_offer(self.snapshot_offers.current_or_new_offer(&self.store, self.group)).map(Some)
     }
 }
 

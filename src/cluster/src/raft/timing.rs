@@ -8,12 +8,12 @@ use std::time::Duration;
 
 /// The shortest Raft heartbeat interval. openraft waits three quarters of the interval for a response, and a leader
 /// without responses rejects proposals. This value covers every round-trip time at which leases work.
-pub(super) const MIN_HEARTBEAT: Duration = Duration::from_millis(150);
+pub(super) const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Builds openraft's configuration. Set `may_lose_entries` if a member may restart without its newest entries.
 pub(super) fn raft_config(timing: RaftTiming, may_lose_entries: bool) -> Arc<Config> {
-    let heartbeat = millis(timing.heartbeat.max(MIN_HEARTBEAT));
-    let election_timeout = millis(timing.election_timeout.max(MIN_HEARTBEAT * 5 / 2));
+    let heartbeat = millis(timing.heartbeat.max(MIN_HEARTBEAT_INTERVAL));
+    let election_timeout = millis(timing.election_timeout.max(MIN_HEARTBEAT_INTERVAL * 5 / 2));
     let config = Config {
         cluster_name: "nightjar".to_owned(),
         heartbeat_interval: heartbeat,
@@ -24,8 +24,8 @@ pub(super) fn raft_config(timing: RaftTiming, may_lose_entries: bool) -> Arc<Con
         max_payload_entries: 256,
         replication_lag_threshold: u64::MAX,
         snapshot_policy: openraft::SnapshotPolicy::Never,
-        // Only [`Group::compact`] purges entries. With a lower value, openraft would keep entries that `compact` asks
-        // it to purge.
+        // Leave purging to [`Group::compact`]. With a lower value, openraft would keep entries that `compact` asks it
+        // to purge.
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
         enable_pre_vote: Some(true),
@@ -40,7 +40,7 @@ pub(super) fn raft_config(timing: RaftTiming, may_lose_entries: bool) -> Arc<Con
 
 /// The sync time of the cluster's slowest disk, from which timeouts are derived.
 #[derive(Debug, Default)]
-pub(super) struct DiskPace {
+pub(super) struct DiskTiming {
     /// The sync time, in milliseconds.
     sync_ms: AtomicU32,
 }
@@ -49,44 +49,44 @@ pub(super) struct DiskPace {
 const MIN_ELECTION_TIME: Duration = Duration::from_millis(500);
 /// The maximum time allowed for a write. A slower disk may never respond.
 const MAX_WRITE_TIME: Duration = Duration::from_secs(10);
-/// The sync time from which a disk counts as slow. Waiting for the previous batch then costs more than the CPU time
-/// that larger batches save.
+/// The sync time from which a disk counts as slow. On a slow disk, waiting for the previous batch costs more time than
+/// larger batches save in CPU time.
 const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(8);
 /// The number of disk syncs that one replicated write can take: the leader and a follower write in turn, and each may
 /// first wait for a sync in progress.
 const SYNCS_PER_WRITE: u32 = 4;
 
-impl DiskPace {
+impl DiskTiming {
     pub(super) fn set_sync_ms(&self, sync_ms: u32) {
         self.sync_ms.store(sync_ms, Ordering::Relaxed);
     }
 
     /// The sync time of the cluster's slowest disk. `None` if all disks are fast.
-    pub(super) fn slow_sync(&self) -> Option<Duration> {
+    pub(super) fn sync_time_if_slow(&self) -> Option<Duration> {
         Some(Duration::from_millis(self.sync_ms.load(Ordering::Relaxed).into()))
             .filter(|sync| *sync >= SLOW_SYNC_THRESHOLD)
     }
 
     /// The time allowed for the leader and then a follower to write an entry to disk.
-    pub(super) fn write_time(&self) -> Duration {
+    pub(super) fn replicated_write_timeout(&self) -> Duration {
         let sync = Duration::from_millis(self.sync_ms.load(Ordering::Relaxed).into());
         (sync * SYNCS_PER_WRITE).min(MAX_WRITE_TIME)
     }
 
-    /// The time for an election: the candidate saves its vote, then the others do.
-    pub(super) fn election_time(&self) -> Duration {
-        self.write_time().max(MIN_ELECTION_TIME)
+    /// The time allowed for an election, in which the candidate and then the other voters save their votes.
+    pub(super) fn election_time_allowed(&self) -> Duration {
+        self.replicated_write_timeout().max(MIN_ELECTION_TIME)
     }
 
-    /// The time until a former leader learns of its successor. This takes three writes: the log, the votes and the
-    /// result.
-    pub(super) fn transfer_time(&self) -> Duration {
-        (3 * self.write_time()).max(MIN_ELECTION_TIME)
+    /// The time allowed for a leadership transfer, until the former leader learns of its successor. A transfer takes
+    /// three replicated writes: the log, the votes and the result.
+    pub(super) fn leadership_transfer_timeout(&self) -> Duration {
+        (3 * self.replicated_write_timeout()).max(MIN_ELECTION_TIME)
     }
 }
 
-/// Shard groups send heartbeats this much less often than the control group: the failure detector finds dead leaders
-/// earlier.
+/// The factor by which the heartbeat interval of shard groups exceeds that of the control group. Shard groups need few
+/// heartbeats, because the failure detector finds their dead leaders.
 const SHARD_HEARTBEAT_FACTOR: u32 = 20;
 
 /// The timing of Raft heartbeats and elections, and the number of log entries to retain.
@@ -115,8 +115,8 @@ impl RaftTiming {
 }
 
 impl Default for RaftTiming {
-    /// With this heartbeat interval, failover takes less than two seconds. The election timeout allows for syncs of two
-    /// seconds.
+    /// Returns the default timing. Its heartbeat interval gives a failover in less than two seconds, and its election
+    /// timeout allows for disk syncs of two seconds.
     fn default() -> Self {
         Self { heartbeat: Duration::from_millis(400), election_timeout: Duration::from_secs(8), kept_entries: 1_000 }
     }

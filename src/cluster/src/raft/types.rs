@@ -57,12 +57,12 @@ pub(super) fn invalid_data_error(error: RaftDecodeError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-/// The position in the journal of an openraft log id.
+/// Converts an openraft log ID to a position in the journal.
 pub(super) fn entry_id_of(id: Option<RaftLogId>) -> EntryId {
     id.map_or_else(EntryId::default, |id| EntryId { term: id.leader_id.term, index: id.index + 1 })
 }
 
-/// The openraft log id of a position in the journal.
+/// Converts a position in the journal to an openraft log ID.
 pub(super) fn log_id_of(point: EntryId) -> Option<RaftLogId> {
     point.index.checked_sub(1).map(|index| LogId { leader_id: CommittedLeaderId::new(point.term), index })
 }
@@ -167,24 +167,25 @@ pub(super) fn encode_vote(vote: &RaftVote) -> Bytes {
 
 pub(super) fn decode_vote(bytes: &[u8]) -> Result<RaftVote, RaftDecodeError> {
     let VoteV1 { term, node, committed } = decode(bytes, "vote")?;
-    Ok(vote(term, node, committed))
+    Ok(new_vote(term, node, committed))
 }
 
-pub(super) fn vote(term: u64, node: u64, committed: bool) -> RaftVote {
+pub(super) fn new_vote(term: u64, node: u64, committed: bool) -> RaftVote {
     Vote { leader_id: LeaderId::new(term, node), committed }
 }
 
-/// The state of a group whose only voter is this node, in its first term. It matches the journal of a standalone node.
-pub(super) fn initial_state(node: u64) -> InitialGroupState {
+/// The initial state of a group whose only voter is `node`, in its first term. This state matches the journal of a
+/// standalone node.
+pub(super) fn initial_group_state(node: u64) -> InitialGroupState {
     let nodes = BTreeMap::from([(node, EmptyNode::new())]);
     let members = Membership::new(vec![BTreeSet::from([node])], nodes).expect("the only voter is a member");
     let first = log_id_of(EntryId { term: 1, index: 1 });
     let stored = StoredMembership::new(first, members);
-    InitialGroupState { vote: encode_vote(&vote(1, node, true)), members: encode_stored_members(&stored) }
+    InitialGroupState { vote: encode_vote(&new_vote(1, node, true)), members: encode_stored_members(&stored) }
 }
 
-/// Returns the vote and the entry that make `node` the only voter. Their term is higher than any in `log`, and the
-/// entry follows its last one.
+/// Returns the vote and the entry that make `node` the only voter. Both have a term higher than any in `log`, and the
+/// entry follows the log's last entry.
 pub(super) fn force_single_voter(node: u64, log: &LogState) -> Result<(Bytes, LogEntry), RaftDecodeError> {
     let voted = log.vote.as_ref().map(|vote| decode_vote(vote)).transpose()?;
     let term = voted.map_or(0, |vote| vote.leader_id.term).max(log.last.term) + 1;
@@ -192,7 +193,7 @@ pub(super) fn force_single_voter(node: u64, log: &LogState) -> Result<(Bytes, Lo
     let members = Membership::new(vec![BTreeSet::from([node])], nodes).expect("the only voter is a member");
     let point = EntryId { term, index: log.last.index + 1 };
     let entry = LogEntry { point, content: Content::Members, payload: encode_members(&members) };
-    Ok((encode_vote(&vote(term, node, true)), entry))
+    Ok((encode_vote(&new_vote(term, node, true)), entry))
 }
 
 #[cfg(test)]
@@ -204,7 +205,7 @@ mod tests {
     #[test]
     fn votes_and_members_are_decoded() {
         for (term, node, committed) in [(0, 0, false), (7, u64::MAX, true)] {
-            let vote = vote(term, node, committed);
+            let vote = new_vote(term, node, committed);
             assert_eq!(decode_vote(&encode_vote(&vote)).unwrap(), vote);
         }
         assert_eq!(decode_vote(b""), Err(RaftDecodeError("vote")));
@@ -222,9 +223,9 @@ mod tests {
     #[test]
     fn a_forced_single_voter_has_the_highest_term_and_index() {
         let last = EntryId { term: 3, index: 9 };
-        let log = LogState { last, vote: Some(encode_vote(&vote(7, 2, false))), ..LogState::default() };
+        let log = LogState { last, vote: Some(encode_vote(&new_vote(7, 2, false))), ..LogState::default() };
         let (voted, entry) = force_single_voter(1, &log).unwrap();
-        assert_eq!(decode_vote(&voted), Ok(vote(8, 1, true)));
+        assert_eq!(decode_vote(&voted), Ok(new_vote(8, 1, true)));
         assert_eq!(entry.point, EntryId { term: 8, index: 10 });
         let members = decode_members(&entry.payload).unwrap();
         assert_eq!(members.voter_ids().collect::<Vec<_>>(), [1]);

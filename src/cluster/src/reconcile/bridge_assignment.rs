@@ -25,14 +25,14 @@ pub struct BridgeAssignment {
 /// The bridges that this node has configured, and those that the control group has assigned to it.
 pub(crate) struct Bridges {
     node: Arc<LocalNode>,
-    /// Wakes the reconcile loop, which calls [`Self::publish`].
+    /// Wakes the reconcile loop, which calls [`Self::report_to_control_group`].
     wake_reconciler: Arc<Notify>,
     /// The bridges in this node's configuration.
-    configured: Mutex<BTreeSet<String>>,
+    configured_bridges: Mutex<BTreeSet<String>>,
     /// The bridges that the control group has assigned to this node.
     assignment: watch::Sender<BridgeAssignment>,
     /// The bridges that this node has stopped so that another node can run them.
-    stopped: Mutex<BTreeSet<String>>,
+    stopped_bridges: Mutex<BTreeSet<String>>,
     /// The version number of the bridge settings that were changed at run time.
     overrides_version: watch::Sender<u64>,
 }
@@ -42,20 +42,20 @@ impl Bridges {
         Self {
             node,
             wake_reconciler,
-            configured: Mutex::default(),
+            configured_bridges: Mutex::default(),
             assignment: watch::Sender::default(),
-            stopped: Mutex::default(),
+            stopped_bridges: Mutex::default(),
             overrides_version: watch::Sender::default(),
         }
     }
 
     pub(crate) fn set_configured(&self, names: BTreeSet<String>) {
-        *self.configured.lock() = names;
+        *self.configured_bridges.lock() = names;
         self.wake_reconciler.notify_one();
     }
 
     pub(crate) fn record_stopped(&self, name: String) {
-        self.stopped.lock().insert(name);
+        self.stopped_bridges.lock().insert(name);
         self.wake_reconciler.notify_one();
     }
 
@@ -63,12 +63,12 @@ impl Bridges {
         self.assignment.subscribe()
     }
 
-    pub(crate) fn watch_overrides(&self) -> watch::Receiver<u64> {
+    pub(crate) fn watch_overrides_version(&self) -> watch::Receiver<u64> {
         self.overrides_version.subscribe()
     }
 
     /// Whether the control state names this process as the owner of the bridge.
-    pub(crate) fn owns(&self, name: &str) -> bool {
+    pub(crate) fn owns_bridge(&self, name: &str) -> bool {
         let control = self.node.control.lock();
         control.bridge(name).and_then(Bridge::owner).is_some_and(|owner| owner.incarnation == self.node.incarnation())
     }
@@ -98,15 +98,15 @@ impl Bridges {
     }
 
     /// Reports this node's configured and stopped bridges to the control group.
-    pub(crate) async fn publish(&self, control: &ControlClient) {
-        for op in self.bridge_ops() {
+    pub(crate) async fn report_to_control_group(&self, control: &ControlClient) {
+        for op in self.pending_bridge_ops() {
             control.commit(&op).await;
         }
     }
 
-    fn bridge_ops(&self) -> Vec<ControlOp> {
+    fn pending_bridge_ops(&self) -> Vec<ControlOp> {
         let incarnation = self.node.incarnation();
-        let wanted = self.configured.lock().clone();
+        let wanted = self.configured_bridges.lock().clone();
         let control = self.node.control.lock();
         let Some(slot) = control.node_of(incarnation).and_then(nightjar_control::Node::slot) else { return Vec::new() };
         let is_known = |name: &str| control.bridge(name).is_some_and(|bridge| bridge.wanted().contains(slot));
@@ -117,7 +117,7 @@ impl Bridges {
                 ops.push(ControlOp::BridgeUnwanted { name: Arc::clone(name), incarnation });
             }
         }
-        let mut stopped = self.stopped.lock();
+        let mut stopped = self.stopped_bridges.lock();
         stopped.retain(|name| {
             let is_ours = |bridge: &Bridge| bridge.owner().is_some_and(|owner| owner.incarnation == incarnation);
             let is_release_requested = control.bridge(name).is_some_and(|bridge| is_ours(bridge) && bridge.release());

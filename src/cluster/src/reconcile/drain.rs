@@ -1,14 +1,14 @@
-//! Drains this node: `/readyz` fails at once, and clients are moved after `cluster.drain_delay`. Load balancers would otherwise
-//! send them straight back.
+//! Drains this node: `/readyz` fails at once, and clients are moved after `cluster.drain_delay`. Without that delay,
+//! load balancers would send the clients straight back to this node.
 //!
 //! This module does not move voter and leader roles: the placement of shards and the ranking of leaders both avoid a
 //! draining node.
 
 use crate::failure_detector::monitor::HealthMonitor;
-use crate::health::report::Condition;
+use crate::health::report::ServingCondition;
 use crate::health::serving;
-use crate::health::timeouts::CHECK_INTERVAL;
-use crate::health::view::View;
+use crate::health::timeouts::PERIODIC_CHECK_INTERVAL;
+use crate::health::view::HealthView;
 use crate::local_node::LocalNode;
 use nightjar_base::{NodeId, Tick, millis};
 use nightjar_broker::Broker;
@@ -18,15 +18,16 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The interval between batches of disconnections. A hundred clients per second do not overload the other nodes.
-const MOVE_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between batches of disconnections. It limits the rate to a hundred clients per second, which does not
+/// overload the other nodes.
+const DISCONNECT_BATCH_INTERVAL: Duration = Duration::from_millis(100);
 const CLIENTS_PER_INTERVAL: usize = 10;
 
 /// Moves this node's clients to other nodes while it is draining.
 pub(crate) struct Drain {
     local: Arc<LocalNode>,
     broker: Arc<Broker>,
-    /// `cluster.drain_delay`.
+    /// How long clients stay connected after the drain begins (`cluster.drain_delay`).
     delay: Duration,
     /// When the drain began, if this node is draining.
     draining_since: Mutex<Option<Tick>>,
@@ -40,24 +41,24 @@ impl Drain {
     /// Disconnects clients in small batches during a drain, until the task is dropped.
     pub(crate) async fn run(self: Arc<Self>, health: Arc<HealthMonitor>) {
         loop {
-            if self.update_broker_drain_state(&health.view()) {
+            if self.update_broker_drain_state(&health.health_snapshot()) {
                 self.broker.disconnect_clients(CLIENTS_PER_INTERVAL);
             }
             let is_draining = self.draining_since.lock().is_some();
-            task::sleep(if is_draining { MOVE_INTERVAL } else { CHECK_INTERVAL }).await;
+            task::sleep(if is_draining { DISCONNECT_BATCH_INTERVAL } else { PERIODIC_CHECK_INTERVAL }).await;
         }
     }
 
     /// Tells the broker whether to accept clients, and where to redirect them. Returns whether this node is draining
     /// and must disconnect its clients now.
-    pub(crate) fn update_broker_drain_state(&self, view: &View) -> bool {
+    pub(crate) fn update_broker_drain_state(&self, view: &HealthView) -> bool {
         let (is_draining, others) = {
             let control = self.local.control.lock();
             let is_draining = control.node(self.local.id).is_some_and(|node| node.stage() == Stage::Draining);
             let mut others = other_client_addresses(view, &control);
             let roomier = serving::nodes_with_more_capacity(view, &control);
             others.retain(|(node, _)| roomier.is_empty() || roomier.contains(node));
-            (is_draining, prefer_healthy(view, others))
+            (is_draining, healthiest_node_addresses(view, others))
         };
         let must_move = self.track_drain_duration(is_draining, self.local.clock.tick()) >= Some(millis(self.delay));
         if must_move {
@@ -78,14 +79,15 @@ impl Drain {
 }
 
 /// The other nodes that accept clients, with their addresses for clients.
-fn other_client_addresses(view: &View, control: &Control) -> Vec<(NodeId, Arc<str>)> {
-    let others = control.members().filter(|other| other.id() != view.own && view.accepts_clients(other));
+fn other_client_addresses(view: &HealthView, control: &Control) -> Vec<(NodeId, Arc<str>)> {
+    let others = control.members().filter(|other| other.id() != view.own_id && view.accepts_clients(other));
     others.filter_map(|other| Some((other.id(), Arc::clone(other.client_address()?)))).collect()
 }
 
-/// The addresses of the healthy nodes, or else of the reachable nodes, or else of all nodes.
-fn prefer_healthy(view: &View, nodes: Vec<(NodeId, Arc<str>)>) -> Vec<Arc<str>> {
-    let rank = |node: &NodeId| view.node(*node).condition().map(Condition::is_healthy);
+/// Returns the client addresses of the healthy `nodes`. If there are none, falls back to the reachable nodes, and then
+/// to all nodes.
+fn healthiest_node_addresses(view: &HealthView, nodes: Vec<(NodeId, Arc<str>)>) -> Vec<Arc<str>> {
+    let rank = |node: &NodeId| view.node(*node).condition().map(ServingCondition::is_healthy);
     let best = nodes.iter().map(|(node, _)| rank(node)).max();
     nodes.into_iter().filter(|(node, _)| Some(rank(node)) == best).map(|(_, address)| address).collect()
 }
@@ -116,7 +118,7 @@ mod tests {
         ] {
             control.apply(1, op, &mut Vec::new());
         }
-        let view = |own| View::new(NodeId(own), [].into());
+        let view = |own| HealthView::new(NodeId(own), [].into());
         let mut with_witness = view(1);
         with_witness.node_mut(NodeId(2)).report.is_witness = true;
         assert_eq!(other_client_addresses(&with_witness, &control), []);

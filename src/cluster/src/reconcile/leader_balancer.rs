@@ -1,7 +1,7 @@
 //! Transfers the groups that this node leads to the voters that the [ranking](crate::health::leadership) prefers.
 
 use crate::failure_detector::monitor::{HealthMonitor, group_health};
-use crate::health::leadership::Transfer;
+use crate::health::leadership::LeadershipTransfer;
 use crate::local_node::LocalNode;
 use crate::raft::{Group, GroupError, Groups, Leadership};
 use futures_util::future::join_all;
@@ -14,10 +14,10 @@ use std::sync::Arc;
 const MAX_LAG_ENTRIES: u64 = 256;
 
 /// Transfers the leadership of all groups that this node leads, because it is shutting down.
-pub(super) async fn transfer_all(local: &LocalNode, groups: &Groups, monitor: &HealthMonitor) {
-    let view = monitor.view();
+pub(super) async fn transfer_all_leaderships(local: &LocalNode, groups: &Groups, monitor: &HealthMonitor) {
+    let view = monitor.health_snapshot();
     let transfers = groups.all().filter(|group| group.leads()).filter_map(|group| {
-        let successor = group_health(&view, &local.control.lock(), group).successor()?;
+        let successor = group_health(&view, &local.control.lock(), group).best_successor()?;
         Some(group.transfer_leadership(successor))
     });
     // If a transfer fails, an election finds the next leader.
@@ -27,17 +27,17 @@ pub(super) async fn transfer_all(local: &LocalNode, groups: &Groups, monitor: &H
 /// Starts a leadership transfer once another voter has been the better leader for long enough.
 #[derive(Debug, Default)]
 pub(super) struct LeaderBalancer {
-    /// The pending leadership transfer of each group: since when it has been wanted, in which term, and whether it is
-    /// urgent.
+    /// The pending leadership transfer of each group, as the time at which it was first wanted, the leadership at that
+    /// time, and whether it is urgent.
     wanted_transfers: BTreeMap<ShardId, (Tick, (Leadership, bool))>,
     running_transfers: BTreeMap<ShardId, Task<Result<(), GroupError>>>,
 }
 
 impl LeaderBalancer {
-    /// Starts the leadership transfers that are due. Each interrupts its group, so those that are not urgent run one at
-    /// a time.
+    /// Starts the leadership transfers that are due. Each transfer interrupts its group, so transfers that are not
+    /// urgent run one at a time.
     pub(super) fn rebalance(&mut self, local: &LocalNode, groups: &Groups, monitor: &HealthMonitor) {
-        let view = monitor.view();
+        let view = monitor.health_snapshot();
         let timeouts = monitor.timeouts();
         let now = local.clock.tick();
         let control = local.control.lock();
@@ -50,7 +50,7 @@ impl LeaderBalancer {
             else {
                 continue;
             };
-            let Transfer { to, is_urgent } = transfer;
+            let LeadershipTransfer { to, is_urgent } = transfer;
             let reason = (health.leadership, is_urgent);
             let since = wanted_before.get(&id).filter(|(_, before)| *before == reason).map_or(now, |(since, _)| *since);
             let may_start = is_urgent || self.running_transfers.is_empty() && !is_lagging(group, to);

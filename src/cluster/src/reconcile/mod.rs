@@ -13,7 +13,7 @@ mod voters;
 use crate::control_group::ControlClient;
 use crate::failure_detector::monitor::HealthMonitor;
 use crate::health::absent_nodes::AbsentNodes;
-use crate::health::timeouts::CHECK_INTERVAL;
+use crate::health::timeouts::PERIODIC_CHECK_INTERVAL;
 use crate::local_node::LocalNode;
 use crate::node_down::Fencer;
 use crate::peer_addresses::PeerAddresses;
@@ -21,7 +21,7 @@ use crate::raft::{Group, Groups};
 use crate::reconcile::bridge_assignment::Bridges;
 use crate::reconcile::leader_balancer::LeaderBalancer;
 use crate::replication::barrier::Barriers;
-use crate::rpc::registered_version;
+use crate::rpc::version_to_register;
 use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, ShardId};
 use nightjar_control::{ControlOp, Node, Stage};
@@ -33,7 +33,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// The timeout of a membership change.
-const RECONCILE_TIMEOUT: Duration = Duration::from_secs(60);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The components that the reconcile loop uses.
 pub(crate) struct Reconciler {
@@ -56,26 +56,26 @@ impl Reconciler {
         let mut led_before = BTreeSet::new();
         let mut balancer = LeaderBalancer::default();
         let mut absent_nodes = AbsentNodes::default();
-        let mut poll = task::interval(CHECK_INTERVAL);
+        let mut poll = task::interval(PERIODIC_CHECK_INTERVAL);
         loop {
             tokio::select! {
                 () = self.wake.notified() => {}
                 _ = poll.tick() => {}
             }
-            self.peer_addresses.update();
+            self.peer_addresses.update_network_and_identity();
             self.mark_self_up().await;
-            self.bridges.publish(&self.control).await;
-            let mut absent = self.health.view().hung_nodes();
+            self.bridges.report_to_control_group(&self.control).await;
+            let mut absent = self.health.health_snapshot().nodes_with_hung_disks();
             absent.retain(|_| Safeguard::MoveVotesOfHanging.is_on());
             absent.extend(self.control.state().down_members().map(Node::id));
-            let mut long_absent = absent_nodes.observe(&absent, self.node.clock.tick());
+            let mut long_absent = absent_nodes.track_long_absences(&absent, self.node.clock.tick());
             long_absent.retain(|_| Safeguard::MoveVotes.is_on());
             if self.groups.control().leads() {
                 self.reconcile_nodes(&long_absent).await;
             }
             self.start_membership_changes(&in_progress);
             let led_shards = self.groups.shards().filter(|group| group.leads()).map(|group| group.id()).collect();
-            orphaned_sessions::detach(&self.node, &led_shards, &led_before);
+            orphaned_sessions::detach_orphaned_sessions(&self.node, &led_shards, &led_before);
             led_before = led_shards;
             balancer.rebalance(&self.node, &self.groups, &self.health);
         }
@@ -92,10 +92,10 @@ impl Reconciler {
             let group = Arc::clone(group);
             let in_progress = Arc::clone(in_progress);
             drop(task::spawn(async move {
-                let change = voters::reconcile(&this.node, &this.groups, &this.health, &group);
+                let change = voters::reconcile_group_members(&this.node, &this.groups, &this.health, &group);
                 // After a failure, the next pass of the loop tries again. Without the timeout, a group that has lost
                 // its quorum would block forever.
-                match task::timeout(RECONCILE_TIMEOUT, change).await {
+                match task::timeout(MEMBERSHIP_CHANGE_TIMEOUT, change).await {
                     Ok(Err(error)) => tracing::debug!(%error, "cannot change group membership now"),
                     Err(_) => tracing::debug!(group = group.id().0, "group membership change timed out"),
                     Ok(Ok(())) => {}
@@ -105,14 +105,14 @@ impl Reconciler {
         }
     }
 
-    /// Marks this node as up once it has caught up after joining. Also registers it again if the control state has
-    /// another process for this node, or if the cluster's protocol was raised so that this node can register a newer
-    /// version.
+    /// Marks this node as up once it has caught up after joining. Also registers this process again if the control
+    /// state records a different process for this node, or if the cluster's protocol was raised so that this node can
+    /// register a newer version.
     async fn mark_self_up(&self) {
         let current = {
             let control = self.control.state();
             let is_behind =
-                |node: &Node| node.version() < registered_version(self.node.settings.protocol, control.protocol());
+                |node: &Node| node.version() < version_to_register(self.node.settings.protocol, control.protocol());
             control.node(self.node.id).map(|node| (node.stage(), node.incarnation(), is_behind(node)))
         };
         let id = self.node.id;
@@ -138,7 +138,7 @@ impl Reconciler {
     /// when all nodes support it. Runs on the control group's leader.
     async fn reconcile_nodes(&self, long_absent: &BTreeSet<NodeId>) {
         self.fencer.mark_silent_nodes().await;
-        let witnesses = self.health.view().witnesses();
+        let witnesses = self.health.health_snapshot().witnesses();
         let (wanted_placement, next_protocol) = {
             let control = self.control.state();
             let wanted_placement = control
@@ -160,8 +160,9 @@ impl Reconciler {
 
     /// Transfers all leaderships and marks this node as down before it stops, so that the others need not detect its exit.
     pub(crate) async fn announce_shutdown(&self) {
-        leader_balancer::transfer_all(&self.node, &self.groups, &self.health).await;
-        // Once `NodeDown` is committed, no node waits for this one, so it must stop acknowledging first.
+        leader_balancer::transfer_all_leaderships(&self.node, &self.groups, &self.health).await;
+        // Once `NodeDown` is committed, no other node waits for this node, so it must stop acknowledging messages
+        // first.
         self.barriers.release_lease();
         let op =
             ControlOp::NodeDown { id: self.node.id, incarnation: self.node.incarnation(), now: self.node.clock.now() };

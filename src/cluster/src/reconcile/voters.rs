@@ -1,7 +1,7 @@
 //! Changes the members of a Raft group to match the placement.
 
 use crate::failure_detector::monitor::HealthMonitor;
-use crate::health::timeouts::ATTEMPT_TIMEOUT;
+use crate::health::timeouts::SINGLE_ATTEMPT_TIMEOUT;
 use crate::local_node::LocalNode;
 use crate::peer_addresses::is_shutting_down;
 use crate::raft::{Group, GroupError, Groups};
@@ -11,9 +11,9 @@ use nightjar_control::Node;
 use nightjar_platform::task;
 use std::collections::BTreeSet;
 
-/// Adds missing nodes to a group that this node leads as learners, and changes its voters to those that the control
-/// group has chosen.
-pub(super) async fn reconcile(
+/// Updates the members of a group that this node leads. Adds missing nodes as learners, and changes the voters to those
+/// that the control group has chosen.
+pub(super) async fn reconcile_group_members(
     local: &LocalNode,
     groups: &Groups,
     health: &HealthMonitor,
@@ -31,8 +31,8 @@ pub(super) async fn reconcile(
         (nodes, up, wanted_voters.into_iter().collect::<BTreeSet<_>>(), shutting_down)
     };
     if group.members().is_joint && Safeguard::FinishJoint.is_on() {
-        // Finish a membership change whose leader has died or timed out. This fails until the joint configuration is
-        // committed.
+        // Finish a membership change that was interrupted by a timeout or by the death of a leader. This fails until
+        // the joint configuration is committed.
         group.finish_change_of_voters().await?;
     }
     let members = group.members();
@@ -50,7 +50,7 @@ pub(super) async fn reconcile(
     if wanted_voters == voters && removed.is_empty() {
         return Ok(());
     }
-    let timeout = ATTEMPT_TIMEOUT + 2 * groups.write_time();
+    let timeout = SINGLE_ATTEMPT_TIMEOUT + 2 * groups.replicated_write_timeout();
     for node in wanted_voters.difference(&voters) {
         // Wait for a learner to catch up before it votes. With a lagging voter, the group would tolerate one failure
         // fewer.
@@ -60,10 +60,10 @@ pub(super) async fn reconcile(
             return Ok(());
         }
     }
-    // A change cannot be undone, and completes only with a majority of the new voters. The placement may still include a
-    // node that has just died.
-    let view = health.view();
-    let responding = wanted_voters.iter().filter(|node| view.node(**node).is_reached);
+    // Check that the new voters are reachable, because a change cannot be undone and completes only with a majority of
+    // them. The placement may still include a node that has just died.
+    let view = health.health_snapshot();
+    let responding = wanted_voters.iter().filter(|node| view.node(**node).is_reachable);
     if responding.count() * 2 <= wanted_voters.len() {
         return Ok(());
     }

@@ -9,8 +9,8 @@
 //! cannot lose an acknowledged message. It also applies all committed entries before it regains a lease, so a barrier
 //! need not wait for a node that is down or still catching up.
 
-use crate::health::stall::Stall;
-use crate::health::timeouts::{COMMIT_TIMEOUT, READ_TIMEOUT, REQUEST_TIMEOUT, RETRY_INTERVAL};
+use crate::health::stall::StallReason;
+use crate::health::timeouts::{COMMIT_TIMEOUT, QUICK_REQUEST_TIMEOUT, REQUEST_TIMEOUT, RETRY_INTERVAL};
 use crate::raft::{Groups, Leadership};
 use crate::replication::replicator::ReplicatorState;
 use crate::requests::{ClusterRequest, error_code};
@@ -42,9 +42,9 @@ pub(super) type LogIndexes = BTreeMap<ShardId, u64>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BarrierScope {
     /// The groups that contain the new subscriptions. Other nodes must catch up with this node in them.
-    subscribed: BTreeSet<ShardId>,
+    subscription_groups: BTreeSet<ShardId>,
     /// The groups that contain matching retained messages. This node must apply all their committed entries.
-    retained: BTreeSet<ShardId>,
+    retained_message_groups: BTreeSet<ShardId>,
 }
 
 impl BarrierScope {
@@ -52,22 +52,26 @@ impl BarrierScope {
     #[must_use]
     pub fn everything(shards: u16) -> Self {
         let all: BTreeSet<ShardId> = (0..=shards).map(ShardId).collect();
-        Self { subscribed: all.clone(), retained: all }
+        Self { subscription_groups: all.clone(), retained_message_groups: all }
     }
 
     /// The scope of one SUBSCRIBE. The routes of transient sessions are in the control group.
     #[must_use]
     pub fn of(scope: SubscriptionScope, shards: u16) -> Self {
-        Self { subscribed: [scope.session.unwrap_or(ShardId(shards))].into(), retained: scope.retained }
+        Self {
+            subscription_groups: [scope.session.unwrap_or(ShardId(shards))].into(),
+            retained_message_groups: scope.retained,
+        }
     }
 
     fn extend(&mut self, other: &Self) {
-        self.subscribed.extend(&other.subscribed);
-        self.retained.extend(&other.retained);
+        self.subscription_groups.extend(&other.subscription_groups);
+        self.retained_message_groups.extend(&other.retained_message_groups);
     }
 }
 
-/// Manages this node's lease, and runs barriers: waits until this node or all nodes have applied certain log entries.
+/// Manages this node's lease, and runs barriers. A barrier waits until this node or all nodes have applied certain log
+/// entries.
 pub struct Barriers {
     pub(super) node: NodeId,
     pub(super) store: Store,
@@ -78,22 +82,23 @@ pub struct Barriers {
     pub(super) lease_begun: Notify,
     /// The record of the leases that this node has granted. Set while it leads the control group.
     pub(super) lease_grantor: Mutex<Option<(Leadership, LeaseGrantor)>>,
-    /// The pairs of nodes that cannot reach each other. Every node tracks them, because it may lead the control group
-    /// next.
-    pub(super) separation: Mutex<Separation>,
+    /// The pairs of nodes that cannot reach each other. Every node tracks these pairs, because any node may become the
+    /// control group's next leader.
+    pub(super) unreachable_pairs: Mutex<Separation>,
     /// For each node with a pending `WaitApplied` request: the requested indexes, and the position of this node's last
     /// submission when those indexes were applied.
     pub(super) pending_apply_waits: Mutex<BTreeMap<NodeId, (LogIndexes, Position)>>,
-    /// The control group leadership that a majority last confirmed, and when this node sent that request.
+    /// The control group leadership that a majority last confirmed, and the time at which this node requested that
+    /// confirmation.
     pub(super) last_leadership_confirmation: Mutex<(Leadership, Tick)>,
     /// The error with which the control group's leader denied the last lease request.
-    pub(super) denial: Mutex<Option<RemoteError>>,
+    pub(super) last_lease_denial: Mutex<Option<RemoteError>>,
     /// The reason why this node [has stopped renewing its lease](crate::health::stall), if any.
-    pub(super) stall: Mutex<Option<Stall>>,
+    pub(super) stall_reason: Mutex<Option<StallReason>>,
     /// The time of the last contact with each leader of the control group, including this node.
-    pub(super) leader_contacts: Mutex<BTreeMap<NodeId, Tick>>,
+    pub(super) leader_contact_times: Mutex<BTreeMap<NodeId, Tick>>,
     waiters: Mutex<Vec<(BarrierScope, oneshot::Sender<()>)>>,
-    wake: Notify,
+    wake_barrier_task: Notify,
     pub(super) replicator_state: Arc<ReplicatorState>,
 }
 
@@ -116,20 +121,20 @@ impl Barriers {
             clock,
             lease_begun: Notify::new(),
             lease_grantor: Mutex::new(None),
-            separation: Mutex::default(),
+            unreachable_pairs: Mutex::default(),
             pending_apply_waits: Mutex::default(),
-            denial: Mutex::default(),
-            stall: Mutex::default(),
+            last_lease_denial: Mutex::default(),
+            stall_reason: Mutex::default(),
             last_leadership_confirmation: Mutex::new((Leadership { term: 0, leader: None }, Tick(0))),
-            leader_contacts: Mutex::default(),
+            leader_contact_times: Mutex::default(),
             waiters: Mutex::default(),
-            wake: Notify::new(),
+            wake_barrier_task: Notify::new(),
             replicator_state,
         })
     }
 
-    /// Completes when every node with a lease has applied all that this node has applied now, and this node has then
-    /// applied all committed entries.
+    /// Starts a subscription barrier. It first waits until every node with a lease has applied the entries that this
+    /// node has applied so far, and then until this node has applied all committed entries.
     pub fn subscription_barrier(&self) -> oneshot::Receiver<()> {
         self.subscription_barrier_for(BarrierScope::everything(self.store.shard_count()))
     }
@@ -138,7 +143,7 @@ impl Barriers {
     pub fn subscription_barrier_for(&self, scope: BarrierScope) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.waiters.lock().push((scope, sender));
-        self.wake.notify_one();
+        self.wake_barrier_task.notify_one();
         receiver
     }
 
@@ -166,7 +171,7 @@ impl Barriers {
 
     /// Waits until this node has applied the read index of every group. False if one of them has no leader.
     pub async fn read_barrier_all(&self) -> bool {
-        self.read_barrier_of(&BarrierScope::everything(self.store.shard_count()).retained).await
+        self.read_barrier_of(&BarrierScope::everything(self.store.shard_count()).retained_message_groups).await
     }
 
     /// Like [`Self::read_barrier_all`], but only for `groups`.
@@ -177,7 +182,7 @@ impl Barriers {
         }
         let remind_leaders = async {
             loop {
-                task::sleep(READ_TIMEOUT).await;
+                task::sleep(QUICK_REQUEST_TIMEOUT).await;
                 self.request_commit_indexes(&indexes).await;
             }
         };
@@ -191,8 +196,9 @@ impl Barriers {
     /// Asks the leaders for their commit index, in each group where this node has the entry in `indexes` but has not
     /// applied it.
     ///
-    /// The commit index is not stored, so a restart loses it. The leader sees no lag, and in an idle shard its next
-    /// heartbeat is many seconds away. A request for the read index makes the leader send a heartbeat now.
+    /// The commit index is not stored, so a restart loses it. The leader does not notice that loss, and in an idle
+    /// shard its next heartbeat is many seconds away. A request for the read index makes the leader send a heartbeat
+    /// now.
     async fn request_commit_indexes(&self, indexes: &LogIndexes) {
         let waiting = indexes.iter().filter_map(|(id, index)| {
             let group = self.groups.get(*id)?;
@@ -214,7 +220,7 @@ impl Barriers {
 
     async fn run_subscription_barriers(self: &Arc<Self>) {
         loop {
-            self.wake.notified().await;
+            self.wake_barrier_task.notified().await;
             let waiters = std::mem::take(&mut *self.waiters.lock());
             if waiters.is_empty() {
                 continue;
@@ -222,9 +228,9 @@ impl Barriers {
             let mut scope = BarrierScope::default();
             waiters.iter().for_each(|(waiter_scope, _)| scope.extend(waiter_scope));
             let applied_index = |group: &ShardId| (*group, self.store.applied_state(*group).point.index);
-            let indexes: LogIndexes = scope.subscribed.iter().map(applied_index).collect();
+            let indexes: LogIndexes = scope.subscription_groups.iter().map(applied_index).collect();
             // Also catch up with the control group, which records the nodes that have started in the meantime.
-            scope.retained.insert(self.groups.control().id());
+            scope.retained_message_groups.insert(self.groups.control().id());
             let (mut asked, mut applied) = (BTreeSet::new(), LogIndexes::new());
             loop {
                 let nodes: Vec<_> = self.possible_lease_holders().difference(&asked).copied().collect();
@@ -243,24 +249,25 @@ impl Barriers {
                 asked.insert((self.node, None));
                 // Catching up reveals any node that has started in the meantime. A node that starts later applies the
                 // subscription before it gets a lease.
-                applied = self.read_indexes(&scope.retained).await;
+                applied = self.read_indexes(&scope.retained_message_groups).await;
                 while !applied.contains_key(&self.groups.control().id()) {
                     task::sleep(RETRY_INTERVAL).await;
-                    applied = self.read_indexes(&scope.retained).await;
+                    applied = self.read_indexes(&scope.retained_message_groups).await;
                 }
                 self.wait_applied(&applied).await;
             }
-            let is_applied =
-                |(scope, _): &(BarrierScope, _)| scope.retained.iter().all(|group| applied.contains_key(group));
+            let is_applied = |(scope, _): &(BarrierScope, _)| {
+                scope.retained_message_groups.iter().all(|group| applied.contains_key(group))
+            };
             let (done, waiting): (Vec<_>, Vec<_>) = waiters.into_iter().partition(is_applied);
             for (_, waiter) in done {
-                // The client may have disconnected.
+                // Sending fails if the waiting client has disconnected, which is harmless.
                 let _ = waiter.send(());
             }
             if !waiting.is_empty() {
                 // A shard has no leader. Only the waiters that need that shard are retried.
                 self.waiters.lock().extend(waiting);
-                self.wake.notify_one();
+                self.wake_barrier_task.notify_one();
                 task::sleep(RETRY_INTERVAL).await;
             }
         }
@@ -284,7 +291,7 @@ impl Barriers {
     /// Waits until `node` has applied the log up to the encoded `indexes`, or has lost its lease.
     async fn wait_for_node(self: Arc<Self>, node: NodeId, indexes: Bytes) {
         let applied = async {
-            let request = ClusterRequest::WaitApplied.to_node(indexes.clone());
+            let request = ClusterRequest::WaitApplied.request_for_node(indexes.clone());
             let mut timeout = FIRST_APPLY_TIMEOUT;
             while self.rpc_client.call(node, ConnectionClass::Bulk, request.clone(), timeout).await.is_err() {
                 task::sleep(RETRY_INTERVAL).await;
@@ -298,7 +305,8 @@ impl Barriers {
                 if !self.possible_lease_holders().iter().any(|(holder, _)| *holder == node) {
                     return;
                 }
-                let answer = self.call_control_leader(ClusterRequest::LeaseEnded, payload.clone(), READ_TIMEOUT).await;
+                let answer =
+                    self.call_control_leader(ClusterRequest::LeaseEnded, payload.clone(), QUICK_REQUEST_TIMEOUT).await;
                 if answer.is_ok_and(|answer| answer[..] == [1]) {
                     return;
                 }
@@ -328,7 +336,8 @@ impl Barriers {
             position
         };
         self.store.wait(routed_before).await;
-        // Forget the position: a later request may name the same entries, but must also wait for newer messages.
+        // Forget the saved submission position. A later request may name the same entries, but must also wait for newer
+        // messages.
         self.pending_apply_waits.lock().remove(&from);
         Ok(Bytes::new())
     }

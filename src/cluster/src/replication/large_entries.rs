@@ -13,21 +13,21 @@ const MIN_REPLICATION_BYTES_PER_MS: usize = 2_048;
 /// The maximum extra time, in milliseconds, which is enough for the largest packet.
 const MAX_ALLOWANCE_MS: u16 = 8_000;
 
-/// An extension of timeouts by `ms` milliseconds. It expires `ms` milliseconds after `since`.
+/// Extends timeouts by `extension_ms` milliseconds. The extension expires that long after `granted_at`.
 #[derive(Clone, Copy, Debug, Default)]
-struct Allowance {
-    ms: u16,
-    since: Tick,
+struct TimeoutExtension {
+    extension_ms: u16,
+    granted_at: Tick,
 }
 
-impl Allowance {
+impl TimeoutExtension {
     fn current_ms(self, now: Tick) -> u16 {
-        if now.since(self.since) < u64::from(self.ms) { self.ms } else { 0 }
+        if now.since(self.granted_at) < u64::from(self.extension_ms) { self.extension_ms } else { 0 }
     }
 
     fn raise(&mut self, ms: u16, now: Tick) {
         if ms > 0 && ms >= self.current_ms(now) {
-            *self = Self { ms: ms.min(MAX_ALLOWANCE_MS), since: now };
+            *self = Self { extension_ms: ms.min(MAX_ALLOWANCE_MS), granted_at: now };
         }
     }
 }
@@ -36,31 +36,33 @@ impl Allowance {
 #[derive(Debug, Default)]
 pub(crate) struct LargeEntries {
     /// The timeout extension for entries that this node proposes, or appends as the leader.
-    own: Mutex<Allowance>,
-    reported: Mutex<Allowance>,
+    own_extension: Mutex<TimeoutExtension>,
+    reported_extension: Mutex<TimeoutExtension>,
 }
 
 impl LargeEntries {
     /// Records that this node proposes an entry of `bytes` bytes.
-    pub(super) fn record_proposed(&self, bytes: usize, now: Tick) {
+    pub(super) fn record_proposed_entry(&self, bytes: usize, now: Tick) {
         if bytes >= MIN_LARGE_ENTRY_BYTES && Safeguard::AllowForLargeEntries.is_on() {
-            self.own.lock().raise(u16::try_from(bytes / MIN_REPLICATION_BYTES_PER_MS).unwrap_or(u16::MAX), now);
+            self.own_extension
+                .lock()
+                .raise(u16::try_from(bytes / MIN_REPLICATION_BYTES_PER_MS).unwrap_or(u16::MAX), now);
         }
     }
 
     /// Records the timeout extension that another node has reported for its own large entries.
-    pub(crate) fn record_reported(&self, ms: u16, now: Tick) {
-        self.reported.lock().raise(ms, now);
+    pub(crate) fn record_reported_extension(&self, ms: u16, now: Tick) {
+        self.reported_extension.lock().raise(ms, now);
     }
 
     /// The timeout extension for this node's own large entries, in milliseconds.
     pub(crate) fn own_allowance_ms(&self, now: Tick) -> u16 {
-        self.own.lock().current_ms(now)
+        self.own_extension.lock().current_ms(now)
     }
 
     /// The timeout extension for the large entries that any node is replicating, in milliseconds.
     pub(crate) fn allowance_ms(&self, now: Tick) -> u64 {
-        self.own_allowance_ms(now).max(self.reported.lock().current_ms(now)).into()
+        self.own_allowance_ms(now).max(self.reported_extension.lock().current_ms(now)).into()
     }
 }
 
@@ -71,13 +73,13 @@ mod tests {
     #[test]
     fn only_large_entries_extend_timeouts_and_the_allowance_expires() {
         let entries = LargeEntries::default();
-        entries.record_proposed(MIN_LARGE_ENTRY_BYTES - 1, Tick(0));
+        entries.record_proposed_entry(MIN_LARGE_ENTRY_BYTES - 1, Tick(0));
         assert_eq!(entries.allowance_ms(Tick(0)), 0);
-        entries.record_proposed(4 << 20, Tick(100));
-        entries.record_proposed(MIN_LARGE_ENTRY_BYTES, Tick(200));
+        entries.record_proposed_entry(4 << 20, Tick(100));
+        entries.record_proposed_entry(MIN_LARGE_ENTRY_BYTES, Tick(200));
         assert_eq!([2_147, 2_148].map(|now| entries.allowance_ms(Tick(now))), [2_048, 0]);
-        entries.record_reported(u16::MAX, Tick(3_000));
-        entries.record_reported(0, Tick(3_400));
+        entries.record_reported_extension(u16::MAX, Tick(3_000));
+        entries.record_reported_extension(0, Tick(3_400));
         assert_eq!(
             (entries.allowance_ms(Tick(3_400)), entries.own_allowance_ms(Tick(3_400))),
             (MAX_ALLOWANCE_MS.into(), 0)

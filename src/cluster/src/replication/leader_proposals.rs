@@ -12,50 +12,51 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-/// The size at which the map of proposals, keyed by shard and proposing process, drops its idle keys.
+/// The number of tracked (shard, proposing process) pairs at which the pairs without a proposal in progress are
+/// dropped.
 const MAX_TRACKED_PROPOSERS: usize = 4096;
 
-type Proposal = BoxFuture<'static, Result<EntryId, GroupError>>;
+type ProposalFuture = BoxFuture<'static, Result<EntryId, GroupError>>;
 
 /// The proposals of one process for one shard.
 #[derive(Default)]
-struct Proposals {
+struct ProcessProposals {
     /// The highest batch sequence number that the process has proposed.
     highest_sequence: u64,
-    in_progress: BTreeMap<u64, WeakShared<Proposal>>,
+    in_progress: BTreeMap<u64, WeakShared<ProposalFuture>>,
 }
 
 /// Appends proposals to the groups that this node leads, and merges retries with the attempt in progress.
 pub(super) struct LeaderProposals {
     store: Store,
     /// The proposed batches, by shard and incarnation ID of the proposing process.
-    batches: Mutex<HashMap<(ShardId, u64), Proposals>>,
+    batch_proposals: Mutex<HashMap<(ShardId, u64), ProcessProposals>>,
     /// The operations of the control group that are being committed.
-    control: Mutex<HashMap<Bytes, WeakShared<Proposal>>>,
+    control_proposals: Mutex<HashMap<Bytes, WeakShared<ProposalFuture>>>,
 }
 
-fn is_in_progress(proposal: &WeakShared<Proposal>) -> bool {
+fn is_in_progress(proposal: &WeakShared<ProposalFuture>) -> bool {
     proposal.upgrade().is_some_and(|proposal| proposal.peek().is_none())
 }
 
-fn spawn_proposal(group: &Arc<Group>, entry: Bytes) -> Shared<Proposal> {
+fn spawn_proposal(group: &Arc<Group>, entry: Bytes) -> Shared<ProposalFuture> {
     let group = Arc::clone(group);
-    let proposal: Proposal = Box::pin(async move { group.propose(entry).await });
+    let proposal: ProposalFuture = Box::pin(async move { group.propose(entry).await });
     let proposal = proposal.shared();
-    // The proposal continues even if all its waiters are cancelled.
+    // Run the proposal in its own task, so that it continues even if all its waiters are cancelled.
     drop(task::spawn(proposal.clone()));
     proposal
 }
 
 impl LeaderProposals {
     pub(super) fn new(store: Store) -> Self {
-        Self { store, batches: Mutex::default(), control: Mutex::default() }
+        Self { store, batch_proposals: Mutex::default(), control_proposals: Mutex::default() }
     }
 
     /// Proposes a control operation, or joins an identical proposal in progress.
     pub(super) async fn propose_control(&self, control: &Arc<Group>, entry: Bytes) -> Result<EntryId, GroupError> {
         let proposal = {
-            let mut proposals = self.control.lock();
+            let mut proposals = self.control_proposals.lock();
             proposals.retain(|_, proposal| is_in_progress(proposal));
             let known = proposals.get(&entry).and_then(WeakShared::upgrade);
             known.unwrap_or_else(|| {
@@ -73,7 +74,7 @@ impl LeaderProposals {
         let Some(Batch { incarnation, sequence }) = first_batch(&entry) else { return group.propose(entry).await };
         let shard = group.id();
         let proposal = {
-            let mut batches = self.batches.lock();
+            let mut batches = self.batch_proposals.lock();
             if batches.len() >= MAX_TRACKED_PROPOSERS {
                 batches.retain(|_, proposals| proposals.in_progress.values().any(is_in_progress));
             }

@@ -3,7 +3,7 @@
 use crate::health::timeouts::RETRY_INTERVAL;
 use crate::raft::Leadership;
 use crate::replication::barrier::{Barriers, malformed_error, not_leader_error};
-use crate::replication::leases::{MAX_CONFIRMATION_AGE_MS, RENEW_TIMEOUT};
+use crate::replication::leases::{LEASE_RENEWAL_TIMEOUT, MAX_CONFIRMATION_AGE_MS};
 use crate::replication::read_index::GROUP_STATES_MIN_PROTOCOL;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError};
@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The timeout for asking a voter when it last heard from an earlier leader.
-const CONTACT_TIMEOUT: Duration = Duration::from_millis(100);
+const LEADER_CONTACT_QUERY_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Barriers {
     /// Grants leases while this node leads the control group.
@@ -48,8 +48,8 @@ impl Barriers {
     }
 
     /// Applies all committed entries of the control group, which this node leads, and returns whether that succeeded.
-    /// It tries openraft's read index first. Querying the members is faster only on slow disks, and would wait for dead
-    /// ones.
+    /// It tries openraft's read index first, because querying the members directly is faster only on slow disks, and
+    /// would wait for dead members.
     async fn catch_up_with_control_log(&self) -> bool {
         let control = self.groups.control();
         match self.read_index(control).await {
@@ -68,8 +68,9 @@ impl Barriers {
         let members = self.groups.control().members();
         let term_payload = Bytes::copy_from_slice(&leadership.term.to_le_bytes());
         let others = members.voters.iter().copied().map(NodeId).filter(|voter| *voter != self.node).map(|voter| {
-            let request = ClusterRequest::LeaderContact.to_group(self.groups.control().id(), term_payload.clone());
-            self.rpc_client.call(voter, ConnectionClass::Heartbeat, request, CONTACT_TIMEOUT)
+            let request =
+                ClusterRequest::LeaderContact.request_for_group(self.groups.control().id(), term_payload.clone());
+            self.rpc_client.call(voter, ConnectionClass::Heartbeat, request, LEADER_CONTACT_QUERY_TIMEOUT)
         });
         let answers = join_all(others).await;
         let now = self.clock.tick();
@@ -102,8 +103,8 @@ impl Barriers {
         }
         let term_payload = Bytes::copy_from_slice(&leadership.term.to_le_bytes());
         let others = members.voters.iter().copied().map(NodeId).filter(|voter| *voter != self.node).map(|voter| {
-            let request = ClusterRequest::ConfirmLeader.to_group(control.id(), term_payload.clone());
-            let answer = self.rpc_client.call(voter, ConnectionClass::Heartbeat, request, RENEW_TIMEOUT);
+            let request = ClusterRequest::ConfirmLeader.request_for_group(control.id(), term_payload.clone());
+            let answer = self.rpc_client.call(voter, ConnectionClass::Heartbeat, request, LEASE_RENEWAL_TIMEOUT);
             async move { answer.await.ok().map(|_| voter.0) }
         });
         let mut answers = others.collect::<FuturesUnordered<_>>();
@@ -132,11 +133,11 @@ impl Barriers {
     /// Records that `leader` sent a control group request, or that this node granted a lease as the leader. Call this
     /// before responding.
     pub(crate) fn record_leader_contact(&self, leader: NodeId) {
-        self.leader_contacts.lock().insert(leader, self.clock.tick());
+        self.leader_contact_times.lock().insert(leader, self.clock.tick());
     }
 
     fn last_contact_except(&self, leader: Option<NodeId>) -> Tick {
-        let contacts = self.leader_contacts.lock();
+        let contacts = self.leader_contact_times.lock();
         contacts.iter().filter(|(node, _)| Some(**node) != leader).map(|(_, at)| *at).max().unwrap_or_default()
     }
 
@@ -152,9 +153,9 @@ impl Barriers {
     }
 
     /// Records the pairs of nodes that currently cannot reach each other.
-    pub(crate) fn record_separated(&self, pairs: &BTreeSet<(NodeId, NodeId)>) {
+    pub(crate) fn record_unreachable_pairs(&self, pairs: &BTreeSet<(NodeId, NodeId)>) {
         if Safeguard::SetAside.is_on() {
-            self.separation.lock().record(pairs, self.clock.tick());
+            self.unreachable_pairs.lock().record(pairs, self.clock.tick());
         }
     }
 
@@ -192,7 +193,7 @@ impl Barriers {
         let (leadership, lease_grantor) =
             lease_grantor.ok_or_else(|| not_leader_error("this node has only just become the leader"))?;
         if !is_renewal {
-            // Use the time of the request, because another leader may have granted leases since then.
+            // Judge expiry at the time of the request, because another leader may have granted leases since then.
             return Ok(Bytes::copy_from_slice(&[lease_grantor.has_ended(id, version, requested_at).into()]));
         }
         let now = self.clock.tick();
@@ -200,7 +201,7 @@ impl Barriers {
         // An unregistered process gets no lease, because subscription barriers do not wait for it.
         let granted = if is_registered {
             let proved = Tick(now.0.saturating_sub(age));
-            let mut separation = self.separation.lock();
+            let mut separation = self.unreachable_pairs.lock();
             lease_grantor.renew((from, &renewal), (self.node, &mut separation), proved, now)
         } else {
             Err(Denial::Fenced)

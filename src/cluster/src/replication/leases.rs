@@ -1,7 +1,7 @@
 //! Acquires and renews this node's lease, its permission to acknowledge messages. `lease_grants` is the leader's side.
 
-use crate::health::stall::Stall;
-use crate::health::timeouts::{ATTEMPT_TIMEOUT, POLL_INTERVAL, RETRY_INTERVAL};
+use crate::health::stall::StallReason;
+use crate::health::timeouts::{POLL_INTERVAL, RETRY_INTERVAL, SINGLE_ATTEMPT_TIMEOUT};
 use crate::replication::barrier::Barriers;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{CallError, ConnectionClass};
@@ -13,12 +13,12 @@ use nightjar_platform::task;
 use nightjar_proposals::{LEASE_MS, RENEWAL_INTERVAL_MS};
 use std::time::Duration;
 
-const RENEWAL_INTERVAL: Duration = Duration::from_millis(RENEWAL_INTERVAL_MS);
-/// How many milliseconds ago a majority may have confirmed the leader for it to still grant leases. A lease is
+const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_millis(RENEWAL_INTERVAL_MS);
+/// The maximum age, in milliseconds, of the majority's confirmation on which a leader may grant leases. A lease is
 /// shortened by the age of that confirmation.
 pub(super) const MAX_CONFIRMATION_AGE_MS: u64 = LEASE_MS / 3;
 /// The timeout for one renewal. A later response would grant an expired lease.
-pub(super) const RENEW_TIMEOUT: Duration = Duration::from_millis(LEASE_MS);
+pub(super) const LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_millis(LEASE_MS);
 
 impl Barriers {
     /// Whether this node holds its lease, and so may acknowledge QoS 1 and 2 messages.
@@ -39,21 +39,21 @@ impl Barriers {
     }
 
     /// The reason why this node [has stopped renewing its lease](crate::health::stall), if any.
-    pub(crate) fn stall(&self) -> Option<Stall> {
-        *self.stall.lock()
+    pub(crate) fn stall_reason(&self) -> Option<StallReason> {
+        *self.stall_reason.lock()
     }
 
     fn is_stalled(&self) -> bool {
-        self.stall().is_some()
+        self.stall_reason().is_some()
     }
 
-    pub(crate) fn set_stall(&self, stall: Option<Stall>) {
-        let before = std::mem::replace(&mut *self.stall.lock(), stall);
+    pub(crate) fn set_stall_reason(&self, stall: Option<StallReason>) {
+        let before = std::mem::replace(&mut *self.stall_reason.lock(), stall);
         match stall.filter(|_| before != stall) {
-            Some(Stall::Submissions) => {
+            Some(StallReason::Submissions) => {
                 tracing::warn!("this node's writes are not committed: acknowledgements are paused until they are");
             }
-            Some(Stall::Checkpoints) => {
+            Some(StallReason::Checkpoints) => {
                 tracing::warn!("checkpoints are lagging: this node stops serving clients until they catch up");
             }
             None => {}
@@ -67,7 +67,7 @@ impl Barriers {
             let leadership = control.leadership();
             tokio::select! {
                 () = self.renew_until_lost() => {}
-                // Ask the new leader at once.
+                // Request the lease from the new leader at once.
                 _ = control.leadership_changed(leadership) => {}
             }
         }
@@ -80,7 +80,7 @@ impl Barriers {
         while self.is_stalled() || !(self.may_acknowledge() || self.is_registered() && self.try_catch_up().await) {
             task::sleep(RETRY_INTERVAL).await;
         }
-        let mut renewal = task::interval(RENEWAL_INTERVAL);
+        let mut renewal = task::interval(LEASE_RENEWAL_INTERVAL);
         let mut renewals = FuturesUnordered::from_iter([self.request_lease()]);
         let begin = self.clock.tick();
         loop {
@@ -112,11 +112,11 @@ impl Barriers {
             let requested_at = self.clock.tick();
             let groups = self.groups.all().filter(|_| Safeguard::LeaseForFollowers.is_on());
             let applied = groups.map(|group| self.store.visible_index(group.id())).collect();
-            let renewal = self.replicator_state.build_renewal(applied).encode();
-            let answer = self.call_control_leader(ClusterRequest::RenewLease, renewal, RENEW_TIMEOUT).await;
+            let renewal = self.replicator_state.build_lease_renewal(applied).encode();
+            let answer = self.call_control_leader(ClusterRequest::RenewLease, renewal, LEASE_RENEWAL_TIMEOUT).await;
             let answer = match answer {
                 Err(CallError::Refused(denial)) if denial.code == error_code::LEASE_DENIED => {
-                    let mut known = self.denial.lock();
+                    let mut known = self.last_lease_denial.lock();
                     if known.is_none() {
                         tracing::debug!(why = denial.text, "lease renewal was denied");
                     }
@@ -124,7 +124,7 @@ impl Barriers {
                     None
                 }
                 answer => {
-                    *self.denial.lock() = None;
+                    *self.last_lease_denial.lock() = None;
                     answer.ok()
                 }
             };
@@ -149,15 +149,15 @@ impl Barriers {
             if age <= MAX_CONFIRMATION_AGE_MS {
                 return;
             }
-            // A leader with protocol version 1 grants leases on an older confirmation of its leadership. A read index
-            // request makes it get a new confirmation.
+            // The confirmation is too old, which happens if the leader has protocol version 1. A read index request
+            // makes that leader obtain a new confirmation of its leadership.
             let _ = self.read_index(self.groups.control()).await;
         }
     }
 
-    /// Applies all committed entries. Returns false if that takes longer than `ATTEMPT_TIMEOUT`.
+    /// Applies all committed entries. Returns false if that takes longer than `SINGLE_ATTEMPT_TIMEOUT`.
     async fn try_catch_up(&self) -> bool {
-        task::timeout(ATTEMPT_TIMEOUT, self.read_barrier_all()).await == Ok(true)
+        task::timeout(SINGLE_ATTEMPT_TIMEOUT, self.read_barrier_all()).await == Ok(true)
     }
 
     /// At the start of each lease, applies all committed entries before anything is acknowledged.
@@ -168,8 +168,8 @@ impl Barriers {
                 let generation = self.replicator_state.lease.lock().to_catch_up(self.clock.tick());
                 let Some(generation) = generation else { break };
                 if self.try_catch_up().await {
-                    self.replicator_state.pause_detector.record_contact();
-                    let _ = task::timeout(RENEW_TIMEOUT, self.record_caught_up(generation)).await;
+                    self.replicator_state.pause_detector.record_cluster_contact();
+                    let _ = task::timeout(LEASE_RENEWAL_TIMEOUT, self.record_caught_up(generation)).await;
                 } else {
                     task::sleep(RETRY_INTERVAL).await;
                 }
@@ -197,12 +197,12 @@ impl Barriers {
         if leader == self.node {
             return self.handle_lease_request(self.node, request_type, &payload).await.map_err(CallError::Refused);
         }
-        let request = request_type.to_group(self.groups.control().id(), payload);
+        let request = request_type.request_for_group(self.groups.control().id(), payload);
         self.rpc_client.call(leader, ConnectionClass::Heartbeat, request, timeout).await
     }
 
     /// The reason why the last lease request was denied, if it was.
-    pub(crate) fn denial(&self) -> Option<String> {
-        self.denial.lock().as_ref().map(|denial| denial.text.clone())
+    pub(crate) fn lease_denial_reason(&self) -> Option<String> {
+        self.last_lease_denial.lock().as_ref().map(|denial| denial.text.clone())
     }
 }

@@ -9,7 +9,7 @@
 //! most voters know no later term ─────┘
 //! ```
 
-use crate::health::timeouts::READ_TIMEOUT;
+use crate::health::timeouts::QUICK_REQUEST_TIMEOUT;
 use crate::raft::{Group, GroupState, Members};
 use crate::replication::barrier::{Barriers, LogIndexes, malformed_error};
 use crate::requests::ClusterRequest;
@@ -47,10 +47,11 @@ impl Barriers {
         let leader = group.leader()?;
         if leader == self.node {
             // A leader that is transferring leadership or has no majority may never respond.
-            return task::timeout(READ_TIMEOUT, group.read_index()).await.ok()?.ok();
+            return task::timeout(QUICK_REQUEST_TIMEOUT, group.read_index()).await.ok()?.ok();
         }
-        let request = ClusterRequest::ReadIndex.to_group(group.id(), Bytes::new());
-        let answer = self.rpc_client.call(leader, ConnectionClass::Heartbeat, request, READ_TIMEOUT).await.ok()?;
+        let request = ClusterRequest::ReadIndex.request_for_group(group.id(), Bytes::new());
+        let answer =
+            self.rpc_client.call(leader, ConnectionClass::Heartbeat, request, QUICK_REQUEST_TIMEOUT).await.ok()?;
         answer.clone().try_get_u64_le().ok()
     }
 
@@ -64,16 +65,18 @@ impl Barriers {
         groups.iter().for_each(|group| request_body.put_u16_le(group.0));
         let request_body = request_body.freeze();
         let calls = others.into_iter().map(|node| {
-            let request = ClusterRequest::GroupStates.to_node(request_body.clone());
-            let answer = self.rpc_client.call(node, ConnectionClass::Heartbeat, request, READ_TIMEOUT);
+            let request = ClusterRequest::GroupStates.request_for_node(request_body.clone());
+            let answer = self.rpc_client.call(node, ConnectionClass::Heartbeat, request, QUICK_REQUEST_TIMEOUT);
             async move { (node, answer.await.ok()) }
         });
         let mut answers: FuturesUnordered<_> = calls.collect();
         let mut states = GroupStates::from([(self.node, self.group_states(groups).await)]);
         loop {
             // Return as soon as all indexes are proven, without waiting for the slowest nodes.
-            let indexes: LogIndexes =
-                groups.iter().filter_map(|id| Some((*id, proven_index(self.groups.get(*id)?, &states)?))).collect();
+            let indexes: LogIndexes = groups
+                .iter()
+                .filter_map(|id| Some((*id, proven_read_index(self.groups.get(*id)?, &states)?)))
+                .collect();
             if indexes.len() == groups.len() {
                 return indexes;
             }
@@ -119,13 +122,13 @@ fn decode(groups: &BTreeSet<ShardId>, mut answer: Bytes) -> Option<BTreeMap<Shar
     answer.is_empty().then_some(states)
 }
 
-fn proven_index(group: &Group, states: &GroupStates) -> Option<u64> {
+fn proven_read_index(group: &Group, states: &GroupStates) -> Option<u64> {
     let known = states.iter().filter_map(|(node, states)| Some((*node, *states.get(&group.id())?)));
     read_index_of(&known.collect(), &group.members(), group.members_entry())
 }
 
-/// Returns the leader's commit index if a majority in `states` knows no later term. `members` must come from the same
-/// membership `entry` that the leader has.
+/// Returns the leader's commit index if a majority in `states` knows no later term. `members` is the membership in the
+/// log entry `entry`, which must also be the leader's current membership entry.
 fn read_index_of(states: &BTreeMap<NodeId, GroupState>, members: &Members, entry: EntryId) -> Option<u64> {
     let leader = states.values().filter(|state| state.committed > 0).max_by_key(|state| state.term)?;
     let knows_no_later = |voter| states.get(&NodeId(voter)).is_some_and(|state| state.term <= leader.term);
@@ -136,67 +139,77 @@ fn read_index_of(states: &BTreeMap<NodeId, GroupState>, members: &Members, entry
 mod tests {
     use super::*;
 
-    const MEMBERS: EntryId = EntryId { term: 1, index: 2 };
+    const MEMBERSHIP_ENTRY: EntryId = EntryId { term: 1, index: 2 };
 
-    fn leader(term: u64, committed: u64) -> GroupState {
-        GroupState { term, committed, members: MEMBERS }
+    fn leader_state(term: u64, committed: u64) -> GroupState {
+        GroupState { term, committed, members: MEMBERSHIP_ENTRY }
     }
 
-    fn follower(term: u64) -> GroupState {
+    fn follower_state(term: u64) -> GroupState {
         GroupState { term, ..GroupState::default() }
     }
 
-    fn voters(sets: &[[u64; 3]]) -> Members {
+    fn members_with_voter_sets(sets: &[[u64; 3]]) -> Members {
         Members { voter_sets: sets.iter().map(|set| (*set).into()).collect(), ..Members::default() }
     }
 
     fn read_index_from(states: &[(u64, GroupState)]) -> Option<u64> {
         let states = states.iter().map(|(node, state)| (NodeId(*node), *state)).collect();
-        read_index_of(&states, &voters(&[[1, 2, 3]]), MEMBERS)
+        read_index_of(&states, &members_with_voter_sets(&[[1, 2, 3]]), MEMBERSHIP_ENTRY)
     }
 
     #[test]
     fn a_commit_index_is_proven_if_a_majority_knows_no_later_term() {
-        assert_eq!(read_index_from(&[(1, leader(4, 70))]), None);
-        assert_eq!(read_index_from(&[(1, leader(4, 70)), (2, follower(4))]), Some(70));
+        assert_eq!(read_index_from(&[(1, leader_state(4, 70))]), None);
+        assert_eq!(read_index_from(&[(1, leader_state(4, 70)), (2, follower_state(4))]), Some(70));
         assert_eq!(
-            read_index_from(&[(1, leader(4, 70)), (3, follower(2))]),
+            read_index_from(&[(1, leader_state(4, 70)), (3, follower_state(2))]),
             Some(70),
             "a lagging voter has elected no later leader"
         );
-        assert_eq!(read_index_from(&[(1, leader(4, 70)), (2, follower(5))]), None, "there may be a later leader");
         assert_eq!(
-            read_index_from(&[(1, leader(4, 70)), (2, follower(5)), (3, follower(4))]),
+            read_index_from(&[(1, leader_state(4, 70)), (2, follower_state(5))]),
+            None,
+            "there may be a later leader"
+        );
+        assert_eq!(
+            read_index_from(&[(1, leader_state(4, 70)), (2, follower_state(5)), (3, follower_state(4))]),
             Some(70),
             "a candidate has lost"
         );
-        assert_eq!(read_index_from(&[(1, leader(4, 70)), (2, leader(6, 90)), (3, follower(6))]), Some(90));
         assert_eq!(
-            read_index_from(&[(1, leader(4, 70)), (4, follower(4)), (5, follower(4))]),
+            read_index_from(&[(1, leader_state(4, 70)), (2, leader_state(6, 90)), (3, follower_state(6))]),
+            Some(90)
+        );
+        assert_eq!(
+            read_index_from(&[(1, leader_state(4, 70)), (4, follower_state(4)), (5, follower_state(4))]),
             None,
             "these do not vote"
         );
         assert_eq!(
-            read_index_from(&[(4, leader(4, 70)), (1, follower(4)), (2, follower(4))]),
+            read_index_from(&[(4, leader_state(4, 70)), (1, follower_state(4)), (2, follower_state(4))]),
             Some(70),
             "the leader need not be a voter"
         );
-        assert_eq!(read_index_from(&[(1, follower(4)), (2, follower(4)), (3, follower(4))]), None);
+        assert_eq!(read_index_from(&[(1, follower_state(4)), (2, follower_state(4)), (3, follower_state(4))]), None);
     }
 
     #[test]
     fn a_leader_with_other_members_proves_nothing() {
-        let states = BTreeMap::from([(NodeId(1), leader(4, 70)), (NodeId(2), follower(4))]);
-        assert_eq!(read_index_of(&states, &voters(&[[1, 2, 3]]), EntryId { term: 4, index: 60 }), None);
+        let states = BTreeMap::from([(NodeId(1), leader_state(4, 70)), (NodeId(2), follower_state(4))]);
+        assert_eq!(
+            read_index_of(&states, &members_with_voter_sets(&[[1, 2, 3]]), EntryId { term: 4, index: 60 }),
+            None
+        );
     }
 
     #[test]
     fn joint_consensus_needs_a_majority_of_both_sets() {
-        let mut states = BTreeMap::from([(NodeId(1), leader(4, 70)), (NodeId(2), follower(4))]);
-        let joint = voters(&[[1, 2, 3], [1, 3, 4]]);
-        assert_eq!(read_index_of(&states, &joint, MEMBERS), None);
-        states.insert(NodeId(4), follower(4));
-        assert_eq!(read_index_of(&states, &joint, MEMBERS), Some(70));
+        let mut states = BTreeMap::from([(NodeId(1), leader_state(4, 70)), (NodeId(2), follower_state(4))]);
+        let joint = members_with_voter_sets(&[[1, 2, 3], [1, 3, 4]]);
+        assert_eq!(read_index_of(&states, &joint, MEMBERSHIP_ENTRY), None);
+        states.insert(NodeId(4), follower_state(4));
+        assert_eq!(read_index_of(&states, &joint, MEMBERSHIP_ENTRY), Some(70));
     }
 
     #[test]
@@ -204,7 +217,7 @@ mod tests {
         let groups = BTreeSet::from([ShardId(3), ShardId(9)]);
         let numbers = [4_u64, 70, 1, 2, 5, 0, 0, 0];
         let bytes: Bytes = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
-        let states = BTreeMap::from([(ShardId(3), leader(4, 70)), (ShardId(9), follower(5))]);
+        let states = BTreeMap::from([(ShardId(3), leader_state(4, 70)), (ShardId(9), follower_state(5))]);
         assert_eq!(decode(&groups, bytes.clone()), Some(states));
         assert_eq!(decode(&groups, bytes.slice(..63)), None);
         assert_eq!(decode(&[ShardId(3)].into(), bytes), None);

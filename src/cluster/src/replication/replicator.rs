@@ -10,7 +10,7 @@
 //! Everything but `submit` runs on the thread of the Raft groups.
 
 use crate::health::pause_detector::PauseDetector;
-use crate::health::timeouts::{CHECK_INTERVAL, OPERATION_TIMEOUT, RETRY_INTERVAL, STABLE_AFTER_MS};
+use crate::health::timeouts::{MULTI_STEP_OPERATION_TIMEOUT, PERIODIC_CHECK_INTERVAL, RETRY_INTERVAL, STABLE_AFTER_MS};
 use crate::raft::{ApplyHandler, Group, GroupError, Groups};
 use crate::replication::large_entries::LargeEntries;
 use crate::replication::leader_proposals::LeaderProposals;
@@ -34,7 +34,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 /// The interval at which logs are compacted.
-const COMPACT_INTERVAL: Duration = Duration::from_secs(10);
+const LOG_COMPACTION_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Receives the effects of committed control operations, on the thread that runs the groups.
 pub trait ControlListener: Send + Sync {
@@ -53,21 +53,21 @@ pub trait ControlListener: Send + Sync {
 
 /// The replicator's shared state. The Raft groups call it to apply committed entries.
 pub struct ReplicatorState {
-    shards: u16,
+    shard_count: u16,
     incarnation: Arc<AtomicU64>,
     clock: Clock,
     proposal_queue: Mutex<ProposalQueue>,
     submissions: Mutex<SubmissionQueue>,
     control: Arc<Mutex<Control>>,
     control_listener: Arc<dyn ControlListener>,
-    wake: Arc<Notify>,
+    wake_replicator: Arc<Notify>,
     /// Notified whenever entries were applied.
-    applied: watch::Sender<()>,
+    entries_applied: watch::Sender<()>,
     pub(crate) pause_detector: PauseDetector,
     pub(crate) lease: Mutex<Lease>,
-    /// The decaying maximum of recent commit times in the shards that this node leads, in milliseconds, and when the
-    /// last commit finished.
-    commit_ms: Mutex<(u64, Tick)>,
+    /// The decaying maximum of recent commit times in the shards that this node leads, in milliseconds, and the time at
+    /// which the last commit finished.
+    peak_commit_time: Mutex<(u64, Tick)>,
     pub(crate) large_entries: LargeEntries,
 }
 
@@ -88,25 +88,26 @@ impl ReplicatorState {
         let applied = watch::Sender::new(());
         let pause_detector = PauseDetector::new(clock.tick());
         Arc::new(Self {
-            shards,
+            shard_count: shards,
             incarnation,
             clock,
             proposal_queue,
             submissions,
             control,
             control_listener,
-            wake,
-            applied,
+            wake_replicator: wake,
+            entries_applied: applied,
             pause_detector,
             lease: Mutex::default(),
-            commit_ms: Mutex::default(),
+            peak_commit_time: Mutex::default(),
             large_entries: LargeEntries::default(),
         })
     }
 
     /// Builds a lease request. `applied` has this node's applied index in each group.
-    pub(crate) fn build_renewal(&self, applied: Vec<u64>) -> Renewal {
-        // The leader lets a follower lag by twice `commit_ms`, so report half of the extra time for large entries.
+    pub(crate) fn build_lease_renewal(&self, applied: Vec<u64>) -> Renewal {
+        // The leader lets a follower lag by twice `commit_ms`. Reporting half of the large-entry allowance therefore
+        // grants the whole allowance.
         let now = self.clock.tick();
         let commit_ms = self.recent_commit_ms(now).max(self.large_entries.allowance_ms(now) / 2);
         Renewal {
@@ -117,15 +118,15 @@ impl ReplicatorState {
         }
     }
 
-    /// Records the time that a commit has taken since `begin`.
-    fn record_commit(&self, begin: Tick) {
+    /// Records the duration of a commit that started at `begin` and has just finished.
+    fn record_commit_duration(&self, begin: Tick) {
         let now = self.clock.tick();
         let recent = self.recent_commit_ms(now);
-        *self.commit_ms.lock() = (now.since(begin).max(recent - recent.div_ceil(4)), now);
+        *self.peak_commit_time.lock() = (now.since(begin).max(recent - recent.div_ceil(4)), now);
     }
 
     fn recent_commit_ms(&self, now: Tick) -> u64 {
-        let (commit_ms, ended) = *self.commit_ms.lock();
+        let (commit_ms, ended) = *self.peak_commit_time.lock();
         if now.since(ended) < STABLE_AFTER_MS { commit_ms } else { 0 }
     }
 
@@ -138,16 +139,16 @@ impl ReplicatorState {
     /// Returns a receiver that is notified whenever this node has applied entries.
     #[must_use]
     pub fn applied_signal(&self) -> watch::Receiver<()> {
-        self.applied.subscribe()
+        self.entries_applied.subscribe()
     }
 
     /// Whether this process has just resumed from a pause, so that it may have been fenced without knowing it.
-    pub(crate) fn is_resuming(&self) -> bool {
-        self.pause_detector.is_resuming(self.clock.tick())
+    pub(crate) fn is_resuming_from_pause(&self) -> bool {
+        self.pause_detector.is_resuming_from_pause(self.clock.tick())
     }
 
-    fn is_control(&self, group: ShardId) -> bool {
-        group.0 == self.shards
+    fn is_control_group(&self, group: ShardId) -> bool {
+        group.0 == self.shard_count
     }
 
     /// Moves submitted operations from the store to the proposal queue.
@@ -159,7 +160,7 @@ impl ReplicatorState {
     }
 
     /// Completes the submissions that are applied on this node.
-    fn complete_applied(&self) {
+    fn complete_applied_submissions(&self) {
         let position = self.proposal_queue.lock().completed();
         self.submissions.lock().complete(position);
     }
@@ -193,8 +194,8 @@ impl ReplicatorState {
             self.take_submissions();
             self.proposal_queue.lock().restart_as(next.0, self.clock.now());
             self.submissions.lock().forget_reservations();
-            self.pause_detector.record_contact();
-            self.wake.notify_one();
+            self.pause_detector.record_cluster_contact();
+            self.wake_replicator.notify_one();
         }
     }
 
@@ -212,7 +213,7 @@ impl ReplicatorState {
 
 impl ApplyHandler for ReplicatorState {
     fn apply(&self, group: ShardId, entry: &LogEntry, applier: &mut Applier) -> io::Result<()> {
-        if !self.is_control(group) {
+        if !self.is_control_group(group) {
             return applier.apply_slice(group, entry, |batch, outcome| self.on_batch_applied(group, batch, outcome));
         }
         let op =
@@ -225,25 +226,25 @@ impl ApplyHandler for ReplicatorState {
     }
 
     fn flush(&self, group: ShardId, applier: &mut Applier) {
-        if !self.is_control(group) {
-            self.complete_applied();
+        if !self.is_control_group(group) {
+            self.complete_applied_submissions();
             // Wake the sender, because the applied entries may have made room for the shard's next batch.
-            self.wake.notify_one();
+            self.wake_replicator.notify_one();
         }
         applier.publish_applied(group);
-        self.applied.send_replace(());
+        self.entries_applied.send_replace(());
     }
 
     fn snapshot_arrived(&self, _: ShardId) {
-        // The node regains its lease once it has applied all committed entries, including the snapshot.
+        // Give up the lease. The node regains it once it has applied all committed entries, including the snapshot.
         if Safeguard::LeaseForFollowers.is_on() {
             self.lease.lock().lapse();
         }
     }
 
     fn snapshot_installed(&self, group: ShardId, applied: &dyn Fn(u64) -> u64) {
-        if self.is_control(group) {
-            let mut effects = control_effects(&self.control.lock());
+        if self.is_control_group(group) {
+            let mut effects = effects_of_snapshot(&self.control.lock());
             return self.control_listener.on_control_effects(&mut effects);
         }
         let incarnation = self.proposal_queue.lock().incarnation(group);
@@ -254,7 +255,7 @@ impl ApplyHandler for ReplicatorState {
 
 /// Returns every effect that replacing the control state with a snapshot may have, starting with those for dead
 /// processes.
-fn control_effects(control: &Control) -> Vec<ControlEffect> {
+fn effects_of_snapshot(control: &Control) -> Vec<ControlEffect> {
     let down =
         control.nodes().flat_map(|node| node.past_incarnations().iter().map(|incarnation| (*incarnation, node.id())));
     let down = down.map(|(incarnation, node)| ControlEffect::IncarnationDown { incarnation, node });
@@ -273,7 +274,7 @@ fn control_effects(control: &Control) -> Vec<ControlEffect> {
     down.chain(others).chain(bridges).collect()
 }
 
-/// Sends the batches of a [`ProposalQueue`] to the shard leaders, and sends them again until they are applied on this
+/// Sends the batches of a [`ProposalQueue`] to the shard leaders, and resends each batch until it is applied on this
 /// node.
 pub struct Replicator {
     node: NodeId,
@@ -302,7 +303,8 @@ impl Replicator {
     pub async fn run(self: Arc<Self>) {
         let watch = |group: &Arc<Group>| task::spawn_owned(Arc::clone(&self).resend_to_new_leaders(Arc::clone(group)));
         let _watches: Vec<task::AbortOnDrop> = self.groups.shards().map(watch).collect();
-        let (mut poll, mut compaction) = (task::interval(CHECK_INTERVAL), task::interval(COMPACT_INTERVAL));
+        let (mut poll, mut compaction) =
+            (task::interval(PERIODIC_CHECK_INTERVAL), task::interval(LOG_COMPACTION_INTERVAL));
         let mut stalled_followers = StalledFollowers::default();
         let mut last_sent = self.state.clock.tick();
         loop {
@@ -310,23 +312,23 @@ impl Replicator {
             let due = self.state.proposal_queue.lock().due_after(last_sent);
             let defers = self.state.submissions.lock().defers();
             tokio::select! {
-                () = self.state.wake.notified() => {}
+                () = self.state.wake_replicator.notified() => {}
                 () = task::sleep(DEFERRAL), if defers => self.state.submissions.lock().end_deferral(),
                 () = task::sleep_until(last_sent, due.unwrap_or(last_sent)), if due.is_some() => {}
                 _ = poll.tick() => {
-                    stalled_followers.wake_stalled(&self.groups, &self.state.control);
+                    stalled_followers.wake_stalled_followers(&self.groups, &self.state.control);
                     self.groups.set_up_nodes(self.state.up_nodes());
-                    self.state.proposal_queue.lock().set_slow_sync_ms(self.groups.slow_sync().map(millis));
+                    self.state.proposal_queue.lock().set_slow_sync_ms(self.groups.sync_time_if_slow().map(millis));
                     self.compact_for_space();
                     self.check_groups_alive();
                 }
                 _ = compaction.tick() => self.compact_logs(),
             }
-            self.state.pause_detector.record_run(self.state.clock.tick());
+            self.state.pause_detector.record_thread_running(self.state.clock.tick());
             self.state.take_submissions();
             // A submission without operations completes as soon as the earlier ones have, so check for that here. The
             // clients that it unblocks are flushed below, because no other thread does so.
-            self.state.complete_applied();
+            self.state.complete_applied_submissions();
             last_sent = self.state.clock.tick();
             nightjar_broker::flush_outboxes();
             self.send_batches(last_sent);
@@ -339,12 +341,12 @@ impl Replicator {
         loop {
             leadership = group.leadership_changed(leadership).await;
             self.state.proposal_queue.lock().resend_all(group.id());
-            self.state.wake.notify_one();
+            self.state.wake_replicator.notify_one();
         }
     }
 
-    /// Stops the process if a group has failed, since its clients would wait for ever. The process starts again from
-    /// disk.
+    /// Stops the process if a Raft group has failed, because clients would otherwise wait forever. The next process
+    /// recovers the group from disk.
     fn check_groups_alive(&self) {
         if let Some(why) = self.groups.all().find_map(|group| group.fatal_error())
             && !self.store.has_failed()
@@ -354,7 +356,7 @@ impl Replicator {
     }
 
     /// Compacts the logs of the groups that keep the oldest journal segments in use. A group with little traffic would
-    /// otherwise keep them forever. Followers that need purged entries get a snapshot.
+    /// otherwise keep those segments forever. Followers that need purged entries get a snapshot.
     fn compact_for_space(&self) {
         let are_all_up = self.state.control().down_members().next().is_none();
         let targets =
@@ -389,25 +391,25 @@ impl Replicator {
         let is_accepted = if leader == self.node {
             self.propose_as_leader(&group, batch).await.is_ok()
         } else {
-            self.state.large_entries.record_proposed(batch.len(), self.state.clock.tick());
-            let request = ClusterRequest::Propose.to_group(group.id(), batch);
+            self.state.large_entries.record_proposed_entry(batch.len(), self.state.clock.tick());
+            let request = ClusterRequest::Propose.request_for_group(group.id(), batch);
             // Use a long timeout: the answer is the only notice that the batch is committed, so it is needed even if a
             // slow link delays it.
-            match self.rpc_client.call(leader, ConnectionClass::Bulk, request, 3 * OPERATION_TIMEOUT).await {
+            match self.rpc_client.call(leader, ConnectionClass::Bulk, request, 3 * MULTI_STEP_OPERATION_TIMEOUT).await {
                 Ok(notice) => {
                     group.on_commit_notice(notice).await;
                     true
                 }
                 // The batch may be committed. If it is not applied in time, it is sent again.
                 Err(CallError::TimedOut) => return,
-                Err(CallError::Refused(error)) if error.code == error_code::NOT_YET => return,
+                Err(CallError::Refused(error)) if error.code == error_code::STILL_IN_PROGRESS => return,
                 Err(_) => false,
             }
         };
         if !is_accepted {
             task::sleep(RETRY_INTERVAL).await;
             self.state.proposal_queue.lock().refused(group.id(), round);
-            self.state.wake.notify_one();
+            self.state.wake_replicator.notify_one();
         }
     }
 
@@ -422,8 +424,8 @@ impl Replicator {
     /// Proposes a batch to a shard that this node leads.
     async fn propose_as_leader(&self, group: &Arc<Group>, batch: Bytes) -> Result<EntryId, GroupError> {
         let begin = self.state.clock.tick();
-        self.state.large_entries.record_proposed(batch.len(), begin);
-        self.leader_proposals.propose_batch(group, batch).await.inspect(|_| self.state.record_commit(begin))
+        self.state.large_entries.record_proposed_entry(batch.len(), begin);
+        self.leader_proposals.propose_batch(group, batch).await.inspect(|_| self.state.record_commit_duration(begin))
     }
 
     /// Proposes a batch of another node to a shard that this node leads.
@@ -436,7 +438,7 @@ impl Replicator {
         shard: ShardId,
         batch: &Bytes,
     ) -> Result<Bytes, RemoteError> {
-        let group = self.groups.get(shard).filter(|group| !self.state.is_control(group.id()));
+        let group = self.groups.get(shard).filter(|group| !self.state.is_control_group(group.id()));
         let group = group.ok_or_else(|| RemoteError::new(error_code::PROPOSE_FAILED, "there is no such shard"))?;
         // Copy the batch, so that the log does not keep the whole RPC message buffer alive.
         let proposal = self.propose_as_leader(group, Bytes::copy_from_slice(batch));
@@ -477,7 +479,7 @@ mod tests {
         for (index, op) in (1..).zip([form, wanted, ControlOp::NodeDown { id, incarnation, now }]) {
             control.apply(index, op, &mut effects);
         }
-        let effects = control_effects(&control);
+        let effects = effects_of_snapshot(&control);
         assert_eq!(effects[0], ControlEffect::IncarnationDown { incarnation, node: id });
         assert!(effects.contains(&ControlEffect::RoutesChanged) && effects.contains(&ControlEffect::NodesChanged));
         assert!(effects.iter().any(|effect| matches!(effect, ControlEffect::BridgesChanged { .. })));

@@ -13,13 +13,14 @@ use std::sync::Arc;
 /// The number of checks without progress after which a follower counts as stalled.
 const CHECKS_UNTIL_STALLED: u32 = 3;
 
-/// The followers that lag: the last index of each, and the number of checks since it changed.
+/// The followers that lag, each with its last replicated index and the number of checks since that index changed.
 #[derive(Debug, Default)]
 pub(super) struct StalledFollowers(BTreeMap<(ShardId, NodeId), (u64, u32)>);
 
 impl StalledFollowers {
-    /// Checks the followers of all groups that this node leads. Appends an empty entry where one is stalled.
-    pub(super) fn wake_stalled(&mut self, groups: &Groups, control: &Mutex<Control>) {
+    /// Checks the followers of all groups that this node leads, and appends an empty entry to each group with a stalled
+    /// follower.
+    pub(super) fn wake_stalled_followers(&mut self, groups: &Groups, control: &Mutex<Control>) {
         let mut lagging = BTreeMap::new();
         let down_or_gone = down_or_gone(&control.lock());
         for group in groups.all().filter(|group| group.leads()) {
@@ -34,14 +35,14 @@ impl StalledFollowers {
             if is_stalled {
                 let is_control = group.id() == groups.control().id();
                 let entry = if is_control { no_op_entry(&control.lock()) } else { Bytes::new() };
-                drop(task::spawn(propose(Arc::clone(group), entry)));
+                drop(task::spawn(propose_wake_up_entry(Arc::clone(group), entry)));
             }
         }
         self.0 = lagging;
     }
 }
 
-async fn propose(group: Arc<Group>, entry: Bytes) {
+async fn propose_wake_up_entry(group: Arc<Group>, entry: Bytes) {
     // A failure needs no retry, because the next leader also checks for stalled followers.
     let _ = group.propose(entry).await;
 }

@@ -20,7 +20,7 @@ pub const MAX_PAYLOAD_BYTES: usize = 32 * LARGEST_CLUSTER_PACKET as usize;
 
 /// The time added to a call's timeout for a payload of this size. Without it, a large payload on a slow network would
 /// time out and be sent again for ever.
-pub(crate) fn transfer_time(bytes: usize) -> Duration {
+pub(crate) fn payload_time_allowance(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 / 1024)
 }
 
@@ -40,7 +40,7 @@ pub struct Peer {
     pub version: u16,
 }
 
-/// The purpose of a connection. Nodes have one connection for each, so heartbeats never wait behind bulk data.
+/// The purpose of a connection. Each class has its own connection, so heartbeats never wait behind bulk data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ConnectionClass {
     /// Votes, heartbeats and leases: small and urgent.
@@ -52,7 +52,7 @@ pub enum ConnectionClass {
 }
 
 impl ConnectionClass {
-    /// All classes.
+    /// All connection classes.
     pub const ALL: [Self; 3] = [Self::Heartbeat, Self::Bulk, Self::Snapshot];
 }
 
@@ -71,7 +71,7 @@ impl fmt::Display for ConnectionClass {
 pub struct Request {
     /// The target Raft group, or 0 if the request is for the node itself.
     pub group: u16,
-    /// The number of the request; see [`ClusterRequest`](crate::requests::ClusterRequest).
+    /// The number that identifies the kind of request; see [`ClusterRequest`](crate::requests::ClusterRequest).
     pub kind: u8,
     /// The request body. A received payload shares its buffer with the other requests of the same message, so copy any
     /// part that is kept for long.
@@ -115,7 +115,8 @@ impl RemoteError {
     pub const TOO_LARGE: u32 = Self::WIRE;
     /// The group or kind is out of range, or a probe comes from a node with no protocol version in common.
     pub const NOT_UNDERSTOOD: u32 = Self::WIRE + 1;
-    /// A probe failed because the nodes do not share a cluster secret. The caller detects this; no node sends it.
+    /// A probe failed because the nodes do not share a cluster secret. The caller creates this error itself; it is
+    /// never sent over the network.
     pub const SECRET_MISMATCH: u32 = Self::WIRE + 2;
 
     /// An error with this code and text.
@@ -126,10 +127,11 @@ impl RemoteError {
 
 /// Calls other nodes.
 pub trait RpcClient: Send + Sync {
-    /// Sends a request and waits for its answer, at most for `timeout` and a millisecond for each KiB of the request.
-    /// The request is queued when this returns, before the future is polled. Dropping the future drops only the answer.
+    /// Sends a request and waits for its answer. The wait lasts at most `timeout` plus a millisecond for each KiB of
+    /// the request. The request is queued when this method returns, before the future is polled. Dropping the future
+    /// drops only the answer.
     ///
-    /// Returns [`CallError::Unreachable`] at once while the connection is known to be down, and when it is lost.
+    /// Fails with [`CallError::Unreachable`] at once if the connection is known to be down, or as soon as it is lost.
     fn call(
         &self,
         to: NodeId,
@@ -138,7 +140,8 @@ pub trait RpcClient: Send + Sync {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>>;
 
-    /// Sends a request that needs no answer, in order with the calls. It is dropped if the connection is down or full.
+    /// Sends a request that needs no answer, in order with the calls. The request is dropped if the connection is down
+    /// or its queue is full.
     fn notify(&self, to: NodeId, class: ConnectionClass, request: Request) {
         drop(self.call(to, class, request, Duration::ZERO));
     }
@@ -199,6 +202,7 @@ pub trait RpcHandler: Send + Sync + 'static {
     /// certificate from the cluster's CA.
     fn probe(&self, kind: u8, payload: Bytes) -> BoxFuture<'static, Result<Bytes, RemoteError>>;
 
-    /// This node's connection to `peer` was lost. Requests in flight on it have failed; `peer` may have handled them.
+    /// Called when this node's connection to `peer` is lost. The requests in flight have failed, although `peer` may
+    /// have handled them.
     fn connection_lost(&self, peer: &Peer, class: ConnectionClass);
 }

@@ -16,13 +16,13 @@
 //! attempt fails anyway.
 
 use crate::rpc::api::{CallError, ConnectionClass, Peer, Request};
-use crate::rpc::dial::{DialError, client, dial};
-use crate::rpc::grpc::Shared;
-use crate::rpc::handshake::{Handshake, LogOnce};
+use crate::rpc::dial::{DialError, dial, grpc_client};
+use crate::rpc::grpc::SharedRpcState;
+use crate::rpc::handshake::{Handshake, LoggedFailureCauses};
 use crate::rpc::pending_calls::{Call, NO_ANSWER_ID, PendingCalls};
 use crate::rpc::proto;
 use crate::rpc::secret_mismatch::SecretMismatch;
-use crate::rpc::send_queue::Writer;
+use crate::rpc::send_queue::OutgoingStream;
 use crate::rpc::stream::ClosedByPeer;
 use nightjar_base::NodeId;
 use nightjar_platform::clock::Clock;
@@ -43,7 +43,8 @@ const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A connection that is lost before this age counts as a failed attempt. Otherwise two nodes that replace each other's
 /// connections would reconnect in a tight loop.
 const STABLE_AFTER_MS: u64 = 1000;
-/// If a connection is lost after this many milliseconds without a response, a slow link may be the cause.
+/// If a connection is lost after this many milliseconds without a response, the next connection assumes a slow link and
+/// extends its keep-alive timeout.
 const SILENT_AFTER_MS: u64 = 3_000;
 /// The assumed throughput of a slow link, which determines the extra keep-alive time, up to `MAX_EXTRA_KEEP_ALIVE`.
 const SLOW_BYTES_PER_MS: u64 = 16;
@@ -55,13 +56,13 @@ pub(crate) struct PeerConnection {
     to: NodeId,
     class: ConnectionClass,
     address: String,
-    shared: Arc<Shared>,
+    shared: Arc<SharedRpcState>,
     state: Mutex<ConnectionState>,
     /// Notified to end the backoff between two connection attempts.
     retry_now: Notify,
     clock: Clock,
     pub(crate) closed_by_peer: ClosedByPeer,
-    /// Set if the last attempt failed because of the cluster secret.
+    /// The mismatch that made the last connection attempt fail, if the cluster secret was the cause.
     pub(crate) secret_mismatch: Mutex<Option<SecretMismatch>>,
 }
 
@@ -74,7 +75,7 @@ enum ConnectionState {
 
 impl PeerConnection {
     /// Creates a connection for [`Self::run`] to maintain. Calls wait until the first attempt finishes.
-    pub(crate) fn new(to: NodeId, class: ConnectionClass, address: String, shared: Arc<Shared>) -> Arc<Self> {
+    pub(crate) fn new(to: NodeId, class: ConnectionClass, address: String, shared: Arc<SharedRpcState>) -> Arc<Self> {
         let state = Mutex::new(ConnectionState::Open(PendingCalls::new()));
         Arc::new(Self {
             to,
@@ -136,27 +137,27 @@ impl PeerConnection {
     /// Connects and reconnects until the task is aborted.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut retry_delay = FIRST_RETRY_DELAY;
-        let (mut log_once, mut grace) = (LogOnce::default(), Duration::ZERO);
+        let (mut logged_causes, mut extra_keep_alive) = (LoggedFailureCauses::default(), Duration::ZERO);
         let mut last_name: Option<String> = None;
         let mut cluster = self.shared.cluster.subscribe();
         // Wait until this node knows its cluster, or the other node would refuse the connection. The wait cannot fail,
         // because `self` holds the sender.
         let _ = cluster.wait_for(Option::is_some).await;
         loop {
-            let attempt = Attempt {
+            let attempt = ConnectionAttempt {
                 connection: &self,
                 calls: self.next_pending_calls(),
                 peer: None,
-                grace: std::mem::take(&mut grace),
+                extra_keep_alive: std::mem::take(&mut extra_keep_alive),
             };
-            let needs_operator = match attempt.run(&mut log_once, &mut retry_delay, &mut last_name).await {
+            let needs_operator = match attempt.run(&mut logged_causes, &mut retry_delay, &mut last_name).await {
                 Ok(next_grace) => {
-                    grace = next_grace;
+                    extra_keep_alive = next_grace;
                     false
                 }
                 Err(error) => {
                     let why = escape(&error.to_string()).to_string();
-                    if log_once.insert_if_new(&why) {
+                    if logged_causes.insert_if_new(&why) {
                         let (node, class, address) = (self.to, self.class, &self.address);
                         let name = last_name.as_deref().map(tracing::field::display);
                         tracing::warn!(%node, name, lane = %class, address, %why, "cannot connect to another node");
@@ -164,7 +165,7 @@ impl PeerConnection {
                     error.is_permanent()
                 }
             };
-            let wait = if needs_operator { REFUSED_RETRY_DELAY } else { jitter(retry_delay) };
+            let wait = if needs_operator { REFUSED_RETRY_DELAY } else { with_jitter(retry_delay) };
             tokio::select! {
                 () = task::sleep(wait) => {}
                 () = self.retry_now.notified() => {}
@@ -175,41 +176,41 @@ impl PeerConnection {
 }
 
 /// Returns a random duration between half and all of `delay`, so that nodes do not all reconnect at the same moment.
-fn jitter(delay: Duration) -> Duration {
+fn with_jitter(delay: Duration) -> Duration {
     let nanos = u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX) / 2;
     Duration::from_nanos(nanos + entropy::u64() % (nanos + 1))
 }
 
-/// One connection, or the attempt to make it. Dropping it, also by aborting the task, fails its calls.
-struct Attempt<'a> {
+/// One connection attempt, and the connection that results from it. Dropping it, or aborting its task, fails its calls.
+struct ConnectionAttempt<'a> {
     connection: &'a PeerConnection,
     calls: Arc<PendingCalls>,
     /// The node at the other end, once it has identified itself.
     peer: Option<Peer>,
     /// The extra time that the peer gets to answer a keep-alive ping.
-    grace: Duration,
+    extra_keep_alive: Duration,
 }
 
-impl Attempt<'_> {
+impl ConnectionAttempt<'_> {
     /// Connects, and receives answers until the connection is lost. Returns the extra keep-alive time for the next
     /// attempt. Stores the peer's name in `last_name`, for the log messages of later attempts.
     async fn run(
         mut self,
-        log_once: &mut LogOnce,
+        logged_causes: &mut LoggedFailureCauses,
         retry_delay: &mut Duration,
         last_name: &mut Option<String>,
     ) -> Result<Duration, DialError> {
         let PeerConnection { class, shared, address, .. } = self.connection;
         let limit = shared.settings.connect_timeout_for(*class);
         let connected = task::timeout(limit, self.connect()).await.map_err(|_| DialError::TimedOut)?;
-        // Dropping the channel would close the stream.
+        // Keep the channel in a variable, because dropping it would close the stream.
         let (peer, _channel, mut answers) = connected?;
         let connected_at = self.connection.clock.tick();
         *self.connection.state.lock() = ConnectionState::Open(Arc::clone(&self.calls));
         self.calls.send_queue().open();
         let (node, name) = (peer.node, escape(&peer.name).to_string());
         *last_name = Some(name.clone());
-        if log_once.insert_if_new("linked") {
+        if logged_causes.insert_if_new("linked") {
             tracing::info!(%node, %name, lane = %class, address, "established a connection to another node");
         }
         self.peer = Some(peer);
@@ -227,9 +228,9 @@ impl Attempt<'_> {
         let why = escape(&why.to_string()).to_string();
         if self.connection.clock.tick().since(connected_at) >= STABLE_AFTER_MS {
             tracing::warn!(%node, %name, lane = %class, %why, "lost the connection to another node");
-            (*log_once, *retry_delay) = (LogOnce::default(), FIRST_RETRY_DELAY);
+            (*logged_causes, *retry_delay) = (LoggedFailureCauses::default(), FIRST_RETRY_DELAY);
             *self.connection.state.lock() = ConnectionState::Lost;
-        } else if log_once.insert_if_new(&why) {
+        } else if logged_causes.insert_if_new(&why) {
             tracing::warn!(%node, %name, lane = %class, %why, "lost a new connection to another node");
         }
         let was_silent = self.connection.clock.tick().since(answered_at) >= SILENT_AFTER_MS;
@@ -240,24 +241,25 @@ impl Attempt<'_> {
     async fn connect(&self) -> Result<(Peer, Channel, Streaming<proto::Answers>), DialError> {
         let PeerConnection { to, class, shared, address, .. } = self.connection;
         let security = shared.security.subscribe();
-        let channel = dial(address, *class, self.grace, security, self.connection.closed_by_peer.clone()).await;
+        let channel =
+            dial(address, *class, self.extra_keep_alive, security, self.connection.closed_by_peer.clone()).await;
         *self.connection.secret_mismatch.lock() = match channel {
             Err(DialError::Secret(mismatch)) => Some(mismatch),
             _ => None,
         };
         let channel = channel?;
         let cluster = shared.cluster.borrow().clone().unwrap_or_default();
-        let handshake = Handshake { me: &shared.me, cluster: &cluster };
-        let hello = proto::Requests { hello: Some(handshake.hello(*to, *class)), requests: Vec::new() };
-        let requests = Writer::new(hello, Arc::clone(self.calls.send_queue()));
-        let mut answers = client(channel.clone()).link(requests).await?.into_inner();
+        let handshake = Handshake { local_peer: &shared.local_peer, cluster: &cluster };
+        let hello = proto::Requests { hello: Some(handshake.build_hello(*to, *class)), requests: Vec::new() };
+        let requests = OutgoingStream::new(hello, Arc::clone(self.calls.send_queue()));
+        let mut answers = grpc_client(channel.clone()).link(requests).await?.into_inner();
         let first = answers.message().await?.ok_or(DialError::HungUp)?;
-        let (peer, _) = handshake.check(first.hello, Some((*to, *class)))?;
+        let (peer, _) = handshake.check_peer_hello(first.hello, Some((*to, *class)))?;
         Ok((peer, channel, answers))
     }
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for ConnectionAttempt<'_> {
     fn drop(&mut self) {
         {
             let mut state = self.connection.state.lock();

@@ -19,8 +19,8 @@ use tonic::transport::{Channel, Endpoint};
 /// The HTTP/2 flow control windows of a stream and of a connection. They are large enough to saturate a fast network.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-/// The largest HTTP/2 frame. Each frame is written and read by itself, and a usual batch is several times the default
-/// of 16 KiB.
+/// The maximum size of an HTTP/2 frame. It exceeds the default of 16 KiB because each frame is written and read
+/// separately, and a typical batch is several times that size.
 pub(crate) const MAX_FRAME_BYTES: u32 = 1024 * 1024;
 
 /// The reason why a node cannot be reached.
@@ -28,7 +28,7 @@ pub(crate) const MAX_FRAME_BYTES: u32 = 1024 * 1024;
 pub(crate) enum DialError {
     #[error("{0}")]
     Io(#[from] io::Error),
-    #[error("{}", error_chain(.0))]
+    #[error("{}", format_error_chain(.0))]
     Http(#[from] tonic::transport::Error),
     /// The gRPC call failed, at the other node or in the connection to it.
     #[error("{}", describe_status(.0))]
@@ -76,13 +76,13 @@ impl DialError {
 
 fn describe_status(status: &tonic::Status) -> String {
     match status.source() {
-        Some(source) => error_chain(source),
+        Some(source) => format_error_chain(source),
         None => status.message().to_owned(),
     }
 }
 
 /// Formats an error with all its causes. The outermost error alone says little more than that something failed.
-fn error_chain(error: &(dyn Error + 'static)) -> String {
+fn format_error_chain(error: &(dyn Error + 'static)) -> String {
     let (mut text, mut cause) = (error.to_string(), error.source());
     while let Some(error) = cause {
         text = format!("{text}: {error}");
@@ -93,7 +93,7 @@ fn error_chain(error: &(dyn Error + 'static)) -> String {
 
 /// The keep-alive interval and timeout. Heartbeat connections are never idle while the peer is alive; snapshot
 /// connections nearly always are.
-fn keep_alive(class: ConnectionClass) -> (Duration, Duration) {
+fn keep_alive_settings(class: ConnectionClass) -> (Duration, Duration) {
     match class {
         ConnectionClass::Heartbeat => (Duration::from_millis(800), Duration::from_millis(600)),
         ConnectionClass::Bulk => (Duration::from_millis(3000), Duration::from_millis(3000)),
@@ -101,27 +101,28 @@ fn keep_alive(class: ConnectionClass) -> (Duration, Duration) {
     }
 }
 
-/// Connects to the node at `address`. The caller sets the connect timeout. `grace` extends the keep-alive timeout.
+/// Connects to the node at `address`. The caller sets the connect timeout. `extra_keep_alive` extends the keep-alive
+/// timeout.
 pub(crate) async fn dial(
     address: &str,
     class: ConnectionClass,
-    grace: Duration,
+    extra_keep_alive: Duration,
     security: watch::Receiver<Security>,
     closed_by_peer: ClosedByPeer,
 ) -> Result<Channel, DialError> {
     let stream = net::connect(address).await.inspect_err(|error| closed_by_peer.record_error(error))?;
     closed_by_peer.set(false);
     stream.set_nodelay(true)?;
-    let mut socket = Some(Socket::connect(stream, security, host(address), closed_by_peer).await?);
-    let (interval, timeout) = keep_alive(class);
+    let mut socket = Some(Socket::connect(stream, security, host_of_address(address), closed_by_peer).await?);
+    let (interval, timeout) = keep_alive_settings(class);
     let channel = Endpoint::from_static("http://node")
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(MAX_FRAME_BYTES)
         .http2_keep_alive_interval(interval)
-        .keep_alive_timeout(timeout + grace)
+        .keep_alive_timeout(timeout + extra_keep_alive)
         .keep_alive_while_idle(true)
-        // The connector works only once, so that a reconnection repeats the whole handshake.
+        // The connector can be used only once, so tonic cannot reconnect without repeating the whole handshake.
         .connect_with_connector(tower::service_fn(move |_| {
             let socket = socket.take().map(TokioIo::new).ok_or(io::ErrorKind::NotConnected);
             async move { socket.map_err(io::Error::from) }
@@ -130,28 +131,28 @@ pub(crate) async fn dial(
     Ok(channel)
 }
 
-/// The gRPC client of a connection.
-pub(crate) fn client(channel: Channel) -> ClusterClient<Channel> {
+/// Creates the gRPC client for a connection.
+pub(crate) fn grpc_client(channel: Channel) -> ClusterClient<Channel> {
     let client = ClusterClient::new(channel);
     client.max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// The host of an address, without the brackets of IPv6.
-fn host(address: &str) -> &str {
+fn host_of_address(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::host;
+    use super::host_of_address;
 
     #[test]
     fn hosts_are_parsed_from_addresses() {
         for (address, expected) in
             [("node-1.example:7000", "node-1.example"), ("[::1]:7000", "::1"), ("10.0.0.1:1", "10.0.0.1")]
         {
-            assert_eq!(host(address), expected);
+            assert_eq!(host_of_address(address), expected);
         }
     }
 }

@@ -2,11 +2,11 @@
 
 use crate::rpc::api::{
     BoxFuture, CallError, ConnectionClass, MAX_PAYLOAD_BYTES, Network, Peer, RemoteError, Request, RpcClient,
-    RpcHandler, transfer_time,
+    RpcHandler, payload_time_allowance,
 };
 use crate::rpc::connection::PeerConnection;
-use crate::rpc::dial::{DialError, client, dial};
-use crate::rpc::handshake::legacy_version;
+use crate::rpc::dial::{DialError, dial, grpc_client};
+use crate::rpc::handshake::version_for_legacy_peers;
 use crate::rpc::listener::RpcListener;
 use crate::rpc::pending_calls::to_call_error;
 use crate::rpc::proto;
@@ -54,17 +54,17 @@ impl RpcSettings {
 }
 
 /// The state that all connections of a node share.
-pub(crate) struct Shared {
-    pub(crate) me: Peer,
+pub(crate) struct SharedRpcState {
+    pub(crate) local_peer: Peer,
     pub(crate) cluster: watch::Sender<Option<Arc<str>>>,
     pub(crate) security: watch::Sender<Security>,
     pub(crate) settings: RpcSettings,
     pub(crate) handler: Arc<dyn RpcHandler>,
 }
 
-impl fmt::Debug for Shared {
+impl fmt::Debug for SharedRpcState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shared").field("me", &self.me).field("settings", &self.settings).finish_non_exhaustive()
+        f.debug_struct("Shared").field("me", &self.local_peer).field("settings", &self.settings).finish_non_exhaustive()
     }
 }
 
@@ -72,14 +72,14 @@ impl fmt::Debug for Shared {
 /// any thread.
 #[derive(Debug)]
 pub struct GrpcNetwork {
-    shared: Arc<Shared>,
-    peers: Arc<Peers>,
+    shared: Arc<SharedRpcState>,
+    peers: Arc<OutboundConnections>,
     inbound: Arc<InboundConnections>,
     listener: Mutex<Option<RpcListener>>,
 }
 
 /// The connections to all other nodes.
-pub(crate) type Peers = RwLock<HashMap<NodeId, PeerConnections>>;
+pub(crate) type OutboundConnections = RwLock<HashMap<NodeId, PeerConnections>>;
 
 /// The connections to one node. Dropping this closes them.
 #[derive(Debug)]
@@ -119,9 +119,9 @@ impl GrpcNetwork {
     ) -> Self {
         let cluster = watch::Sender::new(None);
         let security = watch::Sender::new(security);
-        let shared = Arc::new(Shared { me, cluster, security, settings, handler });
+        let shared = Arc::new(SharedRpcState { local_peer: me, cluster, security, settings, handler });
         let inbound = Arc::new(InboundConnections::default());
-        let peers = Arc::new(Peers::default());
+        let peers = Arc::new(OutboundConnections::default());
         let server = RpcServer::new(Arc::clone(&shared), Arc::clone(&inbound), Arc::clone(&peers));
         let listener = Mutex::new(Some(RpcListener::open(socket, Arc::clone(&shared), server)));
         Self { shared, peers, inbound, listener }
@@ -134,7 +134,7 @@ impl GrpcNetwork {
         PeerConnections { address: address.to_owned(), connections, tasks }
     }
 
-    fn connection(&self, to: NodeId, class: ConnectionClass) -> Result<Arc<PeerConnection>, CallError> {
+    fn find_connection(&self, to: NodeId, class: ConnectionClass) -> Result<Arc<PeerConnection>, CallError> {
         let peers = self.peers.read();
         let peer = peers.get(&to).ok_or(CallError::Unreachable)?;
         Ok(Arc::clone(&peer.connections[class as usize]))
@@ -150,7 +150,7 @@ impl Network for GrpcNetwork {
         let mut peers = self.peers.write();
         let stays = |node: &NodeId, peer: &mut PeerConnections| nodes.get(node) == Some(&peer.address);
         let gone: Vec<_> = peers.extract_if(|node, peer| !stays(node, peer)).collect();
-        for (node, address) in nodes.iter().filter(|(node, _)| **node != self.shared.me.node) {
+        for (node, address) in nodes.iter().filter(|(node, _)| **node != self.shared.local_peer.node) {
             peers.entry(*node).or_insert_with(|| self.connect_to(*node, address));
         }
         drop(peers);
@@ -170,7 +170,7 @@ impl Network for GrpcNetwork {
     }
 
     fn has_exited(&self, node: NodeId) -> bool {
-        self.connection(node, ConnectionClass::Heartbeat).is_ok_and(|connection| connection.closed_by_peer.get())
+        self.find_connection(node, ConnectionClass::Heartbeat).is_ok_and(|connection| connection.closed_by_peer.get())
     }
 
     fn stop(&self) {
@@ -195,8 +195,8 @@ impl RpcClient for GrpcNetwork {
         request: Request,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        let timeout = timeout + transfer_time(request.payload.len());
-        match self.connection(to, class).and_then(|connection| connection.call(request)) {
+        let timeout = timeout + payload_time_allowance(request.payload.len());
+        match self.find_connection(to, class).and_then(|connection| connection.call(request)) {
             Ok(call) => {
                 Box::pin(
                     async move { task::timeout(timeout, call.outcome()).await.unwrap_or(Err(CallError::TimedOut)) },
@@ -207,7 +207,7 @@ impl RpcClient for GrpcNetwork {
     }
 
     fn notify(&self, to: NodeId, class: ConnectionClass, request: Request) {
-        let _ = self.connection(to, class).and_then(|connection| connection.notify(request));
+        let _ = self.find_connection(to, class).and_then(|connection| connection.notify(request));
     }
 
     fn probe(
@@ -219,17 +219,17 @@ impl RpcClient for GrpcNetwork {
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let security = self.shared.security.subscribe();
         let address = address.to_owned();
-        let own = self.shared.me.version;
-        let (protocol, newest) = (legacy_version(own).into(), own.into());
+        let own = self.shared.local_peer.version;
+        let (protocol, newest) = (version_for_legacy_peers(own).into(), own.into());
         let request = proto::ProbeQuestion { protocol, newest, kind: kind.into(), payload };
         Box::pin(async move {
-            let answer = task::timeout(timeout, probe(&address, security, request));
+            let answer = task::timeout(timeout, probe_address(&address, security, request));
             answer.await.unwrap_or(Err(CallError::TimedOut))
         })
     }
 }
 
-async fn probe(
+async fn probe_address(
     address: &str,
     security: watch::Receiver<Security>,
     request: proto::ProbeQuestion,
@@ -249,7 +249,7 @@ async fn probe(
             }
             error => unreachable(&error),
         })?;
-    let answer = client(channel).probe(request).await;
+    let answer = grpc_client(channel).probe(request).await;
     let answer = answer.map_err(|status| unreachable(&DialError::from(status)))?;
     match answer.into_inner().outcome {
         Some(Outcome::Payload(payload)) => Ok(payload),

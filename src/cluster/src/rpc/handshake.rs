@@ -19,7 +19,7 @@ use std::sync::Arc;
 /// - Snapshots carry rows to other nodes, so a row may have a new format only if a new operation wrote it.
 pub const PROTOCOL: u16 = 5;
 /// The number of older protocol versions that a program supports.
-const OLDER_VERSIONS: u16 = 4;
+const OLDER_VERSIONS_SUPPORTED: u16 = 4;
 /// The maximum length of a node's name or address.
 const MAX_NAME_BYTES: usize = 256;
 
@@ -30,7 +30,7 @@ pub(crate) enum HandshakeError {
     Missing,
     #[error(
         "cluster protocol version {0} is incompatible with version {1}: the newer version may be \
-         at most {OLDER_VERSIONS} ahead"
+         at most {OLDER_VERSIONS_SUPPORTED} ahead"
     )]
     Protocol(u32, u16),
     #[error("the peer belongs to cluster {0}, but this node belongs to {1:?}")]
@@ -50,21 +50,21 @@ pub(crate) enum HandshakeError {
 /// The identity that this node presents in a handshake.
 #[derive(Clone, Debug)]
 pub(crate) struct Handshake<'a> {
-    pub(crate) me: &'a Peer,
+    pub(crate) local_peer: &'a Peer,
     pub(crate) cluster: &'a Arc<str>,
 }
 
 impl Handshake<'_> {
     /// The handshake message for `to`.
-    pub(crate) fn hello(&self, to: NodeId, class: ConnectionClass) -> proto::Hello {
+    pub(crate) fn build_hello(&self, to: NodeId, class: ConnectionClass) -> proto::Hello {
         proto::Hello {
-            protocol: legacy_version(self.me.version).into(),
-            newest: self.me.version.into(),
+            protocol: version_for_legacy_peers(self.local_peer.version).into(),
+            newest: self.local_peer.version.into(),
             cluster: self.cluster.as_ref().to_owned(),
-            node: self.me.node.0,
-            home: self.me.incarnation.0,
-            name: self.me.name.as_ref().to_owned(),
-            address: self.me.address.as_ref().to_owned(),
+            node: self.local_peer.node.0,
+            home: self.local_peer.incarnation.0,
+            name: self.local_peer.name.as_ref().to_owned(),
+            address: self.local_peer.address.as_ref().to_owned(),
             lane: class.into(),
             to: to.0,
         }
@@ -72,7 +72,7 @@ impl Handshake<'_> {
 
     /// Checks the peer's handshake message. On an outbound connection, `expected` has the node and connection class
     /// that were dialled.
-    pub(crate) fn check(
+    pub(crate) fn check_peer_hello(
         &self,
         hello: Option<proto::Hello>,
         expected: Option<(NodeId, ConnectionClass)>,
@@ -80,21 +80,21 @@ impl Handshake<'_> {
         let hello = hello.ok_or(HandshakeError::Missing)?;
         let node = NodeId(hello.node);
         let newest = hello.newest.max(hello.protocol);
-        let version = common_version(self.me.version, newest);
-        let version = version.ok_or(HandshakeError::Protocol(newest, self.me.version))?;
+        let version = compatible_peer_version(self.local_peer.version, newest);
+        let version = version.ok_or(HandshakeError::Protocol(newest, self.local_peer.version))?;
         if hello.cluster != **self.cluster {
             return Err(HandshakeError::Cluster(escape(&hello.cluster).to_string(), Arc::clone(self.cluster)));
         }
-        if node == self.me.node {
+        if node == self.local_peer.node {
             return Err(HandshakeError::OwnId(node));
         }
         if let Some((expected, _)) = expected.filter(|(expected, _)| *expected != node) {
             return Err(HandshakeError::OtherNode(node, expected));
         }
-        if hello.to != self.me.node.0 {
-            return Err(HandshakeError::WrongTarget(NodeId(hello.to), self.me.node));
+        if hello.to != self.local_peer.node.0 {
+            return Err(HandshakeError::WrongTarget(NodeId(hello.to), self.local_peer.node));
         }
-        let class = class_of(hello.lane()).ok_or(HandshakeError::ConnectionClass)?;
+        let class = class_from_lane(hello.lane()).ok_or(HandshakeError::ConnectionClass)?;
         if expected.is_some_and(|(_, expected)| expected != class) {
             return Err(HandshakeError::ConnectionClass);
         }
@@ -109,21 +109,21 @@ impl Handshake<'_> {
 }
 
 /// Returns the peer's `newest` version if it is compatible with `own`.
-pub(crate) fn common_version(own: u16, newest: u32) -> Option<u16> {
-    u16::try_from(newest).ok().filter(|version| version.abs_diff(own) <= OLDER_VERSIONS)
+pub(crate) fn compatible_peer_version(own: u16, newest: u32) -> Option<u16> {
+    u16::try_from(newest).ok().filter(|version| version.abs_diff(own) <= OLDER_VERSIONS_SUPPORTED)
 }
 
 /// The protocol version to announce to releases with protocol 1 or 2, which accept only a version adjacent to their
 /// own. Later releases read the handshake's field `newest` instead.
-pub(crate) fn legacy_version(own: u16) -> u16 {
+pub(crate) fn version_for_legacy_peers(own: u16) -> u16 {
     (own - 1).clamp(1, 2)
 }
 
 /// The protocol version that a node registers if it supports up to `own` and the cluster uses `protocol`. A cluster
 /// raises its protocol one step at a time, and admits no node that claims to be further ahead.
-pub(crate) fn registered_version(own: u16, protocol: u16) -> u16 {
+pub(crate) fn version_to_register(own: u16, protocol: u16) -> u16 {
     let is_formed = protocol > 0;
-    if is_formed && own.saturating_sub(protocol) <= OLDER_VERSIONS { own.min(protocol + 1) } else { own }
+    if is_formed && own.saturating_sub(protocol) <= OLDER_VERSIONS_SUPPORTED { own.min(protocol + 1) } else { own }
 }
 
 impl From<ConnectionClass> for i32 {
@@ -137,7 +137,7 @@ impl From<ConnectionClass> for i32 {
     }
 }
 
-fn class_of(class: proto::Lane) -> Option<ConnectionClass> {
+fn class_from_lane(class: proto::Lane) -> Option<ConnectionClass> {
     match class {
         proto::Lane::Beat => Some(ConnectionClass::Heartbeat),
         proto::Lane::Bulk => Some(ConnectionClass::Bulk),
@@ -148,18 +148,18 @@ fn class_of(class: proto::Lane) -> Option<ConnectionClass> {
 
 /// The causes of connection failures that were already logged, so that each is logged only once.
 #[derive(Debug, Default)]
-pub(crate) struct LogOnce(std::collections::HashSet<String>);
+pub(crate) struct LoggedFailureCauses(std::collections::HashSet<String>);
 
-impl LogOnce {
+impl LoggedFailureCauses {
     /// The number of causes at which the set is cleared.
-    const MAX_CAUSES: usize = 64;
+    const MAX_REMEMBERED_CAUSES: usize = 64;
 
     /// Records `cause`, and returns whether it is new and should be logged.
     pub(crate) fn insert_if_new(&mut self, cause: &str) -> bool {
         if self.0.contains(cause) {
             return false;
         }
-        if self.0.len() >= Self::MAX_CAUSES {
+        if self.0.len() >= Self::MAX_REMEMBERED_CAUSES {
             self.0.clear();
         }
         self.0.insert(cause.to_owned())

@@ -41,14 +41,14 @@ mod tls;
 #[rustfmt::skip]
 mod proto;
 
-pub(crate) use crate::rpc::api::transfer_time;
+pub(crate) use crate::rpc::api::payload_time_allowance;
 pub use crate::rpc::api::{
     BoxFuture, CallError, ConnectionClass, MAX_PAYLOAD_BYTES, Network, Peer, RemoteError, Request, RpcClient,
     RpcHandler,
 };
 pub use crate::rpc::grpc::{GrpcNetwork, RpcSettings};
 pub use crate::rpc::handshake::PROTOCOL;
-pub(crate) use crate::rpc::handshake::{legacy_version, registered_version};
+pub(crate) use crate::rpc::handshake::{version_for_legacy_peers, version_to_register};
 #[cfg(any(test, feature = "simulation"))]
 pub use crate::rpc::sim_network::{LinkConditions, SimEndpoint, SimNetwork};
 pub use crate::rpc::tls::{Security, Tls, TlsFiles};

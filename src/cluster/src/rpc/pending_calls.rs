@@ -1,5 +1,5 @@
-//! The calls in flight on one connection. The set exists before the connection does, so calls can wait for it. They
-//! fail when the connection is lost or the attempt fails.
+//! The calls in flight on one connection. Calls can be queued before the connection is established. They fail when the
+//! connection is lost or the connection attempt fails.
 
 use crate::rpc::api::{CallError, MAX_PAYLOAD_BYTES, RemoteError, Request};
 use crate::rpc::grpc::RpcSettings;
@@ -14,27 +14,27 @@ use tokio::sync::oneshot;
 /// The ID of a request that needs no answer. Older nodes answer anyway, and that answer is dropped.
 pub(crate) const NO_ANSWER_ID: u64 = 0;
 
-type Outcome = Result<Bytes, CallError>;
+type CallOutcome = Result<Bytes, CallError>;
 
 /// The queued requests of one outbound connection, and the calls that wait for an answer.
 #[derive(Debug)]
 pub(crate) struct PendingCalls {
     send_queue: Arc<SendQueue<proto::Request>>,
-    calls: Mutex<Calls>,
+    calls: Mutex<CallTable>,
 }
 
 #[derive(Debug)]
-struct Calls {
+struct CallTable {
     next_id: u64,
     /// The total size of the requests queued since the last answer arrived.
     unanswered_bytes: usize,
     /// The calls that wait for an answer, by request ID. `None` once the connection is closed.
-    waiting: Option<HashMap<u64, oneshot::Sender<Outcome>, foldhash::fast::RandomState>>,
+    answer_senders: Option<HashMap<u64, oneshot::Sender<CallOutcome>, foldhash::fast::RandomState>>,
 }
 
 impl PendingCalls {
     pub(crate) fn new() -> Arc<Self> {
-        let calls = Calls { next_id: 1, unanswered_bytes: 0, waiting: Some(HashMap::default()) };
+        let calls = CallTable { next_id: 1, unanswered_bytes: 0, answer_senders: Some(HashMap::default()) };
         Arc::new(Self { send_queue: SendQueue::new(), calls: Mutex::new(calls) })
     }
 
@@ -48,7 +48,7 @@ impl PendingCalls {
         let id = {
             let mut calls = self.calls.lock();
             let id = calls.next_id;
-            let waiting = calls.waiting.as_mut().ok_or(CallError::Unreachable)?;
+            let waiting = calls.answer_senders.as_mut().ok_or(CallError::Unreachable)?;
             if waiting.len() >= settings.max_in_flight {
                 return Err(CallError::Full);
             }
@@ -80,7 +80,7 @@ impl PendingCalls {
         let waiting = {
             let mut calls = self.calls.lock();
             calls.unanswered_bytes = 0;
-            calls.waiting.as_mut().and_then(|waiting| waiting.remove(&answer.id))
+            calls.answer_senders.as_mut().and_then(|waiting| waiting.remove(&answer.id))
         };
         if let Some(waiting) = waiting {
             let _ = waiting.send(decode_outcome(answer.outcome));
@@ -94,7 +94,7 @@ impl PendingCalls {
 
     /// Fails all calls in flight, and all later ones.
     pub(crate) fn close(&self) {
-        let waiting = self.calls.lock().waiting.take();
+        let waiting = self.calls.lock().answer_senders.take();
         self.send_queue.close();
         for call in waiting.into_iter().flat_map(HashMap::into_values) {
             let _ = call.send(Err(CallError::Unreachable));
@@ -102,7 +102,7 @@ impl PendingCalls {
     }
 }
 
-fn decode_outcome(outcome: Option<proto::answer::Outcome>) -> Outcome {
+fn decode_outcome(outcome: Option<proto::answer::Outcome>) -> CallOutcome {
     match outcome {
         Some(proto::answer::Outcome::Payload(payload)) => Ok(payload),
         Some(proto::answer::Outcome::Refusal(refusal)) => Err(to_call_error(refusal)),
@@ -124,11 +124,11 @@ pub(crate) fn to_call_error(refusal: proto::Refusal) -> CallError {
 pub(crate) struct Call {
     pending_calls: Arc<PendingCalls>,
     id: u64,
-    outcome: oneshot::Receiver<Outcome>,
+    outcome: oneshot::Receiver<CallOutcome>,
 }
 
 impl Call {
-    pub(crate) async fn outcome(mut self) -> Outcome {
+    pub(crate) async fn outcome(mut self) -> CallOutcome {
         // The sender is dropped only with the connection or with this call.
         (&mut self.outcome).await.unwrap_or(Err(CallError::Unreachable))
     }
@@ -136,7 +136,7 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        if let Some(waiting) = self.pending_calls.calls.lock().waiting.as_mut() {
+        if let Some(waiting) = self.pending_calls.calls.lock().answer_senders.as_mut() {
             waiting.remove(&self.id);
         }
     }

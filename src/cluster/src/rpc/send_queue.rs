@@ -11,13 +11,13 @@ use tokio_stream::Stream;
 
 /// The target size of a batch. It is large enough to amortize the cost per message, and small enough that the receiver
 /// can handle the first items while the rest are in transit.
-const BATCH_BYTES: usize = 256 * 1024;
+const TARGET_BATCH_BYTES: usize = 256 * 1024;
 
 /// An item of a [`SendQueue`].
 pub(crate) trait Item: Send + Unpin + 'static {
-    /// The message that holds several items.
+    /// The gRPC message that carries a batch of items.
     type Message;
-    /// The approximate size on the wire.
+    /// The approximate size of the item on the wire, in bytes.
     fn wire_bytes(&self) -> usize;
     /// Puts items into one message.
     fn batch(items: Vec<Self>) -> Self::Message
@@ -39,14 +39,14 @@ pub(crate) enum PushError {
 pub(crate) struct SendQueue<T> {
     state: Mutex<QueueState<T>>,
     /// Notified after each write, and when the queue is closed.
-    written: Notify,
+    batch_written: Notify,
 }
 
 #[derive(Debug)]
 struct QueueState<T> {
-    waiting: VecDeque<T>,
-    bytes: usize,
-    writer: Option<Waker>,
+    queued_items: VecDeque<T>,
+    queued_bytes: usize,
+    writer_waker: Option<Waker>,
     phase: QueuePhase,
 }
 
@@ -59,10 +59,15 @@ enum QueuePhase {
 }
 
 impl<T: Item> SendQueue<T> {
-    /// A queue from which nothing is written before [`Self::open`].
+    /// Creates an empty queue, which writes nothing until [`Self::open`] is called.
     pub(crate) fn new() -> Arc<Self> {
-        let state = QueueState { waiting: VecDeque::new(), bytes: 0, writer: None, phase: QueuePhase::BeforeHandshake };
-        Arc::new(Self { state: Mutex::new(state), written: Notify::new() })
+        let state = QueueState {
+            queued_items: VecDeque::new(),
+            queued_bytes: 0,
+            writer_waker: None,
+            phase: QueuePhase::BeforeHandshake,
+        };
+        Arc::new(Self { state: Mutex::new(state), batch_written: Notify::new() })
     }
 
     /// Appends `item`, unless the queue is not empty and would exceed `max_bytes`.
@@ -73,12 +78,12 @@ impl<T: Item> SendQueue<T> {
             if state.phase == QueuePhase::Closed {
                 return Err(PushError::Closed);
             }
-            if !state.waiting.is_empty() && state.bytes + bytes > max_bytes {
+            if !state.queued_items.is_empty() && state.queued_bytes + bytes > max_bytes {
                 return Err(PushError::Full);
             }
-            state.waiting.push_back(item);
-            state.bytes += bytes;
-            state.writer.take()
+            state.queued_items.push_back(item);
+            state.queued_bytes += bytes;
+            state.writer_waker.take()
         };
         if let Some(writer) = writer {
             writer.wake();
@@ -94,7 +99,7 @@ impl<T: Item> SendQueue<T> {
     /// Drops all items and rejects new ones.
     pub(crate) fn close(&self) {
         self.set_phase(QueuePhase::Closed);
-        self.written.notify_one();
+        self.batch_written.notify_one();
     }
 
     fn set_phase(&self, phase: QueuePhase) {
@@ -105,7 +110,10 @@ impl<T: Item> SendQueue<T> {
             }
             state.phase = phase;
             let is_closed = state.phase == QueuePhase::Closed;
-            (if is_closed { std::mem::take(&mut state.waiting) } else { VecDeque::new() }, state.writer.take())
+            (
+                if is_closed { std::mem::take(&mut state.queued_items) } else { VecDeque::new() },
+                state.writer_waker.take(),
+            )
         };
         drop(dropped);
         if let Some(writer) = writer {
@@ -114,15 +122,15 @@ impl<T: Item> SendQueue<T> {
     }
 
     /// Waits until at most `max_bytes` are queued, or the queue is closed. Only one task may wait at a time.
-    pub(crate) async fn wait_below(&self, max_bytes: usize) {
+    pub(crate) async fn wait_until_size_below(&self, max_bytes: usize) {
         loop {
             {
                 let state = self.state.lock();
-                if state.bytes <= max_bytes || state.phase == QueuePhase::Closed {
+                if state.queued_bytes <= max_bytes || state.phase == QueuePhase::Closed {
                     return;
                 }
             }
-            self.written.notified().await;
+            self.batch_written.notified().await;
         }
     }
 
@@ -135,40 +143,41 @@ impl<T: Item> SendQueue<T> {
             }
             let mut batch_bytes = 0;
             while state.phase == QueuePhase::Open {
-                let Some(next) = state.waiting.front() else { break };
+                let Some(next) = state.queued_items.front() else { break };
                 let bytes = next.wire_bytes();
-                // An item that does not fit starts the next batch, even if it exceeds the limit alone.
-                if batch_bytes > 0 && batch_bytes + bytes > BATCH_BYTES {
+                // An item that does not fit into this batch starts the next one. A batch's first item is always taken,
+                // even if it exceeds the limit.
+                if batch_bytes > 0 && batch_bytes + bytes > TARGET_BATCH_BYTES {
                     break;
                 }
                 batch_bytes += bytes;
-                items.extend(state.waiting.pop_front());
+                items.extend(state.queued_items.pop_front());
             }
-            state.bytes -= batch_bytes;
+            state.queued_bytes -= batch_bytes;
             if items.is_empty() {
-                state.writer = Some(context.waker().clone());
+                state.writer_waker = Some(context.waker().clone());
                 return Poll::Pending;
             }
         }
-        self.written.notify_one();
+        self.batch_written.notify_one();
         Poll::Ready(Some(T::batch(items)))
     }
 }
 
 /// The stream that a connection writes: the handshake, then the queue. Dropping it closes the queue.
 #[derive(Debug)]
-pub(crate) struct Writer<T: Item> {
+pub(crate) struct OutgoingStream<T: Item> {
     hello: Option<T::Message>,
     queue: Arc<SendQueue<T>>,
 }
 
-impl<T: Item> Writer<T> {
+impl<T: Item> OutgoingStream<T> {
     pub(crate) fn new(hello: T::Message, queue: Arc<SendQueue<T>>) -> Self {
         Self { hello: Some(hello), queue }
     }
 }
 
-impl<T: Item<Message: Unpin>> Stream for Writer<T> {
+impl<T: Item<Message: Unpin>> Stream for OutgoingStream<T> {
     type Item = T::Message;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -179,20 +188,20 @@ impl<T: Item<Message: Unpin>> Stream for Writer<T> {
     }
 }
 
-impl<T: Item> Drop for Writer<T> {
+impl<T: Item> Drop for OutgoingStream<T> {
     fn drop(&mut self) {
         self.queue.close();
     }
 }
 
 /// An upper bound for the encoding overhead of one item, in bytes.
-const ITEM_OVERHEAD: usize = 24;
+const ITEM_OVERHEAD_BYTES: usize = 24;
 
 impl Item for proto::Request {
     type Message = proto::Requests;
 
     fn wire_bytes(&self) -> usize {
-        self.payload.len() + ITEM_OVERHEAD
+        self.payload.len() + ITEM_OVERHEAD_BYTES
     }
 
     fn batch(requests: Vec<Self>) -> proto::Requests {

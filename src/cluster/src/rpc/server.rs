@@ -2,13 +2,13 @@
 //! answers.
 
 use crate::rpc::api::{BoxFuture, ConnectionClass, MAX_PAYLOAD_BYTES, Peer, RemoteError, Request};
-use crate::rpc::grpc::{Peers, Shared};
-use crate::rpc::handshake::{Handshake, HandshakeError, LogOnce, common_version};
+use crate::rpc::grpc::{OutboundConnections, SharedRpcState};
+use crate::rpc::handshake::{Handshake, HandshakeError, LoggedFailureCauses, compatible_peer_version};
 use crate::rpc::pending_calls::NO_ANSWER_ID;
 use crate::rpc::proto;
 use crate::rpc::proto::cluster_server::Cluster;
 use crate::rpc::proto::{answer, probe_answer};
-use crate::rpc::send_queue::{Item, SendQueue, Writer};
+use crate::rpc::send_queue::{Item, OutgoingStream, SendQueue};
 use bytes::Bytes;
 use nightjar_base::NodeId;
 use nightjar_platform::task;
@@ -27,11 +27,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the other nodes.
 pub(crate) struct RpcServer {
-    shared: Arc<Shared>,
+    shared: Arc<SharedRpcState>,
     inbound: Arc<InboundConnections>,
     /// This node's own connections to the other nodes.
-    outbound: Arc<Peers>,
-    log_once: Mutex<LogOnce>,
+    outbound: Arc<OutboundConnections>,
+    logged_causes: Mutex<LoggedFailureCauses>,
 }
 
 /// The open connections from other nodes. Dropping a sender in this map closes its connection.
@@ -39,8 +39,8 @@ pub(crate) struct RpcServer {
 pub(crate) struct InboundConnections(Mutex<HashMap<(NodeId, ConnectionClass), oneshot::Sender<()>>>);
 
 impl InboundConnections {
-    /// Registers a connection, and closes any earlier one of the same node and class. The earlier one must be dead, or
-    /// the node would not have connected again.
+    /// Registers a connection, and closes any earlier connection of the same node and class. The earlier connection
+    /// must be dead, or the node would not have connected again.
     fn insert(&self, node: NodeId, class: ConnectionClass) -> oneshot::Receiver<()> {
         let (replaced_sender, replaced) = oneshot::channel();
         self.0.lock().insert((node, class), replaced_sender);
@@ -62,26 +62,31 @@ impl InboundConnections {
 }
 
 impl RpcServer {
-    pub(crate) fn new(shared: Arc<Shared>, inbound: Arc<InboundConnections>, outbound: Arc<Peers>) -> Self {
-        Self { shared, inbound, outbound, log_once: Mutex::default() }
+    pub(crate) fn new(
+        shared: Arc<SharedRpcState>,
+        inbound: Arc<InboundConnections>,
+        outbound: Arc<OutboundConnections>,
+    ) -> Self {
+        Self { shared, inbound, outbound, logged_causes: Mutex::default() }
     }
 
-    /// Checks the handshake of a node, and returns the answer to it.
+    /// Checks a node's handshake message. Returns the node's identity, the connection class and this node's own
+    /// handshake message.
     fn identify_peer(&self, hello: Option<proto::Hello>) -> Result<(Peer, ConnectionClass, proto::Hello), Status> {
         let cluster = self.shared.cluster.borrow().clone();
         let cluster =
             cluster.ok_or_else(|| Status::unavailable("the node is still starting, or belongs to no cluster yet"))?;
-        let handshake = Handshake { me: &self.shared.me, cluster: &cluster };
+        let handshake = Handshake { local_peer: &self.shared.local_peer, cluster: &cluster };
         let claimed = hello.as_ref().map(|hello| NodeId(hello.node));
-        let (peer, class) = handshake.check(hello, None).map_err(|mismatch| {
+        let (peer, class) = handshake.check_peer_hello(hello, None).map_err(|mismatch| {
             let why = mismatch.to_string();
-            if self.log_once.lock().insert_if_new(&format!("{claimed:?} {why}")) {
+            if self.logged_causes.lock().insert_if_new(&format!("{claimed:?} {why}")) {
                 let node = claimed.map(tracing::field::display);
                 tracing::warn!(node, why, "refused a connection from another node");
             }
             Status::failed_precondition(why)
         })?;
-        let answer = handshake.hello(peer.node, class);
+        let answer = handshake.build_hello(peer.node, class);
         Ok((peer, class, answer))
     }
 }
@@ -105,9 +110,10 @@ impl Cluster for RpcServer {
         let answers = SendQueue::new();
         answers.open();
         let hello = proto::Answers { hello: Some(hello), answers: Vec::new() };
-        let writer = Writer::new(hello, Arc::clone(&answers)).map(Ok);
+        let writer = OutgoingStream::new(hello, Arc::clone(&answers)).map(Ok);
         let permits = Arc::new(Semaphore::new(self.shared.settings.max_in_flight));
-        let connection = InboundConnection { shared: Arc::clone(&self.shared), peer, class, answers, permits };
+        let connection =
+            InboundConnection { shared: Arc::clone(&self.shared), peer, class, answers, request_permits: permits };
         let inbound = Arc::clone(&self.inbound);
         task::spawn(async move {
             tokio::select! {
@@ -125,10 +131,10 @@ impl Cluster for RpcServer {
         request: tonic::Request<proto::ProbeQuestion>,
     ) -> Result<Response<proto::ProbeAnswer>, Status> {
         let proto::ProbeQuestion { protocol, newest, kind, payload } = request.into_inner();
-        let (own, newest) = (self.shared.me.version, newest.max(protocol));
+        let (own, newest) = (self.shared.local_peer.version, newest.max(protocol));
         let outcome = match u8::try_from(kind) {
-            Ok(kind) if common_version(own, newest).is_some() => {
-                check_size(self.shared.handler.probe(kind, payload).await)
+            Ok(kind) if compatible_peer_version(own, newest).is_some() => {
+                reject_oversized_answer(self.shared.handler.probe(kind, payload).await)
             }
             Ok(_) => Err(not_understood_error(HandshakeError::Protocol(newest, own).to_string())),
             Err(_) => Err(not_understood_error(format!("kind {kind}"))),
@@ -141,15 +147,15 @@ impl Cluster for RpcServer {
     }
 }
 
-/// A connection that another node has made.
+/// A connection that another node has opened to this node.
 struct InboundConnection {
-    shared: Arc<Shared>,
+    shared: Arc<SharedRpcState>,
     peer: Peer,
     class: ConnectionClass,
-    answers: Arc<SendQueue<Answer>>,
+    answers: Arc<SendQueue<QueuedAnswer>>,
     /// Limits the number of requests that are handled concurrently. While no permit is available, no more requests are
     /// read, so the caller's send queue fills.
-    permits: Arc<Semaphore>,
+    request_permits: Arc<Semaphore>,
 }
 
 impl InboundConnection {
@@ -157,8 +163,8 @@ impl InboundConnection {
     async fn serve(&self, mut requests: Streaming<proto::Requests>) {
         while let Ok(Some(message)) = requests.message().await {
             for request in message.requests {
-                self.answers.wait_below(self.shared.settings.max_queued_bytes).await;
-                let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else { return };
+                self.answers.wait_until_size_below(self.shared.settings.max_queued_bytes).await;
+                let Ok(permit) = Arc::clone(&self.request_permits).acquire_owned().await else { return };
                 self.handle(request, permit);
             }
         }
@@ -170,27 +176,32 @@ impl InboundConnection {
             (Ok(group), Ok(kind)) => {
                 self.shared.handler.handle(&self.peer, self.class, Request { group, kind, payload })
             }
-            _ => refuse(not_understood_error(format!("group {group}, kind {kind}"))),
+            _ => ready_refusal(not_understood_error(format!("group {group}, kind {kind}"))),
         };
         // Most requests are answered at once, and need no task.
         if let Poll::Ready(outcome) = handled.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            return reply(&self.answers, id, outcome, permit);
+            return queue_answer(&self.answers, id, outcome, permit);
         }
         let answers = Arc::clone(&self.answers);
-        task::spawn(async move { reply(&answers, id, handled.await, permit) });
+        task::spawn(async move { queue_answer(&answers, id, handled.await, permit) });
     }
 }
 
-fn reply(answers: &SendQueue<Answer>, id: u64, outcome: Result<Bytes, RemoteError>, permit: OwnedSemaphorePermit) {
+fn queue_answer(
+    answers: &SendQueue<QueuedAnswer>,
+    id: u64,
+    outcome: Result<Bytes, RemoteError>,
+    permit: OwnedSemaphorePermit,
+) {
     if id == NO_ANSWER_ID {
         return;
     }
     // No size limit is needed: permits bound the number of responses, and no request is read while many bytes are
     // queued. The push fails only if the caller has disconnected.
-    let _ = answers.push(Answer { id, outcome: check_size(outcome), _permit: permit }, usize::MAX);
+    let _ = answers.push(QueuedAnswer { id, outcome: reject_oversized_answer(outcome), _permit: permit }, usize::MAX);
 }
 
-fn check_size(outcome: Result<Bytes, RemoteError>) -> Result<Bytes, RemoteError> {
+fn reject_oversized_answer(outcome: Result<Bytes, RemoteError>) -> Result<Bytes, RemoteError> {
     outcome.and_then(|payload| {
         let fits = payload.len() <= MAX_PAYLOAD_BYTES;
         fits.then_some(payload).ok_or_else(|| {
@@ -203,18 +214,18 @@ fn not_understood_error(what: String) -> RemoteError {
     RemoteError::new(RemoteError::NOT_UNDERSTOOD, what)
 }
 
-fn refuse(refusal: RemoteError) -> BoxFuture<'static, Result<Bytes, RemoteError>> {
+fn ready_refusal(refusal: RemoteError) -> BoxFuture<'static, Result<Bytes, RemoteError>> {
     Box::pin(std::future::ready(Err(refusal)))
 }
 
 /// An answer that waits to be written. It holds the permit of its request until then.
-struct Answer {
+struct QueuedAnswer {
     id: u64,
     outcome: Result<Bytes, RemoteError>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Item for Answer {
+impl Item for QueuedAnswer {
     type Message = proto::Answers;
 
     fn wire_bytes(&self) -> usize {

@@ -7,7 +7,7 @@
 
 use crate::rpc::api::{
     BoxFuture, CallError, ConnectionClass, MAX_PAYLOAD_BYTES, Network, Peer, RemoteError, Request, RpcClient,
-    RpcHandler, transfer_time,
+    RpcHandler, payload_time_allowance,
 };
 use crate::rpc::tls::Security;
 use bytes::Bytes;
@@ -55,10 +55,10 @@ pub struct SimNetwork {
 struct NetworkState {
     nodes: BTreeMap<NodeId, SimNode>,
     /// The (from, to) pairs between which nothing is delivered.
-    cut: BTreeSet<(NodeId, NodeId)>,
+    cut_links: BTreeSet<(NodeId, NodeId)>,
     conditions: BTreeMap<(NodeId, NodeId), LinkConditions>,
     links: BTreeMap<(NodeId, NodeId, ConnectionClass), SimLink>,
-    random: u64,
+    random_state: u64,
 }
 
 #[derive(Clone)]
@@ -77,7 +77,7 @@ impl fmt::Debug for SimNode {
 #[derive(Debug)]
 struct SimLink {
     queue: mpsc::Sender<SimRequest>,
-    /// Dropped with the link, which tells the receivers that it has closed.
+    /// Signals to its receivers that the link has closed, by being dropped with the link.
     open: watch::Sender<()>,
 }
 
@@ -85,7 +85,7 @@ struct SimLink {
 #[derive(Debug)]
 struct SimRequest {
     request: Request,
-    arrival: std::pin::Pin<Box<Sleep>>,
+    arrival_timer: std::pin::Pin<Box<Sleep>>,
     is_duplicated: bool,
     reply: oneshot::Sender<Result<Bytes, CallError>>,
 }
@@ -99,8 +99,8 @@ struct SentRequest {
 impl NetworkState {
     /// A random number in `0.0..1.0` (splitmix64).
     fn next_random(&mut self) -> f64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.random;
+        self.random_state = self.random_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.random_state;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         ((z ^ (z >> 31)) >> 11) as f64 / (1_u64 << 53) as f64
@@ -127,10 +127,10 @@ impl SimNetwork {
     pub fn new(seed: u64) -> Arc<Self> {
         let state = NetworkState {
             nodes: BTreeMap::new(),
-            cut: BTreeSet::new(),
+            cut_links: BTreeSet::new(),
             conditions: BTreeMap::new(),
             links: BTreeMap::new(),
-            random: seed,
+            random_state: seed,
         };
         Arc::new(Self { state: Mutex::new(state) })
     }
@@ -170,13 +170,13 @@ impl SimNetwork {
 
     /// Cuts the connections on which `from` calls `to`: calls in flight fail, and so do new ones.
     pub fn cut(&self, from: NodeId, to: NodeId) {
-        self.state.lock().cut.insert((from, to));
+        self.state.lock().cut_links.insert((from, to));
         self.disconnect(from, to);
     }
 
     /// Undoes [`Self::cut`]. Must be called within a runtime.
     pub fn restore(self: &Arc<Self>, from: NodeId, to: NodeId) {
-        self.state.lock().cut.remove(&(from, to));
+        self.state.lock().cut_links.remove(&(from, to));
         self.connect(from, to);
     }
 
@@ -189,7 +189,7 @@ impl SimNetwork {
         let mut state = self.state.lock();
         let (Some(caller), Some(callee)) = (state.nodes.get(&from), state.nodes.get(&to)) else { return };
         let (caller, callee) = (caller.peer.clone(), callee.clone());
-        if state.cut.contains(&(from, to)) {
+        if state.cut_links.contains(&(from, to)) {
             return;
         }
         for class in ConnectionClass::ALL {
@@ -221,7 +221,7 @@ impl SimNetwork {
         let link = state.links.get(&(from, to, class)).ok_or(CallError::Unreachable)?;
         let (reply, answer) = oneshot::channel();
         if let Some(delay) = delay {
-            let request = SimRequest { request, arrival: Box::pin(task::timer(delay)), is_duplicated, reply };
+            let request = SimRequest { request, arrival_timer: Box::pin(task::timer(delay)), is_duplicated, reply };
             link.queue.try_send(request).map_err(|_| CallError::Full)?;
         }
         Ok(SentRequest { answer, link_open: link.open.subscribe() })
@@ -256,12 +256,12 @@ impl LinkTask {
         tokio::select! {
             biased;
             _ = link_open.changed() => {}
-            () = self.deliver(requests) => {}
+            () = self.deliver_requests(requests) => {}
         }
     }
 
-    async fn deliver(&self, mut requests: mpsc::Receiver<SimRequest>) {
-        while let Some(SimRequest { request, arrival, is_duplicated, reply }) = requests.recv().await {
+    async fn deliver_requests(&self, mut requests: mpsc::Receiver<SimRequest>) {
+        while let Some(SimRequest { request, arrival_timer: arrival, is_duplicated, reply }) = requests.recv().await {
             arrival.await;
             // Sleep in this loop, so that later requests queue behind this one as on a real link.
             self.sleep_for_transfer(request.payload.len()).await;
@@ -321,13 +321,13 @@ impl RpcClient for SimEndpoint {
         request: Request,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        let timeout = timeout + transfer_time(request.payload.len());
+        let timeout = timeout + payload_time_allowance(request.payload.len());
         let sent = self.network.send(self.node, to, class, request);
         Box::pin(async move {
             let SentRequest { answer, mut link_open } = sent?;
             tokio::select! {
                 biased;
-                outcome = task::timeout(timeout, receive(answer)) => outcome.unwrap_or(Err(CallError::TimedOut)),
+                outcome = task::timeout(timeout, wait_for_answer(answer)) => outcome.unwrap_or(Err(CallError::TimedOut)),
                 _ = link_open.changed() => Err(CallError::Unreachable),
             }
         })
@@ -344,7 +344,7 @@ impl RpcClient for SimEndpoint {
         let node = {
             let state = self.network.state.lock();
             let node = state.nodes.values().find(|node| &*node.peer.name == address);
-            node.filter(|node| !state.cut.contains(&(self.node, node.peer.node))).cloned()
+            node.filter(|node| !state.cut_links.contains(&(self.node, node.peer.node))).cloned()
         };
         Box::pin(async move {
             let handled = node.ok_or(CallError::Unreachable)?.handler.probe(kind, payload);
@@ -353,7 +353,7 @@ impl RpcClient for SimEndpoint {
     }
 }
 
-/// Every node of the network is connected and trusted, so there is nothing to configure.
+/// Every simulated node is already connected and trusted, so most of these methods have nothing to configure.
 impl Network for SimEndpoint {
     fn set_cluster(&self, _: Arc<str>) {}
 
@@ -363,7 +363,7 @@ impl Network for SimEndpoint {
 
     fn has_exited(&self, node: NodeId) -> bool {
         let state = self.network.state.lock();
-        !state.nodes.contains_key(&node) && !state.cut.contains(&(self.node, node))
+        !state.nodes.contains_key(&node) && !state.cut_links.contains(&(self.node, node))
     }
 
     fn stop(&self) {
@@ -371,8 +371,8 @@ impl Network for SimEndpoint {
     }
 }
 
-/// Waits for an answer. A lost one never comes, so the caller's timeout ends the wait.
-async fn receive(answer: oneshot::Receiver<Result<Bytes, CallError>>) -> Result<Bytes, CallError> {
+/// Waits for the answer to a request. If the answer is lost, only the caller's timeout ends the wait.
+async fn wait_for_answer(answer: oneshot::Receiver<Result<Bytes, CallError>>) -> Result<Bytes, CallError> {
     match answer.await {
         Ok(outcome) => outcome,
         Err(_) => std::future::pending().await,

@@ -18,9 +18,9 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use tonic::transport::server::Connected;
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for S {}
 
 /// Whether the other machine has closed or refused the last connection. A timeout does not count.
 #[derive(Clone, Debug, Default)]
@@ -60,7 +60,7 @@ impl ConnectError {
 
 /// A byte stream to another node.
 pub(crate) struct Socket {
-    stream: Box<dyn Stream>,
+    stream: Box<dyn ByteStream>,
     closed_by_peer: ClosedByPeer,
     /// Completes when the secret that authenticated the peer is removed. Reads fail from then on.
     secret_removed: Option<BoxFuture<'static, ()>>,
@@ -119,7 +119,8 @@ impl Socket {
     }
 }
 
-/// A future that completes when this node no longer has the secret that authenticated the peer. `None` if no secret did.
+/// Returns a future that completes when this node no longer has the secret that authenticated the peer. Returns `None`
+/// if the peer was not authenticated by a secret.
 fn secret_removed(
     tls: &Tls,
     connection: &CommonState,
@@ -128,8 +129,8 @@ fn secret_removed(
     let certificate = connection.peer_certificates()?.first().filter(|_| tls.uses_secret())?.clone();
     Some(Box::pin(async move {
         let is_removed = |now: &Security| !matches!(now, Security::Tls(tls) if tls.has_secret_of(&certificate));
-        // This also checks the current value, which may have changed during the handshake. It fails only after the
-        // network has stopped, and then the connection should end as well.
+        // `wait_for` also checks the current secrets, which may have changed during the handshake. It fails only after
+        // the network has stopped, and then the connection should end as well.
         let _ = security.wait_for(is_removed).await;
     }))
 }
@@ -149,7 +150,7 @@ impl AsyncRead for Socket {
         if let Some(removed) = &mut self.secret_removed
             && removed.as_mut().poll(context).is_ready()
         {
-            // A completed `async` block must not be polled again.
+            // Replace the future, because a completed `async` block must not be polled again.
             *removed = Box::pin(std::future::ready(()));
             return Poll::Ready(Err(io::Error::other("the secret that authenticated this connection was removed")));
         }

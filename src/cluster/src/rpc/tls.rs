@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The ALPN identifier of HTTP/2.
-const ALPN: &[u8] = b"h2";
+const HTTP2_ALPN: &[u8] = b"h2";
 
 /// The PEM files of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,18 +49,18 @@ pub struct Tls {
     pub(crate) client: Arc<ClientConfig>,
     pub(crate) server: Arc<ServerConfig>,
     /// Verifies certificates against the node's secrets. `None` if the credentials come from certificate files.
-    pub(crate) secrets: Option<Arc<dyn ClientCertVerifier>>,
+    pub(crate) secret_verifier: Option<Arc<dyn ClientCertVerifier>>,
 }
 
 /// Accepts a certificate from the cluster's CA for the host that was dialled. If that host is an IP address, the
 /// certificate may be for the discovery DNS name instead.
 #[derive(Debug)]
-struct Verifier {
+struct PeerServerVerifier {
     verifier: Arc<WebPkiServerVerifier>,
     discovery_name: Option<ServerName<'static>>,
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for PeerServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -103,10 +103,10 @@ impl ServerCertVerifier for Verifier {
 }
 
 impl Tls {
-    /// Loads the files.
+    /// Loads the TLS credentials from PEM files.
     ///
     /// # Errors
-    /// The first file that cannot be used.
+    /// Returns the problem with the first file that cannot be used.
     pub fn read(files: &TlsFiles) -> Result<Self, TlsProblem> {
         let chain = certificates("certificate", &files.certificate)?;
         let key = private_key("key", &files.key)?;
@@ -114,8 +114,8 @@ impl Tls {
             CaVerifiers::new(certificates("ca", &files.ca)?).map_err(|error| problem("ca", &files.ca, error))?;
         // A discovery name that is not a valid server name matches no certificate.
         let discovery_name = files.discovery_name.clone().and_then(|name| ServerName::try_from(name).ok());
-        let verifier = Arc::new(Verifier { verifier: trust.servers, discovery_name });
-        Self::new(verifier, trust.clients, chain, key).map_err(|error| problem("key", &files.key, error))
+        let verifier = Arc::new(PeerServerVerifier { verifier: trust.server_verifier, discovery_name });
+        Self::new(verifier, trust.client_verifier, chain, key).map_err(|error| problem("key", &files.key, error))
     }
 
     /// Derives the credentials from a whitespace-separated list of shared secrets. The node authenticates with the
@@ -129,10 +129,10 @@ impl Tls {
             .map_err(|text| TlsProblem { key: "secret", text })
     }
 
-    /// Like [`Self::from_secret`], with the text of a file.
+    /// Like [`Self::from_secret`], but reads the secrets from a file.
     ///
     /// # Errors
-    /// Also if the file cannot be read.
+    /// Fails in the same cases as [`Self::from_secret`], and if the file cannot be read.
     pub fn from_secret_file(path: &Path) -> Result<Self, TlsProblem> {
         NodeCredentials::read(path)
             .and_then(Self::from_derived_credentials)
@@ -140,9 +140,10 @@ impl Tls {
     }
 
     fn from_derived_credentials(credentials: NodeCredentials) -> Result<Self, String> {
-        let CaVerifiers { servers, clients } = CaVerifiers::new(credentials.authorities)?;
+        let CaVerifiers { server_verifier: servers, client_verifier: clients } =
+            CaVerifiers::new(credentials.authorities)?;
         let tls = Self::new(servers, Arc::clone(&clients), vec![credentials.certificate], credentials.key);
-        Ok(Self { secrets: Some(clients), ..tls.map_err(|error| error.to_string())? })
+        Ok(Self { secret_verifier: Some(clients), ..tls.map_err(|error| error.to_string())? })
     }
 
     fn new(
@@ -158,31 +159,31 @@ impl Tls {
             .dangerous()
             .with_custom_certificate_verifier(servers)
             .with_client_auth_cert(chain.clone(), key.clone_key())?;
-        client.alpn_protocols = vec![ALPN.to_vec()];
+        client.alpn_protocols = vec![HTTP2_ALPN.to_vec()];
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)?
             .with_client_cert_verifier(clients)
             .with_single_cert(chain, key)?;
-        server.alpn_protocols = vec![ALPN.to_vec()];
-        Ok(Self { client: Arc::new(client), server: Arc::new(server), secrets: None })
+        server.alpn_protocols = vec![HTTP2_ALPN.to_vec()];
+        Ok(Self { client: Arc::new(client), server: Arc::new(server), secret_verifier: None })
     }
 
     pub(crate) fn uses_secret(&self) -> bool {
-        self.secrets.is_some()
+        self.secret_verifier.is_some()
     }
 
     /// Whether `certificate` is derived from one of this node's secrets.
     pub(crate) fn has_secret_of(&self, certificate: &CertificateDer<'_>) -> bool {
-        // Derived certificates are valid at any time.
+        // Any time will do, because certificates that are derived from a secret are always valid.
         let time = UnixTime::since_unix_epoch(Duration::ZERO);
-        self.secrets.as_ref().is_some_and(|secrets| secrets.verify_client_cert(certificate, &[], time).is_ok())
+        self.secret_verifier.as_ref().is_some_and(|secrets| secrets.verify_client_cert(certificate, &[], time).is_ok())
     }
 }
 
 /// The standard verifiers of rustls for a set of CAs.
 struct CaVerifiers {
-    servers: Arc<WebPkiServerVerifier>,
-    clients: Arc<dyn ClientCertVerifier>,
+    server_verifier: Arc<WebPkiServerVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
 impl CaVerifiers {
@@ -194,8 +195,8 @@ impl CaVerifiers {
         let servers = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build();
         let clients = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
         Ok(Self {
-            servers: servers.map_err(|error| error.to_string())?,
-            clients: clients.map_err(|error| error.to_string())?,
+            server_verifier: servers.map_err(|error| error.to_string())?,
+            client_verifier: clients.map_err(|error| error.to_string())?,
         })
     }
 }

@@ -2,18 +2,18 @@
 //!
 //! | promise | check |
 //! | --- | --- |
-//! | PUBACK, PUBREC, SUBACK | [`check_acknowledged`] |
-//! | wills: one for each connection that ended without DISCONNECT | [`check_acknowledged`] and [`check_exactly_once`] |
+//! | PUBACK, PUBREC, SUBACK | [`check_acknowledged_delivered`] |
+//! | wills: one for each connection that ended without DISCONNECT | [`check_acknowledged_delivered`] and [`check_exactly_once`] |
 //! | exactly once | [`check_exactly_once`] |
-//! | shared subscriptions | [`check_shared`] |
-//! | order | [`check_order`] |
-//! | retained messages | [`check_retained`] |
+//! | shared subscriptions | [`check_shared_subscription`] |
+//! | order | [`check_delivery_order`] |
+//! | retained messages | [`check_retained_messages`] |
 //! | session present, expiry | `client` |
 //! | SUBACK of a transient session | `reachability` |
 //! | streams and their readers | `streams` |
 //! | equal replicas | `replicas`, `quiescence` |
 
-use super::history::{ClientRecord, History, Publication, PublishedMessage, Topic, text};
+use super::history::{ClientRecord, History, Publication, PublishedMessage, Topic, payload_text};
 use super::node::SimulatedNode;
 use super::streams;
 use super::world::FaultProfile;
@@ -23,27 +23,27 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Compares what clients sent with what they received, and with the stored state of `node`. All replicas must be equal
 /// at this point.
-pub(super) fn check(history: &History, node: &SimulatedNode, profile: &FaultProfile) {
+pub(super) fn check_history(history: &History, node: &SimulatedNode, profile: &FaultProfile) {
     let mut violations = Vec::new();
     history.with_records(|published, clients| {
-        check_acknowledged(published, clients, profile, &mut violations);
+        check_acknowledged_delivered(published, clients, profile, &mut violations);
         check_exactly_once(published, clients, &mut violations);
-        check_shared(published, clients, profile, &mut violations);
-        check_order(published, clients, profile, &mut violations);
-        check_retained(published, clients.len(), node, &mut violations);
+        check_shared_subscription(published, clients, profile, &mut violations);
+        check_delivery_order(published, clients, profile, &mut violations);
+        check_retained_messages(published, clients.len(), node, &mut violations);
     });
     violations.into_iter().for_each(|what| history.record_violation(what));
 }
 
-type AllPublished = BTreeMap<Publication, PublishedMessage>;
+type PublishedMessages = BTreeMap<Publication, PublishedMessage>;
 
-fn check_acknowledged(
-    published: &AllPublished,
+fn check_acknowledged_delivered(
+    published: &PublishedMessages,
     clients: &[ClientRecord],
     profile: &FaultProfile,
     violations: &mut Vec<String>,
 ) {
-    if profile.may_drop() {
+    if profile.may_drop_messages() {
         return;
     }
     // A full queue drops a will, because there is no publisher to which it could return an error.
@@ -73,7 +73,7 @@ fn must_receive(client_record: &ClientRecord, message: &PublishedMessage) -> boo
     })
 }
 
-fn check_exactly_once(published: &AllPublished, clients: &[ClientRecord], violations: &mut Vec<String>) {
+fn check_exactly_once(published: &PublishedMessages, clients: &[ClientRecord], violations: &mut Vec<String>) {
     for (client, client_record) in clients.iter().enumerate() {
         let mut known = BTreeSet::new();
         for publication in &client_record.received {
@@ -88,8 +88,8 @@ fn check_exactly_once(published: &AllPublished, clients: &[ClientRecord], violat
     }
 }
 
-fn check_shared(
-    published: &AllPublished,
+fn check_shared_subscription(
+    published: &PublishedMessages,
     clients: &[ClientRecord],
     profile: &FaultProfile,
     violations: &mut Vec<String>,
@@ -101,14 +101,14 @@ fn check_shared(
             message.acknowledged.is_some() && clients.iter().any(|client_record| must_receive(client_record, message));
         // A republished message may go to a shared subscriber in another shard, which cannot recognize the duplicate.
         let may_be_twice = profile.shards > 1 && message.last_sent != message.first_sent;
-        if (count > 1 && !may_be_twice) || (is_due && count == 0 && !profile.may_drop()) {
+        if (count > 1 && !may_be_twice) || (is_due && count == 0 && !profile.may_drop_messages()) {
             violations.push(format!("{count} of those who share a subscription get {publication:?}: {message:?}"));
         }
     }
 }
 
-fn check_order(
-    published: &AllPublished,
+fn check_delivery_order(
+    published: &PublishedMessages,
     clients: &[ClientRecord],
     profile: &FaultProfile,
     violations: &mut Vec<String>,
@@ -154,13 +154,18 @@ fn may_have_been_skipped(client: &ClientRecord, older: Publication, message: &Pu
 }
 
 /// Checks that each retained topic holds the last acknowledged message of its only publisher, or a later one.
-fn check_retained(published: &AllPublished, clients: usize, node: &SimulatedNode, violations: &mut Vec<String>) {
+fn check_retained_messages(
+    published: &PublishedMessages,
+    clients: usize,
+    node: &SimulatedNode,
+    violations: &mut Vec<String>,
+) {
     for client in 0..clients {
         let topic = Topic::Own(client);
         let name = topic.name();
         let found = node.store.lock(node.store.shard_of(&name)).retained(node.store.tables(), &name).unwrap();
         let number = |text: String| text.split(' ').nth(1).and_then(|number| number.parse::<u64>().ok());
-        let found = found.and_then(|(message, _)| number(text(&message)));
+        let found = found.and_then(|(message, _)| number(payload_text(&message)));
         let own = published.iter().filter(|(_, message)| message.topic == topic && message.acknowledged.is_some());
         let newest = own.map(|((_, number), _)| *number).max();
         if newest.is_some() && found < newest {
@@ -169,8 +174,8 @@ fn check_retained(published: &AllPublished, clients: usize, node: &SimulatedNode
     }
 }
 
-/// The state of a node as text. Equal replicas give equal texts.
-pub(super) fn describe_state(node: &SimulatedNode) -> String {
+/// Formats the replicated state of a node as text, so that equal replicas produce equal text.
+pub(super) fn describe_replica_state(node: &SimulatedNode) -> String {
     use std::fmt::Write as _;
     let (store, mut out) = (&node.store, String::new());
     for shard in (0..store.shard_count()).map(ShardId) {
@@ -182,7 +187,7 @@ pub(super) fn describe_state(node: &SimulatedNode) -> String {
             let (next, head, inbound) = (session.next_sequence(), session.first_unfinished(), session.inbound());
             let subscriptions: Vec<_> = session.subscriptions().map(|(filter, _)| filter).collect();
             let received: Vec<u64> = session.received().collect();
-            let will = session.will().map(|will| text(&will.message));
+            let will = session.will().map(|will| payload_text(&will.message));
             writeln!(
                 out,
                 "{} {attached} {incarnation} {epoch} {head}-{next} {inbound:?} {received:?} {will:?} {subscriptions:?}",
@@ -197,8 +202,8 @@ pub(super) fn describe_state(node: &SimulatedNode) -> String {
             writeln!(out, "{share} {:?} {:?}", queue.limits(), queue.held().collect::<Vec<_>>()).unwrap();
             describe_queue(node, &state, queue, &mut out);
         }
-        for entry in streams::entries(node, &state) {
-            let text = text(&entry.message);
+        for entry in streams::stream_entries(node, &state) {
+            let text = payload_text(&entry.message);
             let arrived = entry.arrived.map(|arrived| arrived.wall());
             writeln!(out, "stream {} {} {text} {arrived:?}", entry.sequence, entry.message.topic()).unwrap();
         }
@@ -208,7 +213,7 @@ pub(super) fn describe_state(node: &SimulatedNode) -> String {
         let mut found = Vec::new();
         state.retained_page(store.tables(), "#", None, usize::MAX, usize::MAX, &mut found).unwrap();
         for retained in found {
-            let text = text(&retained.message);
+            let text = payload_text(&retained.message);
             writeln!(out, "retained {} {text} {:?}", retained.message.topic(), retained.at).unwrap();
         }
     }
@@ -231,7 +236,7 @@ fn describe_queue(node: &SimulatedNode, state: &Shard, session: &Session, out: &
         }
     }
     for entry in queue {
-        let text = text(&entry.message);
+        let text = payload_text(&entry.message);
         writeln!(out, "  {} {text} {:?} {}", entry.sequence, entry.qos, entry.pubrec_received).unwrap();
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The timeout for a command that needs a quorum.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
+const OPERATOR_COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Injects `steps` faults, one after the other.
 pub(super) async fn inject_faults(world: &World, steps: u64, random: &mut Random) {
@@ -25,47 +25,47 @@ pub(super) async fn inject_faults(world: &World, steps: u64, random: &mut Random
 
 async fn inject_random_fault(world: &World, random: &mut Random) {
     match random.below(28) {
-        0 => isolate(world, random),
+        0 => isolate_random_node(world, random),
         1 => cut_one_direction(world, random),
         2 => partition_network(world, random),
         3 => flap_link(world, random).await,
         4 | 5 => {
-            world.history.record(|| "all is mended".to_owned());
+            world.history.record_event(|| "all is mended".to_owned());
             world.heal_network();
         }
         6 | 7 => degrade_links(world, random),
-        8..=11 => crash(world, random).await,
+        8..=11 => crash_random_node(world, random).await,
         12 => crash_all_nodes(world, random).await,
-        13..=15 => restart(world, random),
+        13..=15 => restart_random_node(world, random),
         16 | 17 => transfer_leadership(world, random).await,
-        18 => drain(world, random).await,
+        18 => drain_random_node(world, random).await,
         19 => request_checkpoint(world, random),
-        20 => compact(world, random).await,
-        21 => stop(world, random).await,
-        22 if !world.profile.clocks_agree => set_clock(world, random),
-        23 | 24 if world.profile.queue_overflow.is_some() => world.change_limits(random),
-        25 => world.pause(random_slot(world, random), Duration::from_millis(random.below(4_000))).await,
-        26 => world.throttle(random_slot(world, random), 0, random.below(20)).await,
+        20 => compact_random_log(world, random).await,
+        21 => stop_random_node(world, random).await,
+        22 if !world.profile.clocks_agree => shift_random_clock(world, random),
+        23 | 24 if world.profile.queue_overflow.is_some() => world.change_queue_limits(random),
+        25 => world.pause(random_node_index(world, random), Duration::from_millis(random.below(4_000))).await,
+        26 => world.throttle(random_node_index(world, random), 0, random.below(20)).await,
         _ => task::sleep(Duration::from_millis(random.below(3_000))).await,
     }
 }
 
-fn random_slot(world: &World, random: &mut Random) -> usize {
+fn random_node_index(world: &World, random: &mut Random) -> usize {
     random.below(world.node_count() as u64) as usize
 }
 
-fn random_pair(world: &World, random: &mut Random) -> (NodeId, NodeId) {
-    let ids = world.ids();
-    let from = random_slot(world, random);
+fn random_node_pair(world: &World, random: &mut Random) -> (NodeId, NodeId) {
+    let ids = world.node_ids();
+    let from = random_node_index(world, random);
     let to = (from + 1 + random.below(ids.len() as u64 - 1) as usize) % ids.len();
     (ids[from], ids[to])
 }
 
-fn isolate(world: &World, random: &mut Random) {
-    let ids = world.ids();
-    let isolated = ids[random_slot(world, random)];
+fn isolate_random_node(world: &World, random: &mut Random) {
+    let ids = world.node_ids();
+    let isolated = ids[random_node_index(world, random)];
     let direction = random.below(3);
-    world.history.record(|| {
+    world.history.record_event(|| {
         format!("{isolated} is cut off ({})", ["both ways", "it is not heard", "it hears nothing"][direction as usize])
     });
     for other in ids.iter().filter(|other| **other != isolated) {
@@ -79,15 +79,15 @@ fn isolate(world: &World, random: &mut Random) {
 }
 
 fn cut_one_direction(world: &World, random: &mut Random) {
-    let (from, to) = random_pair(world, random);
-    world.history.record(|| format!("{from} does not reach {to}"));
+    let (from, to) = random_node_pair(world, random);
+    world.history.record_event(|| format!("{from} does not reach {to}"));
     world.network.cut(from, to);
 }
 
 fn partition_network(world: &World, random: &mut Random) {
-    let ids = world.ids();
+    let ids = world.node_ids();
     let side: BTreeSet<NodeId> = ids.iter().copied().filter(|_| random.below(2) == 0).collect();
-    world.history.record(|| format!("{side:?} are apart from the rest"));
+    world.history.record_event(|| format!("{side:?} are apart from the rest"));
     for from in &ids {
         for to in ids.iter().filter(|to| side.contains(from) != side.contains(to)) {
             world.network.cut(*from, *to);
@@ -96,8 +96,8 @@ fn partition_network(world: &World, random: &mut Random) {
 }
 
 async fn flap_link(world: &World, random: &mut Random) {
-    let (from, to) = random_pair(world, random);
-    world.history.record(|| format!("the link from {from} to {to} comes and goes"));
+    let (from, to) = random_node_pair(world, random);
+    world.history.record_event(|| format!("the link from {from} to {to} comes and goes"));
     for _ in 0..3 + random.below(6) {
         world.network.cut(from, to);
         task::sleep(Duration::from_millis(5 + random.below(80))).await;
@@ -115,11 +115,11 @@ fn degrade_links(world: &World, random: &mut Random) {
         bytes_per_second: [0, 0, 20_000][random.below(3) as usize],
     };
     let everywhere = random.below(2) == 0;
-    let link = random_pair(world, random);
+    let link = random_node_pair(world, random);
     world
         .history
-        .record(|| format!("weather: {conditions:?} {}", if everywhere { "everywhere" } else { "on one way" }));
-    let ids = world.ids();
+        .record_event(|| format!("weather: {conditions:?} {}", if everywhere { "everywhere" } else { "on one way" }));
+    let ids = world.node_ids();
     for from in &ids {
         for to in ids.iter().filter(|to| *to != from) {
             if everywhere || link == (*from, *to) {
@@ -129,8 +129,8 @@ fn degrade_links(world: &World, random: &mut Random) {
     }
 }
 
-async fn crash(world: &World, random: &mut Random) {
-    let number = random_slot(world, random);
+async fn crash_random_node(world: &World, random: &mut Random) {
+    let number = random_node_index(world, random);
     world.crash(number, random).await;
     if random.below(3) == 0 {
         // Restart the node before the other nodes have noticed the crash.
@@ -139,7 +139,7 @@ async fn crash(world: &World, random: &mut Random) {
 }
 
 async fn crash_all_nodes(world: &World, random: &mut Random) {
-    world.history.record(|| "the power goes off everywhere".to_owned());
+    world.history.record_event(|| "the power goes off everywhere".to_owned());
     for number in 0..world.node_count() {
         world.crash(number, random).await;
     }
@@ -152,8 +152,8 @@ async fn crash_all_nodes(world: &World, random: &mut Random) {
     }
 }
 
-/// Starts a node that is down.
-fn restart(world: &World, random: &mut Random) {
+/// Starts a random node that is down, if there is one.
+fn restart_random_node(world: &World, random: &mut Random) {
     let down: Vec<usize> = (0..world.node_count()).filter(|number| world.node(*number).is_none()).collect();
     if !down.is_empty() {
         world.start(down[random.below(down.len() as u64) as usize]);
@@ -162,7 +162,7 @@ fn restart(world: &World, random: &mut Random) {
 
 /// The groups whose leaders are running.
 fn groups_with_leaders(world: &World) -> Vec<Arc<Group>> {
-    let nodes = world.nodes();
+    let nodes = world.running_nodes();
     nodes
         .iter()
         .filter_map(|node| node.groups())
@@ -187,28 +187,28 @@ async fn transfer_leadership(world: &World, random: &mut Random) {
         return;
     }
     let to = NodeId(voters[random.below(voters.len() as u64) as usize]);
-    world.history.record(|| format!("group {} is to be led by {to}", group.id()));
-    // This times out if the group has stopped.
-    let _ = task::timeout(COMMAND_TIMEOUT, group.transfer_leadership(to)).await;
+    world.history.record_event(|| format!("group {} is to be led by {to}", group.id()));
+    // Use a timeout, because the transfer never finishes if the group has stopped.
+    let _ = task::timeout(OPERATOR_COMMAND_TIMEOUT, group.transfer_leadership(to)).await;
 }
 
-/// Drains a node, then ends the draining.
-async fn drain(world: &World, random: &mut Random) {
+/// Drains a random node, and then resumes it.
+async fn drain_random_node(world: &World, random: &mut Random) {
     let chosen = world.random_running_node(random);
-    let name = format!("n{}", 1 + random_slot(world, random));
+    let name = format!("n{}", 1 + random_node_index(world, random));
     let Some(node) = chosen else { return };
     for command in [ClusterCommand::Drain(name.clone()), ClusterCommand::Resume(name)] {
-        world.history.record(|| format!("{}: {command:?}", node.id));
-        // This fails without a quorum, or for the last serving node.
-        if !matches!(task::timeout(COMMAND_TIMEOUT, node.member.command(command)).await, Ok(Ok(_))) {
-            world.history.record(|| "which is not done".to_owned());
+        world.history.record_event(|| format!("{}: {command:?}", node.id));
+        // The command may fail, for example without a quorum or for the last serving node.
+        if !matches!(task::timeout(OPERATOR_COMMAND_TIMEOUT, node.member.command(command)).await, Ok(Ok(_))) {
+            world.history.record_event(|| "which is not done".to_owned());
         }
         task::sleep(Duration::from_millis(random.below(4_000))).await;
     }
 }
 
-async fn stop(world: &World, random: &mut Random) {
-    let number = random_slot(world, random);
+async fn stop_random_node(world: &World, random: &mut Random) {
+    let number = random_node_index(world, random);
     world.stop(number).await;
     if random.below(2) == 0 {
         world.start(number);
@@ -217,26 +217,26 @@ async fn stop(world: &World, random: &mut Random) {
 
 fn request_checkpoint(world: &World, random: &mut Random) {
     if let Some(node) = world.random_running_node(random) {
-        world.history.record(|| format!("{} makes a checkpoint", node.id));
+        world.history.record_event(|| format!("{} makes a checkpoint", node.id));
         node.store.checkpoint();
     }
 }
 
-async fn compact(world: &World, random: &mut Random) {
+async fn compact_random_log(world: &World, random: &mut Random) {
     let Some(node) = world.random_running_node(random) else { return };
     let group = ShardId(random.below(u64::from(world.profile.shards) + 1) as u16);
     let Some(group) = node.groups().and_then(|groups| groups.get(group).cloned()) else { return };
     // Purge either the whole log, as when the journal is full, or only the entries that no follower needs.
     let up_to = (random.below(2) == 0).then_some(u64::MAX);
-    world.history.record(|| format!("{} lets go of the log of group {}, {up_to:?}", node.id, group.id()));
-    // This times out if the group has stopped.
-    let _ = task::timeout(COMMAND_TIMEOUT, group.compact(up_to)).await;
+    world.history.record_event(|| format!("{} lets go of the log of group {}, {up_to:?}", node.id, group.id()));
+    // Use a timeout, because the compaction never finishes if the group has stopped.
+    let _ = task::timeout(OPERATOR_COMMAND_TIMEOUT, group.compact(up_to)).await;
 }
 
-fn set_clock(world: &World, random: &mut Random) {
-    let number = random_slot(world, random);
-    let now = world.clock(number).0;
+fn shift_random_clock(world: &World, random: &mut Random) {
+    let number = random_node_index(world, random);
+    let now = world.clock_time(number).0;
     let to = Wall(now + random.below(200_000) - 100_000);
-    world.history.record(|| format!("the clock of node {number} is set"));
+    world.history.record_event(|| format!("the clock of node {number} is set"));
     world.set_clock(number, to);
 }

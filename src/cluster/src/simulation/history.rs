@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 pub(super) type Publication = (usize, u64);
 
 /// The expiry interval of expiring messages.
-pub(super) const EXPIRY_SECONDS: u32 = 2;
+pub(super) const MESSAGE_EXPIRY_SECONDS: u32 = 2;
 
-/// The first sequence number that identifies a will. Each connection adds its own number to it.
+/// The lowest sequence number that identifies a will. A will's number is this value plus its connection's number.
 pub(super) const FIRST_WILL_NUMBER: u64 = 1 << 40;
 
 /// The simulated time in milliseconds.
@@ -23,8 +23,8 @@ pub(super) fn elapsed_ms() -> u64 {
     millis(simulation::elapsed())
 }
 
-/// The payload as text.
-pub(super) fn text(message: &Message) -> String {
+/// Returns a message's payload as text.
+pub(super) fn payload_text(message: &Message) -> String {
     String::from_utf8_lossy(message.payload()).into_owned()
 }
 
@@ -60,7 +60,7 @@ impl Topic {
 
     /// The expiry time of a message that a node accepts at the simulated time `taken_at`.
     fn expires_at(self, taken_at: u64) -> Option<u64> {
-        (self == Self::Expiring).then_some(taken_at + u64::from(EXPIRY_SECONDS) * 1_000)
+        (self == Self::Expiring).then_some(taken_at + u64::from(MESSAGE_EXPIRY_SECONDS) * 1_000)
     }
 }
 
@@ -69,13 +69,13 @@ impl Topic {
 pub(super) struct PublishedMessage {
     pub(super) topic: Topic,
     pub(super) exactly_once: bool,
-    /// The event numbers of the message's first and last PUBLISH.
+    /// The event number of the message's first PUBLISH.
     pub(super) first_sent: u64,
     pub(super) last_sent: u64,
     /// The event number of the acknowledgement, after which delivery is guaranteed.
     pub(super) acknowledged: Option<u64>,
-    /// The earliest possible expiry in simulated milliseconds, counted from the first PUBLISH. `expires_at` is the
-    /// latest possible expiry, counted from the acknowledgement.
+    /// The earliest time at which the message may expire, in simulated milliseconds. It is counted from the first
+    /// PUBLISH, whereas `expires_at` is the latest such time and is counted from the acknowledgement.
     pub(super) may_expire_at: Option<u64>,
     pub(super) expires_at: Option<u64>,
 }
@@ -83,7 +83,7 @@ pub(super) struct PublishedMessage {
 /// When and on which connection a client received a message.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Arrival {
-    /// The simulated time in milliseconds.
+    /// The simulated time of the arrival, in milliseconds.
     pub(super) at: u64,
     pub(super) connection: u64,
 }
@@ -141,7 +141,7 @@ impl History {
     }
 
     /// Adds a line to the event log of the run.
-    pub(super) fn record(&self, line: impl FnOnce() -> String) {
+    pub(super) fn record_event(&self, line: impl FnOnce() -> String) {
         self.0.lock().push_event(line);
     }
 

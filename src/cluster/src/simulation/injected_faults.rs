@@ -9,7 +9,7 @@ use crate::rpc::{
     BoxFuture, CallError, ConnectionClass, Network, Peer, RemoteError, Request, RpcClient, RpcHandler, Security,
     SimEndpoint,
 };
-use crate::safeguard::{SWITCHED_OFF, Safeguard};
+use crate::safeguard::{DISABLED_SAFEGUARDS, Safeguard};
 use bytes::Bytes;
 use nightjar_base::{ClientId, IncarnationId, NodeId, ShardId};
 use nightjar_broker::{BoxFuture as Future, ClusterCounts, ClusterHandle, ClusterRoutes, Forwarded, SubscriptionScope};
@@ -31,14 +31,14 @@ pub(super) enum InjectedFault {
     None,
     /// The disk reports writes as synced that are not, so acknowledgements come too early.
     LyingDisk,
-    /// A node restarts with its id and without its log.
+    /// A node restarts under its old ID, but has lost its log.
     LostLog,
     /// The epoch of a detached connection is ignored, so the end of an old connection detaches the new one.
     NoEpoch,
-    /// QoS 2 publications carry no origin, so a repeated one is not recognized. Messages can also be lost: without the origin, a
-    /// resumed session does not know that some shards may lack the publication.
+    /// QoS 2 publications carry no origin, so a repeated publication is not recognized. Messages can also be lost:
+    /// without the origin, a resumed session does not know that some shards may lack the publication.
     NoPublicationDedup,
-    /// Wills carry no origin, so one that the next leader publishes again is not recognized.
+    /// Wills carry no origin, so a will that the next leader publishes again is not recognized as a duplicate.
     NoWillDedup,
     /// A repeated batch is not recognized.
     NoBatchDedup,
@@ -57,7 +57,7 @@ pub(super) enum InjectedFault {
     EarlyDetach,
     /// A lagging node keeps acknowledging, and has no routes to a shard's sessions while it installs a snapshot.
     NoRoutesDuringSnapshot,
-    /// A task that nothing joins panics.
+    /// A detached background task panics.
     Panic,
     /// The given safeguard is disabled.
     Without(Safeguard),
@@ -92,7 +92,7 @@ impl InjectedFault {
 
     /// Disables the safeguards that this fault removes, for the nodes on this thread.
     pub(super) fn disable_safeguards(self) {
-        SWITCHED_OFF.set(match self {
+        DISABLED_SAFEGUARDS.set(match self {
             Self::Without(Safeguard::FenceForwarded) => vec![Safeguard::FenceForwarded, Safeguard::AnnounceFences],
             Self::Without(safeguard) => vec![safeguard],
             Self::NoRoutesDuringSnapshot => {
@@ -102,14 +102,15 @@ impl InjectedFault {
         });
     }
 
-    /// Whether `violation` is the one that this fault should cause. Disabling several safeguards causes others too.
+    /// Whether `violation` is the one that this fault should cause. A fault that disables several safeguards also
+    /// causes unrelated violations.
     pub(super) fn explains_violation(self, violation: &str) -> bool {
         self != Self::NoRoutesDuringSnapshot || violation.contains("never gets")
     }
 }
 
 /// The faults that random runs detect within a few seeds.
-pub(super) const QUICKLY_DETECTED: [InjectedFault; 15] = [
+pub(super) const QUICKLY_DETECTED_FAULTS: [InjectedFault; 15] = [
     InjectedFault::LyingDisk,
     InjectedFault::LostLog,
     InjectedFault::NoPublicationDedup,
@@ -127,7 +128,7 @@ pub(super) const QUICKLY_DETECTED: [InjectedFault; 15] = [
     InjectedFault::Without(Safeguard::ReplaceDistantLeader),
 ];
 /// The faults that random runs rarely detect, because two events must coincide. The scripted scenarios force them.
-pub(super) const RARELY_DETECTED: [InjectedFault; 6] = [
+pub(super) const RARELY_DETECTED_FAULTS: [InjectedFault; 6] = [
     InjectedFault::NoWillDedup,
     InjectedFault::NoBatchDedup,
     InjectedFault::NoEpoch,
@@ -141,7 +142,7 @@ const FIRST_WILL_PUBLICATION: u64 = 1 << 63;
 /// An incarnation that matches no process.
 const NO_INCARNATION: u64 = 0;
 
-/// The broker's handle for the cluster, with the injected fault.
+/// Wraps the broker's cluster handle, and applies the injected fault to its calls.
 pub(super) struct FaultyClusterHandle {
     pub(super) member: Weak<Member>,
     pub(super) fault: InjectedFault,
@@ -268,11 +269,11 @@ impl ClusterHandle for FaultyClusterHandle {
 }
 
 /// Decides whether a request is lost, given its sender, receiver and connection class.
-type IsLost = dyn Fn(NodeId, NodeId, ConnectionClass, &Request) -> bool + Send;
+type RequestLossPredicate = dyn Fn(NodeId, NodeId, ConnectionClass, &Request) -> bool + Send;
 
 /// The requests that the network drops, so that a scenario can force an order of events.
 #[derive(Default)]
-pub(super) struct LostRequests(Mutex<Option<Box<IsLost>>>);
+pub(super) struct LostRequests(Mutex<Option<Box<RequestLossPredicate>>>);
 
 impl LostRequests {
     /// Drops all requests for which `is_lost` returns true.
@@ -353,18 +354,18 @@ impl Network for FaultyNetwork {
     }
 }
 
-/// The request handler of a node, with the injected fault in the batches that other nodes propose to it.
+/// Wraps a node's request handler, and applies the injected fault to the batches that other nodes propose.
 pub(super) struct FaultyRequestHandler {
     pub(super) handler: RequestHandler,
     pub(super) process: Arc<Process>,
     pub(super) store: Store,
     pub(super) fault: InjectedFault,
     /// The batches that were proposed to this node, as (shard, incarnation, sequence).
-    pub(super) proposed: Mutex<HashSet<(u16, u64, u64)>>,
+    pub(super) proposed_batches: Mutex<HashSet<(u16, u64, u64)>>,
 }
 
 impl FaultyRequestHandler {
-    fn tamper(&self, request: Request) -> Request {
+    fn tamper_with_proposal(&self, request: Request) -> Request {
         let shard = ShardId(request.group);
         let mut payload = Vec::new();
         for (batch, ops) in decode_batches(&request.payload).unwrap() {
@@ -379,7 +380,7 @@ impl FaultyRequestHandler {
     fn tamper_batch_id(&self, shard: ShardId, batch: Batch) -> Batch {
         let Batch { incarnation, sequence } = batch;
         let is_hidden = match self.fault {
-            InjectedFault::NoBatchDedup => !self.proposed.lock().insert((shard.0, incarnation, sequence)),
+            InjectedFault::NoBatchDedup => !self.proposed_batches.lock().insert((shard.0, incarnation, sequence)),
             InjectedFault::NoFence => self.store.lock(shard).is_fenced(incarnation),
             _ => false,
         };
@@ -410,8 +411,9 @@ impl RpcHandler for FaultyRequestHandler {
         class: ConnectionClass,
         request: Request,
     ) -> BoxFuture<'static, Result<Bytes, RemoteError>> {
-        let is_proposal = request.kind == ClusterRequest::Propose.number();
-        let request = if is_proposal && self.fault != InjectedFault::None { self.tamper(request) } else { request };
+        let is_proposal = request.kind == ClusterRequest::Propose.wire_number();
+        let request =
+            if is_proposal && self.fault != InjectedFault::None { self.tamper_with_proposal(request) } else { request };
         Box::pin(self.process.pausable(self.handler.handle(from, class, request)))
     }
 

@@ -15,8 +15,8 @@ pub(super) async fn run(world: Arc<World>, mut random: Random) {
     while !world.clients_must_stop() {
         task::sleep(Duration::from_millis(5 + random.below(60))).await;
         let Some(node) = world.random_running_node(&mut random) else { continue };
-        // Without random clients, the run checks the grace period, which a session takeover would cut short. An empty
-        // client ID avoids takeovers.
+        // A run without random clients checks the grace period, which a session takeover would cut short. Use an empty
+        // client ID in such a run, to avoid takeovers.
         let id = if world.profile.clients == 0 { "" } else { "live" };
         let Some(mut client) = Client::connect(&node, id, without_session).await else { continue };
         if client.subscribe("common/+", SUBACK_TIMEOUT).await {
@@ -25,7 +25,7 @@ pub(super) async fn run(world: Arc<World>, mut random: Random) {
             }
             if world.clients_must_stop() {
                 // Keep receiving, because a duplicate may arrive late.
-                client.receive_all().await;
+                client.receive_until_idle().await;
             }
         }
         world

@@ -7,19 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The number of publishers. Each has its own topics.
-const PUBLISHERS: usize = 2;
-const TOPICS: usize = 100;
+const PUBLISHER_COUNT: usize = 2;
+const TOPICS_PER_PUBLISHER: usize = 100;
 const PAYLOAD_BYTES: usize = 10_000;
 /// The pause between two messages of a publisher.
-const INTERVAL: Duration = Duration::from_millis(50);
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Starts publishers at the nodes with the indexes in `slots`. They run until the returned tasks are dropped.
 pub(super) fn start(world: &Arc<World>, slots: &[usize]) -> Vec<task::AbortOnDrop> {
-    let publisher = |number: usize| publish(Arc::clone(world), slots.to_vec(), number);
-    (0..PUBLISHERS).map(|number| task::spawn_owned(publisher(number))).collect()
+    let publisher = |number: usize| publish_large_messages(Arc::clone(world), slots.to_vec(), number);
+    (0..PUBLISHER_COUNT).map(|number| task::spawn_owned(publisher(number))).collect()
 }
 
-async fn publish(world: Arc<World>, slots: Vec<usize>, publisher: usize) {
+async fn publish_large_messages(world: Arc<World>, slots: Vec<usize>, publisher: usize) {
     let (payload, mut number) = ("x".repeat(PAYLOAD_BYTES), 0);
     for attempt in publisher.. {
         let node = world.node(slots[attempt % slots.len()]);
@@ -28,14 +28,17 @@ async fn publish(world: Arc<World>, slots: Vec<usize>, publisher: usize) {
             None => None,
         };
         if let Some(mut client) = client {
-            while client.retain(&format!("load/{publisher}/{}", number % TOPICS), &payload).await {
+            while client
+                .publish_retained(&format!("load/{publisher}/{}", number % TOPICS_PER_PUBLISHER), &payload)
+                .await
+            {
                 number += 1;
                 if number % 20 == 0 {
-                    world.history.record(|| format!("publisher {publisher} has sent {number} large messages"));
+                    world.history.record_event(|| format!("publisher {publisher} has sent {number} large messages"));
                 }
-                task::sleep(INTERVAL).await;
+                task::sleep(PUBLISH_INTERVAL).await;
             }
-            world.history.record(|| format!("publisher {publisher} is stopped after {number} large messages"));
+            world.history.record_event(|| format!("publisher {publisher} is stopped after {number} large messages"));
         }
         task::sleep(WORKLOAD_RETRY_INTERVAL).await;
     }

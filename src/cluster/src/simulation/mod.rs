@@ -83,13 +83,13 @@ fn simulate(seed: u64, fault: InjectedFault) -> Outcome {
             lasting_fault.configure_profile(&mut profile);
         }
         let world = World::new(seed, profile, fault, &mut random);
-        let _log = node_log::record(&world);
-        // A stream makes every message durable, so half of the runs have none.
+        let _log = node_log::capture_node_logs(&world);
+        // Give only half of the runs a stream, because a stream makes every message durable.
         let has_stream = seed.is_multiple_of(2) && profile.clients > 0;
         // Ignore the result, because the world records any panic as a violation.
         let _ = AssertUnwindSafe(run_and_check(&world, has_stream, &mut random)).catch_unwind().await;
         world.take_panics().into_iter().for_each(|panic| world.history.record_violation(panic));
-        world.history.record(|| format!("the run ends after {} polls", simulation::polls()));
+        world.history.record_event(|| format!("the run ends after {} polls", simulation::polls()));
         let counts = world.history.counts();
         let summary = format!("{profile:?}: {counts:?}");
         Outcome { violations: world.history.violations(), events: world.history.events(), summary, counts }
@@ -102,18 +102,18 @@ async fn run_and_check(world: &Arc<World>, has_stream: bool, random: &mut Random
     if let Err(missing) = result.unwrap_or_else(|_| Err("the run does not end".to_owned())) {
         world.history.record_violation(format!("the cluster does not settle: {missing}"));
     } else {
-        check::check(&world.history, &world.nodes()[0], &world.profile);
-        Box::pin(reachability::check(world)).await;
+        check::check_history(&world.history, &world.running_nodes()[0], &world.profile);
+        Box::pin(reachability::check_transient_delivery(world)).await;
     }
-    world.end().await;
+    world.stop_all_nodes().await;
 }
 
 async fn run_world(world: &Arc<World>, has_stream: bool, random: &mut Random) -> Result<(), String> {
-    // The nodes form a cluster.
+    // Wait until the nodes have formed a cluster.
     quiescence::wait_until_serving(world).await.map_err(|missing| format!("it does not form: {missing}"))?;
     let mut reader = None;
     if has_stream {
-        streams::create(world).await?;
+        streams::create_stream(world).await?;
         reader = Some(task::spawn(StreamReader::run(Arc::clone(world), Random(random.next()))));
     }
     world.save_first_image();
@@ -141,7 +141,7 @@ async fn run_world(world: &Arc<World>, has_stream: bool, random: &mut Random) ->
         None => None,
     };
     if random.below(2) == 0 {
-        // Everything must survive a restart of all nodes.
+        // Restart all nodes, to check that all acknowledged state survives.
         for number in 0..world.node_count() {
             world.crash(number, random).await;
         }
@@ -149,11 +149,11 @@ async fn run_world(world: &Arc<World>, has_stream: bool, random: &mut Random) ->
     quiescence::wait_until_serving(world).await?;
     // Let all clients finish twice, because a client that has finished may still receive the will of a later one.
     for _ in 0..2 {
-        join_all(clients.iter_mut().map(|client| client.finish(world))).await;
+        join_all(clients.iter_mut().map(|client| client.finish_pending_exchanges(world))).await;
         quiescence::wait_until_quiescent(world).await?;
     }
     if let Some(reader) = reader {
-        reader.check(world).await;
+        reader.check_stream(world).await;
         quiescence::wait_until_quiescent(world).await?;
     }
     Ok(())

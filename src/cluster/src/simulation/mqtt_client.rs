@@ -6,7 +6,7 @@ use nightjar_platform::task;
 use std::io::ErrorKind;
 use std::time::Duration;
 
-/// The next event of a connection.
+/// The result of waiting for the next packet on a connection.
 #[derive(Debug)]
 pub(super) enum Received {
     Packet(Packet),
@@ -19,7 +19,7 @@ pub(super) enum Received {
 /// The client's end of a connection.
 pub(super) struct MqttConnection {
     socket: UnixStream,
-    buffer: Vec<u8>,
+    read_buffer: Vec<u8>,
     is_closed: bool,
 }
 
@@ -27,7 +27,7 @@ impl MqttConnection {
     pub(super) async fn new(socket: UnixStream) -> Self {
         // The runtime must poll the socket once before it can be written to.
         let is_closed = socket.writable().await.is_err();
-        Self { socket, buffer: Vec::new(), is_closed }
+        Self { socket, read_buffer: Vec::new(), is_closed }
     }
 
     /// Sends a packet. A failed or partial write marks the connection as closed.
@@ -45,10 +45,10 @@ impl MqttConnection {
     async fn receive(&mut self) -> Received {
         let mut buffer = [0; 4096];
         loop {
-            if let Some(frame) = frame::peek(&self.buffer, MAX_PACKET_SIZE, Version::V5).unwrap() {
+            if let Some(frame) = frame::peek(&self.read_buffer, MAX_PACKET_SIZE, Version::V5).unwrap() {
                 let packet = decode(&frame, Version::V5).unwrap();
                 let size = frame.size;
-                self.buffer.drain(..size);
+                self.read_buffer.drain(..size);
                 return Received::Packet(packet);
             }
             if self.is_closed || self.socket.readable().await.is_err() {
@@ -56,7 +56,7 @@ impl MqttConnection {
             }
             match self.socket.try_read(&mut buffer) {
                 Ok(0) => self.is_closed = true,
-                Ok(count) => self.buffer.extend_from_slice(&buffer[..count]),
+                Ok(count) => self.read_buffer.extend_from_slice(&buffer[..count]),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(_) => self.is_closed = true,
             }

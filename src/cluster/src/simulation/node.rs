@@ -1,8 +1,8 @@
 //! A simulated node: a real broker and a real member, on a simulated disk and network. Clients connect through socket
 //! pairs.
 
-use super::client::{SHARED_SUBSCRIBERS, client_id};
-use super::history::text;
+use super::client::{SHARED_SUBSCRIBER_COUNT, client_id};
+use super::history::payload_text;
 use super::injected_faults::{FaultyClusterHandle, FaultyNetwork, FaultyRequestHandler, InjectedFault, LostRequests};
 use crate::member::Member;
 use crate::member::request_handler::RequestHandler;
@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The inputs for starting a simulated node.
 pub(super) struct NodeParts {
-    pub(super) opened: RecoveredStore,
+    pub(super) opened_store: RecoveredStore,
     pub(super) clock: Clock,
     /// The address of the node on the simulated network.
     pub(super) name: String,
@@ -70,7 +70,7 @@ pub(super) struct SimulatedNode {
 impl SimulatedNode {
     pub(super) fn start(seed: NodeParts, network: &Arc<SimNetwork>) -> Arc<Self> {
         let NodeParts {
-            opened,
+            opened_store: opened,
             clock,
             name,
             initial_members,
@@ -117,7 +117,7 @@ impl SimulatedNode {
             handler: RequestHandler(Arc::clone(&member)),
             store: store.clone(),
             fault,
-            proposed: Mutex::default(),
+            proposed_batches: Mutex::default(),
         };
         let endpoint = network.join(member.node.as_peer(), Arc::new(handler));
         let faulty_network = Arc::new(FaultyNetwork {
@@ -165,7 +165,7 @@ impl SimulatedNode {
     }
 
     /// Whether the current task belongs to this node.
-    pub(super) fn is_current(&self) -> bool {
+    pub(super) fn owns_current_task(&self) -> bool {
         Process::current().is_some_and(|current| Arc::ptr_eq(&current, &self.process))
     }
 
@@ -173,8 +173,8 @@ impl SimulatedNode {
         self.member.incarnation()
     }
 
-    /// Whether the only voter has started alone, and no majority has confirmed its clock yet. Until then, stored
-    /// messages do not expire (docs/dev/failover.md, "Clocks").
+    /// Whether this node started alone as the only voter, and no majority has confirmed its clock yet. Until that
+    /// confirmation, stored messages do not expire (docs/dev/failover.md, "Clocks").
     pub(super) fn awaits_clock_confirmation(&self) -> bool {
         let has_one_voter = self.groups().is_some_and(|groups| groups.control().members().voters.len() == 1);
         has_one_voter && self.broker.untrusted_time() > 0
@@ -191,7 +191,7 @@ impl SimulatedNode {
     }
 
     /// Connects a client, if the node serves clients.
-    pub(super) fn connect(&self) -> Option<UnixStream> {
+    pub(super) fn connect_client(&self) -> Option<UnixStream> {
         if !*self.member.readiness().borrow() {
             return None;
         }
@@ -204,7 +204,7 @@ impl SimulatedNode {
     pub(super) fn has_queued_messages(&self, client: usize) -> bool {
         let waits = |shard| self.store.lock(ShardId(shard)).groups().any(|(_, queue)| queue.waiting().0 > 0);
         let id = client_id(client);
-        client < SHARED_SUBSCRIBERS && (0..self.store.shard_count()).any(waits)
+        client < SHARED_SUBSCRIBER_COUNT && (0..self.store.shard_count()).any(waits)
             || self
                 .store
                 .lock(self.store.shard_of(&id))
@@ -218,7 +218,7 @@ impl SimulatedNode {
         for shard in (0..self.store.shard_count()).map(ShardId) {
             let state = self.store.lock(shard);
             let with_will = state.sessions().filter_map(|session| Some((session.epoch(), session.will()?)));
-            wills.extend(with_will.map(|(epoch, will)| (epoch, text(&will.message))));
+            wills.extend(with_will.map(|(epoch, will)| (epoch, payload_text(&will.message))));
         }
         wills
     }
@@ -236,7 +236,7 @@ impl SimulatedNode {
     }
 
     /// Stops the remaining groups and threads of a killed process.
-    pub(super) async fn shut_down(&self) {
+    pub(super) async fn clean_up_after_kill(&self) {
         // Remove the disk latency, so that cleaning up after a crash takes no simulated time.
         self.disk.set_latency(0);
         if let Some(groups) = self.groups() {
@@ -256,7 +256,7 @@ impl SimulatedNode {
             }
             self.store.wait_idle().await;
         };
-        // Without a quorum, this times out.
+        // Use a timeout, because the clients' submissions never complete without a quorum.
         let _ = task::timeout(STOP_TIMEOUT, clients_left).await;
         self.member.stopping.send_replace(true);
         let disconnected = async {
@@ -266,7 +266,7 @@ impl SimulatedNode {
         };
         let _ = task::timeout(2 * STOP_TIMEOUT, disconnected).await;
         self.kill(network);
-        self.shut_down().await;
+        self.clean_up_after_kill().await;
     }
 }
 

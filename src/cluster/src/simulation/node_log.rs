@@ -15,7 +15,7 @@ impl io::Write for EventWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if let Some(world) = self.0.upgrade() {
             let node = world.current_node().map_or_else(|| "a node".to_owned(), |node| node.to_string());
-            world.history.record(|| format!("{node}: {}", String::from_utf8_lossy(line).trim()));
+            world.history.record_event(|| format!("{node}: {}", String::from_utf8_lossy(line).trim()));
         }
         Ok(line.len())
     }
@@ -27,7 +27,7 @@ impl io::Write for EventWriter {
 
 /// Adds this thread's log lines to the event log, until the guard is dropped. `NIGHTJAR_SIM_LOG` sets another filter,
 /// such as `openraft=info`.
-pub(super) fn record(world: &Arc<World>) -> DefaultGuard {
+pub(super) fn capture_node_logs(world: &Arc<World>) -> DefaultGuard {
     let usual = || Targets::new().with_target("nightjar_cluster", Level::DEBUG).with_target("nightjar", Level::WARN);
     let targets = std::env::var("NIGHTJAR_SIM_LOG").map_or_else(|_| usual(), |targets| targets.parse().unwrap());
     let world = Arc::downgrade(world);

@@ -1,7 +1,7 @@
 //! Waits until the cluster is quiescent: all faults have ended, all nodes serve clients, have equal replicas and
 //! nothing in flight.
 
-use super::check::describe_state;
+use super::check::describe_replica_state;
 use super::node::SimulatedNode;
 use super::world::World;
 use crate::operator::commands::ClusterCommand;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The timeout for each wait in this module.
-const TIMEOUT_MS: u64 = 60_000;
+const WAIT_TIMEOUT_MS: u64 = 60_000;
 const POLL_INTERVAL_MS: u64 = 50;
 
 /// Polls `find_missing`, which describes an unmet condition, until it returns `None`. After the timeout, returns the
@@ -21,7 +21,7 @@ const POLL_INTERVAL_MS: u64 = 50;
 pub(super) async fn wait_until(mut find_missing: impl FnMut() -> Option<String>) -> Result<(), String> {
     let mut waited = 0;
     while let Some(missing) = find_missing() {
-        if waited > TIMEOUT_MS {
+        if waited > WAIT_TIMEOUT_MS {
             return Err(missing);
         }
         task::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
@@ -38,20 +38,20 @@ pub(super) async fn wait_until_serving(world: &Arc<World>) -> Result<(), String>
             world.start(number);
         }
     }
-    if task::timeout(Duration::from_millis(TIMEOUT_MS), end_drains(world)).await.is_err() {
-        let states: Vec<String> = world.nodes().iter().map(|node| describe_groups(node)).collect();
+    if task::timeout(Duration::from_millis(WAIT_TIMEOUT_MS), resume_draining_nodes(world)).await.is_err() {
+        let states: Vec<String> = world.running_nodes().iter().map(|node| describe_groups(node)).collect();
         return Err(format!("who was drained cannot stay:\n    {}", states.join("\n    ")));
     }
-    wait_until(|| world.nodes().iter().find_map(|node| not_serving_reason(node))).await
+    wait_until(|| world.running_nodes().iter().find_map(|node| not_serving_reason(node))).await
 }
 
 /// Resumes the nodes that are still draining, because a `resume` command may have failed during the faults.
-async fn end_drains(world: &World) {
-    for node in world.nodes() {
+async fn resume_draining_nodes(world: &World) {
+    for node in world.running_nodes() {
         let drained =
             || node.member.node.control.lock().node(node.id).is_some_and(|node| node.stage() == Stage::Draining);
         while !node.member.may_acknowledge() || drained() {
-            // If this fails, the next round tries again.
+            // If the command fails, the next round of polling sends it again.
             let _ = node.member.command(ClusterCommand::Resume(node.id.to_string())).await;
             task::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
         }
@@ -66,7 +66,7 @@ pub(super) fn describe_groups(node: &SimulatedNode) -> String {
             .map(|group| (group.leader().map(|leader| leader.to_string()), group.progress()))
             .collect::<Vec<_>>()
     });
-    let suspected = node.member.running.get().map(|running| running.health.suspected()).unwrap_or_default();
+    let suspected = node.member.running.get().map(|running| running.health.suspected_nodes()).unwrap_or_default();
     format!(
         "{}, lease {}, suspects {suspected:?}, {:?} of {:?} applied: {:?}",
         node.id,
@@ -99,7 +99,7 @@ pub(super) async fn wait_until_quiescent(world: &World) -> Result<(), String> {
 }
 
 fn describe_unfinished_work(world: &World) -> Option<String> {
-    let nodes = world.nodes();
+    let nodes = world.running_nodes();
     let unfinished = nodes.iter().find_map(|node| not_serving_reason(node).or_else(|| describe_in_flight(node)));
     if unfinished.is_some() {
         return unfinished;
@@ -134,9 +134,9 @@ fn describe_in_flight(node: &SimulatedNode) -> Option<String> {
 
 fn describe_replica_difference(nodes: &[Arc<SimulatedNode>]) -> Option<String> {
     let (first, rest) = nodes.split_first()?;
-    let expected = describe_state(first);
+    let expected = describe_replica_state(first);
     for node in rest {
-        let found = describe_state(node);
+        let found = describe_replica_state(node);
         let differ = expected.lines().zip(found.lines()).find(|(expected, found)| expected != found);
         if let Some((expected, found)) = differ {
             return Some(format!("replicas differ: {} has\n    {expected}\n{} has\n    {found}", first.id, node.id));

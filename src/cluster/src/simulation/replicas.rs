@@ -52,11 +52,11 @@ impl SessionView {
 #[derive(Default)]
 pub(super) struct ReplicaComparison {
     /// For each shard and log index: the first node that applied that entry, and the sessions that it then had.
-    first_views: BTreeMap<(ShardId, u64), (NodeId, Vec<SessionView>)>,
+    first_seen_sessions: BTreeMap<(ShardId, u64), (NodeId, Vec<SessionView>)>,
     /// For each process and shard: the log index at the last comparison.
-    last_indexes: BTreeMap<(IncarnationId, ShardId), u64>,
+    last_compared_indexes: BTreeMap<(IncarnationId, ShardId), u64>,
     /// For each shard: the last log index at which two replicas were equal.
-    equal_indexes: BTreeMap<ShardId, u64>,
+    last_equal_indexes: BTreeMap<ShardId, u64>,
     has_difference: bool,
 }
 
@@ -76,20 +76,22 @@ impl ReplicaComparison {
         let (index, views) = {
             let state = node.store.lock(shard);
             let index = state.applied();
-            // The index is 0 while a snapshot is installed.
-            if index == 0 || self.last_indexes.insert((node.incarnation(), shard), index) == Some(index) {
+            // Skip a replica that is installing a snapshot (index 0), or that has not advanced since the last
+            // comparison.
+            if index == 0 || self.last_compared_indexes.insert((node.incarnation(), shard), index) == Some(index) {
                 return;
             }
             let mut queues: Vec<&Session> = state.groups().map(|(_, queue)| queue).collect();
             queues.sort_unstable_by_key(|queue| queue.id());
             (index, state.sessions().chain(queues).map(SessionView::from_session).collect::<Vec<_>>())
         };
-        let (first, expected) = self.first_views.entry((shard, index)).or_insert_with(|| (node.id, views.clone()));
+        let (first, expected) =
+            self.first_seen_sessions.entry((shard, index)).or_insert_with(|| (node.id, views.clone()));
         if *expected != views {
             self.has_difference = true;
             let differ = |view: &&SessionView| !expected.contains(view);
             let found: Vec<_> = views.iter().filter(differ).collect();
-            let equal_index = self.equal_indexes.get(&shard).copied().unwrap_or(0);
+            let equal_index = self.last_equal_indexes.get(&shard).copied().unwrap_or(0);
             let entries = describe_entries(node, shard, equal_index + 1, index);
             history.record_violation(format!(
                 "replicas differ at entry {index} of shard {shard}: {first} had {expected:?}, and {} has {found:?}; \
@@ -97,7 +99,7 @@ impl ReplicaComparison {
                 node.id
             ));
         } else if *first != node.id {
-            self.equal_indexes.insert(shard, index);
+            self.last_equal_indexes.insert(shard, index);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Routine events: pauses, CPU throttling, short outages and drains. Random runs use the same checks as the scenarios.
 
 use super::injected_faults::InjectedFault;
-use super::scenarios::{TIMEOUT, is_replication, isolate, node, profile, run, wait_until};
+use super::scenarios::{TIMEOUT, is_replication, isolate_node, node, run, scenario_profile, wait_until};
 use super::scripted_client::{Client, with_session, with_will, without_session};
 use super::world::{FaultProfile, World};
 use crate::operator::commands::ClusterCommand;
@@ -19,7 +19,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Checks that `event` disconnects no client and publishes no will, and that every subscriber gets every message once
 /// and in order. Each node has a publisher with a will, a persistent subscriber and a transient subscriber.
-pub(super) async fn assert_unnoticed(world: &World, event: impl Future) {
+pub(super) async fn assert_unnoticed_by_clients(world: &World, event: impl Future) {
     const TOPIC: &str = "routine";
     let will = |connect: &mut Connect| {
         connect.will = Some(Will { topic: TOPIC.to_owned(), payload: b"will".to_vec(), ..Will::default() })
@@ -27,7 +27,7 @@ pub(super) async fn assert_unnoticed(world: &World, event: impl Future) {
     let (mut publishers, mut subscribers) = (Vec::new(), Vec::new());
     // Wait for any leader and voter changes that earlier faults have left pending.
     task::sleep(3 * SECOND).await;
-    for node in world.nodes() {
+    for node in world.running_nodes() {
         publishers.push(Client::connect_within(&node, &format!("publisher {}", node.id), will, TIMEOUT).await);
         for (kind, options) in [("persistent", with_session as fn(&mut Connect)), ("transient", without_session)] {
             let mut subscriber = Client::connect_within(&node, &format!("{kind} {}", node.id), options, TIMEOUT).await;
@@ -64,7 +64,7 @@ pub(super) async fn assert_unnoticed(world: &World, event: impl Future) {
         join_all(subscribers.iter_mut().map(receive)),
         run_event
     );
-    join_all(subscribers.iter_mut().map(Client::receive_all)).await;
+    join_all(subscribers.iter_mut().map(Client::receive_until_idle)).await;
     for subscriber in &mut subscribers {
         // The sort is stable, so it keeps the order of each publisher.
         subscriber.received.sort_by_key(|payload| payload.chars().next());
@@ -75,8 +75,8 @@ pub(super) async fn assert_unnoticed(world: &World, event: impl Future) {
     }
 }
 
-/// Pauses the node `from`, and connects its client to the node `to`. Checks that the old connection gets no message when its node
-/// resumes, `extra` later.
+/// Pauses the node `from`, and connects its client to the node `to`. The paused node resumes after the additional delay
+/// `extra`. Checks that the old connection then gets no message.
 pub(super) async fn assert_takeover_from_paused(world: &World, (from, to): (usize, usize), extra: Duration) {
     task::sleep(3 * SECOND).await;
     let (paused, other) = (node(world, from), node(world, to));
@@ -87,18 +87,20 @@ pub(super) async fn assert_takeover_from_paused(world: &World, (from, to): (usiz
     assert!(current.publish("moves", "newer", QoS::AtLeastOnce).await);
     task::sleep(extra).await;
     paused.process.resume();
-    tokio::join!(stale.receive_all(), current.receive_one(TIMEOUT));
+    tokio::join!(stale.receive_until_idle(), current.wait_for_first_message(TIMEOUT));
     assert_eq!(stale.received, [""; 0], "a stale connection got a message");
 }
 
 /// Runs a scenario with the default grace period.
 fn run_scenario(steps: impl AsyncFn(&Arc<World>)) {
-    run(FaultProfile { options: MemberOptions::default(), ..profile() }, InjectedFault::None, &async |world: &Arc<
-        World,
-    >| {
-        steps(world).await;
-        true
-    });
+    run(
+        FaultProfile { options: MemberOptions::default(), ..scenario_profile() },
+        InjectedFault::None,
+        &async |world: &Arc<World>| {
+            steps(world).await;
+            true
+        },
+    );
 }
 
 /// A node is paused or isolated, and its client reconnects elsewhere. The node then catches up with the shards before the
@@ -117,7 +119,7 @@ fn a_connection_that_was_taken_over_gets_no_more_messages() {
                 silent.process.pause();
                 assert!(publisher.publish("topic", "before", QoS::AtLeastOnce).await);
             } else {
-                isolate(world, id);
+                isolate_node(world, id);
             }
             let mut current = Client::connect_within(&healthy, "device", with_session, 2 * SECOND).await;
             assert!(publisher.publish("topic", "after", QoS::AtLeastOnce).await);
@@ -125,7 +127,7 @@ fn a_connection_that_was_taken_over_gets_no_more_messages() {
             world.heal_network();
             task::sleep(2 * SECOND).await;
             world.lost_requests.clear();
-            tokio::join!(stale.receive_all(), current.receive_all());
+            tokio::join!(stale.receive_until_idle(), current.receive_until_idle());
             assert_eq!(stale.received, [""; 0]);
             assert_eq!(current.received.last().unwrap(), "after");
         });
@@ -135,14 +137,16 @@ fn a_connection_that_was_taken_over_gets_no_more_messages() {
 #[test]
 fn a_pause_of_ten_seconds_goes_unnoticed() {
     for leader_or_follower in [0, 1] {
-        run_scenario(async |world| assert_unnoticed(world, world.pause(leader_or_follower, 10 * SECOND)).await);
+        run_scenario(async |world| {
+            assert_unnoticed_by_clients(world, world.pause(leader_or_follower, 10 * SECOND)).await
+        });
     }
 }
 
 #[test]
 fn a_pause_of_all_nodes_may_exceed_the_grace_period() {
     run_scenario(async |world| {
-        assert_unnoticed(world, join_all((0..3).map(|number| world.pause(number, 18 * SECOND)))).await
+        assert_unnoticed_by_clients(world, join_all((0..3).map(|number| world.pause(number, 18 * SECOND)))).await
     });
 }
 
@@ -151,11 +155,11 @@ fn a_network_outage_of_ten_seconds_goes_unnoticed() {
     for leader_or_follower in [0, 1] {
         run_scenario(async |world| {
             let outage = async {
-                isolate(world, node(world, leader_or_follower).id);
+                isolate_node(world, node(world, leader_or_follower).id);
                 task::sleep(10 * SECOND).await;
                 world.heal_network();
             };
-            assert_unnoticed(world, outage).await;
+            assert_unnoticed_by_clients(world, outage).await;
         });
     }
 }
@@ -164,7 +168,11 @@ fn a_network_outage_of_ten_seconds_goes_unnoticed() {
 fn cpu_throttling_goes_unnoticed() {
     for offsets in [[0, 0, 0], [0, 33, 66], [0, 50, 50], [0, 74, 26]] {
         run_scenario(async |world| {
-            assert_unnoticed(world, join_all((0..3).map(|number| world.throttle(number, offsets[number], 250)))).await;
+            assert_unnoticed_by_clients(
+                world,
+                join_all((0..3).map(|number| world.throttle(number, offsets[number], 250))),
+            )
+            .await;
         });
     }
 }
@@ -182,7 +190,7 @@ fn wills_wait_for_the_grace_period_unless_the_process_has_exited() {
             } else {
                 node(world, 1).process.pause()
             }
-            watcher.receive_one(TIMEOUT).await;
+            watcher.wait_for_first_message(TIMEOUT).await;
             assert!(expected_ms.contains(&(world.elapsed_ms() - begin)), "after {} ms", world.elapsed_ms() - begin);
         });
     }
@@ -220,7 +228,7 @@ fn a_shared_subscription_avoids_a_silent_node() {
                 assert!(publisher.publish("topic", "message", QoS::AtLeastOnce).await);
             }
         }
-        members[0].receive_all().await;
+        members[0].receive_until_idle().await;
         assert_eq!(members[0].received.len(), 8);
     });
 }
@@ -232,15 +240,15 @@ fn a_drain_fails_readiness_before_it_moves_clients() {
         let mut client = Client::connect(&drained, "client", with_session).await.unwrap();
         let status = drained.member.command(ClusterCommand::Drain("n1".to_owned())).await.unwrap();
         assert!(status.unready().is_some());
-        assert_eq!(client.next_reason(SECOND * 49 / 10).await, None);
-        assert_eq!(client.next_reason(SECOND / 2).await, Some(ReasonCode::UseAnotherServer));
+        assert_eq!(client.next_reason_code(SECOND * 49 / 10).await, None);
+        assert_eq!(client.next_reason_code(SECOND / 2).await, Some(ReasonCode::UseAnotherServer));
         wait_until("it is drained", || drained.member.status().nodes.iter().any(|node| node.drained)).await;
     });
 }
 
 #[test]
 fn clean_connections_share_log_entries() {
-    run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
+    run(FaultProfile { shards: 1, ..scenario_profile() }, InjectedFault::None, &async |world: &Arc<World>| {
         let entries = || node(world, 0).groups().unwrap().all().map(|group| group.progress().1).sum::<u64>();
         let visit = async |number: usize, id: &str| {
             let mut client = Client::connect(&node(world, number), id, without_session).await.unwrap();
@@ -271,7 +279,7 @@ fn a_publisher_is_disconnected_although_its_live_messages_are_stuck() {
         let mut subscriber = Client::connect(&node(world, 0), "subscriber", without_session).await.unwrap();
         assert!(subscriber.subscribe("topic", TIMEOUT).await);
         let mut publisher = Client::connect(&isolated, "publisher", with_session).await.unwrap();
-        isolate(world, isolated.id);
+        isolate_node(world, isolated.id);
         publisher.send_publish("topic", "stuck", QoS::AtMostOnce, false);
         let deadline = MemberOptions::default().grace_period + 2 * SECOND;
         assert!(task::timeout(deadline, publisher.wait_closed()).await.is_ok());

@@ -9,21 +9,24 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 /// The test that a child process runs to simulate one seed.
-const CHILD_TEST: &str = "simulation::tests::one_seed_in_this_process";
+const CHILD_TEST_NAME: &str = "simulation::tests::one_seed_in_this_process";
 /// The environment variable that passes a child its seed and the file for its outcome.
-const CHILD_VARIABLE: &str = "NIGHTJAR_SIM_CHILD";
-const FAULT_VARIABLE: &str = "NIGHTJAR_SIM_FAULT";
+const CHILD_ENV_VARIABLE: &str = "NIGHTJAR_SIM_CHILD";
+const FAULT_ENV_VARIABLE: &str = "NIGHTJAR_SIM_FAULT";
 /// The prefix of the violation that is reported when a child exits without an outcome.
 pub(super) const CHILD_DIED: &str = "the run died";
 /// The real time after which a run counts as stuck. Most take less than a second.
-const STUCK_AFTER: Duration = Duration::from_secs(300);
+const RUN_STUCK_AFTER: Duration = Duration::from_secs(300);
 
 /// The fault that `NIGHTJAR_SIM_FAULT` names.
 pub(super) fn fault_from_env() -> InjectedFault {
-    let name = std::env::var(FAULT_VARIABLE).unwrap_or_default();
+    let name = std::env::var(FAULT_ENV_VARIABLE).unwrap_or_default();
     let others = [InjectedFault::None, InjectedFault::Panic];
-    let all: Vec<_> =
-        others.into_iter().chain(injected_faults::QUICKLY_DETECTED).chain(injected_faults::RARELY_DETECTED).collect();
+    let all: Vec<_> = others
+        .into_iter()
+        .chain(injected_faults::QUICKLY_DETECTED_FAULTS)
+        .chain(injected_faults::RARELY_DETECTED_FAULTS)
+        .collect();
     let found = all.iter().find(|fault| name.is_empty() || fault.name() == name);
     let names: Vec<_> = all.iter().map(|fault| fault.name()).collect();
     *found.unwrap_or_else(|| panic!("unknown FAULT {name:?}: use one of {}", names.join(", ")))
@@ -43,10 +46,10 @@ pub(super) fn replay_command(seed: u64, fault: InjectedFault) -> String {
 
 /// Runs the seed that the parent process asked for. Returns false if this process is not such a child.
 pub(super) fn run_seed_for_parent() -> bool {
-    let Ok(request) = std::env::var(CHILD_VARIABLE) else { return false };
+    let Ok(request) = std::env::var(CHILD_ENV_VARIABLE) else { return false };
     let (seed, file) = request.split_once(' ').unwrap();
     let watchdog = || {
-        std::thread::sleep(STUCK_AFTER);
+        std::thread::sleep(RUN_STUCK_AFTER);
         eprintln!("the run is stuck: a task or thread spins or blocks, so simulated time stands still");
         std::process::abort();
     };
@@ -59,8 +62,8 @@ pub(super) fn run_seed_for_parent() -> bool {
 pub(super) fn run_seed(seed: u64, fault: InjectedFault) -> Outcome {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", CHILD_TEST, "--nocapture"]).stdin(Stdio::null());
-    command.env(CHILD_VARIABLE, format!("{seed} {}", file.path().display())).env(FAULT_VARIABLE, fault.name());
+    command.args(["--exact", CHILD_TEST_NAME, "--nocapture"]).stdin(Stdio::null());
+    command.env(CHILD_ENV_VARIABLE, format!("{seed} {}", file.path().display())).env(FAULT_ENV_VARIABLE, fault.name());
     let output = command.output().unwrap();
     bincode::deserialize(&std::fs::read(file.path()).unwrap()).unwrap_or_else(|_| {
         let violation = format!("{CHILD_DIED} ({}): {}", output.status, String::from_utf8_lossy(&output.stderr));
@@ -75,7 +78,7 @@ pub(super) fn run_seeds_in_parallel<T: Send>(
     mut each: impl FnMut(u64, T) -> ControlFlow<()>,
 ) {
     // Validate the fault names here. In the child processes, a misspelled name would look like a failure of every seed.
-    lasting_faults::selected();
+    lasting_faults::selected_lasting_faults();
     let seeds = parking_lot::Mutex::new(seeds);
     let next_seed = || seeds.lock().next();
     let (sender, results) = mpsc::sync_channel(1);

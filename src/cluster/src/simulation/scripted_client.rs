@@ -17,10 +17,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const SUBACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a workload repeats a failed step.
 pub(super) const WORKLOAD_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The silence after which no more messages are expected.
-const IDLE_AFTER: Duration = Duration::from_secs(3);
+/// The time without a packet after which a client expects no more messages.
+const RECEIVE_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// The packet identifier of all publications: a scenario has one at a time.
+/// The packet identifier of all publications. One is enough, because a scripted client has only one message in flight.
 const PACKET_ID: u16 = 1;
 
 /// CONNECT options for a transient session.
@@ -55,7 +55,7 @@ pub(super) struct Client {
     /// The Session Present flag of the CONNACK.
     pub(super) session_present: bool,
     /// The packet identifiers of received QoS 2 messages that wait for PUBREL.
-    pub(super) inbound: BTreeSet<u16>,
+    pub(super) ids_awaiting_pubrel: BTreeSet<u16>,
 }
 
 impl Client {
@@ -63,8 +63,9 @@ impl Client {
     pub(super) async fn connect(node: &SimulatedNode, id: &str, options: impl Fn(&mut Connect)) -> Option<Self> {
         let mut connect = Connect::new(Version::V5, id);
         options(&mut connect);
-        let connection = MqttConnection::new(node.connect()?).await;
-        let mut client = Self { connection, received: Vec::new(), session_present: false, inbound: BTreeSet::new() };
+        let connection = MqttConnection::new(node.connect_client()?).await;
+        let mut client =
+            Self { connection, received: Vec::new(), session_present: false, ids_awaiting_pubrel: BTreeSet::new() };
         client.connection.send(&Packet::Connect(Box::new(connect)));
         match client.connection.receive_within(ANSWER_TIMEOUT).await {
             Received::Packet(Packet::ConnAck(connack)) if !connack.reason.is_error() => {
@@ -130,7 +131,7 @@ impl Client {
             Packet::SubAck(ack) => Some(!ack.codes[0].is_error()),
             _ => None,
         };
-        self.wait_for(suback, timeout).await
+        self.wait_for_packet(suback, timeout).await
     }
 
     /// Publishes a message and completes the exchange. Returns whether it was acknowledged.
@@ -146,7 +147,7 @@ impl Client {
     }
 
     /// Publishes a retained message at QoS 1. Returns whether it was acknowledged.
-    pub(super) async fn retain(&mut self, topic: &str, payload: &str) -> bool {
+    pub(super) async fn publish_retained(&mut self, topic: &str, payload: &str) -> bool {
         self.send_retained(topic, payload);
         self.complete_publish(QoS::AtLeastOnce).await
     }
@@ -172,18 +173,18 @@ impl Client {
             Packet::PubAck(ack) | Packet::PubRec(ack) | Packet::PubComp(ack) => Some(!ack.reason.is_error()),
             _ => None,
         };
-        if !self.wait_for(ack, ANSWER_TIMEOUT).await {
+        if !self.wait_for_packet(ack, ANSWER_TIMEOUT).await {
             return false;
         }
         if qos == QoS::AtLeastOnce {
             return true;
         }
         self.connection.send(&Packet::PubRel(Ack::new(PACKET_ID, ReasonCode::Success)));
-        self.wait_for(ack, ANSWER_TIMEOUT).await
+        self.wait_for_packet(ack, ANSWER_TIMEOUT).await
     }
 
     /// The reason code of the next acknowledgement or DISCONNECT, if one comes in time.
-    pub(super) async fn next_reason(&mut self, timeout: Duration) -> Option<ReasonCode> {
+    pub(super) async fn next_reason_code(&mut self, timeout: Duration) -> Option<ReasonCode> {
         match self.connection.receive_within(timeout).await {
             Received::Packet(Packet::PubAck(ack)) => Some(ack.reason),
             Received::Packet(Packet::SubAck(ack)) => Some(ack.codes[0]),
@@ -201,20 +202,20 @@ impl Client {
     pub(super) async fn disconnect(mut self) {
         let disconnect = Disconnect { reason: ReasonCode::Success, properties: Default::default() };
         self.connection.send(&Packet::Disconnect(disconnect));
-        self.receive_all().await;
+        self.receive_until_idle().await;
     }
 
     /// Whether the node answers PINGREQ in time.
     pub(super) async fn ping(&mut self, timeout: Duration) -> bool {
         self.connection.send(&Packet::PingReq);
-        self.wait_for(|packet| matches!(packet, Packet::PingResp).then_some(true), timeout).await
+        self.wait_for_packet(|packet| matches!(packet, Packet::PingResp).then_some(true), timeout).await
     }
 
     /// Waits until the client has received at least one message. Panics if no packet arrives within `timeout`.
-    pub(super) async fn receive_one(&mut self, timeout: Duration) {
+    pub(super) async fn wait_for_first_message(&mut self, timeout: Duration) {
         while self.received.is_empty() {
             let packet = self.connection.receive_within(timeout).await;
-            assert!(self.handle(&packet), "a message comes in time, not {packet:?}");
+            assert!(self.handle_packet(&packet), "a message comes in time, not {packet:?}");
         }
     }
 
@@ -222,39 +223,40 @@ impl Client {
     pub(super) async fn receive_for(&mut self, duration: Duration) {
         let received = async {
             while let packet @ Received::Packet(_) = self.connection.receive_within(duration).await {
-                self.handle(&packet);
+                self.handle_packet(&packet);
             }
         };
         let _ = task::timeout(duration, received).await;
     }
 
     /// Receives messages until no more come.
-    pub(super) async fn receive_all(&mut self) {
-        while let packet @ Received::Packet(_) = self.connection.receive_within(IDLE_AFTER).await {
-            self.handle(&packet);
+    pub(super) async fn receive_until_idle(&mut self) {
+        while let packet @ Received::Packet(_) = self.connection.receive_within(RECEIVE_IDLE_TIMEOUT).await {
+            self.handle_packet(&packet);
         }
     }
 
     /// Handles packets until `answer` returns a result for one. Returns false if the connection ends or is idle for
     /// `timeout`.
-    async fn wait_for(&mut self, answer: impl Fn(&Packet) -> Option<bool>, timeout: Duration) -> bool {
+    async fn wait_for_packet(&mut self, answer: impl Fn(&Packet) -> Option<bool>, timeout: Duration) -> bool {
         loop {
             let received = self.connection.receive_within(timeout).await;
             let Received::Packet(packet) = &received else { return false };
             if let Some(is_success) = answer(packet) {
                 return is_success;
             }
-            self.handle(&received);
+            self.handle_packet(&received);
         }
     }
 
     /// Records and acknowledges a received message. Returns false if `packet` is a timeout or the end of the
     /// connection.
-    fn handle(&mut self, packet: &Received) -> bool {
+    fn handle_packet(&mut self, packet: &Received) -> bool {
         let Received::Packet(packet) = packet else { return false };
         match packet {
             Packet::Publish(message) => {
-                let is_repeated = message.qos == QoS::ExactlyOnce && !self.inbound.insert(message.packet_id);
+                let is_repeated =
+                    message.qos == QoS::ExactlyOnce && !self.ids_awaiting_pubrel.insert(message.packet_id);
                 if !is_repeated {
                     self.received.push(String::from_utf8_lossy(&message.payload).into_owned());
                 }
@@ -266,7 +268,7 @@ impl Client {
                 }
             }
             Packet::PubRel(ack) => {
-                self.inbound.remove(&ack.packet_id);
+                self.ids_awaiting_pubrel.remove(&ack.packet_id);
                 self.connection.send(&Packet::PubComp(Ack::new(ack.packet_id, ReasonCode::Success)));
             }
             _ => {}

@@ -1,7 +1,7 @@
 //! A stream that records the topics of the random clients, and a persistent QoS 2 reader of it.
 
 use super::client::parse;
-use super::history::text;
+use super::history::payload_text;
 use super::node::SimulatedNode;
 use super::quiescence;
 use super::scripted_client::{Client, SUBACK_TIMEOUT, WORKLOAD_RETRY_INTERVAL, with_session};
@@ -19,28 +19,28 @@ use std::time::Duration;
 const NAME: &str = "history";
 /// The stream's settings. The message age is unlimited, so that a wrong clock cannot remove messages that the checks
 /// expect.
-const SETTINGS: &str = r#"{"topics": ["common/+", "own/+", "shared", "will", "brief"], "max_age": "unlimited"}"#;
+const STREAM_SETTINGS: &str = r#"{"topics": ["common/+", "own/+", "shared", "will", "brief"], "max_age": "unlimited"}"#;
 /// How many times the reader may reconnect to read the rest of the stream after all faults have ended.
 const MAX_FINAL_CONNECTIONS: usize = 10;
 
 /// Creates the stream, and waits until all nodes know it.
-pub(super) async fn create(world: &World) -> Result<(), String> {
-    let node = Arc::clone(&world.nodes()[0]);
+pub(super) async fn create_stream(world: &World) -> Result<(), String> {
+    let node = Arc::clone(&world.running_nodes()[0]);
     let handle = Handle::new(Arc::clone(&node.broker));
     node.process.spawn(async move {
-        while handle.set_stream(NAME, &SETTINGS.parse().unwrap()).await.is_err() {
+        while handle.set_stream(NAME, &STREAM_SETTINGS.parse().unwrap()).await.is_err() {
             task::sleep(WORKLOAD_RETRY_INTERVAL).await;
         }
     });
     let lacks_stream = |node: &Arc<SimulatedNode>| Handle::new(Arc::clone(&node.broker)).streams().is_empty();
     quiescence::wait_until(|| {
-        world.nodes().into_iter().find(lacks_stream).map(|node| format!("{} has no stream", node.id))
+        world.running_nodes().into_iter().find(lacks_stream).map(|node| format!("{} has no stream", node.id))
     })
     .await
 }
 
 /// Returns the entries of the stream if this shard stores it, and otherwise none.
-pub(super) fn entries(node: &SimulatedNode, state: &Shard) -> Vec<StoredEntry> {
+pub(super) fn stream_entries(node: &SimulatedNode, state: &Shard) -> Vec<StoredEntry> {
     let (id, mut entries) = (stream_id(NAME), Vec::new());
     let mut from = state.stream_offsets(id).start;
     loop {
@@ -57,49 +57,49 @@ pub(super) fn entries(node: &SimulatedNode, state: &Shard) -> Vec<StoredEntry> {
 pub(super) struct StreamReader {
     random: Random,
     received: Vec<String>,
-    inbound: BTreeSet<u16>,
+    ids_awaiting_pubrel: BTreeSet<u16>,
 }
 
 impl StreamReader {
     /// Reads at one node after the other, until the world stops its clients.
     pub(super) async fn run(world: Arc<World>, random: Random) -> Self {
-        let mut reader = Self { random, received: Vec::new(), inbound: BTreeSet::new() };
+        let mut reader = Self { random, received: Vec::new(), ids_awaiting_pubrel: BTreeSet::new() };
         while !world.clients_must_stop() {
             let duration = Duration::from_millis(reader.random.below(1_500));
-            reader.read_once(&world, duration).await;
+            reader.connect_and_read(&world, duration).await;
         }
         reader
     }
 
     /// Connects to any node, repeats the SUBSCRIBE as client libraries do, and reads for a while.
-    async fn read_once(&mut self, world: &World, duration: Duration) {
+    async fn connect_and_read(&mut self, world: &World, duration: Duration) {
         task::sleep(Duration::from_millis(5 + self.random.below(200))).await;
         let Some(node) = world.random_running_node(&mut self.random) else { return };
         let Some(mut client) = Client::connect(&node, "stream reader", with_session).await else { return };
-        client.inbound = std::mem::take(&mut self.inbound);
+        client.ids_awaiting_pubrel = std::mem::take(&mut self.ids_awaiting_pubrel);
         if client.subscribe(&format!("$stream/{NAME}"), SUBACK_TIMEOUT).await {
             client.receive_for(duration).await;
         }
-        world.history.record(|| format!("the stream reader leaves {}, and got {:?}", node.id, client.received));
+        world.history.record_event(|| format!("the stream reader leaves {}, and got {:?}", node.id, client.received));
         self.received.append(&mut client.received);
-        self.inbound = client.inbound;
+        self.ids_awaiting_pubrel = client.ids_awaiting_pubrel;
     }
 
     /// Compares the stream with what was published and read. The cluster must be quiescent, so its replicas are equal.
-    pub(super) async fn check(mut self, world: &World) {
-        let node = Arc::clone(&world.nodes()[0]);
+    pub(super) async fn check_stream(mut self, world: &World) {
+        let node = Arc::clone(&world.running_nodes()[0]);
         let shards = (0..node.store.shard_count()).map(ShardId);
-        let stored: Vec<_> = shards.flat_map(|shard| entries(&node, &node.store.lock(shard))).collect();
+        let stored: Vec<_> = shards.flat_map(|shard| stream_entries(&node, &node.store.lock(shard))).collect();
         world.history.record_stream_length(stored.len());
         find_violations(world, &stored).into_iter().for_each(|what| world.history.record_violation(what));
         // Connect at least once even if the reader has all messages, to detect a repetition at the end of the stream.
         for _ in 0..MAX_FINAL_CONNECTIONS {
-            self.read_once(world, Duration::from_secs(2)).await;
+            self.connect_and_read(world, Duration::from_secs(2)).await;
             if self.received.len() >= stored.len() {
                 break;
             }
         }
-        let expected: Vec<_> = stored.iter().map(|entry| text(&entry.message)).collect();
+        let expected: Vec<_> = stored.iter().map(|entry| payload_text(&entry.message)).collect();
         if self.received != expected {
             let at = self.received.iter().zip(&expected).take_while(|(one, other)| one == other).count();
             let found = self.received.get(at);

@@ -6,15 +6,15 @@ use super::{Outcome, simulate};
 use nightjar_platform::clock::Clock;
 use std::ops::{ControlFlow, Range};
 
-/// The number of seeds in a normal test run. `REPEATED_SEEDS` of them also run twice to check reproducibility.
-const SEEDS: u64 = 10;
-const REPEATED_SEEDS: u64 = 4;
+/// The number of seeds in a normal test run. `REPEATED_SEED_COUNT` of them also run twice to check reproducibility.
+const DEFAULT_SEED_COUNT: u64 = 10;
+const REPEATED_SEED_COUNT: u64 = 4;
 /// The number of seeds within which each injected fault must be found.
 const MAX_SEEDS_PER_FAULT: u64 = 200;
 /// The number of failed seeds after which a run stops.
-const MAX_FAILURES: usize = 10;
+const MAX_FAILED_SEEDS: usize = 10;
 /// The number of events before the first violation that a failure report shows.
-const REPORTED_EVENTS: usize = 100;
+const EVENTS_PER_FAILURE_REPORT: usize = 100;
 
 /// Returns `count` consecutive seeds starting at `NIGHTJAR_SEED`, which `make test` derives from the source tree.
 fn default_seeds(count: u64) -> Range<u64> {
@@ -38,14 +38,14 @@ fn failure_report(seed: u64, fault: InjectedFault, outcome: &Outcome) -> String 
     format!(
         "seed {seed}: {}\nlast events:\n  {}\nviolations:\n  {}\nto replay: {}\n",
         outcome.summary,
-        outcome.events[end.saturating_sub(REPORTED_EVENTS)..end].join("\n  "),
+        outcome.events[end.saturating_sub(EVENTS_PER_FAILURE_REPORT)..end].join("\n  "),
         outcome.violations.join("\n  "),
         replay_command(seed, fault)
     )
 }
 
 /// Runs a seed twice. A difference between the event logs is a violation.
-fn run_twice(seed: u64, fault: InjectedFault) -> Outcome {
+fn run_seed_twice(seed: u64, fault: InjectedFault) -> Outcome {
     let (mut first, second) = (run_seed(seed, fault), run_seed(seed, fault));
     if first.events != second.events {
         let common = first.events.iter().zip(&second.events).take_while(|(one, other)| one == other).count();
@@ -77,7 +77,7 @@ fn check_seeds(seeds: Range<u64>, fault: InjectedFault, run: fn(u64, InjectedFau
         if done.is_multiple_of(100) || done == total {
             println!("{done} of {total} seeds in {} s", clock.tick().0 / 1_000);
         }
-        if failed.len() < MAX_FAILURES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if failed.len() < MAX_FAILED_SEEDS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
     run_seeds_in_parallel(seeds, |seed| run(seed, fault), each);
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
@@ -87,19 +87,22 @@ fn check_seeds(seeds: Range<u64>, fault: InjectedFault, run: fn(u64, InjectedFau
 #[test]
 fn guarantees_hold_under_random_faults() {
     let [connected, published, acknowledged, delivered, recorded] =
-        check_seeds(default_seeds(SEEDS), InjectedFault::None, run_seed);
-    // Without traffic, the test would prove nothing.
+        check_seeds(default_seeds(DEFAULT_SEED_COUNT), InjectedFault::None, run_seed);
+    // Require some traffic, because the test would prove nothing without it.
     assert!(
-        connected > 10 * SEEDS && published > 100 * SEEDS && acknowledged > 50 * SEEDS && delivered > 20 * SEEDS,
+        connected > 10 * DEFAULT_SEED_COUNT
+            && published > 100 * DEFAULT_SEED_COUNT
+            && acknowledged > 50 * DEFAULT_SEED_COUNT
+            && delivered > 20 * DEFAULT_SEED_COUNT,
         "{connected} accepted, {published} published, {acknowledged} acknowledged, {delivered} delivered"
     );
-    assert!(recorded > 10 * SEEDS, "{recorded} recorded");
+    assert!(recorded > 10 * DEFAULT_SEED_COUNT, "{recorded} recorded");
 }
 
 #[test]
 fn a_seed_repeats_its_event_log() {
-    let first = default_seeds(SEEDS).end;
-    let [_, published, ..] = check_seeds(first..first + REPEATED_SEEDS, InjectedFault::None, run_twice);
+    let first = default_seeds(DEFAULT_SEED_COUNT).end;
+    let [_, published, ..] = check_seeds(first..first + REPEATED_SEED_COUNT, InjectedFault::None, run_seed_twice);
     assert!(published > 0);
 }
 
@@ -123,13 +126,14 @@ fn one_seed_in_this_process() {
 #[ignore = "as many seeds as are asked for: make simulate"]
 fn many() {
     let is_repeated = std::env::var("NIGHTJAR_SIM_TWICE").is_ok_and(|value| !value.is_empty());
-    let sums = check_seeds(seeds_from_env(1_000), fault_from_env(), if is_repeated { run_twice } else { run_seed });
+    let sums =
+        check_seeds(seeds_from_env(1_000), fault_from_env(), if is_repeated { run_seed_twice } else { run_seed });
     println!("{sums:?} accepted, published, acknowledged, delivered, recorded");
 }
 
 /// Passes each seed that detects `fault`, with its violation, to `each` until that returns `Break`.
 fn find_detecting_seeds(seeds: Range<u64>, fault: InjectedFault, mut each: impl FnMut(u64, String) -> ControlFlow<()>) {
-    // A child that dies does not show that a check detects the fault.
+    // Ignore a child process that dies, because its death does not show that a check detects the fault.
     let is_detection = |violation: &String| !violation.starts_with(CHILD_DIED) && fault.explains_violation(violation);
     let violation = |seed| run_seed(seed, fault).violations.into_iter().find(is_detection);
     run_seeds_in_parallel(seeds, violation, |seed, found| {
@@ -157,7 +161,7 @@ fn every_injected_fault_is_found() {
         println!("{fault:?} is found by seed {seed}: {}", what.lines().next().unwrap_or_default());
         false
     };
-    let missed: Vec<_> = selected_faults(injected_faults::QUICKLY_DETECTED).filter(is_missed).collect();
+    let missed: Vec<_> = selected_faults(injected_faults::QUICKLY_DETECTED_FAULTS).filter(is_missed).collect();
     assert!(missed.is_empty(), "seeds {seeds:?} do not find {missed:?}");
 }
 
@@ -165,8 +169,9 @@ fn every_injected_fault_is_found() {
 #[test]
 #[ignore = "a table for the reader"]
 fn how_soon_each_fault_is_found() {
-    for fault in selected_faults(injected_faults::QUICKLY_DETECTED.into_iter().chain(injected_faults::RARELY_DETECTED))
-    {
+    for fault in selected_faults(
+        injected_faults::QUICKLY_DETECTED_FAULTS.into_iter().chain(injected_faults::RARELY_DETECTED_FAULTS),
+    ) {
         find_detecting_seeds(seeds_from_env(100), fault, |seed, what| {
             println!("{fault:?}, seed {seed}: {what}");
             ControlFlow::Continue(())

@@ -1,7 +1,7 @@
-//! Measures how long a transfer of leadership stops a group, under proposals.
+//! Measures how long a leadership transfer interrupts a group that is receiving proposals.
 //!
-//! Once a transfer is requested, openraft's leader proposes nothing and sends no heartbeats. If the next leader lags at that
-//! moment, or the request is lost, only an election ends this.
+//! Once a transfer is requested, openraft's leader proposes nothing and sends no heartbeats. If the next leader lags at
+//! that moment, or the request is lost, only an election ends the interruption.
 
 use super::injected_faults::InjectedFault;
 use super::quiescence;
@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const SHARD: ShardId = ShardId(0);
-const TRANSFERS: usize = 8;
-/// The time without progress after which a group counts as hung. A failed election followed by a successful one takes
-/// less.
+const TRANSFERS_PER_RUN: usize = 8;
+/// The time without progress after which a group counts as hung. It is longer than a failed election followed by a
+/// successful one.
 const HUNG_AFTER_MS: u64 = 8_000;
 
-fn profile() -> FaultProfile {
+fn transfer_test_profile() -> FaultProfile {
     FaultProfile {
         options: Default::default(),
         nodes: 3,
@@ -52,14 +52,14 @@ fn retain_op(number: u64) -> (ShardId, Op) {
 fn measure_stalls_ms(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: Duration) -> Vec<u64> {
     simulation::run(seed, async {
         let mut random = Random(seed);
-        let world = World::new(seed, profile(), InjectedFault::None, &mut random);
+        let world = World::new(seed, transfer_test_profile(), InjectedFault::None, &mut random);
         quiescence::wait_until_serving(&world).await.unwrap();
-        let ids = world.ids();
+        let ids = world.node_ids();
         for from in &ids {
             ids.iter().filter(|to| *to != from).for_each(|to| world.set_conditions(*from, *to, conditions));
         }
         (0..world.node_count()).for_each(|number| world.set_disk_latency(number, sync_ms));
-        let nodes = world.nodes();
+        let nodes = world.running_nodes();
         let load: Vec<task::AbortOnDrop> = nodes
             .iter()
             .map(|node| {
@@ -73,7 +73,7 @@ fn measure_stalls_ms(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: D
             })
             .collect();
         let mut stalls = Vec::new();
-        for _ in 0..TRANSFERS {
+        for _ in 0..TRANSFERS_PER_RUN {
             task::sleep(Duration::from_millis(3_000 + 5 * sync_ms + random.below(500))).await;
             let groups = || nodes.iter().filter_map(|node| node.groups()?.get(SHARD));
             let Some(leader) = groups().find(|group| group.leads()) else { continue };
@@ -89,7 +89,7 @@ fn measure_stalls_ms(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: D
         }
         drop(load);
         (0..world.node_count()).for_each(|number| world.set_disk_latency(number, 0));
-        world.end().await;
+        world.stop_all_nodes().await;
         assert_eq!(world.take_panics(), [""; 0]);
         stalls
     })
@@ -118,11 +118,12 @@ fn a_transfer_under_load_stalls_a_group_for_at_most_an_election() {
 /// The former leader starts no election while its successor waits for the disks, and the successor keeps the group.
 #[test]
 fn a_transfer_on_slow_disks_takes_one_election() {
-    const SYNC_MS: u64 = 1_200;
-    assert!(longest_stall_ms(0.0, SYNC_MS, 100) < 12 * SYNC_MS);
+    const SLOW_SYNC_MS: u64 = 1_200;
+    assert!(longest_stall_ms(0.0, SLOW_SYNC_MS, 100) < 12 * SLOW_SYNC_MS);
 }
 
-/// Real connections do not lose individual requests: TCP retransmits them, or the connection fails visibly.
+/// Measures transfers with lost requests, a case that is harsher than reality: TCP retransmits a request, or else the
+/// connection fails visibly.
 #[test]
 #[ignore = "a figure for the reader"]
 fn how_long_a_transfer_takes_where_a_tenth_of_all_requests_is_lost() {

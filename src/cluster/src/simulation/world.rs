@@ -26,7 +26,7 @@ use tempfile::TempDir;
 /// A day in milliseconds.
 pub(super) const DAY_MS: u64 = 86_400_000;
 /// A journal size so small that segments are soon reused.
-pub(super) const JOURNAL_BUDGET: u64 = 256 << 10;
+pub(super) const JOURNAL_BUDGET_BYTES: u64 = 256 << 10;
 
 /// The cluster size, settings and kinds of faults of a run, all derived from its seed.
 #[derive(Clone, Copy, Debug)]
@@ -80,7 +80,7 @@ impl FaultProfile {
             },
             max_cached_log_bytes: [0, 2_000, 1 << 20][random.below(3) as usize],
             checkpoint_overlay_bytes: [2_000, 20_000, 1 << 20][random.below(3) as usize],
-            journal_budget: JOURNAL_BUDGET,
+            journal_budget: JOURNAL_BUDGET_BYTES,
             disk_jitter: [0, 1, 4][random.below(3) as usize],
             clocks_agree,
             max_drift: if clocks_agree { 0 } else { [0, 20, 60][random.below(3) as usize] },
@@ -98,12 +98,12 @@ impl FaultProfile {
     }
 
     /// Whether full queues may drop acknowledged messages.
-    pub(super) fn may_drop(&self) -> bool {
+    pub(super) fn may_drop_messages(&self) -> bool {
         matches!(self.queue_overflow, Some(Overflow::DropOldest | Overflow::DropNewest))
     }
 
     /// Random queue limits with this profile's overflow policy.
-    fn random_limits(&self, random: &mut Random) -> QueueLimits {
+    fn random_queue_limits(&self, random: &mut Random) -> QueueLimits {
         let limits = |policy| QueueLimits {
             messages: [3, 10, 40][random.below(3) as usize],
             bytes: [1_000, 1 << 20][random.below(2) as usize],
@@ -127,8 +127,8 @@ struct NodeSlotState {
     folder: TempDir,
     id: NodeId,
     running: Option<Arc<SimulatedNode>>,
-    /// A disk image from just after the cluster formed.
-    first_image: Option<(SimDisk, Arc<SimTables>)>,
+    /// A copy of the node's disk and tables, taken just after the cluster formed.
+    initial_disk_image: Option<(SimDisk, Arc<SimTables>)>,
 }
 
 /// The simulated cluster.
@@ -143,7 +143,7 @@ pub(super) struct World {
     queue_limits: Mutex<QueueLimits>,
     stopping_clients: AtomicBool,
     replicas: Mutex<ReplicaComparison>,
-    /// Panic reports. They are kept outside the history, which may be locked during a panic.
+    /// The messages of the panics so far. They are kept outside the history, which may be locked during a panic.
     panics: Mutex<Vec<String>>,
 }
 
@@ -168,7 +168,7 @@ impl World {
                 folder: tempfile::tempdir().unwrap(),
                 id: NodeId(0),
                 running: None,
-                first_image: None,
+                initial_disk_image: None,
             }
         };
         let slots = (0..profile.nodes).map(slot).collect();
@@ -179,7 +179,7 @@ impl World {
             lost_requests: Arc::default(),
             history: Arc::new(History::new(profile.clients)),
             slots: Mutex::new(slots),
-            queue_limits: Mutex::new(profile.random_limits(random)),
+            queue_limits: Mutex::new(profile.random_queue_limits(random)),
             stopping_clients: AtomicBool::new(false),
             replicas: Mutex::default(),
             panics: Mutex::default(),
@@ -212,12 +212,12 @@ impl World {
     }
 
     /// The ids of all nodes, running or not.
-    pub(super) fn ids(&self) -> Vec<NodeId> {
+    pub(super) fn node_ids(&self) -> Vec<NodeId> {
         self.slots.lock().iter().map(|slot| slot.id).collect()
     }
 
     /// The running nodes.
-    pub(super) fn nodes(&self) -> Vec<Arc<SimulatedNode>> {
+    pub(super) fn running_nodes(&self) -> Vec<Arc<SimulatedNode>> {
         self.slots.lock().iter().filter_map(|slot| slot.running.clone()).collect()
     }
 
@@ -228,16 +228,16 @@ impl World {
     /// The node that owns the currently running task. `None` while that node is being started.
     pub(super) fn current_node(&self) -> Option<NodeId> {
         let slots = self.slots.try_lock()?;
-        slots.iter().filter_map(|slot| slot.running.as_ref()).find(|node| node.is_current()).map(|node| node.id)
+        slots.iter().filter_map(|slot| slot.running.as_ref()).find(|node| node.owns_current_task()).map(|node| node.id)
     }
 
     pub(super) fn random_running_node(&self, random: &mut Random) -> Option<Arc<SimulatedNode>> {
-        let nodes = self.nodes();
+        let nodes = self.running_nodes();
         let at = random.below(nodes.len().max(1) as u64) as usize;
         nodes.get(at).cloned()
     }
 
-    fn config(&self, slot: &NodeSlotState) -> StoreConfig {
+    fn store_config(&self, slot: &NodeSlotState) -> StoreConfig {
         let (history, id) = (Arc::clone(&self.history), slot.id);
         StoreConfig {
             shards: self.profile.shards,
@@ -247,7 +247,7 @@ impl World {
             free_space_floor: 0,
             reserve_bytes: 4 << 10,
             clock: slot.clock.clone(),
-            fatal: Arc::new(move |why| history.record(|| format!("the store of {id} fails: {why}"))),
+            fatal: Arc::new(move |why| history.record_event(|| format!("the store of {id} fails: {why}"))),
             ..StoreConfig::new("simulated")
         }
     }
@@ -255,7 +255,7 @@ impl World {
     fn open_store(&self, number: usize) -> RecoveredStore {
         let slots = self.slots.lock();
         let slot = &slots[number];
-        match open(self.config(slot), &slot.disk, &slot.tables) {
+        match open(self.store_config(slot), &slot.disk, &slot.tables) {
             Ok(opened) => opened,
             Err(error) => panic!("the store of node {number} does not open: {error}"),
         }
@@ -273,7 +273,7 @@ impl World {
         slot.id = NodeId(opened.store().node());
         slot.disk.set_jitter(self.profile.disk_jitter);
         let parts = NodeParts {
-            opened,
+            opened_store: opened,
             clock: slot.clock.clone(),
             name: node_name(number),
             initial_members: (0..self.profile.nodes).map(node_name).collect(),
@@ -287,34 +287,34 @@ impl World {
             lost_requests: Arc::clone(&self.lost_requests),
             disk: slot.disk.clone(),
         };
-        // Joining the network calls back into this world, so the lock must be free.
+        // Release the lock first, because joining the network calls back into this world.
         drop(slots);
         let node = SimulatedNode::start(parts, &self.network);
         let wills = node.wills();
-        self.history.record(|| format!("{} starts as {}, with the wills {wills:?}", node.id, node.incarnation()));
+        self.history.record_event(|| format!("{} starts as {}, with the wills {wills:?}", node.id, node.incarnation()));
         self.slots.lock()[number].running = Some(node);
     }
 
-    fn take_running(&self, number: usize) -> Option<Arc<SimulatedNode>> {
+    fn take_running_node(&self, number: usize) -> Option<Arc<SimulatedNode>> {
         self.slots.lock()[number].running.take()
     }
 
     /// Kills a node. Its disk loses all or some of what was not synced.
     pub(super) async fn crash(&self, number: usize, random: &mut Random) {
-        let Some(node) = self.take_running(number) else { return };
+        let Some(node) = self.take_running_node(number) else { return };
         let disk = self.slots.lock()[number].disk.clone();
-        self.history.record(|| format!("{} is killed", node.id));
+        self.history.record_event(|| format!("{} is killed", node.id));
         node.kill(&self.network);
         // A few more disk operations succeed, so the crash may come within a write or a checkpoint.
         disk.fail_in(1 + random.below(4));
-        node.shut_down().await;
+        node.clean_up_after_kill().await;
         disk.power_cut();
         let disk = self.reopen_disk(number);
         while random.below(4) == 0 {
             // Make the node crash again while it restarts.
             disk.fail_in(1 + random.below(12));
             let slots = self.slots.lock();
-            drop(open(self.config(&slots[number]), &disk, &slots[number].tables));
+            drop(open(self.store_config(&slots[number]), &disk, &slots[number].tables));
             drop(slots);
             disk.power_cut();
         }
@@ -325,8 +325,8 @@ impl World {
 
     /// Stops a node gracefully.
     pub(super) async fn stop(&self, number: usize) {
-        let Some(node) = self.take_running(number) else { return };
-        self.history.record(|| format!("{} is told to stop", node.id));
+        let Some(node) = self.take_running_node(number) else { return };
+        self.history.record_event(|| format!("{} is told to stop", node.id));
         node.stop(&self.network).await;
         self.reopen_disk(number);
     }
@@ -334,16 +334,17 @@ impl World {
     /// Pauses the process of a node for `duration`.
     pub(super) async fn pause(&self, number: usize, duration: Duration) {
         let Some(node) = self.node(number) else { return };
-        self.history.record(|| format!("{} is paused for {duration:?}", node.id));
+        self.history.record_event(|| format!("{} is paused for {duration:?}", node.id));
         node.process.pause();
         task::sleep(duration).await;
         node.process.resume();
     }
 
-    /// Lets a node run for 25 ms of every 100, as under a CPU limit. The first of these `periods` starts after `offset_ms`.
+    /// Lets a node run for only 25 ms of every 100 ms, as under a CPU limit. This is repeated `periods` times, starting
+    /// after `offset_ms`.
     pub(super) async fn throttle(&self, number: usize, offset_ms: u64, periods: u64) {
         let Some(node) = self.node(number) else { return };
-        self.history.record(|| format!("{} is throttled for {periods} periods, from {offset_ms} ms on", node.id));
+        self.history.record_event(|| format!("{} is throttled for {periods} periods, from {offset_ms} ms on", node.id));
         task::sleep(Duration::from_millis(offset_ms)).await;
         for _ in 0..periods {
             node.process.pause();
@@ -354,12 +355,12 @@ impl World {
     }
 
     /// Stops all nodes at the end of a run.
-    pub(super) async fn end(&self) {
+    pub(super) async fn stop_all_nodes(&self) {
         for number in 0..self.node_count() {
             self.pause_checkpoints(number, false);
-            if let Some(node) = self.take_running(number) {
+            if let Some(node) = self.take_running_node(number) {
                 node.kill(&self.network);
-                node.shut_down().await;
+                node.clean_up_after_kill().await;
             }
         }
     }
@@ -377,25 +378,25 @@ impl World {
         for slot in self.slots.lock().iter_mut() {
             let disk = slot.disk.image();
             let tables = Arc::new(slot.tables.image(&disk));
-            slot.first_image = Some((disk, tables));
+            slot.initial_disk_image = Some((disk, tables));
         }
     }
 
     fn restore_first_image(&self, number: usize) {
         let mut slots = self.slots.lock();
         let slot = &mut slots[number];
-        if let Some((disk, tables)) = &slot.first_image {
+        if let Some((disk, tables)) = &slot.initial_disk_image {
             slot.disk = disk.image();
             slot.tables = Arc::new(tables.image(&slot.disk));
         }
     }
 
     /// Chooses new random queue limits, and applies them to the running nodes as a configuration reload would.
-    pub(super) fn change_limits(&self, random: &mut Random) {
-        let limits = self.profile.random_limits(random);
-        self.history.record(|| format!("queues have the limits {limits:?}"));
+    pub(super) fn change_queue_limits(&self, random: &mut Random) {
+        let limits = self.profile.random_queue_limits(random);
+        self.history.record_event(|| format!("queues have the limits {limits:?}"));
         *self.queue_limits.lock() = limits;
-        for node in self.nodes() {
+        for node in self.running_nodes() {
             node.set_queue_limits(limits);
         }
     }
@@ -420,7 +421,7 @@ impl World {
         self.slots.lock()[number].clock.jump(to);
     }
 
-    pub(super) fn clock(&self, number: usize) -> Wall {
+    pub(super) fn clock_time(&self, number: usize) -> Wall {
         self.slots.lock()[number].clock.now()
     }
 
@@ -431,7 +432,7 @@ impl World {
 
     /// Limits the bandwidth of all links from a node.
     pub(super) fn slow_down_uplink(&self, node: NodeId, bytes_per_second: u64) {
-        for to in self.ids().into_iter().filter(|to| *to != node) {
+        for to in self.node_ids().into_iter().filter(|to| *to != node) {
             self.set_conditions(node, to, LinkConditions { bytes_per_second, ..LinkConditions::default() });
         }
     }
@@ -439,7 +440,7 @@ impl World {
     /// Adds a delay to all links to and from a node.
     pub(super) fn delay_links(&self, node: NodeId, delay: Duration) {
         let conditions = LinkConditions { delay: (delay, delay), ..LinkConditions::default() };
-        for other in self.ids().into_iter().filter(|other| *other != node) {
+        for other in self.node_ids().into_iter().filter(|other| *other != node) {
             self.set_conditions(node, other, conditions);
             self.set_conditions(other, node, conditions);
         }
@@ -447,7 +448,7 @@ impl World {
 
     /// Ends all faults of the network.
     pub(super) fn heal_network(&self) {
-        let ids = self.ids();
+        let ids = self.node_ids();
         for from in &ids {
             for to in ids.iter().filter(|to| *to != from) {
                 self.network.restore(*from, *to);
@@ -471,7 +472,7 @@ impl Observer for World {
     }
 
     fn idle(&self) -> bool {
-        let nodes = self.nodes();
+        let nodes = self.running_nodes();
         let has_backlog = nodes.iter().fold(false, |any, node| node.read_backlog() | any);
         // Flush the connections here: all nodes share this thread's flush queue, whose task may have been killed with
         // its node.

@@ -16,11 +16,11 @@ pub(crate) fn formed_control(count: u64) -> Control {
     let mut control = Control::new(2);
     let settings = Settings { cluster: 1, shards: 2, replicas: 3 };
     let members = (1..=count).map(start).collect();
-    apply(&mut control, ControlOp::Form { settings, protocol: crate::PROTOCOL, members, now: Wall(0) });
+    apply_control_op(&mut control, ControlOp::Form { settings, protocol: crate::PROTOCOL, members, now: Wall(0) });
     control
 }
 
-pub(crate) fn apply(control: &mut Control, op: ControlOp) {
+pub(crate) fn apply_control_op(control: &mut Control, op: ControlOp) {
     let index = control.applied() + 1;
     control.apply(index, op, &mut Vec::new());
 }

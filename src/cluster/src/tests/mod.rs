@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 const SHARD_COUNT: u16 = 3;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Ignores all effects.
+/// A handler that ignores the effects of all applied operations.
 pub(super) struct IgnoreEffects;
 
 impl EffectHandler for IgnoreEffects {
@@ -47,9 +47,9 @@ impl ControlListener for IgnoreEffects {
 
 /// The position of the last submission that was reported as applied.
 #[derive(Default)]
-struct LastPosition(AtomicU64);
+struct LastAppliedPosition(AtomicU64);
 
-impl Waiter for LastPosition {
+impl Waiter for LastAppliedPosition {
     fn durable(self: Arc<Self>, position: Position) {
         let before = self.0.swap(position.0, Ordering::SeqCst);
         assert!(before < position.0, "in order, and each once");
@@ -59,8 +59,8 @@ impl Waiter for LastPosition {
 struct Node {
     test_node: TestNode,
     incarnation: u64,
-    acknowledged: Arc<LastPosition>,
-    submitted: u64,
+    acknowledged: Arc<LastAppliedPosition>,
+    submission_count: u64,
 }
 
 impl std::ops::Deref for Node {
@@ -82,15 +82,15 @@ impl Node {
             ..StoreConfig::new(folder)
         };
         let test_node = TestNode::start(Store::open(config).unwrap(), IncarnationId(incarnation), network).await;
-        Self { test_node, incarnation, acknowledged: Arc::default(), submitted: 0 }
+        Self { test_node, incarnation, acknowledged: Arc::default(), submission_count: 0 }
     }
 
     fn submit(&mut self, ops: Vec<(ShardId, Op)>) {
         let (mut ops, waiter) = (ops, Arc::clone(&self.acknowledged));
-        self.submitted = self.store.submit_ops(&mut ops, Some(waiter as _)).0;
+        self.submission_count = self.store.submit_ops(&mut ops, Some(waiter as _)).0;
     }
 
-    fn acknowledged(&self) -> u64 {
+    fn acknowledged_count(&self) -> u64 {
         self.acknowledged.0.load(Ordering::SeqCst)
     }
 
@@ -166,12 +166,12 @@ async fn start_cluster(network: &Arc<SimNetwork>, folders: &[tempfile::TempDir])
     let ops = (0..SHARD_COUNT).map(attach_op).collect();
     nodes[0].submit(ops);
     let first = &nodes[0];
-    wait_until("the sessions are there", || first.acknowledged() == first.submitted).await;
+    wait_until("the sessions are there", || first.acknowledged_count() == first.submission_count).await;
     nodes
 }
 
 /// Registers all nodes with the control group, because only registered nodes get leases.
-async fn register(nodes: &[Node]) {
+async fn register_nodes(nodes: &[Node]) {
     let registration = |node: &Node| NodeRegistration {
         id: node.id,
         incarnation: IncarnationId(node.incarnation),
@@ -199,7 +199,7 @@ async fn register(nodes: &[Node]) {
 }
 
 /// Submits a message for every shard on every node.
-fn submit_everywhere(nodes: &mut [Node], numbers: std::ops::Range<u64>) {
+fn submit_on_all_nodes(nodes: &mut [Node], numbers: std::ops::Range<u64>) {
     for number in numbers {
         for node in nodes.iter_mut() {
             let incarnation = node.incarnation;
@@ -210,7 +210,7 @@ fn submit_everywhere(nodes: &mut [Node], numbers: std::ops::Range<u64>) {
 
 /// Checks that `found` has at least `min_count` messages from the sender `incarnation`, each once, in order and without
 /// gaps.
-fn check_sequence(found: &[(u64, u64)], incarnation: u64, min_count: u64) {
+fn check_sender_sequence(found: &[(u64, u64)], incarnation: u64, min_count: u64) {
     let numbers: Vec<u64> =
         found.iter().filter(|(sender, _)| *sender == incarnation).map(|(_, number)| *number).collect();
     let expected: Vec<u64> = (0..numbers.len() as u64).collect();
@@ -218,7 +218,7 @@ fn check_sequence(found: &[(u64, u64)], incarnation: u64, min_count: u64) {
     assert!(numbers.len() as u64 >= min_count, "of incarnation {incarnation}: {} of {min_count}", numbers.len());
 }
 
-pub(super) fn folders(count: usize) -> Vec<tempfile::TempDir> {
+pub(super) fn temp_directories(count: usize) -> Vec<tempfile::TempDir> {
     (0..count).map(|_| tempfile::tempdir().unwrap()).collect()
 }
 
@@ -229,17 +229,20 @@ pub(super) fn run(test: impl Future<Output = ()>) {
 #[test]
 fn submissions_are_applied_on_all_nodes_once_and_in_order() {
     run(async {
-        let (network, folders) = (SimNetwork::new(1), folders(3));
+        let (network, folders) = (SimNetwork::new(1), temp_directories(3));
         let mut nodes = start_cluster(&network, &folders).await;
-        submit_everywhere(&mut nodes, 0..300);
-        wait_until("all is acknowledged", || nodes.iter().all(|node| node.acknowledged() == node.submitted)).await;
+        submit_on_all_nodes(&mut nodes, 0..300);
+        wait_until("all is acknowledged", || {
+            nodes.iter().all(|node| node.acknowledged_count() == node.submission_count)
+        })
+        .await;
         wait_until("all have it", || {
             nodes.iter().all(|node| (0..SHARD_COUNT).all(|shard| read_queue(&node.store, shard).len() == 900))
         })
         .await;
         for shard in 0..SHARD_COUNT {
             let found = read_queue(&nodes[0].store, shard);
-            (1..=3).for_each(|incarnation| check_sequence(&found, incarnation, 300));
+            (1..=3).for_each(|incarnation| check_sender_sequence(&found, incarnation, 300));
             assert!(nodes.iter().all(|node| read_queue(&node.store, shard) == found), "the same order everywhere");
         }
         for node in nodes {
@@ -251,17 +254,20 @@ fn submissions_are_applied_on_all_nodes_once_and_in_order() {
 #[test]
 fn acknowledged_submissions_survive_the_loss_of_a_node() {
     run(async {
-        let (network, folders) = (SimNetwork::new(2), folders(3));
+        let (network, folders) = (SimNetwork::new(2), temp_directories(3));
         let mut nodes = start_cluster(&network, &folders).await;
-        submit_everywhere(&mut nodes, 0..200);
+        submit_on_all_nodes(&mut nodes, 0..200);
         // Stop the leader of the first shard during the load.
-        wait_until("some of it is acknowledged", || nodes.iter().all(|node| node.acknowledged() > 20)).await;
+        wait_until("some of it is acknowledged", || nodes.iter().all(|node| node.acknowledged_count() > 20)).await;
         let position = nodes.iter().position(|node| node.groups.get(ShardId(0)).unwrap().leads()).unwrap_or(0);
         let lost = nodes.remove(position);
-        let (lost_incarnation, lost_acknowledged) = (lost.incarnation, lost.acknowledged());
+        let (lost_incarnation, lost_acknowledged) = (lost.incarnation, lost.acknowledged_count());
         lost.stop(&network).await;
-        submit_everywhere(&mut nodes, 200..400);
-        wait_until("all is acknowledged", || nodes.iter().all(|node| node.acknowledged() == node.submitted)).await;
+        submit_on_all_nodes(&mut nodes, 200..400);
+        wait_until("all is acknowledged", || {
+            nodes.iter().all(|node| node.acknowledged_count() == node.submission_count)
+        })
+        .await;
         // Restart the stopped node as a new process.
         let restarted = Node::start(&network, folders[position].path(), 9).await;
         let all_queues = |store: &Store| (0..SHARD_COUNT).map(|shard| read_queue(store, shard)).collect::<Vec<_>>();
@@ -274,11 +280,11 @@ fn acknowledged_submissions_survive_the_loss_of_a_node() {
         let expected = all_queues(&nodes[0].store);
         for found in &expected {
             for incarnation in (1..=3).filter(|incarnation| *incarnation != lost_incarnation) {
-                check_sequence(found, incarnation, 400);
+                check_sender_sequence(found, incarnation, 400);
             }
             // Subtract one, because the first node's first submission created the sessions instead of enqueueing a
             // message.
-            check_sequence(found, lost_incarnation, lost_acknowledged.saturating_sub(1));
+            check_sender_sequence(found, lost_incarnation, lost_acknowledged.saturating_sub(1));
         }
         for node in nodes.into_iter().chain([restarted]) {
             node.stop(&network).await;
@@ -289,9 +295,9 @@ fn acknowledged_submissions_survive_the_loss_of_a_node() {
 #[test]
 fn barriers_wait_for_a_node_only_while_it_has_a_lease() {
     run(async {
-        let (network, folders) = (SimNetwork::new(3), folders(3));
+        let (network, folders) = (SimNetwork::new(3), temp_directories(3));
         let mut nodes = start_cluster(&network, &folders).await;
-        register(&nodes).await;
+        register_nodes(&nodes).await;
         wait_until("all have leases", || nodes.iter().all(|node| node.barriers.may_acknowledge())).await;
         let index = |node: &Node| node.store.applied_state(ShardId(0)).point.index;
         nodes[0].barriers.subscription_barrier().await.unwrap();
@@ -303,8 +309,11 @@ fn barriers_wait_for_a_node_only_while_it_has_a_lease() {
             network.cut(isolated.id, node.id);
             network.cut(node.id, isolated.id);
         }
-        submit_everywhere(&mut nodes, 0..5);
-        wait_until("the majority commits", || nodes.iter().all(|node| node.acknowledged() == node.submitted)).await;
+        submit_on_all_nodes(&mut nodes, 0..5);
+        wait_until("the majority commits", || {
+            nodes.iter().all(|node| node.acknowledged_count() == node.submission_count)
+        })
+        .await;
         let barrier = nodes[0].barriers.subscription_barrier().await;
         assert!(barrier.is_ok() && !isolated.barriers.may_acknowledge(), "only when it has no lease any more");
         assert!(index(&isolated) < index(&nodes[0]));
@@ -326,7 +335,7 @@ fn barriers_wait_for_a_node_only_while_it_has_a_lease() {
 #[test]
 fn a_panicked_group_reports_a_fatal_error() {
     run(async {
-        let (network, folders) = (SimNetwork::new(6), folders(1));
+        let (network, folders) = (SimNetwork::new(6), temp_directories(1));
         let node = Node::start(&network, folders[0].path(), 1).await;
         let group = node.groups.control();
         assert_eq!(group.fatal_error(), None);
@@ -338,7 +347,7 @@ fn a_panicked_group_reports_a_fatal_error() {
 #[test]
 fn a_retried_batch_is_not_proposed_twice() {
     run(async {
-        let (network, folders) = (SimNetwork::new(5), folders(1));
+        let (network, folders) = (SimNetwork::new(5), temp_directories(1));
         let node = Node::start(&network, folders[0].path(), 1).await;
         for group in node.groups.all() {
             group.initialize(&[node.id].into()).await.unwrap();
@@ -363,7 +372,7 @@ fn a_retried_batch_is_not_proposed_twice() {
 #[test]
 fn a_failed_group_stops_the_process() {
     run(async {
-        let (network, folders) = (SimNetwork::new(4), folders(1));
+        let (network, folders) = (SimNetwork::new(4), temp_directories(1));
         let node = Node::start(&network, folders[0].path(), 1).await;
         for group in node.groups.all() {
             group.initialize(&[node.id].into()).await.unwrap();
@@ -372,7 +381,7 @@ fn a_failed_group_stops_the_process() {
         wait_until("it leads", || group.leads()).await;
         group.propose(Bytes::new()).await.unwrap();
         assert!(!node.store.has_failed());
-        // openraft stops a group whose log has lost an entry.
+        // Remove an entry from the log, which makes openraft stop the group.
         let log = node.store.group_log(group.id());
         log.truncate(log.state().last.index - 1, Box::new(|| {})).unwrap();
         assert!(group.propose(Bytes::new()).await.is_err());

@@ -22,7 +22,7 @@ const MAX_CACHED_LOG_BYTES: usize = 1 << 20;
 
 type RequestTargets = (Arc<Groups>, Arc<Replicator>, Arc<Barriers>);
 
-/// Passes requests to a node, once it exists.
+/// Passes RPC requests to a test node, once that node has started.
 #[derive(Default)]
 struct TestHandler(Mutex<Option<RequestTargets>>);
 
@@ -39,7 +39,7 @@ impl RpcHandler for TestHandler {
         };
         let Request { group, kind, payload } = request;
         let group = ShardId(group);
-        let request = ClusterRequest::from_number(kind).unwrap();
+        let request = ClusterRequest::from_wire_number(kind).unwrap();
         Box::pin(async move {
             match request {
                 ClusterRequest::Raft(rpc) => {

@@ -1,6 +1,6 @@
 //! A rolling upgrade: whole members over sockets, each with a broker that no client uses.
 
-use super::{SHARD_COUNT, TIMEOUT, folders, run, wait_until};
+use super::{SHARD_COUNT, TIMEOUT, run, temp_directories, wait_until};
 use crate::{ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member, RaftTiming, Security};
 use nightjar_auth::Auth;
 use nightjar_broker::{Access, Broker, DeniedPublish, ForeignSession, Limits};
@@ -26,7 +26,7 @@ struct NodeSlot {
     folder: TempDir,
     disk: SimDisk,
     tables: SimTables,
-    /// Reserves the address without listening on it.
+    /// A socket that reserves the node's address without listening on it.
     port_holder: TcpSocket,
 }
 
@@ -108,7 +108,7 @@ impl RunningNode {
     }
 
     /// Stops the node, and returns its result.
-    fn end(self) -> io::Result<()> {
+    fn stop_and_join(self) -> io::Result<()> {
         self.member.stop();
         self.thread.join().unwrap()
     }
@@ -131,7 +131,7 @@ fn the_protocol_version_rises_with_the_last_upgrade() {
     let log = tracing_subscriber::fmt::layer().with_ansi(false).with_thread_names(true).with_test_writer();
     tracing_subscriber::registry().with(log).with(Targets::new().with_target("nightjar", Level::DEBUG)).init();
     run(async {
-        let slots: Vec<NodeSlot> = folders(3).into_iter().map(NodeSlot::new).collect();
+        let slots: Vec<NodeSlot> = temp_directories(3).into_iter().map(NodeSlot::new).collect();
         let mut nodes = Vec::new();
         for number in 0..3 {
             nodes.push(RunningNode::start(&slots, number, 5));
@@ -144,7 +144,7 @@ fn the_protocol_version_rises_with_the_last_upgrade() {
                 nodes.iter().all(|node| node.cluster_protocol() == 5),
                 "before node {number} has the newer program"
             );
-            nodes.remove(number).end().unwrap();
+            nodes.remove(number).stop_and_join().unwrap();
             // A node with version 10 is too far ahead to connect to one with version 5, but a node with version 9 is
             // not.
             let newest = RunningNode::start(&slots, number, 10);
@@ -153,11 +153,11 @@ fn the_protocol_version_rises_with_the_last_upgrade() {
                 0 => {
                     let why = || newest.member.status().unready().unwrap_or_default();
                     wait_until("the node reports why it cannot join", || why().contains("version 10")).await;
-                    newest.end().unwrap();
+                    newest.stop_and_join().unwrap();
                 }
                 2 => newest.expect_failure("version 10").await,
-                // The outcome depends on which node leads.
-                _ => drop(newest.end()),
+                // Ignore the result, which depends on which node leads.
+                _ => drop(newest.stop_and_join()),
             }
             nodes.insert(number, RunningNode::start(&slots, number, 9));
             nodes[number].wait_until_ready().await;
@@ -166,10 +166,10 @@ fn the_protocol_version_rises_with_the_last_upgrade() {
         let versions = nodes[0].member.status().nodes.iter().map(|node| node.version).collect::<Vec<_>>();
         assert_eq!(versions, [9; 3]);
 
-        nodes.remove(1).end().unwrap();
+        nodes.remove(1).stop_and_join().unwrap();
         RunningNode::start(&slots, 1, 5).expect_failure("version 5").await;
         nodes.insert(1, RunningNode::start(&slots, 1, 9));
         nodes[1].wait_until_ready().await;
-        nodes.into_iter().for_each(|node| node.end().unwrap());
+        nodes.into_iter().for_each(|node| node.stop_and_join().unwrap());
     });
 }

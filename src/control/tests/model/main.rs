@@ -14,14 +14,14 @@ use random::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-const GROUP: u16 = 16;
+const CONTROL_GROUP_NUMBER: u16 = 16;
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The observable state.
+/// The control state that is observable through the public API, for comparing replicas.
 #[derive(Debug, PartialEq)]
-struct View {
-    applied: u64,
+struct ObservableState {
+    applied_index: u64,
     settings: Option<Settings>,
     protocol: u16,
     nodes: Vec<Node>,
@@ -29,15 +29,15 @@ struct View {
     plan: Placement,
     bridges: Vec<(Arc<str>, Bridge)>,
     overlay: BridgeOverrides,
-    epoch: u64,
+    routes_epoch: u64,
     routes: BTreeMap<IncarnationId, Vec<String>>,
-    filters: usize,
+    filter_count: usize,
 }
 
-fn view(control: &Control) -> View {
+fn observable_state(control: &Control) -> ObservableState {
     let routes = |node: &Node| Some((node.incarnation()?, control.routes_of(node.slot()?)));
-    View {
-        applied: control.applied(),
+    ObservableState {
+        applied_index: control.applied(),
         settings: control.settings().copied(),
         protocol: control.protocol(),
         nodes: control.nodes().cloned().collect(),
@@ -45,9 +45,9 @@ fn view(control: &Control) -> View {
         plan: control.plan_with_witnesses(&[].into(), &[].into()),
         bridges: control.bridges().map(|(name, bridge)| (name.clone(), *bridge)).collect(),
         overlay: control.overlay().clone(),
-        epoch: control.routes_epoch(),
+        routes_epoch: control.routes_epoch(),
         routes: control.nodes().filter_map(routes).collect(),
-        filters: control.route_count(),
+        filter_count: control.route_count(),
     }
 }
 
@@ -55,7 +55,7 @@ fn view(control: &Control) -> View {
 struct Replica {
     control: Control,
     tables: Rows,
-    unwritten: Arc<Vec<Change>>,
+    unwritten_changes: Arc<Vec<Change>>,
     has_merged_freezes: bool,
     journal: Vec<(u64, ControlOp)>,
 }
@@ -67,9 +67,9 @@ impl Replica {
         tables.insert(vec![0, 15, 1, 0, 0], vec![99]);
         tables.insert(vec![0, 17], vec![99]);
         Self {
-            control: Control::new(GROUP),
+            control: Control::new(CONTROL_GROUP_NUMBER),
             tables,
-            unwritten: Arc::default(),
+            unwritten_changes: Arc::default(),
             has_merged_freezes: false,
             journal: Vec::new(),
         }
@@ -83,15 +83,15 @@ impl Replica {
     }
 
     fn freeze(&mut self) {
-        self.has_merged_freezes = !self.unwritten.is_empty();
-        self.unwritten = self.control.freeze();
+        self.has_merged_freezes = !self.unwritten_changes.is_empty();
+        self.unwritten_changes = self.control.freeze();
         self.journal.clear();
     }
 
     /// Writes the frozen changes to the tables, which completes the checkpoint.
-    fn write(&mut self) {
-        for change in self.unwritten.iter() {
-            assert!(change.key.starts_with(&GROUP.to_be_bytes()));
+    fn write_checkpoint(&mut self) {
+        for change in self.unwritten_changes.iter() {
+            assert!(change.key.starts_with(&CONTROL_GROUP_NUMBER.to_be_bytes()));
             match &change.value {
                 Some(value) => {
                     assert!(value.len() <= 16 * 1024);
@@ -103,14 +103,14 @@ impl Replica {
                 }
             }
         }
-        self.unwritten = Arc::default();
+        self.unwritten_changes = Arc::default();
         self.control.thaw();
     }
 
     /// Simulates a crash and recovery. Recovery first completes any checkpoint that was already durable.
-    fn crash(&mut self) {
-        self.write();
-        self.control = Control::load(GROUP, &self.tables).unwrap();
+    fn crash_and_recover(&mut self) {
+        self.write_checkpoint();
+        self.control = Control::load(CONTROL_GROUP_NUMBER, &self.tables).unwrap();
         for (index, op) in &self.journal {
             self.control.apply(*index, op.clone(), &mut Vec::new());
         }
@@ -120,48 +120,55 @@ impl Replica {
 struct Harness {
     rng: Rng,
     replicas: [Replica; 3],
-    index: u64,
-    now: u64,
+    last_log_index: u64,
+    now_ms: u64,
     /// The expected filters of each running process.
     routes: BTreeMap<IncarnationId, BTreeSet<Arc<str>>>,
-    owners: BTreeMap<Arc<str>, Owner>,
+    bridge_owners: BTreeMap<Arc<str>, Owner>,
 }
 
 impl Harness {
     fn new(seed: u64) -> Self {
         let replicas = std::array::from_fn(|_| Replica::new());
-        Self { rng: Rng(seed | 1), replicas, index: 0, now: 0, routes: BTreeMap::new(), owners: BTreeMap::new() }
+        Self {
+            rng: Rng(seed | 1),
+            replicas,
+            last_log_index: 0,
+            now_ms: 0,
+            routes: BTreeMap::new(),
+            bridge_owners: BTreeMap::new(),
+        }
     }
 
-    fn step(&mut self) {
-        // The first replica never freezes.
+    fn random_step(&mut self) {
+        // Pick the second or third replica, because the first one is the reference and never freezes.
         let which = 1 + self.rng.below(2) as usize;
         match self.rng.below(40) {
             0 => self.replicas[which].freeze(),
-            1 => self.replicas[which].write(),
-            2 if self.rng.one_in(3) => self.replicas[which].crash(),
-            3 => self.check_topics(),
+            1 => self.replicas[which].write_checkpoint(),
+            2 if self.rng.one_in(3) => self.replicas[which].crash_and_recover(),
+            3 => self.check_topic_routing(),
             _ => self.apply(),
         }
     }
 
     fn apply(&mut self) {
-        self.index += 1;
-        self.now += self.rng.below(300);
-        let op = random::op(&mut self.rng, &self.replicas[0].control, Wall(self.now));
+        self.last_log_index += 1;
+        self.now_ms += self.rng.below(300);
+        let op = random::op(&mut self.rng, &self.replicas[0].control, Wall(self.now_ms));
         assert_eq!(ControlOp::decode(&op.encode().unwrap()).as_ref(), Ok(&op));
         let epoch = self.replicas[0].control.routes_epoch();
-        let effects = self.replicas[0].apply(self.index, op.clone());
+        let effects = self.replicas[0].apply(self.last_log_index, op.clone());
         for other in &mut self.replicas[1..] {
-            assert_eq!(other.apply(self.index, op.clone()), effects);
+            assert_eq!(other.apply(self.last_log_index, op.clone()), effects);
         }
         let changed = effects.contains(&ControlEffect::RoutesChanged);
         assert_eq!(self.replicas[0].control.routes_epoch() > epoch, changed);
-        self.check_routes(&op, &effects);
+        self.update_expected_routes(&op, &effects);
         self.check_bridges(&op, &effects);
     }
 
-    fn check_routes(&mut self, op: &ControlOp, effects: &[ControlEffect]) {
+    fn update_expected_routes(&mut self, op: &ControlOp, effects: &[ControlEffect]) {
         for effect in effects {
             if let ControlEffect::IncarnationDown { incarnation, .. } = effect {
                 self.routes.remove(incarnation);
@@ -180,26 +187,26 @@ impl Harness {
     fn check_bridges(&mut self, op: &ControlOp, effects: &[ControlEffect]) {
         for effect in effects {
             let ControlEffect::BridgesChanged { name, owner, .. } = effect else { continue };
-            if let Some(old) = self.owners.get(name).filter(|old| Some(**old) != *owner) {
+            if let Some(old) = self.bridge_owners.get(name).filter(|old| Some(**old) != *owner) {
                 let over = ControlEffect::IncarnationDown { incarnation: old.incarnation, node: old.node };
                 let released = ControlOp::BridgeReleased { name: name.clone(), incarnation: old.incarnation };
                 assert!(effects.contains(&over) || *op == released, "{old:?} lost {name} by {op:?}");
             }
             match owner {
-                Some(owner) => drop(self.owners.insert(name.clone(), *owner)),
-                None => drop(self.owners.remove(name)),
+                Some(owner) => drop(self.bridge_owners.insert(name.clone(), *owner)),
+                None => drop(self.bridge_owners.remove(name)),
             }
         }
         let control = &self.replicas[0].control;
         let owned = control.bridges().filter_map(|(name, bridge)| Some((name.clone(), bridge.owner()?)));
-        assert_eq!(owned.collect::<BTreeMap<_, _>>(), self.owners);
+        assert_eq!(owned.collect::<BTreeMap<_, _>>(), self.bridge_owners);
         for (name, bridge) in control.bridges() {
             let can_run = control.nodes_in(bridge.wanted()).any(Node::is_serving);
             assert!(!can_run || bridge.owner().is_some(), "{name} could run");
         }
     }
 
-    fn check_topics(&mut self) {
+    fn check_topic_routing(&mut self) {
         let control = &self.replicas[self.rng.below(3) as usize].control;
         for _ in 0..5 {
             let topic = random::topic(&mut self.rng);
@@ -228,11 +235,11 @@ impl Harness {
         }
     }
 
-    fn check_all(&mut self) {
-        self.check_topics();
-        let first = view(&self.replicas[0].control);
+    fn check_all_replicas(&mut self) {
+        self.check_topic_routing();
+        let first = observable_state(&self.replicas[0].control);
         for other in &self.replicas[1..] {
-            assert_eq!(view(&other.control), first);
+            assert_eq!(observable_state(&other.control), first);
         }
         for (incarnation, filters) in &first.routes {
             let wanted: Vec<String> =
@@ -250,12 +257,12 @@ proptest! {
     fn short_runs_agree(seed in any::<u64>(), steps in 20_usize..200) {
         let mut harness = Harness::new(seed);
         for _ in 0..steps {
-            harness.step();
+            harness.random_step();
         }
-        harness.check_all();
-        harness.replicas[1].crash();
-        harness.replicas[2].crash();
-        harness.check_all();
+        harness.check_all_replicas();
+        harness.replicas[1].crash_and_recover();
+        harness.replicas[2].crash_and_recover();
+        harness.check_all_replicas();
     }
 }
 
@@ -263,10 +270,10 @@ proptest! {
 fn a_long_run_agrees() {
     let mut harness = Harness::new(0x5eed);
     for _ in 0..30_000 {
-        harness.step();
+        harness.random_step();
     }
-    harness.replicas[1].crash();
-    harness.check_all();
+    harness.replicas[1].crash_and_recover();
+    harness.check_all_replicas();
 }
 
 /// When all incarnations have ended, no route row is left.
@@ -274,17 +281,17 @@ fn a_long_run_agrees() {
 fn ending_all_incarnations_leaves_no_route_rows() {
     let mut harness = Harness::new(77);
     for _ in 0..3_000 {
-        harness.step();
+        harness.random_step();
     }
     let incarnations: Vec<(NodeId, IncarnationId)> =
         harness.replicas[0].control.nodes().filter_map(|node| Some((node.id(), node.incarnation()?))).collect();
     let replica = &mut harness.replicas[1];
     for (id, incarnation) in incarnations {
-        harness.index += 1;
-        replica.apply(harness.index, ControlOp::NodeDown { id, incarnation, now: Wall(0) });
+        harness.last_log_index += 1;
+        replica.apply(harness.last_log_index, ControlOp::NodeDown { id, incarnation, now: Wall(0) });
     }
     replica.freeze();
-    replica.write();
+    replica.write_checkpoint();
     let routes = replica.tables.keys().filter(|key| key.starts_with(&[0, 16, 4])).count();
     assert_eq!((routes, replica.control.route_count(), replica.control.overlay_bytes()), (0, 0, 0));
     let known: BTreeMap<_, _> = replica.control.nodes().map(|node| (node.id(), node.incarnation())).collect();

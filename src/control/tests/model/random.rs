@@ -25,18 +25,18 @@ impl Rng {
     }
 }
 
-const LEVELS: [&str; 6] = ["a", "b", "c", "", "$SYS", "long"];
-const BRIDGES: [&str; 4] = ["east", "west", "cloud", "lab"];
+const TOPIC_LEVELS: [&str; 6] = ["a", "b", "c", "", "$SYS", "long"];
+const BRIDGE_NAMES: [&str; 4] = ["east", "west", "cloud", "lab"];
 
 pub fn topic(rng: &mut Rng) -> String {
-    let levels: Vec<&str> = (0..=rng.below(3)).map(|_| rng.pick(&LEVELS)).collect();
+    let levels: Vec<&str> = (0..=rng.below(3)).map(|_| rng.pick(&TOPIC_LEVELS)).collect();
     let topic = levels.join("/");
     if topic.is_empty() { "/".to_owned() } else { topic }
 }
 
-fn filter(rng: &mut Rng) -> Arc<str> {
+fn random_filter(rng: &mut Rng) -> Arc<str> {
     let mut levels: Vec<&str> =
-        (0..=rng.below(3)).map(|_| if rng.one_in(4) { "+" } else { rng.pick(&LEVELS) }).collect();
+        (0..=rng.below(3)).map(|_| if rng.one_in(4) { "+" } else { rng.pick(&TOPIC_LEVELS) }).collect();
     if rng.one_in(4) {
         levels.push("#");
     }
@@ -60,7 +60,7 @@ fn random_node(rng: &mut Rng, state: &Control) -> (NodeId, IncarnationId) {
     (node.id(), node.incarnation().filter(|_| !rng.one_in(20)).unwrap_or_else(|| IncarnationId(rng.below(9))))
 }
 
-fn registration(rng: &mut Rng, id: NodeId, incarnation: IncarnationId, state: &Control) -> NodeRegistration {
+fn random_registration(rng: &mut Rng, id: NodeId, incarnation: IncarnationId, state: &Control) -> NodeRegistration {
     let text = format!("node{id}-{}", rng.below(3));
     let version = (state.protocol() + rng.below(3) as u16).saturating_sub(u16::from(rng.one_in(9)));
     NodeRegistration {
@@ -77,7 +77,7 @@ fn form_op(rng: &mut Rng, now: Wall, state: &Control) -> ControlOp {
     let settings = Settings { cluster: 9, shards: 1 + rng.below(8) as u16, replicas: 3 };
     let members = 1 + rng.below(4);
     let members = (0..members)
-        .map(|n| NodeRegistration { version: 1, ..registration(rng, NodeId(n), IncarnationId(n), state) })
+        .map(|n| NodeRegistration { version: 1, ..random_registration(rng, NodeId(n), IncarnationId(n), state) })
         .collect();
     ControlOp::Form { settings, protocol: 1, members, now }
 }
@@ -93,11 +93,11 @@ pub fn op(rng: &mut Rng, state: &Control, now: Wall) -> ControlOp {
     match rng.below(60) {
         0 if state.members().count() < 7 || rng.one_in(20) => {
             let id = if rng.one_in(5) { id } else { NodeId(rng.below(u64::MAX)) };
-            ControlOp::NodeJoined { start: registration(rng, id, fresh, state), now }
+            ControlOp::NodeJoined { start: random_registration(rng, id, fresh, state), now }
         }
         1 | 2 => {
             let incarnation = if rng.one_in(3) { incarnation } else { fresh };
-            ControlOp::NodeStarted { start: registration(rng, id, incarnation, state), now }
+            ControlOp::NodeStarted { start: random_registration(rng, id, incarnation, state), now }
         }
         3 => ControlOp::NodeUp { id, incarnation, now },
         4 => ControlOp::NodeResumed { id, incarnation, now },
@@ -113,11 +113,11 @@ pub fn op(rng: &mut Rng, state: &Control, now: Wall) -> ControlOp {
             let after = state.overlay().number.saturating_sub(u64::from(rng.one_in(4)));
             ControlOp::OverlaySet { after, text: "x".repeat(rng.below(40_000) as usize).into() }
         }
-        15..=19 => ControlOp::BridgeWanted { name: rng.pick(&BRIDGES).into(), incarnation },
-        20 | 21 => ControlOp::BridgeUnwanted { name: rng.pick(&BRIDGES).into(), incarnation },
+        15..=19 => ControlOp::BridgeWanted { name: rng.pick(&BRIDGE_NAMES).into(), incarnation },
+        20 | 21 => ControlOp::BridgeUnwanted { name: rng.pick(&BRIDGE_NAMES).into(), incarnation },
         22..=24 => {
             let releasing = state.bridges().find(|(_, bridge)| bridge.release());
-            let name = releasing.map_or_else(|| rng.pick(&BRIDGES).into(), |(name, _)| name.clone());
+            let name = releasing.map_or_else(|| rng.pick(&BRIDGE_NAMES).into(), |(name, _)| name.clone());
             let owner = state.bridge(&name).and_then(nightjar_control::Bridge::owner);
             ControlOp::BridgeReleased { name, incarnation: owner.map_or(incarnation, |owner| owner.incarnation) }
         }
@@ -128,7 +128,7 @@ pub fn op(rng: &mut Rng, state: &Control, now: Wall) -> ControlOp {
             ControlOp::Routes { incarnation, added: vec![], removed }
         }
         _ => {
-            let mut filters = |limit| (0..rng.below(limit)).map(|_| filter(rng)).collect::<Vec<_>>();
+            let mut filters = |limit| (0..rng.below(limit)).map(|_| random_filter(rng)).collect::<Vec<_>>();
             let (added, removed) = (filters(6), filters(4));
             // Repeat filters, which is how an op reports several members of a shared subscription.
             let added = added.into_iter().flat_map(|filter| repeat_n(filter, 1 + rng.below(4) as usize)).collect();

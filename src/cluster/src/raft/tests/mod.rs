@@ -27,7 +27,7 @@ impl ApplyHandler for IgnoreEffects {
 }
 
 /// Opens the store of a cluster node in `folder`.
-pub(super) fn open(folder: &std::path::Path) -> (Store, Arc<Mutex<Applier>>) {
+pub(super) fn open_replica_store(folder: &std::path::Path) -> (Store, Arc<Mutex<Applier>>) {
     let config = StoreConfig { shards: 1, ..StoreConfig::new(folder) };
     let opened: RecoveredStore = Store::open(config).unwrap();
     let control: Arc<Mutex<dyn StateMachine>> = Arc::new(Mutex::new(Shard::new(ShardId(1))));
@@ -38,21 +38,21 @@ pub(super) fn open(folder: &std::path::Path) -> (Store, Arc<Mutex<Applier>>) {
 
 struct TempStoreBuilder;
 
-struct Guard {
+struct TempStoreGuard {
     _folder: tempfile::TempDir,
     store: Option<Store>,
 }
 
-impl Drop for Guard {
+impl Drop for TempStoreGuard {
     fn drop(&mut self) {
         self.store.take().unwrap().stop();
     }
 }
 
-impl StoreBuilder<Types, LogStore, GroupStateMachine, Guard> for TempStoreBuilder {
-    async fn build(&self) -> Result<(Guard, LogStore, GroupStateMachine), StorageError<Types>> {
+impl StoreBuilder<Types, LogStore, GroupStateMachine, TempStoreGuard> for TempStoreBuilder {
+    async fn build(&self) -> Result<(TempStoreGuard, LogStore, GroupStateMachine), StorageError<Types>> {
         let folder = tempfile::tempdir().unwrap();
-        let (store, applier) = open(folder.path());
+        let (store, applier) = open_replica_store(folder.path());
         let group = ShardId(0);
         let log = LogStore(store.group_log(group));
         let machine = GroupStateMachine {
@@ -62,7 +62,7 @@ impl StoreBuilder<Types, LogStore, GroupStateMachine, Guard> for TempStoreBuilde
             apply_handler: Arc::new(IgnoreEffects),
             snapshot_offers: Arc::default(),
         };
-        Ok((Guard { _folder: folder, store: Some(store) }, log, machine))
+        Ok((TempStoreGuard { _folder: folder, store: Some(store) }, log, machine))
     }
 }
 
@@ -70,12 +70,14 @@ impl StoreBuilder<Types, LogStore, GroupStateMachine, Guard> for TempStoreBuilde
 fn openrafts_own_suite_passes() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime
-        .block_on(Suite::<Types, LogStore, GroupStateMachine, TempStoreBuilder, Guard>::test_all(TempStoreBuilder))
+        .block_on(Suite::<Types, LogStore, GroupStateMachine, TempStoreBuilder, TempStoreGuard>::test_all(
+            TempStoreBuilder,
+        ))
         .unwrap();
 }
 
 /// The payload of the retained message that these tests write.
-fn retained_value(store: &Store, shard: ShardId) -> u64 {
+fn retained_number(store: &Store, shard: ShardId) -> u64 {
     let found = store.lock(shard).retained(store.tables(), "the/last").unwrap();
     found.map_or(0, |(message, _)| u64::from_be_bytes(message.payload().try_into().unwrap()))
 }

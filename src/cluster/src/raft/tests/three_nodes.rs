@@ -1,14 +1,14 @@
 //! Three nodes in one process, each with its own store.
 
 use super::super::{ApplyHandler, Group, Groups, GroupsConfig, RaftTiming};
-use super::retained_value;
+use super::retained_number;
 use crate::raft::{codec, types};
 use crate::requests::{ClusterRequest, RaftRpc};
 use crate::rpc::{
     BoxFuture, ConnectionClass, LinkConditions, PROTOCOL, Peer, RemoteError, Request, RpcHandler, SimEndpoint,
     SimNetwork,
 };
-use crate::tests::{IgnoreEffects, TIMEOUT, folders, run, wait_until};
+use crate::tests::{IgnoreEffects, TIMEOUT, run, temp_directories, wait_until};
 use bytes::Bytes;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
 use nightjar_mqtt::Message;
@@ -29,7 +29,7 @@ const SHARD: ShardId = ShardId(0);
 /// Batches from this sequence number on also contain a large message.
 const FIRST_LARGE_BATCH: u64 = 100;
 
-fn timing() -> RaftTiming {
+fn fast_timing() -> RaftTiming {
     RaftTiming { heartbeat: Duration::from_millis(30), election_timeout: Duration::from_millis(150), kept_entries: 0 }
 }
 
@@ -53,28 +53,28 @@ impl ApplyHandler for SnapshotCounter {
     }
 }
 
-/// Passes requests to the groups, once they exist.
+/// Passes RPC requests to a node's Raft groups, once those have started.
 #[derive(Default)]
 struct GroupsHandler {
     groups: Mutex<Option<Arc<Groups>>>,
-    snapshot_begins: AtomicUsize,
-    snapshot_chunks: AtomicUsize,
+    snapshot_begin_count: AtomicUsize,
+    snapshot_chunk_count: AtomicUsize,
 }
 
 impl RpcHandler for GroupsHandler {
     fn handle(&self, _: &Peer, _: ConnectionClass, request: Request) -> BoxFuture<'static, Result<Bytes, RemoteError>> {
         let groups = self.groups.lock().clone();
-        match ClusterRequest::from_number(request.kind) {
+        match ClusterRequest::from_wire_number(request.kind) {
             Some(ClusterRequest::Raft(RaftRpc::SnapshotBegin)) => {
-                self.snapshot_begins.fetch_add(1, Ordering::SeqCst);
+                self.snapshot_begin_count.fetch_add(1, Ordering::SeqCst);
             }
             Some(ClusterRequest::Raft(RaftRpc::SnapshotChunk)) => {
-                self.snapshot_chunks.fetch_add(1, Ordering::SeqCst);
+                self.snapshot_chunk_count.fetch_add(1, Ordering::SeqCst);
             }
             _ => {}
         }
         Box::pin(async move {
-            match (groups, ClusterRequest::from_number(request.kind)) {
+            match (groups, ClusterRequest::from_wire_number(request.kind)) {
                 (Some(groups), Some(ClusterRequest::Raft(rpc))) => {
                     groups.handle(ShardId(request.group), rpc, request.payload).await
                 }
@@ -96,15 +96,15 @@ struct Node {
     groups: Arc<Groups>,
     snapshots: Arc<SnapshotCounter>,
     handler: Arc<GroupsHandler>,
-    _port: Arc<SimEndpoint>,
+    _endpoint: Arc<SimEndpoint>,
 }
 
 impl Node {
     async fn start(network: &Arc<SimNetwork>, folder: &Path) -> Self {
-        Self::start_with(network, folder, timing()).await
+        Self::start_with_timing(network, folder, fast_timing()).await
     }
 
-    async fn start_with(network: &Arc<SimNetwork>, folder: &Path, timing: RaftTiming) -> Self {
+    async fn start_with_timing(network: &Arc<SimNetwork>, folder: &Path, timing: RaftTiming) -> Self {
         let config = StoreConfig {
             shards: 1,
             segment_bytes: 64 << 10,
@@ -138,10 +138,10 @@ impl Node {
         };
         let groups = Arc::new(Groups::start(parts).await.unwrap());
         *handler.groups.lock() = Some(Arc::clone(&groups));
-        Self { id, store, groups, snapshots, handler, _port: port }
+        Self { id, store, groups, snapshots, handler, _endpoint: port }
     }
 
-    fn shard(&self) -> &Arc<Group> {
+    fn shard_group(&self) -> &Arc<Group> {
         self.groups.get(SHARD).unwrap()
     }
 
@@ -166,14 +166,14 @@ fn encode_test_batch(sequence: u64) -> Bytes {
 
 /// Waits until one of `nodes` leads the shard, and returns it.
 async fn wait_for_leader<'a>(nodes: &'a [&'a Node]) -> &'a Node {
-    wait_until("one leads", || nodes.iter().any(|node| node.shard().leads())).await;
-    nodes.iter().find(|node| node.shard().leads()).unwrap()
+    wait_until("one leads", || nodes.iter().any(|node| node.shard_group().leads())).await;
+    nodes.iter().find(|node| node.shard_group().leads()).unwrap()
 }
 
-/// Commits the batch `sequence`, whichever node leads.
-async fn commit(nodes: &[&Node], sequence: u64) {
+/// Commits the test batch with this `sequence` number through whichever node leads.
+async fn commit_test_batch(nodes: &[&Node], sequence: u64) {
     let begin = Instant::now();
-    while wait_for_leader(nodes).await.shard().propose(encode_test_batch(sequence)).await.is_err() {
+    while wait_for_leader(nodes).await.shard_group().propose(encode_test_batch(sequence)).await.is_err() {
         assert!(begin.elapsed() < TIMEOUT, "{sequence} is not agreed on");
         task::sleep(Duration::from_millis(5)).await;
     }
@@ -181,7 +181,7 @@ async fn commit(nodes: &[&Node], sequence: u64) {
 
 async fn wait_until_applied(nodes: &[&Node], sequence: u64) {
     wait_until(&format!("all have {sequence}"), || {
-        nodes.iter().all(|node| retained_value(&node.store, SHARD) == sequence)
+        nodes.iter().all(|node| retained_number(&node.store, SHARD) == sequence)
     })
     .await;
 }
@@ -204,10 +204,10 @@ async fn start_three_nodes(network: &Arc<SimNetwork>, folders: &[tempfile::TempD
 #[test]
 fn committed_entries_survive_the_loss_of_any_node() {
     run(async {
-        let (network, folders) = (SimNetwork::new(1), folders(3));
+        let (network, folders) = (SimNetwork::new(1), temp_directories(3));
         let [a, b, c] = start_three_nodes(&network, &folders).await;
         for sequence in 1..=20 {
-            commit(&[&a, &b, &c], sequence).await;
+            commit_test_batch(&[&a, &b, &c], sequence).await;
         }
         wait_until_applied(&[&a, &b, &c], 20).await;
         let stopped = wait_for_leader(&[&a, &b, &c]).await.id;
@@ -217,13 +217,13 @@ fn committed_entries_survive_the_loss_of_any_node() {
             node.stop(&network).await;
         }
         for sequence in 21..=40 {
-            commit(&[&running[0], &running[1]], sequence).await;
+            commit_test_batch(&[&running[0], &running[1]], sequence).await;
         }
         let restarted = Node::start(&network, folder.path()).await;
         wait_until_applied(&[&running[0], &running[1], &restarted], 40).await;
         // A repeated batch has no effect.
-        commit(&[&running[0], &running[1], &restarted], 3).await;
-        commit(&[&running[0], &running[1], &restarted], 41).await;
+        commit_test_batch(&[&running[0], &running[1], &restarted], 3).await;
+        commit_test_batch(&[&running[0], &running[1], &restarted], 41).await;
         wait_until_applied(&[&running[0], &running[1], &restarted], 41).await;
         for node in running.into_iter().chain([restarted]) {
             node.stop(&network).await;
@@ -234,25 +234,25 @@ fn committed_entries_survive_the_loss_of_any_node() {
 #[test]
 fn a_restarted_leader_is_elected_without_waiting_for_its_own_timeout() {
     run(async {
-        let (network, folders) = (SimNetwork::new(7), folders(2));
-        let timing = RaftTiming { election_timeout: 100 * TIMEOUT, ..timing() };
-        let first = Node::start_with(&network, folders[0].path(), timing).await;
-        let follower = Node::start_with(&network, folders[1].path(), timing).await;
-        first.shard().initialize(&[first.id].into()).await.unwrap();
-        commit(&[&first], 1).await;
-        first.shard().add_learner(follower.id, true).await.unwrap();
-        first.shard().change_voters(&[first.id, follower.id].into(), &BTreeSet::new()).await.unwrap();
+        let (network, folders) = (SimNetwork::new(7), temp_directories(2));
+        let timing = RaftTiming { election_timeout: 100 * TIMEOUT, ..fast_timing() };
+        let first = Node::start_with_timing(&network, folders[0].path(), timing).await;
+        let follower = Node::start_with_timing(&network, folders[1].path(), timing).await;
+        first.shard_group().initialize(&[first.id].into()).await.unwrap();
+        commit_test_batch(&[&first], 1).await;
+        first.shard_group().add_learner(follower.id, true).await.unwrap();
+        first.shard_group().change_voters(&[first.id, follower.id].into(), &BTreeSet::new()).await.unwrap();
         first.stop(&network).await;
-        let restarted = Node::start_with(&network, folders[0].path(), timing).await;
+        let restarted = Node::start_with_timing(&network, folders[0].path(), timing).await;
         wait_until("the restarted node leads", || {
-            let group = Arc::clone(restarted.shard());
+            let group = Arc::clone(restarted.shard_group());
             if group.leadership().leader.is_none() && group.leadership().term == 1 {
                 drop(task::spawn(async move { group.campaign(group.leadership()).await }));
             }
-            restarted.shard().leads()
+            restarted.shard_group().leads()
         })
         .await;
-        commit(&[&restarted], 2).await;
+        commit_test_batch(&[&restarted], 2).await;
         wait_until_applied(&[&restarted, &follower], 2).await;
         restarted.stop(&network).await;
         follower.stop(&network).await;
@@ -262,24 +262,24 @@ fn a_restarted_leader_is_elected_without_waiting_for_its_own_timeout() {
 #[test]
 fn a_follower_that_lags_far_gets_a_snapshot() {
     run(async {
-        let (network, folders) = (SimNetwork::new(2), folders(3));
+        let (network, folders) = (SimNetwork::new(2), temp_directories(3));
         let [a, b, c] = start_three_nodes(&network, &folders).await;
-        commit(&[&a, &b, &c], 1).await;
+        commit_test_batch(&[&a, &b, &c], 1).await;
         wait_until_applied(&[&a, &b, &c], 1).await;
-        let stopped = [&a, &b, &c].into_iter().find(|node| !node.shard().leads()).unwrap().id;
+        let stopped = [&a, &b, &c].into_iter().find(|node| !node.shard_group().leads()).unwrap().id;
         let (stopped, running): (Vec<Node>, Vec<Node>) = [a, b, c].into_iter().partition(|node| node.id == stopped);
         let folder = folders.iter().find(|folder| stopped[0].store.folder() == folder.path()).unwrap();
         for node in stopped {
             node.stop(&network).await;
         }
         for sequence in 2..=60 {
-            commit(&[&running[0], &running[1]], sequence).await;
+            commit_test_batch(&[&running[0], &running[1]], sequence).await;
         }
         // Both running nodes compact their logs, so the next leader can only send a snapshot.
         for node in &running {
             let log = node.store.group_log(SHARD);
             wait_until("the log is trimmed", || {
-                let group = Arc::clone(node.shard());
+                let group = Arc::clone(node.shard_group());
                 drop(task::spawn(async move { group.compact(None).await }));
                 log.state().purged.index > 50
             })
@@ -288,7 +288,7 @@ fn a_follower_that_lags_far_gets_a_snapshot() {
         let restarted = Node::start(&network, folder.path()).await;
         wait_until_applied(&[&restarted], 60).await;
         wait_until("it was a snapshot", || restarted.snapshots.installed_count.load(Ordering::SeqCst) == 1).await;
-        commit(&[&running[0], &running[1], &restarted], 61).await;
+        commit_test_batch(&[&running[0], &running[1], &restarted], 61).await;
         wait_until_applied(&[&restarted], 61).await;
         // After a restart, the node has the snapshot as its own state.
         let folder = folder.path();
@@ -305,18 +305,18 @@ fn a_follower_that_lags_far_gets_a_snapshot() {
 #[test]
 fn a_snapshot_resumes_after_a_lost_link_and_later_entries_are_retained() {
     run(async {
-        let (network, folders) = (SimNetwork::new(6), folders(2));
+        let (network, folders) = (SimNetwork::new(6), temp_directories(2));
         let leader = Node::start(&network, folders[0].path()).await;
-        leader.shard().initialize(&[leader.id].into()).await.unwrap();
+        leader.shard_group().initialize(&[leader.id].into()).await.unwrap();
         let commit_all = async |sequences: std::ops::Range<u64>| {
             for sequence in sequences {
-                commit(&[&leader], sequence).await;
+                commit_test_batch(&[&leader], sequence).await;
             }
         };
         let compact_up_to = async |index: u64| {
             let log = leader.store.group_log(SHARD);
             wait_until("the log is trimmed", || {
-                let group = Arc::clone(leader.shard());
+                let group = Arc::clone(leader.shard_group());
                 drop(task::spawn(async move { group.compact(Some(u64::MAX)).await }));
                 log.state().purged.index >= index
             })
@@ -329,8 +329,8 @@ fn a_snapshot_resumes_after_a_lost_link_and_later_entries_are_retained() {
         let delay = Duration::from_millis(20);
         let slow = LinkConditions { delay: (delay, delay), ..LinkConditions::default() };
         network.set_conditions(leader.id, follower.id, slow);
-        leader.shard().add_learner(follower.id, false).await.unwrap();
-        let chunks = || follower.handler.snapshot_chunks.load(Ordering::SeqCst);
+        leader.shard_group().add_learner(follower.id, false).await.unwrap();
+        let chunks = || follower.handler.snapshot_chunk_count.load(Ordering::SeqCst);
         wait_until("a part of the snapshot is there", || chunks() > 3).await;
         network.cut(leader.id, follower.id);
         let before = chunks();
@@ -338,7 +338,7 @@ fn a_snapshot_resumes_after_a_lost_link_and_later_entries_are_retained() {
         let offered = leader.store.group_log(SHARD).state().last.index;
         commit_all(FIRST_LARGE_BATCH + 40..FIRST_LARGE_BATCH + 80).await;
         for _ in 0..5 {
-            leader.shard().compact(Some(u64::MAX)).await.unwrap();
+            leader.shard_group().compact(Some(u64::MAX)).await.unwrap();
             task::sleep(Duration::from_millis(20)).await;
         }
         assert!(leader.store.group_log(SHARD).state().purged.index <= offered);
@@ -346,7 +346,7 @@ fn a_snapshot_resumes_after_a_lost_link_and_later_entries_are_retained() {
         wait_until_applied(&[&follower], FIRST_LARGE_BATCH + 79).await;
         assert_eq!(follower.snapshots.installed_count.load(Ordering::SeqCst), 1, "later entries came from the log");
         assert_eq!(
-            follower.handler.snapshot_begins.load(Ordering::SeqCst),
+            follower.handler.snapshot_begin_count.load(Ordering::SeqCst),
             1,
             "it was not sent from the beginning again"
         );
@@ -360,9 +360,9 @@ fn a_snapshot_resumes_after_a_lost_link_and_later_entries_are_retained() {
 #[test]
 fn a_minority_commits_nothing() {
     run(async {
-        let (network, folders) = (SimNetwork::new(3), folders(3));
+        let (network, folders) = (SimNetwork::new(3), temp_directories(3));
         let [a, b, c] = start_three_nodes(&network, &folders).await;
-        commit(&[&a, &b, &c], 1).await;
+        commit_test_batch(&[&a, &b, &c], 1).await;
         let all = [&a, &b, &c];
         let old = wait_for_leader(&all).await;
         let others: Vec<&Node> = all.into_iter().filter(|node| node.id != old.id).collect();
@@ -371,12 +371,12 @@ fn a_minority_commits_nothing() {
             network.cut(other.id, old.id);
         }
         // The old leader does not know yet that it has lost the majority.
-        let alone = Arc::clone(old.shard());
+        let alone = Arc::clone(old.shard_group());
         let attempt = task::spawn(async move { alone.propose(encode_test_batch(9)).await });
-        commit(&others, 2).await;
+        commit_test_batch(&others, 2).await;
         wait_until_applied(&others, 2).await;
-        assert!(old.shard().read_index().await.is_err());
-        assert_eq!(retained_value(&old.store, SHARD), 1);
+        assert!(old.shard_group().read_index().await.is_err());
+        assert_eq!(retained_number(&old.store, SHARD), 1);
         for other in &others {
             network.restore(old.id, other.id);
             network.restore(other.id, old.id);
@@ -384,7 +384,7 @@ fn a_minority_commits_nothing() {
         wait_until_applied(&[&a, &b, &c], 2).await;
         assert!(attempt.await.unwrap().is_err());
         // The old leader's batch 9 was never committed.
-        commit(&[&a, &b, &c], 3).await;
+        commit_test_batch(&[&a, &b, &c], 3).await;
         wait_until_applied(&[&a, &b, &c], 3).await;
         for node in [a, b, c] {
             node.stop(&network).await;
@@ -395,32 +395,36 @@ fn a_minority_commits_nothing() {
 #[test]
 fn members_and_leaders_change_during_proposals() {
     run(async {
-        let (network, folders) = (SimNetwork::new(4), folders(3));
+        let (network, folders) = (SimNetwork::new(4), temp_directories(3));
         let first = Node::start(&network, folders[0].path()).await;
         for group in first.groups.all() {
             group.initialize(&BTreeSet::from([first.id])).await.unwrap();
         }
-        commit(&[&first], 1).await;
+        commit_test_batch(&[&first], 1).await;
         let (second, third) =
             (Node::start(&network, folders[1].path()).await, Node::start(&network, folders[2].path()).await);
         for node in [&second, &third] {
-            first.shard().add_learner(node.id, true).await.unwrap();
+            first.shard_group().add_learner(node.id, true).await.unwrap();
         }
         wait_until_applied(&[&second, &third], 1).await;
-        first.shard().change_voters(&BTreeSet::from([first.id, second.id, third.id]), &BTreeSet::new()).await.unwrap();
-        commit(&[&first, &second, &third], 2).await;
-        first.shard().transfer_leadership(second.id).await.unwrap();
-        wait_until("the second leads", || second.shard().leads()).await;
-        commit(&[&second], 3).await;
+        first
+            .shard_group()
+            .change_voters(&BTreeSet::from([first.id, second.id, third.id]), &BTreeSet::new())
+            .await
+            .unwrap();
+        commit_test_batch(&[&first, &second, &third], 2).await;
+        first.shard_group().transfer_leadership(second.id).await.unwrap();
+        wait_until("the second leads", || second.shard_group().leads()).await;
+        commit_test_batch(&[&second], 3).await;
         // The remaining voter must have all entries.
         second
-            .shard()
+            .shard_group()
             .change_voters(&BTreeSet::from([second.id]), &BTreeSet::from([first.id, third.id]))
             .await
             .unwrap();
-        commit(&[&second], 4).await;
-        assert_eq!(second.shard().members().voters, BTreeSet::from([second.id.0]));
-        assert_eq!(second.shard().members().learners, BTreeSet::new());
+        commit_test_batch(&[&second], 4).await;
+        assert_eq!(second.shard_group().members().voters, BTreeSet::from([second.id.0]));
+        assert_eq!(second.shard_group().members().learners, BTreeSet::new());
         for node in [first, second, third] {
             node.stop(&network).await;
         }
@@ -430,26 +434,26 @@ fn members_and_leaders_change_during_proposals() {
 #[test]
 fn a_voter_with_a_longer_log_campaigns_instead() {
     run(async {
-        let (network, folders) = (SimNetwork::new(5), folders(3));
+        let (network, folders) = (SimNetwork::new(5), temp_directories(3));
         // No node starts an election by itself during the test.
         let slow = RaftTiming {
             heartbeat: Duration::from_secs(100),
             election_timeout: Duration::from_secs(600),
             kept_entries: 0,
         };
-        let a = Node::start_with(&network, folders[0].path(), slow).await;
-        let b = Node::start_with(&network, folders[1].path(), slow).await;
-        let c = Node::start_with(&network, folders[2].path(), slow).await;
-        a.shard().initialize(&[a.id, b.id, c.id].into()).await.unwrap();
-        commit(&[&a], 1).await;
+        let a = Node::start_with_timing(&network, folders[0].path(), slow).await;
+        let b = Node::start_with_timing(&network, folders[1].path(), slow).await;
+        let c = Node::start_with_timing(&network, folders[2].path(), slow).await;
+        a.shard_group().initialize(&[a.id, b.id, c.id].into()).await.unwrap();
+        commit_test_batch(&[&a], 1).await;
         wait_until_applied(&[&a, &b, &c], 1).await;
         network.cut(a.id, c.id);
-        commit(&[&a], 2).await;
+        commit_test_batch(&[&a], 2).await;
         a.stop(&network).await;
-        // This node lacks the last entry.
-        c.shard().campaign(c.shard().leadership()).await.unwrap();
-        wait_until("the voter with the longer log leads", || b.shard().leads()).await;
-        commit(&[&b], 3).await;
+        // Start an election at the node that lacks the last entry.
+        c.shard_group().campaign(c.shard_group().leadership()).await.unwrap();
+        wait_until("the voter with the longer log leads", || b.shard_group().leads()).await;
+        commit_test_batch(&[&b], 3).await;
         wait_until_applied(&[&b, &c], 3).await;
         for node in [b, c] {
             node.stop(&network).await;
@@ -460,17 +464,17 @@ fn a_voter_with_a_longer_log_campaigns_instead() {
 #[test]
 fn a_voter_replaces_only_one_candidate_per_election_time() {
     run(async {
-        let (network, folders) = (SimNetwork::new(5), folders(1));
+        let (network, folders) = (SimNetwork::new(5), temp_directories(1));
         let voter = Node::start(&network, folders[0].path()).await;
         // Slow disks make the election time much longer than this test.
         voter.groups.set_sync_ms(10_000);
-        voter.shard().initialize(&[voter.id, NodeId(1), NodeId(2)].into()).await.unwrap();
-        wait_until("it is a voter", || voter.shard().members().voters.len() == 3).await;
+        voter.shard_group().initialize(&[voter.id, NodeId(1), NodeId(2)].into()).await.unwrap();
+        wait_until("it is a voter", || voter.shard_group().members().voters.len() == 3).await;
         let mut own_term = 0;
         for term in [1_000, 2_000, 3_000] {
-            let mut request = VoteRequest::new(types::vote(term, 1, false), None);
+            let mut request = VoteRequest::new(types::new_vote(term, 1, false), None);
             request.leadership_transfer = true;
-            let answer = voter.shard().handle(RaftRpc::Vote, codec::encode_vote_request(&request)).await.unwrap();
+            let answer = voter.shard_group().handle(RaftRpc::Vote, codec::encode_vote_request(&request)).await.unwrap();
             own_term = codec::decode_vote_response(answer).unwrap().vote.leader_id.term;
         }
         assert!((1_000..2_000).contains(&own_term), "{own_term}");

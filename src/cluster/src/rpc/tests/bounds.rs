@@ -1,7 +1,7 @@
 //! Limits of payloads, queues and calls.
 
 use crate::rpc::proto;
-use crate::rpc::send_queue::{PushError, SendQueue, Writer};
+use crate::rpc::send_queue::{OutgoingStream, PushError, SendQueue};
 use crate::rpc::tests::*;
 use tokio_stream::StreamExt as _;
 
@@ -10,11 +10,11 @@ async fn a_payload_that_is_too_large_is_refused() {
     let (a, b) = start_connected_pair().await;
     // The largest MQTT packet exceeds the queue limit, but an empty queue accepts it.
     let big = vec![7; 256 << 20];
-    assert_eq!(a.call_bulk(b.id, ECHO, big).await.map(|answer| answer.len()), Ok(256 << 20));
-    assert_eq!(a.call_bulk(b.id, ECHO, vec![0; MAX_PAYLOAD_BYTES + 1]).await, Err(CallError::TooLarge));
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, big).await.map(|answer| answer.len()), Ok(256 << 20));
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, vec![0; MAX_PAYLOAD_BYTES + 1]).await, Err(CallError::TooLarge));
     assert_eq!(a.call_bulk(b.id, ANSWER_TOO_LARGE, "").await, Err(CallError::TooLarge));
-    assert_eq!(a.call_bulk(b.id, ECHO, "small").await, Ok("small".into()));
-    assert_eq!(a.handler.count_lost(b.id, ConnectionClass::Bulk), 0);
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, "small").await, Ok("small".into()));
+    assert_eq!(a.handler.count_lost_connections(b.id, ConnectionClass::Bulk), 0);
 }
 
 #[tokio::test]
@@ -23,11 +23,11 @@ async fn calls_beyond_the_limit_fail_at_once() {
     let (a, b) = (NodeConfig { settings, ..NodeConfig::node(1) }.start().await, NodeConfig::node(2).start().await);
     a.set_peers(&[(b.id, b.address)]);
     let mut calls: Vec<_> =
-        (0..3).map(|_| a.network.call(b.id, ConnectionClass::Bulk, request(WAIT, "x"), TIMEOUT)).collect();
-    assert_eq!(a.call_bulk(b.id, ECHO, "").await, Err(CallError::Full));
-    // Dropping a call makes room.
+        (0..3).map(|_| a.network.call(b.id, ConnectionClass::Bulk, request(GATED_REQUEST, "x"), TIMEOUT)).collect();
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, "").await, Err(CallError::Full));
+    // Dropping a call frees a place for another one.
     calls.pop();
-    assert_eq!(a.call_bulk(b.id, ECHO, "room").await, Ok("room".into()));
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, "room").await, Ok("room".into()));
     b.handler.gate.add_permits(3);
     for call in calls {
         assert_eq!(call.await, Ok("x".into()));
@@ -40,14 +40,17 @@ async fn a_node_handles_a_limited_number_of_requests_at_a_time() {
     let (a, b) = (NodeConfig::node(1).start().await, NodeConfig { settings, ..NodeConfig::node(2) }.start().await);
     a.set_peers(&[(b.id, b.address)]);
     let calls: Vec<_> =
-        (0..10).map(|_| a.network.call(b.id, ConnectionClass::Bulk, request(WAIT, "x"), TIMEOUT)).collect();
-    wait_until("two came", || b.handler.received.lock().len() == 2).await;
+        (0..10).map(|_| a.network.call(b.id, ConnectionClass::Bulk, request(GATED_REQUEST, "x"), TIMEOUT)).collect();
+    wait_until("two came", || b.handler.received_requests.lock().len() == 2).await;
     assert_eq!(
-        a.network.call(b.id, ConnectionClass::Heartbeat, request(ECHO, "beat"), TIMEOUT).await,
+        a.network.call(b.id, ConnectionClass::Heartbeat, request(ECHO_REQUEST, "beat"), TIMEOUT).await,
         Ok("beat".into()),
         "each class has its own limit"
     );
-    assert_eq!(b.handler.received.lock().iter().filter(|(_, class, _)| *class == ConnectionClass::Bulk).count(), 2);
+    assert_eq!(
+        b.handler.received_requests.lock().iter().filter(|(_, class, _)| *class == ConnectionClass::Bulk).count(),
+        2
+    );
     b.handler.gate.add_permits(10);
     for call in calls {
         assert_eq!(call.await, Ok("x".into()));
@@ -71,7 +74,7 @@ fn a_queue_is_bounded_but_takes_one_large_item() {
 async fn queued_items_are_batched_after_the_handshake() {
     let queue = SendQueue::new();
     let hello = proto::Requests { hello: Some(proto::Hello::default()), requests: Vec::new() };
-    let mut writer = Writer::new(hello, Arc::clone(&queue));
+    let mut writer = OutgoingStream::new(hello, Arc::clone(&queue));
     for bytes in [100, 100, 200_000, 100_000, 1_000_000, 10] {
         queue.push(request_of_size(bytes), usize::MAX).unwrap();
     }

@@ -13,21 +13,24 @@ use tokio_stream::StreamExt as _;
 async fn every_connection_class_carries_requests_and_answers() {
     let (a, b) = start_connected_pair().await;
     for class in ConnectionClass::ALL {
-        let answer = a.network.call(b.id, class, request(ECHO, "hello"), TIMEOUT).await;
+        let answer = a.network.call(b.id, class, request(ECHO_REQUEST, "hello"), TIMEOUT).await;
         assert_eq!(answer, Ok("hello".into()));
     }
-    assert_eq!(a.call_bulk(b.id, ECHO, "").await, Ok(Bytes::new()), "an empty response is valid");
-    assert_eq!(a.call_bulk(b.id, REFUSE, "").await, Err(CallError::Refused(RemoteError::new(42, "not today"))));
-    assert_eq!(a.call_bulk(NodeId(9), ECHO, "").await, Err(CallError::Unreachable), "the node is unknown");
-    assert!(b.handler.received.lock().iter().all(|(from, _, request)| *from == a.id && request.group == 7));
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, "").await, Ok(Bytes::new()), "an empty response is valid");
+    assert_eq!(
+        a.call_bulk(b.id, REFUSED_REQUEST, "").await,
+        Err(CallError::Refused(RemoteError::new(42, "not today")))
+    );
+    assert_eq!(a.call_bulk(NodeId(9), ECHO_REQUEST, "").await, Err(CallError::Unreachable), "the node is unknown");
+    assert!(b.handler.received_requests.lock().iter().all(|(from, _, request)| *from == a.id && request.group == 7));
 }
 
 #[tokio::test]
 async fn a_notification_is_handled_in_order() {
     let (a, b) = start_connected_pair().await;
-    a.network.notify(b.id, ConnectionClass::Bulk, request(ECHO, "first"));
-    assert_eq!(a.call_bulk(b.id, ECHO, "second").await, Ok("second".into()));
-    assert!(b.handler.received.lock().iter().map(|(_, _, request)| &request.payload).eq(&["first", "second"]));
+    a.network.notify(b.id, ConnectionClass::Bulk, request(ECHO_REQUEST, "first"));
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, "second").await, Ok("second".into()));
+    assert!(b.handler.received_requests.lock().iter().map(|(_, _, request)| &request.payload).eq(&["first", "second"]));
 }
 
 #[tokio::test]
@@ -40,7 +43,7 @@ async fn a_closed_port_counts_as_an_exit_and_silence_does_not() {
     // A listener that never accepts simulates a paused process, for which the kernel still completes connections.
     let paused = TcpListener::bind("127.0.0.1:0").await.unwrap();
     a.set_peers(&[(NodeId(9), paused.local_addr().unwrap())]);
-    let call = a.network.call(NodeId(9), ConnectionClass::Heartbeat, request(ECHO, ""), TIMEOUT);
+    let call = a.network.call(NodeId(9), ConnectionClass::Heartbeat, request(ECHO_REQUEST, ""), TIMEOUT);
     assert_eq!(call.await, Err(CallError::Unreachable));
     assert!(!a.network.has_exited(NodeId(9)));
 }
@@ -48,10 +51,10 @@ async fn a_closed_port_counts_as_an_exit_and_silence_does_not() {
 #[tokio::test]
 async fn a_call_times_out() {
     let (a, b) = start_connected_pair().await;
-    let call = a.network.call(b.id, ConnectionClass::Bulk, request(WAIT, "late"), Duration::from_millis(20));
+    let call = a.network.call(b.id, ConnectionClass::Bulk, request(GATED_REQUEST, "late"), Duration::from_millis(20));
     assert_eq!(call.await, Err(CallError::TimedOut));
     b.handler.gate.add_permits(1);
-    assert_eq!(a.call_bulk(b.id, ECHO, "next").await, Ok("next".into()), "the late response is ignored");
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, "next").await, Ok("next".into()), "the late response is ignored");
 }
 
 #[tokio::test]
@@ -62,17 +65,17 @@ async fn requests_arrive_in_the_order_in_which_they_were_sent() {
         let payload = number.to_be_bytes().to_vec();
         if number % 3 == 0 {
             // Dropping the future drops only the answer.
-            drop(a.network.call(b.id, ConnectionClass::Bulk, request(ECHO, payload), TIMEOUT));
+            drop(a.network.call(b.id, ConnectionClass::Bulk, request(ECHO_REQUEST, payload), TIMEOUT));
         } else {
-            // The request is sent now, whenever the future is polled.
-            calls.push((number, a.network.call(b.id, ConnectionClass::Bulk, request(ECHO, payload), TIMEOUT)));
+            // The request is sent now, although its future is polled only later.
+            calls.push((number, a.network.call(b.id, ConnectionClass::Bulk, request(ECHO_REQUEST, payload), TIMEOUT)));
         }
     }
     for (number, call) in calls.into_iter().rev() {
         assert_eq!(call.await.unwrap(), number.to_be_bytes().as_slice());
     }
-    wait_until("all came", || b.handler.received.lock().len() == 1000).await;
-    let received = b.handler.received.lock();
+    wait_until("all came", || b.handler.received_requests.lock().len() == 1000).await;
+    let received = b.handler.received_requests.lock();
     let numbers = received.iter().map(|(_, _, request)| u32::from_be_bytes(request.payload[..].try_into().unwrap()));
     assert!(numbers.eq(0..1000));
 }
@@ -80,8 +83,8 @@ async fn requests_arrive_in_the_order_in_which_they_were_sent() {
 #[tokio::test]
 async fn a_fast_answer_overtakes_a_slow_one() {
     let (a, b) = start_connected_pair().await;
-    let slow = a.network.call(b.id, ConnectionClass::Bulk, request(WAIT, "slow"), TIMEOUT);
-    assert_eq!(a.call_bulk(b.id, ECHO, "fast").await, Ok("fast".into()));
+    let slow = a.network.call(b.id, ConnectionClass::Bulk, request(GATED_REQUEST, "slow"), TIMEOUT);
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, "fast").await, Ok("fast".into()));
     b.handler.gate.add_permits(1);
     assert_eq!(slow.await, Ok("slow".into()));
 }
@@ -89,14 +92,14 @@ async fn a_fast_answer_overtakes_a_slow_one() {
 #[tokio::test]
 async fn calls_in_flight_fail_at_once_when_the_connection_is_lost() {
     let (a, b) = start_connected_pair().await;
-    let call = a.network.call(b.id, ConnectionClass::Bulk, request(WAIT, ""), TIMEOUT);
-    wait_until("the request arrives", || !b.handler.received.lock().is_empty()).await;
+    let call = a.network.call(b.id, ConnectionClass::Bulk, request(GATED_REQUEST, ""), TIMEOUT);
+    wait_until("the request arrives", || !b.handler.received_requests.lock().is_empty()).await;
     b.network.stop();
     assert_eq!(call.await, Err(CallError::Unreachable));
-    wait_until("the loss is reported", || a.handler.count_lost(b.id, ConnectionClass::Bulk) == 1).await;
+    wait_until("the loss is reported", || a.handler.count_lost_connections(b.id, ConnectionClass::Bulk) == 1).await;
     // The first call waits for one more connection attempt, and the second fails at once.
     for _ in 0..2 {
-        assert_eq!(a.call_bulk(b.id, ECHO, "").await, Err(CallError::Unreachable));
+        assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, "").await, Err(CallError::Unreachable));
     }
 }
 
@@ -105,11 +108,11 @@ async fn a_node_reconnects_after_its_peer_restarts() {
     let (a, b) = start_connected_pair().await;
     let (id, address) = (b.id, b.address);
     drop(b);
-    wait_until("lost", || a.handler.count_lost(id, ConnectionClass::Bulk) == 1).await;
+    wait_until("lost", || a.handler.count_lost_connections(id, ConnectionClass::Bulk) == 1).await;
     let b = NodeConfig { address, ..NodeConfig::node(2) }.start().await;
     a.wait_until_connected(id, ConnectionClass::Bulk).await;
-    assert_eq!(a.call_bulk(id, ECHO, "again").await, Ok("again".into()));
-    assert_eq!(b.handler.received.lock().len(), 1);
+    assert_eq!(a.call_bulk(id, ECHO_REQUEST, "again").await, Ok("again".into()));
+    assert_eq!(b.handler.received_requests.lock().len(), 1);
 }
 
 #[tokio::test]
@@ -117,19 +120,19 @@ async fn a_node_that_moves_is_found_at_its_new_address() {
     let (a, b) = start_connected_pair().await;
     let moved = NodeConfig::node(2).start().await;
     a.set_peers(&[(moved.id, moved.address)]);
-    assert_eq!(a.call_bulk(moved.id, ECHO, "there").await, Ok("there".into()));
-    assert_eq!((b.handler.received.lock().len(), moved.handler.received.lock().len()), (0, 1));
+    assert_eq!(a.call_bulk(moved.id, ECHO_REQUEST, "there").await, Ok("there".into()));
+    assert_eq!((b.handler.received_requests.lock().len(), moved.handler.received_requests.lock().len()), (0, 1));
     a.set_peers(&[]);
-    assert_eq!(a.call_bulk(moved.id, ECHO, "").await, Err(CallError::Unreachable));
+    assert_eq!(a.call_bulk(moved.id, ECHO_REQUEST, "").await, Err(CallError::Unreachable));
 }
 
 #[tokio::test]
 async fn a_new_connection_of_a_node_replaces_the_old_one() {
     let b = NodeConfig::node(2).start().await;
-    let me = peer(1);
+    let me = test_peer(1);
     let cluster = "flock".into();
-    let handshake = Handshake { me: &me, cluster: &cluster };
-    let hello = handshake.hello(b.id, ConnectionClass::Bulk);
+    let handshake = Handshake { local_peer: &me, cluster: &cluster };
+    let hello = handshake.build_hello(b.id, ConnectionClass::Bulk);
     let mut connections = Vec::new();
     for _ in 0..2 {
         let channel = dial::dial(
@@ -142,9 +145,9 @@ async fn a_new_connection_of_a_node_replaces_the_old_one() {
         .await
         .unwrap();
         let first = proto::Requests { hello: Some(hello.clone()), requests: Vec::new() };
-        // Keeps the stream open.
+        // The pending tail keeps the request stream open.
         let requests = tokio_stream::once(first).chain(tokio_stream::pending());
-        let mut answers = dial::client(channel).link(requests).await.unwrap().into_inner();
+        let mut answers = dial::grpc_client(channel).link(requests).await.unwrap().into_inner();
         assert_eq!(answers.message().await.unwrap().unwrap().hello.unwrap().node, b.id.0);
         connections.push(answers);
     }
@@ -201,8 +204,8 @@ async fn a_call_right_after_a_loss_waits_for_the_next_connection() {
     let started = std::time::Instant::now();
     wait_until("the connection is stable", || started.elapsed() > Duration::from_millis(1100)).await;
     mode.send_replace(ProxyMode::Cutting);
-    wait_until("lost", || a.handler.count_lost(b.id, ConnectionClass::Bulk) == 1).await;
-    assert_eq!(a.call_bulk(b.id, ECHO, "there?").await, Ok("there?".into()));
+    wait_until("lost", || a.handler.count_lost_connections(b.id, ConnectionClass::Bulk) == 1).await;
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, "there?").await, Ok("there?".into()));
 }
 
 #[tokio::test]
@@ -211,12 +214,12 @@ async fn keep_alive_detects_a_silent_node() {
     let (address, mode) = start_proxy(b.address).await;
     a.set_peers(&[(b.id, address)]);
     a.wait_until_connected(b.id, ConnectionClass::Heartbeat).await;
-    let call = a.network.call(b.id, ConnectionClass::Heartbeat, request(WAIT, ""), TIMEOUT);
-    wait_until("the request arrives", || !b.handler.received.lock().is_empty()).await;
+    let call = a.network.call(b.id, ConnectionClass::Heartbeat, request(GATED_REQUEST, ""), TIMEOUT);
+    wait_until("the request arrives", || !b.handler.received_requests.lock().is_empty()).await;
     mode.send_replace(ProxyMode::Silent);
     let started = std::time::Instant::now();
     assert_eq!(call.await, Err(CallError::Unreachable));
-    // Detection takes about a second on an idle machine.
+    // Detecting the silent connection takes about a second on an idle machine.
     assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
 }
 
@@ -248,8 +251,8 @@ async fn a_request_slower_than_the_keep_alive_succeeds_on_the_second_attempt() {
     a.set_peers(&[(b.id, start_slow_proxy(b.address).await)]);
     a.wait_until_connected(b.id, ConnectionClass::Bulk).await;
     let large = Bytes::from(vec![7; 750_000]);
-    assert_eq!(a.call_bulk(b.id, ECHO, large.clone()).await.err(), Some(CallError::Unreachable));
-    assert_eq!(a.call_bulk(b.id, ECHO, large).await.map(|echo| echo.len()), Ok(750_000));
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, large.clone()).await.err(), Some(CallError::Unreachable));
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, large).await.map(|echo| echo.len()), Ok(750_000));
 }
 
 #[tokio::test]
@@ -258,14 +261,14 @@ async fn a_node_without_a_cluster_answers_only_probes() {
     let address = listener.local_addr().unwrap();
     let handler = EchoHandler::new();
     let rpc_handler = Arc::<EchoHandler>::clone(&handler);
-    let b = GrpcNetwork::start(listener, peer(2), Security::Plain, RpcSettings::default(), rpc_handler);
+    let b = GrpcNetwork::start(listener, test_peer(2), Security::Plain, RpcSettings::default(), rpc_handler);
     let a = NodeConfig::node(1).start().await;
     let probe = |kind| a.network.probe(&address.to_string(), kind, "who?".into(), TIMEOUT);
-    assert_eq!(probe(ECHO).await, Ok("who?".into()));
-    assert_eq!(probe(REFUSE).await, Err(CallError::Refused(RemoteError::new(42, "not today"))));
+    assert_eq!(probe(ECHO_REQUEST).await, Ok("who?".into()));
+    assert_eq!(probe(REFUSED_REQUEST).await, Err(CallError::Refused(RemoteError::new(42, "not today"))));
     a.set_peers(&[(NodeId(2), address)]);
-    assert_eq!(a.call_bulk(NodeId(2), ECHO, "").await, Err(CallError::Unreachable));
+    assert_eq!(a.call_bulk(NodeId(2), ECHO_REQUEST, "").await, Err(CallError::Unreachable));
     b.set_cluster("flock".into());
     a.wait_until_connected(NodeId(2), ConnectionClass::Bulk).await;
-    assert_eq!(a.call_bulk(NodeId(2), ECHO, "now").await, Ok("now".into()));
+    assert_eq!(a.call_bulk(NodeId(2), ECHO_REQUEST, "now").await, Ok("now".into()));
 }

@@ -22,20 +22,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Far longer than any successful operation takes.
+/// A timeout that is far longer than any successful operation takes.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The protocol version of the test nodes.
-const VERSION: u16 = 6;
+const TEST_PROTOCOL_VERSION: u16 = 6;
 
 /// The kinds of request that [`EchoHandler`] handles.
-const ECHO: u8 = 1;
-const REFUSE: u8 = 2;
+const ECHO_REQUEST: u8 = 1;
+const REFUSED_REQUEST: u8 = 2;
 const ANSWER_TOO_LARGE: u8 = 3;
 /// A request that is answered only when the test adds a permit to the handler's gate.
-const WAIT: u8 = 4;
+const GATED_REQUEST: u8 = 4;
 /// A request that is answered, but not recorded as received.
-const PING: u8 = 5;
+const UNRECORDED_REQUEST: u8 = 5;
 
 fn request(kind: u8, payload: impl Into<Bytes>) -> Request {
     Request { group: 7, kind, payload: payload.into() }
@@ -43,19 +43,23 @@ fn request(kind: u8, payload: impl Into<Bytes>) -> Request {
 
 #[derive(Debug)]
 struct EchoHandler {
-    received: Mutex<Vec<(NodeId, ConnectionClass, Request)>>,
+    received_requests: Mutex<Vec<(NodeId, ConnectionClass, Request)>>,
     /// The connections that this node has lost.
-    lost: Mutex<Vec<(NodeId, ConnectionClass)>>,
+    lost_connections: Mutex<Vec<(NodeId, ConnectionClass)>>,
     gate: Arc<Semaphore>,
 }
 
 impl EchoHandler {
     fn new() -> Arc<Self> {
-        Arc::new(Self { received: Mutex::default(), lost: Mutex::default(), gate: Arc::new(Semaphore::new(0)) })
+        Arc::new(Self {
+            received_requests: Mutex::default(),
+            lost_connections: Mutex::default(),
+            gate: Arc::new(Semaphore::new(0)),
+        })
     }
 
-    fn count_lost(&self, node: NodeId, class: ConnectionClass) -> usize {
-        self.lost.lock().iter().filter(|lost| **lost == (node, class)).count()
+    fn count_lost_connections(&self, node: NodeId, class: ConnectionClass) -> usize {
+        self.lost_connections.lock().iter().filter(|lost| **lost == (node, class)).count()
     }
 }
 
@@ -66,15 +70,15 @@ impl RpcHandler for EchoHandler {
         class: ConnectionClass,
         request: Request,
     ) -> BoxFuture<'static, Result<Bytes, RemoteError>> {
-        if request.kind != PING {
-            self.received.lock().push((from.node, class, request.clone()));
+        if request.kind != UNRECORDED_REQUEST {
+            self.received_requests.lock().push((from.node, class, request.clone()));
         }
         let gate = Arc::clone(&self.gate);
         Box::pin(async move {
             match request.kind {
-                REFUSE => Err(RemoteError::new(42, "not today")),
+                REFUSED_REQUEST => Err(RemoteError::new(42, "not today")),
                 ANSWER_TOO_LARGE => Ok(vec![0; MAX_PAYLOAD_BYTES + 1].into()),
-                WAIT => {
+                GATED_REQUEST => {
                     gate.acquire().await.unwrap().forget();
                     Ok(request.payload)
                 }
@@ -84,11 +88,13 @@ impl RpcHandler for EchoHandler {
     }
 
     fn probe(&self, kind: u8, payload: Bytes) -> BoxFuture<'static, Result<Bytes, RemoteError>> {
-        Box::pin(async move { if kind == REFUSE { Err(RemoteError::new(42, "not today")) } else { Ok(payload) } })
+        Box::pin(
+            async move { if kind == REFUSED_REQUEST { Err(RemoteError::new(42, "not today")) } else { Ok(payload) } },
+        )
     }
 
     fn connection_lost(&self, peer: &Peer, class: ConnectionClass) {
-        self.lost.lock().push((peer.node, class));
+        self.lost_connections.lock().push((peer.node, class));
     }
 }
 
@@ -99,13 +105,13 @@ struct Node {
     handler: Arc<EchoHandler>,
 }
 
-fn peer(id: u64) -> Peer {
+fn test_peer(id: u64) -> Peer {
     Peer {
         node: NodeId(id),
         incarnation: IncarnationId(id + 1000),
         name: format!("node-{id}").into(),
         address: format!("node-{id}:1").into(),
-        version: VERSION,
+        version: TEST_PROTOCOL_VERSION,
     }
 }
 
@@ -123,7 +129,7 @@ impl NodeConfig {
     fn node(id: u64) -> Self {
         let address = ([127, 0, 0, 1], 0).into();
         let settings = RpcSettings::default();
-        Self { id, address, cluster: "flock", security: Security::Plain, settings, version: VERSION }
+        Self { id, address, cluster: "flock", security: Security::Plain, settings, version: TEST_PROTOCOL_VERSION }
     }
 
     async fn start(self) -> Node {
@@ -137,7 +143,7 @@ impl NodeConfig {
         let listener = listener.unwrap();
         let address = listener.local_addr().unwrap();
         let rpc_handler = Arc::<EchoHandler>::clone(&handler);
-        let me = Peer { version: self.version, ..peer(self.id) };
+        let me = Peer { version: self.version, ..test_peer(self.id) };
         let network = GrpcNetwork::start(listener, me, self.security, self.settings, rpc_handler);
         network.set_cluster(self.cluster.into());
         Node { id: NodeId(self.id), address, network, handler }
@@ -158,7 +164,7 @@ impl Node {
     /// Waits until `to` answers on this connection.
     async fn wait_until_connected(&self, to: NodeId, class: ConnectionClass) {
         let answered = tokio::time::timeout(TIMEOUT, async {
-            while self.network.call(to, class, request(PING, ""), TIMEOUT).await.is_err() {
+            while self.network.call(to, class, request(UNRECORDED_REQUEST, ""), TIMEOUT).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         });

@@ -17,12 +17,14 @@ use tempfile::TempDir;
 
 #[test]
 fn every_field_of_a_handshake_is_checked() {
-    let (me, other, cluster) = (peer(1), peer(2), "flock".into());
+    let (me, other, cluster) = (test_peer(1), test_peer(2), "flock".into());
     let (ours, theirs) = (
-        Handshake { me: &me, cluster: &cluster },
-        Handshake { me: &other, cluster: &cluster }.hello(NodeId(1), ConnectionClass::Heartbeat),
+        Handshake { local_peer: &me, cluster: &cluster },
+        Handshake { local_peer: &other, cluster: &cluster }.build_hello(NodeId(1), ConnectionClass::Heartbeat),
     );
-    let check = |hello: &proto::Hello| ours.check(Some(hello.clone()), Some((NodeId(2), ConnectionClass::Heartbeat)));
+    let check = |hello: &proto::Hello| {
+        ours.check_peer_hello(Some(hello.clone()), Some((NodeId(2), ConnectionClass::Heartbeat)))
+    };
     assert_eq!(check(&theirs), Ok((other.clone(), ConnectionClass::Heartbeat)));
     let changed = |change: fn(&mut proto::Hello)| {
         let mut hello = theirs.clone();
@@ -31,9 +33,9 @@ fn every_field_of_a_handshake_is_checked() {
     };
     let old_program = |protocol| proto::Hello { protocol, newest: 0, ..theirs.clone() };
     assert!(check(&old_program(2)).is_ok());
-    assert_eq!(check(&old_program(1)), Err(HandshakeError::Protocol(1, VERSION)));
-    assert_eq!(changed(|hello| hello.newest = 11), HandshakeError::Protocol(11, VERSION));
-    assert_eq!(changed(|hello| hello.newest = 65_542), HandshakeError::Protocol(65_542, VERSION));
+    assert_eq!(check(&old_program(1)), Err(HandshakeError::Protocol(1, TEST_PROTOCOL_VERSION)));
+    assert_eq!(changed(|hello| hello.newest = 11), HandshakeError::Protocol(11, TEST_PROTOCOL_VERSION));
+    assert_eq!(changed(|hello| hello.newest = 65_542), HandshakeError::Protocol(65_542, TEST_PROTOCOL_VERSION));
     assert_eq!(
         changed(|hello| hello.cluster = "herd".to_owned()),
         HandshakeError::Cluster("\"herd\"".to_owned(), "flock".into())
@@ -44,10 +46,10 @@ fn every_field_of_a_handshake_is_checked() {
     assert_eq!(changed(|hello| hello.lane = 2), HandshakeError::ConnectionClass);
     assert_eq!(changed(|hello| hello.lane = 0), HandshakeError::ConnectionClass);
     assert_eq!(changed(|hello| hello.name = "x".repeat(257)), HandshakeError::LongName);
-    assert_eq!(ours.check(None, None), Err(HandshakeError::Missing));
+    assert_eq!(ours.check_peer_hello(None, None), Err(HandshakeError::Missing));
 }
 
-type Change = fn(&mut proto::Hello);
+type HelloModifier = fn(&mut proto::Hello);
 
 /// Sends a handshake, and returns the answer of `node`.
 async fn send_hello(node: &Node, hello: proto::Hello) -> Result<(), DialError> {
@@ -60,17 +62,17 @@ async fn send_hello(node: &Node, hello: proto::Hello) -> Result<(), DialError> {
     )
     .await?;
     let first = proto::Requests { hello: Some(hello), requests: Vec::new() };
-    dial::client(channel).link(tokio_stream::once(first)).await?;
+    dial::grpc_client(channel).link(tokio_stream::once(first)).await?;
     Ok(())
 }
 
 #[tokio::test]
 async fn a_foreign_node_is_refused_with_the_reason() {
     let b = NodeConfig::node(2).start().await;
-    let (me, cluster) = (peer(1), "flock".into());
-    let hello = Handshake { me: &me, cluster: &cluster }.hello(b.id, ConnectionClass::Bulk);
+    let (me, cluster) = (test_peer(1), "flock".into());
+    let hello = Handshake { local_peer: &me, cluster: &cluster }.build_hello(b.id, ConnectionClass::Bulk);
     send_hello(&b, hello.clone()).await.unwrap();
-    let changes: [(Change, &str); 4] = [
+    let changes: [(HelloModifier, &str); 4] = [
         (|hello| hello.cluster = "herd".to_owned(), "\"herd\""),
         (|hello| hello.protocol = 11, "version 11"),
         (|hello| hello.node = 2, "own id"),
@@ -91,14 +93,14 @@ async fn connections_to_the_wrong_node_or_cluster_stay_down() {
     // Dial each address under a wrong identity: node 4 is the previous owner of b's address.
     a.set_peers(&[(NodeId(4), b.address), (stranger.id, stranger.address), (NodeId(5), a.address)]);
     for id in [NodeId(4), stranger.id, NodeId(5)] {
-        assert_eq!(a.call_bulk(id, ECHO, "").await, Err(CallError::Unreachable));
+        assert_eq!(a.call_bulk(id, ECHO_REQUEST, "").await, Err(CallError::Unreachable));
     }
     for node in [&a, &b, &stranger] {
-        assert!(node.handler.received.lock().is_empty() && node.handler.lost.lock().is_empty());
+        assert!(node.handler.received_requests.lock().is_empty() && node.handler.lost_connections.lock().is_empty());
     }
 }
 
-/// After a refusal a node waits for five seconds, unless the other one connects to it.
+/// After a refused handshake, a node waits five seconds before it retries, unless the other node connects to it first.
 #[tokio::test]
 async fn an_inbound_connection_triggers_an_immediate_reconnect() {
     let stranger = NodeConfig { cluster: "herd", ..NodeConfig::node(2) }.start().await;
@@ -106,7 +108,7 @@ async fn an_inbound_connection_triggers_an_immediate_reconnect() {
     let id = stranger.id;
     let address = stranger.address;
     a.set_peers(&[(id, address)]);
-    assert_eq!(a.call_bulk(id, ECHO, "").await, Err(CallError::Unreachable));
+    assert_eq!(a.call_bulk(id, ECHO_REQUEST, "").await, Err(CallError::Unreachable));
     drop(stranger);
     let b = NodeConfig { address, ..NodeConfig::node(2) }.start().await;
     let begin = Instant::now();
@@ -118,21 +120,25 @@ async fn an_inbound_connection_triggers_an_immediate_reconnect() {
 #[tokio::test]
 async fn nodes_connect_if_they_have_a_version_in_common() {
     let start = |id, version| NodeConfig { version, ..NodeConfig::node(id) }.start();
-    let (old, new, newest) = (start(1, VERSION).await, start(2, VERSION + 4).await, start(3, VERSION + 5).await);
+    let (old, new, newest) = (
+        start(1, TEST_PROTOCOL_VERSION).await,
+        start(2, TEST_PROTOCOL_VERSION + 4).await,
+        start(3, TEST_PROTOCOL_VERSION + 5).await,
+    );
     let nodes = [&old, &new, &newest];
     for node in nodes {
         node.set_peers(&nodes.map(|node| (node.id, node.address)));
     }
     for (from, to) in [(&old, &new), (&new, &old), (&new, &newest), (&newest, &new)] {
-        assert_eq!(from.call_bulk(to.id, ECHO, "linked").await, Ok("linked".into()));
+        assert_eq!(from.call_bulk(to.id, ECHO_REQUEST, "linked").await, Ok("linked".into()));
         assert_eq!(
-            from.network.probe(&to.address.to_string(), ECHO, "asked".into(), TIMEOUT).await,
+            from.network.probe(&to.address.to_string(), ECHO_REQUEST, "asked".into(), TIMEOUT).await,
             Ok("asked".into())
         );
     }
     for (from, to) in [(&old, &newest), (&newest, &old)] {
-        assert_eq!(from.call_bulk(to.id, ECHO, "").await, Err(CallError::Unreachable));
-        let refused = from.network.probe(&to.address.to_string(), ECHO, "".into(), TIMEOUT).await.unwrap_err();
+        assert_eq!(from.call_bulk(to.id, ECHO_REQUEST, "").await, Err(CallError::Unreachable));
+        let refused = from.network.probe(&to.address.to_string(), ECHO_REQUEST, "".into(), TIMEOUT).await.unwrap_err();
         assert!(refused.to_string().contains("at most 4 ahead"), "{refused}");
     }
 }
@@ -176,13 +182,13 @@ async fn nodes_of_one_authority_connect_with_tls() {
     let a = tls_node_config(1, &ca.issue_certificate("a", &["127.0.0.1"])).start().await;
     let b = tls_node_config(2, &ca.issue_certificate("b", &["localhost", "127.0.0.1"])).start().await;
     a.set_peers(&[(b.id, b.address)]);
-    assert_eq!(a.call_bulk(b.id, ECHO, "secret").await, Ok("secret".into()));
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, "secret").await, Ok("secret".into()));
     let by_name = format!("localhost:{}", b.address.port());
-    assert_eq!(a.network.probe(&by_name, ECHO, "by name".into(), TIMEOUT).await, Ok("by name".into()));
+    assert_eq!(a.network.probe(&by_name, ECHO_REQUEST, "by name".into(), TIMEOUT).await, Ok("by name".into()));
     // New connections use the new certificate; the existing one stays.
     b.network.secure(Security::Tls(Tls::read(&TestCa::new().issue_certificate("b", &["127.0.0.1"])).unwrap()));
-    assert_eq!(a.call_bulk(b.id, ECHO, "still").await, Ok("still".into()));
-    assert_eq!(a.network.probe(&by_name, ECHO, "new".into(), TIMEOUT).await, Err(CallError::Unreachable));
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, "still").await, Ok("still".into()));
+    assert_eq!(a.network.probe(&by_name, ECHO_REQUEST, "new".into(), TIMEOUT).await, Err(CallError::Unreachable));
 }
 
 #[tokio::test]
@@ -199,10 +205,10 @@ async fn a_certificate_may_be_for_the_discovery_name() {
         let a = tls_node_config(1, &TlsFiles { discovery_name: found_by.map(str::to_owned), ..files.clone() })
             .start()
             .await;
-        assert_eq!(a.network.probe(&address, ECHO, "found".into(), TIMEOUT).await, answer, "{found_by:?}");
+        assert_eq!(a.network.probe(&address, ECHO_REQUEST, "found".into(), TIMEOUT).await, answer, "{found_by:?}");
         // For a host name, the certificate must name that host.
         let by_name = format!("localhost:{}", b.address.port());
-        assert_eq!(a.network.probe(&by_name, ECHO, "".into(), TIMEOUT).await, Err(CallError::Unreachable));
+        assert_eq!(a.network.probe(&by_name, ECHO_REQUEST, "".into(), TIMEOUT).await, Err(CallError::Unreachable));
     }
 }
 
@@ -228,11 +234,11 @@ async fn nodes_without_a_certificate_of_the_authority_are_refused() {
     for security in [Security::Tls(Tls::read(&foreign).unwrap()), Security::Tls(bare), Security::Plain] {
         let a = NodeConfig { security, ..NodeConfig::node(1) }.start().await;
         a.set_peers(&[(b.id, b.address)]);
-        assert_eq!(a.call_bulk(b.id, ECHO, "").await, Err(CallError::Unreachable));
-        let probe = a.network.probe(&b.address.to_string(), ECHO, "".into(), TIMEOUT);
+        assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, "").await, Err(CallError::Unreachable));
+        let probe = a.network.probe(&b.address.to_string(), ECHO_REQUEST, "".into(), TIMEOUT);
         assert_eq!(probe.await, Err(CallError::Unreachable));
     }
-    assert!(b.handler.received.lock().is_empty());
+    assert!(b.handler.received_requests.lock().is_empty());
 }
 
 #[tokio::test]
@@ -241,7 +247,7 @@ async fn a_certificate_for_another_host_is_refused() {
     let a = tls_node_config(1, &ca.issue_certificate("a", &["127.0.0.1"])).start().await;
     let b = tls_node_config(2, &ca.issue_certificate("b", &["b.example"])).start().await;
     a.set_peers(&[(b.id, b.address)]);
-    assert_eq!(a.call_bulk(b.id, ECHO, "").await, Err(CallError::Unreachable));
+    assert_eq!(a.call_bulk(b.id, ECHO_REQUEST, "").await, Err(CallError::Unreachable));
 }
 
 #[test]

@@ -3,14 +3,14 @@
 use crate::rpc::tests::*;
 use crate::rpc::{LinkConditions, SimEndpoint, SimNetwork};
 
-fn join(network: &Arc<SimNetwork>, id: u64) -> (SimEndpoint, Arc<EchoHandler>) {
+fn join_echo_node(network: &Arc<SimNetwork>, id: u64) -> (SimEndpoint, Arc<EchoHandler>) {
     let handler = EchoHandler::new();
-    (network.join(peer(id), Arc::<EchoHandler>::clone(&handler)), handler)
+    (network.join(test_peer(id), Arc::<EchoHandler>::clone(&handler)), handler)
 }
 
 /// Sends the numbers from 0 to 99 and waits for no answer.
 fn send_numbers(from: &SimEndpoint) {
-    (0..100).for_each(|number| drop(from.call(B, ConnectionClass::Bulk, request(ECHO, vec![number]), TIMEOUT)));
+    (0..100).for_each(|number| drop(from.call(B, ConnectionClass::Bulk, request(ECHO_REQUEST, vec![number]), TIMEOUT)));
 }
 
 const A: NodeId = NodeId(1);
@@ -19,16 +19,16 @@ const B: NodeId = NodeId(2);
 #[tokio::test(start_paused = true)]
 async fn requests_keep_their_order_and_delays_do_not_add_up() {
     let network = SimNetwork::new(1);
-    let ((a, _), (_b, b_handler)) = (join(&network, 1), join(&network, 2));
+    let ((a, _), (_b, b_handler)) = (join_echo_node(&network, 1), join_echo_node(&network, 2));
     let delay = (Duration::from_millis(1), Duration::from_millis(50));
     network.set_conditions(A, B, LinkConditions { delay, ..LinkConditions::default() });
     let started = tokio::time::Instant::now();
     send_numbers(&a);
-    assert_eq!(a.call(B, ConnectionClass::Bulk, request(ECHO, "last"), TIMEOUT).await, Ok("last".into()));
+    assert_eq!(a.call(B, ConnectionClass::Bulk, request(ECHO_REQUEST, "last"), TIMEOUT).await, Ok("last".into()));
     assert!((Duration::from_millis(1)..Duration::from_millis(60)).contains(&started.elapsed()));
-    assert!(b_handler.received.lock()[..100].iter().map(|(_, _, request)| request.payload[0]).eq(0..100));
+    assert!(b_handler.received_requests.lock()[..100].iter().map(|(_, _, request)| request.payload[0]).eq(0..100));
     assert_eq!(
-        a.call(NodeId(3), ConnectionClass::Heartbeat, request(ECHO, ""), TIMEOUT).await,
+        a.call(NodeId(3), ConnectionClass::Heartbeat, request(ECHO_REQUEST, ""), TIMEOUT).await,
         Err(CallError::Unreachable)
     );
 }
@@ -36,32 +36,34 @@ async fn requests_keep_their_order_and_delays_do_not_add_up() {
 #[tokio::test(start_paused = true)]
 async fn each_direction_is_cut_and_restored_independently() {
     let network = SimNetwork::new(1);
-    let ((a, a_handler), (b, b_handler)) = (join(&network, 1), join(&network, 2));
-    let call = a.call(B, ConnectionClass::Heartbeat, request(WAIT, ""), TIMEOUT);
-    wait_until("the request arrives", || b_handler.received.lock().len() == 1).await;
+    let ((a, a_handler), (b, b_handler)) = (join_echo_node(&network, 1), join_echo_node(&network, 2));
+    let call = a.call(B, ConnectionClass::Heartbeat, request(GATED_REQUEST, ""), TIMEOUT);
+    wait_until("the request arrives", || b_handler.received_requests.lock().len() == 1).await;
     network.cut(A, B);
     assert_eq!(call.await, Err(CallError::Unreachable), "it was in flight");
-    assert_eq!(a.call(B, ConnectionClass::Bulk, request(ECHO, ""), TIMEOUT).await, Err(CallError::Unreachable));
-    assert_eq!(a.probe("node-2", ECHO, "".into(), TIMEOUT).await, Err(CallError::Unreachable));
-    assert_eq!(b.call(A, ConnectionClass::Bulk, request(ECHO, "x"), TIMEOUT).await, Ok("x".into()));
-    let lost =
-        (a_handler.count_lost(B, ConnectionClass::Heartbeat), b_handler.count_lost(A, ConnectionClass::Heartbeat));
+    assert_eq!(a.call(B, ConnectionClass::Bulk, request(ECHO_REQUEST, ""), TIMEOUT).await, Err(CallError::Unreachable));
+    assert_eq!(a.probe("node-2", ECHO_REQUEST, "".into(), TIMEOUT).await, Err(CallError::Unreachable));
+    assert_eq!(b.call(A, ConnectionClass::Bulk, request(ECHO_REQUEST, "x"), TIMEOUT).await, Ok("x".into()));
+    let lost = (
+        a_handler.count_lost_connections(B, ConnectionClass::Heartbeat),
+        b_handler.count_lost_connections(A, ConnectionClass::Heartbeat),
+    );
     assert_eq!(lost, (1, 0));
     network.restore(A, B);
-    assert_eq!(a.call(B, ConnectionClass::Bulk, request(ECHO, "y"), TIMEOUT).await, Ok("y".into()));
-    assert_eq!(a.probe("node-2", ECHO, "z".into(), TIMEOUT).await, Ok("z".into()));
+    assert_eq!(a.call(B, ConnectionClass::Bulk, request(ECHO_REQUEST, "y"), TIMEOUT).await, Ok("y".into()));
+    assert_eq!(a.probe("node-2", ECHO_REQUEST, "z".into(), TIMEOUT).await, Ok("z".into()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_seed_determines_lost_and_duplicated_requests() {
     async fn run(seed: u64) -> Vec<u8> {
         let network = SimNetwork::new(seed);
-        let ((a, _), (_b, handler)) = (join(&network, 1), join(&network, 2));
+        let ((a, _), (_b, handler)) = (join_echo_node(&network, 1), join_echo_node(&network, 2));
         network.set_conditions(A, B, LinkConditions { loss: 0.3, duplicate: 0.3, ..LinkConditions::default() });
         send_numbers(&a);
         network.set_conditions(A, B, LinkConditions::default());
-        a.call(B, ConnectionClass::Bulk, request(ECHO, vec![255]), TIMEOUT).await.unwrap();
-        let received = handler.received.lock();
+        a.call(B, ConnectionClass::Bulk, request(ECHO_REQUEST, vec![255]), TIMEOUT).await.unwrap();
+        let received = handler.received_requests.lock();
         received.iter().map(|(_, _, request)| request.payload[0]).collect()
     }
     let first = run(5).await;
@@ -74,46 +76,46 @@ async fn the_seed_determines_lost_and_duplicated_requests() {
 #[tokio::test(start_paused = true)]
 async fn a_duplicated_request_has_one_answer() {
     let network = SimNetwork::new(1);
-    let ((a, _), (_b, handler)) = (join(&network, 1), join(&network, 2));
+    let ((a, _), (_b, handler)) = (join_echo_node(&network, 1), join_echo_node(&network, 2));
     network.set_conditions(A, B, LinkConditions { duplicate: 1.0, ..LinkConditions::default() });
-    assert_eq!(a.call(B, ConnectionClass::Bulk, request(ECHO, "x"), TIMEOUT).await, Ok("x".into()));
-    wait_until("both came", || handler.received.lock().len() == 2).await;
+    assert_eq!(a.call(B, ConnectionClass::Bulk, request(ECHO_REQUEST, "x"), TIMEOUT).await, Ok("x".into()));
+    wait_until("both came", || handler.received_requests.lock().len() == 2).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_call_whose_answer_is_lost_times_out() {
     let network = SimNetwork::new(1);
-    let ((a, _), (_b, handler)) = (join(&network, 1), join(&network, 2));
+    let ((a, _), (_b, handler)) = (join_echo_node(&network, 1), join_echo_node(&network, 2));
     network.set_conditions(B, A, LinkConditions { loss: 1.0, ..LinkConditions::default() });
     let started = tokio::time::Instant::now();
-    let call = a.call(B, ConnectionClass::Bulk, request(ECHO, "lost"), Duration::from_secs(3));
+    let call = a.call(B, ConnectionClass::Bulk, request(ECHO_REQUEST, "lost"), Duration::from_secs(3));
     assert_eq!(call.await, Err(CallError::TimedOut));
     assert!(started.elapsed() >= Duration::from_secs(3));
-    assert_eq!(handler.received.lock().len(), 1);
+    assert_eq!(handler.received_requests.lock().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_left_is_unreachable_until_it_joins_again() {
     let network = SimNetwork::new(1);
-    let ((a, a_handler), (_b, b_handler)) = (join(&network, 1), join(&network, 2));
-    let call = a.call(B, ConnectionClass::Bulk, request(WAIT, ""), TIMEOUT);
-    wait_until("the request arrives", || b_handler.received.lock().len() == 1).await;
+    let ((a, a_handler), (_b, b_handler)) = (join_echo_node(&network, 1), join_echo_node(&network, 2));
+    let call = a.call(B, ConnectionClass::Bulk, request(GATED_REQUEST, ""), TIMEOUT);
+    wait_until("the request arrives", || b_handler.received_requests.lock().len() == 1).await;
     network.leave(B);
     assert_eq!(call.await, Err(CallError::Unreachable));
-    let (_b, _) = join(&network, 2);
-    assert_eq!(a_handler.count_lost(B, ConnectionClass::Bulk), 1);
-    assert_eq!(a.call(B, ConnectionClass::Bulk, request(ECHO, "x"), TIMEOUT).await, Ok("x".into()));
+    let (_b, _) = join_echo_node(&network, 2);
+    assert_eq!(a_handler.count_lost_connections(B, ConnectionClass::Bulk), 1);
+    assert_eq!(a.call(B, ConnectionClass::Bulk, request(ECHO_REQUEST, "x"), TIMEOUT).await, Ok("x".into()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_link_delays_each_connection_class_independently() {
     let network = SimNetwork::new(1);
-    let ((a, _), (_b, _)) = (join(&network, 1), join(&network, 2));
+    let ((a, _), (_b, _)) = (join_echo_node(&network, 1), join_echo_node(&network, 2));
     network.set_conditions(A, B, LinkConditions { bytes_per_second: 10_000, ..LinkConditions::default() });
     let started = tokio::time::Instant::now();
-    let large = || a.call(B, ConnectionClass::Bulk, request(ECHO, vec![0; 5_000]), TIMEOUT);
+    let large = || a.call(B, ConnectionClass::Bulk, request(ECHO_REQUEST, vec![0; 5_000]), TIMEOUT);
     let (first, second) = (large(), large());
-    assert!(a.call(B, ConnectionClass::Heartbeat, request(ECHO, ""), TIMEOUT).await.is_ok());
+    assert!(a.call(B, ConnectionClass::Heartbeat, request(ECHO_REQUEST, ""), TIMEOUT).await.is_ok());
     assert!(started.elapsed() < Duration::from_millis(100));
     assert!(first.await.is_ok() && started.elapsed() >= Duration::from_millis(500));
     assert!(second.await.is_ok() && started.elapsed() >= Duration::from_secs(1));

@@ -18,8 +18,8 @@ async fn client_survives_large_message(world: &World, from: usize, to: usize) ->
     world.set_conditions(sender.id, node(world, to).id, conditions);
     submit_retained(&sender, 12 << 20);
     client.send_retained("small", "value");
-    let is_accepted = client.next_reason(TIMEOUT).await.is_some_and(|reason| !reason.is_error());
-    is_accepted && client.next_reason(8 * SECOND).await.is_none()
+    let is_accepted = client.next_reason_code(TIMEOUT).await.is_some_and(|reason| !reason.is_error());
+    is_accepted && client.next_reason_code(8 * SECOND).await.is_none()
 }
 
 #[test]

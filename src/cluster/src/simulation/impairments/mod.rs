@@ -8,7 +8,7 @@ mod slow_links;
 mod voters;
 
 use crate::simulation::node::SimulatedNode;
-use crate::simulation::scenarios::{node, profile};
+use crate::simulation::scenarios::{node, scenario_profile};
 use crate::simulation::world::{FaultProfile, World};
 use nightjar_base::ShardId;
 use nightjar_mqtt::{Message, ReasonCode};
@@ -25,7 +25,7 @@ fn is_ready(node: &SimulatedNode) -> bool {
     node.member.status().unready_or_short().is_none()
 }
 
-fn voters(node: &SimulatedNode, shard: u16) -> BTreeSet<u64> {
+fn shard_voters(node: &SimulatedNode, shard: u16) -> BTreeSet<u64> {
     node.groups().unwrap().get(ShardId(shard)).unwrap().members().voters.into_iter().collect()
 }
 
@@ -34,11 +34,12 @@ fn voters(node: &SimulatedNode, shard: u16) -> BTreeSet<u64> {
 async fn wait_for_shard_roles(world: &World) -> (usize, Vec<usize>, Vec<usize>) {
     // Wait until the leaders have moved to their preferred nodes.
     task::sleep(15 * SECOND).await;
-    let (ids, first) = (world.ids(), node(world, 0));
+    let (ids, first) = (world.node_ids(), node(world, 0));
     let leader = first.groups().unwrap().get(ShardId(0)).unwrap().leader();
     let leader = ids.iter().position(|id| Some(*id) == leader).unwrap();
     let others = (0..ids.len()).filter(|number| *number != leader);
-    let (followers, learners): (Vec<_>, _) = others.partition(|number| voters(&first, 0).contains(&ids[*number].0));
+    let (followers, learners): (Vec<_>, _) =
+        others.partition(|number| shard_voters(&first, 0).contains(&ids[*number].0));
     assert_eq!(followers.len(), 2);
     (leader, followers, learners)
 }
@@ -55,5 +56,5 @@ fn large_store_profile() -> FaultProfile {
     let journal_budget = 128 << 20;
     let max_cached_log_bytes = 64 << 20;
     let checkpoint_overlay_bytes = 64 << 20;
-    FaultProfile { journal_budget, max_cached_log_bytes, checkpoint_overlay_bytes, ..profile() }
+    FaultProfile { journal_budget, max_cached_log_bytes, checkpoint_overlay_bytes, ..scenario_profile() }
 }
