@@ -1,6 +1,6 @@
-//! Authentication and access rules. A reload replaces them as a whole.
+//! Authentication and access rules. A configuration reload replaces both together.
 
-use crate::listener::Ingress;
+use crate::listener::ConnectionIngress;
 use nightjar_auth::{AllowedMethods, Auth, Denied, Identity};
 use nightjar_dynsec::LoginMethod;
 use nightjar_mqtt::QoS;
@@ -10,7 +10,7 @@ use nightjar_shard::internal::Publisher;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// How to handle an unauthorized PUBLISH before MQTT 5, which has no reason code for it.
+/// How to handle an unauthorized PUBLISH from a client older than MQTT 5, whose acknowledgements have no reason code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeniedPublish {
     /// The message is acknowledged and dropped.
@@ -44,14 +44,14 @@ pub struct Access {
 
 impl Access {
     /// The rights of a client whose IP address is unknown.
-    pub(crate) fn rights(&self, client_id: &str, identity: &Identity) -> Rights {
-        self.collect_rights(&self.policy, &rule_subject(client_id, identity), None, identity.method)
+    pub(crate) fn rights_without_address(&self, client_id: &str, identity: &Identity) -> Rights {
+        self.collect_rights(&self.policy, &subject_for_access_rules(client_id, identity), None, identity.method)
     }
 
     /// The rights of a connected client.
     pub(crate) fn rights_for_ingress(
         &self,
-        ingress: &Ingress,
+        ingress: &ConnectionIngress,
         client_id: &str,
         identity: &Identity,
         mount_point: Option<&Arc<str>>,
@@ -69,7 +69,8 @@ impl Access {
         mount_point: Option<&Arc<str>>,
     ) -> Rights {
         let policy = if self.exempt_listeners.contains(listener) { &Policy::Open } else { &self.policy };
-        let rights = self.collect_rights(policy, &rule_subject(client_id, identity), address, identity.method);
+        let rights =
+            self.collect_rights(policy, &subject_for_access_rules(client_id, identity), address, identity.method);
         match mount_point {
             Some(prefix) => rights.mounted_at(Arc::clone(prefix)),
             None => rights,
@@ -94,16 +95,16 @@ impl Access {
             return Rights::open();
         }
         let fallback = policy.rights_from(&Subject { client_id: sent_client_id(client.client_id), ..*client }, address);
-        self.with_roles(fallback, client, Some(method).filter(|method| !method.is_empty()))
+        self.rights_with_roles(fallback, client, Some(method).filter(|method| !method.is_empty()))
     }
 
-    /// If dynamic security is on, returns rights that consult the client's roles first, and then `fallback`. A
-    /// `fallback` without any rules then grants nothing, unless the client [keeps its access](Self::keeps_access).
-    fn with_roles(&self, fallback: Rights, client: &Subject<'_>, method: Option<&str>) -> Rights {
+    /// If dynamic security is on, returns rights that consult the client's roles first, and then `fallback`. In that
+    /// case, a `fallback` without any rules grants nothing, unless the client [keeps its access](Self::keeps_unrestricted_access).
+    fn rights_with_roles(&self, fallback: Rights, client: &Subject<'_>, method: Option<&str>) -> Rights {
         let user = client.user.filter(|_| !client.is_claimed);
         let Some(roles) = self.auth.role_rights(user, client.client_id) else { return fallback };
-        let fallback =
-            Some(fallback).filter(|fallback| !fallback.is_open() || self.keeps_access(client.client_id, user, method));
+        let fallback = Some(fallback)
+            .filter(|fallback| !fallback.is_open() || self.keeps_unrestricted_access(client.client_id, user, method));
         match is_bridge(client.client_id) {
             // A bridge has its user's rights, but is not bound to that user's client ID.
             true => Rights::with_roles(roles.unbound(), fallback).for_bridge(),
@@ -114,7 +115,7 @@ impl Access {
     /// Whether a client keeps the unrestricted access that it would have without dynamic security. The login `method`
     /// of an offline client is unknown, so any possible method counts. This is safe because the client's queue is
     /// authorized again when it connects.
-    fn keeps_access(&self, client_id: &str, user: Option<&str>, method: Option<&str>) -> bool {
+    fn keeps_unrestricted_access(&self, client_id: &str, user: Option<&str>, method: Option<&str>) -> bool {
         let Some(directory) = self.auth.directory() else { return true };
         let state = directory.read();
         match method {
@@ -150,17 +151,22 @@ impl Access {
         matches!(self.policy, Policy::Open) || !self.exempt_listeners.is_empty()
     }
 
-    /// The rights of an offline session's owner. Permissions from a token apply only while the client is connected with
-    /// it.
+    /// The rights of an offline session's owner. They exclude permissions from a token, which apply only while the
+    /// client is connected.
     pub(crate) fn offline_rights(&self, client_id: &str, user: Option<&str>) -> Rights {
-        offline_subject(client_id, user).map_or_else(Rights::open, |client| self.rights_of(&client))
+        subject_for_offline_client(client_id, user).map_or_else(Rights::open, |client| self.rights_of(&client))
     }
 
     /// The widest rights that the owner's next login could have, or `None` if they equal [`Self::offline_rights`].
     /// `may_have_grants` is false if the last login is known to have carried no permissions.
-    pub(crate) fn possible_rights(&self, client_id: &str, user: Option<&str>, may_have_grants: bool) -> Option<Rights> {
-        let client = offline_subject(client_id, user).filter(|_| !is_bridge(client_id))?;
-        let may_be_exempt = !self.exempt_listeners.is_empty() && self.keeps_access(client_id, user, None);
+    pub(crate) fn widest_next_login_rights(
+        &self,
+        client_id: &str,
+        user: Option<&str>,
+        may_have_grants: bool,
+    ) -> Option<Rights> {
+        let client = subject_for_offline_client(client_id, user).filter(|_| !is_bridge(client_id))?;
+        let may_be_exempt = !self.exempt_listeners.is_empty() && self.keeps_unrestricted_access(client_id, user, None);
         if may_be_exempt
             || (may_have_grants && self.credentials_may_grant(user))
             || self.may_have_unverified_name(&self.policy, user)
@@ -177,7 +183,7 @@ impl Access {
 
     /// The widest rights that another node's rules could give the owner of a session.
     pub(crate) fn possible_rights_under(&self, policy: &Policy, client_id: &str, user: Option<&str>) -> Rights {
-        match offline_subject(client_id, user) {
+        match subject_for_offline_client(client_id, user) {
             None => Rights::open(),
             Some(client) if self.may_have_unverified_name(policy, user) => self.rights_from_roles_only(&client),
             Some(_) => self.widest_rights(policy, client_id, user, self.credentials_may_grant(user)),
@@ -186,7 +192,7 @@ impl Access {
 
     fn widest_rights(&self, policy: &Policy, client_id: &str, user: Option<&str>, any_group: bool) -> Rights {
         let client = Subject { user, client_id, ..Subject::default() };
-        self.with_roles(
+        self.rights_with_roles(
             policy.widest_rights(&Subject { client_id: sent_client_id(client_id), ..client }, any_group),
             &client,
             None,
@@ -216,12 +222,17 @@ impl Access {
         owner.is_none()
             && self.auth.leaves_names_unchecked()
             && policy.names_users()
-            && self.keeps_access("", None, None)
+            && self.keeps_unrestricted_access("", None, None)
     }
 
     /// The publisher details that are stored with a will or a delayed message. `is_granted` means that the client's
     /// credentials allowed the message.
-    pub(crate) fn stored_publisher(&self, ingress: &Ingress, identity: &Identity, is_granted: bool) -> Box<Publisher> {
+    pub(crate) fn publisher_to_store(
+        &self,
+        ingress: &ConnectionIngress,
+        identity: &Identity,
+        is_granted: bool,
+    ) -> Box<Publisher> {
         Box::new(Publisher {
             user: identity.user.clone(),
             method: identity.method.into(),
@@ -251,8 +262,9 @@ impl Access {
         )
     }
 
-    /// Whether any login of a user could publish a message. Used when the actual login is unknown.
-    pub(crate) fn could_publish(
+    /// Whether the user would be allowed to publish this message after some possible login. Used when the actual login
+    /// is unknown.
+    pub(crate) fn any_login_could_publish(
         &self,
         client_id: &str,
         user: Option<&str>,
@@ -260,11 +272,12 @@ impl Access {
         qos: QoS,
         retain: bool,
     ) -> bool {
-        let rights =
-            self.possible_rights(client_id, user, true).unwrap_or_else(|| self.offline_rights(client_id, user));
+        let rights = self
+            .widest_next_login_rights(client_id, user, true)
+            .unwrap_or_else(|| self.offline_rights(client_id, user));
         let is_denied_by_name = |client| !rights.has_roles() && self.policy.withdraws(&client, topic, qos, retain);
         rights.allows(Request::Publish { qos, retain }, &Name::routed(topic))
-            && !offline_subject(sent_client_id(client_id), user).is_some_and(is_denied_by_name)
+            && !subject_for_offline_client(sent_client_id(client_id), user).is_some_and(is_denied_by_name)
     }
 
     /// Whether dynamic security is on and has this user.
@@ -272,7 +285,7 @@ impl Access {
         self.auth.directory().is_some_and(|directory| directory.read().user(user).is_some())
     }
 
-    /// Whether the password file lacks a user that has not moved to dynamic security.
+    /// Whether the user is missing from the password file, and has not moved to dynamic security either.
     pub(crate) fn lacks_password_user(&self, user: &str) -> bool {
         self.offers_login_method(LoginMethod::Password)
             && !self.auth.has_password_user(user)
@@ -280,14 +293,19 @@ impl Access {
     }
 
     /// Whether an anonymous client is accepted through `ingress`.
-    pub(crate) fn accepts_anonymous(&self, ingress: &Ingress) -> bool {
+    pub(crate) fn accepts_anonymous(&self, ingress: &ConnectionIngress) -> bool {
         let is_open =
             ingress.listener.settings().accepts_anonymous(ingress.is_local) && !ingress.is_remote_on_local_listener();
         is_open && !self.auth.closes(&ingress.listener.name)
     }
 
     /// Checks that a client that has logged in earlier would still be accepted under these settings.
-    pub(crate) fn recheck_login(&self, identity: &Identity, client_id: &str, ingress: &Ingress) -> Result<(), Denied> {
+    pub(crate) fn recheck_login(
+        &self,
+        identity: &Identity,
+        client_id: &str,
+        ingress: &ConnectionIngress,
+    ) -> Result<(), Denied> {
         if let Some(why) = self.auth.keeps_out(identity, client_id) {
             return Err(Denied::KeptOut(why));
         }
@@ -318,7 +336,7 @@ impl Access {
     }
 }
 
-fn rule_subject<'a>(client_id: &'a str, identity: &'a Identity) -> Subject<'a> {
+fn subject_for_access_rules<'a>(client_id: &'a str, identity: &'a Identity) -> Subject<'a> {
     Subject {
         user: identity.user.as_deref(),
         is_claimed: identity.owner().is_none(),
@@ -329,16 +347,16 @@ fn rule_subject<'a>(client_id: &'a str, identity: &'a Identity) -> Subject<'a> {
 }
 
 /// Describes an offline client for the access rules. Returns `None` for a bridge without a user, which is unrestricted.
-fn offline_subject<'a>(client_id: &'a str, user: Option<&'a str>) -> Option<Subject<'a>> {
+fn subject_for_offline_client<'a>(client_id: &'a str, user: Option<&'a str>) -> Option<Subject<'a>> {
     let is_unrestricted = user.is_none() && is_bridge(client_id);
     (!is_unrestricted).then(|| Subject { user, client_id, ..Subject::default() })
 }
 
 /// The rights of one publisher on one topic: a bit for each QoS, with and without the retain flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct MayPublish(u8);
+pub(crate) struct TopicPublishRights(u8);
 
-impl MayPublish {
+impl TopicPublishRights {
     pub(crate) const ALL: Self = Self(0b11_1111);
 
     pub(crate) fn for_topic(rights: &Rights, name: &Name<'_>) -> Self {
@@ -348,7 +366,8 @@ impl MayPublish {
         let mut bits = 0;
         for qos in [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce] {
             for retain in [false, true] {
-                bits |= u8::from(rights.allows(Request::Publish { qos, retain }, name)) << Self::bit(qos, retain);
+                bits |= u8::from(rights.allows(Request::Publish { qos, retain }, name))
+                    << Self::permission_bit(qos, retain);
             }
         }
         Self(bits)
@@ -356,10 +375,10 @@ impl MayPublish {
 
     #[inline]
     pub(crate) fn allows(self, qos: QoS, retain: bool) -> bool {
-        self.0 >> Self::bit(qos, retain) & 1 == 1
+        self.0 >> Self::permission_bit(qos, retain) & 1 == 1
     }
 
-    fn bit(qos: QoS, retain: bool) -> u8 {
+    fn permission_bit(qos: QoS, retain: bool) -> u8 {
         qos as u8 * 2 + u8::from(retain)
     }
 }

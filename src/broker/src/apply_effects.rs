@@ -5,7 +5,7 @@ use crate::dynsec::enforce;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::flush;
 use crate::outbound::local_group::LocalGroup;
-use crate::outbound::send_state::{OfferResult, Reading, queue_entries};
+use crate::outbound::send_state::{BacklogReadState, EntryOfferResult, queue_entries};
 use crate::outbound::subscriber::Subscriber;
 use crate::reporting::{ClientEvent, report};
 use crate::session::takeover::AttachedSession;
@@ -29,13 +29,13 @@ pub(crate) struct EffectApplier {
     /// Caches the last session lookup, because a batch often has many messages for one session.
     last_subscriber: Option<(ShardId, SessionId, Arc<Subscriber>)>,
     pending_ops: Vec<(ShardId, Op)>,
-    /// The shared subscriptions that have messages for members on this node.
+    /// The shared subscriptions that have messages to dispatch to their members on this node.
     groups_to_dispatch: BTreeMap<u64, Arc<LocalGroup>>,
     logged_overflows: HashSet<(ShardId, SessionId)>,
     /// The numbers of dropped messages, by queue and reason. They are reported once per batch of effects, because
     /// reporting takes a contended lock.
     drop_counts: HashMap<(ShardId, SessionId, DropReason), u64>,
-    has_recorded: bool,
+    has_new_stream_messages: bool,
     has_thread_counters: bool,
 }
 
@@ -53,12 +53,12 @@ impl EffectApplier {
             groups_to_dispatch,
             logged_overflows,
             drop_counts,
-            has_recorded: false,
+            has_new_stream_messages: false,
             has_thread_counters: false,
         }
     }
 
-    fn subscriber(&mut self, shard: ShardId, session: SessionId) -> Option<&Arc<Subscriber>> {
+    fn cached_subscriber(&mut self, shard: ShardId, session: SessionId) -> Option<&Arc<Subscriber>> {
         if !matches!(&self.last_subscriber, Some((s, id, _)) if (*s, *id) == (shard, session)) {
             let subscriber = self.broker.routes.subscriber(shard, session)?;
             self.last_subscriber = Some((shard, session, subscriber));
@@ -67,17 +67,17 @@ impl EffectApplier {
     }
 
     fn on_queued(&mut self, shard: ShardId, session: SessionId, entry: &Entry, now: Wall) {
-        let now = self.broker.time.now_for_expiry(entry.message.expires, now);
-        let Some(subscriber) = self.subscriber(shard, session) else { return };
+        let now = self.broker.trusted_time.now_for_expiry(entry.message.expires, now);
+        let Some(subscriber) = self.cached_subscriber(shard, session) else { return };
         if let Some(policy) = subscriber.bridge_queue_policy() {
             policy.on_queued.notify_one();
         }
         let offered = subscriber.client().as_ref().map(|client| offer_live(client, entry, now));
-        let client = if offered == Some(OfferResult::PacketIdInUse) { subscriber.client().clone() } else { None };
-        if let Some(OfferResult::Undeliverable(reason)) = offered {
-            self.broker.undelivered.add((shard, session), entry.sequence, reason);
+        let client = if offered == Some(EntryOfferResult::PacketIdInUse) { subscriber.client().clone() } else { None };
+        if let Some(EntryOfferResult::Undeliverable(reason)) = offered {
+            self.broker.undeliverable_entries.add((shard, session), entry.sequence, reason);
         }
-        if offered == Some(OfferResult::Done) {
+        if offered == Some(EntryOfferResult::Done) {
             let sequences = vec![entry.sequence];
             self.pending_ops.push((shard, Op::RemoveEntries { session, sequences }));
         }
@@ -87,7 +87,7 @@ impl EffectApplier {
     }
 
     fn schedule_group_dispatch(&mut self, group: Option<Arc<LocalGroup>>) {
-        self.groups_to_dispatch.extend(group.map(|group| (group.number, group)));
+        self.groups_to_dispatch.extend(group.map(|group| (group.local_id, group)));
     }
 
     /// Sends PUBREL to the member of a shared subscription whose PUBREC has become durable.
@@ -96,19 +96,19 @@ impl EffectApplier {
         let Some(client) = client.filter(|_| holder.incarnation == self.broker.cluster.incarnation()) else { return };
         let mut state = client.lock();
         if state.outbound.released_shared(holder.packet_id) {
-            state.acknowledge(PacketType::PubRel, holder.packet_id, ReasonCode::Success);
-            client.schedule(&mut state);
+            state.append_ack(PacketType::PubRel, holder.packet_id, ReasonCode::Success);
+            client.schedule_flush(&mut state);
         }
     }
 
     fn on_pubrec(&mut self, shard: ShardId, session: SessionId, sequence: u64) {
-        let Some(subscriber) = self.subscriber(shard, session) else { return };
+        let Some(subscriber) = self.cached_subscriber(shard, session) else { return };
         let client = subscriber.client();
         let Some(client) = &*client else { return };
         let mut state = client.lock();
         if let Some(packet_id) = state.outbound.released(sequence) {
-            state.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success);
-            client.schedule(&mut state);
+            state.append_ack(PacketType::PubRel, packet_id, ReasonCode::Success);
+            client.schedule_flush(&mut state);
         }
     }
 
@@ -116,13 +116,13 @@ impl EffectApplier {
     /// update them.
     fn schedule_presence_check(&self, client_id: &ClientId) {
         if !self.broker.cluster.is_standalone() {
-            self.broker.presence.check_later(client_id, &self.broker.clock);
+            self.broker.presence.schedule_delayed_check(client_id, &self.broker.clock);
         }
     }
 
     /// Counts a message that a full queue has dropped, and records the drop for the `explain` command.
-    fn record_overflow(&mut self, shard: ShardId, session: SessionId) {
-        let subscriber = self.subscriber(shard, session).map(Arc::clone);
+    fn record_queue_overflow(&mut self, shard: ShardId, session: SessionId) {
+        let subscriber = self.cached_subscriber(shard, session).map(Arc::clone);
         if let Some(policy) = subscriber.as_ref().and_then(|subscriber| subscriber.bridge_queue_policy()) {
             policy.count_overflow();
         }
@@ -150,25 +150,25 @@ impl EffectApplier {
         }
         if is_shared(filter) {
             // Move this node's in-memory queue of the shared subscription to the store, before other nodes add newer
-            // messages there.
+            // messages to the stored queue.
             self.schedule_group_dispatch(self.broker.groups.get(filter));
         }
     }
 
     /// The name of the client or shared subscription that owns a queue.
-    fn queue_name(&self, shard: ShardId, session: SessionId) -> Option<String> {
+    fn queue_owner_name(&self, shard: ShardId, session: SessionId) -> Option<String> {
         Some(self.broker.store.lock(shard).session(session)?.client_id().trim_start_matches('\0').to_owned())
     }
 
-    fn on_overflow(&mut self, shard: ShardId, session: SessionId, reason: StoreDrop) {
-        self.record_overflow(shard, session);
+    fn on_queue_overflow(&mut self, shard: ShardId, session: SessionId, reason: StoreDrop) {
+        self.record_queue_overflow(shard, session);
         if self.logged_overflows.len() >= MAX_LOGGED_OVERFLOWS {
             self.logged_overflows.clear();
         }
         if !self.logged_overflows.insert((shard, session)) {
             return;
         }
-        let Some(name) = self.queue_name(shard, session) else { return };
+        let Some(name) = self.queue_owner_name(shard, session) else { return };
         let client = escape(&name);
         if reason == StoreDrop::TooLarge {
             tracing::warn!(%client, "message dropped: it is larger than the queue's size limit (session.queue_bytes)");
@@ -179,16 +179,18 @@ impl EffectApplier {
 }
 
 /// Sends a newly queued message to a connected client, unless older messages are still waiting for that client.
-fn offer_live(client: &Arc<ClientHandle>, entry: &Entry, now: Wall) -> OfferResult {
+fn offer_live(client: &Arc<ClientHandle>, entry: &Entry, now: Wall) -> EntryOfferResult {
     let mut state = client.lock();
-    if state.lagging || state.reading != Reading::Idle {
-        state.lagging = true;
-        return OfferResult::Later;
+    if state.has_unoffered_entries || state.backlog_read_state != BacklogReadState::Idle {
+        state.has_unoffered_entries = true;
+        return EntryOfferResult::Later;
     }
-    let offered = state.offer_entry(entry, now);
+    let offered = state.offer_queue_entry(entry, now);
     match offered {
-        OfferResult::Later | OfferResult::PacketIdInUse => state.lagging = true,
-        OfferResult::Sent | OfferResult::Done | OfferResult::Undeliverable(_) => client.schedule(&mut state),
+        EntryOfferResult::Later | EntryOfferResult::PacketIdInUse => state.has_unoffered_entries = true,
+        EntryOfferResult::Sent | EntryOfferResult::Done | EntryOfferResult::Undeliverable(_) => {
+            client.schedule_flush(&mut state)
+        }
     }
     offered
 }
@@ -209,9 +211,9 @@ impl EffectHandler for EffectApplier {
                     stats::count_dropped(DropReason::Expired);
                     *self.drop_counts.entry((shard, session, DropReason::Expired)).or_default() += 1;
                 }
-                Effect::Dropped { session, reason, .. } => self.on_overflow(shard, session, reason),
+                Effect::Dropped { session, reason, .. } => self.on_queue_overflow(shard, session, reason),
                 Effect::QueuedForGroup(queued) => {
-                    let group = groups::on_queued(&self.broker, shard, *queued, &mut self.pending_ops);
+                    let group = groups::on_queued_for_group(&self.broker, shard, *queued, &mut self.pending_ops);
                     self.schedule_group_dispatch(group);
                 }
                 Effect::Taken(taken) => {
@@ -220,7 +222,7 @@ impl EffectHandler for EffectApplier {
                 }
                 Effect::Returned { share, sequence } => {
                     let group = self.broker.groups.get(&share);
-                    group.iter().for_each(|group| group.record_returned(sequence));
+                    group.iter().for_each(|group| group.record_returned_message(sequence));
                     self.schedule_group_dispatch(group);
                 }
                 Effect::Ended { client_id, .. } if client_id.starts_with('\0') => {
@@ -245,7 +247,14 @@ impl EffectHandler for EffectApplier {
                     }
                     takeover::on_attached(
                         &self.broker,
-                        &AttachedSession { shard, session, client_id, incarnation, epoch, session_present: present },
+                        &AttachedSession {
+                            shard,
+                            session,
+                            client_id,
+                            incarnation,
+                            connection_epoch: epoch,
+                            session_present: present,
+                        },
                     );
                 }
                 Effect::NotAttached { incarnation, epoch } => {
@@ -255,7 +264,7 @@ impl EffectHandler for EffectApplier {
                     self.schedule_presence_check(&client_id);
                     takeover::on_detached(&self.broker, shard, session, incarnation);
                     if !self.broker.cluster.is_standalone() && self.broker.store.lock(shard).is_fenced(incarnation) {
-                        takeover::on_fenced(&self.broker, &client_id, incarnation);
+                        takeover::on_process_fenced(&self.broker, &client_id, incarnation);
                         self.broker.cluster.recent_publications.record_process_loss();
                         // A node that is catching up with the log does not know when the client's node failed, so it
                         // reports nothing.
@@ -272,14 +281,14 @@ impl EffectHandler for EffectApplier {
                     }
                 }
                 Effect::Orphaned { session, entry } => {
-                    groups::redistribute_orphan(&self.broker, (shard, session), *entry, &mut self.pending_ops);
+                    groups::redistribute_late_message(&self.broker, (shard, session), *entry, &mut self.pending_ops);
                 }
-                Effect::Recorded => self.has_recorded = true,
+                Effect::Recorded => self.has_new_stream_messages = true,
                 Effect::RecordsChanged(keys) => stream_catalog::on_records_changed(&self.broker, &keys),
                 Effect::UsersChanged(applied) => dynsec::on_users_changed(&self.broker, *applied),
                 Effect::InboundReleased { session, packet_id } if !self.broker.cluster.is_standalone() => {
                     let id = PublicationId { session: (shard, session), number: packet_id.into() };
-                    self.broker.cluster.recent_publications.record_release(id);
+                    self.broker.cluster.recent_publications.record_exchange_completed(id);
                 }
                 // The PUBCOMP is already queued and waits for this operation to be durable, so there is nothing to do.
                 Effect::InboundReleased { .. } => {}
@@ -290,25 +299,27 @@ impl EffectHandler for EffectApplier {
     fn replacing(&mut self, shard: ShardId) {
         self.last_subscriber = None;
         self.broker.cluster.recent_publications.record_process_loss();
-        shard_replacement::begin(&self.broker, shard);
+        shard_replacement::begin_shard_replacement(&self.broker, shard);
     }
 
     fn replaced(&mut self, shard: ShardId) {
-        shard_replacement::end(&self.broker, shard);
+        shard_replacement::end_shard_replacement(&self.broker, shard);
         enforce::on_shard_replaced(&self.broker, shard);
         groups::on_shard_replaced(&self.broker, shard, &mut self.pending_ops);
-        stream_catalog::reload(&self.broker);
-        self.broker.streams.on_recorded.send_replace(());
+        stream_catalog::reload_catalog(&self.broker);
+        self.broker.stream_catalog.on_messages_recorded.send_replace(());
     }
 
     fn applied(&mut self, _position: Position) {
         self.last_subscriber = None;
-        if std::mem::take(&mut self.has_recorded) {
-            self.broker.streams.on_recorded.send_replace(());
+        if std::mem::take(&mut self.has_new_stream_messages) {
+            self.broker.stream_catalog.on_messages_recorded.send_replace(());
         }
-        std::mem::take(&mut self.groups_to_dispatch).values().for_each(|group| groups::hand_out(&self.broker, group));
+        std::mem::take(&mut self.groups_to_dispatch)
+            .values()
+            .for_each(|group| groups::hand_out_backlog(&self.broker, group));
         for ((shard, session, reason), count) in std::mem::take(&mut self.drop_counts) {
-            if let Some(name) = self.queue_name(shard, session) {
+            if let Some(name) = self.queue_owner_name(shard, session) {
                 let session = (shard, session);
                 report(&self.broker, ClientEvent::DroppedFromStore { queue: &name, session, reason, count });
             }

@@ -10,21 +10,21 @@ use crate::backlog_reader::pins::PendingPins;
 use crate::cluster::Cluster;
 use crate::cluster::api::ClusterHandle;
 use crate::connection::unfinished::UnfinishedPackets;
-use crate::dead_letters::set_aside::Undelivered;
+use crate::dead_letters::set_aside::UndeliverableEntries;
 use crate::drain::Drain;
 use crate::event_topics::EventPublisher;
 use crate::events::Events;
 use crate::events::event::EventKinds;
-use crate::former_users::PasswordChanges;
-use crate::ids::Ids;
+use crate::former_users::PasswordFileChanges;
+use crate::ids::IdGenerator;
 use crate::incidents::Incidents;
 use crate::limits::Limits;
 use crate::limits::counts::ConnectionCounts;
 use crate::limits::memory_budget::MemoryBudget;
-use crate::limits::overload::{Pressure, Shortage};
+use crate::limits::overload::{ResourcePressure, Shortage};
 use crate::listener::{Listener, OpenListeners};
 use crate::loops::LoopDetection;
-use crate::notices::Notices;
+use crate::notices::TopicNotices;
 use crate::outbound::bridge_queue::ExpectedBridges;
 use crate::outbound::client::CloseReason;
 use crate::outbound::lanes::BacklogReader;
@@ -42,7 +42,7 @@ use crate::stats::CounterRegistry;
 use crate::stream_catalog::{self, StreamCatalog};
 use crate::sys_topics::{PresenceTopics, SysTopics};
 use crate::time::steps::TrustedTime;
-use crate::topics::Topics;
+use crate::topics::TopicActivity;
 use crate::users::DynamicSecurity;
 use crate::worker::Worker;
 use crate::{backlog_reader, drain, event_topics, presence, rights};
@@ -65,21 +65,21 @@ use std::time::Duration;
 pub struct Broker {
     pub(crate) store: Store,
     pub(crate) clock: Clock,
-    pub(crate) time: TrustedTime,
-    pub(crate) ids: Ids,
+    pub(crate) trusted_time: TrustedTime,
+    pub(crate) ids: IdGenerator,
     pub(crate) cluster: Cluster,
 
     // Limits, permissions and resource usage.
     pub(crate) limits: ArcSwap<Limits>,
     pub(crate) access: ArcSwap<Access>,
-    pub(crate) password_changes: PasswordChanges,
+    pub(crate) password_file_changes: PasswordFileChanges,
     pub(crate) credential_checks: CredentialChecks,
     pub(crate) pending_pins: PendingPins,
     pub(crate) dynsec: DynamicSecurity,
     pub(crate) rights_update_locks: RightsUpdateLocks,
-    pub(crate) pressure: Pressure,
+    pub(crate) resource_pressure: ResourcePressure,
     pub(crate) connection_counts: ConnectionCounts,
-    pub(crate) memory: Arc<MemoryBudget>,
+    pub(crate) memory_budget: Arc<MemoryBudget>,
     pub(crate) unfinished_packets: Arc<UnfinishedPackets>,
 
     // Clients.
@@ -90,24 +90,24 @@ pub struct Broker {
     // Message routing and delivery.
     pub(crate) routes: Routes,
     pub(crate) groups: LocalGroups,
-    pub(crate) delayed: DelayedMessages,
-    pub(crate) streams: StreamCatalog,
-    pub(crate) loops: LoopDetection,
+    pub(crate) delayed_messages: DelayedMessages,
+    pub(crate) stream_catalog: StreamCatalog,
+    pub(crate) loop_detection: LoopDetection,
     pub(crate) expected_bridges: ExpectedBridges,
     /// The access rules of the nodes whose rules differ from this node's.
-    pub(crate) other_policies: ArcSwap<Vec<Arc<Policy>>>,
-    pub(crate) undelivered: Undelivered,
+    pub(crate) other_node_policies: ArcSwap<Vec<Arc<Policy>>>,
+    pub(crate) undeliverable_entries: UndeliverableEntries,
     pub(crate) replaced_shards: ReplacedShards,
     pub(crate) backlog_reader: Arc<BacklogReader>,
 
     // Monitoring.
     pub(crate) counters: CounterRegistry,
     pub(crate) incidents: Incidents,
-    pub(crate) notices: Notices,
-    pub(crate) events: Events,
+    pub(crate) topic_notices: TopicNotices,
+    pub(crate) client_events: Events,
     pub(crate) event_publisher: EventPublisher,
-    pub(crate) topics: Topics,
-    pub(crate) sys: SysTopics,
+    pub(crate) topic_activity: TopicActivity,
+    pub(crate) sys_topics: SysTopics,
     pub(crate) presence: Presence,
     pub(crate) presence_topics: PresenceTopics,
 }
@@ -115,7 +115,7 @@ pub struct Broker {
 impl Broker {
     // Startup, threads and shutdown.
 
-    /// A broker over `store`, with the sessions and routes that are stored there. Nothing listens yet.
+    /// Creates a broker that uses `store`, and loads the stored sessions and their routes. No listener is open yet.
     #[must_use]
     pub fn new(
         store: Store,
@@ -135,52 +135,52 @@ impl Broker {
         events.select_kinds(EventKinds::from_names(&limits.client_events));
         let broker = Arc::new(Self {
             store,
-            time: TrustedTime::new(clock.clone()),
+            trusted_time: TrustedTime::new(clock.clone()),
             clock,
-            ids: Ids::new(first_epoch),
+            ids: IdGenerator::new(first_epoch),
             cluster,
             limits: ArcSwap::from_pointee(limits),
             access: ArcSwap::from_pointee(access),
-            password_changes: PasswordChanges::default(),
+            password_file_changes: PasswordFileChanges::default(),
             credential_checks: CredentialChecks::default(),
             pending_pins: PendingPins::default(),
             dynsec,
             rights_update_locks: RightsUpdateLocks::default(),
-            pressure: Pressure::default(),
+            resource_pressure: ResourcePressure::default(),
             connection_counts: ConnectionCounts::default(),
-            memory: Arc::default(),
+            memory_budget: Arc::default(),
             unfinished_packets: Arc::default(),
             listeners: OpenListeners::default(),
             registry: Registry::new(),
             drain: Drain::default(),
             routes,
             groups: LocalGroups::default(),
-            delayed: DelayedMessages::default(),
-            streams: StreamCatalog::default(),
-            loops: LoopDetection::new(first_epoch),
+            delayed_messages: DelayedMessages::default(),
+            stream_catalog: StreamCatalog::default(),
+            loop_detection: LoopDetection::new(first_epoch),
             expected_bridges: ExpectedBridges::default(),
-            other_policies: ArcSwap::default(),
-            undelivered: Undelivered::default(),
+            other_node_policies: ArcSwap::default(),
+            undeliverable_entries: UndeliverableEntries::default(),
             replaced_shards: ReplacedShards::default(),
             backlog_reader: Arc::default(),
             counters: CounterRegistry::default(),
             incidents: Incidents::new(),
-            notices: Notices::default(),
-            events,
+            topic_notices: TopicNotices::default(),
+            client_events: events,
             event_publisher: EventPublisher::default(),
-            topics: Topics::default(),
-            sys: SysTopics::default(),
+            topic_activity: TopicActivity::default(),
+            sys_topics: SysTopics::default(),
             presence: Presence::default(),
             presence_topics: PresenceTopics::default(),
         });
-        (0..broker.store.shard_count()).for_each(|shard| stored::load(&broker, ShardId(shard)));
-        stream_catalog::reload(&broker);
+        (0..broker.store.shard_count()).for_each(|shard| stored::load_subscribers_and_routes(&broker, ShardId(shard)));
+        stream_catalog::reload_catalog(&broker);
         broker
     }
 
     /// Detaches the sessions of connections that no longer exist, so that their wills become due.
     pub async fn recover_after_restart(&self) {
-        startup::recover(self).await;
+        startup::recover_sessions(self).await;
     }
 
     /// Creates the handler that passes the effects of applied store operations on to connected clients.
@@ -196,7 +196,7 @@ impl Broker {
         Worker::start(self, first, sys_interval)
     }
 
-    /// The body of the backlog reader's thread. Returns when the broker stops.
+    /// Runs the backlog reader on the calling thread. Returns when the broker stops.
     pub fn run_backlog_reader(&self) {
         backlog_reader::run(self);
     }
@@ -211,7 +211,8 @@ impl Broker {
         self.presence.set_enabled(is_on);
     }
 
-    /// The body of the presence thread. Returns when the broker has stopped, or if presence is disabled.
+    /// Publishes presence topics on the calling thread. Returns when the broker has stopped, or if presence is
+    /// disabled.
     pub fn run_presence(&self) {
         presence::run(self);
     }
@@ -224,7 +225,7 @@ impl Broker {
     /// Publishes the client events that are still queued. Call it after the event loops have stopped, and before the
     /// store closes.
     pub fn flush_events(&self) {
-        event_topics::publish_remaining(self);
+        event_topics::publish_remaining_events(self);
     }
 
     /// Starts a shutdown: disconnects every client, as in [MQTT-3.1.4-2], and refuses new connections.
@@ -248,16 +249,16 @@ impl Broker {
     pub fn replace_limits(&self, limits: Limits) {
         // Select the events before invalidating the routes, because enabling events reserves `$events`, and a route
         // records whether its topic is reserved.
-        self.events.select_kinds(EventKinds::from_names(&limits.client_events));
+        self.client_events.select_kinds(EventKinds::from_names(&limits.client_events));
         let before = self.limits.swap(Arc::new(limits));
-        stream_catalog::reload(self);
+        stream_catalog::reload_catalog(self);
         self.routes.invalidate();
         if before.queue != self.limits.load().queue && self.cluster.supports_group_queues() {
-            let leads = |shard: &ShardId| self.cluster.leads(*shard);
+            let leads = |shard: &ShardId| self.cluster.leads_shard(*shard);
             (0..self.store.shard_count())
                 .map(ShardId)
                 .filter(leads)
-                .for_each(|shard| stored::update_limits(self, shard));
+                .for_each(|shard| stored::update_queue_limits(self, shard));
         }
     }
 
@@ -271,7 +272,7 @@ impl Broker {
     pub fn replace_access(&self, access: Access) {
         let old = self.access();
         rights::replace_access(self, access);
-        self.password_changes.record(&old, &self.access());
+        self.password_file_changes.record_differences(&old, &self.access());
     }
 
     /// Warnings about the stored data that password-file users would lose if `new` replaced the current access
@@ -280,7 +281,8 @@ impl Broker {
     #[must_use]
     pub fn removal_warnings(&self, new: &Access) -> Vec<String> {
         new.auth.use_directory(self.dynsec.directory.clone());
-        let effects = crate::former_users::preview(self, new).into_iter().take(crate::rule_warnings::MAX_WARNINGS);
+        let effects =
+            crate::former_users::preview_reload_effects(self, new).into_iter().take(crate::rule_warnings::MAX_WARNINGS);
         effects.map(|(user, effect)| format!("auth.password_file: user {user} {effect}")).collect()
     }
 
@@ -294,12 +296,12 @@ impl Broker {
     /// Sets the access rules of the nodes whose rules differ from this node's.
     #[doc(hidden)]
     pub fn set_other_policies(&self, policies: Vec<Arc<Policy>>) {
-        self.other_policies.store(Arc::new(policies));
+        self.other_node_policies.store(Arc::new(policies));
         self.routes.invalidate();
     }
 
-    /// Registers a listener before a thread accepts on it, so that the clients of the listener that it replaces can
-    /// stay connected.
+    /// Registers a listener before any thread accepts connections on it. If it replaces another listener, that
+    /// listener's clients can then stay connected.
     pub fn note_listener(&self, listener: &Arc<Listener>) {
         self.listeners.register(listener);
     }
@@ -307,7 +309,7 @@ impl Broker {
     /// Disconnects clients whose certificates are no longer accepted, and clients of closed listeners that no other
     /// listener would accept.
     pub fn drop_revoked(&self) {
-        rights::drop_revoked(self);
+        rights::disconnect_revoked_clients(self);
     }
 
     /// Disconnects clients whose credentials are no longer valid, for example after a JWT signing key was removed.
@@ -324,7 +326,7 @@ impl Broker {
 
     /// Delivers a message that another node has forwarded to this node's connections.
     pub fn deliver_forwarded(&self, forwarded: &Forwarded, now: Wall) {
-        forwarded::deliver(self, forwarded, now);
+        forwarded::deliver_forwarded_message(self, forwarded, now);
     }
 
     /// Closes a client's local connection with this `epoch`, because the client is connecting to another node.
@@ -335,29 +337,29 @@ impl Broker {
     /// Closes the connections that wait for an acknowledgement that this node cannot send. If `all`, closes every
     /// connection.
     pub fn close_unacknowledged(&self, all: bool) {
-        takeover::close_unacknowledged(self, all);
+        takeover::close_connections_awaiting_acks(self, all);
     }
 
     /// Accepts the clock's current time as the cluster's time. `untrusted_ms` is the total of the recent forward clock
     /// jumps on other nodes.
     pub fn adopt_time(&self, untrusted_ms: u64) {
-        self.time.adopt(untrusted_ms);
+        self.trusted_time.adopt_current_time(untrusted_ms);
     }
 
     /// The size of the forward clock jump that is not trusted yet, in milliseconds.
     #[must_use]
     pub fn untrusted_time(&self) -> u64 {
-        self.time.untrusted_ms()
+        self.trusted_time.untrusted_jump_ms()
     }
 
-    /// Whether this node has yet to enforce a change to users, groups or roles. The node that received the change waits
-    /// for the enforcement before it acknowledges the change.
+    /// Whether this node has yet to enforce a change to users, groups or roles. The node that received the request
+    /// acknowledges it only after the change is enforced.
     #[must_use]
     pub fn is_following_users(&self) -> bool {
-        self.dynsec.backlog.has_pending()
+        self.dynsec.change_backlog.has_pending()
     }
 
-    /// The user and address of each of these users' connections to this node.
+    /// Lists the connections of these users to this node, as pairs of user name and address.
     #[must_use]
     pub fn user_connections_here(&self, users: UserRange) -> Vec<(String, String)> {
         self.dynsec.connections_of(&self.registry, users)
@@ -379,7 +381,7 @@ impl Broker {
 
     /// The kind of work that this node refuses for lack of memory or disk space.
     pub fn shortage(&self) -> Shortage {
-        self.pressure.shortage()
+        self.resource_pressure.shortage()
     }
 
     /// Whether backpressure has kept publishers waiting for seconds without interruption.
@@ -401,7 +403,7 @@ impl Broker {
 
     /// Stops draining, and accepts clients again.
     pub fn end_drain(&self) {
-        self.drain.end();
+        self.drain.stop_draining();
     }
 
     /// Whether the node is being drained, and no client is left.

@@ -46,7 +46,7 @@ impl Broker {
 impl Handle {
     /// Disconnects the consoles of operators, since the token that they used was removed.
     pub fn close_consoles(&self) {
-        self.consoles().for_each(|client| client.close(CloseReason::Revoked));
+        self.dashboard_console_clients().for_each(|client| client.close(CloseReason::Revoked));
     }
 
     /// Announces a bridge of this broker, which may run on another node. Its session gets the queue policy of `wanted`.
@@ -95,7 +95,10 @@ impl Handle {
     /// Like [`Self::bridge_message`], for the message with this sequence.
     #[must_use]
     pub fn bridge_message_at(&self, client_id: &str, sequence: u64) -> Option<Message> {
-        self.read_entry(client_id, |_| Some(sequence)).ok()?.as_ref().map(crate::session::bridge::message_as_delivered)
+        self.read_queue_entry(client_id, |_| Some(sequence))
+            .ok()?
+            .as_ref()
+            .map(crate::session::bridge::message_as_delivered)
     }
 }
 
@@ -103,6 +106,6 @@ impl Handle {
     /// The topic to which access rules apply if a client without a mount point publishes to `sent`.
     #[must_use]
     pub fn target_topic<'t>(&self, sent: &'t str) -> &'t str {
-        &sent[sent.len() - self.broker.limits.load().resolver(None).topic(sent).topic().len()..]
+        &sent[sent.len() - self.broker.limits.load().topic_resolver(None).topic(sent).topic().len()..]
     }
 }

@@ -10,24 +10,24 @@ use nightjar_shard::internal::{Op, Reason, StoredEntry};
 use nightjar_shard::{Session, Shard};
 use std::sync::Arc;
 
-pub(crate) const PAGE_ENTRIES: usize = 1_024;
-const PAGE_BYTES: usize = 1 << 20;
-const PEEK_ENTRIES: usize = 128;
+pub(crate) const MAX_PAGE_ENTRIES: usize = 1_024;
+const MAX_PAGE_BYTES: usize = 1 << 20;
+const MAX_PEEKED_ENTRIES: usize = 128;
 
 pub(crate) type QueueId = (ShardId, SessionId);
 
-/// Where a read begins.
+/// The position in a queue at which a read begins.
 #[derive(Clone, Copy, Debug)]
 pub enum Start {
-    /// At the first message with at least this sequence.
+    /// Begins at the first message with at least this sequence number.
     Sequence(u64),
-    /// At the first message that arrived at or after this time. The search assumes that times increase, which replayed
-    /// messages and corrected clocks violate.
+    /// Begins at the first message that arrived at or after this time. The search assumes that arrival times increase,
+    /// which is not true after a replay or a clock correction.
     Time(Wall),
 }
 
-/// Reads up to `limit` messages of any queue. Also returns the sequence from which to continue.
-pub(crate) async fn read_page(
+/// Reads up to `limit` messages of any queue. Also returns the sequence number from which to continue.
+pub(crate) async fn read_queue_page(
     broker: &Broker,
     queue: QueueId,
     from: u64,
@@ -36,18 +36,18 @@ pub(crate) async fn read_page(
     let read = broker.store.read_in_task(queue.0, move |shard, tables| {
         let mut page: Vec<StoredEntry> = Vec::new();
         let first = shard.session(queue.1).and_then(|session| session.entries_from(from).next()).unwrap_or(from);
-        let end = shard.read_stored(tables, queue.1, first, limit.min(PAGE_ENTRIES), PAGE_BYTES, &mut page)?;
+        let end = shard.read_stored(tables, queue.1, first, limit.min(MAX_PAGE_ENTRIES), MAX_PAGE_BYTES, &mut page)?;
         page.retain(|entry| !entry.pubrec_received);
         Ok((page, end))
     });
     read.await.map_err(|error| format!("cannot read queued messages: {error}"))
 }
 
-/// Part of a queue.
+/// One page of a queue's messages.
 pub struct QueuePage {
-    /// The messages.
+    /// The messages on this page.
     pub entries: Vec<StoredEntry>,
-    /// The sequence of the next message, if there is one.
+    /// The sequence number of the first message after this page, if there is one.
     pub next: Option<u64>,
     /// The number of messages in the whole queue.
     pub total: u64,
@@ -58,13 +58,14 @@ pub(crate) fn queue_by_name<'a>(shard: &'a Shard, name: &str) -> Option<&'a Sess
     shard.group(name).or_else(|| shard.session_by_client(name))
 }
 
-/// Consumes the queue of a sink's session. It depends on the session's connection for ownership and permissions.
+/// Consumes the queue of a sink's session. The sink's connection owns the session, and determines the consumer's
+/// permissions.
 pub struct Consumer {
     pub(crate) broker: Arc<Broker>,
     subscriber: Arc<Subscriber>,
     client: Arc<ClientHandle>,
     pub(crate) queue: QueueId,
-    next: u64,
+    first_unread_sequence: u64,
 }
 
 impl Consumer {
@@ -74,10 +75,10 @@ impl Consumer {
         self.queue.1
     }
 
-    /// The sequence at which the next read begins.
+    /// The sequence number at which the next read begins.
     #[must_use]
     pub fn first_unread(&self) -> u64 {
-        self.next
+        self.first_unread_sequence
     }
 
     fn has_unread(&self) -> bool {
@@ -85,7 +86,7 @@ impl Consumer {
             .store
             .lock(self.queue.0)
             .session(self.queue.1)
-            .is_some_and(|session| session.next_sequence() > self.next)
+            .is_some_and(|session| session.next_sequence() > self.first_unread_sequence)
     }
 
     /// Waits until [`Self::read`] may have messages. The caller must also poll periodically, because there is no wakeup
@@ -104,13 +105,13 @@ impl Consumer {
         if limit == 0 || !self.broker.cluster.may_acknowledge() {
             return Ok(Vec::new());
         }
-        let (mut page, end) = read_page(&self.broker, self.queue, self.next, limit).await?;
+        let (mut page, end) = read_queue_page(&self.broker, self.queue, self.first_unread_sequence, limit).await?;
         let undeliverable = self.take_undeliverable(&mut page)?;
         if !undeliverable.is_empty() {
             // Store these messages as dead letters first, so that the sink's recorded progress cannot skip them.
             Handle::new(Arc::clone(&self.broker)).set_aside(&self.subscriber.client_id, undeliverable).await?;
         }
-        self.next = end;
+        self.first_unread_sequence = end;
         Ok(page)
     }
 
@@ -123,8 +124,11 @@ impl Consumer {
         let now = self.broker.clock.now();
         let mut undeliverable = Vec::new();
         page.retain(|entry| {
-            let skip_reason =
-                state.undeliverable_reason(entry, false, self.broker.time.now_for_expiry(entry.message.expires, now));
+            let skip_reason = state.undeliverable_reason(
+                entry,
+                false,
+                self.broker.trusted_time.now_for_expiry(entry.message.expires, now),
+            );
             undeliverable.extend(skip_reason.map(|reason| (entry.clone(), reason, String::new())));
             skip_reason.is_none()
         });
@@ -137,7 +141,8 @@ impl Consumer {
         Ok(undeliverable)
     }
 
-    /// Removes delivered messages. They are read again if the process dies before the removal is durable.
+    /// Removes delivered messages from the queue. They are read again if the process dies before the removal is
+    /// durable.
     pub fn acknowledge(&self, sequences: Vec<u64>) {
         if !sequences.is_empty() {
             self.remove(vec![(self.queue.0, Op::RemoveEntries { session: self.queue.1, sequences })]);
@@ -166,7 +171,7 @@ impl Handle {
         let queue = self.queue_id(client_id)?;
         let subscriber = self.broker.routes.subscriber(queue.0, queue.1)?;
         let client = subscriber.client().clone()?;
-        Some(Consumer { broker: Arc::clone(&self.broker), subscriber, client, queue, next: 0 })
+        Some(Consumer { broker: Arc::clone(&self.broker), subscriber, client, queue, first_unread_sequence: 0 })
     }
 
     pub(crate) fn queue_id(&self, name: &str) -> Option<QueueId> {
@@ -182,14 +187,14 @@ impl Handle {
     pub fn browse(&self, name: &str, start: Start, limit: usize) -> Result<Vec<StoredEntry>, String> {
         let from = match start {
             Start::Sequence(sequence) => sequence,
-            Start::Time(time) => self.find_time(name, time)?,
+            Start::Time(time) => self.find_sequence_by_time(name, time)?,
         };
         let read = self.broker.store.read(self.broker.store.shard_of(name), |shard, tables| {
             let mut page: Vec<StoredEntry> = Vec::new();
             if let Some(queue) = queue_by_name(shard, name)
                 && let Some(first) = queue.entries_from(from).next()
             {
-                shard.read_stored(tables, queue.id(), first, limit, PAGE_BYTES, &mut page)?;
+                shard.read_stored(tables, queue.id(), first, limit, MAX_PAGE_BYTES, &mut page)?;
             }
             page.retain(|entry| !entry.pubrec_received);
             Ok(page)
@@ -204,7 +209,7 @@ impl Handle {
     #[doc(hidden)]
     pub async fn queue_page(&self, name: &str, from: u64, limit: usize) -> Result<Option<QueuePage>, String> {
         let Some(queue) = self.queue_id(name) else { return Ok(None) };
-        let (entries, end) = read_page(&self.broker, queue, from, limit).await?;
+        let (entries, end) = read_queue_page(&self.broker, queue, from, limit).await?;
         let shard = self.broker.store.lock(queue.0);
         Ok(shard.session(queue.1).map(|queue| QueuePage {
             entries,
@@ -220,14 +225,14 @@ impl Handle {
     pub fn peek(&self, client_id: &str, from: u64) -> Option<(Vec<StoredEntry>, u64)> {
         let (shard, session) = self.queue_id(client_id).filter(|_| self.broker.cluster.may_acknowledge())?;
         let subscriber = self.broker.routes.subscriber(shard, session)?;
-        let mut page = self.browse(client_id, Start::Sequence(from), PEEK_ENTRIES).ok()?;
+        let mut page = self.browse(client_id, Start::Sequence(from), MAX_PEEKED_ENTRIES).ok()?;
         let end = page.last()?.sequence + 1;
         let now = self.broker.clock.now();
         page.retain(|entry| subscriber.may_receive(entry.message.topic()) && !entry.message.is_expired(now));
         Some((page, end))
     }
 
-    fn find_time(&self, name: &str, time: Wall) -> Result<u64, String> {
+    fn find_sequence_by_time(&self, name: &str, time: Wall) -> Result<u64, String> {
         let (mut low, mut high) = (0, u64::MAX);
         while low < high {
             let middle = u64::midpoint(low, high);

@@ -1,4 +1,4 @@
-//! The due time of a message for `$delayed/NUMBER/TOPIC`.
+//! Computes when a message that was published to `$delayed/NUMBER/TOPIC` is due.
 
 use nightjar_base::Wall;
 use nightjar_mqtt::ReasonCode;

@@ -13,7 +13,7 @@ use std::io;
 pub(crate) enum DisconnectCause {
     /// The client sent DISCONNECT, and its will is discarded.
     Disconnected,
-    /// DISCONNECT 0x04: the will must be published.
+    /// The client sent DISCONNECT with reason code 0x04, so its will must be published.
     WithWill,
     /// The stream ended without DISCONNECT.
     Closed,
@@ -21,7 +21,7 @@ pub(crate) enum DisconnectCause {
     Decode(DecodeError),
     /// The client violated the protocol or a limit.
     Violation(ReasonCode, &'static str),
-    /// A limit refused a message, which an acknowledgement cannot report before MQTT 5.
+    /// A limit refused a message of a client older than MQTT 5, whose acknowledgements cannot report a refusal.
     LimitReached(LimitReached),
     KeepAlive,
     PacketTimeout,
@@ -32,8 +32,8 @@ pub(crate) enum DisconnectCause {
 }
 
 impl DisconnectCause {
-    /// The reason code for a v5 client [MQTT-4.13.1-1].
-    pub(crate) fn reason(&self) -> Option<ReasonCode> {
+    /// The reason code of the DISCONNECT that an MQTT 5 client gets, if any [MQTT-4.13.1-1].
+    pub(crate) fn reason_code(&self) -> Option<ReasonCode> {
         match self {
             Self::Disconnected | Self::WithWill | Self::Closed | Self::Io(_) | Self::WriteTimeout => None,
             Self::Decode(error) => Some(error.reason),
@@ -41,12 +41,12 @@ impl DisconnectCause {
             Self::LimitReached(_) => Some(ReasonCode::QuotaExceeded),
             Self::KeepAlive => Some(ReasonCode::KeepAliveTimeout),
             Self::PacketTimeout => Some(ReasonCode::MaximumConnectTime),
-            Self::ClosedByBroker(close) => Some(close.reason()),
+            Self::ClosedByBroker(close) => Some(close.reason_code()),
             Self::Panicked => Some(ReasonCode::UnspecifiedError),
         }
     }
 
-    pub(crate) fn cause(&self) -> Cause {
+    pub(crate) fn alert_category(&self) -> Cause {
         use CloseReason as Close;
         match self {
             Self::Disconnected | Self::WithWill => Cause::ClientDisconnected,
@@ -61,7 +61,8 @@ impl DisconnectCause {
         }
     }
 
-    /// The reason in a client event. The names are a stable interface, and match EMQX's where it has the same reason.
+    /// The name of the disconnect reason in a client event. The names are a stable interface. Where EMQX has the same
+    /// reason, they match its names.
     pub(crate) fn event_reason_name(&self) -> &'static str {
         use CloseReason as Close;
         match self {
@@ -94,7 +95,11 @@ impl DisconnectCause {
             Self::Decode(error) => error.to_string(),
             Self::Violation(reason, message) => format!("{message} (0x{:02x})", reason.as_u8()),
             Self::LimitReached(limit) => {
-                format!("a message was refused by {} (0x{:02x})", limit.setting(), ReasonCode::QuotaExceeded.as_u8())
+                format!(
+                    "a message was refused by {} (0x{:02x})",
+                    limit.setting_name(),
+                    ReasonCode::QuotaExceeded.as_u8()
+                )
             }
             Self::KeepAlive => "keep alive timeout".into(),
             Self::PacketTimeout => "timeout while receiving a packet".into(),

@@ -20,24 +20,24 @@ use std::sync::{Arc, Weak};
 pub(crate) struct Drain {
     draining: AtomicBool,
     stopping: AtomicBool,
-    /// `host:port` of other nodes, as clients reach them.
-    other_nodes: Mutex<Vec<Arc<str>>>,
-    next_index: AtomicUsize,
+    /// The `host:port` addresses at which clients can reach the other nodes.
+    other_node_addresses: Mutex<Vec<Arc<str>>>,
+    next_address_index: AtomicUsize,
     /// The clients that the drain has yet to disconnect.
-    remaining: Mutex<Vec<Weak<ClientHandle>>>,
+    clients_to_disconnect: Mutex<Vec<Weak<ClientHandle>>>,
 }
 
 impl Drain {
-    /// The address of another node, in rotation.
-    pub(crate) fn next_address(&self) -> Option<Arc<str>> {
-        let other_nodes = self.other_nodes.lock();
-        let index = self.next_index.fetch_add(1, Ordering::Relaxed);
+    /// Returns the address of another node for a redirected client. Successive calls rotate through the nodes.
+    pub(crate) fn next_redirect_address(&self) -> Option<Arc<str>> {
+        let other_nodes = self.other_node_addresses.lock();
+        let index = self.next_address_index.fetch_add(1, Ordering::Relaxed);
         other_nodes.get(index % other_nodes.len().max(1)).cloned()
     }
 
     /// Sets the known `host:port` addresses of other nodes, to which clients are referred.
     pub(crate) fn set_other_nodes(&self, other_nodes: Vec<Arc<str>>) {
-        *self.other_nodes.lock() = other_nodes;
+        *self.other_node_addresses.lock() = other_nodes;
     }
 
     /// Starts draining: new clients are rejected, and [`Self::disconnect_clients`] moves the connected ones.
@@ -48,9 +48,9 @@ impl Drain {
     }
 
     /// Stops draining, and accepts clients again.
-    pub(crate) fn end(&self) {
+    pub(crate) fn stop_draining(&self) {
         self.draining.store(false, Ordering::Release);
-        self.remaining.lock().clear();
+        self.clients_to_disconnect.lock().clear();
     }
 
     /// Whether the node is being drained.
@@ -65,7 +65,7 @@ impl Drain {
 
     /// Tells up to `limit` clients to use another node.
     pub(crate) fn disconnect_clients(&self, registry: &Registry, limit: usize) {
-        let mut remaining = self.remaining.lock();
+        let mut remaining = self.clients_to_disconnect.lock();
         if remaining.is_empty() {
             let clients = registry.clients();
             let movable = clients.iter().filter(|client| !client.info.ingress.listener.settings().bridge);
@@ -77,9 +77,10 @@ impl Drain {
         }
     }
 
-    /// The DISCONNECT that refers an MQTT 5 client to another node, if one has an address for clients.
+    /// Encodes the DISCONNECT that redirects an MQTT 5 client to another node. Returns `None` if no other node's
+    /// address is known.
     pub(crate) fn redirect_disconnect_packet(&self) -> Option<Vec<u8>> {
-        let server_reference = Some(self.next_address()?.to_string());
+        let server_reference = Some(self.next_redirect_address()?.to_string());
         let properties = DisconnectProperties { server_reference, ..DisconnectProperties::default() };
         let mut bytes = Vec::new();
         let packet = Packet::Disconnect(Disconnect { reason: ReasonCode::UseAnotherServer, properties });
@@ -98,9 +99,9 @@ impl Drain {
     }
 }
 
-/// Disconnects clients because this node cannot acknowledge. If `others_serve`, it disconnects all of them. Otherwise,
-/// it keeps those that neither wait for an acknowledgement nor expect reliable delivery, because no other node would
-/// serve them better.
+/// Disconnects clients because this node cannot acknowledge messages. If `others_serve`, all clients are disconnected.
+/// Otherwise, clients that neither wait for an acknowledgement nor expect reliable delivery stay connected, because no
+/// other node would serve them better.
 pub(crate) fn disconnect_unservable_clients(broker: &Broker, others_serve: bool) {
     for client in broker.registry.clients() {
         let is_own_bridge = client.info.ingress.listener.settings().bridge;
@@ -121,7 +122,7 @@ pub(crate) fn redirect_reason(broker: &Broker) -> Option<ConnectError> {
     }
     // Memory use that is only near the watermark is no reason to redirect: the node still serves most clients, and some
     // clients know no other address.
-    if broker.pressure.shortage() >= Shortage::Messages && broker.cluster.others_have_more_room() {
+    if broker.resource_pressure.shortage() >= Shortage::Messages && broker.cluster.others_have_more_room() {
         let message = "this node is low on memory or disk space, and other nodes have more";
         return Some(ConnectError::new(ReasonCode::UseAnotherServer, Cause::Resources, message));
     }
@@ -135,9 +136,9 @@ mod tests {
     #[test]
     fn referrals_rotate_among_the_nodes() {
         let drain = Drain::default();
-        assert_eq!(drain.next_address(), None);
-        *drain.other_nodes.lock() = vec!["a:1".into(), "b:1".into()];
-        let turns: Vec<_> = (0..4).filter_map(|_| drain.next_address()).collect();
+        assert_eq!(drain.next_redirect_address(), None);
+        *drain.other_node_addresses.lock() = vec!["a:1".into(), "b:1".into()];
+        let turns: Vec<_> = (0..4).filter_map(|_| drain.next_redirect_address()).collect();
         assert_eq!(turns[0], turns[2]);
         assert_eq!(turns[1], turns[3]);
         assert_ne!(turns[0], turns[1]);

@@ -55,18 +55,18 @@ macro_rules! define {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// The description for the manual.
+            /// The description of this drop reason in the manual.
             #[must_use]
             pub fn meaning(self) -> &'static str {
                 match self { $(Self::$variant => $meaning,)* }
             }
 
-            /// The alert that such drops raise, if any.
-            pub(crate) fn trouble(self) -> Option<Trouble> {
+            /// The alert that drops for this reason raise, if any.
+            pub(crate) fn alert_kind(self) -> Option<Trouble> {
                 match self { $(Self::$variant => $trouble,)* }
             }
 
-            /// The explanation that an operator sees for one client.
+            /// The explanation that an operator sees for one client's dropped messages.
             pub(crate) fn explanation(self) -> &'static str {
                 match self { $(Self::$variant => $why,)* }
             }

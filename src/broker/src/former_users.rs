@@ -5,7 +5,7 @@
 
 use crate::access::Access;
 use crate::consumer::QueueId;
-use crate::dead_letters::{self, commit, shards};
+use crate::dead_letters::{self, all_shard_ids, commit_ops};
 use crate::publish::delayed;
 use crate::{Broker, groups};
 use nightjar_base::{ShardId, fnv1a};
@@ -21,28 +21,29 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 /// The number of delayed messages that are read together.
-const BATCH_SIZE: usize = 256;
+const DELAYED_MESSAGES_PER_READ: usize = 256;
 
-pub(crate) type Users = BTreeSet<Arc<str>>;
+pub(crate) type UserNames = BTreeSet<Arc<str>>;
 
-/// The names that reloads have added to the password file or removed from it, until their sessions are updated.
+/// The user names that reloads have added to the password file or removed from it, and whose sessions are not updated
+/// yet.
 #[derive(Default)]
-pub(crate) struct PasswordChanges {
+pub(crate) struct PasswordFileChanges {
     /// Each user name, with an identifier of its removed password-file entry, if there was one.
-    names: Mutex<BTreeMap<Arc<str>, Option<u64>>>,
-    wake: Notify,
+    changed_users: Mutex<BTreeMap<Arc<str>, Option<u64>>>,
+    on_change: Notify,
 }
 
-impl PasswordChanges {
-    pub(crate) fn record(&self, old: &Access, new: &Access) {
+impl PasswordFileChanges {
+    pub(crate) fn record_differences(&self, old: &Access, new: &Access) {
         let removed = old.auth.password_users().filter(|user| new.lacks_password_user(user));
         let added = new.auth.password_users().filter(|user| !old.auth.has_password_user(user));
-        let mut names = self.names.lock();
+        let mut names = self.changed_users.lock();
         for user in removed.chain(added) {
             let entry = names.entry(user.into()).or_default();
             *entry = entry.or(old.auth.password_entry(user));
         }
-        self.wake.notify_one();
+        self.on_change.notify_one();
     }
 }
 
@@ -52,15 +53,15 @@ pub(crate) async fn run(broker: Arc<Broker>) {
     let mut names = if broker.cluster.is_standalone() { changes_since_shutdown(&broker) } else { BTreeMap::new() };
     loop {
         while !names.is_empty() && apply_password_changes(&broker, &names).await.is_err() {
-            task::sleep(dead_letters::CHECK_INTERVAL).await;
+            task::sleep(dead_letters::BACKGROUND_CHECK_INTERVAL).await;
         }
-        broker.password_changes.wake.notified().await;
-        names = std::mem::take(&mut *broker.password_changes.names.lock());
+        broker.password_file_changes.on_change.notified().await;
+        names = std::mem::take(&mut *broker.password_file_changes.changed_users.lock());
     }
 }
 
 fn for_each_password_session(broker: &Broker, mut visit: impl FnMut(ShardId, &Session, &Arc<str>, PasswordEntry)) {
-    for shard in shards(broker) {
+    for shard in all_shard_ids(broker) {
         for session in broker.store.lock(shard).sessions() {
             if let Some((user, entry)) = session.user().zip(session.login().and_then(|login| login.password_entry)) {
                 visit(shard, session, user, entry);
@@ -89,7 +90,7 @@ fn changes_since_shutdown(broker: &Broker) -> BTreeMap<Arc<str>, Option<u64>> {
 async fn apply_password_changes(broker: &Broker, names: &BTreeMap<Arc<str>, Option<u64>>) -> Result<(), String> {
     let access = broker.access.load_full();
     let mut marks = Vec::new();
-    let mut replaced = Users::new();
+    let mut replaced = UserNames::new();
     let mut sessions = Vec::new();
     for_each_password_session(broker, |shard, session, user, entry| {
         let Some(&just_removed) = names.get(user) else { return };
@@ -110,45 +111,45 @@ async fn apply_password_changes(broker: &Broker, names: &BTreeMap<Arc<str>, Opti
         let login = Login { password_entry: Some(entry), ..session.login().cloned().unwrap_or_default() };
         marks.push((shard, Op::SetLogin { client_id: Arc::clone(session.client_id()), epoch: session.epoch(), login }));
     });
-    commit(broker, marks).await?;
+    commit_ops(broker, marks).await?;
     let removed_users =
         names.iter().filter(|(user, removed)| removed.is_some() && **removed != access.auth.password_entry(user));
-    let removed_users: Users = removed_users.map(|(user, _)| Arc::clone(user)).collect();
+    let removed_users: UserNames = removed_users.map(|(user, _)| Arc::clone(user)).collect();
     end_sessions(broker, &(&replaced | &removed_users), sessions).await?;
-    cancel_delayed(broker, &removed_users, |method| {
+    cancel_delayed_messages(broker, &removed_users, |method| {
         method.is_empty() || LoginMethod::from_name(method) == Some(LoginMethod::Password)
     })
     .await
 }
 
-/// Ends sessions, and then the shared queues of `users` that have no members left.
-pub(crate) async fn end_sessions(broker: &Broker, users: &Users, sessions: Vec<QueueId>) -> Result<(), String> {
+/// Ends `sessions`. Then ends the shared-subscription queues that belong to `users` and have no members left.
+pub(crate) async fn end_sessions(broker: &Broker, users: &UserNames, sessions: Vec<QueueId>) -> Result<(), String> {
     let mut ops = Vec::new();
     for (shard, session) in sessions {
         groups::redistribute_queue(broker, shard, session, true).await;
-        dead_letters::end_session(broker, (shard, session), Reason::UserRemoved, &mut ops);
+        dead_letters::end_session_keeping_messages(broker, (shard, session), Reason::UserRemoved, &mut ops);
     }
-    commit(broker, std::mem::take(&mut ops)).await?;
+    commit_ops(broker, std::mem::take(&mut ops)).await?;
     let templates: Vec<String> =
         broker.listeners.all().iter().filter_map(|listener| listener.limits().mount_point.clone()).collect();
-    for shard in shards(broker) {
+    for shard in all_shard_ids(broker) {
         let queues: Vec<_> =
             broker.store.lock(shard).groups().map(|(share, queue)| (Arc::clone(share), queue.id())).collect();
         for (share, queue) in queues {
             if belongs_to_users(&share, users, &templates)
-                && !has_members(broker, &share, users)
-                && dead_letters::ensure_enabled(broker, shard, &mut ops)
+                && !share_has_remaining_members(broker, &share, users)
+                && dead_letters::ensure_dead_letters_enabled(broker, shard, &mut ops)
             {
-                dead_letters::end_session(broker, (shard, queue), Reason::UserRemoved, &mut ops);
+                dead_letters::end_session_keeping_messages(broker, (shard, queue), Reason::UserRemoved, &mut ops);
             }
         }
     }
-    commit(broker, ops).await
+    commit_ops(broker, ops).await
 }
 
 /// Whether a shared queue belongs to one of `users`. Shared queues have no owner, so this looks for the user name in
 /// the filter, where `%u` in a rule or a mount point would put it.
-fn belongs_to_users(share: &str, users: &Users, mount_points: &[String]) -> bool {
+fn belongs_to_users(share: &str, users: &UserNames, mount_points: &[String]) -> bool {
     let name = Name::subscribed(share);
     let tenant = |template: &String| name.topic().strip_prefix(template.split_once("%u")?.0)?.split('/').next();
     let tenants: Vec<&str> = mount_points.iter().filter_map(tenant).collect();
@@ -159,7 +160,7 @@ fn belongs_to_users(share: &str, users: &Users, mount_points: &[String]) -> bool
 
 /// Whether a shared subscription has members. The clean sessions of removed users do not count, because they are being
 /// disconnected.
-fn has_members(broker: &Broker, share: &str, removed: &Users) -> bool {
+fn share_has_remaining_members(broker: &Broker, share: &str, removed: &UserNames) -> bool {
     broker.routes.members_of(share).is_some_and(|group| {
         group.members.iter().any(|member| {
             member.handle.session.is_some() || member.handle.user().is_none_or(|user| !removed.contains(&user))
@@ -167,10 +168,11 @@ fn has_members(broker: &Broker, share: &str, removed: &Users) -> bool {
     })
 }
 
-/// Makes dead letters of the delayed messages that `users` have published after a login with a selected method.
-pub(crate) async fn cancel_delayed(
+/// Turns the delayed messages of `users` into dead letters, if they were published after a login with one of the
+/// selected methods.
+pub(crate) async fn cancel_delayed_messages(
     broker: &Broker,
-    users: &Users,
+    users: &UserNames,
     is_selected: fn(&str) -> bool,
 ) -> Result<(), String> {
     let hashes: BTreeSet<u64> = users.iter().map(|user| fnv1a(user.as_bytes())).collect();
@@ -178,7 +180,7 @@ pub(crate) async fn cancel_delayed(
         message.user().is_some_and(|user| users.contains(user))
             && message.publisher.as_ref().is_some_and(|publisher| is_selected(&publisher.method))
     };
-    for shard in shards(broker) {
+    for shard in all_shard_ids(broker) {
         let mut ids: VecDeque<_> = broker
             .store
             .lock(shard)
@@ -187,7 +189,7 @@ pub(crate) async fn cancel_delayed(
             .map(|(id, _)| id)
             .collect();
         while !ids.is_empty() {
-            let batch: Vec<_> = ids.iter().take(BATCH_SIZE).copied().collect();
+            let batch: Vec<_> = ids.iter().take(DELAYED_MESSAGES_PER_READ).copied().collect();
             let end = batch.last().copied();
             let read = broker.store.read_in_task(shard, move |state, tables| state.read_delayed(tables, batch.clone()));
             let page = read.await.map_err(|error| error.to_string())?;
@@ -198,14 +200,14 @@ pub(crate) async fn cancel_delayed(
             let ops = affected
                 .map(|(id, message)| (shard, delayed::dead_letter_op(*id, message, Reason::UserRemoved, now)))
                 .collect();
-            commit(broker, ops).await?;
+            commit_ops(broker, ops).await?;
         }
     }
     Ok(())
 }
 
-/// What a reload to `new` would do to the stored data of password file users, by user name.
-pub(crate) fn preview(broker: &Broker, new: &Access) -> BTreeMap<Arc<str>, &'static str> {
+/// Describes what reloading the access settings `new` would do to the stored data of password-file users, by user name.
+pub(crate) fn preview_reload_effects(broker: &Broker, new: &Access) -> BTreeMap<Arc<str>, &'static str> {
     let old = broker.access.load();
     let mut effects = BTreeMap::new();
     let removed: BTreeMap<u64, &str> = old
@@ -214,7 +216,7 @@ pub(crate) fn preview(broker: &Broker, new: &Access) -> BTreeMap<Arc<str>, &'sta
         .filter(|user| new.lacks_password_user(user))
         .map(|user| (fnv1a(user.as_bytes()), user))
         .collect();
-    for shard in shards(broker).filter(|_| !removed.is_empty()) {
+    for shard in all_shard_ids(broker).filter(|_| !removed.is_empty()) {
         let state = broker.store.lock(shard);
         let publishers = state.delayed_users().filter_map(|(_, hash)| removed.get(&hash));
         effects

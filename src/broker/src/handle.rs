@@ -1,4 +1,4 @@
-//! The in-process API: bridges, the admin API and tests use it instead of a socket.
+//! The in-process API of the broker. Bridges, the admin API and tests use it instead of a socket.
 
 use crate::Broker;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ impl Handle {
         self.broker.access.load_full()
     }
 
-    /// Registers counters for this thread. Called once, by each thread that uses a handle.
+    /// Registers the statistics counters of the calling thread. Each thread that uses a handle must call it once.
     pub fn enter_thread(&self) {
         crate::stats::set_thread_counters(self.broker.counters.register_thread());
     }

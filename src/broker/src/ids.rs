@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub const LASTING: u64 = 0xffff_ffff_0000_0000;
 
 /// Generates IDs that are unique within this process.
-pub(crate) struct Ids {
+pub(crate) struct IdGenerator {
     next_id: AtomicU64,
     next_connection_epoch: AtomicU64,
 }
 
-impl Ids {
+impl IdGenerator {
     pub(crate) fn new(first_epoch: u64) -> Self {
         Self { next_id: AtomicU64::new(1), next_connection_epoch: AtomicU64::new(first_epoch) }
     }

@@ -176,13 +176,17 @@ mod tests {
             "{}",
             size_of::<super::outbound::client::ClientHandle>()
         );
-        assert!(super::connect::accept::task_size() <= 104, "{}", super::connect::accept::task_size());
+        assert!(
+            super::connect::accept::connection_task_size() <= 104,
+            "{}",
+            super::connect::accept::connection_task_size()
+        );
     }
 
     /// The code of a file or of all files in a directory, without comments and tests.
-    fn read_code(path: &Path) -> String {
+    fn read_product_code(path: &Path) -> String {
         if let Ok(directory) = path.read_dir() {
-            return directory.map(|entry| read_code(&entry.expect("sources can be listed").path())).collect();
+            return directory.map(|entry| read_product_code(&entry.expect("sources can be listed").path())).collect();
         }
         let text = std::fs::read_to_string(path).expect("each module has a file or a directory");
         let lines = text.lines().take_while(|line| !line.ends_with("mod tests {"));
@@ -200,7 +204,7 @@ mod tests {
             let at =
                 order.iter().position(|listed| *listed == module).unwrap_or_else(|| panic!("{module} is not listed"));
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(module);
-            let code = read_code(&if path.is_dir() { path } else { path.with_extension("rs") });
+            let code = read_product_code(&if path.is_dir() { path } else { path.with_extension("rs") });
             let has_methods = ["broker", "compat"].contains(&module);
             assert_eq!(code.contains("impl Broker {"), has_methods, "the methods of Broker belong in broker.rs");
             for rest in code.split("crate::").skip(1) {

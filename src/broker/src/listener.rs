@@ -26,15 +26,15 @@ pub struct ListenerSettings {
     pub bridge: bool,
     /// The maximum number of concurrent connections.
     pub max_connections: usize,
-    /// New connections per second, or 0 for unlimited.
+    /// The maximum number of new connections per second, or 0 for unlimited.
     pub connection_rate: u64,
     /// Whether to enforce the specification where brokers are usually lenient.
     pub strict: bool,
-    /// The layers below MQTT.
+    /// The transport layers below MQTT, such as TLS and WebSocket.
     pub transport: nightjar_transport::Options,
     /// The allowed authentication methods, or `None` for all methods of the node.
     pub methods: Option<Vec<String>>,
-    /// The limits of its connections.
+    /// The limits for this listener's connections.
     pub limits: Arc<Limits>,
 }
 
@@ -51,26 +51,26 @@ pub struct Listener {
     pub name: Arc<str>,
     settings: ArcSwap<ListenerSettings>,
     /// The number of half-open connections.
-    half_open: AtomicUsize,
-    clients: AtomicUsize,
-    rate: Mutex<Option<Bucket>>,
+    half_open_count: AtomicUsize,
+    client_count: AtomicUsize,
+    connection_rate_bucket: Mutex<Option<Bucket>>,
     closed: AtomicBool,
-    closing: Notify,
+    on_closed: Notify,
 }
 
 impl Listener {
     /// Creates a listener without connections.
     #[must_use]
     pub fn new(name: Arc<str>, settings: ListenerSettings) -> Arc<Self> {
-        let rate = Mutex::new(bucket(settings.connection_rate));
+        let rate = Mutex::new(new_token_bucket(settings.connection_rate));
         Arc::new(Self {
             name,
             settings: ArcSwap::from_pointee(settings),
-            half_open: AtomicUsize::new(0),
-            clients: AtomicUsize::new(0),
-            rate,
+            half_open_count: AtomicUsize::new(0),
+            client_count: AtomicUsize::new(0),
+            connection_rate_bucket: rate,
             closed: AtomicBool::new(false),
-            closing: Notify::new(),
+            on_closed: Notify::new(),
         })
     }
 
@@ -87,15 +87,15 @@ impl Listener {
     /// Replaces the settings. Existing connections stay open.
     pub fn replace(&self, settings: ListenerSettings) {
         if self.settings.load().connection_rate != settings.connection_rate {
-            *self.rate.lock() = bucket(settings.connection_rate);
+            *self.connection_rate_bucket.lock() = new_token_bucket(settings.connection_rate);
         }
         self.settings.store(Arc::new(settings));
     }
 
-    /// Stops accepting. Existing connections stay open as long as another listener would accept them.
+    /// Stops accepting connections. An existing connection stays open as long as another listener would accept it.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
-        self.closing.notify_waiters();
+        self.on_closed.notify_waiters();
     }
 
     /// Whether the listener has stopped accepting.
@@ -105,7 +105,7 @@ impl Listener {
 
     /// Waits until the listener stops accepting.
     pub(crate) async fn wait_closed(&self) {
-        let closing = self.closing.notified();
+        let closing = self.on_closed.notified();
         tokio::pin!(closing);
         closing.as_mut().enable();
         if !self.is_closed() {
@@ -116,7 +116,7 @@ impl Listener {
     /// The current number of connections, including half-open ones.
     #[must_use]
     pub fn connections(&self) -> usize {
-        self.half_open.load(Ordering::Relaxed) + self.clients.load(Ordering::Relaxed)
+        self.half_open_count.load(Ordering::Relaxed) + self.client_count.load(Ordering::Relaxed)
     }
 
     /// The TLS configuration, if any.
@@ -126,12 +126,12 @@ impl Listener {
     }
 
     /// Counts a new socket. Refuses it if the connection rate is exceeded, or `max_connections` sockets are half-open.
-    pub(crate) fn admit(self: &Arc<Self>, now: Tick) -> Result<HalfOpenPermit, &'static str> {
+    pub(crate) fn admit_socket(self: &Arc<Self>, now: Tick) -> Result<HalfOpenPermit, &'static str> {
         let permit = HalfOpenPermit(Arc::clone(self));
-        if self.half_open.fetch_add(1, Ordering::Relaxed) >= self.settings.load().max_connections {
+        if self.half_open_count.fetch_add(1, Ordering::Relaxed) >= self.settings.load().max_connections {
             return Err(TOO_MANY_CONNECTIONS);
         }
-        if self.rate.lock().as_mut().is_some_and(|rate| !rate.try_take(1, now)) {
+        if self.connection_rate_bucket.lock().as_mut().is_some_and(|rate| !rate.try_take(1, now)) {
             return Err("the listener's connection rate limit was reached");
         }
         Ok(permit)
@@ -161,7 +161,7 @@ impl OpenListeners {
 
 const TOO_MANY_CONNECTIONS: &str = "too many connections on this listener (max_connections)";
 
-fn bucket(rate: u64) -> Option<Bucket> {
+fn new_token_bucket(rate: u64) -> Option<Bucket> {
     (rate > 0).then(|| Bucket::new(rate, rate))
 }
 
@@ -169,12 +169,13 @@ fn bucket(rate: u64) -> Option<Bucket> {
 pub(crate) struct HalfOpenPermit(Arc<Listener>);
 
 impl HalfOpenPermit {
-    /// Counts the connection as accepted. With `replaces`, it takes over another connection and may exceed the limit.
-    pub(crate) fn connect(self, replaces: bool) -> Result<ConnectionPermit, &'static str> {
+    /// Counts the half-open connection as accepted. If `replaces` is set, the connection takes over another connection,
+    /// and may exceed the limit.
+    pub(crate) fn promote_to_accepted(self, replaces: bool) -> Result<ConnectionPermit, &'static str> {
         let max_connections = self.0.settings.load().max_connections;
         let increment = |clients| (replaces || clients < max_connections).then_some(clients + 1);
         self.0
-            .clients
+            .client_count
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment)
             .map_err(|_| TOO_MANY_CONNECTIONS)?;
         Ok(ConnectionPermit(Arc::clone(&self.0)))
@@ -183,7 +184,7 @@ impl HalfOpenPermit {
 
 impl Drop for HalfOpenPermit {
     fn drop(&mut self) {
-        self.0.half_open.fetch_sub(1, Ordering::Relaxed);
+        self.0.half_open_count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -192,15 +193,15 @@ pub(crate) struct ConnectionPermit(Arc<Listener>);
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.0.clients.fetch_sub(1, Ordering::Relaxed);
+        self.0.client_count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// How a connection came in: the listener, the client's address and the transport.
 #[derive(Clone)]
-pub(crate) struct Ingress {
+pub(crate) struct ConnectionIngress {
     pub(crate) listener: Arc<Listener>,
-    pub(crate) strict: bool,
+    pub(crate) enforces_spec_strictly: bool,
     pub(crate) client_address: ClientAddress,
     pub(crate) transport: TransportKind,
     /// Whether the client itself is a program on this machine.
@@ -209,7 +210,7 @@ pub(crate) struct Ingress {
     pub(crate) is_from_network: bool,
 }
 
-impl Ingress {
+impl ConnectionIngress {
     /// Whether the client connected over the network, but its listener has since moved to a local address.
     pub(crate) fn is_remote_on_local_listener(&self) -> bool {
         self.is_from_network && self.listener.settings().address.is_local()

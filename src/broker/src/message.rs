@@ -12,7 +12,7 @@ pub(crate) struct PendingGroupQueue {
     /// `$share/group/filter`.
     pub(crate) share: Arc<str>,
     /// Whether any of the messages is not assigned to a member yet.
-    pub(crate) has_unassigned: bool,
+    pub(crate) has_unassigned_messages: bool,
     /// The store position of the last message, once it is submitted.
     pub(crate) submitted_at: Option<Position>,
 }
@@ -31,24 +31,25 @@ pub(crate) struct MessageView<'a> {
     /// Whether to skip full queues and deliver to all others, because there is no publisher to reject.
     pub(crate) skip_full_queues: bool,
     /// Whether the message is older than its topic's retained message, and so must not replace it.
-    pub(crate) is_outdated: bool,
+    pub(crate) is_older_than_retained: bool,
     /// Whether a topic policy retains the message although it lacks the retain flag.
     pub(crate) is_retained_by_policy: bool,
     /// Whether the topic or a property contains a control character.
     pub(crate) has_control_characters: bool,
-    expiry: Option<u32>,
+    expiry_interval_seconds: Option<u32>,
     expires: Option<Wall>,
-    origin: Origin<'a>,
+    origin: MessageStorage<'a>,
 }
 
-enum Origin<'a> {
-    /// Borrowed from the read buffer: the topic, and the owned message once it is allocated.
+enum MessageStorage<'a> {
+    /// The message borrows from the read buffer. The fields are its topic, and the owned message once that is
+    /// allocated.
     Arrived(&'a str, OnceCell<Arc<Message>>),
     Stored(&'a Arc<Message>),
 }
 
 impl<'a> MessageView<'a> {
-    /// A message that has just arrived; it expires `expiry` seconds after `now`.
+    /// Creates a view of a message that has just arrived. The message expires `expiry` seconds after `now`.
     pub(crate) fn from_parts(
         topic: &'a str,
         properties: &'a [u8],
@@ -66,12 +67,12 @@ impl<'a> MessageView<'a> {
             publication: None,
             pending_group_queues: &[],
             skip_full_queues: false,
-            is_outdated: false,
+            is_older_than_retained: false,
             is_retained_by_policy: false,
             has_control_characters: false,
-            expiry: expiry.map(|(seconds, _)| seconds),
+            expiry_interval_seconds: expiry.map(|(seconds, _)| seconds),
             expires: expiry.map(|(seconds, now)| now.plus_seconds(seconds.into())),
-            origin: Origin::Arrived(topic, OnceCell::new()),
+            origin: MessageStorage::Arrived(topic, OnceCell::new()),
         }
     }
 
@@ -87,20 +88,20 @@ impl<'a> MessageView<'a> {
             publication: None,
             pending_group_queues: &[],
             skip_full_queues: false,
-            is_outdated: false,
+            is_older_than_retained: false,
             is_retained_by_policy: false,
             has_control_characters: disallowed::in_text(message.topic_bytes())
                 || disallowed::in_properties(message.properties()),
-            expiry: message.expires.map(remaining),
+            expiry_interval_seconds: message.expires.map(remaining),
             expires: message.expires,
-            origin: Origin::Stored(message),
+            origin: MessageStorage::Stored(message),
         }
     }
 
     /// Whether the message replaces or deletes the retained message of its topic.
     #[inline]
     pub(crate) fn updates_retained(&self) -> bool {
-        (self.retain || self.is_retained_by_policy) && !self.is_outdated
+        (self.retain || self.is_retained_by_policy) && !self.is_older_than_retained
     }
 
     /// The expiry time, if any.
@@ -109,18 +110,18 @@ impl<'a> MessageView<'a> {
     }
 
     /// The owned message, if it is already allocated.
-    pub(crate) fn allocated(&self) -> Option<&Arc<Message>> {
+    pub(crate) fn message_if_allocated(&self) -> Option<&Arc<Message>> {
         match &self.origin {
-            Origin::Arrived(_, message) => message.get(),
-            Origin::Stored(message) => Some(message),
+            MessageStorage::Arrived(_, message) => message.get(),
+            MessageStorage::Stored(message) => Some(message),
         }
     }
 
     /// The owned message, which is allocated on first use.
     pub(crate) fn message(&self) -> &Arc<Message> {
         let (topic, message) = match &self.origin {
-            Origin::Arrived(topic, message) => (topic, message),
-            Origin::Stored(message) => return message,
+            MessageStorage::Arrived(topic, message) => (topic, message),
+            MessageStorage::Stored(message) => return message,
         };
         message.get_or_init(|| {
             let mut message = Message::new(topic, self.properties, self.payload);
@@ -131,10 +132,15 @@ impl<'a> MessageView<'a> {
         })
     }
 
-    /// The fields that the encoder needs.
+    /// The fields that are needed to encode the message as a PUBLISH packet.
     #[inline]
-    pub(crate) fn parts(&self) -> PublishParts<'a> {
-        PublishParts { topic: self.topic, properties: self.properties, payload: self.payload, expiry: self.expiry }
+    pub(crate) fn publish_parts(&self) -> PublishParts<'a> {
+        PublishParts {
+            topic: self.topic,
+            properties: self.properties,
+            payload: self.payload,
+            expiry: self.expiry_interval_seconds,
+        }
     }
 
     /// The publisher's earlier messages that are pending for the queue of `share`.

@@ -9,7 +9,7 @@ const MAX_NAME_BYTES: usize = 256;
 /// Separates the prefix of a shortened name from its digest.
 const DIGEST_SEPARATOR: char = '…';
 /// The number of hexadecimal digits in the digest.
-const DIGEST_DIGITS: usize = 16;
+const DIGEST_HEX_DIGITS: usize = 16;
 
 /// Shortens a long name to a prefix and a digest. The digest keeps names with the same prefix distinct, and is the same
 /// on every node.
@@ -18,13 +18,13 @@ pub(crate) fn shorten(name: &str) -> Cow<'_, str> {
         return name.into();
     }
     let prefix = &name[..name.floor_char_boundary(MAX_NAME_BYTES / 2)];
-    format!("{prefix}{DIGEST_SEPARATOR}{:0DIGEST_DIGITS$x}", digest(&[name.as_bytes()])).into()
+    format!("{prefix}{DIGEST_SEPARATOR}{:0DIGEST_HEX_DIGITS$x}", digest(&[name.as_bytes()])).into()
 }
 
 /// Whether `name` looks like a name that [`shorten`] has shortened.
 pub(crate) fn is_shortened(name: &str) -> bool {
     name.len() > MAX_NAME_BYTES / 2
-        && name.rsplit_once(DIGEST_SEPARATOR).is_some_and(|(_, digest)| digest.len() == DIGEST_DIGITS)
+        && name.rsplit_once(DIGEST_SEPARATOR).is_some_and(|(_, digest)| digest.len() == DIGEST_HEX_DIGITS)
 }
 
 /// Whether the broker has assigned this client ID, so that no later connection will have it.
@@ -32,8 +32,8 @@ pub(crate) fn is_assigned_client_id(client_id: &str) -> bool {
     client_id.len() == "auto-00000000-0000-0000-0000-000000000000".len() && client_id.starts_with("auto-")
 }
 
-/// The version number that users know, as opposed to the protocol level in CONNECT.
-pub(crate) fn version_name(version: Version) -> &'static str {
+/// The MQTT version as users know it, such as `3.1.1`, rather than the protocol level in CONNECT.
+pub(crate) fn mqtt_version_name(version: Version) -> &'static str {
     match version {
         Version::V31 => "3.1",
         Version::V311 => "3.1.1",

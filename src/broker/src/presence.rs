@@ -12,8 +12,8 @@ use crate::names::is_assigned_client_id;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::flush;
 use crate::publish::internal;
-use crate::publish::internal::InternalPublish;
-use crate::sys_topics::{PRESENCE_PREFIX, is_presence};
+use crate::publish::internal::InternalPublishOptions;
+use crate::sys_topics::{PRESENCE_TOPIC_PREFIX, is_presence_topic};
 use crate::time::timestamp::Time;
 use crate::{Broker, Handle, retained};
 use nightjar_base::{ClientId, ShardId, Tick, Wall};
@@ -29,15 +29,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-const STATE_SUFFIX: &str = "/state";
-const DETAILS_SUFFIX: &str = "/details";
-pub(crate) const TOPIC_FILTER: &str = "$SYS/broker/connection/client/#";
+const STATE_TOPIC_SUFFIX: &str = "/state";
+const DETAILS_TOPIC_SUFFIX: &str = "/details";
+pub(crate) const PRESENCE_TOPIC_FILTER: &str = "$SYS/broker/connection/client/#";
 
 /// The delay before a client's published presence state is checked. Every node has applied the state by then.
 const CHECK_DELAY_MS: u64 = 3_000;
-/// How often all topics are compared with all clients.
+/// How often all presence topics are compared with the actual connections, in milliseconds.
 const SWEEP_INTERVAL_MS: u64 = 300_000;
-/// How often the topics are recounted while the retained messages approach their limit. Other nodes add topics too.
+/// How often the presence topics are recounted while the retained messages approach their limit. Recounting is needed
+/// because other nodes add presence topics too.
 const RECOUNT_INTERVAL_MS: u64 = 5_000;
 /// How long a recount waits for the store before it is skipped.
 const RECOUNT_TIMEOUT_MS: u64 = 1_000;
@@ -45,35 +46,35 @@ const RECOUNT_TIMEOUT_MS: u64 = 1_000;
 const MAX_PENDING_CHANGES: usize = 1 << 18;
 /// The maximum number of offline clients that have presence topics. Single-use client IDs must not fill the store.
 const MAX_OFFLINE_CLIENTS: u64 = 100_000;
-/// One offline client keeps its presence topics per this many bytes of `limits.memory_high_watermark`, which is about
-/// ten times their size in memory.
+/// The memory watermark is divided by this value to limit the number of offline clients that keep their presence
+/// topics. The value is about ten times the memory that one client's topics use.
 const WATERMARK_BYTES_PER_RECORD: u64 = 16 << 10;
 /// How long the topics of an offline client are kept.
 const OFFLINE_RETENTION_SECONDS: u64 = 30 * 86_400;
 /// The number of topics that are read at a time.
-const PAGE_TOPICS: usize = 1_024;
-/// How long to wait while the store is congested, and while this node has no lease.
-const STORE_PAUSE: Duration = Duration::from_millis(5);
-const LEASE_PAUSE: Duration = Duration::from_secs(1);
+const TOPICS_PER_READ: usize = 1_024;
+/// How long the presence thread pauses while the store is congested.
+const STORE_CONGESTION_PAUSE: Duration = Duration::from_millis(5);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reason that is published when no node observed the end of a connection.
-const LOST_REASON: &str = "the broker or node failed";
+const NODE_FAILURE_REASON: &str = "the broker or node failed";
 
 /// A possible change of a client's presence.
 struct PresenceChange {
     client_id: ClientId,
     /// When and why the client's local connection ended, if known.
-    end: Option<(Wall, String)>,
-    due: Tick,
+    disconnect_time_and_reason: Option<(Wall, String)>,
+    due_at: Tick,
 }
 
 #[derive(Default)]
 struct WorkQueue {
-    immediate: VecDeque<PresenceChange>,
+    immediate_changes: VecDeque<PresenceChange>,
     /// The delayed checks, ordered by due time.
-    delayed: VecDeque<PresenceChange>,
-    sweep_at: Tick,
-    count_at: Tick,
+    delayed_checks: VecDeque<PresenceChange>,
+    next_sweep_at: Tick,
+    next_recount_at: Tick,
     stopped: bool,
 }
 
@@ -81,10 +82,10 @@ struct WorkQueue {
 #[derive(Default)]
 pub(crate) struct Presence {
     is_on: AtomicBool,
-    work: Mutex<WorkQueue>,
-    wake: Condvar,
+    work_queue: Mutex<WorkQueue>,
+    work_available: Condvar,
     /// The number of offline clients that have topics, as far as this node knows.
-    offline: AtomicUsize,
+    offline_client_count: AtomicUsize,
 }
 
 /// The next task of the presence thread.
@@ -95,7 +96,7 @@ enum PresenceTask {
 }
 
 /// Where a client is connected.
-enum Location {
+enum ClientLocation {
     ThisNode(Wall),
     OtherNode,
     Offline,
@@ -107,19 +108,26 @@ impl Presence {
     }
 
     fn push(&self, change: PresenceChange, is_delayed: bool) {
-        let mut work = self.work.lock();
-        let queue = if is_delayed { &mut work.delayed } else { &mut work.immediate };
+        let mut work = self.work_queue.lock();
+        let queue = if is_delayed { &mut work.delayed_checks } else { &mut work.immediate_changes };
         if queue.len() < MAX_PENDING_CHANGES {
             queue.push_back(change);
         }
         drop(work);
-        self.wake.notify_one();
+        self.work_available.notify_one();
     }
 
     /// Queues an update for a client that has connected.
     pub(crate) fn on_connected(&self, client: &ClientHandle) {
         if self.is_on() && has_presence_topics(client) {
-            self.push(PresenceChange { client_id: Arc::clone(&client.client_id), end: None, due: Tick(0) }, false);
+            self.push(
+                PresenceChange {
+                    client_id: Arc::clone(&client.client_id),
+                    disconnect_time_and_reason: None,
+                    due_at: Tick(0),
+                },
+                false,
+            );
         }
     }
 
@@ -131,62 +139,72 @@ impl Presence {
         let client_id = Arc::clone(&client.client_id);
         if matches!(end, DisconnectCause::ClosedByBroker(CloseReason::TakenOver)) {
             // The new connection publishes its own state. If its CONNECT fails, the delayed check corrects the topics.
-            return self.check_later(&client_id, clock);
+            return self.schedule_delayed_check(&client_id, clock);
         }
-        self.push(PresenceChange { client_id, end: Some((clock.now(), end.describe())), due: Tick(0) }, false);
+        self.push(
+            PresenceChange {
+                client_id,
+                disconnect_time_and_reason: Some((clock.now(), end.describe())),
+                due_at: Tick(0),
+            },
+            false,
+        );
     }
 
     /// Schedules a delayed check of a client's topics.
-    pub(crate) fn check_later(&self, client_id: &ClientId, clock: &Clock) {
+    pub(crate) fn schedule_delayed_check(&self, client_id: &ClientId, clock: &Clock) {
         if self.is_on() {
             let due = clock.tick().plus_millis(CHECK_DELAY_MS);
-            self.push(PresenceChange { client_id: Arc::clone(client_id), end: None, due }, true);
+            self.push(
+                PresenceChange { client_id: Arc::clone(client_id), disconnect_time_and_reason: None, due_at: due },
+                true,
+            );
         }
     }
 
     /// Waits for the next task. Returns `None` when the broker has stopped.
     fn wait_for_task(&self, clock: &Clock) -> Option<PresenceTask> {
-        let mut work = self.work.lock();
+        let mut work = self.work_queue.lock();
         loop {
             let now = clock.tick();
-            if let Some(change) = work.immediate.pop_front() {
+            if let Some(change) = work.immediate_changes.pop_front() {
                 return Some(PresenceTask::Update(change));
             }
             if work.stopped {
                 return None;
             }
-            if work.delayed.front().is_some_and(|change| change.due <= now) {
-                return work.delayed.pop_front().map(PresenceTask::Update);
+            if work.delayed_checks.front().is_some_and(|change| change.due_at <= now) {
+                return work.delayed_checks.pop_front().map(PresenceTask::Update);
             }
-            if work.sweep_at <= now {
-                work.sweep_at = now.plus_millis(SWEEP_INTERVAL_MS);
+            if work.next_sweep_at <= now {
+                work.next_sweep_at = now.plus_millis(SWEEP_INTERVAL_MS);
                 return Some(PresenceTask::Sweep);
             }
-            if work.count_at <= now {
-                work.count_at = now.plus_millis(RECOUNT_INTERVAL_MS);
+            if work.next_recount_at <= now {
+                work.next_recount_at = now.plus_millis(RECOUNT_INTERVAL_MS);
                 return Some(PresenceTask::Count);
             }
-            let next = work.sweep_at.min(work.count_at);
-            let next = work.delayed.front().map_or(next, |change| change.due.min(next));
-            self.wake.wait_for(&mut work, Duration::from_millis(next.since(now).max(1)));
+            let next = work.next_sweep_at.min(work.next_recount_at);
+            let next = work.delayed_checks.front().map_or(next, |change| change.due_at.min(next));
+            self.work_available.wait_for(&mut work, Duration::from_millis(next.since(now).max(1)));
         }
     }
 
     pub(crate) fn stop(&self) {
-        self.work.lock().stopped = true;
-        self.wake.notify_one();
+        self.work_queue.lock().stopped = true;
+        self.work_available.notify_one();
     }
 
     /// Sleeps for `time`, or until the broker stops.
-    fn pause(&self, time: Duration) {
-        let mut work = self.work.lock();
+    fn sleep_unless_stopped(&self, time: Duration) {
+        let mut work = self.work_queue.lock();
         if !work.stopped {
-            self.wake.wait_for(&mut work, time);
+            self.work_available.wait_for(&mut work, time);
         }
     }
 
     fn is_stopped(&self) -> bool {
-        self.work.lock().stopped
+        self.work_queue.lock().stopped
     }
 
     pub(crate) fn set_enabled(&self, is_on: bool) {
@@ -194,7 +212,7 @@ impl Presence {
     }
 }
 
-/// The body of the presence thread. Returns when the broker has stopped, or if presence is disabled.
+/// Runs the presence thread. Returns when the broker has stopped, or if presence is disabled.
 pub(crate) fn run(broker: &Broker) {
     crate::stats::set_thread_counters(broker.counters.register_thread());
     while !broker.cluster.may_acknowledge() {
@@ -202,70 +220,71 @@ pub(crate) fn run(broker: &Broker) {
         if broker.presence.is_stopped() {
             return;
         }
-        broker.presence.pause(LEASE_PAUSE);
+        broker.presence.sleep_unless_stopped(LEASE_POLL_INTERVAL);
     }
     if !broker.presence.is_on() {
-        // In a cluster, other nodes may still publish presence. The admin API checks that before it removes the topics.
+        // Remove the presence topics only on a standalone node. In a cluster, other nodes may still publish them, and
+        // the admin API checks that before it removes them.
         if broker.cluster.is_standalone() {
-            remove_all(broker);
+            remove_all_presence_topics(broker);
         }
         return;
     }
     while let Some(step) = broker.presence.wait_for_task(&broker.clock) {
         match step {
             PresenceTask::Update(change) => update_topics(broker, &change),
-            PresenceTask::Sweep => sweep(broker),
+            PresenceTask::Sweep => repair_all_topics(broker),
             PresenceTask::Count => recount_topics(broker),
         }
-        evict_oldest(broker);
+        evict_oldest_offline_topics(broker);
         while overload::applies_backpressure(broker) && !broker.presence.is_stopped() {
-            std::thread::sleep(STORE_PAUSE);
+            std::thread::sleep(STORE_CONGESTION_PAUSE);
         }
     }
 }
 
-fn locate_client(broker: &Broker, client_id: &ClientId) -> Location {
+fn locate_client(broker: &Broker, client_id: &ClientId) -> ClientLocation {
     if let Some(client) = broker.registry.find(client_id) {
-        return Location::ThisNode(client.info.connected_at);
+        return ClientLocation::ThisNode(client.info.connected_at);
     }
     if broker.cluster.is_standalone() {
-        return Location::Offline;
+        return ClientLocation::Offline;
     }
     let store = broker.store.lock(broker.store.shard_of(client_id));
 
     match store.session_by_client(client_id) {
-        Some(session) if broker.cluster.remote_incarnation(session).is_some() => Location::OtherNode,
-        _ => Location::Offline,
+        Some(session) if broker.cluster.remote_incarnation(session).is_some() => ClientLocation::OtherNode,
+        _ => ClientLocation::Offline,
     }
 }
 
 fn update_topics(broker: &Broker, change: &PresenceChange) {
-    let PresenceChange { client_id, end, .. } = change;
-    let Some(state) = presence_topic(client_id, STATE_SUFFIX) else { return };
-    let published_state = retained::message(broker, &state).map(|(message, _)| message.payload() == b"1");
+    let PresenceChange { client_id, disconnect_time_and_reason: end, .. } = change;
+    let Some(state) = presence_topic(client_id, STATE_TOPIC_SUFFIX) else { return };
+    let published_state = retained::read_retained_message(broker, &state).map(|(message, _)| message.payload() == b"1");
     let was_offline = published_state == Some(false);
     match (locate_client(broker, client_id), end) {
-        (Location::OtherNode, _) => return,
-        (Location::ThisNode(since), _) => {
+        (ClientLocation::OtherNode, _) => return,
+        (ClientLocation::ThisNode(since), _) => {
             // A delayed check usually finds the state correct.
-            if change.due != Tick(0) && published_state == Some(true) {
+            if change.due_at != Tick(0) && published_state == Some(true) {
                 return;
             }
             publish_state(broker, client_id, (was_offline, false), since, "connected");
         }
-        (Location::Offline, Some((at, why))) => publish_state(broker, client_id, (was_offline, true), *at, why),
-        (Location::Offline, None) => {
-            let leads_shard = broker.cluster.leads(broker.store.shard_of(client_id));
+        (ClientLocation::Offline, Some((at, why))) => publish_state(broker, client_id, (was_offline, true), *at, why),
+        (ClientLocation::Offline, None) => {
+            let leads_shard = broker.cluster.leads_shard(broker.store.shard_of(client_id));
             if !leads_shard || published_state != Some(true) {
                 return;
             }
-            publish_state(broker, client_id, (was_offline, true), broker.clock.now(), LOST_REASON);
+            publish_state(broker, client_id, (was_offline, true), broker.clock.now(), NODE_FAILURE_REASON);
         }
     }
-    broker.presence.check_later(client_id, &broker.clock);
+    broker.presence.schedule_delayed_check(client_id, &broker.clock);
 }
 
-/// Publishes both topics of a client. `was_offline` is the previously published state.
+/// Publishes a client's `state` and `details` presence topics. `was_offline` is the previously published state.
 fn publish_state(
     broker: &Broker,
     client_id: &ClientId,
@@ -275,18 +294,18 @@ fn publish_state(
 ) {
     let is_connected = !is_offline;
     // Only this thread writes the counter, so a separate load and store are safe.
-    let others = broker.presence.offline.load(Ordering::Relaxed).saturating_sub(was_offline.into());
-    broker.presence.offline.store(others + usize::from(is_offline), Ordering::Relaxed);
-    let node = broker.cluster.own_name();
+    let others = broker.presence.offline_client_count.load(Ordering::Relaxed).saturating_sub(was_offline.into());
+    broker.presence.offline_client_count.store(others + usize::from(is_offline), Ordering::Relaxed);
+    let node = broker.cluster.own_node_name();
     // If the client's node has failed, this node is not the one that the client was connected to, so report no node.
-    let node = json!(node.as_deref().filter(|_| why != LOST_REASON));
+    let node = json!(node.as_deref().filter(|_| why != NODE_FAILURE_REASON));
     let since = Time(since);
     let why = json!(why);
     let details = format!(r#"{{"connected":{is_connected},"since":"{since}","why":{why},"node":{node}}}"#);
     let state = if is_connected { "1" } else { "0" };
     let expires = is_offline.then(|| broker.clock.now().plus_seconds(OFFLINE_RETENTION_SECONDS));
     // Publish the details first, so that they are current when a subscriber reacts to the state.
-    for (suffix, payload) in [(DETAILS_SUFFIX, details.as_str()), (STATE_SUFFIX, state)] {
+    for (suffix, payload) in [(DETAILS_TOPIC_SUFFIX, details.as_str()), (STATE_TOPIC_SUFFIX, state)] {
         let Some(topic) = presence_topic(client_id, suffix) else { return };
         let mut message = Message::new(&topic, &[], payload.as_bytes());
         (message.retain, message.qos) = (true, QoS::AtLeastOnce);
@@ -294,10 +313,10 @@ fn publish_state(
         let mut ops = Vec::new();
         let now = broker.clock.now();
         if has_retained_limit(broker) {
-            let before = retained::message(broker, &topic).map(|(before, _)| before.size());
-            broker.presence_topics.replace(before, message.size());
+            let before = retained::read_retained_message(broker, &topic).map(|(before, _)| before.size());
+            broker.presence_topics.count_replaced_message(before, message.size());
         }
-        let options = InternalPublish { skip_full_queues: true, ..InternalPublish::default() };
+        let options = InternalPublishOptions { skip_full_queues: true, ..InternalPublishOptions::default() };
         internal::publish(broker, &Arc::new(message), options, &mut ops, now);
         if !ops.is_empty() {
             broker.store.submit_ops(&mut ops, None);
@@ -307,81 +326,85 @@ fn publish_state(
 }
 
 fn has_retained_limit(broker: &Broker) -> bool {
-    let limits = broker.limits.load().total_limits();
+    let limits = broker.limits.load().total_storage_limits();
     limits.retained != u64::MAX || limits.retained_bytes != u64::MAX
 }
 
 /// Recounts the presence topics, if their number could decide whether a client's message is retained.
 fn recount_topics(broker: &Broker) {
     let stored = broker.store.stored();
-    let limits = broker.limits.load().total_limits();
+    let limits = broker.limits.load().total_storage_limits();
     if stored.retained < limits.retained / 2 && stored.retained_bytes < limits.retained_bytes / 2 {
         return;
     }
-    // Wait for this thread's last messages to be applied. Otherwise they would count as a client's.
+    // Wait until this thread's last presence messages are applied. Otherwise they would be counted as retained messages
+    // of clients.
     let published = broker.store.submitted();
     let deadline = broker.clock.tick().plus_millis(RECOUNT_TIMEOUT_MS);
     while broker.store.applied() < published {
         if broker.clock.tick() >= deadline || broker.presence.is_stopped() {
             return;
         }
-        std::thread::sleep(STORE_PAUSE);
+        std::thread::sleep(STORE_CONGESTION_PAUSE);
     }
     let (mut topics, mut bytes) = (0, 0);
     for_each_topic(broker, &mut |message| (topics, bytes) = (topics + 1, bytes + message.size() as u64));
-    broker.presence_topics.set(topics, bytes);
+    broker.presence_topics.set_totals(topics, bytes);
 }
 
-/// Compares all topics with all clients, to repair changes that no node has published.
-fn sweep(broker: &Broker) {
+/// Compares all presence topics with the actual connections, and repairs the topics whose change no node has published.
+fn repair_all_topics(broker: &Broker) {
     let mut offline = 0;
     for_each_topic(broker, &mut |message| {
         let Some(client_id) = client_id_from_topic(message.topic()) else { return };
         let (client_id, payload): (ClientId, _) = (client_id.into(), message.payload());
         offline += usize::from(payload == b"0");
         let is_stale = match locate_client(broker, &client_id) {
-            Location::ThisNode(_) => payload != b"1",
-            Location::OtherNode => false,
-            Location::Offline => payload == b"1",
+            ClientLocation::ThisNode(_) => payload != b"1",
+            ClientLocation::OtherNode => false,
+            ClientLocation::Offline => payload == b"1",
         };
         if is_stale {
-            broker.presence.push(PresenceChange { client_id, end: None, due: broker.clock.tick() }, false);
+            broker.presence.push(
+                PresenceChange { client_id, disconnect_time_and_reason: None, due_at: broker.clock.tick() },
+                false,
+            );
         }
     });
-    broker.presence.offline.store(offline, Ordering::Relaxed);
+    broker.presence.offline_client_count.store(offline, Ordering::Relaxed);
     for client in broker.registry.clients().iter().filter(|client| has_presence_topics(client)) {
-        let Some(topic) = presence_topic(&client.client_id, STATE_SUFFIX) else { continue };
+        let Some(topic) = presence_topic(&client.client_id, STATE_TOPIC_SUFFIX) else { continue };
         if !broker.store.lock(broker.store.shard_of(&topic)).has_retained(&topic) {
-            broker.presence.check_later(&client.client_id, &broker.clock);
+            broker.presence.schedule_delayed_check(&client.client_id, &broker.clock);
         }
     }
 }
 
 /// If too many offline clients have presence topics, removes the oldest ones down to three quarters of the limit.
-fn evict_oldest(broker: &Broker) {
+fn evict_oldest_offline_topics(broker: &Broker) {
     let limit = MAX_OFFLINE_CLIENTS.min(broker.limits.load().memory_watermark / WATERMARK_BYTES_PER_RECORD) as usize;
-    if broker.presence.offline.load(Ordering::Relaxed) <= limit {
+    if broker.presence.offline_client_count.load(Ordering::Relaxed) <= limit {
         return;
     }
     // Only the topics of offline clients expire, all after the same interval, so the earliest expiry is the oldest.
     let mut expiries = Vec::new();
     for_each_topic(broker, &mut |message| {
-        expiries.extend(message.expires.filter(|_| message.topic().ends_with(STATE_SUFFIX)))
+        expiries.extend(message.expires.filter(|_| message.topic().ends_with(STATE_TOPIC_SUFFIX)))
     });
     expiries.sort_unstable();
     let evicted = &expiries[..expiries.len().saturating_sub(limit - limit / 4)];
     if let Some(newest) = evicted.last() {
-        remove_where(broker, |message| message.expires.is_some_and(|expires| expires <= *newest));
+        remove_presence_topics_where(broker, |message| message.expires.is_some_and(|expires| expires <= *newest));
     }
-    broker.presence.offline.store(expiries.len() - evicted.len(), Ordering::Relaxed);
+    broker.presence.offline_client_count.store(expiries.len() - evicted.len(), Ordering::Relaxed);
 }
 
 /// Removes all presence topics after `sys.presence` was turned off, because nothing updates them any more.
-fn remove_all(broker: &Broker) {
-    remove_where(broker, |_| true);
+fn remove_all_presence_topics(broker: &Broker) {
+    remove_presence_topics_where(broker, |_| true);
 }
 
-fn remove_where(broker: &Broker, is_unwanted: impl Fn(&Message) -> bool) {
+fn remove_presence_topics_where(broker: &Broker, is_unwanted: impl Fn(&Message) -> bool) {
     let mut topics: Vec<Arc<str>> = Vec::new();
     for_each_topic(broker, &mut |message| topics.extend(is_unwanted(message).then(|| message.topic().into())));
     for topic in topics {
@@ -403,7 +426,14 @@ fn for_each_topic(broker: &Broker, visit: &mut dyn FnMut(&Message)) {
             let mut page: Vec<RetainedMessage> = Vec::new();
             let last = broker.store.read(shard, |shard, tables| {
                 page.clear();
-                shard.retained_page(tables, TOPIC_FILTER, after.as_deref(), PAGE_TOPICS, PAGE_TOPICS, &mut page)
+                shard.retained_page(
+                    tables,
+                    PRESENCE_TOPIC_FILTER,
+                    after.as_deref(),
+                    TOPICS_PER_READ,
+                    TOPICS_PER_READ,
+                    &mut page,
+                )
             });
             page.iter().for_each(|found| visit(&found.message));
             match last {
@@ -428,12 +458,12 @@ impl Handle {
     /// Whether a topic is a presence topic, which only the broker may change.
     #[must_use]
     pub fn is_presence_topic(topic: &str) -> bool {
-        is_presence(topic)
+        is_presence_topic(topic)
     }
 
     /// Removes all presence topics, for a cluster in which no node updates them any more. This may take seconds.
     pub fn remove_presence_topics(&self) {
-        remove_all(&self.broker);
+        remove_all_presence_topics(&self.broker);
     }
 }
 
@@ -447,13 +477,13 @@ fn has_presence_topics(client: &ClientHandle) -> bool {
 /// A client's presence topic, or `None` if its ID is too long. Wildcards and `%` are percent-encoded.
 fn presence_topic(client_id: &str, suffix: &str) -> Option<String> {
     let id = client_id.replace('%', "%25").replace('+', "%2B").replace('#', "%23");
-    let topic = format!("{PRESENCE_PREFIX}{id}{suffix}");
+    let topic = format!("{PRESENCE_TOPIC_PREFIX}{id}{suffix}");
     (topic.len() <= usize::from(u16::MAX)).then_some(topic)
 }
 
 /// The client ID in a `…/state` topic.
 fn client_id_from_topic(topic: &str) -> Option<String> {
-    let id = topic.strip_prefix(PRESENCE_PREFIX)?.strip_suffix(STATE_SUFFIX)?;
+    let id = topic.strip_prefix(PRESENCE_TOPIC_PREFIX)?.strip_suffix(STATE_TOPIC_SUFFIX)?;
     Some(id.replace("%23", "#").replace("%2B", "+").replace("%25", "%"))
 }
 
@@ -464,12 +494,15 @@ mod tests {
     #[test]
     fn client_ids_round_trip_through_topics() {
         for id in ["lamp", "hall/lamp 1", "a+b#c", "100%", "%2B", "ä\"b"] {
-            let topic = presence_topic(id, STATE_SUFFIX).expect("the ID fits into a topic");
+            let topic = presence_topic(id, STATE_TOPIC_SUFFIX).expect("the ID fits into a topic");
             assert!(nightjar_mqtt::topic::validate_name(topic.as_bytes()).is_ok(), "{topic}");
             assert_eq!(client_id_from_topic(&topic).as_deref(), Some(id));
         }
-        assert_eq!(presence_topic("lamp", STATE_SUFFIX).as_deref(), Some("$SYS/broker/connection/client/lamp/state"));
-        assert_eq!(presence_topic(&"+".repeat(30_000), STATE_SUFFIX), None);
+        assert_eq!(
+            presence_topic("lamp", STATE_TOPIC_SUFFIX).as_deref(),
+            Some("$SYS/broker/connection/client/lamp/state")
+        );
+        assert_eq!(presence_topic(&"+".repeat(30_000), STATE_TOPIC_SUFFIX), None);
         assert_eq!(client_id_from_topic("$SYS/broker/connection/client/lamp/details"), None);
     }
 }

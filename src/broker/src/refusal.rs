@@ -17,7 +17,7 @@ pub(crate) const DRAINING: ConnectError =
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ConnectError {
     /// The reason code for CONNACK.
-    pub(crate) reason: ReasonCode,
+    pub(crate) reason_code: ReasonCode,
     /// The category under which alerts report this refusal.
     pub(crate) cause: Cause,
     /// The message for the log.
@@ -26,7 +26,7 @@ pub(crate) struct ConnectError {
 
 impl ConnectError {
     pub(crate) const fn new(reason: ReasonCode, cause: Cause, message: &'static str) -> Self {
-        Self { reason, cause, message }
+        Self { reason_code: reason, cause, message }
     }
 }
 
@@ -60,7 +60,8 @@ pub(crate) enum ConnectRefused {
 }
 
 impl ConnectRefused {
-    /// Whether the refusal is logged only at debug level, because it is a health check or can occur in floods.
+    /// Whether the refusal is logged only at debug level, because the peer is a health check or such refusals can occur
+    /// in floods.
     pub(crate) fn is_logged_at_debug_level(&self) -> bool {
         match self {
             Self::Transport(refused) => refused.is_quiet(),
@@ -70,7 +71,7 @@ impl ConnectRefused {
     }
 
     /// Whether the peer was a health check or a port scan instead of a client.
-    pub(crate) fn is_probe(&self) -> bool {
+    pub(crate) fn is_port_probe(&self) -> bool {
         match self {
             Self::Transport(refused) => refused.is_quiet(),
             Self::Closed => true,
@@ -94,7 +95,7 @@ impl ConnectRefused {
         }
     }
 
-    pub(crate) fn cause(&self) -> Cause {
+    pub(crate) fn alert_category(&self) -> Cause {
         match self {
             Self::Timeout | Self::Closed | Self::Io(_) => Cause::Other,
             Self::NotConnect => Cause::WrongTransport,
@@ -117,8 +118,8 @@ impl ConnectRefused {
     }
 
     /// Like [`Self::reason`], but without the current time that TLS errors contain, so that repetitions can be counted.
-    pub(crate) fn stable_reason(&self) -> String {
-        match self.cause() {
+    pub(crate) fn reason_without_timestamp(&self) -> String {
+        match self.alert_category() {
             Cause::CertificateExpired => "TLS: client certificate expired".to_owned(),
             Cause::CertificateNotYetValid => "TLS: client certificate not valid yet".to_owned(),
             _ => self.reason(),

@@ -6,9 +6,9 @@ use nightjar_mqtt::{Message, topic};
 use nightjar_shard::RetainedMessage;
 use std::sync::Arc;
 
-/// The retained message of `topic`, and when it was retained. This may read the disk, so do not call it on an event
-/// loop.
-pub(crate) fn message(broker: &Broker, topic: &str) -> Option<(Arc<Message>, Wall)> {
+/// Returns the retained message of `topic`, and the time at which it was retained. This may read the disk, so do not
+/// call it on an event loop.
+pub(crate) fn read_retained_message(broker: &Broker, topic: &str) -> Option<(Arc<Message>, Wall)> {
     let mut found = Vec::new();
     let read = broker.store.read(broker.store.shard_of(topic), |shard, tables| {
         found.clear();
@@ -16,7 +16,7 @@ pub(crate) fn message(broker: &Broker, topic: &str) -> Option<(Arc<Message>, Wal
     });
     read.ok()?;
     let RetainedMessage { message, at, .. } = found.pop()?;
-    let is_live = !message.is_expired(broker.time.now_for_expiry(message.expires, broker.clock.now()));
+    let is_live = !message.is_expired(broker.trusted_time.now_for_expiry(message.expires, broker.clock.now()));
     is_live.then_some((message, at))
 }
 

@@ -4,7 +4,7 @@
 //! session, and are the same on every node. Every change goes through [`refresh_rights`].
 
 use crate::access::Access;
-use crate::listener::{Ingress, Listener};
+use crate::listener::{ConnectionIngress, Listener};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::MutedFilters;
 use crate::outbound::subscriber::Subscriber;
@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// Locks that serialize the recomputation of each subscriber's rights, so that old rights never replace newer ones.
-/// Take one before any other lock.
+/// Take such a lock before any other lock.
 #[derive(Default)]
 pub(crate) struct RightsUpdateLocks([Mutex<()>; 32]);
 
@@ -41,33 +41,35 @@ fn refresh_rights(broker: &Broker, subscriber: &Arc<Subscriber>) {
 fn refresh_connected_rights(broker: &Broker, subscriber: &Arc<Subscriber>, client: &Arc<ClientHandle>) {
     let identity = &client.info.identity;
     // Index the owner first, so that a concurrent change to the user either finds this session or is visible below.
-    broker.dynsec.index_owner(identity.owner(), subscriber);
+    broker.dynsec.index_session_by_owner(identity.owner(), subscriber);
     let mount_point = client.info.mount_point.as_ref();
     let rights =
         broker.access.load().rights_for_ingress(&client.info.ingress, &client.client_id, identity, mount_point);
-    let muted = muted_filters(broker, subscriber, &rights);
+    let muted = snapshot_muted_filters(broker, subscriber, &rights);
     client.lock().set_rights(&rights, muted);
     subscriber.set_rights_of(client, rights);
 }
 
 fn refresh_offline_rights(broker: &Broker, subscriber: &Arc<Subscriber>) {
-    let user = stored_owner(broker, subscriber);
-    broker.dynsec.index_owner(user.as_ref(), subscriber);
+    let user = stored_session_owner(broker, subscriber);
+    broker.dynsec.index_session_by_owner(user.as_ref(), subscriber);
     let access = broker.access.load();
     let rights = access.offline_rights(&subscriber.client_id, user.as_deref());
-    let possible = access.possible_rights(&subscriber.client_id, user.as_deref(), subscriber.may_have_grants());
+    let possible =
+        access.widest_next_login_rights(&subscriber.client_id, user.as_deref(), subscriber.may_have_grants());
     subscriber.set_offline_rights(user, rights, possible);
 }
 
-fn stored_owner(broker: &Broker, subscriber: &Subscriber) -> Option<Arc<str>> {
+fn stored_session_owner(broker: &Broker, subscriber: &Subscriber) -> Option<Arc<str>> {
     let stored = |(shard, id)| Some(broker.store.lock(shard).session(id)?.user().cloned());
     subscriber.session.and_then(stored).unwrap_or_else(|| subscriber.user())
 }
 
-/// Updates the rights after a connection was attached to the session. `is_here` means that it logged in on this node.
+/// Updates a session's rights after a connection was attached to it. `is_here` means that the client logged in on this
+/// node.
 pub(crate) fn on_login(broker: &Broker, subscriber: &Arc<Subscriber>, is_here: bool) {
-    let had_login = !is_here && subscriber.forget_login();
-    if had_login || stored_owner(broker, subscriber) != subscriber.user() {
+    let had_login = !is_here && subscriber.forget_local_login();
+    if had_login || stored_session_owner(broker, subscriber) != subscriber.user() {
         let was_open = subscriber.rights().is_open();
         refresh_rights(broker, subscriber);
         if !was_open || !subscriber.rights().is_open() {
@@ -77,14 +79,18 @@ pub(crate) fn on_login(broker: &Broker, subscriber: &Arc<Subscriber>, is_here: b
 }
 
 /// A snapshot of a connected session's subscriptions, if `rights` suspend any of them.
-fn muted_filters(broker: &Broker, subscriber: &Subscriber, rights: &Rights) -> Option<MutedFilters> {
+fn snapshot_muted_filters(broker: &Broker, subscriber: &Subscriber, rights: &Rights) -> Option<MutedFilters> {
     let (shard, id) = subscriber.session.filter(|_| rights.has_roles())?;
     let (muted, others): (Vec<_>, Vec<_>) =
         subscriber.filters().keys().cloned().partition(|filter| rights.mutes(filter));
     if muted.is_empty() {
         return None;
     }
-    Some(MutedFilters { muted, others, next_sequence: broker.store.lock(shard).session(id)?.next_sequence() })
+    Some(MutedFilters {
+        unauthorized_filters: muted,
+        authorized_filters: others,
+        next_sequence_at_snapshot: broker.store.lock(shard).session(id)?.next_sequence(),
+    })
 }
 
 /// Removes the routes of subscriptions that are no longer allowed, and restores those that are allowed again.
@@ -100,7 +106,7 @@ fn update_routes(broker: &Broker, subscriber: &Arc<Subscriber>) {
     // this call.
     let is_offline = subscriber.client().is_none();
     let store = broker.store.lock(shard);
-    let stored = store.session(session).filter(|_| broker.routes.is_current(subscriber));
+    let stored = store.session(session).filter(|_| broker.routes.is_current_subscriber(subscriber));
     for (filter, subscription) in stored.into_iter().flat_map(|session| session.subscriptions()) {
         if is_offline || subscriber.is_subscription_suspended(filter) {
             update(filter, subscription.options);
@@ -113,12 +119,12 @@ fn update_routes(broker: &Broker, subscriber: &Arc<Subscriber>) {
 pub(crate) fn replace_access(broker: &Broker, access: Access) {
     access.auth.use_directory(broker.dynsec.directory.clone());
     broker.access.store(Arc::new(access));
-    routes::all_subscribers(broker).iter().for_each(|subscriber| enforce_access(broker, subscriber));
+    routes::all_subscribers(broker).iter().for_each(|subscriber| refresh_and_enforce_rights(broker, subscriber));
     invalidate_routes_and_scans(broker);
 }
 
 /// Renews a session's rights, and disconnects its client if it could no longer log in.
-pub(crate) fn enforce_access(broker: &Broker, subscriber: &Arc<Subscriber>) {
+pub(crate) fn refresh_and_enforce_rights(broker: &Broker, subscriber: &Arc<Subscriber>) {
     let client = subscriber.client().clone();
     if let Some(client) = client {
         recheck_credentials(broker, &client);
@@ -135,7 +141,8 @@ pub(crate) fn recheck_credentials(broker: &Broker, client: &ClientHandle) {
     }
 }
 
-/// Applies the changes that occurred while this client was connecting. `used` is the `Access` that admitted it.
+/// Applies the changes to authentication and access rules that occurred while this client was connecting. `used` holds
+/// the settings under which the client was admitted.
 pub(crate) fn apply_changes_since_login(
     broker: &Broker,
     client: &ClientHandle,
@@ -145,23 +152,23 @@ pub(crate) fn apply_changes_since_login(
     let is_reloaded = !Arc::ptr_eq(&broker.access.load(), used);
     // The session may have been treated as offline while the client was connecting.
     if is_reloaded || !subscriber.has_login_rights() || broker.dynsec.directory.has_been_on() {
-        enforce_access(broker, subscriber);
+        refresh_and_enforce_rights(broker, subscriber);
     } else if client.info.identity.method == "jwt" {
         // Signing keys change without a reload.
         recheck_credentials(broker, client);
     }
-    enforce_listener(broker, client);
+    disconnect_if_listener_rejects(broker, client);
 }
 
 /// Disconnects clients whose certificates are no longer accepted, and clients of closed listeners that no open listener
 /// would accept.
-pub(crate) fn drop_revoked(broker: &Broker) {
-    broker.registry.clients().iter().for_each(|client| enforce_listener(broker, client));
+pub(crate) fn disconnect_revoked_clients(broker: &Broker) {
+    broker.registry.clients().iter().for_each(|client| disconnect_if_listener_rejects(broker, client));
 }
 
-/// Disconnects a client that its listener no longer accepts. A reload cannot change a closed listener, so its clients
-/// are checked against the open ones.
-fn enforce_listener(broker: &Broker, client: &ClientHandle) {
+/// Disconnects a client that its listener no longer accepts. A reload cannot change a closed listener, so the clients
+/// of a closed listener are checked against the open listeners.
+fn disconnect_if_listener_rejects(broker: &Broker, client: &ClientHandle) {
     let own = &client.info.ingress;
     let access = broker.access.load();
     let stays = match own.listener.is_closed() {
@@ -169,7 +176,7 @@ fn enforce_listener(broker: &Broker, client: &ClientHandle) {
             .listeners
             .all()
             .into_iter()
-            .any(|listener| listener_would_accept(&access, client, &Ingress { listener, ..own.clone() })),
+            .any(|listener| listener_would_accept(&access, client, &ConnectionIngress { listener, ..own.clone() })),
         false => {
             (own.listener.tls().is_none() || listener_accepts_certificate(client, &own.listener))
                 && has_same_placement(&access, client, &own.listener)
@@ -181,7 +188,7 @@ fn enforce_listener(broker: &Broker, client: &ClientHandle) {
 }
 
 /// Whether the listener of `ingress` would accept a connected client as it is.
-pub(crate) fn listener_would_accept(access: &Access, client: &ClientHandle, ingress: &Ingress) -> bool {
+pub(crate) fn listener_would_accept(access: &Access, client: &ClientHandle, ingress: &ConnectionIngress) -> bool {
     listener_accepts_certificate(client, &ingress.listener)
         && has_same_placement(access, client, &ingress.listener)
         && !ingress.is_remote_on_local_listener()
@@ -190,7 +197,7 @@ pub(crate) fn listener_would_accept(access: &Access, client: &ClientHandle, ingr
 
 /// Whether `listener` would give the client its current mount point and client ID namespace.
 pub(crate) fn has_same_placement(access: &Access, client: &ClientHandle, listener: &Listener) -> bool {
-    let wanted = tenant::determine_placement(
+    let wanted = tenant::determine_tenant_placement(
         access,
         &listener.limits(),
         &client.info.identity,
@@ -217,10 +224,11 @@ pub(crate) fn may_receive_on_other_node(broker: &Broker, subscriber: &Subscriber
             .possible_rights_under(policy, &subscriber.client_id, subscriber.user().as_deref())
             .receive(topic)
     };
-    subscriber.session.is_some() && broker.other_policies.load().iter().any(allows)
+    subscriber.session.is_some() && broker.other_node_policies.load().iter().any(allows)
 }
 
-/// Authorizes a will or a delayed message again. Any node may have accepted it, so the rules of any node suffice.
+/// Authorizes a will or a delayed message again. Any node may have accepted the message, so it is allowed if the rules
+/// of any node allow it.
 pub(crate) fn may_still_publish(
     broker: &Broker,
     client_id: &str,
@@ -231,15 +239,15 @@ pub(crate) fn may_still_publish(
     let access = broker.access.load();
     let request = Request::Publish { qos: message.qos, retain: message.retain };
     let allows = |policy: &Policy| access.rights_of_publisher(policy, client_id, publisher).allows(request, name);
-    // Ignore another node's `Policy::Open`: it also represents rules that this node could not read, and no later check
-    // would correct that.
+    // Ignore another node's `Policy::Open`. That value also represents rules that this node could not read, and no
+    // later check would stop a wrongly allowed message.
     allows(&access.policy)
-        || broker.other_policies.load().iter().any(|policy| !matches!(**policy, Policy::Open) && allows(policy))
+        || broker.other_node_policies.load().iter().any(|policy| !matches!(**policy, Policy::Open) && allows(policy))
 }
 
 /// Invalidates the cached routes, and makes members of shared subscriptions rescan their queues, after rights have
 /// changed.
 pub(crate) fn invalidate_routes_and_scans(broker: &Broker) {
-    broker.groups.reset_scans();
+    broker.groups.reset_backlog_scans();
     broker.routes.invalidate();
 }

@@ -1,4 +1,5 @@
-//! Warns about roles, credentials and bridge users. `check-config` cannot, because only a running broker knows them.
+//! Warns about mistakes in roles, credentials and bridge users. `check-config` cannot find these mistakes, because only
+//! a running broker has the data.
 
 use crate::{Broker, Handle};
 use nightjar_auth::Identity;
@@ -13,33 +14,38 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) const MAX_WARNINGS: usize = 20;
-/// How many users are searched for distinct sets of roles, and how many of these are examined.
+/// The maximum number of users that are searched for distinct sets of roles.
 const MAX_SEARCHED_USERS: usize = 10_000;
 const MAX_ROLE_SETS: usize = 32;
 
 /// Limits how many logins are checked for mistakes in their permissions, so that the checks do not slow a reconnect
 /// storm.
 pub(crate) struct CredentialChecks {
-    rate: Mutex<Bucket>,
-    log: LogThrottle,
+    check_rate_limiter: Mutex<Bucket>,
+    log_throttle: LogThrottle,
 }
 
 impl Default for CredentialChecks {
     fn default() -> Self {
-        Self { rate: Mutex::new(Bucket::new(10, 10)), log: LogThrottle::new(Duration::from_secs(60)) }
+        Self {
+            check_rate_limiter: Mutex::new(Bucket::new(10, 10)),
+            log_throttle: LogThrottle::new(Duration::from_secs(60)),
+        }
     }
 }
 
 /// Logs a likely mistake in the permissions or the mount point that a token or the login service has assigned.
-pub(crate) fn check_credentials(broker: &Broker, client_id: &str, identity: &Identity, rights: &Rights) {
-    let CredentialChecks { rate, log } = &broker.credential_checks;
+pub(crate) fn warn_of_credential_mistakes(broker: &Broker, client_id: &str, identity: &Identity, rights: &Rights) {
+    let CredentialChecks { check_rate_limiter: rate, log_throttle: log } = &broker.credential_checks;
     let mount_point = identity.assignment().and_then(|assignment| assignment.mount_point.as_deref());
     if (mount_point.is_none() && identity.grants.is_none()) || !rate.lock().try_take(1, broker.clock.tick()) {
         return;
     }
     let problem = (mount_point.and_then(mount_point_warning))
         .or_else(|| broker.limits.load().reachable_topics.credentials_warning(rights))
-        .or_else(|| rights.overridden_denies().first().map(|(deny, why)| describe_override(deny, "this client", why)));
+        .or_else(|| {
+            rights.overridden_denies().first().map(|(deny, why)| describe_overridden_deny(deny, "this client", why))
+        });
     if let Some(problem) = problem
         && let Some(held_back) = log.admit(broker.clock.tick())
     {
@@ -50,7 +56,7 @@ pub(crate) fn check_credentials(broker: &Broker, client_id: &str, identity: &Ide
     }
 }
 
-fn describe_override(deny: &RuleRef, who: &str, why: &str) -> String {
+fn describe_overridden_deny(deny: &RuleRef, who: &str, why: &str) -> String {
     format!("{}:{}: this deny is overridden for {who}: {why}", deny.file, deny.line)
 }
 
@@ -77,7 +83,7 @@ pub(crate) fn overridden_deny_warnings(broker: &Broker, users: &[User]) -> Vec<S
     let warnings_for = |user: &User| {
         let rights = access.offline_rights(user.client_id.as_deref().unwrap_or("CLIENT"), Some(&user.name));
         let who = format!("user {}", user.name);
-        rights.overridden_denies().into_iter().map(move |(deny, why)| describe_override(&deny, &who, &why))
+        rights.overridden_denies().into_iter().map(move |(deny, why)| describe_overridden_deny(&deny, &who, &why))
     };
     users.iter().flat_map(warnings_for).take(MAX_WARNINGS).collect()
 }

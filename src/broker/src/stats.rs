@@ -18,13 +18,13 @@ macro_rules! counters {
         #[derive(Debug, Default)]
         pub(crate) struct Stats {
             $(#[doc = $doc] pub(crate) $name: AtomicU64,)*
-            // Private, so that all drops are counted through `dropped`.
+            // These counters are private, so that all drops are counted through `dropped_counter`.
             $($dropped: AtomicU64,)*
         }
 
         impl Stats {
             #[inline]
-            fn dropped(&self, reason: DropReason) -> &AtomicU64 {
+            fn dropped_counter(&self, reason: DropReason) -> &AtomicU64 {
                 match reason { $(DropReason::$variant => &self.$dropped,)* }
             }
         }
@@ -123,18 +123,18 @@ crate::drop_reason::drop_reasons!(counters, {
 });
 
 impl Totals {
-    fn with_prefix(&self, prefix: &'static str) -> impl Iterator<Item = (&'static str, u64)> {
+    fn counters_with_prefix(&self, prefix: &'static str) -> impl Iterator<Item = (&'static str, u64)> {
         self.each().into_iter().filter_map(move |(name, count)| Some((name.strip_prefix(prefix)?, count)))
     }
 
     /// Refused connections and requests, by reason.
     pub fn refused(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        self.with_prefix("refused_")
+        self.counters_with_prefix("refused_")
     }
 
     /// Requests denied by authorization, by kind.
     pub fn denied(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        self.with_prefix("denied_")
+        self.counters_with_prefix("denied_")
     }
 }
 
@@ -161,7 +161,7 @@ pub(crate) fn add(counter: impl Fn(&Stats) -> &AtomicU64, amount: u64) {
 /// Counts a dropped message.
 #[inline]
 pub(crate) fn count_dropped(reason: DropReason) {
-    add(|stats| stats.dropped(reason), 1);
+    add(|stats| stats.dropped_counter(reason), 1);
 }
 
 /// The counters of all threads.

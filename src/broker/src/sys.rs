@@ -13,14 +13,14 @@ use nightjar_platform::task;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Sums over all shards.
+/// The numbers of sessions, retained messages and queued messages, summed over all shards.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StoreTotals {
     pub(crate) sessions: usize,
-    pub(crate) attached: usize,
-    pub(crate) retained: usize,
+    pub(crate) attached_sessions: usize,
+    pub(crate) retained_messages: usize,
     pub(crate) retained_bytes: u64,
-    pub(crate) queued: u64,
+    pub(crate) queued_messages: u64,
     pub(crate) queued_bytes: u64,
 }
 
@@ -29,7 +29,7 @@ pub(crate) async fn run(broker: Arc<Broker>, interval: Duration) {
     let started = broker.clock.tick();
     let mut loads = LoadAverages::default();
     let mut last = (started, Totals::default());
-    publish_sys(&broker, &loads, started);
+    publish_all_sys_topics(&broker, &loads, started);
     let mut ticks = task::interval(interval);
     loop {
         ticks.tick().await;
@@ -37,7 +37,7 @@ pub(crate) async fn run(broker: Arc<Broker>, interval: Duration) {
         let totals = broker.counters.totals();
         loads.update(&last.1, &totals, now.since(last.0));
         last = (now, totals);
-        publish_sys(&broker, &loads, started);
+        publish_all_sys_topics(&broker, &loads, started);
     }
 }
 
@@ -46,25 +46,31 @@ pub(crate) fn store_totals(broker: &Broker) -> StoreTotals {
     let nightjar_shard::Stored { queued, queued_bytes, retained, retained_bytes } =
         crate::publish::delayed::store_totals_without_delayed(broker);
     let retained = usize::try_from(retained).unwrap_or(usize::MAX);
-    let mut sum = StoreTotals { queued, queued_bytes, retained, retained_bytes, ..StoreTotals::default() };
+    let mut sum = StoreTotals {
+        queued_messages: queued,
+        queued_bytes,
+        retained_messages: retained,
+        retained_bytes,
+        ..StoreTotals::default()
+    };
     for shard in 0..broker.store.shard_count() {
         let shard = broker.store.lock(ShardId(shard));
         sum.sessions += shard.session_count();
-        sum.attached += shard.attached_count();
+        sum.attached_sessions += shard.attached_count();
     }
     sum
 }
 
-fn publish_sys(broker: &Broker, loads: &LoadAverages, started: Tick) {
+fn publish_all_sys_topics(broker: &Broker, loads: &LoadAverages, started: Tick) {
     let totals = broker.counters.totals();
     let stored = store_totals(broker);
     let uptime = broker.clock.tick().since(started) / 1000;
     publish_value(broker, "version", &format!("nightjar version {}", env!("CARGO_PKG_VERSION")));
     publish_value(broker, "uptime", &format!("{uptime} seconds"));
-    publish_clients(broker, &totals, &stored);
-    publish_traffic(broker, &totals);
-    publish_store(broker, &stored);
-    publish_cluster(broker);
+    publish_client_counts(broker, &totals, &stored);
+    publish_traffic_stats(broker, &totals);
+    publish_store_stats(broker, &stored);
+    publish_cluster_stats(broker);
     for (name, averages) in loads.values() {
         for (minutes, average) in [1, 5, 15].iter().zip(averages) {
             publish_value(broker, &format!("load/{name}/{minutes}min"), &format!("{average:.2}"));
@@ -74,9 +80,9 @@ fn publish_sys(broker: &Broker, loads: &LoadAverages, started: Tick) {
 }
 
 /// Publishes the client counts from one reading, so that they are consistent.
-fn publish_clients(broker: &Broker, totals: &Totals, stored: &StoreTotals) {
+fn publish_client_counts(broker: &Broker, totals: &Totals, stored: &StoreTotals) {
     let connected = broker.registry.connection_count();
-    let disconnected = stored.sessions.saturating_sub(stored.attached);
+    let disconnected = stored.sessions.saturating_sub(stored.attached_sessions);
     for name in ["clients/connected", "clients/active"] {
         publish_value(broker, name, &connected.to_string());
     }
@@ -90,14 +96,14 @@ fn publish_clients(broker: &Broker, totals: &Totals, stored: &StoreTotals) {
     publish_value(broker, "clients/expired", &totals.sessions_expired.to_string());
 }
 
-fn publish_cluster(broker: &Broker) {
-    let Some(ClusterCounts { nodes, up, leads }) = broker.cluster.counts() else { return };
+fn publish_cluster_stats(broker: &Broker) {
+    let Some(ClusterCounts { nodes, up, leads }) = broker.cluster.node_and_shard_counts() else { return };
     for (name, value) in [("nodes", nodes), ("up", up), ("leads", leads)] {
         publish_value(broker, &format!("cluster/{name}"), &value.to_string());
     }
 }
 
-fn publish_traffic(broker: &Broker, totals: &Totals) {
+fn publish_traffic_stats(broker: &Broker, totals: &Totals) {
     let dropped: u64 = totals.dropped().map(|(_, count)| count).sum();
     for (name, value) in [
         ("bytes/received", totals.bytes_received),
@@ -114,18 +120,18 @@ fn publish_traffic(broker: &Broker, totals: &Totals) {
     }
 }
 
-fn publish_store(broker: &Broker, stored: &StoreTotals) {
+fn publish_store_stats(broker: &Broker, stored: &StoreTotals) {
     let (subscriptions, shared) = {
         let router = broker.routes.router();
         (router.len(), router.shared_len())
     };
-    let sys = broker.sys.len();
+    let sys = broker.sys_topics.len();
     for (name, value) in [
         ("subscriptions/count", subscriptions as u64),
         ("shared_subscriptions/count", shared as u64),
-        ("retained messages/count", (stored.retained + sys) as u64),
-        ("messages/stored", stored.queued + stored.retained as u64),
-        ("store/messages/count", stored.queued + stored.retained as u64),
+        ("retained messages/count", (stored.retained_messages + sys) as u64),
+        ("messages/stored", stored.queued_messages + stored.retained_messages as u64),
+        ("store/messages/count", stored.queued_messages + stored.retained_messages as u64),
         ("store/messages/bytes", stored.queued_bytes + stored.retained_bytes),
     ] {
         publish_value(broker, name, &value.to_string());
@@ -135,13 +141,13 @@ fn publish_store(broker: &Broker, stored: &StoreTotals) {
     publish_value(broker, "heap/maximum", &maximum.to_string());
 }
 
-/// Sets one value, and sends it to subscribers if it has changed.
+/// Sets the value of one `$SYS` topic, and sends it to subscribers if it has changed.
 fn publish_value(broker: &Broker, name: &str, value: &str) {
-    let Some(message) = broker.sys.set(&format!("$SYS/broker/{name}"), value) else { return };
+    let Some(message) = broker.sys_topics.set(&format!("$SYS/broker/{name}"), value) else { return };
     let now = broker.clock.now();
     let mut source = MessageView::from_message(&message, now);
     source.retain = true;
-    let route: Route = publish::route_for(broker, message.topic(), 0, None);
+    let route: Route = publish::route_with_hashed_members(broker, message.topic(), 0, None);
     let mut ops = Vec::new();
     publish::deliver(broker, &source, &route, &mut ops, now);
     // QoS 0 produces operations only if it is queued for offline sessions, or recorded in a stream.
@@ -155,7 +161,7 @@ fn publish_value(broker: &Broker, name: &str, value: &str) {
 struct LoadAverages([[f64; 3]; 9]);
 
 impl LoadAverages {
-    const NAMES: [&str; 9] = [
+    const LOAD_TOPIC_NAMES: [&str; 9] = [
         "messages/received",
         "messages/sent",
         "publish/received",
@@ -193,7 +199,7 @@ impl LoadAverages {
     }
 
     fn values(&self) -> impl Iterator<Item = (&'static str, [f64; 3])> {
-        Self::NAMES.into_iter().zip(self.0)
+        Self::LOAD_TOPIC_NAMES.into_iter().zip(self.0)
     }
 }
 

@@ -10,9 +10,9 @@ use nightjar_policy::internal::{qualified_client_id, sent_client_id};
 use std::sync::Arc;
 
 /// A client's mount point and full client ID, as determined by its listener and credentials.
-pub(crate) struct Placement {
+pub(crate) struct TenantPlacement {
     pub(crate) mount_point: Option<Arc<str>>,
-    /// Includes the namespace, if there is one.
+    /// The client ID, including its namespace if there is one.
     pub(crate) client_id: ClientId,
 }
 
@@ -20,16 +20,16 @@ pub(crate) struct Placement {
 ///
 /// # Errors
 /// Returns the message for the log if the client cannot be confined as its listener or its credentials require.
-pub(crate) fn determine_placement(
+pub(crate) fn determine_tenant_placement(
     access: &Access,
     limits: &Limits,
     identity: &Identity,
     sent_id: &str,
-) -> Result<Placement, &'static str> {
+) -> Result<TenantPlacement, &'static str> {
     // An unverified name counts only if the broker has no authentication at all.
     let user = identity.user.as_deref().filter(|_| identity.owner().is_some() || access.auth.is_empty());
     let assignment = identity.assignment();
-    assignment.map_or(Ok(()), |assignment| check_enforceable(assignment, limits))?;
+    assignment.map_or(Ok(()), |assignment| check_assignment_enforceable(assignment, limits))?;
     let mount_point = match assignment.and_then(|assignment| assignment.mount_point.clone()) {
         None => {
             limits.mount_point.as_deref().map(|template| expand_mount_point(template, user, sent_id)).transpose()?
@@ -50,18 +50,18 @@ pub(crate) fn determine_placement(
     if client_id.len() > topic::MAX_LENGTH {
         return Err("the client ID and its namespace exceed 65535 bytes");
     }
-    Ok(Placement { mount_point, client_id })
+    Ok(TenantPlacement { mount_point, client_id })
 }
 
-fn check_enforceable(assignment: &Assignment, limits: &Limits) -> Result<(), &'static str> {
+fn check_assignment_enforceable(assignment: &Assignment, limits: &Limits) -> Result<(), &'static str> {
     if assignment.max_packet_size.is_some_and(|size| limits.max_packet_bytes as u64 > size) {
         return Err("the login service sets max_message_size: give the listener a max_packet_size that is no larger");
     }
-    if assignment.publish_rate.is_some_and(|rate| !(1..=rate).contains(&limits.rate.messages)) {
+    if assignment.publish_rate.is_some_and(|rate| !(1..=rate).contains(&limits.client_publish_rate.messages)) {
         return Err("the login service sets max_message_rate: give the listener a publish_rate that is no higher");
     }
-    // The listener's other clients could read the topics below this client's mount point, unless they are confined to
-    // another one.
+    // The listener's other clients could read the topics below this client's mount point, unless those clients are
+    // confined to another mount point.
     let default_tree =
         limits.mount_point.as_deref().and_then(|template| template.split('%').next()).unwrap_or_default();
     let tree = assignment.mount_point.as_deref().filter(|_| assignment.is_separate_tree);
@@ -74,7 +74,8 @@ fn check_enforceable(assignment: &Assignment, limits: &Limits) -> Result<(), &'s
     Ok(())
 }
 
-/// Fills in the placeholders of a listener's mount point. A value must not reach beyond its topic level.
+/// Fills in the placeholders of a listener's mount point. A substituted user name or client ID must stay within one
+/// topic level.
 ///
 /// # Errors
 /// Returns the message for the log if the client cannot have a mount point of its own.

@@ -8,26 +8,28 @@ use nightjar_mqtt::topic;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TopicOptions {
     /// Whether a message is retained without the retain flag.
-    retains: bool,
+    retains_without_flag: bool,
     /// The message expiry interval for MQTT 3 publishers, in seconds.
-    pub(crate) expiry: Option<u32>,
+    pub(crate) default_expiry_seconds: Option<u32>,
 }
 
 impl TopicOptions {
-    /// For each option, the first matching policy that sets it decides.
+    /// Determines the options of the topic `name`. For each option, the first matching policy that sets the option
+    /// decides.
     pub(crate) fn for_topic(limits: &Limits, name: &str) -> Self {
         let applies = |filter: &str| topic::matches(filter, name) && !is_reserved_topic(name);
         let matching = || limits.topic_policies.iter().filter(|policy| applies(&policy.filter));
         let expiry = matching().find_map(|policy| policy.expiry);
         Self {
-            retains: matching().any(|policy| policy.retain),
-            expiry: expiry.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX)),
+            retains_without_flag: matching().any(|policy| policy.retain),
+            default_expiry_seconds: expiry.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX)),
         }
     }
 
-    /// Whether the policy alone retains this message. Only the retain flag makes an empty payload a deletion.
+    /// Whether a topic policy retains this message although it lacks the retain flag. An empty payload is excluded,
+    /// because only the retain flag may delete a retained message.
     #[inline]
     pub(crate) fn forces_retain(self, has_retain_flag: bool, payload: &[u8]) -> bool {
-        self.retains && !has_retain_flag && !payload.is_empty()
+        self.retains_without_flag && !has_retain_flag && !payload.is_empty()
     }
 }

@@ -1,6 +1,6 @@
 //! A live trace of clients or topics. Without subscribers, it costs one atomic load.
 
-use crate::listener::Ingress;
+use crate::listener::ConnectionIngress;
 use nightjar_auth::{Identity, shown_user};
 use nightjar_base::Wall;
 use nightjar_mqtt::{Frame, PacketType, PublishRef, ReasonCode, topic};
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-/// The size of a subscriber's buffer. Further events are counted and dropped.
+/// The maximum number of trace events that are buffered for one subscriber. Further events are counted and dropped.
 const MAX_WAITING_EVENTS: usize = 4096;
 
 static SUBSCRIBER_COUNT: AtomicUsize = AtomicUsize::new(0);
@@ -84,12 +84,12 @@ fn is_zero(count: &u64) -> bool {
 }
 
 struct TraceSubscriber {
-    /// The node whose events the subscriber receives; `None` for all nodes of the process. It is only compared, so
-    /// [`TraceStream`] stays unwind safe.
-    scope: AssertUnwindSafe<Option<Scope>>,
+    /// The node whose events the subscriber receives, or `None` for all nodes of the process. The value is only ever
+    /// compared, so [`TraceStream`] stays unwind safe.
+    node_scope: AssertUnwindSafe<Option<Scope>>,
     filter: TraceFilter,
     events: Sender<Event>,
-    missed: AtomicU64,
+    missed_event_count: AtomicU64,
 }
 
 /// A subscription to events, until it is dropped.
@@ -103,10 +103,10 @@ pub struct TraceStream {
 pub fn subscribe(filter: TraceFilter) -> TraceStream {
     let (events, receiver) = channel(MAX_WAITING_EVENTS);
     let subscriber = Arc::new(TraceSubscriber {
-        scope: AssertUnwindSafe(Scope::current()),
+        node_scope: AssertUnwindSafe(Scope::current()),
         filter,
         events,
-        missed: AtomicU64::new(0),
+        missed_event_count: AtomicU64::new(0),
     });
     SUBSCRIBER_LIST.write().push(Arc::clone(&subscriber));
     SUBSCRIBER_COUNT.fetch_add(1, Ordering::Relaxed);
@@ -130,23 +130,23 @@ impl Drop for TraceStream {
 impl TraceSubscriber {
     fn matches(&self, client: Option<&str>, remote: Option<&ClientAddress>, topic: Option<&str>) -> bool {
         let filter = &self.filter;
-        (self.scope.is_none() || *self.scope == Scope::current())
+        (self.node_scope.is_none() || *self.node_scope == Scope::current())
             && filter.client.as_deref().is_none_or(|wanted| client == Some(wanted))
             && filter.address.is_none_or(|wanted| remote.and_then(ClientAddress::ip) == Some(wanted))
             && filter.topic.as_deref().is_none_or(|pattern| topic.is_some_and(|topic| topic::matches(pattern, topic)))
     }
 
     fn send(&self, mut event: Event) {
-        event.missed = self.missed.swap(0, Ordering::Relaxed);
+        event.missed = self.missed_event_count.swap(0, Ordering::Relaxed);
         let missed = event.missed;
         if self.events.try_send(event).is_err() {
-            self.missed.fetch_add(missed + 1, Ordering::Relaxed);
+            self.missed_event_count.fetch_add(missed + 1, Ordering::Relaxed);
         }
     }
 }
 
 /// Sends an event to the matching subscribers. Check [`is_enabled`] first, to avoid building an unused event.
-fn publish(at: Wall, client: Option<&Arc<str>>, remote: Option<&ClientAddress>, event: Event) {
+fn send_to_subscribers(at: Wall, client: Option<&Arc<str>>, remote: Option<&ClientAddress>, event: Event) {
     for subscriber in SUBSCRIBER_LIST.read().iter() {
         if subscriber.matches(client.map(|client| &**client), remote, event.topic.as_deref()) {
             subscriber.send(Event {
@@ -161,19 +161,19 @@ fn publish(at: Wall, client: Option<&Arc<str>>, remote: Option<&ClientAddress>, 
 
 /// The details of a connected client that trace events include.
 #[derive(Clone, Copy)]
-pub(crate) struct Client<'a> {
+pub(crate) struct TracedClient<'a> {
     pub(crate) client_id: &'a Arc<str>,
     pub(crate) identity: &'a Identity,
-    pub(crate) ingress: &'a Ingress,
+    pub(crate) ingress: &'a ConnectionIngress,
 }
 
 /// Sends an event about a connected client.
-fn publish_for_client(at: Wall, client: Client<'_>, event: Event) {
-    publish(at, Some(client.client_id), Some(&client.ingress.client_address), event);
+fn publish_for_client(at: Wall, client: TracedClient<'_>, event: Event) {
+    send_to_subscribers(at, Some(client.client_id), Some(&client.ingress.client_address), event);
 }
 
 /// Traces an accepted connection.
-pub(crate) fn connected(at: Wall, client: Client<'_>, session_present: bool) {
+pub(crate) fn record_connected(at: Wall, client: TracedClient<'_>, session_present: bool) {
     let user = client.identity.user.as_deref().map_or("-", shown_user);
     let listener = &client.ingress.listener.name;
     let kind = client.ingress.transport.name();
@@ -182,26 +182,26 @@ pub(crate) fn connected(at: Wall, client: Client<'_>, session_present: bool) {
 }
 
 /// Traces a refused connection.
-pub(crate) fn refused(at: Wall, remote: &ClientAddress, reason: String) {
-    publish(at, None, Some(remote), Event { event: "refused", detail: Some(reason), ..Event::default() });
+pub(crate) fn record_refused_connection(at: Wall, remote: &ClientAddress, reason: String) {
+    send_to_subscribers(at, None, Some(remote), Event { event: "refused", detail: Some(reason), ..Event::default() });
 }
 
 /// Traces the end of a connection.
-pub(crate) fn disconnected(at: Wall, client: Client<'_>, reason: String) {
+pub(crate) fn record_disconnected(at: Wall, client: TracedClient<'_>, reason: String) {
     publish_for_client(at, client, Event { event: "disconnected", detail: Some(reason), ..Event::default() });
 }
 
 /// Traces a received packet. The topic of a PUBLISH is reported when it is routed.
-pub(crate) fn received(at: Wall, client: Client<'_>, frame: &Frame<'_>) {
+pub(crate) fn record_received_packet(at: Wall, client: TracedClient<'_>, frame: &Frame<'_>) {
     let event =
         Event { event: "received", packet: Some(packet_name(frame.kind)), bytes: Some(frame.size), ..Event::default() };
     publish_for_client(at, client, event);
 }
 
 /// Traces the result of routing a client's message.
-pub(crate) fn routed(
+pub(crate) fn record_routed_message(
     at: Wall,
-    client: Client<'_>,
+    client: TracedClient<'_>,
     topic: &str,
     publish: &PublishRef<'_>,
     reason: ReasonCode,
@@ -222,7 +222,14 @@ pub(crate) fn routed(
 }
 
 /// Traces a message that was sent to a client.
-pub(crate) fn sent(at: Wall, client: Client<'_>, topic: &[u8], qos: u8, packet_id: u16, bytes: usize) {
+pub(crate) fn record_sent_message(
+    at: Wall,
+    client: TracedClient<'_>,
+    topic: &[u8],
+    qos: u8,
+    packet_id: u16,
+    bytes: usize,
+) {
     let event = Event {
         event: "sent",
         packet: Some("PUBLISH"),
@@ -236,7 +243,7 @@ pub(crate) fn sent(at: Wall, client: Client<'_>, topic: &[u8], qos: u8, packet_i
 }
 
 /// Traces a message that was dropped for a client.
-pub(crate) fn dropped(at: Wall, client: Client<'_>, topic: &[u8], reason: &'static str) {
+pub(crate) fn record_dropped_message(at: Wall, client: TracedClient<'_>, topic: &[u8], reason: &'static str) {
     let event = Event {
         event: "dropped",
         topic: Some(String::from_utf8_lossy(topic).into_owned()),
@@ -280,20 +287,20 @@ mod tests {
         let mut by_address = trace(TraceFilter { address: Some([10, 0, 0, 2].into()), ..TraceFilter::default() });
         assert!(is_enabled());
         let event = Event { event: "sent", topic: Some("trace/x".into()), ..Event::default() };
-        publish(Wall(1), Some(&ann), Some(&here), event.clone());
-        publish(Wall(2), None, None, Event { event: "connected", ..Event::default() });
+        send_to_subscribers(Wall(1), Some(&ann), Some(&here), event.clone());
+        send_to_subscribers(Wall(2), None, None, Event { event: "connected", ..Event::default() });
         assert_eq!(by_client.events.recv().await.map(|event| event.at), Some(1));
         assert_eq!(by_topic.events.recv().await.and_then(|event| event.client), Some(ann.clone()));
         assert!(by_address.events.try_recv().is_err() && by_topic.events.try_recv().is_err());
         for _ in 0..MAX_WAITING_EVENTS + 5 {
-            publish(Wall(3), Some(&ann), Some(&here), event.clone());
+            send_to_subscribers(Wall(3), Some(&ann), Some(&here), event.clone());
         }
         let mut last = 0;
         for _ in 0..MAX_WAITING_EVENTS {
             last = by_client.events.recv().await.map_or(0, |event| event.missed);
         }
         assert_eq!(last, 0);
-        publish(Wall(4), Some(&ann), Some(&here), event);
+        send_to_subscribers(Wall(4), Some(&ann), Some(&here), event);
         assert_eq!(by_client.events.recv().await.map(|event| event.missed), Some(5));
     }
 }

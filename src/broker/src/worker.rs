@@ -1,6 +1,6 @@
 //! One event-loop thread's part of the broker: its tasks, and its socket of each listener.
 
-use crate::connect::accept::admit;
+use crate::connect::accept::admit_socket;
 use crate::listener::Listener;
 use crate::outbound::event_loop::EventLoop;
 use crate::outbound::flush;
@@ -53,7 +53,7 @@ impl Worker {
             task::spawn(expiry::run(Arc::clone(broker)));
             crate::dead_letters::spawn_tasks(broker);
             crate::streams::spawn_tasks(broker);
-            task::spawn(crate::backlog_reader::pins::remove_idle(Arc::clone(broker)));
+            task::spawn(crate::backlog_reader::pins::run_unused_pin_removal(Arc::clone(broker)));
             task::spawn(crate::former_users::run(Arc::clone(broker)));
             task::spawn(crate::dynsec::enforce::run(Arc::clone(broker)));
             task::spawn(event_topics::run(Arc::clone(broker)));
@@ -64,8 +64,8 @@ impl Worker {
         Self { broker: Arc::clone(broker), event_loop }
     }
 
-    /// Accepts connections of `listener` on this thread, until it is closed, the broker stops, or the listener has `moved`
-    /// to other sockets. Connections that are pending at the move are still accepted.
+    /// Accepts connections of `listener` on this thread until the listener is closed, the broker stops, or `moved`
+    /// signals that the listener uses other sockets. Connections that are pending at the move are still accepted.
     pub fn accept_until(
         &self,
         acceptor: Acceptor,
@@ -77,7 +77,7 @@ impl Worker {
         task::spawn(async move {
             let serve_socket = |socket| {
                 stats::add(|s| &s.sockets_opened, 1);
-                admit(&broker, &event_loop, &listener, socket);
+                admit_socket(&broker, &event_loop, &listener, socket);
             };
             let (mut closed, mut moved) = (pin!(listener.wait_closed()), pin!(moved));
             while !broker.drain.is_stopping() {
@@ -101,7 +101,7 @@ impl Worker {
 
 /// A socket that was accepted elsewhere, and belongs to no runtime.
 pub enum AdoptedSocket {
-    /// A WebSocket.
+    /// A socket on which a WebSocket connection has begun.
     WebSocket {
         /// The TCP socket.
         stream: std::net::TcpStream,
@@ -124,7 +124,7 @@ impl Worker {
             AdoptedSocket::Pair(stream) => UnixStream::from_std(stream).map(NewSocket::Unix),
         };
         match socket {
-            Ok(socket) => admit(&self.broker, &self.event_loop, listener, socket),
+            Ok(socket) => admit_socket(&self.broker, &self.event_loop, listener, socket),
             Err(error) => tracing::warn!(%error, listener = %listener.name, "cannot register an internal connection"),
         }
     }

@@ -1,8 +1,8 @@
 //! Stores and reads the audit log.
 
-use crate::consumer::read_page;
+use crate::consumer::read_queue_page;
 use crate::time::timestamp::Time;
-use crate::users::SHARD;
+use crate::users::USERS_SHARD;
 use crate::{Broker, Handle};
 use nightjar_dynsec::{Asked, Response, Task};
 use nightjar_mqtt::Message;
@@ -34,7 +34,7 @@ pub enum AuditLog {
 }
 
 impl AuditLog {
-    /// All parts.
+    /// All parts of the audit log.
     pub const ALL: [Self; 4] = [Self::Changes, Self::Logins, Self::Denials, Self::Publishes];
 
     fn name(self) -> &'static str {
@@ -116,7 +116,8 @@ impl AuditEntry {
     }
 }
 
-/// The action, the description and any error of each change in a dynamic security request. It contains no password.
+/// Returns the action, the description and any error of each change in a dynamic security request. The result contains
+/// no password.
 #[must_use]
 pub fn user_changes(request: &[Asked], response: &Response) -> Vec<(&'static str, String, Option<String>)> {
     let mut changes = request.iter().zip(&response.responses).filter_map(|(command, reply)| {
@@ -130,7 +131,7 @@ pub fn user_changes(request: &[Asked], response: &Response) -> Vec<(&'static str
     listed
 }
 
-/// A successful entry with the current time, and without a role or target.
+/// Creates an audit entry for a successful action, with the current time and without a role or target.
 pub(crate) fn new_entry(broker: &Broker, account: &str, method: &str, address: &str, action: &str) -> AuditEntry {
     AuditEntry {
         id: format!("{:016x}", entropy::u64()),
@@ -139,7 +140,7 @@ pub(crate) fn new_entry(broker: &Broker, account: &str, method: &str, address: &
         role: None,
         method: method.to_owned(),
         address: address.to_owned(),
-        node: broker.cluster.own_name().map(|name| name.to_string()),
+        node: broker.cluster.own_node_name().map(|name| name.to_string()),
         action: action.to_owned(),
         target: String::new(),
         result: AuditResult::Ok,
@@ -147,7 +148,7 @@ pub(crate) fn new_entry(broker: &Broker, account: &str, method: &str, address: &
     }
 }
 
-/// Appends entries, and waits until they are durable.
+/// Appends entries to the audit log, and waits until they are durable.
 pub(crate) async fn append(broker: &Broker, entries: &[(AuditLog, AuditEntry)]) -> Result<(), String> {
     let now = broker.clock.now();
     let op = |log: AuditLog| {
@@ -160,7 +161,7 @@ pub(crate) async fn append(broker: &Broker, entries: &[(AuditLog, AuditEntry)]) 
 }
 
 impl Handle {
-    /// A successful audit entry with the current time, and without a role or target.
+    /// Creates an audit entry for a successful action, with the current time and without a role or target.
     #[doc(hidden)]
     #[must_use]
     pub fn new_audit_entry(&self, account: &str, method: &str, address: &str, action: &str) -> AuditEntry {
@@ -180,7 +181,7 @@ impl Handle {
     #[doc(hidden)]
     #[must_use]
     pub fn audit_range(&self, log: AuditLog) -> Range<u64> {
-        let shard = self.broker.store.lock(SHARD);
+        let shard = self.broker.store.lock(USERS_SHARD);
         shard.log(log.name()).map_or(0..0, |log| log.next_sequence() - log.queued()..log.next_sequence())
     }
 
@@ -190,14 +191,14 @@ impl Handle {
     /// If the log cannot be read.
     #[doc(hidden)]
     pub async fn read_audit(&self, log: AuditLog, sequences: Range<u64>) -> Result<Vec<(u64, AuditEntry)>, String> {
-        let Some(queue) = self.broker.store.lock(SHARD).log(log.name()).map(|log| log.id()) else {
+        let Some(queue) = self.broker.store.lock(USERS_SHARD).log(log.name()).map(|log| log.id()) else {
             return Ok(Vec::new());
         };
         let mut entries = Vec::new();
         let mut from = sequences.start;
         while from < sequences.end {
             let limit = usize::try_from(sequences.end - from).unwrap_or(usize::MAX);
-            let (page, end) = read_page(&self.broker, (SHARD, queue), from, limit).await?;
+            let (page, end) = read_queue_page(&self.broker, (USERS_SHARD, queue), from, limit).await?;
             for stored in page.iter().filter(|stored| sequences.contains(&stored.sequence)) {
                 let entry = serde_json::from_slice(stored.message.payload());
                 entries.push((stored.sequence, entry.map_err(|error| format!("invalid audit entry: {error}"))?));

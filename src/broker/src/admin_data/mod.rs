@@ -9,8 +9,8 @@ pub(crate) mod audit;
 mod records;
 
 use crate::Broker;
-use crate::dead_letters::{commit, ensure_enabled};
-use crate::users::SHARD;
+use crate::dead_letters::{commit_ops, ensure_dead_letters_enabled};
+use crate::users::USERS_SHARD;
 use nightjar_shard::internal::Op;
 
 const OLD_NODES_ERROR: &str = "a node runs an older release, or the cluster has not formed yet: try again afterwards";
@@ -19,9 +19,9 @@ const OLD_NODES_ERROR: &str = "a node runs an older release, or the cluster has 
 /// space.
 async fn submit_and_wait(broker: &Broker, ops: impl IntoIterator<Item = Op>) -> Result<(), String> {
     let mut all = Vec::new();
-    if !ensure_enabled(broker, SHARD, &mut all) {
+    if !ensure_dead_letters_enabled(broker, USERS_SHARD, &mut all) {
         return Err(OLD_NODES_ERROR.to_owned());
     }
-    all.extend(ops.into_iter().map(|op| (SHARD, op)));
-    commit(broker, all).await
+    all.extend(ops.into_iter().map(|op| (USERS_SHARD, op)));
+    commit_ops(broker, all).await
 }

@@ -1,6 +1,6 @@
-//! Reads and changes the key-value table.
+//! Reads and changes the admin API's replicated key-value table.
 
-use crate::users::SHARD;
+use crate::users::USERS_SHARD;
 use crate::{Handle, SubscriptionScope};
 use nightjar_shard::internal::{Op, Record, RecordChange};
 use std::sync::Arc;
@@ -11,7 +11,12 @@ impl Handle {
     #[must_use]
     pub fn record(&self, key: &str) -> Option<Record> {
         let now = self.broker.clock.now();
-        self.broker.store.lock(SHARD).record(key).filter(|record| record.expires.is_none_or(|at| at > now)).cloned()
+        self.broker
+            .store
+            .lock(USERS_SHARD)
+            .record(key)
+            .filter(|record| record.expires.is_none_or(|at| at > now))
+            .cloned()
     }
 
     /// Like [`Self::record`], for all keys that begin with `prefix`, in key order.
@@ -19,7 +24,7 @@ impl Handle {
     #[must_use]
     pub fn records(&self, prefix: &str) -> Vec<(Arc<str>, Record)> {
         let now = self.broker.clock.now();
-        let shard = self.broker.store.lock(SHARD);
+        let shard = self.broker.store.lock(USERS_SHARD);
         let current = shard.records(prefix).filter(|(_, record)| record.expires.is_none_or(|at| at > now));
         current.map(|(key, record)| (Arc::clone(key), record.clone())).collect()
     }
@@ -32,7 +37,8 @@ impl Handle {
         cluster.supports_dead_letters() && cluster.may_acknowledge() && self.broker.store.is_writable()
     }
 
-    /// Applies each group of changes atomically if its conditions hold. Waits until this node has done so, durably.
+    /// Applies each group of changes atomically if its conditions hold. Waits until the result is durable and applied
+    /// on this node.
     ///
     /// # Errors
     /// If the node has no quorum, or another node runs an older release.
@@ -45,7 +51,7 @@ impl Handle {
     /// Waits until every node with a quorum has the records that this node has.
     #[doc(hidden)]
     pub async fn records_replicated(&self) {
-        let scope = SubscriptionScope { session: Some(SHARD), ..Default::default() };
+        let scope = SubscriptionScope { session: Some(USERS_SHARD), ..Default::default() };
         self.broker.cluster.subscription_barrier_for(scope).await;
     }
 }

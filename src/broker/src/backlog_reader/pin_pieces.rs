@@ -11,9 +11,9 @@ use nightjar_shard::internal::Op;
 use nightjar_store::Store;
 use std::sync::Arc;
 
-const PIECE_BYTES: usize = 256 << 10;
+const MAX_PIECE_BYTES: usize = 256 << 10;
 
-pub(super) fn is_piece(message: &Message) -> bool {
+pub(super) fn is_message_piece(message: &Message) -> bool {
     message.topic_bytes().is_empty()
 }
 
@@ -21,25 +21,33 @@ pub(super) struct PiecewisePin {
     pub(super) shard: ShardId,
     pub(super) message: Arc<Message>,
     /// The indexes of the pieces that are not pinned yet.
-    missing: Vec<usize>,
-    keys: Vec<u64>,
-    /// The position of the operation that joins the pieces, once it is submitted.
-    joined_at: Option<Position>,
+    unpinned_piece_indexes: Vec<usize>,
+    piece_keys: Vec<u64>,
+    /// The store position of the operation that joins the pieces into one message. `None` until that operation is
+    /// submitted.
+    join_op_position: Option<Position>,
     /// Whether the upload has made no progress since the last periodic cleanup.
     pub(super) is_idle: bool,
 }
 
 impl PiecewisePin {
     pub(super) fn new(shard: ShardId, message: Arc<Message>) -> Self {
-        let count = message.payload().len().div_ceil(PIECE_BYTES);
-        Self { shard, message, missing: (0..count).collect(), keys: vec![0; count], joined_at: None, is_idle: false }
+        let count = message.payload().len().div_ceil(MAX_PIECE_BYTES);
+        Self {
+            shard,
+            message,
+            unpinned_piece_indexes: (0..count).collect(),
+            piece_keys: vec![0; count],
+            join_op_position: None,
+            is_idle: false,
+        }
     }
 
     /// Submits the next operation, and returns the position to wait for. Returns `None` when the upload has ended, even
     /// if it failed because a piece was lost or expired.
-    pub(super) fn step(&mut self, store: &Store, now: Wall) -> Option<Position> {
+    pub(super) fn submit_next_op(&mut self, store: &Store, now: Wall) -> Option<Position> {
         self.is_idle = false;
-        if let Some(position) = self.joined_at {
+        if let Some(position) = self.join_op_position {
             return (store.applied() < position).then_some(position);
         }
         let pinned: Vec<_> = store.lock(self.shard).pinned().map(|(key, message)| (key, Arc::clone(message))).collect();
@@ -48,18 +56,19 @@ impl PiecewisePin {
         }
         let key = entropy::u64();
         let submit = |op| Some(store.submit_ops(&mut vec![(self.shard, op)], None));
-        while !self.missing.is_empty() {
-            let index = self.missing.swap_remove(entropy::u64() as usize % self.missing.len());
-            let payload = self.message.payload().chunks(PIECE_BYTES).nth(index)?;
+        while !self.unpinned_piece_indexes.is_empty() {
+            let index =
+                self.unpinned_piece_indexes.swap_remove(entropy::u64() as usize % self.unpinned_piece_indexes.len());
+            let payload = self.message.payload().chunks(MAX_PIECE_BYTES).nth(index)?;
             let piece = Message::new("", &(index as u64).to_le_bytes(), payload);
             let known = pinned.iter().find(|(_, message)| **message == piece);
-            self.keys[index] = known.map_or(key, |(key, _)| *key);
+            self.piece_keys[index] = known.map_or(key, |(key, _)| *key);
             if known.is_none() {
                 return submit(Op::Pin { key, message: Arc::new(piece), now });
             }
         }
         let head = Arc::new(self.message.with_payload(&[]));
-        self.joined_at = submit(Op::JoinPins { key, head, pieces: std::mem::take(&mut self.keys), now });
-        self.joined_at
+        self.join_op_position = submit(Op::JoinPins { key, head, pieces: std::mem::take(&mut self.piece_keys), now });
+        self.join_op_position
     }
 }

@@ -1,9 +1,9 @@
 //! Pins large retained messages: stores each once in the shard of the subscribing sessions, so that queue operations
 //! carry a key instead of a copy. `shard/pinned.rs` explains why a replay can rely on a pinned message.
 
-use super::pin_pieces::{PiecewisePin, is_piece};
+use super::pin_pieces::{PiecewisePin, is_message_piece};
 use crate::Broker;
-use crate::limits::memory_budget::Pool;
+use crate::limits::memory_budget::MemoryPool;
 use nightjar_base::{Position, ShardId};
 use nightjar_mqtt::Message;
 use nightjar_platform::{entropy, task};
@@ -14,8 +14,8 @@ use std::time::Duration;
 
 /// The minimum size of a pinned message. A smaller message does not justify a separate row in the store.
 pub(super) const MIN_PINNED_MESSAGE_BYTES: usize = 4 << 10;
-/// Messages below this size may use only half of a shard's pins, so that they leave room for a very large message such
-/// as a firmware image.
+/// Messages below this size may use only half of a shard's capacity for pinned messages. That leaves room for a very
+/// large message such as a firmware image.
 const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 const MAX_PINS_PER_SHARD: usize = 64;
 /// The upper limit for the memory of all pinned messages, even if their memory pool is larger.
@@ -26,23 +26,24 @@ const UNUSED_PIN_TIMEOUT_MS: u64 = 30_000;
 /// A pin operation that this node has submitted to the store.
 struct SubmittedPin {
     shard: ShardId,
-    key: u64,
+    pin_key: u64,
     message: Arc<Message>,
-    position: Position,
+    store_position: Position,
     incarnation: u64,
 }
 
-/// The pin operations that are submitted but not applied yet. This node may already use their keys, because its later
-/// operations for the same shard follow them in the log.
+/// The pin operations that are submitted but not applied yet. This node may already refer to these pinned messages by
+/// key, because its later operations for the same shard come later in the log.
 #[derive(Default)]
 pub(crate) struct PendingPins {
-    submitted: Mutex<Vec<SubmittedPin>>,
+    submitted_pins: Mutex<Vec<SubmittedPin>>,
     /// The message that is being pinned in pieces. There is only one at a time, which bounds the memory of the pieces.
-    upload: Mutex<Option<PiecewisePin>>,
+    piecewise_upload: Mutex<Option<PiecewisePin>>,
 }
 
-fn remove_finished(broker: &Broker, pending: &mut Vec<SubmittedPin>) {
-    pending.retain(|pin| pin.position > broker.store.applied() && pin.incarnation == broker.cluster.incarnation());
+fn remove_finished_pin_ops(broker: &Broker, pending: &mut Vec<SubmittedPin>) {
+    pending
+        .retain(|pin| pin.store_position > broker.store.applied() && pin.incarnation == broker.cluster.incarnation());
 }
 
 enum PinLookup {
@@ -51,16 +52,21 @@ enum PinLookup {
     Unavailable,
 }
 
-fn find_pin(broker: &Broker, pending: &mut Vec<SubmittedPin>, shard: ShardId, message: &Arc<Message>) -> PinLookup {
+fn find_pinned_message(
+    broker: &Broker,
+    pending: &mut Vec<SubmittedPin>,
+    shard: ShardId,
+    message: &Arc<Message>,
+) -> PinLookup {
     if !broker.store.lock(shard).has_ledger() {
         return PinLookup::Unavailable;
     }
-    remove_finished(broker, pending);
-    let mut known: Vec<_> = pending.iter().map(|pin| (pin.shard, pin.key, Arc::clone(&pin.message))).collect();
+    remove_finished_pin_ops(broker, pending);
+    let mut known: Vec<_> = pending.iter().map(|pin| (pin.shard, pin.pin_key, Arc::clone(&pin.message))).collect();
     for other in (0..broker.store.shard_count()).map(ShardId) {
         known.extend(broker.store.lock(other).pinned().map(|(key, message)| (other, key, Arc::clone(message))));
     }
-    known.retain(|(.., pinned)| !is_piece(pinned));
+    known.retain(|(.., pinned)| !is_message_piece(pinned));
     let in_shard = || known.iter().filter(|(other, ..)| *other == shard);
     if let Some((_, key, _)) = in_shard().find(|(.., pinned)| pinned == message) {
         return PinLookup::Pinned(*key);
@@ -75,7 +81,7 @@ fn find_pin(broker: &Broker, pending: &mut Vec<SubmittedPin>, shard: ShardId, me
     known.dedup_by_key(|(.., pinned)| Arc::as_ptr(pinned));
     let bytes =
         known.iter().map(|(.., pinned)| pinned).chain([message]).map(|pinned| pinned.size() as u64).sum::<u64>();
-    if bytes > MAX_TOTAL_PINNED_BYTES.min(Pool::Pins.limit(broker.limits.load().memory_watermark)) {
+    if bytes > MAX_TOTAL_PINNED_BYTES.min(MemoryPool::Pins.limit_bytes(broker.limits.load().memory_watermark)) {
         return PinLookup::Unavailable;
     }
     PinLookup::Missing
@@ -84,17 +90,19 @@ fn find_pin(broker: &Broker, pending: &mut Vec<SubmittedPin>, shard: ShardId, me
 /// Takes one step towards pinning a message in pieces. Returns the position to wait for, or `None` once the caller can
 /// use [`find_or_create_pin`].
 pub(super) fn advance_pinning_in_pieces(broker: &Broker, shard: ShardId, message: &Arc<Message>) -> Option<Position> {
-    let mut slot = broker.pending_pins.upload.lock();
+    let mut slot = broker.pending_pins.piecewise_upload.lock();
     loop {
-        let is_missing =
-            matches!(find_pin(broker, &mut broker.pending_pins.submitted.lock(), shard, message), PinLookup::Missing);
+        let is_missing = matches!(
+            find_pinned_message(broker, &mut broker.pending_pins.submitted_pins.lock(), shard, message),
+            PinLookup::Missing
+        );
         if !is_missing {
             slot.take_if(|upload| upload.shard == shard && upload.message == *message);
             return None;
         }
         // This may continue an upload that was started for another client, which may have disconnected since.
         let upload = slot.get_or_insert_with(|| PiecewisePin::new(shard, Arc::clone(message)));
-        if let Some(position) = upload.step(&broker.store, broker.clock.now()) {
+        if let Some(position) = upload.submit_next_op(&broker.store, broker.clock.now()) {
             return Some(position);
         }
         // After a failed upload, this pins the message in one operation.
@@ -106,8 +114,8 @@ pub(super) fn advance_pinning_in_pieces(broker: &Broker, shard: ShardId, message
 /// Pins the message in `shard` if necessary, and returns its key. Returns `None` if the operation must embed the
 /// message.
 pub(super) fn find_or_create_pin(broker: &Broker, shard: ShardId, message: &Arc<Message>) -> Option<u64> {
-    let mut pending = broker.pending_pins.submitted.lock();
-    match find_pin(broker, &mut pending, shard, message) {
+    let mut pending = broker.pending_pins.submitted_pins.lock();
+    match find_pinned_message(broker, &mut pending, shard, message) {
         PinLookup::Pinned(key) => return Some(key),
         PinLookup::Unavailable => return None,
         PinLookup::Missing => {}
@@ -116,17 +124,23 @@ pub(super) fn find_or_create_pin(broker: &Broker, shard: ShardId, message: &Arc<
     let incarnation = broker.cluster.incarnation();
     let pin = Op::Pin { key, message: Arc::clone(message), now: broker.clock.now() };
     let position = broker.store.submit_ops(&mut vec![(shard, pin)], None);
-    pending.push(SubmittedPin { shard, key, message: Arc::clone(message), position, incarnation });
+    pending.push(SubmittedPin {
+        shard,
+        pin_key: key,
+        message: Arc::clone(message),
+        store_position: position,
+        incarnation,
+    });
     Some(key)
 }
 
 /// The task that removes unused pinned messages from the shards that this node leads.
-pub(crate) async fn remove_idle(broker: Arc<Broker>) {
+pub(crate) async fn run_unused_pin_removal(broker: Arc<Broker>) {
     loop {
         task::sleep(Duration::from_millis(UNUSED_PIN_TIMEOUT_MS)).await;
-        broker.pending_pins.upload.lock().take_if(|upload| std::mem::replace(&mut upload.is_idle, true));
-        remove_finished(&broker, &mut broker.pending_pins.submitted.lock());
-        for shard in (0..broker.store.shard_count()).map(ShardId).filter(|shard| broker.cluster.leads(*shard)) {
+        broker.pending_pins.piecewise_upload.lock().take_if(|upload| std::mem::replace(&mut upload.is_idle, true));
+        remove_finished_pin_ops(&broker, &mut broker.pending_pins.submitted_pins.lock());
+        for shard in (0..broker.store.shard_count()).map(ShardId).filter(|shard| broker.cluster.leads_shard(*shard)) {
             let now = broker.clock.now();
             let keys = broker.store.lock(shard).idle_pins(now, UNUSED_PIN_TIMEOUT_MS);
             if !keys.is_empty() {

@@ -1,21 +1,21 @@
 //! Enforces the limit on the [memory of all clients' backlogs](crate::outbound::waiting).
 
 use crate::Broker;
-use crate::limits::memory_budget::{Pool, eviction_headroom};
+use crate::limits::memory_budget::{MemoryPool, eviction_headroom};
 use crate::limits::overload;
 use crate::outbound::waiting::BacklogMemory;
 use std::cmp::Reverse;
 
 /// While memory use is above the watermark, the limit for all backlogs is divided by this value.
-const PRESSURE_DIVISOR: u64 = 4;
+const LOW_MEMORY_LIMIT_DIVISOR: u64 = 4;
 
 /// Measures the backlogs of all clients, and shrinks the largest ones until the total is within the limit.
-pub(super) fn enforce_limit(broker: &Broker, account: &BacklogMemory) {
+pub(super) fn enforce_backlog_memory_limit(broker: &Broker, account: &BacklogMemory) {
     account.begin_measurement();
-    overload::check_memory(broker);
-    let divisor = if broker.pressure.is_memory_low() { PRESSURE_DIVISOR } else { 1 };
-    let limit =
-        usize::try_from(Pool::Backlogs.limit(broker.limits.load().memory_watermark) / divisor).unwrap_or(usize::MAX);
+    overload::update_memory_pressure(broker);
+    let divisor = if broker.resource_pressure.is_memory_low() { LOW_MEMORY_LIMIT_DIVISOR } else { 1 };
+    let limit = usize::try_from(MemoryPool::Backlogs.limit_bytes(broker.limits.load().memory_watermark) / divisor)
+        .unwrap_or(usize::MAX);
     let headroom = eviction_headroom(limit as u64) as usize;
     let mut holders = Vec::new();
     let mut largest = 0;
@@ -24,30 +24,31 @@ pub(super) fn enforce_limit(broker: &Broker, account: &BacklogMemory) {
             let state = client.lock();
             (state.backlog_memory(), state.outbox.len() - state.outbox.backlog_bytes())
         };
-        if held.bytes() > 0 {
+        if held.total_bytes() > 0 {
             largest = largest.max(message);
             holders.push((held, client));
         }
     }
-    // Exclude the largest message being written. Otherwise a single large message could never be delivered.
-    let total = holders.iter().map(|(held, _)| held.bytes()).sum::<usize>().saturating_sub(largest);
+    // Do not count the largest message that is being written. Otherwise a single large message could never be
+    // delivered.
+    let total = holders.iter().map(|(held, _)| held.total_bytes()).sum::<usize>().saturating_sub(largest);
     let mut room = limit.saturating_sub(total).max(headroom);
     if total > limit {
-        holders.sort_unstable_by_key(|(held, _)| Reverse(held.bytes()));
+        holders.sort_unstable_by_key(|(held, _)| Reverse(held.total_bytes()));
         let mut excess = total - (limit - headroom);
-        let level = shrink_target_size(holders.iter().map(|(held, _)| held.bytes()), excess);
+        let level = shrink_target_size(holders.iter().map(|(held, _)| held.total_bytes()), excess);
         for (held, client) in holders {
-            if excess == 0 || held.bytes() <= level {
+            if excess == 0 || held.total_bytes() <= level {
                 break;
             }
-            let must_close = client.lock().shed_memory(held, level);
+            let must_close = client.lock().shrink_backlog_memory(held, level);
             if must_close {
                 client.wake_to_close();
                 // Closing the client does not free the messages that it shares with other clients, so measure again
                 // soon.
                 room = 0;
             }
-            excess = excess.saturating_sub(held.bytes() - if must_close { 0 } else { level });
+            excess = excess.saturating_sub(held.total_bytes() - if must_close { 0 } else { level });
         }
     }
     account.end_measurement(room);

@@ -85,11 +85,12 @@ pub trait ClusterHandle: Send + Sync {
         Vec::new()
     }
 
-    /// Forwards `message` to the process `to`. Messages for one process arrive in order and once, as long as it lives.
+    /// Forwards `message` to the process `to`. As long as that process runs, it receives each message once and in
+    /// order.
     fn forward(&self, to: IncarnationId, message: Forwarded);
 
-    /// Completes when every other process has received the messages forwarded to it so far or has ended, or after a
-    /// timeout. Returns `None` if no forwarded message is in transit.
+    /// Returns a future that completes when every other process has either received the messages forwarded so far or
+    /// ended. The future also completes after a timeout. Returns `None` if no forwarded message is in transit.
     fn forwarded(&self) -> Option<BoxFuture<()>> {
         None
     }
@@ -108,7 +109,7 @@ pub trait ClusterHandle: Send + Sync {
         None
     }
 
-    /// The numbers of member nodes, of nodes that are up, and of shards that this node leads.
+    /// Counts the cluster's nodes, the nodes that are up, and the shards that this node leads.
     fn counts(&self) -> ClusterCounts;
 
     /// Whether the forwarding backlog is so large that publishers must be paused.
@@ -118,8 +119,8 @@ pub trait ClusterHandle: Send + Sync {
     /// operations of that connection can arrive. Yields false on timeout.
     fn evict(&self, incarnation: IncarnationId, client_id: ClientId, epoch: u64) -> BoxFuture<bool>;
 
-    /// The user name and address of each connection of these users to other nodes. Nodes that answer slowly are
-    /// omitted.
+    /// Lists the connections of these users to other nodes, as pairs of user name and address. Nodes that answer slowly
+    /// are omitted.
     fn user_connections(&self, _: UserRange) -> BoxFuture<Vec<(String, String)>> {
         Box::pin(std::future::ready(Vec::new()))
     }
@@ -161,7 +162,7 @@ pub struct ClusterCounts {
 pub struct ClusterRoutes {
     /// The processes with non-shared subscriptions.
     pub plain: Vec<IncarnationId>,
-    /// Each shared subscription (`$share/group/filter`) and the processes with members. A process is listed about once
-    /// per member.
+    /// Each shared subscription (`$share/group/filter`), with the processes to which its members are connected. A
+    /// process is listed about once per member.
     pub groups: Vec<(Arc<str>, Vec<IncarnationId>)>,
 }

@@ -10,32 +10,33 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-const MAX_DELAY: Duration = Duration::from_millis(250);
+const MAX_DETACH_DELAY: Duration = Duration::from_millis(250);
 /// When this many detaches are deferred, they are submitted without waiting for a CONNECT.
 const MAX_DEFERRED_DETACHES: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct DeferredDetaches {
     ops: Mutex<Vec<(ShardId, Op)>>,
-    added: Notify,
+    on_detach_added: Notify,
 }
 
 impl DeferredDetaches {
-    /// Defers the operation `detach`. The caller must ensure that all earlier operations of the client are applied.
+    /// Defers the operation that detaches a client's session. The caller must ensure that all earlier operations of the
+    /// client are applied.
     pub(crate) fn push(&self, store: &Store, detach: (ShardId, Op)) {
         let mut ops = self.ops.lock();
         ops.push(detach);
         let is_full = ops.len() >= MAX_DEFERRED_DETACHES;
         drop(ops);
-        if is_full { self.submit(store) } else { self.added.notify_one() }
+        if is_full { self.submit(store) } else { self.on_detach_added.notify_one() }
     }
 
-    /// Removes the detaches in `shard`, for the caller to submit.
-    pub(crate) fn take(&self, shard: ShardId) -> Vec<(ShardId, Op)> {
+    /// Removes and returns the deferred detach operations for `shard`. The caller must submit them.
+    pub(crate) fn take_for_shard(&self, shard: ShardId) -> Vec<(ShardId, Op)> {
         self.ops.lock().extract_if(.., |op| op.0 == shard).collect()
     }
 
-    /// Submits all detaches now.
+    /// Submits all deferred detach operations now.
     pub(crate) fn submit(&self, store: &Store) {
         let mut ops = std::mem::take(&mut *self.ops.lock());
         if !ops.is_empty() {
@@ -43,12 +44,12 @@ impl DeferredDetaches {
         }
     }
 
-    /// Submits the deferred detaches that were not submitted together with a CONNECT within [`MAX_DELAY`]. Runs until
+    /// Submits the deferred detaches that were not submitted together with a CONNECT within [`MAX_DETACH_DELAY`]. Runs until
     /// the task is dropped.
     pub(crate) async fn run(&self, store: &Store) {
         loop {
-            self.added.notified().await;
-            task::sleep(MAX_DELAY).await;
+            self.on_detach_added.notified().await;
+            task::sleep(MAX_DETACH_DELAY).await;
             self.submit(store);
         }
     }

@@ -3,16 +3,18 @@
 use nightjar_base::IncarnationId;
 use std::sync::Arc;
 
-/// A flag in a forwarded message's hop count: another node had already queued the message, so no queue limit applies to
-/// it.
-pub(crate) const HANDED_OVER: u8 = 0x80;
+/// A flag in a forwarded message's hop count. It means that another node had already queued the message, so the message
+/// is exempt from queue limits.
+pub(crate) const ALREADY_QUEUED_FLAG: u8 = 0x80;
 
-/// For each process: whether its non-shared subscriptions get the message, and which shared subscriptions do.
+/// The processes to which a message is forwarded. Each entry says whether the process delivers the message to its
+/// non-shared subscriptions, and to which shared subscriptions.
 #[derive(Default)]
 pub(crate) struct ForwardTargets(Vec<(IncarnationId, bool, Vec<Arc<str>>)>);
 
 impl ForwardTargets {
-    /// Adds `incarnation` as a target, for the shared subscription `share` or else for its non-shared subscriptions.
+    /// Adds the process `incarnation` as a target for the shared subscription `share`. If `share` is `None`, the
+    /// message is for the process's non-shared subscriptions.
     pub(crate) fn add(&mut self, incarnation: IncarnationId, share: Option<&Arc<str>>) {
         let at = self.0.iter().position(|(target, ..)| *target == incarnation).unwrap_or_else(|| {
             self.0.push((incarnation, false, Vec::new()));

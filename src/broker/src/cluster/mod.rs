@@ -32,9 +32,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// How long a connecting client waits for the cluster to commit its attachment. If this node still has its lease then,
-/// commits are merely slow, and the client waits up to `SLOW_ATTACH_TIMEOUT`.
-const ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a connecting client waits for the cluster to commit the attachment to its session. If this node still has
+/// its lease after that time, commits are merely slow, and the client waits up to `SLOW_ATTACH_TIMEOUT`.
+const SESSION_ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
 const SLOW_ATTACH_TIMEOUT: Duration = Duration::from_secs(12);
 /// How often a node without a lease checks whether it has one again.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -47,13 +47,13 @@ pub(crate) struct Cluster {
     pub(crate) pending_attaches: PendingAttaches,
     pub(crate) deferred_detaches: DeferredDetaches,
     /// The counter for round-robin selection among the nodes with members of a shared subscription.
-    round_robin: AtomicUsize,
+    round_robin_counter: AtomicUsize,
 }
 
 impl Cluster {
     pub(crate) fn new(handle: Option<Arc<dyn ClusterHandle>>) -> Self {
         let (recent_publications, pending_attaches, deferred_detaches, round_robin) = Default::default();
-        Self { handle, recent_publications, pending_attaches, deferred_detaches, round_robin }
+        Self { handle, recent_publications, pending_attaches, deferred_detaches, round_robin_counter: round_robin }
     }
 
     /// Whether this node runs without a cluster. Callers should explain why they need a special case.
@@ -67,8 +67,8 @@ impl Cluster {
         self.handle.as_ref().map(|handle| handle.cluster())
     }
 
-    /// The numbers of member nodes, of nodes that are up, and of shards that this node leads.
-    pub(crate) fn counts(&self) -> Option<ClusterCounts> {
+    /// Counts the cluster's nodes, the nodes that are up, and the shards that this node leads.
+    pub(crate) fn node_and_shard_counts(&self) -> Option<ClusterCounts> {
         self.handle.as_ref().map(|handle| handle.counts())
     }
 
@@ -84,14 +84,15 @@ impl Cluster {
     }
 
     /// The name of this node in its cluster.
-    pub(crate) fn own_name(&self) -> Option<Arc<str>> {
+    pub(crate) fn own_node_name(&self) -> Option<Arc<str>> {
         self.node_name(IncarnationId(self.incarnation()))
     }
 
-    /// This node's name and those of all members, once they are known. A standalone node has an empty name.
+    /// Returns this node's name and the names of all cluster members, once they are known. A standalone node has an
+    /// empty name.
     pub(crate) fn own_and_member_names(&self) -> Option<(Arc<str>, Vec<Arc<str>>)> {
         match &self.handle {
-            Some(handle) => self.own_name().zip(handle.member_names()),
+            Some(handle) => self.own_node_name().zip(handle.member_names()),
             None => Some(Default::default()),
         }
     }
@@ -101,7 +102,7 @@ impl Cluster {
         self.handle.as_ref()?.former_node_name(incarnation)
     }
 
-    /// The process to which `session` is attached, unless it is this one.
+    /// The process to which `session` is attached, if that is another process than this one.
     pub(crate) fn remote_incarnation(&self, session: &Session) -> Option<IncarnationId> {
         let handle = self.handle.as_ref()?;
         (session.attached() && session.incarnation() != handle.incarnation().0)
@@ -115,7 +116,7 @@ impl Cluster {
     }
 
     /// Whether this node leads `shard`, and so handles its wills and expired sessions.
-    pub(crate) fn leads(&self, shard: ShardId) -> bool {
+    pub(crate) fn leads_shard(&self, shard: ShardId) -> bool {
         self.handle.as_ref().is_none_or(|handle| handle.leads(shard))
     }
 
@@ -124,8 +125,8 @@ impl Cluster {
         self.handle.as_ref().is_none_or(|handle| handle.may_acknowledge())
     }
 
-    /// Whether this node has temporarily lost its lease. Other nodes may have acknowledged subscriptions that it does
-    /// not know.
+    /// Whether this node has temporarily lost its lease. Other nodes may then have acknowledged subscriptions that this
+    /// node does not know.
     #[inline]
     pub(crate) fn is_lease_suspended(&self) -> bool {
         self.handle.as_ref().is_some_and(|handle| !handle.may_acknowledge() && !handle.has_lost_quorum())
@@ -176,11 +177,12 @@ impl Cluster {
                 task::sleep(LEASE_POLL_INTERVAL).await;
             }
         };
-        task::timeout(ATTACH_TIMEOUT, lease).await.is_ok()
+        task::timeout(SESSION_ATTACH_TIMEOUT, lease).await.is_ok()
     }
 
-    /// The incarnation of this process, if it [gets its lease in time](Self::wait_for_lease). Operations submitted
-    /// afterwards are not dropped unless [`incarnation`](Self::incarnation) changes.
+    /// Waits for the lease, and returns the incarnation of this process, or `None` after a
+    /// [timeout](Self::wait_for_lease). Operations submitted afterwards are not dropped unless
+    /// [`incarnation`](Self::incarnation) changes.
     pub(crate) async fn wait_for_leased_incarnation(&self) -> Option<u64> {
         // Read the incarnation before checking the lease, because a new incarnation gets a lease only after the
         // previous incarnation's operations are dropped.
@@ -197,7 +199,7 @@ impl Cluster {
             return true;
         };
         let is_applied = async {
-            while task::timeout(ATTACH_TIMEOUT, &mut applied).await.is_err() {
+            while task::timeout(SESSION_ATTACH_TIMEOUT, &mut applied).await.is_err() {
                 if !handle.may_acknowledge() {
                     return false;
                 }
@@ -231,7 +233,12 @@ impl Cluster {
     }
 
     /// See [`ClusterHandle::evict`].
-    pub(crate) async fn evict(&self, incarnation: IncarnationId, client_id: ClientId, epoch: u64) -> bool {
+    pub(crate) async fn evict_remote_connection(
+        &self,
+        incarnation: IncarnationId,
+        client_id: ClientId,
+        epoch: u64,
+    ) -> bool {
         match &self.handle {
             Some(handle) => handle.evict(incarnation, client_id, epoch).await,
             None => true,
@@ -263,7 +270,7 @@ impl Cluster {
 
     /// Picks one of the processes with members of a shared subscription, round robin.
     pub(crate) fn pick_node_round_robin(&self, incarnations: &[IncarnationId]) -> Option<IncarnationId> {
-        let turn = self.round_robin.fetch_add(1, Ordering::Relaxed);
+        let turn = self.round_robin_counter.fetch_add(1, Ordering::Relaxed);
         incarnations.get(turn % incarnations.len().max(1)).copied()
     }
 
@@ -305,44 +312,44 @@ impl Cluster {
 
     /// Whether all nodes support stored queues for shared subscriptions.
     pub(crate) fn supports_group_queues(&self) -> bool {
-        const MIN_VERSION: u16 = 2;
-        self.supports_version(MIN_VERSION)
+        const MIN_PROTOCOL_VERSION: u16 = 2;
+        self.supports_protocol_version(MIN_PROTOCOL_VERSION)
     }
 
-    /// Whether all nodes support storing message digests and packet identifiers in sessions, and the overflow policy
-    /// that replaces a queue's oldest message.
+    /// Whether all nodes can store message digests and packet identifiers in sessions. Such nodes also support the
+    /// overflow policy that replaces a queue's oldest message.
     pub(crate) fn supports_packet_ids(&self) -> bool {
-        const MIN_VERSION: u16 = 3;
-        self.supports_version(MIN_VERSION)
+        const MIN_PROTOCOL_VERSION: u16 = 3;
+        self.supports_protocol_version(MIN_PROTOCOL_VERSION)
     }
 
-    /// Whether all nodes support the flag [`HANDED_OVER`](crate::cluster::forward_targets::HANDED_OVER), and keep the
-    /// stored queue of a shared subscription without persistent members until it is empty.
-    pub(crate) fn supports_handover(&self) -> bool {
-        const MIN_VERSION: u16 = 3;
-        self.supports_version(MIN_VERSION)
+    /// Whether all nodes support the flag [`ALREADY_QUEUED_FLAG`](crate::cluster::forward_targets::ALREADY_QUEUED_FLAG). Such nodes
+    /// also keep a shared subscription's stored queue until it is empty, even if no persistent member is left.
+    pub(crate) fn supports_queue_handover(&self) -> bool {
+        const MIN_PROTOCOL_VERSION: u16 = 3;
+        self.supports_protocol_version(MIN_PROTOCOL_VERSION)
     }
 
     /// Whether all nodes support changes to users, groups and roles.
     pub(crate) fn supports_user_changes(&self) -> bool {
-        const MIN_VERSION: u16 = 3;
-        self.supports_version(MIN_VERSION)
+        const MIN_PROTOCOL_VERSION: u16 = 3;
+        self.supports_protocol_version(MIN_PROTOCOL_VERSION)
     }
 
     /// Whether all nodes support delayed messages and the hash strategies of shared subscriptions.
     pub(crate) fn supports_delays_and_hashing(&self) -> bool {
-        const MIN_VERSION: u16 = 4;
-        self.supports_version(MIN_VERSION)
+        const MIN_PROTOCOL_VERSION: u16 = 4;
+        self.supports_protocol_version(MIN_PROTOCOL_VERSION)
     }
 
     /// Whether all nodes support dead letters, and storing the arrival times of queued messages.
     pub(crate) fn supports_dead_letters(&self) -> bool {
-        const MIN_VERSION: u16 = 5;
-        self.supports_version(MIN_VERSION)
+        const MIN_PROTOCOL_VERSION: u16 = 5;
+        self.supports_protocol_version(MIN_PROTOCOL_VERSION)
     }
 
     /// Whether all nodes support `version` of the cluster protocol.
-    fn supports_version(&self, version: u16) -> bool {
+    fn supports_protocol_version(&self, version: u16) -> bool {
         self.handle.as_ref().is_none_or(|handle| handle.protocol() >= version)
     }
 }

@@ -8,64 +8,64 @@ use nightjar_shard::PublicationId;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 
-/// The minimum number of QoS 2 messages that are remembered for deduplication. It exceeds the number that are in flight
-/// when a node fails.
-const GENERATION_SIZE: usize = 65_536;
+/// The minimum number of QoS 2 messages that are remembered for deduplication. It exceeds the number of messages that
+/// are in flight when a node fails.
+const MAX_ENTRIES_PER_GENERATION: usize = 65_536;
 
 #[derive(Default)]
 pub(crate) struct RecentPublications {
     /// The digest of the last message that was delivered to this node's live subscribers, by publication ID.
-    delivered: Mutex<RecentMap<u64>>,
+    delivered_digests: Mutex<RecentMap<u64>>,
     /// The publication IDs whose QoS 2 exchange has completed, on any node, since the cluster last lost a process.
-    released: Mutex<RecentMap<()>>,
+    completed_exchanges: Mutex<RecentMap<()>>,
 }
 
-/// A bounded map that keeps its newest entries. When `young` is full, it replaces `old`.
+/// A bounded map that keeps its newest entries. When `newer_entries` is full, it replaces `older_entries`.
 #[derive(Default)]
 struct RecentMap<T> {
-    young: HashMap<PublicationId, T, foldhash::fast::RandomState>,
-    old: HashMap<PublicationId, T, foldhash::fast::RandomState>,
+    newer_entries: HashMap<PublicationId, T, foldhash::fast::RandomState>,
+    older_entries: HashMap<PublicationId, T, foldhash::fast::RandomState>,
 }
 
 impl<T: Copy> RecentMap<T> {
     fn get(&self, id: PublicationId) -> Option<T> {
-        self.young.get(&id).or_else(|| self.old.get(&id)).copied()
+        self.newer_entries.get(&id).or_else(|| self.older_entries.get(&id)).copied()
     }
 
     fn insert(&mut self, id: PublicationId, value: T) {
-        if self.young.len() >= GENERATION_SIZE {
-            std::mem::swap(&mut self.young, &mut self.old);
-            self.young.clear();
+        if self.newer_entries.len() >= MAX_ENTRIES_PER_GENERATION {
+            std::mem::swap(&mut self.newer_entries, &mut self.older_entries);
+            self.newer_entries.clear();
         }
-        self.young.insert(id, value);
+        self.newer_entries.insert(id, value);
     }
 }
 
 impl RecentPublications {
-    /// Records a delivery. Returns false if live subscribers have already received this message.
+    /// Records the delivery of a QoS 2 message. Returns false if live subscribers have already received this message.
     pub(crate) fn record_unless_duplicate(&self, publication: Option<Publication>) -> bool {
         let Some(Publication { id, digest, again }) = publication else { return true };
-        let mut delivered = self.delivered.lock();
+        let mut delivered = self.delivered_digests.lock();
         let is_duplicate = again && delivered.get(id) == Some(digest);
         delivered.insert(id, digest);
         !is_duplicate
     }
 
     /// Records that the completion of the QoS 2 exchange `id` has been committed.
-    pub(crate) fn record_release(&self, id: PublicationId) {
-        self.released.lock().insert(id, ());
+    pub(crate) fn record_exchange_completed(&self, id: PublicationId) {
+        self.completed_exchanges.lock().insert(id, ());
     }
 
     /// Forgets all completed exchanges, because a process may have failed after forwarding messages that it had not
     /// stored.
     pub(crate) fn record_process_loss(&self) {
-        *self.released.lock() = RecentMap::default();
+        *self.completed_exchanges.lock() = RecentMap::default();
     }
 
     /// Whether the QoS 2 exchange `id` has completed since the cluster last lost a process. If so, the publisher's
     /// session has a record of every later message with this ID.
-    pub(crate) fn is_released(&self, id: PublicationId) -> bool {
-        self.released.lock().get(id).is_some()
+    pub(crate) fn is_exchange_completed(&self, id: PublicationId) -> bool {
+        self.completed_exchanges.lock().get(id).is_some()
     }
 }
 
@@ -91,10 +91,10 @@ mod tests {
     #[test]
     fn only_two_generations_are_kept() {
         let recent = RecentPublications::default();
-        let last = 2 * GENERATION_SIZE as u64;
-        (0..=last).for_each(|number| recent.record_release(id(number)));
-        assert_eq!([0, last / 2, last].map(|number| recent.is_released(id(number))), [false, true, true]);
+        let last = 2 * MAX_ENTRIES_PER_GENERATION as u64;
+        (0..=last).for_each(|number| recent.record_exchange_completed(id(number)));
+        assert_eq!([0, last / 2, last].map(|number| recent.is_exchange_completed(id(number))), [false, true, true]);
         recent.record_process_loss();
-        assert!(!recent.is_released(id(last)));
+        assert!(!recent.is_exchange_completed(id(last)));
     }
 }

@@ -1,4 +1,5 @@
-//! Accepts sockets, counts them, and runs each from its handshake to its end.
+//! Accepts sockets, counts them against the connection limits, and serves each socket from its handshake until it is
+//! closed.
 
 use crate::connect::handshake::receive_connect;
 use crate::connect::handshake_memory::HandshakeMemory;
@@ -7,7 +8,7 @@ use crate::connect::{permits, session};
 use crate::connection::Connection;
 use crate::events::event::EventKind;
 use crate::limits::quotas::CountGuard;
-use crate::listener::{HalfOpenPermit, Ingress, Listener};
+use crate::listener::{ConnectionIngress, HalfOpenPermit, Listener};
 use crate::outbound::event_loop::EventLoop;
 use crate::refusal::{ConnectRefused, cause_of_transport};
 use crate::reporting::{ClientEvent, report};
@@ -24,11 +25,16 @@ use std::time::Duration;
 /// Throttles the warning about the limit on open files.
 static FILE_LIMIT_LOG: LogThrottle = LogThrottle::new(Duration::from_secs(60));
 
-/// Accepts a socket, or closes it if there are too many.
-pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener: &Arc<Listener>, socket: NewSocket) {
+/// Starts serving a new socket, or closes the socket if a connection limit is reached.
+pub(crate) fn admit_socket(
+    broker: &Arc<Broker>,
+    event_loop: &Arc<EventLoop>,
+    listener: &Arc<Listener>,
+    socket: NewSocket,
+) {
     let limits = broker.limits.load();
     let now = broker.clock.tick();
-    let half_open = broker.connection_counts.half_open.load(Ordering::Relaxed);
+    let half_open = broker.connection_counts.half_open_connections.load(Ordering::Relaxed);
     let permit = if half_open.saturating_sub(broker.connection_counts.waiting_for_disk.load(Ordering::Relaxed))
         >= limits.max_half_open
     {
@@ -43,12 +49,12 @@ pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener:
         }
         Err("too many open files")
     } else {
-        listener.admit(now)
+        listener.admit_socket(now)
     };
     match permit {
         Ok(permit) => {
             // Box the handshake future: it is large and short-lived, but the task lives as long as the connection.
-            task::spawn_isolated(serve(Box::pin(handshake_or_report_refusal(
+            task::spawn_isolated(serve_connection(Box::pin(handshake_or_report_refusal(
                 Arc::clone(broker),
                 Arc::clone(event_loop),
                 Arc::clone(listener),
@@ -64,14 +70,14 @@ pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener:
 }
 
 /// Runs one socket from its handshake until it is closed.
-async fn serve<F: Future<Output = Option<(Box<Connection>, ConnectionPermits)>>>(opening: Pin<Box<F>>) {
+async fn serve_connection<F: Future<Output = Option<(Box<Connection>, ConnectionPermits)>>>(opening: Pin<Box<F>>) {
     let Some((mut connection, permits)) = opening.await else { return };
     let closing = {
         let end = match connection.handle_initial_input().err() {
             Some(end) => end,
-            None => poll_fn(|context| connection.poll_end(context)).await,
+            None => poll_fn(|context| connection.poll_until_end(context)).await,
         };
-        // Boxed for the same reason as the handshake.
+        // Box this future like the handshake future, so that it does not enlarge the long-lived task.
         Box::pin(connection.close(end))
     };
     closing.await;
@@ -118,7 +124,7 @@ async fn handshake(
     claimed_user: &mut Option<String>,
 ) -> Result<(Connection, ConnectionPermits), ConnectRefused> {
     let settings = listener.settings().clone();
-    let half_open = CountGuard::new(&broker.connection_counts.half_open);
+    let half_open = CountGuard::new(&broker.connection_counts.half_open_connections);
     let peer_address = *remote;
     // A reload may have changed the listener's address since the socket was accepted, so check the socket too.
     let is_from_network = !peer_address.is_local() && (!settings.address.is_local() || !socket.has_local_end());
@@ -132,7 +138,7 @@ async fn handshake(
         let mut read = Vec::new();
         let accepted = nightjar_transport::accept_within(socket, &settings.transport, &may_hold, Some(&mut read)).await;
         let accepted = accepted.map_err(|refused| match &refused {
-            // As with a wrong password, report the name that the client claims.
+            // Report the user name that the rejected certificate claims, as is done for a wrong password.
             AcceptError::Certificate { name, .. } => {
                 let cause = cause_of_transport(&refused);
                 let reason = refused.to_string();
@@ -149,30 +155,37 @@ async fn handshake(
     // future.
     let opened = task::timeout(settings.limits.connect_timeout, pin!(opening)).await;
     let (accepted, address_permit, request) = opened.unwrap_or(Err(ConnectRefused::Timeout))?;
-    if broker.events.is_recording(EventKind::Denied) {
+    if broker.client_events.is_recording(EventKind::Denied) {
         let user = request.connect.username.as_deref();
         *claimed_user = user.map(|user| broker.access.load().auth.shown_refused(user).to_owned());
     }
-    let ingress = Ingress {
+    let ingress = ConnectionIngress {
         listener,
-        strict: settings.strict,
+        enforces_spec_strictly: settings.strict,
         client_address: accepted.remote,
         transport: accepted.kind,
         is_local: accepted.is_local,
         is_from_network,
     };
-    let established =
-        session::attach(broker, accepted.socket, ingress, accepted.tls, event_loop, request, (permit, address_permit))
-            .await?;
+    let established = session::handle_connect(
+        broker,
+        accepted.socket,
+        ingress,
+        accepted.tls,
+        event_loop,
+        request,
+        (permit, address_permit),
+    )
+    .await?;
     drop((half_open, memory));
     Ok(established)
 }
 
 #[cfg(test)]
-pub(crate) fn task_size() -> usize {
+pub(crate) fn connection_task_size() -> usize {
     fn future_size<A, F: Future>(_: impl Fn(A) -> F) -> usize {
         size_of::<F>()
     }
-    type Opening = std::future::Ready<Option<(Box<Connection>, ConnectionPermits)>>;
-    future_size(serve::<Opening>)
+    type HandshakeFuture = std::future::Ready<Option<(Box<Connection>, ConnectionPermits)>>;
+    future_size(serve_connection::<HandshakeFuture>)
 }

@@ -1,14 +1,14 @@
-//! Finds or creates the session of an authenticated client, durably if it may outlive the connection.
+//! Finds or creates the session of an authenticated client. A session that may outlive the connection is made durable.
 
 use crate::access::{Access, ForeignSession, belongs_to_another};
 use crate::cluster::pending_attaches::AttachOutcome;
-use crate::connect::authenticate::{Authenticated, denial_reason_code};
+use crate::connect::authenticate::{AuthenticationResult, denial_reason_code};
 use crate::limits::Limits;
 use crate::limits::quotas::CountGuard;
-use crate::listener::Ingress;
+use crate::listener::ConnectionIngress;
 use crate::outbound::event_loop::EventLoop;
 use crate::outbound::retained_replay::RetainedReplay;
-use crate::outbound::subscriber::{Filters, Subscriber};
+use crate::outbound::subscriber::{Subscriber, SubscriptionsByFilter};
 use crate::refusal::ConnectError;
 use crate::session::takeover::{AttachRequest, CLIENT_ID_IN_USE, MAX_TAKEOVER_TRIES, NO_QUORUM};
 use crate::session::{SessionBinding, previous, takeover};
@@ -39,26 +39,26 @@ const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The session that a connection starts with.
 pub(crate) struct SessionStart {
-    pub(crate) binding: Option<SessionBinding>,
+    pub(crate) session_binding: Option<SessionBinding>,
     pub(crate) session_present: bool,
     pub(crate) subscriber: Arc<Subscriber>,
     pub(crate) queue_head_sequence: u64,
     /// All queued messages before this sequence number were certainly sent to an earlier connection.
     pub(crate) certainly_sent_before: u64,
     /// The QoS exchanges that earlier connections left incomplete.
-    pub(crate) exchanges: IncompleteExchanges,
+    pub(crate) incomplete_exchanges: IncompleteExchanges,
     /// The packet identifiers and digests of the client's QoS 2 messages that await PUBREL.
-    pub(crate) inbound_qos2: Vec<(u16, u64)>,
-    /// The packet identifiers in `inbound` whose messages may not have reached every shard.
+    pub(crate) inbound_awaiting_pubrel: Vec<(u16, u64)>,
+    /// The packet identifiers in `inbound_awaiting_pubrel` whose messages may not have reached every shard.
     pub(crate) unconfirmed_packet_ids: Vec<u16>,
-    pub(crate) filters: Filters,
-    pub(crate) replays: Vec<RetainedReplay>,
+    pub(crate) filters: SubscriptionsByFilter,
+    pub(crate) retained_replays: Vec<RetainedReplay>,
 }
 
 impl SessionStart {
     /// The shard and ID of the session's queue, if the session is persistent.
-    pub(crate) fn queue(&self) -> Option<(ShardId, SessionId)> {
-        self.binding.filter(|binding| binding.has_queue).map(|binding| (binding.shard, binding.session))
+    pub(crate) fn stored_queue_id(&self) -> Option<(ShardId, SessionId)> {
+        self.session_binding.filter(|binding| binding.has_stored_queue).map(|binding| (binding.shard, binding.session))
     }
 }
 
@@ -67,26 +67,26 @@ impl SessionStart {
 pub(crate) struct IncompleteExchanges {
     /// The messages before this sequence number were in flight when the last connection ended.
     pub(crate) in_flight_before: u64,
-    /// The messages that were sent.
+    /// The sequence numbers of the messages that were sent to the client.
     pub(crate) sent_sequences: Vec<u64>,
-    /// The messages for which the client sent PUBREC, and which need a PUBREL.
-    pub(crate) received_sequences: Vec<u64>,
+    /// The sequence numbers of the messages for which the client has sent PUBREC. The broker must send PUBREL for them.
+    pub(crate) pubrec_received_sequences: Vec<u64>,
     /// The sequence number and packet identifier of each message whose identifier is not derived from its sequence
     /// number.
-    pub(crate) packet_ids: Vec<(u64, u16)>,
+    pub(crate) packet_ids_by_sequence: Vec<(u64, u16)>,
 }
 
 /// An authenticated client, with everything that is needed to create its connection.
 pub(crate) struct AuthenticatedClient {
     pub(crate) socket: Socket,
-    pub(crate) ingress: Ingress,
+    pub(crate) ingress: ConnectionIngress,
     pub(crate) tls: Option<TlsInfo>,
     pub(crate) event_loop: Arc<EventLoop>,
     pub(crate) connect: Box<Connect>,
     pub(crate) bytes_after_connect: Vec<u8>,
     pub(crate) limits: Arc<Limits>,
     pub(crate) access: Arc<Access>,
-    pub(crate) authenticated: Authenticated,
+    pub(crate) authentication: AuthenticationResult,
     /// Whether the CONNECT had an empty client ID.
     pub(crate) needs_assigned_id: bool,
     /// The login data to store in the session.
@@ -97,7 +97,8 @@ pub(crate) struct AuthenticatedClient {
 
 impl AuthenticatedClient {
     /// Whether the client has closed its socket while the cluster is slow, without sending anything after CONNECT.
-    /// Completing this attempt would delay the client's next one by several commits, and publish its will.
+    /// Completing such a CONNECT would delay the client's next attempt by several commits, and publish the client's
+    /// will.
     fn has_abandoned_connect(&self, broker: &Broker) -> bool {
         let is_slow = || {
             broker.store.recent_sync_millis() >= SLOW_SYNC_MS
@@ -106,13 +107,13 @@ impl AuthenticatedClient {
         !broker.cluster.is_standalone() && is_slow() && self.bytes_after_connect.is_empty() && self.socket.has_ended()
     }
 
-    pub(crate) fn owner(&self) -> Option<&Arc<str>> {
-        self.authenticated.identity.owner()
+    pub(crate) fn session_owner_name(&self) -> Option<&Arc<str>> {
+        self.authentication.identity.owner()
     }
 }
 
-/// Finds or creates the session, durably if it may outlive the connection.
-pub(super) async fn acquire(
+/// Finds or creates the client's session. A session that may outlive the connection is made durable.
+pub(super) async fn find_or_create_session(
     broker: &Arc<Broker>,
     client: &AuthenticatedClient,
     client_id: &ClientId,
@@ -120,16 +121,16 @@ pub(super) async fn acquire(
 ) -> Result<SessionStart, ConnectError> {
     for attempt in 0..MAX_TAKEOVER_TRIES {
         let is_optimistic = attempt == 0 && client.connect.clean_start;
-        if let Some(start) = try_acquire(broker, client, client_id, will.clone(), is_optimistic).await? {
+        if let Some(start) = try_acquire_session(broker, client, client_id, will.clone(), is_optimistic).await? {
             return Ok(start);
         }
     }
     Err(CLIENT_ID_IN_USE)
 }
 
-/// One attempt of [`acquire`]. Returns `None` to try again: the client has connected elsewhere in
-/// between, or the will of its last connection must be published first.
-async fn try_acquire(
+/// Makes one attempt to find or create the client's session. Returns `None` if the caller must try again, because the
+/// client has connected elsewhere meanwhile, or because the will of its last connection must be published first.
+async fn try_acquire_session(
     broker: &Arc<Broker>,
     client: &AuthenticatedClient,
     client_id: &ClientId,
@@ -144,18 +145,18 @@ async fn try_acquire(
     if !broker.store.is_writable() && (must_store || broker.store.lock(shard).session_id_by_client(client_id).is_some())
     {
         // Submit nothing for this client while the disk is full.
-        unless_disconnected(broker, &client.socket, wait_for_disk_space(broker)).await?;
+        wait_unless_disconnected(broker, &client.socket, wait_for_disk_space(broker)).await?;
     }
     let may_take = |owner: Option<&str>, holder: Option<IncarnationId>| {
         if client.has_abandoned_connect(broker) {
             return Err(CLIENT_DISCONNECTED);
         }
-        check_login(broker, client)?;
-        check_owner(client, owner)?;
+        check_login_still_valid(broker, client)?;
+        check_session_owner(client, owner)?;
         let holder = holder.map(|holder| broker.cluster.node_name(holder).unwrap_or_else(|| "another node".into()));
-        holder.map_or(Ok(()), |holder| check_takeover(broker, client, client_id, &holder))
+        holder.map_or(Ok(()), |holder| check_takeover_rate(broker, client, client_id, &holder))
     };
-    takeover::take_over(broker, client_id, is_optimistic, may_take).await?;
+    takeover::take_over_remote_session(broker, client_id, is_optimistic, may_take).await?;
     let (existing, owner, resume_blocker) = {
         let store = broker.store.lock(shard);
         let existing = store.session_id_by_client(client_id);
@@ -163,8 +164,8 @@ async fn try_acquire(
         (existing, owner, existing.and_then(|id| why_not_resumable(store.session(id)?, &client.login)))
     };
     // Check the owner again, because another user may have created the session since the takeover.
-    check_owner(client, owner.as_deref())?;
-    let is_foreign = belongs_to_another(owner.as_deref(), client.owner().map(|user| &**user));
+    check_session_owner(client, owner.as_deref())?;
+    let is_foreign = belongs_to_another(owner.as_deref(), client.session_owner_name().map(|user| &**user));
     if let Some((_, why)) = resume_blocker.filter(|_| !connect.clean_start && !is_foreign) {
         tracing::warn!(client = %escape(client_id), why, "replacing a session; its queued messages become dead letters");
     }
@@ -173,11 +174,12 @@ async fn try_acquire(
     let resumes = existing.is_some() && !clean_start;
     let mut ops = Vec::new();
     if let Some(session) = existing {
-        if !unless_disconnected(broker, &client.socket, takeover::wait_for_previous_connection(broker, resumes)).await?
+        if !wait_unless_disconnected(broker, &client.socket, takeover::wait_for_previous_connection(broker, resumes))
+            .await?
         {
             return Err(NO_QUORUM);
         }
-        if !previous::finish(broker, shard, session, resumes, &mut ops).await {
+        if !previous::clean_up_previous_connection(broker, shard, session, resumes, &mut ops).await {
             return Err(NO_QUORUM);
         }
         if !ops.is_empty() && client.has_abandoned_connect(broker) {
@@ -185,7 +187,8 @@ async fn try_acquire(
             return Err(CLIENT_DISCONNECTED);
         }
     }
-    let has_ledger = (must_store || existing.is_some()) && crate::dead_letters::ensure_enabled(broker, shard, &mut ops);
+    let has_ledger =
+        (must_store || existing.is_some()) && crate::dead_letters::ensure_dead_letters_enabled(broker, shard, &mut ops);
     // The old session's owner did not ask to end it, so its messages become dead letters.
     if let Some(session) = existing.filter(|_| has_ledger && (is_foreign || resume_blocker.is_some())) {
         let epoch = broker.store.lock(shard).session(session).map(Session::epoch);
@@ -197,9 +200,9 @@ async fn try_acquire(
         if let Some(session) = existing {
             ops.push((shard, Op::End { session }));
             let position = broker.store.submit_ops(&mut ops, None);
-            unless_disconnected(broker, &client.socket, broker.store.wait(position)).await?;
+            wait_unless_disconnected(broker, &client.socket, broker.store.wait(position)).await?;
         }
-        return Ok(Some(transient_session(broker, client_id, None)));
+        return Ok(Some(new_transient_session(broker, client_id, None)));
     }
     // Read the previous connection's in-flight range now, before the new connection's send window extends it.
     let in_flight_before = {
@@ -210,16 +213,16 @@ async fn try_acquire(
     let epoch = broker.ids.new_connection_epoch();
     let attach = AttachRequest {
         client_id: Arc::clone(client_id),
-        user: client.owner().cloned(),
+        user: client.session_owner_name().cloned(),
         clean_start,
-        expiry,
-        epoch,
+        session_expiry_seconds: expiry,
+        connection_epoch: epoch,
         will,
         limits: limits.queue,
         may_take_foreign_session: is_foreign,
     };
-    ops.append(&mut broker.cluster.deferred_detaches.take(shard));
-    ops.push((shard, takeover::attach_op(broker, attach)));
+    ops.append(&mut broker.cluster.deferred_detaches.take_for_shard(shard));
+    ops.push((shard, takeover::build_attach_op(broker, attach)));
     if broker.cluster.supports_group_queues() && (expiry > 0 || resumes) {
         let client_id = Arc::clone(client_id);
         let window = limits.send_window_for(connect);
@@ -234,7 +237,7 @@ async fn try_acquire(
     let attach_guard = broker.cluster.pending_attaches.register(epoch);
     let position = broker.store.submit_ops(&mut ops, None);
     let applied = broker.cluster.wait_until_applied_or_timeout(broker.store.wait(position));
-    let attached = unless_disconnected(broker, &client.socket, applied).await;
+    let attached = wait_unless_disconnected(broker, &client.socket, applied).await;
     if attached != Ok(true) {
         takeover::detach_when_attached(broker, client_id, shard, epoch, position);
         return Err(attached.err().unwrap_or(NO_QUORUM));
@@ -256,13 +259,14 @@ async fn try_acquire(
     let id = session.id();
     // Prefer the applied outcome, because this node's store may have been stale when `existing` was read.
     let present = applied_present.unwrap_or(existing == Some(id));
-    let binding = SessionBinding { shard, session: id, epoch, has_queue: expiry > 0 || present };
-    if !binding.has_queue {
+    let binding =
+        SessionBinding { shard, session: id, connection_epoch: epoch, has_stored_queue: expiry > 0 || present };
+    if !binding.has_stored_queue {
         // The session is stored only for its will and for takeovers. All other state ends with the connection.
-        return Ok(Some(transient_session(broker, client_id, Some(binding))));
+        return Ok(Some(new_transient_session(broker, client_id, Some(binding))));
     }
     let subscriptions = || session.subscriptions();
-    let subscriber = routes::add_subscriber(broker, shard, id, client_id, client.owner());
+    let subscriber = routes::add_subscriber(broker, shard, id, client_id, client.session_owner_name());
     // Another node may already have sent part of the session's queue to the client.
     subscriber.record_first_unsent(session.first_unsent());
     let start = SessionStart {
@@ -270,22 +274,27 @@ async fn try_acquire(
         subscriber,
         queue_head_sequence: session.first_unfinished(),
         certainly_sent_before: session.certainly_sent(),
-        exchanges: IncompleteExchanges {
+        incomplete_exchanges: IncompleteExchanges {
             in_flight_before,
             sent_sequences: session.in_flight().collect(),
-            received_sequences: session.received().collect(),
-            packet_ids: session.packet_ids().collect(),
+            pubrec_received_sequences: session.received().collect(),
+            packet_ids_by_sequence: session.packet_ids().collect(),
         },
-        inbound_qos2: session.inbound().iter().copied().zip(session.inbound_digests().iter().copied()).collect(),
+        inbound_awaiting_pubrel: session
+            .inbound()
+            .iter()
+            .copied()
+            .zip(session.inbound_digests().iter().copied())
+            .collect(),
         unconfirmed_packet_ids: unconfirmed_packet_ids(&store, session),
         filters: subscriptions().map(|(filter, state)| (Arc::clone(filter), state.options)).collect(),
-        replays: subscriptions().filter_map(|(filter, state)| resume_replay(filter, state)).collect(),
-        binding: Some(binding),
+        retained_replays: subscriptions().filter_map(|(filter, state)| resume_retained_replay(filter, state)).collect(),
+        session_binding: Some(binding),
     };
     drop(store);
-    if broker.cluster.supports_group_queues() && !start.exchanges.received_sequences.is_empty() {
+    if broker.cluster.supports_group_queues() && !start.incomplete_exchanges.pubrec_received_sequences.is_empty() {
         // Messages that await PUBCOMP use no slot in the send window, but the store counts them as in flight.
-        let received = u16::try_from(start.exchanges.received_sequences.len()).unwrap_or(u16::MAX);
+        let received = u16::try_from(start.incomplete_exchanges.pubrec_received_sequences.len()).unwrap_or(u16::MAX);
         let window = limits.send_window_for(connect).saturating_add(received);
         let op = Op::SetWindow { client_id: Arc::clone(client_id), epoch, window };
         broker.store.submit_ops(&mut vec![(shard, op)], None);
@@ -293,7 +302,7 @@ async fn try_acquire(
     Ok(Some(start))
 }
 
-/// Why this login cannot or must not resume the session, if there is a reason.
+/// Returns the reason why the new login cannot or must not resume the session, or `None` if it may.
 fn why_not_resumable(session: &Session, new: &Login) -> Option<(Reason, &'static str)> {
     const MOUNT_POINT_CHANGED: (Reason, &str) = (Reason::SessionReplaced, "the client's mount point has changed");
     let Some(old) = session.login() else {
@@ -313,14 +322,14 @@ fn why_not_resumable(session: &Session, new: &Login) -> Option<(Reason, &'static
     }
 }
 
-/// Refuses a client whose credentials were revoked after authentication, or were accepted from stale data. A node with
-/// a lease knows every acknowledged change of users.
-pub(super) fn check_login(broker: &Broker, client: &AuthenticatedClient) -> Result<(), ConnectError> {
+/// Refuses a client whose credentials were revoked after authentication, or were accepted only because this node's user
+/// data was stale. A node with a lease knows every acknowledged change of users.
+pub(super) fn check_login_still_valid(broker: &Broker, client: &AuthenticatedClient) -> Result<(), ConnectError> {
     let access = broker.access.load();
     if Arc::ptr_eq(&access, &client.access) && !broker.dynsec.directory.has_been_on() {
         return Ok(());
     }
-    let AuthenticatedClient { authenticated, connect, ingress, .. } = client;
+    let AuthenticatedClient { authentication: authenticated, connect, ingress, .. } = client;
     access.recheck_login(&authenticated.identity, &connect.client_id, ingress).map_err(|denied| {
         stats::add(|s| &s.refused_credentials, 1);
         ConnectError::new(
@@ -331,9 +340,10 @@ pub(super) fn check_login(broker: &Broker, client: &AuthenticatedClient) -> Resu
     })
 }
 
-/// Refuses a client whose client ID has another user's session, unless `auth.foreign_session` allows ending it.
-pub(super) fn check_owner(client: &AuthenticatedClient, owner: Option<&str>) -> Result<(), ConnectError> {
-    let is_foreign = belongs_to_another(owner, client.owner().map(|user| &**user));
+/// Refuses a client if the session with its client ID belongs to another user, unless `auth.foreign_session` allows
+/// ending that session.
+pub(super) fn check_session_owner(client: &AuthenticatedClient, owner: Option<&str>) -> Result<(), ConnectError> {
+    let is_foreign = belongs_to_another(owner, client.session_owner_name().map(|user| &**user));
     if !is_foreign || client.access.other_user == ForeignSession::End {
         return Ok(());
     }
@@ -344,7 +354,7 @@ pub(super) fn check_owner(client: &AuthenticatedClient, owner: Option<&str>) -> 
 
 /// Refuses a takeover if the client ID is taken over too often. `connected` describes the existing connection for the
 /// log.
-pub(super) fn check_takeover(
+pub(super) fn check_takeover_rate(
     broker: &Broker,
     client: &AuthenticatedClient,
     client_id: &ClientId,
@@ -369,7 +379,7 @@ async fn wait_for_disk_space(broker: &Broker) {
 }
 
 /// Waits for `done`. Fails if the client disconnects while the disk is full, which frees its connection slot.
-pub(super) async fn unless_disconnected<T>(
+pub(super) async fn wait_unless_disconnected<T>(
     broker: &Broker,
     socket: &Socket,
     done: impl Future<Output = T>,
@@ -391,8 +401,8 @@ pub(super) async fn unless_disconnected<T>(
     }
 }
 
-/// The QoS 2 messages that an earlier connection published in a cluster, which some shards may lack. A standalone node
-/// applies each message atomically, and records no publication.
+/// The packet identifiers of the QoS 2 messages that an earlier connection published in a cluster, and that some shards
+/// may lack. Messages published on a standalone node are never included, because it applies each message atomically.
 fn unconfirmed_packet_ids(shard: &Shard, session: &Session) -> Vec<u16> {
     let session_key = (shard.id(), session.id());
     let is_recorded =
@@ -400,9 +410,9 @@ fn unconfirmed_packet_ids(shard: &Shard, session: &Session) -> Vec<u16> {
     session.inbound().iter().filter(is_recorded).copied().collect()
 }
 
-fn transient_session(broker: &Broker, client_id: &ClientId, binding: Option<SessionBinding>) -> SessionStart {
+fn new_transient_session(broker: &Broker, client_id: &ClientId, binding: Option<SessionBinding>) -> SessionStart {
     SessionStart {
-        binding,
+        session_binding: binding,
         session_present: false,
         subscriber: Arc::new(Subscriber::new(
             broker.ids.new_id(),
@@ -414,16 +424,16 @@ fn transient_session(broker: &Broker, client_id: &ClientId, binding: Option<Sess
         )),
         queue_head_sequence: 1,
         certainly_sent_before: 0,
-        exchanges: IncompleteExchanges::default(),
-        inbound_qos2: Vec::new(),
+        incomplete_exchanges: IncompleteExchanges::default(),
+        inbound_awaiting_pubrel: Vec::new(),
         unconfirmed_packet_ids: Vec::new(),
-        filters: Filters::default(),
-        replays: Vec::new(),
+        filters: SubscriptionsByFilter::default(),
+        retained_replays: Vec::new(),
     }
 }
 
 /// Resumes a retained-message replay that an earlier connection did not finish.
-fn resume_replay(filter: &Arc<str>, subscribed: &SubscriptionState) -> Option<RetainedReplay> {
+fn resume_retained_replay(filter: &Arc<str>, subscribed: &SubscriptionState) -> Option<RetainedReplay> {
     let after = subscribed.replay.as_ref()?.after().map(Arc::from);
     Some(RetainedReplay::resume(Arc::clone(filter), subscribed.options, after, subscribed.replay_requested_at))
 }

@@ -1,11 +1,11 @@
 //! Authentication of a CONNECT: by password, certificate or token, or by MQTT 5's exchange of AUTH packets.
 
 use crate::access::Access;
-use crate::connect::handshake::{ConnectRequest, read_some};
+use crate::connect::handshake::{ConnectRequest, read_more_bytes};
 use crate::connect::handshake_memory::HandshakeMemory;
 use crate::connect::refuse::ConnectingClient;
-use crate::connection::reauthentication::auth_packet;
-use crate::listener::Ingress;
+use crate::connection::reauthentication::encode_auth_packet;
+use crate::listener::ConnectionIngress;
 use crate::refusal::{ConnectRefused, cause_of_denial};
 use crate::{Broker, stats};
 use nightjar_auth::{ConnectionDetails, Credentials, Denied, Identity, Refusal, Step};
@@ -18,17 +18,17 @@ use nightjar_policy::is_bridge;
 use nightjar_transport::{ClientAddress, Socket, TlsInfo};
 use std::sync::Arc;
 
-/// Why a client without credentials is refused by a listener that does not set `anonymous`.
+/// The message that explains why a client without credentials is refused by a listener that does not set `anonymous`.
 const ANONYMOUS_NOT_LOCAL_MESSAGE: &str = "no credentials: this listener accepts anonymous clients only from this host, and not through a \
     proxy or from a foreign web page (set listeners.NAME.anonymous = true to accept all)";
 /// The maximum number of steps in an AUTH exchange.
 const MAX_AUTH_STEPS: usize = 16;
 
 /// A client's identity, and the authentication method and data for its CONNACK.
-pub(crate) struct Authenticated {
+pub(crate) struct AuthenticationResult {
     pub(crate) identity: Arc<Identity>,
-    pub(crate) method: Option<String>,
-    pub(crate) data: Option<Vec<u8>>,
+    pub(crate) auth_method: Option<String>,
+    pub(crate) auth_data: Option<Vec<u8>>,
 }
 
 /// Authenticates a CONNECT.
@@ -36,10 +36,10 @@ pub(super) async fn authenticate_client(
     broker: &Broker,
     access: &Access,
     socket: &Socket,
-    ingress: &Ingress,
+    ingress: &ConnectionIngress,
     tls: Option<&TlsInfo>,
     request: &mut ConnectRequest,
-) -> Result<Authenticated, ConnectRefused> {
+) -> Result<AuthenticationResult, ConnectRefused> {
     let connect = &request.connect;
     let result = match &connect.properties.authentication_method {
         Some(method) => authenticate_by_auth_exchange(broker, access, socket, ingress, method.clone(), request).await,
@@ -74,9 +74,16 @@ pub(super) async fn authenticate_client(
         Ok(authenticated) => Ok(authenticated),
         Err(AuthFailure::Denied(refusal)) => {
             let code = denial_reason_code(&refusal.denied, connect.version);
-            Err(deny(access, connecting, code, cause_of_denial(&refusal.denied), refusal.reason).await)
+            Err(refuse_failed_authentication(
+                access,
+                connecting,
+                code,
+                cause_of_denial(&refusal.denied),
+                refusal.reason,
+            )
+            .await)
         }
-        Err(AuthFailure::NotLocal) => Err(deny(
+        Err(AuthFailure::NotLocal) => Err(refuse_failed_authentication(
             access,
             connecting,
             ReasonCode::NotAuthorized,
@@ -86,12 +93,18 @@ pub(super) async fn authenticate_client(
         .await),
         Err(AuthFailure::NoUserName) => {
             let why = "no usable user name: this listener has use_username_as_clientid".to_owned();
-            Err(deny(access, connecting, ReasonCode::NotAuthorized, Cause::Credentials, why).await)
+            Err(refuse_failed_authentication(access, connecting, ReasonCode::NotAuthorized, Cause::Credentials, why)
+                .await)
         }
         Err(AuthFailure::Method) => {
             let refused = ConnAck::new(false, ReasonCode::BadAuthenticationMethod);
             connecting.send_refusal(&refused).await;
-            Err(refused_login(access, connect, Cause::Credentials, "unsupported authentication method".to_owned()))
+            Err(build_login_refusal(
+                access,
+                connect,
+                Cause::Credentials,
+                "unsupported authentication method".to_owned(),
+            ))
         }
         Err(AuthFailure::Socket(refusal)) => Err(refusal),
     }
@@ -100,13 +113,13 @@ pub(super) async fn authenticate_client(
 async fn authenticate_by_credentials(
     access: &Access,
     socket: &Socket,
-    ingress: &Ingress,
+    ingress: &ConnectionIngress,
     tls: Option<&TlsInfo>,
     connect: &Connect,
-) -> Result<Authenticated, AuthFailure> {
+) -> Result<AuthenticationResult, AuthFailure> {
     let settings = ingress.listener.settings().clone();
     if let Some(known) = &settings.known {
-        return Ok(Authenticated { identity: Arc::clone(known), method: None, data: None });
+        return Ok(AuthenticationResult { identity: Arc::clone(known), auth_method: None, auth_data: None });
     }
     let certificate_user = tls.and_then(|tls| tls.certificate_user.as_deref());
     let effective_client_id =
@@ -137,7 +150,7 @@ async fn authenticate_by_credentials(
         }
         _ => AuthFailure::Denied(refusal),
     })?;
-    Ok(Authenticated { identity: identity.shared(), method: None, data: None })
+    Ok(AuthenticationResult { identity: identity.shared(), auth_method: None, auth_data: None })
 }
 
 /// Enhanced authentication (v5 section 4.12): exchanges AUTH packets until the method succeeds or fails.
@@ -145,10 +158,10 @@ async fn authenticate_by_auth_exchange(
     broker: &Broker,
     access: &Access,
     socket: &Socket,
-    ingress: &Ingress,
+    ingress: &ConnectionIngress,
     method: String,
     ConnectRequest { connect, bytes_after_connect: rest }: &mut ConnectRequest,
-) -> Result<Authenticated, AuthFailure> {
+) -> Result<AuthenticationResult, AuthFailure> {
     let mut data = connect.properties.authentication_data.take().unwrap_or_default();
     let exchange = access.auth.start_exchange(&method, ingress.listener.settings().methods.as_deref());
     let mut exchange = exchange.ok_or(AuthFailure::Method)?.for_client(&connect.client_id);
@@ -161,19 +174,23 @@ async fn authenticate_by_auth_exchange(
             .map_err(|denied| AuthFailure::Denied(denied.into()))?
         {
             Step::Done(identity, data) => {
-                return Ok(Authenticated { identity: Arc::new(identity), method: Some(method), data });
+                return Ok(AuthenticationResult {
+                    identity: Arc::new(identity),
+                    auth_method: Some(method),
+                    auth_data: data,
+                });
             }
             Step::Failed => break,
             Step::Continue(challenge) => {
-                let packet = auth_packet(ReasonCode::ContinueAuthentication, &method, Some(challenge));
-                // A fresh socket has room for these few bytes.
+                let packet = encode_auth_packet(ReasonCode::ContinueAuthentication, &method, Some(challenge));
+                // A new socket's send buffer has room for this small AUTH packet.
                 socket.writable().await.map_err(|error| AuthFailure::Socket(error.into()))?;
                 let sent = socket.try_write(&packet).and_then(|_| socket.try_flush());
                 sent.map_err(|error| AuthFailure::Socket(error.into()))?;
                 stats::add(|s| &s.packets_sent, 1);
                 let remaining_ms = deadline.since(broker.clock.tick());
                 let memory = HandshakeMemory::new(broker);
-                let answer = read_auth(socket, rest, &method, limits.max_connect_bytes, &memory);
+                let answer = read_auth_packet(socket, rest, &method, limits.max_connect_bytes, &memory);
                 let answer = task::timeout(std::time::Duration::from_millis(remaining_ms), answer).await;
                 data = answer.unwrap_or(Err(ConnectRefused::Timeout)).map_err(AuthFailure::Socket)?;
             }
@@ -193,8 +210,8 @@ enum AuthFailure {
     Socket(ConnectRefused),
 }
 
-/// Refuses a client for its credentials.
-async fn deny(
+/// Refuses a client whose authentication has failed, and counts the refusal.
+async fn refuse_failed_authentication(
     access: &Access,
     connecting: ConnectingClient<'_>,
     reason: ReasonCode,
@@ -203,11 +220,11 @@ async fn deny(
 ) -> ConnectRefused {
     stats::add(|s| &s.refused_credentials, 1);
     connecting.send_refusal(&ConnAck::new(false, reason)).await;
-    refused_login(access, connecting.connect, cause, why)
+    build_login_refusal(access, connecting.connect, cause, why)
 }
 
-/// A refusal that names the client and the user, unless the user name may be a token.
-fn refused_login(access: &Access, connect: &Connect, cause: Cause, why: String) -> ConnectRefused {
+/// Builds the refusal of a login. It names the client ID, and also the user unless the user name may be a token.
+fn build_login_refusal(access: &Access, connect: &Connect, cause: Cause, why: String) -> ConnectRefused {
     let client_id = connect.client_id.clone();
     let user = connect.username.as_deref().map(|user| access.auth.shown_refused(user));
     ConnectRefused::Denied { client_id, user: user.unwrap_or_default().to_owned(), cause, reason: why }
@@ -228,7 +245,7 @@ pub(super) fn denial_reason_code(denied: &Denied, version: Version) -> ReasonCod
 }
 
 /// Reads the client's next AUTH, which must continue with `method` [MQTT-4.12.0-5].
-async fn read_auth(
+async fn read_auth_packet(
     socket: &Socket,
     rest: &mut Vec<u8>,
     method: &str,
@@ -249,6 +266,6 @@ async fn read_auth(
             rest.drain(..size);
             return Ok(auth.properties.authentication_data.unwrap_or_default());
         }
-        read_some(socket, rest, memory).await?;
+        read_more_bytes(socket, rest, memory).await?;
     }
 }

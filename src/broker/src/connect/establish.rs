@@ -1,15 +1,15 @@
-//! Completes a CONNECT once the client has its session: creates its handle, sends CONNACK, registers it and resumes its
-//! queue.
+//! Completes a CONNECT once the client has its session. Creates the client's handle, sends CONNACK, registers the
+//! client, and resumes the session's queue.
 
 use crate::connect::acquire_session::{AuthenticatedClient, SessionStart};
-use crate::connect::authenticate::Authenticated;
+use crate::connect::authenticate::AuthenticationResult;
 use crate::connection::Connection;
-use crate::connection::start::Start;
+use crate::connection::start::InitialConnectionState;
 use crate::deliver::backlog;
 use crate::limits::Limits;
 use crate::limits::quotas::UserQuota;
 use crate::loops::{BRIDGE_PROPERTY, CLOCK_PROPERTY, connects_as_bridge, is_nightjar_bridge};
-use crate::notices::prefixes::{self, Usage};
+use crate::notices::prefixes::{self, TopicUsage};
 use crate::outbound::client::{ClientHandle, CloseReason, ConnectionInfo};
 use crate::outbound::event_loop::EventLoop;
 use crate::outbound::retained_replay::RetainedReplay;
@@ -30,7 +30,7 @@ use nightjar_transport::Socket;
 use std::sync::{Arc, Weak};
 
 /// Creates the connection and sends CONNACK; the session's messages follow [MQTT-3.2.0-1].
-pub(super) fn connect(
+pub(super) fn establish_connection(
     broker: &Arc<Broker>,
     client: AuthenticatedClient,
     client_lock: &ClientLock<'_>,
@@ -50,10 +50,10 @@ pub(super) fn connect(
         bytes_after_connect: rest,
         limits,
         access,
-        authenticated,
+        authentication: authenticated,
         ..
     } = client;
-    let Authenticated { identity, method, data } = authenticated;
+    let AuthenticationResult { identity, auth_method: method, auth_data: data } = authenticated;
     let state = new_send_state(broker, &connect, &limits, &start, &rights);
     start.subscriber.set_owner(&identity, rights);
     let info = ConnectionInfo {
@@ -64,33 +64,39 @@ pub(super) fn connect(
         keep_alive: limits.keep_alive_override(&connect).unwrap_or(connect.keep_alive),
         clean_start: connect.clean_start,
         session_present: start.session_present,
-        expiry: limits.session_expiry_for(&connect),
-        epoch: start.binding.as_ref().map_or(0, |binding| binding.epoch),
+        session_expiry_seconds: limits.session_expiry_for(&connect),
+        connection_epoch: start.session_binding.as_ref().map_or(0, |binding| binding.connection_epoch),
         connected_at: broker.clock.now(),
     };
-    let client = new_handle(broker, &start, info, socket, event_loop, state);
+    let client = new_client_handle(broker, &start, info, socket, event_loop, state);
     let credentials_expire_at = client.info.auth_expiry(client.info.identity.expires);
 
-    let mut connack = connack(broker, &client, &connect, &limits, is_assigned);
+    let mut connack = build_connack(broker, &client, &connect, &limits, is_assigned);
     (connack.properties.authentication_method, connack.properties.authentication_data) = (method.clone(), data);
     queue_connack(&client, connack, &mut start);
     stats::add(|s| &s.connections, 1);
     report(broker, ClientEvent::Accepted { client: &client, keep_alive: connect.keep_alive });
     report_suspicious_topics(broker, &client, &connect, &limits, &start);
 
-    client_lock.connect(&client);
+    client_lock.register_connection(&client);
     let shares = restore_subscriptions(broker, &client, &mut start);
     rights::apply_changes_since_login(broker, &client, &start.subscriber, &access);
     close_if_unservable(broker, &client, &start);
     resume_queues(broker, &client, &start, &shares);
     report(broker, ClientEvent::Connected { client: &client });
 
-    let SessionStart { subscriber, binding, inbound_qos2: inbound, unconfirmed_packet_ids, .. } = start;
-    let start = Start {
+    let SessionStart {
+        subscriber,
+        session_binding: binding,
+        inbound_awaiting_pubrel: inbound,
+        unconfirmed_packet_ids,
+        ..
+    } = start;
+    let start = InitialConnectionState {
         client,
         subscriber,
-        binding,
-        inbound_qos2: inbound,
+        session_binding: binding,
+        inbound_awaiting_pubrel: inbound,
         unconfirmed_packet_ids,
         will,
         limits,
@@ -110,13 +116,20 @@ fn new_send_state(
     start: &SessionStart,
     rights: &Rights,
 ) -> SendState {
-    let mut out =
-        Outbound::new(limits.send_window_for(connect), start.queue_head_sequence, start.subscriber.first_unsent());
-    start.exchanges.packet_ids.iter().for_each(|(sequence, packet_id)| out.keep(*sequence, *packet_id));
-    out.keep_sent(start.exchanges.sent_sequences.iter().copied());
-    let mut state = limits.new_send_state(connect, out, Arc::clone(&broker.memory), start.queue());
+    let mut out = Outbound::new(
+        limits.send_window_for(connect),
+        start.queue_head_sequence,
+        start.subscriber.first_unsent_sequence(),
+    );
+    start
+        .incomplete_exchanges
+        .packet_ids_by_sequence
+        .iter()
+        .for_each(|(sequence, packet_id)| out.keep(*sequence, *packet_id));
+    out.keep_sent(start.incomplete_exchanges.sent_sequences.iter().copied());
+    let mut state = limits.new_send_state(connect, out, Arc::clone(&broker.memory_budget), start.stored_queue_id());
     (state.certainly_sent_before, state.in_flight_before) =
-        (start.certainly_sent_before, start.exchanges.in_flight_before);
+        (start.certainly_sent_before, start.incomplete_exchanges.in_flight_before);
     state.set_rights(rights, None);
     state.escapes_properties = match limits.escape_properties {
         EscapeProperties::Never => false,
@@ -129,7 +142,7 @@ fn new_send_state(
     state
 }
 
-fn new_handle(
+fn new_client_handle(
     broker: &Broker,
     start: &SessionStart,
     info: ConnectionInfo,
@@ -139,7 +152,7 @@ fn new_handle(
 ) -> Arc<ClientHandle> {
     let subscriber = &start.subscriber;
     // A persistent session's subscriber outlives connections, so each connection gets its own ID.
-    let id = if start.queue().is_some() { broker.ids.new_id() } else { subscriber.id };
+    let id = if start.stored_queue_id().is_some() { broker.ids.new_id() } else { subscriber.id };
     let client_id = Arc::clone(&subscriber.client_id);
     let backlog_reader = Arc::clone(&broker.backlog_reader);
     Arc::new_cyclic(|client| {
@@ -148,9 +161,16 @@ fn new_handle(
     })
 }
 
-/// The CONNACK that accepts the client. For another Nightjar broker, it includes this broker's ID and clock.
-fn connack(broker: &Broker, client: &ClientHandle, connect: &Connect, limits: &Limits, assigned: bool) -> ConnAck {
-    let mut connack = limits.connack(
+/// Builds the CONNACK that accepts the client. If the client is another Nightjar broker, the CONNACK includes this
+/// broker's ID and clock.
+fn build_connack(
+    broker: &Broker,
+    client: &ClientHandle,
+    connect: &Connect,
+    limits: &Limits,
+    assigned: bool,
+) -> ConnAck {
+    let mut connack = limits.build_connack(
         connect,
         sent_client_id(&client.client_id),
         assigned,
@@ -158,7 +178,7 @@ fn connack(broker: &Broker, client: &ClientHandle, connect: &Connect, limits: &L
         limits.keep_alive_override(connect),
     );
     if is_nightjar_bridge(connect) {
-        let clock = broker.loops.clock_property_value(broker.clock.now());
+        let clock = broker.loop_detection.clock_property_value(broker.clock.now());
         let properties = [(BRIDGE_PROPERTY.to_owned(), ids::broker_id_hex(broker)), (CLOCK_PROPERTY.to_owned(), clock)];
         connack.properties.user_properties.extend(properties);
     }
@@ -172,18 +192,18 @@ fn queue_connack(client: &Arc<ClientHandle>, connack: ConnAck, start: &mut Sessi
     let mut state = client.lock();
     // A CONNACK that exceeds the client's Maximum Packet Size must not be sent [MQTT-3.1.2-24], and no other packet may
     // be sent before a CONNACK.
-    if state.accepts_size(bytes.len()) {
+    if state.accepts_packet_size(bytes.len()) {
         state.append_packet(&bytes);
     } else {
         state.close_reason = Some(CloseReason::MaxPacketTooSmall);
     }
-    for sequence in &start.exchanges.received_sequences {
+    for sequence in &start.incomplete_exchanges.pubrec_received_sequences {
         let packet_id = state.outbound.release_again(*sequence);
-        state.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success);
+        state.append_ack(PacketType::PubRel, packet_id, ReasonCode::Success);
     }
-    state.lagging = start.queue().is_some();
-    start.replays.drain(..).for_each(|replay| state.replays.push_back(replay));
-    client.schedule(&mut state);
+    state.has_unoffered_entries = start.stored_queue_id().is_some();
+    start.retained_replays.drain(..).for_each(|replay| state.retained_replays.push_back(replay));
+    client.schedule_flush(&mut state);
 }
 
 /// Reports a will topic or a resumed subscription that may not do what the client expects, for example because it has
@@ -196,7 +216,7 @@ fn report_suspicious_topics(
     start: &SessionStart,
 ) {
     if let Some(will) = &connect.will {
-        if let Some(prefix) = prefixes::find(broker, limits, Usage::Publish, &will.topic) {
+        if let Some(prefix) = prefixes::find_foreign_prefix(broker, limits, TopicUsage::Publish, &will.topic) {
             notices::record_prefix_use(broker, client, prefix, &will.topic, None);
         }
         if limits.control_characters != ControlCharacters::Allow && disallowed::in_text(will.topic.as_bytes()) {
@@ -206,8 +226,8 @@ fn report_suspicious_topics(
     let is_bridge = client.info.ingress.listener.settings().bridge || connects_as_bridge(connect);
     for filter in start.filters.keys().filter(|_| !is_bridge) {
         // Do not report a `$queue/` filter if the client has subscribed to it again since `mqtt.queue_prefix` was set.
-        let Ok(name) = limits.resolver(None).filter(filter) else { continue };
-        if let Some(prefix) = prefixes::find(broker, limits, Usage::Subscribe, filter)
+        let Ok(name) = limits.topic_resolver(None).filter(filter) else { continue };
+        if let Some(prefix) = prefixes::find_foreign_prefix(broker, limits, TopicUsage::Subscribe, filter)
             && (name.prefix() != Prefix::Queue || !start.filters.contains_key(name.stored()))
         {
             notices::record_prefix_use(broker, client, prefix, filter, Some(filter));
@@ -218,23 +238,23 @@ fn report_suspicious_topics(
 /// Links the client to its subscriber, and restores the session's subscriptions. Returns the filters of the shared
 /// subscriptions.
 fn restore_subscriptions(broker: &Broker, client: &Arc<ClientHandle>, start: &mut SessionStart) -> Vec<Arc<str>> {
-    let session = start.queue();
+    let session = start.stored_queue_id();
     // Include the subscriptions that the client's roles currently deny: they have no route now, but may regain one.
     let shares: Vec<Arc<str>> = start.filters.keys().filter(|filter| is_shared(filter)).cloned().collect();
     broker.presence.on_connected(client);
     *start.subscriber.filters() = std::mem::take(&mut start.filters);
-    shares.iter().for_each(|share| groups::join(broker, share, client));
+    shares.iter().for_each(|share| groups::join_group(broker, share, client));
     if let Some(session) = session {
         // Resume the unacknowledged shared-subscription messages before any new message, because their packet
         // identifiers are in use.
-        groups::resume_held(broker, client, session);
+        groups::reclaim_held_messages(broker, client, session);
     }
     start.subscriber.set_client(Arc::clone(client));
-    if session.is_some() && !client.lock().replays.is_empty() {
+    if session.is_some() && !client.lock().retained_replays.is_empty() {
         // Messages that are retained from now on reach the client live, so a resumed replay of retained messages can
         // skip them.
         let ceilings = RetainedReplay::applied_log_indexes(broker);
-        client.lock().replays.iter_mut().for_each(|replay| replay.set_request_indexes(&ceilings));
+        client.lock().retained_replays.iter_mut().for_each(|replay| replay.set_request_indexes(&ceilings));
     }
     shares
 }
@@ -245,8 +265,9 @@ fn close_if_unservable(broker: &Broker, client: &ClientHandle, start: &SessionSt
     // The broker may have begun to stop before this connection was registered.
     let stopping = broker.drain.is_stopping().then_some(CloseReason::ShuttingDown);
     // A connection on another node may have taken the session meanwhile.
-    let owns_session = |binding: &SessionBinding| takeover::still_owns(broker, binding, &start.subscriber);
-    let lost = start.binding.as_ref().is_some_and(|binding| !owns_session(binding)).then_some(CloseReason::TakenOver);
+    let owns_session = |binding: &SessionBinding| takeover::still_owns_session(broker, binding, &start.subscriber);
+    let lost =
+        start.session_binding.as_ref().is_some_and(|binding| !owns_session(binding)).then_some(CloseReason::TakenOver);
     if let Some(close) = unusable.or(stopping).or(lost) {
         client.close(close);
     }
@@ -254,7 +275,7 @@ fn close_if_unservable(broker: &Broker, client: &ClientHandle, start: &SessionSt
 
 /// Sends the messages that are queued for the client's session and its shared subscriptions.
 fn resume_queues(broker: &Broker, client: &Arc<ClientHandle>, start: &SessionStart, shares: &[Arc<str>]) {
-    let session = start.queue();
+    let session = start.stored_queue_id();
     if session.is_some() && !start.subscriber.rights().is_open() {
         // Cached routes were built without this connection's rights while the client was offline.
         broker.routes.invalidate();
@@ -262,5 +283,8 @@ fn resume_queues(broker: &Broker, client: &Arc<ClientHandle>, start: &SessionSta
     if session.is_some() {
         backlog::read_next_page(broker, client);
     }
-    shares.iter().filter_map(|share| broker.groups.get(share)).for_each(|group| groups::hand_out(broker, &group));
+    shares
+        .iter()
+        .filter_map(|share| broker.groups.get(share))
+        .for_each(|group| groups::hand_out_backlog(broker, &group));
 }

@@ -55,7 +55,7 @@ pub(super) async fn receive_connect(
             return Err(ConnectRefused::NotConnect);
         }
         let Some(frame) = frame::peek(&buffer, limits.max_connect_bytes, Version::V31)? else {
-            read_some(socket, &mut buffer, memory).await?;
+            read_more_bytes(socket, &mut buffer, memory).await?;
             continue;
         };
         let size = frame.size;
@@ -91,7 +91,8 @@ async fn answer_bad_connect(stream: &Socket, version: Option<Version>, error: &D
 
 /// Checks a CONNECT against the settings and the broker's state.
 pub(super) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits) -> Result<(), ConnectError> {
-    check_settings(connect, limits).map_err(|(reason, message)| ConnectError::new(reason, Cause::Setting, message))?;
+    check_connect_against_settings(connect, limits)
+        .map_err(|(reason, message)| ConnectError::new(reason, Cause::Setting, message))?;
     if broker.drain.is_stopping() {
         return Err(SHUTTING_DOWN);
     }
@@ -127,7 +128,7 @@ fn refuse_for_low_memory(message: &'static str) -> Result<(), ConnectError> {
 }
 
 /// Returns the reason code and the message for the first setting that a CONNECT violates.
-fn check_settings(connect: &Connect, limits: &Limits) -> Result<(), (ReasonCode, &'static str)> {
+fn check_connect_against_settings(connect: &Connect, limits: &Limits) -> Result<(), (ReasonCode, &'static str)> {
     use ReasonCode::ClientIdentifierNotValid;
     if connect.version == Version::V31 && !limits.allow_v31 {
         return Err((ReasonCode::UnsupportedProtocolVersion, "MQTT 3.1 is disabled (mqtt.allow_v31)"));
@@ -157,7 +158,7 @@ fn check_settings(connect: &Connect, limits: &Limits) -> Result<(), (ReasonCode,
     Ok(())
 }
 
-/// Checks the topic of a will. The credentials may assign a mount point, so this follows authentication.
+/// Checks the topic of a will. Call it after authentication, because the credentials may assign a mount point.
 pub(super) fn check_will_topic(
     broker: &Broker,
     limits: &Limits,
@@ -171,10 +172,10 @@ pub(super) fn check_will_topic(
     if is_reserved_topic(name) {
         return Err((NotAuthorized, "the last will uses a reserved $SYS topic"));
     }
-    if broker.dynsec.is_reserved(name) {
+    if broker.dynsec.is_reserved_control_topic(name) {
         return Err((NotAuthorized, "the last will uses a reserved $CONTROL topic"));
     }
-    if broker.events.reserves_topic(name) {
+    if broker.client_events.reserves_topic(name) {
         return Err((NotAuthorized, "the last will uses a reserved $events topic (mqtt.client_events)"));
     }
     if will.stored().len() > nightjar_mqtt::topic::MAX_LENGTH || !limits.accepts_topic(name) {
@@ -190,8 +191,8 @@ pub(super) fn check_will_topic(
     Ok(())
 }
 
-/// Appends the next bytes to `buffer`; the end of the stream is an error.
-pub(super) async fn read_some(
+/// Reads more bytes from the socket, and appends them to `buffer`. The end of the stream is an error.
+pub(super) async fn read_more_bytes(
     socket: &Socket,
     buffer: &mut Vec<u8>,
     memory: &HandshakeMemory<'_>,

@@ -1,29 +1,30 @@
 //! Limits the memory of handshakes and CONNECT packets that are still arriving.
 
 use crate::Broker;
-use crate::limits::memory_budget::{Charge, Pool};
+use crate::limits::memory_budget::{MemoryCharge, MemoryPool};
 
 /// This many bytes of each handshake do not count against the memory budget. Nearly every CONNECT is smaller.
-const UNCHARGED_BYTES: usize = 4 * 1024;
+const UNCHARGED_HANDSHAKE_BYTES: usize = 4 * 1024;
 
 /// Tracks the buffer memory of one connection whose CONNECT has not been accepted yet.
 pub(super) struct HandshakeMemory<'b> {
     broker: &'b Broker,
-    charge: Charge,
+    memory_charge: MemoryCharge,
 }
 
 impl<'b> HandshakeMemory<'b> {
     pub(super) fn new(broker: &'b Broker) -> Self {
-        Self { broker, charge: broker.memory.charge(Pool::Handshakes) }
+        Self { broker, memory_charge: broker.memory_budget.new_charge(MemoryPool::Handshakes) }
     }
 
-    /// Records the size of the buffers. Returns false if they have grown although the node or the pool is out of memory.
+    /// Records the size of the handshake's buffers. Returns false if the buffers have grown while the node or the
+    /// handshake memory pool is out of memory.
     pub(super) fn try_charge(&self, bytes: usize) -> bool {
-        if !self.charge.set(bytes.saturating_sub(UNCHARGED_BYTES) as u64) {
+        if !self.memory_charge.set_bytes(bytes.saturating_sub(UNCHARGED_HANDSHAKE_BYTES) as u64) {
             return true;
         }
         let watermark = self.broker.limits.load().memory_watermark;
-        let is_above_watermark = self.broker.pressure.is_memory_low() && watermark != u64::MAX;
-        !is_above_watermark && !self.charge.is_pool_exceeded(watermark)
+        let is_above_watermark = self.broker.resource_pressure.is_memory_low() && watermark != u64::MAX;
+        !is_above_watermark && !self.memory_charge.is_pool_exceeded(watermark)
     }
 }

@@ -1,4 +1,4 @@
-//! From an accepted socket to a client with a session.
+//! Turns an accepted socket into a connected client with a session.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |

@@ -53,7 +53,7 @@ impl Limits {
         self.server_keep_alive.or_else(|| self.max_keep_alive.and_then(too_long))
     }
 
-    pub(crate) fn connack(
+    pub(crate) fn build_connack(
         &self,
         connect: &Connect,
         client_id: &str,
@@ -72,12 +72,13 @@ impl Limits {
             receive_maximum: (limits.receive_maximum != u16::MAX).then_some(limits.receive_maximum),
             maximum_qos: (limits.max_qos < QoS::ExactlyOnce).then_some(limits.max_qos),
             retain_available: (!limits.retain_available).then_some(false),
-            // Some clients refuse a value above the largest remaining length, so unlimited is not announced.
+            // Some clients reject a Maximum Packet Size above MQTT's largest Remaining Length, so omit the property if
+            // there is no limit.
             maximum_packet_size: u32::try_from(limits.max_packet_bytes).ok().filter(|size| *size < 268_435_455),
             assigned_client_id: is_assigned.then(|| client_id.to_owned()),
             topic_alias_maximum: (limits.topic_alias_maximum > 0).then_some(limits.topic_alias_maximum),
             server_keep_alive: keep_alive,
-            // Sent only if the client requests it [MQTT-3.1.2-28].
+            // Response Information is sent only if the client requests it [MQTT-3.1.2-28].
             response_information: limits
                 .response_information
                 .as_ref()

@@ -6,7 +6,7 @@
 
 use crate::connect::acquire_session::AuthenticatedClient;
 use crate::limits::quotas::{QuotaExceeded, QuotaGuard, QuotaLimits, RateLimit, UserQuota};
-use crate::listener::{ConnectionPermit, HalfOpenPermit, Ingress};
+use crate::listener::{ConnectionIngress, ConnectionPermit, HalfOpenPermit};
 use crate::outbound::client::ClientHandle;
 use crate::refusal::{ConnectError, ConnectRefused};
 use crate::{Broker, stats};
@@ -35,25 +35,25 @@ const USER_LIMIT_REACHED: ConnectError = ConnectError::new(
     "too many connections for this user (limits.connections_per_user)",
 );
 
-/// Counts a connection against its address, if addresses are limited.
+/// Counts a connection against the per-address connection limit. `None` if there is no such limit.
 pub(crate) type AddressPermit = Option<Box<QuotaGuard<IpAddr>>>;
 
-/// The permits of one connection. Dropping this value releases them.
+/// Counts one connection against the limits of its listener and its address, until this value is dropped.
 pub(crate) struct ConnectionPermits {
     _listener: ConnectionPermit,
     _address: AddressPermit,
 }
 
-/// Counts a socket against its address, if addresses are limited.
+/// Counts a socket against the per-address connection limit, if there is such a limit.
 pub(super) fn acquire_address_permit(broker: &Broker, remote: &ClientAddress) -> Result<AddressPermit, ConnectRefused> {
     let limits = broker.limits.load();
     let quota_limits = QuotaLimits {
-        connections: limits.connections_per_address,
+        max_connections: limits.connections_per_address,
         connection_rate: limits.connect_rate_per_address,
-        rate: RateLimit::default(),
+        publish_rate: RateLimit::default(),
     };
     let Some(address) = remote.ip().map(network).filter(|_| !quota_limits.is_unlimited()) else { return Ok(None) };
-    match broker.connection_counts.addresses.add_half_open(address, &quota_limits, broker.clock.tick()) {
+    match broker.connection_counts.by_address.add_half_open(address, &quota_limits, broker.clock.tick()) {
         Ok(permit) => Ok(Some(Box::new(permit))),
         Err(why) => {
             stats::add(|s| &s.refused_address, 1);
@@ -67,16 +67,16 @@ pub(super) fn acquire_address_permit(broker: &Broker, remote: &ClientAddress) ->
 
 /// Counts a client against its listener, address and user. The client takes over the permits of `old`, its previous
 /// connection.
-pub(super) fn acquire(
+pub(super) fn acquire_connection_permits(
     broker: &Broker,
     (listener, mut address): (HalfOpenPermit, AddressPermit),
     client: &AuthenticatedClient,
     old: Option<&ClientHandle>,
 ) -> Result<(ConnectionPermits, UserQuota), ConnectError> {
-    let AuthenticatedClient { ingress, limits, authenticated, .. } = client;
+    let AuthenticatedClient { ingress, limits, authentication: authenticated, .. } = client;
     let identity = &authenticated.identity;
     if old.is_none()
-        && broker.registry.connection_count().saturating_sub(broker.loops.own_connected_bridge_count())
+        && broker.registry.connection_count().saturating_sub(broker.loop_detection.own_connected_bridge_count())
             >= limits.max_connections
     {
         return Err(NODE_LIMIT_REACHED);
@@ -84,12 +84,12 @@ pub(super) fn acquire(
     let old = old.map(|old| &old.info);
     let same_listener = old.is_some_and(|old| Arc::ptr_eq(&old.ingress.listener, &ingress.listener));
     let listener = listener
-        .connect(same_listener)
+        .promote_to_accepted(same_listener)
         .map_err(|why| ConnectError::new(ReasonCode::QuotaExceeded, Cause::ListenerConnections, why))?;
     if let Some(address) = &mut address {
-        let network_of = |ingress: &Ingress| ingress.client_address.ip().map(network);
+        let network_of = |ingress: &ConnectionIngress| ingress.client_address.ip().map(network);
         let same_address = old.is_some_and(|old| network_of(&old.ingress) == network_of(ingress));
-        address.connect(same_address).map_err(|_| {
+        address.promote_to_accepted(same_address).map_err(|_| {
             stats::add(|s| &s.refused_address, 1);
             ADDRESS_LIMIT_REACHED
         })?;

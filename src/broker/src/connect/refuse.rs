@@ -5,7 +5,7 @@
 
 use crate::connect::acquire_session::CLIENT_DISCONNECTED;
 use crate::connect::handshake::ConnectRequest;
-use crate::listener::Ingress;
+use crate::listener::ConnectionIngress;
 use crate::loops::connects_as_bridge;
 use crate::refusal::{ConnectError, ConnectRefused, client_max_packet_size, send_connack};
 use crate::session::takeover::NO_QUORUM;
@@ -23,7 +23,7 @@ const REDIRECT_CLOSE_DELAY: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy)]
 pub(super) struct ConnectingClient<'a> {
     pub(super) socket: &'a Socket,
-    pub(super) ingress: &'a Ingress,
+    pub(super) ingress: &'a ConnectionIngress,
     pub(super) connect: &'a Connect,
 }
 
@@ -45,14 +45,14 @@ impl ConnectingClient<'_> {
     }
 
     pub(super) async fn refuse(self, error: ConnectError) -> ConnectRefused {
-        let mut connack = ConnAck::new(false, error.reason);
+        let mut connack = ConnAck::new(false, error.reason_code);
         // Explain that the session belongs to another user. Otherwise the client would suspect its credentials, which
         // are correct.
         connack.properties.reason_string = (error.cause == Cause::ForeignSession).then(|| error.message.to_owned());
-        self.refuse_with(&connack, error).await
+        self.refuse_with_connack(&connack, error).await
     }
 
-    async fn refuse_with(self, connack: &ConnAck, error: ConnectError) -> ConnectRefused {
+    async fn refuse_with_connack(self, connack: &ConnAck, error: ConnectError) -> ConnectRefused {
         stats::add(|s| &s.refused_connect, 1);
         self.send_refusal(connack).await;
         ConnectRefused::ForClient { client_id: self.connect.client_id.clone(), error }
@@ -61,7 +61,7 @@ impl ConnectingClient<'_> {
     /// Refuses a client that should use another node.
     async fn redirect(self, broker: &Broker, error: ConnectError) -> ConnectRefused {
         let mut connack = ConnAck::new(false, ReasonCode::UseAnotherServer);
-        connack.properties.server_reference = broker.drain.next_address().map(|address| address.to_string());
+        connack.properties.server_reference = broker.drain.next_redirect_address().map(|address| address.to_string());
         let mut bytes = Vec::new();
         encode(&Packet::ConnAck(Box::new(connack.clone())), Version::V5, &mut bytes);
         if self.connect.version != Version::V5 || bytes.len() > client_max_packet_size(self.connect) {
@@ -70,11 +70,11 @@ impl ConnectingClient<'_> {
         if connack.properties.server_reference.is_none() && !self.gets_connack_for_temporary_refusal() {
             task::sleep(REDIRECT_CLOSE_DELAY).await;
         }
-        self.refuse_with(&connack, error).await
+        self.refuse_with_connack(&connack, error).await
     }
 
-    /// Refuses a client because this node has no lease. Other nodes may lack one too, so by default the client is not
-    /// redirected.
+    /// Refuses a client because this node has no lease. By default the client is not redirected, because the other
+    /// nodes may have no lease either.
     pub(super) async fn refuse_without_lease(self, broker: &Broker) -> ConnectRefused {
         if self.gets_connack_for_temporary_refusal() && !self.ingress.listener.settings().bridge {
             self.redirect(broker, NO_QUORUM).await
@@ -85,10 +85,10 @@ impl ConnectingClient<'_> {
 }
 
 /// Delays a CONNECT briefly while this node cannot serve it, and refuses it if the condition persists.
-pub(super) async fn ensure_serving(
+pub(super) async fn wait_until_node_serves(
     broker: &Broker,
     socket: &Socket,
-    ingress: &Ingress,
+    ingress: &ConnectionIngress,
     request: &ConnectRequest,
 ) -> Result<(), ConnectRefused> {
     let client = ConnectingClient { socket, ingress, connect: &request.connect };

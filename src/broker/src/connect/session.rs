@@ -12,7 +12,7 @@ use crate::connect::permits::{AddressPermit, ConnectionPermits};
 use crate::connect::refuse::{self, ConnectingClient};
 use crate::connect::{acquire_session, authenticate, establish, handshake, permits};
 use crate::connection::Connection;
-use crate::listener::{HalfOpenPermit, Ingress};
+use crate::listener::{ConnectionIngress, HalfOpenPermit};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::event_loop::EventLoop;
 use crate::refusal::{ConnectError, ConnectRefused, SHUTTING_DOWN};
@@ -31,17 +31,17 @@ use nightjar_transport::{Socket, TlsInfo};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Takes a connection from its CONNECT to the point where packets can flow.
-pub(super) async fn attach(
+/// Handles a CONNECT: authenticates the client, binds it to its session, and creates its connection.
+pub(super) async fn handle_connect(
     broker: &Arc<Broker>,
     socket: Socket,
-    ingress: Ingress,
+    ingress: ConnectionIngress,
     tls: Option<TlsInfo>,
     event_loop: &Arc<EventLoop>,
     mut request: ConnectRequest,
     half_open: (HalfOpenPermit, AddressPermit),
 ) -> Result<(Connection, ConnectionPermits), ConnectRefused> {
-    refuse::ensure_serving(broker, &socket, &ingress, &request).await?;
+    refuse::wait_until_node_serves(broker, &socket, &ingress, &request).await?;
     let limits = ingress.listener.limits();
     let access = broker.access.load_full();
     let checked = handshake::check_connect(broker, &request.connect, &limits);
@@ -78,7 +78,7 @@ pub(super) async fn attach(
         bytes_after_connect: rest,
         limits,
         access,
-        authenticated,
+        authentication: authenticated,
         needs_assigned_id,
         login: Login::default(),
     };
@@ -91,24 +91,28 @@ async fn start_session(
     mut client: AuthenticatedClient,
     half_open: (HalfOpenPermit, AddressPermit),
 ) -> Result<(Connection, ConnectionPermits), ConnectRefused> {
-    let authorized = authorize(broker, &mut client);
+    let authorized = authorize_client(broker, &mut client);
     let connecting = ConnectingClient { socket: &client.socket, ingress: &client.ingress, connect: &client.connect };
     let (client_id, rights, will) = match authorized {
         Ok(authorized) => authorized,
         Err(refused) => return Err(connecting.refuse(refused).await),
     };
-    let client_lock =
-        match acquire_session::unless_disconnected(broker, &client.socket, broker.registry.lock_client(&client_id))
-            .await
-        {
-            Ok(client_lock) => client_lock,
-            Err(refused) => return Err(connecting.refuse(refused).await),
-        };
-    let allowed = wait_for_current_users(broker).await.and_then(|()| acquire_session::check_login(broker, &client));
-    let old = client_lock.current();
+    let client_lock = match acquire_session::wait_unless_disconnected(
+        broker,
+        &client.socket,
+        broker.registry.lock_client(&client_id),
+    )
+    .await
+    {
+        Ok(client_lock) => client_lock,
+        Err(refused) => return Err(connecting.refuse(refused).await),
+    };
+    let allowed =
+        wait_for_current_users(broker).await.and_then(|()| acquire_session::check_login_still_valid(broker, &client));
+    let old = client_lock.current_connection();
     let allowed = allowed.and_then(|()| check_local_takeover(broker, old.as_deref(), &client_id, &client));
     let (permits, user_quota) =
-        match allowed.and_then(|()| permits::acquire(broker, half_open, &client, old.as_deref())) {
+        match allowed.and_then(|()| permits::acquire_connection_permits(broker, half_open, &client, old.as_deref())) {
             Ok(start) => start,
             Err(refused) => return Err(connecting.refuse(refused).await),
         };
@@ -119,32 +123,32 @@ async fn start_session(
     if broker.drain.is_stopping() {
         return Err(connecting.refuse(SHUTTING_DOWN).await);
     }
-    let start = match acquire_session::acquire(broker, &client, &client_id, will.clone()).await {
+    let start = match acquire_session::find_or_create_session(broker, &client, &client_id, will.clone()).await {
         Ok(start) => start,
         Err(NO_QUORUM) if !broker.cluster.may_acknowledge() => {
             return Err(connecting.refuse_without_lease(broker).await);
         }
         Err(refused) => return Err(connecting.refuse(refused).await),
     };
-    Ok((establish::connect(broker, client, &client_lock, rights, will, start, user_quota), permits))
+    Ok((establish::establish_connection(broker, client, &client_lock, rights, will, start, user_quota), permits))
 }
 
 /// Fills in the client's login. Returns its client ID including any namespace, its rights and its will.
-fn authorize(
+fn authorize_client(
     broker: &Broker,
     client: &mut AuthenticatedClient,
 ) -> Result<(ClientId, Rights, Option<Will>), ConnectError> {
-    let identity = &client.authenticated.identity;
+    let identity = &client.authentication.identity;
     let generated = client.connect.client_id.is_empty().then(generate_client_id);
     let sent_id = generated.as_deref().unwrap_or(&client.connect.client_id);
-    let tenant::Placement { mount_point, client_id } =
-        tenant::determine_placement(&client.access, &client.limits, identity, sent_id)
+    let tenant::TenantPlacement { mount_point, client_id } =
+        tenant::determine_tenant_placement(&client.access, &client.limits, identity, sent_id)
             .map_err(|why| ConnectError::new(ReasonCode::NotAuthorized, Cause::Setting, why))?;
     handshake::check_new_session(broker, &client.connect, &client.limits, &client_id)?;
     let rights = client.access.rights_for_ingress(&client.ingress, &client_id, identity, mount_point.as_ref());
     if mount_point.is_some() || identity.grants.is_some() {
         broker.routes.has_restricted_clients.store(true, Ordering::SeqCst);
-        rule_warnings::check_credentials(broker, &client_id, identity, &rights);
+        rule_warnings::warn_of_credential_mistakes(broker, &client_id, identity, &rights);
     }
     client.login =
         Login { mount_point, password_entry: identity.password_entry().map(PasswordEntry::Used), will: None };
@@ -158,15 +162,15 @@ fn authorize_will(
     rights: &Rights,
 ) -> Result<Option<Will>, ConnectError> {
     let Some(will) = &client.connect.will else { return Ok(None) };
-    let name = client.limits.resolver(rights.mount_point()).topic(&will.topic);
+    let name = client.limits.topic_resolver(rights.mount_point()).topic(&will.topic);
     handshake::check_will_topic(broker, &client.limits, &name)
         .map_err(|(reason, message)| ConnectError::new(reason, Cause::Setting, message))?;
     let request = Request::Publish { qos: will.qos, retain: will.retain };
     if rights.allows(request, &name) {
         let is_granted = rights.credentials_allow(request, &name);
         client.login.will =
-            Some(client.access.stored_publisher(&client.ingress, &client.authenticated.identity, is_granted));
-        return Ok(Some(stored_will(will, &name, client)));
+            Some(client.access.publisher_to_store(&client.ingress, &client.authentication.identity, is_granted));
+        return Ok(Some(to_stored_will(will, &name, client)));
     }
     stats::add(|s| &s.denied_publish, 1);
     // With roles or its ACL file, mosquitto accepts the client and does not publish the will.
@@ -182,9 +186,9 @@ async fn wait_for_current_users(broker: &Broker) -> Result<(), ConnectError> {
     if is_behind { Err(NO_QUORUM) } else { Ok(()) }
 }
 
-/// Checks that the client may take over the local connection with its client ID and, on a standalone node, the session.
-/// In a cluster, this node's state may be stale, so [`take_over`](crate::session::takeover::take_over) checks the
-/// session after a read barrier.
+/// Checks that the client may take over the local connection that has the same client ID. On a standalone node, this
+/// also checks that the client may take over the session. In a cluster, this node's state may be stale, so
+/// [`take_over_remote_session`](crate::session::takeover::take_over_remote_session) checks the session after a read barrier.
 fn check_local_takeover(
     broker: &Broker,
     connected: Option<&ClientHandle>,
@@ -195,21 +199,22 @@ fn check_local_takeover(
         let store = broker.store.lock(broker.store.shard_of(client_id));
         let owner = store.session_by_client(client_id).and_then(|session| session.user().cloned());
         drop(store);
-        acquire_session::check_owner(client, owner.as_deref())?;
+        acquire_session::check_session_owner(client, owner.as_deref())?;
     }
     let Some(connected) = connected else { return Ok(()) };
-    acquire_session::check_owner(client, connected.info.identity.owner().map(|owner| &**owner))?;
-    acquire_session::check_takeover(broker, client, client_id, &connected.info.ingress.client_address)
+    acquire_session::check_session_owner(client, connected.info.identity.owner().map(|owner| &**owner))?;
+    acquire_session::check_takeover_rate(broker, client, client_id, &connected.info.ingress.client_address)
 }
 
 /// Converts the will of a CONNECT to its stored form.
-fn stored_will(will: &nightjar_mqtt::Will, name: &Name<'_>, client: &AuthenticatedClient) -> Will {
+fn to_stored_will(will: &nightjar_mqtt::Will, name: &Name<'_>, client: &AuthenticatedClient) -> Will {
     let mut message = Message::new(name.stored(), &will.properties, &will.payload);
     message.qos = will.qos;
     message.retain = will.retain;
-    // [MQTT-3.3.2-6]: the will's expiry interval counts from its publication, see `wills::as_published`.
-    let default =
-        TopicOptions::for_topic(&client.limits, &will.topic).expiry.filter(|_| client.connect.version != Version::V5);
+    // [MQTT-3.3.2-6]: the will's expiry interval counts from its publication, see `wills::with_expiry_from_now`.
+    let default = TopicOptions::for_topic(&client.limits, &will.topic)
+        .default_expiry_seconds
+        .filter(|_| client.connect.version != Version::V5);
     message.expires = will.message_expiry.or(default).map(interval_as_expiry);
     Will { message: Arc::new(message), delay: will.delay }
 }

@@ -3,7 +3,7 @@
 use crate::connection::Connection;
 use crate::disconnect::DisconnectCause;
 use crate::dynsec::audit;
-use crate::dynsec::control_topic::{origin_of, serve};
+use crate::dynsec::control_topic::{origin_of, serve_control_requests};
 use crate::outbound::send_state::AckReason;
 use nightjar_dynsec::{Act, Endpoint};
 use nightjar_mqtt::{PublishRef, ReasonCode};
@@ -11,7 +11,7 @@ use nightjar_platform::task;
 use std::sync::Arc;
 use tokio::sync::mpsc::channel;
 
-/// The maximum number of queued requests per connection.
+/// The maximum number of queued `$CONTROL` requests per connection.
 const MAX_PENDING_REQUESTS: usize = 32;
 
 impl Connection {
@@ -23,7 +23,7 @@ impl Connection {
     ) -> Result<AckReason, DisconnectCause> {
         if !self.subscriber.rights().allows_by_name(Act::Send, topic) {
             if Endpoint::of(topic) == Some(Endpoint::Users) {
-                audit::log_denied(&origin_of(&self.client), self.broker.clock.tick());
+                audit::log_denied_request(&origin_of(&self.client), self.broker.clock.tick());
             }
             return Ok(self.deny_publish()?.into());
         }
@@ -35,7 +35,7 @@ impl Connection {
         let (broker, client) = (&self.broker, &self.client);
         let requests = self.control_requests.get_or_insert_with(|| {
             let (requests, receiver) = channel(MAX_PENDING_REQUESTS);
-            task::spawn_isolated(serve(Arc::clone(broker), Arc::clone(client), receiver));
+            task::spawn_isolated(serve_control_requests(Arc::clone(broker), Arc::clone(client), receiver));
             requests
         });
         if requests.try_send((endpoint, publish.payload.into())).is_err() {
@@ -44,7 +44,7 @@ impl Connection {
         if requests.capacity() == 0 {
             // Pause the client until a request has finished.
             let requests = requests.clone();
-            self.pause = Some(Box::pin(async move { drop(requests.reserve().await) }));
+            self.backpressure_pause = Some(Box::pin(async move { drop(requests.reserve().await) }));
         }
         Ok(ReasonCode::Success.into())
     }

@@ -3,8 +3,8 @@
 use crate::connection::Connection;
 use crate::disconnect::DisconnectCause;
 use crate::outbound::client::CloseReason;
-use crate::outbound::subscriber::{Filters, Subscriber};
-use crate::publish::delayed::Author;
+use crate::outbound::subscriber::{Subscriber, SubscriptionsByFilter};
+use crate::publish::delayed::OriginalPublisher;
 use crate::reporting::report_client_drops;
 use crate::session::{SessionBinding, takeover, wills};
 use crate::{Broker, groups, rights, routes, stats};
@@ -17,57 +17,68 @@ use std::sync::Arc;
 impl Connection {
     /// Cleans up after the connection, without waiting for the store. On a standalone node that is safe, because the
     /// client's next connection submits its operations later. For a cluster, see [`submit_after_pending`].
-    pub(crate) fn finish(&mut self, end: &DisconnectCause) {
+    pub(crate) fn tear_down(&mut self, end: &DisconnectCause) {
         self.cancel_deadline();
         stats::add(|s| &s.disconnections, 1);
         if self.is_bridge_connection {
             let is_own_bridge = self.client.info.ingress.listener.settings().bridge;
-            self.broker.loops.record_bridge_disconnected(&self.client.client_id, self.subscriber.id, is_own_bridge);
+            self.broker.loop_detection.record_bridge_disconnected(
+                &self.client.client_id,
+                self.subscriber.id,
+                is_own_bridge,
+            );
             self.broker.routes.invalidate();
         }
         let (shared, sent, is_exact, has_drops) = {
             let mut state = self.client.lock();
             let sent = state.outbound.sent();
             let has_drops = !state.drops.is_empty();
-            (state.finish(), sent, sent <= state.outbound.next().max(state.certainly_sent_before), has_drops)
+            (
+                state.close_and_take_shared(),
+                sent,
+                sent <= state.outbound.next().max(state.certainly_sent_before),
+                has_drops,
+            )
         };
         // Return the unacknowledged shared-subscription messages to their groups before removing the routes. Removing a
-        // group's last route forwards its queued messages, which must not overtake the returned ones.
+        // group's last route forwards the group's queued messages, which must not overtake the returned messages.
         groups::return_to_groups(&self.broker, shared);
         if has_drops && !self.client.info.identity.is_operator() {
             report_client_drops(&self.broker, &self.client);
         }
         let filters = self.subscriber.detach_client(&self.client, sent);
-        // All nodes must queue the same messages for an offline session, but other nodes do not know what this
-        // connection's credentials grant. Another node may also have accepted a new login for the session meanwhile.
+        // Reset the rights that came from this connection's credentials. All nodes must queue the same messages for an
+        // offline session, and other nodes do not know what those credentials grant. Another node may also have
+        // accepted a new login for the session meanwhile.
         let must_reset_rights = |binding| {
             self.broker
                 .access
                 .load()
-                .possible_rights(&self.client.client_id, self.subscriber.user().as_deref(), true)
+                .widest_next_login_rights(&self.client.client_id, self.subscriber.user().as_deref(), true)
                 .is_some()
-                || !takeover::still_owns(&self.broker, &binding, &self.subscriber)
+                || !takeover::still_owns_session(&self.broker, &binding, &self.subscriber)
         };
         if !self.broker.cluster.is_standalone()
-            && self.binding.filter(|binding| binding.has_queue).is_some_and(must_reset_rights)
+            && self.session_binding.filter(|binding| binding.has_stored_queue).is_some_and(must_reset_rights)
         {
             rights::on_login(&self.broker, &self.subscriber, false);
         }
         if self.subscriber.session.is_some() && !self.subscriber.rights().is_open() {
             self.broker.routes.invalidate();
         }
-        drop_routes(&self.broker, &self.subscriber, &filters);
+        remove_connection_routes(&self.broker, &self.subscriber, &filters);
         let now = self.broker.clock.now();
         let mut ops = Vec::new();
-        let session_continues = self.expiry > 0 && self.binding.is_some_and(|binding| binding.has_queue);
-        groups::leave_all(&self.broker, &self.client, session_continues, &mut ops);
+        let session_continues =
+            self.session_expiry_seconds > 0 && self.session_binding.is_some_and(|binding| binding.has_stored_queue);
+        groups::leave_all_groups(&self.broker, &self.client, session_continues, &mut ops);
         let mut detach_ops = Vec::new();
-        let is_stateless = self.will.is_none() && self.binding.is_some_and(|binding| !binding.has_queue);
-        if let Some(binding) = self.binding {
+        let is_stateless = self.will.is_none() && self.session_binding.is_some_and(|binding| !binding.has_stored_queue);
+        if let Some(binding) = self.session_binding {
             // The send position is inexact if this connection has not resent everything that an earlier connection may
             // have sent.
             let certainty = if is_exact { FIRST_UNSENT_IS_EXACT } else { 0 };
-            self.detach(binding, end, sent | certainty, &mut detach_ops, now);
+            self.detach_session(binding, end, sent | certainty, &mut detach_ops, now);
         }
         let may_defer =
             is_stateless && matches!(end, DisconnectCause::Disconnected) && !self.broker.cluster.is_standalone();
@@ -77,15 +88,15 @@ impl Connection {
         submit_after_pending(&self.broker, ops, detach_ops);
     }
 
-    /// Allows the next connection with this client ID to proceed. Call it after [`Self::finish`].
+    /// Allows the next connection with this client ID to proceed. Call it after [`Self::tear_down`].
     pub(super) fn release_client_id(&self, end: &DisconnectCause) {
         self.broker.registry.unregister(&self.client);
         self.broker.presence.on_disconnected(&self.client, end, &self.broker.clock);
-        self.client.set_closed();
+        self.client.mark_cleaned_up();
     }
 
     /// Detaches the session. The will is discarded, published now, or kept until its delay has passed.
-    fn detach(
+    fn detach_session(
         &mut self,
         binding: SessionBinding,
         end: &DisconnectCause,
@@ -102,13 +113,13 @@ impl Connection {
         {
             let message = &will.message;
             // The right to publish the will may have been revoked since CONNECT.
-            let name = self.broker.limits.load().resolver(None).topic(message.topic());
+            let name = self.broker.limits.load().topic_resolver(None).topic(message.topic());
             let request = Request::Publish { qos: message.qos, retain: message.retain };
             if self.subscriber.rights().allows(request, &name) {
-                let publisher = self.stored_publisher(request, &name);
+                let publisher = self.publisher_to_store(request, &name);
                 wills::publish(
                     &self.broker,
-                    Author { client_id: &self.client.client_id, publisher: Some(&publisher) },
+                    OriginalPublisher { client_id: &self.client.client_id, publisher: Some(&publisher) },
                     message,
                     None,
                     ops,
@@ -119,10 +130,17 @@ impl Connection {
             }
             discard_will = true;
         }
-        let SessionBinding { shard, session, epoch, .. } = binding;
+        let SessionBinding { shard, session, connection_epoch: epoch, .. } = binding;
         ops.push((
             shard,
-            Op::Detach { session, epoch, expiry: Some(self.expiry), discard_will, first_unsent: sent, now },
+            Op::Detach {
+                session,
+                epoch,
+                expiry: Some(self.session_expiry_seconds),
+                discard_will,
+                first_unsent: sent,
+                now,
+            },
         ));
     }
 
@@ -147,23 +165,26 @@ impl Connection {
         match end {
             // The subscribers are being disconnected too, so the will is published after the restart.
             DisconnectCause::ClosedByBroker(CloseReason::ShuttingDown) => false,
-            _ => will.due_after(self.expiry) == 0,
+            _ => will.due_after(self.session_expiry_seconds) == 0,
         }
     }
 }
 
-/// Removes the routes of a closed connection, unless its session keeps them, or a snapshot is replacing the session.
-fn drop_routes(broker: &Broker, subscriber: &Arc<Subscriber>, filters: &Filters) {
+/// Removes the routes of a closed connection. Routes that the stored session keeps are not removed, and neither are any
+/// routes while a snapshot is replacing the session.
+fn remove_connection_routes(broker: &Broker, subscriber: &Arc<Subscriber>, filters: &SubscriptionsByFilter) {
     let is_replaced = |(shard, _)| broker.replaced_shards.contains(shard);
     if (broker.cluster.is_standalone() || subscriber.session.is_some_and(is_replaced))
-        && broker.routes.is_current(subscriber)
+        && broker.routes.is_current_subscriber(subscriber)
     {
         return;
     }
     let store = subscriber.session.map(|(shard, id)| (broker.store.lock(shard), id));
     // The session may have ended, or its shard may have been replaced, in the meantime.
-    let session =
-        store.as_ref().filter(|_| broker.routes.is_current(subscriber)).and_then(|(store, id)| store.session(*id));
+    let session = store
+        .as_ref()
+        .filter(|_| broker.routes.is_current_subscriber(subscriber))
+        .and_then(|(store, id)| store.session(*id));
     // In a cluster, a pending subscription may never be applied. If it is applied later, its route is added then.
     let is_stored = |filter| session.is_some_and(|session| session.subscription(filter).is_some());
     filters.keys().filter(|filter| !is_stored(filter)).for_each(|filter| routes::remove(broker, subscriber, filter));

@@ -8,7 +8,7 @@ use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
 
-/// Reads and drops everything until the client closes.
+/// Reads and discards all input until the client closes its socket.
 pub(super) async fn discard_input(client: Arc<ClientHandle>) {
     loop {
         match READ_BUFFER.with(|buffer| client.read(&mut buffer.borrow_mut())) {
@@ -24,20 +24,20 @@ pub(super) async fn discard_input(client: Arc<ClientHandle>) {
     }
 }
 
-/// Waits until everything in the outbox is written, by any thread.
+/// Waits until everything in the client's outbox is written to the socket, by any thread.
 pub(super) async fn drain_outbox(client: Arc<ClientHandle>) {
     loop {
         client.flush();
         let (is_done, blocked) = {
             let state = client.lock();
-            let written = state.outbox.is_empty() && !state.socket.is_writing() && !client.stream.holds_back();
-            (state.socket == SocketState::Broken || written, state.socket.is_full())
+            let written = state.outbox.is_empty() && !state.socket_state.is_writing() && !client.stream.holds_back();
+            (state.socket_state == SocketState::Broken || written, state.socket_state.is_full())
         };
         if is_done {
             return;
         }
         if blocked {
-            poll_fn(|context| client.poll_unblock(context)).await;
+            poll_fn(|context| client.poll_flush_when_writable(context)).await;
         } else {
             task::yield_now().await;
         }

@@ -5,12 +5,12 @@ use crate::connection::Connection;
 use crate::connection::results::ReadResults;
 use crate::delays::{Delay, DelayError};
 use crate::disconnect::DisconnectCause;
-use crate::events::event::Action;
-use crate::loops::{LoopVerdict, Sender};
+use crate::events::event::RequestedAction;
+use crate::loops::{LoopVerdict, SendingConnection};
 use crate::message::MessageView;
 use crate::outbound::client::CloseReason;
 use crate::outbound::send_state::{AckReason, PendingAck, SendState};
-use crate::publish::{Outcome, admission, delayed};
+use crate::publish::{RoutingOutcome, admission, delayed};
 use crate::routes::route::Route;
 use crate::topics::MessageSample;
 use crate::{groups, loops, notices, publish, stats, trace};
@@ -25,10 +25,11 @@ use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;
 
 impl Connection {
-    /// Handles one packet. Its results are collected, and submitted at the end of the read.
+    /// Handles one packet. The resulting operations and responses are collected in `results`, and submitted at the end
+    /// of the read.
     pub(super) fn handle(&mut self, results: &mut ReadResults, frame: &Frame<'_>) -> Result<(), DisconnectCause> {
         if trace::is_enabled() {
-            trace::received(results.now, self.client.trace_info(), frame);
+            trace::record_received_packet(results.now, self.client.trace_info(), frame);
         }
         if frame.kind == PacketType::Publish {
             let publish = decode_publish(frame, self.client.version)?;
@@ -72,16 +73,16 @@ impl Connection {
     fn send_pingresp(&self) -> Result<(), DisconnectCause> {
         let mut state = self.client.lock();
         state.append_packet(&[0xd0, 0]);
-        self.client.schedule(&mut state);
+        self.client.schedule_flush(&mut state);
         Ok(())
     }
 
     fn handle_publish(&mut self, results: &mut ReadResults, publish: &PublishRef<'_>) -> Result<(), DisconnectCause> {
-        self.client.activity.record(results.now);
+        self.client.activity.record_publish(results.now);
         stats::add(|s| &s.publish_received, 1);
         stats::add(|s| &s.publish_bytes_received, publish.payload.len() as u64);
-        if let Some(throttle) = &mut self.throttle {
-            throttle.record(publish.payload.len());
+        if let Some(throttle) = &mut self.publish_throttle {
+            throttle.record_message(publish.payload.len());
         }
         self.check_publish(publish).inspect_err(|end| self.report_violation(publish.topic, end))?;
         let route = self.resolve_route(publish).inspect_err(|end| self.report_violation(publish.topic, end))?;
@@ -90,8 +91,8 @@ impl Connection {
         let mut arrival = Arrival::New;
         if publish.qos == QoS::ExactlyOnce {
             // The digest omits the retain flag, because some bridges change it when they retransmit a message.
-            let properties = publish.properties.forwarded(&mut results.scratch);
-            digest = nightjar_flow::digest(&[route.sent_topic.as_bytes(), properties, publish.payload]);
+            let properties = publish.properties.forwarded(&mut results.property_buffer);
+            digest = nightjar_flow::digest(&[route.topic_as_sent.as_bytes(), properties, publish.payload]);
             is_reused = self.inbound.holds(publish.packet_id);
             arrival = self.inbound.exactly_once(publish.packet_id, digest);
             self.check_receive_maximum(results, 0)?;
@@ -99,59 +100,65 @@ impl Connection {
             if arrival == Arrival::Repeat && !is_unconfirmed {
                 // This PUBREC for a retransmission is queued after the original PUBREC, which may still be waiting for
                 // the store.
-                return acknowledge(results, PacketType::PubRec, publish.packet_id, ReasonCode::Success, false);
+                return queue_acknowledgement(
+                    results,
+                    PacketType::PubRec,
+                    publish.packet_id,
+                    ReasonCode::Success,
+                    false,
+                );
             }
         }
         let before = results.ops.len();
         let mut verdict = LoopVerdict::Unchanged;
         let lacks_quorum = publish.qos > QoS::AtMostOnce
-            && (self.broker.cluster.has_lost_quorum() || (self.ending && self.broker.cluster.is_lease_suspended()));
+            && (self.broker.cluster.has_lost_quorum() || (self.is_closing && self.broker.cluster.is_lease_suspended()));
         if lacks_quorum {
             // Any acknowledgement would make the client discard the message, although another node could store it.
             return Err(DisconnectCause::ClosedByBroker(CloseReason::NoQuorum));
         }
         if let Some(prefix) = &route.foreign_prefix {
-            notices::record_prefix_use(&self.broker, &self.client, **prefix, &route.sent_topic, None);
+            notices::record_prefix_use(&self.broker, &self.client, **prefix, &route.topic_as_sent, None);
         }
         let reason: AckReason = if let Some(Err(error)) = route.delay {
             error.into()
-        } else if route.delay.is_none() && self.broker.dynsec.is_reserved(&route.topic) {
+        } else if route.delay.is_none() && self.broker.dynsec.is_reserved_control_topic(&route.topic) {
             self.handle_control_request(publish, &route.topic)?
-        } else if route.is_reserved_topic || !route.may_publish.allows(publish.qos, publish.retain) {
+        } else if route.is_reserved_topic || !route.publish_rights.allows(publish.qos, publish.retain) {
             let denied = self.deny_publish();
             if denied.is_err() {
-                // Report the refusal here, because the early return skips the report below.
-                self.report_refusal(Action::Publish, &route.topic, ReasonCode::NotAuthorized.into());
+                // Report the refusal here, because this early return skips the `report_refusal` call below.
+                self.report_refusal(RequestedAction::Publish, &route.topic, ReasonCode::NotAuthorized.into());
             }
             denied?.into()
         } else if let Some(Ok(delay)) = route.delay {
-            self.accept_delayed(results, publish, arrival, &route, delay)?
+            self.accept_delayed_message(results, publish, arrival, &route, delay)?
         } else {
             let mut checked;
             let mut publish = publish;
             if self.is_bridge_connection || route.has_bridge_receiver {
-                let from = Sender {
+                let from = SendingConnection {
                     subscriber: &self.subscriber,
                     is_bridge_connection: self.is_bridge_connection,
                     connected_at: self.client.info.connected_at,
                     now: results.now,
                 };
                 checked = *publish;
-                verdict = loops::check(&self.broker, &from, &mut checked, &route);
+                verdict = loops::check_for_loop(&self.broker, &from, &mut checked, &route);
                 publish = &checked;
             }
             let accepted = self.route_message(results, publish, arrival, &route, &verdict);
             if !self.may_have_forwarded && !self.broker.cluster.is_standalone() {
-                // A retained message is routed again if subscriptions have changed, so it may be forwarded even if
-                // `route` has no other nodes.
+                // A retained message is routed again if subscriptions have changed. It may therefore be forwarded even
+                // if `route` lists no other nodes.
                 let is_retained = publish.retain || route.options.forces_retain(false, publish.payload);
-                let was_rerouted = is_retained && route.version != self.broker.routes.version();
-                self.may_have_forwarded = was_rerouted || route.may_forward(publish.qos);
+                let was_rerouted = is_retained && route.routes_version != self.broker.routes.version();
+                self.may_have_forwarded = was_rerouted || route.may_forward_live(publish.qos);
             }
             accepted?
         };
         if trace::is_enabled() {
-            trace::routed(
+            trace::record_routed_message(
                 results.now,
                 self.client.trace_info(),
                 &route.topic,
@@ -161,10 +168,10 @@ impl Connection {
             );
         }
         if reason.code.is_error() {
-            let topic = if reason.delay_error.is_some() { &route.sent_topic } else { &route.topic };
-            self.report_refusal(Action::Publish, topic, reason);
+            let topic = if reason.delay_error.is_some() { &route.topic_as_sent } else { &route.topic };
+            self.report_refusal(RequestedAction::Publish, topic, reason);
             if self.is_bridge_connection && reason.limit.is_some() {
-                loops::forget_refused(&self.broker, publish, &route.topic);
+                loops::forget_refused_message(&self.broker, publish, &route.topic);
             }
             self.close_if_other_node_has_room(reason)?;
             if let Some(error) = reason.delay_error
@@ -174,10 +181,10 @@ impl Connection {
                 return Err(DisconnectCause::Violation(error.code(), error.text()));
             }
         } else if route.delay.is_none() {
-            self.record_published(&route, publish, results.now);
+            self.record_topic_activity(&route, publish, results.now);
         }
         if let Some(limit) = reason.limit
-            && (self.client.version != Version::V5 || (self.drops_refused && limit.is_per_queue()))
+            && (self.client.version != Version::V5 || (self.may_discard_refused_messages && limit.is_per_queue()))
         {
             // Before MQTT 5, the only way to refuse a message is to disconnect. The sender then keeps the
             // unacknowledged message.
@@ -189,14 +196,14 @@ impl Connection {
         match publish.qos {
             QoS::AtMostOnce => Ok(()),
             QoS::AtLeastOnce => {
-                acknowledge(results, PacketType::PubAck, publish.packet_id, reason, durable)?;
+                queue_acknowledgement(results, PacketType::PubAck, publish.packet_id, reason, durable)?;
                 self.check_receive_maximum(results, 1)
             }
             QoS::ExactlyOnce => {
-                let digest = if route.supports_digests { digest } else { 0 };
+                let digest = if route.supports_qos2_digests { digest } else { 0 };
                 if is_reused && reason.code.is_error() {
                     // The refusal also ends the exchange of the earlier message with this packet identifier.
-                    self.end_exchange(results, publish.packet_id, true);
+                    self.end_inbound_qos2_exchange(results, publish.packet_id, true);
                 }
                 self.acknowledge_qos2(results, (publish.packet_id, digest), reason, durable)
             }
@@ -205,14 +212,14 @@ impl Connection {
 
     /// Records the topic's last publisher, and samples the message while topic tracking is on.
     #[inline]
-    fn record_published(&self, route: &Route, publish: &PublishRef<'_>, now: Wall) {
-        let topics = &self.broker.topics;
+    fn record_topic_activity(&self, route: &Route, publish: &PublishRef<'_>, now: Wall) {
+        let topics = &self.broker.topic_activity;
         topics.record_publisher(route.publisher_hashes, now);
-        if route.is_birth {
-            topics.births.record(&route.topic, publish.payload, now);
+        if route.is_sparkplug_birth {
+            topics.sparkplug_births.record(&route.topic, publish.payload, now);
         }
         // A request to change users may hold a password.
-        if topics.is_tracking() && !self.broker.dynsec.is_reserved(&route.topic) {
+        if topics.is_tracking_traffic() && !self.broker.dynsec.is_reserved_control_topic(&route.topic) {
             let (qos, retain, payload) = (publish.qos, publish.retain, publish.payload);
             let sample = MessageSample { qos, retain, payload };
             topics.record_traffic((&route.topic, &self.client.client_id), &sample, now);
@@ -266,12 +273,12 @@ impl Connection {
         // An empty retained message is a deletion, which frees space. Below the disk watermark, QoS 1 and 2 messages
         // for queues are refused instead of stored.
         let is_retained = publish.retain && !publish.payload.is_empty();
-        let is_refused = publish.qos > QoS::AtMostOnce && self.broker.pressure.is_disk_low();
+        let is_refused = publish.qos > QoS::AtMostOnce && self.broker.resource_pressure.is_disk_low();
         let broker = Arc::clone(&self.broker);
         let is_stored = |route: Arc<Route>| {
-            let is_queued = (publish.qos > QoS::AtMostOnce || route.queue_qos0 || route.upgrades_qos0())
-                && (route.has_queues() || route.group_queues.iter().any(Option::is_some));
-            let is_recorded = !route.streams.is_empty() && publish::record::has_space_for_qos0(&broker, 0);
+            let is_queued = (publish.qos > QoS::AtMostOnce || route.queues_offline_qos0 || route.upgrades_qos0())
+                && (route.has_stored_queues() || route.group_queue_limits.iter().any(Option::is_some));
+            let is_recorded = !route.recording_streams.is_empty() && publish::record::has_space_for_qos0(&broker, 0);
             route.options.forces_retain(false, publish.payload)
                 || (!is_refused && (is_queued || is_recorded || route.delay.is_some()))
         };
@@ -280,7 +287,7 @@ impl Connection {
 
     /// Returns the reason for refusing a payload that is marked as UTF-8 but is not.
     #[inline]
-    fn check_payload(&self, publish: &PublishRef<'_>) -> Result<Option<AckReason>, DisconnectCause> {
+    fn check_utf8_payload(&self, publish: &PublishRef<'_>) -> Result<Option<AckReason>, DisconnectCause> {
         if !publish.properties.payload_is_utf8 || std::str::from_utf8(publish.payload).is_ok() {
             return Ok(None);
         }
@@ -292,7 +299,7 @@ impl Connection {
         Ok(Some(ReasonCode::PayloadFormatInvalid.into()))
     }
 
-    /// Builds the message of a PUBLISH. A default expiry interval counts from `published`.
+    /// Builds the message of a PUBLISH. If a default expiry interval applies, it starts at the time `published`.
     #[inline(always)]
     fn message_view<'m>(
         &self,
@@ -301,26 +308,27 @@ impl Connection {
         properties: &'m [u8],
         (now, published): (Wall, Wall),
     ) -> MessageView<'m> {
-        let default = || Some((route.options.expiry.filter(|_| self.client.version != Version::V5)?, published));
+        let default =
+            || Some((route.options.default_expiry_seconds.filter(|_| self.client.version != Version::V5)?, published));
         let expiry = publish.properties.message_expiry.map(|seconds| (seconds, now)).or_else(default);
         let mut source =
             MessageView::from_parts(&route.topic, properties, publish.payload, publish.qos, publish.retain, expiry);
         if route.has_control_characters || disallowed::in_properties(properties) {
             source.has_control_characters = true;
-            self.report_control_character(&route.sent_topic);
+            self.report_control_character(&route.topic_as_sent);
         }
         source
     }
 
     /// The login data that is needed to authorize a message again after this connection has ended.
-    pub(super) fn stored_publisher(&self, request: Request, name: &Name<'_>) -> Box<Publisher> {
+    pub(super) fn publisher_to_store(&self, request: Request, name: &Name<'_>) -> Box<Publisher> {
         let is_granted = self.subscriber.rights().credentials_allow(request, name);
-        self.broker.access.load().stored_publisher(&self.client.info.ingress, &self.client.info.identity, is_granted)
+        self.broker.access.load().publisher_to_store(&self.client.info.ingress, &self.client.info.identity, is_granted)
     }
 
-    /// Stores an authorized message for `$delayed/…`.
+    /// Stores an authorized `$delayed/…` message until it is due.
     #[cold]
-    fn accept_delayed(
+    fn accept_delayed_message(
         &mut self,
         results: &mut ReadResults,
         publish: &PublishRef<'_>,
@@ -328,23 +336,23 @@ impl Connection {
         route: &Route,
         delay: Delay,
     ) -> Result<AckReason, DisconnectCause> {
-        if let Some(refusal) = self.check_payload(publish)? {
+        if let Some(refusal) = self.check_utf8_payload(publish)? {
             return Ok(refusal);
         }
         let store = |due: Wall| {
-            let properties = publish.properties.forwarded(&mut results.scratch);
+            let properties = publish.properties.forwarded(&mut results.property_buffer);
             let mut source = self.message_view(publish, route, properties, (results.now, due));
-            source.publication = self.publication(publish, arrival, &source);
+            source.publication = self.publication_for_deduplication(publish, arrival, &source);
             source.skip_full_queues = self.is_bridge_connection;
-            let publisher = self.stored_publisher(
+            let publisher = self.publisher_to_store(
                 Request::Publish { qos: publish.qos, retain: publish.retain },
                 &Name::routed(&route.topic),
             );
-            let author = delayed::Author { client_id: &self.client.client_id, publisher: Some(&publisher) };
-            delayed::accept(&self.broker, &source, route, due, Some(author), &mut results.ops)
+            let author = delayed::OriginalPublisher { client_id: &self.client.client_id, publisher: Some(&publisher) };
+            delayed::accept_delayed_message(&self.broker, &source, route, due, Some(author), &mut results.ops)
         };
         let reason = delay.due_time(results.now).map_or_else(DelayError::into, store);
-        self.store_backpressure = true;
+        self.pauses_on_store_congestion = true;
         Ok(reason)
     }
 
@@ -362,7 +370,7 @@ impl Connection {
             return Ok(ReasonCode::Success.into());
         }
         let broker = &*self.broker;
-        if let Some(refusal) = self.check_payload(publish)? {
+        if let Some(refusal) = self.check_utf8_payload(publish)? {
             return Ok(refusal);
         }
         let now = results.now;
@@ -372,22 +380,23 @@ impl Connection {
         let outcome = {
             let properties = match verdict {
                 LoopVerdict::Stamped(properties) | LoopVerdict::Outdated(properties) => properties,
-                _ => publish.properties.forwarded(&mut results.scratch),
+                _ => publish.properties.forwarded(&mut results.property_buffer),
             };
             let mut source = self.message_view(publish, route, properties, (now, now));
-            (source.is_outdated, source.is_retained_by_policy) = (is_outdated, is_retained_by_policy);
-            // Assign only `Some`: copying the bytes of `None` stalls the processor on every message.
-            if let Some(publication) = self.publication(publish, arrival, &source) {
+            (source.is_older_than_retained, source.is_retained_by_policy) = (is_outdated, is_retained_by_policy);
+            // Assign the field only if there is a publication. Copying the bytes of `None` would stall the processor on
+            // every message.
+            if let Some(publication) = self.publication_for_deduplication(publish, arrival, &source) {
                 source.publication = Some(publication);
             }
             source.pending_group_queues = self.pending_group_queues.all();
             match admission::admit(broker, &source, route) {
-                Err(limit) => Outcome::Refused(limit),
-                Ok(admitted) if source.updates_retained() => match admission::admit_retained(broker, &source) {
+                Err(limit) => RoutingOutcome::Refused(limit),
+                Ok(admitted) if source.updates_retained() => match admission::admit_retained_message(broker, &source) {
                     Ok(()) => {
                         let outcome =
-                            publish::deliver_retained(broker, &source, route, admitted, &mut results.ops, now);
-                        (self.waits_for_earlier_ops, self.store_backpressure) = (true, true);
+                            publish::retain_and_deliver(broker, &source, route, admitted, &mut results.ops, now);
+                        (self.waits_for_earlier_ops, self.pauses_on_store_congestion) = (true, true);
                         outcome
                     }
                     // Only a topic policy asked to retain the message, so deliver it without retaining it.
@@ -397,27 +406,27 @@ impl Connection {
                     }
                     Err(limit) => {
                         admission::release_reservations(broker, admitted);
-                        Outcome::Refused(limit)
+                        RoutingOutcome::Refused(limit)
                     }
                 },
                 Ok(admitted) => publish::deliver_admitted(broker, &source, route, admitted, &mut results.ops, now),
             }
         };
-        if outcome == Outcome::NoSubscribers {
+        if outcome == RoutingOutcome::NoSubscribers {
             stats::add(|s| &s.unmatched, 1);
         }
         for (_, op) in results.ops.get(before..).unwrap_or_default() {
-            self.pending_group_queues.record(op);
+            self.pending_group_queues.record_op(op);
         }
-        self.store_backpressure |= results.ops.len() > before || route.remote_routes.is_some();
+        self.pauses_on_store_congestion |= results.ops.len() > before || route.remote_routes.is_some();
         Ok(match outcome {
-            Outcome::NoSubscribers if publish.retain || is_retained_by_policy => ReasonCode::Success.into(),
-            _ => outcome.reason(),
+            RoutingOutcome::NoSubscribers if publish.retain || is_retained_by_policy => ReasonCode::Success.into(),
+            _ => outcome.ack_reason(),
         })
     }
 
-    /// Queues the PUBREC for a new QoS 2 message. If the message was accepted, the PUBREC waits until it and its packet
-    /// identifier are durable.
+    /// Queues the PUBREC for a new QoS 2 message. If the message was accepted, the PUBREC waits until the message and
+    /// its packet identifier are durable.
     fn acknowledge_qos2(
         &mut self,
         results: &mut ReadResults,
@@ -428,10 +437,10 @@ impl Connection {
         if reason.code.is_error() {
             // A refusal ends the exchange [MQTT-4.3.3-9].
             self.inbound.release(packet_id);
-            return acknowledge(results, PacketType::PubRec, packet_id, reason, false);
+            return queue_acknowledgement(results, PacketType::PubRec, packet_id, reason, false);
         }
-        if let Some(binding) = self.binding.filter(|binding| binding.has_queue) {
-            self.record_publication(results, binding, packet_id);
+        if let Some(binding) = self.session_binding.filter(|binding| binding.has_stored_queue) {
+            self.record_qos2_publication(results, binding, packet_id);
             let session = binding.session;
             results.ops.push((
                 binding.shard,
@@ -442,7 +451,7 @@ impl Connection {
             ));
             durable = true;
         }
-        acknowledge(results, PacketType::PubRec, packet_id, reason, durable)
+        queue_acknowledgement(results, PacketType::PubRec, packet_id, reason, durable)
     }
 
     fn handle_pubrel(&mut self, results: &mut ReadResults, packet_id: u16) -> Result<(), DisconnectCause> {
@@ -450,18 +459,20 @@ impl Connection {
         // An unknown identifier means that the PUBCOMP was lost. Answer with success, because clients would treat the
         // message as undelivered after 0x92 (Packet Identifier not found).
         let reason = ReasonCode::Success;
-        if self.end_exchange(results, packet_id, known) {
-            return acknowledge(results, PacketType::PubComp, packet_id, reason, true);
+        if self.end_inbound_qos2_exchange(results, packet_id, known) {
+            return queue_acknowledgement(results, PacketType::PubComp, packet_id, reason, true);
         }
         let durable = !results.ops.is_empty() && !self.broker.cluster.is_standalone();
-        acknowledge(results, PacketType::PubComp, packet_id, reason, durable)
+        queue_acknowledgement(results, PacketType::PubComp, packet_id, reason, durable)
     }
 
     /// Ends an incoming QoS 2 exchange. If the packet identifier is `known` and the session is persistent, appends the
     /// operation that releases the identifier, and returns true.
-    fn end_exchange(&mut self, results: &mut ReadResults, packet_id: u16, known: bool) -> bool {
-        self.forget_publication(results, packet_id, known);
-        let Some(binding) = self.binding.filter(|binding| binding.has_queue && known) else { return false };
+    fn end_inbound_qos2_exchange(&mut self, results: &mut ReadResults, packet_id: u16, known: bool) -> bool {
+        self.forget_qos2_publication(results, packet_id, known);
+        let Some(binding) = self.session_binding.filter(|binding| binding.has_stored_queue && known) else {
+            return false;
+        };
         results.ops.push((binding.shard, Op::InboundReleased { session: binding.session, packet_id }));
         true
     }
@@ -474,14 +485,15 @@ impl Connection {
         }
         let in_this_read = results.response_count();
         if self.inbound.held() + in_this_read < usize::from(self.limits.receive_maximum) {
-            // Most reads contain fewer messages than the maximum, so the messages of earlier reads need not be counted.
+            // If this read stays below a large receive maximum, as most reads do, skip counting the messages of earlier
+            // reads.
             if self.limits.receive_maximum > 256 {
                 return Ok(());
             }
         }
-        let pending = self.client.lock().pending_pubacks();
+        let pending = self.client.lock().pending_puback_count();
         let durable_in_read = if more == 0 { 0 } else { results.pubacks_waiting_for_store() };
-        Ok(self.inbound.check_quota(pending + durable_in_read, self.client.info.ingress.strict)?)
+        Ok(self.inbound.check_quota(pending + durable_in_read, self.client.info.ingress.enforces_spec_strictly)?)
     }
 
     /// Handles PUBACK or PUBCOMP.
@@ -490,33 +502,34 @@ impl Connection {
         results: &mut ReadResults,
         ack: impl FnOnce(&mut SendState) -> Acked,
     ) -> Result<(), DisconnectCause> {
-        let acked = self.complete_exchange(ack);
+        let acked = self.complete_outbound_exchange(ack);
         self.record_ack(results, acked)
     }
 
-    /// Handles a PUBACK or PUBREC with an error code. This broker's bridges store the refused message as a dead letter
-    /// themselves, before they send such a packet.
+    /// Handles a PUBACK or PUBREC with an error code. Before this broker's own bridges send such a packet, they store
+    /// the refused message as a dead letter themselves.
     #[cold]
     fn handle_negative_ack(
         &mut self,
         results: &mut ReadResults,
         ack: impl FnOnce(&mut SendState) -> Acked,
     ) -> Result<(), DisconnectCause> {
-        let session =
-            self.binding.filter(|binding| binding.has_queue && !nightjar_policy::is_bridge(&self.client.client_id));
-        let (queue, sequence) = match (self.complete_exchange(ack), session) {
+        let session = self
+            .session_binding
+            .filter(|binding| binding.has_stored_queue && !nightjar_policy::is_bridge(&self.client.client_id));
+        let (queue, sequence) = match (self.complete_outbound_exchange(ack), session) {
             (Acked::Complete(sequence), Some(binding)) => ((binding.shard, binding.session), sequence),
             (Acked::CompleteShared(SharedMessage { queue, sequence }), _) => (queue, sequence),
             (acked, _) => return self.record_ack(results, acked),
         };
-        self.broker.undelivered.add(queue, sequence, Reason::Rejected);
-        results.window_opened = true;
+        self.broker.undeliverable_entries.add(queue, sequence, Reason::Rejected);
+        results.send_window_opened = true;
         Ok(())
     }
 
     /// Frees a message's slot in the in-flight window.
     #[inline]
-    fn complete_exchange(&self, ack: impl FnOnce(&mut SendState) -> Acked) -> Acked {
+    fn complete_outbound_exchange(&self, ack: impl FnOnce(&mut SendState) -> Acked) -> Acked {
         let (acked, was_full) = {
             let mut state = self.client.lock();
             let acked = ack(&mut state);
@@ -526,7 +539,7 @@ impl Connection {
             (acked, state.take_full_mark())
         };
         if was_full {
-            groups::mark_available(&self.client);
+            groups::mark_available_in_groups(&self.client);
         }
         acked
     }
@@ -547,27 +560,27 @@ impl Connection {
             Acked::Received(sequence) if !durable => {
                 state.record_shared_received(sequence);
                 if let Some(packet_id) = state.outbound.released(sequence) {
-                    state.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success);
+                    state.append_ack(PacketType::PubRel, packet_id, ReasonCode::Success);
                 }
             }
-            Acked::Again(_) => state.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success),
+            Acked::Again(_) => state.append_ack(PacketType::PubRel, packet_id, ReasonCode::Success),
             Acked::Unknown => {
                 // [MQTT-4.3.3-4] requires a PUBREL. A v5 client also learns that the identifier is unknown.
                 let reason = ReasonCode::PacketIdentifierNotFound;
-                state.acknowledge(PacketType::PubRel, packet_id, reason);
+                state.append_ack(PacketType::PubRel, packet_id, reason);
             }
             _ => {}
         }
-        self.client.schedule(&mut state);
+        self.client.schedule_flush(&mut state);
         let window = state.outbound.window_beside(packet_id).filter(|_| matches!(acked, Acked::Received(_)));
         drop(state);
-        if let (Some(window), Some(binding)) = (window, self.binding)
+        if let (Some(window), Some(binding)) = (window, self.session_binding)
             && self.broker.cluster.supports_group_queues()
         {
             // Enlarge the stored send window. Otherwise the store would count the next message sent as still waiting,
             // and a full queue could drop it.
             let client_id = Arc::clone(&self.client.client_id);
-            let epoch = binding.epoch;
+            let epoch = binding.connection_epoch;
             results.ops.push((binding.shard, Op::SetWindow { client_id, epoch, window }));
         }
         self.record_ack(results, acked)
@@ -575,19 +588,19 @@ impl Connection {
 
     /// Appends the operation for a client's acknowledgement, and records whether the window has opened.
     fn record_ack(&mut self, results: &mut ReadResults, acked: Acked) -> Result<(), DisconnectCause> {
-        match (acked, self.binding.filter(|binding| binding.has_queue)) {
+        match (acked, self.session_binding.filter(|binding| binding.has_stored_queue)) {
             (Acked::Complete(sequence), Some(binding)) => {
                 results.record_acknowledged_sequence((binding.shard, binding.session), sequence, false);
-                results.window_opened = true;
+                results.send_window_opened = true;
             }
             (Acked::CompleteShared(SharedMessage { queue, sequence }), _) => {
                 results.record_acknowledged_sequence(queue, sequence, false);
-                results.window_opened = true;
+                results.send_window_opened = true;
             }
             (Acked::ReceivedShared(SharedMessage { queue, sequence }), _) => {
                 results.record_acknowledged_sequence(queue, sequence, true);
             }
-            (Acked::Complete(_), None) => results.window_opened = true,
+            (Acked::Complete(_), None) => results.send_window_opened = true,
             (Acked::Received(sequence), Some(binding)) => {
                 results.record_acknowledged_sequence((binding.shard, binding.session), sequence, true);
             }
@@ -601,11 +614,12 @@ impl Connection {
 
     fn handle_disconnect(&mut self, disconnect: &Disconnect) -> DisconnectCause {
         if let Some(expiry) = disconnect.properties.session_expiry {
-            // [MQTT-3.14.2-2]
-            if self.connect_expiry == 0 && expiry > 0 {
+            // A client that connected with a session expiry interval of 0 must not set another one in DISCONNECT
+            // [MQTT-3.14.2-2].
+            if self.requested_expiry_seconds == 0 && expiry > 0 {
                 return protocol_error("DISCONNECT sets a session expiry interval, but CONNECT had none");
             }
-            self.expiry = expiry.min(self.limits.max_session_expiry);
+            self.session_expiry_seconds = expiry.min(self.limits.max_session_expiry);
         }
         if disconnect.reason == ReasonCode::DisconnectWithWill {
             DisconnectCause::WithWill
@@ -615,7 +629,7 @@ impl Connection {
     }
 }
 
-fn acknowledge(
+fn queue_acknowledgement(
     results: &mut ReadResults,
     kind: PacketType,
     packet_id: u16,
@@ -626,7 +640,8 @@ fn acknowledge(
     Ok(())
 }
 
-/// A DISCONNECT with any reason other than 0x00 keeps the will [MQTT-3.1.2-10].
+/// The cause of a disconnect that the client has requested. Any reason code other than 0x00 keeps the will
+/// [MQTT-3.1.2-10].
 fn disconnect_cause(disconnect: &Disconnect) -> DisconnectCause {
     if disconnect.reason == ReasonCode::Success { DisconnectCause::Disconnected } else { DisconnectCause::WithWill }
 }

@@ -23,15 +23,16 @@ impl Connection {
         !self.broker.cluster.is_standalone() || self.unconfirmed_packet_ids.is_some()
     }
 
-    /// Whether a QoS 2 message from an earlier connection must be published again, because some shards may lack it. The
-    /// other shards ignore the duplicate. Returns true at most once per message.
+    /// Whether a QoS 2 message from an earlier connection must be published again, because some shards may lack it.
+    /// Shards that already have the message ignore the duplicate. Returns true at most once per message.
     pub(super) fn take_unconfirmed_packet_id(&mut self, packet_id: u16) -> bool {
         self.unconfirmed_packet_ids.as_mut().is_some_and(|ids| ids.remove(&packet_id))
     }
 
-    /// The data by which shards deduplicate the message, if the client may retransmit it through another node.
+    /// Returns the ID and digest by which shards deduplicate the message. Returns `None` unless the client may
+    /// retransmit the message through another node.
     #[inline(always)]
-    pub(super) fn publication(
+    pub(super) fn publication_for_deduplication(
         &self,
         publish: &PublishRef<'_>,
         arrival: Arrival,
@@ -49,12 +50,12 @@ impl Connection {
         arrival: Arrival,
         source: &MessageView<'_>,
     ) -> Option<Publication> {
-        let binding = self.binding.filter(|binding| binding.has_queue)?;
+        let binding = self.session_binding.filter(|binding| binding.has_stored_queue)?;
         let id = PublicationId { session: (binding.shard, binding.session), number: publish.packet_id.into() };
         // Mark the message if it may be a duplicate. The session records its open exchanges, so an unrecorded message
         // can have been forwarded before only by a process that has failed.
-        let again =
-            arrival == Arrival::Repeat || (publish.dup && !self.broker.cluster.recent_publications.is_released(id));
+        let again = arrival == Arrival::Repeat
+            || (publish.dup && !self.broker.cluster.recent_publications.is_exchange_completed(id));
         if !has_new_stamp(source.message()) {
             return Some(Publication::new(id.session, id.number, source.message(), again));
         }
@@ -67,9 +68,14 @@ impl Connection {
         Some(Publication::new(id.session, id.number, &sent, again))
     }
 
-    /// Records the publication in the session's own shard, even without recipients there. The node that resumes the
-    /// session then knows that the message was published in a cluster.
-    pub(super) fn record_publication(&mut self, results: &mut ReadResults, binding: SessionBinding, packet_id: u16) {
+    /// Records a QoS 2 message in the shard of the publisher's session, even if that shard has no recipients. A node
+    /// that resumes the session then knows that the message was published in a cluster.
+    pub(super) fn record_qos2_publication(
+        &mut self,
+        results: &mut ReadResults,
+        binding: SessionBinding,
+        packet_id: u16,
+    ) {
         let id = PublicationId { session: (binding.shard, binding.session), number: packet_id.into() };
         let is_record = |op: &(ShardId, Op)| {
             op.0 == binding.shard
@@ -90,12 +96,13 @@ impl Connection {
     }
 
     /// Forgets a completed QoS 2 message, so that its packet identifier can be reused.
-    pub(super) fn forget_publication(&mut self, results: &mut ReadResults, packet_id: u16, known: bool) {
-        let Some(binding) = self.binding.filter(|binding| binding.has_queue && self.deduplicates_qos2()) else {
+    pub(super) fn forget_qos2_publication(&mut self, results: &mut ReadResults, packet_id: u16, known: bool) {
+        let Some(binding) = self.session_binding.filter(|binding| binding.has_stored_queue && self.deduplicates_qos2())
+        else {
             return;
         };
         // If this connection received the message, this node's store shows which shards have recorded it. Otherwise any
-        // shard may have.
+        // shard may have recorded it.
         let may_be_elsewhere = self.take_unconfirmed_packet_id(packet_id) || !known;
         let session = (binding.shard, binding.session);
         for shard in (0..self.broker.store.shard_count()).map(ShardId) {

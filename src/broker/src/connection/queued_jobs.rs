@@ -17,12 +17,12 @@ use std::sync::Arc;
 pub(crate) struct PendingGroupQueues(Option<Box<Vec<PendingGroupQueue>>>);
 
 impl PendingGroupQueues {
-    /// The pending messages of each shared subscription, sorted by its name.
+    /// The client's pending messages for each shared subscription, sorted by the subscription's name.
     pub(super) fn all(&self) -> &[PendingGroupQueue] {
         self.0.as_ref().map_or(&[], |jobs| jobs)
     }
 
-    /// Removes the queues whose messages are all applied.
+    /// Stops tracking the shared-subscription queues for which all of the client's messages are applied.
     #[inline]
     pub(super) fn remove_applied(&mut self, applied: impl FnOnce() -> Position) {
         let Some(jobs) = &mut self.0 else { return };
@@ -33,7 +33,7 @@ impl PendingGroupQueues {
 
     /// Records the shared subscriptions for which `op` queues a message. Call it before submitting `op`.
     #[inline]
-    pub(super) fn record(&mut self, op: &Op) {
+    pub(super) fn record_op(&mut self, op: &Op) {
         if let Op::Publish { details, .. } = op {
             details.groups.iter().filter(|group| group.qos > QoS::AtMostOnce).for_each(|group| self.add(group));
         }
@@ -44,17 +44,23 @@ impl PendingGroupQueues {
         let has_unassigned = holder.is_none();
         match jobs.binary_search_by(|job| job.share.cmp(share)) {
             Ok(at) => {
-                (jobs[at].has_unassigned, jobs[at].submitted_at) = (jobs[at].has_unassigned || has_unassigned, None)
+                (jobs[at].has_unassigned_messages, jobs[at].submitted_at) =
+                    (jobs[at].has_unassigned_messages || has_unassigned, None)
             }
-            Err(at) => {
-                jobs.insert(at, PendingGroupQueue { share: Arc::clone(share), has_unassigned, submitted_at: None })
-            }
+            Err(at) => jobs.insert(
+                at,
+                PendingGroupQueue {
+                    share: Arc::clone(share),
+                    has_unassigned_messages: has_unassigned,
+                    submitted_at: None,
+                },
+            ),
         }
     }
 
     /// Records that all messages so far were submitted at or before `position`.
     #[inline]
-    pub(super) fn record_submitted(&mut self, position: Position) {
+    pub(super) fn record_submitted_position(&mut self, position: Position) {
         for job in self.0.iter_mut().flat_map(|jobs| jobs.iter_mut()) {
             job.submitted_at.get_or_insert(position);
         }
@@ -66,13 +72,13 @@ mod tests {
     use super::*;
     use nightjar_shard::QueueLimits;
 
-    fn target(share: &str) -> GroupTarget {
+    fn group_target(share: &str) -> GroupTarget {
         let qos = QoS::AtLeastOnce;
         let limits = QueueLimits::UNLIMITED;
         GroupTarget { share: share.into(), qos, limits, holder: None, incarnation: 0 }
     }
 
-    fn remaining_after(jobs: &mut PendingGroupQueues, applied: u64) -> Vec<&str> {
+    fn shares_pending_after(jobs: &mut PendingGroupQueues, applied: u64) -> Vec<&str> {
         jobs.remove_applied(|| Position(applied));
         jobs.all().iter().map(|job| &*job.share).collect()
     }
@@ -80,14 +86,14 @@ mod tests {
     #[test]
     fn a_queue_is_remembered_until_its_last_message_is_applied() {
         let mut jobs = PendingGroupQueues::default();
-        ["b", "a"].into_iter().for_each(|share| jobs.add(&target(share)));
-        assert_eq!(remaining_after(&mut jobs, 9), ["a", "b"], "nothing was submitted");
-        jobs.record_submitted(Position(10));
-        jobs.add(&target("a"));
-        assert_eq!(remaining_after(&mut jobs, 10), ["a"]);
-        jobs.record_submitted(Position(12));
-        jobs.record_submitted(Position(13));
-        assert_eq!(remaining_after(&mut jobs, 11), ["a"]);
-        assert!(remaining_after(&mut jobs, 12).is_empty());
+        ["b", "a"].into_iter().for_each(|share| jobs.add(&group_target(share)));
+        assert_eq!(shares_pending_after(&mut jobs, 9), ["a", "b"], "nothing was submitted");
+        jobs.record_submitted_position(Position(10));
+        jobs.add(&group_target("a"));
+        assert_eq!(shares_pending_after(&mut jobs, 10), ["a"]);
+        jobs.record_submitted_position(Position(12));
+        jobs.record_submitted_position(Position(13));
+        assert_eq!(shares_pending_after(&mut jobs, 11), ["a"]);
+        assert!(shares_pending_after(&mut jobs, 12).is_empty());
     }
 }

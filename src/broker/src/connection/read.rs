@@ -8,7 +8,7 @@ use crate::connection::results::ReadResults;
 use crate::connection::{Connection, unfinished};
 use crate::disconnect::DisconnectCause;
 use crate::limits::overload::AllocationKind;
-use crate::limits::quotas::Throttle;
+use crate::limits::quotas::PublishThrottle;
 use crate::limits::reached::LimitReached;
 use crate::limits::{Limits, overload};
 use crate::outbound::client::CloseReason;
@@ -25,7 +25,7 @@ use std::time::Duration;
 
 /// The size of the read buffer that all connections of a thread share.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
-/// The number of reads after which the task yields.
+/// The number of consecutive socket reads after which the connection's task yields to other tasks.
 const READS_PER_PASS: usize = 4;
 /// The number of packets in one read above which the task yields. A read can contain very many small packets.
 const PACKETS_PER_PASS: u64 = 1000;
@@ -33,13 +33,13 @@ const PACKETS_PER_PASS: u64 = 1000;
 /// message can fan out to thousands of queues.
 const OP_BYTES_PER_PASS: usize = 1 << 20;
 /// How long a publisher of durable messages is held back while the store is congested.
-const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
+const STORE_CONGESTION_PAUSE: Duration = Duration::from_millis(5);
 /// The number of held-back bytes at which the broker stops reading from a client.
 const MAX_HELD_BYTES: usize = 64 * 1024;
-/// How long a closing connection waits for remaining input: between two reads, and in total.
+/// How long a closing connection waits for more input between two reads. The next constant limits the total wait.
 const REMAINING_INPUT_GAP: Duration = Duration::from_millis(20);
 const REMAINING_INPUT_TIMEOUT_MS: u64 = 500;
-/// How often a client that is held back for lack of a quorum checks again.
+/// How often a client that is paused for lack of a quorum checks whether the quorum is back.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 thread_local! {
@@ -50,48 +50,52 @@ impl Connection {
     /// Waits while the client's packets are held back.
     pub(super) fn poll_pause(&mut self, context: &mut Context<'_>) -> Poll<()> {
         loop {
-            if self.store_backpressure && self.pause.is_none() {
-                self.store_backpressure = overload::applies_backpressure(&self.broker);
-                if self.store_backpressure {
-                    self.pause = Some(Box::pin(task::sleep(CONGESTION_PAUSE)));
+            if self.pauses_on_store_congestion && self.backpressure_pause.is_none() {
+                self.pauses_on_store_congestion = overload::applies_backpressure(&self.broker);
+                if self.pauses_on_store_congestion {
+                    self.backpressure_pause = Some(Box::pin(task::sleep(STORE_CONGESTION_PAUSE)));
                 }
             }
-            let Some(pause) = &mut self.pause else { return Poll::Ready(()) };
+            let Some(pause) = &mut self.backpressure_pause else { return Poll::Ready(()) };
             if pause.as_mut().poll(context).is_pending() {
                 return Poll::Pending;
             }
-            self.pause = None;
+            self.backpressure_pause = None;
         }
     }
 
-    /// Whether a paused client may still be read, which lets its acknowledgements and pings through.
+    /// Whether the broker may keep reading from a paused client, so that its acknowledgements and pings are still
+    /// handled.
     pub(super) fn may_read_ahead(&self) -> bool {
         self.input_buffer.len() < MAX_HELD_BYTES
     }
 
     pub(super) fn read(&mut self) -> Result<(), DisconnectCause> {
-        self.read_with(|connection, buffer| connection.client.read(buffer))
+        self.read_repeatedly_with(|connection, buffer| connection.client.read(buffer))
     }
 
     /// Reads the bytes that have arrived, even if the runtime has not reported them yet.
-    pub(super) fn read_available(&mut self) -> Result<(), DisconnectCause> {
-        self.read_with(|connection, buffer| connection.client.stream.try_read_unannounced(buffer))
+    pub(super) fn read_available_bytes(&mut self) -> Result<(), DisconnectCause> {
+        self.read_repeatedly_with(|connection, buffer| connection.client.stream.try_read_unannounced(buffer))
     }
 
-    fn read_with(&mut self, receive: impl Fn(&Self, &mut [u8]) -> io::Result<usize>) -> Result<(), DisconnectCause> {
+    fn read_repeatedly_with(
+        &mut self,
+        receive: impl Fn(&Self, &mut [u8]) -> io::Result<usize>,
+    ) -> Result<(), DisconnectCause> {
         for _ in 0..READS_PER_PASS {
-            if self.pause.is_some() && !self.may_read_ahead() {
+            if self.backpressure_pause.is_some() && !self.may_read_ahead() {
                 break;
             }
             let count = self.read_once(&receive)?;
-            if count < READ_BUFFER_BYTES || self.yield_next {
+            if count < READ_BUFFER_BYTES || self.exceeded_packet_budget {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Reads and handles the bytes that `receive` returns. Returns their number.
+    /// Reads bytes with `receive`, and handles them. Returns the number of bytes read.
     fn read_once(
         &mut self,
         receive: impl FnOnce(&Self, &mut [u8]) -> io::Result<usize>,
@@ -109,7 +113,7 @@ impl Connection {
             if count > 0 {
                 self.process_input(&buffer[..count])?;
                 self.charge_partial_input();
-                if let Some(route) = self.routes.last() {
+                if let Some(route) = self.route_cache.last_used_route() {
                     self.client.activity.set_last_topic(&route.topic);
                 }
             }
@@ -120,17 +124,17 @@ impl Connection {
 
     /// Charges the unhandled input against the memory limit for the partial packets of all clients.
     fn charge_partial_input(&mut self) {
-        // Bridges have no memory watermark, and are exempt.
+        // This broker's bridges are exempt from the limit, which their unlimited memory watermark indicates.
         if self.limits.memory_watermark != u64::MAX {
             let bytes = self.input_buffer.len() + self.client.stream.unfinished();
-            unfinished::record(&self.broker, &mut self.unfinished, &self.client, bytes);
+            unfinished::record_partial_packet(&self.broker, &mut self.partial_packet_charge, &self.client, bytes);
         }
     }
 
     /// Tracks the progress of a partial packet for its timeout, including bytes buffered in a transport layer.
     fn track_partial_packet(&mut self) {
         let unfinished = self.client.stream.unfinished();
-        if self.input_buffer.len() > self.held_bytes || unfinished > 0 {
+        if self.input_buffer.len() > self.held_back_bytes || unfinished > 0 {
             if self
                 .liveness
                 .partial_packet(self.received_bytes.wrapping_add(unfinished as u32), self.broker.clock.tick())
@@ -142,11 +146,11 @@ impl Connection {
         }
     }
 
-    /// Handles the bytes of one read: whole packets are handled or held back, the rest is stored.
+    /// Handles the bytes of one read. Complete packets are handled or held back, and an incomplete packet is buffered.
     pub(super) fn process_input(&mut self, bytes: &[u8]) -> Result<(), DisconnectCause> {
-        if self.pause.is_some() {
+        if self.backpressure_pause.is_some() {
             self.input_buffer.extend_from_slice(bytes);
-            return self.hold_back();
+            return self.hold_back_packets();
         }
         let mut combined = std::mem::take(&mut self.input_buffer);
         let buffered = !combined.is_empty();
@@ -154,21 +158,21 @@ impl Connection {
             combined.extend_from_slice(bytes);
         }
         let input = if buffered { &combined[..] } else { bytes };
-        let (consumed, result) = self.with_results(|this, results| this.handle_all(results, input));
+        let (consumed, result) = self.collect_and_submit_results(|this, results| this.handle_all(results, input));
         if consumed > 0 {
             self.liveness.packet(self.broker.clock.tick());
         }
-        self.held_bytes = self.held_bytes.saturating_sub(consumed);
+        self.held_back_bytes = self.held_back_bytes.saturating_sub(consumed);
         let rest = &input[consumed..];
         if !rest.is_empty() {
             // Copy the remainder, to free the buffer of a large packet that was handled.
             self.input_buffer = if consumed == 0 && buffered { combined } else { rest.to_vec() };
         }
-        if result.is_ok() && self.pause.is_some() { self.hold_back() } else { result }
+        if result.is_ok() && self.backpressure_pause.is_some() { self.hold_back_packets() } else { result }
     }
 
     /// Handles held-back packets until the client is paused again.
-    pub(super) fn handle_held(&mut self) -> Result<(), DisconnectCause> {
+    pub(super) fn handle_held_back_packets(&mut self) -> Result<(), DisconnectCause> {
         if !self.input_buffer.is_empty() {
             self.process_input(&[])?;
         }
@@ -177,14 +181,14 @@ impl Connection {
         Ok(())
     }
 
-    /// Handles the held-back packets of a lost connection, and returns the final cause. A DISCONNECT among them
-    /// replaces `end`.
+    /// Handles the held-back packets of a lost connection. Returns the disconnect cause, which is `end` unless those
+    /// packets include a DISCONNECT.
     pub(super) fn handle_held_at_close(&mut self, end: DisconnectCause) -> DisconnectCause {
         use DisconnectCause::{Closed, Disconnected, Io, KeepAlive, PacketTimeout, WithWill, WriteTimeout};
-        if self.held_bytes == 0 || !matches!(end, Closed | Io(_) | KeepAlive | PacketTimeout | WriteTimeout) {
+        if self.held_back_bytes == 0 || !matches!(end, Closed | Io(_) | KeepAlive | PacketTimeout | WriteTimeout) {
             return end;
         }
-        (self.pause, self.ending) = (None, true);
+        (self.backpressure_pause, self.is_closing) = (None, true);
         match self.process_input(&[]) {
             Err(client_cause @ (Disconnected | WithWill)) => client_cause,
             _ => end,
@@ -193,12 +197,12 @@ impl Connection {
 
     /// Holds back the packets that arrive while the client is paused. Packets that depend on no earlier packet are
     /// handled immediately.
-    fn hold_back(&mut self) -> Result<(), DisconnectCause> {
-        if !self.with_results(Self::handle_acks_and_pings_while_paused)? {
+    fn hold_back_packets(&mut self) -> Result<(), DisconnectCause> {
+        if !self.collect_and_submit_results(Self::handle_acks_and_pings_while_paused)? {
             return Ok(());
         }
         // After a DISCONNECT, the earlier packets are handled at once, and any later ones are ignored.
-        self.pause = None;
+        self.backpressure_pause = None;
         self.process_input(&[])
     }
 
@@ -206,7 +210,7 @@ impl Connection {
     /// DISCONNECT.
     fn handle_acks_and_pings_while_paused(&mut self, results: &mut ReadResults) -> Result<bool, DisconnectCause> {
         let version = self.client.version;
-        let new = self.input_buffer.split_off(self.held_bytes);
+        let new = self.input_buffer.split_off(self.held_back_bytes);
         let mut offset = 0;
         while let Ok(Some(header)) = frame::peek(&new[offset..], self.limits.max_packet_bytes, version) {
             let packet = &new[offset..offset + header.size];
@@ -220,20 +224,20 @@ impl Connection {
                 self.input_buffer.extend_from_slice(packet);
             }
             if header.kind == PacketType::Disconnect {
-                self.ending = true;
+                self.is_closing = true;
                 return Ok(true);
             }
             self.liveness.packet(self.broker.clock.tick());
         }
-        self.held_bytes = self.input_buffer.len();
+        self.held_back_bytes = self.input_buffer.len();
         self.input_buffer.extend_from_slice(&new[offset..]);
         Ok(false)
     }
 
-    /// Runs `handle` to handle packets, and submits the results.
+    /// Calls `handle`, which handles packets, and then submits the resulting operations and responses.
     #[inline]
-    fn with_results<T>(&mut self, handle: impl FnOnce(&mut Self, &mut ReadResults) -> T) -> T {
-        ReadResults::with_pooled(self.broker.clock.now(), |results| {
+    fn collect_and_submit_results<T>(&mut self, handle: impl FnOnce(&mut Self, &mut ReadResults) -> T) -> T {
+        ReadResults::with_reused_buffers(self.broker.clock.now(), |results| {
             let result = handle(self, results);
             self.finish_read(results);
             result
@@ -243,7 +247,7 @@ impl Connection {
     /// Reloads routes, rights and limits if they have changed.
     #[inline]
     pub(super) fn refresh_routes(&mut self) {
-        if self.routes.update_version(self.broker.routes.version()) {
+        if self.route_cache.clear_if_outdated(self.broker.routes.version()) {
             self.refresh_limits();
         }
     }
@@ -271,12 +275,12 @@ impl Connection {
                     }
                     consumed += frame.size;
                     packets += 1;
-                    if self.is_shedding && frame.kind == PacketType::Publish {
-                        LimitReached::Memory.count_message();
+                    if self.drops_remaining_messages && frame.kind == PacketType::Publish {
+                        LimitReached::Memory.count_refused_message();
                         continue;
                     }
                     let ops = results.ops.len();
-                    if let Err(end) = self.handle(results, &frame).and_then(|()| self.throttle()) {
+                    if let Err(end) = self.handle(results, &frame).and_then(|()| self.enforce_rate_limit()) {
                         break Err(end);
                     }
                     op_bytes += results.ops.iter().skip(ops).map(|(_, op)| op.weight()).sum::<usize>();
@@ -284,34 +288,34 @@ impl Connection {
                         self.finish_read(results);
                         (op_bytes, is_store_full) = (0, self.broker.store.is_full());
                     }
-                    if self.pause.is_some() {
+                    if self.backpressure_pause.is_some() {
                         break Ok(());
                     }
                 }
                 Err(error) => break Err(DisconnectCause::Decode(error)),
             }
         };
-        self.ending |= result.is_err();
+        self.is_closing |= result.is_err();
         stats::add(|s| &s.packets_received, packets);
-        self.yield_next = packets > PACKETS_PER_PASS;
+        self.exceeded_packet_budget = packets > PACKETS_PER_PASS;
         (consumed, result)
     }
 
     /// Reads the remaining input before a takeover, drain or shutdown closes the connection. The client expects its
-    /// packets to be handled, and a DISCONNECT among them decides whether the will is published.
+    /// packets to be handled, and a DISCONNECT among those packets decides whether the will is published.
     pub(super) async fn read_remaining_input(&mut self, cause: DisconnectCause) -> DisconnectCause {
         if !matches!(
             cause,
             DisconnectCause::ClosedByBroker(CloseReason::TakenOver | CloseReason::ShuttingDown | CloseReason::Draining)
         ) {
             // Free the input now, because the final writes may take a while.
-            (self.input_buffer, self.held_bytes) = (Vec::new(), 0);
+            (self.input_buffer, self.held_back_bytes) = (Vec::new(), 0);
             self.charge_partial_input();
             return cause;
         }
         let started_at = self.broker.clock.tick();
-        (self.pause, self.ending) = (None, true);
-        let mut read = self.handle_held().and_then(|()| self.read_available());
+        (self.backpressure_pause, self.is_closing) = (None, true);
+        let mut read = self.handle_held_back_packets().and_then(|()| self.read_available_bytes());
         loop {
             match read {
                 Err(end @ (DisconnectCause::Disconnected | DisconnectCause::WithWill)) => return end,
@@ -335,16 +339,18 @@ impl Connection {
         let limits = self.client.info.ingress.listener.limits();
         if !Arc::ptr_eq(&limits, &self.limits) {
             let limits = limits.for_existing_connection(&self.limits);
-            if (limits.rate, limits.user_rate) != (self.limits.rate, self.limits.user_rate) {
-                self.refresh_rates(&limits);
+            if (limits.client_publish_rate, limits.user_publish_rate)
+                != (self.limits.client_publish_rate, self.limits.user_publish_rate)
+            {
+                self.refresh_rate_limits(&limits);
             }
             self.limits = limits;
         }
     }
 
-    fn refresh_rates(&mut self, limits: &Limits) {
+    fn refresh_rate_limits(&mut self, limits: &Limits) {
         match &self.user_quota {
-            Some(quota) => quota.set_rate(limits.user_rate),
+            Some(quota) => quota.set_publish_rate(limits.user_publish_rate),
             // User quotas were off when this client connected. Count it now, even if its user has too many connections.
             None => {
                 let quota = self.broker.connection_counts.count_existing_connection(
@@ -355,16 +361,16 @@ impl Connection {
                 self.user_quota = quota.map(Box::new);
             }
         }
-        let user = self.user_quota.as_ref().map(|quota| (limits.user_rate, &quota.rates));
-        self.throttle = Throttle::new(limits.rate, user);
+        let user = self.user_quota.as_ref().map(|quota| (limits.user_publish_rate, &quota.publish_rates));
+        self.publish_throttle = PublishThrottle::new(limits.client_publish_rate, user);
     }
 
     /// Pauses or disconnects a client that exceeds its rate limit.
     #[inline]
-    fn throttle(&mut self) -> Result<(), DisconnectCause> {
-        let Some(throttle) = &mut self.throttle else { return Ok(()) };
-        let wait = throttle.charge(self.broker.clock.tick());
-        if wait == 0 || self.ending {
+    fn enforce_rate_limit(&mut self) -> Result<(), DisconnectCause> {
+        let Some(throttle) = &mut self.publish_throttle else { return Ok(()) };
+        let wait = throttle.charge_recorded_messages(self.broker.clock.tick());
+        if wait == 0 || self.is_closing {
             return Ok(());
         }
         stats::add(|s| &s.throttled, 1);
@@ -374,23 +380,23 @@ impl Connection {
                 "the client exceeded its publish rate limit",
             ));
         }
-        self.pause = Some(Box::pin(task::sleep(Duration::from_millis(wait))));
+        self.backpressure_pause = Some(Box::pin(task::sleep(Duration::from_millis(wait))));
         Ok(())
     }
 
-    /// Holds back a message that would add to a full store, even the first of a connection. Returns true if the message
-    /// must wait. A closing connection cannot wait: if disk space or memory is short, its remaining unacknowledged
-    /// messages are dropped.
+    /// Holds back a message that would add data to a full store, even if it is the connection's first message. Returns
+    /// true if the message must wait. A closing connection cannot wait, so its remaining unacknowledged messages are
+    /// dropped if disk space or memory is short.
     #[cold]
     fn pause_for_store(&mut self) -> bool {
-        if self.ending {
-            overload::check_memory(&self.broker);
-            self.is_shedding |= self.broker.store.lacks_space()
+        if self.is_closing {
+            overload::update_memory_pressure(&self.broker);
+            self.drops_remaining_messages |= self.broker.store.lacks_space()
                 || !overload::has_memory_for(&self.broker, AllocationKind::RetainedTopic, 0);
             return false;
         }
-        self.store_backpressure = true;
-        self.pause = Some(Box::pin(task::sleep(CONGESTION_PAUSE)));
+        self.pauses_on_store_congestion = true;
+        self.backpressure_pause = Some(Box::pin(task::sleep(STORE_CONGESTION_PAUSE)));
         true
     }
 
@@ -404,10 +410,10 @@ impl Connection {
         // connections of clients that have moved to other nodes.
         let waits = (is_resuming && frame.kind == PacketType::Publish)
             || (needs_lease && self.broker.cluster.is_lease_suspended());
-        if !waits || self.ending {
+        if !waits || self.is_closing {
             return false;
         }
-        self.pause = Some(Box::pin(task::sleep(QUORUM_CHECK_INTERVAL)));
+        self.backpressure_pause = Some(Box::pin(task::sleep(QUORUM_CHECK_INTERVAL)));
         true
     }
 }

@@ -9,13 +9,13 @@ use nightjar_mqtt::{Auth, Packet, ReasonCode, Version, encode};
 
 /// A connection's authentication method, and its re-authentication exchange if one is in progress.
 pub(crate) struct Reauthentication {
-    pub(crate) method: String,
-    exchange: Option<Exchange>,
+    pub(crate) auth_method: String,
+    active_exchange: Option<Exchange>,
 }
 
 impl Reauthentication {
     pub(crate) fn new(method: String) -> Self {
-        Self { method, exchange: None }
+        Self { auth_method: method, active_exchange: None }
     }
 }
 
@@ -26,7 +26,7 @@ impl Connection {
         let Some(reauthentication) = &mut self.reauthentication else {
             return Err(violation("AUTH without enhanced authentication"));
         };
-        if auth.properties.authentication_method.as_deref() != Some(&reauthentication.method) {
+        if auth.properties.authentication_method.as_deref() != Some(&reauthentication.auth_method) {
             return Err(violation("AUTH uses a different method than CONNECT [MQTT-4.12.1-1]"));
         }
         match auth.reason {
@@ -37,14 +37,14 @@ impl Connection {
                     .access
                     .load()
                     .auth
-                    .start_exchange(&reauthentication.method, settings.methods.as_deref());
-                reauthentication.exchange = exchange.map(|exchange| exchange.for_client(&self.client.client_id));
+                    .start_exchange(&reauthentication.auth_method, settings.methods.as_deref());
+                reauthentication.active_exchange = exchange.map(|exchange| exchange.for_client(&self.client.client_id));
             }
-            ReasonCode::ContinueAuthentication if reauthentication.exchange.is_some() => {}
+            ReasonCode::ContinueAuthentication if reauthentication.active_exchange.is_some() => {}
             _ => return Err(violation("unexpected AUTH")),
         }
         let data = auth.properties.authentication_data.as_deref().unwrap_or_default();
-        let step = match &mut reauthentication.exchange {
+        let step = match &mut reauthentication.active_exchange {
             Some(exchange) => {
                 let address = self.client.info.ingress.client_address.ip();
                 self.broker.access.load().auth.continue_exchange(exchange, address, data).unwrap_or(Step::Failed)
@@ -53,19 +53,19 @@ impl Connection {
         };
         let packet = match step {
             Step::Continue(data) => {
-                auth_packet(ReasonCode::ContinueAuthentication, &reauthentication.method, Some(data))
+                encode_auth_packet(ReasonCode::ContinueAuthentication, &reauthentication.auth_method, Some(data))
             }
             Step::Done(identity, data) if identity.user == self.client.info.identity.user => {
-                reauthentication.exchange = None;
+                reauthentication.active_exchange = None;
                 self.credentials_expire_at = self.client.info.auth_expiry(identity.expires);
-                auth_packet(ReasonCode::Success, &reauthentication.method, data)
+                encode_auth_packet(ReasonCode::Success, &reauthentication.auth_method, data)
             }
             // A client that fails, or authenticates as another user, is disconnected [MQTT-4.12.1-2].
             _ => return Err(DisconnectCause::Violation(ReasonCode::NotAuthorized, "re-authentication failed")),
         };
         let mut state = self.client.lock();
         state.append_packet(&packet);
-        self.client.schedule(&mut state);
+        self.client.schedule_flush(&mut state);
         Ok(())
     }
 
@@ -75,7 +75,7 @@ impl Connection {
     }
 }
 
-pub(crate) fn auth_packet(reason: ReasonCode, method: &str, data: Option<Vec<u8>>) -> Vec<u8> {
+pub(crate) fn encode_auth_packet(reason: ReasonCode, method: &str, data: Option<Vec<u8>>) -> Vec<u8> {
     let properties = AuthProperties {
         authentication_method: Some(method.to_owned()),
         authentication_data: data,

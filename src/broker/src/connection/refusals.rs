@@ -2,14 +2,14 @@
 
 use crate::connection::Connection;
 use crate::disconnect::DisconnectCause;
-use crate::events::event::Action;
+use crate::events::event::RequestedAction;
 use crate::limits::reached::LimitReached;
 use crate::outbound::client::CloseReason;
 use crate::outbound::send_state::AckReason;
 use crate::reporting::{ClientEvent, report};
 
 impl Connection {
-    pub(super) fn report_refusal(&self, action: Action, topic: &str, reason: AckReason) {
+    pub(super) fn report_refusal(&self, action: RequestedAction, topic: &str, reason: AckReason) {
         report(&self.broker, ClientEvent::RequestRefused { client: &self.client, action, topic, reason });
     }
 
@@ -19,8 +19,8 @@ impl Connection {
         report(&self.broker, ClientEvent::PublishViolation { client: &self.client, topic, cause });
     }
 
-    /// Closes the connection instead of refusing a request, if another node has room for it. The client would discard a
-    /// refused message, but sends an unanswered one again. The broker's own bridges stay on their node.
+    /// Closes the connection instead of refusing a request, if another node has room for the request. The client would
+    /// discard a refused message, but sends an unanswered message again. The broker's own bridges stay on their node.
     pub(super) fn close_if_other_node_has_room(&self, reason: AckReason) -> Result<(), DisconnectCause> {
         let has_room_elsewhere = reason.limit.is_some_and(LimitReached::is_machine_resource)
             && !self.client.info.ingress.listener.settings().bridge

@@ -1,12 +1,12 @@
 //! Finds the route for the topic of a PUBLISH. Everything that depends only on the topic is decided here, and cached.
 
-use crate::access::MayPublish;
+use crate::access::TopicPublishRights;
 use crate::connection::Connection;
 use crate::delays::Delay;
 use crate::disconnect::DisconnectCause;
 use crate::limits::overload::{self, AllocationKind};
 use crate::limits::reached::LimitReached;
-use crate::notices::prefixes::{self, Usage};
+use crate::notices::prefixes::{self, TopicUsage};
 use crate::publish::delayed;
 use crate::routes::route::Route;
 use crate::{notices, publish};
@@ -21,9 +21,9 @@ use std::sync::Arc;
 const MAX_UNCHECKED_ALIAS_TOPIC_BYTES: usize = 256;
 
 impl Connection {
-    pub(super) fn resolver(&self) -> Resolver<'_> {
-        let resolver = self.limits.resolver(self.client.info.mount_point.as_deref());
-        Resolver { stream_prefix: !self.broker.streams.is_empty(), ..resolver }
+    pub(super) fn topic_resolver(&self) -> Resolver<'_> {
+        let resolver = self.limits.topic_resolver(self.client.info.mount_point.as_deref());
+        Resolver { stream_prefix: !self.broker.stream_catalog.is_empty(), ..resolver }
     }
 
     /// The route of the message's topic, by name or by alias.
@@ -37,7 +37,7 @@ impl Connection {
 
     fn route_for_alias(&mut self, publish: &PublishRef<'_>, alias: u16) -> Result<Arc<Route>, DisconnectCause> {
         if publish.topic.is_empty() {
-            let topic = self.inbound.alias(alias).map_err(|violation| alias_error(violation, publish.dup))?;
+            let topic = self.inbound.alias(alias).map_err(|violation| topic_alias_error(violation, publish.dup))?;
             return self.route_for_topic(topic.as_bytes());
         }
         let route = self.route_for_topic(publish.topic)?;
@@ -47,19 +47,19 @@ impl Connection {
         {
             return Err(DisconnectCause::LimitReached(LimitReached::Memory));
         }
-        self.inbound.set_alias(alias, &route.sent_topic)?;
+        self.inbound.set_alias(alias, &route.topic_as_sent)?;
         Ok(route)
     }
 
     #[inline(always)]
     fn route_for_topic(&mut self, sent: &[u8]) -> Result<Arc<Route>, DisconnectCause> {
-        self.routes.get(sent).map_or_else(|| self.add_route(sent), Ok)
+        self.route_cache.get(sent).map_or_else(|| self.compute_and_cache_route(sent), Ok)
     }
 
     #[inline(never)]
-    fn add_route(&mut self, sent: &[u8]) -> Result<Arc<Route>, DisconnectCause> {
+    fn compute_and_cache_route(&mut self, sent: &[u8]) -> Result<Arc<Route>, DisconnectCause> {
         let route = Arc::new(self.new_route(topic::validate_name(sent)?)?);
-        self.routes.insert(&route);
+        self.route_cache.insert(&route);
         Ok(route)
     }
 
@@ -67,7 +67,7 @@ impl Connection {
         let broker = &*self.broker;
         let client_id = &self.client.client_id;
         let invalid = |why| Err(DisconnectCause::Violation(ReasonCode::TopicNameInvalid, why));
-        let resolved = self.resolver().topic(sent);
+        let resolved = self.topic_resolver().topic(sent);
         let delay = Delay::from_name(&resolved);
         let name = resolved.topic();
         if name.len() > topic::MAX_LENGTH || !self.limits.accepts_topic(name) {
@@ -78,20 +78,23 @@ impl Connection {
             self.report_control_character(sent);
             return invalid("the topic contains a control character (mqtt.control_characters)");
         }
-        let mut route = publish::route_for(broker, name, self.subscriber.id, Some(fnv1a(client_id.as_bytes())));
+        let mut route =
+            publish::route_with_hashed_members(broker, name, self.subscriber.id, Some(fnv1a(client_id.as_bytes())));
         if name != sent {
-            route.sent_topic = sent.into();
+            route.topic_as_sent = sent.into();
         }
         (route.delay, route.has_control_characters) = (delay, has_control_characters);
-        route.foreign_prefix = prefixes::find(broker, &self.limits, Usage::Publish, sent).map(Box::new);
-        route.is_reserved_topic |=
-            broker.events.reserves_topic(name) || (delay.is_some() && delayed::is_reserved(broker, name));
-        route.may_publish = MayPublish::for_topic(&self.subscriber.rights(), &resolved);
-        route.publisher_hashes = broker.topics.publisher(&route.topic, client_id);
+        route.foreign_prefix =
+            prefixes::find_foreign_prefix(broker, &self.limits, TopicUsage::Publish, sent).map(Box::new);
+        route.is_reserved_topic |= broker.client_events.reserves_topic(name)
+            || (delay.is_some() && delayed::is_reserved_target_topic(broker, name));
+        route.publish_rights = TopicPublishRights::for_topic(&self.subscriber.rights(), &resolved);
+        route.publisher_hashes = broker.topic_activity.hash_topic_and_publisher(&route.topic, client_id);
         Ok(route)
     }
 
-    /// Reports the client in an alert, unless its listener allows control characters.
+    /// Reports in an alert that the client has published a control character, unless its listener allows control
+    /// characters.
     #[cold]
     pub(super) fn report_control_character(&self, topic: &str) {
         if self.limits.control_characters != ControlCharacters::Allow {
@@ -100,10 +103,11 @@ impl Connection {
     }
 }
 
-/// Paho Java retransmits messages with the aliases of its previous connection, contrary to [MQTT-3.3.2-7]. It does so
-/// after every reconnect and has no option to disable aliases, so the error names the broker's setting.
+/// Converts an invalid topic alias to a disconnect cause. After every reconnect, Paho Java retransmits messages with
+/// the aliases of its previous connection, contrary to [MQTT-3.3.2-7]. It has no option to disable aliases, so the
+/// error names the broker's setting.
 #[cold]
-fn alias_error(violation: Violation, is_retransmission: bool) -> DisconnectCause {
+fn topic_alias_error(violation: Violation, is_retransmission: bool) -> DisconnectCause {
     if violation == Violation::AliasUnknown && is_retransmission {
         let why = "unknown topic alias in a retransmission; set mqtt.topic_alias_maximum = 0, clear the client's store";
         return DisconnectCause::Violation(ReasonCode::ProtocolError, why);

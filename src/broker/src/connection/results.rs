@@ -1,5 +1,5 @@
-//! Collects the results of one read. At its end, the operations are submitted together, and the responses are queued
-//! after them.
+//! Collects the store operations and responses that result from one socket read. At the end of the read, the operations
+//! are submitted together, and the responses are queued after them.
 
 use crate::Broker;
 use crate::connection::subscribe::wait_for_barrier;
@@ -17,46 +17,46 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 /// An acknowledgement, and whether it must wait for this read's operations to be durable.
-struct Ack {
-    durable: bool,
-    pending: PendingAck,
+struct CollectedResponse {
+    waits_for_durability: bool,
+    response: PendingAck,
 }
 
-/// The results of one read.
+/// The store operations and responses that result from the packets of one socket read.
 #[derive(Default)]
 pub(super) struct ReadResults {
     /// The time of this read.
     pub(super) now: Wall,
     pub(super) ops: Vec<(ShardId, Op)>,
-    acks: Vec<Ack>,
+    acks: Vec<CollectedResponse>,
     /// The replays of retained messages that this read's SUBSCRIBE packets have requested.
-    pub(super) new_replays: Vec<RetainedReplay>,
+    pub(super) new_retained_replays: Vec<RetainedReplay>,
     /// Whether this read contained a SUBSCRIBE, whose SUBACK must wait until all nodes route to the new subscription.
     pub(super) needs_subscription_barrier: bool,
     /// Whether the in-flight window may have room for more messages.
-    pub(super) window_opened: bool,
-    /// A buffer for the properties of one message.
-    pub(super) scratch: Vec<u8>,
+    pub(super) send_window_opened: bool,
+    /// A reusable buffer for the properties of one message.
+    pub(super) property_buffer: Vec<u8>,
 }
 
 thread_local! {
     /// All connections of a thread share one set of buffers, so that idle connections hold none.
-    static SPARE_RESULTS: Cell<Option<Box<ReadResults>>> = const { Cell::new(None) };
+    static REUSABLE_READ_RESULTS: Cell<Option<Box<ReadResults>>> = const { Cell::new(None) };
 }
 
 impl ReadResults {
-    /// Lends empty results to `read`, which must submit them. If `read` panics, its results are dropped instead of
-    /// reused.
+    /// Calls `read` with this thread's empty, reusable `ReadResults`. The closure must submit them. If it panics, the
+    /// results are dropped instead of reused.
     #[inline]
-    pub(super) fn with_pooled<T>(now: Wall, read: impl FnOnce(&mut Self) -> T) -> T {
-        let mut results = SPARE_RESULTS.take().unwrap_or_default();
+    pub(super) fn with_reused_buffers<T>(now: Wall, read: impl FnOnce(&mut Self) -> T) -> T {
+        let mut results = REUSABLE_READ_RESULTS.take().unwrap_or_default();
         results.now = now;
         let result = read(&mut results);
         debug_assert!(results.is_empty(), "a read submits its results");
-        // Reset these here, because a read without operations or responses skips `submit`.
+        // Reset these flags here, because a read without operations or responses skips `submit`.
         results.needs_subscription_barrier = false;
-        results.new_replays.clear();
-        SPARE_RESULTS.set(Some(results));
+        results.new_retained_replays.clear();
+        REUSABLE_READ_RESULTS.set(Some(results));
         result
     }
 
@@ -69,10 +69,10 @@ impl ReadResults {
     /// Appends a response. If `durable`, it is sent once this read's operations are durable.
     #[inline]
     pub(super) fn queue_response(&mut self, pending: PendingAck, durable: bool) {
-        self.acks.push(Ack { durable, pending });
+        self.acks.push(CollectedResponse { waits_for_durability: durable, response: pending });
     }
 
-    /// The number of responses.
+    /// The number of responses collected in this read.
     #[inline]
     pub(super) fn response_count(&self) -> usize {
         self.acks.len()
@@ -80,8 +80,9 @@ impl ReadResults {
 
     /// The number of PUBACKs that wait for the store.
     pub(super) fn pubacks_waiting_for_store(&self) -> usize {
-        let is_durable_puback =
-            |ack: &&Ack| ack.durable && matches!(ack.pending, PendingAck::Ack { kind: PacketType::PubAck, .. });
+        let is_durable_puback = |ack: &&CollectedResponse| {
+            ack.waits_for_durability && matches!(ack.response, PendingAck::Ack { kind: PacketType::PubAck, .. })
+        };
         self.acks.iter().filter(is_durable_puback).count()
     }
 
@@ -126,7 +127,9 @@ impl ReadResults {
     ) -> Option<Position> {
         let store = &broker.store;
         let needs_barrier = std::mem::take(&mut self.needs_subscription_barrier);
-        let waits = needs_barrier || self.acks.iter().any(|ack| ack.durable) || !self.new_replays.is_empty();
+        let waits = needs_barrier
+            || self.acks.iter().any(|ack| ack.waits_for_durability)
+            || !self.new_retained_replays.is_empty();
         let waiter = waits.then(|| Arc::clone(client) as Arc<dyn Waiter>);
         // Keep the client locked while submitting, so that the operations cannot become durable before their
         // acknowledgements are queued.
@@ -135,7 +138,7 @@ impl ReadResults {
             // These operations need no immediate sync, because no response depends on them. If a power cut loses them,
             // the client gets its messages again, and a stream lacks the last QoS 0 messages. A client with a backlog
             // needs the sync, because it must not run far ahead of the stored in-flight window.
-            None if !state.lagging && may_defer_sync(&self.ops) => {
+            None if !state.has_unoffered_entries && may_defer_sync(&self.ops) => {
                 Some(if broker.limits.load().may_refuse_messages() {
                     // Apply the operations soon, because the acknowledged messages take up queue space until then, and a
                     // full queue refuses publishers.
@@ -149,36 +152,37 @@ impl ReadResults {
             None => None,
         };
         for ack in self.acks.drain(..) {
-            let awaits_barrier = needs_barrier && matches!(ack.pending, PendingAck::Packet(_));
-            let position = position.filter(|_| ack.durable || awaits_barrier);
+            let awaits_barrier = needs_barrier && matches!(ack.response, PendingAck::Packet(_));
+            let position = position.filter(|_| ack.waits_for_durability || awaits_barrier);
             state.queue_ack(
                 position
                     .map(|position| if awaits_barrier { send_state::blocked_by_barrier(position) } else { position }),
-                ack.pending,
+                ack.response,
             );
         }
         if let (true, Some(position)) = (needs_barrier, position) {
-            let replays = std::mem::take(&mut self.new_replays);
-            let session = binding.filter(|binding| binding.has_queue).map(|binding| binding.shard);
+            let replays = std::mem::take(&mut self.new_retained_replays);
+            let session = binding.filter(|binding| binding.has_stored_queue).map(|binding| binding.shard);
             state.replays_at_barrier += 1;
             task::spawn_isolated(wait_for_barrier(Arc::clone(broker), Arc::clone(client), session, position, replays));
         }
-        for mut replay in self.new_replays.drain(..) {
+        for mut replay in self.new_retained_replays.drain(..) {
             replay.set_start_position(position.unwrap_or_default());
-            state.replays.push_back(replay);
-            self.window_opened = true;
+            state.retained_replays.push_back(replay);
+            self.send_window_opened = true;
         }
-        if std::mem::take(&mut state.awaits_replays) {
-            state.end_replays();
+        if std::mem::take(&mut state.is_subscribe_adding_replays) {
+            state.free_finished_replay_state();
         }
         if !state.outbox.is_empty() {
-            client.schedule(&mut state);
+            client.schedule_flush(&mut state);
         }
         position
     }
 }
 
-/// Whether there are operations, and each removes acknowledged messages or records a QoS 0 message.
+/// Whether the disk sync for `ops` may be deferred. That requires every operation to remove acknowledged messages or to
+/// record a QoS 0 message. Returns false if `ops` is empty.
 fn may_defer_sync(ops: &[(ShardId, Op)]) -> bool {
     !ops.is_empty()
         && ops.iter().all(|(_, op)| matches!(op, Op::RemoveEntries { .. } | Op::RecordUnacknowledged { .. }))

@@ -3,7 +3,7 @@
 use crate::connection::Connection;
 use crate::connection::results::ReadResults;
 use crate::stream_refusal::StreamRefusal;
-use crate::streams::readers::Readers;
+use crate::streams::readers::ConnectionStreamReaders;
 use crate::streams::{OFFSET_PROPERTY, start};
 use crate::{stats, stream_catalog};
 use nightjar_mqtt::Subscribe;
@@ -18,7 +18,7 @@ const MAX_REPLICA_LAG_MESSAGES: u64 = 65_536;
 impl Connection {
     /// The start position of a stream subscription, if it needs a new reader. An existing reader keeps its position,
     /// because client libraries repeat their SUBSCRIBE after a reconnect.
-    pub(super) fn stream_start(
+    pub(super) fn stream_start_position(
         &self,
         name: &Name<'_>,
         subscribe: &Subscribe,
@@ -28,7 +28,7 @@ impl Connection {
             let topic = name.topic().strip_prefix(self.client.info.mount_point.as_deref().unwrap_or_default());
             if name.is_shared()
                 && topic.is_some_and(|topic| topic.starts_with(STREAM_PREFIX))
-                && !broker.streams.is_empty()
+                && !broker.stream_catalog.is_empty()
             {
                 return Err(StreamRefusal::Shared);
             }
@@ -38,15 +38,15 @@ impl Connection {
             stats::add(|s| &s.denied_subscribe, 1);
             return Err(StreamRefusal::Denied);
         }
-        if !broker.streams.all().contains_key(stream) {
+        if !broker.stream_catalog.all().contains_key(stream) {
             return Err(StreamRefusal::Unknown);
         }
         if !broker.cluster.supports_dead_letters() {
             return Err(StreamRefusal::OldNodes);
         }
-        match &self.readers {
+        match &self.stream_readers {
             Some(readers) if readers.contains(name.stored()) => return Ok(None),
-            Some(readers) if readers.is_full() => {
+            Some(readers) if readers.is_at_reader_limit() => {
                 return Err(StreamRefusal::TooMany);
             }
             _ => {}
@@ -56,17 +56,19 @@ impl Connection {
         let (shard, id) = stream_catalog::id_of(broker, stream);
         let lag = if broker.cluster.is_standalone() { 0 } else { MAX_REPLICA_LAG_MESSAGES };
         let offsets = broker.store.lock(shard).stream_offsets(id);
-        start::parse_start(start, offsets, lag, broker.clock.now()).map(Some)
+        start::parse_start_position(start, offsets, lag, broker.clock.now()).map(Some)
     }
 
-    pub(super) fn add_reader(&mut self, filter: &Arc<str>, start: StreamPosition) {
-        let readers = self.readers.get_or_insert_with(|| Readers::spawn(&self.broker, &self.client, &self.subscriber));
+    pub(super) fn add_stream_reader(&mut self, filter: &Arc<str>, start: StreamPosition) {
+        let readers = self
+            .stream_readers
+            .get_or_insert_with(|| ConnectionStreamReaders::spawn(&self.broker, &self.client, &self.subscriber));
         readers.add(Arc::clone(filter), start);
     }
 
     /// Appends the operations that store the start positions of stream subscriptions. The SUBACK waits for them too.
     pub(super) fn store_stream_starts(&self, results: &mut ReadResults, starts: Vec<(Arc<str>, StreamPosition)>) {
-        let Some(binding) = self.binding.filter(|binding| binding.has_queue) else { return };
+        let Some(binding) = self.session_binding.filter(|binding| binding.has_stored_queue) else { return };
         let op = |(filter, to)| Op::QueueFromStream {
             session: binding.session,
             filter,

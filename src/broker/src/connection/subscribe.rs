@@ -7,11 +7,11 @@ use crate::connection::Connection;
 use crate::connection::results::ReadResults;
 use crate::deliver::backlog;
 use crate::disconnect::DisconnectCause;
-use crate::events::event::Action;
+use crate::events::event::RequestedAction;
 use crate::limits::overload;
 use crate::limits::overload::AllocationKind;
 use crate::limits::reached::LimitReached;
-use crate::notices::prefixes::{self, Usage};
+use crate::notices::prefixes::{self, TopicUsage};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::send_state::{AckReason, PendingAck};
@@ -42,10 +42,10 @@ pub(super) async fn wait_for_barrier(
     mut replays: Vec<RetainedReplay>,
 ) {
     broker.store.wait(position).await;
-    let retained = replays.iter().flat_map(|replay| replay.shards(&broker)).collect();
+    let retained = replays.iter().flat_map(|replay| replay.shards_to_scan(&broker)).collect();
     broker.cluster.subscription_barrier_for(SubscriptionScope { session, retained }).await;
-    // This node now has every message that was retained before all nodes knew the subscription. Newer messages reach
-    // the client live.
+    // This node now has every message that was retained before all nodes knew the subscription. Newer retained messages
+    // reach the client as live messages.
     let ceilings = RetainedReplay::applied_log_indexes(&broker);
     if let Some(subscriber) = client.subscriber.upgrade() {
         let filters = subscriber.filters();
@@ -56,16 +56,16 @@ pub(super) async fn wait_for_barrier(
         if state.is_closed() {
             return;
         }
-        state.pass_barrier(position);
+        state.pass_subscription_barrier(position);
         for mut replay in replays {
             replay.set_last_log_indexes(&ceilings);
             replay.set_start_position(position);
-            state.replays.push_back(replay);
+            state.retained_replays.push_back(replay);
         }
         state.replays_at_barrier -= 1;
-        state.end_replays();
+        state.free_finished_replay_state();
         if state.release_acks(broker.store.applied()) {
-            client.schedule(&mut state);
+            client.schedule_flush(&mut state);
         }
     }
     backlog::read_next_page(&broker, &client);
@@ -75,9 +75,10 @@ pub(super) async fn wait_for_barrier(
 struct GrantedSubscription {
     filter: Arc<str>,
     options: SubscriptionOptions,
-    replay: bool,
-    /// Whether the session already had this subscription, so that its retained messages may still be being sent.
-    existed: bool,
+    sends_retained: bool,
+    /// Whether the session already had this subscription. If so, an earlier replay of its retained messages may still
+    /// be running.
+    already_existed: bool,
 }
 
 impl Connection {
@@ -90,7 +91,7 @@ impl Connection {
         // Check all filters before adding any route, so that an error leaves no partial state.
         let mut checked = Vec::with_capacity(subscribe.filters.len());
         for (sent, options) in &subscribe.filters {
-            checked.push(match self.resolver().filter(sent) {
+            checked.push(match self.topic_resolver().filter(sent) {
                 Ok(name) => (self.check_filter(&name, *options)?, name),
                 Err(_) => (Err(ReasonCode::TopicFilterInvalid), Name::routed(sent)),
             });
@@ -99,22 +100,22 @@ impl Connection {
         let mut granted = Vec::with_capacity(checked.len());
         let (mut refusals, mut starts) = (Vec::new(), Vec::new());
         let broker = Arc::clone(&self.broker);
-        // While this lock is held, no message is between being retained and being delivered. Each message therefore
-        // reaches the client once: live, or in the replay.
-        let between_deliveries = broker.routes.retained_deliveries.write();
-        self.client.lock().awaits_replays = true;
+        // While this lock is held, no message is retained but not yet delivered. Each retained message therefore
+        // reaches the client once, either live or in the replay.
+        let between_deliveries = broker.routes.retained_delivery_lock.write();
+        self.client.lock().is_subscribe_adding_replays = true;
         let retained_until = RetainedReplay::applied_log_indexes(&broker);
         for (result, name) in checked {
             let filter = name.stored();
             let grant = result.map_err(AckReason::from).and_then(|options| {
-                let start = self.stream_start(&name, subscribe)?;
+                let start = self.stream_start_position(&name, subscribe)?;
                 Ok((self.grant_subscription(results, filter, options)?, start))
             });
             match grant {
                 Ok((mut grant, start)) => {
-                    grant.replay &= name.prefix() != Prefix::Stream;
+                    grant.sends_retained &= name.prefix() != Prefix::Stream;
                     if let Some(start) = start {
-                        self.add_reader(&grant.filter, start);
+                        self.add_stream_reader(&grant.filter, start);
                         starts.push((Arc::clone(&grant.filter), start));
                     }
                     codes.push(ReasonCode::granted(grant.options.qos));
@@ -123,7 +124,7 @@ impl Connection {
                     granted.push(grant);
                 }
                 Err(reason) => {
-                    self.report_refusal(Action::Subscribe, filter, reason);
+                    self.report_refusal(RequestedAction::Subscribe, filter, reason);
                     codes.push(reason.code);
                     refusals.push(reason);
                 }
@@ -143,7 +144,8 @@ impl Connection {
     /// forwarding such topics.
     fn report_foreign_prefix(&self, name: &Name<'_>) {
         if !matches!(name.prefix(), Prefix::Queue | Prefix::Stream)
-            && let Some(prefix) = prefixes::find(&self.broker, &self.limits, Usage::Subscribe, name.sent())
+            && let Some(prefix) =
+                prefixes::find_foreign_prefix(&self.broker, &self.limits, TopicUsage::Subscribe, name.sent())
             && !self.is_bridge_connection
         {
             notices::record_prefix_use(&self.broker, &self.client, prefix, name.sent(), Some(name.stored()));
@@ -216,14 +218,14 @@ impl Connection {
         results.needs_subscription_barrier |= !self.broker.cluster.is_standalone();
         self.subscriber.filters().insert(Arc::clone(&filter), options);
         if topic::is_shared(&filter) {
-            groups::join(&self.broker, &filter, &self.client);
+            groups::join_group(&self.broker, &filter, &self.client);
             // As a new member of the shared subscription, the client may be able to take messages from its queue.
-            results.window_opened = true;
+            results.send_window_opened = true;
         }
-        Ok(GrantedSubscription { filter, options, replay, existed })
+        Ok(GrantedSubscription { filter, options, sends_retained: replay, already_existed: existed })
     }
 
-    /// The limit that forbids one more subscription.
+    /// Returns the limit that forbids one more subscription, if any.
     fn subscription_limit_reached(&self, filter: &str) -> Option<LimitReached> {
         let node = self.broker.limits.load();
         let total = node.max_subscriptions_total;
@@ -242,8 +244,8 @@ impl Connection {
         .then_some(LimitReached::Memory)
     }
 
-    /// If a bridge requests only recently retained messages, the earliest time of those. The bridge already has the
-    /// older ones.
+    /// The time from which retained messages are sent for this SUBSCRIBE. A bridge can request only the recently
+    /// retained messages, because it already has the older ones.
     fn requested_retained_since(&self, subscribe: &Subscribe) -> Wall {
         let properties = subscribe.properties.user_properties.iter().filter(|_| self.is_bridge_connection);
         let within =
@@ -262,18 +264,19 @@ impl Connection {
         since: Wall,
         retained_until: &[u64],
     ) {
-        let binding = self.binding.filter(|binding| binding.has_queue);
+        let binding = self.session_binding.filter(|binding| binding.has_stored_queue);
         // In a cluster, other nodes may have acknowledged retained messages that this node has not applied yet.
         if self.broker.cluster.is_standalone() {
-            for grant in granted.iter_mut().filter(|grant| grant.replay) {
-                grant.replay = !retained::certainly_has_no_match(&self.broker, &grant.filter);
+            for grant in granted.iter_mut().filter(|grant| grant.sends_retained) {
+                grant.sends_retained = !retained::certainly_has_no_match(&self.broker, &grant.filter);
             }
         }
         // A new replay replaces any earlier one for the same filter, even one from this packet.
-        let replays = || granted.iter().filter(|grant| grant.replay);
-        let resubscribed: HashSet<&str> = replays().filter(|grant| grant.existed).map(|grant| &*grant.filter).collect();
-        self.drop_replays(results, &resubscribed);
-        let first = results.new_replays.len();
+        let replays = || granted.iter().filter(|grant| grant.sends_retained);
+        let resubscribed: HashSet<&str> =
+            replays().filter(|grant| grant.already_existed).map(|grant| &*grant.filter).collect();
+        self.cancel_retained_replays(results, &resubscribed);
+        let first = results.new_retained_replays.len();
         let mut seen = HashSet::new();
         for grant in
             replays().rev().filter(|grant| !resubscribed.contains(&*grant.filter) || seen.insert(&*grant.filter))
@@ -281,28 +284,33 @@ impl Connection {
             let mut replay = RetainedReplay::new(Arc::clone(&grant.filter), grant.options, binding.is_some());
             replay.skip_retained_before(since);
             replay.set_request_indexes(retained_until);
-            results.new_replays.push(replay);
+            results.new_retained_replays.push(replay);
         }
-        results.new_replays[first..].reverse();
+        results.new_retained_replays[first..].reverse();
         let now = self.broker.clock.now();
         if let Some(binding) = binding.filter(|_| !granted.is_empty()) {
             let subscriptions = granted
                 .into_iter()
-                .map(|grant| Subscription { filter: grant.filter, options: grant.options, replay: grant.replay })
+                .map(|grant| Subscription {
+                    filter: grant.filter,
+                    options: grant.options,
+                    replay: grant.sends_retained,
+                })
                 .collect();
             results.ops.push((binding.shard, Op::Subscribe { session: binding.session, subscriptions, now }));
-        } else if !results.new_replays.is_empty() && self.broker.store.is_writable() {
-            // Wait for pending operations: the replay must include messages retained before the route was added, and
-            // must not repeat those after SUBACK. On a full disk, this wait might never end.
+        } else if !results.new_retained_replays.is_empty() && self.broker.store.is_writable() {
+            // Wait for pending operations. The replay must include the messages that were retained before the route was
+            // added, and those messages must not also arrive live after the SUBACK. On a full disk, this wait might
+            // never end.
             self.waits_for_earlier_ops = self.broker.store.submitted() > self.broker.store.applied();
         }
     }
 
     /// Cancels the replays of `filters` in one pass, because a packet may have ten thousand filters.
-    fn drop_replays(&mut self, results: &mut ReadResults, filters: &HashSet<&str>) {
+    fn cancel_retained_replays(&mut self, results: &mut ReadResults, filters: &HashSet<&str>) {
         if !filters.is_empty() {
-            results.new_replays.retain(|replay| !filters.contains(&**replay.filter()));
-            self.client.lock().drop_replays(filters);
+            results.new_retained_replays.retain(|replay| !filters.contains(&**replay.filter()));
+            self.client.lock().cancel_retained_replays(filters);
         }
     }
 
@@ -316,7 +324,7 @@ impl Connection {
         let mut removed = Vec::new();
         let rights = self.subscriber.rights();
         for sent in &unsubscribe.filters {
-            let resolved = self.resolver().filter(sent).ok();
+            let resolved = self.topic_resolver().filter(sent).ok();
             // A `$queue/` filter is stored literally if the session subscribed before `mqtt.queue_prefix` was set.
             let is_literal = self.client.info.mount_point.is_none() && {
                 let filters = self.subscriber.filters();
@@ -330,16 +338,16 @@ impl Connection {
             let filter = name.stored();
             if !rights.allows(Request::Unsubscribe, &name) {
                 let code = ReasonCode::NotAuthorized;
-                self.report_refusal(Action::Unsubscribe, filter, code.into());
+                self.report_refusal(RequestedAction::Unsubscribe, filter, code.into());
                 codes.push(code);
                 continue;
             }
             let existing = self.subscriber.filters().remove_entry(filter);
             if let Some((filter, _)) = existing {
                 routes::remove(&self.broker, &self.subscriber, &filter);
-                self.readers.iter().for_each(|readers| readers.remove(&filter));
+                self.stream_readers.iter().for_each(|readers| readers.remove(&filter));
                 if topic::is_shared(&filter) {
-                    groups::leave(&self.broker, &filter, &self.client, &mut results.ops);
+                    groups::leave_group(&self.broker, &filter, &self.client, &mut results.ops);
                 }
                 codes.push(ReasonCode::Success);
                 report(&self.broker, ClientEvent::Unsubscribed { client: &self.client, filter: &filter });
@@ -350,9 +358,9 @@ impl Connection {
         }
         if !removed.is_empty() {
             self.refresh_routes();
-            self.drop_replays(results, &removed.iter().map(|filter| &**filter).collect());
+            self.cancel_retained_replays(results, &removed.iter().map(|filter| &**filter).collect());
         }
-        if let Some(binding) = self.binding.filter(|binding| binding.has_queue && !removed.is_empty()) {
+        if let Some(binding) = self.session_binding.filter(|binding| binding.has_stored_queue && !removed.is_empty()) {
             results.ops.push((binding.shard, Op::Unsubscribe { session: binding.session, filters: removed }));
         }
         let packet = UnsubAck { packet_id: unsubscribe.packet_id, properties: AckProperties::default(), codes };
@@ -362,10 +370,10 @@ impl Connection {
     /// Queues a response after the operations of this read.
     fn queue_response(&mut self, results: &mut ReadResults, packet: &Packet) -> Result<(), DisconnectCause> {
         // Hold the client back while the store is congested, so that its requests do not accumulate in memory.
-        self.store_backpressure |= !results.ops.is_empty();
+        self.pauses_on_store_congestion |= !results.ops.is_empty();
         let mut bytes = Vec::new();
         encode(packet, self.client.version, &mut bytes);
-        if !self.client.lock().accepts_size(bytes.len()) {
+        if !self.client.lock().accepts_packet_size(bytes.len()) {
             // The response must not be sent [MQTT-3.1.2-24], and the client cannot continue without it.
             return Err(DisconnectCause::Violation(
                 ReasonCode::PacketTooLarge,

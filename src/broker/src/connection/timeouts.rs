@@ -7,7 +7,7 @@ use nightjar_base::Tick;
 use nightjar_flow::Overdue;
 
 impl Connection {
-    fn deadline(&self) -> Option<Tick> {
+    fn next_deadline(&self) -> Option<Tick> {
         let credentials = self.credentials_expire_at.map(|at| {
             let remaining_ms = at.0.saturating_sub(self.broker.clock.now().0);
             self.broker.clock.tick().plus_millis(remaining_ms)
@@ -18,10 +18,10 @@ impl Connection {
     pub(crate) fn schedule_deadline(&mut self) {
         // Schedule a check even if there is no other deadline, so that a socket that stays full is detected.
         let latest = self.broker.clock.tick().plus_millis(self.limits.transfer.write_millis);
-        self.schedule_at(self.deadline().map_or(latest, |deadline| deadline.min(latest)));
+        self.schedule_deadline_check_at(self.next_deadline().map_or(latest, |deadline| deadline.min(latest)));
     }
 
-    fn schedule_at(&mut self, deadline: Tick) {
+    fn schedule_deadline_check_at(&mut self, deadline: Tick) {
         self.cancel_deadline();
         self.timer_slot = self.client.event_loop.timers.schedule(&self.client, deadline);
     }
@@ -31,11 +31,11 @@ impl Connection {
     }
 
     /// Reads all available input, then closes the connection if a deadline has passed. Time during which the broker was
-    /// not reading, or was suspended, does not count.
+    /// not reading, or was suspended, does not count towards a deadline.
     pub(crate) fn check_deadlines(&mut self) -> Result<(), DisconnectCause> {
-        self.liveness.excuse(self.client.event_loop.timers.resumed_at());
+        self.liveness.excuse(self.client.event_loop.timers.thread_resumed_at());
         if self.liveness.deadline(&self.limits.transfer).is_some_and(|deadline| deadline <= self.broker.clock.tick()) {
-            self.read_available()?;
+            self.read_available_bytes()?;
         }
         if let Some(overdue) = self.overdue_deadline() {
             return Err(overdue.into());
@@ -49,7 +49,7 @@ impl Connection {
 
     fn overdue_deadline(&mut self) -> Option<Overdue> {
         let now = self.broker.clock.tick();
-        if self.pause.is_some() && !self.may_read_ahead() {
+        if self.backpressure_pause.is_some() && !self.may_read_ahead() {
             // A client that is blocked in a write may be unable to read, so its write timeout is extended too. The
             // exception is a client with so many unread responses that it evidently never reads.
             if self.client.lock().has_too_many_responses() {

@@ -2,12 +2,12 @@
 //! until a rule matches them again.
 
 use super::scan::{Cursor, Selection};
-use super::{BACKPRESSURE_INTERVAL, NO_QUORUM, commit, ensure_enabled};
-use crate::access::MayPublish;
-use crate::consumer::PAGE_ENTRIES;
+use super::{CONGESTION_POLL_INTERVAL, NO_QUORUM_MESSAGE, commit_ops, ensure_dead_letters_enabled};
+use crate::access::TopicPublishRights;
+use crate::consumer::MAX_PAGE_ENTRIES;
 use crate::message::MessageView;
 use crate::outbound::flush;
-use crate::publish::Outcome;
+use crate::publish::RoutingOutcome;
 use crate::{BRIDGE_PREFIX, Handle, loops, publish};
 use nightjar_base::{ShardId, fnv1a};
 use nightjar_config::ControlCharacters;
@@ -16,9 +16,9 @@ use nightjar_platform::task;
 use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;
 
-/// The destination name for a bridge's incoming dead letters. No client may use it, and a replay of the bridge's
-/// outgoing messages does not select it.
-fn incoming_destination(client_id: &str) -> String {
+/// The destination name under which a bridge's incoming messages are stored as dead letters. No client may use this
+/// name, and a replay of the bridge's outgoing messages does not select it.
+fn incoming_dead_letter_destination(client_id: &str) -> String {
     format!("{client_id}/in")
 }
 
@@ -39,19 +39,19 @@ impl Handle {
         if broker.store.lacks_space() {
             return Err("the local disk is full".to_owned());
         }
-        let destination = incoming_destination(client_id);
+        let destination = incoming_dead_letter_destination(client_id);
         let shard = broker.store.shard_of(&destination);
         let mut ops = Vec::new();
-        if ensure_enabled(broker, shard, &mut ops) {
+        if ensure_dead_letters_enabled(broker, shard, &mut ops) {
             ops.push((shard, Op::KeepUnmatched { destination: destination.into(), messages, now: broker.clock.now() }));
         }
-        commit(broker, ops).await
+        commit_ops(broker, ops).await
     }
 
     /// Selects a bridge's incoming dead letters. Returns `None` if it has none, which saves a scan of all dead letters.
-    fn select_unmatched(&self, client_id: &str) -> Option<Selection> {
+    fn select_incoming_dead_letters(&self, client_id: &str) -> Option<Selection> {
         let store = &self.broker.store;
-        let destination = incoming_destination(client_id);
+        let destination = incoming_dead_letter_destination(client_id);
         store
             .lock(store.shard_of(&destination))
             .dead_letters_for(&destination.as_str().into(), Reason::Unmatched)
@@ -65,19 +65,19 @@ impl Handle {
     /// When the disk is full, the messages cannot be read, or this node has lost contact with its cluster.
     #[doc(hidden)]
     pub async fn move_unmatched(&self, from: &str, to: &str) -> Result<(), String> {
-        let Some(selection) = self.select_unmatched(from) else { return Ok(()) };
+        let Some(selection) = self.select_incoming_dead_letters(from) else { return Ok(()) };
         let mut cursor = Cursor::default();
-        while let Some((source, page)) = self.read_dead_letters(&selection, &mut cursor, PAGE_ENTRIES).await? {
+        while let Some((source, page)) = self.read_dead_letters(&selection, &mut cursor, MAX_PAGE_ENTRIES).await? {
             let (sequences, messages) = page.into_iter().map(|stored| (stored.sequence, stored.entry.message)).unzip();
             self.keep_unmatched(to, messages).await?;
             let remove = Op::RemoveDeadLetters { queue: source.id.queue, sequences, reason: None };
-            commit(&self.broker, vec![(source.id.shard, remove)]).await?;
+            commit_ops(&self.broker, vec![(source.id.shard, remove)]).await?;
         }
         Ok(())
     }
 
-    /// Publishes the incoming dead letters that `local_topic` maps, as the connected bridge. Refused messages remain
-    /// dead letters.
+    /// Publishes a connected bridge's incoming dead letters on its behalf, if `local_topic` maps them to a local topic.
+    /// Refused messages remain dead letters.
     ///
     /// # Errors
     /// When the messages cannot be read, or this node has lost contact with its cluster.
@@ -88,26 +88,26 @@ impl Handle {
         local_topic: impl Fn(&Message) -> Option<String>,
     ) -> Result<(), String> {
         let broker = &*self.broker;
-        let Some(selection) = self.select_unmatched(client_id) else { return Ok(()) };
+        let Some(selection) = self.select_incoming_dead_letters(client_id) else { return Ok(()) };
         let mut cursor = Cursor::default();
-        while let Some((source, page)) = self.read_dead_letters(&selection, &mut cursor, PAGE_ENTRIES).await? {
+        while let Some((source, page)) = self.read_dead_letters(&selection, &mut cursor, MAX_PAGE_ENTRIES).await? {
             while broker.store.congested() {
                 if broker.store.lacks_space() {
-                    // Skip publishing without an error: the bridge must keep running, because its outgoing queue may be
-                    // filling the disk.
+                    // Skip publishing, but return no error. The bridge must keep running, because its outgoing queue
+                    // may be filling the disk.
                     return Ok(());
                 }
-                task::sleep(BACKPRESSURE_INTERVAL).await;
+                task::sleep(CONGESTION_POLL_INTERVAL).await;
             }
             // Without its lease, this node may not know all subscriptions.
-            let incarnation = broker.cluster.wait_for_leased_incarnation().await.ok_or(NO_QUORUM)?;
+            let incarnation = broker.cluster.wait_for_leased_incarnation().await.ok_or(NO_QUORUM_MESSAGE)?;
             let mut ops = Vec::new();
             let sequences: Vec<u64> = page
                 .iter()
                 .filter_map(|entry| {
                     let outcome =
                         self.publish_as_bridge(client_id, &local_topic(&entry.message)?, &entry.message, &mut ops)?;
-                    (!matches!(outcome, Outcome::Refused(_))).then_some(entry.sequence)
+                    (!matches!(outcome, RoutingOutcome::Refused(_))).then_some(entry.sequence)
                 })
                 .collect();
             if sequences.is_empty() {
@@ -119,10 +119,10 @@ impl Handle {
             // removed.
             broker.store.wait(position).await;
             if incarnation != broker.cluster.incarnation() {
-                return Err(NO_QUORUM.to_owned());
+                return Err(NO_QUORUM_MESSAGE.to_owned());
             }
             let remove = Op::RemoveDeadLetters { queue: source.id.queue, sequences, reason: None };
-            commit(broker, vec![(source.id.shard, remove)]).await?;
+            commit_ops(broker, vec![(source.id.shard, remove)]).await?;
         }
         Ok(())
     }
@@ -134,13 +134,13 @@ impl Handle {
         sent: &str,
         original: &Message,
         ops: &mut Vec<(ShardId, Op)>,
-    ) -> Option<Outcome> {
+    ) -> Option<RoutingOutcome> {
         let broker = &*self.broker;
         let client = broker.registry.find(client_id)?;
         let bridge = client.subscriber.upgrade()?;
         let limits = broker.limits.load();
         let now = broker.clock.now();
-        let name = limits.resolver(client.info.mount_point.as_deref()).topic(sent);
+        let name = limits.topic_resolver(client.info.mount_point.as_deref()).topic(sent);
         // Topics that start with `$` are reserved or are commands, which only a client's connection handles.
         let is_valid = !sent.starts_with('$')
             && topic::validate_name(name.topic().as_bytes()).is_ok()
@@ -149,7 +149,7 @@ impl Handle {
             && !(limits.control_characters == ControlCharacters::Reject && disallowed::in_text(sent.as_bytes()));
         if !is_valid
             || original.is_expired(now)
-            || !MayPublish::for_topic(&bridge.rights(), &name).allows(original.qos, false)
+            || !TopicPublishRights::for_topic(&bridge.rights(), &name).allows(original.qos, false)
         {
             return None;
         }
@@ -158,7 +158,8 @@ impl Handle {
         let message = Arc::new(message);
         let message =
             if loops::stamp_of(&message).is_some() { message } else { loops::stamp_if_needed(broker, &message) };
-        let route = publish::route_for(broker, name.topic(), bridge.id, Some(fnv1a(client_id.as_bytes())));
+        let route =
+            publish::route_with_hashed_members(broker, name.topic(), bridge.id, Some(fnv1a(client_id.as_bytes())));
         Some(publish::deliver(broker, &MessageView::from_message(&message, now), &route, ops, now))
     }
 }

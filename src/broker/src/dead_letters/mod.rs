@@ -27,10 +27,10 @@ use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The interval of the background checks.
-pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const BACKPRESSURE_INTERVAL: Duration = Duration::from_millis(10);
-const NO_QUORUM: &str = "this node has lost contact with its cluster: repeat the command on another node";
+/// How often the background tasks for dead letters check for work.
+pub(crate) const BACKGROUND_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CONGESTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const NO_QUORUM_MESSAGE: &str = "this node has lost contact with its cluster: repeat the command on another node";
 
 pub(crate) fn spawn_tasks(broker: &Arc<Broker>) {
     task::spawn(set_aside::run(Arc::clone(broker)));
@@ -38,8 +38,9 @@ pub(crate) fn spawn_tasks(broker: &Arc<Broker>) {
     task::spawn(replay::replay_unmatched_on_rule_change(Arc::clone(broker)));
 }
 
-/// Returns whether the shard can keep dead letters. If an operation must enable that first, appends it to `ops`.
-pub(crate) fn ensure_enabled(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op)>) -> bool {
+/// Returns whether the shard can keep dead letters. If dead letters must first be enabled on the shard, appends the
+/// necessary operation to `ops`.
+pub(crate) fn ensure_dead_letters_enabled(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op)>) -> bool {
     if broker.store.lock(shard).has_ledger() {
         return true;
     }
@@ -49,21 +50,26 @@ pub(crate) fn ensure_enabled(broker: &Broker, shard: ShardId, ops: &mut Vec<(Sha
 }
 
 /// Appends the operations that end a session and keep its queued messages as dead letters.
-pub(crate) fn end_session(broker: &Broker, queue: QueueId, reason: Reason, ops: &mut Vec<(ShardId, Op)>) {
+pub(crate) fn end_session_keeping_messages(
+    broker: &Broker,
+    queue: QueueId,
+    reason: Reason,
+    ops: &mut Vec<(ShardId, Op)>,
+) {
     let (shard, session) = queue;
-    let op = match ensure_enabled(broker, shard, ops) {
+    let op = match ensure_dead_letters_enabled(broker, shard, ops) {
         true => Op::Retire { session, epoch: None, reason, now: broker.clock.now() },
         false => Op::End { session },
     };
     ops.push((shard, op));
 }
 
-pub(crate) fn shards(broker: &Broker) -> impl Iterator<Item = ShardId> + use<> {
+pub(crate) fn all_shard_ids(broker: &Broker) -> impl Iterator<Item = ShardId> + use<> {
     (0..broker.store.shard_count()).map(ShardId)
 }
 
 /// Submits operations and waits until they are durable.
-pub(crate) async fn commit(broker: &Broker, mut ops: Vec<(ShardId, Op)>) -> Result<(), String> {
+pub(crate) async fn commit_ops(broker: &Broker, mut ops: Vec<(ShardId, Op)>) -> Result<(), String> {
     if ops.is_empty() {
         return Ok(());
     }
@@ -82,12 +88,12 @@ pub(crate) async fn commit(broker: &Broker, mut ops: Vec<(ShardId, Op)>) -> Resu
         )
     });
     while copies_messages && broker.store.congested() && !broker.store.lacks_space() {
-        task::sleep(BACKPRESSURE_INTERVAL).await;
+        task::sleep(CONGESTION_POLL_INTERVAL).await;
     }
-    let incarnation = broker.cluster.wait_for_leased_incarnation().await.ok_or(NO_QUORUM)?;
+    let incarnation = broker.cluster.wait_for_leased_incarnation().await.ok_or(NO_QUORUM_MESSAGE)?;
     let position = broker.store.submit_ops(&mut ops, None);
     flush::flush();
     broker.store.wait(position).await;
     // The operations of a fenced process are dropped.
-    if incarnation == broker.cluster.incarnation() { Ok(()) } else { Err(NO_QUORUM.to_owned()) }
+    if incarnation == broker.cluster.incarnation() { Ok(()) } else { Err(NO_QUORUM_MESSAGE.to_owned()) }
 }

@@ -1,8 +1,8 @@
-//! Returns dead letters to the queue of one destination. They are never published again.
+//! Returns dead letters to the queue of one destination. They are never routed to other subscribers again.
 
 use super::scan::{Cursor, Selection};
-use super::{CHECK_INTERVAL, commit, ensure_enabled};
-use crate::consumer::{PAGE_ENTRIES, QueueId, read_page};
+use super::{BACKGROUND_CHECK_INTERVAL, commit_ops, ensure_dead_letters_enabled};
+use crate::consumer::{MAX_PAGE_ENTRIES, QueueId, read_queue_page};
 use crate::outbound::bridge_queue::without_queue_age;
 use crate::outbound::subscriber::Subscriber;
 use crate::{Broker, Handle, groups};
@@ -15,31 +15,31 @@ use nightjar_shard::{QueueKey, QueueLimits, Session, SubscriptionState, bytes_in
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// How long other nodes may need to route to a new subscription.
+/// How many milliseconds other nodes may need until they route messages to a new subscription.
 const ROUTING_DELAY_MS: u64 = 2_000;
-const ALREADY_RECEIVED: &str = "already_received";
-pub(super) const QUEUE_FULL: &str = "queue_full";
-const NO_DESTINATION: &str = "no_destination";
+const CAUSE_ALREADY_RECEIVED: &str = "already_received";
+pub(super) const CAUSE_QUEUE_FULL: &str = "queue_full";
+const CAUSE_NO_DESTINATION: &str = "no_destination";
 
 /// A request to replay dead letters.
 #[derive(Clone, Debug, Default)]
 pub struct Replay {
-    /// The messages.
+    /// The dead letters to replay.
     pub selection: Selection,
-    /// The destination, if it is not the original one.
+    /// The client or shared subscription that gets the messages. `None` selects their original destination.
     pub to: Option<String>,
 }
 
 /// The progress of a replay.
 #[derive(Clone, Debug, Default)]
 pub struct ReplayOutcome {
-    /// The number of queued messages.
+    /// The number of dead letters that were returned to a queue.
     pub replayed: u64,
     /// The number of messages that remain dead letters, by cause.
     pub kept: BTreeMap<&'static str, u64>,
     /// The destinations whose queues were full. They get no further messages from this replay, which preserves the
     /// order.
-    full: BTreeSet<String>,
+    full_destinations: BTreeSet<String>,
 }
 
 /// The queue from which a page of messages is moved.
@@ -47,19 +47,19 @@ struct SourceQueue {
     queue: QueueId,
     has_dead_letters: bool,
     /// The user that must own the destination's session, if any.
-    owner: Option<Arc<str>>,
+    required_destination_owner: Option<Arc<str>>,
 }
 
 /// The destination queue for a page of dead letters or of stream messages.
-pub(crate) struct Target {
+pub(crate) struct DestinationQueue {
     shard: ShardId,
-    key: QueueKey,
-    /// The session's subscriber, or the members of the shared subscription.
+    queue_key: QueueKey,
+    /// The destination session's subscriber, or the members of the destination shared subscription.
     receivers: Vec<Arc<Subscriber>>,
     subscriptions: Vec<(Arc<str>, SubscriptionState)>,
     limits: QueueLimits,
-    /// The number and size of the queued messages.
-    used: (u64, u64),
+    /// The number of messages in the destination queue, and their total size in bytes.
+    queued_messages_and_bytes: (u64, u64),
 }
 
 fn filter_matches(filter: &str, entry: &StoredEntry) -> bool {
@@ -70,7 +70,7 @@ fn size_of_entry(entry: &StoredEntry) -> u64 {
     bytes_in_queue(entry.message.topic_bytes().len(), 0, entry.message.properties_and_payload().len(), 0)
 }
 
-impl Target {
+impl DestinationQueue {
     /// Looks up the queue of the client or shared subscription `name`. `owner` is the user that must own the session,
     /// if any.
     pub(crate) fn find(broker: &Broker, name: &str, owner: Option<&Arc<str>>) -> Result<Self, &'static str> {
@@ -79,21 +79,22 @@ impl Target {
         }
         let shard = broker.store.shard_of(name);
         if topic::is_shared(name) {
-            let members = broker.routes.members_of(name).ok_or(NO_DESTINATION)?;
+            let members = broker.routes.members_of(name).ok_or(CAUSE_NO_DESTINATION)?;
             let used = broker.store.lock(shard).group(name).map_or((0, 0), Session::waiting);
             let receivers = members.members.iter().map(|member| Arc::clone(&member.handle)).collect();
             let limits = groups::stored_queue_limits(broker, Some(&members));
             return Ok(Self {
                 shard,
-                key: QueueKey::Group(name.into()),
+                queue_key: QueueKey::Group(name.into()),
                 receivers,
                 subscriptions: Vec::new(),
                 limits,
-                used,
+                queued_messages_and_bytes: used,
             });
         }
         let state = broker.store.lock(shard);
-        let session = state.session_by_client(name).filter(|session| session.expiry() > 0).ok_or(NO_DESTINATION)?;
+        let session =
+            state.session_by_client(name).filter(|session| session.expiry() > 0).ok_or(CAUSE_NO_DESTINATION)?;
         if !is_bridge(name) && owner.is_some() && session.user() != owner {
             return Err("other_user");
         }
@@ -104,20 +105,30 @@ impl Target {
         let used = (session.queued(), session.queued_bytes());
         drop(state);
         let receivers = broker.routes.subscriber(shard, id).into_iter().collect();
-        Ok(Self { shard, key: QueueKey::Session(id), receivers, subscriptions, limits, used })
+        Ok(Self {
+            shard,
+            queue_key: QueueKey::Session(id),
+            receivers,
+            subscriptions,
+            limits,
+            queued_messages_and_bytes: used,
+        })
     }
 
-    /// Authorizes an entry and applies the subscription's options. For a session, returns the time of its earliest
-    /// matching subscription.
-    pub(crate) fn authorize(&self, stored: &mut StoredEntry) -> Result<Option<Wall>, &'static str> {
+    /// Checks that the destination may receive a queue entry, and applies the subscription's options to the entry. If
+    /// the destination is a session, returns the creation time of its earliest matching subscription.
+    pub(crate) fn authorize_entry(&self, stored: &mut StoredEntry) -> Result<Option<Wall>, &'static str> {
         let mut matching: Vec<_> =
             self.subscriptions.iter().filter(|(filter, _)| filter_matches(filter, stored)).collect();
-        let is_for_group = matches!(&self.key, QueueKey::Group(share) if filter_matches(share, stored));
+        let is_for_group = matches!(&self.queue_key, QueueKey::Group(share) if filter_matches(share, stored));
         if matching.is_empty() && !is_for_group {
             return Err("not_subscribed");
         }
-        let receiver =
-            self.receivers.iter().find(|receiver| receiver.should_route(stored.message.topic())).ok_or("denied")?;
+        let receiver = self
+            .receivers
+            .iter()
+            .find(|receiver| receiver.should_route_topic(stored.message.topic()))
+            .ok_or("denied")?;
         let entry = &mut stored.entry;
         if is_for_group {
             entry.qos = entry.qos.max(QoS::AtLeastOnce);
@@ -132,8 +143,8 @@ impl Target {
         Ok(matching.iter().map(|(_, state)| state.replay_requested_at).min())
     }
 
-    pub(crate) fn key(&self) -> &QueueKey {
-        &self.key
+    pub(crate) fn queue_key(&self) -> &QueueKey {
+        &self.queue_key
     }
 
     pub(crate) fn is_sink(&self) -> bool {
@@ -146,8 +157,8 @@ impl Target {
 
     /// Whether the queue is below a quarter of its limits, and below the given message count and size.
     pub(crate) fn is_below_fill_limit(&self, (messages, bytes): (u64, u64)) -> bool {
-        self.used.0 < self.limits.messages.div_ceil(4).min(messages)
-            && self.used.1 < self.limits.bytes.div_ceil(4).min(bytes)
+        self.queued_messages_and_bytes.0 < self.limits.messages.div_ceil(4).min(messages)
+            && self.queued_messages_and_bytes.1 < self.limits.bytes.div_ceil(4).min(bytes)
     }
 
     /// Whether the entry fits into the empty queue.
@@ -155,10 +166,12 @@ impl Target {
         self.limits.reached(0, 0, size_of_entry(entry)).is_none()
     }
 
-    pub(crate) fn reserve(&mut self, entry: &StoredEntry) -> bool {
+    pub(crate) fn try_reserve_space(&mut self, entry: &StoredEntry) -> bool {
         let bytes = size_of_entry(entry);
-        let has_room = self.limits.reached(self.used.0, self.used.1, bytes).is_none();
-        self.used = (self.used.0 + 1, self.used.1 + bytes);
+        let has_room =
+            self.limits.reached(self.queued_messages_and_bytes.0, self.queued_messages_and_bytes.1, bytes).is_none();
+        self.queued_messages_and_bytes =
+            (self.queued_messages_and_bytes.0 + 1, self.queued_messages_and_bytes.1 + bytes);
         has_room
     }
 
@@ -173,12 +186,12 @@ impl Target {
         let sequences = entries.iter().map(|entry| entry.sequence).collect();
         let source = (self.shard == shard && from.has_dead_letters).then_some(queue);
         let mut ops = Vec::new();
-        if !ensure_enabled(broker, self.shard, &mut ops) {
+        if !ensure_dead_letters_enabled(broker, self.shard, &mut ops) {
             return Err("a node runs an older release: finish the upgrade first".to_owned());
         }
-        ops.push((self.shard, Op::Requeue { source, target: self.key.clone(), entries }));
-        commit(broker, ops).await?;
-        if matches!(self.key, QueueKey::Session(id) if broker.store.lock(self.shard).session(id).is_none()) {
+        ops.push((self.shard, Op::Requeue { source, target: self.queue_key.clone(), entries }));
+        commit_ops(broker, ops).await?;
+        if matches!(self.queue_key, QueueKey::Session(id) if broker.store.lock(self.shard).session(id).is_none()) {
             return Ok(false);
         }
         if source.is_none() {
@@ -186,14 +199,14 @@ impl Target {
                 true => Op::RemoveDeadLetters { queue, sequences, reason: None },
                 false => Op::RemoveEntries { session: queue, sequences },
             };
-            commit(broker, vec![(shard, remove)]).await?;
+            commit_ops(broker, vec![(shard, remove)]).await?;
         }
         Ok(true)
     }
 }
 
 impl Handle {
-    /// Replays the next page of dead letters, durably. Returns false at the end.
+    /// Durably replays the next page of dead letters. Returns false when no dead letters are left.
     ///
     /// # Errors
     /// When the messages cannot be read, or this node has lost contact with its cluster.
@@ -204,7 +217,8 @@ impl Handle {
         cursor: &mut Cursor,
         outcome: &mut ReplayOutcome,
     ) -> Result<bool, String> {
-        let Some((source, mut page)) = self.read_dead_letters(&replay.selection, cursor, PAGE_ENTRIES).await? else {
+        let Some((source, mut page)) = self.read_dead_letters(&replay.selection, cursor, MAX_PAGE_ENTRIES).await?
+        else {
             return Ok(false);
         };
         if source.info.reason == Reason::Duplicate && replay.selection.id.is_none() && replay.selection.reason.is_none()
@@ -220,18 +234,19 @@ impl Handle {
             return Ok(true);
         }
         if replay.to.is_none() {
-            super::reschedule::reschedule(&self.broker, &source, &mut page, outcome).await?;
+            super::reschedule::reschedule_delayed_messages(&self.broker, &source, &mut page, outcome).await?;
         }
         let name = replay.to.as_deref().unwrap_or(&source.destination);
         let from = SourceQueue {
             queue: (source.id.shard, source.id.queue),
             has_dead_letters: true,
-            owner: source.user.filter(|_| replay.to.is_none()),
+            required_destination_owner: source.user.filter(|_| replay.to.is_none()),
         };
-        self.move_page(&from, page, name, outcome).await.map(|()| true)
+        self.move_page_to_destination(&from, page, name, outcome).await.map(|()| true)
     }
 
-    /// Moves the next page of a queue without a consumer to another destination, durably. Returns false at the end.
+    /// Durably moves the next page of messages from a queue without a consumer to another destination. Returns false
+    /// when no messages are left.
     ///
     /// # Errors
     /// When the messages cannot be read, or this node has lost contact with its cluster.
@@ -244,11 +259,11 @@ impl Handle {
         outcome: &mut ReplayOutcome,
     ) -> Result<bool, String> {
         let Some(queue) = self.queue_id(from) else { return Ok(false) };
-        let (page, next) = read_page(&self.broker, queue, *sequence, PAGE_ENTRIES).await?;
+        let (page, next) = read_queue_page(&self.broker, queue, *sequence, MAX_PAGE_ENTRIES).await?;
         let has_more = !page.is_empty();
         *sequence = next;
-        let source = SourceQueue { queue, has_dead_letters: false, owner: None };
-        self.move_page(&source, page, to, outcome).await.map(|()| has_more)
+        let source = SourceQueue { queue, has_dead_letters: false, required_destination_owner: None };
+        self.move_page_to_destination(&source, page, to, outcome).await.map(|()| has_more)
     }
 
     /// Whether an entry matches the topic's current retained value. An empty entry matches a topic without one.
@@ -256,7 +271,7 @@ impl Handle {
         self.retained_payload(entry.message.topic()).unwrap_or_default().0 == entry.message.payload()
     }
 
-    async fn move_page(
+    async fn move_page_to_destination(
         &self,
         source: &SourceQueue,
         page: Vec<StoredEntry>,
@@ -264,20 +279,20 @@ impl Handle {
         outcome: &mut ReplayOutcome,
     ) -> Result<(), String> {
         let delay = if self.broker.cluster.is_standalone() { 0 } else { ROUTING_DELAY_MS };
-        let mut target = Target::find(&self.broker, name, source.owner.as_ref());
+        let mut target = DestinationQueue::find(&self.broker, name, source.required_destination_owner.as_ref());
         let mut admit = |stored: StoredEntry| {
             let target = target.as_mut().map_err(|cause| *cause)?;
             let mut stored = stored.leaving(source.queue.1, "");
-            let times = target.authorize(&mut stored)?.zip(stored.arrived);
+            let times = target.authorize_entry(&mut stored)?.zip(stored.arrived);
             // A message that arrived after the renamed bridge had subscribed is in both its old and its new queue.
             if !source.has_dead_letters
                 && times.is_some_and(|(subscribed, arrived)| arrived.wall().0 > subscribed.0 + delay)
             {
-                return Err(ALREADY_RECEIVED);
+                return Err(CAUSE_ALREADY_RECEIVED);
             }
-            if outcome.full.contains(name) || !target.reserve(&stored) {
-                outcome.full.insert(name.to_owned());
-                return Err(QUEUE_FULL);
+            if outcome.full_destinations.contains(name) || !target.try_reserve_space(&stored) {
+                outcome.full_destinations.insert(name.to_owned());
+                return Err(CAUSE_QUEUE_FULL);
             }
             // Keep the retain flag only on the topic's current value. An old value would replace the current one at a
             // bridge's remote broker.
@@ -292,16 +307,16 @@ impl Handle {
                 Ok(entry) => entries.push(entry),
                 Err(cause) => {
                     *outcome.kept.entry(cause).or_default() += 1;
-                    duplicates.extend((cause == ALREADY_RECEIVED).then_some(stored));
+                    duplicates.extend((cause == CAUSE_ALREADY_RECEIVED).then_some(stored));
                 }
             }
         }
         if !duplicates.is_empty() {
-            // Keep the presumed duplicates as dead letters, because they were identified by time, and a clock may have
-            // been wrong.
+            // Keep the presumed duplicates as dead letters. They were identified only by their arrival times, and a
+            // clock may have been wrong.
             let mut ops = Vec::new();
             super::set_aside::remove(&self.broker, source.queue, duplicates, Reason::Duplicate, "", &mut ops);
-            commit(&self.broker, ops).await?;
+            commit_ops(&self.broker, ops).await?;
         }
         let count = entries.len() as u64;
         if let Ok(target) = target
@@ -309,7 +324,7 @@ impl Handle {
         {
             match target.move_entries(&self.broker, source, entries).await? {
                 true => outcome.replayed += count,
-                false => *outcome.kept.entry(NO_DESTINATION).or_default() += count,
+                false => *outcome.kept.entry(CAUSE_NO_DESTINATION).or_default() += count,
             }
         }
         Ok(())
@@ -322,22 +337,23 @@ pub(super) async fn replay_unmatched_on_rule_change(broker: Arc<Broker>) {
     let handle = Handle::new(Arc::clone(&broker));
     let mut tried = BTreeMap::new();
     loop {
-        task::sleep(CHECK_INTERVAL).await;
+        task::sleep(BACKGROUND_CHECK_INTERVAL).await;
         for client_id in broker.expected_bridges.client_ids_with_sessions() {
             let Some(rules) = rules_with_unmatched(&broker, &client_id) else {
                 tried.remove(&client_id);
                 continue;
             };
-            if tried.get(&client_id) != Some(&rules) && replay_unmatched(&handle, &client_id).await {
+            if tried.get(&client_id) != Some(&rules) && replay_unmatched_dead_letters(&handle, &client_id).await {
                 tried.insert(client_id, rules);
             }
         }
     }
 }
 
-/// The filters of a bridge and their creation times, if this node should replay its unmatched messages.
+/// Returns a bridge's filters with their creation times, if this node should replay the bridge's dead letters that
+/// matched no rule.
 fn rules_with_unmatched(broker: &Broker, client_id: &Arc<str>) -> Option<Vec<(Arc<str>, Wall)>> {
-    let shard = Some(broker.store.shard_of(client_id)).filter(|shard| broker.cluster.leads(*shard))?;
+    let shard = Some(broker.store.shard_of(client_id)).filter(|shard| broker.cluster.leads_shard(*shard))?;
     let state = broker.store.lock(shard);
     state.dead_letters_for(client_id, Reason::Unmatched).next()?;
     let subscriptions = state.session_by_client(client_id)?.subscriptions();
@@ -345,14 +361,14 @@ fn rules_with_unmatched(broker: &Broker, client_id: &Arc<str>) -> Option<Vec<(Ar
 }
 
 /// Replays a bridge's dead letters that matched no rule. Returns false if the replay must be repeated.
-async fn replay_unmatched(handle: &Handle, client_id: &str) -> bool {
+async fn replay_unmatched_dead_letters(handle: &Handle, client_id: &str) -> bool {
     let selection =
         Selection { destination: Some(client_id.to_owned()), reason: Some(Reason::Unmatched), ..Selection::default() };
     let replay = Replay { selection, ..Replay::default() };
     let mut cursor = Cursor::default();
     let mut outcome = ReplayOutcome::default();
     let mut has_more = Ok(true);
-    while has_more == Ok(true) && outcome.full.is_empty() {
+    while has_more == Ok(true) && outcome.full_destinations.is_empty() {
         has_more = handle.replay_dead_letters(&replay, &mut cursor, &mut outcome).await;
     }
     if outcome.replayed > 0 {

@@ -1,10 +1,10 @@
 //! Replays dead letters that were delayed messages. They have not been published yet, so they become pending again.
 
-use super::commit;
-use super::replay::{QUEUE_FULL, ReplayOutcome};
+use super::commit_ops;
+use super::replay::{CAUSE_QUEUE_FULL, ReplayOutcome};
 use super::scan::DeadLetterQueue;
 use crate::message::MessageView;
-use crate::publish::delayed::{self, Author};
+use crate::publish::delayed::{self, OriginalPublisher};
 use crate::{Broker, publish};
 use nightjar_base::ShardId;
 use nightjar_policy::internal::{Name, Request};
@@ -13,7 +13,7 @@ use nightjar_shard::internal::{Op, Publisher, StoredEntry};
 use std::sync::Arc;
 
 /// Takes the delayed messages out of a page of dead letters, and schedules those that their user may publish.
-pub(super) async fn reschedule(
+pub(super) async fn reschedule_delayed_messages(
     broker: &Broker,
     source: &DeadLetterQueue,
     page: &mut Vec<StoredEntry>,
@@ -23,7 +23,7 @@ pub(super) async fn reschedule(
     let mut sequences = Vec::new();
     page.retain(|entry| {
         let Some(message) = DelayedMessage::of_dead_letter(&source.destination, entry) else { return true };
-        match schedule(broker, message, source.user.as_ref(), &mut ops) {
+        match schedule_delayed_message(broker, message, source.user.as_ref(), &mut ops) {
             Ok(()) => sequences.push(entry.sequence),
             Err(cause) => *outcome.kept.entry(cause).or_default() += 1,
         }
@@ -32,16 +32,16 @@ pub(super) async fn reschedule(
     if sequences.is_empty() {
         return Ok(());
     }
-    // Only an imported dead letter can be in a different shard from its topic.
+    // A dead letter is normally in the shard of its topic. Only an imported dead letter can be in another shard.
     if ops.iter().any(|(shard, _)| *shard != source.id.shard) {
-        commit(broker, std::mem::take(&mut ops)).await?;
+        commit_ops(broker, std::mem::take(&mut ops)).await?;
     }
     let count = sequences.len() as u64;
     ops.push((source.id.shard, Op::RemoveDeadLetters { queue: source.id.queue, sequences, reason: None }));
-    commit(broker, ops).await.map(|()| outcome.replayed += count)
+    commit_ops(broker, ops).await.map(|()| outcome.replayed += count)
 }
 
-fn schedule(
+fn schedule_delayed_message(
     broker: &Broker,
     pending: DelayedMessage,
     user: Option<&Arc<str>>,
@@ -56,25 +56,31 @@ fn schedule(
             || access.is_dynsec_user(user)
             || access.possible_login_methods(&client_id, name).next().is_some()
     };
-    // The original login is unknown. It may have allowed topics without a rule, but is not assumed to override a deny
-    // rule.
+    // The original login is unknown. Assume that it may have allowed topics that no rule covers, but that it did not
+    // override a deny rule.
     let request = Request::Publish { qos: message.qos, retain: message.retain };
     let verdict = access.offline_rights(&client_id, name).verdict(request, &Name::routed(message.topic()));
     let has_deny = !verdict.allowed && verdict.rule.is_some();
     if has_deny
         || !name.is_none_or(exists)
-        || !access.could_publish(&client_id, name, message.topic(), message.qos, message.retain)
+        || !access.any_login_could_publish(&client_id, name, message.topic(), message.qos, message.retain)
     {
         return Err("publish_denied");
     }
     let publisher = Publisher::vouched_for(user.cloned());
-    let author = Author { client_id: &client_id, publisher: Some(&publisher) };
+    let author = OriginalPublisher { client_id: &client_id, publisher: Some(&publisher) };
     let source = MessageView::from_message(&message, broker.clock.now());
-    let reason =
-        delayed::accept(broker, &source, &publish::find_route(broker, message.topic(), 0), due, Some(author), ops);
+    let reason = delayed::accept_delayed_message(
+        broker,
+        &source,
+        &publish::find_route(broker, message.topic(), 0),
+        due,
+        Some(author),
+        ops,
+    );
     match reason.delay_error {
         Some(error) => Err(error.text()),
-        None if reason.code.is_error() => Err(QUEUE_FULL),
+        None if reason.code.is_error() => Err(CAUSE_QUEUE_FULL),
         None => Ok(()),
     }
 }

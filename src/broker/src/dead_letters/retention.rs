@@ -1,118 +1,129 @@
 //! Deletes dead letters: by age, by the disk budget, before the disk fills, and on request.
 
 use super::scan::{Cursor, DeadLetterQueue, Selection};
-use super::{CHECK_INTERVAL, commit, ensure_enabled, shards};
-use crate::consumer::PAGE_ENTRIES;
+use super::{BACKGROUND_CHECK_INTERVAL, all_shard_ids, commit_ops, ensure_dead_letters_enabled};
+use crate::consumer::MAX_PAGE_ENTRIES;
 use crate::{Broker, Handle};
 use nightjar_base::{ShardId, Tick};
 use nightjar_platform::task;
 use nightjar_shard::internal::{DeadLetterTotals, Op, Reason};
 use std::sync::Arc;
 
-/// Each dead-letter queue counts this much towards the disk budget, in addition to its messages, because it also needs
-/// rows and memory.
+/// Each dead-letter queue counts this many bytes towards the disk budget in addition to its messages, because the queue
+/// itself needs table rows and memory.
 const QUEUE_OVERHEAD_BYTES: u64 = 16 << 10;
-/// The most that one commit evicts: this many dead-letter queues, and the following number of messages.
+/// The maximum number of dead-letter queues from which one commit evicts messages.
 const QUEUES_PER_STEP: usize = 256;
 const MESSAGES_PER_STEP: u64 = 65_536;
 
 /// A lowered age limit applies to existing dead letters after this time, so that a wrong unit can be corrected.
 const LOWERED_LIMIT_GRACE_MS: u64 = 3_600_000;
 
-/// The state that is kept between checks of the limits.
+/// The state that is kept between two checks of the limits on dead letters.
 #[derive(Default)]
 struct RetentionState {
-    /// The size of all dead letters after the last check. A lowered budget only stops growth beyond this size.
-    bytes: u64,
+    /// The total size of all dead letters after the last check. If the disk budget is lowered below this size, it only
+    /// stops further growth.
+    dead_letter_bytes: u64,
     /// The disk space shortfall that earlier evictions already account for.
-    shortfall: u64,
-    /// The age limit in effect. `lowered_at` is the time at which a lower limit was configured.
-    age_ms: u64,
-    lowered_at: Option<Tick>,
+    handled_disk_shortfall: u64,
+    /// The maximum age of dead letters that is in effect, in milliseconds. A lower configured limit applies only after
+    /// a grace period.
+    max_age_ms: u64,
+    max_age_lowered_at: Option<Tick>,
 }
 
 impl RetentionState {
     fn update_age_limit(&mut self, configured: u64, now: Tick) -> u64 {
-        if configured >= self.age_ms
-            || self.bytes == 0
-            || now.since(*self.lowered_at.get_or_insert(now)) >= LOWERED_LIMIT_GRACE_MS
+        if configured >= self.max_age_ms
+            || self.dead_letter_bytes == 0
+            || now.since(*self.max_age_lowered_at.get_or_insert(now)) >= LOWERED_LIMIT_GRACE_MS
         {
-            (self.age_ms, self.lowered_at) = (configured, None);
+            (self.max_age_ms, self.max_age_lowered_at) = (configured, None);
         }
-        self.age_ms
+        self.max_age_ms
     }
 
     /// How many of the `used` bytes to evict so that `free` stays `margin` above the `watermark`.
     fn take_bytes_to_evict(&mut self, used: u64, free: u64, watermark: u64, margin: u64) -> u64 {
-        // Evicting everything would not end the refusals, for example if the watermark has the wrong unit.
+        // Evict nothing if even evicting all dead letters would not reach the watermark, for example because it has the
+        // wrong unit.
         if free.saturating_add(used) < watermark {
             return 0;
         }
         let shortfall = watermark.saturating_add(margin).saturating_sub(free);
         // The store reuses freed space instead of returning it to the file system, so evicting does not end a
         // shortfall. Evict for each missing byte only once, unless half of the margin is gone.
-        let excess = if shortfall > margin / 2 { shortfall } else { shortfall.saturating_sub(self.shortfall) };
-        self.shortfall = if shortfall == 0 { 0 } else { shortfall.max(self.shortfall) };
+        let excess =
+            if shortfall > margin / 2 { shortfall } else { shortfall.saturating_sub(self.handled_disk_shortfall) };
+        self.handled_disk_shortfall = if shortfall == 0 { 0 } else { shortfall.max(self.handled_disk_shortfall) };
         excess
     }
 }
 
 pub(super) async fn run(broker: Arc<Broker>) {
-    let age_ms = broker.limits.load().dead_letters.age_ms.unwrap_or(u64::MAX);
-    let mut retention = RetentionState { bytes: used_bytes(&broker), age_ms, ..RetentionState::default() };
+    let age_ms = broker.limits.load().dead_letters.max_age_ms.unwrap_or(u64::MAX);
+    let mut retention = RetentionState {
+        dead_letter_bytes: total_dead_letter_bytes(&broker),
+        max_age_ms: age_ms,
+        ..RetentionState::default()
+    };
     loop {
-        task::sleep(CHECK_INTERVAL).await;
+        task::sleep(BACKGROUND_CHECK_INTERVAL).await;
         if !broker.cluster.may_acknowledge() {
-            retention.bytes = used_bytes(&broker);
+            retention.dead_letter_bytes = total_dead_letter_bytes(&broker);
             continue;
         }
         let mut ops = Vec::new();
-        for shard in shards(&broker).filter(|shard| broker.cluster.leads(*shard)) {
-            ensure_enabled(&broker, shard, &mut ops);
+        for shard in all_shard_ids(&broker).filter(|shard| broker.cluster.leads_shard(*shard)) {
+            ensure_dead_letters_enabled(&broker, shard, &mut ops);
         }
         // After a failure, the next check tries again.
-        let _ = commit(&broker, ops).await;
-        retention.bytes = enforce_limits(&broker, &mut retention).await;
+        let _ = commit_ops(&broker, ops).await;
+        retention.dead_letter_bytes = enforce_limits(&broker, &mut retention).await;
     }
 }
 
-fn used_bytes(broker: &Broker) -> u64 {
-    let totals: DeadLetterTotals = shards(broker).flat_map(|shard| broker.store.lock(shard).dead_letter_totals()).sum();
+fn total_dead_letter_bytes(broker: &Broker) -> u64 {
+    let totals: DeadLetterTotals =
+        all_shard_ids(broker).flat_map(|shard| broker.store.lock(shard).dead_letter_totals()).sum();
     totals.bytes + totals.queues * QUEUE_OVERHEAD_BYTES
 }
 
-/// Evicts dead letters that exceed a limit, and returns the remaining size. One node applies the budget and the age
-/// limit, but each node guards its own disk.
+/// Evicts dead letters that exceed a limit, and returns the size of the remaining ones. Only one node enforces the disk
+/// budget and the age limit, but each node evicts when its own disk is nearly full.
 async fn enforce_limits(broker: &Broker, retention: &mut RetentionState) -> u64 {
     let limits = broker.limits.load().dead_letters;
-    let age_ms = retention.update_age_limit(limits.age_ms.unwrap_or(u64::MAX), broker.clock.tick());
-    let used = used_bytes(broker);
+    let age_ms = retention.update_age_limit(limits.max_age_ms.unwrap_or(u64::MAX), broker.clock.tick());
+    let used = total_dead_letter_bytes(broker);
     if used == 0 {
         return 0;
     }
-    let is_responsible = broker.cluster.leads(ShardId(0));
-    let mut allowed = if is_responsible { limits.bytes.max(retention.bytes) } else { u64::MAX };
+    let is_responsible = broker.cluster.leads_shard(ShardId(0));
+    let mut allowed = if is_responsible { limits.max_bytes.max(retention.dead_letter_bytes) } else { u64::MAX };
     let free = broker.store.free_space().unwrap_or(u64::MAX);
-    let excess = retention.take_bytes_to_evict(used, free, broker.limits.load().disk_watermark, limits.disk_margin);
+    let excess =
+        retention.take_bytes_to_evict(used, free, broker.limits.load().disk_watermark, limits.eviction_margin_bytes);
     if excess > 0 {
         allowed = allowed.min(used.saturating_sub(excess));
     }
     let oldest_kept =
-        if is_responsible { broker.time.observe_clocks().expired_before().0.saturating_sub(age_ms) } else { 0 };
+        if is_responsible { broker.trusted_time.observe_clocks().expired_before().0.saturating_sub(age_ms) } else { 0 };
     loop {
-        let used = used_bytes(broker);
+        let used = total_dead_letter_bytes(broker);
         let ops = plan_eviction(broker, used.saturating_sub(allowed), oldest_kept);
-        if ops.is_empty() || commit(broker, ops).await.is_err() {
+        if ops.is_empty() || commit_ops(broker, ops).await.is_err() {
             return used;
         }
     }
 }
 
-/// Builds the operations that evict `excess` bytes, and all queues from before `oldest_kept`. Dead letters that need no
-/// attention are evicted first, and otherwise the oldest.
+/// Builds the operations that evict `excess` bytes of dead letters, and all queues whose newest message is older than
+/// `oldest_kept`. Dead letters that need no attention are evicted first. Within each class, the oldest are evicted
+/// first.
 fn plan_eviction(broker: &Broker, mut excess: u64, oldest_kept: u64) -> Vec<(ShardId, Op)> {
     let mut candidates = Vec::new();
-    for shard in shards(broker) {
+    for shard in all_shard_ids(broker) {
         let state = broker.store.lock(shard);
         for needs_attention in [false, true] {
             let queues =
@@ -153,19 +164,19 @@ fn plan_eviction(broker: &Broker, mut excess: u64, oldest_kept: u64) -> Vec<(Sha
 }
 
 impl Handle {
-    /// Erases the next page of dead letters, durably. Returns their number, or `None` at the end.
+    /// Durably erases the next page of dead letters. Returns the number erased, or `None` when none are left.
     ///
     /// # Errors
     /// When the messages cannot be read, or this node has lost contact with its cluster.
     #[doc(hidden)]
     pub async fn erase_dead_letters(&self, selection: &Selection, cursor: &mut Cursor) -> Result<Option<u64>, String> {
-        let Some((source, page)) = self.read_dead_letters(selection, cursor, PAGE_ENTRIES).await? else {
+        let Some((source, page)) = self.read_dead_letters(selection, cursor, MAX_PAGE_ENTRIES).await? else {
             return Ok(None);
         };
         if !page.is_empty() {
             let sequences = page.iter().map(|entry| entry.sequence).collect();
             let op = Op::RemoveDeadLetters { queue: source.id.queue, sequences, reason: Some(Reason::Erased) };
-            commit(&self.broker, vec![(source.id.shard, op)]).await?;
+            commit_ops(&self.broker, vec![(source.id.shard, op)]).await?;
         }
         Ok(Some(page.len() as u64))
     }
@@ -185,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_lowered_age_limit_can_be_corrected_for_an_hour() {
-        let mut retention = RetentionState { bytes: 1, age_ms: 70, ..RetentionState::default() };
+        let mut retention = RetentionState { dead_letter_bytes: 1, max_age_ms: 70, ..RetentionState::default() };
         let checks = [(7, 0), (70, 1), (7, LOWERED_LIMIT_GRACE_MS), (7, 2 * LOWERED_LIMIT_GRACE_MS)];
         assert_eq!(checks.map(|(age, now)| retention.update_age_limit(age, Tick(now))), [70, 70, 70, 7]);
     }

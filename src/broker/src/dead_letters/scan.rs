@@ -1,8 +1,8 @@
 //! Selects dead letters, and reads them a page at a time.
 
-use super::{NO_QUORUM, shards};
+use super::{NO_QUORUM_MESSAGE, all_shard_ids};
 use crate::Handle;
-use crate::consumer::read_page;
+use crate::consumer::read_queue_page;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::topic;
 use nightjar_shard::Session;
@@ -21,7 +21,7 @@ pub struct DeadLetterId {
 }
 
 impl DeadLetterId {
-    /// The ID of a message in this queue.
+    /// Returns the ID of the message with this sequence number in this dead-letter queue.
     #[must_use]
     pub fn of_message(self, sequence: u64) -> Self {
         Self { sequence: Some(sequence), ..self }
@@ -46,16 +46,16 @@ impl FromStr for DeadLetterId {
     }
 }
 
-/// The dead letters that meet all given conditions.
+/// Selects the dead letters that meet all conditions that are set.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Selection {
-    /// One queue or message.
+    /// Selects only this dead-letter queue or message.
     pub id: Option<DeadLetterId>,
-    /// The original destination.
+    /// Selects only the dead letters with this original destination.
     pub destination: Option<String>,
-    /// The reason.
+    /// Selects only the dead letters with this reason.
     pub reason: Option<Reason>,
-    /// A topic filter.
+    /// Selects only the dead letters whose topics match this filter.
     pub filter: Option<String>,
 }
 
@@ -67,8 +67,8 @@ impl Selection {
     }
 }
 
-/// The position of a scan over dead letters. The scan ignores dead letters that are added to a shard or queue after it
-/// has got there. Otherwise a replay whose messages keep failing would never finish.
+/// The position of a scan over dead letters. Once the scan has reached a shard or queue, it ignores the dead letters
+/// that are added there. Otherwise a replay whose messages keep failing would never finish.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Cursor {
     shard: u16,
@@ -85,22 +85,22 @@ impl Cursor {
     }
 }
 
-/// Dead letters with the same destination and reason.
+/// A queue of dead letters that have the same destination and reason.
 #[derive(Clone, Debug)]
 pub struct DeadLetterQueue {
     /// The queue's ID.
     pub id: DeadLetterId,
-    /// A client ID, `$bridge/NAME` or a shared subscription.
+    /// The original destination of the messages: a client ID, `$bridge/NAME` or a shared subscription.
     pub destination: Arc<str>,
     /// The owner of the destination's session.
     pub user: Option<Arc<str>>,
-    /// The reason and the times.
+    /// Why and when the messages became dead letters.
     pub info: DeadLetterInfo,
     /// The number of messages.
     pub messages: u64,
     /// The total size of the messages.
     pub bytes: u64,
-    end: u64,
+    next_sequence: u64,
 }
 
 impl DeadLetterQueue {
@@ -112,7 +112,7 @@ impl DeadLetterQueue {
             info: queue.dead_letter_info()?,
             messages: queue.queued(),
             bytes: queue.queued_bytes(),
-            end: queue.next_sequence(),
+            next_sequence: queue.next_sequence(),
         })
     }
 }
@@ -124,15 +124,16 @@ impl Handle {
     /// When this node has lost contact with its cluster.
     #[doc(hidden)]
     pub async fn catch_up(&self) -> Result<(), String> {
-        for shard in shards(&self.broker) {
+        for shard in all_shard_ids(&self.broker) {
             if !self.broker.cluster.read_barrier(shard).await {
-                return Err(NO_QUORUM.to_owned());
+                return Err(NO_QUORUM_MESSAGE.to_owned());
             }
         }
         Ok(())
     }
 
-    /// Moves the cursor to the next selected queue, unless it already points into one. The topic filter is ignored.
+    /// Moves the cursor to the next selected dead-letter queue, unless the cursor already points into such a queue. The
+    /// selection's topic filter is ignored.
     #[doc(hidden)]
     pub fn seek_dead_letters(&self, selection: &Selection, cursor: &mut Cursor) -> Option<DeadLetterQueue> {
         while cursor.shard < self.broker.store.shard_count() {
@@ -167,8 +168,8 @@ impl Handle {
     ) -> Result<Option<(DeadLetterQueue, Vec<StoredEntry>)>, String> {
         let Some(queue) = self.seek_dead_letters(selection, cursor) else { return Ok(None) };
         let single = selection.id.and_then(|id| id.sequence).map(|sequence| (sequence, sequence.saturating_add(1)));
-        let (from, end) = cursor.sequences.or(single).unwrap_or((0, queue.end));
-        let (mut page, next) = read_page(&self.broker, (queue.id.shard, queue.id.queue), from, limit).await?;
+        let (from, end) = cursor.sequences.or(single).unwrap_or((0, queue.next_sequence));
+        let (mut page, next) = read_queue_page(&self.broker, (queue.id.shard, queue.id.queue), from, limit).await?;
         cursor.sequences = Some((next, end));
         if next >= end || next <= from {
             cursor.finish_queue();

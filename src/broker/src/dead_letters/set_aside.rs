@@ -3,8 +3,8 @@
 //! The send path only reports a sequence. One task reads the entries and submits them a page at a time, so a long denied
 //! backlog is never in memory at once. If the process dies first, the messages are still in their queue.
 
-use super::{commit, ensure_enabled};
-use crate::consumer::{PAGE_ENTRIES, QueueId, read_page};
+use super::{commit_ops, ensure_dead_letters_enabled};
+use crate::consumer::{MAX_PAGE_ENTRIES, QueueId, read_queue_page};
 use crate::outbound::bridge_queue::without_queue_age;
 use crate::outbound::share_label;
 use crate::{Broker, Handle, groups};
@@ -21,58 +21,58 @@ use tokio::sync::Notify;
 
 /// The maximum number of queues whose undeliverable messages are removed in one commit.
 const QUEUES_PER_COMMIT: usize = 16;
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
+const ENTRY_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 type ReasonsBySequence = BTreeMap<u64, Reason>;
 
 /// The undeliverable entries that await removal from their queues. Each queued message is listed at most once.
 #[derive(Default)]
-pub(crate) struct Undelivered {
-    queues: Mutex<BTreeMap<QueueId, ReasonsBySequence>>,
-    wake: Notify,
+pub(crate) struct UndeliverableEntries {
+    entries_by_queue: Mutex<BTreeMap<QueueId, ReasonsBySequence>>,
+    on_entry_added: Notify,
 }
 
-impl Undelivered {
+impl UndeliverableEntries {
     /// Reports a queue entry as undeliverable. Returns false if it was already reported.
     pub(crate) fn add(&self, queue: QueueId, sequence: u64, reason: Reason) -> bool {
-        let is_new = self.queues.lock().entry(queue).or_default().insert(sequence, reason).is_none();
-        self.wake.notify_one();
+        let is_new = self.entries_by_queue.lock().entry(queue).or_default().insert(sequence, reason).is_none();
+        self.on_entry_added.notify_one();
         is_new
     }
 
-    pub(crate) fn count(&self, queue: QueueId) -> u64 {
-        self.queues.lock().get(&queue).map_or(0, |reports| reports.len() as u64)
+    pub(crate) fn entry_count(&self, queue: QueueId) -> u64 {
+        self.entries_by_queue.lock().get(&queue).map_or(0, |reports| reports.len() as u64)
     }
 
     /// Waits until a queue's reported entries are removed, so that a new connection does not get them. After a timeout,
     /// discards the remaining reports, and the new connection checks those entries again.
     pub(crate) async fn wait_until_removed(&self, queue: QueueId) {
-        let is_pending = || self.queues.lock().contains_key(&queue);
+        let is_pending = || self.entries_by_queue.lock().contains_key(&queue);
         if is_pending() {
             let wait = async {
                 while is_pending() {
                     task::sleep(REMOVAL_POLL_INTERVAL).await;
                 }
             };
-            let _ = Box::pin(task::timeout(REMOVAL_TIMEOUT, wait)).await;
-            self.queues.lock().remove(&queue);
+            let _ = Box::pin(task::timeout(ENTRY_REMOVAL_TIMEOUT, wait)).await;
+            self.entries_by_queue.lock().remove(&queue);
         }
     }
 
     fn oldest_page(&self, queue: QueueId) -> ReasonsBySequence {
-        self.queues
+        self.entries_by_queue
             .lock()
             .get(&queue)
             .into_iter()
             .flatten()
-            .take(PAGE_ENTRIES)
+            .take(MAX_PAGE_ENTRIES)
             .map(|(sequence, reason)| (*sequence, *reason))
             .collect()
     }
 
     fn remove(&self, queue: QueueId, handled: &ReasonsBySequence) {
-        let mut queues = self.queues.lock();
+        let mut queues = self.entries_by_queue.lock();
         let Some(reports) = queues.get_mut(&queue) else { return };
         for sequence in handled.keys() {
             reports.remove(sequence);
@@ -85,22 +85,25 @@ impl Undelivered {
 
 pub(super) async fn run(broker: Arc<Broker>) {
     loop {
-        let queues: Vec<QueueId> = broker.undelivered.queues.lock().keys().copied().collect();
+        let queues: Vec<QueueId> = broker.undeliverable_entries.entries_by_queue.lock().keys().copied().collect();
         if queues.is_empty() {
-            broker.undelivered.wake.notified().await;
+            broker.undeliverable_entries.on_entry_added.notified().await;
         }
         for queues in queues.chunks(QUEUES_PER_COMMIT) {
             let mut plan = RemovalPlan::default();
             for &queue in queues {
-                plan.add_page(&broker, queue).await;
+                plan.add_oldest_page(&broker, queue).await;
             }
-            // A shared subscription's queue may be in another shard, so commit its copies before removing the
-            // originals.
-            if commit(&broker, plan.copies).await.is_err() || commit(&broker, plan.removals).await.is_err() {
-                task::sleep(super::CHECK_INTERVAL).await;
+            // The messages may be copied to a shared subscription's queue in another shard, so commit the copies before
+            // removing the originals.
+            if commit_ops(&broker, plan.copy_ops).await.is_err() || commit_ops(&broker, plan.removal_ops).await.is_err()
+            {
+                task::sleep(super::BACKGROUND_CHECK_INTERVAL).await;
                 continue;
             }
-            plan.handled.iter().for_each(|(queue, reports)| broker.undelivered.remove(*queue, reports));
+            plan.handled_entries
+                .iter()
+                .for_each(|(queue, reports)| broker.undeliverable_entries.remove(*queue, reports));
             task::yield_now().await;
         }
     }
@@ -108,16 +111,16 @@ pub(super) async fn run(broker: Arc<Broker>) {
 
 #[derive(Default)]
 struct RemovalPlan {
-    copies: Vec<(ShardId, Op)>,
-    removals: Vec<(ShardId, Op)>,
-    handled: Vec<(QueueId, ReasonsBySequence)>,
+    copy_ops: Vec<(ShardId, Op)>,
+    removal_ops: Vec<(ShardId, Op)>,
+    handled_entries: Vec<(QueueId, ReasonsBySequence)>,
 }
 
 impl RemovalPlan {
-    async fn add_page(&mut self, broker: &Broker, queue: QueueId) {
-        let mut reports = broker.undelivered.oldest_page(queue);
+    async fn add_oldest_page(&mut self, broker: &Broker, queue: QueueId) {
+        let mut reports = broker.undeliverable_entries.oldest_page(queue);
         let (Some(&first), Some(&last)) = (reports.keys().next(), reports.keys().next_back()) else { return };
-        let read = read_page(broker, queue, first, usize::try_from(last - first + 1).unwrap_or(usize::MAX)).await;
+        let read = read_queue_page(broker, queue, first, usize::try_from(last - first + 1).unwrap_or(usize::MAX)).await;
         let (page, end) =
             read.inspect_err(|error| tracing::error!(error, "messages stay in their queue")).unwrap_or_default();
         if end > first {
@@ -134,9 +137,9 @@ impl RemovalPlan {
             by_reason.entry(reason).or_default().push(entry);
         }
         for (reason, entries) in by_reason {
-            remove(broker, queue, entries, reason, "", &mut self.removals);
+            remove(broker, queue, entries, reason, "", &mut self.removal_ops);
         }
-        self.handled.push((queue, reports));
+        self.handled_entries.push((queue, reports));
     }
 
     /// Moves a message that a hash strategy assigned to this session into the shared subscription's queue, from which
@@ -151,13 +154,15 @@ impl RemovalPlan {
         let shard = broker.store.shard_of(share);
         let (messages, bytes) = broker.store.lock(shard).group(share).map_or((0, 0), Session::waiting);
         let limits = groups::stored_queue_limits(broker, broker.routes.members_of(share).as_ref());
-        if !may_move || limits.reached(messages, bytes, 0).is_some() || !ensure_enabled(broker, shard, &mut self.copies)
+        if !may_move
+            || limits.reached(messages, bytes, 0).is_some()
+            || !ensure_dead_letters_enabled(broker, shard, &mut self.copy_ops)
         {
             return false;
         }
         let entries = vec![entry.clone().leaving(queue.1, "")];
-        self.copies.push((shard, Op::Requeue { source: None, target: QueueKey::Group(share.into()), entries }));
-        self.removals.push((queue.0, Op::RemoveEntries { session: queue.1, sequences: vec![entry.sequence] }));
+        self.copy_ops.push((shard, Op::Requeue { source: None, target: QueueKey::Group(share.into()), entries }));
+        self.removal_ops.push((queue.0, Op::RemoveEntries { session: queue.1, sequences: vec![entry.sequence] }));
         true
     }
 }
@@ -173,7 +178,7 @@ pub(super) fn remove(
 ) {
     let (shard, queue) = queue;
     let sequences = entries.iter().map(|entry| entry.sequence).collect();
-    let op = if !ensure_enabled(broker, shard, ops) {
+    let op = if !ensure_dead_letters_enabled(broker, shard, ops) {
         Op::RemoveEntries { session: queue, sequences }
     } else if reason.keeps_message() {
         let entries = entries.into_iter().map(|entry| entry.leaving(queue, detail)).collect();
@@ -185,8 +190,8 @@ pub(super) fn remove(
 }
 
 impl Handle {
-    /// Makes dead letters of entries in a bridge's queue, each with its reason and a description of the failure. Returns
-    /// when that is durable.
+    /// Turns entries of a bridge's queue into dead letters, each with its reason and a description of the failure.
+    /// Returns once the dead letters are durable.
     ///
     /// # Errors
     /// When this node has lost contact with its cluster. The caller must then not acknowledge the entries.
@@ -205,6 +210,6 @@ impl Handle {
                 &mut ops,
             );
         }
-        commit(&self.broker, ops).await
+        commit_ops(&self.broker, ops).await
     }
 }

@@ -19,18 +19,18 @@ pub fn count_dropped() {
     stats::count_dropped(DropReason::Slow);
 }
 
-/// Adds the target processes for all non-shared subscriptions, and for shared ones without a local member. Returns
-/// whether there are any targets.
-pub(crate) fn add_targets(
+/// Adds the other processes that must get the message: those with non-shared subscriptions, and one for each shared
+/// subscription without a local member. Returns whether there are any targets.
+pub(crate) fn add_forward_targets(
     broker: &Broker,
     routes: &RemoteRoutes,
     own: &[SharedRecipients<Arc<Subscriber>>],
     forward_targets: &mut ForwardTargets,
 ) -> bool {
-    routes.non_shared.iter().for_each(|incarnation| forward_targets.add(*incarnation, None));
-    let elsewhere = routes.groups.iter().filter(|(share, _)| !own.iter().any(|group| group.share == *share));
+    routes.non_shared_nodes.iter().for_each(|incarnation| forward_targets.add(*incarnation, None));
+    let elsewhere = routes.members_by_share.iter().filter(|(share, _)| !own.iter().any(|group| group.share == *share));
     for (share, members) in elsewhere {
-        if let Some(incarnation) = broker.cluster.pick_node_round_robin(members.candidates()) {
+        if let Some(incarnation) = broker.cluster.pick_node_round_robin(members.candidate_nodes()) {
             forward_targets.add(incarnation, Some(share));
         }
     }
@@ -44,7 +44,7 @@ pub(crate) fn forward_to_other_nodes(
     forward_targets: ForwardTargets,
     hops: u8,
 ) {
-    // Check this before allocating the message, which a standalone node usually does not need.
+    // Return before allocating the message, because a standalone node usually needs no allocated copy.
     if broker.cluster.is_standalone() {
         return;
     }

@@ -8,7 +8,7 @@ use crate::outbound::lanes;
 use crate::outbound::lanes::BacklogReader;
 use crate::outbound::local_group::transits::Transit;
 use crate::outbound::local_group::{BacklogLocation, DispatchRound, LocalGroup};
-use crate::outbound::send_state::{HeldMessage, HeldOutcome, PendingResend};
+use crate::outbound::send_state::{HeldMessage, HeldMessageOutcome, PendingResend};
 use nightjar_base::{Position, SessionId, ShardId};
 use nightjar_flow::SharedMessage;
 use nightjar_mqtt::SubscriptionOptions;
@@ -17,7 +17,7 @@ use nightjar_shard::internal::{Op, Reason};
 use nightjar_store::Waiter;
 use std::sync::Arc;
 
-pub(crate) fn send(
+pub(crate) fn send_to_holder(
     broker: &Broker,
     queue: (ShardId, SessionId),
     share: &Arc<str>,
@@ -26,7 +26,7 @@ pub(crate) fn send(
 ) {
     let (shard, session) = queue;
     let sequence = message.entry.sequence;
-    let now = broker.time.now_for_expiry(message.entry.message.expires, broker.clock.now());
+    let now = broker.trusted_time.now_for_expiry(message.entry.message.expires, broker.clock.now());
     let client = broker.groups.member(message.holder.connection);
     let options = client.as_ref().and_then(|client| client.subscriber.upgrade()?.filters().get(&**share).copied());
     // The exchange of a message that was already sent must be completed, even if the client has unsubscribed since.
@@ -34,38 +34,44 @@ pub(crate) fn send(
     let outcome = match (client, options) {
         (Some(client), Some(options)) => {
             let mut state = client.lock();
-            let outcome = state.send_held(SharedMessage { queue, sequence }, &message, options, now);
-            client.schedule(&mut state);
+            let outcome = state.send_held_message(SharedMessage { queue, sequence }, &message, options, now);
+            client.schedule_flush(&mut state);
             outcome
         }
         (Some(client), None) => {
             client.cancel_shared_reservation(message.holder.packet_id);
-            HeldOutcome::Returned
+            HeldMessageOutcome::Returned
         }
-        (None, _) => HeldOutcome::Returned,
+        (None, _) => HeldMessageOutcome::Returned,
     };
     match outcome {
-        HeldOutcome::Sent => {}
+        HeldMessageOutcome::Sent => {}
         // The message was sent to an earlier connection, so the session keeps it for the next one.
-        HeldOutcome::Returned if message.is_resend => {}
-        HeldOutcome::Expired => {
-            broker.undelivered.add(queue, sequence, Reason::Expired);
+        HeldMessageOutcome::Returned if message.is_resend => {}
+        HeldMessageOutcome::Expired => {
+            broker.undeliverable_entries.add(queue, sequence, Reason::Expired);
         }
-        HeldOutcome::Done => ops.push((shard, Op::RemoveEntries { session, sequences: vec![sequence] })),
-        HeldOutcome::Returned if message.holder.session.is_some() => {
+        HeldMessageOutcome::Done => ops.push((shard, Op::RemoveEntries { session, sequences: vec![sequence] })),
+        HeldMessageOutcome::Returned if message.holder.session.is_some() => {
             let group = broker.groups.get_or_create(share, shard);
-            return_unsent(broker, &group, &mut group.round.lock(), SharedMessage { queue, sequence }, &message.holder);
+            return_unsent_to_queue(
+                broker,
+                &group,
+                &mut group.dispatch_round.lock(),
+                SharedMessage { queue, sequence },
+                &message.holder,
+            );
         }
-        HeldOutcome::Returned | HeldOutcome::TooLarge => {
+        HeldMessageOutcome::Returned | HeldMessageOutcome::TooLarge => {
             let holder = (message.holder.incarnation, message.holder.connection);
             return_to_queue(queue, holder, sequence, message.is_resend, ops);
         }
     }
 }
 
-/// Resends a message that was sent to an earlier connection. Returns false if that needs a disk read that is not
-/// allowed.
-pub(super) fn resend(broker: &Broker, pending: &PendingResend, may_read_disk: bool) -> bool {
+/// Resends a shared-subscription message that was sent to an earlier connection. Returns false if the message is on
+/// disk and `may_read_disk` is false.
+pub(super) fn resend_to_holder(broker: &Broker, pending: &PendingResend, may_read_disk: bool) -> bool {
     let PendingResend { group, message: SharedMessage { queue: (shard, queue), sequence }, holder } = pending;
     let mut found = Vec::new();
     if may_read_disk {
@@ -85,8 +91,14 @@ pub(super) fn resend(broker: &Broker, pending: &PendingResend, may_read_disk: bo
     let mut ops = Vec::new();
     match found.pop().filter(|entry| entry.sequence == *sequence) {
         Some(entry) => {
-            let message = HeldMessage { queue: *queue, holder: *holder, entry, is_resend: true, maybe_sent: true };
-            send(broker, (*shard, *queue), &group.share, message, &mut ops);
+            let message = HeldMessage {
+                group_queue_id: *queue,
+                holder: *holder,
+                entry,
+                is_resend: true,
+                maybe_sent_before_restore: true,
+            };
+            send_to_holder(broker, (*shard, *queue), &group.share, message, &mut ops);
         }
         // The message was removed meanwhile.
         None => broker
@@ -101,8 +113,8 @@ pub(super) fn resend(broker: &Broker, pending: &PendingResend, may_read_disk: bo
     true
 }
 
-/// Returns a message to its queue if `holder` still holds it. `sent` means that it may have been sent. Consecutive
-/// messages of one holder share an operation.
+/// Returns a message to its shared subscription's queue if `holder` still holds the message. `sent` means that the
+/// message may have been sent. Consecutive messages of one holder share an operation.
 pub(crate) fn return_to_queue(
     (shard, queue): (ShardId, SessionId),
     holder: (u64, u64),
@@ -133,8 +145,8 @@ impl Waiter for TransitWaiter {
 }
 
 /// Submits `ops`, which move messages of a shared subscription, and tracks them as `transit` until they are applied.
-/// `round` must be the locked `group.round`.
-pub(crate) fn begin_transit(
+/// `round` must be the locked `group.dispatch_round`.
+pub(crate) fn submit_and_track_move(
     broker: &Broker,
     group: &Arc<LocalGroup>,
     round: &mut DispatchRound,
@@ -142,17 +154,17 @@ pub(crate) fn begin_transit(
     transit: Transit,
 ) {
     group.mark_backlog(BacklogLocation::Transit);
-    if let Some(session) = transit.session {
-        round.transits.sessions.entry(session).or_default().transits += 1;
+    if let Some(session) = transit.holding_session {
+        round.transits.moves_by_session.entry(session).or_default().pending_move_count += 1;
     }
     let waiter = TransitWaiter { group: Arc::clone(group), backlog_reader: Arc::clone(&broker.backlog_reader) };
-    round.transits.pending.push_back((broker.store.submit_ops(&mut ops, Some(Arc::new(waiter))), transit));
+    round.transits.pending_moves.push_back((broker.store.submit_ops(&mut ops, Some(Arc::new(waiter))), transit));
 }
 
 /// Returns a message to the shared subscription's queue, after it was assigned to a persistent session but never sent.
 /// The messages that were assigned to that session later are returned too, because their reserved window slots are
 /// cancelled.
-pub(crate) fn return_unsent(
+pub(crate) fn return_unsent_to_queue(
     broker: &Broker,
     group: &Arc<LocalGroup>,
     round: &mut DispatchRound,
@@ -161,16 +173,22 @@ pub(crate) fn return_unsent(
 ) {
     let from = (holder.incarnation, holder.connection);
     let op = Op::Return { queue, holder: from, sequences: vec![sequence], maybe_sent: false };
-    begin_transit(broker, group, round, vec![(shard, op)], Transit { session: holder.session, ..Transit::default() });
+    submit_and_track_move(
+        broker,
+        group,
+        round,
+        vec![(shard, op)],
+        Transit { holding_session: holder.session, ..Transit::default() },
+    );
     let Some(session) = holder.session else { return };
-    round.transits.sessions.entry(session).or_default().unsent.insert(sequence);
-    round.transits.returned_count += 1;
+    round.transits.moves_by_session.entry(session).or_default().unsent_sequences.insert(sequence);
+    round.transits.returned_message_count += 1;
     if let Some(client) =
         broker.routes.subscriber(session.0, session.1).and_then(|subscriber| subscriber.client().clone())
     {
         let mut state = client.lock();
-        state.outbound.cancel_reserved(group.number);
+        state.outbound.cancel_reserved(group.local_id);
         // Another message may have been waiting for a window slot.
-        client.schedule(&mut state);
+        client.schedule_flush(&mut state);
     }
 }

@@ -33,7 +33,8 @@ use std::sync::Arc;
 /// The approximate size of a queue entry that stays in memory.
 pub(crate) const QUEUE_ENTRY_MEMORY_BYTES: usize = 64;
 
-/// Delivers to one subscriber. Returns false if the subscriber is offline and the message is not queued for it.
+/// Delivers a message to one subscriber. Returns false if the subscriber is offline and the message is not queued for
+/// it.
 pub(crate) fn to_subscriber(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -43,7 +44,8 @@ pub(crate) fn to_subscriber(
     queued: &mut QueuedDeliveries,
 ) -> bool {
     let subscriber = &receiver.handle;
-    // The flag is passed on as published [MQTT-3.3.1-13], but a bridge mirrors this broker's retained messages.
+    // The retain flag is passed on as published [MQTT-3.3.1-13]. A bridge also gets it for a message that a topic
+    // policy retains, because the bridge mirrors this broker's retained messages.
     let has_retain_flag = source.retain || (source.is_retained_by_policy && subscriber.is_bridge_connection());
     let qos = subscriber.delivery_qos(source.qos.min(receiver.qos), has_retain_flag);
     let identifiers = receiver.identifiers.as_slice();
@@ -66,14 +68,14 @@ pub(crate) fn to_subscriber(
             source,
             receiver,
             session,
-            DeliveryOptions { qos, retain, identifiers, share },
+            DeliveryOptions { qos, retain, subscription_ids: identifiers, share },
             queued,
         );
         return true;
     }
-    if queued.queue_qos0 && queued.reservation_token != 0 && has_older_qos0(broker, subscriber) {
+    if queued.queues_offline_qos0 && queued.reservation_token != 0 && has_older_qos0(broker, subscriber) {
         if let Some(session) = subscriber.session {
-            let options = DeliveryOptions { qos, retain, identifiers, share };
+            let options = DeliveryOptions { qos, retain, subscription_ids: identifiers, share };
             queue_for_session(broker, source, receiver, session, options, queued);
         }
         return true;
@@ -88,11 +90,11 @@ pub(crate) fn to_subscriber(
         }
         // Queueing QoS 0 for an offline session is optional [MQTT-3.1.2-5]. A bridge that asks for the retain flag
         // needs every change of a retained message.
-        let should_queue = queued.queue_qos0
+        let should_queue = queued.queues_offline_qos0
             || (retain && subscriber.is_bridge_connection())
             || subscriber.bridge_queue_policy().is_some_and(BridgeQueuePolicy::keeps_qos0);
         if let (Some(session), true) = (subscriber.session, should_queue) {
-            let options = DeliveryOptions { qos, retain, identifiers, share };
+            let options = DeliveryOptions { qos, retain, subscription_ids: identifiers, share };
             queue_for_session(broker, source, receiver, session, options, queued);
             return true;
         }
@@ -101,18 +103,18 @@ pub(crate) fn to_subscriber(
         }
         return false;
     };
-    queued.skip_live
+    queued.skips_live_subscribers
         || deliver_live(
             client,
             source,
-            &DeliveryOptions { qos, retain, identifiers, share },
+            &DeliveryOptions { qos, retain, subscription_ids: identifiers, share },
             by_reference,
             &broker.store,
         )
 }
 
-/// Adds a message to a session's queue if there is room. If the publisher can be refused, admission has already checked
-/// that.
+/// Adds a message to a session's queue if there is room. For a message that can be refused, admission has already
+/// reserved the room.
 fn queue_for_session(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -125,19 +127,20 @@ fn queue_for_session(
     let is_reserved = queued.was_admitted && receiver.qos > QoS::AtMostOnce;
     if queued.reservation_token == 0 || is_reserved || {
         let queue_key = QueueKey::Session(session.1);
-        let identifiers = options.identifiers.len();
+        let identifiers = options.subscription_ids.len();
         reserve_queue_space(broker, source, session.0, &queue_key, subscriber.as_queue_owner(), identifiers)
     } {
         if options.qos == QoS::AtMostOnce {
             subscriber.mark_qos0_queued();
         }
-        queued.add(subscriber, session, options);
+        queued.add_session_queue(subscriber, session, options);
     } else {
-        report(broker, ClientEvent::NotQueued { subscriber, topic: source.parts().topic });
+        report(broker, ClientEvent::NotQueued { subscriber, topic: source.publish_parts().topic });
     }
 }
 
-/// Whether older messages of QoS 0 wait for a connected session, so that a new one must not overtake them [MQTT-4.6.0-5].
+/// Whether older QoS 0 messages are queued for a connected session. A new QoS 0 message must not overtake them
+/// [MQTT-4.6.0-5].
 fn has_older_qos0(broker: &Broker, subscriber: &Subscriber) -> bool {
     let Some((shard, session)) = subscriber.session else { return false };
     let Some(reached) = subscriber.client().as_ref().map(|client| client.lock().outbound.next()) else { return false };
@@ -157,17 +160,20 @@ pub(crate) fn reserve_queue_space(
     identifiers: usize,
 ) -> bool {
     let bytes = size_in_queue(source, identifiers);
-    // Above QoS 0, either memory was already checked when the message was admitted, or the message is a will, which is
-    // never held back.
+    // Check memory only for QoS 0. Any other message either passed the check when it was admitted, or is a will, which
+    // is never held back.
     let lacks_memory = source.qos == QoS::AtMostOnce
         && stays_in_memory(broker, source)
         && !overload::has_memory_for(
             broker,
             AllocationKind::Subscription,
-            source.parts().payload.len() + QUEUE_ENTRY_MEMORY_BYTES,
+            source.publish_parts().payload.len() + QUEUE_ENTRY_MEMORY_BYTES,
         );
     let is_reserved = !lacks_memory
-        && broker.store.reserve(shard, queue_key, receiver, bytes, &broker.limits.load().total_limits()).is_ok();
+        && broker
+            .store
+            .reserve(shard, queue_key, receiver, bytes, &broker.limits.load().total_storage_limits())
+            .is_ok();
     if !is_reserved {
         stats::count_dropped(DropReason::QueueFull);
     }
@@ -182,11 +188,11 @@ pub(crate) fn stays_in_memory(broker: &Broker, source: &MessageView<'_>) -> bool
 }
 
 pub(crate) fn size_in_queue(source: &MessageView<'_>, identifiers: usize) -> u64 {
-    let parts = source.parts();
+    let parts = source.publish_parts();
     bytes_in_queue(parts.topic.len(), parts.properties.len(), parts.payload.len(), identifiers)
 }
 
-/// Appends one copy to a connected client's outbox or queue.
+/// Appends a copy of the message to a connected client's outbox or in-memory queue.
 fn deliver_live(
     client: &Arc<ClientHandle>,
     source: &MessageView<'_>,
@@ -198,14 +204,14 @@ fn deliver_live(
     if state.is_closed() {
         return false;
     }
-    let sent = state.deliver(source, options, by_reference);
+    let sent = state.deliver_live_message(source, options, by_reference);
     // Record a retained message only if it was sent or queued. Otherwise a running replay of retained messages must
     // still send it.
     if source.updates_retained() && (sent || options.qos > QoS::AtMostOnce) {
         state.record_live_retained(source.message(), store);
     }
     if sent {
-        client.schedule(&mut state);
+        client.schedule_flush(&mut state);
     }
     if state.close_reason.is_some() {
         drop(state);
@@ -216,14 +222,16 @@ fn deliver_live(
 
 /// Removes recipients without the right to receive messages on `topic`. A persistent session stays if the rules of another
 /// node allow it, because the node that delivers a queued message authorizes it again.
-pub(crate) fn remove_unauthorized(broker: &Broker, plan: &mut Recipients<Arc<Subscriber>>, topic: &str) {
+pub(crate) fn remove_unauthorized_recipients(broker: &Broker, plan: &mut Recipients<Arc<Subscriber>>, topic: &str) {
     let is_allowed_elsewhere =
         |subscriber: &Subscriber| crate::rights::may_receive_on_other_node(broker, subscriber, topic);
-    plan.receivers.retain(|receiver| receiver.handle.should_route(topic) || is_allowed_elsewhere(&receiver.handle));
-    // A shared subscription has other members to choose from, so it drops a connected member that this node's rules
+    plan.receivers
+        .retain(|receiver| receiver.handle.should_route_topic(topic) || is_allowed_elsewhere(&receiver.handle));
+    // A shared subscription has other members to choose from, so exclude a connected member that this node's rules
     // deny.
     let permitted = |member: &Recipient<Arc<Subscriber>>| {
-        member.handle.should_route(topic) || (is_allowed_elsewhere(&member.handle) && member.handle.client().is_none())
+        member.handle.should_route_topic(topic)
+            || (is_allowed_elsewhere(&member.handle) && member.handle.client().is_none())
     };
     for group in &mut plan.groups {
         if !group.members.iter().all(permitted) {

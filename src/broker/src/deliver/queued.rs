@@ -13,38 +13,38 @@ use nightjar_shard::{GroupTarget, PublishDetails, Target};
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// The durable deliveries of one message, by shard.
+/// The stored queues that get one message, grouped by shard.
 #[derive(Default)]
 pub(crate) struct QueuedDeliveries {
-    /// Whether QoS 0 is queued for absent sessions.
-    pub(crate) queue_qos0: bool,
+    /// Whether QoS 0 messages are queued for offline sessions.
+    pub(crate) queues_offline_qos0: bool,
     /// Whether live subscribers have already received the message.
-    pub(crate) skip_live: bool,
-    /// The other processes that get the message.
+    pub(crate) skips_live_subscribers: bool,
+    /// The processes of other nodes to which the message is forwarded.
     pub(crate) forward_targets: ForwardTargets,
     /// The token of the message's queue reservations, or 0 if there are none.
     pub(crate) reservation_token: u64,
     /// Whether admission has reserved queue space for the recipients that subscribed with QoS 1 or 2.
     pub(crate) was_admitted: bool,
     /// `None` until a queue is added. Most messages enter no queue, and then there is nothing to initialise or drop.
-    queues: Option<Queues>,
+    queues: Option<TargetQueues>,
     now: Wall,
 }
 
 #[derive(Default)]
-struct Queues {
-    shards: SmallVec<[(ShardId, Vec<Target>); 1]>,
-    groups: Vec<(ShardId, GroupTarget)>,
+struct TargetQueues {
+    session_targets_by_shard: SmallVec<[(ShardId, Vec<Target>); 1]>,
+    shared_subscription_queues: Vec<(ShardId, GroupTarget)>,
     /// Recipients that keep the message only until the given time.
-    age_limited: Vec<(ShardId, Target, Wall)>,
+    age_limited_targets: Vec<(ShardId, Target, Wall)>,
 }
 
-impl Queues {
+impl TargetQueues {
     #[inline]
     fn add(&mut self, shard: ShardId, target: Target) {
-        match self.shards.iter_mut().find(|(other, _)| *other == shard) {
+        match self.session_targets_by_shard.iter_mut().find(|(other, _)| *other == shard) {
             Some((_, targets)) => targets.push(target),
-            None => self.shards.push((shard, vec![target])),
+            None => self.session_targets_by_shard.push((shard, vec![target])),
         }
     }
 }
@@ -65,21 +65,21 @@ impl QueuedDeliveries {
     }
 
     /// Adds the queue of a shared subscription.
-    pub(crate) fn add_group(&mut self, shard: ShardId, target: GroupTarget) {
-        self.queues.get_or_insert_default().groups.push((shard, target));
+    pub(crate) fn add_group_queue(&mut self, shard: ShardId, target: GroupTarget) {
+        self.queues.get_or_insert_default().shared_subscription_queues.push((shard, target));
     }
 
-    pub(crate) fn add(
+    pub(crate) fn add_session_queue(
         &mut self,
         subscriber: &Subscriber,
         (shard, session): (ShardId, SessionId),
         options: DeliveryOptions<'_>,
     ) {
-        let DeliveryOptions { qos, retain, identifiers, share } = options;
+        let DeliveryOptions { qos, retain, subscription_ids: identifiers, share } = options;
         let target = Target { session, qos, retain, identifiers: identifiers.to_vec(), share: share.cloned() };
         let queues = self.queues.get_or_insert_default();
         if let Some(age_deadline) = subscriber.bridge_queue_policy().and_then(|policy| policy.age_deadline(self.now)) {
-            queues.age_limited.push((shard, target, age_deadline));
+            queues.age_limited_targets.push((shard, target, age_deadline));
             return;
         }
         queues.add(shard, target);
@@ -91,11 +91,18 @@ impl QueuedDeliveries {
             .add(shard, Target { session, qos, retain, identifiers: Vec::new(), share: None });
     }
 
-    /// Appends the store operations. A message that shards deduplicate must use one operation per shard, because a
-    /// second would count as a duplicate.
+    /// Appends the store operations that queue the message. If shards deduplicate the message, it must use only one
+    /// operation per shard, because a second operation would count as a duplicate.
     pub(crate) fn into_ops(self, source: &MessageView<'_>, now: Wall, ops: &mut Vec<(ShardId, Op)>) {
         let Self { queues, reservation_token, .. } = self;
-        let Some(Queues { mut shards, groups, age_limited }) = queues else { return };
+        let Some(TargetQueues {
+            session_targets_by_shard: mut shards,
+            shared_subscription_queues: groups,
+            age_limited_targets: age_limited,
+        }) = queues
+        else {
+            return;
+        };
         let is_plain = groups.is_empty() && reservation_token == 0;
         if is_plain && age_limited.is_empty() && source.publication.is_none() {
             for (shard, targets) in shards {

@@ -8,10 +8,10 @@ use nightjar_telemetry::{AUDIT, LogThrottle, escape, escape_whole};
 use std::time::Duration;
 
 /// Throttles the log of denied requests, because any connected client can cause them.
-static DENIED_LOG: LogThrottle = LogThrottle::new(Duration::from_secs(1));
+static DENIED_REQUEST_LOG_THROTTLE: LogThrottle = LogThrottle::new(Duration::from_secs(1));
 
-/// Writes a line for each command of a request.
-pub(super) fn log(applied: &Applied) {
+/// Logs one line for each command of an applied dynamic security request.
+pub(super) fn log_applied_commands(applied: &Applied) {
     let Some(Audit { asker, commands }) = &applied.audit else { return };
     let who = escape(&asker.who);
     let address = escape(&asker.address);
@@ -30,15 +30,15 @@ pub(super) fn log(applied: &Applied) {
 }
 
 /// Logs a request from an unauthorized client.
-pub(crate) fn log_denied(origin: &Origin, now: Tick) {
-    if let Some(held_back) = DENIED_LOG.admit(now) {
+pub(crate) fn log_denied_request(origin: &Origin, now: Tick) {
+    if let Some(held_back) = DENIED_REQUEST_LOG_THROTTLE.admit(now) {
         let (who, address) = (escape(&origin.who), escape(&origin.address));
         tracing::info!(target: AUDIT, %who, %address, held_back, "dynamic security request denied");
     }
 }
 
 /// Logs a request that was not committed in time. If it is committed later, its commands are logged then.
-pub(super) fn log_timeout(origin: &Origin, request: u64) {
+pub(super) fn log_request_timeout(origin: &Origin, request: u64) {
     let who = escape(&origin.who);
     let address = escape(&origin.address);
     let request = format!("{request:016x}");

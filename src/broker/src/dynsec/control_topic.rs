@@ -21,19 +21,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::{Receiver, Sender};
 
-/// The allowance for the headers of a response's PUBLISH packet.
-const HEADER_BYTES: usize = 256;
-/// Replaces a response that exceeds the client's maximum packet size.
-const TOO_LARGE: &str = r#"{"responses":[{"command":"Unknown command","error":"Response exceeds the client's maximum packet size: use count and offset"}]}"#;
+/// The number of bytes that are reserved for the headers of a response's PUBLISH packet.
+const RESPONSE_HEADER_BYTES: usize = 256;
+/// The error response that replaces a response that exceeds the client's maximum packet size.
+const TOO_LARGE_ERROR_RESPONSE: &str = r#"{"responses":[{"command":"Unknown command","error":"Response exceeds the client's maximum packet size: use count and offset"}]}"#;
 
-/// How long a response waits for its audit entries. They are still stored after a timeout.
-const AUDIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a response waits for its audit entries to be stored. After a timeout, the entries are still stored later.
+const AUDIT_APPEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The requests of one connection, which are served in order.
+/// The queue of one connection's `$CONTROL` requests, which are served in order.
 pub(crate) type ControlRequests = Sender<(Endpoint, Box<[u8]>)>;
 
 /// Serves the requests of a connection, including those still pending when it closes.
-pub(crate) async fn serve(
+pub(crate) async fn serve_control_requests(
     broker: Arc<Broker>,
     client: Arc<ClientHandle>,
     mut requests: Receiver<(Endpoint, Box<[u8]>)>,
@@ -41,8 +41,8 @@ pub(crate) async fn serve(
     let origin = origin_of(&client);
     while let Some((endpoint, request)) = requests.recv().await {
         // The client's rights may have been revoked while the request was queued.
-        if !may_control(&broker, &client, endpoint) {
-            return audit::log_denied(&origin, broker.clock.tick());
+        if !may_send_control_requests(&broker, &client, endpoint) {
+            return audit::log_denied_request(&origin, broker.clock.tick());
         }
         // Look up the requester's subscription to responses first, because the request may revoke the requester's own
         // rights.
@@ -52,8 +52,8 @@ pub(crate) async fn serve(
             Endpoint::Users => {
                 let requester = Requester { origin: &origin, client: Some(&client) };
                 let mut commands = read_request(&request);
-                let response = requests::serve(&broker, &mut commands, requester, false).await;
-                record_changes(&broker, &client, &commands, &response).await;
+                let response = requests::serve_request(&broker, &mut commands, requester, false).await;
+                append_changes_to_audit(&broker, &client, &commands, &response).await;
                 response
             }
             Endpoint::Broker => {
@@ -67,7 +67,7 @@ pub(crate) async fn serve(
     }
 }
 
-async fn record_changes(broker: &Broker, client: &ClientHandle, commands: &[Asked], response: &Response) {
+async fn append_changes_to_audit(broker: &Broker, client: &ClientHandle, commands: &[Asked], response: &Response) {
     let user = client.info.identity.user.as_deref().map(nightjar_auth::shown_user).unwrap_or(&client.client_id);
     let address = client.info.ingress.client_address.to_string();
     let entry = |(action, target, detail): (&str, String, Option<String>)| {
@@ -78,7 +78,7 @@ async fn record_changes(broker: &Broker, client: &ClientHandle, commands: &[Aske
     let entries: Vec<_> = user_changes(commands, response).into_iter().map(entry).collect();
     if !entries.is_empty() {
         // This fails only during a rolling upgrade or without a quorum. The broker's log has the changes in any case.
-        let _ = task::timeout(AUDIT_TIMEOUT, append(broker, &entries)).await;
+        let _ = task::timeout(AUDIT_APPEND_TIMEOUT, append(broker, &entries)).await;
     }
 }
 
@@ -112,14 +112,15 @@ fn describe_listener(listener: &Listener) -> Vec<OpenListener> {
 }
 
 /// Whether the client is currently authorized to send requests to `endpoint`.
-fn may_control(broker: &Broker, client: &ClientHandle, endpoint: Endpoint) -> bool {
+fn may_send_control_requests(broker: &Broker, client: &ClientHandle, endpoint: Endpoint) -> bool {
     let access = broker.access.load();
     let identity = &client.info.identity;
     access.recheck_login(identity, &client.client_id, &client.info.ingress).is_ok()
-        && access.rights(&client.client_id, identity).allows_by_name(Act::Send, endpoint.topic())
+        && access.rights_without_address(&client.client_id, identity).allows_by_name(Act::Send, endpoint.topic())
 }
 
-/// Identifies the client in the replicated request, so that the shard can check its authorization when applying it.
+/// Identifies the requesting client in the replicated request, so that the shard can check the client's authorization
+/// when it applies the request.
 pub(super) fn identify_requester(
     broker: &Broker,
     client: &ClientHandle,
@@ -128,8 +129,8 @@ pub(super) fn identify_requester(
     let user = client.info.identity.owner().cloned();
     // Read the user's login record before checking the rights, so that a successful check refers to that record.
     let login = user.as_ref().and_then(|user| broker.dynsec.directory.read().login(user));
-    if !may_control(broker, client, Endpoint::Users) {
-        audit::log_denied(origin, broker.clock.tick());
+    if !may_send_control_requests(broker, client, Endpoint::Users) {
+        audit::log_denied_request(origin, broker.clock.tick());
         return Err(Refusal::NOT_AUTHORIZED);
     }
     Ok(AskingClient { user, client_id: nightjar_policy::internal::sent_client_id(&client.client_id).into(), login })
@@ -145,8 +146,9 @@ fn response_subscribers(broker: &Broker, endpoint: Endpoint) -> Vec<Recipient<Ar
     receivers
 }
 
-/// Sends the response to the requester if it has subscribed to responses, and otherwise to all subscribers: one tool
-/// may send requests while another listens. `own` is the requester's subscription at the time of the request.
+/// Sends the response to the requester if the requester has subscribed to responses. Otherwise sends it to all
+/// subscribers, because one tool may send requests while another listens. `own_subscription` is the requester's
+/// subscription at the time of the request.
 fn send_response(
     broker: &Broker,
     requester: &ClientHandle,
@@ -163,16 +165,21 @@ fn send_response(
     }
     let message = |text: &str| Arc::new(Message::new(endpoint.response_topic(), &[], text.as_bytes()));
     let complete = message(&response.to_text());
-    let too_large = message(TOO_LARGE);
+    let too_large = message(TOO_LARGE_ERROR_RESPONSE);
     drop(response);
     for receiver in &receivers {
         let Some(client) = receiver.handle.client().clone() else { continue };
         let mut state = client.lock();
-        let message = if state.accepts_size(complete.payload().len() + HEADER_BYTES) { &complete } else { &too_large };
+        let message = if state.accepts_packet_size(complete.payload().len() + RESPONSE_HEADER_BYTES) {
+            &complete
+        } else {
+            &too_large
+        };
         let identifiers = receiver.identifiers.as_slice();
-        let options = DeliveryOptions { qos: QoS::AtMostOnce, retain: false, identifiers, share: None };
+        let options =
+            DeliveryOptions { qos: QoS::AtMostOnce, retain: false, subscription_ids: identifiers, share: None };
         if state.deliver_response(&MessageView::from_message(message, broker.clock.now()), &options) {
-            client.schedule(&mut state);
+            client.schedule_flush(&mut state);
         }
         if state.close_reason.is_some() {
             drop(state);

@@ -5,11 +5,13 @@ use nightjar_dynsec::{Command, Effect, LoginMethod, Refusal, RefusalKind};
 use nightjar_policy::Policy;
 
 /// Explains a command that has just been applied. `outcome` says whether it changed the stored data.
-pub(super) fn explain(broker: &Broker, command: &Command, outcome: Result<bool, &Refusal>) -> Effect {
+pub(super) fn explain_applied_command(broker: &Broker, command: &Command, outcome: Result<bool, &Refusal>) -> Effect {
     let mut effect = broker.dynsec.directory.read().effect_of(command, outcome, broker.clock.now());
     match outcome {
         Ok(_) => {
-            effect.warnings.extend(warnings(broker, command).into_iter().chain(permission_warnings(broker, command)));
+            effect
+                .warnings
+                .extend(command_warnings(broker, command).into_iter().chain(permission_warnings(broker, command)));
             effect.warnings.extend(
                 rule_warnings::denied_bridges(broker).iter().map(|(name, problem)| format!("bridge {name}: {problem}")),
             );
@@ -37,7 +39,7 @@ fn password_file_hint(broker: &Broker, command: &Command) -> Option<String> {
         .then(|| format!("{user} is in the password file, not in dynamic security; use `nightjar passwd`"))
 }
 
-fn warnings(broker: &Broker, command: &Command) -> Vec<String> {
+fn command_warnings(broker: &Broker, command: &Command) -> Vec<String> {
     let access = broker.access.load();
     let kept = broker.dynsec.directory.read().kept_methods();
     let accepts_anonymous = || {
@@ -79,8 +81,8 @@ fn warnings(broker: &Broker, command: &Command) -> Vec<String> {
     }
 }
 
-/// Warnings about the command's ACLs that can never match, and about deny rules in the rules file that the affected
-/// users now override.
+/// Returns warnings about the command's ACLs that can never match. Also warns about deny rules in the rules file that
+/// the affected users' roles override.
 fn permission_warnings(broker: &Broker, command: &Command) -> Vec<String> {
     use Command::{
         AddAcl, AddGroupRole, AddGroupUser, AddUserRole, CreateRole, CreateUser, ModifyRole, PutRole, PutUser,
@@ -119,14 +121,14 @@ fn permission_warnings(broker: &Broker, command: &Command) -> Vec<String> {
 
 /// Describes how a removed user can still log in.
 pub(super) fn describe_remaining_logins(broker: &Broker, user: &str) -> Vec<String> {
-    const DISABLE: &str = "add the user again and disable it";
+    const DISABLE_USER_ADVICE: &str = "add the user again and disable it";
     let access = broker.access.load();
     let describe = |method| {
         let (how, fix) = match method {
             LoginMethod::Password => ("through the password file", "use `nightjar passwd remove` and reload"),
-            LoginMethod::Certificate => ("with a client certificate", DISABLE),
-            LoginMethod::Jwt => ("with a token", DISABLE),
-            _ => ("through the HTTP callout", DISABLE),
+            LoginMethod::Certificate => ("with a client certificate", DISABLE_USER_ADVICE),
+            LoginMethod::Jwt => ("with a token", DISABLE_USER_ADVICE),
+            _ => ("through the HTTP callout", DISABLE_USER_ADVICE),
         };
         let is_kept = access.has_listener_without_rules() && broker.dynsec.directory.read().keeps_access(method);
         let extent = if is_kept { ", with unrestricted access" } else { "" };
@@ -142,6 +144,6 @@ fn dead_letter_note(broker: &Broker, user: &str) -> Option<String> {
         let owned = state.dead_letters_by_age(true).filter(|queue| queue.user().is_some_and(|owner| **owner == *user));
         owned.map(nightjar_shard::Session::queued).sum()
     };
-    let messages: u64 = crate::dead_letters::shards(broker).map(count).sum();
+    let messages: u64 = crate::dead_letters::all_shard_ids(broker).map(count).sum();
     (messages > 0).then(|| format!("the backlog of {user} is kept as dead letters (messages: {messages})"))
 }

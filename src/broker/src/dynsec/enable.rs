@@ -32,7 +32,7 @@ pub struct Impact {
     pub keeps_access: Vec<String>,
     /// The clients that lose access, one sentence per group of clients.
     pub loses_access: Vec<String>,
-    /// The parts that an import skips or interprets differently.
+    /// Notes on the parts of an imported file that are skipped or interpreted differently.
     pub notes: Vec<String>,
 }
 
@@ -42,11 +42,12 @@ impl Handle {
     /// # Errors
     /// When the change would be refused.
     pub async fn preview_users(&self, how: Enabling, keep: Option<&[LoginMethod]>) -> Result<Impact, Refusal> {
-        plan_commands(&self.broker, how, keep).await.map(|(_, impact)| impact)
+        plan_enabling_commands(&self.broker, how, keep).await.map(|(_, impact)| impact)
     }
 
-    /// Enables dynamic security. Clients of the methods in `keep` keep their access. Without `keep`, the first activation
-    /// selects the authenticated methods that are in use, and later ones leave the selection unchanged.
+    /// Enables dynamic security. Clients of the login methods in `keep` keep their access. If `keep` is `None`, the
+    /// first activation selects the authenticated methods that are in use, and later activations leave the selection
+    /// unchanged.
     ///
     /// # Errors
     /// When the change is refused, or cannot be made durable now.
@@ -66,7 +67,7 @@ impl Handle {
         };
         let single_command = if let Enabling::Change(change) = &how { Some(change.command.clone()) } else { None };
         let is_import = single_command.is_none();
-        let (commands, mut impact) = match (plan_commands(&self.broker, how, keep).await, single_command) {
+        let (commands, mut impact) = match (plan_enabling_commands(&self.broker, how, keep).await, single_command) {
             // Submit the command anyway: the shard makes the final decision, and audits the refusal.
             (Err(_), Some(command)) => (vec![command], Impact::default()),
             (planned, _) => planned?,
@@ -85,14 +86,14 @@ impl Handle {
     }
 }
 
-/// Builds the commands that enable dynamic security, and describes their impact. They must be committed as one log
-/// entry, so that no message is dropped between them.
-async fn plan_commands(
+/// Builds the commands that enable dynamic security, and describes their impact. The commands must be committed as one
+/// log entry, so that no message is dropped between two commands.
+async fn plan_enabling_commands(
     broker: &Broker,
     how: Enabling,
     keep: Option<&[LoginMethod]>,
 ) -> Result<(Vec<Command>, Impact), Refusal> {
-    let remote = remote_users(broker).await;
+    let remote = users_on_other_nodes(broker).await;
     let directory = &broker.dynsec.directory;
     let access = broker.access.load();
     let mut impact = Impact::default();
@@ -108,15 +109,17 @@ async fn plan_commands(
             commands
         }
     };
-    let (after, before) = (PlannedState::new(broker, &commands), directory.read().kept_methods());
-    let clients = unrestricted_clients(broker, &access, &after, &remote);
+    let (after, before) = (StateAfterEnabling::new(broker, &commands), directory.read().kept_methods());
+    let clients = unrestricted_users_by_method(broker, &access, &after, &remote);
     // Anonymous access is never kept implicitly: anyone could bypass the roles by omitting credentials.
     let is_in_use =
         |method| method != LoginMethod::Anonymous && clients.get(&method).is_some_and(|names| !names.is_empty());
     let is_kept = |method: LoginMethod| match keep {
         Some(keep) => keep.contains(&method),
         None => {
-            before.contains(&method) || after.kept.contains(&method) || (!directory.has_been_on() && is_in_use(method))
+            before.contains(&method)
+                || after.methods_keeping_access.contains(&method)
+                || (!directory.has_been_on() && is_in_use(method))
         }
     };
     for (&method, names) in &clients {
@@ -135,35 +138,39 @@ async fn plan_commands(
         }
     }
     impact.loses_access.extend(describe_lost_logins(broker, &access, &after));
-    commands.extend(LoginMethod::all().filter_map(|method| match (after.kept.contains(&method), is_kept(method)) {
-        (false, true) => Some(method.keep_access()),
-        (true, false) => Some(Command::DeleteGroup(method.group().into())),
-        _ => None,
+    commands.extend(LoginMethod::all().filter_map(|method| {
+        match (after.methods_keeping_access.contains(&method), is_kept(method)) {
+            (false, true) => Some(method.keep_access()),
+            (true, false) => Some(Command::DeleteGroup(method.group().into())),
+            _ => None,
+        }
     }));
     Ok((commands, impact))
 }
 
 /// The users that will exist, and the login methods that will keep their access, once the planned commands are applied.
 #[derive(Default)]
-struct PlannedState {
+struct StateAfterEnabling {
     users: HashSet<Arc<str>>,
-    kept: Vec<LoginMethod>,
+    methods_keeping_access: Vec<LoginMethod>,
 }
 
-impl PlannedState {
+impl StateAfterEnabling {
     fn new(broker: &Broker, commands: &[Command]) -> Self {
         let mut planned = Self::default();
         if commands.first() != Some(&Command::Clear) {
             let state = broker.dynsec.directory.read();
-            planned =
-                Self { users: state.users().map(|user| Arc::clone(&user.name)).collect(), kept: state.kept_methods() };
+            planned = Self {
+                users: state.users().map(|user| Arc::clone(&user.name)).collect(),
+                methods_keeping_access: state.kept_methods(),
+            };
         }
         for command in commands {
             match command {
                 Command::CreateUser(user, _) | Command::Initialize { user, .. } => {
                     planned.users.extend([Arc::clone(user)])
                 }
-                Command::CreateGroup(group, _) => planned.kept.extend(LoginMethod::from_group(group)),
+                Command::CreateGroup(group, _) => planned.methods_keeping_access.extend(LoginMethod::from_group(group)),
                 _ => {}
             }
         }
@@ -171,11 +178,12 @@ impl PlannedState {
     }
 }
 
-/// The methods whose clients have access only because no rules apply, each with the users known to use it.
-fn unrestricted_clients(
+/// The login methods whose clients have access only because no access rules apply, each with the users known to use
+/// that method.
+fn unrestricted_users_by_method(
     broker: &Broker,
     access: &Access,
-    after: &PlannedState,
+    after: &StateAfterEnabling,
     remote: &[String],
 ) -> BTreeMap<LoginMethod, BTreeSet<String>> {
     let mut clients: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
@@ -217,13 +225,14 @@ fn unrestricted_clients(
 /// The methods by which a client that is not connected to this node may have logged in.
 fn likely_login_methods(access: &Access, client_id: &str, user: Option<&str>) -> Vec<LoginMethod> {
     let methods: Vec<_> = access.possible_login_methods(client_id, user).collect();
-    // Assume that a password-file user logs in with its password. It is no evidence that another method is in use.
+    // Assume that a password-file user logs in with its password. Such a user is no evidence that another login method
+    // is in use.
     if methods.contains(&LoginMethod::Password) { vec![LoginMethod::Password] } else { methods }
 }
 
-/// The users connected to other nodes, whose clean sessions this node does not see. They are fetched only when dynamic
-/// security is first enabled.
-async fn remote_users(broker: &Broker) -> Vec<String> {
+/// The users that are connected to other nodes, whose clean sessions this node does not see. The list is fetched only
+/// when dynamic security is first enabled.
+async fn users_on_other_nodes(broker: &Broker) -> Vec<String> {
     let access = broker.access.load_full();
     let may_lose_access = access.has_listener_without_rules()
         && METHODS_WITH_UNKNOWN_USERS.into_iter().any(|method| access.offers_login_method(method));
@@ -241,8 +250,8 @@ fn anonymous_listeners(broker: &Broker) -> Vec<Arc<str>> {
     listeners.map(|listener| Arc::clone(&listener.name)).collect()
 }
 
-/// Describes the clients that can log in now, but not with the same credentials afterwards.
-fn describe_lost_logins(broker: &Broker, access: &Access, after: &PlannedState) -> Vec<String> {
+/// Describes the clients whose credentials work now, but will no longer work once dynamic security is enabled.
+fn describe_lost_logins(broker: &Broker, access: &Access, after: &StateAfterEnabling) -> Vec<String> {
     let directory = &broker.dynsec.directory;
     let mut lost = Vec::new();
     if access.auth.is_empty() {
@@ -275,7 +284,7 @@ fn describe_lost_logins(broker: &Broker, access: &Access, after: &PlannedState) 
     lost
 }
 
-/// ` (a, b and 3 more)`, or nothing for an empty list.
+/// Formats names as ` (a, b and 3 more)`. Returns an empty string for an empty list.
 fn format_names(names: impl ExactSizeIterator<Item = impl ToString>) -> String {
     let count = names.len();
     let first = names.take(MAX_LISTED_NAMES).map(|name| name.to_string()).collect::<Vec<_>>().join(", ");

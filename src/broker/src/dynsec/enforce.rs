@@ -9,7 +9,7 @@
 use crate::dynsec::{removed, requests};
 use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::Subscriber;
-use crate::users::SHARD;
+use crate::users::USERS_SHARD;
 use crate::{Broker, rights, routes};
 use nightjar_base::ShardId;
 use nightjar_dynsec::Concerned;
@@ -19,36 +19,37 @@ use std::time::Duration;
 
 /// The maximum number of sessions that are updated while a log entry is applied.
 const MAX_INLINE_SESSIONS: usize = 256;
-/// The maximum number of users that are looked up individually. For more, scanning all sessions is faster.
+/// The maximum number of affected users whose sessions are looked up individually. For more users, scanning all
+/// sessions is faster.
 const MAX_USER_LOOKUPS: usize = 10_000;
 /// The number of sessions that are updated before the task yields.
-const BATCH_SIZE: usize = 64;
+const SESSIONS_PER_YIELD: usize = 64;
 /// How often to check for expired users.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The task that enforces changes that affect many sessions, and the expiry of users.
+/// The background task that enforces changes that affect many sessions. It also enforces the expiry of users.
 pub(crate) async fn run(broker: Arc<Broker>) {
-    let (backlog, directory) = (&broker.dynsec.backlog, &broker.dynsec.directory);
+    let (backlog, directory) = (&broker.dynsec.change_backlog, &broker.dynsec.directory);
     let mut last_check = backlog.started_at;
     let mut removal = None;
     let mut has_warned = false;
     loop {
         match directory.has_been_on() {
-            true => drop(task::timeout(EXPIRY_CHECK_INTERVAL, backlog.changed.notified()).await),
-            false => backlog.changed.notified().await,
+            true => drop(task::timeout(EXPIRY_CHECK_INTERVAL, backlog.on_change_added.notified()).await),
+            false => backlog.on_change_added.notified().await,
         }
         let now = broker.clock.now();
         let mut affected = Concerned::by_time(&directory.read(), std::mem::replace(&mut last_check, now), now);
         let count = {
-            let (pending, count) = &mut *backlog.pending.lock();
+            let (pending, count) = &mut *backlog.affected_users_and_count.lock();
             affected.merge(std::mem::take(pending));
             *count
         };
         if !affected.is_empty() {
             enforce_in_batches(&broker, &affected).await;
         }
-        backlog.applied.send_replace(count);
-        removed::start_cleanup(&broker, &mut removal);
+        backlog.applied_change_count.send_replace(count);
+        removed::start_session_cleanup(&broker, &mut removal);
         let note = requests::password_login_warning(&broker);
         if let (Some(note), false) = (note, std::mem::replace(&mut has_warned, note.is_some())) {
             tracing::warn!("{note}");
@@ -57,26 +58,26 @@ pub(crate) async fn run(broker: Arc<Broker>) {
 }
 
 /// Updates the rights of the affected sessions on this node, immediately or in the background.
-pub(super) fn enforce_change(broker: &Broker, affected: Concerned) {
+pub(super) fn enforce_user_change(broker: &Broker, affected: Concerned) {
     match affected_sessions_if_few(broker, &affected) {
         Some(sessions) => {
             if sessions.iter().filter(|subscriber| enforce_on_session(broker, subscriber, &affected)).count() > 0 {
                 rights::invalidate_routes_and_scans(broker);
             }
         }
-        None => broker.dynsec.backlog.add(affected),
+        None => broker.dynsec.change_backlog.add(affected),
     }
     // The cached routes of unaffected publishers may have been built without checking the subscribers' rights.
     broker.routes.invalidate();
-    broker.dynsec.backlog.changed.notify_one();
+    broker.dynsec.change_backlog.on_change_added.notify_one();
 }
 
 /// Updates rights after a snapshot has replaced a shard, whose sessions may then have other owners and logins.
 pub(crate) fn on_shard_replaced(broker: &Broker, shard: ShardId) {
     let all: Vec<_> = broker.routes.lock_shard_subscribers(shard).values().cloned().collect();
     all.iter().for_each(|subscriber| rights::on_login(broker, subscriber, false));
-    if shard == SHARD && broker.dynsec.directory.has_been_on() {
-        enforce_change(broker, Concerned::everyone());
+    if shard == USERS_SHARD && broker.dynsec.directory.has_been_on() {
+        enforce_user_change(broker, Concerned::everyone());
     }
 }
 
@@ -84,21 +85,21 @@ pub(crate) fn on_shard_replaced(broker: &Broker, shard: ShardId) {
 fn affected_sessions_if_few(broker: &Broker, affected: &Concerned) -> Option<Vec<Arc<Subscriber>>> {
     let users = affected.users(&broker.dynsec.directory.read(), MAX_INLINE_SESSIONS);
     let Some(users) = users else {
-        let stored = broker.routes.persistent_count();
+        let stored = broker.routes.persistent_subscriber_count();
         return (stored + broker.registry.connection_count() <= MAX_INLINE_SESSIONS)
             .then(|| routes::all_subscribers(broker));
     };
-    let sessions = broker.dynsec.owners.sessions_of(&users, MAX_INLINE_SESSIONS + 1);
+    let sessions = broker.dynsec.sessions_by_owner.sessions_of(&users, MAX_INLINE_SESSIONS + 1);
     (sessions.len() <= MAX_INLINE_SESSIONS).then_some(sessions)
 }
 
 async fn enforce_in_batches(broker: &Broker, affected: &Concerned) {
     let users = affected.users(&broker.dynsec.directory.read(), MAX_USER_LOOKUPS);
     let subscribers = match users {
-        Some(users) => broker.dynsec.owners.sessions_of(&users, usize::MAX),
+        Some(users) => broker.dynsec.sessions_by_owner.sessions_of(&users, usize::MAX),
         None => routes::all_subscribers(broker),
     };
-    for batch in subscribers.chunks(BATCH_SIZE) {
+    for batch in subscribers.chunks(SESSIONS_PER_YIELD) {
         for subscriber in batch {
             enforce_on_session(broker, subscriber, affected);
         }
@@ -120,6 +121,6 @@ fn enforce_on_session(broker: &Broker, subscriber: &Arc<Subscriber>, affected: &
     if let Some(client) = client.filter(|client| has_changed && !is_internal(client.info.identity.method)) {
         broker.dynsec.close_after_response(&client, CloseReason::RightsChanged);
     }
-    rights::enforce_access(broker, subscriber);
+    rights::refresh_and_enforce_rights(broker, subscriber);
     true
 }

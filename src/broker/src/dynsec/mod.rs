@@ -26,14 +26,14 @@ use nightjar_dynsec::Applied;
 
 /// Handles an applied request from any node. Runs on the journal's thread.
 pub(crate) fn on_users_changed(broker: &Broker, mut applied: Applied) {
-    audit::log(&applied);
+    audit::log_applied_commands(&applied);
     let waiter = {
         let mut requests = broker.dynsec.requests.lock();
-        let (client, waiter) = requests.pending.remove(&applied.request).unzip();
-        requests.awaiting_response.extend(client.flatten().map(|client| (client, None)));
+        let (client, waiter) = requests.unapplied_requests.remove(&applied.request).unzip();
+        requests.connections_awaiting_response.extend(client.flatten().map(|client| (client, None)));
         waiter
     };
-    enforce::enforce_change(broker, std::mem::take(&mut applied.concerned));
+    enforce::enforce_user_change(broker, std::mem::take(&mut applied.concerned));
     if let Some(waiter) = waiter {
         // The requester may have timed out.
         let _ = waiter.send(applied);

@@ -4,7 +4,7 @@
 //! The sessions may be in other shards than the users. The users' shard therefore keeps a removed name, and refuses its
 //! logins, until the shard's leader has ended all its sessions. After a crash, the next leader continues.
 
-use crate::users::SHARD;
+use crate::users::USERS_SHARD;
 use crate::{Broker, former_users};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_dynsec::{Command, Id};
@@ -16,9 +16,9 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 
 /// The time after which an attempt to end the sessions of removed users is abandoned, and the next one begins.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
+const CLEANUP_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a request that has removed users checks whether their sessions have ended.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const CLEANUP_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The name and ID of a removed user.
 type RemovedUser = (Arc<str>, Id);
@@ -28,13 +28,13 @@ fn removed_users(broker: &Broker) -> Vec<RemovedUser> {
 }
 
 /// Starts ending the sessions of removed users, if this node leads the users' shard and no `attempt` is running.
-pub(super) fn start_cleanup(broker: &Arc<Broker>, attempt: &mut Option<JoinHandle<()>>) {
+pub(super) fn start_session_cleanup(broker: &Arc<Broker>, attempt: &mut Option<JoinHandle<()>>) {
     let has_any = broker.dynsec.directory.read().removed().next().is_some();
-    let leads = || broker.cluster.leads(SHARD) && broker.cluster.may_acknowledge();
+    let leads = || broker.cluster.leads_shard(USERS_SHARD) && broker.cluster.may_acknowledge();
     if has_any && attempt.as_ref().is_none_or(JoinHandle::is_finished) && leads() {
         let broker = Arc::clone(broker);
         let work = async move { while end_sessions_of_removed(&broker).await {} };
-        *attempt = Some(task::spawn(async { drop(task::timeout(ATTEMPT_TIMEOUT, work).await) }));
+        *attempt = Some(task::spawn(async { drop(task::timeout(CLEANUP_ATTEMPT_TIMEOUT, work).await) }));
     }
 }
 
@@ -46,10 +46,10 @@ async fn end_sessions_of_removed(broker: &Broker) -> bool {
     }
     // After the barrier, no node accepts these users, and this node knows all their sessions.
     broker.cluster.subscription_barrier(&broker.store).await;
-    broker.dynsec.backlog.wait_applied().await;
+    broker.dynsec.change_backlog.wait_until_applied().await;
     let mut sessions: Vec<_> = removed.iter().map(|user| (user.clone(), stored_sessions_of(broker, &user.0))).collect();
     // Another leader may have finished first, so one of these sessions may belong to a new user with the same name.
-    if !broker.cluster.read_barrier(SHARD).await {
+    if !broker.cluster.read_barrier(USERS_SHARD).await {
         return false;
     }
     let still_removed = removed_users(broker);
@@ -58,18 +58,18 @@ async fn end_sessions_of_removed(broker: &Broker) -> bool {
     let users = removed.iter().map(|(name, _)| Arc::clone(name)).collect();
     let sessions = sessions.into_iter().flat_map(|(_, sessions)| sessions).collect();
     if former_users::end_sessions(broker, &users, sessions).await.is_err()
-        || former_users::cancel_delayed(broker, &users, |method| method != "anonymous").await.is_err()
+        || former_users::cancel_delayed_messages(broker, &users, |method| method != "anonymous").await.is_err()
     {
         return false;
     }
     let forget = Op::ChangeUsers { request: 0, commands: vec![Command::ForgetRemoved(removed)] };
-    broker.store.wait(broker.store.submit_ops(&mut vec![(SHARD, forget)], None)).await;
+    broker.store.wait(broker.store.submit_ops(&mut vec![(USERS_SHARD, forget)], None)).await;
     true
 }
 
 /// The stored sessions of a user, except those of this broker's bridges, which the configuration owns.
 fn stored_sessions_of(broker: &Broker, user: &Arc<str>) -> Vec<(ShardId, SessionId)> {
-    let all = broker.dynsec.owners.in_range(Arc::clone(user)..=Arc::clone(user), usize::MAX);
+    let all = broker.dynsec.sessions_by_owner.sessions_in_user_range(Arc::clone(user)..=Arc::clone(user), usize::MAX);
     let stored =
         all.iter().filter(|subscriber| !is_bridge(&subscriber.client_id)).filter_map(|subscriber| subscriber.session);
     let belongs_to_user = |&(shard, id): &(ShardId, SessionId)| {
@@ -82,6 +82,6 @@ fn stored_sessions_of(broker: &Broker, user: &Arc<str>) -> Vec<(ShardId, Session
 pub(super) async fn wait_for_cleanup(broker: &Broker) {
     let all = removed_users(broker);
     while broker.dynsec.directory.read().removed().any(|user| all.binary_search(user).is_ok()) {
-        task::sleep(POLL_INTERVAL).await;
+        task::sleep(CLEANUP_POLL_INTERVAL).await;
     }
 }

@@ -3,7 +3,7 @@
 use crate::dynsec::enable::Enabling;
 use crate::dynsec::{audit, control_topic, effects, removed, user_connections};
 use crate::outbound::client::ClientHandle;
-use crate::users::SHARD;
+use crate::users::USERS_SHARD;
 use crate::{Broker, Handle, SubscriptionScope, stats};
 use nightjar_dynsec::{
     Applied, Asked, Asker, Change, Command, Directory, FileNotes, Query, Refusal, Reply, Response, Task, Told,
@@ -30,7 +30,7 @@ const PASSWORD_HASHING_BUSY: Refusal =
 const INTERNAL_ERROR: Refusal = Refusal::invalid("internal error; see the broker's log");
 
 /// The delay between attempts to commit while a node starts.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const COMMIT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often other nodes are asked whether they have enforced a large change.
 const ENFORCEMENT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -53,19 +53,25 @@ pub(super) struct Requester<'a> {
     pub(super) client: Option<&'a ClientHandle>,
 }
 
-/// The queries of a request, each with the number of changes before it.
-type Queries = Vec<(usize, Query)>;
+/// The queries of a dynamic security request, each with the number of changes that precede it in the request.
+type QueriesWithChangeCounts = Vec<(usize, Query)>;
 
 /// The results of a request's changes and queries.
-struct Outcomes {
-    changes: Vec<Result<(), Refusal>>,
-    queries: Vec<Result<Told, Refusal>>,
+struct RequestOutcomes {
+    change_results: Vec<Result<(), Refusal>>,
+    query_results: Vec<Result<Told, Refusal>>,
 }
 
-/// Serves a request. Its changes form one log entry, and each query sees the changes before it.
-pub(super) async fn serve(broker: &Broker, items: &mut [Asked], requester: Requester<'_>, explain: bool) -> Response {
+/// Serves a dynamic security request. All its changes form one log entry, and each query sees the changes that precede
+/// the query.
+pub(super) async fn serve_request(
+    broker: &Broker,
+    items: &mut [Asked],
+    requester: Requester<'_>,
+    explain: bool,
+) -> Response {
     let mut commands = Vec::new();
-    let mut queries = Queries::new();
+    let mut queries = QueriesWithChangeCounts::new();
     let mut fallbacks = Vec::new();
     for item in items.iter_mut() {
         match item.task.clone() {
@@ -85,7 +91,8 @@ pub(super) async fn serve(broker: &Broker, items: &mut [Asked], requester: Reque
             Err(_) => {}
         }
     }
-    let Outcomes { changes, mut queries } = change_users(broker, commands, queries, requester).await;
+    let RequestOutcomes { change_results: changes, query_results: mut queries } =
+        change_users(broker, commands, queries, requester).await;
     for result in queries.iter_mut().flatten() {
         if let Some(users) = result.users() {
             result.set_connections(user_connections::list_on_all_nodes(broker, users).await);
@@ -99,7 +106,8 @@ pub(super) async fn serve(broker: &Broker, items: &mut [Asked], requester: Reque
             let Some(fallback) = fallbacks.next() else { return Reply::changed(item, outcome) };
             let is_same =
                 matches!((queries.next(), queries.next()), (Some(Ok(before)), Some(Ok(after))) if before == after);
-            let mut effect = effects::explain(broker, &change.command, outcome.as_ref().map(|()| !is_same));
+            let mut effect =
+                effects::explain_applied_command(broker, &change.command, outcome.as_ref().map(|()| !is_same));
             effect.warnings.extend(fallback.filter(|_| outcome.is_ok()));
             Reply::changed(item, outcome).with_effect(effect)
         }
@@ -119,11 +127,16 @@ pub(super) async fn with_password_hash(broker: &Broker, change: Change) -> Resul
 }
 
 /// Commits commands, and waits until every node enforces them.
-async fn change_users(broker: &Broker, commands: Vec<Command>, queries: Queries, requester: Requester<'_>) -> Outcomes {
+async fn change_users(
+    broker: &Broker,
+    commands: Vec<Command>,
+    queries: QueriesWithChangeCounts,
+    requester: Requester<'_>,
+) -> RequestOutcomes {
     let query_now = || broker.dynsec.directory.ask(queries.iter().map(|(_, query)| query));
     let count = commands.len();
     if count == 0 {
-        return Outcomes { changes: Vec::new(), queries: query_now() };
+        return RequestOutcomes { change_results: Vec::new(), query_results: query_now() };
     }
     let has_unrestricted = !broker.dynsec.directory.read().kept_methods().is_empty();
     let deleted = commands.iter().enumerate().filter_map(|(at, command)| match command {
@@ -131,35 +144,36 @@ async fn change_users(broker: &Broker, commands: Vec<Command>, queries: Queries,
         _ => None,
     });
     let deleted: Vec<_> = deleted.collect();
-    let outcomes = match commit(broker, commands, &queries, requester).await {
+    let outcomes = match commit_commands(broker, commands, &queries, requester).await {
         Ok(Applied { mut outcomes, told, .. }) => {
-            // After a timeout, the remaining nodes have no quorum and serve no clients.
+            // Ignore a timeout: nodes that have not enforced the change by then have no quorum, and serve no clients.
             let _ = task::timeout(commit_timeout(count), wait_until_enforced(broker)).await;
             nightjar_telemetry::written().await;
-            Outcomes { changes: outcomes.split_off(1), queries: told }
+            RequestOutcomes { change_results: outcomes.split_off(1), query_results: told }
         }
-        Err(refusal) if refusal == Refusal::NOT_AUTHORIZED => {
-            Outcomes { queries: vec![Err(refusal.clone()); queries.len()], changes: vec![Err(refusal); count] }
-        }
-        Err(refusal) => Outcomes { changes: vec![Err(refusal); count], queries: query_now() },
+        Err(refusal) if refusal == Refusal::NOT_AUTHORIZED => RequestOutcomes {
+            query_results: vec![Err(refusal.clone()); queries.len()],
+            change_results: vec![Err(refusal); count],
+        },
+        Err(refusal) => RequestOutcomes { change_results: vec![Err(refusal); count], query_results: query_now() },
     };
     // A removed user may still log in by another method, with wider access. Log that, because a `$CONTROL` response has
     // no place for a warning.
-    for (_, user) in deleted.iter().filter(|(at, _)| outcomes.changes.get(*at).is_some_and(Result::is_ok)) {
+    for (_, user) in deleted.iter().filter(|(at, _)| outcomes.change_results.get(*at).is_some_and(Result::is_ok)) {
         for login in effects::describe_remaining_logins(broker, user) {
             tracing::warn!(detail = %escape_whole(&login), "a removed user can still log in");
         }
     }
-    let failed = outcomes.changes.iter().filter(|outcome| outcome.is_err()).count();
+    let failed = outcomes.change_results.iter().filter(|outcome| outcome.is_err()).count();
     stats::add(|s| &s.user_changes_failed, failed as u64);
     outcomes
 }
 
 /// Commits commands after an `AskedBy` command that identifies the requester. Waits until this node has applied them.
-async fn commit(
+async fn commit_commands(
     broker: &Broker,
     mut commands: Vec<Command>,
-    queries: &Queries,
+    queries: &QueriesWithChangeCounts,
     Requester { origin, client }: Requester<'_>,
 ) -> Result<Applied, Refusal> {
     if !broker.cluster.supports_user_changes() {
@@ -178,7 +192,7 @@ async fn commit(
     let applied = submit_and_wait(broker, request, commands, client.map(|client| client.id)).await;
     directory.ask_within(request, Vec::new());
     applied.ok_or_else(|| {
-        audit::log_timeout(origin, request);
+        audit::log_request_timeout(origin, request);
         NOT_COMMITTED
     })
 }
@@ -192,18 +206,18 @@ async fn submit_and_wait(
 ) -> Option<Applied> {
     let (waiter, mut applied) = oneshot::channel();
     let limit = commit_timeout(commands.len());
-    broker.dynsec.requests.lock().pending.insert(request, (client, waiter));
-    broker.store.submit_ops(&mut vec![(SHARD, Op::ChangeUsers { request, commands })], None);
+    broker.dynsec.requests.lock().unapplied_requests.insert(request, (client, waiter));
+    broker.store.submit_ops(&mut vec![(USERS_SHARD, Op::ChangeUsers { request, commands })], None);
     if let Ok(applied) = task::timeout(limit, &mut applied).await {
         return applied.ok();
     }
     // If the pending entry is already gone, the request is being applied, and its result still arrives.
-    broker.dynsec.requests.lock().pending.remove(&request);
+    broker.dynsec.requests.lock().unapplied_requests.remove(&request);
     applied.await.ok()
 }
 
 /// Waits until this node has applied every change that any node has acknowledged. Returns false if that fails.
-async fn sync_users(broker: &Broker) -> bool {
+async fn wait_for_acknowledged_changes(broker: &Broker) -> bool {
     // Once this empty request is applied here, so is every earlier request.
     broker.cluster.supports_user_changes() && submit_and_wait(broker, entropy::u64(), Vec::new(), None).await.is_some()
 }
@@ -212,9 +226,9 @@ async fn sync_users(broker: &Broker) -> bool {
 /// SUBACK. Afterwards, a granted right loses no message and a revoked right admits no client.
 async fn wait_until_enforced(broker: &Broker) {
     removed::wait_for_cleanup(broker).await;
-    broker.dynsec.backlog.wait_applied().await;
+    broker.dynsec.change_backlog.wait_until_applied().await;
     let cluster = &broker.cluster;
-    cluster.subscription_barrier_for(SubscriptionScope { session: Some(SHARD), ..Default::default() }).await;
+    cluster.subscription_barrier_for(SubscriptionScope { session: Some(USERS_SHARD), ..Default::default() }).await;
     while cluster.others_are_enforcing_user_change().await {
         task::sleep(ENFORCEMENT_POLL_INTERVAL).await;
     }
@@ -257,7 +271,7 @@ impl Handle {
     /// # Errors
     /// When the task that serves the request has failed.
     pub async fn serve_users_request(&self, payload: Vec<u8>, origin: Origin) -> Result<Response, Refusal> {
-        self.serve_operator(payload, origin, false).await
+        self.serve_operator_request(payload, origin, false).await
     }
 
     /// Like [`serve_users_request`](Self::serve_users_request), and explains changes that had little or no effect.
@@ -265,13 +279,18 @@ impl Handle {
     /// # Errors
     /// When the task that serves the request has failed.
     pub async fn serve_and_explain_users_request(&self, payload: Vec<u8>, origin: Origin) -> Result<Response, Refusal> {
-        self.serve_operator(payload, origin, true).await
+        self.serve_operator_request(payload, origin, true).await
     }
 
-    async fn serve_operator(&self, payload: Vec<u8>, origin: Origin, explain: bool) -> Result<Response, Refusal> {
+    async fn serve_operator_request(
+        &self,
+        payload: Vec<u8>,
+        origin: Origin,
+        explain: bool,
+    ) -> Result<Response, Refusal> {
         self.run_to_completion(|broker| async move {
             let requester = Requester { origin: &origin, client: None };
-            serve(&broker, &mut read_typed_request(&payload), requester, explain).await
+            serve_request(&broker, &mut read_typed_request(&payload), requester, explain).await
         })
         .await
     }
@@ -314,22 +333,23 @@ impl Handle {
         self.enable_users(Enabling::Import(text), None, origin).await.map(|impact| FileNotes { notes: impact.notes })
     }
 
-    /// Applies commands. Returns the first refusal.
+    /// Applies commands to users, groups and roles. Returns the first refusal, if any.
     pub(super) async fn change_all_users(&self, commands: Vec<Command>, origin: Origin) -> Result<(), Refusal> {
         let outcomes = self.run_to_completion(|broker| async move {
-            change_users(&broker, commands, Queries::new(), Requester { origin: &origin, client: None }).await
+            change_users(&broker, commands, QueriesWithChangeCounts::new(), Requester { origin: &origin, client: None })
+                .await
         });
-        outcomes.await?.changes.into_iter().collect()
+        outcomes.await?.change_results.into_iter().collect()
     }
 
     /// Waits until this node has every change that any node has acknowledged, so that it refuses users who were removed
     /// while it was down. Returns false after a timeout.
     pub async fn catch_up_with_users(&self, limit: Duration) -> bool {
         let has_caught_up = async {
-            while self.broker.cluster.supports_user_changes() && !sync_users(&self.broker).await {
-                task::sleep(RETRY_DELAY).await;
+            while self.broker.cluster.supports_user_changes() && !wait_for_acknowledged_changes(&self.broker).await {
+                task::sleep(COMMIT_RETRY_DELAY).await;
             }
-            self.broker.dynsec.backlog.wait_applied().await;
+            self.broker.dynsec.change_backlog.wait_until_applied().await;
         };
         task::timeout(limit, has_caught_up).await.is_ok()
     }
@@ -343,7 +363,7 @@ impl Handle {
         let origin = Origin { who: "auth.admin_password".to_owned(), address: String::new() };
         let directory = self.directory();
         loop {
-            if sync_users(&self.broker).await {
+            if wait_for_acknowledged_changes(&self.broker).await {
                 if directory.has_been_on() && directory.read().counts().0 > 0 {
                     if !directory.is_on() {
                         tracing::warn!(
@@ -360,7 +380,7 @@ impl Handle {
                     done => return done,
                 }
             }
-            task::sleep(RETRY_DELAY).await;
+            task::sleep(COMMIT_RETRY_DELAY).await;
         }
     }
 }

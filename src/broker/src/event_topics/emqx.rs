@@ -1,16 +1,17 @@
 //! Client events as EMQX publishes them: `$SYS/brokers/NODE/clients/ID/connected` and so on.
 
 use crate::event_topics::format::{json_message, protocol_name};
-use crate::events::event::{Detail, QueuedEvent};
-use crate::sys_topics::EMQX_PREFIX;
+use crate::events::event::{EventDetail, QueuedEvent};
+use crate::sys_topics::EMQX_EVENT_TOPIC_PREFIX;
 use nightjar_mqtt::{Message, Version};
 use serde_json::json;
 
 /// The node name of a standalone broker.
 const STANDALONE_NODE_NAME: &str = "nightjar";
 
-/// The message for an event of the cluster node `node`, if EMQX has one for its kind.
-pub(super) fn message(event: &QueuedEvent, node: Option<&str>) -> Option<Message> {
+/// Builds the EMQX-style message for a client event on the cluster node `node`. Returns `None` if EMQX does not publish
+/// this kind of event.
+pub(super) fn emqx_event_message(event: &QueuedEvent, node: Option<&str>) -> Option<Message> {
     let client = &event.client;
     let at = json!(event.at.0);
     let connection = |version: Version, port: u16| {
@@ -22,7 +23,7 @@ pub(super) fn message(event: &QueuedEvent, node: Option<&str>) -> Option<Message
         ]
     };
     let (kind, mut fields) = match &event.detail {
-        Detail::Connected { version, port, keep_alive, clean_start, expiry, .. } => {
+        EventDetail::Connected { version, port, keep_alive, clean_start, expiry, .. } => {
             let mut fields = connection(*version, *port);
             fields.extend([
                 ("keepalive", json!(keep_alive)),
@@ -33,7 +34,7 @@ pub(super) fn message(event: &QueuedEvent, node: Option<&str>) -> Option<Message
             ]);
             ("connected", fields)
         }
-        Detail::Disconnected { version, port, reason, connected_at, .. } => {
+        EventDetail::Disconnected { version, port, reason, connected_at, .. } => {
             let mut fields = connection(*version, *port);
             fields.extend([
                 ("reason", json!(reason)),
@@ -42,18 +43,18 @@ pub(super) fn message(event: &QueuedEvent, node: Option<&str>) -> Option<Message
             ]);
             ("disconnected", fields)
         }
-        Detail::Subscribed(options) => {
+        EventDetail::Subscribed(options) => {
             let (nl, rap) = (u8::from(options.no_local), u8::from(options.retain_as_published));
             let options = json!({"qos": options.qos as u8, "nl": nl, "rap": rap, "rh": options.retain_handling as u8});
             ("subscribed", vec![("topic", json!(event.topic)), ("subopts", options)])
         }
-        Detail::Unsubscribed => ("unsubscribed", vec![("topic", json!(event.topic))]),
+        EventDetail::Unsubscribed => ("unsubscribed", vec![("topic", json!(event.topic))]),
         _ => return None,
     };
     let id = client.id.as_deref()?;
     let user = client.user.as_deref().unwrap_or("undefined");
     fields.extend([("clientid", json!(id)), ("username", json!(user)), ("protocol", json!("mqtt")), ("ts", at)]);
     // A topic name cannot contain wildcards [MQTT-3.3.2-2].
-    let topic = format!("{EMQX_PREFIX}{}/clients/{id}/{kind}", node.unwrap_or(STANDALONE_NODE_NAME));
+    let topic = format!("{EMQX_EVENT_TOPIC_PREFIX}{}/clients/{id}/{kind}", node.unwrap_or(STANDALONE_NODE_NAME));
     Some(json_message(&topic.replace('+', "%2B").replace('#', "%23"), fields))
 }

@@ -8,11 +8,11 @@ mod emqx;
 mod format;
 
 use crate::cluster::api::BoxFuture;
-use crate::events::DROPPED_TOPIC;
+use crate::events::DROPPED_EVENT_TOPIC;
 use crate::events::event::EventKind;
 use crate::limits::overload::Shortage;
-use crate::publish::internal::{self, InternalPublish};
-use crate::sys_topics::ALERT_PREFIX;
+use crate::publish::internal::{self, InternalPublishOptions};
+use crate::sys_topics::ALERT_TOPIC_PREFIX;
 use crate::{Broker, Handle, loops, publish, reporting};
 use nightjar_base::Position;
 use nightjar_config::ClientEventFormat;
@@ -27,28 +27,29 @@ use std::time::Duration;
 /// The interval, in milliseconds, at which the counts of repeated events and of dropped messages are published.
 const SUMMARY_INTERVAL_MS: u64 = 1_000;
 /// The number of events that a thread publishes before it serves its connections again.
-const BATCH_SIZE: usize = 128;
+const MAX_EVENTS_PER_BATCH: usize = 128;
 /// The maximum number of published events that the store has not applied yet. It keeps their size far below the default
 /// of `store.pending_size`, at which publishers are held back.
 const MAX_UNAPPLIED_EVENTS: usize = 2_048;
-const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The longest time that a closing connection waits for its events to reach the other nodes.
-const FORWARD_TIMEOUT: Duration = Duration::from_millis(500);
+const EVENT_FORWARDING_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Allows one thread at a time to publish events, which keeps them in order. Take the lock before any other.
+/// A lock that lets only one thread at a time publish events, which keeps the events in order. Take it before any other
+/// lock.
 #[derive(Default)]
-pub(crate) struct EventPublisher(Mutex<Progress>);
+pub(crate) struct EventPublisher(Mutex<PublishingProgress>);
 
 #[derive(Default)]
-struct Progress {
+struct PublishingProgress {
     /// The messages for the oldest event that are formatted but not published, in reverse order.
-    formatted: Vec<Message>,
-    /// The submissions of events that the store may not have applied yet.
-    unapplied: VecDeque<Position>,
+    formatted_messages: Vec<Message>,
+    /// The store positions of the published events that the store may not have applied yet.
+    unapplied_positions: VecDeque<Position>,
 }
 
 /// The state of the event queue after a batch of events was published.
-enum QueueState {
+enum EventQueueState {
     Empty,
     Ready,
     Blocked,
@@ -60,18 +61,19 @@ pub(crate) async fn run(broker: Arc<Broker>) {
     loop {
         let now = broker.clock.tick();
         if now >= window_end {
-            queue_summaries(&broker);
+            enqueue_summary_events(&broker);
             window_end = now.plus_millis(SUMMARY_INTERVAL_MS);
         }
-        match publish_batch(&broker) {
-            QueueState::Ready => task::yield_now().await,
-            QueueState::Blocked => task::sleep(RETRY_INTERVAL).await,
-            QueueState::Empty if broker.events.is_enabled() => {
-                // A timeout means that the counts of repeated events are due.
+        match publish_event_batch(&broker) {
+            EventQueueState::Ready => task::yield_now().await,
+            EventQueueState::Blocked => task::sleep(PUBLISH_RETRY_INTERVAL).await,
+            EventQueueState::Empty if broker.client_events.is_enabled() => {
+                // A timeout is not an error. It means that the counts of repeated events must be published.
                 let _ =
-                    task::timeout(Duration::from_millis(window_end.since(now)), broker.events.wait_for_change()).await;
+                    task::timeout(Duration::from_millis(window_end.since(now)), broker.client_events.wait_for_change())
+                        .await;
             }
-            QueueState::Empty => broker.events.wait_for_change().await,
+            EventQueueState::Empty => broker.client_events.wait_for_change().await,
         }
     }
 }
@@ -81,31 +83,31 @@ pub(crate) async fn run(broker: Arc<Broker>) {
 ///
 /// In a cluster, the returned future completes when the events have reached the other nodes, or after a short timeout.
 pub(crate) fn publish_before_detach(broker: &Broker) -> Option<BoxFuture<()>> {
-    if !broker.events.is_enabled() {
+    if !broker.client_events.is_enabled() {
         return None;
     }
-    publish_batch(broker);
+    publish_event_batch(broker);
     let forwarded = broker.cluster.wait_for_forwarded()?;
     // An unreachable subscriber must not delay the client's will or its next connection for long.
-    Some(Box::pin(async { task::timeout(FORWARD_TIMEOUT, forwarded).await.unwrap_or_default() }))
+    Some(Box::pin(async { task::timeout(EVENT_FORWARDING_TIMEOUT, forwarded).await.unwrap_or_default() }))
 }
 
 /// Publishes all remaining events at shutdown, after the event loops have stopped.
-pub(crate) fn publish_remaining(broker: &Broker) {
-    queue_summaries(broker);
+pub(crate) fn publish_remaining_events(broker: &Broker) {
+    enqueue_summary_events(broker);
     let mut progress = broker.event_publisher.0.lock();
-    while let Some(message) = next_message(broker, &mut progress) {
-        publish(broker, &message);
+    while let Some(message) = take_next_event_message(broker, &mut progress) {
+        publish_event_message(broker, &message);
     }
 }
 
-fn queue_summaries(broker: &Broker) {
-    if broker.events.is_recording(EventKind::Dropped) {
+fn enqueue_summary_events(broker: &Broker) {
+    if broker.client_events.is_recording(EventKind::Dropped) {
         update_drop_subscribers(broker);
         reporting::report_connection_drops(broker);
     }
-    broker.events.end_window();
-    let discarded = broker.events.take_discarded();
+    broker.client_events.end_rate_limit_window();
+    let discarded = broker.client_events.take_discarded_count();
     if discarded > 0 {
         tracing::warn!(
             discarded,
@@ -116,71 +118,71 @@ fn queue_summaries(broker: &Broker) {
 }
 
 fn update_drop_subscribers(broker: &Broker) {
-    let route = publish::find_route(broker, DROPPED_TOPIC, 0);
-    let groups = &route.plan.groups;
-    let receivers = route.plan.receivers.iter().chain(groups.iter().flat_map(|group| group.members.iter()));
-    let remote_shares = route.remote_routes.iter().flat_map(|routes| &routes.groups).map(|(share, _)| share);
+    let route = publish::find_route(broker, DROPPED_EVENT_TOPIC, 0);
+    let groups = &route.recipients.groups;
+    let receivers = route.recipients.receivers.iter().chain(groups.iter().flat_map(|group| group.members.iter()));
+    let remote_shares = route.remote_routes.iter().flat_map(|routes| &routes.members_by_share).map(|(share, _)| share);
     let shares = groups.iter().map(|group| &group.share).chain(remote_shares);
     let names = receivers.map(|receiver| &receiver.handle.client_id).chain(shares);
-    broker.events.set_drop_subscribers(names.cloned().collect());
+    broker.client_events.set_drop_subscribers(names.cloned().collect());
 }
 
-fn publish_batch(broker: &Broker) -> QueueState {
+fn publish_event_batch(broker: &Broker) -> EventQueueState {
     let mut progress = broker.event_publisher.0.lock();
-    if !broker.events.is_enabled() {
-        progress.formatted.clear();
+    if !broker.client_events.is_enabled() {
+        progress.formatted_messages.clear();
     }
-    if progress.formatted.is_empty() && broker.events.is_empty() {
-        return QueueState::Empty;
+    if progress.formatted_messages.is_empty() && broker.client_events.is_empty() {
+        return EventQueueState::Empty;
     }
     // Without a lease this node may not know every subscription.
     if !broker.cluster.may_acknowledge() || broker.cluster.is_forwarding_congested() {
-        return QueueState::Blocked;
+        return EventQueueState::Blocked;
     }
     let applied = broker.store.applied();
-    while progress.unapplied.pop_front_if(|position| *position <= applied).is_some() {}
-    for _ in 0..BATCH_SIZE {
-        let Some(message) = next_message(broker, &mut progress) else { return QueueState::Empty };
-        if progress.unapplied.len() >= MAX_UNAPPLIED_EVENTS || lacks_storage_for(broker, &message) {
-            progress.formatted.push(message);
-            return QueueState::Blocked;
+    while progress.unapplied_positions.pop_front_if(|position| *position <= applied).is_some() {}
+    for _ in 0..MAX_EVENTS_PER_BATCH {
+        let Some(message) = take_next_event_message(broker, &mut progress) else { return EventQueueState::Empty };
+        if progress.unapplied_positions.len() >= MAX_UNAPPLIED_EVENTS || lacks_storage_for(broker, &message) {
+            progress.formatted_messages.push(message);
+            return EventQueueState::Blocked;
         }
-        progress.unapplied.extend(publish(broker, &message));
+        progress.unapplied_positions.extend(publish_event_message(broker, &message));
     }
-    QueueState::Ready
+    EventQueueState::Ready
 }
 
-fn next_message(broker: &Broker, progress: &mut Progress) -> Option<Message> {
-    if progress.formatted.is_empty() {
-        let event = broker.events.pop()?;
-        let node = broker.cluster.own_name();
+fn take_next_event_message(broker: &Broker, progress: &mut PublishingProgress) -> Option<Message> {
+    if progress.formatted_messages.is_empty() {
+        let event = broker.client_events.pop()?;
+        let node = broker.cluster.own_node_name();
         let format = broker.limits.load().client_event_format;
         if format != ClientEventFormat::Events {
-            progress.formatted.extend(emqx::message(&event, node.as_deref()));
+            progress.formatted_messages.extend(emqx::emqx_event_message(&event, node.as_deref()));
         }
-        if format == ClientEventFormat::Both || progress.formatted.is_empty() {
-            progress.formatted.push(format::message(&event, node.as_deref()));
+        if format == ClientEventFormat::Both || progress.formatted_messages.is_empty() {
+            progress.formatted_messages.push(format::event_message(&event, node.as_deref()));
         }
     }
-    progress.formatted.pop()
+    progress.formatted_messages.pop()
 }
 
 /// Whether an event would have to be stored while the node refuses to store clients' messages.
 fn lacks_storage_for(broker: &Broker, message: &Message) -> bool {
-    let lacks_memory =
-        broker.store.durability() == Durability::Memory && broker.pressure.shortage() >= Shortage::Subscriptions;
-    (lacks_memory || broker.pressure.is_disk_low() || broker.store.is_full())
-        && publish::find_route(broker, message.topic(), 0).has_queues()
+    let lacks_memory = broker.store.durability() == Durability::Memory
+        && broker.resource_pressure.shortage() >= Shortage::Subscriptions;
+    (lacks_memory || broker.resource_pressure.is_disk_low() || broker.store.is_full())
+        && publish::find_route(broker, message.topic(), 0).has_stored_queues()
 }
 
 /// Publishes an event. Returns the store position of its operations, if a queue receives it.
-fn publish(broker: &Broker, message: &Message) -> Option<Position> {
+fn publish_event_message(broker: &Broker, message: &Message) -> Option<Position> {
     // Always add a loop-detection stamp: a bridge's queue can receive the event while no bridge runs, for example
     // during shutdown.
     let message = loops::with_new_stamp(broker, message);
-    let options = InternalPublish { skip_full_queues: true, ..InternalPublish::default() };
+    let options = InternalPublishOptions { skip_full_queues: true, ..InternalPublishOptions::default() };
     let mut ops = Vec::new();
-    internal::publish_stamped(broker, &message, options, &mut ops, broker.clock.now());
+    internal::publish_without_stamping(broker, &message, options, &mut ops, broker.clock.now());
     (!ops.is_empty()).then(|| broker.store.submit_ops(&mut ops, None))
 }
 
@@ -189,11 +191,11 @@ impl Handle {
     #[doc(hidden)]
     #[must_use]
     pub fn publish_alert(&self, kind: &str, payload: &str) -> bool {
-        let mut message = Message::new(&format!("{ALERT_PREFIX}{kind}"), &[], payload.as_bytes());
+        let mut message = Message::new(&format!("{ALERT_TOPIC_PREFIX}{kind}"), &[], payload.as_bytes());
         message.qos = QoS::AtLeastOnce;
         let is_possible = self.broker.cluster.may_acknowledge() && !lacks_storage_for(&self.broker, &message);
         if is_possible {
-            publish(&self.broker, &message);
+            publish_event_message(&self.broker, &message);
             crate::outbound::flush::flush();
         }
         is_possible

@@ -25,7 +25,7 @@ pub(crate) enum EventKind {
 pub(crate) struct EventKinds(pub(super) u8);
 
 impl EventKinds {
-    /// The kinds that the setting names. The configuration has already rejected unknown names.
+    /// Parses the event kinds in `mqtt.client_events`. The configuration check has already rejected unknown names.
     pub(crate) fn from_names(names: &[String]) -> Self {
         let bit = |name: &String| match name.as_str() {
             "connected" => 1 << EventKind::Connected as u8,
@@ -72,7 +72,7 @@ pub(super) fn shortened_text(text: &str) -> Option<Box<str>> {
 
 /// A request that the access rules can deny.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
+pub(crate) enum RequestedAction {
     Publish,
     Subscribe,
     Unsubscribe,
@@ -80,7 +80,7 @@ pub(crate) enum Action {
 
 /// The data that is specific to one kind of event. `port` is that of the listener, or 0 for a Unix socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Detail {
+pub(crate) enum EventDetail {
     Connected {
         version: Version,
         port: u16,
@@ -102,14 +102,14 @@ pub(crate) enum Detail {
         cause: Cause,
         description: Option<Box<str>>,
     },
-    Denied(Action),
+    Denied(RequestedAction),
     /// The broker rejected the client's message for a reason other than authorization.
     PublishRejected(ReasonCode),
     /// A message for the client was dropped.
     Dropped(DropReason),
 }
 
-impl Detail {
+impl EventDetail {
     pub(super) fn kind(&self) -> EventKind {
         match self {
             Self::Connected { .. } => EventKind::Connected,
@@ -122,7 +122,7 @@ impl Detail {
     }
 }
 
-/// An event that waits to be published, or `count` similar events.
+/// A client event that waits to be published. It may summarize `occurrence_count` similar events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct QueuedEvent {
     /// The time of the last occurrence.
@@ -130,6 +130,6 @@ pub(crate) struct QueuedEvent {
     pub(crate) client: EventClient,
     /// The topic or filter, if the event has one.
     pub(crate) topic: Option<Box<str>>,
-    pub(crate) detail: Detail,
-    pub(crate) count: u64,
+    pub(crate) detail: EventDetail,
+    pub(crate) occurrence_count: u64,
 }

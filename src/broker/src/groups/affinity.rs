@@ -7,7 +7,7 @@
 
 use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::queued::QueuedDeliveries;
-use crate::deliver::remove_unauthorized;
+use crate::deliver::remove_unauthorized_recipients;
 use crate::limits::Limits;
 use crate::message::MessageView;
 use crate::outbound::local_group::{GroupMembers, Member, persistent_member_count};
@@ -19,14 +19,15 @@ use nightjar_config::SharedStrategy;
 use nightjar_mqtt::{QoS, topic};
 use std::sync::Arc;
 
-/// The receiver of all messages with one key.
-enum Owner<'a> {
+/// The member or node that gets all messages with one hash key.
+enum HashKeyOwner<'a> {
     Member(&'a Member),
-    /// One of the transient members of another node.
+    /// Another node, which chooses one of its transient members.
     Node(IncarnationId),
 }
 
-/// The finalizer of SplitMix64. FNV alone would give similar names similar scores.
+/// Mixes the bits of a hash with the finalizer of SplitMix64. The FNV hash alone would give similar names similar
+/// scores.
 fn splitmix64_finalize(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -34,48 +35,52 @@ fn splitmix64_finalize(value: u64) -> u64 {
 }
 
 /// The rendezvous-hashing score of a candidate for a message key. All nodes and releases must compute the same value.
-fn score(key: u64, candidate: u64) -> u64 {
+fn rendezvous_score(key: u64, candidate: u64) -> u64 {
     splitmix64_finalize(key ^ splitmix64_finalize(candidate))
 }
 
-/// The best score of a node that counts as `weight` members.
-fn node_score(key: u64, node: u64, weight: u64) -> u64 {
-    (0..weight).map(|slot| score(key, node.wrapping_add(slot))).max().unwrap_or(0)
+/// The rendezvous-hashing score of a node that represents `weight` members. It is the best of `weight` scores.
+fn node_rendezvous_score(key: u64, node: u64, weight: u64) -> u64 {
+    (0..weight).map(|slot| rendezvous_score(key, node.wrapping_add(slot))).max().unwrap_or(0)
 }
 
-/// Chooses among `members` without those in `excluded`, and the nodes in `remote`, where each occurrence counts as a member.
-fn choose_owner<'a>(
+/// Chooses the member or remote node that gets the messages with a hash key. Members in `excluded` are skipped. Each
+/// occurrence of a node in `remote` counts as one member.
+fn choose_hash_key_owner<'a>(
     broker: &Broker,
     (share, key): (&str, u64),
     members: &'a [Member],
     remote: &RemoteMembers,
     excluded: &[u64],
-) -> Option<Owner<'a>> {
+) -> Option<HashKeyOwner<'a>> {
     let best = |is_persistent: bool| {
         let candidates = members
             .iter()
             .filter(|member| member.handle.session.is_some() == is_persistent && !excluded.contains(&member.id));
         candidates
-            .map(|member| (score(key, fnv1a(member.handle.client_id.as_bytes())), member))
+            .map(|member| (rendezvous_score(key, fnv1a(member.handle.client_id.as_bytes())), member))
             .max_by_key(|(score, _)| *score)
     };
-    let persistent = best(true).map(|(score, member)| (score, Owner::Member(member)));
+    let persistent = best(true).map(|(score, member)| (score, HashKeyOwner::Member(member)));
     let transient = best(false).map(|(score, member)| {
         if broker.cluster.is_standalone() {
-            return (score, Owner::Member(member));
+            return (score, HashKeyOwner::Member(member));
         }
-        (node_score(key, broker.cluster.incarnation(), own_weight(broker, share, excluded)), Owner::Member(member))
+        (
+            node_rendezvous_score(key, broker.cluster.incarnation(), own_node_weight(broker, share, excluded)),
+            HashKeyOwner::Member(member),
+        )
     });
-    let remote = if transient.is_some() { remote.responsive() } else { remote.candidates() };
+    let remote = if transient.is_some() { remote.responsive_nodes() } else { remote.candidate_nodes() };
     let nodes = remote.iter().map(|node| {
         let weight = remote.iter().filter(|other| *other == node).count() as u64;
-        (node_score(key, node.0, weight), Owner::Node(*node))
+        (node_rendezvous_score(key, node.0, weight), HashKeyOwner::Node(*node))
     });
     persistent.into_iter().chain(transient).chain(nodes).max_by_key(|(score, _)| *score).map(|(_, owner)| owner)
 }
 
-/// The weight of this node as the others see it: its transient members, rounded down to a power of two.
-fn own_weight(broker: &Broker, share: &str, excluded: &[u64]) -> u64 {
+/// The weight that other nodes give this node: its number of transient members, rounded down to a power of two.
+fn own_node_weight(broker: &Broker, share: &str, excluded: &[u64]) -> u64 {
     let count = |all: GroupMembers| {
         let is_excluded = |member: &&Member| member.handle.session.is_none() && excluded.contains(&member.id);
         (all.members.len() - all.members.iter().filter(is_excluded).count()) as u64 - persistent_member_count(&all)
@@ -95,37 +100,45 @@ fn hash_key_for(limits: &Limits, share: &str, route: &Route) -> Option<u64> {
     let topic_key = || fnv1a(route.topic.as_bytes());
     match strategy_of(limits, share) {
         SharedStrategy::HashTopic => Some(topic_key()),
-        SharedStrategy::HashClientId => Some(route.publisher_key.unwrap_or_else(topic_key)),
+        SharedStrategy::HashClientId => Some(route.publisher_client_id_hash.unwrap_or_else(topic_key)),
         _ => None,
     }
 }
 
-/// Replaces each group with a hash strategy by the member, or the other node, that gets the route's messages.
+/// Replaces each of the route's shared subscriptions that uses a hash strategy with the one member or remote node that
+/// gets the route's messages.
 pub(crate) fn assign_hashed_members(broker: &Broker, limits: &Limits, route: &mut Route) {
     let is_used = limits.shared_strategy != SharedStrategy::RoundRobin || !limits.group_strategies.is_empty();
     if !is_used || !broker.cluster.supports_delays_and_hashing() {
         return;
     }
-    let remote_shares = route.remote_routes.iter().flat_map(|routes| &routes.groups).map(|(share, _)| share);
-    let mut shares: Vec<_> = route.plan.groups.iter().map(|group| &group.share).chain(remote_shares).cloned().collect();
+    let remote_shares = route.remote_routes.iter().flat_map(|routes| &routes.members_by_share).map(|(share, _)| share);
+    let mut shares: Vec<_> =
+        route.recipients.groups.iter().map(|group| &group.share).chain(remote_shares).cloned().collect();
     shares.sort_unstable();
     shares.dedup();
     for share in shares {
         let Some(key) = hash_key_for(limits, &share, route) else { continue };
-        let local = route.plan.groups.iter().position(|group| group.share == share).map(|at| {
-            route.group_queues.remove(at);
-            route.plan.groups.remove(at)
+        let local = route.recipients.groups.iter().position(|group| group.share == share).map(|at| {
+            route.group_queue_limits.remove(at);
+            route.recipients.groups.remove(at)
         });
-        let mut remote_groups = route.remote_routes.as_mut().map(|routes| &mut routes.groups);
+        let mut remote_groups = route.remote_routes.as_mut().map(|routes| &mut routes.members_by_share);
         let remote = remote_groups.as_mut().and_then(|groups| groups.extract_if(.., |(name, _)| *name == share).next());
         let members = local.as_ref().map_or(&[][..], |group| &group.members);
-        let label = share_label::with_key(&share, key);
-        match choose_owner(broker, (&share, key), members, &remote.map(|(_, nodes)| nodes).unwrap_or_default(), &[]) {
-            Some(Owner::Member(member)) => {
-                route.plan.receivers.push(member.clone());
-                route.member_labels.push(label);
+        let label = share_label::label_with_hash_key(&share, key);
+        match choose_hash_key_owner(
+            broker,
+            (&share, key),
+            members,
+            &remote.map(|(_, nodes)| nodes).unwrap_or_default(),
+            &[],
+        ) {
+            Some(HashKeyOwner::Member(member)) => {
+                route.recipients.receivers.push(member.clone());
+                route.hashed_member_labels.push(label);
             }
-            Some(Owner::Node(node)) => remote_groups
+            Some(HashKeyOwner::Node(node)) => remote_groups
                 .into_iter()
                 .for_each(|groups| groups.push((Arc::clone(&label), RemoteMembers::new(vec![node], &[])))),
             None => {}
@@ -134,8 +147,9 @@ pub(crate) fn assign_hashed_members(broker: &Broker, limits: &Limits, route: &mu
     route.remote_routes.take_if(|routes| routes.is_empty());
 }
 
-/// Delivers to the member that [`assign_hashed_members`] has chosen, or to the next one if that cannot take the message.
-pub(crate) fn deliver(
+/// Delivers a message to the member that [`assign_hashed_members`] has chosen. If that member cannot take the message,
+/// the member with the next best score gets it.
+pub(crate) fn deliver_to_hashed_member(
     broker: &Broker,
     source: &MessageView<'_>,
     (member, label): (&Member, &Arc<str>),
@@ -145,14 +159,14 @@ pub(crate) fn deliver(
     if !deliver::to_subscriber(broker, source, member, Some(label), by_reference, queued) {
         // Admission has reserved queue space only for the chosen member, not for the next one.
         let was_admitted = std::mem::replace(&mut queued.was_admitted, false);
-        reassign(broker, source, label, Some(member.id), queued);
+        reassign_by_hash_key(broker, source, label, Some(member.id), queued);
         queued.was_admitted = was_admitted;
     }
 }
 
-/// Chooses another member than `leaver` for a message, by the hash key in its `label`. Returns false if no member can
-/// take it.
-pub(crate) fn reassign(
+/// Reassigns a message from the leaving member `leaver` to another member, using the hash key in the message's `label`.
+/// Returns false if no member can take the message.
+pub(crate) fn reassign_by_hash_key(
     broker: &Broker,
     source: &MessageView<'_>,
     label: &Arc<str>,
@@ -162,7 +176,7 @@ pub(crate) fn reassign(
     let Some((share, _)) = share_label::parse(label) else { return false };
     let name = source.message().topic();
     let mut plan = broker.routes.router().plan(name, 0);
-    remove_unauthorized(broker, &mut plan, name);
+    remove_unauthorized_recipients(broker, &mut plan, name);
     let group = plan.groups.iter().find(|group| *group.share == *share);
     let remote_routes = broker.cluster.remote_routes(name);
     let remote = RemoteMembers::for_share(remote_routes.as_deref(), share);
@@ -170,7 +184,8 @@ pub(crate) fn reassign(
     deliver_to_best_scoring(broker, source, label, (members, remote), leaver.into_iter().collect(), queued)
 }
 
-/// Tries the members and nodes in the order of their scores. Returns false if none takes the message.
+/// Offers a message to the members and nodes in the order of their hash scores. Returns false if none takes the
+/// message.
 pub(crate) fn deliver_to_best_scoring(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -180,10 +195,10 @@ pub(crate) fn deliver_to_best_scoring(
     queued: &mut QueuedDeliveries,
 ) -> bool {
     let Some(keyed) = share_label::parse(label) else { return false };
-    // There may be thousands of offline sessions, so filter out those that would not take the message instead of trying
-    // each.
+    // There may be thousands of offline sessions. Filter out those that would not take the message, instead of offering
+    // it to each one.
     let may_take = |member: &&Member| {
-        let is_queued = queued.queue_qos0 || source.qos.min(member.qos) > QoS::AtMostOnce;
+        let is_queued = queued.queues_offline_qos0 || source.qos.min(member.qos) > QoS::AtMostOnce;
         let subscriber = &member.handle;
         subscriber.session.is_none()
             || is_queued
@@ -192,14 +207,14 @@ pub(crate) fn deliver_to_best_scoring(
     };
     let members: Vec<Member> = members.iter().filter(may_take).cloned().collect();
     loop {
-        match choose_owner(broker, keyed, &members, remote, &excluded) {
-            Some(Owner::Member(member))
+        match choose_hash_key_owner(broker, keyed, &members, remote, &excluded) {
+            Some(HashKeyOwner::Member(member))
                 if deliver::to_subscriber(broker, source, member, Some(label), true, queued) =>
             {
                 return true;
             }
-            Some(Owner::Member(member)) => excluded.push(member.id),
-            Some(Owner::Node(node)) => {
+            Some(HashKeyOwner::Member(member)) => excluded.push(member.id),
+            Some(HashKeyOwner::Node(node)) => {
                 queued.forward_targets.add(node, Some(label));
                 return true;
             }
@@ -217,7 +232,7 @@ mod tests {
         let mut counts = [0; 4];
         for device in 0..4_000 {
             let key = fnv1a(format!("up/device-{device}").as_bytes());
-            let best = (0..4).max_by_key(|worker| score(key, fnv1a(format!("worker-{worker}").as_bytes())));
+            let best = (0..4).max_by_key(|worker| rendezvous_score(key, fnv1a(format!("worker-{worker}").as_bytes())));
             counts[best.unwrap_or_default()] += 1;
         }
         assert!(counts.iter().all(|count| (900..1_100).contains(count)), "{counts:?}");

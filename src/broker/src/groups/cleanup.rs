@@ -15,17 +15,18 @@ struct QueueSnapshot {
     shard: ShardId,
     share: Arc<str>,
     queue: SessionId,
-    next: u64,
-    /// The number of queued messages, and whether members hold any, including those with a PUBREC.
-    messages: u64,
-    is_held: bool,
+    next_sequence: u64,
+    /// The number of queued messages.
+    message_count: u64,
+    /// Whether members hold any messages, including messages for which they have sent PUBREC.
+    has_held_messages: bool,
     /// The persistent sessions that hold messages of this queue.
-    holders: Vec<(ShardId, SessionId)>,
+    holding_sessions: Vec<(ShardId, SessionId)>,
 }
 
-/// Removes unused and abandoned group queues, and returns the messages that ended sessions hold. Only a shard's leader
-/// does this.
-pub(crate) async fn sweep(broker: &Broker) {
+/// Removes the unused and abandoned queues of shared subscriptions. Also returns the messages that ended sessions hold
+/// to their queues. Only a shard's leader does this.
+pub(crate) async fn sweep_group_queues(broker: &Broker) {
     broker.groups.remove_unused();
     broker
         .groups
@@ -42,7 +43,7 @@ pub(crate) async fn sweep(broker: &Broker) {
     for found in led.into_iter().flat_map(|shard| snapshot_group_queues(broker, shard)) {
         let members = broker.routes.members_of(&found.share);
         let mut ops = Vec::new();
-        for session in &found.holders {
+        for session in &found.holding_sessions {
             if broker.store.lock(session.0).session(session.1).is_none() {
                 let store = broker.store.lock(found.shard);
                 let held = store.session(found.queue).into_iter().flat_map(|queue| queue.held_by(*session));
@@ -55,12 +56,12 @@ pub(crate) async fn sweep(broker: &Broker) {
         if members.is_some() {
             broker.groups.abandoned_queues.lock().remove(&(found.shard, found.queue));
         }
-        let is_abandoned = members.is_none() && is_abandoned(broker, &found);
-        let is_unused = found.messages == 0
-            && !found.is_held
+        let is_abandoned = members.is_none() && is_queue_abandoned(broker, &found);
+        let is_unused = found.message_count == 0
+            && !found.has_held_messages
             && members.is_none_or(|members| persistent_member_count(&members) == 0);
         if is_unused || is_abandoned {
-            let QueueSnapshot { shard, queue, next, .. } = found;
+            let QueueSnapshot { shard, queue, next_sequence: next, .. } = found;
             let op = match broker.store.lock(shard).has_ledger() {
                 true => Op::RetireGroup { queue, next, now: broker.clock.now() },
                 false => Op::EndGroup { queue, next },
@@ -73,16 +74,16 @@ pub(crate) async fn sweep(broker: &Broker) {
     }
 }
 
-/// Whether a queue without members has expired. It is kept as long as an MQTT 3 session, so that a new member can get
-/// its backlog.
-fn is_abandoned(broker: &Broker, found: &QueueSnapshot) -> bool {
+/// Whether a queue without members has expired. The queue is kept as long as an MQTT 3 session would be, so that a new
+/// member can get its backlog.
+fn is_queue_abandoned(broker: &Broker, found: &QueueSnapshot) -> bool {
     let now = broker.clock.tick();
     let expiry = broker.limits.load().v3_session_expiry;
     let mut abandoned = broker.groups.abandoned_queues.lock();
-    let (since, messages) = abandoned.entry((found.shard, found.queue)).or_insert((now, found.messages));
-    if *messages != found.messages {
+    let (since, messages) = abandoned.entry((found.shard, found.queue)).or_insert((now, found.message_count));
+    if *messages != found.message_count {
         // Members on other nodes are consuming the queue.
-        (*since, *messages) = (now, found.messages);
+        (*since, *messages) = (now, found.message_count);
     }
     let is_expired = expiry != NEVER && now.since(*since) >= u64::from(expiry) * 1_000;
     if is_expired {
@@ -92,10 +93,11 @@ fn is_abandoned(broker: &Broker, found: &QueueSnapshot) -> bool {
 }
 
 fn leads_shard(broker: &Broker, shard: ShardId) -> bool {
-    broker.cluster.may_acknowledge() && broker.cluster.leads(shard)
+    broker.cluster.may_acknowledge() && broker.cluster.leads_shard(shard)
 }
 
-/// Whether this node has applied everything that was acknowledged to any client. If so, a missing session has ended.
+/// Whether this node has applied everything that was acknowledged to any client. If so, a session that is missing from
+/// the store has certainly ended.
 async fn knows_all_sessions(broker: &Broker) -> bool {
     for shard in (0..broker.store.shard_count()).map(ShardId) {
         if !broker.cluster.read_barrier(shard).await {
@@ -112,14 +114,22 @@ fn snapshot_group_queues(broker: &Broker, shard: ShardId) -> Vec<QueueSnapshot> 
         let next = queue.next_sequence();
         let messages = queue.queued();
         let is_held = queue.held().next().is_some();
-        QueueSnapshot { shard, share, queue: queue.id(), next, messages, is_held, holders: queue.holders().collect() }
+        QueueSnapshot {
+            shard,
+            share,
+            queue: queue.id(),
+            next_sequence: next,
+            message_count: messages,
+            has_held_messages: is_held,
+            holding_sessions: queue.holders().collect(),
+        }
     };
     store.groups().map(find).collect()
 }
 
-/// Restores the state of shared subscriptions after a snapshot replaced a shard, which produces no effects for them.
-/// Local members are sent the messages that they have claimed and now hold. A message that the store assigns to a local
-/// member that does not know it is returned to its queue.
+/// Restores the state of shared subscriptions after a snapshot has replaced a shard, because installing a snapshot
+/// produces no effects. Local members are sent the messages that they have claimed and now hold. If the store assigns a
+/// message to a local member that does not know of it, the message is returned to its queue.
 pub(crate) fn on_shard_replaced(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op)>) {
     let own = broker.cluster.incarnation();
     let held: Vec<(Arc<str>, SessionId, u64, Holder)> = {
@@ -134,17 +144,17 @@ pub(crate) fn on_shard_replaced(broker: &Broker, shard: ShardId, ops: &mut Vec<(
     };
     for (share, queue, sequence, holder) in held {
         let group = broker.groups.get(&share);
-        let claim =
-            group.and_then(|group| group.round.lock().remove_claim(holder.connection, sequence, holder.packet_id));
+        let claim = group
+            .and_then(|group| group.dispatch_round.lock().remove_claim(holder.connection, sequence, holder.packet_id));
         if let Some(message) = claim {
-            held::send(broker, (shard, queue), &share, message, ops);
+            held::send_to_holder(broker, (shard, queue), &share, message, ops);
             continue;
         }
         let client = broker.groups.member(holder.connection);
         let is_this = |other_queue: (ShardId, SessionId), at| other_queue == (shard, queue) && at == sequence;
         let is_known = match &client {
             Some(client) => {
-                client.lock().shared_messages().iter().any(|message| is_this(message.queue, message.sequence))
+                client.lock().held_shared_messages().iter().any(|message| is_this(message.queue, message.sequence))
             }
             // The session keeps the message for its next connection.
             None => holder.session.is_some(),
@@ -155,14 +165,16 @@ pub(crate) fn on_shard_replaced(broker: &Broker, shard: ShardId, ops: &mut Vec<(
         }
     }
     for group in broker.groups.in_shard(shard) {
-        let mut round = group.round.lock();
-        round.roster.reset_scans();
-        // Each remaining claim is either still pending, or another member got the message. Submitting the claims again
-        // reveals which.
-        let takes =
-            round.claims.values().filter_map(|messages| Some(group.claim_op(messages.front()?, messages.iter())));
+        let mut round = group.dispatch_round.lock();
+        round.roster.reset_backlog_scans();
+        // Each remaining claim is either still pending, or has lost to another member. Submit the claims again to find
+        // out which.
+        let takes = round
+            .claims_by_connection
+            .values()
+            .filter_map(|messages| Some(group.build_claim_op(messages.front()?, messages.iter())));
         ops.extend(takes.map(|op| (shard, op)));
-        round.pending_take_results = round.claims.len();
+        round.pending_take_results = round.claims_by_connection.len();
         round.is_open = round.pending_take_results > 0;
         group.mark_backlog(BacklogLocation::Store);
     }

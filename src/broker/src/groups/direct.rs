@@ -5,13 +5,15 @@
 
 use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::queued::QueuedDeliveries;
-use crate::groups::dispatch::{self, MAX_MEMBERS_TRIED, Turn, connection_of, options_for};
-use crate::groups::hand_out::hand_out;
+use crate::groups::dispatch::{
+    self, MAX_MEMBERS_TRIED, RoundRobinTurn, candidate_member_and_connection, delivery_options_for,
+};
+use crate::groups::hand_out::hand_out_backlog;
 use crate::groups::stored_queue::queue_limits;
 use crate::message::MessageView;
-use crate::outbound::drops::Drops;
+use crate::outbound::drops::RecentDrops;
 use crate::outbound::local_group::{BacklogLocation, GroupMembers, Member, persistent_member_count};
-use crate::outbound::send_state::{DeliveryOptions, Readiness};
+use crate::outbound::send_state::{DeliveryOptions, MemberReadiness};
 use crate::reporting::report_group_drops;
 use crate::{Broker, deliver};
 use nightjar_base::IncarnationId;
@@ -21,7 +23,7 @@ use std::sync::Arc;
 
 /// How a message reached this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum MessageOrigin {
     Published,
     /// Another node has forwarded the message, after selecting this node for the shared subscription.
     Forwarded,
@@ -32,10 +34,10 @@ pub(crate) enum Origin {
 /// How a message is offered to the members of a group.
 #[derive(Clone, Copy)]
 pub(crate) struct GroupOffer {
-    pub(crate) origin: Origin,
-    /// The starting position in the rotation.
+    pub(crate) origin: MessageOrigin,
+    /// The position in the member rotation at which the search for a member starts.
     pub(crate) start: usize,
-    pub(crate) by_reference: bool,
+    pub(crate) shares_payload_by_reference: bool,
 }
 
 /// The process of another node to which a message for this member would be forwarded.
@@ -43,10 +45,10 @@ pub(crate) fn forwarding_target(member: &Member, qos: QoS) -> Option<Incarnation
     member.handle.remote_incarnation().filter(|_| qos.min(member.qos) == QoS::AtMostOnce)
 }
 
-/// Delivers to one member of a group without a queue in the store [MQTT-4.8.2-4]: a connected one with room, else
-/// the first member that can take it. Each occurrence of a responsive node in `remote_members` counts as one connected
-/// member.
-pub(crate) fn deliver(
+/// Delivers a message to one member of a shared subscription that has no stored queue [MQTT-4.8.2-4]. A connected
+/// member with room is preferred. Otherwise the first member that can take the message gets it. Each occurrence of a
+/// responsive node in `remote_members` counts as one connected member.
+pub(crate) fn deliver_to_group(
     broker: &Broker,
     source: &MessageView<'_>,
     group: &GroupMembers,
@@ -54,28 +56,28 @@ pub(crate) fn deliver(
     by_reference: bool,
     queued: &mut QueuedDeliveries,
 ) -> bool {
-    let start = match dispatch::next_turn(group, remote_members) {
-        Turn::Local(turn) => turn,
-        Turn::Remote(node) => {
+    let start = match dispatch::advance_round_robin(group, remote_members) {
+        RoundRobinTurn::Local(turn) => turn,
+        RoundRobinTurn::Remote(node) => {
             queued.forward_targets.add(node, Some(&group.share));
             return true;
         }
     };
-    let offer = GroupOffer { origin: Origin::Published, start, by_reference };
-    deliver_to_member(broker, source, group, offer, || remote_members.candidates().first().copied(), queued)
+    let offer = GroupOffer { origin: MessageOrigin::Published, start, shares_payload_by_reference: by_reference };
+    deliver_to_member(broker, source, group, offer, || remote_members.candidate_nodes().first().copied(), queued)
 }
 
-/// Like [`deliver()`], once this node is selected. If no local member can ever take the message, it goes to
-/// `next_node`.
+/// Delivers a message to a member of the shared subscription, after this node was selected for it. If no local member
+/// can ever take the message, it is forwarded to `next_node`.
 pub(crate) fn deliver_to_member(
     broker: &Broker,
     source: &MessageView<'_>,
     group: &GroupMembers,
-    GroupOffer { origin, start, by_reference }: GroupOffer,
+    GroupOffer { origin, start, shares_payload_by_reference: by_reference }: GroupOffer,
     next_node: impl FnOnce() -> Option<IncarnationId>,
     queued: &mut QueuedDeliveries,
 ) -> bool {
-    let keeps_qos0 = source.qos == QoS::AtMostOnce && queued.queue_qos0 && persistent_member_count(group) > 0;
+    let keeps_qos0 = source.qos == QoS::AtMostOnce && queued.queues_offline_qos0 && persistent_member_count(group) > 0;
     if keeps_qos0
         && has_older_qos0(broker, &group.share)
         && let Some(limits) = queue_limits(broker, &group.share)
@@ -85,27 +87,27 @@ pub(crate) fn deliver_to_member(
     // A message that was forwarded to this node may be forwarded again only to `next_node`, so that forwarding
     // terminates.
     let in_turn = dispatch::members_in_turn_order(group, start)
-        .filter(|member| origin == Origin::Published || forwarding_target(member, source.qos).is_none());
+        .filter(|member| origin == MessageOrigin::Published || forwarding_target(member, source.qos).is_none());
     let mut busy = Vec::new();
     let mut offline = Vec::new();
     let mut too_large = Vec::new();
     for (skipped, member) in in_turn.enumerate() {
-        match offer_to(broker, source, member, &group.share, by_reference, false, queued) {
-            Readiness::Ready => {
-                dispatch::skip_turns(group, skipped);
+        match offer_to_member(broker, source, member, &group.share, by_reference, false, queued) {
+            MemberReadiness::Ready => {
+                dispatch::skip_round_robin_turns(group, skipped);
                 return true;
             }
-            Readiness::Offline => offline.push(member),
-            Readiness::Busy => busy.push(member),
-            Readiness::TooLarge => too_large.push(member),
+            MemberReadiness::Offline => offline.push(member),
+            MemberReadiness::Busy => busy.push(member),
+            MemberReadiness::TooLarge => too_large.push(member),
         }
         if skipped >= MAX_MEMBERS_TRIED && !busy.is_empty() {
             break;
         }
         if skipped == MAX_MEMBERS_TRIED {
             match offer_to_connected(broker, source, group, by_reference, queued) {
-                Readiness::Ready => return true,
-                Readiness::Offline if are_offline_members_equivalent(broker, source) => break,
+                MemberReadiness::Ready => return true,
+                MemberReadiness::Offline if are_offline_members_equivalent(broker, source) => break,
                 _ => {}
             }
         }
@@ -127,19 +129,23 @@ pub(crate) fn deliver_to_member(
         && member.handle.session.is_none()
         && let Some(local) = broker.groups.get(&group.share)
     {
-        let limits =
-            if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { broker.limits.load().transient_queue };
+        let limits = if origin == MessageOrigin::HandedOver {
+            QueueLimits::UNLIMITED
+        } else {
+            broker.limits.load().transient_queue
+        };
         if let Some(member) =
             dispatch::find_caught_up_member(broker, source, &local, group, true, |member, _, _| member)
-            && offer_to(broker, source, member, &group.share, by_reference, true, queued) == Readiness::Ready
+            && offer_to_member(broker, source, member, &group.share, by_reference, true, queued)
+                == MemberReadiness::Ready
         {
             return true;
         }
-        let mut drops = Drops::default();
-        let kept = queued.skip_live || local.enqueue(source, &limits, queued.now(), &mut drops);
+        let mut drops = RecentDrops::default();
+        let kept = queued.skips_live_subscribers || local.enqueue(source, &limits, queued.now(), &mut drops);
         report_group_drops(broker, &group.share, drops);
         // A member may have gained room meanwhile.
-        hand_out(broker, &local);
+        hand_out_backlog(broker, &local);
         return kept;
     }
     busy.into_iter()
@@ -155,18 +161,19 @@ fn offer_to_connected(
     group: &GroupMembers,
     by_reference: bool,
     queued: &mut QueuedDeliveries,
-) -> Readiness {
-    let Some(local) = broker.groups.get(&group.share) else { return Readiness::Offline };
-    let connected = local.round.lock().roster.len();
-    let in_turn = std::iter::from_fn(|| local.round.lock().roster.next_in_turn());
+) -> MemberReadiness {
+    let Some(local) = broker.groups.get(&group.share) else { return MemberReadiness::Offline };
+    let connected = local.dispatch_round.lock().roster.len();
+    let in_turn = std::iter::from_fn(|| local.dispatch_round.lock().roster.next_in_turn());
     for candidate in in_turn.take(connected.min(MAX_MEMBERS_TRIED)) {
-        if let Some((member, _)) = connection_of(group, &candidate)
-            && offer_to(broker, source, member, &group.share, by_reference, false, queued) == Readiness::Ready
+        if let Some((member, _)) = candidate_member_and_connection(group, &candidate)
+            && offer_to_member(broker, source, member, &group.share, by_reference, false, queued)
+                == MemberReadiness::Ready
         {
-            return Readiness::Ready;
+            return MemberReadiness::Ready;
         }
     }
-    if connected == 0 { Readiness::Offline } else { Readiness::Busy }
+    if connected == 0 { MemberReadiness::Offline } else { MemberReadiness::Busy }
 }
 
 /// Whether all members without a local connection would treat the message in the same way. In a cluster, some may be
@@ -175,13 +182,13 @@ fn are_offline_members_equivalent(broker: &Broker, source: &MessageView<'_>) -> 
     broker.cluster.is_standalone() && !source.retain && !broker.expected_bridges.any_keeps_qos0()
 }
 
-/// Whether QoS 0 messages are entering, in, or leaving a group's queue. A new QoS 0 message must not overtake them
-/// [MQTT-4.6.0-5], but it may overtake messages that wait for a send window.
+/// Whether QoS 0 messages are waiting in a shared subscription's queue, or are on their way into or out of it. A new
+/// QoS 0 message must not overtake them [MQTT-4.6.0-5], but may overtake messages that wait for a send window.
 fn has_older_qos0(broker: &Broker, share: &Arc<str>) -> bool {
     // No member is connected to this node. On a standalone node, one may connect at any moment, so assume older
     // messages. In a cluster, the message may be for another node.
     let Some(group) = broker.groups.get(share) else { return broker.cluster.is_standalone() };
-    let mut round = group.round.lock();
+    let mut round = group.dispatch_round.lock();
     let shard = broker.store.lock(group.shard);
     round.may_have_pending_qos0 &= shard.is_reserved(&QueueKey::Group(Arc::clone(share)));
     let has_queued_qos0 = |queue: &Session| {
@@ -192,9 +199,9 @@ fn has_older_qos0(broker: &Broker, share: &Arc<str>) -> bool {
             .filter(|_| group.has_backlog_in(BacklogLocation::Transit))
             .map(|(sequence, _)| sequence);
         let has_qos0 = |from: Option<u64>| from.is_some_and(|from| queue.may_have_qos0_from(from));
-        // Messages that only an offline member can take do not delay the others.
+        // Messages that only an offline member can take do not delay messages for the connected members.
         let is_for_local_members =
-            || has_qos0(queue.unheld_from(if round.in_store { round.roster.min_scan_position() } else { 0 }));
+            || has_qos0(queue.unheld_from(if round.is_queue_in_store { round.roster.min_scan_position() } else { 0 }));
         has_qos0(returning) || (has_qos0(queue.oldest_waiting()) && is_for_local_members())
     };
     round.may_have_pending_qos0
@@ -216,8 +223,8 @@ fn queue_qos0_for_group(
     let has_room = queued.reservation_token == 0
         || deliver::reserve_queue_space(broker, source, shard, &queue_key, QueueOwner::Group(limits), 0);
     if has_room {
-        broker.groups.get(&share).iter().for_each(|group| group.round.lock().may_have_pending_qos0 = true);
-        queued.add_group(shard, GroupTarget { share, qos: source.qos, limits, holder: None, incarnation: 0 });
+        broker.groups.get(&share).iter().for_each(|group| group.dispatch_round.lock().may_have_pending_qos0 = true);
+        queued.add_group_queue(shard, GroupTarget { share, qos: source.qos, limits, holder: None, incarnation: 0 });
     }
     has_room
 }
@@ -225,7 +232,7 @@ fn queue_qos0_for_group(
 /// Delivers a message to a member if it is ready, and returns the member's readiness. `is_idle` means that the member
 /// can take none of the group's backlog, so the message may overtake it.
 #[inline]
-fn offer_to(
+fn offer_to_member(
     broker: &Broker,
     source: &MessageView<'_>,
     member: &Member,
@@ -233,30 +240,30 @@ fn offer_to(
     by_reference: bool,
     is_idle: bool,
     queued: &mut QueuedDeliveries,
-) -> Readiness {
+) -> MemberReadiness {
     let current = member.handle.client();
     let Some(client) = &*current else {
         // Release the lock, because `to_subscriber` locks the connection again.
         drop(current);
         let elsewhere = member.handle.remote_incarnation().is_some();
         let taken = elsewhere && deliver::to_subscriber(broker, source, member, Some(share), by_reference, queued);
-        return if taken { Readiness::Ready } else { Readiness::Offline };
+        return if taken { MemberReadiness::Ready } else { MemberReadiness::Offline };
     };
     let mut state = client.lock();
     let would_overtake =
         || source.qos > QoS::AtMostOnce && !is_idle && state.group_number_if_no_backlog(share).is_none();
-    match dispatch::readiness(&state, member, source) {
+    match dispatch::member_readiness(&state, member, source) {
         // A message must not wait for a member that will never take it.
-        Readiness::TooLarge => return Readiness::TooLarge,
-        _ if would_overtake() => return Readiness::Busy,
-        Readiness::Ready => {}
+        MemberReadiness::TooLarge => return MemberReadiness::TooLarge,
+        _ if would_overtake() => return MemberReadiness::Busy,
+        MemberReadiness::Ready => {}
         not_ready => return not_ready,
     }
-    let options = DeliveryOptions { share: Some(share), ..options_for(member, source.qos, source.retain) };
+    let options = DeliveryOptions { share: Some(share), ..delivery_options_for(member, source.qos, source.retain) };
     if let (Some(session), true) = (member.handle.session, options.qos > QoS::AtMostOnce) {
-        queued.add(&member.handle, session, options);
-    } else if !queued.skip_live && state.deliver(source, &options, by_reference) {
-        client.schedule(&mut state);
+        queued.add_session_queue(&member.handle, session, options);
+    } else if !queued.skips_live_subscribers && state.deliver_live_message(source, &options, by_reference) {
+        client.schedule_flush(&mut state);
     }
-    Readiness::Ready
+    MemberReadiness::Ready
 }

@@ -2,16 +2,16 @@
 //! accepted, so no limit applies.
 
 use crate::Broker;
-use crate::cluster::forward_targets::{ForwardTargets, HANDED_OVER};
+use crate::cluster::forward_targets::{ALREADY_QUEUED_FLAG, ForwardTargets};
 use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::queued::QueuedDeliveries;
 use crate::deliver::{forward, held};
 use crate::drop_reason::DropReason;
-use crate::groups::redistribute::redistribute;
+use crate::groups::redistribute::redistribute_message;
 use crate::groups::stored_queue::queue_limits_with;
 use crate::message::MessageView;
 use crate::outbound::lanes;
-use crate::outbound::local_group::progress::Progress;
+use crate::outbound::local_group::progress::QueueStallDetector;
 use crate::outbound::local_group::transits::Transit;
 use crate::outbound::local_group::{BacklogLocation, LocalGroup, persistent_member_count};
 use crate::outbound::send_state::SharedInFlight;
@@ -26,19 +26,19 @@ use std::sync::Arc;
 /// the members on other nodes.
 const MAX_STALL_MS: u64 = 1_000;
 
-fn view_of(entry: &TransientMessage, now: Wall) -> MessageView<'_> {
+fn message_view_of(entry: &TransientMessage, now: Wall) -> MessageView<'_> {
     let mut source = MessageView::from_message(&entry.message, now);
     source.qos = entry.qos;
     source
 }
 
-/// Returns the messages of an ended connection to their groups. Many connections may end together, so dispatch is
-/// deferred and batched. Messages of a hash strategy go to their next member at once.
+/// Returns the messages of an ended connection to their shared subscriptions. Many connections may end together, so
+/// dispatch is deferred and batched. Shared subscriptions with a hash strategy reassign their messages at once.
 pub(crate) fn return_to_groups(broker: &Broker, mut messages: Vec<SharedInFlight>) {
     let now = broker.clock.now();
     let mut ops = Vec::new();
     for keyed in messages.extract_if(.., |message| share_label::parse(&message.share).is_some()) {
-        redistribute(broker, &keyed, None, None, &mut ops, now);
+        redistribute_message(broker, &keyed, None, None, &mut ops, now);
     }
     if !ops.is_empty() {
         broker.store.submit_ops(&mut ops, None);
@@ -47,15 +47,20 @@ pub(crate) fn return_to_groups(broker: &Broker, mut messages: Vec<SharedInFlight
     for group_messages in messages.chunk_by(|one, next| one.share == next.share) {
         let share = &group_messages[0].share;
         let group = broker.groups.get_or_create(share, broker.store.shard_of(share));
-        group.requeue_returned(group_messages);
+        group.requeue_returned_messages(group_messages);
         lanes::request_dispatch(&broker.backlog_reader, &group);
     }
 }
 
-/// Takes all messages out of a queue. Those that have expired are dropped.
-fn take_all(broker: &Broker, group: &LocalGroup, queue: &mut TransientQueue, now: Wall) -> Vec<TransientMessage> {
+/// Removes and returns all messages of a shared subscription's in-memory queue. Expired messages are dropped.
+fn take_all_unexpired(
+    broker: &Broker,
+    group: &LocalGroup,
+    queue: &mut TransientQueue,
+    now: Wall,
+) -> Vec<TransientMessage> {
     let is_unexpired = |TransientMessage { message, .. }: &TransientMessage| {
-        let is_expired = message.is_expired(broker.time.now_for_expiry(message.expires, now));
+        let is_expired = message.is_expired(broker.trusted_time.now_for_expiry(message.expires, now));
         if is_expired {
             report_group_drop(broker, &group.share, DropReason::Expired, message.topic_bytes());
         }
@@ -64,7 +69,8 @@ fn take_all(broker: &Broker, group: &LocalGroup, queue: &mut TransientQueue, now
     std::mem::take(queue).into_messages().filter(is_unexpired).collect()
 }
 
-/// Moves the in-memory messages to the group's stored queue. On return, this or another thread has submitted them.
+/// Moves a shared subscription's in-memory messages to its stored queue. On return, the messages are submitted to the
+/// store, either by this thread or by another one.
 pub(super) fn move_to_store(broker: &Broker, group: &Arc<LocalGroup>) {
     if !group.has_backlog_in(BacklogLocation::Memory) {
         return;
@@ -72,24 +78,25 @@ pub(super) fn move_to_store(broker: &Broker, group: &Arc<LocalGroup>) {
     let mut queue = group.memory_queue.lock();
     let now = broker.clock.now();
     let mut ops = Vec::new();
-    for entry in take_all(broker, group, &mut queue, now) {
-        // Unlimited limits do not stay in effect, because each new message sets the queue's limits again.
+    for entry in take_all_unexpired(broker, group, &mut queue, now) {
+        // The queue does not stay unlimited, because each new message sets the queue's limits again.
         let share = Arc::clone(&group.share);
         let limits = QueueLimits::UNLIMITED;
         let mut queued = QueuedDeliveries::new(now);
-        queued.add_group(group.shard, GroupTarget { share, qos: entry.qos, limits, holder: None, incarnation: 0 });
-        queued.into_ops(&view_of(&entry, now), now, &mut ops);
+        queued
+            .add_group_queue(group.shard, GroupTarget { share, qos: entry.qos, limits, holder: None, incarnation: 0 });
+        queued.into_ops(&message_view_of(&entry, now), now, &mut ops);
     }
-    let mut round = group.round.lock();
-    round.progress = Progress::default();
+    let mut round = group.dispatch_round.lock();
+    round.stall_detector = QueueStallDetector::default();
     if !ops.is_empty() {
-        held::begin_transit(broker, group, &mut round, ops, Transit::default());
+        held::submit_and_track_move(broker, group, &mut round, ops, Transit::default());
     }
     group.clear_backlog(BacklogLocation::Memory);
 }
 
 /// Passes the in-memory messages to other members after the last local member has left.
-pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
+pub(super) fn hand_over_memory_queue(broker: &Broker, group: &Arc<LocalGroup>) {
     if !group.has_backlog_in(BacklogLocation::Memory) {
         return;
     }
@@ -111,18 +118,18 @@ pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
         // A member has joined meanwhile, and messages may have been accepted for it.
         return;
     }
-    let messages = take_all(broker, group, &mut queue, now);
-    group.round.lock().progress = Progress::default();
+    let messages = take_all_unexpired(broker, group, &mut queue, now);
+    group.dispatch_round.lock().stall_detector = QueueStallDetector::default();
     group.clear_backlog(BacklogLocation::Memory);
     if members.is_none() {
         // Forward under the lock, so that the messages arrive in order.
-        return messages.iter().for_each(|entry| forward_accepted(broker, group, &view_of(entry, now)));
+        return messages.iter().for_each(|entry| forward_to_remote_member(broker, group, &message_view_of(entry, now)));
     }
     drop(queue);
-    // With older nodes in the cluster, groups have no queue in the store.
+    // While the cluster has nodes of an older release, shared subscriptions have no queue in the store.
     let mut ops = Vec::new();
     for TransientMessage { message, qos, .. } in messages {
-        redistribute(
+        redistribute_message(
             broker,
             &SharedInFlight { message, qos, share: Arc::clone(&group.share) },
             None,
@@ -136,9 +143,9 @@ pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
     }
 }
 
-fn forward_accepted(broker: &Broker, group: &LocalGroup, source: &MessageView<'_>) {
+fn forward_to_remote_member(broker: &Broker, group: &LocalGroup, source: &MessageView<'_>) {
     let routes = broker.cluster.remote_routes(source.message().topic());
-    let Some(incarnation) = RemoteMembers::for_share(routes.as_deref(), &group.share).candidates().first() else {
+    let Some(incarnation) = RemoteMembers::for_share(routes.as_deref(), &group.share).candidate_nodes().first() else {
         return;
     };
     let mut targets = ForwardTargets::default();
@@ -147,22 +154,25 @@ fn forward_accepted(broker: &Broker, group: &LocalGroup, source: &MessageView<'_
         broker,
         source,
         targets,
-        if broker.cluster.supports_handover() { HANDED_OVER } else { 0 },
+        if broker.cluster.supports_queue_handover() { ALREADY_QUEUED_FLAG } else { 0 },
     );
 }
 
 /// Moves a stalled in-memory queue to the store, where the members of all nodes can consume it.
 pub(super) fn move_if_stalled(broker: &Broker, group: &Arc<LocalGroup>) {
-    // Older nodes must not lead the shard: they remove a queue without persistent members, including the messages that
-    // members hold.
-    if broker.cluster.is_standalone() || !broker.cluster.supports_handover() || broker.pressure.is_disk_low() {
+    // This requires that no node runs an older release. As the shard's leader, such a node would remove a queue without
+    // persistent members, including the messages that members hold.
+    if broker.cluster.is_standalone()
+        || !broker.cluster.supports_queue_handover()
+        || broker.resource_pressure.is_disk_low()
+    {
         return;
     }
     let Some(oldest) = group.oldest_in_memory() else { return };
-    let stalled_for = group.round.lock().progress.update_stall_ms(&oldest, broker.clock.tick());
+    let stalled_for = group.dispatch_round.lock().stall_detector.update_stall_ms(&oldest, broker.clock.tick());
     let has_others = || {
         let routes = broker.cluster.remote_routes(oldest.topic());
-        !RemoteMembers::for_share(routes.as_deref(), &group.share).responsive().is_empty()
+        !RemoteMembers::for_share(routes.as_deref(), &group.share).responsive_nodes().is_empty()
     };
     if stalled_for >= MAX_STALL_MS && has_others() {
         move_to_store(broker, group);

@@ -1,9 +1,10 @@
-//! Handles members that join or leave a group, and the store's results for the group's queue.
+//! Handles members that join or leave a shared subscription. Also handles the store's results for the subscription's
+//! queue.
 
 use crate::Broker;
 use crate::deliver::held;
 use crate::deliver::held::return_to_queue;
-use crate::groups::hand_over::hand_over;
+use crate::groups::hand_over::hand_over_memory_queue;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::{BacklogLocation, LocalGroup};
 use crate::outbound::send_state::HeldMessage;
@@ -14,10 +15,10 @@ use nightjar_shard::{GroupEntry, Session, TakeResult};
 use std::sync::Arc;
 
 /// Adds a locally connected client to the group `share`.
-pub(crate) fn join(broker: &Broker, share: &Arc<str>, client: &Arc<ClientHandle>) {
+pub(crate) fn join_group(broker: &Broker, share: &Arc<str>, client: &Arc<ClientHandle>) {
     let group = broker.groups.join(share, broker.store.shard_of(share), client);
     if let Some(subscriber) = client.subscriber.upgrade() {
-        group.round.lock().roster.join(client.id, subscriber.id);
+        group.dispatch_round.lock().roster.join(client.id, subscriber.id);
     }
     let mut state = client.lock();
     if !state.groups().iter().any(|joined| Arc::ptr_eq(joined, &group)) {
@@ -27,18 +28,19 @@ pub(crate) fn join(broker: &Broker, share: &Arc<str>, client: &Arc<ClientHandle>
 
 /// Makes the client's shared subscriptions offer it messages again, after an acknowledgement has made room in its full
 /// send window.
-pub(crate) fn mark_available(client: &ClientHandle) {
+pub(crate) fn mark_available_in_groups(client: &ClientHandle) {
     let groups = client.lock().groups().to_vec();
-    groups.iter().for_each(|group| group.round.lock().roster.mark_available(client.id));
+    groups.iter().for_each(|group| group.dispatch_round.lock().roster.mark_available(client.id));
 }
 
-/// Removes a client from a group, after it has unsubscribed. Its session keeps the messages that it holds.
-pub(crate) fn leave(broker: &Broker, share: &str, client: &Arc<ClientHandle>, ops: &mut Vec<(ShardId, Op)>) {
+/// Removes a client from a shared subscription after it has unsubscribed. The client's session keeps the messages that
+/// are assigned to it.
+pub(crate) fn leave_group(broker: &Broker, share: &str, client: &Arc<ClientHandle>, ops: &mut Vec<(ShardId, Op)>) {
     let shard = broker.store.shard_of(share);
     let queue = broker.store.lock(shard).group(share).map(Session::id);
     let left = {
         let state = client.lock();
-        let held = state.shared_messages();
+        let held = state.held_shared_messages();
         let holds_messages = |queue: &SessionId| held.iter().any(|message| message.queue == (shard, *queue));
         queue.filter(holds_messages).zip(state.session)
     };
@@ -53,9 +55,9 @@ pub(crate) fn leave(broker: &Broker, share: &str, client: &Arc<ClientHandle>, op
     }
 }
 
-/// Removes a client from its groups when its connection ends. Its session keeps the messages that were sent, if it
-/// `session_continues`.
-pub(crate) fn leave_all(
+/// Removes a client from all its shared subscriptions when its connection ends. If `session_continues` is set, the
+/// session keeps the messages that were already sent.
+pub(crate) fn leave_all_groups(
     broker: &Broker,
     client: &Arc<ClientHandle>,
     session_continues: bool,
@@ -63,10 +65,10 @@ pub(crate) fn leave_all(
 ) {
     let (groups, held) = {
         let mut state = client.lock();
-        if !state.is_member() {
+        if !state.has_been_group_member() {
             return;
         }
-        (std::mem::take(state.groups_mut()), state.shared_messages())
+        (std::mem::take(state.groups_mut()), state.held_shared_messages())
     };
     let holder = (broker.cluster.incarnation(), client.id);
     let held = held.into_iter().filter(|_| !session_continues);
@@ -77,7 +79,7 @@ pub(crate) fn leave_all(
 
 /// Returns the messages that an ended session held to their queues. Only the leader of a queue's shard does this. QoS 2
 /// messages are skipped, because the connection may still report them as never sent.
-/// [`sweep`](crate::groups::cleanup::sweep) handles the remaining ones.
+/// [`sweep_group_queues`](crate::groups::cleanup::sweep_group_queues) handles the remaining ones.
 pub(crate) fn on_session_ended<'a>(
     broker: &Broker,
     session: (ShardId, SessionId),
@@ -86,7 +88,7 @@ pub(crate) fn on_session_ended<'a>(
 ) {
     for share in shares {
         let shard = broker.store.shard_of(share);
-        if !broker.cluster.leads(shard) {
+        if !broker.cluster.leads_shard(shard) {
             continue;
         }
         if let Some(queue) = broker.store.lock(shard).group(share) {
@@ -101,26 +103,26 @@ pub(crate) fn on_session_ended<'a>(
 
 fn leave_roster(broker: &Broker, group: &Arc<LocalGroup>, client: &ClientHandle) {
     let was_last = {
-        let mut round = group.round.lock();
+        let mut round = group.dispatch_round.lock();
         round.roster.leave(client.id);
         round.roster.is_empty()
     };
     if was_last {
-        hand_over(broker, group);
+        hand_over_memory_queue(broker, group);
         broker.groups.remove_if_unused(group);
     }
 }
 
-/// Handles a new message in a group's stored queue, and sends it to its holder. Appends follow-up operations to `ops`.
-/// Returns the group if it has messages to dispatch.
-pub(crate) fn on_queued(
+/// Handles a new message in a shared subscription's stored queue. Sends the message to the member that holds it, and
+/// appends follow-up operations to `ops`. Returns the group if it has messages to dispatch.
+pub(crate) fn on_queued_for_group(
     broker: &Broker,
     shard: ShardId,
     queued: GroupEntry,
     ops: &mut Vec<(ShardId, Op)>,
 ) -> Option<Arc<LocalGroup>> {
     if queued.is_first() {
-        // No subscription has changed, but publishers must learn of the new queue.
+        // No subscription has changed, but publishers' cached routes must learn of the new stored queue.
         broker.routes.invalidate();
     }
     let GroupEntry { queue, share, entry, holder, incarnation } = queued;
@@ -131,11 +133,11 @@ pub(crate) fn on_queued(
         return Some(group).filter(|_| incarnation == 0 || incarnation == own);
     };
     if holder.incarnation == own {
-        held::send(
+        held::send_to_holder(
             broker,
             (shard, queue),
             &share,
-            HeldMessage { queue, holder, entry, is_resend: false, maybe_sent: false },
+            HeldMessage { group_queue_id: queue, holder, entry, is_resend: false, maybe_sent_before_restore: false },
             ops,
         );
     }
@@ -157,12 +159,13 @@ pub(crate) fn on_take_result(
     let mut returned = Vec::new();
     let mut belongs_to_round = false;
     for &(sequence, packet_id, is_taken) in entries {
-        let take = |group: &Arc<LocalGroup>| group.round.lock().remove_claim(holder.connection, sequence, packet_id);
+        let take =
+            |group: &Arc<LocalGroup>| group.dispatch_round.lock().remove_claim(holder.connection, sequence, packet_id);
         let claim = group.as_ref().and_then(take);
         belongs_to_round |= claim.is_some();
         match claim {
-            Some(message) if is_taken => held::send(broker, (shard, *queue), share, message, ops),
-            // A persistent session keeps a message that it has claimed again after a reconnect: see `confirm_resumed`.
+            Some(message) if is_taken => held::send_to_holder(broker, (shard, *queue), share, message, ops),
+            // A persistent session keeps a message that it has claimed again after a reconnect: see `confirm_reclaimed_messages`.
             None if is_taken && holder.session.is_some() => {}
             None if is_taken => returned.push(sequence),
             _ => broker
@@ -178,7 +181,7 @@ pub(crate) fn on_take_result(
     }
     let group = group?;
     {
-        let mut round = group.round.lock();
+        let mut round = group.dispatch_round.lock();
         round.pending_take_results = round.pending_take_results.saturating_sub(usize::from(belongs_to_round));
         if !belongs_to_round || round.pending_take_results > 0 {
             return None;

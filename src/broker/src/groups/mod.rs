@@ -28,12 +28,15 @@ mod resume;
 mod stored_queue;
 mod transit;
 
-pub(crate) use cleanup::{on_shard_replaced, sweep};
-pub(crate) use direct::{deliver, deliver_to_member};
-pub(crate) use hand_out::{hand_out, hand_out_all, hand_out_from_disk, hand_out_returned};
+pub(crate) use cleanup::{on_shard_replaced, sweep_group_queues};
+pub(crate) use direct::{deliver_to_group, deliver_to_member};
+pub(crate) use hand_out::{hand_out_all, hand_out_backlog, hand_out_from_disk, hand_out_returned};
 pub(crate) use hand_over::return_to_groups;
-pub(crate) use members::{join, leave, leave_all, mark_available, on_queued, on_session_ended, on_take_result};
-pub(crate) use redistribute::{redistribute_orphan, redistribute_queue};
-pub(crate) use resume::resume_held;
-pub(crate) use stored_queue::{offer, queue_limits, stored_queue_limits};
+pub(crate) use members::{
+    join_group, leave_all_groups, leave_group, mark_available_in_groups, on_queued_for_group, on_session_ended,
+    on_take_result,
+};
+pub(crate) use redistribute::{redistribute_late_message, redistribute_queue};
+pub(crate) use resume::reclaim_held_messages;
+pub(crate) use stored_queue::{assign_to_queue_target, queue_limits, stored_queue_limits};
 pub(crate) use transit::on_queue_ended;

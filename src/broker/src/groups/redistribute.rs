@@ -3,11 +3,11 @@
 use crate::Broker;
 use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::queued::QueuedDeliveries;
-use crate::deliver::{forward, remove_unauthorized};
+use crate::deliver::{forward, remove_unauthorized_recipients};
 use crate::drop_reason::DropReason;
 use crate::groups::affinity;
-use crate::groups::direct::deliver;
-use crate::groups::stored_queue::{offer, queue_limits};
+use crate::groups::direct::deliver_to_group;
+use crate::groups::stored_queue::{assign_to_queue_target, queue_limits};
 use crate::message::MessageView;
 use crate::outbound::send_state::SharedInFlight;
 use crate::outbound::share_label;
@@ -20,15 +20,15 @@ use nightjar_shard::{Entry, GroupTarget, QueueLimits, Session};
 use std::sync::Arc;
 
 /// The number of entries that are read at a time from the queue of an ending session.
-const PAGE_ENTRIES: usize = 256;
+const MAX_PAGE_ENTRIES: usize = 256;
 
-const PAGE_BYTES: usize = 1 << 20;
+const MAX_PAGE_BYTES: usize = 1 << 20;
 
 /// The bit that marks a publication number as a redistribution to another group member.
-const REDISTRIBUTION_NUMBER: u64 = 1 << 62;
+const REDISTRIBUTION_MARKER_BIT: u64 = 1 << 62;
 
-/// Gives a message of a shared subscription to its group again, without the member `leaving_member`.
-pub(super) fn redistribute(
+/// Offers a message of a shared subscription to its members again, except to `leaving_member`.
+pub(super) fn redistribute_message(
     broker: &Broker,
     shared: &SharedInFlight,
     leaving_member: Option<u64>,
@@ -38,7 +38,7 @@ pub(super) fn redistribute(
 ) -> bool {
     let SharedInFlight { message, qos, share } = shared;
     let keyed_share = share_label::parse(share).map(|(share, _)| share);
-    if message.is_expired(broker.time.now_for_expiry(message.expires, now)) {
+    if message.is_expired(broker.trusted_time.now_for_expiry(message.expires, now)) {
         report_group_drop(broker, keyed_share.unwrap_or(share), DropReason::Expired, message.topic_bytes());
         return true;
     }
@@ -46,14 +46,16 @@ pub(super) fn redistribute(
     (source.qos, source.publication) = (*qos, publication);
     let mut queued = QueuedDeliveries::new(now);
     let taken = match keyed_share {
-        None => offer_again(broker, &source, share, leaving_member, &mut queued),
-        Some(_) if affinity::reassign(broker, &source, share, leaving_member, &mut queued) => true,
+        None => offer_to_other_members(broker, &source, share, leaving_member, &mut queued),
+        Some(_) if affinity::reassign_by_hash_key(broker, &source, share, leaving_member, &mut queued) => true,
         // The last member's session may be replaced by a new one, which then finds the messages in the group's queue.
         Some(share) if leaving_member.is_some() => {
             let limits = QueueLimits::UNLIMITED;
             let shard = broker.store.shard_of(share);
-            queued
-                .add_group(shard, GroupTarget { share: share.into(), qos: *qos, limits, holder: None, incarnation: 0 });
+            queued.add_group_queue(
+                shard,
+                GroupTarget { share: share.into(), qos: *qos, limits, holder: None, incarnation: 0 },
+            );
             true
         }
         Some(_) => false,
@@ -64,7 +66,7 @@ pub(super) fn redistribute(
 }
 
 /// Offers a message to the members other than `leaving_member`, in turn.
-fn offer_again(
+fn offer_to_other_members(
     broker: &Broker,
     source: &MessageView<'_>,
     share: &Arc<str>,
@@ -73,7 +75,7 @@ fn offer_again(
 ) -> bool {
     let message = source.message();
     let mut plan = broker.routes.router().plan(message.topic(), 0);
-    remove_unauthorized(broker, &mut plan, message.topic());
+    remove_unauthorized_recipients(broker, &mut plan, message.topic());
     let remote_routes = broker.cluster.remote_routes(message.topic());
     let remote_members = RemoteMembers::for_share(remote_routes.as_deref(), share);
     let group = plan.groups.iter().find(|group| group.share == *share).and_then(|group| {
@@ -85,15 +87,16 @@ fn offer_again(
             if is_still_member { group.only(|member| Some(member.id) != leaving_member) } else { group.clone() };
         Some(others).filter(|others| !others.members.is_empty())
     });
-    match (group, remote_members.candidates().first()) {
+    match (group, remote_members.candidate_nodes().first()) {
         (Some(group), _) => {
             if source.qos > QoS::AtMostOnce && queue_limits(broker, share).is_some() {
                 // The message was already accepted, so no queue limit applies.
-                let (target, _) = offer(broker, source, &group, remote_members, QueueLimits::UNLIMITED);
-                queued.add_group(broker.store.shard_of(share), target);
+                let (target, _) =
+                    assign_to_queue_target(broker, source, &group, remote_members, QueueLimits::UNLIMITED);
+                queued.add_group_queue(broker.store.shard_of(share), target);
                 true
             } else {
-                deliver(broker, source, &group, remote_members, true, queued)
+                deliver_to_group(broker, source, &group, remote_members, true, queued)
             }
         }
         // All other members are on other nodes.
@@ -109,28 +112,28 @@ fn member_and_first_unsent(broker: &Broker, shard: ShardId, session: SessionId) 
     // Consult the store too, because the member may have been connected to another node.
     let stored = broker.store.lock(shard).session(session).map_or(0, Session::first_unsent);
     let subscriber = broker.routes.subscriber(shard, session);
-    subscriber.map_or((0, stored), |subscriber| (subscriber.id, subscriber.first_unsent().max(stored)))
+    subscriber.map_or((0, stored), |subscriber| (subscriber.id, subscriber.first_unsent_sequence().max(stored)))
 }
 
 /// Whether an entry may go to another member. A QoS 2 message that was sent must stay with its client [MQTT-4.8.2-5].
-fn may_move(entry: &Entry, first_unsent: u64) -> bool {
+fn may_change_member(entry: &Entry, first_unsent: u64) -> bool {
     !entry.pubrec_received && (entry.qos != QoS::ExactlyOnce || entry.sequence >= first_unsent)
 }
 
-/// Gives another member a message that reached an ending session after [`redistribute_queue`] had read its queue. Every node
-/// sees such a message, so only the leader of the shard acts.
-pub(crate) fn redistribute_orphan(
+/// Redistributes a message that reached an ending session after [`redistribute_queue`] had read the session's queue.
+/// Every node sees such a message, so only the leader of the shard acts.
+pub(crate) fn redistribute_late_message(
     broker: &Broker,
     (shard, session): (ShardId, SessionId),
     entry: Entry,
     ops: &mut Vec<(ShardId, Op)>,
 ) {
     let (leaving_member, sent) = member_and_first_unsent(broker, shard, session);
-    if broker.cluster.leads(shard)
-        && may_move(&entry, sent)
+    if broker.cluster.leads_shard(shard)
+        && may_change_member(&entry, sent)
         && let Entry { message, qos, share: Some(share), .. } = entry
     {
-        redistribute(
+        redistribute_message(
             broker,
             &SharedInFlight { message, qos, share },
             Some(leaving_member),
@@ -141,10 +144,12 @@ pub(crate) fn redistribute_orphan(
     }
 }
 
-/// Moves messages of shared subscriptions from the queue of a session to those of their groups, a page at a time. A
-/// message leaves one queue and enters the other in one submission. Such messages exist if a hash strategy has chosen
-/// the session, or if the groups had no queues when they were published. `ends`: the session is no longer a member.
-/// Otherwise it keeps the messages of hash strategies.
+/// Moves shared-subscription messages from a session's queue to the queues of their groups, a page at a time. A message
+/// leaves one queue and enters the other in one submission.
+///
+/// A session has such messages if a hash strategy has chosen it, or if the groups had no queues when the messages were
+/// published. `ends` means that the session is no longer a member. Otherwise it keeps the messages that a hash strategy
+/// has assigned to it.
 pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session: SessionId, ends: bool) {
     if !broker.store.lock(shard).session(session).is_some_and(Session::may_have_shared) {
         return;
@@ -155,7 +160,7 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
         let Some(incarnation) = broker.cluster.wait_for_leased_incarnation().await else { continue };
         let read = broker.store.read_in_task(shard, move |store, tables| {
             let mut page = Vec::new();
-            let end = store.read_queue(tables, session, from, PAGE_ENTRIES, PAGE_BYTES, &mut page)?;
+            let end = store.read_queue(tables, session, from, MAX_PAGE_ENTRIES, MAX_PAGE_BYTES, &mut page)?;
             Ok((page, end, store.session(session).map_or(0, Session::next_sequence)))
         });
         let (page, end, next) = match read.await {
@@ -168,7 +173,7 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
         let mut ops = Vec::new();
         let mut moved = Vec::new();
         let mut is_finished = end >= next || end <= from;
-        for entry in page.iter().filter(|entry| may_move(entry, sent)) {
+        for entry in page.iter().filter(|entry| may_change_member(entry, sent)) {
             let Some(share) = &entry.share else { continue };
             if !ends && share_label::parse(share).is_some() {
                 // A hash strategy assigned this entry, so it and all later entries were queued after shared
@@ -177,18 +182,19 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
                 break;
             }
             let publication = (!broker.cluster.is_standalone()).then(|| {
-                let number = REDISTRIBUTION_NUMBER | entry.sequence;
+                let number = REDISTRIBUTION_MARKER_BIT | entry.sequence;
                 Publication::new((shard, session), number, &entry.message, true)
             });
             let message = Arc::clone(&entry.message);
             let share = Arc::clone(share);
             let shared = SharedInFlight { message, qos: entry.qos, share };
-            if redistribute(broker, &shared, ends.then_some(leaving_member), publication, &mut ops, now) {
+            if redistribute_message(broker, &shared, ends.then_some(leaving_member), publication, &mut ops, now) {
                 moved.push(entry.sequence);
             }
         }
         if !broker.cluster.is_standalone() && !ops.is_empty() {
-            // The target shards must have the messages before this shard removes them. They ignore duplicates.
+            // The target shards must have the messages before this shard removes them. A repetition is safe, because
+            // shards ignore duplicates.
             let position = broker.store.submit_ops(&mut ops, None);
             broker.store.wait(position).await;
             if incarnation != broker.cluster.incarnation() {

@@ -13,16 +13,16 @@ use nightjar_shard::internal::Op;
 use std::sync::Arc;
 
 /// Claims the messages that the session holds for its new connection. The client may acknowledge them at once. Once the
-/// claim is durable ([`confirm_resumed`]), they are resent with their original packet identifiers as the send window
-/// allows ([`resend`](crate::deliver::held::resend)).
-pub(crate) fn resume_held(broker: &Broker, client: &Arc<ClientHandle>, session: (ShardId, SessionId)) {
+/// claim is durable ([`confirm_reclaimed_messages`]), they are resent with their original packet identifiers as the send window
+/// allows ([`resend_to_holder`](crate::deliver::held::resend_to_holder)).
+pub(crate) fn reclaim_held_messages(broker: &Broker, client: &Arc<ClientHandle>, session: (ShardId, SessionId)) {
     let mut groups = client.lock().groups().to_vec();
     for shard in (0..broker.store.shard_count()).map(ShardId) {
         let mut left_shares: Vec<Arc<str>> = broker.store.lock(shard).left_groups(session).cloned().collect();
         left_shares.retain(|share| groups.iter().all(|group| group.share != *share));
         for share in &left_shares {
             groups.push(broker.groups.join(share, shard, client));
-            // Create the membership state, so that `leave_all` cleans up when the connection ends.
+            // Create the membership state, so that `leave_all_groups` cleans up when the connection ends.
             client.lock().groups_mut();
         }
     }
@@ -36,7 +36,7 @@ fn resume_held_in_group(
     session: (ShardId, SessionId),
 ) {
     let (incarnation, connection) = (broker.cluster.incarnation(), client.id);
-    let mut round = group.round.lock();
+    let mut round = group.dispatch_round.lock();
     let (queue, held) = {
         let shard = broker.store.lock(group.shard);
         let Some(queue) = shard.group(&group.share) else { return };
@@ -54,17 +54,23 @@ fn resume_held_in_group(
     let mut state = client.lock();
     for (sequence, holder, received) in held {
         let message = SharedMessage { queue: (group.shard, queue), sequence };
-        state.resume_exchange(message, &holder, received);
+        state.resume_qos_exchange(message, &holder, received);
         resumed.extend((!received).then(|| PendingResend { group: Arc::clone(group), message, holder }));
     }
     drop(state);
-    held::begin_transit(broker, group, &mut round, ops, Transit { session: Some(session), resumed });
+    held::submit_and_track_move(
+        broker,
+        group,
+        &mut round,
+        ops,
+        Transit { holding_session: Some(session), reclaimed_messages: resumed },
+    );
 }
 
 /// Handles the applied operation by which a new connection claims its session's unacknowledged messages. The messages
-/// that it now holds are queued for resending. The others were already being returned to the group's queue. Returns the
-/// connection.
-pub(super) fn confirm_resumed(
+/// that the connection now holds are queued for resending. Any other claimed messages were already being returned to
+/// the group's queue. Returns the connection.
+pub(super) fn confirm_reclaimed_messages(
     broker: &Broker,
     group: &Arc<LocalGroup>,
     round: &mut DispatchRound,
@@ -81,7 +87,7 @@ pub(super) fn confirm_resumed(
         };
         let is_unsent = holder.session.is_some_and(|session| round.transits.is_unsent(session, message.sequence));
         if is_held && is_unsent {
-            held::return_unsent(broker, group, round, message, &holder);
+            held::return_unsent_to_queue(broker, group, round, message, &holder);
         }
         match &client {
             Some(client) if is_held && !is_unsent => client.lock().queue_resend(resend),

@@ -1,32 +1,32 @@
 //! Dispatches a new QoS 1 or 2 message to a group whose queue is in the store.
 //!
 //! A group has such a queue if it has persistent members. Every message enters the queue. If a member has room, the entry
-//! names it as the holder. Otherwise, the entry waits for [`hand_out`](super::hand_out()).
+//! names it as the holder. Otherwise, the entry waits for [`hand_out_backlog`](super::hand_out_backlog).
 
 use crate::Broker;
 use crate::cluster::remote_routes::RemoteMembers;
-use crate::groups::dispatch::{self, MAX_MEMBERS_TRIED, Turn};
+use crate::groups::dispatch::{self, MAX_MEMBERS_TRIED, RoundRobinTurn};
 use crate::groups::hand_over::move_to_store;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::{GroupMembers, Member, persistent_member_count};
-use crate::outbound::send_state::{Readiness, SendState};
+use crate::outbound::send_state::{MemberReadiness, SendState};
 use nightjar_base::IncarnationId;
 use nightjar_shard::{GroupTarget, Holder, Overflow, QueueLimits};
 use std::sync::Arc;
 
 /// The receiver of a new entry in a shared subscription's stored queue.
-enum Assignment {
+enum EntryAssignment {
     /// A local member, whose window has a reserved packet identifier for the message.
     Member(Holder, Arc<ClientHandle>),
-    /// Another node, which selects one of its members.
+    /// Another node, which selects one of its own members of the shared subscription.
     Node(IncarnationId),
     Unassigned,
 }
 
 /// Assigns a message to a local member with room, to another node, or to nobody yet. Returns the target for the queue, and
 /// the member's reserved packet identifier.
-pub(crate) fn offer(
+pub(crate) fn assign_to_queue_target(
     broker: &Broker,
     source: &MessageView<'_>,
     group: &GroupMembers,
@@ -34,56 +34,56 @@ pub(crate) fn offer(
     limits: QueueLimits,
 ) -> (GroupTarget, Option<(Arc<ClientHandle>, u16)>) {
     let target = GroupTarget { share: Arc::clone(&group.share), qos: source.qos, limits, holder: None, incarnation: 0 };
-    let incarnation = match assign(broker, source, group, remote_members) {
-        Assignment::Member(holder, client) => {
+    let incarnation = match choose_assignment(broker, source, group, remote_members) {
+        EntryAssignment::Member(holder, client) => {
             return (GroupTarget { holder: Some(holder), ..target }, Some((client, holder.packet_id)));
         }
-        Assignment::Node(incarnation) => incarnation.0,
-        Assignment::Unassigned => 0,
+        EntryAssignment::Node(incarnation) => incarnation.0,
+        EntryAssignment::Unassigned => 0,
     };
     // Older messages may have entered the in-memory queue since the route was computed.
     broker.groups.get(&group.share).iter().for_each(|local| move_to_store(broker, local));
     (GroupTarget { incarnation, ..target }, None)
 }
 
-fn assign(
+fn choose_assignment(
     broker: &Broker,
     source: &MessageView<'_>,
     group: &GroupMembers,
     remote_members: &RemoteMembers,
-) -> Assignment {
-    let turn = match dispatch::next_turn(group, remote_members) {
-        Turn::Local(turn) => turn,
-        Turn::Remote(node) => return Assignment::Node(node),
+) -> EntryAssignment {
+    let turn = match dispatch::advance_round_robin(group, remote_members) {
+        RoundRobinTurn::Local(turn) => turn,
+        RoundRobinTurn::Remote(node) => return EntryAssignment::Node(node),
     };
-    // This message must not overtake the publisher's earlier ones, which are submitted but unassigned.
-    if source.pending_group_queue(&group.share).is_some_and(|job| job.has_unassigned) {
-        return Assignment::Unassigned;
+    // This message must not overtake the publisher's earlier messages that are submitted but not assigned to a member.
+    if source.pending_group_queue(&group.share).is_some_and(|job| job.has_unassigned_messages) {
+        return EntryAssignment::Unassigned;
     }
     let hold = |group_number, member: &Member, client: &Arc<ClientHandle>, state: &mut SendState| {
         let holder = dispatch::reserve_packet_id(broker, group_number, member, client.id, state, source.qos);
-        state.add_assigned_bytes(source.parts().payload.len());
-        Assignment::Member(holder, Arc::clone(client))
+        state.add_assigned_bytes(source.publish_parts().payload.len());
+        EntryAssignment::Member(holder, Arc::clone(client))
     };
     for (skipped, member) in dispatch::members_in_turn_order(group, turn).take(MAX_MEMBERS_TRIED).enumerate() {
         let current = member.handle.client();
         let Some(client) = &*current else {
             if let Some(node) = member.handle.remote_incarnation().filter(|_| skipped == 0) {
-                return Assignment::Node(node);
+                return EntryAssignment::Node(node);
             }
             continue;
         };
         let mut state = client.lock();
         if let Some(group_number) = state.group_number_if_no_backlog(&group.share)
-            && dispatch::readiness(&state, member, source) == Readiness::Ready
+            && dispatch::member_readiness(&state, member, source) == MemberReadiness::Ready
         {
-            dispatch::skip_turns(group, skipped);
+            dispatch::skip_round_robin_turns(group, skipped);
             return hold(group_number, member, client, &mut state);
         }
     }
-    let Some(local) = broker.groups.get(&group.share) else { return Assignment::Unassigned };
-    let hold = |member, client: &_, state: &mut _| hold(local.number, member, client, state);
-    dispatch::find_caught_up_member(broker, source, &local, group, true, hold).unwrap_or(Assignment::Unassigned)
+    let Some(local) = broker.groups.get(&group.share) else { return EntryAssignment::Unassigned };
+    let hold = |member, client: &_, state: &mut _| hold(local.local_id, member, client, state);
+    dispatch::find_caught_up_member(broker, source, &local, group, true, hold).unwrap_or(EntryAssignment::Unassigned)
 }
 
 /// The limits of a group's stored queue, or `None` if it has none. Each persistent member adds the capacity of one

@@ -3,7 +3,7 @@
 
 use crate::Broker;
 use crate::deliver::{backlog, held};
-use crate::groups::resume::confirm_resumed;
+use crate::groups::resume::confirm_reclaimed_messages;
 use crate::outbound::local_group::transits::Transit;
 use crate::outbound::local_group::{BacklogLocation, LocalGroup};
 use std::sync::Arc;
@@ -12,28 +12,28 @@ use std::sync::Arc;
 /// submitted may create a new stored queue, so dispatch waits for them.
 pub(crate) fn on_queue_ended(broker: &Broker, share: &str) {
     if let Some(group) = broker.groups.get(share) {
-        let mut round = group.round.lock();
+        let mut round = group.dispatch_round.lock();
         // A new queue numbers its messages from 1 again.
-        round.roster.reset_scans();
-        held::begin_transit(broker, &group, &mut round, Vec::new(), Transit::default());
+        round.roster.reset_backlog_scans();
+        held::submit_and_track_move(broker, &group, &mut round, Vec::new(), Transit::default());
     }
     broker.routes.invalidate();
 }
 
 /// Stops tracking the group's moves of messages (transits) whose operations are applied.
-pub(super) fn end_transits(broker: &Broker, group: &Arc<LocalGroup>) {
+pub(super) fn forget_applied_moves(broker: &Broker, group: &Arc<LocalGroup>) {
     if !group.has_backlog_in(BacklogLocation::Transit) {
         return;
     }
     let applied = broker.store.applied();
     let mut resumed = Vec::new();
-    let mut round = group.round.lock();
-    while let Some((_, transit)) = round.transits.pending.pop_front_if(|(position, _)| *position <= applied) {
-        resumed.extend(confirm_resumed(broker, group, &mut round, transit.resumed));
-        transit.session.into_iter().for_each(|session| round.transits.finish_for_session(session));
+    let mut round = group.dispatch_round.lock();
+    while let Some((_, transit)) = round.transits.pending_moves.pop_front_if(|(position, _)| *position <= applied) {
+        resumed.extend(confirm_reclaimed_messages(broker, group, &mut round, transit.reclaimed_messages));
+        transit.holding_session.into_iter().for_each(|session| round.transits.finish_for_session(session));
         group.mark_backlog(BacklogLocation::Store);
     }
-    if round.transits.pending.is_empty() {
+    if round.transits.pending_moves.is_empty() {
         group.clear_backlog(BacklogLocation::Transit);
     }
     drop(round);

@@ -1,4 +1,4 @@
-//! `acl test`: authorizes a request with the same steps as a connection.
+//! Implements `acl test`, which authorizes a request with the same steps as a real connection.
 
 use crate::delays::Delay;
 use crate::outbound::client::ClientHandle;
@@ -14,7 +14,7 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// A request of a client, which need not be connected.
+/// A client's request whose authorization is to be tested. The client need not be connected.
 pub struct AccessTest<'a> {
     /// The user name.
     pub user: Option<&'a str>,
@@ -26,27 +26,27 @@ pub struct AccessTest<'a> {
     pub address: Option<IpAddr>,
     /// The name of the client's listener.
     pub listener: Option<&'a str>,
-    /// The action.
+    /// The action to authorize, such as publishing or subscribing.
     pub request: Request,
     /// The topic or filter as the client sees it.
     pub topic: &'a str,
 }
 
-fn denied(why: impl Into<String>) -> Verdict {
+fn denied_verdict(why: impl Into<String>) -> Verdict {
     Verdict { allowed: false, rule: None, why: why.into() }
 }
 
 impl Handle {
-    /// Authorizes a request, and also returns its mounted topic. If the client is connected to this node, its
-    /// connection supplies the values that `test` omits.
+    /// Authorizes a request. Returns the verdict, and the request's topic including the mount point. If the client is
+    /// connected to this node, its connection supplies the values that `test` omits.
     ///
     /// # Errors
     /// If the topic is invalid, or the listener is unknown.
     #[doc(hidden)]
     pub fn test_access(&self, test: &AccessTest<'_>) -> Result<(Verdict, String), String> {
-        let connected = self.connection_for(test)?;
+        let connected = self.connection_for_access_test(test)?;
         let address = test.address.or_else(|| connected.as_ref()?.info.ingress.client_address.ip());
-        let listeners = self.listeners_for(test, connected.as_deref())?;
+        let listeners = self.listeners_for_access_test(test, connected.as_deref())?;
         let test_listener = |listener: Option<&Arc<Listener>>| {
             self.test_on_listener(listener.map(Arc::as_ref), &AccessTest { address, ..*test }, connected.as_deref())
         };
@@ -70,7 +70,7 @@ impl Handle {
         Ok((verdict, topic))
     }
 
-    fn connection_for(&self, test: &AccessTest<'_>) -> Result<Option<Arc<ClientHandle>>, String> {
+    fn connection_for_access_test(&self, test: &AccessTest<'_>) -> Result<Option<Arc<ClientHandle>>, String> {
         let is_match = |client: &Arc<ClientHandle>| {
             [&client.client_id, sent_client_id(&client.client_id)].contains(&test.client_id)
                 && client.info.identity.user.as_deref() == test.user
@@ -88,8 +88,9 @@ impl Handle {
         }
     }
 
-    /// The listeners that the client may use. The first one gives the result.
-    fn listeners_for(
+    /// The listeners through which the tested client may connect. The verdict for the first listener is the result of
+    /// the test.
+    fn listeners_for_access_test(
         &self,
         test: &AccessTest<'_>,
         connected: Option<&ClientHandle>,
@@ -120,7 +121,7 @@ impl Handle {
     }
 
     /// The identity that a successful login would give the client.
-    fn identity_for(&self, listener: Option<&Listener>, test: &AccessTest<'_>) -> Identity {
+    fn identity_for_access_test(&self, listener: Option<&Listener>, test: &AccessTest<'_>) -> Identity {
         let mut identity = Identity::anonymous(test.user.filter(|_| !listener.is_some_and(ignores_user_names)));
         if is_bridge(test.client_id) {
             identity = Identity::bridge(test.user);
@@ -142,15 +143,15 @@ impl Handle {
         let listener_name = listener.map(|listener| Arc::clone(&listener.name)).unwrap_or_default();
         let identity = match connected.filter(|_| test.groups.is_empty()) {
             Some(client) => Arc::clone(&client.info.identity),
-            None => Arc::new(self.identity_for(listener, test)),
+            None => Arc::new(self.identity_for_access_test(listener, test)),
         };
         let sent_id = test.user.filter(|_| limits.uses_user_as_client_id).unwrap_or(sent_client_id(test.client_id));
-        let tenant::Placement { mount_point, client_id } =
-            match tenant::determine_placement(&access, &limits, &identity, sent_id) {
+        let tenant::TenantPlacement { mount_point, client_id } =
+            match tenant::determine_tenant_placement(&access, &limits, &identity, sent_id) {
                 Ok(placement) => placement,
                 Err(why) => {
                     return Ok((
-                        denied(format!("listener {listener_name} rejects the client: {why}")),
+                        denied_verdict(format!("listener {listener_name} rejects the client: {why}")),
                         test.topic.to_owned(),
                     ));
                 }
@@ -159,12 +160,12 @@ impl Handle {
             let why = format!(
                 "listener {listener_name} gives this client the ID {client_id}; if its credentials assign the mount point, connect it and test again"
             );
-            return Ok((denied(why), test.topic.to_owned()));
+            return Ok((denied_verdict(why), test.topic.to_owned()));
         }
         let rights =
             access.rights_for_listener(&listener_name, test.address, &client_id, &identity, mount_point.as_ref());
-        let streams = self.broker.streams.all();
-        let resolver = Resolver { stream_prefix: !streams.is_empty(), ..limits.resolver(mount_point.as_deref()) };
+        let streams = self.broker.stream_catalog.all();
+        let resolver = Resolver { stream_prefix: !streams.is_empty(), ..limits.topic_resolver(mount_point.as_deref()) };
         let valid = topic::validate_name(test.topic.as_bytes());
         let name = match test.request {
             Request::Publish { .. } => valid.map(|sent| resolver.topic(sent)),
@@ -175,24 +176,24 @@ impl Handle {
         if let (Request::Subscribe(_), Some((stream, _))) = (test.request, name.stream()) {
             let mut verdict = rights.decide_stream(stream, Rights::verdict);
             if verdict.allowed && !streams.contains_key(stream) {
-                verdict = denied("there is no stream with this name");
+                verdict = denied_verdict("there is no stream with this name");
             } else if verdict.allowed {
                 verdict.why.push_str("; each message also needs permission for its own topic");
             }
             return Ok((verdict, format!("{STREAM_PREFIX}{stream}")));
         }
         let is_control_request = name.prefix() == Prefix::None
-            && self.broker.dynsec.is_reserved(name.topic())
+            && self.broker.dynsec.is_reserved_control_topic(name.topic())
             && rights.allows_by_name(Act::Send, name.topic());
         let mut verdict = rights.verdict(test.request, &name);
         if let Some(Err(error)) = Delay::from_name(&name).map(|delay| delay?.due_time(self.broker.clock.now())) {
-            verdict = denied(error.text());
+            verdict = denied_verdict(error.text());
         } else if verdict.allowed
             && matches!(test.request, Request::Publish { .. })
-            && delayed::is_reserved(&self.broker, name.topic())
+            && delayed::is_reserved_target_topic(&self.broker, name.topic())
             && !is_control_request
         {
-            verdict = denied("the topic is reserved for the broker");
+            verdict = denied_verdict("the topic is reserved for the broker");
         }
         if mount_point.is_some() {
             let _ = write!(

@@ -2,9 +2,9 @@
 
 use crate::Handle;
 use crate::consumer::{Start, queue_by_name};
+use crate::dead_letters::all_shard_ids;
 use crate::dead_letters::scan::DeadLetterQueue;
-use crate::dead_letters::shards;
-use crate::inspect::queues::stored_queue;
+use crate::inspect::queues::describe_stored_queue;
 use nightjar_shard::Session;
 use nightjar_shard::internal::{Account, DeadLetterTotals, ReasonCounts};
 use std::sync::Arc;
@@ -17,22 +17,23 @@ const NEARLY_FULL_FRACTION: f64 = 0.8;
 pub struct DeadLetterSummary {
     /// The size of all dead letters.
     pub totals: DeadLetterTotals,
-    /// The number of messages that need attention.
+    /// The number of dead letters that need an operator's attention.
     pub unhandled: u64,
-    /// The oldest queue with such messages.
+    /// The oldest queue with dead letters that need an operator's attention.
     pub oldest_unhandled: Option<DeadLetterQueue>,
-    /// All messages that have ever left a queue undelivered.
+    /// The number of messages that have ever left a queue undelivered, by reason.
     pub undelivered: ReasonCounts,
 }
 
 /// The fullest of the queues that are nearly full.
 #[derive(Clone, Debug)]
 pub struct FillingQueue {
-    /// A client ID, `$bridge/NAME` or a shared subscription.
+    /// The queue's owner: a client ID, `$bridge/NAME` or a shared subscription.
     pub name: String,
-    /// The used fraction of the closer limit.
+    /// How full the queue is, as a fraction of its message limit or byte limit, whichever fraction is higher.
     pub fraction: f64,
-    /// When the queue will be full if nothing is delivered, at the average rate since its oldest message.
+    /// The seconds until the queue is full if nothing is delivered. The estimate uses the average arrival rate since
+    /// the queue's oldest message.
     pub seconds_left: Option<u64>,
     /// The number of other queues that are nearly full.
     pub others: usize,
@@ -52,7 +53,7 @@ impl Handle {
     #[must_use]
     pub fn dead_letter_summary(&self) -> DeadLetterSummary {
         let mut summary = DeadLetterSummary::default();
-        for id in shards(&self.broker) {
+        for id in all_shard_ids(&self.broker) {
             let shard = self.broker.store.lock(id);
             let [routine, unhandled] = shard.dead_letter_totals();
             summary.totals = [summary.totals, routine, unhandled].into_iter().sum();
@@ -77,7 +78,7 @@ impl Handle {
             let (messages, bytes) = queue.waiting();
             let limits = queue.limits();
             let fraction = (messages as f64 / limits.messages as f64).max(bytes as f64 / limits.bytes as f64);
-            if fraction >= NEARLY_FULL_FRACTION && !stored_queue(queue).is_full {
+            if fraction >= NEARLY_FULL_FRACTION && !describe_stored_queue(queue).is_full {
                 count += 1;
                 if fullest.as_ref().is_none_or(|(largest, first)| (fraction, first) > (*largest, name)) {
                     fullest = Some((fraction, Arc::clone(name)));

@@ -1,11 +1,11 @@
 //! Lists, inspects and disconnects connected clients.
 
 use crate::Handle;
-use crate::incidents::host;
+use crate::incidents::address_without_port;
 use crate::inspect::order::columns;
 use crate::inspect::page::PageCollector;
 use crate::inspect::{Order, Page, Search, SortValue, Sorting, SubscriptionOfClient, Time, WillSummary};
-use crate::names::version_name;
+use crate::names::mqtt_version_name;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::SendStats;
 use nightjar_auth::shown_user;
@@ -18,13 +18,13 @@ use std::time::Duration;
 /// Selects clients. Every field that is set must match.
 #[derive(Clone, Debug, Default)]
 pub struct ClientFilter {
-    /// The user's name.
+    /// Selects only the clients with this user name.
     pub user: Option<String>,
-    /// The IP address, without a port.
+    /// Selects only the clients with this IP address, given without a port.
     pub address: Option<String>,
-    /// The listener's name.
+    /// Selects only the clients of the listener with this name.
     pub listener: Option<String>,
-    /// A substring of the client ID.
+    /// Selects only the clients whose client ID contains this text.
     pub part: Option<String>,
 }
 
@@ -32,11 +32,12 @@ pub struct ClientFilter {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ClientSearch {
-    /// The conditions on single fields.
+    /// The conditions on the client's user, address, listener and client ID.
     pub filter: ClientFilter,
-    /// Words of the client ID, user name or IP address.
+    /// The words that must occur in the client ID, user name or IP address.
     pub words: Search,
-    /// The client has not published for longer than this. Before its first message, the time counts from its CONNECT.
+    /// Selects only the clients that have not published for longer than this. Before a client's first message, the time
+    /// counts from its CONNECT.
     pub silent_for: Option<Duration>,
 }
 
@@ -62,7 +63,7 @@ impl<T> WithActivity<T> {
         Self {
             client,
             last_message_at: activity.last_message_time().map(Time),
-            message_rate: activity.rate(now),
+            message_rate: activity.messages_per_second(now),
             last_topic: activity.last_topic().map(|topic| crate::names::shorten(&topic).into_owned()),
         }
     }
@@ -186,14 +187,14 @@ pub struct DroppedRun {
 
 /// The stored state of a client.
 #[derive(Default)]
-struct StoredState {
+struct StoredSessionState {
     persistent: bool,
-    queued: u64,
+    queued_messages: u64,
     queued_bytes: u64,
-    inbound: usize,
-    subscriptions: usize,
+    inbound_qos2_count: usize,
+    subscription_count: usize,
     will: Option<WillSummary>,
-    limits: Option<(u64, u64)>,
+    max_messages_and_bytes: Option<(u64, u64)>,
 }
 
 // The sortable columns. The OpenAPI document lists them.
@@ -242,10 +243,10 @@ impl Handle {
                     paging.offer(&client.client_id, Arc::clone(client));
                 }
             });
-            paging.page()
+            paging.into_page()
         };
         page.map(|client| {
-            WithActivity::new(ClientSummary { node: node.clone(), ..self.summary(&client).0 }, &client, now)
+            WithActivity::new(ClientSummary { node: node.clone(), ..self.summarize_client(&client).0 }, &client, now)
         })
     }
 
@@ -266,7 +267,7 @@ impl Handle {
             Column::User => text(info.identity.user.as_deref().map(shown_user).unwrap_or_default()),
             Column::Address => SortValue::Text(info.ingress.client_address.to_string()),
             Column::Listener => text(&info.ingress.listener.name),
-            Column::Version => text(version_name(client.version)),
+            Column::Version => text(mqtt_version_name(client.version)),
             Column::ConnectedAt => SortValue::Number(info.connected_at.0),
             Column::Subscriptions | Column::Queued | Column::Inflight => {
                 SortValue::Number(self.count_for_column(client, column))
@@ -274,7 +275,7 @@ impl Handle {
             Column::ClientId => text(&client.client_id),
             Column::Node => text(node.unwrap_or_default()),
             Column::LastMessageAt => SortValue::of_time(client.activity.last_message_time()),
-            Column::MessageRate => SortValue::of_rate(client.activity.rate(now)),
+            Column::MessageRate => SortValue::of_rate(client.activity.messages_per_second(now)),
         }
     }
 
@@ -284,7 +285,7 @@ impl Handle {
             let state = client.lock();
             (state.session, state.send_stats())
         };
-        let in_flight = send_stats.in_flight as u64;
+        let in_flight = send_stats.in_flight_messages as u64;
         if column == Column::Inflight {
             return in_flight;
         }
@@ -304,7 +305,7 @@ impl Handle {
     /// The name of this node in its cluster.
     #[must_use]
     pub fn own_node(&self) -> Option<String> {
-        self.broker.cluster.own_name().map(|name| name.to_string())
+        self.broker.cluster.own_node_name().map(|name| name.to_string())
     }
 
     /// The name of the node that a session is connected to.
@@ -321,18 +322,19 @@ impl Handle {
     #[must_use]
     pub fn client_with_activity(&self, client_id: &str) -> Option<WithActivity<ClientDetail>> {
         let client = self.broker.registry.find(client_id)?;
-        let (mut summary, stored, send_stats) = self.summary(&client);
+        let (mut summary, stored, send_stats) = self.summarize_client(&client);
         summary.node = self.own_node();
         let subscriptions = client.subscriber.upgrade().map(|subscriber| self.subscriptions_of(&subscriber));
         let limits = client.info.ingress.listener.limits();
-        let queue = stored.limits.unwrap_or((limits.transient_queue.messages, limits.transient_queue.bytes));
+        let queue =
+            stored.max_messages_and_bytes.unwrap_or((limits.transient_queue.messages, limits.transient_queue.bytes));
         let queued_bytes = if stored.persistent { stored.queued_bytes } else { send_stats.waiting_bytes };
         let (sent, drops) = {
             let state = client.lock();
-            (state.sent_publishes, state.drops.runs())
+            (state.sent_publishes, state.drops.recent_runs())
         };
         let run = |run: crate::outbound::drops::DropRun| DroppedRun {
-            at: Time(run.since),
+            at: Time(run.first_dropped_at),
             topic: Some(run.topic).filter(|topic| !topic.is_empty()),
             reason: run.reason.name(),
             count: run.count,
@@ -344,23 +346,23 @@ impl Handle {
             session: SessionOfClient {
                 present: client.info.session_present,
                 persistent: stored.persistent,
-                expiry_seconds: client.info.expiry,
+                expiry_seconds: client.info.session_expiry_seconds,
                 expires_at: None,
                 queued_bytes,
             },
-            inflight_in: stored.inbound + send_stats.unacknowledged,
-            inflight_out: send_stats.in_flight,
-            window: send_stats.window,
+            inflight_in: stored.inbound_qos2_count + send_stats.pending_puback_count,
+            inflight_out: send_stats.in_flight_messages,
+            window: send_stats.send_window_size,
             outbox_bytes: send_stats.outbox_bytes,
             limits: ClientLimits {
                 receive_maximum: limits.receive_maximum,
                 max_packet_size: limits.max_packet_bytes,
-                client_max_packet_size: send_stats.maximum_packet,
+                client_max_packet_size: send_stats.max_packet_bytes,
                 max_subscriptions: limits.max_subscriptions,
                 queue_messages: queue.0,
                 queue_bytes: queue.1,
             },
-            received: client.activity.count(),
+            received: client.activity.publish_count(),
             sent,
             drops: drops.into_iter().map(run).collect(),
             subscriptions: subscriptions.unwrap_or_default(),
@@ -381,8 +383,9 @@ impl Handle {
         cluster.node_name(incarnation)
     }
 
-    /// Disconnects a client, keeps its session and publishes its will. A v5 client gets 0x98 (administrative action).
-    /// Returns false if the client is not connected. Its cached login is dropped in either case.
+    /// Disconnects a client, keeps its session and publishes its will. An MQTT 5 client gets reason code 0x98
+    /// (administrative action). Returns false if the client is not connected. The client's cached login is dropped in
+    /// either case.
     #[must_use]
     pub fn kick(&self, client_id: &str) -> bool {
         self.forget_login(client_id);
@@ -393,7 +396,7 @@ impl Handle {
         client.is_some()
     }
 
-    /// Drops this node's cached login for a client. Returns false if no method with such a cache is configured.
+    /// Drops this node's cached login for a client. Returns false if no configured authentication method caches logins.
     pub fn forget_login(&self, client_id: &str) -> bool {
         let auth = &self.broker.access.load().auth;
         auth.forget_login(client_id);
@@ -405,10 +408,10 @@ impl Handle {
     pub fn close_console(&self, address: std::net::SocketAddr) {
         let address = nightjar_transport::ClientAddress::Ip(address);
         let has_address = |client: &Arc<ClientHandle>| client.info.ingress.client_address == address;
-        self.consoles().filter(has_address).for_each(|client| client.close(CloseReason::Revoked));
+        self.dashboard_console_clients().filter(has_address).for_each(|client| client.close(CloseReason::Revoked));
     }
 
-    pub(crate) fn consoles(&self) -> impl Iterator<Item = Arc<ClientHandle>> {
+    pub(crate) fn dashboard_console_clients(&self) -> impl Iterator<Item = Arc<ClientHandle>> {
         // Bridges and an embedding program have the same rights as a console, but use no token and connect through a
         // socket pair.
         self.broker
@@ -418,18 +421,22 @@ impl Handle {
             .filter(|client| client.info.identity.is_operator() && client.info.ingress.transport != TransportKind::Unix)
     }
 
-    fn summary(&self, client: &Arc<ClientHandle>) -> (ClientSummary, StoredState, SendStats) {
+    fn summarize_client(&self, client: &Arc<ClientHandle>) -> (ClientSummary, StoredSessionState, SendStats) {
         let (session, send_stats) = {
             let state = client.lock();
             (state.session, state.send_stats())
         };
-        let mut stored = self.stored_state(client, session);
+        let mut stored = self.stored_session_state(client, session);
         if !stored.persistent {
-            stored.queued = send_stats.waiting_messages as u64;
-            stored.subscriptions = client.subscriber.upgrade().map_or(0, |subscriber| subscriber.filters().len());
+            stored.queued_messages = send_stats.waiting_messages as u64;
+            stored.subscription_count = client.subscriber.upgrade().map_or(0, |subscriber| subscriber.filters().len());
         }
-        // Messages in flight are in the queue too.
-        let waiting = stored.queued.saturating_sub(if stored.persistent { send_stats.in_flight as u64 } else { 0 });
+        // The stored queue also counts the messages in flight, so subtract them.
+        let waiting = stored.queued_messages.saturating_sub(if stored.persistent {
+            send_stats.in_flight_messages as u64
+        } else {
+            0
+        });
         let info = &client.info;
         let summary = ClientSummary {
             client_id: client.client_id.to_string(),
@@ -437,34 +444,38 @@ impl Handle {
             address: info.ingress.client_address.to_string(),
             listener: info.ingress.listener.name.to_string(),
             transport: info.ingress.transport.name(),
-            version: version_name(client.version),
+            version: mqtt_version_name(client.version),
             connected_at: Time(info.connected_at),
             keep_alive: info.keep_alive,
             clean_start: info.clean_start,
-            subscriptions: stored.subscriptions,
+            subscriptions: stored.subscription_count,
             queued: waiting,
-            inflight: send_stats.in_flight,
+            inflight: send_stats.in_flight_messages,
             node: None,
         };
         (summary, stored, send_stats)
     }
 
-    fn stored_state(&self, client: &Arc<ClientHandle>, session: Option<(ShardId, SessionId)>) -> StoredState {
+    fn stored_session_state(
+        &self,
+        client: &Arc<ClientHandle>,
+        session: Option<(ShardId, SessionId)>,
+    ) -> StoredSessionState {
         let store = self.broker.store.lock(self.broker.store.shard_of(&client.client_id));
-        let Some(stored) = store.session_by_client(&client.client_id) else { return StoredState::default() };
+        let Some(stored) = store.session_by_client(&client.client_id) else { return StoredSessionState::default() };
         // A transient session stores only its will.
         let will = stored.will().map(WillSummary::new);
         if session.is_none() {
-            return StoredState { will, ..StoredState::default() };
+            return StoredSessionState { will, ..StoredSessionState::default() };
         }
-        StoredState {
+        StoredSessionState {
             persistent: true,
-            queued: stored.queued(),
+            queued_messages: stored.queued(),
             queued_bytes: stored.queued_bytes(),
-            inbound: stored.inbound().len(),
-            subscriptions: stored.subscription_count(),
+            inbound_qos2_count: stored.inbound().len(),
+            subscription_count: stored.subscription_count(),
             will,
-            limits: Some((stored.limits().messages, stored.limits().bytes)),
+            max_messages_and_bytes: Some((stored.limits().messages, stored.limits().bytes)),
         }
     }
 }
@@ -480,7 +491,7 @@ impl ClientSearch {
         };
         let has_words = || {
             let user = info.identity.user.as_deref().map(shown_user).unwrap_or_default();
-            self.words.matches(&[&client.client_id, user, &host(&info.ingress.client_address)])
+            self.words.matches(&[&client.client_id, user, &address_without_port(&info.ingress.client_address)])
         };
         self.filter.matches(client) && self.silent_for.is_none_or(is_silent) && (self.words.is_empty() || has_words())
     }

@@ -10,8 +10,9 @@ use nightjar_shard::internal::Op;
 use nightjar_shard::{DelayedId, DelayedMessage, TablesError};
 use serde::Serialize;
 
-/// The number of messages that are read together, and the number of reads for one page.
-const BATCH_SIZE: usize = 256;
+/// The number of delayed messages that are read together. The next constant limits the number of such reads for one
+/// page.
+const MESSAGES_PER_READ: usize = 256;
 const BATCHES_PER_PAGE: usize = 16;
 
 /// A pending delayed message.
@@ -38,22 +39,22 @@ pub struct DelayedSummary {
 }
 
 /// The sort key of a message across all shards.
-type Position = (DelayedId, ShardId);
+type DelayedMessageKey = (DelayedId, ShardId);
 
-fn id_text((id, shard): Position) -> String {
+fn format_delayed_id((id, shard): DelayedMessageKey) -> String {
     format!("{}-{}-{}", id.due.0, id.number, shard.0)
 }
 
-fn parse_id(text: &str) -> Option<Position> {
+fn parse_delayed_id(text: &str) -> Option<DelayedMessageKey> {
     let (due, rest) = text.split_once('-')?;
     let (number, shard) = rest.split_once('-')?;
     Some((DelayedId::new(Wall(due.parse().ok()?), number.parse().ok()?), ShardId(shard.parse().ok()?)))
 }
 
 impl DelayedSummary {
-    fn new(position: Position, DelayedMessage { message, due, client_id, .. }: &DelayedMessage) -> Self {
+    fn new(position: DelayedMessageKey, DelayedMessage { message, due, client_id, .. }: &DelayedMessage) -> Self {
         Self {
-            id: id_text(position),
+            id: format_delayed_id(position),
             topic: message.topic().to_owned(),
             publish_at: Time(*due),
             client_id: client_id.as_deref().map(str::to_owned),
@@ -69,7 +70,7 @@ impl Handle {
     /// The number of pending delayed messages.
     #[must_use]
     pub fn delayed_count(&self) -> u64 {
-        delayed::pending_count(&self.broker)
+        delayed::pending_message_count(&self.broker)
     }
 
     /// Pending delayed messages in the order in which they are due, optionally only those whose topics match `filter`.
@@ -83,27 +84,29 @@ impl Handle {
         cursor: Option<&str>,
         limit: usize,
     ) -> Result<Page<DelayedSummary>, TablesError> {
-        let mut after = cursor.and_then(parse_id);
+        let mut after = cursor.and_then(parse_delayed_id);
         let mut items = Vec::new();
         for _ in 0..BATCHES_PER_PAGE {
-            let positions =
-                self.next_positions(after, if filter.is_some() { BATCH_SIZE } else { BATCH_SIZE.min(limit.max(1)) });
+            let positions = self.delayed_keys_after(
+                after,
+                if filter.is_some() { MESSAGES_PER_READ } else { MESSAGES_PER_READ.min(limit.max(1)) },
+            );
             if positions.is_empty() {
                 return Ok(Page { items, next: None });
             }
             after = positions.last().copied();
-            for (position, summary) in self.summaries(positions).await? {
+            for (position, summary) in self.read_delayed_summaries(positions).await? {
                 items.extend(filter.is_none_or(|filter| topic::matches(filter, &summary.topic)).then_some(summary));
                 if items.len() >= limit {
-                    let has_more = !self.next_positions(Some(position), 1).is_empty();
-                    return Ok(Page { items, next: has_more.then(|| id_text(position)) });
+                    let has_more = !self.delayed_keys_after(Some(position), 1).is_empty();
+                    return Ok(Page { items, next: has_more.then(|| format_delayed_id(position)) });
                 }
             }
         }
-        Ok(Page { items, next: after.map(id_text) })
+        Ok(Page { items, next: after.map(format_delayed_id) })
     }
 
-    fn next_positions(&self, after: Option<Position>, count: usize) -> Vec<Position> {
+    fn delayed_keys_after(&self, after: Option<DelayedMessageKey>, count: usize) -> Vec<DelayedMessageKey> {
         let mut positions = Vec::new();
         for shard in (0..self.broker.store.shard_count()).map(ShardId) {
             // Start just before the cursor's ID, because a later shard may have a message with the same ID.
@@ -117,7 +120,10 @@ impl Handle {
         positions
     }
 
-    async fn summaries(&self, positions: Vec<Position>) -> Result<Vec<(Position, DelayedSummary)>, TablesError> {
+    async fn read_delayed_summaries(
+        &self,
+        positions: Vec<DelayedMessageKey>,
+    ) -> Result<Vec<(DelayedMessageKey, DelayedSummary)>, TablesError> {
         let mut found = Vec::new();
         for shard in (0..self.broker.store.shard_count()).map(ShardId) {
             let mut ids: Vec<_> = positions.iter().filter(|(_, other)| *other == shard).map(|(id, _)| *id).collect();
@@ -143,7 +149,7 @@ impl Handle {
     pub async fn cancel_delayed(&self, ids: &[&str]) -> Option<usize> {
         let (store, cluster) = (&self.broker.store, &self.broker.cluster);
         let incarnation = cluster.wait_for_leased_incarnation().await?;
-        let positions: Vec<Position> = ids.iter().filter_map(|id| parse_id(id)).collect();
+        let positions: Vec<DelayedMessageKey> = ids.iter().filter_map(|id| parse_delayed_id(id)).collect();
         let mut ops = Vec::new();
         let mut count = 0;
         for shard in (0..store.shard_count()).map(ShardId) {

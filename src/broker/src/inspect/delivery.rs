@@ -1,7 +1,7 @@
 //! Checks whether a client would receive a message on a topic.
 
 use crate::Handle;
-use crate::inspect::queues::stored_queue;
+use crate::inspect::queues::describe_stored_queue;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::subscriber::Subscriber;
 use nightjar_diagnostics::{Check, Delivery, Presence, Queue};
@@ -11,13 +11,13 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 impl Handle {
-    /// The filter to which access rules apply if a client without a mount point subscribes to `sent`.
+    /// Converts a filter as sent by a client without a mount point to the filter to which the access rules apply.
     #[must_use]
     pub fn routed_filter<'f>(&self, sent: &'f str) -> Cow<'f, str> {
         self.broker
             .limits
             .load()
-            .resolver(None)
+            .topic_resolver(None)
             .filter(sent)
             .map_or(sent.into(), |name| name.stored().to_owned().into())
     }
@@ -32,10 +32,10 @@ impl Handle {
     /// connection nor a session.
     #[must_use]
     pub fn delivery(&self, client_id: &str, name: &str) -> Option<Delivery> {
-        Some(self.delivery_to(&self.subscriber_of(client_id)?, name))
+        Some(self.check_delivery_to(&self.subscriber_of(client_id)?, name))
     }
 
-    pub(super) fn delivery_to(&self, subscriber: &Arc<Subscriber>, name: &str) -> Delivery {
+    pub(super) fn check_delivery_to(&self, subscriber: &Arc<Subscriber>, name: &str) -> Delivery {
         let client = subscriber.client().clone();
         let node = if client.is_none() { self.node_of(&subscriber.client_id) } else { None };
         let mut delivery = Delivery::default();
@@ -49,7 +49,9 @@ impl Handle {
         checks.push(check_access(subscriber, name));
         match (highest_qos, &client, node) {
             (None, ..) => {}
-            (Some(qos), Some(client), _) => check_connection(client, self.queue_of(subscriber), qos, checks),
+            (Some(qos), Some(client), _) => {
+                check_connection(client, self.describe_client_queue(subscriber), qos, checks)
+            }
             (Some(_), None, Some(node)) => checks.push(Check::RemoteConnection(node.to_string())),
             (Some(qos), None, None) => self.check_offline_queue(subscriber, qos, checks),
         }
@@ -92,7 +94,7 @@ impl Handle {
 
     fn check_offline_queue(&self, subscriber: &Subscriber, qos: QoS, checks: &mut Vec<Check>) {
         let limits = self.broker.limits.load();
-        if !limits.queue_qos0 && !subscriber.bridge_queue_policy().is_some_and(|policy| policy.keeps_qos0()) {
+        if !limits.queues_offline_qos0 && !subscriber.bridge_queue_policy().is_some_and(|policy| policy.keeps_qos0()) {
             if qos == QoS::AtMostOnce {
                 return checks.push(Check::Qos0Subscription);
             }
@@ -102,12 +104,12 @@ impl Handle {
         let store = self.broker.store.lock(shard);
         let Some(session) = store.session(id) else { return };
         let (messages, bytes) = (session.queued(), session.queued_bytes());
-        checks.push(Check::OfflineQueue { queue: stored_queue(session), messages, bytes });
+        checks.push(Check::OfflineQueue { queue: describe_stored_queue(session), messages, bytes });
         let stored = self.broker.store.stored();
-        let limit = limits.total_limits();
+        let limit = limits.total_storage_limits();
         if stored.queued >= limit.queued
             || stored.queued_bytes >= limit.queued_bytes
-            || self.broker.pressure.is_disk_low()
+            || self.broker.resource_pressure.is_disk_low()
         {
             checks.push(Check::StorageLimit);
         }
@@ -116,7 +118,7 @@ impl Handle {
 
 fn check_access(subscriber: &Subscriber, name: &str) -> Check {
     let verdict = subscriber.rights().verdict(Request::Receive, &Name::routed(name));
-    if !verdict.allowed && subscriber.should_route(name) {
+    if !verdict.allowed && subscriber.should_route_topic(name) {
         Check::DependsOnCredentials(verdict)
     } else if subscriber.may_receive(name) {
         Check::Authorized(verdict)
@@ -128,11 +130,11 @@ fn check_access(subscriber: &Subscriber, name: &str) -> Check {
 fn check_connection(client: &ClientHandle, queue: Option<Queue>, qos: QoS, checks: &mut Vec<Check>) {
     let (stats, is_slow, is_lagging) = {
         let state = client.lock();
-        (state.send_stats(), state.is_slow(), state.has_stored_backlog())
+        (state.send_stats(), state.is_slow_reader(), state.has_stored_backlog())
     };
     checks.push(Check::Outbox { bytes: stats.outbox_bytes, is_slow });
     if qos > QoS::AtMostOnce {
-        checks.push(Check::Window { in_flight: stats.in_flight, size: stats.window });
+        checks.push(Check::Window { in_flight: stats.in_flight_messages, size: stats.send_window_size });
         if let Some(queue) = queue.filter(|queue| queue.is_full) {
             checks.push(Check::QueueFull(queue));
         } else if is_lagging {
@@ -141,5 +143,5 @@ fn check_connection(client: &ClientHandle, queue: Option<Queue>, qos: QoS, check
             checks.push(Check::Backlog(Some(stats.waiting_messages)));
         }
     }
-    checks.extend(stats.maximum_packet.map(Check::PacketSize));
+    checks.extend(stats.max_packet_bytes.map(Check::PacketSize));
 }

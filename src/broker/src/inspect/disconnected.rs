@@ -1,7 +1,7 @@
 //! Clients that have disconnected and not returned, including those with clean sessions.
 
 use crate::Handle;
-use crate::incidents::{IncidentReason, host};
+use crate::incidents::{IncidentReason, address_without_port};
 use crate::inspect::order::columns;
 use crate::inspect::{Order, Page, Search, SortValue, Sorting, Time};
 use nightjar_base::millis;
@@ -65,14 +65,16 @@ impl Handle {
         let mut total = 0;
         let own_node = self.own_node();
         for (client_id, run, last_message) in broker.incidents.offline_clients() {
-            let address = run.address.as_ref().map(host);
+            let address = run.address.as_ref().map(address_without_port);
             let fields = [Some(&*client_id), run.user.as_deref(), address.as_deref()].map(Option::unwrap_or_default);
             if run.streak.last.0.0 < earliest || is_bridge(&client_id) || !search.matches(&fields) {
                 continue;
             }
             let (node, reason) = match run.reason {
-                // Every node records the clients of a failed node, so only one lists them.
-                IncidentReason::NodeLost(_) if !broker.cluster.leads(broker.store.shard_of(&client_id)) => continue,
+                // Every node records the clients of a failed node, so only the leader of the client's shard lists them.
+                IncidentReason::NodeLost(_) if !broker.cluster.leads_shard(broker.store.shard_of(&client_id)) => {
+                    continue;
+                }
                 IncidentReason::NodeLost(incarnation) => (
                     broker.cluster.former_node_name(incarnation).map(|name| name.to_string()),
                     Reason::NodeFailed(None),

@@ -1,7 +1,7 @@
 //! Turns this node's recorded incidents into findings.
 
 use crate::Handle;
-use crate::incidents::{IncidentReason, IncidentSeries, host};
+use crate::incidents::{IncidentReason, IncidentSeries, address_without_port};
 use nightjar_diagnostics::{Denial, Fact, Finding, Findings, Incident, IncidentKind, Reason};
 use nightjar_mqtt::{QoS, topic};
 use nightjar_policy::internal::{Name, Request};
@@ -12,10 +12,14 @@ const MAX_EVENTS_PER_KIND: usize = 12;
 
 impl Handle {
     /// Adds findings for the newest incidents of each kind that match `is_selected`.
-    pub(super) fn add_events(&self, findings: &mut Findings, is_selected: impl Fn(&str, &IncidentSeries) -> bool) {
-        self.collect_drops();
+    pub(super) fn add_incident_findings(
+        &self,
+        findings: &mut Findings,
+        is_selected: impl Fn(&str, &IncidentSeries) -> bool,
+    ) {
+        self.collect_connection_drops();
         let mut runs: Vec<(String, IncidentSeries)> = Vec::new();
-        self.broker.incidents.for_each(|name, run| {
+        self.broker.incidents.for_each_example(|name, run| {
             if is_selected(name, run) {
                 runs.push((name.to_owned(), run.clone()));
             }
@@ -45,16 +49,17 @@ impl Handle {
         let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let mut incident = Incident::new(run.kind, reason, run.streak.count, run.streak.since.0);
         (incident.client, incident.topic) = (non_empty(name), non_empty(&run.topic));
-        (incident.user, incident.host) = (run.user.as_deref().map(str::to_owned), run.address.as_ref().map(host));
+        (incident.user, incident.host) =
+            (run.user.as_deref().map(str::to_owned), run.address.as_ref().map(address_without_port));
         if matches!(incident.reason, Reason::PublishDenied | Reason::SubscribeDenied) {
-            incident.denial = self.current_denial(name, run);
+            incident.denial = self.currently_denying_rule(name, run);
         }
         let link = non_empty(name).filter(|name| !topic::is_shared(name));
         Finding::new(Fact::Incident(incident), Some(run.streak.last.0), link)
     }
 
-    /// The rule that would deny the request now.
-    fn current_denial(&self, client_id: &str, run: &IncidentSeries) -> Option<Denial> {
+    /// The access rule that would deny the incident's request now, if any.
+    fn currently_denying_rule(&self, client_id: &str, run: &IncidentSeries) -> Option<Denial> {
         let rights = match self.subscriber_of(client_id) {
             Some(subscriber) => subscriber.rights(),
             None => self.broker.access.load().offline_rights(client_id, run.user.as_deref()),

@@ -6,7 +6,7 @@
 use crate::groups::affinity;
 use crate::incidents::IncidentSeries;
 use crate::inspect::{ClientFilter, ClientSearch, SubscriptionOfClient};
-use crate::names::{is_shortened, shorten, version_name};
+use crate::names::{is_shortened, mqtt_version_name, shorten};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::Member;
 use crate::outbound::subscriber::Subscriber;
@@ -20,7 +20,7 @@ use nightjar_policy::is_bridge;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// How many subscriptions, receivers or clients are listed. The rest are counted.
+/// The maximum number of subscriptions, receivers or clients that the findings list. Any further ones are only counted.
 pub(super) const MAX_LISTED_ITEMS: usize = 8;
 /// How many subscriptions of one client are checked against the access rules.
 const MAX_EXAMINED_SUBSCRIPTIONS: usize = 1_000;
@@ -41,7 +41,8 @@ pub enum Subject<'a> {
 }
 
 impl Handle {
-    /// This node's findings about `subject`. All nodes know the offline sessions, so only one should `include_offline`.
+    /// Collects this node's findings about `subject`. All nodes know the offline sessions, so only one node should set
+    /// `include_offline`.
     #[must_use]
     pub fn findings(&self, subject: Subject<'_>, include_offline: bool) -> Findings {
         match subject {
@@ -59,7 +60,7 @@ impl Handle {
                 self.findings_of_clients(&filter, |_, run| run.address.and_then(|from| from.ip()) == Some(address))
             }
             Subject::Topic(name) => self.topic_findings(name, include_offline),
-            Subject::Share(share) => self.share_findings(share, include_offline),
+            Subject::Share(share) => self.shared_subscription_findings(share, include_offline),
         }
     }
 
@@ -77,7 +78,7 @@ impl Handle {
                 .state
                 .push(client.as_deref().map_or_else(|| self.session_fact(subscriber), connection_fact).into());
             let subscriptions = self.subscriptions_of(subscriber);
-            self.add_subscriptions(&mut findings, subscriber, &subscriptions);
+            self.add_subscription_findings(&mut findings, subscriber, &subscriptions);
             findings.state.extend(client.as_deref().map(|client| Fact::Sent(client.lock().sent_publishes).into()));
             findings.state.push(self.queue_fact(subscriber, client.as_deref()).into());
             let shared = subscriptions.iter().filter(|subscription| subscription.share.is_some());
@@ -94,13 +95,13 @@ impl Handle {
         let offline = || self.broker.incidents.last_message_time(client_id);
         let last_message = client.map_or_else(offline, |client| client.activity.last_message_time());
         findings.events.extend(last_message.map(|at| Finding::new(Fact::LastMessage, Some(at), None)));
-        self.add_events(&mut findings, |name, _| keys.iter().any(|key| key == name));
-        // Remove the links, which would only point back to the queried client.
+        self.add_incident_findings(&mut findings, |name, _| keys.iter().any(|key| key == name));
+        // Remove the client ID from each event, because it would only link back to the queried client.
         findings.events.iter_mut().chain(&mut findings.replicated).for_each(|event| event.client_id = None);
         findings
     }
 
-    /// Lists the connected clients that sent this ID within a namespace.
+    /// Lists the connected clients that sent `sent_id` in CONNECT, but whose full client ID also includes a namespace.
     fn add_namespaced_clients(&self, findings: &mut Findings, sent_id: &str) {
         let clients = self.broker.registry.clients();
         for client in
@@ -129,7 +130,12 @@ impl Handle {
     }
 
     /// Adds the client's subscriptions, starting with those that the access rules restrict.
-    fn add_subscriptions(&self, findings: &mut Findings, subscriber: &Subscriber, all: &[SubscriptionOfClient]) {
+    fn add_subscription_findings(
+        &self,
+        findings: &mut Findings,
+        subscriber: &Subscriber,
+        all: &[SubscriptionOfClient],
+    ) {
         if all.is_empty() {
             return findings.state.push(Fact::NoSubscriptions.into());
         }
@@ -152,14 +158,14 @@ impl Handle {
     }
 
     fn queue_fact(&self, subscriber: &Subscriber, client: Option<&ClientHandle>) -> Fact {
-        let Some(queue) = self.queue_of(subscriber) else { return Fact::NoQueue };
+        let Some(queue) = self.describe_client_queue(subscriber) else { return Fact::NoQueue };
         if queue.is_full {
             return Fact::QueueFull(subscriber.client_id.to_string(), queue);
         }
         let Some(client) = client else { return Fact::Queued(queue.messages) };
         let (stats, is_slow) = {
             let state = client.lock();
-            (state.send_stats(), state.is_slow())
+            (state.send_stats(), state.is_slow_reader())
         };
         if is_slow {
             return Fact::SlowReader(stats.outbox_bytes);
@@ -168,9 +174,9 @@ impl Handle {
         let stored = subscriber
             .session
             .and_then(|(shard, id)| self.broker.store.lock(shard).session(id).map(nightjar_shard::Session::queued));
-        let queued = stored.map_or(queue.messages, |all| all.saturating_sub(stats.in_flight as u64));
-        if stats.in_flight >= stats.window {
-            return Fact::WindowFull { in_flight: stats.in_flight, size: stats.window, queued };
+        let queued = stored.map_or(queue.messages, |all| all.saturating_sub(stats.in_flight_messages as u64));
+        if stats.in_flight_messages >= stats.send_window_size {
+            return Fact::WindowFull { in_flight: stats.in_flight_messages, size: stats.send_window_size, queued };
         }
         Fact::Queued(queued)
     }
@@ -194,7 +200,7 @@ impl Handle {
             Finding::new(fact, None, Some(link))
         }));
         findings.state.extend(has_more.then(|| Fact::MoreClients.into()));
-        self.add_events(&mut findings, is_selected);
+        self.add_incident_findings(&mut findings, is_selected);
         findings
     }
 
@@ -212,24 +218,24 @@ impl Handle {
 
     fn topic_findings(&self, name: &str, include_offline: bool) -> Findings {
         let mut findings = Findings::default();
-        findings.events.extend(self.last_published(name));
+        findings.events.extend(self.last_publisher_finding(name));
         let key = shorten(name);
-        self.add_events(&mut findings, |_, run| match run.kind {
+        self.add_incident_findings(&mut findings, |_, run| match run.kind {
             IncidentKind::PublishRefused | IncidentKind::Dropped => *run.topic == *key,
             IncidentKind::SubscribeRefused => {
                 topic::parse_filter(&run.topic).is_ok_and(|parsed| topic::matches(parsed.filter, name))
             }
             _ => false,
         });
-        if let Some((retained, _)) = retained::message(&self.broker, name) {
+        if let Some((retained, _)) = retained::read_retained_message(&self.broker, name) {
             findings.state.push(Fact::Retained(retained.payload().len()).into());
         }
-        self.add_receivers(&mut findings, name, include_offline);
+        self.add_receiver_findings(&mut findings, name, include_offline);
         findings.is_known = !findings.events.is_empty() || !findings.state.is_empty();
         findings
     }
 
-    fn share_findings(&self, share: &str, include_offline: bool) -> Findings {
+    fn shared_subscription_findings(&self, share: &str, include_offline: bool) -> Findings {
         let mut findings = Findings::default();
         let queue = self.queue_of_share(share);
         let members = self.broker.routes.members_of(share);
@@ -240,14 +246,15 @@ impl Handle {
             let backlog = |member: &Member| {
                 let subscriber = &member.handle;
                 let client_id = member.handle.client_id.to_string();
-                let queue = self.queue_of(subscriber).filter(|queue| queue.is_stored && queue.messages > 0)?;
+                let queue =
+                    self.describe_client_queue(subscriber).filter(|queue| queue.is_stored && queue.messages > 0)?;
                 Some(Finding::new(Fact::MemberQueue(client_id.clone(), queue.messages), None, Some(client_id)))
             };
             let members = members.iter().flat_map(|group| group.members.iter());
             findings.state.extend(members.filter_map(backlog).take(MAX_LISTED_ITEMS));
         }
         let key = shorten(share);
-        self.add_events(&mut findings, |name, _| name == key);
+        self.add_incident_findings(&mut findings, |name, _| name == key);
         findings
     }
 }
@@ -290,7 +297,7 @@ fn connection_fact(client: &ClientHandle) -> Fact {
         user: info.identity.user.as_deref().map(|user| shown_user(user).to_owned()),
         address: info.ingress.client_address.to_string(),
         listener: info.ingress.listener.name.to_string(),
-        version: version_name(client.version),
-        published: client.activity.count(),
+        version: mqtt_version_name(client.version),
+        published: client.activity.publish_count(),
     }
 }

@@ -46,13 +46,13 @@ pub enum SortValue {
 }
 
 impl SortValue {
-    /// The value of a time. A missing time sorts last.
+    /// Converts a time to a sort value. A missing time sorts last.
     #[must_use]
     pub fn of_time(time: Option<Wall>) -> Self {
         Self::Number(time.map_or(u64::MAX, |at| at.0))
     }
 
-    /// The value of a rate, to six decimal places.
+    /// Converts a rate to a sort value, with a precision of six decimal places.
     #[must_use]
     #[expect(clippy::cast_sign_loss, reason = "a rate is not negative")]
     pub fn of_rate(rate: f64) -> Self {
@@ -110,11 +110,11 @@ impl SortPosition {
     }
 }
 
-/// Collects the page after a cursor from unordered items, using memory for only one page.
+/// Builds the sorted page that follows a cursor from items that arrive in any order. It needs memory for only one page.
 pub struct Sorting<T> {
-    after: Option<SortPosition>,
+    cursor_position: Option<SortPosition>,
     descending: bool,
-    limit: usize,
+    page_size: usize,
     items: BTreeMap<SortPosition, T>,
 }
 
@@ -123,20 +123,20 @@ impl<T> Sorting<T> {
     #[must_use]
     pub fn new(order: &Order, cursor: Option<&str>, limit: usize) -> Self {
         let after = cursor.and_then(|cursor| SortPosition::parse(cursor, order.descending));
-        Self { after, descending: order.descending, limit: limit.max(1), items: BTreeMap::new() }
+        Self { cursor_position: after, descending: order.descending, page_size: limit.max(1), items: BTreeMap::new() }
     }
 
     /// Keeps an item if it may belong on the page.
     pub fn offer(&mut self, value: SortValue, key: String, item: impl FnOnce() -> T) {
         let position = SortPosition { value, key, descending: self.descending };
-        let is_full = self.items.len() > self.limit;
-        if self.after.as_ref().is_some_and(|after| position <= *after)
+        let is_full = self.items.len() > self.page_size;
+        if self.cursor_position.as_ref().is_some_and(|after| position <= *after)
             || (is_full && self.items.last_key_value().is_some_and(|(last, _)| position >= *last))
         {
             return;
         }
         self.items.insert(position, item());
-        if self.items.len() > self.limit + 1 {
+        if self.items.len() > self.page_size + 1 {
             self.items.pop_last();
         }
     }
@@ -150,7 +150,7 @@ impl<T> Sorting<T> {
     /// Like [`Self::page`]. `has_more` says that further items follow the offered ones.
     #[must_use]
     pub fn page_of_parts(mut self, has_more: bool) -> Page<T> {
-        let more = self.items.len() > self.limit;
+        let more = self.items.len() > self.page_size;
         if more {
             self.items.pop_last();
         }

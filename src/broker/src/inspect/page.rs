@@ -21,36 +21,37 @@ impl<T> Page<T> {
     }
 }
 
-/// Collects the page after a key from unordered items, using memory for only one page.
+/// Builds the page that follows a key from items that arrive in any order. It needs memory for only one page.
 pub(super) struct PageCollector<T> {
-    after: Option<String>,
-    limit: usize,
-    /// The smallest keys so far, one more than the page has room for.
+    cursor_key: Option<String>,
+    page_size: usize,
+    /// The items with the smallest keys so far. It holds one more item than the page, which shows whether another page
+    /// follows.
     items: BTreeMap<Arc<str>, T>,
 }
 
 impl<T> PageCollector<T> {
     pub(super) fn new(after: Option<&str>, limit: usize) -> Self {
-        Self { after: after.map(str::to_owned), limit: limit.max(1), items: BTreeMap::new() }
+        Self { cursor_key: after.map(str::to_owned), page_size: limit.max(1), items: BTreeMap::new() }
     }
 
     /// Whether an item with this key may be on the page.
     pub(super) fn may_include(&self, key: &str) -> bool {
-        let is_after_cursor = self.after.as_deref().is_none_or(|after| key > after);
-        let full = self.items.len() > self.limit;
+        let is_after_cursor = self.cursor_key.as_deref().is_none_or(|after| key > after);
+        let full = self.items.len() > self.page_size;
         is_after_cursor && !(full && self.items.last_key_value().is_some_and(|(last, _)| key >= &**last))
     }
 
     pub(super) fn offer(&mut self, key: &Arc<str>, item: T) {
         self.items.insert(Arc::clone(key), item);
-        if self.items.len() > self.limit + 1 {
+        if self.items.len() > self.page_size + 1 {
             self.items.pop_last();
         }
     }
 
-    /// The page. Its cursor is the last key on it.
-    pub(super) fn page(mut self) -> Page<T> {
-        let more = self.items.len() > self.limit;
+    /// Returns the collected page. The cursor for the next page is the last key on this page.
+    pub(super) fn into_page(mut self) -> Page<T> {
+        let more = self.items.len() > self.page_size;
         if more {
             self.items.pop_last();
         }
@@ -75,7 +76,7 @@ mod tests {
                     paging.offer(key, key.to_string());
                 }
             }
-            let page = paging.page();
+            let page = paging.into_page();
             seen.push(page.items);
             after = page.next;
             if after.is_none() {
@@ -89,6 +90,6 @@ mod tests {
     fn a_full_last_page_has_no_next() {
         let mut paging = PageCollector::new(None, 1);
         paging.offer(&Arc::from("a"), ());
-        assert_eq!(paging.page(), Page { items: vec![()], next: None });
+        assert_eq!(paging.into_page(), Page { items: vec![()], next: None });
     }
 }

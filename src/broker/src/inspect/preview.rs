@@ -1,7 +1,7 @@
 //! Predicts how another configuration would affect the connected clients and the stored backlogs. It changes nothing.
 
 use crate::consumer::Start;
-use crate::listener::Ingress;
+use crate::listener::ConnectionIngress;
 use crate::outbound::client::ClientHandle;
 use crate::{Access, Handle, Limits, Listener, rights};
 use nightjar_policy::internal::Request;
@@ -10,38 +10,38 @@ use nightjar_shard::QueueLimits;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// How many of the longest queues are sampled, and how many of the oldest messages of each, to see whether they could
-/// still be delivered.
-const SAMPLED_QUEUES: usize = 1_000;
-const SAMPLED_MESSAGES: usize = 128;
+/// The number of the longest queues whose oldest messages are sampled, to see whether those could still be delivered.
+const MAX_SAMPLED_QUEUES: usize = 1_000;
+const SAMPLED_MESSAGES_PER_QUEUE: usize = 128;
 
 /// A proposed configuration, whose effects are to be predicted.
 pub struct Candidate {
-    /// Authentication and access rules.
+    /// The proposed authentication and access rules.
     pub access: Access,
     /// Whether the access rules, or the listeners to which they apply, have changed.
     pub changes_rules: bool,
-    /// The limits for clients.
+    /// The proposed limits for clients.
     pub limits: Limits,
-    /// The listeners.
+    /// The proposed listeners.
     pub listeners: Vec<Arc<Listener>>,
     /// This node's current bridges by client ID, each with its new rules and limits, or `None` if it would be removed.
     pub bridges: HashMap<String, Option<(Arc<TopicRules>, QueueLimits)>>,
 }
 
-/// Names of clients or queues, each with what would happen to it.
-type Effects = Vec<(String, String)>;
+/// The names of clients or queues, each with a description of how the proposed configuration would affect it.
+type EffectsByName = Vec<(String, String)>;
 
 impl Handle {
-    /// The connected clients that would lose access, and the backlogs that would be affected. It reads the disk.
+    /// Returns the connected clients that would lose access under `candidate`, and the backlogs that would be affected.
+    /// This reads from disk.
     #[doc(hidden)]
     #[must_use]
-    pub fn preview(&self, candidate: &Candidate) -> (Effects, Effects) {
+    pub fn preview(&self, candidate: &Candidate) -> (EffectsByName, EffectsByName) {
         candidate.access.auth.use_directory(self.broker.dynsec.directory.clone());
         let describe = |client: &Arc<ClientHandle>| {
             Some((client.client_id.to_string(), self.effect_on_client(candidate, client)?))
         };
-        let mut clients: Effects = self.broker.registry.clients().iter().filter_map(describe).collect();
+        let mut clients: EffectsByName = self.broker.registry.clients().iter().filter_map(describe).collect();
         clients.sort();
         let mut queues = Vec::new();
         self.for_each_stored_queue(|name, queue| {
@@ -49,7 +49,7 @@ impl Handle {
         });
         queues.sort_by(|one, other| other.cmp(one));
         let backlogs = queues.iter().enumerate().filter_map(|(rank, (queued, name))| {
-            let effect = self.effect_on_backlog(candidate, name, rank < SAMPLED_QUEUES)?;
+            let effect = self.effect_on_backlog(candidate, name, rank < MAX_SAMPLED_QUEUES)?;
             Some((name.to_string(), format!("{effect} (queued: {queued})")))
         });
         (clients, backlogs.collect())
@@ -68,7 +68,7 @@ impl Handle {
                 rights::listener_would_accept(
                     &candidate.access,
                     client,
-                    &Ingress { listener: Arc::clone(listener), ..ingress.clone() },
+                    &ConnectionIngress { listener: Arc::clone(listener), ..ingress.clone() },
                 )
             };
             if !same_listener.map_or_else(|| candidate.listeners.iter().any(accepts), accepts) {
@@ -116,7 +116,7 @@ impl Handle {
             (old.receive(topic) && !new.receive(topic))
                 || rules.is_some_and(|rules| rules.map(Direction::Out, topic).is_none())
         };
-        let sample = self.browse(name, Start::Sequence(0), SAMPLED_MESSAGES).ok()?;
+        let sample = self.browse(name, Start::Sequence(0), SAMPLED_MESSAGES_PER_QUEUE).ok()?;
         let topic = sample.iter().map(|entry| entry.message.topic()).find(is_lost)?;
         Some(format!("has messages that would become dead letters, such as those on {topic}"))
     }

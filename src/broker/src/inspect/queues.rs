@@ -47,7 +47,7 @@ fn is_full((count, bytes): (u64, u64), (max_count, max_bytes): (u64, u64)) -> bo
     count > 0 && (count >= max_count || bytes.saturating_add(bytes / count) > max_bytes)
 }
 
-fn queue(size: (u64, u64), limits: &QueueLimits, is_stored: bool) -> Queue {
+fn describe_queue(size: (u64, u64), limits: &QueueLimits, is_stored: bool) -> Queue {
     let when_full = match limits.policy {
         Overflow::DropOldest | Overflow::ReplaceOldest => WhenFull::DropOldest,
         Overflow::DropNewest => WhenFull::DropNewest,
@@ -56,12 +56,12 @@ fn queue(size: (u64, u64), limits: &QueueLimits, is_stored: bool) -> Queue {
     Queue::new(size.0, is_full(size, (limits.messages, limits.bytes)), when_full, is_stored)
 }
 
-pub(super) fn stored_queue(session: &Session) -> Queue {
+pub(super) fn describe_stored_queue(session: &Session) -> Queue {
     let mut limits = *session.limits();
     if limits.policy == Overflow::DropOldest && session.exceeds_lowered_limit() {
         limits.policy = Overflow::DropNewest;
     }
-    queue(session.waiting(), &limits, true)
+    describe_queue(session.waiting(), &limits, true)
 }
 
 fn to_full_queue(name: &str, Queue { messages, is_full, when_full, is_stored, .. }: Queue) -> Option<FullQueue> {
@@ -70,13 +70,13 @@ fn to_full_queue(name: &str, Queue { messages, is_full, when_full, is_stored, ..
 
 impl Handle {
     /// The queue of a client: in the store, or in the memory of its connection.
-    pub(super) fn queue_of(&self, subscriber: &Subscriber) -> Option<Queue> {
+    pub(super) fn describe_client_queue(&self, subscriber: &Subscriber) -> Option<Queue> {
         if let Some((shard, id)) = subscriber.session {
-            return self.broker.store.lock(shard).session(id).map(stored_queue);
+            return self.broker.store.lock(shard).session(id).map(describe_stored_queue);
         }
         let client = subscriber.client().clone()?;
         let (stats, limits) = (client.lock().send_stats(), client.info.ingress.listener.limits().transient_queue);
-        let mut queue = queue((stats.waiting_messages as u64, stats.waiting_bytes), &limits, false);
+        let mut queue = describe_queue((stats.waiting_messages as u64, stats.waiting_bytes), &limits, false);
         if limits.policy == Overflow::Refuse {
             queue.when_full = WhenFull::Disconnect;
         }
@@ -85,10 +85,10 @@ impl Handle {
 
     /// The queue of a shared subscription: in the store, or in the memory of this node.
     pub(super) fn queue_of_share(&self, share: &str) -> Option<Queue> {
-        let stored = self.broker.store.lock(self.broker.store.shard_of(share)).group(share).map(stored_queue);
+        let stored = self.broker.store.lock(self.broker.store.shard_of(share)).group(share).map(describe_stored_queue);
         stored.or_else(|| {
             let (messages, bytes) = self.broker.groups.get(share)?.memory_queue_size();
-            Some(queue((messages as u64, bytes), &self.broker.limits.load().transient_queue, false))
+            Some(describe_queue((messages as u64, bytes), &self.broker.limits.load().transient_queue, false))
         })
     }
 
@@ -117,16 +117,16 @@ impl Handle {
         let mut found = Vec::new();
         self.for_each_fullest_queue(|name, queue| {
             if found.len() < MAX_FULL_QUEUES {
-                found.extend(to_full_queue(name, stored_queue(queue)));
+                found.extend(to_full_queue(name, describe_stored_queue(queue)));
             }
         });
-        self.collect_drops();
+        self.collect_connection_drops();
         let mut overflowed = Vec::new();
         self.broker.incidents.for_each_tally(|name, tally| {
             overflowed.extend((tally.trouble == Trouble::QueueFull).then(|| name.to_owned()));
         });
         for name in overflowed {
-            let client_queue = self.subscriber_of(&name).and_then(|subscriber| self.queue_of(&subscriber));
+            let client_queue = self.subscriber_of(&name).and_then(|subscriber| self.describe_client_queue(&subscriber));
             let queue = client_queue.or_else(|| is_shared(&name).then(|| self.queue_of_share(&name))?);
             found.extend(queue.filter(|queue| !queue.is_stored).and_then(|queue| to_full_queue(&name, queue)));
         }
@@ -159,14 +159,19 @@ impl Handle {
         let broker = &*self.broker;
         let limits = self.broker.limits.load();
         let stored = broker.store.stored();
-        let total_limits = broker.presence_topics.extend_limits(limits.total_limits());
+        let total_limits = broker.presence_topics.raise_retained_limits(limits.total_storage_limits());
         let queued = (stored.queued, stored.queued_bytes);
         let retained = (stored.retained, stored.retained_bytes);
         let refuses_queued = "QoS 1 and 2 messages for persistent sessions are refused";
         let refuses_retained = "new retained topics are refused";
         let subscriptions = broker.routes.router().len();
         [
-            (LimitReached::Disk, broker.pressure.is_disk_low(), "messages that would be stored are refused", false),
+            (
+                LimitReached::Disk,
+                broker.resource_pressure.is_disk_low(),
+                "messages that would be stored are refused",
+                false,
+            ),
             (LimitReached::QueuedMessagesTotal, is_full(queued, (total_limits.queued, u64::MAX)), refuses_queued, true),
             (
                 LimitReached::QueuedBytesTotal,
@@ -202,7 +207,7 @@ impl Handle {
         .into_iter()
         .filter(|(_, is_full, ..)| *is_full)
         .map(|(limit, _, consequence, is_of_cluster)| FullLimit {
-            setting: limit.setting(),
+            setting: limit.setting_name(),
             consequence,
             is_of_cluster,
         })

@@ -18,9 +18,10 @@ const MAX_EXAMINED_SUBSCRIBERS: usize = 10_000;
 const MAX_COUNTED_SUBSCRIBERS: usize = 200_000;
 
 impl Handle {
-    /// The subscribers of a topic that this node is responsible for reporting, and the number of all its subscribers.
+    /// Returns the subscribers of a topic that this node is responsible for reporting, and the topic's total number of
+    /// subscribers.
     fn subscribers_to_report(&self, name: &str, include_offline: bool) -> (Vec<Arc<Subscriber>>, usize) {
-        let mut all = self.subscribers(None, Some(name));
+        let mut all = self.subscribers_for_query(None, Some(name));
         let known = all.len();
         all.retain(|subscriber| {
             subscriber.client().is_some() || (include_offline && subscriber.remote_incarnation().is_none())
@@ -28,8 +29,9 @@ impl Handle {
         (all, known)
     }
 
-    /// Lists a few subscribers with a delivery problem and a few without, and counts the rest.
-    pub(super) fn add_receivers(&self, findings: &mut Findings, name: &str, include_offline: bool) {
+    /// Adds findings for a few of the topic's subscribers that have a delivery problem, and for a few that have none.
+    /// The other subscribers are only counted.
+    pub(super) fn add_receiver_findings(&self, findings: &mut Findings, name: &str, include_offline: bool) {
         let (mut all, _) = self.subscribers_to_report(name, include_offline);
         all.sort_by(|one, other| one.client_id.cmp(&other.client_id));
         let others = &mut findings.other_receivers;
@@ -39,7 +41,7 @@ impl Handle {
                 others.unexamined += 1;
                 continue;
             }
-            let fact = Fact::Receiver(subscriber.client_id.to_string(), self.delivery_to(subscriber, name));
+            let fact = Fact::Receiver(subscriber.client_id.to_string(), self.check_delivery_to(subscriber, name));
             let has_problem = fact.is_ok() == Some(false);
             if listed[usize::from(has_problem)] < MAX_LISTED_ITEMS {
                 listed[usize::from(has_problem)] += 1;
@@ -69,34 +71,35 @@ impl Handle {
     }
 
     /// The last publisher on a topic at this node, if it is still known.
-    pub(super) fn last_published(&self, name: &str) -> Option<Finding> {
-        let (client, at) = self.broker.topics.last_publisher(name)?;
+    pub(super) fn last_publisher_finding(&self, name: &str) -> Option<Finding> {
+        let (client, at) = self.broker.topic_activity.last_publisher(name)?;
         let client_id = self.client_by_hash(client);
-        let fact = Fact::Published(publisher(client_id.as_deref()));
+        let fact = Fact::Published(publisher_from_client_id(client_id.as_deref()));
         Some(Finding::new(fact, Some(at), client_id.filter(|id| id != API_CLIENT_ID && id != WILL_CLIENT_ID)))
     }
 
-    /// The last message at this node that matched a filter. A wildcard matches only topics with current traffic.
+    /// The last message on this node that matched a filter. For a filter with wildcards, only topics with current
+    /// traffic are searched.
     #[must_use]
     pub fn last_match(&self, filter: &str) -> Option<Finding> {
         let inner = topic::parse_filter(filter).ok()?.filter;
         let mut last: Option<(Wall, String, Option<String>)> = None;
         if topic::has_wildcard(inner) {
-            self.broker.topics.for_each_live_topic(|name, live| {
-                if topic::matches(inner, name) && last.as_ref().is_none_or(|(at, ..)| *at < live.at) {
-                    last = Some((live.at, name.to_owned(), Some(live.client.to_string())));
+            self.broker.topic_activity.for_each_live_topic(|name, live| {
+                if topic::matches(inner, name) && last.as_ref().is_none_or(|(at, ..)| *at < live.last_message_at) {
+                    last = Some((live.last_message_at, name.to_owned(), Some(live.last_client_id.to_string())));
                 }
             });
-        } else if let Some((client, at)) = self.broker.topics.last_publisher(inner) {
+        } else if let Some((client, at)) = self.broker.topic_activity.last_publisher(inner) {
             last = Some((at, inner.to_owned(), self.client_by_hash(client)));
         }
         let (at, name, client_id) = last?;
-        Some(Finding::new(Fact::Matched(publisher(client_id.as_deref()), name), Some(at), None))
+        Some(Finding::new(Fact::Matched(publisher_from_client_id(client_id.as_deref()), name), Some(at), None))
     }
 
     /// The client ID with this hash, if that client is connected, has a session or disconnected recently.
     fn client_by_hash(&self, hash: u64) -> Option<String> {
-        let topics = &self.broker.topics;
+        let topics = &self.broker.topic_activity;
         let mut found =
             [API_CLIENT_ID, WILL_CLIENT_ID].into_iter().find(|name| topics.hash(name) == hash).map(str::to_owned);
         self.broker.registry.for_each(|client| {
@@ -114,7 +117,7 @@ impl Handle {
         };
         found.or_else(offline).or_else(|| {
             let mut disconnected = None;
-            self.broker.incidents.for_each(|client_id, run| {
+            self.broker.incidents.for_each_example(|client_id, run| {
                 if disconnected.is_none() && run.kind == IncidentKind::Disconnected && topics.hash(client_id) == hash {
                     disconnected = Some(client_id.to_owned());
                 }
@@ -124,7 +127,7 @@ impl Handle {
     }
 }
 
-fn publisher(client_id: Option<&str>) -> Publisher {
+fn publisher_from_client_id(client_id: Option<&str>) -> Publisher {
     match client_id {
         Some(API_CLIENT_ID) => Publisher::AdminApi,
         Some(WILL_CLIENT_ID) => Publisher::Will,

@@ -1,10 +1,10 @@
-//! Retained messages.
+//! Lists, edits and deletes retained messages for the admin API.
 
 use crate::Handle;
 use crate::inspect::order::columns;
 use crate::inspect::{Order, Page, SortValue, Sorting, Time};
-use crate::publish::internal::InternalPublish;
-use crate::topics::text_of;
+use crate::publish::internal::InternalPublishOptions;
+use crate::topics::payload_as_text;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_base::ShardId;
@@ -22,7 +22,7 @@ const MAX_TOPICS_PER_PAGE: usize = 64 * TOPICS_PER_LOCK;
 /// The maximum number of messages that are sorted for one page.
 const MAX_SORTED_MESSAGES: usize = MAX_TOPICS_PER_PAGE;
 /// The number of payload bytes that a list shows.
-const PREVIEW_BYTES: usize = 120;
+const PAYLOAD_PREVIEW_BYTES: usize = 120;
 
 /// A retained message.
 #[derive(Clone, Debug, Serialize)]
@@ -119,7 +119,7 @@ impl Handle {
             })?;
             let is_unexpired = |found: &&RetainedMessage| {
                 let message = &found.message;
-                !message.is_expired(self.broker.time.now_for_expiry(message.expires, now))
+                !message.is_expired(self.broker.trusted_time.now_for_expiry(message.expires, now))
             };
             items.extend(page.iter().filter(is_unexpired).map(RetainedSummary::new));
             match resume_after {
@@ -149,7 +149,9 @@ impl Handle {
         let store = &self.broker.store;
         let now = self.broker.clock.now();
         let is_current = |retained: &&RetainedTopic| {
-            retained.expires.is_none_or(|expires| expires > self.broker.time.now_for_expiry(retained.expires, now))
+            retained
+                .expires
+                .is_none_or(|expires| expires > self.broker.trusted_time.now_for_expiry(retained.expires, now))
         };
         for shard in (0..store.shard_count()).map(ShardId) {
             let mut batch: Vec<RetainedTopic> = Vec::new();
@@ -219,8 +221,8 @@ impl Handle {
         let store = &self.broker.store;
         let now = self.broker.clock.now();
         let found = store.read(store.shard_of(topic), |shard, tables| shard.retained(tables, topic))?;
-        let Some((previous, _)) =
-            found.filter(|(message, _)| !message.is_expired(self.broker.time.now_for_expiry(message.expires, now)))
+        let Some((previous, _)) = found
+            .filter(|(message, _)| !message.is_expired(self.broker.trusted_time.now_for_expiry(message.expires, now)))
         else {
             return Ok(None);
         };
@@ -237,8 +239,8 @@ impl Handle {
         let store = &self.broker.store;
         let now = self.broker.clock.now();
         let found = store.read(store.shard_of(topic), |shard, tables| shard.retained(tables, topic))?;
-        let found =
-            found.filter(|(message, _)| !message.is_expired(self.broker.time.now_for_expiry(message.expires, now)));
+        let found = found
+            .filter(|(message, _)| !message.is_expired(self.broker.trusted_time.now_for_expiry(message.expires, now)));
         Ok(found.map(|(message, _)| {
             let mut detail = RetainedDetail {
                 topic: topic.to_owned(),
@@ -295,14 +297,18 @@ impl Handle {
         let mut message = Message::new(topic, &[], &[]);
         (message.qos, message.retain) = (previous.qos, true);
         Ok(Some(
-            self.publish_with(message, InternalPublish { skip_full_queues: true, ..InternalPublish::default() }).await,
+            self.publish_with_options(
+                message,
+                InternalPublishOptions { skip_full_queues: true, ..InternalPublishOptions::default() },
+            )
+            .await,
         ))
     }
 
     /// Whether any presence topics may exist.
     #[must_use]
     pub fn has_presence_topics(&self) -> bool {
-        self.retained(crate::presence::TOPIC_FILTER, None, 1)
+        self.retained(crate::presence::PRESENCE_TOPIC_FILTER, None, 1)
             .is_ok_and(|page| !page.items.is_empty() || page.next.is_some())
     }
 }
@@ -338,8 +344,8 @@ impl RetainedDetail {
 /// The beginning of a payload, if it is text.
 #[must_use]
 pub fn preview(payload: &[u8]) -> Option<String> {
-    let prefix = &payload[..payload.len().min(PREVIEW_BYTES)];
-    text_of(prefix, prefix.len() == payload.len())
+    let prefix = &payload[..payload.len().min(PAYLOAD_PREVIEW_BYTES)];
+    payload_as_text(prefix, prefix.len() == payload.len())
 }
 
 #[cfg(test)]

@@ -112,7 +112,7 @@ impl Handle {
                 paging.offer(&Arc::clone(&subscriber.client_id), subscriber);
             }
         }
-        let page = paging.page();
+        let page = paging.into_page();
         // Sessions that have ended meanwhile are omitted.
         let next = page.next;
         let items =
@@ -123,7 +123,8 @@ impl Handle {
     /// The columns that [`Self::search_sessions`] sorts by.
     pub const SESSION_COLUMNS: &[&str] = Column::NAMES;
 
-    /// Persistent sessions, sorted by a column. The client ID contains `part`, and it or the user name matches `words`.
+    /// Lists persistent sessions, sorted by a column. A session is listed if its client ID contains `part`, and its
+    /// client ID or user name matches `words`.
     #[must_use]
     pub fn search_sessions(
         &self,
@@ -149,7 +150,7 @@ impl Handle {
     #[must_use]
     pub fn count_sessions(&self, part: Option<&str>, words: &Search) -> usize {
         if part.is_none() && words.is_empty() {
-            return self.broker.routes.persistent_count();
+            return self.broker.routes.persistent_subscriber_count();
         }
         self.matching_sessions(part, words).count()
     }
@@ -223,7 +224,7 @@ impl Handle {
         let broker = &*self.broker;
         let client_id: ClientId = client_id.into();
         let client_lock = broker.registry.lock_client(&client_id).await;
-        if let Some(client) = client_lock.current() {
+        if let Some(client) = client_lock.current_connection() {
             client.close(CloseReason::Kicked);
             client.wait_closed().await;
         }
@@ -232,10 +233,10 @@ impl Handle {
         let shard = broker.store.shard_of(&client_id);
         let Some(session) = broker.store.lock(shard).session_id_by_client(&client_id) else { return false };
         let mut ops = Vec::new();
-        while !previous::finish(broker, shard, session, false, &mut ops).await {}
+        while !previous::clean_up_previous_connection(broker, shard, session, false, &mut ops).await {}
         let reason =
             if nightjar_policy::is_bridge(&client_id) { Reason::BridgeRemoved } else { Reason::SessionDeleted };
-        crate::dead_letters::end_session(broker, (shard, session), reason, &mut ops);
+        crate::dead_letters::end_session_keeping_messages(broker, (shard, session), reason, &mut ops);
         let position = broker.store.submit_ops(&mut ops, None);
         crate::outbound::flush::flush();
         broker.store.wait(position).await;

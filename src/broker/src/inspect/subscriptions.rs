@@ -118,7 +118,7 @@ impl Handle {
         let mut paging = PageCollector::new(cursor, limit);
         // Skip the clients that sort before the cursor.
         let cursor_client = cursor.and_then(|cursor| cursor.split(CURSOR_SEPARATOR).next()).unwrap_or_default();
-        for subscriber in self.subscribers(client, topic) {
+        for subscriber in self.subscribers_for_query(client, topic) {
             let client_id = &subscriber.client_id;
             if **client_id < *cursor_client {
                 continue;
@@ -135,7 +135,7 @@ impl Handle {
                 }
             }
         }
-        paging.page()
+        paging.into_page()
     }
 
     /// The columns that [`Self::subscriptions_by`] sorts by.
@@ -153,7 +153,7 @@ impl Handle {
     ) -> Page<SubscriptionSummary> {
         let column = Column::for_order(order);
         let mut sorting = Sorting::new(order, cursor, limit);
-        for subscriber in self.subscribers(client, topic) {
+        for subscriber in self.subscribers_for_query(client, topic) {
             let client_id = &subscriber.client_id;
             let node = if column == Column::Node { self.node_of_subscriber(&subscriber) } else { None };
             for subscription in self.subscriptions_of(&subscriber) {
@@ -178,8 +178,8 @@ impl Handle {
         })
     }
 
-    /// The number of listed subscriptions of persistent sessions or, unless `persistent`, of this node's transient
-    /// sessions.
+    /// Counts the subscriptions that the list would contain. If `persistent` is set, counts those of persistent
+    /// sessions, and otherwise those of this node's transient sessions.
     #[must_use]
     pub fn count_subscriptions(&self, client: Option<&str>, topic: Option<&str>, persistent: bool) -> usize {
         let count = |subscriber: &Arc<Subscriber>| match (topic, subscriber.session) {
@@ -189,12 +189,12 @@ impl Handle {
             }
             (None, None) => subscriber.filters().len(),
         };
-        let all = self.subscribers(client, topic);
+        let all = self.subscribers_for_query(client, topic);
         all.iter().filter(|subscriber| subscriber.session.is_some() == persistent).map(count).sum()
     }
 
     /// The subscribers that a query must examine.
-    pub(super) fn subscribers(&self, client: Option<&str>, topic: Option<&str>) -> Vec<Arc<Subscriber>> {
+    pub(super) fn subscribers_for_query(&self, client: Option<&str>, topic: Option<&str>) -> Vec<Arc<Subscriber>> {
         let broker = &*self.broker;
         if let Some(client) = client {
             return self.subscriber_of(client).into_iter().collect();

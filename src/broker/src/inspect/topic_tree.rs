@@ -3,7 +3,7 @@
 use crate::Handle;
 use crate::inspect::{Search, SeenLevels, Time};
 use crate::topic_history::{MAX_PAYLOAD_BYTES, RecordedMessage};
-use crate::topics::{API_CLIENT_ID, WILL_CLIENT_ID, level_below};
+use crate::topics::{API_CLIENT_ID, WILL_CLIENT_ID, child_level_containing};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_base::Wall;
@@ -18,12 +18,12 @@ const MAX_PREVIEWED_MESSAGE_BYTES: usize = 64 << 10;
 /// Selects a page of the topic tree.
 #[derive(Clone, Debug)]
 pub struct TreeSelection<'a> {
-    under: Option<&'a str>,
-    /// The text of the search if it is a topic filter, and otherwise its words.
+    parent_level: Option<&'a str>,
+    /// The search text, if it is a topic filter. Otherwise `search` holds the words of the text.
     filter: Option<&'a str>,
     search: Search,
-    after: Option<&'a str>,
-    pub(super) limit: usize,
+    after_level: Option<&'a str>,
+    pub(super) max_levels: usize,
 }
 
 impl<'a> TreeSelection<'a> {
@@ -31,17 +31,17 @@ impl<'a> TreeSelection<'a> {
     #[must_use]
     pub fn new(under: Option<&'a str>, search: &'a str, after: Option<&'a str>, limit: usize) -> Self {
         let filter = Some(search).filter(|text| topic::has_wildcard(text) && topic::validate_filter(text).is_ok());
-        Self { under, filter, search: Search::new(search), after, limit }
+        Self { parent_level: under, filter, search: Search::new(search), after_level: after, max_levels: limit }
     }
 
     /// The selected level that contains `name`, and whether that level is the topic itself.
-    pub(super) fn level_of<'t>(&self, name: &'t str) -> Option<(&'t str, bool)> {
-        let mut level = level_below(self.under, name)?;
+    pub(super) fn selected_level_of<'t>(&self, name: &'t str) -> Option<(&'t str, bool)> {
+        let mut level = child_level_containing(self.parent_level, name)?;
         if !self.search.is_empty() {
             let is_match = || self.search.matches(&[name]);
             level = self.filter.map_or_else(is_match, |filter| topic::matches(filter, name)).then_some((name, true))?;
         }
-        Some(level).filter(|(level, _)| self.after.is_none_or(|after| *level > after))
+        Some(level).filter(|(level, _)| self.after_level.is_none_or(|after| *level > after))
     }
 }
 
@@ -87,12 +87,12 @@ impl TopicMessage {
     fn new(message: &RecordedMessage, node: Option<String>) -> Self {
         Self {
             at: Time(message.at),
-            client_id: Some(message.client.to_string())
+            client_id: Some(message.client_id.to_string())
                 .filter(|client| client != API_CLIENT_ID && client != WILL_CLIENT_ID),
-            is_will: *message.client == *WILL_CLIENT_ID,
+            is_will: *message.client_id == *WILL_CLIENT_ID,
             qos: message.qos as u8,
             retain: message.retain,
-            bytes: message.bytes,
+            bytes: message.full_payload_bytes,
             payload_base64: STANDARD.encode(&message.payload),
             node,
         }
@@ -118,11 +118,11 @@ impl Handle {
         let mut levels: BTreeMap<String, RetainedLevel> = BTreeMap::new();
         let mut sizes = BTreeMap::new();
         let mut has_more = false;
-        let prefix = selection.under.map(|under| format!("{under}/")).unwrap_or_default();
+        let prefix = selection.parent_level.map(|under| format!("{under}/")).unwrap_or_default();
         self.for_each_retained_topic(&prefix, |retained| {
-            let Some((name, is_topic)) = selection.level_of(&retained.topic) else { return };
+            let Some((name, is_topic)) = selection.selected_level_of(&retained.topic) else { return };
             if !levels.contains_key(name) {
-                if levels.len() >= selection.limit {
+                if levels.len() >= selection.max_levels {
                     has_more = true;
                     if levels.last_key_value().is_none_or(|(last, _)| **last < *name) {
                         return;
@@ -147,11 +147,11 @@ impl Handle {
         Ok((levels, has_more))
     }
 
-    /// Records the messages on a topic for the next seconds. Returns those after the sequence number `after`, each with its
-    /// sequence number.
+    /// Starts or continues recording the messages on a topic for a limited time. Returns the recorded messages after
+    /// the sequence number `after`, each with its sequence number.
     #[must_use]
     pub fn watch_topic(&self, name: &str, after: u64) -> Vec<(u64, TopicMessage)> {
-        let recorded = self.broker.topics.watch(name, after, self.broker.clock.tick());
+        let recorded = self.broker.topic_activity.watch(name, after, self.broker.clock.tick());
         let node = self.own_node();
         recorded.iter().map(|(sequence, message)| (*sequence, TopicMessage::new(message, node.clone()))).collect()
     }
@@ -162,7 +162,8 @@ impl Handle {
     #[must_use]
     pub fn end_of_gap(&self, name: &str, after: u64, since: Wall) -> Option<Wall> {
         let now = self.broker.clock.now();
-        let (recorded_ms, last_evicted) = self.broker.topics.history_coverage(name, self.broker.clock.tick())?;
+        let (recorded_ms, last_evicted) =
+            self.broker.topic_activity.history_coverage(name, self.broker.clock.tick())?;
         let started = Some(Wall(now.0.saturating_sub(recorded_ms))).filter(|started| *started > since);
         started.max(last_evicted.filter(|(sequence, _)| *sequence > after).map(|(_, at)| at))
     }
@@ -171,7 +172,7 @@ impl Handle {
     #[doc(hidden)]
     #[must_use]
     pub fn last_birth(&self, name: &str) -> Option<(Wall, std::sync::Arc<[u8]>)> {
-        self.broker.topics.births.last(name)
+        self.broker.topic_activity.sparkplug_births.last_on_topic(name)
     }
 
     /// The retained message of a topic, in the form of a recorded message.
@@ -189,8 +190,15 @@ impl Handle {
         let qos = message.qos;
         let bytes = payload.len();
         let payload = payload[..payload.len().min(MAX_PAYLOAD_BYTES)].into();
-        let recorded = RecordedMessage { client: API_CLIENT_ID.into(), at, qos, retain: true, bytes, payload };
-        let is_expired = message.is_expired(self.broker.time.now_for_expiry(message.expires, now));
+        let recorded = RecordedMessage {
+            client_id: API_CLIENT_ID.into(),
+            at,
+            qos,
+            retain: true,
+            full_payload_bytes: bytes,
+            payload,
+        };
+        let is_expired = message.is_expired(self.broker.trusted_time.now_for_expiry(message.expires, now));
         Ok((!is_expired).then(|| TopicMessage::new(&recorded, None)))
     }
 }
@@ -201,7 +209,8 @@ mod tests {
 
     #[test]
     fn a_search_selects_whole_topics_by_words_or_by_a_filter() {
-        let level = |under, search, after| TreeSelection::new(under, search, after, 10).level_of("hall/7/Temp");
+        let level =
+            |under, search, after| TreeSelection::new(under, search, after, 10).selected_level_of("hall/7/Temp");
         assert_eq!(level(None, "", None), Some(("hall", false)));
         assert_eq!(level(Some("hall"), " ", None), Some(("hall/7", false)));
         assert_eq!(level(Some("hall"), "", Some("hall/7")), None);

@@ -2,7 +2,7 @@
 
 use super::{Time, TreeSelection};
 use crate::Handle;
-use crate::topics::{LiveTopic, WILL_CLIENT_ID, preview};
+use crate::topics::{LiveTopic, WILL_CLIENT_ID, payload_preview};
 use nightjar_flow::digest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,7 +52,8 @@ pub struct TopicLevel {
 /// The topic levels with live traffic on one or more nodes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct SeenLevels {
-    /// The levels by topic. Each has the digests of its topics, so that a topic seen by several nodes counts once.
+    /// The levels, keyed by topic. Each level has the digests of its topics, so that a topic seen by several nodes
+    /// counts once.
     levels: BTreeMap<String, (TopicLevel, BTreeSet<u64>)>,
     /// Whether more levels follow.
     pub has_more: bool,
@@ -68,7 +69,7 @@ impl SeenLevels {
         other.levels.into_values().for_each(|(level, topics)| self.add(level, topics, limit));
     }
 
-    /// The levels, by name.
+    /// Returns the levels, sorted by name.
     #[must_use]
     pub fn into_levels(self) -> Vec<TopicLevel> {
         self.levels.into_values().map(|(level, topics)| TopicLevel { topics: topics.len(), ..level }).collect()
@@ -116,48 +117,48 @@ impl Handle {
         selection: &TreeSelection<'_>,
         is_counted: impl Fn(&str) -> bool,
     ) -> SeenLevels {
-        let topics = &self.broker.topics;
+        let topics = &self.broker.topic_activity;
         topics.start_tracking(self.broker.clock.tick());
         let now = self.broker.clock.now();
         let node = self.own_node();
-        let mut seen = SeenLevels { has_forgotten: topics.has_evicted(), ..SeenLevels::default() };
+        let mut seen = SeenLevels { has_forgotten: topics.has_evicted_topics(), ..SeenLevels::default() };
         let mut found = Vec::new();
         topics.for_each_live_topic(|topic, live| {
-            let Some((level, is_topic)) = selection.level_of(topic) else { return };
+            let Some((level, is_topic)) = selection.selected_level_of(topic) else { return };
             let level = TopicLevel {
                 topic: level.to_owned(),
                 topics: 1,
-                messages: live.messages,
-                since_ms: now.0.saturating_sub(live.since.0),
-                last_at: Time(live.at).to_string(),
+                messages: live.message_count,
+                since_ms: now.0.saturating_sub(live.first_message_at.0),
+                last_at: Time(live.last_message_at).to_string(),
                 node: node.clone(),
                 message: is_topic.then(|| MovingTopic::new(live)),
             };
             found.push((topic.to_owned(), level));
         });
-        // Call `is_counted` only now: it may wait for a shard, and publishers would meanwhile wait for the locks of the
-        // live topics.
+        // Call `is_counted` only after releasing the locks of the live topics. It may wait for a shard, and publishers
+        // would meanwhile wait for those locks.
         for (topic, level) in found {
-            seen.add(level, is_counted(&topic).then(|| digest(&[topic.as_bytes()])), selection.limit);
+            seen.add(level, is_counted(&topic).then(|| digest(&[topic.as_bytes()])), selection.max_levels);
         }
         seen
     }
 
     /// Stops topic tracking if no request has used it recently. Called every few seconds.
     pub fn rest_from_topics(&self) {
-        self.broker.topics.discard_idle(self.broker.clock.tick());
+        self.broker.topic_activity.discard_unrequested_traffic(self.broker.clock.tick());
     }
 }
 
 impl MovingTopic {
     fn new(live: &LiveTopic) -> Self {
         Self {
-            client_id: live.client.replace(WILL_CLIENT_ID, ""),
-            is_will: *live.client == *WILL_CLIENT_ID,
+            client_id: live.last_client_id.replace(WILL_CLIENT_ID, ""),
+            is_will: *live.last_client_id == *WILL_CLIENT_ID,
             qos: live.qos as u8,
             retain: live.retain,
-            bytes: live.bytes,
-            payload_preview: preview(live),
+            bytes: live.last_payload_bytes,
+            payload_preview: payload_preview(live),
             receivers: None,
         }
     }

@@ -1,7 +1,7 @@
 //! Clients that are refused, are disconnected or lose messages. Alerts add up the counts of all nodes.
 
 use crate::Handle;
-use crate::incidents::host;
+use crate::incidents::address_without_port;
 use crate::inspect::Streak;
 use crate::notices::{self, Notice, PrefixNotice};
 use crate::reporting::report_connection_drops;
@@ -33,25 +33,25 @@ impl Handle {
     /// The clients with incidents in the last ten minutes, once for each kind of trouble and cause.
     #[must_use]
     pub fn troubled_clients_with_causes(&self) -> Vec<(Troubled, Cause)> {
-        self.collect_drops();
+        self.collect_connection_drops();
         let now = self.broker.clock.now();
         let mut found = Vec::new();
         self.broker.incidents.for_each_tally(|name, tally| {
             if !tally.streak.reaches(now) {
                 return;
             }
-            let last = &tally.last;
+            let last = &tally.last_incident;
             let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
             let troubled = Troubled {
                 trouble: tally.trouble,
                 name: text(name),
                 user: last.user.as_deref().filter(|_| tally.is_one_user).map(str::to_owned),
-                address: last.address.as_ref().map(host),
+                address: last.address.as_ref().map(address_without_port),
                 topic: text(&last.topic).filter(|_| last.kind != IncidentKind::ConnectRefused),
                 reason: last.reason().to_string(),
                 streak: tally.streak,
             };
-            found.push((troubled, last.reason.cause()));
+            found.push((troubled, last.reason.alert_category()));
         });
         found
     }
@@ -71,11 +71,12 @@ impl Handle {
     /// The number of messages dropped from stored queues. Every node of a cluster counts these same drops.
     #[must_use]
     pub fn stored_drops(&self) -> u64 {
-        self.broker.incidents.stored_drops()
+        self.broker.incidents.stored_queue_drop_count()
     }
 
-    /// Records the messages that connections have dropped. Connections only count them until a query needs them.
-    pub(super) fn collect_drops(&self) {
+    /// Records the connections' dropped messages as incidents. Connections only count their drops until a query needs
+    /// them.
+    pub(super) fn collect_connection_drops(&self) {
         report_connection_drops(&self.broker);
     }
 }

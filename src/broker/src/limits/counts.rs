@@ -1,4 +1,4 @@
-//! Node-wide connection counts for limits. Each listener also has its own.
+//! Node-wide connection counts, which enforce the connection limits. Each listener also has its own counts.
 
 use crate::limits::Limits;
 use crate::limits::quotas::{QuotaExceeded, QuotaLimits, QuotaTable, UserQuota};
@@ -11,17 +11,17 @@ use std::sync::atomic::AtomicUsize;
 /// The number of connections by address and by user, and of half-open connections.
 #[derive(Default)]
 pub(crate) struct ConnectionCounts {
-    pub(crate) addresses: Arc<QuotaTable<IpAddr>>,
-    users: Arc<QuotaTable<Arc<str>>>,
+    pub(crate) by_address: Arc<QuotaTable<IpAddr>>,
+    by_user: Arc<QuotaTable<Arc<str>>>,
     /// Sockets whose CONNECT has not been accepted yet.
-    pub(crate) half_open: AtomicUsize,
+    pub(crate) half_open_connections: AtomicUsize,
     /// Half-open connections that wait only because the disk is full.
     pub(crate) waiting_for_disk: AtomicUsize,
 }
 
 impl ConnectionCounts {
-    /// Counts a connection against its user's quota, if there is one. With `replaces`, it takes over another connection
-    /// and may exceed the limit.
+    /// Counts a connection against its user's quota, if there is one. If `replaces` is set, the connection takes over
+    /// another connection, and may exceed the limit.
     pub(crate) fn acquire_user_quota(
         &self,
         identity: &Identity,
@@ -30,9 +30,10 @@ impl ConnectionCounts {
         replaces: bool,
         clock: &Clock,
     ) -> Result<UserQuota, QuotaExceeded> {
-        let quota_limits = QuotaLimits { connections, connection_rate: 0, rate: limits.user_rate };
+        let quota_limits =
+            QuotaLimits { max_connections: connections, connection_rate: 0, publish_rate: limits.user_publish_rate };
         let Some(user) = identity.owner().filter(|_| !quota_limits.is_unlimited()) else { return Ok(None) };
-        self.users.add_connection(Arc::clone(user), &quota_limits, replaces, clock.tick()).map(Some)
+        self.by_user.add_connection(Arc::clone(user), &quota_limits, replaces, clock.tick()).map(Some)
     }
 
     /// Counts a client that connected before user quotas were enabled. It is never rejected.

@@ -1,38 +1,40 @@
 //! Divides `limits.memory_high_watermark` among the buffers that clients can make grow.
 //!
 //! A per-client limit is not enough, because many clients can reach it at the same time. Each kind of buffer therefore has
-//! a [`Pool`] for all clients together. The owner of a buffer holds a [`Charge`], and decides what to do if the pool is full.
+//! a [`MemoryPool`] for all clients together. The owner of a buffer holds a [`MemoryCharge`], and decides what to do if the pool is full.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A kind of buffer with one limit for all clients.
+/// A memory pool: one kind of buffer, with a common memory limit for all clients.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Pool {
-    /// Incomplete handshakes and CONNECT packets. When it is full, the connection that grows is rejected.
+pub(crate) enum MemoryPool {
+    /// Incomplete handshakes and CONNECT packets. When this pool is full, a connection whose buffer grows is rejected.
     Handshakes,
-    /// Incomplete packets of connected clients. When it is full, the largest and oldest are disconnected.
+    /// Incomplete packets of connected clients. When this pool is full, the clients with the largest and oldest packets
+    /// are disconnected.
     PartialPackets,
-    /// QoS 0 bursts beyond the usual size of an outbox. When it is full, QoS 0 messages are dropped.
+    /// QoS 0 bursts beyond the usual size of an outbox. When this pool is full, QoS 0 messages are dropped.
     Bursts,
-    /// Large unacknowledged messages of shared subscriptions. When it is full, a member with such a message gets no
-    /// further one.
+    /// Large unacknowledged messages of shared subscriptions. When this pool is full, a member that holds such a
+    /// message gets no further one.
     SharedInFlight,
-    /// The route caches of publishers. When it is full, a cache that grows is cleared.
+    /// The route caches of publishers. When this pool is full, a cache that grows is cleared.
     RouteCaches,
-    /// Outboxes and transient queues. They share messages, so a scan measures them instead of a [`Charge`].
+    /// Outboxes and transient queues. Several of them can share a message, so their memory is measured by a scan
+    /// instead of a [`MemoryCharge`].
     Backlogs,
-    /// Large retained messages that are pinned in a shard, also measured by a scan. When it is full, no further message
-    /// is pinned.
+    /// Large retained messages that are pinned in a shard. Their memory is measured by a scan. When this pool is full,
+    /// no further message is pinned.
     Pins,
 }
 
-impl Pool {
+impl MemoryPool {
     const COUNT: usize = Self::Pins as usize + 1;
 
     /// The size of the pool in bytes.
     #[inline]
-    pub(crate) fn limit(self, watermark: u64) -> u64 {
+    pub(crate) fn limit_bytes(self, watermark: u64) -> u64 {
         let divisor = match self {
             Self::PartialPackets | Self::Backlogs => 4,
             Self::Bursts | Self::SharedInFlight | Self::Pins => 8,
@@ -42,31 +44,31 @@ impl Pool {
     }
 }
 
-/// The bytes that an eviction frees below `limit`, so that the next one is not due immediately.
+/// How many bytes below `limit` an eviction frees, so that the next eviction is not needed immediately.
 pub(crate) fn eviction_headroom(limit: u64) -> u64 {
     limit / 8
 }
 
 /// The bytes that one broker has charged to each pool.
 #[derive(Debug, Default)]
-pub(crate) struct MemoryBudget([AtomicU64; Pool::COUNT]);
+pub(crate) struct MemoryBudget([AtomicU64; MemoryPool::COUNT]);
 
 impl MemoryBudget {
-    /// Creates an empty charge to `pool`.
-    pub(crate) fn charge(self: &Arc<Self>, pool: Pool) -> Charge {
-        Charge { budget: Arc::clone(self), pool, bytes: AtomicU64::new(0) }
+    /// Creates a charge of zero bytes against `pool`.
+    pub(crate) fn new_charge(self: &Arc<Self>, pool: MemoryPool) -> MemoryCharge {
+        MemoryCharge { budget: Arc::clone(self), pool, bytes: AtomicU64::new(0) }
     }
 }
 
 /// The size of one buffer, which counts towards its memory pool until this value is dropped.
 #[derive(Debug)]
-pub(crate) struct Charge {
+pub(crate) struct MemoryCharge {
     budget: Arc<MemoryBudget>,
-    pool: Pool,
+    pool: MemoryPool,
     bytes: AtomicU64,
 }
 
-impl Charge {
+impl MemoryCharge {
     #[inline]
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
@@ -74,30 +76,30 @@ impl Charge {
 
     /// Sets the size of the buffer. Returns whether it has grown.
     #[inline]
-    pub(crate) fn set(&self, bytes: u64) -> bool {
+    pub(crate) fn set_bytes(&self, bytes: u64) -> bool {
         if bytes == self.bytes() {
             return false;
         }
         let previous = self.bytes.swap(bytes, Ordering::Relaxed);
         // If the buffer has shrunk, adding the wrapped difference subtracts from the total.
-        self.pool_total().fetch_add(bytes.wrapping_sub(previous), Ordering::Relaxed);
+        self.pool_total_bytes().fetch_add(bytes.wrapping_sub(previous), Ordering::Relaxed);
         bytes > previous
     }
 
     /// Whether the charges of all clients together exceed the limit of the pool.
     #[inline]
     pub(crate) fn is_pool_exceeded(&self, watermark: u64) -> bool {
-        self.pool_total().load(Ordering::Relaxed) > self.pool.limit(watermark)
+        self.pool_total_bytes().load(Ordering::Relaxed) > self.pool.limit_bytes(watermark)
     }
 
-    fn pool_total(&self) -> &AtomicU64 {
+    fn pool_total_bytes(&self) -> &AtomicU64 {
         &self.budget.0[self.pool as usize]
     }
 }
 
-impl Drop for Charge {
+impl Drop for MemoryCharge {
     fn drop(&mut self) {
-        self.set(0);
+        self.set_bytes(0);
     }
 }
 
@@ -105,28 +107,28 @@ impl Drop for Charge {
 mod tests {
     use super::*;
 
-    /// Gives `Pool::Bursts` 100 bytes.
-    const WATERMARK: u64 = 800;
+    /// A memory watermark that gives `MemoryPool::Bursts` a limit of 100 bytes.
+    const MEMORY_WATERMARK: u64 = 800;
 
     #[test]
     fn charges_add_up_until_they_shrink_or_are_dropped() {
         let budget = Arc::new(MemoryBudget::default());
-        let [first, second] = [(); 2].map(|()| budget.charge(Pool::Bursts));
-        assert!(first.set(60) && second.set(40) && !second.set(40));
-        assert!(!first.is_pool_exceeded(WATERMARK));
-        assert!(second.set(41) && first.is_pool_exceeded(WATERMARK));
-        assert!(!first.set(59) && !first.is_pool_exceeded(WATERMARK));
+        let [first, second] = [(); 2].map(|()| budget.new_charge(MemoryPool::Bursts));
+        assert!(first.set_bytes(60) && second.set_bytes(40) && !second.set_bytes(40));
+        assert!(!first.is_pool_exceeded(MEMORY_WATERMARK));
+        assert!(second.set_bytes(41) && first.is_pool_exceeded(MEMORY_WATERMARK));
+        assert!(!first.set_bytes(59) && !first.is_pool_exceeded(MEMORY_WATERMARK));
         drop(second);
-        assert!(first.set(100) && !first.is_pool_exceeded(WATERMARK));
+        assert!(first.set_bytes(100) && !first.is_pool_exceeded(MEMORY_WATERMARK));
     }
 
     #[test]
     fn pools_and_brokers_are_independent() {
         let [budget, other_broker] = [(); 2].map(|()| Arc::new(MemoryBudget::default()));
-        let burst = budget.charge(Pool::Bursts);
-        burst.set(WATERMARK);
-        assert!(burst.is_pool_exceeded(WATERMARK));
-        assert!(!budget.charge(Pool::SharedInFlight).is_pool_exceeded(WATERMARK));
-        assert!(!other_broker.charge(Pool::Bursts).is_pool_exceeded(WATERMARK));
+        let burst = budget.new_charge(MemoryPool::Bursts);
+        burst.set_bytes(MEMORY_WATERMARK);
+        assert!(burst.is_pool_exceeded(MEMORY_WATERMARK));
+        assert!(!budget.new_charge(MemoryPool::SharedInFlight).is_pool_exceeded(MEMORY_WATERMARK));
+        assert!(!other_broker.new_charge(MemoryPool::Bursts).is_pool_exceeded(MEMORY_WATERMARK));
     }
 }

@@ -26,10 +26,11 @@ const MAX_RESERVED_FILE_DESCRIPTORS: usize = 512;
 pub struct Limits {
     pub(crate) connect_timeout: Duration,
     pub(crate) transfer: TransferLimits,
-    /// Above this size, an outbox accepts only acknowledgements and, for a limited time, QoS 0 messages.
-    pub(crate) outbox_high: usize,
-    /// Above this outbox size, the connection is closed.
-    pub(crate) outbox_max: usize,
+    /// When a client's outbox holds more bytes than this, it accepts only acknowledgements and, for a limited time, QoS
+    /// 0 messages.
+    pub(crate) outbox_high_watermark: usize,
+    /// When a client's outbox holds more bytes than this, the connection is closed.
+    pub(crate) max_outbox_bytes: usize,
     pub(crate) max_connections: usize,
     pub(crate) max_half_open: usize,
     /// The number of connections that the limit on open files allows.
@@ -59,8 +60,8 @@ pub struct Limits {
     pub(crate) client_event_format: ClientEventFormat,
     pub(crate) shared_strategy: SharedStrategy,
     pub(crate) group_strategies: Vec<(String, SharedStrategy)>,
-    pub(crate) queue_prefix: bool,
-    pub(crate) delayed_publish: bool,
+    pub(crate) is_queue_prefix_enabled: bool,
+    pub(crate) is_delayed_publish_enabled: bool,
     pub(crate) ordinary_prefixes: Vec<String>,
     pub(crate) topic_policies: Vec<TopicPolicy>,
     pub(crate) streams: Vec<nightjar_config::internal::Stream>,
@@ -77,8 +78,8 @@ pub struct Limits {
     /// The longest session expiry interval in seconds.
     pub(crate) max_session_expiry: u32,
     pub(crate) queue: QueueLimits,
-    pub(crate) overflow: Overflow,
-    pub(crate) queue_qos0: bool,
+    pub(crate) queue_overflow_policy: Overflow,
+    pub(crate) queues_offline_qos0: bool,
     /// The queue limits of a transient session.
     pub(crate) transient_queue: QueueLimits,
     pub(crate) max_inflight: u16,
@@ -86,8 +87,8 @@ pub struct Limits {
     pub(crate) connections_per_user: usize,
     /// New connections per second from one address, or 0 for unlimited.
     pub(crate) connect_rate_per_address: u64,
-    pub(crate) rate: RateLimit,
-    pub(crate) user_rate: RateLimit,
+    pub(crate) client_publish_rate: RateLimit,
+    pub(crate) user_publish_rate: RateLimit,
     pub(crate) rate_policy: nightjar_config::RatePolicy,
     pub(crate) max_will_size: usize,
     pub(crate) max_subscriptions_total: usize,
@@ -103,12 +104,12 @@ pub struct Limits {
     pub(crate) dead_letters: storage::DeadLetterLimits,
     /// Whether a `Consumer` reads the session's queue, so that the connection gets only the messages that bypass the
     /// queue.
-    pub(crate) has_consumer: bool,
+    pub(crate) has_queue_consumer: bool,
     pub(crate) takeovers_per_minute: u64,
 }
 
 impl Limits {
-    /// Limits that simulated clients never reach.
+    /// Creates limits so high that simulated clients never reach them.
     #[cfg(feature = "simulation")]
     #[must_use]
     pub fn unlimited() -> Self {
@@ -123,7 +124,7 @@ impl Limits {
     #[cfg(feature = "simulation")]
     #[must_use]
     pub fn of_queues(queue: QueueLimits) -> Self {
-        Self { queue, overflow: queue.policy, ..Self::unlimited() }
+        Self { queue, queue_overflow_policy: queue.policy, ..Self::unlimited() }
     }
 
     /// Sets the memory and disk watermarks.
@@ -140,7 +141,7 @@ impl Limits {
         let node = Self::for_node(config);
         let Some(listener) = listener else { return node };
         Self {
-            max_packet_bytes: listener.max_packet_size.map_or(node.max_packet_bytes, packet_size),
+            max_packet_bytes: listener.max_packet_size.map_or(node.max_packet_bytes, packet_size_limit),
             max_inflight: listener.max_inflight.unwrap_or(node.max_inflight),
             max_subscriptions: listener.max_subscriptions.unwrap_or(node.max_subscriptions),
             max_topic_levels: listener.max_topic_levels.unwrap_or(node.max_topic_levels),
@@ -149,9 +150,9 @@ impl Limits {
             client_id_namespace: listener.client_id_namespace,
             escape_properties: listener.escape_properties.unwrap_or(node.escape_properties),
             uses_user_as_client_id: listener.use_username_as_clientid,
-            rate: RateLimit {
-                messages: listener.publish_rate.unwrap_or(node.rate.messages),
-                bytes: listener.publish_bytes.unwrap_or(node.rate.bytes),
+            client_publish_rate: RateLimit {
+                messages: listener.publish_rate.unwrap_or(node.client_publish_rate.messages),
+                bytes: listener.publish_bytes.unwrap_or(node.client_publish_rate.bytes),
             },
             ..node
         }
@@ -168,7 +169,7 @@ impl Limits {
         let escapes = bridge.sink.is_none() && node.control_characters != ControlCharacters::Allow;
         Self {
             queue: storage::bridge_queue_limits(config, bridge),
-            has_consumer: bridge.sink.is_some(),
+            has_queue_consumer: bridge.sink.is_some(),
             control_characters: if escapes { ControlCharacters::Escape } else { ControlCharacters::Allow },
             receive_maximum: u16::MAX,
             max_inflight: bridge.max_inflight,
@@ -185,19 +186,19 @@ impl Limits {
             max_sockets: usize::MAX,
             max_client_id_bytes: usize::MAX,
             memory_watermark: u64::MAX,
-            rate: RateLimit::default(),
-            user_rate: RateLimit::default(),
+            client_publish_rate: RateLimit::default(),
+            user_publish_rate: RateLimit::default(),
             connections_per_user: usize::MAX,
             ..node
         }
     }
 
     /// Creates the resolver for the topic names and filters of a client with this mount point.
-    pub(crate) fn resolver<'m>(&self, mount_point: Option<&'m str>) -> Resolver<'m> {
+    pub(crate) fn topic_resolver<'m>(&self, mount_point: Option<&'m str>) -> Resolver<'m> {
         Resolver {
             mount_point,
-            queue_prefix: self.queue_prefix,
-            delayed_publish: self.delayed_publish,
+            queue_prefix: self.is_queue_prefix_enabled,
+            delayed_publish: self.is_delayed_publish_enabled,
             stream_prefix: false,
         }
     }
@@ -275,7 +276,8 @@ impl Limits {
         }
     }
 
-    /// Like [`check_topic`](Self::check_topic) for a subscription, whose `$share/group/` counts only towards the length.
+    /// Like [`check_topic`](Self::check_topic), for a subscription's filter. A `$share/group/` prefix counts towards
+    /// the length, but not towards the number of levels.
     ///
     /// # Errors
     /// Names the limit that the filter exceeds.
@@ -285,7 +287,7 @@ impl Limits {
     }
 
     /// The limits for all queues together, and for all retained messages.
-    pub(crate) fn total_limits(&self) -> Stored {
+    pub(crate) fn total_storage_limits(&self) -> Stored {
         Stored {
             queued: self.max_queued_messages,
             queued_bytes: self.max_queued_bytes,
@@ -296,7 +298,9 @@ impl Limits {
 
     /// Whether a full queue can cause a message to be refused.
     pub(crate) fn may_refuse_messages(&self) -> bool {
-        self.overflow == Overflow::Refuse || self.max_queued_messages != u64::MAX || self.max_queued_bytes != u64::MAX
+        self.queue_overflow_policy == Overflow::Refuse
+            || self.max_queued_messages != u64::MAX
+            || self.max_queued_bytes != u64::MAX
     }
 
     fn for_node(config: &Config) -> Self {
@@ -309,14 +313,14 @@ impl Limits {
                 write_millis: millis(limits.write_timeout),
                 min_rate: limits.min_transfer_rate,
             },
-            outbox_high: limits.outbox_high,
-            outbox_max: limits.outbox_max,
+            outbox_high_watermark: limits.outbox_high,
+            max_outbox_bytes: limits.outbox_max,
             max_connections: limits.max_connections,
             max_half_open: limits.half_open,
             max_sockets: max_sockets(open_files::limit()),
             receive_maximum: mqtt.receive_maximum,
-            max_packet_bytes: packet_size(mqtt.max_packet_size),
-            max_connect_bytes: packet_size(mqtt.max_connect_size),
+            max_packet_bytes: packet_size_limit(mqtt.max_packet_size),
+            max_connect_bytes: packet_size_limit(mqtt.max_connect_size),
             topic_alias_maximum: mqtt.topic_alias_maximum,
             topic_alias_maximum_out: mqtt.topic_alias_maximum_out,
             server_keep_alive: mqtt.server_keep_alive,
@@ -336,8 +340,8 @@ impl Limits {
             client_event_format: mqtt.client_event_format,
             shared_strategy: mqtt.shared_strategy,
             group_strategies: mqtt.shared_group_strategies.clone(),
-            queue_prefix: mqtt.queue_prefix,
-            delayed_publish: mqtt.delayed_publish,
+            is_queue_prefix_enabled: mqtt.queue_prefix,
+            is_delayed_publish_enabled: mqtt.delayed_publish,
             ordinary_prefixes: mqtt.ordinary_prefixes.clone(),
             topic_policies: mqtt.topic_policies.clone(),
             streams: config.streams.clone(),
@@ -351,11 +355,11 @@ impl Limits {
                 delayed_publish: mqtt.delayed_publish,
             },
             uses_user_as_client_id: false,
-            v3_session_expiry: session.expiry_v3.map_or(NEVER, seconds),
-            max_session_expiry: session.max_expiry.map_or(NEVER, seconds),
+            v3_session_expiry: session.expiry_v3.map_or(NEVER, duration_to_seconds),
+            max_session_expiry: session.max_expiry.map_or(NEVER, duration_to_seconds),
             queue: QueueLimits { messages: session.queue_messages, bytes: session.queue_bytes, policy: overflow },
-            overflow,
-            queue_qos0: session.queue_qos0,
+            queue_overflow_policy: overflow,
+            queues_offline_qos0: session.queue_qos0,
             // With `refuse`, a transient session is disconnected, so that the client knows that it missed messages.
             transient_queue: QueueLimits {
                 messages: session.transient_queue_messages as u64,
@@ -366,8 +370,8 @@ impl Limits {
             connections_per_address: limits.connections_per_address,
             connections_per_user: limits.connections_per_user,
             connect_rate_per_address: limits.connect_rate_per_address,
-            rate: RateLimit { messages: limits.publish_rate, bytes: limits.publish_bytes },
-            user_rate: RateLimit { messages: limits.user_publish_rate, bytes: limits.user_publish_bytes },
+            client_publish_rate: RateLimit { messages: limits.publish_rate, bytes: limits.publish_bytes },
+            user_publish_rate: RateLimit { messages: limits.user_publish_rate, bytes: limits.user_publish_bytes },
             rate_policy: limits.rate_policy,
             max_will_size: limits.max_will_size,
             max_subscriptions_total: limits.max_subscriptions_total,
@@ -381,7 +385,7 @@ impl Limits {
                 .map_or_else(|| memory::available_bytes() / 5 * 4, |mark| mark.min(memory::ADDRESSABLE_BYTES)),
             disk_watermark: limits.disk_mark,
             dead_letters: storage::DeadLetterLimits::new(config),
-            has_consumer: false,
+            has_queue_consumer: false,
             takeovers_per_minute: limits.takeovers_per_minute,
         }
     }
@@ -393,12 +397,12 @@ fn max_sockets(files: usize) -> usize {
     files - (files / 4).min(MAX_RESERVED_FILE_DESCRIPTORS)
 }
 
-fn seconds(duration: Duration) -> u32 {
+fn duration_to_seconds(duration: Duration) -> u32 {
     u32::try_from(duration.as_secs().max(1)).unwrap_or(NEVER)
 }
 
-/// Converts a packet size setting. Its maximum value means unlimited.
-fn packet_size(setting: u32) -> usize {
+/// Converts a packet size setting to a limit in bytes. The setting's maximum value means unlimited.
+fn packet_size_limit(setting: u32) -> usize {
     match usize::try_from(setting) {
         Ok(size) if size < 268_435_455 => size,
         _ => MAX_PACKET_SIZE,

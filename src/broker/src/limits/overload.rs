@@ -7,14 +7,17 @@ use nightjar_platform::clock::Clock;
 use nightjar_platform::memory;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-/// How long publishers may be paused continuously, in milliseconds. A node that is merely busy keeps admitting some.
+/// How many milliseconds publishers may be paused without interruption before the node counts as overloaded. A node
+/// that is merely busy still accepts some messages.
 const MAX_BACKPRESSURE_MS: u64 = 2_000;
-/// Memory is measured again after this many bytes, because a fast client can exhaust the headroom within a second.
+/// Memory use is measured again after this many bytes were requested, because a fast client can exhaust the headroom
+/// within a second.
 const MEASURE_INTERVAL_BYTES: u64 = 1 << 20;
 /// Freed memory that the allocator keeps counts as available, up to the watermark divided by this value. Only some
 /// threads can reuse such memory, and the system still counts it as resident.
 const MAX_FREED_MEMORY_DIVISOR: u64 = 8;
-/// Measuring freed memory blocks other threads, so each measurement is followed by a pause this many times as long.
+/// Measuring the allocator's freed memory blocks other threads. Each measurement is therefore followed by a pause that
+/// is this many times as long as the measurement.
 const FREED_MEASUREMENT_PAUSE_FACTOR: u64 = 100;
 
 /// A kind of long-lived allocation. Stored data is refused first, so that clients can still connect and delete it.
@@ -55,37 +58,37 @@ pub enum Shortage {
 
 /// The results of the latest overload checks.
 #[derive(Debug, Default)]
-pub(crate) struct Pressure {
+pub(crate) struct ResourcePressure {
     /// Whether memory use is above the threshold of each [`AllocationKind`].
-    memory: [AtomicBool; 3],
-    disk: AtomicBool,
+    memory_low_by_kind: [AtomicBool; 3],
+    is_disk_low: AtomicBool,
     /// When publishers were last seen without backpressure.
     last_unblocked_at: AtomicU64,
     /// The bytes requested since memory was last measured.
-    requested_bytes: AtomicU64,
-    /// The freed bytes that the allocator keeps, and when they may be measured again.
-    freed: AtomicU64,
+    bytes_since_measurement: AtomicU64,
+    /// The number of freed bytes that the allocator still keeps, as last measured.
+    allocator_freed_bytes: AtomicU64,
     next_freed_check: AtomicU64,
     /// The number of clients when memory use was last at or below the watermark. See [`has_lost_clients`].
     clients_below_mark: AtomicUsize,
 }
 
-impl Pressure {
+impl ResourcePressure {
     /// Whether memory use is above its watermark.
     #[inline]
     pub(crate) fn is_memory_low(&self) -> bool {
-        self.memory[AllocationKind::Connection as usize].load(Ordering::Relaxed)
+        self.memory_low_by_kind[AllocationKind::Connection as usize].load(Ordering::Relaxed)
     }
 
     /// Whether free disk space is below its watermark.
     #[inline]
     pub(crate) fn is_disk_low(&self) -> bool {
-        self.disk.load(Ordering::Relaxed)
+        self.is_disk_low.load(Ordering::Relaxed)
     }
 
     /// The most severe current shortage.
     pub(crate) fn shortage(&self) -> Shortage {
-        let lacks_memory = |kind: AllocationKind| self.memory[kind as usize].load(Ordering::Relaxed);
+        let lacks_memory = |kind: AllocationKind| self.memory_low_by_kind[kind as usize].load(Ordering::Relaxed);
         if lacks_memory(AllocationKind::Connection) {
             Shortage::Connections
         } else if self.is_disk_low() {
@@ -100,16 +103,16 @@ impl Pressure {
     }
 
     /// The freed bytes that the allocator keeps, from a recent measurement.
-    fn freed_bytes(&self, clock: &Clock) -> u64 {
+    fn allocator_freed_bytes(&self, clock: &Clock) -> u64 {
         let started = clock.micros();
         let due = &self.next_freed_check;
         let is_due = |at| (at <= started).then_some(u64::MAX);
         if due.fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_ok() {
-            self.freed.store(memory::freed_bytes(), Ordering::Relaxed);
+            self.allocator_freed_bytes.store(memory::freed_bytes(), Ordering::Relaxed);
             let ended = clock.micros();
             due.store(ended + FREED_MEASUREMENT_PAUSE_FACTOR * ended.saturating_sub(started), Ordering::Relaxed);
         }
-        self.freed.load(Ordering::Relaxed)
+        self.allocator_freed_bytes.load(Ordering::Relaxed)
     }
 }
 
@@ -117,24 +120,25 @@ impl Pressure {
 pub(crate) fn applies_backpressure(broker: &Broker) -> bool {
     let is_held_back = broker.store.congested() || broker.cluster.is_forwarding_congested();
     if !is_held_back {
-        broker.pressure.last_unblocked_at.store(broker.clock.tick().0, Ordering::Relaxed);
+        broker.resource_pressure.last_unblocked_at.store(broker.clock.tick().0, Ordering::Relaxed);
     }
     is_held_back
 }
 
 /// Whether backpressure has lasted so long that publishers should use another node.
 pub(crate) fn has_prolonged_backpressure(broker: &Broker) -> bool {
-    let last_unblocked_at = Tick(broker.pressure.last_unblocked_at.load(Ordering::Relaxed));
+    let last_unblocked_at = Tick(broker.resource_pressure.last_unblocked_at.load(Ordering::Relaxed));
     broker.clock.tick().since(last_unblocked_at) >= MAX_BACKPRESSURE_MS && applies_backpressure(broker)
 }
 
 /// Whether `bytes` more may be allocated for `kind`. Call this before allocating.
 pub(crate) fn has_memory_for(broker: &Broker, kind: AllocationKind, bytes: usize) -> bool {
-    let requested_bytes = broker.pressure.requested_bytes.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
+    let requested_bytes =
+        broker.resource_pressure.bytes_since_measurement.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
     if requested_bytes >= MEASURE_INTERVAL_BYTES {
-        check_memory(broker);
+        update_memory_pressure(broker);
     }
-    !broker.pressure.memory[kind as usize].load(Ordering::Relaxed)
+    !broker.resource_pressure.memory_low_by_kind[kind as usize].load(Ordering::Relaxed)
 }
 
 /// Whether fewer clients are connected than before memory rose above the mark.
@@ -143,22 +147,22 @@ pub(crate) fn has_memory_for(broker: &Broker, kind: AllocationKind, bytes: usize
 /// above the mark and refuse the same clients indefinitely, although they would fit into the memory that they left.
 fn has_lost_clients(broker: &Broker, is_above_mark: bool) -> bool {
     let clients = broker.registry.connection_count();
-    let before = &broker.pressure.clients_below_mark;
+    let before = &broker.resource_pressure.clients_below_mark;
     if !is_above_mark {
         before.store(clients, Ordering::Relaxed);
     }
     clients < before.load(Ordering::Relaxed)
 }
 
-pub(crate) fn check_memory(broker: &Broker) {
-    broker.pressure.requested_bytes.store(0, Ordering::Relaxed);
+pub(crate) fn update_memory_pressure(broker: &Broker) {
+    broker.resource_pressure.bytes_since_measurement.store(0, Ordering::Relaxed);
     let mark = broker.limits.load().memory_watermark;
     let (resident, _) = memory::resident_bytes();
     // Freed memory affects the result only near the watermark.
     let is_near = resident > AllocationKind::RetainedTopic.memory_threshold(mark);
     let is_reused = is_near && memory::has_one_pool();
     let needs_freed_bytes = is_reused || (is_near && resident <= mark.saturating_add(mark / MAX_FREED_MEMORY_DIVISOR));
-    let freed = if needs_freed_bytes { broker.pressure.freed_bytes(&broker.clock) } else { 0 };
+    let freed = if needs_freed_bytes { broker.resource_pressure.allocator_freed_bytes(&broker.clock) } else { 0 };
     let can_replace_clients = !memory::has_glibc_allocator() && has_lost_clients(broker, resident > mark);
     for kind in [AllocationKind::RetainedTopic, AllocationKind::Subscription, AllocationKind::Connection] {
         let reusable = match kind {
@@ -169,7 +173,7 @@ pub(crate) fn check_memory(broker: &Broker) {
             _ => freed.min(mark / MAX_FREED_MEMORY_DIVISOR),
         };
         let is_above = resident.saturating_sub(reusable) > kind.memory_threshold(mark);
-        if broker.pressure.memory[kind as usize].swap(is_above, Ordering::Relaxed) == is_above {
+        if broker.resource_pressure.memory_low_by_kind[kind as usize].swap(is_above, Ordering::Relaxed) == is_above {
             continue;
         }
         match (kind, is_above) {
@@ -197,10 +201,10 @@ pub(crate) fn check_memory(broker: &Broker) {
     }
 }
 
-pub(crate) fn check_disk(broker: &Broker) {
+pub(crate) fn update_disk_pressure(broker: &Broker) {
     let limits = broker.limits.load();
     let disk = limits.disk_watermark > 0 && broker.store.free_space().is_some_and(|free| free < limits.disk_watermark);
-    if broker.pressure.disk.swap(disk, Ordering::Relaxed) != disk {
+    if broker.resource_pressure.is_disk_low.swap(disk, Ordering::Relaxed) != disk {
         if disk {
             tracing::warn!(
                 mark = limits.disk_watermark,

@@ -25,8 +25,8 @@ pub(crate) enum LimitReached {
 }
 
 impl LimitReached {
-    /// The setting of this limit.
-    pub(crate) fn setting(self) -> &'static str {
+    /// The name of the setting that controls this limit.
+    pub(crate) fn setting_name(self) -> &'static str {
         match self {
             Self::QueueMessages => "session.queue_messages",
             Self::QueueBytes => "session.queue_bytes",
@@ -67,7 +67,7 @@ impl LimitReached {
     }
 
     /// Counts a message that was refused.
-    pub(crate) fn count_message(self) {
+    pub(crate) fn count_refused_message(self) {
         if self.is_per_queue() {
             stats::count_dropped(DropReason::QueueFull);
         } else {

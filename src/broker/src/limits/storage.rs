@@ -5,17 +5,18 @@ use nightjar_config::internal::{Bridge, Config, Session};
 use nightjar_platform::{disk, memory};
 use nightjar_shard::QueueLimits;
 
-/// A bridge's queue gets a tenth of the disk. Dead letters get twice that, so that a full queue fits.
+/// By default, a bridge's queue may use a tenth of the disk. Dead letters may use twice as much, so that a full bridge
+/// queue fits into them.
 const BRIDGE_QUEUE_DISK_DIVISOR: u64 = 10;
 const DEAD_LETTER_DISK_DIVISOR: u64 = 5;
 const DEAD_LETTER_BYTES_IN_MEMORY: u64 = 64 << 20;
-/// How much host memory is required for each message that a queue may hold. An entry needs up to 4 bytes, and about 40
-/// more if it expires.
+/// The bytes of host memory that are required for each message that a queue may hold. A queue entry needs up to 4
+/// bytes, and about 40 more if it expires.
 const MEMORY_PER_MESSAGE: u64 = 32;
 const MEMORY_PER_EXPIRING_MESSAGE: u64 = 512;
 const MAX_EVICTION_MARGIN: u64 = 512 << 20;
 
-fn disk_bytes(config: &Config) -> Option<u64> {
+fn disk_capacity_bytes(config: &Config) -> Option<u64> {
     disk::capacity(&config.node.data).filter(|_| config.store.durability != Durability::Memory)
 }
 
@@ -23,7 +24,7 @@ pub(super) fn bridge_queue_limits(config: &Config, bridge: &Bridge) -> QueueLimi
     let session = &config.session;
     let defaults = Session::default();
     let (mut messages, mut bytes) = (session.queue_messages, session.queue_bytes);
-    if let Some(disk) = disk_bytes(config) {
+    if let Some(disk) = disk_capacity_bytes(config) {
         if messages == defaults.queue_messages {
             let each = if bridge.queue_age.is_some() { MEMORY_PER_EXPIRING_MESSAGE } else { MEMORY_PER_MESSAGE };
             messages = messages.max(memory::available_bytes() / each);
@@ -42,23 +43,24 @@ pub(super) fn bridge_queue_limits(config: &Config, bridge: &Bridge) -> QueueLimi
 /// The limits at which dead letters are evicted.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct DeadLetterLimits {
-    pub(crate) age_ms: Option<u64>,
-    pub(crate) bytes: u64,
-    /// Eviction begins when the free space is this close to the point at which publishers are refused.
-    pub(crate) disk_margin: u64,
+    pub(crate) max_age_ms: Option<u64>,
+    pub(crate) max_bytes: u64,
+    /// Dead letters are evicted when the free disk space is within this many bytes of the point at which publishers are
+    /// refused.
+    pub(crate) eviction_margin_bytes: u64,
     /// The free space below which the store makes publishers wait when its data grows.
-    pub(crate) disk_floor: u64,
+    pub(crate) min_free_disk_bytes: u64,
 }
 
 impl DeadLetterLimits {
     pub(super) fn new(config: &Config) -> Self {
-        let disk = disk_bytes(config);
+        let disk = disk_capacity_bytes(config);
         let default_bytes = disk.map_or(DEAD_LETTER_BYTES_IN_MEMORY, |disk| disk / DEAD_LETTER_DISK_DIVISOR);
         Self {
-            age_ms: config.limits.dead_letter_age.map(nightjar_base::millis),
-            bytes: config.limits.dead_letter_bytes.unwrap_or(default_bytes),
-            disk_margin: disk.map_or(0, |disk| (disk / 10).min(MAX_EVICTION_MARGIN)),
-            disk_floor: disk.map_or(0, |disk| (disk / 3).min(config.store.free_space_floor)),
+            max_age_ms: config.limits.dead_letter_age.map(nightjar_base::millis),
+            max_bytes: config.limits.dead_letter_bytes.unwrap_or(default_bytes),
+            eviction_margin_bytes: disk.map_or(0, |disk| (disk / 10).min(MAX_EVICTION_MARGIN)),
+            min_free_disk_bytes: disk.map_or(0, |disk| (disk / 3).min(config.store.free_space_floor)),
         }
     }
 }

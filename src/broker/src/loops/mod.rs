@@ -30,8 +30,8 @@ pub use nightjar_shard::STAMP_PROPERTY;
 /// broker stamps later messages with higher numbers, even if its clock is behind.
 pub const CLOCK_PROPERTY: &str = "nightjar-clock";
 
-/// The defaults for how many milliseconds a message is recognized by its content, and how many bridges it may cross.
-/// This broker's own bridges can override them.
+/// The default for how many milliseconds a duplicate message is recognized by its content. This broker's own bridges
+/// can override it, and also the default hop limit below.
 const DEFAULT_DUPLICATE_WINDOW_MS: u64 = 10_000;
 const DEFAULT_MAX_HOPS: u8 = 8;
 
@@ -39,10 +39,10 @@ const DEFAULT_MAX_HOPS: u8 = 8;
 const REPORT_INTERVAL_MS: u64 = 3_600_000;
 /// The maximum number of bridges with drop counters.
 const MAX_TRACKED_BRIDGES: usize = 1_024;
-/// The bits of a stamp number that distinguish the processes of a cluster.
+/// The bits of a loop-detection stamp's number that distinguish the processes of a cluster.
 const STAMP_PROCESS_MASK: u64 = 0x3f_f000;
 
-/// The messages from one bridge that were dropped because they had already arrived by another path.
+/// Counts the messages from one bridge that were dropped because they had already arrived by another path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoopDrops {
     /// The number of dropped messages.
@@ -56,25 +56,27 @@ pub struct LoopDrops {
 pub(crate) struct LoopDetection {
     /// Whether two of this broker's bridges have the same remote, which forms a cycle even if they only receive.
     has_parallel_bridges: AtomicBool,
-    guard: Mutex<LoopGuard>,
+    recent_messages: Mutex<LoopGuard>,
     pub(crate) reverse_bridges: ReverseBridges,
     /// The number of this broker's own bridges.
-    own: AtomicUsize,
+    own_bridge_count: AtomicUsize,
     /// The number of connections from other brokers' bridges.
-    incoming: AtomicUsize,
-    /// How long content is remembered, in milliseconds. 0 disables the comparison.
-    window: AtomicU64,
-    hops: AtomicU64,
-    /// The number of the last stamp, or a higher one that was seen.
-    last_number: AtomicU64,
-    process: u64,
+    incoming_bridge_count: AtomicUsize,
+    /// How many milliseconds a message's topic and payload are remembered to detect duplicates. 0 disables the
+    /// comparison.
+    duplicate_window_ms: AtomicU64,
+    max_hops: AtomicU64,
+    /// The number of the last loop-detection stamp that this broker created, or a higher number that it has seen from
+    /// another broker.
+    last_stamp_number: AtomicU64,
+    process_stamp_bits: u64,
     /// The drop counters by the bridge's client ID.
-    drops: Mutex<HashMap<ClientId, LoopDrops>>,
+    drops_by_bridge: Mutex<HashMap<ClientId, LoopDrops>>,
     /// The subscriber ID of each connected bridge, by client ID.
     bridge_connections: Mutex<HashMap<ClientId, u64>>,
 }
 
-/// The result of checking a message.
+/// The result of checking a message for a loop between bridged brokers.
 pub(crate) enum LoopVerdict {
     /// Deliver the message unchanged.
     Unchanged,
@@ -87,39 +89,42 @@ pub(crate) enum LoopVerdict {
 }
 
 impl LoopDetection {
-    /// Creates an empty state. `process` is random in a cluster.
+    /// Creates the initial loop-detection state. In a cluster, `process` is a random number that distinguishes this
+    /// process's stamps.
     pub(crate) fn new(process: u64) -> Self {
         Self {
             has_parallel_bridges: AtomicBool::new(false),
-            guard: Mutex::default(),
+            recent_messages: Mutex::default(),
             reverse_bridges: ReverseBridges::default(),
-            own: AtomicUsize::new(0),
-            incoming: AtomicUsize::new(0),
-            window: AtomicU64::new(DEFAULT_DUPLICATE_WINDOW_MS),
-            hops: AtomicU64::new(DEFAULT_MAX_HOPS.into()),
-            last_number: AtomicU64::new(0),
-            process: process & STAMP_PROCESS_MASK,
-            drops: Mutex::default(),
+            own_bridge_count: AtomicUsize::new(0),
+            incoming_bridge_count: AtomicUsize::new(0),
+            duplicate_window_ms: AtomicU64::new(DEFAULT_DUPLICATE_WINDOW_MS),
+            max_hops: AtomicU64::new(DEFAULT_MAX_HOPS.into()),
+            last_stamp_number: AtomicU64::new(0),
+            process_stamp_bits: process & STAMP_PROCESS_MASK,
+            drops_by_bridge: Mutex::default(),
             bridge_connections: Mutex::default(),
         }
     }
 
-    /// Sets the number of our bridges, how long content is remembered (ms, 0 = off), and the maximum number of hops.
+    /// Sets the number of this broker's bridges, the duplicate window in milliseconds (0 disables it), and the maximum
+    /// number of bridges that a message may cross.
     pub(crate) fn configure(&self, bridges: usize, window: u64, hops: u8) {
-        self.own.store(bridges, Ordering::Relaxed);
-        self.window.store(if bridges == 0 { DEFAULT_DUPLICATE_WINDOW_MS } else { window }, Ordering::Relaxed);
-        self.hops.store(if bridges == 0 { DEFAULT_MAX_HOPS } else { hops }.into(), Ordering::Relaxed);
+        self.own_bridge_count.store(bridges, Ordering::Relaxed);
+        self.duplicate_window_ms
+            .store(if bridges == 0 { DEFAULT_DUPLICATE_WINDOW_MS } else { window }, Ordering::Relaxed);
+        self.max_hops.store(if bridges == 0 { DEFAULT_MAX_HOPS } else { hops }.into(), Ordering::Relaxed);
     }
 
-    /// Records that a bridge has connected: `own` for one of ours.
+    /// Records that a bridge has connected. `own` is true if the bridge belongs to this broker.
     pub(crate) fn record_bridge_connected(&self, client_id: &ClientId, subscriber: u64, own: bool) {
         self.bridge_connections.lock().insert(Arc::clone(client_id), subscriber);
         if !own {
-            self.incoming.fetch_add(1, Ordering::Relaxed);
+            self.incoming_bridge_count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// The number of our own connected bridges, which do not count as clients.
+    /// The number of this broker's own bridges that are connected. They do not count as clients.
     pub(crate) fn own_connected_bridge_count(&self) -> usize {
         self.bridge_connections.lock().keys().filter(|client_id| is_bridge(client_id)).count()
     }
@@ -129,42 +134,42 @@ impl LoopDetection {
         if ids.get(client_id) == Some(&subscriber) {
             ids.remove(client_id);
             // If two opposite bridges shared the messages, the remaining one must carry all of them again.
-            self.reverse_bridges.forget(client_id);
+            self.reverse_bridges.remove_pairs_of(client_id);
         }
         if !own {
-            self.incoming.fetch_sub(1, Ordering::Relaxed);
+            self.incoming_bridge_count.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
     fn bridge_count(&self) -> usize {
-        self.own.load(Ordering::Relaxed) + self.incoming.load(Ordering::Relaxed)
+        self.own_bridge_count.load(Ordering::Relaxed) + self.incoming_bridge_count.load(Ordering::Relaxed)
     }
 
     fn duplicate_window_ms(&self) -> u64 {
-        self.window.load(Ordering::Relaxed)
+        self.duplicate_window_ms.load(Ordering::Relaxed)
     }
 
     fn new_stamp(&self, node: u64, payload: &[u8], qos: QoS, now: Wall) -> Stamp {
-        let first = Stamp::first_number(now) | self.process;
+        let first = Stamp::first_number(now) | self.process_stamp_bits;
         let next = |last: u64| first.max((last | 1).saturating_add(1)) | u64::from(qos > QoS::AtMostOnce);
-        let last = self.last_number.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
+        let last = self.last_stamp_number.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
         let number = next(last.unwrap_or_else(|last| last));
         Stamp { node, number, hops: 0, payload_hash: Stamp::hash_payload(payload), is_timed: true }
     }
 
     /// Advances the logical clock, so that later stamps are newer than `number`.
     fn advance_clock_past(&self, number: u64) {
-        self.last_number.fetch_max(number, Ordering::Relaxed);
+        self.last_stamp_number.fetch_max(number, Ordering::Relaxed);
     }
 
     /// The highest stamp number so far, as the value of [`CLOCK_PROPERTY`].
     pub(crate) fn clock_property_value(&self, now: Wall) -> String {
-        format!("{:x}", self.last_number.load(Ordering::Relaxed).max(Stamp::first_number(now)))
+        format!("{:x}", self.last_stamp_number.load(Ordering::Relaxed).max(Stamp::first_number(now)))
     }
 
     /// Counts a message from the bridge `client` that was dropped because it had already arrived by another path.
     fn count_drop(&self, client: &ClientId, topic: &str, now: Tick) {
-        let mut drops = self.drops.lock();
+        let mut drops = self.drops_by_bridge.lock();
         if drops.len() >= MAX_TRACKED_BRIDGES && !drops.contains_key(client) {
             drops.retain(|client, _| is_bridge(client));
         }
@@ -183,7 +188,7 @@ impl LoopDetection {
 
     /// Compares a message's topic and payload with recent messages. Returns whether it has already arrived by another
     /// path, and whether to clear its retain flag. With one bridge connection there is no other path.
-    fn compare_content(
+    fn compare_with_recent_messages(
         &self,
         content: (&str, &[u8]),
         (publisher, stamp): (PublisherKind, Option<&Stamp>),
@@ -194,7 +199,7 @@ impl LoopDetection {
         if window == 0 || self.bridge_count() <= 1 {
             return (false, false);
         }
-        let mut guard = self.guard.lock();
+        let mut guard = self.recent_messages.lock();
         let known = match stamp {
             // A retransmission over the same connection does not indicate a loop.
             _ if is_repeated && guard.has_come_by(content, publisher) => false,
@@ -223,19 +228,19 @@ impl Handle {
     /// Records whether two of this broker's MQTT bridges have the same remote.
     #[doc(hidden)]
     pub fn set_parallel_bridges(&self, are_parallel: bool) {
-        self.broker.loops.has_parallel_bridges.store(are_parallel, Ordering::Relaxed);
+        self.broker.loop_detection.has_parallel_bridges.store(are_parallel, Ordering::Relaxed);
     }
 
     /// The messages from a bridge that were dropped because they had already arrived by another path.
     #[must_use]
     pub fn loop_drops(&self, client_id: &str) -> LoopDrops {
-        self.broker.loops.drops.lock().get(client_id).cloned().unwrap_or_default()
+        self.broker.loop_detection.drops_by_bridge.lock().get(client_id).cloned().unwrap_or_default()
     }
 
     /// Whether there are several bridges, counting those of other brokers, so that a message can arrive by two paths.
     #[must_use]
     pub fn has_several_bridges(&self) -> bool {
-        self.broker.loops.bridge_count() > 1
+        self.broker.loop_detection.bridge_count() > 1
     }
 
     /// Advances the logical clock to the value of a remote's [`CLOCK_PROPERTY`].
@@ -245,13 +250,13 @@ impl Handle {
         let number = u64::from_str_radix(value, 16).unwrap_or_default();
         let stamp = Stamp { node, number, hops: 0, payload_hash: 0, is_timed: true };
         if stamp.published(now).is_some() {
-            self.broker.loops.advance_clock_past(number);
+            self.broker.loop_detection.advance_clock_past(number);
         }
     }
 
     /// Records a remote broker's response time, in milliseconds.
     pub fn record_round_trip(&self, time: u64) {
-        self.broker.loops.guard.lock().record_round_trip(time, self.broker.clock.tick());
+        self.broker.loop_detection.recent_messages.lock().record_round_trip(time, self.broker.clock.tick());
     }
 }
 
@@ -260,13 +265,14 @@ pub(crate) fn stamp_of(message: &Message) -> Option<Stamp> {
     nightjar_shard::stamp_of(message)?.parse().ok()
 }
 
-/// The stamp of the message that is retained on `topic`, and when that was retained. It reads no disk.
-fn retained_stamp(broker: &Broker, topic: &str, now: Wall) -> Option<(Option<Stamp>, Wall)> {
+/// Returns the loop-detection stamp of the retained message of `topic`, and the time at which the message was retained.
+/// This never reads from disk.
+fn retained_message_stamp(broker: &Broker, topic: &str, now: Wall) -> Option<(Option<Stamp>, Wall)> {
     let shard = broker.store.lock(broker.store.shard_of(topic));
     let RetainedAge { at, expires, stamp } = shard.retained_age(topic)?;
     let stamp = stamp.and_then(|stamp| stamp.parse().ok());
     drop(shard);
-    expires.is_none_or(|end| broker.time.now_for_expiry(expires, now) < end).then_some((stamp, at))
+    expires.is_none_or(|end| broker.trusted_time.now_for_expiry(expires, now) < end).then_some((stamp, at))
 }
 
 /// Whether this broker stamped the message, so that it has crossed no bridge yet.
@@ -274,18 +280,18 @@ pub(crate) fn has_new_stamp(message: &Message) -> bool {
     stamp_of(message).is_some_and(|stamp| stamp.hops == 0)
 }
 
-/// Advances the logical clock past the retained message of `topic`, which a fast clock may have stamped before this
-/// process started.
+/// Advances the logical clock past the stamp of the retained message of `topic`. A clock that ran ahead may have
+/// stamped that message before this process started.
 fn advance_clock_past_retained(broker: &Broker, topic: &str, now: Wall) {
-    let stamp = retained_stamp(broker, topic, now).and_then(|(stamp, _)| stamp);
+    let stamp = retained_message_stamp(broker, topic, now).and_then(|(stamp, _)| stamp);
     if let Some(stamp) = stamp.filter(|stamp| stamp.published(now).is_some()) {
-        broker.loops.advance_clock_past(stamp.number);
+        broker.loop_detection.advance_clock_past(stamp.number);
     }
 }
 
 /// The publication time of the retained message of `topic`.
 fn retained_publication_time(broker: &Broker, topic: &str, now: Wall) -> Option<Published> {
-    let (stamp, at) = retained_stamp(broker, topic, now)?;
+    let (stamp, at) = retained_message_stamp(broker, topic, now)?;
     publication_time(broker, topic, stamp, at, now)
 }
 
@@ -301,7 +307,8 @@ pub(crate) fn publication_time(
     stamp.unwrap_or_else(|| Stamp::of_retained(ids::broker_id(broker), at, topic, &[])).published(now)
 }
 
-/// Stamps a message that was retained at the time `at`, so that a bridge can tell the remote its age.
+/// Adds a loop-detection stamp to a message that was retained at the time `at`, so that a bridge can tell the remote
+/// broker the message's age.
 pub(crate) fn stamp_retained_for_bridge(broker: &Broker, message: &Arc<Message>, at: Wall) -> Arc<Message> {
     if stamp_of(message).is_some() || is_reserved_topic(message.topic()) {
         return Arc::clone(message);
@@ -312,20 +319,20 @@ pub(crate) fn stamp_retained_for_bridge(broker: &Broker, message: &Arc<Message>,
 
 /// Stamps an internal message, such as a will or an operator's message, if bridges may forward it.
 pub(crate) fn stamp_if_needed(broker: &Broker, message: &Arc<Message>) -> Arc<Message> {
-    // Until all nodes record arrival times, sinks take a message's time from its stamp, so it needs one even without
-    // bridges.
+    // Until all nodes record arrival times, sinks take a message's time from its stamp. The message then needs a stamp
+    // even if no MQTT bridge exists.
     let is_for_sink = || !broker.cluster.supports_dead_letters() && !broker.expected_bridges.is_empty();
-    if (broker.loops.bridge_count() == 0 && !is_for_sink()) || is_reserved_topic(message.topic()) {
+    if (broker.loop_detection.bridge_count() == 0 && !is_for_sink()) || is_reserved_topic(message.topic()) {
         return Arc::clone(message);
     }
     with_new_stamp(broker, message)
 }
 
-/// Stamps a message as published by this broker now.
+/// Returns a copy of the message with a loop-detection stamp that says that this broker has published it now.
 pub(crate) fn with_new_stamp(broker: &Broker, message: &Message) -> Arc<Message> {
     with_stamp(
         message,
-        &broker.loops.new_stamp(ids::broker_id(broker), message.payload(), message.qos, broker.clock.now()),
+        &broker.loop_detection.new_stamp(ids::broker_id(broker), message.payload(), message.qos, broker.clock.now()),
     )
 }
 
@@ -348,7 +355,7 @@ pub(crate) fn is_nightjar_bridge(connect: &Connect) -> bool {
 }
 
 /// The connection on which a message arrived.
-pub(crate) struct Sender<'a> {
+pub(crate) struct SendingConnection<'a> {
     pub(crate) subscriber: &'a Subscriber,
     pub(crate) is_bridge_connection: bool,
     /// When the connection was established.
@@ -357,10 +364,15 @@ pub(crate) struct Sender<'a> {
     pub(crate) now: Wall,
 }
 
-/// Checks a message that arrived from a bridge, that a bridge will forward, or that has a stamp. It may clear the
-/// retain flag of a repeated value.
-pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef<'_>, route: &Route) -> LoopVerdict {
-    let loops = &broker.loops;
+/// Checks a message for a loop if it arrived from a bridge, will be forwarded by a bridge, or has a loop-detection
+/// stamp. The check may clear the retain flag of a repeated value.
+pub(crate) fn check_for_loop(
+    broker: &Broker,
+    from: &SendingConnection<'_>,
+    publish: &mut PublishRef<'_>,
+    route: &Route,
+) -> LoopVerdict {
+    let loops = &broker.loop_detection;
     let now = broker.clock.tick();
     let topic = &*route.topic;
     let content = (&*route.topic, publish.payload);
@@ -377,9 +389,9 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef
     let known = match &stamp {
         Some(stamp) => {
             // A stamp with this broker's ID means that the message has looped back.
-            stamp.node == ids::broker_id(broker) || u64::from(stamp.hops) >= loops.hops.load(Ordering::Relaxed) || {
+            stamp.node == ids::broker_id(broker) || u64::from(stamp.hops) >= loops.max_hops.load(Ordering::Relaxed) || {
                 let way = Way { bridge: from.subscriber.id, connection: from.connected_at.0 };
-                loops.guard.lock().is_duplicate(stamp, topic, way, quality)
+                loops.recent_messages.lock().is_duplicate(stamp, topic, way, quality)
             }
         }
         None => false,
@@ -393,7 +405,7 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef
             .one_way(route.may_be_bridged && from.is_bridge_connection && is_one_way()),
     };
     let (is_duplicate, is_marked) = match can_loop && !known {
-        true => loops.compare_content(content, (publisher, stamp.as_ref()), (quality, publish.dup), now),
+        true => loops.compare_with_recent_messages(content, (publisher, stamp.as_ref()), (quality, publish.dup), now),
         false => (known, false),
     };
     publish.retain &= !is_marked;
@@ -402,14 +414,14 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef
         loops.count_drop(&from.subscriber.client_id, topic, now);
         return LoopVerdict::Duplicate;
     }
-    loops.reverse_bridges.record_routed(route, publish, now);
+    loops.reverse_bridges.track_routed_message(route, publish, now);
     let stamp = match stamp {
         Some(stamp) => Stamp { hops: stamp.hops.saturating_add(1), ..stamp },
         None if route.has_bridge_receiver || (publish.retain && from.is_bridge_connection) => {
             // The publication time of an unstamped message from a remote broker is unknown, because it may have been
             // queued there.
             let is_timed = !from.is_bridge_connection;
-            if is_timed && publish.retain && !loops.guard.lock().knows_value(topic) {
+            if is_timed && publish.retain && !loops.recent_messages.lock().knows_value(topic) {
                 advance_clock_past_retained(broker, topic, from.now);
             }
             Stamp { is_timed, ..loops.new_stamp(ids::broker_id(broker), publish.payload, publish.qos, from.now) }
@@ -425,14 +437,14 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef
     }
     // A message from a local client is always the newest value.
     let stored = if carried.is_some() { retained_publication_time(broker, topic, from.now) } else { None };
-    let is_outdated = loops.guard.lock().is_outdated(topic, published, stored);
+    let is_outdated = loops.recent_messages.lock().is_outdated(topic, published, stored);
     if is_outdated && carried.is_some() { LoopVerdict::Outdated(properties) } else { LoopVerdict::Stamped(properties) }
 }
 
-/// Undoes [`check`] for a message that a limit has refused. The bridge will send it again.
+/// Undoes [`check_for_loop`] for a message that a limit has refused, because the bridge will send that message again.
 #[cold]
-pub(crate) fn forget_refused(broker: &Broker, publish: &PublishRef<'_>, topic: &str) {
+pub(crate) fn forget_refused_message(broker: &Broker, publish: &PublishRef<'_>, topic: &str) {
     if let Some(stamp) = publish.properties.user(STAMP_PROPERTY).and_then(|text| text.parse().ok()) {
-        broker.loops.guard.lock().forget_refused(&stamp, topic);
+        broker.loop_detection.recent_messages.lock().forget_refused(&stamp, topic);
     }
 }

@@ -18,7 +18,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The maximum number of tracked messages. At the limit, all are forgotten, and both bridges forward them.
+/// The maximum number of messages that are tracked for a pair of bridges. At the limit, all tracked messages are
+/// forgotten, and both bridges forward them.
 const MAX_TRACKED_MESSAGES: usize = 16_384;
 
 /// Whether the remote's own bridge also carries a message that our bridge is about to send.
@@ -36,31 +37,33 @@ pub enum OtherWay {
 #[derive(Debug)]
 struct TrackedMessage {
     /// The filter of the remote broker's bridge that matched the messages.
-    filter: Arc<str>,
-    at: Tick,
+    remote_bridge_filter: Arc<str>,
+    routed_at: Tick,
     /// The number of copies that our bridge has yet to send or skip.
-    held: u32,
+    held_copy_count: u32,
 }
 
 #[derive(Debug)]
 struct BridgePair {
-    /// The local client ID and subscriber ID of our bridge, and of the remote's.
-    ours: (ClientId, u64),
-    theirs: (ClientId, u64),
+    /// The local client ID and subscriber ID of this broker's bridge. The next field holds those of the remote broker's
+    /// bridge.
+    own_bridge: (ClientId, u64),
+    remote_bridge: (ClientId, u64),
     /// Whether each filter of the remote's bridge preserves topics, where that is known.
-    preserves_topics: HashMap<Arc<str>, bool>,
-    tracked: HashMap<u64, TrackedMessage>,
+    preserves_topics_by_filter: HashMap<Arc<str>, bool>,
+    tracked_messages: HashMap<u64, TrackedMessage>,
 }
 
-/// The connected pairs of opposite bridges.
+/// The connected pairs of opposite bridges. A pair is one bridge to a remote broker, and that broker's bridge to this
+/// broker.
 #[derive(Debug, Default)]
 pub(crate) struct ReverseBridges {
     pairs: Mutex<Vec<BridgePair>>,
-    /// The number of pairs, readable without the lock.
-    count: AtomicUsize,
+    /// The length of `pairs`, which can be read without taking the lock.
+    pair_count: AtomicUsize,
 }
 
-fn hash((topic, payload): (&str, &[u8])) -> u64 {
+fn hash_topic_and_payload((topic, payload): (&str, &[u8])) -> u64 {
     fnv1a(topic.as_bytes().iter().chain(b"\0").chain(payload))
 }
 
@@ -71,28 +74,37 @@ fn find_recipient(plan: &Recipients<Arc<Subscriber>>, subscriber: u64) -> Option
 impl ReverseBridges {
     #[inline]
     fn is_empty(&self) -> bool {
-        self.count.load(Ordering::Relaxed) == 0
+        self.pair_count.load(Ordering::Relaxed) == 0
     }
 
     fn update_pairs<T>(&self, change: impl FnOnce(&mut Vec<BridgePair>) -> T) -> T {
         let mut pairs = self.pairs.lock();
         let changed = change(&mut pairs);
-        self.count.store(pairs.len(), Ordering::Relaxed);
+        self.pair_count.store(pairs.len(), Ordering::Relaxed);
         changed
     }
 
     /// Removes the pairs of a bridge that has disconnected.
-    pub(super) fn forget(&self, client_id: &ClientId) {
-        self.update_pairs(|pairs| pairs.retain(|pair| pair.ours.0 != *client_id && pair.theirs.0 != *client_id));
+    pub(super) fn remove_pairs_of(&self, client_id: &ClientId) {
+        self.update_pairs(|pairs| {
+            pairs.retain(|pair| pair.own_bridge.0 != *client_id && pair.remote_bridge.0 != *client_id)
+        });
     }
 
-    /// If both bridges of a pair lead to the same remote topic, keeps the one with the higher QoS, or ours on a tie. A
-    /// message that arrived over one bridge never returns over the other.
+    /// Removes one bridge of a pair from the recipients if both lead to the same remote topic. The bridge with the
+    /// higher QoS stays, or this broker's bridge on a tie. A message that arrived over one bridge never returns over
+    /// the other.
     pub(crate) fn remove_redundant_bridge(&self, plan: &mut Recipients<Arc<Subscriber>>, name: &str, publisher: u64) {
         if self.is_empty() {
             return;
         }
-        for BridgePair { ours: (_, ours), theirs: (_, theirs), preserves_topics, .. } in &*self.pairs.lock() {
+        for BridgePair {
+            own_bridge: (_, ours),
+            remote_bridge: (_, theirs),
+            preserves_topics_by_filter: preserves_topics,
+            ..
+        } in &*self.pairs.lock()
+        {
             let is_same = || preserves_topics.iter().any(|(filter, keeps)| *keeps && topic::matches(filter, name));
             let redundant = match (find_recipient(plan, *ours), find_recipient(plan, *theirs)) {
                 _ if publisher == *theirs => *ours,
@@ -107,27 +119,30 @@ impl ReverseBridges {
 
     /// Tracks a message if it is routed to both bridges of a pair.
     #[inline]
-    pub(super) fn record_routed(&self, route: &Route, publish: &PublishRef<'_>, now: Tick) {
+    pub(super) fn track_routed_message(&self, route: &Route, publish: &PublishRef<'_>, now: Tick) {
         if self.is_empty() {
             return;
         }
         for pair in &mut *self.pairs.lock() {
-            let (Some(ours), Some(theirs)) =
-                (find_recipient(route.plan(), pair.ours.1), find_recipient(route.plan(), pair.theirs.1))
-            else {
+            let (Some(ours), Some(theirs)) = (
+                find_recipient(route.recipients(), pair.own_bridge.1),
+                find_recipient(route.recipients(), pair.remote_bridge.1),
+            ) else {
                 continue;
             };
             let filter = theirs.handle.filters().keys().find(|filter| topic::matches(filter, &route.topic)).cloned();
-            let Some(filter) = filter.filter(|filter| pair.preserves_topics.get(filter) != Some(&false)) else {
+            let Some(filter) = filter.filter(|filter| pair.preserves_topics_by_filter.get(filter) != Some(&false))
+            else {
                 continue;
             };
-            if pair.tracked.len() >= MAX_TRACKED_MESSAGES {
-                pair.tracked.clear();
+            if pair.tracked_messages.len() >= MAX_TRACKED_MESSAGES {
+                pair.tracked_messages.clear();
             }
-            let new = TrackedMessage { filter, at: now, held: 0 };
-            let tracked = pair.tracked.entry(hash((&route.topic, publish.payload))).or_insert(new);
+            let new = TrackedMessage { remote_bridge_filter: filter, routed_at: now, held_copy_count: 0 };
+            let tracked =
+                pair.tracked_messages.entry(hash_topic_and_payload((&route.topic, publish.payload))).or_insert(new);
             // A QoS 0 copy on the remote broker's bridge cannot replace an acknowledged copy on this broker's bridge.
-            tracked.held += u32::from(theirs.qos >= publish.qos.min(ours.qos).min(QoS::AtLeastOnce));
+            tracked.held_copy_count += u32::from(theirs.qos >= publish.qos.min(ours.qos).min(QoS::AtLeastOnce));
         }
     }
 
@@ -138,63 +153,71 @@ impl ReverseBridges {
             return false;
         }
         let mut has_changed = false;
-        for pair in self.pairs.lock().iter_mut().filter(|pair| !pair.tracked.is_empty()) {
-            if (subscriber == pair.ours.1 || subscriber == pair.theirs.1)
-                && let Some(tracked) = pair.tracked.get_mut(&hash(content))
+        for pair in self.pairs.lock().iter_mut().filter(|pair| !pair.tracked_messages.is_empty()) {
+            if (subscriber == pair.own_bridge.1 || subscriber == pair.remote_bridge.1)
+                && let Some(tracked) = pair.tracked_messages.get_mut(&hash_topic_and_payload(content))
             {
-                has_changed |= pair.preserves_topics.insert(Arc::clone(&tracked.filter), true) != Some(true);
-                if tracked.held == 0 {
-                    pair.tracked.remove(&hash(content));
+                has_changed |= pair.preserves_topics_by_filter.insert(Arc::clone(&tracked.remote_bridge_filter), true)
+                    != Some(true);
+                if tracked.held_copy_count == 0 {
+                    pair.tracked_messages.remove(&hash_topic_and_payload(content));
                 }
             }
         }
         has_changed
     }
 
-    fn other_way(&self, ours: &str, content: (&str, &[u8]), patience: Option<u64>, now: Tick) -> OtherWay {
+    fn check_reverse_delivery(&self, ours: &str, content: (&str, &[u8]), patience: Option<u64>, now: Tick) -> OtherWay {
         let mut pairs = self.pairs.lock();
-        let mut tracking = pairs.iter_mut().filter(|pair| &*pair.ours.0 == ours && !pair.tracked.is_empty());
+        let mut tracking =
+            pairs.iter_mut().filter(|pair| &*pair.own_bridge.0 == ours && !pair.tracked_messages.is_empty());
         let Some(pair) = tracking.next() else { return OtherWay::None };
-        let key = hash(content);
-        let Some(tracked) = pair.tracked.get_mut(&key).filter(|tracked| tracked.held > 0) else {
+        let key = hash_topic_and_payload(content);
+        let Some(tracked) = pair.tracked_messages.get_mut(&key).filter(|tracked| tracked.held_copy_count > 0) else {
             return OtherWay::None;
         };
-        let preserves_topics = pair.preserves_topics.get(&tracked.filter).copied();
+        let preserves_topics = pair.preserves_topics_by_filter.get(&tracked.remote_bridge_filter).copied();
         if let (None, Some(patience)) = (preserves_topics, patience) {
-            if now.since(tracked.at) < patience {
+            if now.since(tracked.routed_at) < patience {
                 return OtherWay::Unknown;
             }
             // Keep tracking the message, because the remote may only be slow.
-            pair.preserves_topics.insert(Arc::clone(&tracked.filter), false);
+            pair.preserves_topics_by_filter.insert(Arc::clone(&tracked.remote_bridge_filter), false);
         }
-        tracked.held -= 1;
+        tracked.held_copy_count -= 1;
         if preserves_topics != Some(true) {
             return OtherWay::None;
         }
-        if tracked.held == 0 {
-            pair.tracked.remove(&key);
+        if tracked.held_copy_count == 0 {
+            pair.tracked_messages.remove(&key);
         }
         OtherWay::Same
     }
 }
 
 impl Handle {
-    /// Records whether the remote of our bridge `ours` reports its own bridge as connected here with the client ID
-    /// `theirs`. The report is trusted only if that connection comes from the remote's `address`.
+    /// Records a remote broker's report of whether its own bridge is connected to this broker. `ours` is the client ID
+    /// of this broker's bridge to that remote, and `theirs` is the client ID of the remote's bridge. The report is
+    /// trusted only if the connection of `theirs` comes from the remote's `address`.
     pub fn record_reverse_bridge(&self, ours: &str, theirs: &str, is_connected: bool, address: Option<IpAddr>) {
-        let loops = &self.broker.loops;
+        let loops = &self.broker.loop_detection;
         let client = self.broker.registry.find(theirs).filter(|client| !client.info.ingress.listener.settings().bridge);
         let is_same_address =
             client.is_some_and(|client| address.is_some() && client.info.ingress.client_address.ip() == address);
         // Hold the lock during the change, so that neither bridge disconnects unnoticed.
         let connections = loops.bridge_connections.lock();
         let connected = |client_id: &str| Some((ClientId::from(client_id), *connections.get(client_id)?));
-        let is_this_pair = |pair: &BridgePair| (&*pair.ours.0, &*pair.theirs.0) == (ours, theirs);
+        let is_this_pair = |pair: &BridgePair| (&*pair.own_bridge.0, &*pair.remote_bridge.0) == (ours, theirs);
         let has_changed = loops.reverse_bridges.update_pairs(|pairs| {
             match (pairs.iter().position(is_this_pair), connected(ours).zip(connected(theirs))) {
                 (Some(known), _) if !is_connected => drop(pairs.remove(known)),
                 (None, Some((ours, theirs))) if is_connected && is_same_address => {
-                    pairs.push(BridgePair { ours, theirs, preserves_topics: HashMap::new(), tracked: HashMap::new() });
+                    pairs.push(BridgePair {
+                        own_bridge: ours,
+                        remote_bridge: theirs,
+                        preserves_topics_by_filter: HashMap::new(),
+                        tracked_messages: HashMap::new(),
+                    });
                 }
                 _ => return false,
             }
@@ -206,7 +229,7 @@ impl Handle {
         }
         self.broker.routes.invalidate();
         if is_connected {
-            loops.guard.lock().confirm_loop(self.broker.clock.tick());
+            loops.recent_messages.lock().confirm_loop(self.broker.clock.tick());
             tracing::warn!(
                 bridge = ours, client = %escape(theirs),
                 "the remote has a bridge to here too: messages that match both bridges are forwarded by only one"
@@ -214,10 +237,10 @@ impl Handle {
         }
     }
 
-    /// Whether the remote of our bridge `ours` has a bridge to this broker.
+    /// Whether the remote broker of the bridge `ours` has its own bridge to this broker.
     #[must_use]
     pub fn has_reverse_bridge(&self, ours: &str) -> bool {
-        self.broker.loops.reverse_bridges.pairs.lock().iter().any(|pair| &*pair.ours.0 == ours)
+        self.broker.loop_detection.reverse_bridges.pairs.lock().iter().any(|pair| &*pair.own_bridge.0 == ours)
     }
 
     /// Whether the remote's bridge also carries the message with this topic and payload, which our bridge `ours` is
@@ -225,6 +248,11 @@ impl Handle {
     /// bridge's rules never bring it back.
     #[must_use]
     pub fn other_way(&self, ours: &str, content: (&str, &[u8]), patience: Option<u64>) -> OtherWay {
-        self.broker.loops.reverse_bridges.other_way(ours, content, patience, self.broker.clock.tick())
+        self.broker.loop_detection.reverse_bridges.check_reverse_delivery(
+            ours,
+            content,
+            patience,
+            self.broker.clock.tick(),
+        )
     }
 }

@@ -3,9 +3,9 @@
 pub(crate) mod prefixes;
 
 use crate::Broker;
-use crate::incidents::host;
+use crate::incidents::address_without_port;
 use crate::names::shorten;
-use crate::notices::prefixes::{ForeignPrefix, Usage};
+use crate::notices::prefixes::{ForeignPrefix, TopicUsage};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::subscriber::Subscriber;
 use crate::time::streak::Streak;
@@ -30,7 +30,7 @@ pub struct Notice {
     pub address: String,
     /// The topic name or filter, shortened if it is long.
     pub topic: String,
-    /// How often it has happened, and when.
+    /// How often the client has used the topic, and when.
     pub streak: Streak,
 }
 
@@ -38,17 +38,17 @@ pub struct Notice {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PrefixNotice {
-    /// The prefix.
+    /// The topic prefix that the other broker reserves.
     pub prefix: &'static str,
     /// What the prefix means in the other broker.
     pub meaning: &'static str,
-    /// The alternative, as a sentence.
+    /// A sentence that says what to use instead of the prefix.
     pub advice: &'static str,
     /// The client that used the prefix.
     pub notice: Notice,
 }
 
-struct PrefixUse {
+struct ForeignPrefixUse {
     prefix: ForeignPrefix,
     notice: Notice,
     /// The subscriber and its routed filter, if the prefix is in a subscription.
@@ -56,20 +56,20 @@ struct PrefixUse {
 }
 
 #[derive(Default)]
-pub(crate) struct Notices {
-    /// One entry for each prefix and advice.
-    prefixes: Mutex<Vec<PrefixUse>>,
-    control_characters: Mutex<Vec<Notice>>,
+pub(crate) struct TopicNotices {
+    /// The last use of each foreign prefix. A prefix has one entry for each different advice.
+    foreign_prefix_uses: Mutex<Vec<ForeignPrefixUse>>,
+    control_character_uses: Mutex<Vec<Notice>>,
 }
 
 impl Notice {
     fn new(client: &ClientHandle, topic: &str, now: Wall) -> Self {
         let client_id = shorten(&client.client_id).into();
-        let address = host(&client.info.ingress.client_address);
+        let address = address_without_port(&client.info.ingress.client_address);
         Self { client_id, address, topic: shorten(topic).into(), streak: Streak::new(1, now) }
     }
 
-    /// Counts a repetition by the same client. Returns false if it is not one.
+    /// Counts another occurrence if `client` is the client of this notice. Returns false if it is another client.
     fn count_repetition(&mut self, client: &ClientHandle, now: Wall) -> bool {
         let is_repeated = self.streak.reaches(now) && self.client_id == shorten(&client.client_id);
         if is_repeated {
@@ -88,7 +88,7 @@ pub(crate) fn record_prefix_use(
     topic: &str,
     routed: Option<&str>,
 ) {
-    let mut uses = broker.notices.prefixes.lock();
+    let mut uses = broker.topic_notices.foreign_prefix_uses.lock();
     let now = broker.clock.now();
     let known = uses.iter().position(|known| known.prefix == prefix);
     if routed.is_none() && known.is_some_and(|at| uses[at].notice.count_repetition(client, now)) {
@@ -96,7 +96,7 @@ pub(crate) fn record_prefix_use(
     }
     let is_new = known.is_none_or(|at| !uses.swap_remove(at).notice.streak.reaches(now));
     let subscription = routed.map(|filter| (Weak::clone(&client.subscriber), filter.into()));
-    uses.push(PrefixUse { prefix, notice: Notice::new(client, topic, now), subscription });
+    uses.push(ForeignPrefixUse { prefix, notice: Notice::new(client, topic, now), subscription });
     drop(uses);
     if is_new {
         let ForeignPrefix { name, meaning, advice } = prefix;
@@ -110,7 +110,7 @@ pub(crate) fn record_prefix_use(
 /// Records that a client has published a control character.
 #[cold]
 pub(crate) fn record_control_character_use(broker: &Broker, client: &ClientHandle, topic: &str) {
-    let mut notices = broker.notices.control_characters.lock();
+    let mut notices = broker.topic_notices.control_character_uses.lock();
     let now = broker.clock.now();
     if notices.iter_mut().any(|notice| notice.count_repetition(client, now)) {
         return;
@@ -133,11 +133,11 @@ pub(crate) fn record_control_character_use(broker: &Broker, client: &ClientHandl
 pub(crate) fn prefixes_in_use(broker: &Broker) -> Vec<PrefixNotice> {
     let limits = broker.limits.load();
     let now = broker.clock.now();
-    let current = |PrefixUse { notice, subscription, .. }: &PrefixUse| {
+    let current = |ForeignPrefixUse { notice, subscription, .. }: &ForeignPrefixUse| {
         let (usage, is_in_use) = match subscription {
             Some((subscriber, filter)) => {
                 let subscriber = subscriber.upgrade();
-                let name = limits.resolver(None).filter(filter).ok()?;
+                let name = limits.topic_resolver(None).filter(filter).ok()?;
                 let has = |filter: &str| {
                     subscriber.as_ref().is_some_and(|subscriber| subscriber.filters().contains_key(filter))
                 };
@@ -147,18 +147,26 @@ pub(crate) fn prefixes_in_use(broker: &Broker) -> Vec<PrefixNotice> {
                     true => has(filter) || notice.streak.goes_on(now),
                     false => has(filter) && !has(name.stored()),
                 };
-                (Usage::Subscribe, is_in_use)
+                (TopicUsage::Subscribe, is_in_use)
             }
-            None => (Usage::Publish, notice.streak.reaches(now)),
+            None => (TopicUsage::Publish, notice.streak.reaches(now)),
         };
-        let ForeignPrefix { name, meaning, advice } = prefixes::find(broker, &limits, usage, &notice.topic)?;
+        let ForeignPrefix { name, meaning, advice } =
+            prefixes::find_foreign_prefix(broker, &limits, usage, &notice.topic)?;
         is_in_use.then(|| PrefixNotice { prefix: name, meaning, advice, notice: notice.clone() })
     };
-    broker.notices.prefixes.lock().iter().filter_map(current).collect()
+    broker.topic_notices.foreign_prefix_uses.lock().iter().filter_map(current).collect()
 }
 
 /// The clients that have published control characters in the last ten minutes.
 pub(crate) fn control_characters_in_use(broker: &Broker) -> Vec<Notice> {
     let now = broker.clock.now();
-    broker.notices.control_characters.lock().iter().filter(|notice| notice.streak.reaches(now)).cloned().collect()
+    broker
+        .topic_notices
+        .control_character_uses
+        .lock()
+        .iter()
+        .filter(|notice| notice.streak.reaches(now))
+        .cloned()
+        .collect()
 }

@@ -6,7 +6,7 @@ use nightjar_config::ClientEventFormat;
 use nightjar_mqtt::topic;
 use nightjar_policy::overlaps;
 
-/// A convention of another broker that has no effect here.
+/// A topic prefix that has a special meaning in another broker, but no effect in this broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ForeignPrefix {
     pub(crate) name: &'static str,
@@ -17,7 +17,7 @@ pub(crate) struct ForeignPrefix {
 
 /// How a client uses a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Usage {
+pub(crate) enum TopicUsage {
     Publish,
     Subscribe,
 }
@@ -25,7 +25,7 @@ pub(crate) enum Usage {
 const STATISTICS_ADVICE: &str = "Subscribe to $SYS/broker/# instead, or use the Prometheus metrics.";
 const DROP_EVENTS_ADVICE: &str =
     "Add \"dropped\" to mqtt.client_events, and subscribe to $events/delivery_dropped instead.";
-const QUEUES_ADVICE: &str = "Use a shared subscription, $share/GROUP/FILTER, with a persistent session instead.";
+const QUEUE_PREFIX_ADVICE: &str = "Use a shared subscription, $share/GROUP/FILTER, with a persistent session instead.";
 const FILES_ADVICE: &str =
     "Nightjar does not assemble files. Upload them over HTTP, or subscribe to these topics and reply.";
 const HASH_STRATEGY_ADVICE: &str =
@@ -37,7 +37,7 @@ const UNSUPPORTED_PREFIXES: &[(&str, &str, &str)] = &[
     ("$exclusive", "an exclusive subscription in EMQX", HASH_STRATEGY_ADVICE),
     ("$local", "a node-local subscription in older EMQX versions", "Subscribe without the prefix."),
     ("$fastlane", "a QoS 0 subscription in older EMQX versions", "Subscribe without the prefix."),
-    ("$q", "a message queue in EMQX 6", QUEUES_ADVICE),
+    ("$q", "a message queue in EMQX 6", QUEUE_PREFIX_ADVICE),
     ("$s", "a message stream in EMQX 6", "Create a stream, and subscribe to $stream/NAME instead."),
     ("$file", "a file transfer in EMQX", FILES_ADVICE),
     ("$file-async", "a file transfer in EMQX", FILES_ADVICE),
@@ -52,41 +52,53 @@ const UNSUPPORTED_PREFIXES: &[(&str, &str, &str)] = &[
     ("$expired", "a copy of expired messages in HiveMQ", DROP_EVENTS_ADVICE),
 ];
 
-/// The convention that a topic name or filter appears to rely on, unless it works with the current settings.
-pub(crate) fn find(broker: &Broker, limits: &Limits, usage: Usage, text: &str) -> Option<ForeignPrefix> {
-    let text = if usage == Usage::Subscribe { topic::parse_filter(text).ok()?.filter } else { text };
+/// Finds the other broker's prefix that a topic name or filter appears to rely on. Returns `None` if there is none, or
+/// if the prefix works with the current settings.
+pub(crate) fn find_foreign_prefix(
+    broker: &Broker,
+    limits: &Limits,
+    usage: TopicUsage,
+    text: &str,
+) -> Option<ForeignPrefix> {
+    let text = if usage == TopicUsage::Subscribe { topic::parse_filter(text).ok()?.filter } else { text };
     let (level, rest) = text.starts_with('$').then(|| text.split_once('/'))??;
     if limits.ordinary_prefixes.iter().any(|prefix| prefix == level) {
         return None;
     }
     let second = rest.split('/').next().unwrap_or_default();
     let (name, meaning, advice) = match (level, usage) {
-        ("$queue", Usage::Subscribe) if limits.queue_prefix => (
+        ("$queue", TopicUsage::Subscribe) if limits.is_queue_prefix_enabled => (
             "$queue",
             "a shared subscription in EMQX",
             "Make the client subscribe again: it subscribed before mqtt.queue_prefix was set. Start a clean session.",
         ),
-        ("$queue", Usage::Subscribe) => ("$queue", "a shared subscription in EMQX", "Set mqtt.queue_prefix = true."),
-        ("$queue", Usage::Publish) => ("$queue", "a prefix for subscribers in EMQX", "Publish without the prefix."),
-        ("$share", Usage::Publish) => ("$share", "a prefix for subscribers", "Publish without $share/GROUP/."),
-        ("$delayed", Usage::Publish) if limits.delayed_publish => return None,
-        ("$delayed", Usage::Publish) => ("$delayed", "a delayed publish in EMQX", "Set mqtt.delayed_publish = true."),
-        ("$delayed", Usage::Subscribe) => {
+        ("$queue", TopicUsage::Subscribe) => {
+            ("$queue", "a shared subscription in EMQX", "Set mqtt.queue_prefix = true.")
+        }
+        ("$queue", TopicUsage::Publish) => {
+            ("$queue", "a prefix for subscribers in EMQX", "Publish without the prefix.")
+        }
+        ("$share", TopicUsage::Publish) => ("$share", "a prefix for subscribers", "Publish without $share/GROUP/."),
+        ("$delayed", TopicUsage::Publish) if limits.is_delayed_publish_enabled => return None,
+        ("$delayed", TopicUsage::Publish) => {
+            ("$delayed", "a delayed publish in EMQX", "Set mqtt.delayed_publish = true.")
+        }
+        ("$delayed", TopicUsage::Subscribe) => {
             ("$delayed", "a prefix for publishers in EMQX", "Subscribe without $delayed/SECONDS/.")
         }
-        ("$stream", _) if !broker.streams.is_empty() => return None,
+        ("$stream", _) if !broker.stream_catalog.is_empty() => return None,
         ("$stream", _) => {
             ("$stream", "a message stream in EMQX 6", "Create the stream with `nightjar ctl stream set`.")
         }
-        ("$events", Usage::Subscribe) if limits.client_events.is_empty() => {
+        ("$events", TopicUsage::Subscribe) if limits.client_events.is_empty() => {
             ("$events", "a source of events in EMQX", "Select the events in mqtt.client_events.")
         }
-        ("$CONTROL", Usage::Publish) if !broker.dynsec.is_reserved(text) => (
+        ("$CONTROL", TopicUsage::Publish) if !broker.dynsec.is_reserved_control_topic(text) => (
             "$CONTROL",
             "a request to a plugin in mosquitto",
             "Enable dynamic security, or use `nightjar ctl` or the HTTP API.",
         ),
-        ("$SYS", Usage::Subscribe) if second == "brokers" && overlaps(text, "$SYS/brokers/+/clients/#") => {
+        ("$SYS", TopicUsage::Subscribe) if second == "brokers" && overlaps(text, "$SYS/brokers/+/clients/#") => {
             if limits.client_event_format != ClientEventFormat::Events {
                 return None;
             }
@@ -94,10 +106,10 @@ pub(crate) fn find(broker: &Broker, limits: &Limits, usage: Usage, text: &str) -
                 "Set mqtt.client_events = [\"connected\", \"disconnected\"] and mqtt.client_event_format = \"emqx\".";
             ("$SYS/brokers", "a source of client events in EMQX", advice)
         }
-        ("$SYS", Usage::Subscribe) if second == "brokers" => {
+        ("$SYS", TopicUsage::Subscribe) if second == "brokers" => {
             ("$SYS/brokers/NODE", "a source of statistics in EMQX", STATISTICS_ADVICE)
         }
-        ("$SYS", Usage::Subscribe) if second.contains('@') => {
+        ("$SYS", TopicUsage::Subscribe) if second.contains('@') => {
             ("$SYS/NODE", "a source of statistics in VerneMQ", STATISTICS_ADVICE)
         }
         _ => *UNSUPPORTED_PREFIXES.iter().find(|(name, ..)| *name == level)?,

@@ -15,16 +15,17 @@ use tokio::sync::Notify;
 /// The options and counters of a bridge's queue.
 #[derive(Debug, Default)]
 pub(crate) struct BridgeQueuePolicy {
-    /// Milliseconds after which a queued message is dropped; 0 for never.
-    max_age: AtomicU64,
+    /// The age in milliseconds at which a queued message is dropped, or 0 for no limit.
+    max_age_ms: AtomicU64,
     /// Whether QoS 0 messages are queued.
-    qos0: AtomicBool,
+    queues_qos0: AtomicBool,
     is_sink: AtomicBool,
     /// The number of messages that were dropped because the queue was full.
-    overflowed: AtomicU64,
-    /// The QoS 0 messages that were dropped for the disconnected bridge, and that its session does not count yet.
+    overflow_drop_count: AtomicU64,
+    /// The number of QoS 0 messages that were dropped while the bridge was disconnected, and that are not yet counted
+    /// in its stored session.
     pub(crate) missed_qos0_count: AtomicU64,
-    /// Wakes the consumer of a sink.
+    /// Wakes a sink's consumer when a message is queued.
     pub(crate) on_queued: Notify,
 }
 
@@ -32,7 +33,7 @@ impl BridgeQueuePolicy {
     /// Whether QoS 0 messages are queued. They are upgraded to QoS 1, because they would otherwise leave the queue
     /// before the remote broker has them.
     pub(crate) fn keeps_qos0(&self) -> bool {
-        self.qos0.load(Ordering::Relaxed)
+        self.queues_qos0.load(Ordering::Relaxed)
     }
 
     pub(crate) fn is_sink(&self) -> bool {
@@ -41,16 +42,16 @@ impl BridgeQueuePolicy {
 
     /// When a message queued at `now` reaches the age limit, if there is one.
     pub(crate) fn age_deadline(&self, now: Wall) -> Option<Wall> {
-        let age = self.max_age.load(Ordering::Relaxed);
+        let age = self.max_age_ms.load(Ordering::Relaxed);
         (age > 0).then(|| Wall(now.0.saturating_add(age)))
     }
 
     pub(crate) fn count_overflow(&self) {
-        self.overflowed.fetch_add(1, Ordering::Relaxed);
+        self.overflow_drop_count.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn overflow_count(&self) -> u64 {
-        self.overflowed.load(Ordering::Relaxed)
+        self.overflow_drop_count.load(Ordering::Relaxed)
     }
 }
 
@@ -58,17 +59,18 @@ impl BridgeQueuePolicy {
 /// have none.
 pub const REPLAYED_IDENTIFIER: u32 = 1;
 
-/// Replaces [`REPLAYED_IDENTIFIER`] if several of the bridge's filters match the message.
+/// The subscription identifier that is used instead of [`REPLAYED_IDENTIFIER`] if several of the bridge's filters match
+/// the message.
 pub const OVERLAPPING_IDENTIFIER: u32 = 2;
 
 /// A bridge's filters that overlap the replayed filter, with their QoS. `None` for other clients.
 #[derive(Debug, Default)]
-pub(crate) struct OverlappingRules(Option<Vec<(Arc<str>, QoS)>>);
+pub(crate) struct OverlappingBridgeFilters(Option<Vec<(Arc<str>, QoS)>>);
 
-impl OverlappingRules {
+impl OverlappingBridgeFilters {
     /// The options for sending a retained message on the topic `name`. If several filters match, each copy gets the
     /// highest QoS among them, because the bridge forwards only the first copy.
-    pub(crate) fn options(&self, options: SubscriptionOptions, name: &str) -> SubscriptionOptions {
+    pub(crate) fn options_for_topic(&self, options: SubscriptionOptions, name: &str) -> SubscriptionOptions {
         let Some(others) = &self.0 else { return options };
         let best = others.iter().filter(|(filter, _)| topic::matches(filter, name)).map(|(_, qos)| *qos).max();
         let identifier = Some(if best.is_some() { OVERLAPPING_IDENTIFIER } else { REPLAYED_IDENTIFIER });
@@ -77,30 +79,31 @@ impl OverlappingRules {
 }
 
 impl Subscriber {
-    /// The other filters that overlap `filter`, if this is one of this broker's bridges.
-    pub(crate) fn overlapping_rules(&self, filter: &str) -> OverlappingRules {
+    /// Returns this bridge's other filters that overlap `filter`. The result holds `None` if the subscriber is not one
+    /// of this broker's bridges.
+    pub(crate) fn overlapping_bridge_filters(&self, filter: &str) -> OverlappingBridgeFilters {
         if !is_bridge(&self.client_id) {
-            return OverlappingRules::default();
+            return OverlappingBridgeFilters::default();
         }
         let filters = self.filters();
         let others = filters.iter().filter(|(other, _)| &***other != filter && overlaps(other, filter));
-        OverlappingRules(Some(others.map(|(other, options)| (Arc::clone(other), options.qos)).collect()))
+        OverlappingBridgeFilters(Some(others.map(|(other, options)| (Arc::clone(other), options.qos)).collect()))
     }
 
     pub(crate) fn set_bridge_options(&self, options: BridgeOptions) {
         let policy = self.bridge_queue_policy_or_default();
         self.set_bridge_connection(true);
-        policy.max_age.store(options.max_age, Ordering::Relaxed);
-        policy.qos0.store(options.queue_qos0, Ordering::Relaxed);
+        policy.max_age_ms.store(options.max_age, Ordering::Relaxed);
+        policy.queues_qos0.store(options.queue_qos0, Ordering::Relaxed);
         policy.is_sink.store(options.is_sink, Ordering::Relaxed);
     }
 }
 
-/// The user property with a message's own expiry time (Unix ms, empty if none). In a bridge's queue, the message's
-/// expiry is replaced by the queue's age limit. The bridge removes the property again.
+/// The user property that preserves a message's original expiry time (Unix ms, empty if none). It is needed because a
+/// bridge's queue replaces the expiry time with the queue's age limit. The bridge removes the property before sending.
 pub const ORIGINAL_EXPIRY_PROPERTY: &str = "nightjar-expires";
 
-/// `message` with `age_deadline` as its expiry time, for a queue with an age limit.
+/// Returns a copy of `message` that expires at `age_deadline`, for a bridge queue with an age limit.
 pub(crate) fn with_queue_age(message: &Arc<Message>, age_deadline: Wall) -> Arc<Message> {
     if message.expires.is_some_and(|expires| expires <= age_deadline) {
         return Arc::clone(message);
@@ -129,23 +132,25 @@ pub(crate) fn without_queue_age(message: &Message) -> Option<Arc<Message>> {
 /// This broker's bridges, by the client IDs of their sessions.
 #[derive(Default)]
 pub(crate) struct ExpectedBridges {
-    options: Mutex<HashMap<ClientId, BridgeOptions>>,
-    /// The options that each bridge's stored session had when it was last read. When they change, they replace the
-    /// options from this node's configuration.
-    stored: Mutex<HashMap<ClientId, BridgeOptions>>,
+    options_by_client_id: Mutex<HashMap<ClientId, BridgeOptions>>,
+    /// The options that each bridge's stored session had when it was last read. When the stored options change, they
+    /// replace the options from this node's configuration.
+    last_stored_options: Mutex<HashMap<ClientId, BridgeOptions>>,
     /// The bridges that have had a session, even if they are not configured.
-    sessions: Mutex<BTreeSet<ClientId>>,
+    bridges_with_sessions: Mutex<BTreeSet<ClientId>>,
 }
 
 impl ExpectedBridges {
     pub(crate) fn register(&self, client_id: ClientId, options: BridgeOptions) {
-        self.options.lock().insert(client_id, options);
+        self.options_by_client_id.lock().insert(client_id, options);
     }
 
-    /// Applies the options that a bridge's session stores, if they have changed. Returns whether they have.
+    /// Applies the options that a bridge's session stores, if they have changed. Returns true if they have changed.
     pub(crate) fn apply_stored_options(&self, subscriber: &Subscriber, stored: Option<BridgeOptions>) -> bool {
         let client_id = || Arc::clone(&subscriber.client_id);
-        let Some(options) = stored.filter(|options| self.stored.lock().insert(client_id(), *options) != stored) else {
+        let Some(options) =
+            stored.filter(|options| self.last_stored_options.lock().insert(client_id(), *options) != stored)
+        else {
             return false;
         };
         self.register(client_id(), options);
@@ -154,15 +159,15 @@ impl ExpectedBridges {
     }
 
     pub(crate) fn client_ids_with_sessions(&self) -> Vec<ClientId> {
-        self.sessions.lock().iter().cloned().collect()
+        self.bridges_with_sessions.lock().iter().cloned().collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.options.lock().is_empty()
+        self.options_by_client_id.lock().is_empty()
     }
 
     pub(crate) fn any_keeps_qos0(&self) -> bool {
-        self.options.lock().values().any(|bridge| bridge.queue_qos0)
+        self.options_by_client_id.lock().values().any(|bridge| bridge.queue_qos0)
     }
 
     /// Sets the queue policy of a subscriber that is one of these bridges.
@@ -170,8 +175,8 @@ impl ExpectedBridges {
         if !is_bridge(&subscriber.client_id) {
             return;
         }
-        self.sessions.lock().insert(Arc::clone(&subscriber.client_id));
-        if let Some(options) = self.options.lock().get(&subscriber.client_id) {
+        self.bridges_with_sessions.lock().insert(Arc::clone(&subscriber.client_id));
+        if let Some(options) = self.options_by_client_id.lock().get(&subscriber.client_id) {
             subscriber.set_bridge_options(*options);
         }
     }

@@ -4,8 +4,8 @@
 //! the end of its event-loop pass (see [`crate::outbound::flush`]). The connection's own task reads, and writes after
 //! the socket was full.
 
-use crate::listener::Ingress;
-use crate::outbound::activity::Activity;
+use crate::listener::ConnectionIngress;
+use crate::outbound::activity::PublishActivity;
 use crate::outbound::event_loop::EventLoop;
 use crate::outbound::flush;
 use crate::outbound::lanes::BacklogReader;
@@ -25,19 +25,19 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use tokio::sync::Semaphore;
 
-/// Signal: the connection must close, and the task must check why.
+/// Signals to the connection's task that the connection must close. The task must look up the reason.
 const SIGNAL_CLOSED: u8 = 1;
-/// Signal: the socket is full, and the task must wait until it is writable.
-const SIGNAL_BLOCKED: u8 = 2;
-/// Signal: a deadline may have passed.
+/// Signals to the connection's task that the socket is full. The task must wait until the socket is writable.
+const SIGNAL_SOCKET_FULL: u8 = 2;
+/// Signals to the connection's task that a deadline may have passed.
 const SIGNAL_TIMER: u8 = 4;
 
-/// The maximum number of writes in one flush. Remaining bytes wait for the next pass.
+/// The maximum number of socket writes in one flush. Any remaining bytes wait for the next pass of the event loop.
 const WRITES_PER_FLUSH: usize = 3;
 
 /// A connected client as other threads see it.
 ///
-/// Any thread may deliver to it: lock its [`SendState`], append to the outbox, and [`schedule`](Self::schedule) it. The
+/// Any thread may deliver to it: lock its [`SendState`], append to the outbox, and [`schedule_flush`](Self::schedule_flush) it. The
 /// thread writes what it scheduled at the end of its pass. The handle may outlive the connection's task.
 pub(crate) struct ClientHandle {
     /// The subscriber's ID in the router, unique in this process.
@@ -51,16 +51,16 @@ pub(crate) struct ClientHandle {
     pub(crate) backlog_reader: Arc<BacklogReader>,
     pub(crate) subscriber: Weak<Subscriber>,
     state: Mutex<SendState>,
-    pub(crate) activity: Activity,
+    pub(crate) activity: PublishActivity,
     /// The bytes written on this connection. The counter wraps around.
-    written: AtomicU32,
-    signals: AtomicU8,
+    written_bytes: AtomicU32,
+    pending_signal_bits: AtomicU8,
     waker: Mutex<Option<Waker>>,
 }
 
-/// The properties of a connection besides its session.
+/// The properties of a connection that are fixed at CONNECT, such as its identity, listener and keep alive.
 pub(crate) struct ConnectionInfo {
-    pub(crate) ingress: Ingress,
+    pub(crate) ingress: ConnectionIngress,
     /// The result of the TLS handshake.
     pub(crate) tls: Option<Box<TlsInfo>>,
     /// The authenticated user, and the method.
@@ -73,9 +73,9 @@ pub(crate) struct ConnectionInfo {
     /// The Session Present flag of the CONNACK.
     pub(crate) session_present: bool,
     /// The session expiry interval granted at CONNECT, in seconds.
-    pub(crate) expiry: u32,
-    /// The epoch under which the session is attached, or 0 if nothing is stored for it.
-    pub(crate) epoch: u64,
+    pub(crate) session_expiry_seconds: u32,
+    /// The connection epoch under which the session is attached, or 0 if the store has no session for this connection.
+    pub(crate) connection_epoch: u64,
     pub(crate) connected_at: Wall,
 }
 
@@ -95,7 +95,7 @@ pub(crate) enum CloseReason {
     ShuttingDown,
     /// The client's queue overflowed, and its policy is to disconnect.
     QueueFull,
-    /// The outbox exceeds `outbox_max`.
+    /// The client's outbox holds more than `max_outbox_bytes` bytes.
     TooSlow,
     /// The buffers of all connections exceed their memory budget, and this connection uses the most.
     OutOfMemory,
@@ -111,15 +111,15 @@ pub(crate) enum CloseReason {
     Kicked,
     /// The client's user, or one of that user's roles or groups, has changed.
     RightsChanged,
-    /// This node cannot acknowledge for a while: the client should use another one.
+    /// This node has been unable to acknowledge messages for a while, so the client should use another node.
     NoQuorum,
-    /// This node is being drained: the client should use another one.
+    /// This node is being drained, so the client should use another node.
     Draining,
 }
 
 impl CloseReason {
-    /// The reason code for a v5 client.
-    pub(crate) fn reason(self) -> ReasonCode {
+    /// The reason code of the DISCONNECT that an MQTT 5 client gets.
+    pub(crate) fn reason_code(self) -> ReasonCode {
         match self {
             Self::TakenOver => ReasonCode::SessionTakenOver,
             Self::ShuttingDown => ReasonCode::ServerShuttingDown,
@@ -157,9 +157,9 @@ impl ClientHandle {
             backlog_reader,
             subscriber: Arc::downgrade(subscriber),
             state: Mutex::new(state),
-            activity: Activity::default(),
-            written: AtomicU32::new(0),
-            signals: AtomicU8::new(0),
+            activity: PublishActivity::default(),
+            written_bytes: AtomicU32::new(0),
+            pending_signal_bits: AtomicU8::new(0),
             waker: Mutex::new(None),
         }
     }
@@ -172,38 +172,39 @@ impl ClientHandle {
 
     /// The bytes written on this connection. The counter wraps around.
     pub(crate) fn written_bytes(&self) -> u32 {
-        self.written.load(Ordering::Relaxed)
+        self.written_bytes.load(Ordering::Relaxed)
     }
 
     /// Schedules a flush of the client's outbox at the end of this event-loop pass.
     #[inline]
-    pub(crate) fn schedule(self: &Arc<Self>, state: &mut SendState) {
+    pub(crate) fn schedule_flush(self: &Arc<Self>, state: &mut SendState) {
         if !state.is_flush_scheduled {
             state.is_flush_scheduled = true;
             flush::schedule_flush(self);
         }
     }
 
-    /// Releases the window slot that was reserved for a shared message. Another message may be waiting for it.
+    /// Releases the send-window slot that was reserved for a shared-subscription message. Another message may be
+    /// waiting for the slot.
     pub(crate) fn cancel_shared_reservation(self: &Arc<Self>, packet_id: u16) {
         let mut state = self.lock();
         state.outbound.cancel_shared(packet_id);
-        // The message's size is unknown here, so reset the client's total of assigned bytes. Underestimating it only
-        // allows one burst.
+        // The message's size is unknown here, so reset the client's total of assigned bytes to zero. If that total is
+        // too low, the client merely gets one extra burst of messages.
         state.release_assigned_bytes(usize::MAX);
-        self.schedule(&mut state);
+        self.schedule_flush(&mut state);
     }
 
-    /// Asks the connection's task to close, once.
+    /// Asks the connection's task to close the connection. Only the first call has an effect.
     pub(crate) fn close(&self, close: CloseReason) {
         self.state.lock().close_reason.get_or_insert(close);
-        self.signal(SIGNAL_CLOSED);
+        self.signal_task(SIGNAL_CLOSED);
     }
 
-    /// Closes a connection whose session another node may have taken over. It gets no more messages or
+    /// Closes a connection whose session another node may have taken over. The client gets no more messages or
     /// acknowledgements.
-    pub(crate) fn fence(&self) {
-        self.state.lock().abandon();
+    pub(crate) fn fence_and_close(&self) {
+        self.state.lock().stop_sending();
         self.close(CloseReason::NoQuorum);
     }
 
@@ -217,51 +218,51 @@ impl ClientHandle {
 
     /// Wakes the connection's task to end the connection. The caller must have set `SendState::close_reason`.
     pub(crate) fn wake_to_close(&self) {
-        self.signal(SIGNAL_CLOSED);
+        self.signal_task(SIGNAL_CLOSED);
     }
 
     /// Wakes the task to check its deadlines.
-    pub(crate) fn timer(&self) {
-        self.signal(SIGNAL_TIMER);
+    pub(crate) fn wake_for_deadline_check(&self) {
+        self.signal_task(SIGNAL_TIMER);
     }
 
-    fn signal(&self, signal: u8) {
-        self.signals.fetch_or(signal, Ordering::AcqRel);
+    fn signal_task(&self, signal: u8) {
+        self.pending_signal_bits.fetch_or(signal, Ordering::AcqRel);
         if let Some(waker) = &*self.waker.lock() {
             waker.wake_by_ref();
         }
     }
 
     /// Takes the pending signals and registers the waker. Only the connection's task calls this.
-    pub(crate) fn poll_signals(&self, context: &Context<'_>) -> Signals {
+    pub(crate) fn poll_signals(&self, context: &Context<'_>) -> WakeupSignals {
         {
             let mut waker = self.waker.lock();
             if !waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
                 *waker = Some(context.waker().clone());
             }
         }
-        Signals(self.signals.fetch_and(SIGNAL_BLOCKED, Ordering::AcqRel))
+        WakeupSignals(self.pending_signal_bits.fetch_and(SIGNAL_SOCKET_FULL, Ordering::AcqRel))
     }
 
     /// Waits until a full socket is writable, then flushes the outbox. Only the connection's task calls this.
-    pub(crate) fn poll_unblock(self: &Arc<Self>, context: &mut Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_flush_when_writable(self: &Arc<Self>, context: &mut Context<'_>) -> Poll<()> {
         loop {
             match self.stream.poll_write_ready(context) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(ready) => {
-                    self.signals.fetch_and(!SIGNAL_BLOCKED, Ordering::AcqRel);
+                    self.pending_signal_bits.fetch_and(!SIGNAL_SOCKET_FULL, Ordering::AcqRel);
                     let mut state = self.state.lock();
                     if ready.is_err() {
-                        state.socket = SocketState::Broken;
+                        state.socket_state = SocketState::Broken;
                         return Poll::Ready(());
                     }
                     // The signal may be stale, in which case another thread may already be writing.
-                    if state.socket == SocketState::Blocked {
-                        state.socket = SocketState::Ready;
+                    if state.socket_state == SocketState::Blocked {
+                        state.socket_state = SocketState::Ready;
                     }
                     drop(state);
                     self.flush();
-                    if !self.state.lock().socket.is_full() {
+                    if !self.state.lock().socket_state.is_full() {
                         return Poll::Ready(());
                     }
                 }
@@ -274,36 +275,36 @@ impl ClientHandle {
     /// slow reader.
     pub(crate) fn retry_blocked_write(&self) -> Option<u32> {
         let mut state = self.state.lock();
-        if state.socket != SocketState::Blocked || self.event_loop.write_gate_if_closed().is_some() {
+        if state.socket_state != SocketState::Blocked || self.event_loop.write_gate_if_closed().is_some() {
             return None;
         }
         let mut batch = std::mem::take(&mut state.outbox);
-        state.socket = SocketState::Retrying;
+        state.socket_state = SocketState::Retrying;
         drop(state);
         let before = batch.len();
         // The next regular write reports any error.
-        while let Ok(count @ 1..) = self.stream.try_write_unannounced(&batch.slices()) {
+        while let Ok(count @ 1..) = self.stream.try_write_unannounced(&batch.unsent_io_slices()) {
             batch.advance(count);
         }
         let written = before - batch.len();
-        self.written.fetch_add(written as u32, Ordering::Relaxed);
+        self.written_bytes.fetch_add(written as u32, Ordering::Relaxed);
         crate::stats::add(|s| &s.bytes_sent, written as u64);
         batch.compact();
         let mut state = self.state.lock();
-        state.socket.set(SocketState::Blocked);
+        state.socket_state.set(SocketState::Blocked);
         let later = std::mem::replace(&mut state.outbox, batch);
         state.outbox.append(later);
         // Once everything is written, the write timeout does not apply, even if the kernel still buffers bytes.
         (!state.outbox.is_empty() || self.stream.holds_back())
-            .then(|| self.stream.written_by_layers().unwrap_or(self.written.load(Ordering::Relaxed)))
+            .then(|| self.stream.written_by_layers().unwrap_or(self.written_bytes.load(Ordering::Relaxed)))
     }
 
     /// Writes as much of the outbox as the socket accepts.
     pub(crate) fn flush(self: &Arc<Self>) {
         let mut state = self.state.lock();
         state.is_flush_scheduled = false;
-        if state.socket != SocketState::Ready {
-            if state.socket.is_full() {
+        if state.socket_state != SocketState::Ready {
+            if state.socket_state.is_full() {
                 self.backlog_reader.record_backlog_growth(state.outbox.take_new_memory());
             }
             return;
@@ -315,33 +316,33 @@ impl ClientHandle {
             }
             if let Some(gate) = self.event_loop.write_gate_if_closed().filter(|_| !state.closed) {
                 state.is_flush_scheduled = true;
-                return gate.hold(self);
+                return gate.defer_flush(self);
             }
             let mut batch = std::mem::take(&mut state.outbox);
-            state.socket.set(SocketState::Writing);
+            state.socket_state.set(SocketState::Writing);
             drop(state);
             let before = batch.len();
             let result = self.write(&mut batch);
             state = self.state.lock();
-            state.socket.set(SocketState::Ready);
-            self.written.fetch_add((before - batch.len()) as u32, Ordering::Relaxed);
+            state.socket_state.set(SocketState::Ready);
+            self.written_bytes.fetch_add((before - batch.len()) as u32, Ordering::Relaxed);
             match result {
-                Ok(()) => batch.recycle(),
+                Ok(()) => batch.recycle_buffer(),
                 Err(error) => {
                     batch.compact();
                     let later = std::mem::replace(&mut state.outbox, batch);
                     state.outbox.append(later);
                     self.backlog_reader.record_backlog_growth(state.outbox.take_new_memory());
-                    let signals = if state.is_overfull() {
+                    let signals = if state.is_outbox_overfull() {
                         state.close_reason.get_or_insert(CloseReason::TooSlow);
-                        SIGNAL_BLOCKED | SIGNAL_CLOSED
+                        SIGNAL_SOCKET_FULL | SIGNAL_CLOSED
                     } else {
-                        SIGNAL_BLOCKED
+                        SIGNAL_SOCKET_FULL
                     };
                     let is_full = error.kind() == io::ErrorKind::WouldBlock;
-                    state.socket.set(if is_full { SocketState::Blocked } else { SocketState::Broken });
+                    state.socket_state.set(if is_full { SocketState::Blocked } else { SocketState::Broken });
                     drop(state);
-                    self.signal(signals);
+                    self.signal_task(signals);
                     return;
                 }
             }
@@ -354,7 +355,7 @@ impl ClientHandle {
                 .for_each(|group| crate::outbound::lanes::request_dispatch(&self.backlog_reader, group));
         }
         if !state.outbox.is_empty() {
-            self.schedule(&mut state);
+            self.schedule_flush(&mut state);
         } else if state.needs_backlog_reader() {
             crate::outbound::lanes::request_backlog_read(self, &mut state);
         }
@@ -362,9 +363,9 @@ impl ClientHandle {
 
     fn write(&self, batch: &mut Outbox) -> io::Result<()> {
         while !batch.is_empty() {
-            let count = match batch.contiguous() {
+            let count = match batch.contiguous_unsent_bytes() {
                 Some(bytes) => self.stream.try_write(bytes)?,
-                None => self.stream.try_write_vectored(&batch.slices())?,
+                None => self.stream.try_write_vectored(&batch.unsent_io_slices())?,
             };
             crate::stats::add(|s| &s.bytes_sent, count as u64);
             batch.advance(count);
@@ -378,7 +379,7 @@ impl ClientHandle {
     }
 
     /// Records that the connection's task has finished its cleanup, and wakes the tasks that wait for it.
-    pub(crate) fn set_closed(&self) {
+    pub(crate) fn mark_cleaned_up(&self) {
         let mut state = self.lock();
         state.is_cleaned_up = true;
         state.cleanup_signal.iter().for_each(|signal| signal.close());
@@ -391,7 +392,7 @@ impl ClientHandle {
         }
     }
 
-    /// Waits until [`Self::set_closed`] was called.
+    /// Waits until [`Self::mark_cleaned_up`] was called.
     pub(crate) async fn wait_closed(&self) {
         let signal = {
             let mut state = self.lock();
@@ -405,36 +406,36 @@ impl ClientHandle {
     }
 
     /// The client's details for trace events.
-    pub(crate) fn trace_info(&self) -> trace::Client<'_> {
-        trace::Client { client_id: &self.client_id, identity: &self.info.identity, ingress: &self.info.ingress }
+    pub(crate) fn trace_info(&self) -> trace::TracedClient<'_> {
+        trace::TracedClient { client_id: &self.client_id, identity: &self.info.identity, ingress: &self.info.ingress }
     }
 }
 
 /// The reasons why a connection's task was woken.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Signals(u8);
+pub(crate) struct WakeupSignals(u8);
 
-impl Signals {
-    pub(crate) fn closed(self) -> bool {
+impl WakeupSignals {
+    pub(crate) fn must_close(self) -> bool {
         self.0 & SIGNAL_CLOSED != 0
     }
 
-    pub(crate) fn blocked(self) -> bool {
-        self.0 & SIGNAL_BLOCKED != 0
+    pub(crate) fn is_socket_full(self) -> bool {
+        self.0 & SIGNAL_SOCKET_FULL != 0
     }
 
-    pub(crate) fn timer(self) -> bool {
+    pub(crate) fn must_check_deadlines(self) -> bool {
         self.0 & SIGNAL_TIMER != 0
     }
 }
 
 impl nightjar_store::Waiter for ClientHandle {
-    /// Sends the acknowledgements that waited for `position`.
+    /// Sends the acknowledgements that were waiting for the store position `position` to become durable.
     fn durable(self: Arc<Self>, position: Position) {
         let mut state = self.lock();
-        state.on_durable(position);
+        state.on_position_durable(position);
         if state.release_acks(position) {
-            self.schedule(&mut state);
+            self.schedule_flush(&mut state);
         }
         if state.needs_backlog_reader() {
             crate::outbound::lanes::request_backlog_read(&self, &mut state);

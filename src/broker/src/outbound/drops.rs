@@ -1,4 +1,4 @@
-//! The last messages that were dropped for one client, and why, so that an operator can find out.
+//! Records which messages were recently dropped for one client, and why, for operators to inspect.
 
 use crate::drop_reason::DropReason;
 use crate::stats;
@@ -14,48 +14,54 @@ const MAX_DROP_RUNS: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DropRun {
     /// The time of the first drop.
-    pub(crate) since: Wall,
-    /// Empty if the topic is unknown.
+    pub(crate) first_dropped_at: Wall,
+    /// The topic of the dropped messages. It is empty if the topic is unknown.
     pub(crate) topic: String,
     pub(crate) reason: DropReason,
     pub(crate) count: u64,
     /// The drops that are not yet reported to [incidents](crate::incidents).
-    pub(crate) unreported: Option<Streak>,
+    pub(crate) unreported_drops: Option<Streak>,
 }
 
 /// The recently dropped messages of one connection. Nothing is allocated until the first drop.
 #[derive(Debug, Default)]
-pub(crate) struct Drops(Option<Box<DropRuns>>);
+pub(crate) struct RecentDrops(Option<Box<DropRuns>>);
 
 #[derive(Debug, Default)]
 struct DropRuns {
-    last: VecDeque<DropRun>,
-    /// The unreported drops that were evicted from `last`: one entry per reason, without a topic.
-    older: Vec<DropRun>,
+    recent_runs: VecDeque<DropRun>,
+    /// The unreported drops that were evicted from `recent_runs`. There is one entry per reason, without a topic.
+    evicted_unreported_runs: Vec<DropRun>,
 }
 
 impl DropRun {
     fn add_unreported(&mut self, more: Streak) {
-        match &mut self.unreported {
+        match &mut self.unreported_drops {
             Some(unreported) => unreported.add(more),
-            None => self.unreported = Some(more),
+            None => self.unreported_drops = Some(more),
         }
     }
 }
 
-impl Drops {
-    /// Counts and records one drop. A slow client loses many messages in a row, so each costs only a comparison and
-    /// takes no shared lock.
+impl RecentDrops {
+    /// Counts and records one dropped message. A slow client loses many messages in a row, so a repeated drop costs
+    /// only a comparison and takes no shared lock.
     pub(crate) fn record(&mut self, reason: DropReason, topic: &[u8]) {
         stats::count_dropped(reason);
         let runs = self.0.get_or_insert_default();
         let now = clock::wall();
-        if !runs.last.back().is_some_and(|last| last.reason == reason && last.topic.as_bytes() == topic) {
-            let mut text = runs.make_room();
+        if !runs.recent_runs.back().is_some_and(|last| last.reason == reason && last.topic.as_bytes() == topic) {
+            let mut text = runs.evict_oldest_if_full();
             text.push_str(std::str::from_utf8(topic).unwrap_or_default());
-            runs.last.push_back(DropRun { since: now, topic: text, reason, count: 0, unreported: None });
+            runs.recent_runs.push_back(DropRun {
+                first_dropped_at: now,
+                topic: text,
+                reason,
+                count: 0,
+                unreported_drops: None,
+            });
         }
-        let Some(run) = runs.last.back_mut() else { return };
+        let Some(run) = runs.recent_runs.back_mut() else { return };
         run.count += 1;
         // Only stored queues drop messages without a topic, and those drops are reported when they are applied.
         if !topic.is_empty() {
@@ -70,17 +76,17 @@ impl Drops {
     }
 
     /// The recent series of drops, oldest first.
-    pub(crate) fn runs(&self) -> Vec<DropRun> {
-        self.0.as_ref().map(|runs| runs.last.iter().cloned().collect()).unwrap_or_default()
+    pub(crate) fn recent_runs(&self) -> Vec<DropRun> {
+        self.0.as_ref().map(|runs| runs.recent_runs.iter().cloned().collect()).unwrap_or_default()
     }
 
     /// Returns the series that contain unreported drops, and marks them as reported.
     pub(crate) fn take_unreported(&mut self) -> Vec<DropRun> {
         let Some(runs) = &mut self.0 else { return Vec::new() };
-        let mut found = std::mem::take(&mut runs.older);
-        for run in runs.last.iter_mut().filter(|run| run.unreported.is_some()) {
+        let mut found = std::mem::take(&mut runs.evicted_unreported_runs);
+        for run in runs.recent_runs.iter_mut().filter(|run| run.unreported_drops.is_some()) {
             found.push(run.clone());
-            run.unreported = None;
+            run.unreported_drops = None;
         }
         found
     }
@@ -88,14 +94,15 @@ impl Drops {
 
 impl DropRuns {
     /// Evicts the oldest series of drops if the list is full. Returns its topic buffer for reuse.
-    fn make_room(&mut self) -> String {
-        let is_full = self.last.len() >= MAX_DROP_RUNS;
-        let Some(mut oldest) = self.last.pop_front_if(|_| is_full) else { return String::new() };
+    fn evict_oldest_if_full(&mut self) -> String {
+        let is_full = self.recent_runs.len() >= MAX_DROP_RUNS;
+        let Some(mut oldest) = self.recent_runs.pop_front_if(|_| is_full) else { return String::new() };
         let mut text = std::mem::take(&mut oldest.topic);
         text.clear();
-        match (oldest.unreported, self.older.iter_mut().find(|run| run.reason == oldest.reason)) {
+        match (oldest.unreported_drops, self.evicted_unreported_runs.iter_mut().find(|run| run.reason == oldest.reason))
+        {
             (Some(unreported), Some(older)) => older.add_unreported(unreported),
-            (Some(_), None) => self.older.push(oldest),
+            (Some(_), None) => self.evicted_unreported_runs.push(oldest),
             (None, _) => {}
         }
         text
@@ -108,22 +115,22 @@ mod tests {
 
     #[test]
     fn the_last_runs_are_remembered() {
-        let mut drops = Drops::default();
-        assert!(drops.runs().is_empty());
+        let mut drops = RecentDrops::default();
+        assert!(drops.recent_runs().is_empty());
         for number in 0..20 {
             let topic = format!("t/{}", number / 2);
             drops.record(DropReason::Slow, topic.as_bytes());
         }
         drops.record(DropReason::Expired, b"t/9");
-        let runs = drops.runs();
+        let runs = drops.recent_runs();
         assert_eq!(runs.len(), MAX_DROP_RUNS);
         assert_eq!((runs[0].topic.as_str(), runs[0].count), ("t/3", 2));
         assert_eq!((runs[7].reason, runs[7].topic.as_str(), runs[7].count), (DropReason::Expired, "t/9", 1));
-        let unreported = |drops: &mut Drops| {
+        let unreported = |drops: &mut RecentDrops| {
             drops
                 .take_unreported()
                 .iter()
-                .filter_map(|run| run.unreported)
+                .filter_map(|run| run.unreported_drops)
                 .map(|unreported| unreported.count)
                 .sum::<u64>()
         };

@@ -7,9 +7,9 @@ use crate::outbound::write_gate::WriteGate;
 /// The state of one event loop. It is not thread-local, because simulated nodes share a thread.
 #[derive(Default)]
 pub(crate) struct EventLoop {
-    pub(crate) inbox: FlushInbox,
+    pub(crate) flush_inbox: FlushInbox,
     pub(crate) timers: Timers,
-    /// `None` on a standalone node.
+    /// Delays writes to clients after a pause of this process. `None` on a standalone node.
     pub(crate) write_gate: Option<WriteGate>,
 }
 

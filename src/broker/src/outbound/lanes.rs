@@ -1,8 +1,8 @@
-//! The work queues of the backlog reader, one for each [`Lane`]. Clients and groups with a backlog are queued here.
+//! The work queues of the backlog reader, one for each [`BacklogReaderLane`]. Clients and groups with a backlog are queued here.
 
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::LocalGroup;
-use crate::outbound::send_state::{Reading, SendState};
+use crate::outbound::send_state::{BacklogReadState, SendState};
 use crate::outbound::waiting::BacklogMemory;
 use nightjar_base::{Position, ShardId};
 use nightjar_shard::{Shard, Tables, TablesError};
@@ -13,15 +13,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The length and maximum number of pauses before a step while the store is congested. The wait is bounded, because
-/// reading this client's queue may be the only way to free a full disk.
-const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
+/// How long the backlog reader pauses before a step while the store is congested. The next constant limits the number
+/// of pauses, because reading a client's queue may be the only way to free a full disk.
+const STORE_CONGESTION_PAUSE: Duration = Duration::from_millis(5);
 const MAX_CONGESTION_PAUSES: u32 = 1000;
 
 /// One of the backlog reader's threads, defined by what it may block on. Each read for a client starts in `Memory`, and
 /// moves to a later lane if it would block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lane {
+pub(crate) enum BacklogReaderLane {
     /// The thread for work that never blocks.
     Memory,
     /// The thread for work that may block on disk reads.
@@ -31,9 +31,9 @@ pub(crate) enum Lane {
     Store,
 }
 
-impl Lane {
-    /// Reads a shard. `None` if that needs the disk, and this lane must not wait for it.
-    pub(crate) fn read<T>(
+impl BacklogReaderLane {
+    /// Reads from a shard. Returns `None` if the data is on disk and this lane must not wait for the disk.
+    pub(crate) fn try_read_shard<T>(
         self,
         store: &Store,
         shard: ShardId,
@@ -53,26 +53,26 @@ pub(crate) enum BacklogTask {
     MeasureMemory,
 }
 
-/// The tasks of one lane, and a flag that is set when the broker stops.
+/// The pending tasks of one backlog reader thread, and a flag that is set when the broker stops.
 #[derive(Default)]
 struct LaneQueue {
-    queue: Mutex<(VecDeque<BacklogTask>, bool)>,
-    wake: Condvar,
+    tasks_and_stop_flag: Mutex<(VecDeque<BacklogTask>, bool)>,
+    task_available: Condvar,
 }
 
 /// The queues of the backlog reader.
 #[derive(Default)]
 pub(crate) struct BacklogReader {
-    /// Indexed by [`Lane`].
-    lanes: [LaneQueue; 3],
-    /// The store position of the last large page of retained messages. [`Lane::Store`] waits until it is applied.
-    paced_page: AtomicU64,
-    pub(crate) waiting_memory: BacklogMemory,
+    /// The task queue of each backlog reader thread, indexed by [`BacklogReaderLane`].
+    lane_queues: [LaneQueue; 3],
+    /// The store position of the last large page of retained messages. [`BacklogReaderLane::Store`] waits until it is applied.
+    last_large_page_position: AtomicU64,
+    pub(crate) backlog_memory: BacklogMemory,
 }
 
 impl BacklogReader {
-    pub(crate) fn push(&self, lane: Lane, task: BacklogTask) {
-        let LaneQueue { queue, wake } = &self.lanes[lane as usize];
+    pub(crate) fn push(&self, lane: BacklogReaderLane, task: BacklogTask) {
+        let LaneQueue { tasks_and_stop_flag: queue, task_available: wake } = &self.lane_queues[lane as usize];
         match task {
             // Measure the backlogs before any other task, because memory could run out in the meantime.
             BacklogTask::MeasureMemory => queue.lock().0.push_front(task),
@@ -83,41 +83,43 @@ impl BacklogReader {
 
     /// Records that a lagging client's backlog has grown by `bytes`.
     pub(crate) fn record_backlog_growth(&self, bytes: usize) {
-        if self.waiting_memory.add(bytes) {
-            self.push(Lane::Memory, BacklogTask::MeasureMemory);
+        if self.backlog_memory.record_growth(bytes) {
+            self.push(BacklogReaderLane::Memory, BacklogTask::MeasureMemory);
         }
     }
 
     /// Requests a measurement of all backlogs, after their memory limit may have been lowered.
-    pub(crate) fn request_measurement(&self) {
-        if self.waiting_memory.mark_due() {
-            self.push(Lane::Memory, BacklogTask::MeasureMemory);
+    pub(crate) fn request_memory_measurement(&self) {
+        if self.backlog_memory.mark_measurement_due() {
+            self.push(BacklogReaderLane::Memory, BacklogTask::MeasureMemory);
         }
     }
 
-    /// Makes [`Lane::Store`] wait until `position` is applied, and then as long again, so that publishers can use the
-    /// store too.
+    /// Makes the thread of [`BacklogReaderLane::Store`] wait until `position` is applied, and then wait for the same duration again.
+    /// That leaves time for publishers to use the store.
     pub(crate) fn delay_store_lane_until(&self, position: Position) {
-        self.paced_page.store(position.0, Ordering::Relaxed);
+        self.last_large_page_position.store(position.0, Ordering::Relaxed);
     }
 
     /// Waits for the next task of `lane`. Returns `None` when the broker stops.
-    pub(crate) fn wait_for_task(&self, lane: Lane, store: &Store) -> Option<BacklogTask> {
-        let LaneQueue { queue, wake } = &self.lanes[lane as usize];
+    pub(crate) fn wait_for_task(&self, lane: BacklogReaderLane, store: &Store) -> Option<BacklogTask> {
+        let LaneQueue { tasks_and_stop_flag: queue, task_available: wake } = &self.lane_queues[lane as usize];
         let mut queue = queue.lock();
         let mut pauses = 0;
         let mut paced_pauses = 0;
         while !queue.1 {
-            if lane == Lane::Store && store.applied().0 < self.paced_page.load(Ordering::Relaxed) {
+            if lane == BacklogReaderLane::Store
+                && store.applied().0 < self.last_large_page_position.load(Ordering::Relaxed)
+            {
                 paced_pauses = 2 * (pauses + 1);
             }
             if queue.0.is_empty() {
                 wake.wait(&mut queue);
-            } else if lane == Lane::Store
+            } else if lane == BacklogReaderLane::Store
                 && pauses < MAX_CONGESTION_PAUSES
                 && (pauses < paced_pauses || store.congested())
             {
-                pauses += u32::from(wake.wait_for(&mut queue, CONGESTION_PAUSE).timed_out());
+                pauses += u32::from(wake.wait_for(&mut queue, STORE_CONGESTION_PAUSE).timed_out());
             } else {
                 return queue.0.pop_front();
             }
@@ -127,7 +129,7 @@ impl BacklogReader {
 
     /// Ends the backlog reader's threads.
     pub(crate) fn stop(&self) {
-        for LaneQueue { queue, wake } in &self.lanes {
+        for LaneQueue { tasks_and_stop_flag: queue, task_available: wake } in &self.lane_queues {
             queue.lock().1 = true;
             wake.notify_all();
         }
@@ -136,32 +138,32 @@ impl BacklogReader {
     /// Whether all lanes are empty.
     #[cfg(feature = "simulation")]
     pub(crate) fn is_empty(&self) -> bool {
-        self.lanes.iter().all(|lane| lane.queue.lock().0.is_empty())
+        self.lane_queues.iter().all(|lane| lane.tasks_and_stop_flag.lock().0.is_empty())
     }
 
     /// Removes all tasks from `lane`.
     #[cfg(feature = "simulation")]
-    pub(crate) fn take_all(&self, lane: Lane) -> VecDeque<BacklogTask> {
-        std::mem::take(&mut self.lanes[lane as usize].queue.lock().0)
+    pub(crate) fn take_all_tasks(&self, lane: BacklogReaderLane) -> VecDeque<BacklogTask> {
+        std::mem::take(&mut self.lane_queues[lane as usize].tasks_and_stop_flag.lock().0)
     }
 }
 
 /// Queues `client` for the backlog reader, unless its backlog is being read already.
 pub(crate) fn request_backlog_read(client: &Arc<ClientHandle>, state: &mut SendState) {
-    if state.reading == Reading::Idle {
-        state.reading = Reading::Busy;
-        client.backlog_reader.push(Lane::Memory, BacklogTask::Client(Arc::clone(client)));
+    if state.backlog_read_state == BacklogReadState::Idle {
+        state.backlog_read_state = BacklogReadState::Busy;
+        client.backlog_reader.push(BacklogReaderLane::Memory, BacklogTask::Client(Arc::clone(client)));
     }
 }
 
 /// Queues a shared subscription for the backlog reader, which reads its waiting messages from disk and dispatches them.
 pub(crate) fn request_dispatch_from_disk(backlog_reader: &BacklogReader, group: &Arc<LocalGroup>) {
-    backlog_reader.push(Lane::Disk, BacklogTask::Group(Arc::clone(group)));
+    backlog_reader.push(BacklogReaderLane::Disk, BacklogTask::Group(Arc::clone(group)));
 }
 
 /// Queues a group for dispatch after messages were returned or a member has caught up. Repeated requests are merged.
 pub(crate) fn request_dispatch(backlog_reader: &BacklogReader, group: &Arc<LocalGroup>) {
     if group.set_dispatch_requested(true) {
-        backlog_reader.push(Lane::Memory, BacklogTask::Returned(Arc::clone(group)));
+        backlog_reader.push(BacklogReaderLane::Memory, BacklogTask::Returned(Arc::clone(group)));
     }
 }

@@ -1,4 +1,4 @@
-//! The retained messages that follow a SUBSCRIBE: a page at a time, as fast as the client takes them.
+//! Sends the retained messages that follow a SUBSCRIBE, a page at a time and as fast as the client accepts them.
 //!
 //! A replay starts after the SUBACK and scans the shards in order, each in topic order. It holds only a cursor.
 //! Messages published meanwhile reach the client live, so the replay skips topics that had no message when it began,
@@ -13,13 +13,13 @@ use nightjar_base::{Position, ShardId, Wall};
 use nightjar_mqtt::{SubscriptionOptions, topic};
 use std::sync::Arc;
 
-/// Selects the messages that a replay sends.
+/// Selects by QoS which retained messages a replay sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReplayScope {
+pub(crate) enum ReplayQosScope {
     All,
-    /// Only QoS 0 messages.
+    /// Sends only the QoS 0 messages.
     Qos0,
-    /// Only QoS 1 and 2 messages.
+    /// Sends only the QoS 1 and 2 messages.
     Qos1And2,
 }
 
@@ -28,25 +28,25 @@ pub(crate) enum ReplayScope {
 pub(crate) struct RetainedReplay {
     pub(crate) filter: Arc<str>,
     pub(crate) options: SubscriptionOptions,
-    /// The cursor: the replay continues after this topic in `shard`.
+    /// The cursor: the replay continues after this topic in `current_shard`.
     pub(crate) after_topic: Option<Arc<str>>,
-    pub(crate) shard: u16,
+    pub(crate) current_shard: u16,
     /// The replay starts when the store has applied this position.
     pub(crate) start_position: Position,
     pub(crate) has_started: bool,
-    /// For each shard, the last log index that the replay covers: the index at its start, or an earlier one. Newer
-    /// messages were delivered live.
+    /// For each shard, the last log index whose retained messages the replay covers. It is at most the shard's index at
+    /// the start of the replay. Newer messages were delivered live.
     pub(crate) last_log_indexes: Vec<u64>,
     /// The log index of each shard when the replay was requested. A newer message was delivered live, unless it was
     /// already being routed at that time.
-    pub(crate) request_indexes: Vec<u64>,
-    pub(crate) durable: bool,
-    /// The time of an earlier connection's SUBSCRIBE, if this continues its replay. Messages that were retained after
-    /// it were queued too.
+    pub(crate) log_indexes_at_request: Vec<u64>,
+    pub(crate) is_for_persistent_session: bool,
+    /// The time of the original SUBSCRIBE, if this replay resumes that of an earlier connection. Messages that were
+    /// retained after that time were also added to the session's queue.
     pub(crate) subscribed_at: Option<Wall>,
     /// Messages that were retained before this time are left out.
-    pub(crate) not_before: Wall,
-    pub(crate) scope: ReplayScope,
+    pub(crate) min_retained_time: Wall,
+    pub(crate) qos_scope: ReplayQosScope,
     /// Whether the next message is blocked by a full send window.
     pub(crate) waits_for_window: bool,
 }
@@ -66,15 +66,15 @@ impl RetainedReplay {
             filter,
             options,
             after_topic: after,
-            shard,
+            current_shard: shard,
             start_position: position,
             has_started,
             last_log_indexes: ceilings,
-            request_indexes,
-            durable,
+            log_indexes_at_request: request_indexes,
+            is_for_persistent_session: durable,
             subscribed_at,
-            not_before,
-            scope: ReplayScope::All,
+            min_retained_time: not_before,
+            qos_scope: ReplayQosScope::All,
             waits_for_window: false,
         }
     }
@@ -94,7 +94,7 @@ impl RetainedReplay {
     }
 
     /// The shards that may have matching messages.
-    pub(crate) fn shards(&self, broker: &Broker) -> Vec<ShardId> {
+    pub(crate) fn shards_to_scan(&self, broker: &Broker) -> Vec<ShardId> {
         match topic::has_wildcard(&self.filter) {
             true => (0..broker.store.shard_count()).map(ShardId).collect(),
             false => vec![broker.store.shard_of(&self.filter)],
@@ -123,17 +123,17 @@ impl RetainedReplay {
 
     /// Records the log index of each shard at the time of the request.
     pub(crate) fn set_request_indexes(&mut self, ceilings: &[u64]) {
-        self.request_indexes = ceilings.to_vec();
+        self.log_indexes_at_request = ceilings.to_vec();
     }
 
     /// Leaves out messages that were retained before `time`.
     pub(crate) fn skip_retained_before(&mut self, time: Wall) {
-        self.not_before = time;
+        self.min_retained_time = time;
     }
 
     /// Sets the last log index of each shard that the replay covers. Newer messages reach the client live, from any
     /// node.
     pub(crate) fn set_last_log_indexes(&mut self, ceilings: &[u64]) {
-        (self.last_log_indexes, self.request_indexes) = (ceilings.to_vec(), Vec::new());
+        (self.last_log_indexes, self.log_indexes_at_request) = (ceilings.to_vec(), Vec::new());
     }
 }

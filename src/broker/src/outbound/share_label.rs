@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-/// No filter contains this character [MQTT-1.5.4-2].
-const SEPARATOR: char = '\0';
+/// Separates the shared subscription from the hash key in a label. No filter contains this character [MQTT-1.5.4-2].
+const HASH_KEY_SEPARATOR: char = '\0';
 
-pub(crate) fn with_key(share: &str, key: u64) -> Arc<str> {
-    format!("{share}{SEPARATOR}{key:x}").into()
+pub(crate) fn label_with_hash_key(share: &str, key: u64) -> Arc<str> {
+    format!("{share}{HASH_KEY_SEPARATOR}{key:x}").into()
 }
 
-/// The shared subscription and the key, if the label has one.
+/// Splits a label into its shared subscription and its hash key. Returns `None` if the label has no key.
 pub(crate) fn parse(label: &str) -> Option<(&str, u64)> {
-    let (share, key) = label.rsplit_once(SEPARATOR)?;
+    let (share, key) = label.rsplit_once(HASH_KEY_SEPARATOR)?;
     Some((share, u64::from_str_radix(key, 16).ok()?))
 }

@@ -12,23 +12,23 @@ use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// Subscriptions by their filters, as sent.
-pub(crate) type Filters = HashMap<Arc<str>, SubscriptionOptions, FastState>;
+/// A session's subscription options, keyed by the filter as the client sent it.
+pub(crate) type SubscriptionsByFilter = HashMap<Arc<str>, SubscriptionOptions, FastState>;
 
 /// The owner of a session, and its rights.
 struct OwnerRights {
     user: Option<Arc<str>>,
     rights: Rights,
-    /// Whether the last login had groups or grants, or may have had some.
+    /// Whether the credentials of the last login included groups or permissions, or may have included some.
     may_have_grants: bool,
     source: RightsSource,
 }
 
 /// The origin of an owner's rights.
 enum RightsSource {
-    /// A login at this node.
+    /// The rights come from a login on this node.
     Login,
-    /// Only the access rules and roles, because the owner is not connected to this node.
+    /// The rights come only from the access rules and roles, because the owner is not connected to this node.
     Stored {
         /// The widest rights that the next login could have, if they exceed the current ones.
         possible: Option<Rights>,
@@ -37,7 +37,7 @@ enum RightsSource {
 
 impl OwnerRights {
     /// The rights that decide what is routed and queued.
-    fn widest(&self) -> &Rights {
+    fn widest_rights(&self) -> &Rights {
         if let RightsSource::Stored { possible: Some(possible) } = &self.source { possible } else { &self.rights }
     }
 
@@ -51,7 +51,7 @@ impl OwnerRights {
 ///
 /// For a transient session it exists as long as the connection, for a persistent one as long as the session.
 pub(crate) struct Subscriber {
-    /// Unique in this process and never reused, so a late operation cannot affect another subscriber.
+    /// An ID that is unique in this process and never reused, so a late operation cannot affect another subscriber.
     pub(crate) id: u64,
     pub(crate) client_id: ClientId,
     /// The location of the queue, if the session is persistent.
@@ -59,13 +59,13 @@ pub(crate) struct Subscriber {
     owner: Mutex<OwnerRights>,
     /// The subscriptions of the current connection. An offline persistent session has its subscriptions only in the
     /// store.
-    filters: Mutex<Filters>,
+    filters: Mutex<SubscriptionsByFilter>,
     client: Mutex<Option<Arc<ClientHandle>>>,
-    /// The remote process to which the session is connected, or 0.
-    incarnation: AtomicU64,
-    first_unsent: AtomicU64,
+    /// The process of another node to which the session is connected, or 0 if there is none.
+    remote_incarnation: AtomicU64,
+    first_unsent_sequence: AtomicU64,
     /// The queue policy, if the session belongs to one of this broker's bridges.
-    bridge_queue: OnceLock<Box<BridgeQueuePolicy>>,
+    bridge_queue_policy: OnceLock<Box<BridgeQueuePolicy>>,
     /// Whether the session belongs to a bridge of this or another broker.
     is_bridge_connection: AtomicBool,
     /// Whether a QoS 0 message may have been submitted to the session's queue, and not be applied yet.
@@ -96,9 +96,9 @@ impl Subscriber {
             owner,
             filters,
             client,
-            incarnation,
-            first_unsent,
-            bridge_queue,
+            remote_incarnation: incarnation,
+            first_unsent_sequence: first_unsent,
+            bridge_queue_policy: bridge_queue,
             is_bridge_connection,
             has_queued_qos0: AtomicBool::new(false),
         }
@@ -106,12 +106,12 @@ impl Subscriber {
 
     /// The remote process to which the session is connected, if any.
     pub(crate) fn remote_incarnation(&self) -> Option<IncarnationId> {
-        Some(IncarnationId(self.incarnation.load(Ordering::Relaxed))).filter(|incarnation| incarnation.0 != 0)
+        Some(IncarnationId(self.remote_incarnation.load(Ordering::Relaxed))).filter(|incarnation| incarnation.0 != 0)
     }
 
     /// Sets the remote process to which the session is connected, if any.
     pub(crate) fn set_remote_incarnation(&self, incarnation: Option<IncarnationId>) {
-        self.incarnation.store(incarnation.map_or(0, |incarnation| incarnation.0), Ordering::Relaxed);
+        self.remote_incarnation.store(incarnation.map_or(0, |incarnation| incarnation.0), Ordering::Relaxed);
     }
 
     /// Whether the session belongs to a bridge of this or another broker.
@@ -119,7 +119,7 @@ impl Subscriber {
         self.is_bridge_connection.load(Ordering::Relaxed)
     }
 
-    /// Sets whether this is a bridge's connection. Returns true if that changed.
+    /// Sets whether the session belongs to a bridge. Returns true if that has changed.
     pub(crate) fn set_bridge_connection(&self, is_bridge_connection: bool) -> bool {
         self.is_bridge_connection.swap(is_bridge_connection, Ordering::Relaxed) != is_bridge_connection
     }
@@ -127,7 +127,7 @@ impl Subscriber {
     /// The queue policy, if the session belongs to one of this broker's bridges.
     #[inline]
     pub(crate) fn bridge_queue_policy(&self) -> Option<&BridgeQueuePolicy> {
-        self.bridge_queue.get().map(|bridge_queue| &**bridge_queue)
+        self.bridge_queue_policy.get().map(|bridge_queue| &**bridge_queue)
     }
 
     pub(crate) fn is_sink(&self) -> bool {
@@ -135,11 +135,11 @@ impl Subscriber {
     }
 
     pub(crate) fn bridge_queue_policy_or_default(&self) -> &BridgeQueuePolicy {
-        self.bridge_queue.get_or_init(Box::default)
+        self.bridge_queue_policy.get_or_init(Box::default)
     }
 
     /// The subscriptions of the current connection. Hold the lock only to read or change them.
-    pub(crate) fn filters(&self) -> MutexGuard<'_, Filters> {
+    pub(crate) fn filters(&self) -> MutexGuard<'_, SubscriptionsByFilter> {
         self.filters.lock()
     }
 
@@ -182,7 +182,7 @@ impl Subscriber {
     }
 
     /// Records a login on another node. Returns whether the rights depended on an earlier login on this node.
-    pub(crate) fn forget_login(&self) -> bool {
+    pub(crate) fn forget_local_login(&self) -> bool {
         let mut owner = self.owner.lock();
         !std::mem::replace(&mut owner.may_have_grants, true) || matches!(owner.source, RightsSource::Login)
     }
@@ -222,7 +222,7 @@ impl Subscriber {
         self.has_queued_qos0.fetch_and(is_reserved, Ordering::Relaxed) && is_reserved
     }
 
-    /// Whether the session is connected or absent, in the form that queue reservations need.
+    /// Describes the session as a connected or offline queue owner, for reserving space in its queue.
     pub(crate) fn as_queue_owner(&self) -> QueueOwner {
         let is_connected = self.client().is_some() || self.remote_incarnation().is_some();
         if is_connected { QueueOwner::Connected } else { QueueOwner::Absent }
@@ -234,11 +234,11 @@ impl Subscriber {
 
     /// Records that the connection `client` has ended, and returns its subscriptions. `first_unsent` is the first
     /// sequence number of the queue that was never sent.
-    pub(crate) fn detach_client(&self, client: &Arc<ClientHandle>, first_unsent: u64) -> Filters {
+    pub(crate) fn detach_client(&self, client: &Arc<ClientHandle>, first_unsent: u64) -> SubscriptionsByFilter {
         self.record_first_unsent(first_unsent);
         let mut current = self.client.lock();
         if current.as_ref().is_none_or(|current| !Arc::ptr_eq(current, client)) {
-            return Filters::default();
+            return SubscriptionsByFilter::default();
         }
         *current = None;
         std::mem::take(&mut *self.filters.lock())
@@ -246,22 +246,23 @@ impl Subscriber {
 
     /// The first sequence number of the queue that was never sent. Earlier messages carry DUP when they are sent again
     /// [MQTT-3.3.1-1].
-    pub(crate) fn first_unsent(&self) -> u64 {
-        self.first_unsent.load(Ordering::Relaxed)
+    pub(crate) fn first_unsent_sequence(&self) -> u64 {
+        self.first_unsent_sequence.load(Ordering::Relaxed)
     }
 
     pub(crate) fn record_first_unsent(&self, first_unsent: u64) {
-        self.first_unsent.fetch_max(first_unsent, Ordering::Relaxed);
+        self.first_unsent_sequence.fetch_max(first_unsent, Ordering::Relaxed);
     }
 
-    /// Whether a subscription is suspended, because no login of the owner would be allowed to create it now.
+    /// Whether a subscription is suspended, because the session's owner would not be allowed to create it now with any
+    /// login.
     pub(crate) fn is_subscription_suspended(&self, filter: &str) -> bool {
-        self.owner.lock().widest().mutes(filter)
+        self.owner.lock().widest_rights().mutes(filter)
     }
 
     /// Whether to route messages on `topic` to this subscriber. An offline owner's credentials may grant more than the
     /// rules do, so the message is queued, and authorized again when it is sent.
-    pub(crate) fn should_route(&self, topic: &str) -> bool {
-        self.owner.lock().widest().receive(topic)
+    pub(crate) fn should_route_topic(&self, topic: &str) -> bool {
+        self.owner.lock().widest_rights().receive(topic)
     }
 }

@@ -2,9 +2,9 @@
 //! not fit in the send window, ends with its owner, and has limits like a stored queue.
 
 use crate::drop_reason::DropReason;
-use crate::outbound::drops::Drops;
+use crate::outbound::drops::RecentDrops;
 use crate::outbound::send_state::DeliveryOptions;
-use crate::outbound::waiting::memory_share;
+use crate::outbound::waiting::memory_per_reference;
 use nightjar_base::Wall;
 use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::{Overflow, Quantity, QueueLimits};
@@ -15,21 +15,21 @@ use std::sync::Arc;
 const FIRST_SEQUENCE: u64 = 1 << 62;
 /// Memory growth is reported in steps of this size, so that a short burst touches no shared state.
 const MEMORY_REPORT_STEP_BYTES: usize = 16 * 1024;
-const ENTRY_BYTES: usize = size_of::<(u64, TransientMessage)>();
+const ENTRY_OVERHEAD_BYTES: usize = size_of::<(u64, TransientMessage)>();
 
 /// One queued message.
 pub(crate) struct TransientMessage {
     pub(crate) message: Arc<Message>,
     pub(crate) qos: QoS,
     pub(crate) retain: bool,
-    pub(crate) identifiers: Box<[u32]>,
+    pub(crate) subscription_ids: Box<[u32]>,
     pub(crate) share: Option<Arc<str>>,
 }
 
 impl TransientMessage {
-    /// The memory that the entry uses. A shared message counts proportionally.
-    fn memory(&self) -> usize {
-        ENTRY_BYTES + size_of_val(&*self.identifiers) + memory_share(&self.message)
+    /// The memory that the entry uses. The memory of a shared message is divided among all its holders.
+    fn memory_bytes(&self) -> usize {
+        ENTRY_OVERHEAD_BYTES + size_of_val(&*self.subscription_ids) + memory_per_reference(&self.message)
     }
 }
 
@@ -40,24 +40,24 @@ pub(crate) struct TransientQueue {
     messages: VecDeque<(u64, TransientMessage)>,
     /// The next sequence number. Numbers are never reused, because a group member does not rescan a number that it has
     /// passed.
-    next_number: u64,
-    bytes: u64,
+    next_sequence: u64,
+    total_message_bytes: u64,
     /// A lower bound for the expiry times of the messages.
     next_expiry: Option<Wall>,
     /// The memory of the messages that were pushed since [`Self::take_new_memory`].
-    new_memory: usize,
+    unreported_memory_bytes: usize,
 }
 
 impl TransientQueue {
-    /// Adds a message, or drops one as the policy says. Returns false if the policy is to refuse: the client must be
-    /// disconnected, so that it knows that it missed messages.
+    /// Adds a message. If the queue is full, drops a message according to the overflow policy. Returns false if the
+    /// policy is to refuse. The client must then be disconnected, so that it knows that it missed messages.
     pub(crate) fn push(
         &mut self,
         message: &Arc<Message>,
         options: &DeliveryOptions<'_>,
         limits: &QueueLimits,
         now: Wall,
-        drops: &mut Drops,
+        drops: &mut RecentDrops,
     ) -> bool {
         let never_fits = limits.messages == 0 || message.size() as u64 > limits.bytes;
         while self.check_room(message, limits, now, drops).is_err() {
@@ -70,30 +70,30 @@ impl TransientQueue {
             }
         }
         let entry = self.new_counted_entry(message, options);
-        self.new_memory = self.new_memory.saturating_add(entry.memory());
-        let next = self.next_number.max(FIRST_SEQUENCE);
+        self.unreported_memory_bytes = self.unreported_memory_bytes.saturating_add(entry.memory_bytes());
+        let next = self.next_sequence.max(FIRST_SEQUENCE);
         self.messages.push_back((next, entry));
-        self.next_number = next + 1;
+        self.next_sequence = next + 1;
         true
     }
 
-    /// Returns a message to the front of the queue, and returns its number. It was already accepted, so no limit
-    /// applies.
+    /// Puts a message back at the front of the queue, and returns its sequence number. The message was already
+    /// accepted, so no limit applies.
     pub(crate) fn push_front(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) -> u64 {
         let entry = self.new_counted_entry(message, options);
-        let number = self.messages.front().map_or(self.next_number.max(FIRST_SEQUENCE), |(first, _)| *first) - 1;
+        let number = self.messages.front().map_or(self.next_sequence.max(FIRST_SEQUENCE), |(first, _)| *first) - 1;
         self.messages.push_front((number, entry));
         number
     }
 
     fn new_counted_entry(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) -> TransientMessage {
-        self.bytes += message.size() as u64;
+        self.total_message_bytes += message.size() as u64;
         self.next_expiry = self.next_expiry.into_iter().chain(message.expires).min();
         TransientMessage {
             message: Arc::clone(message),
             qos: options.qos,
             retain: options.retain,
-            identifiers: options.identifiers.into(),
+            subscription_ids: options.subscription_ids.into(),
             share: options.share.cloned(),
         }
     }
@@ -107,7 +107,7 @@ impl TransientQueue {
         message: &Message,
         limits: &QueueLimits,
         now: Wall,
-        drops: &mut Drops,
+        drops: &mut RecentDrops,
     ) -> Result<(), Quantity> {
         if self.exceeded_limit(message, limits).is_some() {
             self.drop_expired(now, drops);
@@ -116,17 +116,17 @@ impl TransientQueue {
     }
 
     fn exceeded_limit(&self, message: &Message, limits: &QueueLimits) -> Option<Quantity> {
-        limits.reached(self.messages.len() as u64, self.bytes, message.size() as u64)
+        limits.reached(self.messages.len() as u64, self.total_message_bytes, message.size() as u64)
     }
 
     /// Removes expired messages.
-    fn drop_expired(&mut self, now: Wall, drops: &mut Drops) {
+    fn drop_expired(&mut self, now: Wall, drops: &mut RecentDrops) {
         if self.next_expiry.is_none_or(|first| first > now) {
             return;
         }
         for (number, entry) in std::mem::take(&mut self.messages) {
             if entry.message.is_expired(now) {
-                self.bytes -= entry.message.size() as u64;
+                self.total_message_bytes -= entry.message.size() as u64;
                 drops.record(DropReason::Expired, entry.message.topic_bytes());
             } else {
                 self.messages.push_back((number, entry));
@@ -147,13 +147,13 @@ impl TransientQueue {
     /// Takes the oldest message.
     pub(crate) fn pop(&mut self) -> Option<TransientMessage> {
         let (_, entry) = self.messages.pop_front()?;
-        self.bytes -= entry.message.size() as u64;
+        self.total_message_bytes -= entry.message.size() as u64;
         Some(entry)
     }
 
     /// Removes the oldest `wanted` message whose sequence number is at least `next`, and advances `next` past it.
     /// `first_unseen` returns the first sequence number, from a given one on, that the caller has not examined yet.
-    pub(crate) fn take_from(
+    pub(crate) fn take_first_wanted(
         &mut self,
         next: &mut u64,
         first_unseen: impl Fn(u64) -> u64,
@@ -175,26 +175,29 @@ impl TransientQueue {
             at += 1;
         }
         let (_, entry) = self.messages.remove(at)?;
-        self.bytes -= entry.message.size() as u64;
+        self.total_message_bytes -= entry.message.size() as u64;
         Some(entry)
     }
 
     /// The memory that the queue uses.
-    pub(crate) fn memory(&self) -> usize {
-        self.messages.iter().map(|(_, entry)| entry.memory()).sum()
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.messages.iter().map(|(_, entry)| entry.memory_bytes()).sum()
     }
 
     /// The memory added since the last report, once it reaches [`MEMORY_REPORT_STEP_BYTES`].
     #[inline]
     pub(crate) fn take_new_memory(&mut self) -> Option<usize> {
-        (self.new_memory >= MEMORY_REPORT_STEP_BYTES).then(|| std::mem::take(&mut self.new_memory))
+        (self.unreported_memory_bytes >= MEMORY_REPORT_STEP_BYTES)
+            .then(|| std::mem::take(&mut self.unreported_memory_bytes))
     }
 
     /// Shrinks the queue to the fraction `part / whole`, dropping the oldest or newest messages according to the
-    /// policy. Queues with the same messages drop the same ones, which frees them. Shared-subscription messages stay,
-    /// because another member may need them.
-    pub(crate) fn shrink(&mut self, (part, whole): (usize, usize), policy: Overflow, drops: &mut Drops) {
-        let weight = |queue: &Self| u128::from(queue.bytes) + (queue.messages.len() * ENTRY_BYTES) as u128;
+    /// policy. Queues that share messages drop the same messages, so their memory is freed. Shared-subscription
+    /// messages stay, because another member may need them.
+    pub(crate) fn shrink(&mut self, (part, whole): (usize, usize), policy: Overflow, drops: &mut RecentDrops) {
+        let weight = |queue: &Self| {
+            u128::from(queue.total_message_bytes) + (queue.messages.len() * ENTRY_OVERHEAD_BYTES) as u128
+        };
         let goal = weight(self) * part as u128 / whole.max(1) as u128;
         let is_newest_first = policy == Overflow::DropNewest;
         let mut kept = Vec::new();
@@ -205,7 +208,7 @@ impl TransientQueue {
                 kept.push((number, entry));
                 continue;
             }
-            self.bytes -= entry.message.size() as u64;
+            self.total_message_bytes -= entry.message.size() as u64;
             drops.record(DropReason::QueueFull, entry.message.topic_bytes());
         }
         for message in kept.into_iter().rev() {
@@ -215,8 +218,8 @@ impl TransientQueue {
     }
 
     /// The number of messages, and their total size.
-    pub(crate) fn size(&self) -> (usize, u64) {
-        (self.messages.len(), self.bytes)
+    pub(crate) fn message_count_and_bytes(&self) -> (usize, u64) {
+        (self.messages.len(), self.total_message_bytes)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -240,8 +243,8 @@ mod tests {
             let mut message = Message::new("t", &[], &vec![0; size]);
             // Every message of an odd size expires at once.
             message.expires = (size % 2 == 1).then_some(Wall(1));
-            let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share: None };
-            stays_connected &= queue.push(&Arc::new(message), &options, &limits, Wall(9), &mut Drops::default());
+            let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, subscription_ids: &[], share: None };
+            stays_connected &= queue.push(&Arc::new(message), &options, &limits, Wall(9), &mut RecentDrops::default());
         }
         (queue.into_messages().map(|entry| entry.message.payload().len()).collect(), stays_connected)
     }
@@ -261,11 +264,11 @@ mod tests {
             let limits = QueueLimits::UNLIMITED;
             let share: Arc<str> = "$share/g/t".into();
             for (topic, share) in [("job", Some(&share)), ("a", None), ("b", None), ("c", None)] {
-                let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share };
+                let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, subscription_ids: &[], share };
                 let message = Arc::new(Message::new(topic, &[], &[0; 1_000]));
-                queue.push(&message, &options, &limits, Wall(0), &mut Drops::default());
+                queue.push(&message, &options, &limits, Wall(0), &mut RecentDrops::default());
             }
-            queue.shrink((6, 10), policy, &mut Drops::default());
+            queue.shrink((6, 10), policy, &mut RecentDrops::default());
             queue.into_messages().map(|entry| entry.message.topic().to_owned()).collect::<Vec<_>>()
         };
         assert_eq!(remaining(Overflow::DropOldest), ["job", "c"]);
@@ -276,17 +279,17 @@ mod tests {
     #[test]
     fn sequence_numbers_are_never_reused() {
         let limits = QueueLimits { messages: 9, bytes: 1_000, policy: Overflow::Refuse };
-        let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share: None };
+        let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, subscription_ids: &[], share: None };
         let message = |topic: &str| Arc::new(Message::new(topic, &[], b""));
         let mut queue = TransientQueue::default();
         let mut next = 0;
         ["second", "first"].iter().for_each(|topic| _ = queue.push_front(&message(topic), &options));
         let mut take = |queue: &mut TransientQueue| {
-            let taken = queue.take_from(&mut next, |from| from, |message| message.topic() != "first");
+            let taken = queue.take_first_wanted(&mut next, |from| from, |message| message.topic() != "first");
             taken.map(|entry| entry.message.topic().to_owned())
         };
         assert_eq!(take(&mut queue).as_deref(), Some("second"));
-        assert!(queue.push(&message("third"), &options, &limits, Wall(0), &mut Drops::default()));
+        assert!(queue.push(&message("third"), &options, &limits, Wall(0), &mut RecentDrops::default()));
         assert_eq!(take(&mut queue).as_deref(), Some("third"));
     }
 

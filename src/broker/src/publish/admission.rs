@@ -11,11 +11,11 @@ use crate::limits::overload::AllocationKind;
 use crate::limits::reached::LimitReached;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::drops::Drops;
+use crate::outbound::drops::RecentDrops;
 use crate::outbound::local_group::GroupMembers;
 use crate::reporting::{ClientEvent, report, report_group_drops};
 use crate::routes::route::Route;
-use crate::sys_topics::is_presence;
+use crate::sys_topics::is_presence_topic;
 use crate::{Broker, groups};
 use nightjar_base::ShardId;
 use nightjar_mqtt::{Message, QoS};
@@ -25,18 +25,18 @@ use std::sync::Arc;
 
 /// The queue space and send-window slots that are reserved for a message that has passed the limits.
 #[derive(Default)]
-pub(crate) struct Admitted {
-    /// The shared subscriptions with a queue, each with the member that has room for the message.
-    pub(crate) groups: Vec<(ShardId, GroupTarget)>,
+pub(crate) struct AdmissionReservations {
+    /// The shared subscriptions that have a stored queue, each with the member that has room for the message, if any.
+    pub(crate) group_targets: Vec<(ShardId, GroupTarget)>,
     /// The chosen members that are connected to this node, each with the packet identifier reserved for the message.
-    members: Vec<(Arc<ClientHandle>, u16)>,
-    reservations: Vec<(ShardId, QueueKey, u64)>,
+    members_and_packet_ids: Vec<(Arc<ClientHandle>, u16)>,
+    queue_reservations: Vec<(ShardId, QueueKey, u64)>,
 }
 
-impl Admitted {
+impl AdmissionReservations {
     /// Whether queue space was reserved.
-    pub(crate) fn is_reserved(&self) -> bool {
-        !self.reservations.is_empty()
+    pub(crate) fn has_queue_reservations(&self) -> bool {
+        !self.queue_reservations.is_empty()
     }
 }
 
@@ -45,49 +45,57 @@ impl Admitted {
 /// # Errors
 /// When a limit leaves no room. Nothing is reserved then, and the caller must refuse the message.
 #[inline(always)]
-pub(crate) fn admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result<Admitted, LimitReached> {
+pub(crate) fn admit(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    route: &Route,
+) -> Result<AdmissionReservations, LimitReached> {
     // Most messages need neither a reservation nor a group member.
     let needs_no_admission = || {
-        route.group_queues.iter().all(Option::is_none)
+        route.group_queue_limits.iter().all(Option::is_none)
             && source.pending_group_queues.is_empty()
-            && !route.may_refuse
-            && !broker.pressure.is_disk_low()
+            && !route.may_refuse_messages
+            && !broker.resource_pressure.is_disk_low()
             && !stays_in_memory(broker, source)
     };
     if source.qos == QoS::AtMostOnce || needs_no_admission() {
-        return Ok(Admitted::default());
+        return Ok(AdmissionReservations::default());
     }
-    try_admit(broker, source, route).inspect_err(|limit| limit.count_message())
+    try_admit(broker, source, route).inspect_err(|limit| limit.count_refused_message())
 }
 
-/// Whether the message is a QoS 2 retransmission that a shard has already accepted. Limits must not refuse it: a
-/// refusal ends the exchange, and if the client missed the refusal, its next retransmission would be delivered as a new
-/// message.
-pub(super) fn was_accepted(broker: &Broker, source: &MessageView<'_>) -> bool {
+/// Whether the message is a QoS 2 retransmission that a shard has already accepted. Limits must not refuse such a
+/// message. A refusal ends the exchange, so if the client missed the refusal, its next retransmission would be
+/// delivered as a new message.
+pub(super) fn is_accepted_retransmission(broker: &Broker, source: &MessageView<'_>) -> bool {
     source.publication.filter(|publication| publication.again).is_some_and(|publication| {
         (0..broker.store.shard_count()).any(|shard| broker.store.lock(ShardId(shard)).has_publication(publication.id))
     })
 }
 
-fn try_admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result<Admitted, LimitReached> {
-    if was_accepted(broker, source) {
-        return Ok(find_members(broker, source, route));
+fn try_admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result<AdmissionReservations, LimitReached> {
+    if is_accepted_retransmission(broker, source) {
+        return Ok(find_members_with_room(broker, source, route));
     }
-    if broker.pressure.is_disk_low() && source.qos > QoS::AtMostOnce && route.has_queues() && !source.skip_full_queues {
+    if broker.resource_pressure.is_disk_low()
+        && source.qos > QoS::AtMostOnce
+        && route.has_stored_queues()
+        && !source.skip_full_queues
+    {
         return Err(LimitReached::Disk);
     }
-    let is_queued = || source.qos > QoS::AtMostOnce && !source.skip_full_queues && route.has_queues();
+    let is_queued = || source.qos > QoS::AtMostOnce && !source.skip_full_queues && route.has_stored_queues();
     if stays_in_memory(broker, source) && is_queued() {
-        let bytes = source.parts().payload.len() + route.receiver_count() * QUEUE_ENTRY_MEMORY_BYTES;
+        let bytes = source.publish_parts().payload.len() + route.receiver_count() * QUEUE_ENTRY_MEMORY_BYTES;
         if !overload::has_memory_for(broker, AllocationKind::Subscription, bytes) {
             return Err(LimitReached::Memory);
         }
     }
-    let mut admitted = find_members(broker, source, route);
-    if route.may_refuse
+    let mut admitted = find_members_with_room(broker, source, route);
+    if route.may_refuse_messages
         && source.qos > QoS::AtMostOnce
         && !source.skip_full_queues
-        && let Err(limit) = reserve_all(broker, source, route, &mut admitted)
+        && let Err(limit) = reserve_in_all_queues(broker, source, route, &mut admitted)
     {
         release_reservations(broker, admitted);
         return Err(limit);
@@ -96,17 +104,21 @@ fn try_admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result
 }
 
 /// Finds a member with room in each shared subscription, for a QoS 1 or 2 message that cannot be refused.
-pub(super) fn find_members(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Admitted {
-    let mut admitted = Admitted::default();
+pub(super) fn find_members_with_room(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    route: &Route,
+) -> AdmissionReservations {
+    let mut admitted = AdmissionReservations::default();
     if source.qos == QoS::AtMostOnce {
         return admitted;
     }
     for (group, limits) in groups_with_limits(broker, source, route) {
         if let Some(limits) = limits {
             let remote_members = RemoteMembers::for_share(route.remote_routes.as_deref(), &group.share);
-            let (target, member) = groups::offer(broker, source, group, remote_members, limits);
-            admitted.members.extend(member);
-            admitted.groups.push((broker.store.shard_of(&group.share), target));
+            let (target, member) = groups::assign_to_queue_target(broker, source, group, remote_members, limits);
+            admitted.members_and_packet_ids.extend(member);
+            admitted.group_targets.push((broker.store.shard_of(&group.share), target));
         }
     }
     admitted
@@ -120,28 +132,28 @@ fn groups_with_limits<'a>(
     source: &'a MessageView<'_>,
     route: &'a Route,
 ) -> impl Iterator<Item = (&'a GroupMembers, Option<QueueLimits>)> {
-    let groups = route.plan().groups.iter().zip(&route.group_queues);
+    let groups = route.recipients().groups.iter().zip(&route.group_queue_limits);
     let room = |share| groups::stored_queue_limits(broker, broker.routes.members_of(share).as_ref());
     let limits_if_pending =
         move |group: &'a GroupMembers| source.pending_group_queue(&group.share).map(|_| room(&group.share));
     groups.map(move |(group, limits)| (group, limits.or_else(|| limits_if_pending(group))))
 }
 
-fn reserve_all(
+fn reserve_in_all_queues(
     broker: &Broker,
     source: &MessageView<'_>,
     route: &Route,
-    admitted: &mut Admitted,
+    admitted: &mut AdmissionReservations,
 ) -> Result<(), LimitReached> {
     let limits = broker.limits.load();
-    let total_limits = limits.total_limits();
+    let total_limits = limits.total_storage_limits();
     if limits.transient_queue.policy == Overflow::Refuse {
         let in_memory = groups_with_limits(broker, source, route).filter(|(_, queue)| queue.is_none());
         for (group, members) in in_memory.filter_map(|(members, _)| Some((broker.groups.get(&members.share)?, members)))
         {
             let now = broker.clock.now();
-            let mut drops = Drops::default();
-            let room = group.check_room(source, &limits.transient_queue, now, &mut drops);
+            let mut drops = RecentDrops::default();
+            let room = group.check_memory_queue_room(source, &limits.transient_queue, now, &mut drops);
             report_group_drops(broker, &group.share, drops);
             if let Err(quantity) = room
                 && dispatch::find_caught_up_member(broker, source, &group, members, false, |_, _, _| ()).is_none()
@@ -151,7 +163,7 @@ fn reserve_all(
             }
         }
     }
-    for receiver in route.plan().receivers.iter().filter(|receiver| receiver.qos > QoS::AtMostOnce) {
+    for receiver in route.recipients().receivers.iter().filter(|receiver| receiver.qos > QoS::AtMostOnce) {
         let Some((shard, session)) = receiver.handle.session else { continue };
         let bytes = size_in_queue(source, receiver.identifiers.as_slice().len());
         let queue_key = QueueKey::Session(session);
@@ -160,19 +172,20 @@ fn reserve_all(
         {
             return Err(report_full_queue(broker, &receiver.handle.client_id, full));
         }
-        admitted.reservations.push((shard, queue_key, bytes));
+        admitted.queue_reservations.push((shard, queue_key, bytes));
     }
-    for (shard, group) in admitted.groups.iter().filter(|(_, group)| group.holder.is_none()) {
+    for (shard, group) in admitted.group_targets.iter().filter(|(_, group)| group.holder.is_none()) {
         let queue_key = QueueKey::Group(Arc::clone(&group.share));
         let bytes = size_in_queue(source, 0);
         let reserved = broker.store.reserve(*shard, &queue_key, QueueOwner::Group(group.limits), bytes, &total_limits);
         reserved.map_err(|full| report_full_queue(broker, &group.share, full))?;
-        admitted.reservations.push((*shard, queue_key, bytes));
+        admitted.queue_reservations.push((*shard, queue_key, bytes));
     }
     Ok(())
 }
 
-/// Returns the exceeded limit. If it is a per-queue limit, also reports the client or shared subscription `name`.
+/// Returns the limit that a full queue has reached. If it is a per-queue limit, also reports the client or shared
+/// subscription `name`.
 #[cold]
 fn report_full_queue(broker: &Broker, name: &str, full: Full) -> LimitReached {
     let limit = LimitReached::from(full);
@@ -183,11 +196,11 @@ fn report_full_queue(broker: &Broker, name: &str, full: Full) -> LimitReached {
 }
 
 /// Releases the reservations of a message that will not be published.
-pub(crate) fn release_reservations(broker: &Broker, admitted: Admitted) {
-    for (shard, queue_key, bytes) in admitted.reservations {
+pub(crate) fn release_reservations(broker: &Broker, admitted: AdmissionReservations) {
+    for (shard, queue_key, bytes) in admitted.queue_reservations {
         broker.store.cancel(shard, &queue_key, bytes);
     }
-    for (member, packet_id) in admitted.members {
+    for (member, packet_id) in admitted.members_and_packet_ids {
         member.cancel_shared_reservation(packet_id);
     }
 }
@@ -196,17 +209,17 @@ pub(crate) fn release_reservations(broker: &Broker, admitted: Admitted) {
 ///
 /// # Errors
 /// When a limit is reached. Deleting a retained message always succeeds.
-pub(crate) fn admit_retained(broker: &Broker, source: &MessageView<'_>) -> Result<(), LimitReached> {
-    if was_accepted(broker, source) {
+pub(crate) fn admit_retained_message(broker: &Broker, source: &MessageView<'_>) -> Result<(), LimitReached> {
+    if is_accepted_retransmission(broker, source) {
         return Ok(());
     }
-    try_admit_retained(broker, source.message()).inspect_err(|limit| limit.count_message())
+    try_admit_retained(broker, source.message()).inspect_err(|limit| limit.count_refused_message())
 }
 
 fn try_admit_retained(broker: &Broker, message: &Message) -> Result<(), LimitReached> {
-    let total_limits = broker.limits.load().total_limits();
+    let total_limits = broker.limits.load().total_storage_limits();
     let lacks_memory = !overload::has_memory_for(broker, AllocationKind::RetainedTopic, message.size());
-    let lacks_disk = broker.pressure.is_disk_low();
+    let lacks_disk = broker.resource_pressure.is_disk_low();
     if (lacks_memory || lacks_disk) && !message.payload().is_empty() {
         let shard = broker.store.lock(broker.store.shard_of(message.topic()));
         // With memory durability, the table rows use memory too.
@@ -219,9 +232,12 @@ fn try_admit_retained(broker: &Broker, message: &Message) -> Result<(), LimitRea
         }
     }
     let is_limited = total_limits.retained != u64::MAX || total_limits.retained_bytes != u64::MAX;
-    if is_limited && broker.store.reserve_retained(message, &total_limits).is_err() && !is_presence(message.topic()) {
+    if is_limited
+        && broker.store.reserve_retained(message, &total_limits).is_err()
+        && !is_presence_topic(message.topic())
+    {
         // The limits apply to the messages of clients, so presence topics do not count.
-        broker.store.reserve_retained(message, &broker.presence_topics.extend_limits(total_limits))?;
+        broker.store.reserve_retained(message, &broker.presence_topics.raise_retained_limits(total_limits))?;
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use crate::message::MessageView;
 use crate::outbound::flush;
 use crate::outbound::send_state::AckReason;
 use crate::publish::admission;
-use crate::publish::internal::{self, InternalPublish};
+use crate::publish::internal::{self, InternalPublishOptions};
 use crate::routes::route::Route;
 use crate::sys_topics::is_reserved_topic;
 use crate::topics::API_CLIENT_ID;
@@ -33,7 +33,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The maximum number of due messages that are published with one disk sync.
-const BATCH_SIZE: usize = 256;
+const MAX_MESSAGES_PER_BATCH: usize = 256;
 /// The approximate memory that a pending message uses.
 const PENDING_MESSAGE_MEMORY_BYTES: usize = 64;
 
@@ -41,23 +41,23 @@ static READ_ERROR_LOG: LogThrottle = LogThrottle::new(Duration::from_secs(60));
 
 #[derive(Default)]
 pub(crate) struct DelayedMessages {
-    in_transit: Mutex<InTransit>,
-    /// The shards whose due messages a task is publishing.
+    unapplied_messages: Mutex<UnappliedDelayedMessages>,
+    /// The shards whose due messages are currently being published by a task.
     publishing: Mutex<BTreeSet<ShardId>>,
 }
 
-/// The accepted delayed messages that no shard counts yet. An entry becomes stale when its operation is applied or
-/// dropped.
+/// The delayed messages that are accepted, but not yet counted by any shard. An entry becomes stale when the operation
+/// that stores its message is applied or dropped.
 #[derive(Default)]
-struct InTransit {
+struct UnappliedDelayedMessages {
     /// The messages and their sizes.
     messages: VecDeque<(Weak<DelayedMessage>, u64)>,
-    bytes: u64,
+    total_bytes: u64,
 }
 
 /// The client on whose behalf the broker publishes a message.
 #[derive(Clone, Copy)]
-pub(crate) struct Author<'a> {
+pub(crate) struct OriginalPublisher<'a> {
     pub(crate) client_id: &'a Arc<str>,
     /// The client's login, if known.
     pub(crate) publisher: Option<&'a Publisher>,
@@ -74,24 +74,26 @@ pub(crate) fn store_totals_without_delayed(broker: &Broker) -> Stored {
 }
 
 /// The number of pending delayed messages in all shards.
-pub(crate) fn pending_count(broker: &Broker) -> u64 {
+pub(crate) fn pending_message_count(broker: &Broker) -> u64 {
     (0..broker.store.shard_count()).map(|shard| broker.store.lock(ShardId(shard)).delayed_count() as u64).sum()
 }
 
 /// Whether a delayed message must not have this target topic, because only the broker may publish there, or because a
 /// message there would be a control request.
-pub(crate) fn is_reserved(broker: &Broker, target: &str) -> bool {
-    is_reserved_topic(target) || broker.events.reserves_topic(target) || broker.dynsec.is_reserved(target)
+pub(crate) fn is_reserved_target_topic(broker: &Broker, target: &str) -> bool {
+    is_reserved_topic(target)
+        || broker.client_events.reserves_topic(target)
+        || broker.dynsec.is_reserved_control_topic(target)
 }
 
 /// Appends the operation that stores a message until `due`, unless the message is refused. `route` is the route of the
 /// target topic.
-pub(crate) fn accept(
+pub(crate) fn accept_delayed_message(
     broker: &Broker,
     source: &MessageView<'_>,
     route: &Route,
     due: Wall,
-    author: Option<Author<'_>>,
+    author: Option<OriginalPublisher<'_>>,
     ops: &mut Vec<(ShardId, Op)>,
 ) -> AckReason {
     if !broker.cluster.supports_delays_and_hashing() {
@@ -100,8 +102,9 @@ pub(crate) fn accept(
     if source.expires().is_some_and(|expires| expires <= due) {
         return DelayError::ExpiresFirst.into();
     }
-    // A due message is never refused. A full queue must therefore stop the publisher now, or it could grow without bound.
-    if route.may_refuse {
+    // A delayed message is never refused once it is due. A full queue must therefore refuse the publisher now, or the
+    // queue could grow without bound.
+    if route.may_refuse_messages {
         match admission::admit(broker, source, route) {
             Ok(admitted) => admission::release_reservations(broker, admitted),
             Err(limit) => return limit.into(),
@@ -112,10 +115,10 @@ pub(crate) fn accept(
         due,
         author.map(|author| Arc::clone(author.client_id)),
     ));
-    if !admission::was_accepted(broker, source)
-        && let Err(limit) = reserve(broker, &delayed)
+    if !admission::is_accepted_retransmission(broker, source)
+        && let Err(limit) = reserve_delayed_message_space(broker, &delayed)
     {
-        limit.count_message();
+        limit.count_refused_message();
         return limit.into();
     }
     let publication = source.publication.map(|Publication { id, digest, .. }| (id, digest));
@@ -130,63 +133,63 @@ pub(crate) fn accept(
     ReasonCode::Success.into()
 }
 
-fn reserve(broker: &Broker, delayed: &Arc<DelayedMessage>) -> Result<(), LimitReached> {
-    if broker.pressure.is_disk_low() {
+fn reserve_delayed_message_space(broker: &Broker, delayed: &Arc<DelayedMessage>) -> Result<(), LimitReached> {
+    if broker.resource_pressure.is_disk_low() {
         return Err(LimitReached::Disk);
     }
     let in_memory = if broker.store.durability() == Durability::Memory { delayed.message.size() } else { 0 };
     if !overload::has_memory_for(broker, AllocationKind::RetainedTopic, PENDING_MESSAGE_MEMORY_BYTES + in_memory) {
         return Err(LimitReached::Memory);
     }
-    let mut in_transit = broker.delayed.in_transit.lock();
+    let mut in_transit = broker.delayed_messages.unapplied_messages.lock();
     while let Some((_, bytes)) = in_transit.messages.pop_front_if(|(message, _)| message.strong_count() == 0) {
-        in_transit.bytes -= bytes;
+        in_transit.total_bytes -= bytes;
     }
     let limits = broker.limits.load();
     let count = in_transit.messages.len() as u64;
     let bytes = delayed.message.size() as u64;
-    if count + pending_count(broker) >= limits.max_delayed_messages {
+    if count + pending_message_count(broker) >= limits.max_delayed_messages {
         return Err(LimitReached::DelayedMessages);
     }
     let stored = broker.store.stored();
     if stored.queued + count >= limits.max_queued_messages {
         return Err(LimitReached::QueuedMessagesTotal);
     }
-    if stored.queued_bytes + in_transit.bytes + bytes > limits.max_queued_bytes {
+    if stored.queued_bytes + in_transit.total_bytes + bytes > limits.max_queued_bytes {
         return Err(LimitReached::QueuedBytesTotal);
     }
     in_transit.messages.push_back((Arc::downgrade(delayed), bytes));
-    in_transit.bytes += bytes;
+    in_transit.total_bytes += bytes;
     Ok(())
 }
 
 /// Starts a task for the due messages of a shard that this node leads, unless one is running.
-pub(crate) fn publish_due(broker: &Arc<Broker>, shard: ShardId) {
+pub(crate) fn start_publishing_due_messages(broker: &Arc<Broker>, shard: ShardId) {
     let first = broker.store.lock(shard).delayed_ids(None).next();
     let is_due = first.is_some_and(|id| id.due <= broker.clock.now());
-    if is_due && broker.cluster.leads(shard) && broker.delayed.publishing.lock().insert(shard) {
+    if is_due && broker.cluster.leads_shard(shard) && broker.delayed_messages.publishing.lock().insert(shard) {
         let broker = Arc::clone(broker);
         task::spawn(async move {
-            while publish_batch(&broker, shard).await {}
-            broker.delayed.publishing.lock().remove(&shard);
+            while publish_due_batch(&broker, shard).await {}
+            broker.delayed_messages.publishing.lock().remove(&shard);
         });
     }
 }
 
 /// Publishes the oldest due messages and removes them. Returns whether more may be due.
-async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
+async fn publish_due_batch(broker: &Broker, shard: ShardId) -> bool {
     let cluster = &broker.cluster;
     let Some(incarnation) = cluster.wait_for_leased_incarnation().await else { return false };
     // After the read barrier, this node knows which messages an earlier leader has removed. Nothing is published during
     // a shutdown, because subscribers are being disconnected.
-    if !cluster.leads(shard)
+    if !cluster.leads_shard(shard)
         || cluster.is_forwarding_congested()
         || broker.drain.is_stopping()
         || !cluster.read_barrier(shard).await
     {
         return false;
     }
-    let mut due = read_due(broker, shard).await;
+    let mut due = read_due_messages(broker, shard).await;
     {
         // Messages may have been cancelled during the disk read.
         let state = broker.store.lock(shard);
@@ -198,7 +201,7 @@ async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
     }
     let mut ops = Vec::new();
     let now = broker.clock.now();
-    due.iter().for_each(|(id, delayed)| publish(broker, shard, *id, delayed, &mut ops, now));
+    due.iter().for_each(|(id, delayed)| publish_due_message(broker, shard, *id, delayed, &mut ops, now));
     flush::flush();
     if !cluster.is_standalone() {
         let position = broker.store.submit_ops(&mut ops, None);
@@ -217,21 +220,22 @@ async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
     true
 }
 
-/// Leaves due messages pending while the queues exceed a total limit. Publishing them could exceed it further, because
-/// a pending message counts only once, but may be queued for many recipients.
+/// Leaves due messages pending while the queues exceed a total limit. Publishing the messages could exceed that limit
+/// further, because a pending message counts only once, but may be queued for many recipients.
 fn postpone_while_over_limit(broker: &Broker, due: &mut Vec<(DelayedId, DelayedMessage)>) {
-    let limit = broker.limits.load().total_limits();
+    let limit = broker.limits.load().total_storage_limits();
     if (limit.queued, limit.queued_bytes) == (u64::MAX, u64::MAX) {
         return;
     }
     let mut stored = store_totals_without_delayed(broker);
     due.retain(|(_, DelayedMessage { message, .. })| {
         let route = crate::publish::find_route(broker, message.topic(), 0);
-        if message.qos == QoS::AtMostOnce || !route.has_queues() {
+        if message.qos == QoS::AtMostOnce || !route.has_stored_queues() {
             return true;
         }
         let has_room = stored.queued <= limit.queued && stored.queued_bytes <= limit.queued_bytes;
-        // All shards may be doing this at once, so a batch takes only its share of the room.
+        // All shards may be publishing due messages at the same time, so each batch takes only its share of the
+        // remaining queue space.
         let copies = route.receiver_count() as u64 * u64::from(broker.store.shard_count());
         stored.queued += copies;
         stored.queued_bytes += copies * message.size() as u64;
@@ -244,12 +248,13 @@ pub(crate) fn dead_letter_op(id: DelayedId, delayed: &DelayedMessage, reason: Re
     Op::SetDelayedAside { id, user: delayed.user().cloned(), reason, delayed: Arc::new(delayed.clone()), now }
 }
 
-/// Why a due message must not be published. A message without a stored login was authorized only when it arrived.
+/// Returns the reason why a due message must not be published, if any. A message without a stored login is not
+/// authorized again.
 fn reason_to_withhold(broker: &Broker, delayed: &DelayedMessage) -> Option<Reason> {
     let publisher = delayed.publisher.as_deref()?;
     let access = broker.access.load();
-    // Check for a removed user here too. `former_users` misses a message that was not applied yet, and a user that was
-    // removed while the broker was stopped.
+    // Check here too whether the user was removed. The module `former_users` misses messages that were not applied yet,
+    // and users that were removed while the broker was stopped.
     let is_removed = |user: &Arc<str>| match LoginMethod::from_name(&publisher.method) {
         // In a cluster, this node may have an older password file than the node that accepted the message.
         Some(LoginMethod::Password) => broker.cluster.is_standalone() && access.lacks_password_user(user),
@@ -260,15 +265,15 @@ fn reason_to_withhold(broker: &Broker, delayed: &DelayedMessage) -> Option<Reaso
     }
     let name = Name::routed(delayed.message.topic());
     let client_id = delayed.client_id.as_deref().unwrap_or_default();
-    let is_allowed = !is_reserved(broker, name.topic())
+    let is_allowed = !is_reserved_target_topic(broker, name.topic())
         && rights::may_still_publish(broker, client_id, publisher, &delayed.message, &name);
     (!is_allowed).then_some(Reason::Denied)
 }
 
-async fn read_due(broker: &Broker, shard: ShardId) -> Vec<(DelayedId, DelayedMessage)> {
+async fn read_due_messages(broker: &Broker, shard: ShardId) -> Vec<(DelayedId, DelayedMessage)> {
     let now = broker.clock.now();
     let read = broker.store.read_in_task(shard, move |state, tables| {
-        state.read_delayed(tables, state.delayed_ids(None).take_while(|id| id.due <= now).take(BATCH_SIZE))
+        state.read_delayed(tables, state.delayed_ids(None).take_while(|id| id.due <= now).take(MAX_MESSAGES_PER_BATCH))
     });
     read.await.unwrap_or_else(|error| {
         if READ_ERROR_LOG.admit(broker.clock.tick()).is_some() {
@@ -278,7 +283,7 @@ async fn read_due(broker: &Broker, shard: ShardId) -> Vec<(DelayedId, DelayedMes
     })
 }
 
-fn publish(
+fn publish_due_message(
     broker: &Broker,
     shard: ShardId,
     id: DelayedId,
@@ -291,19 +296,19 @@ fn publish(
     }
     let DelayedMessage { message, client_id, .. } = delayed;
     // The topic may have become reserved since the message was accepted.
-    if is_reserved(broker, message.topic()) {
+    if is_reserved_target_topic(broker, message.topic()) {
         return stats::count_dropped(DropReason::Denied);
     }
-    if message.is_expired(broker.time.now_for_expiry(message.expires, now)) {
+    if message.is_expired(broker.trusted_time.now_for_expiry(message.expires, now)) {
         return stats::count_dropped(DropReason::Expired);
     }
     let is_repeatable = !broker.cluster.is_standalone();
-    let options = InternalPublish {
+    let options = InternalPublishOptions {
         publication: is_repeatable.then(|| Publication::new((shard, id.publisher()), id.number, message, true)),
-        publisher_key: client_id.as_ref().map(|client_id| fnv1a(client_id.as_bytes())),
-        is_accepted: true,
+        client_id_hash: client_id.as_ref().map(|client_id| fnv1a(client_id.as_bytes())),
+        is_already_acknowledged: true,
         skip_full_queues: false,
     };
-    broker.topics.record_internal(message, client_id.as_deref().unwrap_or(API_CLIENT_ID), now);
+    broker.topic_activity.record_internal_message(message, client_id.as_deref().unwrap_or(API_CLIENT_ID), now);
     internal::publish(broker, message, options, ops, now);
 }

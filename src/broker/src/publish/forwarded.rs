@@ -1,12 +1,12 @@
 //! Live messages that another node has forwarded. They are delivered as if they had been published here.
 
-use crate::cluster::forward_targets::HANDED_OVER;
+use crate::cluster::forward_targets::ALREADY_QUEUED_FLAG;
 use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::forward;
 use crate::deliver::queued::QueuedDeliveries;
 use crate::drop_reason::DropReason;
 use crate::groups::affinity;
-use crate::groups::direct::{GroupOffer, Origin, forwarding_target};
+use crate::groups::direct::{GroupOffer, MessageOrigin, forwarding_target};
 use crate::message::MessageView;
 use crate::outbound::local_group::Member;
 use crate::outbound::share_label;
@@ -27,11 +27,10 @@ use std::sync::atomic::Ordering;
 const MIN_HOP_LIMIT: usize = 3;
 
 /// Delivers a message that another node has forwarded to this node's connections.
-pub(crate) fn deliver(broker: &Broker, forwarded: &Forwarded, now: Wall) {
+pub(crate) fn deliver_forwarded_message(broker: &Broker, forwarded: &Forwarded, now: Wall) {
     let Forwarded { message, plain, groups, hops, publication } = forwarded;
-    // Check for duplicates only on the first hop, because an earlier node has checked a message that is forwarded
-    // again.
-    if message.is_expired(broker.time.now_for_expiry(message.expires, now))
+    // Check for duplicates only on the first hop. On later hops, an earlier node has already checked the message.
+    if message.is_expired(broker.trusted_time.now_for_expiry(message.expires, now))
         || (*hops == 0 && !broker.cluster.recent_publications.record_unless_duplicate(*publication))
     {
         return;
@@ -39,7 +38,7 @@ pub(crate) fn deliver(broker: &Broker, forwarded: &Forwarded, now: Wall) {
     let mut source = MessageView::from_message(message, now);
     let route = publish::find_route(broker, message.topic(), 0);
     source.is_retained_by_policy = route.options.forces_retain(message.retain, message.payload());
-    let plan = route.plan();
+    let plan = route.recipients();
     if *plain {
         for receiver in &plan.receivers {
             let live = receiver.handle.session.is_none() || source.qos.min(receiver.qos) == QoS::AtMostOnce;
@@ -65,17 +64,20 @@ fn deliver_to_local_group(
     (hops, now): (u8, Wall),
     ops: &mut Vec<(ShardId, Op)>,
 ) {
-    let origin = if hops & HANDED_OVER == 0 { Origin::Forwarded } else { Origin::HandedOver };
+    let origin = if hops & ALREADY_QUEUED_FLAG == 0 { MessageOrigin::Forwarded } else { MessageOrigin::HandedOver };
     let keyed_share = share_label::parse(label).map(|(share, _)| share);
     let share = keyed_share.unwrap_or(label);
-    let local_group = route.plan().groups.iter().zip(&route.group_queues).find(|(group, _)| *group.share == *share);
+    let local_group =
+        route.recipients().groups.iter().zip(&route.group_queue_limits).find(|(group, _)| *group.share == *share);
     let remote_members = RemoteMembers::for_share(route.remote_routes.as_deref(), share);
     let next_node = || {
         let members = local_group.iter().flat_map(|(group, _)| group.members.iter());
         let persistent = members.filter_map(|member| forwarding_target(member, source.qos));
-        let preferred = persistent.chain(remote_members.responsive().iter().copied()).map(|node| node.0).collect();
-        let suspected = remote_members.suspected().iter().map(|node| node.0).collect();
-        next_in_ring(&preferred, &suspected, broker.cluster.incarnation(), hops & !HANDED_OVER).map(IncarnationId)
+        let preferred =
+            persistent.chain(remote_members.responsive_nodes().iter().copied()).map(|node| node.0).collect();
+        let suspected = remote_members.suspected_nodes().iter().map(|node| node.0).collect();
+        next_in_ring(&preferred, &suspected, broker.cluster.incarnation(), hops & !ALREADY_QUEUED_FLAG)
+            .map(IncarnationId)
     };
     let mut queued = QueuedDeliveries::new(now);
     let is_delivered = keyed_share.is_some()
@@ -99,11 +101,11 @@ fn deliver_to_local_group(
     match local_group.filter(|_| keyed_share.is_none()) {
         _ if is_delivered => {}
         Some((_, Some(limits))) if source.qos > QoS::AtMostOnce => {
-            let limits = if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { *limits };
+            let limits = if origin == MessageOrigin::HandedOver { QueueLimits::UNLIMITED } else { *limits };
             let qos = source.qos;
             let incarnation = broker.cluster.incarnation();
             let target = GroupTarget { share: Arc::clone(label), qos, limits, holder: None, incarnation };
-            queued.add_group(broker.store.shard_of(share), target);
+            queued.add_group_queue(broker.store.shard_of(share), target);
         }
         Some((group, _)) => {
             let start = group.next_member.fetch_add(1, Ordering::Relaxed);
@@ -111,7 +113,7 @@ fn deliver_to_local_group(
                 broker,
                 source,
                 group,
-                GroupOffer { origin, start, by_reference: true },
+                GroupOffer { origin, start, shares_payload_by_reference: true },
                 next_node,
                 &mut queued,
             );
@@ -121,7 +123,7 @@ fn deliver_to_local_group(
             // The last member has left.
             None if remote_members.is_empty()
                 && (local_group.is_some() || broker.routes.members_of(share).is_none()) => {}
-            None => report_group_drop(broker, share, DropReason::Denied, source.parts().topic),
+            None => report_group_drop(broker, share, DropReason::Denied, source.publish_parts().topic),
         },
     }
     forward::forward_to_other_nodes(
@@ -133,14 +135,15 @@ fn deliver_to_local_group(
     queued.into_ops(source, now, ops);
 }
 
-/// The node after `own` in the ring of nodes with members, or `None` if every node has been offered the message.
+/// Returns the node after `current` in the ring of nodes with members, or `None` if every node has been offered the
+/// message.
 ///
 /// A message makes two passes. The first skips suspected nodes. The second skips none, so it reaches every node even if the
 /// nodes disagree about which ones are suspected.
 fn next_in_ring(preferred: &BTreeSet<u64>, suspected: &BTreeSet<u64>, current: u64, hops: u8) -> Option<u64> {
     let all = preferred | suspected;
     let hops = usize::from(hops);
-    if hops >= (2 * all.len()).clamp(MIN_HOP_LIMIT, usize::from(HANDED_OVER) - 1) {
+    if hops >= (2 * all.len()).clamp(MIN_HOP_LIMIT, usize::from(ALREADY_QUEUED_FLAG) - 1) {
         return None;
     }
     let ring = if hops < all.len() && !preferred.is_empty() { preferred } else { &all };

@@ -3,7 +3,7 @@
 use crate::delays::Delay;
 use crate::message::MessageView;
 use crate::outbound::send_state::AckReason;
-use crate::publish::{Outcome, admission, delayed};
+use crate::publish::{RoutingOutcome, admission, delayed};
 use crate::topics::API_CLIENT_ID;
 use crate::{Broker, Handle, loops, publish};
 use nightjar_base::{ShardId, Wall, fnv1a};
@@ -14,59 +14,59 @@ use std::sync::Arc;
 
 /// The options of a message that the broker itself publishes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct InternalPublish {
+pub(crate) struct InternalPublishOptions {
     /// Identifies the publication if it may be published again through another node.
     pub(crate) publication: Option<Publication>,
-    /// Skips full queues instead of refusing the message.
+    /// Whether full queues are skipped, instead of causing the message to be refused.
     pub(crate) skip_full_queues: bool,
-    /// The message was acknowledged earlier, so no limit refuses it.
-    pub(crate) is_accepted: bool,
+    /// Whether the message was already acknowledged, so that no limit may refuse it.
+    pub(crate) is_already_acknowledged: bool,
     /// The hash of the client ID on whose behalf the broker publishes.
-    pub(crate) publisher_key: Option<u64>,
+    pub(crate) client_id_hash: Option<u64>,
 }
 
-/// Publishes a message of the broker itself, and appends its operations.
+/// Publishes a message on the broker's own behalf, and appends the resulting store operations to `ops`.
 pub(crate) fn publish(
     broker: &Broker,
     message: &Arc<Message>,
-    options: InternalPublish,
+    options: InternalPublishOptions,
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
-) -> Outcome {
-    publish_stamped(broker, &loops::stamp_if_needed(broker, message), options, ops, now)
+) -> RoutingOutcome {
+    publish_without_stamping(broker, &loops::stamp_if_needed(broker, message), options, ops, now)
 }
 
 /// Like [`publish`], for a message that already has its loop-detection stamp or needs none.
-pub(crate) fn publish_stamped(
+pub(crate) fn publish_without_stamping(
     broker: &Broker,
     message: &Arc<Message>,
-    options: InternalPublish,
+    options: InternalPublishOptions,
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
-) -> Outcome {
+) -> RoutingOutcome {
     let mut source = MessageView::from_message(message, now);
     (source.publication, source.skip_full_queues) = (options.publication, options.skip_full_queues);
-    let route = publish::route_for(broker, message.topic(), 0, options.publisher_key);
+    let route = publish::route_with_hashed_members(broker, message.topic(), 0, options.client_id_hash);
     source.is_retained_by_policy = route.options.forces_retain(message.retain, message.payload());
-    let admitted = match options.is_accepted {
-        true => Ok(admission::find_members(broker, &source, &route)),
+    let admitted = match options.is_already_acknowledged {
+        true => Ok(admission::find_members_with_room(broker, &source, &route)),
         false => admission::admit(broker, &source, &route),
     };
     let admitted = match admitted {
         Ok(admitted) => admitted,
-        Err(limit) => return Outcome::Refused(limit),
+        Err(limit) => return RoutingOutcome::Refused(limit),
     };
     if !source.updates_retained() {
         return publish::deliver_admitted(broker, &source, &route, admitted, ops, now);
     }
-    match admission::admit_retained(broker, &source) {
-        Ok(()) => publish::deliver_retained(broker, &source, &route, admitted, ops, now),
-        Err(_) if source.skip_full_queues || source.is_retained_by_policy || options.is_accepted => {
+    match admission::admit_retained_message(broker, &source) {
+        Ok(()) => publish::retain_and_deliver(broker, &source, &route, admitted, ops, now),
+        Err(_) if source.skip_full_queues || source.is_retained_by_policy || options.is_already_acknowledged => {
             publish::deliver_on_newest_route(broker, &source, &route, admitted, ops, now)
         }
         Err(limit) => {
             admission::release_reservations(broker, admitted);
-            Outcome::Refused(limit)
+            RoutingOutcome::Refused(limit)
         }
     }
 }
@@ -75,19 +75,21 @@ pub(crate) fn publish_stamped(
 pub(crate) fn publish_or_delay(
     broker: &Broker,
     message: &Arc<Message>,
-    author: Option<delayed::Author<'_>>,
-    options: InternalPublish,
+    author: Option<delayed::OriginalPublisher<'_>>,
+    options: InternalPublishOptions,
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
 ) -> AckReason {
-    let name = broker.limits.load().resolver(None).topic(message.topic());
+    let name = broker.limits.load().topic_resolver(None).topic(message.topic());
     let target = name.topic();
     let Some(delay) = Delay::from_name(&name) else {
-        let options =
-            InternalPublish { publisher_key: author.map(|author| fnv1a(author.client_id.as_bytes())), ..options };
-        return publish(broker, message, options, ops, now).reason();
+        let options = InternalPublishOptions {
+            client_id_hash: author.map(|author| fnv1a(author.client_id.as_bytes())),
+            ..options
+        };
+        return publish(broker, message, options, ops, now).ack_reason();
     };
-    if delayed::is_reserved(broker, target) {
+    if delayed::is_reserved_target_topic(broker, target) {
         return ReasonCode::NotAuthorized.into();
     }
     let mut delayed = Message::new(target, message.properties(), message.payload());
@@ -96,7 +98,9 @@ pub(crate) fn publish_or_delay(
     let mut source = MessageView::from_message(&delayed, now);
     (source.publication, source.skip_full_queues) = (options.publication, options.skip_full_queues);
     match delay.and_then(|delay| delay.due_time(now)) {
-        Ok(due) => delayed::accept(broker, &source, &publish::find_route(broker, target, 0), due, author, ops),
+        Ok(due) => {
+            delayed::accept_delayed_message(broker, &source, &publish::find_route(broker, target, 0), due, author, ops)
+        }
         Err(error) => error.into(),
     }
 }
@@ -113,11 +117,11 @@ impl Handle {
     /// Publishes `message` and waits for the durability that a PUBACK guarantees. Returns the PUBACK's reason code, or
     /// *Server unavailable* if a client would be redirected to another node.
     pub async fn publish(&self, message: Message) -> ReasonCode {
-        self.publish_with(message, InternalPublish::default()).await
+        self.publish_with_options(message, InternalPublishOptions::default()).await
     }
 
-    pub(crate) async fn publish_with(&self, message: Message, options: InternalPublish) -> ReasonCode {
-        if self.broker.events.reserves_topic(message.topic()) {
+    pub(crate) async fn publish_with_options(&self, message: Message, options: InternalPublishOptions) -> ReasonCode {
+        if self.broker.client_events.reserves_topic(message.topic()) {
             return ReasonCode::NotAuthorized;
         }
         let cluster = &self.broker.cluster;
@@ -133,7 +137,7 @@ impl Handle {
         let mut ops = Vec::new();
         let code = publish_or_delay(&self.broker, &message, None, options, &mut ops, now).code;
         if !code.is_error() {
-            self.broker.topics.record_internal(&message, API_CLIENT_ID, now);
+            self.broker.topic_activity.record_internal_message(&message, API_CLIENT_ID, now);
         }
         crate::outbound::flush::flush();
         let position =

@@ -11,16 +11,16 @@ pub(crate) mod forwarded;
 pub(crate) mod internal;
 pub(crate) mod record;
 
-use crate::access::MayPublish;
+use crate::access::TopicPublishRights;
 use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::queued::QueuedDeliveries;
-use crate::deliver::{forward, remove_unauthorized};
+use crate::deliver::{forward, remove_unauthorized_recipients};
 use crate::groups::affinity;
 use crate::limits::reached::LimitReached;
 use crate::message::MessageView;
 use crate::outbound::send_state::AckReason;
 use crate::outbound::subscriber::Subscriber;
-use crate::publish::admission::Admitted;
+use crate::publish::admission::AdmissionReservations;
 use crate::routes::route::Route;
 use crate::sys_topics::is_reserved_topic;
 use crate::topic_policies::TopicOptions;
@@ -37,7 +37,7 @@ use std::sync::atomic::Ordering;
 
 /// The result of routing a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum RoutingOutcome {
     /// The message has at least one recipient.
     Matched,
     /// There are no subscribers.
@@ -46,9 +46,9 @@ pub(crate) enum Outcome {
     Refused(LimitReached),
 }
 
-impl Outcome {
+impl RoutingOutcome {
     /// The reason for the PUBACK or PUBREC.
-    pub(crate) fn reason(self) -> AckReason {
+    pub(crate) fn ack_reason(self) -> AckReason {
         match self {
             Self::Matched => ReasonCode::Success.into(),
             Self::NoSubscribers => ReasonCode::NoMatchingSubscribers.into(),
@@ -57,16 +57,21 @@ impl Outcome {
     }
 }
 
-/// The route for new messages on `topic`. `publisher` is a subscriber's id, or 0, and `publisher_key` the hash of its
-/// client ID.
-pub(crate) fn route_for(broker: &Broker, topic: &str, publisher: u64, publisher_key: Option<u64>) -> Route {
+/// Computes the route for new messages on `topic`. `publisher` is the publisher's subscriber ID, or 0 if it has none.
+/// `publisher_key` is the hash of its client ID.
+pub(crate) fn route_with_hashed_members(
+    broker: &Broker,
+    topic: &str,
+    publisher: u64,
+    publisher_key: Option<u64>,
+) -> Route {
     let mut route = find_route(broker, topic, publisher);
-    route.publisher_key = publisher_key;
+    route.publisher_client_id_hash = publisher_key;
     affinity::assign_hashed_members(broker, &broker.limits.load(), &mut route);
     route
 }
 
-/// Like [`route_for`], but does not yet assign members to shared subscriptions with a hash strategy.
+/// Like [`route_with_hashed_members`], but does not yet assign members to shared subscriptions with a hash strategy.
 pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route {
     // Read the routes' version first: the list of recipients may be newer than the version, but never older.
     let version = broker.routes.version();
@@ -75,9 +80,9 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         || broker.dynsec.directory.is_on()
         || broker.routes.has_restricted_clients.load(Ordering::SeqCst)
     {
-        remove_unauthorized(broker, &mut plan, topic);
+        remove_unauthorized_recipients(broker, &mut plan, topic);
     }
-    broker.loops.reverse_bridges.remove_redundant_bridge(&mut plan, topic, publisher);
+    broker.loop_detection.reverse_bridges.remove_redundant_bridge(&mut plan, topic, publisher);
     let limits = broker.limits.load();
     let has_bridge_receiver = plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection());
     let is_forwarded =
@@ -89,29 +94,30 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
             || plan.receivers.iter().any(|receiver| is_refusing_bridge(broker, &receiver.handle)));
     let name: Arc<str> = topic.into();
     Route {
-        version,
-        publisher,
-        publisher_key: None,
-        sent_topic: Arc::clone(&name),
+        routes_version: version,
+        publisher_subscriber_id: publisher,
+        publisher_client_id_hash: None,
+        topic_as_sent: Arc::clone(&name),
         topic: name,
         delay: None,
         options: TopicOptions::for_topic(&limits, topic),
         has_control_characters: false,
         foreign_prefix: None,
-        member_labels: Vec::new(),
-        publisher_hashes: crate::topics::Publisher::default(),
-        plan,
-        streams: stream_catalog::streams_recording(broker, topic),
+        hashed_member_labels: Vec::new(),
+        publisher_hashes: crate::topics::TopicPublisherHashes::default(),
+        recipients: plan,
+        recording_streams: stream_catalog::streams_recording_topic(broker, topic),
         // Clients must not publish on `$stream/…`, because stream subscriptions have ordinary routes and would receive
         // the message.
-        is_reserved_topic: is_reserved_topic(topic) || (topic.starts_with(STREAM_PREFIX) && !broker.streams.is_empty()),
-        is_birth: crate::births::is_birth(topic),
-        may_publish: MayPublish::ALL,
-        group_queues,
-        queue_qos0: limits.queue_qos0,
-        supports_reservations: has_queues,
-        supports_digests: broker.cluster.supports_packet_ids(),
-        may_refuse,
+        is_reserved_topic: is_reserved_topic(topic)
+            || (topic.starts_with(STREAM_PREFIX) && !broker.stream_catalog.is_empty()),
+        is_sparkplug_birth: crate::births::is_sparkplug_birth_topic(topic),
+        publish_rights: TopicPublishRights::ALL,
+        group_queue_limits: group_queues,
+        queues_offline_qos0: limits.queues_offline_qos0,
+        supports_queue_reservations: has_queues,
+        supports_qos2_digests: broker.cluster.supports_packet_ids(),
+        may_refuse_messages: may_refuse,
         has_bridge_receiver,
         may_be_bridged: is_forwarded,
         remote_routes: broker.cluster.remote_routes(topic),
@@ -133,10 +139,10 @@ pub(crate) fn deliver(
     route: &Route,
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
-) -> Outcome {
+) -> RoutingOutcome {
     match admission::admit(broker, source, route) {
         Ok(admitted) => deliver_admitted(broker, source, route, admitted, ops, now),
-        Err(limit) => Outcome::Refused(limit),
+        Err(limit) => RoutingOutcome::Refused(limit),
     }
 }
 
@@ -145,69 +151,72 @@ pub(crate) fn deliver_admitted(
     broker: &Broker,
     source: &MessageView<'_>,
     route: &Route,
-    admitted: Admitted,
+    admitted: AdmissionReservations,
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
-) -> Outcome {
+) -> RoutingOutcome {
     if route.is_empty() {
-        return Outcome::NoSubscribers;
+        return RoutingOutcome::NoSubscribers;
     }
     let mut queued = QueuedDeliveries::new(now);
-    (queued.queue_qos0, queued.skip_live) = (route.queue_qos0, !should_deliver_live(broker, source));
-    queued.was_admitted = route.may_refuse && source.qos > QoS::AtMostOnce && !source.skip_full_queues;
-    // A QoS 0 copy is never refused. If it is queued, it still needs a reservation, and later messages must not
+    (queued.queues_offline_qos0, queued.skips_live_subscribers) =
+        (route.queues_offline_qos0, !should_deliver_live(broker, source));
+    queued.was_admitted = route.may_refuse_messages && source.qos > QoS::AtMostOnce && !source.skip_full_queues;
+    // A QoS 0 copy is never refused. If the copy is queued, it still needs a reservation, and later messages must not
     // overtake it.
-    let may_queue_qos0 = route.supports_reservations
-        && (route.queue_qos0 || route.may_refuse)
+    let may_queue_qos0 = route.supports_queue_reservations
+        && (route.queues_offline_qos0 || route.may_refuse_messages)
         && (source.qos == QoS::AtMostOnce || route.has_session_at_qos0());
-    let reserves_one_by_one = (route.may_refuse && source.skip_full_queues) || may_queue_qos0;
-    if admitted.is_reserved() || reserves_one_by_one {
+    let reserves_one_by_one = (route.may_refuse_messages && source.skip_full_queues) || may_queue_qos0;
+    if admitted.has_queue_reservations() || reserves_one_by_one {
         queued.reservation_token = broker.store.reservation_token();
     }
-    let by_reference = route.plan.receivers.len() + route.plan.groups.len() > 1;
-    let (receivers, members) = route.plan.receivers.split_at(route.plan.receivers.len() - route.member_labels.len());
+    let by_reference = route.recipients.receivers.len() + route.recipients.groups.len() > 1;
+    let (receivers, members) =
+        route.recipients.receivers.split_at(route.recipients.receivers.len() - route.hashed_member_labels.len());
     for receiver in receivers {
         deliver::to_subscriber(broker, source, receiver, None, by_reference, &mut queued);
     }
-    for member in members.iter().zip(&route.member_labels) {
-        affinity::deliver(broker, source, member, by_reference, &mut queued);
+    for member in members.iter().zip(&route.hashed_member_labels) {
+        affinity::deliver_to_hashed_member(broker, source, member, by_reference, &mut queued);
     }
-    let mut has_recipients = !route.plan.receivers.is_empty() || !admitted.groups.is_empty();
-    // `admitted.groups` has the same order as `route.plan.groups`.
-    let mut admitted_groups = admitted.groups.iter().peekable();
-    for group in &route.plan.groups {
+    let mut has_recipients = !route.recipients.receivers.is_empty() || !admitted.group_targets.is_empty();
+    // `admitted.group_targets` has the same order as `route.recipients.groups`.
+    let mut admitted_groups = admitted.group_targets.iter().peekable();
+    for group in &route.recipients.groups {
         if admitted_groups.next_if(|(_, target)| target.share == group.share).is_some() {
             continue;
         }
         let remote_members = RemoteMembers::for_share(route.remote_routes.as_deref(), &group.share);
-        has_recipients |= groups::deliver(broker, source, group, remote_members, by_reference, &mut queued);
+        has_recipients |= groups::deliver_to_group(broker, source, group, remote_members, by_reference, &mut queued);
     }
-    for (shard, target) in admitted.groups {
+    for (shard, target) in admitted.group_targets {
         let queue_key = || QueueKey::Group(Arc::clone(&target.share));
         let has_room = !(reserves_one_by_one && !queued.was_admitted && target.holder.is_none())
             || deliver::reserve_queue_space(broker, source, shard, &queue_key(), QueueOwner::Group(target.limits), 0);
         if has_room {
-            queued.add_group(shard, target);
+            queued.add_group_queue(shard, target);
         }
     }
     if let Some(remote_routes) = &route.remote_routes {
-        has_recipients |= forward::add_targets(broker, remote_routes, &route.plan.groups, &mut queued.forward_targets);
+        has_recipients |=
+            forward::add_forward_targets(broker, remote_routes, &route.recipients.groups, &mut queued.forward_targets);
     }
     if !queued.forward_targets.is_empty() {
         forward::forward_to_other_nodes(broker, source, std::mem::take(&mut queued.forward_targets), 0);
     }
-    if !route.streams.is_empty() {
-        record::add_streams(broker, source, &route.streams, &mut queued, ops);
+    if !route.recording_streams.is_empty() {
+        record::record_in_streams(broker, source, &route.recording_streams, &mut queued, ops);
         has_recipients = true;
     }
     if !queued.is_empty() {
         queued.into_ops(source, now, ops);
     }
-    if has_recipients { Outcome::Matched } else { Outcome::NoSubscribers }
+    if has_recipients { RoutingOutcome::Matched } else { RoutingOutcome::NoSubscribers }
 }
 
 /// Appends the operation that sets or deletes the topic's retained message [MQTT-3.3.1-5], [MQTT-3.3.1-6].
-fn retain(broker: &Broker, source: &MessageView<'_>, ops: &mut Vec<(ShardId, Op)>, now: Wall) {
+fn append_retain_op(broker: &Broker, source: &MessageView<'_>, ops: &mut Vec<(ShardId, Op)>, now: Wall) {
     let message = Arc::clone(source.message());
     let shard = broker.store.shard_of(message.topic());
     let op = match source.publication {
@@ -217,19 +226,19 @@ fn retain(broker: &Broker, source: &MessageView<'_>, ops: &mut Vec<(ShardId, Op)
     ops.push((shard, op));
 }
 
-/// Retains a message and delivers it. The message is submitted before it is routed, so a client that subscribes in
-/// between finds it among the retained messages.
-pub(crate) fn deliver_retained(
+/// Retains a message and delivers it. The message is submitted to the store before it is routed, so a client that
+/// subscribes in between finds it among the retained messages.
+pub(crate) fn retain_and_deliver(
     broker: &Broker,
     source: &MessageView<'_>,
     route: &Route,
-    admitted: Admitted,
+    admitted: AdmissionReservations,
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
-) -> Outcome {
-    let _delivering = broker.routes.retained_deliveries.read();
+) -> RoutingOutcome {
+    let _delivering = broker.routes.retained_delivery_lock.read();
     let mut retained = Vec::with_capacity(1);
-    retain(broker, source, &mut retained, now);
+    append_retain_op(broker, source, &mut retained, now);
     // A caller that waits for durability submits further operations, so the messages of one read share a sync.
     broker.store.submit_ops_deferred(&mut retained);
     deliver_on_newest_route(broker, source, route, admitted, ops, now)
@@ -240,18 +249,19 @@ fn deliver_on_newest_route(
     broker: &Broker,
     source: &MessageView<'_>,
     route: &Route,
-    admitted: Admitted,
+    admitted: AdmissionReservations,
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
-) -> Outcome {
-    if route.version == broker.routes.version() {
+) -> RoutingOutcome {
+    if route.routes_version == broker.routes.version() {
         return deliver_admitted(broker, source, route, admitted, ops, now);
     }
     admission::release_reservations(broker, admitted);
-    let route = route_for(broker, &route.topic, route.publisher, route.publisher_key);
+    let route =
+        route_with_hashed_members(broker, &route.topic, route.publisher_subscriber_id, route.publisher_client_id_hash);
     // The message is already accepted, even if a queue has filled up since.
-    let admitted =
-        admission::admit(broker, source, &route).unwrap_or_else(|_| admission::find_members(broker, source, &route));
+    let admitted = admission::admit(broker, source, &route)
+        .unwrap_or_else(|_| admission::find_members_with_room(broker, source, &route));
     deliver_admitted(broker, source, &route, admitted, ops, now)
 }
 

@@ -2,8 +2,8 @@
 
 use crate::Broker;
 use crate::disconnect::DisconnectCause;
-use crate::events::event::Action;
-use crate::names::version_name;
+use crate::events::event::RequestedAction;
+use crate::names::mqtt_version_name;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::send_state::AckReason;
 use crate::refusal::ConnectRefused;
@@ -15,11 +15,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 use tracing::field;
 
-/// Limits the lines about refused requests, for all clients together.
+/// Throttles the log lines about refused requests, for all clients together.
 static REFUSED_REQUEST_THROTTLE: LogThrottle = LogThrottle::new(Duration::from_secs(10));
-/// Throttles the log of connections that a PROXY listener closes because their address is untrusted. It reads nothing
-/// from them, so it cannot tell port probes from clients. There is one throttle for each last byte of an address, so
-/// memory is bounded, and a regular probe rarely hides another host.
+/// Throttles the log of connections that a PROXY listener closes because their address is untrusted. The listener reads
+/// nothing from such connections, so it cannot tell port probes from clients. There is one throttle for each value of
+/// an address's last byte, so memory is bounded, and a regular probe rarely hides another host.
 static UNTRUSTED_PROXY_THROTTLES: [LogThrottle; 256] = [const { LogThrottle::new(Duration::from_secs(60)) }; 256];
 
 pub(super) fn log_connected(client: &ClientHandle, keep_alive: u16) {
@@ -28,7 +28,7 @@ pub(super) fn log_connected(client: &ClientHandle, keep_alive: u16) {
         client = %escape(&client.client_id), user = %escape(user_of(client)),
         address = %info.ingress.client_address, listener = %info.ingress.listener.name,
         transport = info.ingress.transport.name(), version = client.version as u8, clean = info.clean_start,
-        present = info.session_present, keep_alive, expiry = info.expiry, mqtt = %version_name(client.version), "connected"
+        present = info.session_present, keep_alive, expiry = info.session_expiry_seconds, mqtt = %mqtt_version_name(client.version), "connected"
     );
 }
 
@@ -65,21 +65,21 @@ pub(super) fn log_connect_refused(broker: &Broker, address: &ClientAddress, list
 pub(super) fn log_request_refused(
     broker: &Broker,
     client: &ClientHandle,
-    action: Action,
+    action: RequestedAction,
     topic: &str,
     reason: AckReason,
 ) {
     let packet = match action {
-        Action::Publish => "PUBLISH",
-        Action::Subscribe => "SUBSCRIBE",
-        Action::Unsubscribe => return,
+        RequestedAction::Publish => "PUBLISH",
+        RequestedAction::Subscribe => "SUBSCRIBE",
+        RequestedAction::Unsubscribe => return,
     };
     let Some(held_back) = REFUSED_REQUEST_THROTTLE.admit(broker.clock.tick()) else { return };
     let text = reason.delay_error.map(|error| error.text()).or(reason.stream_refusal.map(|refusal| refusal.text()));
     tracing::info!(
         client = %escape(&client.client_id), user = %escape(user_of(client)),
         listener = %client.info.ingress.listener.name, packet, topic = %escape(topic),
-        reason = text.map_or_else(|| reason.code.to_string(), str::to_owned), setting = deciding_setting(reason),
+        reason = text.map_or_else(|| reason.code.to_string(), str::to_owned), setting = settings_causing_refusal(reason),
         held_back, "refused"
     );
 }
@@ -89,9 +89,9 @@ fn user_of(client: &ClientHandle) -> &str {
 }
 
 /// The settings that can have caused a refusal.
-fn deciding_setting(reason: AckReason) -> &'static str {
+fn settings_causing_refusal(reason: AckReason) -> &'static str {
     if let Some(limit) = reason.limit {
-        return limit.setting();
+        return limit.setting_name();
     }
     match reason.code {
         _ if reason.delay_error.is_some() => "mqtt.delayed_publish",

@@ -16,10 +16,10 @@ mod log;
 
 use crate::disconnect::DisconnectCause;
 use crate::drop_reason::DropReason;
-use crate::events::Receiver;
-use crate::events::event::{Action, EventKind};
+use crate::events::IntendedReceiver;
+use crate::events::event::{EventKind, RequestedAction};
 use crate::outbound::client::ClientHandle;
-use crate::outbound::drops::{DropRun, Drops};
+use crate::outbound::drops::{DropRun, RecentDrops};
 use crate::outbound::send_state::AckReason;
 use crate::outbound::subscriber::Subscriber;
 use crate::refusal::ConnectRefused;
@@ -63,7 +63,7 @@ pub(crate) enum ClientEvent<'a> {
     /// The broker answered a request with an error, and the connection continues.
     RequestRefused {
         client: &'a ClientHandle,
-        action: Action,
+        action: RequestedAction,
         topic: &'a str,
         reason: AckReason,
     },
@@ -114,14 +114,14 @@ pub(crate) enum ClientEvent<'a> {
 
 /// Passes an event to its consumers. It never waits for I/O.
 pub(crate) fn report(broker: &Broker, event: ClientEvent<'_>) {
-    let (incidents, events) = (&broker.incidents, &broker.events);
+    let (incidents, events) = (&broker.incidents, &broker.client_events);
     let now = || broker.clock.now();
     match event {
         ClientEvent::ConnectRefused { address, listener, refusal, claimed_user } => {
             if trace::is_enabled() {
-                trace::refused(now(), &address, refusal.to_string());
+                trace::record_refused_connection(now(), &address, refusal.to_string());
             }
-            if !refusal.is_probe() {
+            if !refusal.is_port_probe() {
                 incidents.record_connect_refused(&address, refusal, now());
                 events.record_login_refused(address, refusal, claimed_user, now());
             }
@@ -131,7 +131,7 @@ pub(crate) fn report(broker: &Broker, event: ClientEvent<'_>) {
             client.activity.inherit_last_message_time(incidents.record_connected(&client.client_id));
             log::log_connected(client, keep_alive);
             if trace::is_enabled() {
-                trace::connected(now(), client.trace_info(), client.info.session_present);
+                trace::record_connected(now(), client.trace_info(), client.info.session_present);
             }
         }
         ClientEvent::Connected { client } => events.record_connected(client),
@@ -141,48 +141,55 @@ pub(crate) fn report(broker: &Broker, event: ClientEvent<'_>) {
         ClientEvent::Subscribed { client, filter, options } => events.record_subscribed(client, filter, options, now()),
         ClientEvent::Unsubscribed { client, filter } => events.record_unsubscribed(client, filter, now()),
         ClientEvent::RequestRefused { client, action, topic, reason } => {
-            events.record_refused(client, action, topic, reason.code, now());
+            events.record_request_refused(client, action, topic, reason.code, now());
             incidents.record_request_refused(client, action, topic, reason, now());
             log::log_request_refused(broker, client, action, topic, reason);
         }
         ClientEvent::PublishViolation { client, topic, cause } => {
-            incidents.record_violation(client, &String::from_utf8_lossy(topic), cause, now());
+            incidents.record_publish_violation(client, &String::from_utf8_lossy(topic), cause, now());
         }
         ClientEvent::Disconnecting { client, cause } => {
             incidents.record_disconnected(client, cause, now());
             if events.is_enabled() {
-                // The events about a client's dropped messages precede the one about its disconnection.
+                // Report the client's dropped messages first, so that those events precede the disconnection event.
                 report_client_drops(broker, client);
                 events.record_disconnected(client, cause, now());
             }
         }
         ClientEvent::Disconnected { client, cause } => {
             if trace::is_enabled() {
-                trace::disconnected(now(), client.trace_info(), cause.describe());
+                trace::record_disconnected(now(), client.trace_info(), cause.describe());
             }
             log::log_disconnected(client, cause);
         }
         ClientEvent::LostWithNode { client_id, node } => incidents.record_lost_with_node(client_id, node, now()),
         ClientEvent::Dropped { queue, client, run } => {
-            let Some(streak) = run.unreported else { return };
-            let receiver = client.map_or(Receiver::Queue { name: queue, user: None }, Receiver::Connected);
+            let Some(streak) = run.unreported_drops else { return };
+            let receiver =
+                client.map_or(IntendedReceiver::Queue { name: queue, user: None }, IntendedReceiver::Connected);
             events.record_dropped(receiver, &run.topic, run.reason, streak.count, streak.last.0);
             incidents.record_dropped(queue, client, &run.topic, run.reason, streak);
         }
         ClientEvent::DroppedFromStore { queue, session: (shard, session), reason, count } => {
             incidents.record_dropped_from_store(queue, reason, count, now());
             // Only the leader publishes the event, so that subscribers get it once.
-            if events.is_recording(EventKind::Dropped) && broker.cluster.leads(shard) {
+            if events.is_recording(EventKind::Dropped) && broker.cluster.leads_shard(shard) {
                 let user = broker.store.lock(shard).session(session).and_then(|session| session.user().cloned());
                 let client = broker.registry.find(queue);
-                let offline = Receiver::Queue { name: queue, user: user.as_deref() };
-                events.record_dropped(client.as_deref().map_or(offline, Receiver::Connected), "", reason, count, now());
+                let offline = IntendedReceiver::Queue { name: queue, user: user.as_deref() };
+                events.record_dropped(
+                    client.as_deref().map_or(offline, IntendedReceiver::Connected),
+                    "",
+                    reason,
+                    count,
+                    now(),
+                );
             }
         }
         ClientEvent::NotQueued { subscriber, topic } => {
             if events.is_recording(EventKind::Dropped) {
                 let user = subscriber.user();
-                let receiver = Receiver::Queue { name: &subscriber.client_id, user: user.as_deref() };
+                let receiver = IntendedReceiver::Queue { name: &subscriber.client_id, user: user.as_deref() };
                 events.record_dropped(receiver, &String::from_utf8_lossy(topic), DropReason::QueueFull, 1, now());
             }
         }
@@ -208,7 +215,7 @@ pub(crate) fn report_client_drops(broker: &Broker, client: &ClientHandle) {
 
 /// Reports the messages that the in-memory queue of a shared subscription has dropped.
 #[inline]
-pub(crate) fn report_group_drops(broker: &Broker, share: &str, mut drops: Drops) {
+pub(crate) fn report_group_drops(broker: &Broker, share: &str, mut drops: RecentDrops) {
     if !drops.is_empty() {
         drops
             .take_unreported()
@@ -219,7 +226,7 @@ pub(crate) fn report_group_drops(broker: &Broker, share: &str, mut drops: Drops)
 
 /// Counts and reports one dropped message of a shared subscription.
 pub(crate) fn report_group_drop(broker: &Broker, share: &str, reason: DropReason, topic: &[u8]) {
-    let mut drops = Drops::default();
+    let mut drops = RecentDrops::default();
     drops.record(reason, topic);
     report_group_drops(broker, share, drops);
 }

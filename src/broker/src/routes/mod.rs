@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The subscribers of one shard's sessions. Unlike a hash map, a B-tree grows without pauses, and is visited in order.
-type Subscribers = BTreeMap<SessionId, Arc<Subscriber>>;
+type SubscribersBySession = BTreeMap<SessionId, Arc<Subscriber>>;
 
 /// The subscriptions of this node's connections and of all persistent sessions.
 pub(crate) struct Routes {
@@ -22,11 +22,12 @@ pub(crate) struct Routes {
     /// Counts changes of the router, so that cached routes can be checked.
     version: AtomicU64,
     /// The subscribers of persistent sessions, by shard.
-    subscribers: Vec<Mutex<Subscribers>>,
-    /// Read-locked while a retained message is submitted and delivered. The write lock guarantees that none is partly
-    /// delivered.
-    pub(crate) retained_deliveries: RwLock<()>,
-    /// Whether a client with a mount point or its own permissions has connected. Rights then matter without access rules.
+    subscribers_by_shard: Vec<Mutex<SubscribersBySession>>,
+    /// Read-locked while a retained message is submitted and delivered. Taking the write lock guarantees that no
+    /// retained message is partly delivered.
+    pub(crate) retained_delivery_lock: RwLock<()>,
+    /// Whether a client with a mount point or its own permissions has connected. If so, rights must be checked even if
+    /// there are no access rules.
     pub(crate) has_restricted_clients: AtomicBool,
 }
 
@@ -36,8 +37,8 @@ impl Routes {
         Self {
             router: RwLock::new(Router::new()),
             version: AtomicU64::new(1),
-            subscribers,
-            retained_deliveries: RwLock::default(),
+            subscribers_by_shard: subscribers,
+            retained_delivery_lock: RwLock::default(),
             has_restricted_clients: AtomicBool::new(false),
         }
     }
@@ -53,16 +54,16 @@ impl Routes {
     }
 
     /// The subscribers of the persistent sessions of `shard`.
-    pub(crate) fn lock_shard_subscribers(&self, shard: ShardId) -> MutexGuard<'_, Subscribers> {
-        self.subscribers[usize::from(shard.0)].lock()
+    pub(crate) fn lock_shard_subscribers(&self, shard: ShardId) -> MutexGuard<'_, SubscribersBySession> {
+        self.subscribers_by_shard[usize::from(shard.0)].lock()
     }
 
     /// How many persistent sessions have a subscriber.
-    pub(crate) fn persistent_count(&self) -> usize {
-        self.subscribers.iter().map(|sessions| sessions.lock().len()).sum()
+    pub(crate) fn persistent_subscriber_count(&self) -> usize {
+        self.subscribers_by_shard.iter().map(|sessions| sessions.lock().len()).sum()
     }
 
-    /// The count of changes to the routes.
+    /// A counter that increases whenever routes change.
     #[inline]
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::SeqCst)
@@ -74,7 +75,7 @@ impl Routes {
     }
 
     /// Whether this is the current subscriber of its persistent session.
-    pub(crate) fn is_current(&self, subscriber: &Subscriber) -> bool {
+    pub(crate) fn is_current_subscriber(&self, subscriber: &Subscriber) -> bool {
         let current = subscriber.session.and_then(|(shard, session)| self.subscriber(shard, session));
         current.is_some_and(|current| current.id == subscriber.id)
     }
@@ -82,7 +83,7 @@ impl Routes {
     /// The subscribers of all persistent sessions, shard by shard. Subscribers added during the iteration may be
     /// missed.
     pub(crate) fn persistent_subscribers(&self) -> impl Iterator<Item = Arc<Subscriber>> {
-        self.subscribers.iter().flat_map(|shard| shard.lock().values().cloned().collect::<Vec<_>>())
+        self.subscribers_by_shard.iter().flat_map(|shard| shard.lock().values().cloned().collect::<Vec<_>>())
     }
 
     /// All members of a group, regardless of their permissions.
@@ -104,7 +105,7 @@ pub(crate) fn add_subscriber(
     let create = || {
         let access = broker.access.load();
         let rights = access.offline_rights(client_id, user.map(|user| &**user));
-        let possible = access.possible_rights(client_id, user.map(|user| &**user), true);
+        let possible = access.widest_next_login_rights(client_id, user.map(|user| &**user), true);
         let location = Some((shard, session));
         let new =
             Subscriber::new(broker.ids.new_id(), Arc::clone(client_id), location, user.cloned(), rights, possible);
@@ -113,7 +114,7 @@ pub(crate) fn add_subscriber(
     };
     let subscriber = Arc::clone(sessions.entry(session).or_insert_with(create));
     drop(sessions);
-    broker.dynsec.index_owner(user, &subscriber);
+    broker.dynsec.index_session_by_owner(user, &subscriber);
     subscriber
 }
 

@@ -1,13 +1,13 @@
 //! The recipients of a topic, and a connection's cache of routes.
 
-use crate::access::MayPublish;
+use crate::access::TopicPublishRights;
 use crate::cluster::remote_routes::RemoteRoutes;
 use crate::delays::{Delay, DelayError};
-use crate::limits::memory_budget::{Charge, MemoryBudget, Pool};
+use crate::limits::memory_budget::{MemoryBudget, MemoryCharge, MemoryPool};
 use crate::notices::prefixes::ForeignPrefix;
 use crate::outbound::subscriber::Subscriber;
 use crate::topic_policies::TopicOptions;
-use crate::topics::Publisher as Source;
+use crate::topics::TopicPublisherHashes as Source;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
 use nightjar_router::{Recipient, Recipients};
@@ -17,7 +17,8 @@ use std::collections::HashSet;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-/// The limits of one connection's cache: the number of routes, and of their recipients. At either limit, it is cleared.
+/// The maximum number of routes in one connection's cache. The cache is cleared when it reaches this limit, or the
+/// following limit on recipients.
 const MAX_CACHED_ROUTES: usize = 1024;
 
 const MAX_CACHED_RECEIVERS: u32 = 16_384;
@@ -26,46 +27,46 @@ const MAX_CACHED_RECEIVERS: u32 = 16_384;
 const MAX_CACHED_TOPIC_BYTES: u32 = 256 * 1024;
 
 /// The bytes of each cache that are not charged to the memory budget.
-const UNCHARGED_BYTES: usize = 2048;
+const UNCHARGED_CACHE_BYTES: usize = 2048;
 
 /// A topic and its recipients.
 pub(crate) struct Route {
-    /// The version of the routes when this route was computed, and the publisher's subscriber ID.
-    pub(crate) version: u64,
-    pub(crate) publisher: u64,
+    /// The value of the routes' change counter when this route was computed.
+    pub(crate) routes_version: u64,
+    pub(crate) publisher_subscriber_id: u64,
     /// The hash of the publisher's client ID, if a client publishes.
-    pub(crate) publisher_key: Option<u64>,
+    pub(crate) publisher_client_id_hash: Option<u64>,
     pub(crate) topic: Arc<str>,
     /// The topic as the publisher has sent it.
-    pub(crate) sent_topic: Arc<str>,
+    pub(crate) topic_as_sent: Arc<str>,
     pub(crate) delay: Option<Result<Delay, DelayError>>,
     pub(crate) options: TopicOptions,
     pub(crate) has_control_characters: bool,
     pub(crate) foreign_prefix: Option<Box<ForeignPrefix>>,
     /// The shared subscription and hash key of each receiver that a hash strategy has chosen. Those receivers come last
-    /// in `plan`.
-    pub(crate) member_labels: Vec<Arc<str>>,
-    /// The hashes of the topic and its publisher, by which [`Topics`](crate::topics::Topics) remembers the last
+    /// in `recipients`.
+    pub(crate) hashed_member_labels: Vec<Arc<str>>,
+    /// The hashes of the topic and its publisher, by which [`TopicActivity`](crate::topics::TopicActivity) remembers the last
     /// publisher.
     pub(crate) publisher_hashes: Source,
-    pub(crate) plan: Recipients<Arc<Subscriber>>,
+    pub(crate) recipients: Recipients<Arc<Subscriber>>,
     /// The streams that record the topic.
-    pub(crate) streams: Box<[(ShardId, SessionId)]>,
+    pub(crate) recording_streams: Box<[(ShardId, SessionId)]>,
     /// Whether the topic is reserved, so that clients may not publish to it.
     pub(crate) is_reserved_topic: bool,
     /// Whether the topic is that of a Sparkplug BIRTH.
-    pub(crate) is_birth: bool,
+    pub(crate) is_sparkplug_birth: bool,
     /// The rights of the publisher on this topic.
-    pub(crate) may_publish: MayPublish,
-    /// For each shared subscription in `plan`, the limits of its stored queue, if it has one.
-    pub(crate) group_queues: Vec<Option<QueueLimits>>,
-    pub(crate) queue_qos0: bool,
+    pub(crate) publish_rights: TopicPublishRights,
+    /// For each shared subscription in `recipients`, the limits of its stored queue, if it has one.
+    pub(crate) group_queue_limits: Vec<Option<QueueLimits>>,
+    pub(crate) queues_offline_qos0: bool,
     /// Whether all nodes support reserving space in queues.
-    pub(crate) supports_reservations: bool,
+    pub(crate) supports_queue_reservations: bool,
     /// Whether the digest of a QoS 2 message can be stored with its packet identifier.
-    pub(crate) supports_digests: bool,
+    pub(crate) supports_qos2_digests: bool,
     /// Whether a limit can refuse a message, so that admission must check for room first.
-    pub(crate) may_refuse: bool,
+    pub(crate) may_refuse_messages: bool,
     /// Whether a bridge is among the recipients.
     pub(crate) has_bridge_receiver: bool,
     /// Whether an MQTT bridge may forward the messages. Sinks cannot cause a loop.
@@ -77,35 +78,35 @@ pub(crate) struct Route {
 impl Route {
     /// The number of recipients; a shared subscription counts as one.
     pub(crate) fn receiver_count(&self) -> usize {
-        self.plan.receivers.len()
-            + self.plan.groups.len()
-            + self.remote_routes.as_ref().map_or(0, |remote_routes| remote_routes.non_shared.len())
+        self.recipients.receivers.len()
+            + self.recipients.groups.len()
+            + self.remote_routes.as_ref().map_or(0, |remote_routes| remote_routes.non_shared_nodes.len())
     }
 
-    pub(crate) fn plan(&self) -> &Recipients<Arc<Subscriber>> {
-        &self.plan
+    pub(crate) fn recipients(&self) -> &Recipients<Arc<Subscriber>> {
+        &self.recipients
     }
 
     /// Whether a message of `qos` may go to another node as a live message.
-    pub(crate) fn may_forward(&self, qos: QoS) -> bool {
+    pub(crate) fn may_forward_live(&self, qos: QoS) -> bool {
         self.remote_routes.is_some()
-            || !self.plan.groups.is_empty()
-            || !self.member_labels.is_empty()
+            || !self.recipients.groups.is_empty()
+            || !self.hashed_member_labels.is_empty()
             || qos == QoS::AtMostOnce
             || self.has_session_at_qos0()
     }
 
     /// Whether a stream records the topic, or a recipient has a queue in the store.
-    pub(crate) fn has_queues(&self) -> bool {
+    pub(crate) fn has_stored_queues(&self) -> bool {
         let has_session = |receiver: &Recipient<Arc<Subscriber>>| receiver.handle.session.is_some();
-        !self.streams.is_empty()
-            || self.plan.receivers.iter().any(has_session)
-            || self.plan.groups.iter().any(|group| group.members.iter().any(has_session))
+        !self.recording_streams.is_empty()
+            || self.recipients.receivers.iter().any(has_session)
+            || self.recipients.groups.iter().any(|group| group.members.iter().any(has_session))
     }
 
     /// Whether a recipient gets QoS 0 messages with QoS 1.
     pub(crate) fn upgrades_qos0(&self) -> bool {
-        self.plan
+        self.recipients
             .receivers
             .iter()
             .any(|receiver| receiver.handle.delivery_qos(QoS::AtMostOnce, false) > QoS::AtMostOnce)
@@ -113,124 +114,129 @@ impl Route {
 
     /// Whether a persistent session has subscribed with QoS 0.
     pub(crate) fn has_session_at_qos0(&self) -> bool {
-        self.plan.receivers.iter().any(|receiver| receiver.qos == QoS::AtMostOnce && receiver.handle.session.is_some())
+        self.recipients
+            .receivers
+            .iter()
+            .any(|receiver| receiver.qos == QoS::AtMostOnce && receiver.handle.session.is_some())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.plan.is_empty() && self.remote_routes.is_none() && self.streams.is_empty()
+        self.recipients.is_empty() && self.remote_routes.is_none() && self.recording_streams.is_empty()
     }
 }
 
 /// The cached routes of one publisher, valid as long as no subscription changes.
 #[derive(Default)]
 pub(crate) struct RouteCache {
-    version: u64,
-    last: Option<Arc<Route>>,
+    routes_version: u64,
+    last_used_route: Option<Arc<Route>>,
     /// The total number of receivers in the cached routes.
-    receivers: u32,
+    receiver_count: u32,
     /// The total length of the cached topics.
     topic_bytes: u32,
-    charge: Option<Box<Charge>>,
+    memory_charge: Option<Box<MemoryCharge>>,
     /// Allocated only for a publisher with several topics.
     #[allow(clippy::box_collection, reason = "rarely allocated")]
-    routes: Option<Box<HashSet<ByTopic, foldhash::fast::RandomState>>>,
+    routes: Option<Box<HashSet<RouteKeyedByTopic, foldhash::fast::RandomState>>>,
 }
 
 /// A route that is hashed and compared by its topic as sent.
-struct ByTopic(Arc<Route>);
+struct RouteKeyedByTopic(Arc<Route>);
 
-impl Borrow<[u8]> for ByTopic {
+impl Borrow<[u8]> for RouteKeyedByTopic {
     fn borrow(&self) -> &[u8] {
-        self.0.sent_topic.as_bytes()
+        self.0.topic_as_sent.as_bytes()
     }
 }
 
-impl Hash for ByTopic {
+impl Hash for RouteKeyedByTopic {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.0.sent_topic.as_bytes().hash(state);
+        self.0.topic_as_sent.as_bytes().hash(state);
     }
 }
 
-impl PartialEq for ByTopic {
+impl PartialEq for RouteKeyedByTopic {
     fn eq(&self, other: &Self) -> bool {
-        self.0.sent_topic == other.0.sent_topic
+        self.0.topic_as_sent == other.0.topic_as_sent
     }
 }
 
-impl Eq for ByTopic {}
+impl Eq for RouteKeyedByTopic {}
 
 impl RouteCache {
-    /// Clears the cache if all caches together are too large. Each publisher has its own copy of a topic's recipients.
+    /// Clears this cache if the route caches of all connections together use too much memory. Each publisher has its
+    /// own copy of a topic's recipients.
     #[inline]
-    pub(crate) fn enforce_budget(&mut self, memory: &Arc<MemoryBudget>, memory_watermark: u64) {
-        let bytes = self.receivers as usize * size_of::<Recipient<Arc<Subscriber>>>()
+    pub(crate) fn enforce_memory_budget(&mut self, memory: &Arc<MemoryBudget>, memory_watermark: u64) {
+        let bytes = self.receiver_count as usize * size_of::<Recipient<Arc<Subscriber>>>()
             + self.topic_bytes as usize
             + self.routes.as_ref().map_or(0, |routes| routes.len() * size_of::<Route>());
-        if bytes <= UNCHARGED_BYTES {
-            self.charge = None;
+        if bytes <= UNCHARGED_CACHE_BYTES {
+            self.memory_charge = None;
             return;
         }
-        let charge = self.charge.get_or_insert_with(|| Box::new(memory.charge(Pool::RouteCaches)));
-        if charge.set((bytes - UNCHARGED_BYTES) as u64) && charge.is_pool_exceeded(memory_watermark) {
+        let charge = self.memory_charge.get_or_insert_with(|| Box::new(memory.new_charge(MemoryPool::RouteCaches)));
+        if charge.set_bytes((bytes - UNCHARGED_CACHE_BYTES) as u64) && charge.is_pool_exceeded(memory_watermark) {
             self.clear();
             self.routes = None;
-            self.charge = None;
+            self.memory_charge = None;
         }
     }
 
-    /// Clears the cache if routes have changed since the last `version`. Returns whether they have.
+    /// Clears the cache if `version` shows that routes have changed since the last call. Returns true if they have
+    /// changed.
     #[inline]
-    pub(crate) fn update_version(&mut self, version: u64) -> bool {
-        let changed = self.version != version;
+    pub(crate) fn clear_if_outdated(&mut self, version: u64) -> bool {
+        let changed = self.routes_version != version;
         if changed {
-            self.version = version;
+            self.routes_version = version;
             self.clear();
         }
         changed
     }
 
     fn clear(&mut self) {
-        self.last = None;
-        self.receivers = 0;
+        self.last_used_route = None;
+        self.receiver_count = 0;
         self.topic_bytes = 0;
         self.routes.iter_mut().for_each(|routes| routes.clear());
     }
 
     /// The route that was used last.
-    pub(crate) fn last(&self) -> Option<&Route> {
-        self.last.as_deref()
+    pub(crate) fn last_used_route(&self) -> Option<&Route> {
+        self.last_used_route.as_deref()
     }
 
     /// The cached route for a topic as sent.
     #[inline(always)]
     pub(crate) fn get(&mut self, topic: &[u8]) -> Option<Arc<Route>> {
-        if let Some(last) = &self.last
-            && last.sent_topic.as_bytes() == topic
+        if let Some(last) = &self.last_used_route
+            && last.topic_as_sent.as_bytes() == topic
         {
             return Some(Arc::clone(last));
         }
-        let ByTopic(route) = self.routes.as_ref()?.get(topic)?;
-        self.last = Some(Arc::clone(route));
+        let RouteKeyedByTopic(route) = self.routes.as_ref()?.get(topic)?;
+        self.last_used_route = Some(Arc::clone(route));
         Some(Arc::clone(route))
     }
 
     pub(crate) fn insert(&mut self, route: &Arc<Route>) {
         let saturating_u32 = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
-        let topic = saturating_u32(route.topic.len().max(route.sent_topic.len()));
+        let topic = saturating_u32(route.topic.len().max(route.topic_as_sent.len()));
         if self.routes.as_ref().is_some_and(|routes| routes.len() >= MAX_CACHED_ROUTES)
-            || self.receivers >= MAX_CACHED_RECEIVERS
+            || self.receiver_count >= MAX_CACHED_RECEIVERS
             || self.topic_bytes.saturating_add(topic) > MAX_CACHED_TOPIC_BYTES
         {
             self.clear();
         }
         self.topic_bytes = self.topic_bytes.saturating_add(topic);
-        self.receivers = self.receivers.saturating_add(saturating_u32(route.plan.receivers.len()));
-        if let Some(before) = self.last.replace(Arc::clone(route)) {
+        self.receiver_count = self.receiver_count.saturating_add(saturating_u32(route.recipients.receivers.len()));
+        if let Some(before) = self.last_used_route.replace(Arc::clone(route)) {
             let routes = self.routes.get_or_insert_default();
             if routes.is_empty() {
-                routes.insert(ByTopic(before));
+                routes.insert(RouteKeyedByTopic(before));
             }
-            routes.insert(ByTopic(Arc::clone(route)));
+            routes.insert(RouteKeyedByTopic(Arc::clone(route)));
         }
     }
 }
@@ -241,27 +247,27 @@ mod tests {
 
     fn route(topic: &str) -> Arc<Route> {
         Arc::new(Route {
-            version: 0,
-            publisher: 0,
-            publisher_key: None,
+            routes_version: 0,
+            publisher_subscriber_id: 0,
+            publisher_client_id_hash: None,
             topic: topic.into(),
-            sent_topic: topic.into(),
+            topic_as_sent: topic.into(),
             delay: None,
             options: TopicOptions::default(),
             has_control_characters: false,
             foreign_prefix: None,
-            member_labels: Vec::new(),
+            hashed_member_labels: Vec::new(),
             publisher_hashes: Source::default(),
-            plan: Recipients { receivers: Vec::new(), groups: Vec::new() },
-            streams: Box::default(),
+            recipients: Recipients { receivers: Vec::new(), groups: Vec::new() },
+            recording_streams: Box::default(),
             is_reserved_topic: false,
-            is_birth: false,
-            may_publish: MayPublish::ALL,
-            group_queues: Vec::new(),
-            queue_qos0: false,
-            supports_reservations: false,
-            supports_digests: false,
-            may_refuse: false,
+            is_sparkplug_birth: false,
+            publish_rights: TopicPublishRights::ALL,
+            group_queue_limits: Vec::new(),
+            queues_offline_qos0: false,
+            supports_queue_reservations: false,
+            supports_qos2_digests: false,
+            may_refuse_messages: false,
             has_bridge_receiver: false,
             may_be_bridged: false,
             remote_routes: None,
@@ -282,7 +288,7 @@ mod tests {
                     .all(|known| cache.get(known.as_bytes()).is_some_and(|route| &*route.topic == *known))
             );
         }
-        cache.update_version(1);
+        cache.clear_if_outdated(1);
         assert!(topics.iter().all(|topic| cache.get(topic.as_bytes()).is_none()));
     }
 
@@ -292,7 +298,7 @@ mod tests {
             let mut cache = RouteCache::default();
             let topic = "t".repeat(topic);
             cache.insert(&route(&topic));
-            cache.enforce_budget(&Arc::default(), memory_watermark);
+            cache.enforce_memory_budget(&Arc::default(), memory_watermark);
             assert_eq!(cache.get(topic.as_bytes()).is_some(), is_kept);
         }
     }

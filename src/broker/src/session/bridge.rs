@@ -26,15 +26,15 @@ pub const RETAINED_WITHIN_PROPERTY: &str = "nightjar-retained-within";
 /// The desired state of a bridge's session.
 #[derive(Clone, Debug)]
 pub struct BridgeSession {
-    /// The client ID.
+    /// The client ID of the bridge's session.
     pub client_id: String,
     /// The identity that determines the session's rights.
     pub identity: Arc<Identity>,
-    /// The subscriptions.
+    /// The filters to which the bridge subscribes, with their options.
     pub filters: Vec<(String, SubscriptionOptions)>,
     /// The queue limits.
     pub limits: QueueLimits,
-    /// Milliseconds after which a queued message is dropped; 0 for never.
+    /// The age in milliseconds at which a queued message is dropped, or 0 for no limit.
     pub max_age: u64,
     /// Whether QoS 0 messages are queued too.
     pub queue_qos0: bool,
@@ -73,7 +73,7 @@ pub struct RetainedValue {
     pub message: Arc<Message>,
     /// When this broker retained the message.
     pub at: Wall,
-    /// When the message was published, here or at another broker.
+    /// When the message was originally published, at this broker or at another broker.
     pub published: Option<Published>,
 }
 
@@ -89,12 +89,12 @@ impl Handle {
         let broker = &*self.broker;
         let client_id: ClientId = wanted.client_id.as_str().into();
         let client_lock = broker.registry.lock_client(&client_id).await;
-        if let Some(client) = client_lock.current() {
+        if let Some(client) = client_lock.current_connection() {
             client.close(crate::outbound::client::CloseReason::TakenOver);
             client.wait_closed().await;
         }
         if let Err(ConnectError { message: why, .. }) =
-            takeover::take_over(broker, &client_id, false, |_, _| Ok(())).await
+            takeover::take_over_remote_session(broker, &client_id, false, |_, _| Ok(())).await
         {
             tracing::warn!(client = %client_id, why, "cannot take over the bridge's session");
         }
@@ -104,28 +104,29 @@ impl Handle {
             client_id: Arc::clone(&client_id),
             user: wanted.identity.owner().cloned(),
             clean_start: wanted.clean,
-            expiry: NEVER,
-            epoch,
+            session_expiry_seconds: NEVER,
+            connection_epoch: epoch,
             will: None,
             limits: wanted.limits,
             // The configuration determines the session's owner, so the bridge may take over another user's session.
             may_take_foreign_session: true,
         };
         let mut ops = Vec::new();
-        let has_ledger = crate::dead_letters::ensure_enabled(broker, shard, &mut ops);
-        ops.push((shard, takeover::attach_op(broker, attach)));
+        let has_ledger = crate::dead_letters::ensure_dead_letters_enabled(broker, shard, &mut ops);
+        ops.push((shard, takeover::build_attach_op(broker, attach)));
         let position = broker.store.submit_ops(&mut ops, None);
         broker.store.wait(position).await;
         let Some(id) = broker.store.lock(shard).session_id_by_client(&client_id) else {
             return BridgeSessionState::default();
         };
         let subscriber = routes::add_subscriber(broker, shard, id, &client_id, wanted.identity.owner());
-        subscriber.set_owner(&wanted.identity, broker.access.load().rights(&client_id, &wanted.identity));
+        subscriber
+            .set_owner(&wanted.identity, broker.access.load().rights_without_address(&client_id, &wanted.identity));
         let options =
             BridgeOptions { max_age: wanted.max_age, queue_qos0: wanted.queue_qos0, is_sink: subscriber.is_sink() };
         subscriber.set_bridge_options(options);
         let mut ops = Vec::from_iter(has_ledger.then_some((shard, Op::SetBridgeOptions { session: id, options })));
-        ops.extend(resubscribe(broker, shard, id, &subscriber, &wanted.filters));
+        ops.extend(replace_subscriptions(broker, shard, id, &subscriber, &wanted.filters));
         let now = broker.clock.now();
         ops.push((shard, Op::Detach { session: id, epoch, expiry: None, discard_will: true, first_unsent: 0, now }));
         broker.routes.invalidate();
@@ -140,7 +141,8 @@ impl Handle {
         }
     }
 
-    /// Registers a bridge of this broker, which may run on another node. Its session gets the queue policy of `wanted`.
+    /// Registers one of this broker's bridges, which may run on another node. The bridge's session gets the queue
+    /// policy of `wanted`.
     #[doc(hidden)]
     pub fn expect_session(&self, wanted: &BridgeSession, is_sink: bool) {
         let client_id: ClientId = wanted.client_id.as_str().into();
@@ -174,7 +176,7 @@ impl Handle {
     /// Configures loop detection: the number of this broker's bridges, the window in milliseconds for detecting
     /// duplicates by content (0 disables it), and the maximum number of bridges that a message may cross.
     pub fn guard_loops(&self, bridges: usize, window: u64, hops: u8) {
-        self.broker.loops.configure(bridges, window, hops);
+        self.broker.loop_detection.configure(bridges, window, hops);
     }
 
     /// The queue of a bridge's session. All fields are zero if there is no such session.
@@ -218,7 +220,7 @@ impl Handle {
     #[doc(hidden)]
     pub async fn acknowledge_peeked(&self, client_id: &str, sequence: u64) -> Result<(), String> {
         let remove = |(shard, session)| (shard, Op::RemoveEntries { session, sequences: vec![sequence] });
-        crate::dead_letters::commit(&self.broker, self.queue_id(client_id).map(remove).into_iter().collect()).await
+        crate::dead_letters::commit_ops(&self.broker, self.queue_id(client_id).map(remove).into_iter().collect()).await
     }
 
     /// Counts QoS 0 messages that a bridge has dropped because its connection ended.
@@ -229,7 +231,8 @@ impl Handle {
         }
     }
 
-    /// Removes the subscriptions that a renamed bridge shares with its successor, so that the old queue stops growing.
+    /// Removes from a renamed bridge's old session the subscriptions that its new session also has, so that the old
+    /// queue stops growing.
     ///
     /// # Errors
     /// When this node has lost contact with its cluster.
@@ -244,7 +247,7 @@ impl Handle {
         filters.retain(|filter| self.has_subscription(new, filter));
         broker.cluster.subscription_barrier(&broker.store).await;
         filters.iter().for_each(|filter| routes::remove(broker, &subscriber, filter));
-        crate::dead_letters::commit(broker, vec![(shard, Op::Unsubscribe { session, filters })]).await?;
+        crate::dead_letters::commit_ops(broker, vec![(shard, Op::Unsubscribe { session, filters })]).await?;
         broker.cluster.subscription_barrier(&broker.store).await;
         Ok(())
     }
@@ -262,7 +265,7 @@ impl Handle {
     /// When the queue cannot be read.
     #[doc(hidden)]
     pub fn bridge_entry(&self, client_id: &str, packet_id: u16) -> Result<Option<StoredEntry>, String> {
-        self.read_entry(client_id, |session| {
+        self.read_queue_entry(client_id, |session| {
             let (head, renamed) = (session.first_unfinished(), session.packet_ids().collect::<HashMap<u64, u16>>());
             let has_id = |sequence: &u64| {
                 renamed.get(sequence).copied().unwrap_or_else(|| nightjar_flow::packet_id(*sequence)) == packet_id
@@ -280,7 +283,7 @@ impl Handle {
         self.with_session(client_id, |session| Some(session.id()))
     }
 
-    pub(crate) fn read_entry(
+    pub(crate) fn read_queue_entry(
         &self,
         client_id: &str,
         sequence: impl Fn(&Session) -> Option<u64>,
@@ -292,13 +295,13 @@ impl Handle {
     /// The retained payload of `topic`, and when it was retained.
     #[must_use]
     pub fn retained_payload(&self, topic: &str) -> Option<(Vec<u8>, Wall)> {
-        retained::message(&self.broker, topic).map(|(message, at)| (message.payload().to_vec(), at))
+        retained::read_retained_message(&self.broker, topic).map(|(message, at)| (message.payload().to_vec(), at))
     }
 
     /// The retained message of `topic`.
     #[must_use]
     pub fn retained_value(&self, topic: &str) -> Option<RetainedValue> {
-        let (message, at) = retained::message(&self.broker, topic)?;
+        let (message, at) = retained::read_retained_message(&self.broker, topic)?;
         let published =
             loops::publication_time(&self.broker, topic, loops::stamp_of(&message), at, self.broker.clock.now());
         Some(RetainedValue { message, at, published })
@@ -309,7 +312,7 @@ impl Handle {
     pub fn send_retained_again(&self, client_id: &str, topic: &str, qos: QoS, older: Option<Stamp>) {
         let store = &self.broker.store;
         let now = self.broker.clock.now();
-        let message = match retained::message(&self.broker, topic) {
+        let message = match retained::read_retained_message(&self.broker, topic) {
             Some((message, at)) => loops::stamp_retained_for_bridge(&self.broker, &message, at),
             None => {
                 let mut deletion = Message::new(topic, &[], &[]);
@@ -348,7 +351,8 @@ impl Handle {
         })
     }
 
-    /// The QoS 2 messages of a bridge's session that were received and not released.
+    /// The packet identifiers of the QoS 2 messages that a bridge has published, and for which it has not sent PUBREL
+    /// yet.
     #[must_use]
     pub fn bridge_inbound(&self, client_id: &str) -> Vec<u16> {
         self.with_session(client_id, |session| session.inbound().to_vec())
@@ -394,7 +398,7 @@ pub(crate) fn sync_options_and_drop_counts(broker: &Broker) {
 
 /// Changes the subscriptions of an offline session to `wanted`, and returns the operations. The retained messages of a
 /// new filter are sent when the bridge connects.
-fn resubscribe(
+fn replace_subscriptions(
     broker: &Broker,
     shard: ShardId,
     session: SessionId,
@@ -426,7 +430,7 @@ fn resubscribe(
         ops.push((shard, Op::Subscribe { session, subscriptions, now: broker.clock.now() }));
     }
     if subscriber.is_sink() {
-        // A sink stores only new messages, so its replays of retained messages are finished at once.
+        // A sink stores only new messages, so mark its replays of retained messages as finished at once.
         let finish =
             |filter: &str| Op::QueueRetained { session, filter: filter.into(), entries: Vec::new(), after: None };
         ops.extend(wanted.iter().map(|(filter, _)| (shard, finish(filter))));

@@ -5,7 +5,7 @@ use crate::outbound::flush;
 use crate::publish::delayed;
 use crate::session::wills;
 use crate::session::wills::is_will_due_before;
-use crate::time::steps::ClockSteps;
+use crate::time::steps::ClockJumpDetector;
 use crate::{Broker, groups, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_platform::task;
@@ -18,14 +18,14 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The time between two checks for passed deadlines.
-const TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// Memory and disk are checked every this many ticks (1 s).
+const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of ticks between two checks of memory and disk space. That is one second.
 const TICKS_PER_OVERLOAD_CHECK: u64 = 5;
-/// Every 50 ticks (10 s), old deduplication entries and unused shared-subscription queues are removed. Not more often,
-/// because another node may still be publishing the will of an ended session.
+/// The number of ticks (10 s) between two sweeps, which remove old deduplication entries and unused shared-subscription
+/// queues. Sweeps must not be more frequent, because another node may still be publishing the will of an ended session.
 const TICKS_PER_SWEEP: u64 = 50;
-/// How long a will is deduplicated after it was due. By then, every process that could still publish it has left the
-/// cluster.
+/// How many milliseconds the shards keep deduplicating a will after it was due. After that time, every process that
+/// could still publish the will has left the cluster.
 const WILL_DEDUP_MS: u64 = 300_000;
 /// The maximum number of wills and expiries that are processed concurrently.
 const MAX_CONCURRENT_DEADLINES: usize = 256;
@@ -34,7 +34,7 @@ pub(super) const MAX_EXPIRY_SCAN_ENTRIES: u64 = 16_384;
 
 /// The task that handles deadlines that have passed.
 pub(crate) async fn run(broker: Arc<Broker>) {
-    let mut interval = task::interval(TICK_INTERVAL);
+    let mut interval = task::interval(DEADLINE_CHECK_INTERVAL);
     let mut due = Vec::new();
     let mut ended = EndedSessions::default();
     let mut ticks: u64 = 0;
@@ -45,24 +45,25 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             check_watermarks(&broker);
         }
         if ticks.is_multiple_of(TICKS_PER_SWEEP) {
-            expire_deduplication(&broker, &mut ended);
-            groups::sweep(&broker).await;
+            expire_deduplication_entries(&broker, &mut ended);
+            groups::sweep_group_queues(&broker).await;
         }
         ticks += 1;
         super::bridge::sync_options_and_drop_counts(&broker);
         groups::hand_out_all(&broker);
         flush::flush();
-        let steps = broker.time.observe_clocks();
+        let steps = broker.trusted_time.observe_clocks();
         for shard in 0..broker.store.shard_count() {
             let shard = ShardId(shard);
-            delayed::publish_due(&broker, shard);
+            delayed::start_publishing_due_messages(&broker, shard);
             if !may_have_due_deadline(&broker, shard, &steps) || !is_current_leader(&broker, shard).await {
                 continue;
             }
             take_due_deadlines(&broker, shard, &steps, &mut due);
             for due in due.drain(..) {
                 // Deadlines are handled concurrently, so that they share syncs. The semaphore bounds their number.
-                let Ok(permit) = Arc::clone(&permits).acquire_many_owned(permits_for(&broker, shard, &due)).await
+                let Ok(permit) =
+                    Arc::clone(&permits).acquire_many_owned(permits_needed_for_deadline(&broker, shard, &due)).await
                 else {
                     return;
                 };
@@ -73,50 +74,52 @@ pub(crate) async fn run(broker: Arc<Broker>) {
     }
 }
 
-/// The ended sessions that still had deduplication entries at the last sweep, each with the shard of those entries.
+/// The ended sessions that still had deduplication entries at the last sweep. Each session is paired with the shard
+/// that stores those entries.
 type EndedSessions = HashSet<(ShardId, (ShardId, SessionId))>;
 
 /// How many of the [`MAX_CONCURRENT_DEADLINES`] semaphore permits are needed to handle a deadline. Scanning a long
 /// queue needs more.
-fn permits_for(broker: &Broker, shard: ShardId, due: &Due) -> u32 {
+fn permits_needed_for_deadline(broker: &Broker, shard: ShardId, due: &Due) -> u32 {
     let Due::Messages { session } = due else { return 1 };
     let queued = broker.store.lock(shard).session(*session).map_or(0, Session::queued);
     (queued.min(MAX_EXPIRY_SCAN_ENTRIES) * MAX_CONCURRENT_DEADLINES as u64 / MAX_EXPIRY_SCAN_ENTRIES).max(1) as u32
 }
 
 /// Whether any deadline in the shard may have passed.
-fn may_have_due_deadline(broker: &Broker, shard: ShardId, steps: &ClockSteps) -> bool {
+fn may_have_due_deadline(broker: &Broker, shard: ShardId, steps: &ClockJumpDetector) -> bool {
     let next = broker.store.lock(shard).next_deadline();
-    next.is_some_and(|deadline| deadline <= steps.expired_before() || steps.untrusted_range().is_some())
+    next.is_some_and(|deadline| deadline <= steps.expired_before() || steps.range_since_untrusted_jump().is_some())
 }
 
 /// Whether this node leads the shard and has applied all its committed entries. Otherwise this node could treat a
 /// reconnected client as offline.
 async fn is_current_leader(broker: &Broker, shard: ShardId) -> bool {
     let cluster = &broker.cluster;
-    cluster.leads(shard) && cluster.may_acknowledge() && cluster.read_barrier(shard).await
+    cluster.leads_shard(shard) && cluster.may_acknowledge() && cluster.read_barrier(shard).await
 }
 
 /// Collects the deadlines that have passed. A forward jump of the clock neither deletes anything nor delays a will.
-fn take_due_deadlines(broker: &Broker, shard: ShardId, steps: &ClockSteps, due: &mut Vec<Due>) {
+fn take_due_deadlines(broker: &Broker, shard: ShardId, steps: &ClockJumpDetector, due: &mut Vec<Due>) {
     let mut store = broker.store.lock(shard);
     if store.next_deadline().is_some_and(|deadline| deadline <= steps.expired_before()) {
         store.due(steps.expired_before(), due);
     }
-    if let Some((set, now)) = steps.untrusted_range() {
+    if let Some((set, now)) = steps.range_since_untrusted_jump() {
         store.due_wills(set, now, due);
     }
 }
 
-/// Removes the deduplication entries of sessions that had already ended at the last sweep, and of wills and delayed
-/// messages due more than five minutes ago. Only the leader of the session's shard removes them.
-fn expire_deduplication(broker: &Broker, ended: &mut EndedSessions) {
+/// Removes the deduplication entries of sessions that had already ended at the last sweep. Also removes the entries of
+/// wills and delayed messages that were due more than five minutes ago. Only the leader of the session's shard does
+/// this.
+fn expire_deduplication_entries(broker: &Broker, ended: &mut EndedSessions) {
     if !broker.cluster.may_acknowledge() {
         return;
     }
     let mut newly_ended = EndedSessions::default();
     let mut ops = Vec::new();
-    let leads = |shard| broker.cluster.leads(shard);
+    let leads = |shard| broker.cluster.leads_shard(shard);
     let cutoff = Wall(broker.clock.now().0.saturating_sub(WILL_DEDUP_MS));
     for dedup_shard in (0..broker.store.shard_count()).map(ShardId) {
         let publishers: Vec<_> = {
@@ -154,11 +157,13 @@ fn expire_deduplication(broker: &Broker, ended: &mut EndedSessions) {
 async fn handle_deadline(broker: &Broker, shard: ShardId, due: Due, mut permit: Option<OwnedSemaphorePermit>) {
     match due {
         Due::Will { session, client_id, epoch, .. } => {
-            wills::publish_delayed(broker, shard, session, &client_id, epoch, &mut permit).await
+            wills::publish_delayed_will(broker, shard, session, &client_id, epoch, &mut permit).await
         }
-        Due::Expired { session, client_id, expires } => expire(broker, shard, session, &client_id, expires).await,
+        Due::Expired { session, client_id, expires } => {
+            end_expired_session(broker, shard, session, &client_id, expires).await
+        }
         Due::Messages { session } if broker.cluster.supports_group_queues() => {
-            let now = broker.time.observe_clocks().expired_before();
+            let now = broker.trusted_time.observe_clocks().expired_before();
             if report_expired_of_bridge(broker, shard, session, now) {
                 return;
             }
@@ -177,12 +182,12 @@ async fn handle_deadline(broker: &Broker, shard: ShardId, due: Due, mut permit: 
 fn report_expired_of_bridge(broker: &Broker, shard: ShardId, id: SessionId, now: Wall) -> bool {
     let state = broker.store.lock(shard);
     let Some(session) = state.session(id).filter(|session| is_bridge(session.client_id())) else { return false };
-    if broker.undelivered.count((shard, id)) > MAX_EXPIRY_SCAN_ENTRIES {
+    if broker.undeliverable_entries.entry_count((shard, id)) > MAX_EXPIRY_SCAN_ENTRIES {
         // Listing a long backlog at every tick would stall the shard. A later deadline or the delivery finds the rest.
         return true;
     }
     for sequence in session.expired_entries(now) {
-        if broker.undelivered.add((shard, id), sequence, Reason::Expired) {
+        if broker.undeliverable_entries.add((shard, id), sequence, Reason::Expired) {
             stats::count_dropped(crate::drop_reason::DropReason::Expired);
         }
     }
@@ -191,14 +196,14 @@ fn report_expired_of_bridge(broker: &Broker, shard: ShardId, id: SessionId, now:
 
 /// Ends an expired session, unless its client has reconnected. First redistributes its shared-subscription messages to
 /// other members.
-async fn expire(broker: &Broker, shard: ShardId, session: SessionId, client_id: &ClientId, expires: Wall) {
+async fn end_expired_session(broker: &Broker, shard: ShardId, session: SessionId, client_id: &ClientId, expires: Wall) {
     let _client_lock = broker.registry.lock_client(client_id).await;
     if !broker.store.lock(shard).session(session).is_some_and(|session| session.is_expired(expires)) {
         return;
     }
     groups::redistribute_queue(broker, shard, session, true).await;
     // The age of the dead letters counts from this time.
-    let now = expires.max(broker.time.observe_clocks().expired_before());
+    let now = expires.max(broker.trusted_time.observe_clocks().expired_before());
     let position = broker.store.submit_ops(&mut vec![(shard, Op::Expire { session, now })], None);
     broker.store.wait(position).await;
     stats::add(|s| &s.sessions_expired, 1);
@@ -208,11 +213,11 @@ async fn expire(broker: &Broker, shard: ShardId, session: SessionId, client_id: 
 /// Checks memory, disk and store, and logs when memory or disk crosses its watermark. Called once a second.
 fn check_watermarks(broker: &Broker) {
     overload::applies_backpressure(broker);
-    overload::check_memory(broker);
-    if broker.pressure.is_memory_low() {
-        broker.backlog_reader.request_measurement();
+    overload::update_memory_pressure(broker);
+    if broker.resource_pressure.is_memory_low() {
+        broker.backlog_reader.request_memory_measurement();
     }
-    overload::check_disk(broker);
+    overload::update_disk_pressure(broker);
 }
 
 #[cfg(test)]
@@ -228,10 +233,10 @@ pub(crate) mod tests {
     use nightjar_shard::Will;
     use nightjar_store::{Store, StoreConfig};
 
-    const TIMEOUT: Duration = Duration::from_secs(30);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// A broker of one shard without listeners, on a manual clock.
-    pub(crate) fn broker(directory: &std::path::Path) -> (Arc<Broker>, Clock) {
+    /// Creates a broker with one shard, no listeners and a manual clock.
+    pub(crate) fn new_test_broker(directory: &std::path::Path) -> (Arc<Broker>, Clock) {
         let clock = Clock::manual(Wall(1_700_000_000_000));
         let access = Access {
             auth: Auth::from_settings(&nightjar_config::internal::Auth::default(), false, clock.clone(), None).unwrap(),
@@ -259,17 +264,17 @@ pub(crate) mod tests {
         let attach =
             Op::Attach { client_id, user: None, clean_start: false, expiry, epoch, will: Some(will), limits, now };
         let position = broker.store.submit_ops(&mut vec![(shard, attach)], None);
-        assert!(broker.store.wait_blocking(position, TIMEOUT));
+        assert!(broker.store.wait_blocking(position, TEST_TIMEOUT));
         let session = broker.store.lock(shard).sessions().find(|session| session.epoch() == epoch).unwrap().id();
         let detach = Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: 0, now };
         let position = broker.store.submit_ops(&mut vec![(shard, detach)], None);
-        assert!(broker.store.wait_blocking(position, TIMEOUT));
+        assert!(broker.store.wait_blocking(position, TEST_TIMEOUT));
     }
 
     /// Describes the deadlines that have passed.
     fn describe_due_deadlines(broker: &Broker) -> Vec<String> {
         let mut due = Vec::new();
-        take_due_deadlines(broker, ShardId(0), &broker.time.observe_clocks(), &mut due);
+        take_due_deadlines(broker, ShardId(0), &broker.trusted_time.observe_clocks(), &mut due);
         let describe = |due| match due {
             Due::Will { client_id, .. } => format!("will of {client_id}"),
             Due::Expired { client_id, .. } => format!("end of {client_id}"),
@@ -283,7 +288,7 @@ pub(crate) mod tests {
     fn a_queue_is_browsed_from_a_sequence_or_a_time() {
         use crate::consumer::Start;
         let directory = tempfile::tempdir().unwrap();
-        let (broker, _) = broker(directory.path());
+        let (broker, _) = new_test_broker(directory.path());
         connect_and_disconnect(&broker, "reader", 600);
         let handle = crate::Handle::new(Arc::clone(&broker));
         let (shard, session) = handle.queue_id("reader").unwrap();
@@ -309,7 +314,7 @@ pub(crate) mod tests {
     #[test]
     fn a_forward_clock_jump_ends_no_session() {
         let directory = tempfile::tempdir().unwrap();
-        let (broker, clock) = broker(directory.path());
+        let (broker, clock) = new_test_broker(directory.path());
         connect_and_disconnect(&broker, "before", 600);
         clock.jump(Wall(clock.now().0 + 1_000 * 3_600_000));
         assert_eq!(describe_due_deadlines(&broker), [""; 0]);

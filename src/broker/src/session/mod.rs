@@ -25,7 +25,7 @@ use nightjar_base::{SessionId, ShardId};
 pub(crate) struct SessionBinding {
     pub(crate) shard: ShardId,
     pub(crate) session: SessionId,
-    pub(crate) epoch: u64,
+    pub(crate) connection_epoch: u64,
     /// Whether the subscriptions and the queue are stored. Otherwise only the will is stored.
-    pub(crate) has_queue: bool,
+    pub(crate) has_stored_queue: bool,
 }

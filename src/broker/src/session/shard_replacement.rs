@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// The sessions of a shard with their filters.
 type SessionFilters = Vec<(SessionId, Vec<Arc<str>>)>;
 
-/// The shards that are being replaced, each with its previous sessions.
+/// The shards that a snapshot is currently replacing, each with the sessions that it had before.
 #[derive(Default)]
 pub(crate) struct ReplacedShards(Mutex<BTreeMap<ShardId, SessionFilters>>);
 
@@ -27,7 +27,7 @@ impl ReplacedShards {
 }
 
 /// Disconnects the clients whose sessions are in this shard, and keeps the routes to those sessions.
-pub(crate) fn begin(broker: &Broker, shard: ShardId) {
+pub(crate) fn begin_shard_replacement(broker: &Broker, shard: ShardId) {
     let mut sessions: SessionFilters = {
         let store = broker.store.lock(shard);
         let filters =
@@ -39,7 +39,7 @@ pub(crate) fn begin(broker: &Broker, shard: ShardId) {
         // The connection's newest subscriptions may not be in the store yet.
         filters.extend(subscriber.filters().keys().cloned());
         if let Some(client) = &*subscriber.client() {
-            client.fence();
+            client.fence_and_close();
         }
     }
     broker.replaced_shards.0.lock().insert(shard, sessions);
@@ -51,13 +51,13 @@ pub(crate) fn begin(broker: &Broker, shard: ShardId) {
 pub(crate) fn drop_routes_too_early(broker: &Broker) {
     let shards: Vec<ShardId> = broker.replaced_shards.0.lock().keys().copied().collect();
     for shard in shards.into_iter().filter(|shard| broker.store.lock(*shard).applied() == 0) {
-        end(broker, shard);
+        end_shard_replacement(broker, shard);
     }
 }
 
 /// Adds the routes of the snapshot's sessions, and removes stale routes.
-pub(crate) fn end(broker: &Broker, shard: ShardId) {
-    stored::load(broker, shard);
+pub(crate) fn end_shard_replacement(broker: &Broker, shard: ShardId) {
+    stored::load_subscribers_and_routes(broker, shard);
     let sessions = broker.replaced_shards.0.lock().remove(&shard).unwrap_or_default();
     for (session, mut filters) in sessions {
         let exists = {
@@ -79,7 +79,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::publish;
-    use crate::session::expiry::tests::{broker, connect_and_disconnect};
+    use crate::session::expiry::tests::{connect_and_disconnect, new_test_broker};
     use nightjar_mqtt::SubscriptionOptions;
     use nightjar_shard::Subscription;
     use nightjar_shard::internal::Op;
@@ -89,7 +89,7 @@ mod tests {
     fn routes_survive_until_the_snapshot_is_installed() {
         let directory = tempfile::tempdir().unwrap();
         let shard = ShardId(0);
-        let (broker, clock) = broker(directory.path());
+        let (broker, clock) = new_test_broker(directory.path());
         connect_and_disconnect(&broker, "away", 600);
         let session = broker.store.lock(shard).session_id_by_client("away").unwrap();
         let subscriptions =
@@ -97,16 +97,16 @@ mod tests {
         let subscribe = Op::Subscribe { session, subscriptions, now: clock.now() };
         let position = broker.store.submit_ops(&mut vec![(shard, subscribe)], None);
         assert!(broker.store.wait_blocking(position, Duration::from_secs(30)));
-        stored::load(&broker, shard);
-        let receivers = || publish::find_route(&broker, "t", 0).plan().receivers.len();
+        stored::load_subscribers_and_routes(&broker, shard);
+        let receivers = || publish::find_route(&broker, "t", 0).recipients().receivers.len();
 
         for (is_in_snapshot, expected) in [(true, 1), (false, 0)] {
-            begin(&broker, shard);
+            begin_shard_replacement(&broker, shard);
             if !is_in_snapshot {
                 broker.store.lock(shard).clear();
             }
             assert_eq!(receivers(), 1, "a message that is routed now must reach it");
-            end(&broker, shard);
+            end_shard_replacement(&broker, shard);
             assert_eq!(receivers(), expected);
         }
         broker.store.clone().stop();

@@ -8,9 +8,9 @@ use nightjar_policy::is_bridge;
 use nightjar_shard::internal::Op;
 use nightjar_shard::{STANDALONE, Session};
 
-/// Detaches the sessions of connections that no longer exist, so that their wills become due. Releases their
-/// shared-subscription messages to other members, and applies the current limits to the queues.
-pub(crate) async fn recover(broker: &Broker) {
+/// Detaches the sessions of connections that no longer exist, so that their wills become due. Also releases the
+/// shared-subscription messages of those sessions to other members, and applies the current limits to the queues.
+pub(crate) async fn recover_sessions(broker: &Broker) {
     let mut last = None;
     for shard in (0..broker.store.shard_count()).map(ShardId) {
         let now = broker.clock.now();
@@ -23,7 +23,7 @@ pub(crate) async fn recover(broker: &Broker) {
         let attached = |session: &&Session| session.attached() && session.incarnation() == STANDALONE;
         let mut ops = Vec::new();
         if broker.cluster.is_standalone()
-            && crate::dead_letters::ensure_enabled(broker, shard, &mut ops)
+            && crate::dead_letters::ensure_dead_letters_enabled(broker, shard, &mut ops)
             && !ops.is_empty()
         {
             // Later operations follow this one in the journal, so startup need not wait for it.
@@ -46,19 +46,19 @@ pub(crate) async fn recover(broker: &Broker) {
     }
     if broker.cluster.is_standalone() {
         for shard in (0..broker.store.shard_count()).map(ShardId) {
-            update_queues(broker, shard).await;
-            drop_expired(broker, shard).await;
+            upgrade_old_queues(broker, shard).await;
+            drop_expired_messages(broker, shard).await;
         }
     }
 }
 
 /// Updates the queues of a shard that an older version has written.
-async fn update_queues(broker: &Broker, shard: ShardId) {
-    stored::update_limits(broker, shard);
+async fn upgrade_old_queues(broker: &Broker, shard: ShardId) {
+    stored::update_queue_limits(broker, shard);
     let window = broker.limits.load().max_inflight;
     let (mut ops, shared): (Vec<_>, Vec<SessionId>) = {
         let store = broker.store.lock(shard);
-        // The older version did not record what was in flight.
+        // An older release did not record which messages were in flight.
         let lacks_window = |session: &&Session| {
             session.in_flight_end() == 0
                 && session.first_unsent() > session.first_unfinished()
@@ -82,8 +82,8 @@ async fn update_queues(broker: &Broker, shard: ShardId) {
 
 /// Drops the queued messages that expired while the broker was down. Otherwise a client that connects before the first
 /// expiry tick would get the expired QoS 2 messages that may have been sent to it.
-async fn drop_expired(broker: &Broker, shard: ShardId) {
-    let now = broker.time.observe_clocks().expired_before();
+async fn drop_expired_messages(broker: &Broker, shard: ShardId) {
+    let now = broker.trusted_time.observe_clocks().expired_before();
     let may_have_expired =
         |session: &&Session| session.may_have_expired_messages(now) && !is_bridge(session.client_id());
     let queues: Vec<_> = broker

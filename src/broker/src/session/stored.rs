@@ -10,7 +10,7 @@ use nightjar_shard::internal::Op;
 const SESSIONS_PER_OP: usize = 10_000;
 
 /// Creates the subscribers and routes of a shard's sessions.
-pub(crate) fn load(broker: &Broker, shard: ShardId) {
+pub(crate) fn load_subscribers_and_routes(broker: &Broker, shard: ShardId) {
     let store = broker.store.lock(shard);
     for session in store.sessions_where(|session| broker.cluster.is_standalone() || is_persistent(session)) {
         let subscriber = routes::add_subscriber(broker, shard, session.id(), session.client_id(), session.user());
@@ -40,7 +40,7 @@ pub(super) fn first_certainly_unsent(broker: &Broker, session: &nightjar_shard::
 }
 
 /// Applies the current queue limits to all of a shard's sessions except bridges, including offline sessions.
-pub(crate) fn update_limits(broker: &Broker, shard: ShardId) {
+pub(crate) fn update_queue_limits(broker: &Broker, shard: ShardId) {
     let limits = broker.limits.load().queue;
     let has_outdated_limits = |session: &&Session| *session.limits() != limits && !is_bridge(session.client_id());
     let sessions: Vec<SessionId> =

@@ -40,8 +40,8 @@ pub(crate) struct AttachRequest {
     pub(crate) client_id: ClientId,
     pub(crate) user: Option<Arc<str>>,
     pub(crate) clean_start: bool,
-    pub(crate) expiry: u32,
-    pub(crate) epoch: u64,
+    pub(crate) session_expiry_seconds: u32,
+    pub(crate) connection_epoch: u64,
     pub(crate) will: Option<Will>,
     pub(crate) limits: QueueLimits,
     /// Whether a session of another user may be resumed or ended.
@@ -54,13 +54,13 @@ pub(crate) struct AttachedSession<'a> {
     pub(crate) session: SessionId,
     pub(crate) client_id: &'a ClientId,
     pub(crate) incarnation: u64,
-    pub(crate) epoch: u64,
+    pub(crate) connection_epoch: u64,
     pub(crate) session_present: bool,
 }
 
-/// Fences dead processes on every shard. A process that one shard has fenced may not be fenced on another yet, which
-/// would still apply that process's proposals for a client. This node therefore proposes the fence before any of the
-/// client's operations.
+/// Fences dead processes on every shard. A process may be fenced on one shard but not yet on another, and that other
+/// shard would still apply the process's proposals for a client. This node therefore proposes the fence before any of
+/// the client's operations.
 fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
     let fenced: Vec<u64> = store.lock(shard).fenced().take(MAX_CHECKED_FENCED_PROCESSES).collect();
     if fenced.is_empty() {
@@ -78,10 +78,19 @@ fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
 }
 
 /// Builds the operation for an attach request.
-pub(crate) fn attach_op(broker: &Broker, request: AttachRequest) -> Op {
-    let AttachRequest { client_id, user, clean_start, expiry, epoch, will, limits, may_take_foreign_session } = request;
+pub(crate) fn build_attach_op(broker: &Broker, request: AttachRequest) -> Op {
+    let AttachRequest {
+        client_id,
+        user,
+        clean_start,
+        session_expiry_seconds: expiry,
+        connection_epoch: epoch,
+        will,
+        limits,
+        may_take_foreign_session,
+    } = request;
     // This time decides whether an existing session has expired or can be resumed.
-    let now = broker.time.observe_clocks().expired_before();
+    let now = broker.trusted_time.observe_clocks().expired_before();
     if broker.cluster.is_standalone() {
         return Op::Attach { client_id, user, clean_start, expiry, epoch, will, limits, now };
     }
@@ -102,7 +111,7 @@ pub(crate) async fn wait_for_previous_connection(broker: &Broker, resumes: bool)
         || broker.cluster.wait_until_applied_or_timeout(broker.store.wait_idle()).await
 }
 
-/// Detaches the session of a client that was refused, if its attachment is applied after all.
+/// Detaches a refused client's session if the operation that attaches the session is applied after all.
 pub(crate) fn detach_when_attached(
     broker: &Arc<Broker>,
     client_id: &ClientId,
@@ -127,12 +136,12 @@ pub(crate) fn detach_when_attached(
 }
 
 /// Closes any connection that this client has on another node. `may_take` authorizes the takeover before the session is
-/// changed, and again after each lost race. Its arguments are the session's owner and the connected process, according
-/// to the latest committed state.
+/// changed, and again after each lost race. The arguments of `may_take` are the session's owner and the connected
+/// process, according to the latest committed state.
 ///
 /// If `is_optimistic`, a client ID that this node does not know is assumed to have no session, which saves a round
 /// trip. The shard refuses the attachment if it finds a conflicting session.
-pub(crate) async fn take_over(
+pub(crate) async fn take_over_remote_session(
     broker: &Broker,
     client_id: &ClientId,
     is_optimistic: bool,
@@ -172,18 +181,20 @@ pub(crate) async fn take_over(
             fence_on_all_shards(&broker.store, shard, broker.clock.now());
             return Ok(());
         };
-        if !cluster.evict(incarnation, Arc::clone(client_id), epoch).await {
+        if !cluster.evict_remote_connection(incarnation, Arc::clone(client_id), epoch).await {
             return Err(NO_QUORUM);
         }
     }
     Err(CLIENT_ID_IN_USE)
 }
 
-/// Applies the detach of the client's last connection, if its node has deferred it. Otherwise the new connection would
-/// count as a takeover, or be refused as another user. Returns false after a timeout.
+/// Waits until the client's last connection is detached, if the node of that connection has deferred the detach.
+/// Otherwise the new connection would count as a takeover, or be refused as another user. Returns false after a
+/// timeout.
 async fn apply_deferred_detach(broker: &Broker, shard: ShardId, client_id: &ClientId) -> bool {
-    /// An epoch that matches no connection. An eviction with it only submits the deferred detaches.
-    const NO_EPOCH: u64 = 0;
+    /// An epoch that matches no connection. An eviction request with this epoch only makes the other node submit its
+    /// deferred detaches.
+    const NO_CONNECTION_EPOCH: u64 = 0;
     let cluster = &broker.cluster;
     let may_be_deferred =
         |session: &&Session| session.attached() && !is_persistent(session) && session.will().is_none();
@@ -194,23 +205,26 @@ async fn apply_deferred_detach(broker: &Broker, shard: ShardId, client_id: &Clie
             cluster.deferred_detaches.submit(&broker.store);
             cluster.wait_until_applied_or_timeout(broker.store.wait_idle()).await
         }
-        Some(holder) => cluster.evict(IncarnationId(holder), Arc::clone(client_id), NO_EPOCH).await,
+        Some(holder) => {
+            cluster.evict_remote_connection(IncarnationId(holder), Arc::clone(client_id), NO_CONNECTION_EPOCH).await
+        }
         None => true,
     }
 }
 
 /// Whether this connection still owns its session. Another connection may have taken it, a snapshot may have replaced
 /// the shard, or this process may have been fenced. The process learns of a fence before its sessions are detached.
-pub(crate) fn still_owns(broker: &Broker, binding: &SessionBinding, subscriber: &Subscriber) -> bool {
-    let is_attached_here = |session: &Session| broker.cluster.is_attached_here(session, binding.epoch);
+pub(crate) fn still_owns_session(broker: &Broker, binding: &SessionBinding, subscriber: &Subscriber) -> bool {
+    let is_attached_here = |session: &Session| broker.cluster.is_attached_here(session, binding.connection_epoch);
     broker.cluster.is_standalone()
         || (broker.store.lock(binding.shard).session(binding.session).is_some_and(is_attached_here)
-            && (subscriber.session.is_none() || broker.routes.is_current(subscriber)))
+            && (subscriber.session.is_none() || broker.routes.is_current_subscriber(subscriber)))
 }
 
 /// Handles the attachment of a connection on any node to its session.
 pub(crate) fn on_attached(broker: &Broker, attached: &AttachedSession<'_>) {
-    let AttachedSession { shard, session, client_id, incarnation, epoch, session_present: present } = *attached;
+    let AttachedSession { shard, session, client_id, incarnation, connection_epoch: epoch, session_present: present } =
+        *attached;
     let is_local = incarnation == broker.cluster.incarnation();
     if is_local && !broker.cluster.is_standalone() {
         broker.cluster.pending_attaches.set_outcome(epoch, AttachOutcome::Attached { present });
@@ -242,21 +256,21 @@ pub(crate) fn on_detached(broker: &Broker, shard: ShardId, session: SessionId, i
     }
 }
 
-/// Handles a session that was detached because `incarnation` was fenced. If that is this process, closes the client at
-/// once, because later entries belong to another connection. The control group reports the fence too, but possibly
-/// later.
-pub(crate) fn on_fenced(broker: &Broker, client_id: &str, incarnation: u64) {
+/// Handles a session that was detached because the process `incarnation` was fenced. If that is this process, the
+/// client is disconnected at once, because later log entries belong to another connection. The cluster's control group
+/// also reports the fence, but possibly later.
+pub(crate) fn on_process_fenced(broker: &Broker, client_id: &str, incarnation: u64) {
     if incarnation == broker.cluster.incarnation()
         && let Some(client) = broker.registry.find(client_id)
     {
-        client.fence();
+        client.fence_and_close();
     }
 }
 
 /// Closes a client's local connection with this `epoch`, because the client is connecting to another node. Returns once
 /// all operations of the connection are applied, including its detach.
 pub(crate) async fn evict_client(broker: &Broker, client_id: &str, epoch: u64) {
-    if let Some(client) = broker.registry.find(client_id).filter(|client| client.info.epoch == epoch) {
+    if let Some(client) = broker.registry.find(client_id).filter(|client| client.info.connection_epoch == epoch) {
         broker.registry.count_takeover(client_id, broker.limits.load().takeovers_per_minute, broker.clock.tick());
         client.close(CloseReason::TakenOver);
         client.wait_closed().await;
@@ -267,14 +281,14 @@ pub(crate) async fn evict_client(broker: &Broker, client_id: &str, epoch: u64) {
 
 /// Closes the connections that wait for an acknowledgement that this node cannot send. If `all`, closes every
 /// connection.
-pub(crate) fn close_unacknowledged(broker: &Broker, all: bool) {
+pub(crate) fn close_connections_awaiting_acks(broker: &Broker, all: bool) {
     if all {
         // This process was fenced, so its pending operations are dropped.
-        broker.groups.abandon_rounds();
+        broker.groups.abandon_dispatch_rounds();
     }
     for client in broker.registry.clients() {
         if all {
-            client.fence();
+            client.fence_and_close();
         } else if client.lock().has_pending_acks() {
             client.close(CloseReason::NoQuorum);
         }

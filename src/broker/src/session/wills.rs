@@ -1,4 +1,4 @@
-//! Wills, from CONNECT to publication.
+//! Stores and publishes last will messages.
 //!
 //! A will is stored when its session is attached ([`Op::Attach`]). When the connection ends, the will is published
 //! immediately or after a delay ([`Will::due_after`](nightjar_shard::Will::due_after)). The delay also applies after a
@@ -11,9 +11,9 @@
 use crate::delays::DelayError;
 use crate::limits::reached::LimitReached;
 use crate::outbound::flush;
-use crate::publish::delayed::Author;
+use crate::publish::delayed::OriginalPublisher;
 use crate::publish::internal;
-use crate::publish::internal::InternalPublish;
+use crate::publish::internal::InternalPublishOptions;
 use crate::topics::WILL_CLIENT_ID;
 use crate::{Broker, rights, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
@@ -27,12 +27,12 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// A will that must be published now.
 struct DueWill {
-    epoch: u64,
+    connection_epoch: u64,
     /// When the will became due.
-    due: Wall,
+    due_at: Wall,
     client_id: ClientId,
     user: Option<Arc<str>>,
-    /// `None` if the will was stored before cluster protocol 5, or imported.
+    /// The login data of the will's client. `None` if the will was stored before cluster protocol 5, or was imported.
     publisher: Option<Box<Publisher>>,
     message: Arc<Message>,
 }
@@ -44,37 +44,44 @@ impl DueWill {
         let client_id = Arc::clone(session.client_id());
         let user = session.user().cloned();
         let publisher = session.login().and_then(|login| login.will.clone());
-        (!session.attached()).then(|| Self { epoch: session.epoch(), due, client_id, user, publisher, message })
+        (!session.attached()).then(|| Self {
+            connection_epoch: session.epoch(),
+            due_at: due,
+            client_id,
+            user,
+            publisher,
+            message,
+        })
     }
 }
 
 /// The bit that marks a session's publication number as that of a will.
-const WILL_BIT: u64 = 1 << 63;
+const WILL_PUBLICATION_MARKER_BIT: u64 = 1 << 63;
 
-/// The number of low epoch bits in a will's number. They suffice because successive connections on a node have
-/// consecutive epochs.
-const EPOCH_BITS: u32 = 28;
+/// The number of low bits of the connection epoch that a will's publication number contains. These bits suffice,
+/// because successive connections on a node have consecutive epochs.
+const PUBLICATION_NUMBER_EPOCH_BITS: u32 = 28;
 
 /// Encodes a will's expiry interval as a time counted from 0. `Message::expires` holds this value until
-/// [`as_published`] adds the publication time.
+/// [`with_expiry_from_now`] adds the publication time.
 pub(crate) fn interval_as_expiry(seconds: u32) -> Wall {
     Wall::default().plus_seconds(seconds.into())
 }
 
-/// The number by which shards deduplicate a will. It is unique, and every node computes the same value. It contains the
-/// due time, so that the deduplication entry can be removed later.
+/// Computes the number by which shards deduplicate a will. The number is unique, and every node computes the same
+/// value. It contains the due time, so that the deduplication entry can be removed later.
 fn will_publication_number(epoch: u64, due: Wall) -> u64 {
-    let seconds = (due.0 / 1_000) << EPOCH_BITS;
-    WILL_BIT | seconds | (epoch & ((1 << EPOCH_BITS) - 1))
+    let seconds = (due.0 / 1_000) << PUBLICATION_NUMBER_EPOCH_BITS;
+    WILL_PUBLICATION_MARKER_BIT | seconds | (epoch & ((1 << PUBLICATION_NUMBER_EPOCH_BITS) - 1))
 }
 
 /// Whether `number` belongs to a will that was due before `time`.
 pub(super) fn is_will_due_before(number: u64, time: Wall) -> bool {
-    number & WILL_BIT != 0 && number < will_publication_number(0, time)
+    number & WILL_PUBLICATION_MARKER_BIT != 0 && number < will_publication_number(0, time)
 }
 
 /// The will's message with its expiry interval starting at `now`.
-fn as_published(will: &Arc<Message>, now: Wall) -> Arc<Message> {
+fn with_expiry_from_now(will: &Arc<Message>, now: Wall) -> Arc<Message> {
     let Some(interval) = will.expires else { return Arc::clone(will) };
     let mut message = Message::clone(will);
     message.expires = Some(Wall(now.0.saturating_add(interval.0)));
@@ -85,32 +92,32 @@ fn as_published(will: &Arc<Message>, now: Wall) -> Arc<Message> {
 /// retained.
 pub(crate) fn publish(
     broker: &Broker,
-    author: Author<'_>,
+    author: OriginalPublisher<'_>,
     will: &Arc<Message>,
     publication: Option<Publication>,
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
 ) {
     // The will's topic may have become reserved, if client events were enabled after the will was accepted.
-    if broker.events.reserves_topic(will.topic()) {
+    if broker.client_events.reserves_topic(will.topic()) {
         return;
     }
-    broker.topics.record_internal(will, WILL_CLIENT_ID, now);
-    let options = InternalPublish { publication, skip_full_queues: true, ..InternalPublish::default() };
-    let reason = internal::publish_or_delay(broker, &as_published(will, now), Some(author), options, ops, now);
+    broker.topic_activity.record_internal_message(will, WILL_CLIENT_ID, now);
+    let options = InternalPublishOptions { publication, skip_full_queues: true, ..InternalPublishOptions::default() };
+    let reason = internal::publish_or_delay(broker, &with_expiry_from_now(will, now), Some(author), options, ops, now);
     if reason.code.is_error() {
-        let why = reason.delay_error.map(DelayError::text).or(reason.limit.map(LimitReached::setting));
+        let why = reason.delay_error.map(DelayError::text).or(reason.limit.map(LimitReached::setting_name));
         tracing::warn!(client = %escape(author.client_id), topic = %escape(will.topic()), why, "a last will was refused");
     }
 }
 
 /// Publishes the will of a closed connection if `is_pending` is true for its session, and appends `WillDone`. In a
-/// cluster, all shards have stored the will on return, and ignore a repetition. Returns false if this node has no lease
-/// or was fenced meanwhile, in which case the will may still be pending.
+/// cluster, the function returns only after all shards have stored the will, and those shards then ignore a repetition.
+/// Returns false if this node has no lease or was fenced meanwhile, in which case the will may still be pending.
 ///
 /// Also waits until the will has reached the other nodes, because the client's next messages could overtake it.
 /// `permit` is released before that wait, so that a slow link delays no other will.
-pub(super) async fn publish_pending(
+pub(super) async fn publish_pending_will(
     broker: &Broker,
     (shard, session): (ShardId, SessionId),
     is_pending: impl Fn(&Session) -> bool,
@@ -125,14 +132,21 @@ pub(super) async fn publish_pending(
     }
     let Some(incarnation) = broker.cluster.wait_for_leased_incarnation().await else { return false };
     // Check again: with a lease, this node knows whether another node has published the will.
-    let Some(DueWill { epoch, due, client_id, user, publisher, message }) = pending_will() else { return true };
-    let name = broker.limits.load().resolver(None).topic(message.topic());
-    let author = Author { client_id: &client_id, publisher: publisher.as_deref() };
+    let Some(DueWill { connection_epoch: epoch, due_at: due, client_id, user, publisher, message }) = pending_will()
+    else {
+        return true;
+    };
+    let name = broker.limits.load().topic_resolver(None).topic(message.topic());
+    let author = OriginalPublisher { client_id: &client_id, publisher: publisher.as_deref() };
     let is_allowed = match author.publisher {
         Some(publisher) => rights::may_still_publish(broker, &client_id, publisher, &message, &name),
-        None => {
-            broker.access.load().could_publish(&client_id, user.as_deref(), name.topic(), message.qos, message.retain)
-        }
+        None => broker.access.load().any_login_could_publish(
+            &client_id,
+            user.as_deref(),
+            name.topic(),
+            message.qos,
+            message.retain,
+        ),
     };
     stats::add(|s| &s.denied_publish, u64::from(!is_allowed));
     if is_allowed && broker.cluster.is_standalone() {
@@ -157,9 +171,9 @@ pub(super) async fn publish_pending(
     true
 }
 
-/// Publishes a delayed will, unless its client has reconnected. The will and its `WillDone` become durable together, so
-/// it is published exactly once even after a crash.
-pub(super) async fn publish_delayed(
+/// Publishes a delayed will, unless its client has reconnected. The will and its `WillDone` operation become durable
+/// together, so the will is published exactly once even after a crash.
+pub(super) async fn publish_delayed_will(
     broker: &Broker,
     shard: ShardId,
     session: SessionId,
@@ -170,7 +184,7 @@ pub(super) async fn publish_delayed(
     let _client_lock = broker.registry.lock_client(client_id).await;
     let mut ops = Vec::new();
     // Retry here, because the deadline fires only once on this node, which may remain the leader.
-    while !publish_pending(broker, (shard, session), |session| session.epoch() == epoch, &mut ops, permit).await {}
+    while !publish_pending_will(broker, (shard, session), |session| session.epoch() == epoch, &mut ops, permit).await {}
     if !ops.is_empty() {
         let position = broker.store.submit_ops(&mut ops, None);
         broker.store.wait(position).await;

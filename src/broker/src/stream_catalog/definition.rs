@@ -1,4 +1,4 @@
-//! What a stream records and how long it keeps it. This module is pure.
+//! Defines what a stream records, and how long it keeps its messages. This module does no I/O.
 //!
 //! Each node stores the settings of its own configuration, and the most generous ones apply. Nodes that differ therefore
 //! never overwrite each other, and never delete what one of them wants to keep.
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A lowered limit applies after this time, so that a wrong unit can be corrected.
+/// A lowered stream limit applies only after this many milliseconds, so that an operator can correct a wrong unit.
 const LOWERED_LIMIT_GRACE_MS: u64 = 3_600_000;
 /// The maximum number of a stream's former topic filters that are remembered, so that queries for them still find the
 /// stream.
@@ -17,9 +17,9 @@ const MAX_RECORDED_TOPICS: usize = 256;
 /// The limits of a stream. This is a stored format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamLimits {
-    /// `u64::MAX` if the age is unlimited.
+    /// The age in milliseconds at which messages are deleted, or `u64::MAX` for no limit.
     pub max_age_ms: u64,
-    /// The size of all messages, as a queue counts it.
+    /// The maximum total size of the stream's messages, counted in the same way as for a queue.
     pub max_bytes: u64,
 }
 
@@ -34,7 +34,7 @@ impl StreamLimits {
 pub struct StreamSettings {
     /// The filters of the recorded topics.
     pub topics: Vec<String>,
-    /// The limits.
+    /// The limits on the age and the total size of the stream's messages.
     pub limits: StreamLimits,
 }
 
@@ -55,12 +55,12 @@ impl StreamSettings {
     }
 
     pub(super) fn merge(mut self, other: &Self) -> Self {
-        add_missing(&mut self.topics, &other.topics);
+        add_missing_topics(&mut self.topics, &other.topics);
         Self { limits: self.limits.max(other.limits), ..self }
     }
 }
 
-fn add_missing(topics: &mut Vec<String>, others: &[String]) {
+fn add_missing_topics(topics: &mut Vec<String>, others: &[String]) {
     for other in others {
         if !topics.contains(other) {
             topics.push(other.clone());
@@ -72,14 +72,14 @@ fn add_missing(topics: &mut Vec<String>, others: &[String]) {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StreamState {
-    /// A node has it in its configuration.
+    /// The stream is in the configuration of at least one node.
     Configured,
-    /// An operator has created or resumed it at run time.
+    /// An operator has created or resumed the stream at run time.
     Managed,
-    /// An operator has stopped it.
+    /// An operator has stopped the stream.
     #[default]
     Stopped,
-    /// It has disappeared from the configuration.
+    /// The stream has disappeared from the configuration.
     Unconfigured,
 }
 
@@ -90,11 +90,12 @@ pub struct Definition {
     pub state: StreamState,
     /// The requested settings. A stream that does not record keeps its last ones.
     pub settings: StreamSettings,
-    /// The limits in effect, which are higher than the requested ones until `lowers_at`.
+    /// The limits in effect. After the requested limits are lowered, the higher limits stay in effect until
+    /// `lowers_at`.
     pub limits: StreamLimits,
-    /// When the requested limits apply.
+    /// The time at which lowered limits take effect, if any are pending.
     pub lowers_at: Option<Wall>,
-    /// The current and former filters.
+    /// The topic filters that the stream records now, or has recorded in the past.
     pub recorded_topics: Vec<String>,
     /// The settings in each node's configuration, by the node's name.
     configured: BTreeMap<String, StreamSettings>,
@@ -108,7 +109,7 @@ impl Definition {
     }
 
     /// Applies the configuration of `node`, and forgets the configurations of former members.
-    pub(crate) fn configure(
+    pub(crate) fn apply_node_configuration(
         &mut self,
         node: &str,
         own: Option<&StreamSettings>,
@@ -130,7 +131,7 @@ impl Definition {
         self.limits = self.limits.max(settings.limits);
         self.lowers_at =
             (self.limits != settings.limits).then(|| deadline.unwrap_or(Wall(now.0 + LOWERED_LIMIT_GRACE_MS)));
-        add_missing(&mut self.recorded_topics, &settings.topics);
+        add_missing_topics(&mut self.recorded_topics, &settings.topics);
         let former = self.recorded_topics.iter().filter(|topic| !settings.topics.contains(topic)).count();
         let mut surplus = former.saturating_sub(MAX_RECORDED_TOPICS);
         self.recorded_topics.retain(|topic| {
@@ -147,7 +148,7 @@ impl Definition {
     }
 
     /// Applies lowered limits.
-    pub(crate) fn lower_limits(&mut self) {
+    pub(crate) fn apply_lowered_limits(&mut self) {
         if self.lowers_at.take().is_some() {
             self.limits = self.settings.limits;
         }
@@ -167,15 +168,15 @@ mod tests {
         let configurations = [("a", Some(settings("x", 70))), ("b", Some(settings("y", 7))), ("c", None)];
         let mut definition = Definition::default();
         for (node, own) in &configurations {
-            definition.configure(node, own.as_ref(), |_| true, Wall(0));
+            definition.apply_node_configuration(node, own.as_ref(), |_| true, Wall(0));
         }
         assert_eq!((definition.settings.topics.len(), definition.limits.max_age_ms), (2, 70));
         for (node, own) in configurations.iter().rev() {
             let before = definition.clone();
-            definition.configure(node, own.as_ref(), |_| true, Wall(5));
+            definition.apply_node_configuration(node, own.as_ref(), |_| true, Wall(5));
             assert_eq!(definition, before);
         }
-        definition.configure("c", None, |node| node == "c", Wall(9));
+        definition.apply_node_configuration("c", None, |node| node == "c", Wall(9));
         assert_eq!((definition.state, definition.limits.max_age_ms), (StreamState::Unconfigured, u64::MAX));
     }
 
@@ -188,7 +189,7 @@ mod tests {
         };
         let steps = [set(70, 0), set(7, 1), set(7, 2), set(6, 3), set(70, 4), set(7, 5)];
         assert_eq!(steps, [(70, None), (70, Some(1)), (70, Some(1)), (70, Some(3)), (70, None), (70, Some(5))]);
-        definition.lower_limits();
+        definition.apply_lowered_limits();
         assert_eq!((definition.limits.max_age_ms, definition.lowers_at), (7, None));
     }
 

@@ -18,7 +18,7 @@ use std::sync::atomic::AtomicU64;
 use tokio::sync::watch;
 
 /// The prefix of a definition's record key. The key also determines the stream's shard.
-pub(crate) const KEY_PREFIX: &str = "stream/";
+pub(crate) const DEFINITION_KEY_PREFIX: &str = "stream/";
 
 pub(crate) type StreamId = (ShardId, SessionId);
 
@@ -26,100 +26,103 @@ pub(crate) type StreamId = (ShardId, SessionId);
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct KnownStream {
     pub(crate) definition: Option<Definition>,
-    pub(crate) configured: Option<StreamSettings>,
+    pub(crate) configured_settings: Option<StreamSettings>,
 }
 
 impl KnownStream {
     fn records_topic(&self, name: &str) -> bool {
         let defined = self.definition.iter().filter(|definition| definition.is_recording());
-        let settings = defined.map(|definition| &definition.settings).chain(&self.configured);
+        let settings = defined.map(|definition| &definition.settings).chain(&self.configured_settings);
         settings.flat_map(|settings| &settings.topics).any(|filter| topic::matches(filter, name))
     }
 }
 
 #[derive(Default)]
 pub(crate) struct StreamCatalog {
-    known: ArcSwap<BTreeMap<String, KnownStream>>,
+    streams_by_name: ArcSwap<BTreeMap<String, KnownStream>>,
     /// Held during a reload of the catalog, so that an older catalog cannot replace a newer one.
-    reloading: Mutex<()>,
-    /// Changes when any stream has new messages.
-    pub(crate) on_recorded: watch::Sender<()>,
-    /// The QoS 0 messages that were not recorded for lack of space.
+    reload_lock: Mutex<()>,
+    /// Notifies readers when any stream has new messages.
+    pub(crate) on_messages_recorded: watch::Sender<()>,
+    /// The number of QoS 0 messages that were not recorded for lack of space.
     pub(crate) unrecorded_messages: AtomicU64,
-    /// The messages that were trimmed before this node's readers got them.
+    /// The number of messages that were trimmed before this node's readers got them.
     pub(crate) skipped_messages: AtomicU64,
     /// When this node last trimmed streams because its disk was nearly full.
     pub(crate) trimmed_for_space_at: Mutex<Option<Wall>>,
-    /// The streams whose lowered limits will delete messages, and when.
+    /// The streams whose lowered limits will delete messages, each with the time at which that will happen.
     pub(crate) pending_trims: Mutex<Vec<(String, Wall)>>,
 }
 
 impl StreamCatalog {
     pub(crate) fn all(&self) -> Arc<BTreeMap<String, KnownStream>> {
-        self.known.load_full()
+        self.streams_by_name.load_full()
     }
 
     /// Whether there are no streams. `$stream/` is then an ordinary topic level.
     pub(crate) fn is_empty(&self) -> bool {
-        self.known.load().is_empty()
+        self.streams_by_name.load().is_empty()
     }
 }
 
 pub(crate) fn id_of(broker: &Broker, name: &str) -> StreamId {
-    (broker.store.shard_of(&format!("{KEY_PREFIX}{name}")), stream_id(name))
+    (broker.store.shard_of(&format!("{DEFINITION_KEY_PREFIX}{name}")), stream_id(name))
 }
 
 /// The streams that record a topic.
-pub(crate) fn streams_recording(broker: &Broker, topic: &str) -> Box<[StreamId]> {
-    let known = broker.streams.known.load();
+pub(crate) fn streams_recording_topic(broker: &Broker, topic: &str) -> Box<[StreamId]> {
+    let known = broker.stream_catalog.streams_by_name.load();
     // An older release would ignore the messages, so its replicas would differ.
     if known.is_empty() || !broker.cluster.supports_dead_letters() {
         return Box::default();
     }
     let id = |(name, stream): (&String, &KnownStream)| {
         if stream.definition.is_none() {
-            submit_definition(broker, name, stream.configured.as_ref());
+            submit_definition(broker, name, stream.configured_settings.as_ref());
         }
         id_of(broker, name)
     };
     known.iter().filter(|(_, stream)| stream.records_topic(topic)).map(id).collect()
 }
 
-/// Submits the definition of a newly configured stream ahead of its first message. The stream then keeps its name even if it
-/// leaves the configuration at once. The retention task would write the definition up to a second later.
+/// Submits the definition of a newly configured stream ahead of the stream's first message. The stream then keeps its
+/// name even if it is removed from the configuration at once. The retention task would write the definition only up to
+/// a second later.
 #[cold]
 fn submit_definition(broker: &Broker, name: &str, settings: Option<&StreamSettings>) {
     let mut definition = Definition::default();
     let now = broker.clock.now();
-    definition.configure(&broker.cluster.own_name().unwrap_or_default(), settings, |_| true, now);
+    definition.apply_node_configuration(&broker.cluster.own_node_name().unwrap_or_default(), settings, |_| true, now);
     let record = Some(Record { value: serde_json::json!(definition).to_string().into(), expires: None });
-    let changes = vec![RecordChange { key: format!("{KEY_PREFIX}{name}").into(), expected: Expected::Absent, record }];
+    let changes =
+        vec![RecordChange { key: format!("{DEFINITION_KEY_PREFIX}{name}").into(), expected: Expected::Absent, record }];
     let ops = [Op::EnableLedger, Op::ChangeRecords { changes, now }];
     broker.store.submit_ops(&mut ops.map(|op| (id_of(broker, name).0, op)).into(), None);
 }
 
-/// Reloads the catalog if a definition is among the changed records. Accounts, logins and replays are records too.
+/// Reloads the stream catalog if a stream definition is among the changed records. Other records, such as accounts,
+/// logins and replays, are ignored.
 pub(crate) fn on_records_changed(broker: &Broker, keys: &[Arc<str>]) {
-    if keys.iter().any(|key| key.starts_with(KEY_PREFIX)) {
-        reload(broker);
+    if keys.iter().any(|key| key.starts_with(DEFINITION_KEY_PREFIX)) {
+        reload_catalog(broker);
     }
 }
 
 /// Reads the definitions and the configuration again.
-pub(crate) fn reload(broker: &Broker) {
-    let _guard = broker.streams.reloading.lock();
+pub(crate) fn reload_catalog(broker: &Broker) {
+    let _guard = broker.stream_catalog.reload_lock.lock();
     let mut known: BTreeMap<String, KnownStream> = BTreeMap::new();
     for shard in (0..broker.store.shard_count()).map(ShardId) {
-        for (key, record) in broker.store.lock(shard).records(KEY_PREFIX) {
-            known.entry(key[KEY_PREFIX.len()..].to_owned()).or_default().definition =
+        for (key, record) in broker.store.lock(shard).records(DEFINITION_KEY_PREFIX) {
+            known.entry(key[DEFINITION_KEY_PREFIX.len()..].to_owned()).or_default().definition =
                 serde_json::from_str(&record.value).ok();
         }
     }
     for stream in &broker.limits.load().streams {
-        known.entry(stream.name.clone()).or_default().configured = Some(StreamSettings::of(stream));
+        known.entry(stream.name.clone()).or_default().configured_settings = Some(StreamSettings::of(stream));
     }
-    if **broker.streams.known.load() != known {
-        broker.streams.known.store(Arc::new(known));
+    if **broker.stream_catalog.streams_by_name.load() != known {
+        broker.stream_catalog.streams_by_name.store(Arc::new(known));
         broker.routes.invalidate();
     }
 }

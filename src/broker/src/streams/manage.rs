@@ -1,9 +1,9 @@
 //! Creates, changes and removes streams, and reports their state.
 
-use super::{StreamError, change_record, prepare_change, scan};
-use crate::dead_letters::commit;
+use super::{StreamError, commit_record_change, scan, wait_until_shard_writable};
+use crate::dead_letters::commit_ops;
 use crate::stream_catalog::definition::{Definition, StreamSettings, StreamState};
-use crate::stream_catalog::{self, KEY_PREFIX, KnownStream, StreamId};
+use crate::stream_catalog::{self, DEFINITION_KEY_PREFIX, KnownStream, StreamId};
 use crate::{Broker, Handle, SubscriptionScope};
 use nightjar_base::Wall;
 use nightjar_config::internal::{MAX_STREAMS, Stream};
@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 /// The maximum number of messages that one operation trims. Applying it takes about a millisecond.
 pub(super) const MAX_MESSAGES_PER_TRIM: u64 = 65_536;
 /// The number of attempts at a change that conflicts with other nodes' changes to the same definition.
-const MAX_ATTEMPTS: usize = 5;
+const MAX_DEFINITION_UPDATE_ATTEMPTS: usize = 5;
 
 /// The state of one stream on this node.
 #[derive(Clone, Debug)]
@@ -25,43 +25,43 @@ pub struct StreamStatus {
     pub name: String,
     /// The stream's definition.
     pub definition: Definition,
-    /// The offsets of its messages.
+    /// The range of offsets of the stream's messages.
     pub offsets: Range<u64>,
-    /// The size of its messages.
+    /// The total size of the stream's messages, in bytes.
     pub bytes: u64,
 }
 
 /// The actual and impending data losses of streams on this node.
 #[derive(Clone, Debug, Default)]
 pub struct StreamLosses {
-    /// The QoS 0 messages that were not recorded for lack of space.
+    /// The number of QoS 0 messages that were not recorded for lack of space.
     pub unrecorded: u64,
-    /// The messages that were trimmed before a reader got them.
+    /// The number of messages that were trimmed before a reader got them.
     pub skipped: u64,
     /// When streams were last trimmed because the disk was nearly full.
     pub trimmed_for_space_at: Option<Wall>,
-    /// The streams whose lowered limits will delete messages, and when.
+    /// The streams whose lowered limits will delete messages, each with the time at which that will happen.
     pub pending_trims: Vec<(String, Wall)>,
     /// Whether nothing is recorded, because another node runs an older release.
     pub waits_for_upgrade: bool,
 }
 
-pub(super) fn unknown_stream(broker: &Broker) -> StreamError {
-    let names: Vec<String> = broker.streams.all().keys().cloned().collect();
+pub(super) fn unknown_stream_error(broker: &Broker) -> StreamError {
+    let names: Vec<String> = broker.stream_catalog.all().keys().cloned().collect();
     let known = if names.is_empty() { "there are none".to_owned() } else { format!("there are {}", names.join(", ")) };
     StreamError::NotFound(format!("no such stream; {known}"))
 }
 
 /// Changes a definition, or removes it if `change` returns `None`. Returns once this node has applied the change.
-pub(super) async fn update(
+pub(super) async fn update_definition(
     broker: &Broker,
     name: &str,
     change: impl Fn(Option<Definition>) -> Result<Option<Definition>, StreamError>,
 ) -> Result<(), StreamError> {
     let (shard, _) = stream_catalog::id_of(broker, name);
-    let key: Arc<str> = format!("{KEY_PREFIX}{name}").into();
-    for _ in 0..MAX_ATTEMPTS {
-        prepare_change(broker, shard).await?;
+    let key: Arc<str> = format!("{DEFINITION_KEY_PREFIX}{name}").into();
+    for _ in 0..MAX_DEFINITION_UPDATE_ATTEMPTS {
+        wait_until_shard_writable(broker, shard).await?;
         let old = broker.store.lock(shard).record(&key).map(|record| Arc::clone(&record.value));
         let parsed = old.as_deref().map(serde_json::from_str).transpose();
         let parsed =
@@ -72,7 +72,7 @@ pub(super) async fn update(
         }
         let record = new.map(|value| Record { value, expires: None });
         let expected = old.map_or(Expected::Absent, Expected::Value);
-        if change_record(broker, shard, RecordChange { key: Arc::clone(&key), expected, record }).await? {
+        if commit_record_change(broker, shard, RecordChange { key: Arc::clone(&key), expected, record }).await? {
             return Ok(());
         }
     }
@@ -80,11 +80,11 @@ pub(super) async fn update(
 }
 
 /// Removes the messages before an offset.
-pub(super) async fn trim(broker: &Broker, stream: StreamId, before: u64) -> Result<(), String> {
-    let mut first = scan::offsets(broker, stream).start;
+pub(super) async fn trim_before_offset(broker: &Broker, stream: StreamId, before: u64) -> Result<(), String> {
+    let mut first = scan::stream_offset_range(broker, stream).start;
     while first < before {
         first = before.min(first + MAX_MESSAGES_PER_TRIM);
-        commit(broker, vec![(stream.0, Op::TrimLog { log: stream.1, before: first })]).await?;
+        commit_ops(broker, vec![(stream.0, Op::TrimLog { log: stream.1, before: first })]).await?;
     }
     Ok(())
 }
@@ -94,34 +94,34 @@ impl Handle {
     #[doc(hidden)]
     #[must_use]
     pub fn streams(&self) -> Vec<StreamStatus> {
-        let status = |(name, KnownStream { definition, configured }): (&String, &KnownStream)| {
+        let status = |(name, KnownStream { definition, configured_settings: configured }): (&String, &KnownStream)| {
             let mut definition = definition.clone().unwrap_or_default();
             if let Some(settings) = configured {
                 // The stored definition lags the configuration by up to a second, but recording follows it immediately.
-                let node = self.broker.cluster.own_name().unwrap_or_default();
-                definition.configure(&node, Some(settings), |_| true, self.broker.clock.now());
+                let node = self.broker.cluster.own_node_name().unwrap_or_default();
+                definition.apply_node_configuration(&node, Some(settings), |_| true, self.broker.clock.now());
             }
             let (shard, id) = stream_catalog::id_of(&self.broker, name);
             let shard = self.broker.store.lock(shard);
             let bytes = shard.stream(id).map_or(0, nightjar_shard::Session::queued_bytes);
             StreamStatus { name: name.clone(), definition, offsets: shard.stream_offsets(id), bytes }
         };
-        self.broker.streams.all().iter().map(status).collect()
+        self.broker.stream_catalog.all().iter().map(status).collect()
     }
 
     /// The arrival times of a stream's oldest and newest message, if it has any that can be read.
     #[doc(hidden)]
     pub async fn stream_times(&self, stream: &StreamStatus) -> Option<(Wall, Wall)> {
         let id = stream_catalog::id_of(&self.broker, &stream.name);
-        let oldest = scan::time_at(&self.broker, id, stream.offsets.start).await.ok()??;
-        Some((oldest, scan::time_at(&self.broker, id, stream.offsets.end - 1).await.ok()??))
+        let oldest = scan::arrival_time_at_offset(&self.broker, id, stream.offsets.start).await.ok()??;
+        Some((oldest, scan::arrival_time_at_offset(&self.broker, id, stream.offsets.end - 1).await.ok()??))
     }
 
     /// The actual and impending data losses of streams on this node.
     #[doc(hidden)]
     #[must_use]
     pub fn stream_losses(&self) -> StreamLosses {
-        let (streams, cluster) = (&self.broker.streams, &self.broker.cluster);
+        let (streams, cluster) = (&self.broker.stream_catalog, &self.broker.cluster);
         StreamLosses {
             unrecorded: streams.unrecorded_messages.load(Ordering::Relaxed),
             skipped: streams.skipped_messages.load(Ordering::Relaxed),
@@ -138,7 +138,8 @@ impl Handle {
         change: impl Fn(Option<Definition>) -> Result<Option<Definition>, StreamError>,
     ) -> Result<(), StreamError> {
         let broker = &*self.broker;
-        let is_configured_here = broker.streams.all().get(name).is_some_and(|stream| stream.configured.is_some());
+        let is_configured_here =
+            broker.stream_catalog.all().get(name).is_some_and(|stream| stream.configured_settings.is_some());
         let checked = |definition: Option<Definition>| {
             if is_configured_here || definition.as_ref().is_some_and(|old| old.state == StreamState::Configured) {
                 let text =
@@ -147,7 +148,7 @@ impl Handle {
             }
             change(definition)
         };
-        update(broker, name, checked).await?;
+        update_definition(broker, name, checked).await?;
         let scope = SubscriptionScope { session: Some(stream_catalog::id_of(broker, name).0), ..Default::default() };
         broker.cluster.subscription_barrier_for(scope).await;
         Ok(())
@@ -160,7 +161,7 @@ impl Handle {
     #[doc(hidden)]
     pub async fn set_stream(&self, name: &str, settings: &Map<String, Value>) -> Result<(), StreamError> {
         let set = |definition: Option<Definition>| {
-            let known = self.broker.streams.all();
+            let known = self.broker.stream_catalog.all();
             if definition.is_none() && known.len() >= MAX_STREAMS {
                 return Err(StreamError::Conflict(format!("there are {MAX_STREAMS} streams: remove one first")));
             }
@@ -188,7 +189,7 @@ impl Handle {
     #[doc(hidden)]
     pub async fn stop_stream(&self, name: &str) -> Result<(), StreamError> {
         let stop = |definition: Option<Definition>| {
-            let mut definition = definition.ok_or_else(|| unknown_stream(&self.broker))?;
+            let mut definition = definition.ok_or_else(|| unknown_stream_error(&self.broker))?;
             definition.stop(StreamState::Stopped);
             Ok(Some(definition))
         };
@@ -204,12 +205,13 @@ impl Handle {
         let broker = &*self.broker;
         super::retention::sync_with_configuration(broker).await;
         let lower = |definition: Option<Definition>| {
-            let mut definition = definition.ok_or_else(|| unknown_stream(broker))?;
-            definition.lower_limits();
+            let mut definition = definition.ok_or_else(|| unknown_stream_error(broker))?;
+            definition.apply_lowered_limits();
             Ok(Some(definition))
         };
-        update(broker, name, lower).await?;
-        let Some(definition) = broker.streams.all().get(name).and_then(|stream| stream.definition.clone()) else {
+        update_definition(broker, name, lower).await?;
+        let Some(definition) = broker.stream_catalog.all().get(name).and_then(|stream| stream.definition.clone())
+        else {
             return Ok(());
         };
         super::retention::enforce_limits(broker, name, definition.limits).await.map_err(StreamError::Unavailable)
@@ -221,10 +223,12 @@ impl Handle {
     /// As for [`Self::stop_stream`].
     #[doc(hidden)]
     pub async fn remove_stream(&self, name: &str) -> Result<(), StreamError> {
-        // The definition goes last, so that an interrupted removal can be repeated.
+        // Remove the stream's definition last, so that an interrupted removal can be repeated.
         self.stop_stream(name).await?;
         let id = stream_catalog::id_of(&self.broker, name);
-        trim(&self.broker, id, scan::offsets(&self.broker, id).end).await.map_err(StreamError::Unavailable)?;
+        trim_before_offset(&self.broker, id, scan::stream_offset_range(&self.broker, id).end)
+            .await
+            .map_err(StreamError::Unavailable)?;
         self.change_managed_stream(name, |definition| Ok(definition.filter(Definition::is_recording))).await
     }
 }

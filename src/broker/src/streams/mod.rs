@@ -19,7 +19,7 @@ pub(crate) mod scan;
 pub(crate) mod start;
 
 use crate::Broker;
-use crate::dead_letters::{commit, ensure_enabled};
+use crate::dead_letters::{commit_ops, ensure_dead_letters_enabled};
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
@@ -27,11 +27,11 @@ use nightjar_platform::task;
 use nightjar_shard::internal::{Op, RecordChange, StoredEntry};
 use std::sync::Arc;
 
-/// The user properties with a message's offset and arrival time, and with the number of trimmed messages before it. The
-/// first also names the start in a SUBSCRIBE, as in EMQX.
+/// The user property that carries a stream message's offset. In a SUBSCRIBE, it specifies the start position, as in
+/// EMQX. The next two properties carry the message's arrival time, and the number of trimmed messages before it.
 pub(crate) const OFFSET_PROPERTY: &str = "stream-offset";
-const TIME_PROPERTY: &str = "stream-time";
-const SKIPPED_PROPERTY: &str = "stream-skipped";
+const ARRIVAL_TIME_PROPERTY: &str = "stream-time";
+const SKIPPED_COUNT_PROPERTY: &str = "stream-skipped";
 
 /// Why a request about streams failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,29 +55,30 @@ fn arrival_time(entry: &StoredEntry) -> Wall {
     entry.arrived.map_or(Wall(0), |arrived| arrived.wall())
 }
 
-/// A copy of a recorded message for a reader, with its offset and time. It does not expire, because that would leave a gap.
+/// Copies a recorded message for a reader, and adds its offset and arrival time as user properties. The copy does not
+/// expire, because an expired message would leave a gap in the stream.
 fn with_stream_properties(entry: &StoredEntry, skipped: u64) -> Message {
     let source = &entry.message;
     let mut properties = Vec::new();
-    // Remove existing labels, so that a publisher cannot forge them.
+    // Remove any existing stream properties, so that a publisher cannot forge them.
     let is_label = |property: &Forwarded<'_>| {
-        matches!(property, Forwarded::User(OFFSET_PROPERTY | TIME_PROPERTY | SKIPPED_PROPERTY, _))
+        matches!(property, Forwarded::User(OFFSET_PROPERTY | ARRIVAL_TIME_PROPERTY | SKIPPED_COUNT_PROPERTY, _))
     };
     forwarded_in(source.properties())
         .filter(|property| !is_label(property))
         .for_each(|kept| kept.encode(&mut properties));
     append_user(OFFSET_PROPERTY, &entry.sequence.to_string(), &mut properties);
-    append_user(TIME_PROPERTY, &arrival_time(entry).to_date_time(), &mut properties);
+    append_user(ARRIVAL_TIME_PROPERTY, &arrival_time(entry).to_date_time(), &mut properties);
     if skipped > 0 {
-        append_user(SKIPPED_PROPERTY, &skipped.to_string(), &mut properties);
+        append_user(SKIPPED_COUNT_PROPERTY, &skipped.to_string(), &mut properties);
     }
     let mut message = Message::new(source.topic(), &properties, source.payload());
     message.qos = source.qos;
     message
 }
 
-/// Waits until this node has a shard's latest state, and can change it.
-async fn prepare_change(broker: &Broker, shard: ShardId) -> Result<(), StreamError> {
+/// Waits until this node has a shard's latest state, and is able to commit changes to the shard.
+async fn wait_until_shard_writable(broker: &Broker, shard: ShardId) -> Result<(), StreamError> {
     let reason = if !broker.cluster.may_acknowledge() || !broker.cluster.read_barrier(shard).await {
         "this node has no quorum"
     } else if !broker.cluster.supports_dead_letters() {
@@ -91,11 +92,11 @@ async fn prepare_change(broker: &Broker, shard: ShardId) -> Result<(), StreamErr
 }
 
 /// Commits a conditional change. Returns false if another change came first.
-async fn change_record(broker: &Broker, shard: ShardId, change: RecordChange) -> Result<bool, StreamError> {
+async fn commit_record_change(broker: &Broker, shard: ShardId, change: RecordChange) -> Result<bool, StreamError> {
     let mut ops = Vec::new();
     let RecordChange { key, record, .. } = change.clone();
-    ensure_enabled(broker, shard, &mut ops);
+    ensure_dead_letters_enabled(broker, shard, &mut ops);
     ops.push((shard, Op::ChangeRecords { changes: vec![change], now: broker.clock.now() }));
-    commit(broker, ops).await.map_err(StreamError::Unavailable)?;
+    commit_ops(broker, ops).await.map_err(StreamError::Unavailable)?;
     Ok(broker.store.lock(shard).record(&key) == record.as_ref())
 }

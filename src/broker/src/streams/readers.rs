@@ -5,7 +5,7 @@
 
 use super::{scan, with_stream_properties};
 use crate::Broker;
-use crate::dead_letters::commit;
+use crate::dead_letters::commit_ops;
 use crate::message::MessageView;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::flush;
@@ -27,41 +27,45 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The maximum number of stream subscriptions per connection. Each buffers a page.
-pub(crate) const MAX_READERS: usize = 16;
-/// A reader that waits for its socket or its queue polls at intervals that double within this range.
-const MIN_PAUSE: Duration = Duration::from_millis(1);
-const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// How often the position is stored while the reader only skips messages that do not match.
+/// The maximum number of stream subscriptions per connection. Each subscription buffers a page of messages.
+pub(crate) const MAX_READERS_PER_CONNECTION: usize = 16;
+/// The shortest polling interval of a reader that waits for its socket or its queue. The interval doubles after each
+/// attempt, up to the maximum below.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a reader's position is stored while the reader only skips messages that do not match its filter, in
+/// milliseconds.
 const SAVE_INTERVAL_MS: u64 = 5_000;
 
 #[derive(Default)]
-struct SharedState {
+struct SharedReaderState {
     /// The start position of each subscription. The `Arc`'s identity distinguishes a subscription from an earlier one
     /// with the same filter.
-    starts: Mutex<BTreeMap<Arc<str>, Arc<StreamPosition>>>,
-    wake: Notify,
+    start_positions: Mutex<BTreeMap<Arc<str>, Arc<StreamPosition>>>,
+    task_wakeup: Notify,
 }
 
-/// The readers of one connection. Dropping this value stops them.
-pub(crate) struct Readers {
-    shared: Arc<SharedState>,
+/// The stream readers of one connection. Dropping this value stops them.
+pub(crate) struct ConnectionStreamReaders {
+    shared_state: Arc<SharedReaderState>,
     task: tokio::task::JoinHandle<()>,
 }
 
-impl Drop for Readers {
+impl Drop for ConnectionStreamReaders {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Readers {
-    /// Must be called on the connection's thread, so that a reader never runs while a packet is handled.
+impl ConnectionStreamReaders {
+    /// Starts the task that runs a connection's stream readers. Call it on the connection's thread, so that a reader
+    /// never runs while a packet is handled.
     pub(crate) fn spawn(broker: &Arc<Broker>, client: &Arc<ClientHandle>, subscriber: &Arc<Subscriber>) -> Box<Self> {
-        let shared = Arc::<SharedState>::default();
+        let shared = Arc::<SharedReaderState>::default();
         let (broker, client, subscriber) = (Arc::clone(broker), Arc::clone(client), Arc::clone(subscriber));
-        let task = task::spawn_isolated(run(ReaderContext { broker, client, subscriber, shared: Arc::clone(&shared) }));
-        Box::new(Self { shared, task })
+        let task =
+            task::spawn_isolated(run(ReaderContext { broker, client, subscriber, shared_state: Arc::clone(&shared) }));
+        Box::new(Self { shared_state: shared, task })
     }
 
     /// Resumes the stream subscriptions of a session, if it has any.
@@ -82,25 +86,25 @@ impl Readers {
     }
 
     pub(crate) fn contains(&self, filter: &str) -> bool {
-        self.shared.starts.lock().contains_key(filter)
+        self.shared_state.start_positions.lock().contains_key(filter)
     }
 
-    pub(crate) fn is_full(&self) -> bool {
-        self.shared.starts.lock().len() >= MAX_READERS
+    pub(crate) fn is_at_reader_limit(&self) -> bool {
+        self.shared_state.start_positions.lock().len() >= MAX_READERS_PER_CONNECTION
     }
 
     pub(crate) fn add(&self, filter: Arc<str>, start: StreamPosition) {
-        self.shared.starts.lock().insert(filter, Arc::new(start));
-        self.wake();
+        self.shared_state.start_positions.lock().insert(filter, Arc::new(start));
+        self.wake_task();
     }
 
     pub(crate) fn remove(&self, filter: &str) {
-        self.shared.starts.lock().remove(filter);
-        self.wake();
+        self.shared_state.start_positions.lock().remove(filter);
+        self.wake_task();
     }
 
-    pub(crate) fn wake(&self) {
-        self.shared.wake.notify_one();
+    pub(crate) fn wake_task(&self) {
+        self.shared_state.task_wakeup.notify_one();
     }
 }
 
@@ -108,13 +112,13 @@ struct ReaderContext {
     broker: Arc<Broker>,
     client: Arc<ClientHandle>,
     subscriber: Arc<Subscriber>,
-    shared: Arc<SharedState>,
+    shared_state: Arc<SharedReaderState>,
 }
 
-/// The result of one step of a stream reader. The greatest result among a connection's readers decides how long their
-/// task sleeps.
+/// The result of one step of a stream reader. The variants are ordered, and the greatest result among a connection's
+/// readers decides how long their task sleeps.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Step {
+enum ReaderStepResult {
     /// The reader has sent every message.
     CaughtUp,
     /// The reader waits for a condition that may send no wakeup, so it must poll.
@@ -123,122 +127,126 @@ enum Step {
 }
 
 async fn run(context: ReaderContext) {
-    let mut readers = Vec::<Reader>::new();
-    let mut pause = MIN_PAUSE;
-    let mut recorded = context.broker.streams.on_recorded.subscribe();
+    let mut readers = Vec::<StreamReader>::new();
+    let mut pause = MIN_POLL_INTERVAL;
+    let mut recorded = context.broker.stream_catalog.on_messages_recorded.subscribe();
     loop {
         recorded.mark_unchanged();
-        readers.retain(|reader| reader.options(&context).is_some());
-        for (filter, start) in context.shared.starts.lock().iter() {
-            if readers.iter().all(|reader| reader.filter != *filter) {
-                readers.extend(Reader::new(&context.broker, filter, start));
+        readers.retain(|reader| reader.subscription_options(&context).is_some());
+        for (filter, start) in context.shared_state.start_positions.lock().iter() {
+            if readers.iter().all(|reader| reader.subscription_filter != *filter) {
+                readers.extend(StreamReader::new(&context.broker, filter, start));
             }
         }
-        let mut result = Step::CaughtUp;
+        let mut result = ReaderStepResult::CaughtUp;
         for reader in &mut readers {
-            match reader.step(&context).await {
+            match reader.read_and_deliver_page(&context).await {
                 Ok(step) => result = result.max(step),
                 Err(error) => {
                     let client = escape(&context.client.client_id);
-                    tracing::error!(%client, stream = reader.stream, error, "cannot send a stream");
+                    tracing::error!(%client, stream = reader.stream_name, error, "cannot send a stream");
                     return context.client.close(CloseReason::StoreFailed);
                 }
             }
         }
         flush::flush();
-        let woken = context.shared.wake.notified();
+        let woken = context.shared_state.task_wakeup.notified();
         match result {
-            Step::Advanced => tokio::task::yield_now().await,
-            Step::Blocked => {
+            ReaderStepResult::Advanced => tokio::task::yield_now().await,
+            ReaderStepResult::Blocked => {
                 // New messages matter only to the readers that have caught up.
-                let wants_messages = readers.iter().any(|reader| reader.buffer.is_empty());
+                let wants_messages = readers.iter().any(|reader| reader.unsent_entries.is_empty());
                 tokio::select! {
                     biased;
-                    () = woken => pause = MIN_PAUSE,
+                    () = woken => pause = MIN_POLL_INTERVAL,
                     _ = recorded.changed(), if wants_messages => {}
-                    () = task::sleep(pause) => pause = MAX_PAUSE.min(2 * pause),
+                    () = task::sleep(pause) => pause = MAX_POLL_INTERVAL.min(2 * pause),
                 }
                 continue;
             }
-            Step::CaughtUp => tokio::select! {
+            ReaderStepResult::CaughtUp => tokio::select! {
                 biased;
                 () = woken => {}
                 _ = recorded.changed() => {}
             },
         }
-        pause = MIN_PAUSE;
+        pause = MIN_POLL_INTERVAL;
     }
 }
 
 /// One subscription to a stream.
-struct Reader {
-    /// The subscription's filter, with the prefix.
-    filter: Arc<str>,
+struct StreamReader {
+    /// The subscription's filter, including the `$stream/` prefix.
+    subscription_filter: Arc<str>,
     start: Arc<StreamPosition>,
-    stream: String,
+    stream_name: String,
     id: StreamId,
     /// The filter for the messages' topics.
-    topics: String,
-    /// The next offset to read. `None` until the start is resolved.
-    next: Option<u64>,
-    /// The messages before `next` that match the filter and were not sent yet.
-    buffer: VecDeque<StoredEntry>,
+    topic_filter: String,
+    /// The next offset to read. `None` until the subscription's start position is resolved to an offset.
+    next_read_offset: Option<u64>,
+    /// The messages that were read and match the filter, but were not sent yet.
+    unsent_entries: VecDeque<StoredEntry>,
     /// The number of trimmed messages to report with the next message.
-    skipped: u64,
-    /// The stored position of a persistent session, and when it was saved.
-    saved: (StreamPosition, Tick),
+    skipped_message_count: u64,
+    /// The reader position that is stored in the persistent session, and the time at which it was stored.
+    saved_position_and_time: (StreamPosition, Tick),
 }
 
-impl Reader {
+impl StreamReader {
     fn new(broker: &Broker, filter: &Arc<str>, start: &Arc<StreamPosition>) -> Option<Self> {
         let name = Resolver { stream_prefix: true, ..Resolver::default() }.filter(filter).ok()?;
         let (stream, _) = name.stream()?;
         Some(Self {
-            filter: Arc::clone(filter),
+            subscription_filter: Arc::clone(filter),
             start: Arc::clone(start),
-            stream: stream.to_owned(),
+            stream_name: stream.to_owned(),
             id: stream_catalog::id_of(broker, stream),
-            topics: if name.topic().is_empty() { "#" } else { name.topic() }.to_owned(),
-            next: None,
-            buffer: VecDeque::new(),
-            skipped: 0,
-            saved: (**start, broker.clock.tick()),
+            topic_filter: if name.topic().is_empty() { "#" } else { name.topic() }.to_owned(),
+            next_read_offset: None,
+            unsent_entries: VecDeque::new(),
+            skipped_message_count: 0,
+            saved_position_and_time: (**start, broker.clock.tick()),
         })
     }
 
-    /// The subscription's options, or `None` if it has ended. Call it again after each wait.
-    fn options(&self, context: &ReaderContext) -> Option<SubscriptionOptions> {
-        let is_current =
-            context.shared.starts.lock().get(&self.filter).is_some_and(|start| Arc::ptr_eq(start, &self.start));
-        context.subscriber.filters().get(&self.filter).copied().filter(|_| is_current)
+    /// Returns the subscription's options, or `None` if the subscription has ended. Call it again after each `await`.
+    fn subscription_options(&self, context: &ReaderContext) -> Option<SubscriptionOptions> {
+        let is_current = context
+            .shared_state
+            .start_positions
+            .lock()
+            .get(&self.subscription_filter)
+            .is_some_and(|start| Arc::ptr_eq(start, &self.start));
+        context.subscriber.filters().get(&self.subscription_filter).copied().filter(|_| is_current)
     }
 
     /// The offset of the next message to send.
-    fn position(&self) -> Option<u64> {
-        self.buffer.front().map(|entry| entry.sequence).or(self.next)
+    fn next_send_offset(&self) -> Option<u64> {
+        self.unsent_entries.front().map(|entry| entry.sequence).or(self.next_read_offset)
     }
 
-    async fn step(&mut self, context: &ReaderContext) -> Result<Step, String> {
+    async fn read_and_deliver_page(&mut self, context: &ReaderContext) -> Result<ReaderStepResult, String> {
         let broker = &*context.broker;
-        let Some(next) = self.next else { return self.resolve_start(context).await };
-        let has_read = self.buffer.is_empty() && next < scan::offsets(broker, self.id).end;
+        let Some(next) = self.next_read_offset else { return self.resolve_start_offset(context).await };
+        let has_read = self.unsent_entries.is_empty() && next < scan::stream_offset_range(broker, self.id).end;
         if has_read {
             self.fill_buffer(context, next).await?;
         }
-        let Some(options) = self.options(context) else { return Ok(Step::Advanced) };
+        let Some(options) = self.subscription_options(context) else { return Ok(ReaderStepResult::Advanced) };
         let rights = context.subscriber.rights();
-        if !self.buffer.is_empty() && !rights.may_read_stream(&self.stream) {
-            return Ok(Step::Blocked);
+        if !self.unsent_entries.is_empty() && !rights.may_read_stream(&self.stream_name) {
+            return Ok(ReaderStepResult::Blocked);
         }
         let step = match context.subscriber.session {
-            Some(session) => self.queue_page(broker, session, (options, &rights)).await,
-            None => self.send(context, (options, &rights)),
+            Some(session) => self.queue_for_persistent_session(broker, session, (options, &rights)).await,
+            None => self.send_to_transient_session(context, (options, &rights)),
         };
-        Ok(if has_read { Step::Advanced } else { step })
+        Ok(if has_read { ReaderStepResult::Advanced } else { step })
     }
 
     /// Waits until the SUBACK is sent, and then resolves the subscription's start position to an offset.
-    async fn resolve_start(&mut self, context: &ReaderContext) -> Result<Step, String> {
+    async fn resolve_start_offset(&mut self, context: &ReaderContext) -> Result<ReaderStepResult, String> {
         let broker = &*context.broker;
         if context.subscriber.session.is_some() {
             broker.store.wait(broker.store.submitted()).await;
@@ -246,118 +254,128 @@ impl Reader {
         {
             let mut state = context.client.lock();
             if state.replays_at_barrier > 0 {
-                return Ok(Step::Blocked);
+                return Ok(ReaderStepResult::Blocked);
             }
             if state.release_acks(broker.store.applied()) {
-                context.client.schedule(&mut state);
+                context.client.schedule_flush(&mut state);
             }
         }
         if !broker.cluster.read_barrier(self.id.0).await {
-            return Ok(Step::Blocked);
+            return Ok(ReaderStepResult::Blocked);
         }
-        self.next = Some(match self.saved.0 {
+        self.next_read_offset = Some(match self.saved_position_and_time.0 {
             // A restored backup can have a shorter stream than its reader has seen.
-            StreamPosition::Offset(offset) => offset.min(scan::offsets(broker, self.id).end),
-            StreamPosition::Time(time) => scan::seek(broker, self.id, time).await?,
+            StreamPosition::Offset(offset) => offset.min(scan::stream_offset_range(broker, self.id).end),
+            StreamPosition::Time(time) => scan::find_offset_by_time(broker, self.id, time).await?,
         });
-        Ok(Step::Advanced)
+        Ok(ReaderStepResult::Advanced)
     }
 
     async fn fill_buffer(&mut self, context: &ReaderContext, next: u64) -> Result<(), String> {
         let broker = &*context.broker;
-        let page = scan::read(broker, self.id, next, scan::PAGE_ENTRIES).await?;
-        let first = page.first().map_or_else(|| scan::offsets(broker, self.id).start.max(next), |entry| entry.sequence);
+        let page = scan::read_stream_entries(broker, self.id, next, scan::MAX_PAGE_ENTRIES).await?;
+        let first = page
+            .first()
+            .map_or_else(|| scan::stream_offset_range(broker, self.id).start.max(next), |entry| entry.sequence);
         if first > next {
             let client = escape(&context.client.client_id);
             let skipped = first - next;
-            tracing::warn!(%client, stream = self.stream, skipped, "a reader skips messages that the stream no longer has");
-            broker.streams.skipped_messages.fetch_add(skipped, Ordering::Relaxed);
-            self.skipped += skipped;
+            tracing::warn!(%client, stream = self.stream_name, skipped, "a reader skips messages that the stream no longer has");
+            broker.stream_catalog.skipped_messages.fetch_add(skipped, Ordering::Relaxed);
+            self.skipped_message_count += skipped;
         }
-        self.next = Some(page.last().map_or(first, |entry| entry.sequence + 1));
-        self.buffer = page.into_iter().filter(|entry| topic::matches(&self.topics, entry.message.topic())).collect();
+        self.next_read_offset = Some(page.last().map_or(first, |entry| entry.sequence + 1));
+        self.unsent_entries =
+            page.into_iter().filter(|entry| topic::matches(&self.topic_filter, entry.message.topic())).collect();
         Ok(())
     }
 
     /// Returns the next authorized message without removing it, and drops the denied messages before it. A message is
     /// authorized if a subscription to the filter, or to the message's topic, would have delivered it.
-    fn peek(&mut self, rights: &Rights) -> Option<Arc<Message>> {
+    fn peek_authorized_message(&mut self, rights: &Rights) -> Option<Arc<Message>> {
         let may_subscribe = |filter: &str| rights.granted_qos(&Name::routed(filter), QoS::ExactlyOnce).is_some();
-        while let Some(entry) = self.buffer.front() {
+        while let Some(entry) = self.unsent_entries.front() {
             let topic = entry.message.topic();
-            if rights.is_open() || (rights.receive(topic) && (may_subscribe(topic) || may_subscribe(&self.topics))) {
-                return Some(Arc::new(with_stream_properties(entry, self.skipped)));
+            if rights.is_open()
+                || (rights.receive(topic) && (may_subscribe(topic) || may_subscribe(&self.topic_filter)))
+            {
+                return Some(Arc::new(with_stream_properties(entry, self.skipped_message_count)));
             }
-            self.buffer.pop_front();
+            self.unsent_entries.pop_front();
         }
         None
     }
 
-    fn take(&mut self) -> Option<StoredEntry> {
-        self.skipped = 0;
-        self.buffer.pop_front()
+    fn pop_next_entry(&mut self) -> Option<StoredEntry> {
+        self.skipped_message_count = 0;
+        self.unsent_entries.pop_front()
     }
 
     /// Sends messages to a transient session, as far as its window and its socket allow.
-    fn send(&mut self, context: &ReaderContext, (options, rights): (SubscriptionOptions, &Rights)) -> Step {
-        let before = self.buffer.len();
+    fn send_to_transient_session(
+        &mut self,
+        context: &ReaderContext,
+        (options, rights): (SubscriptionOptions, &Rights),
+    ) -> ReaderStepResult {
+        let before = self.unsent_entries.len();
         let now = context.broker.clock.now();
         let identifiers = options.identifier.as_slice();
-        let delivery = DeliveryOptions { qos: options.qos, retain: false, identifiers, share: None };
+        let delivery = DeliveryOptions { qos: options.qos, retain: false, subscription_ids: identifiers, share: None };
         let mut state = context.client.lock();
         while !state.is_closed()
             && if options.qos == QoS::AtMostOnce {
-                !state.is_slow()
+                !state.is_slow_reader()
             } else {
-                state.has_room() && !state.has_transient_backlog()
+                state.has_send_window_room() && !state.has_transient_backlog()
             }
-            && let Some(message) = self.peek(rights)
+            && let Some(message) = self.peek_authorized_message(rights)
         {
-            state.deliver(&MessageView::from_message(&message, now), &delivery, true);
-            self.take();
+            state.deliver_live_message(&MessageView::from_message(&message, now), &delivery, true);
+            self.pop_next_entry();
         }
         if !state.outbox.is_empty() {
-            context.client.schedule(&mut state);
+            context.client.schedule_flush(&mut state);
         }
-        match self.buffer.len() {
-            0 if before == 0 => Step::CaughtUp,
-            remaining if remaining == before => Step::Blocked,
-            _ => Step::Advanced,
+        match self.unsent_entries.len() {
+            0 if before == 0 => ReaderStepResult::CaughtUp,
+            remaining if remaining == before => ReaderStepResult::Blocked,
+            _ => ReaderStepResult::Advanced,
         }
     }
 
-    /// Moves messages into the queue of a persistent session, which keeps half of its room for other subscriptions.
-    async fn queue_page(
+    /// Moves stream messages into the queue of a persistent session. Half of the queue's capacity is left for other
+    /// subscriptions.
+    async fn queue_for_persistent_session(
         &mut self,
         broker: &Broker,
         (shard, session): (ShardId, SessionId),
         (options, rights): (SubscriptionOptions, &Rights),
-    ) -> Step {
+    ) -> ReaderStepResult {
         let read = |state: &nightjar_shard::Shard| {
             let session = state.session(session)?;
-            let position = session.subscription(&self.filter)?.stream_position()?;
+            let position = session.subscription(&self.subscription_filter)?.stream_position()?;
             Some((position, *session.limits(), session.queued(), session.queued_bytes()))
         };
         let Some((saved, limits, mut messages, mut bytes)) = read(&broker.store.lock(shard)) else {
-            return Step::Blocked;
+            return ReaderStepResult::Blocked;
         };
-        if saved != self.saved.0 {
+        if saved != self.saved_position_and_time.0 {
             // The stored position is not the expected one: the last operation was dropped, or an earlier connection's
             // operation was applied first. Continue from the stored position.
-            (self.saved.0, self.next, self.skipped) = (saved, None, 0);
-            self.buffer.clear();
-            return Step::Advanced;
+            (self.saved_position_and_time.0, self.next_read_offset, self.skipped_message_count) = (saved, None, 0);
+            self.unsent_entries.clear();
+            return ReaderStepResult::Advanced;
         }
-        let max_messages = (limits.messages / 2).clamp(1, scan::PAGE_ENTRIES as u64);
-        let max_bytes = (limits.bytes / 2).min(scan::PAGE_BYTES as u64);
+        let max_messages = (limits.messages / 2).clamp(1, scan::MAX_PAGE_ENTRIES as u64);
+        let max_bytes = (limits.bytes / 2).min(scan::MAX_PAGE_BYTES as u64);
         // Wait until the session's queue holds at most half a page, so that each operation queues many messages.
-        if !self.buffer.is_empty() && (messages > max_messages / 2 || bytes > max_bytes / 2) {
-            return Step::Blocked;
+        if !self.unsent_entries.is_empty() && (messages > max_messages / 2 || bytes > max_bytes / 2) {
+            return ReaderStepResult::Blocked;
         }
         let identifiers = options.identifier.map(|identifier| Arc::from([identifier]));
         let mut entries = Vec::new();
         while messages < max_messages
-            && let Some(message) = self.peek(rights)
+            && let Some(message) = self.peek_authorized_message(rights)
         {
             bytes +=
                 bytes_in_queue(message.topic_bytes().len(), message.properties().len(), message.payload().len(), 1);
@@ -369,22 +387,28 @@ impl Reader {
             let identifiers = identifiers.clone();
             let entry =
                 Entry { sequence: 0, message, qos, retain: false, identifiers, share: None, pubrec_received: false };
-            entries.extend(self.take().map(|stored| StoredEntry { entry, ..stored }));
+            entries.extend(self.pop_next_entry().map(|stored| StoredEntry { entry, ..stored }));
         }
-        let to = self.position().map_or(saved, StreamPosition::Offset);
+        let to = self.next_send_offset().map_or(saved, StreamPosition::Offset);
         let now = broker.clock.tick();
-        if to == saved && self.buffer.is_empty() {
-            return Step::CaughtUp;
+        if to == saved && self.unsent_entries.is_empty() {
+            return ReaderStepResult::CaughtUp;
         }
-        if entries.is_empty() && now.since(self.saved.1) < SAVE_INTERVAL_MS {
-            return Step::Blocked;
+        if entries.is_empty() && now.since(self.saved_position_and_time.1) < SAVE_INTERVAL_MS {
+            return ReaderStepResult::Blocked;
         }
-        self.saved = (to, now);
-        let op = Op::QueueFromStream { session, filter: Arc::clone(&self.filter), from: Some(saved), to, entries };
-        // After a failure, the next step finds the old position.
-        match commit(broker, vec![(shard, op)]).await {
-            Ok(()) => Step::Advanced,
-            Err(_) => Step::Blocked,
+        self.saved_position_and_time = (to, now);
+        let op = Op::QueueFromStream {
+            session,
+            filter: Arc::clone(&self.subscription_filter),
+            from: Some(saved),
+            to,
+            entries,
+        };
+        // If the commit fails, the next step continues from the old stored position.
+        match commit_ops(broker, vec![(shard, op)]).await {
+            Ok(()) => ReaderStepResult::Advanced,
+            Err(_) => ReaderStepResult::Blocked,
         }
     }
 }

@@ -4,9 +4,9 @@
 //! is queued once, whichever node leads the shard.
 
 use super::scan::Scan;
-use super::{StreamError, change_record, prepare_change, with_stream_properties};
-use crate::dead_letters::replay::Target;
-use crate::dead_letters::{CHECK_INTERVAL, commit, shards};
+use super::{StreamError, commit_record_change, wait_until_shard_writable, with_stream_properties};
+use crate::dead_letters::replay::DestinationQueue;
+use crate::dead_letters::{BACKGROUND_CHECK_INTERVAL, all_shard_ids, commit_ops};
 use crate::{Broker, Handle, loops, stream_catalog};
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::Message;
@@ -19,13 +19,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-const KEY_PREFIX: &str = "replay/";
-/// A replay is forgotten this long after its last progress. Expiring also keeps it out of a restored backup.
-const RETENTION_MS: u64 = 30 * 86_400_000;
+const REPLAY_KEY_PREFIX: &str = "replay/";
+/// A replay's record expires this many milliseconds after its last progress. The expiry also keeps an old replay from
+/// resuming when a backup is restored.
+const REPLAY_RECORD_RETENTION_MS: u64 = 30 * 86_400_000;
 const MAX_RUNNING_REPLAYS: usize = 16;
 const MAX_ENDED_REPLAYS: usize = 100;
-/// A replay fills a queue up to a quarter of its limits, and at most this far, so that live messages neither overflow nor
-/// wait long.
+/// The maximum number of messages and bytes to which a replay fills its destination queue. A replay also stops at a
+/// quarter of the queue's limits, so that live messages neither overflow the queue nor wait long.
 const MAX_QUEUED_MESSAGES_AND_BYTES: (u64, u64) = (4_096, 16 << 20);
 const FULL_QUEUE_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum number of pages that one step reads without finding a selected message.
@@ -50,11 +51,11 @@ pub struct StreamReplay {
     pub id: String,
     /// The name of the bridge or sink.
     pub bridge: String,
-    /// The selected messages.
+    /// The scan that selects the messages to replay, and tracks its progress.
     pub scan: Scan,
     /// The offset at which the replay began.
     pub first: u64,
-    /// The number of queued messages.
+    /// The number of messages that the replay has queued.
     pub queued: u64,
     /// The number of selected messages that the bridge's rules, permissions or queue size exclude.
     pub excluded: u64,
@@ -66,29 +67,36 @@ pub struct StreamReplay {
     pub end: Option<ReplayEnd>,
 }
 
-fn queue_name(bridge: &str) -> String {
+fn bridge_queue_name(bridge: &str) -> String {
     format!("{BRIDGE_PREFIX}{bridge}")
 }
 
-fn destination(broker: &Broker, bridge: &str) -> Result<Target, StreamError> {
+fn find_destination_queue(broker: &Broker, bridge: &str) -> Result<DestinationQueue, StreamError> {
     let missing = "bridge: there is no such bridge or sink, or it has no stored queue (clean_local)";
-    Target::find(broker, &queue_name(bridge), None).map_err(|_| StreamError::NotFound(missing.to_owned()))
+    DestinationQueue::find(broker, &bridge_queue_name(bridge), None)
+        .map_err(|_| StreamError::NotFound(missing.to_owned()))
 }
 
 impl StreamReplay {
-    fn shard(&self, broker: &Broker) -> ShardId {
-        broker.store.shard_of(&queue_name(&self.bridge))
+    fn destination_shard(&self, broker: &Broker) -> ShardId {
+        broker.store.shard_of(&bridge_queue_name(&self.bridge))
     }
 
-    fn key(&self) -> Arc<str> {
-        format!("{KEY_PREFIX}{}", self.id).into()
+    fn record_key(&self) -> Arc<str> {
+        format!("{REPLAY_KEY_PREFIX}{}", self.id).into()
     }
 
     /// The change that stores this replay in place of `old`.
     fn to_record_change(&self, old: Option<Arc<str>>, now: Wall) -> RecordChange {
-        let record =
-            Record { value: serde_json::json!(self).to_string().into(), expires: Some(Wall(now.0 + RETENTION_MS)) };
-        RecordChange { key: self.key(), expected: old.map_or(Expected::Absent, Expected::Value), record: Some(record) }
+        let record = Record {
+            value: serde_json::json!(self).to_string().into(),
+            expires: Some(Wall(now.0 + REPLAY_RECORD_RETENTION_MS)),
+        };
+        RecordChange {
+            key: self.record_key(),
+            expected: old.map_or(Expected::Absent, Expected::Value),
+            record: Some(record),
+        }
     }
 }
 
@@ -96,9 +104,9 @@ impl StreamReplay {
 fn stored_replays(broker: &Broker) -> Vec<(StreamReplay, Arc<str>)> {
     let mut replays = Vec::new();
     let now = broker.clock.now();
-    for shard in shards(broker) {
+    for shard in all_shard_ids(broker) {
         let state = broker.store.lock(shard);
-        let current = state.records(KEY_PREFIX).filter(|(_, record)| record.expires.is_none_or(|at| at > now));
+        let current = state.records(REPLAY_KEY_PREFIX).filter(|(_, record)| record.expires.is_none_or(|at| at > now));
         replays.extend(current.map(|(_, record)| Arc::clone(&record.value)));
     }
     let parse = |value: Arc<str>| Some((serde_json::from_str::<StreamReplay>(&value).ok()?, value));
@@ -109,18 +117,21 @@ fn stored_replays(broker: &Broker) -> Vec<(StreamReplay, Arc<str>)> {
 
 pub(super) async fn run(broker: Arc<Broker>) {
     loop {
-        let mut pause = CHECK_INTERVAL;
+        let mut pause = BACKGROUND_CHECK_INTERVAL;
         // The replays of one destination run in turn, so that its messages stay in order.
         let mut busy = BTreeSet::new();
         for (replay, value) in stored_replays(&broker) {
             let is_next = replay.end.is_none() && busy.insert(replay.bridge.clone());
-            if is_next && broker.cluster.may_acknowledge() && broker.cluster.leads(replay.shard(&broker)) {
-                pause = pause.min(match step(&broker, replay, value).await {
+            if is_next
+                && broker.cluster.may_acknowledge()
+                && broker.cluster.leads_shard(replay.destination_shard(&broker))
+            {
+                pause = pause.min(match replay_next_page(&broker, replay, value).await {
                     Ok(true) => Duration::ZERO,
                     Ok(false) => FULL_QUEUE_INTERVAL,
                     Err(error) => {
                         tracing::debug!(error, "a replay will be retried");
-                        CHECK_INTERVAL
+                        BACKGROUND_CHECK_INTERVAL
                     }
                 });
             }
@@ -132,40 +143,40 @@ pub(super) async fn run(broker: Arc<Broker>) {
 }
 
 /// The copy of a recorded message for a bridge's queue.
-fn copy_for_bridge(broker: &Broker, target: &Target, mut stored: StoredEntry) -> StoredEntry {
+fn copy_for_bridge(broker: &Broker, target: &DestinationQueue, mut stored: StoredEntry) -> StoredEntry {
     stored.entry.message = if target.is_sink() {
         let mut message = Message::clone(&stored.message);
         message.expires = None;
         Arc::new(message)
     } else {
-        // Clear the retain flag, with which the message could replace a newer retained value. Replace its old stamp
-        // too, which would make it count as a loop.
+        // Clear the retain flag, so that the message cannot replace a newer retained value. Also replace the message's
+        // old loop-detection stamp, with which it would count as a loop.
         stored.entry.retain = false;
         loops::with_new_stamp(broker, &with_stream_properties(&stored, 0))
     };
     stored
 }
 
-/// Queues the next page. Returns false if the destination has no room.
-async fn step(broker: &Broker, mut replay: StreamReplay, old: Arc<str>) -> Result<bool, String> {
-    let shard = replay.shard(broker);
+/// Queues the next page of a stream replay. Returns false if the destination queue has no room.
+async fn replay_next_page(broker: &Broker, mut replay: StreamReplay, old: Arc<str>) -> Result<bool, String> {
+    let shard = replay.destination_shard(broker);
     let stream = stream_catalog::id_of(broker, &replay.scan.stream).1;
-    let Ok(mut target) = destination(broker, &replay.bridge) else {
+    let Ok(mut target) = find_destination_queue(broker, &replay.bridge) else {
         replay.end = Some(ReplayEnd::Failed("the bridge was removed".to_owned()));
         let change = replay.to_record_change(Some(old), broker.clock.now());
-        return change_record(broker, shard, change).await.map_err(|error| format!("{error:?}"));
+        return commit_record_change(broker, shard, change).await.map_err(|error| format!("{error:?}"));
     };
     // A draining bridge has no subscriptions, and would exclude every message.
     if !target.has_subscriptions()
         || !target.is_below_fill_limit(MAX_QUEUED_MESSAGES_AND_BYTES)
-        || broker.pressure.is_disk_low()
+        || broker.resource_pressure.is_disk_low()
     {
         return Ok(false);
     }
     let mut entries = Vec::new();
     for _ in 0..PAGES_PER_STEP {
         for mut stored in replay.scan.read_page(broker).await? {
-            if target.authorize(&mut stored).is_err() {
+            if target.authorize_entry(&mut stored).is_err() {
                 replay.excluded += 1;
                 continue;
             }
@@ -173,34 +184,34 @@ async fn step(broker: &Broker, mut replay: StreamReplay, old: Arc<str>) -> Resul
             let copy = copy_for_bridge(broker, &target, stored.leaving(stream, ""));
             if !target.fits_in_empty_queue(&copy) {
                 replay.excluded += 1;
-            } else if target.is_below_fill_limit(MAX_QUEUED_MESSAGES_AND_BYTES) && target.reserve(&copy) {
+            } else if target.is_below_fill_limit(MAX_QUEUED_MESSAGES_AND_BYTES) && target.try_reserve_space(&copy) {
                 entries.push(copy);
             } else {
                 replay.scan.next = offset;
-                return finish_step(broker, (replay, old), &target, entries).await;
+                return commit_page_and_progress(broker, (replay, old), &target, entries).await;
             }
         }
         if !entries.is_empty() || replay.scan.is_finished() {
             break;
         }
     }
-    finish_step(broker, (replay, old), &target, entries).await
+    commit_page_and_progress(broker, (replay, old), &target, entries).await
 }
 
-async fn finish_step(
+async fn commit_page_and_progress(
     broker: &Broker,
     (mut replay, old): (StreamReplay, Arc<str>),
-    target: &Target,
+    target: &DestinationQueue,
     entries: Vec<StoredEntry>,
 ) -> Result<bool, String> {
     replay.queued += entries.len() as u64;
     replay.end = replay.scan.is_finished().then_some(ReplayEnd::Finished);
     let now = broker.clock.now();
-    let shard = replay.shard(broker);
+    let shard = replay.destination_shard(broker);
     let change = Box::new(replay.to_record_change(Some(Arc::clone(&old)), now));
     let has_progress = change.record.as_ref().is_some_and(|record| record.value != old);
-    let (&QueueKey::Session(session), true) = (target.key(), has_progress) else { return Ok(false) };
-    commit(broker, vec![(shard, Op::RequeueIf { change, session, entries, now })]).await?;
+    let (&QueueKey::Session(session), true) = (target.queue_key(), has_progress) else { return Ok(false) };
+    commit_ops(broker, vec![(shard, Op::RequeueIf { change, session, entries, now })]).await?;
     if replay.end.is_some() {
         let StreamReplay { id, bridge, queued, excluded, scan, .. } = &replay;
         tracing::info!(id, bridge, stream = scan.stream, queued, excluded, skipped = scan.skipped, "replay finished");
@@ -222,10 +233,10 @@ impl Handle {
     /// If there is no such bridge, or the stream cannot be read.
     #[doc(hidden)]
     pub async fn preview_replay_page(&self, bridge: &str, scan: &mut Scan) -> Result<(u64, u64), StreamError> {
-        let target = destination(&self.broker, bridge)?;
+        let target = find_destination_queue(&self.broker, bridge)?;
         let mut page = self.scan_page(scan).await?;
         let accepted =
-            page.iter_mut().map(|stored| target.authorize(stored).is_ok() && target.fits_in_empty_queue(stored));
+            page.iter_mut().map(|stored| target.authorize_entry(stored).is_ok() && target.fits_in_empty_queue(stored));
         let queued = accepted.filter(|is_accepted| *is_accepted).count() as u64;
         Ok((queued, page.len() as u64 - queued))
     }
@@ -249,8 +260,8 @@ impl Handle {
             started_by: started_by.to_owned(),
             end: None,
         };
-        prepare_change(broker, replay.shard(broker)).await?;
-        destination(broker, bridge)?;
+        wait_until_shard_writable(broker, replay.destination_shard(broker)).await?;
+        find_destination_queue(broker, bridge)?;
         let (ended, running): (Vec<_>, Vec<_>) =
             self.stream_replays().into_iter().partition(|other| other.end.is_some());
         if running.len() >= MAX_RUNNING_REPLAYS {
@@ -259,10 +270,10 @@ impl Handle {
             )));
         }
         for old in ended.iter().rev().skip(MAX_ENDED_REPLAYS) {
-            let removal = RecordChange { key: old.key(), expected: Expected::Any, record: None };
-            change_record(broker, old.shard(broker), removal).await?;
+            let removal = RecordChange { key: old.record_key(), expected: Expected::Any, record: None };
+            commit_record_change(broker, old.destination_shard(broker), removal).await?;
         }
-        change_record(broker, replay.shard(broker), replay.to_record_change(None, now)).await?;
+        commit_record_change(broker, replay.destination_shard(broker), replay.to_record_change(None, now)).await?;
         Ok(replay)
     }
 
@@ -277,13 +288,13 @@ impl Handle {
             let found = self.stream_replays().into_iter().find(|replay| replay.id == id);
             found.ok_or_else(|| StreamError::NotFound("no such replay".to_owned()))
         };
-        prepare_change(broker, find()?.shard(broker)).await?;
+        wait_until_shard_writable(broker, find()?.destination_shard(broker)).await?;
         let mut replay = find()?;
         if replay.end.is_none() {
             replay.end = Some(ReplayEnd::Cancelled);
             // A running replay updates its record constantly, so a conditional change might never succeed.
             let change = RecordChange { expected: Expected::Any, ..replay.to_record_change(None, broker.clock.now()) };
-            change_record(broker, replay.shard(broker), change).await?;
+            commit_record_change(broker, replay.destination_shard(broker), change).await?;
         }
         Ok(replay)
     }

@@ -10,20 +10,21 @@ use nightjar_shard::internal::StoredEntry;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// The size limits of one page of a stream. Pages are small because a read decodes its entries under the shard lock,
-/// which delays acknowledgements.
-pub(super) const PAGE_ENTRIES: usize = 512;
-pub(super) const PAGE_BYTES: usize = 256 << 10;
+/// The maximum number of messages in one page of a stream. Pages are small because a read decodes its entries under the
+/// shard lock, which delays acknowledgements.
+pub(super) const MAX_PAGE_ENTRIES: usize = 512;
+pub(super) const MAX_PAGE_BYTES: usize = 256 << 10;
 /// How many milliseconds a stream's arrival times can be out of order in a cluster. Each node batches QoS 0 messages
 /// for up to a second.
 const CLUSTER_MAX_REORDERING_MS: u64 = 1_500;
 
-pub(super) fn offsets(broker: &Broker, (shard, id): StreamId) -> Range<u64> {
+pub(super) fn stream_offset_range(broker: &Broker, (shard, id): StreamId) -> Range<u64> {
     broker.store.lock(shard).stream_offsets(id)
 }
 
-/// Reads up to `limit` messages from the offset `from` on, or from the oldest one.
-pub(super) async fn read(
+/// Reads up to `limit` messages of a stream, starting at the offset `from`. If that offset was trimmed, starts at the
+/// oldest message.
+pub(super) async fn read_stream_entries(
     broker: &Broker,
     (shard, id): StreamId,
     from: u64,
@@ -31,7 +32,7 @@ pub(super) async fn read(
 ) -> Result<Vec<StoredEntry>, String> {
     let read = broker.store.read_in_task(shard, move |shard, tables| {
         let mut page: Vec<StoredEntry> = Vec::new();
-        shard.read_stored(tables, id, from.max(shard.stream_offsets(id).start), limit, PAGE_BYTES, &mut page)?;
+        shard.read_stored(tables, id, from.max(shard.stream_offsets(id).start), limit, MAX_PAGE_BYTES, &mut page)?;
         Ok(page)
     });
     let page = read.await.map_err(|error| format!("cannot read the stream: {error}"));
@@ -40,17 +41,21 @@ pub(super) async fn read(
     page
 }
 
-/// The arrival time of the first message from an offset on.
-pub(super) async fn time_at(broker: &Broker, stream: StreamId, offset: u64) -> Result<Option<Wall>, String> {
-    Ok(read(broker, stream, offset, 1).await?.first().map(arrival_time))
+/// The arrival time of the stream's first message at or after `offset`.
+pub(super) async fn arrival_time_at_offset(
+    broker: &Broker,
+    stream: StreamId,
+    offset: u64,
+) -> Result<Option<Wall>, String> {
+    Ok(read_stream_entries(broker, stream, offset, 1).await?.first().map(arrival_time))
 }
 
 /// Finds the first offset at or after `time` by binary search, assuming that arrival times increase.
 pub(super) async fn binary_search_time(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, String> {
-    let Range { start: mut low, end: mut high } = offsets(broker, stream);
+    let Range { start: mut low, end: mut high } = stream_offset_range(broker, stream);
     while low < high {
         let middle = u64::midpoint(low, high);
-        match time_at(broker, stream, middle).await? {
+        match arrival_time_at_offset(broker, stream, middle).await? {
             Some(arrived) if arrived < time => low = middle + 1,
             _ => high = middle,
         }
@@ -62,12 +67,12 @@ fn max_reordering_ms(broker: &Broker) -> u64 {
     if broker.cluster.is_standalone() { 0 } else { CLUSTER_MAX_REORDERING_MS }
 }
 
-/// The offset of the first message from `time` on, or the end of the stream.
-pub(super) async fn seek(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, String> {
-    let end = offsets(broker, stream).end;
+/// Returns the offset of the first message that arrived at or after `time`, or the end of the stream if there is none.
+pub(super) async fn find_offset_by_time(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, String> {
+    let end = stream_offset_range(broker, stream).end;
     let mut offset = binary_search_time(broker, stream, Wall(time.0.saturating_sub(max_reordering_ms(broker)))).await?;
     while offset < end && max_reordering_ms(broker) > 0 {
-        let page = read(broker, stream, offset, PAGE_ENTRIES).await?;
+        let page = read_stream_entries(broker, stream, offset, MAX_PAGE_ENTRIES).await?;
         match (page.iter().find(|entry| arrival_time(entry) >= time), page.last()) {
             (Some(first), _) => return Ok(first.sequence),
             (None, Some(last)) => offset = last.sequence + 1,
@@ -82,11 +87,11 @@ pub(super) async fn seek(broker: &Broker, stream: StreamId, time: Wall) -> Resul
 pub struct Scan {
     /// The stream's name.
     pub stream: String,
-    /// The topic filter.
+    /// Selects only the messages whose topics match this filter.
     pub filter: String,
-    /// The earliest arrival time.
+    /// Selects only the messages that arrived at or after this time.
     pub from: Wall,
-    /// The first arrival time that is excluded.
+    /// Selects only the messages that arrived before this time.
     pub to: Wall,
     /// The next offset to read.
     pub next: u64,
@@ -106,8 +111,8 @@ impl Scan {
     /// Reads the next page, and returns its selected messages. The result may be empty.
     pub(super) async fn read_page(&mut self, broker: &Broker) -> Result<Vec<StoredEntry>, String> {
         let stream = stream_catalog::id_of(broker, &self.stream);
-        let mut page = read(broker, stream, self.next, PAGE_ENTRIES).await?;
-        let stored = offsets(broker, stream);
+        let mut page = read_stream_entries(broker, stream, self.next, MAX_PAGE_ENTRIES).await?;
+        let stored = stream_offset_range(broker, stream);
         if page.is_empty() && stored.end < self.end {
             return Err("this node has not received all of the stream yet: try again".to_owned());
         }
@@ -125,12 +130,12 @@ impl Scan {
 
 /// Chooses the only stream that overlaps `filter`, or else the only stream that covers it completely.
 fn choose_stream(broker: &Broker, filter: &str) -> Result<String, StreamError> {
-    let known = broker.streams.all();
+    let known = broker.stream_catalog.all();
     let recorded = |name: &str, relates: fn(&str, &str) -> bool| {
         let stream = &known[name];
         let defined = stream.definition.iter().flat_map(|definition| &definition.recorded_topics);
         defined
-            .chain(stream.configured.iter().flat_map(|settings| &settings.topics))
+            .chain(stream.configured_settings.iter().flat_map(|settings| &settings.topics))
             .any(|topics| relates(topics, filter))
     };
     let candidates: Vec<&str> = known.keys().map(String::as_str).filter(|name| recorded(name, overlaps)).collect();
@@ -171,8 +176,8 @@ impl Handle {
             Ok(_) => {}
         }
         let stream = match stream {
-            Some(name) if broker.streams.all().contains_key(name) => name.to_owned(),
-            Some(_) => return Err(super::manage::unknown_stream(broker)),
+            Some(name) if broker.stream_catalog.all().contains_key(name) => name.to_owned(),
+            Some(_) => return Err(super::manage::unknown_stream_error(broker)),
             None => choose_stream(broker, filter)?,
         };
         let id = stream_catalog::id_of(broker, &stream);
@@ -181,11 +186,11 @@ impl Handle {
             broker.cluster.read_barrier(id.0).await;
         }
         let next = match times.start {
-            Wall(0) => Ok(offsets(broker, id).start),
-            start => seek(broker, id, start).await,
+            Wall(0) => Ok(stream_offset_range(broker, id).start),
+            start => find_offset_by_time(broker, id, start).await,
         };
         let end = match times.end {
-            Wall(u64::MAX) => Ok(offsets(broker, id).end),
+            Wall(u64::MAX) => Ok(stream_offset_range(broker, id).end),
             end => binary_search_time(broker, id, Wall(end.0.saturating_add(max_reordering_ms(broker)))).await,
         };
         let (next, end) = (next.map_err(StreamError::Unavailable)?, end.map_err(StreamError::Unavailable)?);

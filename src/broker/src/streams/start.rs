@@ -5,9 +5,10 @@ use nightjar_base::Wall;
 use nightjar_shard::internal::StreamPosition;
 use std::ops::Range;
 
-/// Numbers from this value up are Unix times in microseconds, as in EMQX. The value is in the year 2001.
+/// A start position of at least this value is a Unix time in microseconds, as in EMQX. As a time, this value lies in
+/// the year 2001.
 const MIN_MICROSECOND_TIMESTAMP: u64 = 1_000_000_000_000_000;
-const TIME_UNITS: [(&str, u64); 6] =
+const MILLIS_BY_TIME_UNIT: [(&str, u64); 6] =
     [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000), ("w", 604_800_000)];
 
 /// Parses `now`, a time before it such as `-12h`, a date, or an RFC 3339 time whose seconds are optional.
@@ -18,15 +19,15 @@ pub fn parse_time(text: &str, now: Wall) -> Option<Wall> {
     }
     if let Some(ago) = text.strip_prefix('-') {
         let (digits, unit) = ago.split_at(ago.find(|character: char| !character.is_ascii_digit())?);
-        let (_, factor) = TIME_UNITS.iter().find(|(name, _)| *name == unit)?;
+        let (_, factor) = MILLIS_BY_TIME_UNIT.iter().find(|(name, _)| *name == unit)?;
         return Some(Wall(now.0.saturating_sub(digits.parse::<u64>().ok()?.saturating_mul(*factor))));
     }
     Wall::from_zoned_date_time(text)
 }
 
-/// Parses a reader's start position. `offsets` is the stream's range on this node, which may be up to `lag` offsets
-/// behind.
-pub(crate) fn parse_start(
+/// Parses a reader's start position. `offsets` is the stream's range on this node. This node's copy may be up to `lag`
+/// offsets behind other nodes.
+pub(crate) fn parse_start_position(
     text: &str,
     offsets: Range<u64>,
     lag: u64,
@@ -72,7 +73,7 @@ mod tests {
         let starts = ["earliest", "0", "3", "latest", "1800000000000000", "-1s", "11", "1800000000", "first"];
         let [offset, time] = [StreamPosition::Offset, |millis| StreamPosition::Time(Wall(millis))];
         let expected = [offset(5), offset(5), offset(3), offset(10), time(NOW.0), time(NOW.0 - 1_000)];
-        let parsed: Vec<_> = starts.iter().filter_map(|text| parse_start(text, 5..10, 0, NOW).ok()).collect();
+        let parsed: Vec<_> = starts.iter().filter_map(|text| parse_start_position(text, 5..10, 0, NOW).ok()).collect();
         assert_eq!(parsed, expected);
     }
 }

@@ -14,80 +14,81 @@ const JUMP_TRUST_DELAY: Duration = Duration::from_secs(60 * 60);
 
 /// Detects jumps of the wall clock by comparing it with the monotonic clock.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ClockSteps {
-    /// Both clocks at the last reading.
-    wall: Wall,
-    tick: Tick,
+pub(crate) struct ClockJumpDetector {
+    /// The wall-clock time at the last reading. The next field is the monotonic time of the same reading.
+    last_wall_time: Wall,
+    last_tick: Tick,
     /// The total of the forward jumps that are not trusted yet, in milliseconds.
-    ahead_ms: u64,
-    /// Both clocks when the last jump was detected.
+    untrusted_jump_ms: u64,
+    /// The wall-clock time and the monotonic time at which the last jump was detected.
     last_jump: (Wall, Tick),
 }
 
-impl ClockSteps {
+impl ClockJumpDetector {
     /// Starts from the given readings, and assumes that the wall clock is correct.
     pub(crate) fn new(wall: Wall, tick: Tick) -> Self {
-        Self { wall, tick, ahead_ms: 0, last_jump: (wall, tick) }
+        Self { last_wall_time: wall, last_tick: tick, untrusted_jump_ms: 0, last_jump: (wall, tick) }
     }
 
     /// Records both clocks. Returns by how many milliseconds the wall clock was set forward since the last reading.
-    fn observe(&mut self, wall: Wall, tick: Tick) -> Option<u64> {
-        let expected = self.wall.0.saturating_add(tick.since(self.tick));
+    fn record_reading(&mut self, wall: Wall, tick: Tick) -> Option<u64> {
+        let expected = self.last_wall_time.0.saturating_add(tick.since(self.last_tick));
         let (forward, back) = (wall.0.saturating_sub(expected), expected.saturating_sub(wall.0));
-        (self.wall, self.tick) = (wall, tick);
+        (self.last_wall_time, self.last_tick) = (wall, tick);
         if forward.max(back) > JUMP_TOLERANCE_MS {
-            self.ahead_ms = self.ahead_ms.saturating_add(forward).saturating_sub(back);
+            self.untrusted_jump_ms = self.untrusted_jump_ms.saturating_add(forward).saturating_sub(back);
             self.last_jump = (wall, tick);
         } else if tick.since(self.last_jump.1) >= millis(JUMP_TRUST_DELAY) {
-            self.ahead_ms = 0;
+            self.untrusted_jump_ms = 0;
         }
         Some(forward).filter(|forward| *forward > JUMP_TOLERANCE_MS)
     }
 
     /// Deadlines up to this time have certainly passed.
     pub(crate) fn expired_before(&self) -> Wall {
-        Wall(self.wall.0.saturating_sub(self.ahead_ms))
+        Wall(self.last_wall_time.0.saturating_sub(self.untrusted_jump_ms))
     }
 
-    /// The time that the clock jumped to and the current time, while the jump is not trusted yet. A deadline in this
-    /// range was most likely computed from the new time, so callers that must not be late treat it as passed.
-    pub(crate) fn untrusted_range(&self) -> Option<(Wall, Wall)> {
-        Some((self.last_jump.0, self.wall)).filter(|_| self.ahead_ms > 0)
+    /// Returns the range from the time that the clock jumped to until now, while the jump is not trusted yet. A
+    /// deadline in this range was most likely computed after the jump, so callers that must not be late treat it as
+    /// passed.
+    pub(crate) fn range_since_untrusted_jump(&self) -> Option<(Wall, Wall)> {
+        Some((self.last_jump.0, self.last_wall_time)).filter(|_| self.untrusted_jump_ms > 0)
     }
 
     /// The time to compare with `deadline`, so that it expires neither early nor late.
     fn time_for_deadline(&self, deadline: Wall) -> Wall {
-        if deadline <= self.last_jump.0 { self.expired_before() } else { self.wall }
+        if deadline <= self.last_jump.0 { self.expired_before() } else { self.last_wall_time }
     }
 }
 
 /// A node's clock, with protection against forward jumps.
 pub(crate) struct TrustedTime {
     clock: Clock,
-    steps: Mutex<ClockSteps>,
+    jump_detector: Mutex<ClockJumpDetector>,
 }
 
 impl TrustedTime {
     pub(crate) fn new(clock: Clock) -> Self {
-        Self { steps: Mutex::new(ClockSteps::new(clock.now(), clock.tick())), clock }
+        Self { jump_detector: Mutex::new(ClockJumpDetector::new(clock.now(), clock.tick())), clock }
     }
 
     /// Accepts the clock's current time as the cluster time, without treating the change as a jump. `untrusted_ms` is
     /// the total of the recent forward jumps on other nodes.
-    pub(crate) fn adopt(&self, untrusted_ms: u64) {
-        let steps = ClockSteps::new(self.clock.now(), self.clock.tick());
-        *self.steps.lock() = ClockSteps { ahead_ms: untrusted_ms, ..steps };
+    pub(crate) fn adopt_current_time(&self, untrusted_ms: u64) {
+        let steps = ClockJumpDetector::new(self.clock.now(), self.clock.tick());
+        *self.jump_detector.lock() = ClockJumpDetector { untrusted_jump_ms: untrusted_ms, ..steps };
     }
 
     /// The total of the forward jumps that are not trusted yet, in milliseconds.
-    pub(crate) fn untrusted_ms(&self) -> u64 {
-        self.observe_clocks().ahead_ms
+    pub(crate) fn untrusted_jump_ms(&self) -> u64 {
+        self.observe_clocks().untrusted_jump_ms
     }
 
     /// Reads the clocks, logs a forward jump, and returns the updated state.
-    pub(crate) fn observe_clocks(&self) -> ClockSteps {
-        let mut steps = self.steps.lock();
-        if let Some(forward) = steps.observe(self.clock.now(), self.clock.tick()) {
+    pub(crate) fn observe_clocks(&self) -> ClockJumpDetector {
+        let mut steps = self.jump_detector.lock();
+        if let Some(forward) = steps.record_reading(self.clock.now(), self.clock.tick()) {
             let (seconds, minutes) = (forward / 1000, JUMP_TRUST_DELAY.as_secs() / 60);
             tracing::warn!(
                 seconds,
@@ -121,32 +122,32 @@ mod tests {
 
     const SECOND: u64 = 1_000;
     const HOUR: u64 = 3_600 * SECOND;
-    const START: Wall = Wall(1_000 * HOUR);
+    const START_TIME: Wall = Wall(1_000 * HOUR);
 
     /// A manual clock that is observed after every simulated second.
-    struct ObservedClock(Clock, ClockSteps);
+    struct ObservedClock(Clock, ClockJumpDetector);
 
     impl ObservedClock {
         fn new() -> Self {
-            let clock = Clock::manual(START);
-            let steps = ClockSteps::new(clock.now(), clock.tick());
+            let clock = Clock::manual(START_TIME);
+            let steps = ClockJumpDetector::new(clock.now(), clock.tick());
             Self(clock, steps)
         }
 
-        fn set(&mut self, to: u64) -> Option<u64> {
+        fn jump_to(&mut self, to: u64) -> Option<u64> {
             self.0.jump(Wall(to));
-            self.1.observe(self.0.now(), self.0.tick())
+            self.1.record_reading(self.0.now(), self.0.tick())
         }
 
         fn advance(&mut self, time: u64) {
             for _ in 0..time / SECOND {
                 self.0.advance(Duration::from_secs(1));
-                assert_eq!(self.1.observe(self.0.now(), self.0.tick()), None, "a jump is reported once");
+                assert_eq!(self.1.record_reading(self.0.now(), self.0.tick()), None, "a jump is reported once");
             }
         }
 
-        fn trusted_elapsed(&self) -> u64 {
-            self.1.expired_before().0 - START.0
+        fn trusted_elapsed_time(&self) -> u64 {
+            self.1.expired_before().0 - START_TIME.0
         }
     }
 
@@ -154,50 +155,50 @@ mod tests {
     fn a_forward_jump_is_trusted_after_an_hour() {
         let mut clock = ObservedClock::new();
         clock.advance(10 * SECOND);
-        assert_eq!(clock.trusted_elapsed(), 10 * SECOND);
-        assert_eq!(clock.set(START.0 + 10 * SECOND + 500 * HOUR), Some(500 * HOUR));
-        assert_eq!(clock.trusted_elapsed(), 10 * SECOND);
+        assert_eq!(clock.trusted_elapsed_time(), 10 * SECOND);
+        assert_eq!(clock.jump_to(START_TIME.0 + 10 * SECOND + 500 * HOUR), Some(500 * HOUR));
+        assert_eq!(clock.trusted_elapsed_time(), 10 * SECOND);
         clock.advance(HOUR - SECOND);
-        assert_eq!(clock.trusted_elapsed(), HOUR + 9 * SECOND, "trusted time advances at the monotonic rate");
+        assert_eq!(clock.trusted_elapsed_time(), HOUR + 9 * SECOND, "trusted time advances at the monotonic rate");
         clock.advance(SECOND);
-        assert_eq!(clock.trusted_elapsed(), 501 * HOUR + 10 * SECOND);
+        assert_eq!(clock.trusted_elapsed_time(), 501 * HOUR + 10 * SECOND);
     }
 
     #[test]
     fn each_forward_jump_restarts_the_trust_delay() {
         let mut clock = ObservedClock::new();
-        clock.set(START.0 + HOUR);
+        clock.jump_to(START_TIME.0 + HOUR);
         clock.advance(HOUR - SECOND);
-        clock.set(START.0 + 500 * HOUR);
+        clock.jump_to(START_TIME.0 + 500 * HOUR);
         clock.advance(HOUR - SECOND);
-        assert_eq!(clock.trusted_elapsed(), 2 * HOUR - 2 * SECOND);
+        assert_eq!(clock.trusted_elapsed_time(), 2 * HOUR - 2 * SECOND);
     }
 
     #[test]
     fn a_corrected_jump_expires_nothing() {
         let mut clock = ObservedClock::new();
-        clock.set(START.0 + 500 * HOUR);
+        clock.jump_to(START_TIME.0 + 500 * HOUR);
         clock.advance(60 * SECOND);
-        assert_eq!(clock.set(START.0 + 60 * SECOND), None);
-        assert_eq!((clock.trusted_elapsed(), clock.1.untrusted_range()), (60 * SECOND, None));
+        assert_eq!(clock.jump_to(START_TIME.0 + 60 * SECOND), None);
+        assert_eq!((clock.trusted_elapsed_time(), clock.1.range_since_untrusted_jump()), (60 * SECOND, None));
         // Jump back and then forward, with a deadline computed between the jumps.
-        clock.set(START.0 - 2 * HOUR);
-        let deadline = Wall(START.0 - HOUR);
+        clock.jump_to(START_TIME.0 - 2 * HOUR);
+        let deadline = Wall(START_TIME.0 - HOUR);
         assert!(clock.1.expired_before() < deadline);
-        clock.set(START.0 + 60 * SECOND);
+        clock.jump_to(START_TIME.0 + 60 * SECOND);
         assert!(clock.1.expired_before() < deadline);
         clock.advance(HOUR);
-        assert_eq!(clock.trusted_elapsed(), HOUR + 60 * SECOND);
+        assert_eq!(clock.trusted_elapsed_time(), HOUR + 60 * SECOND);
     }
 
     #[test]
     fn a_deadline_set_after_a_jump_expires_on_time() {
         let mut clock = ObservedClock::new();
-        clock.set(START.0 + 500 * HOUR);
-        let (old, new) = (Wall(START.0 + 30 * SECOND), Wall(START.0 + 500 * HOUR + 30 * SECOND));
+        clock.jump_to(START_TIME.0 + 500 * HOUR);
+        let (old, new) = (Wall(START_TIME.0 + 30 * SECOND), Wall(START_TIME.0 + 500 * HOUR + 30 * SECOND));
         assert!(clock.1.time_for_deadline(old) < old && clock.1.time_for_deadline(new) < new);
         clock.advance(30 * SECOND);
         assert_eq!((clock.1.time_for_deadline(old), clock.1.time_for_deadline(new)), (old, new));
-        assert_eq!(clock.1.untrusted_range(), Some((Wall(START.0 + 500 * HOUR), new)));
+        assert_eq!(clock.1.range_since_untrusted_jump(), Some((Wall(START_TIME.0 + 500 * HOUR), new)));
     }
 }

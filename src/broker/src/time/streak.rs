@@ -68,7 +68,7 @@ impl Streak {
 mod tests {
     use super::*;
 
-    fn streak_at(seconds: &[u64]) -> Streak {
+    fn streak_from_seconds(seconds: &[u64]) -> Streak {
         let mut streak = Streak::new(1, Wall(seconds[0] * 1_000));
         seconds[1..].iter().for_each(|second| streak.add(Streak::new(1, Wall(second * 1_000))));
         streak
@@ -77,9 +77,9 @@ mod tests {
     #[test]
     fn a_streak_ends_according_to_its_intervals() {
         for (seconds, over_at) in [(&[0, 1, 2][..], 122), (&[0, 60, 120], 300), (&[0, 300, 600], 1_200)] {
-            let streak = streak_at(seconds);
+            let streak = streak_from_seconds(seconds);
             assert!(streak.goes_on(Wall(over_at * 1_000 - 1)) && !streak.goes_on(Wall(over_at * 1_000)), "{seconds:?}");
         }
-        assert_eq!(streak_at(&[0, 1, 601, 602]), streak_at(&[601, 602]));
+        assert_eq!(streak_from_seconds(&[0, 1, 601, 602]), streak_from_seconds(&[601, 602]));
     }
 }

@@ -8,19 +8,20 @@ use std::sync::{Arc, Weak};
 
 /// The sessions of each user, connected or not. The index is maintained once dynamic security has been enabled.
 #[derive(Default)]
-pub(crate) struct Owners(Mutex<Sessions>);
+pub(crate) struct SessionOwnerIndex(Mutex<IndexedSessions>);
 
 #[derive(Default)]
-struct Sessions {
-    /// Keyed by user and subscriber ID, because all devices may share one user.
+struct IndexedSessions {
+    /// The sessions, keyed by user name and subscriber ID. The key includes the ID because all devices may share one
+    /// user.
     by_user: BTreeMap<(Arc<str>, u64), Weak<Subscriber>>,
     /// The index size at which the entries of ended sessions are next removed.
-    sweep_at: usize,
+    next_sweep_size: usize,
 }
 
-impl Owners {
+impl SessionOwnerIndex {
     pub(crate) fn insert(&self, user: &Arc<str>, subscriber: &Arc<Subscriber>) {
-        let Sessions { by_user, sweep_at } = &mut *self.0.lock();
+        let IndexedSessions { by_user, next_sweep_size: sweep_at } = &mut *self.0.lock();
         by_user.insert((Arc::clone(user), subscriber.id), Arc::downgrade(subscriber));
         if by_user.len() > *sweep_at {
             by_user.retain(|_, subscriber| subscriber.strong_count() > 0);
@@ -30,11 +31,15 @@ impl Owners {
 
     /// Up to `limit` sessions of these users.
     pub(crate) fn sessions_of(&self, users: &BTreeSet<Arc<str>>, limit: usize) -> Vec<Arc<Subscriber>> {
-        users.iter().flat_map(|user| self.in_range(Arc::clone(user)..=Arc::clone(user), limit)).take(limit).collect()
+        users
+            .iter()
+            .flat_map(|user| self.sessions_in_user_range(Arc::clone(user)..=Arc::clone(user), limit))
+            .take(limit)
+            .collect()
     }
 
     /// Up to `limit` sessions of the users in this range. A session's owner may have changed since it was indexed.
-    pub(crate) fn in_range(&self, users: UserRange, limit: usize) -> Vec<Arc<Subscriber>> {
+    pub(crate) fn sessions_in_user_range(&self, users: UserRange, limit: usize) -> Vec<Arc<Subscriber>> {
         let (first, last) = users.into_inner();
         // `BTreeMap::range` panics on an inverted range.
         if first > last {

@@ -14,44 +14,44 @@ type SessionKey = (ShardId, SessionId);
 #[derive(Default)]
 pub(crate) struct Transit {
     /// The session that held the messages.
-    pub(crate) session: Option<SessionKey>,
+    pub(crate) holding_session: Option<SessionKey>,
     /// The messages that the session's new connection has claimed.
-    pub(crate) resumed: Vec<PendingResend>,
+    pub(crate) reclaimed_messages: Vec<PendingResend>,
 }
 
 /// The pending moves of the messages that one session held.
 #[derive(Default)]
 pub(crate) struct SessionTransits {
-    pub(crate) transits: usize,
+    pub(crate) pending_move_count: usize,
     /// The sequence numbers of the messages in transit that were never sent to the session.
-    pub(crate) unsent: BTreeSet<u64>,
+    pub(crate) unsent_sequences: BTreeSet<u64>,
 }
 
 /// A shared subscription's moves of messages that are not yet known to be applied.
 #[derive(Default)]
 pub(crate) struct Transits {
-    pub(crate) pending: VecDeque<(Position, Transit)>,
-    pub(crate) sessions: HashMap<SessionKey, SessionTransits>,
-    /// The total number of unsent messages that sessions have returned.
-    pub(crate) returned_count: u64,
+    pub(crate) pending_moves: VecDeque<(Position, Transit)>,
+    pub(crate) moves_by_session: HashMap<SessionKey, SessionTransits>,
+    /// The total number of messages that sessions have returned to the queue without having been sent them.
+    pub(crate) returned_message_count: u64,
 }
 
 impl Transits {
     /// Whether the session must get no new messages, because some of its earlier messages are still being moved.
     pub(crate) fn blocks_session(&self, session: SessionKey) -> bool {
-        self.sessions.contains_key(&session)
+        self.moves_by_session.contains_key(&session)
     }
 
     /// Whether a message that the store shows as held by the session was never sent to it.
     pub(crate) fn is_unsent(&self, session: SessionKey, sequence: u64) -> bool {
-        self.sessions.get(&session).is_some_and(|state| state.unsent.contains(&sequence))
+        self.moves_by_session.get(&session).is_some_and(|state| state.unsent_sequences.contains(&sequence))
     }
 
     pub(crate) fn finish_for_session(&mut self, session: SessionKey) {
-        let Some(state) = self.sessions.get_mut(&session) else { return };
-        state.transits -= 1;
-        if state.transits == 0 {
-            self.sessions.remove(&session);
+        let Some(state) = self.moves_by_session.get_mut(&session) else { return };
+        state.pending_move_count -= 1;
+        if state.pending_move_count == 0 {
+            self.moves_by_session.remove(&session);
         }
     }
 }

@@ -6,8 +6,8 @@ use nightjar_base::Position;
 use nightjar_mqtt::{Ack, Packet, PacketType, encode};
 use std::collections::VecDeque;
 
-/// Returns `position` with a flag that keeps it from being reached, so that a SUBACK also waits until all nodes know
-/// the subscription. See [`SendState::pass_barrier`].
+/// Returns `position` with a flag that makes it unreachable for the store. A SUBACK that waits for it is thus held
+/// until all nodes know the subscription. See [`SendState::pass_subscription_barrier`].
 pub(crate) fn blocked_by_barrier(position: Position) -> Position {
     Position(position.0 | 1 << 63)
 }
@@ -37,16 +37,17 @@ impl PendingAcks {
 
 impl SendState {
     /// Queues an acknowledgement until `position` is durable. Acknowledgements keep the order of their messages
-    /// [MQTT-4.6.0-2], [MQTT-4.6.0-3]. Without a position, it waits only for the earlier ones.
+    /// [MQTT-4.6.0-2], [MQTT-4.6.0-3]. Without a position, the acknowledgement waits only for the earlier
+    /// acknowledgements.
     pub(crate) fn queue_ack(&mut self, position: Option<Position>, pending: PendingAck) {
         match position.or_else(|| self.pending_acks.as_ref()?.queue.back().map(|(last, _)| *last)) {
             Some(position) => self.pending_acks.get_or_insert_default().push(position, pending),
-            None => self.send_pending(&pending),
+            None => self.append_pending_ack(&pending),
         }
     }
 
     /// Drops the pending acknowledgements, because their operations will never be durable.
-    pub(crate) fn drop_acks(&mut self) {
+    pub(crate) fn drop_pending_acks(&mut self) {
         self.pending_acks = None;
     }
 
@@ -57,43 +58,45 @@ impl SendState {
 
     /// Records that all nodes know the subscriptions at `position`. The affected acknowledgements then wait only until
     /// that position is durable.
-    pub(crate) fn pass_barrier(&mut self, position: Position) {
+    pub(crate) fn pass_subscription_barrier(&mut self, position: Position) {
         let held = blocked_by_barrier(position);
         let all = self.pending_acks.iter_mut().flat_map(|pending| &mut pending.queue);
         all.filter(|(at, _)| *at == held).for_each(|(at, _)| *at = position);
     }
 
-    /// QoS 1 messages of the client that are not acknowledged yet.
-    pub(crate) fn pending_pubacks(&self) -> usize {
+    /// The number of the client's QoS 1 messages that the broker has not acknowledged yet.
+    pub(crate) fn pending_puback_count(&self) -> usize {
         self.pending_acks.as_ref().map_or(0, |pending| pending.pubacks)
     }
 
-    /// Appends the acknowledgements that waited for `applied` or less; returns whether there were any.
+    /// Moves the acknowledgements that waited for the store position `applied`, or for an earlier one, to the outbox.
+    /// Returns whether there were any.
     pub(crate) fn release_acks(&mut self, applied: Position) -> bool {
         let mut any = false;
         while let Some(pending) = self.pending_acks.as_mut().and_then(|pending| pending.pop(applied)) {
-            self.send_pending(&pending);
+            self.append_pending_ack(&pending);
             any = true;
         }
         any
     }
 
-    fn send_pending(&mut self, pending: &PendingAck) {
+    fn append_pending_ack(&mut self, pending: &PendingAck) {
         match pending {
             PendingAck::Ack { kind, packet_id, reason } if reason.code.is_error() => {
-                self.refuse(*kind, *packet_id, *reason);
+                self.append_refusal_ack(*kind, *packet_id, *reason);
             }
-            PendingAck::Ack { kind, packet_id, reason } => self.acknowledge(*kind, *packet_id, reason.code),
+            PendingAck::Ack { kind, packet_id, reason } => self.append_ack(*kind, *packet_id, reason.code),
             PendingAck::Packet(bytes) => self.append_packet(bytes),
         }
     }
 
-    /// Appends a PUBACK or PUBREC that refuses a message. A reason string names the limit or the invalid delay, if the
-    /// client wants one and takes a packet of that size [MQTT-3.4.2-2], [MQTT-3.5.2-2].
+    /// Appends a PUBACK or PUBREC that refuses a message. Its Reason String names the limit or the invalid delay. The
+    /// string is omitted unless the client accepts reason strings and a packet of that size [MQTT-3.4.2-2],
+    /// [MQTT-3.5.2-2].
     #[cold]
-    fn refuse(&mut self, kind: PacketType, packet_id: u16, refusal: AckReason) {
+    fn append_refusal_ack(&mut self, kind: PacketType, packet_id: u16, refusal: AckReason) {
         let AckReason { code: reason, limit, delay_error, .. } = refusal;
-        let limit = limit.map(|limit| format!("limit reached: {}", limit.setting()));
+        let limit = limit.map(|limit| format!("limit reached: {}", limit.setting_name()));
         let why = limit.or_else(|| Some(delay_error?.text().to_owned()));
         if self.sends_reason_strings && why.is_some() {
             let mut ack = Ack::new(packet_id, reason);
@@ -101,10 +104,10 @@ impl SendState {
             let packet = if kind == PacketType::PubRec { Packet::PubRec(ack) } else { Packet::PubAck(ack) };
             let mut bytes = Vec::new();
             encode(&packet, self.version, &mut bytes);
-            if self.accepts_size(bytes.len()) {
+            if self.accepts_packet_size(bytes.len()) {
                 return self.append_packet(&bytes);
             }
         }
-        self.acknowledge(kind, packet_id, reason);
+        self.append_ack(kind, packet_id, reason);
     }
 }

@@ -10,21 +10,22 @@ use nightjar_mqtt::PublishParts;
 use nightjar_mqtt::disallowed::{self, Replacement};
 
 impl SendState {
-    /// Stops escaping if a filter of the client contains a control character, which shows that it expects them.
+    /// Stops escaping control characters for this client if `filter` contains one, because the client then evidently
+    /// expects them.
     pub(crate) fn stop_escaping_if_filter_has_controls(&mut self, filter: &str) {
-        self.escapes &= !disallowed::in_text(filter.as_bytes());
+        self.escapes_control_characters &= !disallowed::in_text(filter.as_bytes());
     }
 
     /// Appends a PUBLISH in which the control characters are replaced.
     #[cold]
-    pub(super) fn send_escaped(
+    pub(super) fn send_with_controls_escaped(
         &mut self,
         source: &MessageView<'_>,
         options: &DeliveryOptions<'_>,
         packet_id: u16,
         dup: bool,
     ) -> bool {
-        let parts = source.parts();
+        let parts = source.publish_parts();
         let name = String::from_utf8_lossy(parts.topic);
         let escapes_properties = self.escapes_properties;
         let replace = |how| match escapes_properties {
@@ -32,13 +33,16 @@ impl SendState {
             false => (disallowed::replace(&name, how), parts.properties.to_vec()),
         };
         let (mut topic, mut properties) = replace(Replacement::Percent);
-        // Use underscores if percent-encoding makes the message too large. It already has a packet identifier, so it
-        // cannot be dropped.
-        if !self.accepts_message(&PublishParts { topic: topic.as_bytes(), properties: &properties, ..parts }, options) {
+        // Use underscores if percent-encoding makes the message too large. The message already has a packet identifier,
+        // so it cannot be dropped.
+        if !self.message_fits_packet_limit(
+            &PublishParts { topic: topic.as_bytes(), properties: &properties, ..parts },
+            options,
+        ) {
             (topic, properties) = replace(Replacement::Underscore);
         }
         let expiry = parts.expiry.map(|seconds| (seconds, Wall::default()));
         let escaped = MessageView::from_parts(&topic, &properties, parts.payload, source.qos, source.retain, expiry);
-        self.send(&escaped, options, packet_id, dup, false)
+        self.append_publish(&escaped, options, packet_id, dup, false)
     }
 }

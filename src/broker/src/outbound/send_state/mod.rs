@@ -12,10 +12,10 @@ mod slow_reader;
 mod types;
 
 pub(crate) use crate::outbound::send_state::acks::blocked_by_barrier;
-pub(crate) use crate::outbound::send_state::held::{HeldMessage, HeldOutcome, PendingResend};
+pub(crate) use crate::outbound::send_state::held::{HeldMessage, HeldMessageOutcome, PendingResend};
 pub(crate) use crate::outbound::send_state::send_stats::SendStats;
 pub(crate) use crate::outbound::send_state::types::{
-    AckReason, DeliveryOptions, OfferResult, PendingAck, Readiness, Reading, SharedInFlight,
+    AckReason, BacklogReadState, DeliveryOptions, EntryOfferResult, MemberReadiness, PendingAck, SharedInFlight,
 };
 pub(crate) use receivable::MutedFilters;
 
@@ -24,15 +24,15 @@ use crate::limits::Limits;
 use crate::limits::memory_budget::MemoryBudget;
 use crate::message::MessageView;
 use crate::outbound::client::{ClientHandle, CloseReason};
-use crate::outbound::drops::Drops;
+use crate::outbound::drops::RecentDrops;
 use crate::outbound::outbox::Outbox;
-use crate::outbound::replays::Replays;
+use crate::outbound::replays::PendingRetainedReplays;
 use crate::outbound::send_state::acks::PendingAcks;
-use crate::outbound::send_state::held::Membership;
-use crate::outbound::send_state::live_retained::LiveRetained;
-use crate::outbound::send_state::queue_entries::BlockReason;
+use crate::outbound::send_state::held::GroupMembership;
+use crate::outbound::send_state::live_retained::RetainedMessagesSentLive;
+use crate::outbound::send_state::queue_entries::EntryBlockReason;
 use crate::outbound::send_state::receivable::ReceiveRights;
-use crate::outbound::send_state::slow_reader::Lag;
+use crate::outbound::send_state::slow_reader::SlowReaderState;
 use crate::outbound::socket_state::SocketState;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
 use crate::time::steps::TrustedTime;
@@ -60,30 +60,30 @@ pub(crate) struct SendState {
     pub(crate) outbox: Outbox,
     /// Whether a thread will flush the outbox at the end of its event-loop pass.
     pub(crate) is_flush_scheduled: bool,
-    pub(crate) socket: SocketState,
+    pub(crate) socket_state: SocketState,
     /// Whether the connection has ended, so that nothing more is appended.
     pub(crate) closed: bool,
     pub(crate) close_reason: Option<CloseReason>,
     /// Whether the connection's task has finished its cleanup.
     pub(super) is_cleaned_up: bool,
-    /// A semaphore without permits that is closed after the cleanup. It is created only when a task waits, which is
-    /// rare.
+    /// A semaphore without permits, which is closed to signal that the connection's cleanup has finished. It is created
+    /// only when a task waits for the cleanup, which is rare.
     pub(super) cleanup_signal: Option<Arc<Semaphore>>,
     /// Whether acknowledgements may include a Reason String [MQTT-3.1.2-29].
     pub(crate) sends_reason_strings: bool,
-    /// Whether control characters are replaced for this client.
-    escapes: bool,
+    /// Whether control characters in topics are replaced before messages are sent to this client.
+    escapes_control_characters: bool,
     /// Whether control characters are also replaced in properties, although MQTT requires those to stay unaltered
     /// [MQTT-3.3.2-17].
     pub(crate) escapes_properties: bool,
     pub(crate) outbound: Outbound,
-    /// The outgoing topic aliases. Most clients allow none.
-    aliases: Option<Box<Aliases>>,
+    /// The topic aliases for messages to the client. Most clients allow no aliases.
+    topic_aliases: Option<Box<Aliases>>,
     /// The limits that were in effect at CONNECT.
     limits: Arc<Limits>,
-    memory: Arc<MemoryBudget>,
+    memory_budget: Arc<MemoryBudget>,
     /// The client's Maximum Packet Size [MQTT-3.1.2-24].
-    max_packet: usize,
+    max_packet_bytes: usize,
     /// The client's receive permissions, or `None` if it may receive everything.
     rights: Option<Box<ReceiveRights>>,
     /// Queue entries before this sequence number were certainly sent. They are resent even if they have expired or the
@@ -91,34 +91,34 @@ pub(crate) struct SendState {
     pub(crate) certainly_sent_before: u64,
     /// According to the store, entries before this sequence number were in flight when the last connection ended.
     pub(crate) in_flight_before: u64,
-    /// Acknowledgements that wait for the store. Most clients never have any.
+    /// The acknowledgements that wait for their operations to be durable. Most clients never have any.
     pending_acks: Option<Box<PendingAcks>>,
-    /// The persistent session whose queue this connection reads; a transient one has `transient_queue` instead.
+    /// The persistent session whose queue this connection reads. A transient session uses `transient_queue` instead.
     pub(crate) session: Option<(ShardId, SessionId)>,
     /// The queue of a transient session. It is allocated only while it has messages.
     transient_queue: Option<Box<TransientQueue>>,
     /// Whether the session's queue has entries that were not offered to the client yet.
-    pub(crate) lagging: bool,
+    pub(crate) has_unoffered_entries: bool,
     /// Why the next queue entry could not be sent when it was last offered.
-    blocked_by: Option<BlockReason>,
-    pub(crate) reading: Reading,
-    pub(crate) replays: Replays,
+    next_entry_blocked_by: Option<EntryBlockReason>,
+    pub(crate) backlog_read_state: BacklogReadState,
+    pub(crate) retained_replays: PendingRetainedReplays,
     /// The filter of the replay that the backlog reader is working on; `None` once another request has replaced it.
-    pub(crate) active_replay: Option<Arc<str>>,
-    /// The state for shared subscriptions. Most clients have none.
-    membership: Option<Box<Membership>>,
-    /// Set while the client is a slow reader.
-    lag: Option<Box<Lag>>,
-    /// PUBLISH packets sent on this connection.
+    pub(crate) active_replay_filter: Option<Arc<str>>,
+    /// The client's state as a member of shared subscriptions. It is `None` for most clients.
+    group_membership: Option<Box<GroupMembership>>,
+    /// Tracks how far the client is behind. It is set only while the client reads more slowly than its messages arrive.
+    slow_reader_state: Option<Box<SlowReaderState>>,
+    /// The number of PUBLISH packets sent on this connection.
     pub(crate) sent_publishes: u64,
-    pub(crate) drops: Drops,
-    /// Whether a SUBSCRIBE is in progress that will add replays.
-    pub(crate) awaits_replays: bool,
+    pub(crate) drops: RecentDrops,
+    /// Whether a SUBSCRIBE is in progress that will add replays of retained messages.
+    pub(crate) is_subscribe_adding_replays: bool,
     /// The number of SUBSCRIBEs whose retained messages wait until all nodes know the new subscriptions.
     pub(crate) replays_at_barrier: u32,
     /// The messages that were retained while a replay was running. They supersede the older values that the replay
     /// reads.
-    live_retained: Option<Box<LiveRetained>>,
+    retained_sent_live: Option<Box<RetainedMessagesSentLive>>,
     /// The handle that owns this state. It is set once, when the handle is created.
     pub(crate) client: Weak<ClientHandle>,
 }
@@ -137,44 +137,45 @@ impl SendState {
             version,
             outbox: Outbox::default(),
             is_flush_scheduled: false,
-            socket: SocketState::Ready,
+            socket_state: SocketState::Ready,
             closed: false,
             close_reason: None,
             is_cleaned_up: false,
             cleanup_signal: None,
             sends_reason_strings: false,
             escapes_properties: false,
-            escapes: limits.control_characters != ControlCharacters::Allow,
+            escapes_control_characters: limits.control_characters != ControlCharacters::Allow,
             outbound: out,
-            aliases: aliases.map(Box::new),
+            topic_aliases: aliases.map(Box::new),
             limits,
-            memory,
-            max_packet,
+            memory_budget: memory,
+            max_packet_bytes: max_packet,
             rights: None,
             certainly_sent_before: 0,
             in_flight_before: 0,
             pending_acks: None,
             session,
             transient_queue: None,
-            lagging: false,
-            blocked_by: None,
-            reading: Reading::Idle,
-            replays: Replays::default(),
-            active_replay: None,
-            membership: None,
-            lag: None,
+            has_unoffered_entries: false,
+            next_entry_blocked_by: None,
+            backlog_read_state: BacklogReadState::Idle,
+            retained_replays: PendingRetainedReplays::default(),
+            active_replay_filter: None,
+            group_membership: None,
+            slow_reader_state: None,
             sent_publishes: 0,
-            drops: Drops::default(),
-            awaits_replays: false,
+            drops: RecentDrops::default(),
+            is_subscribe_adding_replays: false,
             replays_at_barrier: 0,
-            live_retained: None,
+            retained_sent_live: None,
             client: Weak::new(),
         }
     }
 
     /// Sets the client's receive permissions.
     pub(crate) fn set_rights(&mut self, rights: &Rights, muted: Option<MutedFilters>) {
-        self.rights = (!rights.is_open()).then(|| Box::new(ReceiveRights { rights: rights.clone(), muted }));
+        self.rights =
+            (!rights.is_open()).then(|| Box::new(ReceiveRights { rights: rights.clone(), muted_filters: muted }));
     }
 
     /// Counts, records and traces a dropped message.
@@ -183,7 +184,7 @@ impl SendState {
         if trace::is_enabled()
             && let Some(client) = self.client.upgrade()
         {
-            trace::dropped(clock::wall(), client.trace_info(), topic, reason.name());
+            trace::record_dropped_message(clock::wall(), client.trace_info(), topic, reason.name());
         }
     }
 
@@ -207,78 +208,87 @@ impl SendState {
 
     /// Whether another QoS 1 or 2 message may be sent now.
     #[inline]
-    pub(crate) fn has_room(&self) -> bool {
-        self.outbound.has_room() && !self.is_slow()
+    pub(crate) fn has_send_window_room(&self) -> bool {
+        self.outbound.has_room() && !self.is_slow_reader()
     }
 
     /// Whether the client can take a shared subscription's message now. QoS 0 needs no room in the send window.
     #[inline]
-    pub(crate) fn readiness_for(&self, qos: QoS) -> Readiness {
-        let has_place = || self.has_room() && !self.has_qos1_or_2_backlog() && !self.exceeds_shared_budget();
+    pub(crate) fn readiness_for(&self, qos: QoS) -> MemberReadiness {
+        let has_place =
+            || self.has_send_window_room() && !self.has_qos1_or_2_backlog() && !self.exceeds_shared_budget();
         let is_free = !self.is_slow_member() && (qos == QoS::AtMostOnce || has_place());
         match (self.is_closed(), is_free) {
-            (true, _) => Readiness::Offline,
-            (false, true) => Readiness::Ready,
-            (false, false) => Readiness::Busy,
+            (true, _) => MemberReadiness::Offline,
+            (false, true) => MemberReadiness::Ready,
+            (false, false) => MemberReadiness::Busy,
         }
     }
 
     /// Whether the client has a backlog of QoS 1 or 2 messages.
     #[inline]
     fn has_qos1_or_2_backlog(&self) -> bool {
-        self.lagging || self.reading == Reading::Page || self.has_transient_backlog() || self.has_resends()
+        self.has_unoffered_entries
+            || self.backlog_read_state == BacklogReadState::Page
+            || self.has_transient_backlog()
+            || self.has_pending_resends()
     }
 
     /// Whether so many responses are unsent that the broker stops reading from the client.
     pub(crate) fn has_too_many_responses(&self) -> bool {
-        const MAX_BYTES: usize = 64 * 1024;
-        self.outbox.response_bytes() >= MAX_BYTES
+        const MAX_UNSENT_RESPONSE_BYTES: usize = 64 * 1024;
+        self.outbox.response_bytes() >= MAX_UNSENT_RESPONSE_BYTES
     }
 
-    /// Whether the outbox exceeds `outbox_max`.
-    pub(crate) fn is_overfull(&self) -> bool {
-        self.outbox.backlog_bytes() > self.limits.outbox_max
+    /// Whether the outbox holds more than `max_outbox_bytes` bytes.
+    pub(crate) fn is_outbox_overfull(&self) -> bool {
+        self.outbox.backlog_bytes() > self.limits.max_outbox_bytes
     }
 
     /// Records a retained message that the client gets live, since a replay in progress may read an older one of the
     /// same topic.
     pub(crate) fn record_live_retained(&mut self, message: &Arc<Message>, store: &Store) {
-        let reading = self.active_replay.is_some();
-        if self.has_replays() && !self.live_retained.get_or_insert_default().record(message, store, reading) {
+        let reading = self.active_replay_filter.is_some();
+        if self.has_retained_replays()
+            && !self.retained_sent_live.get_or_insert_default().record(message, store, reading)
+        {
             self.close_reason.get_or_insert(CloseReason::TooSlow);
         }
     }
 
-    /// The newest retained message of a topic: one that the client has received live, or else `found`, which a replay
-    /// has read.
-    pub(crate) fn newest_retained(&self, found: &Arc<Message>) -> Arc<Message> {
-        let live = self.live_retained.as_ref().and_then(|live| live.get(found.topic()));
+    /// Returns the newest retained message of a topic. That is the message that the client has received live, if any,
+    /// and otherwise `found`, which a replay has read.
+    pub(crate) fn newest_retained_message(&self, found: &Arc<Message>) -> Arc<Message> {
+        let live = self.retained_sent_live.as_ref().and_then(|live| live.get(found.topic()));
         Arc::clone(live.unwrap_or(found))
     }
 
     /// Whether a replay of retained messages is running or pending.
-    fn has_replays(&self) -> bool {
-        self.active_replay.is_some() || !self.replays.is_empty() || self.awaits_replays || self.replays_at_barrier > 0
+    fn has_retained_replays(&self) -> bool {
+        self.active_replay_filter.is_some()
+            || !self.retained_replays.is_empty()
+            || self.is_subscribe_adding_replays
+            || self.replays_at_barrier > 0
     }
 
     /// Frees the replay state once no replay is running or pending.
-    pub(crate) fn end_replays(&mut self) {
-        if !self.has_replays() {
-            self.live_retained = None;
-            self.replays.clear();
+    pub(crate) fn free_finished_replay_state(&mut self) {
+        if !self.has_retained_replays() {
+            self.retained_sent_live = None;
+            self.retained_replays.clear();
         }
     }
 
     /// Cancels the replays of `filters`.
-    pub(crate) fn drop_replays(&mut self, filters: &HashSet<&str>) {
-        self.replays.retain(|replay| !filters.contains(&**replay.filter()));
-        self.active_replay.take_if(|filter| filters.contains(&**filter));
+    pub(crate) fn cancel_retained_replays(&mut self, filters: &HashSet<&str>) {
+        self.retained_replays.retain(|replay| !filters.contains(&**replay.filter()));
+        self.active_replay_filter.take_if(|filter| filters.contains(&**filter));
     }
 
     /// Whether nothing can be sent any more.
     #[inline]
     pub(crate) fn is_closed(&self) -> bool {
-        self.closed || self.socket == SocketState::Broken
+        self.closed || self.socket_state == SocketState::Broken
     }
 
     /// Whether the backlog reader has something to do for this connection.
@@ -287,34 +297,37 @@ impl SendState {
         self.has_backlog(None)
     }
 
-    /// Like [`Self::needs_backlog_reader`]. If `applied` is given, replays that wait for a later position do not count.
+    /// Whether the backlog reader has work for this connection. If `applied` is given, replays that wait for a later
+    /// store position do not count.
     pub(crate) fn has_backlog(&self, applied: Option<Position>) -> bool {
-        let sends = self.has_room() && (self.has_transient_backlog() || self.has_resends());
-        let has_work = sends || (self.lagging && self.may_read_queue()) || self.next_replay(applied).is_some();
-        has_work && !self.is_closed() && self.reading == Reading::Idle
+        let sends = self.has_send_window_room() && (self.has_transient_backlog() || self.has_pending_resends());
+        let has_work = sends
+            || (self.has_unoffered_entries && self.may_read_queue())
+            || self.next_ready_replay_position(applied).is_some();
+        has_work && !self.is_closed() && self.backlog_read_state == BacklogReadState::Idle
     }
 
     /// The position of the first replay of retained messages that can make progress. The backlog of a persistent
     /// session's queue gets the send window first.
     #[inline]
-    pub(crate) fn next_replay(&self, applied: Option<Position>) -> Option<(usize, usize)> {
-        if self.replays.is_empty() || self.is_slow() {
+    pub(crate) fn next_ready_replay_position(&self, applied: Option<Position>) -> Option<(usize, usize)> {
+        if self.retained_replays.is_empty() || self.is_slow_reader() {
             return None;
         }
-        let has_room = self.has_room() && !(self.session.is_some() && self.lagging);
-        self.replays.find(has_room, |replay| applied.is_none_or(|at| replay.is_ready(at)))
+        let has_room = self.has_send_window_room() && !(self.session.is_some() && self.has_unoffered_entries);
+        self.retained_replays.find_ready_position(has_room, |replay| applied.is_none_or(|at| replay.is_ready(at)))
     }
 
     /// Delivers the response to a client's request, even if that request has revoked the client's rights.
     pub(crate) fn deliver_response(&mut self, source: &MessageView<'_>, options: &DeliveryOptions<'_>) -> bool {
         let rights = self.rights.take();
-        let has_grown = self.deliver(source, options, false);
+        let has_grown = self.deliver_live_message(source, options, false);
         self.rights = rights;
         has_grown
     }
 
     /// Delivers a live message: one with QoS 0, or any for a transient session. Returns whether the outbox has grown.
-    pub(crate) fn deliver(
+    pub(crate) fn deliver_live_message(
         &mut self,
         source: &MessageView<'_>,
         options: &DeliveryOptions<'_>,
@@ -324,36 +337,42 @@ impl SendState {
             return false;
         }
         // The route may have been computed while the persistent session was offline and its rights were unknown.
-        if self.session.is_some() && !self.may_receive(source.parts().topic) {
+        if self.session.is_some() && !self.may_receive(source.publish_parts().topic) {
             return false;
         }
         if options.qos == QoS::AtMostOnce {
-            if self.should_drop_qos0(source.parts().payload.len()) {
-                self.record_drop(DropReason::Slow, source.parts().topic);
+            if self.should_drop_qos0(source.publish_parts().payload.len()) {
+                self.record_drop(DropReason::Slow, source.publish_parts().topic);
                 return false;
             }
-            return self.send(source, options, 0, false, by_reference);
+            return self.append_publish(source, options, 0, false, by_reference);
         }
-        if self.has_transient_backlog() || !self.has_room() {
-            self.queue_transient(source.message(), options);
+        if self.has_transient_backlog() || !self.has_send_window_room() {
+            self.push_to_transient_queue(source.message(), options);
             return false;
         }
         self.send_qos1_or_2(source, options, by_reference)
     }
 
     fn send_qos1_or_2(&mut self, source: &MessageView<'_>, options: &DeliveryOptions<'_>, by_reference: bool) -> bool {
-        if !self.check_size_or_record_drop(&source.parts(), options) {
+        if !self.check_size_or_record_drop(&source.publish_parts(), options) {
             return false;
         }
         let (sequence, packet_id) = self.outbound.assign(options.qos);
         if let Some(share) = options.share {
-            self.membership.get_or_insert_default().in_flight.push(sequence, source, options.qos, share, &self.memory);
+            self.group_membership.get_or_insert_default().in_flight.push(
+                sequence,
+                source,
+                options.qos,
+                share,
+                &self.memory_budget,
+            );
         }
-        self.send(source, options, packet_id, false, by_reference)
+        self.append_publish(source, options, packet_id, false, by_reference)
     }
 
     /// Puts a message of a transient session into its queue, which is bounded.
-    fn queue_transient(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) {
+    fn push_to_transient_queue(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) {
         let queue = self.transient_queue.get_or_insert_default();
         if !queue.push(message, options, &self.limits.transient_queue, clock::wall(), &mut self.drops) {
             self.close_reason.get_or_insert(CloseReason::QueueFull);
@@ -367,11 +386,11 @@ impl SendState {
 
     /// Sends messages from a transient session's queue, as far as the window allows. Returns whether the outbox has
     /// grown.
-    pub(crate) fn send_queued(&mut self, time: &TrustedTime) -> bool {
+    pub(crate) fn send_from_transient_queue(&mut self, time: &TrustedTime) -> bool {
         let wall = time.now();
         let mut grown = false;
-        while self.has_room() {
-            let Some(queued) = self.pop_transient() else { break };
+        while self.has_send_window_room() {
+            let Some(queued) = self.pop_from_transient_queue() else { break };
             let now = time.now_for_expiry(queued.message.expires, wall);
             if queued.message.is_expired(now) {
                 self.record_drop(DropReason::Expired, queued.message.topic_bytes());
@@ -384,7 +403,7 @@ impl SendState {
             let options = DeliveryOptions {
                 qos: queued.qos,
                 retain: queued.retain,
-                identifiers: &queued.identifiers,
+                subscription_ids: &queued.subscription_ids,
                 share: queued.share.as_ref(),
             };
             grown |= self.send_qos1_or_2(&source, &options, true);
@@ -392,7 +411,7 @@ impl SendState {
         grown
     }
 
-    fn pop_transient(&mut self) -> Option<TransientMessage> {
+    fn pop_from_transient_queue(&mut self) -> Option<TransientMessage> {
         let queued = self.transient_queue.as_mut()?.pop();
         if queued.is_none() {
             self.transient_queue = None;
@@ -409,8 +428,8 @@ impl SendState {
     /// Whether the packet is within the client's Maximum Packet Size [MQTT-3.1.2-24]; a larger one is never sent
     /// [MQTT-3.1.2-25].
     #[inline(always)]
-    pub(crate) fn accepts_message(&self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
-        self.max_packet == usize::MAX || self.is_within_max_packet(parts, options)
+    pub(crate) fn message_fits_packet_limit(&self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
+        self.max_packet_bytes == usize::MAX || self.is_within_max_packet(parts, options)
     }
 
     fn is_within_max_packet(&self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
@@ -419,10 +438,10 @@ impl SendState {
             retain: options.retain,
             dup: false,
             packet_id: 1,
-            identifiers: options.identifiers,
+            identifiers: options.subscription_ids,
             alias: None,
         };
-        let fits = |parts: &PublishParts<'_>| publish_size(self.version, parts, &delivery) <= self.max_packet;
+        let fits = |parts: &PublishParts<'_>| publish_size(self.version, parts, &delivery) <= self.max_packet_bytes;
         fits(parts) || self.topic_as_sent(parts.topic).is_some_and(|topic| fits(&PublishParts { topic, ..*parts }))
     }
 
@@ -435,9 +454,9 @@ impl SendState {
         topic.strip_prefix(prefix.as_bytes()).filter(|rest| !rest.is_empty())
     }
 
-    /// Like [`Self::accepts_message`], but records an oversized message as dropped.
+    /// Like [`Self::message_fits_packet_limit`], but records an oversized message as dropped.
     fn check_size_or_record_drop(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
-        let fits = self.accepts_message(parts, options);
+        let fits = self.message_fits_packet_limit(parts, options);
         if !fits {
             self.record_drop(DropReason::TooLarge, parts.topic);
         }
@@ -446,20 +465,20 @@ impl SendState {
 
     /// The topic alias to use. A new alias enlarges the packet, so none is assigned near the Maximum Packet Size.
     fn get_or_assign_alias(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> Option<(u16, bool)> {
-        let limit = self.max_packet;
-        let aliases = self.aliases.as_mut()?;
+        let limit = self.max_packet_bytes;
+        let aliases = self.topic_aliases.as_mut()?;
         let max_size =
-            parts.topic.len() + parts.properties.len() + parts.payload.len() + 5 * options.identifiers.len() + 32;
+            parts.topic.len() + parts.properties.len() + parts.payload.len() + 5 * options.subscription_ids.len() + 32;
         if limit != usize::MAX && max_size > limit && !aliases.knows(parts.topic) {
             return None;
         }
         aliases.get(parts.topic)
     }
 
-    /// Appends one PUBLISH. Set `by_reference` if the message has other recipients or is already allocated, so that a
-    /// large payload is not copied.
+    /// Appends a PUBLISH packet to the outbox. Set `by_reference` if the message has other recipients or is already
+    /// allocated, so that a large payload is not copied.
     #[inline]
-    fn send(
+    fn append_publish(
         &mut self,
         source: &MessageView<'_>,
         options: &DeliveryOptions<'_>,
@@ -467,16 +486,16 @@ impl SendState {
         dup: bool,
         by_reference: bool,
     ) -> bool {
-        let mut parts = source.parts();
+        let mut parts = source.publish_parts();
         if options.qos == QoS::AtMostOnce && !self.check_size_or_record_drop(&parts, options) {
             return false;
         }
-        if source.has_control_characters && self.escapes {
-            return self.send_escaped(source, options, packet_id, dup);
+        if source.has_control_characters && self.escapes_control_characters {
+            return self.send_with_controls_escaped(source, options, packet_id, dup);
         }
         if self.rights.is_some() {
-            // Routing and queueing have checked that the topic is within the client's mount point. That can fail only
-            // for a retransmission to a later connection.
+            // Routing and queueing have checked that the topic is within the client's mount point. It can be outside
+            // only if the message is resent to a later connection.
             let Some(topic) = self.topic_as_sent(parts.topic) else { return false };
             parts.topic = topic;
         }
@@ -486,23 +505,30 @@ impl SendState {
             retain: options.retain,
             dup,
             packet_id,
-            identifiers: options.identifiers,
+            identifiers: options.subscription_ids,
             alias,
         };
         let shared = parts.properties.len() + parts.payload.len();
-        if by_reference && self.outbox.should_reference(shared, self.socket.is_full()) {
+        if by_reference && self.outbox.should_append_by_reference(shared, self.socket_state.is_full()) {
             encode_publish_own(self.version, &parts, &delivery, self.outbox.buffer());
             self.outbox.append_by_reference(Arc::clone(source.message()), self.version == Version::V5);
         } else {
             encode_publish(self.version, &parts, &delivery, self.outbox.buffer());
         }
-        self.outbox.record_message(parts.topic.len() + shared + 16);
+        self.outbox.record_appended_message(parts.topic.len() + shared + 16);
         self.sent_publishes += 1;
         if trace::is_enabled()
             && let Some(client) = self.client.upgrade()
         {
-            let topic = source.parts().topic;
-            trace::sent(clock::wall(), client.trace_info(), topic, options.qos as u8, packet_id, parts.payload.len());
+            let topic = source.publish_parts().topic;
+            trace::record_sent_message(
+                clock::wall(),
+                client.trace_info(),
+                topic,
+                options.qos as u8,
+                packet_id,
+                parts.payload.len(),
+            );
         }
         stats::add(|s| &s.publish_sent, 1);
         stats::add(|s| &s.packets_sent, 1);
@@ -510,32 +536,33 @@ impl SendState {
         true
     }
 
-    /// Appends an acknowledgement that need not wait.
+    /// Appends an acknowledgement to the outbox at once, without waiting for the store.
     #[inline]
-    pub(crate) fn acknowledge(&mut self, kind: PacketType, packet_id: u16, reason: ReasonCode) {
+    pub(crate) fn append_ack(&mut self, kind: PacketType, packet_id: u16, reason: ReasonCode) {
         if !self.closed {
             encode_ack(kind, self.version, packet_id, reason, self.outbox.buffer());
-            self.outbox.record_response(4);
+            self.outbox.record_appended_response(4);
             stats::add(|s| &s.packets_sent, 1);
         }
     }
 
     /// Whether the client accepts a packet of `size` bytes [MQTT-3.1.2-24].
-    pub(crate) fn accepts_size(&self, size: usize) -> bool {
-        size <= self.max_packet
+    pub(crate) fn accepts_packet_size(&self, size: usize) -> bool {
+        size <= self.max_packet_bytes
     }
 
-    /// Appends a whole packet.
+    /// Appends an encoded packet to the outbox.
     pub(crate) fn append_packet(&mut self, bytes: &[u8]) {
         if !self.closed {
             self.outbox.buffer().extend_from_slice(bytes);
-            self.outbox.record_response(bytes.len());
+            self.outbox.record_appended_response(bytes.len());
             stats::add(|s| &s.packets_sent, 1);
         }
     }
 
-    /// Appends DISCONNECT, if there is one. Nothing follows it [MQTT-3.14.4-1].
-    pub(crate) fn close_with(&mut self, disconnect: Option<&[u8]>) {
+    /// Appends the packet `disconnect` to the outbox, if there is one. No packet may follow a DISCONNECT
+    /// [MQTT-3.14.4-1].
+    pub(crate) fn close_with_disconnect(&mut self, disconnect: Option<&[u8]>) {
         if let Some(bytes) = disconnect {
             // An abandoned connection is already marked as closed, but may still send DISCONNECT.
             self.closed = false;
@@ -544,12 +571,12 @@ impl SendState {
         self.closed = true;
     }
 
-    /// Stops sending everything except DISCONNECT. A non-empty outbox may start in the middle of a packet, so it
-    /// prevents DISCONNECT too.
-    pub(crate) fn abandon(&mut self) {
-        self.drop_acks();
+    /// Stops sending everything except DISCONNECT. If the outbox is not empty, even DISCONNECT is not sent, because a
+    /// packet may be partly written.
+    pub(crate) fn stop_sending(&mut self) {
+        self.drop_pending_acks();
         if !self.closed && !self.outbox.is_empty() {
-            self.socket = SocketState::Broken;
+            self.socket_state = SocketState::Broken;
         }
         self.closed = true;
     }
@@ -557,19 +584,23 @@ impl SendState {
     /// Records that the client has received the shared-subscription message with `sequence`, so no other member needs
     /// it.
     pub(crate) fn record_shared_received(&mut self, sequence: u64) {
-        if let Some(membership) = self.membership.as_deref_mut() {
+        if let Some(membership) = self.group_membership.as_deref_mut() {
             membership.in_flight.record_received(sequence);
         }
     }
 
-    /// Closes the state for further appends. Returns the shared messages that must go to other members, in order.
-    pub(crate) fn finish(&mut self) -> Vec<SharedInFlight> {
+    /// Marks the connection as closed, so that nothing more is appended to the outbox. Returns the shared-subscription
+    /// messages that must go to other members, in order.
+    pub(crate) fn close_and_take_shared(&mut self) -> Vec<SharedInFlight> {
         self.closed = true;
-        self.lagging = false;
-        self.replays.clear();
+        self.has_unoffered_entries = false;
+        self.retained_replays.clear();
         // A QoS 2 message that was sent stays with this client [MQTT-4.8.2-5].
-        let in_flight =
-            self.membership.as_mut().map(|membership| std::mem::take(&mut membership.in_flight)).unwrap_or_default();
+        let in_flight = self
+            .group_membership
+            .as_mut()
+            .map(|membership| std::mem::take(&mut membership.in_flight))
+            .unwrap_or_default();
         let in_flight = in_flight.into_messages().into_iter().filter(|message| message.qos == QoS::AtLeastOnce);
         let queued =
             self.transient_queue.take().into_iter().flat_map(|queue| queue.into_messages()).filter_map(|queued| {

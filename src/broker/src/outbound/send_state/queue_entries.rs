@@ -4,7 +4,7 @@ use crate::Broker;
 use crate::drop_reason::DropReason;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::send_state::{DeliveryOptions, OfferResult, SendState};
+use crate::outbound::send_state::{DeliveryOptions, EntryOfferResult, SendState};
 use nightjar_base::{Position, Wall};
 use nightjar_flow::Offer;
 use nightjar_mqtt::QoS;
@@ -12,9 +12,9 @@ use nightjar_shard::Entry;
 use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;
 
-/// The reason why the next entry cannot be sent.
+/// The reason why the next entry of a session's queue cannot be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum BlockReason {
+pub(super) enum EntryBlockReason {
     /// The send window is full.
     Window,
     /// The entry has a new packet identifier, which becomes durable at this position.
@@ -25,33 +25,34 @@ pub(super) enum BlockReason {
 }
 
 impl SendState {
-    /// Whether the next entry may be sendable. A full window alone does not rule that out, because the entry may have
-    /// QoS 0.
+    /// Whether it may be possible to send the next entry of the session's queue. A full send window alone does not rule
+    /// that out, because the entry may have QoS 0.
     pub(crate) fn may_read_queue(&self) -> bool {
-        let is_unblocked = match self.blocked_by {
+        let is_unblocked = match self.next_entry_blocked_by {
             None => true,
-            Some(BlockReason::Window) => self.outbound.has_room(),
-            Some(BlockReason::NewPacketId(_) | BlockReason::PacketIdInUse) => false,
+            Some(EntryBlockReason::Window) => self.outbound.has_room(),
+            Some(EntryBlockReason::NewPacketId(_) | EntryBlockReason::PacketIdInUse) => false,
         };
-        is_unblocked && !self.is_slow() && !self.limits.has_consumer
+        is_unblocked && !self.is_slow_reader() && !self.limits.has_queue_consumer
     }
 
-    /// How many entries to read: one more than fits in the window, because that entry may have QoS 0.
-    pub(crate) fn entries_wanted(&self, limit: usize) -> usize {
+    /// How many queue entries to read. That is one more than fits in the send window, because the extra entry may have
+    /// QoS 0.
+    pub(crate) fn entry_count_to_read(&self, limit: usize) -> usize {
         (self.outbound.room() + 1).min(limit)
     }
 
     /// Unblocks the next entry if its new packet identifier is durable at `position`.
-    pub(crate) fn on_durable(&mut self, position: Position) {
-        if matches!(self.blocked_by, Some(BlockReason::NewPacketId(at)) if at <= position) {
-            self.blocked_by = None;
+    pub(crate) fn on_position_durable(&mut self, position: Position) {
+        if matches!(self.next_entry_blocked_by, Some(EntryBlockReason::NewPacketId(at)) if at <= position) {
+            self.next_entry_blocked_by = None;
         }
     }
 
     /// Unblocks the next entry after a completed exchange, which may have freed its packet identifier.
     pub(crate) fn on_exchange_completed(&mut self) {
-        if self.blocked_by == Some(BlockReason::PacketIdInUse) {
-            self.blocked_by = None;
+        if self.next_entry_blocked_by == Some(EntryBlockReason::PacketIdInUse) {
+            self.next_entry_blocked_by = None;
         }
     }
 
@@ -76,22 +77,22 @@ impl SendState {
 
     /// Whether queued messages are waiting for this connection.
     pub(crate) fn has_stored_backlog(&self) -> bool {
-        self.session.is_some() && self.lagging && !self.limits.has_consumer
+        self.session.is_some() && self.has_unoffered_entries && !self.limits.has_queue_consumer
     }
 
     /// Offers the next entry of the persistent session's queue.
-    pub(crate) fn offer_entry(&mut self, entry: &Entry, now: Wall) -> OfferResult {
+    pub(crate) fn offer_queue_entry(&mut self, entry: &Entry, now: Wall) -> EntryOfferResult {
         if self.is_closed() {
-            return OfferResult::Later;
+            return EntryOfferResult::Later;
         }
         if entry.pubrec_received {
             // The client has already received this message. Its PUBREL was sent when the client connected, or in
             // response to its PUBREC.
             self.outbound.skip_to(entry.sequence + 1);
-            return OfferResult::Sent;
+            return EntryOfferResult::Sent;
         }
         if entry.sequence < self.outbound.next() {
-            return OfferResult::Sent;
+            return EntryOfferResult::Sent;
         }
         // A message that was sent must be resent, even if it has expired [MQTT-4.4.0-1]. After a crash, only the
         // messages stored as in flight are known to be sent. A QoS 2 exchange that may have begun must be completed in
@@ -101,57 +102,60 @@ impl SendState {
             || entry.sequence < self.in_flight_before
             || (entry.qos == QoS::ExactlyOnce && entry.sequence < self.outbound.sent());
         let identifiers = entry.identifiers.as_deref().unwrap_or_default();
-        let options = DeliveryOptions { qos: entry.qos, retain: entry.retain, identifiers, share: None };
+        let options =
+            DeliveryOptions { qos: entry.qos, retain: entry.retain, subscription_ids: identifiers, share: None };
         let source = MessageView::from_message(&entry.message, now);
         if !self.may_read_queue() {
-            return OfferResult::Later;
+            return EntryOfferResult::Later;
         }
-        // A client that is being disconnected keeps its queue: it may have its permissions back when it returns.
+        // Keep the entry queued for a client that is being disconnected, because the client may have its permissions
+        // back when it reconnects.
         if self.close_reason.is_some() && self.is_denied(entry) {
-            return OfferResult::Later;
+            return EntryOfferResult::Later;
         }
         let undeliverable_reason = self.undeliverable_reason(entry, has_started, now);
-        if let Some(reason) = undeliverable_reason
-            .or_else(|| (!self.check_size_or_record_drop(&source.parts(), &options)).then_some(Reason::TooLarge))
-        {
+        if let Some(reason) = undeliverable_reason.or_else(|| {
+            (!self.check_size_or_record_drop(&source.publish_parts(), &options)).then_some(Reason::TooLarge)
+        }) {
             self.outbound.skip_to(entry.sequence + 1);
-            return OfferResult::Undeliverable(reason);
+            return EntryOfferResult::Undeliverable(reason);
         }
         if entry.qos == QoS::AtMostOnce {
             self.outbound.skip_to(entry.sequence + 1);
-            self.send(&source, &options, 0, false, true);
-            return OfferResult::Done;
+            self.append_publish(&source, &options, 0, false, true);
+            return EntryOfferResult::Done;
         }
         match self.outbound.offer(entry.sequence, entry.qos) {
             Offer::Publish { packet_id, dup } => {
-                self.blocked_by = None;
-                self.send(&source, &options, packet_id, dup, true);
-                OfferResult::Sent
+                self.next_entry_blocked_by = None;
+                self.append_publish(&source, &options, packet_id, dup, true);
+                EntryOfferResult::Sent
             }
-            Offer::Known => OfferResult::Sent,
+            Offer::Known => EntryOfferResult::Sent,
             Offer::Later => {
-                self.blocked_by = Some(BlockReason::Window);
-                OfferResult::Later
+                self.next_entry_blocked_by = Some(EntryBlockReason::Window);
+                EntryOfferResult::Later
             }
             Offer::Taken => {
-                self.blocked_by = Some(BlockReason::PacketIdInUse);
-                OfferResult::PacketIdInUse
+                self.next_entry_blocked_by = Some(EntryBlockReason::PacketIdInUse);
+                EntryOfferResult::PacketIdInUse
             }
         }
     }
 }
 
-/// Assigns a new packet identifier to the next entry if a long-unacknowledged message still uses its own. The
-/// identifier is made durable before use, because a message must keep it after a crash [MQTT-4.4.0-1].
+/// Assigns a new packet identifier to the next queue entry if an older unacknowledged message still uses the entry's
+/// identifier. The new identifier is made durable before use, because a message must keep its identifier after a crash
+/// [MQTT-4.4.0-1].
 pub(crate) fn reassign_packet_id(broker: &Broker, client: &Arc<ClientHandle>, state: &mut SendState) {
     let Some((shard, session)) = state.session else { return };
-    if state.blocked_by != Some(BlockReason::PacketIdInUse) {
+    if state.next_entry_blocked_by != Some(EntryBlockReason::PacketIdInUse) {
         return;
     }
     if !broker.cluster.supports_packet_ids() {
         if state.outbound.forget_freed() {
-            state.blocked_by = None;
-            client.schedule(state);
+            state.next_entry_blocked_by = None;
+            client.schedule_flush(state);
         }
         return;
     }
@@ -161,5 +165,5 @@ pub(crate) fn reassign_packet_id(broker: &Broker, client: &Arc<ClientHandle>, st
     }
     let op = Op::SetPacketIds { session, packet_ids };
     let position = broker.store.submit_ops(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
-    state.blocked_by = Some(BlockReason::NewPacketId(position));
+    state.next_entry_blocked_by = Some(EntryBlockReason::NewPacketId(position));
 }

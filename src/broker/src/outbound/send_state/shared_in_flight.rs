@@ -4,7 +4,7 @@
 //! Nearly all are acknowledged quickly, so their bytes are appended to one buffer per client. An allocation per message
 //! would cost more than the rest of its delivery. The few slow ones are allocated once most others are acknowledged.
 
-use crate::limits::memory_budget::{Charge, MemoryBudget, Pool};
+use crate::limits::memory_budget::{MemoryBudget, MemoryCharge, MemoryPool};
 use crate::message::MessageView;
 use crate::outbound::send_state::SharedInFlight;
 use crate::outbound::share_label;
@@ -13,9 +13,9 @@ use nightjar_mqtt::{Message, QoS};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// A larger message is allocated instead of copied into the buffer.
+/// An in-flight message larger than this gets its own allocation, instead of being copied into the client's buffer.
 const MAX_COPIED_BYTES: usize = 4 * 1024;
-/// Above this number of records, the list is compacted if most of them are acknowledged.
+/// When the list has more in-flight records than this and most of them are acknowledged, the list is compacted.
 const MAX_DONE_RECORDS: usize = 1024;
 /// An empty buffer with a larger capacity than this is freed.
 const MAX_KEPT_BYTES: usize = 64 * 1024;
@@ -23,34 +23,34 @@ const MAX_KEPT_BYTES: usize = 64 * 1024;
 #[derive(Default)]
 pub(super) struct InFlightMessages {
     /// The memory charge for the messages that are larger than [`MAX_COPIED_BYTES`].
-    large: Option<Charge>,
-    records: VecDeque<Record>,
+    large_message_charge: Option<MemoryCharge>,
+    records: VecDeque<InFlightRecord>,
     /// The concatenated topics, properties and payloads of the copied messages.
-    bytes: VecDeque<u8>,
+    copied_message_bytes: VecDeque<u8>,
     /// The number of unacknowledged records.
-    unacknowledged: usize,
+    unacknowledged_count: usize,
     /// The shared subscriptions that records refer to by index.
-    shares: Vec<Arc<str>>,
+    interned_shares: Vec<Arc<str>>,
 }
 
-struct Record {
+struct InFlightRecord {
     sequence: u64,
-    share: Share,
+    share: InternedShareLabel,
     /// The quality of service of the delivery.
     qos: QoS,
-    is_done: bool,
-    content: Content,
+    is_acknowledged: bool,
+    content: InFlightContent,
 }
 
-enum Share {
-    /// An index into `shares`.
+enum InternedShareLabel {
+    /// The shared subscription at this index of `InFlightMessages::interned_shares`.
     Listed(usize),
-    /// A shared subscription together with a hash key. There is one per topic or publisher, which is too many for
-    /// `shares`.
+    /// A shared subscription together with a hash key. There is one such label per topic or publisher, which is too
+    /// many to list in `interned_shares`.
     Keyed(Arc<str>),
 }
 
-enum Content {
+enum InFlightContent {
     Allocated(Arc<Message>),
     Copied { lengths: [usize; 3], qos: QoS, retain: bool, expires: Option<Wall> },
 }
@@ -64,50 +64,52 @@ impl InFlightMessages {
         share: &Arc<str>,
         memory: &Arc<MemoryBudget>,
     ) {
-        let parts = source.parts();
+        let parts = source.publish_parts();
         let fields = [parts.topic, parts.properties, parts.payload];
         let lengths = fields.map(<[u8]>::len);
-        let content = match source.allocated() {
-            Some(message) => Content::Allocated(Arc::clone(message)),
+        let content = match source.message_if_allocated() {
+            Some(message) => InFlightContent::Allocated(Arc::clone(message)),
             None if lengths.iter().sum::<usize>() > MAX_COPIED_BYTES => {
-                Content::Allocated(Arc::clone(source.message()))
+                InFlightContent::Allocated(Arc::clone(source.message()))
             }
             None => {
-                fields.iter().for_each(|field| self.bytes.extend(*field));
-                Content::Copied { lengths, qos: source.qos, retain: source.retain, expires: source.expires() }
+                fields.iter().for_each(|field| self.copied_message_bytes.extend(*field));
+                InFlightContent::Copied { lengths, qos: source.qos, retain: source.retain, expires: source.expires() }
             }
         };
-        if let bytes @ 1.. = content.large_bytes() {
-            let charge = self.large.get_or_insert_with(|| memory.charge(Pool::SharedInFlight));
-            charge.set(charge.bytes() + bytes);
+        if let bytes @ 1.. = content.size_if_large() {
+            let charge = self.large_message_charge.get_or_insert_with(|| memory.new_charge(MemoryPool::SharedInFlight));
+            charge.set_bytes(charge.bytes() + bytes);
         }
         let share = self.intern_share(share);
-        self.records.push_back(Record { sequence, share, qos, is_done: false, content });
-        self.unacknowledged += 1;
+        self.records.push_back(InFlightRecord { sequence, share, qos, is_acknowledged: false, content });
+        self.unacknowledged_count += 1;
     }
 
-    /// Whether the client holds a large message while the pool for such messages is full.
-    pub(super) fn exceeds_budget(&self, watermark: u64) -> bool {
-        self.large.as_ref().is_some_and(|charge| charge.bytes() > 0 && charge.is_pool_exceeded(watermark))
+    /// Whether the client holds a large unacknowledged message while the memory pool for such messages is full.
+    pub(super) fn exceeds_memory_budget(&self, watermark: u64) -> bool {
+        self.large_message_charge
+            .as_ref()
+            .is_some_and(|charge| charge.bytes() > 0 && charge.is_pool_exceeded(watermark))
     }
 
-    fn intern_share(&mut self, share: &Arc<str>) -> Share {
-        if let Some(index) = self.shares.iter().position(|known| Arc::ptr_eq(known, share)) {
-            return Share::Listed(index);
+    fn intern_share(&mut self, share: &Arc<str>) -> InternedShareLabel {
+        if let Some(index) = self.interned_shares.iter().position(|known| Arc::ptr_eq(known, share)) {
+            return InternedShareLabel::Listed(index);
         }
         if share_label::parse(share).is_some() {
-            return Share::Keyed(Arc::clone(share));
+            return InternedShareLabel::Keyed(Arc::clone(share));
         }
         if self.records.is_empty() {
-            self.shares.clear();
+            self.interned_shares.clear();
         }
-        self.shares.push(Arc::clone(share));
-        Share::Listed(self.shares.len() - 1)
+        self.interned_shares.push(Arc::clone(share));
+        InternedShareLabel::Listed(self.interned_shares.len() - 1)
     }
 
     /// Records that the client has received the message with `sequence`.
     pub(super) fn record_received(&mut self, sequence: u64) {
-        // Clients acknowledge in order [MQTT-4.6.0-2], so it is nearly always the first.
+        // Clients acknowledge in order [MQTT-4.6.0-2], so the acknowledged message is nearly always the first record.
         let index = match self.records.front() {
             Some(first) if first.sequence == sequence => 0,
             _ => match self.records.binary_search_by_key(&sequence, |record| record.sequence) {
@@ -116,55 +118,56 @@ impl InFlightMessages {
             },
         };
         let record = &mut self.records[index];
-        if !std::mem::replace(&mut record.is_done, true) {
-            self.unacknowledged -= 1;
-            if let Some(charge) = &self.large {
-                charge.set(charge.bytes() - record.content.large_bytes());
+        if !std::mem::replace(&mut record.is_acknowledged, true) {
+            self.unacknowledged_count -= 1;
+            if let Some(charge) = &self.large_message_charge {
+                charge.set_bytes(charge.bytes() - record.content.size_if_large());
             }
-            if matches!(record.content, Content::Allocated(_)) {
+            if matches!(record.content, InFlightContent::Allocated(_)) {
                 // Free the message now, because an earlier unacknowledged record may keep this one in the list for
                 // long.
-                record.content = Content::Copied { lengths: [0; 3], qos: record.qos, retain: false, expires: None };
+                record.content =
+                    InFlightContent::Copied { lengths: [0; 3], qos: record.qos, retain: false, expires: None };
             }
         }
-        while let Some(record) = self.records.pop_front_if(|record| record.is_done) {
-            if let Content::Copied { lengths, .. } = record.content {
-                self.bytes.drain(..lengths.iter().sum::<usize>());
+        while let Some(record) = self.records.pop_front_if(|record| record.is_acknowledged) {
+            if let InFlightContent::Copied { lengths, .. } = record.content {
+                self.copied_message_bytes.drain(..lengths.iter().sum::<usize>());
             }
         }
-        if self.records.len() > MAX_DONE_RECORDS && self.records.len() > 4 * self.unacknowledged {
+        if self.records.len() > MAX_DONE_RECORDS && self.records.len() > 4 * self.unacknowledged_count {
             self.compact();
         }
-        if self.bytes.is_empty() && self.bytes.capacity() > MAX_KEPT_BYTES {
-            self.bytes = VecDeque::new();
+        if self.copied_message_bytes.is_empty() && self.copied_message_bytes.capacity() > MAX_KEPT_BYTES {
+            self.copied_message_bytes = VecDeque::new();
         }
     }
 
-    /// Removes the acknowledged records, and moves the others out of the buffer.
+    /// Removes the acknowledged records. The remaining messages move from the shared buffer to their own allocations.
     fn compact(&mut self) {
-        let mut bytes = &*self.bytes.make_contiguous();
+        let mut bytes = &*self.copied_message_bytes.make_contiguous();
         for record in &mut self.records {
             let fields = record.content.split_off_fields(&mut bytes);
-            if !record.is_done {
-                record.content = Content::Allocated(record.content.message(fields));
+            if !record.is_acknowledged {
+                record.content = InFlightContent::Allocated(record.content.to_message(fields));
             }
         }
-        self.records.retain(|record| !record.is_done);
+        self.records.retain(|record| !record.is_acknowledged);
         self.records.shrink_to_fit();
-        self.bytes = VecDeque::new();
+        self.copied_message_bytes = VecDeque::new();
     }
 
     /// Returns all unacknowledged messages, in order.
     pub(super) fn into_messages(mut self) -> Vec<SharedInFlight> {
-        let mut bytes = &*self.bytes.make_contiguous();
-        let mut messages = Vec::with_capacity(self.unacknowledged);
-        for Record { share, qos, is_done, content, .. } in self.records {
+        let mut bytes = &*self.copied_message_bytes.make_contiguous();
+        let mut messages = Vec::with_capacity(self.unacknowledged_count);
+        for InFlightRecord { share, qos, is_acknowledged: is_done, content, .. } in self.records {
             let fields = content.split_off_fields(&mut bytes);
             if !is_done {
-                let message = content.message(fields);
+                let message = content.to_message(fields);
                 let share = match share {
-                    Share::Listed(index) => Arc::clone(&self.shares[index]),
-                    Share::Keyed(label) => label,
+                    InternedShareLabel::Listed(index) => Arc::clone(&self.interned_shares[index]),
+                    InternedShareLabel::Keyed(label) => label,
                 };
                 messages.push(SharedInFlight { message, qos, share });
             }
@@ -173,8 +176,8 @@ impl InFlightMessages {
     }
 }
 
-impl Content {
-    fn large_bytes(&self) -> u64 {
+impl InFlightContent {
+    fn size_if_large(&self) -> u64 {
         let Self::Allocated(message) = self else { return 0 };
         Some(message.topic_bytes().len() + message.properties_and_payload().len())
             .filter(|bytes| *bytes > MAX_COPIED_BYTES)
@@ -193,7 +196,7 @@ impl Content {
         }
     }
 
-    fn message(&self, [topic, properties, payload]: [&[u8]; 3]) -> Arc<Message> {
+    fn to_message(&self, [topic, properties, payload]: [&[u8]; 3]) -> Arc<Message> {
         match self {
             Self::Allocated(message) => Arc::clone(message),
             Self::Copied { qos, retain, expires, .. } => {
@@ -240,11 +243,11 @@ mod tests {
         let share = "$share/a/t".into();
         let [small, large] = [1, 100_000].map(|bytes| Arc::new(Message::new("t", &[], &vec![7; bytes])));
         in_flight.push(0, &MessageView::from_message(&small, Wall(0)), QoS::AtLeastOnce, &share, &Arc::default());
-        assert!(!in_flight.exceeds_budget(0));
+        assert!(!in_flight.exceeds_memory_budget(0));
         in_flight.push(1, &MessageView::from_message(&large, Wall(0)), QoS::AtLeastOnce, &share, &Arc::default());
-        assert!(in_flight.exceeds_budget(8 * 99_999) && !in_flight.exceeds_budget(u64::MAX));
+        assert!(in_flight.exceeds_memory_budget(8 * 99_999) && !in_flight.exceeds_memory_budget(u64::MAX));
         in_flight.record_received(1);
-        assert!(Arc::strong_count(&large) == 1 && !in_flight.exceeds_budget(0));
+        assert!(Arc::strong_count(&large) == 1 && !in_flight.exceeds_memory_budget(0));
     }
 
     #[test]
@@ -254,9 +257,9 @@ mod tests {
         for sequence in 0..100 {
             in_flight.push(sequence, &view, QoS::AtLeastOnce, &"$share/a/t".into(), &Arc::default());
         }
-        assert!(in_flight.bytes.capacity() > MAX_KEPT_BYTES);
+        assert!(in_flight.copied_message_bytes.capacity() > MAX_KEPT_BYTES);
         (0..100).for_each(|sequence| in_flight.record_received(sequence));
-        assert!(in_flight.bytes.capacity() == 0 && in_flight.records.is_empty());
+        assert!(in_flight.copied_message_bytes.capacity() == 0 && in_flight.records.is_empty());
     }
     #[test]
     fn a_slow_acknowledgement_does_not_pin_later_messages() {
@@ -270,7 +273,7 @@ mod tests {
             }
             assert!(in_flight.records.len() <= 2 * MAX_DONE_RECORDS);
         }
-        assert!(in_flight.bytes.capacity() < 4_000_000);
+        assert!(in_flight.copied_message_bytes.capacity() < 4_000_000);
         assert_eq!(in_flight.into_messages().len(), 4);
     }
 }

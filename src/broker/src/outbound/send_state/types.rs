@@ -62,26 +62,26 @@ pub(crate) struct SharedInFlight {
 pub(crate) struct DeliveryOptions<'a> {
     pub(crate) qos: QoS,
     pub(crate) retain: bool,
-    pub(crate) identifiers: &'a [u32],
+    pub(crate) subscription_ids: &'a [u32],
     pub(crate) share: Option<&'a Arc<str>>,
 }
 
 /// Whether a member of a shared subscription can take a message now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Readiness {
-    /// Connected, with room in its window.
+pub(crate) enum MemberReadiness {
+    /// The member is connected, and has room in its send window.
     Ready,
-    /// Connected, but without room or with a backlog.
+    /// The member is connected, but has a full send window or a backlog.
     Busy,
-    /// Not connected; its session may keep messages.
+    /// The member is not connected. Its session may still queue messages.
     Offline,
     /// The message exceeds the member's Maximum Packet Size.
     TooLarge,
 }
 
-/// The result of offering a queue entry.
+/// The result of offering a queue entry to a connected client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum OfferResult {
+pub(crate) enum EntryOfferResult {
     /// The entry was sent now or earlier.
     Sent,
     /// The entry must be offered again when there is room.
@@ -89,17 +89,17 @@ pub(crate) enum OfferResult {
     /// The entry's packet identifier is in use. Call
     /// [`reassign_packet_id`](crate::outbound::send_state::queue_entries::reassign_packet_id), and offer it again.
     PacketIdInUse,
-    /// Sent with QoS 0, so no acknowledgement follows.
+    /// The entry was sent with QoS 0, so no acknowledgement follows.
     Done,
-    /// Skipped. The caller must report the entry, so that it leaves the queue.
+    /// The entry was skipped. The caller must report it as undeliverable, so that it leaves the queue.
     Undeliverable(Reason),
 }
 
 /// Whether a thread is reading a connection's backlog. At most one thread does so at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reading {
+pub(crate) enum BacklogReadState {
     Idle,
-    /// A thread is reading, or the client is queued for the backlog reader.
+    /// A thread is reading the backlog, or the client is queued for the backlog reader.
     Busy,
     /// A thread is reading or sending a page of the session's queue. Newer messages must not overtake that page.
     Page,
