@@ -1,7 +1,7 @@
 //! The handle of an embedded broker.
 
 use super::{Error, Message, Subscription, block_on};
-use crate::node::{NodeShared, Phase, Running, StopError};
+use crate::node::{NodeShared, Phase, RunningNode, StopError};
 use nightjar_broker::Handle;
 use nightjar_mqtt::topic;
 use nightjar_platform::task;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// How long a shutdown waits beyond `node.shutdown_timeout`. Only a hung disk takes this long.
-const SHUTDOWN_MARGIN: Duration = Duration::from_secs(30);
+const SHUTDOWN_TIMEOUT_MARGIN: Duration = Duration::from_secs(30);
 /// How often a publish that waits because of backpressure checks whether the store accepts messages again.
 const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -21,11 +21,11 @@ const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Dropping the handle stops the broker like [`shutdown`](Self::shutdown), and ignores the result.
 #[must_use = "dropping the handle stops the broker"]
 pub struct Broker {
-    node: Running,
+    node: RunningNode,
 }
 
 impl Broker {
-    pub(super) fn new(node: Running) -> Self {
+    pub(super) fn new(node: RunningNode) -> Self {
         Self { node }
     }
 
@@ -83,8 +83,8 @@ impl Broker {
     /// # Errors
     /// [`Error::Failed`] if the broker has failed.
     pub async fn stopped(&self) -> Result<(), Error> {
-        self.node.lifecycle.reached(Phase::Stopped).await;
-        self.check_failure()
+        self.node.lifecycle.wait_for_phase(Phase::Stopped).await;
+        self.ensure_not_failed()
     }
 
     /// Disconnects the clients and stops the broker. Blocks until the broker has released its ports and its data directory.
@@ -93,15 +93,15 @@ impl Broker {
     /// [`Error::Failed`] if the broker has failed, before or during the shutdown. [`Error::ShutdownTimedOut`] if it has not
     /// stopped 30 seconds after `node.shutdown_timeout`.
     pub fn shutdown(&self) -> Result<(), Error> {
-        let result = self.node.stop(SHUTDOWN_MARGIN);
-        self.check_failure()?;
+        let result = self.node.stop(SHUTDOWN_TIMEOUT_MARGIN);
+        self.ensure_not_failed()?;
         result.map_err(|error| match error {
             StopError::Node(error) => Error::Failed(error.to_string()),
             StopError::TimedOut(timeout) => Error::ShutdownTimedOut(timeout),
         })
     }
 
-    fn check_failure(&self) -> Result<(), Error> {
+    fn ensure_not_failed(&self) -> Result<(), Error> {
         self.failure().map_or(Ok(()), |reason| Err(Error::Failed(reason)))
     }
 
@@ -112,8 +112,8 @@ impl Broker {
         T: Send + 'static,
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
-        let Running { lifecycle, shared, event_loop, .. } = &self.node;
-        lifecycle.reached(Phase::Serving).await;
+        let RunningNode { lifecycle, shared, event_loop, .. } = &self.node;
+        lifecycle.wait_for_phase(Phase::Serving).await;
         let shared = shared.upgrade().filter(|_| lifecycle.phase() == Phase::Serving);
         let request = request(shared.ok_or_else(|| Error::stopped_or_failed(lifecycle))?);
         let (sender, result) = oneshot::channel();
@@ -126,7 +126,7 @@ impl Broker {
             Ok(result) => result,
             // The task has panicked, or its runtime has ended. In both cases the broker stops.
             Err(_) => {
-                lifecycle.reached(Phase::Stopping).await;
+                lifecycle.wait_for_phase(Phase::Stopping).await;
                 Err(Error::stopped_or_failed(lifecycle))
             }
         }

@@ -1,7 +1,7 @@
 //! Collects the settings of an embedded broker, and starts it.
 
 use super::{Broker, Error};
-use crate::node::{self, ConfigSource, Running};
+use crate::node::{self, ConfigSource, RunningNode};
 use nightjar_config::internal::{Config, Loaded};
 use nightjar_config::{Durability, Sources};
 use nightjar_platform::clock::Clock;
@@ -85,7 +85,7 @@ impl Builder {
                 Loaded { config, origins: BTreeMap::new(), files: Vec::new() },
             ),
         };
-        Ok(Broker::new(Running::start(source, loaded, || {})?))
+        Ok(Broker::new(RunningNode::start(source, loaded, || {})?))
     }
 }
 

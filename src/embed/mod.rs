@@ -89,15 +89,15 @@ impl Error {
 
 /// Runs `future` on this thread. Unlike the blocking functions of tokio, this does not panic within a runtime.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
-    struct Unpark(Thread);
+    struct ThreadWaker(Thread);
 
-    impl Wake for Unpark {
+    impl Wake for ThreadWaker {
         fn wake(self: Arc<Self>) {
             self.0.unpark();
         }
     }
 
-    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+    let waker = Waker::from(Arc::new(ThreadWaker(std::thread::current())));
     // If the calling task has used up its cooperative budget, tokio's channels would wait for a yield that never comes.
     let mut future = std::pin::pin!(tokio::task::unconstrained(future));
     loop {

@@ -18,7 +18,8 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 /// The number of messages that are read ahead for the host program. Further messages stay in the broker, within the
 /// limits of the session.
 const READ_AHEAD_MESSAGES: usize = 16;
-/// The Receive Maximum. This many acknowledgements fit into the socket's buffer, so writing one never waits for the broker.
+/// The Receive Maximum that the subscription sends in CONNECT. This many acknowledgements fit into the socket's buffer,
+/// so writing one never waits for the broker.
 const RECEIVE_MAXIMUM: u16 = 64;
 const READ_CHUNK_BYTES: usize = 16 << 10;
 
@@ -56,7 +57,7 @@ impl Subscription {
         block_on(self.recv())
     }
 
-    /// Subscribes, and starts the task that forwards messages. Runs on a loop thread.
+    /// Subscribes, and starts the task that forwards messages. Runs on one of the broker's event loop threads.
     pub(super) async fn open(listener: LocalListener, filter: String, lifecycle: Lifecycle) -> Result<Self, Error> {
         let invalid = |problem: String| Error::Invalid(format!("cannot subscribe to {filter:?}: {problem}"));
         let parsed = topic::validate_filter(&filter).and_then(|()| topic::parse_filter(&filter));
@@ -69,13 +70,13 @@ impl Subscription {
         let subscription = Self { messages, lifecycle: lifecycle.clone() };
         task::spawn(async move {
             let error = tokio::select! {
-                Err(error) = connection.forward(early, &sender) => error,
+                Err(error) = connection.forward_messages(early, &sender) => error,
                 () = sender.closed() => return,
                 // Stop forwarding, or the shutdown would wait for a host program that does not read its messages.
-                () = lifecycle.reached(Phase::Stopping) => return,
+                () = lifecycle.wait_for_phase(Phase::Stopping) => return,
             };
             drop(connection);
-            // This fails if the subscription was dropped.
+            // Sending fails only if the host program has dropped the subscription.
             let _ = sender.send(Err(error)).await;
         });
         Ok(subscription)
@@ -98,7 +99,7 @@ impl Connection {
         self.send(&Packet::Connect(Box::new(connect))).await?;
         let mut early = Vec::new();
         loop {
-            match self.receive().await? {
+            match self.receive_packet().await? {
                 Packet::ConnAck(connack) if connack.reason.is_error() => return Err(Error::Rejected(connack.reason)),
                 Packet::ConnAck(_) => {
                     let options = SubscriptionOptions { qos: QoS::AtLeastOnce, ..SubscriptionOptions::default() };
@@ -117,7 +118,7 @@ impl Connection {
     }
 
     /// Forwards messages to the host program, reading from the broker only as fast as the host receives them.
-    async fn forward(
+    async fn forward_messages(
         &mut self,
         early: Vec<Publish>,
         host: &Sender<Result<Message, Error>>,
@@ -126,7 +127,7 @@ impl Connection {
         loop {
             let packet = match early.next() {
                 Some(packet) => packet,
-                None => self.receive().await?,
+                None => self.receive_packet().await?,
             };
             let Packet::Publish(Publish { topic, payload, qos, retain, packet_id, .. }) = packet else { continue };
             host.send(Ok(Message { topic, payload, qos, retain })).await.map_err(|_| Error::Stopped)?;
@@ -143,7 +144,7 @@ impl Connection {
         self.socket.write_all(&bytes).await.map_err(Error::Disconnected)
     }
 
-    async fn receive(&mut self) -> Result<Packet, Error> {
+    async fn receive_packet(&mut self) -> Result<Packet, Error> {
         let malformed = |error| Error::Disconnected(io::Error::new(io::ErrorKind::InvalidData, error));
         loop {
             if let Some(frame) =

@@ -61,7 +61,8 @@ impl NodeApi for NodeShared {
     }
 
     fn preview_reload(&self) -> ReloadPreview {
-        self.preview().unwrap_or_else(|errors| ReloadPreview { errors: errors.lines(), ..ReloadPreview::default() })
+        self.preview_reload()
+            .unwrap_or_else(|errors| ReloadPreview { errors: errors.lines(), ..ReloadPreview::default() })
     }
 
     fn loops_run(&self) -> bool {
@@ -112,7 +113,7 @@ impl NodeApi for NodeShared {
     }
 
     fn adopt(&self, adopted: AdoptedSocket) {
-        self.state.lock().listeners.adopt_console(adopted);
+        self.state.lock().listeners.adopt_console_connection(adopted);
     }
 
     fn listeners(&self) -> Vec<ListenerStatus> {
@@ -177,7 +178,7 @@ impl NodeApi for NodeShared {
     }
 
     fn certificate_validities(&self) -> BTreeMap<String, Validity> {
-        self.state.lock().watcher.validities(self.clock.now())
+        self.state.lock().credential_watcher.validities(self.clock.now())
     }
 
     fn credential_errors(&self) -> BTreeMap<String, String> {
@@ -188,8 +189,8 @@ impl NodeApi for NodeShared {
             .into_iter()
             .filter_map(|(credential, cause)| Some((credential.section(), format!("key set download: {}", cause?))));
         let state = self.state.lock();
-        let config = state.config_watch.as_ref().and_then(ConfigWatch::error);
-        state.watcher.errors().chain(download).chain(config).collect()
+        let config = state.config_watch.as_ref().and_then(ConfigWatch::rejection_alert);
+        state.credential_watcher.errors().chain(download).chain(config).collect()
     }
 
     fn missing_bridges(&self) -> BTreeMap<String, u64> {
@@ -205,8 +206,8 @@ impl NodeApi for NodeShared {
         let mut found: Vec<_> =
             refused.map(|(address, shards)| Concern::OtherShards { address, shards }).into_iter().collect();
         let state = self.state.lock();
-        if !state.needs_restart.is_empty() {
-            found.push(Concern::RestartPending(state.needs_restart.clone()));
+        if !state.settings_needing_restart.is_empty() {
+            found.push(Concern::RestartPending(state.settings_needing_restart.clone()));
         }
         for listener in state.listeners.listeners() {
             let (Some(tls), name) = (listener.tls(), || listener.name.to_string()) else { continue };
@@ -249,7 +250,7 @@ fn listener_status(listener: &Listener) -> ListenerStatus {
 impl NodeShared {
     /// The certificates that the admin API uses.
     pub(super) fn admin_tls(&self) -> Option<Arc<Tls>> {
-        self.admin.lock().as_ref()?.access().tls.clone()
+        self.admin_server.lock().as_ref()?.access().tls.clone()
     }
 }
 
@@ -260,8 +261,8 @@ pub(super) fn start_admin_api(shared: &Arc<NodeShared>, access: AccessSettings) 
         let config = &state.loaded.config;
         nightjar_admin::AdminSettings {
             address: config.admin.address,
-            socket: admin_socket(config),
-            reloadable: reloadable_settings(config),
+            socket: admin_socket_path(config),
+            reloadable: reloadable_admin_settings(config),
         }
     };
     let directory = {
@@ -291,7 +292,7 @@ pub(super) fn start_admin_api(shared: &Arc<NodeShared>, access: AccessSettings) 
     if let Some(address) = server.address() {
         log_admin_access(&shared.state.lock().loaded.config, address);
     }
-    *shared.admin.lock() = Some(server);
+    *shared.admin_server.lock() = Some(server);
     Ok(())
 }
 
@@ -302,11 +303,11 @@ fn log_admin_access(config: &Config, address: SocketAddr) {
     if config.admin.token.is_some() {
         tracing::info!(dashboard, "log in with the token from admin.token or admin.token_file in the configuration");
     } else {
-        tracing::info!(dashboard, token_file = %token_path(config).display(), "log in with the admin token");
+        tracing::info!(dashboard, token_file = %admin_token_path(config).display(), "log in with the admin token");
     }
 }
 
-/// Browsers cannot open a wildcard address, so the URL has the loopback address instead.
+/// The dashboard's URL. A wildcard address, which browsers cannot open, is replaced by the loopback address.
 fn dashboard_url(scheme: &str, mut address: SocketAddr) -> String {
     if address.ip().is_unspecified() {
         address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
@@ -315,12 +316,12 @@ fn dashboard_url(scheme: &str, mut address: SocketAddr) -> String {
 }
 
 /// The file that stores the generated admin token.
-fn token_path(config: &Config) -> PathBuf {
+fn admin_token_path(config: &Config) -> PathBuf {
     config.node.data.join("admin.token")
 }
 
 /// The Unix socket of the admin API.
-fn admin_socket(config: &Config) -> Option<PathBuf> {
+fn admin_socket_path(config: &Config) -> Option<PathBuf> {
     match config.admin.socket.as_deref() {
         Some("off") => None,
         Some(path) => Some(path.into()),
@@ -329,10 +330,10 @@ fn admin_socket(config: &Config) -> Option<PathBuf> {
 }
 
 /// The settings of the admin API that a reload may change.
-pub(super) fn reloadable_settings(config: &Config) -> ReloadableSettings {
+pub(super) fn reloadable_admin_settings(config: &Config) -> ReloadableSettings {
     let admin = &config.admin;
     let token = admin.token.as_ref().map(|token| token.reveal().to_owned()).or_else(|| {
-        let path = token_path(config);
+        let path = admin_token_path(config);
         match file_token(&path) {
             Ok(token) => Some(token),
             Err(error) => {

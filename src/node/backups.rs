@@ -10,7 +10,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 
 /// Creates the backup service for `store` and for the settings that were changed at run time.
-pub(super) fn create(
+pub(super) fn create_backup_service(
     shared: &Weak<NodeShared>,
     store: &Store,
     broker: &Arc<Broker>,
@@ -29,7 +29,7 @@ pub(super) fn create(
 }
 
 /// The schedule of automatic backups, if one is configured.
-pub(super) fn schedule(shared: &NodeShared) -> Option<Schedule> {
+pub(super) fn backup_schedule(shared: &NodeShared) -> Option<Schedule> {
     let state = shared.state.lock();
     let (backup, data) = (&state.loaded.config.backup, &state.loaded.config.node.data);
     let (every, keep, makes_folder) = (backup.every?, backup.keep, backup.folder.is_none());

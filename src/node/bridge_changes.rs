@@ -3,7 +3,7 @@
 
 use crate::node::cluster_bridges::check_on_other_nodes;
 use crate::node::reload::{ReloadCause, ReloadError, differs_only_in_mode};
-use crate::node::{NodeShared, State, build};
+use crate::node::{NodeShared, NodeState, build};
 use nightjar_admin::{BridgeChange, BridgeChangeError};
 use nightjar_bridge::internal::BridgeConfig;
 use nightjar_broker::Handle;
@@ -18,15 +18,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a bridge change waits until the node that runs the bridge has applied it.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+const BRIDGE_CHANGE_APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Stores the overrides of bridge settings. The location is chosen at startup, because the data directory cannot change
 /// later.
 pub(super) enum OverridesStore {
-    /// In the data directory.
+    /// The overrides are stored in a file in the data directory.
     Directory(PathBuf),
-    /// Only in memory, because the store is in memory too.
+    /// The overrides are kept only in memory, because the broker's store is in memory too.
     Memory(OverridesFile),
 }
 
@@ -76,15 +76,15 @@ enum BridgeEdit<'a> {
     RenameFrom(&'a str),
 }
 
-/// Polls until a bridge change has been applied, for at most [`APPLY_TIMEOUT`]. A timeout is not an error, because the
-/// bridge's status and the alerts show the pending change.
+/// Polls until a bridge change has been applied, for at most [`BRIDGE_CHANGE_APPLY_TIMEOUT`]. A timeout is not an
+/// error, because the bridge's status and the alerts show the pending change.
 async fn wait_until_applied(is_applied: impl Fn() -> bool) {
     let applied = async move {
         while !is_applied() {
             task::sleep(APPLY_POLL_INTERVAL).await;
         }
     };
-    let _ = task::timeout(APPLY_TIMEOUT, applied).await;
+    let _ = task::timeout(BRIDGE_CHANGE_APPLY_TIMEOUT, applied).await;
 }
 
 impl NodeShared {
@@ -120,7 +120,7 @@ impl NodeShared {
         let mut overrides = BridgeOverrides::parse(&old).map_err(invalid_config_error)?;
         overrides.set(name, settings).map_err(invalid_config_error)?;
         let new = OverridesFile { text: overrides.to_text(), ..old };
-        let loaded = self.load(new.clone()).map_err(|errors| invalid_change_error(errors, &new))?;
+        let loaded = self.load_with_overrides(new.clone()).map_err(|errors| invalid_change_error(errors, &new))?;
         let keys: Vec<String> =
             settings.iter().filter(|(_, value)| !value.is_null()).map(|(key, _)| key.clone()).collect();
         let bridge =
@@ -174,8 +174,8 @@ impl NodeShared {
 
     /// The current overrides. In a cluster, replicated overrides replace the local ones as soon as any have been
     /// committed.
-    pub(super) fn current_overrides(&self, state: &State) -> Result<OverridesFile, ConfigErrors> {
-        let stored = state.overrides.read()?;
+    pub(super) fn current_overrides(&self, state: &NodeState) -> Result<OverridesFile, ConfigErrors> {
+        let stored = state.overrides_store.read()?;
         let agreed =
             self.member.as_ref().map(|member| member.bridge_overrides()).filter(|overrides| overrides.number > 0);
         Ok(match agreed {
@@ -187,14 +187,14 @@ impl NodeShared {
     /// The bridges that a cluster node starts with, including changes made while the node was down. If the cluster has
     /// no overrides yet, it adopts this node's local overrides.
     pub(super) async fn initial_bridges(&self, member: &Member) -> Result<Vec<BridgeConfig>, ConfigErrors> {
-        let stored = self.state.lock().overrides.read()?;
+        let stored = self.state.lock().overrides_store.read()?;
         if member.bridge_overrides().number == 0 && !stored.text.is_empty() {
-            // This fails if another node committed its overrides first, or if there is no quorum. The next change
-            // reports that.
+            // Storing the overrides fails if another node committed its own first, or if there is no quorum. The next
+            // bridge change reports the problem.
             let _ = member.set_bridge_overrides(0, stored.text.into()).await;
         }
         let overrides = self.current_overrides(&self.state.lock())?;
-        Ok(build::build_bridges(&self.load(overrides)?).0)
+        Ok(build::build_bridges(&self.load_with_overrides(overrides)?).0)
     }
 
     fn change_bridge_standalone(&self, name: &str, change: BridgeEdit<'_>) -> Result<(), BridgeChangeError> {
@@ -204,7 +204,7 @@ impl NodeShared {
         let (new, loaded) = self.prepare_bridge_change(&state, name, change)?;
         let changes = self
             .apply_config(&mut state, loaded, ReloadCause::BridgeChange { removed: removed.as_slice() }, |state| {
-                state.overrides.write(new)
+                state.overrides_store.write(new)
             })
             .map_err(reload_to_change_error)?
             .changes;
@@ -228,7 +228,7 @@ impl NodeShared {
     /// Validates a change. Returns the overrides to store, and the whole configuration with them applied.
     fn prepare_bridge_change(
         &self,
-        state: &State,
+        state: &NodeState,
         name: &str,
         change: BridgeEdit<'_>,
     ) -> Result<(OverridesFile, Loaded), BridgeChangeError> {
@@ -238,13 +238,17 @@ impl NodeShared {
         let changed_keys = match change {
             BridgeEdit::Change(change) => self.edit_overrides(state, &mut overrides, name, change)?,
             BridgeEdit::RenameFrom(old) => {
-                self.rename_overrides(state, &mut overrides, old, name).map(|()| Vec::new())?
+                self.rename_bridge_in_overrides(state, &mut overrides, old, name).map(|()| Vec::new())?
             }
         };
         let new = OverridesFile { text: overrides.to_text(), ..old };
-        let loaded = if self.member.is_some() { self.load_bridges(state, new.clone()) } else { self.load(new.clone()) };
+        let loaded = if self.member.is_some() {
+            self.load_bridges(state, new.clone())
+        } else {
+            self.load_with_overrides(new.clone())
+        };
         let loaded = loaded.map_err(|errors| invalid_change_error(errors, &new))?;
-        if let Some(error) = bridge_error(state, &loaded, name) {
+        if let Some(error) = bridge_config_error(state, &loaded, name) {
             return Err(invalid_change_error(ConfigErrors(vec![error]), &new));
         }
         if !removes {
@@ -253,9 +257,9 @@ impl NodeShared {
         Ok((new, loaded))
     }
 
-    fn rename_overrides(
+    fn rename_bridge_in_overrides(
         &self,
-        state: &State,
+        state: &NodeState,
         overrides: &mut BridgeOverrides,
         old: &str,
         new: &str,
@@ -281,7 +285,7 @@ impl NodeShared {
     /// Applies the change to `overrides`. Returns the keys that the change sets.
     fn edit_overrides(
         &self,
-        state: &State,
+        state: &NodeState,
         overrides: &mut BridgeOverrides,
         name: &str,
         change: BridgeChange,
@@ -338,8 +342,8 @@ impl NodeShared {
         Ok(Vec::new())
     }
 
-    fn load(&self, overrides: OverridesFile) -> Result<Loaded, ConfigErrors> {
-        self.source.load(overrides, Config::load)
+    fn load_with_overrides(&self, overrides: OverridesFile) -> Result<Loaded, ConfigErrors> {
+        self.config_source.load(overrides, Config::load)
     }
 
     /// Whether the configuration defines the bridge `name` even without its run-time overrides. Returns `true` if the
@@ -347,14 +351,14 @@ impl NodeShared {
     fn is_defined_without_overrides(&self, overrides: &BridgeOverrides, name: &str) -> bool {
         let mut without = overrides.clone();
         without.remove(name, false);
-        let loaded = self.load(OverridesFile { path: PathBuf::new(), text: without.to_text() });
+        let loaded = self.load_with_overrides(OverridesFile { path: PathBuf::new(), text: without.to_text() });
         loaded.map_or(true, |loaded| loaded.config.bridges.iter().any(|bridge| bridge.name == name))
     }
 }
 
 /// The configuration error of the bridge `name`, if any. A change of only `mode` is not checked, so that a broken
 /// bridge can still be paused and resumed.
-pub(super) fn bridge_error(state: &State, loaded: &Loaded, name: &str) -> Option<ConfigError> {
+pub(super) fn bridge_config_error(state: &NodeState, loaded: &Loaded, name: &str) -> Option<ConfigError> {
     let new = loaded.config.bridges.iter().find(|bridge| bridge.name == name)?;
     let is_changed = !state.loaded.config.bridges.iter().any(|old| differs_only_in_mode(old, new));
     is_changed.then(|| build::build_bridges(loaded).1.remove(name))?

@@ -22,7 +22,7 @@ struct NodeBridgeHost(Weak<NodeShared>);
 impl BridgeHost for NodeBridgeHost {
     fn adopt(&self, pair: UnixStream, listener: &Arc<Listener>) {
         if let Some(shared) = self.0.upgrade() {
-            shared.state.lock().listeners.adopt_bridge(pair, listener);
+            shared.state.lock().listeners.adopt_bridge_connection(pair, listener);
         }
     }
 
@@ -32,7 +32,7 @@ impl BridgeHost for NodeBridgeHost {
     }
 
     fn last_valid_tls(&self, settings: &DialTlsSettings) -> Option<DialTls> {
-        self.0.upgrade()?.state.lock().watcher.bridge_tls(settings)
+        self.0.upgrade()?.state.lock().credential_watcher.bridge_tls(settings)
     }
 
     fn place(&self) -> Option<u32> {
@@ -78,7 +78,7 @@ impl NodeShared {
     /// The bridge settings that were overridden at run time, as pairs of bridge name and setting name.
     fn overridden_settings(&self) -> Vec<(String, String)> {
         let state = self.state.lock();
-        let path = state.overrides.path();
+        let path = state.overrides_store.path();
         let is_override = |origin: &Origin| matches!(origin, Origin::File { path: file, .. } if *file == path);
         let bridges =
             state.loaded.origins.iter().filter(|(key, origin)| key.starts_with("bridges.") && is_override(origin));
@@ -91,7 +91,7 @@ impl NodeShared {
 }
 
 /// The bridge's topic rules as the configuration spells them. A duplicate rule is listed once.
-fn rule_lines(bridge_config: &BridgeConfig) -> Vec<String> {
+fn topic_rule_lines(bridge_config: &BridgeConfig) -> Vec<String> {
     let mut written = bridge_config.bridge.topics.iter();
     let mut line = |rule: &TopicRule| written.find(|line| line.parse().as_ref() == Ok(rule)).cloned();
     bridge_config.rules.rules().iter().map(|rule| line(rule).unwrap_or_else(|| rule.to_string())).collect()
@@ -156,7 +156,7 @@ fn bridge_status(snapshot: &BridgeSnapshot, changed: &[(String, String)], time: 
         failures: counts.failures.get(),
         refused_filters: activity.refused_filters.clone(),
         limitations: activity.limitations.clone(),
-        rules: rule_lines(bridge_config).into_iter().enumerate().map(rule).collect(),
+        rules: topic_rule_lines(bridge_config).into_iter().enumerate().map(rule).collect(),
         changed: changed
             .iter()
             .filter(|(bridge, _)| *bridge == settings.name)
@@ -187,7 +187,7 @@ fn queue_wait_reason(bridge: &BridgeSnapshot) -> String {
 
 /// Shows how the bridge's rules would map `topic`, both outbound and inbound.
 pub(super) fn map_topic(bridge_config: &BridgeConfig, topic: &str) -> MappedTopic {
-    let lines = rule_lines(bridge_config);
+    let lines = topic_rule_lines(bridge_config);
     let mapped = |direction| {
         let (number, name) = bridge_config.rules.map(direction, topic)?;
         Some(Mapped { topic: name, rule: number + 1, line: lines.get(number).cloned().unwrap_or_default() })
@@ -211,7 +211,7 @@ mod tests {
         let topics = ["a/#  out 1", "a/# OUT 1", "b/# both 1 here/ there/"].map(str::to_owned).to_vec();
         let bridge = nightjar_config::internal::Bridge { topics, ..nightjar_config::internal::Bridge::default() };
         let bridge_config = crate::node::build::build_bridge(&bridge, &config).expect("the bridge is valid");
-        assert_eq!(rule_lines(&bridge_config), ["a/#  out 1", "b/# both 1 here/ there/"]);
+        assert_eq!(topic_rule_lines(&bridge_config), ["a/#  out 1", "b/# both 1 here/ there/"]);
         let name = |mapped: Option<Mapped>| mapped.map(|mapped| (mapped.rule, mapped.topic, mapped.line));
         let expected = |name: &str| Some((2, name.to_owned(), "b/# both 1 here/ there/".to_owned()));
         let mapped = map_topic(&bridge_config, "here/b/1");

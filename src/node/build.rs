@@ -3,7 +3,7 @@
 
 use crate::node::cluster;
 pub(crate) use crate::node::config_warnings::filter_warning;
-use crate::node::config_warnings::{rule_warnings, tenant_warnings, warn_about_unmatchable_origins};
+use crate::node::config_warnings::{access_rule_warnings, tenant_warnings, warn_about_unmatchable_origins};
 use nightjar_admin::internal::AccessSettings;
 use nightjar_auth::Auth;
 use nightjar_bridge::internal::{BridgeConfig, tls_settings};
@@ -24,7 +24,7 @@ use std::sync::Arc;
 const KEY_CACHE_FILE: &str = "jwks-cache.json";
 
 /// The parts of a node that a configuration describes.
-pub(crate) struct Parts {
+pub(crate) struct NodeParts {
     /// Authentication and access rules.
     pub(crate) access: Access,
     /// The limits of the node.
@@ -78,7 +78,7 @@ pub(crate) fn build_parts(
     loaded: &Loaded,
     clock: &Clock,
     previous: Option<&Previous<'_>>,
-) -> Result<Parts, ConfigErrors> {
+) -> Result<NodeParts, ConfigErrors> {
     build_parts_with(loaded, clock, previous, false)
 }
 
@@ -91,7 +91,7 @@ pub(super) fn build_parts_with(
     clock: &Clock,
     previous: Option<&Previous<'_>>,
     skips_broken_bridges: bool,
-) -> Result<Parts, ConfigErrors> {
+) -> Result<NodeParts, ConfigErrors> {
     let config = &loaded.config;
     let (bridges, broken_bridges) = build_bridges(loaded);
     let overrides = OverridesFile::path(&config.node.data);
@@ -108,7 +108,7 @@ pub(super) fn build_parts_with(
     let (mut listeners, mut renewals) = (Vec::new(), Vec::new());
     for listener in &config.listeners {
         warn_about_unmatchable_origins(listener);
-        match open_tls(listener_tls_settings(listener), previous) {
+        match load_or_reuse_tls(listener_tls_settings(listener), previous) {
             Ok((tls, renewal)) => {
                 listeners.push((listener.name.as_str().into(), listener_settings(listener, config, tls)));
                 renewals.extend(renewal);
@@ -124,14 +124,14 @@ pub(super) fn build_parts_with(
     }
     let pairs = config.admin.certificate.iter().cloned().zip(config.admin.key.iter().cloned()).collect();
     let mut admin = AccessSettings { tls: None, config: config.admin.clone() };
-    match open_tls(TlsSettings { pairs, ..TlsSettings::default() }, previous) {
+    match load_or_reuse_tls(TlsSettings { pairs, ..TlsSettings::default() }, previous) {
         Ok((tls, renewal)) => {
             admin.tls = tls;
             renewals.extend(renewal);
         }
         Err(TlsProblem { key, text }) => report(format!("admin.{key}"), text),
     }
-    let cluster = cluster::settings(config);
+    let cluster = cluster::cluster_settings(config);
     let cluster =
         cluster.map_err(|TlsProblem { key, text }| report(format!("cluster.{key}"), text)).unwrap_or_default();
     let certificates = config.listeners.iter().any(nightjar_config::internal::Listener::uses_certificate_names);
@@ -140,7 +140,7 @@ pub(super) fn build_parts_with(
         .and_then(|auth| auth.with_single_sign_on(config, previous_auth));
     let auth =
         auth.map_err(|problems| problems.into_iter().for_each(|problem| report(problem.key.to_owned(), problem.text)));
-    let policy = read_policy(&config.access);
+    let policy = read_access_policy(&config.access);
     let policy = policy.map_err(|(key, all)| all.into_iter().for_each(|problem| report(key.to_owned(), problem)));
     let (Ok(auth), Ok(policy), true) = (auth, policy, errors.is_empty()) else { return Err(ConfigErrors(errors)) };
     if config.store.durability != Durability::Memory {
@@ -149,7 +149,7 @@ pub(super) fn build_parts_with(
     let warnings = [
         config.secret_warnings(),
         auth.settings_warnings(&config.auth),
-        rule_warnings(config, &policy, &auth),
+        access_rule_warnings(config, &policy, &auth),
         tenant_warnings(config),
         auth.sign_on_warnings(config),
         config
@@ -183,7 +183,7 @@ pub(super) fn build_parts_with(
             nightjar_config::ForeignSession::End => ForeignSession::End,
         },
     };
-    Ok(Parts {
+    Ok(NodeParts {
         access,
         limits: Limits::for_clients(config, None),
         listeners,
@@ -215,7 +215,7 @@ pub(super) fn build_bridges(loaded: &Loaded) -> (Vec<BridgeConfig>, BrokenBridge
     (bridge_configs, broken)
 }
 
-impl Parts {
+impl NodeParts {
     /// Applies certificates, access rules and limits to a running broker.
     pub(crate) fn apply(self, broker: &Broker) {
         self.renewals.into_iter().for_each(Renewal::commit);
@@ -226,7 +226,7 @@ impl Parts {
 
 /// Loads the TLS configuration of a listener or the admin API. If the settings are unchanged, reuses the current
 /// configuration, and also returns a [`Renewal`] if its files have changed.
-fn open_tls(
+fn load_or_reuse_tls(
     settings: TlsSettings,
     previous: Option<&Previous<'_>>,
 ) -> Result<(Option<Arc<Tls>>, Option<Renewal>), TlsProblem> {
@@ -287,7 +287,8 @@ fn listener_settings(
     }
 }
 
-/// Parses and checks the settings of a bridge. An error has the name of the setting and the error message.
+/// Parses and checks the settings of a bridge. On failure, returns the name of the invalid setting and the error
+/// message.
 pub(super) fn build_bridge(
     bridge: &nightjar_config::internal::Bridge,
     config: &Config,
@@ -314,9 +315,9 @@ pub(super) fn build_bridge(
     Ok(BridgeConfig { bridge: bridge.clone(), rules: Arc::new(rules), selector, limits })
 }
 
-/// Reads the access rules. An error has the setting that names the rules file, and all errors in that file.
-fn read_policy(settings: &nightjar_config::internal::Access) -> Result<Policy, (&'static str, Vec<String>)> {
-    fn read<T>(
+/// Reads the access rules. On failure, returns the setting that names the rules file, and all errors in that file.
+fn read_access_policy(settings: &nightjar_config::internal::Access) -> Result<Policy, (&'static str, Vec<String>)> {
+    fn read_rules_file<T>(
         key: &'static str,
         path: &Path,
         parse: fn(&str, &str) -> Result<T, Vec<FileError>>,
@@ -329,8 +330,8 @@ fn read_policy(settings: &nightjar_config::internal::Access) -> Result<Policy, (
         parse(&path.to_string_lossy(), &text).map_err(|problem| (key, all(problem)))
     }
     match (&settings.rules, &settings.mosquitto_acl) {
-        (Some(path), _) => read("access.rules", path, Rules::parse).map(Policy::Rules),
-        (_, Some(path)) => read("access.mosquitto_acl", path, Acl::parse).map(Policy::Mosquitto),
+        (Some(path), _) => read_rules_file("access.rules", path, Rules::parse).map(Policy::Rules),
+        (_, Some(path)) => read_rules_file("access.mosquitto_acl", path, Acl::parse).map(Policy::Mosquitto),
         _ => Ok(Policy::Open),
     }
 }

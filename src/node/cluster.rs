@@ -18,7 +18,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
-/// A node that is not ready logs what it is waiting for after this time, and checks for changes at the same interval.
+/// How long a node that is not ready waits before it logs the reason. It checks at the same interval whether the reason
+/// has changed.
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum time that the listeners stay closed while this node catches up with the cluster's user changes.
 const USER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,10 +36,10 @@ pub(super) struct Membership {
 }
 
 /// The cluster settings, or `None` for a standalone node.
-pub(super) fn settings(config: &Config) -> Result<Option<ClusterSettings>, TlsProblem> {
+pub(super) fn cluster_settings(config: &Config) -> Result<Option<ClusterSettings>, TlsProblem> {
     let cluster = &config.cluster;
     let (Some(listen), Some(address)) = (cluster.listen, cluster.advertised()) else { return Ok(None) };
-    let security = load_security(cluster)?;
+    let security = load_cluster_security(cluster)?;
     let first = match &cluster.dns {
         Some(name) => {
             InitialMembers::Dns { name: name.clone(), count: usize::try_from(cluster.members).unwrap_or(usize::MAX) }
@@ -76,7 +77,7 @@ pub(super) fn member_options(config: &Config) -> nightjar_cluster::MemberOptions
 }
 
 /// Loads the credentials for connections between nodes.
-fn load_security(cluster: &nightjar_config::internal::Cluster) -> Result<Security, TlsProblem> {
+fn load_cluster_security(cluster: &nightjar_config::internal::Cluster) -> Result<Security, TlsProblem> {
     let tls = if let Some(path) = &cluster.secret_file {
         Tls::from_secret_file(path)?
     } else if let Some(secret) = &cluster.secret {
@@ -99,17 +100,17 @@ pub(super) fn open_store(
     clock: &Clock,
 ) -> Result<(RecoveredStore, Option<Arc<Member>>), StoreError> {
     let Some(settings) = settings else { return Ok((Store::open(config)?, None)) };
-    let (opened, member) = match open_member(&config, &settings, clock) {
+    let (opened, member) = match open_store_and_member(&config, &settings, clock) {
         Err(error) if error.is_damage() => {
             prepare_rejoin(&config, error)?;
-            open_member(&config, &settings, clock)?
+            open_store_and_member(&config, &settings, clock)?
         }
         opened => opened?,
     };
     Ok((opened, Some(member)))
 }
 
-fn open_member(
+fn open_store_and_member(
     config: &StoreConfig,
     settings: &ClusterSettings,
     clock: &Clock,
@@ -202,13 +203,13 @@ pub(super) async fn wait_for_failure(error: Option<oneshot::Receiver<std::io::Er
 }
 
 /// Describes what the node is waiting for before it can serve clients.
-pub(super) fn describe_wait(status: &Status) -> String {
+pub(super) fn describe_readiness_wait(status: &Status) -> String {
     status.waiting_for.clone().unwrap_or_else(|| "waiting for a majority of the cluster's nodes".to_owned())
 }
 
 /// Waits until this node has a quorum, then asks the cluster to run these bridges. Returns when each bridge has a
 /// session, so that it receives everything that is published from then on.
-pub(super) async fn prepare_bridges(
+pub(super) async fn create_bridge_sessions(
     member: Option<Arc<Member>>,
     shared: Arc<NodeShared>,
     bridges: Vec<BridgeConfig>,
@@ -222,7 +223,7 @@ pub(super) async fn prepare_bridges(
             Ok(Err(_)) => return std::future::pending().await,
             Err(_) => {
                 let status = member.status();
-                let (nodes, up, what) = (status.nodes.len(), status.nodes_up(), describe_wait(&status));
+                let (nodes, up, what) = (status.nodes.len(), status.nodes_up(), describe_readiness_wait(&status));
                 if last_logged != what {
                     tracing::warn!(nodes, up, "{what}; not accepting clients yet");
                     last_logged = what;
@@ -246,7 +247,7 @@ pub(super) async fn prepare_bridges(
     if !handle.catch_up_with_users(USER_CATCH_UP_TIMEOUT).await {
         tracing::warn!("this node has not caught up with the cluster: its users, groups and roles may be outdated");
     }
-    shared.peer_rules.announce();
+    shared.peer_rules.announce_own_rules();
     shared.peer_rules.wait_until_announced(super::peer_rules::AnnouncementProgress::ToReachable).await;
     shared.create_initial_administrator().await;
     Ok(())

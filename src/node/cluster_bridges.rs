@@ -3,12 +3,12 @@
 //! Only the bridges change. The operator has not reviewed the config files on the other nodes, so pending edits in
 //! those files must neither take effect nor block the bridge change.
 
-use super::bridge_changes::bridge_error;
+use super::bridge_changes::bridge_config_error;
 use super::build::build_bridges;
-use super::files::{FileContents, named_files};
+use super::files::{FileContents, referenced_files};
 use super::reload::{ReloadError, ReloadOutcome};
-use super::watcher::Watcher;
-use super::{NodeShared, State, peers};
+use super::watcher::CredentialWatcher;
+use super::{NodeShared, NodeState, peers};
 use futures_util::future::join_all;
 use nightjar_admin::BridgeChangeError;
 use nightjar_cluster::Member;
@@ -28,8 +28,8 @@ fn is_bridge_key(key: &str) -> bool {
 
 impl NodeShared {
     /// Returns the configuration in effect, with only its bridges reloaded from the config files and `overrides`.
-    pub(super) fn load_bridges(&self, state: &State, overrides: OverridesFile) -> Result<Loaded, ConfigErrors> {
-        let new = self.source.load(overrides, |sources| {
+    pub(super) fn load_bridges(&self, state: &NodeState, overrides: OverridesFile) -> Result<Loaded, ConfigErrors> {
+        let new = self.config_source.load(overrides, |sources| {
             let (loaded, mut errors) = Config::load_partly(sources)?;
             errors.0.retain(|error| error.key.is_empty() || is_bridge_key(&error.key));
             if errors.0.is_empty() { Ok(loaded) } else { Err(errors) }
@@ -38,7 +38,7 @@ impl NodeShared {
         loaded.config.bridges = new.config.bridges;
         loaded.origins.retain(|key, _| !is_bridge_key(key));
         loaded.origins.extend(new.origins.into_iter().filter(|(key, _)| is_bridge_key(key)));
-        state.check_unconfirmed_edits(&self.source, &loaded)?;
+        state.check_unconfirmed_edits(&self.config_source, &loaded)?;
         Ok(loaded)
     }
 
@@ -49,8 +49,8 @@ impl NodeShared {
             return Ok(());
         }
         let loaded =
-            self.load_bridges(&state, OverridesFile { path: state.overrides.path(), text: text.to_owned() })?;
-        bridge_error(&state, &loaded, name)
+            self.load_bridges(&state, OverridesFile { path: state.overrides_store.path(), text: text.to_owned() })?;
+        bridge_config_error(&state, &loaded, name)
             .map_or(Ok(()), |error| Err(ConfigErrors(vec![ConfigError { origin: None, ..error }])))
     }
 
@@ -58,28 +58,29 @@ impl NodeShared {
     pub(super) fn apply_committed_overrides(&self) -> Result<(), ReloadError> {
         let is_new = {
             let state = self.state.lock();
-            self.current_overrides(&state)?.text != state.overrides.read()?.text
+            self.current_overrides(&state)?.text != state.overrides_store.read()?.text
         };
         if is_new { self.reload_with(Self::reload_bridges).map(drop) } else { Ok(()) }
     }
 
-    fn reload_bridges(&self, state: &mut State) -> Result<ReloadOutcome, ReloadError> {
+    fn reload_bridges(&self, state: &mut NodeState) -> Result<ReloadOutcome, ReloadError> {
         if !state.listeners.are_open() {
             return Err(ReloadError::NotOpen);
         }
         let overrides = self.current_overrides(state)?;
         let loaded = self.load_bridges(state, overrides.clone())?;
         let files = FileContents::from_files(
-            named_files(&loaded.config).into_iter().filter(|file| is_bridge_key(&file.setting)),
+            referenced_files(&loaded.config).into_iter().filter(|file| is_bridge_key(&file.setting)),
         );
-        let changes = state.changes(&loaded.config, &files);
-        let (watcher, (bridges, broken)) =
-            Watcher::start(&loaded.config, || state.overrides.write(overrides).map(|()| build_bridges(&loaded)))?;
+        let changes = state.config_changes(&loaded.config, &files);
+        let (watcher, (bridges, broken)) = CredentialWatcher::start(&loaded.config, || {
+            state.overrides_store.write(overrides).map(|()| build_bridges(&loaded))
+        })?;
         self.replace_bridges(&loaded.config, bridges, &broken, &[]);
-        state.watcher.replace_bridges(watcher);
-        state.files.digests.extend(files.digests);
+        state.credential_watcher.replace_bridges(watcher);
+        state.file_contents.digests.extend(files.digests);
         state.loaded = loaded;
-        state.status.record_bridge_reload(&broken);
+        state.config_status.record_bridge_reload(&broken);
         state.update_compared_values(&FileContents::from_files([]), self.clock.tick());
         Ok(ReloadOutcome { changes, warnings: Vec::new() })
     }
@@ -101,7 +102,7 @@ pub(super) async fn check_on_other_nodes(
     }
     let request = serde_json::json!({"kind": "check_bridge", "bridge": name, "overrides": text});
     let nodes = peers::reachable_peers(member);
-    let responses = join_all(nodes.iter().map(|node| peers::send_request(member, node, &request))).await;
+    let responses = join_all(nodes.iter().map(|node| peers::send_config_request(member, node, &request))).await;
     let mut errors = Vec::new();
     for (node, response) in nodes.iter().zip(responses) {
         let lines: Vec<String> = response.and_then(|lines| serde_json::from_value(lines).ok()).unwrap_or_default();

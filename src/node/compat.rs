@@ -57,7 +57,7 @@ pub fn load(sources: &Sources, clock: &Clock) -> Result<Loaded, ConfigErrors> {
 /// # Errors
 /// Returns all errors in the configuration and in the files that it names.
 pub fn build_parts(loaded: &Loaded, clock: &Clock, previous: Option<&Previous<'_>>) -> Result<Parts, ConfigErrors> {
-    let build::Parts { access, limits, listeners, renewals, bridges, cluster, warnings, .. } =
+    let build::NodeParts { access, limits, listeners, renewals, bridges, cluster, warnings, .. } =
         build::build_parts(&loaded.to_internal(), clock, previous)?;
     let bridges = bridges.into_iter().map(BridgeConfig::from_internal).collect();
     Ok(Parts { access, limits, listeners, renewals, bridges, cluster, warnings })

@@ -2,8 +2,8 @@
 //! has applied.
 
 use super::build::{BrokenBridges, Previous, build_bridges, build_parts};
-use super::files::{FileContents, NamedFile, digest, named_files};
-use super::{NodeShared, State};
+use super::files::{FileContents, ReferencedFile, digest, referenced_files};
+use super::{NodeShared, NodeState};
 use nightjar_admin::internal::{ComparedValue, ConfigReport};
 use nightjar_base::Tick;
 use nightjar_config::internal::SharedValue;
@@ -19,7 +19,7 @@ const POLLS_PER_FILE_LISTING: u32 = 5;
 
 #[derive(Default)]
 pub(super) struct ConfigStatus {
-    values: BTreeMap<String, ComparedValue>,
+    compared_values: BTreeMap<String, ComparedValue>,
     values_changed_at: Tick,
     reload_error: Option<String>,
     /// The bridges that the last successful reload skipped because of errors.
@@ -27,22 +27,23 @@ pub(super) struct ConfigStatus {
     unapplied_edits: Option<(Tick, String)>,
     /// The config file, its includes and its secret files, as of the last listing.
     config_files: Vec<PathBuf>,
-    versions: Option<FileVersions>,
+    file_versions: Option<FileVersions>,
     poll_count: u32,
 }
 
 impl ConfigStatus {
-    /// Records that new bridge settings have taken effect. The next poll compares everything again.
+    /// Records that new bridge settings have taken effect. The next poll compares the config files with the active
+    /// configuration again.
     pub(super) fn record_bridge_reload(&mut self, broken: &BrokenBridges) {
-        (self.broken_bridges, self.versions) = (broken.clone(), None);
+        (self.broken_bridges, self.file_versions) = (broken.clone(), None);
     }
 
     pub(super) fn record_failure(&mut self, error: String) {
-        (self.reload_error, self.versions) = (Some(shorten(error)), None);
+        (self.reload_error, self.file_versions) = (Some(shorten(error)), None);
     }
 }
 
-impl State {
+impl NodeState {
     pub(super) fn is_witness(&self) -> bool {
         self.startup_config.cluster.role == NodeRole::Witness
     }
@@ -51,7 +52,7 @@ impl State {
     /// files that take effect without a reload.
     pub(super) fn update_compared_values(&mut self, live: &FileContents, now: Tick) {
         let compared = |(key, SharedValue { shown, exact }): (String, SharedValue)| {
-            let file_digest = live.digests.get(&key).or(self.files.digests.get(&key)).copied();
+            let file_digest = live.digests.get(&key).or(self.file_contents.digests.get(&key)).copied();
             let digest = exact.map_or(0, |exact| file_digest.unwrap_or_else(|| digest([exact.as_str()])));
             (
                 key,
@@ -62,17 +63,17 @@ impl State {
             )
         };
         let values = self.loaded.config.shared_values(&self.startup_config).into_iter().map(compared).collect();
-        if values != self.status.values {
-            (self.status.values, self.status.values_changed_at) = (values, now);
+        if values != self.config_status.compared_values {
+            (self.config_status.compared_values, self.config_status.values_changed_at) = (values, now);
         }
     }
 }
 
 impl NodeShared {
     /// Records that the configuration in `state` has just taken effect.
-    pub(super) fn record_applied(&self, state: &mut State, broken_bridges: &BrokenBridges) {
-        (state.status.reload_error, state.status.unapplied_edits) = (None, None);
-        state.status.record_bridge_reload(broken_bridges);
+    pub(super) fn record_config_applied(&self, state: &mut NodeState, broken_bridges: &BrokenBridges) {
+        (state.config_status.reload_error, state.config_status.unapplied_edits) = (None, None);
+        state.config_status.record_bridge_reload(broken_bridges);
         if self.member.is_some() {
             state.update_compared_values(&FileContents::from_files([]), self.clock.tick());
             self.peer_rules.set_own_rules(state, &self.broker.access());
@@ -81,13 +82,13 @@ impl NodeShared {
 
     pub(super) fn config_status(&self) -> ConfigReport {
         let state = self.state.lock();
-        let (status, now) = (&state.status, self.clock.tick());
+        let (status, now) = (&state.config_status, self.clock.tick());
         let is_server = !state.is_witness();
         let broken = status.broken_bridges.values().next().filter(|_| is_server).map(ToString::to_string);
         // Omit the error of a rejected automatic reload, because a separate alert reports it.
-        let is_rejected = state.config_watch.as_ref().is_some_and(|watch| watch.error().is_some());
+        let is_rejected = state.config_watch.as_ref().is_some_and(|watch| watch.rejection_alert().is_some());
         ConfigReport {
-            values: is_server.then(|| status.values.clone()),
+            values: is_server.then(|| status.compared_values.clone()),
             stable_ms: now.since(status.values_changed_at),
             may_differ: state.loaded.config.cluster.may_differ.clone(),
             error: status.reload_error.clone().or(broken),
@@ -103,22 +104,22 @@ impl NodeShared {
     /// If the config files have changed, records which of their edits are not in effect yet.
     pub(super) fn poll_config_status(&self) {
         let state = &mut *self.state.lock();
-        let named = named_files(&state.loaded.config);
+        let named = referenced_files(&state.loaded.config);
         let mut paths: BTreeSet<&PathBuf> = named.iter().map(|file| &file.path).chain(&state.loaded.files).collect();
         if !state.listeners.are_open()
-            || !self.source.can_read_again()
+            || !self.config_source.can_read_again()
             || paths.iter().any(|path| is_special_file(path))
         {
             return;
         }
-        let status = &mut state.status;
+        let status = &mut state.config_status;
         if status.poll_count.is_multiple_of(POLLS_PER_FILE_LISTING) {
-            status.config_files = self.source.files();
+            status.config_files = self.config_source.files();
         }
         status.poll_count = status.poll_count.wrapping_add(1);
         paths.extend(&status.config_files);
         let versions = FileVersions::of(paths);
-        if status.versions.replace(versions.clone()) == Some(versions) {
+        if status.file_versions.replace(versions.clone()) == Some(versions) {
             return;
         }
         if !status.broken_bridges.is_empty() {
@@ -126,32 +127,32 @@ impl NodeShared {
             status.broken_bridges.retain(|name, _| broken.contains_key(name) || self.bridges.inspect(name).is_none());
         }
         let now = self.clock.tick();
-        let edits = self.edited_settings(state).map_or_else(|errors| errors.to_string(), |keys| keys.join(", "));
-        let since = state.status.unapplied_edits.take().map_or(now, |(since, _)| since);
+        let edits = self.find_unapplied_edits(state).map_or_else(|errors| errors.to_string(), |keys| keys.join(", "));
+        let since = state.config_status.unapplied_edits.take().map_or(now, |(since, _)| since);
         if edits.is_empty() {
-            state.status.reload_error = None;
+            state.config_status.reload_error = None;
         } else {
-            state.status.unapplied_edits = Some((since, shorten(edits)));
+            state.config_status.unapplied_edits = Some((since, shorten(edits)));
         }
         if self.member.is_some() {
             state.update_compared_values(
-                &FileContents::from_files(named.into_iter().filter(NamedFile::applies_without_reload)),
+                &FileContents::from_files(named.into_iter().filter(ReferencedFile::applies_without_reload)),
                 now,
             );
         }
     }
 
-    fn edited_settings(&self, state: &State) -> Result<Vec<String>, ConfigErrors> {
+    fn find_unapplied_edits(&self, state: &NodeState) -> Result<Vec<String>, ConfigErrors> {
         let (loaded, _) = self.read_config(state)?;
         let Changes { applied, needs_restart, fixed } = state.loaded.config.changes(&loaded.config);
         let mut edited = [applied, needs_restart, fixed].concat();
         let files = FileContents::from_files(
-            named_files(&loaded.config)
+            referenced_files(&loaded.config)
                 .into_iter()
                 .filter(|file| !file.applies_without_reload() && !is_special_file(&file.path)),
         );
-        edited.extend(files.changed_since(&state.files, &edited));
-        if edited.is_empty() && state.status.reload_error.is_some() {
+        edited.extend(files.changed_since(&state.file_contents, &edited));
+        if edited.is_empty() && state.config_status.reload_error.is_some() {
             // The last reload may have failed because of a file that is not compared here, such as a certificate.
             build_parts(&loaded, &self.clock, Some(&Previous { access: &self.broker.access(), tls: Vec::new() }))?;
         }

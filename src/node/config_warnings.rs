@@ -34,7 +34,7 @@ pub(crate) fn filter_warning(bridge: &str, filter: &str, rules: &[impl AsRef<str
 
 /// Warnings about access rules that can never match, and about settings that need access rules when none are
 /// configured.
-pub(super) fn rule_warnings(config: &Config, policy: &Policy, auth: &Auth) -> Vec<String> {
+pub(super) fn access_rule_warnings(config: &Config, policy: &Policy, auth: &Auth) -> Vec<String> {
     let mut warnings = Vec::new();
     if config.access.rules.is_none()
         && config.auth.jwt_groups_claim != nightjar_config::internal::Auth::default().jwt_groups_claim

@@ -3,10 +3,10 @@
 //! No operator has confirmed that the files are complete, and a truncated file is often valid. An automatic reload is
 //! therefore stricter than a manual one: it rejects files that look incomplete, and changes that turn off a protection.
 
-use super::files::{FileContents, named_files};
+use super::files::{FileContents, referenced_files};
 use super::reload::{ReloadCause, ReloadError, ReloadOutcome};
 use super::watcher::ChangeDetector;
-use super::{ConfigSource, NodeShared, State};
+use super::{ConfigSource, NodeShared, NodeState};
 use nightjar_config::internal::Config;
 use nightjar_config::{ConfigError, ConfigErrors, Origin};
 use nightjar_platform::access::read_text;
@@ -17,8 +17,8 @@ use std::path::PathBuf;
 use zeroize::Zeroizing;
 
 /// The setting that the alert about a rejected automatic reload names as its subject.
-const ALERT_SUBJECT: &str = "node.watch_config";
-const CONFIRM_HINT: &str = "if this is intended, run `nightjar ctl reload`";
+const RELOAD_ALERT_SUBJECT: &str = "node.watch_config";
+const MANUAL_RELOAD_HINT: &str = "if this is intended, run `nightjar ctl reload`";
 
 /// The state of the automatic reload.
 pub(super) struct ConfigWatch {
@@ -26,11 +26,12 @@ pub(super) struct ConfigWatch {
     applied_texts: FileTexts,
     /// The files that the rejected configuration names. Fixing one of them may make it valid.
     rejected_config_files: Vec<PathBuf>,
-    changes: ChangeDetector,
+    change_detector: ChangeDetector,
     /// The metadata of the watched files at the previous poll.
-    previous_versions: Option<FileVersions>,
-    /// Why the files were rejected. Cleared when they are applied or restored.
-    error: Option<String>,
+    previous_file_versions: Option<FileVersions>,
+    /// Why the automatic reload rejected the changed files. Cleared when the files are applied or their old contents
+    /// are restored.
+    rejection_reason: Option<String>,
 }
 
 /// The contents of the watched files. `None` means that the file cannot be read.
@@ -44,7 +45,7 @@ struct FileText {
 impl FileTexts {
     /// Reads the files of `config`, except the credentials, which the credential watcher loads without a reload.
     pub(super) fn read(source: &ConfigSource, config: &Config) -> Self {
-        let named = named_files(config).into_iter().filter(|file| file.credential.is_none()).map(|file| file.path);
+        let named = referenced_files(config).into_iter().filter(|file| file.credential.is_none()).map(|file| file.path);
         let read = |path: PathBuf| {
             let inode = path.metadata().ok().filter(|file| file.is_file()).map(|file| file.ino());
             let text = inode.and_then(|inode| Some(FileText { inode, text: read_text(&path).ok()?.into() }));
@@ -54,11 +55,15 @@ impl FileTexts {
     }
 
     /// An error for each file that looks partly written, compared with its contents in `before`.
-    fn incomplete_since(&self, before: &Self) -> Vec<ConfigError> {
+    fn truncation_errors_since(&self, before: &Self) -> Vec<ConfigError> {
         let check = |(path, now): (&PathBuf, &Option<FileText>)| {
             let symptom = now.as_ref()?.truncation_symptom(before.0.get(path)?.as_ref()?)?;
             let origin = Some(Origin::File { path: path.clone(), line: None });
-            Some(ConfigError { origin, key: String::new(), problem: format!("the file {symptom}; {CONFIRM_HINT}") })
+            Some(ConfigError {
+                origin,
+                key: String::new(),
+                problem: format!("the file {symptom}; {MANUAL_RELOAD_HINT}"),
+            })
         };
         self.0.iter().filter_map(check).collect()
     }
@@ -90,28 +95,28 @@ impl ConfigWatch {
         Self {
             applied_texts,
             rejected_config_files: Vec::new(),
-            changes: ChangeDetector::default(),
-            previous_versions: None,
-            error: None,
+            change_detector: ChangeDetector::default(),
+            previous_file_versions: None,
+            rejection_reason: None,
         }
     }
 
     /// Records the files of a successful reload, whether automatic or manual.
-    pub(super) fn set_applied(&mut self, texts: FileTexts) {
-        (self.applied_texts, self.rejected_config_files, self.error) = (texts, Vec::new(), None);
+    pub(super) fn record_applied_files(&mut self, texts: FileTexts) {
+        (self.applied_texts, self.rejected_config_files, self.rejection_reason) = (texts, Vec::new(), None);
     }
 
-    /// The subject and the cause of the alert, if the changed files were rejected.
-    pub(super) fn error(&self) -> Option<(String, String)> {
-        self.error.clone().map(|error| (ALERT_SUBJECT.to_owned(), error))
+    /// The subject and the cause of the alert to raise, if the automatic reload has rejected the changed files.
+    pub(super) fn rejection_alert(&self) -> Option<(String, String)> {
+        self.rejection_reason.clone().map(|error| (RELOAD_ALERT_SUBJECT.to_owned(), error))
     }
 
     /// An error for each file of `config` that looks incomplete.
-    pub(super) fn incomplete_files(&self, source: &ConfigSource, config: &Config) -> Vec<ConfigError> {
-        FileTexts::read(source, config).incomplete_since(&self.applied_texts)
+    pub(super) fn incomplete_file_errors(&self, source: &ConfigSource, config: &Config) -> Vec<ConfigError> {
+        FileTexts::read(source, config).truncation_errors_since(&self.applied_texts)
     }
 
-    fn read_versions(&self, source: &ConfigSource) -> FileVersions {
+    fn read_file_versions(&self, source: &ConfigSource) -> FileVersions {
         // List the config files at every poll, because a new file may match an include pattern.
         let current = source.files();
         FileVersions::of(
@@ -122,12 +127,12 @@ impl ConfigWatch {
     /// Records the current file metadata, and returns it if the files have changed, are stable and should be loaded
     /// now.
     fn poll(&mut self, versions: FileVersions) -> Option<FileVersions> {
-        let is_stable = self.previous_versions.replace(versions.clone()).as_ref() == Some(&versions);
-        let is_due = self.changes.poll(versions.clone(), self.error.is_some());
+        let is_stable = self.previous_file_versions.replace(versions.clone()).as_ref() == Some(&versions);
+        let is_due = self.change_detector.poll(versions.clone(), self.rejection_reason.is_some());
         if is_due && !is_stable {
             // The files are still changing, although the detector has stopped waiting. Reset it, so that a later poll
             // loads them.
-            self.changes = ChangeDetector::default();
+            self.change_detector = ChangeDetector::default();
         }
         (is_due && is_stable).then_some(versions)
     }
@@ -135,23 +140,23 @@ impl ConfigWatch {
 
 impl NodeShared {
     /// Reloads if the configuration files have changed and then stayed the same for one poll.
-    pub(super) fn poll_config(&self) {
+    pub(super) fn reload_if_files_changed(&self) {
         let mut state = self.state.lock();
         // A cluster node cannot reload before it has a quorum. Changes stay pending until then.
         if !state.listeners.are_open() {
             return;
         }
         let Some(watch) = &mut state.config_watch else { return };
-        let Some(versions) = watch.poll(watch.read_versions(&self.source)) else { return };
+        let Some(versions) = watch.poll(watch.read_file_versions(&self.config_source)) else { return };
         let Some(result) = self.reload_changed_files(&mut state, &versions).transpose() else { return };
         if let (Err(error), Some(watch)) = (&result, &mut state.config_watch) {
-            if watch.read_versions(&self.source) != versions {
+            if watch.read_file_versions(&self.config_source) != versions {
                 // The files changed while they were read. The next polls load them again.
                 return;
             }
-            watch.rejected_config_files = self.candidate_files();
+            watch.rejected_config_files = self.files_of_pending_config();
             let error = error.to_string();
-            if watch.error.replace(error.clone()) == Some(error) {
+            if watch.rejection_reason.replace(error.clone()) == Some(error) {
                 return;
             }
         }
@@ -164,48 +169,55 @@ impl NodeShared {
     /// active configuration.
     fn reload_changed_files(
         &self,
-        state: &mut State,
+        state: &mut NodeState,
         versions: &FileVersions,
     ) -> Result<Option<ReloadOutcome>, ReloadError> {
         let (loaded, overrides) = self.read_config(state)?;
-        let texts = FileTexts::read(&self.source, &loaded.config);
+        let texts = FileTexts::read(&self.config_source, &loaded.config);
         let is_unchanged = loaded.config == state.loaded.config
             && loaded.origins.keys().eq(state.loaded.origins.keys())
-            && FileContents::read(&loaded.config).changed_since(&state.files, &[]).is_empty();
+            && FileContents::read(&loaded.config).changed_since(&state.file_contents, &[]).is_empty();
         let Some(watch) = &mut state.config_watch else { return Ok(None) };
         if is_unchanged {
-            watch.set_applied(texts);
+            watch.record_applied_files(texts);
             return Ok(None);
         }
-        let mut errors = texts.incomplete_since(&watch.applied_texts);
+        let mut errors = texts.truncation_errors_since(&watch.applied_texts);
         if errors.is_empty() {
             let refuse = |(key, what)| ConfigError {
                 origin: None,
                 key,
-                problem: format!("this change turns off {what}; {CONFIRM_HINT}"),
+                problem: format!("this change turns off {what}; {MANUAL_RELOAD_HINT}"),
             };
             errors.extend(state.loaded.config.removed_protections(&loaded).into_iter().map(refuse));
         }
         if !errors.is_empty() {
             return Err(ConfigErrors(errors).into());
         }
-        let commit = |state: &mut State| {
+        let commit = |state: &mut NodeState| {
             // The checks above are valid only if no file was written while the files were being read.
-            if state.config_watch.as_ref().is_some_and(|watch| watch.read_versions(&self.source) != *versions) {
+            if state
+                .config_watch
+                .as_ref()
+                .is_some_and(|watch| watch.read_file_versions(&self.config_source) != *versions)
+            {
                 let problem = "the files changed while they were read".to_owned();
-                return Err(
-                    ConfigErrors(vec![ConfigError { origin: None, key: ALERT_SUBJECT.to_owned(), problem }]).into()
-                );
+                return Err(ConfigErrors(vec![ConfigError {
+                    origin: None,
+                    key: RELOAD_ALERT_SUBJECT.to_owned(),
+                    problem,
+                }])
+                .into());
             }
-            state.overrides.write(overrides)
+            state.overrides_store.write(overrides)
         };
         self.apply_config(state, loaded, ReloadCause::Reload, commit).map(Some)
     }
 
     /// The files that the configuration on disk names, as far as it can be read.
-    fn candidate_files(&self) -> Vec<PathBuf> {
-        let ConfigSource::Layers(sources) = &self.source else { return Vec::new() };
+    fn files_of_pending_config(&self) -> Vec<PathBuf> {
+        let ConfigSource::Layers(sources) = &self.config_source else { return Vec::new() };
         let Ok((loaded, _)) = Config::load_partly(sources) else { return Vec::new() };
-        named_files(&loaded.config).into_iter().map(|file| file.path).collect()
+        referenced_files(&loaded.config).into_iter().map(|file| file.path).collect()
     }
 }

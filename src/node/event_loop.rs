@@ -12,7 +12,7 @@ use tokio::sync::mpsc::Receiver;
 use tokio::sync::watch;
 
 /// Runs one event loop thread, which accepts and serves client connections on its own tokio runtime.
-pub(super) fn run_loop(
+pub(super) fn run_event_loop(
     broker: &Arc<Broker>,
     number: usize,
     heartbeats: LoopHeartbeats,

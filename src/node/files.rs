@@ -33,19 +33,19 @@ impl Credential {
 }
 
 /// A file or directory that a setting names.
-pub(super) struct NamedFile {
+pub(super) struct ReferencedFile {
     pub(super) setting: String,
     pub(super) path: PathBuf,
     /// The credential that the file belongs to, or `None` if the credential watcher ignores the file.
     pub(super) credential: Option<Credential>,
 }
 
-pub(super) fn named_files(config: &Config) -> Vec<NamedFile> {
+pub(super) fn referenced_files(config: &Config) -> Vec<ReferencedFile> {
     let Config { auth, access, admin, cluster, .. } = config;
     let mut files = Vec::new();
     let mut watched = |credential: Credential, settings: &[(&str, &[PathBuf])]| {
         for (key, paths) in settings {
-            files.extend(paths.iter().map(|path| NamedFile {
+            files.extend(paths.iter().map(|path| ReferencedFile {
                 setting: format!("{}.{key}", credential.section()),
                 path: path.clone(),
                 credential: Some(credential.clone()),
@@ -77,7 +77,7 @@ pub(super) fn named_files(config: &Config) -> Vec<NamedFile> {
         watched(Credential::Listener(listener.name.clone()), &settings);
     }
     let mut unwatched = |setting: &str, path: &Option<PathBuf>| {
-        files.extend(path.clone().map(|path| NamedFile { setting: setting.to_owned(), path, credential: None }));
+        files.extend(path.clone().map(|path| ReferencedFile { setting: setting.to_owned(), path, credential: None }));
     };
     unwatched("access.rules", &access.rules);
     unwatched("access.mosquitto_acl", &access.mosquitto_acl);
@@ -95,7 +95,7 @@ pub(super) fn named_files(config: &Config) -> Vec<NamedFile> {
     files
 }
 
-impl NamedFile {
+impl ReferencedFile {
     /// Whether a change to the file takes effect without a reload: credentials are watched, and a bridge reads its
     /// secret files whenever it connects.
     pub(super) fn applies_without_reload(&self) -> bool {
@@ -120,12 +120,12 @@ pub(super) struct FileContents {
 
 impl FileContents {
     pub(super) fn read(config: &Config) -> Self {
-        Self::from_files(named_files(config))
+        Self::from_files(referenced_files(config))
     }
 
-    pub(super) fn from_files(files: impl IntoIterator<Item = NamedFile>) -> Self {
+    pub(super) fn from_files(files: impl IntoIterator<Item = ReferencedFile>) -> Self {
         let mut contents = Self { digests: BTreeMap::new(), rules: None };
-        for NamedFile { setting, path, .. } in files {
+        for ReferencedFile { setting, path, .. } in files {
             let texts: Vec<_> = files_at(&path)
                 .iter()
                 .map(|path| Zeroizing::new(read_text(path).unwrap_or_else(|error| error)))

@@ -22,9 +22,9 @@ use tokio::sync::mpsc::Sender;
 use tokio::sync::watch;
 
 /// The maximum number of concurrent connections from the dashboard's MQTT console.
-const MAX_CONSOLES: usize = 16;
+const MAX_CONSOLE_CONNECTIONS: usize = 16;
 
-/// Maximum number of commands that wait for a loop thread.
+/// The maximum number of commands in the queue of an event loop thread.
 pub(super) const MAX_PENDING_COMMANDS: usize = 64;
 
 /// A timeout so long that it never expires. The write timeout cannot be turned off in any other way.
@@ -42,7 +42,7 @@ pub(super) enum LoopCommand {
 struct OpenListener {
     listener: Arc<Listener>,
     sockets: Vec<Bound>,
-    claim: Option<AddressClaim>,
+    address_claim: Option<AddressClaim>,
     /// The loop threads stop accepting on these sockets when this is dropped.
     _in_use: watch::Receiver<()>,
 }
@@ -50,12 +50,12 @@ struct OpenListener {
 /// The listeners of a node.
 #[derive(Default)]
 pub(super) struct OpenListeners {
-    threads: Vec<Sender<LoopCommand>>,
+    loop_senders: Vec<Sender<LoopCommand>>,
     listeners: Vec<OpenListener>,
     /// Whether the initial listeners have been opened.
     are_open: bool,
     /// The internal listener for connections from the dashboard's MQTT console.
-    console: Option<Arc<Listener>>,
+    console_listener: Option<Arc<Listener>>,
 }
 
 /// The changes that a reload makes to the listeners. They take effect with [`OpenListeners::apply`].
@@ -65,7 +65,7 @@ struct PlannedListener {
     name: Arc<str>,
     settings: ListenerSettings,
     unix_mode: u32,
-    /// `None` if the listener keeps its current sockets.
+    /// The sockets to accept on, or `None` if the listener keeps its current sockets.
     sockets: Option<NewSockets>,
 }
 
@@ -73,7 +73,7 @@ struct PlannedListener {
 struct NewSockets {
     bound: Vec<Bound>,
     clones_for_threads: Vec<Bound>,
-    claim: Option<AddressClaim>,
+    address_claim: Option<AddressClaim>,
 }
 
 /// Reserves an address within this process until the last clone is dropped. Two nodes of one process that start together would
@@ -85,8 +85,8 @@ struct AddressClaim {
 
 impl AddressClaim {
     fn acquire(address: SocketAddr) -> io::Result<Self> {
-        static CLAIMS: Mutex<Vec<Weak<SocketAddr>>> = Mutex::new(Vec::new());
-        let mut claims = CLAIMS.lock();
+        static CLAIMED_ADDRESSES: Mutex<Vec<Weak<SocketAddr>>> = Mutex::new(Vec::new());
+        let mut claims = CLAIMED_ADDRESSES.lock();
         claims.retain(|claim| claim.strong_count() > 0);
         if address.port() != 0 && claims.iter().filter_map(Weak::upgrade).any(|claimed| *claimed == address) {
             return Err(io::Error::new(io::ErrorKind::AddrInUse, "another broker in this process uses the address"));
@@ -101,13 +101,13 @@ impl AddressClaim {
 /// reading slowly.
 #[derive(Clone)]
 pub(crate) struct LocalListener {
-    thread: Sender<LoopCommand>,
+    loop_sender: Sender<LoopCommand>,
     listener: Arc<Listener>,
 }
 
 impl LocalListener {
     pub(super) fn new(thread: Sender<LoopCommand>, config: &Config) -> Self {
-        Self { thread, listener: Listener::new("embedded".into(), Self::settings(config)) }
+        Self { loop_sender: thread, listener: Listener::new("embedded".into(), Self::settings(config)) }
     }
 
     pub(super) fn reload(&self, config: &Config) {
@@ -134,14 +134,14 @@ impl LocalListener {
     pub(crate) async fn connect(&self) -> io::Result<net::UnixStream> {
         let (ours, theirs) = net::socket_pair()?;
         let command = LoopCommand::Adopt(AdoptedSocket::Pair(theirs), Arc::clone(&self.listener));
-        self.thread.send(command).await.map_err(|_| io::ErrorKind::BrokenPipe)?;
+        self.loop_sender.send(command).await.map_err(|_| io::ErrorKind::BrokenPipe)?;
         Ok(ours)
     }
 }
 
 impl ListenerChange {
     /// The bound address of the first new TCP listener.
-    pub(super) fn first_address(&self) -> Option<SocketAddr> {
+    pub(super) fn first_tcp_address(&self) -> Option<SocketAddr> {
         self.0.iter().find_map(|listener| listener.sockets.as_ref()?.bound.first()?.address())
     }
 
@@ -162,7 +162,7 @@ impl ListenerChange {
 
 impl OpenListeners {
     pub(super) fn new(threads: Vec<Sender<LoopCommand>>) -> Self {
-        Self { threads, listeners: Vec::new(), are_open: false, console: None }
+        Self { loop_senders: threads, listeners: Vec::new(), are_open: false, console_listener: None }
     }
 
     /// Whether the initial listeners have been opened. A cluster node opens them once it has a quorum.
@@ -175,12 +175,12 @@ impl OpenListeners {
     }
 
     /// The TLS settings of all listeners.
-    pub(super) fn tls(&self) -> Vec<Arc<Tls>> {
+    pub(super) fn tls_configs(&self) -> Vec<Arc<Tls>> {
         self.listeners().filter_map(|listener| listener.tls()).collect()
     }
 
     /// Compares the listeners with `wanted` and binds the new sockets without listening on them. Changes nothing else.
-    pub(super) fn prepare(
+    pub(super) fn prepare_change(
         &self,
         wanted: Vec<(Arc<str>, ListenerSettings)>,
         unix_mode: impl Fn(&str) -> u32,
@@ -201,23 +201,23 @@ impl OpenListeners {
         let handles = |sockets: &[Bound]| sockets.iter().map(Bound::try_clone).collect::<io::Result<Vec<_>>>();
         let is_any_port = matches!(address, ListenAddress::Ip(address) if address.port() == 0);
         let former = self.listeners.iter().find(|open| open.listener.settings().address == *address && !is_any_port);
-        let claim = match (former, address) {
-            (Some(former), _) => former.claim.clone(),
+        let address_claim = match (former, address) {
+            (Some(former), _) => former.address_claim.clone(),
             (None, ListenAddress::Ip(ip)) => Some(AddressClaim::acquire(*ip)?),
             (None, ListenAddress::Unix(_)) => None,
         };
         let bound = match (former, address) {
             (Some(former), _) => handles(&former.sockets)?,
-            (None, ListenAddress::Ip(ip)) if !self.has_port(*ip) => {
-                ensure_free(*ip).and_then(|()| bind(address, self.threads.len(), unix_mode))?
+            (None, ListenAddress::Ip(ip)) if !self.listens_on_port(*ip) => {
+                ensure_free(*ip).and_then(|()| bind_per_thread(address, self.loop_senders.len(), unix_mode))?
             }
-            (None, _) => bind(address, self.threads.len(), unix_mode)?,
+            (None, _) => bind_per_thread(address, self.loop_senders.len(), unix_mode)?,
         };
-        Ok(NewSockets { clones_for_threads: handles(&bound)?, bound, claim })
+        Ok(NewSockets { clones_for_threads: handles(&bound)?, bound, address_claim })
     }
 
     /// Whether this node listens on the port of `address` already, perhaps at another address.
-    fn has_port(&self, address: SocketAddr) -> bool {
+    fn listens_on_port(&self, address: SocketAddr) -> bool {
         self.listeners().any(|listener| {
             let ListenAddress::Ip(own) = listener.settings().address else { return false };
             address.port() != 0 && own.port() == address.port() && own.is_ipv4() == address.is_ipv4()
@@ -261,33 +261,34 @@ impl OpenListeners {
     fn open(
         &self,
         listener: Arc<Listener>,
-        NewSockets { bound, clones_for_threads, claim }: NewSockets,
+        NewSockets { bound, clones_for_threads, address_claim }: NewSockets,
     ) -> OpenListener {
         let (in_use_sender, in_use) = watch::channel(());
-        for (socket, thread) in clones_for_threads.into_iter().zip(&self.threads) {
-            // This fails only if the thread has ended or its queue is full; then the node is stopping.
+        for (socket, thread) in clones_for_threads.into_iter().zip(&self.loop_senders) {
+            // Sending fails only if the thread has ended or its queue is full, which means that the node is stopping.
             let _ = thread.try_send(LoopCommand::Accept(socket, Arc::clone(&listener), in_use_sender.clone()));
         }
         match bound.first().and_then(Bound::address) {
             Some(address) => tracing::info!(name = %listener.name, %address, "listening"),
             None => tracing::info!(name = %listener.name, address = %listener.settings().address, "listening"),
         }
-        OpenListener { listener, sockets: bound, claim, _in_use: in_use }
+        OpenListener { listener, sockets: bound, address_claim, _in_use: in_use }
     }
 
     /// Passes a connection from the dashboard's MQTT console to the first event loop thread.
-    pub(super) fn adopt_console(&self, adopted: AdoptedSocket) {
-        if let (Some(thread), Some(console)) = (self.threads.first(), &self.console) {
+    pub(super) fn adopt_console_connection(&self, adopted: AdoptedSocket) {
+        if let (Some(thread), Some(console)) = (self.loop_senders.first(), &self.console_listener) {
             // If the thread's command queue is full, the connection is closed and the dashboard shows it as
             // disconnected.
             let _ = thread.try_send(LoopCommand::Adopt(adopted, Arc::clone(console)));
         }
     }
 
-    /// Serves the connection of the bridge that `listener` belongs to. Each bridge always gets the same thread.
-    pub(super) fn adopt_bridge(&self, pair: UnixStream, listener: &Arc<Listener>) {
+    /// Passes a bridge's local connection to an event loop thread. `listener` belongs to that bridge, and each bridge
+    /// always gets the same thread.
+    pub(super) fn adopt_bridge_connection(&self, pair: UnixStream, listener: &Arc<Listener>) {
         let number = listener.name.bytes().fold(0_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
-        if let Some(thread) = self.threads.get(number % self.threads.len().max(1)) {
+        if let Some(thread) = self.loop_senders.get(number % self.loop_senders.len().max(1)) {
             // If the thread's command queue is full, the connection is closed and the bridge reconnects.
             let _ = thread.try_send(LoopCommand::Adopt(AdoptedSocket::Pair(pair), Arc::clone(listener)));
         }
@@ -295,11 +296,14 @@ impl OpenListeners {
 
     /// Sets the limits for connections from the dashboard's MQTT console.
     pub(super) fn set_console_limits(&mut self, limits: Arc<Limits>) {
-        let settings =
-            unrestricted_listener_settings(ListenAddress::Ip(([127, 0, 0, 1], 0).into()), MAX_CONSOLES, limits);
-        match &self.console {
+        let settings = unrestricted_listener_settings(
+            ListenAddress::Ip(([127, 0, 0, 1], 0).into()),
+            MAX_CONSOLE_CONNECTIONS,
+            limits,
+        );
+        match &self.console_listener {
             Some(console) => console.replace(settings),
-            None => self.console = Some(Listener::new("admin".into(), settings)),
+            None => self.console_listener = Some(Listener::new("admin".into(), settings)),
         }
     }
 
@@ -340,7 +344,7 @@ fn remove_socket_file(address: &ListenAddress) {
 }
 
 /// Binds one socket for each of the `threads` event loop threads.
-fn bind(address: &ListenAddress, threads: usize, mode: u32) -> io::Result<Vec<Bound>> {
+fn bind_per_thread(address: &ListenAddress, threads: usize, mode: u32) -> io::Result<Vec<Bound>> {
     let mut sockets = Vec::with_capacity(threads);
     match address {
         ListenAddress::Ip(address) => {

@@ -53,10 +53,10 @@ mod systemd;
 mod watcher;
 
 use crate::node::bridge_changes::OverridesStore;
-use crate::node::event_loop::run_loop;
+use crate::node::event_loop::run_event_loop;
 pub(crate) use crate::node::listeners::LocalListener;
 use crate::node::listeners::{ListenerChange, MAX_PENDING_COMMANDS, OpenListeners};
-pub(crate) use crate::node::running::{Lifecycle, Phase, Running, StopError};
+pub(crate) use crate::node::running::{Lifecycle, Phase, RunningNode, StopError};
 pub(crate) use crate::node::source::ConfigSource;
 #[doc(hidden)]
 #[allow(deprecated)]
@@ -125,12 +125,12 @@ struct Node {
     /// The bound address of the first TCP listener.
     address: Option<SocketAddr>,
     /// The bridges and listeners to start once the node is ready for clients.
-    pending_start: Option<(Vec<BridgeConfig>, ListenerChange)>,
+    pending_bridges_and_listeners: Option<(Vec<BridgeConfig>, ListenerChange)>,
 }
 
 /// Everything that must be stopped at shutdown. After a failed start, only some fields are set.
 #[derive(Default)]
-struct Resources {
+struct NodeResources {
     store: Option<Store>,
     broker: Option<Arc<Broker>>,
     shared: Option<Arc<NodeShared>>,
@@ -145,19 +145,19 @@ struct Resources {
 pub(crate) struct NodeShared {
     pub(crate) broker: Arc<Broker>,
     pub(crate) store: Store,
-    /// The runtime of one of the loop threads.
+    /// The tokio runtime of one of the event loop threads.
     event_loop: tokio::runtime::Handle,
     pub(crate) local_listener: LocalListener,
     clock: Clock,
-    source: ConfigSource,
-    /// The mounts at startup.
-    mounts: mounts::Mounts,
-    state: Mutex<State>,
+    config_source: ConfigSource,
+    /// The process's mount table at startup, for detecting stale bind mounts.
+    startup_mounts: mounts::Mounts,
+    state: Mutex<NodeState>,
     bridges: Bridges,
     /// The node's cluster membership, or `None` for a standalone node.
     member: Option<Arc<Member>>,
     peer_rules: peer_rules::PeerRules,
-    admin: Mutex<Option<nightjar_admin::Server>>,
+    admin_server: Mutex<Option<nightjar_admin::Server>>,
     backups: Arc<Backups>,
     heartbeats: LoopHeartbeats,
 }
@@ -189,31 +189,32 @@ impl NodeShared {
     }
 }
 
-struct State {
+struct NodeState {
     loaded: Loaded,
     /// The configuration at startup. Its values still apply to the settings that a reload cannot change.
     startup_config: Config,
     /// The settings that have changed since startup and take effect at the next restart.
-    needs_restart: Vec<String>,
-    files: files::FileContents,
-    status: config_status::ConfigStatus,
-    watcher: watcher::Watcher,
-    /// `None` unless `node.watch_config` is set.
+    settings_needing_restart: Vec<String>,
+    file_contents: files::FileContents,
+    config_status: config_status::ConfigStatus,
+    credential_watcher: watcher::CredentialWatcher,
+    /// The state of the automatic reload, or `None` unless `node.watch_config` is set.
     config_watch: Option<config_watch::ConfigWatch>,
-    overrides: OverridesStore,
+    overrides_store: OverridesStore,
     listeners: OpenListeners,
 }
 
 impl Node {
-    /// Starts the parts, and adds each to `resources`. The store calls `fatal` if it fails.
-    fn start(source: ConfigSource, loaded: Loaded, fatal: Fatal, resources: &mut Resources) -> Result<Self, Error> {
+    /// Starts the node's components, and adds each to `resources` so that it can be stopped. The store calls `fatal` if
+    /// it fails.
+    fn start(source: ConfigSource, loaded: Loaded, fatal: Fatal, resources: &mut NodeResources) -> Result<Self, Error> {
         let clock = Clock::machine();
         let config = &loaded.config;
         let mounts = mounts::Mounts::read();
         // Read the files before building the parts, so that a change in between is still detected.
         let files = files::FileContents::read(config);
         let config_watch = config.node.watch_config.then(|| config_watch::ConfigWatch::new(&source, config));
-        let (watcher, parts) = watcher::Watcher::start(config, || build::build_parts(&loaded, &clock, None))?;
+        let (watcher, parts) = watcher::CredentialWatcher::start(config, || build::build_parts(&loaded, &clock, None))?;
         reload::log_warnings(&parts.warnings);
         tracing::info!(limit = open_files::limit(), connections = parts.limits.max_sockets(), "file descriptor limit");
         parts.access.warn_of_unproved_names();
@@ -239,7 +240,7 @@ impl Node {
         let local_listener = LocalListener::new(commands[0].clone(), config);
         let mut listeners = OpenListeners::new(commands);
         // The sockets are bound before any thread starts, so an address in use is reported early.
-        let listener_change = listeners.prepare(parts.listeners, |name| unix_mode(config, name))?;
+        let listener_change = listeners.prepare_change(parts.listeners, |name| unix_mode(config, name))?;
         let stopped = resources.loop_stop_signal.subscribe();
         match &member {
             Some(member) => {
@@ -264,7 +265,7 @@ impl Node {
         for (number, inbox) in inboxes.into_iter().enumerate() {
             let (broker, prepared, stopped) = (Arc::clone(&broker), prepared.clone(), stopped.clone());
             let (sys_interval, heartbeats) = (config.sys.interval, heartbeats.clone());
-            let body = move || run_loop(&broker, number, heartbeats, sys_interval, inbox, prepared, stopped);
+            let body = move || run_event_loop(&broker, number, heartbeats, sys_interval, inbox, prepared, stopped);
             resources.loop_threads.push(task::thread(&format!("loop-{number}"), body)?);
         }
         drop(prepared);
@@ -277,30 +278,30 @@ impl Node {
         listeners.set_console_limits(Arc::new(Limits::for_clients(config, None)));
         let overrides = OverridesStore::new(&loaded.config);
         let (startup_config, needs_restart) = (loaded.config.clone(), Vec::new());
-        let state = Mutex::new(State {
-            status: Default::default(),
+        let state = Mutex::new(NodeState {
+            config_status: Default::default(),
             startup_config,
-            needs_restart,
+            settings_needing_restart: needs_restart,
             loaded,
-            files,
-            watcher,
+            file_contents: files,
+            credential_watcher: watcher,
             config_watch,
-            overrides,
+            overrides_store: overrides,
             listeners,
         });
         let shared = Arc::new_cyclic(|shared| NodeShared {
             broker: Arc::clone(&broker),
-            backups: backups::create(shared, &store, &broker, member.as_ref(), &clock),
+            backups: backups::create_backup_service(shared, &store, &broker, member.as_ref(), &clock),
             bridges: Bridges::new(bridges::bridge_host(shared), Handle::new(Arc::clone(&broker)), clock.clone()),
             store,
             event_loop,
             local_listener,
             clock,
-            source,
-            mounts,
+            config_source: source,
+            startup_mounts: mounts,
             state,
             member,
-            admin: Mutex::new(None),
+            admin_server: Mutex::new(None),
             peer_rules: peer_rules::PeerRules::default(),
             heartbeats,
         });
@@ -308,19 +309,19 @@ impl Node {
             let shared = Arc::downgrade(&shared);
             member.on_reload_with_warnings(move || reload::reload_for_peer(shared.clone()));
         }
-        shared.record_applied(&mut shared.state.lock(), &parts.broken_bridges);
+        shared.record_config_applied(&mut shared.state.lock(), &parts.broken_bridges);
         resources.shared = Some(Arc::clone(&shared));
         let is_standalone = shared.member.is_none();
         let mut node = Self {
             shared,
-            address: listener_change.first_address(),
-            pending_start: Some((parts.bridges, listener_change)),
+            address: listener_change.first_tcp_address(),
+            pending_bridges_and_listeners: Some((parts.bridges, listener_change)),
         };
         if !is_standalone {
             // In a cluster no bridge runs here until the cluster assigns it to this node.
             drop(node.shared.bridges.set_assignment(BTreeSet::new(), BTreeSet::new())?);
         }
-        if let (true, Some((bridges, _))) = (is_standalone, &mut node.pending_start) {
+        if let (true, Some((bridges, _))) = (is_standalone, &mut node.pending_bridges_and_listeners) {
             // Bridges start before clients can publish, or earlier messages would be acknowledged but not forwarded.
             // They also start before the API, because starting them would undo a change made through it.
             node.shared.bridges.start_all(std::mem::take(bridges))?;
@@ -335,27 +336,29 @@ impl Node {
 
     /// Opens the listeners of a standalone node.
     fn start_serving(&mut self) -> Result<(), Error> {
-        if let Some((_, change)) = self.pending_start.take() {
+        if let Some((_, change)) = self.pending_bridges_and_listeners.take() {
             self.shared.open_listeners(change)?;
         }
         Ok(())
     }
 
-    /// Opens the listeners, then follows changes of files and of the cluster. Returns only if the node cannot continue.
+    /// Opens the listeners, then applies changes of watched files and of the cluster as they occur. Returns only if the
+    /// node cannot continue.
     async fn serve(
         &mut self,
         mut membership: Option<&mut cluster::Membership>,
         lifecycle: &Lifecycle,
     ) -> Result<(), Error> {
         self.shared.poll_credentials();
-        let mut polls = task::interval(watcher::POLL_INTERVAL);
+        let mut polls = task::interval(watcher::FILE_POLL_INTERVAL);
         let member = self.shared.member.clone();
-        if member.is_none() && self.pending_start.is_some() {
+        if member.is_none() && self.pending_bridges_and_listeners.is_some() {
             self.shared.create_initial_administrator().await;
             self.start_serving()?;
         }
-        let (bridges, mut change) = self.pending_start.take().unzip();
-        let prepared = cluster::prepare_bridges(member.clone(), Arc::clone(&self.shared), bridges.unwrap_or_default());
+        let (bridges, mut change) = self.pending_bridges_and_listeners.take().unzip();
+        let prepared =
+            cluster::create_bridge_sessions(member.clone(), Arc::clone(&self.shared), bridges.unwrap_or_default());
         let mut prepared = std::pin::pin!(prepared);
         let mut assignment = member.as_ref().map(|member| member.bridge_assignment());
         let mut override_changes = member.as_ref().map(|member| member.bridge_override_changes());
@@ -368,7 +371,7 @@ impl Node {
             lifecycle.advance(Phase::Serving);
         }
         let shared = Arc::clone(&self.shared);
-        let backups = Arc::clone(&shared.backups).run(move || backups::schedule(&shared));
+        let backups = Arc::clone(&shared.backups).run(move || backups::backup_schedule(&shared));
         let mut backups = std::pin::pin!(backups);
         let mut peer_rules = std::pin::pin!(self.shared.peer_rules.run(member.as_ref(), &self.shared.broker));
         loop {
@@ -389,7 +392,7 @@ impl Node {
                 }
                 error = &mut membership_end => return Err(error.into()),
                 _ = polls.tick() => {
-                    self.shared.poll_config();
+                    self.shared.reload_if_files_changed();
                     self.shared.poll_credentials();
                     self.shared.poll_config_status();
                 }
@@ -398,7 +401,7 @@ impl Node {
     }
 }
 
-impl Resources {
+impl NodeResources {
     /// Stops the node. Waits up to `client_time` for clients to disconnect, and up to `checkpoint_time` for the last
     /// checkpoint.
     fn stop(self, client_time: Duration, checkpoint_time: Duration) {
@@ -406,7 +409,7 @@ impl Resources {
         let started = clock.tick();
         let elapsed = || Duration::from_millis(clock.tick().since(started));
         if let Some(shared) = &self.shared {
-            let admin = shared.admin.lock().take();
+            let admin = shared.admin_server.lock().take();
             if let Some(admin) = admin {
                 admin.stop();
             }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 
 /// The prefix that distinguishes configuration requests from admin API queries. Older releases answer such a request
 /// with an error.
-const REQUEST_PREFIX: &[u8] = b"config ";
+const CONFIG_REQUEST_PREFIX: &[u8] = b"config ";
 
 /// The other nodes that are up.
 pub(super) fn reachable_peers(member: &Member) -> Vec<NodeStatus> {
@@ -18,19 +18,19 @@ pub(super) fn reachable_peers(member: &Member) -> Vec<NodeStatus> {
 
 /// Sends a configuration request to `node`, and returns the response. Returns `None` if the node does not respond, or
 /// runs an older release.
-pub(super) async fn send_request(member: &Arc<Member>, node: &NodeStatus, request: &Value) -> Option<Value> {
-    let request = [REQUEST_PREFIX, request.to_string().as_bytes()].concat();
+pub(super) async fn send_config_request(member: &Arc<Member>, node: &NodeStatus, request: &Value) -> Option<Value> {
+    let request = [CONFIG_REQUEST_PREFIX, request.to_string().as_bytes()].concat();
     serde_json::from_slice(&Arc::clone(member).query(node.id.clone(), request.into()).await.ok()?).ok()
 }
 
 /// Creates a handler that answers configuration requests from other nodes, and passes all other queries to `admin`.
 pub(super) fn query_handler(shared: Weak<NodeShared>, admin: QueryHandler) -> QueryHandler {
     Box::new(move |request: Bytes| {
-        if !request.starts_with(REQUEST_PREFIX) {
+        if !request.starts_with(CONFIG_REQUEST_PREFIX) {
             return admin(request);
         }
         let shared = shared.clone();
-        let work = move || answer_request(&*shared.upgrade()?, &request[REQUEST_PREFIX.len()..]);
+        let work = move || answer_config_request(&*shared.upgrade()?, &request[CONFIG_REQUEST_PREFIX.len()..]);
         Box::pin(async {
             let response = task::blocking("config", work).await.ok().flatten().ok_or("cannot answer this request")?;
             Ok(response.to_string().into())
@@ -38,7 +38,7 @@ pub(super) fn query_handler(shared: Weak<NodeShared>, admin: QueryHandler) -> Qu
     })
 }
 
-fn answer_request(shared: &NodeShared, request: &[u8]) -> Option<Value> {
+fn answer_config_request(shared: &NodeShared, request: &[u8]) -> Option<Value> {
     let request: Value = serde_json::from_slice(request).ok()?;
     let text = |name: &str| request[name].as_str();
     match text("kind")? {

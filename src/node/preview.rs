@@ -10,11 +10,11 @@ use nightjar_config::{Changes, ConfigErrors};
 use std::sync::Arc;
 
 impl NodeShared {
-    pub(super) fn preview(&self) -> Result<ReloadPreview, ConfigErrors> {
+    pub(super) fn preview_reload(&self) -> Result<ReloadPreview, ConfigErrors> {
         let state = self.state.lock();
         let (loaded, _) = self.read_config(&state)?;
         let Changes { applied, needs_restart, fixed } =
-            state.changes(&loaded.config, &FileContents::read(&loaded.config));
+            state.config_changes(&loaded.config, &FileContents::read(&loaded.config));
         let protections = state.loaded.config.removed_protections(&loaded);
         // Do not reuse the current TLS configurations, so that the previewed listeners load the new CAs and revocation
         // lists.
@@ -39,7 +39,7 @@ impl NodeShared {
         };
         drop(state);
         let (clients, backlogs) = Handle::new(Arc::clone(&self.broker)).preview(&candidate);
-        let mut warnings = [self.mount_warnings(&loaded.config), parts.warnings, removals].concat();
+        let mut warnings = [self.config_mount_warnings(&loaded.config), parts.warnings, removals].concat();
         let mount_points = applied.iter().filter(|key| key.ends_with(".mount_point"));
         warnings.extend(
             mount_points

@@ -9,12 +9,13 @@ use std::path::Path;
 const BROKER_FILE_NAMES: [&str; 8] =
     ["admin.token", "backups", "bridges.toml", "cluster", "damaged", "lock", "reserve", "reserve-for-start"];
 /// The name prefixes of the broker's numbered files.
-const NUMBERED_PREFIXES: [&str; 3] = ["journal-", "snapshot-", "spare-"];
+const NUMBERED_FILE_PREFIXES: [&str; 3] = ["journal-", "snapshot-", "spare-"];
 
 /// Removes group and other permissions from the broker's files in `data`. The store protects its database files itself.
 pub(super) fn restrict_to_owner(data: &Path) {
-    let is_own =
-        |name: &str| BROKER_FILE_NAMES.contains(&name) || NUMBERED_PREFIXES.iter().any(|start| name.starts_with(start));
+    let is_own = |name: &str| {
+        BROKER_FILE_NAMES.contains(&name) || NUMBERED_FILE_PREFIXES.iter().any(|start| name.starts_with(start))
+    };
     let entries = fs::read_dir(data).into_iter().flatten().flatten();
     entries
         .filter(|entry| entry.file_name().to_str().is_some_and(is_own))

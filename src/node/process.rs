@@ -2,7 +2,7 @@
 
 use super::running::log_panic;
 use super::systemd::{self, StartupNotifier, Watchdog};
-use super::{ConfigSource, Error, Phase, Running, StopError, allocator, cluster};
+use super::{ConfigSource, Error, Phase, RunningNode, StopError, allocator, cluster};
 use nightjar_config::Sources;
 use nightjar_config::internal::Loaded;
 use nightjar_platform::signal::{Signal, Signals};
@@ -11,10 +11,10 @@ use std::time::Duration;
 use tokio::runtime::Builder;
 
 /// How often a cluster node reports its status to systemd.
-const STATUS_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a shutdown may take beyond `node.shutdown_timeout`. By default, it then ends within Docker's 10 s, even if
-/// the kernel is still completing a slow write.
-const STOP_MARGIN: Duration = Duration::from_secs(3);
+const SYSTEMD_STATUS_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a shutdown may take beyond `node.shutdown_timeout`. With the default timeout, the process exits within
+/// Docker's 10 s grace period, even if the kernel is still completing a slow write.
+const SHUTDOWN_TIMEOUT_MARGIN: Duration = Duration::from_secs(3);
 /// The exit code after a panic or a failure of the store (`EX_SOFTWARE`).
 const FAULT_EXIT_CODE: i32 = 70;
 
@@ -32,13 +32,13 @@ pub(crate) fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
     // Signal handlers come first: an early SIGHUP, sent by a log rotation, must not end the process.
     let signals = runtime.block_on(async { Signals::new() })?;
     let starting = StartupNotifier::begin(|| "recovering the data".to_owned())?;
-    let node = Running::start(ConfigSource::Layers(sources.clone()), loaded, exit_after_fault)?;
+    let node = RunningNode::start(ConfigSource::Layers(sources.clone()), loaded, exit_after_fault)?;
     drop(starting);
-    allocator::raise_thresholds();
-    runtime.spawn(allocator::trim_periodically());
+    allocator::raise_malloc_thresholds();
+    runtime.spawn(allocator::trim_memory_periodically());
     let outcome = runtime.block_on(wait_for_stop(&node, signals));
     systemd::notify_stopping();
-    match node.stop(STOP_MARGIN) {
+    match node.stop(SHUTDOWN_TIMEOUT_MARGIN) {
         // Exiting before the node has stopped is as safe as a crash: no acknowledged message is lost.
         Err(StopError::TimedOut(deadline)) => {
             tracing::warn!(deadline = %format_args!("{}s", deadline.as_secs_f64()), "shutdown timed out: the next start will recover the data");
@@ -63,14 +63,14 @@ fn exit_after_fault() {
 }
 
 /// Handles signals and keeps systemd informed, until a signal requests the stop or the node stops by itself.
-async fn wait_for_stop(node: &Running, mut signals: Signals) -> Result<(), Error> {
+async fn wait_for_stop(node: &RunningNode, mut signals: Signals) -> Result<(), Error> {
     let Some(shared) = node.shared.upgrade() else { return Ok(()) };
     let watchdog = Watchdog::new(shared.store.clone(), shared.heartbeats.clone(), shared.member.clone());
     let mut watchdog = std::pin::pin!(watchdog.run());
-    let mut status = task::interval(STATUS_INTERVAL);
+    let mut status = task::interval(SYSTEMD_STATUS_INTERVAL);
     // A cluster node serves clients when it has a quorum.
     let mut waiting = match shared.member.clone() {
-        Some(member) => Some(StartupNotifier::begin(move || cluster::describe_wait(&member.status()))?),
+        Some(member) => Some(StartupNotifier::begin(move || cluster::describe_readiness_wait(&member.status()))?),
         None => None,
     };
     if waiting.is_none() {
@@ -79,8 +79,8 @@ async fn wait_for_stop(node: &Running, mut signals: Signals) -> Result<(), Error
     loop {
         tokio::select! {
             biased;
-            () = node.lifecycle.reached(Phase::Stopping) => return Ok(()),
-            () = node.lifecycle.reached(Phase::Serving), if waiting.is_some() => {
+            () = node.lifecycle.wait_for_phase(Phase::Stopping) => return Ok(()),
+            () = node.lifecycle.wait_for_phase(Phase::Serving), if waiting.is_some() => {
                 waiting = None;
                 if node.lifecycle.phase() == Phase::Serving {
                     systemd::notify_ready();

@@ -1,12 +1,12 @@
 //! Applies a new configuration to a running node. The configuration is fully validated first, so a reload either
 //! applies completely or changes nothing.
 
-use super::{ConfigSource, Error, NodeShared, State, unix_mode};
-use crate::node::admin_api::reloadable_settings;
+use super::{ConfigSource, Error, NodeShared, NodeState, unix_mode};
+use crate::node::admin_api::reloadable_admin_settings;
 use crate::node::build::{BrokenBridges, Previous, build_parts_with, load};
 use crate::node::config_watch::FileTexts;
-use crate::node::files::{FileContents, named_files};
-use crate::node::watcher::Watcher;
+use crate::node::files::{FileContents, referenced_files};
+use crate::node::watcher::CredentialWatcher;
 use nightjar_bridge::internal::BridgeConfig;
 use nightjar_broker::{BoxFuture, Limits};
 use nightjar_config::internal::{Bridge, Config, Loaded};
@@ -55,16 +55,19 @@ pub(super) enum ReloadCause<'a> {
     },
 }
 
-impl State {
+impl NodeState {
     /// Checks the pending edits of the config files, which a run-time bridge change would apply too. No operator has
     /// confirmed those edits, so they must pass the checks of an automatic reload.
     pub(super) fn check_unconfirmed_edits(&self, source: &ConfigSource, new: &Loaded) -> Result<(), ConfigErrors> {
         let is_override = |key: &String| {
             let mut origins = [&self.loaded, new].into_iter().filter_map(|loaded| loaded.origins.get(key));
-            origins.any(|origin| matches!(origin, Origin::File { path, .. } if *path == self.overrides.path()))
+            origins.any(|origin| matches!(origin, Origin::File { path, .. } if *path == self.overrides_store.path()))
         };
-        let mut errors =
-            self.config_watch.as_ref().map(|watch| watch.incomplete_files(source, &new.config)).unwrap_or_default();
+        let mut errors = self
+            .config_watch
+            .as_ref()
+            .map(|watch| watch.incomplete_file_errors(source, &new.config))
+            .unwrap_or_default();
         for (key, what) in self.loaded.config.removed_protections(new).into_iter().filter(|(key, _)| !is_override(key))
         {
             let problem =
@@ -75,11 +78,11 @@ impl State {
     }
 
     /// Compares the configuration in effect with another one. A setting that needs a restart is listed until the restart.
-    pub(super) fn changes(&self, new: &Config, files: &FileContents) -> Changes {
+    pub(super) fn config_changes(&self, new: &Config, files: &FileContents) -> Changes {
         let applied = self.loaded.config.changes(new).applied;
         let mut changes = Changes { applied, ..self.startup_config.changes(new) };
         let known = [&changes.applied[..], &changes.needs_restart].concat();
-        changes.applied.extend(files.changed_since(&self.files, &known));
+        changes.applied.extend(files.changed_since(&self.file_contents, &known));
         changes
     }
 }
@@ -108,18 +111,18 @@ pub(super) fn reload_for_peer(shared: Weak<NodeShared>) -> BoxFuture<Result<Vec<
 impl NodeShared {
     /// Reads the configuration again and applies it. Returns the settings that changed, and which of them did not take effect.
     pub(super) fn reload(&self) -> Result<ReloadOutcome, ReloadError> {
-        self.reload_with(Self::reload_all)
+        self.reload_with(Self::reload_whole_config)
     }
 
     /// Runs a reload, and reports its result.
     pub(super) fn reload_with(
         &self,
-        reload: fn(&Self, &mut State) -> Result<ReloadOutcome, ReloadError>,
+        reload: fn(&Self, &mut NodeState) -> Result<ReloadOutcome, ReloadError>,
     ) -> Result<ReloadOutcome, ReloadError> {
         let mut state = self.state.lock();
         let result = reload(self, &mut state);
         if let Some(error) = result.as_ref().err().filter(|error| !matches!(error, ReloadError::NotOpen)) {
-            state.status.record_failure(error.to_string());
+            state.config_status.record_failure(error.to_string());
         }
         drop(state);
         self.report_reload(result.as_ref());
@@ -132,7 +135,7 @@ impl NodeShared {
         // log.
         let outcome =
             result.map(|outcome| outcome.changes.applied.join(" ")).map_err(|_| "see the node's log".to_owned());
-        if let Some(admin) = &*self.admin.lock() {
+        if let Some(admin) = &*self.admin_server.lock() {
             admin.audit_reload(trigger, outcome);
         }
     }
@@ -141,7 +144,7 @@ impl NodeShared {
     pub(super) fn report_reload(&self, result: Result<&ReloadOutcome, &ReloadError>) {
         if let Ok(ReloadOutcome { changes, .. }) = result
             && !changes.applied.is_empty()
-            && let Some(admin) = &*self.admin.lock()
+            && let Some(admin) = &*self.admin_server.lock()
         {
             admin.mark(format!("changed {}", changes.applied.join(" ")));
         }
@@ -162,42 +165,44 @@ impl NodeShared {
         }
     }
 
-    fn reload_all(&self, state: &mut State) -> Result<ReloadOutcome, ReloadError> {
+    fn reload_whole_config(&self, state: &mut NodeState) -> Result<ReloadOutcome, ReloadError> {
         let (loaded, overrides) = self.read_config(state)?;
-        self.apply_config(state, loaded, ReloadCause::Reload, |state| state.overrides.write(overrides))
+        self.apply_config(state, loaded, ReloadCause::Reload, |state| state.overrides_store.write(overrides))
     }
 
     /// Reads the configuration, and returns it with the bridge overrides that it includes.
-    pub(super) fn read_config(&self, state: &State) -> Result<(Loaded, OverridesFile), ConfigErrors> {
+    pub(super) fn read_config(&self, state: &NodeState) -> Result<(Loaded, OverridesFile), ConfigErrors> {
         let overrides = self.current_overrides(state)?;
-        Ok((self.source.load(overrides.clone(), |sources| load(sources, &self.clock))?, overrides))
+        Ok((self.config_source.load(overrides.clone(), |sources| load(sources, &self.clock))?, overrides))
     }
 
     /// Applies a configuration. `save_overrides` is called after everything else that can fail.
     pub(super) fn apply_config(
         &self,
-        state: &mut State,
+        state: &mut NodeState,
         loaded: Loaded,
         cause: ReloadCause<'_>,
-        save_overrides: impl FnOnce(&mut State) -> Result<(), ReloadError>,
+        save_overrides: impl FnOnce(&mut NodeState) -> Result<(), ReloadError>,
     ) -> Result<ReloadOutcome, ReloadError> {
         if !state.listeners.are_open() {
             // The node is about to open its first listeners, which could conflict with those of the new configuration.
             return Err(ReloadError::NotOpen);
         }
         if cause != ReloadCause::Reload {
-            state.check_unconfirmed_edits(&self.source, &loaded)?;
+            state.check_unconfirmed_edits(&self.config_source, &loaded)?;
         }
         let files = FileContents::read(&loaded.config);
-        let changes = state.changes(&loaded.config, &files);
-        let texts = state.config_watch.is_some().then(|| FileTexts::read(&self.source, &loaded.config));
+        let changes = state.config_changes(&loaded.config, &files);
+        let texts = state.config_watch.is_some().then(|| FileTexts::read(&self.config_source, &loaded.config));
         let access = self.broker.access();
-        let previous =
-            Previous { access: &access, tls: state.listeners.tls().into_iter().chain(self.admin_tls()).collect() };
-        let (watcher, mut new) = Watcher::start(&loaded.config, || {
+        let previous = Previous {
+            access: &access,
+            tls: state.listeners.tls_configs().into_iter().chain(self.admin_tls()).collect(),
+        };
+        let (watcher, mut new) = CredentialWatcher::start(&loaded.config, || {
             build_parts_with(&loaded, &self.clock, Some(&previous), cause != ReloadCause::Reload)
         })?;
-        let mut warnings = [self.mount_warnings(&loaded.config), std::mem::take(&mut new.warnings)].concat();
+        let mut warnings = [self.config_mount_warnings(&loaded.config), std::mem::take(&mut new.warnings)].concat();
         warnings.extend(super::stream_warnings::stream_warnings(&state.loaded.config, &loaded.config));
         warnings.extend(state.loaded.config.removed_protections(&loaded).into_iter().map(|(key, what)| {
             match key.starts_with("access.") {
@@ -212,11 +217,11 @@ impl NodeShared {
         let bridges = std::mem::take(&mut new.bridges);
         let broken = std::mem::take(&mut new.broken_bridges);
         let backlog = loaded.config.limits.backlog;
-        let change = state.listeners.prepare(listeners, |name| unix_mode(&loaded.config, name));
+        let change = state.listeners.prepare_change(listeners, |name| unix_mode(&loaded.config, name));
         let change = change.and_then(|change| change.listen(backlog).map(|()| change));
         let change = change.map_err(|error: Error| ReloadError::Listen(error.to_string()))?;
         save_overrides(state)?;
-        // Nothing below can fail.
+        // Nothing below can fail, so the new configuration is never applied only in part.
         state.listeners.apply(change);
         state.listeners.listeners().for_each(|listener| self.broker.note_listener(listener));
         state.listeners.set_console_limits(Arc::new(Limits::for_clients(&loaded.config, None)));
@@ -231,15 +236,16 @@ impl NodeShared {
             member.secure(cluster.security);
         }
         nightjar_telemetry::set_level(loaded.config.log.level);
-        if let Some(admin) = &*self.admin.lock() {
-            admin.replace(reloadable_settings(&loaded.config));
+        if let Some(admin) = &*self.admin_server.lock() {
+            admin.replace(reloadable_admin_settings(&loaded.config));
             admin.replace_access(admin_access);
         }
-        (state.loaded, state.files, state.needs_restart) = (loaded, files, changes.needs_restart.clone());
-        state.watcher = watcher;
-        self.record_applied(state, &broken);
+        (state.loaded, state.file_contents, state.settings_needing_restart) =
+            (loaded, files, changes.needs_restart.clone());
+        state.credential_watcher = watcher;
+        self.record_config_applied(state, &broken);
         if let (Some(watch), Some(texts)) = (&mut state.config_watch, texts) {
-            watch.set_applied(texts);
+            watch.record_applied_files(texts);
         }
         log_warnings(&warnings);
         Ok(ReloadOutcome { changes, warnings })
@@ -269,9 +275,9 @@ impl NodeShared {
     }
 
     /// Returns a warning for each file of the configuration that is a stale single-file mount.
-    pub(super) fn mount_warnings(&self, config: &Config) -> Vec<String> {
-        let mut paths = self.source.files();
-        paths.extend(named_files(config).into_iter().map(|file| file.path));
-        self.mounts.stale_mount_warnings(&paths)
+    pub(super) fn config_mount_warnings(&self, config: &Config) -> Vec<String> {
+        let mut paths = self.config_source.files();
+        paths.extend(referenced_files(config).into_iter().map(|file| file.path));
+        self.startup_mounts.stale_mount_warnings(&paths)
     }
 }

@@ -3,7 +3,7 @@
 //! Nothing here changes process-wide state, such as signal handlers. The caller's thread only waits, so it may belong
 //! to any async runtime.
 
-use super::{ConfigSource, Error, FINAL_CHECKPOINT_TIMEOUT, Node, NodeShared, Resources};
+use super::{ConfigSource, Error, FINAL_CHECKPOINT_TIMEOUT, Node, NodeResources, NodeShared};
 use nightjar_config::internal::{Config, Loaded};
 use nightjar_platform::supervisor::Scope;
 use nightjar_platform::task;
@@ -31,7 +31,7 @@ pub(crate) enum Phase {
 }
 
 #[derive(Debug, Default)]
-struct Status {
+struct LifecycleStatus {
     phase: Phase,
     /// The reason for the node's first failure, if it has failed.
     failure: Option<String>,
@@ -39,7 +39,7 @@ struct Status {
 
 /// A shared handle to a node's current [`Phase`] and its failure reason.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Lifecycle(watch::Sender<Status>);
+pub(crate) struct Lifecycle(watch::Sender<LifecycleStatus>);
 
 impl Lifecycle {
     /// Moves to `phase`, unless the node is past it. Moving to `Stopping` makes the node stop.
@@ -64,7 +64,7 @@ impl Lifecycle {
     }
 
     /// Waits until the node is in `phase` or past it.
-    pub(crate) async fn reached(&self, phase: Phase) {
+    pub(crate) async fn wait_for_phase(&self, phase: Phase) {
         // This cannot fail, because `self` is a sender.
         let _ = self.0.subscribe().wait_for(|status| status.phase >= phase).await;
     }
@@ -80,28 +80,29 @@ pub(crate) enum StopError {
 }
 
 /// A node that runs until [`Self::stop`], or until it fails.
-pub(crate) struct Running {
+pub(crate) struct RunningNode {
     pub(crate) lifecycle: Lifecycle,
     /// The bound address of the first TCP listener.
     pub(crate) address: Option<SocketAddr>,
-    /// Weak, so that a node that has failed frees its resources while this value still exists.
+    /// The node's shared state. The reference is weak, so that a failed node frees its resources while this handle
+    /// still exists.
     pub(crate) shared: Weak<NodeShared>,
-    /// The runtime of one of the loop threads.
+    /// The tokio runtime of one of the event loop threads.
     pub(crate) event_loop: Handle,
     pub(super) scope: Scope,
-    /// `None` after the stop.
+    /// The thread that runs the node, or `None` after the node was stopped.
     thread: parking_lot::Mutex<Option<NodeThread>>,
     shutdown_timeout: Duration,
 }
 
 struct NodeThread {
     handle: JoinHandle<()>,
-    outcome: Receiver<Result<(), Error>>,
+    result_receiver: Receiver<Result<(), Error>>,
 }
 
 type StartedNode = (Arc<NodeShared>, Option<SocketAddr>);
 
-impl Running {
+impl RunningNode {
     /// Starts a node. Returns when a standalone node accepts clients, or when a cluster node begins to wait for a quorum.
     ///
     /// If the store fails, or a thread or task that the node depends on panics, that thread calls `on_fault`. The node stops if
@@ -131,7 +132,7 @@ impl Running {
         let handle = task::isolated_thread("node", {
             let (scope, lifecycle) = (scope.clone(), lifecycle.clone());
             move || {
-                let mut resources = Resources::default();
+                let mut resources = NodeResources::default();
                 let run = || start_and_serve(source, loaded, fatal, &mut resources, &lifecycle, started_sender);
                 let result = scope.run("thread node", run).unwrap_or(Ok(()));
                 // After a fault, an orderly stop could wait for the part that has failed. Like a crash, an abrupt stop loses
@@ -149,7 +150,7 @@ impl Running {
                 let _ = outcome_sender.send(result);
             }
         })?;
-        let thread = NodeThread { handle, outcome };
+        let thread = NodeThread { handle, result_receiver: outcome };
         let Ok((shared, address)) = started.recv() else {
             let failure = || io::Error::other(lifecycle.failure().unwrap_or_default()).into();
             return Err(match thread.join(stop_timeout(shutdown_timeout) + FAILED_START_MARGIN) {
@@ -178,7 +179,7 @@ fn stop_timeout(shutdown_timeout: Duration) -> Duration {
 
 impl NodeThread {
     fn join(self, timeout: Duration) -> Result<(), StopError> {
-        let result = match self.outcome.recv_timeout(timeout) {
+        let result = match self.result_receiver.recv_timeout(timeout) {
             Ok(result) => result,
             Err(RecvTimeoutError::Timeout) => return Err(StopError::TimedOut(timeout)),
             Err(RecvTimeoutError::Disconnected) => Err(io::Error::other("the shutdown failed").into()),
@@ -198,7 +199,7 @@ fn start_and_serve(
     source: ConfigSource,
     loaded: Loaded,
     fatal: Fatal,
-    resources: &mut Resources,
+    resources: &mut NodeResources,
     lifecycle: &Lifecycle,
     started: SyncSender<StartedNode>,
 ) -> Result<(), Error> {
@@ -207,13 +208,13 @@ fn start_and_serve(
     let (shared, address) = (Arc::clone(&node.shared), node.address);
     let report_start = async {
         if shared.member.is_none() {
-            lifecycle.reached(Phase::Serving).await;
+            lifecycle.wait_for_phase(Phase::Serving).await;
         }
         if lifecycle.phase() < Phase::Stopping {
-            // This unblocks `Running::start`.
+            // This unblocks `RunningNode::start`.
             let _ = started.send((shared, address));
         }
-        lifecycle.reached(Phase::Stopping).await;
+        lifecycle.wait_for_phase(Phase::Stopping).await;
     };
     runtime.block_on(async {
         tokio::select! {

@@ -25,7 +25,7 @@ fn notify(states: &[NotifyState<'_>]) {
 
 /// The timeout extension that a starting node requests from systemd, and the interval between requests.
 const START_TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);
-const EXTENSION_INTERVAL: Duration = Duration::from_secs(5);
+const TIMEOUT_EXTENSION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Tells systemd that the node is still starting, until this is dropped. Recovery may take longer than systemd waits.
 pub(super) struct StartupNotifier {
@@ -40,7 +40,7 @@ impl StartupNotifier {
             let extension = u32::try_from(START_TIMEOUT_EXTENSION.as_micros()).unwrap_or(u32::MAX);
             loop {
                 notify(&[NotifyState::ExtendTimeoutUsec(extension), NotifyState::Status(&first_line(&status()))]);
-                if ended.recv_timeout(EXTENSION_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                if ended.recv_timeout(TIMEOUT_EXTENSION_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                     return;
                 }
             }
@@ -125,7 +125,7 @@ impl LoopHeartbeats {
 /// Sends keep-alive notifications to the systemd watchdog, if one is configured.
 pub(super) struct Watchdog {
     /// The interval within which systemd expects a notification.
-    deadline: Option<Duration>,
+    watchdog_timeout: Option<Duration>,
     store: Store,
     heartbeats: LoopHeartbeats,
     member: Option<Arc<Member>>,
@@ -133,12 +133,12 @@ pub(super) struct Watchdog {
 
 impl Watchdog {
     pub(super) fn new(store: Store, beats: LoopHeartbeats, member: Option<Arc<Member>>) -> Self {
-        Self { deadline: sd_notify::watchdog_enabled(), store, heartbeats: beats, member }
+        Self { watchdog_timeout: sd_notify::watchdog_enabled(), store, heartbeats: beats, member }
     }
 
     /// Notifies systemd as long as the node is alive. Never returns.
     pub(super) async fn run(&self) {
-        let Some(deadline) = self.deadline else { return std::future::pending().await };
+        let Some(deadline) = self.watchdog_timeout else { return std::future::pending().await };
         let mut ticks = task::interval(deadline / 3);
         loop {
             if self.is_alive(deadline / 3).await {

@@ -3,9 +3,9 @@
 //! The watcher polls file metadata, which also works across symlink swaps and on network file systems. It takes its paths from
 //! the active configuration and never reads the config file. If new files are invalid, the previous credentials stay in use.
 
-use super::files::{Credential, named_files};
+use super::files::{Credential, referenced_files};
 use super::reload::log_warnings;
-use super::{NodeShared, State, cluster};
+use super::{NodeShared, NodeState, cluster};
 use nightjar_admin::Validity;
 use nightjar_base::Wall;
 use nightjar_bridge::internal::tls_settings;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How often the files are checked.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Files that keep changing are loaded after this many polls, which keeps the delay below the documented ten seconds.
 const MAX_UNSETTLED_POLLS: u32 = 4;
 /// A failed load is retried after this many polls, because its cause may be temporary, such as a lack of file descriptors.
@@ -25,20 +25,20 @@ const POLLS_BEFORE_RETRY: u32 = 15;
 const DAY_MILLIS: u64 = 86_400_000;
 
 /// The watched credentials of one configuration.
-pub(super) struct Watcher(BTreeMap<Credential, WatchedCredential>);
+pub(super) struct CredentialWatcher(BTreeMap<Credential, WatchedCredential>);
 
 #[derive(Default)]
 struct WatchedCredential {
     paths: Vec<PathBuf>,
     /// The subset of `paths` that contains this node's own certificates, whose expiry is monitored.
-    certificates: Vec<PathBuf>,
-    changes: ChangeDetector,
-    /// The error that was last logged, until a load succeeds.
-    error: Option<String>,
-    /// The validity of the certificates in use.
+    certificate_paths: Vec<PathBuf>,
+    change_detector: ChangeDetector,
+    /// The load error that was last logged. Cleared when a load succeeds.
+    load_error: Option<String>,
+    /// The validity periods of the certificates in use.
     validities: Vec<Validity>,
-    /// The day of the last expiry message, and whether the certificate had expired by then.
-    expiry_logged: Option<(u64, bool)>,
+    /// The day on which the last expiry warning was logged, and whether the certificate had already expired then.
+    last_expiry_warning: Option<(u64, bool)>,
     /// The last valid TLS configuration of a bridge.
     bridge_tls: Option<(DialTlsSettings, DialTls)>,
 }
@@ -46,18 +46,18 @@ struct WatchedCredential {
 /// Delays a load until the files have stopped changing. A partly written CA bundle can be valid, and would disconnect clients.
 #[derive(Default)]
 pub(super) struct ChangeDetector {
-    last_versions: Option<FileVersions>,
+    last_file_versions: Option<FileVersions>,
     /// The number of polls that found changed files since the last load.
     unsettled_polls: u32,
-    /// Polls since the last load.
+    /// The number of polls that found unchanged files since the last load.
     polls_since_load: u32,
 }
 
 impl ChangeDetector {
     /// Records the current file metadata, and returns whether the files should be loaded now.
     pub(super) fn poll(&mut self, versions: FileVersions, has_failed: bool) -> bool {
-        let is_stable = self.last_versions.as_ref() == Some(&versions);
-        self.last_versions = Some(versions);
+        let is_stable = self.last_file_versions.as_ref() == Some(&versions);
+        self.last_file_versions = Some(versions);
         let is_due = if is_stable {
             self.polls_since_load = self.polls_since_load.saturating_add(1);
             self.unsettled_polls > 0 || has_failed && self.polls_since_load >= POLLS_BEFORE_RETRY
@@ -72,26 +72,27 @@ impl ChangeDetector {
     }
 }
 
-impl Watcher {
+impl CredentialWatcher {
     /// Runs `load`, which reads the files of `config`. The returned watcher also detects changes that are made during
     /// `load`.
     pub(super) fn start<T, E>(config: &Config, load: impl FnOnce() -> Result<T, E>) -> Result<(Self, T), E> {
         let mut all = BTreeMap::<Credential, WatchedCredential>::new();
-        for file in named_files(config) {
+        for file in referenced_files(config) {
             let Some(credential) = file.credential else { continue };
             let watched = all.entry(credential).or_default();
             if file.setting.ends_with(".certificate") {
-                watched.certificates.push(file.path.clone());
+                watched.certificate_paths.push(file.path.clone());
             }
             watched.paths.push(file.path);
         }
-        all.values_mut().for_each(|watched| watched.changes.last_versions = Some(FileVersions::of(&watched.paths)));
+        all.values_mut()
+            .for_each(|watched| watched.change_detector.last_file_versions = Some(FileVersions::of(&watched.paths)));
         let loaded = load()?;
         for (credential, watched) in &mut all {
-            watched.read_validities();
+            watched.read_certificate_validities();
             if let Credential::Bridge(name) = credential {
-                // This fails only if the files changed after `load`, which the next poll reports.
-                let _ = watched.load_bridge(config, name);
+                // Loading fails only if the files changed after `load` read them. The next poll reports that error.
+                let _ = watched.load_bridge_tls(config, name);
             }
         }
         Ok((Self(all), loaded))
@@ -114,7 +115,7 @@ impl Watcher {
 
     /// The sections whose changed files cannot be loaded, each with the error.
     pub(super) fn errors(&self) -> impl Iterator<Item = (String, String)> {
-        self.0.iter().filter_map(|(credential, watched)| Some((credential.section(), watched.error.clone()?)))
+        self.0.iter().filter_map(|(credential, watched)| Some((credential.section(), watched.load_error.clone()?)))
     }
 
     /// The last valid TLS configuration of the bridges with these settings.
@@ -125,7 +126,7 @@ impl Watcher {
 }
 
 impl WatchedCredential {
-    fn load_bridge(&mut self, config: &Config, name: &str) -> Result<(), String> {
+    fn load_bridge_tls(&mut self, config: &Config, name: &str) -> Result<(), String> {
         if let Some(settings) = config.bridges.iter().find(|bridge| bridge.name == name).map(tls_settings) {
             let tls = DialTls::new(&settings).map_err(|problem| problem.text)?;
             self.bridge_tls = Some((settings, tls));
@@ -133,14 +134,14 @@ impl WatchedCredential {
         Ok(())
     }
 
-    fn read_validities(&mut self) {
+    fn read_certificate_validities(&mut self) {
         let read = |path: &PathBuf| {
             let summary = certificate::summarize(certificates("certificate", path).ok()?.first()?).ok()?;
             Some(Validity::new(summary.valid_from, summary.valid_until))
         };
-        let validities = self.certificates.iter().filter_map(read).collect();
+        let validities = self.certificate_paths.iter().filter_map(read).collect();
         if self.validities != validities {
-            (self.validities, self.expiry_logged) = (validities, None);
+            (self.validities, self.last_expiry_warning) = (validities, None);
         }
     }
 
@@ -153,24 +154,24 @@ impl WatchedCredential {
         let section = credential.section();
         match &result {
             Ok(()) => {
-                self.read_validities();
+                self.read_certificate_validities();
                 tracing::info!(%section, "loaded changed credential files");
             }
-            Err(error) if self.error.as_ref() == Some(error) => {}
+            Err(error) if self.load_error.as_ref() == Some(error) => {}
             Err(error) => {
                 tracing::error!(%section, %error, "cannot load changed credential files; keeping the previous ones")
             }
         }
-        self.error = result.err();
+        self.load_error = result.err();
     }
 
     /// Logs when a certificate starts to need renewal, when it expires, and once a day after either.
-    fn log_expiry(&mut self, credential: &Credential, now: Wall) {
+    fn log_certificate_expiry(&mut self, credential: &Credential, now: Wall) {
         let Some(validity) = self.most_urgent_validity(now).filter(|validity| validity.needs_renewal(now)) else {
             return;
         };
         let (today, has_expired) = (now.0 / DAY_MILLIS, validity.until <= now);
-        if self.expiry_logged.replace((today, has_expired)) == Some((today, has_expired)) {
+        if self.last_expiry_warning.replace((today, has_expired)) == Some((today, has_expired)) {
             return;
         }
         let (listener, setting) = match credential {
@@ -191,7 +192,7 @@ impl NodeShared {
     pub(super) fn poll_credentials(&self) {
         // Hold the lock throughout, so that credentials of the old configuration cannot overwrite those of a concurrent
         // reload.
-        let State { watcher, listeners, loaded, .. } = &mut *self.state.lock();
+        let NodeState { credential_watcher: watcher, listeners, loaded, .. } = &mut *self.state.lock();
         let (config, now) = (&loaded.config, self.clock.now());
         for (credential, watched) in &mut watcher.0 {
             let mut tls = None;
@@ -205,27 +206,27 @@ impl NodeShared {
                     tracing::warn!(listener = %name, days, "a revocation list has expired: certificates revoked after it was issued are still accepted");
                 }
             }
-            if watched.changes.poll(FileVersions::of(&watched.paths), watched.error.is_some()) {
+            if watched.change_detector.poll(FileVersions::of(&watched.paths), watched.load_error.is_some()) {
                 let result = match credential {
-                    Credential::Listener(_) => tls.map_or(Ok(()), |tls| self.load_listener(&tls)),
-                    Credential::Bridge(name) => watched.load_bridge(config, name),
-                    Credential::Cluster => self.load_cluster(config),
+                    Credential::Listener(_) => tls.map_or(Ok(()), |tls| self.reload_listener_tls(&tls)),
+                    Credential::Bridge(name) => watched.load_bridge_tls(config, name),
+                    Credential::Cluster => self.reload_cluster_credentials(config),
                     Credential::JwtKeys => self.load_jwt_keys(),
-                    Credential::Admin => self.load_admin(),
+                    Credential::Admin => self.reload_admin_credentials(),
                 };
                 if result.is_ok() {
-                    log_warnings(&self.mounts.stale_mount_warnings(&watched.paths));
+                    log_warnings(&self.startup_mounts.stale_mount_warnings(&watched.paths));
                 }
                 watched.record_load_result(credential, result);
             }
-            watched.log_expiry(credential, now);
+            watched.log_certificate_expiry(credential, now);
         }
         if self.broker.access().auth.poll_keys() {
             self.broker.recheck_credentials();
         }
     }
 
-    fn load_listener(&self, tls: &Arc<Tls>) -> Result<(), String> {
+    fn reload_listener_tls(&self, tls: &Arc<Tls>) -> Result<(), String> {
         if let Some(renewal) = tls.load_if_changed().map_err(|problem| problem.text)? {
             renewal.commit();
             self.broker.drop_revoked();
@@ -233,17 +234,17 @@ impl NodeShared {
         Ok(())
     }
 
-    fn load_cluster(&self, config: &Config) -> Result<(), String> {
+    fn reload_cluster_credentials(&self, config: &Config) -> Result<(), String> {
         if let (Some(member), Some(settings)) =
-            (&self.member, cluster::settings(config).map_err(|problem| problem.text)?)
+            (&self.member, cluster::cluster_settings(config).map_err(|problem| problem.text)?)
         {
             member.secure(settings.security);
         }
         Ok(())
     }
 
-    fn load_admin(&self) -> Result<(), String> {
-        self.admin_tls().map_or(Ok(()), |tls| self.load_listener(&tls))?;
+    fn reload_admin_credentials(&self) -> Result<(), String> {
+        self.admin_tls().map_or(Ok(()), |tls| self.reload_listener_tls(&tls))?;
         self.broker.access().auth.reload_sign_on_keys().map_err(join_errors)
     }
 
@@ -268,7 +269,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("ca.pem");
         let mut detector =
-            ChangeDetector { last_versions: Some(FileVersions::of([&path])), ..ChangeDetector::default() };
+            ChangeDetector { last_file_versions: Some(FileVersions::of([&path])), ..ChangeDetector::default() };
         let mut poll = |has_failed| detector.poll(FileVersions::of([&path]), has_failed);
         assert!((0..2 * POLLS_BEFORE_RETRY).all(|_| !poll(false)));
         std::fs::write(&path, "").unwrap();

@@ -4,16 +4,16 @@ use crate::Wall;
 use chrono::{DateTime, Datelike as _, NaiveDate, TimeDelta, Timelike as _};
 
 /// The Gregorian calendar repeats every 400 years, which have 146,097 days.
-const CYCLE_YEARS: u64 = 400;
-const CYCLE_MILLIS: u64 = 146_097 * 86_400_000;
+const CALENDAR_CYCLE_YEARS: u64 = 400;
+const CALENDAR_CYCLE_MILLIS: u64 = 146_097 * 86_400_000;
 
 impl Wall {
     /// Formats the time as RFC 3339 with milliseconds: `2027-01-31T12:00:00.000Z`.
     #[must_use]
     pub fn to_date_time(self) -> String {
-        // chrono supports only years up to 262,142, so whole cycles are counted separately.
-        let time = DateTime::UNIX_EPOCH + TimeDelta::milliseconds((self.0 % CYCLE_MILLIS).cast_signed());
-        let year = u64::from(time.year().unsigned_abs()) + self.0 / CYCLE_MILLIS * CYCLE_YEARS;
+        // chrono supports only years up to 262,142, so whole 400-year calendar cycles are counted separately.
+        let time = DateTime::UNIX_EPOCH + TimeDelta::milliseconds((self.0 % CALENDAR_CYCLE_MILLIS).cast_signed());
+        let year = u64::from(time.year().unsigned_abs()) + self.0 / CALENDAR_CYCLE_MILLIS * CALENDAR_CYCLE_YEARS;
         let (month, day) = (time.month(), time.day());
         let (hour, minute, second) = (time.hour(), time.minute(), time.second());
         format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", self.0 % 1000)

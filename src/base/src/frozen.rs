@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// Keys and values up to this length are copied into shared memory blocks, instead of keeping their own allocations.
 const MAX_BYTES_IN_SHARED_BLOCK: usize = 1024;
-const BLOCK_BYTES: usize = 32 * MAX_BYTES_IN_SHARED_BLOCK;
+const SHARED_BLOCK_BYTES: usize = 32 * MAX_BYTES_IN_SHARED_BLOCK;
 
 /// A row's key, and its new value; `None` removes the row.
 pub type ChangedRow<'a> = (&'a [u8], Option<&'a [u8]>);
@@ -21,7 +21,7 @@ pub type ChangedRow<'a> = (&'a [u8], Option<&'a [u8]>);
 #[derive(Debug, Default)]
 pub struct ChangedRows {
     rows: BTreeMap<Bytes, Option<Bytes>>,
-    current_block: BytesMut,
+    current_shared_block: BytesMut,
 }
 
 impl ChangedRows {
@@ -33,19 +33,19 @@ impl ChangedRows {
 
     /// Records a change, replacing any earlier change to the same row.
     pub fn insert(&mut self, Change { key, value }: Change) {
-        let (key, value) = (self.store_bytes(key), value.map(|value| self.store_bytes(value)));
+        let (key, value) = (self.pack_if_small(key), value.map(|value| self.pack_if_small(value)));
         self.rows.insert(key, value);
     }
 
-    fn store_bytes(&mut self, bytes: Vec<u8>) -> Bytes {
+    fn pack_if_small(&mut self, bytes: Vec<u8>) -> Bytes {
         if bytes.len() > MAX_BYTES_IN_SHARED_BLOCK {
             return bytes.into();
         }
-        if self.current_block.capacity() < bytes.len() {
-            self.current_block = BytesMut::with_capacity(BLOCK_BYTES);
+        if self.current_shared_block.capacity() < bytes.len() {
+            self.current_shared_block = BytesMut::with_capacity(SHARED_BLOCK_BYTES);
         }
-        self.current_block.extend_from_slice(&bytes);
-        self.current_block.split().freeze()
+        self.current_shared_block.extend_from_slice(&bytes);
+        self.current_shared_block.split().freeze()
     }
 }
 

@@ -1,15 +1,15 @@
 //! Measures JSON text before it is parsed, because a parsed value can need a hundred times as much memory as its text.
 
-/// Upper bounds for the contents of a JSON text.
+/// Upper bounds for the number of values and objects in a JSON text.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct JsonSize {
     /// The number of values in arrays and objects.
     pub values: usize,
-    objects: usize,
+    object_count: usize,
 }
 
 impl JsonSize {
-    /// Measures a text, which need not be valid.
+    /// Counts the values and objects in `text`, which need not be valid JSON.
     #[must_use]
     pub fn of(text: &[u8]) -> Self {
         let mut size = Self::default();
@@ -21,7 +21,7 @@ impl JsonSize {
                 b'\\' => _ = bytes.next(),
                 b',' | b'[' | b'{' if !is_in_string => {
                     size.values += 1;
-                    size.objects += usize::from(*byte == b'{');
+                    size.object_count += usize::from(*byte == b'{');
                 }
                 _ => {}
             }
@@ -33,6 +33,6 @@ impl JsonSize {
     /// node.
     #[must_use]
     pub fn memory(self) -> u64 {
-        128 * self.values as u64 + 512 * self.objects as u64
+        128 * self.values as u64 + 512 * self.object_count as u64
     }
 }

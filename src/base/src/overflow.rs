@@ -11,8 +11,8 @@ pub enum Overflow {
     DropOldest,
     /// Drops the new message.
     DropNewest,
-    /// Rejects the message and reports that to the publisher. The broker decides this before it creates the operation,
-    /// so a shard accepts an operation with this policy even beyond the limit.
+    /// Rejects the message and reports that to the publisher. The broker rejects the message before it creates a log
+    /// operation, so a shard applies an operation with this policy even if the queue is over its limit.
     Refuse,
     /// Replaces the oldest waiting entry with the new message. If the queue already exceeds its limits, because they
     /// were lowered or messages were requeued, the new message is dropped instead, so that accepted messages are kept.

@@ -10,7 +10,7 @@ pub type RowVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
 /// Checkpointed rows. A state machine only reads them. The owner of the tables applies the frozen [`Change`]s.
 pub trait Tables {
-    /// The row's value.
+    /// The value of the row `key`, or `None` if there is no such row.
     ///
     /// # Errors
     /// When the store cannot be read.
@@ -114,8 +114,8 @@ impl TablesError {
 /// `bytes` in hexadecimal.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let digits = |byte: &u8| [DIGITS[usize::from(byte >> 4)] as char, DIGITS[usize::from(byte & 15)] as char];
+    const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
+    let digits = |byte: &u8| [HEX_DIGITS[usize::from(byte >> 4)] as char, HEX_DIGITS[usize::from(byte & 15)] as char];
     bytes.iter().flat_map(digits).collect()
 }
 

@@ -2,7 +2,7 @@
 
 use crate::reader::Reader;
 use crate::sections::{Section, SettingInfo, section};
-use crate::value::network::{IpAddress, Networks, Paths, Secret, SecretString, ServiceUrl, StringList};
+use crate::value::network::{IpAddress, NetworkList, PathList, Secret, SecretString, ServiceUrl, StringList};
 use crate::value::{AnyString, Count, DurationRange, FilePath, Flag, OneOf, OrKeyword, RawValue, Size, ValueType};
 use ipnet::IpNet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,11 +15,11 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// The authentication methods.
-pub(super) const METHODS: StringList = StringList {
+pub(super) const AUTH_METHOD_LIST: StringList = StringList {
     is_valid: |text| ["certificate", "dynsec", "password", "jwt", "http", "scram"].contains(&text),
     description: "certificate, dynsec, password, jwt, http, scram",
 };
-const ALGORITHMS: StringList = StringList {
+const JWT_ALGORITHM_LIST: StringList = StringList {
     is_valid: |text| {
         ["HS256", "HS384", "HS512", "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA"]
             .contains(&text)
@@ -27,8 +27,8 @@ const ALGORITHMS: StringList = StringList {
     description: "HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA",
 };
 
-const HOST_NAMES: StringList = StringList { is_valid: crate::is_host, description: "host names without a port" };
-const GROUP_NAMES: StringList = StringList { is_valid: |name| !name.is_empty(), description: "group names" };
+const HOST_NAME_LIST: StringList = StringList { is_valid: crate::is_host, description: "host names without a port" };
+const GROUP_NAME_LIST: StringList = StringList { is_valid: |name| !name.is_empty(), description: "group names" };
 
 /// Where a client sends its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +90,8 @@ impl ValueType<Audiences> for AudienceList {
         let list = match (found, found.text()) {
             (_, Some("any")) => return Some(Audiences::default()),
             (RawValue::List(list), _) => list.clone(),
-            // An audience may contain a comma, so a variable or a flag needs brackets for a list.
+            // An audience may contain a comma, so a list in an environment variable or a flag must be written in
+            // brackets.
             (_, Some(text)) => serde_json::from_str(text).unwrap_or_else(|_| vec![text.to_owned()]),
             _ => return None,
         };
@@ -101,7 +102,7 @@ impl ValueType<Audiences> for AudienceList {
         match &value.0[..] {
             [] => OrKeyword("any", AnyString).show(&None),
             [one] => AnyString.show(one),
-            _ => crate::topics::show_list(value.0.iter().cloned()),
+            _ => crate::topics::format_toml_list(value.0.iter().cloned()),
         }
     }
 
@@ -120,7 +121,7 @@ pub enum HttpBody {
     Form,
 }
 
-/// A path or a URL. Secrets in a URL are not shown.
+/// The value type of a setting that is a path or a URL. Secrets in a URL are not shown.
 struct PathOrUrl;
 
 impl ValueType<PathBuf> for PathOrUrl {
@@ -129,7 +130,7 @@ impl ValueType<PathBuf> for PathOrUrl {
     }
 
     fn show(&self, value: &PathBuf) -> String {
-        as_url(value).map_or_else(|| FilePath.show(value), |url| ServiceUrl.show(&url.to_owned()))
+        path_as_url(value).map_or_else(|| FilePath.show(value), |url| ServiceUrl.show(&url.to_owned()))
     }
 
     fn expected(&self) -> String {
@@ -137,11 +138,11 @@ impl ValueType<PathBuf> for PathOrUrl {
     }
 }
 
-pub(super) fn as_url(path: &Path) -> Option<&str> {
+pub(super) fn path_as_url(path: &Path) -> Option<&str> {
     path.to_str().filter(|text| text.contains("://"))
 }
 
-const HTTP_FORMAT: OneOf<HttpFormat> = OneOf(&[
+const HTTP_FORMAT_KEYWORDS: OneOf<HttpFormat> = OneOf(&[
     ("nightjar", HttpFormat::Nightjar),
     ("emqx", HttpFormat::Emqx),
     ("emqx4", HttpFormat::Emqx4),
@@ -151,11 +152,12 @@ const HTTP_FORMAT: OneOf<HttpFormat> = OneOf(&[
     ("go-auth-text", HttpFormat::GoAuthText),
     ("auto", HttpFormat::Auto),
 ]);
-const HTTP_BODY: OneOf<HttpBody> = OneOf(&[("json", HttpBody::Json), ("form", HttpBody::Form)]);
-const TOKEN_IN: OneOf<TokenIn> = OneOf(&[("password", TokenIn::Password), ("username", TokenIn::Username)]);
-const FOREIGN_SESSION: OneOf<ForeignSession> =
+const HTTP_BODY_KEYWORDS: OneOf<HttpBody> = OneOf(&[("json", HttpBody::Json), ("form", HttpBody::Form)]);
+const TOKEN_LOCATION_KEYWORDS: OneOf<TokenIn> =
+    OneOf(&[("password", TokenIn::Password), ("username", TokenIn::Username)]);
+const FOREIGN_SESSION_KEYWORDS: OneOf<ForeignSession> =
     OneOf(&[("refuse", ForeignSession::Refuse), ("end", ForeignSession::End)]);
-const DENIED_PUBLISH: OneOf<DeniedPublish> =
+const DENIED_PUBLISH_KEYWORDS: OneOf<DeniedPublish> =
     OneOf(&[("drop", DeniedPublish::Drop), ("disconnect", DeniedPublish::Disconnect)]);
 
 section! {
@@ -164,7 +166,7 @@ section! {
     Auth = "auth" {
         /// Authentication methods to try, in order. `"all"` tries every configured method in this order: certificate,
         /// dynsec (dynamic security), password, jwt, http, scram.
-        chain: Option<Vec<String>> = None, OrKeyword("all", METHODS) => protects("the restriction of login methods");
+        chain: Option<Vec<String>> = None, OrKeyword("all", AUTH_METHOD_LIST) => protects("the restriction of login methods");
         /// Initial password of the dynamic security administrator, `admin`. The broker creates this user at startup if
         /// dynamic security has never been enabled or has no users. The password of an existing `admin` is not
         /// changed. See docs/dynamic-security.md.
@@ -185,7 +187,7 @@ section! {
         /// Public key (PEM) that verifies tokens signed with an RS, PS, ES or EdDSA algorithm.
         jwt_public_key: Option<PathBuf> = None, OrKeyword("none", FilePath);
         /// Accepted signature algorithms. `"all"` accepts every algorithm that matches a configured key.
-        jwt_algorithms: Option<Vec<String>> = None, OrKeyword("all", ALGORITHMS)
+        jwt_algorithms: Option<Vec<String>> = None, OrKeyword("all", JWT_ALGORITHM_LIST)
             => protects("the restriction of token algorithms");
         /// Required token issuer (`iss`).
         jwt_issuer: Option<String> = None, OrKeyword("any", AnyString) => protects("the check of the issuer");
@@ -216,19 +218,19 @@ section! {
         /// Claim that contains the client's mount point. A token without this claim is rejected.
         jwt_mount_point_claim: Option<String> = None, OrKeyword("none", AnyString) => protects("the mount point claim");
         /// CONNECT field that contains the token.
-        jwt_from: TokenIn = TokenIn::Password, TOKEN_IN;
+        jwt_from: TokenIn = TokenIn::Password, TOKEN_LOCATION_KEYWORDS;
         /// URL of an HTTP authentication service (webhook). See docs/authentication.md for the request and response
         /// formats.
         http_url: Option<String> = None, OrKeyword("none", ServiceUrl);
         /// Request and response format. Set it to reuse a service that was written for another broker.
-        http_format: HttpFormat = HttpFormat::Nightjar, HTTP_FORMAT
+        http_format: HttpFormat = HttpFormat::Nightjar, HTTP_FORMAT_KEYWORDS
             => protects("the response format of the login service");
         /// Field of the response that contains the client's mount point, such as `client_attrs.tns`. An approval without
         /// this field is rejected. With `"auto"`, the fields `mount_point` and `mountpoint` are optional.
         http_mount_point_field: Option<String> = None, OrKeyword("auto", AnyString)
             => protects("the mount point field");
         /// Encoding of the request body.
-        http_body: HttpBody = HttpBody::Json, HTTP_BODY;
+        http_body: HttpBody = HttpBody::Json, HTTP_BODY_KEYWORDS;
         /// CA certificates (PEM) that verify an `https` service. `"system"` uses the system trust store.
         http_ca: Option<PathBuf> = None, OrKeyword("system", FilePath)
             => protects("the private CA of the login service");
@@ -259,7 +261,7 @@ section! {
         backoff_max: Duration = MINUTE, DurationRange(SECOND, DAY);
         /// Policy for a client whose client ID belongs to another user's session. `"refuse"` rejects the client.
         /// `"end"` deletes the existing session and its queue.
-        session_of_other_user: ForeignSession = ForeignSession::Refuse, FOREIGN_SESSION;
+        session_of_other_user: ForeignSession = ForeignSession::Refuse, FOREIGN_SESSION_KEYWORDS;
     }
 }
 
@@ -267,13 +269,13 @@ impl Auth {
     /// `jwt_jwks`, if it names a file.
     #[must_use]
     pub fn jwks_file(&self) -> Option<&Path> {
-        self.jwt_jwks.as_deref().filter(|path| as_url(path).is_none())
+        self.jwt_jwks.as_deref().filter(|path| path_as_url(path).is_none())
     }
 
     /// `jwt_jwks`, if it is a URL.
     #[must_use]
     pub fn jwks_url(&self) -> Option<&str> {
-        self.jwt_jwks.as_deref().and_then(as_url)
+        self.jwt_jwks.as_deref().and_then(path_as_url)
     }
 
     /// Whether a setting that enables an authentication method has an invalid value.
@@ -317,7 +319,7 @@ section! {
         mosquitto_acl: Option<PathBuf> = None, OrKeyword("none", FilePath) => protects("the access rules");
         /// Policy for an MQTT 3 client that publishes without permission. `"drop"` acknowledges and discards the
         /// message. `"disconnect"` closes the connection. MQTT 5 clients receive reason code 0x87.
-        denied_publish: DeniedPublish = DeniedPublish::Drop, DENIED_PUBLISH;
+        denied_publish: DeniedPublish = DeniedPublish::Drop, DENIED_PUBLISH_KEYWORDS;
     }
 }
 
@@ -345,15 +347,15 @@ section! {
         max_body: usize = 1 << 20, Size(1 << 10..=256 << 20);
         /// Server certificate chain (PEM), or a list of chains. Enables HTTPS on `address`. Plain HTTP then serves only
         /// the health checks, and `/metrics` if it needs no token.
-        certificate: Vec<PathBuf> = Vec::new(), Paths => per_node() => protects("HTTPS");
+        certificate: Vec<PathBuf> = Vec::new(), PathList => per_node() => protects("HTTPS");
         /// Private key (PEM) for each `certificate`, in the same order.
-        key: Vec<PathBuf> = Vec::new(), Paths => per_node();
+        key: Vec<PathBuf> = Vec::new(), PathList => per_node();
         /// Reverse proxies that are trusted to report a client's address in the `X-Forwarded-For` header. The audit log
         /// and login throttling use that address.
-        trusted_proxies: Vec<IpNet> = Vec::new(), Networks => protects("the list of trusted proxies");
+        trusted_proxies: Vec<IpNet> = Vec::new(), NetworkList => protects("the list of trusted proxies");
         /// Host names that plain HTTP on a loopback `address` accepts besides `localhost`, such as the public name of a
         /// reverse proxy on the same machine.
-        host_names: Vec<String> = Vec::new(), HOST_NAMES;
+        host_names: Vec<String> = Vec::new(), HOST_NAME_LIST;
         /// Issuer URL of the identity provider. Enables [single sign-on](https-and-sso.md#single-sign-on) through a proxy.
         sso_issuer: Option<String> = None, OrKeyword("off", AnyString);
         /// Audience that a single sign-on token must have, normally the proxy's client ID. It must not be in
@@ -372,11 +374,11 @@ section! {
         /// Claim with the user's groups.
         sso_groups_claim: String = "groups".to_owned(), AnyString => protects("a custom groups claim");
         /// Groups whose members are viewers.
-        sso_viewers: Vec<String> = Vec::new(), GROUP_NAMES;
+        sso_viewers: Vec<String> = Vec::new(), GROUP_NAME_LIST;
         /// Groups whose members are operators.
-        sso_operators: Vec<String> = Vec::new(), GROUP_NAMES;
+        sso_operators: Vec<String> = Vec::new(), GROUP_NAME_LIST;
         /// Groups whose members are administrators.
-        sso_administrators: Vec<String> = Vec::new(), GROUP_NAMES;
+        sso_administrators: Vec<String> = Vec::new(), GROUP_NAME_LIST;
         /// The proxy's sign-out URL, which the dashboard's *Log out* button opens.
         sso_logout_url: Option<String> = None, OrKeyword("none", AnyString);
     }
@@ -386,7 +388,7 @@ impl Admin {
     /// `sso_jwks`, if it names a file.
     #[must_use]
     pub fn sso_jwks_file(&self) -> Option<&Path> {
-        self.sso_jwks.as_deref().filter(|path| as_url(path).is_none())
+        self.sso_jwks.as_deref().filter(|path| path_as_url(path).is_none())
     }
 
     /// Checks settings that depend on each other.
@@ -394,7 +396,7 @@ impl Admin {
         let mut require = |holds: bool, key: &str, problem: &str| {
             // Skip a setting whose value was already reported as invalid.
             if !holds && !reader.is_invalid(key) {
-                reader.report(key, problem.to_owned());
+                reader.report_error(key, problem.to_owned());
             }
         };
         let problem = "expected as many keys as certificates, in the same order";

@@ -1,6 +1,6 @@
 //! Settings of bridges: `[bridges.NAME]`.
 
-use super::limits::{BYTE_RATE, RATE};
+use super::limits::{BYTE_RATE_LIMIT_TYPE, RATE_LIMIT_TYPE};
 use super::preset::Preset;
 use super::reader::Reader;
 use super::remote::Remote;
@@ -16,7 +16,7 @@ use crate::value::{
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub(super) const ABOUT: &str = "Bridges forward messages to and from other brokers (see docs/bridges.md), \
+pub(super) const SECTION_DESCRIPTION: &str = "Bridges forward messages to and from other brokers (see docs/bridges.md), \
     or to HTTP endpoints, PostgreSQL and Kafka (see docs/sinks.md). A bridge name consists of lower-case letters, digits, \
     `-` and `_`.";
 
@@ -24,24 +24,24 @@ const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);
 const DAY: Duration = Duration::from_secs(86_400);
 /// The longest session expiry interval that does not mean "never" [MQTT5 3.1.2.11.2].
-const MAX_EXPIRY: Duration = Duration::from_secs(u32::MAX as u64 - 1);
+const MAX_SESSION_EXPIRY: Duration = Duration::from_secs(u32::MAX as u64 - 1);
 const MAX_PACKET_BYTES: u32 = 268_435_455;
 
-const RULES: StringList =
+const FORWARDING_RULE_LIST: StringList =
     StringList { is_valid: |line| !line.trim().is_empty(), description: "lines, such as \"sensors/# out 1\"" };
-const FILTERS: StringList = StringList {
+const TOPIC_FILTER_LIST: StringList = StringList {
     is_valid: |filter| nightjar_mqtt::topic::validate_filter(filter).is_ok(),
     description: "topic filters",
 };
-const PROTOCOLS: StringList =
+const ALPN_PROTOCOL_LIST: StringList =
     StringList { is_valid: |name| !name.is_empty() && name.len() < 256, description: "protocol names" };
 
 /// The operating mode of a bridge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Connected, or trying to connect.
+    /// The bridge is connected, or is trying to connect.
     Running,
-    /// Not connected. Messages are queued.
+    /// The bridge stays disconnected and queues messages.
     Paused,
     /// Sends its queue without accepting new messages, then disconnects.
     Draining,
@@ -102,11 +102,13 @@ impl BridgeOverflow {
     }
 }
 
-const MODE: OneOf<Mode> = OneOf(&[("running", Mode::Running), ("paused", Mode::Paused), ("draining", Mode::Draining)]);
-const START: OneOf<Start> = OneOf(&[("automatic", Start::Automatic), ("lazy", Start::Lazy), ("once", Start::Once)]);
-const VERSION: OneOf<Version> =
+const BRIDGE_MODE_KEYWORDS: OneOf<Mode> =
+    OneOf(&[("running", Mode::Running), ("paused", Mode::Paused), ("draining", Mode::Draining)]);
+const START_MODE_KEYWORDS: OneOf<Start> =
+    OneOf(&[("automatic", Start::Automatic), ("lazy", Start::Lazy), ("once", Start::Once)]);
+const MQTT_VERSION_KEYWORDS: OneOf<Version> =
     OneOf(&[("auto", Version::Auto), ("3.1", Version::V31), ("3.1.1", Version::V311), ("5", Version::V5)]);
-const OVERFLOW: OneOf<BridgeOverflow> = OneOf(&[
+const QUEUE_OVERFLOW_KEYWORDS: OneOf<BridgeOverflow> = OneOf(&[
     ("default", BridgeOverflow(None)),
     ("drop_oldest", BridgeOverflow(Some(Overflow::DropOldest))),
     ("drop_newest", BridgeOverflow(Some(Overflow::DropNewest))),
@@ -115,7 +117,7 @@ const OVERFLOW: OneOf<BridgeOverflow> = OneOf(&[
 
 macro_rules! bridge {
     ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:literal)?))*; )+) => {
-        /// One bridge.
+        /// The settings of one bridge.
         #[derive(Clone, Debug, PartialEq)]
         pub struct Bridge {
             /// The bridge's name in the configuration, the log and its state topic.
@@ -144,10 +146,10 @@ macro_rules! bridge {
             }
 
             /// Whether `found` is a valid value for the bridge or sink setting named `field`.
-            pub(super) fn accepts(field: &str, found: &RawValue) -> bool {
+            pub(super) fn is_valid_value(field: &str, found: &RawValue) -> bool {
                 let checks: &[(&str, fn(&RawValue) -> bool)] =
                     &[$((stringify!($field), |found| ValueType::<$type>::read(&$kind, found).is_some())),+];
-                checks.iter().any(|(known, accepts)| *known == field && accepts(found)) || Sink::accepts(field, found)
+                checks.iter().any(|(known, accepts)| *known == field && accepts(found)) || Sink::is_valid_value(field, found)
             }
 
             /// The settings in [`BRIDGE_KEYS`] with their values.
@@ -156,10 +158,10 @@ macro_rules! bridge {
                     let kind = $kind;
                     SettingInfo {
                         key: format!("bridges.{}.{}", self.name, stringify!($field)),
-                        about: concat!($($doc, "\n"),+).to_owned(),
+                        description: concat!($($doc, "\n"),+).to_owned(),
                         expected: ValueType::<$type>::expected(&kind),
                         value: ValueType::<$type>::show(&kind, &self.$field),
-                        role: $crate::comparison::SettingRole::SHARED$(.$role($($what)?))*,
+                        role: $crate::comparison::SettingRole::SAME_ON_ALL_NODES$(.$role($($what)?))*,
                     }
                 } ),+]
             }
@@ -173,17 +175,17 @@ bridge! {
     address: Vec<Remote> = Vec::new(), BridgeAddresses;
     /// Forwarding rules in mosquitto's syntax. For example, `"sensors/# out 1"` forwards matching messages to the
     /// remote broker with QoS 1. See docs/bridges.md.
-    topics: Vec<String> = Vec::new(), RULES;
+    topics: Vec<String> = Vec::new(), FORWARDING_RULE_LIST;
     /// Topic filters of messages that the bridge discards in either direction. They match the local topic.
-    exclude: Vec<String> = Vec::new(), FILTERS;
+    exclude: Vec<String> = Vec::new(), TOPIC_FILTER_LIST;
     /// An [expression](expressions.md) that selects the messages to forward, such as `"payload.temperature > 80"`. The
     /// bridge discards the others, in either direction.
     filter: Option<String> = None, OrKeyword("none", AnyString);
     /// Operating mode. `"running"` forwards messages. `"paused"` disconnects and queues messages. `"draining"` forwards
     /// the backlog but accepts no new messages.
-    mode: Mode = Mode::Running, MODE;
+    mode: Mode = Mode::Running, BRIDGE_MODE_KEYWORDS;
     /// Applies defaults for a known MQTT service. Explicit settings override the preset.
-    preset: Preset = Preset::None, super::preset::PRESET;
+    preset: Preset = Preset::None, super::preset::PRESET_KEYWORDS;
     /// Moves to the next address after a connection failure and stays there. With `false`, the first address is the
     /// primary, and the bridge returns to it when it is reachable.
     round_robin: bool = false, Flag;
@@ -192,13 +194,13 @@ bridge! {
     home_interval: Duration = Duration::from_secs(30), DurationRange(SECOND, DAY);
     /// Controls when the bridge connects. `"automatic"` connects immediately and reconnects after failures. `"lazy"`
     /// connects when `lazy_threshold` messages are queued. `"once"` does not reconnect after losing the connection.
-    start: Start = Start::Automatic, START;
+    start: Start = Start::Automatic, START_MODE_KEYWORDS;
     /// Number of queued messages at which a lazy bridge connects.
     lazy_threshold: u64 = 10, Count(1..=1_000_000_000);
     /// Time without messages after which a lazy bridge disconnects.
     idle_timeout: Duration = Duration::from_secs(60), DurationRange(SECOND, DAY);
     /// MQTT protocol version. `"auto"` tries MQTT 5 and falls back to older versions.
-    version: Version = Version::Auto, VERSION;
+    version: Version = Version::Auto, MQTT_VERSION_KEYWORDS;
     /// Client ID on the remote broker. `"auto"` is the bridge name, a dot and a number that identifies this data
     /// directory. MQTT 3.1 allows 23 bytes, so `"auto"` fits if the bridge name has at most 14. The log and `ctl bridge
     /// show` report when the remote broker rejects a longer ID.
@@ -222,7 +224,7 @@ bridge! {
     clean_local: bool = false, Flag;
     /// Time that an MQTT 5 remote broker keeps the session while the bridge is offline.
     session_expiry: Option<Duration> = Some(14 * DAY),
-        OrKeyword("unlimited", DurationRange(Duration::ZERO, MAX_EXPIRY));
+        OrKeyword("unlimited", DurationRange(Duration::ZERO, MAX_SESSION_EXPIRY));
     /// CA certificates (PEM) that verify the remote broker's certificate. `"system"` uses the system trust store.
     ca: Option<PathBuf> = None, OrKeyword("system", FilePath) => protects("the private CA");
     /// Client certificate chain (PEM), for remote brokers that require mTLS.
@@ -233,7 +235,7 @@ bridge! {
     /// uses the host in `address`.
     server_name: Option<String> = None, OrKeyword("address", AnyString);
     /// ALPN protocol names to offer in the TLS handshake.
-    alpn: Vec<String> = Vec::new(), PROTOCOLS;
+    alpn: Vec<String> = Vec::new(), ALPN_PROTOCOL_LIST;
     /// Pins the remote broker's certificate by its SHA-256 fingerprint. The bridge accepts only this certificate,
     /// regardless of the issuer. Update the value when the certificate is renewed.
     fingerprint: Option<[u8; 32]> = None, OrKeyword("none", Sha256) => protects("the pinned certificate");
@@ -266,10 +268,10 @@ bridge! {
     /// otherwise a tenth of the disk, but at least 1 GiB.
     queue_bytes: Option<u64> = None, OrKeyword("default", OrUnlimited(u64::MAX, Size(1 << 10..=1 << 50)));
     /// Maximum time that a message stays in the queue. Older messages become dead letters.
-    queue_age: Option<Duration> = None, OrKeyword("unlimited", DurationRange(SECOND, MAX_EXPIRY));
+    queue_age: Option<Duration> = None, OrKeyword("unlimited", DurationRange(SECOND, MAX_SESSION_EXPIRY));
     /// Policy for a full queue, with the values of `session.queue_overflow`. `"default"` is `"refuse"` if sessions have
     /// that policy, and otherwise `"drop_oldest"`.
-    queue_overflow: BridgeOverflow = BridgeOverflow(None), OVERFLOW;
+    queue_overflow: BridgeOverflow = BridgeOverflow(None), QUEUE_OVERFLOW_KEYWORDS;
     /// Queues QoS 0 messages too, and forwards them with QoS 1. For sinks, the default is `true`.
     queue_qos0: bool = false, Flag;
     /// Maximum number of unacknowledged QoS 1 and 2 messages sent to the remote broker. The remote broker's Receive
@@ -278,9 +280,9 @@ bridge! {
     /// Maximum number of unacknowledged QoS 1 and 2 messages that an MQTT 5 remote broker may send.
     receive_maximum: u16 = 1_000, Count(1..=65_535);
     /// Outbound rate limit, in messages per second. Use it for services that drop messages above a quota.
-    publish_rate: u64 = 0, RATE;
+    publish_rate: u64 = 0, RATE_LIMIT_TYPE;
     /// Outbound rate limit, in bytes per second.
-    publish_bytes: u64 = 0, BYTE_RATE;
+    publish_bytes: u64 = 0, BYTE_RATE_LIMIT_TYPE;
     /// Timeout for the acknowledgement of the oldest in-flight message. After the timeout, the bridge reconnects and
     /// resends the message.
     ack_timeout: Duration = Duration::from_secs(60), DurationRange(SECOND, DAY);
@@ -324,12 +326,12 @@ bridge! {
     retry_reset: Duration = Duration::from_secs(10), DurationRange(SECOND, DAY);
 }
 
-/// The names of all settings, including those of sinks.
-pub(super) const KEYS: &[&str] = &{
-    let mut keys = [""; BRIDGE_KEYS.len() + sink::KEYS.len()];
+/// The names of all bridge settings, including those that apply only to sinks.
+pub(super) const SETTING_KEYS: &[&str] = &{
+    let mut keys = [""; BRIDGE_KEYS.len() + sink::SETTING_KEYS.len()];
     let (own, sink_keys) = keys.split_at_mut(BRIDGE_KEYS.len());
     own.copy_from_slice(BRIDGE_KEYS);
-    sink_keys.copy_from_slice(sink::KEYS);
+    sink_keys.copy_from_slice(sink::SETTING_KEYS);
     keys
 };
 
@@ -353,7 +355,7 @@ impl Bridge {
     #[must_use]
     pub fn shown_settings(&self) -> Vec<ShownSetting> {
         let default = Self { name: self.name.clone(), ..Self::defaults(self.preset, self.sink.is_some()) };
-        let defaults = Self { preset: Preset::None, ..default }.describe_all();
+        let defaults = Self { preset: Preset::None, ..default }.describe_all_settings();
         let show = |SettingInfo { key, value, expected, .. }| ShownSetting {
             is_secret: crate::effective::is_secret(&key),
             is_default: defaults.iter().any(|default| default.key == key && default.value == value),
@@ -366,7 +368,7 @@ impl Bridge {
     }
 
     /// All settings with their values, including those that do not apply to this kind of bridge (MQTT or sink).
-    pub(super) fn describe_all(&self) -> Vec<SettingInfo> {
+    pub(super) fn describe_all_settings(&self) -> Vec<SettingInfo> {
         let mut settings = self.describe_bridge_keys();
         settings.extend(self.sink.clone().unwrap_or_else(Sink::defaults).describe(&self.name));
         settings
@@ -374,7 +376,7 @@ impl Bridge {
 
     /// The settings that apply to this kind of bridge (MQTT or sink), with their values.
     pub(super) fn describe(&self) -> Vec<SettingInfo> {
-        let mut settings = self.describe_all();
+        let mut settings = self.describe_all_settings();
         settings
             .retain(|setting| sink::setting_applies_to(&setting.key, self.sink.as_ref().map(|sink| sink.address.kind)));
         if let Some((sink, address)) =
@@ -388,13 +390,14 @@ impl Bridge {
     /// Reads the bridge's settings.
     pub(super) fn read(name: &str, reader: &mut Reader) -> Self {
         let key = |field: &str| format!("bridges.{name}.{field}");
-        let preset = reader.value(&key("preset"), &super::preset::PRESET, Preset::None);
-        for (field, expected) in [("address", BridgeAddresses.expected()), ("topics", RULES.expected())] {
-            if !reader.has(&key(field)) {
-                reader.report(&key(field), format!("missing: expected {expected}"));
+        let preset = reader.value(&key("preset"), &super::preset::PRESET_KEYWORDS, Preset::None);
+        for (field, expected) in [("address", BridgeAddresses.expected()), ("topics", FORWARDING_RULE_LIST.expected())]
+        {
+            if !reader.has_setting(&key(field)) {
+                reader.report_error(&key(field), format!("missing: expected {expected}"));
             }
         }
-        let is_sink = reader.raw_value(&key("address")).and_then(SinkAddress::extract_url).is_some();
+        let is_sink = reader.raw_value(&key("address")).and_then(SinkAddress::extract_sink_url).is_some();
         Self::read_fields(name, reader, Self::defaults(preset, is_sink))
     }
 
@@ -413,28 +416,29 @@ impl Bridge {
     pub(super) fn check(&self, reader: &mut Reader) {
         let key = |field: &str| format!("bridges.{}.{field}", self.name);
         if self.address.is_empty()
-            && reader.raw_value(&key("address")).is_some_and(|found| SinkAddress::extract_url(found).is_none())
+            && reader.raw_value(&key("address")).is_some_and(|found| SinkAddress::extract_sink_url(found).is_none())
         {
-            reader.report(&key("address"), format!("expected {}", BridgeAddresses.expected()));
+            reader.report_error(&key("address"), format!("expected {}", BridgeAddresses.expected()));
         }
         if self.certificate.is_some() != self.key.is_some() {
             let field = if self.certificate.is_some() { "key" } else { "certificate" };
-            reader.report(&key(field), "expected certificate and key to be set, or neither".to_owned());
+            reader.report_error(&key(field), "expected certificate and key to be set, or neither".to_owned());
         }
         if self.password.is_some() && self.password_file.is_some() {
-            reader.report(&key("password_file"), "expected either password or password_file, not both".to_owned());
+            reader
+                .report_error(&key("password_file"), "expected either password or password_file, not both".to_owned());
         }
         if self.retry_base > self.retry_cap {
-            reader.report(&key("retry_base"), "expected at most the value of retry_cap".to_owned());
+            reader.report_error(&key("retry_base"), "expected at most the value of retry_cap".to_owned());
         }
         if let Some(sink) = &self.sink {
             return sink.check(self, reader);
         }
         // MQTT 3 does not allow a password without a user name [MQTT-3.1.2-22].
         let has_password = self.password.is_some() || self.password_file.is_some();
-        let is_invalid_sink = reader.raw_value(&key("address")).and_then(SinkAddress::extract_url).is_some();
+        let is_invalid_sink = reader.raw_value(&key("address")).and_then(SinkAddress::extract_sink_url).is_some();
         if has_password && self.username.is_none() && self.version != Version::V5 && !is_invalid_sink {
-            reader.report(
+            reader.report_error(
                 &key("username"),
                 "a password requires a user name: set one, or use version = \"5\"".to_owned(),
             );

@@ -29,7 +29,7 @@ pub(super) fn needs_restart(key: &str) -> bool {
 }
 
 /// A phrase that says when a change of `key` takes effect, or `None` if a reload applies the change.
-pub(super) fn effective_when(key: &str) -> Option<&'static str> {
+pub(super) fn describe_when_effective(key: &str) -> Option<&'static str> {
     match key {
         "store.shards" => Some("when the data directory is created"),
         "cluster.replicas" => Some("when the cluster forms"),

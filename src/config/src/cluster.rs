@@ -16,7 +16,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 /// The maximum number of nodes in a cluster, which has a limited number of node slots.
-const MAX_NODES: usize = 64;
+const MAX_CLUSTER_NODES: usize = 64;
 
 /// What a node does in its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,9 +29,9 @@ pub enum NodeRole {
     Witness,
 }
 
-const ROLE: OneOf<NodeRole> = OneOf(&[("server", NodeRole::Server), ("witness", NodeRole::Witness)]);
+const NODE_ROLE_KEYWORDS: OneOf<NodeRole> = OneOf(&[("server", NodeRole::Server), ("witness", NodeRole::Witness)]);
 
-const SETTING_NAMES: StringList =
+const SETTING_NAME_LIST: StringList =
     StringList { is_valid: crate::reader::is_key_or_table, description: "names of settings or tables" };
 
 section! {
@@ -47,15 +47,15 @@ section! {
         name: Option<String> = None, OrKeyword("auto", NodeName) => per_node();
         /// A `"witness"` votes and stores all data like a `"server"`, but accepts no clients and runs no bridges. Use it
         /// as the third node beside two servers. See docs/two-servers.md.
-        role: NodeRole = NodeRole::Server, ROLE => per_node();
+        role: NodeRole = NodeRole::Server, NODE_ROLE_KEYWORDS => per_node();
         /// The `advertise` addresses of the initial nodes, including this node. Use the same list on all initial nodes.
         /// Nodes that join later do not need to be listed.
-        nodes: Vec<String> = Vec::new(), HostPorts => per_node();
+        nodes: Vec<String> = Vec::new(), HostPortList => per_node();
         /// DNS name and port for discovering the initial nodes, as an alternative to `nodes`. If `ca` is set, every
         /// node certificate must contain this name or the node's address.
         dns: Option<String> = None, OrKeyword("none", HostPort) => per_node();
         /// Number of initial nodes when `dns` is used.
-        members: u64 = 3, Count(1..=MAX_NODES as u64) => per_node();
+        members: u64 = 3, Count(1..=MAX_CLUSTER_NODES as u64) => per_node();
         /// Number of voting replicas per shard. 3 replicas tolerate 1 node failure, and 5 tolerate 2. The value is
         /// capped at the number of nodes and rounded down to an odd number. See docs/cluster.md.
         replicas: u8 = 5, Count(1..=7) => per_node();
@@ -103,7 +103,7 @@ section! {
         replace_after: Option<Duration> = None, OrKeyword("never", DurationRange(5 * SECOND, 30 * DAY));
         /// Settings or tables that deliberately differ between nodes, such as `"limits.max_connections"` or
         /// `"bridges.hub"`. They raise no alert. An entry on any node applies to the whole cluster.
-        may_differ: Vec<String> = Vec::new(), SETTING_NAMES => per_node();
+        may_differ: Vec<String> = Vec::new(), SETTING_NAME_LIST => per_node();
     }
 }
 
@@ -134,32 +134,35 @@ impl Cluster {
         let Some(listen) = self.listen else {
             // If `listen` itself is invalid, the other settings cannot be checked.
             if !reader.has_error("cluster.listen") {
-                self.check_standalone(reader);
+                self.report_unused_cluster_settings(reader);
             }
             return;
         };
         if config.store.durability == Durability::Memory {
             let problem = "expected \"sync\" or \"interval\" when cluster.listen is set: committed data \
                            can be lost if a node restarts without its journal entries";
-            reader.report("store.durability", problem.to_owned());
+            reader.report_error("store.durability", problem.to_owned());
         }
         check_listen_address(listen, config, reader);
         check_packet_size_limits(config, reader);
         self.check_node_discovery(listen, reader);
-        self.check_security(reader);
+        self.check_node_tls_settings(reader);
         if self.election * 2 < self.heartbeat * 5 {
-            reader.report("cluster.election", "expected at least 2.5 times the value of cluster.heartbeat".to_owned());
+            reader.report_error(
+                "cluster.election",
+                "expected at least 2.5 times the value of cluster.heartbeat".to_owned(),
+            );
         }
     }
 
     /// Reports cluster settings that are set without `listen`, because they would have no effect.
-    fn check_standalone(&self, reader: &mut Reader) {
+    fn report_unused_cluster_settings(&self, reader: &mut Reader) {
         for (setting, default) in self.describe().into_iter().zip(Self::default().describe()) {
             // A config file that spells out every default may still have the `cluster.replicas` default of an earlier
             // release.
             let is_earlier_default = setting.key == "cluster.replicas" && self.replicas == OLD_DEFAULT_REPLICAS;
             if setting.value != default.value && !is_earlier_default {
-                reader.report(&setting.key, "expected cluster.listen to be set as well".to_owned());
+                reader.report_error(&setting.key, "expected cluster.listen to be set as well".to_owned());
             }
         }
     }
@@ -171,21 +174,24 @@ impl Cluster {
         let has_error = reader.has_error("cluster.advertise");
         if !is_known && !has_error {
             let problem = format!("missing: other nodes cannot connect to {listen}: expected {}", HostPort.expected());
-            reader.report("cluster.advertise", problem);
+            reader.report_error("cluster.advertise", problem);
         }
         if self.dns.is_some() && !self.nodes.is_empty() {
-            reader.report("cluster.dns", "expected either cluster.nodes or cluster.dns, not both".to_owned());
+            reader.report_error("cluster.dns", "expected either cluster.nodes or cluster.dns, not both".to_owned());
         }
         if self.members != Self::default().members && self.dns.is_none() && !reader.has_error("cluster.dns") {
-            reader.report("cluster.members", "expected cluster.dns to be set as well".to_owned());
+            reader.report_error("cluster.members", "expected cluster.dns to be set as well".to_owned());
         }
-        if self.nodes.len() > MAX_NODES {
-            reader.report("cluster.nodes", format!("expected at most {MAX_NODES} nodes, found {}", self.nodes.len()));
+        if self.nodes.len() > MAX_CLUSTER_NODES {
+            reader.report_error(
+                "cluster.nodes",
+                format!("expected at most {MAX_CLUSTER_NODES} nodes, found {}", self.nodes.len()),
+            );
         }
         let mut seen = BTreeSet::new();
         let twice: BTreeSet<&String> = self.nodes.iter().filter(|node| !seen.insert(*node)).collect();
         for node in twice {
-            reader.report("cluster.nodes", format!("expected each node once, found {} twice", quote(node)));
+            reader.report_error("cluster.nodes", format!("expected each node once, found {} twice", quote(node)));
         }
         let own = self.advertised().filter(|_| is_known && !has_error && !self.nodes.is_empty());
         if let Some(own) = own.filter(|own| !self.nodes.contains(own)) {
@@ -193,11 +199,11 @@ impl Cluster {
                 "expected the list to include this node's advertised address, {} (cluster.advertise)",
                 quote(&own)
             );
-            reader.report("cluster.nodes", problem);
+            reader.report_error("cluster.nodes", problem);
         }
     }
 
-    fn check_security(&self, reader: &mut Reader) {
+    fn check_node_tls_settings(&self, reader: &mut Reader) {
         let files = [
             ("cluster.ca", self.ca.is_some()),
             ("cluster.certificate", self.certificate.is_some()),
@@ -210,28 +216,31 @@ impl Cluster {
         let secrets = secrets.map(|(key, is_set)| (key, is_set || reader.has_error(key)));
         if let Some(&(secret, _)) = secrets.iter().find(|(_, is_set)| *is_set) {
             for (key, _) in secrets.iter().chain(&files).filter(|(key, is_set)| *is_set && *key != secret) {
-                reader.report(key, format!("expected either {secret} or {key}, not both"));
+                reader.report_error(key, format!("expected either {secret} or {key}, not both"));
             }
             if self.insecure {
-                reader.report("cluster.insecure", format!("expected false when {secret} is set: a secret enables TLS"));
+                reader.report_error(
+                    "cluster.insecure",
+                    format!("expected false when {secret} is set: a secret enables TLS"),
+                );
             }
             return;
         }
         for (key, _) in files.iter().filter(|(_, is_set)| has_some && !is_set) {
             let problem =
                 "missing: expected a path: cluster.ca, cluster.certificate and cluster.key must be set together";
-            reader.report(key, problem.to_owned());
+            reader.report_error(key, problem.to_owned());
         }
         if has_some && self.insecure {
             let problem = "expected false when cluster.ca, cluster.certificate and cluster.key are set: \
                            those settings enable TLS";
-            reader.report("cluster.insecure", problem.to_owned());
+            reader.report_error("cluster.insecure", problem.to_owned());
         }
         if !has_some && !self.insecure && !reader.has_error("cluster.insecure") {
             let problem = "without TLS any host that reaches cluster.listen can act as a node: set \
                 cluster.secret_file or cluster.secret (`openssl rand -hex 32` generates a secret), or set cluster.ca, \
                 cluster.certificate and cluster.key, or set this to true on a trusted network";
-            reader.report("cluster.insecure", problem.to_owned());
+            reader.report_error("cluster.insecure", problem.to_owned());
         }
     }
 }
@@ -243,10 +252,10 @@ fn check_listen_address(listen: SocketAddr, config: &Config, reader: &mut Reader
     }
     let listener = config.listeners.iter().find(|listener| listener.address == ListenAddress::Ip(listen));
     if let Some(listener) = listener {
-        reader.report("cluster.listen", format!("{listen} is already used by listeners.{}", listener.name));
+        reader.report_error("cluster.listen", format!("{listen} is already used by listeners.{}", listener.name));
     }
     if config.admin.address == Some(listen) {
-        reader.report("cluster.listen", format!("{listen} is already used by admin.address"));
+        reader.report_error("cluster.listen", format!("{listen} is already used by admin.address"));
     }
 }
 
@@ -264,7 +273,7 @@ fn check_packet_size_limits(config: &Config, reader: &mut Reader) {
     for (key, size) in global_limits.into_iter().chain(listener_limits) {
         if size > LARGEST_CLUSTER_PACKET {
             let limit = show_size(LARGEST_CLUSTER_PACKET.into());
-            reader.report(&key, format!("expected at most {limit} when cluster.listen is set"));
+            reader.report_error(&key, format!("expected at most {limit} when cluster.listen is set"));
         }
     }
 }
@@ -296,7 +305,7 @@ fn normalize_host_port(text: &str) -> Option<String> {
     is_host_name(host).then(|| format!("{}:{port}", host.to_ascii_lowercase()))
 }
 
-/// A host name or IP address, and a port.
+/// The value type of a host name or IP address with a port.
 struct HostPort;
 
 impl ValueType<String> for HostPort {
@@ -313,10 +322,10 @@ impl ValueType<String> for HostPort {
     }
 }
 
-/// A list of hosts and ports.
-struct HostPorts;
+/// The value type of a list of `HOST:PORT` addresses.
+struct HostPortList;
 
-impl ValueType<Vec<String>> for HostPorts {
+impl ValueType<Vec<String>> for HostPortList {
     fn read(&self, found: &RawValue) -> Option<Vec<String>> {
         StringList::split(found)?.iter().map(|text| normalize_host_port(text)).collect()
     }
@@ -353,7 +362,8 @@ impl ValueType<Secret> for SharedSecret {
     }
 }
 
-/// A node's display name. The length is limited because every node stores the name and listings show it in a column.
+/// The value type of a node's display name. The length is limited because every node stores the name and listings show
+/// it in a column.
 struct NodeName;
 
 impl ValueType<String> for NodeName {

@@ -3,7 +3,7 @@
 use crate::changes::needs_restart;
 use crate::effective::all_settings;
 use crate::internal::{Bridge, Config, Listener, Loaded, Stream};
-use crate::names::manual_name;
+use crate::names::documented_setting_name;
 use crate::sink_address::mask_http_paths;
 use crate::value::network::Secret;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ pub(crate) struct SettingRole {
 
 impl SettingRole {
     /// The default: the setting should be equal on all nodes, and provides no security protection.
-    pub(crate) const SHARED: Self = Self { is_per_node: false, protects: None };
+    pub(crate) const SAME_ON_ALL_NODES: Self = Self { is_per_node: false, protects: None };
 
     pub(crate) const fn per_node(self) -> Self {
         Self { is_per_node: true, ..self }
@@ -48,16 +48,16 @@ pub struct SharedValue {
 }
 
 /// Converts `section.name` to the spelling that the manual uses, which differs for renamed settings.
-fn manual_key(key: &str) -> String {
-    format!("{}.{}", table_of(key), manual_name(key))
+fn documented_setting_key(key: &str) -> String {
+    format!("{}.{}", table_name_of_key(key), documented_setting_name(key))
 }
 
-fn table_of(key: &str) -> &str {
+fn table_name_of_key(key: &str) -> &str {
     key.rsplit_once('.').map_or(key, |(table, _)| table)
 }
 
 impl Config {
-    /// The secret text of each value that is masked for display, by key.
+    /// The plain text of each secret that is masked for display, by the key of its setting.
     pub(crate) fn secret_texts_by_key(&self) -> BTreeMap<String, Zeroizing<String>> {
         let reveal = |secret: &Option<Secret>| secret.as_ref().map(|secret| secret.reveal().to_owned());
         let sections = [
@@ -103,7 +103,7 @@ impl Config {
                     name: bridge.name.clone(),
                     ..Bridge::defaults(Bridge::default().preset, bridge.sink.is_some())
                 }
-                .describe_all(),
+                .describe_all_settings(),
             );
         }
         defaults.extend(self.streams.iter().flat_map(|stream| Stream::defaults(&stream.name).describe()));
@@ -126,10 +126,10 @@ impl Config {
             in_effect.filter(|(.., role)| !role.is_per_node || role.protects.is_some()).map(|(key, shown, role)| {
                 let exact = Zeroizing::new(format!("{shown}{}", masked.get(&key).map_or("", |text| text)));
                 let shown = if key.starts_with("bridges.") { mask_http_paths(&shown) } else { shown };
-                (manual_key(&key), SharedValue { shown, exact: (!role.is_per_node).then_some(exact) })
+                (documented_setting_key(&key), SharedValue { shown, exact: (!role.is_per_node).then_some(exact) })
             });
         let tables =
-            self.named_tables().map(|table| (table, SharedValue { shown: "configured".to_owned(), exact: None }));
+            self.named_table_keys().map(|table| (table, SharedValue { shown: "configured".to_owned(), exact: None }));
         shared.chain(tables).collect()
     }
 
@@ -141,15 +141,15 @@ impl Config {
             config
                 .non_default_settings()
                 .into_iter()
-                .filter_map(|(key, _, role)| Some((manual_key(&key), role.protects?)))
+                .filter_map(|(key, _, role)| Some((documented_setting_key(&key), role.protects?)))
                 .collect()
         };
         let remaining = protections(&new.config);
         let mut removed = protections(self);
         removed.retain(|(key, what)| {
-            let table = table_of(key);
+            let table = table_name_of_key(key);
             let is_table_gone = table.contains('.') && !new.config.has_table(table);
-            !is_table_gone && !remaining.iter().any(|(other, kept)| (table_of(other), kept) == (table, what))
+            !is_table_gone && !remaining.iter().any(|(other, kept)| (table_name_of_key(other), kept) == (table, what))
         });
         // Authentication and the rejection of anonymous clients each depend on several settings, so check them
         // separately.
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
     use crate::Sources;
 
-    fn load(settings: &str) -> Loaded {
+    fn load_config(settings: &str) -> Loaded {
         let set = settings.split_whitespace().map(str::to_owned).collect();
         Config::load_partly(&Sources { set, ..Sources::default() }).expect("no file is read").0
     }
@@ -188,13 +188,13 @@ mod tests {
             ("auth.jwt_audience=a admin.open_metrics=false", "auth.jwt_audience=any", 2),
             ("session.max_inflight=5", "", 0),
         ] {
-            assert_eq!(load(old).config.removed_protections(&load(new)).len(), count, "{old}");
+            assert_eq!(load_config(old).config.removed_protections(&load_config(new)).len(), count, "{old}");
         }
     }
 
     #[test]
     fn shared_values_are_those_in_effect_without_defaults_and_local_settings() {
-        let config = load("node.workers=3 mqtt.max_qos=2 sys.interval=1s auth.http_token=abc").config;
+        let config = load_config("node.workers=3 mqtt.max_qos=2 sys.interval=1s auth.http_token=abc").config;
         let values = config.shared_values(&Config::default());
         assert_eq!(Vec::from_iter(values.keys()), ["auth.http_token", "listeners.main"]);
         assert_eq!(values["auth.http_token"].shown, "\"***\"");

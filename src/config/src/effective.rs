@@ -6,17 +6,17 @@ use super::internal::{
     Access, Admin, Auth, Backup, Cluster, Config, Limits, Loaded, Log, Mqtt, Node, Session, Store, Sys,
 };
 use super::listener::{self, Listener};
-use super::names::manual_name;
+use super::names::documented_setting_name;
 use super::preset::Preset;
 use super::sections::{Section, SettingInfo};
 use super::stream::{self, Stream};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// All keys except those of listeners, bridges and streams.
-pub(super) fn section_keys() -> Vec<String> {
+/// The keys of all settings, except the settings of listeners, bridges and streams.
+pub(super) fn section_setting_keys() -> Vec<String> {
     fn keys_of<S: Section>() -> impl Iterator<Item = String> {
-        S::KEYS.iter().map(|key| format!("{}.{key}", S::KEY))
+        S::SETTING_KEYS.iter().map(|key| format!("{}.{key}", S::KEY))
     }
     keys_of::<Node>()
         .chain(keys_of::<Store>())
@@ -36,39 +36,57 @@ pub(super) fn section_keys() -> Vec<String> {
 /// One table of the config file.
 pub(super) struct Table {
     pub(super) name: String,
-    pub(super) about: String,
+    pub(super) description: String,
     pub(super) settings: Vec<SettingInfo>,
 }
 
-pub(super) fn tables(config: &Config) -> Vec<Table> {
-    fn table<S: Section>(section: &S) -> Table {
-        Table { name: S::KEY.to_owned(), about: S::ABOUT.to_owned(), settings: section.describe() }
+pub(super) fn config_tables(config: &Config) -> Vec<Table> {
+    fn section_table<S: Section>(section: &S) -> Table {
+        Table { name: S::KEY.to_owned(), description: S::SECTION_DESCRIPTION.to_owned(), settings: section.describe() }
     }
     let listener = |listener: &Listener| Table {
         name: format!("listeners.{}", listener.name),
-        about: listener::ABOUT.to_owned(),
+        description: listener::SECTION_DESCRIPTION.to_owned(),
         settings: listener.describe(),
     };
-    let mut tables = vec![table(&config.node)];
+    let mut tables = vec![section_table(&config.node)];
     tables.extend(config.listeners.iter().map(listener));
     tables.extend(config.bridges.iter().map(bridge_table));
     tables.extend(config.streams.iter().map(stream_table));
-    tables.extend([table(&config.store), table(&config.session), table(&config.mqtt)]);
-    tables.extend([table(&config.limits), table(&config.auth), table(&config.access), table(&config.admin)]);
-    tables.extend([table(&config.cluster), table(&config.sys), table(&config.log), table(&config.backup)]);
+    tables.extend([section_table(&config.store), section_table(&config.session), section_table(&config.mqtt)]);
+    tables.extend([
+        section_table(&config.limits),
+        section_table(&config.auth),
+        section_table(&config.access),
+        section_table(&config.admin),
+    ]);
+    tables.extend([
+        section_table(&config.cluster),
+        section_table(&config.sys),
+        section_table(&config.log),
+        section_table(&config.backup),
+    ]);
     tables
 }
 
 pub(super) fn all_settings(config: &Config) -> Vec<SettingInfo> {
-    tables(config).into_iter().flat_map(|table| table.settings).collect()
+    config_tables(config).into_iter().flat_map(|table| table.settings).collect()
 }
 
 pub(super) fn bridge_table(bridge: &Bridge) -> Table {
-    Table { name: format!("bridges.{}", bridge.name), about: bridge::ABOUT.to_owned(), settings: bridge.describe() }
+    Table {
+        name: format!("bridges.{}", bridge.name),
+        description: bridge::SECTION_DESCRIPTION.to_owned(),
+        settings: bridge.describe(),
+    }
 }
 
 pub(super) fn stream_table(stream: &Stream) -> Table {
-    Table { name: format!("streams.{}", stream.name), about: stream::ABOUT.to_owned(), settings: stream.describe() }
+    Table {
+        name: format!("streams.{}", stream.name),
+        description: stream::SECTION_DESCRIPTION.to_owned(),
+        settings: stream.describe(),
+    }
 }
 
 /// The name of the preset that supplies each bridge setting, by key. Omits settings that the preset leaves at their
@@ -96,17 +114,17 @@ impl Loaded {
     #[must_use]
     pub fn in_force(&self, started: &Config) -> String {
         let Changes { needs_restart, fixed, .. } = started.changes(&self.config);
-        let old = tables(started).into_iter().flat_map(|table| table.settings);
+        let old = config_tables(started).into_iter().flat_map(|table| table.settings);
         let old: BTreeMap<String, String> = old.map(|setting| (setting.key, setting.value)).collect();
         let mut text = String::new();
         let presets = preset_names_by_key(&self.config);
-        for table in tables(&self.config) {
+        for table in config_tables(&self.config) {
             let _ = writeln!(text, "{}[{}]", if text.is_empty() { "" } else { "\n" }, table.name);
             for setting in table.settings {
                 let default =
                     || presets.get(&setting.key).map_or_else(|| "default".into(), |preset| format!("preset {preset}"));
                 let origin = self.origins.get(&setting.key).map_or_else(default, ToString::to_string);
-                let (name, SettingInfo { key, value, .. }) = (manual_name(&setting.key), &setting);
+                let (name, SettingInfo { key, value, .. }) = (documented_setting_name(&setting.key), &setting);
                 let _ = match old.get(key).filter(|_| needs_restart.contains(key) || fixed.contains(key)) {
                     Some(old) => {
                         writeln!(text, "{name} = {old} # in effect since startup; not applied: {value}, {origin}")
@@ -138,13 +156,13 @@ pub(super) fn is_secret(key: &str) -> bool {
 
 impl Config {
     /// The table names of all listeners, bridges and streams, such as `bridges.hub`.
-    pub(super) fn named_tables(&self) -> impl Iterator<Item = String> {
+    pub(super) fn named_table_keys(&self) -> impl Iterator<Item = String> {
         let listeners = self.listeners.iter().map(|listener| format!("listeners.{}", listener.name));
         let bridges = self.bridges.iter().map(|bridge| format!("bridges.{}", bridge.name));
         listeners.chain(bridges).chain(self.streams.iter().map(|stream| format!("streams.{}", stream.name)))
     }
 
     pub(super) fn has_table(&self, name: &str) -> bool {
-        self.named_tables().any(|table| table == name)
+        self.named_table_keys().any(|table| table == name)
     }
 }

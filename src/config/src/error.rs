@@ -77,11 +77,12 @@ impl fmt::Display for ConfigErrors {
     }
 }
 
-/// Longer keys get no spelling suggestion: they are not typos, and comparing them would be slow.
+/// An unknown key that is longer than this gets no spelling suggestion: it is not a typo, and comparing it would be
+/// slow.
 const MAX_COMPARED_BYTES: usize = 200;
 
 /// Finds the key that was probably intended: a key with a small edit distance, or the same name in another section.
-pub(super) fn closest_key<'k>(key: &str, known: &'k [String]) -> Option<&'k str> {
+pub(super) fn closest_known_key<'k>(key: &str, known: &'k [String]) -> Option<&'k str> {
     if key.len() > MAX_COMPARED_BYTES {
         return None;
     }
@@ -107,7 +108,7 @@ mod tests {
             ("mqtt.maxqos", Some("mqtt.max_qos")),
             ("bridge.topics", None),
         ] {
-            assert_eq!(closest_key(written, &known), meant, "{written}");
+            assert_eq!(closest_known_key(written, &known), meant, "{written}");
         }
     }
 

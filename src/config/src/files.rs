@@ -2,7 +2,7 @@
 
 use super::effective::{SECRET_KEYS, is_secret};
 use super::mosquitto;
-use super::names::released_key;
+use super::names::old_setting_key;
 use super::reader::{Origin, RawConfig};
 use crate::error::ConfigError;
 use crate::internal::Config;
@@ -24,12 +24,12 @@ const BEARER_TOKEN_KEYS: [&str; 3] = ["auth.http_token", "admin.token", "admin.r
 ///
 /// Included files override the main file. They are read in list order, and the matches of a `*` pattern in name order.
 /// Includes cannot be nested.
-pub(super) fn read(
+pub(super) fn read_with_includes(
     path: &Path,
     environment: &[(OsString, OsString)],
     raw: &mut RawConfig,
 ) -> Result<(), Vec<ConfigError>> {
-    read_file(path, environment, raw).map_err(|error| vec![error])?;
+    read_config_file(path, environment, raw).map_err(|error| vec![error])?;
     let Some((found, origin)) = raw.values.remove(INCLUDE_KEY) else { return Ok(()) };
     let patterns = match found {
         RawValue::List(list) => list,
@@ -51,7 +51,7 @@ pub(super) fn read(
             }
         };
         for file in files {
-            if let Err(error) = read_file(&file, environment, raw) {
+            if let Err(error) = read_config_file(&file, environment, raw) {
                 errors.push(error);
             }
             if let Some((_, origin)) = raw.values.remove(INCLUDE_KEY) {
@@ -79,7 +79,7 @@ fn matching_files(pattern: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(files)
 }
 
-fn read_file(path: &Path, environment: &[(OsString, OsString)], raw: &mut RawConfig) -> Result<(), ConfigError> {
+fn read_config_file(path: &Path, environment: &[(OsString, OsString)], raw: &mut RawConfig) -> Result<(), ConfigError> {
     let origin = |line| Origin::File { path: path.to_owned(), line };
     let text = access::read_text_limited(path, access::MAX_CONFIG_BYTES).map_err(|problem| ConfigError {
         origin: Some(origin(None)),
@@ -111,18 +111,18 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<(String, RawValue, Op
         let hint = line.and_then(|line| text.lines().nth(line.checked_sub(1)?));
         let hint = hint.and_then(|line| invisible_character_hint(line).or_else(|| unquoted_unit_hint(line)));
         let problem = if mosquitto::is_mosquitto_conf(text) {
-            mosquitto::CONF_HINT.to_owned()
+            mosquitto::MOSQUITTO_CONF_HINT.to_owned()
         } else {
-            without_excerpt(&problem) + &hint.unwrap_or_default()
+            strip_source_excerpt(&problem) + &hint.unwrap_or_default()
         };
         ConfigError { origin: Some(Origin::File { path: path.to_owned(), line }), key: String::new(), problem }
     })?;
     let mut flat = Vec::new();
-    flatten("", tree, &mut flat);
-    let lines = key_lines(text);
+    flatten_tables("", tree, &mut flat);
+    let lines = line_numbers_by_key(text);
     let with_line = |(key, found): (String, RawValue)| {
-        let line = line_of(&lines, &key);
-        (released_key(key), found, line)
+        let line = line_number_of_key(&lines, &key);
+        (old_setting_key(key), found, line)
     };
     Ok(flat.into_iter().map(with_line).collect())
 }
@@ -141,15 +141,15 @@ fn reject_emqx_placeholders(key: &str, found: &RawValue) -> Result<(), String> {
 /// read as a number or a boolean.
 fn substitute_variables(found: RawValue, environment: &[(OsString, OsString)]) -> Result<RawValue, String> {
     match found {
-        RawValue::Text(text) if text.contains("${") => substitute(&text, environment).map(RawValue::Untyped),
+        RawValue::Text(text) if text.contains("${") => substitute_in_text(&text, environment).map(RawValue::Untyped),
         RawValue::List(list) => {
-            list.iter().map(|text| substitute(text, environment)).collect::<Result<_, _>>().map(RawValue::List)
+            list.iter().map(|text| substitute_in_text(text, environment)).collect::<Result<_, _>>().map(RawValue::List)
         }
         other => Ok(other),
     }
 }
 
-fn substitute(text: &str, environment: &[(OsString, OsString)]) -> Result<String, String> {
+fn substitute_in_text(text: &str, environment: &[(OsString, OsString)]) -> Result<String, String> {
     let mut expanded = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find("${") {
@@ -232,19 +232,19 @@ impl Config {
 }
 
 /// Flattens nested TOML tables into pairs of `section.key` and value. Empty tables are kept.
-fn flatten(prefix: &str, tree: Map<String, Value>, flat: &mut Vec<(String, RawValue)>) {
+fn flatten_tables(prefix: &str, tree: Map<String, Value>, flat: &mut Vec<(String, RawValue)>) {
     for (name, value) in tree {
         let key = if prefix.is_empty() { name } else { format!("{prefix}.{name}") };
         let found = match value.kind {
             ValueKind::Table(table) if !table.is_empty() => {
-                flatten(&key, table, flat);
+                flatten_tables(&key, table, flat);
                 continue;
             }
             ValueKind::Table(_) | ValueKind::Nil => RawValue::Table,
             // Listeners may be an array of unnamed tables, which are then numbered.
             ValueKind::Array(list) if key == "listeners" && list.iter().all(is_table) => {
                 let numbered = list.into_iter().enumerate().map(|(place, table)| ((place + 1).to_string(), table));
-                flatten(&key, numbered.collect(), flat);
+                flatten_tables(&key, numbered.collect(), flat);
                 continue;
             }
             ValueKind::Array(list) => RawValue::List(list.into_iter().map(|entry| entry.to_string()).collect()),
@@ -265,13 +265,13 @@ fn is_table(value: &Value) -> bool {
 }
 
 /// The line that sets `key`, or else the line of the innermost table that contains it.
-fn line_of(lines: &HashMap<String, usize>, key: &str) -> Option<usize> {
+fn line_number_of_key(lines: &HashMap<String, usize>, key: &str) -> Option<usize> {
     let tables = key.rmatch_indices('.').map(|(at, _)| &key[..at]);
     std::iter::once(key).chain(tables).find_map(|key| lines.get(key).copied())
 }
 
 /// The line number of each key and table header. The TOML parser reports line numbers only for errors.
-fn key_lines(text: &str) -> HashMap<String, usize> {
+fn line_numbers_by_key(text: &str) -> HashMap<String, usize> {
     let mut table = String::new();
     let mut lines = HashMap::new();
     let mut listeners = 0;
@@ -296,7 +296,7 @@ fn key_lines(text: &str) -> HashMap<String, usize> {
 }
 
 /// Removes the source excerpt from a parser error, because the excerpt may contain a password.
-fn without_excerpt(message: &str) -> String {
+fn strip_source_excerpt(message: &str) -> String {
     let is_excerpt =
         |line: &&str| line.trim_start_matches([' ', '0', '1', '2', '3', '4', '5', '6', '7', '8', '9']).starts_with('|');
     let lines: Vec<&str> = message.lines().filter(|line| !line.trim().is_empty() && !is_excerpt(line)).collect();
@@ -355,7 +355,7 @@ mod tests {
             ("listeners.2.strict", Some(11)),
             ("mqtt.max_qos", None),
         ] {
-            assert_eq!(line_of(&key_lines(text), key), line, "{key}");
+            assert_eq!(line_number_of_key(&line_numbers_by_key(text), key), line, "{key}");
         }
     }
 
@@ -369,7 +369,7 @@ mod tests {
             ("${NONE}", Err("NONE")),
             ("${HOST", Err("expected }")),
         ] {
-            match (substitute(text, &environment), expanded) {
+            match (substitute_in_text(text, &environment), expanded) {
                 (Ok(expanded), Ok(expected)) => assert_eq!(expanded, expected, "{text}"),
                 (Err(problem), Err(expected)) => assert!(problem.contains(expected), "{text}: {problem}"),
                 (result, _) => panic!("{text}: {result:?}"),

@@ -1,8 +1,8 @@
 //! Merges all sources of settings and keeps the origin of each value.
 
 use super::files;
-use super::listener::DEFAULT_NAME;
-use super::names::released_key;
+use super::listener::DEFAULT_LISTENER_NAME;
+use super::names::old_setting_key;
 use super::overlay::{self, OverridesFile};
 use super::reader::{Origin, RawConfig};
 use crate::error::{ConfigError, ConfigErrors};
@@ -12,13 +12,14 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 /// Prefix of all environment variables for the broker.
-const VARIABLE_PREFIX: &str = "NIGHTJAR_";
+const ENV_VARIABLE_PREFIX: &str = "NIGHTJAR_";
 /// The environment variable with the path of the config file, like `--config`.
 const CONFIG_FILE_VARIABLE: &str = "NIGHTJAR_CONFIG";
 /// The environment variable with the token of `nightjar ctl`. It may be set for a whole container, so the broker must
 /// ignore it.
 const CTL_TOKEN_VARIABLE: &str = "NIGHTJAR_ADMIN_TOKEN";
-/// Variables that look like typos of newer settings. Earlier releases ignored them, so deployments may use them.
+/// Environment variables that are ignored although they look like misspelled settings. Earlier releases ignored them,
+/// so deployments may use them for other purposes.
 const FORMERLY_IGNORED_VARIABLES: [&str; 3] = ["NIGHTJAR_ROLE", "NIGHTJAR_SECRET", "NIGHTJAR_SECRET_FILE"];
 
 /// The sources of a configuration. The default has none, which gives the built-in configuration.
@@ -51,16 +52,16 @@ impl Sources {
     /// The config file, its includes and the secret files that were read. Empty if a config file is unreadable.
     #[must_use]
     pub fn files(&self) -> Vec<PathBuf> {
-        collect_values(self).map(|raw| raw.files).unwrap_or_default()
+        merge_sources(self).map(|raw| raw.files).unwrap_or_default()
     }
 }
 
 /// Collects the value of each key from the source with the highest precedence.
-pub(super) fn collect_values(sources: &Sources) -> Result<RawConfig, ConfigErrors> {
+pub(super) fn merge_sources(sources: &Sources) -> Result<RawConfig, ConfigErrors> {
     let mut raw = RawConfig::default();
     if let Some(path) = sources.file() {
         // Stop if the config file is unreadable, because the other sources cannot be validated without it.
-        files::read(&path, &sources.environment, &mut raw).map_err(ConfigErrors)?;
+        files::read_with_includes(&path, &sources.environment, &mut raw).map_err(ConfigErrors)?;
     }
     apply_environment(&sources.environment, &mut raw);
     if !sources.listen.is_empty() {
@@ -78,12 +79,12 @@ pub(super) fn collect_values(sources: &Sources) -> Result<RawConfig, ConfigError
 fn apply_environment(variables: &[(OsString, OsString)], raw: &mut RawConfig) {
     let mut ours = Map::new();
     for (name, value) in variables {
-        let Some(name) = name.to_str().filter(|name| name.starts_with(VARIABLE_PREFIX)) else { continue };
+        let Some(name) = name.to_str().filter(|name| name.starts_with(ENV_VARIABLE_PREFIX)) else { continue };
         if let Some((table, field)) =
             detect_misspelled_table(name).filter(|_| !raw.substituted_variables.contains(name))
         {
             let problem = format!(
-                "no such setting: separate the parts with two underscores, as in {VARIABLE_PREFIX}{table}S__NAME__{field}"
+                "no such setting: separate the parts with two underscores, as in {ENV_VARIABLE_PREFIX}{table}S__NAME__{field}"
             );
             raw.errors.push(ConfigError {
                 origin: Some(Origin::Environment(name.to_owned())),
@@ -107,8 +108,8 @@ fn apply_environment(variables: &[(OsString, OsString)], raw: &mut RawConfig) {
     let values = source.collect().expect("only a value that is no text is an error, and those were left out");
     for (key, value) in values {
         let ValueKind::String(text) = value.kind else { continue };
-        let name = format!("{VARIABLE_PREFIX}{}", key.replace('.', "__").to_uppercase());
-        raw.values.insert(released_key(key), (RawValue::Untyped(text), Origin::Environment(name)));
+        let name = format!("{ENV_VARIABLE_PREFIX}{}", key.replace('.', "__").to_uppercase());
+        raw.values.insert(old_setting_key(key), (RawValue::Untyped(text), Origin::Environment(name)));
     }
 }
 
@@ -116,22 +117,23 @@ fn apply_environment(variables: &[(OsString, OsString)], raw: &mut RawConfig) {
 /// table and an example setting for the error message.
 fn detect_misspelled_table(name: &str) -> Option<(&'static str, &'static str)> {
     let rest = name
-        .strip_prefix(VARIABLE_PREFIX)
+        .strip_prefix(ENV_VARIABLE_PREFIX)
         .filter(|rest| !rest.contains("__") && !is_kubernetes_service_variable(name))?;
     let section = rest.split('_').next()?.strip_suffix('S')?;
     // Earlier releases ignored `NIGHTJAR_STREAMS_*`, so only a variable that ends in a setting counts as a typo.
-    if section == "STREAM" && super::stream::KEYS.iter().any(|key| rest.to_lowercase().ends_with(key)) {
+    if section == "STREAM" && super::stream::SETTING_KEYS.iter().any(|key| rest.to_lowercase().ends_with(key)) {
         return Some(("STREAM", "TOPICS"));
     }
     ["LISTENER", "BRIDGE"].into_iter().find(|table| *table == section).map(|table| (table, "ADDRESS"))
 }
 
-/// Whether the variable does not belong to the broker. Settings have `__` between section and key. A variable without
-/// it is ignored, unless it looks like a typo: a section, a key, or both with a single underscore.
+/// Whether the broker should ignore the environment variable `name`. The variable of a setting has `__` between section
+/// and key. Other variables are ignored unless they look like a typo: a section alone, a key alone, or both joined by a
+/// single underscore.
 fn is_foreign_variable(name: &str) -> bool {
-    let rest = name.strip_prefix(VARIABLE_PREFIX).unwrap_or(name).to_lowercase();
+    let rest = name.strip_prefix(ENV_VARIABLE_PREFIX).unwrap_or(name).to_lowercase();
     let is_typo = || {
-        super::effective::section_keys().iter().filter_map(|key| key.split_once('.')).any(|(section, key)| {
+        super::effective::section_setting_keys().iter().filter_map(|key| key.split_once('.')).any(|(section, key)| {
             rest == section || rest == key || rest.strip_prefix(section).is_some_and(|key| key.starts_with('_'))
         })
     };
@@ -142,8 +144,8 @@ fn is_foreign_variable(name: &str) -> bool {
             || !is_typo())
 }
 
-/// Kubernetes sets variables for every service in each container. A service `nightjar` causes `NIGHTJAR_PORT=tcp://…`,
-/// `NIGHTJAR_SERVICE_HOST` and others, a service `nightjar-cluster` causes `NIGHTJAR_CLUSTER_PORT` and others.
+/// Whether `name` looks like a variable that Kubernetes sets in every container to describe a service. For example, a
+/// service named `nightjar` produces `NIGHTJAR_PORT` and `NIGHTJAR_SERVICE_HOST`.
 fn is_kubernetes_service_variable(name: &str) -> bool {
     !name.contains("__")
         && (name.ends_with("_PORT")
@@ -157,7 +159,7 @@ fn apply_set_flags(settings: &[String], raw: &mut RawConfig) {
         match setting.split_once('=') {
             Some((key, value)) => {
                 let found = RawValue::Untyped(value.trim().to_owned());
-                raw.values.insert(released_key(key.trim().to_owned()), (found, Origin::Flag("--set")));
+                raw.values.insert(old_setting_key(key.trim().to_owned()), (found, Origin::Flag("--set")));
             }
             None => raw.errors.push(ConfigError {
                 origin: Some(Origin::Flag("--set")),
@@ -175,7 +177,11 @@ fn apply_flags(sources: &Sources, raw: &mut RawConfig) {
         put("node.data".to_owned(), RawValue::Untyped(data.to_string_lossy().into_owned()), "--data");
     }
     for (position, address) in sources.listen.iter().enumerate() {
-        let name = if position == 0 { DEFAULT_NAME.to_owned() } else { format!("{DEFAULT_NAME}-{}", position + 1) };
+        let name = if position == 0 {
+            DEFAULT_LISTENER_NAME.to_owned()
+        } else {
+            format!("{DEFAULT_LISTENER_NAME}-{}", position + 1)
+        };
         put(format!("listeners.{name}.address"), RawValue::Untyped(address.clone()), "--listen");
     }
     if sources.anonymous {
@@ -183,7 +189,7 @@ fn apply_flags(sources: &Sources, raw: &mut RawConfig) {
         let mut names: Vec<String> = raw.values.keys().filter_map(table).collect();
         names.dedup();
         if names.is_empty() {
-            names.push(DEFAULT_NAME.to_owned());
+            names.push(DEFAULT_LISTENER_NAME.to_owned());
         }
         for name in names {
             let value = (RawValue::Flag(true), Origin::Flag("--anonymous"));
@@ -205,7 +211,7 @@ fn a_misspelled_variable_for_a_named_table_is_an_error_unless_a_file_uses_it() {
     ] {
         let mut raw =
             RawConfig { substituted_variables: ["NIGHTJAR_BRIDGES_USED".to_owned()].into(), ..RawConfig::default() };
-        apply_environment(&[(format!("{VARIABLE_PREFIX}{name}").into(), "x".into())], &mut raw);
+        apply_environment(&[(format!("{ENV_VARIABLE_PREFIX}{name}").into(), "x".into())], &mut raw);
         assert_eq!(raw.errors.len(), errors, "{name}");
     }
 }

@@ -9,13 +9,13 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// The upper bound of a buffer in memory: 1 TiB, or 1 GiB on 32-bit systems.
+/// The largest value that a buffer size setting accepts: 1 TiB, or 1 GiB on 32-bit systems.
 pub(super) const MAX_BUFFER_BYTES: usize = 1 << if usize::BITS > 32 { 40 } else { 30 };
 
-/// A rate per second. "unlimited" is stored as 0.
-pub(super) const RATE: OrUnlimited<u64, Count<u64>> = OrUnlimited(0, Count(1..=1_000_000_000));
-/// A rate in bytes per second. "unlimited" is stored as 0.
-pub(super) const BYTE_RATE: OrUnlimited<u64, Size<u64>> = OrUnlimited(0, Size(128..=1 << 40));
+/// The value type of a rate limit in events per second. "unlimited" is stored as 0.
+pub(super) const RATE_LIMIT_TYPE: OrUnlimited<u64, Count<u64>> = OrUnlimited(0, Count(1..=1_000_000_000));
+/// The value type of a rate limit in bytes per second. "unlimited" is stored as 0.
+pub(super) const BYTE_RATE_LIMIT_TYPE: OrUnlimited<u64, Size<u64>> = OrUnlimited(0, Size(128..=1 << 40));
 
 /// What happens to a client that exceeds its publish rate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub enum RatePolicy {
     Disconnect,
 }
 
-const RATE_POLICY: OneOf<RatePolicy> =
+const RATE_POLICY_KEYWORDS: OneOf<RatePolicy> =
     OneOf(&[("throttle", RatePolicy::Throttle), ("disconnect", RatePolicy::Disconnect)]);
 
 section! {
@@ -65,19 +65,19 @@ section! {
         connections_per_user: usize = usize::MAX, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
         /// Rate limit for new connections from one address, per second. The broker allows a burst of one second's quota
         /// and closes further connections.
-        connect_rate_per_address: u64 = 0, RATE;
+        connect_rate_per_address: u64 = 0, RATE_LIMIT_TYPE;
         /// Publish rate limit per client, in messages per second. The broker allows a burst of one second's quota.
         /// Above the limit, `rate_policy` applies.
-        publish_rate: u64 = 0, RATE;
+        publish_rate: u64 = 0, RATE_LIMIT_TYPE;
         /// Publish rate limit per client, in payload bytes per second.
-        publish_bytes: u64 = 0, BYTE_RATE;
+        publish_bytes: u64 = 0, BYTE_RATE_LIMIT_TYPE;
         /// Publish rate limit shared by all clients of a user, in messages per second.
-        user_publish_rate: u64 = 0, RATE;
+        user_publish_rate: u64 = 0, RATE_LIMIT_TYPE;
         /// Publish rate limit shared by all clients of a user, in payload bytes per second.
-        user_publish_bytes: u64 = 0, BYTE_RATE;
+        user_publish_bytes: u64 = 0, BYTE_RATE_LIMIT_TYPE;
         /// Policy for a client that exceeds a publish rate limit. `"throttle"` delays the client's messages
         /// (backpressure). `"disconnect"` disconnects the client with reason code 0x96.
-        rate_policy: RatePolicy = RatePolicy::Throttle, RATE_POLICY;
+        rate_policy: RatePolicy = RatePolicy::Throttle, RATE_POLICY_KEYWORDS;
         /// Maximum size of a last will message, counting topic and payload. A CONNECT with a larger will is rejected
         /// with reason code 0x95.
         max_will_size: usize = 128 << 10, Size(0..=256 << 10);

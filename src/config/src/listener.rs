@@ -1,32 +1,32 @@
 //! Settings of listeners: `[listeners.NAME]`.
 
-use super::limits::RATE;
+use super::limits::RATE_LIMIT_TYPE;
 use super::reader::Reader;
 use super::sections::SettingInfo;
-use crate::access_sections::METHODS;
+use crate::access_sections::AUTH_METHOD_LIST;
 use crate::topics::{
-    CLIENT_ID_NAMESPACE, CONTROL_CHARACTERS, ClientIdNamespace, ControlCharacters, ESCAPE_PROPERTIES, EscapeProperties,
-    MountPoint,
+    CLIENT_ID_NAMESPACE_KEYWORDS, CONTROL_CHARACTER_KEYWORDS, ClientIdNamespace, ControlCharacters,
+    ESCAPE_PROPERTIES_KEYWORDS, EscapeProperties, MountPoint,
 };
-use crate::value::network::{Address, FileMode, ListenAddress, Networks, Paths, StringList};
+use crate::value::network::{FileMode, ListenAddress, ListenAddressValue, NetworkList, PathList, StringList};
 use crate::value::{Count, Flag, OneOf, OrKeyword, OrUnlimited, RawValue, Size, ValueType};
 use ipnet::IpNet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-pub(super) const ABOUT: &str = "Listeners accept client connections. A listener name consists of lower-case letters, \
+pub(super) const SECTION_DESCRIPTION: &str = "Listeners accept client connections. A listener name consists of lower-case letters, \
     digits, `-` and `_`. If no listener is configured, the broker starts `main` with the default settings. \
     You can also use `[[listeners]]`, whose entries are named 1, 2, 3 and so on.";
 
 /// The name of the default listener.
-pub(super) const DEFAULT_NAME: &str = "main";
+pub(super) const DEFAULT_LISTENER_NAME: &str = "main";
 
-const CONNECTION_LIMIT: OrUnlimited<usize, Count<usize>> = OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
-const PROTOCOLS: StringList =
+const CONNECTION_LIMIT_TYPE: OrUnlimited<usize, Count<usize>> = OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
+const LISTENER_PROTOCOL_LIST: StringList =
     StringList { is_valid: |text| text == "mqtt" || text == "websocket", description: "\"mqtt\" and \"websocket\"" };
-const ORIGINS: StringList =
+const WEBSOCKET_ORIGIN_LIST: StringList =
     StringList { is_valid: |text| text.contains("://"), description: "origins, such as \"https://example.org\"" };
-const WEB_PATHS: StringList =
+const WEBSOCKET_PATH_LIST: StringList =
     StringList { is_valid: |text| text.starts_with('/'), description: "paths, such as \"/mqtt\"" };
 
 /// Which part of a client certificate is the user name.
@@ -43,15 +43,15 @@ pub enum Identity {
 /// Which clients may connect without credentials.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Anonymous {
-    /// No clients.
+    /// No client may connect without credentials.
     No,
-    /// Clients on this machine.
+    /// Only clients on this machine may connect without credentials.
     Local,
-    /// All clients.
+    /// Any client may connect without credentials.
     All,
 }
 
-/// `true`, `false` or `"local"`.
+/// The value type of a listener's `anonymous` setting: `true`, `false` or `"local"`.
 struct AnonymousValue;
 
 impl ValueType<Anonymous> for AnonymousValue {
@@ -76,7 +76,7 @@ impl ValueType<Anonymous> for AnonymousValue {
     }
 }
 
-const IDENTITY: OneOf<Identity> =
+const CERTIFICATE_IDENTITY_KEYWORDS: OneOf<Identity> =
     OneOf(&[("none", Identity::None), ("cn", Identity::CommonName), ("san", Identity::AlternativeName)]);
 
 /// The key of a setting: the field name, unless the row specifies another key with `as`.
@@ -91,7 +91,7 @@ macro_rules! key {
 
 macro_rules! listener {
     ($( $(#[doc = $doc:literal])+ $field:ident $(as $key:ident)?: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:literal)?))*; )+) => {
-        /// One listener.
+        /// The settings of one listener.
         #[derive(Clone, Debug, PartialEq)]
         pub struct Listener {
             /// The listener's name in the configuration and the log.
@@ -104,11 +104,11 @@ macro_rules! listener {
 
         impl Default for Listener {
             fn default() -> Self {
-                Self { name: DEFAULT_NAME.to_owned(), anonymous: true, $( $field: $default, )+ }
+                Self { name: DEFAULT_LISTENER_NAME.to_owned(), anonymous: true, $( $field: $default, )+ }
             }
         }
 
-        pub(super) const KEYS: &[&str] = &[$(key!($field $($key)?)),+];
+        pub(super) const SETTING_KEYS: &[&str] = &[$(key!($field $($key)?)),+];
 
         impl Listener {
             fn read_fields(name: &str, reader: &mut Reader) -> Self {
@@ -122,16 +122,16 @@ macro_rules! listener {
                 Self { anonymous: listener.anonymous_clients != Anonymous::No, ..listener }
             }
 
-            /// All settings with their values.
+            /// All settings of this listener with their values.
             pub(super) fn describe(&self) -> Vec<SettingInfo> {
                 vec![$( {
                     let kind = $kind;
                     SettingInfo {
                         key: format!("listeners.{}.{}", self.name, key!($field $($key)?)),
-                        about: concat!($($doc, "\n"),+).to_owned(),
+                        description: concat!($($doc, "\n"),+).to_owned(),
                         expected: ValueType::<$type>::expected(&kind),
                         value: ValueType::<$type>::show(&kind, &self.$field),
-                        role: $crate::comparison::SettingRole::SHARED$(.$role($($what)?))*,
+                        role: $crate::comparison::SettingRole::SAME_ON_ALL_NODES$(.$role($($what)?))*,
                     }
                 } ),+]
             }
@@ -142,47 +142,47 @@ macro_rules! listener {
 listener! {
     /// IP address and port to listen on, or `unix:` followed by a socket path. With port 0, the operating system
     /// chooses a free port.
-    address: ListenAddress = ListenAddress::Ip(SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1883)), Address
+    address: ListenAddress = ListenAddress::Ip(SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1883)), ListenAddressValue
         => per_node();
     /// Allows anonymous clients: `true` from any host, `"local"` from this host only. The default is `"local"` for a
     /// loopback address or Unix socket when no authentication is configured, and `false` otherwise. See
     /// docs/authentication.md for which clients count as local.
     anonymous_clients as anonymous: Anonymous = Anonymous::Local, AnonymousValue;
     /// Protocols that the listener accepts. MQTT and MQTT over WebSocket can share a port.
-    protocols: Vec<String> = vec!["mqtt".to_owned(), "websocket".to_owned()], PROTOCOLS;
+    protocols: Vec<String> = vec!["mqtt".to_owned(), "websocket".to_owned()], LISTENER_PROTOCOL_LIST;
     /// Server certificate chain (PEM). Setting a certificate enables TLS. With several certificates, a client receives
     /// the first that matches its requested host name (SNI) and supported key types, such as RSA or ECDSA. The broker
     /// reloads changed files within ten seconds.
-    certificate: Vec<PathBuf> = Vec::new(), Paths => per_node() => protects("TLS");
+    certificate: Vec<PathBuf> = Vec::new(), PathList => per_node() => protects("TLS");
     /// Private key (PEM) for each `certificate`, in the same order.
-    key: Vec<PathBuf> = Vec::new(), Paths => per_node();
+    key: Vec<PathBuf> = Vec::new(), PathList => per_node();
     /// Files or directories with intermediate CA certificates (PEM). If `certificate` contains a single certificate,
     /// the broker uses them to complete the chain that it sends to clients.
-    intermediates: Vec<PathBuf> = Vec::new(), Paths => per_node();
+    intermediates: Vec<PathBuf> = Vec::new(), PathList => per_node();
     /// File with the CA certificates (PEM) that verify client certificates. Setting it enables mutual TLS (mTLS).
-    client_ca: Vec<PathBuf> = Vec::new(), Paths => protects("client certificates");
+    client_ca: Vec<PathBuf> = Vec::new(), PathList => protects("client certificates");
     /// Requires a client certificate when `client_ca` is set. With `false`, client certificates are optional.
     client_certificate_required: bool = true, Flag;
     /// Certificate revocation list (PEM) for client certificates. The log reports an expired list.
-    crl: Vec<PathBuf> = Vec::new(), Paths => protects("revocation lists");
+    crl: Vec<PathBuf> = Vec::new(), PathList => protects("revocation lists");
     /// Takes the user name from the client certificate. `"cn"` uses the common name, and `"san"` uses the first subject
     /// alternative name.
-    identity: Identity = Identity::None, IDENTITY => protects("user names from certificates");
+    identity: Identity = Identity::None, CERTIFICATE_IDENTITY_KEYWORDS => protects("user names from certificates");
     /// Origins from which browsers may open a WebSocket connection. Clients that send no `Origin` header are not
     /// restricted.
-    origins: Option<Vec<String>> = None, OrKeyword("any", ORIGINS) => protects("the restriction of origins");
+    origins: Option<Vec<String>> = None, OrKeyword("any", WEBSOCKET_ORIGIN_LIST) => protects("the restriction of origins");
     /// Accepted WebSocket paths, without the query string.
-    paths: Option<Vec<String>> = None, OrKeyword("any", WEB_PATHS) => protects("the restriction of paths");
+    paths: Option<Vec<String>> = None, OrKeyword("any", WEBSOCKET_PATH_LIST) => protects("the restriction of paths");
     /// Requires a PROXY protocol header (version 1 or 2) on every connection. Only `trusted_proxies` may then connect.
     proxy_protocol: bool = false, Flag => protects("the PROXY protocol");
     /// Load balancers that are trusted to report a client's address, through the PROXY protocol or the
     /// `X-Forwarded-For` header of a WebSocket request.
-    trusted_proxies: Vec<IpNet> = Vec::new(), Networks => protects("the list of trusted proxies");
+    trusted_proxies: Vec<IpNet> = Vec::new(), NetworkList => protects("the list of trusted proxies");
     /// File permissions of the Unix socket.
     unix_mode: u32 = 0o660, FileMode => per_node();
     /// Authentication methods for this listener. With an empty list and `anonymous = true`, the listener ignores user
     /// names and passwords.
-    authentication: Option<Vec<String>> = None, OrKeyword("default", METHODS) => protects("its own login methods");
+    authentication: Option<Vec<String>> = None, OrKeyword("default", AUTH_METHOD_LIST) => protects("its own login methods");
     /// Applies `access.rules` or `access.mosquitto_acl` to this listener's clients. With `false`, these clients are
     /// authorized as if neither file were configured.
     access_rules: bool = true, Flag;
@@ -191,20 +191,20 @@ listener! {
     mount_point: Option<String> = None, OrKeyword("none", MountPoint) => protects("the mount point");
     /// Gives each mount point or each user its own set of client IDs, so that two tenants can both use `sensor-1`.
     /// Clients start with new sessions after a change. See docs/topic-features.md.
-    client_id_namespace: ClientIdNamespace = ClientIdNamespace::Global, CLIENT_ID_NAMESPACE
+    client_id_namespace: ClientIdNamespace = ClientIdNamespace::Global, CLIENT_ID_NAMESPACE_KEYWORDS
         => protects("the namespace for client IDs");
     /// Replaces each client's ID with its user name, and rejects clients without one.
     use_username_as_clientid: bool = false, Flag => protects("user names as client IDs");
     /// Overrides `mqtt.control_characters` for this listener.
-    control_characters: Option<ControlCharacters> = None, OrKeyword("default", CONTROL_CHARACTERS);
+    control_characters: Option<ControlCharacters> = None, OrKeyword("default", CONTROL_CHARACTER_KEYWORDS);
     /// Overrides `mqtt.escape_properties` for this listener.
-    escape_properties: Option<EscapeProperties> = None, OrKeyword("default", ESCAPE_PROPERTIES);
+    escape_properties: Option<EscapeProperties> = None, OrKeyword("default", ESCAPE_PROPERTIES_KEYWORDS);
     /// Maximum number of clients on this listener. Further clients are rejected; see `mqtt.temporary_refusal`. The
     /// reason code, if sent, is 0x97 (0x03 in MQTT 3).
-    max_connections: usize = 100_000, CONNECTION_LIMIT;
+    max_connections: usize = 100_000, CONNECTION_LIMIT_TYPE;
     /// Rate limit for new connections to this listener, per second. The broker allows a burst of one second's quota and
     /// closes further connections.
-    connection_rate: u64 = 0, RATE;
+    connection_rate: u64 = 0, RATE_LIMIT_TYPE;
     /// Overrides `mqtt.max_packet_size` for this listener.
     max_packet_size: Option<u32> = None, OrKeyword("default", Size(128..=268_435_455));
     /// Overrides `session.max_inflight` for this listener.
@@ -227,8 +227,8 @@ impl Listener {
     pub(super) fn read(name: &str, reader: &mut Reader) -> Self {
         let key = |field: &str| format!("listeners.{name}.{field}");
         // Only the default listener has a default address.
-        if name != DEFAULT_NAME && !reader.has(&key("address")) {
-            reader.report(&key("address"), format!("missing: expected {}", Address.expected()));
+        if name != DEFAULT_LISTENER_NAME && !reader.has_setting(&key("address")) {
+            reader.report_error(&key("address"), format!("missing: expected {}", ListenAddressValue.expected()));
         }
         Self::read_fields(name, reader)
     }
@@ -236,7 +236,7 @@ impl Listener {
     /// Applies the default of `anonymous`, unless it was set: only a local address without authentication allows
     /// anonymous clients.
     pub(super) fn apply_anonymous_default(&mut self, reader: &Reader, authentication: bool) {
-        if !reader.has(&format!("listeners.{}.anonymous", self.name)) {
+        if !reader.has_setting(&format!("listeners.{}.anonymous", self.name)) {
             let is_open = self.address.is_local() && !authentication;
             self.anonymous = is_open;
             self.anonymous_clients = if is_open { Anonymous::Local } else { Anonymous::No };
@@ -283,11 +283,11 @@ impl Listener {
         if self.certificate.len() != self.key.len() && !bad_certificate && !bad_key {
             let problem = "expected as many keys as certificates, in the same order";
             let field = if self.certificate.is_empty() { "key" } else { "certificate" };
-            reader.report(&key(field), problem.to_owned());
+            reader.report_error(&key(field), problem.to_owned());
         }
         for (field, list) in [("client_ca", &self.client_ca), ("crl", &self.crl)] {
             if list.len() > 1 {
-                reader.report(
+                reader.report_error(
                     &key(field),
                     "expected one file; the file may contain several certificates or CRLs".to_owned(),
                 );
@@ -295,20 +295,21 @@ impl Listener {
         }
         for (field, list) in [("client_ca", &self.client_ca), ("intermediates", &self.intermediates)] {
             if !list.is_empty() && !self.is_tls() && !bad_certificate {
-                reader.report(&key(field), "expected certificate and key to be set as well".to_owned());
+                reader.report_error(&key(field), "expected certificate and key to be set as well".to_owned());
             }
         }
         if !self.crl.is_empty() && lacks_ca {
-            reader.report(&key("crl"), "expected client_ca to be set as well".to_owned());
+            reader.report_error(&key("crl"), "expected client_ca to be set as well".to_owned());
         }
         if self.identity != Identity::None && lacks_ca && !self.proxy_protocol && !bad_proxy_protocol {
-            reader.report(&key("identity"), "expected client_ca to be set as well".to_owned());
+            reader.report_error(&key("identity"), "expected client_ca to be set as well".to_owned());
         }
         if self.proxy_protocol && lacks_proxies && !matches!(self.address, ListenAddress::Unix(_)) {
-            reader.report(&key("proxy_protocol"), "expected trusted_proxies to list the load balancers".to_owned());
+            reader
+                .report_error(&key("proxy_protocol"), "expected trusted_proxies to list the load balancers".to_owned());
         }
         if self.protocols.is_empty() {
-            reader.report(&key("protocols"), format!("expected {}, or both", PROTOCOLS.expected()));
+            reader.report_error(&key("protocols"), format!("expected {}, or both", LISTENER_PROTOCOL_LIST.expected()));
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Generates the example config file and the manual's reference page from the settings tables.
 
-use crate::changes::effective_when;
-use crate::effective::{Table, bridge_table, stream_table, tables};
+use crate::changes::describe_when_effective;
+use crate::effective::{Table, bridge_table, config_tables, stream_table};
 use crate::internal::{Bridge, Config, Stream};
-use crate::names::{manual_name, old_names_section};
+use crate::names::{documented_setting_name, old_names_section};
 use std::fmt::Write as _;
 
 impl Config {
@@ -17,11 +17,16 @@ impl Config {
         for table in documented_tables() {
             // Comment out the example bridge and stream, because the default configuration has neither.
             let off = if table.name.starts_with("bridges.") || table.name.starts_with("streams.") { "#" } else { "" };
-            let _ = write!(text, "\n{}{off}[{}]\n", toml_comment(&table.about), table.name);
+            let _ = write!(text, "\n{}{off}[{}]\n", toml_comment(&table.description), table.name);
             for setting in table.settings {
-                let about = format!("{}\nExpected: {}.", setting.about.trim(), setting.expected);
-                let _ =
-                    write!(text, "{}{off}{} = {}\n\n", toml_comment(&about), manual_name(&setting.key), setting.value);
+                let about = format!("{}\nExpected: {}.", setting.description.trim(), setting.expected);
+                let _ = write!(
+                    text,
+                    "{}{off}{} = {}\n\n",
+                    toml_comment(&about),
+                    documented_setting_name(&setting.key),
+                    setting.value
+                );
             }
             text.truncate(text.trim_end().len());
             text.push('\n');
@@ -42,12 +47,12 @@ impl Config {
         let _ = write!(text, "\n{}\n", links.collect::<Vec<_>>().join(" · "));
         for table in &tables {
             let name = name(table);
-            let _ = write!(text, "\n## `[{name}]`\n\n{}\n", manual_paragraph(&table.about));
+            let _ = write!(text, "\n## `[{name}]`\n\n{}\n", manual_paragraph(&table.description));
             for setting in &table.settings {
-                let (key, value, expected) = (manual_name(&setting.key), &setting.value, &setting.expected);
-                let when =
-                    effective_when(&setting.key).map_or_else(String::new, |when| format!(". Takes effect {when}"));
-                let about = manual_paragraph(&setting.about) + &setting.role.describe();
+                let (key, value, expected) = (documented_setting_name(&setting.key), &setting.value, &setting.expected);
+                let when = describe_when_effective(&setting.key)
+                    .map_or_else(String::new, |when| format!(". Takes effect {when}"));
+                let about = manual_paragraph(&setting.description) + &setting.role.describe();
                 // Links and scripts depend on this heading, which has the full name of the setting.
                 let _ =
                     write!(text, "\n### `{name}.{key}`\n\n{about}\n\nDefault: `{value}`. Values: {expected}{when}.\n");
@@ -57,11 +62,11 @@ impl Config {
     }
 }
 
-/// All possible tables with their defaults.
+/// Every kind of table that a config file can contain, with its default values.
 fn documented_tables() -> Vec<Table> {
-    let mut tables = tables(&Config::default());
+    let mut tables = config_tables(&Config::default());
     let bridge = Bridge::default();
-    tables.push(Table { settings: bridge.describe_all(), ..bridge_table(&bridge) });
+    tables.push(Table { settings: bridge.describe_all_settings(), ..bridge_table(&bridge) });
     tables.push(stream_table(&Stream::defaults("NAME")));
     tables
 }

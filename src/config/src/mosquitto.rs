@@ -1,7 +1,7 @@
 //! Hints for operators who use mosquitto's configuration file or option names.
 
 /// Common mosquitto options and the corresponding settings. The importer has the complete translation.
-const OPTIONS: &[(&str, &str)] = &[
+const MOSQUITTO_OPTION_SETTINGS: &[(&str, &str)] = &[
     ("acl_file", "access.mosquitto_acl"),
     ("addresses", "bridges.NAME.address"),
     ("allow_anonymous", "listeners.NAME.anonymous"),
@@ -51,11 +51,11 @@ const OPTIONS: &[(&str, &str)] = &[
 ];
 
 /// The error for a file that [`is_mosquitto_conf`] recognizes.
-pub(super) const CONF_HINT: &str = "this looks like a mosquitto configuration file, but Nightjar reads TOML; \
+pub(super) const MOSQUITTO_CONF_HINT: &str = "this looks like a mosquitto configuration file, but Nightjar reads TOML; \
     convert the file with `nightjar import mosquitto --conf FILE`";
 
 fn setting_for_option(option: &str) -> Option<&'static str> {
-    OPTIONS.iter().find(|(known, _)| *known == option).map(|(_, setting)| *setting)
+    MOSQUITTO_OPTION_SETTINGS.iter().find(|(known, _)| *known == option).map(|(_, setting)| *setting)
 }
 
 /// Whether `text`, which is not valid TOML, has mosquitto's `option value` syntax.
@@ -70,7 +70,7 @@ pub(super) fn is_mosquitto_conf(text: &str) -> bool {
 }
 
 /// The error for an unknown key that ends in the name of a mosquitto option.
-pub(super) fn option_hint(key: &str) -> Option<String> {
+pub(super) fn mosquitto_option_hint(key: &str) -> Option<String> {
     let option = key.rsplit('.').next()?;
     let setting = setting_for_option(option)?;
     // `[admin]`, `[cluster]` and bridges have their own ports and certificates, so do not suggest a listener setting
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn every_suggested_setting_exists() {
         let manual = crate::internal::Config::manual();
-        for (_, setting) in OPTIONS.iter().filter(|(_, setting)| *setting != "include") {
+        for (_, setting) in MOSQUITTO_OPTION_SETTINGS.iter().filter(|(_, setting)| *setting != "include") {
             assert!(manual.contains(&format!("### `{setting}`")), "{setting}");
         }
     }

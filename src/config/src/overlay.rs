@@ -3,9 +3,9 @@
 //!
 //! Variables like `${NAME}` are not substituted.
 
-use super::bridge::{Bridge, KEYS};
+use super::bridge::{Bridge, SETTING_KEYS};
 use super::files;
-use super::names::released_name;
+use super::names::old_setting_name;
 use super::reader::{Origin, RawConfig, is_valid_table_name, unknown_setting_message};
 use super::sections::Node;
 use crate::SinkAddress;
@@ -21,14 +21,14 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The file's name in the data directory.
-const FILE_NAME: &str = "bridges.toml";
+/// The name of the overrides file in the data directory.
+const OVERRIDES_FILE_NAME: &str = "bridges.toml";
 /// The key that marks a removed bridge.
-const REMOVED_KEY: &str = "removed";
+const BRIDGE_REMOVED_KEY: &str = "removed";
 /// The key that stores a renamed bridge's original name, under which the config file has its settings.
 const RENAMED_FROM_KEY: &str = "renamed_from";
 
-const FILE_HEADER: &str = "\
+const OVERRIDES_FILE_HEADER: &str = "\
 # Bridge changes made at run time with `nightjar ctl bridge`, the API or the dashboard.\n\
 # They override the configuration file. The broker rewrites this file on every change.\n";
 
@@ -45,7 +45,7 @@ impl OverridesFile {
     /// The path of the overrides file in a data directory.
     #[must_use]
     pub fn path(data: &Path) -> PathBuf {
-        data.join(FILE_NAME)
+        data.join(OVERRIDES_FILE_NAME)
     }
 
     /// Reads the overrides file of a data directory. The text is empty if the file does not exist.
@@ -96,15 +96,15 @@ pub(super) fn apply_overrides(given: Option<&OverridesFile>, raw: &mut RawConfig
         Ok(values) => values,
         Err(error) => return raw.errors.push(error),
     };
-    let renamed = values.iter().filter_map(|(key, found, _)| match split_key(key)? {
+    let renamed = values.iter().filter_map(|(key, found, _)| match split_bridge_key(key)? {
         (name, RENAMED_FROM_KEY) => Some(inherited_settings(raw, found.text()?, name)),
         _ => None,
     });
     let inherited_settings: Vec<_> = renamed.flatten().collect();
     raw.values.extend(inherited_settings);
-    let table = |key: &str| split_key(key).map(|(name, _)| name.to_owned());
+    let table = |key: &str| split_bridge_key(key).map(|(name, _)| name.to_owned());
     let configured: BTreeSet<String> = raw.values.keys().filter_map(|key| table(key)).collect();
-    let has = |name: &str, setting: &str| values.iter().any(|(key, ..)| split_key(key) == Some((name, setting)));
+    let has = |name: &str, setting: &str| values.iter().any(|(key, ..)| split_bridge_key(key) == Some((name, setting)));
     let added = |name: &str| has(name, "address") && has(name, "topics");
     let mut removed = Vec::new();
     for (key, found, line) in &values {
@@ -112,12 +112,14 @@ pub(super) fn apply_overrides(given: Option<&OverridesFile>, raw: &mut RawConfig
         let mut report = |problem: String| {
             raw.errors.push(ConfigError { origin: Some(origin.clone()), key: key.clone(), problem });
         };
-        match (split_key(key), found) {
+        match (split_bridge_key(key), found) {
             (None, RawValue::Table) if key == "bridges" => {}
             (None, _) => report("expected only bridge tables in this file, such as [bridges.hub]".to_owned()),
-            (Some((name, REMOVED_KEY)), RawValue::Flag(true)) => removed.push(name),
-            (Some((_, REMOVED_KEY)), RawValue::Flag(false)) | (Some((_, RENAMED_FROM_KEY)), _) => {}
-            (Some((_, REMOVED_KEY)), other) => report(format!("expected true or false, found {}", other.describe())),
+            (Some((name, BRIDGE_REMOVED_KEY)), RawValue::Flag(true)) => removed.push(name),
+            (Some((_, BRIDGE_REMOVED_KEY)), RawValue::Flag(false)) | (Some((_, RENAMED_FROM_KEY)), _) => {}
+            (Some((_, BRIDGE_REMOVED_KEY)), other) => {
+                report(format!("expected true or false, found {}", other.describe()))
+            }
             // Ignore overrides of a bridge that is no longer in the config file.
             (Some((name, _)), _) if !configured.contains(name) && !added(name) => {}
             _ => {
@@ -130,7 +132,7 @@ pub(super) fn apply_overrides(given: Option<&OverridesFile>, raw: &mut RawConfig
         }
     }
     for name in removed {
-        raw.values.retain(|key, _| split_key(key).is_none_or(|(bridge, _)| bridge != name));
+        raw.values.retain(|key, _| split_bridge_key(key).is_none_or(|(bridge, _)| bridge != name));
     }
 }
 
@@ -144,8 +146,9 @@ fn inherited_settings(raw: &RawConfig, old: &str, new: &str) -> Vec<(String, (Ra
     renamed.filter(|(key, _)| !raw.values.contains_key(key)).collect()
 }
 
-/// Splits a key into bridge and setting. The setting is empty for a table.
-fn split_key(key: &str) -> Option<(&str, &str)> {
+/// Splits `bridges.NAME.SETTING` into the bridge name and the setting name. The setting name is empty if the key names
+/// the bridge's whole table.
+fn split_bridge_key(key: &str) -> Option<(&str, &str)> {
     let rest = key.strip_prefix("bridges.")?;
     Some(rest.rsplit_once('.').unwrap_or((rest, "")))
 }
@@ -170,10 +173,10 @@ impl BridgeOverrides {
         let values = files::parse(&overrides.path, &overrides.text).map_err(|error| ConfigErrors(vec![error]))?;
         let mut overrides = Self::default();
         for (key, found, _) in values {
-            let Some((name, field)) = split_key(&key) else { continue };
+            let Some((name, field)) = split_bridge_key(&key) else { continue };
             let changed = overrides.0.entry(name.to_owned()).or_default();
             match (field, found) {
-                (REMOVED_KEY, found) => changed.removed = found == RawValue::Flag(true),
+                (BRIDGE_REMOVED_KEY, found) => changed.removed = found == RawValue::Flag(true),
                 ("", _) => {}
                 (field, found) => drop(changed.settings.insert(field.to_owned(), found)),
             }
@@ -184,11 +187,11 @@ impl BridgeOverrides {
     /// The content of the overrides file.
     #[must_use]
     pub fn to_text(&self) -> String {
-        let mut text = FILE_HEADER.to_owned();
+        let mut text = OVERRIDES_FILE_HEADER.to_owned();
         for (name, BridgeOverride { removed, settings }) in &self.0 {
             let _ = write!(text, "\n[bridges.{name}]\n");
             if *removed {
-                let _ = writeln!(text, "{REMOVED_KEY} = true");
+                let _ = writeln!(text, "{BRIDGE_REMOVED_KEY} = true");
             }
             for (field, found) in settings {
                 let _ = writeln!(text, "{field} = {}", to_toml(found));
@@ -217,9 +220,9 @@ impl BridgeOverrides {
         let mut errors = Vec::new();
         let changed = self.0.entry(bridge.to_owned()).or_default();
         for (field, value) in settings {
-            let field = released_name("bridges", field);
+            let field = old_setting_name("bridges", field);
             let key = format!("bridges.{bridge}.{field}");
-            if let Err(problem) = check_setting(bridge, field) {
+            if let Err(problem) = check_setting_exists(bridge, field) {
                 errors.push(ConfigError { origin: None, key, problem });
                 continue;
             }
@@ -238,7 +241,7 @@ impl BridgeOverrides {
     #[must_use]
     pub fn setting_of_protocol_5(&self) -> Option<&str> {
         let is_new = |(field, value): &(&String, &RawValue)| match field.as_str() {
-            "address" => SinkAddress::extract_url(value)
+            "address" => SinkAddress::extract_sink_url(value)
                 .is_some_and(|url| url.parse().is_ok_and(|url: SinkAddress| url.needs_protocol_5)),
             "token" | "signing_secret" | "exclude" | "filter" | "time" | "body" | "each" | "measurement" | "tags"
             | "fields" | "kafka_key" | "sasl_mechanism" | "compression" => true,
@@ -256,8 +259,8 @@ impl BridgeOverrides {
             self.0.remove(bridge);
             return Ok(());
         };
-        let field = released_name("bridges", field);
-        check_setting(bridge, field).map_err(|problem| {
+        let field = old_setting_name("bridges", field);
+        check_setting_exists(bridge, field).map_err(|problem| {
             let key = format!("bridges.{bridge}.{field}");
             ConfigErrors(vec![ConfigError { origin: None, key, problem }])
         })?;
@@ -282,7 +285,7 @@ impl BridgeOverrides {
     /// When the new name is invalid, or belongs to another bridge of the config file.
     #[doc(hidden)]
     pub fn rename(&mut self, old: &str, new: &str, configured: [bool; 2]) -> Result<(), String> {
-        check_setting(new, "address")?;
+        check_setting_exists(new, "address")?;
         let mut renamed = self.0.get(old).cloned().unwrap_or_default();
         let earlier = renamed.settings.remove(RENAMED_FROM_KEY);
         match configured[0].then(|| RawValue::Text(old.to_owned())).or(earlier) {
@@ -308,14 +311,14 @@ impl BridgeOverrides {
 }
 
 /// Checks that `field` is a setting of `bridge`. The error says what is wrong.
-fn check_setting(bridge: &str, field: &str) -> Result<(), String> {
+fn check_setting_exists(bridge: &str, field: &str) -> Result<(), String> {
     if !is_valid_table_name(bridge) {
         return Err("the name of a bridge may contain only lower-case letters, digits, \"-\" and \"_\"".to_owned());
     }
-    if KEYS.contains(&field) {
+    if SETTING_KEYS.contains(&field) {
         return Ok(());
     }
-    let known: Vec<String> = KEYS.iter().map(|known| format!("bridges.{bridge}.{known}")).collect();
+    let known: Vec<String> = SETTING_KEYS.iter().map(|known| format!("bridges.{bridge}.{known}")).collect();
     Err(unknown_setting_message(&format!("bridges.{bridge}.{field}"), &known))
 }
 
@@ -362,7 +365,8 @@ fn to_toml(found: &RawValue) -> String {
 /// commas), or the text itself.
 #[must_use]
 pub fn parse_argument(field: &str, text: &str) -> Value {
-    let accepts = |value: &Value| matches!(to_raw_value(value), Ok(Some(found)) if Bridge::accepts(field, &found));
+    let accepts =
+        |value: &Value| matches!(to_raw_value(value), Ok(Some(found)) if Bridge::is_valid_value(field, &found));
     let json = serde_json::from_str::<Value>(text).ok().filter(|value| !value.is_string());
     if let Some(value) = json.filter(accepts) {
         return value;
@@ -379,11 +383,11 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn file(text: &str) -> OverridesFile {
-        OverridesFile { path: FILE_NAME.into(), text: text.to_owned() }
+    fn overrides_file(text: &str) -> OverridesFile {
+        OverridesFile { path: OVERRIDES_FILE_NAME.into(), text: text.to_owned() }
     }
 
-    fn object(value: Value) -> Map<String, Value> {
+    fn json_object(value: Value) -> Map<String, Value> {
         value.as_object().cloned().unwrap_or_default()
     }
 
@@ -392,20 +396,20 @@ mod tests {
         let mut overrides = BridgeOverrides::default();
         let all = json!({"address": ["mqtt://a", "mqtt://b"], "password": "a\"b\\c\n\u{1b}${HOME} ü", "clean_start": true,
             "lazy_threshold": 7, "max_hops": 1.5, "username": ""});
-        assert_eq!(overrides.set("hub-1", &object(all)), Ok(()));
+        assert_eq!(overrides.set("hub-1", &json_object(all)), Ok(()));
         overrides.remove("gone", true);
         overrides.remove("never-there", false);
         let text = overrides.to_text();
-        assert_eq!(BridgeOverrides::parse(&file(&text)).as_ref(), Ok(&overrides), "{text}");
+        assert_eq!(BridgeOverrides::parse(&overrides_file(&text)).as_ref(), Ok(&overrides), "{text}");
         assert!(overrides.is_removed("gone") && !overrides.has("never-there"), "{text}");
     }
 
     #[test]
     fn overrides_can_be_set_and_reset() {
         let mut overrides = BridgeOverrides::default();
-        assert_eq!(overrides.set("hub", &object(json!({"mode": "paused", "clean_start": true}))), Ok(()));
+        assert_eq!(overrides.set("hub", &json_object(json!({"mode": "paused", "clean_start": true}))), Ok(()));
         assert!(overrides.to_text().ends_with("[bridges.hub]\nclean_start = true\nmode = \"paused\"\n"));
-        assert_eq!(overrides.set("hub", &object(json!({"mode": null}))), Ok(()));
+        assert_eq!(overrides.set("hub", &json_object(json!({"mode": null}))), Ok(()));
         assert_eq!(overrides.reset("hub", Some("clean_start")), Ok(()));
         assert!(!overrides.has("hub"));
         for (bridge, settings, problems) in [
@@ -416,7 +420,7 @@ mod tests {
             ("hub", json!({"queue_messages": u64::MAX}), "below 2^63"),
             ("a]b", json!({"mode": "paused"}), "the name of a bridge"),
         ] {
-            let reported = overrides.set(bridge, &object(settings)).map_err(|errors| errors.to_string());
+            let reported = overrides.set(bridge, &json_object(settings)).map_err(|errors| errors.to_string());
             assert!(reported.as_ref().is_err_and(|line| line.contains(problems)), "{reported:?}");
         }
     }

@@ -29,7 +29,7 @@ pub enum Preset {
     ThingsBoard,
 }
 
-pub(super) const PRESET: OneOf<Preset> = OneOf(&[
+pub(super) const PRESET_KEYWORDS: OneOf<Preset> = OneOf(&[
     ("none", Preset::None),
     ("aws-iot", Preset::AwsIot),
     ("azure-iot-hub", Preset::AzureIotHub),
@@ -45,7 +45,7 @@ pub(super) const PRESET: OneOf<Preset> = OneOf(&[
 impl Preset {
     /// The preset's name in the configuration.
     pub(super) fn name(self) -> &'static str {
-        PRESET.keyword(&self)
+        PRESET_KEYWORDS.keyword(&self)
     }
 
     /// The settings for this service. docs/bridge-presets.md links to the providers' limits.
@@ -87,7 +87,7 @@ impl Preset {
                 max_qos: 1,
                 retain_available: false,
                 max_topic_length: 256,
-                // A device may have five subscriptions in total.
+                // Azure IoT Hub allows a device five subscriptions in total.
                 max_filters: 5,
                 ..cloud
             },
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn cloud_services_skip_the_verification_of_retained_messages() {
-        for (name, preset) in PRESET.0 {
+        for (name, preset) in PRESET_KEYWORDS.0 {
             let is_cloud = !matches!(preset, Preset::None | Preset::Mosquitto);
             assert_eq!(preset.settings().verify_retained, !is_cloud, "{name}");
         }

@@ -1,21 +1,22 @@
 //! Reads typed values from the merged sources and collects all errors.
 
 use super::{bridge, effective, listener, mosquitto, stream};
-use crate::error::{ConfigError, closest_key};
+use crate::error::{ConfigError, closest_known_key};
 use crate::value::{RawValue, ValueType};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::PathBuf;
 
-/// How many unknown keys get a suggestion. Each is compared with all known keys, which is slow for a large file.
-const MAX_SUGGESTIONS: usize = 100;
+/// The maximum number of unknown keys that get a spelling suggestion. Each is compared with all known keys, which is
+/// slow for a large file.
+const MAX_SPELLING_SUGGESTIONS: usize = 100;
 
 /// The origin of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// The config file, with the line if it is known.
+    /// A config file, with the line that sets the value if it is known.
     File {
-        /// The file.
+        /// The path of the config file.
         path: PathBuf,
         /// The line, counted from 1.
         line: Option<usize>,
@@ -51,7 +52,8 @@ pub(super) struct RawConfig {
 /// Reads typed settings from the merged sources by key, and collects the errors.
 pub(super) struct Reader {
     raw: RawConfig,
-    /// Keys whose value could not be read. Later checks see their defaults, not what the operator wrote.
+    /// The keys whose value could not be parsed. Later checks see the defaults of these settings, not what the operator
+    /// wrote.
     invalid_keys: BTreeSet<String>,
 }
 
@@ -61,7 +63,7 @@ impl Reader {
         let mut reader = Self { raw, invalid_keys: BTreeSet::new() };
         reader.report_unknown_keys();
         reader.invalid_keys =
-            reader.raw.errors.iter().map(|error| error.key.clone()).filter(|key| !reader.has(key)).collect();
+            reader.raw.errors.iter().map(|error| error.key.clone()).filter(|key| !reader.has_setting(key)).collect();
         reader
     }
 
@@ -85,18 +87,18 @@ impl Reader {
             describe(found)
         };
         let problem = format!("expected {}, found {shown}", kind.expected());
-        self.report(key, problem);
+        self.report_error(key, problem);
         self.invalid_keys.insert(key.to_owned());
         default
     }
 
-    /// The value of `key` as it was written.
+    /// The unparsed value of `key`, as the operator wrote it.
     pub(super) fn raw_value(&self, key: &str) -> Option<&RawValue> {
         self.raw.values.get(key).map(|(found, _)| found)
     }
 
     /// Whether `key` was set.
-    pub(super) fn has(&self, key: &str) -> bool {
+    pub(super) fn has_setting(&self, key: &str) -> bool {
         self.raw.values.contains_key(key)
     }
 
@@ -124,19 +126,20 @@ impl Reader {
     }
 
     /// Records an error for the setting `key`, unless its value was already reported as invalid.
-    pub(super) fn report(&mut self, key: &str, problem: String) {
+    pub(super) fn report_error(&mut self, key: &str, problem: String) {
         if self.invalid_keys.contains(key) {
             return;
         }
         // If `key` is not set, point the error at another setting in the same table.
         let table = key.rsplit_once('.').map_or(key, |(table, _)| table);
         let within = |known: &&String| known.strip_prefix(table).is_some_and(|rest| rest.starts_with('.'));
-        let written = if self.has(key) { Some(key) } else { self.raw.values.keys().find(within).map(String::as_str) };
+        let written =
+            if self.has_setting(key) { Some(key) } else { self.raw.values.keys().find(within).map(String::as_str) };
         let origin = written.map(|written| self.raw.values[written].1.clone());
         self.raw.errors.push(ConfigError { origin, key: key.to_owned(), problem });
     }
 
-    /// The origins of all values, and all errors in the order of their origins.
+    /// Returns the origin of each value by key, and all errors sorted by their origin.
     pub(super) fn finish(self) -> (BTreeMap<String, Origin>, Vec<ConfigError>) {
         let RawConfig { values, mut errors, .. } = self.raw;
         errors.sort_by_key(ConfigError::sort_key);
@@ -144,24 +147,24 @@ impl Reader {
     }
 
     fn report_unknown_keys(&mut self) {
-        let known = effective::section_keys();
+        let known = effective::section_setting_keys();
         let mut unknown = Vec::new();
         for (key, (found, origin)) in &self.raw.values {
             // If a secret was written as a table, the table's keys may contain the secret and must not be quoted.
-            if let Some(secret) = enclosing_secret(key) {
+            if let Some(secret) = enclosing_secret_key(key) {
                 let problem = "expected a string, found a table".to_owned();
                 self.raw.errors.push(ConfigError { origin: Some(origin.clone()), key: secret.to_owned(), problem });
                 continue;
             }
-            if let Some(problem) = check_key(key, found, &known, unknown.len() < MAX_SUGGESTIONS) {
+            if let Some(problem) = unknown_key_error(key, found, &known, unknown.len() < MAX_SPELLING_SUGGESTIONS) {
                 // Suggest a mosquitto option only for a scalar value: `[[listener]]` is a misspelled table, not
                 // mosquitto's `listener` option.
                 let is_scalar = !matches!(found, RawValue::Table | RawValue::List(_));
-                let problem = mosquitto::option_hint(key).filter(|_| is_scalar).unwrap_or(problem);
+                let problem = mosquitto::mosquitto_option_hint(key).filter(|_| is_scalar).unwrap_or(problem);
                 unknown.push(ConfigError { origin: Some(origin.clone()), key: key.clone(), problem });
             }
         }
-        self.raw.values.retain(|key, _| enclosing_secret(key).is_none());
+        self.raw.values.retain(|key, _| enclosing_secret_key(key).is_none());
         for error in unknown {
             self.raw.values.remove(&error.key);
             self.raw.errors.push(error);
@@ -170,65 +173,65 @@ impl Reader {
 }
 
 /// The key of the secret setting that contains `key`, if that secret was written as a table.
-fn enclosing_secret(key: &str) -> Option<&str> {
+fn enclosing_secret_key(key: &str) -> Option<&str> {
     let tables = key.match_indices('.').map(|(at, _)| &key[..at]);
     tables.into_iter().find(|table| effective::is_secret(table))
 }
 
 /// A section whose tables are named by the operator, such as `[listeners.NAME]`.
-struct NamedTables {
+struct SectionWithNamedTables {
     kind: &'static str,
     keys: &'static [&'static str],
     /// The description of the expected tables, for error messages.
     expected: &'static str,
-    singular: &'static str,
+    singular_noun: &'static str,
     /// The description of a table's main setting, for error messages.
-    main_setting: &'static str,
+    main_setting_hint: &'static str,
 }
 
-impl NamedTables {
+impl SectionWithNamedTables {
     /// The error for a setting that is directly in `[listeners]` or `[listener]` instead of in a named table.
     fn unnamed_table_error(&self, field: &str) -> String {
-        let Self { kind, singular, main_setting, .. } = self;
+        let Self { kind, singular_noun, main_setting_hint, .. } = self;
         match self.keys.contains(&field) {
             true => format!("this setting belongs in a named table: [{kind}.NAME], such as [{kind}.main]"),
-            false => format!("no such setting: {singular} is a table [{kind}.NAME], with {main_setting}"),
+            false => format!("no such setting: {singular_noun} is a table [{kind}.NAME], with {main_setting_hint}"),
         }
     }
 }
 
-const ADDRESS_SETTING: &str = "an `address` that includes the port";
+const ADDRESS_SETTING_HINT: &str = "an `address` that includes the port";
 
-const NAMED_TABLES: &[NamedTables] = &[
-    NamedTables {
+const SECTIONS_WITH_NAMED_TABLES: &[SectionWithNamedTables] = &[
+    SectionWithNamedTables {
         kind: "listeners",
-        keys: listener::KEYS,
+        keys: listener::SETTING_KEYS,
         expected: "tables, such as [listeners.main] or [[listeners]]",
-        singular: "a listener",
-        main_setting: ADDRESS_SETTING,
+        singular_noun: "a listener",
+        main_setting_hint: ADDRESS_SETTING_HINT,
     },
-    NamedTables {
+    SectionWithNamedTables {
         kind: "bridges",
-        keys: bridge::KEYS,
+        keys: bridge::SETTING_KEYS,
         expected: "tables, such as [bridges.hub]",
-        singular: "a bridge",
-        main_setting: ADDRESS_SETTING,
+        singular_noun: "a bridge",
+        main_setting_hint: ADDRESS_SETTING_HINT,
     },
-    NamedTables {
+    SectionWithNamedTables {
         kind: "streams",
-        keys: stream::KEYS,
+        keys: stream::SETTING_KEYS,
         expected: "tables, such as [streams.plant]",
-        singular: "a stream",
-        main_setting: "a list of `topics`",
+        singular_noun: "a stream",
+        main_setting_hint: "a list of `topics`",
     },
 ];
 
-fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Option<String> {
+fn unknown_key_error(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Option<String> {
     let unknown = |known: &[String]| unknown_setting_message(key, if suggest { known } else { &[] });
     if known.iter().any(|known| known == key) {
         return None;
     }
-    let named = NAMED_TABLES.iter().find(|named| Some(named.kind) == key.split('.').next());
+    let named = SECTIONS_WITH_NAMED_TABLES.iter().find(|named| Some(named.kind) == key.split('.').next());
     let is_section = known.iter().any(|known| known.strip_prefix(key).is_some_and(|rest| rest.starts_with('.')));
     if is_section || named.is_some_and(|named| named.kind == key) {
         let wanted = named.map_or("a table of settings", |named| named.expected);
@@ -239,7 +242,7 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
     }
     let Some(named) = named else {
         // Detects a singular section name, such as `[listener.main]` for `[listeners.main]`.
-        let plural = NAMED_TABLES.iter().find_map(|named| {
+        let plural = SECTIONS_WITH_NAMED_TABLES.iter().find_map(|named| {
             let rest = key.strip_prefix(named.kind.trim_end_matches('s'))?;
             Some(match rest.strip_prefix('.') {
                 Some(rest) => match rest.rsplit_once('.') {
@@ -259,7 +262,7 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
         if !is_valid_table_name(name) {
             return Some(format!(
                 "the name of {} may contain only lower-case letters, digits, \"-\" and \"_\"",
-                named.singular
+                named.singular_noun
             ));
         }
         if named.keys.contains(&field) {
@@ -276,13 +279,18 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
 }
 
 pub(super) fn is_key_or_table(name: &str) -> bool {
-    check_key(&crate::names::released_key(name.to_owned()), &RawValue::Table, &effective::section_keys(), false)
-        .is_none()
+    unknown_key_error(
+        &crate::names::old_setting_key(name.to_owned()),
+        &RawValue::Table,
+        &effective::section_setting_keys(),
+        false,
+    )
+    .is_none()
 }
 
 pub(super) fn unknown_setting_message(key: &str, known: &[String]) -> String {
-    match closest_key(key, known) {
-        Some(closest_key) => format!("no such setting; did you mean {closest_key}?"),
+    match closest_known_key(key, known) {
+        Some(closest_known_key) => format!("no such setting; did you mean {closest_known_key}?"),
         None => "no such setting".to_owned(),
     }
 }

@@ -13,8 +13,9 @@ pub struct Scheme {
     pub websocket: bool,
 }
 
-/// Each scheme with its name and default port. If several names have the same scheme, the first is displayed.
-const SCHEMES: &[(&str, u16, Scheme)] = &[
+/// The URL scheme names, each with its default port and its transport layers. If several names mean the same layers,
+/// the first name is displayed.
+const MQTT_URL_SCHEMES: &[(&str, u16, Scheme)] = &[
     ("mqtt", 1883, Scheme { tls: false, websocket: false }),
     ("mqtts", 8883, Scheme { tls: true, websocket: false }),
     ("ws", 80, Scheme { tls: false, websocket: true }),
@@ -41,7 +42,7 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// Host and port for connecting.
+    /// The `HOST:PORT` address to connect to.
     #[must_use]
     pub fn authority(&self) -> String {
         if self.host.contains(':') {
@@ -70,7 +71,7 @@ impl Remote {
 
     fn parse(text: &str) -> Option<Self> {
         let (name, rest) = text.split_once("://")?;
-        let (_, port, scheme) = SCHEMES.iter().find(|(known, ..)| known.eq_ignore_ascii_case(name))?;
+        let (_, port, scheme) = MQTT_URL_SCHEMES.iter().find(|(known, ..)| known.eq_ignore_ascii_case(name))?;
         let (authority, path) = rest.find('/').map_or((rest, ""), |at| rest.split_at(at));
         let (host, port) = Self::split_authority(authority, *port)?;
         let path = match path {
@@ -87,22 +88,23 @@ impl std::str::FromStr for Remote {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        Self::parse(text).ok_or_else(|| format!("expected {}", Remotes.expected()))
+        Self::parse(text).ok_or_else(|| format!("expected {}", RemoteAddressList.expected()))
     }
 }
 
 impl fmt::Display for Remote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = SCHEMES.iter().find(|(.., scheme)| *scheme == self.scheme).map_or("mqtt", |(name, ..)| name);
+        let name =
+            MQTT_URL_SCHEMES.iter().find(|(.., scheme)| *scheme == self.scheme).map_or("mqtt", |(name, ..)| name);
         // The URL's query string is masked, because it may contain a token.
         f.write_str(&shown_address(&format!("{name}://{}{}", self.authority(), self.path)))
     }
 }
 
 /// The value type for one or several addresses of remote brokers.
-pub(super) struct Remotes;
+pub(super) struct RemoteAddressList;
 
-impl ValueType<Vec<Remote>> for Remotes {
+impl ValueType<Vec<Remote>> for RemoteAddressList {
     fn read(&self, found: &RawValue) -> Option<Vec<Remote>> {
         StringList::split(found)?.iter().map(|text| Remote::parse(text)).collect()
     }

@@ -35,9 +35,9 @@ pub struct Config {
     pub admin: Admin,
     /// Cluster settings.
     pub cluster: Cluster,
-    /// The `$SYS` topics.
+    /// Settings of the `$SYS` topics.
     pub sys: Sys,
-    /// The log.
+    /// Logging settings.
     pub log: Log,
     /// Scheduled backups.
     pub backup: Backup,
@@ -92,7 +92,7 @@ impl Config {
     /// # Errors
     /// When a config file cannot be read.
     pub fn load_partly(sources: &Sources) -> Result<(Loaded, ConfigErrors), ConfigErrors> {
-        let raw = layers::collect_values(sources)?;
+        let raw = layers::merge_sources(sources)?;
         let files = raw.files.clone();
         let mut reader = Reader::new(raw);
         let config = Self::read(&mut reader);
@@ -144,7 +144,7 @@ impl Config {
             listener.check(reader);
             let key = format!("listeners.{}.address", listener.name);
             if !listener.anonymous && !authentication && !listener.address.is_local() {
-                reader.report(
+                reader.report_error(
                     &format!("listeners.{}.anonymous", listener.name),
                     format!(
                         "{} can be reached from other machines and there is no authentication: set auth.password_file \
@@ -162,7 +162,7 @@ impl Config {
                 && address.is_ipv4() == admin.is_ipv4()
             {
                 let text = format!("{address} is already used by admin.address: give one of them another port");
-                reader.report(&key, text);
+                reader.report_error(&key, text);
             }
             let has_port = !matches!(listener.address, ListenAddress::Ip(address) if address.port() == 0);
             let same = |other: &&Listener| {
@@ -171,26 +171,26 @@ impl Config {
                     && !reader.is_invalid(&format!("listeners.{}.address", other.name))
             };
             if let Some(other) = self.listeners[..position].iter().find(same) {
-                reader.report(&key, format!("{} is already used by listeners.{}", listener.address, other.name));
+                reader.report_error(&key, format!("{} is already used by listeners.{}", listener.address, other.name));
             }
         }
-        topics::check(&self.mqtt, reader);
+        topics::check_conflicting_settings(&self.mqtt, reader);
         self.bridges.iter().for_each(|bridge| bridge.check(reader));
         self.cluster.check(self, reader);
         self.admin.check(&self.auth, reader);
         if self.access.rules.is_some() && self.access.mosquitto_acl.is_some() {
-            reader.report(
+            reader.report_error(
                 "access.mosquitto_acl",
                 "expected either access.rules or access.mosquitto_acl, not both".to_owned(),
             );
         }
         if self.auth.backoff_first > self.auth.backoff_max {
-            reader.report("auth.backoff_first", "expected at most the value of auth.backoff_max".to_owned());
+            reader.report_error("auth.backoff_first", "expected at most the value of auth.backoff_max".to_owned());
         }
         // One journal record can hold a packet from every shard, and its length field has four bytes.
         let record = u64::from(self.store.shards) * u64::from(self.mqtt.max_packet_size);
         if record > u64::from(u32::MAX) {
-            reader.report(
+            reader.report_error(
                 "mqtt.max_packet_size",
                 format!(
                     "this value multiplied by store.shards is {record} bytes, expected less than 4 GiB: \
@@ -199,17 +199,17 @@ impl Config {
             );
         }
         if self.limits.outbox_high > self.limits.outbox_max {
-            reader.report("limits.outbox_high", "expected at most the value of limits.outbox_max".to_owned());
+            reader.report_error("limits.outbox_high", "expected at most the value of limits.outbox_max".to_owned());
         }
         // Journal space is freed in whole segments, so the budget must hold several segments.
         if self.store.journal_budget < self.store.segment_size.saturating_mul(4) {
-            reader.report("store.journal_budget", "expected at least four times store.segment_size".to_owned());
+            reader.report_error("store.journal_budget", "expected at least four times store.segment_size".to_owned());
         }
         // With `durability = "memory"` the directory is not used.
         if self.store.durability != Durability::Memory
             && let Err(problem) = access::check_folder(&self.node.data)
         {
-            reader.report("node.data", problem);
+            reader.report_error("node.data", problem);
         }
     }
 }

@@ -7,8 +7,9 @@
 use super::limits::MAX_BUFFER_BYTES;
 use super::reader::Reader;
 use crate::topics::{
-    CLIENT_EVENT_FORMAT, CONTROL_CHARACTERS, ClientEventFormat, ControlCharacters, ESCAPE_PROPERTIES, EscapeProperties,
-    GroupStrategies, PREFIXES, SHARED_STRATEGY, SharedStrategy, TopicPolicies, TopicPolicy,
+    CLIENT_EVENT_FORMAT_KEYWORDS, CONTROL_CHARACTER_KEYWORDS, ClientEventFormat, ControlCharacters,
+    ESCAPE_PROPERTIES_KEYWORDS, EscapeProperties, FOREIGN_PREFIX_LIST, GroupStrategies, SHARED_STRATEGY_KEYWORDS,
+    SharedStrategy, TopicPolicies, TopicPolicy,
 };
 use crate::value::network::StringList;
 use crate::value::{Count, DurationRange, FilePath, Flag, KeepAlive, OneOf, OrKeyword, OrUnlimited, Size, TopicPrefix};
@@ -26,16 +27,16 @@ const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);
 const DAY: Duration = Duration::from_secs(86_400);
 /// The longest session expiry interval that does not mean "never" [MQTT5 3.1.2.11.2].
-const MAX_EXPIRY: Duration = Duration::from_secs(u32::MAX as u64 - 1);
+const MAX_SESSION_EXPIRY: Duration = Duration::from_secs(u32::MAX as u64 - 1);
 /// The largest remaining length that four bytes can encode [MQTT5 1.5.5].
 const MAX_PACKET_BYTES: u32 = 268_435_455;
 
 /// A setting, as documented in the manual.
 pub(super) struct SettingInfo {
-    /// `section.key`.
+    /// The setting's full key, as `section.key`.
     pub(super) key: String,
     /// The setting's description.
-    pub(super) about: String,
+    pub(super) description: String,
     /// A description of the values that the setting accepts.
     pub(super) expected: String,
     /// The value, as TOML.
@@ -46,8 +47,8 @@ pub(super) struct SettingInfo {
 /// One section of the config file.
 pub(super) trait Section: Default {
     const KEY: &'static str;
-    const ABOUT: &'static str;
-    const KEYS: &'static [&'static str];
+    const SECTION_DESCRIPTION: &'static str;
+    const SETTING_KEYS: &'static [&'static str];
     /// Reads the section. Invalid settings are reported to the reader and keep their defaults.
     fn read(reader: &mut Reader) -> Self;
     /// All settings with their values in `self`.
@@ -73,8 +74,8 @@ macro_rules! section {
 
         impl Section for $name {
             const KEY: &'static str = $section;
-            const ABOUT: &'static str = concat!($($about, "\n"),+);
-            const KEYS: &'static [&'static str] = &[$(stringify!($field)),+];
+            const SECTION_DESCRIPTION: &'static str = concat!($($about, "\n"),+);
+            const SETTING_KEYS: &'static [&'static str] = &[$(stringify!($field)),+];
 
             fn read(reader: &mut Reader) -> Self {
                 let default = Self::default();
@@ -87,10 +88,10 @@ macro_rules! section {
                     let kind = $kind;
                     SettingInfo {
                         key: concat!($section, ".", stringify!($field)).to_owned(),
-                        about: concat!($($doc, "\n"),+).to_owned(),
+                        description: concat!($($doc, "\n"),+).to_owned(),
                         expected: ValueType::<$type>::expected(&kind),
                         value: ValueType::<$type>::show(&kind, &self.$field),
-                        role: $crate::comparison::SettingRole::SHARED$(.$role($($what)?))*,
+                        role: $crate::comparison::SettingRole::SAME_ON_ALL_NODES$(.$role($($what)?))*,
                     }
                 } ),+]
             }
@@ -108,13 +109,13 @@ pub enum Durability {
     /// After the message is written. The disk is synced every `store.sync_interval`, so a power failure loses at most
     /// that interval.
     Interval,
-    /// Immediately. Nothing is stored on disk, so a restart loses all state.
+    /// Messages are acknowledged immediately. Nothing is stored on disk, so a restart loses all state.
     Memory,
 }
 
 impl fmt::Display for Durability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(DURABILITY.keyword(self))
+        f.write_str(DURABILITY_KEYWORDS.keyword(self))
     }
 }
 
@@ -150,7 +151,7 @@ pub enum Level {
     Info,
     /// Every packet of every connection.
     Debug,
-    /// Everything.
+    /// The most detailed level, which includes all log messages.
     Trace,
 }
 
@@ -163,21 +164,21 @@ pub enum Format {
     Json,
 }
 
-const DURABILITY: OneOf<Durability> =
+const DURABILITY_KEYWORDS: OneOf<Durability> =
     OneOf(&[("sync", Durability::Sync), ("interval", Durability::Interval), ("memory", Durability::Memory)]);
-const OVERFLOW: OneOf<Overflow> = OneOf(&[
+const QUEUE_OVERFLOW_KEYWORDS: OneOf<Overflow> = OneOf(&[
     ("drop_oldest", Overflow::DropOldest),
     ("drop_newest", Overflow::DropNewest),
     ("refuse", Overflow::Refuse),
 ]);
-const LEVEL: OneOf<Level> = OneOf(&[
+const LOG_LEVEL_KEYWORDS: OneOf<Level> = OneOf(&[
     ("error", Level::Error),
     ("warn", Level::Warn),
     ("info", Level::Info),
     ("debug", Level::Debug),
     ("trace", Level::Trace),
 ]);
-const FORMAT: OneOf<Format> = OneOf(&[("text", Format::Text), ("json", Format::Json)]);
+const LOG_FORMAT_KEYWORDS: OneOf<Format> = OneOf(&[("text", Format::Text), ("json", Format::Json)]);
 
 section! {
     /// Settings of the broker process.
@@ -209,7 +210,7 @@ section! {
         /// Controls when a message is acknowledged. `"sync"` waits for fsync, so acknowledged messages survive a crash
         /// or power failure. With `"interval"`, a power failure can lose the last `sync_interval` of messages. With
         /// `"memory"`, a restart loses all state. See docs/durability.md.
-        durability: Durability = Durability::Sync, DURABILITY;
+        durability: Durability = Durability::Sync, DURABILITY_KEYWORDS;
         /// Time between disk syncs with `durability = "interval"`.
         sync_interval: Duration = SECOND, DurationRange(MILLISECOND, HOUR);
         /// Number of partitions of the stored state. In a cluster, each shard has its own leader. One shard suits most
@@ -252,17 +253,17 @@ section! {
     Session = "session" {
         /// Time after which the persistent session of an offline MQTT 3.1 or 3.1.1 client expires. These clients cannot
         /// request an expiry interval.
-        expiry_v3: Option<Duration> = Some(14 * DAY), OrKeyword("unlimited", DurationRange(SECOND, MAX_EXPIRY));
+        expiry_v3: Option<Duration> = Some(14 * DAY), OrKeyword("unlimited", DurationRange(SECOND, MAX_SESSION_EXPIRY));
         /// Maximum MQTT 5 session expiry interval. The broker reduces longer intervals to this value and reports it in
         /// CONNACK.
-        max_expiry: Option<Duration> = None, OrKeyword("unlimited", DurationRange(SECOND, MAX_EXPIRY));
+        max_expiry: Option<Duration> = None, OrKeyword("unlimited", DurationRange(SECOND, MAX_SESSION_EXPIRY));
         /// Maximum number of messages queued on disk for a persistent session. At the limit, `queue_overflow` applies.
         queue_messages: u64 = 1_000_000, OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1));
         /// Maximum size of a persistent session's queue. At the limit, `queue_overflow` applies.
         queue_bytes: u64 = GIB, OrUnlimited(u64::MAX, Size(KIB..=1024 * TIB));
         /// Policy for a full queue. `"drop_oldest"` drops the oldest message, and `"drop_newest"` drops the new
         /// message. `"refuse"` rejects the new message with reason code 0x97, or disconnects an MQTT 3 publisher.
-        queue_overflow: Overflow = Overflow::DropOldest, OVERFLOW;
+        queue_overflow: Overflow = Overflow::DropOldest, QUEUE_OVERFLOW_KEYWORDS;
         /// Queues QoS 0 messages for offline clients that have a persistent session.
         queue_qos0: bool = false, Flag;
         /// Maximum number of messages queued in memory for a non-persistent (clean) session.
@@ -285,10 +286,10 @@ pub enum TemporaryRefusal {
     ReasonCode,
 }
 
-const TEMPORARY_REFUSAL: OneOf<TemporaryRefusal> =
+const TEMPORARY_REFUSAL_KEYWORDS: OneOf<TemporaryRefusal> =
     OneOf(&[("close", TemporaryRefusal::Close), ("reason_code", TemporaryRefusal::ReasonCode)]);
 
-const CLIENT_EVENTS: StringList = StringList {
+const CLIENT_EVENT_LIST: StringList = StringList {
     is_valid: |kind| {
         ["connected", "disconnected", "subscribed", "unsubscribed", "denied", "dropped", "all"].contains(&kind)
     },
@@ -337,19 +338,19 @@ section! {
         /// Controls how the broker rejects clients during a temporary condition, such as a drain, loss of quorum or a
         /// connection limit. `"close"` closes the connection, which makes clients retry. `"reason_code"` first sends
         /// the reason in CONNACK or DISCONNECT. Some clients never reconnect after receiving a reason code.
-        temporary_refusal: TemporaryRefusal = TemporaryRefusal::Close, TEMPORARY_REFUSAL;
+        temporary_refusal: TemporaryRefusal = TemporaryRefusal::Close, TEMPORARY_REFUSAL_KEYWORDS;
         /// Response topic prefix sent to MQTT 5 clients that request Response Information. The broker replaces `%c`
         /// with the client ID.
         response_information: Option<String> = None, OrKeyword("none", TopicPrefix);
         /// Kinds of client events to publish under `$events` (see docs/client-events.md). If the list is not empty,
         /// clients cannot publish under `$events`. Use the same value on all nodes of a cluster.
-        client_events: Vec<String> = Vec::new(), CLIENT_EVENTS;
+        client_events: Vec<String> = Vec::new(), CLIENT_EVENT_LIST;
         /// Format of client events. `"events"` publishes them under `$events`. `"emqx"` publishes connects, disconnects
         /// and subscription changes under `$SYS/brokers` instead, as EMQX does. `"both"` publishes them in both formats.
-        client_event_format: ClientEventFormat = ClientEventFormat::Events, CLIENT_EVENT_FORMAT;
+        client_event_format: ClientEventFormat = ClientEventFormat::Events, CLIENT_EVENT_FORMAT_KEYWORDS;
         /// How a shared subscription chooses the member for a message. `"hash_topic"` keeps each topic with one member,
         /// and `"hash_clientid"` each publisher (see docs/queues.md). Use the same value on all nodes of a cluster.
-        shared_strategy: SharedStrategy = SharedStrategy::RoundRobin, SHARED_STRATEGY;
+        shared_strategy: SharedStrategy = SharedStrategy::RoundRobin, SHARED_STRATEGY_KEYWORDS;
         /// Overrides `shared_strategy` for individual groups.
         shared_group_strategies: Vec<(String, SharedStrategy)> = Vec::new(), GroupStrategies;
         /// Treats a subscription to `$queue/FILTER` as a shared subscription, as EMQX 2 to 5 do.
@@ -358,17 +359,17 @@ section! {
         /// (see docs/topic-features.md).
         delayed_publish: bool = false, Flag;
         /// Prefixes of other brokers that your clients use as ordinary topics. They raise no `foreign_prefix` alert.
-        ordinary_prefixes: Vec<String> = Vec::new(), PREFIXES;
+        ordinary_prefixes: Vec<String> = Vec::new(), FOREIGN_PREFIX_LIST;
         /// Options for publishers that cannot set them. `retain` keeps the last value of a topic although the retain
         /// flag is not set. `expiry` sets the message expiry interval for MQTT 3 publishers.
         topic_policies: Vec<TopicPolicy> = Vec::new(), TopicPolicies;
         /// Treatment of control characters in topics, which make some client libraries disconnect.
         /// `"escape"` percent-encodes them on delivery, and `"allow"` delivers them unchanged. `"reject"` is like
         /// `"escape"`, but disconnects a client that publishes to such a topic.
-        control_characters: ControlCharacters = ControlCharacters::Escape, CONTROL_CHARACTERS;
+        control_characters: ControlCharacters = ControlCharacters::Escape, CONTROL_CHARACTER_KEYWORDS;
         /// Receivers for which control characters in MQTT 5 properties are percent-encoded too. `"bridges"` selects only
         /// bridged brokers other than Nightjar, because mosquitto closes the connection for such a property.
-        escape_properties: EscapeProperties = EscapeProperties::Bridges, ESCAPE_PROPERTIES;
+        escape_properties: EscapeProperties = EscapeProperties::Bridges, ESCAPE_PROPERTIES_KEYWORDS;
     }
 }
 
@@ -387,9 +388,9 @@ section! {
     /// Logging. See docs/logging.md.
     Log = "log" {
         /// Minimum severity to log. `"info"` logs each connect and disconnect, but not individual messages.
-        level: Level = Level::Info, LEVEL => per_node();
+        level: Level = Level::Info, LOG_LEVEL_KEYWORDS => per_node();
         /// Log format. `"text"` is human-readable, and `"json"` writes one JSON object per line.
-        format: Format = Format::Text, FORMAT => per_node();
+        format: Format = Format::Text, LOG_FORMAT_KEYWORDS => per_node();
         /// Writes the log to a file instead of standard error. The broker creates a new file if the current file is
         /// renamed or removed, for example by logrotate. Errors that prevent startup always go to standard error.
         file: Option<PathBuf> = None, OrKeyword("stderr", FilePath) => per_node();

@@ -11,8 +11,8 @@ use std::path::PathBuf;
 /// The default of `max_inflight` for sinks: two batches, so that one is read from the queue while the other is written.
 pub(super) const DEFAULT_MAX_INFLIGHT: u16 = 2 * BULK_BATCH_MESSAGES;
 const BULK_BATCH_MESSAGES: u16 = 1_000;
-const DEFAULT_CONNECTIONS: u8 = 8;
-/// PostgreSQL truncates longer identifiers.
+const DEFAULT_SINK_CONNECTIONS: u8 = 8;
+/// The maximum length of an SQL identifier. PostgreSQL truncates longer ones.
 const MAX_IDENTIFIER_BYTES: usize = 63;
 
 /// The settings of MQTT bridges that also apply to sinks, apart from those that start with `queue_` or `retry_`.
@@ -65,13 +65,13 @@ const RESERVED_HEADERS: &[&str] = &[
 pub enum SinkFormat {
     /// A JSON object for each message.
     Json,
-    /// The payload alone.
+    /// The request body is the message's payload, unchanged.
     Raw,
     /// InfluxDB line protocol.
     Influx,
 }
 
-const FORMAT: OneOf<SinkFormat> =
+const SINK_FORMAT_KEYWORDS: OneOf<SinkFormat> =
     OneOf(&[("json", SinkFormat::Json), ("raw", SinkFormat::Raw), ("influx", SinkFormat::Influx)]);
 
 /// How a Kafka sink authenticates.
@@ -85,7 +85,7 @@ pub enum SaslMechanism {
     ScramSha512,
 }
 
-const SASL: OneOf<SaslMechanism> = OneOf(&[
+const SASL_MECHANISM_KEYWORDS: OneOf<SaslMechanism> = OneOf(&[
     ("PLAIN", SaslMechanism::Plain),
     ("SCRAM-SHA-256", SaslMechanism::ScramSha256),
     ("SCRAM-SHA-512", SaslMechanism::ScramSha512),
@@ -102,7 +102,7 @@ pub enum Compression {
     Snappy,
 }
 
-const COMPRESSION: OneOf<Compression> =
+const COMPRESSION_KEYWORDS: OneOf<Compression> =
     OneOf(&[("gzip", Compression::Gzip), ("lz4", Compression::Lz4), ("snappy", Compression::Snappy)]);
 
 macro_rules! sink {
@@ -116,7 +116,7 @@ macro_rules! sink {
             $( $(#[doc = $doc])+ $(#[doc($hidden)])? pub $field: $type, )+
         }
 
-        pub(super) const KEYS: &[&str] = &[$(stringify!($field)),+];
+        pub(super) const SETTING_KEYS: &[&str] = &[$(stringify!($field)),+];
 
         impl Sink {
             /// The default settings for this address.
@@ -134,7 +134,7 @@ macro_rules! sink {
             }
 
             /// Whether `found` is a valid value for the sink setting named `field`.
-            pub(super) fn accepts(field: &str, found: &RawValue) -> bool {
+            pub(super) fn is_valid_value(field: &str, found: &RawValue) -> bool {
                 $( (field == stringify!($field) && ValueType::<$type>::read(&$kind, found).is_some()) )||+
             }
 
@@ -142,10 +142,10 @@ macro_rules! sink {
             pub(super) fn describe(&self, name: &str) -> Vec<SettingInfo> {
                 vec![$( SettingInfo {
                     key: format!("bridges.{name}.{}", stringify!($field)),
-                    about: concat!($($doc, "\n"),+).to_owned(),
+                    description: concat!($($doc, "\n"),+).to_owned(),
                     expected: ValueType::<$type>::expected(&$kind),
                     value: ValueType::<$type>::show(&$kind, &self.$field),
-                    role: $crate::comparison::SettingRole::SHARED$(.$role($($what)?))*,
+                    role: $crate::comparison::SettingRole::SAME_ON_ALL_NODES$(.$role($($what)?))*,
                 } ),+]
             }
         }
@@ -160,7 +160,7 @@ sink! {
     batch_bytes: u32 = 1 << 20, Size(1 << 10..=64 << 20);
     /// HTTP sinks only. The request body: a JSON object for each message, the payload alone, or InfluxDB line protocol.
     /// See docs/sinks.md.
-    format: SinkFormat = SinkFormat::Json, FORMAT;
+    format: SinkFormat = SinkFormat::Json, SINK_FORMAT_KEYWORDS;
     /// HTTP sinks only. Maps topic levels to the measurement and tags of `format = "influx"`, such as
     /// `"plant/{line}/{_measurement}"`. Other topics get the measurement `mqtt` and the tag `topic`.
     influx_topic: Option<String> = None, OrKeyword("none", AnyString);
@@ -181,7 +181,7 @@ sink! {
     /// secret, put the old and the new one on separate lines.
     signing_secret_file: Option<PathBuf> = None, OrKeyword("none", FilePath) => protects("signatures");
     /// HTTP sinks only. Additional request headers.
-    headers: Vec<String> = Vec::new(), Headers;
+    headers: Vec<String> = Vec::new(), HttpHeaderList;
     /// HTTP and PostgreSQL sinks only. Keeps messages queued while the remote rejects all of them. With `false`,
     /// each rejected message becomes a dead letter immediately.
     hold_rejected: bool = true, Flag;
@@ -210,9 +210,9 @@ sink! {
     /// writes no key.
     [hidden] kafka_key: Option<String> = None, OrKeyword("auto", AnyString);
     /// Kafka sinks only. The SASL mechanism for `username` and the password.
-    [hidden] sasl_mechanism: Option<SaslMechanism> = None, OrKeyword("none", SASL);
+    [hidden] sasl_mechanism: Option<SaslMechanism> = None, OrKeyword("none", SASL_MECHANISM_KEYWORDS);
     /// Kafka sinks only. The compression of record batches.
-    [hidden] compression: Option<Compression> = None, OrKeyword("none", COMPRESSION);
+    [hidden] compression: Option<Compression> = None, OrKeyword("none", COMPRESSION_KEYWORDS);
 }
 
 impl Sink {
@@ -227,7 +227,7 @@ impl Sink {
     #[must_use]
     pub fn connection_count(&self) -> usize {
         let is_parallel = self.address.kind == SinkKind::Http && self.batch_size() == 1;
-        self.connections.unwrap_or(if is_parallel { DEFAULT_CONNECTIONS } else { 1 }).into()
+        self.connections.unwrap_or(if is_parallel { DEFAULT_SINK_CONNECTIONS } else { 1 }).into()
     }
 
     /// The default settings, for the manual and for comparisons.
@@ -238,14 +238,14 @@ impl Sink {
     /// Reads the sink settings of the bridge `name`. Returns `None` unless its `address` is a valid sink URL.
     pub(super) fn read(name: &str, reader: &mut Reader) -> Option<Self> {
         let key = format!("bridges.{name}.address");
-        let Some(url) = reader.raw_value(&key).and_then(SinkAddress::extract_url) else {
+        let Some(url) = reader.raw_value(&key).and_then(SinkAddress::extract_sink_url) else {
             let found = Self::read_fields(name, reader, Self::defaults()).describe(name);
-            if reader.raw_value(&key).is_some_and(|address| Bridge::accepts("address", address)) {
-                report_inapplicable(None, found, Self::defaults().describe(name), reader);
+            if reader.raw_value(&key).is_some_and(|address| Bridge::is_valid_value("address", address)) {
+                report_inapplicable_settings(None, found, Self::defaults().describe(name), reader);
             }
             return None;
         };
-        let address = url.parse().map_err(|problem| reader.report(&key, problem)).ok()?;
+        let address = url.parse().map_err(|problem| reader.report_error(&key, problem)).ok()?;
         Some(Self::read_fields(name, reader, Self::new(address)))
     }
 
@@ -253,30 +253,36 @@ impl Sink {
     pub(super) fn check(&self, bridge: &Bridge, reader: &mut Reader) {
         let default = Bridge { name: bridge.name.clone(), ..bridge.preset.settings() };
         let default = Bridge { preset: Bridge::default().preset, ..default };
-        report_inapplicable(Some(self.address.kind), bridge.describe_all(), default.describe_all(), reader);
+        report_inapplicable_settings(
+            Some(self.address.kind),
+            bridge.describe_all_settings(),
+            default.describe_all_settings(),
+            reader,
+        );
         let problems = match self.address.kind {
-            SinkKind::Http => self.http_problems(bridge),
-            SinkKind::Postgres => self.postgres_problems(bridge),
-            SinkKind::Kafka => self.kafka_problems(bridge),
+            SinkKind::Http => self.check_http_settings(bridge),
+            SinkKind::Postgres => self.check_postgres_settings(bridge),
+            SinkKind::Kafka => self.check_kafka_settings(bridge),
         };
         // VictoriaMetrics reports success for a JSON body at these paths, but discards the data.
         let path = self.address.resource.split('?').next().unwrap_or_default();
         let format = format!("bridges.{}.format", bridge.name);
         if self.address.kind == SinkKind::Http
-            && !reader.has(&format)
+            && !reader.has_setting(&format)
             && matches!(path.rsplit('/').next(), Some("write" | "write_lp"))
         {
             let problem =
                 "missing: the address looks like an InfluxDB endpoint: set \"influx\", or \"json\" if it is not";
-            reader.report(&format, problem.to_owned());
+            reader.report_error(&format, problem.to_owned());
         }
         for (_, field, problem) in problems.into_iter().filter(|(applies, ..)| *applies) {
-            reader.report(&format!("bridges.{}.{field}", bridge.name), problem.to_owned());
+            reader.report_error(&format!("bridges.{}.{field}", bridge.name), problem.to_owned());
         }
     }
 
-    /// The checks of an HTTP sink. Each entry has whether the check failed, the setting and the error message.
-    fn http_problems(&self, bridge: &Bridge) -> Vec<(bool, &'static str, &'static str)> {
+    /// Runs the checks of an HTTP sink's settings. Returns one entry per check: whether it failed, the setting's name
+    /// and the error message.
+    fn check_http_settings(&self, bridge: &Bridge) -> Vec<(bool, &'static str, &'static str)> {
         let has_password = bridge.password.is_some() || bridge.password_file.is_some();
         let has_token = self.token.is_some() || self.token_file.is_some();
         let is_influx = self.format == SinkFormat::Influx;
@@ -346,7 +352,7 @@ impl Sink {
         ]
     }
 
-    fn kafka_problems(&self, bridge: &Bridge) -> Vec<(bool, &'static str, &'static str)> {
+    fn check_kafka_settings(&self, bridge: &Bridge) -> Vec<(bool, &'static str, &'static str)> {
         let has_password = bridge.password.is_some() || bridge.password_file.is_some();
         let uses_sasl = has_password || bridge.username.is_some() || self.sasl_mechanism.is_some();
         vec![
@@ -366,7 +372,7 @@ impl Sink {
         ]
     }
 
-    fn postgres_problems(&self, bridge: &Bridge) -> Vec<(bool, &'static str, &'static str)> {
+    fn check_postgres_settings(&self, bridge: &Bridge) -> Vec<(bool, &'static str, &'static str)> {
         let is_identifier = |part: &str| (1..=MAX_IDENTIFIER_BYTES).contains(&part.len()) && !part.contains('\0');
         let is_table = |table: &String| table.split('.').count() <= 2 && table.split('.').all(is_identifier);
         let users = (&self.address.user, &bridge.username);
@@ -404,7 +410,7 @@ pub(super) fn setting_applies_to(key: &str, kind: Option<SinkKind>) -> bool {
         "hold_rejected" => matches!(kind, Some(SinkKind::Http | SinkKind::Postgres)),
         "kafka_key" | "sasl_mechanism" | "compression" => kind == Some(SinkKind::Kafka),
         "table" | "statement" => kind == Some(SinkKind::Postgres),
-        _ if KEYS.contains(&field) => kind == Some(SinkKind::Http),
+        _ if SETTING_KEYS.contains(&field) => kind == Some(SinkKind::Http),
         _ => {
             kind.is_none()
                 || KEYS_SHARED_WITH_MQTT_BRIDGES.contains(&field)
@@ -416,7 +422,7 @@ pub(super) fn setting_applies_to(key: &str, kind: Option<SinkKind>) -> bool {
 
 /// Reports the settings that this kind of bridge or sink would ignore. Default values are accepted, so that a run-time
 /// change can reset a setting that the config file sets.
-fn report_inapplicable(
+fn report_inapplicable_settings(
     kind: Option<SinkKind>,
     found: Vec<SettingInfo>,
     defaults: Vec<SettingInfo>,
@@ -430,7 +436,7 @@ fn report_inapplicable(
     };
     for (setting, SettingInfo { value: default, .. }) in found.into_iter().zip(defaults) {
         if setting.value != default && !setting_applies_to(&setting.key, kind) {
-            reader.report(&setting.key, format!("does not apply to {remote}: remove it, or set it to {default}"));
+            reader.report_error(&setting.key, format!("does not apply to {remote}: remove it, or set it to {default}"));
         }
     }
 }
@@ -443,10 +449,11 @@ fn is_valid_custom_header(name: &str, value: &str) -> bool {
         && !value.contains(char::is_control)
 }
 
-/// HTTP header lines. Their values are masked, because they may contain tokens.
-struct Headers;
+/// The value type of a list of HTTP header lines. Header values are masked for display, because they may contain
+/// tokens.
+struct HttpHeaderList;
 
-impl ValueType<Vec<String>> for Headers {
+impl ValueType<Vec<String>> for HttpHeaderList {
     fn read(&self, found: &RawValue) -> Option<Vec<String>> {
         let is_valid =
             |line: &String| line.split_once(':').is_some_and(|(name, value)| is_valid_custom_header(name, value));

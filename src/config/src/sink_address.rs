@@ -1,6 +1,6 @@
 //! The address of a sink: an HTTP endpoint, a PostgreSQL database or a Kafka topic.
 
-use crate::remote::{Remote, Remotes};
+use crate::remote::{Remote, RemoteAddressList};
 use crate::value::network::{StringList, shown_address};
 use crate::value::{RawValue, ValueType};
 use percent_encoding::percent_decode_str;
@@ -13,14 +13,14 @@ use zeroize::Zeroizing;
 pub enum SinkKind {
     /// Messages are sent in POST requests.
     Http,
-    /// Messages become rows.
+    /// Messages are written as rows to a PostgreSQL database.
     Postgres,
     /// Messages become records of a Kafka topic.
     Kafka,
 }
 
-/// Each scheme with its protocol, default port and whether it uses TLS by default.
-const SCHEMES: &[(&str, SinkKind, u16, bool)] = &[
+/// The URL scheme names of sinks, each with its protocol, its default port and whether it uses TLS by default.
+const SINK_URL_SCHEMES: &[(&str, SinkKind, u16, bool)] = &[
     ("http", SinkKind::Http, 80, false),
     ("https", SinkKind::Http, 443, true),
     ("postgres", SinkKind::Postgres, 5432, true),
@@ -45,7 +45,7 @@ pub enum ChannelBinding {
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SinkAddress {
-    /// The protocol.
+    /// The sink's protocol: HTTP, PostgreSQL or Kafka.
     pub kind: SinkKind,
     /// Whether the connection uses TLS.
     pub tls: bool,
@@ -73,7 +73,7 @@ pub struct SinkAddress {
 }
 
 impl SinkAddress {
-    /// Host and port for connecting.
+    /// The `HOST:PORT` address to connect to.
     #[must_use]
     pub fn authority(&self) -> String {
         if self.host.contains(':') {
@@ -96,7 +96,7 @@ impl SinkAddress {
     }
 
     /// The URL in the `address` setting `found`, if it is a single URL with the scheme of a sink.
-    pub(super) fn extract_url(found: &RawValue) -> Option<String> {
+    pub(super) fn extract_sink_url(found: &RawValue) -> Option<String> {
         // A URL may contain commas, so it is not split like a list.
         let whole = found.text().filter(|text| split_scheme(text).is_some());
         let [text] = whole.map(|text| [text.to_owned()]).or_else(|| StringList::split(found)?.try_into().ok())?;
@@ -109,7 +109,7 @@ impl SinkAddress {
         format!("{:?}", (resource, tls, user, password.as_deref(), options, channel_binding))
     }
 
-    fn read_credentials(&mut self, credentials: &str) -> Result<(), String> {
+    fn parse_url_credentials(&mut self, credentials: &str) -> Result<(), String> {
         let (user, password) =
             credentials.split_once(':').map_or((credentials, None), |(user, rest)| (user, Some(rest)));
         match (self.kind, password) {
@@ -125,7 +125,7 @@ impl SinkAddress {
         Ok(())
     }
 
-    fn read_postgres(&mut self, resource: &str) -> Result<(), String> {
+    fn parse_postgres_resource(&mut self, resource: &str) -> Result<(), String> {
         let (path, query) = resource.split_once('?').unwrap_or((resource, ""));
         self.resource = percent_decode(path.trim_start_matches('/'))?;
         self.needs_protocol_5 = !self.other_hosts.is_empty()
@@ -167,7 +167,7 @@ impl SinkAddress {
         Ok(())
     }
 
-    fn read_kafka(&mut self, resource: &str) -> Result<(), String> {
+    fn parse_kafka_resource(&mut self, resource: &str) -> Result<(), String> {
         let topic = resource.trim_matches('/');
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         if matches!(topic, "" | "." | "..") || topic.len() > MAX_KAFKA_TOPIC_BYTES || !topic.bytes().all(is_allowed) {
@@ -232,11 +232,11 @@ impl std::str::FromStr for SinkAddress {
             needs_protocol_5: false,
             shown: shown_address(text),
         };
-        credentials.map_or(Ok(()), |credentials| address.read_credentials(credentials))?;
+        credentials.map_or(Ok(()), |credentials| address.parse_url_credentials(credentials))?;
         match kind {
             SinkKind::Http => {}
-            SinkKind::Postgres => address.read_postgres(resource)?,
-            SinkKind::Kafka => address.read_kafka(resource)?,
+            SinkKind::Postgres => address.parse_postgres_resource(resource)?,
+            SinkKind::Kafka => address.parse_kafka_resource(resource)?,
         }
         Ok(address)
     }
@@ -256,7 +256,7 @@ impl fmt::Debug for SinkAddress {
 
 fn split_scheme(text: &str) -> Option<((SinkKind, u16, bool), &str)> {
     let (scheme, rest) = text.split_once("://")?;
-    let (_, kind, port, tls) = SCHEMES.iter().find(|(known, ..)| known.eq_ignore_ascii_case(scheme))?;
+    let (_, kind, port, tls) = SINK_URL_SCHEMES.iter().find(|(known, ..)| known.eq_ignore_ascii_case(scheme))?;
     Some(((*kind, *port, *tls), rest))
 }
 
@@ -274,15 +274,18 @@ pub(super) struct BridgeAddresses;
 
 impl ValueType<Vec<Remote>> for BridgeAddresses {
     fn read(&self, found: &RawValue) -> Option<Vec<Remote>> {
-        if SinkAddress::extract_url(found).is_some() { Some(Vec::new()) } else { Remotes.read(found) }
+        if SinkAddress::extract_sink_url(found).is_some() { Some(Vec::new()) } else { RemoteAddressList.read(found) }
     }
 
     fn show(&self, value: &Vec<Remote>) -> String {
-        Remotes.show(value)
+        RemoteAddressList.show(value)
     }
 
     fn expected(&self) -> String {
-        format!("{}, or a single \"https://\", \"postgres://\" or \"kafka://\" URL for a sink", Remotes.expected())
+        format!(
+            "{}, or a single \"https://\", \"postgres://\" or \"kafka://\" URL for a sink",
+            RemoteAddressList.expected()
+        )
     }
 }
 

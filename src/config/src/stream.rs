@@ -12,15 +12,15 @@ use std::time::Duration;
 /// The maximum number of streams.
 pub const MAX_STREAMS: usize = 64;
 const MAX_NAME_BYTES: usize = 64;
-const MAX_FILTERS: usize = 64;
+const MAX_STREAM_FILTERS: usize = 64;
 const MAX_FILTER_BYTES: usize = 1024;
 const DAY_SECONDS: u64 = 86_400;
 
-pub(super) const ABOUT: &str = "A stream records the messages on its topics (see docs/streams.md). Removing the table \
+pub(super) const SECTION_DESCRIPTION: &str = "A stream records the messages on its topics (see docs/streams.md). Removing the table \
     stops the recording but keeps the messages. A stream name consists of at most 64 lower-case letters, digits, `-` \
     and `_`. There can be at most 64 streams.";
 
-const FILTERS: StringList = StringList {
+const TOPIC_FILTER_LIST: StringList = StringList {
     is_valid: |filter| {
         filter.len() <= MAX_FILTER_BYTES
             && !filter.starts_with('$')
@@ -34,7 +34,7 @@ const MAX_BYTES_RANGE: Size<u64> = Size(4 << 10..=1 << 40);
 
 macro_rules! stream {
     ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr; )+) => {
-        /// One stream.
+        /// The settings of one stream.
         #[derive(Clone, Debug, PartialEq)]
         pub struct Stream {
             /// The stream's name in the configuration and in `$stream/NAME`.
@@ -42,7 +42,7 @@ macro_rules! stream {
             $( $(#[doc = $doc])+ pub $field: $type, )+
         }
 
-        pub(super) const KEYS: &[&str] = &[$(stringify!($field)),+];
+        pub(super) const SETTING_KEYS: &[&str] = &[$(stringify!($field)),+];
 
         impl Stream {
             /// The default settings. They are not valid by themselves, because they have no topics.
@@ -53,18 +53,18 @@ macro_rules! stream {
             fn read_fields(name: &str, reader: &mut Reader, base: Self) -> Self {
                 Self {
                     name: name.to_owned(),
-                    $( $field: reader.value(&key(name, stringify!($field)), &$kind, base.$field), )+
+                    $( $field: reader.value(&stream_setting_key(name, stringify!($field)), &$kind, base.$field), )+
                 }
             }
 
-            /// All settings with their values.
+            /// All settings of this stream with their values.
             pub(super) fn describe(&self) -> Vec<SettingInfo> {
                 vec![$( SettingInfo {
-                    key: key(&self.name, stringify!($field)),
-                    about: concat!($($doc, "\n"),+).to_owned(),
+                    key: stream_setting_key(&self.name, stringify!($field)),
+                    description: concat!($($doc, "\n"),+).to_owned(),
                     expected: ValueType::<$type>::expected(&$kind),
                     value: ValueType::<$type>::show(&$kind, &self.$field),
-                    role: SettingRole::SHARED,
+                    role: SettingRole::SAME_ON_ALL_NODES,
                 } ),+]
             }
         }
@@ -73,7 +73,7 @@ macro_rules! stream {
 
 stream! {
     /// Topic filters of the messages that the stream records. This setting is required.
-    topics: Vec<String> = Vec::new(), FILTERS;
+    topics: Vec<String> = Vec::new(), TOPIC_FILTER_LIST;
     /// Maximum age of a message. Older messages are deleted, even if the stream is smaller than `max_bytes`. A lowered
     /// limit [applies after one hour](streams.md#retention).
     max_age: Option<Duration> = Some(Duration::from_secs(7 * DAY_SECONDS)), MAX_AGE_RANGE;
@@ -82,13 +82,13 @@ stream! {
     max_bytes: u64 = 1 << 30, MAX_BYTES_RANGE;
 }
 
-fn key(name: &str, field: &str) -> String {
+fn stream_setting_key(name: &str, field: &str) -> String {
     format!("streams.{name}.{field}")
 }
 
 /// Validates a stream name. It must not contain `/`, `@`, `+`, `#` or `.`, which would make `$stream/NAME@START/FILTER`
 /// or a setting's key ambiguous.
-fn check_name(name: &str) -> Result<(), String> {
+fn check_stream_name(name: &str) -> Result<(), String> {
     if is_valid_table_name(name) && name.len() <= MAX_NAME_BYTES {
         return Ok(());
     }
@@ -105,15 +105,15 @@ impl Stream {
     /// Returns one line about the first invalid name, key or value. `null` is invalid, since a file cannot contain it.
     pub fn with_settings(name: &str, base: Option<&Self>, settings: &Map<String, Value>) -> Result<Self, String> {
         let shown = |text: &str| RawValue::Text(text.to_owned()).describe();
-        check_name(name).map_err(|problem| format!("{problem}, found {}", shown(name)))?;
+        check_stream_name(name).map_err(|problem| format!("{problem}, found {}", shown(name)))?;
         let mut raw = RawConfig::default();
         for (field, value) in settings {
-            let full = key(name, field);
-            if !KEYS.contains(&field.as_str()) {
-                let known: Vec<String> = KEYS.iter().map(|known| key(name, known)).collect();
+            let full = stream_setting_key(name, field);
+            if !SETTING_KEYS.contains(&field.as_str()) {
+                let known: Vec<String> = SETTING_KEYS.iter().map(|known| stream_setting_key(name, known)).collect();
                 let full: String = full.chars().take(200).collect();
                 let problem = unknown_setting_message(&full, &known);
-                return Err(format!("{}: {problem} (a stream has {})", full.escape_debug(), KEYS.join(", ")));
+                return Err(format!("{}: {problem} (a stream has {})", full.escape_debug(), SETTING_KEYS.join(", ")));
             }
             let found = to_raw_value(value).map_err(|problem| format!("{full}: {problem}"))?;
             let found = found.ok_or_else(|| format!("{full}: found null: give a value, or omit the setting"))?;
@@ -133,16 +133,19 @@ impl Stream {
         let names = reader.table_names("streams");
         // Report an empty `[streams.NAME]` table, or the operator would believe that the stream records messages.
         for name in reader.empty_table_names("streams").difference(&names) {
-            reader.report(&format!("streams.{name}"), format!("missing `topics`: expected {}", FILTERS.expected()));
+            reader.report_error(
+                &format!("streams.{name}"),
+                format!("missing `topics`: expected {}", TOPIC_FILTER_LIST.expected()),
+            );
         }
         let mut streams = Vec::new();
         for name in &names {
-            if let Err(problem) = check_name(name) {
-                reader.report(&key(name, "topics"), problem);
+            if let Err(problem) = check_stream_name(name) {
+                reader.report_error(&stream_setting_key(name, "topics"), problem);
             }
             if streams.len() == MAX_STREAMS {
                 let problem = format!("expected at most {MAX_STREAMS} streams, found {}: remove some", names.len());
-                reader.report(&key(name, "topics"), problem);
+                reader.report_error(&stream_setting_key(name, "topics"), problem);
             }
             streams.push(Self::read(name, reader, Self::defaults(name)));
         }
@@ -151,11 +154,11 @@ impl Stream {
 
     fn read(name: &str, reader: &mut Reader, base: Self) -> Self {
         let stream = Self::read_fields(name, reader, base);
-        let (topics, count) = (key(name, "topics"), stream.topics.len());
-        if count == 0 && !reader.has(&topics) {
-            reader.report(&topics, format!("missing: expected {}", FILTERS.expected()));
-        } else if !(1..=MAX_FILTERS).contains(&count) {
-            reader.report(&topics, format!("expected 1 to {MAX_FILTERS} topic filters, found {count}"));
+        let (topics, count) = (stream_setting_key(name, "topics"), stream.topics.len());
+        if count == 0 && !reader.has_setting(&topics) {
+            reader.report_error(&topics, format!("missing: expected {}", TOPIC_FILTER_LIST.expected()));
+        } else if !(1..=MAX_STREAM_FILTERS).contains(&count) {
+            reader.report_error(&topics, format!("expected 1 to {MAX_STREAM_FILTERS} topic filters, found {count}"));
         }
         stream
     }
@@ -168,7 +171,7 @@ mod tests {
     use crate::internal::Config;
     use serde_json::json;
 
-    fn load(settings: &str) -> (Config, String) {
+    fn load_config(settings: &str) -> (Config, String) {
         let set = settings.split_whitespace().chain(["store.durability=memory"]).map(str::to_owned).collect();
         let (loaded, errors) = Config::load_partly(&Sources { set, ..Sources::default() }).expect("no file is read");
         (loaded.config, errors.to_string())
@@ -190,7 +193,7 @@ mod tests {
     #[test]
     fn each_error_is_reported_once() {
         let many = |count| (0..count).map(|number| format!("streams.s{number}.topics=a ")).collect::<String>();
-        assert_eq!(load(&many(64)).1, "");
+        assert_eq!(load_config(&many(64)).1, "");
         for (settings, expected) in [
             ("streams.a.max_age=1d", "streams.a.topics: missing"),
             ("streams.a.topics=", "found 0"),
@@ -207,7 +210,7 @@ mod tests {
             (&format!("streams.a.topics={}", ["t"; 65].join(",")), "found 65"),
             (&many(65), "at most 64 streams"),
         ] {
-            let errors = load(settings).1;
+            let errors = load_config(settings).1;
             assert!(errors.contains(expected) && errors.lines().count() == 1, "{settings}: {errors}");
         }
     }
@@ -222,7 +225,7 @@ mod tests {
 
     #[test]
     fn changes_apply_at_a_reload_and_are_compared_between_nodes() {
-        let (old, new) = (load("streams.a.topics=a").0, load("streams.a.topics=b streams.b.topics=b").0);
+        let (old, new) = (load_config("streams.a.topics=a").0, load_config("streams.a.topics=b streams.b.topics=b").0);
         assert_eq!(old.changes(&new).applied, ["streams.a.topics", "streams.b"]);
         let shared = old.shared_values(&old).into_keys().filter(|key| key.starts_with("streams."));
         assert_eq!(Vec::from_iter(shared), ["streams.a", "streams.a.topics"]);

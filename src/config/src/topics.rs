@@ -12,7 +12,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SharedStrategy {
-    /// Members take turns.
+    /// The group's members receive messages in turn.
     RoundRobin,
     /// A hash of the topic selects the member.
     HashTopic,
@@ -20,7 +20,7 @@ pub enum SharedStrategy {
     HashClientId,
 }
 
-pub(crate) const SHARED_STRATEGY: OneOf<SharedStrategy> = OneOf(&[
+pub(crate) const SHARED_STRATEGY_KEYWORDS: OneOf<SharedStrategy> = OneOf(&[
     ("round_robin", SharedStrategy::RoundRobin),
     ("hash_topic", SharedStrategy::HashTopic),
     ("hash_clientid", SharedStrategy::HashClientId),
@@ -29,15 +29,15 @@ pub(crate) const SHARED_STRATEGY: OneOf<SharedStrategy> = OneOf(&[
 /// The clients among which a client ID must be unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientIdNamespace {
-    /// All clients without a namespace.
+    /// The client ID must be unique among all clients that have no namespace.
     Global,
-    /// Clients with the same mount point.
+    /// The client ID must be unique among the clients with the same mount point.
     MountPoint,
-    /// Clients with the same user name.
+    /// The client ID must be unique among the clients with the same user name.
     User,
 }
 
-pub(crate) const CLIENT_ID_NAMESPACE: OneOf<ClientIdNamespace> = OneOf(&[
+pub(crate) const CLIENT_ID_NAMESPACE_KEYWORDS: OneOf<ClientIdNamespace> = OneOf(&[
     ("global", ClientIdNamespace::Global),
     ("mount_point", ClientIdNamespace::MountPoint),
     ("user", ClientIdNamespace::User),
@@ -46,15 +46,15 @@ pub(crate) const CLIENT_ID_NAMESPACE: OneOf<ClientIdNamespace> = OneOf(&[
 /// The receivers for which control characters in MQTT 5 properties are percent-encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EscapeProperties {
-    /// No receivers.
+    /// Properties are never percent-encoded.
     Never,
-    /// Bridged brokers other than Nightjar.
+    /// Properties are percent-encoded only for bridged brokers other than Nightjar.
     Bridges,
-    /// All receivers.
+    /// Properties are percent-encoded for all receivers.
     Always,
 }
 
-pub(crate) const ESCAPE_PROPERTIES: OneOf<EscapeProperties> = OneOf(&[
+pub(crate) const ESCAPE_PROPERTIES_KEYWORDS: OneOf<EscapeProperties> = OneOf(&[
     ("never", EscapeProperties::Never),
     ("bridges", EscapeProperties::Bridges),
     ("always", EscapeProperties::Always),
@@ -72,7 +72,7 @@ pub enum ControlCharacters {
     Reject,
 }
 
-pub(crate) const CONTROL_CHARACTERS: OneOf<ControlCharacters> = OneOf(&[
+pub(crate) const CONTROL_CHARACTER_KEYWORDS: OneOf<ControlCharacters> = OneOf(&[
     ("escape", ControlCharacters::Escape),
     ("allow", ControlCharacters::Allow),
     ("reject", ControlCharacters::Reject),
@@ -82,31 +82,31 @@ pub(crate) const CONTROL_CHARACTERS: OneOf<ControlCharacters> = OneOf(&[
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClientEventFormat {
-    /// Under `$events`.
+    /// Client events are published under `$events`.
     Events,
-    /// Under `$SYS/brokers`, for the kinds that EMQX publishes there.
+    /// The kinds of events that EMQX publishes under `$SYS/brokers` are published there.
     Emqx,
-    /// Under both `$events` and `$SYS/brokers`.
+    /// Client events are published under both `$events` and `$SYS/brokers`.
     Both,
 }
 
-pub(crate) const CLIENT_EVENT_FORMAT: OneOf<ClientEventFormat> = OneOf(&[
+pub(crate) const CLIENT_EVENT_FORMAT_KEYWORDS: OneOf<ClientEventFormat> = OneOf(&[
     ("events", ClientEventFormat::Events),
     ("emqx", ClientEventFormat::Emqx),
     ("both", ClientEventFormat::Both),
 ]);
 
-pub(crate) const PREFIXES: StringList = StringList {
+pub(crate) const FOREIGN_PREFIX_LIST: StringList = StringList {
     is_valid: |prefix| prefix.starts_with('$') && !prefix.contains('/'),
     description: "first topic levels, such as \"$queue\"",
 };
 
 /// Formats `items` as a TOML array of strings.
-pub(crate) fn show_list(items: impl Iterator<Item = String>) -> String {
-    PREFIXES.show(&items.collect())
+pub(crate) fn format_toml_list(items: impl Iterator<Item = String>) -> String {
+    FOREIGN_PREFIX_LIST.show(&items.collect())
 }
 
-/// Entries of the form `GROUP=STRATEGY`.
+/// The value type of a list of `GROUP=STRATEGY` entries.
 pub(crate) struct GroupStrategies;
 
 impl ValueType<Vec<(String, SharedStrategy)>> for GroupStrategies {
@@ -114,13 +114,15 @@ impl ValueType<Vec<(String, SharedStrategy)>> for GroupStrategies {
         let entry = |text: &String| {
             let (group, strategy) = text.rsplit_once('=').map(|(group, strategy)| (group.trim(), strategy.trim()))?;
             let is_group = !group.is_empty() && !group.contains(['/', '+', '#']);
-            is_group.then_some((group.to_owned(), SHARED_STRATEGY.read(&RawValue::Text(strategy.to_owned()))?))
+            is_group.then_some((group.to_owned(), SHARED_STRATEGY_KEYWORDS.read(&RawValue::Text(strategy.to_owned()))?))
         };
         StringList::split(found)?.iter().map(entry).collect()
     }
 
     fn show(&self, value: &Vec<(String, SharedStrategy)>) -> String {
-        show_list(value.iter().map(|(group, strategy)| format!("{group}={}", SHARED_STRATEGY.keyword(strategy))))
+        format_toml_list(
+            value.iter().map(|(group, strategy)| format!("{group}={}", SHARED_STRATEGY_KEYWORDS.keyword(strategy))),
+        )
     }
 
     fn expected(&self) -> String {
@@ -140,7 +142,7 @@ pub struct TopicPolicy {
     pub expiry: Option<Duration>,
 }
 
-const EXPIRY_RANGE: DurationRange = DurationRange(Duration::from_secs(1), Duration::from_secs(u32::MAX as u64));
+const MESSAGE_EXPIRY_RANGE: DurationRange = DurationRange(Duration::from_secs(1), Duration::from_secs(u32::MAX as u64));
 
 impl TopicPolicy {
     /// Parses `FILTER [retain] [expiry=DURATION]`. The options are read from the end, because a filter may contain
@@ -149,7 +151,7 @@ impl TopicPolicy {
         let (mut filter, mut retain, mut expiry) = (text.trim(), false, None);
         while let Some((rest, option)) = filter.rsplit_once(char::is_whitespace) {
             match option.strip_prefix("expiry=") {
-                Some(time) => expiry = Some(EXPIRY_RANGE.read(&RawValue::Text(time.to_owned()))?),
+                Some(time) => expiry = Some(MESSAGE_EXPIRY_RANGE.read(&RawValue::Text(time.to_owned()))?),
                 None if option == "retain" => retain = true,
                 None => break,
             }
@@ -164,13 +166,13 @@ impl TopicPolicy {
 
     fn to_text(&self) -> String {
         let quotes = if self.filter.contains(char::is_whitespace) { "\"" } else { "" };
-        let expiry = self.expiry.map(|time| format!(" expiry={}", EXPIRY_RANGE.show(&time).trim_matches('"')));
+        let expiry = self.expiry.map(|time| format!(" expiry={}", MESSAGE_EXPIRY_RANGE.show(&time).trim_matches('"')));
         let retain = if self.retain { " retain" } else { "" };
         format!("{quotes}{}{quotes}{retain}{}", self.filter, expiry.unwrap_or_default())
     }
 }
 
-/// Entries of the form `FILTER [retain] [expiry=DURATION]`.
+/// The value type of a list of `FILTER [retain] [expiry=DURATION]` entries.
 pub(crate) struct TopicPolicies;
 
 impl ValueType<Vec<TopicPolicy>> for TopicPolicies {
@@ -179,7 +181,7 @@ impl ValueType<Vec<TopicPolicy>> for TopicPolicies {
     }
 
     fn show(&self, value: &Vec<TopicPolicy>) -> String {
-        show_list(value.iter().map(TopicPolicy::to_text))
+        format_toml_list(value.iter().map(TopicPolicy::to_text))
     }
 
     fn expected(&self) -> String {
@@ -214,7 +216,7 @@ impl Config {
     }
 }
 
-/// A topic prefix with placeholders.
+/// The value type of a mount point: a topic prefix that may contain placeholders.
 pub(crate) struct MountPoint;
 
 impl ValueType<String> for MountPoint {
@@ -234,14 +236,14 @@ impl ValueType<String> for MountPoint {
 }
 
 /// Rejects settings that another setting would leave without effect.
-pub(crate) fn check(mqtt: &Mqtt, reader: &mut Reader) {
+pub(crate) fn check_conflicting_settings(mqtt: &Mqtt, reader: &mut Reader) {
     if !mqtt.retain_available && mqtt.topic_policies.iter().any(|policy| policy.retain) {
-        reader.report("mqtt.topic_policies", "`retain` requires mqtt.retain_available = true".to_owned());
+        reader.report_error("mqtt.topic_policies", "`retain` requires mqtt.retain_available = true".to_owned());
     }
     let lacks_kinds = mqtt.client_events.is_empty() && !reader.is_invalid("mqtt.client_events");
     if mqtt.client_event_format != ClientEventFormat::Events && lacks_kinds {
         let problem = "no events are selected: also set mqtt.client_events = [\"connected\", \"disconnected\"]";
-        reader.report("mqtt.client_event_format", problem.to_owned());
+        reader.report_error("mqtt.client_event_format", problem.to_owned());
     }
 }
 

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 /// Checks that a directory is writable, or could be created. Changes nothing.
 pub fn check_folder(path: &Path) -> Result<(), String> {
-    let existing = nearest_existing(path);
+    let existing = nearest_existing_path(path);
     if !existing.is_dir() {
         let subject = if existing == path { String::new() } else { format!("{} ", existing.display()) };
         return Err(format!("{}: {subject}is not a directory{}", path.display(), owner_and_mode(&existing)));
@@ -36,7 +36,7 @@ pub fn check_folder(path: &Path) -> Result<(), String> {
 #[must_use]
 pub fn explain(path: &Path, needed: &str, error: &io::Error) -> String {
     match error.kind() {
-        // Writing would create a missing file, so the error must be about its directory.
+        // A write would have created a missing file, so "not found" must refer to the file's directory.
         io::ErrorKind::NotFound => match path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             Some(parent) if needed == "write" && !parent.exists() => {
                 format!("the directory {} does not exist", parent.display())
@@ -56,7 +56,7 @@ pub fn explain(path: &Path, needed: &str, error: &io::Error) -> String {
 /// parent.
 fn permission_denied_message(path: &Path, needed: &str) -> String {
     let (user, group) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    let existing = nearest_existing(path);
+    let existing = nearest_existing_path(path);
     let mut line = format!("permission denied: Nightjar runs as user {user}, group {group} and needs {needed} access");
     if existing != path {
         let _ = write!(line, " in {}", existing.display());
@@ -72,7 +72,7 @@ fn owner_and_mode(path: &Path) -> String {
 }
 
 /// `path` itself, or the nearest parent directory that exists.
-fn nearest_existing(path: &Path) -> PathBuf {
+fn nearest_existing_path(path: &Path) -> PathBuf {
     let existing = path.ancestors().find(|path| path.exists());
     match existing {
         Some(there) if !there.as_os_str().is_empty() => there.to_owned(),

@@ -9,13 +9,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// synchronize their wall-clock time.
 #[derive(Clone, Debug)]
 pub struct Clock {
-    source: Source,
+    source: TimeSource,
     /// The wall-clock time of tick 0, in milliseconds since 1970; 0 if it was not set.
     start_time: Arc<AtomicU64>,
 }
 
 #[derive(Clone, Debug)]
-enum Source {
+enum TimeSource {
     /// The machine's clock. `started` is the time since boot at tick 0.
     Machine {
         started: Duration,
@@ -33,19 +33,19 @@ impl Clock {
     /// The machine's clock. Ticks count from this call.
     #[must_use]
     pub fn machine() -> Self {
-        Self::from_source(Source::Machine { started: since_boot() })
+        Self::from_source(TimeSource::Machine { started: time_since_boot() })
     }
 
     /// A clock that stays at `wall` and tick 0 until it is advanced.
     #[must_use]
     pub fn manual(wall: Wall) -> Self {
-        Self::from_source(Source::Manual(Arc::new(ManualClock {
+        Self::from_source(TimeSource::Manual(Arc::new(ManualClock {
             wall: AtomicU64::new(wall.0),
             tick: AtomicU64::new(0),
         })))
     }
 
-    fn from_source(source: Source) -> Self {
+    fn from_source(source: TimeSource) -> Self {
         Self { source, start_time: Arc::default() }
     }
 
@@ -53,7 +53,7 @@ impl Clock {
     #[must_use]
     pub fn now(&self) -> Wall {
         match self.start_time.load(Ordering::Relaxed) {
-            0 => self.machine_time(),
+            0 => self.machine_wall_time(),
             start_time => Wall(start_time.saturating_add(self.tick().0)),
         }
     }
@@ -61,7 +61,7 @@ impl Clock {
     /// The wall-clock time of tick 0 according to the machine's clock as it is set now.
     #[must_use]
     pub fn machine_start_time(&self) -> Wall {
-        Wall(self.machine_time().0.saturating_sub(self.tick().0))
+        Wall(self.machine_wall_time().0.saturating_sub(self.tick().0))
     }
 
     /// Sets the wall-clock time of tick 0. Wall-clock time is then derived from ticks, and ignores changes to the
@@ -76,11 +76,11 @@ impl Clock {
         self.start_time.load(Ordering::Relaxed) > 0
     }
 
-    fn machine_time(&self) -> Wall {
+    fn machine_wall_time(&self) -> Wall {
         match &self.source {
             // A system time before 1970 is treated as 1970.
-            Source::Machine { .. } => wall(),
-            Source::Manual(manual) => Wall(manual.wall.load(Ordering::SeqCst)),
+            TimeSource::Machine { .. } => wall(),
+            TimeSource::Manual(manual) => Wall(manual.wall.load(Ordering::SeqCst)),
         }
     }
 
@@ -88,8 +88,8 @@ impl Clock {
     #[must_use]
     pub fn tick(&self) -> Tick {
         match &self.source {
-            Source::Machine { started } => Tick(millis(since_boot().saturating_sub(*started))),
-            Source::Manual(manual) => Tick(manual.tick.load(Ordering::SeqCst)),
+            TimeSource::Machine { started } => Tick(millis(time_since_boot().saturating_sub(*started))),
+            TimeSource::Manual(manual) => Tick(manual.tick.load(Ordering::SeqCst)),
         }
     }
 
@@ -97,16 +97,16 @@ impl Clock {
     #[must_use]
     pub fn micros(&self) -> u64 {
         match &self.source {
-            Source::Machine { started } => {
-                u64::try_from(since_boot().saturating_sub(*started).as_micros()).unwrap_or(u64::MAX)
+            TimeSource::Machine { started } => {
+                u64::try_from(time_since_boot().saturating_sub(*started).as_micros()).unwrap_or(u64::MAX)
             }
-            Source::Manual(manual) => manual.tick.load(Ordering::SeqCst).saturating_mul(1000),
+            TimeSource::Manual(manual) => manual.tick.load(Ordering::SeqCst).saturating_mul(1000),
         }
     }
 
     /// Moves a manual clock forward, both wall-clock time and ticks. Has no effect on the machine's clock.
     pub fn advance(&self, by: Duration) {
-        if let Source::Manual(manual) = &self.source {
+        if let TimeSource::Manual(manual) = &self.source {
             manual.wall.fetch_add(millis(by), Ordering::SeqCst);
             manual.tick.fetch_add(millis(by), Ordering::SeqCst);
         }
@@ -114,7 +114,7 @@ impl Clock {
 
     /// Sets the wall-clock time of a manual clock, as an operator or NTP does. Ticks stay as they are.
     pub fn jump(&self, to: Wall) {
-        if let Source::Manual(manual) = &self.source {
+        if let TimeSource::Manual(manual) = &self.source {
             manual.wall.store(to.0, Ordering::SeqCst);
         }
     }
@@ -122,7 +122,7 @@ impl Clock {
 
 /// The time since boot, including time in suspend, because the timeouts of other nodes keep running while this machine
 /// is suspended. [`std::time::Instant`] does not advance during suspend.
-fn since_boot() -> Duration {
+fn time_since_boot() -> Duration {
     #[cfg(feature = "simulation")]
     if crate::simulation::is_running() {
         return crate::simulation::elapsed();
@@ -138,7 +138,7 @@ fn since_boot() -> Duration {
 /// The machine's monotonic time, for measurements where no [`Clock`] is available.
 #[must_use]
 pub fn uptime() -> Tick {
-    Tick(millis(since_boot()))
+    Tick(millis(time_since_boot()))
 }
 
 /// The CPU time that this process has used, summed over all cores.

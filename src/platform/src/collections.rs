@@ -5,7 +5,7 @@
 #[cfg(not(feature = "simulation"))]
 pub use {foldhash::fast::RandomState as FastState, std::hash::RandomState};
 
-/// A hash map. Create it with `default`.
+/// A hash map whose iteration order is reproducible in a simulation. Create it with `default`.
 pub type HashMap<K, V, S = RandomState> = std::collections::HashMap<K, V, S>;
 
 #[cfg(feature = "simulation")]
@@ -17,7 +17,7 @@ mod simulated {
 
     /// The default hasher, SipHash, with fixed keys in a simulation and random keys elsewhere.
     pub type RandomState = Keys<std::hash::RandomState, BuildHasherDefault<DefaultHasher>>;
-    /// A faster hash, with less resistance to chosen keys.
+    /// A hasher that is faster than SipHash, but less resistant to keys that an attacker chooses to collide.
     pub type FastState = Keys<foldhash::fast::RandomState, foldhash::fast::FixedState>;
 
     /// A hasher builder that uses `F` (fixed keys) in a simulation, and `R` (random keys) elsewhere.

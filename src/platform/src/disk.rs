@@ -64,7 +64,7 @@ pub fn clear_lost_blocks(file: &File, path: &Path, report: &mut dyn FnMut(u64, u
 #[must_use]
 #[allow(clippy::unnecessary_cast, reason = "the type depends on the target")]
 pub fn is_in_memory(path: &Path) -> bool {
-    // From statfs(2).
+    // The file system type numbers are listed in statfs(2).
     const TMPFS_MAGIC: u32 = 0x0102_1994;
     const RAMFS_MAGIC: u32 = 0x8584_58f6;
     os::is_linux()
@@ -74,15 +74,15 @@ pub fn is_in_memory(path: &Path) -> bool {
 /// The bytes that this thread has read from any file since its previous call. `None` on other systems.
 pub fn bytes_read_since_last_call() -> Option<usize> {
     thread_local! {
-        static COUNTERS: Option<File> = os::proc_path("thread-self/io").and_then(|path| File::open(path).ok());
-        static PREVIOUS_TOTAL: Cell<u64> = const { Cell::new(0) };
+        static THREAD_IO_COUNTERS_FILE: Option<File> = os::proc_path("thread-self/io").and_then(|path| File::open(path).ok());
+        static PREVIOUS_BYTES_READ: Cell<u64> = const { Cell::new(0) };
     }
-    let total: u64 = COUNTERS.with(|counters| {
+    let total: u64 = THREAD_IO_COUNTERS_FILE.with(|counters| {
         let mut text = [0; 32];
         let length = counters.as_ref()?.read_at(&mut text, 0).ok()?;
         str::from_utf8(&text[..length]).ok()?.lines().next()?.strip_prefix("rchar: ")?.parse().ok()
     })?;
-    Some(usize::try_from(total.saturating_sub(PREVIOUS_TOTAL.replace(total))).unwrap_or(usize::MAX))
+    Some(usize::try_from(total.saturating_sub(PREVIOUS_BYTES_READ.replace(total))).unwrap_or(usize::MAX))
 }
 
 /// The size of the file system that holds `path`, or that would hold it once it is created.

@@ -33,11 +33,12 @@ pub fn resident_bytes() -> (u64, u64) {
     (parse_kib_field(&status, "VmRSS:").unwrap_or(0), parse_kib_field(&status, "VmHWM:").unwrap_or(0))
 }
 
-/// The fallback without `/proc`. The peak is the highest value that this function has measured.
+/// The current and the peak resident memory in bytes, on systems without `/proc`. The peak is the highest value that
+/// this function has measured.
 fn portable_resident_bytes() -> (u64, u64) {
-    static PEAK: AtomicU64 = AtomicU64::new(0);
+    static PEAK_RESIDENT_BYTES: AtomicU64 = AtomicU64::new(0);
     let now = memory_stats::memory_stats().map_or(0, |stats| stats.physical_mem as u64);
-    (now, PEAK.fetch_max(now, Ordering::Relaxed).max(now))
+    (now, PEAK_RESIDENT_BYTES.fetch_max(now, Ordering::Relaxed).max(now))
 }
 
 /// Whether the allocator is glibc's, which is the only one that reports [`freed_bytes`] and reads the variables of
@@ -113,13 +114,17 @@ pub fn available_bytes() -> u64 {
     if crate::simulation::is_running() {
         return 16 << 30;
     }
-    static MACOS_MEMORY: LazyLock<Option<u64>> = LazyLock::new(|| {
-        // The system call needs `unsafe`, and the value never changes.
+    static MACOS_MEMORY_BYTES: LazyLock<Option<u64>> = LazyLock::new(|| {
+        // Run the `sysctl` program, because the system call would need `unsafe`. The memory size never changes, so once
+        // is enough.
         let output = std::process::Command::new("/usr/sbin/sysctl").args(["-n", "hw.memsize"]).output().ok()?;
         str::from_utf8(&output.stdout).ok()?.trim().parse().ok()
     });
-    let available =
-        if cfg!(target_os = "macos") { MACOS_MEMORY.unwrap_or(u64::MAX) } else { available_under_root(Path::new("/")) };
+    let available = if cfg!(target_os = "macos") {
+        MACOS_MEMORY_BYTES.unwrap_or(u64::MAX)
+    } else {
+        available_under_root(Path::new("/"))
+    };
     available.min(ADDRESSABLE_BYTES)
 }
 
@@ -128,8 +133,10 @@ fn available_under_root(root: &Path) -> u64 {
     let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap_or_default();
     let machine = parse_kib_field(&read("proc/meminfo"), "MemTotal:").unwrap_or(u64::MAX);
     let (groups, mounts) = (read("proc/self/cgroup"), read("proc/self/mountinfo"));
-    let limits =
-        mounts.lines().filter_map(CgroupHierarchy::parse).filter_map(|hierarchy| hierarchy.limit(root, &groups));
+    let limits = mounts
+        .lines()
+        .filter_map(CgroupHierarchy::parse)
+        .filter_map(|hierarchy| hierarchy.lowest_memory_limit(root, &groups));
     limits.fold(machine, u64::min)
 }
 
@@ -142,10 +149,10 @@ fn parse_kib_field(list: &str, key: &str) -> Option<u64> {
 /// A mounted cgroup hierarchy that can limit memory.
 struct CgroupHierarchy<'a> {
     /// The cgroup at the root of the mount. A container often sees only its own cgroup.
-    group: &'a str,
-    mount: &'a str,
+    root_cgroup: &'a str,
+    mount_point: &'a str,
     /// The names of the files that contain a cgroup's limits.
-    files: &'static [&'static str],
+    limit_file_names: &'static [&'static str],
     /// Whether the controller list in a line of `/proc/self/cgroup` refers to this hierarchy.
     matches_controllers: fn(&str) -> bool,
 }
@@ -160,29 +167,34 @@ impl<'a> CgroupHierarchy<'a> {
         match (kind.next()?, kind.nth(1)?) {
             // Above `memory.high`, the kernel throttles the cgroup until it releases memory.
             ("cgroup2", _) => Some(Self {
-                group,
-                mount,
-                files: &["memory.max", "memory.high"],
+                root_cgroup: group,
+                mount_point: mount,
+                limit_file_names: &["memory.max", "memory.high"],
                 matches_controllers: |names| names.is_empty(),
             }),
             ("cgroup", options) if options.split(',').any(|option| option == "memory") => {
                 let matches_controllers = |names: &str| names.split(',').any(|name| name == "memory");
-                Some(Self { group, mount, files: &["memory.limit_in_bytes"], matches_controllers })
+                Some(Self {
+                    root_cgroup: group,
+                    mount_point: mount,
+                    limit_file_names: &["memory.limit_in_bytes"],
+                    matches_controllers,
+                })
             }
             _ => None,
         }
     }
 
     /// The lowest limit of this process's cgroup and its ancestors. `groups` is the content of `/proc/self/cgroup`.
-    fn limit(&self, root: &Path, groups: &str) -> Option<u64> {
+    fn lowest_memory_limit(&self, root: &Path, groups: &str) -> Option<u64> {
         let own = groups.lines().find_map(|line| {
             let (names, group) = line.split_once(':')?.1.split_once(':')?;
             (self.matches_controllers)(names).then_some(group)
         })?;
-        let below = Path::new(own).strip_prefix(self.group).unwrap_or(Path::new(""));
-        let mount: PathBuf = root.join(self.mount.trim_start_matches('/'));
+        let below = Path::new(own).strip_prefix(self.root_cgroup).unwrap_or(Path::new(""));
+        let mount: PathBuf = root.join(self.mount_point.trim_start_matches('/'));
         let folders = below.ancestors().map(|group| mount.join(group));
-        let limits = folders.flat_map(|folder| self.files.iter().map(move |file| folder.join(file)));
+        let limits = folders.flat_map(|folder| self.limit_file_names.iter().map(move |file| folder.join(file)));
         limits.filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok()).min()
     }
 }

@@ -16,9 +16,9 @@ use std::time::Duration;
 pub use tokio::io::Interest;
 pub use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
-/// The kernel probes a silent peer after this time.
+/// The idle time after which the kernel starts to send TCP keep-alive probes.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
-/// The interval between probes, until the kernel closes the connection.
+/// The interval between TCP keep-alive probes to a peer that does not respond.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The part of an address that rate limits apply to. For IPv6 this is the /64 network, because a site controls all
@@ -75,7 +75,7 @@ pub fn socket_pair() -> io::Result<(UnixStream, std::os::unix::net::UnixStream)>
     Ok((UnixStream::from_std(ours)?, theirs))
 }
 
-/// A connected stream socket of either family.
+/// A connected TCP or Unix stream socket.
 pub trait Stream: AsFd {
     /// Runs `operation` if the socket is ready for `interest`. If the operation would block, the readiness is cleared
     /// until the kernel reports it again.
@@ -192,7 +192,7 @@ mod tests {
         let listener = bind(([127, 0, 0, 1], 0).into(), true, 16).unwrap();
         let address = listener.local_addr().unwrap();
         assert_eq!(ensure_free(address).unwrap_err().kind(), io::ErrorKind::AddrInUse);
-        // Connections in TIME_WAIT do not count.
+        // Connections in TIME_WAIT must not make the address count as being in use.
         let (ours, theirs) = tokio::join!(listener.accept(), TcpStream::connect(address));
         drop((ours, listener));
         drop(theirs);

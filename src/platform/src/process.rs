@@ -20,7 +20,7 @@ pub fn stderr_identity() -> Option<String> {
 /// spaces.
 #[must_use]
 pub fn find_with_argument(name: &str, file: &Path) -> Option<u32> {
-    let file = file_identity(file)?;
+    let file = device_and_inode(file)?;
     match os::proc_path("") {
         Some(proc) => find_in_proc(&proc, name, file),
         None => find_with_ps(name, file),
@@ -33,7 +33,7 @@ pub fn working_directory(process: u32) -> Option<PathBuf> {
     fs::read_link(os::proc_path(&format!("{process}/cwd"))?).ok()
 }
 
-fn file_identity(path: &Path) -> Option<(u64, u64)> {
+fn device_and_inode(path: &Path) -> Option<(u64, u64)> {
     fs::metadata(path).ok().map(|found| (found.dev(), found.ino()))
 }
 
@@ -48,8 +48,10 @@ fn find_in_proc(proc: &Path, name: &str, file: (u64, u64)) -> Option<u32> {
                 // `/proc/PID/root` is unreadable for another user's process, so also try the path in our own root
                 // directory.
                 let found = match path.strip_prefix("/") {
-                    Ok(below) => file_identity(&directory.join("root").join(below)).or_else(|| file_identity(path)),
-                    Err(_) => file_identity(&directory.join("cwd").join(path)),
+                    Ok(below) => {
+                        device_and_inode(&directory.join("root").join(below)).or_else(|| device_and_inode(path))
+                    }
+                    Err(_) => device_and_inode(&directory.join("cwd").join(path)),
                 };
                 found == Some(file)
             })
@@ -61,7 +63,7 @@ fn find_with_ps(name: &str, file: (u64, u64)) -> Option<u32> {
     String::from_utf8_lossy(&output.stdout).lines().find_map(|line| {
         let mut words = line.split_whitespace();
         let (process, program) = (words.next()?.parse().ok()?, Path::new(words.next()?));
-        let is_file = |argument: &Path| argument.is_absolute() && file_identity(argument) == Some(file);
+        let is_file = |argument: &Path| argument.is_absolute() && device_and_inode(argument) == Some(file);
         (program.ends_with(name) && words.map(Path::new).any(is_file)).then_some(process)
     })
 }

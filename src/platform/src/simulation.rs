@@ -56,11 +56,11 @@ pub fn run<F: Future>(seed: u64, main: F) -> F::Output {
             drop(OBSERVER.take());
         }
     }
-    report_panics();
+    install_panic_hook();
     let _reset = ResetOnDrop;
     let idle = Arc::new(Notify::new());
     let mut builder = Builder::new_current_thread();
-    builder.enable_all().start_paused(true).on_thread_unpark(advance_time).on_thread_park({
+    builder.enable_all().start_paused(true).on_thread_unpark(report_elapsed_time).on_thread_park({
         let idle = Arc::clone(&idle);
         move || {
             if POLL_COUNT.get() != POLL_COUNT_WHEN_IDLE.get() {
@@ -133,7 +133,7 @@ fn count_poll() {
     POLL_COUNT.set(POLL_COUNT.get() + 1);
 }
 
-fn advance_time() {
+fn report_elapsed_time() {
     let Some(start) = START_INSTANT.get() else { return };
     let now = nightjar_base::millis(start.elapsed());
     let passed = now - ELAPSED_MS.replace(now);
@@ -142,8 +142,8 @@ fn advance_time() {
     }
 }
 
-/// Keeps simulated time from advancing while any task can run. By itself, tokio would advance it even though a socket
-/// has become ready.
+/// Keeps simulated time from advancing while any task can run. By itself, tokio would advance the time even though a
+/// socket has become ready.
 async fn hold_time_until_idle(idle: Arc<Notify>) {
     loop {
         let is_busy = observer().is_some_and(|observer| observer.idle());
@@ -162,9 +162,9 @@ async fn hold_time_until_idle(idle: Arc<Notify>) {
 }
 
 /// Passes each panic on a simulation's thread to its observer. tokio would only drop the task.
-fn report_panics() {
-    static INSTALL: Once = Once::new();
-    INSTALL.call_once(|| {
+fn install_panic_hook() {
+    static INSTALL_PANIC_HOOK: Once = Once::new();
+    INSTALL_PANIC_HOOK.call_once(|| {
         let previous = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             previous(panic);

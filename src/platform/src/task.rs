@@ -133,7 +133,7 @@ pub async fn yield_now() {
     tokio::task::yield_now().await;
 }
 
-/// Sleeps.
+/// Suspends the current task for `duration`.
 pub async fn sleep(duration: Duration) {
     tokio::time::sleep(duration).await;
 }
@@ -143,7 +143,7 @@ pub fn timer(duration: Duration) -> Sleep {
     tokio::time::sleep(duration)
 }
 
-/// Ticks every `period`, first after one period. Missed ticks are skipped.
+/// Creates a timer that ticks every `period`, starting one period from now. Missed ticks are skipped.
 #[must_use]
 pub fn interval(period: Duration) -> Interval {
     let mut interval = tokio::time::interval_at(tokio::time::Instant::now() + period, period);

@@ -35,7 +35,7 @@ impl fmt::Display for Escaped<'_> {
             match character {
                 '"' => f.write_str("\\\"")?,
                 '\\' => f.write_str("\\\\")?,
-                hidden if is_hidden(hidden) => write!(f, "\\u{{{:x}}}", u32::from(hidden))?,
+                hidden if is_invisible_or_control(hidden) => write!(f, "\\u{{{:x}}}", u32::from(hidden))?,
                 plain => f.write_char(plain)?,
             }
         }
@@ -62,7 +62,7 @@ pub fn percent_encode(text: &str) -> String {
 
 /// Whether a character is a control character, a line or paragraph separator, a zero-width character, a mark of writing
 /// direction or a tag.
-fn is_hidden(character: char) -> bool {
+fn is_invisible_or_control(character: char) -> bool {
     character.is_control()
         || matches!(
             character,

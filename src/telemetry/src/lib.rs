@@ -65,19 +65,22 @@ pub enum Error {
 /// Sets up logging for the whole process. A log file inside the directory `private` is readable only by its owner.
 #[doc(hidden)]
 pub fn install(log: &Log, private: Option<&Path>) -> Result<Guard, Error> {
-    let format_lost: writer::FormatLost = match log.format {
+    let format_lost: writer::LostLinesFormatter = match log.format {
         Format::Text => |count| format!("WARN log lines lost count={count}"),
         Format::Json => |count| format!("{{\"level\":\"WARN\",\"message\":\"log lines lost\",\"count\":{count}}}"),
     };
     let out: Box<dyn Write + Send> = match &log.file {
         Some(path) => {
-            let file = log_file::LogFile::open(path, private.is_some_and(|folder| log_file::is_inside(folder, path)));
+            let file = log_file::LogFile::open(
+                path,
+                private.is_some_and(|folder| log_file::is_inside_directory(folder, path)),
+            );
             Box::new(file.map_err(|source| Error::File { path: path.clone(), source })?)
         }
         None => Box::new(std::io::stderr()),
     };
     let writer = writer::start(out, log.file.is_none() && is_stderr_journald(), format_lost)?;
-    let (level, handle) = reload::Layer::new(filter(log.level));
+    let (level, handle) = reload::Layer::new(filter_for_level(log.level));
     let layer = tracing_subscriber::fmt::layer().with_writer(writer).with_target(false);
     let registry = tracing_subscriber::registry().with(level);
     match log.format {
@@ -91,16 +94,16 @@ pub fn install(log: &Log, private: Option<&Path>) -> Result<Guard, Error> {
         }
     }
     .map_err(|_| Error::AlreadySetUp)?;
-    LEVEL.set((handle, Mutex::new(log.level))).map_err(|_| Error::AlreadySetUp)?;
+    CURRENT_LOG_LEVEL.set((handle, Mutex::new(log.level))).map_err(|_| Error::AlreadySetUp)?;
     Ok(Guard(()))
 }
 
 /// Flushes the log, and then writes a fatal error to standard error. Under journald, each line has the error priority.
 pub fn print_failure(text: &str) {
     flush();
-    let priority = if is_stderr_journald() { writer::priority(tracing::Level::ERROR) } else { "" };
+    let priority = if is_stderr_journald() { writer::journald_priority_prefix(tracing::Level::ERROR) } else { "" };
     let mut out = std::io::stderr().lock();
-    // There is nowhere to report that this fails.
+    // Ignore write errors, because there is nowhere left to report them.
     let _ = text.lines().try_for_each(|line| writeln!(out, "{priority}{line}"));
 }
 
@@ -111,26 +114,26 @@ fn is_stderr_journald() -> bool {
 }
 
 /// The current log level, and the handle that changes it at run time.
-static LEVEL: OnceLock<(reload::Handle<Targets, Registry>, Mutex<Level>)> = OnceLock::new();
+static CURRENT_LOG_LEVEL: OnceLock<(reload::Handle<Targets, Registry>, Mutex<Level>)> = OnceLock::new();
 
 /// The current log level, or `None` before logging is set up.
 #[must_use]
 pub fn level() -> Option<Level> {
-    LEVEL.get().map(|(_, level)| *level.lock())
+    CURRENT_LOG_LEVEL.get().map(|(_, level)| *level.lock())
 }
 
 /// Changes the level of the log.
 pub fn set_level(new: Level) {
-    if let Some((handle, level)) = LEVEL.get() {
+    if let Some((handle, level)) = CURRENT_LOG_LEVEL.get() {
         *level.lock() = new;
         // This fails only if the `tracing` subscriber was dropped, and then nothing is logged anyway.
-        let _ = handle.modify(|current| *current = filter(new));
+        let _ = handle.modify(|current| *current = filter_for_level(new));
     }
 }
 
 /// The `tracing` filter for a log level. openraft is filtered more strictly, because it logs at higher severities than
 /// other crates and logs its shutdown as an error. The cluster crate itself logs the events that an operator needs.
-fn filter(level: Level) -> Targets {
+fn filter_for_level(level: Level) -> Targets {
     let (nightjar, raft) = match level {
         Level::Error => (LevelFilter::ERROR, LevelFilter::OFF),
         Level::Warn => (LevelFilter::WARN, LevelFilter::OFF),

@@ -15,7 +15,7 @@ pub(super) struct LogFile {
 }
 
 /// Whether `file` is in `folder` or a subdirectory, after resolving symlinks.
-pub(super) fn is_inside(folder: &Path, file: &Path) -> bool {
+pub(super) fn is_inside_directory(folder: &Path, file: &Path) -> bool {
     let parent = std::path::absolute(file).ok().and_then(|file| file.parent()?.canonicalize().ok());
     parent.zip(folder.canonicalize().ok()).is_some_and(|(parent, folder)| parent.starts_with(folder))
 }
@@ -27,7 +27,7 @@ impl LogFile {
         let file = OpenOptions::new().create(true).append(true).mode(mode).open(path)?;
         let found = file.metadata()?;
         if is_private && found.is_file() {
-            // This fails if the file belongs to another user, and its permissions are then unchanged.
+            // Setting the permissions fails if the file belongs to another user. They are then left unchanged.
             let _ = file.set_permissions(Permissions::from_mode(mode));
         }
         Ok(Self { path: path.to_owned(), file, id: (found.dev(), found.ino()), is_private })

@@ -22,25 +22,25 @@ const WRITTEN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_WRITTEN_POLLS: usize = 500;
 /// How long lines are collected before they are written together. Waking the thread and writing for each line would
 /// cost more than the connection that the line is about.
-const BATCH_DELAY: Duration = Duration::from_millis(10);
+const WRITE_BATCH_DELAY: Duration = Duration::from_millis(10);
 /// The maximum time that a flush waits, in case the reader of the log has stopped reading.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-static LOG: OnceLock<Sender> = OnceLock::new();
+static GLOBAL_LOG_SENDER: OnceLock<Sender> = OnceLock::new();
 
 #[derive(Clone, Debug)]
-pub(super) struct Sender(Arc<Shared>);
+pub(super) struct Sender(Arc<WriterState>);
 
 #[derive(Debug)]
-struct Shared {
+struct WriterState {
     max_lines: usize,
     /// Whether lines begin with a priority prefix for journald (sd-daemon(3)).
-    with_priorities: bool,
+    has_journald_prefixes: bool,
     queue: Mutex<Queue>,
-    /// Notified when there is something to write.
-    wakeup: Condvar,
-    /// Notified when something was written.
-    written: Condvar,
+    /// Wakes the writer thread when there are lines to write.
+    lines_queued: Condvar,
+    /// Wakes the threads that wait for a flush, after a batch of lines was written.
+    lines_written: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -48,7 +48,7 @@ struct Queue {
     text: Vec<u8>,
     line_count: usize,
     /// The number of lines that were dropped because the queue was full, and whose loss is not logged yet.
-    lost_lines: u64,
+    lost_line_count: u64,
     /// The total number of lines ever queued.
     total_lines_queued: u64,
     total_lines_written: u64,
@@ -59,26 +59,31 @@ struct Queue {
 }
 
 /// Formats the line that reports how many lines were lost.
-pub(super) type FormatLost = fn(u64) -> String;
+pub(super) type LostLinesFormatter = fn(u64) -> String;
 
 /// Starts the writer thread.
-pub(super) fn start(out: Box<dyn Write + Send>, with_priorities: bool, lost: FormatLost) -> io::Result<Sender> {
-    let sender = start_thread(out, (MAX_QUEUED_LINES, with_priorities), lost)?;
-    // A process has one log. If one exists already, the caller fails and [`flush`] keeps using the first.
-    let _ = LOG.set(sender.clone());
+pub(super) fn start(
+    out: Box<dyn Write + Send>,
+    has_journald_prefixes: bool,
+    lost: LostLinesFormatter,
+) -> io::Result<Sender> {
+    let sender = start_writer_thread(out, (MAX_QUEUED_LINES, has_journald_prefixes), lost)?;
+    // A process has only one log. If it exists already, the caller's setup fails, and [`flush`] keeps using the
+    // existing log.
+    let _ = GLOBAL_LOG_SENDER.set(sender.clone());
     Ok(sender)
 }
 
 /// Waits until all lines so far are written, or until [`FLUSH_TIMEOUT`].
 pub fn flush() {
-    if let Some(log) = LOG.get() {
+    if let Some(log) = GLOBAL_LOG_SENDER.get() {
         log.flush();
     }
 }
 
 /// The async version of [`flush`].
 pub async fn written() {
-    let Some(Sender(log)) = LOG.get() else { return };
+    let Some(Sender(log)) = GLOBAL_LOG_SENDER.get() else { return };
     let wanted = log.queue.lock().total_lines_queued;
     for _ in 0..MAX_WRITTEN_POLLS {
         {
@@ -87,44 +92,44 @@ pub async fn written() {
                 return;
             }
             queue.is_flushing = true;
-            log.wakeup.notify_one();
+            log.lines_queued.notify_one();
         }
         task::sleep(WRITTEN_POLL_INTERVAL).await;
     }
 }
 
-fn start_thread(
+fn start_writer_thread(
     out: Box<dyn Write + Send>,
-    (max_lines, with_priorities): (usize, bool),
-    lost: FormatLost,
+    (max_lines, has_journald_prefixes): (usize, bool),
+    lost: LostLinesFormatter,
 ) -> io::Result<Sender> {
-    let (queue, wakeup, written) = (Mutex::default(), Condvar::new(), Condvar::new());
-    let shared = Shared { max_lines, with_priorities, queue, wakeup, written };
+    let (queue, lines_queued, lines_written) = (Mutex::default(), Condvar::new(), Condvar::new());
+    let shared = WriterState { max_lines, has_journald_prefixes, queue, lines_queued, lines_written };
     let sender = Sender(Arc::new(shared));
     let shared = Arc::clone(&sender.0);
     task::thread("log", move || run(out, &shared, lost))?;
     Ok(sender)
 }
 
-fn run(mut out: Box<dyn Write + Send>, shared: &Shared, format_lost: FormatLost) {
+fn run(mut out: Box<dyn Write + Send>, shared: &WriterState, format_lost: LostLinesFormatter) {
     let mut text = Vec::new();
     loop {
         let mut queue = shared.queue.lock();
-        while queue.line_count == 0 && queue.lost_lines == 0 {
-            shared.wakeup.wait(&mut queue);
+        while queue.line_count == 0 && queue.lost_line_count == 0 {
+            shared.lines_queued.wait(&mut queue);
         }
         if !queue.is_flushing {
-            shared.wakeup.wait_for(&mut queue, BATCH_DELAY);
+            shared.lines_queued.wait_for(&mut queue, WRITE_BATCH_DELAY);
         }
         std::mem::swap(&mut text, &mut queue.text);
-        let lost = std::mem::take(&mut queue.lost_lines);
+        let lost = std::mem::take(&mut queue.lost_line_count);
         let accepted = queue.total_lines_queued;
         queue.line_count = 0;
         drop(queue);
         // Ignore write errors, because there is nowhere to report a failure of the log itself.
         let _ = out.write_all(&text);
         if lost > 0 {
-            let priority = if shared.with_priorities { priority(Level::WARN) } else { "" };
+            let priority = if shared.has_journald_prefixes { journald_priority_prefix(Level::WARN) } else { "" };
             let _ = writeln!(out, "{priority}{}", format_lost(lost));
         }
         let _ = out.flush();
@@ -132,12 +137,12 @@ fn run(mut out: Box<dyn Write + Send>, shared: &Shared, format_lost: FormatLost)
         let mut queue = shared.queue.lock();
         (queue.total_lines_written, queue.is_flushing, queue.has_timed_out) =
             (accepted, queue.total_lines_queued > accepted && queue.is_flushing, false);
-        shared.written.notify_all();
+        shared.lines_written.notify_all();
     }
 }
 
 /// The line prefix from which journald reads the priority.
-pub(super) fn priority(level: Level) -> &'static str {
+pub(super) fn journald_priority_prefix(level: Level) -> &'static str {
     match level {
         Level::ERROR => "<3>",
         Level::WARN => "<4>",
@@ -150,14 +155,14 @@ impl Sender {
     fn push(&self, line: &[u8], is_audit: bool) {
         let mut queue = self.0.queue.lock();
         if queue.line_count >= self.0.max_lines * if is_audit { AUDIT_QUEUE_FACTOR } else { 1 } {
-            queue.lost_lines += 1;
+            queue.lost_line_count += 1;
             return;
         }
         queue.text.extend_from_slice(line);
         queue.line_count += 1;
         queue.total_lines_queued += 1;
         if queue.line_count == 1 {
-            self.0.wakeup.notify_one();
+            self.0.lines_queued.notify_one();
         }
     }
 
@@ -166,8 +171,8 @@ impl Sender {
         let wanted = queue.total_lines_queued;
         while queue.total_lines_written < wanted && !queue.has_timed_out {
             queue.is_flushing = true;
-            self.0.wakeup.notify_one();
-            if self.0.written.wait_for(&mut queue, FLUSH_TIMEOUT).timed_out() {
+            self.0.lines_queued.notify_one();
+            if self.0.lines_written.wait_for(&mut queue, FLUSH_TIMEOUT).timed_out() {
                 queue.has_timed_out = true;
             }
         }
@@ -190,7 +195,8 @@ impl<'a> MakeWriter<'a> for Sender {
     }
 
     fn make_writer_for(&'a self, event: &Metadata<'_>) -> Event<'a> {
-        let line = if self.0.with_priorities { priority(*event.level()).into() } else { Vec::new() };
+        let line =
+            if self.0.has_journald_prefixes { journald_priority_prefix(*event.level()).into() } else { Vec::new() };
         Event { sender: self, line, is_error: *event.level() == Level::ERROR, is_audit: event.target() == crate::AUDIT }
     }
 }
@@ -249,7 +255,7 @@ mod tests {
     #[test]
     fn lines_are_written_complete_and_in_order() {
         let out = GatedWriter::default();
-        let log = start_thread(Box::new(out.clone()), (8, false), format_lost).unwrap();
+        let log = start_writer_thread(Box::new(out.clone()), (8, false), format_lost).unwrap();
         for line in ["one\n", "two\n"] {
             let mut event = log.make_writer();
             let (start, rest) = line.split_at(2);
@@ -263,7 +269,7 @@ mod tests {
     #[test]
     fn lines_are_dropped_and_counted_while_the_reader_is_blocked() {
         let out = GatedWriter::default();
-        let log = start_thread(Box::new(out.clone()), (4, false), format_lost).unwrap();
+        let log = start_writer_thread(Box::new(out.clone()), (4, false), format_lost).unwrap();
         let closed_gate = out.gate.lock().unwrap();
         // At most one batch is being written and four lines wait; no call blocks.
         for _ in 0..100 {

@@ -19,19 +19,19 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use tungstenite::protocol::Role;
 
-/// The first byte of a TLS handshake record, and the first byte of a CONNECT packet.
+/// The first byte of a TLS handshake record.
 const TLS_HANDSHAKE_FIRST_BYTE: u8 = 0x16;
 const CONNECT_FIRST_BYTE: u8 = 0x10;
-/// The maximum number of bytes that are read and discarded after a rejected request, and the size of each read.
+/// The maximum number of bytes that are read and discarded after a rejected request.
 const MAX_DRAINED_BYTES: usize = 64 * 1024;
 const DRAIN_BUFFER_BYTES: usize = 2048;
 
 /// The protocols of a listener.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// MQTT without WebSocket.
+    /// Whether the listener accepts MQTT without WebSocket.
     pub mqtt: bool,
-    /// MQTT in WebSocket frames.
+    /// The restrictions for MQTT over WebSocket, or `None` if the listener does not accept WebSockets.
     pub websocket: Option<WebSocket>,
     /// The TLS configuration, if the listener uses TLS.
     pub tls: Option<Arc<Tls>>,
@@ -49,7 +49,7 @@ impl Options {
     /// Whether `remote` is a proxy that may report the client's address.
     #[must_use]
     pub fn trusts_proxy(&self, remote: &ClientAddress) -> bool {
-        *remote != ClientAddress::Unix && is_trusted(remote, self)
+        *remote != ClientAddress::Unix && is_trusted_proxy(remote, self)
     }
 }
 
@@ -68,7 +68,7 @@ pub struct Accepted {
     pub socket: Socket,
     /// The client's address.
     pub remote: ClientAddress,
-    /// The transport.
+    /// The connection's transport, such as TCP, TLS or WebSocket.
     pub kind: TransportKind,
     /// The result of the TLS handshake.
     pub tls: Option<TlsInfo>,
@@ -112,19 +112,19 @@ pub enum AcceptError {
     /// The WebSocket handshake failed, or the HTTP request was not a WebSocket upgrade.
     #[error("HTTP: {0}")]
     Http(&'static str),
-    /// A TLS handshake on a listener without TLS.
+    /// The client started a TLS handshake on a listener without TLS.
     #[error("TLS on a listener without TLS: set certificate and key, or connect without TLS")]
     TlsOnPlain,
-    /// A protocol other than TLS on a listener with TLS.
+    /// The client used a protocol other than TLS on a listener with TLS.
     #[error("no TLS on a listener with TLS: connect with TLS (mqtts://, wss://)")]
     PlainOnTls,
     /// The shared memory limit for incomplete handshakes is reached.
     #[error("the memory limit for incomplete handshakes is reached")]
     Full,
-    /// Neither MQTT nor another known protocol.
+    /// The client's first bytes belong neither to MQTT nor to another known protocol.
     #[error("first packet is not CONNECT [MQTT-3.1.0-1]")]
     NotConnect,
-    /// MQTT on a listener that only accepts WebSockets.
+    /// The client sent plain MQTT to a listener that accepts only WebSockets.
     #[error("MQTT without WebSocket on a listener that only accepts WebSocket")]
     NotWebSocket,
 }
@@ -193,10 +193,10 @@ pub async fn accept_within(
     let mut common_name = None;
     let mut is_relayed = false;
     if options.proxy_protocol {
-        if !is_trusted(&socket_peer, options) {
+        if !is_trusted_proxy(&socket_peer, options) {
             return Err(AcceptError::Untrusted);
         }
-        match proxy::read_header(&raw).await.map_err(AcceptError::classify_before_first_byte)? {
+        match proxy::read_proxy_header(&raw).await.map_err(AcceptError::classify_before_first_byte)? {
             ProxyHeader::Client { address, common_name: name } => {
                 remote = ClientAddress::Ip(address);
                 common_name = name;
@@ -217,7 +217,7 @@ pub async fn accept_within(
             // Explain the mistake to an HTTP client. A plain MQTT client could not read a TLS alert, so it gets no
             // response.
             if first.is_ascii_alphabetic() {
-                pending.refuse_http("this port speaks TLS: use https:// or wss://").await;
+                pending.send_bad_request("this port speaks TLS: use https:// or wss://").await;
             }
             return Err(AcceptError::PlainOnTls);
         }
@@ -237,7 +237,7 @@ pub async fn accept_within(
     Ok(pending.into_accepted(is_websocket, read_ahead))
 }
 
-fn is_trusted(remote: &ClientAddress, options: &Options) -> bool {
+fn is_trusted_proxy(remote: &ClientAddress, options: &Options) -> bool {
     match remote.ip() {
         Some(ip) => {
             let ip = ip.to_canonical();
@@ -275,7 +275,7 @@ struct PendingConnection<'o> {
 impl PendingConnection<'_> {
     async fn tls_handshake(&mut self) -> Result<(), AcceptError> {
         let Some(tls) = &self.options.tls else { return Ok(()) };
-        let hello = self.layered.read_hello().await?;
+        let hello = self.layered.read_client_hello().await?;
         let (connection, loaded) = tls.new_connection(client_hello::max_record_content(&hello))?;
         match self.layered.run_tls_handshake(connection.into(), &hello).await {
             Err(HandshakeError::Tls(error)) => return Err(AcceptError::from_tls_error(take_refused_name(), error)),
@@ -336,7 +336,7 @@ impl PendingConnection<'_> {
             match http::parse_request(self.layered.layers.inbox(), self.options.websocket.as_ref()) {
                 Request::Partial => self.layered.receive_more().await?,
                 Request::Refused { response: answer, why, origin } => {
-                    self.send_response(&answer).await;
+                    self.send_final_http_response(&answer).await;
                     return Err(origin.map_or(AcceptError::Http(why), AcceptError::Origin));
                 }
                 Request::Upgrade { response: answer, length, forwarded, is_relayed } => {
@@ -368,8 +368,8 @@ impl PendingConnection<'_> {
         }
     }
 
-    async fn send_response(&mut self, answer: &str) {
-        // Errors do not matter, since the connection ends.
+    async fn send_final_http_response(&mut self, answer: &str) {
+        // Ignore write errors, because the connection is closed next.
         if self.layered.layers.queue_output(answer.as_bytes()).is_ok() && self.layered.flush().await.is_ok() {
             self.layered.layers.close(&self.layered.raw);
             // Closing a socket with unread data resets it, which may discard the response. Read only a limited amount,
@@ -383,12 +383,12 @@ impl PendingConnection<'_> {
         }
     }
 
-    async fn refuse_http(&mut self, why: &'static str) {
+    async fn send_bad_request(&mut self, why: &'static str) {
         let answer = format!(
             "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\n\
              Connection: close\r\n\r\n{why}\n",
             why.len() + 1
         );
-        self.send_response(&answer).await;
+        self.send_final_http_response(&answer).await;
     }
 }

@@ -12,7 +12,7 @@ const MAX_PENDING_CONNECTIONS: usize = 1 << 16;
 /// A listening socket that is not yet registered with a runtime.
 #[derive(Debug)]
 pub enum Bound {
-    /// TCP.
+    /// A bound TCP socket.
     Tcp(std::net::TcpListener),
     /// A Unix socket.
     Unix(std::os::unix::net::UnixListener),
@@ -97,7 +97,7 @@ impl Bound {
 /// A listening socket on one thread's runtime.
 #[derive(Debug)]
 pub enum Acceptor {
-    /// TCP.
+    /// A listening TCP socket.
     Tcp(TcpListener),
     /// A Unix socket.
     Unix(UnixListener),
@@ -106,7 +106,7 @@ pub enum Acceptor {
 /// A newly accepted connection, from which no MQTT bytes have been read yet.
 #[derive(Debug)]
 pub enum NewSocket {
-    /// TCP, with the peer's address.
+    /// A TCP connection, with the peer's address.
     Tcp(TcpStream, SocketAddr),
     /// A Unix socket.
     Unix(UnixStream),

@@ -32,9 +32,9 @@ pub fn summarize(der: &CertificateDer<'_>) -> Result<CertificateSummary, String>
     Ok(CertificateSummary {
         subject: certificate.subject().to_string(),
         issuer: certificate.issuer().to_string(),
-        names: names(&certificate),
-        valid_from: wall_time(certificate.validity().not_before.timestamp()),
-        valid_until: wall_time(certificate.validity().not_after.timestamp()),
+        names: subject_alternative_names(&certificate),
+        valid_from: wall_from_unix_seconds(certificate.validity().not_before.timestamp()),
+        valid_until: wall_from_unix_seconds(certificate.validity().not_after.timestamp()),
         is_authority: certificate.is_ca(),
     })
 }
@@ -50,15 +50,15 @@ pub(super) fn is_self_issued(der: &CertificateDer<'_>) -> bool {
     parse(der).is_ok_and(|certificate| certificate.issuer() == certificate.subject())
 }
 
-fn wall_time(seconds: i64) -> Wall {
+fn wall_from_unix_seconds(seconds: i64) -> Wall {
     Wall(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
 }
 
 /// The expiry and the host names of a server certificate.
 pub(super) fn expiry_and_hosts(der: &CertificateDer<'_>) -> Result<(Wall, Vec<String>), String> {
     let certificate = parse(der)?;
-    let until = wall_time(certificate.validity().not_after.timestamp());
-    Ok((until, names(&certificate).into_iter().map(|name| name.to_ascii_lowercase()).collect()))
+    let until = wall_from_unix_seconds(certificate.validity().not_after.timestamp());
+    Ok((until, subject_alternative_names(&certificate).into_iter().map(|name| name.to_ascii_lowercase()).collect()))
 }
 
 /// Completes a chain that has only a leaf certificate with intermediates from `authorities`, as OpenSSL does. A peer
@@ -84,7 +84,7 @@ pub(super) struct ServerNames {
     /// The subject's common name.
     pub(super) common: Option<String>,
     /// The alternative names.
-    alternatives: Vec<String>,
+    alternative_names: Vec<String>,
 }
 
 /// The names in a server certificate.
@@ -92,7 +92,7 @@ pub(super) fn server_names(der: &CertificateDer<'_>) -> Result<ServerNames, Stri
     let certificate = parse(der)?;
     let has_alternative_names = !matches!(certificate.subject_alternative_name(), Ok(None));
     let common = certificate.subject().iter_common_name().last().and_then(|name| name.as_str().ok().map(str::to_owned));
-    Ok(ServerNames { has_alternative_names, common, alternatives: names(&certificate) })
+    Ok(ServerNames { has_alternative_names, common, alternative_names: subject_alternative_names(&certificate) })
 }
 
 impl ServerNames {
@@ -103,7 +103,7 @@ impl ServerNames {
         let covers = |wildcard: &&String| {
             !parent.contains('.') && wildcard.strip_prefix("*.").is_some_and(|tail| tail.eq_ignore_ascii_case(parent))
         };
-        self.alternatives.iter().find(covers).map(String::as_str)
+        self.alternative_names.iter().find(covers).map(String::as_str)
     }
 }
 
@@ -145,7 +145,7 @@ pub(super) fn end_point_hash(der: &CertificateDer<'_>) -> Option<Vec<u8>> {
 }
 
 /// The certificate's subject alternative names, as text.
-fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
+fn subject_alternative_names(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
     let convert = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) | GeneralName::RFC822Name(name) | GeneralName::URI(name) => Some((*name).to_owned()),
@@ -167,23 +167,25 @@ pub(super) fn user_name(der: &CertificateDer<'_>, which: CertificateUser) -> Opt
             let name = certificate.subject().iter_common_name().next()?;
             name.as_str().ok().map(str::to_owned).filter(|name| !name.is_empty())
         }
-        CertificateUser::AlternativeName => names(&certificate).into_iter().find(|name| !name.is_empty()),
+        CertificateUser::AlternativeName => {
+            subject_alternative_names(&certificate).into_iter().find(|name| !name.is_empty())
+        }
     }
 }
 
 /// The name of a client certificate for log messages. The certificate may be unverified.
 pub(super) fn display_name(der: &CertificateDer<'_>) -> Option<String> {
     /// The maximum length of a common name (RFC 5280 appendix A.1).
-    const MAX_CHARACTERS: usize = 64;
+    const MAX_COMMON_NAME_CHARS: usize = 64;
     let name = user_name(der, CertificateUser::CommonName).or_else(|| user_name(der, CertificateUser::AlternativeName));
-    name.map(|name| name.chars().take(MAX_CHARACTERS).collect())
+    name.map(|name| name.chars().take(MAX_COMMON_NAME_CHARS).collect())
 }
 
 /// The certificate's issuer and serial number, which identify it in a revocation list, and its expiry time.
 pub(super) fn id_and_expiry(der: &CertificateDer<'_>) -> Option<(CertificateId, Wall)> {
     let certificate = parse(der).ok()?;
     let (issuer, serial) = (certificate.issuer().as_raw().to_vec(), certificate.raw_serial().to_vec());
-    Some((CertificateId { issuer, serial }, wall_time(certificate.validity().not_after.timestamp())))
+    Some((CertificateId { issuer, serial }, wall_from_unix_seconds(certificate.validity().not_after.timestamp())))
 }
 
 /// The IDs of the certificates that a revocation list (CRL) revokes.

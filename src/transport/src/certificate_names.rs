@@ -5,7 +5,7 @@ use x509_parser::asn1_rs::{Tag, ToDer as _};
 use x509_parser::prelude::{AttributeTypeAndValue, FromDer as _, X509Certificate};
 
 /// The attribute types of RFC 4514 section 3, and two that are common in device certificates.
-const SHORT_NAMES: [(&str, &str); 11] = [
+const ATTRIBUTE_SHORT_NAMES: [(&str, &str); 11] = [
     ("2.5.4.3", "CN"),
     ("2.5.4.5", "serialNumber"),
     ("2.5.4.6", "C"),
@@ -44,9 +44,9 @@ impl CertificateNames {
 
 fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
     let oid = attribute.attr_type().to_id_string();
-    let name = SHORT_NAMES.iter().find(|(known, _)| *known == oid).map(|(_, name)| *name);
+    let name = ATTRIBUTE_SHORT_NAMES.iter().find(|(known, _)| *known == oid).map(|(_, name)| *name);
     match (name, decode_attribute_value(attribute)) {
-        (Some(name), Some(value)) => format!("{name}={}", escape(&value)),
+        (Some(name), Some(value)) => format!("{name}={}", escape_attribute_value(&value)),
         _ => format!("{}=#{}", name.unwrap_or(&oid), hex(&attribute.attr_value().to_der_vec().unwrap_or_default())),
     }
 }
@@ -65,7 +65,7 @@ fn decode_attribute_value(attribute: &AttributeTypeAndValue<'_>) -> Option<Strin
 }
 
 /// Escapes a value so that it cannot be read as further attributes (RFC 4514 section 2.4).
-fn escape(value: &str) -> String {
+fn escape_attribute_value(value: &str) -> String {
     let escape = |(index, character): (usize, char)| match character {
         '"' | '+' | ',' | ';' | '<' | '>' | '\\' => format!("\\{character}"),
         ' ' | '#' if index == 0 => format!("\\{character}"),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 pub(super) struct CertificateResolver {
     pub(super) certificates: Vec<ServerCertificate>,
     /// The cipher suites that the server supports.
-    pub(super) suites: Vec<SupportedCipherSuite>,
+    pub(super) cipher_suites: Vec<SupportedCipherSuite>,
 }
 
 #[derive(Debug)]
@@ -29,12 +29,12 @@ impl ResolvesServerCert for CertificateResolver {
         }
         let host = hello.server_name().map(str::to_ascii_lowercase);
         let rank = |certificate: &&ServerCertificate| {
-            let matches_host = host.as_deref().is_some_and(|host| certificate.matches(host));
+            let matches_host = host.as_deref().is_some_and(|host| certificate.is_valid_for_host(host));
             // If the client sends no known host name, prefer a certificate that covers the names of the first
             // certificate.
             let has_expected_names = matches_host || default.names.iter().all(|name| certificate.names.contains(name));
             // rustls does not expose the negotiated version here, but it prefers TLS 1.3.
-            let (tls13, tls12) = self.usable_versions(&certificate.certified, &hello);
+            let (tls13, tls12) = self.usable_tls_versions(&certificate.certified, &hello);
             Reverse((matches_host, tls13 || tls12, has_expected_names, tls13, tls12))
         };
         // `min_by_key` with a reversed rank returns the first of equally good certificates. `max_by_key` would return
@@ -45,9 +45,9 @@ impl ResolvesServerCert for CertificateResolver {
 
 impl CertificateResolver {
     /// Whether a handshake with this key can succeed in TLS 1.3, and in TLS 1.2.
-    fn usable_versions(&self, certified: &CertifiedKey, hello: &ClientHello<'_>) -> (bool, bool) {
+    fn usable_tls_versions(&self, certified: &CertifiedKey, hello: &ClientHello<'_>) -> (bool, bool) {
         let has_suite = |is_tls13: bool| {
-            self.suites.iter().any(|suite| {
+            self.cipher_suites.iter().any(|suite| {
                 suite.tls13().is_some() == is_tls13
                     && suite.usable_for_signature_algorithm(certified.key.algorithm())
                     && hello.cipher_suites().contains(&suite.suite())
@@ -76,7 +76,7 @@ impl CertificateResolver {
 
 impl ServerCertificate {
     /// Whether the certificate is valid for `host`. A wildcard matches one label (RFC 6125 section 6.4.3).
-    fn matches(&self, host: &str) -> bool {
+    fn is_valid_for_host(&self, host: &str) -> bool {
         let parent = host.split_once('.').map(|(_, parent)| parent);
         self.names.iter().any(|name| name == host || parent.is_some() && name.strip_prefix("*.") == parent)
     }

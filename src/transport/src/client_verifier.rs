@@ -4,7 +4,7 @@
 //! version 1, are verified by `chain`. This module checks version 1 revocation lists (CRLs), which rustls cannot parse.
 
 use super::certificate;
-use super::chain::{self, ChainVerifier, Purpose, Signed};
+use super::chain::{self, CertificatePurpose, ChainVerifier, SignedDer};
 use super::tls::{CertificateId, TlsSettings};
 use super::tls_files::{TlsProblem, certificates, problem, read_file};
 use nightjar_base::Wall;
@@ -24,12 +24,12 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer as _};
 
 thread_local! {
     /// The name in the last rejected certificate. rustls discards that certificate, and its errors cannot carry a name.
-    static REFUSED_NAME: Cell<Option<String>> = const { Cell::new(None) };
+    static REFUSED_CERTIFICATE_NAME: Cell<Option<String>> = const { Cell::new(None) };
 }
 
 /// The name in the certificate that this thread has just rejected. Must be called before the next `await`.
 pub(super) fn take_refused_name() -> Option<String> {
-    REFUSED_NAME.take()
+    REFUSED_CERTIFICATE_NAME.take()
 }
 
 /// Verifies the client certificates of one listener.
@@ -38,7 +38,7 @@ pub(super) struct ClientVerifier {
     /// The rustls verifier, which has the version 2 CRLs. `None` if only individual certificates are trusted, and no
     /// CA.
     rustls_verifier: Option<Arc<dyn ClientCertVerifier>>,
-    is_required: bool,
+    is_certificate_required: bool,
     root_hint_subjects: Vec<DistinguishedName>,
     trusted: Vec<CertificateDer<'static>>,
     /// The CAs among the trusted certificates.
@@ -63,23 +63,25 @@ impl ClientVerifier {
         let provider = nightjar_crypto::tls_provider();
         let algorithms = provider.signature_verification_algorithms;
         let read = |path| RevocationLists::read(path, &[&trusted[..], intermediates].concat(), &algorithms);
-        let RevocationLists { revoked, expiry: crl_expiry, unknown_issuer: unknown_crl_issuer, for_rustls } =
+        let RevocationLists { revoked, expiry: crl_expiry, unknown_issuer: unknown_crl_issuer, lists_for_rustls } =
             settings.crl.as_deref().map(read).transpose()?.unwrap_or_default();
         remove_revoked_authorities(&mut trusted, &revoked, &algorithms);
         let roots = Arc::new(chain::ca_root_store(&trusted).map_err(|error| problem("client_ca", ca_path, error))?);
         let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider);
-        if !for_rustls.is_empty() {
+        if !lists_for_rustls.is_empty() {
             // rustls checks only the leaf, because revoked CAs are removed from the chain beforehand. An unknown status
             // is allowed, because not every CA has a CRL.
-            builder =
-                builder.with_crls(for_rustls).only_check_end_entity_revocation().allow_unknown_revocation_status();
+            builder = builder
+                .with_crls(lists_for_rustls)
+                .only_check_end_entity_revocation()
+                .allow_unknown_revocation_status();
         }
         let rustls_verifier = builder.build().map_err(|error| problem("client_ca", ca_path, error));
         let rustls_verifier = if roots.is_empty() { None } else { Some(rustls_verifier?) };
-        let (is_required, root_hint_subjects) = (settings.client_required, roots.subjects());
+        let (is_certificate_required, root_hint_subjects) = (settings.client_required, roots.subjects());
         let verifier = Self {
             rustls_verifier,
-            is_required,
+            is_certificate_required,
             root_hint_subjects,
             trusted,
             roots,
@@ -91,7 +93,7 @@ impl ClientVerifier {
         Ok(Some(Arc::new(verifier)))
     }
 
-    /// The trusted authorities.
+    /// The certificates that the listener trusts to verify clients.
     pub(super) fn trusted_certificates(&self) -> HashSet<CertificateDer<'static>> {
         self.trusted.iter().cloned().collect()
     }
@@ -117,7 +119,7 @@ impl ClientVerifier {
     }
 
     fn fallback_verifier(&self, now: UnixTime) -> ChainVerifier<'_> {
-        ChainVerifier { trusted: &self.trusted, purpose: Purpose::Client, now, algorithms: self.algorithms }
+        ChainVerifier { trusted: &self.trusted, purpose: CertificatePurpose::Client, now, algorithms: self.algorithms }
     }
 
     fn without_revoked<'c>(&self, all: &[CertificateDer<'c>]) -> Vec<CertificateDer<'c>> {
@@ -167,7 +169,7 @@ fn remove_revoked_authorities(
         let is_issued_by_removed = |der: &mut CertificateDer<'static>| {
             X509Certificate::from_der(der).is_ok_and(|(_, parsed)| {
                 let (content, signature) = (parsed.tbs_certificate.as_ref(), &parsed.signature_value.data);
-                is_signed_by_any(&Signed { der, content, signature }, parsed.issuer().as_raw(), &removed, algorithms)
+                is_signed_by_any(&SignedDer { der, content, signature }, parsed.issuer().as_raw(), &removed, algorithms)
             })
         };
         removed = trusted.extract_if(.., is_issued_by_removed).collect();
@@ -176,7 +178,7 @@ fn remove_revoked_authorities(
 
 impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.is_required
+        self.is_certificate_required
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -189,7 +191,8 @@ impl ClientCertVerifier for ClientVerifier {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.verify(leaf, others, now).inspect_err(|_| REFUSED_NAME.set(certificate::display_name(leaf)))?;
+        self.verify(leaf, others, now)
+            .inspect_err(|_| REFUSED_CERTIFICATE_NAME.set(certificate::display_name(leaf)))?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -199,7 +202,7 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        chain::verify_handshake(message, certificate, signature, &self.algorithms)
+        chain::verify_handshake_tls12(message, certificate, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -225,7 +228,7 @@ struct RevocationLists {
     /// The issuer of a CRL that no known CA has signed.
     unknown_issuer: Option<String>,
     /// The version 2 CRLs, which rustls can check.
-    for_rustls: Vec<CertificateRevocationListDer<'static>>,
+    lists_for_rustls: Vec<CertificateRevocationListDer<'static>>,
 }
 
 impl RevocationLists {
@@ -240,7 +243,7 @@ impl RevocationLists {
         if lists.is_empty() {
             return Err(problem("crl", path, "expected a CRL in PEM, found none"));
         }
-        let (mut revoked, mut expiry, mut for_rustls) = (HashSet::new(), None::<Wall>, Vec::new());
+        let (mut revoked, mut expiry, mut lists_for_rustls) = (HashSet::new(), None::<Wall>, Vec::new());
         let mut unknown_issuer = None;
         for der in lists {
             let (_, list) = CertificateRevocationList::from_der(&der)
@@ -251,7 +254,7 @@ impl RevocationLists {
                 expiry = Some(expiry.map_or(next, |before| before.min(next)));
             }
             let signed =
-                Signed { der: &der, content: list.tbs_cert_list.as_ref(), signature: &list.signature_value.data };
+                SignedDer { der: &der, content: list.tbs_cert_list.as_ref(), signature: &list.signature_value.data };
             if !is_signed_by_any(&signed, list.issuer().as_raw(), trusted, algorithms) {
                 if list.version().is_none() {
                     let text = format!("no certificate in client_ca has signed the CRL issued by {}", list.issuer());
@@ -263,16 +266,16 @@ impl RevocationLists {
             }
             if list.version().is_some() {
                 drop(list);
-                for_rustls.push(der);
+                lists_for_rustls.push(der);
             }
         }
-        Ok(Self { revoked, expiry, unknown_issuer, for_rustls })
+        Ok(Self { revoked, expiry, unknown_issuer, lists_for_rustls })
     }
 }
 
 /// Whether a certificate in `authorities` has the subject `issuer` and has signed `signed`.
 fn is_signed_by_any(
-    signed: &Signed<'_>,
+    signed: &SignedDer<'_>,
     issuer: &[u8],
     authorities: &[CertificateDer<'static>],
     algorithms: &WebPkiSupportedAlgorithms,
@@ -290,7 +293,7 @@ mod tests {
 
     /// A CA, two version 1 certificates that it has signed, and its version 1 CRL, which revokes the second
     /// certificate. They were created with the defaults of openssl.
-    const FILE: &str = include_str!("chain/revocation.pem");
+    const REVOCATION_FIXTURE_PEM: &str = include_str!("chain/revocation.pem");
 
     fn settings(folder: &Path, crl: Option<&str>, authority: &CertificateDer<'_>) -> TlsSettings {
         use base64::Engine as _;
@@ -307,19 +310,20 @@ mod tests {
 
     #[test]
     fn version_1_certificates_and_crls_are_supported() {
-        let all: Vec<_> = CertificateDer::pem_slice_iter(FILE.as_bytes()).map(Result::unwrap).collect();
+        let all: Vec<_> =
+            CertificateDer::pem_slice_iter(REVOCATION_FIXTURE_PEM.as_bytes()).map(Result::unwrap).collect();
         let [authority, valid, revoked] = &all[..] else { panic!("three certificates") };
         let now = UnixTime::since_unix_epoch(Duration::from_secs(1_893_456_000));
         let folder = tempfile::tempdir().unwrap();
-        for (crl, expected) in [(None, Ok(())), (Some(FILE), Err(CertificateError::Revoked.into()))] {
+        for (crl, expected) in [(None, Ok(())), (Some(REVOCATION_FIXTURE_PEM), Err(CertificateError::Revoked.into()))] {
             let verifier = ClientVerifier::new(&settings(folder.path(), crl, authority), &[]).unwrap().unwrap();
             assert!(verifier.verify_client_cert(valid, &[], now).is_ok());
             assert_eq!(verifier.verify_client_cert(revoked, &[], now).map(drop), expected);
         }
-        let other = settings(folder.path(), Some(FILE), valid);
+        let other = settings(folder.path(), Some(REVOCATION_FIXTURE_PEM), valid);
         let error = ClientVerifier::new(&other, &[]).unwrap_err().to_string();
         assert!(error.contains("no certificate in client_ca has signed the CRL issued by CN=Test CA"), "{error}");
-        let damaged = FILE.replace("BEGIN X509 CRL", "BEGIN CRL");
+        let damaged = REVOCATION_FIXTURE_PEM.replace("BEGIN X509 CRL", "BEGIN CRL");
         assert!(ClientVerifier::new(&settings(folder.path(), Some(&damaged), authority), &[]).is_err());
     }
 }

@@ -35,8 +35,9 @@ const HKDF_INFO: &[u8] = b"ed25519 ca key v1";
 
 const MIN_SECRET_LENGTH: usize = 32;
 const MAX_SECRET_LENGTH: usize = 1024;
-/// A rotation needs two secrets. Each further secret can add a signature check to a handshake.
-const MAX_SECRETS: usize = 8;
+/// The maximum number of secrets. A rotation needs two, and each further secret can add a signature check to a
+/// handshake.
+const MAX_CLUSTER_SECRETS: usize = 8;
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The minimum number of different characters in a secret. This check and the pattern check together refuse fewer than
 /// one in 100 million results of `openssl rand -hex 32`.
@@ -148,12 +149,12 @@ fn parse(text: &str) -> Result<Vec<&str>, String> {
     let mut secrets = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         for secret in line.split_whitespace().take_while(|word| !word.starts_with('#')) {
-            if let Some(rejection_reason) = rejection_reason(secret) {
-                return Err(format!("the secret in line {number} {rejection_reason}; {HOW_TO_GENERATE}"));
+            if let Some(secret_rejection_reason) = secret_rejection_reason(secret) {
+                return Err(format!("the secret in line {number} {secret_rejection_reason}; {HOW_TO_GENERATE}"));
             }
             secrets.push(secret);
-            if secrets.len() > MAX_SECRETS {
-                return Err(format!("expected at most {MAX_SECRETS} secrets: remove those that no node uses"));
+            if secrets.len() > MAX_CLUSTER_SECRETS {
+                return Err(format!("expected at most {MAX_CLUSTER_SECRETS} secrets: remove those that no node uses"));
             }
         }
     }
@@ -165,7 +166,7 @@ fn parse(text: &str) -> Result<Vec<&str>, String> {
 
 /// Why a secret is not acceptable. Anyone who reaches the cluster port receives a certificate, and can test guesses
 /// against it offline. No check can prove that a text is random, so this only catches common mistakes.
-fn rejection_reason(secret: &str) -> Option<String> {
+fn secret_rejection_reason(secret: &str) -> Option<String> {
     let bytes = secret.as_bytes();
     if !bytes.iter().all(u8::is_ascii_graphic) {
         return Some("contains an invisible or non-ASCII character".to_owned());
@@ -193,5 +194,6 @@ fn rejection_reason(secret: &str) -> Option<String> {
 
 /// Whether `text` is a secret in hex or padded Base64, rather than a path.
 fn looks_like_secret(text: &str) -> bool {
-    rejection_reason(text).is_none() && (text.ends_with('=') || text.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+    secret_rejection_reason(text).is_none()
+        && (text.ends_with('=') || text.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }

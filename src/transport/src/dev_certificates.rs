@@ -12,9 +12,10 @@ use std::collections::BTreeSet;
 use time::{Duration, OffsetDateTime};
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
-/// Days of validity. Some systems reject server certificates with a longer validity.
-const VALID_DAYS: u64 = 825;
-/// A CA must outlive the certificates that it issues later.
+/// The validity period of an issued certificate, in days. Some systems reject server certificates that are valid for
+/// longer.
+const CERTIFICATE_VALID_DAYS: u64 = 825;
+/// The validity period of a CA certificate, in days. A CA must outlive the certificates that it issues later.
 const AUTHORITY_VALID_DAYS: u64 = 20 * 365;
 const DAY_MILLIS: u64 = 86_400_000;
 
@@ -166,7 +167,7 @@ impl Authority {
     }
 
     fn sign_revocation_list(&self, serials: impl Iterator<Item = SerialNumber>) -> Result<String, Error> {
-        let (today, later) = (date_after_days(self.now, 0), date_after_days(self.now, VALID_DAYS));
+        let (today, later) = (date_after_days(self.now, 0), date_after_days(self.now, CERTIFICATE_VALID_DAYS));
         let revoke = |serial_number| RevokedCertParams {
             serial_number,
             revocation_time: today,
@@ -197,7 +198,7 @@ fn certificate_params(name: &str, names: &[String], now: Wall) -> Result<Certifi
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    (params.not_before, params.not_after) = (date_after_days(now, 0), date_after_days(now, VALID_DAYS));
+    (params.not_before, params.not_after) = (date_after_days(now, 0), date_after_days(now, CERTIFICATE_VALID_DAYS));
     Ok(params)
 }
 
@@ -218,6 +219,6 @@ mod tests {
         ] {
             assert_eq!(date_after_days(Wall(DAY_MILLIS + 1), days), rcgen::date_time_ymd(year, month, day), "{days}");
         }
-        assert_eq!(date_after_days(Wall(u64::MAX), VALID_DAYS).year(), 9999);
+        assert_eq!(date_after_days(Wall(u64::MAX), CERTIFICATE_VALID_DAYS).year(), 9999);
     }
 }

@@ -25,9 +25,9 @@ pub struct Target {
     pub authority: String,
     /// The host name that the remote's certificate must have.
     pub server_name: String,
-    /// TLS, if it is used.
+    /// The TLS client configuration, or `None` to connect without TLS.
     pub tls: Option<DialTls>,
-    /// The path for WebSocket, if it is used.
+    /// The path of the WebSocket request, or `None` to connect without WebSocket.
     pub path: Option<String>,
     /// The WebSocket subprotocol.
     pub subprotocol: &'static str,
@@ -88,7 +88,7 @@ impl From<HandshakeError> for DialError {
 /// # Errors
 /// When a handshake fails.
 pub async fn dial(target: &Target) -> Result<Socket, DialError> {
-    handshake(connect(target).await?, target).await
+    run_client_handshakes(connect(target).await?, target).await
 }
 
 /// Like [`dial`], for protocols that negotiate TLS on the TCP connection first. `negotiate` must read no more than its
@@ -102,7 +102,7 @@ pub async fn dial_with(
 ) -> Result<Socket, DialError> {
     let mut stream = connect(target).await?;
     negotiate(&mut stream).await?;
-    handshake(stream, target).await
+    run_client_handshakes(stream, target).await
 }
 
 async fn connect(target: &Target) -> io::Result<net::TcpStream> {
@@ -113,7 +113,7 @@ async fn connect(target: &Target) -> io::Result<net::TcpStream> {
     Ok(stream)
 }
 
-async fn handshake(stream: net::TcpStream, target: &Target) -> Result<Socket, DialError> {
+async fn run_client_handshakes(stream: net::TcpStream, target: &Target) -> Result<Socket, DialError> {
     let raw = RawSocket::Tcp(stream);
     if target.tls.is_none() && target.path.is_none() {
         return Ok(Socket::plain(raw));
@@ -142,7 +142,7 @@ async fn upgrade_websocket(layered: &mut LayeredHandshake<'_>, target: &Target, 
     layered.layers.queue_output(request.as_bytes())?;
     layered.flush().await?;
     loop {
-        if let Some(length) = parse_response(layered.layers.inbox(), &key).map_err(DialError::WebSocket)? {
+        if let Some(length) = parse_upgrade_response(layered.layers.inbox(), &key).map_err(DialError::WebSocket)? {
             let rest = layered.layers.take_inbox().split_off(length);
             layered.layers.upgrade_to_websocket(Role::Client, target.max_frame, &rest);
             return Ok(());
@@ -152,7 +152,7 @@ async fn upgrade_websocket(layered: &mut LayeredHandshake<'_>, target: &Target, 
 }
 
 /// Parses the server's response to a WebSocket upgrade. Returns its length in bytes, or `None` while it is incomplete.
-fn parse_response(bytes: &[u8], key: &str) -> Result<Option<usize>, String> {
+fn parse_upgrade_response(bytes: &[u8], key: &str) -> Result<Option<usize>, String> {
     let mut fields = [httparse::EMPTY_HEADER; MAX_HEADER_FIELDS];
     let mut answer = httparse::Response::new(&mut fields);
     let length = match answer.parse(bytes) {
@@ -175,7 +175,7 @@ fn parse_response(bytes: &[u8], key: &str) -> Result<Option<usize>, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::parse_response;
+    use super::parse_upgrade_response;
 
     #[test]
     fn a_response_must_match_the_key() {
@@ -184,10 +184,13 @@ mod tests {
             format!("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nSec-WebSocket-Accept: {accept}\r\n\r\nx")
         };
         let good = answer("s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
-        assert_eq!(parse_response(good.as_bytes(), key), Ok(Some(good.len() - 1)));
-        assert_eq!(parse_response(&good.as_bytes()[..20], key), Ok(None));
-        assert!(parse_response(answer("other").as_bytes(), key).is_err());
-        assert!(parse_response(b"HTTP/1.1 403 Forbidden\r\n\r\n", key).is_err_and(|why| why.contains("403 Forbidden")));
-        assert!(parse_response(b"\x20\x02\x00\x00", key).is_err());
+        assert_eq!(parse_upgrade_response(good.as_bytes(), key), Ok(Some(good.len() - 1)));
+        assert_eq!(parse_upgrade_response(&good.as_bytes()[..20], key), Ok(None));
+        assert!(parse_upgrade_response(answer("other").as_bytes(), key).is_err());
+        assert!(
+            parse_upgrade_response(b"HTTP/1.1 403 Forbidden\r\n\r\n", key)
+                .is_err_and(|why| why.contains("403 Forbidden"))
+        );
+        assert!(parse_upgrade_response(b"\x20\x02\x00\x00", key).is_err());
     }
 }

@@ -1,8 +1,8 @@
 //! TLS for outgoing connections.
 
 use super::certificate;
-use super::chain::{self, ChainVerifier, Purpose};
-use super::tls_files::{TlsProblem, certificates, load_pair, problem};
+use super::chain::{self, CertificatePurpose, ChainVerifier};
+use super::tls_files::{TlsProblem, certificates, load_chain_and_key, problem};
 use nightjar_base::hex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
@@ -34,7 +34,7 @@ pub struct DialTlsSettings {
     pub common_name: bool,
 }
 
-/// TLS for outgoing connections.
+/// The TLS client configuration for outgoing connections.
 #[derive(Clone, Debug)]
 pub struct DialTls(Arc<ClientConfig>);
 
@@ -63,7 +63,7 @@ impl DialTls {
         let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
         let mut config = match &settings.pair {
             Some((chain_path, key_path)) => {
-                let mut certified = load_pair(chain_path, key_path, &nightjar_crypto::tls_provider())?;
+                let mut certified = load_chain_and_key(chain_path, key_path, &nightjar_crypto::tls_provider())?;
                 let authorities = settings.ca.as_deref().and_then(|ca| certificates("ca", ca).ok());
                 certificate::complete_chain(&mut certified.cert, &authorities.unwrap_or_default());
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
@@ -98,7 +98,7 @@ fn load_roots(ca: Option<&Path>) -> Result<(RootCertStore, Vec<CertificateDer<'s
         return Ok((roots, trusted));
     }
     let mut roots = RootCertStore::empty();
-    // Some of the system's certificates may be unsupported; the others are enough.
+    // Skip the system's certificates that rustls cannot parse, because the remaining ones are still usable.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if roots.is_empty() {
         let text = "the system trust store is empty: install ca-certificates, or specify a CA file";
@@ -117,9 +117,9 @@ struct RemoteVerifier {
 #[derive(Debug)]
 enum TrustPolicy {
     Any,
-    /// Exactly the certificate with this SHA-256.
+    /// Trusts only the certificate with this SHA-256 fingerprint.
     Fingerprint([u8; 32]),
-    /// Any certificate that one of these CAs has issued for the remote's name.
+    /// Trusts any certificate that one of these CAs has issued for the remote's name.
     Authorities {
         verifier: Option<Arc<WebPkiServerVerifier>>,
         trusted: Vec<CertificateDer<'static>>,
@@ -138,7 +138,7 @@ fn rejection_error(why: String) -> rustls::Error {
 
 impl RemoteVerifier {
     /// Verifies a certificate that rustls has rejected because of its format or its name.
-    fn verify_fallback(
+    fn verify_after_rustls_rejection(
         &self,
         (leaf, others): (&CertificateDer<'_>, &[CertificateDer<'_>]),
         (trusted, common_name): (&[CertificateDer<'static>], bool),
@@ -146,7 +146,8 @@ impl RemoteVerifier {
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         let algorithms = self.provider.signature_verification_algorithms;
-        let chain = ChainVerifier { trusted, purpose: Purpose::Server, now, algorithms }.verify(leaf, others);
+        let chain =
+            ChainVerifier { trusted, purpose: CertificatePurpose::Server, now, algorithms }.verify(leaf, others);
         if chain.is_err() && certificate::is_self_issued(leaf) && !trusted.contains(leaf) {
             return Err(rejection_error(format!(
                 "the server certificate is self-signed: add it to `ca`, or set `fingerprint = \"{}\"`",
@@ -217,7 +218,7 @@ impl ServerCertVerifier for RemoteVerifier {
                         | CertificateError::UnknownIssuer
                         | CertificateError::NotValidForName
                         | CertificateError::NotValidForNameContext { .. },
-                    )) => self.verify_fallback((leaf, others), (trusted, *common_name), name, now)?,
+                    )) => self.verify_after_rustls_rejection((leaf, others), (trusted, *common_name), name, now)?,
                     verified => return verified,
                 }
             }
@@ -231,7 +232,7 @@ impl ServerCertVerifier for RemoteVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        chain::verify_handshake(message, certificate, signature, &self.provider.signature_verification_algorithms)
+        chain::verify_handshake_tls12(message, certificate, signature, &self.provider.signature_verification_algorithms)
     }
 
     fn verify_tls13_signature(

@@ -11,10 +11,11 @@ use nightjar_platform::entropy;
 #[derive(Debug, Default)]
 pub(super) struct Framer {
     /// The number of payload bytes that are still missing from the current frame.
-    remaining_bytes: usize,
+    remaining_payload_bytes: usize,
     /// Control frames that wait until the current frame is complete.
     pending_control_frames: Vec<u8>,
-    /// Clients must mask what they send (RFC 6455 section 5.1). The key of the current frame, rotated after each write.
+    /// The masking key of the current frame, rotated after each write. `None` on a server, because only clients mask
+    /// their frames (RFC 6455 section 5.1).
     mask: Option<[u8; 4]>,
 }
 
@@ -25,13 +26,13 @@ impl Framer {
     }
 
     /// Where to write control frames: to `outbox`, or to the queue behind an incomplete frame.
-    pub(super) fn control_output<'a>(&'a mut self, outbox: &'a mut Vec<u8>) -> &'a mut Vec<u8> {
-        if self.remaining_bytes > 0 { &mut self.pending_control_frames } else { outbox }
+    pub(super) fn control_frame_buffer<'a>(&'a mut self, outbox: &'a mut Vec<u8>) -> &'a mut Vec<u8> {
+        if self.remaining_payload_bytes > 0 { &mut self.pending_control_frames } else { outbox }
     }
 
     /// Whether a frame is incomplete.
     pub(super) fn is_within_frame(&self) -> bool {
-        self.remaining_bytes > 0
+        self.remaining_payload_bytes > 0
     }
 
     /// Wraps `payload`, which continues the MQTT byte stream of the previous call, in frames and appends them to `out`.
@@ -39,25 +40,25 @@ impl Framer {
     pub(super) fn frame_payload(&mut self, payload: &[u8], out: &mut Vec<u8>) -> usize {
         let mut at = 0;
         while at < payload.len() {
-            if self.remaining_bytes == 0 {
+            if self.remaining_payload_bytes == 0 {
                 let Some(size) = needed(&payload[at..]) else { break };
-                write_header(size, self.mask.is_some(), out);
+                write_frame_header(size, self.mask.is_some(), out);
                 if let Some(mask) = &mut self.mask {
                     entropy::fill(mask);
                     out.extend_from_slice(mask);
                 }
-                self.remaining_bytes = size;
+                self.remaining_payload_bytes = size;
             }
-            let part = self.remaining_bytes.min(payload.len() - at);
+            let part = self.remaining_payload_bytes.min(payload.len() - at);
             let start = out.len();
             out.extend_from_slice(&payload[at..at + part]);
             if let Some(mask) = &mut self.mask {
                 out[start..].iter_mut().zip(mask.iter().cycle()).for_each(|(byte, mask)| *byte ^= mask);
                 mask.rotate_left(part % 4);
             }
-            self.remaining_bytes -= part;
+            self.remaining_payload_bytes -= part;
             at += part;
-            if self.remaining_bytes == 0 {
+            if self.remaining_payload_bytes == 0 {
                 out.append(&mut self.pending_control_frames);
             }
         }
@@ -66,7 +67,7 @@ impl Framer {
 }
 
 /// Writes the header of a binary frame, without the masking key (RFC 6455 section 5.2).
-fn write_header(length: usize, masked: bool, out: &mut Vec<u8>) {
+fn write_frame_header(length: usize, masked: bool, out: &mut Vec<u8>) {
     let masked = u8::from(masked) << 7;
     out.push(0x82);
     match (u8::try_from(length), u16::try_from(length)) {
@@ -108,7 +109,7 @@ mod tests {
         let all = packets.concat();
         let mut expected = Vec::new();
         for packet in &packets {
-            write_header(packet.len(), false, &mut expected);
+            write_frame_header(packet.len(), false, &mut expected);
             expected.extend_from_slice(packet);
         }
         for step in [1, 2, 3, 7, 1000, all.len()] {
@@ -126,11 +127,11 @@ mod tests {
     fn control_frames_wait_for_the_end_of_a_frame() {
         let (mut framer, mut out) = (Framer::default(), Vec::new());
         assert_eq!(framer.frame_payload(&[0xd0, 0, 0x30, 3, 1], &mut out), 5);
-        framer.control_output(&mut out).extend_from_slice(b"pong");
+        framer.control_frame_buffer(&mut out).extend_from_slice(b"pong");
         assert!(framer.is_within_frame());
         assert_eq!(framer.frame_payload(&[2, 3], &mut out), 2);
         assert_eq!(out, [&[0x82, 2, 0xd0, 0, 0x82, 5, 0x30, 3, 1, 2, 3][..], b"pong"].concat());
-        framer.control_output(&mut out).push(9);
+        framer.control_frame_buffer(&mut out).push(9);
         assert_eq!(out.last(), Some(&9));
     }
 }

@@ -44,10 +44,10 @@ impl<'a> LayeredHandshake<'a> {
     }
 
     /// Reads the first record of a TLS client.
-    pub(super) async fn read_hello(&self) -> Result<Vec<u8>, HandshakeError> {
+    pub(super) async fn read_client_hello(&self) -> Result<Vec<u8>, HandshakeError> {
         let mut record = Vec::new();
         loop {
-            let (start, missing) = (record.len(), client_hello::missing_bytes(&record));
+            let (start, missing) = (record.len(), client_hello::missing_record_bytes(&record));
             if missing == 0 {
                 return Ok(record);
             }

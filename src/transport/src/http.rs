@@ -15,7 +15,7 @@ const MAX_SHOWN_ORIGIN_CHARS: usize = 128;
 
 /// Accepted subprotocols in order of preference: the standard's, that of MQTT 3.1, and non-standard ones of other
 /// brokers.
-const SUBPROTOCOLS: [&str; 5] = ["mqtt", "mqttv3.1", "mqtt-v5", "mqtt-v3.1.1", "mqtt-v3"];
+const MQTT_SUBPROTOCOLS: [&str; 5] = ["mqtt", "mqttv3.1", "mqtt-v5", "mqtt-v3.1.1", "mqtt-v3"];
 
 /// HTTP headers, besides `X-Forwarded-For`, in which a proxy names the client or itself.
 const PROXY_CLIENT_HEADERS: [&str; 3] = ["forwarded", "via", "x-real-ip"];
@@ -90,7 +90,7 @@ pub(super) fn parse_request(bytes: &[u8], websocket: Option<&WebSocket>) -> Requ
     }
     // A client that offers only unknown subprotocols is accepted without one. Browsers then close the connection
     // themselves, and other clients speak MQTT regardless of the name.
-    let subprotocol = SUBPROTOCOLS.into_iter().find(|name| has("sec-websocket-protocol", name));
+    let subprotocol = MQTT_SUBPROTOCOLS.into_iter().find(|name| has("sec-websocket-protocol", name));
     let mut answer = String::from("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n");
     let _ = write!(answer, "Sec-WebSocket-Accept: {}\r\n", tungstenite::handshake::derive_accept_key(key.as_bytes()));
     if let Some(subprotocol) = subprotocol {
@@ -173,7 +173,7 @@ fn error_response(status: u16, why: &str) -> String {
 mod tests {
     use super::*;
 
-    const UNRESTRICTED: WebSocket = WebSocket { origins: None, paths: None };
+    const UNRESTRICTED_WEBSOCKET: WebSocket = WebSocket { origins: None, paths: None };
 
     fn upgrade_request(line: &str, more: &str) -> String {
         format!(
@@ -202,7 +202,7 @@ mod tests {
             ("Sec-WebSocket-Protocol: foo\r\n", None),
             ("", None),
         ] {
-            let answer = response_to(&upgrade_request("GET /any/path?clientId=x", offer), &UNRESTRICTED);
+            let answer = response_to(&upgrade_request("GET /any/path?clientId=x", offer), &UNRESTRICTED_WEBSOCKET);
             assert!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
             assert!(answer.contains("Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"), "{answer}");
             let line = answer.lines().find_map(|line| line.strip_prefix("Sec-WebSocket-Protocol: "));
@@ -238,47 +238,47 @@ mod tests {
     #[test]
     fn other_requests_get_a_readable_response() {
         let plain = "GET / HTTP/1.1\r\nHost: x\r\n\r\n";
-        assert!(response_to(plain, &UNRESTRICTED).contains("this port speaks MQTT"));
+        assert!(response_to(plain, &UNRESTRICTED_WEBSOCKET).contains("this port speaks MQTT"));
         let Request::Refused { response: response_text, .. } = parse_request(plain.as_bytes(), None) else {
             panic!("it is refused")
         };
         assert!(response_text.contains("WebSocket is disabled"));
         assert!(
-            response_to(&upgrade_request("GET /", "").replace("Version: 13", "Version: 8"), &UNRESTRICTED)
+            response_to(&upgrade_request("GET /", "").replace("Version: 13", "Version: 8"), &UNRESTRICTED_WEBSOCKET)
                 .contains("426")
         );
         assert!(
-            response_to(&upgrade_request("GET /", "").replace("b25jZQ==", ""), &UNRESTRICTED)
+            response_to(&upgrade_request("GET /", "").replace("b25jZQ==", ""), &UNRESTRICTED_WEBSOCKET)
                 .starts_with("HTTP/1.1 400")
         );
-        assert_eq!(parse_request(b"GET / HTTP/1.1\r\nHost", Some(&UNRESTRICTED)), Request::Partial);
+        assert_eq!(parse_request(b"GET / HTTP/1.1\r\nHost", Some(&UNRESTRICTED_WEBSOCKET)), Request::Partial);
         let endless = format!("GET / HTTP/1.1\r\nX: {}", "a".repeat(MAX_HEAD_BYTES));
-        assert!(response_to(&endless, &UNRESTRICTED).contains("431"));
-        assert!(response_to("NICK x\r\nUSER y\r\n", &UNRESTRICTED).starts_with("HTTP/1.1 400"));
+        assert!(response_to(&endless, &UNRESTRICTED_WEBSOCKET).contains("431"));
+        assert!(response_to("NICK x\r\nUSER y\r\n", &UNRESTRICTED_WEBSOCKET).starts_with("HTTP/1.1 400"));
     }
 
     #[test]
     fn proxies_and_pages_of_other_sites_are_recognized() {
         let named = WebSocket { origins: Some(vec!["https://a.example".into()]), paths: None };
         for (fields, websocket, expected) in [
-            ("", &UNRESTRICTED, false),
-            ("Origin: http://localhost:8080\r\n", &UNRESTRICTED, false),
-            ("Origin: http://[::1]:8080\r\n", &UNRESTRICTED, false),
-            ("Origin: https://127.0.0.1\r\n", &UNRESTRICTED, false),
-            ("Origin: http://app.localhost\r\n", &UNRESTRICTED, false),
-            ("Origin: https://a.example\r\n", &UNRESTRICTED, true),
-            ("Origin: https://localhost.a.example\r\n", &UNRESTRICTED, true),
-            ("Origin: https://127.0.0.1.a.example\r\n", &UNRESTRICTED, true),
-            ("Origin: null\r\n", &UNRESTRICTED, true),
-            ("Origin: \u{e4}\r\n", &UNRESTRICTED, true),
+            ("", &UNRESTRICTED_WEBSOCKET, false),
+            ("Origin: http://localhost:8080\r\n", &UNRESTRICTED_WEBSOCKET, false),
+            ("Origin: http://[::1]:8080\r\n", &UNRESTRICTED_WEBSOCKET, false),
+            ("Origin: https://127.0.0.1\r\n", &UNRESTRICTED_WEBSOCKET, false),
+            ("Origin: http://app.localhost\r\n", &UNRESTRICTED_WEBSOCKET, false),
+            ("Origin: https://a.example\r\n", &UNRESTRICTED_WEBSOCKET, true),
+            ("Origin: https://localhost.a.example\r\n", &UNRESTRICTED_WEBSOCKET, true),
+            ("Origin: https://127.0.0.1.a.example\r\n", &UNRESTRICTED_WEBSOCKET, true),
+            ("Origin: null\r\n", &UNRESTRICTED_WEBSOCKET, true),
+            ("Origin: \u{e4}\r\n", &UNRESTRICTED_WEBSOCKET, true),
             ("Origin: https://a.example\r\n", &named, false),
-            ("X-Forwarded-For: 127.0.0.1\r\n", &UNRESTRICTED, false),
-            ("X-Forwarded-For: 127.0.0.1\r\nX-Forwarded-Proto: http\r\n", &UNRESTRICTED, false),
-            ("X-Forwarded-For: 192.0.2.7, 127.0.0.1\r\n", &UNRESTRICTED, true),
-            ("X-Forwarded-For: unknown\r\n", &UNRESTRICTED, true),
-            ("X-Real-IP: 192.0.2.7\r\n", &UNRESTRICTED, true),
-            ("X-Forwarded-For: 127.0.0.1\r\nX-Real-IP: 10.1.1.1\r\n", &UNRESTRICTED, true),
-            ("Via: 1.1 proxy\r\n", &UNRESTRICTED, true),
+            ("X-Forwarded-For: 127.0.0.1\r\n", &UNRESTRICTED_WEBSOCKET, false),
+            ("X-Forwarded-For: 127.0.0.1\r\nX-Forwarded-Proto: http\r\n", &UNRESTRICTED_WEBSOCKET, false),
+            ("X-Forwarded-For: 192.0.2.7, 127.0.0.1\r\n", &UNRESTRICTED_WEBSOCKET, true),
+            ("X-Forwarded-For: unknown\r\n", &UNRESTRICTED_WEBSOCKET, true),
+            ("X-Real-IP: 192.0.2.7\r\n", &UNRESTRICTED_WEBSOCKET, true),
+            ("X-Forwarded-For: 127.0.0.1\r\nX-Real-IP: 10.1.1.1\r\n", &UNRESTRICTED_WEBSOCKET, true),
+            ("Via: 1.1 proxy\r\n", &UNRESTRICTED_WEBSOCKET, true),
         ] {
             let Request::Upgrade { is_relayed, .. } =
                 parse_request(upgrade_request("GET /", fields).as_bytes(), Some(websocket))
@@ -294,7 +294,8 @@ mod tests {
         let fields =
             "X-Forwarded-For: 1.2.3.4, unknown\r\nX: y\r\nx-forwarded-for: [fd00::1]:80,10.0.0.9:4711 ,fd00::2\r\n";
         let request = upgrade_request("GET /", fields);
-        let Request::Upgrade { forwarded, .. } = parse_request(request.as_bytes(), Some(&UNRESTRICTED)) else {
+        let Request::Upgrade { forwarded, .. } = parse_request(request.as_bytes(), Some(&UNRESTRICTED_WEBSOCKET))
+        else {
             panic!("an upgrade")
         };
         let expected = ["1.2.3.4", "", "fd00::1", "10.0.0.9", "fd00::2"].map(|ip| ip.parse().ok());

@@ -28,7 +28,7 @@ const FRAME_BUFFER_BYTES: usize = 1024;
 /// packets, and some libraries send megabytes at once. Partial frames count towards the shared memory limit for
 /// incomplete packets.
 const MULTI_PACKET_FRAME_BYTES: usize = 64 * 1024 * 1024;
-/// Limit for buffered output: one write, plus the same amount for pongs.
+/// The maximum size of the buffered output: one full write, plus the same amount for WebSocket pongs.
 const MAX_BUFFERED_OUTPUT_BYTES: usize = MAX_WRITE_BYTES * 2;
 /// Size of a control frame without its payload: header and mask (RFC 6455 section 5.2).
 const CONTROL_HEADER_BYTES: usize = 6;
@@ -36,8 +36,8 @@ const CONTROL_HEADER_BYTES: usize = 6;
 const CONTROL_FRAMES_BYTES: usize = 4 * 1024;
 
 thread_local! {
-    static INPUT: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_CHUNK_BYTES]);
-    static PLAINTEXT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    static SOCKET_READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_CHUNK_BYTES]);
+    static PLAINTEXT_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
 /// The layers of one connection.
@@ -60,12 +60,12 @@ pub(super) struct Layers {
     end: Option<StreamEnd>,
 }
 
-/// Why nothing more can be read.
+/// Why no more MQTT bytes can be read from a connection.
 #[derive(Clone, Copy)]
 enum StreamEnd {
     /// The stream has ended.
     Ended,
-    /// A protocol error.
+    /// The peer has violated the protocol, as this text describes.
     Broken(&'static str),
 }
 
@@ -151,7 +151,7 @@ impl Layers {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
             reads += 1;
-            let received = INPUT.with_borrow_mut(|input| {
+            let received = SOCKET_READ_BUFFER.with_borrow_mut(|input| {
                 let count = receive(raw, input)?;
                 self.receive(&input[..count])?;
                 Ok::<_, io::Error>(count)
@@ -188,7 +188,7 @@ impl Layers {
             self.process_plaintext(bytes);
             return Ok(());
         };
-        let result = PLAINTEXT.with_borrow_mut(|plain| {
+        let result = PLAINTEXT_BUFFER.with_borrow_mut(|plain| {
             self.partial_record_bytes += bytes.len();
             while !bytes.is_empty() {
                 tls.read_tls(&mut bytes)?;
@@ -224,7 +224,7 @@ impl Layers {
             return;
         }
         self.partial_message_bytes += bytes.len();
-        let mut pipe = MemoryStream { input: bytes, output: self.framer.control_output(&mut self.outbox) };
+        let mut pipe = MemoryStream { input: bytes, output: self.framer.control_frame_buffer(&mut self.outbox) };
         self.end = loop {
             match websocket.read(&mut pipe) {
                 Ok(Message::Binary(payload)) => {
@@ -316,7 +316,7 @@ impl Layers {
             // Give TLS more plaintext only after all its pending output is sent, which bounds its buffer.
             loop {
                 while tls.wants_write() {
-                    let count = tls.write_tls(&mut RawWriter(raw, send))?;
+                    let count = tls.write_tls(&mut RawSocketWriter(raw, send))?;
                     self.bytes_written = self.bytes_written.wrapping_add(count as u32);
                 }
                 if self.outbox.is_empty() {
@@ -405,12 +405,12 @@ impl Write for MemoryStream<'_> {
 }
 
 /// Adapts a socket and a send function to `Write`, so that rustls can write its output to the socket.
-struct RawWriter<'a>(&'a RawSocket, SendFn);
+struct RawSocketWriter<'a>(&'a RawSocket, SendFn);
 
 /// A function that writes to the socket.
 type SendFn = fn(&RawSocket, &[u8]) -> io::Result<usize>;
 
-impl Write for RawWriter<'_> {
+impl Write for RawSocketWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         (self.1)(self.0, bytes)
     }

@@ -24,7 +24,7 @@ pub(super) enum ProxyHeader {
 }
 
 /// Reads the PROXY header from the socket, without consuming any bytes that follow it.
-pub(super) async fn read_header(raw: &RawSocket) -> Result<ProxyHeader, AcceptError> {
+pub(super) async fn read_proxy_header(raw: &RawSocket) -> Result<ProxyHeader, AcceptError> {
     let mut header = vec![0; V2_SIGNATURE.len()];
     fill_buffer(raw, &mut header, 0).await?;
     if header == V2_SIGNATURE {
@@ -73,10 +73,10 @@ fn parse(header: &[u8]) -> Result<ProxyHeader, AcceptError> {
         HeaderResult::V2(Ok(header)) => match (header.command, header.addresses) {
             (v2::Command::Local, _) => Ok(ProxyHeader::Local),
             (v2::Command::Proxy, v2::Addresses::IPv4(ip)) => {
-                Ok(client_header((ip.source_address, ip.source_port).into(), common_name(&header)))
+                Ok(client_header((ip.source_address, ip.source_port).into(), verified_common_name(&header)))
             }
             (v2::Command::Proxy, v2::Addresses::IPv6(ip)) => {
-                Ok(client_header((ip.source_address, ip.source_port).into(), common_name(&header)))
+                Ok(client_header((ip.source_address, ip.source_port).into(), verified_common_name(&header)))
             }
             (v2::Command::Proxy, _) => Ok(ProxyHeader::Unknown),
         },
@@ -90,7 +90,7 @@ fn client_header(address: SocketAddr, common_name: Option<Arc<str>>) -> ProxyHea
 
 /// The common name of a verified client certificate. It is in PP2_TYPE_SSL, which consists of a byte of flags, four
 /// bytes that are zero if the certificate was verified, and nested values.
-fn common_name(header: &v2::Header<'_>) -> Option<Arc<str>> {
+fn verified_common_name(header: &v2::Header<'_>) -> Option<Arc<str>> {
     const PP2_TYPE_SSL: u8 = 0x20;
     const PP2_SUBTYPE_SSL_CN: u8 = 0x22;
     /// The client presented a certificate on this connection or in this TLS session.
@@ -117,13 +117,13 @@ mod tests {
     use super::*;
     use nightjar_platform::net::UnixStream;
 
-    async fn read_from(bytes: &[u8]) -> (Result<ProxyHeader, AcceptError>, Vec<u8>) {
+    async fn read_header_from_bytes(bytes: &[u8]) -> (Result<ProxyHeader, AcceptError>, Vec<u8>) {
         let (ours, theirs) = UnixStream::pair().unwrap();
         theirs.writable().await.unwrap();
         assert_eq!(theirs.try_write(bytes).unwrap(), bytes.len());
         drop(theirs);
         let raw = RawSocket::Unix(ours);
-        let result = read_header(&raw).await;
+        let result = read_proxy_header(&raw).await;
         let mut rest = [0; 64];
         let count = raw.receive(&mut rest).unwrap();
         (result, rest[..count].to_vec())
@@ -159,7 +159,7 @@ mod tests {
             (v2_header(0x21, 0x11, &long), client("10.0.0.1:4660", Some("dev1"))),
             (v2_header(0x21, 0x11, &unverified), client("10.0.0.1:4660", None)),
         ] {
-            let (result, rest) = read_from(&[&bytes[..], b"\x10rest"].concat()).await;
+            let (result, rest) = read_header_from_bytes(&[&bytes[..], b"\x10rest"].concat()).await;
             assert_eq!(result.unwrap(), expected);
             assert_eq!(rest, b"\x10rest");
         }
@@ -179,7 +179,7 @@ mod tests {
             &v2_header(0x21, 0x11, &[1, 2, 3]),
             &v2_header(0x31, 0x11, &[0; 12]),
         ] {
-            assert!(read_from(bytes).await.0.is_err(), "{bytes:?}");
+            assert!(read_header_from_bytes(bytes).await.0.is_err(), "{bytes:?}");
         }
     }
 }

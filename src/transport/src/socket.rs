@@ -13,28 +13,28 @@ use std::net::IpAddr;
 use std::task::{Context, Poll};
 
 /// A connection's socket.
-pub struct Socket(Inner);
+pub struct Socket(SocketKind);
 
-enum Inner {
+enum SocketKind {
     Tcp(TcpStream),
     Unix(UnixStream),
-    Layered(Box<Layered>),
+    Layered(Box<LayeredSocket>),
 }
 
-struct Layered {
+struct LayeredSocket {
     raw: RawSocket,
     layers: Mutex<Layers>,
 }
 
 /// Always send the closing messages of the layers. Without them the peer has to assume an attack (TLS) or a failure
 /// (WebSocket).
-impl Drop for Layered {
+impl Drop for LayeredSocket {
     fn drop(&mut self) {
         self.layers.get_mut().close(&self.raw);
     }
 }
 
-/// The socket below the layers.
+/// The TCP or Unix socket below the TLS and WebSocket layers.
 pub(super) enum RawSocket {
     Tcp(TcpStream),
     Unix(UnixStream),
@@ -103,19 +103,19 @@ impl Socket {
     /// One end of a socket pair within this process.
     #[must_use]
     pub fn unix(stream: UnixStream) -> Self {
-        Self(Inner::Unix(stream))
+        Self(SocketKind::Unix(stream))
     }
 
     /// The peer's IP address, if it has one.
     #[must_use]
     pub fn peer_ip(&self) -> Option<IpAddr> {
         let stream = match &self.0 {
-            Inner::Tcp(stream) => stream,
-            Inner::Layered(layered) => match &layered.raw {
+            SocketKind::Tcp(stream) => stream,
+            SocketKind::Layered(layered) => match &layered.raw {
                 RawSocket::Tcp(stream) => stream,
                 RawSocket::Unix(_) => return None,
             },
-            Inner::Unix(_) => return None,
+            SocketKind::Unix(_) => return None,
         };
         stream.peer_addr().ok().map(|address| address.ip().to_canonical())
     }
@@ -128,7 +128,7 @@ impl Socket {
         if let Some(name) = tls?.certificate.as_ref()?.proxied_name() {
             return Some(CertificateNames { subject: None, common_name: Some(name.to_owned()) });
         }
-        let Inner::Layered(layered) = &self.0 else { return None };
+        let SocketKind::Layered(layered) = &self.0 else { return None };
         CertificateNames::parse(layered.layers.lock().tls()?.peer_certificates()?.first()?)
     }
 
@@ -136,30 +136,30 @@ impl Socket {
     #[doc(hidden)]
     #[must_use]
     pub fn channel_binding(&self) -> Option<Vec<u8>> {
-        let Inner::Layered(layered) = &self.0 else { return None };
+        let SocketKind::Layered(layered) = &self.0 else { return None };
         crate::certificate::end_point_hash(layered.layers.lock().tls()?.peer_certificates()?.first()?)
     }
 
     /// Creates a socket that carries MQTT directly, without TLS or WebSocket.
     pub(super) fn plain(raw: RawSocket) -> Self {
         Self(match raw {
-            RawSocket::Tcp(stream) => Inner::Tcp(stream),
-            RawSocket::Unix(stream) => Inner::Unix(stream),
+            RawSocket::Tcp(stream) => SocketKind::Tcp(stream),
+            RawSocket::Unix(stream) => SocketKind::Unix(stream),
         })
     }
 
     /// Creates a socket that carries MQTT through TLS, WebSocket or both.
     pub(super) fn layered(raw: RawSocket, layers: Layers) -> Self {
-        Self(Inner::Layered(Box::new(Layered { raw, layers: Mutex::new(layers) })))
+        Self(SocketKind::Layered(Box::new(LayeredSocket { raw, layers: Mutex::new(layers) })))
     }
 
     /// Reads MQTT bytes; `Ok(0)` is the end of the stream.
     #[inline]
     pub fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         match &self.0 {
-            Inner::Tcp(stream) => net::receive(stream, buffer),
-            Inner::Unix(stream) => net::receive(stream, buffer),
-            Inner::Layered(layered) => {
+            SocketKind::Tcp(stream) => net::receive(stream, buffer),
+            SocketKind::Unix(stream) => net::receive(stream, buffer),
+            SocketKind::Layered(layered) => {
                 let raw = &layered.raw;
                 layered.layers.lock().read(raw, buffer, |raw, into| raw.receive(into))
             }
@@ -169,9 +169,9 @@ impl Socket {
     /// Like [`Self::try_read`], even if the runtime has not reported the socket as readable.
     pub fn try_read_unannounced(&self, buffer: &mut [u8]) -> io::Result<usize> {
         match &self.0 {
-            Inner::Tcp(stream) => net::receive_unannounced(stream, buffer),
-            Inner::Unix(stream) => net::receive_unannounced(stream, buffer),
-            Inner::Layered(layered) => {
+            SocketKind::Tcp(stream) => net::receive_unannounced(stream, buffer),
+            SocketKind::Unix(stream) => net::receive_unannounced(stream, buffer),
+            SocketKind::Layered(layered) => {
                 let raw = &layered.raw;
                 layered.layers.lock().read(raw, buffer, |raw, into| raw.receive_unannounced(into))
             }
@@ -183,9 +183,9 @@ impl Socket {
     #[inline]
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         match &self.0 {
-            Inner::Tcp(stream) => stream.try_write(bytes),
-            Inner::Unix(stream) => stream.try_write(bytes),
-            Inner::Layered(layered) => layered.layers.lock().write(&layered.raw, &[IoSlice::new(bytes)]),
+            SocketKind::Tcp(stream) => stream.try_write(bytes),
+            SocketKind::Unix(stream) => stream.try_write(bytes),
+            SocketKind::Layered(layered) => layered.layers.lock().write(&layered.raw, &[IoSlice::new(bytes)]),
         }
     }
 
@@ -194,9 +194,9 @@ impl Socket {
     pub fn try_write_unannounced(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let first = slices.first().map_or(&[][..], |first| first);
         match &self.0 {
-            Inner::Tcp(stream) => net::send_unannounced(stream, first),
-            Inner::Unix(stream) => net::send_unannounced(stream, first),
-            Inner::Layered(layered) => {
+            SocketKind::Tcp(stream) => net::send_unannounced(stream, first),
+            SocketKind::Unix(stream) => net::send_unannounced(stream, first),
+            SocketKind::Layered(layered) => {
                 layered.layers.lock().write_with(&layered.raw, slices, RawSocket::send_unannounced)
             }
         }
@@ -207,7 +207,7 @@ impl Socket {
     #[must_use]
     pub fn written_by_layers(&self) -> Option<u32> {
         match &self.0 {
-            Inner::Layered(layered) => Some(layered.layers.lock().bytes_written()),
+            SocketKind::Layered(layered) => Some(layered.layers.lock().bytes_written()),
             _ => None,
         }
     }
@@ -215,9 +215,9 @@ impl Socket {
     /// Like [`Self::try_write`], for several buffers.
     pub fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match &self.0 {
-            Inner::Tcp(stream) => stream.try_write_vectored(slices),
-            Inner::Unix(stream) => stream.try_write_vectored(slices),
-            Inner::Layered(layered) => layered.layers.lock().write(&layered.raw, slices),
+            SocketKind::Tcp(stream) => stream.try_write_vectored(slices),
+            SocketKind::Unix(stream) => stream.try_write_vectored(slices),
+            SocketKind::Layered(layered) => layered.layers.lock().write(&layered.raw, slices),
         }
     }
 
@@ -225,7 +225,7 @@ impl Socket {
     #[inline]
     pub fn try_flush(&self) -> io::Result<()> {
         match &self.0 {
-            Inner::Layered(layered) => layered.layers.lock().flush(&layered.raw),
+            SocketKind::Layered(layered) => layered.layers.lock().flush(&layered.raw),
             _ => Ok(()),
         }
     }
@@ -235,7 +235,7 @@ impl Socket {
     #[must_use]
     pub fn holds_back(&self) -> bool {
         match &self.0 {
-            Inner::Layered(layered) => layered.layers.lock().has_pending_output(),
+            SocketKind::Layered(layered) => layered.layers.lock().has_pending_output(),
             _ => false,
         }
     }
@@ -245,7 +245,7 @@ impl Socket {
     #[must_use]
     pub fn unfinished(&self) -> usize {
         match &self.0 {
-            Inner::Layered(layered) => layered.layers.lock().partial_message_bytes(),
+            SocketKind::Layered(layered) => layered.layers.lock().partial_message_bytes(),
             _ => 0,
         }
     }
@@ -255,7 +255,7 @@ impl Socket {
     #[must_use]
     pub fn held(&self) -> usize {
         match &self.0 {
-            Inner::Layered(layered) => layered.layers.lock().partial_input_bytes(),
+            SocketKind::Layered(layered) => layered.layers.lock().partial_input_bytes(),
             _ => 0,
         }
     }
@@ -264,19 +264,19 @@ impl Socket {
     #[inline]
     pub fn poll_read_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &self.0 {
-            Inner::Tcp(stream) => stream.poll_read_ready(context),
-            Inner::Unix(stream) => stream.poll_read_ready(context),
-            Inner::Layered(layered) if layered.layers.lock().has_input() => Poll::Ready(Ok(())),
-            Inner::Layered(layered) => layered.raw.poll_read_ready(context),
+            SocketKind::Tcp(stream) => stream.poll_read_ready(context),
+            SocketKind::Unix(stream) => stream.poll_read_ready(context),
+            SocketKind::Layered(layered) if layered.layers.lock().has_input() => Poll::Ready(Ok(())),
+            SocketKind::Layered(layered) => layered.raw.poll_read_ready(context),
         }
     }
 
     /// Ready when the socket can be written to.
     pub fn poll_write_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &self.0 {
-            Inner::Tcp(stream) => stream.poll_write_ready(context),
-            Inner::Unix(stream) => stream.poll_write_ready(context),
-            Inner::Layered(layered) => layered.raw.poll_write_ready(context),
+            SocketKind::Tcp(stream) => stream.poll_write_ready(context),
+            SocketKind::Unix(stream) => stream.poll_write_ready(context),
+            SocketKind::Layered(layered) => layered.raw.poll_write_ready(context),
         }
     }
 
@@ -294,15 +294,15 @@ impl Socket {
     #[must_use]
     pub fn has_ended(&self) -> bool {
         match &self.0 {
-            Inner::Tcp(stream) => net::has_ended(stream),
-            Inner::Unix(stream) => net::has_ended(stream),
-            Inner::Layered(layered) => layered.raw.has_ended(),
+            SocketKind::Tcp(stream) => net::has_ended(stream),
+            SocketKind::Unix(stream) => net::has_ended(stream),
+            SocketKind::Layered(layered) => layered.raw.has_ended(),
         }
     }
 
     /// Sets the size limit for WebSocket frames. The initial limit, before CONNECT, is low.
     pub fn allow_frames(&self, bytes: usize) {
-        if let Inner::Layered(layered) = &self.0 {
+        if let SocketKind::Layered(layered) = &self.0 {
             layered.layers.lock().raise_frame_limit(bytes);
         }
     }
@@ -311,9 +311,9 @@ impl Socket {
     /// writing direction.
     pub fn finish(&self) {
         match &self.0 {
-            Inner::Tcp(stream) => net::shutdown_write(stream),
-            Inner::Unix(stream) => net::shutdown_write(stream),
-            Inner::Layered(layered) => {
+            SocketKind::Tcp(stream) => net::shutdown_write(stream),
+            SocketKind::Unix(stream) => net::shutdown_write(stream),
+            SocketKind::Layered(layered) => {
                 layered.layers.lock().close(&layered.raw);
                 layered.raw.shutdown_write();
             }
@@ -323,9 +323,9 @@ impl Socket {
     /// Shuts down both directions, even if other handles to the socket exist.
     pub fn shutdown(&self) {
         match &self.0 {
-            Inner::Tcp(stream) => net::shutdown(stream),
-            Inner::Unix(stream) => net::shutdown(stream),
-            Inner::Layered(layered) => {
+            SocketKind::Tcp(stream) => net::shutdown(stream),
+            SocketKind::Unix(stream) => net::shutdown(stream),
+            SocketKind::Layered(layered) => {
                 layered.layers.lock().close(&layered.raw);
                 layered.raw.shutdown();
             }

@@ -17,10 +17,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tungstenite::{Message, WebSocket as Client};
 
-const MAX_FRAME: usize = 1 << 20;
+const MAX_FRAME_BYTES: usize = 1 << 20;
 
-fn options() -> Options {
-    Options { mqtt: true, websocket: Some(WebSocket::default()), max_first_frame: MAX_FRAME, ..Options::default() }
+fn plain_listener_options() -> Options {
+    Options {
+        mqtt: true,
+        websocket: Some(WebSocket::default()),
+        max_first_frame: MAX_FRAME_BYTES,
+        ..Options::default()
+    }
 }
 
 /// Accepts the connection of `client`. Returns the result and the client's thread.
@@ -43,7 +48,7 @@ async fn accept_from<T: Send + 'static>(
 }
 
 /// Reads until there are `count` bytes.
-async fn read(socket: &Socket, count: usize) -> io::Result<Vec<u8>> {
+async fn read_exact_bytes(socket: &Socket, count: usize) -> io::Result<Vec<u8>> {
     let mut all = Vec::new();
     let mut buffer = vec![0; 64 * 1024];
     while all.len() < count {
@@ -58,7 +63,7 @@ async fn read(socket: &Socket, count: usize) -> io::Result<Vec<u8>> {
     Ok(all)
 }
 
-async fn write(socket: &Socket, mut bytes: &[u8]) {
+async fn write_all_bytes(socket: &Socket, mut bytes: &[u8]) {
     while !bytes.is_empty() || socket.holds_back() {
         socket.writable().await.unwrap();
         match if bytes.is_empty() { socket.try_flush().map(|()| 0) } else { socket.try_write(bytes) } {
@@ -83,10 +88,11 @@ async fn closing_an_acceptor_returns_its_pending_connections() {
 
 #[tokio::test]
 async fn plain_mqtt_passes_unchanged() {
-    let (accepted, thread) = accept_from(&options(), |mut stream| stream.write_all(CONNECT).unwrap()).await;
+    let (accepted, thread) =
+        accept_from(&plain_listener_options(), |mut stream| stream.write_all(CONNECT).unwrap()).await;
     let accepted = accepted.unwrap();
     assert_eq!(accepted.kind, TransportKind::Tcp);
-    assert_eq!(read(&accepted.socket, CONNECT.len()).await.unwrap(), CONNECT);
+    assert_eq!(read_exact_bytes(&accepted.socket, CONNECT.len()).await.unwrap(), CONNECT);
     thread.join().unwrap();
 }
 
@@ -121,7 +127,7 @@ fn upgrade_to_websocket(stream: &mut TcpStream) {
 
 #[tokio::test]
 async fn f57_f58_packet_boundaries_are_independent_of_frames() {
-    let (accepted, thread) = accept_from(&options(), |mut stream| {
+    let (accepted, thread) = accept_from(&plain_listener_options(), |mut stream| {
         upgrade_to_websocket(&mut stream);
         let mut bytes = Vec::new();
         // The first byte in its own frame, an empty frame, and the rest byte by byte.
@@ -151,8 +157,8 @@ async fn f57_f58_packet_boundaries_are_independent_of_frames() {
     let accepted = accepted.unwrap();
     assert_eq!(accepted.kind, TransportKind::WebSocket);
     let expected = [CONNECT, b"\x30\x05\0\x01axx", b"\xc0\0\x30\x05\0", b"\x01axx\xc0\0"].concat();
-    assert_eq!(read(&accepted.socket, expected.len()).await.unwrap(), expected);
-    write(&accepted.socket, &[0xd0, 0]).await;
+    assert_eq!(read_exact_bytes(&accepted.socket, expected.len()).await.unwrap(), expected);
+    write_all_bytes(&accepted.socket, &[0xd0, 0]).await;
     thread.join().unwrap();
 }
 
@@ -160,7 +166,7 @@ async fn f57_f58_packet_boundaries_are_independent_of_frames() {
 async fn invalid_or_text_frames_close_the_connection() {
     let unmasked = vec![0x82, 2, 0xc0, 0];
     let huge = [&[0x82, 0xff][..], &[0x7f; 8], &[1, 2, 3, 4]].concat();
-    let over_budget = [&[0x82, 0xff][..], &(MAX_FRAME as u64 + 1).to_be_bytes(), &[1, 2, 3, 4]].concat();
+    let over_budget = [&[0x82, 0xff][..], &(MAX_FRAME_BYTES as u64 + 1).to_be_bytes(), &[1, 2, 3, 4]].concat();
     for (bytes, code) in [
         (masked_frame(0x81, b"text"), 1003_u16),
         (unmasked, 1002),
@@ -173,7 +179,7 @@ async fn invalid_or_text_frames_close_the_connection() {
         (masked_frame(0x80, b"continues nothing"), 1002),
     ] {
         let texts = bytes.clone();
-        let (accepted, thread) = accept_from(&options(), move |mut stream| {
+        let (accepted, thread) = accept_from(&plain_listener_options(), move |mut stream| {
             upgrade_to_websocket(&mut stream);
             stream.write_all(&bytes).unwrap();
             let mut close = [0; 4];
@@ -182,14 +188,14 @@ async fn invalid_or_text_frames_close_the_connection() {
         })
         .await;
         let accepted = accepted.unwrap();
-        assert!(read(&accepted.socket, 1).await.is_err(), "{texts:?}");
+        assert!(read_exact_bytes(&accepted.socket, 1).await.is_err(), "{texts:?}");
         assert_eq!(thread.join().unwrap(), (0x88, code), "{texts:?}");
     }
 }
 
 #[tokio::test]
 async fn a_close_frame_is_answered() {
-    let (accepted, thread) = accept_from(&options(), |mut stream| {
+    let (accepted, thread) = accept_from(&plain_listener_options(), |mut stream| {
         upgrade_to_websocket(&mut stream);
         stream.write_all(&masked_frame(0x88, &1000_u16.to_be_bytes())).unwrap();
         let mut close = [0; 4];
@@ -197,14 +203,14 @@ async fn a_close_frame_is_answered() {
         close
     })
     .await;
-    let error = read(&accepted.unwrap().socket, 1).await.unwrap_err();
+    let error = read_exact_bytes(&accepted.unwrap().socket, 1).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
     assert_eq!(thread.join().unwrap(), [0x88, 2, 3, 232]);
 }
 
 #[tokio::test]
 async fn a_flood_of_pings_uses_limited_memory() {
-    let (accepted, thread) = accept_from(&options(), |mut stream| {
+    let (accepted, thread) = accept_from(&plain_listener_options(), |mut stream| {
         upgrade_to_websocket(&mut stream);
         let ping = masked_frame(0x89, &[0; 125]);
         let pings = ping.repeat(1000);
@@ -219,7 +225,7 @@ async fn a_flood_of_pings_uses_limited_memory() {
     })
     .await;
     let accepted = accepted.unwrap();
-    let _ = read(&accepted.socket, 1).await;
+    let _ = read_exact_bytes(&accepted.socket, 1).await;
     thread.join().unwrap();
 }
 
@@ -257,7 +263,7 @@ impl TlsFiles {
     }
 
     fn options(&self, settings: TlsSettings) -> Options {
-        Options { tls: Some(Tls::new(settings).unwrap()), ..options() }
+        Options { tls: Some(Tls::new(settings).unwrap()), ..plain_listener_options() }
     }
 
     fn client(
@@ -295,7 +301,7 @@ async fn large_transfers_work_through_tls_and_websocket() {
     let files = TlsFiles::new();
     let options = files.options(files.settings());
     // The data is a single MQTT packet: five bytes of fixed header, and the body.
-    let body = 3 * MAX_FRAME - 5;
+    let body = 3 * MAX_FRAME_BYTES - 5;
     let length = [0, 7, 14, 21].map(|shift| u8::try_from(body >> shift & 0x7f).unwrap());
     let mut bulk = vec![0x30, length[0] | 0x80, length[1] | 0x80, length[2] | 0x80, length[3]];
     bulk.extend((0..body).map(|at| u8::try_from(at % 251).unwrap()));
@@ -306,7 +312,7 @@ async fn large_transfers_work_through_tls_and_websocket() {
             if web {
                 let (mut client, _) = tungstenite::client("ws://localhost/", stream).unwrap();
                 client.send(Message::Binary(CONNECT.to_vec().into())).unwrap();
-                for part in sent.chunks(MAX_FRAME / 2) {
+                for part in sent.chunks(MAX_FRAME_BYTES / 2) {
                     client.send(Message::Binary(part.to_vec().into())).unwrap();
                 }
                 let mut got = Vec::new();
@@ -326,9 +332,9 @@ async fn large_transfers_work_through_tls_and_websocket() {
         let accepted = accepted.unwrap();
         assert_eq!(accepted.kind, if web { TransportKind::SecureWebSocket } else { TransportKind::Tls });
         assert_eq!(accepted.tls.as_ref().map(|tls| tls.version), Some("1.3"));
-        let got = read(&accepted.socket, CONNECT.len() + bulk.len()).await.unwrap();
+        let got = read_exact_bytes(&accepted.socket, CONNECT.len() + bulk.len()).await.unwrap();
         assert!(got.starts_with(CONNECT) && got[CONNECT.len()..] == bulk);
-        write(&accepted.socket, &bulk).await;
+        write_all_bytes(&accepted.socket, &bulk).await;
         assert!(thread.join().unwrap() == bulk);
     }
 }
@@ -435,8 +441,8 @@ async fn each_host_has_its_certificate_and_files_are_reloaded() {
 async fn connecting_with_the_wrong_protocol_gives_a_clear_error() {
     let files = TlsFiles::new();
     let tls = files.options(files.settings());
-    let no_web = Options { websocket: None, ..options() };
-    let only_web = Options { mqtt: false, ..options() };
+    let no_web = Options { websocket: None, ..plain_listener_options() };
+    let only_web = Options { mqtt: false, ..plain_listener_options() };
     let http: &[u8] = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n";
     for (options, bytes, answer, why) in [
         (&tls, http, "400", "no TLS on a listener"),
@@ -464,7 +470,8 @@ async fn connecting_with_the_wrong_protocol_gives_a_clear_error() {
 
 #[tokio::test]
 async fn only_trusted_proxies_may_report_addresses() {
-    let trusting = |net: &str| Options { proxy_protocol: true, trusted: vec![net.parse().unwrap()], ..options() };
+    let trusting =
+        |net: &str| Options { proxy_protocol: true, trusted: vec![net.parse().unwrap()], ..plain_listener_options() };
     let line = b"PROXY TCP4 10.9.8.7 10.0.0.2 4660 1883\r\n";
     let sent = [&line[..], CONNECT].concat();
     let copy = sent.clone();
@@ -472,7 +479,7 @@ async fn only_trusted_proxies_may_report_addresses() {
         accept_from(&trusting("127.0.0.0/8"), move |mut stream| stream.write_all(&copy).unwrap()).await;
     let accepted = accepted.unwrap();
     assert_eq!(accepted.remote, ClientAddress::Ip("10.9.8.7:4660".parse().unwrap()));
-    assert_eq!(read(&accepted.socket, CONNECT.len()).await.unwrap(), CONNECT);
+    assert_eq!(read_exact_bytes(&accepted.socket, CONNECT.len()).await.unwrap(), CONNECT);
     thread.join().unwrap();
 
     let (accepted, thread) =
@@ -485,7 +492,7 @@ async fn only_trusted_proxies_may_report_addresses() {
     assert!(matches!(accepted.err(), Some(AcceptError::Proxy(_))), "the header is required");
     thread.join().unwrap();
 
-    // The health check of a balancer, which is not logged.
+    // A load balancer's health check ends in an error that is not logged.
     let (accepted, thread) =
         accept_from(&trusting("127.0.0.0/8"), |mut stream| stream.write_all(b"PROXY UNKNOWN\r\n").unwrap()).await;
     assert!(accepted.err().unwrap().is_quiet());
@@ -505,7 +512,7 @@ async fn a_proxied_common_name_is_available_without_becoming_the_user_name() {
     let ssl = b"\x20\0\x0c\x07\0\0\0\0\x22\0\x04pump";
     for proxied_user in [false, true] {
         let trusted = vec!["127.0.0.0/8".parse().unwrap()];
-        let options = Options { proxy_protocol: true, trusted, proxied_user, ..options() };
+        let options = Options { proxy_protocol: true, trusted, proxied_user, ..plain_listener_options() };
         let sent = [&b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x1b"[..], &addresses, ssl, CONNECT].concat();
         let (accepted, thread) = accept_from(&options, move |mut stream| stream.write_all(&sent).unwrap()).await;
         let Accepted { socket, tls, .. } = accepted.unwrap();

@@ -4,7 +4,7 @@ use super::certificate;
 use super::certificate_resolver::{CertificateResolver, ServerCertificate};
 use super::client_verifier::ClientVerifier;
 use super::file_versions::FileVersions;
-use super::tls_files::{TlsProblem, certificates, load_pair, problem, read_file};
+use super::tls_files::{TlsProblem, certificates, load_chain_and_key, problem, read_file};
 use arc_swap::ArcSwap;
 use nightjar_base::Wall;
 use parking_lot::Mutex;
@@ -14,7 +14,7 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The maximum content of a TLS record (RFC 8446 section 5.1), and the size of its header, which rustls also counts.
+/// The maximum size of a TLS record's content, in bytes (RFC 8446 section 5.1).
 const MAX_RECORD_CONTENT: usize = 1 << 14;
 const RECORD_HEADER_BYTES: usize = 5;
 
@@ -38,7 +38,7 @@ pub struct TlsSettings {
 /// Which part of a client certificate is the user name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CertificateUser {
-    /// None: the client needs other credentials to identify itself.
+    /// The certificate supplies no user name, so the client needs other credentials to identify itself.
     #[default]
     None,
     /// The common name of the subject.
@@ -57,7 +57,7 @@ pub(super) struct CertificateId {
 /// The result of a TLS handshake.
 #[derive(Clone, Debug)]
 pub struct TlsInfo {
-    /// `1.2` or `1.3`; `proxied` if a balancer handles TLS.
+    /// The TLS version: `1.2` or `1.3`, or `proxied` if a load balancer terminates TLS.
     pub version: &'static str,
     /// The user name from the client certificate.
     pub certificate_user: Option<Arc<str>>,
@@ -67,26 +67,26 @@ pub struct TlsInfo {
 
 /// A certificate that a client has presented.
 #[derive(Clone, Debug)]
-pub struct CertificateInfo(Verification);
+pub struct CertificateInfo(CertificateVerifiedBy);
 
 #[derive(Clone, Debug)]
-enum Verification {
+enum CertificateVerifiedBy {
     Listener(VerifiedChain),
-    /// The PROXY header contains only the common name.
+    /// A proxy has verified the certificate, and has reported only its common name in the PROXY header.
     Proxy(Arc<str>),
 }
 
 impl CertificateInfo {
     pub(super) fn proxied(common_name: Arc<str>) -> Self {
-        Self(Verification::Proxy(common_name))
+        Self(CertificateVerifiedBy::Proxy(common_name))
     }
 
     /// The common name, if a trusted proxy verified the certificate instead of the listener.
     #[must_use]
     pub fn proxied_name(&self) -> Option<&str> {
         match &self.0 {
-            Verification::Listener(_) => None,
-            Verification::Proxy(name) => Some(name),
+            CertificateVerifiedBy::Listener(_) => None,
+            CertificateVerifiedBy::Proxy(name) => Some(name),
         }
     }
 }
@@ -106,8 +106,8 @@ impl TlsInfo {
     #[must_use]
     pub fn expires(&self) -> Option<Wall> {
         match &self.certificate.as_ref()?.0 {
-            Verification::Listener(verified) => Some(verified.expires),
-            Verification::Proxy(_) => None,
+            CertificateVerifiedBy::Listener(verified) => Some(verified.expires),
+            CertificateVerifiedBy::Proxy(_) => None,
         }
     }
 }
@@ -157,7 +157,7 @@ impl Tls {
     /// # Errors
     /// Returns the problem with the first unusable file.
     pub fn new(settings: TlsSettings) -> Result<Arc<Self>, TlsProblem> {
-        let loaded = load(&settings)?;
+        let loaded = load_tls_config(&settings)?;
         Ok(Arc::new(Self { settings, loaded: ArcSwap::from_pointee(loaded) }))
     }
 
@@ -172,10 +172,10 @@ impl Tls {
     /// # Errors
     /// When a changed file is unusable. The loaded configuration stays in use.
     pub fn load_if_changed(self: &Arc<Self>) -> Result<Option<Renewal>, TlsProblem> {
-        if FileVersions::of(paths(&self.settings)) == self.loaded.load().versions {
+        if FileVersions::of(tls_file_paths(&self.settings)) == self.loaded.load().versions {
             return Ok(None);
         }
-        Ok(Some(Renewal { tls: Arc::clone(self), loaded: load(&self.settings)? }))
+        Ok(Some(Renewal { tls: Arc::clone(self), loaded: load_tls_config(&self.settings)? }))
     }
 
     /// The current configuration, for a server that does its own handshakes.
@@ -219,7 +219,7 @@ impl Tls {
     /// signed it are still trusted.
     #[must_use]
     pub fn still_accepts(&self, presented: &CertificateInfo) -> bool {
-        let Verification::Listener(presented) = &presented.0 else { return !self.requires_certificate() };
+        let CertificateVerifiedBy::Listener(presented) = &presented.0 else { return !self.requires_certificate() };
         let loaded = self.loaded.load();
         let is_revoked = |id| loaded.verifier.as_ref().is_some_and(|verifier| verifier.revoked.contains(id));
         !presented.chain.iter().any(is_revoked) && presented.authorities.is_subset(&loaded.authorities)
@@ -260,12 +260,16 @@ impl Tls {
         Ok(TlsInfo {
             version,
             certificate_user: certificate::user_name(leaf, self.settings.user).map(Into::into),
-            certificate: Some(CertificateInfo(Verification::Listener(VerifiedChain { chain, expires, authorities }))),
+            certificate: Some(CertificateInfo(CertificateVerifiedBy::Listener(VerifiedChain {
+                chain,
+                expires,
+                authorities,
+            }))),
         })
     }
 }
 
-fn paths(settings: &TlsSettings) -> impl Iterator<Item = &PathBuf> {
+fn tls_file_paths(settings: &TlsSettings) -> impl Iterator<Item = &PathBuf> {
     let pairs = settings.pairs.iter().flat_map(|(chain, key)| [chain, key]);
     pairs.chain(&settings.intermediates).chain(&settings.client_ca).chain(&settings.crl)
 }
@@ -278,17 +282,17 @@ pub fn unreadable_files(settings: &TlsSettings) -> Vec<TlsProblem> {
     all.filter_map(|(key, path)| read_file(key, path).err()).collect()
 }
 
-fn load(settings: &TlsSettings) -> Result<LoadedTls, TlsProblem> {
-    let versions = FileVersions::of(paths(settings));
+fn load_tls_config(settings: &TlsSettings) -> Result<LoadedTls, TlsProblem> {
+    let versions = FileVersions::of(tls_file_paths(settings));
     let mut expires: Option<Wall> = None;
     let provider = nightjar_crypto::tls_provider();
-    let mut resolver = CertificateResolver { certificates: Vec::new(), suites: provider.cipher_suites.clone() };
+    let mut resolver = CertificateResolver { certificates: Vec::new(), cipher_suites: provider.cipher_suites.clone() };
     let mut intermediates = Vec::new();
     for path in &settings.intermediates {
         intermediates.extend(certificates("intermediates", path)?);
     }
     for (chain_path, key_path) in &settings.pairs {
-        let mut certified = load_pair(chain_path, key_path, &provider)?;
+        let mut certified = load_chain_and_key(chain_path, key_path, &provider)?;
         certificate::complete_chain(&mut certified.cert, &intermediates);
         let (until, names) =
             certificate::expiry_and_hosts(&certified.cert[0]).map_err(|why| problem("certificate", chain_path, why))?;

@@ -20,7 +20,7 @@ use std::path::Path;
 pub struct TlsProblem {
     /// The setting that names the file, without the listener's or bridge's name.
     pub key: &'static str,
-    /// The error, with the path.
+    /// The error message, which includes the file's path.
     pub text: String,
 }
 
@@ -42,7 +42,7 @@ pub(super) fn read_file(key: &'static str, path: &Path) -> Result<Vec<u8>, TlsPr
 }
 
 /// Loads a certificate chain and its key, and checks that they match.
-pub(super) fn load_pair(
+pub(super) fn load_chain_and_key(
     chain_path: &Path,
     key_path: &Path,
     provider: &CryptoProvider,

@@ -1,6 +1,6 @@
 //! The sections as they were released. These lists never change: a new setting is only a row in its section's table.
 
-use crate::access_sections::as_url;
+use crate::access_sections::path_as_url;
 use crate::{
     Anonymous, ClientEventFormat, ControlCharacters, DeniedPublish, Durability, ForeignSession, Format, HttpBody,
     HttpFormat, Identity, Level, ListenAddress, Mode, NodeRole, Overflow, Preset, QueueOverflow, RatePolicy, Remote,
@@ -191,13 +191,13 @@ impl Auth {
     /// `jwt_jwks`, if it names a file.
     #[must_use]
     pub fn jwks_file(&self) -> Option<&Path> {
-        self.jwt_jwks.as_deref().filter(|path| as_url(path).is_none())
+        self.jwt_jwks.as_deref().filter(|path| path_as_url(path).is_none())
     }
 
     /// `jwt_jwks`, if it is a URL.
     #[must_use]
     pub fn jwks_url(&self) -> Option<&str> {
-        self.jwt_jwks.as_deref().and_then(as_url)
+        self.jwt_jwks.as_deref().and_then(path_as_url)
     }
 
     /// Whether any authentication method is configured. Set `certificates` if a listener takes user names from client

@@ -64,7 +64,7 @@ impl RawValue {
         }
     }
 
-    fn number(&self) -> Option<i128> {
+    fn as_integer(&self) -> Option<i128> {
         match self {
             Self::Number(number) => Some(*number),
             Self::Untyped(text) => text.replace('_', "").parse().ok(),
@@ -79,11 +79,11 @@ pub(crate) trait ValueType<T> {
     fn read(&self, found: &RawValue) -> Option<T>;
     /// The value as TOML.
     fn show(&self, value: &T) -> String;
-    /// What is expected, as a phrase that follows "expected".
+    /// Describes the valid values, as a phrase that follows "expected" in an error message.
     fn expected(&self) -> String;
 }
 
-/// `true` or `false`.
+/// The value type of a boolean setting: `true` or `false`.
 pub(crate) struct Flag;
 
 impl ValueType<bool> for Flag {
@@ -104,7 +104,7 @@ impl ValueType<bool> for Flag {
     }
 }
 
-/// A whole number.
+/// The value type of a whole number within a range.
 pub(crate) struct Count<T>(pub(crate) RangeInclusive<T>);
 
 /// Error messages omit a range's upper bound if it is larger than this.
@@ -115,7 +115,7 @@ where
     T: Copy + PartialOrd + Display + TryFrom<i128> + TryInto<i128>,
 {
     fn read(&self, found: &RawValue) -> Option<T> {
-        T::try_from(found.number()?).ok().filter(|number| self.0.contains(number))
+        T::try_from(found.as_integer()?).ok().filter(|number| self.0.contains(number))
     }
 
     fn show(&self, value: &T) -> String {
@@ -142,7 +142,7 @@ const SIZE_UNITS: [(&str, u64); 9] = [
     ("B", 1),
 ];
 
-/// A number of bytes: `"64KiB"`, `"1.5MB"`, or a bare number.
+/// The value type of a size within a range: `"64KiB"`, `"1.5MB"`, or a bare number of bytes.
 pub(crate) struct Size<T>(pub(crate) RangeInclusive<T>);
 
 impl<T> ValueType<T> for Size<T>
@@ -150,7 +150,7 @@ where
     T: Copy + PartialOrd + TryFrom<u64> + TryInto<u64>,
 {
     fn read(&self, found: &RawValue) -> Option<T> {
-        let bytes = match found.number() {
+        let bytes = match found.as_integer() {
             Some(number) => u64::try_from(number).ok()?,
             None => parse_size(found.text()?)?,
         };
@@ -168,7 +168,7 @@ where
 }
 
 const DAY_MILLIS: u64 = 86_400_000;
-/// The example in error messages and the manual.
+/// The duration that error messages and the manual show as an example.
 const EXAMPLE_DURATION: Duration = Duration::from_secs(5);
 const DURATION_UNITS: [(&str, u64); 6] =
     [("w", 7 * DAY_MILLIS), ("d", DAY_MILLIS), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
@@ -197,7 +197,7 @@ impl ValueType<Duration> for DurationRange {
     }
 }
 
-/// A duration in whole seconds that fits the two bytes of a keep alive.
+/// The value type of an MQTT keep alive interval: a duration in whole seconds that fits in two bytes.
 pub(crate) struct KeepAlive;
 
 const KEEP_ALIVE_RANGE: DurationRange = DurationRange(Duration::from_secs(1), Duration::from_secs(u16::MAX as u64));
@@ -253,7 +253,7 @@ impl<T: Copy + PartialEq, Inner: ValueType<T>> ValueType<T> for OrUnlimited<T, I
     }
 }
 
-/// One of several keywords, each of which maps to a value.
+/// The value type of a setting that takes one of several keywords, each of which maps to a value.
 pub(crate) struct OneOf<T: 'static>(pub(crate) &'static [(&'static str, T)]);
 
 impl<T: PartialEq> OneOf<T> {
@@ -279,7 +279,7 @@ impl<T: Copy + PartialEq> ValueType<T> for OneOf<T> {
     }
 }
 
-/// A path.
+/// The value type of a file or directory path.
 pub(crate) struct FilePath;
 
 impl ValueType<PathBuf> for FilePath {
@@ -296,7 +296,7 @@ impl ValueType<PathBuf> for FilePath {
     }
 }
 
-/// Any text that is not empty.
+/// The value type of any non-empty string.
 pub(crate) struct AnyString;
 
 impl ValueType<String> for AnyString {
@@ -313,7 +313,7 @@ impl ValueType<String> for AnyString {
     }
 }
 
-/// A prefix of topic names.
+/// The value type of a topic name prefix.
 pub(crate) struct TopicPrefix;
 
 impl ValueType<String> for TopicPrefix {
@@ -331,7 +331,7 @@ impl ValueType<String> for TopicPrefix {
     }
 }
 
-/// The SHA-256 of a certificate, as `openssl x509 -fingerprint -sha256` prints it.
+/// The value type of a certificate's SHA-256 fingerprint, as `openssl x509 -fingerprint -sha256` prints it.
 pub(crate) struct Sha256;
 
 impl ValueType<[u8; 32]> for Sha256 {
@@ -411,7 +411,7 @@ fn show_quantity(value: u64, units: &[(&str, u64)], smallest: &str) -> String {
 mod tests {
     use super::*;
 
-    fn text(text: &str) -> RawValue {
+    fn text_value(text: &str) -> RawValue {
         RawValue::Text(text.to_owned())
     }
 
@@ -445,7 +445,7 @@ mod tests {
             ("99999999999TiB", None),
             ("", None),
         ] {
-            assert_eq!(size.read(&text(written)), bytes, "{written}");
+            assert_eq!(size.read(&text_value(written)), bytes, "{written}");
         }
         assert_eq!(size.read(&RawValue::Number(512)), Some(512));
         assert_eq!(size.read(&RawValue::Untyped("512".to_owned())), Some(512));
@@ -467,7 +467,7 @@ mod tests {
             ("s", None),
             ("99999999999999d", None),
         ] {
-            assert_eq!(duration.read(&text(written)), millis.map(Duration::from_millis), "{written}");
+            assert_eq!(duration.read(&text_value(written)), millis.map(Duration::from_millis), "{written}");
         }
         assert_eq!(duration.read(&RawValue::Number(30)), None);
     }
@@ -476,13 +476,13 @@ mod tests {
     fn only_untyped_text_is_converted_to_the_expected_type() {
         let count = Count(0..=10_u8);
         assert_eq!(count.read(&RawValue::Number(7)), Some(7));
-        assert_eq!(count.read(&text("7")), None);
+        assert_eq!(count.read(&text_value("7")), None);
         assert_eq!(count.read(&RawValue::Untyped("7".to_owned())), Some(7));
         assert_eq!(count.read(&RawValue::Number(11)), None);
         assert_eq!(count.read(&RawValue::Number(263)), None);
         assert_eq!(count.read(&RawValue::Fraction(7.0)), None);
         assert_eq!(Flag.read(&RawValue::Number(1)), None);
-        assert_eq!(Flag.read(&text("true")), None);
+        assert_eq!(Flag.read(&text_value("true")), None);
         assert_eq!(Flag.read(&RawValue::Untyped("yes".to_owned())), None);
         assert_eq!(Flag.read(&RawValue::Untyped("true".to_owned())), Some(true));
     }
@@ -490,14 +490,14 @@ mod tests {
     #[test]
     fn unlimited_is_a_keyword_and_zero_is_rejected() {
         let limit = OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1));
-        assert_eq!(limit.read(&text("unlimited")), Some(u64::MAX));
+        assert_eq!(limit.read(&text_value("unlimited")), Some(u64::MAX));
         assert_eq!(limit.read(&RawValue::Number(0)), None);
         assert_eq!(limit.show(&u64::MAX), "\"unlimited\"");
         let keep_alive = OrKeyword("none", KeepAlive);
-        assert_eq!(keep_alive.read(&text("none")), Some(None));
-        assert_eq!(keep_alive.read(&text("60s")), Some(Some(60)));
-        assert_eq!(keep_alive.read(&text("1500ms")), None);
-        assert_eq!(keep_alive.read(&text("65536s")), None);
+        assert_eq!(keep_alive.read(&text_value("none")), Some(None));
+        assert_eq!(keep_alive.read(&text_value("60s")), Some(Some(60)));
+        assert_eq!(keep_alive.read(&text_value("1500ms")), None);
+        assert_eq!(keep_alive.read(&text_value("65536s")), None);
     }
 
     #[test]

@@ -44,10 +44,10 @@ impl fmt::Display for ListenAddress {
     }
 }
 
-/// An address to listen on.
-pub(crate) struct Address;
+/// The value type of a listener's address: an IP address and port, or a Unix socket path.
+pub(crate) struct ListenAddressValue;
 
-impl ValueType<ListenAddress> for Address {
+impl ValueType<ListenAddress> for ListenAddressValue {
     fn read(&self, found: &RawValue) -> Option<ListenAddress> {
         let text = found.text()?;
         match text.strip_prefix("unix:") {
@@ -66,7 +66,7 @@ impl ValueType<ListenAddress> for Address {
     }
 }
 
-/// An IP address and a port. Error messages and the manual show `example_port`.
+/// The value type of an IP address with a port. Error messages and the manual show `example_port`.
 pub(crate) struct IpAddress {
     pub(crate) example_port: u16,
 }
@@ -101,7 +101,7 @@ pub fn shown_address(address: &str) -> String {
     format!("{scheme}{user}{place}{query}")
 }
 
-/// The address of an HTTP service.
+/// The value type of an HTTP service's URL.
 pub(crate) struct ServiceUrl;
 
 impl ValueType<String> for ServiceUrl {
@@ -118,7 +118,7 @@ impl ValueType<String> for ServiceUrl {
     }
 }
 
-/// A user name for another service. It is masked if it looks like a JWT.
+/// The value type of a user name for another service. The name is masked for display if it looks like a JWT.
 pub(crate) struct UserName;
 
 impl ValueType<String> for UserName {
@@ -186,7 +186,7 @@ impl StringList {
         match found {
             RawValue::List(list) => Some(list.clone()),
             RawValue::Untyped(text) if text.is_empty() => Some(Vec::new()),
-            // The JSON parser reads this, because an array of strings has the same syntax in TOML and in JSON.
+            // Use the JSON parser, because an array of strings has the same syntax in TOML and in JSON.
             RawValue::Untyped(text) => Some(
                 serde_json::from_str(text)
                     .unwrap_or_else(|_| text.split(',').map(|part| part.trim().to_owned()).collect()),
@@ -212,10 +212,10 @@ impl ValueType<Vec<String>> for StringList {
     }
 }
 
-/// A list of paths.
-pub(crate) struct Paths;
+/// The value type of a list of paths.
+pub(crate) struct PathList;
 
-impl ValueType<Vec<PathBuf>> for Paths {
+impl ValueType<Vec<PathBuf>> for PathList {
     fn read(&self, found: &RawValue) -> Option<Vec<PathBuf>> {
         let list = StringList::split(found)?;
         list.iter().all(|path| !path.is_empty()).then(|| list.into_iter().map(PathBuf::from).collect())
@@ -231,10 +231,10 @@ impl ValueType<Vec<PathBuf>> for Paths {
     }
 }
 
-/// A list of addresses and networks.
-pub(crate) struct Networks;
+/// The value type of a list of IP addresses and networks.
+pub(crate) struct NetworkList;
 
-impl ValueType<Vec<IpNet>> for Networks {
+impl ValueType<Vec<IpNet>> for NetworkList {
     fn read(&self, found: &RawValue) -> Option<Vec<IpNet>> {
         let net = |text: &String| text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
         StringList::split(found)?.iter().map(net).collect()
@@ -250,7 +250,7 @@ impl ValueType<Vec<IpNet>> for Networks {
     }
 }
 
-/// The mode of a file, in octal digits.
+/// The value type of a file's permission bits, written in octal.
 pub(crate) struct FileMode;
 
 impl ValueType<u32> for FileMode {
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn addresses_can_be_ip_or_unix() {
-        let text = |text: &str| Address.read(&RawValue::Text(text.to_owned()));
+        let text = |text: &str| ListenAddressValue.read(&RawValue::Text(text.to_owned()));
         assert_eq!(text("[::1]:1883"), Some(ListenAddress::Ip("[::1]:1883".parse().expect("an address"))));
         assert_eq!(text("unix:/run/x"), Some(ListenAddress::Unix("/run/x".into())));
         assert_eq!((text("unix:"), text("localhost:1883")), (None, None));
@@ -287,9 +287,10 @@ mod tests {
         assert_eq!(list.read(&found), list.read(&RawValue::Untyped("[\"a\", \"b\"]".into())));
         assert_eq!(list.read(&RawValue::Untyped(String::new())), Some(Vec::new()));
         assert_eq!(list.read(&RawValue::List(vec![String::new()])), None);
-        let nets = Networks.read(&RawValue::Untyped("10.0.0.1,fe80::/10".into())).map(|nets| Networks.show(&nets));
+        let nets =
+            NetworkList.read(&RawValue::Untyped("10.0.0.1,fe80::/10".into())).map(|nets| NetworkList.show(&nets));
         assert_eq!(nets.as_deref(), Some("[\"10.0.0.1/32\", \"fe80::/10\"]"));
-        assert_eq!(Networks.read(&RawValue::Untyped("10.0.0.1/33".into())), None);
+        assert_eq!(NetworkList.read(&RawValue::Untyped("10.0.0.1/33".into())), None);
     }
 
     #[test]

@@ -10,8 +10,8 @@ const MAX_SECRET_BYTES: u64 = 1 << 20;
 /// Reads a bearer token. Removes surrounding whitespace, which an HTTP header cannot contain.
 pub fn read_secret(path: &Path) -> Result<String, String> {
     let text = read_text_limited(path, MAX_SECRET_BYTES)?;
-    let token = text.trim_matches(is_blank);
-    match token.chars().find(|&character| is_blank(character) && !matches!(character, ' ' | '\t')) {
+    let token = text.trim_matches(is_whitespace_or_invisible);
+    match token.chars().find(|&character| is_whitespace_or_invisible(character) && !matches!(character, ' ' | '\t')) {
         Some('\n') => Err("expected a token on one line, found several lines".to_owned()),
         Some(other) => Err(format!("the token contains the invisible character U+{:04X}: remove it", u32::from(other))),
         None if token.is_empty() => Err("expected a token, found an empty file".to_owned()),
@@ -46,7 +46,7 @@ pub fn read_password_line(input: impl BufRead) -> Result<String, String> {
 #[must_use]
 pub fn whitespace_warning(subject: &str, secret: &str) -> Option<String> {
     let edges = [("ends", secret.chars().next_back()), ("begins", secret.chars().next())];
-    let found = match edges.into_iter().find(|(_, edge)| edge.is_some_and(is_blank)) {
+    let found = match edges.into_iter().find(|(_, edge)| edge.is_some_and(is_whitespace_or_invisible)) {
         Some((verb, Some(edge))) => format!("{verb} with whitespace (U+{:04X})", u32::from(edge)),
         _ if secret.contains('\n') => "contains a line break".to_owned(),
         _ => return None,
@@ -55,6 +55,6 @@ pub fn whitespace_warning(subject: &str, secret: &str) -> Option<String> {
 }
 
 /// Whitespace, and the zero-width characters that come with text copied from a web page.
-fn is_blank(character: char) -> bool {
+fn is_whitespace_or_invisible(character: char) -> bool {
     character.is_whitespace() || matches!(character, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
 }

@@ -55,7 +55,7 @@ pub fn decode_text(bytes: Vec<u8>) -> Result<String, String> {
         [0xfe, 0xff, ..] => utf16_to_utf8(&bytes, u16::from_be_bytes)?,
         _ => bytes,
     };
-    normalize_lines(&mut bytes);
+    normalize_line_endings(&mut bytes);
     let line_number = |before: &[u8]| before.split(|byte| *byte == b'\n').count();
     let text = String::from_utf8(bytes).or_else(|error| String::from_utf8(with_lossy_comments(error.into_bytes())));
     let text = text.map_err(|error| {
@@ -90,7 +90,7 @@ fn utf16_to_utf8(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>, Stri
 }
 
 /// Converts CRLF and CR to LF. Removes byte-order marks from the start of every line, where concatenation leaves them.
-fn normalize_lines(bytes: &mut Vec<u8>) {
+fn normalize_line_endings(bytes: &mut Vec<u8>) {
     if !bytes.contains(&b'\r') && !bytes.contains(&BYTE_ORDER_MARK[0]) {
         return;
     }

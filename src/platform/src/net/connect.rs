@@ -16,7 +16,7 @@ pub async fn resolve(authority: &str) -> io::Result<Vec<SocketAddr>> {
 }
 
 /// How long a connection attempt may stay unanswered before the next address is tried in parallel (RFC 8305 section 8).
-const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
 
 /// Connects to a host and port. Tries all addresses of the host, alternating between IPv4 and IPv6, and uses the first
 /// that answers (RFC 8305). The caller must apply a timeout.
@@ -24,7 +24,7 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// # Errors
 /// When the name cannot be resolved, or no address accepts the connection. The error lists each address.
 pub async fn connect(authority: &str) -> io::Result<TcpStream> {
-    let addresses = alternate_families(resolve(authority).await?);
+    let addresses = interleave_ipv4_and_ipv6(resolve(authority).await?);
     if let [address] = addresses[..] {
         return TcpStream::connect(address).await;
     }
@@ -36,7 +36,7 @@ pub async fn connect(authority: &str) -> io::Result<TcpStream> {
         }
         let ended = if untried.peek().is_some() {
             // After the delay, the next address is tried while this attempt continues.
-            let Ok(ended) = tokio::time::timeout(ATTEMPT_DELAY, attempts.join_next()).await else { continue };
+            let Ok(ended) = tokio::time::timeout(NEXT_ADDRESS_DELAY, attempts.join_next()).await else { continue };
             ended
         } else {
             attempts.join_next().await
@@ -61,7 +61,7 @@ pub async fn connect(authority: &str) -> io::Result<TcpStream> {
 
 /// Interleaves IPv4 and IPv6 addresses and otherwise keeps the resolver's order. If one family is unreachable, the
 /// second attempt uses the other.
-fn alternate_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+fn interleave_ipv4_and_ipv6(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let first_is_v6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let (first, second): (Vec<_>, Vec<_>) = addresses.into_iter().partition(|address| address.is_ipv6() == first_is_v6);
     let (mut first, mut second) = (first.into_iter(), second.into_iter());
@@ -90,7 +90,7 @@ mod tests {
     fn address_families_alternate() {
         let all = |list: &str| list.split(' ').map(|address| address.parse().unwrap()).collect::<Vec<SocketAddr>>();
         let mixed = all("[::1]:1 [::2]:1 [::3]:1 1.1.1.1:1 1.1.1.2:1");
-        assert_eq!(alternate_families(mixed), all("[::1]:1 1.1.1.1:1 [::2]:1 1.1.1.2:1 [::3]:1"));
-        assert_eq!(alternate_families(all("1.1.1.1:1 [::1]:1")), all("1.1.1.1:1 [::1]:1"));
+        assert_eq!(interleave_ipv4_and_ipv6(mixed), all("[::1]:1 1.1.1.1:1 [::2]:1 1.1.1.2:1 [::3]:1"));
+        assert_eq!(interleave_ipv4_and_ipv6(all("1.1.1.1:1 [::1]:1")), all("1.1.1.1:1 [::1]:1"));
     }
 }

@@ -34,7 +34,7 @@ pub fn bind(address: SocketAddr, reuse_port: bool, backlog: i32) -> io::Result<T
 /// Binds a TCP socket without listening. Call [`listen`] later. See also [`bind`].
 pub fn bind_only(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    // Without this a restart would have to wait until the old connections have left TIME_WAIT.
+    // Without `SO_REUSEADDR`, a restart would have to wait until the old connections have left TIME_WAIT.
     socket.set_reuse_address(true)?;
     if reuse_port && can_reuse_port() {
         socket.set_reuse_port(true)?;
@@ -61,7 +61,7 @@ pub fn listen(socket: &impl AsFd, backlog: i32) -> io::Result<()> {
 /// Fails if another process listens on `address`. With `SO_REUSEPORT` both processes could bind, and each would receive
 /// some of the clients. Must be called once, before the first `bind` that shares the address.
 pub fn ensure_free(address: SocketAddr) -> io::Result<()> {
-    try_bind(address)?;
+    check_bindable(address)?;
     if os::is_linux() {
         return Ok(());
     }
@@ -72,13 +72,13 @@ pub fn ensure_free(address: SocketAddr) -> io::Result<()> {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    match try_bind(SocketAddr::new(overlapping, address.port())) {
+    match check_bindable(SocketAddr::new(overlapping, address.port())) {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(error),
         _ => Ok(()),
     }
 }
 
-fn try_bind(address: SocketAddr) -> io::Result<()> {
+fn check_bindable(address: SocketAddr) -> io::Result<()> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     if address.is_ipv6() {
@@ -94,7 +94,7 @@ pub fn ensure_alone(address: SocketAddr) -> io::Result<()> {
         // Without `SO_REUSEPORT`, the kernel itself refuses a second listener on the address.
         return Ok(());
     }
-    let mut others = overlapping_listeners(address);
+    let mut others = overlapping_socket_links(address);
     for file in std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten() {
         if others.is_empty() {
             return Ok(());
@@ -103,14 +103,14 @@ pub fn ensure_alone(address: SocketAddr) -> io::Result<()> {
         others.retain(|socket| own.as_os_str() != socket.as_str());
     }
     // Check again, because a socket of this process may have closed during the scan.
-    match overlapping_listeners(address).iter().any(|socket| others.contains(socket)) {
+    match overlapping_socket_links(address).iter().any(|socket| others.contains(socket)) {
         true => Err(rustix::io::Errno::ADDRINUSE.into()),
         false => Ok(()),
     }
 }
 
 /// The listening sockets of all processes that overlap with `address`, as `/proc` link targets (`socket:[INODE]`).
-fn overlapping_listeners(address: SocketAddr) -> Vec<String> {
+fn overlapping_socket_links(address: SocketAddr) -> Vec<String> {
     const TCP_STATE_LISTEN: &str = "0A";
     // The kernel prints an address as 32-bit words in native byte order.
     let hex = |octets: &[u8]| -> String {
@@ -125,7 +125,7 @@ fn overlapping_listeners(address: SocketAddr) -> Vec<String> {
     let mut found = Vec::new();
     for line in BufReader::new(table).lines().skip(1).map_while(Result::ok) {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        // The table lists all listening sockets before the connections.
+        // Stop at the first connection, because the kernel's table lists all listening sockets before the connections.
         let [_, local, _, TCP_STATE_LISTEN, _, _, _, _, _, inode, ..] = fields[..] else { break };
         let Some((theirs, port)) = local.split_once(':') else { continue };
         let overlaps = theirs == ip || address.ip().is_unspecified() || theirs.bytes().all(|digit| digit == b'0');

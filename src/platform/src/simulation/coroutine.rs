@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 
 /// The stack size of a coroutine in machine words: 1 MiB on a 64-bit machine. Only the pages that are used take memory.
-const STACK_WORDS: usize = 128 << 10;
+const STACK_SIZE_WORDS: usize = 128 << 10;
 
 thread_local! {
     /// The name of the running coroutine, and the waker of its task.
@@ -69,7 +69,7 @@ pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHan
             generator.init_code(work);
             generator
         }
-        None => Gn::new_opt(STACK_WORDS, work),
+        None => Gn::new_opt(STACK_SIZE_WORDS, work),
     };
     let mut coroutine = Coroutine { name: name.into(), generator: Some(generator) };
     let task = poll_fn(move |context| coroutine.resume(context.waker()));
@@ -97,7 +97,7 @@ pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
 pub(crate) fn sleep(duration: Duration) {
     block_on(async {
         let Some(process) = Process::current() else { return tokio::time::sleep(duration).await };
-        if tokio::time::timeout(duration, process.killed()).await.is_ok() {
+        if tokio::time::timeout(duration, process.wait_until_killed()).await.is_ok() {
             // The process was killed, so sleeps return at once. Yield anyway, because the caller may be in a loop that
             // waits for another thread.
             tokio::task::yield_now().await;

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinHandle};
 
 tokio::task_local! {
-    static CURRENT: Arc<Process>;
+    static CURRENT_PROCESS: Arc<Process>;
 }
 
 /// A simulated process. Tasks that are started within it belong to it.
@@ -32,7 +32,7 @@ impl Process {
     /// The process that the current task belongs to.
     #[must_use]
     pub fn current() -> Option<Arc<Self>> {
-        CURRENT.try_with(Arc::clone).ok()
+        CURRENT_PROCESS.try_with(Arc::clone).ok()
     }
 
     /// Starts a task in the process.
@@ -41,7 +41,7 @@ impl Process {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        let task = tokio::spawn(CURRENT.scope(Arc::clone(self), self.pausable(work)));
+        let task = tokio::spawn(CURRENT_PROCESS.scope(Arc::clone(self), self.pausable(work)));
         match &mut *self.tasks.lock() {
             Some(tasks) => track_task(tasks, task.abort_handle()),
             None => task.abort(),
@@ -51,7 +51,7 @@ impl Process {
 
     /// Starts the task that runs a simulated thread.
     pub(crate) fn spawn_thread(self: &Arc<Self>, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
-        let task = tokio::spawn(CURRENT.scope(Arc::clone(self), self.pausable(work)));
+        let task = tokio::spawn(CURRENT_PROCESS.scope(Arc::clone(self), self.pausable(work)));
         track_task(&mut self.threads.lock(), task.abort_handle());
         task
     }
@@ -65,7 +65,7 @@ impl Process {
     /// Runs `work` with this process as the current one, so that the tasks and threads that it starts belong to this
     /// process.
     pub fn within<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
-        CURRENT.sync_scope(Arc::clone(self), work)
+        CURRENT_PROCESS.sync_scope(Arc::clone(self), work)
     }
 
     /// Stops all tasks and threads until [`Self::resume`], as SIGSTOP does. Time continues.
@@ -111,7 +111,7 @@ impl Process {
     }
 
     /// Returns once the process has been killed.
-    pub(crate) async fn killed(&self) {
+    pub(crate) async fn wait_until_killed(&self) {
         if self.tasks.lock().is_some() {
             self.kill_notify.notified().await;
         }

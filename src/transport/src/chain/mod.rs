@@ -15,13 +15,13 @@ use x509_parser::prelude::{FromDer as _, X509Version};
 use x509_parser::time::ASN1Time;
 
 /// The maximum number of intermediate CAs in a chain.
-const MAX_INTERMEDIATES: usize = 6;
+const MAX_INTERMEDIATE_CAS: usize = 6;
 /// The maximum number of signature checks per certificate. This bounds the cost of many issuers with the same name.
 const MAX_SIGNATURE_CHECKS: usize = 32;
 
 /// The purpose for which a certificate is presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum CertificatePurpose {
     /// Server authentication.
     Server,
     /// Client authentication.
@@ -29,14 +29,14 @@ pub(super) enum Purpose {
 }
 
 /// The parts of a certificate or another signed DER structure.
-pub(super) struct Signed<'a> {
+pub(super) struct SignedDer<'a> {
     pub(super) der: &'a [u8],
     /// The bytes that the signature covers.
     pub(super) content: &'a [u8],
     pub(super) signature: &'a [u8],
 }
 
-impl Signed<'_> {
+impl SignedDer<'_> {
     /// Whether the signature is valid for the public key `key`.
     pub(super) fn is_signed_by(&self, key: &[u8], algorithms: &WebPkiSupportedAlgorithms) -> bool {
         // The algorithm identifier follows the content, as a SEQUENCE that is shorter than 128 bytes.
@@ -99,12 +99,12 @@ impl<'a> Certificate<'a> {
     }
 
     /// Checks that the extended key usage allows `purpose`.
-    fn check_purpose(&self, purpose: Purpose) -> Result<(), CertificateError> {
+    fn check_purpose(&self, purpose: CertificatePurpose) -> Result<(), CertificateError> {
         let usage = self.parsed.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
         let allowed = usage.is_none_or(|usage| {
             let allows_purpose = match purpose {
-                Purpose::Server => usage.value.server_auth,
-                Purpose::Client => usage.value.client_auth,
+                CertificatePurpose::Server => usage.value.server_auth,
+                CertificatePurpose::Client => usage.value.client_auth,
             };
             usage.value.any || allows_purpose
         });
@@ -113,7 +113,7 @@ impl<'a> Certificate<'a> {
 
     /// Whether this certificate may act as a CA, with `below` intermediates between it and the leaf. Set `trusted` if
     /// it is in the trust store, where version 1 is allowed.
-    fn may_sign(&self, trusted: bool, below: usize) -> bool {
+    fn may_act_as_ca(&self, trusted: bool, below: usize) -> bool {
         if self.is_before_version_3() {
             return trusted;
         }
@@ -127,7 +127,7 @@ impl<'a> Certificate<'a> {
     }
 
     fn has_signed(&self, other: &Self, algorithms: &WebPkiSupportedAlgorithms) -> bool {
-        let signed = Signed {
+        let signed = SignedDer {
             der: other.der,
             content: other.parsed.tbs_certificate.as_ref(),
             signature: &other.parsed.signature_value.data,
@@ -140,7 +140,7 @@ impl<'a> Certificate<'a> {
 pub(super) fn ca_root_store(trusted: &[CertificateDer<'static>]) -> Result<RootCertStore, rustls::Error> {
     let mut roots = RootCertStore::empty();
     for certificate in trusted {
-        if Certificate::parse(certificate)?.may_sign(true, 0) {
+        if Certificate::parse(certificate)?.may_act_as_ca(true, 0) {
             roots.add(certificate.clone())?;
         }
     }
@@ -150,7 +150,7 @@ pub(super) fn ca_root_store(trusted: &[CertificateDer<'static>]) -> Result<RootC
 /// The trusted certificates and the parameters for verifying a chain.
 pub(super) struct ChainVerifier<'a> {
     pub(super) trusted: &'a [CertificateDer<'static>],
-    pub(super) purpose: Purpose,
+    pub(super) purpose: CertificatePurpose,
     pub(super) now: UnixTime,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
@@ -207,11 +207,11 @@ impl ChainVerifier<'_> {
             let checked = issuer.check_validity_period(self.now).and_then(|()| issuer.check_extensions());
             if let Err(why) = checked {
                 error = why;
-            } else if !issuer.may_sign(is_trusted, below) || !issuer.has_signed(certificate, &self.algorithms) {
+            } else if !issuer.may_act_as_ca(is_trusted, below) || !issuer.has_signed(certificate, &self.algorithms) {
                 error = CertificateError::BadSignature;
             } else if is_trusted {
                 return Ok(Vec::new());
-            } else if below < MAX_INTERMEDIATES {
+            } else if below < MAX_INTERMEDIATE_CAS {
                 let rest = issuer
                     .check_purpose(self.purpose)
                     .and_then(|()| self.find_issuer(issuer, trusted, others, below + 1, signatures));
@@ -226,18 +226,18 @@ impl ChainVerifier<'_> {
 }
 
 /// Verifies the signature of a TLS 1.2 handshake, with a certificate of any X.509 version.
-pub(super) fn verify_handshake(
+pub(super) fn verify_handshake_tls12(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signature: &DigitallySignedStruct,
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<HandshakeSignatureValid, rustls::Error> {
     let schemes = algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signature.scheme);
-    verify_signed(message, certificate, signature, schemes.flat_map(|(_, possible)| possible.iter()))
+    verify_handshake_signature(message, certificate, signature, schemes.flat_map(|(_, possible)| possible.iter()))
 }
 
-/// Like [`verify_handshake`] for TLS 1.3, which allows one algorithm per scheme and forbids PKCS #1 (RFC 8446 section
-/// 4.2.3).
+/// Like [`verify_handshake_tls12`] for TLS 1.3, which allows one algorithm per scheme and forbids PKCS #1 (RFC 8446
+/// section 4.2.3).
 pub(super) fn verify_handshake_tls13(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -254,7 +254,7 @@ pub(super) fn verify_handshake_tls13(
     }
 }
 
-fn verify_signed<'a>(
+fn verify_handshake_signature<'a>(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signature: &DigitallySignedStruct,

@@ -1,19 +1,19 @@
-//! The certificates were created with openssl, and `NAMES` lists them in file order. Except for `self` and `ca`, each
-//! has the key of `v1` or of an intermediate CA.
+//! The certificates were created with openssl, and `CERTIFICATE_NAMES` lists them in file order. Except for `self` and
+//! `ca`, each has the key of `v1` or of an intermediate CA.
 
 use super::*;
 use rustls_pki_types::pem::PemObject as _;
 use std::time::Duration;
 
-const NAMES: [&str; 13] =
+const CERTIFICATE_NAMES: [&str; 13] =
     ["ca", "v1", "plain", "named", "client", "critical", "mid", "below", "midv1", "belowv1", "self", "sha1", "other"];
 /// 2030-01-01, in seconds since 1970.
-const NOW: u64 = 1_893_456_000;
-const YEAR: u64 = 365 * 86_400;
+const NOW_UNIX_SECONDS: u64 = 1_893_456_000;
+const YEAR_SECONDS: u64 = 365 * 86_400;
 
 fn certificate(name: &str) -> CertificateDer<'static> {
     let all = CertificateDer::pem_slice_iter(include_bytes!("certificates.pem"));
-    let at = NAMES.iter().position(|known| *known == name).expect("a known name");
+    let at = CERTIFICATE_NAMES.iter().position(|known| *known == name).expect("a known name");
     all.map(|certificate| certificate.expect("PEM")).nth(at).expect("all are there")
 }
 
@@ -21,7 +21,7 @@ fn verify_at(
     leaf: &CertificateDer<'static>,
     others: &[&str],
     trusted: &[&str],
-    purpose: Purpose,
+    purpose: CertificatePurpose,
     now: u64,
 ) -> Result<(), CertificateError> {
     let trusted: Vec<_> = trusted.iter().map(|name| certificate(name)).collect();
@@ -32,7 +32,7 @@ fn verify_at(
 }
 
 fn verify(leaf: &str, others: &[&str], trusted: &[&str]) -> Result<(), CertificateError> {
-    verify_at(&certificate(leaf), others, trusted, Purpose::Server, NOW)
+    verify_at(&certificate(leaf), others, trusted, CertificatePurpose::Server, NOW_UNIX_SECONDS)
 }
 
 #[test]
@@ -66,12 +66,14 @@ fn a_directly_trusted_certificate_needs_no_ca() {
 
 #[test]
 fn validity_purpose_and_critical_extensions_are_checked() {
-    let at = |leaf: &str, trusted: &str, now| verify_at(&certificate(leaf), &[], &[trusted], Purpose::Server, now);
+    let at = |leaf: &str, trusted: &str, now| {
+        verify_at(&certificate(leaf), &[], &[trusted], CertificatePurpose::Server, now)
+    };
     assert_eq!(at("v1", "ca", 0), Err(CertificateError::NotValidYet));
-    assert_eq!(at("v1", "ca", NOW + 200 * YEAR), Err(CertificateError::Expired));
-    assert_eq!(at("self", "self", NOW + 200 * YEAR), Err(CertificateError::Expired));
+    assert_eq!(at("v1", "ca", NOW_UNIX_SECONDS + 200 * YEAR_SECONDS), Err(CertificateError::Expired));
+    assert_eq!(at("self", "self", NOW_UNIX_SECONDS + 200 * YEAR_SECONDS), Err(CertificateError::Expired));
     assert_eq!(verify("client", &[], &["ca"]), Err(CertificateError::InvalidPurpose));
-    assert_eq!(verify_at(&certificate("client"), &[], &["ca"], Purpose::Client, NOW), Ok(()));
+    assert_eq!(verify_at(&certificate("client"), &[], &["ca"], CertificatePurpose::Client, NOW_UNIX_SECONDS), Ok(()));
     assert_eq!(verify("critical", &[], &["ca"]), Err(CertificateError::UnhandledCriticalExtension));
 }
 
@@ -82,13 +84,20 @@ fn signatures_are_checked_and_weak_ones_refused() {
     for at in [good.len() / 2, good.len() - 1] {
         let mut bytes = good.to_vec();
         bytes[at] ^= 1;
-        let changed = verify_at(&CertificateDer::from(bytes), &[], &["ca"], Purpose::Server, NOW);
+        let changed =
+            verify_at(&CertificateDer::from(bytes), &[], &["ca"], CertificatePurpose::Server, NOW_UNIX_SECONDS);
         assert!(changed.is_err(), "a changed bit at {at}");
     }
     let (cut, longer) = (CertificateDer::from(good[..good.len() - 1].to_vec()), [&good[..], &[0]].concat());
-    assert_eq!(verify_at(&cut, &[], &["ca"], Purpose::Server, NOW), Err(CertificateError::BadEncoding));
+    assert_eq!(
+        verify_at(&cut, &[], &["ca"], CertificatePurpose::Server, NOW_UNIX_SECONDS),
+        Err(CertificateError::BadEncoding)
+    );
     let longer = CertificateDer::from(longer);
-    assert_eq!(verify_at(&longer, &[], &["ca"], Purpose::Server, NOW), Err(CertificateError::BadEncoding));
+    assert_eq!(
+        verify_at(&longer, &[], &["ca"], CertificatePurpose::Server, NOW_UNIX_SECONDS),
+        Err(CertificateError::BadEncoding)
+    );
 }
 
 #[test]

@@ -10,14 +10,14 @@ use rustls::time_provider::TimeProvider as _;
 
 type Issuer = CertifiedIssuer<'static, KeyPair>;
 
-const YEAR: i64 = 365 * 86_400;
+const YEAR_SECONDS: i64 = 365 * 86_400;
 
 fn unix_seconds() -> u64 {
     rustls::time_provider::DefaultTimeProvider.current_time().unwrap().as_secs()
 }
 
 /// Issues a certificate that expires in `seconds`. It is a CA certificate unless its name is `device`.
-fn issue(name: &str, issuer: Option<&Issuer>, seconds: i64) -> Issuer {
+fn issue_certificate(name: &str, issuer: Option<&Issuer>, seconds: i64) -> Issuer {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.serial_number = Some(u64::from(name.as_bytes()[0]).into());
@@ -85,11 +85,15 @@ async fn connect(options: &Options, config: &Arc<ClientConfig>) -> (Result<TlsIn
 
 #[tokio::test]
 async fn a_certificate_expires_with_its_intermediate_even_in_a_resumed_session() {
-    let (files, root) = (TlsFiles::new(), issue("root", None, YEAR));
+    let (files, root) = (TlsFiles::new(), issue_certificate("root", None, YEAR_SECONDS));
     files.write("trusted", &root.pem());
     let options = listener_options(&files);
-    let (intermediate, surplus) = (issue("between", Some(&root), 4), issue("surplus", Some(&root), -60));
-    let device = client_config(&files, &[&issue("device", Some(&intermediate), YEAR), &surplus, &intermediate]);
+    let (intermediate, surplus) =
+        (issue_certificate("between", Some(&root), 4), issue_certificate("surplus", Some(&root), -60));
+    let device = client_config(
+        &files,
+        &[&issue_certificate("device", Some(&intermediate), YEAR_SECONDS), &surplus, &intermediate],
+    );
     let end = certificate::summarize(intermediate.der()).unwrap().valid_until;
     for resumes in [false, true] {
         let (found, resumed) = connect(&options, &device).await;
@@ -105,11 +109,11 @@ async fn a_certificate_expires_with_its_intermediate_even_in_a_resumed_session()
 
 #[tokio::test]
 async fn clients_of_a_revoked_ca_are_rejected_whether_it_is_sent_or_trusted() {
-    let (files, root) = (TlsFiles::new(), issue("root", None, YEAR));
-    let intermediate = issue("between", Some(&root), YEAR);
-    let lower = issue("lower", Some(&intermediate), YEAR);
-    let own = issue("device", Some(&lower), YEAR);
-    let innocent = client_config(&files, &[&issue("device", Some(&root), YEAR), &intermediate]);
+    let (files, root) = (TlsFiles::new(), issue_certificate("root", None, YEAR_SECONDS));
+    let intermediate = issue_certificate("between", Some(&root), YEAR_SECONDS);
+    let lower = issue_certificate("lower", Some(&intermediate), YEAR_SECONDS);
+    let own = issue_certificate("device", Some(&lower), YEAR_SECONDS);
+    let innocent = client_config(&files, &[&issue_certificate("device", Some(&root), YEAR_SECONDS), &intermediate]);
     for (trusted, chain) in
         [(root.pem(), &[&own, &lower, &intermediate][..]), (root.pem() + &intermediate.pem() + &lower.pem(), &[&own])]
     {
@@ -127,9 +131,9 @@ async fn clients_of_a_revoked_ca_are_rejected_whether_it_is_sent_or_trusted() {
 
 #[test]
 fn a_crl_from_an_unknown_ca_is_reported() {
-    let (files, root) = (TlsFiles::new(), issue("root", None, YEAR));
+    let (files, root) = (TlsFiles::new(), issue_certificate("root", None, YEAR_SECONDS));
     files.write("trusted", &root.pem());
-    for (issuer, reported) in [(&root, None), (&issue("other", None, YEAR), Some("CN=other"))] {
+    for (issuer, reported) in [(&root, None), (&issue_certificate("other", None, YEAR_SECONDS), Some("CN=other"))] {
         files.write("crl", &revocation_list(issuer, &[]));
         assert_eq!(listener_options(&files).tls.unwrap().foreign_revocation_list().as_deref(), reported);
     }
@@ -137,14 +141,15 @@ fn a_crl_from_an_unknown_ca_is_reported() {
 
 #[tokio::test]
 async fn a_changed_file_in_a_ca_directory_is_reloaded() {
-    let (files, [old, new]) = (TlsFiles::new(), ["old", "the new one"].map(|name| issue(name, None, YEAR)));
+    let (files, [old, new]) =
+        (TlsFiles::new(), ["old", "the new one"].map(|name| issue_certificate(name, None, YEAR_SECONDS)));
     fs::create_dir(files.path("trusted")).unwrap();
     fs::write(files.path("trusted/a.pem"), old.pem()).unwrap();
     let options = listener_options(&files);
     fs::write(files.path("trusted/a.pem"), new.pem()).unwrap();
     options.tls.as_ref().unwrap().load_if_changed().unwrap().unwrap().commit();
     for (issuer, is_accepted) in [(old, false), (new, true)] {
-        let device = client_config(&files, &[&issue("device", Some(&issuer), YEAR)]);
+        let device = client_config(&files, &[&issue_certificate("device", Some(&issuer), YEAR_SECONDS)]);
         assert_eq!(connect(&options, &device).await.0.is_ok(), is_accepted);
     }
 }
@@ -156,7 +161,7 @@ fn unsupported_key_and_certificate_formats_are_explained() {
     for (file, content, why) in [
         ("server.key", encrypted.replace("ENCRYPTED ", "").into_bytes(), "expected an RSA (2048"),
         ("server.key", encrypted.into(), "without a passphrase"),
-        ("server.crt", issue("root", None, YEAR).der().to_vec(), "expected PEM, found DER"),
+        ("server.crt", issue_certificate("root", None, YEAR_SECONDS).der().to_vec(), "expected PEM, found DER"),
     ] {
         fs::write(files.path(file), content).unwrap();
         let problem = Tls::new(files.settings()).unwrap_err();
