@@ -4,7 +4,7 @@
 use std::fs;
 
 /// The crates of `src`, lowest layer first. A crate uses lower layers only.
-const LAYERS: &[&[&str]] = &[
+const CRATE_LAYERS: &[&[&str]] = &[
     &["base"],
     &["mqtt"],
     &["trie", "dynsec"],
@@ -21,7 +21,7 @@ const LAYERS: &[&[&str]] = &[
 ];
 
 /// The number of lowest layers that are pure: they use no sockets, clocks, disks, threads or random numbers.
-const PURE_LAYERS: usize = 5;
+const PURE_LAYER_COUNT: usize = 5;
 
 /// The third-party crates that pure crates may depend on.
 const PURE_LIBRARIES: &[&str] = &[
@@ -39,7 +39,7 @@ const PURE_LIBRARIES: &[&str] = &[
 ];
 
 /// The paths through which the standard library and chrono perform I/O or read a clock.
-const IO_PATHS: &[&str] = &[
+const IO_MODULE_PATHS: &[&str] = &[
     "std::fs",
     "std::net",
     "std::thread",
@@ -52,7 +52,7 @@ const IO_PATHS: &[&str] = &[
 ];
 
 /// The names below `[dependencies]` in the manifest of the crate `name`.
-fn dependencies(name: &str) -> Vec<String> {
+fn crate_dependencies(name: &str) -> Vec<String> {
     let text = fs::read_to_string(format!("{}/Cargo.toml", crate_directory(name))).expect("each crate has a manifest");
     let section = text.split("\n[dependencies]\n").nth(1).unwrap_or_default();
     let lines = section.lines().take_while(|line| !line.starts_with('['));
@@ -66,12 +66,12 @@ fn crate_directory(name: &str) -> String {
 
 #[test]
 fn crates_use_lower_layers_only() {
-    for (layer, crates) in LAYERS.iter().enumerate() {
+    for (layer, crates) in CRATE_LAYERS.iter().enumerate() {
         for name in *crates {
-            let used = dependencies(name);
+            let used = crate_dependencies(name);
             assert!(*name == "base" || *name == "trie" || !used.is_empty(), "{name}: its dependencies were found");
             for other in used.iter().filter_map(|used| used.strip_prefix("nightjar-")) {
-                let below = LAYERS[..layer].iter().any(|lower| lower.contains(&other));
+                let below = CRATE_LAYERS[..layer].iter().any(|lower| lower.contains(&other));
                 assert!(below, "{name} uses {other}, which is in no layer below it");
             }
         }
@@ -83,14 +83,14 @@ fn each_crate_has_a_layer() {
     let manifest = fs::read_to_string("Cargo.toml").expect("tests run at the top of the repository");
     let members = manifest.split("members = [").nth(1).and_then(|rest| rest.split(']').next()).expect("a workspace");
     for member in members.split('"').filter_map(|part| part.strip_prefix("src/")) {
-        assert!(LAYERS.iter().any(|layer| layer.contains(&member)), "{member} is in no layer");
+        assert!(CRATE_LAYERS.iter().any(|layer| layer.contains(&member)), "{member} is in no layer");
     }
 }
 
 #[test]
 fn pure_crates_perform_no_io() {
-    for name in LAYERS[..PURE_LAYERS].iter().copied().flatten() {
-        for used in dependencies(name) {
+    for name in CRATE_LAYERS[..PURE_LAYER_COUNT].iter().copied().flatten() {
+        for used in crate_dependencies(name) {
             let pure = used.starts_with("nightjar-") || PURE_LIBRARIES.contains(&used.as_str());
             assert!(pure, "{name} uses {used}, which is not among PURE_LIBRARIES");
         }
@@ -98,7 +98,8 @@ fn pure_crates_perform_no_io() {
         assert!(!sources.is_empty(), "{name}: its sources were found");
         for (file, text) in sources {
             for (number, line) in (1..).zip(text.lines()) {
-                let io_path = IO_PATHS.iter().find(|path| !line.trim_start().starts_with("//") && line.contains(*path));
+                let io_path =
+                    IO_MODULE_PATHS.iter().find(|path| !line.trim_start().starts_with("//") && line.contains(*path));
                 assert!(io_path.is_none(), "{file}:{number}: a pure crate knows no clock, disk, socket or thread");
             }
         }
@@ -106,7 +107,7 @@ fn pure_crates_perform_no_io() {
 }
 
 /// Text that shows a dependency on one operating system or C library.
-const SYSTEM_SPECIFIC: &[&str] =
+const SYSTEM_SPECIFIC_PATTERNS: &[&str] =
     &["target_os", "target_env", "target_vendor", "os::linux", "\"/proc/", "\"/proc\"", "\"/sys/"];
 
 #[test]
@@ -117,13 +118,13 @@ fn only_platform_depends_on_the_operating_system() {
             || matches!(file.split('/').nth(2), Some("tests" | "examples"))
     };
     let mut files = rust_sources("src");
-    for name in LAYERS.iter().copied().flatten() {
+    for name in CRATE_LAYERS.iter().copied().flatten() {
         let manifest = format!("{}/Cargo.toml", crate_directory(name));
         files.push((manifest.clone(), fs::read_to_string(manifest).expect("each crate has a manifest")));
     }
     for (file, text) in files.iter().filter(|(file, _)| !is_exempt(file)) {
         for (number, line) in (1..).zip(text.lines()) {
-            if let Some(found) = SYSTEM_SPECIFIC.iter().find(|marker| line.contains(*marker)) {
+            if let Some(found) = SYSTEM_SPECIFIC_PATTERNS.iter().find(|marker| line.contains(*marker)) {
                 panic!("{file}:{number}: {found} belongs in src/platform, with a portable fallback");
             }
         }
@@ -201,7 +202,7 @@ fn admin_modules_import_only_earlier_modules() {
     }
 }
 
-/// Clippy then rejects each use of these files by product code.
+/// The `deprecated` attribute makes Clippy reject each use of a `compat.rs` file by product code.
 #[test]
 fn compat_modules_are_deprecated_for_clippy() {
     let files: Vec<_> = rust_sources("src").into_iter().filter(|(file, _)| file.ends_with("/compat.rs")).collect();

@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 use support::broker::free_port;
 use support::{Broker, Connect, need};
 
-const TOKEN: &str = "a-token-for-the-test-of-the-page";
+const ADMIN_TOKEN: &str = "a-token-for-the-test-of-the-page";
 /// An offline session whose identifier would be markup if it was not escaped.
-const SESSION: &str = "away <img src=x onerror=alert(1)>";
+const MARKUP_CLIENT_ID: &str = "away <img src=x onerror=alert(1)>";
 
 /// The command for one of the scripts.
 fn script_command(name: &str) -> Command {
@@ -54,9 +54,9 @@ fn load_balancing_with_a_fake_broker() {
 fn users_and_roles_on_a_real_broker() {
     let mut command = script_command("users.mjs");
     let port = free_port();
-    let (address, token) = (format!("admin.address=127.0.0.1:{port}"), format!("admin.token={TOKEN}"));
+    let (address, token) = (format!("admin.address=127.0.0.1:{port}"), format!("admin.token={ADMIN_TOKEN}"));
     let broker = Broker::with(&[&address, &token]);
-    command.args([&format!("http://127.0.0.1:{port}/"), TOKEN]);
+    command.args([&format!("http://127.0.0.1:{port}/"), ADMIN_TOKEN]);
     run_and_expect_ok(command);
     let mut pump = Connect::v5("c").user("pump", Some(b"secret")).open(&broker);
     assert_eq!((pump.publish("plant/pump/level", "7", 1), pump.publish("plant/other", "7", 1)), (16, 0x87));
@@ -105,12 +105,12 @@ fn the_page_with_a_real_broker() {
     let mut command = script_command("broker.mjs");
     let port = free_port();
     let address = format!("admin.address=127.0.0.1:{port}");
-    let token = format!("admin.token={TOKEN}");
+    let token = format!("admin.token={ADMIN_TOKEN}");
     let bridge = ["bridges.hub.address=mqtt://127.0.0.1:1", "bridges.hub.topics=bridged/# out 1 \"\" far/"];
     let broker = Broker::with(&[&address, &token, bridge[0], bridge[1]]);
-    let mut offline = Connect::v5(SESSION).clean(true).expiry(3600).open(&broker);
+    let mut offline = Connect::v5(MARKUP_CLIENT_ID).clean(true).expiry(3600).open(&broker);
     offline.subscribe("page/#", 1);
     offline.disconnect();
-    command.args([&format!("http://127.0.0.1:{port}/"), TOKEN, SESSION]);
+    command.args([&format!("http://127.0.0.1:{port}/"), ADMIN_TOKEN, MARKUP_CLIENT_ID]);
     run_and_expect_ok(command);
 }

@@ -10,16 +10,16 @@ use std::time::{Duration, Instant};
 const BASE_CONFIG: &str = "[node]\nwatch_config = true\n[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
 const AUTH_CONFIG: &str = "[auth]\npassword_file = \"{folder}/passwords\"\n";
 const ACCESS_CONFIG: &str = "[access]\nrules = \"{folder}/rules\"\n";
-const RULES: &str = "allow everyone to all on open/#\n";
-/// Longer than three polls, within which the broker acts on a change.
-const SEVERAL_POLLS: Duration = Duration::from_secs(7);
+const ACCESS_RULES: &str = "allow everyone to all on open/#\n";
+/// Longer than three polling intervals, which is the time within which the broker acts on a change.
+const SEVERAL_POLL_INTERVALS: Duration = Duration::from_secs(7);
 
 fn password_file_text(users: &[&str]) -> String {
     users.iter().map(|user| format!("{}\n", password_line(user, "secret").trim_end())).collect()
 }
 
 fn start(config: &str) -> Broker {
-    Broker::configured(config, &[("passwords", &password_file_text(&["ann", "bob"])), ("rules", RULES)])
+    Broker::configured(config, &[("passwords", &password_file_text(&["ann", "bob"])), ("rules", ACCESS_RULES)])
 }
 
 fn accepts_user(broker: &Broker, user: &str) -> bool {
@@ -58,7 +58,7 @@ fn edited_and_renamed_files_are_applied_once() {
     assert!(may_publish(&broker, "other") && !accepts_user(&broker, "bob"));
     // Rewriting the same contents causes no reload.
     broker.write("rules", "allow everyone to all on #\n");
-    std::thread::sleep(SEVERAL_POLLS);
+    std::thread::sleep(SEVERAL_POLL_INTERVALS);
     assert_eq!(count_in_log(&broker, "reloaded"), 1);
 }
 
@@ -66,7 +66,7 @@ fn edited_and_renamed_files_are_applied_once() {
 fn nothing_is_watched_by_default() {
     let broker = start(&[&BASE_CONFIG.replace("watch_config = true", ""), AUTH_CONFIG].concat());
     replace_file(&broker, "passwords", &password_file_text(&["ann"]));
-    std::thread::sleep(SEVERAL_POLLS);
+    std::thread::sleep(SEVERAL_POLL_INTERVALS);
     assert!(accepts_user(&broker, "bob"));
 }
 
@@ -112,18 +112,18 @@ fn an_invalid_file_is_reported_once_and_applied_when_it_is_fixed() {
     broker.configure(&[BASE_CONFIG, AUTH_CONFIG, "[access"].concat());
     broker.wait_log(&["not reloaded", "nightjar.toml"]);
     wait_for_alert(&broker, true);
-    // Another write with the same error.
+    // Write the file again with the same error, which must not be logged twice.
     broker.configure(&[BASE_CONFIG, AUTH_CONFIG, "[access"].concat());
-    std::thread::sleep(SEVERAL_POLLS);
+    std::thread::sleep(SEVERAL_POLL_INTERVALS);
     assert_eq!(count_in_log(&broker, "not reloaded"), 1);
 
     // The next error is in a file that the active configuration does not name.
     broker.write("rules", "allow everyone to\n");
     broker.configure(&[BASE_CONFIG, AUTH_CONFIG, ACCESS_CONFIG].concat());
     broker.wait_log(&["not reloaded", "rules:1"]);
-    std::thread::sleep(SEVERAL_POLLS);
+    std::thread::sleep(SEVERAL_POLL_INTERVALS);
     assert!(may_publish(&broker, "other"));
-    broker.write("rules", RULES);
+    broker.write("rules", ACCESS_RULES);
     wait_until("the rules apply", WAIT_TIMEOUT, || !may_publish(&broker, "other"));
     wait_for_alert(&broker, false);
     assert_eq!(count_in_log(&broker, "not reloaded"), 2);
@@ -186,7 +186,7 @@ fn a_file_that_is_still_being_written_is_not_applied() {
     let broker = start(&[BASE_CONFIG, AUTH_CONFIG].concat());
     let mut client = Connect::v5("connected").user("bob", Some(b"secret")).open(&broker);
     let whole = fs::read_to_string(broker.scratch().join("passwords")).unwrap();
-    // Longer than the credential watcher waits for a file to settle.
+    // Keep changing the file for longer than the credential watcher waits for it to settle.
     let (begun, mut text) = (Instant::now(), password_file_text(&["cyd"]));
     while begun.elapsed() < Duration::from_secs(11) {
         text += "# more\n";

@@ -23,4 +23,4 @@ mod users;
 
 use nightjar_test_support as support;
 
-const TIMEOUT: std::time::Duration = support::secs(30);
+const CONDITION_TIMEOUT: std::time::Duration = support::secs(30);

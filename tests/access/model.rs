@@ -3,11 +3,11 @@
 //! `NIGHTJAR_WORLD_ROUNDS` multiplies the number of generated scenarios.
 
 use crate::generate::{
-    DENIED_TOPIC, LoginMethod, MOUNT_POINTS, Message, READABLE_STREAM, RulesFormat, Scenario, TOPICS, TestClient,
+    DENIED_TOPIC, LoginMethod, MOUNT_POINTS, Message, READABLE_STREAM, RulesFormat, Scenario, TEST_TOPICS, TestClient,
     UNREADABLE_STREAMS,
 };
 use crate::site::{
-    DISCONNECT_WITH_WILL, JWT_SECRET, NOT_AUTHORIZED, Setup, Site, password_login, publish, token_login,
+    DISCONNECT_WITH_WILL, JWT_SECRET, NOT_AUTHORIZED, NodeSetup, Site, password_login, publish, token_login,
 };
 use crate::support::http_server::HttpServer;
 use crate::support::{Client, Connect, Packet, Publish, Random, Read, WAIT_TIMEOUT, Will, burst, prop, seed};
@@ -19,13 +19,13 @@ const SUBSCRIBE_PREFIXES: [&str; 3] = ["", "$share/g/", "$queue/"];
 const PUBLISH_PREFIXES: [&str; 2] = ["", "$delayed/0/"];
 const RETAIN_AS_PUBLISHED: u8 = 0x08;
 /// The payload of the last messages in [`READABLE_STREAM`].
-const STREAM_MARKER: &str = "end of the stream";
+const STREAM_END_MARKER: &str = "end of the stream";
 /// The first subscription identifier for streams. All other subscriptions use lower ones.
 const FIRST_READER_ID: u32 = 100;
 
 /// A client's request. Topics and filters are relative to the client's mount point.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Action {
+enum ClientAction {
     /// Subscribe, and be granted at least this QoS.
     Subscribe {
         filter: &'static str,
@@ -46,9 +46,9 @@ enum Action {
 }
 
 /// Whether each action succeeds, by topic prefix (such as `$share/g/`) and action.
-type Outcomes = BTreeMap<(&'static str, Action), bool>;
+type ActionOutcomes = BTreeMap<(&'static str, ClientAction), bool>;
 
-impl Action {
+impl ClientAction {
     fn kind_and_topic(&self) -> (&'static str, &str) {
         match self {
             Self::Subscribe { filter, .. } => ("subscribe", filter),
@@ -61,13 +61,13 @@ impl Action {
 }
 
 fn all_topics() -> impl Iterator<Item = String> {
-    MOUNT_POINTS.into_iter().flat_map(|mount_point| TOPICS.map(|topic| format!("{mount_point}{topic}")))
+    MOUNT_POINTS.into_iter().flat_map(|mount_point| TEST_TOPICS.map(|topic| format!("{mount_point}{topic}")))
 }
 
 /// Reads until the marker message and all `expected` items have arrived, and fails on any other item. `classify`
 /// converts a message to the items that it represents.
 #[track_caller]
-fn expect_exactly<T: Ord + Clone + std::fmt::Debug>(
+fn expect_exact_deliveries<T: Ord + Clone + std::fmt::Debug>(
     client: &mut Client,
     marker: &str,
     expected: &BTreeSet<T>,
@@ -90,30 +90,30 @@ fn expect_exactly<T: Ord + Clone + std::fmt::Debug>(
     }
 }
 
-struct Harness {
+struct AccessHarness {
     site: Site,
-    service: HttpServer,
+    login_service: HttpServer,
     /// An unrestricted publisher.
-    source: Client,
+    unrestricted_publisher: Client,
     /// An unrestricted subscriber of all topics.
-    witness: Client,
+    witness_subscriber: Client,
     /// The topic, payload and retain flag of each message that the witness has yet to receive.
     pending_for_witness: BTreeSet<(String, String, bool)>,
     payload_count: u64,
 }
 
-impl Harness {
+impl AccessHarness {
     fn start(nodes: usize) -> Self {
-        let site = Site::start(&vec![Setup { has_exempt_listener: true, ..Setup::default() }; nodes]);
-        let mut source = site.connect(site.last(), "exempt", &password_login("backend", "source"));
+        let site = Site::start(&vec![NodeSetup { has_exempt_listener: true, ..NodeSetup::default() }; nodes]);
+        let mut source = site.connect(site.last_node(), "exempt", &password_login("backend", "source"));
         let path = |stream: &str| stream.replace("$stream", "streams");
         UNREADABLE_STREAMS
             .iter()
             .chain([&READABLE_STREAM])
-            .for_each(|stream| site.put(&path(stream), json!({"topics": ["#"]})));
+            .for_each(|stream| site.api_put(&path(stream), json!({"topics": ["#"]})));
         all_topics().for_each(|topic| assert!(source.retain(&topic, "source", 1) < 0x80));
         for mount_point in MOUNT_POINTS {
-            publish(&mut source, &format!("{mount_point}end"), STREAM_MARKER);
+            publish(&mut source, &format!("{mount_point}end"), STREAM_END_MARKER);
         }
         // Stop recording, so that every reader finds the same messages, and the other checks cover topics without a
         // stream.
@@ -124,55 +124,65 @@ impl Harness {
         assert_eq!(witness.subscribe("#", RETAIN_AS_PUBLISHED), 0);
         Self {
             site,
-            service: HttpServer::start(None),
-            source,
-            witness,
+            login_service: HttpServer::start(None),
+            unrestricted_publisher: source,
+            witness_subscriber: witness,
             pending_for_witness: BTreeSet::new(),
             payload_count: 0,
         }
     }
 
-    fn apply(&self, world: &Scenario) {
-        let url = &self.service.origin;
+    fn apply_scenario(&self, world: &Scenario) {
+        let url = &self.login_service.origin;
         let mut auth =
             format!("jwt_secret = '{JWT_SECRET}'\nhttp_url = '{url}/'\nhttp_format = 'emqx'\nhttp_cache = '0s'\n");
         for (setting, claim) in [("acl", "acl"), ("superuser", "is_superuser"), ("mount_point", "mount_point")] {
-            if world.actors.iter().any(|actor| actor.login == LoginMethod::Token && !actor.credentials[claim].is_null())
+            if world
+                .test_clients
+                .iter()
+                .any(|actor| actor.login_method == LoginMethod::Token && !actor.credentials[claim].is_null())
             {
                 auth += &format!("jwt_{setting}_claim = '{claim}'\n");
             }
         }
-        let files = [RulesFormat::Rules, RulesFormat::Mosquitto].map(|format| world.file(format));
+        let files = [RulesFormat::Rules, RulesFormat::Mosquitto].map(|format| world.rules_file_text(format));
         let [rules, mosquitto_acl] = files.each_ref().map(Option::as_deref);
         println!("\n{}", rules.or(mosquitto_acl).unwrap_or("no file"));
         let tenant = "mount_point = 'm/'";
-        self.site.reload(Setup { rules, mosquitto_acl, auth: &auth, tenant, has_exempt_listener: true, tables: "" });
-        if world.actors.iter().any(|actor| actor.login == LoginMethod::Dynsec) {
-            println!("{}", world.role());
-            self.site.put("roles/member", world.role());
+        self.site.reload_config(NodeSetup {
+            rules,
+            mosquitto_acl,
+            auth_config: &auth,
+            tenant_listener_config: tenant,
+            has_exempt_listener: true,
+            extra_config_tables: "",
+        });
+        if world.test_clients.iter().any(|actor| actor.login_method == LoginMethod::Dynsec) {
+            println!("{}", world.role_definition());
+            self.site.api_put("roles/member", world.role_definition());
         }
     }
 
     /// Asks `acl test` about all of a client's requests. `parameters` are added to each query.
-    fn predict(&self, actor: &TestClient, parameters: &str) -> Outcomes {
-        let user = if actor.login == LoginMethod::Anonymous { "" } else { actor.name };
+    fn query_acl_test(&self, actor: &TestClient, parameters: &str) -> ActionOutcomes {
+        let user = if actor.login_method == LoginMethod::Anonymous { "" } else { actor.name };
         let allows = |action: String| {
             let request = format!("GET rules/test?user={user}&client={}{parameters}&action={action}", actor.name);
             self.site.call_api_at(actor.node, &request, &Value::Null)["allowed"].as_bool().unwrap()
         };
         let topics = all_topics().filter_map(|topic| Some(topic.strip_prefix(actor.mount_point())?.to_owned()));
         let topics: Vec<_> = topics.map(|topic| (allows(format!("receive&topic={topic}")), topic)).collect();
-        let mut outcomes = Outcomes::new();
+        let mut outcomes = ActionOutcomes::new();
         for (prefix, filter, qos) in subscriptions_of(actor) {
             let mut is_granted = false;
             for qos in (0..=qos).rev() {
                 is_granted = is_granted || allows(format!("subscribe&topic={prefix}{filter}&qos={qos}"));
-                outcomes.insert((prefix, Action::Subscribe { filter, qos }), is_granted);
+                outcomes.insert((prefix, ClientAction::Subscribe { filter, qos }), is_granted);
             }
             for (may_receive, topic) in topics.iter().filter(|(_, topic)| matches(filter, topic)) {
                 // A shared subscription gets no retained messages.
                 for is_retained in [false, prefix.is_empty()] {
-                    let action = Action::Receive { filter, topic: topic.clone(), is_retained };
+                    let action = ClientAction::Receive { filter, topic: topic.clone(), is_retained };
                     outcomes.insert((prefix, action), is_granted && *may_receive);
                 }
             }
@@ -183,15 +193,16 @@ impl Harness {
             let has_filter = may_subscribe(selected);
             for (may_receive, topic) in topics.iter().filter(|(_, topic)| matches(selected, topic)) {
                 let is_allowed = *may_receive && (has_filter || may_subscribe(topic));
-                outcomes.insert((READABLE_STREAM, Action::Read { filter, topic: topic.clone() }), is_allowed);
+                outcomes.insert((READABLE_STREAM, ClientAction::Read { filter, topic: topic.clone() }), is_allowed);
             }
         }
         for prefix in PUBLISH_PREFIXES {
             let may_publish = |Message { topic, qos, retain }| {
                 allows(format!("publish&topic={prefix}{topic}&qos={qos}&retain={retain}"))
             };
-            outcomes.extend(actor.messages.map(|message| ((prefix, Action::Publish(message)), may_publish(message))));
-            outcomes.insert((prefix, Action::Will(actor.will)), may_publish(actor.will));
+            outcomes
+                .extend(actor.messages.map(|message| ((prefix, ClientAction::Publish(message)), may_publish(message))));
+            outcomes.insert((prefix, ClientAction::Will(actor.will)), may_publish(actor.will));
         }
         outcomes
     }
@@ -200,14 +211,18 @@ impl Harness {
         let credentials = actor.credentials_with_marker();
         // The service is also asked about anonymous clients.
         let approval = json!({"result": "allow"});
-        self.service.respond("/", 200, if actor.login == LoginMethod::Http { &credentials } else { &approval });
-        let connect = match actor.login {
+        self.login_service.respond(
+            "/",
+            200,
+            if actor.login_method == LoginMethod::Http { &credentials } else { &approval },
+        );
+        let connect = match actor.login_method {
             LoginMethod::Anonymous => Connect::v5(actor.name),
             LoginMethod::Token => token_login(actor.name, credentials),
             _ => password_login(actor.name, actor.name),
         };
         let connect = will.into_iter().fold(connect, Connect::will).expiry(if actor.is_persistent { 600 } else { 0 });
-        connect.open_any_over(self.site.stream(actor.node, actor.listener, actor.address))
+        connect.open_any_over(self.site.open_proxied_stream(actor.node, actor.listener, actor.address))
     }
 
     fn unique_payload(&mut self) -> String {
@@ -235,24 +250,28 @@ impl Harness {
         payload
     }
 
-    fn check_subscriptions(&mut self, actor: &TestClient, client: &mut Client, predicted: &Outcomes) {
+    fn check_subscriptions(&mut self, actor: &TestClient, client: &mut Client, predicted: &ActionOutcomes) {
         let subscriptions = subscriptions_of(actor);
         for (id, &(prefix, filter, qos)) in (1..).zip(&subscriptions) {
-            let granted = (0..=qos).rfind(|&qos| predicted[&(prefix, Action::Subscribe { filter, qos })]);
+            let granted = (0..=qos).rfind(|&qos| predicted[&(prefix, ClientAction::Subscribe { filter, qos })]);
             let codes = client.subscribe_many(&[(&[prefix, filter].concat(), qos)], &[prop::subscription_id(id)]);
             assert_eq!(codes, [granted.unwrap_or(NOT_AUTHORIZED)], "SUBACK for {prefix}{filter}");
         }
         assert_eq!(client.subscribe("end", 1), 1);
-        let refused = burst::publish_all(&mut self.source, all_topics().map(|topic| Publish::new(&topic, "source")));
+        let refused = burst::publish_all(
+            &mut self.unrestricted_publisher,
+            all_topics().map(|topic| Publish::new(&topic, "source")),
+        );
         assert_eq!(refused, 0);
         let marker = self.unique_payload();
-        publish(&mut self.source, &format!("{}end", actor.mount_point()), &marker);
-        let expected = allowed_requests(predicted).filter(|(_, action)| matches!(action, Action::Receive { .. }));
-        expect_exactly(client, &marker, &expected.cloned().collect(), |message| {
+        publish(&mut self.unrestricted_publisher, &format!("{}end", actor.mount_point()), &marker);
+        let expected = allowed_requests(predicted).filter(|(_, action)| matches!(action, ClientAction::Receive { .. }));
+        expect_exact_deliveries(client, &marker, &expected.cloned().collect(), |message| {
             let ids = message.numbers(prop::SUBSCRIPTION_ID);
             assert!(!ids.is_empty(), "delivered without a subscription: {message:?}");
             assert!(ids[0] < FIRST_READER_ID, "read from a stream, but not predicted: {message:?}");
-            let action = |filter| Action::Receive { filter, topic: message.topic.clone(), is_retained: message.retain };
+            let action =
+                |filter| ClientAction::Receive { filter, topic: message.topic.clone(), is_retained: message.retain };
             ids.iter()
                 .map(|id| subscriptions[*id as usize - 1])
                 .map(|(prefix, filter, _)| (prefix, action(filter)))
@@ -260,9 +279,9 @@ impl Harness {
         });
     }
 
-    fn check_publishing(&mut self, actor: &TestClient, client: &mut Client, predicted: &Outcomes) {
+    fn check_publishing(&mut self, actor: &TestClient, client: &mut Client, predicted: &ActionOutcomes) {
         for ((prefix, action), &is_allowed) in predicted {
-            let &Action::Publish(message @ Message { topic, qos, retain }) = action else { continue };
+            let &ClientAction::Publish(message @ Message { topic, qos, retain }) = action else { continue };
             let payload = self.expect_payload_if_allowed(actor, prefix, message, is_allowed);
             let code =
                 client.publish_as(Publish { qos, retain, ..Publish::new(&format!("{prefix}{topic}"), &payload) });
@@ -270,9 +289,9 @@ impl Harness {
         }
     }
 
-    fn check_wills(&mut self, actor: &TestClient, predicted: &Outcomes) {
+    fn check_wills(&mut self, actor: &TestClient, predicted: &ActionOutcomes) {
         for prefix in PUBLISH_PREFIXES {
-            let is_allowed = predicted[&(prefix, Action::Will(actor.will))];
+            let is_allowed = predicted[&(prefix, ClientAction::Will(actor.will))];
             let payload = self.expect_payload_if_allowed(actor, prefix, actor.will, is_allowed);
             let will = Will::new(&[prefix, actor.will.topic].concat(), &payload).qos(actor.will.qos);
             // Roles and mosquitto ACLs accept a client with a denied will, but do not publish it.
@@ -283,14 +302,14 @@ impl Harness {
         }
     }
 
-    fn check_actor(&mut self, world: &Scenario, actor: &TestClient) -> Outcomes {
+    fn check_test_client(&mut self, world: &Scenario, actor: &TestClient) -> ActionOutcomes {
         println!("{actor:?}");
         // `acl test` knows a client's token or HTTP service response only while that client is connected.
         let place = format!("&listener={}&address={}", actor.listener, actor.address);
-        let offline = actor.credentials.is_null().then(|| self.predict(actor, &place));
+        let offline = actor.credentials.is_null().then(|| self.query_acl_test(actor, &place));
         let (mut client, code) = self.connect(actor, None);
         assert_eq!(code, 0, "CONNACK");
-        let predicted = self.predict(actor, "");
+        let predicted = self.query_acl_test(actor, "");
         for (request, is_allowed) in offline.iter().flatten() {
             assert_eq!(predicted[request], *is_allowed, "the predictions with and without a connection: {request:?}");
         }
@@ -303,17 +322,22 @@ impl Harness {
     }
 
     /// Checks that the broker behaves as `acl test` predicts, and returns the predictions for each client.
-    fn check(&mut self, world: &Scenario) -> Vec<Outcomes> {
-        self.apply(world);
-        let outcomes = world.actors.iter().map(|actor| self.check_actor(world, actor)).collect();
+    fn check_scenario(&mut self, world: &Scenario) -> Vec<ActionOutcomes> {
+        self.apply_scenario(world);
+        let outcomes = world.test_clients.iter().map(|actor| self.check_test_client(world, actor)).collect();
         self.site.wait_for_item_count("delayed", 0);
         let marker = self.unique_payload();
-        publish(&mut self.source, "end", &marker);
-        expect_exactly(&mut self.witness, &marker, &std::mem::take(&mut self.pending_for_witness), |message| {
-            Vec::from_iter(
-                (message.text() != "source").then(|| (message.topic.clone(), message.text(), message.retain)),
-            )
-        });
+        publish(&mut self.unrestricted_publisher, "end", &marker);
+        expect_exact_deliveries(
+            &mut self.witness_subscriber,
+            &marker,
+            &std::mem::take(&mut self.pending_for_witness),
+            |message| {
+                Vec::from_iter(
+                    (message.text() != "source").then(|| (message.topic.clone(), message.text(), message.retain)),
+                )
+            },
+        );
         outcomes
     }
 }
@@ -329,8 +353,9 @@ fn stream_readers_of(actor: &TestClient) -> [(&'static str, u8); 3] {
     [first, second, ("", first.1)]
 }
 
-/// The readers stay subscribed, so the later checks notice a denied message that arrives after the marker.
-fn check_streams(world: &Scenario, actor: &TestClient, client: &mut Client, predicted: &Outcomes) {
+/// Checks the client's access to streams. Its stream subscriptions stay active, so the later checks notice a denied
+/// message that arrives after the marker.
+fn check_streams(world: &Scenario, actor: &TestClient, client: &mut Client, predicted: &ActionOutcomes) {
     if world.denies_by_default(actor) {
         for stream in UNREADABLE_STREAMS {
             assert_eq!(client.subscribe(stream, 1), NOT_AUTHORIZED, "SUBACK for {stream}");
@@ -345,14 +370,14 @@ fn check_streams(world: &Scenario, actor: &TestClient, client: &mut Client, pred
         let codes = client.subscribe_many(&[(&name, qos)], &[prop::subscription_id(id)]);
         assert_eq!(codes, [qos], "SUBACK for {name}");
     }
-    let expected = allowed_requests(predicted).filter(|(_, action)| matches!(action, Action::Read { .. }));
-    expect_exactly(client, STREAM_MARKER, &expected.cloned().collect(), |message| {
+    let expected = allowed_requests(predicted).filter(|(_, action)| matches!(action, ClientAction::Read { .. }));
+    expect_exact_deliveries(client, STREAM_END_MARKER, &expected.cloned().collect(), |message| {
         let (filter, _) = readers[(message.number(prop::SUBSCRIPTION_ID).unwrap() - FIRST_READER_ID) as usize];
-        vec![(READABLE_STREAM, Action::Read { filter, topic: message.topic.clone() })]
+        vec![(READABLE_STREAM, ClientAction::Read { filter, topic: message.topic.clone() })]
     });
 }
 
-fn allowed_requests(outcomes: &Outcomes) -> impl Iterator<Item = &(&'static str, Action)> {
+fn allowed_requests(outcomes: &ActionOutcomes) -> impl Iterator<Item = &(&'static str, ClientAction)> {
     outcomes.iter().filter(|(_, is_allowed)| **is_allowed).map(|(request, _)| request)
 }
 
@@ -360,20 +385,20 @@ fn check_random_scenarios(nodes: usize) {
     let rounds = std::env::var("NIGHTJAR_WORLD_ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
     println!("NIGHTJAR_SEED={}", seed());
     let mut random = Random(seed() ^ ((nodes as u64) << 32));
-    let mut harness = Harness::start(nodes);
+    let mut harness = AccessHarness::start(nodes);
     let mut seen: BTreeMap<String, BTreeSet<bool>> = BTreeMap::new();
     let formats = [Some(RulesFormat::Rules), Some(RulesFormat::Mosquitto), None];
     for (has_roles, formats) in [(false, &formats[..2]), (true, &formats)] {
         if has_roles {
             harness.site.enable_roles("?keep=password,jwt,http,anonymous");
-            harness.site.add_member("dyn");
+            harness.site.add_member_user("dyn");
         }
         for format in formats.repeat(rounds) {
             let world = Scenario::new(&mut random, format, has_roles, nodes);
-            let original = harness.check(&world);
-            let unrelated = harness.check(&world.clone().with_unrelated_rules(&mut random));
-            let denied = harness.check(&world.clone().with_denies(&mut random));
-            for (index, actor) in world.actors.iter().enumerate() {
+            let original = harness.check_scenario(&world);
+            let unrelated = harness.check_scenario(&world.clone().with_unrelated_rules(&mut random));
+            let denied = harness.check_scenario(&world.clone().with_deny_rules(&mut random));
+            for (index, actor) in world.test_clients.iter().enumerate() {
                 for (request @ (prefix, action), &before) in &original[index] {
                     let (after, (kind, topic)) = (denied[index][request], action.kind_and_topic());
                     assert_eq!(

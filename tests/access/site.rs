@@ -1,6 +1,6 @@
 //! One node or a cluster, with a password file and three listeners. A PROXY header sets each client's address.
 
-use crate::TIMEOUT;
+use crate::CONDITION_TIMEOUT;
 use crate::cluster::Cluster;
 use crate::support::broker::free_port;
 use crate::support::secrets::{in_seconds, password_line, token};
@@ -11,33 +11,33 @@ use std::os::unix::net::UnixStream;
 
 pub(crate) const DISCONNECT_WITH_WILL: u8 = 0x04;
 pub(crate) const NOT_AUTHORIZED: u8 = 0x87;
-pub(crate) const LISTENERS: [&str; 3] = ["plain", "tenant", "exempt"];
+pub(crate) const LISTENER_NAMES: [&str; 3] = ["plain", "tenant", "exempt"];
 /// The address of a client, unless the test chooses another one.
 pub(crate) const DEFAULT_CLIENT_ADDRESS: &str = "127.0.1.1";
-pub(crate) const PASSWORD: &str = "secret";
+pub(crate) const USER_PASSWORD: &str = "secret";
 pub(crate) const JWT_SECRET: &str = "a secret that signs tokens";
 
 /// The configuration of a node.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Setup<'a> {
+pub(crate) struct NodeSetup<'a> {
     pub(crate) rules: Option<&'a str>,
     pub(crate) mosquitto_acl: Option<&'a str>,
     /// Lines for `[auth]`.
-    pub(crate) auth: &'a str,
+    pub(crate) auth_config: &'a str,
     /// Lines for `[listeners.tenant]`.
-    pub(crate) tenant: &'a str,
+    pub(crate) tenant_listener_config: &'a str,
     /// Whether the listener `exempt` ignores the rules.
     pub(crate) has_exempt_listener: bool,
-    pub(crate) tables: &'a str,
+    pub(crate) extra_config_tables: &'a str,
 }
 
 pub(crate) struct Site {
     pub(crate) cluster: Cluster,
-    ports: Vec<[u16; 3]>,
+    listener_ports: Vec<[u16; 3]>,
 }
 
 pub(crate) fn password_login(user: &str, client_id: &str) -> Connect {
-    Connect::v5(client_id).user(user, Some(PASSWORD.as_bytes()))
+    Connect::v5(client_id).user(user, Some(USER_PASSWORD.as_bytes()))
 }
 
 /// A client whose ID is its user name.
@@ -59,12 +59,12 @@ pub(crate) fn publish(client: &mut Client, topic: &str, payload: &str) {
 
 impl Site {
     /// Starts one node for each setup. The password file has the users `ann`, `bob` and `backend`.
-    pub(crate) fn start(setups: &[Setup<'_>]) -> Self {
+    pub(crate) fn start(setups: &[NodeSetup<'_>]) -> Self {
         let settings = ["store.shards=2", "mqtt.delayed_publish=true", "mqtt.queue_prefix=true"];
-        let ports = setups.iter().map(|_| LISTENERS.map(|_| free_port())).collect();
-        let mut site = Self { cluster: Cluster::prepare_with(setups.len(), &settings), ports };
-        site.write_passwords(Some(PASSWORD));
-        setups.iter().enumerate().for_each(|(node, setup)| site.write(node, *setup));
+        let ports = setups.iter().map(|_| LISTENER_NAMES.map(|_| free_port())).collect();
+        let mut site = Self { cluster: Cluster::prepare_with_settings(setups.len(), &settings), listener_ports: ports };
+        site.write_passwords(Some(USER_PASSWORD));
+        setups.iter().enumerate().for_each(|(node, setup)| site.write_config(node, *setup));
         if setups.len() > 1 {
             site.cluster = site.cluster.start_all();
         } else {
@@ -74,47 +74,48 @@ impl Site {
         site
     }
 
-    /// Writes the password files with this password for `ann`, or without that user.
+    /// Writes each node's password file. `ann` is the password of the user `ann`; `None` omits that user.
     pub(crate) fn write_passwords(&self, ann: Option<&str>) {
-        let mut lines = password_line("bob", PASSWORD) + &password_line("backend", PASSWORD);
+        let mut lines = password_line("bob", USER_PASSWORD) + &password_line("backend", USER_PASSWORD);
         lines.extend(ann.map(|password| password_line("ann", password)));
-        (0..=self.last()).for_each(|node| self.cluster[node].write("passwords", &lines));
+        (0..=self.last_node()).for_each(|node| self.cluster[node].write("passwords", &lines));
     }
 
-    pub(crate) fn write(&self, node: usize, setup: Setup<'_>) {
+    pub(crate) fn write_config(&self, node: usize, setup: NodeSetup<'_>) {
         let path = |name| self.cluster[node].scratch().join(name);
-        let mut config = format!("[auth]\npassword_file = {:?}\n{}\n[access]\n", path("passwords"), setup.auth);
+        let mut config = format!("[auth]\npassword_file = {:?}\n{}\n[access]\n", path("passwords"), setup.auth_config);
         for (name, text) in [("rules", setup.rules), ("mosquitto_acl", setup.mosquitto_acl)] {
             if let Some(text) = text {
                 self.cluster[node].write(name, text);
                 config += &format!("{name} = {:?}\n", path(name));
             }
         }
-        let lines = ["", setup.tenant, if setup.has_exempt_listener { "access_rules = false" } else { "" }];
-        for ((name, port), lines) in LISTENERS.iter().zip(self.ports[node]).zip(lines) {
+        let lines =
+            ["", setup.tenant_listener_config, if setup.has_exempt_listener { "access_rules = false" } else { "" }];
+        for ((name, port), lines) in LISTENER_NAMES.iter().zip(self.listener_ports[node]).zip(lines) {
             config += &format!(
                 "[listeners.{name}]\naddress = '127.0.0.1:{port}'\nanonymous = true\nproxy_protocol = true\n\
                  trusted_proxies = ['127.0.0.1']\n{lines}\n"
             );
         }
-        if self.last() == 0 {
+        if self.last_node() == 0 {
             self.cluster.configure_standalone(node);
         } else {
-            self.cluster.configure(node);
+            self.cluster.write_config(node);
         }
-        self.cluster.append_config(node, &(config + setup.tables));
+        self.cluster.append_config(node, &(config + setup.extra_config_tables));
     }
 
-    pub(crate) fn reload(&self, setup: Setup<'_>) {
-        for node in 0..=self.last() {
-            self.write(node, setup);
+    pub(crate) fn reload_config(&self, setup: NodeSetup<'_>) {
+        for node in 0..=self.last_node() {
+            self.write_config(node, setup);
             self.call_api_at(node, "POST reload", &Value::Null);
         }
     }
 
     /// Kills every node, and starts them again.
-    pub(crate) fn crash(&mut self) {
-        (0..=self.last()).for_each(|node| self.cluster.kill(node));
+    pub(crate) fn kill_and_restart(&mut self) {
+        (0..=self.last_node()).for_each(|node| self.cluster.kill(node));
         self.start_again();
     }
 
@@ -125,25 +126,27 @@ impl Site {
     }
 
     fn wait_for_api(&self) {
-        wait_until("the admin API opens", TIMEOUT, || (0..=self.last()).all(|node| self.admin(node).is_ok()));
+        wait_until("the admin API opens", CONDITION_TIMEOUT, || {
+            (0..=self.last_node()).all(|node| self.connect_admin_socket(node).is_ok())
+        });
     }
 
-    pub(crate) fn last(&self) -> usize {
-        self.cluster.count() - 1
+    pub(crate) fn last_node(&self) -> usize {
+        self.cluster.node_count() - 1
     }
 
-    pub(crate) fn stream(&self, node: usize, listener: &str, address: &str) -> Stream {
-        let port = self.ports[node][LISTENERS.iter().position(|name| *name == listener).unwrap()];
+    pub(crate) fn open_proxied_stream(&self, node: usize, listener: &str, address: &str) -> Stream {
+        let port = self.listener_ports[node][LISTENER_NAMES.iter().position(|name| *name == listener).unwrap()];
         Stream::tcp(port).after_sending(format!("PROXY TCP4 {address} 127.0.0.1 50000 {port}\r\n").as_bytes())
     }
 
     #[track_caller]
     pub(crate) fn connect(&self, node: usize, listener: &str, connect: &Connect) -> Client {
-        connect.open_over(self.stream(node, listener, DEFAULT_CLIENT_ADDRESS))
+        connect.open_over(self.open_proxied_stream(node, listener, DEFAULT_CLIENT_ADDRESS))
     }
 
     #[track_caller]
-    pub(crate) fn subscribe(&self, node: usize, listener: &str, connect: &Connect, filter: &str) -> Client {
+    pub(crate) fn connect_subscriber(&self, node: usize, listener: &str, connect: &Connect, filter: &str) -> Client {
         let mut client = self.connect(node, listener, connect);
         assert_eq!(client.subscribe(filter, 1), 1, "{filter}");
         client
@@ -152,12 +155,12 @@ impl Site {
     /// Publishes through the last node, without a mount point.
     #[track_caller]
     pub(crate) fn publish(&self, topic: &str, payload: &str) {
-        let mut client = self.connect(self.last(), "plain", &password_login("backend", ""));
+        let mut client = self.connect(self.last_node(), "plain", &password_login("backend", ""));
         publish(&mut client, topic, payload);
         client.disconnect();
     }
 
-    fn admin(&self, node: usize) -> std::io::Result<UnixStream> {
+    fn connect_admin_socket(&self, node: usize) -> std::io::Result<UnixStream> {
         UnixStream::connect(self.cluster[node].data().join("admin.sock"))
     }
 
@@ -167,8 +170,8 @@ impl Site {
         let line = request.replace(' ', " /api/v1/").replace('#', "%23").replace('+', "%2B");
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let headers = format!("Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
-        let (mut stream, mut response) = (self.admin(node).unwrap(), String::new());
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let (mut stream, mut response) = (self.connect_admin_socket(node).unwrap(), String::new());
+        stream.set_read_timeout(Some(CONDITION_TIMEOUT)).unwrap();
         stream.write_all(format!("{line} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes()).unwrap();
         stream.read_to_string(&mut response).unwrap();
         assert!(response.starts_with("HTTP/1.0 2"), "{request} {body}: {response}");
@@ -181,29 +184,33 @@ impl Site {
     }
 
     #[track_caller]
-    pub(crate) fn put(&self, path: &str, body: Value) {
+    pub(crate) fn api_put(&self, path: &str, body: Value) {
         self.call_api_at(0, &format!("PUT {path}"), &body);
     }
 
     /// Does what `ctl user init` does, and creates the role `member`, which allows everything.
     pub(crate) fn enable_roles(&self, query: &str) {
-        self.call_api_at(0, &format!("POST dynsec/init{query}"), &json!({"username": "admin", "password": PASSWORD}));
+        self.call_api_at(
+            0,
+            &format!("POST dynsec/init{query}"),
+            &json!({"username": "admin", "password": USER_PASSWORD}),
+        );
         let acls = [("publishClientSend", "#"), ("subscribePattern", "#"), ("subscribePattern", "$share/#")];
-        self.put("roles/member", json!({"acls": acls.map(|(kind, topic)| role_acl(kind, topic, true))}));
+        self.api_put("roles/member", json!({"acls": acls.map(|(kind, topic)| role_acl(kind, topic, true))}));
     }
 
-    pub(crate) fn add_member(&self, user: &str) {
-        self.put(&format!("users/{user}"), json!({"password": PASSWORD, "roles": [{"rolename": "member"}]}));
+    pub(crate) fn add_member_user(&self, user: &str) {
+        self.api_put(&format!("users/{user}"), json!({"password": USER_PASSWORD, "roles": [{"rolename": "member"}]}));
     }
 
     /// The number of items in a list of the API.
-    pub(crate) fn count(&self, path: &str) -> usize {
+    pub(crate) fn count_list_items(&self, path: &str) -> usize {
         self.call_api(&format!("GET {path}"))["items"].as_array().unwrap().len()
     }
 
     #[track_caller]
     pub(crate) fn wait_for_item_count(&self, path: &str, count: usize) {
-        wait_until(&format!("{path} lists {count} items"), TIMEOUT, || self.count(path) == count);
+        wait_until(&format!("{path} lists {count} items"), CONDITION_TIMEOUT, || self.count_list_items(path) == count);
     }
 
     #[track_caller]
@@ -212,15 +219,15 @@ impl Site {
     }
 
     #[track_caller]
-    pub(crate) fn wait_alert(&self, kind: &str, is_active: bool) {
-        wait_until(&format!("the alert {kind} is active: {is_active}"), TIMEOUT, || {
+    pub(crate) fn wait_for_alert(&self, kind: &str, is_active: bool) {
+        wait_until(&format!("the alert {kind} is active: {is_active}"), CONDITION_TIMEOUT, || {
             self.call_api("GET alerts")["alerts"].as_array().unwrap().iter().any(|alert| alert["kind"] == kind)
                 == is_active
         });
     }
 
-    /// Replays all dead letters, and returns the numbers `replayed` and `kept`.
-    pub(crate) fn replay(&self) -> Value {
+    /// Replays all dead letters, and returns the response with the counts `replayed` and `kept`.
+    pub(crate) fn replay_dead_letters(&self) -> Value {
         self.cluster.ctl(0, &["dead-letters", "replay", "--all"])
     }
 }

@@ -1,6 +1,6 @@
 //! Namespaces for client IDs, changes of mount points, and the limits that tenants share.
 
-use crate::site::{DEFAULT_CLIENT_ADDRESS, NOT_AUTHORIZED, Setup, Site, password_login, publish};
+use crate::site::{DEFAULT_CLIENT_ADDRESS, NOT_AUTHORIZED, NodeSetup, Site, password_login, publish};
 use crate::support::broker::program;
 use crate::support::{Client, Connect, Publish, burst};
 use serde_json::json;
@@ -9,11 +9,11 @@ use std::process::Command;
 const NAMESPACE_SETTINGS: &str = "mount_point = 't/%u/'\nclient_id_namespace = 'mount_point'";
 const TENANTS: [&str; 2] = ["ann", "bob"];
 const BAD_CREDENTIALS: u8 = 0x86;
-const TAKEN_OVER: u8 = 0x8e;
+const SESSION_TAKEN_OVER: u8 = 0x8e;
 const QUOTA_EXCEEDED: u8 = 0x97;
 
-fn setup_with_tenant_listener(lines: &str) -> Setup<'_> {
-    Setup { tenant: lines, ..Setup::default() }
+fn setup_with_tenant_listener(lines: &str) -> NodeSetup<'_> {
+    NodeSetup { tenant_listener_config: lines, ..NodeSetup::default() }
 }
 
 fn sensor_login(user: &str) -> Connect {
@@ -23,12 +23,12 @@ fn sensor_login(user: &str) -> Connect {
 /// Creates an offline session `sensor-1` with one queued message for each tenant.
 fn queue_for_tenants(site: &Site) {
     for user in TENANTS {
-        site.subscribe(0, "tenant", &sensor_login(user), "#").disconnect();
+        site.connect_subscriber(0, "tenant", &sensor_login(user), "#").disconnect();
     }
     TENANTS.into_iter().for_each(|user| site.publish(&format!("t/{user}/x"), user));
 }
 
-fn resume_tenants(site: &Site, node: usize) -> [Client; 2] {
+fn resume_tenant_sessions(site: &Site, node: usize) -> [Client; 2] {
     TENANTS.map(|user| {
         let mut client = site.connect(node, "tenant", &sensor_login(user));
         assert!(client.session_present, "{user}");
@@ -43,12 +43,12 @@ fn resume_tenants(site: &Site, node: usize) -> [Client; 2] {
 fn tenants_share_a_client_id_and_rules_see_it_without_the_namespace() {
     let rules = Some("allow client sensor-1 to all on t/%u/%c/#\n");
     for namespace in ["'mount_point'", "'user'"] {
-        let site = Site::start(&[Setup {
+        let site = Site::start(&[NodeSetup {
             rules,
             ..setup_with_tenant_listener(&NAMESPACE_SETTINGS.replace("'mount_point'", namespace))
         }]);
-        let mut clients = TENANTS.map(|user| site.subscribe(0, "tenant", &sensor_login(user), "sensor-1/#"));
-        let (_, code) = password_login("ann", "$tenant/ann:sensor-1").open_any_over(site.stream(
+        let mut clients = TENANTS.map(|user| site.connect_subscriber(0, "tenant", &sensor_login(user), "sensor-1/#"));
+        let (_, code) = password_login("ann", "$tenant/ann:sensor-1").open_any_over(site.open_proxied_stream(
             0,
             "plain",
             DEFAULT_CLIENT_ADDRESS,
@@ -70,15 +70,17 @@ fn a_user_is_bound_to_a_client_id_without_the_namespace() {
     let site = Site::start(&[setup_with_tenant_listener(NAMESPACE_SETTINGS)]);
     site.enable_roles("");
     let clients = ["kim", "lee"].map(|user| {
-        site.add_member(user);
-        site.put(&format!("users/{user}"), json!({"clientid": "sensor-1"}));
-        (user, site.subscribe(0, "tenant", &sensor_login(user), "#"))
+        site.add_member_user(user);
+        site.api_put(&format!("users/{user}"), json!({"clientid": "sensor-1"}));
+        (user, site.connect_subscriber(0, "tenant", &sensor_login(user), "#"))
     });
     // A reload checks the logins again.
-    site.reload(setup_with_tenant_listener(NAMESPACE_SETTINGS));
+    site.reload_config(setup_with_tenant_listener(NAMESPACE_SETTINGS));
     for (user, mut client) in clients {
         assert_eq!(
-            password_login(user, "sensor-2").open_any_over(site.stream(0, "tenant", DEFAULT_CLIENT_ADDRESS)).1,
+            password_login(user, "sensor-2")
+                .open_any_over(site.open_proxied_stream(0, "tenant", DEFAULT_CLIENT_ADDRESS))
+                .1,
             BAD_CREDENTIALS
         );
         publish(&mut client, "x", user);
@@ -90,10 +92,10 @@ fn a_user_is_bound_to_a_client_id_without_the_namespace() {
 fn namespaces_on_three_nodes_survive_a_kill_and_confine_a_takeover() {
     let mut site = Site::start(&[setup_with_tenant_listener(NAMESPACE_SETTINGS); 3]);
     queue_for_tenants(&site);
-    site.crash();
-    let [mut ann, mut bob] = resume_tenants(&site, 1);
+    site.kill_and_restart();
+    let [mut ann, mut bob] = resume_tenant_sessions(&site, 1);
     assert!(site.connect(2, "tenant", &sensor_login("ann")).session_present);
-    ann.expect_disconnect(&[TAKEN_OVER]);
+    ann.expect_disconnect(&[SESSION_TAKEN_OVER]);
     site.publish("t/bob/x", "still connected");
     bob.expect_payload("still connected");
 }
@@ -108,9 +110,9 @@ fn namespaces_survive_a_kill_a_restore_and_an_import() {
         assert!(output.status.success(), "{output:?}");
         output.stdout
     };
-    site.crash();
+    site.kill_and_restart();
     assert!(site.cluster.ctl_output(0, &["backup", &backup]).status.success());
-    resume_tenants(&site, 0);
+    resume_tenant_sessions(&site, 0);
     std::fs::write(&export, store(&["export", "--backup", &backup])).unwrap();
     let data = site.cluster[0].data().display().to_string();
     for arguments in [&["restore", &backup][..], &["import", &export, "--shards", "2"]] {
@@ -118,14 +120,14 @@ fn namespaces_survive_a_kill_a_restore_and_an_import() {
         std::fs::remove_dir_all(&data).unwrap();
         store(&[arguments, &["--data", &data]].concat());
         site.start_again();
-        resume_tenants(&site, 0);
+        resume_tenant_sessions(&site, 0);
     }
 }
 
 /// Asserts that `ann` gets a new session, and that it works below `mount_point`.
 #[track_caller]
 fn expect_new_session(site: &Site, node: usize, mount_point: &str) {
-    let mut client = site.subscribe(node, "tenant", &sensor_login("ann"), "#");
+    let mut client = site.connect_subscriber(node, "tenant", &sensor_login("ann"), "#");
     assert!(!client.session_present, "the session was resumed below {mount_point:?}");
     site.publish(&format!("{mount_point}x"), "marker");
     assert_eq!(client.expect_payload("marker").topic, "x");
@@ -135,14 +137,14 @@ fn expect_new_session(site: &Site, node: usize, mount_point: &str) {
 #[test]
 fn an_added_shortened_or_removed_mount_point_replaces_the_session() {
     for is_killed in [false, true] {
-        let mut site = Site::start(&[Setup::default()]);
+        let mut site = Site::start(&[NodeSetup::default()]);
         // This filter is inside each of the later mount points.
-        site.subscribe(0, "tenant", &sensor_login("ann"), "t/a/#").disconnect();
+        site.connect_subscriber(0, "tenant", &sensor_login("ann"), "t/a/#").disconnect();
         for (count, (setting, mount_point)) in (1..).zip([("t/a/", "t/a/"), ("t/", "t/"), ("none", "")]) {
             site.publish("t/a/x", "old");
-            site.reload(setup_with_tenant_listener(&format!("mount_point = '{setting}'")));
+            site.reload_config(setup_with_tenant_listener(&format!("mount_point = '{setting}'")));
             if is_killed {
-                site.crash();
+                site.kill_and_restart();
             }
             expect_new_session(&site, 0, mount_point);
             site.wait_for_dead_letters("session_replaced", count);
@@ -155,9 +157,9 @@ fn only_a_node_with_another_mount_point_replaces_the_session() {
     let mut site = Site::start(
         &["mount_point = 't/a/'", "mount_point = 't/a/'", "mount_point = 't/'"].map(setup_with_tenant_listener),
     );
-    site.subscribe(0, "tenant", &sensor_login("ann"), "#").disconnect();
+    site.connect_subscriber(0, "tenant", &sensor_login("ann"), "#").disconnect();
     site.publish("t/a/x", "old");
-    site.crash();
+    site.kill_and_restart();
     let mut client = site.connect(1, "tenant", &sensor_login("ann").manual());
     assert!(client.session_present);
     assert_eq!(client.expect_payload("old").topic, "x");
@@ -169,12 +171,13 @@ fn only_a_node_with_another_mount_point_replaces_the_session() {
 #[test]
 fn delayed_messages_count_against_the_total_limits() {
     for tables in ["[limits]\nqueued_messages_total = 3", "[limits]\nqueued_bytes_total = '35KiB'"] {
-        let mut site = Site::start(&[Setup { tables, ..setup_with_tenant_listener(NAMESPACE_SETTINGS) }]);
+        let mut site =
+            Site::start(&[NodeSetup { extra_config_tables: tables, ..setup_with_tenant_listener(NAMESPACE_SETTINGS) }]);
         let delay = |site: &Site, user| {
             site.connect(0, "tenant", &password_login(user, "")).publish("$delayed/600/x", [0; 10_240], 1)
         };
         assert_eq!(["ann", "ann", "bob", "bob"].map(|user| delay(&site, user)), [0, 0, 0, QUOTA_EXCEEDED], "{tables}");
-        site.crash();
+        site.kill_and_restart();
         assert_eq!(delay(&site, "bob"), QUOTA_EXCEEDED, "{tables}");
         site.call_api("DELETE delayed?filter=t/ann/#");
         assert_eq!(delay(&site, "bob"), 0, "{tables}");
@@ -183,10 +186,13 @@ fn delayed_messages_count_against_the_total_limits() {
 
 #[test]
 fn due_messages_wait_while_their_copies_exceed_the_total_limit() {
-    let site = Site::start(&[Setup { tables: "[limits]\nqueued_messages_total = 12", ..Setup::default() }]);
+    let site = Site::start(&[NodeSetup {
+        extra_config_tables: "[limits]\nqueued_messages_total = 12",
+        ..NodeSetup::default()
+    }]);
     let readers = ["a", "b", "c", "d", "e"].map(|id| password_login("ann", id).persistent());
-    readers.iter().for_each(|reader| site.subscribe(0, "plain", reader, "x").disconnect());
-    let mut client = site.subscribe(0, "plain", &password_login("bob", "bob"), "marker");
+    readers.iter().for_each(|reader| site.connect_subscriber(0, "plain", reader, "x").disconnect());
+    let mut client = site.connect_subscriber(0, "plain", &password_login("bob", "bob"), "marker");
     let messages = (0..10).map(|number| Publish::new("$delayed/2/x", number.to_string()));
     assert_eq!(burst::publish_all(&mut client, messages.chain([Publish::new("$delayed/3/marker", "due")])), 0);
     // The marker message needs no queue space, so the other delayed messages must not hold it up.

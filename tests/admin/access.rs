@@ -1,6 +1,6 @@
 //! Authentication, authorization and request limits of the admin API.
 
-use crate::http::{AdminClient, READ_TOKEN, TOKEN, bearer_header};
+use crate::http::{AdminClient, FULL_ACCESS_TOKEN, READ_ONLY_TOKEN, bearer_header};
 use crate::support::broker::free_port;
 use crate::support::{Broker, Connect, Stream, WAIT_TIMEOUT};
 use serde_json::json;
@@ -28,11 +28,14 @@ fn all_other_paths_need_a_token() {
         assert_eq!(response.status, 401, "{path}");
         assert!(response.json()["error"].is_string());
         assert_eq!(response.header("www-authenticate"), Some("Bearer"));
-        for wrong in ["wrong", "", &TOKEN[1..], &format!("{TOKEN}x")] {
+        for wrong in ["wrong", "", &FULL_ACCESS_TOKEN[1..], &format!("{FULL_ACCESS_TOKEN}x")] {
             assert_eq!(admin.request("GET", path, &[bearer_header(wrong)], None).status, 401, "{path}");
         }
     }
-    assert_eq!(admin.request("GET", "/api/v1/status", &[format!("Authorization: Basic {TOKEN}")], None).status, 401);
+    assert_eq!(
+        admin.request("GET", "/api/v1/status", &[format!("Authorization: Basic {FULL_ACCESS_TOKEN}")], None).status,
+        401
+    );
     assert_eq!(admin.get("/api/v1/status").status, 200);
 }
 
@@ -40,7 +43,7 @@ fn all_other_paths_need_a_token() {
 fn a_read_token_cannot_change_anything() {
     let admin = AdminClient::open(&[]);
     let _client = admin.broker.v5("a");
-    let reader = [bearer_header(READ_TOKEN)];
+    let reader = [bearer_header(READ_ONLY_TOKEN)];
     assert_eq!(admin.request("GET", "/api/v1/clients/a", &reader, None).status, 200);
     for (method, path) in [
         ("DELETE", "/api/v1/clients/a"),
@@ -86,10 +89,13 @@ fn a_token_is_generated_at_the_first_start() {
 fn a_login_returns_a_cookie_that_replaces_the_token() {
     let admin = AdminClient::open(&[]);
     assert_eq!(admin.request("POST", "/api/v1/login", &[], Some(&json!({"token": "wrong"}))).status, 401);
-    let response = admin.request("POST", "/api/v1/login", &[], Some(&json!({"token": TOKEN})));
+    let response = admin.request("POST", "/api/v1/login", &[], Some(&json!({"token": FULL_ACCESS_TOKEN})));
     assert_eq!((response.status, &response.json()["scope"]), (200, &json!("full")));
     let cookie = response.header("set-cookie").unwrap();
-    assert!(cookie.contains("HttpOnly") && cookie.contains("SameSite=Strict") && !cookie.contains(TOKEN), "{cookie}");
+    assert!(
+        cookie.contains("HttpOnly") && cookie.contains("SameSite=Strict") && !cookie.contains(FULL_ACCESS_TOKEN),
+        "{cookie}"
+    );
     let cookie = format!("Cookie: {}", cookie.split(';').next().unwrap());
     assert_eq!(admin.request("GET", "/api/v1/status", std::slice::from_ref(&cookie), None).status, 200);
     // A page of another origin may not use the cookie.
@@ -110,7 +116,7 @@ fn requests_with_a_foreign_host_name_are_rejected() {
     }
     assert_eq!(admin.request("GET", "/livez", &[format!("Host: 127.0.0.1:{}", admin.port)], None).status, 200);
     // Load balancers send probes without a Host header.
-    assert_eq!(admin.raw(b"GET /readyz HTTP/1.0\r\n\r\n").status, 200);
+    assert_eq!(admin.send_raw_request(b"GET /readyz HTTP/1.0\r\n\r\n").status, 200);
 }
 
 #[test]
@@ -120,7 +126,7 @@ fn changes_are_logged() {
     admin.delete("/api/v1/clients/a");
     let line = admin.broker.wait_log(&["admin change", "disconnect client"]);
     assert!(line.contains("scope=\"full\"") && line.contains("127.0.0.1") && line.contains("what=\"a\""), "{line}");
-    assert!(!admin.broker.log().contains(TOKEN));
+    assert!(!admin.broker.log().contains(FULL_ACCESS_TOKEN));
 }
 
 #[test]
@@ -141,7 +147,7 @@ fn oversized_requests_are_rejected() {
     let large = json!({"topic": "t", "payload": "x".repeat(4_000)});
     assert_eq!(admin.send("POST", "/api/v1/publish", &large).status, 413);
     let head = format!("GET /livez HTTP/1.1\r\nHost: localhost\r\nX: {}\r\n\r\n", "x".repeat(200_000));
-    assert!([400, 431, 0].contains(&admin.raw(head.as_bytes()).status));
+    assert!([400, 431, 0].contains(&admin.send_raw_request(head.as_bytes()).status));
     assert_eq!(admin.request("GET", "/livez", &[], None).status, 200);
 }
 
@@ -166,7 +172,7 @@ fn errors_are_returned_as_json() {
         ("POST", "/api/v1/publish", Some(json!({"topic": "t", "payload_base64": "!"})), 422),
         ("PUT", "/api/v1/log", Some(json!({"level": "loud"})), 422),
     ] {
-        let response = admin.request(method, path, &[bearer_header(TOKEN)], body.as_ref());
+        let response = admin.request(method, path, &[bearer_header(FULL_ACCESS_TOKEN)], body.as_ref());
         assert_eq!(response.status, status, "{method} {path}: {}", response.text());
         assert!(response.json()["error"].is_string(), "{method} {path}");
     }
@@ -229,7 +235,7 @@ fn probes_are_answered_despite_many_idle_keep_alive_connections() {
         stream
     };
     let _open: Vec<_> = (0..300).map(page).collect();
-    assert_eq!(admin.raw(b"GET /readyz HTTP/1.0\r\n\r\n").status, 200);
+    assert_eq!(admin.send_raw_request(b"GET /readyz HTTP/1.0\r\n\r\n").status, 200);
 }
 
 #[test]
@@ -239,15 +245,19 @@ fn an_options_probe_is_answered_despite_many_open_traces() {
     let trace = |_| {
         let mut stream = std::net::TcpStream::connect(("127.0.0.1", admin.port)).unwrap();
         stream.set_read_timeout(Some(std::time::Duration::from_secs(10))).unwrap();
-        write!(stream, "GET /api/v1/trace?client=c HTTP/1.1\r\nHost: localhost\r\n{}\r\n\r\n", bearer_header(TOKEN))
-            .unwrap();
+        write!(
+            stream,
+            "GET /api/v1/trace?client=c HTTP/1.1\r\nHost: localhost\r\n{}\r\n\r\n",
+            bearer_header(FULL_ACCESS_TOKEN)
+        )
+        .unwrap();
         let mut status = [0; 12];
         stream.read_exact(&mut status).unwrap();
         (stream, status.ends_with(b"200"))
     };
     let open: Vec<_> = (0..200).map(trace).collect();
     assert_eq!(open.iter().filter(|(_, runs)| *runs).count(), 48);
-    assert_eq!(admin.raw(b"OPTIONS /readyz HTTP/1.0\r\n\r\n").status, 200);
+    assert_eq!(admin.send_raw_request(b"OPTIONS /readyz HTTP/1.0\r\n\r\n").status, 200);
 }
 
 /// Browsers send the cookies of a host to all of its ports.
@@ -257,7 +267,8 @@ fn dashboards_on_one_host_keep_their_logins() {
     let host = |admin: &AdminClient| format!("Host: localhost:{}", admin.port);
     let mut jar = std::collections::BTreeMap::new();
     for admin in &nodes {
-        let response = admin.request("POST", "/api/v1/login", &[host(admin)], Some(&json!({"token": TOKEN})));
+        let response =
+            admin.request("POST", "/api/v1/login", &[host(admin)], Some(&json!({"token": FULL_ACCESS_TOKEN})));
         let cookie = response.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
         jar.insert(cookie.split('=').next().unwrap().to_owned(), cookie);
     }

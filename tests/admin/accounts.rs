@@ -1,27 +1,28 @@
 //! Accounts, API keys, logins and roles on one node.
 
-use crate::document::{example_path, operations};
-use crate::http::{AdminClient, READ_TOKEN, bearer_header};
+use crate::document::{api_operations, example_path};
+use crate::http::{AdminClient, READ_ONLY_TOKEN, bearer_header};
 use crate::support::secrets::password_line;
 use crate::support::{Connect, Stream, WAIT_TIMEOUT, wait_until};
-use crate::team::{PASSWORD, expect_success, session_cookie_of};
+use crate::team::{ACCOUNT_PASSWORD, expect_success, session_cookie_of};
 use serde_json::json;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-const ROLES: [&str; 3] = ["viewer", "operator", "administrator"];
+const ACCOUNT_ROLES: [&str; 3] = ["viewer", "operator", "administrator"];
 
 #[test]
 fn every_route_accepts_exactly_its_role_and_higher_ones() {
     let admin = AdminClient::open(&["admin.open_metrics=false"]);
-    let mut callers = vec![(0, [bearer_header(READ_TOKEN)])];
-    for (rank, role) in ROLES.into_iter().enumerate() {
+    let mut callers = vec![(0, [bearer_header(READ_ONLY_TOKEN)])];
+    for (rank, role) in ACCOUNT_ROLES.into_iter().enumerate() {
         admin.add_account(role, role);
-        callers.extend([(rank, admin.log_in(role)), (rank, admin.add_key(role, role))]);
+        callers.extend([(rank, admin.log_in(role)), (rank, admin.add_api_key(role, role))]);
     }
     let document = nightjar::admin::document();
-    for (method, path, operation) in operations(&document).filter(|(.., operation)| operation["x-role"] != "anyone") {
-        let needed = ROLES.iter().position(|role| operation["x-role"] == *role).unwrap();
+    for (method, path, operation) in api_operations(&document).filter(|(.., operation)| operation["x-role"] != "anyone")
+    {
+        let needed = ACCOUNT_ROLES.iter().position(|role| operation["x-role"] == *role).unwrap();
         let (method, target) = (method.to_uppercase(), example_path(path));
         assert!(method == "GET" || needed > 0 || path == "/api/v1/login/password", "a viewer may {method} {path}");
         assert_eq!(admin.request(&method, &target, &[], None).status, 401, "{method} {path}");
@@ -37,19 +38,20 @@ fn every_route_accepts_exactly_its_role_and_higher_ones() {
     }
 }
 
-/// The previous test checks that the roles in the operation table are enforced. This one checks the roles themselves.
+/// The previous test checks that the roles in the operation table are enforced. This test checks that the table
+/// reserves these operations for administrators.
 #[test]
 fn an_operator_cannot_change_accounts_or_destinations_or_take_a_backup() {
     let admin = AdminClient::open(&[]);
     let hook = json!({"address": "http://127.0.0.1:1/services/path-secret", "topics": ["t/# out 1"]});
     expect_success(admin.send("PUT", "/api/v1/bridges/hook", &hook));
     expect_success(admin.send("PUT", "/api/v1/alert-webhooks/chat", &json!({"url": "http://127.0.0.1:1/path-secret"})));
-    let operator = admin.add_key("ci", "operator");
+    let operator = admin.add_api_key("ci", "operator");
     let elsewhere = json!({"address": "http://127.0.0.1:2/"});
     for (method, path, body) in [
-        ("POST", "accounts", json!({"name": "me", "role": "administrator", "password": PASSWORD})),
+        ("POST", "accounts", json!({"name": "me", "role": "administrator", "password": ACCOUNT_PASSWORD})),
         ("POST", "api-keys", json!({"name": "me", "role": "administrator"})),
-        ("PUT", "users/me", json!({"password": PASSWORD})),
+        ("PUT", "users/me", json!({"password": ACCOUNT_PASSWORD})),
         ("PUT", "bridges/other", hook),
         ("PATCH", "bridges/hook", json!({"token_file": "admin.token"})),
         ("POST", "bridges/hook/test", json!({"settings": elsewhere})),
@@ -80,17 +82,21 @@ fn an_operator_cannot_change_accounts_or_destinations_or_take_a_backup() {
 #[test]
 fn mqtt_credentials_and_accounts_are_separate() {
     let mut admin = AdminClient::prepare(&[]);
-    admin.broker.write("passwords", &password_line("device", PASSWORD));
+    admin.broker.write("passwords", &password_line("device", ACCOUNT_PASSWORD));
     admin.broker.configure(
         "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/passwords\"\n",
     );
     admin.broker.start_with_existing_config();
-    expect_success(admin.send("POST", "/api/v1/dynsec/init", &json!({"username": "root", "password": PASSWORD})));
+    expect_success(admin.send(
+        "POST",
+        "/api/v1/dynsec/init",
+        &json!({"username": "root", "password": ACCOUNT_PASSWORD}),
+    ));
     admin.add_account("alice", "administrator");
-    let connect = |name| Connect::v5(name).user(name, Some(PASSWORD.as_bytes()));
+    let connect = |name| Connect::v5(name).user(name, Some(ACCOUNT_PASSWORD.as_bytes()));
     for name in ["device", "root"] {
         connect(name).open(&admin.broker).ping();
-        assert_eq!(admin.try_log_in(name, PASSWORD).status, 401, "{name}");
+        assert_eq!(admin.try_log_in(name, ACCOUNT_PASSWORD).status, 401, "{name}");
     }
     admin.log_in("alice");
     assert!(connect("alice").try_open(admin.broker.port(), WAIT_TIMEOUT).is_none());
@@ -111,26 +117,26 @@ fn each_kind_of_revocation_ends_requests_and_open_streams() {
         let name = format!("user{number}");
         admin.add_account(&name, "operator");
         let cookie = admin.log_in(&name);
-        let streams = admin.open_streams(&cookie);
+        let streams = admin.open_trace_and_console(&cookie);
         expect_success(admin.send(method, &format!("/api/v1/accounts/{name}{suffix}"), &body.unwrap_or_default()));
-        assert_eq!(admin.status_for(&cookie), 401, "{name}");
+        assert_eq!(admin.http_status_for(&cookie), 401, "{name}");
         streams.expect_closed();
         // Undoing the change must not revive the login.
         if number == 0 {
             admin.add_account(&name, "operator");
         }
         expect_success(admin.send("PATCH", &format!("/api/v1/accounts/{name}"), &json!({"disabled": false})));
-        assert_eq!(admin.status_for(&cookie), 401, "{name}");
+        assert_eq!(admin.http_status_for(&cookie), 401, "{name}");
     }
 
     let [ended, kept] = [(); 2].map(|()| admin.log_in("user0"));
-    let key = admin.add_key("ci", "operator");
+    let key = admin.add_api_key("ci", "operator");
     let through_proxy = |[header]: &[String; 1]| [format!("{header}\r\nX-Forwarded-For: 192.0.2.7")];
     let [ended_streams, mut kept_streams, key_streams] =
-        [&ended, &kept, &key].map(|one| admin.open_streams(&through_proxy(one)));
+        [&ended, &kept, &key].map(|one| admin.open_trace_and_console(&through_proxy(one)));
     expect_success(admin.request("DELETE", "/api/v1/login", &ended, None));
     expect_success(admin.delete("/api/v1/api-keys/ci"));
-    assert_eq!([&ended, &kept, &key].map(|credential| admin.status_for(credential)), [401, 200, 401]);
+    assert_eq!([&ended, &kept, &key].map(|credential| admin.http_status_for(credential)), [401, 200, 401]);
     ended_streams.expect_closed();
     key_streams.expect_closed();
     kept_streams.expect_open();
@@ -150,9 +156,9 @@ fn a_password_change_needs_the_current_password_and_ends_other_logins() {
         admin.request("POST", "/api/v1/login/password", &own, Some(&body))
     };
     assert_eq!(change("a wrong password").status, 403);
-    let renewed = session_cookie_of(&expect_success(change(PASSWORD)));
-    assert_eq!([&own, &other, &renewed].map(|cookie| admin.status_for(cookie)), [401, 401, 200]);
-    assert_eq!(admin.try_log_in("alice", PASSWORD).status, 401);
+    let renewed = session_cookie_of(&expect_success(change(ACCOUNT_PASSWORD)));
+    assert_eq!([&own, &other, &renewed].map(|cookie| admin.http_status_for(cookie)), [401, 401, 200]);
+    assert_eq!(admin.try_log_in("alice", ACCOUNT_PASSWORD).status, 401);
     assert_eq!(admin.try_log_in("alice", "another long password").status, 200);
 }
 
@@ -164,10 +170,10 @@ fn an_account_cannot_impersonate_another_account_or_a_token() {
     admin.log_in("root");
     let [cookie] = admin.log_in("alice");
     for owner in ["root", "admin.token", "admin.read_token", ""] {
-        assert_eq!(admin.status_for(&[cookie.replace(".alice", &format!(".{owner}"))]), 401, "{owner}");
+        assert_eq!(admin.http_status_for(&[cookie.replace(".alice", &format!(".{owner}"))]), 401, "{owner}");
     }
     for (name, status) in [("admin.token", 422), ("Root", 409)] {
-        let body = json!({"name": name, "role": "viewer", "password": PASSWORD});
+        let body = json!({"name": name, "role": "viewer", "password": ACCOUNT_PASSWORD});
         assert_eq!(admin.send("POST", "/api/v1/accounts", &body).status, status, "{name}");
     }
 }
@@ -179,7 +185,7 @@ fn password_guesses_are_throttled() {
     let cookie = admin.log_in("alice");
     let statuses = (0..40).map(|number| admin.try_log_in("alice", &format!("guess {number}")).status);
     assert_eq!(statuses.into_iter().find(|status| *status != 401), Some(429));
-    assert_eq!(admin.status_for(&cookie), 200);
+    assert_eq!(admin.http_status_for(&cookie), 200);
     admin.broker.v5("device").ping();
 }
 
@@ -189,7 +195,7 @@ fn an_api_key_expires() {
     let body = json!({"name": "ci", "role": "viewer", "expires_in_seconds": 1});
     let key =
         [bearer_header(expect_success(admin.send("POST", "/api/v1/api-keys", &body)).json()["key"].as_str().unwrap())];
-    wait_until("the key expires", WAIT_TIMEOUT, || admin.status_for(&key) == 401);
+    wait_until("the key expires", WAIT_TIMEOUT, || admin.http_status_for(&key) == 401);
     assert!(admin.request("GET", "/api/v1/status", &key, None).text().contains("expired"));
 }
 
@@ -198,12 +204,12 @@ fn accounts_logins_and_revocations_survive_a_crash() {
     let mut admin = AdminClient::open(&[]);
     admin.add_account("alice", "operator");
     let [kept, ended] = [(); 2].map(|()| admin.log_in("alice"));
-    let [key, removed] = ["ci", "old"].map(|name| admin.add_key(name, "viewer"));
+    let [key, removed] = ["ci", "old"].map(|name| admin.add_api_key(name, "viewer"));
     expect_success(admin.delete("/api/v1/api-keys/old"));
     expect_success(admin.request("DELETE", "/api/v1/login", &ended, None));
     for restart in [crate::support::Broker::crash, crate::support::Broker::restart] {
         restart(&mut admin.broker);
-        assert_eq!([&kept, &ended, &key, &removed].map(|one| admin.status_for(one)), [200, 401, 200, 401]);
+        assert_eq!([&kept, &ended, &key, &removed].map(|one| admin.http_status_for(one)), [200, 401, 200, 401]);
         assert!(admin.audit_lines().contains(&"alice: log out: ok".to_owned()));
     }
 }
@@ -212,9 +218,9 @@ fn accounts_logins_and_revocations_survive_a_crash() {
 fn a_backup_restores_everything_but_logins() {
     let admin = AdminClient::open(&[]);
     admin.add_account("alice", "operator");
-    let (cookie, key) = (admin.log_in("alice"), admin.add_key("ci", "viewer"));
+    let (cookie, key) = (admin.log_in("alice"), admin.add_api_key("ci", "viewer"));
     expect_success(admin.send("PUT", "/api/v1/alert-webhooks/chat", &json!({"url": "http://127.0.0.1:1/"})));
-    let (before, file) = (admin.audit(), admin.broker.scratch().join("backup"));
+    let (before, file) = (admin.audit_entries(), admin.broker.scratch().join("backup"));
     admin.ctl(&["backup", file.to_str().unwrap()]);
 
     let mut restored = AdminClient::prepare(&[]);
@@ -222,8 +228,8 @@ fn a_backup_restores_everything_but_logins() {
     let output = restore.args(["store", "restore"]).arg(file).arg("--data").arg(restored.broker.data()).output();
     assert!(output.as_ref().unwrap().status.success(), "{output:?}");
     restored.broker.start_again();
-    assert_eq!(restored.audit()[..before.len()], before);
-    assert_eq!([&cookie, &key, &restored.log_in("alice")].map(|one| restored.status_for(one)), [401, 200, 200]);
+    assert_eq!(restored.audit_entries()[..before.len()], before);
+    assert_eq!([&cookie, &key, &restored.log_in("alice")].map(|one| restored.http_status_for(one)), [401, 200, 200]);
     assert_eq!(restored.get("/api/v1/alert-webhooks").json()["items"][0]["name"], "chat");
 }
 
@@ -233,18 +239,18 @@ fn ctl_manages_accounts_and_keys() {
     expect_success(admin.get("/livez"));
     let mut add = admin.broker.ctl_command(&["account", "add", "alice", "--role", "viewer", "--stdin"]);
     let mut add = add.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
-    write!(add.stdin.take().unwrap(), "{PASSWORD}\r\n").unwrap();
+    write!(add.stdin.take().unwrap(), "{ACCOUNT_PASSWORD}\r\n").unwrap();
     assert!(add.wait().unwrap().success());
     admin.ctl(&["account", "role", "alice", "operator"]);
-    assert_eq!(expect_success(admin.try_log_in("alice", PASSWORD)).json()["role"], "operator");
+    assert_eq!(expect_success(admin.try_log_in("alice", ACCOUNT_PASSWORD)).json()["role"], "operator");
     admin.ctl(&["account", "disable", "alice"]);
-    assert_eq!(admin.try_log_in("alice", PASSWORD).status, 401);
+    assert_eq!(admin.try_log_in("alice", ACCOUNT_PASSWORD).status, 401);
     admin.ctl(&["account", "enable", "alice"]);
     admin.log_in("alice");
     assert!(admin.ctl(&["account", "list"]).contains("operator"));
 
     let key = admin.ctl(&["api-key", "add", "ci", "--role", "viewer", "--expires", "30d"]);
-    assert_eq!(admin.status_for(&[bearer_header(key.trim())]), 200);
+    assert_eq!(admin.http_status_for(&[bearer_header(key.trim())]), 200);
     assert!(!admin.ctl(&["api-key", "list"]).contains(key.trim()));
     assert!(admin.ctl(&["audit", "API", "key"]).contains("ci"));
 }

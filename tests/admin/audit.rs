@@ -1,8 +1,8 @@
 //! The audit log of one node.
 
-use crate::http::{AdminClient, TOKEN, bearer_header};
+use crate::http::{AdminClient, FULL_ACCESS_TOKEN, bearer_header};
 use crate::support::{Connect, WAIT_TIMEOUT, wait_until};
-use crate::team::{PASSWORD, expect_success};
+use crate::team::{ACCOUNT_PASSWORD, expect_success};
 use serde_json::{Value, json};
 
 #[test]
@@ -25,7 +25,7 @@ fn an_entry_names_the_account_address_target_and_result_and_survives_a_crash() {
         "alice: end session historian: ok",
     ];
     assert_eq!(admin.audit_lines(), expected);
-    let last = admin.audit().pop().unwrap();
+    let last = admin.audit_entries().pop().unwrap();
     assert_eq!([&last["address"], &last["role"], &last["method"]], ["192.0.2.7", "operator", "password"]);
     let explained = admin.ctl(&["explain", "historian"]);
     assert!(explained.contains("The account alice deleted the session"), "{explained}");
@@ -41,10 +41,10 @@ fn only_a_trusted_proxy_can_name_the_address() {
     expect_success(admin.request(
         "POST",
         "/api/v1/reload",
-        &[bearer_header(TOKEN), "X-Forwarded-For: 192.0.2.7".to_owned()],
+        &[bearer_header(FULL_ACCESS_TOKEN), "X-Forwarded-For: 192.0.2.7".to_owned()],
         None,
     ));
-    assert!(admin.audit()[0]["address"].as_str().unwrap().starts_with("127.0.0.1:"));
+    assert!(admin.audit_entries()[0]["address"].as_str().unwrap().starts_with("127.0.0.1:"));
 }
 
 #[test]
@@ -81,26 +81,31 @@ fn no_secret_reaches_the_audit_log_or_the_log() {
         ("POST", "login", json!({"username": "hunter2", "password": "alice"})),
         ("POST", "login", json!({"token": "hunter2"})),
     ] {
-        let before = admin.audit().len();
+        let before = admin.audit_entries().len();
         admin.send(method, &format!("/api/v1/{path}"), &body);
-        wait_until(&format!("{method} {path} is recorded"), WAIT_TIMEOUT, || admin.audit().len() > before);
+        wait_until(&format!("{method} {path} is recorded"), WAIT_TIMEOUT, || admin.audit_entries().len() > before);
     }
-    let [key] = admin.add_key("ci", "viewer");
+    let [key] = admin.add_api_key("ci", "viewer");
     admin.broker.wait_log(&["admin change", "add API key"]);
-    let recorded = format!("{:#}\n{}", json!(admin.audit()), admin.broker.log());
-    let leaks = |line: &&str| ["hunter2", TOKEN, &key[key.len() - 16..]].iter().any(|secret| line.contains(secret));
+    let recorded = format!("{:#}\n{}", json!(admin.audit_entries()), admin.broker.log());
+    let leaks =
+        |line: &&str| ["hunter2", FULL_ACCESS_TOKEN, &key[key.len() - 16..]].iter().any(|secret| line.contains(secret));
     assert_eq!(recorded.lines().filter(leaks).collect::<Vec<_>>(), [""; 0]);
 }
 
 #[test]
 fn changes_by_signal_and_over_mqtt_are_recorded() {
     let admin = AdminClient::open(&[]);
-    expect_success(admin.send("POST", "/api/v1/dynsec/init", &json!({"username": "root", "password": PASSWORD})));
-    let mut client = Connect::v5("tool").user("root", Some(PASSWORD.as_bytes())).open(&admin.broker);
+    expect_success(admin.send(
+        "POST",
+        "/api/v1/dynsec/init",
+        &json!({"username": "root", "password": ACCOUNT_PASSWORD}),
+    ));
+    let mut client = Connect::v5("tool").user("root", Some(ACCOUNT_PASSWORD.as_bytes())).open(&admin.broker);
     let commands = json!({"commands": [{"command": "createClient", "username": "device", "password": "hunter2"}]});
     client.publish("$CONTROL/dynamic-security/v1", commands.to_string(), 1);
     admin.broker.reload();
-    let entry = |method: &str| admin.audit().into_iter().find(|entry| entry["method"] == method);
+    let entry = |method: &str| admin.audit_entries().into_iter().find(|entry| entry["method"] == method);
     wait_until("both are recorded", WAIT_TIMEOUT, || entry("mqtt").and(entry("system")).is_some());
     let over_mqtt = entry("mqtt").unwrap();
     assert!(over_mqtt["account"] == "root" && over_mqtt["target"].to_string().contains("device"), "{over_mqtt}");
@@ -111,7 +116,7 @@ fn changes_by_signal_and_over_mqtt_are_recorded() {
 #[test]
 fn pages_contain_each_entry_once_and_targets_are_escaped() {
     let admin = AdminClient::open(&[]);
-    let key = admin.add_key("ci", "viewer");
+    let key = admin.add_api_key("ci", "viewer");
     for number in 0..30 {
         admin.delete(&format!("/api/v1/sessions/s{number}"));
         admin.request("DELETE", &format!("/api/v1/sessions/s{number}"), &key, None);
@@ -136,6 +141,6 @@ fn a_change_of_a_bridge_records_the_old_values_and_reports_the_new_address() {
     wait_until("the bridge connects", WAIT_TIMEOUT, || admin.get("/api/v1/bridges/hub").json()["state"] == "connected");
     let typos = json!({"address": "mqtt://127.0.0.1:1", "topics": ["sensor/# out 1"]});
     assert_eq!(expect_success(admin.send("PATCH", "/api/v1/bridges/hub", &typos)).json()["address"], typos["address"]);
-    let detail = admin.audit().pop().unwrap()["detail"].as_str().unwrap().to_owned();
+    let detail = admin.audit_entries().pop().unwrap()["detail"].as_str().unwrap().to_owned();
     assert!(detail.contains(&old) && detail.contains(r#"topics was ["sensors/# out 1"], is now"#), "{detail}");
 }

@@ -1,6 +1,6 @@
 //! Shows and changes bridges through the admin API, with another broker as the remote.
 
-use crate::http::{AdminClient, READ_TOKEN, TOKEN, bearer_header};
+use crate::http::{AdminClient, FULL_ACCESS_TOKEN, READ_ONLY_TOKEN, bearer_header};
 use crate::support::{Broker, Connect, WAIT_TIMEOUT, wait_until};
 use serde_json::{Value, json};
 use std::fs;
@@ -8,8 +8,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 
-const LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
-const SECRET: &str = "canary-7391";
+const LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
+const CANARY_SECRET: &str = "canary-7391";
 
 /// Settings of a bridge to `hub`.
 fn bridge_settings(hub: &Broker) -> Value {
@@ -17,7 +17,7 @@ fn bridge_settings(hub: &Broker) -> Value {
         "address": format!("mqtt://127.0.0.1:{}", hub.port()),
         "topics": ["up/# out 1 \"\" plant/", "down/# in 1"],
         "username": "u",
-        "password": SECRET,
+        "password": CANARY_SECRET,
         "retry_base": "100ms",
         "retry_cap": "200ms",
     })
@@ -26,18 +26,18 @@ fn bridge_settings(hub: &Broker) -> Value {
 /// A config file with a bridge to `hub`.
 fn config_with_bridge(hub: &Broker) -> String {
     format!(
-        "{LISTENER}[bridges.hub]\naddress = \"mqtt://127.0.0.1:{}\"\ntopics = [\"up/# out 1\"]\nkeep_alive = \"30s\"\n\
+        "{LISTENER_CONFIG}[bridges.hub]\naddress = \"mqtt://127.0.0.1:{}\"\ntopics = [\"up/# out 1\"]\nkeep_alive = \"30s\"\n\
          retry_base = \"100ms\"\nretry_cap = \"200ms\"\n",
         hub.port()
     )
 }
 
-fn overrides_file(admin: &AdminClient) -> PathBuf {
+fn overrides_file_path(admin: &AdminClient) -> PathBuf {
     admin.broker.data().join("bridges.toml")
 }
 
 fn overrides_text(admin: &AdminClient) -> String {
-    fs::read_to_string(overrides_file(admin)).unwrap_or_default()
+    fs::read_to_string(overrides_file_path(admin)).unwrap_or_default()
 }
 
 #[track_caller]
@@ -60,7 +60,7 @@ fn a_bridge_is_added_listed_paused_and_removed() {
     let added = admin.send("PUT", "/api/v1/bridges/hub", &bridge_settings(&hub));
     assert_eq!(added.status, 200, "{}", added.text());
     assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge_settings(&hub)).status, 409);
-    assert_eq!(fs::metadata(overrides_file(&admin)).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(fs::metadata(overrides_file_path(&admin)).unwrap().permissions().mode() & 0o777, 0o600);
     let shown = wait_for_bridge_state(&admin, "hub", "connected");
     assert!(shown["speaks"].as_str().unwrap().contains('5'), "{shown}");
     admin.broker.v5("near").publish("up/1", "hello", 1);
@@ -73,7 +73,7 @@ fn a_bridge_is_added_listed_paused_and_removed() {
     assert_eq!((&rule["sent"]["messages"], &rule["sent"]["bytes"]), (&json!(1), &json!(5)), "{shown}");
     assert_eq!((&shown["mode"], &shown["connects"]), (&json!("running"), &json!(1)), "{shown}");
     for path in ["/api/v1/bridges", "/api/v1/config", "/metrics"] {
-        assert!(!admin.get(path).text().contains(SECRET), "{path}");
+        assert!(!admin.get(path).text().contains(CANARY_SECRET), "{path}");
     }
 
     assert_eq!(admin.send("POST", "/api/v1/bridges/hub/pause", &json!({})).json()["mode"], "paused");
@@ -96,7 +96,7 @@ fn a_bridge_is_added_listed_paused_and_removed() {
 #[test]
 fn a_bridge_of_the_config_file_is_changed_and_reset() {
     let hub = Broker::start();
-    let mut admin = AdminClient::configured(&config_with_bridge(&hub));
+    let mut admin = AdminClient::start_with_config(&config_with_bridge(&hub));
     wait_for_bridge_state(&admin, "hub", "connected");
     let set = |body: Value| admin.send("PATCH", "/api/v1/bridges/hub", &body);
     let changed = set(json!({"keep_alive": "20s", "clean_start": true, "max_inflight": 5})).json();
@@ -127,7 +127,7 @@ fn a_bridge_of_the_config_file_is_changed_and_reset() {
 #[test]
 fn an_invalid_change_has_no_effect() {
     let hub = Broker::start();
-    let admin = AdminClient::configured(&config_with_bridge(&hub));
+    let admin = AdminClient::start_with_config(&config_with_bridge(&hub));
     assert_eq!(admin.send("PATCH", "/api/v1/bridges/hub", &json!({"keep_alive": "20s"})).status, 200);
     let before = overrides_text(&admin);
     for (method, path, body, ctl_output) in [
@@ -135,7 +135,7 @@ fn an_invalid_change_has_no_effect() {
         ("PATCH", "hub", json!({"mod": "paused"}), "did you mean bridges.hub.mode?"),
         ("PATCH", "hub", json!({"removed": true}), "no such setting"),
         ("PATCH", "hub", json!({"topics": ["a sideways"]}), "bridges.hub.topics"),
-        ("PATCH", "hub", json!({"password": SECRET}), "requires a user name"),
+        ("PATCH", "hub", json!({"password": CANARY_SECRET}), "requires a user name"),
         ("PATCH", "hub", json!({"password_file": "/none", "username": "u"}), "/none"),
         ("PUT", "new", json!({"topics": ["a"]}), "bridges.new.address: missing"),
         ("PUT", "NEW", bridge_settings(&hub), "lower-case letters"),
@@ -144,7 +144,10 @@ fn an_invalid_change_has_no_effect() {
         let response = admin.send(method, &format!("/api/v1/bridges/{path}"), &body);
         assert_eq!(response.status, 422, "{method} {path} {body}: {}", response.text());
         let mistakes = response.json()["mistakes"].to_string().replace("\\\"", "\"");
-        assert!(mistakes.contains(ctl_output) && !mistakes.contains(SECRET), "{method} {path} {body}: {mistakes}");
+        assert!(
+            mistakes.contains(ctl_output) && !mistakes.contains(CANARY_SECRET),
+            "{method} {path} {body}: {mistakes}"
+        );
         assert_eq!(overrides_text(&admin), before);
     }
     for (method, path) in [("PATCH", "none"), ("POST", "none/pause"), ("DELETE", "none"), ("DELETE", "none/settings")] {
@@ -177,7 +180,8 @@ fn a_read_token_can_only_read_and_map() {
     let hub = Broker::start();
     let admin = AdminClient::open(&[]);
     assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge_settings(&hub)).status, 200);
-    let read = |method: &str, path: &str| admin.request(method, path, &[bearer_header(READ_TOKEN)], Some(&json!({})));
+    let read =
+        |method: &str, path: &str| admin.request(method, path, &[bearer_header(READ_ONLY_TOKEN)], Some(&json!({})));
     for path in ["/api/v1/bridges", "/api/v1/bridges/hub", "/api/v1/bridges/hub/map?topic=up/x"] {
         assert_eq!(read("GET", path).status, 200, "{path}");
     }
@@ -263,7 +267,8 @@ fn patch_bridge(port: u16, body: &Value) -> Option<()> {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).ok()?;
     let body = body.to_string();
-    let head = format!("PATCH /api/v1/bridges/hub HTTP/1.1\r\nHost: localhost\r\n{}\r\n", bearer_header(TOKEN));
+    let head =
+        format!("PATCH /api/v1/bridges/hub HTTP/1.1\r\nHost: localhost\r\n{}\r\n", bearer_header(FULL_ACCESS_TOKEN));
     let rest = format!("Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
     stream.write_all(format!("{head}{rest}{body}").as_bytes()).ok()?;
     let mut response = String::new();
@@ -278,7 +283,7 @@ fn bridge_changes_are_not_persisted_with_an_in_memory_store() {
     assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &unreachable_bridge).status, 200);
     admin.broker.reload();
     assert_eq!(admin.get("/api/v1/bridges/hub").status, 200);
-    assert!(!overrides_file(&admin).exists());
+    assert!(!overrides_file_path(&admin).exists());
     admin.broker.restart();
     assert_eq!(admin.get("/api/v1/bridges").json(), json!([]));
 }

@@ -10,16 +10,17 @@ use serde_json::{Value, json};
 use std::time::Instant;
 
 const ALL_EVENTS_SETTING: &str = "mqtt.client_events=all";
-const MAIN_LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
+const MAIN_LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
 const PASSWORD_FILE_CONFIG: &str = "[auth]\npassword_file = \"{folder}/passwords\"\n";
 const RULES_FILE_CONFIG: &str = "[access]\nrules = \"{folder}/rules\"\n";
 
-/// Starts a broker with all client events enabled, the users `ops` and `ann`, and `rules` in addition to one for `ops`.
+/// Starts a broker with all client events enabled and the users `ops` and `ann`. `rules` are added to an access rule
+/// that lets `ops` read the events.
 fn start_with_rules(rules: &str) -> Broker {
     let users = password_line("ops", "pw") + &password_line("ann", "pw");
     let rules = format!("allow user ops to subscribe, receive on $events/#\n{rules}");
     Broker::configured_with(
-        &format!("{MAIN_LISTENER}{PASSWORD_FILE_CONFIG}{RULES_FILE_CONFIG}"),
+        &format!("{MAIN_LISTENER_CONFIG}{PASSWORD_FILE_CONFIG}{RULES_FILE_CONFIG}"),
         &[("passwords", &users), ("rules", &rules)],
         &[ALL_EVENTS_SETTING],
     )
@@ -83,7 +84,7 @@ fn a_connection_is_reported_in_order_with_its_user_and_real_address() {
     );
     let users = password_line("ann", "secret-password");
     let broker = Broker::configured_with(
-        &format!("{MAIN_LISTENER}{proxied}{PASSWORD_FILE_CONFIG}"),
+        &format!("{MAIN_LISTENER_CONFIG}{proxied}{PASSWORD_FILE_CONFIG}"),
         &[("passwords", &users)],
         &[ALL_EVENTS_SETTING],
     );
@@ -258,7 +259,7 @@ fn access_rules_must_name_the_events() {
 
     let users = password_line("ops", "pw") + &password_line("ann", "pw");
     let acl = "user ops\ntopic read $events/#\nuser ann\ntopic readwrite #\n";
-    let config = format!("{MAIN_LISTENER}{PASSWORD_FILE_CONFIG}[access]\nmosquitto_acl = \"{{folder}}/acl\"\n");
+    let config = format!("{MAIN_LISTENER_CONFIG}{PASSWORD_FILE_CONFIG}[access]\nmosquitto_acl = \"{{folder}}/acl\"\n");
     let broker = Broker::configured_with(&config, &[("passwords", &users), ("acl", acl)], &[ALL_EVENTS_SETTING]);
     // As in mosquitto, the ACL file applies to each delivery instead of the subscription.
     let mut ann = password_login("ann").open(&broker);
@@ -271,41 +272,41 @@ fn access_rules_must_name_the_events() {
 
 #[test]
 fn a_reload_turns_an_ordinary_topic_into_a_reserved_one_and_back() {
-    const TOPIC: &str = "$events/client_disconnected";
-    let broker = Broker::configured(MAIN_LISTENER, &[]);
+    const DISCONNECT_EVENT_TOPIC: &str = "$events/client_disconnected";
+    let broker = Broker::configured(MAIN_LISTENER_CONFIG, &[]);
     let mut ops = connect_subscriber(&broker, &Connect::v5("ops"), "$events/#");
     let mut forger = broker.v5("forger");
-    let with_will = Connect::v5("will").will(Will::new(TOPIC, "forged will"));
+    let with_will = Connect::v5("will").will(Will::new(DISCONNECT_EVENT_TOPIC, "forged will"));
     with_will.open(&broker).fin();
     ops.expect_payload("forged will");
-    assert_eq!(forger.retain(TOPIC, "ordinary", 1), 0);
+    assert_eq!(forger.retain(DISCONNECT_EVENT_TOPIC, "ordinary", 1), 0);
     ops.expect_payload("ordinary");
     let earlier_will = with_will.open(&broker);
 
-    broker.configure(&format!("{MAIN_LISTENER}[mqtt]\nclient_events = [\"disconnected\"]\n"));
+    broker.configure(&format!("{MAIN_LISTENER_CONFIG}[mqtt]\nclient_events = [\"disconnected\"]\n"));
     assert!(broker.reload().contains("changed=\"mqtt.client_events\""));
-    for topic in [TOPIC, "$events", "$events/other"] {
+    for topic in [DISCONNECT_EVENT_TOPIC, "$events", "$events/other"] {
         assert_eq!(forger.publish(topic, "forged", 1), 0x87);
     }
     assert_eq!(forger.publish("$eventsx", "ordinary", 1), 0x10);
     assert_eq!(with_will.open_any(&broker).1, 0x87);
-    let by_api = broker.ctl_command(&["publish", TOPIC, "forged"]).output().unwrap();
+    let by_api = broker.ctl_command(&["publish", DISCONNECT_EVENT_TOPIC, "forged"]).output().unwrap();
     assert!(format!("{by_api:?}").to_lowercase().contains("not authorized"), "{by_api:?}");
     earlier_will.fin();
     expect_event(&mut ops, "client.disconnected", &json!({"clientid": "will"}));
     // A new subscription does not receive the retained message.
-    ops.subscribe(TOPIC, 1);
+    ops.subscribe(DISCONNECT_EVENT_TOPIC, 1);
     ops.expect_nothing();
-    ops.unsubscribe(TOPIC);
+    ops.unsubscribe(DISCONNECT_EVENT_TOPIC);
 
-    broker.configure(MAIN_LISTENER);
+    broker.configure(MAIN_LISTENER_CONFIG);
     broker.reload();
     broker.v5("unreported").disconnect();
-    assert_eq!(forger.publish(TOPIC, "ordinary again", 1), 0);
+    assert_eq!(forger.publish(DISCONNECT_EVENT_TOPIC, "ordinary again", 1), 0);
     ops.expect_payload("ordinary again");
     ops.expect_nothing();
 
-    broker.configure(&format!("{MAIN_LISTENER}[mqtt]\nclient_events = [\"conected\"]\n"));
+    broker.configure(&format!("{MAIN_LISTENER_CONFIG}[mqtt]\nclient_events = [\"conected\"]\n"));
     assert!(broker.reload().contains("not reloaded"));
 }
 
@@ -327,7 +328,7 @@ fn a_persistent_session_keeps_events_across_a_shutdown_and_a_crash() {
 
 fn bridge_config(port: u16, topics: &str) -> String {
     format!(
-        "{MAIN_LISTENER}[bridges.hub]\naddress = \"mqtt://127.0.0.1:{port}\"\ntopics = {topics}\nretry_base = \"100ms\"\n\
+        "{MAIN_LISTENER_CONFIG}[bridges.hub]\naddress = \"mqtt://127.0.0.1:{port}\"\ntopics = {topics}\nretry_base = \"100ms\"\n\
          retry_cap = \"500ms\"\n"
     )
 }

@@ -189,7 +189,7 @@ fn trace_streams_live_events_without_payloads() {
 #[test]
 fn ctl_works_after_config_file_edits_and_shows_the_effective_settings() {
     let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
-    let admin = AdminClient::configured(config);
+    let admin = AdminClient::start_with_config(config);
     let file = admin.broker.config_path().display().to_string();
     for more in ["[mqtt]\nmax_qso = 1\n", "[mqtt", "[admin]\nsocket = \"/nowhere/admin.sock\"\n"] {
         admin.broker.configure(&format!("{config}{more}"));

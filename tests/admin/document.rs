@@ -3,9 +3,11 @@
 #[path = "../../src/admin/examples/openapi/checksum.rs"]
 mod checksum;
 
-use crate::http::{AdminClient, READ_TOKEN, Response, TOKEN, bearer_header, single_node_cluster_settings};
+use crate::http::{
+    AdminClient, FULL_ACCESS_TOKEN, READ_ONLY_TOKEN, Response, bearer_header, single_node_cluster_settings,
+};
 use crate::support::{Connect, WAIT_TIMEOUT, Will, prop, wait_until};
-use crate::team::PASSWORD;
+use crate::team::ACCOUNT_PASSWORD;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -27,7 +29,7 @@ fn object_entries(object: &Value) -> impl Iterator<Item = (&str, &Value)> {
 }
 
 /// Each operation with its method and path.
-pub(crate) fn operations(document: &Value) -> impl Iterator<Item = (&str, &str, &Value)> {
+pub(crate) fn api_operations(document: &Value) -> impl Iterator<Item = (&str, &str, &Value)> {
     object_entries(&document["paths"])
         .flat_map(|(path, methods)| object_entries(methods).map(move |(method, one)| (method, path, one)))
 }
@@ -78,7 +80,7 @@ fn the_document_is_valid() {
         (&json!("3.1.0"), &json!(env!("CARGO_PKG_VERSION")))
     );
     let mut ids = BTreeSet::new();
-    for (method, path, operation) in operations(&document) {
+    for (method, path, operation) in api_operations(&document) {
         assert!(ids.insert(operation["operationId"].as_str().unwrap()), "{method} {path}: another has its operationId");
         let mut parameters = BTreeSet::new();
         for parameter in array_items(&operation["parameters"]) {
@@ -108,7 +110,7 @@ fn every_response_parameter_and_field_has_a_description() {
         ["it is done", "no such thing", "has a mistake", "present state", "says why", "says which"];
     let document = nightjar::admin::document();
     let mut successes = BTreeSet::new();
-    for (method, path, operation) in operations(&document) {
+    for (method, path, operation) in api_operations(&document) {
         let summary = operation["summary"].as_str().unwrap();
         for (status, response) in object_entries(&operation["responses"]) {
             let meaning = resolve_ref(&document, response)["description"].as_str().unwrap();
@@ -154,7 +156,7 @@ fn schema_variants(schema: &Value) -> impl Iterator<Item = &Value> {
     array_items(&schema["anyOf"]).chain(array_items(&schema["oneOf"]))
 }
 
-/// The schema of a field of an object: its own, or that of an enum which is flattened into it.
+/// Returns the schema of an object's field, which may also be declared by an enum that is flattened into the object.
 fn field_schema<'d>(schema: &'d Value, name: &str) -> Option<&'d Value> {
     let own = schema["properties"].get(name).or_else(|| schema.get("additionalProperties"));
     own.or_else(|| schema_variants(schema).find_map(|variant| field_schema(variant, name)))
@@ -211,7 +213,7 @@ fn the_schema_check_detects_mismatches() {
 /// An admin API client that checks every request and response against the OpenAPI document that the broker serves.
 struct ValidatingClient {
     admin: AdminClient,
-    document: Value,
+    openapi_document: Value,
     /// The HTTP statuses received so far, by `operationId`.
     seen_statuses: BTreeMap<String, BTreeSet<u16>>,
 }
@@ -221,17 +223,17 @@ impl ValidatingClient {
         let admin = AdminClient::open(settings);
         wait_until("the broker is ready", WAIT_TIMEOUT, || admin.get("/readyz").status == 200);
         let document = admin.request("GET", "/api/openapi.json", &[], None).json();
-        Self { admin, document, seen_statuses: BTreeMap::new() }
+        Self { admin, openapi_document: document, seen_statuses: BTreeMap::new() }
     }
 
     /// Sends `request`, such as `GET /livez`, with the full token. `Null` means no body.
     #[track_caller]
-    fn expect(&mut self, status: u16, request: &str, body: &Value) -> Response {
-        self.expect_with(&[bearer_header(TOKEN)], status, request, body)
+    fn expect_status(&mut self, status: u16, request: &str, body: &Value) -> Response {
+        self.expect_status_with_headers(&[bearer_header(FULL_ACCESS_TOKEN)], status, request, body)
     }
 
     #[track_caller]
-    fn expect_with(&mut self, head: &[String], status: u16, request: &str, body: &Value) -> Response {
+    fn expect_status_with_headers(&mut self, head: &[String], status: u16, request: &str, body: &Value) -> Response {
         let (method, target) = request.split_once(' ').unwrap();
         let response = self.admin.request(method, target, head, Some(body).filter(|body| !body.is_null()));
         assert_eq!(response.status, status, "{request}: {}", response.text());
@@ -241,7 +243,7 @@ impl ValidatingClient {
             template.split('/').count() == path.split('/').count()
                 && template.split('/').zip(path.split('/')).all(is_same)
         };
-        let found = operations(&self.document)
+        let found = api_operations(&self.openapi_document)
             .find(|(documented, template, _)| documented.eq_ignore_ascii_case(method) && fits(template));
         let (_, _, operation) = found.unwrap_or_else(|| panic!("{request} is not documented"));
         for (name, _) in query.split('&').filter_map(|pair| pair.split_once('=')) {
@@ -253,9 +255,9 @@ impl ValidatingClient {
         let mut found = Vec::new();
         if status < 300 && !body.is_null() {
             let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
-            found.extend(schema_mismatches(&self.document, schema, body, "request"));
+            found.extend(schema_mismatches(&self.openapi_document, schema, body, "request"));
         }
-        let documented = resolve_ref(&self.document, &operation["responses"][status.to_string()]);
+        let documented = resolve_ref(&self.openapi_document, &operation["responses"][status.to_string()]);
         assert!(documented.is_object(), "{request}: {status} is not documented");
         if status != 204 {
             let kind = response.header("content-type").unwrap().split(';').next().unwrap();
@@ -263,7 +265,7 @@ impl ValidatingClient {
             assert!(schema.is_object(), "{request}: {kind} is not documented");
             if kind.ends_with("json") {
                 for value in serde_json::Deserializer::from_slice(&response.body).into_iter() {
-                    found.extend(schema_mismatches(&self.document, schema, &value.unwrap(), "answer"));
+                    found.extend(schema_mismatches(&self.openapi_document, schema, &value.unwrap(), "answer"));
                 }
             }
         }
@@ -274,11 +276,11 @@ impl ValidatingClient {
 
     /// Runs a script in which each line has an expected status, a request and an optional body.
     #[track_caller]
-    fn expect_all(&mut self, script: &str) {
+    fn run_request_script(&mut self, script: &str) {
         for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let words: Vec<&str> = line.splitn(4, ' ').collect();
             let body = words.get(3).map_or(Value::Null, |body| serde_json::from_str(body).unwrap());
-            self.expect(words[0].parse().unwrap(), &words[1..3].join(" "), &body);
+            self.expect_status(words[0].parse().unwrap(), &words[1..3].join(" "), &body);
         }
     }
 }
@@ -431,7 +433,7 @@ fn responses_match_the_openapi_document() {
     let mut api = ValidatingClient::open(
         &[&settings.each_ref().map(String::as_str)[..], &["mqtt.delayed_publish=true"]].concat(),
     );
-    api.expect_all(SETUP_REQUESTS);
+    api.run_request_script(SETUP_REQUESTS);
     wait_until("the bridge fails", WAIT_TIMEOUT, || {
         api.admin.get("/api/v1/bridges/hub").json()["last_error"].is_string()
     });
@@ -444,8 +446,8 @@ fn responses_match_the_openapi_document() {
     publisher.retain("t/r", "kept", 1);
     client.expect_publish();
 
-    let document = api.document.clone();
-    for (_, path, operation) in operations(&document).filter(|(method, _, _)| *method == "get") {
+    let document = api.openapi_document.clone();
+    for (_, path, operation) in api_operations(&document).filter(|(method, _, _)| *method == "get") {
         let query = match path.rsplit('/').next() {
             Some("test") => "action=receive&topic=t",
             Some("explain") => "client=a&topic=t/x",
@@ -454,35 +456,42 @@ fn responses_match_the_openapi_document() {
             _ => "",
         };
         let request = format!("GET {}?{query}", example_path(path));
-        api.expect(200, &request, &Value::Null);
+        api.expect_status(200, &request, &Value::Null);
         for parameter in array_items(&operation["parameters"]) {
             let all = (parameter["name"] == "nodes").then_some("all");
             for value in array_items(&parameter["schema"]["enum"]).filter_map(Value::as_str).chain(all) {
-                api.expect(200, &format!("{request}&{}={value}", parameter["name"].as_str().unwrap()), &Value::Null);
+                api.expect_status(
+                    200,
+                    &format!("{request}&{}={value}", parameter["name"].as_str().unwrap()),
+                    &Value::Null,
+                );
             }
         }
     }
-    let replay = api.expect(200, "POST /api/v1/replays", &json!({"bridge": "hub", "filter": "t/#"})).json();
-    api.expect_all(&format!("200 GET /api/v1/replays\n200 DELETE /api/v1/replays/{}", replay["id"].as_str().unwrap()));
-    api.expect_all(CHANGE_REQUESTS);
+    let replay = api.expect_status(200, "POST /api/v1/replays", &json!({"bridge": "hub", "filter": "t/#"})).json();
+    api.run_request_script(&format!(
+        "200 GET /api/v1/replays\n200 DELETE /api/v1/replays/{}",
+        replay["id"].as_str().unwrap()
+    ));
+    api.run_request_script(CHANGE_REQUESTS);
     let delayed = api.admin.get("/api/v1/delayed").json()["items"][0]["id"].as_str().unwrap().to_owned();
-    api.expect_all(&format!("204 DELETE /api/v1/delayed/{delayed}"));
+    api.run_request_script(&format!("204 DELETE /api/v1/delayed/{delayed}"));
     let node = api.admin.get("/api/v1/cluster").json()["node"].as_str().unwrap().to_owned();
-    api.expect_all(&format!(
+    api.run_request_script(&format!(
         "200 GET /api/v1/status?node={node}
          200 POST /api/v1/cluster/nodes/{node}/resume
          409 POST /api/v1/cluster/nodes/{node}/drain
          409 POST /api/v1/cluster/nodes/{node}/leave
          409 POST /api/v1/cluster/nodes/{node}/replace {{}}"
     ));
-    api.expect_with(&[], 200, "POST /api/v1/login", &json!({"token": TOKEN}));
-    let change = json!({"current_password": PASSWORD, "password": "another long password"});
-    api.expect_with(&api.admin.log_in("alice"), 204, "POST /api/v1/login/password", &change);
-    api.expect_with(&[], 401, "GET /api/v1/status", &Value::Null);
-    api.expect_with(&[bearer_header(READ_TOKEN)], 403, "POST /api/v1/reload", &Value::Null);
-    api.expect_with(&[bearer_header(READ_TOKEN)], 403, "GET /api/v1/dynsec/file", &Value::Null);
+    api.expect_status_with_headers(&[], 200, "POST /api/v1/login", &json!({"token": FULL_ACCESS_TOKEN}));
+    let change = json!({"current_password": ACCOUNT_PASSWORD, "password": "another long password"});
+    api.expect_status_with_headers(&api.admin.log_in("alice"), 204, "POST /api/v1/login/password", &change);
+    api.expect_status_with_headers(&[], 401, "GET /api/v1/status", &Value::Null);
+    api.expect_status_with_headers(&[bearer_header(READ_ONLY_TOKEN)], 403, "POST /api/v1/reload", &Value::Null);
+    api.expect_status_with_headers(&[bearer_header(READ_ONLY_TOKEN)], 403, "GET /api/v1/dynsec/file", &Value::Null);
 
-    for (method, path, operation) in operations(&document) {
+    for (method, path, operation) in api_operations(&document) {
         let id = operation["operationId"].as_str().unwrap();
         let statuses =
             api.seen_statuses.get(id).unwrap_or_else(|| panic!("{method} {path} needs a line in CHANGE_REQUESTS"));
@@ -496,8 +505,8 @@ fn responses_match_the_openapi_document() {
 #[test]
 fn documented_methods_and_token_requirements_match_the_router() {
     let api = ValidatingClient::open(&[]);
-    for (path, methods) in object_entries(&api.document["paths"]) {
-        let refused = api.admin.request("TRACE", &example_path(path), &[bearer_header(TOKEN)], None);
+    for (path, methods) in object_entries(&api.openapi_document["paths"]) {
+        let refused = api.admin.request("TRACE", &example_path(path), &[bearer_header(FULL_ACCESS_TOKEN)], None);
         assert_eq!(refused.status, 405, "{path}");
         let allowed = refused.header("allow").unwrap().to_lowercase();
         let served: BTreeSet<&str> = allowed.split(',').filter(|method| *method != "head").collect();

@@ -197,7 +197,7 @@ fn an_expired_client_certificate_raises_an_alert() {
 fn bad_revocation_lists_and_pending_restarts_raise_alerts_until_resolved() {
     let (authority, port) = (Authority::new(), crate::support::broker::free_port());
     let (server, main) = (authority.sign("localhost", 1), "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n");
-    let admin = AdminClient::configured(main);
+    let admin = AdminClient::start_with_config(main);
     for (name, text) in [("crt", server.certificate), ("key", server.key), ("ca", authority.certificate())] {
         admin.broker.write(name, &text);
     }
@@ -300,8 +300,8 @@ fn retries_do_not_reset_the_start_time_of_a_bridge_outage() {
 #[test]
 fn an_alert_enters_the_history_without_being_requested() {
     let admin = AdminClient::open(&["bridges.hub.address=mqtt://127.0.0.1:1", "bridges.hub.topics=a out 1"]);
-    // The broker checks its alerts every ten seconds, starting ten seconds after startup. Requesting the alerts would
-    // record this one too.
+    // The broker checks its alerts every ten seconds, starting ten seconds after startup. Do not request the alerts,
+    // because the request itself would add this alert to the history.
     wait_until("the alerts were checked", secs(60), || {
         admin.get("/api/v1/status").json()["uptime_seconds"].as_u64() > Some(21)
     });

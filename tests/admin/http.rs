@@ -7,8 +7,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 
-pub(crate) const TOKEN: &str = "everything-0123456789";
-pub(crate) const READ_TOKEN: &str = "looking-0123456789";
+pub(crate) const FULL_ACCESS_TOKEN: &str = "everything-0123456789";
+pub(crate) const READ_ONLY_TOKEN: &str = "looking-0123456789";
 
 /// A broker with its admin API.
 pub(crate) struct AdminClient {
@@ -57,7 +57,7 @@ impl AdminClient {
 
     /// Starts a broker with this config file.
     #[track_caller]
-    pub(crate) fn configured(config: &str) -> Self {
+    pub(crate) fn start_with_config(config: &str) -> Self {
         let admin = Self::with_broker(&[], |settings| Broker::configured_with(config, &[], settings));
         // The admin API opens first, but rejects changes until the listeners are open. The config file may name no
         // listener to wait for.
@@ -75,16 +75,16 @@ impl AdminClient {
         let port = free_port();
         let own = [
             format!("admin.address=127.0.0.1:{port}"),
-            format!("admin.token={TOKEN}"),
-            format!("admin.read_token={READ_TOKEN}"),
+            format!("admin.token={FULL_ACCESS_TOKEN}"),
+            format!("admin.read_token={READ_ONLY_TOKEN}"),
         ];
         let all: Vec<&str> = own.iter().map(String::as_str).chain(settings.iter().copied()).collect();
         Self { broker: broker(&all), port }
     }
 
-    /// Sends these bytes over TCP. Returns everything until the end of the connection.
+    /// Sends these bytes over TCP, and reads the response until the connection closes.
     #[track_caller]
-    pub(crate) fn raw(&self, request: &[u8]) -> Response {
+    pub(crate) fn send_raw_request(&self, request: &[u8]) -> Response {
         let mut stream = connect_with_retry(|| TcpStream::connect(("127.0.0.1", self.port)));
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout");
         stream.write_all(request).expect("send");
@@ -95,22 +95,22 @@ impl AdminClient {
     #[track_caller]
     pub(crate) fn request(&self, method: &str, path: &str, head: &[String], body: Option<&Value>) -> Response {
         let host = if head.iter().any(|line| line.starts_with("Host:")) { "" } else { "Host: localhost\r\n" };
-        self.raw(format_request(method, path, host, head, body).as_bytes())
+        self.send_raw_request(format_request(method, path, host, head, body).as_bytes())
     }
 
     #[track_caller]
     pub(crate) fn get(&self, path: &str) -> Response {
-        self.request("GET", path, &[bearer_header(TOKEN)], None)
+        self.request("GET", path, &[bearer_header(FULL_ACCESS_TOKEN)], None)
     }
 
     #[track_caller]
     pub(crate) fn delete(&self, path: &str) -> Response {
-        self.request("DELETE", path, &[bearer_header(TOKEN)], None)
+        self.request("DELETE", path, &[bearer_header(FULL_ACCESS_TOKEN)], None)
     }
 
     #[track_caller]
     pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> Response {
-        self.request(method, path, &[bearer_header(TOKEN)], Some(body))
+        self.request(method, path, &[bearer_header(FULL_ACCESS_TOKEN)], Some(body))
     }
 
     /// Sends a request over the Unix socket, without a token.

@@ -1,6 +1,6 @@
 //! HTTPS for the dashboard and the API.
 
-use crate::http::{AdminClient, Response, TOKEN, read_response};
+use crate::http::{AdminClient, FULL_ACCESS_TOKEN, Response, read_response};
 use crate::support::secrets::{Authority, SignedCertificate};
 use crate::support::{Stream, WAIT_TIMEOUT, wait_until};
 use serde_json::json;
@@ -26,7 +26,7 @@ fn start_with_https(authority: &Authority) -> AdminClient {
 
 fn log_in(admin: &AdminClient, authority: &Authority) -> Response {
     let mut stream = Stream::tcp(admin.port).tls(&authority.certificate(), None);
-    let body = json!({"token": TOKEN}).to_string();
+    let body = json!({"token": FULL_ACCESS_TOKEN}).to_string();
     let head = "Host: mqtt.example\r\nConnection: close\r\nContent-Type: application/json";
     write!(stream, "POST /api/v1/login HTTP/1.1\r\n{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
     read_response(stream)
@@ -36,7 +36,11 @@ fn ctl_status(admin: &AdminClient, trusted: &Authority) -> Output {
     admin.broker.write("trusted.crt", &trusted.certificate());
     let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     command.args(["ctl", "status", "--url", &format!("https://localhost:{}", admin.port), "--ca"]);
-    command.arg(admin.broker.scratch().join("trusted.crt")).env("NIGHTJAR_ADMIN_TOKEN", TOKEN).output().unwrap()
+    command
+        .arg(admin.broker.scratch().join("trusted.crt"))
+        .env("NIGHTJAR_ADMIN_TOKEN", FULL_ACCESS_TOKEN)
+        .output()
+        .unwrap()
 }
 
 #[test]
@@ -55,7 +59,7 @@ fn a_cookie_is_secure_behind_an_https_proxy_but_not_over_plain_http() {
     let admin = AdminClient::open(&[r#"admin.host_names=["mqtt.example"]"#]);
     for (scheme, is_secure) in [("http", false), ("https", true)] {
         let head = ["Host: mqtt.example".to_owned(), format!("X-Forwarded-Proto: {scheme}")];
-        let response = admin.request("POST", "/api/v1/login", &head, Some(&json!({"token": TOKEN})));
+        let response = admin.request("POST", "/api/v1/login", &head, Some(&json!({"token": FULL_ACCESS_TOKEN})));
         assert_eq!(response.header("set-cookie").unwrap().contains("; Secure"), is_secure, "{scheme}");
     }
 }

@@ -1,6 +1,6 @@
 //! Listing and changing clients, sessions, subscriptions and retained messages through the admin API.
 
-use crate::http::{AdminClient, READ_TOKEN, bearer_header};
+use crate::http::{AdminClient, READ_ONLY_TOKEN, bearer_header};
 use crate::support::{Broker, Connect, Publish, Stream, V5, Will, prop, secs, wait_until};
 use serde_json::{Value, json};
 
@@ -124,7 +124,7 @@ fn a_client_is_kicked() {
     assert_eq!(admin.delete("/api/v1/clients/old").status, 204);
     old.expect_closed();
     wait_until("both are gone", secs(10), || admin.list_all("/api/v1/clients").is_empty());
-    // The session stays.
+    // The disconnected client's session still exists.
     assert_eq!(string_field_of_each(&admin.list_all("/api/v1/sessions"), "client_id"), ["five"]);
     assert!(Connect::v5("five").clean(false).expiry(300).open(&admin.broker).resumed());
 }
@@ -260,12 +260,12 @@ fn the_api_tests_rules_sets_the_log_level_and_reloads() {
     assert_eq!(admin.send("PUT", "/api/v1/log", &json!({"level": "debug"})).json()["level"], "debug");
     assert_eq!(admin.get("/api/v1/log").json()["level"], "debug");
     let config = admin.get("/api/v1/config").json()["toml"].as_str().unwrap().to_owned();
-    assert!(config.contains("[admin]") && !config.contains(crate::http::TOKEN), "{config}");
+    assert!(config.contains("[admin]") && !config.contains(crate::http::FULL_ACCESS_TOKEN), "{config}");
     let reloaded = admin.send("POST", "/api/v1/reload", &json!({})).json();
     assert_eq!(reloaded, json!({"applied": [], "needs_restart": [], "fixed": [], "others": []}));
     // The reload has restored the configured log level.
     assert_eq!(admin.get("/api/v1/log").json()["level"], "info");
-    assert_eq!(admin.request("GET", "/api/v1/login", &[bearer_header(READ_TOKEN)], None).json()["scope"], "read");
+    assert_eq!(admin.request("GET", "/api/v1/login", &[bearer_header(READ_ONLY_TOKEN)], None).json()["scope"], "read");
 }
 
 #[test]

@@ -85,7 +85,7 @@ fn a_full_disk_is_reported_and_operators_can_still_log_in() {
     disk.fill();
     let is_reported = || server.requests().iter().any(|request| request.body.contains(r#""kind":"disk"#));
     wait_until("the webhook learns of the full disk", SLOW_TIMEOUT, is_reported);
-    assert_eq!(admin.status_for(&admin.log_in("alice")), 200);
+    assert_eq!(admin.http_status_for(&admin.log_in("alice")), 200);
     admin.broker.kill();
 }
 

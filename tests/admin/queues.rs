@@ -41,7 +41,7 @@ fn sessions_groups_and_bridges_are_browsed_from_every_node() {
 
 #[test]
 fn ctl_lists_and_exports_a_queue_with_its_mount_point() {
-    let admin = AdminClient::configured(
+    let admin = AdminClient::start_with_config(
         "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\nmount_point = \"site/\"\n",
     );
     let mut client = Connect::v5("historian").persistent().open(&admin.broker);

@@ -11,12 +11,12 @@ use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
 
 /// An identity provider that issues tokens both to people and to devices.
-struct Provider {
+struct IdentityProvider {
     server: HttpServer,
     key: Ed25519KeyPair,
 }
 
-impl Provider {
+impl IdentityProvider {
     fn start(seed: u8) -> Self {
         let (server, key) = (HttpServer::start(None), Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap());
         let discovery = json!({"issuer": server.origin, "jwks_uri": format!("{}/keys", server.origin)});
@@ -26,7 +26,7 @@ impl Provider {
         Self { server, key }
     }
 
-    fn token(&self, changes: &Value) -> String {
+    fn issue_token(&self, changes: &Value) -> String {
         let mut claims = json!({"iss": self.server.origin, "aud": "dashboard", "exp": in_seconds(600), "sub": "1",
             "email": "alice@example.org", "groups": ["staff", "oncall"]});
         claims.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
@@ -35,12 +35,12 @@ impl Provider {
         format!("{message}.{}", BASE64.encode(self.key.sign(message.as_bytes())))
     }
 
-    fn credential(&self, changes: &Value) -> Credential {
-        [bearer_header(&self.token(changes))]
+    fn token_credential(&self, changes: &Value) -> Credential {
+        [bearer_header(&self.issue_token(changes))]
     }
 
     /// Returns a broker configuration that accepts the tokens of devices, and with `sso` also those of people.
-    fn config(&self, sso: Option<&str>) -> String {
+    fn broker_config(&self, sso: Option<&str>) -> String {
         let issuer = &self.server.origin;
         let sso = sso.map(|roles| format!("sso_issuer = \"{issuer}\"\nsso_audience = \"dashboard\"\n{roles}"));
         format!(
@@ -51,25 +51,26 @@ impl Provider {
     }
 }
 
-const ROLES: &str = "sso_viewers = [\"staff\"]\nsso_operators = [\"oncall\"]\nsso_administrators = [\"root\"]\n";
+const SSO_ROLES_CONFIG: &str =
+    "sso_viewers = [\"staff\"]\nsso_operators = [\"oncall\"]\nsso_administrators = [\"root\"]\n";
 
 #[test]
 fn groups_decide_the_role_and_the_audit_log_names_the_person() {
-    let provider = Provider::start(1);
-    let admin = AdminClient::configured(&provider.config(Some(ROLES)));
+    let provider = IdentityProvider::start(1);
+    let admin = AdminClient::start_with_config(&provider.broker_config(Some(SSO_ROLES_CONFIG)));
     for (groups, role) in [(json!(["staff"]), "viewer"), (json!(["root", "staff"]), "administrator")] {
         let who = expect_success(admin.request(
             "GET",
             "/api/v1/login",
-            &provider.credential(&json!({"groups": groups})),
+            &provider.token_credential(&json!({"groups": groups})),
             None,
         ))
         .json();
         assert_eq!([&who["role"], &who["account"], &who["method"]], [role, "alice@example.org", "sso"]);
     }
-    assert_eq!(admin.status_for(&provider.credential(&json!({"groups": ["sales"]}))), 403);
+    assert_eq!(admin.http_status_for(&provider.token_credential(&json!({"groups": ["sales"]}))), 403);
 
-    let operator = provider.credential(&json!({}));
+    let operator = provider.token_credential(&json!({}));
     assert_eq!(admin.request("POST", "/api/v1/backup", &operator, None).status, 403);
     // The proxy adds the token to every request of a browser, including those that a foreign page causes.
     let foreign = [operator[0].clone(), "Origin: http://other.example".to_owned()];
@@ -77,22 +78,22 @@ fn groups_decide_the_role_and_the_audit_log_names_the_person() {
     expect_success(admin.request("POST", "/api/v1/reload", &operator, None));
     assert_eq!(admin.audit_lines().last().unwrap(), "alice@example.org: reload: ok");
 
-    let streams = admin.open_streams(&operator);
-    admin.broker.configure(&provider.config(Some("sso_viewers = [\"staff\"]\n")));
+    let streams = admin.open_trace_and_console(&operator);
+    admin.broker.configure(&provider.broker_config(Some("sso_viewers = [\"staff\"]\n")));
     admin.broker.reload();
     streams.expect_closed();
 }
 
 #[test]
 fn tokens_of_devices_and_invalid_tokens_are_rejected() {
-    let provider = Provider::start(1);
-    let admin = AdminClient::configured(&provider.config(Some(ROLES)));
+    let provider = IdentityProvider::start(1);
+    let admin = AdminClient::start_with_config(&provider.broker_config(Some(SSO_ROLES_CONFIG)));
     let connects = |changes: Value| {
-        let token = provider.token(&changes);
+        let token = provider.issue_token(&changes);
         Connect::v5("c").user("1", Some(token.as_bytes())).try_open(admin.broker.port(), WAIT_TIMEOUT).is_some()
     };
     assert!(connects(json!({"aud": "mqtt"})) && !connects(json!({})));
-    assert_eq!(admin.status_for(&provider.credential(&json!({}))), 200);
+    assert_eq!(admin.http_status_for(&provider.token_credential(&json!({}))), 200);
     for changes in [
         json!({"aud": "mqtt"}),
         json!({"aud": ["dashboard", "mqtt"]}),
@@ -101,16 +102,19 @@ fn tokens_of_devices_and_invalid_tokens_are_rejected() {
         json!({"exp": in_seconds(-600)}),
         json!({"email": null}),
     ] {
-        assert_eq!(admin.status_for(&provider.credential(&changes)), 401, "{changes}");
+        assert_eq!(admin.http_status_for(&provider.token_credential(&changes)), 401, "{changes}");
     }
-    assert_eq!(admin.status_for(&Provider::start(2).credential(&json!({"iss": provider.server.origin}))), 401);
+    assert_eq!(
+        admin.http_status_for(&IdentityProvider::start(2).token_credential(&json!({"iss": provider.server.origin}))),
+        401
+    );
 }
 
 #[test]
 fn single_sign_on_is_off_by_default() {
-    let provider = Provider::start(1);
-    let admin = AdminClient::configured(&provider.config(None));
+    let provider = IdentityProvider::start(1);
+    let admin = AdminClient::start_with_config(&provider.broker_config(None));
     for audience in ["mqtt", "dashboard"] {
-        assert_eq!(admin.status_for(&provider.credential(&json!({"aud": audience}))), 401);
+        assert_eq!(admin.http_status_for(&provider.token_credential(&json!({"aud": audience}))), 401);
     }
 }

@@ -1,7 +1,7 @@
 //! MQTT clients that read streams.
 
 use crate::http::AdminClient;
-use crate::streams::{PLANT_STREAM, publish_numbers};
+use crate::streams::{PLANT_STREAM_SETTING, publish_numbers};
 use crate::support::secrets::password_line;
 use crate::support::wire::{Prop, Value};
 use crate::support::{Client, Connect, Publish, WAIT_TIMEOUT, prop, wait_until};
@@ -23,7 +23,7 @@ fn expect_numbers(reader: &mut Client, numbers: Range<u64>) {
 
 #[test]
 fn every_kind_of_client_gets_old_and_then_new_messages_without_a_gap() {
-    let admin = AdminClient::open(&[PLANT_STREAM]);
+    let admin = AdminClient::open(&[PLANT_STREAM_SETTING]);
     let mut publisher = admin.broker.v5("publisher");
     publish_numbers(&mut publisher, "plant/a", 1..1_500);
     admin.broker.checkpoint();
@@ -44,7 +44,7 @@ fn every_kind_of_client_gets_old_and_then_new_messages_without_a_gap() {
 
 #[test]
 fn a_reader_starts_at_an_offset_or_a_time_and_learns_both() {
-    let admin = AdminClient::open(&[PLANT_STREAM]);
+    let admin = AdminClient::open(&[PLANT_STREAM_SETTING]);
     let mut publisher = admin.broker.v5("publisher");
     publish_numbers(&mut publisher, "plant/a", 1..10);
     let time = admin.wait_for_next_millisecond(&mut publisher);
@@ -80,7 +80,7 @@ fn a_reader_starts_at_an_offset_or_a_time_and_learns_both() {
 
 #[test]
 fn a_persistent_reader_keeps_its_position_through_a_kill_and_a_repeated_subscribe() {
-    let mut admin = AdminClient::open(&[PLANT_STREAM]);
+    let mut admin = AdminClient::open(&[PLANT_STREAM_SETTING]);
     let connect = Connect::v5("reader").persistent();
     let mut reader = connect.open(&admin.broker);
     reader.subscribe("$stream/plant@latest", 2);
@@ -107,7 +107,7 @@ fn a_persistent_reader_keeps_its_position_through_a_kill_and_a_repeated_subscrib
 
 #[test]
 fn a_reader_whose_position_was_trimmed_learns_how_many_it_skipped() {
-    let admin = AdminClient::open(&[PLANT_STREAM, "streams.plant.max_bytes=4KiB"]);
+    let admin = AdminClient::open(&[PLANT_STREAM_SETTING, "streams.plant.max_bytes=4KiB"]);
     let connect = Connect::v5("reader").persistent();
     let mut reader = connect.open(&admin.broker);
     reader.subscribe("$stream/plant", 1);
@@ -117,7 +117,7 @@ fn a_reader_whose_position_was_trimmed_learns_how_many_it_skipped() {
     });
     publish_numbers(&mut admin.broker.v5("publisher"), "plant/a", 1..501);
     admin.ctl(&["stream", "trim", "plant", "--yes"]);
-    let first = admin.stream("plant")["first_offset"].as_u64().unwrap();
+    let first = admin.stream_details("plant")["first_offset"].as_u64().unwrap();
     let mut reader = connect.open(&admin.broker);
     let skipped = (first - 1).to_string();
     assert_eq!(user_property(&reader.expect_payload(first.to_string()), "stream-skipped"), Some(&*skipped));
@@ -143,7 +143,7 @@ fn invalid_stream_subscriptions_get_a_reason_code_and_a_log_line() {
         ("$stream/plant@1798800000", 0x8f, "microseconds"),
         ("$share/g/$stream/plant", 0x9e, "shared subscription"),
     ] {
-        // Refusals are logged at a limited rate.
+        // Repeat the subscription until its refusal is logged, because those log lines are rate-limited.
         wait_until(cause, WAIT_TIMEOUT, || {
             assert_eq!(reader.subscribe(filter, 1), code, "{filter}");
             admin.broker.log().contains(cause)
@@ -158,7 +158,7 @@ fn a_reader_needs_access_to_the_stream_and_gets_only_its_own_topics() {
     let rules = |more: &str| {
         format!("user tenant\ntopic readwrite #\ntopic deny plant/north/secret\n{more}\nuser device\ntopic write #\n")
     };
-    let mut admin = AdminClient::prepare(&[PLANT_STREAM]);
+    let mut admin = AdminClient::prepare(&[PLANT_STREAM_SETTING]);
     admin.broker.write("passwords", &["tenant", "device"].map(|user| password_line(user, "p")).concat());
     admin.broker.write("acl", &rules(""));
     let socket = admin.broker.scratch().join("devices.sock");

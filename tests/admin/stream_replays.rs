@@ -2,7 +2,7 @@
 
 use crate::http::AdminClient;
 use crate::stream_readers::user_property;
-use crate::streams::{PLANT_STREAM, publish_numbers};
+use crate::streams::{PLANT_STREAM_SETTING, publish_numbers};
 use crate::support::http_server::HttpServer;
 use crate::support::{Broker, Connect, WAIT_TIMEOUT, wait_until};
 use crate::team::{SLOW_TIMEOUT, expect_success, start_three_nodes};
@@ -24,7 +24,7 @@ fn latest_replay(admin: &AdminClient) -> Value {
 
 #[test]
 fn a_replay_waits_for_room_resumes_after_a_kill_and_keeps_the_retained_value() {
-    let (mut admin, remote) = (AdminClient::open(&[PLANT_STREAM]), Broker::start());
+    let (mut admin, remote) = (AdminClient::open(&[PLANT_STREAM_SETTING]), Broker::start());
     let mut publisher = admin.broker.v5("publisher");
     publisher.retain("plant/a", "0", 1);
     publisher.publish("plant/b", "no rule forwards this", 1);
@@ -65,7 +65,7 @@ fn a_replay_waits_for_room_resumes_after_a_kill_and_keeps_the_retained_value() {
 
 #[test]
 fn a_cancelled_replay_queues_nothing_more() {
-    let (admin, remote) = (AdminClient::open(&[PLANT_STREAM]), Broker::start());
+    let (admin, remote) = (AdminClient::open(&[PLANT_STREAM_SETTING]), Broker::start());
     publish_numbers(&mut admin.broker.v5("publisher"), "plant/a", 0..1_000);
     add_bridge(&admin, &remote, "paused");
     let mut receiver = remote.v5("receiver");
@@ -85,7 +85,7 @@ fn a_cancelled_replay_queues_nothing_more() {
 
 #[test]
 fn a_sink_that_is_added_late_gets_the_original_times() {
-    let (admin, server) = (AdminClient::open(&[PLANT_STREAM]), HttpServer::start(None));
+    let (admin, server) = (AdminClient::open(&[PLANT_STREAM_SETTING]), HttpServer::start(None));
     server.respond("/", 200, "");
     publish_numbers(&mut admin.broker.v5("publisher"), "plant/a", 0..3);
     admin.wait_for_next_millisecond(&mut admin.broker.v5("publisher"));

@@ -6,8 +6,8 @@ use crate::team::{SLOW_TIMEOUT, expect_success, start_three_nodes};
 use serde_json::{Value, json};
 use std::ops::Range;
 
-pub(crate) const PLANT_STREAM: &str = r##"streams.plant.topics=["plant/#"]"##;
-const LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
+pub(crate) const PLANT_STREAM_SETTING: &str = r##"streams.plant.topics=["plant/#"]"##;
+const LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
 
 /// Publishes numbers at QoS 1, a hundred at a time.
 pub(crate) fn publish_numbers(client: &mut Client, topic: &str, numbers: Range<u64>) {
@@ -19,7 +19,7 @@ pub(crate) fn publish_numbers(client: &mut Client, topic: &str, numbers: Range<u
 }
 
 impl AdminClient {
-    pub(crate) fn stream(&self, name: &str) -> Value {
+    pub(crate) fn stream_details(&self, name: &str) -> Value {
         expect_success(self.get(&format!("/api/v1/streams/{name}"))).json()
     }
 
@@ -27,7 +27,7 @@ impl AdminClient {
         self.list_all(&format!("/api/v1/stream-messages?limit=1000&{query}"))
     }
 
-    fn payloads(&self, query: &str) -> Vec<String> {
+    fn stream_payloads(&self, query: &str) -> Vec<String> {
         self.stream_messages(query).iter().map(|item| item["payload"].as_str().unwrap().to_owned()).collect()
     }
 
@@ -40,7 +40,7 @@ impl AdminClient {
     pub(crate) fn wait_for_next_millisecond(&self, client: &mut Client) -> String {
         let mut probe = || {
             client.publish("plant/clock", "", 1);
-            self.stream("plant")["newest_at"].as_str().unwrap().to_owned()
+            self.stream_details("plant")["newest_at"].as_str().unwrap().to_owned()
         };
         let (before, mut time) = (probe(), String::new());
         wait_until("the clock advances", WAIT_TIMEOUT, || {
@@ -53,7 +53,7 @@ impl AdminClient {
 
 #[test]
 fn acknowledged_messages_survive_a_kill_and_a_repeated_qos2_message_is_stored_once() {
-    let mut admin = AdminClient::open(&[PLANT_STREAM]);
+    let mut admin = AdminClient::open(&[PLANT_STREAM_SETTING]);
     let connect = Connect::v5("publisher").persistent();
     let mut publisher = connect.open(&admin.broker);
     assert_eq!(publisher.publish("other", "no", 1), 0x10);
@@ -66,14 +66,17 @@ fn acknowledged_messages_survive_a_kill_and_a_repeated_qos2_message_is_stored_on
     let mut publisher = connect.open(&admin.broker);
     publisher.send(&exactly_once.dup().encode(5));
     publisher.wait_ack(5, 7);
-    assert_eq!(admin.payloads(""), ["qos 0", "qos 1", "qos 2"]);
+    assert_eq!(admin.stream_payloads(""), ["qos 0", "qos 1", "qos 2"]);
 }
 
 #[test]
 fn messages_from_every_source_are_recorded_once() {
     let remote = crate::support::Broker::start();
-    let admin =
-        AdminClient::open(&[PLANT_STREAM, "mqtt.delayed_publish=true", r#"streams.all.topics=["plant/+", "+/a"]"#]);
+    let admin = AdminClient::open(&[
+        PLANT_STREAM_SETTING,
+        "mqtt.delayed_publish=true",
+        r#"streams.all.topics=["plant/+", "+/a"]"#,
+    ]);
     let bridge = json!({"address": format!("mqtt://127.0.0.1:{}", remote.port()), "topics": ["plant/# in 1"]});
     expect_success(admin.send("PUT", "/api/v1/bridges/hub", &bridge));
     let mut members = ["one", "two"].map(|id| Connect::v5(id).persistent().open(&admin.broker));
@@ -88,7 +91,7 @@ fn messages_from_every_source_are_recorded_once() {
     wait_until("the bridge subscribes", WAIT_TIMEOUT, || remote_publisher.publish("plant/a", "bridged", 1) == 0);
     for stream in ["stream=plant", "stream=all"] {
         wait_until("all are recorded", WAIT_TIMEOUT, || admin.stream_messages(stream).len() >= 6);
-        let mut payloads = admin.payloads(stream);
+        let mut payloads = admin.stream_payloads(stream);
         payloads.sort();
         assert_eq!(payloads, ["api", "bridged", "delayed", "expiring", "retained", "will"]);
     }
@@ -111,17 +114,17 @@ fn qos0_messages_share_their_syncs() {
             publisher.publish("plant/a", "x", 0);
             publisher.ping();
         }
-        wait_until("all are recorded", WAIT_TIMEOUT, || admin.stream("plant")["messages"] == 200);
+        wait_until("all are recorded", WAIT_TIMEOUT, || admin.stream_details("plant")["messages"] == 200);
         syncs(admin) - before
     };
-    assert!(count_syncs(&AdminClient::open(&[PLANT_STREAM])) < 20.0);
-    let nodes = start_three_nodes(&[PLANT_STREAM]);
+    assert!(count_syncs(&AdminClient::open(&[PLANT_STREAM_SETTING])) < 20.0);
+    let nodes = start_three_nodes(&[PLANT_STREAM_SETTING]);
     assert!(count_syncs(&nodes[2]) < 100.0);
 }
 
 #[test]
 fn a_query_selects_by_time_and_filter_in_each_format() {
-    let admin = AdminClient::open(&[PLANT_STREAM]);
+    let admin = AdminClient::open(&[PLANT_STREAM_SETTING]);
     let mut publisher = admin.broker.v5("publisher");
     publish_numbers(&mut publisher, "plant/a", 0..1_500);
     let from = admin.wait_for_next_millisecond(&mut publisher);
@@ -133,7 +136,7 @@ fn a_query_selects_by_time_and_filter_in_each_format() {
     publish_numbers(&mut publisher, "plant/a", 3_000..3_100);
 
     let expected: Vec<String> = (1_500..3_000).map(|number| number.to_string()).collect();
-    assert_eq!(admin.payloads(&format!("filter=plant/a&from={from}&to={to}")), expected);
+    assert_eq!(admin.stream_payloads(&format!("filter=plant/a&from={from}&to={to}")), expected);
     assert_eq!(admin.stream_messages("filter=plant/a&from=-1h").len(), 3_100);
     assert!(admin.stream_messages("to=-1h").is_empty());
     let lines = admin.ctl(&["history", "plant/a", "--from", &from, "--to", &to, "--format", "jsonl"]);
@@ -147,7 +150,7 @@ fn a_query_selects_by_time_and_filter_in_each_format() {
 
 #[test]
 fn a_plot_preserves_peaks() {
-    let admin = AdminClient::open(&[PLANT_STREAM]);
+    let admin = AdminClient::open(&[PLANT_STREAM_SETTING]);
     let mut publisher = admin.broker.v5("publisher");
     for numbers in [100..1_000, 99_999..100_000, 0..1, 100..1_000] {
         publish_numbers(&mut publisher, "plant/a", numbers);
@@ -165,14 +168,16 @@ fn a_stream_is_trimmed_by_size_and_age_but_a_lowered_limit_waits() {
     admin.ctl(&["stream", "set", "plant", "--topic", "plant/#", "--max-bytes", "64KiB"]);
     admin.ctl(&["stream", "set", "brief", "--topic", "plant/#", "--max-age", "1s"]);
     publish_numbers(&mut admin.broker.v5("publisher"), "plant/a", 1..2_001);
-    wait_until("the stream is trimmed", WAIT_TIMEOUT, || admin.stream("plant")["bytes"].as_u64() <= Some(65_536));
+    wait_until("the stream is trimmed", WAIT_TIMEOUT, || {
+        admin.stream_details("plant")["bytes"].as_u64() <= Some(65_536)
+    });
     let kept = admin.stream_messages("stream=plant");
     assert!(kept.len() > 400 && kept.iter().all(|item| item["payload"].as_str() == Some(&item["offset"].to_string())));
 
     assert!(admin.ctl(&["stream", "set", "plant", "--max-bytes", "4KiB"]).contains("ctl stream trim plant"));
     // One task trims both streams, so the expiry in `brief` shows that it has also run for `plant`.
     admin.broker.v5("publisher").publish("plant/a", "last", 1);
-    wait_until("the messages have expired", WAIT_TIMEOUT, || admin.stream("brief")["messages"] == 0);
+    wait_until("the messages have expired", WAIT_TIMEOUT, || admin.stream_details("brief")["messages"] == 0);
     assert!(admin.stream_messages("stream=plant").len() > 400);
     wait_until("an alert warns", WAIT_TIMEOUT, || admin.has_alert("stream_limit_lowered"));
     for command in ["trim", "remove"] {
@@ -182,18 +187,18 @@ fn a_stream_is_trimmed_by_size_and_age_but_a_lowered_limit_waits() {
     }
     admin.ctl(&["stream", "trim", "plant", "--yes"]);
     wait_until("the alert ends", WAIT_TIMEOUT, || !admin.has_alert("stream_limit_lowered"));
-    assert!(admin.stream("plant")["bytes"].as_u64() <= Some(4_096));
+    assert!(admin.stream_details("plant")["bytes"].as_u64() <= Some(4_096));
 
     admin.ctl(&["stream", "remove", "plant", "--yes"]);
     admin.ctl(&["stream", "set", "plant", "--topic", "plant/#"]);
-    let recreated = admin.stream("plant");
+    let recreated = admin.stream_details("plant");
     assert_eq!([&recreated["messages"], &recreated["next_offset"]], [0, 2_002]);
 }
 
 #[test]
 fn a_stream_that_leaves_the_configuration_keeps_its_messages() {
-    let config = format!("{LISTENER}[streams.plant]\ntopics = [\"plant/#\"]\nmax_age = \"1h\"\n");
-    let mut admin = AdminClient::configured(&config);
+    let config = format!("{LISTENER_CONFIG}[streams.plant]\ntopics = [\"plant/#\"]\nmax_age = \"1h\"\n");
+    let mut admin = AdminClient::start_with_config(&config);
     admin.broker.v5("publisher").publish("plant/a", "kept", 1);
     assert_eq!(admin.delete("/api/v1/streams/plant").status, 409);
     admin.broker.configure(&config.replace("plant/#", "plnat/#"));
@@ -205,30 +210,33 @@ fn a_stream_that_leaves_the_configuration_keeps_its_messages() {
     wait_until("an alert says so", SLOW_TIMEOUT, || admin.has_alert("stream_not_recording"));
     admin.broker.crash();
     admin.broker.v5("publisher").publish("plant/a", "elsewhere", 1);
-    assert_eq!([admin.payloads("stream=plant"), admin.payloads("stream=plnat")], [["kept"], ["elsewhere"]]);
+    assert_eq!(
+        [admin.stream_payloads("stream=plant"), admin.stream_payloads("stream=plnat")],
+        [["kept"], ["elsewhere"]]
+    );
 
     admin.broker.configure(&config);
     admin.broker.reload();
     admin.broker.v5("publisher").publish("plant/a", "resumed", 1);
-    assert_eq!(admin.payloads("stream=plant"), ["kept", "resumed"]);
+    assert_eq!(admin.stream_payloads("stream=plant"), ["kept", "resumed"]);
     wait_until("the typo can be removed", WAIT_TIMEOUT, || admin.delete("/api/v1/streams/plnat").status == 204);
     wait_until("the alert ends", SLOW_TIMEOUT, || !admin.has_alert("stream_not_recording"));
 }
 
 #[test]
 fn a_stream_that_is_removed_from_the_configuration_at_once_keeps_its_messages() {
-    let mut admin = AdminClient::configured(LISTENER);
-    admin.broker.configure(&format!("{LISTENER}[streams.plant]\ntopics = [\"plant/#\"]\n"));
+    let mut admin = AdminClient::start_with_config(LISTENER_CONFIG);
+    admin.broker.configure(&format!("{LISTENER_CONFIG}[streams.plant]\ntopics = [\"plant/#\"]\n"));
     admin.broker.reload();
     admin.broker.v5("publisher").publish("plant/a", "kept", 1);
-    admin.broker.configure(LISTENER);
+    admin.broker.configure(LISTENER_CONFIG);
     admin.broker.crash();
-    assert_eq!(admin.payloads("stream=plant"), ["kept"]);
+    assert_eq!(admin.stream_payloads("stream=plant"), ["kept"]);
 }
 
 #[test]
 fn all_nodes_record_a_stream_that_only_one_has_configured() {
-    let nodes = start_three_nodes(&[PLANT_STREAM]);
+    let nodes = start_three_nodes(&[PLANT_STREAM_SETTING]);
     for node in &nodes {
         wait_until("the node knows the stream", WAIT_TIMEOUT, || node.get("/api/v1/streams/plant").status == 200);
         assert_eq!(node.send("PUT", "/api/v1/streams/plant", &json!({"max_age": "1s"})).status, 409);
@@ -248,24 +256,24 @@ fn all_nodes_record_a_stream_that_only_one_has_configured() {
 
 #[test]
 fn a_nearly_full_disk_trims_streams_and_raises_an_alert() {
-    let mut admin = AdminClient::prepare(&[PLANT_STREAM]);
+    let mut admin = AdminClient::prepare(&[PLANT_STREAM_SETTING]);
     let _disk = Disk::tmpfs(&admin.broker.data(), 600).unwrap_or_else(|why| missing(&why));
     admin.broker.start_again();
     let mut publisher = admin.broker.v5("publisher");
     let mut publish_10_mb = || (0..50).for_each(|_| assert_eq!(publisher.publish("plant/a", vec![7; 200_000], 1), 0));
     (0..3).for_each(|_| publish_10_mb());
     admin.broker.checkpoint();
-    assert_eq!(admin.stream("plant")["first_offset"], 1);
+    assert_eq!(admin.stream_details("plant")["first_offset"], 1);
     let other = std::fs::File::create(admin.broker.data().join("another program")).unwrap();
     rustix::fs::fallocate(other, rustix::fs::FallocateFlags::empty(), 0, 300 << 20).unwrap();
     // Publish more than the free disk space, in steps that are slow enough for the broker's periodic checks.
     for _ in 0..30 {
         wait_until("the stream is trimmed", SLOW_TIMEOUT, || {
-            admin.stream("plant")["bytes"].as_u64() < Some(20_000_000)
+            admin.stream_details("plant")["bytes"].as_u64() < Some(20_000_000)
         });
         publish_10_mb();
     }
     wait_until("an alert says so", SLOW_TIMEOUT, || admin.has_alert("stream_trimmed"));
-    assert_eq!(admin.stream("plant")["next_offset"], 1_651);
+    assert_eq!(admin.stream_details("plant")["next_offset"], 1_651);
     admin.broker.kill();
 }

@@ -8,7 +8,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-pub(crate) const PASSWORD: &str = "a long password";
+pub(crate) const ACCOUNT_PASSWORD: &str = "a long password";
 /// Long enough for an election, or for an alert to begin, on a busy machine.
 pub(crate) const SLOW_TIMEOUT: Duration = secs(90);
 
@@ -16,12 +16,12 @@ pub(crate) const SLOW_TIMEOUT: Duration = secs(90);
 pub(crate) type Credential = [String; 1];
 
 /// Two long-lived connections, a trace and an MQTT console, which stay open until their credential is revoked.
-pub(crate) struct Streams {
+pub(crate) struct TraceAndConsole {
     trace: TcpStream,
     console: Client,
 }
 
-impl Streams {
+impl TraceAndConsole {
     #[track_caller]
     pub(crate) fn expect_open(&mut self) {
         self.console.ping();
@@ -51,12 +51,12 @@ impl AdminClient {
         expect_success(self.send(
             "POST",
             "/api/v1/accounts",
-            &json!({"name": name, "role": role, "password": PASSWORD}),
+            &json!({"name": name, "role": role, "password": ACCOUNT_PASSWORD}),
         ));
     }
 
     #[track_caller]
-    pub(crate) fn add_key(&self, name: &str, role: &str) -> Credential {
+    pub(crate) fn add_api_key(&self, name: &str, role: &str) -> Credential {
         let created = expect_success(self.send("POST", "/api/v1/api-keys", &json!({"name": name, "role": role})));
         [bearer_header(created.json()["key"].as_str().unwrap())]
     }
@@ -67,16 +67,16 @@ impl AdminClient {
 
     #[track_caller]
     pub(crate) fn log_in(&self, name: &str) -> Credential {
-        session_cookie_of(&expect_success(self.try_log_in(name, PASSWORD)))
+        session_cookie_of(&expect_success(self.try_log_in(name, ACCOUNT_PASSWORD)))
     }
 
     /// Sends a request that every role may send, and returns the HTTP status.
-    pub(crate) fn status_for(&self, credential: &Credential) -> u16 {
+    pub(crate) fn http_status_for(&self, credential: &Credential) -> u16 {
         self.request("GET", "/api/v1/listeners", credential, None).status
     }
 
     #[track_caller]
-    pub(crate) fn open_streams(&self, [header]: &Credential) -> Streams {
+    pub(crate) fn open_trace_and_console(&self, [header]: &Credential) -> TraceAndConsole {
         let (stream, head) =
             Stream::tcp(self.port).upgrade("/mqtt", &format!("{header}\r\nSec-WebSocket-Protocol: mqtt\r\n"));
         assert!(head.starts_with("HTTP/1.1 101 "), "{head}");
@@ -87,12 +87,12 @@ impl AdminClient {
         let mut status = [0; 12];
         trace.read_exact(&mut status).unwrap();
         assert_eq!(&status, b"HTTP/1.1 200");
-        Streams { trace, console: Connect::v5("").open_over(stream) }
+        TraceAndConsole { trace, console: Connect::v5("").open_over(stream) }
     }
 
     /// The whole audit log, oldest entry first.
     #[track_caller]
-    pub(crate) fn audit(&self) -> Vec<Value> {
+    pub(crate) fn audit_entries(&self) -> Vec<Value> {
         self.list_all("/api/v1/audit").into_iter().rev().collect()
     }
 
@@ -104,7 +104,7 @@ impl AdminClient {
                 ["account", "action", "target", "result"].map(|field| entry[field].as_str().unwrap());
             format!("{account}: {}: {result}", format!("{action} {target}").trim_end())
         };
-        self.audit().iter().map(line).collect()
+        self.audit_entries().iter().map(line).collect()
     }
 
     /// Runs `nightjar ctl` over the Unix socket, and returns its standard output.

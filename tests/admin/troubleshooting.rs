@@ -239,7 +239,7 @@ fn presence_topics_are_exempt_from_retained_limits_and_cannot_be_deleted() {
 
 #[test]
 fn one_time_clients_evict_the_oldest_presence_records() {
-    // The watermark allows 8,192 records.
+    // This memory watermark allows 8,192 presence records.
     let admin = AdminClient::open(&["sys.presence=true", "sys.interval=off", "limits.memory_high_watermark=128MiB"]);
     let state = |id: &str| admin.get(&format!("/api/v1/retained/%24SYS%2Fbroker%2Fconnection%2Fclient%2F{id}%2Fstate"));
     let mut online = Connect::v5("online").keep_alive(0).open(&admin.broker);

@@ -58,7 +58,7 @@ fn silent_sockets_of_one_address_leave_room_for_others() {
     target.finish(48);
 }
 
-/// Clients that send a byte a second, so that no packet is ever complete.
+/// The clients send one byte per second, so that no packet is ever complete.
 #[test]
 fn clients_that_send_a_byte_a_second_time_out() {
     let target = AttackedBroker::start("connect_timeout = \"3s\"\npacket_timeout = \"2s\"");
@@ -146,7 +146,7 @@ fn rapid_takeovers_are_rate_limited() {
     target.finish(48);
 }
 
-/// Random bytes before and after CONNECT, over every transport.
+/// Sends random bytes before and after CONNECT, over every transport.
 #[test]
 fn garbage_closes_the_connection_on_every_listener() {
     let target = AttackedBroker::start("connect_timeout = \"1s\"");

@@ -14,7 +14,7 @@ pub const HONEST_CLIENT_COUNT: usize = 20;
 /// The time between two messages of a client.
 const MESSAGE_INTERVAL: Duration = ms(20);
 /// The number of messages that are measured before the attack.
-const BASELINE_MESSAGES: u64 = 600;
+const BASELINE_MESSAGE_COUNT: u64 = 600;
 /// Returns the latency that is always tolerated, because the test machine may have other work. The value is lower in a
 /// long test run, which has the machine to itself.
 fn min_tolerated_latency() -> Duration {
@@ -29,11 +29,11 @@ pub const PASSWORD_HASH: &str = "$7$1$c2FsdCBvZiB0aGUgdGVzdA==$d0sIVxFcMiDFbS9/5
 struct SharedState {
     port: u16,
     start: Instant,
-    attacked: AtomicBool,
+    is_under_attack: AtomicBool,
     is_stopped: AtomicBool,
     /// The number of acknowledged messages of each client.
-    acknowledged: [AtomicU64; HONEST_CLIENT_COUNT],
-    subscribed: AtomicUsize,
+    acknowledged_counts: [AtomicU64; HONEST_CLIENT_COUNT],
+    subscribed_count: AtomicUsize,
     finish_barrier: Barrier,
 }
 
@@ -46,8 +46,8 @@ pub struct HonestClients {
 /// Latencies of messages between clients, before and during the attack.
 #[derive(Default)]
 struct Latencies {
-    baseline: Vec<Duration>,
-    attacked: Vec<Duration>,
+    before_attack: Vec<Duration>,
+    during_attack: Vec<Duration>,
 }
 
 impl HonestClients {
@@ -56,10 +56,10 @@ impl HonestClients {
         let shared = Arc::new(SharedState {
             port,
             start: Instant::now(),
-            attacked: AtomicBool::new(false),
+            is_under_attack: AtomicBool::new(false),
             is_stopped: AtomicBool::new(false),
-            acknowledged: std::array::from_fn(|_| AtomicU64::new(0)),
-            subscribed: AtomicUsize::new(0),
+            acknowledged_counts: std::array::from_fn(|_| AtomicU64::new(0)),
+            subscribed_count: AtomicUsize::new(0),
             finish_barrier: Barrier::new(HONEST_CLIENT_COUNT),
         });
         let threads = (0..HONEST_CLIENT_COUNT)
@@ -70,15 +70,15 @@ impl HonestClients {
             .collect();
         let honest_clients = Self { shared, threads };
         wait_until("the honest clients are at work", secs(60), || {
-            honest_clients.total_acknowledged() >= BASELINE_MESSAGES
+            honest_clients.total_acknowledged() >= BASELINE_MESSAGE_COUNT
         });
-        honest_clients.shared.attacked.store(true, Ordering::SeqCst);
+        honest_clients.shared.is_under_attack.store(true, Ordering::SeqCst);
         honest_clients
     }
 
     fn total_acknowledged(&self) -> u64 {
         assert!(self.threads.iter().all(|thread| !thread.is_finished()), "an honest client has failed");
-        self.shared.acknowledged.iter().map(|count| count.load(Ordering::SeqCst)).sum()
+        self.shared.acknowledged_counts.iter().map(|count| count.load(Ordering::SeqCst)).sum()
     }
 
     /// Stops all clients and ignores their failures, since the test has already failed.
@@ -101,11 +101,11 @@ impl HonestClients {
         let mut all = Latencies::default();
         for thread in self.threads {
             let latencies = thread.join().expect("an honest client has failed");
-            all.baseline.extend(latencies.baseline);
-            all.attacked.extend(latencies.attacked);
+            all.before_attack.extend(latencies.before_attack);
+            all.during_attack.extend(latencies.during_attack);
         }
-        let (baseline, attacked) = (p99(&mut all.baseline), p99(&mut all.attacked));
-        let count = all.baseline.len() + all.attacked.len();
+        let (baseline, attacked) = (p99(&mut all.before_attack), p99(&mut all.during_attack));
+        let count = all.before_attack.len() + all.during_attack.len();
         let report = format!("{count} honest messages, p99 {baseline:.1?} before, {attacked:.1?} under attack");
         assert!(attacked <= min_tolerated_latency().max(baseline * 2), "{report}");
         report
@@ -120,9 +120,9 @@ fn p99(latencies: &mut [Duration]) -> Duration {
 struct HonestClient<'a> {
     shared: &'a SharedState,
     client: Client,
-    number: usize,
-    sent: u64,
-    received: u64,
+    client_index: usize,
+    sent_count: u64,
+    received_count: u64,
     latencies: Latencies,
 }
 
@@ -136,57 +136,59 @@ impl<'a> HonestClient<'a> {
         let connect = connect.user(&format!("honest-{number}"), Some(PASSWORD.as_bytes()));
         let mut client = connect.try_open(shared.port, secs(30)).expect("an honest client is accepted");
         assert_eq!(client.subscribe(&format!("ring/{number}"), 1), 1);
-        shared.subscribed.fetch_add(1, Ordering::SeqCst);
+        shared.subscribed_count.fetch_add(1, Ordering::SeqCst);
         // Messages to a client that is not subscribed yet would be lost.
-        wait_until("all are subscribed", secs(60), || shared.subscribed.load(Ordering::SeqCst) == HONEST_CLIENT_COUNT);
-        Self { shared, client, number, sent: 0, received: 0, latencies: Latencies::default() }
+        wait_until("all are subscribed", secs(60), || {
+            shared.subscribed_count.load(Ordering::SeqCst) == HONEST_CLIENT_COUNT
+        });
+        Self { shared, client, client_index: number, sent_count: 0, received_count: 0, latencies: Latencies::default() }
     }
 
     fn run(mut self) -> Latencies {
-        let next = format!("ring/{}", (self.number + 1) % HONEST_CLIENT_COUNT);
+        let next = format!("ring/{}", (self.client_index + 1) % HONEST_CLIENT_COUNT);
         while !self.shared.is_stopped.load(Ordering::SeqCst) {
-            self.sent += 1;
+            self.sent_count += 1;
             let now = self.shared.start.elapsed().as_nanos();
-            let payload = format!("{} {now}", self.sent);
+            let payload = format!("{} {now}", self.sent_count);
             let id = self.client.send_publish(Publish::new(&next, payload).qos(1));
             let due = Instant::now() + MESSAGE_INTERVAL;
             let mut pending_id = Some(id);
             let deadline = Instant::now() + WAIT_TIMEOUT;
             while pending_id.is_some() || Instant::now() < due {
                 assert!(Instant::now() < deadline, "no acknowledgement within {WAIT_TIMEOUT:?}");
-                if self.read_one(ms(5)) == Some(id) {
-                    self.shared.acknowledged[self.number].fetch_add(1, Ordering::SeqCst);
+                if self.read_one_packet(ms(5)) == Some(id) {
+                    self.shared.acknowledged_counts[self.client_index].fetch_add(1, Ordering::SeqCst);
                     pending_id = None;
                 }
             }
         }
         self.shared.finish_barrier.wait();
-        let before = (self.number + HONEST_CLIENT_COUNT - 1) % HONEST_CLIENT_COUNT;
-        let expected = self.shared.acknowledged[before].load(Ordering::SeqCst);
+        let before = (self.client_index + HONEST_CLIENT_COUNT - 1) % HONEST_CLIENT_COUNT;
+        let expected = self.shared.acknowledged_counts[before].load(Ordering::SeqCst);
         let deadline = Instant::now() + WAIT_TIMEOUT;
-        while self.received < expected {
-            assert!(Instant::now() < deadline, "{} of {expected} messages came", self.received);
-            self.read_one(ms(50));
+        while self.received_count < expected {
+            assert!(Instant::now() < deadline, "{} of {expected} messages came", self.received_count);
+            self.read_one_packet(ms(50));
         }
         self.latencies
     }
 
     /// Reads one packet, if one arrives. Returns its packet identifier if it is a PUBACK.
-    fn read_one(&mut self, limit: Duration) -> Option<u16> {
+    fn read_one_packet(&mut self, limit: Duration) -> Option<u16> {
         match self.client.read_packet(limit) {
             Read::Timeout => None,
             Read::Packet(Packet::Ack { kind: PUBACK, id, code: 0, .. }) => Some(id),
             Read::Packet(Packet::Publish(publish)) => {
                 let text = publish.text();
                 let (number, sent) = text.split_once(' ').expect("a number and a timestamp");
-                self.received += 1;
-                assert_eq!(number, self.received.to_string(), "in order, and each once");
+                self.received_count += 1;
+                assert_eq!(number, self.received_count.to_string(), "in order, and each once");
                 let wait = self.shared.start.elapsed() - Duration::from_nanos(sent.parse().unwrap());
-                let attacked = self.shared.attacked.load(Ordering::SeqCst);
-                if attacked { &mut self.latencies.attacked } else { &mut self.latencies.baseline }.push(wait);
+                let attacked = self.shared.is_under_attack.load(Ordering::SeqCst);
+                if attacked { &mut self.latencies.during_attack } else { &mut self.latencies.before_attack }.push(wait);
                 None
             }
-            other => panic!("honest client {} met {other:?}", self.number),
+            other => panic!("honest client {} met {other:?}", self.client_index),
         }
     }
 }

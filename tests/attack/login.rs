@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-/// Wrong passwords from many addresses, for existing and unknown users.
+/// Sends wrong passwords from many addresses, for existing and unknown users.
 #[test]
 fn a_flood_of_wrong_passwords_leads_to_a_ban() {
     let target = AttackedBroker::start_with_config("", "");
@@ -53,7 +53,7 @@ fn a_flood_of_wrong_passwords_leads_to_a_ban() {
     target.finish(96);
 }
 
-/// New user names of 64 KiB each: the record of failures must stay small.
+/// Sends new user names of 64 KiB each. The broker's record of failed logins must stay small.
 #[test]
 fn long_unknown_user_names_are_not_stored() {
     let target = AttackedBroker::start("");
@@ -74,7 +74,7 @@ fn long_unknown_user_names_are_not_stored() {
     target.finish(48);
 }
 
-/// PROXY headers that are forged, malformed, too long or endless.
+/// Sends PROXY headers that are forged, malformed, too long or endless.
 #[test]
 fn forged_proxy_headers_are_rejected() {
     let target = AttackedBroker::start("connect_timeout = \"2s\"");

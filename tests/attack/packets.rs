@@ -26,7 +26,7 @@ fn subscribers_that_do_not_read_are_disconnected() {
     target.finish(160);
 }
 
-/// Oversized values in each field that has a length.
+/// Sends oversized values in each field that has a length.
 #[test]
 fn oversized_packets_and_fields_are_rejected() {
     let target = AttackedBroker::start_with_config(
@@ -36,7 +36,7 @@ fn oversized_packets_and_fields_are_rejected() {
     let is_ongoing = target.start_attack_timer();
     let long = "u".repeat(65_535);
     loop {
-        // A CONNECT that is too large as a whole, and one with the longest possible field.
+        // Send a CONNECT that is too large as a whole, and one with the longest possible field.
         for connect in [
             Connect::v5(&long).user(&long, Some(&[b'p'; 65_535])),
             Connect::v5("big").will(Will::new(&long, vec![0; 65_535])),
@@ -76,7 +76,7 @@ fn oversized_packets_and_fields_are_rejected() {
     target.finish(160);
 }
 
-/// All allowed topic aliases, each for the longest possible topic.
+/// Assigns every allowed topic alias to a very long topic.
 #[test]
 fn topic_aliases_for_long_topics_use_bounded_memory() {
     let target = AttackedBroker::start("");
@@ -94,7 +94,7 @@ fn topic_aliases_for_long_topics_use_bounded_memory() {
     target.finish(160);
 }
 
-/// As many subscriptions as possible, with overlapping filters.
+/// Creates as many subscriptions as possible, with overlapping filters.
 #[test]
 fn a_flood_of_subscriptions_is_limited() {
     let target =
@@ -122,7 +122,7 @@ fn a_flood_of_subscriptions_is_limited() {
     target.finish(64);
 }
 
-/// Retained messages, each on a new topic.
+/// Publishes retained messages, each on a new topic.
 #[test]
 fn a_flood_of_retained_messages_is_limited() {
     let target = AttackedBroker::start("retained_messages = 1000");
@@ -155,7 +155,7 @@ fn exhausting_packet_identifiers_affects_only_the_attacker() {
     let target = AttackedBroker::start_with_config("", "[mqtt]\nreceive_maximum = 100");
     let is_ongoing = target.start_attack_timer();
     loop {
-        // QoS 2 messages without PUBREL, beyond the receive maximum.
+        // Send more QoS 2 messages than the Receive Maximum allows, without PUBREL.
         let mut greedy = target.connect_attacker(V5, "greedy");
         for id in 1..=65_535_u16 {
             if !greedy.try_send(&Publish::new("attack/q2", "x").qos(2).id(id).encode(V5)) {
@@ -172,7 +172,7 @@ fn exhausting_packet_identifiers_affects_only_the_attacker() {
         for _ in 0..5_000 {
             assert!(same.wait_ack(PUBREC, 7) < 0x80);
         }
-        // PUBREL for all unknown identifiers.
+        // Send PUBREL for every packet identifier, although none is in use.
         let mut unknown = target.connect_attacker(V5, "unknown");
         let release: Vec<u8> = (1..=65_535_u16).flat_map(|id| packet(0x62, &id.to_be_bytes())).collect();
         let mut writer = unknown.writer();

@@ -14,11 +14,11 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The environment variable that sets the duration of an attack in seconds.
-const SECONDS_VARIABLE: &str = "NIGHTJAR_ATTACK_SECONDS";
+const ATTACK_SECONDS_VARIABLE: &str = "NIGHTJAR_ATTACK_SECONDS";
 
 /// The configured duration of attacks in seconds.
 pub fn configured_attack_seconds() -> Option<u64> {
-    std::env::var(SECONDS_VARIABLE).ok().and_then(|text| text.parse().ok())
+    std::env::var(ATTACK_SECONDS_VARIABLE).ok().and_then(|text| text.parse().ok())
 }
 
 /// The address of attackers. The honest clients use 127.0.0.1.
@@ -29,7 +29,7 @@ pub const LOAD_BALANCER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);
 /// The password of every attacker, which must never appear in a log.
 pub const ATTACKER_PASSWORD: &str = "canary-password-of-mallory";
 
-const RULES: &str = "\
+const ACCESS_RULES: &str = "\
 allow user honest-*  to all                on ring/#
 allow user mallory   to all                on #
 deny  everyone       to all                on #
@@ -60,7 +60,7 @@ impl AttackedBroker {
         let directory = tempfile::Builder::new().prefix("nightjar-attack-").tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
         fs::write(path("passwords"), password_file_text()).unwrap();
-        fs::write(path("rules"), RULES).unwrap();
+        fs::write(path("rules"), ACCESS_RULES).unwrap();
         let certificates = Command::new(env!("CARGO_BIN_EXE_nightjar"))
             .args(["cert", "dev"])
             .arg(path("tls"))
@@ -137,7 +137,8 @@ level = "debug"
         println!("memory grew by {grown} MiB; {report}");
     }
 
-    /// Starts the attack's timer. The returned closure is true for the configured duration, or by default for a second.
+    /// Starts the attack's timer. The returned closure returns true until the configured duration (by default one
+    /// second) has passed.
     pub fn start_attack_timer(&self) -> impl Fn() -> bool + use<> {
         let end = Instant::now() + secs(configured_attack_seconds().unwrap_or(1));
         move || Instant::now() < end
@@ -275,8 +276,8 @@ pub fn client_hello() -> Vec<u8> {
 
 /// Returns the password file of all users. It is computed once, since hashing is slow.
 fn password_file_text() -> &'static str {
-    static FILE: OnceLock<String> = OnceLock::new();
-    FILE.get_or_init(|| {
+    static PASSWORD_FILE_TEXT: OnceLock<String> = OnceLock::new();
+    PASSWORD_FILE_TEXT.get_or_init(|| {
         let honest = (0..HONEST_CLIENT_COUNT).map(|number| format!("honest-{number}:{PASSWORD_HASH}\n"));
         honest.chain([format!("mallory:{}\n", Hash::make(ATTACKER_PASSWORD.as_bytes()).to_text())]).collect()
     })

@@ -11,9 +11,9 @@ use std::time::Instant;
 const UPGRADE_REQUEST: &[u8] = b"GET /mqtt HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
 
-const TEXT: u8 = 0x81;
-const BINARY: u8 = 0x82;
-const PING: u8 = 0x89;
+const TEXT_FRAME: u8 = 0x81;
+const BINARY_FRAME: u8 = 0x82;
+const PING_FRAME: u8 = 0x89;
 
 /// A masked frame (RFC 6455 section 5.2) with a mask of zeros.
 fn masked_frame(first: u8, payload: &[u8]) -> Vec<u8> {
@@ -58,7 +58,7 @@ fn connect_websocket(target: &AttackedBroker, id: &str) -> TcpStream {
     let stream = open_websocket(target);
     send_until_closed(
         &stream,
-        &masked_frame(BINARY, &Connect::v311(id).user("mallory", Some(ATTACKER_PASSWORD.as_bytes())).encode()),
+        &masked_frame(BINARY_FRAME, &Connect::v311(id).user("mallory", Some(ATTACKER_PASSWORD.as_bytes())).encode()),
     );
     let mut answer = [0; 6];
     (&stream).read_exact(&mut answer).unwrap();
@@ -66,27 +66,27 @@ fn connect_websocket(target: &AttackedBroker, id: &str) -> TcpStream {
     stream
 }
 
-/// Frames that violate RFC 6455.
+/// Sends frames that violate RFC 6455.
 #[test]
 fn invalid_websocket_frames_close_the_connection() {
     let target = AttackedBroker::start("connect_timeout = \"2s\"");
     let is_ongoing = target.start_attack_timer();
     let connect = Connect::v311("frames").user("mallory", Some(ATTACKER_PASSWORD.as_bytes())).encode();
-    let mut unmasked = masked_frame(BINARY, &connect);
+    let mut unmasked = masked_frame(BINARY_FRAME, &connect);
     unmasked[1] &= 0x7f;
     let bad: Vec<(&str, Vec<u8>)> = vec![
         ("unmasked", unmasked),
-        ("of 2^63 bytes", masked_frame_header(BINARY, 1 << 63)),
-        ("of 2^63 - 1 bytes", masked_frame_header(BINARY, (1 << 63) - 1)),
-        ("a gigabyte", masked_frame_header(BINARY, 1 << 30)),
-        ("text", masked_frame(TEXT, b"CONNECT, please")),
-        ("a fragmented ping", masked_frame(PING & 0x7f, b"x")),
-        ("a ping of 126 bytes", masked_frame(PING, &[0; 126])),
+        ("of 2^63 bytes", masked_frame_header(BINARY_FRAME, 1 << 63)),
+        ("of 2^63 - 1 bytes", masked_frame_header(BINARY_FRAME, (1 << 63) - 1)),
+        ("a gigabyte", masked_frame_header(BINARY_FRAME, 1 << 30)),
+        ("text", masked_frame(TEXT_FRAME, b"CONNECT, please")),
+        ("a fragmented ping", masked_frame(PING_FRAME & 0x7f, b"x")),
+        ("a ping of 126 bytes", masked_frame(PING_FRAME, &[0; 126])),
         ("a continuation of nothing", masked_frame(0x80, b"x")),
         ("a reserved opcode", masked_frame(0x83, b"x")),
-        ("reserved bits", masked_frame(BINARY | 0x70, b"x")),
+        ("reserved bits", masked_frame(BINARY_FRAME | 0x70, b"x")),
         ("a second beginning", [masked_frame(2, b"x"), masked_frame(2, b"x")].concat()),
-        ("garbage within", masked_frame(BINARY, &[0xff; 100])),
+        ("garbage within", masked_frame(BINARY_FRAME, &[0xff; 100])),
         ("a close of one byte", masked_frame(0x88, &[3])),
     ];
     loop {
@@ -106,11 +106,11 @@ fn invalid_websocket_frames_close_the_connection() {
     target.finish(32);
 }
 
-/// Millions of pings from clients that do not read the pongs.
+/// The clients send millions of pings, and do not read the pongs.
 #[test]
 fn websocket_clients_that_ping_without_reading_are_disconnected() {
     let target = AttackedBroker::start("connect_timeout = \"3s\"\nwrite_timeout = \"2s\"");
-    let pings = masked_frame(PING, &[7; 125]).repeat(2_000);
+    let pings = masked_frame(PING_FRAME, &[7; 125]).repeat(2_000);
     let streams: Vec<_> =
         (0..6)
             .map(|number| {
@@ -123,7 +123,7 @@ fn websocket_clients_that_ping_without_reading_are_disconnected() {
             .collect();
     thread::scope(|scope| {
         for stream in &streams {
-            // The responses must fill the socket buffers, however slow the broker is. The limit is about 130 MB.
+            // The pongs must fill the socket buffers, however slow the broker is. Send at most about 130 MB of pings.
             scope.spawn(|| (0..500).all(|_| send_until_closed(stream, &pings)));
         }
         target.time_honest_login("late");
@@ -139,7 +139,7 @@ fn websocket_clients_that_ping_without_reading_are_disconnected() {
 fn packet_floods_do_not_starve_other_clients() {
     let target = AttackedBroker::start("");
     let is_ongoing = target.start_attack_timer();
-    let framed = masked_frame(BINARY, &packet(0xc0, &[]).repeat(30_000));
+    let framed = masked_frame(BINARY_FRAME, &packet(0xc0, &[]).repeat(30_000));
     let plain = packet(0x70, &[0, 9]).repeat(20_000);
     thread::scope(|scope| {
         for number in 0..2 {
@@ -162,7 +162,7 @@ fn packet_floods_do_not_starve_other_clients() {
     target.finish(128);
 }
 
-/// Endless request headers, and bodies after rejected requests.
+/// Sends endless request headers, and bodies after rejected requests.
 #[test]
 fn endless_http_requests_are_closed() {
     let target = AttackedBroker::start("connect_timeout = \"3s\"");
@@ -188,7 +188,7 @@ fn endless_http_requests_are_closed() {
     target.finish(32);
 }
 
-/// A flood of bytes after a rejected HTTP request. The event loop must still serve its other connections.
+/// Sends a flood of bytes after a rejected HTTP request. The event loop must still serve its other connections.
 #[test]
 fn a_flood_after_a_rejected_upgrade_is_cut_off() {
     let target = AttackedBroker::start("connect_timeout = \"2s\"");
@@ -210,25 +210,25 @@ fn a_flood_after_a_rejected_upgrade_is_cut_off() {
     target.finish(32);
 }
 
-/// Unfinished frames. Within a WebSocket a packet has a time limit too.
+/// The time limit for completing a packet also applies over WebSocket.
 #[test]
 fn unfinished_websocket_frames_time_out() {
     let target = AttackedBroker::start("packet_timeout = \"2s\"");
     let publish = Publish::new("attack/x", vec![0; 100_000]).encode(V311);
     let mut streams: Vec<_> = (0..20).map(|number| connect_websocket(&target, &format!("half-{number}"))).collect();
     for (number, stream) in streams.iter().enumerate() {
-        // A complete frame with half a packet, half a frame, or a first fragment.
+        // Send a complete frame with half a packet, half a frame, or only the first fragment of a message.
         let bytes = match number % 3 {
-            0 => masked_frame(BINARY, &publish[..50_000]),
-            1 => [masked_frame_header(BINARY, publish.len() as u64), publish[..50_000].to_vec()].concat(),
-            _ => masked_frame(BINARY & 0x7f, &publish[..50_000]),
+            0 => masked_frame(BINARY_FRAME, &publish[..50_000]),
+            1 => [masked_frame_header(BINARY_FRAME, publish.len() as u64), publish[..50_000].to_vec()].concat(),
+            _ => masked_frame(BINARY_FRAME & 0x7f, &publish[..50_000]),
         };
         assert!(send_until_closed(stream, &bytes));
     }
     // Occasional pings do not extend the time limit of a packet.
     for _ in 0..4 {
         for stream in &streams {
-            send_until_closed(stream, &masked_frame(PING, b"?"));
+            send_until_closed(stream, &masked_frame(PING_FRAME, b"?"));
         }
         thread::sleep(ms(300));
     }
@@ -236,7 +236,7 @@ fn unfinished_websocket_frames_time_out() {
     target.wait_log(&["half-1", "timeout while receiving a packet"]);
     // Small complete packets still work.
     let good = connect_websocket(&target, "good");
-    send_until_closed(&good, &masked_frame(BINARY, &packet(0xc0, &[])));
+    send_until_closed(&good, &masked_frame(BINARY_FRAME, &packet(0xc0, &[])));
     let mut answer = [0; 4];
     (&good).read_exact(&mut answer).unwrap();
     assert_eq!(answer, [0x82, 2, 0xd0, 0]);

@@ -6,12 +6,12 @@ use crate::support::service::run_before_start;
 use crate::support::wire::text;
 use crate::support::{Broker, Connect, Packet, Stream};
 use crate::{
-    LISTENER, connect_as_ann, login_reason_code, observe_full_topic, run_nightjar, start_with_login_service,
+    LISTENER_CONFIG, connect_as_ann, login_reason_code, observe_full_topic, run_nightjar, start_with_login_service,
     writable_topics,
 };
 use serde_json::{Value, json};
 
-pub(crate) const TLS: &str =
+pub(crate) const TLS_CONFIG: &str =
     "certificate = \"{folder}/chain\"\nkey = \"{folder}/key\"\nclient_ca = \"{folder}/ca\"\nidentity = \"cn\"\n";
 const ALLOW_RESPONSE: &str = r#"{"allow": true}"#;
 
@@ -153,7 +153,8 @@ fn kicking_a_client_invalidates_its_cached_login() {
 fn the_service_decides_about_each_certificate() {
     let (authority, service) = (Authority::new(), HttpServer::start(None));
     let (ca, server) = (authority.certificate(), authority.sign("localhost", 1));
-    let config = format!("{LISTENER}{TLS}authentication = [\"http\"]\n[auth]\nhttp_url = \"{}/\"", service.origin);
+    let config =
+        format!("{LISTENER_CONFIG}{TLS_CONFIG}authentication = [\"http\"]\n[auth]\nhttp_url = \"{}/\"", service.origin);
     let broker = Broker::configured(&config, &[("ca", &ca), ("chain", &server.certificate), ("key", &server.key)]);
     for (name, allow) in [("meter-1", true), ("meter-2", false)] {
         service.respond("/", 200, json!({"allow": allow}));

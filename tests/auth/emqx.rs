@@ -3,10 +3,12 @@
 use crate::support::http_server::HttpServer;
 use crate::support::secrets::in_seconds;
 use crate::support::{Connect, Publish};
-use crate::{RULES, connect_as_ann, login_reason_code, observe_full_topic, start_with_login_service, writable_topics};
+use crate::{
+    RULES_FILE_CONFIG, connect_as_ann, login_reason_code, observe_full_topic, start_with_login_service, writable_topics,
+};
 use serde_json::{Value, json};
 
-const CLOSED: u8 = Connect::CLOSED;
+const CLOSED_WITHOUT_CONNACK: u8 = Connect::CLOSED;
 /// The `http_format` values for EMQX 4 services. Earlier releases recommended the second one.
 const EMQX_4_FORMATS: [&str; 2] = ["emqx4", "go-auth-status"];
 
@@ -25,14 +27,14 @@ fn version_4_approves_with_the_status() {
             (200, "ignore", [0x86, 0x86]),
             (200, "ignore\n", [0x86, 0x86]),
             (200, r#"{"result": "deny"}"#, [0x86, 0]),
-            (201, "", [CLOSED, 0]),
+            (201, "", [CLOSED_WITHOUT_CONNACK, 0]),
             (204, "", [0x86, 0]),
             (400, "", [0x86, 0x86]),
             (401, "", [0x86, 0x86]),
             (403, "", [0x86, 0x86]),
             (404, "", [0x86, 0x86]),
-            (429, "", [0x86, CLOSED]),
-            (500, "", [CLOSED, CLOSED]),
+            (429, "", [0x86, CLOSED_WITHOUT_CONNACK]),
+            (500, "", [CLOSED_WITHOUT_CONNACK, CLOSED_WITHOUT_CONNACK]),
         ] {
             service.respond("/", status, body);
             assert_eq!(login_reason_code(&broker, "c", "ann", "pw"), codes[column], "{format}: {status} {body}");
@@ -54,7 +56,7 @@ fn version_4_confines_a_client_to_its_mountpoint() {
         assert_eq!(["where", "last"].map(|payload| a.expect_payload(payload).topic), ["x", "y"], "{format}");
         for invalid in [r#""%c/""#, r#""+/""#, r#""$SYS/""#, "7", "unquoted/"] {
             service.respond("/", 200, format!(r#"{{"mountpoint": {invalid}}}"#));
-            assert_eq!(login_reason_code(&broker, "c", "ann", "pw"), CLOSED, "{format}: {invalid}");
+            assert_eq!(login_reason_code(&broker, "c", "ann", "pw"), CLOSED_WITHOUT_CONNACK, "{format}: {invalid}");
         }
     }
 }
@@ -62,7 +64,7 @@ fn version_4_confines_a_client_to_its_mountpoint() {
 #[test]
 fn a_superuser_is_exempt_from_all_rules() {
     let (service, broker) =
-        start_with_login_service("emqx", "", &format!("{RULES}[mqtt]\nclient_events = ['connected']"));
+        start_with_login_service("emqx", "", &format!("{RULES_FILE_CONFIG}[mqtt]\nclient_events = ['connected']"));
     let acl = json!([{"permission": "deny", "action": "all", "topic": "a"}]);
     for (values, code) in
         [(json!([false, "false", 0, "0", -1, "", "yes", null, []]), 0x87), (json!([true, "true", 1, "1", 2]), 1)]
@@ -87,7 +89,7 @@ fn a_superuser_is_exempt_from_all_rules() {
 
 #[test]
 fn rule_fields_are_loosely_typed() {
-    let (service, broker) = start_with_login_service("emqx", "", RULES);
+    let (service, broker) = start_with_login_service("emqx", "", RULES_FILE_CONFIG);
     let message = |qos| Publish::new("a", "x").qos(qos);
     // Whether QoS 1, QoS 2 and retained QoS 1 are allowed; `None` if the login fails.
     for (field, values, expected) in [
@@ -119,14 +121,17 @@ fn rule_fields_are_loosely_typed() {
 
 #[test]
 fn a_response_may_be_form_encoded() {
-    let (service, broker) = start_with_login_service("emqx", "", RULES);
+    let (service, broker) = start_with_login_service("emqx", "", RULES_FILE_CONFIG);
     for (is_superuser, expected) in [(false, &["open/a"][..]), (true, &["open/a", "b"])] {
         service.respond("/", 200, format!("result=allow&is_superuser={is_superuser}"));
         assert_eq!(writable_topics(&mut connect_as_ann(&broker, "c", "pw"), &["open/a", "b"]), expected);
     }
-    for (body, code) in
-        [("result=deny", 0x86), ("result=ignore", 0x86), ("is_superuser=true", CLOSED), ("result=allow&acl=a", CLOSED)]
-    {
+    for (body, code) in [
+        ("result=deny", 0x86),
+        ("result=ignore", 0x86),
+        ("is_superuser=true", CLOSED_WITHOUT_CONNACK),
+        ("result=allow&acl=a", CLOSED_WITHOUT_CONNACK),
+    ] {
         service.respond("/", 200, body);
         assert_eq!(login_reason_code(&broker, "c", "ann", "pw"), code, "{body}");
     }
@@ -134,7 +139,7 @@ fn a_response_may_be_form_encoded() {
 
 #[test]
 fn rules_are_relative_to_the_mount_point() {
-    let (service, broker) = start_with_login_service("emqx", "mount_point = 't/%u/'", RULES);
+    let (service, broker) = start_with_login_service("emqx", "mount_point = 't/%u/'", RULES_FILE_CONFIG);
     let rule = |permission, topic| json!({"permission": permission, "action": "all", "topic": topic});
     for acl in [
         json!({"all": ["a/${clientid}"]}),
@@ -172,7 +177,7 @@ fn a_field_that_cannot_be_enforced_fails_the_login() {
         ("clientid_override", json!("hub"), json!("$bridge/hub"), "assigned client ID is not valid"),
     ] {
         let (service, broker) = start_with_login_service("emqx", "", "");
-        for (value, code) in [(valid, 0), (invalid, CLOSED)] {
+        for (value, code) in [(valid, 0), (invalid, CLOSED_WITHOUT_CONNACK)] {
             respond_with_allow(&service, json!({field: value}));
             assert_eq!(login_reason_code(&broker, "c", "ann", "pw"), code, "{field}: {value}");
         }

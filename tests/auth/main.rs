@@ -18,21 +18,21 @@ use support::http_server::HttpServer;
 use support::secrets::{in_seconds, token};
 use support::{Broker, Client, Connect};
 
-const LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
-const RULES: &str = "[access]\nrules = \"{folder}/rules\"\n";
-const SECRET: &str = "a secret that signs tokens";
+const LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
+const RULES_FILE_CONFIG: &str = "[access]\nrules = \"{folder}/rules\"\n";
+const JWT_SECRET: &str = "a secret that signs tokens";
 
 /// Starts a broker with these lines in `[auth]`.
 fn start_with_auth(auth: &str, files: &[(&str, &str)]) -> Broker {
-    Broker::configured(&format!("{LISTENER}[auth]\n{auth}"), files)
+    Broker::configured(&format!("{LISTENER_CONFIG}[auth]\n{auth}"), files)
 }
 
 /// Starts a login service, and a broker that does not cache its responses. The rules file applies only if `lines`,
-/// which follow `[auth]`, contain [`RULES`].
+/// which follow `[auth]`, contain [`RULES_FILE_CONFIG`].
 fn start_with_login_service(format: &str, listener: &str, lines: &str) -> (HttpServer, Broker) {
     let service = HttpServer::start(None);
     let auth = format!("http_url = '{}/'\nhttp_format = '{format}'\nhttp_cache = '0s'", service.origin);
-    let config = format!("{LISTENER}{listener}\n[auth]\n{auth}\n{lines}");
+    let config = format!("{LISTENER_CONFIG}{listener}\n[auth]\n{auth}\n{lines}");
     (service, Broker::configured(&config, &[("rules", "allow everyone to all on open/#")]))
 }
 
@@ -68,7 +68,7 @@ fn claims_with(changes: &Value) -> Value {
 }
 
 fn signed_token(changes: &Value) -> String {
-    token(SECRET, &claims_with(changes).to_string())
+    token(JWT_SECRET, &claims_with(changes).to_string())
 }
 
 /// Runs `nightjar`, asserts that it succeeds, and returns its standard output and standard error.

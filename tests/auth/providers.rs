@@ -3,7 +3,9 @@
 use crate::support::http_server::HttpServer;
 use crate::support::secrets::Authority;
 use crate::support::{Broker, Connect, WAIT_TIMEOUT, wait_until};
-use crate::{LISTENER, claims_with, connect_as_ann, login_reason_code, run_nightjar, start_with_auth, writable_topics};
+use crate::{
+    LISTENER_CONFIG, claims_with, connect_as_ann, login_reason_code, run_nightjar, start_with_auth, writable_topics,
+};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use ring::rand::SystemRandom;
@@ -43,14 +45,14 @@ impl SigningKey {
         Self { jwk, algorithm: "RS256", signer: Box::new(signer) }
     }
 
-    pub(crate) fn sign(&self, token_type: &str, changes: &Value) -> String {
+    pub(crate) fn sign_token(&self, token_type: &str, changes: &Value) -> String {
         let header = json!({"alg": self.algorithm, "kid": self.jwk["kid"], "typ": token_type});
         let message = [header, claims_with(changes)].map(|part| BASE64.encode(part.to_string())).join(".");
         format!("{message}.{}", BASE64.encode((self.signer)(message.as_bytes())))
     }
 
-    fn token(&self) -> String {
-        self.sign("JWT", &json!({}))
+    fn default_token(&self) -> String {
+        self.sign_token("JWT", &json!({}))
     }
 }
 
@@ -71,12 +73,12 @@ fn check_recipe(heading: &str, jwks_path: &str, token_type: &str, mut claims: Va
 
     let recipe = recipe.replace(&format!("https://{host}"), &provider.origin);
     let rules = format!("allow user {user} and group {group} to publish on allowed");
-    let config = format!("{LISTENER}{recipe}jwt_ca = \"{{folder}}/ca\"\n{}", crate::RULES);
+    let config = format!("{LISTENER_CONFIG}{recipe}jwt_ca = \"{{folder}}/ca\"\n{}", crate::RULES_FILE_CONFIG);
     let broker = Broker::configured(&config, &[("ca", &ca.certificate()), ("rules", &rules)]);
-    let mut client = connect_as_ann(&broker, "pump-1", &key.sign(token_type, &claims));
+    let mut client = connect_as_ann(&broker, "pump-1", &key.sign_token(token_type, &claims));
     assert_eq!(writable_topics(&mut client, &["allowed", "other"]), ["allowed"]);
     (claims["aud"], claims["client_id"]) = ("other".into(), "other".into());
-    assert_eq!(login_reason_code(&broker, "pump-2", "jwt", &key.sign(token_type, &claims)), 0x86);
+    assert_eq!(login_reason_code(&broker, "pump-2", "jwt", &key.sign_token(token_type, &claims)), 0x86);
 }
 
 #[test]
@@ -120,9 +122,9 @@ fn start_with_key(key: &SigningKey) -> (HttpServer, Broker) {
 fn a_new_key_works_at_once_and_a_withdrawn_key_disconnects_its_clients() {
     let [old, new] = ["old", "new"].map(SigningKey::ed25519);
     let (provider, broker) = start_with_key(&old);
-    let mut with_old = connect_as_ann(&broker, "old", &old.token());
+    let mut with_old = connect_as_ann(&broker, "old", &old.default_token());
     provider.respond("/keys", 200, json!({"keys": [old.jwk, new.jwk]}));
-    let mut with_new = connect_as_ann(&broker, "new", &new.token());
+    let mut with_new = connect_as_ann(&broker, "new", &new.default_token());
     with_old.ping();
     provider.respond("/keys", 200, json!({"keys": [new.jwk]}));
     with_old.expect_closed_within(2 * WAIT_TIMEOUT);
@@ -134,7 +136,10 @@ fn downloads_for_unknown_keys_are_rate_limited() {
     let started = Instant::now();
     let (provider, broker) = start_with_key(&SigningKey::ed25519("known"));
     for number in 0..100 {
-        assert_eq!(login_reason_code(&broker, "c", "jwt", &SigningKey::ed25519(&number.to_string()).token()), 0x86);
+        assert_eq!(
+            login_reason_code(&broker, "c", "jwt", &SigningKey::ed25519(&number.to_string()).default_token()),
+            0x86
+        );
     }
     let (downloads, seconds) = (provider.requests().len() as u64, started.elapsed().as_secs());
     // Allow the first download, one per five seconds for unknown keys, and a scheduled one per ten seconds.
@@ -145,20 +150,20 @@ fn downloads_for_unknown_keys_are_rate_limited() {
 fn the_last_good_keys_survive_an_outage_and_a_crash() {
     let [old, new] = ["old", "new"].map(SigningKey::ed25519);
     let (provider, mut broker) = start_with_key(&old);
-    connect_as_ann(&broker, "c", &old.token());
+    connect_as_ann(&broker, "c", &old.default_token());
     for (status, body) in [(503, ""), (200, "<html>"), (200, r#"{"keys": []}"#)] {
         provider.respond("/keys", status, body);
         broker.crash();
-        assert_eq!(login_reason_code(&broker, "c", "jwt", &new.token()), Connect::CLOSED, "{status} {body}");
+        assert_eq!(login_reason_code(&broker, "c", "jwt", &new.default_token()), Connect::CLOSED, "{status} {body}");
         broker.reload();
-        connect_as_ann(&broker, "c", &old.token());
+        connect_as_ann(&broker, "c", &old.default_token());
     }
     provider.respond("/keys", 200, json!({"keys": [new.jwk]}));
-    wait_until("the new key works", WAIT_TIMEOUT, || login_reason_code(&broker, "c", "jwt", &new.token()) == 0);
-    broker.configure(&format!("{LISTENER}[auth]\njwt_jwks = \"{}/other\"", provider.origin));
+    wait_until("the new key works", WAIT_TIMEOUT, || login_reason_code(&broker, "c", "jwt", &new.default_token()) == 0);
+    broker.configure(&format!("{LISTENER_CONFIG}[auth]\njwt_jwks = \"{}/other\"", provider.origin));
     broker.crash();
     assert_eq!(
-        login_reason_code(&broker, "c", "jwt", &new.token()),
+        login_reason_code(&broker, "c", "jwt", &new.default_token()),
         Connect::CLOSED,
         "the cached keys belong to another URL"
     );
@@ -172,7 +177,10 @@ fn discovery_requires_the_configured_issuer() {
     provider.respond("/.well-known/openid-configuration", 200, discovery);
     provider.respond("/keys", 200, json!({"keys": [key.jwk]}));
     let broker = start_with_auth(&format!("jwt_discovery = true\njwt_issuer = \"{origin}\""), &[]);
-    assert_eq!(login_reason_code(&broker, "c", "jwt", &key.sign("JWT", &json!({"iss": origin}))), Connect::CLOSED);
+    assert_eq!(
+        login_reason_code(&broker, "c", "jwt", &key.sign_token("JWT", &json!({"iss": origin}))),
+        Connect::CLOSED
+    );
     broker.wait_log(&["WARN", "auth.jwt_issuer must equal"]);
     wait_until("the status has an alert", WAIT_TIMEOUT, || {
         run_nightjar(&broker, &["ctl", "status"]).contains("[auth] cannot be refreshed")

@@ -1,13 +1,13 @@
 //! Comments in the rules file, and warnings about its rules.
 
 use crate::support::Broker;
-use crate::{LISTENER, RULES, run_nightjar, writable_topics};
+use crate::{LISTENER_CONFIG, RULES_FILE_CONFIG, run_nightjar, writable_topics};
 
 #[test]
 fn comments_grant_nothing_and_ineffective_rules_are_reported() {
     let rules = "allow anonymous to publish on public/#   # lobby display\n".to_owned()
         + &"deny anonymous to publish on public/secret\n".repeat(25);
-    let broker = Broker::configured(&format!("{LISTENER}{RULES}"), &[("rules", &rules)]);
+    let broker = Broker::configured(&format!("{LISTENER_CONFIG}{RULES_FILE_CONFIG}"), &[("rules", &rules)]);
     assert_eq!(writable_topics(&mut broker.v5("guest"), &["public/a", "door", "lobby"]), ["public/a"]);
     broker.wait_log(&["WARN", "rules:2: this deny rule is shadowed"]);
     for command in [&["check-config", "--config", broker.config_path().to_str().unwrap()][..], &["ctl", "reload"]] {
@@ -18,7 +18,10 @@ fn comments_grant_nothing_and_ineffective_rules_are_reported() {
 
 #[test]
 fn a_reload_that_removes_the_rules_warns() {
-    let broker = Broker::configured(&format!("{LISTENER}{RULES}"), &[("rules", "allow anonymous to publish on a\n")]);
+    let broker = Broker::configured(
+        &format!("{LISTENER_CONFIG}{RULES_FILE_CONFIG}"),
+        &[("rules", "allow anonymous to publish on a\n")],
+    );
     let config = std::fs::read_to_string(broker.config_path()).unwrap();
     std::fs::write(broker.config_path(), config.replace("\nrules =", "\n# rules =")).unwrap();
     assert!(run_nightjar(&broker, &["ctl", "reload"]).contains("the access rules were removed"));

@@ -3,7 +3,7 @@
 use crate::support::http_server::HttpServer;
 use crate::support::secrets::{Authority, in_seconds, password_line};
 use crate::support::{Broker, Connect, Stream};
-use crate::{LISTENER, SECRET, login_reason_code, signed_token, start_with_auth};
+use crate::{JWT_SECRET, LISTENER_CONFIG, login_reason_code, signed_token, start_with_auth};
 use serde_json::json;
 
 #[test]
@@ -35,9 +35,9 @@ fn tokens_and_certificates_are_verified_while_their_address_is_throttled() {
     let service = HttpServer::start(None);
     service.respond("/", 204, "");
     let config = format!(
-        "{LISTENER}{}client_certificate_required = false\n[auth]\nbackoff_after = 1\njwt_secret = \"{SECRET}\"\n\
+        "{LISTENER_CONFIG}{}client_certificate_required = false\n[auth]\nbackoff_after = 1\njwt_secret = \"{JWT_SECRET}\"\n\
          http_url = \"{}/\"\nchain = [\"http\", \"jwt\", \"certificate\"]",
-        crate::callout::TLS,
+        crate::callout::TLS_CONFIG,
         service.origin
     );
     let broker = Broker::configured(&config, &[("ca", &ca), ("chain", &server.certificate), ("key", &server.key)]);
@@ -52,7 +52,7 @@ fn tokens_and_certificates_are_verified_while_their_address_is_throttled() {
 
 #[test]
 fn expired_tokens_are_not_counted_as_guesses() {
-    let broker = start_with_auth(&format!("backoff_after = 1\njwt_secret = \"{SECRET}\""), &[]);
+    let broker = start_with_auth(&format!("backoff_after = 1\njwt_secret = \"{JWT_SECRET}\""), &[]);
     for age in 100..300 {
         assert_eq!(login_reason_code(&broker, "pump", "jwt", &signed_token(&json!({"exp": in_seconds(-age)}))), 0x86);
     }

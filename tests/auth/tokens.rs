@@ -3,13 +3,13 @@
 use crate::support::Broker;
 use crate::support::secrets::{in_seconds, token};
 use crate::{
-    RULES, SECRET, claims_with, connect_as_ann, login_reason_code, observe_full_topic, run_nightjar, signed_token,
-    writable_topics,
+    JWT_SECRET, RULES_FILE_CONFIG, claims_with, connect_as_ann, login_reason_code, observe_full_topic, run_nightjar,
+    signed_token, writable_topics,
 };
 use serde_json::{Value, json};
 
 fn start_with_jwt(auth: &str, rules: &str) -> Broker {
-    crate::start_with_auth(&format!("jwt_secret = \"{SECRET}\"\n{auth}"), &[("rules", rules)])
+    crate::start_with_auth(&format!("jwt_secret = \"{JWT_SECRET}\"\n{auth}"), &[("rules", rules)])
 }
 
 #[test]
@@ -27,8 +27,9 @@ fn a_configured_claim_that_is_missing_grants_nothing() {
 
 #[test]
 fn claims_may_be_nested_and_have_dots_in_their_names() {
-    let auth =
-        format!("jwt_publish_claim = \"acl.pub\"\njwt_groups_claim = \"https://example.org/mqtt.roles\"\n{RULES}");
+    let auth = format!(
+        "jwt_publish_claim = \"acl.pub\"\njwt_groups_claim = \"https://example.org/mqtt.roles\"\n{RULES_FILE_CONFIG}"
+    );
     let broker = start_with_jwt(&auth, "allow group ops to publish on ops");
     let token =
         signed_token(&json!({"acl": {"pub": ["up/${clientid}"]}, "https://example.org/mqtt": {"roles": ["ops"]}}));
@@ -116,7 +117,7 @@ fn only_the_configured_claim_makes_a_superuser() {
     for (setting, allowed) in
         [("jwt_superuser_claim = 'is_superuser'", [true, true, false, false, false]), ("", [false; 5])]
     {
-        let broker = start_with_jwt(&format!("{setting}\n{RULES}"), "deny everyone to all on secret");
+        let broker = start_with_jwt(&format!("{setting}\n{RULES_FILE_CONFIG}"), "deny everyone to all on secret");
         let may_subscribe = |token: &String| connect_as_ann(&broker, "c", token).subscribe("secret", 1) == 1;
         assert_eq!(tokens.each_ref().map(may_subscribe), allowed, "{setting}");
     }
@@ -135,7 +136,7 @@ fn the_log_and_explain_give_the_reason_for_a_refusal() {
         (signed_token(&json!({"sub": null})), "auth.jwt_user_claim"),
         (signed_token(&json!({"client_id": "app"})), "auth.jwt_client_id_claim"),
         (token("another secret", &claims_with(&json!({})).to_string()), "signature is invalid"),
-        (crate::providers::SigningKey::ed25519("k").sign("JWT", &json!({})), "unknown key"),
+        (crate::providers::SigningKey::ed25519("k").sign_token("JWT", &json!({})), "unknown key"),
         (format!("Bearer {}", signed_token(&json!({}))), "without the prefix"),
         ("opaque".to_owned(), "contain no JWT"),
     ]) {

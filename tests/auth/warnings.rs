@@ -1,7 +1,10 @@
 //! Warnings about mount points, and about each source of rules.
 
 use crate::support::Broker;
-use crate::{LISTENER, RULES, SECRET, connect_as_ann, run_nightjar, signed_token, start_with_login_service};
+use crate::{
+    JWT_SECRET, LISTENER_CONFIG, RULES_FILE_CONFIG, connect_as_ann, run_nightjar, signed_token,
+    start_with_login_service,
+};
 use serde_json::json;
 
 const MOUNT_POINT_CONFIG: &str = "mount_point = 't/%u/'\n[mqtt]\nqueue_prefix = true\ndelayed_publish = true\n";
@@ -25,7 +28,7 @@ fn assert_warning(output: &str, expected: Option<&str>, case: &str) {
 }
 
 fn check_config(lines: &str, rules: &str) -> String {
-    let broker = Broker::prepare_with_config(&format!("{LISTENER}{lines}"), &[]);
+    let broker = Broker::prepare_with_config(&format!("{LISTENER_CONFIG}{lines}"), &[]);
     broker.write("rules", rules);
     run_nightjar(&broker, &["check-config", "--config", broker.config_path().to_str().unwrap()])
 }
@@ -82,8 +85,8 @@ fn ctl(broker: &Broker, line: &str) -> String {
 
 fn start_with_role() -> Broker {
     let broker = Broker::configured(
-        &format!("{LISTENER}{MOUNT_POINT_CONFIG}{RULES}"),
-        &[("rules", DENY_RULE), ("password", SECRET)],
+        &format!("{LISTENER_CONFIG}{MOUNT_POINT_CONFIG}{RULES_FILE_CONFIG}"),
+        &[("rules", DENY_RULE), ("password", JWT_SECRET)],
     );
     for line in ["user init admin PASSWORD", "role add device", "user add ann --role device PASSWORD"] {
         ctl(&broker, line);
@@ -104,7 +107,7 @@ fn filters_in_roles_that_cannot_match_are_reported() {
 
 #[test]
 fn a_deny_that_a_role_overrides_is_reported_until_it_is_fixed() {
-    const WARNING: &str = "rules:1: this deny is overridden for user ann";
+    const OVERRIDDEN_DENY_WARNING: &str = "rules:1: this deny is overridden for user ann";
     let broker = start_with_role();
     for (line, warns) in [
         ("reload", false),
@@ -114,12 +117,12 @@ fn a_deny_that_a_role_overrides_is_reported_until_it_is_fixed() {
         ("reload", false),
     ] {
         let output = ctl(&broker, line);
-        assert_eq!(output.contains(WARNING), warns, "{line}: {output}");
+        assert_eq!(output.contains(OVERRIDDEN_DENY_WARNING), warns, "{line}: {output}");
     }
 }
 
-/// Expects a warning about the permissions in this client's credentials. Only one is logged per minute, so this also
-/// shows that earlier clients have caused none.
+/// Expects a warning about the permissions in this client's credentials. The broker logs only one such warning per
+/// minute, so this also shows that earlier clients have caused none.
 #[track_caller]
 fn expect_credentials_warning(broker: &Broker, client_id: &str, part: &str) {
     let line = broker.wait_log(&["WARN", "credentials probably"]);
@@ -128,7 +131,7 @@ fn expect_credentials_warning(broker: &Broker, client_id: &str, part: &str) {
 
 #[test]
 fn mistakes_in_a_token_are_reported() {
-    let config = format!("{LISTENER}{MOUNT_POINT_CONFIG}{RULES}[auth]\njwt_secret = '{SECRET}'");
+    let config = format!("{LISTENER_CONFIG}{MOUNT_POINT_CONFIG}{RULES_FILE_CONFIG}[auth]\njwt_secret = '{JWT_SECRET}'");
     let correct: Vec<_> =
         FILTERS_WITH_WARNINGS.iter().filter(|(_, warning)| warning.is_none()).map(|(filter, _)| filter).collect();
     let mistakes = FILTERS_WITH_WARNINGS.into_iter().filter_map(|(filter, warning)| Some((filter, warning?)));

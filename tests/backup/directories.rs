@@ -1,7 +1,7 @@
 //! The effect of a restore or an import on the target directory and on unrelated files in it.
 
 use crate::support::{Broker, Disk, missing, need, secs};
-use crate::{back_up, run_failing, run_nightjar, run_ok, write_lines};
+use crate::{back_up, run_nightjar, run_nightjar_failing, run_nightjar_ok, write_lines};
 use serde_json::json;
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
@@ -35,13 +35,16 @@ fn list_recursively(directory: &Path) -> Vec<PathBuf> {
 #[test]
 fn restore_rejects_a_locked_or_non_empty_data_directory() {
     let (mut used, file) = broker_with_backup();
-    run_failing(4, &[&"store", &"restore", &file, &"--data", &used.data()]);
+    run_nightjar_failing(4, &[&"store", &"restore", &file, &"--data", &used.data()]);
     used.terminate();
-    assert!(run_failing(1, &[&"store", &"restore", &file, &"--data", &used.data()]).contains("1 retained message"));
     assert!(
-        run_failing(1, &[&"store", &"restore", &file, &"--data", &used.data(), &"--dry-run"]).contains("1 retained")
+        run_nightjar_failing(1, &[&"store", &"restore", &file, &"--data", &used.data()]).contains("1 retained message")
     );
-    run_ok(&[&"store", &"restore", &file, &"--dry-run"]);
+    assert!(
+        run_nightjar_failing(1, &[&"store", &"restore", &file, &"--data", &used.data(), &"--dry-run"])
+            .contains("1 retained")
+    );
+    run_nightjar_ok(&[&"store", &"restore", &file, &"--dry-run"]);
     restart_and_expect_retained(&mut used);
 }
 
@@ -61,17 +64,19 @@ fn restore_and_import_keep_unrelated_files() {
     fill(&foreign);
     let before = list_recursively(&foreign);
     for (command, input) in [("restore", &file), ("import", &lines)] {
-        assert!(run_failing(1, &[&"store", &command, input, &"--data", &foreign]).contains("contains \"cluster\""));
+        assert!(
+            run_nightjar_failing(1, &[&"store", &command, input, &"--data", &foreign]).contains("contains \"cluster\"")
+        );
     }
-    assert!(run_failing(1, &[&"store", &"set-aside", &"--data", &foreign]).contains("not a data directory"));
+    assert!(run_nightjar_failing(1, &[&"store", &"set-aside", &"--data", &foreign]).contains("not a data directory"));
     assert_eq!(list_recursively(&foreign), before);
 
     // The data directory of a broker that has stored nothing also accepts a restore.
     let mut unused = Broker::start();
     unused.terminate();
     fill(&unused.data());
-    run_ok(&[&"store", &"restore", &unused.data().join("snapshot-monday.backup"), &"--data", &unused.data()]);
-    run_ok(&[&"store", &"import", &lines, &"--data", &unused.data()]);
+    run_nightjar_ok(&[&"store", &"restore", &unused.data().join("snapshot-monday.backup"), &"--data", &unused.data()]);
+    run_nightjar_ok(&[&"store", &"import", &lines, &"--data", &unused.data()]);
     restart_and_expect_retained(&mut unused);
     assert!(names.iter().all(|name| unused.data().join(name).is_file()), "{:?}", list_recursively(&unused.data()));
 }
@@ -83,8 +88,8 @@ fn a_cluster_data_directory_is_rejected_with_the_cluster_procedure() {
     write_lines(&lines, [json!({"type": "session", "client_id": "c"})]);
     fs::create_dir(&node).unwrap();
     ["lock", "cluster"].into_iter().for_each(|name| fs::write(node.join(name), "").unwrap());
-    assert!(run_failing(1, &[&"store", &"restore", &file, &"--data", &node]).contains("ctl cluster replace"));
-    assert!(run_failing(1, &[&"store", &"import", &lines, &"--data", &node]).contains("start a new cluster"));
+    assert!(run_nightjar_failing(1, &[&"store", &"restore", &file, &"--data", &node]).contains("ctl cluster replace"));
+    assert!(run_nightjar_failing(1, &[&"store", &"import", &lines, &"--data", &node]).contains("start a new cluster"));
 }
 
 #[test]
@@ -96,7 +101,7 @@ fn an_interrupted_restore_or_import_is_atomic() {
     restored.launch();
     assert_eq!(restored.wait_exit(secs(20)).code(), Some(1));
     assert!(restored.log().contains("a restore was interrupted"), "{}", restored.log());
-    run_ok(&[&"store", &"restore", &file, &"--data", &data]);
+    run_nightjar_ok(&[&"store", &"restore", &file, &"--data", &data]);
     fs::create_dir(data.join("new-state.moving")).unwrap();
     fs::rename(data.join("sled"), data.join("new-state.moving/sled")).unwrap();
     restart_and_expect_retained(&mut restored);
@@ -109,7 +114,7 @@ fn an_interrupted_restore_or_import_is_atomic() {
     old.v311("p").retain("a", "of the old state", 1);
     old.kill();
     let new = old.scratch().join("new");
-    run_ok(&[&"store", &"restore", &file, &"--data", &new]);
+    run_nightjar_ok(&[&"store", &"restore", &file, &"--data", &new]);
     fs::rename(new, old.data().join("new-state.whole")).unwrap();
     fs::remove_dir_all(old.data().join("sled")).unwrap();
     restart_and_expect_retained(&mut old);
@@ -122,11 +127,11 @@ fn a_full_disk_is_reported_and_leaves_the_data_unchanged() {
     let _disk = Disk::tmpfs(&small, 72).unwrap_or_else(|why| missing(&why));
     let retain = |n| json!({"type": "retained", "topic": format!("t/{n}"), "payload": "x".repeat(500_000)});
     write_lines(&lines, (0..1).map(retain));
-    run_ok(&[&"store", &"import", &lines, &"--data", &small]);
+    run_nightjar_ok(&[&"store", &"import", &lines, &"--data", &small]);
     write_lines(&lines, (0..120).map(retain));
-    let output_text = run_failing(1, &[&"store", &"import", &lines, &"--data", &small]);
+    let output_text = run_nightjar_failing(1, &[&"store", &"import", &lines, &"--data", &small]);
     assert!(output_text.contains("the disk is full") && output_text.lines().count() == 1, "{output_text}");
-    assert!(run_ok(&[&"store", &"export", &"--data", &small]).contains(r#""type":"end","retained":1,"#));
+    assert!(run_nightjar_ok(&[&"store", &"export", &"--data", &small]).contains(r#""type":"end","retained":1,"#));
 }
 
 #[test]

@@ -1,7 +1,10 @@
 //! The JSON Lines export, and importing it.
 
 use crate::support::{Broker, Connect, Packet, Publish, Read, Will, prop, secs};
-use crate::{back_up, lines_of_type, parse_json_lines, run_failing, run_nightjar, run_ok, start_imported, write_lines};
+use crate::{
+    back_up, lines_of_type, parse_json_lines, run_nightjar, run_nightjar_failing, run_nightjar_ok, start_imported,
+    write_lines,
+};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs;
@@ -41,7 +44,7 @@ pub(crate) fn read_retained_messages(mut reader: crate::support::Client) -> BTre
 #[test]
 fn an_edited_export_can_be_imported() {
     let broker = stopped_broker_with_data();
-    let text = run_ok(&[&"store", &"export", &"--data", &broker.data()]);
+    let text = run_nightjar_ok(&[&"store", &"export", &"--data", &broker.data()]);
     let lines = parse_json_lines(&text);
     let queued = lines_of_type(&lines, "queued");
     let order = queued.iter().find(|line| line["client_id"] == "reader").unwrap();
@@ -56,10 +59,10 @@ fn an_edited_export_can_be_imported() {
     let file = broker.scratch().join("lines");
     fs::write(&file, text.replace("three blue chairs", "four red ones")).unwrap();
     let mut new = Broker::prepare(&[]);
-    let output_text = run_ok(&[&"store", &"import", &file, &"--data", &new.data()]);
+    let output_text = run_nightjar_ok(&[&"store", &"import", &file, &"--data", &new.data()]);
     assert!(output_text.contains("2 sessions with 2 subscriptions, 2 queued and 3 retained messages"), "{output_text}");
     // A partial import into an existing data directory replaces the session.
-    run_ok(&[&"store", &"import", &file, &"--data", &new.data(), &"--client", &"reader"]);
+    run_nightjar_ok(&[&"store", &"import", &file, &"--data", &new.data(), &"--client", &"reader"]);
     new.start_again();
     let mut reader = Connect::v5("reader").clean(false).expiry(7200).open(&new);
     assert!(reader.session_present);
@@ -80,7 +83,7 @@ fn export_and_import_filter_by_client_and_topic() {
     let count = |arguments: &[&str]| {
         let mut all: Vec<&dyn AsRef<std::ffi::OsStr>> = vec![&"store", &"export", &"--backup", &file];
         arguments.iter().for_each(|argument| all.push(argument));
-        let lines = parse_json_lines(&run_ok(&all));
+        let lines = parse_json_lines(&run_nightjar_ok(&all));
         ["retained", "session", "subscription", "queued"].map(|kind| lines_of_type(&lines, kind).len())
     };
     assert_eq!(count(&[]), [3, 2, 2, 2]);
@@ -88,11 +91,16 @@ fn export_and_import_filter_by_client_and_topic() {
     assert_eq!(count(&["--client", "reader"]), [0, 1, 1, 1]);
     assert_eq!(count(&["--client", "reader", "--retained", "doors/+"]), [1, 1, 1, 1]);
     let lines = broker.scratch().join("lines");
-    fs::write(&lines, run_ok(&[&"store", &"export", &"--backup", &file])).unwrap();
+    fs::write(&lines, run_nightjar_ok(&[&"store", &"export", &"--backup", &file])).unwrap();
     for option in ["--client", "--retained"] {
-        assert!(run_failing(2, &[&"store", &"export", &"--backup", &file, &option, &"typo"]).contains("\"typo\""));
+        assert!(
+            run_nightjar_failing(2, &[&"store", &"export", &"--backup", &file, &option, &"typo"]).contains("\"typo\"")
+        );
         let new = broker.scratch().join("new");
-        assert!(run_failing(2, &[&"store", &"import", &lines, &"--data", &new, &option, &"typo"]).contains("\"typo\""));
+        assert!(
+            run_nightjar_failing(2, &[&"store", &"import", &lines, &"--data", &new, &option, &"typo"])
+                .contains("\"typo\"")
+        );
     }
 }
 
@@ -106,7 +114,7 @@ fn invalid_input_is_rejected_with_its_line_number() {
     let queued = |more: &str| format!("{session}\n{{\"type\":\"queued\",\"client_id\":\"c\",\"topic\":\"a\"{more}}}");
     let refuse = |content: &[u8], expected: &str| {
         fs::write(&file, content).unwrap();
-        let output_text = run_failing(2, &[&"store", &"import", &file, &"--data", &data]);
+        let output_text = run_nightjar_failing(2, &[&"store", &"import", &file, &"--data", &data]);
         assert!(
             output_text.contains(expected) && !output_text.contains("at line") && !data.exists(),
             "{expected}: {output_text}"
@@ -141,8 +149,8 @@ fn invalid_input_is_rejected_with_its_line_number() {
     refuse(b"NIGHTJAR BACKUP\n", "this is a backup");
     fs::write(&file, format!("\u{feff}{}\r\n", retained(r#","retained_at":"2026-12-23 08:00:00.123456+01:00""#)))
         .unwrap();
-    run_ok(&[&"store", &"import", &file, &"--data", &data]);
-    assert!(run_ok(&[&"store", &"export", &"--data", &data]).contains("2026-12-23T07:00:00.123Z"));
+    run_nightjar_ok(&[&"store", &"import", &file, &"--data", &data]);
+    assert!(run_nightjar_ok(&[&"store", &"export", &"--data", &data]).contains("2026-12-23T07:00:00.123Z"));
 }
 
 #[test]
@@ -153,7 +161,7 @@ fn an_import_into_existing_data_is_atomic() {
     broker.v5("p").retain("doors/2", "shut", 1);
     broker.kill();
     let (file, data) = (broker.scratch().join("lines"), broker.data());
-    let export = || parse_json_lines(&run_ok(&[&"store", &"export", &"--data", &data])).split_off(1);
+    let export = || parse_json_lines(&run_nightjar_ok(&[&"store", &"export", &"--data", &data])).split_off(1);
     let retain = |topic: &str, payload: &str| json!({"type": "retained", "topic": topic, "payload": payload});
     let queue =
         |client_id: &str| json!({"type": "queued", "client_id": client_id, "topic": "t", "payload": "more", "qos": 1});
@@ -164,13 +172,14 @@ fn an_import_into_existing_data_is_atomic() {
     write_lines(&file, lines.clone());
     let before = export();
     assert!(
-        run_failing(2, &[&"store", &"import", &file, &"--data", &data]).contains("lines:107: \"typo\" has no session")
+        run_nightjar_failing(2, &[&"store", &"import", &file, &"--data", &data])
+            .contains("lines:107: \"typo\" has no session")
     );
     assert_eq!(export(), before);
 
     lines.pop();
     write_lines(&file, lines);
-    run_ok(&[&"store", &"import", &file, &"--data", &data]);
+    run_nightjar_ok(&[&"store", &"import", &file, &"--data", &data]);
     broker.start_again();
     broker.v5("p").retain("new", "changed", 1);
     broker.crash();
@@ -193,7 +202,7 @@ fn the_expiry_of_a_will_is_an_interval() {
     let will = Will::new("gone", "bye").qos(1).retain().prop(prop::message_expiry(600));
     let _client = Connect::v5("s").will(will).open(&broker);
     broker.kill();
-    let export = run_ok(&[&"store", &"export", &"--data", &broker.data()]);
+    let export = run_nightjar_ok(&[&"store", &"export", &"--data", &broker.data()]);
     let will = lines_of_type(&parse_json_lines(&export), "session")[0]["will"].clone();
     assert!(will["expiry_seconds"] == 600 && will["expires_at"].is_null(), "{will}");
     let imported = start_imported(&export);
@@ -210,9 +219,20 @@ fn export_reports_omissions_and_an_unconfigured_bridge_queues_nothing() {
     let (data, password) = (broker.data(), broker.scratch().join("password"));
     crate::support::wait_until("the admin API is open", secs(10), || data.join("admin.sock").exists());
     let address = format!("mqtt://127.0.0.1:{}", crate::support::broker::free_port());
-    run_ok(&[&"ctl", &"--data", &data, &"bridge", &"add", &"hub", &"--address", &address, &"--topic", &"a/# out 1"]);
+    run_nightjar_ok(&[
+        &"ctl",
+        &"--data",
+        &data,
+        &"bridge",
+        &"add",
+        &"hub",
+        &"--address",
+        &address,
+        &"--topic",
+        &"a/# out 1",
+    ]);
     crate::support::wait_until("the bridge has a session", secs(30), || broker.v5("p").publish("a/1", "x", 1) == 0);
-    run_ok(&[&"ctl", &"--data", &data, &"user", &"init", &"admin", &"--password-file", &password]);
+    run_nightjar_ok(&[&"ctl", &"--data", &data, &"user", &"init", &"admin", &"--password-file", &password]);
     broker.terminate();
     let exported = run_nightjar(&[&"store", &"export", &"--data", &data]);
     let (export, output_text) =

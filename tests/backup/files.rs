@@ -2,7 +2,7 @@
 
 use crate::support::broker::program;
 use crate::support::{Broker, Connect, list_files, secs, wait_until};
-use crate::{back_up, run_nightjar, run_ok, start_restored};
+use crate::{back_up, run_nightjar, run_nightjar_ok, start_restored};
 use nightjar_backup::{BackupError, Source, inspect_from};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
@@ -93,12 +93,23 @@ fn bridges_added_at_run_time_are_restored() {
     let data = broker.data();
     wait_until("the admin API is open", secs(10), || data.join("admin.sock").exists());
     let address = "mqtt://127.0.0.1:1";
-    run_ok(&[&"ctl", &"--data", &data, &"bridge", &"add", &"hub", &"--address", &address, &"--topic", &"a/# out 1"]);
+    run_nightjar_ok(&[
+        &"ctl",
+        &"--data",
+        &data,
+        &"bridge",
+        &"add",
+        &"hub",
+        &"--address",
+        &address,
+        &"--topic",
+        &"a/# out 1",
+    ]);
     let file = broker.scratch().join("backup");
     assert!(back_up(&data, &file).contains("bridges.toml"));
     broker.kill();
     let restored = start_restored(&file, &[]);
-    let bridges = run_ok(&[&"ctl", &"--data", &restored.data(), &"bridge", &"list"]);
+    let bridges = run_nightjar_ok(&[&"ctl", &"--data", &restored.data(), &"bridge", &"list"]);
     assert!(bridges.contains("hub"), "{bridges}");
 }
 
@@ -108,12 +119,12 @@ fn users_and_roles_are_restored() {
     broker.write("password", "secret\n");
     let (data, file, password) = (broker.data(), broker.scratch().join("backup"), broker.scratch().join("password"));
     wait_until("the admin API is open", secs(10), || data.join("admin.sock").exists());
-    run_ok(&[&"ctl", &"--data", &data, &"user", &"init", &"admin", &"--password-file", &password]);
+    run_nightjar_ok(&[&"ctl", &"--data", &data, &"user", &"init", &"admin", &"--password-file", &password]);
     let output_text = back_up(&data, &file);
     assert!(output_text.contains(" users, groups and roles"), "{output_text}");
     broker.kill();
     let mut restored = Broker::prepare(&[]);
-    run_ok(&[&"store", &"restore", &file, &"--data", &restored.data()]);
+    run_nightjar_ok(&[&"store", &"restore", &file, &"--data", &restored.data()]);
     restored.launch();
     let login = |password: &[u8]| Connect::v5("c").user("admin", Some(password)).try_open(restored.port(), secs(5));
     wait_until("the user is accepted", secs(30), || login(b"secret").is_some());
@@ -130,7 +141,7 @@ fn remaining_session_expiry_counts_from_the_first_start_after_a_restore() {
     };
     let wait_for_end = |broker: &Broker| {
         wait_until("the session expires", secs(60), || {
-            let sessions = run_ok(&[&"ctl", &"--data", &broker.data(), &"--json", &"sessions", &"list"]);
+            let sessions = run_nightjar_ok(&[&"ctl", &"--data", &broker.data(), &"--json", &"sessions", &"list"]);
             !sessions.contains("\"client_id\":\"s\"")
         });
     };
@@ -138,8 +149,8 @@ fn remaining_session_expiry_counts_from_the_first_start_after_a_restore() {
     let file = broker.scratch().join("backup");
     back_up(&broker.data(), &file);
     let mut early = Broker::prepare(&[]);
-    run_ok(&[&"store", &"restore", &file, &"--data", &early.data()]);
-    // The renewed session expires after the backed-up one, so waiting for it outlasts the original deadline.
+    run_nightjar_ok(&[&"store", &"restore", &file, &"--data", &early.data()]);
+    // Renew the session and wait until it expires. By then, the backed-up session's deadline has passed too.
     leave(&broker);
     wait_for_end(&broker);
     broker.kill();

@@ -2,13 +2,13 @@
 
 use crate::export_import::{read_retained_messages, stopped_broker_with_data};
 use crate::support::{Broker, Connect, Mosquitto, secs};
-use crate::{run_failing, run_nightjar, run_ok, write_lines};
+use crate::{run_nightjar, run_nightjar_failing, run_nightjar_ok, write_lines};
 use serde_json::json;
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 
-fn address(port: u16) -> String {
+fn local_mqtt_url(port: u16) -> String {
     format!("mqtt://127.0.0.1:{port}")
 }
 
@@ -16,17 +16,21 @@ fn address(port: u16) -> String {
 fn retained_messages_are_published_to_any_server() {
     let broker = stopped_broker_with_data();
     let file = broker.scratch().join("lines");
-    fs::write(&file, run_ok(&[&"store", &"export", &"--data", &broker.data()])).unwrap();
+    fs::write(&file, run_nightjar_ok(&[&"store", &"export", &"--data", &broker.data()])).unwrap();
     let (nightjar, mosquitto, qos0_only) = (Broker::start(), Mosquitto::start(), Mosquitto::with("max_qos 0"));
     for port in [nightjar.port(), mosquitto.port(), qos0_only.port()] {
-        let output_text = run_ok(&[&"store", &"import", &file, &"--to", &address(port), &"--retained", &"sensors/#"]);
+        let output_text =
+            run_nightjar_ok(&[&"store", &"import", &file, &"--to", &local_mqtt_url(port), &"--retained", &"sensors/#"]);
         assert!(output_text.contains("2 retained messages"), "{output_text}");
         assert_eq!(output_text.contains("QoS 0 only"), port == qos0_only.port(), "{output_text}");
         let found = read_retained_messages(Connect::v311("r").try_open(port, secs(5)).unwrap());
         assert_eq!(found["sensors/1"], "21.5 °C".as_bytes());
         assert_eq!(found.len(), 2, "{found:?}");
     }
-    run_failing(2, &[&"store", &"import", &file, &"--to", &address(nightjar.port()), &"--client", &"reader"]);
+    run_nightjar_failing(
+        2,
+        &[&"store", &"import", &file, &"--to", &local_mqtt_url(nightjar.port()), &"--client", &"reader"],
+    );
 }
 
 #[test]
@@ -49,7 +53,7 @@ fn rejected_messages_are_reported_and_do_not_block_the_import() {
         ("open/2", "x"),
     ];
     write_lines(&file, messages.map(retain));
-    let output = run_nightjar(&[&"store", &"import", &file, &"--to", &address(port)]);
+    let output = run_nightjar(&[&"store", &"import", &file, &"--to", &local_mqtt_url(port)]);
     let output_text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     for part in [": 2 retained", "1 were skipped", "3 were refused", "line 2, \"shut\"", "packet too large", "line 4, "]
     {
@@ -59,7 +63,7 @@ fn rejected_messages_are_reported_and_do_not_block_the_import() {
 }
 
 /// Reads the body of the next packet, which must be shorter than 128 bytes.
-fn read_body(stream: &mut TcpStream) -> Vec<u8> {
+fn read_packet_body(stream: &mut TcpStream) -> Vec<u8> {
     let mut head = [0; 2];
     stream.read_exact(&mut head).unwrap();
     let mut body = vec![0; head[1].into()];
@@ -81,19 +85,19 @@ fn import_reports_an_mqtt_3_fallback_and_the_progress_before_a_disconnect() {
         let port = listener.local_addr().unwrap().port();
         let server = std::thread::spawn(move || {
             // Close the MQTT 5 connection, so that the client falls back to MQTT 3.1.1.
-            read_body(&mut listener.accept().unwrap().0);
+            read_packet_body(&mut listener.accept().unwrap().0);
             let (mut stream, _) = listener.accept().unwrap();
             drop(listener);
-            read_body(&mut stream);
+            read_packet_body(&mut stream);
             stream.write_all(&[0x20, 2, 0, 0]).unwrap();
-            for publish in [read_body(&mut stream), read_body(&mut stream)].iter().take(answers) {
+            for publish in [read_packet_body(&mut stream), read_packet_body(&mut stream)].iter().take(answers) {
                 stream.write_all(&[0x40, 2, publish[3], publish[4]]).unwrap();
             }
             if answers == 2 {
-                read_body(&mut stream);
+                read_packet_body(&mut stream);
             }
         });
-        let output = run_nightjar(&[&"store", &"import", &file, &"--to", &address(port)]);
+        let output = run_nightjar(&[&"store", &"import", &file, &"--to", &local_mqtt_url(port)]);
         assert_eq!(output.status.success(), answers == 2, "{output:?}");
         let output_text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(expected.iter().all(|part| output_text.contains(part)), "{output_text}");

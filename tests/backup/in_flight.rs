@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use crate::support::wire::{PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Broker, Client, Connect, Publish, prop, secs, wait_until};
-use crate::{back_up, lines_of_type, parse_json_lines, run_ok, start_imported, start_restored, write_lines};
+use crate::{back_up, lines_of_type, parse_json_lines, run_nightjar_ok, start_imported, start_restored, write_lines};
 use serde_json::json;
 use std::path::Path;
 
@@ -40,7 +40,7 @@ fn receive_until_pubrel(client: &mut Client, text: &str) -> Publish {
 
 /// Starts two brokers from a backup: one by a restore, and one by an export and import.
 fn start_restored_and_imported(file: &Path) -> [Broker; 2] {
-    [start_restored(file, &[]), start_imported(&run_ok(&[&"store", &"export", &"--backup", &file]))]
+    [start_restored(file, &[]), start_imported(&run_nightjar_ok(&[&"store", &"export", &"--backup", &file]))]
 }
 
 /// Takes a backup with an open QoS 2 exchange in each state. Returns the packet identifiers sent to the subscriber.
@@ -90,7 +90,7 @@ fn standalone_exchanges_resume_and_new_packet_ids_vary_between_restores() {
 fn cluster_exchanges_resume_on_one_node_and_leave_no_stale_state() {
     let mut cluster = Cluster::start(3);
     let file = cluster[0].scratch().join("backup");
-    let ids = back_up_open_exchanges(cluster.port(0), &cluster[1].data(), &file);
+    let ids = back_up_open_exchanges(cluster.mqtt_port(0), &cluster[1].data(), &file);
     (0..3).for_each(|node| cluster.kill(node));
     let [mut restored, imported] = start_restored_and_imported(&file);
     complete_open_exchanges(imported.port(), ids);
@@ -105,11 +105,11 @@ fn cluster_exchanges_resume_on_one_node_and_leave_no_stale_state() {
     back_up(&restored.data(), &file);
     restored.kill();
     let mut cluster = Cluster::prepare(3);
-    run_ok(&[&"store", &"restore", &file, &"--data", &cluster[1].data()]);
+    run_nightjar_ok(&[&"store", &"restore", &file, &"--data", &cluster[1].data()]);
     cluster.launch_all();
     cluster.wait_until_all_serving();
     let (mut publisher, mut client) =
-        (open_persistent_session("p", cluster.port(0)), open_persistent_session("s", cluster.port(2)));
+        (open_persistent_session("p", cluster.mqtt_port(0)), open_persistent_session("s", cluster.mqtt_port(2)));
     publish_until_pubrec(&mut publisher, "open", 9, true);
     publish_until_pubrec(&mut publisher, "first", 7, false);
     assert!(client.expect_payload("open").dup);
@@ -128,7 +128,7 @@ fn an_exported_session_keeps_its_packet_ids() {
     client.disconnect();
     publisher.publish("a", "third", 1);
     broker.terminate();
-    let new = start_imported(&run_ok(&[&"store", &"export", &"--data", &broker.data(), &"--client", &"s"]));
+    let new = start_imported(&run_nightjar_ok(&[&"store", &"export", &"--data", &broker.data(), &"--client", &"s"]));
     let mut client = open_persistent_session("s", new.port());
     client.wait_ack(PUBREL, first.id);
     let (again, third) = (client.expect_payload("second"), client.expect_payload("third"));
@@ -142,10 +142,10 @@ fn a_queue_longer_than_the_packet_id_space_is_delivered() {
     let queued = |n| json!({"type": "queued", "client_id": "s", "topic": "a", "payload": format!("{n}"), "qos": 1});
     let session = json!({"type": "session", "client_id": "s", "next_packet_id": 2});
     write_lines(&lines, [session].into_iter().chain((0..66_000).map(queued)));
-    run_ok(&[&"store", &"import", &lines, &"--data", &broker.data()]);
+    run_nightjar_ok(&[&"store", &"import", &lines, &"--data", &broker.data()]);
     broker.start_again();
     back_up(&broker.data(), &file);
-    let new = start_imported(&run_ok(&[&"store", &"export", &"--backup", &file]));
+    let new = start_imported(&run_nightjar_ok(&[&"store", &"export", &"--backup", &file]));
     let mut client = Connect::v5("s").clean(false).open(&new);
     for n in 0..100 {
         let message = client.expect_payload(n.to_string());
@@ -166,7 +166,7 @@ fn messages_that_expire_after_the_backup_are_not_delivered() {
     publisher.publish("a", "lasting", 1);
     let (file, mut early) = (broker.scratch().join("backup"), Broker::prepare(&[]));
     back_up(&broker.data(), &file);
-    run_ok(&[&"store", &"restore", &file, &"--data", &early.data()]);
+    run_nightjar_ok(&[&"store", &"restore", &file, &"--data", &early.data()]);
     let later = broker.scratch().join("later");
     wait_until("the messages expire", secs(60), || back_up(&broker.data(), &later).contains(" 1 queued"));
     early.start_again();
@@ -193,10 +193,13 @@ fn in_flight_shared_messages_stay_with_their_group_members() {
         let state = |job: &&serde_json::Value| job["state"].as_str().unwrap_or("waiting").to_owned();
         lines_of_type(&parse_json_lines(export), "queued").iter().map(state).collect::<Vec<_>>()
     };
-    let export = run_ok(&[&"store", &"export", &"--data", &broker.data()]);
+    let export = run_nightjar_ok(&[&"store", &"export", &"--data", &broker.data()]);
     assert_eq!(jobs(&export), ["received", "sent", "waiting"]);
-    assert_eq!(jobs(&run_ok(&[&"store", &"export", &"--backup", &file])), ["received", "sent", "maybe_sent"]);
-    assert_eq!(jobs(&run_ok(&[&"store", &"export", &"--backup", &file, &"--client", &"w"])), ["received", "sent"]);
+    assert_eq!(jobs(&run_nightjar_ok(&[&"store", &"export", &"--backup", &file])), ["received", "sent", "maybe_sent"]);
+    assert_eq!(
+        jobs(&run_nightjar_ok(&[&"store", &"export", &"--backup", &file, &"--client", &"w"])),
+        ["received", "sent"]
+    );
 
     for new in start_restored_and_imported(&file) {
         let mut other = open_persistent_session("other", new.port());
@@ -210,9 +213,9 @@ fn in_flight_shared_messages_stay_with_their_group_members() {
     let mut new = start_imported(&export);
     new.terminate();
     let lines = new.scratch().join("lines");
-    run_ok(&[&"store", &"import", &lines, &"--data", &new.data()]);
-    run_ok(&[&"store", &"import", &lines, &"--data", &new.data(), &"--client", &"w"]);
-    assert_eq!(jobs(&run_ok(&[&"store", &"export", &"--data", &new.data()])), ["waiting", "received", "sent"]);
+    run_nightjar_ok(&[&"store", &"import", &lines, &"--data", &new.data()]);
+    run_nightjar_ok(&[&"store", &"import", &lines, &"--data", &new.data(), &"--client", &"w"]);
+    assert_eq!(jobs(&run_nightjar_ok(&[&"store", &"export", &"--data", &new.data()])), ["waiting", "received", "sent"]);
     new.start_again();
     let mut other = open_persistent_session("other", new.port());
     other.subscribe("$share/g/j", 2);

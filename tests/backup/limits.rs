@@ -1,7 +1,7 @@
 //! Limits for messages that do not arrive over MQTT.
 
 use crate::support::{Broker, secs, wait_until};
-use crate::{lines_of_type, parse_json_lines, run_failing, run_nightjar, run_ok, write_lines};
+use crate::{lines_of_type, parse_json_lines, run_nightjar, run_nightjar_failing, run_nightjar_ok, write_lines};
 use serde_json::json;
 
 #[test]
@@ -18,12 +18,12 @@ fn an_import_applies_the_topic_limits() {
             json!({"type": "queued", "client_id": "c", "topic": topic, "qos": 1}),
         ],
     );
-    let text = run_failing(2, &[&"store", &"import", &file, &"--data", &data]);
+    let text = run_nightjar_failing(2, &[&"store", &"import", &file, &"--data", &data]);
     assert_eq!(text.matches("at most 128 levels (mqtt.max_topic_levels), found 129").count(), 4, "{text}");
-    let text = run_failing(2, &[&"store", &"import", &file, &"--data", &data, &"--max-topic-length=256"]);
+    let text = run_nightjar_failing(2, &[&"store", &"import", &file, &"--data", &data, &"--max-topic-length=256"]);
     assert_eq!(text.matches("at most 256 bytes").count(), 4, "{text}");
     assert!(!data.exists());
-    run_ok(&[&"store", &"import", &file, &"--data", &data, &"--max-topic-levels=129"]);
+    run_nightjar_ok(&[&"store", &"import", &file, &"--data", &data, &"--max-topic-levels=129"]);
 }
 
 #[test]
@@ -32,8 +32,8 @@ fn long_lines_are_imported_completely() {
     let (file, data) = (directory.path().join("lines"), directory.path().join("data"));
     let payload = "\",".repeat(1 << 20);
     write_lines(&file, ["a", "b"].map(|topic| json!({"type": "retained", "topic": topic, "payload": payload})));
-    run_ok(&[&"store", &"import", &file, &"--data", &data]);
-    let lines = parse_json_lines(&run_ok(&[&"store", &"export", &"--data", &data]));
+    run_nightjar_ok(&[&"store", &"import", &file, &"--data", &data]);
+    let lines = parse_json_lines(&run_nightjar_ok(&[&"store", &"export", &"--data", &data]));
     assert_eq!(lines_of_type(&lines, "retained").iter().filter(|line| line["payload"] == payload).count(), 2);
 }
 
@@ -42,7 +42,7 @@ fn http_publish_applies_the_topic_limits() {
     let broker = Broker::with(&["mqtt.max_topic_levels=2", "mqtt.max_topic_length=5"]);
     let data = broker.data();
     wait_until("the admin API is open", secs(10), || data.join("admin.sock").exists());
-    run_ok(&[&"ctl", &"--data", &data, &"publish", &"ab/cd", &"x"]);
+    run_nightjar_ok(&[&"ctl", &"--data", &data, &"publish", &"ab/cd", &"x"]);
     for (topic, setting) in [("a/b/c", "mqtt.max_topic_levels"), ("abcdef", "mqtt.max_topic_length")] {
         let output = run_nightjar(&[&"ctl", &"--data", &data, &"publish", &topic, &"x"]);
         assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(setting), "{output:?}");

@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use crate::support::wire::PUBACK;
 use crate::support::{Broker, Connect, Packet, Publish, Read, ms, secs, wait_until};
-use crate::{back_up, run_ok, start_restored};
+use crate::{back_up, run_nightjar_ok, start_restored};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,7 +19,7 @@ const MESSAGES_BEFORE_BACKUP: u64 = 4_000;
 
 /// Publishes numbered messages at [`MESSAGES_PER_SECOND`] until it is stopped or the connection closes.
 struct Load {
-    acknowledged: Arc<AtomicU64>,
+    acknowledged_count: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
     thread: JoinHandle<f64>,
 }
@@ -48,14 +48,14 @@ impl Load {
             }
             count.load(Ordering::SeqCst) as f64 / begin.elapsed().as_secs_f64()
         });
-        Self { acknowledged, stop, thread }
+        Self { acknowledged_count: acknowledged, stop, thread }
     }
 
-    fn acknowledged(&self) -> u64 {
-        self.acknowledged.load(Ordering::SeqCst)
+    fn acknowledged_count(&self) -> u64 {
+        self.acknowledged_count.load(Ordering::SeqCst)
     }
 
-    /// Stops the load, and returns the acknowledged messages per second.
+    /// Stops the load, and returns the number of acknowledged messages per second.
     fn finish(self) -> f64 {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap()
@@ -71,8 +71,8 @@ fn create_offline_subscriber(port: u16) {
 /// Takes a backup under load. Returns the number of messages acknowledged before it started.
 fn back_up_under_load(publish_port: u16, data: &Path, file: &Path) -> u64 {
     let load = Load::start(publish_port);
-    wait_until("there is load", secs(60), || load.acknowledged() >= MESSAGES_BEFORE_BACKUP);
-    let before = load.acknowledged();
+    wait_until("there is load", secs(60), || load.acknowledged_count() >= MESSAGES_BEFORE_BACKUP);
+    let before = load.acknowledged_count();
     back_up(data, file);
     let rate = load.finish();
     println!("{rate:.0} messages a second, {before} before the backup");
@@ -118,9 +118,9 @@ fn a_standalone_backup_under_load_has_all_acknowledged_messages() {
 #[test]
 fn a_cluster_backup_under_load_restores_to_one_node() {
     let mut cluster = Cluster::start(3);
-    create_offline_subscriber(cluster.port(1));
+    create_offline_subscriber(cluster.mqtt_port(1));
     let file = cluster[0].scratch().join("backup");
-    let before = back_up_under_load(cluster.port(0), &cluster[2].data(), &file);
+    let before = back_up_under_load(cluster.mqtt_port(0), &cluster[2].data(), &file);
     (0..3).for_each(|node| cluster.kill(node));
     assert_restored(start_restored(&file, &[]).port(), before);
 }
@@ -133,8 +133,8 @@ fn a_standalone_backup_under_load_restores_to_a_cluster() {
     let before = back_up_under_load(broker.port(), &broker.data(), &file);
     broker.kill();
     let mut cluster = Cluster::prepare(3);
-    run_ok(&[&"store", &"restore", &file, &"--data", &cluster[1].data()]);
+    run_nightjar_ok(&[&"store", &"restore", &file, &"--data", &cluster[1].data()]);
     cluster.launch_all();
     cluster.wait_until_all_serving();
-    assert_restored(cluster.port(2), before);
+    assert_restored(cluster.mqtt_port(2), before);
 }

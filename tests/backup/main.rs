@@ -39,7 +39,7 @@ fn run_nightjar(arguments: &[&dyn AsRef<OsStr>]) -> Output {
 
 /// Runs `nightjar`, asserts that it succeeds, and returns its standard output.
 #[track_caller]
-fn run_ok(arguments: &[&dyn AsRef<OsStr>]) -> String {
+fn run_nightjar_ok(arguments: &[&dyn AsRef<OsStr>]) -> String {
     let output = run_nightjar(arguments);
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -47,7 +47,7 @@ fn run_ok(arguments: &[&dyn AsRef<OsStr>]) -> String {
 
 /// Runs `nightjar`, asserts that it exits with `code`, and returns its standard error.
 #[track_caller]
-fn run_failing(code: i32, arguments: &[&dyn AsRef<OsStr>]) -> String {
+fn run_nightjar_failing(code: i32, arguments: &[&dyn AsRef<OsStr>]) -> String {
     let output = run_nightjar(arguments);
     assert_eq!(output.status.code(), Some(code), "{output:?}");
     String::from_utf8(output.stderr).unwrap()
@@ -72,7 +72,15 @@ fn lines_of_type<'a>(lines: &'a [Value], kind: &str) -> Vec<&'a Value> {
 fn start_imported(export: &str) -> Broker {
     let mut broker = Broker::prepare(&[]);
     broker.write("lines", export);
-    run_ok(&[&"store", &"import", &broker.scratch().join("lines"), &"--data", &broker.data(), &"--shards", &"3"]);
+    run_nightjar_ok(&[
+        &"store",
+        &"import",
+        &broker.scratch().join("lines"),
+        &"--data",
+        &broker.data(),
+        &"--shards",
+        &"3",
+    ]);
     broker.start_again();
     broker
 }
@@ -81,14 +89,14 @@ fn start_imported(export: &str) -> Broker {
 #[track_caller]
 fn back_up(data: &Path, file: &Path) -> String {
     wait_until("the admin API is open", support::secs(10), || data.join("admin.sock").exists());
-    run_ok(&[&"ctl", &"--data", &data, &"backup", &file])
+    run_nightjar_ok(&[&"ctl", &"--data", &data, &"backup", &file])
 }
 
 /// Restores a backup into a new broker, and starts the broker.
 #[track_caller]
 fn start_restored(file: &Path, settings: &[&str]) -> Broker {
     let mut broker = Broker::prepare(settings);
-    run_ok(&[&"store", &"restore", &file, &"--data", &broker.data()]);
+    run_nightjar_ok(&[&"store", &"restore", &file, &"--data", &broker.data()]);
     broker.start_again();
     broker
 }

@@ -2,7 +2,7 @@
 
 use crate::support::broker::{free_port, program};
 use crate::support::{Connect, secs, wait_until};
-use crate::{run_ok, write_lines};
+use crate::{run_nightjar_ok, write_lines};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::json;
 use std::os::unix::process::CommandExt as _;
@@ -28,7 +28,7 @@ fn the_backup_example_restores_a_broker() {
     let lines = directory.path().join("lines");
     let queued = json!({"type": "queued", "client_id": "s", "topic": "a", "payload": "queued", "qos": 1});
     write_lines(&lines, [json!({"type": "session", "client_id": "s"}), queued]);
-    run_ok(&[&"store", &"import", &lines, &"--data", &directory.path().join("first")]);
+    run_nightjar_ok(&[&"store", &"import", &lines, &"--data", &directory.path().join("first")]);
     // Use the binary under test and a free port.
     let script = block.replace("nightjar ", &format!("{} ", program()));
     let script = script.replace(" serve ", &format!(" serve --listen 127.0.0.1:{port} --set admin.address=off "));

@@ -110,7 +110,7 @@ fn two_million_messages_round_trip_in_minutes_with_bounded_memory() {
 #[test]
 #[ignore = "a long run"]
 fn a_backup_at_most_doubles_acknowledgement_latency() {
-    const ROUNDS: usize = 7;
+    const MEASUREMENT_ROUNDS: usize = 7;
     let broker = Broker::start();
     fill_broker(broker.port(), 200_000);
     let (data, file) = (broker.data(), broker.scratch().join("backup"));
@@ -139,8 +139,8 @@ fn a_backup_at_most_doubles_acknowledgement_latency() {
         with_backups.div_duration_f64(alone)
     };
     // Use the median, because other load on the machine distorts single rounds.
-    let mut factors: Vec<f64> = (0..ROUNDS).map(round).collect();
+    let mut factors: Vec<f64> = (0..MEASUREMENT_ROUNDS).map(round).collect();
     factors.sort_by(f64::total_cmp);
-    println!("the 99th percentile is {:.2} times as long; all rounds: {factors:.2?}", factors[ROUNDS / 2]);
-    assert!(factors[ROUNDS / 2] <= 2.0);
+    println!("the 99th percentile is {:.2} times as long; all rounds: {factors:.2?}", factors[MEASUREMENT_ROUNDS / 2]);
+    assert!(factors[MEASUREMENT_ROUNDS / 2] <= 2.0);
 }

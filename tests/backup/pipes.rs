@@ -2,7 +2,7 @@
 
 use crate::support::broker::program;
 use crate::support::{Broker, secs, wait_until};
-use crate::{back_up, lines_of_type, parse_json_lines, run_ok};
+use crate::{back_up, lines_of_type, parse_json_lines, run_nightjar_ok};
 use std::fs;
 use std::io::Write as _;
 use std::net::TcpListener;
@@ -28,7 +28,7 @@ fn store_command(directory: &Path, arguments: &str) -> Command {
 }
 
 fn count_retained_in(data: &Path) -> usize {
-    lines_of_type(&parse_json_lines(&run_ok(&[&"store", &"export", &"--data", &data])), "retained").len()
+    lines_of_type(&parse_json_lines(&run_nightjar_ok(&[&"store", &"export", &"--data", &data])), "retained").len()
 }
 
 fn is_empty(directory: &Path) -> bool {

@@ -1,14 +1,14 @@
 //! An export of a damaged data directory contains all readable data, and reports the damage.
 
 use crate::support::Broker;
-use crate::{lines_of_type, parse_json_lines, run_nightjar, run_ok, write_lines};
+use crate::{lines_of_type, parse_json_lines, run_nightjar, run_nightjar_ok, write_lines};
 use serde_json::json;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Exports a damaged data directory. Returns the export and its number of retained messages.
 #[track_caller]
-fn export_damaged(data: &Path) -> (String, usize) {
+fn export_damaged_directory(data: &Path) -> (String, usize) {
     let output = run_nightjar(&[&"store", &"export", &"--data", &data]);
     let (export, output_text) = (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap());
     let lines = parse_json_lines(&export);
@@ -29,7 +29,7 @@ fn flip_bit_in_text(data: &Path, text: &str) {
     fs::write(file, bytes).unwrap();
 }
 
-fn payload(n: usize) -> String {
+fn numbered_payload(n: usize) -> String {
     format!("P{n:06}{}", "x".repeat(1_000))
 }
 
@@ -38,9 +38,9 @@ fn import_retained_messages(directory: &Path, count: usize) -> PathBuf {
     let (data, file) = (directory.join("data"), directory.join("lines"));
     write_lines(
         &file,
-        (0..count).map(|n| json!({"type": "retained", "topic": format!("r/{n}"), "payload": payload(n)})),
+        (0..count).map(|n| json!({"type": "retained", "topic": format!("r/{n}"), "payload": numbered_payload(n)})),
     );
-    run_ok(&[&"store", &"import", &file, &"--data", &data]);
+    run_nightjar_ok(&[&"store", &"import", &file, &"--data", &data]);
     data
 }
 
@@ -50,9 +50,9 @@ fn a_damaged_page_loses_only_its_own_rows() {
     // Enough messages to fill several sled segments.
     let data = import_retained_messages(directory.path(), 10_000);
     flip_bit_in_text(&data, "P000100");
-    let (export, count) = export_damaged(&data);
+    let (export, count) = export_damaged_directory(&data);
     assert!((9_800..10_000).contains(&count), "{count}");
-    let raw = run_ok(&[&"store", &"export", &"--data", &data, &"--raw"]);
+    let raw = run_nightjar_ok(&[&"store", &"export", &"--data", &data, &"--raw"]);
     assert!(raw.lines().filter(|line| line.starts_with("row ")).count() > 1_000);
     let file = directory.path().join("lines");
     fs::write(&file, export).unwrap();
@@ -65,7 +65,7 @@ fn damage_in_the_newest_segment_loses_only_later_writes() {
     let directory = tempfile::tempdir().unwrap();
     let data = import_retained_messages(directory.path(), 2_000);
     flip_bit_in_text(&data, "P001600");
-    let (_, count) = export_damaged(&data);
+    let (_, count) = export_damaged_directory(&data);
     // The rest of the 256 KiB write batch that contains the damage is also lost.
     assert!((1_600 - 256..=1_600).contains(&count), "{count}");
 }
@@ -73,15 +73,16 @@ fn damage_in_the_newest_segment_loses_only_later_writes() {
 #[test]
 fn rows_of_damaged_tables_are_recovered_from_the_journal() {
     let mut broker = Broker::with(&["store.shards=1", "store.segment_size=4MiB"]);
-    // Each stop makes a checkpoint.
+    // Each restart writes a checkpoint.
     for round in 0..3 {
         let mut publisher = broker.v311("p");
-        (round * 50..round * 50 + 50).for_each(|n| assert_eq!(publisher.retain(&format!("r/{n}"), payload(n), 1), 0));
+        (round * 50..round * 50 + 50)
+            .for_each(|n| assert_eq!(publisher.retain(&format!("r/{n}"), numbered_payload(n), 1), 0));
         broker.restart();
     }
     broker.terminate();
     flip_bit_in_text(&broker.data(), "P000010");
-    assert_eq!(export_damaged(&broker.data()).1, 150);
+    assert_eq!(export_damaged_directory(&broker.data()).1, 150);
 }
 
 #[test]
@@ -96,6 +97,7 @@ fn missing_tables_are_reported_as_damage() {
     broker.checkpoint();
     broker.terminate();
     fs::remove_dir_all(broker.data().join("sled")).unwrap();
-    let damage = format!("{:?}", lines_of_type(&parse_json_lines(&export_damaged(&broker.data()).0), "damage"));
+    let damage =
+        format!("{:?}", lines_of_type(&parse_json_lines(&export_damaged_directory(&broker.data()).0), "damage"));
     assert!(damage.contains("rows are lost"), "{damage}");
 }

@@ -1,14 +1,14 @@
 //! Scheduled backups.
 
 use crate::support::{Broker, Disk, list_files, missing, secs, wait_until};
-use crate::{run_ok, start_restored};
+use crate::{run_nightjar_ok, start_restored};
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 fn backup_status(broker: &Broker) -> Value {
     wait_until("the admin API is open", secs(10), || broker.data().join("admin.sock").exists());
-    let answer = run_ok(&[&"ctl", &"--data", &broker.data(), &"--json", &"status"]);
+    let answer = run_nightjar_ok(&[&"ctl", &"--data", &broker.data(), &"--json", &"status"]);
     serde_json::from_str::<Value>(&answer).unwrap()["backup"].clone()
 }
 

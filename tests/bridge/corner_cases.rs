@@ -3,7 +3,7 @@
 use super::support::wire::prop;
 use super::support::{Broker, Connect, Proxy, Publish, SILENCE_TIMEOUT, ms, wait_until};
 use super::{
-    WAIT_TIMEOUT, bridge_queue_length, connect_subscriber, hub_bridge_config, publish, start_bridged,
+    WAIT_TIMEOUT, bridge_queue_length, connect_subscriber, hub_bridge_config, publish, start_bridged_broker,
     wait_for_bridge_state,
 };
 use std::process::Command;
@@ -11,7 +11,7 @@ use std::process::Command;
 #[test]
 fn a_response_with_correlation_data_returns_to_the_requester() {
     let remote = Broker::start();
-    let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["# both 1"]"##, ""));
+    let broker = start_bridged_broker(&hub_bridge_config(remote.port(), r##"["# both 1"]"##, ""));
     wait_for_bridge_state(&broker, "1");
     let mut responder = connect_subscriber(remote.port(), "asked", &["ask"]);
     let mut requester = connect_subscriber(broker.port(), "answered", &["answer"]);
@@ -34,7 +34,7 @@ fn expired_messages_are_not_sent_and_the_others_are() {
     let remote = Broker::start();
     let proxy = Proxy::to(remote.port());
     proxy.down();
-    let broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["a/# out 1"]"##, "queue_age = \"2s\"\n"));
+    let broker = start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["a/# out 1"]"##, "queue_age = \"2s\"\n"));
     let mut client = broker.v5("client");
     client.publish("a/x", "stale", 1);
     std::thread::sleep(ms(2_200));
@@ -56,7 +56,8 @@ fn expired_messages_are_not_sent_and_the_others_are() {
 #[test]
 fn a_refused_dead_letter_causes_no_further_dead_letters() {
     let remote = Broker::with(&["mqtt.max_packet_size=1KiB"]);
-    let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["# out 1"]"##, "dead_letter = \"dead/\"\n"));
+    let broker =
+        start_bridged_broker(&hub_bridge_config(remote.port(), r##"["# out 1"]"##, "dead_letter = \"dead/\"\n"));
     wait_for_bridge_state(&broker, "1");
     let mut dead = connect_subscriber(broker.port(), "dead", &["dead/#"]);
     publish(broker.port(), "large", &"x".repeat(2_000), 1);
@@ -70,7 +71,7 @@ fn the_session_of_a_bridge_only_ends_with_the_bridge() {
     let remote = Broker::start();
     let proxy = Proxy::to(remote.port());
     proxy.down();
-    let broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["a/# out 1"]"##, ""));
+    let broker = start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["a/# out 1"]"##, ""));
     publish(broker.port(), "a/x", "kept", 1);
     let mut ctl = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     let ctl = ctl.args(["ctl", "--data"]).arg(broker.data()).args(["sessions", "delete", "$bridge/hub"]);
@@ -86,7 +87,7 @@ fn repeated_shutdowns_of_the_remote_cause_no_dead_letters() {
     // The remote answers every message with a DISCONNECT whose reason (0x8b or 0x97) is unrelated to that message.
     let remote = super::misbehaving::start_closing_remote(&[0x8b, 0x97]);
     let proxy = Proxy::to(remote);
-    let broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["a/# out 1"]"##, "version = \"5\"\n"));
+    let broker = start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["a/# out 1"]"##, "version = \"5\"\n"));
     publish(broker.port(), "a/x", "kept", 1);
     wait_until("the bridge has reconnected many times", WAIT_TIMEOUT, || proxy.accepted() > 12);
     assert_eq!(bridge_queue_length(&broker), 1);

@@ -4,7 +4,7 @@
 //!
 //! `NIGHTJAR_BRIDGE_ROUNDS` sets the number of rounds (default 10), and `NIGHTJAR_BRIDGE_SEED` repeats a run.
 
-use super::streams::{Guarantee, Streams, check_acknowledged_arrived, check_guarantee, number_from_env};
+use super::streams::{DeliveryGuarantee, MessageStreams, check_acknowledged_arrived, check_guarantee, number_from_env};
 use super::support::{Broker, Mosquitto, Proxy, Random, V5, V311, ms, wait_until};
 use super::{WAIT_TIMEOUT, bridge_queue_length, config_with_listener};
 use std::collections::HashSet;
@@ -16,7 +16,7 @@ const RULE_SETS: [&str; 3] =
 
 /// The fault or configuration change of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Event {
+enum RoundEvent {
     LocalCrash,
     LinkCut,
     LinkDown,
@@ -29,15 +29,15 @@ enum Event {
     ToggleThirdLink,
 }
 
-const LOCAL_FAULTS: [Event; 5] =
-    [Event::LocalCrash, Event::LinkCut, Event::LinkDown, Event::LinkStall, Event::LinkDelay];
-const CONFIG_CHANGES: [Event; 2] = [Event::NewRules, Event::NewClientId];
+const LOCAL_FAULTS: [RoundEvent; 5] =
+    [RoundEvent::LocalCrash, RoundEvent::LinkCut, RoundEvent::LinkDown, RoundEvent::LinkStall, RoundEvent::LinkDelay];
+const CONFIG_CHANGES: [RoundEvent; 2] = [RoundEvent::NewRules, RoundEvent::NewClientId];
 
 /// A remote broker that the test can crash.
 trait Remote {
     fn port(&self) -> u16;
     /// Returns the remote's delivery guarantee for the messages that it sends to the bridge.
-    fn guarantee(&self) -> Guarantee;
+    fn guarantee(&self) -> DeliveryGuarantee;
     fn crash(&mut self);
 }
 
@@ -46,8 +46,8 @@ impl Remote for Broker {
         Broker::port(self)
     }
 
-    fn guarantee(&self) -> Guarantee {
-        Guarantee::InOrder
+    fn guarantee(&self) -> DeliveryGuarantee {
+        DeliveryGuarantee::InOrder
     }
 
     fn crash(&mut self) {
@@ -64,8 +64,8 @@ impl Remote for Mosquitto {
     /// Mosquitto's guarantee is weaker in three ways. After a disconnect, it resends messages in another order. After a
     /// restart, it repeats QoS 2 messages that were in flight. It also repeats a released QoS 2 message if two
     /// connections in a row end before it has resent the PUBREL; the proxy detects that case.
-    fn guarantee(&self) -> Guarantee {
-        if self.restarts() == 0 { Guarantee::Unordered } else { Guarantee::AtLeastOnce }
+    fn guarantee(&self) -> DeliveryGuarantee {
+        if self.restarts() == 0 { DeliveryGuarantee::Unordered } else { DeliveryGuarantee::AtLeastOnce }
     }
 
     /// Stops mosquitto cleanly, which saves its database. A kill would cause losses that are not the bridge's fault.
@@ -83,8 +83,8 @@ impl Remote for MosquittoWithoutPersistence {
         self.0.port()
     }
 
-    fn guarantee(&self) -> Guarantee {
-        Guarantee::MayLose
+    fn guarantee(&self) -> DeliveryGuarantee {
+        DeliveryGuarantee::MayLose
     }
 
     fn crash(&mut self) {
@@ -107,7 +107,7 @@ fn is_connected_as(broker: &Broker, name: u64) -> bool {
     client.expect_publish().text().contains(&format!("\"crash{name}\""))
 }
 
-fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
+fn run_fault_rounds(mut remote: impl Remote, version: &str, events: &[RoundEvent]) {
     let seed = number_from_env("NIGHTJAR_BRIDGE_SEED", crate::support::seed());
     println!("seed {seed}");
     let mut random = Random(seed);
@@ -121,53 +121,53 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
     super::wait_for_bridge_state(&broker, "1");
     let (here, there) = (broker.port(), remote.port());
     let third_link = Proxy::to(there);
-    let third = events.contains(&Event::ToggleThirdLink).then(|| {
-        let third = super::start_bridged(
+    let third = events.contains(&RoundEvent::ToggleThirdLink).then(|| {
+        let third = super::start_bridged_broker(
             &(bridge_config("hub", third_link.port(), RULE_SETS[1], "")
                 + &bridge_config("site", here, RULE_SETS[1], "")),
         );
         super::wait_for_bridge_state(&third, "1");
         third
     });
-    let streams = Streams::run(&[here], &[there], || {
+    let streams = MessageStreams::run(&[here], &[there], || {
         for round in 0..number_from_env("NIGHTJAR_BRIDGE_ROUNDS", 10) {
             std::thread::sleep(ms(random.below(400)));
             let event = events[random.below(events.len() as u64) as usize];
             println!("round {round}: {event:?}");
             match event {
-                Event::LocalCrash => {
+                RoundEvent::LocalCrash => {
                     broker.kill();
                     std::thread::sleep(ms(random.below(100)));
                     broker.start_again();
                 }
-                Event::LinkCut => proxy.cut(),
-                Event::LinkDown => {
+                RoundEvent::LinkCut => proxy.cut(),
+                RoundEvent::LinkDown => {
                     proxy.down();
                     std::thread::sleep(ms(random.below(600)));
                     proxy.up();
                 }
-                Event::LinkStall => {
+                RoundEvent::LinkStall => {
                     // A half-open connection, which the bridge has to detect by itself.
                     proxy.stall();
                     std::thread::sleep(ms(random.below(2_500)));
                     proxy.cut();
                     proxy.up();
                 }
-                Event::LinkDelay => {
+                RoundEvent::LinkDelay => {
                     proxy.delay(ms(random.below(30)));
                     std::thread::sleep(ms(300));
                     proxy.delay(Duration::ZERO);
                 }
-                Event::RemoteCrash => remote.crash(),
-                Event::NewRules | Event::NewClientId => {
-                    (rules, name) = if event == Event::NewRules { (rules + 1, name) } else { (rules, name + 1) };
+                RoundEvent::RemoteCrash => remote.crash(),
+                RoundEvent::NewRules | RoundEvent::NewClientId => {
+                    (rules, name) = if event == RoundEvent::NewRules { (rules + 1, name) } else { (rules, name + 1) };
                     broker.configure(&settings(rules, name));
                     broker.reload();
                     wait_until("the bridge uses the new client ID", 8 * WAIT_TIMEOUT, || {
                         is_connected_as(&broker, name)
                     });
                 }
-                Event::ToggleThirdLink => {
+                RoundEvent::ToggleThirdLink => {
                     is_third_link_down = !is_third_link_down;
                     if is_third_link_down { third_link.down() } else { third_link.up() }
                 }
@@ -179,8 +179,8 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
         // Gives the last messages time to arrive.
         std::thread::sleep(ms(1_000));
     });
-    let Streams { out, inbound, .. } = &streams;
-    if remote.guarantee() == Guarantee::MayLose {
+    let MessageStreams { outbound: out, inbound, .. } = &streams;
+    if remote.guarantee() == DeliveryGuarantee::MayLose {
         let [there, here] = proxy.acknowledged();
         out.iter().for_each(|stream| check_acknowledged_arrived(stream, |message| !there.contains(message)));
         inbound.iter().for_each(|stream| check_acknowledged_arrived(stream, |message| here.contains(message)));
@@ -188,14 +188,14 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
     }
     let [ours, theirs] = proxy.republished();
     assert!(ours.is_empty(), "the bridge published these twice: {ours:?}");
-    // The bridge detects duplicates from two sessions or filters by their loop detection stamps. That does not work
-    // across a kill, and mosquitto adds no stamps.
-    let has_changed = events.contains(&Event::NewClientId) && remote.guarantee() != Guarantee::InOrder;
-    let guarantee = if third.is_some() || has_changed { Guarantee::AtLeastOnce } else { remote.guarantee() };
-    let again = if guarantee == Guarantee::Unordered { theirs } else { HashSet::new() };
+    // The bridge uses loop detection stamps to detect duplicates from two sessions or filters. This detection does not
+    // work across a kill, and mosquitto adds no stamps.
+    let has_changed = events.contains(&RoundEvent::NewClientId) && remote.guarantee() != DeliveryGuarantee::InOrder;
+    let guarantee = if third.is_some() || has_changed { DeliveryGuarantee::AtLeastOnce } else { remote.guarantee() };
+    let again = if guarantee == DeliveryGuarantee::Unordered { theirs } else { HashSet::new() };
     // A restarted mosquitto also repeats messages to its own subscribers.
-    let repeats_out = third.is_some() || remote.guarantee() == Guarantee::AtLeastOnce;
-    let out_guarantee = if repeats_out { Guarantee::AtLeastOnce } else { Guarantee::InOrder };
+    let repeats_out = third.is_some() || remote.guarantee() == DeliveryGuarantee::AtLeastOnce;
+    let out_guarantee = if repeats_out { DeliveryGuarantee::AtLeastOnce } else { DeliveryGuarantee::InOrder };
     out.iter().for_each(|stream| check_guarantee(stream, out_guarantee, &HashSet::new()));
     inbound.iter().for_each(|stream| check_guarantee(stream, guarantee, &again));
     wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
@@ -208,7 +208,7 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
 
 #[test]
 fn nothing_is_lost_between_two_nightjars_despite_kills_and_disconnects() {
-    run_rounds(Broker::start(), "5", &[&LOCAL_FAULTS[..], &[Event::RemoteCrash], &CONFIG_CHANGES].concat());
+    run_fault_rounds(Broker::start(), "5", &[&LOCAL_FAULTS[..], &[RoundEvent::RemoteCrash], &CONFIG_CHANGES].concat());
 }
 
 fn start_persistent_mosquitto() -> Mosquitto {
@@ -220,35 +220,35 @@ fn start_persistent_mosquitto() -> Mosquitto {
 
 #[test]
 fn nothing_is_lost_with_a_mosquitto_despite_local_kills_and_disconnects() {
-    run_rounds(start_persistent_mosquitto(), "5", &LOCAL_FAULTS);
+    run_fault_rounds(start_persistent_mosquitto(), "5", &LOCAL_FAULTS);
 }
 
 #[test]
 fn nothing_is_lost_with_a_mosquitto_despite_new_rules_and_client_ids() {
-    run_rounds(start_persistent_mosquitto(), "5", &[&LOCAL_FAULTS[..], &CONFIG_CHANGES].concat());
+    run_fault_rounds(start_persistent_mosquitto(), "5", &[&LOCAL_FAULTS[..], &CONFIG_CHANGES].concat());
 }
 
 #[test]
 fn nothing_is_lost_in_a_ring_with_a_mosquitto() {
-    run_rounds(
+    run_fault_rounds(
         start_persistent_mosquitto(),
         "5",
-        &[&LOCAL_FAULTS[..], &[Event::ToggleThirdLink], &CONFIG_CHANGES].concat(),
+        &[&LOCAL_FAULTS[..], &[RoundEvent::ToggleThirdLink], &CONFIG_CHANGES].concat(),
     );
 }
 
 #[test]
 fn nothing_is_lost_with_a_mosquitto_despite_restarts_of_both_brokers() {
-    run_rounds(start_persistent_mosquitto(), "3.1.1", &[&LOCAL_FAULTS[..], &[Event::RemoteCrash]].concat());
+    run_fault_rounds(start_persistent_mosquitto(), "3.1.1", &[&LOCAL_FAULTS[..], &[RoundEvent::RemoteCrash]].concat());
 }
 
-/// Messages that mosquitto acknowledged but did not save are its own loss. The bridge must not lose any that one side
-/// has not acknowledged.
+/// Mosquitto may lose messages that it acknowledged but did not save. The bridge must not lose any message that the
+/// receiving side has not acknowledged.
 #[test]
 fn the_bridge_loses_nothing_when_mosquitto_is_killed() {
-    run_rounds(
+    run_fault_rounds(
         MosquittoWithoutPersistence(start_persistent_mosquitto()),
         "3.1.1",
-        &[&LOCAL_FAULTS[..], &[Event::RemoteCrash; 3]].concat(),
+        &[&LOCAL_FAULTS[..], &[RoundEvent::RemoteCrash; 3]].concat(),
     );
 }

@@ -6,7 +6,7 @@ use super::support::{
 };
 use super::{
     WAIT_TIMEOUT, bridge_queue_length, config_with_listener, connect_subscriber, expect_payloads, hub_bridge_config,
-    metric_value, publish, start_bridged, wait_for_bridge_state,
+    metric_value, publish, start_bridged_broker, wait_for_bridge_state,
 };
 use std::collections::HashMap;
 
@@ -27,7 +27,7 @@ fn f44_the_backlog_respects_the_receive_maximum_of_the_remote() {
     for maximum in [5, 1, 65_535] {
         let remote = Broker::with(&[&format!("mqtt.receive_maximum={maximum}")]);
         let port = crate::support::broker::free_port();
-        let broker = start_bridged(&hub_bridge_config(port, r##"["t/# out 2"]"##, "client_id = \"theirs\"\n"));
+        let broker = start_bridged_broker(&hub_bridge_config(port, r##"["t/# out 2"]"##, "client_id = \"theirs\"\n"));
         let mut client = broker.v5("client");
         for number in 0..200 {
             client.publish("t/1", number.to_string(), 1);
@@ -50,7 +50,7 @@ fn f44_the_backlog_respects_the_receive_maximum_of_the_remote() {
 fn f45_the_backlog_is_sent_without_new_messages() {
     let mosquitto = Mosquitto::start();
     let proxy = Proxy::to(mosquitto.port());
-    let broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["t/# out 1"]"##, ""));
+    let broker = start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["t/# out 1"]"##, ""));
     wait_for_bridge_state(&broker, "1");
     proxy.down();
     wait_for_bridge_state(&broker, "0");
@@ -135,12 +135,12 @@ fn f46_a_two_way_bridge_on_the_same_topics_does_not_loop() {
     for version in ["3.1.1", "5"] {
         let lines = format!("version = \"{version}\"\n");
         let mosquitto = Mosquitto::start();
-        let broker = start_bridged(&hub_bridge_config(mosquitto.port(), rule, &lines));
+        let broker = start_bridged_broker(&hub_bridge_config(mosquitto.port(), rule, &lines));
         wait_for_bridge_state(&broker, "1");
         expect_one_copy_on_each_side("mosquitto", broker.port(), mosquitto.port());
 
         let remote = Broker::configured(&config_with_listener(""), &[]);
-        let broker = start_bridged(&hub_bridge_config(remote.port(), rule, &lines));
+        let broker = start_bridged_broker(&hub_bridge_config(remote.port(), rule, &lines));
         wait_for_bridge_state(&broker, "1");
         expect_one_copy_on_each_side("one", broker.port(), remote.port());
         // Add a bridge in the opposite direction, so that both brokers have one.
@@ -162,7 +162,7 @@ fn f47_retained_messages_arrive_under_the_local_prefix() {
         let mut there = mosquitto.client(V5, "there");
         there.retain("s/1", "x", 1);
         let lines = format!("version = \"{version}\"\n");
-        let broker = start_bridged(&hub_bridge_config(proxy.port(), r#"["s/# in 1 site/ \"\""]"#, &lines));
+        let broker = start_bridged_broker(&hub_bridge_config(proxy.port(), r#"["s/# in 1 site/ \"\""]"#, &lines));
         let retained = |payload: &str| {
             wait_until("the message is retained under the local prefix", WAIT_TIMEOUT, || {
                 let mut late_subscriber = connect_subscriber(broker.port(), "late", &["#"]);
@@ -193,7 +193,8 @@ fn f48_the_retain_flag_is_forwarded() {
     for version in ["3.1.1", "5"] {
         let mosquitto = Mosquitto::start();
         let rules = r#"["test out 1", "tset in 1"]"#;
-        let broker = start_bridged(&hub_bridge_config(mosquitto.port(), rules, &format!("version = \"{version}\"\n")));
+        let broker =
+            start_bridged_broker(&hub_bridge_config(mosquitto.port(), rules, &format!("version = \"{version}\"\n")));
         wait_for_bridge_state(&broker, "1");
         let cases = [("test", broker.v5("out"), mosquitto.port()), ("tset", mosquitto.client(V5, "in"), broker.port())];
         for (topic, mut client, other) in cases {
@@ -221,7 +222,7 @@ fn f49_a_full_queue_recovers() {
         let proxy = Proxy::to(remote.port());
         proxy.down();
         let lines = format!("{limit}queue_overflow = \"{policy}\"\n");
-        let mut broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["t/# out 1"]"##, &lines));
+        let mut broker = start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["t/# out 1"]"##, &lines));
         let mut client = broker.v5("client");
         for number in 0..150 {
             client.publish("t/x", number.to_string(), 1);
@@ -244,11 +245,11 @@ fn f49_a_full_queue_recovers() {
         publish(broker.port(), "t/x", "after a restart", 1);
         there.expect_payload("after a restart");
     }
-    // With a limit in bytes: the newest messages are kept in order, and new ones follow.
+    // With a queue limit in bytes, the bridge keeps the newest messages in order, and later messages follow them.
     let remote = Broker::start();
     let proxy = Proxy::to(remote.port());
     proxy.down();
-    let broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["t/# out 1"]"##, "queue_bytes = 10000\n"));
+    let broker = start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["t/# out 1"]"##, "queue_bytes = 10000\n"));
     let mut client = broker.v5("client");
     for number in 0..150 {
         client.publish("t/x", format!("{number:0200}"), 1);
@@ -270,7 +271,7 @@ fn f50_the_state_topics_show_the_connection() {
     let mut mosquitto = Mosquitto::with("persistence true\npersistence_location {folder}/\n");
     let proxy = Proxy::to(mosquitto.port());
     let lines = "client_id = \"ours\"\nkeep_alive = \"1s\"\n";
-    let mut broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["t/# both 1"]"##, lines));
+    let mut broker = start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["t/# both 1"]"##, lines));
     let here = |broker: &Broker, state: &str| wait_for_bridge_state(broker, state);
     let there = |mosquitto: &Mosquitto, state: &str| {
         wait_until(&format!("the remote says {state}"), WAIT_TIMEOUT, || {
@@ -326,7 +327,7 @@ fn f68_an_invalid_address_is_reported_before_the_start() {
         );
     }
     // An unreachable but valid address only affects its own bridge.
-    let broker = start_bridged(
+    let broker = start_bridged_broker(
         "[bridges.hub]\naddress = \"mqtt://no-such-host.invalid:1\"\ntopics = [\"#\"]\nretry_base = \"100ms\"\n",
     );
     broker.wait_log(&["cannot reach the remote broker", "no-such-host.invalid"]);

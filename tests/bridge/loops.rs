@@ -26,25 +26,29 @@ fn test_duration() -> Duration {
 }
 
 /// A subscriber that counts how often it receives each message.
-struct Collector {
+struct CountingSubscriber {
     client: Client,
-    messages: BTreeMap<String, usize>,
-    count: usize,
+    counts_by_message: BTreeMap<String, usize>,
+    total_count: usize,
 }
 
-impl Collector {
+impl CountingSubscriber {
     fn connect(port: u16) -> Self {
-        Self { client: connect_subscriber(port, "counts", &["loop/#"]), messages: BTreeMap::new(), count: 0 }
+        Self {
+            client: connect_subscriber(port, "counts", &["loop/#"]),
+            counts_by_message: BTreeMap::new(),
+            total_count: 0,
+        }
     }
 
     /// Reads until the connection is idle. `timeout` maps the number of messages received so far to the idle time.
-    fn read(&mut self, timeout: impl Fn(usize) -> Duration) {
+    fn read_until_idle(&mut self, timeout: impl Fn(usize) -> Duration) {
         loop {
-            match self.client.read_packet(timeout(self.count)) {
+            match self.client.read_packet(timeout(self.total_count)) {
                 Read::Packet(Packet::Publish(publish)) => {
                     let payload = String::from_utf8_lossy(&publish.payload).into_owned();
-                    *self.messages.entry(format!("{} {payload}", publish.topic)).or_insert(0) += 1;
-                    self.count += 1;
+                    *self.counts_by_message.entry(format!("{} {payload}", publish.topic)).or_insert(0) += 1;
+                    self.total_count += 1;
                 }
                 Read::Packet(_) => {}
                 Read::Timeout => return,
@@ -55,11 +59,11 @@ impl Collector {
 }
 
 /// Publishes on every broker for a while, at every QoS, with and without retain. Expects each message once at every
-/// broker. `may_repeat` tolerates a few duplicate retained messages: before MQTT 5, a bridge cannot distinguish one
-/// that was queued at the remote from a new one.
+/// broker. `may_repeat` tolerates a few duplicate retained messages: before MQTT 5, a bridge cannot distinguish a
+/// retained message that was queued at the remote from a new one.
 #[track_caller]
 fn expect_each_message_once(ports: &[u16], may_repeat: bool) {
-    let mut seen: Vec<Collector> = ports.iter().map(|port| Collector::connect(*port)).collect();
+    let mut seen: Vec<CountingSubscriber> = ports.iter().map(|port| CountingSubscriber::connect(*port)).collect();
     let mut publishers: Vec<Client> =
         ports.iter().map(|port| super::support::mosquitto::open(*port, &Connect::v5("publishes"))).collect();
     let (begin, mut expected) = (Instant::now(), Vec::new());
@@ -79,15 +83,15 @@ fn expect_each_message_once(ports: &[u16], may_repeat: bool) {
                 }
             }
         }
-        seen.iter_mut().for_each(|seen| seen.read(|_| ms(5)));
+        seen.iter_mut().for_each(|seen| seen.read_until_idle(|_| ms(5)));
     }
     println!("{} messages, each on {} brokers", expected.len(), ports.len());
     let mut wanted = BTreeMap::new();
     expected.iter().for_each(|message| *wanted.entry(message.clone()).or_insert(0) += 1);
     for (broker_index, seen) in seen.iter_mut().enumerate() {
         // Wait for all messages, then check that no more arrive.
-        seen.read(|count| if count < expected.len() { WAIT_TIMEOUT } else { SILENCE_TIMEOUT * 5 });
-        let Collector { messages, count, .. } = seen;
+        seen.read_until_idle(|count| if count < expected.len() { WAIT_TIMEOUT } else { SILENCE_TIMEOUT * 5 });
+        let CountingSubscriber { counts_by_message: messages, total_count: count, .. } = seen;
         let is_repeated = |(message, times): &(&String, &usize)| {
             may_repeat && message.starts_with("loop/kept") && messages.get(*message) == Some(&(**times + 1))
         };
@@ -124,7 +128,7 @@ fn wait_for_loop_detection(brokers: &[&Broker], version: &str) {
 }
 
 /// Tests three brokers in a ring, each with a bridge to the next.
-fn run_ring(version: &str) {
+fn run_ring_of_three(version: &str) {
     let lines = format!("version = \"{version}\"");
     let (first, second, third) = (start_nightjar(""), start_nightjar(""), start_nightjar(""));
     for (from, to) in [(&first, &second), (&second, &third), (&third, &first)] {
@@ -145,12 +149,12 @@ fn run_ring(version: &str) {
 
 #[test]
 fn a_ring_of_three_delivers_once_with_mqtt_5() {
-    run_ring("5");
+    run_ring_of_three("5");
 }
 
 #[test]
 fn a_ring_of_three_delivers_once_with_mqtt_3_1_1() {
-    run_ring("3.1.1");
+    run_ring_of_three("3.1.1");
 }
 
 /// Tests a broker that has two bridges to the same hub.
@@ -282,20 +286,20 @@ fn count_deliveries_after_link_outage(hub: u16, version: &str) -> Vec<usize> {
     wait_until("both bridges are connected", WAIT_TIMEOUT, || second.log().matches("connected bridge=").count() > 1);
     link.down();
     wait_for_bridge_state(&second, "0");
-    let mut seen = [hub, first.port(), second.port()].map(Collector::connect);
+    let mut seen = [hub, first.port(), second.port()].map(CountingSubscriber::connect);
     publish(hub, "loop/hub", "waits", 2);
     publish(second.port(), "loop/second", "waits", 2);
     // Wait longer than `loop_window`.
     std::thread::sleep(ms(2_200));
     link.up();
     wait_for_bridge_state(&second, "1");
-    let count = |seen: &mut Collector| {
-        seen.read(|count| match count {
+    let count = |seen: &mut CountingSubscriber| {
+        seen.read_until_idle(|count| match count {
             0 | 1 => WAIT_TIMEOUT,
             2..100 => SILENCE_TIMEOUT * 5,
             _ => panic!("messages are looping"),
         });
-        seen.count
+        seen.total_count
     };
     seen.iter_mut().map(count).collect()
 }

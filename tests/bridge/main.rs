@@ -28,7 +28,7 @@ use support::{Broker, Client, Connect, WAIT_TIMEOUT, wait_until};
 
 /// Starts a broker with these bridge tables.
 #[track_caller]
-fn start_bridged(tables: &str) -> Broker {
+fn start_bridged_broker(tables: &str) -> Broker {
     Broker::configured(&config_with_listener(tables), &[])
 }
 

@@ -15,7 +15,7 @@ use std::fs;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-const WINDOW: usize = 1_000;
+const INFLIGHT_WINDOW: usize = 1_000;
 
 /// Microseconds of processor time that a process has used.
 fn cpu_micros(pid: u32) -> u64 {
@@ -38,7 +38,7 @@ enum MeasuredBroker {
 }
 
 impl MeasuredBroker {
-    fn nightjar(remote: u16) -> Self {
+    fn start_nightjar(remote: u16) -> Self {
         let table = format!(
             "[bridges.hub]\naddress = \"mqtt://127.0.0.1:{remote}\"\ntopics = [\"a/# out 1\"]\nretry_base = \"100ms\"\n\
              retry_cap = \"200ms\"\nmax_inflight = {}\nversion = \"{}\"\nqueue_messages = \"unlimited\"\nqueue_bytes = \
@@ -51,7 +51,7 @@ impl MeasuredBroker {
         Self::Nightjar(broker)
     }
 
-    fn mosquitto(remote: u16) -> Self {
+    fn start_mosquitto(remote: u16) -> Self {
         let name = if mqtt_version() == "5" { "mqttv50" } else { "mqttv311" };
         let lines = format!("topic a/# out 1\ncleansession false\nbridge_protocol_version {name}\n");
         let limits = "max_queued_messages 0\nmax_inflight_messages 1000\nset_tcp_nodelay true\nsys_interval 1\n";
@@ -83,20 +83,20 @@ fn start_remote() -> Mosquitto {
 #[test]
 #[ignore = "benchmark: takes minutes and needs an idle machine"]
 fn measure_processor_time_and_latency() {
-    const COUNT: u64 = 200_000;
+    const MESSAGE_COUNT: u64 = 200_000;
     for round in 0..3 {
         for name in ["nightjar", "mosquitto"] {
             let remote = start_remote();
             let middle = if name == "nightjar" {
-                MeasuredBroker::nightjar(remote.port())
+                MeasuredBroker::start_nightjar(remote.port())
             } else {
-                MeasuredBroker::mosquitto(remote.port())
+                MeasuredBroker::start_mosquitto(remote.port())
             };
             let (port, pid) = (middle.port(), middle.pid());
             let before = cpu_micros(pid);
-            let load = || drop(std::thread::spawn(move || publish(port, "a/load", COUNT, WINDOW)));
-            let time = receive(remote.port(), "a/load", COUNT, true, load);
-            let each = (cpu_micros(pid) - before) as f64 / COUNT as f64;
+            let load = || drop(std::thread::spawn(move || publish(port, "a/load", MESSAGE_COUNT, INFLIGHT_WINDOW)));
+            let time = receive(remote.port(), "a/load", MESSAGE_COUNT, true, load);
+            let each = (cpu_micros(pid) - before) as f64 / MESSAGE_COUNT as f64;
             // Measure the latency to the remote with one message at a time.
             let mut seen = super::connect_subscriber(remote.port(), "seen", &["a/one"]);
             let mut client = super::support::mosquitto::open(port, &super::support::Connect::v311("one"));
@@ -111,7 +111,7 @@ fn measure_processor_time_and_latency() {
             times.sort();
             println!(
                 "round {round} {name}: {:.0} msg/s, {each:.2} us a message, latency p50 {:?} p99 {:?}",
-                messages_per_second(COUNT, time),
+                messages_per_second(MESSAGE_COUNT, time),
                 times[250],
                 times[495]
             );
@@ -125,7 +125,7 @@ fn measure_a_backlog_of_a_million() {
     let count: u64 = std::env::var("MEASURE_BACKLOG").map_or(1_000_000, |count| count.parse().unwrap());
     for round in 0..2 {
         let remote = start_remote();
-        let direct = messages_per_second(count, publish(remote.port(), "a/direct", count, WINDOW).time);
+        let direct = messages_per_second(count, publish(remote.port(), "a/direct", count, INFLIGHT_WINDOW).time);
         println!(
             "round {round}: directly {direct:.0} msg/s, {:.2} us a message at the remote",
             cpu_micros(remote.pid()) as f64 / count as f64
@@ -133,12 +133,15 @@ fn measure_a_backlog_of_a_million() {
         for name in ["nightjar", "mosquitto"] {
             let mut remote = start_remote();
             let port = remote.port();
-            let middle =
-                if name == "nightjar" { MeasuredBroker::nightjar(port) } else { MeasuredBroker::mosquitto(port) };
+            let middle = if name == "nightjar" {
+                MeasuredBroker::start_nightjar(port)
+            } else {
+                MeasuredBroker::start_mosquitto(port)
+            };
             remote.kill();
             std::thread::sleep(ms(500));
-            let enqueue = messages_per_second(count, publish(middle.port(), "a/load", count, WINDOW).time);
-            // Gives the disk time to write.
+            let enqueue = messages_per_second(count, publish(middle.port(), "a/load", count, INFLIGHT_WINDOW).time);
+            // Give the broker time to write the backlog to disk.
             std::thread::sleep(secs(10));
             let (pid, waiting) = (middle.pid(), resident_kib(middle.pid()));
             let before = cpu_micros(pid);

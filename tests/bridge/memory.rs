@@ -2,12 +2,12 @@
 //! rules or client ID.
 
 use super::misbehaving::{read_packet, start_fake_remote};
-use super::streams::{Guarantee, Streams, check_guarantee};
+use super::streams::{DeliveryGuarantee, MessageStreams, check_guarantee};
 use super::support::wire::prop;
 use super::support::{Broker, Connect, Mosquitto, Proxy, Publish, Read, SILENCE_TIMEOUT, ms, wait_until};
 use super::{
     WAIT_TIMEOUT, bridge_queue_length, config_with_listener, connect_subscriber, expect_payloads, hub_bridge_config,
-    publish, start_bridged, wait_for_bridge_state,
+    publish, start_bridged_broker, wait_for_bridge_state,
 };
 use std::collections::HashSet;
 use std::io::Write as _;
@@ -36,7 +36,7 @@ pub(crate) fn expect_retained_value<const N: usize>(ports: [u16; N], topic: &str
 #[test]
 fn a_hub_that_lost_power_gets_the_newer_value_again() {
     let mut remote = Mosquitto::with("persistence true\npersistence_location {folder}/\n");
-    let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["t/# both 1"]"##, ""));
+    let broker = start_bridged_broker(&hub_bridge_config(remote.port(), r##"["t/# both 1"]"##, ""));
     let ports = [broker.port(), remote.port()];
     wait_for_bridge_state(&broker, "1");
     let mut client = broker.v5("client");
@@ -56,7 +56,7 @@ fn a_hub_that_lost_power_gets_the_newer_value_again() {
 #[test]
 fn a_hub_that_lost_power_does_not_resurrect_stale_values_of_its_own_clients() {
     let mut remote = Mosquitto::with("persistence true\npersistence_location {folder}/\n");
-    let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["t/# both 1"]"##, ""));
+    let broker = start_bridged_broker(&hub_bridge_config(remote.port(), r##"["t/# both 1"]"##, ""));
     let ports = [broker.port(), remote.port()];
     wait_for_bridge_state(&broker, "1");
     for topic in ["t/changed", "t/deleted"] {
@@ -79,7 +79,7 @@ fn a_hub_that_lost_power_does_not_resurrect_stale_values_of_its_own_clients() {
 fn local_expiry_does_not_delete_a_value_that_the_remote_has_renewed() {
     let remote = Mosquitto::start();
     let proxy = Proxy::to(remote.port());
-    let broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["t/# both 1"]"##, ""));
+    let broker = start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["t/# both 1"]"##, ""));
     wait_for_bridge_state(&broker, "1");
     let (mut here, mut device) = (connect_subscriber(broker.port(), "here", &["t/#"]), remote.client(5, "device"));
     let online = |qos, expiry| Publish { retain: true, ..Publish::new("t/x", "online").qos(qos).prop(expiry) };
@@ -97,19 +97,20 @@ fn local_expiry_does_not_delete_a_value_that_the_remote_has_renewed() {
 
 #[test]
 fn a_truncated_replay_does_not_overwrite_newer_values_at_the_remote() {
-    const COUNT: usize = 150;
+    const TOPIC_COUNT: usize = 150;
     let remote = Mosquitto::with("max_queued_messages 100\nset_tcp_nodelay true\n");
     let proxy = Proxy::to(remote.port());
-    let broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["t/# both 1"]"##, "receive_maximum = 10\n"));
+    let broker =
+        start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["t/# both 1"]"##, "receive_maximum = 10\n"));
     wait_for_bridge_state(&broker, "1");
     let mut client = broker.v5("client");
-    (0..COUNT).for_each(|number| assert_eq!(client.retain(&format!("t/{number}"), "old", 1), 0));
+    (0..TOPIC_COUNT).for_each(|number| assert_eq!(client.retain(&format!("t/{number}"), "old", 1), 0));
     wait_until("all are there", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     proxy.down();
     wait_for_bridge_state(&broker, "0");
     let mut there = remote.client(5, "there");
-    (0..COUNT).for_each(|number| assert_eq!(there.retain(&format!("t/{number}"), "new", 1), 0));
-    let mut last = connect_subscriber(remote.port(), "last", &[&format!("t/{}", COUNT - 1)]);
+    (0..TOPIC_COUNT).for_each(|number| assert_eq!(there.retain(&format!("t/{number}"), "new", 1), 0));
+    let mut last = connect_subscriber(remote.port(), "last", &[&format!("t/{}", TOPIC_COUNT - 1)]);
     last.expect_payload("new");
     proxy.up();
     expect_retained_value([broker.port(), remote.port()], "t/0", Some("new"));
@@ -122,7 +123,7 @@ fn a_locally_expired_value_is_not_restored_from_the_remote() {
     for version in ["5", "3.1.1"] {
         let remote = Mosquitto::start();
         let proxy = Proxy::to(remote.port());
-        let broker = start_bridged(&hub_bridge_config(
+        let broker = start_bridged_broker(&hub_bridge_config(
             proxy.port(),
             r##"["t/# both 1"]"##,
             &format!("version = \"{version}\"\n"),
@@ -176,7 +177,7 @@ fn the_session_of_an_old_client_id_is_drained_before_it_ends() {
 fn a_parallel_qos_0_bridge_does_not_suppress_qos_1_messages() {
     let remote = Broker::start();
     let all = hub_bridge_config(remote.port(), r##"["# in 0"]"##, "").replace("bridges.hub", "bridges.all");
-    let broker = start_bridged(&(all + &hub_bridge_config(remote.port(), r##"["alarm/# in 1"]"##, "")));
+    let broker = start_bridged_broker(&(all + &hub_bridge_config(remote.port(), r##"["alarm/# in 1"]"##, "")));
     wait_for_bridge_state(&broker, "1");
     wait_until("both bridges are connected", WAIT_TIMEOUT, || broker.log().matches("connected bridge=").count() > 1);
     let offline = Connect::v5("away").persistent();
@@ -193,19 +194,19 @@ fn a_parallel_qos_0_bridge_does_not_suppress_qos_1_messages() {
 }
 
 /// Reconfigures the bridge three times under steady load. `lines` returns the configuration for each step.
-fn reconfigure_under_load(remote: u16, inbound: Guarantee, lines: impl Fn(usize) -> String) {
+fn reconfigure_under_load(remote: u16, inbound: DeliveryGuarantee, lines: impl Fn(usize) -> String) {
     let broker = Broker::configured(&config_with_listener(&lines(0)), &[]);
     wait_for_bridge_state(&broker, "1");
     let mut state = connect_subscriber(broker.port(), "state", &["$SYS/broker/connection/hub/state"]);
     state.expect_payload("1");
-    let streams = Streams::run(&[broker.port()], &[remote], || {
+    let streams = MessageStreams::run(&[broker.port()], &[remote], || {
         for number in 1..=3 {
             broker.configure(&config_with_listener(&lines(number)));
             broker.reload();
             while state.expect_publish().payload != b"1" {}
         }
     });
-    streams.out.iter().for_each(|stream| check_guarantee(stream, Guarantee::InOrder, &HashSet::new()));
+    streams.outbound.iter().for_each(|stream| check_guarantee(stream, DeliveryGuarantee::InOrder, &HashSet::new()));
     streams.inbound.iter().for_each(|stream| check_guarantee(stream, inbound, &HashSet::new()));
     streams.check_retained_values(&[broker.port(), remote]);
 }
@@ -217,7 +218,9 @@ fn start_unlimited_mosquitto() -> Mosquitto {
 #[test]
 fn changing_the_client_id_loses_nothing_under_load() {
     let (nightjar, mosquitto) = (Broker::start(), start_unlimited_mosquitto());
-    for (port, inbound) in [(nightjar.port(), Guarantee::InOrder), (mosquitto.port(), Guarantee::AtLeastOnce)] {
+    for (port, inbound) in
+        [(nightjar.port(), DeliveryGuarantee::InOrder), (mosquitto.port(), DeliveryGuarantee::AtLeastOnce)]
+    {
         reconfigure_under_load(port, inbound, |name| {
             hub_bridge_config(port, r##"["# both 2"]"##, &format!("client_id = \"n{name}\""))
         });
@@ -228,7 +231,7 @@ fn changing_the_client_id_loses_nothing_under_load() {
 fn a_rule_that_replaces_another_loses_nothing_under_load() {
     let remote = Broker::start();
     let rules = [r##"["# both 2"]"##, r##"["out/# out 2", "in/# in 2", "in/+ in 1"]"##];
-    reconfigure_under_load(remote.port(), Guarantee::InOrder, |number| {
+    reconfigure_under_load(remote.port(), DeliveryGuarantee::InOrder, |number| {
         hub_bridge_config(remote.port(), rules[number % 2], "")
     });
 }
@@ -238,7 +241,7 @@ fn messages_retained_around_a_reconnect_arrive_once() {
     for version in ["5", "3.1.1"] {
         let remote = start_unlimited_mosquitto();
         let proxy = Proxy::to(remote.port());
-        let broker = start_bridged(&hub_bridge_config(
+        let broker = start_bridged_broker(&hub_bridge_config(
             proxy.port(),
             r##"["t/# both 1"]"##,
             &format!("version = \"{version}\"\n"),
@@ -268,7 +271,7 @@ fn messages_retained_around_a_reconnect_arrive_once() {
 fn a_qos_0_value_is_not_overwritten_by_older_queued_values() {
     let remote = start_unlimited_mosquitto();
     let proxy = Proxy::to(remote.port());
-    let broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["t/# in 1"]"##, "receive_maximum = 5\n"));
+    let broker = start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["t/# in 1"]"##, "receive_maximum = 5\n"));
     wait_for_bridge_state(&broker, "1");
     proxy.down();
     wait_for_bridge_state(&broker, "0");
@@ -283,7 +286,7 @@ fn a_qos_0_value_is_not_overwritten_by_older_queued_values() {
 #[test]
 fn overlapping_rules_forward_a_retained_message_once_even_after_a_change() {
     for version in ["5", "3.1.1"] {
-        let (remote, broker) = (Mosquitto::start(), start_bridged(""));
+        let (remote, broker) = (Mosquitto::start(), start_bridged_broker(""));
         broker.v5("client").retain("t/here", "ours", 2);
         remote.client(5, "client").retain("t/there", "theirs", 2);
         let (mut here, mut there) = (
@@ -319,7 +322,8 @@ fn overlapping_rules_forward_a_retained_message_once_even_after_a_change() {
 fn values_that_a_full_queue_has_dropped_are_sent_again_and_no_others() {
     let remote = Mosquitto::start();
     let proxy = Proxy::to(remote.port());
-    let mut broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["t/# both 1"]"##, "queue_messages = 10\n"));
+    let mut broker =
+        start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["t/# both 1"]"##, "queue_messages = 10\n"));
     wait_for_bridge_state(&broker, "1");
     let mut client = broker.v5("client");
     for topic in ["t/same", "t/changed"] {
@@ -353,7 +357,8 @@ fn values_that_a_full_queue_has_dropped_are_sent_again_and_no_others() {
 fn an_acknowledgement_delayed_by_a_large_message_does_not_time_out() {
     let remote = Broker::start();
     let proxy = Proxy::to(remote.port());
-    let broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["t/# both 1"]"##, "ack_timeout = \"1s\"\n"));
+    let broker =
+        start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["t/# both 1"]"##, "ack_timeout = \"1s\"\n"));
     wait_for_bridge_state(&broker, "1");
     let mut here = connect_subscriber(broker.port(), "here", &["t/large"]);
     // The proxy forwards 16 KiB per delay.
@@ -368,7 +373,7 @@ fn an_acknowledgement_delayed_by_a_large_message_does_not_time_out() {
 #[test]
 fn removing_a_bridge_ends_its_remote_session_with_mqtt_3_1_1() {
     let remote = Broker::start();
-    let broker = start_bridged(&hub_bridge_config(
+    let broker = start_bridged_broker(&hub_bridge_config(
         remote.port(),
         r##"["t/# both 1"]"##,
         "version = \"3.1.1\"\nclient_id = \"gone\"\n",
@@ -391,7 +396,7 @@ fn two_remotes_do_not_share_packet_identifiers() {
         })
     };
     let [first, second] = [remote().0, remote().0];
-    let broker = start_bridged("");
+    let broker = start_bridged_broker("");
     let mut here = connect_subscriber(broker.port(), "here", &["t"]);
     let addresses = format!("[\"mqtt://127.0.0.1:{first}\", \"mqtt://127.0.0.1:{second}\"]");
     let table = hub_bridge_config(first, r#"["t in 2"]"#, "version = \"3.1.1\"\nround_robin = true\n");
@@ -404,9 +409,9 @@ fn two_remotes_do_not_share_packet_identifiers() {
 fn a_faster_qos_0_path_does_not_suppress_retained_qos_1_messages_for_offline_clients() {
     let origin = Broker::start();
     let slow = Proxy::to(origin.port());
-    let middle = start_bridged(&hub_bridge_config(slow.port(), r##"["alarm/# in 1"]"##, ""));
+    let middle = start_bridged_broker(&hub_bridge_config(slow.port(), r##"["alarm/# in 1"]"##, ""));
     let direct = hub_bridge_config(origin.port(), r##"["alarm/# in 0"]"##, "").replace("bridges.hub", "bridges.direct");
-    let broker = start_bridged(&(direct + &hub_bridge_config(middle.port(), r##"["alarm/# in 1"]"##, "")));
+    let broker = start_bridged_broker(&(direct + &hub_bridge_config(middle.port(), r##"["alarm/# in 1"]"##, "")));
     [&middle, &broker].into_iter().for_each(|broker| wait_for_bridge_state(broker, "1"));
     connect_subscriber(broker.port(), "state", &["$SYS/broker/connection/direct/state"])
         .recv_where("state 1", |packet| {
@@ -433,7 +438,7 @@ fn a_faster_qos_0_path_does_not_suppress_retained_qos_1_messages_for_offline_cli
 #[test]
 fn a_value_published_after_a_restart_replaces_one_with_a_future_timestamp() {
     let remote = Broker::start();
-    let mut broker = start_bridged(&hub_bridge_config(remote.port(), r##"["t/# both 1"]"##, ""));
+    let mut broker = start_bridged_broker(&hub_bridge_config(remote.port(), r##"["t/# both 1"]"##, ""));
     wait_for_bridge_state(&broker, "1");
     // Imitate a bridge whose clock is an hour ahead. The stamp's last field is the checksum of the payload.
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
@@ -455,7 +460,7 @@ fn a_value_published_after_a_restart_replaces_one_with_a_future_timestamp() {
 #[test]
 fn a_rule_that_is_widened_does_not_send_its_values_again() {
     let remote = Mosquitto::start();
-    let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["t/# out 1"]"##, ""));
+    let broker = start_bridged_broker(&hub_bridge_config(remote.port(), r##"["t/# out 1"]"##, ""));
     wait_for_bridge_state(&broker, "1");
     let (mut client, mut there) = (broker.v5("client"), connect_subscriber(remote.port(), "there", &["#"]));
     client.retain("t/x", "once", 1);
@@ -472,8 +477,11 @@ fn a_rule_that_is_widened_does_not_send_its_values_again() {
 fn a_value_forwarded_with_retain_dropped_is_not_repeated_on_reconnect() {
     let remote = Mosquitto::start();
     let proxy = Proxy::to(remote.port());
-    let broker =
-        start_bridged(&hub_bridge_config(proxy.port(), r##"["t/# in 2 retain=drop"]"##, "version = \"3.1.1\"\n"));
+    let broker = start_bridged_broker(&hub_bridge_config(
+        proxy.port(),
+        r##"["t/# in 2 retain=drop"]"##,
+        "version = \"3.1.1\"\n",
+    ));
     wait_for_bridge_state(&broker, "1");
     let mut here = connect_subscriber(broker.port(), "here", &["t/#"]);
     remote.client(5, "there").retain("t/door", "open", 2);

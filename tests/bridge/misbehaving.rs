@@ -2,7 +2,7 @@
 
 use super::support::broker::free_port;
 use super::support::{Broker, Proxy, SILENCE_TIMEOUT, ms, secs, wait_until};
-use super::{WAIT_TIMEOUT, bridge_queue_length, connect_subscriber, hub_bridge_config, publish, start_bridged};
+use super::{WAIT_TIMEOUT, bridge_queue_length, connect_subscriber, hub_bridge_config, publish, start_bridged_broker};
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
@@ -86,7 +86,7 @@ fn expect_local_clients_served(broker: &Broker) {
 #[test]
 fn malformed_packets_from_a_remote_do_not_exhaust_memory() {
     let malformed: [&'static [u8]; 7] = [
-        // A CONNACK, a PUBACK and a PUBLISH that each announce 256 MB.
+        // These packets, a CONNACK, a PUBACK and a PUBLISH, each announce 256 MB.
         &[0x20, 0xff, 0xff, 0xff, 0x7f],
         &[0x20, 3, 0, 0, 0, 0x40, 0xff, 0xff, 0xff, 0x7f],
         &[0x20, 3, 0, 0, 0, 0x32, 0xff, 0xff, 0xff, 0x7f, 0, 1, b'a', 0, 1],
@@ -108,8 +108,11 @@ fn malformed_packets_from_a_remote_do_not_exhaust_memory() {
             }
         }
     });
-    let broker =
-        start_bridged(&hub_bridge_config(port, r##"["a/# both 1"]"##, "version = \"5\"\nconnect_timeout = \"1s\"\n"));
+    let broker = start_bridged_broker(&hub_bridge_config(
+        port,
+        r##"["a/# both 1"]"##,
+        "version = \"5\"\nconnect_timeout = \"1s\"\n",
+    ));
     let before = broker.resident_kib();
     wait_until("every malformed response was sent twice", secs(60), || count.load(Ordering::Relaxed) > 14);
     expect_local_clients_served(&broker);
@@ -134,7 +137,7 @@ fn a_remote_that_hangs_is_disconnected() {
         });
         let lines =
             format!("version = \"5\"\nconnect_timeout = \"1s\"\nkeep_alive = \"1s\"\nnotifications = {notifications}");
-        let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, &lines));
+        let broker = start_bridged_broker(&hub_bridge_config(port, r##"["a/# out 1"]"##, &lines));
         publish(broker.port(), "a/x", "kept", 1);
         broker.wait_log(&["timed out waiting for CONNACK"]);
         broker.wait_log(&[error]);
@@ -156,7 +159,7 @@ fn a_refusing_remote_is_tried_with_other_versions_and_then_less_often() {
         let _ = stream.write_all(CONNACK_311);
         while read_packet(&mut stream).is_some() {}
     });
-    let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, ""));
+    let broker = start_bridged_broker(&hub_bridge_config(port, r##"["a/# out 1"]"##, ""));
     broker.wait_log(&["connected bridge=\"hub\"", "speech=\"MQTT 3.1.1\""]);
 
     let (port, count) = start_fake_remote(|mut stream, _| {
@@ -167,7 +170,7 @@ fn a_refusing_remote_is_tried_with_other_versions_and_then_less_often() {
         "[bridges.hub]\naddress = \"mqtt://127.0.0.1:{port}\"\ntopics = [\"a/# out 1\"]\nretry_base = \"200ms\"\n\
          retry_cap = \"1h\"\n"
     );
-    let broker = start_bridged(&table);
+    let broker = start_bridged_broker(&table);
     broker.wait_log(&["cannot reach the remote broker", "not authorized (0x87)"]);
     wait_until("the backoff has grown", secs(30), || count.load(Ordering::Relaxed) >= 4);
     let seen = count.load(Ordering::Relaxed);
@@ -186,11 +189,11 @@ fn a_remote_that_rejects_a_long_identifier_at_3_1_is_reported_with_the_length_li
     });
     let id = "x".repeat(24);
     let lines = format!("version = \"3.1\"\nclient_id = \"{id}\"\nbridge_flag = false\n");
-    let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, &lines));
+    let broker = start_bridged_broker(&hub_bridge_config(port, r##"["a/# out 1"]"##, &lines));
     broker.wait_log(&["cannot reach the remote broker", "MQTT 3.1 allows client identifiers of at most 23 bytes"]);
     // The default client identifier is short enough, with or without a clean start.
     let lines = "version = \"3.1\"\nclean_start = true\n";
-    expect_local_clients_served(&start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, lines)));
+    expect_local_clients_served(&start_bridged_broker(&hub_bridge_config(port, r##"["a/# out 1"]"##, lines)));
 }
 
 #[test]
@@ -205,7 +208,7 @@ fn a_bridge_offers_the_mqtt_websocket_subprotocol() {
             }
             let _ = packet_sender.lock().unwrap().send(String::from_utf8_lossy(&request).into_owned());
         });
-        let _broker = start_bridged(&format!(
+        let _broker = start_bridged_broker(&format!(
             "[bridges.hub]\naddress = \"ws://127.0.0.1:{port}\"\ntopics = [\"a/# out 1\"]\nversion = \"{version}\"\n"
         ));
         let request = packet_receiver.recv_timeout(WAIT_TIMEOUT).unwrap();
@@ -219,13 +222,14 @@ fn after_a_refusal_during_startup_the_best_version_is_used_again() {
     let proxy = Proxy::to(remote.port());
     // The proxy accepts connections and closes them immediately.
     proxy.down();
-    let broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["a/# both 1"]"##, "client_id = \"ours\"\n"));
+    let broker =
+        start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["a/# both 1"]"##, "client_id = \"ours\"\n"));
     broker.v5("retains").retain("a/kept", "kept", 1);
     let mut there = connect_subscriber(remote.port(), "there", &["a/#"]);
     let mut state = connect_subscriber(remote.port(), "state", &["$SYS/broker/connection/ours/state"]);
     broker.wait_log(&["closed before CONNACK"]);
     proxy.up();
-    // The bridge may have tried one more version, which the remote does not notice.
+    // The bridge may have tried another MQTT version meanwhile, but that attempt did not reach the remote.
     broker.wait_log(&["connected bridge=\"hub\"", "speech=\"MQTT 5, to Nightjar node"]);
     super::wait_for_bridge_state(&broker, "1");
     state.expect_payload("1");
@@ -256,7 +260,7 @@ fn a_message_that_makes_the_remote_close_becomes_a_dead_letter() {
         }
     });
     let lines = "version = \"3.1.1\"\ndead_letter = \"dead/\"\n";
-    let broker = start_bridged(
+    let broker = start_bridged_broker(
         &hub_bridge_config(port, r##"["a/# out 1"]"##, lines).replace("retry_cap = \"500ms\"", "retry_cap = \"100ms\""),
     );
     let mut dead = connect_subscriber(broker.port(), "dead", &["dead/#"]);
@@ -284,7 +288,7 @@ fn a_message_that_makes_the_remote_close_becomes_a_dead_letter() {
 fn a_remote_that_lost_its_session_gets_all_messages() {
     // The remote loses its data at each kill, so the bridge must not treat any of its messages as a duplicate.
     let mut remote = Broker::with(&["store.durability=memory"]);
-    let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["a/# both 2"]"##, ""));
+    let broker = start_bridged_broker(&hub_bridge_config(remote.port(), r##"["a/# both 2"]"##, ""));
     for round in 0..5 {
         super::wait_for_bridge_state(&broker, "1");
         let mut there = connect_subscriber(remote.port(), "there", &["a/out"]);
@@ -295,7 +299,7 @@ fn a_remote_that_lost_its_session_gets_all_messages() {
             publish(remote.port(), "a/in", &format!("{round} {number}"), 2);
             here.expect_payload(format!("{round} {number}"));
         }
-        // A message in flight in each direction.
+        // Kill the remote while a message is in flight.
         let mut client = remote.v5("client");
         client.send_publish(super::support::Publish::new("a/in", "under way").qos(2));
         remote.kill();
@@ -321,7 +325,7 @@ fn a_bridge_acknowledges_in_order_including_dropped_messages() {
                 }
             }
         });
-        let _broker = start_bridged(&hub_bridge_config(port, r#"["a in 2"]"#, "version = \"3.1.1\""));
+        let _broker = start_bridged_broker(&hub_bridge_config(port, r#"["a in 2"]"#, "version = \"3.1.1\""));
         assert_eq!([1, 2, 3].map(|_| acknowledged.recv_timeout(WAIT_TIMEOUT).unwrap()), [1, 2, 3], "QoS {qos}");
     }
 }

@@ -2,8 +2,8 @@
 
 use super::support::{Broker, SILENCE_TIMEOUT, wait_until};
 use super::{
-    WAIT_TIMEOUT, config_with_listener, connect_subscriber, expect_payloads, hub_bridge_config, publish, start_bridged,
-    wait_for_bridge_state,
+    WAIT_TIMEOUT, config_with_listener, connect_subscriber, expect_payloads, hub_bridge_config, publish,
+    start_bridged_broker, wait_for_bridge_state,
 };
 
 #[test]
@@ -12,7 +12,7 @@ fn every_version_forwards_once_in_both_directions() {
         let remote = Broker::start();
         let client_id = if version == "3.1" { "client_id = \"short\"\n" } else { "" };
         let lines = format!("version = \"{version}\"\n{client_id}");
-        let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["# both 2"]"##, &lines));
+        let broker = start_bridged_broker(&hub_bridge_config(remote.port(), r##"["# both 2"]"##, &lines));
         wait_for_bridge_state(&broker, "1");
         let mut here = connect_subscriber(broker.port(), "here", &["t/#"]);
         let mut there = connect_subscriber(remote.port(), "there", &["t/#"]);
@@ -31,7 +31,7 @@ fn every_version_forwards_once_in_both_directions() {
 #[test]
 fn rules_can_be_changed_while_messages_wait_and_clients_are_connected() {
     let remote = Broker::start();
-    let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["a/# out 1", "b/# in 1"]"##, ""));
+    let broker = start_bridged_broker(&hub_bridge_config(remote.port(), r##"["a/# out 1", "b/# in 1"]"##, ""));
     wait_for_bridge_state(&broker, "1");
     let mut here = connect_subscriber(broker.port(), "here", &["#"]);
     let mut there = connect_subscriber(remote.port(), "there", &["#"]);
@@ -84,7 +84,7 @@ fn a_direction_removed_during_a_restart_is_unsubscribed_at_the_remote() {
 fn a_paused_bridge_queues_and_a_draining_one_only_sends() {
     let remote = Broker::start();
     let with = |mode: &str| hub_bridge_config(remote.port(), r##"["a/# both 1"]"##, &format!("mode = \"{mode}\"\n"));
-    let broker = start_bridged(&with("paused"));
+    let broker = start_bridged_broker(&with("paused"));
     let mut there = connect_subscriber(remote.port(), "there", &["a/#"]);
     for number in 0..20 {
         publish(broker.port(), "a/x", &number.to_string(), 1);
@@ -106,24 +106,26 @@ fn a_paused_bridge_queues_and_a_draining_one_only_sends() {
 /// Neither broker may stop reading because its own writes are blocked.
 #[test]
 fn large_backlogs_in_both_directions_do_not_deadlock() {
-    const COUNT: usize = 40;
+    const MESSAGES_PER_DIRECTION: usize = 40;
     let remote = Broker::start();
     let with = |mode: &str| {
         hub_bridge_config(remote.port(), r##"["up/# out 1", "down/# in 1"]"##, &format!("mode = \"{mode}\"\n"))
     };
-    let broker = start_bridged(&with("running"));
+    let broker = start_bridged_broker(&with("running"));
     wait_for_bridge_state(&broker, "1");
     broker.configure(&config_with_listener(&with("paused")));
     broker.reload();
     wait_for_bridge_state(&broker, "0");
     let payload = "x".repeat(1_000_000);
     for (port, topic) in [(broker.port(), "up/x"), (remote.port(), "down/x")] {
-        (0..COUNT).for_each(|_| publish(port, topic, &payload, 1));
+        (0..MESSAGES_PER_DIRECTION).for_each(|_| publish(port, topic, &payload, 1));
     }
     std::thread::scope(|scope| {
         for (port, filter) in [(broker.port(), "down/#"), (remote.port(), "up/#")] {
             let mut reader = connect_subscriber(port, "reader", &[filter]);
-            scope.spawn(move || assert_eq!(expect_payloads(&mut reader, COUNT).len(), COUNT));
+            scope.spawn(move || {
+                assert_eq!(expect_payloads(&mut reader, MESSAGES_PER_DIRECTION).len(), MESSAGES_PER_DIRECTION)
+            });
         }
         broker.configure(&config_with_listener(&with("running")));
         broker.reload();
@@ -133,14 +135,15 @@ fn large_backlogs_in_both_directions_do_not_deadlock() {
 #[test]
 fn removing_a_bridge_deletes_its_state_and_remote_session() {
     let remote = Broker::start();
-    let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["a/# both 1"]"##, "client_id = \"theirs\"\n"));
+    let broker =
+        start_bridged_broker(&hub_bridge_config(remote.port(), r##"["a/# both 1"]"##, "client_id = \"theirs\"\n"));
     wait_for_bridge_state(&broker, "1");
     assert!(broker.ctl_command(&["bridge", "remove", "hub"]).status().unwrap().success());
     wait_until("the bridge's state is gone", WAIT_TIMEOUT, || {
         let mut late_subscriber = connect_subscriber(broker.port(), "late", &["$SYS/broker/connection/hub/state"]);
         matches!(late_subscriber.read_packet(SILENCE_TIMEOUT), super::support::Read::Timeout)
     });
-    // The remote has no session either.
+    // The bridge's session at the remote has been removed too.
     let old = super::support::Connect::v5("theirs").persistent().open(&remote);
     assert!(!old.resumed());
     // The bridge's local client ID stays reserved at this broker.
@@ -151,8 +154,11 @@ fn removing_a_bridge_deletes_its_state_and_remote_session() {
 #[test]
 fn with_clean_local_nothing_is_queued_for_a_lost_remote() {
     let mut remote = Broker::start();
-    let broker =
-        start_bridged(&hub_bridge_config(remote.port(), r##"["a/# out 1", "b/# in 1"]"##, "clean_local = true\n"));
+    let broker = start_bridged_broker(&hub_bridge_config(
+        remote.port(),
+        r##"["a/# out 1", "b/# in 1"]"##,
+        "clean_local = true\n",
+    ));
     wait_for_bridge_state(&broker, "1");
     remote.kill();
     wait_for_bridge_state(&broker, "0");
@@ -174,7 +180,7 @@ fn with_clean_local_nothing_is_queued_for_a_lost_remote() {
 fn a_lazy_bridge_connects_for_a_backlog_and_disconnects_when_idle() {
     let remote = Broker::start();
     let lines = "start = \"lazy\"\nlazy_threshold = 5\nidle_timeout = \"1s\"\n";
-    let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["a/# out 1"]"##, lines));
+    let broker = start_bridged_broker(&hub_bridge_config(remote.port(), r##"["a/# out 1"]"##, lines));
     let mut there = connect_subscriber(remote.port(), "there", &["a/#"]);
     for number in 0..4 {
         publish(broker.port(), "a/x", &number.to_string(), 1);
@@ -188,7 +194,7 @@ fn a_lazy_bridge_connects_for_a_backlog_and_disconnects_when_idle() {
 #[test]
 fn a_bridge_that_connects_once_does_not_reconnect() {
     let mut remote = Broker::start();
-    let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["a/# out 1"]"##, "start = \"once\"\n"));
+    let broker = start_bridged_broker(&hub_bridge_config(remote.port(), r##"["a/# out 1"]"##, "start = \"once\"\n"));
     wait_for_bridge_state(&broker, "1");
     remote.crash();
     wait_for_bridge_state(&broker, "0");
@@ -208,7 +214,7 @@ fn the_next_address_is_tried_and_the_first_is_preferred() {
             second.port()
         )
     };
-    let broker = start_bridged(&table(""));
+    let broker = start_bridged_broker(&table(""));
     wait_for_bridge_state(&broker, "1");
     wait_until("the bridge connects to the first address", WAIT_TIMEOUT, || first.log().contains("client=\"hub."));
     first.kill();
@@ -226,7 +232,8 @@ fn the_next_address_is_tried_and_the_first_is_preferred() {
 #[test]
 fn refused_messages_become_dead_letters_and_block_nothing() {
     let remote = Broker::with(&["mqtt.max_packet_size=1KiB"]);
-    let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["a/# out 2"]"##, "dead_letter = \"dead/\"\n"));
+    let broker =
+        start_bridged_broker(&hub_bridge_config(remote.port(), r##"["a/# out 2"]"##, "dead_letter = \"dead/\"\n"));
     wait_for_bridge_state(&broker, "1");
     let mut there = connect_subscriber(remote.port(), "there", &["a/#"]);
     let mut dead = connect_subscriber(broker.port(), "dead", &["dead/#"]);

@@ -3,12 +3,12 @@
 use super::support::wire::prop;
 use super::support::{Broker, Connect, Mosquitto, Packet, Publish, V5};
 use super::{
-    config_with_listener, connect_subscriber, expect_payloads, hub_bridge_config, publish, start_bridged,
+    config_with_listener, connect_subscriber, expect_payloads, hub_bridge_config, publish, start_bridged_broker,
     wait_for_bridge_state,
 };
 use std::process::Command;
 
-const VERSIONS: [&str; 2] = ["5", "3.1.1"];
+const MQTT_VERSIONS: [&str; 2] = ["5", "3.1.1"];
 
 fn version_setting(version: &str) -> String {
     format!("version = \"{version}\"")
@@ -36,30 +36,34 @@ fn expect_forwarding_both_ways(broker: &Broker, mosquitto: u16) {
     there.expect_nothing();
 }
 
-const RULES: &str = r##"["out/# out 2 home/ away/", "in/# in 2 home/ away/"]"##;
+const REMAPPING_TOPIC_RULES: &str = r##"["out/# out 2 home/ away/", "in/# in 2 home/ away/"]"##;
 
 #[test]
 fn a_bridge_to_mosquitto_works_over_tcp() {
-    for version in VERSIONS {
+    for version in MQTT_VERSIONS {
         let mosquitto = Mosquitto::start();
-        let broker = start_bridged(&hub_bridge_config(mosquitto.port(), RULES, &version_setting(version)));
+        let broker = start_bridged_broker(&hub_bridge_config(
+            mosquitto.port(),
+            REMAPPING_TOPIC_RULES,
+            &version_setting(version),
+        ));
         expect_forwarding_both_ways(&broker, mosquitto.port());
     }
 }
 
 #[test]
 fn a_bridge_to_mosquitto_works_over_tls_with_a_client_certificate() {
-    for version in VERSIONS {
+    for version in MQTT_VERSIONS {
         let (mosquitto, plain) = start_tls_mosquitto("require_certificate true\nuse_identity_as_username true\n", "");
         let dir = mosquitto.folder().join("tls");
         let table = format!(
-            "[bridges.hub]\naddress = \"mqtts://localhost:{}\"\ntopics = {RULES}\nca = \"{1}/ca.crt\"\n\
+            "[bridges.hub]\naddress = \"mqtts://localhost:{}\"\ntopics = {REMAPPING_TOPIC_RULES}\nca = \"{1}/ca.crt\"\n\
              certificate = \"{1}/client.crt\"\nkey = \"{1}/client.key\"\n{2}\n",
             mosquitto.port(),
             dir.display(),
             version_setting(version)
         );
-        expect_forwarding_both_ways(&start_bridged(&table), plain);
+        expect_forwarding_both_ways(&start_bridged_broker(&table), plain);
     }
 }
 
@@ -84,10 +88,10 @@ fn a_bridge_to_mosquitto_works_over_websocket_with_and_without_tls() {
             _ => format!("ca = \"{}/tls/ca.crt\"\n", mosquitto.folder().display()),
         };
         let table = format!(
-            "[bridges.hub]\naddress = \"{scheme}://localhost:{}/mqtt\"\ntopics = {RULES}\n{ca}",
+            "[bridges.hub]\naddress = \"{scheme}://localhost:{}/mqtt\"\ntopics = {REMAPPING_TOPIC_RULES}\n{ca}",
             mosquitto.port()
         );
-        expect_forwarding_both_ways(&start_bridged(&table), plain);
+        expect_forwarding_both_ways(&start_bridged_broker(&table), plain);
     }
 }
 
@@ -113,11 +117,11 @@ fn a_remote_without_a_valid_certificate_gets_nothing() {
     let (mosquitto, plain) = start_tls_mosquitto("", "");
     let table = |lines: &str| {
         format!(
-            "[bridges.hub]\naddress = \"mqtts://localhost:{}\"\ntopics = {RULES}\nretry_base = \"100ms\"\n{lines}",
+            "[bridges.hub]\naddress = \"mqtts://localhost:{}\"\ntopics = {REMAPPING_TOPIC_RULES}\nretry_base = \"100ms\"\n{lines}",
             mosquitto.port()
         )
     };
-    let broker = start_bridged(&table("ca = \"/etc/ssl/certs/ca-certificates.crt\"\n"));
+    let broker = start_bridged_broker(&table("ca = \"/etc/ssl/certs/ca-certificates.crt\"\n"));
     broker.wait_log(&["cannot reach the remote broker", "TLS: invalid peer certificate"]);
     broker.configure(&config_with_listener(&table("insecure = true\n")));
     broker.reload();
@@ -140,7 +144,7 @@ fn a_changed_password_file_is_used_for_the_next_connect() {
     let broker = Broker::configured(
         &config_with_listener(&hub_bridge_config(
             mosquitto.port(),
-            RULES,
+            REMAPPING_TOPIC_RULES,
             "username = \"bridge\"\npassword_file = \"{folder}/token\"\n",
         )),
         &[("token", "first\n")],
@@ -156,7 +160,7 @@ fn overlapping_rules_send_one_copy() {
     let mosquitto = Mosquitto::start();
     let rules =
         r##"["a/# out 1 \"\" first/", "a/b out 2 \"\" second/", "# out 0 \"\" third/", "a/# out 1 \"\" first/"]"##;
-    let broker = start_bridged(&hub_bridge_config(mosquitto.port(), rules, ""));
+    let broker = start_bridged_broker(&hub_bridge_config(mosquitto.port(), rules, ""));
     wait_for_bridge_state(&broker, "1");
     let mut there = connect_subscriber(mosquitto.port(), "there", &["first/#", "second/#", "third/#"]);
     publish(broker.port(), "a/b", "x", 2);
@@ -171,11 +175,11 @@ fn overlapping_rules_send_one_copy() {
 #[test]
 fn overlapping_rules_receive_one_copy_with_the_highest_qos() {
     let topics = [("a/b", 2), ("a/c", 1), ("x/b", 2)];
-    for version in VERSIONS {
-        // This is the default of mosquitto 2.0. It affects only versions before MQTT 5.
+    for version in MQTT_VERSIONS {
+        // This setting is the default of mosquitto 2.0. It affects only MQTT versions before 5.
         let mosquitto = Mosquitto::with("allow_duplicate_messages false");
         let rules = r##"["# in 0", "a/# in 1", "+/b in 2"]"##;
-        let mut broker = start_bridged(&hub_bridge_config(mosquitto.port(), rules, &version_setting(version)));
+        let mut broker = start_bridged_broker(&hub_bridge_config(mosquitto.port(), rules, &version_setting(version)));
         wait_for_bridge_state(&broker, "1");
         let here = Connect::v5("here").persistent();
         let mut client = here.open(&broker);
@@ -205,7 +209,8 @@ fn overlapping_rules_receive_one_copy_with_the_highest_qos() {
 #[test]
 fn an_empty_pattern_maps_a_single_topic() {
     let mosquitto = Mosquitto::start();
-    let broker = start_bridged(&hub_bridge_config(mosquitto.port(), r#"["\"\" both 1 here/it there/that"]"#, ""));
+    let broker =
+        start_bridged_broker(&hub_bridge_config(mosquitto.port(), r#"["\"\" both 1 here/it there/that"]"#, ""));
     wait_for_bridge_state(&broker, "1");
     let mut there = connect_subscriber(mosquitto.port(), "there", &["#"]);
     let mut here = connect_subscriber(broker.port(), "here", &["#"]);
@@ -218,10 +223,10 @@ fn an_empty_pattern_maps_a_single_topic() {
 
 #[test]
 fn retain_flags_are_kept_or_dropped_as_the_rule_says() {
-    for version in VERSIONS {
+    for version in MQTT_VERSIONS {
         let mosquitto = Mosquitto::start();
         let rules = r#"["kept/# both 1", "dropped/# both 1 retain=drop"]"#;
-        let broker = start_bridged(&hub_bridge_config(mosquitto.port(), rules, &version_setting(version)));
+        let broker = start_bridged_broker(&hub_bridge_config(mosquitto.port(), rules, &version_setting(version)));
         wait_for_bridge_state(&broker, "1");
         let mut probe = connect_subscriber(mosquitto.port(), "probe", &["kept/o", "dropped/o"]);
         let mut client = broker.v5("out");
@@ -246,7 +251,7 @@ fn retain_flags_are_kept_or_dropped_as_the_rule_says() {
 fn older_retained_messages_are_sent_once_in_both_directions() {
     let mosquitto = Mosquitto::start();
     mosquitto.client(V5, "in").retain("there", "x", 1);
-    let broker = start_bridged(&hub_bridge_config(mosquitto.port(), r##"["# both 1"]"##, "mode = \"paused\"\n"));
+    let broker = start_bridged_broker(&hub_bridge_config(mosquitto.port(), r##"["# both 1"]"##, "mode = \"paused\"\n"));
     broker.v5("out").retain("here", "y", 1);
     let mut seen = connect_subscriber(broker.port(), "seen", &["there"]);
     broker.configure(&config_with_listener(&hub_bridge_config(mosquitto.port(), r##"["# both 1"]"##, "")));
@@ -254,7 +259,7 @@ fn older_retained_messages_are_sent_once_in_both_directions() {
     seen.expect_payload("x");
     let mut there = connect_subscriber(mosquitto.port(), "there", &["here"]);
     there.expect_payload("y");
-    // A new connection of the same session does not repeat them.
+    // A new connection of the same session does not repeat the retained messages.
     let lines = "keep_alive = \"59s\"\n";
     broker.configure(&config_with_listener(&hub_bridge_config(mosquitto.port(), r##"["# both 1"]"##, lines)));
     broker.reload();
@@ -266,7 +271,7 @@ fn older_retained_messages_are_sent_once_in_both_directions() {
 #[test]
 fn properties_of_mqtt_5_are_forwarded_and_the_expiry_decreases() {
     let mut mosquitto = Mosquitto::start();
-    let broker = start_bridged(&hub_bridge_config(mosquitto.port(), r##"["# both 2"]"##, ""));
+    let broker = start_bridged_broker(&hub_bridge_config(mosquitto.port(), r##"["# both 2"]"##, ""));
     wait_for_bridge_state(&broker, "1");
     let message = |topic: &str| {
         Publish::new(topic, "p")

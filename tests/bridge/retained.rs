@@ -1,7 +1,7 @@
 //! Retained messages converge after an outage, whichever side changed them.
 
 use super::support::{Broker, Client, Mosquitto, Packet, Proxy, Read, ms, wait_until};
-use super::{WAIT_TIMEOUT, connect_subscriber, hub_bridge_config, start_bridged, wait_for_bridge_state};
+use super::{WAIT_TIMEOUT, connect_subscriber, hub_bridge_config, start_bridged_broker, wait_for_bridge_state};
 use std::collections::BTreeMap;
 
 /// Returns the retained messages that match `r/#`, by topic.
@@ -35,7 +35,7 @@ fn wait_until_both_retain(one: u16, other: u16, wanted: &[(&str, &str)]) {
 fn change_during_an_outage(remote: u16, version: &str, qos: u8, keeps_qos0: bool) {
     let proxy = Proxy::to(remote);
     let lines = format!("version = \"{version}\"\n");
-    let broker = start_bridged(&hub_bridge_config(proxy.port(), &format!(r##"["r/# both {qos}"]"##), &lines));
+    let broker = start_bridged_broker(&hub_bridge_config(proxy.port(), &format!(r##"["r/# both {qos}"]"##), &lines));
     let here = broker.port();
     wait_for_bridge_state(&broker, "1");
     let open = |port: u16, id: &str| super::support::mosquitto::open(port, &super::Connect::v5(id));
@@ -102,7 +102,7 @@ fn a_first_transfer_that_is_interrupted_is_completed() {
         let mosquitto = Mosquitto::with("max_queued_messages 0\n");
         let proxy = Proxy::to(mosquitto.port());
         proxy.down();
-        let broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["r/# both 0"]"##, "version = \"5\"\n"));
+        let broker = start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["r/# both 0"]"##, "version = \"5\"\n"));
         let (from, to) = if outgoing { (broker.port(), mosquitto.port()) } else { (mosquitto.port(), broker.port()) };
         let mut client = super::support::mosquitto::open(from, &super::Connect::v5("fills"));
         for number in 0..count {
@@ -123,7 +123,7 @@ fn a_first_transfer_that_is_interrupted_is_completed() {
 #[test]
 fn a_bridge_with_a_backlog_sends_each_value_with_its_retain_flag() {
     let remote = Mosquitto::start();
-    let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["r/# both 1"]"##, "max_inflight = 1\n"));
+    let broker = start_bridged_broker(&hub_bridge_config(remote.port(), r##"["r/# both 1"]"##, "max_inflight = 1\n"));
     wait_for_bridge_state(&broker, "1");
     let mut there = remote.client(5, "there");
     // Subscription options: QoS 1 and Retain As Published.

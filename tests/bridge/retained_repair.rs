@@ -1,11 +1,11 @@
 //! Retained messages that a mosquitto with default limits loses in a crash, or drops from a long replay.
 
 use super::memory::expect_retained_value;
-use super::refusing::{Reaction, contains_text, start_remote};
+use super::refusing::{RemoteReaction, contains_text, start_scripted_remote};
 use super::support::{Broker, Client, Mosquitto, Proxy, Publish, SILENCE_TIMEOUT, secs, wait_until};
 use super::{
-    WAIT_TIMEOUT, bridge_queue_length, connect_subscriber, hub_bridge_config, metric_value, publish, start_bridged,
-    wait_for_bridge_state,
+    WAIT_TIMEOUT, bridge_queue_length, connect_subscriber, hub_bridge_config, metric_value, publish,
+    start_bridged_broker, wait_for_bridge_state,
 };
 use std::collections::BTreeSet;
 
@@ -30,8 +30,11 @@ fn an_out_rule_resends_only_the_values_that_a_crash_has_reverted() {
         let mut remote = Mosquitto::with(MOSQUITTO_PERSISTENCE_CONFIG);
         let link = Proxy::to(remote.port());
         let lines = format!("version = \"{version}\"\nmax_filters = 4");
-        let mut broker =
-            start_bridged(&hub_bridge_config(link.port(), r##"['site/# out 1 "" plant7/', "site/+ out 1"]"##, &lines));
+        let mut broker = start_bridged_broker(&hub_bridge_config(
+            link.port(),
+            r##"['site/# out 1 "" plant7/', "site/+ out 1"]"##,
+            &lines,
+        ));
         wait_for_bridge_state(&broker, "1");
         retain_on_topics(&mut broker.v5("client"), 10, "old");
         expect_retained_value([remote.port()], "plant7/site/9", Some("old"));
@@ -69,7 +72,7 @@ fn an_out_rule_resends_only_the_values_that_a_crash_has_reverted() {
 #[test]
 fn a_power_cut_of_both_brokers_is_repaired() {
     let mut remote = Mosquitto::with(MOSQUITTO_PERSISTENCE_CONFIG);
-    let mut broker = start_bridged(&hub_bridge_config(remote.port(), r##"["site/# out 1"]"##, ""));
+    let mut broker = start_bridged_broker(&hub_bridge_config(remote.port(), r##"["site/# out 1"]"##, ""));
     wait_for_bridge_state(&broker, "1");
     retain_on_topics(&mut broker.v5("client"), 3, "old");
     expect_retained_value([remote.port()], "site/2", Some("old"));
@@ -92,9 +95,12 @@ fn a_power_cut_of_both_brokers_is_repaired() {
 fn values_are_not_resent_to_a_remote_without_wildcard_replay() {
     for (wildcard_replay, is_resent) in [(true, true), (false, false)] {
         let (port, arrived) =
-            start_remote(true, |first, _| if first >> 4 == 1 { Reaction::Resume } else { Reaction::Normal });
+            start_scripted_remote(
+                true,
+                |first, _| if first >> 4 == 1 { RemoteReaction::Resume } else { RemoteReaction::Normal },
+            );
         let link = Proxy::to(port);
-        let broker = start_bridged(&hub_bridge_config(
+        let broker = start_bridged_broker(&hub_bridge_config(
             link.port(),
             r##"["site/# both 1"]"##,
             &format!("wildcard_replay = {wildcard_replay}"),
@@ -116,8 +122,11 @@ fn a_remote_that_denies_reading_gets_all_values_again() {
     remote.configure(&format!("listener {} 127.0.0.1\nallow_anonymous true\nacl_file {{folder}}/acl\n", remote.port()));
     remote.launch();
     let link = Proxy::to(remote.port());
-    let broker =
-        start_bridged(&hub_bridge_config(link.port(), r##"["site/# out 1"]"##, "notifications_local_only = true"));
+    let broker = start_bridged_broker(&hub_bridge_config(
+        link.port(),
+        r##"["site/# out 1"]"##,
+        "notifications_local_only = true",
+    ));
     let mut there = super::support::mosquitto::open(remote.port(), &super::Connect::v5("there").user("reader", None));
     there.subscribe("site/#", 1);
     retain_on_topics(&mut broker.v5("client"), 1, "value");
@@ -129,13 +138,13 @@ fn a_remote_that_denies_reading_gets_all_values_again() {
 
 #[test]
 fn a_remote_that_disconnects_on_verification_gets_all_values_again() {
-    let (port, arrived) = start_remote(true, |first, body| match first >> 4 {
-        1 => Reaction::Resume,
-        8 if contains_text(body, "site/") => Reaction::Close,
-        _ => Reaction::Normal,
+    let (port, arrived) = start_scripted_remote(true, |first, body| match first >> 4 {
+        1 => RemoteReaction::Resume,
+        8 if contains_text(body, "site/") => RemoteReaction::Close,
+        _ => RemoteReaction::Normal,
     });
     let link = Proxy::to(port);
-    let broker = start_bridged(&hub_bridge_config(link.port(), r##"["site/# out 1"]"##, ""));
+    let broker = start_bridged_broker(&hub_bridge_config(link.port(), r##"["site/# out 1"]"##, ""));
     retain_on_topics(&mut broker.v5("client"), 1, "value");
     assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, "value".to_owned())));
     wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
@@ -145,19 +154,22 @@ fn a_remote_that_disconnects_on_verification_gets_all_values_again() {
 
 #[test]
 fn more_values_than_the_remotes_queue_holds_all_arrive() {
-    const COUNT: usize = 3_000;
+    const TOPIC_COUNT: usize = 3_000;
     for version in ["5", "3.1.1"] {
         let remote = Mosquitto::start();
         let mut theirs = remote.client(5, "theirs");
-        (0..COUNT).for_each(|number| assert!(theirs.retain(&format!("site/{number}"), "value", 1) < 0x80));
+        (0..TOPIC_COUNT).for_each(|number| assert!(theirs.retain(&format!("site/{number}"), "value", 1) < 0x80));
         let link = Proxy::to(remote.port());
         link.down();
-        let broker =
-            start_bridged(&hub_bridge_config(link.port(), r##"["site/# in 1"]"##, &format!("version = \"{version}\"")));
+        let broker = start_bridged_broker(&hub_bridge_config(
+            link.port(),
+            r##"["site/# in 1"]"##,
+            &format!("version = \"{version}\""),
+        ));
         let mut here = connect_subscriber(broker.port(), "here", &["site/#"]);
         link.up();
-        let topics: BTreeSet<String> = (0..COUNT).map(|_| here.expect_payload("value").topic).collect();
-        assert_eq!(topics.len(), COUNT, "MQTT {version}");
+        let topics: BTreeSet<String> = (0..TOPIC_COUNT).map(|_| here.expect_payload("value").topic).collect();
+        assert_eq!(topics.len(), TOPIC_COUNT, "MQTT {version}");
         // Before MQTT 5, restoring the QoS causes another replay, which must not repeat the values.
         here.expect_nothing_for(secs(1) + SILENCE_TIMEOUT);
         // The subscription has kept its QoS, so the remote queues messages while the bridge is offline.
@@ -173,7 +185,7 @@ fn more_values_than_the_remotes_queue_holds_all_arrive() {
 #[test]
 fn deleted_topics_leave_no_state_behind() {
     let remote = Mosquitto::start();
-    let mut broker = start_bridged(&hub_bridge_config(remote.port(), r##"["site/# out 1"]"##, ""));
+    let mut broker = start_bridged_broker(&hub_bridge_config(remote.port(), r##"["site/# out 1"]"##, ""));
     wait_for_bridge_state(&broker, "1");
     let before = metric_value(&broker, "nightjar_retained_bytes ");
     let mut client = broker.v5("client");

@@ -5,7 +5,9 @@ use super::support::broker::free_port;
 use super::support::client::ack_bytes;
 use super::support::wire::PUBREL;
 use super::support::{Broker, Client, Connect, Packet, Proxy, Read, V5, V311, ms, secs, wait_until};
-use super::{WAIT_TIMEOUT, bridge_queue_length, hub_bridge_config, publish, start_bridged, wait_for_bridge_state};
+use super::{
+    WAIT_TIMEOUT, bridge_queue_length, hub_bridge_config, publish, start_bridged_broker, wait_for_bridge_state,
+};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,11 +17,11 @@ use std::process::{Child, Command, Stdio};
 const MESSAGES_PER_KILL: usize = 200;
 
 /// A third-party broker, and the commands that start it on a port with its own directory.
-struct Server {
+struct ThirdPartyBroker {
     name: &'static str,
     /// The MQTT version that the bridge negotiates with this broker.
-    version: u8,
-    commands: fn(u16, &Path) -> Vec<Command>,
+    mqtt_version: u8,
+    start_commands: fn(u16, &Path) -> Vec<Command>,
 }
 
 /// Returns the directory in which `tests/bridge/servers.sh` has installed the brokers.
@@ -27,17 +29,17 @@ fn install_directory() -> PathBuf {
     std::env::var_os("NIGHTJAR_REMOTES").expect("NIGHTJAR_REMOTES, as `make test-remotes` sets it").into()
 }
 
-fn command(program: impl AsRef<std::ffi::OsStr>, arguments: &[&str]) -> Command {
+fn command_with_arguments(program: impl AsRef<std::ffi::OsStr>, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments);
     command
 }
 
-const SERVERS: [Server; 4] = [
-    Server {
+const THIRD_PARTY_BROKERS: [ThirdPartyBroker; 4] = [
+    ThirdPartyBroker {
         name: "mosquitto",
-        version: V5,
-        commands: |port, directory| {
+        mqtt_version: V5,
+        start_commands: |port, directory| {
             let user = if rustix::process::geteuid().is_root() { "root" } else { "mosquitto" };
             let text = format!(
                 "user {user}\nlistener {port} 127.0.0.1\nallow_anonymous true\npersistence true\n\
@@ -45,41 +47,41 @@ const SERVERS: [Server; 4] = [
                 directory.display()
             );
             fs::write(directory.join("mosquitto.conf"), text).unwrap();
-            vec![command("mosquitto", &["-c", &directory.join("mosquitto.conf").to_string_lossy()])]
+            vec![command_with_arguments("mosquitto", &["-c", &directory.join("mosquitto.conf").to_string_lossy()])]
         },
     },
-    Server {
+    ThirdPartyBroker {
         name: "aedes",
-        version: V311,
-        commands: |port, _| {
+        mqtt_version: V311,
+        start_commands: |port, _| {
             let script = format!(
                 "import('aedes').then(async ({{ Aedes }}) => {{ const broker = await Aedes.createBroker(); \
                  require('net').createServer(broker.handle).listen({port}, '127.0.0.1') }})"
             );
-            let mut node = command("node", &["-e", &script]);
+            let mut node = command_with_arguments("node", &["-e", &script]);
             node.current_dir(install_directory());
             vec![node]
         },
     },
-    Server {
+    ThirdPartyBroker {
         name: "amqtt",
-        version: V311,
-        commands: |port, directory| {
+        mqtt_version: V311,
+        start_commands: |port, directory| {
             let text = format!(
                 "listeners:\n  default:\n    type: tcp\n    bind: 127.0.0.1:{port}\nplugins:\n  \
                  amqtt.plugins.authentication.AnonymousAuthPlugin:\n    allow_anonymous: true\n"
             );
             fs::write(directory.join("amqtt.yaml"), text).unwrap();
-            vec![command(
+            vec![command_with_arguments(
                 install_directory().join("venv/bin/amqtt"),
                 &["-c", &directory.join("amqtt.yaml").to_string_lossy()],
             )]
         },
     },
-    Server {
+    ThirdPartyBroker {
         name: "RabbitMQ",
-        version: V311,
-        commands: |port, directory| {
+        mqtt_version: V311,
+        start_commands: |port, directory| {
             let (amqp, epmd, dist) = (free_port(), free_port().to_string(), free_port().to_string());
             let text = format!(
                 "listeners.tcp.default = 127.0.0.1:{amqp}\nmqtt.listeners.tcp.default = 127.0.0.1:{port}\n\
@@ -89,7 +91,7 @@ const SERVERS: [Server; 4] = [
             fs::write(directory.join("plugins"), "[rabbitmq_mqtt].\n").unwrap();
             let libraries = fs::read_dir("/usr/lib/rabbitmq/lib").expect("rabbitmq-server is installed");
             let version = libraries.flatten().next().expect("a version").path();
-            let mut server = command(version.join("sbin/rabbitmq-server"), &[]);
+            let mut server = command_with_arguments(version.join("sbin/rabbitmq-server"), &[]);
             for (name, file) in [
                 ("RABBITMQ_CONFIG_FILE", "rabbitmq.conf"),
                 ("RABBITMQ_ENABLED_PLUGINS_FILE", "plugins"),
@@ -101,7 +103,7 @@ const SERVERS: [Server; 4] = [
             }
             server.env("RABBITMQ_NODENAME", "nightjar-test@localhost").env("RABBITMQ_DIST_PORT", dist);
             server.env("ERL_EPMD_PORT", &epmd);
-            vec![command("epmd", &["-port", &epmd, "-address", "127.0.0.1"]), server]
+            vec![command_with_arguments("epmd", &["-port", &epmd, "-address", "127.0.0.1"]), server]
         },
     },
 ];
@@ -119,7 +121,7 @@ impl Drop for ServerProcesses {
     }
 }
 
-impl Server {
+impl ThirdPartyBroker {
     fn start(&self, port: u16, directory: &Path) -> ServerProcesses {
         use std::os::unix::process::CommandExt as _;
         let log = || fs::File::options().create(true).append(true).open(directory.join("output")).unwrap();
@@ -127,17 +129,17 @@ impl Server {
             let command = command.process_group(0).stdin(Stdio::null()).stdout(log()).stderr(log());
             command.spawn().unwrap_or_else(|error| panic!("{}: {error}", self.name))
         };
-        let running = ServerProcesses((self.commands)(port, directory).into_iter().map(start).collect());
-        wait_until(&format!("{} answers", self.name), secs(60), || self.try_open(port, "probe").is_some());
+        let running = ServerProcesses((self.start_commands)(port, directory).into_iter().map(start).collect());
+        wait_until(&format!("{} answers", self.name), secs(60), || self.try_connect_client(port, "probe").is_some());
         running
     }
 
-    fn try_open(&self, port: u16, id: &str) -> Option<Client> {
+    fn try_connect_client(&self, port: u16, id: &str) -> Option<Client> {
         Connect::v311(id).try_open(port, secs(2))
     }
 
     fn open(&self, port: u16, id: &str) -> Client {
-        self.try_open(port, id).unwrap_or_else(|| panic!("{} refuses the connection", self.name))
+        self.try_connect_client(port, id).unwrap_or_else(|| panic!("{} refuses the connection", self.name))
     }
 
     fn connect_subscriber(&self, port: u16, filter: &str) -> Client {
@@ -165,8 +167,8 @@ fn collect_numbers(client: &mut Client, count: usize) -> BTreeSet<usize> {
 /// The number of messages that did not arrive, by the side that lost them.
 struct LostMessages {
     /// Messages that the remote had not acknowledged, so the bridge lost them.
-    by_bridge: usize,
-    by_remote: usize,
+    lost_by_bridge: usize,
+    lost_by_remote: usize,
 }
 
 fn count_lost_messages(found: &BTreeSet<usize>, link: &Proxy) -> LostMessages {
@@ -175,7 +177,7 @@ fn count_lost_messages(found: &BTreeSet<usize>, link: &Proxy) -> LostMessages {
         |number: &usize| acknowledged.contains(&("out/n".to_owned(), number.to_string().into_bytes()));
     let lost = (0..MESSAGES_PER_KILL).filter(|number| !found.contains(number));
     let (by_remote, by_bridge): (Vec<_>, Vec<_>) = lost.partition(is_acknowledged);
-    LostMessages { by_bridge: by_bridge.len(), by_remote: by_remote.len() }
+    LostMessages { lost_by_bridge: by_bridge.len(), lost_by_remote: by_remote.len() }
 }
 
 fn ctl(broker: &Broker, arguments: &[&str]) -> String {
@@ -208,12 +210,12 @@ fn receives_payload(receiver: &mut Client, payload: &str) -> bool {
 }
 
 /// Tests a bridge to `server`, and returns its row of the compatibility table.
-fn test_server(server: &Server) -> String {
+fn test_server(server: &ThirdPartyBroker) -> String {
     let directory = tempfile::Builder::new().prefix("nightjar-remote-").tempdir().unwrap();
     let port = free_port();
     let mut remote = server.start(port, directory.path());
-    let link = Proxy::recording(port, server.version);
-    let mut broker = start_bridged(&hub_bridge_config(
+    let link = Proxy::recording(port, server.mqtt_version);
+    let mut broker = start_bridged_broker(&hub_bridge_config(
         link.port(),
         r##"["out/# out 2", "in/# in 2"]"##,
         "connect_timeout = \"2s\"\n",
@@ -248,7 +250,7 @@ fn test_server(server: &Server) -> String {
         }
     }
     cells.push(inbound.join(", "));
-    // Retained messages in both directions.
+    // Test retained messages in both directions.
     broker.v5("retains").retain("out/kept", "kept", 1);
     assert!(receives_payload(&mut there, "kept"), "{}: a retained message does not arrive", server.name);
     let mut late = server.open(port, "late");
@@ -266,8 +268,8 @@ fn test_server(server: &Server) -> String {
     }
     broker.start_again();
     let missing = count_lost_messages(&collect_numbers(&mut there, MESSAGES_PER_KILL), &link);
-    assert_eq!(missing.by_bridge, 0, "{}: lost by a kill of ours", server.name);
-    let mut lost = missing.by_remote;
+    assert_eq!(missing.lost_by_bridge, 0, "{}: lost by a kill of ours", server.name);
+    let mut lost = missing.lost_by_remote;
     let mut here = session.open(&broker);
     cells.push(yes(collect_numbers(&mut here, MESSAGES_PER_KILL).len() == MESSAGES_PER_KILL).to_owned());
     wait_until("the bridge is connected again", secs(60), || bridge_status(&broker)["state"] == "connected");
@@ -282,8 +284,8 @@ fn test_server(server: &Server) -> String {
     let mut there = server.connect_subscriber(port, "out/#");
     ctl(&broker, &["bridge", "resume", "hub"]);
     let missing = count_lost_messages(&collect_numbers(&mut there, MESSAGES_PER_KILL), &link);
-    assert_eq!(missing.by_bridge, 0, "{}: lost by a kill of the remote", server.name);
-    lost += missing.by_remote;
+    assert_eq!(missing.lost_by_bridge, 0, "{}: lost by a kill of the remote", server.name);
+    lost += missing.lost_by_remote;
     wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     let status = bridge_status(&broker);
     assert_eq!(status["set_aside"]["closed_at"], 0, "{status}");
@@ -301,7 +303,7 @@ fn every_server_gets_all_messages() {
     println!(
         "| server | QoS to it | QoS from it | keeps retained messages | keeps messages for an absent bridge | loses after its PUBACK | speaks | lacks |"
     );
-    for server in SERVERS.iter().filter(|server| server.name.contains(&wanted)) {
+    for server in THIRD_PARTY_BROKERS.iter().filter(|server| server.name.contains(&wanted)) {
         println!("{}", test_server(server));
     }
 }

@@ -2,13 +2,13 @@
 //! client ID, and on a drain.
 
 use super::misbehaving::{read_packet, start_fake_remote};
-use super::refusing::{Reaction, contains_text, start_remote};
-use super::streams::{Guarantee, Streams, check_guarantee};
+use super::refusing::{RemoteReaction, contains_text, start_scripted_remote};
+use super::streams::{DeliveryGuarantee, MessageStreams, check_guarantee};
 use super::support::directory::copy_directory;
 use super::support::{Broker, Connect, Mosquitto, Proxy, ms, wait_until};
 use super::{
     WAIT_TIMEOUT, bridge_queue_length, config_with_listener, connect_subscriber, expect_payloads, hub_bridge_config,
-    publish, start_bridged, wait_for_bridge_state,
+    publish, start_bridged_broker, wait_for_bridge_state,
 };
 use std::collections::HashSet;
 use std::io::Write as _;
@@ -39,7 +39,8 @@ fn an_unfinished_qos_2_flow_at_the_primary_is_released_after_failback() {
     });
     let (link, second) = (Proxy::to(first), Mosquitto::start());
     let lines = "version = \"3.1.1\"\nnotifications = false\n";
-    let mut broker = start_bridged(&bridge_config_with_fallback([link.port(), second.port()], r#"["t out 2"]"#, lines));
+    let mut broker =
+        start_bridged_broker(&bridge_config_with_fallback([link.port(), second.port()], r#"["t out 2"]"#, lines));
     publish(broker.port(), "t", "x", 2);
     // Expect two PUBRELs: one before the message, because the session was already present, and one after it.
     let id = [0; 2].map(|_| releases.recv_timeout(WAIT_TIMEOUT).expect("PUBREL"));
@@ -59,37 +60,37 @@ fn failback_to_the_primary_waits_for_in_flight_messages() {
     first.down();
     second.delay(ms(10));
     let lines = "version = \"5\"\n";
-    let broker = start_bridged(&bridge_config_with_fallback(
+    let broker = start_bridged_broker(&bridge_config_with_fallback(
         [first.port(), second.port()],
         r##"["out/# out 2", "in/# in 1"]"##,
         lines,
     ));
     wait_for_bridge_state(&broker, "1");
-    let streams = Streams::run(&[broker.port()], &[remote.port()], || {
+    let streams = MessageStreams::run(&[broker.port()], &[remote.port()], || {
         wait_until("messages are in flight", WAIT_TIMEOUT, || bridge_queue_length(&broker) > 0);
         first.up();
         broker.wait_log(&["connected bridge=", &format!(":{}", first.port())]);
     });
-    streams.out.iter().for_each(|stream| check_guarantee(stream, Guarantee::Unordered, &HashSet::new()));
+    streams.outbound.iter().for_each(|stream| check_guarantee(stream, DeliveryGuarantee::Unordered, &HashSet::new()));
 }
 
 #[test]
 fn ending_the_old_session_is_retried_after_a_lost_connection_and_a_busy_remote() {
     let (is_renamed, has_closed) = (AtomicBool::new(false), AtomicBool::new(false));
     let (connected, names) = channel();
-    let answers = Mutex::new(vec![Reaction::Normal, Reaction::Refuse(0x89)]);
-    let (port, _arrived) = start_remote(true, move |first, body| match first >> 4 {
+    let answers = Mutex::new(vec![RemoteReaction::Normal, RemoteReaction::Refuse(0x89)]);
+    let (port, _arrived) = start_scripted_remote(true, move |first, body| match first >> 4 {
         1 if contains_text(body, "second") => {
             is_renamed.store(true, Ordering::Relaxed);
-            Reaction::Normal
+            RemoteReaction::Normal
         }
         1 if is_renamed.load(Ordering::Relaxed) => {
-            let answer = answers.lock().unwrap().pop().unwrap_or(Reaction::Normal);
-            let _ = connected.send(answer == Reaction::Normal);
+            let answer = answers.lock().unwrap().pop().unwrap_or(RemoteReaction::Normal);
+            let _ = connected.send(answer == RemoteReaction::Normal);
             answer
         }
-        8 if is_renamed.load(Ordering::Relaxed) && !has_closed.swap(true, Ordering::Relaxed) => Reaction::Close,
-        _ => Reaction::Normal,
+        8 if is_renamed.load(Ordering::Relaxed) && !has_closed.swap(true, Ordering::Relaxed) => RemoteReaction::Close,
+        _ => RemoteReaction::Normal,
     });
     let with_client_id = |name: &str| {
         config_with_listener(&hub_bridge_config(
@@ -138,8 +139,11 @@ fn a_remote_gets_no_pubrel_from_a_bridge_without_qos_2() {
             let _ = packets.send(kind >> 4);
         }
     });
-    let broker =
-        start_bridged(&hub_bridge_config(port, r#"["t out 1"]"#, "version = \"3.1.1\"\nnotifications = false\n"));
+    let broker = start_bridged_broker(&hub_bridge_config(
+        port,
+        r#"["t out 1"]"#,
+        "version = \"3.1.1\"\nnotifications = false\n",
+    ));
     publish(broker.port(), "t", "x", 1);
     let mut kinds = std::iter::from_fn(|| kinds.recv_timeout(WAIT_TIMEOUT).ok());
     assert_eq!(kinds.find(|kind| [3, 6].contains(kind)), Some(3));
@@ -148,13 +152,13 @@ fn a_remote_gets_no_pubrel_from_a_bridge_without_qos_2() {
 #[test]
 fn a_remote_that_rejects_the_old_client_id_gets_messages_under_the_new_one() {
     let is_revoked = AtomicBool::new(false);
-    let (port, arrived) = start_remote(true, move |first, body| match first >> 4 {
+    let (port, arrived) = start_scripted_remote(true, move |first, body| match first >> 4 {
         1 if contains_text(body, "second") => {
             is_revoked.store(true, Ordering::Relaxed);
-            Reaction::Normal
+            RemoteReaction::Normal
         }
-        1 if is_revoked.load(Ordering::Relaxed) => Reaction::Close,
-        _ => Reaction::Normal,
+        1 if is_revoked.load(Ordering::Relaxed) => RemoteReaction::Close,
+        _ => RemoteReaction::Normal,
     });
     let with_client_id = |name: &str| {
         config_with_listener(&hub_bridge_config(
@@ -174,7 +178,7 @@ fn a_remote_that_rejects_the_old_client_id_gets_messages_under_the_new_one() {
 
 #[test]
 fn a_bridge_is_drained_only_when_nothing_waits_at_the_remote() {
-    const COUNT: usize = 30;
+    const MESSAGE_COUNT: usize = 30;
     let remote = Mosquitto::start();
     let link = Proxy::to(remote.port());
     let in_mode = |mode: &str| {
@@ -190,24 +194,27 @@ fn a_bridge_is_drained_only_when_nothing_waits_at_the_remote() {
     broker.reload();
     wait_for_bridge_state(&broker, "0");
     let (mut here, mut there) = (connect_subscriber(broker.port(), "here", &["t"]), remote.client(5, "there"));
-    (0..COUNT).for_each(|number| assert_eq!(there.publish("t", number.to_string(), 1), 0));
+    (0..MESSAGE_COUNT).for_each(|number| assert_eq!(there.publish("t", number.to_string(), 1), 0));
     link.delay(ms(30));
     broker.configure(&in_mode("draining"));
     broker.reload();
-    assert_eq!(expect_payloads(&mut here, COUNT).last(), Some(&(COUNT - 1).to_string()));
+    assert_eq!(expect_payloads(&mut here, MESSAGE_COUNT).last(), Some(&(MESSAGE_COUNT - 1).to_string()));
 }
 
 #[test]
 fn the_qos_2_window_fits_mosquittos_default_limit_before_mqtt_5() {
-    const COUNT: usize = 60;
+    const MESSAGE_COUNT: usize = 60;
     let remote = Mosquitto::start();
     let link = Proxy::to(remote.port());
     link.down();
-    let broker = start_bridged(&hub_bridge_config(link.port(), r#"["t out 2"]"#, "version = \"3.1.1\""));
+    let broker = start_bridged_broker(&hub_bridge_config(link.port(), r#"["t out 2"]"#, "version = \"3.1.1\""));
     let (mut client, mut there) = (broker.v5("client"), connect_subscriber(remote.port(), "there", &["t"]));
-    (0..COUNT).for_each(|number| assert_eq!(client.publish("t", number.to_string(), 2), 0));
+    (0..MESSAGE_COUNT).for_each(|number| assert_eq!(client.publish("t", number.to_string(), 2), 0));
     link.up();
-    assert_eq!(expect_payloads(&mut there, COUNT), (0..COUNT).map(|number| number.to_string()).collect::<Vec<_>>());
+    assert_eq!(
+        expect_payloads(&mut there, MESSAGE_COUNT),
+        (0..MESSAGE_COUNT).map(|number| number.to_string()).collect::<Vec<_>>()
+    );
 }
 
 #[test]

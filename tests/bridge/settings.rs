@@ -7,7 +7,7 @@ use super::support::secrets::Authority;
 use super::support::{Broker, Connect, Mosquitto, Packet, Proxy, Read, SILENCE_TIMEOUT, prop, wait_until};
 use super::{
     WAIT_TIMEOUT, config_with_listener, connect_subscriber, expect_payloads, hub_bridge_config, metric_value, publish,
-    start_bridged, wait_for_bridge_state,
+    start_bridged_broker, wait_for_bridge_state,
 };
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -21,7 +21,8 @@ fn a_message_is_forwarded_at_the_lowest_qos_of_message_rule_and_remote() {
     let mosquitto = Mosquitto::start();
     let rules = r##"["two/# both 2", "one/# both 1", "zero/# both 0"]"##;
     for max_qos in [2, 1] {
-        let broker = start_bridged(&hub_bridge_config(mosquitto.port(), rules, &format!("max_qos = {max_qos}\n")));
+        let broker =
+            start_bridged_broker(&hub_bridge_config(mosquitto.port(), rules, &format!("max_qos = {max_qos}\n")));
         wait_for_bridge_state(&broker, "1");
         let mut there = connect_subscriber(mosquitto.port(), "there", &["+/out"]);
         let mut here = connect_subscriber(broker.port(), "here", &["+/in"]);
@@ -38,7 +39,7 @@ fn a_message_is_forwarded_at_the_lowest_qos_of_message_rule_and_remote() {
 fn retain_flags_can_be_dropped_in_one_direction() {
     let mosquitto = Mosquitto::start();
     for line in ["outgoing_retain = false\n", "retain_available = false\n"] {
-        let broker = start_bridged(&hub_bridge_config(mosquitto.port(), r#"["out out 1", "in in 1"]"#, line));
+        let broker = start_bridged_broker(&hub_bridge_config(mosquitto.port(), r#"["out out 1", "in in 1"]"#, line));
         wait_for_bridge_state(&broker, "1");
         let cases = [("out", broker.port(), mosquitto.port()), ("in", mosquitto.port(), broker.port())];
         for (topic, from, to) in cases {
@@ -85,7 +86,7 @@ fn qos_0_is_queued_if_configured() {
         let remote = Broker::start();
         let proxy = Proxy::to(remote.port());
         proxy.down();
-        let broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["t/# out 1"]"##, line));
+        let broker = start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["t/# out 1"]"##, line));
         publish(broker.port(), "t/x", "zero", 0);
         publish(broker.port(), "t/x", "one", 1);
         let mut there = connect_subscriber(remote.port(), "there", &["t/#"]);
@@ -101,7 +102,7 @@ fn messages_beyond_the_limits_of_the_remote_become_dead_letters() {
     let lines = "client_id = \"ours\"\nmax_packet_size = \"1KiB\"\nmax_topic_levels = 3\nmax_topic_length = 10\n\
                  max_filters = 2\nnotifications_local_only = true\n";
     let rules = r##"["t/# out 1", "a in 1", "b in 1", "c in 1"]"##;
-    let broker = start_bridged(&hub_bridge_config(mosquitto.port(), rules, lines));
+    let broker = start_bridged_broker(&hub_bridge_config(mosquitto.port(), rules, lines));
     wait_for_bridge_state(&broker, "1");
     let packets = mosquitto
         .log()
@@ -141,13 +142,13 @@ fn the_state_is_published_to_the_configured_topic() {
     for (line, here, there) in cases {
         let remote = Broker::start();
         let lines = format!("client_id = \"ours\"\n{line}");
-        let mut broker = start_bridged(&hub_bridge_config(remote.port(), r##"["t/# out 1"]"##, &lines));
+        let mut broker = start_bridged_broker(&hub_bridge_config(remote.port(), r##"["t/# out 1"]"##, &lines));
         let mut seen = connect_subscriber(remote.port(), "seen", &["t/#"]);
         publish(broker.port(), "t/x", "connected", 1);
         seen.expect_payload("connected");
         wait_until("the local state is published", WAIT_TIMEOUT, || retained_bridge_states(broker.port()) == here);
         assert_eq!(retained_bridge_states(remote.port()), there, "{line}");
-        // The bridge's will follows the same settings.
+        // The bridge's will follows the same settings as its state messages.
         broker.kill();
         remote.wait_log(&["disconnected client=\"ours\""]);
         let there: Vec<String> = there.iter().map(|state| state.replace('1', "0")).collect();
@@ -174,7 +175,7 @@ fn with_round_robin_each_reconnect_uses_the_next_address() {
     let remote = Broker::start();
     let cases = [Proxy::to(remote.port()), Proxy::to(remote.port())];
     let [first, second] = cases.each_ref().map(|proxy| format!("mqtt://127.0.0.1:{}", proxy.port()));
-    let broker = start_bridged(&format!(
+    let broker = start_bridged_broker(&format!(
         "[bridges.hub]\naddress = [\"{first}\", \"{second}\"]\ntopics = [\"t/# out 1\"]\nround_robin = true\n\
          retry_base = \"100ms\"\nretry_cap = \"100ms\"\n"
     ));
@@ -238,7 +239,7 @@ fn the_remote_gets_the_session_expiry() {
         let (packet_sender, packet_receiver) = mpsc::channel();
         let (port, _) = start_fake_remote(move |mut stream, _| drop(packet_sender.send(read_packet(&mut stream))));
         let _broker =
-            start_bridged(&hub_bridge_config(port, r##"["t/# out 1"]"##, &format!("version = \"5\"\n{line}")));
+            start_bridged_broker(&hub_bridge_config(port, r##"["t/# out 1"]"##, &format!("version = \"5\"\n{line}")));
         packet_receiver.recv_timeout(WAIT_TIMEOUT).unwrap().unwrap().1
     };
     let cases = [("session_expiry = \"1h\"\n", 3_600_u32), ("session_expiry = \"unlimited\"\n", u32::MAX)];
@@ -253,9 +254,9 @@ fn the_remote_gets_the_session_expiry() {
 #[test]
 fn the_number_of_bridges_that_a_message_passes_is_limited() {
     let first = Broker::start();
-    let second = start_bridged(&hub_bridge_config(first.port(), r##"["t/# in 1"]"##, ""));
+    let second = start_bridged_broker(&hub_bridge_config(first.port(), r##"["t/# in 1"]"##, ""));
     let third = |hops: u8| hub_bridge_config(second.port(), r##"["t/# in 1"]"##, &format!("max_hops = {hops}\n"));
-    let last = start_bridged(&third(1));
+    let last = start_bridged_broker(&third(1));
     [&second, &last].into_iter().for_each(|broker| wait_for_bridge_state(broker, "1"));
     let [mut second_client, mut last_client] =
         [&second, &last].map(|broker| connect_subscriber(broker.port(), "seen", &["t/#"]));
@@ -274,7 +275,7 @@ fn returned_messages_are_recognized_if_loop_detection_is_on() {
     let mosquitto = Mosquitto::start();
     for (line, times) in [("", 1), ("loop_window = \"off\"\n", 2)] {
         let lines = format!("version = \"3.1.1\"\nbridge_flag = false\n{line}");
-        let broker = start_bridged(&hub_bridge_config(mosquitto.port(), r##"["t/# both 1"]"##, &lines));
+        let broker = start_bridged_broker(&hub_bridge_config(mosquitto.port(), r##"["t/# both 1"]"##, &lines));
         wait_for_bridge_state(&broker, "1");
         let mut here = connect_subscriber(broker.port(), "here", &["t/#"]);
         publish(broker.port(), "t/x", "x", 1);

@@ -11,20 +11,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 /// A publisher slows down when this many of its messages have not arrived.
-const MAX_UNDELIVERED: u64 = 2_000;
+const MAX_UNDELIVERED_MESSAGES: u64 = 2_000;
 
 pub(crate) fn number_from_env(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
 /// Messages with one topic and QoS, numbered from 0 without gaps in the order of their acknowledgement.
-pub(crate) struct Stream {
+pub(crate) struct MessageStream {
     topic: String,
     qos: u8,
     /// The number of acknowledged messages.
-    acknowledged: Mutex<u64>,
+    acknowledged_count: Mutex<u64>,
     /// The numbers that arrived at the other side, in order.
-    arrived: Mutex<Vec<u64>>,
+    arrived_numbers: Mutex<Vec<u64>>,
 }
 
 /// Stops the clients of a run even on a panic, because a thread scope waits for its threads.
@@ -47,10 +47,10 @@ fn connect_to_any(connect: &Connect, ports: &[u16]) -> Option<Client> {
 
 /// Publishes through one of `ports` while `running` is set, and then until the last message is acknowledged. After a
 /// disconnect, resends the unacknowledged message with the same session and packet identifier.
-fn run_publisher(ports: &[u16], stream: &Stream, running: &AtomicBool, stopped: &AtomicBool) {
+fn run_publisher(ports: &[u16], stream: &MessageStream, running: &AtomicBool, stopped: &AtomicBool) {
     let connect = Connect::v5(&format!("publishes {}", stream.topic)).persistent();
     let (mut next, is_retained) = (0, stream.topic.ends_with("kept"));
-    // The message in flight: its identifier, and whether PUBREC has arrived.
+    // The packet identifier of the message in flight, and whether its PUBREC has arrived.
     let mut in_flight: Option<(u16, bool)> = None;
     while !stopped.load(Ordering::Relaxed) && (running.load(Ordering::Relaxed) || in_flight.is_some()) {
         let Some(mut client) = connect_to_any(&connect, ports) else {
@@ -76,11 +76,12 @@ fn run_publisher(ports: &[u16], stream: &Stream, running: &AtomicBool, stopped: 
             }
             in_flight = None;
             next += 1;
-            // Limits the backlog at mosquitto: with more messages than packet identifiers it would use one identifier
-            // for two messages.
-            let is_ahead = next > stream.arrived.lock().unwrap().last().unwrap_or(&0) + MAX_UNDELIVERED;
+            // Limit the backlog at mosquitto, which would use one packet identifier for two messages if it held more
+            // messages than there are identifiers.
+            let is_ahead =
+                next > stream.arrived_numbers.lock().unwrap().last().unwrap_or(&0) + MAX_UNDELIVERED_MESSAGES;
             std::thread::sleep(ms(if is_retained || is_ahead { 50 } else { 1 }));
-            *stream.acknowledged.lock().unwrap() = next;
+            *stream.acknowledged_count.lock().unwrap() = next;
         }
     }
 }
@@ -107,7 +108,7 @@ fn wait_for_ack(client: &mut Client, kind: u8, id: u16) -> bool {
 }
 
 /// Receives and records messages on one of the `ports`, with a persistent session and manual acknowledgements.
-fn run_subscriber(ports: &[u16], name: &str, streams: &[Stream], stopped: &AtomicBool) {
+fn run_subscriber(ports: &[u16], name: &str, streams: &[MessageStream], stopped: &AtomicBool) {
     let connect = Connect::v5(name).persistent().manual();
     // QoS 2 messages that await their PUBREL. Until then, a PUBLISH with the same identifier is a duplicate.
     let mut seen: HashMap<u16, u64> = HashMap::new();
@@ -133,7 +134,7 @@ fn run_subscriber(ports: &[u16], name: &str, streams: &[Stream], stopped: &Atomi
                     if message.qos == 2 && seen.insert(message.id, number).is_some() {
                         continue;
                     }
-                    stream.arrived.lock().unwrap().push(number);
+                    stream.arrived_numbers.lock().unwrap().push(number);
                 }
                 Read::Packet(Packet::Ack { kind: PUBREL, id, .. }) => {
                     seen.remove(&id);
@@ -150,7 +151,7 @@ fn run_subscriber(ports: &[u16], name: &str, streams: &[Stream], stopped: &Atomi
 
 /// What a remote guarantees for its messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Guarantee {
+pub(crate) enum DeliveryGuarantee {
     /// Every message arrives in order, and exactly once at QoS 2.
     InOrder,
     /// Every message arrives in any order, and exactly once at QoS 2.
@@ -162,9 +163,9 @@ pub(crate) enum Guarantee {
 }
 
 /// Checks that every acknowledged message that `is_due` selects has arrived.
-pub(crate) fn check_acknowledged_arrived(stream: &Stream, is_due: impl Fn(&MessageKey) -> bool) {
-    let arrived: HashSet<u64> = stream.arrived.lock().unwrap().iter().copied().collect();
-    let acknowledged = *stream.acknowledged.lock().unwrap();
+pub(crate) fn check_acknowledged_arrived(stream: &MessageStream, is_due: impl Fn(&MessageKey) -> bool) {
+    let arrived: HashSet<u64> = stream.arrived_numbers.lock().unwrap().iter().copied().collect();
+    let acknowledged = *stream.acknowledged_count.lock().unwrap();
     let passed = |number: &u64| (stream.topic.clone(), number.to_string().into_bytes());
     let due: Vec<u64> = (0..acknowledged).filter(|number| is_due(&passed(number))).collect();
     let lost: Vec<&u64> = due.iter().filter(|number| !arrived.contains(number)).collect();
@@ -174,8 +175,12 @@ pub(crate) fn check_acknowledged_arrived(stream: &Stream, is_due: impl Fn(&Messa
 
 /// Checks that a stream meets `guarantee`. `republished` holds the messages that the proxy saw the remote send twice,
 /// which may be duplicated.
-pub(crate) fn check_guarantee(stream: &Stream, guarantee: Guarantee, republished: &HashSet<(String, Vec<u8>)>) {
-    let (acknowledged, arrived) = (*stream.acknowledged.lock().unwrap(), stream.arrived.lock().unwrap());
+pub(crate) fn check_guarantee(
+    stream: &MessageStream,
+    guarantee: DeliveryGuarantee,
+    republished: &HashSet<(String, Vec<u8>)>,
+) {
+    let (acknowledged, arrived) = (*stream.acknowledged_count.lock().unwrap(), stream.arrived_numbers.lock().unwrap());
     let excused = |number: u64| republished.contains(&(stream.topic.clone(), number.to_string().into_bytes()));
     let repeated = republished.iter().filter(|(topic, _)| *topic == stream.topic).count();
     println!(
@@ -185,13 +190,13 @@ pub(crate) fn check_guarantee(stream: &Stream, guarantee: Guarantee, republished
     );
     assert!(acknowledged > 0, "{}: nothing was acknowledged", stream.topic);
     let mut sorted = arrived.clone();
-    if guarantee != Guarantee::InOrder {
+    if guarantee != DeliveryGuarantee::InOrder {
         sorted.sort_unstable();
     }
     let mut next = 0;
     for number in &sorted {
-        // Repetitions are allowed at QoS 1, gaps are not.
-        if *number < next && (stream.qos == 1 || guarantee == Guarantee::AtLeastOnce || excused(*number)) {
+        // At QoS 1, duplicates are allowed but gaps are not.
+        if *number < next && (stream.qos == 1 || guarantee == DeliveryGuarantee::AtLeastOnce || excused(*number)) {
             continue;
         }
         if *number != next {
@@ -209,24 +214,24 @@ pub(crate) fn check_guarantee(stream: &Stream, guarantee: Guarantee, republished
 }
 
 /// The message streams in both directions. Each direction has one at QoS 1, one at QoS 2, and one of retained values.
-pub(crate) struct Streams {
-    pub(crate) out: [Stream; 2],
-    pub(crate) inbound: [Stream; 2],
-    retained: [Stream; 2],
+pub(crate) struct MessageStreams {
+    pub(crate) outbound: [MessageStream; 2],
+    pub(crate) inbound: [MessageStream; 2],
+    retained: [MessageStream; 2],
 }
 
-impl Streams {
+impl MessageStreams {
     /// Runs the streams between the local and the remote ports, until `meanwhile` returns and all messages have
     /// arrived.
     pub(crate) fn run(local_ports: &[u16], remote_ports: &[u16], meanwhile: impl FnOnce()) -> Self {
-        let stream = |topic: &str, qos| Stream {
+        let stream = |topic: &str, qos| MessageStream {
             topic: topic.to_owned(),
             qos,
-            acknowledged: Mutex::new(0),
-            arrived: Mutex::default(),
+            acknowledged_count: Mutex::new(0),
+            arrived_numbers: Mutex::default(),
         };
         let all = Self {
-            out: [stream("out/1", 1), stream("out/2", 2)],
+            outbound: [stream("out/1", 1), stream("out/2", 2)],
             inbound: [stream("in/1", 1), stream("in/2", 2)],
             retained: [stream("out/kept", 1), stream("in/kept", 1)],
         };
@@ -235,7 +240,7 @@ impl Streams {
             let _end = StopOnDrop { running, stopped };
             let mut publishers = Vec::new();
             for (from, to, streams, retained) in [
-                (local_ports, remote_ports, &all.out, &all.retained[0]),
+                (local_ports, remote_ports, &all.outbound, &all.retained[0]),
                 (remote_ports, local_ports, &all.inbound, &all.retained[1]),
             ] {
                 let mut client = Connect::v5("receives")
@@ -251,17 +256,22 @@ impl Streams {
             }
             meanwhile();
             running.store(false, Ordering::Relaxed);
-            let has_arrived = |stream: &Stream| {
-                let wanted = *stream.acknowledged.lock().unwrap();
-                let arrived: HashSet<u64> = stream.arrived.lock().unwrap().iter().copied().collect();
+            let has_arrived = |stream: &MessageStream| {
+                let wanted = *stream.acknowledged_count.lock().unwrap();
+                let arrived: HashSet<u64> = stream.arrived_numbers.lock().unwrap().iter().copied().collect();
                 arrived.contains(&wanted.saturating_sub(1))
             };
             let is_over = || {
                 publishers.iter().all(|thread| thread.is_finished())
-                    && all.out.iter().chain(&all.inbound).all(has_arrived)
+                    && all.outbound.iter().chain(&all.inbound).all(has_arrived)
             };
-            let count =
-                || all.out.iter().chain(&all.inbound).map(|stream| stream.arrived.lock().unwrap().len()).sum::<usize>();
+            let count = || {
+                all.outbound
+                    .iter()
+                    .chain(&all.inbound)
+                    .map(|stream| stream.arrived_numbers.lock().unwrap().len())
+                    .sum::<usize>()
+            };
             // Wait until nothing arrives any more, because duplicates count too, and a loop would never stop.
             let (begin, mut last, mut last_at) = (Instant::now(), 0, Instant::now());
             while last_at.elapsed() < if is_over() { secs(1) } else { secs(30) } {
@@ -288,9 +298,9 @@ impl Streams {
     }
 
     #[track_caller]
-    fn check_retained(retained: &[Stream], ports: &[u16]) {
+    fn check_retained(retained: &[MessageStream], ports: &[u16]) {
         for (stream, port) in retained.iter().flat_map(|stream| ports.iter().map(move |port| (stream, *port))) {
-            let last = (*stream.acknowledged.lock().unwrap() - 1).to_string();
+            let last = (*stream.acknowledged_count.lock().unwrap() - 1).to_string();
             let mut seen = None;
             wait_until(&format!("{last} is retained on {} at {port}", stream.topic), 4 * WAIT_TIMEOUT, || {
                 let mut client = Connect::v5("").try_open(port, WAIT_TIMEOUT).expect("the broker accepts the client");

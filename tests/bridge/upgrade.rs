@@ -12,9 +12,9 @@ use super::{
 };
 use std::process::Command;
 
-const ARCHIVE: &str = "tests/bridge/5e8adba.tar.gz";
-const RULES: &str = r##"["out/# out 2", "in/# in 2", "in/+ in 1", "kept/# both 1"]"##;
-const COUNT: usize = 40;
+const OLD_DATA_ARCHIVE: &str = "tests/bridge/5e8adba.tar.gz";
+const BRIDGE_TOPIC_RULES: &str = r##"["out/# out 2", "in/# in 2", "in/+ in 1", "kept/# both 1"]"##;
+const MESSAGE_COUNT: usize = 40;
 
 fn reader_connect() -> Connect {
     Connect::v5("reads").clean(false).expiry(u32::MAX)
@@ -35,8 +35,10 @@ fn regenerate_the_archive() {
     };
     let mut remote = start(Broker::prepare(&[]));
     let proxy = Proxy::to(remote.port());
-    let mut site =
-        start(Broker::prepare_with_config(&config_with_listener(&hub_bridge_config(proxy.port(), RULES, "")), &[]));
+    let mut site = start(Broker::prepare_with_config(
+        &config_with_listener(&hub_bridge_config(proxy.port(), BRIDGE_TOPIC_RULES, "")),
+        &[],
+    ));
     wait_for_bridge_state(&site, "1");
     for (broker, filter) in [(&site, "in/#"), (&remote, "out/#")] {
         let mut client = reader_connect().open(broker);
@@ -50,11 +52,11 @@ fn regenerate_the_archive() {
     }
     // Delay the link, so that the cut interrupts QoS 2 flows at each of their steps.
     proxy.delay(ms(100));
-    for number in 0..COUNT {
+    for number in 0..MESSAGE_COUNT {
         ours.publish("out/x", number.to_string(), 2);
         theirs.publish("in/x", number.to_string(), 2);
         std::thread::sleep(ms(30));
-        if number == COUNT / 2 {
+        if number == MESSAGE_COUNT / 2 {
             proxy.down();
         }
     }
@@ -68,7 +70,7 @@ fn regenerate_the_archive() {
     }
     run_successfully(
         Command::new("tar")
-            .args(["--numeric-owner", "--exclude=admin.*", "-czf", ARCHIVE, "-C"])
+            .args(["--numeric-owner", "--exclude=admin.*", "-czf", OLD_DATA_ARCHIVE, "-C"])
             .arg(directory.path())
             .args(["site", "hub"]),
     );
@@ -77,23 +79,26 @@ fn regenerate_the_archive() {
 #[test]
 fn an_upgraded_bridge_delivers_the_backlog_of_the_previous_release() {
     let start = |mut broker: Broker, name: &str| {
-        run_successfully(Command::new("tar").args(["-xzf", ARCHIVE, "-C"]).arg(broker.scratch()).arg(name));
+        run_successfully(Command::new("tar").args(["-xzf", OLD_DATA_ARCHIVE, "-C"]).arg(broker.scratch()).arg(name));
         std::fs::rename(broker.scratch().join(name), broker.data()).unwrap();
         broker.start_again();
         broker
     };
     let remote = start(Broker::prepare(&[]), "hub");
     let site = start(
-        Broker::prepare_with_config(&config_with_listener(&hub_bridge_config(remote.port(), RULES, "")), &[]),
+        Broker::prepare_with_config(
+            &config_with_listener(&hub_bridge_config(remote.port(), BRIDGE_TOPIC_RULES, "")),
+            &[],
+        ),
         "site",
     );
     site.wait_log(&["connected bridge=", "session_present=true"]);
     for (from, to, topic) in [(&site, &remote, "out/x"), (&remote, &site, "in/x")] {
-        publish(from.port(), topic, &COUNT.to_string(), 2);
+        publish(from.port(), topic, &MESSAGE_COUNT.to_string(), 2);
         let mut client = reader_connect().open(to);
         assert_eq!(
-            expect_payloads(&mut client, COUNT + 1),
-            (0..=COUNT).map(|number| number.to_string()).collect::<Vec<_>>()
+            expect_payloads(&mut client, MESSAGE_COUNT + 1),
+            (0..=MESSAGE_COUNT).map(|number| number.to_string()).collect::<Vec<_>>()
         );
         client.expect_nothing_for(SILENCE_TIMEOUT);
     }

@@ -6,7 +6,7 @@ use crate::support::secrets::password_line;
 use crate::support::wire::PUBREC;
 use crate::support::{Broker, Connect, Publish, Stream, V5, V31, V311, VERSIONS, Will, prop};
 
-const LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
+const LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
 const PASSWORD_FILE_CONFIG: &str = "[auth]\npassword_file = \"{folder}/passwords\"\n";
 const RULES_FILE_CONFIG: &str = "[access]\nrules = \"{folder}/rules\"\n";
 const MOSQUITTO_ACL_CONFIG: &str = "[access]\nmosquitto_acl = \"{folder}/rules\"\n";
@@ -15,7 +15,10 @@ const MOSQUITTO_ACL_CONFIG: &str = "[access]\nmosquitto_acl = \"{folder}/rules\"
 #[track_caller]
 fn start_with_rules(access: &str, rules: &str) -> Broker {
     let users: String = ["ann", "bob", "root"].iter().map(|user| password_line(user, user)).collect();
-    Broker::configured(&format!("{LISTENER}{PASSWORD_FILE_CONFIG}{access}"), &[("passwords", &users), ("rules", rules)])
+    Broker::configured(
+        &format!("{LISTENER_CONFIG}{PASSWORD_FILE_CONFIG}{access}"),
+        &[("passwords", &users), ("rules", rules)],
+    )
 }
 
 fn connect_as(version: u8, user: &str) -> Connect {
@@ -252,11 +255,11 @@ fn messages_that_a_session_may_not_receive_are_not_queued() {
 
 #[test]
 fn a_reload_revokes_access_to_queued_messages() {
-    const ALL: &str = "allow everyone to all on #\n";
-    let restricted = format!("deny user ann to all on secret/#\n{ALL}");
+    const ALLOW_ALL_RULE: &str = "allow everyone to all on #\n";
+    let restricted = format!("deny user ann to all on secret/#\n{ALLOW_ALL_RULE}");
     for version in [V311, V5] {
         for restart in [false, true] {
-            let mut broker = start_with_rules(RULES_FILE_CONFIG, ALL);
+            let mut broker = start_with_rules(RULES_FILE_CONFIG, ALLOW_ALL_RULE);
             let mut ann = connect_as(version, "ann").persistent().open(&broker);
             assert_eq!(ann.subscribe_many(&[("secret/#", 1), ("open", 2), ("$share/g/secret/s", 1)], &[]), [1, 2, 1]);
             ann.disconnect();
@@ -280,7 +283,7 @@ fn a_reload_revokes_access_to_queued_messages() {
             }
             ann.expect_nothing();
             // When the right is granted again, new messages arrive.
-            reload_rules(&broker, ALL);
+            reload_rules(&broker, ALLOW_ALL_RULE);
             assert_eq!(root.publish("secret/1", "again", 1), 0);
             ann.expect_payload("again");
             ann.expect_nothing();
@@ -290,8 +293,8 @@ fn a_reload_revokes_access_to_queued_messages() {
 
 #[test]
 fn a_reload_revokes_permissions_of_connected_clients() {
-    const ALL: &str = "allow everyone to all on #\n";
-    let broker = start_with_rules(RULES_FILE_CONFIG, ALL);
+    const ALLOW_ALL_RULE: &str = "allow everyone to all on #\n";
+    let broker = start_with_rules(RULES_FILE_CONFIG, ALLOW_ALL_RULE);
     let mut root = connect_as(V5, "root").open(&broker);
     let open = |version| Connect::of(version, &format!("ann-{version}")).user("ann", Some(b"ann")).open(&broker);
     let mut clients = VERSIONS.map(open);
@@ -305,7 +308,7 @@ fn a_reload_revokes_permissions_of_connected_clients() {
     clients.iter_mut().for_each(|client| drop(client.expect_payload("before")));
     root.retain("secret/2", "retained", 1);
     clients.iter_mut().for_each(|client| drop(client.expect_payload("retained")));
-    reload_rules(&broker, &format!("deny user ann to all on secret/# warm\n{ALL}"));
+    reload_rules(&broker, &format!("deny user ann to all on secret/# warm\n{ALLOW_ALL_RULE}"));
     root.publish("secret/1", "after", 1);
     root.publish("open", "open", 1);
     for client in &mut clients {
@@ -320,8 +323,8 @@ fn a_reload_revokes_permissions_of_connected_clients() {
 
 #[test]
 fn a_delayed_will_is_authorized_when_it_is_published() {
-    const ALL: &str = "allow everyone to all on #\n";
-    let broker = start_with_rules(RULES_FILE_CONFIG, ALL);
+    const ALLOW_ALL_RULE: &str = "allow everyone to all on #\n";
+    let broker = start_with_rules(RULES_FILE_CONFIG, ALLOW_ALL_RULE);
     let mut root = connect_as(V5, "root").open(&broker);
     root.subscribe("will/#", 1);
     let drop_with_will = |topic: &str| {
@@ -331,7 +334,7 @@ fn a_delayed_will_is_authorized_when_it_is_published() {
     drop_with_will("will/secret");
     drop_with_will("will/open");
     broker.wait_log(&["disconnected", "will/open"]);
-    reload_rules(&broker, &format!("deny user ann to publish on will/secret\n{ALL}"));
+    reload_rules(&broker, &format!("deny user ann to publish on will/secret\n{ALLOW_ALL_RULE}"));
     root.expect_payload("will/open");
     root.expect_nothing();
 }
@@ -374,7 +377,7 @@ fn messages_denied_to_one_group_member_do_not_block_other_messages() {
 #[test]
 fn an_offline_session_queues_by_the_rules_of_its_unauthenticated_user_name() {
     let rules = "user ann\ntopic t/#\nuser bob\ntopic t/bob\n";
-    let mut broker = Broker::configured(&format!("{LISTENER}{MOSQUITTO_ACL_CONFIG}"), &[("rules", rules)]);
+    let mut broker = Broker::configured(&format!("{LISTENER_CONFIG}{MOSQUITTO_ACL_CONFIG}"), &[("rules", rules)]);
     let session = |user| connect_as(V5, user).persistent().clean(false);
     for user in ["ann", "bob"] {
         let mut client = session(user).open(&broker);
@@ -399,7 +402,7 @@ fn a_listener_can_disable_access_rules() {
     let port = free_port();
     let config = |rules: bool| {
         format!(
-            "{LISTENER}{MOSQUITTO_ACL_CONFIG}[listeners.inner]\naddress = \"127.0.0.1:{port}\"\naccess_rules = {rules}\n"
+            "{LISTENER_CONFIG}{MOSQUITTO_ACL_CONFIG}[listeners.inner]\naddress = \"127.0.0.1:{port}\"\naccess_rules = {rules}\n"
         )
     };
     let mut broker = Broker::configured(&config(false), &[("rules", "topic open/#\n")]);

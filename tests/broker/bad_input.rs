@@ -7,7 +7,7 @@ use crate::support::{Broker, Connect, Packet, Publish, Random, Read, VERSIONS, m
 /// Connects a new client and sends `bytes`. The broker must close the connection, and in v5 may first send a DISCONNECT
 /// with one of `codes`.
 #[track_caller]
-fn assert_closes(broker: &Broker, version: u8, bytes: &[u8], codes: &[u8]) {
+fn assert_bytes_close_connection(broker: &Broker, version: u8, bytes: &[u8], codes: &[u8]) {
     let mut c = broker.client(version, "bad");
     c.try_send(bytes);
     c.expect_closed_by_broker(codes);
@@ -28,18 +28,18 @@ fn illegal_publishes_close_the_connection() {
             b
         };
         let malformed = &[0x81, 0x82, 0x90][..];
-        assert_closes(&broker, version, &packet(0x36, &body(b"t", Some(1))), malformed); // QoS 3 [MQTT-3.3.1-4]
+        assert_bytes_close_connection(&broker, version, &packet(0x36, &body(b"t", Some(1))), malformed); // QoS 3 [MQTT-3.3.1-4]
         if version > V31 {
-            assert_closes(&broker, version, &packet(0x38, &body(b"t", None)), malformed); // DUP at QoS 0 [MQTT-3.3.1-2]
+            assert_bytes_close_connection(&broker, version, &packet(0x38, &body(b"t", None)), malformed); // DUP at QoS 0 [MQTT-3.3.1-2]
         }
-        assert_closes(&broker, version, &packet(0x32, &body(b"t", Some(0))), malformed); // identifier 0 [MQTT-2.2.1-3]
-        assert_closes(&broker, version, &packet(0x34, &body(b"t", Some(0))), malformed);
+        assert_bytes_close_connection(&broker, version, &packet(0x32, &body(b"t", Some(0))), malformed); // identifier 0 [MQTT-2.2.1-3]
+        assert_bytes_close_connection(&broker, version, &packet(0x34, &body(b"t", Some(0))), malformed);
         for topic in [&b"a/#"[..], b"+", b"a/+/b", b"#", b"", b"\xff\xfe", b"a\0b", b"\xed\xa0\x80"] {
-            assert_closes(&broker, version, &packet(0x30, &body(topic, None)), malformed);
+            assert_bytes_close_connection(&broker, version, &packet(0x30, &body(topic, None)), malformed);
         }
-        assert_closes(&broker, version, &packet(0x30, &[0, 9, 0x61]), malformed); // topic longer than the packet
-        assert_closes(&broker, version, &packet(0x32, &[0, 1, 0x61, 0]), malformed); // no room for the identifier
-        assert_closes(&broker, version, &packet(0x30, &[]), malformed);
+        assert_bytes_close_connection(&broker, version, &packet(0x30, &[0, 9, 0x61]), malformed); // topic longer than the packet
+        assert_bytes_close_connection(&broker, version, &packet(0x32, &[0, 1, 0x61, 0]), malformed); // no room for the identifier
+        assert_bytes_close_connection(&broker, version, &packet(0x30, &[]), malformed);
     }
     watcher.expect_nothing();
 }
@@ -49,21 +49,21 @@ fn illegal_fixed_headers_close_the_connection() {
     let broker = Broker::start();
     for version in VERSIONS {
         let malformed = &[0x81, 0x82, 0x95][..];
-        assert_closes(&broker, version, &[0x00, 0], malformed); // type 0
-        assert_closes(&broker, version, &[0xc0, 0xff, 0xff, 0xff, 0xff, 0x01], malformed); // five length bytes
-        assert_closes(&broker, version, &[0xc1, 0], malformed); // flags of PINGREQ
-        assert_closes(&broker, version, &[0xe1, 0], malformed);
-        assert_closes(&broker, version, &packet(0x80, &[0, 1, 0, 1, 0x61, 0]), malformed); // flags of SUBSCRIBE [MQTT-3.8.1-1]
-        assert_closes(&broker, version, &packet(0xa0, &[0, 1, 0, 1, 0x61]), malformed);
-        assert_closes(&broker, version, &packet(0x60, &[0, 1]), malformed); // flags of PUBREL [MQTT-3.6.1-1]
-        assert_closes(&broker, version, &packet(0x41, &[0, 1]), malformed);
-        assert_closes(&broker, version, &packet(0xc0, &[1]), malformed); // PINGREQ with a body
+        assert_bytes_close_connection(&broker, version, &[0x00, 0], malformed); // type 0
+        assert_bytes_close_connection(&broker, version, &[0xc0, 0xff, 0xff, 0xff, 0xff, 0x01], malformed); // five length bytes
+        assert_bytes_close_connection(&broker, version, &[0xc1, 0], malformed); // flags of PINGREQ
+        assert_bytes_close_connection(&broker, version, &[0xe1, 0], malformed);
+        assert_bytes_close_connection(&broker, version, &packet(0x80, &[0, 1, 0, 1, 0x61, 0]), malformed); // flags of SUBSCRIBE [MQTT-3.8.1-1]
+        assert_bytes_close_connection(&broker, version, &packet(0xa0, &[0, 1, 0, 1, 0x61]), malformed);
+        assert_bytes_close_connection(&broker, version, &packet(0x60, &[0, 1]), malformed); // flags of PUBREL [MQTT-3.6.1-1]
+        assert_bytes_close_connection(&broker, version, &packet(0x41, &[0, 1]), malformed);
+        assert_bytes_close_connection(&broker, version, &packet(0xc0, &[1]), malformed); // PINGREQ with a body
         if version != V5 {
-            assert_closes(&broker, version, &[0xf0, 0], malformed); // AUTH
-            assert_closes(&broker, version, &packet(0xe0, &[0]), malformed);
+            assert_bytes_close_connection(&broker, version, &[0xf0, 0], malformed); // AUTH
+            assert_bytes_close_connection(&broker, version, &packet(0xe0, &[0]), malformed);
         }
-        assert_closes(&broker, version, &packet(0x40, &[0]), malformed); // truncated packet identifier
-        assert_closes(&broker, version, &packet(0x40, &[0, 0]), malformed); // identifier 0
+        assert_bytes_close_connection(&broker, version, &packet(0x40, &[0]), malformed); // truncated packet identifier
+        assert_bytes_close_connection(&broker, version, &packet(0x40, &[0, 0]), malformed); // identifier 0
     }
 }
 
@@ -80,13 +80,23 @@ fn illegal_subscribes_close_the_connection() {
             b
         };
         let malformed = &[0x81, 0x82, 0x8f][..];
-        assert_closes(&broker, version, &packet(0x82, &subscribe_body(0, &[0, 1, 0x61, 0])), malformed);
-        assert_closes(&broker, version, &packet(0xa2, &subscribe_body(0, &[0, 1, 0x61])), malformed);
-        assert_closes(&broker, version, &packet(0x82, &subscribe_body(1, &[0, 1, 0x61])), malformed); // no options byte
-        assert_closes(&broker, version, &packet(0x82, &subscribe_body(1, &[0, 9, 0x61, 0])), malformed);
-        assert_closes(&broker, version, &packet(0x82, &subscribe_body(1, &[0, 2, 0xc3, 0x28, 0])), malformed); // not UTF-8
-        assert_closes(&broker, version, &packet(0xa2, &subscribe_body(1, &[0, 2, 0xff, 0xff])), malformed);
-        assert_closes(&broker, version, &packet(0xa2, &subscribe_body(1, &[0])), malformed);
+        assert_bytes_close_connection(&broker, version, &packet(0x82, &subscribe_body(0, &[0, 1, 0x61, 0])), malformed);
+        assert_bytes_close_connection(&broker, version, &packet(0xa2, &subscribe_body(0, &[0, 1, 0x61])), malformed);
+        assert_bytes_close_connection(&broker, version, &packet(0x82, &subscribe_body(1, &[0, 1, 0x61])), malformed); // no options byte
+        assert_bytes_close_connection(&broker, version, &packet(0x82, &subscribe_body(1, &[0, 9, 0x61, 0])), malformed);
+        assert_bytes_close_connection(
+            &broker,
+            version,
+            &packet(0x82, &subscribe_body(1, &[0, 2, 0xc3, 0x28, 0])),
+            malformed,
+        ); // not UTF-8
+        assert_bytes_close_connection(
+            &broker,
+            version,
+            &packet(0xa2, &subscribe_body(1, &[0, 2, 0xff, 0xff])),
+            malformed,
+        );
+        assert_bytes_close_connection(&broker, version, &packet(0xa2, &subscribe_body(1, &[0])), malformed);
     }
 }
 
@@ -99,15 +109,15 @@ fn illegal_properties_close_the_connection() {
         packet(0x30, &b)
     };
     let malformed = &[0x81, 0x82][..];
-    assert_closes(&broker, V5, &publish(&[5]), malformed); // longer than the packet
-    assert_closes(&broker, V5, &publish(&[2, 0x7f, 0]), malformed); // unknown property
-    assert_closes(&broker, V5, &publish(&[1, 0x01]), malformed); // no value
-    assert_closes(&broker, V5, &publish(&[3, 0x02, 0, 0]), malformed); // truncated value
-    assert_closes(&broker, V5, &publish(&[0x80, 0x80, 0x80, 0x80, 0x01]), malformed);
-    assert_closes(&broker, V5, &publish(&[4, 0x03, 0, 9, 0x61]), malformed);
-    assert_closes(&broker, V5, &publish(&[5, 0x26, 0, 1, 0x61, 0]), malformed); // truncated string pair
-    assert_closes(&broker, V5, &publish(&[5, 0x03, 0, 2, 0xff, 0xff]), malformed);
-    assert_closes(&broker, V5, &publish(&[]), malformed); // no property length
+    assert_bytes_close_connection(&broker, V5, &publish(&[5]), malformed); // longer than the packet
+    assert_bytes_close_connection(&broker, V5, &publish(&[2, 0x7f, 0]), malformed); // unknown property
+    assert_bytes_close_connection(&broker, V5, &publish(&[1, 0x01]), malformed); // no value
+    assert_bytes_close_connection(&broker, V5, &publish(&[3, 0x02, 0, 0]), malformed); // truncated value
+    assert_bytes_close_connection(&broker, V5, &publish(&[0x80, 0x80, 0x80, 0x80, 0x01]), malformed);
+    assert_bytes_close_connection(&broker, V5, &publish(&[4, 0x03, 0, 9, 0x61]), malformed);
+    assert_bytes_close_connection(&broker, V5, &publish(&[5, 0x26, 0, 1, 0x61, 0]), malformed); // truncated string pair
+    assert_bytes_close_connection(&broker, V5, &publish(&[5, 0x03, 0, 2, 0xff, 0xff]), malformed);
+    assert_bytes_close_connection(&broker, V5, &publish(&[]), malformed); // no property length
 }
 
 /// Builds a CONNECT packet from its fields.

@@ -6,7 +6,7 @@ use crate::support::{Broker, Connect, Publish, VERSIONS, ms, prop};
 
 #[test]
 fn no_message_is_lost_because_a_window_was_full() {
-    const N: usize = 500;
+    const MESSAGE_COUNT: usize = 500;
     let broker = Broker::with(&["session.max_inflight=10"]);
     for version in VERSIONS {
         for persistent in [false, true] {
@@ -17,12 +17,12 @@ fn no_message_is_lost_because_a_window_was_full() {
             let mut s = connect.open(&broker);
             s.subscribe("t", 1);
             let mut p = broker.client(version, "p");
-            for n in 0..N {
+            for n in 0..MESSAGE_COUNT {
                 p.publish("t", n.to_string(), 1);
             }
             let mut ids: Vec<u16> = (0..10).map(|n| s.expect_payload(n.to_string()).id).collect();
             s.expect_nothing();
-            for n in 10..N {
+            for n in 10..MESSAGE_COUNT {
                 s.ack(PUBACK, ids.remove(0));
                 ids.push(s.expect_payload(n.to_string()).id);
             }

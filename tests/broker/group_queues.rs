@@ -563,8 +563,8 @@ fn jobs_are_spread_evenly_over_online_members_despite_offline_ones() {
     }
 }
 
-/// Creates the only member that accepts jobs of 300 bytes. It is either offline, or busy and transient, so that the
-/// group has no queue on disk.
+/// Creates the only member that accepts jobs of 300 bytes. The member is either offline, or busy with a transient
+/// session. In the second case, the group has no queue on disk.
 fn create_member_for_large_jobs(broker: &Broker, is_offline: bool) -> (Connect, Option<(Client, u16)>) {
     if is_offline {
         return (create_offline_member(broker, "large"), None);
@@ -590,7 +590,7 @@ fn jobs_waiting_for_one_member_do_not_block_idle_members() {
         let overflow = format!("session.queue_overflow={overflow}");
         let broker = Broker::with(&["session.queue_messages=10", "session.transient_queue_messages=10", &overflow]);
         let (large, busy) = create_member_for_large_jobs(&broker, is_offline);
-        // More members than the dispatcher tries for one job.
+        // Connect more members than the dispatcher tries for one job.
         let mut idle: Vec<Client> =
             (0..80).map(|n| connect_member_for_small_jobs(&broker, &format!("small {n}"))).collect();
         let mut publisher = broker.v5("p");

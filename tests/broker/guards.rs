@@ -74,7 +74,7 @@ fn partial_connect_packets_share_a_memory_limit() {
         closed > count / 3
     });
     assert!(closed < count, "those within the limit may go on");
-    // A small CONNECT does not count against the budget.
+    // A small CONNECT does not count against the memory limit for unauthenticated clients.
     broker.v5("small").ping();
 }
 

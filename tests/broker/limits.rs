@@ -129,8 +129,8 @@ fn a_client_that_does_not_read_uses_limited_memory() {
     let grown = broker.resident_kib().saturating_sub(before);
     assert!(grown < 200 * 1024, "150 MB went past two deaf clients; memory grew by {grown} KiB");
     assert!(worst < secs(1), "a publish took {worst:?}");
-    // The write timeout or the limit on pending bytes closes both connections. Check the log, because reading from them
-    // would prevent that.
+    // The write timeout or the limit on pending bytes closes both connections. Check the log, because reading from the
+    // connections would keep them open.
     broker.wait_log(&["\"deaf\"", "disconnected"]);
     broker.wait_log(&["\"deaf1\"", "disconnected"]);
     reader.ping();

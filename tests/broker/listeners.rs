@@ -8,12 +8,12 @@ use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 
-const PLAIN_LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
+const PLAIN_LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
 
 /// Returns a configuration with a plain listener and a TLS listener on `port`, followed by `extra`.
 fn tls_config(port: u16, extra: &str) -> String {
     format!(
-        "{PLAIN_LISTENER}[listeners.tls]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
+        "{PLAIN_LISTENER_CONFIG}[listeners.tls]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
          certificate = \"{{folder}}/server.crt\"\nkey = \"{{folder}}/server.key\"\n{extra}"
     )
 }
@@ -37,7 +37,7 @@ fn start_with_tls(extra: &str) -> (Broker, Authority, u16) {
 fn clients_of_two_tcp_listeners_and_a_unix_socket_exchange_messages() {
     let second = free_port();
     let config = format!(
-        "{PLAIN_LISTENER}[listeners.second]\naddress = \"127.0.0.1:{second}\"\nanonymous = true\n\
+        "{PLAIN_LISTENER_CONFIG}[listeners.second]\naddress = \"127.0.0.1:{second}\"\nanonymous = true\n\
          [listeners.local]\naddress = \"unix:{{folder}}/mqtt.sock\"\nunix_mode = \"0600\"\nanonymous = true\n"
     );
     let mut broker = Broker::configured(&config, &[]);
@@ -131,23 +131,23 @@ fn a_certificate_gives_the_user_name_if_configured() {
 fn the_wrong_protocol_is_refused_with_an_explanation() {
     let (broker, authority, port) = start_with_tls("");
     let ca = authority.certificate();
-    // Plain MQTT on a TLS listener.
+    // Send plain MQTT to a TLS listener.
     let mut client = Connect::v311("plain").send_to_port(port);
     assert!(client.bytes_until_closed().is_empty());
     broker.wait_log(&["refused", "no TLS on a listener with TLS"]);
-    // HTTP on a TLS listener and on a plain one.
+    // Send HTTP to a TLS listener and to a plain listener.
     for (port, explanation) in [(port, "this port speaks TLS"), (broker.port(), "this port speaks MQTT")] {
         let mut http = Client::over(Stream::tcp(port), V311);
         http.send(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n");
         let answer = String::from_utf8(http.bytes_until_closed()).unwrap();
         assert!(answer.starts_with("HTTP/1.1 400 ") && answer.contains(explanation), "{answer}");
     }
-    // TLS on a plain listener.
+    // Start a TLS handshake with a plain listener.
     let mut client = Client::over(Stream::tcp(broker.port()).tls(&ca, None), V311);
     client.try_send(&Connect::v311("tls").encode());
     assert_eq!(client.expect_closed(), []);
     broker.wait_log(&["refused", "TLS on a listener without TLS"]);
-    // Unknown bytes.
+    // Send bytes that belong to no known protocol.
     let mut client = broker.socket();
     client.send_hex("00010203");
     assert_eq!(client.expect_closed(), []);
@@ -158,7 +158,7 @@ fn the_wrong_protocol_is_refused_with_an_explanation() {
 fn a_listener_only_accepts_its_configured_protocols() {
     let port = free_port();
     let config = format!(
-        "{PLAIN_LISTENER}protocols = [\"mqtt\"]\n[listeners.web]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
+        "{PLAIN_LISTENER_CONFIG}protocols = [\"mqtt\"]\n[listeners.web]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
          protocols = [\"websocket\"]\npaths = [\"/mqtt\"]\norigins = [\"https://app.example/\", \"https://*.example\"]\n"
     );
     let broker = Broker::configured(&config, &[]);
@@ -210,7 +210,7 @@ fn the_websocket_subprotocol_is_chosen_from_the_clients_offer() {
 fn only_trusted_proxies_can_report_addresses() {
     let (second, third) = (free_port(), free_port());
     let config = format!(
-        "{PLAIN_LISTENER}[listeners.foreign]\naddress = \"127.0.0.1:{second}\"\nanonymous = true\nproxy_protocol = true\n\
+        "{PLAIN_LISTENER_CONFIG}[listeners.foreign]\naddress = \"127.0.0.1:{second}\"\nanonymous = true\nproxy_protocol = true\n\
          trusted_proxies = [\"192.0.2.1\"]\n[listeners.web]\naddress = \"127.0.0.1:{third}\"\nanonymous = true\n\
          trusted_proxies = [\"127.0.0.1\"]\n"
     );
@@ -296,20 +296,20 @@ fn connect_over_each_transport(broker: &Broker, ca: &str, port: u16) -> [(&'stat
 
 #[test]
 fn a_slow_reader_gets_everything_over_every_transport() {
-    const MESSAGES: usize = 300;
+    const MESSAGE_COUNT: usize = 300;
     let (broker, authority, port) = start_with_tls("");
     let mut publisher = broker.v5("publisher");
     let body = "x".repeat(20_000);
     for (name, stream) in connect_over_each_transport(&broker, &authority.certificate(), port) {
         let mut late_client = Connect::v5(name).persistent().open_over(stream);
         late_client.subscribe("t", 1);
-        for n in 0..MESSAGES {
+        for n in 0..MESSAGE_COUNT {
             publisher.send_publish(Publish::new("t", format!("{n:04}{body}")).qos(1));
         }
-        for _ in 0..MESSAGES {
+        for _ in 0..MESSAGE_COUNT {
             assert!(matches!(publisher.recv(), Packet::Ack { code: 0, .. }));
         }
-        for n in 0..MESSAGES {
+        for n in 0..MESSAGE_COUNT {
             late_client.expect_payload(format!("{n:04}{body}"));
         }
         late_client.expect_nothing();
@@ -381,7 +381,7 @@ fn an_oversized_message_closes_a_websocket_too() {
 /// Browsers coalesce pending packets, so a frame may be larger than the maximum packet size [MQTT-6.0.0-2].
 #[test]
 fn a_websocket_frame_may_hold_more_than_the_maximum_packet_size() {
-    let broker = Broker::configured(&format!("{PLAIN_LISTENER}max_packet_size = \"64KiB\"\n"), &[]);
+    let broker = Broker::configured(&format!("{PLAIN_LISTENER_CONFIG}max_packet_size = \"64KiB\"\n"), &[]);
     let mut reader = broker.v5("reader");
     reader.subscribe("t", 0);
     let mut writer = Connect::v311("writer").open_over(Stream::tcp(broker.port()).websocket());
@@ -415,7 +415,7 @@ fn an_ipv6_listener_does_not_accept_ipv4() {
     need("IPv6", std::net::TcpListener::bind("[::1]:0").is_ok());
     let port = free_port();
     let _broker = Broker::configured(
-        &format!("{PLAIN_LISTENER}[listeners.six]\naddress = \"[::]:{port}\"\nanonymous = true\n"),
+        &format!("{PLAIN_LISTENER_CONFIG}[listeners.six]\naddress = \"[::]:{port}\"\nanonymous = true\n"),
         &[],
     );
     assert!(std::net::TcpStream::connect(("::1", port)).is_ok());
@@ -424,8 +424,10 @@ fn an_ipv6_listener_does_not_accept_ipv4() {
 
 #[test]
 fn load_balancer_health_checks_are_not_logged() {
-    let broker =
-        Broker::configured(&format!("{PLAIN_LISTENER}proxy_protocol = true\ntrusted_proxies = [\"127.0.0.1\"]\n"), &[]);
+    let broker = Broker::configured(
+        &format!("{PLAIN_LISTENER_CONFIG}proxy_protocol = true\ntrusted_proxies = [\"127.0.0.1\"]\n"),
+        &[],
+    );
     let local = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
     let (itself, client) = (b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n", b"PROXY TCP4 192.0.2.7 127.0.0.1 1 2\r\n");
     for header in [&b""[..], local, itself, client] {
@@ -459,8 +461,9 @@ fn port_probes_are_logged_only_at_debug_level() {
 
 #[test]
 fn probes_of_a_proxy_listener_from_an_untrusted_address_are_logged_once() {
-    let config =
-        format!("{PLAIN_LISTENER}proxy_protocol = true\ntrusted_proxies = [\"192.0.2.1\"]\n[log]\nlevel = \"debug\"\n");
+    let config = format!(
+        "{PLAIN_LISTENER_CONFIG}proxy_protocol = true\ntrusted_proxies = [\"192.0.2.1\"]\n[log]\nlevel = \"debug\"\n"
+    );
     let broker = Broker::configured(&config, &[]);
     for _ in 0..10 {
         broker.socket().fin();

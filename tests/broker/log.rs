@@ -135,15 +135,15 @@ fn refused_messages_are_logged_with_the_responsible_setting() {
 
 #[test]
 fn a_takeover_logs_the_old_connection_first() {
-    const CONNECTIONS: usize = 200;
+    const CONNECTION_COUNT: usize = 200;
     let broker = Broker::start();
     let mut current = broker.v5("device");
-    for _ in 1..CONNECTIONS {
+    for _ in 1..CONNECTION_COUNT {
         std::mem::replace(&mut current, broker.v5("device")).fin();
     }
     current.disconnect();
     let event = "connected client=\"device\"";
-    wait_until("all events", WAIT_TIMEOUT, || broker.log().matches(event).count() == 2 * CONNECTIONS);
+    wait_until("all events", WAIT_TIMEOUT, || broker.log().matches(event).count() == 2 * CONNECTION_COUNT);
     for (index, line) in broker.log().lines().filter(|line| line.contains(event)).enumerate() {
         assert_eq!(line.contains("INFO disconnected"), index % 2 == 1, "event {index}: {line}");
     }

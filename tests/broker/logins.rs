@@ -7,11 +7,14 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 
-const LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\n";
-const SECRET: &str = "a secret that signs tokens";
+const LISTENER_AND_AUTH_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\n";
+const JWT_SECRET: &str = "a secret that signs tokens";
 
 pub(crate) fn start_with_passwords(users: &str) -> Broker {
-    Broker::configured(&format!("{LISTENER}password_file = \"{{folder}}/passwords\"\n"), &[("passwords", users)])
+    Broker::configured(
+        &format!("{LISTENER_AND_AUTH_CONFIG}password_file = \"{{folder}}/passwords\"\n"),
+        &[("passwords", users)],
+    )
 }
 
 #[test]
@@ -39,7 +42,7 @@ fn only_the_right_password_is_accepted() {
 #[test]
 fn repeated_failures_cause_a_delay() {
     let config = format!(
-        "{LISTENER}password_file = \"{{folder}}/passwords\"\nbackoff_after = 2\nbackoff_first = \"1h\"\n\
+        "{LISTENER_AND_AUTH_CONFIG}password_file = \"{{folder}}/passwords\"\nbackoff_after = 2\nbackoff_first = \"1h\"\n\
         backoff_max = \"1h\"\n"
     );
     let users = password_line("ann", "right") + &password_line("bob", "right");
@@ -51,7 +54,7 @@ fn repeated_failures_cause_a_delay() {
     assert!((0..5).all(|_| !banned(fail("wrong"))));
     assert!((0..5).any(|n| banned(fail(&n.to_string()))));
     assert!(banned(fail("right")), "a throttled guess is not answered");
-    // Other names at this address are delayed only after failures with 200 names.
+    // Other user names from this address are throttled only after logins with 200 different names have failed.
     Connect::v5("bob").user("bob", Some(b"right")).open(&broker).ping();
     let first_banned =
         (0..1_000).position(|n| banned(Connect::v5("eve").user(&n.to_string(), None).open_any(&broker).1));
@@ -69,7 +72,7 @@ pub(crate) fn auth_data_property(text: &str) -> Prop {
     Prop(prop::AUTH_DATA, Value::Bin(text.as_bytes().into()))
 }
 
-const SCRAM: &str = "SCRAM-SHA-256";
+const SCRAM_METHOD: &str = "SCRAM-SHA-256";
 
 /// Builds an AUTH packet.
 fn auth_packet(reason: u8, name: &str, text: &str) -> Vec<u8> {
@@ -81,11 +84,11 @@ fn auth_packet(reason: u8, name: &str, text: &str) -> Vec<u8> {
 
 /// Reads the next packet, which must be AUTH with this reason. Returns its data.
 #[track_caller]
-fn expect_auth(client: &mut Client, reason: u8) -> String {
+fn expect_auth_packet(client: &mut Client, reason: u8) -> String {
     match client.recv() {
         Packet::Auth { code, props } => {
             assert_eq!(code, reason);
-            assert_eq!(wire::text(&props, prop::AUTH_METHOD), Some(SCRAM), "[MQTT-4.12.0-5]");
+            assert_eq!(wire::text(&props, prop::AUTH_METHOD), Some(SCRAM_METHOD), "[MQTT-4.12.0-5]");
             auth_data_of(&props)
         }
         other => panic!("expected AUTH, got {other:?}"),
@@ -103,9 +106,10 @@ fn auth_data_of(props: &[Prop]) -> String {
 /// Starts a SCRAM exchange. Returns the client and the broker's challenge.
 #[track_caller]
 pub(crate) fn start_scram(broker: &Broker, user: &str) -> (Client, String) {
-    let connect = Connect::v5("scram").prop(auth_method_property(SCRAM)).prop(auth_data_property(&scram_first(user)));
+    let connect =
+        Connect::v5("scram").prop(auth_method_property(SCRAM_METHOD)).prop(auth_data_property(&scram_first(user)));
     let mut client = connect.send_to(broker);
-    let challenge = expect_auth(&mut client, 0x18);
+    let challenge = expect_auth_packet(&mut client, 0x18);
     (client, challenge)
 }
 
@@ -114,10 +118,10 @@ fn scram_authenticates_both_sides_and_supports_reauthentication() {
     let broker = start_with_passwords(&scram_line("ann", "pencil"));
     let (mut client, challenge) = start_scram(&broker, "ann");
     let (last, proof) = scram_last("ann", "pencil", &challenge);
-    client.send(&auth_packet(0x18, SCRAM, &last));
+    client.send(&auth_packet(0x18, SCRAM_METHOD, &last));
     match client.recv() {
         Packet::Connack { code: 0, props, .. } => {
-            assert_eq!(wire::text(&props, prop::AUTH_METHOD), Some(SCRAM), "[MQTT-4.12.0-5]");
+            assert_eq!(wire::text(&props, prop::AUTH_METHOD), Some(SCRAM_METHOD), "[MQTT-4.12.0-5]");
             assert_eq!(auth_data_of(&props), proof, "the broker knows the user too");
         }
         other => panic!("{other:?}"),
@@ -127,46 +131,47 @@ fn scram_authenticates_both_sides_and_supports_reauthentication() {
 
     // Re-authentication while messages are in flight [MQTT-4.12.1-1].
     client.subscribe("t", 1);
-    client.send(&auth_packet(0x19, SCRAM, &scram_first("ann")));
-    let challenge = expect_auth(&mut client, 0x18);
+    client.send(&auth_packet(0x19, SCRAM_METHOD, &scram_first("ann")));
+    let challenge = expect_auth_packet(&mut client, 0x18);
     assert_eq!(client.publish("t", "meanwhile", 1), 0);
     client.expect_payload("meanwhile");
     let (last, proof) = scram_last("ann", "pencil", &challenge);
-    client.send(&auth_packet(0x18, SCRAM, &last));
-    assert_eq!(expect_auth(&mut client, 0), proof);
+    client.send(&auth_packet(0x18, SCRAM_METHOD, &last));
+    assert_eq!(expect_auth_packet(&mut client, 0), proof);
     client.ping();
 
     // A failed re-authentication closes the connection [MQTT-4.12.1-2].
-    client.send(&auth_packet(0x19, SCRAM, &scram_first("ann")));
-    let challenge = expect_auth(&mut client, 0x18);
-    client.send(&auth_packet(0x18, SCRAM, &scram_last("ann", "wrong", &challenge).0));
+    client.send(&auth_packet(0x19, SCRAM_METHOD, &scram_first("ann")));
+    let challenge = expect_auth_packet(&mut client, 0x18);
+    client.send(&auth_packet(0x18, SCRAM_METHOD, &scram_last("ann", "wrong", &challenge).0));
     client.expect_disconnect(&[0x87]);
 }
 
 #[test]
 fn repeated_scram_failures_cause_a_delay() {
     let config = format!(
-        "{LISTENER}password_file = \"{{folder}}/passwords\"\nbackoff_after = 2\nbackoff_first = \"1h\"\n\
+        "{LISTENER_AND_AUTH_CONFIG}password_file = \"{{folder}}/passwords\"\nbackoff_after = 2\nbackoff_first = \"1h\"\n\
         backoff_max = \"1h\"\n"
     );
     let broker = Broker::configured(&config, &[("passwords", &scram_line("ann", "pencil"))]);
     for _ in 0..3 {
         let (mut client, challenge) = start_scram(&broker, "ann");
-        client.send(&auth_packet(0x18, SCRAM, &scram_last("ann", "wrong", &challenge).0));
+        client.send(&auth_packet(0x18, SCRAM_METHOD, &scram_last("ann", "wrong", &challenge).0));
         assert!(matches!(client.recv(), Packet::Connack { code: 0x86 | 0x87, .. }));
     }
     // A throttled client does not even get a challenge.
-    let connect = Connect::v5("scram").prop(auth_method_property(SCRAM)).prop(auth_data_property(&scram_first("ann")));
+    let connect =
+        Connect::v5("scram").prop(auth_method_property(SCRAM_METHOD)).prop(auth_data_property(&scram_first("ann")));
     assert_eq!(connect.open_any(&broker).1, 0x8a);
 }
 
 #[test]
 fn scram_works_only_if_listed_in_the_authentication_chain() {
     for (chain, code) in [("\"password\"", 0x8c), ("\"scram\"", 0x18)] {
-        let config = format!("{LISTENER}password_file = \"{{folder}}/passwords\"\nchain = [{chain}]\n");
+        let config = format!("{LISTENER_AND_AUTH_CONFIG}password_file = \"{{folder}}/passwords\"\nchain = [{chain}]\n");
         let broker = Broker::configured(&config, &[("passwords", &scram_line("ann", "pencil"))]);
         let mut client = Connect::v5("scram")
-            .prop(auth_method_property(SCRAM))
+            .prop(auth_method_property(SCRAM_METHOD))
             .prop(auth_data_property(&scram_first("ann")))
             .send_to(&broker);
         match client.recv() {
@@ -181,7 +186,7 @@ fn scram_rejects_wrong_proofs() {
     let broker = start_with_passwords(&(scram_line("ann", "pencil") + &scram_line("bob", "pencil")));
     for (user, password) in [("ann", "wrong"), ("nobody", "pencil")] {
         let (mut client, challenge) = start_scram(&broker, user);
-        client.send(&auth_packet(0x18, SCRAM, &scram_last(user, password, &challenge).0));
+        client.send(&auth_packet(0x18, SCRAM_METHOD, &scram_last(user, password, &challenge).0));
         assert!(matches!(client.recv(), Packet::Connack { code: 0x86 | 0x87, .. }));
         client.expect_closed();
     }
@@ -198,14 +203,14 @@ fn scram_rejects_wrong_proofs() {
     client.expect_closed_by_broker(&[0x82]);
     // The broker also rejects AUTH when CONNECT named no method, and re-authentication as another user.
     let mut plain = Connect::v5("plain").user("ann", Some(b"pencil")).open(&broker);
-    plain.send(&auth_packet(0x19, SCRAM, &scram_first("ann")));
+    plain.send(&auth_packet(0x19, SCRAM_METHOD, &scram_first("ann")));
     plain.expect_disconnect(&[0x82]);
     let (mut client, challenge) = start_scram(&broker, "ann");
-    client.send(&auth_packet(0x18, SCRAM, &scram_last("ann", "pencil", &challenge).0));
+    client.send(&auth_packet(0x18, SCRAM_METHOD, &scram_last("ann", "pencil", &challenge).0));
     assert!(matches!(client.recv(), Packet::Connack { code: 0, .. }));
-    client.send(&auth_packet(0x19, SCRAM, &scram_first("bob")));
-    let challenge = expect_auth(&mut client, 0x18);
-    client.send(&auth_packet(0x18, SCRAM, &scram_last("bob", "pencil", &challenge).0));
+    client.send(&auth_packet(0x19, SCRAM_METHOD, &scram_first("bob")));
+    let challenge = expect_auth_packet(&mut client, 0x18);
+    client.send(&auth_packet(0x18, SCRAM_METHOD, &scram_last("bob", "pencil", &challenge).0));
     client.expect_disconnect(&[0x87]);
 }
 
@@ -214,11 +219,12 @@ fn scram_rejects_wrong_proofs() {
 fn a_delayed_will_keeps_the_permissions_of_its_token() {
     let rules = "allow user watch to subscribe on will/#\nallow group devices to publish on will/grouped\n\
                  deny everyone to publish on will/#\n";
-    let config = format!("{LISTENER}jwt_secret = \"{SECRET}\"\n[access]\nrules = \"{{folder}}/rules\"\n");
+    let config =
+        format!("{LISTENER_AND_AUTH_CONFIG}jwt_secret = \"{JWT_SECRET}\"\n[access]\nrules = \"{{folder}}/rules\"\n");
     let broker = Broker::configured(&config, &[("rules", rules)]);
     let exp = in_seconds(3_600);
     let connect_as = |name: &str, claims: &str| {
-        let token = token(SECRET, &format!(r#"{{"sub":"{name}","exp":{exp}{claims}}}"#));
+        let token = token(JWT_SECRET, &format!(r#"{{"sub":"{name}","exp":{exp}{claims}}}"#));
         Connect::v5(name).user(name, Some(token.as_bytes())).persistent()
     };
     let mut watch = connect_as("watch", "").open(&broker);
@@ -235,11 +241,11 @@ fn a_delayed_will_keeps_the_permissions_of_its_token() {
 fn a_token_is_valid_until_it_expires() {
     let rules = "allow user root to all on #\nallow group readers to subscribe on read/#\n";
     let config = format!(
-        "{LISTENER}jwt_secret = \"{SECRET}\"\njwt_issuer = \"tests\"\n[access]\nrules = \"{{folder}}/rules\"\n"
+        "{LISTENER_AND_AUTH_CONFIG}jwt_secret = \"{JWT_SECRET}\"\njwt_issuer = \"tests\"\n[access]\nrules = \"{{folder}}/rules\"\n"
     );
     let broker = Broker::configured(&config, &[("rules", rules)]);
     let exp = in_seconds(3_600);
-    let sign = |claims: &str| token(SECRET, &format!("{{\"iss\":\"tests\",{claims}}}"));
+    let sign = |claims: &str| token(JWT_SECRET, &format!("{{\"iss\":\"tests\",{claims}}}"));
     let connect_as = |version, token: &str| Connect::of(version, "dev").user("ignored", Some(token.as_bytes()));
     let right = sign(&format!(r#""sub":"ann","exp":{exp},"groups":["readers"],"publish":["own/%u/%c"]"#));
     for version in [V31, V311, V5] {
@@ -258,10 +264,10 @@ fn a_token_is_valid_until_it_expires() {
         sign(&format!(r#""exp":{exp}"#)),
         sign(&format!(r#""sub":"ann","exp":{exp},"client_id":"other""#)),
         sign(&format!(r#""sub":"ann","exp":{exp},"nbf":{exp}"#)),
-        token(SECRET, &format!(r#"{{"iss":"other","sub":"ann","exp":{exp}}}"#)),
+        token(JWT_SECRET, &format!(r#"{{"iss":"other","sub":"ann","exp":{exp}}}"#)),
         token("another secret of that length", &format!(r#"{{"iss":"tests","sub":"ann","exp":{exp}}}"#)),
         format!("{}.", right.rsplit_once('.').unwrap().0),
-        // {"alg":"none","typ":"JWT"}
+        // An unsigned token, whose header is {"alg":"none","typ":"JWT"}.
         format!("eyJhbGciOiJub25lIiwidHlwIjoiSldUIn0.{}.", right.split('.').nth(1).unwrap()),
         "no token".to_owned(),
     ] {
@@ -292,14 +298,14 @@ impl AuthService {
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let (mut stream, recorded) = (BufReader::new(stream.unwrap()), Arc::clone(&recorded));
-                std::thread::spawn(move || while Self::answer(&mut stream, &recorded).is_some() {});
+                std::thread::spawn(move || while Self::answer_request(&mut stream, &recorded).is_some() {});
             }
         });
         Self { port, requests }
     }
 
     /// Answers one request. Returns `None` when the connection is closed.
-    fn answer(stream: &mut BufReader<std::net::TcpStream>, recorded: &Mutex<Vec<String>>) -> Option<()> {
+    fn answer_request(stream: &mut BufReader<std::net::TcpStream>, recorded: &Mutex<Vec<String>>) -> Option<()> {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             if stream.read_line(&mut head).ok()? == 0 {
@@ -333,7 +339,7 @@ fn an_http_service_authenticates_clients() {
     let service = AuthService::start();
     let rules = "allow group makers to publish on made/#\nallow user root to all on #\n";
     let config = format!(
-        "{LISTENER}http_url = \"http://127.0.0.1:{}/auth\"\nhttp_token = \"bearer-of-tests\"\nhttp_timeout = \"1s\"\n\
+        "{LISTENER_AND_AUTH_CONFIG}http_url = \"http://127.0.0.1:{}/auth\"\nhttp_token = \"bearer-of-tests\"\nhttp_timeout = \"1s\"\n\
          http_cache = \"1h\"\n[access]\nrules = \"{{folder}}/rules\"\n",
         service.port
     );
@@ -379,10 +385,10 @@ fn a_listener_can_limit_the_authentication_methods() {
     let config = format!(
         "[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\nanonymous = true\nauthentication = [\"jwt\"]\n\
          [listeners.second]\naddress = \"127.0.0.1:{second}\"\nauthentication = [\"password\"]\n[auth]\n\
-         password_file = \"{{folder}}/passwords\"\njwt_secret = \"{SECRET}\"\n"
+         password_file = \"{{folder}}/passwords\"\njwt_secret = \"{JWT_SECRET}\"\n"
     );
     let broker = Broker::configured(&config, &[("passwords", &password_line("ann", "pw"))]);
-    let token = token(SECRET, &format!(r#"{{"sub":"ann","exp":{}}}"#, in_seconds(3_600)));
+    let token = token(JWT_SECRET, &format!(r#"{{"sub":"ann","exp":{}}}"#, in_seconds(3_600)));
     let code = |port: u16, password: Option<&str>| {
         let connect = Connect::v5("c");
         let connect = match password {

@@ -49,11 +49,11 @@ fn incomplete_packets_share_a_memory_limit() {
 /// Models a firmware image for devices on slow links, both queued for their sessions and retained.
 #[test]
 fn slow_readers_share_one_copy_of_a_large_message() {
-    const DEVICES: usize = 12;
-    const MEBIBYTES: usize = 8;
+    const DEVICE_COUNT: usize = 12;
+    const IMAGE_MIB: usize = 8;
     let broker = Broker::with(&["store.checkpoint_interval=50ms", "store.shards=8"]);
     let device = |number: usize| Connect::v5(&format!("device-{number}")).persistent().receive_buffer(4096);
-    for number in 0..DEVICES {
+    for number in 0..DEVICE_COUNT {
         let mut client = device(number).open(&broker);
         client.subscribe("queued", 1);
         client.disconnect();
@@ -66,20 +66,21 @@ fn slow_readers_share_one_copy_of_a_large_message() {
             std::thread::sleep(std::time::Duration::from_millis(20));
         }
     };
-    let image = |topic: &str| Publish::new(topic, vec![7; MEBIBYTES << 20]).qos(1);
+    let image = |topic: &str| Publish::new(topic, vec![7; IMAGE_MIB << 20]).qos(1);
     publisher.publish_as(image("queued"));
     publisher.publish_as(image("retained").retain());
     flush(&mut publisher);
     let before = broker.resident_kib();
-    let mut clients: Vec<Client> = (0..DEVICES).map(|number| device(number).open(&broker)).collect();
+    let mut clients: Vec<Client> = (0..DEVICE_COUNT).map(|number| device(number).open(&broker)).collect();
     for client in &mut clients {
         client.stream().read_exact(&mut [0; 64]).expect("the message begins");
     }
-    let limit_mib = 6 * MEBIBYTES as u64;
+    let limit_mib = 6 * IMAGE_MIB as u64;
     assert!(memory_growth_mib(&broker, before) < limit_mib, "from queues: {} MiB", memory_growth_mib(&broker, before));
     drop(clients);
-    let mut clients: Vec<Client> =
-        (0..DEVICES).map(|number| Connect::v5(&format!("new-{number}")).receive_buffer(4096).open(&broker)).collect();
+    let mut clients: Vec<Client> = (0..DEVICE_COUNT)
+        .map(|number| Connect::v5(&format!("new-{number}")).receive_buffer(4096).open(&broker))
+        .collect();
     for client in &mut clients {
         client.subscribe("retained", 0);
         client.stream().read_exact(&mut [0; 64]).expect("the message begins");
@@ -95,13 +96,13 @@ fn connect_stalled_subscriber(broker: &Broker, id: &str, filter: &str) -> Client
 }
 
 /// Gives client buffers a budget of 32 MiB, a quarter of the watermark.
-const HIGH_WATERMARK: &str = "limits.memory_high_watermark=128MiB";
+const HIGH_WATERMARK_SETTING: &str = "limits.memory_high_watermark=128MiB";
 
 /// Each queue stays within its own limit. Queues for the same topic share their messages.
 #[test]
 fn transient_queues_share_a_memory_limit() {
-    const MESSAGES: usize = 800;
-    let broker = Broker::with(&[HIGH_WATERMARK]);
+    const MESSAGE_COUNT: usize = 800;
+    let broker = Broker::with(&[HIGH_WATERMARK_SETTING]);
     let before = peak_mib(&broker);
     let mut slow: Vec<Client> = (0..16)
         .map(|number| connect_stalled_subscriber(&broker, &format!("slow-{number}"), &format!("t/{}", number % 4)))
@@ -111,24 +112,27 @@ fn transient_queues_share_a_memory_limit() {
     let mut publisher = broker.v5("p");
     publish_all(&mut publisher, (0..100).map(|number| Publish::new("modest", format!("{number:1000}"))));
     let message = |number: usize| Publish::new(&format!("t/{}", number % 4), format!("{:50000}", number / 4));
-    assert_eq!(publish_all(&mut publisher, (0..4 * MESSAGES).map(message)), 0);
+    assert_eq!(publish_all(&mut publisher, (0..4 * MESSAGE_COUNT).map(message)), 0);
     assert!(peak_mib(&broker) - before < 80, "{} MiB for 160 MB", peak_mib(&broker) - before);
 
     // The largest queues have lost their oldest messages, and the small queue has lost nothing.
     (0..100).for_each(|number| drop(modest.expect_payload(format!("{number:1000}"))));
     let mut received = vec![];
-    while received.last() != Some(&(MESSAGES - 1)) {
+    while received.last() != Some(&(MESSAGE_COUNT - 1)) {
         received.push(slow[0].expect_publish().text().trim().parse().unwrap());
     }
-    assert!(received.is_sorted() && (50..MESSAGES / 2).contains(&received.len()), "{received:?}");
+    assert!(received.is_sorted() && (50..MESSAGE_COUNT / 2).contains(&received.len()), "{received:?}");
 }
 
 /// The broker cannot drop messages from an outbox, or from a queue with the `refuse` policy.
 #[test]
 fn clients_are_disconnected_when_their_messages_cannot_be_dropped() {
     for (policy, messages, bytes) in [("refuse", 60, 50_000), ("drop_oldest", 1, 6 << 20)] {
-        let broker =
-            Broker::with(&[HIGH_WATERMARK, &format!("session.queue_overflow={policy}"), "session.max_inflight=1"]);
+        let broker = Broker::with(&[
+            HIGH_WATERMARK_SETTING,
+            &format!("session.queue_overflow={policy}"),
+            "session.max_inflight=1",
+        ]);
         let before = peak_mib(&broker);
         let _slow: Vec<Client> = (0..30)
             .map(|number| connect_stalled_subscriber(&broker, &format!("slow-{number}"), &format!("t/{number}")))
@@ -144,7 +148,7 @@ fn clients_are_disconnected_when_their_messages_cannot_be_dropped() {
 
 #[test]
 fn slow_readers_share_properties_and_smaller_messages_too() {
-    let broker = Broker::with(&[HIGH_WATERMARK, "session.max_inflight=10000"]);
+    let broker = Broker::with(&[HIGH_WATERMARK_SETTING, "session.max_inflight=10000"]);
     let mut slow: Vec<Client> =
         (0..60).map(|number| connect_stalled_subscriber(&broker, &format!("slow-{number}"), "t")).collect();
     let before = peak_mib(&broker);

@@ -16,17 +16,17 @@ fn encode_publish(client: &Client, topic: &str, payload: &[u8], id: u16) -> Vec<
 
 #[test]
 fn a_client_that_echoes_large_messages_does_not_deadlock() {
-    const COUNT: usize = 60;
+    const MESSAGE_COUNT: usize = 60;
     let broker = Broker::start();
     let connect = Connect::v5("echo").persistent().manual().receive_buffer(64 << 10);
     let mut echo = connect.open(&broker);
     echo.subscribe("in", 1);
     echo.disconnect();
     let mut publisher = broker.v5("p");
-    (0..COUNT).for_each(|_| assert_eq!(publisher.publish("in", vec![7; 200_000], 1), 0));
+    (0..MESSAGE_COUNT).for_each(|_| assert_eq!(publisher.publish("in", vec![7; 200_000], 1), 0));
     let mut echo = connect.open(&broker);
     echo.stream().socket().set_send_buffer_size(64 << 10).unwrap();
-    for count in 0..COUNT {
+    for count in 0..MESSAGE_COUNT {
         let message = echo.recv_where("a message", |packet| match packet {
             Packet::Publish(publish) => Some(publish.clone()),
             _ => None,
@@ -53,7 +53,7 @@ fn a_slow_reader_that_pings_does_not_time_out() {
             slow.send(&[0xc0, 0]);
         }
         read += slow.stream().read(&mut part).expect("the connection stays");
-        // 2 MB/s, as over a slow link.
+        // This pause limits reading to 2 MB/s, as over a slow link.
         std::thread::sleep(ms(10));
     }
     assert!(started.elapsed() > ms(2_500), "that was no slow reader");
@@ -91,11 +91,11 @@ fn one_large_message_does_not_make_a_client_a_slow_consumer() {
 
 #[test]
 fn packets_sent_before_a_disconnect_are_processed_despite_an_immediate_reconnect() {
-    const ROUNDS: usize = 20;
+    const ROUND_COUNT: usize = 20;
     let broker = Broker::start();
     let mut watcher = broker.v5("watcher");
     watcher.subscribe("will", 1);
-    for round in 0..ROUNDS {
+    for round in 0..ROUND_COUNT {
         let mut client = Connect::v5("script").will(Will::new("will", "x").qos(1)).open(&broker);
         for _ in 0..20 {
             client.send_publish(Publish::new("data", vec![1; 100_000]));
@@ -108,7 +108,7 @@ fn packets_sent_before_a_disconnect_are_processed_despite_an_immediate_reconnect
     Connect::v5("last").will(Will::new("will", "last").qos(1)).open(&broker).rst();
     watcher.expect_payload("last");
     watcher.subscribe("result/#", 1);
-    (0..ROUNDS).for_each(|_| drop(watcher.expect_payload("x")));
+    (0..ROUND_COUNT).for_each(|_| drop(watcher.expect_payload("x")));
 }
 
 #[test]

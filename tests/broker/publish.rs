@@ -83,33 +83,33 @@ fn packets_may_be_split_at_any_byte() {
 
 #[test]
 fn order_holds_for_each_qos_under_load() {
-    const N: usize = 3000;
+    const MESSAGE_COUNT: usize = 3000;
     let broker = Broker::start();
     for version in VERSIONS {
         let mut s = broker.client(version, "s");
         s.subscribe("t/#", 2);
         let mut p = Connect::of(version, "p").open(&broker);
         let mut next = [0; 3];
-        for batch in 0..N / 100 {
+        for batch in 0..MESSAGE_COUNT / 100 {
             for n in 0..100 {
                 let n = batch * 100 + n;
                 p.send_publish(Publish::new("t/x", format!("{n}")).qos((n % 3) as u8));
             }
-            finish_flows(&mut p, (batch * 100..batch * 100 + 100).filter(|n| n % 3 > 0).count());
+            finish_qos_flows(&mut p, (batch * 100..batch * 100 + 100).filter(|n| n % 3 > 0).count());
         }
-        for _ in 0..N {
+        for _ in 0..MESSAGE_COUNT {
             let m = s.expect_publish();
             let n: usize = m.text().parse().unwrap();
             assert_eq!(usize::from(m.qos), n % 3);
             assert!(n >= next[n % 3], "{n} after {} at QoS {}", next[n % 3], n % 3);
             next[n % 3] = n + 3;
         }
-        assert_eq!(next.iter().max(), Some(&(N + 2)));
+        assert_eq!(next.iter().max(), Some(&(MESSAGE_COUNT + 2)));
     }
 }
 
 /// Completes `open` outstanding QoS 1 and 2 flows.
-fn finish_flows(p: &mut Client, mut open: usize) {
+fn finish_qos_flows(p: &mut Client, mut open: usize) {
     while open > 0 {
         match p.recv() {
             Packet::Ack { kind: PUBACK | PUBCOMP, .. } => open -= 1,

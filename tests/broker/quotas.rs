@@ -8,13 +8,13 @@ use crate::support::{
 };
 use std::time::Instant;
 
-const MAIN_LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
+const MAIN_LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
 
 /// Starts a broker with the users `ann` and `bob`, and appends `extra` to its configuration.
 #[track_caller]
 fn start_with_users(extra: &str) -> Broker {
     let users = password_line("ann", "pw") + &password_line("bob", "pw");
-    let config = format!("{MAIN_LISTENER}[auth]\npassword_file = \"{{folder}}/passwords\"\n{extra}");
+    let config = format!("{MAIN_LISTENER_CONFIG}[auth]\npassword_file = \"{{folder}}/passwords\"\n{extra}");
     Broker::configured(&config, &[("passwords", &users)])
 }
 
@@ -24,7 +24,7 @@ fn connect_as(version: u8, user: &str, id: &str) -> Connect {
 
 /// Expects the broker to close the connection without a response.
 #[track_caller]
-fn expect_refused(mut client: Client) {
+fn expect_connection_refused(mut client: Client) {
     client.try_send(&Connect::v5("late").encode());
     assert_eq!(client.expect_closed(), []);
 }
@@ -46,7 +46,7 @@ fn a_takeover_is_allowed_at_the_connection_limit() {
         "[limits]\nconnections_per_address = 3",
         "[limits]\nconnections_per_user = 3",
     ] {
-        let config = format!("{MAIN_LISTENER}{limit}\n[auth]\npassword_file = \"{{folder}}/passwords\"\n");
+        let config = format!("{MAIN_LISTENER_CONFIG}{limit}\n[auth]\npassword_file = \"{{folder}}/passwords\"\n");
         let broker = Broker::configured(&config, &[("passwords", &password_line("ann", "pw"))]);
         let try_connect = |id: &str| connect_as(V5, "ann", id).open_any(&broker);
         let _held = ["0", "1", "2"].map(|id| connect_as(V5, "ann", id).open(&broker));
@@ -94,7 +94,7 @@ fn connections_are_limited_per_node() {
 fn connection_count_and_rate_are_limited_per_listener() {
     let (port, slow) = (free_port(), free_port());
     let config = format!(
-        "{MAIN_LISTENER}anonymous = true\n[listeners.small]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
+        "{MAIN_LISTENER_CONFIG}anonymous = true\n[listeners.small]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
          max_connections = 1\n[listeners.slow]\naddress = \"127.0.0.1:{slow}\"\nanonymous = true\nconnection_rate = 1\n"
     );
     let broker = Broker::configured(&config, &[]);
@@ -126,7 +126,7 @@ fn half_open_connections_are_limited() {
         refused
     });
     assert!(silent.len() >= 4, "{} accepted", silent.len());
-    expect_refused(broker.socket_for(V5));
+    expect_connection_refused(broker.socket_for(V5));
     silent.clear();
     wait_until("there is room", secs(10), || Connect::v5("c").try_open(broker.port(), secs(5)).is_some());
 }
@@ -134,7 +134,7 @@ fn half_open_connections_are_limited() {
 #[test]
 fn the_limit_per_address_uses_the_proxy_header() {
     let config = format!(
-        "{MAIN_LISTENER}anonymous = true\nproxy_protocol = true\ntrusted_proxies = [\"127.0.0.1\"]\n\
+        "{MAIN_LISTENER_CONFIG}anonymous = true\nproxy_protocol = true\ntrusted_proxies = [\"127.0.0.1\"]\n\
          [limits]\nconnections_per_address = 2\n"
     );
     let broker = Broker::configured(&config, &[]);
@@ -233,7 +233,8 @@ fn publishing_is_throttled_per_user_across_its_clients() {
 
 #[test]
 fn a_rate_set_by_a_reload_applies_to_connected_users() {
-    let config = |extra: &str| format!("{MAIN_LISTENER}[auth]\npassword_file = \"{{folder}}/passwords\"\n{extra}");
+    let config =
+        |extra: &str| format!("{MAIN_LISTENER_CONFIG}[auth]\npassword_file = \"{{folder}}/passwords\"\n{extra}");
     let broker = start_with_users("");
     let publishers = vec![connect_as(V5, "ann", "1").open(&broker), connect_as(V311, "ann", "2").open(&broker)];
     broker.configure(&config("[limits]\nuser_publish_rate = 20\n"));
@@ -245,7 +246,7 @@ fn a_rate_set_by_a_reload_applies_to_connected_users() {
 fn clients_that_publish_too_much_can_be_disconnected() {
     let port = free_port();
     let config = format!(
-        "{MAIN_LISTENER}anonymous = true\n[listeners.slow]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
+        "{MAIN_LISTENER_CONFIG}anonymous = true\n[listeners.slow]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
          publish_rate = 5\n[limits]\nrate_policy = \"disconnect\"\n"
     );
     let broker = Broker::configured(&config, &[]);
@@ -292,7 +293,7 @@ fn topic_and_retained_limits_apply_to_wills() {
         drop(Connect::v5("leaver").will(will).open(&broker));
         watcher.expect_payload("x");
     }
-    // The retained count may lag behind by a message, so check only the last will.
+    // The count of retained messages may lag behind by one, so check only that the last will was not retained.
     watcher.subscribe("will/3", 1);
     watcher.expect_nothing();
 }
@@ -367,10 +368,10 @@ fn queued_messages_are_limited_by_total_count_and_bytes() {
 
 #[test]
 fn new_work_is_rejected_above_the_memory_watermark() {
-    let broker = Broker::configured(&format!("{MAIN_LISTENER}anonymous = true\n"), &[]);
+    let broker = Broker::configured(&format!("{MAIN_LISTENER_CONFIG}anonymous = true\n"), &[]);
     let mut client = broker.v5("c");
     assert_eq!((client.subscribe("a", 1), client.retain("r/old", "x", 1)), (1, 0));
-    let config = format!("{MAIN_LISTENER}anonymous = true\n[limits]\nmemory_mark = \"16MiB\"\n");
+    let config = format!("{MAIN_LISTENER_CONFIG}anonymous = true\n[limits]\nmemory_mark = \"16MiB\"\n");
     // The test needs a process larger than this watermark, which the store's cache alone exceeds once it is in use.
     if broker.resident_kib() < 17 * 1024 {
         return println!("the process is below the smallest mark");
@@ -385,7 +386,7 @@ fn new_work_is_rejected_above_the_memory_watermark() {
     assert_eq!((client.retain("r/new", "x", 1), client.retain("r/old", "y", 1)), (0x97, 0));
     client.publish("a", "goes on", 1);
     client.expect_payload("goes on");
-    broker.configure(&format!("{MAIN_LISTENER}anonymous = true\n"));
+    broker.configure(&format!("{MAIN_LISTENER_CONFIG}anonymous = true\n"));
     broker.reload();
     broker.wait_log(&["memory is below limits.memory_high_watermark again"]);
     broker.v5("new").ping();
@@ -393,13 +394,13 @@ fn new_work_is_rejected_above_the_memory_watermark() {
 
 #[test]
 fn nothing_is_stored_below_the_disk_watermark() {
-    let broker = Broker::configured(&format!("{MAIN_LISTENER}anonymous = true\n"), &[]);
+    let broker = Broker::configured(&format!("{MAIN_LISTENER_CONFIG}anonymous = true\n"), &[]);
     let mut session = Connect::v5("s").persistent().open(&broker);
     session.subscribe("t", 1);
     session.disconnect();
     let mut client = broker.v5("c");
     assert_eq!(client.publish("t", "kept", 1), 0);
-    broker.configure(&format!("{MAIN_LISTENER}anonymous = true\n[limits]\ndisk_mark = \"1024TiB\"\n"));
+    broker.configure(&format!("{MAIN_LISTENER_CONFIG}anonymous = true\n[limits]\ndisk_mark = \"1024TiB\"\n"));
     broker.reload();
     broker.wait_log(&["WARN", "free space is below limits.disk_low_watermark"]);
     assert_eq!(client.publish("t", "too late", 1), 0x97);
@@ -437,7 +438,7 @@ fn repeated_takeovers_are_stopped() {
 fn a_listener_can_override_global_limits() {
     let port = free_port();
     let config = format!(
-        "{MAIN_LISTENER}anonymous = true\n[listeners.small]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
+        "{MAIN_LISTENER_CONFIG}anonymous = true\n[listeners.small]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
          max_packet_size = \"1KiB\"\nmax_inflight = 2\nmax_subscriptions = 1\nmax_topic_levels = 2\n"
     );
     let broker = Broker::configured(&config, &[]);

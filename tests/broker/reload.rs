@@ -6,11 +6,11 @@ use crate::support::{Broker, Client, Connect, Publish, Read, Stream, V5, V311, W
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 
-const MAIN_LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
+const MAIN_LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
 
 /// Returns a configuration with a second listener on `port`, followed by `extra`.
 fn config_with_second_listener(port: u16, extra: &str) -> String {
-    format!("{MAIN_LISTENER}[listeners.second]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n{extra}")
+    format!("{MAIN_LISTENER_CONFIG}[listeners.second]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n{extra}")
 }
 
 fn is_port_open(port: u16) -> bool {
@@ -19,7 +19,7 @@ fn is_port_open(port: u16) -> bool {
 
 #[test]
 fn a_reload_without_changes_has_no_effect() {
-    let mut broker = Broker::configured(MAIN_LISTENER, &[]);
+    let mut broker = Broker::configured(MAIN_LISTENER_CONFIG, &[]);
     let mut client = Connect::v5("c").persistent().will(Will::new("will", "w")).open(&broker);
     client.subscribe("t", 1);
     for _ in 0..3 {
@@ -35,7 +35,7 @@ fn a_reload_without_changes_has_no_effect() {
 #[test]
 fn a_reload_logs_which_files_changed() {
     let config = format!(
-        "{MAIN_LISTENER}[auth]\npassword_file = \"{{folder}}/passwords\"\n[access]\nrules = \"{{folder}}/rules\"\n"
+        "{MAIN_LISTENER_CONFIG}[auth]\npassword_file = \"{{folder}}/passwords\"\n[access]\nrules = \"{{folder}}/rules\"\n"
     );
     let (users, rules) = (password_line("ann", "pw"), "allow everyone to all on #\n");
     let broker = Broker::configured(&config, &[("passwords", &users), ("rules", rules)]);
@@ -49,7 +49,7 @@ fn a_reload_logs_which_files_changed() {
 #[test]
 fn a_signal_during_the_start_is_handled() {
     for _ in 0..5 {
-        let mut broker = Broker::configured(MAIN_LISTENER, &[]);
+        let mut broker = Broker::configured(MAIN_LISTENER_CONFIG, &[]);
         broker.reload();
         assert!(broker.is_running());
         broker.v5("c").ping();
@@ -62,7 +62,7 @@ fn a_file_with_mistakes_changes_nothing_at_all() {
     let rules = "allow everyone to all on #\n";
     let config = |extra: &str| {
         format!(
-            "{MAIN_LISTENER}{extra}[auth]\npassword_file = \"{{folder}}/passwords\"\n[access]\nrules = \"{{folder}}/rules\"\n"
+            "{MAIN_LISTENER_CONFIG}{extra}[auth]\npassword_file = \"{{folder}}/passwords\"\n[access]\nrules = \"{{folder}}/rules\"\n"
         )
     };
     let users = password_line("ann", "pw");
@@ -77,21 +77,21 @@ fn a_file_with_mistakes_changes_nothing_at_all() {
         }
         assert!(!is_port_open(port), "{case}: a listener of a bad file");
     };
-    // An unknown key next to a valid new listener, an invalid file, and no file.
+    // Reload with an unknown key next to a valid new listener, then with an invalid file, and then with no file.
     broker.configure(&(config(&added) + "ruels = \"x\"\n"));
     assert_reload_refused("unknown key", &["ruels"]);
     broker.configure("[listeners.main\n");
     assert_reload_refused("broken", &["nightjar.toml"]);
     std::fs::remove_file(broker.config_path()).unwrap();
     assert_reload_refused("gone", &["nightjar.toml"]);
-    // Valid settings that name invalid files.
+    // Reload with valid settings that name invalid files.
     broker.configure(&config(&added));
     broker.write("passwords", "ann:$7$broken\n");
     assert_reload_refused("passwords", &["passwords:1"]);
     broker.write("passwords", &users);
     broker.write("rules", "allow everyone to all on #\ndeny nobody to breathe\n");
     assert_reload_refused("rules", &["rules:2"]);
-    // An address in use.
+    // Reload with a listener address that is already in use.
     broker.write("rules", "deny everyone to publish on #\n");
     let taken = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let address = taken.local_addr().unwrap().port();
@@ -110,7 +110,7 @@ fn a_file_with_mistakes_changes_nothing_at_all() {
 #[test]
 fn listeners_are_added_changed_and_removed_without_disconnects() {
     let (port, other) = (free_port(), free_port());
-    let broker = Broker::configured(MAIN_LISTENER, &[]);
+    let broker = Broker::configured(MAIN_LISTENER_CONFIG, &[]);
     let mut main = broker.v5("main");
     assert!(!is_port_open(port));
     broker.configure(&config_with_second_listener(port, ""));
@@ -132,7 +132,7 @@ fn listeners_are_added_changed_and_removed_without_disconnects() {
     wait_until("the old address is closed", WAIT_TIMEOUT, || !is_port_open(port));
     let mut moved = Connect::v5("moved").open_over(Stream::tcp(other));
     early.ping();
-    broker.configure(MAIN_LISTENER);
+    broker.configure(MAIN_LISTENER_CONFIG);
     broker.reload();
     wait_until("the listener is gone", WAIT_TIMEOUT, || !is_port_open(other));
     for client in [&mut main, &mut early, &mut moved] {
@@ -169,9 +169,10 @@ fn a_reloaded_certificate_that_expires_soon_causes_a_warning() {
 
 #[test]
 fn a_unix_socket_file_is_created_and_removed() {
-    let broker = Broker::configured(MAIN_LISTENER, &[]);
+    let broker = Broker::configured(MAIN_LISTENER_CONFIG, &[]);
     let path = broker.scratch().join("sock");
-    let with = format!("{MAIN_LISTENER}[listeners.local]\naddress = \"unix:{{folder}}/sock\"\nanonymous = true\n");
+    let with =
+        format!("{MAIN_LISTENER_CONFIG}[listeners.local]\naddress = \"unix:{{folder}}/sock\"\nanonymous = true\n");
     for _ in 0..2 {
         broker.configure(&with);
         broker.reload();
@@ -180,7 +181,7 @@ fn a_unix_socket_file_is_created_and_removed() {
         broker.reload();
         client.ping();
         Connect::v5("again").open_over(Stream::unix(&path)).ping();
-        broker.configure(MAIN_LISTENER);
+        broker.configure(MAIN_LISTENER_CONFIG);
         broker.reload();
         assert!(!path.exists());
     }
@@ -188,11 +189,11 @@ fn a_unix_socket_file_is_created_and_removed() {
 
 #[test]
 fn limits_and_the_log_level_change_immediately() {
-    let broker = Broker::configured(MAIN_LISTENER, &[]);
+    let broker = Broker::configured(MAIN_LISTENER_CONFIG, &[]);
     let mut before = broker.v5("before");
     before.subscribe("a", 1);
     let changed = format!(
-        "{MAIN_LISTENER}[mqtt]\nmax_subscriptions = 1\nmax_topic_levels = 3\n[log]\nlevel = \"debug\"\n[limits]\nmax_connections = 2\n"
+        "{MAIN_LISTENER_CONFIG}[mqtt]\nmax_subscriptions = 1\nmax_topic_levels = 3\n[log]\nlevel = \"debug\"\n[limits]\nmax_connections = 2\n"
     );
     broker.configure(&changed);
     let line = broker.reload();
@@ -211,7 +212,7 @@ fn limits_and_the_log_level_change_immediately() {
     broker.wait_log(&[" DEBUG ", "connection rate limit"]);
     drop(held);
     // A connection keeps its limits: its packets may be as large as CONNACK announced.
-    broker.configure(&format!("{MAIN_LISTENER}[mqtt]\nmax_packet_size = \"1KiB\"\nreceive_maximum = 1\n"));
+    broker.configure(&format!("{MAIN_LISTENER_CONFIG}[mqtt]\nmax_packet_size = \"1KiB\"\nreceive_maximum = 1\n"));
     broker.reload();
     before.send_publish(Publish::new("a", "x".repeat(10_000)));
     before.expect_publish();
@@ -222,13 +223,13 @@ fn limits_and_the_log_level_change_immediately() {
 
 #[test]
 fn settings_that_need_a_restart_are_reported() {
-    let broker = Broker::configured(MAIN_LISTENER, &[]);
-    broker.configure(&format!("{MAIN_LISTENER}[store]\ndurability = \"memory\"\n[mqtt]\nmax_qos = 1\n"));
+    let broker = Broker::configured(MAIN_LISTENER_CONFIG, &[]);
+    broker.configure(&format!("{MAIN_LISTENER_CONFIG}[store]\ndurability = \"memory\"\n[mqtt]\nmax_qos = 1\n"));
     let line = broker.reload();
     assert!(line.contains("WARN") && line.contains("restart=\"store.durability\""), "{line}");
     assert!(line.contains("changed=\"mqtt.max_qos\""), "{line}");
     assert!(broker.reload().contains("restart=\"store.durability\""), "reported until the restart");
-    broker.configure(MAIN_LISTENER);
+    broker.configure(MAIN_LISTENER_CONFIG);
     assert!(!broker.reload().contains("WARN"), "the original value needs no restart");
 }
 
@@ -266,7 +267,7 @@ fn only_revoked_clients_are_disconnected() {
     rest[1].expect_disconnect(&[0x87]);
     rest[0].ping();
     // Without the file no user can be authenticated.
-    broker.configure(MAIN_LISTENER);
+    broker.configure(MAIN_LISTENER_CONFIG);
     broker.reload();
     rest[0].expect_disconnect(&[0x87]);
     watcher.recv();
@@ -280,7 +281,7 @@ fn a_revoked_certificate_ends_its_connections() {
     let (server, lost, kept) = (authority.sign("localhost", 1), authority.sign("lost", 2), authority.sign("kept", 3));
     let port = free_port();
     let config = format!(
-        "{MAIN_LISTENER}[listeners.tls]\naddress = \"127.0.0.1:{port}\"\ncertificate = \"{{folder}}/server.crt\"\n\
+        "{MAIN_LISTENER_CONFIG}[listeners.tls]\naddress = \"127.0.0.1:{port}\"\ncertificate = \"{{folder}}/server.crt\"\n\
          key = \"{{folder}}/server.key\"\nclient_ca = \"{{folder}}/ca.crt\"\ncrl = \"{{folder}}/crl\"\nidentity = \"cn\"\n"
     );
     let (ca, none) = (authority.certificate(), authority.revocations(&[]));
@@ -374,7 +375,7 @@ fn a_listener_moves_to_the_wildcard_address_and_back_without_downtime() {
 
 #[test]
 fn a_moved_listener_applies_its_new_settings_to_existing_clients() {
-    let broker = Broker::configured(MAIN_LISTENER, &[("passwords", &password_line("ann", "pw"))]);
+    let broker = Broker::configured(MAIN_LISTENER_CONFIG, &[("passwords", &password_line("ann", "pw"))]);
     let mut nobody = broker.v5("nobody");
     let closed = PASSWORD_CONFIG.replace("anonymous = true", "max_connections = 1");
     broker.configure(&closed.replace("127.0.0.1", "0.0.0.0"));
@@ -394,11 +395,11 @@ fn a_moved_listener_applies_its_new_settings_to_existing_clients() {
 
 #[test]
 fn a_listener_does_not_move_onto_the_address_of_another_broker() {
-    let broker = Broker::configured(MAIN_LISTENER, &[]);
+    let broker = Broker::configured(MAIN_LISTENER_CONFIG, &[]);
     let beside = format!("[listeners.main]\naddress = \"127.0.0.2:{}\"\nanonymous = true\n", broker.port());
     let _other = Broker::configured(&beside, &[]);
     for address in ["127.0.0.2", "0.0.0.0"] {
-        broker.configure(&MAIN_LISTENER.replace("127.0.0.1", address));
+        broker.configure(&MAIN_LISTENER_CONFIG.replace("127.0.0.1", address));
         let line = broker.reload();
         assert!(line.contains("not reloaded") && line.contains("Address already in use"), "{line}");
     }
@@ -409,7 +410,7 @@ fn a_listener_does_not_move_onto_the_address_of_another_broker() {
 fn a_reload_can_change_the_mode_and_listener_of_a_unix_socket() {
     let config = |name: &str, mode: &str| {
         format!(
-            "{MAIN_LISTENER}[listeners.{name}]\naddress = \"unix:{{folder}}/sock\"\nanonymous = true\nunix_mode = \"{mode}\"\n"
+            "{MAIN_LISTENER_CONFIG}[listeners.{name}]\naddress = \"unix:{{folder}}/sock\"\nanonymous = true\nunix_mode = \"{mode}\"\n"
         )
     };
     let broker = Broker::configured(&config("one", "0660"), &[]);

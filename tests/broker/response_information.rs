@@ -4,12 +4,12 @@ use crate::support::{Broker, Connect, Packet, V5, prop, wire};
 
 #[test]
 fn response_information_is_sent_if_requested_and_configured() {
-    const RESPONSE_INFORMATION: u8 = 0x1a;
+    const RESPONSE_INFORMATION_PROPERTY: u8 = 0x1a;
     let reported_to = |client_id: &str, broker: &Broker, asks: u8| {
         let mut client = broker.socket_for(V5);
         client.send(&Connect::v5(client_id).prop(prop::request_response(asks)).encode());
         let Packet::Connack { code: 0, props, .. } = client.recv() else { panic!("no CONNACK") };
-        props.into_iter().find(|property| property.0 == RESPONSE_INFORMATION).map(|property| property.1)
+        props.into_iter().find(|property| property.0 == RESPONSE_INFORMATION_PROPERTY).map(|property| property.1)
     };
     let reported = |broker: &Broker, asks: u8| reported_to("me", broker, asks);
     let broker = Broker::with(&["mqtt.response_information=answers/%c/"]);

@@ -16,7 +16,7 @@ fn an_interrupted_replay_continues_without_duplicates() {
         s.subscribe("r/#", 2);
         s.expect_publish();
         s.rst();
-        // Timestamps have millisecond resolution, so make sure that this one differs from the SUBSCRIBE's.
+        // Timestamps have millisecond resolution, so make sure that the next message is newer than the SUBSCRIBE.
         std::thread::sleep(ms(5));
         p.retain("r/9", "late", 2);
         if crash {
@@ -62,19 +62,19 @@ fn a_message_retained_right_after_a_subscribe_arrives_once() {
 /// Some messages arrive live, and the others through the replay.
 #[test]
 fn messages_retained_during_a_subscribe_arrive_once() {
-    const TOPICS: usize = 8;
+    const TOPICS_PER_ROUND: usize = 8;
     let broker = Broker::start();
     let (mut p, mut s) = (broker.v5("p"), broker.v5("s"));
     let mut seen: BTreeMap<String, u32> = BTreeMap::new();
     let mut subacks = 0;
     for round in 1..=150 {
-        for n in 0..TOPICS {
-            if n == TOPICS / 2 {
+        for n in 0..TOPICS_PER_ROUND {
+            if n == TOPICS_PER_ROUND / 2 {
                 s.send_subscribe(&[(&format!("t/{round}/#"), 0)], &[]);
             }
             p.send_publish(Publish::new(&format!("t/{round}/{n}"), "once").qos(1).retain());
         }
-        while seen.len() < round * TOPICS || subacks < round {
+        while seen.len() < round * TOPICS_PER_ROUND || subacks < round {
             match s.recv() {
                 Packet::Publish(publish) => *seen.entry(publish.topic).or_default() += 1,
                 Packet::Suback { .. } => subacks += 1,

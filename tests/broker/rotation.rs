@@ -7,7 +7,7 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::process::Command;
 
-const MAIN_LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
+const MAIN_LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
 const CERTIFICATE_AND_KEY: &str = "certificate = \"{folder}/secret/crt\"\nkey = \"{folder}/secret/key\"\n";
 const CA_SETTING: &str = "ca = \"{folder}/secret/ca\"\n";
 const LOADED_LOG_LINE: &str = "loaded changed credential files";
@@ -37,12 +37,12 @@ pub(crate) fn ctl(broker: &Broker, arguments: &[&str]) -> String {
 #[test]
 fn a_listener_keeps_its_certificate_until_the_new_pair_is_complete() {
     let (old, new) = (Authority::new(), Authority::new());
-    let mut broker = prepare_with_certificate(&format!("{MAIN_LISTENER}{CERTIFICATE_AND_KEY}"), &old);
+    let mut broker = prepare_with_certificate(&format!("{MAIN_LISTENER_CONFIG}{CERTIFICATE_AND_KEY}"), &old);
     broker.start_again();
     let connect =
         |id, ca: &Authority| Connect::v5(id).open_over(Stream::tcp(broker.port()).tls(&ca.certificate(), None));
     // The credential file watcher must not apply this configuration edit, which would turn TLS off.
-    broker.configure(MAIN_LISTENER);
+    broker.configure(MAIN_LISTENER_CONFIG);
     let renewed = new.sign("second", 2);
     broker.write("secret/crt", &renewed.certificate);
     broker.wait_log(&[KEPT_LOG_LINE, "listeners.main", "does not belong to the certificate"]);
@@ -58,7 +58,7 @@ fn a_listener_keeps_its_certificate_until_the_new_pair_is_complete() {
 fn a_new_crl_disconnects_revoked_clients() {
     let ca = Authority::new();
     let mut broker = prepare_with_certificate(
-        &format!("{MAIN_LISTENER}{CERTIFICATE_AND_KEY}client_{CA_SETTING}crl = \"{{folder}}/crl\"\n"),
+        &format!("{MAIN_LISTENER_CONFIG}{CERTIFICATE_AND_KEY}client_{CA_SETTING}crl = \"{{folder}}/crl\"\n"),
         &ca,
     );
     broker.write("crl", &ca.revocations(&[]));
@@ -78,7 +78,7 @@ fn a_new_key_set_disconnects_only_the_clients_of_removed_keys() {
             encoded.map(|key| format!(r#"{{"kty": "oct", "alg": "HS256", "k": "{}"}}"#, key.repeat(12)));
         format!(r#"{{"keys": [{first}, {second}]}}"#)
     };
-    let config = format!("{MAIN_LISTENER}[auth]\njwt_jwks = \"{{folder}}/keys\"\n");
+    let config = format!("{MAIN_LISTENER_CONFIG}[auth]\njwt_jwks = \"{{folder}}/keys\"\n");
     let broker = Broker::configured(&config, &[("keys", &keys(["YWFh", "YmJi"]))]);
     let connect = |name: &str| {
         let token = token(&name.repeat(12), &format!(r#"{{"sub": "{name}", "exp": {}}}"#, in_seconds(600)));
@@ -99,10 +99,12 @@ fn a_new_key_set_disconnects_only_the_clients_of_removed_keys() {
 fn a_bridge_connects_with_its_last_valid_files() {
     let (old, new) = (Authority::new(), Authority::new());
     let mut remote =
-        prepare_with_certificate(&format!("{MAIN_LISTENER}{CERTIFICATE_AND_KEY}client_{CA_SETTING}"), &new);
+        prepare_with_certificate(&format!("{MAIN_LISTENER_CONFIG}{CERTIFICATE_AND_KEY}client_{CA_SETTING}"), &new);
     let address = format!("address = \"mqtts://127.0.0.1:{}\"\nserver_name = \"localhost\"", remote.port());
     let mut broker = prepare_with_certificate(
-        &format!("{MAIN_LISTENER}[bridges.hub]\n{address}\ntopics = [\"t out 1\"]\n{CERTIFICATE_AND_KEY}{CA_SETTING}"),
+        &format!(
+            "{MAIN_LISTENER_CONFIG}[bridges.hub]\n{address}\ntopics = [\"t out 1\"]\n{CERTIFICATE_AND_KEY}{CA_SETTING}"
+        ),
         &old,
     );
     broker.start_again();
@@ -119,13 +121,15 @@ fn a_bridge_connects_with_its_last_valid_files() {
 /// The nodes cannot form a cluster until their expired certificates are replaced.
 #[test]
 fn nodes_load_new_certificates_before_and_after_they_form_a_cluster() {
-    const EXPIRED: &str = "(cluster.certificate) has expired";
+    const EXPIRY_ALERT_TEXT: &str = "(cluster.certificate) has expired";
     let (ca, ports) = (Authority::new(), [free_port(), free_port()]);
     let members = ports.map(|port| format!("localhost:{port}"));
     let mut nodes = ports.map(|port| {
         let addresses = format!("listen = \"127.0.0.1:{port}\"\nadvertise = \"localhost:{port}\"\nnodes = {members:?}");
         let mut node = Broker::prepare_with_config(
-            &format!("{MAIN_LISTENER}[cluster]\nname = \"n{port}\"\n{addresses}\n{CERTIFICATE_AND_KEY}{CA_SETTING}"),
+            &format!(
+                "{MAIN_LISTENER_CONFIG}[cluster]\nname = \"n{port}\"\n{addresses}\n{CERTIFICATE_AND_KEY}{CA_SETTING}"
+            ),
             &[],
         );
         swap_secret_directory(&node, &ca, &ca.sign_for("expired", 1, -60));
@@ -134,11 +138,13 @@ fn nodes_load_new_certificates_before_and_after_they_form_a_cluster() {
     });
     for node in &nodes {
         node.wait_log(&["a certificate has expired", "cluster.certificate"]);
-        wait_until("the alert fires", WAIT_TIMEOUT, || ctl(node, &["status", "--figures"]).contains(EXPIRED));
+        wait_until("the alert fires", WAIT_TIMEOUT, || ctl(node, &["status", "--figures"]).contains(EXPIRY_ALERT_TEXT));
         swap_secret_directory(node, &ca, &ca.sign("renewed", 2));
     }
     nodes.iter_mut().for_each(Broker::wait_ready);
-    wait_until("the alert clears", WAIT_TIMEOUT, || !ctl(&nodes[0], &["status", "--figures"]).contains(EXPIRED));
+    wait_until("the alert clears", WAIT_TIMEOUT, || {
+        !ctl(&nodes[0], &["status", "--figures"]).contains(EXPIRY_ALERT_TEXT)
+    });
 
     let ca = Authority::new();
     nodes.iter().for_each(|node| swap_secret_directory(node, &ca, &ca.sign("of another CA", 3)));
@@ -150,7 +156,7 @@ fn nodes_load_new_certificates_before_and_after_they_form_a_cluster() {
 fn a_reload_warns_about_replaced_single_file_mounts() {
     need("unshare", Command::new("unshare").args(["-rm", "true"]).status().is_ok_and(|status| status.success()));
     let config = format!(
-        "include = [\"more.toml\"]\n{MAIN_LISTENER}[auth]\npassword_file = \"{{folder}}/my passwords\"\n\
+        "include = [\"more.toml\"]\n{MAIN_LISTENER_CONFIG}[auth]\npassword_file = \"{{folder}}/my passwords\"\n\
          [access]\nrules = \"{{folder}}/rules\"\n[admin]\ntoken_file = \"{{folder}}/token\"\n"
     );
     let mut broker = Broker::prepare_with_config(&config, &[]);

@@ -5,9 +5,9 @@ use crate::support::{Broker, Client, Connect, Stream, V5, V311};
 use std::process::Command;
 
 /// A marker that the test's secrets contain, so that a leak is easy to find.
-const CANARY: &str = "canary-0451";
+const SECRET_CANARY: &str = "canary-0451";
 
-const CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n\
+const CONFIG_WITH_SECRETS: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n\
     [listeners.tls]\naddress = \"unix:{folder}/tls\"\ncertificate = \"{folder}/server.crt\"\nkey = \"{folder}/server.key\"\n\
     [auth]\npassword_file = \"{folder}/passwords\"\njwt_secret = \"jwt-canary-0451-jwt\"\n\
     http_url = \"http://127.0.0.1:9/auth\"\nhttp_token = \"http-canary-0451\"\nhttp_timeout = \"200ms\"\n\
@@ -29,7 +29,7 @@ fn secrets_are_never_shown() {
     let authority = Authority::new();
     let server = authority.sign("localhost", 1);
     let key: String = server.key.lines().nth(1).unwrap().into();
-    let right = format!("right-{CANARY}");
+    let right = format!("right-{SECRET_CANARY}");
     let users = password_line("ann", &right);
     let hash: String = users.rsplit('$').next().unwrap().trim().into();
     let files = [
@@ -37,13 +37,13 @@ fn secrets_are_never_shown() {
         ("server.crt", server.certificate.as_str()),
         ("server.key", server.key.as_str()),
     ];
-    let broker = Broker::configured(CONFIG, &files);
+    let broker = Broker::configured(CONFIG_WITH_SECRETS, &files);
     let mut seen = String::new();
 
-    // Accepted and rejected logins with every method.
+    // Attempt a valid and an invalid login with every method.
     let good = token("jwt-canary-0451-jwt", &format!(r#"{{"sub":"dev","exp":{}}}"#, in_seconds(3_600)));
     let bad = token("another-canary-0451", &format!(r#"{{"sub":"dev","exp":{}}}"#, in_seconds(3_600)));
-    let wrong = format!("wrong-{CANARY}");
+    let wrong = format!("wrong-{SECRET_CANARY}");
     for version in [V5, V311] {
         let with = |password: &str| Connect::of(version, "c").user("ann", Some(password.as_bytes()));
         with(&right).open(&broker).disconnect();
@@ -64,13 +64,13 @@ fn secrets_are_never_shown() {
         let mut longer = Client::raw(broker.port(), version);
         longer.send(&[&[0x10, bytes[1] + 2], &bytes[2..], b"xx"].concat());
         longer.expect_closed();
-        // Secrets in a WebSocket URL and in an Authorization header.
-        let path = format!("/mqtt?token={CANARY}");
-        drop(Stream::tcp(broker.port()).upgrade(&path, &format!("Authorization: Basic {CANARY}\r\n")));
+        // Send secrets in a WebSocket URL and in an Authorization header.
+        let path = format!("/mqtt?token={SECRET_CANARY}");
+        drop(Stream::tcp(broker.port()).upgrade(&path, &format!("Authorization: Basic {SECRET_CANARY}\r\n")));
         drop(Stream::tcp(broker.port()).upgrade(&path, "Sec-WebSocket-Version: 8\r\nUpgrade: no\r\n"));
     }
 
-    // A valid and an invalid configuration, checked and reloaded.
+    // Check and reload both valid and invalid configurations.
     seen += &run_nightjar(&broker, &["check-config", "--effective"]);
     assert!(seen.contains("jwt_secret"), "{seen}");
     for (key, value) in [
@@ -81,8 +81,8 @@ fn secrets_are_never_shown() {
         ("http_url", "http_url = \"ftp://user:canary-0451@localhost/\""),
         ("http_url", "http_url = \"http://user:canary-0451@localhost/\""),
     ] {
-        let line = CONFIG.lines().find(|line| line.starts_with(&format!("{key} ="))).unwrap();
-        broker.configure(&CONFIG.replace(line, value));
+        let line = CONFIG_WITH_SECRETS.lines().find(|line| line.starts_with(&format!("{key} ="))).unwrap();
+        broker.configure(&CONFIG_WITH_SECRETS.replace(line, value));
         let command_output = run_nightjar(&broker, &["check-config"]);
         assert!(command_output.contains(key), "{command_output}");
         seen += &command_output;
@@ -94,7 +94,7 @@ fn secrets_are_never_shown() {
         seen += &printed;
     }
     // A syntax error on a line with a secret is reported only by its location.
-    let line = CONFIG.lines().position(|line| line.starts_with("jwt_secret")).unwrap();
+    let line = CONFIG_WITH_SECRETS.lines().position(|line| line.starts_with("jwt_secret")).unwrap();
     for typo in [
         "jwt_secret = \"canary-0451-jwt",
         "jwt_secret \"canary-0451-jwt\"",
@@ -107,7 +107,7 @@ fn secrets_are_never_shown() {
         "jwt_secret = \"${canary-0451\"",
         "jwt_secrets = \"canary-0451-jwt\"",
     ] {
-        let lines = CONFIG.lines().enumerate().map(|(at, text)| if at == line { typo } else { text });
+        let lines = CONFIG_WITH_SECRETS.lines().enumerate().map(|(at, text)| if at == line { typo } else { text });
         broker.configure(&lines.collect::<Vec<_>>().join("\n"));
         let command_output = run_nightjar(&broker, &["check-config"]);
         assert!(command_output.contains(&format!("nightjar.toml:{}", line + 1)), "{typo}: {command_output}");
@@ -120,7 +120,7 @@ fn secrets_are_never_shown() {
     // URLs can contain secrets too.
     let auth_url = "http://127.0.0.1:9/auth?key=canary-0451";
     broker.configure(
-        &(CONFIG.replace("http://127.0.0.1:9/auth", auth_url)
+        &(CONFIG_WITH_SECRETS.replace("http://127.0.0.1:9/auth", auth_url)
             + "[bridges.hub]\naddress = \"ws://127.0.0.1:9/mqtt?token=canary-0451\"\ntopics = [\"# out\"]\n\
                password = \"canary-0451\"\nusername = \"u\"\n"),
     );
@@ -128,23 +128,25 @@ fn secrets_are_never_shown() {
     assert!(broker.reload().contains(" reloaded"));
     Connect::v5("c").user("eve", Some(wrong.as_bytes())).open_any(&broker);
     broker.wait_log(&["did not answer"]);
-    broker.configure(&(CONFIG.to_owned() + "[bridges.hub]\naddress = \"mqtt://u:canary-0451@hub\"\ntopics = []\n"));
+    broker.configure(
+        &(CONFIG_WITH_SECRETS.to_owned() + "[bridges.hub]\naddress = \"mqtt://u:canary-0451@hub\"\ntopics = []\n"),
+    );
     seen += &run_nightjar(&broker, &["check-config"]);
     broker.reload();
-    broker.configure(CONFIG);
-    broker.write("passwords", &format!("ann:{CANARY}\n"));
+    broker.configure(CONFIG_WITH_SECRETS);
+    broker.write("passwords", &format!("ann:{SECRET_CANARY}\n"));
     seen += &run_nightjar(&broker, &["check-config"]);
     broker.reload();
-    broker.write("passwords", &format!("ann:$7$1$salt${CANARY}\n"));
+    broker.write("passwords", &format!("ann:$7$1$salt${SECRET_CANARY}\n"));
     broker.reload();
     broker.write("server.key", &server.certificate);
     broker.reload();
 
-    // The environment has secrets too.
+    // Secrets from environment variables must not appear either.
     let command_output = Command::new(env!("CARGO_BIN_EXE_nightjar"))
         .args(["check-config", "--effective"])
         .env("NIGHTJAR_AUTH__JWT_SECRET", "short-0451")
-        .env("NIGHTJAR_AUTH__HTTP_TOKEN", format!("environment-{CANARY}"))
+        .env("NIGHTJAR_AUTH__HTTP_TOKEN", format!("environment-{SECRET_CANARY}"))
         .output()
         .unwrap();
     seen += &[command_output.stdout, command_output.stderr]
@@ -152,7 +154,7 @@ fn secrets_are_never_shown() {
         .concat();
 
     let all = seen + &broker.log();
-    for secret in [CANARY, "short-0451", &hash, &key, &good, &bad, good.rsplit('.').next().unwrap()] {
+    for secret in [SECRET_CANARY, "short-0451", &hash, &key, &good, &bad, good.rsplit('.').next().unwrap()] {
         let line = all.lines().find(|line| line.contains(secret));
         assert_eq!(line, None, "{secret} was leaked");
     }

@@ -5,8 +5,8 @@ use crate::support::secrets::in_seconds;
 use crate::support::{Broker, WAIT_TIMEOUT, need, wait_until};
 use std::process::{Command, Stdio};
 
-const P256: &str = "ec -pkeyopt ec_paramgen_curve:P-256";
-const RSA: &str = "rsa:2048";
+const P256_KEY_OPTIONS: &str = "ec -pkeyopt ec_paramgen_curve:P-256";
+const RSA_KEY_OPTIONS: &str = "rsa:2048";
 
 /// Prepares a broker whose listener uses `NAME.crt` and `NAME.key` for each of `names`.
 fn prepare_with_certificates(names: &[&str]) -> Broker {
@@ -29,10 +29,10 @@ fn run_shell(broker: &Broker, line: &str) -> String {
 #[test]
 fn each_client_gets_a_certificate_that_it_supports() {
     let certificates = [
-        ("a-ecdsa", "a.test", P256),
-        ("b-rsa", "*.b.test", RSA),
-        ("a-rsa", "a.test", RSA),
-        ("b-ecdsa", "*.b.test", P256),
+        ("a-ecdsa", "a.test", P256_KEY_OPTIONS),
+        ("b-rsa", "*.b.test", RSA_KEY_OPTIONS),
+        ("a-rsa", "a.test", RSA_KEY_OPTIONS),
+        ("b-ecdsa", "*.b.test", P256_KEY_OPTIONS),
     ];
     let mut broker = prepare_with_certificates(&certificates.map(|(name, ..)| name));
     for (name, host, key) in certificates {
@@ -79,7 +79,7 @@ fn expiry_alerts_depend_on_the_lifetime_of_each_certificate() {
         broker.write("index", "");
         run_shell(
             broker,
-            &format!("openssl req -nodes -newkey {P256} -subj /CN={name} -keyout {name}.key -out request"),
+            &format!("openssl req -nodes -newkey {P256_KEY_OPTIONS} -subj /CN={name} -keyout {name}.key -out request"),
         );
         let files = format!("-config ca.cnf -keyfile {name}.key -in request -out {name}.crt");
         run_shell(broker, &format!("openssl ca -batch -notext -selfsign {files} -startdate {from} -enddate {until}"));

@@ -36,7 +36,7 @@ fn qos0_is_queued_if_configured() {
     let mut s = connect.open(&broker);
     s.subscribe("t", 2);
     s.disconnect();
-    // Otherwise the message would still be sent to the closed socket.
+    // Wait for the disconnect, or the broker would still send the message to the closed socket.
     broker.wait_log(&["disconnected", "client=\"s\""]);
     broker.v311("p").publish("t", "zero", 0);
     let mut p = broker.v311("p");
@@ -92,7 +92,7 @@ fn a_v5_session_lasts_for_its_expiry_interval() {
     assert!(!s.session_present, "it expired");
     broker.v311("p").publish("t", "x", 1);
     s.expect_nothing();
-    // Clean Start 1 with an expiry: the session is new now and present later.
+    // Clean Start 1 with an expiry interval creates a new session, which a later connection can resume.
     s.disconnect();
     let s = Connect::v5("s").clean(true).expiry(300).open(&broker);
     assert!(!s.session_present);

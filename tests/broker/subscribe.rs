@@ -111,14 +111,14 @@ fn no_local_suppresses_a_clients_own_messages() {
     other.publish("t", "foreign", 2);
     c.expect_payload("foreign");
     c.expect_nothing();
-    // If another filter without the option matches, the message is delivered.
+    // If another filter without No Local matches, the client receives its own message.
     assert_eq!(c.subscribe("+", 1), 1);
     c.publish("t", "own", 1);
     c.expect_payload("own");
     c.expect_nothing();
     c.unsubscribe("+");
     c.disconnect();
-    // The option is part of the session.
+    // The No Local option is stored with the session.
     let mut c = connect.open(&broker);
     assert!(c.session_present);
     c.publish("t", "own", 2);

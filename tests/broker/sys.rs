@@ -60,7 +60,7 @@ fn read_sys_tree(client: &mut Client, tree: &mut BTreeMap<String, String>) {
     });
 }
 
-fn sys_number(tree: &BTreeMap<String, String>, name: &str) -> f64 {
+fn numeric_sys_value(tree: &BTreeMap<String, String>, name: &str) -> f64 {
     let text = tree.get(name).unwrap_or_else(|| panic!("{name} is missing"));
     text.split_whitespace().next().and_then(|t| t.parse().ok()).unwrap_or_else(|| panic!("{name} is {text:?}"))
 }
@@ -73,7 +73,7 @@ fn the_sys_tree_has_the_names_and_formats_that_exporters_expect() {
     assert!(tree["version"].to_lowercase().contains("nightjar"), "{}", tree["version"]);
     assert!(tree["uptime"].ends_with(" seconds"), "{}", tree["uptime"]);
     for name in EXPORTER_TOPICS.iter().filter(|n| **n != "version") {
-        assert!(sys_number(&tree, name) >= 0.0, "{name}");
+        assert!(numeric_sys_value(&tree, name) >= 0.0, "{name}");
     }
 }
 
@@ -94,16 +94,16 @@ fn the_sys_values_are_updated() {
     let mut reader = broker.v311("reader");
     let mut tree = BTreeMap::new();
     let has_expected_values = |tree: &BTreeMap<String, String>| {
-        sys_number(tree, "clients/connected") == 3.0
-            && sys_number(tree, "clients/disconnected") == 1.0
-            && sys_number(tree, "retained messages/count") >= 2.0
-            && sys_number(tree, "subscriptions/count") >= 2.0
-            && sys_number(tree, "shared_subscriptions/count") == 1.0
-            && sys_number(tree, "publish/messages/received") >= 12.0
-            && sys_number(tree, "publish/messages/sent") >= 10.0
-            && sys_number(tree, "publish/bytes/received") >= 100.0
-            && sys_number(tree, "messages/received") >= 20.0
-            && sys_number(tree, "bytes/sent") >= 100.0
+        numeric_sys_value(tree, "clients/connected") == 3.0
+            && numeric_sys_value(tree, "clients/disconnected") == 1.0
+            && numeric_sys_value(tree, "retained messages/count") >= 2.0
+            && numeric_sys_value(tree, "subscriptions/count") >= 2.0
+            && numeric_sys_value(tree, "shared_subscriptions/count") == 1.0
+            && numeric_sys_value(tree, "publish/messages/received") >= 12.0
+            && numeric_sys_value(tree, "publish/messages/sent") >= 10.0
+            && numeric_sys_value(tree, "publish/bytes/received") >= 100.0
+            && numeric_sys_value(tree, "messages/received") >= 20.0
+            && numeric_sys_value(tree, "bytes/sent") >= 100.0
     };
     read_sys_tree(&mut reader, &mut tree);
     wait_until("the values are right", secs(10), || {

@@ -10,28 +10,28 @@ use std::process::{Command, Stdio};
 /// A notification socket like systemd's.
 struct FakeSystemd {
     socket: UnixDatagram,
-    received: String,
+    received_notifications: String,
 }
 
 impl FakeSystemd {
     fn bind(path: &Path) -> Self {
         let socket = UnixDatagram::bind(path).expect("a socket of our own");
         socket.set_nonblocking(true).expect("set non-blocking mode");
-        Self { socket, received: String::new() }
+        Self { socket, received_notifications: String::new() }
     }
 
     fn has_received(&mut self, notification: &str) -> bool {
         let mut buffer = [0; 4096];
         while let Ok(count) = self.socket.recv(&mut buffer) {
-            self.received += &String::from_utf8_lossy(&buffer[..count]);
-            self.received.push('\n');
+            self.received_notifications += &String::from_utf8_lossy(&buffer[..count]);
+            self.received_notifications.push('\n');
         }
-        self.received.lines().any(|line| line == notification)
+        self.received_notifications.lines().any(|line| line == notification)
     }
 
     fn wait_for(&mut self, notification: &str) {
         wait_until(notification, secs(30), || self.has_received(notification));
-        self.received.clear();
+        self.received_notifications.clear();
     }
 }
 
@@ -58,7 +58,7 @@ fn systemd_is_notified_of_start_reload_watchdog_and_stop() {
     wait_until("a reload, and its end", secs(30), || {
         manager.has_received("RELOADING=1") && manager.has_received("READY=1")
     });
-    assert!(manager.received.contains("MONOTONIC_USEC="), "{}", manager.received);
+    assert!(manager.received_notifications.contains("MONOTONIC_USEC="), "{}", manager.received_notifications);
     signal("-TERM");
     manager.wait_for("STOPPING=1");
     assert!(child.wait().expect("it ends").success());
@@ -77,8 +77,8 @@ fn a_startup_failure_is_reported_in_the_status_and_the_journal() {
         command.env("NOTIFY_SOCKET", &path).env("JOURNAL_STREAM", format!("{}:{}", found.dev(), found.ino()));
         assert!(!command.args(["--set", setting]).stderr(stream).status().unwrap().success());
         manager.has_received("");
-        let status = manager.received.lines().rfind(|line| line.starts_with("STATUS="));
-        assert!(status.is_some_and(|line| line.contains(reason)), "{}", manager.received);
+        let status = manager.received_notifications.lines().rfind(|line| line.starts_with("STATUS="));
+        assert!(status.is_some_and(|line| line.contains(reason)), "{}", manager.received_notifications);
         let lines = std::fs::read_to_string(&journal).unwrap();
         assert!(lines.lines().any(|line| line.starts_with("<3>") && line.contains(reason)), "{lines}");
     }

@@ -6,7 +6,7 @@ use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL, Packet};
 use crate::support::{Broker, Client, Connect, Publish, Read, V5, V311, ms, prop, secs};
 
 /// Reads messages until the connection is idle for 400 ms.
-fn read_pending(client: &mut Client) -> Vec<Publish> {
+fn read_pending_messages(client: &mut Client) -> Vec<Publish> {
     let mut messages = Vec::new();
     while let Read::Packet(packet) = client.read_packet(ms(400)) {
         messages.extend(if let Packet::Publish(message) = packet { Some(message) } else { None });
@@ -54,7 +54,7 @@ fn an_unacknowledged_message_does_not_block_others_after_identifiers_wrap() {
             publisher.retain("synced", "yes", 1);
             broker.crash();
             worker = connect.open(&broker);
-            let again = read_pending(&mut worker);
+            let again = read_pending_messages(&mut worker);
             assert!(again.iter().all(|message| message.dup));
             let mut again: Vec<_> = again.iter().map(|message| (message.id, message.text())).collect();
             again.sort();
@@ -79,7 +79,7 @@ fn retained_qos_0_messages_bypass_the_window() {
             publisher.publish("jobs", "job", 1);
             let job = worker.expect_payload("job");
             worker.subscribe("setting/+", qos);
-            let mut copies: Vec<String> = read_pending(&mut worker).iter().map(Publish::text).collect();
+            let mut copies: Vec<String> = read_pending_messages(&mut worker).iter().map(Publish::text).collect();
             copies.sort();
             assert_eq!(copies, if qos == 0 { vec!["42", "43"] } else { vec!["43"] }, "expiry {expiry}, QoS {qos}");
             publisher.publish("setting/1", "live", 0);
@@ -106,9 +106,10 @@ fn retransmissions_respect_a_smaller_window_and_pubrels_bypass_it() {
             for n in 0..20 {
                 publisher.publish("work/1", n.to_string(), 2);
             }
-            let first = read_pending(&mut worker);
+            let first = read_pending_messages(&mut worker);
             assert_eq!(first.len(), 20);
-            // Send PUBREC for the last ten. After the reconnect, their PUBRELs must arrive regardless of the window.
+            // Send PUBREC for the last ten messages. After the reconnect, their PUBRELs must arrive regardless of the
+            // window.
             for message in &first[10..] {
                 worker.ack(PUBREC, message.id);
                 worker.expect_ack(PUBREL, message.id);
@@ -134,7 +135,7 @@ fn retransmissions_respect_a_smaller_window_and_pubrels_bypass_it() {
             let expected: Vec<_> = first[..5].iter().map(|message| (message.id, message.text(), true)).collect();
             assert_eq!(again, expected, "{filter}");
             released.iter().for_each(|id| worker.ack(PUBCOMP, *id));
-            assert_eq!(read_pending(&mut worker).len(), 0, "the window is full");
+            assert_eq!(read_pending_messages(&mut worker).len(), 0, "the window is full");
             worker.auto_ack = true;
             again.iter().for_each(|(id, ..)| worker.ack(PUBREC, *id));
             assert_eq!(read_payloads(&mut worker).len(), 5);
@@ -218,13 +219,13 @@ fn all_in_flight_messages_are_retransmitted_with_dup_after_a_crash() {
             publisher.publish_as(Publish::new("t", n.to_string()).qos(qos).prop(prop::message_expiry(2)));
         }
         let first: Vec<(u16, String)> =
-            read_pending(&mut reader).iter().map(|message| (message.id, message.text())).collect();
+            read_pending_messages(&mut reader).iter().map(|message| (message.id, message.text())).collect();
         assert_eq!(first.len(), 60);
         broker.kill();
         std::thread::sleep(secs(2));
         broker.start_again();
         let mut reader = connect.open(&broker);
-        let again = read_pending(&mut reader);
+        let again = read_pending_messages(&mut reader);
         assert!(again.iter().all(|message| message.dup));
         assert_eq!(again.iter().map(|message| (message.id, message.text())).collect::<Vec<_>>(), first, "QoS {qos}");
         reader.disconnect_with(0, &[prop::session_expiry(0)]);
@@ -318,7 +319,7 @@ fn qos_0_waits_only_behind_older_qos_0() {
     let mut worker = connect.open(&broker);
     worker.subscribe("t", 1);
     let mut publisher = broker.v5("p");
-    // Send all three in one write, so that the QoS 0 message arrives while the jobs are still being queued.
+    // Send all three messages in one write, so that the QoS 0 message arrives while the jobs are still being queued.
     let messages =
         [Publish::new("t", "job").qos(1).id(1), Publish::new("t", "job").qos(1).id(2), Publish::new("t", "stop")];
     publisher.send(&messages.iter().flat_map(|message| message.encode(5)).collect::<Vec<_>>());
@@ -382,9 +383,12 @@ fn early_pubrecs_do_not_displace_later_in_flight_messages() {
     worker.ping();
     let new = ["sent 1", "sent 2", "waits 1", "waits 2", "waits 3"];
     new.iter().for_each(|text| assert_eq!(publisher.publish("t", text, 2), 0));
-    assert_eq!(read_pending(&mut worker).len(), 2);
+    assert_eq!(read_pending_messages(&mut worker).len(), 2);
     worker.rst();
-    assert_eq!(read_pending(&mut connect(10).open(&broker)).iter().map(Publish::text).collect::<Vec<_>>(), new);
+    assert_eq!(
+        read_pending_messages(&mut connect(10).open(&broker)).iter().map(Publish::text).collect::<Vec<_>>(),
+        new
+    );
 }
 
 #[test]

@@ -13,9 +13,9 @@ use crate::support::{
 use crate::{Cluster, create_offline_session};
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
-use streams::{Guarantee, Streams, check_guarantee, number_from_env};
+use streams::{DeliveryGuarantee, MessageStreams, check_guarantee, number_from_env};
 
-const STATE_TOPIC: &str = "$SYS/broker/connection/hub/state";
+const BRIDGE_STATE_TOPIC: &str = "$SYS/broker/connection/hub/state";
 
 /// Connects a client to the broker on this port, and subscribes it at QoS 2.
 #[track_caller]
@@ -43,8 +43,8 @@ fn states_until_connected(client: &mut Client) -> Vec<String> {
 
 /// The retained value of the bridge's state topic.
 #[track_caller]
-fn retained_state(port: u16) -> String {
-    let mut late_subscriber = subscribe_at_port(port, "late", STATE_TOPIC);
+fn retained_bridge_state(port: u16) -> String {
+    let mut late_subscriber = subscribe_at_port(port, "late", BRIDGE_STATE_TOPIC);
     let message = late_subscriber.expect_publish();
     late_subscriber.disconnect();
     assert!(message.retain);
@@ -54,14 +54,14 @@ fn retained_state(port: u16) -> String {
 #[test]
 fn f50_the_state_topics_stay_correct_when_another_node_runs_the_bridge() {
     let mosquitto = Mosquitto::start();
-    let cluster = Cluster::prepare_with(3, &[SHORT_GRACE_PERIOD, "cluster.drain_delay=0s"]);
+    let cluster = Cluster::prepare_with_settings(3, &[SHORT_GRACE_PERIOD, "cluster.drain_delay=0s"]);
     (0..3).for_each(|node| cluster.add_bridge(node, mosquitto.port(), r##"["t/# both 1"]"##, "client_id = \"hub\"\n"));
     let mut cluster = cluster.start_all();
     for how in ["killed", "stopped", "drained", "paused"] {
         let owner = cluster.wait_for_bridge_owner(&[0, 1, 2]);
         let others = cluster.other_nodes(owner);
-        let mut remote_subscriber = subscribe_at_port(mosquitto.port(), "there", STATE_TOPIC);
-        let mut local_subscriber = subscribe_at_port(cluster.port(others[0]), "here", STATE_TOPIC);
+        let mut remote_subscriber = subscribe_at_port(mosquitto.port(), "there", BRIDGE_STATE_TOPIC);
+        let mut local_subscriber = subscribe_at_port(cluster.mqtt_port(others[0]), "here", BRIDGE_STATE_TOPIC);
         for client in [&mut remote_subscriber, &mut local_subscriber] {
             assert_eq!(client.expect_publish().text(), "1", "before it is {how}");
         }
@@ -82,31 +82,31 @@ fn f50_the_state_topics_stay_correct_when_another_node_runs_the_bridge() {
         for (client, place) in [(&mut remote_subscriber, "at the remote"), (&mut local_subscriber, "here")] {
             let seen = states_until_connected(client);
             println!("{how}: {seen:?} {place}");
-            // For mosquitto, a client that takes over its own session was never disconnected.
+            // A paused node's connection is taken over, which mosquitto does not report as a disconnect.
             assert!(how == "paused" || seen.iter().any(|state| state == "0"), "{how}: {seen:?} {place}");
             assert_eq!(seen.last().map(String::as_str), Some("1"), "{how}: {seen:?} {place}");
         }
-        for port in cluster.ports().into_iter().chain([mosquitto.port()]) {
-            assert_eq!(retained_state(port), "1", "when it is {how}");
+        for port in cluster.mqtt_ports().into_iter().chain([mosquitto.port()]) {
+            assert_eq!(retained_bridge_state(port), "1", "when it is {how}");
         }
     }
 }
 
 #[test]
 fn f45_the_backlog_is_sent_completely_when_another_node_runs_the_bridge() {
-    const COUNT: usize = 300;
+    const MESSAGE_COUNT: usize = 300;
     let remote = Broker::start();
     let proxy = Proxy::to(remote.port());
-    let mut cluster = Cluster::bridged(proxy.port(), r##"["t/# out 2"]"##, "max_inflight = 10\n");
+    let mut cluster = Cluster::start_with_bridge(proxy.port(), r##"["t/# out 2"]"##, "max_inflight = 10\n");
     let mut remote_subscriber = subscribe_at_port(remote.port(), "there", "t/#");
     let first = cluster.wait_for_bridge_owner(&[0, 1, 2]);
     proxy.down();
     let mut client = cluster[cluster.other_nodes(first)[0]].v5("publishes");
-    for number in 0..COUNT {
+    for number in 0..MESSAGE_COUNT {
         assert_eq!(client.publish("t/1", number.to_string(), 1), 0);
         assert_eq!(client.publish("t/2", number.to_string(), 2), 0);
     }
-    // No message was sent yet.
+    // Kill the bridge's node before it has sent any message.
     cluster.kill(first);
     cluster.start_again(first);
     proxy.delay(ms(10));
@@ -117,14 +117,14 @@ fn f45_the_backlog_is_sent_completely_when_another_node_runs_the_bridge() {
         let message = remote_subscriber.expect_publish();
         seen.entry(message.topic.clone()).or_default().push(message.text().parse().unwrap());
     };
-    (0..COUNT / 2).for_each(|_| take(&mut seen));
-    // Some messages have arrived, some are in flight.
+    (0..MESSAGE_COUNT / 2).for_each(|_| take(&mut seen));
+    // Kill the bridge's new node while some messages have arrived and others are in flight.
     cluster.kill(second);
-    while seen.values().any(|numbers| !numbers.contains(&(COUNT - 1))) {
+    while seen.values().any(|numbers| !numbers.contains(&(MESSAGE_COUNT - 1))) {
         take(&mut seen);
     }
     remote_subscriber.expect_nothing();
-    let all: Vec<usize> = (0..COUNT).collect();
+    let all: Vec<usize> = (0..MESSAGE_COUNT).collect();
     assert_eq!(seen["t/2"], all, "at QoS 2");
     let mut first_times: Vec<usize> = Vec::new();
     for number in &seen["t/1"] {
@@ -141,10 +141,10 @@ fn nothing_is_lost_or_repeated_when_the_owner_is_killed_under_load() {
     let seed = number_from_env("NIGHTJAR_BRIDGE_SEED", crate::support::seed());
     println!("seed {seed}");
     let (mut random, remote) = (Random(seed), Broker::start());
-    let mut cluster = Cluster::bridged(remote.port(), r##"["out/# out 2", "in/# in 2"]"##, "");
+    let mut cluster = Cluster::start_with_bridge(remote.port(), r##"["out/# out 2", "in/# in 2"]"##, "");
     cluster.wait_for_bridge_owner(&[0, 1, 2]);
-    let ports = cluster.ports();
-    let streams = Streams::run(&ports, &[remote.port()], || {
+    let ports = cluster.mqtt_ports();
+    let streams = MessageStreams::run(&ports, &[remote.port()], || {
         for round in 0..number_from_env("NIGHTJAR_BRIDGE_ROUNDS", 2) {
             let owner = cluster.wait_for_bridge_owner(&[0, 1, 2]);
             std::thread::sleep(ms(200 + random.below(600)));
@@ -156,10 +156,10 @@ fn nothing_is_lost_or_repeated_when_the_owner_is_killed_under_load() {
         }
     });
     streams
-        .out
+        .outbound
         .iter()
         .chain(&streams.inbound)
-        .for_each(|stream| check_guarantee(stream, Guarantee::InOrder, &HashSet::new()));
+        .for_each(|stream| check_guarantee(stream, DeliveryGuarantee::InOrder, &HashSet::new()));
     streams.check_retained_values(&[&ports[..], &[remote.port()]].concat());
 }
 
@@ -168,7 +168,7 @@ fn nothing_is_lost_or_repeated_when_the_owner_is_killed_under_load() {
 #[test]
 fn a_qos2_message_that_is_repeated_at_another_node_crosses_the_bridge_once() {
     let remote = Broker::start();
-    let mut cluster = Cluster::bridged(remote.port(), r##"["t/# out 2"]"##, "");
+    let mut cluster = Cluster::start_with_bridge(remote.port(), r##"["t/# out 2"]"##, "");
     let lost = cluster.other_nodes(cluster.wait_for_bridge_owner(&[0, 1, 2]))[0];
     let other = cluster.other_nodes(lost)[0];
     let mut remote_subscriber = subscribe_at_port(remote.port(), "there", "t/#");
@@ -207,7 +207,7 @@ fn messages_queued_at_the_remote_arrive_after_a_cluster_is_formed() {
     create_offline_session(&cluster, 1, &reader, "t/#");
     cluster.terminate(1);
     remote.v5("publishes").publish("t/1", "waited", 1);
-    cluster.configure(1);
+    cluster.write_config(1);
     (0..3).for_each(|node| cluster.add_bridge(node, remote.port(), topics, ""));
     cluster.launch_all();
     cluster.wait_until_all_serving();
@@ -217,14 +217,14 @@ fn messages_queued_at_the_remote_arrive_after_a_cluster_is_formed() {
 #[test]
 fn a_bridge_removed_from_one_config_file_runs_on_another_node() {
     let remote = Broker::start();
-    let cluster = Cluster::bridged(remote.port(), r##"["t/# out 1"]"##, "");
+    let cluster = Cluster::start_with_bridge(remote.port(), r##"["t/# out 1"]"##, "");
     let mut remote_subscriber = subscribe_at_port(remote.port(), "there", "t/#");
     let mut remaining = vec![0, 1, 2];
     while !remaining.is_empty() {
         let owner = cluster.wait_for_bridge_owner(&remaining);
         cluster.connect_client(owner, &Connect::v5("publishes")).publish("t/1", format!("by {owner}"), 1);
         remote_subscriber.expect_payload(format!("by {owner}"));
-        cluster.configure(owner);
+        cluster.write_config(owner);
         cluster.ctl(owner, &["reload"]);
         remaining.retain(|node| *node != owner);
     }
@@ -293,7 +293,7 @@ fn a_new_cluster_keeps_the_overrides_of_its_first_node() {
     cluster.ctl(1, &["bridge", "add", "hub", "--address", &address, "--topic", "t/# out 1"]);
     cluster.wait_for_bridge_owner(&[1]);
     cluster.terminate(1);
-    cluster.configure(1);
+    cluster.write_config(1);
     cluster.launch_all();
     cluster.wait_until_all_serving();
     wait_for_bridge_mode(&cluster, &[0, 1, 2], &"running".into());

@@ -21,7 +21,7 @@ fn node_name(node: usize) -> String {
 
 #[test]
 fn every_subscriber_receives_each_event_once_and_in_order() {
-    let cluster = Cluster::with(3, &["mqtt.client_events=connected,disconnected", "store.shards=3"]);
+    let cluster = Cluster::start_with_settings(3, &["mqtt.client_events=connected,disconnected", "store.shards=3"]);
     let mut subscribers = Vec::new();
     for node in 0..3 {
         for connect in [Connect::v5(&format!("live-{node}")), Connect::v5(&format!("stored-{node}")).persistent()] {
@@ -49,7 +49,7 @@ fn every_subscriber_receives_each_event_once_and_in_order() {
 
 #[test]
 fn a_drop_from_a_replicated_queue_is_reported_once() {
-    let cluster = Cluster::with(3, &["mqtt.client_events=dropped", "session.queue_messages=2"]);
+    let cluster = Cluster::start_with_settings(3, &["mqtt.client_events=dropped", "session.queue_messages=2"]);
     let mut ops = connect_subscriber(&cluster, 1, &Connect::v5("ops"), "$events/#");
     create_offline_session(&cluster, 0, &Connect::v5("device").persistent(), "t");
     let mut publisher = cluster[2].v5("publisher");
@@ -70,7 +70,7 @@ fn a_node_that_drains_or_stops_reports_its_clients_to_subscribers_and_bridges() 
     let remote = Broker::start();
     let mut hub = remote.v5("hub-subscriber");
     hub.subscribe("$events/#", 1);
-    let cluster = Cluster::prepare_with(3, &["mqtt.client_events=disconnected"]);
+    let cluster = Cluster::prepare_with_settings(3, &["mqtt.client_events=disconnected"]);
     (0..3).for_each(|node| cluster.add_bridge(node, remote.port(), "['$events/# out 1']", ""));
     let mut cluster = cluster.start_all();
     // Leave the bridge's node running, because a failover may repeat QoS 1 messages.
@@ -92,7 +92,7 @@ fn a_node_that_drains_or_stops_reports_its_clients_to_subscribers_and_bridges() 
 
 #[test]
 fn events_wait_until_the_quorum_is_back() {
-    let mut cluster = Cluster::with(3, &["mqtt.client_events=disconnected"]);
+    let mut cluster = Cluster::start_with_settings(3, &["mqtt.client_events=disconnected"]);
     let connect = Connect::v5("ops").persistent();
     create_offline_session(&cluster, 1, &connect, "$events/#");
     let device = cluster[0].v5("device");

@@ -1,7 +1,7 @@
 //! Nodes that start with a wrong wall clock.
 
 use crate::cluster::Cluster;
-pub(crate) use crate::fake_clocks::set_clock;
+pub(crate) use crate::fake_clocks::set_clock_offset;
 use crate::fake_clocks::use_fake_clocks;
 use crate::support::{Connect, Publish, Will, prop, secs, wait_until};
 use crate::{create_offline_session, read_payloads};
@@ -17,15 +17,15 @@ pub(crate) fn start_with_clocks(mut cluster: Cluster) -> Cluster {
 /// A drain leaves one voter. All nodes are killed, and the voter restarts first with its clock a day ahead.
 #[test]
 fn a_wrong_clock_on_the_only_voter_expires_nothing() {
-    let mut cluster = start_with_clocks(Cluster::prepare_with(3, &["store.shards=1"]));
+    let mut cluster = start_with_clocks(Cluster::prepare_with_settings(3, &["store.shards=1"]));
     let keep = Connect::v5("keep").clean(false).expiry(SIX_HOURS);
     create_offline_session(&cluster, 0, &keep, "queued");
     // The node that leads after the cluster has formed remains the voter during the drain.
-    let voter = cluster.leader(0).expect("a leader");
+    let voter = cluster.control_group_leader(0).expect("a leader");
     let others = cluster.other_nodes(voter);
     cluster.ctl(voter, &["cluster", "drain", &format!("n{}", others[0] + 1), "--wait"]);
     (0..3).for_each(|node| cluster.kill(node));
-    set_clock(&cluster, voter, 24);
+    set_clock_offset(&cluster, voter, 24);
     cluster.start_again(voter);
     others.iter().for_each(|node| cluster.launch(*node));
     cluster.wait_until_serving(others[1]);
@@ -60,7 +60,7 @@ fn a_wrong_clock_on_one_node_expires_nothing() {
             cluster.status(right)["nodes"].to_string().contains("false")
         });
         cluster.terminate(wrong);
-        set_clock(&cluster, wrong, hours);
+        set_clock_offset(&cluster, wrong, hours);
         cluster.start_again(wrong);
         cluster.terminate(right);
         cluster.start_again(right);

@@ -24,9 +24,9 @@ pub(crate) struct Cluster {
     nodes: Vec<Broker>,
     /// The ports on which the nodes listen for peers.
     listen_ports: Vec<u16>,
-    /// The advertised ports.
-    advertised: Vec<u16>,
-    net: NodeNetwork,
+    /// The ports that the nodes advertise to their peers.
+    advertised_ports: Vec<u16>,
+    network: NodeNetwork,
 }
 
 /// The network between the nodes.
@@ -47,17 +47,17 @@ impl Cluster {
 
     /// Starts a cluster with settings of the form `section.key=value` in addition to the config files.
     #[track_caller]
-    pub(crate) fn with(count: usize, settings: &[&str]) -> Self {
+    pub(crate) fn start_with_settings(count: usize, settings: &[&str]) -> Self {
         Self::build(count, |_| NodeNetwork::Plain, settings).start_all()
     }
 
     /// Starts a cluster with links that can be cut.
     #[track_caller]
-    pub(crate) fn with_links(count: usize) -> Self {
+    pub(crate) fn start_with_links(count: usize) -> Self {
         Self::prepare_linked(count).start_all()
     }
 
-    /// Like [`Self::with_links`], with additional settings of the form `section.key=value`.
+    /// Like [`Self::start_with_links`], with additional settings of the form `section.key=value`.
     #[track_caller]
     pub(crate) fn with_links_and_settings(count: usize, settings: &[&str]) -> Self {
         Self::prepare_linked_with(count, settings).start_all()
@@ -65,7 +65,7 @@ impl Cluster {
 
     /// Starts a cluster with a network namespace for each node.
     #[track_caller]
-    pub(crate) fn in_namespaces(count: usize) -> Self {
+    pub(crate) fn start_in_namespaces(count: usize) -> Self {
         Self::prepare_in_namespaces(count, &[]).start_all()
     }
 
@@ -76,7 +76,7 @@ impl Cluster {
 
     /// The network namespaces of the nodes. Panics if they have none.
     pub(crate) fn namespaces(&self) -> &NetworkNamespaces {
-        match &self.net {
+        match &self.network {
             NodeNetwork::NetworkNamespaces(namespaces) => namespaces,
             other => panic!("the nodes are not in namespaces: {other:?}"),
         }
@@ -92,7 +92,7 @@ impl Cluster {
 
     /// Starts three nodes with a bridge `hub` to this local port. `lines` are added to the bridge's table.
     #[track_caller]
-    pub(crate) fn bridged(port: u16, topics: &str, lines: &str) -> Self {
+    pub(crate) fn start_with_bridge(port: u16, topics: &str, lines: &str) -> Self {
         let cluster = Self::prepare(3);
         (0..3).for_each(|node| cluster.add_bridge(node, port, topics, lines));
         cluster.start_all()
@@ -124,10 +124,10 @@ impl Cluster {
         self
     }
 
-    /// Waits until each node has heard from all others. Until then, it reports them as down.
+    /// Waits until each node has heard from all other nodes. Until then, a node reports its peers as down.
     #[track_caller]
     pub(crate) fn wait_for_contact(&self) {
-        for node in 0..self.count() {
+        for node in 0..self.node_count() {
             wait_until("the node hears from all others", START_TIMEOUT, || {
                 self.status(node)["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(|other| other["up"] == true))
             });
@@ -138,7 +138,7 @@ impl Cluster {
     /// depend on a single node.
     #[track_caller]
     pub(crate) fn wait_for_voters(&self) {
-        self.wait_for_voters_on(self.count());
+        self.wait_for_voters_on(self.node_count());
     }
 
     /// Like [`Self::wait_for_voters`], for a cluster that has `count` members.
@@ -157,7 +157,7 @@ impl Cluster {
     }
 
     /// The leader of the control group, according to this node.
-    pub(crate) fn leader(&self, node: usize) -> Option<usize> {
+    pub(crate) fn control_group_leader(&self, node: usize) -> Option<usize> {
         let status = self.status(node);
         let nodes = status["nodes"].as_array()?;
         let name = nodes.iter().find(|entry| entry["id"] == status["control_leader"])?["name"].as_str()?;
@@ -189,10 +189,10 @@ impl Cluster {
 
     /// Replaces a node that is down by one with an empty disk, using a command at node `asked`.
     #[track_caller]
-    pub(crate) fn replace(&mut self, node: usize, asked: usize) {
+    pub(crate) fn replace_node(&mut self, node: usize, asked: usize) {
         std::fs::remove_dir_all(self.nodes[node].data()).expect("its data");
         // Other nodes may have changed their ports since this config file was written.
-        self.configure(node);
+        self.write_config(node);
         let name = format!("n{}", node + 1);
         wait_until("the node can be replaced", START_TIMEOUT, || {
             self.ctl_output(asked, &["cluster", "replace", &name]).status.success()
@@ -224,11 +224,11 @@ impl Cluster {
 
     /// Like [`Self::prepare_linked`], with additional settings of the form `section.key=value`.
     pub(crate) fn prepare_linked_with(count: usize, settings: &[&str]) -> Self {
-        Self::build(count, |listen_ports| NodeNetwork::Links(Links::to(listen_ports)), settings)
+        Self::build(count, |listen_ports| NodeNetwork::Links(Links::start_proxies(listen_ports)), settings)
     }
 
     /// Prepares a cluster with settings of the form `section.key=value` in addition to the config files.
-    pub(crate) fn prepare_with(count: usize, settings: &[&str]) -> Self {
+    pub(crate) fn prepare_with_settings(count: usize, settings: &[&str]) -> Self {
         Self::build(count, |_| NodeNetwork::Plain, settings)
     }
 
@@ -241,25 +241,25 @@ impl Cluster {
         let mut nodes: Vec<_> = (0..count).map(|_| Broker::prepare_with_config("", &settings)).collect();
         let advertised = match &net {
             NodeNetwork::Plain => listen_ports.clone(),
-            NodeNetwork::Links(links) => links.ports(),
+            NodeNetwork::Links(links) => links.proxy_ports(),
             NodeNetwork::NetworkNamespaces(namespaces) => {
                 for (number, node) in nodes.iter_mut().enumerate() {
                     node.set_namespace(namespaces.name(number));
-                    namespaces::forward_port(namespaces::address(number), node.port());
+                    namespaces::forward_port(namespaces::node_ip_address(number), node.port());
                 }
                 listen_ports.clone()
             }
         };
-        let cluster = Self { nodes, listen_ports, advertised, net };
-        (0..count).for_each(|node| cluster.configure(node));
+        let cluster = Self { nodes, listen_ports, advertised_ports: advertised, network: net };
+        (0..count).for_each(|node| cluster.write_config(node));
         cluster
     }
 
-    /// Assigns new cluster ports to these nodes. They take effect after [`configure`](Self::configure) and a restart.
+    /// Assigns new cluster ports to these nodes. They take effect after [`Self::write_config`] and a restart.
     pub(crate) fn move_to_other_ports(&mut self, nodes: &[usize]) {
         for &node in nodes {
             self.listen_ports[node] = free_port();
-            self.advertised[node] = match &self.net {
+            self.advertised_ports[node] = match &self.network {
                 NodeNetwork::Links(links) => links.open(node, self.listen_ports[node]),
                 NodeNetwork::Plain | NodeNetwork::NetworkNamespaces(_) => self.listen_ports[node],
             };
@@ -267,14 +267,19 @@ impl Cluster {
     }
 
     /// Writes the config file of a node of this cluster.
-    pub(crate) fn configure(&self, node: usize) {
-        self.configure_at(node, self.listen_ports[node], self.advertised[node], &self.advertised);
+    pub(crate) fn write_config(&self, node: usize) {
+        self.write_config_with_ports(
+            node,
+            self.listen_ports[node],
+            self.advertised_ports[node],
+            &self.advertised_ports,
+        );
     }
 
-    /// Like [`Self::configure`], with explicit ports. `first` has the ports of the initial members.
-    pub(crate) fn configure_at(&self, node: usize, listen_port: u16, advertised: u16, first: &[u16]) {
-        let first = first.iter().enumerate().map(|(index, port)| format!("\"{}:{port}\"", self.address(index)));
-        let (first, own) = (first.collect::<Vec<_>>().join(", "), self.address(node));
+    /// Like [`Self::write_config`], with explicit ports. `first` has the ports of the initial members.
+    pub(crate) fn write_config_with_ports(&self, node: usize, listen_port: u16, advertised: u16, first: &[u16]) {
+        let first = first.iter().enumerate().map(|(index, port)| format!("\"{}:{port}\"", self.ip_address(index)));
+        let (first, own) = (first.collect::<Vec<_>>().join(", "), self.ip_address(node));
         self.nodes[node].configure(&format!(
             "[listeners.mqtt]\naddress = \"{own}:{{port}}\"\nanonymous = true\n[cluster]\nlisten = \
              \"{own}:{listen_port}\"\nadvertise = \"{own}:{advertised}\"\nnodes = [{first}]\nname = \"n{}\"\ninsecure = \
@@ -284,10 +289,10 @@ impl Cluster {
     }
 
     /// The IP address of a node.
-    fn address(&self, node: usize) -> String {
-        match &self.net {
+    fn ip_address(&self, node: usize) -> String {
+        match &self.network {
             NodeNetwork::Plain | NodeNetwork::Links(_) => "127.0.0.1".to_owned(),
-            NodeNetwork::NetworkNamespaces(_) => namespaces::address(node),
+            NodeNetwork::NetworkNamespaces(_) => namespaces::node_ip_address(node),
         }
     }
 
@@ -302,35 +307,35 @@ impl Cluster {
     }
 
     /// The number of nodes.
-    pub(crate) fn count(&self) -> usize {
+    pub(crate) fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
     /// The indexes of all nodes except `node`.
     pub(crate) fn other_nodes(&self, node: usize) -> Vec<usize> {
-        (0..self.count()).filter(|other| *other != node).collect()
+        (0..self.node_count()).filter(|other| *other != node).collect()
     }
 
     /// The MQTT port of a node.
-    pub(crate) fn port(&self, node: usize) -> u16 {
+    pub(crate) fn mqtt_port(&self, node: usize) -> u16 {
         self.nodes[node].port()
     }
 
     /// The MQTT ports of all nodes.
-    pub(crate) fn ports(&self) -> Vec<u16> {
+    pub(crate) fn mqtt_ports(&self) -> Vec<u16> {
         self.nodes.iter().map(Broker::port).collect()
     }
 
     /// The port that other nodes use for this one.
     pub(crate) fn advertised_port(&self, node: usize) -> u16 {
-        self.advertised[node]
+        self.advertised_ports[node]
     }
 
     /// Sets the mode of the link from one node to another.
-    pub(crate) fn set_link(&self, from: usize, to: usize, mode: LinkMode) {
-        match &self.net {
-            NodeNetwork::Links(links) => links.set(from, to, mode),
-            NodeNetwork::NetworkNamespaces(namespaces) => namespaces.set(from, to, mode),
+    pub(crate) fn set_link_mode(&self, from: usize, to: usize, mode: LinkMode) {
+        match &self.network {
+            NodeNetwork::Links(links) => links.set_mode(from, to, mode),
+            NodeNetwork::NetworkNamespaces(namespaces) => namespaces.set_link_mode(from, to, mode),
             NodeNetwork::Plain => panic!("there is nothing between these nodes that can be cut"),
         }
     }
@@ -338,14 +343,14 @@ impl Cluster {
     /// Sets the mode of all links of a node, in both directions.
     pub(crate) fn set_links_of(&self, node: usize, mode: LinkMode) {
         for other in self.other_nodes(node) {
-            self.set_link(node, other, mode);
-            self.set_link(other, node, mode);
+            self.set_link_mode(node, other, mode);
+            self.set_link_mode(other, node, mode);
         }
     }
 
     /// Restores all links between nodes.
     pub(crate) fn restore_all_links(&self) {
-        (0..self.count()).for_each(|node| self.set_links_of(node, LinkMode::Open));
+        (0..self.node_count()).for_each(|node| self.set_links_of(node, LinkMode::Open));
     }
 
     /// Drops this percentage of packets between nodes, which must be in namespaces.
@@ -356,13 +361,13 @@ impl Cluster {
     /// Starts a node and does not wait.
     pub(crate) fn launch(&mut self, node: usize) {
         self.nodes[node].launch();
-        if let NodeNetwork::Links(links) = &self.net {
+        if let NodeNetwork::Links(links) = &self.network {
             links.set_pid(node, self.nodes[node].pid());
         }
     }
 
     pub(crate) fn launch_all(&mut self) {
-        (0..self.count()).for_each(|node| self.launch(node));
+        (0..self.node_count()).for_each(|node| self.launch(node));
     }
 
     /// Waits until a node accepts a client.
@@ -379,7 +384,7 @@ impl Cluster {
 
     #[track_caller]
     pub(crate) fn wait_until_all_serving(&mut self) {
-        (0..self.count()).for_each(|node| self.wait_until_serving(node));
+        (0..self.node_count()).for_each(|node| self.wait_until_serving(node));
     }
 
     /// Starts a node and waits until it is ready.
@@ -441,7 +446,7 @@ impl Cluster {
     pub(crate) fn connect_client(&self, node: usize, connect: &Connect) -> Client {
         let mut client = None;
         wait_until("the node accepts the client", START_TIMEOUT, || {
-            client = connect.try_open(self.port(node), secs(10));
+            client = connect.try_open(self.mqtt_port(node), secs(10));
             client.is_some()
         });
         client.expect("the condition held")

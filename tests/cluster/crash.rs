@@ -6,7 +6,7 @@
 //! The filter `in_namespaces` selects a run with a network namespace for each node, in which the kernel drops packets.
 //! `of_five` selects a run with five nodes and the faults that need that many.
 
-use crate::clocks::{SIX_HOURS, set_clock, start_with_clocks};
+use crate::clocks::{SIX_HOURS, set_clock_offset, start_with_clocks};
 use crate::links::LinkMode;
 use crate::load::{Load, finish_and_check};
 use crate::support::{Connect, Publish, Random, Will, ms, secs, wait_until};
@@ -22,7 +22,7 @@ const SEED_VARIABLE: &str = "NIGHTJAR_NODES_SEED";
 const SHORT_RUN_LIMIT: Duration = secs(60);
 
 /// With a small journal, a node that lags for seconds needs a snapshot.
-const SMALL_JOURNAL: &[&str] = &["store.segment_size=1MiB", "store.journal_budget=8MiB"];
+const SMALL_JOURNAL_SETTINGS: &[&str] = &["store.segment_size=1MiB", "store.journal_budget=8MiB"];
 /// The number of 100 KB messages that are published while a link is slow, which is more than the journal keeps.
 const LARGE_MESSAGE_COUNT: usize = 80;
 
@@ -147,9 +147,9 @@ impl Fault {
 #[derive(Clone, Copy, Debug)]
 struct Outage {
     /// The time until another node acknowledged a message from its own client to sessions in all shards.
-    others: Duration,
+    until_others_served: Duration,
     /// The time until another node accepted a client of the failed node and acknowledged its message.
-    moved: Duration,
+    until_moved_client_served: Duration,
 }
 
 /// The outages of each fault.
@@ -161,9 +161,10 @@ impl Outages {
         for name in self.0.iter().map(|(fault, _)| fault.name()).collect::<BTreeSet<_>>() {
             let outages: Vec<Outage> =
                 self.0.iter().filter(|(fault, _)| fault.name() == name).map(|(_, outage)| *outage).collect();
-            for (who, time) in
-                [("others", (|outage| outage.others) as fn(&Outage) -> Duration), ("its own", |outage| outage.moved)]
-            {
+            for (who, time) in [
+                ("others", (|outage| outage.until_others_served) as fn(&Outage) -> Duration),
+                ("its own", |outage| outage.until_moved_client_served),
+            ] {
                 let mut times: Vec<Duration> = outages.iter().map(time).collect();
                 times.sort();
                 let part = |percent: usize| times.get((times.len() * percent / 100).min(times.len().saturating_sub(1)));
@@ -185,18 +186,18 @@ fn run_fault_rounds(rounds: u64, network: ClusterSetup) {
     let mut random = Random(seed);
     let mut cluster = match network {
         ClusterSetup::Direct => Cluster::start(3),
-        ClusterSetup::Links => Cluster::with_links_and_settings(3, SMALL_JOURNAL),
-        ClusterSetup::FiveNodes => start_with_clocks(Cluster::prepare_linked_with(5, SMALL_JOURNAL)),
-        ClusterSetup::Namespaces => Cluster::in_namespaces(3),
+        ClusterSetup::Links => Cluster::with_links_and_settings(3, SMALL_JOURNAL_SETTINGS),
+        ClusterSetup::FiveNodes => start_with_clocks(Cluster::prepare_linked_with(5, SMALL_JOURNAL_SETTINGS)),
+        ClusterSetup::Namespaces => Cluster::start_in_namespaces(3),
     };
-    let nodes = cluster.count();
+    let nodes = cluster.node_count();
     for number in 0..PROBE_SESSION_COUNT {
         create_offline_session(&cluster, number % 3, &Connect::v5(&format!("probed {number}")).persistent(), "probe");
     }
     // A clock that is a day ahead would end this session.
     let will_subscriber = Connect::v5("heir").persistent().expiry(SIX_HOURS);
     create_offline_session(&cluster, 0, &will_subscriber, "wills/#");
-    let load = Load::start(&cluster.ports(), random.next());
+    let load = Load::start(&cluster.mqtt_ports(), random.next());
     let (mut times, start) = (Outages::default(), Instant::now());
     for round in 0..rounds {
         if short && start.elapsed() > SHORT_RUN_LIMIT {
@@ -208,15 +209,15 @@ fn run_fault_rounds(rounds: u64, network: ClusterSetup) {
         let node = if short { random.below(3) as usize } else { pick_node_preferring_leader(&cluster, &mut random) };
         let other = (node + 1 + random.below(nodes as u64 - 1) as usize) % nodes;
         // The probe client's session must not be attached to a lost node, which would first have to be declared down.
-        let mut ports = vec![cluster.port(other)];
+        let mut ports = vec![cluster.mqtt_port(other)];
         if matches!(fault, Fault::OneWay(_)) {
             // When two nodes cannot reach each other, one of them stops serving.
-            ports.push(cluster.port(pick_third_node(&cluster, node, other)));
+            ports.push(cluster.mqtt_port(pick_third_node(&cluster, node, other)));
         }
-        let mut retrying_publisher = RetryingPublisher::among(ports.clone(), &format!("probes {round}"));
+        let mut retrying_publisher = RetryingPublisher::for_ports(ports.clone(), &format!("probes {round}"));
         let will = Will::new(&format!("wills/{round}"), format!("{round}")).qos(2);
         let client_with_will = cluster.connect_client(node, &Connect::v5(&format!("dies {round}")).will(will));
-        let mut mover = RetryingPublisher::at(cluster.port(node), "mover");
+        let mut mover = RetryingPublisher::for_port(cluster.mqtt_port(node), "mover");
         mover.publish("moves", "before", 1);
         mover.switch_ports(ports);
         println!("round {round}: {fault:?} of node {node}, {:?}", start.elapsed());
@@ -224,7 +225,7 @@ fn run_fault_rounds(rounds: u64, network: ClusterSetup) {
             std::thread::scope(|scope| {
                 let moved = scope.spawn(|| mover.publish("moves", "after", 1));
                 let others = retrying_publisher.publish("probe", &format!("{round}"), 1);
-                Outage { others, moved: moved.join().unwrap() }
+                Outage { until_others_served: others, until_moved_client_served: moved.join().unwrap() }
             })
         });
         times.0.push((fault, time));
@@ -237,7 +238,7 @@ fn run_fault_rounds(rounds: u64, network: ClusterSetup) {
     }
     times.print();
     println!("{} faults; seed {seed}", times.0.len());
-    finish_and_check(load, &cluster.ports());
+    finish_and_check(load, &cluster.mqtt_ports());
     let mut wills = read_payloads(&mut cluster.connect_client(0, &will_subscriber), times.0.len());
     wills.sort_by_key(|round| round.parse::<u64>().unwrap());
     assert!(wills.iter().enumerate().all(|(round, will)| *will == round.to_string()), "each once: {wills:?}");
@@ -245,10 +246,10 @@ fn run_fault_rounds(rounds: u64, network: ClusterSetup) {
 
 /// Chooses a node, preferably the leader of the control group or of the shard.
 fn pick_node_preferring_leader(cluster: &Cluster, random: &mut Random) -> usize {
-    let random_node = random.below(cluster.count() as u64) as usize;
+    let random_node = random.below(cluster.node_count() as u64) as usize;
     let leads = match random.below(3) {
-        0 => cluster.leader(random_node),
-        1 => (0..cluster.count()).find(|node| node_status(cluster, random_node, *node)["leads"] == 1),
+        0 => cluster.control_group_leader(random_node),
+        1 => (0..cluster.node_count()).find(|node| node_status(cluster, random_node, *node)["leads"] == 1),
         _ => None,
     };
     leads.unwrap_or(random_node)
@@ -292,7 +293,7 @@ fn inject_fault(
         Fault::Replace => {
             cluster.kill(node);
             time = probe();
-            cluster.replace(node, other);
+            cluster.replace_node(node, other);
         }
         Fault::Restart => {
             cluster.terminate(node);
@@ -303,7 +304,7 @@ fn inject_fault(
             cluster.terminate(node);
             time = probe();
             cluster.move_to_other_ports(&[node]);
-            cluster.configure(node);
+            cluster.write_config(node);
             cluster.start_again(node);
         }
         Fault::Pause => {
@@ -319,21 +320,21 @@ fn inject_fault(
             cluster.restore_all_links();
         }
         Fault::OneWay(mode) => {
-            cluster.set_link(node, other, mode);
+            cluster.set_link_mode(node, other, mode);
             time = probe();
             std::thread::sleep(ms(random.below(4_000)));
             cluster.restore_all_links();
         }
         Fault::InboundRefused => {
-            cluster.other_nodes(node).into_iter().for_each(|peer| cluster.set_link(peer, node, LinkMode::Refused));
+            cluster.other_nodes(node).into_iter().for_each(|peer| cluster.set_link_mode(peer, node, LinkMode::Refused));
             time = probe();
             std::thread::sleep(ms(random.below(6_000)));
             cluster.restore_all_links();
         }
         Fault::Lag => {
-            cluster.other_nodes(node).into_iter().for_each(|peer| cluster.set_link(peer, node, LinkMode::Slow));
+            cluster.other_nodes(node).into_iter().for_each(|peer| cluster.set_link_mode(peer, node, LinkMode::Slow));
             time = probe();
-            let mut publisher = RetryingPublisher::at(cluster.port(other), "large");
+            let mut publisher = RetryingPublisher::for_port(cluster.mqtt_port(other), "large");
             for number in 0..LARGE_MESSAGE_COUNT {
                 publisher.publish_message(
                     &Publish::new(&format!("large/{}", number % 10), "x".repeat(100_000)).qos(1).retain(),
@@ -370,10 +371,10 @@ fn inject_fault(
         Fault::WrongClock(hours) => {
             [third, node].into_iter().for_each(|member| cluster.terminate(member));
             time = probe();
-            set_clock(cluster, node, hours);
+            set_clock_offset(cluster, node, hours);
             cluster.start_again(node);
             std::thread::sleep(ms(random.below(4_000)));
-            set_clock(cluster, node, 0);
+            set_clock_offset(cluster, node, 0);
             cluster.start_again(third);
         }
     }

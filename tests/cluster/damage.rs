@@ -18,7 +18,7 @@ fn newest_segment(data: &Path) -> PathBuf {
 }
 
 /// The database's configuration file, without which no table can be read.
-fn database_config(data: &Path) -> PathBuf {
+fn database_config_path(data: &Path) -> PathBuf {
     data.join("sled/conf")
 }
 
@@ -63,12 +63,12 @@ fn wait_for_three_voters(cluster: &Cluster) {
 
 #[test]
 fn a_node_with_damaged_data_recovers_it_from_the_others() {
-    let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
+    let mut cluster = Cluster::start_with_settings(3, &[SHORT_GRACE_PERIOD]);
     let readers: Vec<Connect> = (0..2).map(|round| Connect::v5(&format!("reader {round}")).persistent()).collect();
     readers.iter().enumerate().for_each(|(node, reader)| create_offline_session(&cluster, node, reader, "t"));
     let mut wanted = Vec::new();
     let damages: [(FileSelector, &str, usize, usize); 2] =
-        [(newest_segment, "/journal-", 1, 2), (database_config, "/sled", 2, 0)];
+        [(newest_segment, "/journal-", 1, 2), (database_config_path, "/sled", 2, 0)];
     for (round, (file, place, damaged_node, lost)) in damages.into_iter().enumerate() {
         let mut client = cluster[damaged_node].v5("publishes");
         for number in 0..20 {
@@ -79,7 +79,7 @@ fn a_node_with_damaged_data_recovers_it_from_the_others() {
         cluster.kill(damaged_node);
         zero_file(&file(&cluster[damaged_node].data()));
         cluster.launch(damaged_node);
-        let mut retrying_publisher = RetryingPublisher::at(cluster.port(lost), &format!("pen {round}"));
+        let mut retrying_publisher = RetryingPublisher::for_port(cluster.mqtt_port(lost), &format!("pen {round}"));
         for number in 0..20 {
             wanted.push(format!("{round}: {number} meanwhile"));
             retrying_publisher.publish("t", wanted.last().unwrap(), 1 + number % 2);
@@ -104,10 +104,10 @@ fn a_node_with_damaged_data_recovers_it_from_the_others() {
 
 #[test]
 fn restored_quarantined_data_cannot_rejoin_after_the_node_was_replaced() {
-    let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
+    let mut cluster = Cluster::start_with_settings(3, &[SHORT_GRACE_PERIOD]);
     cluster.kill(2);
     let data = cluster[2].data();
-    let file = database_config(&data);
+    let file = database_config_path(&data);
     let before = zero_file(&file);
     cluster.start_again(2);
     wait_for_three_voters(&cluster);
@@ -121,14 +121,14 @@ fn restored_quarantined_data_cannot_rejoin_after_the_node_was_replaced() {
 
 #[test]
 fn nodes_with_only_damaged_data_do_not_form_a_new_cluster() {
-    let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
+    let mut cluster = Cluster::start_with_settings(3, &[SHORT_GRACE_PERIOD]);
     let reader = Connect::v5("reader").persistent();
     create_offline_session(&cluster, 0, &reader, "t");
     assert_eq!(cluster[1].v5("publishes").publish("t", "kept", 1), 0);
     (0..3).for_each(|node| cluster.kill(node));
     let originals: Vec<(PathBuf, Vec<u8>)> = (0..3)
         .map(|node| {
-            let file = database_config(&cluster[node].data());
+            let file = database_config_path(&cluster[node].data());
             let before = zero_file(&file);
             (file, before)
         })
@@ -154,7 +154,7 @@ fn nodes_with_only_damaged_data_do_not_form_a_new_cluster() {
 
 #[test]
 fn a_node_that_finds_a_damaged_payload_repairs_it_at_the_next_start() {
-    let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
+    let mut cluster = Cluster::start_with_settings(3, &[SHORT_GRACE_PERIOD]);
     let reader = Connect::v5("reader").persistent();
     create_offline_session(&cluster, 0, &reader, "t");
     // Fill several database segments, because startup reads only the last one.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 /// The time limit for a failover, which allows for other running tests. On an idle machine, a client is served within
 /// half a second.
-const FAILOVER_LIMIT: Duration = Duration::from_millis(1_500);
+const FAILOVER_TIME_LIMIT: Duration = Duration::from_millis(1_500);
 
 /// The time until `node` has accepted this client and acknowledged a message from it.
 fn time_until_served(cluster: &Cluster, node: usize, connect: &Connect) -> Duration {
@@ -39,7 +39,7 @@ fn the_clients_of_a_killed_node_are_soon_served_elsewhere() {
         .collect();
     times.sort_unstable();
     println!("served elsewhere after {times:?}");
-    assert!(times[2] < FAILOVER_LIMIT, "{times:?}");
+    assert!(times[2] < FAILOVER_TIME_LIMIT, "{times:?}");
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn suback_waits_neither_for_dead_nodes_nor_for_starting_ones() {
         });
         let worst = times.max().unwrap_or_default();
         println!("{what}: SUBACK after {worst:?} at most");
-        assert!(worst < FAILOVER_LIMIT, "{what}: {worst:?}");
+        assert!(worst < FAILOVER_TIME_LIMIT, "{what}: {worst:?}");
     };
     cluster.kill(2);
     subscribe("killed");
@@ -115,11 +115,11 @@ fn nodes_find_each_other_after_their_addresses_change() {
     // First, a single node moves and announces its new address to the others.
     cluster.terminate(2);
     cluster.move_to_other_ports(&[2]);
-    cluster.configure(2);
+    cluster.write_config(2);
     cluster.start_again(2);
     cluster.terminate_together(&[0, 1, 2]);
     cluster.move_to_other_ports(&[0, 1, 2]);
-    (0..3).for_each(|node| cluster.configure(node));
+    (0..3).for_each(|node| cluster.write_config(node));
     cluster.launch_all();
     cluster.wait_until_all_serving();
     let mut client = connect.open(&cluster[2]);
@@ -144,10 +144,10 @@ fn the_only_voter_serves_without_the_other_nodes() {
 #[test]
 fn a_node_recovers_lost_unsynced_entries_from_the_leader() {
     let settings = ["store.durability=interval", "store.sync_interval=1h"];
-    let mut cluster = Cluster::with(3, &settings);
+    let mut cluster = Cluster::start_with_settings(3, &settings);
     let connect = Connect::v5("theirs").persistent();
     create_offline_session(&cluster, 0, &connect, "t");
-    let leader = cluster.leader(0).unwrap();
+    let leader = cluster.control_group_leader(0).unwrap();
     let (victim, mut publisher) = ((leader + 1) % 3, cluster[leader].v5("publishes"));
     let mut publish = |numbers: std::ops::Range<u32>| {
         numbers.for_each(|number| assert_eq!(publisher.publish("t", number.to_string(), 1), 0));
@@ -173,19 +173,19 @@ fn a_node_recovers_lost_unsynced_entries_from_the_leader() {
 #[ignore = "a long run: NIGHTJAR_BUSY_SECONDS, or an hour"]
 fn leadership_is_stable_on_a_busy_machine() {
     let cluster = Cluster::start(3);
-    let leader = cluster.leader(0);
-    let load = Load::start(&cluster.ports(), 1);
+    let leader = cluster.control_group_leader(0);
+    let load = Load::start(&cluster.mqtt_ports(), 1);
     let end = Instant::now() + secs(number_from_env("NIGHTJAR_BUSY_SECONDS").unwrap_or(3_600));
     std::thread::scope(|scope| {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         (0..2 * cores).for_each(|_| drop(scope.spawn(|| while Instant::now() < end {})));
     });
-    load::finish_and_check(load, &cluster.ports());
+    load::finish_and_check(load, &cluster.mqtt_ports());
     for node in 0..3 {
         let log = cluster[node].log();
         let lost: Vec<&str> =
             log.lines().filter(|line| line.contains("lost quorum") || line.contains("ended")).collect();
         assert!(lost.is_empty(), "node {node}: {lost:?}");
-        assert_eq!(cluster.leader(node), leader);
+        assert_eq!(cluster.control_group_leader(node), leader);
     }
 }

@@ -8,7 +8,7 @@ use crate::{
 use std::process::Command;
 
 fn count_cluster_formations(cluster: &Cluster) -> usize {
-    (0..cluster.count()).map(|node| cluster[node].log().matches("founding the cluster").count()).sum()
+    (0..cluster.node_count()).map(|node| cluster[node].log().matches("founding the cluster").count()).sum()
 }
 
 #[test]
@@ -18,14 +18,14 @@ fn nodes_form_one_cluster_in_any_order_and_rejoin_it() {
     cluster[2].wait_log(&["waiting for the initial members", "1 of 3"]);
     cluster.launch(0);
     cluster[0].wait_log(&["waiting for the initial members", "2 of 3"]);
-    let early = Connect::v5("early").try_open(cluster.port(0), crate::ms(300));
+    let early = Connect::v5("early").try_open(cluster.mqtt_port(0), crate::ms(300));
     assert!(early.is_none(), "nobody is served before all first members are there");
     cluster.launch(1);
     cluster.wait_until_all_serving();
     assert_eq!(count_cluster_formations(&cluster), 1);
     let connect = Connect::v311("theirs").persistent();
     create_offline_session(&cluster, 0, &connect, "t");
-    RetryingPublisher::at(cluster.port(1), "pen").publish("t", "kept", 1);
+    RetryingPublisher::for_port(cluster.mqtt_port(1), "pen").publish("t", "kept", 1);
     for order in [[0, 1, 2], [1, 2, 0]] {
         cluster.terminate_together(&[2, 0, 1]);
         for node in order {
@@ -70,7 +70,7 @@ fn a_dns_name_can_list_the_initial_members() {
 
 #[test]
 fn the_sys_tree_shows_the_nodes() {
-    let mut cluster = Cluster::with(3, &["sys.interval=1s"]);
+    let mut cluster = Cluster::start_with_settings(3, &["sys.interval=1s"]);
     let mut reader = ["nodes", "up"].map(|name| {
         connect_subscriber(&cluster, 0, &Connect::v5(&format!("reads {name}")), &format!("$SYS/broker/cluster/{name}"))
     });
@@ -94,7 +94,7 @@ fn a_rolling_restart_loses_nothing() {
     let connect = Connect::v5("theirs").persistent();
     create_offline_session(&cluster, 0, &connect, "t");
     let mut publishers: Vec<RetryingPublisher> =
-        (0..3).map(|node| RetryingPublisher::at(cluster.port(node), &format!("pen {node}"))).collect();
+        (0..3).map(|node| RetryingPublisher::for_port(cluster.mqtt_port(node), &format!("pen {node}"))).collect();
     let mut wanted = Vec::new();
     for node in 0..3 {
         if node == 1 {
@@ -124,7 +124,7 @@ fn a_node_of_another_cluster_is_rejected() {
     cluster.terminate(2);
     other.terminate(0);
     let listen_port = cluster.advertised_port(2);
-    other.configure_at(0, listen_port, listen_port, &[listen_port]);
+    other.write_config_with_ports(0, listen_port, listen_port, &[listen_port]);
     other.start_again(0);
     let has_rejection = |log: &str| log.contains("the peer belongs to cluster");
     wait_until("one of them says so", WAIT_TIMEOUT, || {

@@ -8,9 +8,9 @@ use std::process::Stdio;
 use std::sync::mpsc::{self, RecvTimeoutError};
 
 /// A journal of eight segments.
-const SMALL_JOURNAL: [&str; 2] = ["store.segment_size=64KiB", "store.journal_budget=512KiB"];
+const SMALL_JOURNAL_SETTINGS: [&str; 2] = ["store.segment_size=64KiB", "store.journal_budget=512KiB"];
 const JOURNAL_BUDGET_BYTES: u64 = 512 << 10;
-const MESSAGES: usize = 150;
+const MESSAGE_COUNT: usize = 150;
 
 fn journal_bytes(cluster: &Cluster, node: usize) -> u64 {
     let files = fs::read_dir(cluster[node].data()).unwrap().flatten();
@@ -20,12 +20,12 @@ fn journal_bytes(cluster: &Cluster, node: usize) -> u64 {
 
 #[test]
 fn an_idle_group_does_not_keep_journal_segments() {
-    let mut cluster = Cluster::with(3, &SMALL_JOURNAL);
+    let mut cluster = Cluster::start_with_settings(3, &SMALL_JOURNAL_SETTINGS);
     let offline = Connect::v5("asleep").persistent();
     create_offline_session(&cluster, 1, &offline, "much/#");
     let mut writer = cluster[0].v5("writes");
     // Write much more than the journal can hold, while most groups stay nearly idle.
-    for number in 0..MESSAGES {
+    for number in 0..MESSAGE_COUNT {
         assert_eq!(writer.publish("much", format!("{number} {}", "x".repeat(10_000)), 1), 0);
     }
     wait_until("the journals are small again", secs(30), || {
@@ -33,22 +33,22 @@ fn an_idle_group_does_not_keep_journal_segments() {
     });
     // A node catches up even if the entries that it missed were truncated from the log.
     cluster.kill(2);
-    for number in 0..MESSAGES {
+    for number in 0..MESSAGE_COUNT {
         assert_eq!(writer.publish("much", format!("again {number} {}", "x".repeat(10_000)), 1), 0);
     }
     cluster.start_again(2);
     cluster.kill(1);
     let mut reader = cluster.connect_client(2, &offline);
-    let texts = read_payloads(&mut reader, 2 * MESSAGES);
+    let texts = read_payloads(&mut reader, 2 * MESSAGE_COUNT);
     let numbers: Vec<_> = texts.iter().map(|text| text.rsplit_once(' ').map(|(number, _)| number.to_owned())).collect();
-    let again = (0..MESSAGES).map(|number| Some(format!("again {number}")));
-    let wanted: Vec<_> = (0..MESSAGES).map(|number| Some(number.to_string())).chain(again).collect();
+    let again = (0..MESSAGE_COUNT).map(|number| Some(format!("again {number}")));
+    let wanted: Vec<_> = (0..MESSAGE_COUNT).map(|number| Some(number.to_string())).chain(again).collect();
     assert_eq!(numbers, wanted);
 }
 
 #[test]
 fn a_snapshot_is_transferred_while_all_nodes_compact() {
-    let mut cluster = Cluster::with(3, &SMALL_JOURNAL);
+    let mut cluster = Cluster::start_with_settings(3, &SMALL_JOURNAL_SETTINGS);
     let offline = Connect::v5("offline").persistent();
     create_offline_session(&cluster, 1, &offline, "much");
     let texts: Vec<String> = (0..1_000).map(|number| format!("{number:10000}")).collect();

@@ -9,7 +9,7 @@ use crate::links::LinkMode;
 use crate::load::{Load, finish_and_check};
 use crate::support::broker::{free_port, program};
 use crate::support::{Connect, Will, ms, need, secs, wait_until};
-use crate::witness::{self, SERVERS, WITNESS};
+use crate::witness::{self, SERVER_NODES, WITNESS_NODE};
 use crate::{Cluster, connect_subscriber, is_publish_acknowledged, namespaces};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -23,7 +23,7 @@ const SHARED_ADDRESS: &str = "10.83.7.100";
 /// keepalived in the namespace of a server. Stopped when dropped.
 struct Keepalived {
     child: Child,
-    log: PathBuf,
+    log_path: PathBuf,
 }
 
 impl Keepalived {
@@ -48,7 +48,7 @@ impl Keepalived {
         command.arg("--use-file").arg(path("keepalived.conf"));
         command.arg("--pid").arg(path("keepalived.pid")).arg("--vrrp_pid").arg(path("vrrp.pid"));
         let log = path("keepalived.log");
-        Self { child: command.stderr(File::create(&log).unwrap()).spawn().unwrap(), log }
+        Self { child: command.stderr(File::create(&log).unwrap()).spawn().unwrap(), log_path: log }
     }
 }
 
@@ -58,7 +58,7 @@ impl Drop for Keepalived {
         let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
         let _ = self.child.wait();
         if std::thread::panicking() {
-            println!("--- keepalived ---\n{}", fs::read_to_string(&self.log).unwrap_or_default());
+            println!("--- keepalived ---\n{}", fs::read_to_string(&self.log_path).unwrap_or_default());
         }
     }
 }
@@ -69,14 +69,14 @@ fn address_holders(cluster: &Cluster) -> Vec<usize> {
         let shown = Command::new("ip").args(["-n", &cluster.namespaces().name(*node), "addr"]).output().unwrap();
         String::from_utf8_lossy(&shown.stdout).contains(SHARED_ADDRESS)
     };
-    SERVERS.into_iter().filter(holds).collect()
+    SERVER_NODES.into_iter().filter(holds).collect()
 }
 
 /// Whether the cluster has excluded this server after the link between the two servers was cut. Either the other server
 /// leads and declares this one down, or the witness becomes leader first and refuses it a lease. Until then, the
 /// witness may still choose a server that is not ready.
-fn is_excluded(cluster: &Cluster, server: usize) -> bool {
-    let (own, witness) = (cluster.status(server), cluster.status(WITNESS));
+fn is_server_excluded(cluster: &Cluster, server: usize) -> bool {
+    let (own, witness) = (cluster.status(server), cluster.status(WITNESS_NODE));
     let is_down = |node: &Value| node["id"] == own["node"] && node["up"] == false;
     let is_refused = own["cannot_acknowledge"].as_str().is_some_and(|why| why.contains("only the other node serves"));
     !cluster.is_ready(server) && (is_refused || witness["nodes"].as_array().is_some_and(|all| all.iter().any(is_down)))
@@ -89,7 +89,7 @@ fn wait_until_healthy(cluster: &Cluster) -> usize {
     wait_until("both servers are ready, and one has the address", START_TIMEOUT, || {
         found = address_holders(cluster);
         let is_healthy = |node: usize| cluster.is_ready(node) && cluster.status(node)["advice"][0].is_null();
-        found.len() == 1 && SERVERS.into_iter().all(is_healthy)
+        found.len() == 1 && SERVER_NODES.into_iter().all(is_healthy)
     });
     found[0]
 }
@@ -144,29 +144,29 @@ fn the_shared_address_follows_a_ready_server_and_nothing_is_lost() {
     let (cluster, port) =
         (Cluster::prepare_in_namespaces(3, &["store.shards=1", "cluster.grace_period=15s"]), free_port());
     witness::assign_roles(&cluster);
-    for node in SERVERS {
+    for node in SERVER_NODES {
         cluster.append_config(node, &format!("[listeners.shared]\naddress = \"0.0.0.0:{port}\"\nanonymous = true\n"));
     }
     let mut cluster = witness::start_witness_first(cluster);
-    let _keepalived = SERVERS.map(|node| Keepalived::start(&cluster, node));
+    let _keepalived = SERVER_NODES.map(|node| Keepalived::start(&cluster, node));
     namespaces::forward_port(SHARED_ADDRESS.to_owned(), port);
     wait_for_service(&cluster, port, "the start", |_| true);
 
     // In the first stall the checks get no response. In the second, the server responds that it has no quorum.
     let holder = wait_until_healthy(&cluster);
     assert_stall_is_tolerated(&cluster, port, holder, &[holder]);
-    assert_stall_is_tolerated(&cluster, port, holder, &[1 - holder, WITNESS]);
+    assert_stall_is_tolerated(&cluster, port, holder, &[1 - holder, WITNESS_NODE]);
 
     let load = Load::start(&[port], 1);
 
-    type Action = fn(&mut Cluster, usize);
-    let kill: (&str, Action, Action) = ("a kill", Cluster::kill, Cluster::launch);
-    let unplug: (&str, Action, Action) = (
+    type NodeAction = fn(&mut Cluster, usize);
+    let kill: (&str, NodeAction, NodeAction) = ("a kill", Cluster::kill, Cluster::launch);
+    let unplug: (&str, NodeAction, NodeAction) = (
         "a pulled cable",
-        |cluster, node| cluster.namespaces().set_cable(node, false),
-        |cluster, node| cluster.namespaces().set_cable(node, true),
+        |cluster, node| cluster.namespaces().set_cable_connected(node, false),
+        |cluster, node| cluster.namespaces().set_cable_connected(node, true),
     );
-    let pause: (&str, Action, Action) =
+    let pause: (&str, NodeAction, NodeAction) =
         ("a pause", |cluster, node| cluster.pause(node), |cluster, node| cluster.resume(node));
     for (name, inject, repair) in std::iter::repeat_n(kill, kills).chain([unplug, pause]) {
         let holder = wait_until_healthy(&cluster);
@@ -179,15 +179,15 @@ fn the_shared_address_follows_a_ready_server_and_nothing_is_lost() {
     }
 
     let holder = wait_until_healthy(&cluster);
-    cluster.kill(WITNESS);
+    cluster.kill(WITNESS_NODE);
     wait_for_service(&cluster, port, "a kill of the witness", |node| node == holder);
     load.wait_for_progress();
-    cluster.launch(WITNESS);
+    cluster.launch(WITNESS_NODE);
 
     wait_until_healthy(&cluster);
-    cluster.set_link(0, 1, LinkMode::Silent);
-    cluster.set_link(1, 0, LinkMode::Silent);
-    wait_for_service(&cluster, port, "a cut between the servers", |node| is_excluded(&cluster, 1 - node));
+    cluster.set_link_mode(0, 1, LinkMode::Silent);
+    cluster.set_link_mode(1, 0, LinkMode::Silent);
+    wait_for_service(&cluster, port, "a cut between the servers", |node| is_server_excluded(&cluster, 1 - node));
     let (mut client, begin) = (Connect::v5("subscriber").try_open(port, secs(10)).unwrap(), Instant::now());
     assert_eq!(client.subscribe("t", 1), 1);
     println!("a cut between the servers: SUBACK after {:?}", begin.elapsed());
@@ -195,13 +195,13 @@ fn the_shared_address_follows_a_ready_server_and_nothing_is_lost() {
     cluster.restore_all_links();
 
     let holder = wait_until_healthy(&cluster);
-    cluster.kill(WITNESS);
+    cluster.kill(WITNESS_NODE);
     cluster.kill(1 - holder);
     let begin = Instant::now();
     wait_until("the last server is not ready", secs(30), || !cluster.is_ready(holder));
     println!("two kills: not ready after {:?}", begin.elapsed());
     wait_until("the last server releases the address", secs(30), || address_holders(&cluster).is_empty());
-    cluster.launch(WITNESS);
+    cluster.launch(WITNESS_NODE);
     wait_for_service(&cluster, port, "the return of the witness", |node| node == holder);
     load.wait_for_progress();
     finish_and_check(load, &[port]);

@@ -33,11 +33,11 @@ const SLOW_BYTES_PER_SECOND: u64 = 300_000;
 
 #[derive(Debug)]
 struct LinkState {
-    pids: Vec<Mutex<Option<u32>>>,
+    node_pids: Vec<Mutex<Option<u32>>>,
     /// The current proxy port of each node. Its earlier ports are closed.
-    ports: Vec<AtomicU16>,
+    proxy_ports: Vec<AtomicU16>,
     /// The mode of each link, indexed by sender and receiver.
-    modes: Vec<Vec<AtomicU8>>,
+    link_modes: Vec<Vec<AtomicU8>>,
     /// The open connections, with the connecting and the accepting node.
     open: Mutex<Vec<(usize, usize, TcpStream)>>,
     stopped: AtomicBool,
@@ -45,7 +45,7 @@ struct LinkState {
 
 impl LinkState {
     fn has_mode(&self, from: usize, to: usize, mode: LinkMode) -> bool {
-        self.modes[from][to].load(Ordering::SeqCst) == mode as u8
+        self.link_modes[from][to].load(Ordering::SeqCst) == mode as u8
     }
 
     /// Whether connections that `from` makes to `to` are closed.
@@ -66,7 +66,7 @@ impl LinkState {
             files.filter_map(|file| fs::read_link(file.path()).ok()).any(|link| link.as_os_str() == &*socket)
         };
         let is_owner = |at: &Mutex<Option<u32>>| at.lock().expect("the mutex is not poisoned").is_some_and(has);
-        self.pids.iter().position(is_owner)
+        self.node_pids.iter().position(is_owner)
     }
 }
 
@@ -74,14 +74,14 @@ impl LinkState {
 /// 10 ms of CPU time.
 fn socket_inode(local: u16, remote: u16) -> Option<String> {
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
-    const HEADER_BYTES: usize = 16;
+    const NETLINK_HEADER_BYTES: usize = 16;
     let port = |port: u16| port.to_be_bytes();
     let address = [127, 0, 0, 1].into_iter().chain([0; 12]);
     let (family, protocol, any_state, no_cookie) = (2, 6, [0xff; 4], [0xff; 8]);
     let mut request = vec![family, protocol, 0, 0];
     request.extend(any_state.into_iter().chain(port(local)).chain(port(remote)));
     request.extend(address.clone().chain(address).chain([0; 4]).chain(no_cookie));
-    let mut message = ((HEADER_BYTES + request.len()) as u32).to_ne_bytes().to_vec();
+    let mut message = ((NETLINK_HEADER_BYTES + request.len()) as u32).to_ne_bytes().to_vec();
     message.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes().into_iter().chain(1_u16.to_ne_bytes()).chain([0; 8]));
     message.extend(request);
 
@@ -91,12 +91,12 @@ fn socket_inode(local: u16, remote: u16) -> Option<String> {
     recv(&socket, &mut answer, RecvFlags::empty()).expect("the kernel answers");
     let number = |at: usize| u32::from_ne_bytes(answer[at..at + 4].try_into().expect("four bytes"));
     if answer[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
-        let error = std::io::Error::from_raw_os_error(number(HEADER_BYTES).cast_signed().wrapping_neg());
+        let error = std::io::Error::from_raw_os_error(number(NETLINK_HEADER_BYTES).cast_signed().wrapping_neg());
         assert_eq!(error.kind(), ErrorKind::NotFound, "the kernel module tcp_diag is needed: {error}");
         return None;
     }
-    // The last field of `inet_diag_msg`.
-    Some(number(HEADER_BYTES + 68).to_string())
+    // The inode is the last field of `inet_diag_msg`.
+    Some(number(NETLINK_HEADER_BYTES + 68).to_string())
 }
 
 /// A proxy in front of each node's cluster port. The proxies stop when this is dropped.
@@ -107,12 +107,12 @@ pub(crate) struct Links {
 
 impl Links {
     /// Starts a proxy for each of these ports.
-    pub(crate) fn to(listen_ports: &[u16]) -> Self {
+    pub(crate) fn start_proxies(listen_ports: &[u16]) -> Self {
         let row = || listen_ports.iter().map(|_| AtomicU8::new(LinkMode::Open as u8)).collect();
         let shared = Arc::new(LinkState {
-            pids: listen_ports.iter().map(|_| Mutex::default()).collect(),
-            ports: listen_ports.iter().map(|_| AtomicU16::new(0)).collect(),
-            modes: listen_ports.iter().map(|_| row()).collect(),
+            node_pids: listen_ports.iter().map(|_| Mutex::default()).collect(),
+            proxy_ports: listen_ports.iter().map(|_| AtomicU16::new(0)).collect(),
+            link_modes: listen_ports.iter().map(|_| row()).collect(),
             open: Mutex::default(),
             stopped: AtomicBool::new(false),
         });
@@ -127,24 +127,24 @@ impl Links {
     pub(crate) fn open(&self, to: usize, listen_port: u16) -> u16 {
         let (port, shared) = (free_port(), Arc::clone(&self.shared));
         let listener = TcpListener::bind(("127.0.0.1", port)).expect("a port");
-        wake_accept_thread(self.shared.ports[to].swap(port, Ordering::SeqCst));
+        wake_accept_thread(self.shared.proxy_ports[to].swap(port, Ordering::SeqCst));
         std::thread::spawn(move || accept_connections(&shared, &listener, port, listen_port, to));
         port
     }
 
     /// The current proxy port of each node.
-    pub(crate) fn ports(&self) -> Vec<u16> {
-        self.shared.ports.iter().map(|port| port.load(Ordering::SeqCst)).collect()
+    pub(crate) fn proxy_ports(&self) -> Vec<u16> {
+        self.shared.proxy_ports.iter().map(|port| port.load(Ordering::SeqCst)).collect()
     }
 
     /// Records the process ID of a node, which identifies its connections.
     pub(crate) fn set_pid(&self, node: usize, pid: u32) {
-        *self.shared.pids[node].lock().expect("the mutex is not poisoned") = Some(pid);
+        *self.shared.node_pids[node].lock().expect("the mutex is not poisoned") = Some(pid);
     }
 
     /// Sets the mode for everything that one node sends to another, requests and responses.
-    pub(crate) fn set(&self, from: usize, to: usize, mode: LinkMode) {
-        self.shared.modes[from][to].store(mode as u8, Ordering::SeqCst);
+    pub(crate) fn set_mode(&self, from: usize, to: usize, mode: LinkMode) {
+        self.shared.link_modes[from][to].store(mode as u8, Ordering::SeqCst);
         let both_ways = mode == LinkMode::Closed;
         if both_ways || mode == LinkMode::Refused {
             self.close_connections(|one, other| {
@@ -169,7 +169,7 @@ impl Drop for Links {
     fn drop(&mut self) {
         self.shared.stopped.store(true, Ordering::SeqCst);
         self.close_connections(|_, _| true);
-        self.ports().into_iter().for_each(wake_accept_thread);
+        self.proxy_ports().into_iter().for_each(wake_accept_thread);
     }
 }
 
@@ -180,7 +180,7 @@ fn wake_accept_thread(port: u16) {
 
 fn accept_connections(shared: &Arc<LinkState>, listener: &TcpListener, port: u16, listen_port: u16, to: usize) {
     for stream in listener.incoming() {
-        if shared.is_stopped() || shared.ports[to].load(Ordering::SeqCst) != port {
+        if shared.is_stopped() || shared.proxy_ports[to].load(Ordering::SeqCst) != port {
             return;
         }
         let (Ok(stream), shared) = (stream, Arc::clone(shared)) else { continue };

@@ -1,6 +1,6 @@
 //! Publishers and subscribers that move between nodes during faults. At the end, all deliveries are checked.
 
-use crate::checker::{self, Delivery, History, Reader, Stream, Verdict};
+use crate::checker::{self, Delivery, History, PublisherHistory, SubscriberHistory, ViolationCounts};
 use crate::support::persist::{Delivered, Progress, Publisher, Subscriber};
 use crate::support::{Connect, Random, V5, V31, V311, ms, secs, wait_until};
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ pub(crate) struct Load {
     stop: Arc<AtomicBool>,
     publishers: Vec<JoinHandle<Publisher>>,
     subscribers: Vec<JoinHandle<Subscriber>>,
-    progress: Vec<Arc<Progress>>,
+    publisher_progress: Vec<Arc<Progress>>,
 }
 
 fn create_publishers() -> Vec<Publisher> {
@@ -55,7 +55,7 @@ impl Load {
     #[track_caller]
     pub(crate) fn start(ports: &[u16], seed: u64) -> Self {
         let (mut random, stop) = (Random(seed), Arc::new(AtomicBool::new(false)));
-        let mut load = Self { stop, publishers: Vec::new(), subscribers: Vec::new(), progress: Vec::new() };
+        let mut load = Self { stop, publishers: Vec::new(), subscribers: Vec::new(), publisher_progress: Vec::new() };
         for mut subscriber in create_subscribers() {
             subscriber.open(ports[0], secs(10)).expect("first connect").disconnect();
             let (stop, mut random, ports) = (Arc::clone(&load.stop), Random(random.next()), ports.to_vec());
@@ -71,7 +71,7 @@ impl Load {
             }));
         }
         for mut publisher in create_publishers() {
-            load.progress.push(Arc::clone(&publisher.progress));
+            load.publisher_progress.push(Arc::clone(&publisher.progress));
             let (stop, mut random, ports) = (Arc::clone(&load.stop), Random(random.next()), ports.to_vec());
             load.publishers.push(std::thread::spawn(move || {
                 while !stop.load(Ordering::SeqCst) {
@@ -90,14 +90,14 @@ impl Load {
     #[track_caller]
     pub(crate) fn wait_for_progress(&self) {
         let acked = |progress: &Arc<Progress>| progress.acked.load(Ordering::SeqCst);
-        let before: Vec<u64> = self.progress.iter().map(acked).collect();
+        let before: Vec<u64> = self.publisher_progress.iter().map(acked).collect();
         wait_until("everybody publishes", STALL_TIMEOUT, || {
-            self.progress.iter().zip(&before).all(|(progress, before)| acked(progress) > *before)
+            self.publisher_progress.iter().zip(&before).all(|(progress, before)| acked(progress) > *before)
         });
     }
 
     /// Lets publishers finish and subscribers empty their queues. Returns the history.
-    fn end(self, ports: &[u16]) -> History {
+    fn stop_and_collect_history(self, ports: &[u16]) -> History {
         let mut history = History::default();
         self.stop.store(true, Ordering::SeqCst);
         let publishers: Vec<Publisher> = self.publishers.into_iter().map(|t| t.join().unwrap()).collect();
@@ -106,9 +106,12 @@ impl Load {
             publisher.finish(*port);
             let name = publisher.name().to_owned();
             println!("{name}: {} acknowledged, {} refused", publisher.acked.len(), publisher.refused);
-            history.sessions.insert(name.clone(), (publisher.connects, publisher.session_losses));
+            history.resumes_and_session_losses.insert(name.clone(), (publisher.connects, publisher.session_losses));
             let (qos, attempted) = (publisher.qos(), publisher.attempted);
-            history.streams.insert(name, Stream { qos, attempted, acked: publisher.acked });
+            history.streams.insert(
+                name,
+                PublisherHistory { qos, highest_sent_sequence: attempted, acked_sequences: publisher.acked },
+            );
         }
         std::thread::scope(|scope| {
             for (subscriber, port) in subscribers.iter_mut().zip(ports.iter().cycle()) {
@@ -117,14 +120,19 @@ impl Load {
         });
         for subscriber in subscribers {
             explain_duplicates(&subscriber);
-            history.sessions.insert(subscriber.name.clone(), (subscriber.connects, subscriber.session_losses));
+            history
+                .resumes_and_session_losses
+                .insert(subscriber.name.clone(), (subscriber.connects, subscriber.session_losses));
             let deliver = |delivered: Delivered| Delivery {
                 publisher: delivered.publisher,
-                seq: delivered.seq,
+                sequence_number: delivered.seq,
                 qos: delivered.qos,
             };
             let delivered = subscriber.delivered.into_iter().map(deliver).collect();
-            history.readers.insert(subscriber.name, Reader { qos: subscriber.qos, is_group: false, delivered });
+            history.readers.insert(
+                subscriber.name,
+                SubscriberHistory { qos: subscriber.qos, is_shared_group: false, deliveries: delivered },
+            );
         }
         history
     }
@@ -137,13 +145,13 @@ fn random_port(ports: &[u16], random: &mut Random) -> u16 {
 /// Ends the load. Nothing may be lost, duplicated or out of order, and no session may be lost.
 #[track_caller]
 pub(crate) fn finish_and_check(load: Load, ports: &[u16]) {
-    let history = load.end(ports);
-    let acked: usize = history.streams.values().map(|stream| stream.acked.len()).sum();
-    let delivered: usize = history.readers.values().map(|reader| reader.delivered.len()).sum();
-    let connects: u64 = history.sessions.values().map(|counts| counts.0).sum();
-    let verdict = checker::check(&history, &mut |line| println!("  {line}"));
+    let history = load.stop_and_collect_history(ports);
+    let acked: usize = history.streams.values().map(|stream| stream.acked_sequences.len()).sum();
+    let delivered: usize = history.readers.values().map(|reader| reader.deliveries.len()).sum();
+    let connects: u64 = history.resumes_and_session_losses.values().map(|counts| counts.0).sum();
+    let verdict = checker::count_violations(&history, &mut |line| println!("  {line}"));
     println!("acknowledged {acked}, delivered {delivered}, connects {connects}; {verdict:?}");
-    assert_eq!(verdict, Verdict::default());
+    assert_eq!(verdict, ViolationCounts::default());
     assert!(acked > 100 && delivered > 100, "too little load to say anything");
 }
 

@@ -4,7 +4,7 @@
 //! `cargo test --test cluster` injects each single-machine fault once. For a long run, use `NIGHTJAR_MACHINE_ROUNDS=100
 //! cargo test --test cluster machines -- --nocapture`. The test needs root, loop devices and `libfaketime`.
 
-use crate::clocks::{set_clock, start_with_clocks};
+use crate::clocks::{set_clock_offset, start_with_clocks};
 use crate::load::{Load, finish_and_check};
 use crate::support::{Connect, Disk, Random, missing, ms, secs};
 use crate::{Cluster, RetryingPublisher, create_offline_session};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 const ROUNDS_VARIABLE: &str = "NIGHTJAR_MACHINE_ROUNDS";
 
-const SETTINGS: &[&str] = &[
+const NODE_SETTINGS: &[&str] = &[
     "store.checkpoint_interval=50ms",
     "store.segment_size=1MiB",
     "store.journal_budget=32MiB",
@@ -39,7 +39,7 @@ enum Fault {
 }
 
 /// The faults in the order of their injection. Only a long run reaches the last one.
-const FAULTS: [Fault; 7] = [
+const FAULT_SEQUENCE: [Fault; 7] = [
     Fault::PowerCut,
     Fault::DiskFull,
     Fault::DiskHang,
@@ -51,8 +51,9 @@ const FAULTS: [Fault; 7] = [
 
 #[test]
 fn nothing_acknowledged_is_lost_by_machine_faults() {
-    let rounds = std::env::var(ROUNDS_VARIABLE).map_or(FAULTS.len() - 1, |rounds| rounds.parse().expect("a number"));
-    let cluster = Cluster::prepare_with(3, SETTINGS);
+    let rounds =
+        std::env::var(ROUNDS_VARIABLE).map_or(FAULT_SEQUENCE.len() - 1, |rounds| rounds.parse().expect("a number"));
+    let cluster = Cluster::prepare_with_settings(3, NODE_SETTINGS);
     let disk =
         |node: usize| Disk::ext4(&cluster[node].data(), cluster[node].scratch().join("image"), 256, "data=ordered");
     let disks: Vec<Disk> = match (0..3).map(disk).collect() {
@@ -63,11 +64,12 @@ fn nothing_acknowledged_is_lost_by_machine_faults() {
     let reader = Connect::v5("reads").persistent();
     create_offline_session(&cluster, 0, &reader, "probe");
     let mut random = Random(rounds as u64);
-    let load = Load::start(&cluster.ports(), random.next());
-    for (round, fault) in FAULTS.into_iter().cycle().take(rounds).enumerate() {
+    let load = Load::start(&cluster.mqtt_ports(), random.next());
+    for (round, fault) in FAULT_SEQUENCE.into_iter().cycle().take(rounds).enumerate() {
         load.wait_for_progress();
-        let node = cluster.leader(0).unwrap_or(round % 3);
-        let mut retrying_publisher = RetryingPublisher::at(cluster.port((node + 1) % 3), &format!("probes {round}"));
+        let node = cluster.control_group_leader(0).unwrap_or(round % 3);
+        let mut retrying_publisher =
+            RetryingPublisher::for_port(cluster.mqtt_port((node + 1) % 3), &format!("probes {round}"));
         let probe = || retrying_publisher.publish("probe", &format!("{round}"), 1);
         let time = inject_fault(&mut cluster, &disks, node, fault, probe);
         println!("round {round}: {fault:?} at node {node}, others serve again after {time:?}");
@@ -76,7 +78,7 @@ fn nothing_acknowledged_is_lost_by_machine_faults() {
         cluster.wait_until_serving(node);
     }
     load.wait_for_progress();
-    finish_and_check(load, &cluster.ports());
+    finish_and_check(load, &cluster.mqtt_ports());
     let mut reader = cluster.connect_client(0, &reader);
     crate::read_payloads(&mut reader, 1);
 }
@@ -117,12 +119,12 @@ fn inject_fault(
         Fault::SlowDisk => with_slow_disks(&disks[node..=node], ms(500), probe),
         Fault::AllDisksSlow => with_slow_disks(disks, ms(1_500), probe),
         Fault::ClockJump(hours) => {
-            set_clock(cluster, node, hours);
+            set_clock_offset(cluster, node, hours);
             // libfaketime reads its file every second.
             std::thread::sleep(secs(2));
             let time = probe();
             std::thread::sleep(secs(2));
-            set_clock(cluster, node, 0);
+            set_clock_offset(cluster, node, 0);
             time
         }
     }

@@ -26,7 +26,7 @@ fn refusal_code(cluster: &Cluster, node: usize, connect: &Connect) -> u8 {
     code
 }
 
-fn check_isolation(mode: LinkMode) {
+fn check_isolated_node(mode: LinkMode) {
     let cluster = Cluster::with_links_and_settings(3, &["mqtt.temporary_refusal=reason_code"]);
     let kept = Connect::v5("kept").persistent();
     let mut reader = connect_subscriber(&cluster, 0, &kept, "m/#");
@@ -53,10 +53,10 @@ fn check_isolation(mode: LinkMode) {
         assert_eq!(refusal_code(&cluster, 2, &connect), USE_ANOTHER_SERVER);
     }
     assert_eq!(refusal_code(&cluster, 2, &Connect::v311("newcomer")), 3);
-    // The other nodes continue.
+    // The other two nodes continue to serve clients.
     let mut wanted = Vec::new();
     for node in [0, 1] {
-        let mut retrying_publisher = RetryingPublisher::at(cluster.port(node), &format!("pen {node}"));
+        let mut retrying_publisher = RetryingPublisher::for_port(cluster.mqtt_port(node), &format!("pen {node}"));
         for number in 0..10 {
             wanted.push(format!("{number} at {node}"));
             retrying_publisher.publish("m/x", wanted.last().unwrap(), 1 + number % 2);
@@ -67,7 +67,7 @@ fn check_isolation(mode: LinkMode) {
     }
     assert_eq!(read_payloads(&mut reader, wanted.len()), wanted);
     reader.disconnect();
-    RetryingPublisher::at(cluster.port(1), "pen 1").publish("m/x", "for later", 2);
+    RetryingPublisher::for_port(cluster.mqtt_port(1), "pen 1").publish("m/x", "for later", 2);
     cluster.restore_all_links();
     let mut reader = cluster.connect_client(2, &kept);
     assert!(reader.session_present);
@@ -80,17 +80,17 @@ fn check_isolation(mode: LinkMode) {
 
 #[test]
 fn an_isolated_node_reports_it_and_recovers() {
-    check_isolation(LinkMode::Closed);
+    check_isolated_node(LinkMode::Closed);
 }
 
 #[test]
 fn a_node_with_silent_links_reports_it_and_recovers() {
-    check_isolation(LinkMode::Silent);
+    check_isolated_node(LinkMode::Silent);
 }
 
 #[test]
 fn messages_pending_when_links_fall_silent_are_not_acknowledged_too_early() {
-    let cluster = Cluster::with_links(3);
+    let cluster = Cluster::start_with_links(3);
     let kept = Connect::v5("kept").persistent();
     let mut reader = connect_subscriber(&cluster, 0, &kept, "m");
     let mut clients: Vec<(u16, Client)> = (0..4).map(|n| (n, cluster[2].v5(&format!("publishes {n}")))).collect();
@@ -111,7 +111,7 @@ fn messages_pending_when_links_fall_silent_are_not_acknowledged_too_early() {
     }
     cluster.restore_all_links();
     cluster.connect_client(2, &Connect::v5("probe")).disconnect();
-    RetryingPublisher::at(cluster.port(2), "pen").publish("m", "mark", 1);
+    RetryingPublisher::for_port(cluster.mqtt_port(2), "pen").publish("m", "mark", 1);
     let mut seen = Vec::new();
     while seen.last().is_none_or(|last| last != "mark") {
         seen.push(reader.expect_publish().text());
@@ -123,7 +123,7 @@ fn messages_pending_when_links_fall_silent_are_not_acknowledged_too_early() {
 #[test]
 fn an_isolated_node_with_a_bridge_can_be_stopped() {
     let remote = Broker::start();
-    let mut cluster = Cluster::bridged(remote.port(), r#"["t out"]"#, "");
+    let mut cluster = Cluster::start_with_bridge(remote.port(), r#"["t out"]"#, "");
     let node = cluster.wait_for_bridge_owner(&[0, 1, 2]);
     cluster.other_nodes(node).into_iter().for_each(|other| cluster.kill(other));
     wait_for_quorum_loss(&cluster, node);
@@ -133,17 +133,17 @@ fn an_isolated_node_with_a_bridge_can_be_stopped() {
 
 #[test]
 fn a_one_way_link_does_not_stop_the_cluster() {
-    let cluster = Cluster::with_links(3);
+    let cluster = Cluster::start_with_links(3);
     let kept = Connect::v5("kept").persistent();
     let mut reader = connect_subscriber(&cluster, 0, &kept, "m");
     let _more_clients = ["one", "two"].map(|name| cluster[0].v5(name));
     for (from, to) in [(0, 1), (1, 2), (2, 0)] {
-        cluster.set_link(from, to, LinkMode::Silent);
+        cluster.set_link_mode(from, to, LinkMode::Silent);
         // Two of the three links work in both directions. One of the two nodes of the broken link stops serving.
         for node in 0..3 {
-            let mut ports = cluster.ports();
+            let mut ports = cluster.mqtt_ports();
             ports.rotate_left(node);
-            let time = RetryingPublisher::among(ports, "pen").publish("m", &format!("{from} {to} at {node}"), 1);
+            let time = RetryingPublisher::for_ports(ports, "pen").publish("m", &format!("{from} {to} at {node}"), 1);
             println!("no way from {from} to {to}: {time:?}, first at {node}");
         }
         cluster.restore_all_links();
@@ -158,8 +158,8 @@ fn a_one_way_link_does_not_stop_the_cluster() {
 
 #[test]
 fn nothing_is_lost_or_duplicated_when_nodes_are_isolated_under_load() {
-    let cluster = Cluster::with_links(3);
-    let load = Load::start(&cluster.ports(), 9);
+    let cluster = Cluster::start_with_links(3);
+    let load = Load::start(&cluster.mqtt_ports(), 9);
     for (round, mode) in [LinkMode::Closed, LinkMode::Silent, LinkMode::Closed].into_iter().enumerate() {
         load.wait_for_progress();
         cluster.set_links_of(round, mode);
@@ -169,42 +169,44 @@ fn nothing_is_lost_or_duplicated_when_nodes_are_isolated_under_load() {
         cluster.connect_client(round, &Connect::v5("probe")).disconnect();
     }
     load.wait_for_progress();
-    finish_and_check(load, &cluster.ports());
+    finish_and_check(load, &cluster.mqtt_ports());
 }
 
 #[test]
 fn nothing_is_lost_or_duplicated_when_a_node_is_paused_under_load() {
     let cluster = Cluster::start(3);
-    let load = Load::start(&cluster.ports(), 10);
+    let load = Load::start(&cluster.mqtt_ports(), 10);
     for node in 0..2 {
         load.wait_for_progress();
         cluster.pause(node);
-        // Long enough for the others to take over its groups and clients.
+        // Wait long enough for the other nodes to take over the paused node's Raft groups and clients.
         std::thread::sleep(secs(5));
         load.wait_for_progress();
         cluster.resume(node);
         cluster.connect_client(node, &Connect::v5("probe")).disconnect();
     }
     std::thread::sleep(ms(500));
-    finish_and_check(load, &cluster.ports());
+    finish_and_check(load, &cluster.mqtt_ports());
 }
 
 /// A node that is marked as down counts toward the quorum as soon as it responds, because the leader may die before it
 /// notices the return.
 #[test]
 fn a_returning_node_restores_the_quorum_when_the_leader_dies() {
-    const DOWN: &str = "node process ended";
-    let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
+    const NODE_DOWN_LOG_TEXT: &str = "node process ended";
+    let mut cluster = Cluster::start_with_settings(3, &[SHORT_GRACE_PERIOD]);
     for is_killed in [false, true] {
-        let leader = cluster.leader(0).expect("a leader");
+        let leader = cluster.control_group_leader(0).expect("a leader");
         let (back, third) = ((leader + 1) % 3, (leader + 2) % 3);
-        let seen = cluster[third].log().matches(DOWN).count();
+        let seen = cluster[third].log().matches(NODE_DOWN_LOG_TEXT).count();
         if is_killed {
             cluster.kill(back)
         } else {
             cluster.pause(back)
         }
-        wait_until("the node is marked as down", WAIT_TIMEOUT, || cluster[third].log().matches(DOWN).count() > seen);
+        wait_until("the node is marked as down", WAIT_TIMEOUT, || {
+            cluster[third].log().matches(NODE_DOWN_LOG_TEXT).count() > seen
+        });
         cluster.pause(leader);
         if is_killed {
             cluster.launch(back)
@@ -212,7 +214,7 @@ fn a_returning_node_restores_the_quorum_when_the_leader_dies() {
             cluster.resume(back)
         }
         wait_until("there is another leader", WAIT_TIMEOUT, || {
-            cluster.leader(third).is_some_and(|current| current != leader)
+            cluster.control_group_leader(third).is_some_and(|current| current != leader)
         });
         let mut client = cluster.connect_client(third, &Connect::v5("probe"));
         assert_eq!(client.subscribe("t", 1), 1);

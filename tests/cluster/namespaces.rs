@@ -17,36 +17,38 @@ use std::sync::Mutex;
 /// Network namespaces and the bridge between them. Removed when dropped.
 #[derive(Debug)]
 pub(crate) struct NetworkNamespaces {
-    count: usize,
-    rules: Mutex<Rules>,
+    node_count: usize,
+    filter_rules: Mutex<PacketFilterRules>,
 }
 
 #[derive(Debug)]
-struct Rules {
+struct PacketFilterRules {
     /// The mode of each link, indexed by receiver and sender.
-    modes: Vec<Vec<LinkMode>>,
+    link_modes: Vec<Vec<LinkMode>>,
     /// The percentage of packets that is lost between any two nodes.
-    loss: u8,
+    loss_percent: u8,
 }
 
 impl NetworkNamespaces {
     /// Creates this many namespaces.
     pub(crate) fn new(count: usize) -> Self {
-        let rules = Mutex::new(Rules { modes: vec![vec![LinkMode::Open; count]; count], loss: 0 });
-        let namespaces = Self { count, rules };
+        let rules =
+            Mutex::new(PacketFilterRules { link_modes: vec![vec![LinkMode::Open; count]; count], loss_percent: 0 });
+        let namespaces = Self { node_count: count, filter_rules: rules };
         namespaces.remove();
-        let bridge = namespaces.bridge();
-        run_ip(&format!("link add {bridge} type bridge"));
-        run_ip(&format!("addr add 10.83.7.254/24 dev {bridge}"));
-        run_ip(&format!("link set {bridge} up"));
+        let bridge = namespaces.bridge_interface_name();
+        run_ip_command(&format!("link add {bridge} type bridge"));
+        run_ip_command(&format!("addr add 10.83.7.254/24 dev {bridge}"));
+        run_ip_command(&format!("link set {bridge} up"));
         for node in 0..count {
-            let (namespace, veth_name, address) = (namespaces.name(node), namespaces.veth_name(node), address(node));
-            run_ip(&format!("netns add {namespace}"));
-            run_ip(&format!("link add {veth_name} type veth peer name eth0 netns {namespace}"));
-            run_ip(&format!("link set {veth_name} master {bridge} up"));
-            run_ip(&format!("-n {namespace} addr add {address}/24 dev eth0"));
-            run_ip(&format!("-n {namespace} link set eth0 up"));
-            run_ip(&format!("-n {namespace} link set lo up"));
+            let (namespace, veth_name, address) =
+                (namespaces.name(node), namespaces.veth_name(node), node_ip_address(node));
+            run_ip_command(&format!("netns add {namespace}"));
+            run_ip_command(&format!("link add {veth_name} type veth peer name eth0 netns {namespace}"));
+            run_ip_command(&format!("link set {veth_name} master {bridge} up"));
+            run_ip_command(&format!("-n {namespace} addr add {address}/24 dev eth0"));
+            run_ip_command(&format!("-n {namespace} link set eth0 up"));
+            run_ip_command(&format!("-n {namespace} link set lo up"));
         }
         namespaces
     }
@@ -56,7 +58,7 @@ impl NetworkNamespaces {
         format!("nj{}n{node}", std::process::id())
     }
 
-    fn bridge(&self) -> String {
+    fn bridge_interface_name(&self) -> String {
         format!("nj{}b", std::process::id())
     }
 
@@ -69,45 +71,47 @@ impl NetworkNamespaces {
             // The namespace or bridge may not exist.
             let _ = Command::new("ip").args(arguments).stderr(Stdio::null()).status();
         };
-        (0..self.count).for_each(|node| remove(&["netns", "del", &self.name(node)]));
-        remove(&["link", "del", &self.bridge()]);
+        (0..self.node_count).for_each(|node| remove(&["netns", "del", &self.name(node)]));
+        remove(&["link", "del", &self.bridge_interface_name()]);
     }
 
     /// Sets the mode for everything that one node sends to another.
-    pub(crate) fn set(&self, from: usize, to: usize, mode: LinkMode) {
-        let mut rules = self.rules.lock().expect("the mutex is not poisoned");
-        rules.modes[to][from] = mode;
+    pub(crate) fn set_link_mode(&self, from: usize, to: usize, mode: LinkMode) {
+        let mut rules = self.filter_rules.lock().expect("the mutex is not poisoned");
+        rules.link_modes[to][from] = mode;
         self.apply_rules(to, &rules);
     }
 
     /// Connects or disconnects the network cable of a node.
-    pub(crate) fn set_cable(&self, node: usize, is_connected: bool) {
-        run_ip(&format!("link set {} {}", self.veth_name(node), if is_connected { "up" } else { "down" }));
+    pub(crate) fn set_cable_connected(&self, node: usize, is_connected: bool) {
+        run_ip_command(&format!("link set {} {}", self.veth_name(node), if is_connected { "up" } else { "down" }));
     }
 
     /// Drops this percentage of packets between nodes.
     pub(crate) fn set_packet_loss(&self, percent: u8) {
-        let mut rules = self.rules.lock().expect("the mutex is not poisoned");
-        rules.loss = percent;
-        (0..self.count).for_each(|node| self.apply_rules(node, &rules));
+        let mut rules = self.filter_rules.lock().expect("the mutex is not poisoned");
+        rules.loss_percent = percent;
+        (0..self.node_count).for_each(|node| self.apply_rules(node, &rules));
     }
 
     /// Replaces the packet filter of a node.
-    fn apply_rules(&self, node: usize, rules: &Rules) {
+    fn apply_rules(&self, node: usize, rules: &PacketFilterRules) {
         let mut text =
             "table inet nightjar {}\nflush table inet nightjar\ntable inet nightjar {\nchain in {\ntype filter hook \
                         input priority 0; policy accept;\n"
                 .to_owned();
-        for (other, mode) in rules.modes[node].iter().enumerate().filter(|(other, _)| *other != node) {
+        for (other, mode) in rules.link_modes[node].iter().enumerate().filter(|(other, _)| *other != node) {
             let what = match mode {
                 LinkMode::Closed => "meta l4proto tcp reject with tcp reset".to_owned(),
                 LinkMode::Refused => "tcp flags syn / syn,ack reject with tcp reset".to_owned(),
                 LinkMode::Silent => "drop".to_owned(),
-                LinkMode::Open if rules.loss > 0 => format!("numgen random mod 100 < {} drop", rules.loss),
+                LinkMode::Open if rules.loss_percent > 0 => {
+                    format!("numgen random mod 100 < {} drop", rules.loss_percent)
+                }
                 LinkMode::Open => continue,
                 LinkMode::Slow => panic!("only links have the mode {mode:?}"),
             };
-            text.push_str(&format!("ip saddr {} {what}\n", address(other)));
+            text.push_str(&format!("ip saddr {} {what}\n", node_ip_address(other)));
         }
         text.push_str("}\n}\n");
         let mut nft = Command::new("ip");
@@ -125,7 +129,7 @@ impl Drop for NetworkNamespaces {
 }
 
 /// The address of a node.
-pub(crate) fn address(node: usize) -> String {
+pub(crate) fn node_ip_address(node: usize) -> String {
     format!("10.83.7.{}", node + 1)
 }
 
@@ -137,14 +141,14 @@ pub(crate) fn forward_port(address: String, port: u16) {
             let address = address.clone();
             std::thread::spawn(move || {
                 if let Ok(broker) = TcpStream::connect((address, port)) {
-                    relay(&client, &broker);
+                    relay_connection(&client, &broker);
                 }
             });
         }
     });
 }
 
-fn relay(client: &TcpStream, broker: &TcpStream) {
+fn relay_connection(client: &TcpStream, broker: &TcpStream) {
     let pass = |mut from: &TcpStream, mut to: &TcpStream| {
         // Closes the other side too, also after an error.
         let _ = copy(&mut from, &mut to);
@@ -159,7 +163,7 @@ fn relay(client: &TcpStream, broker: &TcpStream) {
 }
 
 #[track_caller]
-fn run_ip(arguments: &str) {
+fn run_ip_command(arguments: &str) {
     let done = Command::new("ip").args(arguments.split(' ')).status().expect("iproute2");
     assert!(done.success(), "ip {arguments}: this takes root");
 }

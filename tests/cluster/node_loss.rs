@@ -27,7 +27,7 @@ fn messages_acknowledged_by_a_lost_node_survive_on_the_others_f54() {
         }
         assert_eq!(read_payloads(&mut online_client, wanted.len()), wanted);
         let mut publishers: Vec<RetryingPublisher> =
-            others.iter().map(|at| RetryingPublisher::at(cluster.port(*at), &format!("pen {at}"))).collect();
+            others.iter().map(|at| RetryingPublisher::for_port(cluster.mqtt_port(*at), &format!("pen {at}"))).collect();
         cluster.kill(lost);
         for number in 0..20 {
             let (index, text) = (number % 2, format!("{number} of the others"));
@@ -73,7 +73,8 @@ fn a_client_of_a_lost_node_can_use_another_node_and_return_f56() {
         cluster.kill(lost);
         let mut client = cluster.connect_client(other_node, &connect);
         assert_eq!(client.subscribe(filter, qos), qos);
-        let mut retrying_publisher = RetryingPublisher::at(cluster.port((round + 2) % 3), &format!("pen {round}"));
+        let mut retrying_publisher =
+            RetryingPublisher::for_port(cluster.mqtt_port((round + 2) % 3), &format!("pen {round}"));
         retrying_publisher.publish("as923/gateway/x/command/y", "elsewhere", 1);
         client.expect_payload("elsewhere");
         client.expect_nothing();
@@ -111,17 +112,17 @@ fn two_of_three_nodes_can_restart_at_the_same_time_f51() {
                 .find(|line| line.contains(" quorum: "))
                 .is_some_and(|line| line.contains("lost quorum"))
         });
-        assert!(!is_publish_acknowledged(cluster.port(third), "other", secs(1)));
+        assert!(!is_publish_acknowledged(cluster.mqtt_port(third), "other", secs(1)));
         for node in &pair {
             cluster.launch(*node);
         }
         cluster.wait_until_all_serving();
         let text = format!("after round {round}");
-        RetryingPublisher::at(cluster.port(pair[0]), "pen").publish("t", &text, 1 + round as u8 % 2);
+        RetryingPublisher::for_port(cluster.mqtt_port(pair[0]), "pen").publish("t", &text, 1 + round as u8 % 2);
         wanted.push(text);
         let across = format!("across in round {round}");
         let mut reader = connect_subscriber(&cluster, third, &Connect::v5("reads"), "t");
-        RetryingPublisher::at(cluster.port(pair[1]), "pen").publish("t", &across, 1);
+        RetryingPublisher::for_port(cluster.mqtt_port(pair[1]), "pen").publish("t", &across, 1);
         wanted.push(across.clone());
         reader.expect_payload(&across);
         reader.disconnect();

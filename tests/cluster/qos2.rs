@@ -23,16 +23,16 @@ enum ExchangeStage {
 const ALL_STAGES: [ExchangeStage; 4] =
     [ExchangeStage::Sent, ExchangeStage::PubrecLost, ExchangeStage::Received, ExchangeStage::Released];
 
-struct Exchange {
+struct Qos2Exchange {
     stage: ExchangeStage,
     connect: Connect,
     client: Client,
-    text: String,
+    payload: String,
 }
 
-impl Exchange {
+impl Qos2Exchange {
     fn message(&self) -> Publish {
-        Publish::new("t", &self.text).qos(2).id(7)
+        Publish::new("t", &self.payload).qos(2).id(7)
     }
 
     fn complete(&mut self, mut client: Client, again: bool) {
@@ -59,13 +59,13 @@ fn a_qos2_publish_continues_at_another_node_and_is_delivered_once() {
         let (at, other_node) = ((lost + 1) % 3, (lost + 2) % 3);
         let mut kept = connect_subscriber(&cluster, at, &Connect::v5(&format!("kept {lost}")).persistent(), "t");
         let mut live = connect_subscriber(&cluster, other_node, &Connect::v5(&format!("live {lost}")), "t");
-        let mut exchanges: Vec<Exchange> = Vec::new();
+        let mut exchanges: Vec<Qos2Exchange> = Vec::new();
         for stage in ALL_STAGES {
             for version in [4, 5] {
                 let name = format!("{stage:?} {version} {lost}");
                 let connect = Connect::of(version, &name).persistent().manual();
                 let client = connect.open(&cluster[lost]);
-                exchanges.push(Exchange { stage, connect, client, text: name });
+                exchanges.push(Qos2Exchange { stage, connect, client, payload: name });
             }
         }
         for exchange in exchanges.iter_mut().rev() {
@@ -83,11 +83,11 @@ fn a_qos2_publish_continues_at_another_node_and_is_delivered_once() {
         cluster.kill(lost);
         for exchange in &mut exchanges {
             let client = cluster.connect_client(other_node, &exchange.connect);
-            assert!(client.session_present, "{}", exchange.text);
+            assert!(client.session_present, "{}", exchange.payload);
             let again = matches!(exchange.stage, ExchangeStage::Sent | ExchangeStage::PubrecLost);
             exchange.complete(client, again);
         }
-        let wanted: BTreeMap<String, usize> = exchanges.iter().map(|exchange| (exchange.text.clone(), 1)).collect();
+        let wanted: BTreeMap<String, usize> = exchanges.iter().map(|exchange| (exchange.payload.clone(), 1)).collect();
         assert_eq!(count_payloads([&mut kept], wanted.len()), wanted, "node {lost} lost");
         let seen = count_payloads_until_idle(&mut live, ms(100));
         assert!(seen.iter().all(|(text, count)| wanted.contains_key(text) && *count == 1), "{seen:?}");
@@ -109,7 +109,7 @@ fn a_qos2_publish_continues_at_another_node_and_is_delivered_once() {
 
 #[test]
 fn a_repeated_message_is_not_refused_by_the_queue_that_it_has_filled() {
-    let mut cluster = Cluster::with(3, &["session.queue_overflow=refuse", "session.queue_messages=1"]);
+    let mut cluster = Cluster::start_with_settings(3, &["session.queue_overflow=refuse", "session.queue_messages=1"]);
     let (offline, publisher) = (Connect::v5("away").persistent(), Connect::v5("publisher").persistent().manual());
     create_offline_session(&cluster, 1, &offline, "t");
     let message = Publish::new("t", "once").qos(2).id(7);

@@ -6,8 +6,8 @@ use crate::{Cluster, RetryingPublisher, create_offline_session, wait_for_payload
 use std::fs;
 use std::time::{Duration, Instant};
 
-const REPLACE_AFTER: Duration = secs(5);
-const SETTINGS: &[&str] = &["cluster.replace_after=5s", SHORT_GRACE_PERIOD];
+const REPLACEMENT_DELAY: Duration = secs(5);
+const NODE_SETTINGS: &[&str] = &["cluster.replace_after=5s", SHORT_GRACE_PERIOD];
 
 /// Restarts a node with an empty data directory, as if its disk were not mounted.
 fn restart_with_empty_data(cluster: &mut Cluster, node: usize) {
@@ -23,7 +23,7 @@ fn expect_no_replacement(cluster: &mut Cluster, nodes: &[usize]) {
     };
     wait_until("the nodes say why they wait", START_TIMEOUT, || nodes.iter().all(|node| is_waiting(cluster, *node)));
     // A replacement would happen in this time.
-    std::thread::sleep(3 * REPLACE_AFTER);
+    std::thread::sleep(3 * REPLACEMENT_DELAY);
     for &node in nodes {
         assert_eq!(cluster.status(node)["state"], "waiting");
         cluster.kill(node);
@@ -36,14 +36,14 @@ fn expect_no_replacement(cluster: &mut Cluster, nodes: &[usize]) {
 
 #[test]
 fn a_node_with_a_lost_disk_is_replaced_after_the_delay() {
-    let mut cluster = Cluster::with(3, SETTINGS);
+    let mut cluster = Cluster::start_with_settings(3, NODE_SETTINGS);
     let reader = Connect::v5("reader").persistent();
     create_offline_session(&cluster, 2, &reader, "t");
-    RetryingPublisher::at(cluster.port(2), "sensor").publish("t", "kept", 1);
+    RetryingPublisher::for_port(cluster.mqtt_port(2), "sensor").publish("t", "kept", 1);
     let (before, begin) = (cluster.status(2)["node"].clone(), Instant::now());
     restart_with_empty_data(&mut cluster, 2);
     cluster.wait_until_serving(2);
-    assert!(begin.elapsed() >= REPLACE_AFTER);
+    assert!(begin.elapsed() >= REPLACEMENT_DELAY);
     assert_ne!(cluster.status(2)["node"], before);
     cluster.wait_for_voters();
     wait_until("the new node votes in the control group", START_TIMEOUT, || {
@@ -56,7 +56,7 @@ fn a_node_with_a_lost_disk_is_replaced_after_the_delay() {
 
 #[test]
 fn two_of_three_lost_disks_wait_for_an_operator() {
-    let mut cluster = Cluster::with(3, SETTINGS);
+    let mut cluster = Cluster::start_with_settings(3, NODE_SETTINGS);
     cluster.kill(1);
     restart_with_empty_data(&mut cluster, 2);
     restart_with_empty_data(&mut cluster, 1);
@@ -69,7 +69,7 @@ fn two_of_three_lost_disks_wait_for_an_operator() {
 /// The control group has a majority, but a replacement would make the loss of the shard permanent.
 #[test]
 fn the_only_voter_of_a_shard_is_not_replaced() {
-    let mut cluster = Cluster::prepare_with(3, &[SETTINGS, &["cluster.replicas=1"]].concat());
+    let mut cluster = Cluster::prepare_with_settings(3, &[NODE_SETTINGS, &["cluster.replicas=1"]].concat());
     cluster.launch_all();
     cluster.wait_until_all_serving();
     wait_until("each node votes in one shard and in the control group", START_TIMEOUT, || {

@@ -35,7 +35,7 @@ fn a_cluster_killed_completely_keeps_all_acknowledged_messages() {
             cluster.launch(node);
         }
         cluster.wait_until_all_serving();
-        // Connections do not survive.
+        // The client's connection did not survive the restart, so its will is published.
         let mut reader = Connect::v311("theirs 1").persistent().open(&cluster[0]);
         crate::wait_for_payload(&mut reader, &format!("will {round}"));
         reader.disconnect();

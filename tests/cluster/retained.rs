@@ -17,7 +17,8 @@ fn an_acknowledged_retained_message_is_at_every_node_f52() {
         writer.retain(&topic, "offline", 1);
         let id = writer.send_publish(Publish::new(&topic, "online").qos(1).retain());
         if round % 3 == 0 {
-            // The first copy may be older, since the message is not acknowledged yet. The last one must be the newest.
+            // The first copy may be the old value, since the new value is not acknowledged yet. The last copy must be
+            // the new value.
             reader.subscribe(&topic, 1);
             writer.wait_ack(PUBACK, id);
             let first = reader.expect_publish();
@@ -45,7 +46,7 @@ fn a_removed_retained_message_is_removed_at_every_node() {
         let at = round % 3;
         let (topic, mark) = (format!("r/{round}/a"), format!("r/{round}/b"));
         writers[at].retain(&topic, "there", 1);
-        // Another node removes it.
+        // A client of another node deletes the retained message.
         writers[(at + 1) % 3].retain(&topic, "", 1 + round as u8 % 2);
         writers[at].retain(&mark, "mark", 1);
         for reader in &mut readers {

@@ -16,12 +16,12 @@ pub(crate) struct RetryingPublisher {
 }
 
 impl RetryingPublisher {
-    pub(crate) fn at(port: u16, name: &str) -> Self {
-        Self::among(vec![port], name)
+    pub(crate) fn for_port(port: u16, name: &str) -> Self {
+        Self::for_ports(vec![port], name)
     }
 
     /// A publisher that starts at the first of these ports, and tries the next one when it cannot connect.
-    pub(crate) fn among(ports: Vec<u16>, name: &str) -> Self {
+    pub(crate) fn for_ports(ports: Vec<u16>, name: &str) -> Self {
         Self { connect: Connect::v5(name).persistent().manual(), ports, client: None, id: 0 }
     }
 

@@ -51,7 +51,7 @@ fn messages_reach_subscribers_at_all_nodes() {
 
 #[test]
 fn messages_of_one_publisher_keep_their_order_at_every_node() {
-    const COUNT: usize = 400;
+    const MESSAGES_PER_TOPIC: usize = 400;
     let cluster = Cluster::start(3);
     let mut subscribers: Vec<Client> = Vec::new();
     for node in 0..3 {
@@ -62,13 +62,13 @@ fn messages_of_one_publisher_keep_their_order_at_every_node() {
     for node in 0..3 {
         let mut client = cluster[node].v5(&format!("publishes {node}"));
         let mut waiting = 0;
-        for number in 0..COUNT {
+        for number in 0..MESSAGES_PER_TOPIC {
             for qos in 0..=2 {
                 client.send_publish(Publish::new(&format!("t/{qos}"), number.to_string()).qos(qos));
                 waiting += usize::from(qos > 0);
             }
         }
-        // Both acknowledgements arrive; the client has to send PUBREL.
+        // Wait for the outstanding acknowledgements, and answer each PUBREC with PUBREL.
         while waiting > 0 {
             if let Packet::Ack { kind, id, code, .. } = client.recv() {
                 assert_eq!(code, 0);
@@ -79,10 +79,10 @@ fn messages_of_one_publisher_keep_their_order_at_every_node() {
                 }
             }
         }
-        let numbers: Vec<String> = (0..COUNT).map(|number| number.to_string()).collect();
+        let numbers: Vec<String> = (0..MESSAGES_PER_TOPIC).map(|number| number.to_string()).collect();
         let wanted = |qos: u8| numbers.iter().map(|number| (number.clone(), qos)).collect::<Vec<_>>();
         for client in &mut subscribers {
-            let seen = read_payloads_by_topic(client, 3 * COUNT);
+            let seen = read_payloads_by_topic(client, 3 * MESSAGES_PER_TOPIC);
             for qos in 0..=2 {
                 assert_eq!(seen[&format!("t/{qos}")], wanted(qos), "from {node}");
             }

@@ -11,8 +11,8 @@ use std::process::Command;
 const OLD_SECRET: &str = "a9aef4d861b6d7c24efc9eca24d92945a4cee5d6813a958f1fb330fae7938bbe";
 const NEW_SECRET: &str = "83a7a7bf836321c6335d11d2c63018d0dd6b5aa3bda9ff0c9de3886f4f5542ca";
 
-const SECRET_FILE: &str = "secret_file = \"{folder}/secret\"";
-const CERTIFICATES: &str =
+const SECRET_FILE_SETTING: &str = "secret_file = \"{folder}/secret\"";
+const CERTIFICATE_SETTINGS: &str =
     "ca = \"{folder}/cluster-ca.pem\"\ncertificate = \"{folder}/localhost.pem\"\nkey = \"{folder}/localhost.key\"";
 const LOADED_LOG_LINE: &str = "loaded changed credential files";
 const UNKNOWN_SECRET_ERROR: &str =
@@ -20,17 +20,17 @@ const UNKNOWN_SECRET_ERROR: &str =
 
 /// Prepares nodes that have the secret `OLD_SECRET`, without starting them.
 fn prepare_with_secret(count: usize) -> Cluster {
-    let cluster = Cluster::prepare_with(count, &["store.shards=1"]);
+    let cluster = Cluster::prepare_with_settings(count, &["store.shards=1"]);
     for node in 0..count {
         cluster[node].write("secret", OLD_SECRET);
-        set_security(&cluster, node, SECRET_FILE);
+        write_security_config(&cluster, node, SECRET_FILE_SETTING);
     }
     cluster
 }
 
 /// Writes the config file of a node with these lines in place of `insecure`.
-fn set_security(cluster: &Cluster, node: usize, lines: &str) {
-    cluster.configure(node);
+fn write_security_config(cluster: &Cluster, node: usize, lines: &str) {
+    cluster.write_config(node);
     edit_config(cluster, node, |config| config.replace("insecure = true", lines));
 }
 
@@ -49,7 +49,7 @@ fn use_certificates(cluster: &Cluster, nodes: &[usize]) {
         for name in ["cluster-ca.pem", "localhost.pem", "localhost.key"] {
             cluster[node].write(name, &fs::read_to_string(directory.path().join(name)).unwrap());
         }
-        set_security(cluster, node, CERTIFICATES);
+        write_security_config(cluster, node, CERTIFICATE_SETTINGS);
     }
 }
 
@@ -70,7 +70,7 @@ fn set_secrets_together(cluster: &Cluster, nodes: &[usize], secrets: &[&str]) {
     }
 }
 
-fn alerts(cluster: &Cluster, node: usize) -> String {
+fn alerts_as_text(cluster: &Cluster, node: usize) -> String {
     cluster.ctl(node, &["alerts"]).to_string()
 }
 
@@ -78,15 +78,16 @@ fn alerts(cluster: &Cluster, node: usize) -> String {
 fn wait_for_alert(cluster: &Cluster, node: usize, parts: &[&str]) {
     wait_until(&format!("an alert with {parts:?}"), secs(60), || {
         std::thread::sleep(ms(100));
-        let alerts = alerts(cluster, node);
+        let alerts = alerts_as_text(cluster, node);
         parts.iter().all(|part| alerts.contains(part))
     });
 }
 
 #[track_caller]
 fn assert_no_secret_is_shown(cluster: &Cluster) {
-    for node in 0..cluster.count() {
-        let shown = [cluster[node].log(), alerts(cluster, node), cluster.ctl(node, &["config"]).to_string()].concat();
+    for node in 0..cluster.node_count() {
+        let shown =
+            [cluster[node].log(), alerts_as_text(cluster, node), cluster.ctl(node, &["config"]).to_string()].concat();
         assert!(
             shown.contains("secret_file") && !shown.contains(&OLD_SECRET[..12]) && !shown.contains(&NEW_SECRET[..12]),
             "{shown}"
@@ -110,7 +111,7 @@ fn the_secret_is_rotated_while_clients_stay_connected() {
         }
     }
     for node in 0..3 {
-        let (log, alerts) = (cluster[node].log(), alerts(&cluster, node));
+        let (log, alerts) = (cluster[node].log(), alerts_as_text(&cluster, node));
         assert!(!log.contains("the peer does not have") && !log.contains(UNKNOWN_SECRET_ERROR), "{log}");
         assert!(!log.contains("certificate") && !alerts.contains("certificate_expir"), "{log}\n{alerts}");
     }
@@ -133,7 +134,9 @@ fn a_node_that_keeps_a_removed_secret_is_disconnected_until_it_has_the_new_one()
 
     set_secrets(&cluster, 2, &[NEW_SECRET]);
     assert_eq!(cluster.connect_client(2, &Connect::v5("back")).retain("kept", "hello", 1), 0);
-    wait_until("the alerts end", secs(60), || (0..3).all(|node| !alerts(&cluster, node).contains("node_refused")));
+    wait_until("the alerts end", secs(60), || {
+        (0..3).all(|node| !alerts_as_text(&cluster, node).contains("node_refused"))
+    });
 }
 
 #[test]
@@ -173,7 +176,7 @@ fn a_node_with_a_secret_and_a_node_without_one_report_it() {
         cluster[node].wait_log(&["rejected a connection on the cluster port", cause]);
     }
     cluster.kill(1);
-    cluster.configure(1);
+    cluster.write_config(1);
     cluster.launch(1);
     wait_for_alert(&cluster, 0, &["this node uses a cluster secret, but the peer does not use TLS"]);
 }
@@ -186,7 +189,7 @@ fn a_cluster_moves_from_certificates_to_a_secret_with_a_reload() {
     let mut receiver = connect_subscriber(&cluster, 2, &Connect::v5("receiver").persistent(), "steps");
     let mut sender = Connect::v5("sender").open(&cluster[0]);
     for node in 0..3 {
-        set_security(&cluster, node, SECRET_FILE);
+        write_security_config(&cluster, node, SECRET_FILE_SETTING);
         let result = cluster[node].reload();
         assert!(result.contains("cluster.secret_file") && !result.contains("restart"), "{result}");
         assert_eq!(sender.publish("steps", node.to_string(), 1), 0);
@@ -211,19 +214,19 @@ fn a_node_finds_its_cluster_through_dns() {
 
 #[test]
 fn three_nodes_need_only_environment_variables() {
-    const TOKEN: &str = "5be1f07c93ad4e62";
+    const ADMIN_TOKEN: &str = "5be1f07c93ad4e62";
     let mut cluster = Cluster::prepare(3);
     let addresses = [0, 1, 2].map(|node| format!("127.0.0.1:{}", cluster.advertised_port(node)));
     let admin = [0, 1, 2].map(|_| format!("127.0.0.1:{}", free_port()));
     for node in 0..3 {
         let variables = [
             format!("NODE__DATA={}", cluster[node].data().display()),
-            format!("LISTENERS__MQTT__ADDRESS=127.0.0.1:{}", cluster.port(node)),
+            format!("LISTENERS__MQTT__ADDRESS=127.0.0.1:{}", cluster.mqtt_port(node)),
             format!("CLUSTER__LISTEN={}", addresses[node]),
             format!("CLUSTER__NODES={}", addresses.join(",")),
             format!("CLUSTER__SECRET={OLD_SECRET} {NEW_SECRET}"),
             format!("ADMIN__ADDRESS={}", admin[node]),
-            format!("ADMIN__TOKEN={TOKEN}"),
+            format!("ADMIN__TOKEN={ADMIN_TOKEN}"),
             "AUTH__ADMIN_PASSWORD=first password".to_owned(),
             "STORE__SHARDS=1".to_owned(),
             "STORE__SEGMENT_SIZE=1MiB".to_owned(),
@@ -240,7 +243,7 @@ fn three_nodes_need_only_environment_variables() {
     let ctl = |arguments: &str| {
         let mut command = Command::new(program());
         command.args(["ctl", "--url", &format!("http://{}", admin[1])]).args(arguments.split(' '));
-        let output = command.env("NIGHTJAR_ADMIN_TOKEN", TOKEN).output().unwrap();
+        let output = command.env("NIGHTJAR_ADMIN_TOKEN", ADMIN_TOKEN).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
     };

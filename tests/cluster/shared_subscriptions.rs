@@ -74,7 +74,7 @@ fn a_member_of_a_lost_node_gets_its_unacknowledged_messages_at_another() {
     let connect = |node: usize| Connect::v5(&format!("member {node}")).persistent();
     let mut unresponsive = connect_subscriber(&cluster, 0, &connect(0).manual(), "$share/group/t");
     let mut acknowledging = connect_subscriber(&cluster, 1, &connect(1), "$share/group/t");
-    let mut retrying_publisher = RetryingPublisher::at(cluster.port(2), "pen");
+    let mut retrying_publisher = RetryingPublisher::for_port(cluster.mqtt_port(2), "pen");
     let wanted: Vec<String> = (0..60).map(|number| number.to_string()).collect();
     for (number, text) in wanted.iter().enumerate() {
         retrying_publisher.publish("t", text, 1 + number as u8 % 2);
@@ -184,7 +184,7 @@ fn a_message_that_no_member_on_one_node_can_receive_goes_to_another_node() {
 #[test]
 fn a_suspected_node_gets_only_the_messages_that_no_other_member_can_take() {
     let settings = ["cluster.grace_period=5m", "mqtt.shared_group_strategies=[\"hashed=hash_topic\"]"];
-    let cluster = Cluster::prepare_with(3, &settings);
+    let cluster = Cluster::prepare_with_settings(3, &settings);
     for node in 0..3 {
         cluster[node].write("rules", "deny client denied to receive on +/job\nallow everyone to all on #\n");
         cluster.append_config(node, &format!("[access]\nrules = {:?}\n", cluster[node].scratch().join("rules")));
@@ -249,7 +249,7 @@ fn jobs_do_not_wait_behind_a_long_one_while_a_member_at_another_node_is_idle() {
 
 #[test]
 fn the_backlog_of_a_nodes_last_member_moves_in_order_despite_the_queue_limit() {
-    let mut cluster = Cluster::with(3, &["session.transient_queue_messages=10"]);
+    let mut cluster = Cluster::start_with_settings(3, &["session.transient_queue_messages=10"]);
     for stops in [false, true] {
         let open = |node, id, window| {
             let mut member = Connect::v5(id).receive_maximum(window).manual().open(&cluster[node]);
@@ -281,7 +281,7 @@ fn the_backlog_of_a_nodes_last_member_moves_in_order_despite_the_queue_limit() {
 
 #[test]
 fn an_in_memory_backlog_reaches_a_persistent_member_that_joins_at_another_node() {
-    let cluster = Cluster::with(3, &["session.queue_messages=20"]);
+    let cluster = Cluster::start_with_settings(3, &["session.queue_messages=20"]);
     let _busy = connect_subscriber(&cluster, 0, &Connect::v5("busy").receive_maximum(1).manual(), "$share/g/t");
     let mut publisher = cluster[0].v5("publishes");
     let jobs = publish_numbers(&mut publisher, 0..100).split_off(1);
@@ -291,7 +291,7 @@ fn an_in_memory_backlog_reaches_a_persistent_member_that_joins_at_another_node()
 
 #[test]
 fn messages_for_a_transient_member_are_counted_when_its_node_dies() {
-    let mut cluster = Cluster::with(3, &["cluster.grace_period=5m"]);
+    let mut cluster = Cluster::start_with_settings(3, &["cluster.grace_period=5m"]);
     let mut member = cluster[2].v5("member");
     assert_eq!(member.subscribe("$share/g/jobs", 1), 1);
     let mut publisher = cluster[0].v5("publisher");

@@ -17,17 +17,17 @@ fn sorted_node_names(status: &Value) -> Vec<&str> {
 
 #[test]
 fn five_nodes_shrink_to_three_under_load() {
-    let mut cluster = Cluster::with(5, &["cluster.drain_delay=0s"]);
-    let load = Load::start(&cluster.ports(), 1);
+    let mut cluster = Cluster::start_with_settings(5, &["cluster.drain_delay=0s"]);
+    let load = Load::start(&cluster.mqtt_ports(), 1);
     load.wait_for_progress();
     assert_eq!(sorted_node_names(&cluster.ctl(0, &["cluster", "shrink", "3"])), ["n1", "n2", "n3"]);
     wait_until("the removed nodes exit", START_TIMEOUT, || !cluster.is_running(3) && !cluster.is_running(4));
     cluster.wait_for_voters_on(3);
     cluster.kill(0);
     load.wait_for_progress();
-    finish_and_check(load, &cluster.ports()[1..3]);
+    finish_and_check(load, &cluster.mqtt_ports()[1..3]);
 
-    // An upgrade of a broken cluster must not be blocked.
+    // The command must also succeed without a quorum, so that it does not block the upgrade of a broken cluster.
     cluster.kill(1);
     wait_until("the quorum is lost", START_TIMEOUT, || !cluster.is_ready(2));
     assert_eq!(sorted_node_names(&cluster.ctl(2, &["cluster", "shrink", "3"])), ["n1", "n2", "n3"]);
@@ -35,7 +35,7 @@ fn five_nodes_shrink_to_three_under_load() {
 
 #[test]
 fn shrinking_resumes_a_drain_and_removes_a_node_that_is_down() {
-    let mut cluster = Cluster::with(5, &["cluster.drain_delay=0s"]);
+    let mut cluster = Cluster::start_with_settings(5, &["cluster.drain_delay=0s"]);
     cluster.kill(1);
     wait_until("the node is down", START_TIMEOUT, || cluster.status(0)["advice"].to_string().contains("n2 is down"));
     let refused = cluster.ctl_output(0, &["cluster", "shrink", "3"]);
@@ -51,7 +51,7 @@ fn shrinking_resumes_a_drain_and_removes_a_node_that_is_down() {
 
 #[test]
 fn the_queried_node_is_removed_last() {
-    let cluster = Cluster::with(5, &["cluster.drain_delay=0s"]);
+    let cluster = Cluster::start_with_settings(5, &["cluster.drain_delay=0s"]);
     assert_eq!(cluster.ctl_output(0, &["--node", "n9", "cluster", "shrink", "3"]).status.code(), Some(5));
     let output = cluster.ctl_output(4, &["cluster", "shrink", "3"]);
     assert!(output.status.success(), "{output:?}");

@@ -21,7 +21,7 @@ fn a_new_cluster_keeps_the_data_of_its_first_node() {
         client.retain("kept/1", "one", 1);
         client.retain("kept/2", "two", 2);
     }
-    // A QoS 2 message whose exchange is not complete.
+    // Leave the exchange of a QoS 2 message incomplete.
     let half = Connect::v5("half").persistent().manual();
     let mut client = half.open(&cluster[1]);
     let message = Publish::new("q/half", "half way").qos(2).id(77);
@@ -29,7 +29,7 @@ fn a_new_cluster_keeps_the_data_of_its_first_node() {
     assert_eq!(client.wait_ack(crate::support::wire::PUBREC, 77), 0);
     client.fin();
     cluster.terminate(1);
-    cluster.configure(1);
+    cluster.write_config(1);
     cluster.launch_all();
     cluster.wait_until_all_serving();
     for node in 0..3 {
@@ -47,7 +47,7 @@ fn a_new_cluster_keeps_the_data_of_its_first_node() {
     client.ack(crate::support::wire::PUBREL, 77);
     assert_eq!(client.wait_ack(crate::support::wire::PUBCOMP, 77), 0);
     client.disconnect();
-    RetryingPublisher::at(cluster.port(2), "pen").publish("q/x", "of the cluster", 1);
+    RetryingPublisher::for_port(cluster.mqtt_port(2), "pen").publish("q/x", "of the cluster", 1);
     for (connect, node) in sessions.iter().zip([0, 2]) {
         let mut client = connect.open(&cluster[node]);
         assert!(client.session_present);

@@ -1,6 +1,6 @@
 //! A client that connects to another node keeps its session.
 
-use crate::checker::{self, Delivery, History, Reader, Stream, Verdict};
+use crate::checker::{self, Delivery, History, PublisherHistory, SubscriberHistory, ViolationCounts};
 use crate::support::persist::{Publisher, Subscriber};
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Client, Connect, Packet, Publish, V5, ms, secs};
@@ -72,7 +72,7 @@ fn an_expired_session_is_deleted_at_every_node() {
 }
 
 /// The next packets as text: `publish ID PAYLOAD`, with `again` for DUP, or `release ID`.
-fn next_packets(client: &mut Client, count: usize) -> Vec<String> {
+fn describe_next_packets(client: &mut Client, count: usize) -> Vec<String> {
     let short = |packet: Packet| match packet {
         Packet::Publish(publish) => {
             format!("publish {} {}{}", publish.id, publish.text(), if publish.dup { " again" } else { "" })
@@ -118,7 +118,7 @@ fn messages_in_flight_to_a_client_continue_at_another_node() {
             .map(|publish| format!("publish {} {} again", publish.id, publish.text()))
             .collect();
         wanted.extend(twos[2..4].iter().map(|publish| format!("release {}", publish.id)));
-        let mut seen = next_packets(&mut new, wanted.len());
+        let mut seen = describe_next_packets(&mut new, wanted.len());
         let order = |seen: &[String], kind: &str| -> Vec<String> {
             seen.iter().filter(|line| line.contains(kind)).cloned().collect()
         };
@@ -129,7 +129,7 @@ fn messages_in_flight_to_a_client_continue_at_another_node() {
         assert_eq!(seen, wanted, "at {node}");
         old = new;
     }
-    // New messages follow.
+    // New messages arrive after the retransmitted ones.
     ones[2..].iter().for_each(|message| old.ack(PUBACK, message.id));
     retrying_publisher.publish("t/1", "one more", 1);
     old.expect_payload("one more");
@@ -170,9 +170,9 @@ fn messages_in_flight_from_a_client_continue_at_another_node() {
 
 #[test]
 fn moving_sessions_lose_and_duplicate_nothing() {
-    const MOVES: usize = 15;
+    const TAKEOVER_COUNT: usize = 15;
     let cluster = Cluster::start(3);
-    let ports = cluster.ports();
+    let ports = cluster.mqtt_ports();
     let (is_finished, mut history) = (AtomicBool::new(false), History::default());
     let mut subscribers = [1, 2].map(|qos| {
         let name = format!("reads-{qos}");
@@ -206,7 +206,7 @@ fn moving_sessions_lose_and_duplicate_nothing() {
             .iter_mut()
             .map(|subscriber| {
                 scope.spawn(move || {
-                    for turn in 0..MOVES {
+                    for turn in 0..TAKEOVER_COUNT {
                         let goal = subscriber.delivered.len() + 40;
                         subscriber.run(ports[(turn + 1) % 3], &|client| client.delivered.len() >= goal);
                     }
@@ -218,22 +218,33 @@ fn moving_sessions_lose_and_duplicate_nothing() {
         assert!(ended.iter().all(Result::is_ok), "a reader failed");
     });
     for publisher in publishers {
-        let stream = Stream { qos: publisher.qos(), attempted: publisher.attempted, acked: publisher.acked.clone() };
-        history.sessions.insert(publisher.name().into(), (publisher.connects, publisher.session_losses));
+        let stream = PublisherHistory {
+            qos: publisher.qos(),
+            highest_sent_sequence: publisher.attempted,
+            acked_sequences: publisher.acked.clone(),
+        };
+        history
+            .resumes_and_session_losses
+            .insert(publisher.name().into(), (publisher.connects, publisher.session_losses));
         history.streams.insert(publisher.name().into(), stream);
     }
     for mut subscriber in subscribers {
         subscriber.drain(ports[0], secs(1));
-        history.sessions.insert(subscriber.name.clone(), (subscriber.connects, subscriber.session_losses));
+        history
+            .resumes_and_session_losses
+            .insert(subscriber.name.clone(), (subscriber.connects, subscriber.session_losses));
         let deliver = |delivered: &crate::support::persist::Delivered| Delivery {
             publisher: delivered.publisher.clone(),
-            seq: delivered.seq,
+            sequence_number: delivered.seq,
             qos: delivered.qos,
         };
         let delivered = subscriber.delivered.iter().map(deliver).collect();
-        history.readers.insert(subscriber.name.clone(), Reader { qos: subscriber.qos, is_group: false, delivered });
+        history.readers.insert(
+            subscriber.name.clone(),
+            SubscriberHistory { qos: subscriber.qos, is_shared_group: false, deliveries: delivered },
+        );
     }
-    let verdict = checker::check(&history, &mut |line| println!("  {line}"));
-    println!("{:?}", history.sessions);
-    assert_eq!(verdict, Verdict::default());
+    let verdict = checker::count_violations(&history, &mut |line| println!("  {line}"));
+    println!("{:?}", history.resumes_and_session_losses);
+    assert_eq!(verdict, ViolationCounts::default());
 }

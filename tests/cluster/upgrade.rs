@@ -62,14 +62,14 @@ fn run_successfully(command: &mut Command) {
 
 /// Restarts each node with the program under test, and checks that no acknowledged message is lost.
 fn rolling_restart(cluster: &mut Cluster) {
-    let load = Load::start(&cluster.ports(), 1);
+    let load = Load::start(&cluster.mqtt_ports(), 1);
     load.wait_for_progress();
     cluster.set_program(None);
-    for node in 0..cluster.count() {
+    for node in 0..cluster.node_count() {
         cluster.terminate(node);
         load.wait_for_progress();
         cluster.start_again(node);
         load.wait_for_progress();
     }
-    finish_and_check(load, &cluster.ports());
+    finish_and_check(load, &cluster.mqtt_ports());
 }

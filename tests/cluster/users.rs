@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-const REQUEST_TOPIC: &str = "$CONTROL/dynamic-security/v1";
+const DYNSEC_REQUEST_TOPIC: &str = "$CONTROL/dynamic-security/v1";
 /// The number of requests, each of which makes two changes.
 const REQUEST_COUNT: usize = 500;
 
@@ -22,12 +22,12 @@ fn create_first_administrator(cluster: &Cluster, node: usize) {
 fn connect_administrator(cluster: &Cluster, node: usize) -> Client {
     let name = format!("admin-{node}");
     let mut admin = cluster.connect_client(node, &Connect::v5(&name).user("admin", Some(b"first")));
-    assert!(admin.subscribe(&format!("{REQUEST_TOPIC}/response"), 0) < 0x80);
+    assert!(admin.subscribe(&format!("{DYNSEC_REQUEST_TOPIC}/response"), 0) < 0x80);
     admin
 }
 
 fn send_commands(admin: &mut Client, commands: &Value) -> Vec<Value> {
-    admin.publish(REQUEST_TOPIC, json!({"commands": commands}).to_string(), 1);
+    admin.publish(DYNSEC_REQUEST_TOPIC, json!({"commands": commands}).to_string(), 1);
     let answer: Value = serde_json::from_slice(&admin.expect_publish().payload).unwrap();
     answer["responses"].as_array().unwrap().clone()
 }
@@ -44,11 +44,11 @@ fn user_and_role_names(admin: &mut Client) -> [BTreeSet<String>; 2] {
 
 #[test]
 fn token_clients_of_other_nodes_keep_their_access() {
-    const SECRET: &str = "a secret that signs tokens";
-    let cluster = Cluster::with(3, &[&format!("auth.jwt_secret={SECRET}")]);
+    const JWT_SECRET: &str = "a secret that signs tokens";
+    let cluster = Cluster::start_with_settings(3, &[&format!("auth.jwt_secret={JWT_SECRET}")]);
     let connect = |node, name: &str| {
         let claims = format!(r#"{{"sub":"{name}","exp":{}}}"#, in_seconds(600));
-        cluster.connect_client(node, &Connect::v5(name).user(name, Some(token(SECRET, &claims).as_bytes())))
+        cluster.connect_client(node, &Connect::v5(name).user(name, Some(token(JWT_SECRET, &claims).as_bytes())))
     };
     let mut reader = connect(1, "lee");
     assert_eq!(reader.subscribe("t", 1), 1);
@@ -105,7 +105,7 @@ fn a_new_cluster_keeps_the_users_of_its_first_node() {
     wait_until("the node's admin API is open", WAIT_TIMEOUT, || !cluster.ctl(1, &["user", "list"]).is_null());
     create_first_administrator(&cluster, 1);
     cluster.terminate(1);
-    cluster.configure(1);
+    cluster.write_config(1);
     cluster.launch_all();
     cluster.wait_until_all_serving();
     for node in 0..3 {
@@ -172,7 +172,7 @@ fn password_login(name: &str) -> Connect {
 
 /// A node that can be paused briefly: neither the first node nor the leader of the control group.
 fn pick_follower(cluster: &Cluster) -> usize {
-    if cluster.leader(0) == Some(1) { 2 } else { 1 }
+    if cluster.control_group_leader(0) == Some(1) { 2 } else { 1 }
 }
 
 #[test]
@@ -216,7 +216,7 @@ fn a_resumed_node_does_not_use_stale_credentials_or_permissions() {
     let mut device = cluster.connect_client(0, &Connect::v5("device").user("device", Some(b"new")).persistent());
     assert_eq!(device.subscribe("#", 1), 1);
     let enable = json!({"commands": [{"command": "enableClient", "username": "eve"}]});
-    eve.send_publish(Publish::new(REQUEST_TOPIC, enable.to_string()));
+    eve.send_publish(Publish::new(DYNSEC_REQUEST_TOPIC, enable.to_string()));
     let mut intruder = password_login("device").will(Will::new("will", "gone")).send_to(&cluster[paused]);
     cluster.resume(paused);
     let answer = intruder.recv();
@@ -239,7 +239,7 @@ fn every_node_logs_a_change_that_commits_after_its_timeout() {
     assert_eq!(cluster.ctl(0, &["user", "disable", "device"]), Value::Null);
     cluster[0].wait_log(&["dynamic security request timed out"]);
     [1, 2].into_iter().for_each(|node| cluster.resume(node));
-    // This change is ordered after the one that timed out, if that is committed at all.
+    // This change is ordered after the change that timed out, if the cluster commits that one at all.
     wait_until("changes are taken", WAIT_TIMEOUT, || !cluster.ctl(0, &["user", "disable", "sender"]).is_null());
     let is_done = cluster.ctl(0, &["user", "show", "device"])["disabled"] == true;
     for node in 0..3 {
@@ -265,7 +265,7 @@ fn a_bridge_has_the_permissions_of_its_new_user_on_every_node() {
     let (cluster, _) = start_with_users();
     for user in ["sender", "device"] {
         for node in 0..3 {
-            cluster.configure(node);
+            cluster.write_config(node);
             cluster.add_bridge(node, remote.port(), r#"["t out 1"]"#, &format!("local_user = \"{user}\"\n"));
         }
         assert!(!cluster.ctl(0, &["reload", "--all"]).is_null());

@@ -32,14 +32,14 @@ fn wait_for_voter_count(cluster: &Cluster, count: usize) -> (Vec<usize>, Vec<usi
 #[track_caller]
 fn kill_and_expect_service(cluster: &mut Cluster, lost: &[usize]) {
     let survivors: Vec<usize> =
-        (0..cluster.count()).filter(|node| !lost.contains(node) && cluster.is_running(*node)).collect();
+        (0..cluster.node_count()).filter(|node| !lost.contains(node) && cluster.is_running(*node)).collect();
     let session = Connect::v5("kept").persistent();
     create_offline_session(cluster, survivors[0], &session, "kept");
-    assert!(is_publish_acknowledged(cluster.port(survivors[0]), "kept", secs(10)));
+    assert!(is_publish_acknowledged(cluster.mqtt_port(survivors[0]), "kept", secs(10)));
     lost.iter().for_each(|node| cluster.kill(*node));
     for node in &survivors {
         wait_until("a message is acknowledged", secs(20), || {
-            is_publish_acknowledged(cluster.port(*node), "new", secs(2))
+            is_publish_acknowledged(cluster.mqtt_port(*node), "new", secs(2))
         });
     }
     let mut session = cluster.connect_client(survivors[1], &session);
@@ -51,7 +51,7 @@ fn kill_and_expect_service(cluster: &mut Cluster, lost: &[usize]) {
 #[test]
 fn a_cluster_tolerates_the_documented_number_of_node_failures() {
     for (nodes, losses) in [(3, 1), (4, 1), (5, 2)] {
-        let mut cluster = Cluster::with(nodes, &["store.shards=1"]);
+        let mut cluster = Cluster::start_with_settings(nodes, &["store.shards=1"]);
         // Losing voters is the worst case.
         let (voters, _) = wait_for_voter_count(&cluster, losses * 2 + 1);
         kill_and_expect_service(&mut cluster, &voters[..losses]);
@@ -60,7 +60,7 @@ fn a_cluster_tolerates_the_documented_number_of_node_failures() {
 
 #[test]
 fn votes_move_away_from_a_node_that_stays_down() {
-    let mut cluster = Cluster::with(4, &["store.shards=1"]);
+    let mut cluster = Cluster::start_with_settings(4, &["store.shards=1"]);
     let (before, spare) = wait_for_voter_count(&cluster, 3);
     kill_and_expect_service(&mut cluster, &before[..1]);
     wait_until("the fourth node votes", VOTER_CHANGE_TIMEOUT, || {
@@ -75,8 +75,8 @@ fn votes_move_away_from_a_node_that_stays_down() {
 /// 3. The next leader completes the second step.
 #[test]
 fn a_voter_change_completes_although_its_leader_dies() {
-    let mut cluster = Cluster::with(4, &["store.shards=4"]);
-    let (leader, all) = (cluster.leader(0).expect("a leader"), 0..4);
+    let mut cluster = Cluster::start_with_settings(4, &["store.shards=4"]);
+    let (leader, all) = (cluster.control_group_leader(0).expect("a leader"), 0..4);
     let status = cluster.status(0);
     let nodes = status["nodes"].as_array().expect("the nodes");
     let drained = node_index(nodes.iter().find(|node| node["control"] == "voter").expect("another voter"));
@@ -109,16 +109,16 @@ fn a_voter_change_completes_although_its_leader_dies() {
     });
 }
 
-/// The drain leaves two nodes, of which one votes. The dead node is still a candidate, because it has not been down for
-/// long.
+/// The drain leaves two nodes, of which only one votes. The dead node could still be chosen as that voter, because it
+/// has not been down for long.
 #[test]
 fn a_drain_gives_no_group_to_a_node_that_has_just_died() {
-    let mut cluster = Cluster::with(3, &["store.shards=3"]);
+    let mut cluster = Cluster::start_with_settings(3, &["store.shards=3"]);
     wait_for_voter_count(&cluster, 3);
     kill_and_expect_service(&mut cluster, &[0]);
     cluster.ctl(1, &["cluster", "drain", "n3"]);
     wait_until("the node that is left has the votes", VOTER_CHANGE_TIMEOUT, || {
         voters_and_non_voters(&cluster, 1).0 == [1]
     });
-    wait_until("a message is acknowledged", secs(20), || is_publish_acknowledged(cluster.port(1), "new", secs(2)));
+    wait_until("a message is acknowledged", secs(20), || is_publish_acknowledged(cluster.mqtt_port(1), "new", secs(2)));
 }

@@ -32,7 +32,7 @@ fn wills_of_a_lost_node_are_published_once_unless_the_client_returned_f53() {
         Connect::v311("at once").will(will("at once", 1)),
         Connect::v5("twice never").expiry(300).will(will("twice never", 2)),
         Connect::v5("retained").will(will("retained", 1).retain()),
-        // Its session ends with the connection, so the will is published then, whatever the delay.
+        // This client's session ends with the connection, so its will is published then, whatever the delay.
         Connect::v5("with the session").will(will("with the session", 1).delay(600)),
         delayed("later", 3),
     ];
@@ -108,7 +108,7 @@ fn a_will_without_delay_is_published_after_a_takeover_at_another_node() {
 
 #[test]
 fn wills_of_an_isolated_node_are_published_at_most_once_f53() {
-    let cluster = Cluster::with_links(3);
+    let cluster = Cluster::start_with_links(3);
     let kept = Connect::v5("kept").persistent();
     let mut reader = connect_subscriber(&cluster, 1, &kept, "wills/#");
     let cut: Vec<Client> = (0..6)

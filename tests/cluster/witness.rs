@@ -7,23 +7,23 @@ use serde_json::Value;
 use std::sync::mpsc::{self, TryRecvError};
 use std::time::{Duration, Instant};
 
-pub(crate) const SERVERS: [usize; 2] = [0, 1];
-pub(crate) const WITNESS: usize = 2;
+pub(crate) const SERVER_NODES: [usize; 2] = [0, 1];
+pub(crate) const WITNESS_NODE: usize = 2;
 
 /// Gives the nodes their roles, and addresses for redirected clients.
 pub(crate) fn assign_roles(cluster: &Cluster) {
     for node in 0..3 {
-        cluster.append_config(node, &format!("advertise_clients = \"127.0.0.1:{}\"\n", cluster.port(node)));
+        cluster.append_config(node, &format!("advertise_clients = \"127.0.0.1:{}\"\n", cluster.mqtt_port(node)));
     }
-    cluster.append_config(WITNESS, "role = \"witness\"\n");
+    cluster.append_config(WITNESS_NODE, "role = \"witness\"\n");
 }
 
 /// Starts the witness first, and waits until the servers lead all groups.
 pub(crate) fn start_witness_first(mut cluster: Cluster) -> Cluster {
-    cluster.launch(WITNESS);
-    wait_until("the witness waits", START_TIMEOUT, || cluster.status(WITNESS)["state"] == "waiting");
-    SERVERS.into_iter().for_each(|node| cluster.launch(node));
-    SERVERS.into_iter().for_each(|node| cluster.wait_until_serving(node));
+    cluster.launch(WITNESS_NODE);
+    wait_until("the witness waits", START_TIMEOUT, || cluster.status(WITNESS_NODE)["state"] == "waiting");
+    SERVER_NODES.into_iter().for_each(|node| cluster.launch(node));
+    SERVER_NODES.into_iter().for_each(|node| cluster.wait_until_serving(node));
     cluster.wait_for_voters();
     cluster.wait_for_contact();
     wait_until_a_server_leads(&cluster, 0);
@@ -67,20 +67,20 @@ fn a_witness_redirects_clients_and_is_never_ready() {
         }
     }
     wait_until("there is no alert", START_TIMEOUT, || {
-        ctl_text(&cluster[WITNESS], &["status"]).starts_with("All is well")
+        ctl_text(&cluster[WITNESS_NODE], &["status"]).starts_with("All is well")
     });
-    assert!(!cluster.is_ready(WITNESS) && cluster.is_ready(0));
+    assert!(!cluster.is_ready(WITNESS_NODE) && cluster.is_ready(0));
 
-    for _ in SERVERS {
-        let answer = Connect::v5("lost").send_to_port(cluster.port(WITNESS)).recv();
+    for _ in SERVER_NODES {
+        let answer = Connect::v5("lost").send_to_port(cluster.mqtt_port(WITNESS_NODE)).recv();
         let Packet::Connack { code: 0x9c, props, .. } = answer else { panic!("{answer:?}") };
         let props = format!("{props:?}");
-        assert!(SERVERS.iter().any(|node| props.contains(&format!(":{}", cluster.port(*node)))), "{props}");
+        assert!(SERVER_NODES.iter().any(|node| props.contains(&format!(":{}", cluster.mqtt_port(*node)))), "{props}");
     }
-    assert_eq!(Connect::v311("lost").send_to_port(cluster.port(WITNESS)).expect_closed(), []);
+    assert_eq!(Connect::v311("lost").send_to_port(cluster.mqtt_port(WITNESS_NODE)).expect_closed(), []);
 }
 
-/// With two active nodes, each group has one voter.
+/// The drain leaves two active nodes, so each Raft group has only one voter.
 #[test]
 fn a_drain_leaves_the_votes_and_the_clients_to_the_other_server() {
     let cluster = start_two_servers_and_witness();
@@ -89,7 +89,7 @@ fn a_drain_leaves_the_votes_and_the_clients_to_the_other_server() {
         let status = cluster.status(1);
         status["shards_led"] == status["shards"]
             && witness_entry_in(&status)["votes"] == 0
-            && cluster.leader(1) == Some(1)
+            && cluster.control_group_leader(1) == Some(1)
     });
     let refused = ctl_text(&cluster[1], &["cluster", "drain", "n2"]);
     assert!(refused.contains("n2 is the last active node"), "{refused}");
@@ -105,10 +105,10 @@ fn a_witness_runs_no_bridge() {
     reader.subscribe("up/#", 1);
     // If the witness were an ordinary node, the bridge would move to it in every second round.
     for round in 0..4 {
-        let owner = cluster.wait_for_bridge_owner(&SERVERS);
+        let owner = cluster.wait_for_bridge_owner(&SERVER_NODES);
         cluster.kill(owner);
-        assert_eq!(cluster.wait_for_bridge_owner(&[1 - owner, WITNESS]), 1 - owner);
-        RetryingPublisher::at(cluster.port(1 - owner), "sensor").publish("up/1", &round.to_string(), 1);
+        assert_eq!(cluster.wait_for_bridge_owner(&[1 - owner, WITNESS_NODE]), 1 - owner);
+        RetryingPublisher::for_port(cluster.mqtt_port(1 - owner), "sensor").publish("up/1", &round.to_string(), 1);
         crate::wait_for_payload(&mut reader, &round.to_string());
         cluster.start_again(owner);
     }
@@ -122,7 +122,7 @@ fn messages_survive_on_the_witness_alone() {
     create_offline_session(&cluster, 0, &reader, "t");
     cluster.kill(0);
     let sent: Vec<String> = (0..1_000).map(|number| number.to_string()).collect();
-    let mut publisher = RetryingPublisher::at(cluster.port(1), "sensor");
+    let mut publisher = RetryingPublisher::for_port(cluster.mqtt_port(1), "sensor");
     for payload in &sent {
         publisher.publish("t", payload, 1);
     }
@@ -137,8 +137,8 @@ fn messages_survive_on_the_witness_alone() {
 
 /// The median time until a persistent message is acknowledged at each server.
 fn median_latencies(cluster: &Cluster) -> [Duration; 2] {
-    SERVERS.map(|node| {
-        let mut publisher = RetryingPublisher::at(cluster.port(node), &format!("sensor {node}"));
+    SERVER_NODES.map(|node| {
+        let mut publisher = RetryingPublisher::for_port(cluster.mqtt_port(node), &format!("sensor {node}"));
         let (begin, mut times) = (Instant::now(), Vec::new());
         while begin.elapsed() < ms(3_000) {
             times.push(publisher.publish("t", "21.5", 1));
@@ -161,9 +161,9 @@ fn latency_with_a_slow_witness() {
             let cluster = &cluster;
             scope.spawn(move || {
                 while measured.try_recv() == Err(TryRecvError::Empty) {
-                    cluster.pause(WITNESS);
+                    cluster.pause(WITNESS_NODE);
                     std::thread::sleep(ms(90));
-                    cluster.resume(WITNESS);
+                    cluster.resume(WITNESS_NODE);
                     std::thread::sleep(ms(10));
                 }
             });

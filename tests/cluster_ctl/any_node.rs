@@ -29,14 +29,14 @@ fn has_line(text: &str, parts: &[&str]) -> bool {
 }
 
 #[track_caller]
-fn assert_line(text: &str, parts: &[&str]) {
+fn assert_has_line(text: &str, parts: &[&str]) {
     assert!(has_line(text, parts), "no line with {parts:?} in:\n{text}");
 }
 
 /// A running `ctl trace`.
 struct Trace {
     child: Child,
-    file: NamedTempFile,
+    output_file: NamedTempFile,
 }
 
 impl Trace {
@@ -44,16 +44,16 @@ impl Trace {
         let file = NamedTempFile::new().unwrap();
         let output = || file.as_file().try_clone().unwrap();
         let mut command = Command::new(program());
-        command.args(["ctl", "trace"]).args(arguments.split(' ')).arg("--data").arg(node.data());
-        Self { child: command.stdout(output()).stderr(output()).spawn().unwrap(), file }
+        command.args(["ctl", "trace"]).args(arguments.split(' ')).arg("--data").arg(node.data_directory());
+        Self { child: command.stdout(output()).stderr(output()).spawn().unwrap(), output_file: file }
     }
 
     fn output(&self) -> String {
-        std::fs::read_to_string(self.file.path()).unwrap()
+        std::fs::read_to_string(self.output_file.path()).unwrap()
     }
 
     #[track_caller]
-    fn wait_line(&self, parts: &[&str]) {
+    fn wait_for_line(&self, parts: &[&str]) {
         wait_until(&format!("the trace has {parts:?}"), CLUSTER_TIMEOUT, || has_line(&self.output(), parts));
     }
 }
@@ -69,19 +69,19 @@ impl Drop for Trace {
 fn a_trace_follows_a_client_across_nodes() {
     let [one, two, mut three] = start_cluster();
     let (all, only) = (Trace::start(&one, "--client a&b"), Trace::start(&one, "--client a&b --node n2 --json"));
-    all.wait_line(&["tracing on node n2"]);
-    all.wait_line(&["tracing on node n3"]);
-    only.wait_line(&["tracing", "n2"]);
-    three.client(&Connect::v5("other")).publish("unrelated", "x", 1);
-    three.client(&Connect::v5("a&b")).publish("first", "x", 1);
-    all.wait_line(&["node=n3", "topic=first"]);
-    two.client(&Connect::v5("a&b")).publish("second", "x", 1);
-    all.wait_line(&["node=n2", "topic=second"]);
-    only.wait_line(&[r#""node":"n2""#, r#""topic":"second""#]);
+    all.wait_for_line(&["tracing on node n2"]);
+    all.wait_for_line(&["tracing on node n3"]);
+    only.wait_for_line(&["tracing", "n2"]);
+    three.connect_client(&Connect::v5("other")).publish("unrelated", "x", 1);
+    three.connect_client(&Connect::v5("a&b")).publish("first", "x", 1);
+    all.wait_for_line(&["node=n3", "topic=first"]);
+    two.connect_client(&Connect::v5("a&b")).publish("second", "x", 1);
+    all.wait_for_line(&["node=n2", "topic=second"]);
+    only.wait_for_line(&[r#""node":"n2""#, r#""topic":"second""#]);
     assert!(!all.output().contains("unrelated") && !only.output().contains("first"));
 
     three.kill();
-    all.wait_line(&["not tracing on node n3"]);
+    all.wait_for_line(&["not tracing on node n3"]);
     for (option, code, expected) in [
         ("--topic a", 0, "not tracing on node n3"),
         ("--all", 7, "not tracing on node n3"),
@@ -91,7 +91,7 @@ fn a_trace_follows_a_client_across_nodes() {
     ] {
         let output = run_ctl(&one, &format!("trace --client a --for 1s {option}"));
         assert_eq!(output.status.code(), Some(code), "{option}: {}", stdout_and_stderr(&output));
-        assert_line(&stdout_and_stderr(&output), &[expected]);
+        assert_has_line(&stdout_and_stderr(&output), &[expected]);
     }
     three.launch();
     wait_until("the trace resumes", CLUSTER_TIMEOUT, || all.output().matches("note: tracing on node n3").count() > 1);
@@ -107,12 +107,12 @@ fn every_node_shows_a_bridge_as_its_owner_sees_it() {
     let status = ctl_json(&nodes[0], "bridge show hub --all");
     let owner = status["node"].as_str().unwrap();
     let other = nodes.iter().find(|node| node.name != owner).unwrap();
-    assert_line(&ctl(other, "bridge"), &["hub", owner]);
-    assert_line(&ctl(other, "bridge show hub"), &["last_error", "refused"]);
-    assert_line(&ctl(other, &format!("bridge show hub --node {}", other.name)), &["runs on node", owner]);
+    assert_has_line(&ctl(other, "bridge"), &["hub", owner]);
+    assert_has_line(&ctl(other, "bridge show hub"), &["last_error", "refused"]);
+    assert_has_line(&ctl(other, &format!("bridge show hub --node {}", other.name)), &["runs on node", owner]);
     assert_eq!(ctl_json(other, "bridge")[0]["state"], "elsewhere");
     assert_eq!(ctl_json(other, "bridge list --all")[0]["node"], owner);
-    assert_line(&ctl(other, "bridge pause hub"), &["paused", owner]);
+    assert_has_line(&ctl(other, "bridge pause hub"), &["paused", owner]);
 }
 
 #[test]
@@ -124,43 +124,43 @@ fn answers_name_the_nodes_that_they_cover() {
     for command in
         ["log get", "log set info", "config", "store", "status --figures", "acl test - c publish a", "reload --local"]
     {
-        assert_line(&ctl(&one, command), &["of node n1 only"]);
-        assert_line(&ctl(&one, &format!("{command} --node n2")), &["of node n2 only"]);
+        assert_has_line(&ctl(&one, command), &["of node n1 only"]);
+        assert_has_line(&ctl(&one, &format!("{command} --node n2")), &["of node n2 only"]);
     }
-    let config = two.data().with_file_name("nightjar.toml");
+    let config = two.data_directory().with_file_name("nightjar.toml");
     std::fs::write(&config, std::fs::read_to_string(&config).unwrap() + "grace_period = \"20s\"\n").unwrap();
-    assert_line(&ctl(&one, "reload --all"), &["node n2: cluster.grace_period takes effect after a restart"]);
+    assert_has_line(&ctl(&one, "reload --all"), &["node n2: cluster.grace_period takes effect after a restart"]);
     assert_eq!(run_ctl(&one, "log get").stdout, b"info\n");
-    assert_line(&ctl(&one, "listeners"), &["n2", &two.mqtt_port.to_string()]);
+    assert_has_line(&ctl(&one, "listeners"), &["n2", &two.mqtt_port.to_string()]);
     assert_eq!(ctl_json(&one, "listeners").as_array().unwrap().len(), 1);
 
     three.kill();
-    one.wait_status("n3 down", |seen| node_entry(seen, "n3")["up"] == false);
+    one.wait_for_status("n3 down", |seen| node_entry(seen, "n3")["up"] == false);
     wait_until("leader and shards are readable", CLUSTER_TIMEOUT, || {
         let status = ctl(&one, "cluster status");
         has_line(&status, &["control_leader", " n"]) && has_line(&status, &["missing_replicas", "1 of 1 (shard 0)"])
     });
-    assert_line(&ctl(&one, "listeners"), &["n3, which does not answer"]);
+    assert_has_line(&ctl(&one, "listeners"), &["n3, which does not answer"]);
     assert_eq!(run_ctl(&one, "bridge list --all").status.code(), Some(7));
 
     two.kill();
-    one.wait_status("no quorum", |seen| seen["has_quorum"] == false);
+    one.wait_for_status("no quorum", |seen| seen["has_quorum"] == false);
     for command in ["sessions", "retained"] {
-        assert_line(&ctl(&one, command), &["node n1 has no quorum"]);
+        assert_has_line(&ctl(&one, command), &["node n1 has no quorum"]);
     }
 }
 
 #[test]
 fn a_change_that_fails_without_a_majority_is_not_applied_later() {
     let mut nodes = start_cluster();
-    let status = nodes[0].wait_status("a leader", |seen| seen["control_leader"].is_string());
+    let status = nodes[0].wait_for_status("a leader", |seen| seen["control_leader"].is_string());
     nodes.sort_by_key(|candidate| node_entry(&status, &candidate.name)["control"] != "leader");
     let [leader, followers @ ..] = &mut nodes;
     followers.iter_mut().for_each(Node::kill);
-    assert_line(&stdout_and_stderr(&run_ctl(leader, "cluster drain n2")), &["no majority"]);
+    assert_has_line(&stdout_and_stderr(&run_ctl(leader, "cluster drain n2")), &["no majority"]);
     followers.iter_mut().for_each(Node::launch);
-    followers[0].client(&Connect::v5("client")).ping();
-    assert_eq!(node_entry(&followers[0].status(), "n2")["stage"], "active");
+    followers[0].connect_client(&Connect::v5("client")).ping();
+    assert_eq!(node_entry(&followers[0].cluster_status(), "n2")["stage"], "active");
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn a_drained_node_restarts_without_a_critical_alert() {
     ctl(&one, "cluster drain n3 --wait");
     three.kill();
     three.launch();
-    three.wait_status("it has rejoined", |seen| seen["state"] == "draining");
+    three.wait_for_status("it has rejoined", |seen| seen["state"] == "draining");
     let alerts = three.alerts();
     let has_alert = |kind: &str| alerts.iter().any(|alert| alert["kind"] == kind);
     assert!(has_alert("node_drained") && !has_alert("not_serving"), "{alerts:?}");
@@ -178,17 +178,17 @@ fn a_drained_node_restarts_without_a_critical_alert() {
 #[test]
 fn explain_names_a_silent_node_and_a_lost_quorum() {
     let [one, two, three] = start_cluster();
-    let _remote = three.client(&Connect::v5("remote"));
-    let mut local = one.client(&Connect::v5("local"));
+    let _remote = three.connect_client(&Connect::v5("remote"));
+    let mut local = one.connect_client(&Connect::v5("local"));
     local.subscribe("topic", 0);
     // Without a majority no node is fenced, however long the test takes.
     two.pause();
     three.pause();
-    one.wait_status("it is alone", |seen| seen["has_quorum"] == false && node_entry(seen, "n3")["up"] == false);
-    assert_line(&stdout_and_stderr(&run_ctl(&one, "explain remote")), &["remote", "connected to n3"]);
-    assert_line(
+    one.wait_for_status("it is alone", |seen| seen["has_quorum"] == false && node_entry(seen, "n3")["up"] == false);
+    assert_has_line(&stdout_and_stderr(&run_ctl(&one, "explain remote")), &["remote", "connected to n3"]);
+    assert_has_line(
         &stdout_and_stderr(&run_ctl(&one, "explain remote topic")),
         &["connected to node n3, which does not answer"],
     );
-    assert_line(&stdout_and_stderr(&run_ctl(&one, "explain local topic")), &["node n1 has no quorum"]);
+    assert_has_line(&stdout_and_stderr(&run_ctl(&one, "explain local topic")), &["node n1 has no quorum"]);
 }

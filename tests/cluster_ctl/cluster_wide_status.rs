@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 
 /// Sends a GET request to a node's admin API. Returns the JSON response, or null if there is none.
 pub(crate) fn get_json(node: &Node, path: &str) -> Value {
-    let Ok(mut stream) = UnixStream::connect(node.data().join("admin.sock")) else { return Value::Null };
+    let Ok(mut stream) = UnixStream::connect(node.data_directory().join("admin.sock")) else { return Value::Null };
     write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
@@ -22,7 +22,7 @@ pub(crate) fn ctl(node: &Node, arguments: &[&str]) -> String {
 #[test]
 fn every_node_reports_the_same_alerts_and_can_run_their_commands() {
     let nodes = start_cluster();
-    let twins: Vec<_> = (0..7).map(|turn| nodes[turn % 3].client(&Connect::v5("twin"))).collect();
+    let twins: Vec<_> = (0..7).map(|turn| nodes[turn % 3].connect_client(&Connect::v5("twin"))).collect();
     ctl(&nodes[0], &["bridge", "add", "hub", "--address", "mqtt://127.0.0.1:1", "--topic", "a out 1"]);
     for node in &nodes {
         wait_until("the health answer has both", CLUSTER_TIMEOUT, || {
@@ -37,7 +37,7 @@ fn every_node_reports_the_same_alerts_and_can_run_their_commands() {
         assert!(ctl(node, &command).contains("refused"), "{command:?}");
     }
     drop(twins);
-    nodes[0].ctl(&["drain", "n3"]);
+    nodes[0].cluster_ctl(&["drain", "n3"]);
     wait_until("a drained node is told", CLUSTER_TIMEOUT, || ctl(&nodes[1], &["status"]).contains("n3 is drained"));
 }
 
@@ -45,12 +45,12 @@ fn every_node_reports_the_same_alerts_and_can_run_their_commands() {
 fn topics_and_their_receivers_are_aggregated_across_nodes() {
     let nodes = start_cluster();
     let subscribed = |number: usize| {
-        let mut client = nodes[1].client(&Connect::v5(&format!("reader-{number}")));
+        let mut client = nodes[1].connect_client(&Connect::v5(&format!("reader-{number}")));
         client.subscribe("hall/all", 0);
         client
     };
     let _readers: Vec<_> = (0..5).map(subscribed).collect();
-    let mut publishers = [0, 2].map(|at| nodes[at].client(&Connect::v5(&format!("publisher-{at}"))));
+    let mut publishers = [0, 2].map(|at| nodes[at].connect_client(&Connect::v5(&format!("publisher-{at}"))));
     wait_until("both are counted", CLUSTER_TIMEOUT, || {
         for (number, publisher) in publishers.iter_mut().enumerate() {
             publisher.publish("hall/all", "x", 1);
@@ -63,7 +63,7 @@ fn topics_and_their_receivers_are_aggregated_across_nodes() {
         |more: &[&str]| ctl(&nodes[0], &[&["--json", "clients", "list"], more].concat()).matches("client_id").count();
     assert_eq!((list(&[]), list(&["--all"]), list(&["--node", "n2"])), (1, 7, 5), "scripts get the node that they ask");
     // These client identifiers exceed the size limit of one response between nodes.
-    let long = |number: usize| nodes[1].client(&Connect::v5(&format!("{number:02}{}", "x".repeat(60_000))));
+    let long = |number: usize| nodes[1].connect_client(&Connect::v5(&format!("{number:02}{}", "x".repeat(60_000))));
     let _long: Vec<_> = (0..75).map(long).collect();
     let page = get_json(&nodes[0], "/api/v1/clients?nodes=all");
     assert!(page["missing"].as_array().unwrap().is_empty() && page["next"].is_string(), "{}", page["missing"]);
@@ -72,14 +72,14 @@ fn topics_and_their_receivers_are_aggregated_across_nodes() {
 #[test]
 fn incomplete_results_name_the_dead_node_and_charts_keep_its_history() {
     let [one, _two, mut three] = start_cluster();
-    let clients: Vec<_> = (0..4).map(|number| three.client(&Connect::v5(&format!("c{number}")))).collect();
+    let clients: Vec<_> = (0..4).map(|number| three.connect_client(&Connect::v5(&format!("c{number}")))).collect();
     let has_history = |node: &Node| {
         get_json(node, "/api/v1/history")["series"]["connected"].as_array().is_some_and(|all| all.contains(&4.0.into()))
     };
     wait_until("they are in the charts", CLUSTER_TIMEOUT, || has_history(&one));
     three.kill();
     drop(clients);
-    one.wait_status("n3 down", |seen| node_entry(seen, "n3")["up"] == false);
+    one.wait_for_status("n3 down", |seen| node_entry(seen, "n3")["up"] == false);
     assert!(has_history(&one));
     for (arguments, code) in [
         (&["clients", "list"][..], 0),
@@ -100,15 +100,15 @@ fn incomplete_results_name_the_dead_node_and_charts_keep_its_history() {
 #[test]
 fn presence_topics_remain_until_all_nodes_disable_presence() {
     let mut nodes = start_cluster_with_presence();
-    let _lamp = nodes[0].client(&Connect::v5("lamp"));
+    let _lamp = nodes[0].connect_client(&Connect::v5("lamp"));
     let topics = |node: &Node| ctl(node, &["--json", "retained", "list", "$SYS/broker/connection/client/#"]);
     wait_until("the presence message is retained", CLUSTER_TIMEOUT, || topics(&nodes[0]).contains("lamp/state"));
     for at in [2, 1, 0] {
         assert!(topics(&nodes[0]).contains("lamp/state"));
         nodes[at].kill();
-        nodes[at].presence = false;
+        nodes[at].publishes_presence = false;
         nodes[at].launch();
-        nodes[at].wait_formed(3);
+        nodes[at].wait_until_formed(3);
         wait_until("the status reports the differing setting", CLUSTER_TIMEOUT, || {
             at == 0 || ctl(&nodes[0], &["status", "--figures"]).contains("sys.presence is enabled on")
         });

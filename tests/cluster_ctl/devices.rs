@@ -25,10 +25,10 @@ fn read_field_in_pages(node: &Node, path: &str, field: &str) -> Vec<Value> {
 #[test]
 fn a_silent_client_is_found_from_any_node() {
     let nodes = start_cluster();
-    let mut silent = nodes[2].client(&Connect::v311("Freezer-7").user("kitchen", None));
+    let mut silent = nodes[2].connect_client(&Connect::v311("Freezer-7").user("kitchen", None));
     silent.publish("freezer/7", "-18", 1);
-    let _reader = nodes[1].client(&Connect::v5("reader"));
-    let mut busy = [0, 1].map(|at| nodes[at].client(&Connect::v5(&format!("busy-{at}"))));
+    let _reader = nodes[1].connect_client(&Connect::v5("reader"));
+    let mut busy = [0, 1].map(|at| nodes[at].connect_client(&Connect::v5(&format!("busy-{at}"))));
     let ids =
         |query: &str| json!(read_field_in_pages(&nodes[0], &format!("/api/v1/clients?nodes=all&{query}"), "client_id"));
     wait_until("only the clients without messages are silent", CLUSTER_TIMEOUT, || {
@@ -56,7 +56,7 @@ fn a_silent_client_is_found_from_any_node() {
 
     // A device that only reconnects is still silent.
     silent.disconnect();
-    let _again = nodes[2].client(&Connect::v311("Freezer-7").user("kitchen", None));
+    let _again = nodes[2].connect_client(&Connect::v311("Freezer-7").user("kitchen", None));
     assert_eq!(get_json(&nodes[2], "/api/v1/clients/Freezer-7")["last_message_at"], last);
 }
 
@@ -72,8 +72,8 @@ fn a_disconnected_client_is_listed_once_until_it_returns() {
             list["total"] == rows.len() && json!(rows) == expected
         });
     };
-    two.client(&Connect::v5("")).disconnect();
-    let mut sensor = two.client(&Connect::v311("sensor"));
+    two.connect_client(&Connect::v5("")).disconnect();
+    let mut sensor = two.connect_client(&Connect::v311("sensor"));
     sensor.publish("hall/temp", "21", 1);
     drop(sensor);
     expect(json!([["sensor", "n2"]]));
@@ -84,13 +84,13 @@ fn a_disconnected_client_is_listed_once_until_it_returns() {
     assert!(ctl(&three, &["explain", "sensor"]).contains("n2: The client published its last message at"));
     assert!(!ctl(&three, &["clients", "disconnected", "--search", "other"]).contains("sensor"));
 
-    let sensor = one.client(&Connect::v311("sensor"));
+    let sensor = one.connect_client(&Connect::v311("sensor"));
     expect(json!([]));
     sensor.disconnect();
     expect(json!([["sensor", "n1"]]));
 
-    let _clients =
-        [Connect::v5("clean"), Connect::v5("kept").clean(false).expiry(300)].map(|connect| three.client(&connect));
+    let _clients = [Connect::v5("clean"), Connect::v5("kept").clean(false).expiry(300)]
+        .map(|connect| three.connect_client(&connect));
     three.kill();
     expect(json!([["clean", "n3"], ["kept", "n3"], ["sensor", "n1"]]));
     assert_eq!(field_of_each(&listed()["items"], "persistent"), [false, true, false]);
@@ -105,7 +105,7 @@ fn counts_totals_lists_and_commands_agree() {
         .map(|number| {
             let connect = Connect::v5(&format!("device-{number}"));
             let mut client =
-                nodes[number % 3].client(&if number < 4 { connect.clean(false).expiry(300) } else { connect });
+                nodes[number % 3].connect_client(&if number < 4 { connect.clean(false).expiry(300) } else { connect });
             client.subscribe(&format!("to/{number}"), 1);
             client.subscribe("$share/g/jobs", 1);
             client.retain(&format!("state/{}", number % 7), "on", 1);
@@ -115,7 +115,7 @@ fn counts_totals_lists_and_commands_agree() {
     clients.remove(0).disconnect();
     // No client acknowledges these messages.
     for topic in ["to/0", "jobs", "jobs"] {
-        nodes[1].client(&Connect::v5("publisher")).publish(topic, "x", 1);
+        nodes[1].connect_client(&Connect::v5("publisher")).publish(topic, "x", 1);
     }
     let expected = json!({
         "clients": 8, "sessions": 4, "subscriptions": 18, "retained": 7, "missing": [],
@@ -152,7 +152,7 @@ fn counts_totals_lists_and_commands_agree() {
 fn the_tree_combines_retained_topics_with_the_traffic_of_all_nodes() {
     let nodes = start_cluster();
     let tree = |query: &str| get_json(&nodes[0], &format!("/api/v1/topic-tree?{query}"))["items"].take();
-    let mut publishers = [1, 2].map(|at| nodes[at].client(&Connect::v5(&format!("publisher-{at}"))));
+    let mut publishers = [1, 2].map(|at| nodes[at].connect_client(&Connect::v5(&format!("publisher-{at}"))));
     for topic in ["hall", "hall/a", "hall/c/x", "hall/e", "hall b", "yard/a"] {
         publishers[0].retain(topic, "stored", 1);
     }
@@ -185,7 +185,7 @@ fn the_history_of_a_topic_has_each_message_of_each_node_once() {
     let history = |topic: &str, cursor: &str| get_json(&nodes[0], &format!("/api/v1/topic-history/{topic}?{cursor}"));
     let text =
         |message: &Value| String::from_utf8(STANDARD.decode(message["payload_base64"].as_str().unwrap()).unwrap());
-    let mut publishers = [0, 1, 2].map(|at| nodes[at].client(&Connect::v5(&format!("publisher-{at}"))));
+    let mut publishers = [0, 1, 2].map(|at| nodes[at].connect_client(&Connect::v5(&format!("publisher-{at}"))));
     publishers[0].retain("hall/temp", "before", 1);
     let mut page = history("hall%2Ftemp", "");
     assert_eq!((text(&page["retained"]).unwrap().as_str(), &page["messages"]), ("before", &json!([])));
@@ -202,7 +202,7 @@ fn the_history_of_a_topic_has_each_message_of_each_node_once() {
     }
     assert_eq!(history("hall%2Ftemp", "")["messages"].as_array().unwrap().len(), 9);
 
-    // A metric with the alias 7 and the integer value 21.
+    // This is a Sparkplug metric with the alias 7 and the integer value 21.
     let payload = [0x12, 0x04, 0x10, 0x07, 0x50, 0x15];
     for (topic, decoded) in
         [("spBv1.0/g/NDATA/n", json!(r#"{"metrics":[{"alias":7,"value":21}]}"#)), ("g/NDATA/n", Value::Null)]

@@ -17,10 +17,10 @@ use support::wire::{Packet, Prop};
 use support::{Connect, wait_until};
 
 /// The identifier of the Server Reference property.
-const SERVER_REFERENCE: u8 = 0x1c;
+const SERVER_REFERENCE_PROPERTY: u8 = 0x1c;
 
 fn server_reference(props: &[Prop]) -> String {
-    let found = props.iter().find(|prop| prop.0 == SERVER_REFERENCE);
+    let found = props.iter().find(|prop| prop.0 == SERVER_REFERENCE_PROPERTY);
     found.map(|prop| format!("{:?}", prop.1)).unwrap_or_default()
 }
 
@@ -28,19 +28,19 @@ fn server_reference(props: &[Prop]) -> String {
 #[test]
 fn a_node_can_be_drained_resumed_and_removed() {
     let [one, two, mut three] = start_cluster();
-    let seen = one.status();
+    let seen = one.cluster_status();
     assert_eq!((seen["replicas"].as_u64(), seen["state"].as_str()), (Some(3), Some("active")), "{seen}");
     assert_eq!(node_entry(&seen, "n2")["clients"], format!("127.0.0.1:{}", two.mqtt_port));
-    let table = one.ctl(&["status"]);
+    let table = one.cluster_ctl(&["status"]);
     assert!(table.contains("STAGE") && table.contains("n3") && table.contains("control_leader"), "{table}");
     wait_until("the node's listeners are open", CLUSTER_TIMEOUT, || one.run(&["health"]).status.success());
 
-    let mut kept = three.client(&Connect::v5("kept").clean(false).expiry(300));
+    let mut kept = three.connect_client(&Connect::v5("kept").clean(false).expiry(300));
     kept.subscribe("a/#", 1);
-    let mut old = three.client(&Connect::v311("old"));
+    let mut old = three.connect_client(&Connect::v311("old"));
     old.subscribe("b", 0);
-    assert!(one.ctl_fails(&["leave", "n3"], 1).contains("node n3 is not drained"));
-    let reported = one.ctl(&["drain", "n3"]);
+    assert!(one.cluster_ctl_failing(&["leave", "n3"], 1).contains("node n3 is not drained"));
+    let reported = one.cluster_ctl(&["drain", "n3"]);
     assert!(reported.contains("each shard has one voter"), "{reported}");
     let disconnect = kept.expect_closed_within(CLUSTER_TIMEOUT).pop();
     let Some(Packet::Disconnect { code: 0x9c, props }) = disconnect else { panic!("{disconnect:?}") };
@@ -56,44 +56,44 @@ fn a_node_can_be_drained_resumed_and_removed() {
     assert_eq!(refused.expect_closed(), []);
     let unready = stdout_and_stderr(&three.run(&["health"]));
     assert!(unready.contains("being drained"), "{unready}");
-    one.ctl(&["drain", "n3", "--wait"]);
-    let drained = one.status();
+    one.cluster_ctl(&["drain", "n3", "--wait"]);
+    let drained = one.cluster_status();
     let n3 = node_entry(&drained, "n3");
     assert_eq!((&n3["leads"], &n3["votes"], &n3["stage"]), (&0.into(), &0.into(), &"draining".into()), "{drained}");
 
     // Messages published in the meantime are available at every node.
-    one.client(&Connect::v5("publisher")).publish("a/1", "meanwhile", 1);
-    let mut kept = two.client(&Connect::v5("kept").clean(false).expiry(300));
+    one.connect_client(&Connect::v5("publisher")).publish("a/1", "meanwhile", 1);
+    let mut kept = two.connect_client(&Connect::v5("kept").clean(false).expiry(300));
     assert!(kept.resumed());
     kept.expect_payload("meanwhile");
 
-    two.ctl(&["resume", &three.address()]);
-    one.wait_formed(3);
+    two.cluster_ctl(&["resume", &three.cluster_address()]);
+    one.wait_until_formed(3);
     wait_until("the node is ready again", CLUSTER_TIMEOUT, || three.run(&["health"]).status.success());
-    three.client(&Connect::v5("again")).publish("a/2", "again", 1);
+    three.connect_client(&Connect::v5("again")).publish("a/2", "again", 1);
     kept.expect_payload("again");
 
-    let mut last = three.client(&Connect::v5("last"));
-    three.ctl(&["drain", "n3", "--wait"]);
+    let mut last = three.connect_client(&Connect::v5("last"));
+    three.cluster_ctl(&["drain", "n3", "--wait"]);
     assert!(matches!(last.recv(), Packet::Disconnect { code: 0x9c, .. }), "it is told before the command returns");
     // Another node may learn a moment later that the drain is complete.
-    one.wait_status("the advice to remove it", |seen| {
+    one.wait_for_status("the advice to remove it", |seen| {
         seen["advice"][0].as_str().is_some_and(|advice| advice.contains("cluster leave"))
     });
-    one.ctl(&["leave", "n3"]);
-    one.wait_formed(2);
+    one.cluster_ctl(&["leave", "n3"]);
+    one.wait_until_formed(2);
     wait_until("the node that has left ends", CLUSTER_TIMEOUT, || three.has_exited());
     let id = node_entry(&drained, "n3")["id"].as_str().unwrap();
-    assert!(one.ctl_fails(&["drain", id], 5).contains("has left"));
-    assert_eq!(one.ctl_fails(&["drain", "n3"], 5).lines().count(), 1);
+    assert!(one.cluster_ctl_failing(&["drain", id], 5).contains("has left"));
+    assert_eq!(one.cluster_ctl_failing(&["drain", "n3"], 5).lines().count(), 1);
 }
 
 /// Clients are disconnected at 100 per second, which takes longer than moving the node's votes.
 #[test]
 fn a_node_does_not_leave_before_its_clients() {
     let [one, _two, three] = start_cluster();
-    let clients: Vec<_> = (0..300).map(|number| three.client(&Connect::v5(&format!("c{number}")))).collect();
-    one.ctl(&["drain", "n3"]);
+    let clients: Vec<_> = (0..300).map(|number| three.connect_client(&Connect::v5(&format!("c{number}")))).collect();
+    one.cluster_ctl(&["drain", "n3"]);
     wait_until("the node can leave", CLUSTER_TIMEOUT, || one.run(&["ctl", "cluster", "leave", "n3"]).status.success());
     for mut client in clients {
         let last = client.recv();
@@ -106,40 +106,40 @@ fn a_node_does_not_leave_before_its_clients() {
 #[test]
 fn a_node_with_a_lost_disk_is_replaced() {
     let [mut one, two, mut three] = start_cluster();
-    let mut kept = two.client(&Connect::v5("kept").clean(false).expiry(300));
+    let mut kept = two.connect_client(&Connect::v5("kept").clean(false).expiry(300));
     kept.subscribe("a/#", 1);
-    one.ctl_fails(&["replace", "n3"], 1);
-    let before = node_entry(&one.status(), "n3")["id"].clone();
+    one.cluster_ctl_failing(&["replace", "n3"], 1);
+    let before = node_entry(&one.cluster_status(), "n3")["id"].clone();
     three.lose_disk();
     // For a moment, the other node may still report n3 as reachable.
     let is_down = |advice: &str| advice.starts_with("n3 is down: start it");
-    let seen = one.wait_status("n3 down", |seen| seen["advice"][0].as_str().is_some_and(is_down));
+    let seen = one.wait_for_status("n3 down", |seen| seen["advice"][0].as_str().is_some_and(is_down));
     assert_eq!(node_entry(&seen, "n3")["up"], false);
     assert!(
         node_entry(&seen, "n3")["last_seen"].is_string()
             && !seen["shards_missing_replicas"].as_array().unwrap().is_empty()
     );
     three.launch();
-    let waits = three.wait_status("why it is not let in", |seen| {
+    let waits = three.wait_for_status("why it is not let in", |seen| {
         seen["waiting_for"].as_str().is_some_and(|why| why.contains("ctl cluster replace"))
     });
     assert_eq!(waits["state"], "waiting");
-    two.ctl(&["replace", "n3"]);
-    let formed = one.wait_formed(3);
+    two.cluster_ctl(&["replace", "n3"]);
+    let formed = one.wait_until_formed(3);
     assert_ne!(node_entry(&formed, "n3")["id"], before, "{formed}");
     // Ask every node, because a membership change that only the leader has is not committed yet.
     for observer in [&one, &two, &three] {
-        observer.wait_status("that it votes", |seen| {
+        observer.wait_for_status("that it votes", |seen| {
             node_entry(seen, "n3")["votes"] == seen["shards"] && node_entry(seen, "n3")["control"] != "follower"
         });
     }
 
     // The new node is a full replacement: the cluster works without one of the others.
-    one.client(&Connect::v5("publisher")).publish("a/1", "kept", 1);
+    one.connect_client(&Connect::v5("publisher")).publish("a/1", "kept", 1);
     kept.expect_payload("kept");
     one.kill();
-    three.wait_formed(2);
-    three.client(&Connect::v5("publisher")).publish("a/2", "by two", 1);
+    three.wait_until_formed(2);
+    three.connect_client(&Connect::v5("publisher")).publish("a/2", "by two", 1);
     kept.expect_payload("by two");
 }
 
@@ -151,34 +151,34 @@ fn form_and_join_commands_build_a_cluster() {
     first.launch();
     second.launch();
     for node in [&first, &second] {
-        let waits = node.wait_status("that it waits", |seen| seen["state"] == "waiting");
+        let waits = node.wait_for_status("that it waits", |seen| seen["state"] == "waiting");
         assert!(waits["waiting_for"].as_str().unwrap().contains("to be told"), "{waits}");
         assert!(!node.run(&["health"]).status.success());
     }
-    first.ctl_fails(&["drain", "first"], 1);
-    first.ctl_fails(&["join", "nowhere"], 1);
-    first.ctl(&["form"]);
-    first.wait_formed(1);
-    first.ctl_fails(&["form"], 1);
-    first.ctl_fails(&["drain", "first"], 1);
-    let mut kept = first.client(&Connect::v5("kept").clean(false).expiry(300));
+    first.cluster_ctl_failing(&["drain", "first"], 1);
+    first.cluster_ctl_failing(&["join", "nowhere"], 1);
+    first.cluster_ctl(&["form"]);
+    first.wait_until_formed(1);
+    first.cluster_ctl_failing(&["form"], 1);
+    first.cluster_ctl_failing(&["drain", "first"], 1);
+    let mut kept = first.connect_client(&Connect::v5("kept").clean(false).expiry(300));
     kept.subscribe("a", 1);
-    second.ctl(&["join", &first.address()]);
-    let seen = second.wait_formed(2);
-    assert_eq!(seen["cluster"], first.status()["cluster"]);
-    second.client(&Connect::v5("publisher")).publish("a", "over there", 1);
+    second.cluster_ctl(&["join", &first.cluster_address()]);
+    let seen = second.wait_until_formed(2);
+    assert_eq!(seen["cluster"], first.cluster_status()["cluster"]);
+    second.connect_client(&Connect::v5("publisher")).publish("a", "over there", 1);
     kept.expect_payload("over there");
-    second.ctl_fails(&["join", &first.address()], 1);
+    second.cluster_ctl_failing(&["join", &first.cluster_address()], 1);
 }
 
 /// Any node can show and explain a client of another node.
 #[test]
 fn a_client_can_be_found_from_any_node() {
     let [one, two, _three] = start_cluster();
-    let mut kept = one.client(&Connect::v5("kept").clean(false).expiry(300));
+    let mut kept = one.connect_client(&Connect::v5("kept").clean(false).expiry(300));
     kept.subscribe("a", 1);
-    let _brief = one.client(&Connect::v5("brief"));
-    two.client(&Connect::v5("away").clean(false).expiry(300)).disconnect();
+    let _brief = one.connect_client(&Connect::v5("brief"));
+    two.connect_client(&Connect::v5("away").clean(false).expiry(300)).disconnect();
     for client in ["kept", "brief"] {
         wait_until("the client is shown with its node", CLUSTER_TIMEOUT, || {
             let shown = two.run(&["ctl", "--json", "clients", "show", client]);
@@ -195,9 +195,9 @@ fn a_client_can_be_found_from_any_node() {
     let all = stdout_and_stderr(&two.run(&["ctl", "clients", "list"]));
     assert!(all.contains("kept") && all.contains("brief") && all.contains("n1"), "{all}");
     assert!(stdout_and_stderr(&one.run(&["ctl", "clients", "show", "nobody"])).contains("no such client"));
-    // The total includes the two subscribers.
+    // The total number of clients includes these two subscribers.
     let mut readers = [&one, &two].map(|node| {
-        let mut client = node.client(&Connect::v5(&format!("looks at {}", node.mqtt_port)));
+        let mut client = node.connect_client(&Connect::v5(&format!("looks at {}", node.mqtt_port)));
         client.subscribe("$SYS/broker/clients/total", 0);
         client
     });
@@ -210,9 +210,9 @@ fn any_node_reports_the_problems_of_the_whole_cluster() {
     let [one, two, mut three] = start_cluster();
     let status = |node: &Node| stdout_and_stderr(&node.run(&["ctl", "status"]));
     wait_until("all is well", CLUSTER_TIMEOUT, || status(&one).starts_with("All is well: 3 nodes"));
-    let mut remote_client = two.client(&Connect::v5("far"));
+    let mut remote_client = two.connect_client(&Connect::v5("far"));
     remote_client.subscribe("b/#", 1);
-    assert_eq!(one.client(&Connect::v5("publisher")).publish("b/1", "x", 1), 0);
+    assert_eq!(one.connect_client(&Connect::v5("publisher")).publish("b/1", "x", 1), 0);
     wait_until("the last publisher is reported", CLUSTER_TIMEOUT, || {
         let reported = stdout_and_stderr(&two.run(&["ctl", "explain", "b/1"]));
         reported.contains("publisher published last") && reported.contains("far receives this topic")
@@ -222,7 +222,7 @@ fn any_node_reports_the_problems_of_the_whole_cluster() {
     remote_client.expect_publish();
     remote_client.expect_disconnect(&[0x98]);
 
-    let _robot = three.client(&Connect::v5("robot").persistent());
+    let _robot = three.connect_client(&Connect::v5("robot").persistent());
     three.kill();
     wait_until("the cause of the disconnection is reported", CLUSTER_TIMEOUT, || {
         stdout_and_stderr(&one.run(&["ctl", "explain", "robot"])).contains("ended: its node n3 failed")
@@ -248,14 +248,14 @@ fn any_node_reports_the_problems_of_the_whole_cluster() {
 fn client_presence_is_correct_on_every_node() {
     let [one, two, mut three] = start_cluster_with_presence();
     let state = |id: &str| format!("$SYS/broker/connection/client/{id}/state");
-    let mut watcher = one.client(&Connect::v5("watcher"));
+    let mut watcher = one.connect_client(&Connect::v5("watcher"));
     watcher.subscribe(&state("lamp"), 1);
-    let mut lamp = two.client(&Connect::v5("lamp"));
+    let mut lamp = two.connect_client(&Connect::v5("lamp"));
     watcher.expect_payload("1");
-    let moved = three.client(&Connect::v5("lamp"));
+    let moved = three.connect_client(&Connect::v5("lamp"));
     lamp.expect_closed_within(CLUSTER_TIMEOUT);
     let shown = |node: &Node| {
-        let mut late = node.client(&Connect::v5("late"));
+        let mut late = node.connect_client(&Connect::v5("late"));
         late.subscribe(&state("lamp"), 1);
         late.expect_publish().text()
     };
@@ -267,7 +267,7 @@ fn client_presence_is_correct_on_every_node() {
     wait_until("the client is shown as offline after its node fails", CLUSTER_TIMEOUT, || {
         shown(&one) == "0" && shown(&two) == "0"
     });
-    let _lamp = two.client(&Connect::v5("lamp"));
+    let _lamp = two.connect_client(&Connect::v5("lamp"));
     wait_until("the client is shown as online again", CLUSTER_TIMEOUT, || shown(&one) == "1" && shown(&two) == "1");
 }
 
@@ -288,14 +288,14 @@ fn log_positions(node: &Node) -> Vec<(u64, u64)> {
 #[test]
 fn a_single_remaining_node_can_recover_the_cluster() {
     let [mut one, mut two, mut three] = start_cluster();
-    let mut kept = one.client(&Connect::v5("kept").clean(false).expiry(300));
+    let mut kept = one.connect_client(&Connect::v5("kept").clean(false).expiry(300));
     kept.subscribe("a/#", 1);
-    let mut publisher = one.client(&Connect::v5("publisher"));
+    let mut publisher = one.connect_client(&Connect::v5("publisher"));
     kept.disconnect();
     three.kill();
     assert_eq!(publisher.publish("a/1", "waits", 1), 0);
     publisher.retain("r", "stays", 1);
-    let before = one.status();
+    let before = one.cluster_status();
     let locked = one.run(&["store", "recover", "--i-may-lose-acknowledged-messages"]);
     assert_eq!(locked.status.code(), Some(4), "{}", stdout_and_stderr(&locked));
     [&mut one, &mut two].into_iter().for_each(Node::kill);
@@ -319,12 +319,12 @@ fn a_single_remaining_node_can_recover_the_cluster() {
         stdout_and_stderr(&done)
     );
     one.launch();
-    let after = one.wait_formed(1);
+    let after = one.wait_until_formed(1);
     assert_ne!(after["cluster"], before["cluster"]);
     // This part of the cluster ID is unchanged, so bridges keep their client identifiers.
     let bridge_id_part = |seen: &serde_json::Value| seen["cluster"].as_str().unwrap()[16..24].to_owned();
     assert_eq!(bridge_id_part(&after), bridge_id_part(&before));
-    let mut kept = one.client(&Connect::v5("kept").clean(false).expiry(300));
+    let mut kept = one.connect_client(&Connect::v5("kept").clean(false).expiry(300));
     assert!(kept.resumed());
     kept.expect_payload("waits");
     kept.subscribe("r", 1);
@@ -333,12 +333,12 @@ fn a_single_remaining_node_can_recover_the_cluster() {
     // A removed node is rejected and changes nothing. It can join again with an empty data directory.
     two.launch();
     std::thread::sleep(std::time::Duration::from_secs(3));
-    assert_eq!(two.status()["in_touch"], false);
-    assert_eq!(one.status()["nodes"].as_array().map(Vec::len), Some(1));
+    assert_eq!(two.cluster_status()["in_touch"], false);
+    assert_eq!(one.cluster_status()["nodes"].as_array().map(Vec::len), Some(1));
     two.lose_disk();
     two.launch();
-    one.wait_formed(2);
-    two.client(&Connect::v5("publisher")).publish("a/2", "together", 1);
+    one.wait_until_formed(2);
+    two.connect_client(&Connect::v5("publisher")).publish("a/2", "together", 1);
     kept.expect_payload("together");
 }
 
@@ -356,11 +356,11 @@ fn a_reload_loads_new_certificates() {
         assert!(reload.status.success(), "{}", stdout_and_stderr(&reload));
     }
     three.launch();
-    three.wait_formed(3);
-    // A node that waits for the others has no listener yet, and says so.
+    three.wait_until_formed(3);
+    // A node that waits for its peers has no listener yet, and reports that when asked to reload.
     let mut alone = Node::new("alone", free_port(), &[]);
     alone.launch();
-    alone.wait_status("that it waits", |seen| seen["state"] == "waiting");
+    alone.wait_for_status("that it waits", |seen| seen["state"] == "waiting");
     let early = alone.run(&["ctl", "reload"]);
     assert!(
         !early.status.success() && stdout_and_stderr(&early).contains("is not accepting clients yet"),
@@ -386,11 +386,11 @@ fn a_new_node_joins_with_a_certificate_from_the_existing_ca() {
         std::fs::copy(directory.path().join(from), other_directory.path().join(to)).unwrap();
     }
     let mut four = Node::new("n4", free_port(), &[]);
-    four.certificates = Some(other_directory.path().to_owned());
+    four.certificate_directory = Some(other_directory.path().to_owned());
     four.launch();
     wait_until("the join command succeeds", CLUSTER_TIMEOUT, || {
-        four.run(&["ctl", "cluster", "join", &one.address()]).status.success()
+        four.run(&["ctl", "cluster", "join", &one.cluster_address()]).status.success()
     });
-    four.wait_formed(4);
+    four.wait_until_formed(4);
     drop((two, three));
 }

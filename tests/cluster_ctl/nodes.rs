@@ -15,14 +15,14 @@ pub(crate) const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) mqtt_port: u16,
-    pub(crate) listen_port: u16,
+    pub(crate) cluster_listen_port: u16,
     directory: tempfile::TempDir,
     child: Option<Child>,
-    nodes: Vec<u16>,
+    initial_member_ports: Vec<u16>,
     /// The directory with the certificates, if TLS is used.
-    pub(crate) certificates: Option<PathBuf>,
+    pub(crate) certificate_directory: Option<PathBuf>,
     /// Whether the presence of clients is published.
-    pub(crate) presence: bool,
+    pub(crate) publishes_presence: bool,
 }
 
 impl Node {
@@ -32,20 +32,20 @@ impl Node {
         Self {
             name: name.to_owned(),
             mqtt_port: free_port(),
-            listen_port,
+            cluster_listen_port: listen_port,
             directory,
             child: None,
-            nodes: nodes.to_vec(),
-            certificates: None,
-            presence: false,
+            initial_member_ports: nodes.to_vec(),
+            certificate_directory: None,
+            publishes_presence: false,
         }
     }
 
-    pub(crate) fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.listen_port)
+    pub(crate) fn cluster_address(&self) -> String {
+        format!("127.0.0.1:{}", self.cluster_listen_port)
     }
 
-    pub(crate) fn data(&self) -> PathBuf {
+    pub(crate) fn data_directory(&self) -> PathBuf {
         self.directory.path().join("data")
     }
 
@@ -54,7 +54,7 @@ impl Node {
     }
 
     fn security_config(&self) -> String {
-        let Some(directory) = &self.certificates else { return "insecure = true\n".to_owned() };
+        let Some(directory) = &self.certificate_directory else { return "insecure = true\n".to_owned() };
         let file = |name: &str| directory.join(name).display().to_string();
         let [ca, certificate, key] = ["cluster-ca.pem", "localhost.pem", "localhost.key"].map(file);
         format!("ca = {ca:?}\ncertificate = {certificate:?}\nkey = {key:?}\n")
@@ -62,15 +62,15 @@ impl Node {
 
     /// Starts the process and does not wait.
     pub(crate) fn launch(&mut self) {
-        let nodes: Vec<String> = self.nodes.iter().map(|port| format!("\"127.0.0.1:{port}\"")).collect();
+        let nodes: Vec<String> = self.initial_member_ports.iter().map(|port| format!("\"127.0.0.1:{port}\"")).collect();
         let config = format!(
             "[node]\ndata = {:?}\n[store]\nsegment_size = \"8MiB\"\n[listeners.mqtt]\naddress = \"127.0.0.1:{}\"\n\
              anonymous = true\n[admin]\naddress = \"off\"\n[sys]\ninterval = \"1s\"\npresence = {}\n[cluster]\nlisten = \"{}\"\n\
              drain_delay = \"1s\"\nnodes = [{}]\nname = \"{}\"\nclients = \"127.0.0.1:{}\"\n{}",
-            self.data(),
+            self.data_directory(),
             self.mqtt_port,
-            self.presence,
-            self.address(),
+            self.publishes_presence,
+            self.cluster_address(),
             nodes.join(", "),
             self.name,
             self.mqtt_port,
@@ -105,7 +105,7 @@ impl Node {
     /// Kills the node and deletes its data directory, as if the disk were replaced.
     pub(crate) fn lose_disk(&mut self) {
         self.kill();
-        fs::remove_dir_all(self.data()).expect("remove the data");
+        fs::remove_dir_all(self.data_directory()).expect("remove the data");
     }
 
     /// Generates certificates in `directory`, with the existing CA or a new one.
@@ -118,12 +118,17 @@ impl Node {
 
     /// Runs `nightjar …` with the node's data directory.
     pub(crate) fn run(&self, arguments: &[&str]) -> Output {
-        Command::new(program()).args(arguments).arg("--data").arg(self.data()).output().expect("run a command")
+        Command::new(program())
+            .args(arguments)
+            .arg("--data")
+            .arg(self.data_directory())
+            .output()
+            .expect("run a command")
     }
 
     /// Runs `nightjar ctl cluster …`, which must succeed.
     #[track_caller]
-    pub(crate) fn ctl(&self, arguments: &[&str]) -> String {
+    pub(crate) fn cluster_ctl(&self, arguments: &[&str]) -> String {
         let output = self.run(&[&["ctl", "cluster"], arguments].concat());
         assert!(output.status.success(), "{arguments:?}: {}", stdout_and_stderr(&output));
         stdout_and_stderr(&output)
@@ -131,14 +136,14 @@ impl Node {
 
     /// Runs `nightjar ctl cluster …`, which must fail with this exit code.
     #[track_caller]
-    pub(crate) fn ctl_fails(&self, arguments: &[&str], code: i32) -> String {
+    pub(crate) fn cluster_ctl_failing(&self, arguments: &[&str], code: i32) -> String {
         let output = self.run(&[&["ctl", "cluster"], arguments].concat());
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", stdout_and_stderr(&output));
         stdout_and_stderr(&output)
     }
 
     /// The cluster status according to this node, or null if the node does not answer.
-    pub(crate) fn status(&self) -> Value {
+    pub(crate) fn cluster_status(&self) -> Value {
         let output = self.run(&["ctl", "--json", "cluster", "status"]);
         serde_json::from_slice(&output.stdout).unwrap_or(Value::Null)
     }
@@ -146,7 +151,8 @@ impl Node {
     /// The alerts from the admin API. `ctl status` prints their text, but not their kind.
     pub(crate) fn alerts(&self) -> Vec<Value> {
         let mut curl = Command::new("curl");
-        curl.args(["-sS", "http://localhost/api/v1/alerts", "--unix-socket"]).arg(self.data().join("admin.sock"));
+        curl.args(["-sS", "http://localhost/api/v1/alerts", "--unix-socket"])
+            .arg(self.data_directory().join("admin.sock"));
         let output = curl.output().expect("run curl");
         let answer: Value =
             serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", stdout_and_stderr(&output)));
@@ -155,10 +161,10 @@ impl Node {
 
     /// Waits until this node's cluster status satisfies `expected`, and returns that status.
     #[track_caller]
-    pub(crate) fn wait_status(&self, what: &str, expected: impl Fn(&Value) -> bool) -> Value {
+    pub(crate) fn wait_for_status(&self, what: &str, expected: impl Fn(&Value) -> bool) -> Value {
         let mut seen = Value::Null;
         wait_until(&format!("{} sees {what}", self.name), CLUSTER_TIMEOUT, || {
-            seen = self.status();
+            seen = self.cluster_status();
             expected(&seen)
         });
         seen
@@ -166,8 +172,8 @@ impl Node {
 
     /// Waits until the node has a quorum and this many nodes are up.
     #[track_caller]
-    pub(crate) fn wait_formed(&self, count: usize) -> Value {
-        self.wait_status(&format!("{count} nodes"), |seen| {
+    pub(crate) fn wait_until_formed(&self, count: usize) -> Value {
+        self.wait_for_status(&format!("{count} nodes"), |seen| {
             let up = |node: &&Value| node["up"] == true && node["stage"] == "active";
             let nodes = seen["nodes"].as_array().map_or(&[][..], Vec::as_slice);
             let led: u64 = nodes.iter().filter_map(|node| node["leads"].as_u64()).sum();
@@ -177,7 +183,7 @@ impl Node {
 
     /// Connects as soon as the node accepts the client.
     #[track_caller]
-    pub(crate) fn client(&self, connect: &Connect) -> Client {
+    pub(crate) fn connect_client(&self, connect: &Connect) -> Client {
         let mut client = None;
         wait_until(&format!("{} takes a client", self.name), CLUSTER_TIMEOUT, || {
             client = connect.try_open(self.mqtt_port, Duration::from_secs(10));
@@ -219,13 +225,13 @@ pub(crate) fn start_cluster() -> [Node; 3] {
 /// Starts three nodes that publish the presence of their clients.
 #[track_caller]
 pub(crate) fn start_cluster_with_presence() -> [Node; 3] {
-    start_three_nodes(|node| node.presence = true)
+    start_three_nodes(|node| node.publishes_presence = true)
 }
 
 /// Starts three nodes with the certificates in this directory.
 #[track_caller]
 pub(crate) fn start_cluster_with_certificates(certificates: Option<&Path>) -> [Node; 3] {
-    start_three_nodes(|node| node.certificates = certificates.map(Path::to_owned))
+    start_three_nodes(|node| node.certificate_directory = certificates.map(Path::to_owned))
 }
 
 #[track_caller]
@@ -235,7 +241,7 @@ fn start_three_nodes(change: impl Fn(&mut Node)) -> [Node; 3] {
     nodes.iter_mut().for_each(change);
     nodes.iter_mut().for_each(Node::launch);
     for node in &nodes {
-        node.wait_formed(3);
+        node.wait_until_formed(3);
     }
     nodes
 }

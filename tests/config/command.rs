@@ -1,6 +1,6 @@
 //! The output and exit codes of the `nightjar` command.
 
-use super::Setup;
+use super::ConfigSetup;
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
@@ -35,14 +35,14 @@ fn startup_error(file: &Path) -> String {
 
 #[test]
 fn f68_missing_config_file() {
-    let setup = Setup::without_file();
-    let reported = startup_error(&setup.path());
-    assert!(reported.starts_with(&format!("{}: does not exist", setup.path().display())), "{reported}");
+    let setup = ConfigSetup::without_file();
+    let reported = startup_error(&setup.config_path());
+    assert!(reported.starts_with(&format!("{}: does not exist", setup.config_path().display())), "{reported}");
 }
 
 #[test]
 fn f68_config_file_is_a_directory() {
-    let setup = Setup::without_file();
+    let setup = ConfigSetup::without_file();
     let reported = startup_error(setup.directory.path());
     assert!(
         reported.starts_with(&format!("{}: is a directory, expected a file", setup.directory.path().display())),
@@ -52,16 +52,16 @@ fn f68_config_file_is_a_directory() {
 
 #[test]
 fn f68_missing_include() {
-    let setup = Setup::file("# a\ninclude = [\"more.toml\"]\n");
-    let reported = startup_error(&setup.path());
+    let setup = ConfigSetup::with_file("# a\ninclude = [\"more.toml\"]\n");
+    let reported = startup_error(&setup.config_path());
     let missing = setup.directory.path().join("more.toml");
     assert!(reported.contains(&format!("{}: does not exist", missing.display())), "{reported}");
 }
 
 #[test]
 fn f68_unknown_key_on_line_7() {
-    let setup = Setup::file("# a\n# b\n# c\n# d\n# e\n[store]\nshard = 16\n");
-    let reported = startup_error(&setup.path());
+    let setup = ConfigSetup::with_file("# a\n# b\n# c\n# d\n# e\n[store]\nshard = 16\n");
+    let reported = startup_error(&setup.config_path());
     assert!(
         reported.contains("nightjar.toml:7: store.shard: no such setting; did you mean store.shards?"),
         "{reported}"
@@ -70,8 +70,8 @@ fn f68_unknown_key_on_line_7() {
 
 #[test]
 fn f68_value_of_the_wrong_type() {
-    let setup = Setup::file("[store]\nshards = \"many\"\n");
-    let reported = startup_error(&setup.path());
+    let setup = ConfigSetup::with_file("[store]\nshards = \"many\"\n");
+    let reported = startup_error(&setup.config_path());
     assert!(
         reported.contains("nightjar.toml:2: store.shards: expected an integer from 1 to 1024, found \"many\""),
         "{reported}"
@@ -80,9 +80,10 @@ fn f68_value_of_the_wrong_type() {
 
 #[test]
 fn f68_two_listeners_on_one_port() {
-    let setup =
-        Setup::file("[listeners.a]\naddress = \"127.0.0.1:1883\"\n[listeners.b]\naddress = \"127.0.0.1:1883\"\n");
-    let reported = startup_error(&setup.path());
+    let setup = ConfigSetup::with_file(
+        "[listeners.a]\naddress = \"127.0.0.1:1883\"\n[listeners.b]\naddress = \"127.0.0.1:1883\"\n",
+    );
+    let reported = startup_error(&setup.config_path());
     assert!(
         reported.contains("nightjar.toml:4: listeners.b.address: 127.0.0.1:1883 is already used by listeners.a"),
         "{reported}"
@@ -91,19 +92,19 @@ fn f68_two_listeners_on_one_port() {
 
 #[test]
 fn f68_invalid_toml() {
-    let setup = Setup::file("[store]\nshards = [\n");
-    let reported = startup_error(&setup.path());
+    let setup = ConfigSetup::with_file("[store]\nshards = [\n");
+    let reported = startup_error(&setup.config_path());
     assert!(reported.contains("nightjar.toml:2: ") || reported.contains("nightjar.toml:3: "), "{reported}");
-    fs::write(setup.path(), b"[store]\nshards = \xff\n").unwrap();
-    assert!(startup_error(&setup.path()).contains("expected text in UTF-8"));
-    fs::write(setup.path(), "[store]\nshards = 1\nshards = 2\n").unwrap();
-    assert!(startup_error(&setup.path()).contains("nightjar.toml:3: "));
+    fs::write(setup.config_path(), b"[store]\nshards = \xff\n").unwrap();
+    assert!(startup_error(&setup.config_path()).contains("expected text in UTF-8"));
+    fs::write(setup.config_path(), "[store]\nshards = 1\nshards = 2\n").unwrap();
+    assert!(startup_error(&setup.config_path()).contains("nightjar.toml:3: "));
 }
 
 #[test]
 fn a_valid_config_is_reported_as_valid() {
-    let setup = Setup::file("[store]\nshards = 4\n");
-    let file = setup.path();
+    let setup = ConfigSetup::with_file("[store]\nshards = 4\n");
+    let file = setup.config_path();
     let checked = run_nightjar(&["check-config", "--config", file.to_str().unwrap()]);
     assert_eq!(checked.status.code(), Some(0), "{checked:?}");
     assert!(String::from_utf8(checked.stdout).unwrap().ends_with("no errors found\n"));
@@ -113,11 +114,11 @@ fn a_valid_config_is_reported_as_valid() {
 
 #[test]
 fn errors_in_settings_and_in_files_are_reported_together() {
-    let setup = Setup::file(
+    let setup = ConfigSetup::with_file(
         "[listeners.a]\naddress = \"127.0.0.1:1883\"\nanonymous = 3\n[listeners.tls]\naddress = \"127.0.0.1:8883\"\n\
          certificate = \"no.crt\"\nkey = \"no.key\"\n[auth]\npassword_file = \"nobody\"\n",
     );
-    let refused = startup_error(&setup.path());
+    let refused = startup_error(&setup.config_path());
     let keys = ["listeners.a.anonymous", "listeners.tls.certificate", "listeners.tls.key", "auth.password_file"];
     assert!(refused.contains("4 errors"), "{refused}");
     assert!(refused.lines().zip(keys).all(|(line, key)| line.contains(key)), "{refused}");
@@ -125,7 +126,7 @@ fn errors_in_settings_and_in_files_are_reported_together() {
 
 #[test]
 fn check_config_creates_no_data_directory() {
-    let setup = Setup::without_file();
+    let setup = ConfigSetup::without_file();
     let data = setup.directory.path().join("data");
     let checked = run_nightjar(&["check-config", "--data", data.to_str().unwrap()]);
     assert_eq!(checked.status.code(), Some(0), "{checked:?}");
@@ -134,15 +135,15 @@ fn check_config_creates_no_data_directory() {
 
 #[test]
 fn store_commands_reject_paths_without_a_store() {
-    let setup = Setup::file("");
-    for directory in [setup.directory.path().to_owned(), setup.path(), setup.directory.path().join("none")] {
+    let setup = ConfigSetup::with_file("");
+    for directory in [setup.directory.path().to_owned(), setup.config_path(), setup.directory.path().join("none")] {
         for command in ["export", "set-aside"] {
             let output = run_nightjar(&["store", command, "--data", directory.to_str().unwrap()]);
             assert_eq!(output.status.code(), Some(1), "{output:?}");
             assert!(String::from_utf8_lossy(&output.stderr).contains(directory.to_str().unwrap()), "{output:?}");
         }
     }
-    assert!(setup.path().exists());
+    assert!(setup.config_path().exists());
 }
 
 #[test]
@@ -154,7 +155,7 @@ fn a_wrong_command_line_is_exit_code_2() {
 
 #[test]
 fn the_short_flags_of_mosquitto_are_accepted() {
-    let setup = Setup::file("[store]\nshards = 4\n[listeners.public]\naddress = \"0.0.0.0:2883\"\n");
+    let setup = ConfigSetup::with_file("[store]\nshards = 4\n[listeners.public]\naddress = \"0.0.0.0:2883\"\n");
     let effective = |flags: &str| {
         let arguments = format!("check-config --effective -c nightjar.toml {flags}");
         String::from_utf8(run_with_input(setup.directory.path(), &arguments, b"").stdout).unwrap()
@@ -170,7 +171,7 @@ fn the_short_flags_of_mosquitto_are_accepted() {
 
 #[test]
 fn mosquitto_habits_get_a_one_line_hint_without_the_password() {
-    let setup = Setup::without_file();
+    let setup = ConfigSetup::without_file();
     let refused = |arguments: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
         let output =
@@ -197,7 +198,7 @@ fn mosquitto_habits_get_a_one_line_hint_without_the_password() {
         assert!(hint.contains(expected) && hint.lines().count() == 1, "{arguments}: {hint}");
         assert!(!hint.contains("hunter2"), "{arguments}: {hint}");
     }
-    assert!(super::names_in(setup.directory.path()).is_empty());
+    assert!(super::sorted_entry_names(setup.directory.path()).is_empty());
     // Misspellings still get the parser's suggestions.
     assert!(refused("passwd remov users ann").contains("'remove'"));
     assert!(refused("passwd add users ann --stdn").contains("'--stdin'"));
@@ -205,7 +206,7 @@ fn mosquitto_habits_get_a_one_line_hint_without_the_password() {
 
 #[test]
 fn certificates_and_passwords_can_be_piped() {
-    let setup = Setup::without_file();
+    let setup = ConfigSetup::without_file();
     let run = |arguments: &str, input: &[u8]| run_with_input(setup.directory.path(), arguments, input).stdout;
     run("cert dev tls", b"");
     let shown = run("cert show -", &fs::read(setup.directory.path().join("tls/server.crt")).unwrap());
@@ -216,7 +217,7 @@ fn certificates_and_passwords_can_be_piped() {
 
 #[test]
 fn a_certificate_can_be_read_from_a_socket() {
-    let setup = Setup::without_file();
+    let setup = ConfigSetup::without_file();
     run_with_input(setup.directory.path(), "cert dev tls", b"");
     let (mut ours, theirs) = std::os::unix::net::UnixStream::pair().unwrap();
     ours.write_all(&fs::read(setup.directory.path().join("tls/server.crt")).unwrap()).unwrap();
@@ -228,7 +229,7 @@ fn a_certificate_can_be_read_from_a_socket() {
 
 #[test]
 fn passwd_says_that_a_reload_is_needed() {
-    let setup = Setup::without_file();
+    let setup = ConfigSetup::without_file();
     for arguments in ["passwd add users ann --stdin", "passwd change users ann --stdin", "passwd remove users ann"] {
         let output = run_with_input(setup.directory.path(), arguments, b"secret\n");
         assert!(output.stdout.is_empty(), "{output:?}");
@@ -281,7 +282,7 @@ fn log_lines_have_a_priority_prefix_only_for_the_systemd_journal() {
     broker.wait().unwrap();
     assert!(first.starts_with("<6>") || first.starts_with("<4>"), "{first}");
 
-    // Another process's journal: every child of a service inherits the variable.
+    // Every child of a service inherits `JOURNAL_STREAM`, so the broker must ignore a value that names another stream.
     let mut broker = start("1:1".to_owned(), std::process::Stdio::piped());
     let first = BufReader::new(broker.stderr.take().unwrap()).lines().next().unwrap().unwrap();
     broker.kill().unwrap();

@@ -8,7 +8,7 @@ fn repository_root() -> &'static Path {
 }
 
 /// The manifests of the workspace.
-fn manifests() -> Vec<PathBuf> {
+fn workspace_manifests() -> Vec<PathBuf> {
     let workspace = fs::read_to_string(repository_root().join("Cargo.toml")).unwrap();
     let (_, members) = workspace.split_once("members = [").unwrap();
     let (members, _) = members.split_once(']').unwrap();
@@ -20,7 +20,7 @@ fn manifests() -> Vec<PathBuf> {
 fn every_dependency_is_documented() {
     let reasons = fs::read_to_string(repository_root().join("docs/dev/dependencies.md")).unwrap();
     let mut checked = 0;
-    for manifest in manifests() {
+    for manifest in workspace_manifests() {
         let text = fs::read_to_string(&manifest).unwrap();
         let mut table = "";
         for line in text.lines() {

@@ -1,6 +1,6 @@
 //! Checks that every example configuration in the manual is valid and that every example command exists.
 
-use super::Setup;
+use super::ConfigSetup;
 use nightjar::config::internal::Config;
 use std::fs;
 use std::path::Path;
@@ -34,7 +34,7 @@ fn run_nightjar(directory: &Path, arguments: &[&str]) -> Output {
 }
 
 /// Creates the files that the page's examples use: certificates, keys, password files and secrets.
-fn create_files(directory: &Path, page: &str) {
+fn create_example_files(directory: &Path, page: &str) {
     let tls = directory.join("tls");
     let output = run_nightjar(directory, &["cert", "dev", tls.to_str().unwrap()]);
     assert!(output.status.success(), "{output:?}");
@@ -53,7 +53,7 @@ fn create_files(directory: &Path, page: &str) {
             }
             _ if name.ends_with("rules") || name.ends_with("passwords") => Vec::new(),
             "jwks.json" => br#"{"keys": [{"kty": "oct", "k": "YSBzZWNyZXQgb2Ygc29tZSBsZW5ndGg"}]}"#.to_vec(),
-            _ => super::cluster_secret::SECRET.into(),
+            _ => super::cluster_secret::CLUSTER_SECRET.into(),
         };
         fs::write(directory.join(name), contents).unwrap();
     }
@@ -66,17 +66,18 @@ fn every_example_is_a_valid_configuration() {
         let directory = tempfile::tempdir().unwrap();
         let examples = code_blocks(&page, "toml");
         if !examples.is_empty() {
-            create_files(directory.path(), &page);
+            create_example_files(directory.path(), &page);
         }
         for example in examples {
             count += 1;
             let directory_path = directory.path().to_str().unwrap();
-            let setup = Setup::file(
+            let setup = ConfigSetup::with_file(
                 &EXAMPLE_DIRECTORIES
                     .iter()
                     .fold(example.to_owned(), |text, prefix| text.replace(prefix, directory_path)),
             );
-            let checked = run_nightjar(directory.path(), &["check-config", "--config", setup.path().to_str().unwrap()]);
+            let checked =
+                run_nightjar(directory.path(), &["check-config", "--config", setup.config_path().to_str().unwrap()]);
             let reported = String::from_utf8_lossy(&checked.stderr);
             assert_eq!(checked.status.code(), Some(0), "{name}\n{example}\n{reported}");
         }

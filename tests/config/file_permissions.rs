@@ -1,7 +1,7 @@
 //! F67: a file or directory with insufficient permissions is reported in one line that names the user, the owner and
 //! the mode.
 
-use super::Setup;
+use super::ConfigSetup;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -10,10 +10,10 @@ use std::process::Command;
 use tempfile::TempDir;
 
 /// The ID of a user that owns no files.
-const NOBODY: u32 = 65_534;
+const NOBODY_UID: u32 = 65_534;
 
 /// Runs `check-config` and `serve` as an unprivileged user. Both must exit with code 2. Returns their standard error.
-fn startup_error(setup: &Setup, arguments: &[&str]) -> String {
+fn startup_error(setup: &ConfigSetup, arguments: &[&str]) -> String {
     let (_binary_directory, program) = world_readable_binary();
     fs::set_permissions(setup.directory.path(), Permissions::from_mode(0o755)).unwrap();
     let mut output = Vec::new();
@@ -21,7 +21,7 @@ fn startup_error(setup: &Setup, arguments: &[&str]) -> String {
         let mut run = Command::new(&program);
         run.arg(command).args(arguments).env_clear().current_dir("/");
         if rustix::process::geteuid().is_root() {
-            run.uid(NOBODY).gid(NOBODY);
+            run.uid(NOBODY_UID).gid(NOBODY_UID);
         }
         let result = run.output().unwrap();
         assert_eq!(result.status.code(), Some(2), "{result:?}");
@@ -44,7 +44,7 @@ fn world_readable_binary() -> (TempDir, PathBuf) {
 }
 
 fn unprivileged_uid() -> u32 {
-    if rustix::process::geteuid().is_root() { NOBODY } else { rustix::process::geteuid().as_raw() }
+    if rustix::process::geteuid().is_root() { NOBODY_UID } else { rustix::process::geteuid().as_raw() }
 }
 
 fn assert_first_line_contains(output: &str, parts: &[&str]) {
@@ -56,8 +56,8 @@ fn assert_first_line_contains(output: &str, parts: &[&str]) {
 
 #[test]
 fn f67_unreadable_config_file() {
-    let setup = Setup::file("");
-    let file = setup.path();
+    let setup = ConfigSetup::with_file("");
+    let file = setup.config_path();
     fs::set_permissions(&file, Permissions::from_mode(0o000)).unwrap();
     let output = startup_error(&setup, &["--config", file.to_str().unwrap()]);
     let owner = format!("the file belongs to user {}", rustix::process::geteuid().as_raw());
@@ -70,11 +70,11 @@ fn f67_unreadable_config_file() {
 
 #[test]
 fn an_unreadable_cluster_secret_is_reported_with_its_owner() {
-    let setup = Setup::file(super::cluster_secret::SECRET);
-    fs::set_permissions(setup.path(), Permissions::from_mode(0o000)).unwrap();
-    let file = format!("--set=cluster.secret_file={}", setup.path().display());
+    let setup = ConfigSetup::with_file(super::cluster_secret::CLUSTER_SECRET);
+    fs::set_permissions(setup.config_path(), Permissions::from_mode(0o000)).unwrap();
+    let file = format!("--set=cluster.secret_file={}", setup.config_path().display());
     // The data directory cannot be created either, so `serve` stops before it logs anything.
-    let data = format!("--data={}/data", setup.path().display());
+    let data = format!("--data={}/data", setup.config_path().display());
     let output = startup_error(&setup, &[&data, "--set=cluster.listen=127.0.0.1:7883", &file]);
     let line = output.lines().find(|line| line.contains("cluster.secret_file")).unwrap_or_else(|| panic!("{output}"));
     assert_first_line_contains(line, &["permission denied", "needs read access", "mode 0000"]);
@@ -82,7 +82,7 @@ fn an_unreadable_cluster_secret_is_reported_with_its_owner() {
 
 #[test]
 fn f67_unwritable_data_directory() {
-    let setup = Setup::without_file();
+    let setup = ConfigSetup::without_file();
     let data = setup.directory.path().join("data");
     fs::create_dir(&data).unwrap();
     fs::set_permissions(&data, Permissions::from_mode(0o555)).unwrap();
@@ -96,7 +96,7 @@ fn f67_unwritable_data_directory() {
 
 #[test]
 fn f67_data_directory_cannot_be_created() {
-    let setup = Setup::without_file();
+    let setup = ConfigSetup::without_file();
     let read_only = setup.directory.path().join("closed");
     fs::create_dir(&read_only).unwrap();
     fs::set_permissions(&read_only, Permissions::from_mode(0o555)).unwrap();
@@ -111,8 +111,8 @@ fn f67_data_directory_cannot_be_created() {
 
 #[test]
 fn f67_data_directory_is_a_file() {
-    let setup = Setup::file("");
-    let file = setup.path();
+    let setup = ConfigSetup::with_file("");
+    let file = setup.config_path();
     fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
     let output = startup_error(&setup, &["--data", file.to_str().unwrap()]);
     assert_first_line_contains(&output, &["node.data", "is not a directory", "mode 0644"]);

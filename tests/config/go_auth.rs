@@ -1,6 +1,6 @@
 //! `nightjar import mosquitto` with the files backend of mosquitto-go-auth.
 
-use super::import::Import;
+use super::import::MosquittoImport;
 use super::text_files::run_with_memory_limit;
 use nightjar_mqtt::QoS::AtMostOnce;
 use nightjar_policy::internal::{Name, Request};
@@ -8,25 +8,28 @@ use nightjar_policy::{Policy, Rights, Rules, Subject};
 use std::fs;
 
 /// This and the following constants are hashes of the password "secret".
-const PBKDF2: &str = "PBKDF2$sha512$1000$c2FsdHNhbHRzYWx0c2FsdA==$2IVLzDcUS76iY9+wBooZzkS5Z0mI6ikZPfMieFfR1eU=";
-const UTF8_SALT: &str = "PBKDF2$sha512$1000$saltsaltsaltsalt$2IVLzDcUS76iY9+wBooZzkS5Z0mI6ikZPfMieFfR1eU=";
-const PHC: &str = "$pbkdf2-sha512$i=1000,l=32$c2FsdHNhbHRzYWx0c2FsdA$2IVLzDcUS76iY9+wBooZzkS5Z0mI6ikZPfMieFfR1eU";
-const BCRYPT: &str = "$2b$06$abcdefghijklmnopqrstuuxLa0AkDDSrQ9VwNnETzOsObiucpMYgC";
+const PBKDF2_HASH: &str = "PBKDF2$sha512$1000$c2FsdHNhbHRzYWx0c2FsdA==$2IVLzDcUS76iY9+wBooZzkS5Z0mI6ikZPfMieFfR1eU=";
+const UTF8_SALT_HASH: &str = "PBKDF2$sha512$1000$saltsaltsaltsalt$2IVLzDcUS76iY9+wBooZzkS5Z0mI6ikZPfMieFfR1eU=";
+const PHC_FORMAT_HASH: &str =
+    "$pbkdf2-sha512$i=1000,l=32$c2FsdHNhbHRzYWx0c2FsdA$2IVLzDcUS76iY9+wBooZzkS5Z0mI6ikZPfMieFfR1eU";
+const BCRYPT_HASH: &str = "$2b$06$abcdefghijklmnopqrstuuxLa0AkDDSrQ9VwNnETzOsObiucpMYgC";
 
-fn prepare_import(options: &str, acl: Option<&str>) -> Import {
+fn prepare_import(options: &str, acl: Option<&str>) -> MosquittoImport {
     let acl_option = acl.map_or("", |_| "auth_opt_files_acl_path {folder}/acl\n");
-    let import = Import::new(&format!(
+    let import = MosquittoImport::new(&format!(
         "listener 1883 127.0.0.1\nallow_anonymous true\nauth_plugin /x/go-auth.so\nauth_opt_backends files\n\
          auth_opt_files_password_path {{folder}}/pw\n{acl_option}{options}\n"
     ));
-    let users = format!("ann:replaced\nann:{PBKDF2}\nbob:{PHC}\na/b:{PBKDF2}\ncid:{BCRYPT}\ndan:{UTF8_SALT}\n");
+    let users = format!(
+        "ann:replaced\nann:{PBKDF2_HASH}\nbob:{PHC_FORMAT_HASH}\na/b:{PBKDF2_HASH}\ncid:{BCRYPT_HASH}\ndan:{UTF8_SALT_HASH}\n"
+    );
     fs::write(import.path("pw"), users).unwrap();
     fs::write(import.path("acl"), acl.unwrap_or_default()).unwrap();
     import
 }
 
-fn imported_rights(import: &Import, user: &str) -> Rights {
-    let text = fs::read_to_string(import.config().access.rules.unwrap()).unwrap();
+fn imported_rights(import: &MosquittoImport, user: &str) -> Rights {
+    let text = fs::read_to_string(import.imported_config().access.rules.unwrap()).unwrap();
     let subject = Subject { user: Some(user), client_id: "c1", ..Subject::default() };
     Policy::Rules(Rules::parse("rules", &text).unwrap()).rights_from(&subject, None)
 }
@@ -45,7 +48,7 @@ fn only_hashes_of_the_configured_hasher_are_imported() {
             let report = import.run_and_get_report(arguments);
             assert!(!report.contains("fix these errors"), "{report}");
         }
-        assert!(!import.config().listeners[0].anonymous);
+        assert!(!import.imported_config().listeners[0].anonymous);
         for user in ["ann", "bob", "cid", "dan"] {
             let (code, text) = run_with_memory_limit(
                 &import.path("out"),

@@ -1,6 +1,6 @@
 //! The `nightjar import mosquitto` command: its output files, errors and exit codes.
 
-use super::names_in;
+use super::sorted_entry_names;
 use nightjar::config::Sources;
 use nightjar::config::internal::Config;
 use nightjar_mqtt::QoS;
@@ -12,11 +12,11 @@ use std::process::{Command, Output};
 use tempfile::TempDir;
 
 /// A temporary directory with mosquitto's files.
-pub(super) struct Import {
+pub(super) struct MosquittoImport {
     directory: TempDir,
 }
 
-impl Import {
+impl MosquittoImport {
     pub(super) fn new(conf: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         fs::write(
@@ -31,7 +31,7 @@ impl Import {
         self.directory.path().join(name)
     }
 
-    fn import(&self, arguments: &[&str]) -> Output {
+    fn run_import(&self, arguments: &[&str]) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
         command.args(["import", "mosquitto", "--conf"]).arg(self.path("mosquitto.conf"));
         command.arg("--out").arg(self.path("out")).args(arguments).env_clear();
@@ -41,7 +41,7 @@ impl Import {
     /// Runs an import that must succeed. Returns the report without the directory's path.
     #[track_caller]
     pub(super) fn run_and_get_report(&self, arguments: &[&str]) -> String {
-        let result = self.import(arguments);
+        let result = self.run_import(arguments);
         assert_eq!(result.status.code(), Some(0), "{result:?}");
         String::from_utf8(result.stdout).unwrap().replace(&format!("{}/", self.directory.path().display()), "")
     }
@@ -49,12 +49,12 @@ impl Import {
     /// Runs an import that must exit with `code`. Returns the errors without the directory's path.
     #[track_caller]
     pub(super) fn run_and_get_errors(&self, code: i32, arguments: &[&str]) -> String {
-        let result = self.import(arguments);
+        let result = self.run_import(arguments);
         assert_eq!(result.status.code(), Some(code), "{result:?}");
         String::from_utf8(result.stderr).unwrap().replace(&format!("{}/", self.directory.path().display()), "")
     }
 
-    pub(super) fn config(&self) -> Config {
+    pub(super) fn imported_config(&self) -> Config {
         let sources = Sources { file: Some(self.path("out/nightjar.toml")), ..Sources::default() };
         Config::load(&sources).unwrap_or_else(|errors| panic!("{errors}")).config
     }
@@ -76,7 +76,7 @@ const MOSQUITTO_CONF: &str = "listener 1883 127.0.0.1\nallow_anonymous true\nper
 
 #[test]
 fn an_import_writes_a_configuration_and_a_store() {
-    let import = Import::new(MOSQUITTO_CONF);
+    let import = MosquittoImport::new(MOSQUITTO_CONF);
     import.write_database();
     let report = import.run_and_get_report(&[]);
     assert!(report.contains("mosquitto.conf:1: listener: honoured: listeners.mqtt-1883 at 127.0.0.1:1883"), "{report}");
@@ -85,9 +85,9 @@ fn an_import_writes_a_configuration_and_a_store() {
         report.contains("database: mosquitto.db, format 6\n") && report.contains(" 1 retained message"),
         "{report}"
     );
-    let config = import.config();
+    let config = import.imported_config();
     assert_eq!((config.session.max_inflight, config.node.data), (7, import.path("out/data")));
-    let names = names_in(&import.path("out"));
+    let names = sorted_entry_names(&import.path("out"));
     assert_eq!(names, ["data", "nightjar.toml"]);
     let mut export = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     let export = export.args(["store", "export", "--data"]).arg(import.path("out/data")).output().unwrap();
@@ -96,19 +96,19 @@ fn an_import_writes_a_configuration_and_a_store() {
 
 #[test]
 fn a_dry_run_writes_nothing() {
-    let import = Import::new(MOSQUITTO_CONF);
+    let import = MosquittoImport::new(MOSQUITTO_CONF);
     import.write_database();
     let report = import.run_and_get_report(&["--dry-run"]);
     assert!(
         report.contains(" 1 retained message") && report.ends_with("nothing was written (--dry-run)\n"),
         "{report}"
     );
-    assert_eq!(names_in(import.directory.path()), ["mosquitto.conf", "mosquitto.db"]);
+    assert_eq!(sorted_entry_names(import.directory.path()), ["mosquitto.conf", "mosquitto.db"]);
 }
 
 #[test]
 fn existing_files_are_not_replaced() {
-    let import = Import::new(MOSQUITTO_CONF);
+    let import = MosquittoImport::new(MOSQUITTO_CONF);
     import.write_database();
     import.run_and_get_report(&[]);
     let output = import.run_and_get_errors(1, &[]);
@@ -121,12 +121,12 @@ fn existing_files_are_not_replaced() {
     fs::remove_dir_all(import.path("out/data")).unwrap();
     fs::write(import.path("out/nightjar.toml"), "nonsense").unwrap();
     import.run_and_get_report(&["--force"]);
-    assert_eq!(import.config().session.max_inflight, 7);
+    assert_eq!(import.imported_config().session.max_inflight, 7);
 }
 
 #[test]
 fn errors_in_the_configuration_are_reported_by_line() {
-    let import = Import::new("listener many\n# fine\nmax_qos 3\npersistance true\n");
+    let import = MosquittoImport::new("listener many\n# fine\nmax_qos 3\npersistance true\n");
     let output = import.run_and_get_errors(2, &[]);
     assert_eq!(
         output,
@@ -141,7 +141,7 @@ fn errors_in_the_configuration_are_reported_by_line() {
 
 #[test]
 fn a_damaged_database_is_reported_with_its_offset() {
-    let import = Import::new(MOSQUITTO_CONF);
+    let import = MosquittoImport::new(MOSQUITTO_CONF);
     let whole = import.write_database();
     for (bytes, output) in [
         (&whole[..whole.len() - 1], "mosquitto.db: at offset 99: retained message: expected 8 bytes, found 7"),
@@ -158,11 +158,11 @@ fn a_damaged_database_is_reported_with_its_offset() {
 
 #[test]
 fn a_database_named_by_an_option_must_exist() {
-    let import = Import::new("");
+    let import = MosquittoImport::new("");
     import.write_database();
     let named = import.path("mosquitto.db");
     assert!(import.run_and_get_report(&["--db", named.to_str().unwrap()]).contains(" 1 retained message"));
-    let other = Import::new(MOSQUITTO_CONF);
+    let other = MosquittoImport::new(MOSQUITTO_CONF);
     assert!(
         other
             .run_and_get_errors(2, &["--db", other.path("none").to_str().unwrap()])
@@ -174,13 +174,13 @@ fn a_database_named_by_an_option_must_exist() {
 
 #[test]
 fn a_missing_password_file_is_created() {
-    let import = Import::new("listener 1883 0.0.0.0\nplugin /usr/lib/some.so\n");
+    let import = MosquittoImport::new("listener 1883 0.0.0.0\nplugin /usr/lib/some.so\n");
     let report = import.run_and_get_report(&[]);
     assert!(report.contains("nightjar passwd add out/passwords NAME"), "{report}");
-    assert_eq!(import.config().auth.password_file, Some(import.path("out/passwords")));
+    assert_eq!(import.imported_config().auth.password_file, Some(import.path("out/passwords")));
     assert!(report.contains("EVERYTHING IS DENIED by out/rules"), "{report}");
     assert!(!report.contains("fix these errors"), "{report}");
-    assert_eq!(import.config().access.rules, Some(import.path("out/rules")));
+    assert_eq!(import.imported_config().access.rules, Some(import.path("out/rules")));
     let rules = fs::read_to_string(import.path("out/rules")).unwrap();
     let rules = Rules::parse("rules", &rules).unwrap();
     let subject = Subject { user: Some("ann"), client_id: "c", ..Subject::default() };
@@ -195,7 +195,7 @@ fn a_missing_password_file_is_created() {
 
 #[test]
 fn errors_in_the_imported_configuration_are_reported() {
-    let import = Import::new("listener 1883 127.0.0.1\npassword_file {folder}/none\nacl_file {folder}/acl\n");
+    let import = MosquittoImport::new("listener 1883 127.0.0.1\npassword_file {folder}/none\nacl_file {folder}/acl\n");
     fs::write(import.path("acl"), "user ann\ntopic sometimes a/#\n").unwrap();
     let report = import.run_and_get_report(&[]);
     assert!(report.contains("fix these errors before starting the broker:"), "{report}");
@@ -204,7 +204,7 @@ fn errors_in_the_imported_configuration_are_reported() {
 
 #[test]
 fn imported_queue_limits_lose_no_messages() {
-    let import = Import::new(&format!("{MOSQUITTO_CONF}max_queued_messages 1\nmax_inflight_messages 1\n"));
+    let import = MosquittoImport::new(&format!("{MOSQUITTO_CONF}max_queued_messages 1\nmax_inflight_messages 1\n"));
     let mut bytes = import.write_database();
     bytes.extend(b"\0\0\0\x06\0\0\0\x19\0\0\0\0\0\0\0\0\xff\xff\xff\xff\0\x05\0\x01\0\0\0\0\0\0\0\0c");
     for packet_id in 1..=5 {
@@ -215,12 +215,12 @@ fn imported_queue_limits_lose_no_messages() {
     let report = import.run_and_get_report(&[]);
     assert!(report.contains("note: session.queue_messages = 10, not 1: a session has 5 messages"), "{report}");
     assert!(report.contains(" 5 queued messages"), "{report}");
-    assert_eq!(import.config().session.queue_messages, 10);
+    assert_eq!(import.imported_config().session.queue_messages, 10);
 }
 
 #[test]
 fn the_debian_packages_configuration_is_imported() {
-    let import = Import::new(
+    let import = MosquittoImport::new(
         "# as Debian ships it\npid_file /run/mosquitto/mosquitto.pid\n\npersistence true\npersistence_location {folder}/\n\n\
          log_dest file /var/log/mosquitto/mosquitto.log\n\ninclude_dir {folder}/conf.d\n",
     );
@@ -241,20 +241,20 @@ fn the_debian_packages_configuration_is_imported() {
 
 #[test]
 fn a_dry_run_reports_a_changed_admin_port() {
-    let import = Import::new("listener 9883\nallow_anonymous true\n");
+    let import = MosquittoImport::new("listener 9883\nallow_anonymous true\n");
     let report = import.run_and_get_report(&["--dry-run"]);
     assert!(
         report.contains("listener: changed: ") && report.contains("admin.address = \"127.0.0.1:9884\""),
         "{report}"
     );
     assert!(!import.run_and_get_report(&[]).contains("fix these errors"));
-    assert_eq!(import.config().admin.address.unwrap().port(), 9884);
+    assert_eq!(import.imported_config().admin.address.unwrap().port(), 9884);
 }
 
 /// `./nightjar` is the binary in a directory where a release archive was unpacked.
 #[test]
 fn the_default_output_directory_avoids_the_name_of_the_binary() {
-    let import = Import::new("listener 1883 127.0.0.1\nallow_anonymous true\n");
+    let import = MosquittoImport::new("listener 1883 127.0.0.1\nallow_anonymous true\n");
     fs::write(import.path("nightjar"), "the program").unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     let result = command
@@ -267,7 +267,7 @@ fn the_default_output_directory_avoids_the_name_of_the_binary() {
 
 #[test]
 fn the_data_directory_may_be_a_link_to_another_disk() {
-    let import = Import::new(MOSQUITTO_CONF);
+    let import = MosquittoImport::new(MOSQUITTO_CONF);
     import.write_database();
     fs::create_dir_all(import.path("disk/lost+found")).unwrap();
     fs::create_dir(import.path("out")).unwrap();
@@ -278,13 +278,13 @@ fn the_data_directory_may_be_a_link_to_another_disk() {
 
 #[test]
 fn relative_container_paths_are_remapped_but_topics_are_not() {
-    let import = Import::new(
+    let import = MosquittoImport::new(
         "listener 1883 127.0.0.1\npassword_file mosquitto/config/passwords\nconnection b\naddress h\n\
          topic /mosquitto/config/passwords\n",
     );
     fs::write(import.path("passwords"), "").unwrap();
     import.run_and_get_report(&[]);
-    let config = import.config();
+    let config = import.imported_config();
     assert_eq!(config.auth.password_file, Some(import.path("passwords")));
     assert!(
         config.bridges[0].topics[0].starts_with("\"/mosquitto/config/passwords\""),
@@ -295,7 +295,7 @@ fn relative_container_paths_are_remapped_but_topics_are_not() {
 
 #[test]
 fn the_subscription_limit_is_raised_for_a_large_session() {
-    let import = Import::new(MOSQUITTO_CONF);
+    let import = MosquittoImport::new(MOSQUITTO_CONF);
     let mut bytes = import.write_database();
     bytes.extend(b"\0\0\0\x06\0\0\0\x19\0\0\0\0\0\0\0\0\xff\xff\xff\xff\0\x05\0\x01\0\0\0\0\0\0\0\0c");
     for number in 10_000..20_000 {
@@ -304,7 +304,7 @@ fn the_subscription_limit_is_raised_for_a_large_session() {
     }
     fs::write(import.path("mosquitto.db"), bytes).unwrap();
     assert!(import.run_and_get_report(&[]).contains("note: mqtt.max_subscriptions = 20000, not 10000"));
-    assert_eq!(import.config().mqtt.max_subscriptions, 20_000);
+    assert_eq!(import.imported_config().mqtt.max_subscriptions, 20_000);
 }
 
 /// mosquitto 2.0.20 stores port 0 for an offline client, so its listener is unknown.
@@ -314,7 +314,7 @@ fn a_user_name_owns_no_session_if_its_listener_may_be_anonymous() {
                 password_file {folder}/passwords\n";
     let open = "listener 1884\nallow_anonymous true\n";
     for (extra, port, is_owned) in [(open, 0_u16, false), (open, 1884, false), (open, 1883, true), ("", 0, true)] {
-        let import = Import::new(&format!("{conf}{extra}"));
+        let import = MosquittoImport::new(&format!("{conf}{extra}"));
         let mut bytes = import.write_database();
         bytes.extend(b"\0\0\0\x06\0\0\0\x1c\0\0\0\0\0\0\0\0\xff\xff\xff\xff\0\x05\0\x01");
         bytes.extend(port.to_be_bytes());

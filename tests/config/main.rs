@@ -24,13 +24,13 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 /// Configuration sources for a test, with a temporary directory for the config file.
-struct Setup {
+struct ConfigSetup {
     directory: TempDir,
     sources: Sources,
 }
 
-impl Setup {
-    fn file(text: &str) -> Self {
+impl ConfigSetup {
+    fn with_file(text: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("nightjar.toml");
         fs::write(&file, text).unwrap();
@@ -46,22 +46,22 @@ impl Setup {
         self
     }
 
-    fn set(mut self, setting: &str) -> Self {
+    fn with_set_flag(mut self, setting: &str) -> Self {
         self.sources.set.push(setting.to_owned());
         self
     }
 
-    fn listen(mut self, address: &str) -> Self {
+    fn with_listen_flag(mut self, address: &str) -> Self {
         self.sources.listen.push(address.to_owned());
         self
     }
 
-    fn anonymous(mut self) -> Self {
+    fn with_anonymous_flag(mut self) -> Self {
         self.sources.anonymous = true;
         self
     }
 
-    fn path(&self) -> PathBuf {
+    fn config_path(&self) -> PathBuf {
         self.directory.path().join("nightjar.toml")
     }
 
@@ -69,21 +69,21 @@ impl Setup {
         Config::load(&self.sources)
     }
 
-    fn config(&self) -> Config {
+    fn load_config(&self) -> Config {
         self.load().unwrap_or_else(|errors| panic!("{errors}")).config
     }
 
     /// The configuration errors, one per line, with the file's path replaced by `FILE`.
-    fn errors(&self) -> Vec<String> {
+    fn load_errors(&self) -> Vec<String> {
         let errors = self.load().expect_err("the configuration is invalid").to_string();
-        errors.lines().map(|line| line.replace(&format!("{}:", self.path().display()), "FILE:")).collect()
+        errors.lines().map(|line| line.replace(&format!("{}:", self.config_path().display()), "FILE:")).collect()
     }
 }
 
 #[test]
 fn without_configuration_the_defaults_apply() {
-    assert_eq!(Setup::without_file().config(), Config::default());
-    assert_eq!(Setup::file("").config(), Config::default());
+    assert_eq!(ConfigSetup::without_file().load_config(), Config::default());
+    assert_eq!(ConfigSetup::with_file("").load_config(), Config::default());
 }
 
 #[test]
@@ -105,19 +105,19 @@ fn the_manual_has_every_key() {
 
 #[test]
 fn the_effective_configuration_can_be_loaded_again() {
-    let first = Setup::file(
+    let first = ConfigSetup::with_file(
         "[store]\nshards = 4\nsegment_size = \"3MB\"\n[listeners.x]\naddress = \"[::1]:1\"\nstrict = true\n",
     )
-    .set("session.queue_bytes=unlimited")
-    .set("mqtt.max_packet_size=unlimited")
+    .with_set_flag("session.queue_bytes=unlimited")
+    .with_set_flag("mqtt.max_packet_size=unlimited")
     .with_variable("NIGHTJAR_NODE__DATA", "/tmp/with \"quotes\" and \\ and ü");
     let loaded = first.load().unwrap();
-    let again = Setup::file(&loaded.effective()).config();
+    let again = ConfigSetup::with_file(&loaded.effective()).load_config();
     assert_eq!(again, loaded.config);
 }
 
 /// The sorted names of a directory's entries.
-fn names_in(directory: &std::path::Path) -> Vec<String> {
+fn sorted_entry_names(directory: &std::path::Path) -> Vec<String> {
     let names = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let mut names: Vec<String> = names.collect();
     names.sort();

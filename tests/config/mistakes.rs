@@ -1,17 +1,17 @@
 //! Every configuration error is reported with its location, its key, the expected value, and a similar key if there is
 //! one.
 
-use super::Setup;
+use super::ConfigSetup;
 
 #[test]
 fn all_errors_are_reported_in_file_order() {
-    let setup = Setup::file(
+    let setup = ConfigSetup::with_file(
         "[node]\ndata = 5\n\n[store]\nshard = 4\nshards = 0\n[mqtt]\nmax_qos = 3\n[log]\nformat = \"xml\"\n",
     )
     .with_variable("NIGHTJAR_LOG__LEVLE", "debug")
-    .set("limits.half_open=many");
+    .with_set_flag("limits.half_open=many");
     assert_eq!(
-        setup.errors(),
+        setup.load_errors(),
         [
             "FILE:2: node.data: expected a path, found 5",
             "FILE:5: store.shard: no such setting; did you mean store.shards?",
@@ -44,7 +44,7 @@ fn an_invalid_value_is_reported_with_the_expected_one() {
         ("[listeners.a]\naddress = \"127.0.0.1:65536\"", "expected an IP address and a port"),
         ("[listeners.a]\nstrict = true", "listeners.a.address: missing: expected an IP address and a port"),
     ] {
-        let errors = Setup::file(file).errors();
+        let errors = ConfigSetup::with_file(file).load_errors();
         assert_eq!(errors.len(), 1, "{file}: {errors:?}");
         assert!(errors[0].contains(expected), "{file}: {errors:?}");
     }
@@ -93,39 +93,39 @@ fn an_unknown_key_is_reported_with_a_similar_one() {
             "FILE:2: listeners.Main.strict: the name of a listener may contain only lower-case letters",
         ),
     ] {
-        let errors = Setup::file(file).errors();
+        let errors = ConfigSetup::with_file(file).load_errors();
         assert!(errors[0].starts_with(expected), "{file}: {errors:?}");
     }
-    let errors = Setup::without_file().with_variable("NIGHTJAR_DATA", "/tmp").errors();
+    let errors = ConfigSetup::without_file().with_variable("NIGHTJAR_DATA", "/tmp").load_errors();
     assert_eq!(errors, ["environment NIGHTJAR_DATA: data: no such setting; did you mean node.data?"]);
-    let errors = Setup::without_file().with_variable("NIGHTJAR_STORE", "/tmp").errors();
+    let errors = ConfigSetup::without_file().with_variable("NIGHTJAR_STORE", "/tmp").load_errors();
     assert_eq!(errors, ["environment NIGHTJAR_STORE: store: expected a table of settings, found a string"]);
-    let errors = Setup::without_file().set("store.shards").errors();
+    let errors = ConfigSetup::without_file().with_set_flag("store.shards").load_errors();
     assert_eq!(errors, ["--set: expected KEY=VALUE, such as store.shards=16, found no \"=\""]);
 }
 
 #[test]
 fn incompatible_settings_are_refused() {
-    let limits = Setup::without_file().set("limits.outbox_max=1KiB").errors();
+    let limits = ConfigSetup::without_file().with_set_flag("limits.outbox_max=1KiB").load_errors();
     assert_eq!(limits, ["--set: limits.outbox_high: expected at most the value of limits.outbox_max"]);
-    let store = Setup::file("[store]\njournal_budget = \"1MiB\"").errors();
+    let store = ConfigSetup::with_file("[store]\njournal_budget = \"1MiB\"").load_errors();
     assert_eq!(store, ["FILE:2: store.journal_budget: expected at least four times store.segment_size"]);
     let listeners = "[listeners.a]\naddress = \"127.0.0.1:1883\"\n[listeners.b]\naddress = \"127.0.0.1:1883\"";
-    let listeners = Setup::file(listeners).errors();
+    let listeners = ConfigSetup::with_file(listeners).load_errors();
     assert_eq!(listeners, ["FILE:4: listeners.b.address: 127.0.0.1:1883 is already used by listeners.a"]);
     let list = "[[listeners]]\naddress = \"127.0.0.1:1883\"\n[[listeners]]\naddress = \"127.0.0.1:1883\"";
     assert_eq!(
-        Setup::file(list).errors(),
+        ConfigSetup::with_file(list).load_errors(),
         ["FILE:4: listeners.2.address: 127.0.0.1:1883 is already used by listeners.1"]
     );
     // Listeners on port 0 do not conflict, because each gets its own port.
-    Setup::without_file().listen("127.0.0.1:0").listen("127.0.0.1:0").config();
+    ConfigSetup::without_file().with_listen_flag("127.0.0.1:0").with_listen_flag("127.0.0.1:0").load_config();
 }
 
 #[test]
 fn a_public_anonymous_listener_needs_an_explicit_setting() {
     for address in ["0.0.0.0:1883", "[::]:1883", "192.168.1.10:1883", "[::ffff:127.0.0.1]:1883"] {
-        let errors = Setup::without_file().listen(address).errors();
+        let errors = ConfigSetup::without_file().with_listen_flag(address).load_errors();
         assert_eq!(errors.len(), 1);
         assert!(errors[0].contains("there is no authentication"), "{errors:?}");
         assert!(errors[0].contains("--anonymous"), "{errors:?}");
@@ -134,8 +134,8 @@ fn a_public_anonymous_listener_needs_an_explicit_setting() {
 
 #[test]
 fn control_characters_in_errors_are_escaped() {
-    let setup = Setup::file("[store]\n\"sh\\u001b[2Jards\" = 1\ndurability = \"\\u001b]0;owned\\u0007\"\n");
-    for line in setup.errors() {
+    let setup = ConfigSetup::with_file("[store]\n\"sh\\u001b[2Jards\" = 1\ndurability = \"\\u001b]0;owned\\u0007\"\n");
+    for line in setup.load_errors() {
         assert!(!line.chars().any(char::is_control), "{line:?}");
     }
 }
@@ -159,7 +159,7 @@ fn an_invalid_value_is_not_also_reported_as_missing() {
         (public, "jwt_secret = 'short'", "jwt_secret"),
         (public, "jwt_secret_file = 5", "jwt_secret_file"),
     ] {
-        let errors = Setup::file(&format!("{table}\n{settings}")).errors();
+        let errors = ConfigSetup::with_file(&format!("{table}\n{settings}")).load_errors();
         assert!(errors.len() == 1 && errors[0].contains(&format!(".{key}: expected")), "{settings}: {errors:?}");
     }
 }
@@ -172,7 +172,7 @@ fn a_mosquitto_conf_points_to_the_importer() {
         ("[auth]\npassword_file '/etc/passwords'\n", false),
         ("password_file = /etc/passwords\n", false),
     ] {
-        let errors = Setup::file(file).errors();
+        let errors = ConfigSetup::with_file(file).load_errors();
         assert_eq!(errors.len(), 1, "{errors:?}");
         assert_eq!(errors[0].contains("nightjar import mosquitto --conf"), is_mosquitto, "{errors:?}");
     }
@@ -189,12 +189,15 @@ fn a_mosquitto_option_points_to_the_setting_and_the_importer() {
         ("bridges.hub.remote_username", "bridges.NAME.username"),
     ] {
         let line = format!("{key}=1");
-        for errors in [Setup::file(&line).errors(), Setup::without_file().set(&line).errors()] {
+        for errors in [
+            ConfigSetup::with_file(&line).load_errors(),
+            ConfigSetup::without_file().with_set_flag(&line).load_errors(),
+        ] {
             assert!(errors[0].contains(&format!("use {setting} (`nightjar import mosquitto`")), "{errors:?}");
         }
     }
     for line in ["admin.port=1", "cluster.certfile=a", "bridges.hub.port=1"] {
-        let errors = Setup::without_file().set(line).errors();
+        let errors = ConfigSetup::without_file().with_set_flag(line).load_errors();
         assert!(!errors[0].contains("listeners"), "{errors:?}");
     }
 }
@@ -202,7 +205,7 @@ fn a_mosquitto_option_points_to_the_setting_and_the_importer() {
 #[test]
 fn a_nonexistent_setting_is_never_suggested() {
     for line in ["listener.main.port=1", "listener.main.host=a", "bridge.hub.port=1"] {
-        let errors = Setup::without_file().set(line).errors();
+        let errors = ConfigSetup::without_file().with_set_flag(line).load_errors();
         assert!(!errors[0].contains("did you mean"), "{errors:?}");
     }
 }

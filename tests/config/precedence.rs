@@ -1,13 +1,13 @@
 //! The precedence of configuration sources, and the reported origin of each value.
 
-use super::Setup;
+use super::ConfigSetup;
 use nightjar::config::{Anonymous, Durability, Overflow};
 use std::path::Path;
 use std::time::Duration;
 
 #[test]
 fn a_file_sets_every_kind_of_value() {
-    let config = Setup::file(
+    let config = ConfigSetup::with_file(
         r#"
         [node]
         workers = 3
@@ -27,7 +27,7 @@ fn a_file_sets_every_kind_of_value() {
         interval = "off"
         "#,
     )
-    .config();
+    .load_config();
     assert_eq!(config.node.worker_count(), 3);
     assert_eq!(config.store.durability, Durability::Interval);
     assert_eq!(config.store.checkpoint_interval, Duration::from_millis(250));
@@ -43,52 +43,64 @@ fn a_file_sets_every_kind_of_value() {
 
 #[test]
 fn flags_override_set_environment_and_file() {
-    let file = || Setup::file("[node]\ndata = \"/tmp/file\"");
+    let file = || ConfigSetup::with_file("[node]\ndata = \"/tmp/file\"");
     let environment = || file().with_variable("NIGHTJAR_NODE__DATA", "/tmp/environment");
-    let set = || environment().set("node.data=/tmp/set");
+    let set = || environment().with_set_flag("node.data=/tmp/set");
     let mut flag = set();
     flag.sources.data = Some("/tmp/flag".into());
     for (setup, data) in
         [(file(), "/tmp/file"), (environment(), "/tmp/environment"), (set(), "/tmp/set"), (flag, "/tmp/flag")]
     {
-        assert_eq!(setup.config().node.data, Path::new(data));
+        assert_eq!(setup.load_config().node.data, Path::new(data));
     }
 }
 
 #[test]
 fn the_last_setting_of_a_key_wins() {
-    assert_eq!(Setup::without_file().set("store.shards=2").set("store.shards = 3").config().store.shards, 3);
+    assert_eq!(
+        ConfigSetup::without_file()
+            .with_set_flag("store.shards=2")
+            .with_set_flag("store.shards = 3")
+            .load_config()
+            .store
+            .shards,
+        3
+    );
 }
 
 #[test]
 fn variables_can_set_keys_with_underscores_and_listeners() {
-    let config = Setup::without_file()
+    let config = ConfigSetup::without_file()
         .with_variable("NIGHTJAR_SESSION__QUEUE_QOS0", "true")
         .with_variable("NIGHTJAR_LISTENERS__MAIN__ADDRESS", "127.0.0.1:2883")
         .with_variable("NIGHTJAR_LISTENERS__IN_HOUSE__ADDRESS", "127.0.0.1:3883")
         .with_variable("HOME", "/nowhere")
-        .config();
+        .load_config();
     assert!(config.session.queue_qos0);
-    let names: Vec<_> = config.listeners.iter().map(|listener| (&*listener.name, port(listener))).collect();
+    let names: Vec<_> = config.listeners.iter().map(|listener| (&*listener.name, listener_port(listener))).collect();
     assert_eq!(names, [("in_house", 3883), ("main", 2883)]);
 }
 
 #[test]
 fn the_config_file_can_be_named_by_a_variable() {
-    let mut setup = Setup::file("[store]\nshards = 5");
+    let mut setup = ConfigSetup::with_file("[store]\nshards = 5");
     let file = setup.sources.file.take().unwrap();
     let setup = setup.with_variable("NIGHTJAR_CONFIG", file.to_str().unwrap());
-    assert_eq!(setup.config().store.shards, 5);
+    assert_eq!(setup.load_config().store.shards, 5);
 }
 
 #[test]
 fn listen_flags_replace_all_listeners() {
     let file = "[listeners.lan]\naddress = \"0.0.0.0:1883\"\nanonymous = true";
-    let config = Setup::file(file).listen("127.0.0.1:0").listen("[::1]:1884").config();
+    let config =
+        ConfigSetup::with_file(file).with_listen_flag("127.0.0.1:0").with_listen_flag("[::1]:1884").load_config();
     let addresses: Vec<_> = config.listeners.iter().map(|listener| listener.address.to_string()).collect();
     assert_eq!(addresses, ["127.0.0.1:0", "[::1]:1884"]);
     // `--set` still applies to a listener that `--listen` defines.
-    let config = Setup::without_file().listen("127.0.0.1:0").set("listeners.main.strict=true").config();
+    let config = ConfigSetup::without_file()
+        .with_listen_flag("127.0.0.1:0")
+        .with_set_flag("listeners.main.strict=true")
+        .load_config();
     assert!(config.listeners[0].strict);
 }
 
@@ -96,16 +108,17 @@ fn listen_flags_replace_all_listeners() {
 fn the_anonymous_flag_applies_to_every_listener() {
     let file =
         "[listeners.lan]\naddress = \"0.0.0.0:1883\"\n[listeners.wan]\naddress = \"[::]:1883\"\nanonymous = false";
-    let config = Setup::file(file).anonymous().config();
+    let config = ConfigSetup::with_file(file).with_anonymous_flag().load_config();
     assert!(config.listeners.iter().all(|listener| listener.anonymous_clients == Anonymous::All));
-    let config = Setup::without_file().anonymous().listen("0.0.0.0:1883").config();
+    let config = ConfigSetup::without_file().with_anonymous_flag().with_listen_flag("0.0.0.0:1883").load_config();
     assert_eq!(config.listeners[0].anonymous_clients, Anonymous::All);
 }
 
 #[test]
 fn a_loopback_listener_allows_local_anonymous_clients_by_default() {
-    let anonymous_clients =
-        |line: &str| Setup::file(&format!("[listeners.a]\n{line}")).config().listeners[0].anonymous_clients;
+    let anonymous_clients = |line: &str| {
+        ConfigSetup::with_file(&format!("[listeners.a]\n{line}")).load_config().listeners[0].anonymous_clients
+    };
     assert_eq!(anonymous_clients("address = \"127.0.0.1:5\""), Anonymous::Local);
     assert_eq!(anonymous_clients("address = \"[::1]:5\""), Anonymous::Local);
     assert_eq!(anonymous_clients("address = \"0.0.0.0:5\"\nanonymous = \"local\""), Anonymous::Local);
@@ -115,13 +128,13 @@ fn a_loopback_listener_allows_local_anonymous_clients_by_default() {
 
 #[test]
 fn the_effective_configuration_shows_origins() {
-    let setup = Setup::file("[store]\nshards = 5")
+    let setup = ConfigSetup::with_file("[store]\nshards = 5")
         .with_variable("NIGHTJAR_LOG__LEVEL", "debug")
-        .set("mqtt.max_qos=1")
-        .listen("127.0.0.1:0");
+        .with_set_flag("mqtt.max_qos=1")
+        .with_listen_flag("127.0.0.1:0");
     let effective = setup.load().unwrap().effective();
     for line in [
-        format!("shards = 5 # {}:2", setup.path().display()),
+        format!("shards = 5 # {}:2", setup.config_path().display()),
         "level = \"debug\" # environment NIGHTJAR_LOG__LEVEL".to_owned(),
         "max_qos = 1 # --set".to_owned(),
         "address = \"127.0.0.1:0\" # --listen".to_owned(),
@@ -133,24 +146,24 @@ fn the_effective_configuration_shows_origins() {
 
 #[test]
 fn unrelated_variables_are_ignored() {
-    let setup = Setup::without_file()
+    let setup = ConfigSetup::without_file()
         .with_variable("NIGHTJAR_PORT", "tcp://10.0.0.1:1883")
         .with_variable("NIGHTJAR_SERVICE_HOST", "10.0.0.1")
         .with_variable("NIGHTJAR_TEST_ROUNDS", "200");
-    setup.config();
+    setup.load_config();
 }
 
 #[test]
 fn listeners_can_be_a_list() {
     let file = "[[listeners]]\naddress = \"127.0.0.1:1\"\n[[listeners]]\naddress = \"0.0.0.0:2\"\nanonymous = true";
-    let setup = || Setup::file(file).with_variable("NIGHTJAR_LISTENERS__1__STRICT", "true");
-    let config = setup().config();
+    let setup = || ConfigSetup::with_file(file).with_variable("NIGHTJAR_LISTENERS__1__STRICT", "true");
+    let config = setup().load_config();
     let listeners: Vec<_> =
-        config.listeners.iter().map(|listener| (&*listener.name, port(listener), listener.strict)).collect();
+        config.listeners.iter().map(|listener| (&*listener.name, listener_port(listener), listener.strict)).collect();
     assert_eq!(listeners, [("1", 1, true), ("2", 2, false)]);
-    assert_eq!(Setup::file(&setup().load().unwrap().effective()).config(), config);
+    assert_eq!(ConfigSetup::with_file(&setup().load().unwrap().effective()).load_config(), config);
 }
 
-fn port(listener: &nightjar::config::internal::Listener) -> u16 {
+fn listener_port(listener: &nightjar::config::internal::Listener) -> u16 {
     listener.address.ip().expect("an IP address").port()
 }

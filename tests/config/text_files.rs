@@ -1,6 +1,6 @@
 //! Encodings, whitespace, size limits and error limits of user-edited files.
 
-use super::Setup;
+use super::ConfigSetup;
 use nightjar::config::access;
 use std::fs;
 use std::path::Path;
@@ -25,17 +25,19 @@ pub(super) fn run_with_memory_limit(directory: &Path, command: &str) -> (i32, St
     (output.status.code().unwrap_or(-1), String::from_utf8(output.stderr).unwrap())
 }
 
-fn utf16(text: &str) -> Vec<u8> {
+fn encode_as_utf16(text: &str) -> Vec<u8> {
     text.encode_utf16().flat_map(u16::to_le_bytes).collect()
 }
 
 #[test]
 fn concatenated_files_are_decoded_or_the_cause_is_named() {
     assert_eq!(access::decode_text("\u{feff}a\r\n\u{feff}\u{feff}b\r".into()).unwrap(), "a\nb\n");
-    assert_eq!(access::decode_text(utf16("\u{feff}a\r\n").repeat(2)).unwrap(), "a\na\n");
-    for parts in
-        [["a\n".into(), utf16("b\n")], ["a\n".into(), utf16("\u{feff}b\n")], [utf16("\u{feff}a\n"), "bcd\n".into()]]
-    {
+    assert_eq!(access::decode_text(encode_as_utf16("\u{feff}a\r\n").repeat(2)).unwrap(), "a\na\n");
+    for parts in [
+        ["a\n".into(), encode_as_utf16("b\n")],
+        ["a\n".into(), encode_as_utf16("\u{feff}b\n")],
+        [encode_as_utf16("\u{feff}a\n"), "bcd\n".into()],
+    ] {
         assert!(access::decode_text(parts.concat()).unwrap_err().contains("UTF-16"));
     }
 }
@@ -44,10 +46,10 @@ fn concatenated_files_are_decoded_or_the_cause_is_named() {
 fn tokens_are_trimmed_and_keys_keep_their_whitespace_with_a_warning() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("secret");
-    let setup = Setup::file(&format!("admin.token_file = {file:?}\nauth.jwt_secret_file = {file:?}"))
+    let setup = ConfigSetup::with_file(&format!("admin.token_file = {file:?}\nauth.jwt_secret_file = {file:?}"))
         .with_variable("NIGHTJAR_ADMIN__READ_TOKEN", "fedcba9876543210\n");
     fs::write(&file, "\u{feff}0123456789abcdef \r\n").unwrap();
-    let config = setup.config();
+    let config = setup.load_config();
     assert_eq!(config.admin.token.unwrap().reveal(), "0123456789abcdef");
     assert_eq!(config.admin.read_token.unwrap().reveal(), "fedcba9876543210");
     assert_eq!(config.auth.jwt_secret.unwrap().reveal(), "0123456789abcdef ");
@@ -55,7 +57,7 @@ fn tokens_are_trimmed_and_keys_keep_their_whitespace_with_a_warning() {
         run_with_memory_limit(setup.directory.path(), "nightjar check-config --config nightjar.toml >&2");
     assert!(code == 0 && text.contains("auth.jwt_secret ends with whitespace"), "{text}");
     fs::write(&file, "# the token\n0123456789abcdef\n").unwrap();
-    assert!(setup.errors()[0].contains("several lines"));
+    assert!(setup.load_errors()[0].contains("several lines"));
 }
 
 #[test]
@@ -63,7 +65,9 @@ fn passwords_are_read_alike_from_files_and_standard_input() {
     let directory = tempfile::tempdir().unwrap();
     let run = |command: &str| run_with_memory_limit(directory.path(), command);
     assert!(run("echo secret | nightjar passwd add --stdin users ann").1.contains("nightjar ctl reload"));
-    for (bytes, code) in [("\u{feff}secret\r\n".into(), 0), (utf16("\u{feff}secret\r\n"), 0), ("secret \n".into(), 1)] {
+    for (bytes, code) in
+        [("\u{feff}secret\r\n".into(), 0), (encode_as_utf16("\u{feff}secret\r\n"), 0), ("secret \n".into(), 1)]
+    {
         fs::write(directory.path().join("input"), bytes).unwrap();
         for source in ["--stdin < input", "--password-file input"] {
             let (found, text) = run(&format!("nightjar passwd check users ann {source}"));
@@ -88,7 +92,7 @@ fn passwd_changes_a_bind_mounted_file() {
     assert_eq!(remove("rw").0, 0);
     let users = fs::read_to_string(directory.path().join("users")).unwrap();
     assert!(users.starts_with("bob:") && users.lines().count() == 1, "{users}");
-    assert_eq!(super::names_in(directory.path()), ["mounted", "users"]);
+    assert_eq!(super::sorted_entry_names(directory.path()), ["mounted", "users"]);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::support::{Broker, Connect, Packet, Prop, Publish, VERSIONS, Will, ms}
 
 /// Sends `bytes` on a new connection and asserts that the broker refuses it. Returns the broker's response, if any.
 #[track_caller]
-fn expect_refused(broker: &Broker, version: u8, bytes: &[u8]) -> Vec<Packet> {
+fn expect_connect_refused(broker: &Broker, version: u8, bytes: &[u8]) -> Vec<Packet> {
     let mut c = broker.socket_for(version);
     c.try_send(bytes);
     let seen = c.expect_closed();
@@ -27,16 +27,16 @@ fn mqtt_3_1_2_16_user_name_and_password_must_match_their_flags() {
         accepted(0x02, &[&id]);
         accepted(0x82, &[&id, &user]);
         accepted(0xc2, &[&id, &user, &password]);
-        expect_refused(&broker, version, &connect_packet(version, 0x02, &[&id, &user]));
-        expect_refused(&broker, version, &connect_packet(version, 0x82, &[&id, &user, &password]));
+        expect_connect_refused(&broker, version, &connect_packet(version, 0x02, &[&id, &user]));
+        expect_connect_refused(&broker, version, &connect_packet(version, 0x82, &[&id, &user, &password]));
         if version != V31 {
-            expect_refused(&broker, version, &connect_packet(version, 0x82, &[&id]));
-            expect_refused(&broker, version, &connect_packet(version, 0xc2, &[&id, &user]));
+            expect_connect_refused(&broker, version, &connect_packet(version, 0x82, &[&id]));
+            expect_connect_refused(&broker, version, &connect_packet(version, 0xc2, &[&id, &user]));
         }
         if version == V5 {
             accepted(0x42, &[&id, &password]);
         } else if version == V311 {
-            expect_refused(&broker, version, &connect_packet(version, 0x42, &[&id, &password]));
+            expect_connect_refused(&broker, version, &connect_packet(version, 0x42, &[&id, &password]));
         }
     }
 }
@@ -50,13 +50,13 @@ fn mqtt_3_1_2_11_without_a_will_flag_there_is_no_will() {
         let id = field(b"c");
         // MQTT 3.1 does not say anything about the flags of a missing will.
         for flags in [0x02 | 8, 0x02 | 0x10, 0x02 | 0x20].into_iter().filter(|_| version != V31) {
-            expect_refused(&broker, version, &connect_packet(version, flags, &[&id]));
+            expect_connect_refused(&broker, version, &connect_packet(version, flags, &[&id]));
         }
         // Will fields without the flag are surplus bytes. Will QoS 3 is invalid.
         let will: &[u8] = if version == V5 { &[0] } else { &[] };
         let fields = [&id[..], will, &field(b"w"), &field(b"x")];
-        expect_refused(&broker, version, &connect_packet(version, 0x02, &fields));
-        expect_refused(&broker, version, &connect_packet(version, 0x06 | 0x18, &fields));
+        expect_connect_refused(&broker, version, &connect_packet(version, 0x02, &fields));
+        expect_connect_refused(&broker, version, &connect_packet(version, 0x06 | 0x18, &fields));
         broker.client(version, "c").rst();
     }
     w.expect_nothing();
@@ -119,7 +119,7 @@ fn mqtt_3_1_4_6_packets_after_a_refused_connect_are_not_processed() {
         ];
         for mut bytes in connects {
             bytes.extend(Publish::new("t", "unheard").retain().encode(version));
-            expect_refused(&broker, version, &bytes);
+            expect_connect_refused(&broker, version, &bytes);
         }
     }
     w.expect_nothing();
@@ -133,7 +133,7 @@ fn mqtt_3_2_2_6_a_refusal_has_session_present_0_and_closes_the_connection() {
         let mut s = connect.open(&broker);
         s.subscribe("t", 1);
         s.disconnect();
-        let seen = expect_refused(&broker, version, &connect.clone().will(Will::new("$SYS/x", "x")).encode());
+        let seen = expect_connect_refused(&broker, version, &connect.clone().will(Will::new("$SYS/x", "x")).encode());
         let expected = if version == V5 { 0x87 } else { 5 };
         assert!(
             matches!(seen.as_slice(), [Packet::Connack { session_present: false, code, .. }] if *code == expected),
@@ -152,11 +152,11 @@ fn mqtt_3_2_2_12_a_will_with_unsupported_qos_or_retain_is_refused() {
     let broker = Broker::with(&["mqtt.max_qos=1", "mqtt.retain_available=false"]);
     let connect_with_will = |version, will| Connect::of(version, "c").will(will).encode();
     for (will, code) in [(Will::new("w", "x").qos(2), 0x9b), (Will::new("w", "x").retain(), 0x9a)] {
-        let seen = expect_refused(&broker, V5, &connect_with_will(V5, will.clone()));
+        let seen = expect_connect_refused(&broker, V5, &connect_with_will(V5, will.clone()));
         assert!(matches!(seen.as_slice(), [Packet::Connack { code: c, .. }] if *c == code), "{seen:?}");
         for version in [V31, V311] {
             // MQTT 3.1.1 has no return code for this case [MQTT-3.2.2-6 of 3.1.1].
-            let seen = expect_refused(&broker, version, &connect_with_will(version, will.clone()));
+            let seen = expect_connect_refused(&broker, version, &connect_with_will(version, will.clone()));
             assert!(seen.is_empty() || matches!(seen.as_slice(), [Packet::Connack { code: 1..=5, .. }]), "{seen:?}");
         }
     }
@@ -177,13 +177,13 @@ fn mqtt_v311_3_1_4_1_an_invalid_connect_is_closed_without_a_connack() {
         connect_packet(V311, 0x02, &[&field(b"\xff")]),
         connect_packet(V311, 0x02, &[&id, b"more"]),
     ] {
-        assert_eq!(expect_refused(&broker, V311, &bytes), [], "{bytes:x?}");
+        assert_eq!(expect_connect_refused(&broker, V311, &bytes), [], "{bytes:x?}");
     }
     // An unsupported level has its own return code [MQTT-3.1.2-2].
     let mut body = field(b"MQTT");
     body.extend([9, 2, 0, 60]);
     body.extend(id);
-    let seen = expect_refused(&broker, V311, &packet(0x10, &body));
+    let seen = expect_connect_refused(&broker, V311, &packet(0x10, &body));
     assert_eq!(seen, [Packet::Connack { session_present: false, code: 1, props: vec![] }]);
 }
 

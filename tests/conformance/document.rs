@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 
-const DOCUMENT: &str = "docs/dev/conformance.md";
+const DOCUMENT_PATH: &str = "docs/dev/conformance.md";
 
 /// The normative statements of an MQTT version, as (section, first number, last number).
-type Sections = &'static [(&'static str, u32, u32)];
+type StatementRanges = &'static [(&'static str, u32, u32)];
 
-const V311: Sections = &[
+const V311_STATEMENTS: StatementRanges = &[
     ("1.5.3", 1, 3),
     ("2.2.2", 1, 2),
     ("2.3.1", 1, 7),
@@ -51,7 +51,7 @@ const V311: Sections = &[
 ];
 
 /// MQTT 5.0 has no statement 2.2.1-1.
-const V5: Sections = &[
+const V5_STATEMENTS: StatementRanges = &[
     ("1.5.4", 1, 3),
     ("1.5.5", 1, 1),
     ("1.5.7", 1, 1),
@@ -111,16 +111,16 @@ const V5: Sections = &[
 ];
 
 /// A table row of the document: a statement's location, its summary, and the tests that cover it.
-struct Row<'a> {
+struct StatementRow<'a> {
     version: &'a str,
     section: &'a str,
     id: &'a str,
     statement: &'a str,
-    coverage: &'a str,
+    covering_tests: &'a str,
 }
 
 /// Parses the table rows under `## MQTT 3.1.1` and `## MQTT 5.0`. Each table follows a `### section` heading.
-fn parse_rows(text: &str) -> Vec<Row<'_>> {
+fn parse_rows(text: &str) -> Vec<StatementRow<'_>> {
     let (mut version, mut section, mut rows) = ("", "", Vec::new());
     for line in text.lines() {
         if let Some(heading) = line.strip_prefix("## MQTT ") {
@@ -130,7 +130,7 @@ fn parse_rows(text: &str) -> Vec<Row<'_>> {
         } else if line.starts_with("| MQTT-") {
             let cells: Vec<&str> = line.trim_matches('|').split(" | ").map(str::trim).collect();
             let [id, statement, coverage] = cells[..] else { panic!("three cells expected: {line}") };
-            rows.push(Row { version, section, id, statement, coverage });
+            rows.push(StatementRow { version, section, id, statement, covering_tests: coverage });
         }
     }
     rows
@@ -165,13 +165,15 @@ fn test_functions(source: &str) -> BTreeSet<String> {
 
 #[test]
 fn every_named_test_exists() {
-    let text = read_file(DOCUMENT);
+    let text = read_file(DOCUMENT_PATH);
     let mut files: HashMap<&str, BTreeSet<String>> = HashMap::new();
     let mut missing = Vec::new();
     for row in parse_rows(&text) {
-        let named = named_tests(row.coverage);
+        let named = named_tests(row.covering_tests);
         assert!(
-            !named.is_empty() || row.coverage.starts_with("does not apply: ") || row.coverage.starts_with("not yet: "),
+            !named.is_empty()
+                || row.covering_tests.starts_with("does not apply: ")
+                || row.covering_tests.starts_with("not yet: "),
             "{} of {} names no test and gives no reason",
             row.id,
             row.version
@@ -188,8 +190,8 @@ fn every_named_test_exists() {
 
 #[test]
 fn every_statement_has_its_row() {
-    let text = read_file(DOCUMENT);
-    for (version, sections, count) in [("3.1.1", V311, 141), ("5.0", V5, 251)] {
+    let text = read_file(DOCUMENT_PATH);
+    for (version, sections, count) in [("3.1.1", V311_STATEMENTS, 141), ("5.0", V5_STATEMENTS, 251)] {
         let mut expected = BTreeMap::new();
         for (section, first, last) in sections {
             for n in *first..=*last {
@@ -212,9 +214,9 @@ fn every_statement_has_its_row() {
 
 #[test]
 fn every_test_of_this_suite_is_listed_in_the_document() {
-    let text = read_file(DOCUMENT);
+    let text = read_file(DOCUMENT_PATH);
     let named: BTreeSet<&str> =
-        parse_rows(&text).iter().flat_map(|row| named_tests(row.coverage)).map(|(_, f)| f).collect();
+        parse_rows(&text).iter().flat_map(|row| named_tests(row.covering_tests)).map(|(_, f)| f).collect();
     for file in ["connect", "flow", "format", "ping_disconnect_auth", "publish", "sessions_and_topics", "subscribe"] {
         for function in test_functions(&read_file(&format!("tests/conformance/{file}.rs"))) {
             assert!(named.contains(function.as_str()), "{file}.rs: {function} is not listed in the document");
@@ -224,12 +226,13 @@ fn every_test_of_this_suite_is_listed_in_the_document() {
 
 #[test]
 fn the_totals_match_the_tables() {
-    let text = read_file(DOCUMENT);
+    let text = read_file(DOCUMENT_PATH);
     let all = parse_rows(&text);
     for version in ["3.1.1", "5.0"] {
         let version_rows: Vec<_> = all.iter().filter(|row| row.version == version).collect();
-        let not_yet = version_rows.iter().filter(|row| row.coverage.starts_with("not yet: ")).count();
-        let not_applicable = version_rows.iter().filter(|row| row.coverage.starts_with("does not apply: ")).count();
+        let not_yet = version_rows.iter().filter(|row| row.covering_tests.starts_with("not yet: ")).count();
+        let not_applicable =
+            version_rows.iter().filter(|row| row.covering_tests.starts_with("does not apply: ")).count();
         let line = format!(
             "| {version} | {} | {} | {not_applicable} | {not_yet} |",
             version_rows.len(),

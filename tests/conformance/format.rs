@@ -13,7 +13,8 @@ fn mqtt_1_5_4_1_every_string_of_a_packet_is_checked() {
     let broker = Broker::start();
     let mut bystander = broker.v311("bystander");
     for bad in INVALID_STRINGS.map(field) {
-        // PUBLISH: content type, response topic, and both halves of a user property [MQTT-1.5.7-1].
+        // Put the invalid string in a PUBLISH's content type, response topic, and both halves of a user property
+        // [MQTT-1.5.7-1].
         for (id, value) in [
             (0x03, bad.clone()),
             (0x08, bad.clone()),
@@ -28,7 +29,7 @@ fn mqtt_1_5_4_1_every_string_of_a_packet_is_checked() {
             c.send(&packet(0x30, &body));
             c.expect_disconnect(&[0x81, 0x82]);
         }
-        // The reason string of an acknowledgement and of a DISCONNECT.
+        // Put the invalid string in the reason string of an acknowledgement and of a DISCONNECT.
         for (first, head) in [(0x40, &[0, 1, 0][..]), (0xe0, &[0])] {
             let mut body = head.to_vec();
             body.push(1 + bad.len() as u8);
@@ -111,7 +112,7 @@ fn mqtt_2_2_2_1_packets_without_properties_have_a_property_length_of_zero() {
     assert_eq!(c.read_until_idle(), [[0x30, 5, 0, 1, b't', 0, b'x']]);
     c.send(&[0xa2, 6, 0, 1, 0, 0, 1, b't']);
     assert_eq!(c.read_until_idle(), [[0xb0, 4, 0, 1, 0, 0]]);
-    // An older client gets no property block.
+    // Packets for an MQTT 3.1.1 client have no property block.
     let mut c = RawClient::open(&broker, &Connect::v311("old"));
     assert_eq!(c.read_until_idle(), [[0x20, 2, 0, 0]]);
     c.send(&[0x82, 6, 0, 1, 0, 1, b't', 0]);

@@ -98,7 +98,7 @@ fn mqtt_3_14_4_1_no_packet_follows_a_disconnect_and_the_connection_closes() {
             let connect = Connect::v5("c");
             let mut c = RawClient::open(&broker, &if round % 2 == 0 { connect } else { connect.persistent() });
             c.send(&[0x82, 7, 0, 1, 0, 0, 1, b't', 1]);
-            c.wait_for(9);
+            c.wait_for_packet_type(9);
             c.send(&packet(0x30, &[0, 0, 0]));
             let seen = c.read_until_closed();
             if let Some(at) = seen.iter().position(|p| p[0] == 0xe0) {

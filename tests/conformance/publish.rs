@@ -135,9 +135,9 @@ fn mqtt_3_4_2_1_every_acknowledgement_uses_a_reason_code_valid_for_its_type() {
 
 #[test]
 fn mqtt_3_4_2_2_acknowledgements_respect_the_clients_maximum_packet_size() {
-    const MAXIMUM: usize = 32;
+    const MAX_PACKET_BYTES: usize = 32;
     let broker = Broker::start();
-    let mut c = RawClient::open(&broker, &Connect::v5("c").prop(prop::maximum_packet_size(MAXIMUM as u32)));
+    let mut c = RawClient::open(&broker, &Connect::v5("c").prop(prop::maximum_packet_size(MAX_PACKET_BYTES as u32)));
     let mut seen = c.read_until_idle();
     let refused = |qos| Publish::new("$SYS/x", "x").qos(qos).id(1).encode(V5);
     c.send(&refused(1));
@@ -154,7 +154,7 @@ fn mqtt_3_4_2_2_acknowledgements_respect_the_clients_maximum_packet_size() {
     kinds.sort_unstable();
     assert_eq!(kinds, [2, 4, 5, 6, 7, 9, 11, 14], "CONNACK, each answer, DISCONNECT");
     for packet in seen {
-        assert!(packet.len() <= MAXIMUM, "{packet:x?}");
+        assert!(packet.len() <= MAX_PACKET_BYTES, "{packet:x?}");
     }
 }
 

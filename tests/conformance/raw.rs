@@ -9,7 +9,7 @@ use std::time::Duration;
 /// An MQTT client that returns packets as undecoded bytes.
 pub(crate) struct RawClient {
     stream: TcpStream,
-    bytes: Vec<u8>,
+    read_buffer: Vec<u8>,
 }
 
 impl RawClient {
@@ -17,7 +17,7 @@ impl RawClient {
     pub(crate) fn open(broker: &Broker, connect: &Connect) -> Self {
         let stream = TcpStream::connect(("127.0.0.1", broker.port())).unwrap();
         stream.set_nodelay(true).unwrap();
-        let mut raw = Self { stream, bytes: Vec::new() };
+        let mut raw = Self { stream, read_buffer: Vec::new() };
         raw.send(&connect.encode());
         raw
     }
@@ -30,7 +30,7 @@ impl RawClient {
     /// Reads packets until the connection is idle. Each returned packet includes its fixed header.
     pub(crate) fn read_until_idle(&mut self) -> Vec<Vec<u8>> {
         let mut timeout = secs(5);
-        while self.read(timeout) {
+        while self.read_into_buffer(timeout) {
             timeout = ms(150);
         }
         self.take_packets()
@@ -38,28 +38,28 @@ impl RawClient {
 
     /// Waits for a packet of this type and drops others.
     #[track_caller]
-    pub(crate) fn wait_for(&mut self, kind: u8) {
+    pub(crate) fn wait_for_packet_type(&mut self, kind: u8) {
         while !self.take_packets().iter().any(|packet| packet[0] >> 4 == kind) {
-            assert!(self.read(secs(10)), "no packet of kind {kind}");
+            assert!(self.read_into_buffer(secs(10)), "no packet of kind {kind}");
         }
     }
 
     /// Reads packets until the broker closes.
     #[track_caller]
     pub(crate) fn read_until_closed(&mut self) -> Vec<Vec<u8>> {
-        while self.read(secs(10)) {}
+        while self.read_into_buffer(secs(10)) {}
         let mut one = [0];
         assert!(!matches!(self.stream.read(&mut one), Err(e) if e.kind() == ErrorKind::WouldBlock), "still open");
         self.take_packets()
     }
 
-    fn read(&mut self, limit: Duration) -> bool {
+    fn read_into_buffer(&mut self, limit: Duration) -> bool {
         let mut chunk = [0; 4096];
         self.stream.set_read_timeout(Some(limit)).unwrap();
         match self.stream.read(&mut chunk) {
             Ok(0) | Err(_) => false,
             Ok(n) => {
-                self.bytes.extend_from_slice(&chunk[..n]);
+                self.read_buffer.extend_from_slice(&chunk[..n]);
                 true
             }
         }
@@ -68,8 +68,8 @@ impl RawClient {
     /// Removes the complete packets from the buffer.
     fn take_packets(&mut self) -> Vec<Vec<u8>> {
         let mut packets = Vec::new();
-        while let Some(size) = first_packet_size(&self.bytes) {
-            packets.push(self.bytes.drain(..size).collect());
+        while let Some(size) = first_packet_size(&self.read_buffer) {
+            packets.push(self.read_buffer.drain(..size).collect());
         }
         packets
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 #[test]
 fn mqtt_3_8_4_4_replacing_a_subscription_loses_nothing() {
-    const N: usize = 400;
+    const MESSAGE_COUNT: usize = 400;
     let broker = Broker::start();
     for version in VERSIONS {
         for persistent in [false, true] {
@@ -18,7 +18,7 @@ fn mqtt_3_8_4_4_replacing_a_subscription_loses_nothing() {
             std::thread::scope(|scope| {
                 scope.spawn(|| {
                     let mut p = broker.v311("p");
-                    (0..N).for_each(|n| _ = p.publish("t", n.to_string(), 1));
+                    (0..MESSAGE_COUNT).for_each(|n| _ = p.publish("t", n.to_string(), 1));
                     done.store(true, Ordering::Relaxed);
                 });
                 let mut qos = 1;
@@ -27,7 +27,7 @@ fn mqtt_3_8_4_4_replacing_a_subscription_loses_nothing() {
                     assert_eq!(s.subscribe("t", qos), qos);
                 }
             });
-            for n in 0..N {
+            for n in 0..MESSAGE_COUNT {
                 s.expect_payload(n.to_string());
             }
             s.expect_nothing_for(ms(10));
@@ -156,10 +156,11 @@ fn mqtt_3_10_4_6_multiple_filters_act_as_separate_unsubscribes_with_one_unsuback
 
 #[test]
 fn mqtt_3_1_2_24_suback_and_unsuback_respect_the_clients_maximum_packet_size() {
-    const MAXIMUM: usize = 64;
+    const MAX_PACKET_BYTES: usize = 64;
     let broker = Broker::start();
     for first in [0x82, 0xa2] {
-        let mut c = RawClient::open(&broker, &Connect::v5("c").prop(prop::maximum_packet_size(MAXIMUM as u32)));
+        let mut c =
+            RawClient::open(&broker, &Connect::v5("c").prop(prop::maximum_packet_size(MAX_PACKET_BYTES as u32)));
         assert_eq!(c.read_until_idle().len(), 1);
         let mut body = vec![0, 1, 0];
         for n in 0..100 {
@@ -171,8 +172,8 @@ fn mqtt_3_1_2_24_suback_and_unsuback_respect_the_clients_maximum_packet_size() {
         c.send(&packet(first, &body));
         for packet in c.read_until_idle() {
             assert!(
-                packet.len() <= MAXIMUM,
-                "{} bytes exceed the client's maximum of {MAXIMUM}: {packet:x?}",
+                packet.len() <= MAX_PACKET_BYTES,
+                "{} bytes exceed the client's maximum of {MAX_PACKET_BYTES}: {packet:x?}",
                 packet.len()
             );
         }

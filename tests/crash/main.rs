@@ -7,7 +7,7 @@
 
 mod checker;
 
-use checker::{Delivery, History, Reader, RetainedRead, Stream, Verdict};
+use checker::{Delivery, History, PublisherHistory, RetainedRead, SubscriberHistory, ViolationCounts};
 use nightjar_test_support as support;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,15 +37,15 @@ const BUSY_STORE_SETTINGS: &[&str] = &[
 
 #[test]
 fn nothing_acknowledged_is_lost_by_sigkill_with_a_busy_store() {
-    run_kills(BUSY_STORE_SETTINGS, 1);
+    run_kill_rounds(BUSY_STORE_SETTINGS, 1);
 }
 
 #[test]
 fn nothing_acknowledged_is_lost_by_sigkill_with_the_default_store() {
-    run_kills(&[], 2);
+    run_kill_rounds(&[], 2);
 }
 
-fn run_kills(settings: &[&str], seed_salt: u64) {
+fn run_kill_rounds(settings: &[&str], seed_salt: u64) {
     let seed = number_from_env(SEED_VARIABLE).unwrap_or_else(crate::support::seed);
     let rounds = number_from_env(ROUNDS_VARIABLE);
     println!("seed {seed}, {} rounds, settings {settings:?}", rounds.unwrap_or(10));
@@ -71,7 +71,7 @@ fn run_kills(settings: &[&str], seed_salt: u64) {
             startup_kills += 1;
         }
         broker.start_again();
-        load.read_retained(&broker, &mut history);
+        load.record_retained_reads(&broker, &mut history);
     }
     load.finish(&broker, &mut history);
     print_statistics_and_check(&history, kills, startup_kills, seed);
@@ -82,15 +82,16 @@ struct Load {
     stop: Arc<AtomicBool>,
     publishers: Vec<JoinHandle<Publisher>>,
     subscribers: Vec<JoinHandle<Subscriber>>,
-    retained: Vec<(String, Arc<Progress>)>,
+    retained_publisher_progress: Vec<(String, Arc<Progress>)>,
 }
 
 impl Load {
     fn start(port: u16, random: &mut Random) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let mut load = Self { stop, publishers: Vec::new(), subscribers: Vec::new(), retained: Vec::new() };
+        let mut load =
+            Self { stop, publishers: Vec::new(), subscribers: Vec::new(), retained_publisher_progress: Vec::new() };
         for mut subscriber in create_subscribers() {
-            // All subscribe before the first message, so they must receive everything.
+            // All subscribers subscribe before the first message, so they must receive every message.
             subscriber.open(port, secs(10)).expect("first connect").disconnect();
             let (stop, mut random) = (load.stop.clone(), Random(random.next()));
             let thread = std::thread::spawn(move || {
@@ -107,7 +108,7 @@ impl Load {
         }
         for (name, mut publisher) in create_publishers() {
             if publisher.retain {
-                load.retained.push((name, publisher.progress.clone()));
+                load.retained_publisher_progress.push((name, publisher.progress.clone()));
             }
             let (stop, mut random) = (load.stop.clone(), Random(random.next()));
             load.publishers.push(std::thread::spawn(move || {
@@ -123,8 +124,8 @@ impl Load {
     }
 
     /// Reads the retained messages with a new subscriber, just after a restart.
-    fn read_retained(&self, broker: &Broker, history: &mut History) {
-        for (name, progress) in &self.retained {
+    fn record_retained_reads(&self, broker: &Broker, history: &mut History) {
+        for (name, progress) in &self.retained_publisher_progress {
             let acked_before = progress.acked.load(Ordering::SeqCst);
             let Some(mut client) = Connect::v311("retained-reader").try_open(broker.port(), secs(10)) else {
                 panic!("the broker is up and does not answer");
@@ -143,7 +144,12 @@ impl Load {
                 }
             };
             let attempted_after = progress.attempted.load(Ordering::SeqCst);
-            history.retained.push(RetainedRead { publisher: name.clone(), value, acked_before, attempted_after });
+            history.retained_reads.push(RetainedRead {
+                publisher: name.clone(),
+                retained_sequence: value,
+                highest_acked_before: acked_before,
+                highest_sent_after: attempted_after,
+            });
             client.fin();
         }
     }
@@ -155,17 +161,23 @@ impl Load {
         let subscribers: Vec<Subscriber> = self.subscribers.into_iter().map(|t| t.join().unwrap()).collect();
         for mut p in publishers {
             p.finish(broker.port());
-            history.sessions.insert(p.name().into(), (p.connects, p.session_losses));
+            history.resumes_and_session_losses.insert(p.name().into(), (p.connects, p.session_losses));
             assert_eq!(p.refused, 0, "{} was refused", p.name());
-            let stream = Stream { qos: p.qos(), attempted: p.attempted, acked: p.acked.clone() };
+            let stream =
+                PublisherHistory { qos: p.qos(), highest_sent_sequence: p.attempted, acked_sequences: p.acked.clone() };
             history.streams.insert(p.name().into(), stream);
         }
-        for (name, progress) in self.retained {
+        for (name, progress) in self.retained_publisher_progress {
             let last = progress.attempted.load(Ordering::SeqCst);
             let mut client = Connect::v5("retained-reader").open(broker);
             client.subscribe(&format!("c/{name}"), 1);
             let value = client.expect_publish().text().rsplit(':').next().unwrap().parse().ok();
-            history.retained.push(RetainedRead { publisher: name, value, acked_before: last, attempted_after: last });
+            history.retained_reads.push(RetainedRead {
+                publisher: name,
+                retained_sequence: value,
+                highest_acked_before: last,
+                highest_sent_after: last,
+            });
         }
         for mut s in subscribers {
             s.drain(broker.port(), secs(2));
@@ -173,12 +185,16 @@ impl Load {
             if s.retained_copies > 0 {
                 println!("{}: {} copies of retained messages", s.name, s.retained_copies);
             }
-            history.sessions.insert(s.name.clone(), (s.connects, s.session_losses));
-            let deliver = |d: support::persist::Delivered| Delivery { publisher: d.publisher, seq: d.seq, qos: d.qos };
+            history.resumes_and_session_losses.insert(s.name.clone(), (s.connects, s.session_losses));
+            let deliver = |d: support::persist::Delivered| Delivery {
+                publisher: d.publisher,
+                sequence_number: d.seq,
+                qos: d.qos,
+            };
             let group = s.name.split_once('/').map(|(group, _)| group.to_owned());
             let (name, is_group) = (group.clone().unwrap_or(s.name), group.is_some());
-            let reader = Reader { qos: s.qos, is_group, delivered: Vec::new() };
-            history.readers.entry(name).or_insert(reader).delivered.extend(s.delivered.into_iter().map(deliver));
+            let reader = SubscriberHistory { qos: s.qos, is_shared_group: is_group, deliveries: Vec::new() };
+            history.readers.entry(name).or_insert(reader).deliveries.extend(s.delivered.into_iter().map(deliver));
         }
     }
 }
@@ -241,14 +257,14 @@ fn group_member(name: &str, qos: u8, customize: &dyn Fn(&mut Subscriber)) -> Sub
 }
 
 fn print_statistics_and_check(history: &History, kills: u64, startup_kills: u64, seed: u64) {
-    let acked: usize = history.streams.values().map(|s| s.acked.len()).sum();
-    let delivered: usize = history.readers.values().map(|r| r.delivered.len()).sum();
-    let connects: u64 = history.sessions.values().map(|s| s.0).sum();
-    let verdict = checker::check(history, &mut |line| println!("  {line}"));
+    let acked: usize = history.streams.values().map(|s| s.acked_sequences.len()).sum();
+    let delivered: usize = history.readers.values().map(|r| r.deliveries.len()).sum();
+    let connects: u64 = history.resumes_and_session_losses.values().map(|s| s.0).sum();
+    let verdict = checker::count_violations(history, &mut |line| println!("  {line}"));
     println!(
         "kills {kills}, of starts {startup_kills}; acknowledged {acked}, delivered {delivered}, connects {connects}"
     );
-    println!("retained reads {}; {verdict:?}", history.retained.len());
-    assert_eq!(verdict, Verdict::default(), "seed {seed}");
+    println!("retained reads {}; {verdict:?}", history.retained_reads.len());
+    assert_eq!(verdict, ViolationCounts::default(), "seed {seed}");
     assert!(acked > 100 && delivered > 100, "too little load to say anything");
 }

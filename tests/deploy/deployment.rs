@@ -1,8 +1,8 @@
 //! A running Compose deployment, with helpers to query and control it.
 
-use crate::engine::{Engine, Ports, run};
+use crate::engine::{DockerEngine, HostPorts, run};
 use crate::image::{self, BUILD_IMAGE, PREBUILT_IMAGE};
-use crate::project::check_out;
+use crate::project::copy_deployment_files;
 use crate::support::{secs, wait_until};
 use crate::traffic::Brokers;
 use serde_json::Value;
@@ -15,36 +15,42 @@ use std::process::{Child, Command};
 
 /// The base image for Nightjar, with only `debian:bookworm-slim` and certificates. HAProxy and mosquitto use another
 /// image, so that their libraries cannot hide one that Nightjar lacks.
-pub(crate) const RUN_IMAGE: &str = "nightjar-test/run:1";
+pub(crate) const RUNTIME_BASE_IMAGE: &str = "nightjar-test/run:1";
 pub(crate) const TOOLS_IMAGE: &str = "nightjar-test/tools:1";
 const PROMETHEUS_IMAGE: &str = "nightjar-test/prometheus:1";
 pub(crate) const NIGHTJAR_IMAGE: &str = "nightjar-test/nightjar:1";
 
-pub(crate) const NODES: [&str; 3] = ["node1", "node2", "node3"];
+pub(crate) const NODE_SERVICES: [&str; 3] = ["node1", "node2", "node3"];
 
 /// A Compose deployment in containers. It is stopped and removed on drop.
 pub(crate) struct ComposeDeployment {
-    pub(crate) engine: Engine,
-    pub(crate) ports: Ports,
-    pub(crate) project: String,
-    tree: PathBuf,
+    pub(crate) engine: DockerEngine,
+    pub(crate) ports: HostPorts,
+    pub(crate) project_name: String,
+    clone_directory: PathBuf,
     /// A cache of the secrets, because each lookup starts a container.
-    secrets: RefCell<BTreeMap<String, String>>,
+    cached_secrets: RefCell<BTreeMap<String, String>>,
 }
 
 impl ComposeDeployment {
     /// Prepares a Docker engine with all images except Nightjar's, without starting any service.
     pub(crate) fn prepare() -> Self {
-        let engine = Engine::find();
+        let engine = DockerEngine::find_or_start();
         let tree = create_clone(engine.directory());
         build_base_images(&engine);
         let project = format!("nightjar-test-{}", std::process::id());
-        Self { engine, ports: Ports::free(), project, tree, secrets: RefCell::default() }
+        Self {
+            engine,
+            ports: HostPorts::allocate(),
+            project_name: project,
+            clone_directory: tree,
+            cached_secrets: RefCell::default(),
+        }
     }
 
-    pub(crate) fn secret(&self, name: &str) -> String {
-        let print = || run(&mut self.shell(&format!("docker compose run --rm -T credentials {name}")));
-        self.secrets.borrow_mut().entry(name.to_owned()).or_insert_with(print).clone()
+    pub(crate) fn read_secret(&self, name: &str) -> String {
+        let print = || run(&mut self.shell_command(&format!("docker compose run --rm -T credentials {name}")));
+        self.cached_secrets.borrow_mut().entry(name.to_owned()).or_insert_with(print).clone()
     }
 
     fn set_image_variables(command: &mut Command) {
@@ -56,74 +62,81 @@ impl ComposeDeployment {
     }
 
     /// A shell command that runs in the root of the clone, with the test's project, images and ports.
-    pub(crate) fn shell(&self, line: &str) -> Command {
+    pub(crate) fn shell_command(&self, line: &str) -> Command {
         // A test has no terminal.
         let mut line = line.replace("docker compose exec ", "docker compose exec -T ");
         if line.contains("docker compose ") && !self.engine.has_compose_plugin() {
             line = line.replace("docker compose ", "docker-compose ");
         }
-        let mut shell = self.engine.program("bash");
-        shell.args(["-ec", &line]).current_dir(&self.tree).env("COMPOSE_PROJECT_NAME", &self.project);
+        let mut shell = self.engine.program_command("bash");
+        shell.args(["-ec", &line]).current_dir(&self.clone_directory).env("COMPOSE_PROJECT_NAME", &self.project_name);
         Self::set_image_variables(&mut shell);
-        self.ports.set_variables(&mut shell);
+        self.ports.set_environment_variables(&mut shell);
         shell
     }
 
     /// A Compose command with the `watch` profile, which Prometheus requires.
-    pub(crate) fn compose(&self) -> Command {
+    pub(crate) fn compose_command(&self) -> Command {
         self.compose_with(&["--profile", "watch"])
     }
 
     fn compose_with(&self, arguments: &[&str]) -> Command {
-        let mut command = self.engine.compose();
-        command.args(arguments).arg("-p").arg(&self.project).current_dir(&self.tree);
+        let mut command = self.engine.compose_command();
+        command.args(arguments).arg("-p").arg(&self.project_name).current_dir(&self.clone_directory);
         Self::set_image_variables(&mut command);
-        self.ports.set_variables(&mut command);
+        self.ports.set_environment_variables(&mut command);
         command
     }
 
-    pub(crate) fn container(&self, service: &str) -> String {
-        run(self.compose().args(["ps", "-q", service]))
+    pub(crate) fn container_id(&self, service: &str) -> String {
+        run(self.compose_command().args(["ps", "-q", service]))
     }
 
-    pub(crate) fn inspect(&self, service: &str, what: &str) -> String {
-        run(self.engine.docker().args(["inspect", "-f", what, &self.container(service)]))
+    pub(crate) fn inspect_container(&self, service: &str, what: &str) -> String {
+        run(self.engine.docker_command().args(["inspect", "-f", what, &self.container_id(service)]))
     }
 
     /// Starts missing services and waits until everything works.
     #[track_caller]
-    pub(crate) fn up(&self) {
+    pub(crate) fn start_services(&self) {
         run(self.compose_with(&[]).args(["up", "-d"]));
-        self.wait();
+        self.wait_until_ready();
     }
 
     /// Waits until all services of the deployment are ready.
     #[track_caller]
-    pub(crate) fn wait(&self) {
-        for service in NODES.iter().chain(&["mosquitto", "haproxy"]) {
+    pub(crate) fn wait_until_ready(&self) {
+        for service in NODE_SERVICES.iter().chain(&["mosquitto", "haproxy"]) {
             wait_until(&format!("{service} is healthy"), secs(120), || {
-                self.inspect(service, "{{.State.Health.Status}}") == "healthy"
+                self.inspect_container(service, "{{.State.Health.Status}}") == "healthy"
             });
         }
-        self.wait_for_nodes(&NODES);
+        self.wait_for_nodes(&NODE_SERVICES);
     }
 
     /// Waits until exactly these nodes form a ready cluster, HAProxy uses them and one of them runs the bridge.
     #[track_caller]
     pub(crate) fn wait_for_nodes(&self, nodes: &[&str]) {
-        let serves =
-            |node: &&str| self.try_ctl(node, &["cluster", "status"]).is_some_and(|status| is_serving(&status, nodes));
+        let serves = |node: &&str| {
+            self.try_ctl(node, &["cluster", "status"]).is_some_and(|status| is_cluster_serving(&status, nodes))
+        };
         wait_until(&format!("{nodes:?} serve"), secs(60), || nodes.iter().all(serves));
-        wait_until(&format!("HAProxy sends to {nodes:?}"), secs(60), || self.backend_nodes() == nodes);
+        wait_until(&format!("HAProxy sends to {nodes:?}"), secs(60), || self.haproxy_backend_nodes() == nodes);
         wait_until(&format!("one of {nodes:?} runs the bridge"), secs(60), || {
             nodes.iter().filter(|node| self.runs_the_bridge(node)).count() == 1
         });
     }
 
     /// The nodes that HAProxy uses.
-    fn backend_nodes(&self) -> Vec<String> {
+    fn haproxy_backend_nodes(&self) -> Vec<String> {
         let ask = "exec 3<>/dev/tcp/127.0.0.1/8404; printf 'GET /metrics HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3";
-        nodes_up_in_haproxy(&run(self.engine.docker().args(["exec", &self.container("haproxy"), "bash", "-c", ask])))
+        nodes_up_in_haproxy(&run(self.engine.docker_command().args([
+            "exec",
+            &self.container_id("haproxy"),
+            "bash",
+            "-c",
+            ask,
+        ])))
     }
 
     pub(crate) fn runs_the_bridge(&self, node: &str) -> bool {
@@ -132,8 +145,8 @@ impl ComposeDeployment {
 
     /// Runs `nightjar ctl --json` on a node. Returns `None` if the command fails.
     fn try_ctl(&self, node: &str, arguments: &[&str]) -> Option<Value> {
-        let container = self.container(node);
-        let mut command = self.engine.docker();
+        let container = self.container_id(node);
+        let mut command = self.engine.docker_command();
         let output = command.args(["exec", &container, "nightjar", "ctl", "--json"]).args(arguments).output().unwrap();
         output.status.success().then(|| serde_json::from_slice(&output.stdout).unwrap())
     }
@@ -145,37 +158,37 @@ impl ComposeDeployment {
 
     /// Queries the Prometheus API, and returns the `data` of its response.
     #[track_caller]
-    pub(crate) fn prometheus(&self, what: &str, arguments: &[&str]) -> Value {
-        let mut curl = self.engine.program("curl");
+    pub(crate) fn query_prometheus(&self, what: &str, arguments: &[&str]) -> Value {
+        let mut curl = self.engine.program_command("curl");
         curl.args(["-sfG", &format!("http://127.0.0.1:{}/api/v1/{what}", self.ports.prometheus)]).args(arguments);
         let mut answer: Value = serde_json::from_str(&run(&mut curl)).unwrap();
         answer["data"].take()
     }
 
-    pub(crate) fn client(&self, program: &str, port: u16, password: &str) -> Command {
-        let mut command = self.engine.program(program);
+    pub(crate) fn client_command(&self, program: &str, port: u16, password: &str) -> Command {
+        let mut command = self.engine.program_command(program);
         command.args(["-h", "127.0.0.1", "-p", &port.to_string(), "-u", "client", "-P", password]);
         command
     }
 
     /// The command that runs a mosquitto client directly against this node.
-    pub(crate) fn node(&self, node: usize, program: &str) -> Command {
-        self.client(program, self.ports.nodes[node].0, &self.secret("nightjar_client_password"))
+    pub(crate) fn node_client_command(&self, node: usize, program: &str) -> Command {
+        self.client_command(program, self.ports.node_ports[node].0, &self.read_secret("nightjar_client_password"))
     }
 }
 
 impl Brokers for ComposeDeployment {
     fn nightjar_client(&self, program: &str) -> Command {
-        self.client(program, self.ports.mqtt, &self.secret("nightjar_client_password"))
+        self.client_command(program, self.ports.mqtt, &self.read_secret("nightjar_client_password"))
     }
 
     fn mosquitto_client(&self, program: &str) -> Command {
-        self.client(program, self.ports.mosquitto, &self.secret("mosquitto_client_password"))
+        self.client_command(program, self.ports.mosquitto, &self.read_secret("mosquitto_client_password"))
     }
 }
 
 /// Whether the output of `cluster status` shows a working cluster in which exactly these nodes are up.
-pub(crate) fn is_serving(status: &Value, nodes: &[&str]) -> bool {
+pub(crate) fn is_cluster_serving(status: &Value, nodes: &[&str]) -> bool {
     let up = status["nodes"].as_array().unwrap().iter().filter(|node| node["up"] == true);
     let up: Vec<_> = up.map(|node| node["name"].as_str().unwrap()).collect();
     let all = up.len() == nodes.len() && nodes.iter().all(|node| up.contains(node));
@@ -194,13 +207,13 @@ impl Drop for ComposeDeployment {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for arguments in [&["ps"][..], &["logs", "--tail", "40"]] {
-                let output = self.compose().args(arguments).output();
+                let output = self.compose_command().args(arguments).output();
                 eprintln!("{}", output.map(|o| String::from_utf8_lossy(&o.stdout).into_owned()).unwrap_or_default());
             }
         }
-        let _ = self.compose().args(["down", "-v", "-t", "5"]).output();
-        let images = [NIGHTJAR_IMAGE, PREBUILT_IMAGE, BUILD_IMAGE, TOOLS_IMAGE, PROMETHEUS_IMAGE, RUN_IMAGE];
-        let _ = self.engine.docker().arg("rmi").args(images).output();
+        let _ = self.compose_command().args(["down", "-v", "-t", "5"]).output();
+        let images = [NIGHTJAR_IMAGE, PREBUILT_IMAGE, BUILD_IMAGE, TOOLS_IMAGE, PROMETHEUS_IMAGE, RUNTIME_BASE_IMAGE];
+        let _ = self.engine.docker_command().arg("rmi").args(images).output();
     }
 }
 
@@ -218,10 +231,10 @@ impl Drop for KillOnDrop {
 /// images.
 fn create_clone(directory: &Path) -> PathBuf {
     let tree = directory.join("tree");
-    check_out(&tree);
-    image::copy_inputs(&tree);
+    copy_deployment_files(&tree);
+    image::copy_dockerfile_inputs(&tree);
     let images = format!(
-        "services: {{secrets: {{build: {{args: {{BUILD_IMAGE: '{BUILD_IMAGE}', RUN_IMAGE: '{RUN_IMAGE}'}}}}}}}}"
+        "services: {{secrets: {{build: {{args: {{BUILD_IMAGE: '{BUILD_IMAGE}', RUN_IMAGE: '{RUNTIME_BASE_IMAGE}'}}}}}}}}"
     );
     fs::write(tree.join("docker-compose.override.yml"), images).unwrap();
     // The clone belongs to an ordinary user, so that a file created by root is noticed.
@@ -229,8 +242,8 @@ fn create_clone(directory: &Path) -> PathBuf {
     tree
 }
 
-fn build_base_images(engine: &Engine) {
-    engine.build_debian_image(RUN_IMAGE, "ca-certificates", None, |_| ());
+fn build_base_images(engine: &DockerEngine) {
+    engine.build_debian_image(RUNTIME_BASE_IMAGE, "ca-certificates", None, |_| ());
     // The other images share one root file system, because each takes minutes to install.
     let packages = "ca-certificates,gcc,haproxy,libc6-dev,make,mosquitto,mosquitto-clients,prometheus,wget";
     for (image, entry) in [(TOOLS_IMAGE, None), (PROMETHEUS_IMAGE, Some("prometheus"))] {

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 /// The variable that names a cache directory for root file systems. Without it, each run rebuilds them.
-const CACHE_VARIABLE: &str = "NIGHTJAR_DOCKER_CACHE";
+const CACHE_DIRECTORY_VARIABLE: &str = "NIGHTJAR_DOCKER_CACHE";
 
 /// The Docker engine.
-pub(crate) struct Engine {
+pub(crate) struct DockerEngine {
     private_engine: Option<EngineProcess>,
     directory: tempfile::TempDir,
 }
@@ -40,12 +40,12 @@ pub(crate) fn succeeds(command: &mut Command) -> bool {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|s| s.success())
 }
 
-impl Engine {
+impl DockerEngine {
     /// Uses the machine's engine if it works, and starts a private one otherwise.
-    pub(crate) fn find() -> Self {
+    pub(crate) fn find_or_start() -> Self {
         let directory = tempfile::Builder::new().prefix("nightjar-docker-").tempdir().unwrap();
         let mut engine = Self { private_engine: None, directory };
-        if succeeds(engine.docker().arg("info")) && succeeds(engine.docker().args(["ps"])) {
+        if succeeds(engine.docker_command().arg("info")) && succeeds(engine.docker_command().args(["ps"])) {
             println!("docker: the engine of this machine");
             return engine;
         }
@@ -56,10 +56,10 @@ impl Engine {
                 return engine;
             }
         }
-        panic!("dockerd does not start:\n{}", engine.log());
+        panic!("dockerd does not start:\n{}", engine.read_daemon_log());
     }
 
-    fn log(&self) -> String {
+    fn read_daemon_log(&self) -> String {
         fs::read_to_string(self.directory.path().join("dockerd.log")).unwrap_or_default()
     }
 
@@ -92,7 +92,7 @@ impl Engine {
     }
 
     /// A command that runs in the engine's network namespace, with `DOCKER_HOST` set to the engine.
-    pub(crate) fn program(&self, name: &str) -> Command {
+    pub(crate) fn program_command(&self, name: &str) -> Command {
         let Some(private_engine) = &self.private_engine else { return Command::new(name) };
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/proc/{}/ns/net", private_engine.daemon.id())).arg(name);
@@ -100,22 +100,22 @@ impl Engine {
         command
     }
 
-    pub(crate) fn docker(&self) -> Command {
-        self.program("docker")
+    pub(crate) fn docker_command(&self) -> Command {
+        self.program_command("docker")
     }
 
     pub(crate) fn has_compose_plugin(&self) -> bool {
-        succeeds(self.docker().args(["compose", "version"]))
+        succeeds(self.docker_command().args(["compose", "version"]))
     }
 
     /// `docker compose`, or Debian's `docker-compose`.
-    pub(crate) fn compose(&self) -> Command {
+    pub(crate) fn compose_command(&self) -> Command {
         if self.has_compose_plugin() {
-            let mut command = self.docker();
+            let mut command = self.docker_command();
             command.arg("compose");
             return command;
         }
-        self.program("docker-compose")
+        self.program_command("docker-compose")
     }
 
     /// Builds a small Debian image with these packages and an optional entry point. The files come from Debian's
@@ -127,7 +127,8 @@ impl Engine {
         entry: Option<&str>,
         and_then: impl FnOnce(&Path),
     ) {
-        let cache = std::env::var_os(CACHE_VARIABLE).map_or_else(|| self.directory.path().join("cache"), PathBuf::from);
+        let cache = std::env::var_os(CACHE_DIRECTORY_VARIABLE)
+            .map_or_else(|| self.directory.path().join("cache"), PathBuf::from);
         fs::create_dir_all(&cache).unwrap();
         let archive = cache.join(format!("{}.tar", packages.replace(',', "+")));
         if !archive.exists() {
@@ -141,14 +142,14 @@ impl Engine {
             fs::rename(new, &archive).unwrap();
             fs::remove_dir_all(&root).unwrap();
         }
-        let mut import = self.docker();
+        let mut import = self.docker_command();
         import.arg("import");
         entry.map(|entry| import.args(["--change", &format!("ENTRYPOINT [\"{entry}\"]")]));
         run(import.arg(&archive).arg(image));
     }
 }
 
-impl Drop for Engine {
+impl Drop for DockerEngine {
     fn drop(&mut self) {
         let Some(private_engine) = &mut self.private_engine else { return };
         if std::thread::panicking() {
@@ -170,27 +171,33 @@ impl Drop for Engine {
 }
 
 /// The host ports that are passed to the Compose file as environment variables.
-pub(crate) struct Ports {
+pub(crate) struct HostPorts {
     pub(crate) mqtt: u16,
     pub(crate) dashboard: u16,
     pub(crate) mosquitto: u16,
     pub(crate) prometheus: u16,
     /// The MQTT port and the admin API port of each node.
-    pub(crate) nodes: [(u16, u16); 5],
+    pub(crate) node_ports: [(u16, u16); 5],
 }
 
-impl Ports {
-    pub(crate) fn free() -> Self {
+impl HostPorts {
+    pub(crate) fn allocate() -> Self {
         let nodes = [(); 5].map(|()| (free_port(), free_port()));
-        Self { mqtt: free_port(), dashboard: free_port(), mosquitto: free_port(), prometheus: free_port(), nodes }
+        Self {
+            mqtt: free_port(),
+            dashboard: free_port(),
+            mosquitto: free_port(),
+            prometheus: free_port(),
+            node_ports: nodes,
+        }
     }
 
-    pub(crate) fn set_variables(&self, command: &mut Command) {
+    pub(crate) fn set_environment_variables(&self, command: &mut Command) {
         command.env("MQTT_PORT", self.mqtt.to_string());
         command.env("DASHBOARD_PORT", self.dashboard.to_string());
         command.env("MOSQUITTO_PORT", self.mosquitto.to_string());
         command.env("PROMETHEUS_PORT", self.prometheus.to_string());
-        for (number, (clients, admin)) in self.nodes.iter().enumerate() {
+        for (number, (clients, admin)) in self.node_ports.iter().enumerate() {
             command.env(format!("NODE{}_PORT", number + 1), clients.to_string());
             command.env(format!("NODE{}_ADMIN_PORT", number + 1), admin.to_string());
         }

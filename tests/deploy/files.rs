@@ -1,7 +1,7 @@
 //! Checks that the files in `deploy/` agree with each other and with the program.
 
 use crate::engine::run;
-use crate::project::{FIVE_NODES, Project, check_out};
+use crate::project::{ComposeProject, FIVE_NODES_ENV_LINE, copy_deployment_files};
 use crate::{list_files, read_source_file, read_yaml, yaml_keys, yaml_strings};
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,7 +25,7 @@ fn every_yaml_and_json_file_can_be_read() {
 }
 
 /// A password file line with a user name and password that are not used elsewhere.
-pub(crate) const PASSWORD: &str = "client:$7$101$jN5jXf/Vn7UkGqzz$zr1zSrSgH3jUEYxoBHCySLP/mVt91nLUDMPgTgSU/gW4V3mUn3QiCWbgrLgqjQ3GJHj3ZV0RYQVXbZRJsX2lqQ==";
+pub(crate) const PASSWORD_FILE_LINE: &str = "client:$7$101$jN5jXf/Vn7UkGqzz$zr1zSrSgH3jUEYxoBHCySLP/mVt91nLUDMPgTgSU/gW4V3mUn3QiCWbgrLgqjQ3GJHj3ZV0RYQVXbZRJsX2lqQ==";
 
 #[test]
 fn the_configuration_of_the_image_is_valid() {
@@ -35,40 +35,40 @@ fn the_configuration_of_the_image_is_valid() {
         .replace("/run/secrets", root)
         .replace("/var/lib/nightjar", root);
     fs::write(directory.path().join("nightjar.toml"), config).unwrap();
-    fs::write(directory.path().join("nightjar_passwords"), PASSWORD).unwrap();
+    fs::write(directory.path().join("nightjar_passwords"), PASSWORD_FILE_LINE).unwrap();
     let mut program = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     run(program.args(["check-config", "--config", "nightjar.toml"]).current_dir(root));
 }
 
 /// A fresh clone with five nodes, which has every service.
-fn five_node_project() -> (TempDir, Project) {
+fn five_node_project() -> (TempDir, ComposeProject) {
     let directory = tempfile::tempdir().unwrap();
     let clone = directory.path().join("clone");
-    check_out(&clone);
-    fs::write(clone.join(".env"), FIVE_NODES).unwrap();
-    (directory, Project::resolve(&clone))
+    copy_deployment_files(&clone);
+    fs::write(clone.join(".env"), FIVE_NODES_ENV_LINE).unwrap();
+    (directory, ComposeProject::resolve(&clone))
 }
 
-const SCRIPTS: [&str; 2] = ["credentials", "secrets"];
+const SCRIPT_SERVICES: [&str; 2] = ["credentials", "secrets"];
 
 #[test]
 fn compose_services_are_hardened_and_mount_only_their_own_volumes() {
     let (_directory, project) = five_node_project();
-    for name in project.services() {
-        let (service, is_script) = (project.service(name), SCRIPTS.contains(&name));
+    for name in project.service_names() {
+        let (service, is_script) = (project.service_definition(name), SCRIPT_SERVICES.contains(&name));
         assert_eq!(service["restart"].as_str(), Some(if is_script { "no" } else { "unless-stopped" }), "{name}");
         assert_eq!(service["read_only"].as_bool(), Some(true), "{name}");
         assert_eq!(yaml_strings(&service["cap_drop"]), ["ALL"], "{name}");
         assert_eq!(service["cap_add"].is_badvalue(), name != "secrets", "{name}");
         assert_eq!(service["network_mode"].as_str() == Some("none"), is_script, "{name}");
         // Nodes use the health check of the image.
-        assert_eq!(service["healthcheck"].is_badvalue(), project.nodes().contains(&name), "{name}");
+        assert_eq!(service["healthcheck"].is_badvalue(), project.node_names().contains(&name), "{name}");
         for mount in project.mounts(name) {
             let source = &mount.source;
             if source.starts_with('/') {
                 // Docker would create a missing path in the clone, with root as its owner.
                 assert!(Path::new(source).exists(), "{name}: {source}");
-                assert!(mount.is_relabelled, "{name}: {source}");
+                assert!(mount.is_selinux_relabelled, "{name}: {source}");
                 assert!(mount.is_read_only || name == "secrets", "{name}: {source}");
             } else if !is_script && *source != format!("{name}-data") {
                 assert!(*source == format!("{name}-secrets") && mount.is_read_only, "{name}: {source}");
@@ -82,7 +82,7 @@ fn compose_services_are_hardened_and_mount_only_their_own_volumes() {
             }
         }
     }
-    assert_eq!(project.service("credentials")["logging"]["driver"].as_str(), Some("none"));
+    assert_eq!(project.service_definition("credentials")["logging"]["driver"].as_str(), Some("none"));
 }
 
 #[test]
@@ -93,10 +93,10 @@ fn one_service_builds_the_image_and_none_pulls_it() {
         assert_eq!(shared["pull_policy"].as_str(), Some("${NIGHTJAR_PULL_POLICY:-never}"));
     }
     let (_directory, project) = five_node_project();
-    let builds = |name: &&str| !project.service(name)["build"].is_badvalue();
-    assert_eq!(project.services().into_iter().filter(builds).collect::<Vec<_>>(), ["secrets"]);
+    let builds = |name: &&str| !project.service_definition(name)["build"].is_badvalue();
+    assert_eq!(project.service_names().into_iter().filter(builds).collect::<Vec<_>>(), ["secrets"]);
     let dockerfile = read_source_file("deploy/docker/Dockerfile");
-    for argument in yaml_keys(&project.service("secrets")["build"]["args"]) {
+    for argument in yaml_keys(&project.service_definition("secrets")["build"]["args"]) {
         assert!(dockerfile.contains(&format!("ARG {argument}=")), "{argument}");
     }
 }
@@ -106,24 +106,24 @@ fn one_service_builds_the_image_and_none_pulls_it() {
 fn all_compose_nodes_have_the_same_settings() {
     let (_directory, project) = five_node_project();
     let common = |node: &str| {
-        let mut settings = project.service(node).as_hash().unwrap().clone();
+        let mut settings = project.service_definition(node).as_hash().unwrap().clone();
         settings.retain(|key, _| !["environment", "ports", "volumes"].contains(&key.as_str().unwrap()));
-        let environment = project.service(node)["environment"].as_hash().unwrap().iter();
+        let environment = project.service_definition(node)["environment"].as_hash().unwrap().iter();
         let shared = environment.filter(|(name, _)| !name.as_str().unwrap().ends_with("NODES"));
         let shared: Vec<_> = shared.filter(|(_, value)| value.as_str() != Some(node)).collect();
         let targets: BTreeSet<_> = project.mounts(node).into_iter().map(|mount| mount.target).collect();
         (Yaml::Hash(settings), shared, targets)
     };
-    assert_eq!(project.nodes().len(), 5);
-    project.nodes().into_iter().for_each(|node| assert_eq!(common(node), common("node1"), "{node}"));
+    assert_eq!(project.node_names().len(), 5);
+    project.node_names().into_iter().for_each(|node| assert_eq!(common(node), common("node1"), "{node}"));
 }
 
 #[test]
 fn only_haproxy_publishes_a_port_beyond_the_host() {
     let (_directory, project) = five_node_project();
     let (mut seen, mut public) = (BTreeSet::new(), Vec::new());
-    for name in project.services() {
-        for (address, number) in project.ports(name) {
+    for name in project.service_names() {
+        for (address, number) in project.published_ports(name) {
             assert!(seen.insert(number.clone()), "{number} is published twice");
             if address != "127.0.0.1" {
                 public.push((name, number));
@@ -140,7 +140,7 @@ fn prometheus_has_a_target_for_each_node() {
     let (prometheus, more) =
         (read_yaml("deploy/prometheus/prometheus.yml"), read_yaml("deploy/compose/five-nodes.targets.yml"));
     let targets = |job: usize| yaml_strings(&prometheus["scrape_configs"][job]["static_configs"][0]["targets"]);
-    let expected: Vec<_> = project.nodes().iter().map(|node| format!("{node}:9883")).collect();
+    let expected: Vec<_> = project.node_names().iter().map(|node| format!("{node}:9883")).collect();
     assert_eq!([targets(0), yaml_strings(&more[0]["targets"])].concat(), expected);
     assert_eq!(targets(1), ["haproxy:8404"]);
     assert_eq!(yaml_strings(&prometheus["scrape_configs"][0]["file_sd_configs"][0]["files"]), ["*.targets.yml"]);
@@ -152,8 +152,8 @@ fn prometheus_has_a_target_for_each_node() {
 fn compose_networks_connect_the_right_services() {
     let (_directory, project) = five_node_project();
     assert_eq!(project.front_subnet(), "172.16.83.0/24");
-    let in_front = project.services().into_iter().filter(|name| project.networks(name).contains(&"front"));
-    assert_eq!(in_front.collect::<Vec<_>>(), [vec!["haproxy"], project.nodes()].concat());
+    let in_front = project.service_names().into_iter().filter(|name| project.networks(name).contains(&"front"));
+    assert_eq!(in_front.collect::<Vec<_>>(), [vec!["haproxy"], project.node_names()].concat());
     let shared = |a: &str, b: &str| -> Vec<&str> {
         project.networks(a).into_iter().filter(|network| project.networks(b).contains(network)).collect()
     };

@@ -1,7 +1,7 @@
 //! The Dockerfile: its inputs, its dependency layer and, with an engine, its targets.
 
-use crate::deployment::{ComposeDeployment, NIGHTJAR_IMAGE, RUN_IMAGE, TOOLS_IMAGE};
-use crate::engine::{Engine, run};
+use crate::deployment::{ComposeDeployment, NIGHTJAR_IMAGE, RUNTIME_BASE_IMAGE, TOOLS_IMAGE};
+use crate::engine::{DockerEngine, run};
 use crate::{list_files, read_source_file, source_path};
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,7 +23,7 @@ pub(crate) fn dockerfile_inputs() -> Vec<String> {
     sources.filter(|source| !source.starts_with("${BINARY")).map(str::to_owned).collect()
 }
 
-pub(crate) fn copy_inputs(target: &Path) {
+pub(crate) fn copy_dockerfile_inputs(target: &Path) {
     let mut inputs = dockerfile_inputs();
     inputs.sort();
     inputs.dedup();
@@ -55,7 +55,7 @@ fn the_skeleton_has_the_same_dependencies_and_ignores_source_edits() {
     let directory = tempfile::tempdir().unwrap();
     let source = directory.path().join("source");
     fs::create_dir(&source).unwrap();
-    copy_inputs(&source);
+    copy_dockerfile_inputs(&source);
     let skeleton = |name: &str| -> BTreeMap<String, String> {
         let target = directory.path().join(name);
         run(Command::new("sh").arg(source_path("deploy/docker/skeleton.sh")).arg(&source).arg(&target));
@@ -83,7 +83,7 @@ fn the_skeleton_has_the_same_dependencies_and_ignores_source_edits() {
 }
 
 /// Adds this machine's Rust toolchain and the crates of Cargo.lock to an image that has a C compiler.
-pub(crate) fn create_build_image(engine: &Engine) {
+pub(crate) fn create_build_image(engine: &DockerEngine) {
     let context = engine.directory().join("build-image");
     fs::create_dir_all(context.join("cargo")).unwrap();
     let copy = r#"cd "$(rustc --print sysroot)" &&
@@ -95,14 +95,14 @@ pub(crate) fn create_build_image(engine: &Engine) {
     let dockerfile =
         format!("FROM {TOOLS_IMAGE}\nCOPY . /rust\nENV CARGO_HOME=/rust/cargo PATH=/rust/bin:/usr/bin:/bin\n");
     fs::write(context.join("Dockerfile"), dockerfile).unwrap();
-    run(engine.docker().args(["build", "-t", BUILD_IMAGE]).arg(&context));
+    run(engine.docker_command().args(["build", "-t", BUILD_IMAGE]).arg(&context));
     fs::remove_dir_all(context).unwrap();
 }
 
 /// The options of `docker build` that match the test's Compose build.
-pub(crate) fn build_options() -> String {
+pub(crate) fn docker_build_options() -> String {
     format!(
-        "--build-arg BUILD_IMAGE={BUILD_IMAGE} --build-arg RUN_IMAGE={RUN_IMAGE} --build-arg NIGHTJAR_PROFILE=quick"
+        "--build-arg BUILD_IMAGE={BUILD_IMAGE} --build-arg RUN_IMAGE={RUNTIME_BASE_IMAGE} --build-arg NIGHTJAR_PROFILE=quick"
     )
 }
 
@@ -110,10 +110,11 @@ pub(crate) fn build_options() -> String {
 /// ends the build early, and cargo must notice it despite its old timestamp.
 pub(crate) fn an_edit_rebuilds_no_dependency(deployment: &ComposeDeployment) {
     let file = "src/base/src/lib.rs";
-    run(&mut deployment.shell(&format!("echo 'compile_error!(\"edited\");' >>{file} && touch -d 2001-01-01 {file}")));
-    run(&mut deployment.shell("find src/stubs -exec touch {} +"));
-    let output = deployment.shell("docker compose build 2>&1").output().unwrap();
-    run(&mut deployment.shell(&format!("sed -i '$d' {file}")));
+    run(&mut deployment
+        .shell_command(&format!("echo 'compile_error!(\"edited\");' >>{file} && touch -d 2001-01-01 {file}")));
+    run(&mut deployment.shell_command("find src/stubs -exec touch {} +"));
+    let output = deployment.shell_command("docker compose build 2>&1").output().unwrap();
+    run(&mut deployment.shell_command(&format!("sed -i '$d' {file}")));
     // The classic builder colours each write to standard error, which can split a line anywhere.
     let log = String::from_utf8_lossy(&output.stdout).replace("\x1b[91m", "").replace("\x1b[0m", "");
     assert!(!output.status.success() && log.contains("error: edited"), "{log}");
@@ -123,22 +124,23 @@ pub(crate) fn an_edit_rebuilds_no_dependency(deployment: &ComposeDeployment) {
 pub(crate) fn prebuilt_works_with_both_builders(deployment: &ComposeDeployment) {
     let build = |buildkit: u8, options: &str| {
         let target = format!(
-            "-f deploy/docker/Dockerfile -t {PREBUILT_IMAGE} --target prebuilt --build-arg RUN_IMAGE={RUN_IMAGE}"
+            "-f deploy/docker/Dockerfile -t {PREBUILT_IMAGE} --target prebuilt --build-arg RUN_IMAGE={RUNTIME_BASE_IMAGE}"
         );
         deployment
-            .shell(&format!("DOCKER_BUILDKIT={buildkit} docker build {target} {options} . 2>&1"))
+            .shell_command(&format!("DOCKER_BUILDKIT={buildkit} docker build {target} {options} . 2>&1"))
             .output()
             .unwrap()
     };
-    let version = |image: &str| run(deployment.engine.docker().args(["run", "--rm", image, "version"]));
+    let version = |image: &str| run(deployment.engine.docker_command().args(["run", "--rm", image, "version"]));
     assert!(version(NIGHTJAR_IMAGE).contains(env!("CARGO_PKG_VERSION")));
     for buildkit in [0, 1] {
         for (profile, options) in [("release", ""), ("dist", "--build-arg BINARY=target/dist/nightjar")] {
-            run(&mut deployment.shell(&format!("mkdir -p target/{profile}")));
+            run(&mut deployment.shell_command(&format!("mkdir -p target/{profile}")));
             let missing = build(buildkit, options);
-            // The classic builder cannot tell this case from a default build, so the image reports the error.
+            // The classic builder cannot tell a missing binary from a default build, so the error appears only when the
+            // image runs.
             let missing = if (buildkit, profile) == (0, "release") {
-                deployment.shell(&format!("docker run --rm {PREBUILT_IMAGE} 2>&1")).output().unwrap()
+                deployment.shell_command(&format!("docker run --rm {PREBUILT_IMAGE} 2>&1")).output().unwrap()
             } else {
                 missing
             };
@@ -150,11 +152,11 @@ pub(crate) fn prebuilt_works_with_both_builders(deployment: &ComposeDeployment) 
 
             // Downloaded build artifacts are not executable.
             let program = env!("CARGO_BIN_EXE_nightjar");
-            run(&mut deployment.shell(&format!("install -D -m 644 {program} target/{profile}/nightjar")));
+            run(&mut deployment.shell_command(&format!("install -D -m 644 {program} target/{profile}/nightjar")));
             let built = build(buildkit, options);
             assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stdout));
             assert_eq!(version(PREBUILT_IMAGE), run(Command::new(program).arg("version")));
-            run(&mut deployment.shell("rm -r target"));
+            run(&mut deployment.shell_command("rm -r target"));
         }
     }
 }

@@ -4,8 +4,8 @@ use crate::{read_source_file, read_yaml};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-const RULES: &str = "deploy/prometheus/nightjar.rules.yml";
-const DASHBOARD: &str = "deploy/grafana/nightjar.json";
+const ALERT_RULES_PATH: &str = "deploy/prometheus/nightjar.rules.yml";
+const GRAFANA_DASHBOARD_PATH: &str = "deploy/grafana/nightjar.json";
 
 /// Labels that Prometheus adds.
 const TARGET_LABELS: &[&str] = &["job", "instance"];
@@ -40,7 +40,7 @@ impl DocumentedMetrics {
     }
 
     /// Checks a PromQL expression. Returns its errors and the labels of its series.
-    fn check(&self, expression: &str) -> (Vec<String>, BTreeSet<String>) {
+    fn check_expression(&self, expression: &str) -> (Vec<String>, BTreeSet<String>) {
         let mut errors = Vec::new();
         let mut all: BTreeSet<String> = TARGET_LABELS.iter().map(|label| (*label).to_owned()).collect();
         let mut groups = Vec::new();
@@ -103,7 +103,7 @@ fn the_check_finds_unknown_metrics_and_labels() {
         "sum by (instance, reason) (rate(nightjar_refused_total{reason!~\"a|b\",job=~\"$job\"}[10m])) > 1",
         "histogram_quantile(0.99, sum by (instance, le) (rate(nightjar_ack_latency_seconds_bucket[5m]))) > 1",
     ] {
-        assert_eq!(manual.check(good).0, Vec::<String>::new(), "{good}");
+        assert_eq!(manual.check_expression(good).0, Vec::<String>::new(), "{good}");
     }
     for (bad, error) in [
         ("nightjar_clients > 1", "there is no metric nightjar_clients"),
@@ -112,21 +112,25 @@ fn the_check_finds_unknown_metrics_and_labels() {
         ("nightjar_ack_latency_seconds > 1", "there is no metric nightjar_ack_latency_seconds"),
         ("vector(1)", "it asks for no metric"),
     ] {
-        assert!(manual.check(bad).0.contains(&error.to_owned()), "{bad}: {:?}", manual.check(bad).0);
+        assert!(
+            manual.check_expression(bad).0.contains(&error.to_owned()),
+            "{bad}: {:?}",
+            manual.check_expression(bad).0
+        );
     }
 }
 
 #[test]
 fn alerts_use_metrics_and_labels_that_exist() {
     let manual = DocumentedMetrics::read();
-    let rules = read_yaml(RULES);
+    let rules = read_yaml(ALERT_RULES_PATH);
     let mut names = BTreeSet::new();
     let mut errors = Vec::new();
     for group in rules["groups"].as_vec().unwrap() {
         for rule in group["rules"].as_vec().unwrap() {
             let name = rule["alert"].as_str().expect("an alert has a name");
             assert!(names.insert(name), "{name} is there twice");
-            let (wrong, labels) = manual.check(rule["expr"].as_str().unwrap());
+            let (wrong, labels) = manual.check_expression(rule["expr"].as_str().unwrap());
             errors.extend(wrong.into_iter().map(|error| format!("{name}: {error}")));
             assert!(["warning", "critical"].contains(&rule["labels"]["severity"].as_str().unwrap()), "{name}");
             for part in ["summary", "description"] {
@@ -143,7 +147,7 @@ fn alerts_use_metrics_and_labels_that_exist() {
 /// Release 5e8adba had these labels, and alert routing depends on them.
 #[test]
 fn alerts_about_a_bridge_or_listener_have_its_name_as_a_label() {
-    let rules = read_yaml(RULES);
+    let rules = read_yaml(ALERT_RULES_PATH);
     let rules: Vec<_> =
         rules["groups"].as_vec().unwrap().iter().flat_map(|group| group["rules"].as_vec().unwrap()).collect();
     for (name, label) in [
@@ -154,7 +158,7 @@ fn alerts_about_a_bridge_or_listener_have_its_name_as_a_label() {
         let rule = rules.iter().find(|rule| rule["alert"].as_str() == Some(name)).unwrap();
         let first = rule["expr"].as_str().unwrap().split(" or ").next().unwrap();
         let is_kept = first.split_once(" by (").is_none_or(|(_, rest)| rest.split(')').next().unwrap().contains(label));
-        assert!(DocumentedMetrics::read().check(first).1.contains(label) && is_kept, "{name}");
+        assert!(DocumentedMetrics::read().check_expression(first).1.contains(label) && is_kept, "{name}");
     }
 }
 
@@ -171,7 +175,7 @@ fn heading_anchors(page: &str) -> BTreeSet<String> {
 #[test]
 fn every_alert_kind_has_a_runbook_section_and_a_prometheus_rule() {
     let manual = heading_anchors(&read_source_file("docs/alerts.md"));
-    let rules = read_yaml(RULES);
+    let rules = read_yaml(ALERT_RULES_PATH);
     let mut covered = BTreeSet::new();
     for rule in rules["groups"].as_vec().unwrap().iter().flat_map(|group| group["rules"].as_vec().unwrap()) {
         let name = rule["alert"].as_str().unwrap();
@@ -196,7 +200,7 @@ fn every_alert_kind_has_a_runbook_section_and_a_prometheus_rule() {
 #[test]
 fn the_dashboard_uses_metrics_and_labels_that_exist() {
     let manual = DocumentedMetrics::read();
-    let dashboard: Value = serde_json::from_str(&read_source_file(DASHBOARD)).unwrap();
+    let dashboard: Value = serde_json::from_str(&read_source_file(GRAFANA_DASHBOARD_PATH)).unwrap();
     let mut errors = Vec::new();
     let mut ids = BTreeSet::new();
     let mut asked = 0;
@@ -205,7 +209,7 @@ fn the_dashboard_uses_metrics_and_labels_that_exist() {
         assert!(ids.insert(panel["id"].as_u64().unwrap()), "{title}: its id is there twice");
         for target in panel["targets"].as_array().into_iter().flatten() {
             asked += 1;
-            let (wrong, labels) = manual.check(target["expr"].as_str().unwrap());
+            let (wrong, labels) = manual.check_expression(target["expr"].as_str().unwrap());
             errors.extend(wrong.into_iter().map(|error| format!("{title}: {error}")));
             let unknown = identifiers_after(target["legendFormat"].as_str().unwrap_or(""), "{{");
             let unknown = unknown.into_iter().filter(|label| !labels.contains(*label));
@@ -215,7 +219,7 @@ fn the_dashboard_uses_metrics_and_labels_that_exist() {
     for variable in dashboard["templating"]["list"].as_array().unwrap() {
         if let Some(query) = variable["query"]["query"].as_str() {
             asked += 1;
-            errors.extend(manual.check(query).0);
+            errors.extend(manual.check_expression(query).0);
         }
     }
     assert!(asked > 30, "{asked}");

@@ -17,7 +17,7 @@ struct Pods<'a> {
     /// The name of the network, which is also the prefix of the container names.
     name: String,
     /// The host name template of the pods, with `#` for the pod's number.
-    host: String,
+    host_name_template: String,
 }
 
 impl Pods<'_> {
@@ -26,13 +26,13 @@ impl Pods<'_> {
         let set = read_yaml("deploy/kubernetes/statefulset.yaml");
         let container = &set["spec"]["template"]["spec"]["containers"][0];
         let directory = self.directory.path();
-        let mut docker = self.deployment.engine.docker();
+        let mut docker = self.deployment.engine.docker_command();
         docker.args(["run", "-d", "--read-only", "--cap-drop", "ALL", "--network", &self.name]);
         docker.args([
             "--name",
             &self.container_name(number),
             "--network-alias",
-            &self.host.replace('#', &number.to_string()),
+            &self.host_name_template.replace('#', &number.to_string()),
         ]);
         let config = read_yaml("deploy/kubernetes/configmap.yaml");
         let pod_name = format!("nightjar-{number}");
@@ -58,12 +58,12 @@ impl Pods<'_> {
     }
 
     /// Sends a probe request, and returns the HTTP status line.
-    fn probe(&self, number: usize, path: &str) -> String {
+    fn probe_status_line(&self, number: usize, path: &str) -> String {
         let ask = format!("exec 3<>/dev/tcp/127.0.0.1/9883; printf 'GET {path} HTTP/1.0\\r\\n\\r\\n' >&3; head -1 <&3");
         let output = self
             .deployment
             .engine
-            .docker()
+            .docker_command()
             .args(["exec", &self.container_name(number), "bash", "-c", &ask])
             .output()
             .unwrap();
@@ -78,22 +78,23 @@ impl Drop for Pods<'_> {
                 let log = self
                     .deployment
                     .engine
-                    .docker()
+                    .docker_command()
                     .args(["logs", "--tail", "20", &self.container_name(number)])
                     .output();
                 eprintln!("{}", log.map(|log| String::from_utf8_lossy(&log.stderr).into_owned()).unwrap_or_default());
             }
-            let _ = self.deployment.engine.docker().args(["rm", "-f", "-v", &self.container_name(number)]).output();
+            let _ =
+                self.deployment.engine.docker_command().args(["rm", "-f", "-v", &self.container_name(number)]).output();
         }
-        let _ = self.deployment.engine.docker().args(["network", "rm", &self.name]).output();
+        let _ = self.deployment.engine.docker_command().args(["network", "rm", &self.name]).output();
     }
 }
 
 pub(crate) fn pods_form_a_cluster(deployment: &ComposeDeployment) {
     let set = read_yaml("deploy/kubernetes/statefulset.yaml");
     let service = set["spec"]["serviceName"].as_str().unwrap();
-    let (name, host) = (format!("{}-pods", deployment.project), format!("nightjar-#.{service}"));
-    let pods = Pods { deployment, directory: tempfile::tempdir().unwrap(), name, host };
+    let (name, host) = (format!("{}-pods", deployment.project_name), format!("nightjar-#.{service}"));
+    let pods = Pods { deployment, directory: tempfile::tempdir().unwrap(), name, host_name_template: host };
     let directory = pods.directory.path();
     let config = read_yaml("deploy/kubernetes/configmap.yaml");
     for (name, text) in config["data"].as_hash().unwrap() {
@@ -104,22 +105,22 @@ pub(crate) fn pods_form_a_cluster(deployment: &ComposeDeployment) {
     let mut certificates = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     certificates.args(["cert", "dev"]).arg(directory.join("cluster"));
     (0..3).for_each(|number| {
-        certificates.args(["--node", &pods.host.replace('#', &number.to_string())]);
+        certificates.args(["--node", &pods.host_name_template.replace('#', &number.to_string())]);
     });
     run(&mut certificates);
     fs::remove_file(directory.join("cluster/cluster-ca.key")).unwrap();
     // Files that are readable for the pod's group must be readable for everybody here.
     run(Command::new("chmod").args(["-R", "a+rX"]).arg(directory));
 
-    run(deployment.engine.docker().args(["network", "create", &pods.name]));
+    run(deployment.engine.docker_command().args(["network", "create", &pods.name]));
     pods.start(0);
-    // A single pod has started but is not ready.
-    wait_until("the startup probe succeeds", secs(60), || pods.probe(0, "/livez").contains(" 200 "));
-    assert!(pods.probe(0, "/readyz").contains(" 503 "), "ready without the others");
+    // A pod without its peers passes the startup probe, but is not ready.
+    wait_until("the startup probe succeeds", secs(60), || pods.probe_status_line(0, "/livez").contains(" 200 "));
+    assert!(pods.probe_status_line(0, "/readyz").contains(" 503 "), "ready without the others");
     (1..3).for_each(|number| pods.start(number));
-    let ready = |number| pods.probe(number, "/readyz").contains(" 200 ");
+    let ready = |number| pods.probe_status_line(number, "/readyz").contains(" 200 ");
     wait_until("all are ready", secs(60), || (0..3).all(ready));
-    let mut status = deployment.engine.docker();
+    let mut status = deployment.engine.docker_command();
     status.args(["exec", &pods.container_name(2), "nightjar", "ctl", "--json", "cluster", "status"]);
     let status: serde_json::Value = serde_json::from_str(&run(&mut status)).unwrap();
     let names = status["nodes"].as_array().unwrap().iter().filter(|node| node["up"] == true);

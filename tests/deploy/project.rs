@@ -10,13 +10,13 @@ use std::sync::OnceLock;
 use yaml_rust2::{Yaml, YamlLoader};
 
 /// The line for `.env` that adds two nodes.
-pub(crate) const FIVE_NODES: &str = "COMPOSE_FILE=docker-compose.yml:deploy/compose/five-nodes.yml";
+pub(crate) const FIVE_NODES_ENV_LINE: &str = "COMPOSE_FILE=docker-compose.yml:deploy/compose/five-nodes.yml";
 
 /// Copies the deployment files into `clone`. Like `git pull`, it replaces files instead of overwriting them.
-pub(crate) fn check_out(clone: &Path) {
+pub(crate) fn copy_deployment_files(clone: &Path) {
     fs::create_dir_all(clone).unwrap();
     let archive = clone.with_extension("tar");
-    // The developer may run a deployment from the source tree.
+    // Exclude local files, because the developer may run a deployment from the source tree.
     let local = ["--exclude=deploy/compose/secrets", "--exclude=*.local.*"];
     run(Command::new("tar")
         .args(local)
@@ -28,7 +28,7 @@ pub(crate) fn check_out(clone: &Path) {
 }
 
 /// The output of `docker compose config` for all profiles. This command needs no engine.
-pub(crate) struct Project(pub(crate) Yaml);
+pub(crate) struct ComposeProject(pub(crate) Yaml);
 
 pub(crate) struct Mount {
     /// An absolute path, or the name of a volume.
@@ -36,10 +36,10 @@ pub(crate) struct Mount {
     pub(crate) target: String,
     pub(crate) is_read_only: bool,
     /// Whether SELinux lets several containers use the source.
-    pub(crate) is_relabelled: bool,
+    pub(crate) is_selinux_relabelled: bool,
 }
 
-impl Project {
+impl ComposeProject {
     #[track_caller]
     pub(crate) fn resolve(clone: &Path) -> Self {
         let compose = |words: &[&str]| {
@@ -49,30 +49,30 @@ impl Project {
             command
         };
         // Compose 1 is slow to start, so each test looks for it only once.
-        static PROGRAM: OnceLock<Option<&[&str]>> = OnceLock::new();
+        static COMPOSE_PROGRAM: OnceLock<Option<&[&str]>> = OnceLock::new();
         let programs = [&["docker", "compose"][..], &["docker-compose"]];
-        let program = PROGRAM
+        let program = COMPOSE_PROGRAM
             .get_or_init(|| programs.into_iter().find(|words| succeeds(compose(words).args(["version", "--short"]))));
         let mut config = compose(program.unwrap_or_else(|| missing("docker-compose")));
         let text = run(config.args(["--profile", "watch", "--profile", "credentials", "config"]));
         Self(YamlLoader::load_from_str(&text).unwrap().remove(0))
     }
 
-    pub(crate) fn services(&self) -> Vec<&str> {
+    pub(crate) fn service_names(&self) -> Vec<&str> {
         yaml_keys(&self.0["services"])
     }
 
-    pub(crate) fn nodes(&self) -> Vec<&str> {
-        self.services().into_iter().filter(|name| name.starts_with("node")).collect()
+    pub(crate) fn node_names(&self) -> Vec<&str> {
+        self.service_names().into_iter().filter(|name| name.starts_with("node")).collect()
     }
 
-    pub(crate) fn service(&self, name: &str) -> &Yaml {
+    pub(crate) fn service_definition(&self, name: &str) -> &Yaml {
         &self.0["services"][name]
     }
 
     /// The volumes, bind mounts and `secrets` of a service.
     pub(crate) fn mounts(&self, name: &str) -> Vec<Mount> {
-        let list = |key: &str| self.service(name)[key].as_vec().into_iter().flatten();
+        let list = |key: &str| self.service_definition(name)[key].as_vec().into_iter().flatten();
         let text = |value: &Yaml| value.as_str().unwrap().to_owned();
         // Compose 1 prints the short syntax, and later versions print the long one.
         let volume = |volume: &Yaml| match volume.as_str().map(|short| short.split(':').collect::<Vec<_>>()) {
@@ -80,25 +80,25 @@ impl Project {
                 source: parts[0].into(),
                 target: parts[1].into(),
                 is_read_only: parts[2].starts_with("ro"),
-                is_relabelled: parts[2].ends_with(",z"),
+                is_selinux_relabelled: parts[2].ends_with(",z"),
             },
             None => Mount {
                 source: text(&volume["source"]),
                 target: text(&volume["target"]),
                 is_read_only: volume["read_only"].as_bool() == Some(true),
-                is_relabelled: volume["bind"]["selinux"].as_str() == Some("z"),
+                is_selinux_relabelled: volume["bind"]["selinux"].as_str() == Some("z"),
             },
         };
         let secret = |secret: &Yaml| {
             let name = text(&secret["source"]);
             let source = text(&self.0["secrets"][&*name]["file"]);
-            Mount { source, target: format!("/run/secrets/{name}"), is_read_only: true, is_relabelled: false }
+            Mount { source, target: format!("/run/secrets/{name}"), is_read_only: true, is_selinux_relabelled: false }
         };
         list("volumes").map(volume).chain(list("secrets").map(secret)).collect()
     }
 
     /// The published ports of a service, each with its host address, which is empty for all addresses.
-    pub(crate) fn ports(&self, name: &str) -> Vec<(String, String)> {
+    pub(crate) fn published_ports(&self, name: &str) -> Vec<(String, String)> {
         let port = |port: &Yaml| {
             if let Some(short) = port.as_str() {
                 let outside = short.rsplit_once(':').unwrap().0;
@@ -109,7 +109,7 @@ impl Project {
             let number = number.unwrap_or_else(|| port["published"].as_str().unwrap_or_default().to_owned());
             (port["host_ip"].as_str().unwrap_or_default().to_owned(), number)
         };
-        self.service(name)["ports"].as_vec().into_iter().flatten().map(port).collect()
+        self.service_definition(name)["ports"].as_vec().into_iter().flatten().map(port).collect()
     }
 
     pub(crate) fn front_subnet(&self) -> &str {
@@ -117,7 +117,7 @@ impl Project {
     }
 
     pub(crate) fn networks(&self, name: &str) -> Vec<&str> {
-        let networks = &self.service(name)["networks"];
+        let networks = &self.service_definition(name)["networks"];
         [yaml_keys(networks), yaml_strings(networks)].concat()
     }
 }

@@ -1,6 +1,6 @@
 //! Runs a real Prometheus with the shipped configuration, and checks its targets, its rules and which alerts fire.
 
-use crate::deployment::{ComposeDeployment, NODES};
+use crate::deployment::{ComposeDeployment, NODE_SERVICES};
 use crate::engine::run;
 use crate::read_source_file;
 use crate::support::{secs, wait_until};
@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 
 /// Starts Prometheus, and waits until it has scraped HAProxy and this many nodes.
 pub(crate) fn start_prometheus(deployment: &ComposeDeployment, nodes: usize) {
-    run(deployment.compose().args(["up", "-d", "prometheus"]));
+    run(deployment.compose_command().args(["up", "-d", "prometheus"]));
     wait_until("Prometheus is healthy", secs(60), || {
-        deployment.inspect("prometheus", "{{.State.Health.Status}}") == "healthy"
+        deployment.inspect_container("prometheus", "{{.State.Health.Status}}") == "healthy"
     });
     let reached = || {
-        let targets = deployment.prometheus("targets", &[]);
+        let targets = deployment.query_prometheus("targets", &[]);
         let targets = targets["activeTargets"].as_array().unwrap().clone();
         targets.len() == nodes + 1 && targets.iter().all(|target| target["health"] == "up")
     };
@@ -23,9 +23,9 @@ pub(crate) fn start_prometheus(deployment: &ComposeDeployment, nodes: usize) {
 
 /// Starts Prometheus and checks its targets and alerts while everything works.
 pub(crate) fn prometheus_scrapes_all_targets(deployment: &ComposeDeployment) {
-    start_prometheus(deployment, NODES.len());
+    start_prometheus(deployment, NODE_SERVICES.len());
     let rules = || -> Vec<Value> {
-        let rules = deployment.prometheus("rules", &[]);
+        let rules = deployment.query_prometheus("rules", &[]);
         rules["groups"]
             .as_array()
             .unwrap()
@@ -44,7 +44,7 @@ pub(crate) fn prometheus_scrapes_all_targets(deployment: &ComposeDeployment) {
 fn the_dashboard_queries_return_data(deployment: &ComposeDeployment) {
     let ask = |query: &str| -> Vec<f64> {
         let query = query.replace("$job", "nightjar").replace("$instance", ".*").replace("$__rate_interval", "1m");
-        let answer = deployment.prometheus("query", &["--data-urlencode", &format!("query={query}")]);
+        let answer = deployment.query_prometheus("query", &["--data-urlencode", &format!("query={query}")]);
         let results = answer["result"].as_array().unwrap().iter();
         results.map(|result| result["value"][1].as_str().unwrap().parse().unwrap()).collect()
     };
@@ -68,7 +68,7 @@ pub(crate) fn prometheus_reports_a_missing_node(deployment: &ComposeDeployment) 
         let alerts = active_alerts(deployment);
         alerts.contains("NightjarDown") && alerts.contains("NightjarNodesDown")
     });
-    // A scrape between the loss and the takeover leaves these pending until the next one.
+    // A scrape between the node's loss and the bridge's failover leaves these alerts pending until the next scrape.
     wait_until("no bridge or quorum alert is active", secs(45), || {
         !active_alerts(deployment).iter().any(|name| name.contains("Bridge") || name.contains("OutOfTouch"))
     });
@@ -76,7 +76,7 @@ pub(crate) fn prometheus_reports_a_missing_node(deployment: &ComposeDeployment) 
 
 /// Firing and pending alerts, without those about this machine's disk.
 fn active_alerts(deployment: &ComposeDeployment) -> BTreeSet<String> {
-    let alerts = deployment.prometheus("alerts", &[]);
+    let alerts = deployment.query_prometheus("alerts", &[]);
     let names = alerts["alerts"].as_array().unwrap().iter().map(|alert| alert["labels"]["alertname"].as_str().unwrap());
     names.filter(|name| !name.contains("Disk")).map(str::to_owned).collect()
 }

@@ -60,7 +60,7 @@ pub(crate) fn expect_numbers(mut subscriber: Command, id: &str, filter: &str, co
 /// Publishes at both brokers and calls `fault` halfway. Every acknowledged message must reach an offline subscriber of
 /// Nightjar, also across the bridge, and one of mosquitto.
 pub(crate) fn no_message_is_lost(brokers: &impl Brokers, name: &str, fault: impl FnOnce()) {
-    const COUNT: u32 = 100;
+    const MESSAGE_COUNT: u32 = 100;
     let (out, back) = (format!("site/{name}"), format!("orders/{name}"));
     let (remote_out, remote_back) = (format!("plant7/{out}"), format!("plant7/{back}"));
     let back_id = format!("{name}-back");
@@ -68,12 +68,12 @@ pub(crate) fn no_message_is_lost(brokers: &impl Brokers, name: &str, fault: impl
     create_session(brokers.nightjar_client("mosquitto_sub"), &back_id, &back);
     create_session(brokers.mosquitto_client("mosquitto_sub"), name, &remote_out);
     let mut fault = Some(fault);
-    for batch in (0..COUNT).collect::<Vec<_>>().chunks(10) {
+    for batch in (0..MESSAGE_COUNT).collect::<Vec<_>>().chunks(10) {
         publish_numbers(|| brokers.mosquitto_client("mosquitto_pub"), &remote_back, batch, || ());
-        let fault = fault.take_if(|_| batch[0] == COUNT / 2);
+        let fault = fault.take_if(|_| batch[0] == MESSAGE_COUNT / 2);
         publish_numbers(|| brokers.nightjar_client("mosquitto_pub"), &out, batch, || fault.map_or((), |fault| fault()));
     }
-    expect_numbers(brokers.nightjar_client("mosquitto_sub"), name, &out, COUNT);
-    expect_numbers(brokers.mosquitto_client("mosquitto_sub"), name, &remote_out, COUNT);
-    expect_numbers(brokers.nightjar_client("mosquitto_sub"), &back_id, &back, COUNT);
+    expect_numbers(brokers.nightjar_client("mosquitto_sub"), name, &out, MESSAGE_COUNT);
+    expect_numbers(brokers.mosquitto_client("mosquitto_sub"), name, &remote_out, MESSAGE_COUNT);
+    expect_numbers(brokers.nightjar_client("mosquitto_sub"), &back_id, &back, MESSAGE_COUNT);
 }

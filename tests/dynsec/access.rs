@@ -85,7 +85,7 @@ fn no_password_is_shown_or_logged() {
         {"command": "createClient", "username": "u", "password": "hidden-1"},
         {"command": "setClientPassword", "username": "u", "password": "hidden-2"},
     ]));
-    fixture.admin.send(r#"{"commands":[{"command":"createClient","username":"u","password":"hidden-3"}]}"#);
+    fixture.admin.send_request(r#"{"commands":[{"command":"createClient","username":"u","password":"hidden-3"}]}"#);
     let shown = [
         ctl_stdout(&fixture.broker, &["user", "show", "u", "--json"]),
         ctl_stdout(&fixture.broker, &["user", "export"]),

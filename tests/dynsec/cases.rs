@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use std::collections::HashMap;
 
 /// Deliberate differences from mosquitto: the scenario, the step, the expected result and the reason.
-const DIFFERENCES: &[(&str, usize, &str, &str)] = &[
+const DIFFERENCES_FROM_MOSQUITTO: &[(&str, usize, &str, &str)] = &[
     (
         "scenario/away-keeps-subscriptions-that-are-not-allowed-any-more",
         9,
@@ -99,7 +99,7 @@ fn a_change_disconnects_exactly_the_affected_clients() {
         let clients = base["change_clients"].as_array().unwrap().iter();
         let clients: Vec<(&Value, Client)> =
             clients.map(|client| (&client["name"], connect_of_case(client).open(&fixture.broker))).collect();
-        let answer = fixture.admin.send(&json!({"commands": [case["command"]]}).to_string());
+        let answer = fixture.admin.send_request(&json!({"commands": [case["command"]]}).to_string());
         assert_eq!(answer["responses"][0].get("error").unwrap_or(&Value::Null), &case["error"], "{}", case["id"]);
         let ended = case.get("better").unwrap_or(&case["disconnected"]).as_array().unwrap();
         for (name, mut client) in clients {
@@ -113,14 +113,14 @@ fn a_change_disconnects_exactly_the_affected_clients() {
 
 /// The clients of a scenario, by name.
 #[derive(Default)]
-struct Clients {
+struct ScenarioClients {
     connected: HashMap<String, Client>,
-    messages: usize,
+    published_count: usize,
 }
 
-impl Clients {
+impl ScenarioClients {
     /// Runs one step. Returns false if its result differs from mosquitto's so that the remaining steps do not apply.
-    fn step(&mut self, fixture: &mut Fixture, step: &Value, expected: &Value, at: &str) -> bool {
+    fn run_step(&mut self, fixture: &mut Fixture, step: &Value, expected: &Value, at: &str) -> bool {
         let who = step["who"].as_str().unwrap_or_default().to_owned();
         let text = |field: &str| step[field].as_str().unwrap_or_default();
         match text("do") {
@@ -144,8 +144,8 @@ impl Clients {
                 assert_eq!(code < 0x80, expected["allowed"] == true, "{at}");
             }
             "publish" => {
-                self.messages += 1;
-                let mut message = Publish::new(text("topic"), format!("{}", self.messages)).qos(1);
+                self.published_count += 1;
+                let mut message = Publish::new(text("topic"), format!("{}", self.published_count)).qos(1);
                 message.retain = step["retain"] == true;
                 let code = self.client(&who).publish_as(message);
                 assert_eq!(code < 0x80, expected["allowed"] == true, "{at}");
@@ -175,16 +175,17 @@ impl Clients {
 
 #[test]
 fn sessions_queues_and_wills_follow_permission_changes() {
-    let mut differences = DIFFERENCES.to_vec();
+    let mut differences = DIFFERENCES_FROM_MOSQUITTO.to_vec();
     for case in recorded_cases("scenario") {
-        let (id, mut fixture, mut clients) = (case["id"].as_str().unwrap(), Fixture::start(), Clients::default());
+        let (id, mut fixture, mut clients) =
+            (case["id"].as_str().unwrap(), Fixture::start(), ScenarioClients::default());
         for (number, step) in case["steps"].as_array().unwrap().iter().enumerate() {
             let differs = differences.iter().position(|(scenario, at, ..)| (*scenario, *at) == (id, number));
             let expected = match differs.map(|at| differences.remove(at)) {
                 Some((_, _, expected, _)) => serde_json::from_str(expected).unwrap(),
                 None => step["expect"].clone(),
             };
-            if !clients.step(&mut fixture, step, &expected, &format!("{id}, step {number}: {step}")) {
+            if !clients.run_step(&mut fixture, step, &expected, &format!("{id}, step {number}: {step}")) {
                 break;
             }
         }

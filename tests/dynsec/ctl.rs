@@ -62,7 +62,7 @@ fn a_user_cannot_log_in_after_its_expiry_date() {
     assert!(shown.contains("2099-12-31T00:00:00.000Z"), "{shown}");
     fixture.admin.apply_commands(&end(""));
     login.open(&fixture.broker).ping();
-    let answer = fixture.admin.send(&json!({"commands": end("tomorrow")}).to_string());
+    let answer = fixture.admin.send_request(&json!({"commands": end("tomorrow")}).to_string());
     assert!(answer.to_string().contains("expected a date"), "{answer}");
 }
 

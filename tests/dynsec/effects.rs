@@ -108,7 +108,7 @@ fn wrongly_typed_fields_are_rejected_with_their_location() {
     assert!(output.lines().count() == 21 && output.contains("480 more errors"), "{output}");
 
     let create = json!({"commands": [{"command": "createClient", "username": "u", "disabled": "true"}]});
-    assert!(fixture.admin.send(&create.to_string()).to_string().contains("disabled: expected"));
+    assert!(fixture.admin.send_request(&create.to_string()).to_string().contains("disabled: expected"));
     let acls = json!([{"acltype": "publishClientReceive", "topic": "t", "allow": "false"}]);
     let defaults = json!({"commands": [{"command": "setDefaultACLAccess", "acls": acls}]});
     assert!(http_request(&fixture.broker, "POST", "dynsec", &defaults).1.contains("allow: expected"));

@@ -7,14 +7,14 @@ use serde_json::json;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-const LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
+const LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
 const PASSWORD_FILE_CONFIG: &str = "[auth]\npassword_file = \"{folder}/passwords\"\n";
-const DENIED: u8 = 0x87;
+const NOT_AUTHORIZED: u8 = 0x87;
 
 fn start_with_config(config: &str) -> Broker {
     let passwords = password_line("ann", "p") + &password_line("bob", "p");
     let files = [("passwords", &*passwords), ("secret", "p\n"), ("rules", "allow everyone to all on open/#\n")];
-    Broker::configured(&format!("{LISTENER}{config}"), &files)
+    Broker::configured(&format!("{LISTENER_CONFIG}{config}"), &files)
 }
 
 fn run_ctl_with_password(broker: &Broker, command: &str) -> String {
@@ -27,7 +27,7 @@ fn import_users(broker: &Broker) -> String {
 }
 
 fn may_publish(broker: &Broker, client: &Connect) -> bool {
-    client.open(broker).publish("t", "x", 1) != DENIED
+    client.open(broker).publish("t", "x", 1) != NOT_AUTHORIZED
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn password_file_users_keep_working_however_dynamic_security_is_enabled() {
         |broker| run_ctl_with_password(broker, "user add admin") + &ctl_output_with_code(broker, "user on", 0),
         |broker| http_request(broker, "POST", "dynsec/init", &json!({"username": "admin", "password": "p"})).1,
         |broker| {
-            broker.configure(&format!("{LISTENER}{PASSWORD_FILE_CONFIG}admin_password = \"p\"\n"));
+            broker.configure(&format!("{LISTENER_CONFIG}{PASSWORD_FILE_CONFIG}admin_password = \"p\"\n"));
             broker.restart();
             broker.wait_log(&["dynamic security is on"])
         },
@@ -55,7 +55,7 @@ fn password_file_users_keep_working_however_dynamic_security_is_enabled() {
         import_users(&broker);
         broker.restart();
         let mut bob = password_login("bob").open(&broker);
-        assert_eq!((bob.publish("plant/a", "second", 1), bob.publish(REQUEST_TOPIC, "{}", 1)), (0, DENIED));
+        assert_eq!((bob.publish("plant/a", "second", 1), bob.publish(REQUEST_TOPIC, "{}", 1)), (0, NOT_AUTHORIZED));
         let mut ann = offline.open(&broker);
         ann.expect_payload("first");
         ann.expect_payload("second");
@@ -69,9 +69,9 @@ fn revoked_access_stays_revoked() {
     let broker = start_with_config(PASSWORD_FILE_CONFIG);
     let mut ann = password_login("ann").open(&broker);
     run_ctl_with_password(&broker, "user init admin");
-    assert_ne!(ann.publish("t", "x", 1), DENIED);
+    assert_ne!(ann.publish("t", "x", 1), NOT_AUTHORIZED);
     ctl_stdout(&broker, &["group", "remove", "@unrestricted-password"]);
-    assert_eq!(ann.publish("t", "x", 1), DENIED);
+    assert_eq!(ann.publish("t", "x", 1), NOT_AUTHORIZED);
     let story = ctl_stdout(&broker, &["explain", "ann"]);
     assert!(!story.contains("no such user"), "{story}");
     // A data directory of an earlier release is in this state too.
@@ -82,7 +82,7 @@ fn revoked_access_stays_revoked() {
         http_request(&broker, "POST", "dynsec/init?keep=password", &json!({"username": "x", "password": "p"})).0,
         409
     );
-    assert_eq!(ann.publish("t", "x", 1), DENIED);
+    assert_eq!(ann.publish("t", "x", 1), NOT_AUTHORIZED);
 }
 
 #[test]
@@ -104,19 +104,19 @@ fn anonymous_clients_keep_access_only_on_request() {
 
 #[test]
 fn token_clients_keep_access_only_if_tokens_are_in_use() {
-    const SECRET: &str = "a secret that signs tokens";
+    const JWT_SECRET: &str = "a secret that signs tokens";
     let client = |name: &str, more: &str| {
         let claims = format!(r#"{{"sub":"{name}","exp":{}{more}}}"#, in_seconds(600));
-        Connect::v5(name).user(name, Some(token(SECRET, &claims).as_bytes()))
+        Connect::v5(name).user(name, Some(token(JWT_SECRET, &claims).as_bytes()))
     };
     for is_in_use in [false, true] {
-        let broker = start_with_config(&format!("{PASSWORD_FILE_CONFIG}jwt_secret = \"{SECRET}\"\n"));
+        let broker = start_with_config(&format!("{PASSWORD_FILE_CONFIG}jwt_secret = \"{JWT_SECRET}\"\n"));
         let mut limited = client("limited", r#","publish":["own"]"#).open(&broker);
         let _connected = is_in_use.then(|| client("lee", "").open(&broker));
         let report = run_ctl_with_password(&broker, "user init admin");
         assert_eq!(report.contains("lose access"), !is_in_use, "{report}");
         assert_eq!(may_publish(&broker, &client("later", "")), is_in_use);
-        assert_eq!((limited.publish("own", "x", 1), limited.publish("t", "x", 1)), (16, DENIED));
+        assert_eq!((limited.publish("own", "x", 1), limited.publish("t", "x", 1)), (16, NOT_AUTHORIZED));
     }
 }
 

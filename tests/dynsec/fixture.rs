@@ -9,11 +9,11 @@ use std::process::{Command, Output};
 pub(crate) const REQUEST_TOPIC: &str = "$CONTROL/dynamic-security/v1";
 pub(crate) const RESPONSE_TOPIC: &str = "$CONTROL/dynamic-security/v1/response";
 
-const CASES: &str = include_str!("../../src/dynsec/tests/cases.jsonl");
+const RECORDED_CASES_JSONL: &str = include_str!("../../src/dynsec/tests/cases.jsonl");
 
 /// All test cases of this kind that were recorded with mosquitto.
 pub(crate) fn recorded_cases(kind: &str) -> Vec<Value> {
-    let all = CASES.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let all = RECORDED_CASES_JSONL.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let found: Vec<Value> = all.filter(|case| case["kind"] == kind).collect();
     assert!(!found.is_empty(), "no case of the kind {kind}");
     found
@@ -77,7 +77,7 @@ impl Admin {
 
     /// Sends a request. Returns the answer.
     #[track_caller]
-    pub(crate) fn send(&mut self, payload: &str) -> Value {
+    pub(crate) fn send_request(&mut self, payload: &str) -> Value {
         assert_eq!(self.0.publish(REQUEST_TOPIC, payload, 1), 0);
         let answer = self.0.expect_publish();
         assert_eq!((answer.topic.as_str(), answer.qos, answer.retain), (RESPONSE_TOPIC, 0, false));
@@ -87,7 +87,7 @@ impl Admin {
     /// Sends commands, all of which must succeed.
     #[track_caller]
     pub(crate) fn apply_commands(&mut self, commands: &Value) -> Value {
-        let answer = self.send(&json!({"commands": commands}).to_string());
+        let answer = self.send_request(&json!({"commands": commands}).to_string());
         assert!(!answer.to_string().contains("\"error\""), "{commands}: {answer}");
         answer
     }

@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-const USERS: usize = 100_000;
-const ROLES: usize = 1_000;
-const CHANGES: u32 = 500;
-const LOGINS: u32 = 500;
-const NEW_USERS: usize = 1_000;
+const USER_COUNT: usize = 100_000;
+const ROLE_COUNT: usize = 1_000;
+const CHANGE_COUNT: u32 = 500;
+const LOGIN_COUNT: u32 = 500;
+const NEW_USER_COUNT: usize = 1_000;
 
 /// A mosquitto dynamic security file with all users and roles. Each user has one role, and each role has ten ACLs.
 fn dynsec_file(start: &Value) -> Value {
@@ -22,11 +22,11 @@ fn dynsec_file(start: &Value) -> Value {
     let user = |number| {
         let mut user = admin.clone();
         user["username"] = format!("user-{number}").into();
-        user["roles"] = json!([{"rolename": format!("role-{}", number % ROLES)}]);
+        user["roles"] = json!([{"rolename": format!("role-{}", number % ROLE_COUNT)}]);
         user
     };
-    file["roles"].as_array_mut().unwrap().extend((0..ROLES).map(role));
-    file["clients"].as_array_mut().unwrap().extend((0..USERS).map(user));
+    file["roles"].as_array_mut().unwrap().extend((0..ROLE_COUNT).map(role));
+    file["clients"].as_array_mut().unwrap().extend((0..USER_COUNT).map(user));
     file
 }
 
@@ -47,7 +47,7 @@ fn start_with_imported_users() -> Broker {
     import.args(["import", "mosquitto", "--conf"]).arg(directory.join("mosquitto.conf"));
     let output = import.arg("--out").arg(directory.join("new")).output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    println!("import of {USERS} users: {:?}", begin.elapsed());
+    println!("import of {USER_COUNT} users: {:?}", begin.elapsed());
     std::fs::rename(directory.join("new/nightjar.toml"), broker.config_path()).unwrap();
     std::fs::rename(directory.join("new/data"), broker.data()).unwrap();
     let begin = Instant::now();
@@ -61,8 +61,8 @@ fn cpu_time_per_login(broker: &Broker, user: &str, password: &[u8]) -> Duration 
     let login = |_| Connect::v5("c").user(user, Some(password)).open(broker).disconnect();
     login(0);
     let before = processor_time(broker.pid());
-    (0..LOGINS).for_each(login);
-    (processor_time(broker.pid()) - before) / LOGINS
+    (0..LOGIN_COUNT).for_each(login);
+    (processor_time(broker.pid()) - before) / LOGIN_COUNT
 }
 
 #[test]
@@ -73,12 +73,12 @@ fn measure_cost_of_many_users() {
     let mut fixture = Fixture { broker, admin };
     let before = processor_time(fixture.broker.pid());
     let begin = Instant::now();
-    for number in 0..CHANGES {
+    for number in 0..CHANGE_COUNT {
         let name = format!("user-{number}");
         fixture.admin.apply_commands(&json!([{"command": "addClientRole", "username": name, "rolename": "role-999"}]));
     }
-    let spent = (processor_time(fixture.broker.pid()) - before) / CHANGES;
-    println!("a change: {spent:?} of processor time, answered after {:?}", begin.elapsed() / CHANGES);
+    let spent = (processor_time(fixture.broker.pid()) - before) / CHANGE_COUNT;
+    println!("a change: {spent:?} of processor time, answered after {:?}", begin.elapsed() / CHANGE_COUNT);
     println!("a login by dynsec: {:?} of processor time", cpu_time_per_login(&fixture.broker, "admin", b"admin"));
     let file = Broker::prepare(&[]);
     file.write("password", "admin\n");
@@ -96,7 +96,7 @@ fn measure_cost_of_many_users() {
 fn measure_uncached_logins(fixture: &mut Fixture) {
     let create_user = |name: &str, number| json!({"command": "createClient", "username": format!("{name}-{number}"), "password": "p"});
     fixture.admin.apply_commands(&(0..100).map(|number| create_user("probe", number)).collect());
-    let commands: Value = (0..NEW_USERS).map(|number| create_user("new", number)).collect();
+    let commands: Value = (0..NEW_USER_COUNT).map(|number| create_user("new", number)).collect();
     let first_logins = |broker: &Broker, users: std::ops::Range<usize>| {
         let mut latencies: Vec<Duration> = users
             .map(|number| {
@@ -111,7 +111,7 @@ fn measure_uncached_logins(fixture: &mut Fixture) {
     println!("first logins: middle and longest {:?}", first_logins(&fixture.broker, 0..50));
     let begin = Instant::now();
     fixture.admin.0.publish(crate::fixture::REQUEST_TOPIC, json!({"commands": commands}).to_string(), 1);
-    println!("the same while {NEW_USERS} users are made: {:?}", first_logins(&fixture.broker, 50..100));
+    println!("the same while {NEW_USER_COUNT} users are made: {:?}", first_logins(&fixture.broker, 50..100));
     assert!(matches!(fixture.admin.0.read_packet(secs(300)), Read::Packet(_)));
-    println!("{NEW_USERS} users with passwords in one request: {:?}", begin.elapsed());
+    println!("{NEW_USER_COUNT} users with passwords in one request: {:?}", begin.elapsed());
 }

@@ -13,7 +13,7 @@ fn a_query_sees_earlier_changes_and_keeps_the_request_atomic() {
     let mut fixture = Fixture::start();
     let get = json!({"command": "getRole", "rolename": "r"});
     let commands = json!([get, create_role_command("r", "subscribePattern", "a"), get, {"command": "deleteRole", "rolename": "r"}, get]);
-    let answer = fixture.admin.send(&json!({"commands": commands}).to_string());
+    let answer = fixture.admin.send_request(&json!({"commands": commands}).to_string());
     let is_done: Vec<bool> = answer["responses"].as_array().unwrap().iter().map(|one| one["error"].is_null()).collect();
     assert_eq!(is_done, [false, true, true, true, false], "{answer}");
     let request =
@@ -80,11 +80,11 @@ fn each_change_is_logged_in_full_at_every_log_level() {
 
 #[test]
 fn exporting_and_listing_many_users_needs_little_memory() {
-    const USERS: usize = 20_000;
+    const USER_COUNT: usize = 20_000;
     let broker = Broker::start();
     let mut file = recorded_cases("about")[0]["start_file"].take();
     let admin = file["clients"][0].clone();
-    file["clients"].as_array_mut().unwrap().extend((0..USERS).map(|number| {
+    file["clients"].as_array_mut().unwrap().extend((0..USER_COUNT).map(|number| {
         let mut user = admin.clone();
         user["username"] = format!("user-{number}").into();
         user
@@ -99,7 +99,7 @@ fn exporting_and_listing_many_users_needs_little_memory() {
     let list = json!({"command": "listClients", "verbose": true});
     assert_eq!(
         admin.apply_commands(&json!([list]))["responses"][0]["data"]["clients"].as_array().unwrap().len(),
-        USERS + 1
+        USER_COUNT + 1
     );
     let grown = broker.resident_kib().saturating_sub(before);
     assert!(grown < 30 << 10, "{grown} KiB");

@@ -8,7 +8,7 @@ use crate::support::service::wait_until_idle;
 use crate::support::{Broker, Connect, Will, secs, wait_until};
 use serde_json::{Value, json};
 
-const LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
+const LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
 
 /// Password hashing is slow, so the first request is in progress and the second is queued when their sender loses its
 /// permissions.
@@ -35,7 +35,7 @@ fn pending_requests_of_a_revoked_administrator_are_denied() {
 #[test]
 fn a_dynsec_user_cannot_log_in_through_the_password_file() {
     for (chain, code) in [(r#""dynsec", "password""#, 0), (r#""password", "dynsec""#, 0), (r#""password""#, 0x86)] {
-        let config = format!("{LISTENER}[auth]\npassword_file = \"{{folder}}/passwords\"\nchain = [{chain}]\n");
+        let config = format!("{LISTENER_CONFIG}[auth]\npassword_file = \"{{folder}}/passwords\"\nchain = [{chain}]\n");
         let broker = Broker::configured(&config, &[("passwords", &password_line("admin", "file"))]);
         let by = |password: &str| Connect::v5("c").user("admin", Some(password.as_bytes()));
         let (status, summary) =
@@ -56,7 +56,7 @@ fn a_dynsec_user_cannot_log_in_through_the_password_file() {
 #[test]
 fn dynamic_security_ends_implicit_anonymous_access() {
     for (setting, code) in [("", 0x87), ("anonymous = \"local\"\n", 0)] {
-        let mut broker = Fixture::with_broker(Broker::configured(&format!("{LISTENER}{setting}"), &[])).broker;
+        let mut broker = Fixture::with_broker(Broker::configured(&format!("{LISTENER_CONFIG}{setting}"), &[])).broker;
         broker.restart();
         assert_eq!(Connect::v5("c").open_any(&broker).1, code);
         if code != 0 {
@@ -103,15 +103,15 @@ fn a_delayed_will_requires_publish_permission() {
 
 #[test]
 fn a_token_cannot_authenticate_a_dynsec_user() {
-    const SECRET: &str = "a secret that signs tokens";
-    let config = format!("{LISTENER}[auth]\njwt_secret = \"{SECRET}\"\n");
+    const JWT_SECRET: &str = "a secret that signs tokens";
+    let config = format!("{LISTENER_CONFIG}[auth]\njwt_secret = \"{JWT_SECRET}\"\n");
     let mut fixture = Fixture::with_broker(Broker::configured(&config, &[]));
     fixture.admin.apply_commands(&json!([{"command": "createClient", "username": "kim", "password": "p"}]));
     const NOT_AUTHORIZED: u8 = 5;
     let refused = [("kim", ""), ("kim", "zzz"), ("kim", "kim"), ("admin", "")].map(|login| (login, NOT_AUTHORIZED));
     for ((subject, user), code) in refused.into_iter().chain([(("lee", ""), 0)]) {
         let claims = format!(r#"{{"sub":"{subject}","exp":{}}}"#, in_seconds(600));
-        let login = Connect::v311("c").user(user, Some(token(SECRET, &claims).as_bytes()));
+        let login = Connect::v311("c").user(user, Some(token(JWT_SECRET, &claims).as_bytes()));
         assert_eq!(login.open_any(&fixture.broker).1, code, "{subject} as {user:?}");
     }
 }
@@ -120,7 +120,7 @@ fn a_token_cannot_authenticate_a_dynsec_user() {
 #[test]
 fn a_revoked_subscription_delivers_nothing() {
     for rules in ["", "[access]\nrules = \"{folder}/rules\"\n"] {
-        let config = format!("{LISTENER}{rules}");
+        let config = format!("{LISTENER_CONFIG}{rules}");
         let mut fixture =
             Fixture::with_broker(Broker::configured(&config, &[("rules", "allow everyone to all on other/#\n")]));
         let acl = json!({"acltype": "subscribePattern", "topic": "a/#", "allow": true});
@@ -151,15 +151,15 @@ fn a_revoked_subscription_delivers_nothing() {
 /// A token's permissions are unknown while its client is offline, and roles do not cover that client.
 #[test]
 fn subscriptions_granted_by_a_token_keep_working_offline() {
-    const SECRET: &str = "a secret that signs tokens";
-    let config = format!("{LISTENER}[auth]\njwt_secret = \"{SECRET}\"\n");
+    const JWT_SECRET: &str = "a secret that signs tokens";
+    let config = format!("{LISTENER_CONFIG}[auth]\njwt_secret = \"{JWT_SECRET}\"\n");
     let mut fixture = Fixture::with_broker(Broker::configured(&config, &[]));
     fixture.admin.apply_commands(&json!([
         {"command": "createRole", "rolename": "sends", "acls": [{"acltype": "publishClientSend", "topic": "#", "allow": true}]},
         {"command": "createClient", "username": "s", "password": "p", "roles": [{"rolename": "sends"}]},
     ]));
     let claims = format!(r##"{{"sub":"lee","exp":{},"subscribe":["a/#"]}}"##, in_seconds(600));
-    let login = Connect::v5("c").user("lee", Some(token(SECRET, &claims).as_bytes())).clean(false).expiry(600);
+    let login = Connect::v5("c").user("lee", Some(token(JWT_SECRET, &claims).as_bytes())).clean(false).expiry(600);
     let mut client = login.open(&fixture.broker);
     assert_eq!(client.subscribe("a/#", 1), 1);
     client.disconnect();

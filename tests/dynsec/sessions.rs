@@ -8,13 +8,13 @@ use crate::support::{Broker, Client, Connect, Publish, Will, secs, wait_until};
 use nightjar_base::Wall;
 use serde_json::json;
 
-const SECRET: &str = "a secret that signs tokens";
+const JWT_SECRET: &str = "a secret that signs tokens";
 
 /// Starts a broker with dynamic security, tokens and a rules file. The latter two could wrongly grant permissions that
 /// were revoked.
 fn start_with_tokens_and_rules() -> Fixture {
     let config = format!(
-        "[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\nanonymous = true\n[auth]\njwt_secret = \"{SECRET}\"\n\
+        "[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\nanonymous = true\n[auth]\njwt_secret = \"{JWT_SECRET}\"\n\
          [access]\nrules = \"{{folder}}/rules\"\n"
     );
     let rules = "allow anonymous to publish on #\nallow everyone to all on open/#\n";
@@ -53,7 +53,7 @@ fn a_user_can_resume_an_anonymous_session() {
 fn jobs_wait_for_a_worker_whose_token_allows_them() {
     let mut fixture = start_with_tokens_and_rules();
     let claims = format!(r##"{{"sub":"w","exp":{},"subscribe":["jobs/#"]}}"##, in_seconds(600));
-    let worker = Connect::v5("w").user("w", Some(token(SECRET, &claims).as_bytes())).persistent();
+    let worker = Connect::v5("w").user("w", Some(token(JWT_SECRET, &claims).as_bytes())).persistent();
     let mut client = worker.open(&fixture.broker);
     assert_eq!(client.subscribe("$share/g/jobs/#", 1), 1);
     client.disconnect();
@@ -127,7 +127,7 @@ fn create_offline_sessions(fixture: &Fixture, names: &[&str], delay: u32) {
         assert_eq!(client.subscribe(&format!("open/{name}"), 1), 1);
         client
     };
-    // Password hashing is slow, so no delay starts before the last login.
+    // Log in all clients before closing any, so that slow password hashing does not use up the will delays.
     let clients: Vec<Client> = names.iter().map(connect).collect();
     for (client, name) in clients.into_iter().zip(names) {
         client.fin();

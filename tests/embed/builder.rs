@@ -14,7 +14,7 @@ use std::process::Command;
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
-const TOKEN: &str = "the-admin-token-of-the-tests";
+const ADMIN_TOKEN: &str = "the-admin-token-of-the-tests";
 
 pub(crate) fn in_memory_builder() -> Builder {
     Builder::new().in_memory().listen("127.0.0.1:0").set("node.workers", 2)
@@ -71,7 +71,7 @@ async fn use_from_async_code() {
     let publisher = Arc::clone(&broker);
     let publish = async move { join_all((0..200_u8).map(|n| publisher.publish(Message::new("numbers", [n])))).await };
     tokio::spawn(publish).await.unwrap().into_iter().for_each(Result::unwrap);
-    // More blocking calls than the budget that tokio gives a task.
+    // Make more blocking calls than tokio's cooperative budget allows a task.
     let mut numbers: Vec<_> = (0..200).map(|_| subscription.blocking_recv().unwrap().payload[0]).collect();
     numbers.sort_unstable();
     assert_eq!(numbers, Vec::from_iter(0..200));
@@ -121,7 +121,7 @@ fn a_slow_reader_loses_the_oldest_messages_and_stays_subscribed() {
     for number in 0..500 {
         broker.blocking_publish(Message::new("t", format!("{number:10000}"))).unwrap();
     }
-    // Several times the write timeout, which must not apply.
+    // Wait several times the write timeout, which must not apply to an embedded subscription.
     std::thread::sleep(Duration::from_millis(300));
     let mut numbers = Vec::<u32>::new();
     while numbers.last() != Some(&499) {
@@ -207,12 +207,12 @@ fn a_subscription_ignores_access_rules_and_survives_a_new_admin_token() {
     let path = |name: &str| directory.path().join(name);
     fs::write(path("passwords"), password_line("ann", "secret")).unwrap();
     fs::write(path("acl"), "topic read nothing\n").unwrap();
-    fs::write(path("token"), TOKEN).unwrap();
+    fs::write(path("token"), ADMIN_TOKEN).unwrap();
     let builder = on_disk_builder(&path("data")).set("auth.password_file", path("passwords").display());
     let builder = builder.set("access.mosquitto_acl", path("acl").display());
     let broker = builder.set("admin.token_file", path("token").display()).start().unwrap();
     let mut subscription = broker.blocking_subscribe("t").unwrap();
-    fs::write(path("token"), TOKEN.repeat(2)).unwrap();
+    fs::write(path("token"), ADMIN_TOKEN.repeat(2)).unwrap();
     assert!(ctl(&path("data"), &["reload"]).contains("admin.token"));
     broker.blocking_publish(Message::new("t", "still here")).unwrap();
     assert_eq!(receive_text(&mut subscription), "still here");
@@ -248,11 +248,11 @@ fn a_start_that_fails_late_releases_the_directory() {
 #[test]
 fn two_brokers_do_not_share_messages_or_traces() {
     let admin = format!("127.0.0.1:{}", free_port());
-    let first = in_memory_builder().set("admin.address", &admin).set("admin.token", TOKEN).start().unwrap();
+    let first = in_memory_builder().set("admin.address", &admin).set("admin.token", ADMIN_TOKEN).start().unwrap();
     let second = in_memory_builder().start().unwrap();
     let mut trace = TcpStream::connect(&admin).unwrap();
     trace.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-    write!(trace, "GET /api/v1/trace?topic=t HTTP/1.1\r\nHost: {admin}\r\nAuthorization: Bearer {TOKEN}\r\n\r\n")
+    write!(trace, "GET /api/v1/trace?topic=t HTTP/1.1\r\nHost: {admin}\r\nAuthorization: Bearer {ADMIN_TOKEN}\r\n\r\n")
         .unwrap();
     let mut trace = BufReader::new(trace).lines().map(Result::unwrap);
     assert_eq!(trace.next().unwrap(), "HTTP/1.1 200 OK");

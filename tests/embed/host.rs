@@ -13,16 +13,19 @@ use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-const HOST_VARIABLE: &str = "EMBEDDING_HOST_DIRECTORY";
+const HOST_DIRECTORY_VARIABLE: &str = "EMBEDDING_HOST_DIRECTORY";
 
 /// The test's directory if this is the child process that embeds the broker, and otherwise `None`.
 fn host_directory() -> Option<PathBuf> {
-    std::env::var_os(HOST_VARIABLE).map(PathBuf::from)
+    std::env::var_os(HOST_DIRECTORY_VARIABLE).map(PathBuf::from)
 }
 
 fn host_command(directory: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", &test_name(), "--nocapture"]).env(HOST_VARIABLE, directory).current_dir(directory);
+    command
+        .args(["--exact", &test_name(), "--nocapture"])
+        .env(HOST_DIRECTORY_VARIABLE, directory)
+        .current_dir(directory);
     command
 }
 
@@ -151,7 +154,7 @@ fn a_panic_stops_only_its_broker() {
     });
 }
 
-static RECORDS: Mutex<Vec<(log::Level, String)>> = Mutex::new(Vec::new());
+static LOG_RECORDS: Mutex<Vec<(log::Level, String)>> = Mutex::new(Vec::new());
 
 struct Recorder;
 
@@ -161,7 +164,7 @@ impl log::Log for Recorder {
     }
 
     fn log(&self, record: &log::Record<'_>) {
-        RECORDS.lock().push((record.level(), record.args().to_string()));
+        LOG_RECORDS.lock().push((record.level(), record.args().to_string()));
     }
 
     fn flush(&self) {}
@@ -178,7 +181,7 @@ fn the_recovery_guard_forwards_to_the_logger_of_the_host() {
         install(Recorder).unwrap();
         (0..2).for_each(|_| on_disk_builder(directory).start().unwrap().shutdown().unwrap());
         log::info!("from the host");
-        let records = RECORDS.lock().clone();
+        let records = LOG_RECORDS.lock().clone();
         assert!(records.iter().all(|(level, _)| *level <= log::Level::Info), "{records:?}");
         assert_eq!(records.last().unwrap().1, "from the host");
         assert!(install(Recorder).is_err());

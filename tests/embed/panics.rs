@@ -1,5 +1,5 @@
-//! Panics in the tasks of a real node. A child process embeds the node with a log subscriber that panics, so that the product
-//! needs no hook for this.
+//! Panics in the tasks of a real node. A child process embeds the node with a log subscriber that panics, so that the
+//! product needs no hook for this.
 
 use crate::Client;
 use nightjar::config::Sources;
@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use tracing::field::Field;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
-const CHILD_VARIABLE: &str = "EMBEDDED_NODE";
+const CHILD_PROCESS_VARIABLE: &str = "EMBEDDED_NODE";
 
 /// A subscriber that prints each event, and panics when a tokio task logs an event that contains this text.
 pub(crate) struct PanicAt(pub(crate) &'static str);
@@ -54,7 +54,7 @@ struct EmbeddedNode {
 impl EmbeddedNode {
     /// Runs the current test again in a child process. There, this call runs the node and does not return.
     fn start(trigger: &'static str, settings: &[String]) -> Self {
-        if let Ok(request) = std::env::var(CHILD_VARIABLE) {
+        if let Ok(request) = std::env::var(CHILD_PROCESS_VARIABLE) {
             let (address, data) = request.split_once(' ').unwrap();
             tracing::subscriber::set_global_default(PanicAt(trigger)).unwrap();
             let set = [settings, &["admin.address=off".to_owned()]].concat();
@@ -66,7 +66,7 @@ impl EmbeddedNode {
         let (directory, address) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", free_port()));
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", &nightjar_test_support::test_name(), "--nocapture"]).stdout(Stdio::null());
-        command.env(CHILD_VARIABLE, format!("{address} {}", directory.path().join("data").display()));
+        command.env(CHILD_PROCESS_VARIABLE, format!("{address} {}", directory.path().join("data").display()));
         let process = command.stderr(std::fs::File::create(directory.path().join("log")).unwrap()).spawn().unwrap();
         Self { process, directory, address }
     }

@@ -2,58 +2,74 @@
 
 use crate::support::burst::{offline_subscriber, offline_subscribers, publish_all};
 use crate::support::{Broker, Client, Connect, Packet, Publish, wire};
-use crate::{Measurement, Row};
+use crate::{Measurement, Workload};
 
-pub(crate) const ROWS: &[Row] = &[
-    Row { description: "messages that wait for a client, then sent", size: 100_000, work: fill_and_drain_queue },
-    Row { description: "a start with messages that wait", size: 100_000, work: restart_with_queue },
-    Row {
+pub(crate) const WORKLOADS: &[Workload] = &[
+    Workload {
+        description: "messages that wait for a client, then sent",
+        smaller_size: 100_000,
+        run_workload: fill_and_drain_queue,
+    },
+    Workload {
+        description: "a start with messages that wait",
+        smaller_size: 100_000,
+        run_workload: restart_with_queue,
+    },
+    Workload {
         description: "persistent sessions, each opened, left and sent a message",
-        size: 10_000,
-        work: create_sessions_with_messages,
+        smaller_size: 10_000,
+        run_workload: create_sessions_with_messages,
     },
-    Row { description: "a start with sessions", size: 10_000, work: restart_with_sessions },
-    Row {
+    Workload { description: "a start with sessions", smaller_size: 10_000, run_workload: restart_with_sessions },
+    Workload {
         description: "retained messages, stored and sent to one client",
-        size: 50_000,
-        work: retain_and_receive_messages,
+        smaller_size: 50_000,
+        run_workload: retain_and_receive_messages,
     },
-    Row { description: "filters of one session, and a message for each", size: 10_000, work: publish_to_many_filters },
-    Row {
+    Workload {
+        description: "filters of one session, and a message for each",
+        smaller_size: 10_000,
+        run_workload: publish_to_many_filters,
+    },
+    Workload {
         description: "filters in one SUBSCRIBE, again, and in one UNSUBSCRIBE",
-        size: 10_000,
-        work: subscribe_to_filters_in_one_packet,
+        smaller_size: 10_000,
+        run_workload: subscribe_to_filters_in_one_packet,
     },
-    Row {
+    Workload {
         description: "filters in one SUBSCRIBE, each with a retained message",
-        size: 2_000,
-        work: subscribe_to_filters_with_retained,
+        smaller_size: 2_000,
+        run_workload: subscribe_to_filters_with_retained,
     },
-    Row { description: "clients that get the same 100 messages", size: 1_000, work: fan_out_to_online_clients },
-    Row {
+    Workload {
+        description: "clients that get the same 100 messages",
+        smaller_size: 1_000,
+        run_workload: fan_out_to_online_clients,
+    },
+    Workload {
         description: "absent sessions that get the same 100 messages",
-        size: 1_000,
-        work: broadcast_to_offline_sessions,
+        smaller_size: 1_000,
+        run_workload: broadcast_to_offline_sessions,
     },
-    Row {
+    Workload {
         description: "bytes of a queued and a retained message for 25 sessions",
-        size: 1_000_000,
-        work: deliver_large_message,
+        smaller_size: 1_000_000,
+        run_workload: deliver_large_message,
     },
-    Row {
+    Workload {
         description: "members of a group, a job for each, that end together",
-        size: 1_000,
-        work: end_member_sessions,
+        smaller_size: 1_000,
+        run_workload: end_member_sessions,
     },
-    Row {
+    Workload {
         description: "jobs for one member, beside as many busy members",
-        size: 500,
-        work: dispatch_beside_busy_members,
+        smaller_size: 500,
+        run_workload: dispatch_beside_busy_members,
     },
-    Row {
+    Workload {
         description: "absent members, and ten messages of QoS 0 each, on topics of their own",
-        size: 1_000,
-        work: publish_to_offline_members,
+        smaller_size: 1_000,
+        run_workload: publish_to_offline_members,
     },
 ];
 
@@ -83,7 +99,7 @@ fn connect_subscribers(
 fn fill_queue(run: &Measurement, size: usize) -> Connect {
     let reader = offline_subscriber(&run.broker, "reader", "jobs");
     publish_messages(&run.broker, (0..size).map(|_| Publish::new("jobs", [7; 100])));
-    run.settle();
+    run.wait_until_broker_idle();
     reader
 }
 
@@ -173,7 +189,7 @@ fn deliver_large_message(run: &mut Measurement, size: usize) {
     let readers: Vec<Connect> =
         (0..25).map(|number| offline_subscriber(broker, &format!("reader-{number}"), "large")).collect();
     broker.v5("publisher").retain("large", vec![7; size], 1);
-    run.settle();
+    run.wait_until_broker_idle();
     let mut readers: Vec<Client> = readers.iter().map(|reader| reader.open(broker)).collect();
     for reader in &mut readers {
         assert_eq!(reader.expect_publish().payload.len(), size);

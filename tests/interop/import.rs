@@ -75,7 +75,7 @@ fn next_packet(client: &mut Client) -> (&'static str, u16, bool, String) {
 
 /// Fills mosquitto's database: `keeper` disconnects during three exchanges, `sender` before it has sent PUBREL, and
 /// `five` has a session of MQTT 5.
-fn fill_mosquitto(broker: &Broker) {
+fn fill_mosquitto_database(broker: &Broker) {
     let mut keeper = Connect::v311("keeper").clean(false).manual().open(broker);
     keeper.subscribe("q/#", 2);
     let mut five = Connect::v5("five").persistent().open(broker);
@@ -118,7 +118,7 @@ fn clients_continue_their_sessions_after_an_import() {
     require_mosquitto();
     let mut broker = Broker::prepare(&[]);
     let mosquitto = Mosquitto::start(&broker, "");
-    fill_mosquitto(&broker);
+    fill_mosquitto_database(&broker);
     mosquitto.stop();
 
     let dry = run_import(&broker, &["--dry-run"]);
@@ -138,11 +138,11 @@ fn clients_continue_their_sessions_after_an_import() {
     }
     assert!(!report.contains("packet identifiers;"), "all identifiers are kept:\n{report}");
     broker.start_with_existing_config();
-    check_import(&mut broker);
+    check_imported_data(&mut broker);
 }
 
 /// Checks the sessions and messages of the same clients at Nightjar.
-fn check_import(broker: &mut Broker) {
+fn check_imported_data(broker: &mut Broker) {
     let mut keeper = Connect::v311("keeper").clean(false).manual().open(broker);
     assert!(keeper.session_present);
     let mut all = Vec::new();
@@ -253,7 +253,7 @@ fn a_bridge_continues_with_its_imported_queue() {
 }
 
 /// A database in the format of mosquitto 2.1's `persist_sqlite` plugin.
-const SQLITE: &str = r#"PRAGMA journal_mode=WAL;
+const SQLITE_DATABASE_SQL: &str = r#"PRAGMA journal_mode=WAL;
 CREATE TABLE base_msgs (store_id INT64 PRIMARY KEY, expiry_time INT64, topic STRING NOT NULL, payload BLOB, source_id STRING,
   source_username STRING, payloadlen INTEGER, source_mid INTEGER, source_port INTEGER, qos INTEGER, retain INTEGER, properties STRING);
 CREATE TABLE retains (topic STRING PRIMARY KEY, store_id INT64);
@@ -287,7 +287,7 @@ fn a_sqlite_database_is_imported() {
     broker.write("mosquitto.conf", &conf);
     expect_success(
         "sqlite3",
-        Command::new("sqlite3").arg(directory.join("mosquitto.sqlite3")).arg(SQLITE).output().unwrap(),
+        Command::new("sqlite3").arg(directory.join("mosquitto.sqlite3")).arg(SQLITE_DATABASE_SQL).output().unwrap(),
     );
     let report = run_import(&broker, &[]);
     for line in ["format SQLite", " 1 session", " 1 queued message", " 1 message in flight", " 1 retained message"] {

@@ -36,15 +36,15 @@ fn expect_success(what: &str, output: Output) -> String {
     text
 }
 
-const VERSIONS: [&str; 3] = ["mqttv31", "mqttv311", "mqttv5"];
+const MQTT_VERSION_OPTIONS: [&str; 3] = ["mqttv31", "mqttv311", "mqttv5"];
 
 /// mosquitto's clients for one broker.
-struct Mosquitto {
+struct MosquittoClients {
     port: String,
     version: &'static str,
 }
 
-impl Mosquitto {
+impl MosquittoClients {
     fn publish(&self, arguments: &[&str]) {
         let mut command = Command::new("mosquitto_pub");
         command.args(["-p", &self.port, "-V", self.version]).args(arguments);
@@ -52,14 +52,14 @@ impl Mosquitto {
     }
 
     /// Starts `mosquitto_sub`, without waiting for its subscription.
-    fn subscribe(&self, arguments: &[&str]) -> Child {
+    fn spawn_subscriber(&self, arguments: &[&str]) -> Child {
         let mut command = Command::new("mosquitto_sub");
         command.args(["-p", &self.port, "-V", self.version, "-W", "20", "-F", "%t %p %q %r"]).args(arguments);
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     }
 
     /// Waits until the process exits, and returns its output lines.
-    fn lines(&self, child: Child) -> Vec<String> {
+    fn wait_for_output_lines(&self, child: Child) -> Vec<String> {
         expect_success("mosquitto_sub", child.wait_with_output().unwrap()).lines().map(str::to_owned).collect()
     }
 }
@@ -69,16 +69,16 @@ fn require_mosquitto_clients() {
     need("mosquitto_pub and mosquitto_sub", installed);
 }
 
-fn run_with_each_mqtt_version(test: impl Fn(&Broker, &Mosquitto)) {
+fn run_with_each_mqtt_version(test: impl Fn(&Broker, &MosquittoClients)) {
     require_mosquitto_clients();
-    for version in VERSIONS {
+    for version in MQTT_VERSION_OPTIONS {
         let broker = Broker::start();
-        test(&broker, &Mosquitto { port: broker.port().to_string(), version });
+        test(&broker, &MosquittoClients { port: broker.port().to_string(), version });
     }
 }
 
 /// Waits until the log shows that a client is connected, because the tools do not report it.
-fn wait_connected(broker: &Broker, id: &str) {
+fn wait_until_connected(broker: &Broker, id: &str) {
     broker.wait_log(&[id]);
 }
 
@@ -89,9 +89,9 @@ fn mosquitto_clients_exchange_messages_at_every_qos() {
             for published in ["0", "1", "2"] {
                 // With a persistent session that has subscribed before, the order of the two programs does not matter.
                 let id = format!("sub{subscribed}{published}");
-                let quick = m.subscribe(&["-i", &id, "-c", "-q", subscribed, "-t", "a/#", "-E"]);
-                assert!(m.lines(quick).is_empty());
-                let sub = m.subscribe(&["-i", &id, "-c", "-q", subscribed, "-t", "a/#", "-C", "1"]);
+                let quick = m.spawn_subscriber(&["-i", &id, "-c", "-q", subscribed, "-t", "a/#", "-E"]);
+                assert!(m.wait_for_output_lines(quick).is_empty());
+                let sub = m.spawn_subscriber(&["-i", &id, "-c", "-q", subscribed, "-t", "a/#", "-C", "1"]);
                 wait_until("the subscriber is back", secs(10), || broker.log().matches(&id).count() >= 3);
                 // QoS 0 messages reach only connected clients, so publish repeatedly until the subscriber has received
                 // one.
@@ -104,9 +104,14 @@ fn mosquitto_clients_exchange_messages_at_every_qos() {
                     }
                 }
                 let qos = subscribed.min(published);
-                assert_eq!(m.lines(child.take().unwrap()), [format!("a/b text {qos} 0")], "{}", m.version);
-                let clean = m.subscribe(&["-i", &id, "-t", "a/#", "-E"]);
-                m.lines(clean);
+                assert_eq!(
+                    m.wait_for_output_lines(child.take().unwrap()),
+                    [format!("a/b text {qos} 0")],
+                    "{}",
+                    m.version
+                );
+                let clean = m.spawn_subscriber(&["-i", &id, "-t", "a/#", "-E"]);
+                m.wait_for_output_lines(clean);
             }
         }
     });
@@ -116,10 +121,16 @@ fn mosquitto_clients_exchange_messages_at_every_qos() {
 fn mosquitto_clients_store_and_delete_retained_messages() {
     run_with_each_mqtt_version(|_, m| {
         m.publish(&["-t", "kept", "-m", "value", "-q", "1", "-r"]);
-        assert_eq!(m.lines(m.subscribe(&["-t", "kept", "-q", "2", "-C", "1"])), ["kept value 1 1"]);
+        assert_eq!(
+            m.wait_for_output_lines(m.spawn_subscriber(&["-t", "kept", "-q", "2", "-C", "1"])),
+            ["kept value 1 1"]
+        );
         m.publish(&["-t", "kept", "-n", "-r", "-q", "1"]);
         m.publish(&["-t", "kept2", "-m", "other", "-r", "-q", "2"]);
-        assert_eq!(m.lines(m.subscribe(&["-t", "#", "-q", "2", "-C", "1"])), ["kept2 other 2 1"]);
+        assert_eq!(
+            m.wait_for_output_lines(m.spawn_subscriber(&["-t", "#", "-q", "2", "-C", "1"])),
+            ["kept2 other 2 1"]
+        );
     });
 }
 
@@ -139,12 +150,15 @@ fn the_will_of_a_killed_mosquitto_client_is_published() {
             "1",
             "--will-retain",
         ];
-        let mut dying = m.subscribe(&dying);
-        wait_connected(broker, "dying");
+        let mut dying = m.spawn_subscriber(&dying);
+        wait_until_connected(broker, "dying");
         dying.kill().unwrap();
         dying.wait().unwrap();
         assert_eq!(
-            m.lines(m.subscribe(&["-t", "will", "-q", "2", "-C", "1"]))[0].split(' ').take(3).collect::<Vec<_>>(),
+            m.wait_for_output_lines(m.spawn_subscriber(&["-t", "will", "-q", "2", "-C", "1"]))[0]
+                .split(' ')
+                .take(3)
+                .collect::<Vec<_>>(),
             ["will", "gone", "1"]
         );
     });
@@ -157,21 +171,21 @@ fn mosquitto_clients_keep_a_session() {
         if m.version == "mqttv5" {
             session.extend(["-x", "300"]);
         }
-        let first = m.subscribe(&[&session[..], &["-E"]].concat());
-        assert!(m.lines(first).is_empty());
+        let first = m.spawn_subscriber(&[&session[..], &["-E"]].concat());
+        assert!(m.wait_for_output_lines(first).is_empty());
         let expected: Vec<String> = (0..20).map(|n| format!("away/x m{n} 2 0")).collect();
         for n in 0..20 {
             m.publish(&["-t", "away/x", "-m", &format!("m{n}"), "-q", "2"]);
         }
-        let again = m.subscribe(&[&session[..], &["-C", "20"]].concat());
-        assert_eq!(m.lines(again), expected);
+        let again = m.spawn_subscriber(&[&session[..], &["-C", "20"]].concat());
+        assert_eq!(m.wait_for_output_lines(again), expected);
     });
 }
 
 #[test]
 fn mosquitto_sub_reads_the_statistics() {
     run_with_each_mqtt_version(|_, m| {
-        let lines = m.lines(m.subscribe(&["-t", "$SYS/broker/version", "-C", "1"]));
+        let lines = m.wait_for_output_lines(m.spawn_subscriber(&["-t", "$SYS/broker/version", "-C", "1"]));
         assert!(lines[0].starts_with("$SYS/broker/version "), "{lines:?}");
     });
 }

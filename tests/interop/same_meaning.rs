@@ -20,44 +20,44 @@ fn compare_brokers(name: &str) -> (usize, String) {
 }
 
 #[track_caller]
-fn assert_equivalent(name: &str) {
+fn assert_brokers_equivalent(name: &str) {
     let (facts, output) = compare_brokers(name);
     assert!(facts > 50 && !output.contains("less at"), "{output}");
 }
 
 #[test]
 fn import_preserves_an_open_listener_next_to_a_protected_one() {
-    assert_equivalent("open_beside_passwords");
+    assert_brokers_equivalent("open_beside_passwords");
 }
 
 #[test]
 fn import_preserves_acl_patterns_for_names_with_slashes_and_wildcards() {
-    assert_equivalent("patterns");
+    assert_brokers_equivalent("patterns");
 }
 
 #[test]
 fn import_preserves_user_names_from_certificates() {
-    assert_equivalent("certificates");
+    assert_brokers_equivalent("certificates");
 }
 
 #[test]
 fn import_preserves_a_certificate_chain_in_cafile() {
-    assert_equivalent("chain");
+    assert_brokers_equivalent("chain");
 }
 
 #[test]
 fn import_preserves_listener_options_without_a_listener_line() {
-    assert_equivalent("no_listener");
+    assert_brokers_equivalent("no_listener");
 }
 
 #[test]
 fn options_above_the_first_listener_open_no_additional_listener() {
-    assert_equivalent("above_the_first_listener");
+    assert_brokers_equivalent("above_the_first_listener");
 }
 
 #[test]
 fn import_preserves_acl_rules_for_unauthenticated_user_names() {
-    assert_equivalent("names_without_passwords");
+    assert_brokers_equivalent("names_without_passwords");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::support::need;
 use std::process::Command;
 
 /// Sets up a machine with both packages installed, and a running mosquitto that has not saved its database.
-const MACHINE_SETUP: &str = r#"
+const MACHINE_SETUP_SCRIPT: &str = r#"
 set -eu
 mkdir -p "$DIR/etc" "$DIR/lib/nightjar" "$DIR/bin"
 for file in passwd group hosts nsswitch.conf ld.so.cache ld.so.conf ld.so.conf.d; do
@@ -53,7 +53,7 @@ fn run_in_namespace(script: &str) -> String {
     let mut command = Command::new("unshare");
     command
         .args(["-mp", "--fork", "--mount-proc", "--kill-child", "sh", "-c"])
-        .arg(format!("{MACHINE_SETUP}\n{script}"));
+        .arg(format!("{MACHINE_SETUP_SCRIPT}\n{script}"));
     command.env("DIR", directory.path()).env("PORT", free_port().to_string());
     command.env("NIGHTJAR", env!("CARGO_BIN_EXE_nightjar"));
     let done = command.output().unwrap();

@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 /// A broker with plain, TLS and Unix socket listeners.
-struct Listeners {
+struct MultiListenerBroker {
     broker: Broker,
     directory: tempfile::TempDir,
 }
 
-impl Listeners {
+impl MultiListenerBroker {
     fn open() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name).display().to_string();
@@ -32,7 +32,7 @@ impl Listeners {
         self.directory.path().join(name)
     }
 
-    fn ca(&self) -> String {
+    fn ca_path(&self) -> String {
         self.path("tls/ca.crt").display().to_string()
     }
 
@@ -48,7 +48,7 @@ impl Listeners {
 #[test]
 fn mqttjs_over_every_transport() {
     require_mqttjs();
-    let listeners = Listeners::open();
+    let listeners = MultiListenerBroker::open();
     let (plain, tls) = (listeners.broker.port().to_string(), listeners.tls_port());
     for scheme in ["tcp", "ws", "mqtts", "wss", "unix"] {
         let url = match scheme {
@@ -59,7 +59,7 @@ fn mqttjs_over_every_transport() {
         };
         for version in ["4", "5"] {
             let mut command = Command::new("node");
-            command.arg(interop_directory().join("mqttjs.mjs")).args([&url, version, &listeners.ca()]);
+            command.arg(interop_directory().join("mqttjs.mjs")).args([&url, version, &listeners.ca_path()]);
             expect_success(&format!("MQTT.js by {url} at level {version}"), command.output().unwrap());
         }
     }
@@ -89,8 +89,8 @@ fn mqttjs_authenticates_against_a_mosquitto_password_file() {
 #[test]
 fn paho_for_python_over_every_transport() {
     let python = python_with_paho();
-    let listeners = Listeners::open();
-    let (plain, tls, ca) = (listeners.broker.port().to_string(), listeners.tls_port(), listeners.ca());
+    let listeners = MultiListenerBroker::open();
+    let (plain, tls, ca) = (listeners.broker.port().to_string(), listeners.tls_port(), listeners.ca_path());
     for (port, transport, ca) in
         [(&plain, "websockets", None), (&tls, "tcp", Some(&ca)), (&tls, "websockets", Some(&ca))]
     {
@@ -108,8 +108,8 @@ fn paho_for_python_over_every_transport() {
 #[test]
 fn mosquitto_clients_over_tls_and_a_unix_socket() {
     require_mosquitto_clients();
-    let listeners = Listeners::open();
-    let (tls, ca) = (listeners.tls_port(), listeners.ca());
+    let listeners = MultiListenerBroker::open();
+    let (tls, ca) = (listeners.tls_port(), listeners.ca_path());
     let socket = listeners.path("mqtt.sock").display().to_string();
     let endpoints = [vec!["-h", "localhost", "-p", &tls, "--cafile", &ca], vec!["--unix", &socket]];
     for (number, endpoint) in endpoints.iter().enumerate() {
@@ -127,15 +127,15 @@ fn mosquitto_clients_over_tls_and_a_unix_socket() {
 fn paho_for_c_over_every_transport() {
     let out = tempfile::tempdir().unwrap();
     let program = out.path().join("paho_flow");
-    // The library with TLS and WebSocket. Without its header the test is skipped.
+    // The test needs Paho's library with TLS and WebSocket support, and is skipped if the header is missing.
     let header = succeeds(Command::new("sh").args(["-c", "echo '#include <MQTTClient.h>' | cc -E - >/dev/null 2>&1"]));
     need("paho for C", header);
     let mut compile = Command::new("cc");
     compile.arg("-o").arg(&program).arg(interop_directory().join("paho_flow.c")).arg("-lpaho-mqtt3cs");
     expect_success("cc", compile.output().unwrap());
     let flow = |scheme: &str, level: &str| {
-        let listeners = Listeners::open();
-        let (plain, tls, ca) = (listeners.broker.port(), listeners.tls_port(), listeners.ca());
+        let listeners = MultiListenerBroker::open();
+        let (plain, tls, ca) = (listeners.broker.port(), listeners.tls_port(), listeners.ca_path());
         let (url, ca) = match scheme {
             "tcp" => (format!("tcp://127.0.0.1:{plain}"), None),
             "ws" => (format!("ws://127.0.0.1:{plain}/mqtt"), None),
@@ -163,8 +163,8 @@ fn rumqttc_over_every_transport() {
     let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("rumqttc");
     build.arg("--target-dir").arg(&target);
     expect_success("the build of rumqttc's program", build.output().unwrap());
-    let listeners = Listeners::open();
-    let (plain, tls, ca) = (listeners.broker.port().to_string(), listeners.tls_port(), listeners.ca());
+    let listeners = MultiListenerBroker::open();
+    let (plain, tls, ca) = (listeners.broker.port().to_string(), listeners.tls_port(), listeners.ca_path());
     for (scheme, port) in [("mqtt", &plain), ("ws", &plain), ("mqtts", &tls), ("wss", &tls)] {
         for level in ["4", "5"] {
             let mut command = Command::new(target.join("debug/rumqttc-flow"));
@@ -177,12 +177,12 @@ fn rumqttc_over_every_transport() {
 #[test]
 fn tls_records_respect_the_max_fragment_length() {
     need("openssl", succeeds(Command::new("openssl").arg("version")));
-    let listeners = Listeners::open();
+    let listeners = MultiListenerBroker::open();
     listeners.broker.v311("publisher").retain("config", "x".repeat(6_000), 1);
     let address = format!("127.0.0.1:{}", listeners.tls_port());
     let mut device = Command::new("openssl")
         .args(["s_client", "-connect", &address, "-tls1_2", "-maxfraglen", "1024", "-msg", "-nocommands"])
-        .args(["-CAfile", &listeners.ca()])
+        .args(["-CAfile", &listeners.ca_path()])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())

@@ -1,6 +1,6 @@
 //! What the chart renders for different values, and which values it rejects.
 
-use crate::objects::{CHART, Objects, as_text, containers, list_items, object_name, run_helm};
+use crate::objects::{CHART_PATH, Objects, as_text, containers, list_items, object_name, run_helm};
 use crate::pages;
 use crate::support::copy_directory;
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use std::path::Path;
 pub(crate) const VALUES_WITHOUT_USER_IDS: &str = "podSecurityContext: {runAsUser: '', runAsGroup: '', fsGroup: ''}";
 
 /// Sets of chart values that together use every value of the chart.
-pub(crate) const VALUES: [&str; 13] = [
+pub(crate) const CHART_VALUE_SETS: [&str; 13] = [
     "",
     VALUES_WITHOUT_USER_IDS,
     "{enabled: true, maintenance: false, podSecurityContext: {runAsUser: 568, runAsGroup: 568, fsGroup: 568}}",
@@ -45,9 +45,9 @@ extraObjects: [{apiVersion: v1, kind: ConfigMap, metadata: {name: rules}, data: 
 
 #[test]
 fn all_values_pass_the_linter_and_render_identically_twice() {
-    for values in VALUES {
-        run_helm(&["lint", "--strict", CHART], values).unwrap();
-        let render = || run_helm(&["template", "nightjar", CHART], values).unwrap();
+    for values in CHART_VALUE_SETS {
+        run_helm(&["lint", "--strict", CHART_PATH], values).unwrap();
+        let render = || run_helm(&["template", "nightjar", CHART_PATH], values).unwrap();
         assert_eq!(render(), render(), "{values}");
     }
 }
@@ -73,12 +73,12 @@ fn invalid_values_are_rejected_with_a_reason() {
         ("image: {tag: 1.10}", "string"),
         ("extraVolumes: [{name: rules, emptyDir: {}}]", "mountPath"),
     ] {
-        let error = run_helm(&["template", "nightjar", CHART], values).unwrap_err();
+        let error = run_helm(&["template", "nightjar", CHART_PATH], values).unwrap_err();
         assert!(error.contains(reason), "{values}: {error}");
     }
     for release in ["1st", "my.broker", &"a".repeat(44)] {
         assert!(
-            run_helm(&["template", release, CHART], "").unwrap_err().contains("Choose a release name"),
+            run_helm(&["template", release, CHART_PATH], "").unwrap_err().contains("Choose a release name"),
             "{release}"
         );
     }
@@ -87,8 +87,8 @@ fn invalid_values_are_rejected_with_a_reason() {
 #[test]
 fn the_schema_lists_exactly_the_values() {
     let keys = |object: &Value| object.as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>();
-    let schema = fs::read_to_string(format!("{CHART}/values.schema.json")).unwrap();
-    let mut values = keys(&Objects::read(&format!("{CHART}/values.yaml")).0[0]);
+    let schema = fs::read_to_string(format!("{CHART_PATH}/values.schema.json")).unwrap();
+    let mut values = keys(&Objects::read(&format!("{CHART_PATH}/values.yaml")).0[0]);
     values.insert("global".to_owned());
     assert_eq!(keys(&serde_json::from_str::<Value>(&schema).unwrap()["properties"]), values);
 }
@@ -96,11 +96,11 @@ fn the_schema_lists_exactly_the_values() {
 /// Kubernetes restarts the pods only if their template changes.
 #[test]
 fn settings_and_scaling_leave_the_pod_template_unchanged() {
-    let default = Objects::render("");
+    let default = Objects::render_chart("");
     for values in ["config: '[session]'", "replicas: 5"] {
-        let changed = Objects::render(values);
+        let changed = Objects::render_chart(values);
         assert_ne!(changed.get("ConfigMap"), default.get("ConfigMap"));
-        assert_eq!(changed.template("StatefulSet"), default.template("StatefulSet"));
+        assert_eq!(changed.pod_template("StatefulSet"), default.pod_template("StatefulSet"));
         assert_eq!(
             changed.get("ConfigMap")["data"]["nightjar.toml"],
             default.get("ConfigMap")["data"]["nightjar.toml"]
@@ -112,8 +112,8 @@ fn settings_and_scaling_leave_the_pod_template_unchanged() {
 fn a_tag_overrides_the_pinned_digest() {
     let digest = format!("sha256:{}", "0".repeat(64));
     let image = |tag: &str| {
-        let objects = Objects::render(&json!({"image": {"digest": digest, "tag": tag}}).to_string());
-        objects.template("StatefulSet")["spec"]["containers"][0]["image"].clone()
+        let objects = Objects::render_chart(&json!({"image": {"digest": digest, "tag": tag}}).to_string());
+        objects.pod_template("StatefulSet")["spec"]["containers"][0]["image"].clone()
     };
     assert_eq!(image(""), format!("nightjar:{}@{digest}", env!("CARGO_PKG_VERSION")));
     assert_eq!(image("next"), "nightjar:next");
@@ -121,12 +121,12 @@ fn a_tag_overrides_the_pinned_digest() {
 
 #[test]
 fn objects_refer_to_existing_pods_ports_and_volumes() {
-    for values in VALUES {
+    for values in CHART_VALUE_SETS {
         // Another release name shows whether any name is fixed.
-        let objects = Objects::parse(&run_helm(&["template", "home", CHART], values).unwrap());
-        assert_selectors(&objects);
-        assert_ports(&objects);
-        let (set, pod) = (&objects.get("StatefulSet")["spec"], &objects.template("StatefulSet")["spec"]);
+        let objects = Objects::parse(&run_helm(&["template", "home", CHART_PATH], values).unwrap());
+        assert_selectors_match(&objects);
+        assert_ports_match(&objects);
+        let (set, pod) = (&objects.get("StatefulSet")["spec"], &objects.pod_template("StatefulSet")["spec"]);
         let claims = list_items(&set["volumeClaimTemplates"]).map(object_name);
         let volumes: BTreeSet<_> =
             list_items(&pod["volumes"]).map(|volume| as_text(&volume["name"])).chain(claims).collect();
@@ -135,7 +135,8 @@ fn objects_refer_to_existing_pods_ports_and_volumes() {
             list_items(&pod["containers"][0]["volumeMounts"]).map(|mount| as_text(&mount["name"])).collect()
         );
         // No pod is ready until it has found the others, so pods must start together and resolve before they are ready.
-        let headless = objects.all("Service").find(|service| set["serviceName"] == object_name(service)).unwrap();
+        let headless =
+            objects.all_of_kind("Service").find(|service| set["serviceName"] == object_name(service)).unwrap();
         assert_eq!(headless["spec"]["clusterIP"], "None");
         assert_eq!(headless["spec"]["publishNotReadyAddresses"], true);
         assert_eq!(set["podManagementPolicy"], "Parallel");
@@ -143,37 +144,37 @@ fn objects_refer_to_existing_pods_ports_and_volumes() {
     }
 }
 
-fn assert_selectors(objects: &Objects) {
-    let (pod, labels) = (objects.template("StatefulSet"), json!({"app.kubernetes.io/name": "home-nightjar"}));
+fn assert_selectors_match(objects: &Objects) {
+    let (pod, labels) = (objects.pod_template("StatefulSet"), json!({"app.kubernetes.io/name": "home-nightjar"}));
     assert_eq!(pod["metadata"]["labels"], labels);
-    objects.all("Service").for_each(|service| assert_eq!(service["spec"]["selector"], labels));
+    objects.all_of_kind("Service").for_each(|service| assert_eq!(service["spec"]["selector"], labels));
     for kind in ["StatefulSet", "PodDisruptionBudget", "ServiceMonitor"] {
-        objects.all(kind).for_each(|object| assert_eq!(object["spec"]["selector"]["matchLabels"], labels));
+        objects.all_of_kind(kind).for_each(|object| assert_eq!(object["spec"]["selector"]["matchLabels"], labels));
     }
-    objects.all("PodDisruptionBudget").for_each(|budget| assert_eq!(budget["spec"]["maxUnavailable"], 1));
+    objects.all_of_kind("PodDisruptionBudget").for_each(|budget| assert_eq!(budget["spec"]["maxUnavailable"], 1));
     for spread in list_items(&pod["spec"]["topologySpreadConstraints"]) {
         assert_eq!(spread["labelSelector"]["matchLabels"], labels);
     }
-    for policy in objects.all("NetworkPolicy").map(|policy| &policy["spec"]) {
+    for policy in objects.all_of_kind("NetworkPolicy").map(|policy| &policy["spec"]) {
         assert_eq!(policy["podSelector"]["matchLabels"], labels);
         let nodes_only = json!({"from": [{"podSelector": {"matchLabels": labels}}], "ports": [{"port": 7883}]});
         assert_eq!(policy["ingress"][1], nodes_only);
     }
-    for hook in objects.all("Job") {
+    for hook in objects.all_of_kind("Job") {
         assert_eq!(hook["spec"]["template"]["metadata"]["labels"]["app.kubernetes.io/name"], "home-nightjar-shrink");
     }
 }
 
-fn assert_ports(objects: &Objects) {
-    let ports = &objects.template("StatefulSet")["spec"]["containers"][0]["ports"];
-    for port in objects.all("Service").flat_map(|service| list_items(&service["spec"]["ports"])) {
+fn assert_ports_match(objects: &Objects) {
+    let ports = &objects.pod_template("StatefulSet")["spec"]["containers"][0]["ports"];
+    for port in objects.all_of_kind("Service").flat_map(|service| list_items(&service["spec"]["ports"])) {
         let target = list_items(ports).find(|target| target["name"] == port["targetPort"]).unwrap();
         assert_eq!(target["containerPort"], port["port"]);
     }
     let config = as_text(&objects.get("ConfigMap")["data"]["nightjar.toml"]);
     for port in list_items(ports).map(|port| &port["containerPort"]) {
         assert!(config.contains(&format!("\"0.0.0.0:{port}\"")), "nothing listens on {port}");
-        for open in objects.all("NetworkPolicy").map(|policy| &policy["spec"]["ingress"][0]) {
+        for open in objects.all_of_kind("NetworkPolicy").map(|policy| &policy["spec"]["ingress"][0]) {
             assert!(open["from"].is_null());
             assert_eq!(list_items(&open["ports"]).any(|open| open["port"] == *port), *port != 7883, "{port}");
         }
@@ -183,8 +184,8 @@ fn assert_ports(objects: &Objects) {
 /// The "restricted" Pod Security Standard, and a read-only root file system.
 #[test]
 fn pods_have_minimal_privileges() {
-    let objects = Objects::render("");
-    for pod in ["StatefulSet", "Job"].map(|kind| &objects.template(kind)["spec"]) {
+    let objects = Objects::render_chart("");
+    for pod in ["StatefulSet", "Job"].map(|kind| &objects.pod_template(kind)["spec"]) {
         assert_eq!(pod["securityContext"]["runAsNonRoot"], true);
         assert_eq!(pod["securityContext"]["runAsUser"], 1883);
         assert_eq!(pod["securityContext"]["seccompProfile"]["type"], "RuntimeDefault");
@@ -199,13 +200,13 @@ fn pods_have_minimal_privileges() {
 
 #[test]
 fn the_alerting_rules_use_the_job_of_the_service_monitor() {
-    let rendered = run_helm(&["template", "home", CHART], "metrics: {serviceMonitor: true, rules: true}").unwrap();
+    let rendered = run_helm(&["template", "home", CHART_PATH], "metrics: {serviceMonitor: true, rules: true}").unwrap();
     let objects = Objects::parse(&rendered);
     let monitor = &objects.get("ServiceMonitor")["spec"];
     let has_port = |service: &&Value| {
         list_items(&service["spec"]["ports"]).any(|port| port["name"] == monitor["endpoints"][0]["port"])
     };
-    let [service] = objects.all("Service").filter(has_port).collect::<Vec<_>>()[..] else {
+    let [service] = objects.all_of_kind("Service").filter(has_port).collect::<Vec<_>>()[..] else {
         panic!("expected each pod to be scraped through one Service")
     };
     let job = &service["metadata"]["labels"][as_text(&monitor["jobLabel"])];
@@ -216,9 +217,9 @@ fn the_alerting_rules_use_the_job_of_the_service_monitor() {
 
 #[test]
 fn the_cert_manager_example_covers_all_nodes() {
-    let blocks = pages::blocks("docs/kubernetes.md");
+    let blocks = pages::code_blocks("docs/kubernetes.md");
     let example =
-        Objects::parse(&blocks.iter().find(|block| block.begins("yaml apiVersion: cert-manager")).unwrap().text);
+        Objects::parse(&blocks.iter().find(|block| block.has_prefix("yaml apiVersion: cert-manager")).unwrap().text);
     let [self_signed, ca, issuer, certificate] = &example.0[..] else {
         panic!("expected two issuers and two certificates")
     };
@@ -228,12 +229,12 @@ fn the_cert_manager_example_covers_all_nodes() {
     assert_eq!(certificate["spec"]["issuerRef"]["name"], object_name(issuer));
     let nodes: Vec<_> =
         list_items(&certificate["spec"]["dnsNames"]).map(|host| format!("{}:7883", as_text(host))).collect();
-    assert_eq!(Objects::plain().get("ConfigMap")["data"]["nodes"], nodes.join(","));
+    assert_eq!(Objects::from_plain_manifests().get("ConfigMap")["data"]["nodes"], nodes.join(","));
 }
 
 #[track_caller]
 fn assert_user_and_group_ids(objects: &Objects, expected: [Option<u32>; 3]) {
-    for context in ["StatefulSet", "Job"].map(|kind| &objects.template(kind)["spec"]["securityContext"]) {
+    for context in ["StatefulSet", "Job"].map(|kind| &objects.pod_template(kind)["spec"]["securityContext"]) {
         let ids = ["runAsUser", "runAsGroup", "fsGroup"].map(|key| context.get(key).cloned());
         assert_eq!(ids, expected.map(|id| id.map(Value::from)));
         assert_eq!(context["runAsNonRoot"], true);
@@ -243,37 +244,40 @@ fn assert_user_and_group_ids(objects: &Objects, expected: [Option<u32>; 3]) {
 
 #[test]
 fn the_user_and_groups_can_be_changed_or_omitted() {
-    let changed = Objects::render("podSecurityContext: {runAsUser: 1000680000, runAsGroup: 0}");
+    let changed = Objects::render_chart("podSecurityContext: {runAsUser: 1000680000, runAsGroup: 0}");
     assert_user_and_group_ids(&changed, [Some(1_000_680_000), Some(0), Some(1883)]);
-    assert_user_and_group_ids(&Objects::render(VALUES_WITHOUT_USER_IDS), [None; 3]);
-    assert_user_and_group_ids(&Objects::render(&VALUES_WITHOUT_USER_IDS.replace("''", "null")), [None; 3]);
-    assert_user_and_group_ids(&Objects::render("podSecurityContext: null"), [None; 3]);
+    assert_user_and_group_ids(&Objects::render_chart(VALUES_WITHOUT_USER_IDS), [None; 3]);
+    assert_user_and_group_ids(&Objects::render_chart(&VALUES_WITHOUT_USER_IDS.replace("''", "null")), [None; 3]);
+    assert_user_and_group_ids(&Objects::render_chart("podSecurityContext: null"), [None; 3]);
 }
 
 /// `helm upgrade --reuse-values` omits the values that the installed chart does not have.
 #[test]
 fn the_values_of_an_older_chart_render_the_default_objects() {
-    assert_eq!(Objects::render("{enabled: null, maintenance: null, podSecurityContext: null}"), Objects::render(""));
+    assert_eq!(
+        Objects::render_chart("{enabled: null, maintenance: null, podSecurityContext: null}"),
+        Objects::render_chart("")
+    );
 }
 
 #[test]
 fn a_disabled_chart_renders_nothing() {
-    for values in VALUES {
-        assert_eq!(run_helm(&["template", "nightjar", CHART, "--set=enabled=false"], values).unwrap().trim(), "");
+    for values in CHART_VALUE_SETS {
+        assert_eq!(run_helm(&["template", "nightjar", CHART_PATH, "--set=enabled=false"], values).unwrap().trim(), "");
     }
 }
 
 #[test]
 fn a_parent_chart_can_disable_the_chart_and_omit_the_ids() {
     let parent = tempfile::tempdir().unwrap();
-    copy_directory(Path::new(CHART), &parent.path().join("charts/nightjar"));
+    copy_directory(Path::new(CHART_PATH), &parent.path().join("charts/nightjar"));
     let dependency = json!({"name": "nightjar", "version": "*", "condition": "nightjar.enabled"});
     let chart = json!({"apiVersion": "v2", "name": "home", "version": "1.0.0", "dependencies": [dependency]});
     fs::write(parent.path().join("Chart.yaml"), chart.to_string()).unwrap();
     let render = |values: &str| {
         Objects::parse(&run_helm(&["template", "nightjar", parent.path().to_str().unwrap()], values).unwrap())
     };
-    assert_eq!(render("nightjar: {enabled: true}"), Objects::render(""));
+    assert_eq!(render("nightjar: {enabled: true}"), Objects::render_chart(""));
     assert_eq!(render("nightjar: {enabled: false}"), Objects::default());
     let no_ids = format!("nightjar: {{{VALUES_WITHOUT_USER_IDS}}}");
     assert_user_and_group_ids(&render(&no_ids), [None; 3]);
@@ -285,18 +289,18 @@ fn a_parent_chart_can_disable_the_chart_and_omit_the_ids() {
 fn stopping_the_brokers_removes_no_node_and_keeps_the_cluster_configuration() {
     let config = |objects: &Objects| objects.get("ConfigMap")["data"]["nightjar.toml"].clone();
     for (values, replicas) in [("replicas: 0", 0), ("maintenance: true", 3)] {
-        run_helm(&["lint", "--strict", CHART], values).unwrap();
-        let objects = Objects::render(values);
+        run_helm(&["lint", "--strict", CHART_PATH], values).unwrap();
+        let objects = Objects::render_chart(values);
         assert_eq!(objects.get("StatefulSet")["spec"]["replicas"], replicas);
-        assert_eq!(objects.all("Job").count(), 0);
-        assert_eq!(config(&objects), config(&Objects::render("")));
+        assert_eq!(objects.all_of_kind("Job").count(), 0);
+        assert_eq!(config(&objects), config(&Objects::render_chart("")));
     }
 }
 
 #[test]
 fn an_extra_volume_replaces_the_temporary_directory() {
-    let objects = Objects::render("extraVolumes: [{name: tmp, mountPath: /tmp, emptyDir: {medium: Memory}}]");
-    let mounts = list_items(&objects.template("StatefulSet")["spec"]["containers"][0]["volumeMounts"]);
+    let objects = Objects::render_chart("extraVolumes: [{name: tmp, mountPath: /tmp, emptyDir: {medium: Memory}}]");
+    let mounts = list_items(&objects.pod_template("StatefulSet")["spec"]["containers"][0]["volumeMounts"]);
     let names: Vec<_> =
         mounts.filter(|mount| mount["mountPath"] == "/tmp").map(|mount| as_text(&mount["name"])).collect();
     assert_eq!(names, ["tmp"]);

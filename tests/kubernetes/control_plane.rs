@@ -1,6 +1,6 @@
 //! A real etcd, API server and controller manager. The kubelet stand-in runs their pods in its private network.
 
-use crate::kubelet::{Kubelet, Process, poll};
+use crate::kubelet::{Kubelet, Process, poll_until_some};
 use crate::objects::{Objects, as_text, list_items, object_name};
 use crate::tools::find_program;
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::env;
 
 /// An image with this tag cannot be pulled, so its pods stay pending.
-pub(crate) const MISSING_TAG: &str = "missing";
+pub(crate) const MISSING_IMAGE_TAG: &str = "missing";
 
 const START_SERVERS_SCRIPT: &str = "
 mkdir control-plane; cd control-plane
@@ -41,7 +41,7 @@ pub(crate) struct ControlPlane {
     /// The UID of each pod that the kubelet has started.
     started_pod_uids: BTreeMap<String, Value>,
     /// The highest number of brokers that were not ready at the same time.
-    pub(crate) max_unready: usize,
+    pub(crate) max_unready_brokers: usize,
 }
 
 impl ControlPlane {
@@ -53,15 +53,15 @@ impl ControlPlane {
         let root = env::current_dir().unwrap();
         kubelet.shell.run(&format!("ln -s '{0}/deploy' '{0}/tests' .", root.display()));
         let servers = Process::start(&kubelet.shell, START_SERVERS_SCRIPT);
-        poll("the control plane starts", || servers.result()).unwrap();
-        Self { kubelet, started_pod_uids: BTreeMap::new(), max_unready: 0 }
+        poll_until_some("the control plane starts", || servers.result()).unwrap();
+        Self { kubelet, started_pod_uids: BTreeMap::new(), max_unready_brokers: 0 }
     }
 
     /// Runs a command, and keeps the pods in sync with the API server meanwhile.
     pub(crate) fn try_run(&mut self, command: &str) -> Result<String, String> {
         let process = Process::start(&self.kubelet.shell, &command.replace("kubectl exec", "kubectl-exec"));
-        poll(command, || {
-            self.sync();
+        poll_until_some(command, || {
+            self.sync_pods();
             process.result()
         })
     }
@@ -72,14 +72,14 @@ impl ControlPlane {
     }
 
     #[track_caller]
-    pub(crate) fn wait_for(&mut self, what: &str, condition: impl Fn(&Objects) -> bool) {
-        poll(what, || condition(&self.sync()).then_some(()));
+    pub(crate) fn wait_for_objects(&mut self, what: &str, condition: impl Fn(&Objects) -> bool) {
+        poll_until_some(what, || condition(&self.sync_pods()).then_some(()));
     }
 
     /// Waits until this many pods are ready and have the current template.
     #[track_caller]
     pub(crate) fn wait_for_rollout(&mut self, replicas: usize) {
-        self.wait_for("the rollout", |objects| {
+        self.wait_for_objects("the rollout", |objects| {
             let set = objects.get("StatefulSet");
             set["status"]["observedGeneration"] == set["metadata"]["generation"]
                 && ["replicas", "readyReplicas", "updatedReplicas"].iter().all(|count| set["status"][count] == replicas)
@@ -87,21 +87,21 @@ impl ControlPlane {
     }
 
     /// Starts and stops processes to match the API server's pods, and reports their status.
-    fn sync(&mut self) -> Objects {
+    fn sync_pods(&mut self) -> Objects {
         let listed = self.kubelet.shell.run("kubectl get statefulsets,pods,pvc,configmaps,secrets -o json");
         let objects = Objects(list_items(&serde_json::from_str::<Value>(&listed).unwrap()["items"]).cloned().collect());
-        let secrets = objects.all("Secret").filter(|secret| secret["type"] == "Opaque");
-        secrets.chain(objects.all("ConfigMap")).for_each(|object| self.kubelet.write_projected_volume(object));
-        for claim in objects.all("PersistentVolumeClaim") {
+        let secrets = objects.all_of_kind("Secret").filter(|secret| secret["type"] == "Opaque");
+        secrets.chain(objects.all_of_kind("ConfigMap")).for_each(|object| self.kubelet.write_projected_volume(object));
+        for claim in objects.all_of_kind("PersistentVolumeClaim") {
             self.set_status(claim, &json!({"phase": "Bound"}));
         }
-        let exists = |uid: &Value| objects.all("Pod").any(|pod| pod["metadata"]["uid"] == *uid);
+        let exists = |uid: &Value| objects.all_of_kind("Pod").any(|pod| pod["metadata"]["uid"] == *uid);
         let deleted: Vec<_> = self.started_pod_uids.extract_if(.., |_, uid| !exists(uid)).map(|(pod, _)| pod).collect();
         self.kubelet.stop_all(&deleted, "TERM");
         let is_broker = |pod: &&Value| pod["spec"]["restartPolicy"] == "Always";
-        let ready: Vec<_> = objects.all("Pod").filter(|pod| self.sync_pod(pod, &objects)).collect();
-        let unready = objects.all("Pod").filter(is_broker).count() - ready.len();
-        self.max_unready = self.max_unready.max(unready);
+        let ready: Vec<_> = objects.all_of_kind("Pod").filter(|pod| self.sync_pod(pod, &objects)).collect();
+        let unready = objects.all_of_kind("Pod").filter(is_broker).count() - ready.len();
+        self.max_unready_brokers = self.max_unready_brokers.max(unready);
         objects
     }
 
@@ -111,7 +111,7 @@ impl ControlPlane {
         let result = self.kubelet.pods.get(object_name(pod)).map(Process::result);
         match result {
             Some(None) => {
-                let is_ready = !is_hook && self.kubelet.probe(object_name(pod), spec, "readinessProbe");
+                let is_ready = !is_hook && self.kubelet.probe_succeeds(object_name(pod), spec, "readinessProbe");
                 let status = if is_ready { "True" } else { "False" };
                 if pod["status"]["conditions"][0]["status"] != status {
                     let now = self.kubelet.shell.run("date -u +%FT%TZ");
@@ -152,13 +152,13 @@ fn volume_if_startable<'a>(spec: &Value, objects: &'a Objects) -> Option<&'a str
     let mut directory = "none";
     for volume in list_items(&spec["volumes"]) {
         if let Some(secret) = volume["secret"]["secretName"].as_str() {
-            objects.all("Secret").find(|object| object_name(object) == secret)?;
+            objects.all_of_kind("Secret").find(|object| object_name(object) == secret)?;
         }
         if let Some(claim) = volume["persistentVolumeClaim"]["claimName"].as_str() {
-            let claim = objects.all("PersistentVolumeClaim").find(|object| object_name(object) == claim)?;
+            let claim = objects.all_of_kind("PersistentVolumeClaim").find(|object| object_name(object) == claim)?;
             // The short form of the UID keeps the path of the admin socket within its limit.
             directory = &as_text(&claim["metadata"]["uid"])[..8];
         }
     }
-    (!as_text(&spec["containers"][0]["image"]).ends_with(MISSING_TAG)).then_some(directory)
+    (!as_text(&spec["containers"][0]["image"]).ends_with(MISSING_IMAGE_TAG)).then_some(directory)
 }

@@ -1,7 +1,7 @@
 //! A stand-in for the kubelet. Each pod is a process with its own address and mounts, in a private network.
 
 use crate::objects::{as_text, containers, list_items, object_name};
-use crate::sandbox::{Job, Sandbox};
+use crate::sandbox::{Sandbox, ShellJob};
 use crate::support::{ms, secs};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -12,21 +12,21 @@ use std::{fs, thread};
 const MAX_REPLICAS: usize = 5;
 
 /// A stand-in for `kubectl exec [-i] POD -- COMMAND`, with the mounts and the environment of the pod.
-const KUBECTL_EXEC: &str = r#"#!/bin/bash -e
+const KUBECTL_EXEC_SCRIPT: &str = r#"#!/bin/bash -e
 if [ "$1" = -i ]; then shift; else exec </dev/null; fi
 pid=$(cat "pods/$1/pid")
 mapfile -d '' variables <"/proc/$pid/environ"
 cat | nsenter --target "$pid" --mount env -i "${variables[@]}" "${@:3}"
 "#;
 
-/// The addresses are not in 127.0.0.0/8, where the admin API rejects host names.
+/// Returns a pod's IP address. It is outside 127.0.0.0/8, because the admin API rejects host names on loopback.
 fn pod_address(pod: &str) -> String {
     let ordinal: usize = pod.rsplit('-').next().unwrap().parse().unwrap_or(MAX_REPLICAS);
     format!("10.42.0.{}", 10 + ordinal.min(MAX_REPLICAS))
 }
 
 /// A shell script that runs in the background.
-pub(crate) struct Process(Job);
+pub(crate) struct Process(ShellJob);
 
 impl Process {
     pub(crate) fn start(shell: &Sandbox, script: &str) -> Self {
@@ -47,7 +47,7 @@ impl Process {
 
 /// Like `wait_until`, but for conditions that start processes and so must be polled slowly.
 #[track_caller]
-pub(crate) fn poll<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn poll_until_some<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         if let Some(result) = attempt() {
@@ -62,7 +62,7 @@ pub(crate) struct Kubelet {
     pub(crate) shell: Sandbox,
     pub(crate) pods: BTreeMap<String, Process>,
     /// The data of each projected ConfigMap and Secret, by directory.
-    projected: BTreeMap<String, Value>,
+    projected_volumes: BTreeMap<String, Value>,
     projection_count: usize,
 }
 
@@ -75,15 +75,15 @@ impl Kubelet {
         shell.write(".jobs/hosts", &format!("127.0.0.1 localhost\n{hosts}"));
         let image_config = fs::read_to_string("deploy/docker/nightjar.toml").unwrap();
         shell.write("/etc/nightjar/nightjar.toml", &image_config.replace("0.0.0.0", "${POD_IP}"));
-        shell.write(".jobs/kubectl-exec", KUBECTL_EXEC);
+        shell.write(".jobs/kubectl-exec", KUBECTL_EXEC_SCRIPT);
         shell.run("chmod +x .jobs/kubectl-exec; ip address add 10.42.0.1/24 dev lo");
-        Self { shell, pods: BTreeMap::new(), projected: BTreeMap::new(), projection_count: 0 }
+        Self { shell, pods: BTreeMap::new(), projected_volumes: BTreeMap::new(), projection_count: 0 }
     }
 
     /// Writes the files of a ConfigMap or Secret, and switches to them with one symlink, as the kubelet does.
     pub(crate) fn write_projected_volume(&mut self, object: &Value) {
         let (directory, data) = (format!("{}/{}", as_text(&object["kind"]), object_name(object)), &object["data"]);
-        if self.projected.insert(directory.clone(), data.clone()).as_ref() == Some(data) {
+        if self.projected_volumes.insert(directory.clone(), data.clone()).as_ref() == Some(data) {
             return;
         }
         self.projection_count += 1;
@@ -108,21 +108,22 @@ impl Kubelet {
         let mut script = vec![format!("mkdir -p claims/{claim} pods/{pod}; rm -f pods/{pod}/pid")];
         script.push(format!("ln -sfn ../../claims/{claim} pods/{pod}/nightjar-data"));
         for container in containers(spec) {
-            let commands = [mount_commands(spec, container, claim), self.environment(pod, container)].join("\n");
-            let run = format!("echo $$ >pods/{pod}/pid; exec {}", command_line(spec, container));
+            let commands =
+                [mount_commands(spec, container, claim), self.container_environment(pod, container)].join("\n");
+            let run = format!("echo $$ >pods/{pod}/pid; exec {}", container_command_line(spec, container));
             script.push(format!("unshare --mount bash -e <<'END'\n{commands}\n{run}\nEND"));
         }
         self.pods.insert(pod.to_owned(), Process::start(&self.shell, &script.join("\n")));
     }
 
-    fn environment(&self, pod: &str, container: &Value) -> String {
+    fn container_environment(&self, pod: &str, container: &Value) -> String {
         let mut lines = vec![format!("export NIGHTJAR_CONFIG=/etc/nightjar/nightjar.toml POD_IP={}", pod_address(pod))];
         for variable in list_items(&container["env"]) {
             let (source, reference) = (&variable["valueFrom"], &variable["valueFrom"]["configMapKeyRef"]);
             let value = if source["fieldRef"]["fieldPath"] == "metadata.name" {
                 pod
             } else if let Some(map) = reference["name"].as_str() {
-                as_text(&self.projected[&format!("ConfigMap/{map}")][as_text(&reference["key"])])
+                as_text(&self.projected_volumes[&format!("ConfigMap/{map}")][as_text(&reference["key"])])
             } else {
                 as_text(&variable["value"])
             };
@@ -142,42 +143,44 @@ impl Kubelet {
         let stopping: Vec<_> = pods.iter().filter_map(|pod| self.pods.remove_entry(pod)).collect();
         for (pod, process) in &stopping {
             let kill = format!("kill -{signal} $(cat pods/{pod}/pid)");
-            poll("the signal is sent", || (process.result().is_some() || self.succeeds(&kill)).then_some(()));
+            poll_until_some("the signal is sent", || {
+                (process.result().is_some() || self.command_succeeds(&kill)).then_some(())
+            });
         }
         for (_, process) in stopping {
-            let _ = poll("the pod exits", || process.result());
+            let _ = poll_until_some("the pod exits", || process.result());
         }
     }
 
     /// Waits until a pod has exited by itself.
     pub(crate) fn wait_for_exit(&mut self, pod: &str) -> Result<String, String> {
-        let result = poll("the pod exits", || self.pods[pod].result());
+        let result = poll_until_some("the pod exits", || self.pods[pod].result());
         self.pods.remove(pod);
         result
     }
 
     /// Whether a probe of the pod's first container succeeds. Without that probe, the container only has to run.
-    pub(crate) fn probe(&self, pod: &str, spec: &Value, probe: &str) -> bool {
+    pub(crate) fn probe_succeeds(&self, pod: &str, spec: &Value, probe: &str) -> bool {
         let container = &spec["containers"][0];
         let request = &container[probe]["httpGet"];
         if request.is_null() {
             let program = as_text(&container["command"][0]);
-            return self.succeeds(&format!("grep -x {program} /proc/$(cat pods/{pod}/pid)/comm"));
+            return self.command_succeeds(&format!("grep -x {program} /proc/$(cat pods/{pod}/pid)/comm"));
         }
         let port =
             &list_items(&container["ports"]).find(|port| port["name"] == request["port"]).unwrap()["containerPort"];
-        self.succeeds(&format!("curl -fsm 5 http://{}:{port}{}", pod_address(pod), as_text(&request["path"])))
+        self.command_succeeds(&format!("curl -fsm 5 http://{}:{port}{}", pod_address(pod), as_text(&request["path"])))
     }
 
     /// Runs a `nightjar ctl` command as `kubectl exec` would.
-    pub(crate) fn exec(&self, pod: &str, command: &str) -> Result<String, String> {
+    pub(crate) fn exec_in_pod(&self, pod: &str, command: &str) -> Result<String, String> {
         let process = Process::start(&self.shell, &format!("cd pods/{pod}; {command}"));
-        poll(command, || process.result())
+        poll_until_some(command, || process.result())
     }
 
     /// The names of the cluster's members, and their IDs.
-    pub(crate) fn members(&self) -> BTreeMap<String, Value> {
-        let status = self.exec("nightjar-0", "nightjar ctl --json cluster status").unwrap();
+    pub(crate) fn cluster_members(&self) -> BTreeMap<String, Value> {
+        let status = self.exec_in_pod("nightjar-0", "nightjar ctl --json cluster status").unwrap();
         let status: Value = serde_json::from_str(&status).unwrap();
         let members = list_items(&status["nodes"]).filter(|node| node["stage"] != "gone");
         members.map(|node| (as_text(&node["name"]).to_owned(), as_text(&node["id"]).into())).collect()
@@ -186,7 +189,7 @@ impl Kubelet {
     /// Waits until a node uses this value of `session.queue_messages`.
     pub(crate) fn wait_for_queue_limit(&self, pod: &str, limit: u32) {
         let command = format!("nightjar ctl config | grep 'queue_messages.*[^0-9]{limit}\\b'");
-        poll("the setting is in force", || self.exec(pod, &command).ok());
+        poll_until_some("the setting is in force", || self.exec_in_pod(pod, &command).ok());
     }
 
     /// The process ID of each pod, which changes when the pod restarts.
@@ -194,13 +197,13 @@ impl Kubelet {
         self.shell.run(&format!("cat pods/nightjar-[0-{}]/pid", replicas - 1))
     }
 
-    fn succeeds(&self, command: &str) -> bool {
+    fn command_succeeds(&self, command: &str) -> bool {
         self.shell.start(command).wait() == 0
     }
 }
 
 /// The container's command, as the pod's user. Like OpenShift, this assigns an arbitrary user if the pod names none.
-fn command_line(spec: &Value, container: &Value) -> String {
+fn container_command_line(spec: &Value, container: &Value) -> String {
     let user = spec["securityContext"]["runAsUser"].as_u64().unwrap_or(1_000_680_000);
     let entrypoint = container["command"].is_null().then_some("nightjar");
     let arguments = list_items(&container["command"]).chain(list_items(&container["args"])).map(as_text);

@@ -1,6 +1,6 @@
 //! The plain manifests in `deploy/kubernetes`.
 
-use crate::objects::{Objects, RELEASED, as_text, list_items, object_name};
+use crate::objects::{Objects, RELEASED_OBJECTS_PATH, as_text, list_items, object_name};
 use crate::support::{copy_directory, list_files};
 use crate::tools::{find_program, run, search_path};
 use std::collections::BTreeSet;
@@ -29,12 +29,12 @@ fn the_kustomization_lists_all_objects_except_the_hook() {
         objects.0.iter().filter(|object| object["kind"] != "Job").map(ToString::to_string).collect()
     };
     let values = fs::read_to_string("deploy/helm/plain-manifests.yaml").unwrap();
-    assert_eq!(identify(Objects::plain()), identify(Objects::render(&values)));
+    assert_eq!(identify(Objects::from_plain_manifests()), identify(Objects::render_chart(&values)));
 }
 
 #[test]
 fn the_released_names_secrets_and_immutable_fields_are_kept() {
-    let (released, current) = (Objects::read(RELEASED), Objects::plain());
+    let (released, current) = (Objects::read(RELEASED_OBJECTS_PATH), Objects::from_plain_manifests());
     let names = |objects: &Objects| -> BTreeSet<_> {
         objects.0.iter().map(|object| format!("{}/{}", as_text(&object["kind"]), object_name(object))).collect()
     };
@@ -43,7 +43,7 @@ fn the_released_names_secrets_and_immutable_fields_are_kept() {
         assert_eq!(released.get("StatefulSet")["spec"][field], current.get("StatefulSet")["spec"][field], "{field}");
     }
     let volumes = |objects: &Objects| {
-        list_items(&objects.template("StatefulSet")["spec"]["volumes"]).cloned().collect::<Vec<_>>()
+        list_items(&objects.pod_template("StatefulSet")["spec"]["volumes"]).cloned().collect::<Vec<_>>()
     };
     assert!(volumes(&current).starts_with(&volumes(&released)));
 }

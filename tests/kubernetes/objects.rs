@@ -6,8 +6,8 @@ use std::fs;
 use std::process::Command;
 use yaml_rust2::{Yaml, YamlLoader};
 
-pub(crate) const CHART: &str = "deploy/helm/nightjar";
-pub(crate) const RELEASED: &str = "tests/kubernetes/released.yaml";
+pub(crate) const CHART_PATH: &str = "deploy/helm/nightjar";
+pub(crate) const RELEASED_OBJECTS_PATH: &str = "tests/kubernetes/released.yaml";
 
 /// Runs Helm with a values file that contains `values`.
 pub(crate) fn run_helm(arguments: &[&str], values: &str) -> Result<String, String> {
@@ -26,8 +26,8 @@ pub(crate) struct Objects(pub(crate) Vec<Value>);
 
 impl Objects {
     #[track_caller]
-    pub(crate) fn render(values: &str) -> Self {
-        Self::parse(&run_helm(&["template", "nightjar", CHART], values).unwrap())
+    pub(crate) fn render_chart(values: &str) -> Self {
+        Self::parse(&run_helm(&["template", "nightjar", CHART_PATH], values).unwrap())
     }
 
     pub(crate) fn parse(text: &str) -> Self {
@@ -39,24 +39,24 @@ impl Objects {
     }
 
     /// The resources of `deploy/kubernetes/kustomization.yaml`.
-    pub(crate) fn plain() -> Self {
+    pub(crate) fn from_plain_manifests() -> Self {
         let read = |file: &str| Self::read(&format!("deploy/kubernetes/{file}")).0;
         Self(list_items(&read("kustomization.yaml")[0]["resources"]).flat_map(|file| read(as_text(file))).collect())
     }
 
-    pub(crate) fn all(&self, kind: &'static str) -> impl Iterator<Item = &Value> {
+    pub(crate) fn all_of_kind(&self, kind: &'static str) -> impl Iterator<Item = &Value> {
         self.0.iter().filter(move |object| object["kind"] == kind)
     }
 
     /// The first object of a kind.
     #[track_caller]
     pub(crate) fn get(&self, kind: &'static str) -> &Value {
-        self.all(kind).next().unwrap_or_else(|| panic!("there is no {kind}"))
+        self.all_of_kind(kind).next().unwrap_or_else(|| panic!("there is no {kind}"))
     }
 
     /// The pod template of a StatefulSet or Job.
     #[track_caller]
-    pub(crate) fn template(&self, kind: &'static str) -> &Value {
+    pub(crate) fn pod_template(&self, kind: &'static str) -> &Value {
         &self.get(kind)["spec"]["template"]
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
+const PACKAGE_VERSION: &str = env!("CARGO_PKG_VERSION");
 const WORKFLOW_VARIABLES: [(&str, &str); 5] = [
     ("IMAGE_REPOSITORY", "registry.example.org/team/nightjar"),
     ("CHART_REPOSITORY", "registry.example.org/team/charts"),
@@ -68,7 +68,7 @@ fn create_checkout(digest: &str) -> tempfile::TempDir {
     let archives = format!(
         "mkdir -p bin target/package
         for arch in amd64 arm64; do
-            name=nightjar-{VERSION}-linux-$arch; mkdir $name; echo $arch >$name/nightjar
+            name=nightjar-{PACKAGE_VERSION}-linux-$arch; mkdir $name; echo $arch >$name/nightjar
             tar -czf target/package/$name.tar.gz $name
         done"
     );
@@ -99,15 +99,18 @@ fn the_published_chart_pins_the_published_image() {
         run(release_step_command(root.path(), name).env("PATH", &path)).unwrap();
     }
     let read = |file: &str| fs::read_to_string(root.path().join(file)).unwrap();
-    let (log, image, chart) =
-        (read("log"), format!("{}:{VERSION}", WORKFLOW_VARIABLES[0].1), format!("nightjar-{VERSION}.tgz"));
+    let (log, image, chart) = (
+        read("log"),
+        format!("{}:{PACKAGE_VERSION}", WORKFLOW_VARIABLES[0].1),
+        format!("nightjar-{PACKAGE_VERSION}.tgz"),
+    );
     for expected in [
         format!(
-            "--tag {image}-arm64 --build-arg BINARY=target/release/nightjar --build-arg VERSION={VERSION} .\narm64\n"
+            "--tag {image}-arm64 --build-arg BINARY=target/release/nightjar --build-arg VERSION={PACKAGE_VERSION} .\narm64\n"
         ),
         format!(" {image}-amd64 {image}-arm64\n"),
         format!("helm push target/package/{chart} oci://{}\n", WORKFLOW_VARIABLES[1].1),
-        format!("gh release create v{VERSION} --draft"),
+        format!("gh release create v{PACKAGE_VERSION} --draft"),
     ] {
         assert!(log.contains(&expected), "{expected}\nis not in\n{log}");
     }
@@ -115,5 +118,5 @@ fn the_published_chart_pins_the_published_image() {
     assert!(read("target/notes.md").contains("### ") && !read("target/notes.md").contains("\n## "));
     let package = root.path().join("target/package").join(chart);
     let objects = Objects::parse(&run_helm(&["template", "nightjar", package.to_str().unwrap()], "").unwrap());
-    assert_eq!(objects.template("StatefulSet")["spec"]["containers"][0]["image"], format!("{image}@{digest}"));
+    assert_eq!(objects.pod_template("StatefulSet")["spec"]["containers"][0]["image"], format!("{image}@{digest}"));
 }

@@ -1,12 +1,12 @@
 //! The pages about bridges.
 
-use crate::grammar::sentences;
-use crate::reader::Reader;
+use crate::grammar::generate_sentences;
+use crate::reader::ManualReader;
 
-pub(crate) fn first_bridge(reader: &Reader) {
-    let hub = reader.take("sh nightjar serve --data hub-data").text;
+pub(crate) fn first_bridge(reader: &ManualReader) {
+    let hub = reader.take_block("sh nightjar serve --data hub-data").text;
     let running_hub = reader.run_command(&hub);
-    reader.shell.write("site.toml", &reader.take("toml [node]").text);
+    reader.shell.write("site.toml", &reader.take_block("toml [node]").text);
     reader.run_block("sh nightjar serve --config site.toml");
     reader.shell.retry_until_success("mosquitto_sub -t '$SYS/broker/connection/hub/state' -C 1 -W 5 | grep 1");
     let clients = reader.run_block("sh mosquitto_sub");
@@ -24,26 +24,26 @@ pub(crate) fn first_bridge(reader: &Reader) {
     reader
         .shell
         .start("nightjar check-config --config loop.toml")
-        .expect_output(reader.take("text bridges.hub").text.trim());
+        .expect_output(reader.take_block("text bridges.hub").text.trim());
 
     let words = [("PATTERN", "a/#"), ("QOS", "1"), ("LOCAL", "here/"), ("REMOTE", "there/")];
-    for rule in sentences(&reader.take("text PATTERN").text, &words) {
+    for rule in generate_sentences(&reader.take_block("text PATTERN").text, &words) {
         let bridge = format!("[bridges.hub]\naddress = 'mqtt://hub.example'\ntopics = ['{rule}']\n");
         reader.run_command(&format!("echo \"{bridge}\" > rule.toml; nightjar check-config --config rule.toml"));
     }
 
-    reader.shell.write("rules", &reader.take("text allow user").text);
+    reader.shell.write("rules", &reader.take_block("text allow user").text);
     reader.run_command("nightjar check-config --set access.rules=rules");
 }
 
-pub(crate) fn bridges_at_run_time(reader: &Reader) {
+pub(crate) fn bridges_at_run_time(reader: &ManualReader) {
     reader.run_command("nightjar serve");
     reader.run_command("nightjar ctl bridge add hub --address mqtt://hub.example:1884 --topic 'sensors/# out 1'");
     reader.run_block("sh nightjar ctl bridge")[0].expect_output("hub");
 }
 
-pub(crate) fn presets(reader: &Reader) {
+pub(crate) fn presets(reader: &ManualReader) {
     reader.run_command("nightjar cert dev /etc/nightjar/tls");
-    reader.shell.write("/etc/nightjar/nightjar.toml", &reader.take("toml [bridges.aws]").text);
+    reader.shell.write("/etc/nightjar/nightjar.toml", &reader.take_block("toml [bridges.aws]").text);
     reader.run_block("console $ nightjar check-config");
 }

@@ -1,7 +1,7 @@
 //! Checks the manual's cargo and make commands. A test cannot run them without building or starting itself, so it
 //! checks that each selects an existing target or test.
 
-use crate::commands::{all_commands, arguments};
+use crate::commands::{all_commands, arguments_of_program};
 use crate::support::need;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -9,13 +9,13 @@ use std::process::Command;
 use std::{env, fs};
 
 /// A test function, with its full name as cargo shows it.
-struct Test {
+struct TestFunction {
     name: String,
     is_ignored: bool,
 }
 
 /// Lists the tests of a module and of its submodules, whose files are in `directory`.
-fn tests_of(file: &Path, directory: &Path, path: &str) -> Vec<Test> {
+fn list_module_tests(file: &Path, directory: &Path, path: &str) -> Vec<TestFunction> {
     let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
     let (mut tests, mut inside, mut is_test, mut is_ignored) = (Vec::new(), path.to_owned(), false, false);
     for line in text.lines() {
@@ -24,7 +24,7 @@ fn tests_of(file: &Path, directory: &Path, path: &str) -> Vec<Test> {
             ["#[test]"] | ["#[tokio::test]" | "#[tokio::test", ..] => is_test = true,
             ["#[ignore" | "#[ignore]", ..] => is_ignored = true,
             ["fn", name, ..] | ["async", "fn", name, ..] if is_test => {
-                tests.push(Test { name: format!("{inside}{name}"), is_ignored });
+                tests.push(TestFunction { name: format!("{inside}{name}"), is_ignored });
                 (is_test, is_ignored) = (false, false);
             }
             ["mod", name, "{"] => inside = format!("{path}{name}::"),
@@ -33,7 +33,7 @@ fn tests_of(file: &Path, directory: &Path, path: &str) -> Vec<Test> {
                 let name = name.trim_end_matches(';');
                 for file in [format!("{name}.rs"), format!("{name}/mod.rs")].map(|file| directory.join(file)) {
                     if file.exists() {
-                        tests.extend(tests_of(&file, &directory.join(name), &format!("{inside}{name}::")));
+                        tests.extend(list_module_tests(&file, &directory.join(name), &format!("{inside}{name}::")));
                     }
                 }
             }
@@ -44,7 +44,7 @@ fn tests_of(file: &Path, directory: &Path, path: &str) -> Vec<Test> {
 }
 
 /// Describes the target or test that a cargo command names but that does not exist, if any.
-fn missing_target(words: &[&str]) -> Option<String> {
+fn describe_missing_target(words: &[&str]) -> Option<String> {
     let (mut package, mut root, mut filters) = (PathBuf::from("."), None, Vec::new());
     let runs_tests = words.first() == Some(&"test");
     // What follows `--` in another command belongs to the program.
@@ -81,7 +81,7 @@ fn missing_target(words: &[&str]) -> Option<String> {
         return None;
     }
     let root = root.unwrap_or_else(|| package.join("src/lib.rs"));
-    let mut tests = tests_of(&root, root.parent().unwrap(), "");
+    let mut tests = list_module_tests(&root, root.parent().unwrap(), "");
     tests.retain(|test| test.is_ignored == words.contains(&"--ignored"));
     if filters.is_empty() {
         filters.push("");
@@ -92,7 +92,7 @@ fn missing_target(words: &[&str]) -> Option<String> {
 
 #[track_caller]
 fn assert_target_exists(command: &str, place: &str) {
-    if let Some(what) = arguments(command, "cargo").and_then(|words| missing_target(&words)) {
+    if let Some(what) = arguments_of_program(command, "cargo").and_then(|words| describe_missing_target(&words)) {
         panic!("{place}: `{command}` lacks {what}");
     }
 }
@@ -108,7 +108,7 @@ fn run_with_clean_environment(program: &str, arguments: &[&str]) -> String {
 
 #[test]
 fn a_command_that_would_run_no_test_is_noticed() {
-    let selects = |command: &str| missing_target(&command.split(' ').collect::<Vec<_>>()).is_none();
+    let selects = |command: &str| describe_missing_target(&command.split(' ').collect::<Vec<_>>()).is_none();
     assert!(selects("test --test manual builds::a_command_that -- --test-threads 1"));
     assert!(!selects("test --test manual builds::a_command_that -- --ignored"));
     assert!(!selects("test --test manual commands::a_command_that"), "it is in another module");
@@ -119,7 +119,7 @@ fn a_command_that_would_run_no_test_is_noticed() {
 #[test]
 fn each_cargo_command_selects_an_existing_target() {
     let mut commands = all_commands();
-    commands.retain(|command, _| arguments(command, "cargo").is_some());
+    commands.retain(|command, _| arguments_of_program(command, "cargo").is_some());
     assert!(commands.len() > 20, "{commands:?}");
     commands.iter().for_each(|(command, page)| assert_target_exists(command, page));
 }
@@ -128,14 +128,16 @@ fn each_cargo_command_selects_an_existing_target() {
 fn each_make_command_has_a_recipe() {
     need("make", Command::new("make").arg("--version").output().is_ok());
     let mut seen = 0;
-    for (command, page) in all_commands().into_iter().filter(|(command, _)| arguments(command, "make").is_some()) {
+    for (command, page) in
+        all_commands().into_iter().filter(|(command, _)| arguments_of_program(command, "make").is_some())
+    {
         let recipe = run_with_clean_environment("sh", &["-c", &command.replacen("make", "make --dry-run --silent", 1)]);
         assert!(!recipe.is_empty(), "{page}: `{command}` does nothing");
         for line in recipe.lines() {
             assert_target_exists(line, &page);
             let script = line.split(' ').find(|word| word.ends_with(".sh"));
             assert!(script.is_none_or(|script| Path::new(script).exists()), "{page}: `{command}` runs {line}");
-            if let Some(parts) = arguments(line, "tests/long.sh") {
+            if let Some(parts) = arguments_of_program(line, "tests/long.sh") {
                 // Make the script print its cargo commands instead of running them, and skip building old releases.
                 let script_output = run_with_clean_environment(
                     "env",
@@ -156,7 +158,7 @@ fn environment_variables_in_build_commands_are_used_by_the_code() {
     let read: BTreeSet<&str> = read.lines().map(|name| name.trim_matches('"')).collect();
     let mut seen = 0;
     for (command, page) in all_commands() {
-        if ["cargo", "make"].iter().any(|program| arguments(&command, program).is_some()) {
+        if ["cargo", "make"].iter().any(|program| arguments_of_program(&command, program).is_some()) {
             let names = command.split(' ').filter_map(|word| Some(word.split_once('=')?.0));
             // A name with two consecutive underscores is a broker setting.
             for name in names.filter(|name| name.starts_with("NIGHTJAR_") && !name.contains("__")) {

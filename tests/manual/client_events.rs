@@ -1,8 +1,8 @@
 //! The examples of the page about client events.
 
-use crate::reader::Reader;
+use crate::reader::ManualReader;
 
-pub(crate) fn first_event(reader: &Reader) {
+pub(crate) fn first_event(reader: &ManualReader) {
     reader.run_command("nightjar serve --set mqtt.client_events=all");
     reader.run_block("console $ mosquitto_sub");
 }

@@ -1,13 +1,13 @@
 //! The pages about several nodes.
 
-use crate::reader::Reader;
-use crate::sandbox::Job;
+use crate::reader::ManualReader;
+use crate::sandbox::ShellJob;
 use crate::sinks::WEBHOOK_RECEIVER_COMMAND;
 use crate::support::{ms, need, secs, wait_until};
 use serde_json::Value;
 
 /// Starts a node at the address of its host `nodeN`, with its data in `dataN`.
-fn start_node(reader: &Reader, number: usize, config: &str) -> Job {
+fn start_node(reader: &ManualReader, number: usize, config: &str) -> ShellJob {
     reader.shell.write(&format!("node{number}.toml"), &config.replace("0.0.0.0", &format!("127.0.0.1{number}")));
     reader
         .shell
@@ -15,14 +15,14 @@ fn start_node(reader: &Reader, number: usize, config: &str) -> Job {
 }
 
 /// Points `nightjar ctl` at this node.
-fn select_node(reader: &Reader, number: usize) {
+fn select_node(reader: &ManualReader, number: usize) {
     reader.run_command(&format!("ln -sfn data{number} nightjar-data"));
     reader.shell.retry_until_success("nightjar ctl cluster status");
 }
 
 /// Waits until these are the cluster's nodes, and all of them vote.
 #[track_caller]
-fn wait_for_voters(reader: &Reader, names: [&str; 3]) {
+fn wait_for_voters(reader: &ManualReader, names: [&str; 3]) {
     wait_until(&format!("{names:?} vote"), secs(60), || {
         std::thread::sleep(ms(100));
         let status: Value = serde_json::from_str(&reader.shell.run("nightjar ctl --json cluster status")).unwrap();
@@ -40,8 +40,8 @@ fn wait_for_voters(reader: &Reader, names: [&str; 3]) {
     });
 }
 
-pub(crate) fn cluster(reader: &Reader) {
-    let first = reader.take("toml [node]").text;
+pub(crate) fn cluster(reader: &ManualReader) {
+    let first = reader.take_block("toml [node]").text;
     let listed = first.lines().find(|line| line.starts_with("nodes = ")).unwrap();
     let config = |number: usize, nodes: &str| {
         first.replace(listed, "NODES").replace("node1", &format!("node{number}")).replace("NODES", nodes)
@@ -72,7 +72,7 @@ pub(crate) fn cluster(reader: &Reader) {
     wait_for_voters(reader, ["node1", "node2", "node4"]);
 
     [one, two, four].iter().for_each(|node| reader.shell.stop(node));
-    recover(reader);
+    recover_first_node(reader);
     let one = start_node(reader, 1, &config(1, listed));
     reader.shell.retry_until_success("mosquitto_sub -h node1 -t kept -C 1 -W 5 | grep hello");
     reader.shell.stop(&one);
@@ -80,18 +80,18 @@ pub(crate) fn cluster(reader: &Reader) {
     reader.run_command("rm -r data?");
     start_cluster_from_environment(reader);
     let _nodes = [1, 2, 3].map(|number| start_node(reader, number, &config(number, "")));
-    let by_command = reader.take("sh nightjar ctl cluster form").steps();
+    let by_command = reader.take_block("sh nightjar ctl cluster form").steps();
     for (number, step) in [(1, &by_command[0]), (2, &by_command[1]), (3, &by_command[1])] {
         select_node(reader, number);
-        reader.step(step);
+        reader.run_step(step);
     }
     select_node(reader, 1);
     wait_for_voters(reader, ["node1", "node2", "node3"]);
     reader.run_block("sh nightjar ctl cluster drain");
 }
 
-fn start_cluster_from_environment(reader: &Reader) {
-    let example = reader.take("sh export NIGHTJAR_").text.replace("nightjar serve", "exec nightjar serve");
+fn start_cluster_from_environment(reader: &ManualReader) {
+    let example = reader.take_block("sh export NIGHTJAR_").text.replace("nightjar serve", "exec nightjar serve");
     reader.run_command(
         "for name in CLUSTER_SECRET ADMIN_TOKEN MQTT_PASSWORD; do echo $name=$(openssl rand -hex 32); done > values",
     );
@@ -116,25 +116,27 @@ fn start_cluster_from_environment(reader: &Reader) {
 }
 
 /// Follows the recovery procedure: restores the first node's data from `damaged`, and makes it a single-node cluster.
-fn recover(reader: &Reader) {
+fn recover_first_node(reader: &ManualReader) {
     reader.run_command(
         "mv data1 /var/lib/nightjar/damaged && cd /var/lib/nightjar && mkdir sled && touch cluster journal-1",
     );
-    reader.run_command(&reader.take("sh cd /var/lib/nightjar").text);
+    reader.run_command(&reader.take_block("sh cd /var/lib/nightjar").text);
 
-    let compare = &reader.take("console $ nightjar store recover").steps()[0];
+    let compare = &reader.take_block("console $ nightjar store recover").steps()[0];
     let without_numbers = |table: &str| -> Vec<String> {
         table.split_whitespace().filter(|word| word.parse::<u64>().is_err()).map(String::from).collect()
     };
     let printed = reader.shell.start(&compare.command);
-    printed.expect(&compare.output, |output| without_numbers(output).starts_with(&without_numbers(&compare.output)));
+    printed.wait_for_output(&compare.output, |output| {
+        without_numbers(output).starts_with(&without_numbers(&compare.output))
+    });
     printed.wait();
 
     reader.run_block("sh nightjar store recover");
     reader.run_command("mv /var/lib/nightjar data1");
 }
 
-pub(crate) fn alerts(reader: &Reader) {
+pub(crate) fn alerts(reader: &ManualReader) {
     reader.shell.write("rules", "deny everyone to publish on hall/#\n");
     let [_, _, third] = [1, 2, 3].map(|number| {
         let config = format!(
@@ -154,7 +156,7 @@ pub(crate) fn alerts(reader: &Reader) {
 
     let receiver = reader.shell.start(WEBHOOK_RECEIVER_COMMAND);
     reader.shell.retry_until_success("curl -s http://127.0.0.1:8080");
-    for step in reader.take("sh nightjar ctl alerts webhook").steps() {
+    for step in reader.take_block("sh nightjar ctl alerts webhook").steps() {
         let hosts = ["https://hooks.slack.com", "https://ntfy.sh"];
         reader.run_command(
             &hosts.iter().fold(step.command, |command, host| command.replace(host, "http://127.0.0.1:8080")),

@@ -10,13 +10,13 @@ use std::process::Command;
 
 /// The commands of a page's examples.
 fn example_commands(page: &str) -> Vec<String> {
-    pages::blocks(page).iter().flat_map(pages::Block::steps).map(|step| step.command).collect()
+    pages::code_blocks(page).iter().flat_map(pages::CodeBlock::steps).map(|step| step.command).collect()
 }
 
 /// Every example command and inline code span in the manual, mapped to a page that contains it.
 pub(crate) fn all_commands() -> BTreeMap<String, String> {
     let mut all = BTreeMap::new();
-    for page in pages::all() {
+    for page in pages::all_paths() {
         let text = fs::read_to_string(&page).unwrap();
         let quoted = text.lines().flat_map(|line| line.split('`').skip(1).step_by(2)).map(String::from);
         all.extend(quoted.chain(example_commands(&page)).map(|command| (command, page.clone())));
@@ -25,7 +25,7 @@ pub(crate) fn all_commands() -> BTreeMap<String, String> {
 }
 
 /// The arguments of `command`, if it runs `program`.
-pub(crate) fn arguments<'c>(command: &'c str, program: &str) -> Option<Vec<&'c str>> {
+pub(crate) fn arguments_of_program<'c>(command: &'c str, program: &str) -> Option<Vec<&'c str>> {
     let is_prefix = |word: &&str| word.contains('=') || ["sudo", "-E", "env"].contains(word);
     let mut words = command.split_whitespace().skip_while(is_prefix);
     (words.next()? == program).then(|| words.collect())
@@ -38,7 +38,7 @@ fn arguments_of_nightjar(command: &str) -> Option<Vec<&str>> {
         let image_or_program = words.iter().rposition(|word| *word == "nightjar")?;
         return Some(words[image_or_program + 1..].to_vec());
     }
-    arguments(command, "nightjar")
+    arguments_of_program(command, "nightjar")
 }
 
 #[test]
@@ -77,8 +77,8 @@ fn documented_repository_paths_exist() {
 
 #[test]
 fn architecture_diagrams_name_existing_directories_and_functions() {
-    let drawings = pages::blocks("docs/dev/architecture.md");
-    let drawing = |beginning: &str| &drawings.iter().find(|block| block.begins(beginning)).unwrap().text;
+    let drawings = pages::code_blocks("docs/dev/architecture.md");
+    let drawing = |beginning: &str| &drawings.iter().find(|block| block.has_prefix(beginning)).unwrap().text;
     let drawn: BTreeSet<&str> =
         drawing("text 8  src/").split([' ', ',', '\n']).filter(|word| word.starts_with("src/")).collect();
     assert!(drawn.iter().all(|path| Path::new(path).exists()), "{drawn:?}");
@@ -103,11 +103,13 @@ fn architecture_diagrams_name_existing_directories_and_functions() {
 #[test]
 fn no_command_is_on_two_pages() {
     /// Shorter commands, such as `nightjar ctl reload`, are steps of many procedures and may be repeated.
-    const MIN_WORDS: usize = 4;
+    const MIN_UNIQUE_COMMAND_WORDS: usize = 4;
     let mut first_on = BTreeMap::new();
     // The README repeats the command that starts a cluster.
-    for page in pages::all().into_iter().filter(|page| page != "README.md") {
-        for command in example_commands(&page).into_iter().filter(|command| command.split(' ').count() >= MIN_WORDS) {
+    for page in pages::all_paths().into_iter().filter(|page| page != "README.md") {
+        for command in
+            example_commands(&page).into_iter().filter(|command| command.split(' ').count() >= MIN_UNIQUE_COMMAND_WORDS)
+        {
             assert_eq!(*first_on.entry(command.clone()).or_insert(page.clone()), page, "{command}");
         }
     }

@@ -1,6 +1,6 @@
 //! The examples that no walkthrough runs, and how each is tested instead.
 
-use crate::pages::{self, Block};
+use crate::pages::{self, CodeBlock};
 use std::fs;
 
 /// How an example is tested.
@@ -22,45 +22,45 @@ pub(crate) enum TestMethod {
 
 use TestMethod::{Diagram, Elsewhere, Untested};
 
-const API: &str = "tests/interop/api.rs";
+const API_TEST_FILE: &str = "tests/interop/api.rs";
 /// Part of `make test-containers`.
-const DOCKER: &str = "tests/deploy/manual.rs";
-const BROWSER: &str = "tests/interop/browser_example.rs";
+const DOCKER_TEST_FILE: &str = "tests/deploy/manual.rs";
+const BROWSER_TEST_FILE: &str = "tests/interop/browser_example.rs";
 /// Part of `make test-packages`.
-const PACKAGE: &str = "tests/package/manual.py";
+const PACKAGE_TEST_FILE: &str = "tests/package/manual.py";
 
 /// Each entry has a page, the prefix of its code blocks, how those are tested, and the test file or the reason why
 /// there is none.
-const EXCEPTIONS: &[(&str, &str, TestMethod, &str)] = &[
-    ("docs/api.md", "console ", Elsewhere, API),
+const EXAMPLES_WITHOUT_WALKTHROUGH: &[(&str, &str, TestMethod, &str)] = &[
+    ("docs/api.md", "console ", Elsewhere, API_TEST_FILE),
     ("docs/backup-and-upgrade.md", "sh nightjar serve --data first", Elsewhere, "tests/backup/manual.rs"),
-    ("docs/backup-and-upgrade.md", "ini [Service]", Elsewhere, PACKAGE),
-    ("docs/bridges-operating.md", "console ", Elsewhere, API),
-    ("docs/browser-clients.md", "js ", Elsewhere, BROWSER),
-    ("docs/cluster.md", "sh sudo install", Elsewhere, PACKAGE),
-    ("docs/cluster.md", "sh sudo systemctl disable", Elsewhere, PACKAGE),
-    ("docs/deployment.md", "sh docker ", Elsewhere, DOCKER),
-    ("docs/deployment.md", "sh echo secret | docker", Elsewhere, DOCKER),
-    ("docs/deployment.md", "sh sh deploy/compose", Elsewhere, DOCKER),
-    ("docs/deployment.md", "sh password=", Elsewhere, DOCKER),
-    ("docs/deployment.md", "sh mkdir -p deploy/compose", Elsewhere, DOCKER),
-    ("docs/deployment.md", "sh echo COMPOSE_FILE", Elsewhere, DOCKER),
-    ("docs/deployment.md", "sh rm deploy/compose", Elsewhere, DOCKER),
-    ("docs/deployment.md", "sh openssl rand", Elsewhere, DOCKER),
-    ("docs/deployment.md", "text published at", Elsewhere, DOCKER),
+    ("docs/backup-and-upgrade.md", "ini [Service]", Elsewhere, PACKAGE_TEST_FILE),
+    ("docs/bridges-operating.md", "console ", Elsewhere, API_TEST_FILE),
+    ("docs/browser-clients.md", "js ", Elsewhere, BROWSER_TEST_FILE),
+    ("docs/cluster.md", "sh sudo install", Elsewhere, PACKAGE_TEST_FILE),
+    ("docs/cluster.md", "sh sudo systemctl disable", Elsewhere, PACKAGE_TEST_FILE),
+    ("docs/deployment.md", "sh docker ", Elsewhere, DOCKER_TEST_FILE),
+    ("docs/deployment.md", "sh echo secret | docker", Elsewhere, DOCKER_TEST_FILE),
+    ("docs/deployment.md", "sh sh deploy/compose", Elsewhere, DOCKER_TEST_FILE),
+    ("docs/deployment.md", "sh password=", Elsewhere, DOCKER_TEST_FILE),
+    ("docs/deployment.md", "sh mkdir -p deploy/compose", Elsewhere, DOCKER_TEST_FILE),
+    ("docs/deployment.md", "sh echo COMPOSE_FILE", Elsewhere, DOCKER_TEST_FILE),
+    ("docs/deployment.md", "sh rm deploy/compose", Elsewhere, DOCKER_TEST_FILE),
+    ("docs/deployment.md", "sh openssl rand", Elsewhere, DOCKER_TEST_FILE),
+    ("docs/deployment.md", "text published at", Elsewhere, DOCKER_TEST_FILE),
     ("docs/embedding.md", "rust ", Elsewhere, "tests/embed/manual.rs"),
     ("docs/https-and-sso.md", "text defaults", Elsewhere, "tests/page/team.mjs"),
     ("docs/https-and-sso.md", "ini provider", Untested, "needs oauth2-proxy and an identity provider"),
-    ("docs/install.md", "console $ make packages", Elsewhere, PACKAGE),
-    ("docs/install.md", "sh sudo nightjar passwd", Elsewhere, PACKAGE),
+    ("docs/install.md", "console $ make packages", Elsewhere, PACKAGE_TEST_FILE),
+    ("docs/install.md", "sh sudo nightjar passwd", Elsewhere, PACKAGE_TEST_FILE),
     ("docs/install.md", "console $ cargo install", Elsewhere, "tests/package/run.sh"),
     ("docs/kubernetes.md", "sh ", Elsewhere, "tests/kubernetes/manual.rs"),
     ("docs/kubernetes.md", "yaml image:", Elsewhere, "tests/kubernetes/manual.rs"),
     ("docs/kubernetes.md", "yaml apiVersion: cert-manager", Elsewhere, "tests/kubernetes/chart.rs"),
     ("docs/kubernetes.md", "yaml env:", Elsewhere, "tests/kubernetes/pods.rs"),
-    ("docs/migrating-from-mosquitto.md", "console $ sudo nightjar import", Elsewhere, PACKAGE),
-    ("docs/transports.md", "text listen mqtt", Elsewhere, PACKAGE),
-    ("docs/transports.md", "text     option httpchk", Elsewhere, PACKAGE),
+    ("docs/migrating-from-mosquitto.md", "console $ sudo nightjar import", Elsewhere, PACKAGE_TEST_FILE),
+    ("docs/transports.md", "text listen mqtt", Elsewhere, PACKAGE_TEST_FILE),
+    ("docs/transports.md", "text     option httpchk", Elsewhere, PACKAGE_TEST_FILE),
     (
         "docs/two-servers.md",
         "sh sudo apt",
@@ -84,8 +84,10 @@ fn is_build_command(command: &str) -> bool {
     matches!(command.split(' ').find(|word| !word.contains('=')), Some("cargo" | "make"))
 }
 
-pub(crate) fn how_tested(block: &Block) -> TestMethod {
-    let exception = EXCEPTIONS.iter().find(|(page, beginning, ..)| block.page == *page && block.begins(beginning));
+pub(crate) fn test_method_of(block: &CodeBlock) -> TestMethod {
+    let exception = EXAMPLES_WITHOUT_WALKTHROUGH
+        .iter()
+        .find(|(page, beginning, ..)| block.page == *page && block.has_prefix(beginning));
     match exception {
         Some(&(_, _, how, _)) => how,
         None if block.language == "toml" => TestMethod::ByCheckConfig,
@@ -98,8 +100,11 @@ pub(crate) fn how_tested(block: &Block) -> TestMethod {
 
 #[test]
 fn each_exception_has_its_example_and_its_test() {
-    for &(page, beginning, how, by) in EXCEPTIONS {
-        assert!(pages::blocks(page).iter().any(|block| block.begins(beginning)), "{page} has no `{beginning}`");
+    for &(page, beginning, how, by) in EXAMPLES_WITHOUT_WALKTHROUGH {
+        assert!(
+            pages::code_blocks(page).iter().any(|block| block.has_prefix(beginning)),
+            "{page} has no `{beginning}`"
+        );
         if how == Elsewhere {
             let name = page.trim_start_matches("docs/");
             assert!(fs::read_to_string(by).unwrap().contains(&format!("{name}\"")), "{by} does not read {page}");

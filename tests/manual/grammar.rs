@@ -1,7 +1,7 @@
 //! Expands the manual's syntax notation, in which `[…]` is optional and `a|b` is a choice.
 
 /// Generates every sentence of a grammar, and replaces its placeholders with `words`.
-pub(crate) fn sentences(grammar: &str, words: &[(&str, &str)]) -> Vec<String> {
+pub(crate) fn generate_sentences(grammar: &str, words: &[(&str, &str)]) -> Vec<String> {
     let fill = |sentence: String| words.iter().fold(sentence, |sentence, (name, word)| sentence.replace(name, word));
     expand_choices(grammar.trim()).into_iter().map(fill).collect()
 }
@@ -25,7 +25,7 @@ fn expand_choices(grammar: &str) -> Vec<String> {
 
 #[test]
 fn grammar_expansion_covers_all_choices_and_optional_parts() {
-    let all = sentences("A [b|c [d]] [k=x|y]", &[("A", "a")]);
+    let all = generate_sentences("A [b|c [d]] [k=x|y]", &[("A", "a")]);
     let fronts = ["a", "a b", "a b d", "a c", "a c d"];
     let mut expected: Vec<String> =
         fronts.iter().flat_map(|front| ["", " k=x", " k=y"].map(|end| format!("{front}{end}"))).collect();

@@ -21,9 +21,9 @@ mod security;
 mod sinks;
 mod streams;
 
-use exceptions::{TestMethod, how_tested};
+use exceptions::{TestMethod, test_method_of};
 use nightjar_test_support as support;
-use reader::Reader;
+use reader::ManualReader;
 use std::collections::BTreeMap;
 
 /// Defines a test for each walkthrough, and the list of pages that have one.
@@ -32,7 +32,7 @@ macro_rules! walkthroughs {
         const PAGES_WITH_WALKTHROUGH: &[&str] = &[$($page),*];
         $(#[test]
         fn $walk() {
-            let reader = Reader::open($page);
+            let reader = ManualReader::open($page);
             $module::$walk(&reader);
             reader.assert_all_blocks_used();
         })*
@@ -75,8 +75,8 @@ walkthroughs! {
 #[test]
 fn each_example_has_a_walkthrough_or_an_exception() {
     let mut counts: BTreeMap<TestMethod, usize> = BTreeMap::new();
-    for block in pages::all().iter().flat_map(|page| pages::blocks(page)) {
-        let how = how_tested(&block);
+    for block in pages::all_paths().iter().flat_map(|page| pages::code_blocks(page)) {
+        let how = test_method_of(&block);
         assert!(
             how != TestMethod::ByWalkthrough || PAGES_WITH_WALKTHROUGH.contains(&&*block.page),
             "{block} needs a walkthrough or an exception"

@@ -1,29 +1,29 @@
 //! Simulates a reader who types the examples of one page into a sandbox.
 
-use crate::exceptions::{TestMethod, how_tested};
-use crate::pages::{self, Block, Step};
-use crate::sandbox::{Job, Sandbox};
+use crate::exceptions::{TestMethod, test_method_of};
+use crate::pages::{self, CodeBlock, ShellStep};
+use crate::sandbox::{Sandbox, ShellJob};
 use std::cell::RefCell;
 
 /// Commands that prompt for a password. A test has no terminal, so it passes the password on standard input.
 const PASSWORD_COMMANDS: [&str; 3] = ["nightjar passwd add ", "nightjar ctl user init ", "nightjar ctl user add "];
 
-pub(crate) struct Reader {
+pub(crate) struct ManualReader {
     pub(crate) shell: Sandbox,
     /// The page's code blocks that the test has not used yet.
-    remaining_blocks: RefCell<Vec<Block>>,
+    remaining_blocks: RefCell<Vec<CodeBlock>>,
 }
 
-impl Reader {
+impl ManualReader {
     pub(crate) fn open(page: &str) -> Self {
-        Self { shell: Sandbox::new(), remaining_blocks: RefCell::new(pages::blocks(page)) }
+        Self { shell: Sandbox::new(), remaining_blocks: RefCell::new(pages::code_blocks(page)) }
     }
 
     /// Removes and returns the next block that [begins](Block::begins) with this text.
     #[track_caller]
-    pub(crate) fn take(&self, beginning: &str) -> Block {
+    pub(crate) fn take_block(&self, beginning: &str) -> CodeBlock {
         let mut remaining_blocks = self.remaining_blocks.borrow_mut();
-        let Some(at) = remaining_blocks.iter().position(|block| block.begins(beginning)) else {
+        let Some(at) = remaining_blocks.iter().position(|block| block.has_prefix(beginning)) else {
             panic!("the page has no further block that begins with `{beginning}`")
         };
         remaining_blocks.remove(at)
@@ -31,23 +31,25 @@ impl Reader {
 
     /// Removes the next code block that begins with this text, and runs each of its commands.
     #[track_caller]
-    pub(crate) fn run_block(&self, beginning: &str) -> Vec<Job> {
-        self.take(beginning).steps().iter().map(|step| self.step(step)).collect()
+    pub(crate) fn run_block(&self, beginning: &str) -> Vec<ShellJob> {
+        self.take_block(beginning).steps().iter().map(|step| self.run_step(step)).collect()
     }
 
     /// Runs one step. If the block shows its output, this checks the output instead of the exit code.
-    pub(crate) fn step(&self, step: &Step) -> Job {
+    pub(crate) fn run_step(&self, step: &ShellStep) -> ShellJob {
         if step.output.is_empty() {
             return self.run_command(&step.command);
         }
         let job = self.start(&step.command);
-        job.expect(&step.output, |output| matches_pattern(step.output.trim_end(), without_trace(output).trim_end()));
+        job.wait_for_output(&step.output, |output| {
+            matches_pattern(step.output.trim_end(), without_debug_lines(output).trim_end())
+        });
         job
     }
 
     /// Runs a command and waits until it succeeds or, for a long-running command, until it is ready.
     #[track_caller]
-    pub(crate) fn run_command(&self, command: &str) -> Job {
+    pub(crate) fn run_command(&self, command: &str) -> ShellJob {
         let job = self.start(command);
         if command.starts_with("nightjar serve") {
             job.expect_output("listening name=");
@@ -57,12 +59,12 @@ impl Reader {
         } else if command.starts_with("mosquitto_sub") {
             job.expect_output("Subscribed (mid");
         } else {
-            job.succeeds();
+            job.expect_success();
         }
         job
     }
 
-    fn start(&self, command: &str) -> Job {
+    fn start(&self, command: &str) -> ShellJob {
         let command = command.trim_start_matches("sudo ").trim_end_matches(" &");
         if let Some(options) = command.strip_prefix("mosquitto_sub ") {
             // Only the debug output shows when the client has subscribed.
@@ -76,13 +78,13 @@ impl Reader {
 
     pub(crate) fn assert_all_blocks_used(&self) {
         for block in self.remaining_blocks.borrow().iter() {
-            assert_ne!(how_tested(block), TestMethod::ByWalkthrough, "the walkthrough omits {block}");
+            assert_ne!(test_method_of(block), TestMethod::ByWalkthrough, "the walkthrough omits {block}");
         }
     }
 }
 
 /// The output without the lines of `mosquitto_sub -d`.
-fn without_trace(output: &str) -> String {
+fn without_debug_lines(output: &str) -> String {
     output
         .split_inclusive('\n')
         .filter(|line| !line.starts_with("Client ") && !line.starts_with("Subscribed ("))

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
 
-const TESTS: &str = r#"
+const SAMPLE_TESTS_SOURCE: &str = r#"
 #[test]
 fn passes() {}
 
@@ -42,7 +42,7 @@ fn a_test_that_fails_once_fails_the_run_and_a_missing_tool_is_reported() {
         fs::write(&path, text).unwrap();
     };
     write("Cargo.toml", "[workspace]\n[package]\nname = \"sample\"\nedition = \"2024\"\n");
-    write("src/lib.rs", TESTS);
+    write("src/lib.rs", SAMPLE_TESTS_SOURCE);
     // The scheduling rules name tests that this crate does not have.
     let config = fs::read_to_string(".config/nextest.toml").unwrap();
     write(".config/nextest.toml", config.split_once("[test-groups]").unwrap().0);

@@ -12,11 +12,11 @@ use std::time::Instant;
 use std::{env, fs, thread};
 use tempfile::TempDir;
 
-const NAMESPACES: [&str; 7] =
+const UNSHARE_OPTIONS: [&str; 7] =
     ["--map-root-user", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"];
 
 /// The hosts of the examples. Each node has an address, so all can use the same ports.
-const HOSTS: &str = "127.0.0.1 localhost broker broker.example.org hub.example
+const HOSTS_FILE_TEXT: &str = "127.0.0.1 localhost broker broker.example.org hub.example
 127.0.0.11 node1\n127.0.0.12 node2\n127.0.0.13 node3\n127.0.0.14 node4\n";
 
 /// Sets up the namespaces. The second mount hides the socket of an installed broker, which `ctl` would find.
@@ -30,14 +30,14 @@ const SYSTEM_DIRECTORIES: [&str; 6] =
 pub(crate) struct Sandbox {
     shell: Child,
     directory: TempDir,
-    jobs: Cell<usize>,
+    job_count: Cell<usize>,
 }
 
 impl Sandbox {
     pub(crate) fn new() -> Self {
         let path = format!("{}:/usr/sbin", env::var("PATH").unwrap());
         let works = |command: &mut Command| command.env("PATH", &path).output().is_ok_and(|ran| ran.status.success());
-        need("namespaces, by unshare", works(Command::new("unshare").args(NAMESPACES).arg("true")));
+        need("namespaces, by unshare", works(Command::new("unshare").args(UNSHARE_OPTIONS).arg("true")));
         for tool in ["ip", "curl", "mosquitto_sub"] {
             need(tool, works(Command::new("sh").args(["-c", &format!("command -v {tool}")])));
         }
@@ -47,21 +47,21 @@ impl Sandbox {
         }
         let jobs = directory.path().join(".jobs");
         symlink(fs::canonicalize(program()).unwrap(), jobs.join("nightjar")).unwrap();
-        fs::write(jobs.join("hosts"), HOSTS).unwrap();
+        fs::write(jobs.join("hosts"), HOSTS_FILE_TEXT).unwrap();
         let mut command = Command::new("unshare");
-        command.args(NAMESPACES).arg("bash").current_dir(&directory).stdin(Stdio::piped());
+        command.args(UNSHARE_OPTIONS).arg("bash").current_dir(&directory).stdin(Stdio::piped());
         command.env_clear().env("PATH", format!("{}:{path}", jobs.display())).env("HOME", directory.path());
-        let sandbox = Self { shell: command.spawn().unwrap(), directory, jobs: Cell::new(0) };
-        sandbox.send(NAMESPACE_SETUP_SCRIPT);
+        let sandbox = Self { shell: command.spawn().unwrap(), directory, job_count: Cell::new(0) };
+        sandbox.send_to_shell(NAMESPACE_SETUP_SCRIPT);
         sandbox
     }
 
-    fn send(&self, line: &str) {
+    fn send_to_shell(&self, line: &str) {
         writeln!(self.shell.stdin.as_ref().unwrap(), "{line}").unwrap();
     }
 
     /// Replaces the system directories in `text` with their counterparts in the sandbox.
-    fn sandbox_paths(&self, text: &str) -> String {
+    fn redirect_paths_to_sandbox(&self, text: &str) -> String {
         let root = self.directory.path().display();
         SYSTEM_DIRECTORIES
             .iter()
@@ -69,23 +69,24 @@ impl Sandbox {
     }
 
     pub(crate) fn write(&self, file: &str, text: &str) {
-        fs::write(self.directory.path().join(file.trim_start_matches('/')), self.sandbox_paths(text)).unwrap();
+        fs::write(self.directory.path().join(file.trim_start_matches('/')), self.redirect_paths_to_sandbox(text))
+            .unwrap();
     }
 
     /// Starts a command, and does not wait for it.
-    pub(crate) fn start(&self, command: &str) -> Job {
-        let number = self.jobs.replace(self.jobs.get() + 1);
+    pub(crate) fn start(&self, command: &str) -> ShellJob {
+        let number = self.job_count.replace(self.job_count.get() + 1);
         let files = format!(".jobs/{number}");
         self.write(&format!("{files}.sh"), command);
         let start = format!("bash -ec \"$(cat {files}.sh)\" </dev/null >{files}.out 2>&1 & echo $! >{files}.pid");
-        self.send(&format!("({start}; wait $!; echo $? >{files}.code) 2>/dev/null &"));
-        Job { command: command.to_owned(), root: self.directory.path().to_owned(), number }
+        self.send_to_shell(&format!("({start}; wait $!; echo $? >{files}.code) 2>/dev/null &"));
+        ShellJob { command: command.to_owned(), sandbox_root: self.directory.path().to_owned(), number }
     }
 
     /// Runs a command that has to succeed, and returns its output.
     #[track_caller]
     pub(crate) fn run(&self, command: &str) -> String {
-        self.start(command).succeeds()
+        self.start(command).expect_success()
     }
 
     /// Repeats a command until it succeeds.
@@ -103,7 +104,7 @@ impl Sandbox {
     }
 
     /// Stops a job with SIGTERM, as a service manager does.
-    pub(crate) fn stop(&self, job: &Job) {
+    pub(crate) fn stop(&self, job: &ShellJob) {
         self.run(&format!("kill $(cat .jobs/{}.pid)", job.number));
         job.wait();
     }
@@ -117,46 +118,46 @@ impl Drop for Sandbox {
 }
 
 /// A running or finished command.
-pub(crate) struct Job {
+pub(crate) struct ShellJob {
     command: String,
-    root: PathBuf,
+    sandbox_root: PathBuf,
     number: usize,
 }
 
-impl Job {
-    fn read(&self, ending: &str) -> String {
+impl ShellJob {
+    fn read_job_file(&self, ending: &str) -> String {
         let file = Path::new(".jobs").join(format!("{}.{ending}", self.number));
-        fs::read_to_string(self.root.join(file)).unwrap_or_default()
+        fs::read_to_string(self.sandbox_root.join(file)).unwrap_or_default()
     }
 
     /// The output so far, with the sandbox's paths translated back to those in the manual.
     pub(crate) fn output(&self) -> String {
-        self.read("out").replace(self.root.to_str().unwrap(), "")
+        self.read_job_file("out").replace(self.sandbox_root.to_str().unwrap(), "")
     }
 
-    fn code(&self) -> Option<i32> {
-        self.read("code").strip_suffix('\n')?.parse().ok()
+    fn exit_code(&self) -> Option<i32> {
+        self.read_job_file("code").strip_suffix('\n')?.parse().ok()
     }
 
     /// Waits until the command exits, and returns its exit code.
     #[track_caller]
     pub(crate) fn wait(&self) -> i32 {
-        wait_until(&format!("`{}` ends", self.command), secs(60), || self.code().is_some());
-        self.code().unwrap()
+        wait_until(&format!("`{}` ends", self.command), secs(60), || self.exit_code().is_some());
+        self.exit_code().unwrap()
     }
 
     #[track_caller]
-    pub(crate) fn succeeds(&self) -> String {
+    pub(crate) fn expect_success(&self) -> String {
         assert_eq!(self.wait(), 0, "`{}` fails:\n{}", self.command, self.output());
         self.output()
     }
 
     /// Waits until the output satisfies `is_right`.
     #[track_caller]
-    pub(crate) fn expect(&self, what: &str, is_right: impl Fn(&str) -> bool) {
+    pub(crate) fn wait_for_output(&self, what: &str, is_right: impl Fn(&str) -> bool) {
         let started_at = Instant::now();
         loop {
-            let (is_over, output) = (self.code().is_some() || started_at.elapsed() > WAIT_TIMEOUT, self.output());
+            let (is_over, output) = (self.exit_code().is_some() || started_at.elapsed() > WAIT_TIMEOUT, self.output());
             if is_right(&output) {
                 return;
             }
@@ -167,6 +168,6 @@ impl Job {
 
     #[track_caller]
     pub(crate) fn expect_output(&self, text: &str) {
-        self.expect(text, |output| output.contains(text));
+        self.wait_for_output(text, |output| output.contains(text));
     }
 }

@@ -1,12 +1,12 @@
 //! The examples of the page about streams.
 
-use crate::reader::Reader;
+use crate::reader::ManualReader;
 use crate::sinks::WEBHOOK_RECEIVER_COMMAND;
 
-const SINK: &str = "[bridges.archive]\naddress = 'http://127.0.0.1:8080'\ntopics = ['plant/# out 1']\n";
+const SINK_CONFIG: &str = "[bridges.archive]\naddress = 'http://127.0.0.1:8080'\ntopics = ['plant/# out 1']\n";
 
-pub(crate) fn record_and_read(reader: &Reader) {
-    let stream = reader.take("toml [streams.plant]").text;
+pub(crate) fn record_and_read(reader: &ManualReader) {
+    let stream = reader.take_block("toml [streams.plant]").text;
     reader.shell.write("plant.toml", &stream);
     let broker = reader.run_command("nightjar serve --config plant.toml");
     reader.run_block("sh nightjar ctl stream set")[1].expect_output("office/#");
@@ -17,17 +17,17 @@ pub(crate) fn record_and_read(reader: &Reader) {
     reader.shell.stop(&broker);
 
     // The sink is newer than the message, so only a replay can deliver it.
-    reader.shell.write("sink.toml", &format!("{stream}\n{SINK}"));
+    reader.shell.write("sink.toml", &format!("{stream}\n{SINK_CONFIG}"));
     let receiver = reader.shell.start(WEBHOOK_RECEIVER_COMMAND);
     let broker = reader.run_command("nightjar serve --config sink.toml");
-    let steps = reader.take("sh nightjar ctl replay").steps();
+    let steps = reader.take_block("sh nightjar ctl replay").steps();
     let jobs: Vec<_> = steps.iter().map(|step| reader.run_command(&step.command.replace("-8h", "now"))).collect();
     jobs[2].expect_output("finished");
     receiver.expect_output(r#""payload":21.5"#);
     reader.run_command("mosquitto_pub -q 1 -t plant/8/temperature -m 19 && mosquitto_pub -q 1 -t plant/7/state -m on");
     reader.shell.stop(&broker);
 
-    reader.shell.write("rules", &reader.take("text allow user ann").text);
+    reader.shell.write("rules", &reader.take_block("text allow user ann").text);
     reader.run_command("nightjar passwd add passwords ann");
     reader
         .run_command("nightjar serve --config plant.toml --set auth.password_file=passwords --set access.rules=rules");

@@ -3,7 +3,7 @@
 use crate::site::Site;
 use crate::support::{Client, Connect, Stream, Will};
 
-const RULES: &str = "\
+const ACCESS_RULES: &str = "\
     deny address 10.9.0.0/16 to all on #\n\
     allow address 10.0.0.0/8, 2001:db8::/32 to all on plant/#\n\
     allow address 127.0.0.1 to publish on plant/#\n\
@@ -18,13 +18,13 @@ fn connect_through_proxy(site: &Site, node: usize, address: &str, connect: &Conn
     };
     // A client that is accepted here shows that the node has recovered.
     site.connect(node, &Connect::v5("probe")).disconnect();
-    connect.open_over(Stream::tcp(site.second_port(node)).after_sending(header.as_bytes()))
+    connect.open_over(Stream::tcp(site.second_listener_port(node)).after_sending(header.as_bytes()))
 }
 
 fn rules_use_the_client_address_from_the_proxy_header(nodes: usize) {
     let lines =
         "anonymous = true\nproxy_protocol = true\ntrusted_proxies = ['127.0.0.1']\n[access]\nrules = '{folder}/rules'";
-    let mut site = Site::with_listener(nodes, &[], lines, &[("rules", RULES)]);
+    let mut site = Site::start_with_second_listener(nodes, &[], lines, &[("rules", ACCESS_RULES)]);
     for (address, is_allowed) in [
         ("10.1.2.3", true),
         ("::ffff:10.1.2.3", true),
@@ -49,7 +49,7 @@ fn rules_use_the_client_address_from_the_proxy_header(nodes: usize) {
         "10.1.2.3",
         &Connect::v5("device").will(Will::new("plant/will", "gone").qos(1)),
     );
-    site.crash();
+    site.kill_and_restart();
     // After the restart, no node knows the client addresses that belong to the sessions and to the will.
     assert_eq!(site.connect(2, &Connect::v5("publisher")).publish("plant/a", "queued", 1), 0);
     let mut client = connect_through_proxy(&site, 1, "10.4.4.4", &sessions[0]);

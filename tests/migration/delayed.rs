@@ -14,7 +14,7 @@ const DELAYED_PUBLISH_SETTING: &str = "mqtt.delayed_publish=true";
 
 on_one_node_and_three!(pending_messages_are_listed_and_cancelled, a_will_can_be_delayed,);
 
-fn pending_messages(site: &Site, node: usize, filter: &[&str]) -> Vec<Value> {
+fn pending_delayed_messages(site: &Site, node: usize, filter: &[&str]) -> Vec<Value> {
     let list = site.ctl(node, &[&["delayed", "list"], filter].concat());
     list.get("items").unwrap_or(&list).as_array().unwrap().clone()
 }
@@ -30,14 +30,14 @@ fn acknowledged_messages_are_delivered_once_despite_kills_in_a_cluster() {
 }
 
 fn deliver_once_despite_kills(nodes: usize) {
-    const PER_ROUND: usize = 150;
+    const MESSAGES_PER_ROUND: usize = 150;
     let rounds = std::env::var("NIGHTJAR_DELAYED_ROUNDS").map_or(4, |rounds| rounds.parse().unwrap());
     let (mut site, mut random) = (Site::start(nodes, &[DELAYED_PUBLISH_SETTING]), Random(seed()));
     let sessions = ["a", "b", "c"].map(|name| Connect::v5(name).persistent().expiry(3_600));
     sessions.iter().for_each(|session| site.connect_subscriber(0, session, "t/#").disconnect());
-    let mut publisher = RetryingPublisher::among(site.cluster.ports(), "publisher");
+    let mut publisher = RetryingPublisher::for_ports(site.cluster.mqtt_ports(), "publisher");
     for round in 0..rounds {
-        for number in round * PER_ROUND..(round + 1) * PER_ROUND {
+        for number in round * MESSAGES_PER_ROUND..(round + 1) * MESSAGES_PER_ROUND {
             publisher.publish(&format!("$delayed/{}/t/{}", random.below(2), number % 7), &number.to_string(), 2);
         }
         // Time the kill to happen while this round's messages are being delivered.
@@ -46,21 +46,21 @@ fn deliver_once_despite_kills(nodes: usize) {
         site.cluster.kill(node);
         site.cluster.start_again(node);
     }
-    wait_until("all messages are published", secs(60), || pending_messages(&site, 0, &[]).is_empty());
+    wait_until("all messages are published", secs(60), || pending_delayed_messages(&site, 0, &[]).is_empty());
     publisher.publish("t/end", "end", 2);
     for session in &sessions {
         let mut client = site.connect(1, session);
         let texts = std::iter::repeat_with(|| client.expect_publish().text()).take_while(|text| text != "end");
         let mut numbers: Vec<usize> = texts.map(|text| text.parse().unwrap()).collect();
         numbers.sort_unstable();
-        assert!(numbers.iter().copied().eq(0..rounds * PER_ROUND), "{numbers:?}");
+        assert!(numbers.iter().copied().eq(0..rounds * MESSAGES_PER_ROUND), "{numbers:?}");
     }
 }
 
 #[test]
 fn the_remaining_nodes_publish_the_messages_of_a_dead_leader() {
     let mut site = Site::start(3, &[DELAYED_PUBLISH_SETTING]);
-    let leader = site.cluster.leader(0).unwrap();
+    let leader = site.cluster.control_group_leader(0).unwrap();
     let session = Connect::v5("subscriber").persistent();
     site.connect_subscriber(leader + 1, &session, "t/#").disconnect();
     let messages = (0..3_000).map(|number| Publish::new(&format!("$delayed/1/t/{}", number % 9), number.to_string()));
@@ -69,7 +69,7 @@ fn the_remaining_nodes_publish_the_messages_of_a_dead_leader() {
         site.ctl(leader, &["sessions", "show", "subscriber"])["queued"] != 0
     });
     site.cluster.kill(leader);
-    wait_until("all messages are published", secs(60), || pending_messages(&site, leader + 1, &[]).is_empty());
+    wait_until("all messages are published", secs(60), || pending_delayed_messages(&site, leader + 1, &[]).is_empty());
     site.connect(leader + 1, &Connect::v5("last")).publish("t/end", "end", 1);
     let mut client = site.connect(leader + 1, &session);
     let texts: Vec<_> =
@@ -84,16 +84,19 @@ fn pending_messages_are_listed_and_cancelled(nodes: usize) {
     assert_eq!(publish_all(&mut publisher, messages), 0);
     site.node(0).checkpoint();
     assert_eq!(publisher.publish("$delayed/300/door", "close", 1), 0);
-    site.crash();
-    let all = pending_messages(&site, 1, &[]);
+    site.kill_and_restart();
+    let all = pending_delayed_messages(&site, 1, &[]);
     assert_eq!(all.iter().map(|message| message["id"].as_str()).collect::<BTreeSet<_>>().len(), 1_501);
     assert!(all.is_sorted_by_key(|message| message["publish_at"].as_str()));
     assert_eq!(["topic", "client_id", "payload_preview"].map(|field| &all[0][field]), ["door", "timer", "close"]);
     let cancel = |id: &str| site.cluster.ctl_output(nodes - 1, &["delayed", "cancel", id]).status.success();
     assert_eq!([all[0]["id"].as_str().unwrap(); 2].map(cancel), [true, false]);
     assert_eq!(site.ctl(2, &["delayed", "cancel", "--all", "lamp/0/#"])["cancelled"], 750);
-    site.crash();
-    assert_eq!((pending_messages(&site, 0, &[]).len(), pending_messages(&site, 0, &["lamp/1/+"]).len()), (750, 750));
+    site.kill_and_restart();
+    assert_eq!(
+        (pending_delayed_messages(&site, 0, &[]).len(), pending_delayed_messages(&site, 0, &["lamp/1/+"]).len()),
+        (750, 750)
+    );
 }
 
 fn a_will_can_be_delayed(nodes: usize) {
@@ -101,8 +104,8 @@ fn a_will_can_be_delayed(nodes: usize) {
     let session = Connect::v5("subscriber").persistent();
     site.connect_subscriber(0, &session, "gone/#").disconnect();
     site.connect(1, &Connect::v311("device").will(Will::new("$delayed/3/gone/device", "x").qos(2))).rst();
-    wait_until("the will is pending", WAIT_TIMEOUT, || pending_messages(&site, 0, &[]).len() == 1);
-    site.crash();
+    wait_until("the will is pending", WAIT_TIMEOUT, || pending_delayed_messages(&site, 0, &[]).len() == 1);
+    site.kill_and_restart();
     let mut client = site.connect(0, &session);
     assert_eq!(client.expect_publish().topic, "gone/device");
     client.expect_nothing();
@@ -141,21 +144,21 @@ fn an_invalid_delay_gets_a_reason_code_and_a_log_line() {
     old.send_publish(Publish::new("$delayed/soon/t", "x").qos(1));
     assert_eq!(old.expect_closed(), []);
     assert_eq!(connack_code(site.node(0).port(), &Connect::v5("w").will(Will::new("$delayed/x/t", ""))), 0x90);
-    assert_eq!(pending_messages(&site, 0, &[]), [Value::Null; 0]);
+    assert_eq!(pending_delayed_messages(&site, 0, &[]), [Value::Null; 0]);
 }
 
 #[test]
 fn access_rules_apply_to_the_target_topic() {
     let rules = "allow everyone to publish on open/# $delayed/# $SYS/#\n";
     let lines = "anonymous = true\n[access]\nrules = '{folder}/rules'";
-    let site = Site::with_listener(1, &[DELAYED_PUBLISH_SETTING], lines, &[("rules", rules)]);
+    let site = Site::start_with_second_listener(1, &[DELAYED_PUBLISH_SETTING], lines, &[("rules", rules)]);
     let mut client = site.node(0).v5("publisher");
     let codes =
         ["open/a", "closed/a", "$SYS/broker/uptime"].map(|to| client.publish(&format!("$delayed/60/{to}"), "x", 1));
     assert_eq!(codes, [0, 0x87, 0x87]);
     let will = |to: &str| Connect::v5("w").will(Will::new(&format!("$delayed/60/{to}"), "x"));
     assert_eq!(["closed/a", "$SYS/a"].map(|to| connack_code(site.node(0).port(), &will(to))), [0x87; 2]);
-    assert_eq!(pending_messages(&site, 0, &[]).len(), 1);
+    assert_eq!(pending_delayed_messages(&site, 0, &[]).len(), 1);
 }
 
 #[test]
@@ -163,7 +166,7 @@ fn the_limit_is_exact_and_cancelling_makes_room() {
     let site = Site::start(1, &[DELAYED_PUBLISH_SETTING, "limits.delayed_messages=100"]);
     let mut client = site.node(0).v5("publisher");
     assert_eq!(publish_all(&mut client, (0..300).map(|_| Publish::new("$delayed/600/t", "x"))), 200);
-    site.wait_alert("limit_reached", &["limits.delayed_messages"]);
+    site.wait_for_alert("limit_reached", &["limits.delayed_messages"]);
     assert_eq!(site.ctl(0, &["delayed", "cancel", "--all", "#"])["cancelled"], 100);
     assert_eq!(client.publish("$delayed/600/t", "x", 1), 0);
 }
@@ -175,7 +178,7 @@ fn a_full_refusing_queue_rejects_new_messages_but_drops_no_due_message() {
     site.connect_subscriber(0, &session, "t").disconnect();
     let mut client = site.node(0).v5("publisher");
     assert_eq!(publish_all(&mut client, (0..5).map(|number| Publish::new("$delayed/1/t", number.to_string()))), 0);
-    wait_until("all messages are published", WAIT_TIMEOUT, || pending_messages(&site, 0, &[]).is_empty());
+    wait_until("all messages are published", WAIT_TIMEOUT, || pending_delayed_messages(&site, 0, &[]).is_empty());
     assert_eq!(client.publish("$delayed/1/t", "x", 1), 0x97);
     let mut subscriber = site.connect(0, &session);
     (0..5).for_each(|number| drop(subscriber.expect_payload(number.to_string())));

@@ -4,14 +4,14 @@ use crate::site::Site;
 use crate::support::{Broker, Connect, Mosquitto, Publish, WAIT_TIMEOUT, Will, prop, wait_until};
 
 /// The subscription options for QoS 1 with Retain As Published.
-const AS_PUBLISHED: u8 = 0b1001;
+const QOS1_RETAIN_AS_PUBLISHED: u8 = 0b1001;
 
 on_one_node_and_three!(the_retain_policy_stores_messages_without_the_retain_flag, mqtt_3_messages_get_a_default_expiry);
 
 fn the_retain_policy_stores_messages_without_the_retain_flag(nodes: usize) {
     let mut site = Site::start(nodes, &["mqtt.topic_policies=sensors/# retain"]);
     let mut live = site.connect(1, &Connect::v5("live"));
-    live.subscribe("sensors/a", AS_PUBLISHED);
+    live.subscribe("sensors/a", QOS1_RETAIN_AS_PUBLISHED);
     let mut device = site.connect(0, &Connect::v311("device"));
     for (topic, payload) in
         [("sensors/a", "1"), ("sensors/a", "2"), ("sensors/a", ""), ("sensors/b", "1"), ("other", "1")]
@@ -20,7 +20,7 @@ fn the_retain_policy_stores_messages_without_the_retain_flag(nodes: usize) {
     }
     device.retain("sensors/b", "", 1);
     assert_eq!(["1", "2", ""].map(|payload| live.expect_payload(payload).retain), [false; 3]);
-    site.crash();
+    site.kill_and_restart();
     let mut late = site.connect_subscriber(2, &Connect::v5("late"), "#");
     let kept = late.expect_payload("2");
     assert_eq!((&*kept.topic, kept.retain), ("sensors/a", true));
@@ -38,7 +38,7 @@ fn mqtt_3_messages_get_a_default_expiry(nodes: usize) {
     old.publish("cmd/now", "expires", 1);
     old.publish("cmd/later", "old", 1);
     new.publish("cmd/now", "new", 1);
-    site.crash();
+    site.kill_and_restart();
     wait_until("one message expires", WAIT_TIMEOUT, || site.ctl(0, &["sessions", "show", "actuator"])["queued"] == 2);
     let mut client = site.connect(0, &session);
     assert!(
@@ -69,7 +69,7 @@ fn a_bridge_forwards_values_retained_by_policy() {
     let broker = Broker::configured(&config, &[]);
     broker.wait_log(&["connected", r#"bridge="up""#]);
     let (mut there, mut here) = (remote.client(5, "there"), broker.v5("here"));
-    there.subscribe("s/#", AS_PUBLISHED);
+    there.subscribe("s/#", QOS1_RETAIN_AS_PUBLISHED);
     here.subscribe("s/#", 1);
     for value in ["1", "2"] {
         here.publish("s/a", value, 1);

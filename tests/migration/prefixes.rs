@@ -1,6 +1,6 @@
 //! `$queue`, EMQX's client events, and the alert for prefixes that have no effect.
 
-use crate::site::{Site, receive_together};
+use crate::site::{Site, receive_from_clients};
 use crate::support::{Connect, WAIT_TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ fn queue_subscribers_share_messages(nodes: usize) {
     for number in 0..10 {
         assert_eq!(publisher.publish("jobs/print", number.to_string(), 2), 0);
     }
-    let received = receive_together(&mut clients, 10);
+    let received = receive_from_clients(&mut clients, 10);
     assert!([0, 1].iter().all(|worker| received.iter().any(|(index, _)| index == worker)), "{received:?}");
     assert!(received.iter().all(|(_, message)| message.topic == "jobs/print"));
     assert_eq!(site.ctl(0, &["explain", "$queue/jobs/#"])["answers"][0]["name"], "$share/$queue/jobs/#");
@@ -24,13 +24,13 @@ fn queue_subscribers_share_messages(nodes: usize) {
         client.disconnect();
     }
     assert_eq!(publisher.publish("jobs/print", "while offline", 2), 0);
-    site.crash();
+    site.kill_and_restart();
     let mut clients = [0, 1].map(|node| site.connect(node, &workers[node]));
-    assert_eq!(receive_together(&mut clients, 1)[0].1.text(), "while offline");
+    assert_eq!(receive_from_clients(&mut clients, 1)[0].1.text(), "while offline");
     assert_eq!(clients[1].unsubscribe("$queue/jobs/#"), 0);
     assert_eq!(clients[1].subscribe("$queue/", 1), 0x8f);
     site.node(1).wait_log(&["refused", "$queue/", "w1"]);
-    assert_eq!(site.alerts("foreign_prefix"), "");
+    assert_eq!(site.alert_texts("foreign_prefix"), "");
 }
 
 fn client_events_have_the_format_of_emqx(nodes: usize) {
@@ -46,7 +46,7 @@ fn client_events_have_the_format_of_emqx(nodes: usize) {
     assert_eq!(live.expect_publish().topic, format!("{prefix}/a%2Bb/disconnected"));
     // The PUBACK for this message shows that the earlier events are stored.
     site.connect(2, &Connect::v5("sync")).retain("sync", "x", 1);
-    site.crash();
+    site.kill_and_restart();
     let mut backend = site.connect(0, &backend);
     let port = site.node(2).port();
     for (kind, field, value) in [("connected", "keepalive", json!(30)), ("disconnected", "reason", json!("normal"))] {
@@ -57,7 +57,7 @@ fn client_events_have_the_format_of_emqx(nodes: usize) {
         assert_eq!(json!(found), json!(["pump", "ann", "127.0.0.1", port, 4, value]));
         assert!(event["ts"].is_u64() && event["connected_at"].is_u64(), "{event}");
     }
-    assert_eq!(site.alerts("foreign_prefix"), "");
+    assert_eq!(site.alert_texts("foreign_prefix"), "");
 }
 
 #[test]
@@ -72,17 +72,17 @@ fn a_prefix_without_effect_raises_an_alert_that_names_the_alternative() {
         ("$SYS/VerneMQ@127.0.0.1/#", "$SYS/broker/#"),
     ] {
         assert_eq!(client.subscribe(filter, 1), 1);
-        site.wait_alert("foreign_prefix", &["worker", filter, advice]);
+        site.wait_for_alert("foreign_prefix", &["worker", filter, advice]);
     }
-    // Without their settings, these remain ordinary topics.
+    // Unless their features are enabled, `$queue` and `$delayed` remain ordinary topics.
     assert_eq!(client.subscribe("$delayed/#", 1), 1);
     for topic in ["$queue/jobs/1", "$delayed/60/a"] {
         client.publish(topic, "x", 1);
         assert_eq!(client.expect_publish().topic, topic);
     }
-    site.wait_alert("foreign_prefix", &["$delayed/60/a", "mqtt.delayed_publish"]);
+    site.wait_for_alert("foreign_prefix", &["$delayed/60/a", "mqtt.delayed_publish"]);
     site.node(0).wait_log(&["WARN", "$queue/jobs/#", "mqtt.queue_prefix"]);
-    assert!(!site.alerts("foreign_prefix").contains("$local"));
+    assert!(!site.alert_texts("foreign_prefix").contains("$local"));
 }
 
 #[test]
@@ -91,13 +91,13 @@ fn a_subscription_from_before_the_setting_is_reported_until_it_is_renewed() {
     let worker = Connect::v311("worker").persistent();
     site.connect_subscriber(0, &worker, "$queue/jobs").disconnect();
     site.cluster.append_config(0, "[mqtt]\nqueue_prefix = true\n");
-    site.crash();
+    site.kill_and_restart();
     let mut client = site.connect(0, &worker);
-    site.wait_alert("foreign_prefix", &["worker", "subscribe again"]);
+    site.wait_for_alert("foreign_prefix", &["worker", "subscribe again"]);
     client.subscribe("$queue/jobs", 1);
     client.publish("jobs", "x", 1);
     client.expect_payload("x");
-    wait_until("the alert clears", WAIT_TIMEOUT, || site.alerts("foreign_prefix").is_empty());
+    wait_until("the alert clears", WAIT_TIMEOUT, || site.alert_texts("foreign_prefix").is_empty());
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn rules_are_checked_and_tested_without_the_prefixes() {
     let rules = "deny everyone to all on $delayed/# $queue/#\nallow everyone to all on open/#\n";
     let (settings, lines) =
         (["mqtt.queue_prefix=true", "mqtt.delayed_publish=true"], "[access]\nrules = '{folder}/rules'");
-    let site = Site::with_listener(1, &settings, lines, &[("rules", rules)]);
+    let site = Site::start_with_second_listener(1, &settings, lines, &[("rules", rules)]);
     for (action, prefix) in [("publish", "$delayed/"), ("subscribe", "$queue/")] {
         site.node(0).wait_log(&["WARN", "rules:1", prefix, "never matches"]);
         let delay = if action == "publish" { "5/" } else { "" };

@@ -21,19 +21,19 @@ fn a_difference_is_reported_without_its_secret_until_it_is_fixed_or_declared() {
     let token = |number: u8| format!("[admin]\nread_token = 'hidden-read-token-{number}'\n");
     let mut site = Site::start(&[&token(1), &token(1), &token(2)]);
     site.reload_node(1, &token(1), DENY_READER_RULES);
-    site.wait("alerts", |alerts| {
+    site.wait_for_ctl("alerts", |alerts| {
         alerts.to_string().contains("access.rules (n1, n3 versus n2); admin.read_token (n1, n2 versus n3)")
     });
     let shown = site.ctl("config diff").to_string() + &ctl_text(&site, "config diff", "").1;
     assert!(shown.contains("different contents") && !shown.contains("hidden") && !shown.contains("digest"), "{shown}");
 
-    site.write(1, &token(1), &format!("# A comment.\r\n{ALLOW_ALL_RULES}"));
+    site.write_config(1, &token(1), &format!("# A comment.\r\n{ALLOW_ALL_RULES}"));
     let path = site.cluster[0].config_path();
     let declared =
         std::fs::read_to_string(&path).unwrap().replace("insecure", "may_differ = ['admin.read_token']\ninsecure");
     std::fs::write(path, declared).unwrap();
     assert!(ctl_text(&site, "reload", "").1.contains("node n2: reloaded"));
-    site.wait_alert("config_drift", false);
+    site.wait_for_alert("config_drift", false);
     let differences = &site.ctl("config diff")["differences"];
     assert_eq!((&differences[0]["deliberate"], &differences[1]), (&json!(true), &json!(null)));
 }
@@ -41,29 +41,29 @@ fn a_difference_is_reported_without_its_secret_until_it_is_fixed_or_declared() {
 #[test]
 fn an_unapplied_edit_and_a_failed_reload_are_reported_until_they_are_undone() {
     let mut site = Site::start(&[""; 3]);
-    site.write(2, "", DENY_READER_RULES);
+    site.write_config(2, "", DENY_READER_RULES);
     assert!(ctl_text(&site, "reload --local", "").0);
-    site.wait_alert("config_not_applied", true);
-    site.write(2, "typo = 1", DENY_READER_RULES);
+    site.wait_for_alert("config_not_applied", true);
+    site.write_config(2, "typo = 1", DENY_READER_RULES);
     let (has_succeeded, output) = ctl_text(&site, "reload", "");
     assert!(has_succeeded && output.contains("node n3: not reloaded"), "{output}");
     assert!(!ctl_text(&site, "reload --all", "").0 && !ctl_text(&site, "reload --dry-run", "").0);
-    site.wait_alert("reload_failed", true);
-    site.write(2, "", ALLOW_ALL_RULES);
-    site.wait_alert("reload_failed", false);
-    site.wait_alert("config_not_applied", false);
+    site.wait_for_alert("reload_failed", true);
+    site.write_config(2, "", ALLOW_ALL_RULES);
+    site.wait_for_alert("reload_failed", false);
+    site.wait_for_alert("config_not_applied", false);
 }
 
 #[test]
 fn a_node_with_older_rules_queues_exactly_what_the_newer_rules_allow() {
     let mut site = Site::start(&[""; 3]);
-    site.reload("", DENY_READER_RULES);
+    site.reload_config("", DENY_READER_RULES);
     site.reload_node(0, "", &DENY_READER_RULES.replace("t/#", "t/private"));
     for filter in ["t/#", "$share/g/t/#"] {
         let mut client = site.connect(&reader_connect());
         client.subscribe(filter, 1);
-        site.publish("t/private", 100..101);
-        site.publish("t/n", 0..5);
+        site.publish_numbers("t/private", 100..101);
+        site.publish_numbers("t/n", 0..5);
         expect_numbers(&mut client, 0..5);
         client.unsubscribe(filter);
     }
@@ -92,14 +92,14 @@ fn a_bridge_change_is_checked_on_every_node_and_its_secret_is_replicated() {
     let mut site = Site::start(&[&table, &table, &format!("{table}username = 'ann'")]);
     let (has_succeeded, output) = ctl_text(&site, "bridge set out --stdin token", "hidden\r\n");
     assert!(!has_succeeded && output.contains("node n3: "), "{output}");
-    site.reload(&table, ALLOW_ALL_RULES);
+    site.reload_config(&table, ALLOW_ALL_RULES);
     assert!(ctl_text(&site, "bridge set out --stdin token", "hidden\r\n").0);
     for command in ["config", "bridge show out", "reload --dry-run", "config diff"] {
         assert!(!ctl_text(&site, command, "").1.contains("hidden"), "{command}");
     }
-    site.crash();
+    site.kill_and_restart();
     site.cluster.terminate(0);
-    site.publish("t/n", 0..1);
+    site.publish_numbers("t/n", 0..1);
     assert_eq!(endpoint.wait_for_requests(1)[0].headers["authorization"], "Bearer hidden");
     assert!((0..3).all(|node| !site.cluster[node].log().contains("hidden")));
 }
@@ -120,27 +120,27 @@ fn a_broken_bridge_blocks_no_change_and_no_start() {
     );
     std::fs::remove_file(token).unwrap();
     site.cluster.ctl(0, &["bridge", "pause", "out"]);
-    site.wait("bridge show out --all", |status| status["state"] == "paused");
+    site.wait_for_ctl("bridge show out --all", |status| status["state"] == "paused");
     site.cluster.ctl(0, &["bridge", "pause", "second"]);
-    site.wait("bridge show second --all", |status| status["state"] == "paused");
+    site.wait_for_ctl("bridge show second --all", |status| status["state"] == "paused");
     site.cluster.ctl(0, &["reload", "--all"]);
-    site.crash();
-    site.wait_alert("reload_failed", true);
+    site.kill_and_restart();
+    site.wait_for_alert("reload_failed", true);
     assert!(ctl_text(&site, "bridge set second --stdin token", "abc").0);
-    site.wait_alert("reload_failed", false);
+    site.wait_for_alert("reload_failed", false);
 }
 
 #[test]
 fn a_preview_names_clients_backlogs_and_protections_and_changes_nothing() {
     let table = format!("{}mode = 'paused'\n", bridge_config("mqtt://127.0.0.1:1"));
     let mut site = Site::start(&[&format!("{table}[admin]\nopen_metrics = false")]);
-    site.subscribe(&reader_connect());
-    site.publish("t/n", 0..3);
+    site.create_offline_session(&reader_connect());
+    site.publish_numbers("t/n", 0..3);
     let [mut sensor, mut viewer, _unaffected] = ["sensor", "viewer", "other"].map(|id| site.connect(&Connect::v5(id)));
     viewer.subscribe("#", 1);
     let rules =
         format!("deny client sensor to publish on a/#\ndeny client viewer to receive on a/+\n{DENY_READER_RULES}");
-    site.write(0, &format!("{}[sys]\npresence = true", table.replace("t/#", "typo/#")), &rules);
+    site.write_config(0, &format!("{}[sys]\npresence = true", table.replace("t/#", "typo/#")), &rules);
     let preview = &site.ctl("reload --dry-run")["nodes"][0];
     assert_eq!(preview["applied"], json!(["admin.open_metrics", "bridges.out.topics", "access.rules"]));
     assert_eq!(preview["needs_restart"], json!(["sys.presence"]));
@@ -161,7 +161,7 @@ fn an_emptied_node_says_where_to_replace_it() {
     site.cluster.kill(0);
     std::fs::remove_dir_all(site.cluster[0].data()).unwrap();
     site.cluster.launch(0);
-    site.wait("cluster status", |status| status["waiting_for"].is_string());
+    site.wait_for_ctl("cluster status", |status| status["waiting_for"].is_string());
     assert!(ctl_text(&site, "cluster replace n1", "").1.contains("on another node"));
 }
 
@@ -169,10 +169,10 @@ fn an_emptied_node_says_where_to_replace_it() {
 fn a_bridge_change_neither_applies_other_edits_nor_is_blocked_by_them() {
     let table = bridge_config("mqtt://127.0.0.1:1");
     let mut site = Site::start(&[table.as_str(); 3]);
-    site.write(1, &table, DENY_READER_RULES);
-    site.write(2, &format!("typo = 1\n{table}"), ALLOW_ALL_RULES);
+    site.write_config(1, &table, DENY_READER_RULES);
+    site.write_config(2, &format!("typo = 1\n{table}"), ALLOW_ALL_RULES);
     site.cluster.ctl(0, &["bridge", "pause", "out"]);
-    (0..3).for_each(|node| site.wait_at(node, "bridge show out", |status| status["mode"] == "paused"));
+    (0..3).for_each(|node| site.wait_for_ctl_at(node, "bridge show out", |status| status["mode"] == "paused"));
     let (_, output) = ctl_text(&site, "config diff", "");
     assert!(output.contains("node n2: edited, but not in effect: access.rules"), "{output}");
 }

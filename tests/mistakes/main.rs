@@ -28,4 +28,4 @@ mod site;
 
 use nightjar_test_support as support;
 
-const TIMEOUT: std::time::Duration = support::secs(60);
+const CONDITION_TIMEOUT: std::time::Duration = support::secs(60);

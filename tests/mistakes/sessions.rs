@@ -8,29 +8,29 @@ use std::process::{Command, Stdio};
 
 fn start_with_backlog(tables: &str, count: u64) -> Site {
     let site = Site::start(&[tables]);
-    site.subscribe(&reader_connect());
-    site.publish("t/n", 0..count);
+    site.create_offline_session(&reader_connect());
+    site.publish_numbers("t/n", 0..count);
     site
 }
 
 #[test]
 fn a_denied_backlog_survives_a_kill_and_is_authorized_again_on_replay() {
     let mut site = start_with_backlog("", 50);
-    site.reload("", DENY_READER_RULES);
+    site.reload_config("", DENY_READER_RULES);
     site.connect(&reader_connect()).expect_nothing();
     site.wait_for_dead_letters("denied", 50);
-    site.crash();
-    site.wait_alert("dead_letters", true);
+    site.kill_and_restart();
+    site.wait_for_alert("dead_letters", true);
     assert_eq!(site.ctl("dead-letters replay --all"), json!({"replayed": 0, "kept": {"denied": 50}}));
-    site.reload("", ALLOW_ALL_RULES);
-    site.subscribe(&Connect::v5("bystander").persistent());
+    site.reload_config("", ALLOW_ALL_RULES);
+    site.create_offline_session(&Connect::v5("bystander").persistent());
     assert_eq!(site.ctl("dead-letters replay --all")["replayed"], 50);
     let mut client = site.connect(&reader_connect());
     expect_numbers(&mut client, 0..50);
     let account = json!({"accepted": 100, "delivered": 50, "queued": 0, "dead": {"denied": 50}, "discarded": {}});
-    site.wait("queue reader", |found| *found == account);
+    site.wait_for_ctl("queue reader", |found| *found == account);
     assert_eq!(site.ctl("queue bystander")["accepted"], 0);
-    site.wait_alert("dead_letters", false);
+    site.wait_for_alert("dead_letters", false);
 }
 
 #[test]
@@ -41,12 +41,12 @@ fn only_a_broker_imposed_session_expiry_creates_dead_letters() {
         client.subscribe("t/#", 1);
         client
     });
-    site.publish("t/n", 0..5);
+    site.publish_numbers("t/n", 0..5);
     drop(clients);
-    site.wait("sessions list", |sessions| *sessions == json!([]));
+    site.wait_for_ctl("sessions list", |sessions| *sessions == json!([]));
     site.wait_for_dead_letters("session_expired", 5);
     assert_eq!(site.ctl("dead-letters list")[0]["destination"], "reader");
-    site.wait_alert("dead_letters", false);
+    site.wait_for_alert("dead_letters", false);
 }
 
 #[test]
@@ -54,10 +54,10 @@ fn a_changed_mount_point_keeps_the_backlog_away_from_the_new_tenant() {
     let port = free_port();
     let site =
         start_with_backlog(&format!("[listeners.tenant]\naddress = '127.0.0.1:{port}'\nmount_point = 'a/'\n"), 5);
-    reader_connect().try_open(port, crate::TIMEOUT).unwrap().subscribe("#", 1);
+    reader_connect().try_open(port, crate::CONDITION_TIMEOUT).unwrap().subscribe("#", 1);
     site.wait_for_dead_letters("session_replaced", 5);
     assert_eq!(site.ctl("dead-letters replay --all")["kept"], json!({"not_subscribed": 5}));
-    site.subscribe(&reader_connect());
+    site.create_offline_session(&reader_connect());
     assert_eq!(site.ctl("dead-letters replay --all")["replayed"], 5);
     expect_numbers(&mut site.connect(&reader_connect()), 0..5);
 }
@@ -99,10 +99,10 @@ fn dead_letters_survive_a_backup_and_an_export_and_can_go_to_another_destination
 #[test]
 fn lowered_limits_stop_growth_and_trim_nothing() {
     let mut site = start_with_backlog("[session]\nqueue_messages = 100\n", 90);
-    site.wait_alert("queue_filling", true);
-    site.reload("[session]\nqueue_messages = 2\n", ALLOW_ALL_RULES);
-    site.publish("t/n", 90..93);
-    site.crash();
+    site.wait_for_alert("queue_filling", true);
+    site.reload_config("[session]\nqueue_messages = 2\n", ALLOW_ALL_RULES);
+    site.publish_numbers("t/n", 90..93);
+    site.kill_and_restart();
     assert_eq!(site.ctl("queue reader")["discarded"], json!({"queue_full": 3}));
     expect_numbers(&mut site.connect(&reader_connect()), 0..90);
 }
@@ -115,9 +115,11 @@ fn dead_letters_are_evicted_by_budget_and_by_age_but_not_by_a_wrong_watermark() 
         ("dead_letter_bytes = '20KiB'\ndisk_low_watermark = '1000TiB'", 1..100),
     ] {
         let mut site = start_with_backlog("", 200);
-        site.reload(&format!("[limits]\n{limit}\n"), ALLOW_ALL_RULES);
+        site.reload_config(&format!("[limits]\n{limit}\n"), ALLOW_ALL_RULES);
         site.cluster.ctl(0, &["sessions", "delete", "reader"]);
-        site.wait("dead-letters list", |queues| dead_letter_count(queues).is_some_and(|count| range.contains(&count)));
+        site.wait_for_ctl("dead-letters list", |queues| {
+            dead_letter_count(queues).is_some_and(|count| range.contains(&count))
+        });
     }
 }
 
@@ -139,13 +141,13 @@ fn a_hash_strategy_skips_a_member_that_cannot_receive_the_message() {
 /// `NIGHTJAR_DEAD_LETTER_KILLS` sets the number of kills.
 #[test]
 fn kills_during_dead_lettering_and_replay_neither_lose_nor_duplicate() {
-    const COUNT: u64 = 5_000;
+    const MESSAGE_COUNT: u64 = 5_000;
     let kills = std::env::var("NIGHTJAR_DEAD_LETTER_KILLS").map_or(6, |kills| kills.parse().unwrap());
     let mut random = Random(seed());
-    let mut site = start_with_backlog("", COUNT);
+    let mut site = start_with_backlog("", MESSAGE_COUNT);
     for round in 0..kills {
         let is_replay = round % 2 == 1;
-        site.reload("", if is_replay { ALLOW_ALL_RULES } else { DENY_READER_RULES });
+        site.reload_config("", if is_replay { ALLOW_ALL_RULES } else { DENY_READER_RULES });
         let _client = (!is_replay).then(|| site.connect(&reader_connect()));
         let mut command = site.cluster[0].ctl_command(&["dead-letters", "replay", "--all"]);
         let replay = is_replay.then(|| command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
@@ -157,12 +159,12 @@ fn kills_during_dead_lettering_and_replay_neither_lose_nor_duplicate() {
         site.cluster.start_again(0);
         let dead = dead_letter_count(&site.ctl("dead-letters list")).unwrap();
         println!("round {round}: {dead} dead letters");
-        assert_eq!(site.ctl("queue reader")["queued"], COUNT - dead);
+        assert_eq!(site.ctl("queue reader")["queued"], MESSAGE_COUNT - dead);
     }
-    site.reload("", ALLOW_ALL_RULES);
+    site.reload_config("", ALLOW_ALL_RULES);
     site.ctl("dead-letters replay --all");
     let mut client = site.connect(&reader_connect());
-    let mut numbers: Vec<u64> = (0..COUNT).map(|_| client.expect_publish().text().parse().unwrap()).collect();
+    let mut numbers: Vec<u64> = (0..MESSAGE_COUNT).map(|_| client.expect_publish().text().parse().unwrap()).collect();
     numbers.sort_unstable();
-    assert!(numbers.into_iter().eq(0..COUNT));
+    assert!(numbers.into_iter().eq(0..MESSAGE_COUNT));
 }

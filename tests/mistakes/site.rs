@@ -1,6 +1,6 @@
 //! One node or a cluster, with a configuration and access rules that a test can replace.
 
-use crate::TIMEOUT;
+use crate::CONDITION_TIMEOUT;
 use crate::cluster::Cluster;
 use crate::support::{Client, Connect, Publish, burst, ms, wait_until};
 use serde_json::Value;
@@ -38,10 +38,10 @@ impl Site {
 
     /// Calls `prepare` before the nodes start.
     pub(crate) fn start_with(tables: &[&str], prepare: impl FnOnce(&mut Cluster)) -> Self {
-        let mut site = Self { cluster: Cluster::prepare_with(tables.len(), &["store.shards=2"]) };
+        let mut site = Self { cluster: Cluster::prepare_with_settings(tables.len(), &["store.shards=2"]) };
         prepare(&mut site.cluster);
         for (node, tables) in tables.iter().enumerate() {
-            site.write(node, tables, ALLOW_ALL_RULES);
+            site.write_config(node, tables, ALLOW_ALL_RULES);
         }
         if tables.len() > 1 {
             return Self { cluster: site.cluster.start_all() };
@@ -50,11 +50,11 @@ impl Site {
         site
     }
 
-    pub(crate) fn write(&mut self, node: usize, tables: &str, rules: &str) {
-        if self.cluster.count() == 1 {
+    pub(crate) fn write_config(&mut self, node: usize, tables: &str, rules: &str) {
+        if self.cluster.node_count() == 1 {
             self.cluster.configure_standalone(node);
         } else {
-            self.cluster.configure(node);
+            self.cluster.write_config(node);
         }
         self.cluster[node].write("rules", rules);
         self.cluster.append_config(
@@ -63,20 +63,20 @@ impl Site {
         );
     }
 
-    pub(crate) fn reload(&mut self, tables: &str, rules: &str) {
-        for node in 0..self.cluster.count() {
+    pub(crate) fn reload_config(&mut self, tables: &str, rules: &str) {
+        for node in 0..self.cluster.node_count() {
             self.reload_node(node, tables, rules);
         }
     }
 
     pub(crate) fn reload_node(&mut self, node: usize, tables: &str, rules: &str) {
-        self.write(node, tables, rules);
+        self.write_config(node, tables, rules);
         self.cluster.ctl(node, &["reload"]);
     }
 
     /// Kills every node, and starts them again.
-    pub(crate) fn crash(&mut self) {
-        (0..self.cluster.count()).for_each(|node| self.cluster.kill(node));
+    pub(crate) fn kill_and_restart(&mut self) {
+        (0..self.cluster.node_count()).for_each(|node| self.cluster.kill(node));
         self.cluster.launch_all();
         self.cluster.wait_until_all_serving();
     }
@@ -86,15 +86,15 @@ impl Site {
     }
 
     /// Creates an offline session that is subscribed to `t/#`.
-    pub(crate) fn subscribe(&self, connect: &Connect) {
+    pub(crate) fn create_offline_session(&self, connect: &Connect) {
         let mut client = self.connect(connect);
         assert_eq!(client.subscribe("t/#", 1), 1);
         client.disconnect();
     }
 
     /// Publishes through the last node.
-    pub(crate) fn publish(&self, topic: &str, numbers: Range<u64>) {
-        let mut client = self.cluster.connect_client(self.cluster.count() - 1, &Connect::v5("publisher"));
+    pub(crate) fn publish_numbers(&self, topic: &str, numbers: Range<u64>) {
+        let mut client = self.cluster.connect_client(self.cluster.node_count() - 1, &Connect::v5("publisher"));
         assert_eq!(burst::publish_all(&mut client, numbers.map(|number| Publish::new(topic, number.to_string()))), 0);
     }
 
@@ -109,13 +109,13 @@ impl Site {
     }
 
     #[track_caller]
-    pub(crate) fn wait(&self, command: &str, condition: impl Fn(&Value) -> bool) {
-        self.wait_at(0, command, condition);
+    pub(crate) fn wait_for_ctl(&self, command: &str, condition: impl Fn(&Value) -> bool) {
+        self.wait_for_ctl_at(0, command, condition);
     }
 
     #[track_caller]
-    pub(crate) fn wait_at(&self, node: usize, command: &str, condition: impl Fn(&Value) -> bool) {
-        wait_until(command, TIMEOUT, || {
+    pub(crate) fn wait_for_ctl_at(&self, node: usize, command: &str, condition: impl Fn(&Value) -> bool) {
+        wait_until(command, CONDITION_TIMEOUT, || {
             let holds = condition(&self.ctl_at(node, command));
             if !holds {
                 std::thread::sleep(ms(50));
@@ -126,12 +126,14 @@ impl Site {
 
     #[track_caller]
     pub(crate) fn wait_for_dead_letters(&self, reason: &str, count: u64) {
-        self.wait(&format!("dead-letters list --reason {reason}"), |queues| dead_letter_count(queues) == Some(count));
+        self.wait_for_ctl(&format!("dead-letters list --reason {reason}"), |queues| {
+            dead_letter_count(queues) == Some(count)
+        });
     }
 
     #[track_caller]
-    pub(crate) fn wait_alert(&self, kind: &str, is_active: bool) {
-        self.wait("alerts", |alerts| {
+    pub(crate) fn wait_for_alert(&self, kind: &str, is_active: bool) {
+        self.wait_for_ctl("alerts", |alerts| {
             !alerts.is_null() && alerts.to_string().contains(&format!("\"kind\":\"{kind}\"")) == is_active
         });
     }

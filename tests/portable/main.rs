@@ -10,10 +10,10 @@ use std::process::{Command, Output};
 use support::burst::offline_subscriber;
 use support::{Broker, secs, wait_until};
 
-const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/portable/program.sh");
+const PORTABLE_WRAPPER_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/portable/program.sh");
 
 fn start_with_fallbacks(mut broker: Broker) -> Broker {
-    broker.set_program(Some(PROGRAM));
+    broker.set_program(Some(PORTABLE_WRAPPER_SCRIPT));
     broker.start_again();
     broker
 }
@@ -21,7 +21,7 @@ fn start_with_fallbacks(mut broker: Broker) -> Broker {
 /// Runs a shell command in the broker's scratch directory. `$N` is the program.
 fn run_shell(broker: &Broker, line: &str) -> Output {
     let mut command = Command::new("bash");
-    command.args(["-o", "pipefail", "-c", line]).env("N", PROGRAM).env("DATA", broker.data());
+    command.args(["-o", "pipefail", "-c", line]).env("N", PORTABLE_WRAPPER_SCRIPT).env("DATA", broker.data());
     command.current_dir(broker.scratch()).output().unwrap()
 }
 

@@ -3,16 +3,16 @@
 use crate::start_with_fallbacks;
 use crate::support::{Broker, Client, Connect, Publish, V5, secs, wait_until};
 
-const CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
+const LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
 const QUOTA_EXCEEDED: u8 = 0x97;
 const FILTER_BYTES: usize = 30_000;
 
 /// Starts a broker whose watermark is 64 MiB above its initial memory use, and subscribes until it refuses. Also
 /// returns the watermark in KiB.
 fn start_near_memory_limit() -> (Broker, Client, u64) {
-    let broker = start_with_fallbacks(Broker::prepare_with_config(CONFIG, &["mqtt.max_packet_size=64MiB"]));
+    let broker = start_with_fallbacks(Broker::prepare_with_config(LISTENER_CONFIG, &["mqtt.max_packet_size=64MiB"]));
     let watermark = broker.resident_kib() + (64 << 10);
-    set_watermark(&broker, watermark);
+    set_memory_watermark(&broker, watermark);
     let mut subscriber = Connect::v5("subscriber").keep_alive(0).open(&broker);
     let filter = |number: usize| format!("{number}{}", "x".repeat(FILTER_BYTES));
     let refused = (0..10_000).map(|number| subscriber.subscribe(&filter(number), 0)).find(|code| *code != 0);
@@ -21,8 +21,8 @@ fn start_near_memory_limit() -> (Broker, Client, u64) {
     (broker, subscriber, watermark)
 }
 
-fn set_watermark(broker: &Broker, kib: u64) {
-    broker.configure(&format!("{CONFIG}[limits]\nmemory_high_watermark = \"{kib}KiB\"\n"));
+fn set_memory_watermark(broker: &Broker, kib: u64) {
+    broker.configure(&format!("{LISTENER_CONFIG}[limits]\nmemory_high_watermark = \"{kib}KiB\"\n"));
     assert!(!broker.reload().contains("not reloaded"));
 }
 
@@ -54,7 +54,7 @@ fn a_client_that_left_is_replaced_although_resident_memory_stays_high() {
         assert_eq!(subscriber.subscribe(&"y".repeat(FILTER_BYTES), 0), QUOTA_EXCEEDED);
     }
     let watermark = broker.resident_kib() / 20 * 19;
-    set_watermark(&broker, watermark);
+    set_memory_watermark(&broker, watermark);
     broker.wait_log(&["memory is above limits.memory_high_watermark"]);
     assert!(!accepts_a_client(&broker));
 

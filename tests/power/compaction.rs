@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-fn payload(number: usize) -> Vec<u8> {
+fn numbered_payload(number: usize) -> Vec<u8> {
     number.to_be_bytes().repeat(1_250)
 }
 
 /// Queues `count` messages of 10 KB, and writes them to the tables.
 fn store_backlog(broker: &Broker, count: usize) {
-    let messages = (0..count).map(|number| Publish::new("backlog", payload(number)).qos(1));
+    let messages = (0..count).map(|number| Publish::new("backlog", numbered_payload(number)).qos(1));
     publish_all(&mut broker.v5("publisher"), messages);
     broker.checkpoint();
 }
@@ -27,7 +27,7 @@ fn a_delivered_backlog_returns_its_space_while_other_clients_publish() {
     store_backlog(&broker, 10_000);
     assert!(broker.disk_mib() > 150);
     let mut reader = reader.open(&broker);
-    (0..10_000).for_each(|number| drop(reader.expect_payload(payload(number))));
+    (0..10_000).for_each(|number| drop(reader.expect_payload(numbered_payload(number))));
     let (mut sensor, mut last) = (broker.v5("sensor"), 0);
     wait_until("the database and the journal have shrunk", secs(120), || {
         last += 1;
@@ -50,7 +50,7 @@ fn a_compaction_without_enough_space_is_refused_and_succeeds_later() {
     store_backlog(&broker, 2_000);
     let compact = || broker.ctl_command(&["store", "compact"]).output().unwrap();
     let mut refusal = String::new();
-    // The first attempt may find space that the journal has just freed.
+    // Retry, because the first compaction may find disk space that the journal has just freed.
     wait_until("the compaction is refused", secs(60), || {
         disk.fill();
         let output = compact();
@@ -61,7 +61,7 @@ fn a_compaction_without_enough_space_is_refused_and_succeeds_later() {
     disk.release();
     assert!(compact().status.success());
     let mut reader = reader.open(&broker);
-    (0..2_000).for_each(|number| drop(reader.expect_payload(payload(number))));
+    (0..2_000).for_each(|number| drop(reader.expect_payload(numbered_payload(number))));
 }
 
 #[test]
@@ -104,34 +104,38 @@ fn a_compaction_interrupted_by_power_loss_loses_nothing() {
 
 /// The phase of a compaction, as its directories show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Phase {
+enum CompactionPhase {
     Copying,
     BetweenRenames,
     Replacing,
     Idle,
 }
 
-fn current_phase(broker: &Broker) -> Phase {
+fn current_compaction_phase(broker: &Broker) -> CompactionPhase {
     match ["sled.compacting", "sled.replaced"].map(|name| broker.data().join(name).exists()) {
-        [true, false] => Phase::Copying,
-        [true, true] => Phase::BetweenRenames,
-        [false, true] => Phase::Replacing,
-        [false, false] => Phase::Idle,
+        [true, false] => CompactionPhase::Copying,
+        [true, true] => CompactionPhase::BetweenRenames,
+        [false, true] => CompactionPhase::Replacing,
+        [false, false] => CompactionPhase::Idle,
     }
 }
 
 /// Polls faster than `wait_until`, because some phases last for one sync.
-fn wait_for_phase(broker: &Broker, mut is_reached: impl FnMut(Phase) -> bool) {
+fn wait_for_phase(broker: &Broker, mut is_reached: impl FnMut(CompactionPhase) -> bool) {
     let deadline = Instant::now() + secs(120);
-    while !is_reached(current_phase(broker)) {
+    while !is_reached(current_compaction_phase(broker)) {
         assert!(Instant::now() < deadline, "the compaction does not advance:\n{}", broker.log());
         std::thread::sleep(Duration::from_micros(100));
     }
 }
 
 /// The phases to interrupt, each with the longest delay after its start in milliseconds.
-const INTERRUPTION_POINTS: [(Phase, u64); 4] =
-    [(Phase::Copying, 400), (Phase::BetweenRenames, 1), (Phase::Replacing, 60), (Phase::Idle, 100)];
+const INTERRUPTION_POINTS: [(CompactionPhase, u64); 4] = [
+    (CompactionPhase::Copying, 400),
+    (CompactionPhase::BetweenRenames, 1),
+    (CompactionPhase::Replacing, 60),
+    (CompactionPhase::Idle, 100),
+];
 
 fn run_interrupted_compactions(test: &str, cuts_power: bool) {
     // The queue of the load's slow subscriber keeps growing, so a long run uses several data directories.
@@ -141,12 +145,12 @@ fn run_interrupted_compactions(test: &str, cuts_power: bool) {
     let (targets, mut random): (Vec<_>, _) =
         (INTERRUPTION_POINTS.into_iter().cycle().take(rounds).collect(), seeded_random(test));
     for targets in targets.chunks(ROUNDS_PER_DIRECTORY) {
-        interrupt_at(targets, test, cuts_power, &mut random);
+        interrupt_compactions(targets, test, cuts_power, &mut random);
     }
 }
 
-fn interrupt_at(targets: &[(Phase, u64)], test: &str, cuts_power: bool, random: &mut Random) {
-    const BACKLOG: usize = 1_000;
+fn interrupt_compactions(targets: &[(CompactionPhase, u64)], test: &str, cuts_power: bool, random: &mut Random) {
+    const BACKLOG_MESSAGE_COUNT: usize = 1_000;
     let mut broker = Broker::prepare(&["store.checkpoint_interval=50ms", "store.segment_size=1MiB", "store.shards=2"]);
     let disk = cuts_power.then(|| {
         let image = broker.scratch().join("image");
@@ -155,13 +159,13 @@ fn interrupt_at(targets: &[(Phase, u64)], test: &str, cuts_power: bool, random: 
     broker.start_again();
     // These messages soon leave the journal, so they survive only if every compaction copies them.
     let reader = offline_subscriber(&broker, "reader", "backlog");
-    store_backlog(&broker, BACKLOG);
+    store_backlog(&broker, BACKLOG_MESSAGE_COUNT);
     let (mut load, mut hits) = (Load::start(broker.port(), random), BTreeMap::new());
     for &(target, max_delay_ms) in targets {
         let mut ctl = broker.ctl_command(&["store", "compact"]);
         let mut ctl = ctl.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         // On a busy machine the whole compaction may pass between two polls.
-        wait_for_phase(&broker, |phase| phase != Phase::Idle || ctl.try_wait().unwrap().is_some());
+        wait_for_phase(&broker, |phase| phase != CompactionPhase::Idle || ctl.try_wait().unwrap().is_some());
         wait_for_phase(&broker, |phase| phase >= target);
         std::thread::sleep(ms(random.below(max_delay_ms)));
         // Stop the process first, because cutting the power takes longer than a phase.
@@ -170,13 +174,13 @@ fn interrupt_at(targets: &[(Phase, u64)], test: &str, cuts_power: bool, random: 
         broker.kill();
         ctl.wait().unwrap();
         disk.iter().for_each(Disk::power_on);
-        *hits.entry(current_phase(&broker)).or_insert(0) += 1;
+        *hits.entry(current_compaction_phase(&broker)).or_insert(0) += 1;
         broker.start_again();
-        load.read_retained();
+        load.record_retained_reads();
     }
     println!("{test}: interrupted {hits:?}");
     load.finish(test);
     let mut reader = reader.open(&broker);
-    (0..BACKLOG).for_each(|number| drop(reader.expect_payload(payload(number))));
+    (0..BACKLOG_MESSAGE_COUNT).for_each(|number| drop(reader.expect_payload(numbered_payload(number))));
     assert!(!broker.log().contains("was not compacted"), "{}", broker.log());
 }

@@ -9,7 +9,7 @@ use crate::{number_from_env, seeded_random};
 use std::time::Instant;
 
 /// Settings for continual small checkpoints.
-const CONSTANT_CHECKPOINTS: &[&str] = &[
+const FREQUENT_CHECKPOINT_SETTINGS: &[&str] = &[
     "store.checkpoint_interval=5ms",
     "store.checkpoint_size=16KiB",
     "store.segment_size=1MiB",
@@ -20,7 +20,7 @@ const CONSTANT_CHECKPOINTS: &[&str] = &[
 ];
 
 /// Settings for larger checkpoints in larger journal segments, for all shards in turn.
-const LARGE_CHECKPOINTS: &[&str] = &[
+const LARGE_CHECKPOINT_SETTINGS: &[&str] = &[
     "store.checkpoint_interval=5ms",
     "store.segment_size=8MiB",
     "store.free_space_floor=8MiB",
@@ -30,7 +30,7 @@ const LARGE_CHECKPOINTS: &[&str] = &[
 
 /// Settings for the smallest journal segments, which are then recycled all the time. The test combines them with a file
 /// system that does not order writes.
-const SMALL_SEGMENTS: &[&str] = &[
+const SMALL_SEGMENT_SETTINGS: &[&str] = &[
     "store.checkpoint_interval=20ms",
     "store.checkpoint_size=64KiB",
     "store.segment_size=128KiB",
@@ -42,17 +42,17 @@ const SMALL_SEGMENTS: &[&str] = &[
 
 #[test]
 fn power_cut_during_constant_checkpoints_loses_nothing() {
-    run_power_cuts("power cut, restless", CONSTANT_CHECKPOINTS, "data=ordered");
+    run_power_cuts("power cut, restless", FREQUENT_CHECKPOINT_SETTINGS, "data=ordered");
 }
 
 #[test]
 fn power_cut_during_large_checkpoints_loses_nothing() {
-    run_power_cuts("power cut, roomy", LARGE_CHECKPOINTS, "data=ordered");
+    run_power_cuts("power cut, roomy", LARGE_CHECKPOINT_SETTINGS, "data=ordered");
 }
 
 #[test]
 fn power_cut_while_segments_are_recycled_loses_nothing() {
-    run_power_cuts("power cut, recycling", SMALL_SEGMENTS, "data=writeback");
+    run_power_cuts("power cut, recycling", SMALL_SEGMENT_SETTINGS, "data=writeback");
 }
 
 /// Checks the test itself: a broker that acknowledges before it syncs must lose messages.
@@ -133,9 +133,9 @@ fn run_power_cuts(test: &str, settings: &[&str], options: &str) {
         let start = Instant::now();
         broker.start_again();
         slowest = slowest.max(start.elapsed());
-        load.read_retained();
+        load.record_retained_reads();
     }
-    let acknowledged = load.acknowledged();
+    let acknowledged = load.acknowledged_count();
     load.finish(test);
     // The store must not create blob files, because sled never syncs them.
     let blobs = std::fs::read_dir(broker.data().join("sled/blobs")).map_or(0, Iterator::count);

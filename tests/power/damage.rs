@@ -8,11 +8,11 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const SETTINGS: &[&str] =
+const BROKER_SETTINGS: &[&str] =
     &["store.segment_size=128KiB", "store.checkpoint_interval=30ms", "store.shards=4", "store.reserve=64KiB"];
 
-const QUEUED_MESSAGES: usize = 1500;
-const RETAINED_MESSAGES: usize = 300;
+const QUEUED_MESSAGE_COUNT: usize = 1500;
+const RETAINED_MESSAGE_COUNT: usize = 300;
 
 #[derive(Clone, Copy, Debug)]
 enum Damage {
@@ -35,7 +35,7 @@ fn damaged_file_is_reported_or_repaired_after_sigkill() {
 }
 
 fn damage_each_file(test: &str, end: fn(&mut Broker)) {
-    let mut broker = Broker::with(SETTINGS);
+    let mut broker = Broker::with(BROKER_SETTINGS);
     fill_store(&broker);
     end(&mut broker);
     let intact = broker.scratch().join("whole");
@@ -52,7 +52,7 @@ fn damage_each_file(test: &str, end: fn(&mut Broker)) {
             let case = format!("{damage:?} {}", file.display());
             if try_start(&mut broker) {
                 complete += 1;
-                if let Err(lost) = check_content(&broker) {
+                if let Err(lost) = check_stored_messages(&broker) {
                     silent.push(format!("{case}: {lost}"));
                 }
                 broker.kill();
@@ -73,10 +73,10 @@ fn fill_store(broker: &Broker) {
     s.subscribe("q", 1);
     s.disconnect();
     let mut p = broker.v311("p");
-    for n in 0..RETAINED_MESSAGES {
+    for n in 0..RETAINED_MESSAGE_COUNT {
         p.retain(&format!("r/{n}"), format!("{n}.{}", "r".repeat(n % 50 * 20)), 1);
     }
-    for n in 0..QUEUED_MESSAGES {
+    for n in 0..QUEUED_MESSAGE_COUNT {
         // A few messages are large enough to span several rows.
         let width = if n % 700 == 7 { 50_000 } else { n % 30 * 10 };
         p.publish("q", format!("{n}.{}", "q".repeat(width)), 1);
@@ -89,7 +89,7 @@ fn fill_store(broker: &Broker) {
     p.disconnect();
 }
 
-fn check_content(broker: &Broker) -> Result<(), String> {
+fn check_stored_messages(broker: &Broker) -> Result<(), String> {
     let Some(mut s) = Connect::v311("kept").persistent().try_open(broker.port(), secs(10)) else {
         return Err("no CONNACK for the session".into());
     };
@@ -97,23 +97,25 @@ fn check_content(broker: &Broker) -> Result<(), String> {
         return Err("session present = 0".into());
     }
     let mut next = 0;
-    while next < QUEUED_MESSAGES {
+    while next < QUEUED_MESSAGE_COUNT {
         match s.read_packet(secs(5)) {
             Read::Packet(crate::support::Packet::Publish(m)) if sequence_number(&m.text()) == next => next += 1,
-            other => return Err(format!("message {next} of the queue is not there: {}", abbreviate(&other))),
+            other => {
+                return Err(format!("message {next} of the queue is not there: {}", abbreviate_read_result(&other)));
+            }
         }
     }
     let mut r = broker.v311("r");
     r.subscribe("r/#", 0);
     let mut seen = BTreeSet::new();
-    while seen.len() < RETAINED_MESSAGES {
+    while seen.len() < RETAINED_MESSAGE_COUNT {
         match r.read_packet(secs(5)) {
             Read::Packet(crate::support::Packet::Publish(m)) => seen.insert(sequence_number(&m.text())),
             other => {
                 return Err(format!(
-                    "{} retained of {RETAINED_MESSAGES} are there, then {}",
+                    "{} retained of {RETAINED_MESSAGE_COUNT} are there, then {}",
                     seen.len(),
-                    abbreviate(&other)
+                    abbreviate_read_result(&other)
                 ));
             }
         };
@@ -125,7 +127,7 @@ fn sequence_number(text: &str) -> usize {
     text.split('.').next().unwrap().parse().unwrap_or(usize::MAX)
 }
 
-fn abbreviate(read: &Read) -> String {
+fn abbreviate_read_result(read: &Read) -> String {
     format!("{read:?}").chars().take(120).collect()
 }
 

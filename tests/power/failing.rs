@@ -12,7 +12,7 @@ use crate::{number_from_env, seeded_random};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-const SETTINGS: &[&str] = &[
+const BROKER_SETTINGS: &[&str] = &[
     "store.checkpoint_interval=30ms",
     "store.segment_size=1MiB",
     "store.journal_budget=4MiB",
@@ -24,7 +24,7 @@ const SETTINGS: &[&str] = &[
 fn failing_disk_followed_by_a_power_cut_loses_nothing() {
     let test = "failing disk";
     let mut random = seeded_random(test);
-    let mut broker = Broker::prepare(SETTINGS);
+    let mut broker = Broker::prepare(BROKER_SETTINGS);
     let rounds = number_from_env("NIGHTJAR_CRASH_FAILING_DISKS").unwrap_or(4);
     // Offline clients consume less than is published, so the disk size grows with the number of rounds.
     let disk = match Disk::ext4(&broker.data(), broker.scratch().join("image"), 512 + 16 * rounds, "data=ordered") {
@@ -70,7 +70,7 @@ fn failing_disk_followed_by_a_power_cut_loses_nothing() {
         broker.kill();
         disk.power_on();
         broker.start_again();
-        load.read_retained();
+        load.record_retained_reads();
         round += 1;
     }
     println!("{test}: the disk ended {failed} brokers and {failed_starts} starts; {kills} kills, {round} power cuts");
@@ -81,7 +81,7 @@ fn failing_disk_followed_by_a_power_cut_loses_nothing() {
 /// The kernel would write unsynced startup data later, when the disk may be failing.
 #[test]
 fn a_first_start_syncs_the_database_configuration() {
-    let mut broker = Broker::prepare(SETTINGS);
+    let mut broker = Broker::prepare(BROKER_SETTINGS);
     let disk = Disk::ext4(&broker.data(), broker.scratch().join("image"), 128, "data=ordered");
     let disk = disk.unwrap_or_else(|reason| missing(&reason));
     broker.start_again();
@@ -96,11 +96,11 @@ fn a_first_start_syncs_the_database_configuration() {
 /// sled treats a failed read as the end of its log, and would overwrite the rest.
 #[test]
 fn a_failed_read_during_startup_loses_nothing() {
-    const MESSAGES: usize = 1_500;
+    const MESSAGE_COUNT: usize = 1_500;
     let mut broker = Broker::with(&["store.checkpoint_interval=20ms", "store.journal_budget=4MiB"]);
     let reader = offline_subscriber(&broker, "reader", "t");
     let message = |number: usize| Publish::new("t", format!("{number:10000}"));
-    assert_eq!(publish_all(&mut broker.v5("p"), (0..MESSAGES).map(message)), 0);
+    assert_eq!(publish_all(&mut broker.v5("p"), (0..MESSAGE_COUNT).map(message)), 0);
     broker.checkpoint();
     broker.terminate();
     let (intact, tables) = (broker.scratch().join("whole"), broker.data().join("sled/db"));
@@ -121,7 +121,8 @@ fn a_failed_read_during_startup_loses_nothing() {
         }
         broker.start_again();
         let mut client = reader.open(&broker);
-        (0..MESSAGES).for_each(|at| assert!(client.expect_publish().payload == message(at).payload, "read {number}"));
+        (0..MESSAGE_COUNT)
+            .for_each(|at| assert!(client.expect_publish().payload == message(at).payload, "read {number}"));
         broker.kill();
         std::fs::remove_dir_all(broker.data()).unwrap();
         copy_directory(&intact, &broker.data());

@@ -1,7 +1,7 @@
 //! On a full disk, durable acknowledgements stop, QoS 0 keeps flowing, and the process stays alive. The broker resumes
 //! automatically when space is freed. Acknowledged messages survive a SIGKILL, even while the disk is full.
 
-use crate::checker::{Delivery, History, Reader, Stream};
+use crate::checker::{Delivery, History, PublisherHistory, SubscriberHistory};
 use crate::load::check_history;
 use crate::support::persist::{Progress, Publisher, Subscriber};
 use crate::support::{Broker, Client, Connect, Disk, Packet, Publish, Read, missing, ms, secs, wait_until};
@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-const SETTINGS: &[&str] =
+const BROKER_SETTINGS: &[&str] =
     &["store.segment_size=1MiB", "store.checkpoint_interval=50ms", "store.free_space_floor=8MiB", "store.reserve=1MiB"];
 
 /// How long the test checks that nothing durable is acknowledged while the disk is full.
-const OBSERVATION_TIME: Duration = ms(1500);
+const FULL_DISK_OBSERVATION_TIME: Duration = ms(1500);
 /// The maximum time for acknowledgements to resume after space is freed.
 const RECOVERY_TIMEOUT: Duration = secs(15);
 
@@ -33,7 +33,7 @@ fn full_disk_pauses_acknowledgements_and_loses_nothing_on_ext4() {
 
 fn run_full_disk_rounds(test: &str, disk: impl Fn(&Broker, u64) -> Result<Disk, String>) {
     let mut random = seeded_random(test);
-    let mut broker = Broker::prepare(SETTINGS);
+    let mut broker = Broker::prepare(BROKER_SETTINGS);
     let rounds = number_from_env("NIGHTJAR_CRASH_FULL_ROUNDS").unwrap_or(2);
     // The sessions keep the messages of each round, so every round needs more free space.
     let disk = match disk(&broker, 64 + 32 * rounds) {
@@ -54,12 +54,16 @@ fn run_full_disk_rounds(test: &str, disk: impl Fn(&Broker, u64) -> Result<Disk, 
     for round in 0..rounds {
         durable.wait_for_more(200, "before the disk is full");
         fill_until_acks_stop(&disk, &durable);
-        let (before, flowed) = (durable.acknowledged(), live.count());
+        let (before, flowed) = (durable.acknowledged_count(), live.delivered_count());
         live.reset_longest_gap();
-        std::thread::sleep(OBSERVATION_TIME);
-        assert_eq!(durable.acknowledged(), before, "{test}: acknowledged on a full disk");
+        std::thread::sleep(FULL_DISK_OBSERVATION_TIME);
+        assert_eq!(durable.acknowledged_count(), before, "{test}: acknowledged on a full disk");
         assert!(broker.is_running(), "{test}: the process must live");
-        assert!(live.count() > flowed + 50, "{test}: QoS 0 stopped: {} in {OBSERVATION_TIME:?}", live.count() - flowed);
+        assert!(
+            live.delivered_count() > flowed + 50,
+            "{test}: QoS 0 stopped: {} in {FULL_DISK_OBSERVATION_TIME:?}",
+            live.delivered_count() - flowed
+        );
         worst_gap = worst_gap.max(live.longest_gap());
         if round % 2 == 1 || random.below(3) == 0 {
             kill_while_full(test, &mut broker, &disk);
@@ -69,7 +73,9 @@ fn run_full_disk_rounds(test: &str, disk: impl Fn(&Broker, u64) -> Result<Disk, 
         if !broker.is_running() {
             broker.start_again();
         }
-        wait_until("acknowledgements after the disk has space", RECOVERY_TIMEOUT, || durable.acknowledged() > before);
+        wait_until("acknowledgements after the disk has space", RECOVERY_TIMEOUT, || {
+            durable.acknowledged_count() > before
+        });
         slowest = slowest.max(start.elapsed());
     }
     durable.wait_for_more(200, "after the last round");
@@ -79,23 +85,25 @@ fn run_full_disk_rounds(test: &str, disk: impl Fn(&Broker, u64) -> Result<Disk, 
     let mut history = History::default();
     for mut p in publishers {
         p.finish(broker.port());
-        history.sessions.insert(p.name().into(), (p.connects, p.session_losses));
-        let stream = Stream { qos: p.qos(), attempted: p.attempted, acked: p.acked.clone() };
+        history.resumes_and_session_losses.insert(p.name().into(), (p.connects, p.session_losses));
+        let stream =
+            PublisherHistory { qos: p.qos(), highest_sent_sequence: p.attempted, acked_sequences: p.acked.clone() };
         history.streams.insert(p.name().into(), stream);
     }
     for mut s in absent {
         s.drain(broker.port(), secs(3));
-        history.sessions.insert(s.name.clone(), (s.connects, s.session_losses));
+        history.resumes_and_session_losses.insert(s.name.clone(), (s.connects, s.session_losses));
         let delivery = |d: crate::support::persist::Delivered| Delivery {
             publisher: d.publisher.split('.').next().unwrap().into(),
-            seq: d.seq,
+            sequence_number: d.seq,
             qos: d.qos,
         };
         let delivered = s.delivered.into_iter().map(delivery).collect();
-        history.readers.insert(s.name, Reader { qos: s.qos, is_group: false, delivered });
+        history.readers.insert(s.name, SubscriberHistory { qos: s.qos, is_shared_group: false, deliveries: delivered });
     }
     let streams = std::mem::take(&mut history.streams);
-    let shorten_name = |(name, stream): (String, Stream)| (name.split('.').next().unwrap().to_owned(), stream);
+    let shorten_name =
+        |(name, stream): (String, PublisherHistory)| (name.split('.').next().unwrap().to_owned(), stream);
     history.streams = streams.into_iter().map(shorten_name).collect();
     println!("{test}: {rounds} rounds, longest pause of QoS 0 {worst_gap:?}, slowest recovery {slowest:?}");
     check_history(test, &history);
@@ -105,11 +113,11 @@ fn run_full_disk_rounds(test: &str, disk: impl Fn(&Broker, u64) -> Result<Disk, 
 /// arrives for a while.
 fn fill_until_acks_stop(disk: &Disk, durable: &DurablePublishers) {
     let start = Instant::now();
-    let (mut acked, mut last_progress) = (durable.acknowledged(), Instant::now());
+    let (mut acked, mut last_progress) = (durable.acknowledged_count(), Instant::now());
     while last_progress.elapsed() < ms(700) {
         assert!(start.elapsed() < secs(60), "acknowledgements go on without space: {acked}");
         disk.fill();
-        let now = durable.acknowledged();
+        let now = durable.acknowledged_count();
         if now != acked {
             (acked, last_progress) = (now, Instant::now());
         }
@@ -169,13 +177,13 @@ impl DurablePublishers {
         all
     }
 
-    fn acknowledged(&self) -> u64 {
+    fn acknowledged_count(&self) -> u64 {
         self.progress.iter().map(|m| m.acked.load(Ordering::SeqCst)).sum()
     }
 
     fn wait_for_more(&self, more: u64, when: &str) {
-        let target = self.acknowledged() + more;
-        wait_until(&format!("{more} acknowledgements {when}"), secs(30), || self.acknowledged() >= target);
+        let target = self.acknowledged_count() + more;
+        wait_until(&format!("{more} acknowledgements {when}"), secs(30), || self.acknowledged_count() >= target);
     }
 
     fn finish(mut self) -> Vec<Publisher> {
@@ -193,21 +201,26 @@ impl Drop for DurablePublishers {
 /// A QoS 0 publisher and its subscriber, both without persistent sessions.
 struct Qos0Traffic {
     stop: Arc<AtomicBool>,
-    count: Arc<AtomicU64>,
+    delivered_count: Arc<AtomicU64>,
     /// The longest time between two messages, in milliseconds.
-    longest_gap: Arc<AtomicU64>,
+    longest_gap_ms: Arc<AtomicU64>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Qos0Traffic {
     fn start(broker: &Broker) -> Self {
-        let live = Self { stop: Arc::default(), count: Arc::default(), longest_gap: Arc::default(), thread: None };
+        let live = Self {
+            stop: Arc::default(),
+            delivered_count: Arc::default(),
+            longest_gap_ms: Arc::default(),
+            thread: None,
+        };
         let (stop, count, longest_gap, port) =
-            (live.stop.clone(), live.count.clone(), live.longest_gap.clone(), broker.port());
+            (live.stop.clone(), live.delivered_count.clone(), live.longest_gap_ms.clone(), broker.port());
         let thread = std::thread::spawn(move || {
             while !stop.load(Ordering::SeqCst) {
                 if let Some((publisher, subscriber)) = connect_publisher_and_subscriber(port) {
-                    ping_pong(publisher, subscriber, &stop, &count, &longest_gap);
+                    relay_qos0_messages(publisher, subscriber, &stop, &count, &longest_gap);
                 }
                 std::thread::sleep(ms(20));
             }
@@ -215,16 +228,16 @@ impl Qos0Traffic {
         Self { thread: Some(thread), ..live }
     }
 
-    fn count(&self) -> u64 {
-        self.count.load(Ordering::SeqCst)
+    fn delivered_count(&self) -> u64 {
+        self.delivered_count.load(Ordering::SeqCst)
     }
 
     fn longest_gap(&self) -> Duration {
-        ms(self.longest_gap.load(Ordering::SeqCst))
+        ms(self.longest_gap_ms.load(Ordering::SeqCst))
     }
 
     fn reset_longest_gap(&self) {
-        self.longest_gap.store(0, Ordering::SeqCst);
+        self.longest_gap_ms.store(0, Ordering::SeqCst);
     }
 
     fn finish(mut self) {
@@ -244,7 +257,7 @@ fn connect_publisher_and_subscriber(port: u16) -> Option<(Client, Client)> {
 }
 
 /// Sends one message at a time and waits for it, until a connection ends.
-fn ping_pong(
+fn relay_qos0_messages(
     mut publisher: Client,
     mut subscriber: Client,
     stop: &AtomicBool,

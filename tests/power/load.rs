@@ -3,7 +3,9 @@
 //! Some subscribers stay offline for long, so that the store holds a backlog. Some messages are padded to produce large
 //! rows, and those of one publisher span several rows.
 
-use crate::checker::{Delivery, History, Reader, RetainedRead, Stream, Verdict, check};
+use crate::checker::{
+    Delivery, History, PublisherHistory, RetainedRead, SubscriberHistory, ViolationCounts, count_violations,
+};
 use crate::support::persist::{Progress, Publisher, Subscriber};
 use crate::support::{Connect, Packet, Random, Read, ms, secs};
 use std::collections::BTreeMap;
@@ -17,29 +19,29 @@ pub(crate) struct Load {
     port: u16,
     stop: Arc<AtomicBool>,
     publishers: Vec<JoinHandle<Publisher>>,
-    readers: Vec<JoinHandle<RecordingSubscriber>>,
-    progress: Vec<Arc<Progress>>,
-    retained: Vec<(String, Arc<Progress>)>,
+    subscriber_threads: Vec<JoinHandle<RecordingSubscriber>>,
+    publisher_progress: Vec<Arc<Progress>>,
+    retained_publisher_progress: Vec<(String, Arc<Progress>)>,
     history: History,
 }
 
 /// A subscriber and the messages that it has received.
 struct RecordingSubscriber {
     subscriber: Subscriber,
-    delivered: Vec<Delivery>,
+    deliveries: Vec<Delivery>,
     /// For each connection, the number of messages delivered before it. Used to explain duplicates.
-    connections: Vec<usize>,
+    deliveries_before_connection: Vec<usize>,
 }
 
 impl RecordingSubscriber {
     /// Stores the delivered messages with short names, to save memory.
-    fn collect(&mut self) {
+    fn collect_deliveries(&mut self) {
         let shorten = |d: crate::support::persist::Delivered| {
-            let publisher = short_name(&d.publisher).to_owned();
-            Delivery { publisher, seq: d.seq, qos: d.qos }
+            let publisher = unpadded_publisher_name(&d.publisher).to_owned();
+            Delivery { publisher, sequence_number: d.seq, qos: d.qos }
         };
-        self.connections.push(self.delivered.len());
-        self.delivered.extend(std::mem::take(&mut self.subscriber.delivered).into_iter().map(shorten));
+        self.deliveries_before_connection.push(self.deliveries.len());
+        self.deliveries.extend(std::mem::take(&mut self.subscriber.delivered).into_iter().map(shorten));
     }
 
     /// Prints the connections and positions at which a QoS 2 message arrived twice.
@@ -47,19 +49,25 @@ impl RecordingSubscriber {
         let mut seen = BTreeMap::new();
         let name = &self.subscriber.name;
         let place = |at: usize| {
-            let connection = self.connections.partition_point(|&start| start <= at);
-            format!("{} on connection {connection}", at - self.connections[connection - 1])
+            let connection = self.deliveries_before_connection.partition_point(|&start| start <= at);
+            format!("{} on connection {connection}", at - self.deliveries_before_connection[connection - 1])
         };
-        for (at, d) in self.delivered.iter().enumerate().filter(|(_, d)| d.qos == 2) {
-            if let Some(before) = seen.insert((&d.publisher, d.seq), at) {
-                println!("  {test}: {name}: {}:{} is message {}, and {}", d.publisher, d.seq, place(before), place(at));
+        for (at, d) in self.deliveries.iter().enumerate().filter(|(_, d)| d.qos == 2) {
+            if let Some(before) = seen.insert((&d.publisher, d.sequence_number), at) {
+                println!(
+                    "  {test}: {name}: {}:{} is message {}, and {}",
+                    d.publisher,
+                    d.sequence_number,
+                    place(before),
+                    place(at)
+                );
             }
         }
     }
 }
 
 /// A publisher's name without the padding that makes its payload larger.
-fn short_name(name: &str) -> &str {
+fn unpadded_publisher_name(name: &str) -> &str {
     name.split('.').next().unwrap_or(name)
 }
 
@@ -71,9 +79,9 @@ impl Load {
             port,
             stop,
             publishers: Vec::new(),
-            readers: Vec::new(),
-            progress: Vec::new(),
-            retained: Vec::new(),
+            subscriber_threads: Vec::new(),
+            publisher_progress: Vec::new(),
+            retained_publisher_progress: Vec::new(),
             history: History::default(),
         };
         for (max_offline_ms, mut subscriber) in create_subscribers() {
@@ -91,22 +99,23 @@ impl Load {
 
     fn spawn_subscriber(&mut self, max_offline_ms: u64, subscriber: Subscriber, mut random: Random) {
         let (stop, port) = (self.stop.clone(), self.port);
-        let mut reader = RecordingSubscriber { subscriber, delivered: Vec::new(), connections: Vec::new() };
-        self.readers.push(std::thread::spawn(move || {
+        let mut reader =
+            RecordingSubscriber { subscriber, deliveries: Vec::new(), deliveries_before_connection: Vec::new() };
+        self.subscriber_threads.push(std::thread::spawn(move || {
             while !stop.load(Ordering::SeqCst) {
                 sleep_unless_stopped(&stop, random.below(max_offline_ms));
                 let until = Instant::now() + ms(50 + random.below(1500));
                 reader.subscriber.run(port, &|_| Instant::now() > until || stop.load(Ordering::SeqCst));
-                reader.collect();
+                reader.collect_deliveries();
             }
             reader
         }));
     }
 
     fn spawn_publisher(&mut self, mut publisher: Publisher, mut random: Random) {
-        self.progress.push(publisher.progress.clone());
+        self.publisher_progress.push(publisher.progress.clone());
         if publisher.retain {
-            self.retained.push((publisher.name().to_owned(), publisher.progress.clone()));
+            self.retained_publisher_progress.push((publisher.name().to_owned(), publisher.progress.clone()));
         }
         let (stop, port) = (self.stop.clone(), self.port);
         self.publishers.push(std::thread::spawn(move || {
@@ -120,13 +129,13 @@ impl Load {
     }
 
     /// Returns the total number of acknowledged messages.
-    pub(crate) fn acknowledged(&self) -> u64 {
-        self.progress.iter().map(|m| m.acked.load(Ordering::SeqCst)).sum()
+    pub(crate) fn acknowledged_count(&self) -> u64 {
+        self.publisher_progress.iter().map(|m| m.acked.load(Ordering::SeqCst)).sum()
     }
 
     /// Reads the retained messages with a new subscriber, just after a restart.
-    pub(crate) fn read_retained(&mut self) {
-        for (name, progress) in &self.retained {
+    pub(crate) fn record_retained_reads(&mut self) {
+        for (name, progress) in &self.retained_publisher_progress {
             let acked_before = progress.acked.load(Ordering::SeqCst);
             let mut client = Connect::v311("retained-reader").try_open(self.port, secs(10)).expect("the broker is up");
             client.subscribe(&publisher_topic(name), 0);
@@ -140,8 +149,13 @@ impl Load {
                 }
             };
             let attempted_after = progress.attempted.load(Ordering::SeqCst);
-            let publisher = short_name(name).to_owned();
-            self.history.retained.push(RetainedRead { publisher, value, acked_before, attempted_after });
+            let publisher = unpadded_publisher_name(name).to_owned();
+            self.history.retained_reads.push(RetainedRead {
+                publisher,
+                retained_sequence: value,
+                highest_acked_before: acked_before,
+                highest_sent_after: attempted_after,
+            });
             client.fin();
         }
     }
@@ -153,28 +167,31 @@ impl Load {
         for thread in std::mem::take(&mut self.publishers) {
             let mut p = thread.join().unwrap();
             p.finish(port);
-            let name = short_name(p.name()).to_owned();
+            let name = unpadded_publisher_name(p.name()).to_owned();
             assert_eq!(p.refused, 0, "{name} was refused");
-            self.history.sessions.insert(name.clone(), (p.connects, p.session_losses));
-            let stream = Stream { qos: p.qos(), attempted: p.attempted, acked: p.acked.clone() };
+            self.history.resumes_and_session_losses.insert(name.clone(), (p.connects, p.session_losses));
+            let stream =
+                PublisherHistory { qos: p.qos(), highest_sent_sequence: p.attempted, acked_sequences: p.acked.clone() };
             self.history.streams.insert(name, stream);
         }
-        self.read_retained();
+        self.record_retained_reads();
         let drain = |thread: JoinHandle<RecordingSubscriber>| {
             std::thread::spawn(move || {
                 let mut reader = thread.join().unwrap();
                 reader.subscriber.drain(port, secs(3));
-                reader.collect();
+                reader.collect_deliveries();
                 reader
             })
         };
-        let draining: Vec<_> = std::mem::take(&mut self.readers).into_iter().map(drain).collect();
+        let draining: Vec<_> = std::mem::take(&mut self.subscriber_threads).into_iter().map(drain).collect();
         for thread in draining {
             let reader = thread.join().unwrap();
             reader.explain_duplicates(test);
-            let RecordingSubscriber { subscriber: s, delivered, .. } = reader;
-            self.history.sessions.insert(s.name.clone(), (s.connects, s.session_losses));
-            self.history.readers.insert(s.name, Reader { qos: s.qos, is_group: false, delivered });
+            let RecordingSubscriber { subscriber: s, deliveries: delivered, .. } = reader;
+            self.history.resumes_and_session_losses.insert(s.name.clone(), (s.connects, s.session_losses));
+            self.history
+                .readers
+                .insert(s.name, SubscriberHistory { qos: s.qos, is_shared_group: false, deliveries: delivered });
         }
         let history = std::mem::take(&mut self.history);
         check_history(test, &history);
@@ -190,12 +207,12 @@ impl Drop for Load {
 
 /// Prints the statistics of a run. Panics if there is a violation.
 pub(crate) fn check_history(test: &str, history: &History) {
-    let acked: usize = history.streams.values().map(|s| s.acked.len()).sum();
-    let delivered: usize = history.readers.values().map(|r| r.delivered.len()).sum();
-    let connects: u64 = history.sessions.values().map(|s| s.0).sum();
-    let verdict = check(history, &mut |line| println!("  {test}: {line}"));
+    let acked: usize = history.streams.values().map(|s| s.acked_sequences.len()).sum();
+    let delivered: usize = history.readers.values().map(|r| r.deliveries.len()).sum();
+    let connects: u64 = history.resumes_and_session_losses.values().map(|s| s.0).sum();
+    let verdict = count_violations(history, &mut |line| println!("  {test}: {line}"));
     println!("{test}: acknowledged {acked}, delivered {delivered}, connects {connects}; {verdict:?}");
-    assert_eq!(verdict, Verdict::default(), "{test}");
+    assert_eq!(verdict, ViolationCounts::default(), "{test}");
     assert!(acked > 100 && delivered > 100, "{test}: too little load to say anything");
 }
 
@@ -207,7 +224,7 @@ fn sleep_unless_stopped(stop: &AtomicBool, millis: u64) {
 }
 
 fn publisher_topic(name: &str) -> String {
-    format!("p/{}", short_name(name))
+    format!("p/{}", unpadded_publisher_name(name))
 }
 
 fn sequence_number(text: &str) -> u64 {

@@ -6,30 +6,30 @@ use crate::support::service::{MemoryLimit, peak_mib, wait_until_idle};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, Will, prop, secs, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
-const LIMIT_MIB: u64 = 160;
-const SETTINGS: &[&str] = &["store.shards=1", "store.segment_size=64MiB"];
+const MEMORY_LIMIT_MIB: u64 = 160;
+const BROKER_SETTINGS: &[&str] = &["store.shards=1", "store.segment_size=64MiB"];
 
 #[test]
 fn a_queue_larger_than_memory_is_recovered() {
-    const MESSAGES: usize = 20_000;
-    let limit = MemoryLimit::new("queue", LIMIT_MIB);
-    let mut broker = limit.start(SETTINGS);
+    const MESSAGE_COUNT: usize = 20_000;
+    let limit = MemoryLimit::new("queue", MEMORY_LIMIT_MIB);
+    let mut broker = limit.start(BROKER_SETTINGS);
     let reader = offline_subscriber(&broker, "reader", "t");
     let message = |number: usize| Publish::new("t", format!("{number:9000}"));
-    assert_eq!(publish_all(&mut broker.v5("p"), (0..MESSAGES).map(message)), 0);
+    assert_eq!(publish_all(&mut broker.v5("p"), (0..MESSAGE_COUNT).map(message)), 0);
     let running = peak_mib(&broker);
     broker.crash();
     let started = peak_mib(&broker);
     let mut client = reader.open(&broker);
-    (0..MESSAGES).for_each(|number| assert!(client.expect_publish().payload == message(number).payload));
+    (0..MESSAGE_COUNT).for_each(|number| assert!(client.expect_publish().payload == message(number).payload));
     println!("a queue of 180 MB: {running} MiB to fill it, {started} to start, {} to read it", peak_mib(&broker));
-    assert!(started < LIMIT_MIB * 4 / 5, "a start is above the high watermark: {started} MiB");
+    assert!(started < MEMORY_LIMIT_MIB * 4 / 5, "a start is above the high watermark: {started} MiB");
 }
 
 #[test]
 fn retained_topics_up_to_the_limit_are_recovered_and_can_be_deleted() {
-    let limit = MemoryLimit::new("retained", LIMIT_MIB);
-    let mut broker = limit.start(SETTINGS);
+    let limit = MemoryLimit::new("retained", MEMORY_LIMIT_MIB);
+    let mut broker = limit.start(BROKER_SETTINGS);
     let topics = |first: usize, count: usize, payload: &'static [u8]| {
         (first..first + count).map(move |number| Publish::new(&format!("t/{number}"), payload).retain())
     };
@@ -53,27 +53,27 @@ fn retained_topics_up_to_the_limit_are_recovered_and_can_be_deleted() {
 /// Models a firmware image. The journal holds one copy for each device, and recovery reads them all.
 #[test]
 fn a_retained_message_in_many_queues_is_recovered() {
-    const DEVICES: usize = 40;
-    const BYTES: usize = 5 << 20;
-    let limit = MemoryLimit::new("image", LIMIT_MIB);
-    let mut broker = limit.start(SETTINGS);
-    broker.v5("p").retain("image", vec![7; BYTES], 1);
+    const DEVICE_COUNT: usize = 40;
+    const IMAGE_BYTES: usize = 5 << 20;
+    let limit = MemoryLimit::new("image", MEMORY_LIMIT_MIB);
+    let mut broker = limit.start(BROKER_SETTINGS);
+    broker.v5("p").retain("image", vec![7; IMAGE_BYTES], 1);
     let device = |number: usize| Connect::v5(&format!("device-{number}")).persistent().manual();
-    let mut devices: Vec<Client> = (0..DEVICES).map(|number| device(number).open(&broker)).collect();
+    let mut devices: Vec<Client> = (0..DEVICE_COUNT).map(|number| device(number).open(&broker)).collect();
     for client in &mut devices {
         client.send_subscribe(&[("image", 1)], &[]);
     }
     for client in &mut devices {
         client.recv();
-        assert_eq!(client.expect_publish().payload.len(), BYTES);
+        assert_eq!(client.expect_publish().payload.len(), IMAGE_BYTES);
     }
     broker.crash();
-    for number in 0..DEVICES {
-        assert!(device(number).open(&broker).expect_publish().payload == [7; BYTES]);
+    for number in 0..DEVICE_COUNT {
+        assert!(device(number).open(&broker).expect_publish().payload == [7; IMAGE_BYTES]);
     }
     broker.terminate();
     let tables = broker.data().join("sled/db").metadata().unwrap().len();
-    assert!(tables < (DEVICES * BYTES / 4) as u64, "the tables have {} MiB", tables >> 20);
+    assert!(tables < (DEVICE_COUNT * IMAGE_BYTES / 4) as u64, "the tables have {} MiB", tables >> 20);
 }
 
 /// Asserts that the final checkpoint of a clean stop, and the next start, both fit in the memory limit.
@@ -85,8 +85,8 @@ fn assert_survives_restart(mut broker: Broker) {
 
 #[test]
 fn a_burst_to_many_sessions_stays_within_the_memory_limit() {
-    let limit = MemoryLimit::new("broadcast", LIMIT_MIB);
-    let broker = limit.start(SETTINGS);
+    let limit = MemoryLimit::new("broadcast", MEMORY_LIMIT_MIB);
+    let broker = limit.start(BROKER_SETTINGS);
     offline_subscribers(&broker, 3_000, |_| "all".to_owned());
     for (count, bytes) in [(60, 950), (500, 10)] {
         assert_eq!(publish_all(&mut broker.v5("p"), (0..count).map(|_| Publish::new("all", vec![7; bytes]))), 0);
@@ -96,8 +96,8 @@ fn a_burst_to_many_sessions_stays_within_the_memory_limit() {
 
 #[test]
 fn a_queue_larger_than_memory_can_be_deleted() {
-    let limit = MemoryLimit::new("ended", LIMIT_MIB);
-    let mut broker = limit.start(SETTINGS);
+    let limit = MemoryLimit::new("ended", MEMORY_LIMIT_MIB);
+    let mut broker = limit.start(BROKER_SETTINGS);
     let long = offline_subscriber(&broker, "long", "t/#");
     offline_subscriber(&broker, "other", "t/both");
     let pair = |_| [Publish::new("t/own", [7; 9_000]), Publish::new("t/both", [7; 1_100])];
@@ -109,8 +109,8 @@ fn a_queue_larger_than_memory_can_be_deleted() {
 
 #[test]
 fn growing_retained_values_are_refused_before_memory_runs_out() {
-    let limit = MemoryLimit::new("growing", LIMIT_MIB);
-    let broker = limit.start(SETTINGS);
+    let limit = MemoryLimit::new("growing", MEMORY_LIMIT_MIB);
+    let broker = limit.start(BROKER_SETTINGS);
     let fill = |bytes: usize| {
         let value = |number| Publish::new(&format!("t/{number}"), vec![7; bytes]).retain();
         publish_all(&mut broker.v5("p"), (0..110_000).map(value))
@@ -146,8 +146,8 @@ fn filters_wills_and_aliases_are_refused_before_memory_runs_out() {
         })
     };
     for is_refused in [&filters as &dyn Fn(&Broker) -> bool, &wills, &aliases] {
-        let limit = MemoryLimit::new("lasting", LIMIT_MIB);
-        let broker = limit.start(SETTINGS);
+        let limit = MemoryLimit::new("lasting", MEMORY_LIMIT_MIB);
+        let broker = limit.start(BROKER_SETTINGS);
         assert!(is_refused(&broker));
         assert_survives_restart(broker);
     }
@@ -155,8 +155,8 @@ fn filters_wills_and_aliases_are_refused_before_memory_runs_out() {
 
 #[test]
 fn large_messages_leave_room_for_their_reader() {
-    let limit = MemoryLimit::new("large", LIMIT_MIB);
-    let broker = limit.start(SETTINGS);
+    let limit = MemoryLimit::new("large", MEMORY_LIMIT_MIB);
+    let broker = limit.start(BROKER_SETTINGS);
     let reader = offline_subscriber(&broker, "reader", "t");
     assert_eq!(publish_all(&mut broker.v5("p"), (0..250).map(|_| Publish::new("t", vec![7; 1_000_000]))), 0);
     wait_until("the reader is accepted", secs(20), || reader.open_any(&broker).1 == 0);
@@ -165,7 +165,7 @@ fn large_messages_leave_room_for_their_reader() {
 
 #[test]
 fn a_full_memory_store_refuses_messages_and_new_sessions_but_resumes_existing_ones() {
-    let limit = MemoryLimit::new("in-memory", LIMIT_MIB);
+    let limit = MemoryLimit::new("in-memory", MEMORY_LIMIT_MIB);
     let broker = limit.start(&["store.durability=memory"]);
     let reader = offline_subscriber(&broker, "reader", "t");
     let mut publisher = broker.v5("p");
@@ -176,7 +176,7 @@ fn a_full_memory_store_refuses_messages_and_new_sessions_but_resumes_existing_on
 
 #[test]
 fn a_memory_store_limits_retained_values_and_queued_qos_0_at_the_watermark() {
-    let limit = MemoryLimit::new("no-disk", LIMIT_MIB);
+    let limit = MemoryLimit::new("no-disk", MEMORY_LIMIT_MIB);
     let broker = limit.start(&["store.durability=memory", "session.queue_qos0=true"]);
     offline_subscriber(&broker, "reader", "t");
     let mut publisher = broker.v5("p");
@@ -191,15 +191,15 @@ fn a_memory_store_limits_retained_values_and_queued_qos_0_at_the_watermark() {
 /// In the database, each session's new entry is adjacent to its large entries.
 #[test]
 fn a_small_message_for_sessions_with_long_queues_needs_little_memory() {
-    const SESSIONS: usize = 1_500;
-    let limit = MemoryLimit::new("beside", LIMIT_MIB);
-    let mut broker = limit.start(SETTINGS);
-    for number in 0..SESSIONS {
+    const SESSION_COUNT: usize = 1_500;
+    let limit = MemoryLimit::new("beside", MEMORY_LIMIT_MIB);
+    let mut broker = limit.start(BROKER_SETTINGS);
+    for number in 0..SESSION_COUNT {
         let mut client = Connect::v5(&format!("device-{number}")).persistent().open(&broker);
         client.subscribe_many(&[(&format!("to/{number}"), 1), ("all", 1)], &[]);
         client.disconnect();
     }
-    let own = (0..24 * SESSIONS).map(|number| Publish::new(&format!("to/{}", number / 24), [7; 5_500]));
+    let own = (0..24 * SESSION_COUNT).map(|number| Publish::new(&format!("to/{}", number / 24), [7; 5_500]));
     assert_eq!(publish_all(&mut broker.v5("p"), own), 0);
     broker.restart();
     assert_eq!(broker.v5("p").publish("all", "on", 1), 0);

@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The maximum ratio of the worst PUBACK latency during a disturbance to the worst latency without it.
-const MAX_SLOWDOWN: u32 = 3;
+const MAX_SLOWDOWN_FACTOR: u32 = 3;
 /// The lower bound for the baseline latency, because any busy thread can delay another by a time slice.
-const TIME_SLICE: Duration = ms(4);
+const SCHEDULER_TIME_SLICE: Duration = ms(4);
 /// The number of rounds. The tests compare medians, to tolerate outliers.
-const ROUNDS: usize = 5;
+const MEASUREMENT_ROUNDS: usize = 5;
 
 /// Starts a broker with a queue for each reader that is on disk and not cached.
 fn start_with_uncached_queues(readers: usize, messages: usize) -> (Broker, BadReads, Vec<Connect>) {
@@ -148,7 +148,7 @@ fn shutdown_fits_dockers_ten_second_timeout_although_the_disk_hangs() {
 }
 
 /// Publishes one message of a light, steady, durable load. Returns its PUBACK latency.
-fn measure_puback(publisher: &mut Client) -> Duration {
+fn measure_puback_latency(publisher: &mut Client) -> Duration {
     std::thread::sleep(ms(2));
     let start = Instant::now();
     assert_eq!(publisher.publish("steady", "x", 1), 0);
@@ -162,9 +162,9 @@ fn assert_latency_unaffected(disturbance: &str, rounds: Vec<(Duration, Duration)
     baseline.sort();
     disturbed.sort();
     println!("the worst PUBACK beside {disturbance}: {disturbed:.1?}; without: {baseline:.1?}");
-    let (baseline, disturbed) = (baseline[ROUNDS / 2], disturbed[ROUNDS / 2]);
+    let (baseline, disturbed) = (baseline[MEASUREMENT_ROUNDS / 2], disturbed[MEASUREMENT_ROUNDS / 2]);
     assert!(
-        disturbed <= MAX_SLOWDOWN * baseline.max(TIME_SLICE),
+        disturbed <= MAX_SLOWDOWN_FACTOR * baseline.max(SCHEDULER_TIME_SLICE),
         "beside {disturbance} {disturbed:?}, without {baseline:?}"
     );
 }
@@ -183,7 +183,7 @@ fn puback_latency_is_stable_during_a_checkpoint_of_100_000_sessions() {
         let start = thread_time(&broker, "checkpoint");
         let mut worked = start;
         while last_busy.is_none_or(|last: Instant| last.elapsed() < secs(1)) {
-            let took = measure_puback(&mut publisher);
+            let took = measure_puback_latency(&mut publisher);
             if std::mem::replace(&mut worked, thread_time(&broker, "checkpoint")) != worked {
                 last_busy = Some(Instant::now());
             }
@@ -194,7 +194,7 @@ fn puback_latency_is_stable_during_a_checkpoint_of_100_000_sessions() {
     };
     // A warm-up round aligns the following rounds with the end of a checkpoint.
     round();
-    let rounds: Vec<_> = (0..ROUNDS).map(|_| round()).collect();
+    let rounds: Vec<_> = (0..MEASUREMENT_ROUNDS).map(|_| round()).collect();
     assert!(rounds.iter().all(|(_, _, worked)| *worked > ms(50)), "some checkpoints had little to do: {rounds:?}");
     assert_latency_unaffected(
         "a checkpoint",
@@ -205,11 +205,13 @@ fn puback_latency_is_stable_during_a_checkpoint_of_100_000_sessions() {
 #[test]
 #[ignore = "measures latency: tests/long.sh spare_neighbours"]
 fn puback_latency_is_stable_while_others_read_from_a_slow_disk() {
-    let (broker, reads, readers) = start_with_uncached_queues(2 * ROUNDS, 2_000);
+    let (broker, reads, readers) = start_with_uncached_queues(2 * MEASUREMENT_ROUNDS, 2_000);
     let mut publisher = broker.v5("p");
     let mut worst = || {
         let start = Instant::now();
-        std::iter::from_fn(|| (start.elapsed() < secs(3)).then(|| measure_puback(&mut publisher))).max().unwrap()
+        std::iter::from_fn(|| (start.elapsed() < secs(3)).then(|| measure_puback_latency(&mut publisher)))
+            .max()
+            .unwrap()
     };
     let round = |readers: &[Connect]| {
         reads.repair();

@@ -23,13 +23,13 @@ fn is_acknowledged(broker: &Broker, publisher: &mut Client) -> bool {
 
 #[test]
 fn delivered_messages_do_not_fill_a_small_disk() {
-    const MEBIBYTES: usize = 128;
-    let (broker, _disk) = start_on_tmpfs(MEBIBYTES as u64, &[]);
+    const DISK_MIB: usize = 128;
+    let (broker, _disk) = start_on_tmpfs(DISK_MIB as u64, &[]);
     let mut reader = Connect::v5("reader").persistent().open(&broker);
     reader.subscribe("t", 1);
     let mut publisher = broker.v5("p");
     let payload = vec![5; 200_000];
-    for _ in 0..2 * MEBIBYTES * 1_000_000 / payload.len() {
+    for _ in 0..2 * DISK_MIB * 1_000_000 / payload.len() {
         assert_eq!(publisher.publish("t", &payload, 1), 0);
         reader.expect_publish();
     }

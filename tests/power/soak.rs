@@ -9,14 +9,14 @@ use crate::support::{Broker, Client, Connect, Publish, processor_time, secs};
 use std::ops::Range;
 use std::time::Instant;
 
-const TOPICS: usize = 2_000;
-const BACKLOG: usize = 3_000;
-const BRIDGED_MESSAGES: usize = 500;
+const RETAINED_TOPIC_COUNT: usize = 2_000;
+const BACKLOG_MESSAGE_COUNT: usize = 3_000;
+const BRIDGED_MESSAGE_COUNT: usize = 500;
 const ONE_TIME_CLIENTS: usize = 1_000;
 /// The number of single-use clients at the start, which exceeds the presence records that the memory watermark allows.
 const INITIAL_ONE_TIME_CLIENTS: usize = 33_000;
 
-const CONFIG: &str = r#"
+const BROKER_CONFIG: &str = r#"
 sys.presence = true
 limits.memory_high_watermark = "512MiB"
 session.queue_messages = 20_000
@@ -47,26 +47,27 @@ fn connect_one_time_clients(broker: &Broker, numbers: Range<usize>) {
 }
 
 /// Runs one cycle of the workload. Returns the number of published messages.
-fn run_cycle(broker: &Broker, at_hub: &mut Client, cycle: usize) -> usize {
+fn run_workload_cycle(broker: &Broker, at_hub: &mut Client, cycle: usize) -> usize {
     let (mut publisher, value) = (broker.v5("publisher"), |size: usize| cycle.to_be_bytes().repeat(size / 8));
-    let state = |number| Publish::new(&format!("state/{}", number * 733 % TOPICS), value(304)).retain().qos(1);
-    publish_all(&mut publisher, (0..2 * TOPICS).map(state));
+    let state =
+        |number| Publish::new(&format!("state/{}", number * 733 % RETAINED_TOPIC_COUNT), value(304)).retain().qos(1);
+    publish_all(&mut publisher, (0..2 * RETAINED_TOPIC_COUNT).map(state));
 
-    publish_all(&mut publisher, (0..BACKLOG).map(|_| Publish::new("backlog", value(10_000)).qos(1)));
+    publish_all(&mut publisher, (0..BACKLOG_MESSAGE_COUNT).map(|_| Publish::new("backlog", value(10_000)).qos(1)));
     connect_one_time_clients(
         broker,
         INITIAL_ONE_TIME_CLIENTS + cycle * ONE_TIME_CLIENTS..INITIAL_ONE_TIME_CLIENTS + (cycle + 1) * ONE_TIME_CLIENTS,
     );
     let mut reader = Connect::v5("reader").persistent().open(broker);
-    (0..BACKLOG).for_each(|_| drop(reader.expect_payload(value(10_000))));
+    (0..BACKLOG_MESSAGE_COUNT).for_each(|_| drop(reader.expect_payload(value(10_000))));
     // SUBACK makes the acknowledgements before it durable.
     reader.subscribe("backlog", 1);
     reader.disconnect();
 
-    publish_all(&mut publisher, (0..BRIDGED_MESSAGES).map(|_| Publish::new("up/reading", value(200)).qos(1)));
+    publish_all(&mut publisher, (0..BRIDGED_MESSAGE_COUNT).map(|_| Publish::new("up/reading", value(200)).qos(1)));
     // After a kill the bridge may repeat messages of the previous cycle.
-    (0..BRIDGED_MESSAGES).for_each(|_| while at_hub.expect_publish().payload != value(200) {});
-    2 * TOPICS + BACKLOG + BRIDGED_MESSAGES
+    (0..BRIDGED_MESSAGE_COUNT).for_each(|_| while at_hub.expect_publish().payload != value(200) {});
+    2 * RETAINED_TOPIC_COUNT + BACKLOG_MESSAGE_COUNT + BRIDGED_MESSAGE_COUNT
 }
 
 /// The means of the second and of the last quarter of the samples. The first quarter is the warm-up.
@@ -95,7 +96,7 @@ fn nothing_trends_upward() {
     let hub = Broker::start();
     let mut at_hub = Connect::v5("hub-reader").keep_alive(0).open(&hub);
     at_hub.subscribe("up/#", 1);
-    let mut broker = Broker::configured(&CONFIG.replace("{hub}", &hub.port().to_string()), &[]);
+    let mut broker = Broker::configured(&BROKER_CONFIG.replace("{hub}", &hub.port().to_string()), &[]);
     offline_subscriber(&broker, "abandoned", "state/#");
     offline_subscriber(&broker, "reader", "backlog");
     connect_one_time_clients(&broker, 0..INITIAL_ONE_TIME_CLIENTS);
@@ -106,7 +107,7 @@ fn nothing_trends_upward() {
         let end = Instant::now() + half;
         while Instant::now() < end {
             let before = broker.written_bytes();
-            let messages = run_cycle(&broker, &mut at_hub, cycle);
+            let messages = run_workload_cycle(&broker, &mut at_hub, cycle);
             written.push((broker.written_bytes() - before) / messages as u64);
             disk.push(broker.disk_mib());
             memory.push(broker.resident_kib() >> 10);

@@ -9,7 +9,7 @@ use std::time::Instant;
 fn repeated_kills_during_startup_lose_nothing() {
     let test = "startup killed";
     let mut random = seeded_random(test);
-    // A long journal, which takes time to read, with frequent checkpoints.
+    // These settings give frequent checkpoints and a long journal, which takes time to read.
     let mut broker = Broker::with(&["store.segment_size=1MiB", "store.checkpoint_interval=50ms", "store.shards=8"]);
     let mut load = Load::start(broker.port(), &mut random);
     std::thread::sleep(ms(1000));
@@ -28,10 +28,10 @@ fn repeated_kills_during_startup_lose_nothing() {
         broker.start_again();
         typical = (typical * 3 + start.elapsed()) / 4;
         opened += 1;
-        load.read_retained();
-        let before = load.acknowledged();
+        load.record_retained_reads();
+        let before = load.acknowledged_count();
         wait_until("acknowledgements go on after the start", crate::support::WAIT_TIMEOUT, || {
-            load.acknowledged() > before + 50
+            load.acknowledged_count() > before + 50
         });
     }
     println!("{test}: {kills} kills during a start, {opened} whole starts, the typical one took {typical:?}");

@@ -13,7 +13,7 @@ fn expect_retained(broker: &Broker, topic: &str, payload: &str) {
 fn an_unsynced_retained_message_survives_a_kill() {
     let mut broker = Broker::start();
     broker.v5("p").retain("t", "value", 0);
-    // A subscription would cause a sync, and the admin API does not.
+    // Check through the admin API, because a subscription would cause a sync.
     wait_until("the message is visible", secs(10), || {
         broker.ctl_command(&["retained", "show", "t"]).output().unwrap().status.success()
     });

@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::process::Command;
 use support::{Broker, Connect, Packet, Read, secs, wait_until};
 
-const RELEASES: [&str; 2] = ["05fe04b", "5e8adba"];
+const RELEASE_COMMITS: [&str; 2] = ["05fe04b", "5e8adba"];
 
 fn release_file(release: &str, ending: &str) -> String {
     format!("tests/released/{release}.{ending}")
@@ -23,12 +23,12 @@ fn queued_message(n: usize) -> (String, String) {
 
 #[test]
 fn data_directories_of_all_releases_can_be_opened() {
-    RELEASES.into_iter().for_each(|release| check_content(&start_on_release_data(release)));
+    RELEASE_COMMITS.into_iter().for_each(|release| check_stored_data(&start_on_release_data(release)));
 }
 
 #[test]
 fn data_directories_of_all_releases_can_be_backed_up_and_restored() {
-    for release in RELEASES {
+    for release in RELEASE_COMMITS {
         let mut broker = start_on_release_data(release);
         let file = broker.scratch().join("backup");
         wait_until("the admin API is open", secs(10), || broker.data().join("admin.sock").exists());
@@ -37,7 +37,7 @@ fn data_directories_of_all_releases_can_be_backed_up_and_restored() {
         let mut restored = Broker::prepare(&["session.expiry_v3=unlimited"]);
         run_nightjar(&["store", "restore", file.to_str().unwrap(), "--data", restored.data().to_str().unwrap()]);
         restored.start_again();
-        check_content(&restored);
+        check_stored_data(&restored);
     }
 }
 
@@ -53,7 +53,7 @@ fn start_on_release_data(release: &str) -> Broker {
     broker
 }
 
-fn check_content(broker: &Broker) {
+fn check_stored_data(broker: &Broker) {
     let mut session = Connect::v311("old").clean(false).open(broker);
     assert!(session.session_present);
     let mut received = [Vec::new(), Vec::new()];
@@ -114,8 +114,10 @@ fn interfaces_of_all_releases_still_exist() {
         });
         help.split(|c: char| !(c.is_ascii_alphanumeric() || c == '-')).any(|word| word == last)
     };
-    let names: String =
-        RELEASES.into_iter().map(|release| std::fs::read_to_string(release_file(release, "txt")).unwrap()).collect();
+    let names: String = RELEASE_COMMITS
+        .into_iter()
+        .map(|release| std::fs::read_to_string(release_file(release, "txt")).unwrap())
+        .collect();
     let (mut missing_items, mut seen) = (Vec::new(), 0);
     for line in names.lines().filter(|line| !line.starts_with('#')) {
         let (kind, name) = line.split_once(' ').unwrap();

@@ -1,7 +1,7 @@
 //! A proxy for PostgreSQL that interferes with the COMMIT of a batch.
 
 use crate::support::wait_until;
-use crate::{TIMEOUT, servers};
+use crate::{CONDITION_TIMEOUT, servers};
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -10,7 +10,7 @@ use std::thread;
 
 /// What happens to the next COMMIT that follows a COPY.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum CommitFault {
     /// The server commits. The proxy discards its response and closes the connection.
     LoseResponse,
     /// Like `LoseResponse`, but the connection stays open.
@@ -20,25 +20,25 @@ pub(crate) enum Fault {
 }
 
 #[derive(Default)]
-struct State {
-    fault: Mutex<Option<Fault>>,
+struct ProxyState {
+    pending_fault: Mutex<Option<CommitFault>>,
     fault_triggered: AtomicBool,
 }
 
 pub(crate) struct CommitProxy {
     pub(crate) url: String,
-    state: Arc<State>,
+    state: Arc<ProxyState>,
 }
 
 impl CommitProxy {
-    pub(crate) fn to(port: u16) -> Self {
+    pub(crate) fn start_for_port(port: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let proxy = Self { url: servers::url(listener.local_addr().unwrap().port()), state: Arc::default() };
+        let proxy = Self { url: servers::postgres_url(listener.local_addr().unwrap().port()), state: Arc::default() };
         let state = Arc::clone(&proxy.state);
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let (server, state) = (TcpStream::connect(("127.0.0.1", port)).unwrap(), Arc::clone(&state));
-                thread::spawn(move || relay(&client, &server, &state));
+                thread::spawn(move || relay_connection(&client, &server, &state));
             }
         });
         proxy
@@ -46,25 +46,25 @@ impl CommitProxy {
 
     /// Runs `publish`, and waits until the fault has happened once.
     #[track_caller]
-    pub(crate) fn inject(&self, fault: Fault, publish: impl FnOnce()) {
-        *self.state.fault.lock().unwrap() = Some(fault);
+    pub(crate) fn inject_fault(&self, fault: CommitFault, publish: impl FnOnce()) {
+        *self.state.pending_fault.lock().unwrap() = Some(fault);
         publish();
-        wait_until("the sink commits", TIMEOUT, || self.state.fault_triggered.swap(false, SeqCst));
+        wait_until("the sink commits", CONDITION_TIMEOUT, || self.state.fault_triggered.swap(false, SeqCst));
     }
 }
 
-fn relay(client: &TcpStream, server: &TcpStream, state: &State) {
+fn relay_connection(client: &TcpStream, server: &TcpStream, state: &ProxyState) {
     let applied = Mutex::new(None);
     thread::scope(|scope| {
         scope.spawn(|| {
-            // A response can arrive in several pieces. Signal only once, or the next `inject` would return early.
+            // A response can arrive in several pieces. Signal only once, or the next `inject_fault` would return early.
             let mut is_first = true;
             forward_chunks(server, client, |_| {
                 let Some(fault) = *applied.lock().unwrap() else { return true };
-                if fault != Fault::WithholdCommit && std::mem::take(&mut is_first) {
+                if fault != CommitFault::WithholdCommit && std::mem::take(&mut is_first) {
                     state.fault_triggered.store(true, SeqCst);
                 }
-                if fault == Fault::LoseResponse {
+                if fault == CommitFault::LoseResponse {
                     let _ = client.shutdown(Shutdown::Both);
                 }
                 false
@@ -77,10 +77,10 @@ fn relay(client: &TcpStream, server: &TcpStream, state: &State) {
             has_copied |= contains(b"PGCOPY");
             let mut applied = applied.lock().unwrap();
             if has_copied && applied.is_none() && contains(b"commit\0") {
-                *applied = state.fault.lock().unwrap().take();
-                state.fault_triggered.fetch_or(*applied == Some(Fault::WithholdCommit), SeqCst);
+                *applied = state.pending_fault.lock().unwrap().take();
+                state.fault_triggered.fetch_or(*applied == Some(CommitFault::WithholdCommit), SeqCst);
             }
-            *applied != Some(Fault::WithholdCommit)
+            *applied != Some(CommitFault::WithholdCommit)
         });
         let _ = server.shutdown(Shutdown::Both);
     });

@@ -1,6 +1,6 @@
 //! A scripted HTTP endpoint with persistent connections.
 
-use crate::TIMEOUT;
+use crate::CONDITION_TIMEOUT;
 use crate::support::wait_until;
 use serde_json::Value;
 use std::collections::HashMap;
@@ -15,19 +15,19 @@ pub(crate) const NO_RESPONSE: u16 = 0;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
-    pub(crate) target: String,
+    pub(crate) request_target: String,
     /// The headers, keyed by lower-case name.
     pub(crate) headers: HashMap<String, String>,
     pub(crate) body: Vec<u8>,
-    pub(crate) at: Instant,
+    pub(crate) received_at: Instant,
     /// The index of the connection on which the request arrived.
-    pub(crate) connection: usize,
+    pub(crate) connection_index: usize,
     /// The status of the response.
-    pub(crate) status: u16,
+    pub(crate) response_status: u16,
 }
 
 impl Request {
-    pub(crate) fn text(&self) -> &str {
+    pub(crate) fn body_text(&self) -> &str {
         str::from_utf8(&self.body).unwrap()
     }
 
@@ -39,30 +39,32 @@ impl Request {
         }
     }
 
-    pub(crate) fn numbers(&self) -> Vec<u64> {
+    pub(crate) fn payload_numbers(&self) -> Vec<u64> {
         self.messages().iter().map(|message| message["payload"].as_u64().unwrap()).collect()
     }
 }
 
 /// Returns the status, and either additional header lines or a JSON object as the body.
-type Script = Box<dyn FnMut(&Request) -> (u16, String) + Send>;
+type ResponseScript = Box<dyn FnMut(&Request) -> (u16, String) + Send>;
 
-struct State {
-    script: Script,
+struct EndpointState {
+    script: ResponseScript,
     requests: Vec<Request>,
 }
 
 pub(crate) struct Endpoint {
     pub(crate) url: String,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<EndpointState>>,
 }
 
 impl Endpoint {
     /// Starts an endpoint that responds with `status`.
     pub(crate) fn start(status: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let state =
-            Arc::new(Mutex::new(State { script: Box::new(move |_| (status, String::new())), requests: Vec::new() }));
+        let state = Arc::new(Mutex::new(EndpointState {
+            script: Box::new(move |_| (status, String::new())),
+            requests: Vec::new(),
+        }));
         let endpoint =
             Self { url: format!("http://{}/hook", listener.local_addr().unwrap()), state: Arc::clone(&state) };
         thread::spawn(move || {
@@ -70,19 +72,19 @@ impl Endpoint {
                 let state = Arc::clone(&state);
                 thread::spawn(move || {
                     let mut socket = BufReader::new(socket);
-                    while serve(&mut socket, connection, &state).is_some() {}
+                    while serve_one_request(&mut socket, connection, &state).is_some() {}
                 });
             }
         });
         endpoint
     }
 
-    pub(crate) fn script(&self, script: impl FnMut(&Request) -> (u16, String) + Send + 'static) {
+    pub(crate) fn set_response_script(&self, script: impl FnMut(&Request) -> (u16, String) + Send + 'static) {
         self.state.lock().unwrap().script = Box::new(script);
     }
 
-    pub(crate) fn respond(&self, status: u16) {
-        self.script(move |_| (status, String::new()));
+    pub(crate) fn set_response_status(&self, status: u16) {
+        self.set_response_script(move |_| (status, String::new()));
     }
 
     pub(crate) fn requests(&self) -> Vec<Request> {
@@ -91,21 +93,21 @@ impl Endpoint {
 
     #[track_caller]
     pub(crate) fn wait_for_requests(&self, count: usize) -> Vec<Request> {
-        wait_until("requests arrive", TIMEOUT, || self.state.lock().unwrap().requests.len() >= count);
+        wait_until("requests arrive", CONDITION_TIMEOUT, || self.state.lock().unwrap().requests.len() >= count);
         self.requests()
     }
 
-    pub(crate) fn accepted(&self) -> Vec<Request> {
-        self.requests().into_iter().filter(|request| request.status == 200).collect()
+    pub(crate) fn accepted_requests(&self) -> Vec<Request> {
+        self.requests().into_iter().filter(|request| request.response_status == 200).collect()
     }
 
     /// The payloads of the accepted messages.
-    pub(crate) fn numbers(&self) -> Vec<u64> {
-        self.accepted().iter().flat_map(Request::numbers).collect()
+    pub(crate) fn accepted_payload_numbers(&self) -> Vec<u64> {
+        self.accepted_requests().iter().flat_map(Request::payload_numbers).collect()
     }
 }
 
-fn serve(socket: &mut BufReader<TcpStream>, connection: usize, state: &Mutex<State>) -> Option<()> {
+fn serve_one_request(socket: &mut BufReader<TcpStream>, connection: usize, state: &Mutex<EndpointState>) -> Option<()> {
     let mut lines = socket.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty());
     let target = lines.next()?.strip_prefix("POST ")?.split(' ').next()?.to_owned();
     let header = |line: String| line.split_once(": ").map(|(name, value)| (name.to_lowercase(), value.to_owned()));
@@ -114,10 +116,17 @@ fn serve(socket: &mut BufReader<TcpStream>, connection: usize, state: &Mutex<Sta
     socket.read_exact(&mut body).ok()?;
     // Like some real servers, the endpoint repeats the request's credentials in its response.
     let echo = format!("{target} {:?}", headers.get("authorization"));
-    let request = Request { target, headers, body, at: Instant::now(), connection, status: NO_RESPONSE };
+    let request = Request {
+        request_target: target,
+        headers,
+        body,
+        received_at: Instant::now(),
+        connection_index: connection,
+        response_status: NO_RESPONSE,
+    };
     let mut state = state.lock().unwrap();
     let (status, lines) = (state.script)(&request);
-    state.requests.push(Request { status, ..request });
+    state.requests.push(Request { response_status: status, ..request });
     let (lines, echo) = if lines.starts_with('{') { (String::new(), lines) } else { (lines, echo) };
     let response = format!("HTTP/1.1 {status} X\r\n{lines}Content-Length: {}\r\n\r\n{echo}", echo.len());
     if status == NO_RESPONSE { Some(()) } else { socket.get_mut().write_all(response.as_bytes()).ok() }

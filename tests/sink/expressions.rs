@@ -1,14 +1,14 @@
 //! Filters and mappings.
 
 use crate::cluster::Cluster;
-use crate::commit_proxy::{CommitProxy, Fault};
+use crate::commit_proxy::{CommitFault, CommitProxy};
 use crate::endpoint::Endpoint;
 use crate::exactly_once::{start_database, wait_for_sink_owner};
-use crate::servers::TimeSeries;
+use crate::servers::TimeSeriesDatabase;
 use crate::support::broker::program;
 use crate::support::{Broker, Publish, prop, wait_until};
 use crate::{
-    TIMEOUT, assert_bridge_test, bridge_config, bridge_status, config_with_listener, ctl, publish_numbers,
+    CONDITION_TIMEOUT, assert_bridge_test, bridge_config, bridge_status, config_with_listener, ctl, publish_numbers,
     start_with_sink, wait_for_bridge_state, wait_for_bridge_status, wait_for_outcome_counts,
 };
 use serde_json::{Value, json};
@@ -47,12 +47,12 @@ fn a_typo_in_a_mapping_is_recoverable_after_a_restore() {
     );
     ctl(&broker, &["bridge", "set", "out", "body={'v': payload.v ~ properties.user.unit}"]);
     ctl(&broker, &["dead-letters", "replay", "--bridge", "out"]);
-    assert_eq!(endpoint.wait_for_requests(1)[0].text(), r#"{"v":"81K"}"#);
+    assert_eq!(endpoint.wait_for_requests(1)[0].body_text(), r#"{"v":"81K"}"#);
 }
 
 #[test]
 fn a_misspelled_filter_is_reported_before_it_discards_a_backlog() {
-    let (endpoint, cluster) = (Endpoint::start(200), Cluster::prepare_with(3, &[]));
+    let (endpoint, cluster) = (Endpoint::start(200), Cluster::prepare_with_settings(3, &[]));
     (0..3).for_each(|node| cluster.append_config(node, &bridge_config(&endpoint.url, "")));
     let cluster = cluster.start_all();
     let node = wait_for_sink_owner(&cluster, &[0, 1, 2]);
@@ -68,7 +68,9 @@ fn a_misspelled_filter_is_reported_before_it_discards_a_backlog() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("lack payload.temprature"), "{output:?}");
     assert!(ctl(other, &["bridge", "show", "out"]).contains("lack payload.temprature"));
     assert_bridge_test(running, &["--queued"], true, "(no payload.temprature)\ntopic: t/a\npayload: {");
-    wait_until("an alert names the field", TIMEOUT, || alerts(other).contains("lack payload.temprature"));
+    wait_until("an alert names the field", CONDITION_TIMEOUT, || {
+        alerts_as_text(other).contains("lack payload.temprature")
+    });
 
     ctl(running, &["bridge", "set", "out", "filter=payload.temperature > 80", "mode=running"]);
     assert_eq!(
@@ -82,11 +84,11 @@ fn a_misspelled_filter_raises_an_alert_until_a_message_has_the_field() {
     let endpoint = Endpoint::start(200);
     let broker = start_with_sink(&endpoint.url, "filter = 'payload.v is number and payload.v > 80'");
     publish_numbers(&broker, 0..20);
-    wait_until("an alert names the field", TIMEOUT, || alerts(&broker).contains("lack payload.v"));
+    wait_until("an alert names the field", CONDITION_TIMEOUT, || alerts_as_text(&broker).contains("lack payload.v"));
     ctl(&broker, &["reload"]);
     assert!(bridge_status(&broker)["filter_warning"].is_string());
     broker.v5("publisher").publish("t/a", r#"{"v":1}"#, 1);
-    wait_until("the alert clears", TIMEOUT, || !alerts(&broker).contains("lack payload.v"));
+    wait_until("the alert clears", CONDITION_TIMEOUT, || !alerts_as_text(&broker).contains("lack payload.v"));
     assert_bridge_test(
         &broker,
         &["--topic", "t/a", "--message", "{\"v\":nan}", "filter=none", "body=payload.v"],
@@ -95,7 +97,7 @@ fn a_misspelled_filter_raises_an_alert_until_a_message_has_the_field() {
     );
 }
 
-fn alerts(broker: &Broker) -> String {
+fn alerts_as_text(broker: &Broker) -> String {
     String::from_utf8(broker.ctl_command(&["alerts"]).output().unwrap().stdout).unwrap()
 }
 
@@ -106,26 +108,26 @@ fn an_oversized_result_fails_only_its_message() {
     publish_numbers(&broker, [10_000, 90_000_000, 1]);
     assert_eq!(wait_for_outcome_counts(&broker)["dead"], json!({"expression": 2}));
     let request = &endpoint.requests()[0];
-    assert_eq!((request.text(), &*request.headers["content-type"]), (r#"[["t/n"]]"#, "application/json"));
+    assert_eq!((request.body_text(), &*request.headers["content-type"]), (r#"[["t/n"]]"#, "application/json"));
 }
 
 #[test]
 fn the_rows_of_a_list_are_stored_once_despite_a_crash() {
     let database = start_database();
-    let proxy = CommitProxy::to(database.port);
+    let proxy = CommitProxy::start_for_port(database.port);
     let lines = "table = 'mqtt'\nack_timeout = '1h'\nfilter = 'payload is even'\neach = '[payload, none, payload + 1]'\n\
                  time = '1700000000 + item'";
     let mut broker = start_with_sink(&proxy.url, lines);
-    proxy.inject(Fault::WithholdResponse, || publish_numbers(&broker, 0..100));
+    proxy.inject_fault(CommitFault::WithholdResponse, || publish_numbers(&broker, 0..100));
     broker.crash();
     wait_for_outcome_counts(&broker);
-    database.assert_numbers(0..100);
+    database.assert_stored_numbers(0..100);
     assert_eq!(database.query("select bool_and(time = to_timestamp(1700000000 + json::int)) from mqtt"), "t");
 }
 
 #[test]
 fn points_have_the_selected_parts() {
-    let influx = TimeSeries::influxdb();
+    let influx = TimeSeriesDatabase::start_influxdb();
     let lines = "format = 'influx'\nusername = 'admin'\npassword = 'secret'\neach = 'payload.all'\ntime = 'item.at'\n\
                  measurement = 'levels[1]'\ntags = \"{'room': payload.room, 'topic': none}\"\nfields = \"item | pick('v', 'w')\"";
     let broker = start_with_sink(&format!("{}/write?db=plant", influx.origin), lines);
@@ -144,19 +146,19 @@ fn points_have_the_selected_parts() {
     assert_eq!((&account["dead"], &account["discarded"]), (&json!({"expression": 2}), &json!({"no_values": 3})));
     let expected =
         json!([[1_700_000_000_000_000_000_u64, "a v=9_b,c", 1], [1_700_000_001_000_000_000_u64, "a v=9_b,c", 2]]);
-    assert_eq!(influx.influxql("select * from air"), expected);
+    assert_eq!(influx.query_influxql("select * from air"), expected);
 }
 
 #[test]
 fn points_of_one_message_survive_equal_times_and_mixed_types() {
-    let influx = TimeSeries::influxdb();
+    let influx = TimeSeriesDatabase::start_influxdb();
     let lines = "format = 'influx'\neach = 'payload'\ntime = '1'\ntags = \"{'topic': none}\"";
     let broker = start_with_sink(&format!("{}/write?db=plant&u=admin&p=secret", influx.origin), lines);
     broker.v5("publisher").publish("t/a", r#"[{"v":1},{"w":2},{"v":"calm"},{"v":3}]"#, 1);
     assert_eq!(wait_for_outcome_counts(&broker)["dead"], json!({}));
     let expected =
         json!([[1_000_000_000, 1, null, 2], [1_000_000_001, null, "calm", null], [1_000_000_002, 3, null, null]]);
-    assert_eq!(influx.influxql("select v, v_string, w from mqtt"), expected);
+    assert_eq!(influx.query_influxql("select v, v_string, w from mqtt"), expected);
 }
 
 #[test]
@@ -195,7 +197,7 @@ fn an_mqtt_bridge_filters_in_both_directions() {
         }
         publisher.publish(&format!("{prefix}/b/{prefix}"), "hot", 1);
     }
-    wait_until("both messages are dead letters", TIMEOUT, || {
+    wait_until("both messages are dead letters", CONDITION_TIMEOUT, || {
         let letters = ctl(&broker, &["--json", "dead-letters", "show"]);
         letters.contains("cannot compare string") && letters.contains("us/b/us")
     });
@@ -225,12 +227,12 @@ fn a_filter_sees_the_mounted_topic_and_affects_no_other_subscriber() {
         member.expect_payload(payload);
     }
     wait_for_outcome_counts(&broker);
-    assert_eq!(endpoint.numbers(), [3]);
+    assert_eq!(endpoint.accepted_payload_numbers(), [3]);
 }
 
 #[test]
 fn a_different_filter_on_one_node_is_reported_and_a_run_time_filter_survives_failover() {
-    let (endpoint, cluster) = (Endpoint::start(200), Cluster::prepare_with(3, &["cluster.grace_period=5s"]));
+    let (endpoint, cluster) = (Endpoint::start(200), Cluster::prepare_with_settings(3, &["cluster.grace_period=5s"]));
     for (node, lines) in ["", "", "filter = 'payload < 5'"].into_iter().enumerate() {
         cluster.append_config(node, &bridge_config(&endpoint.url, lines));
     }
@@ -239,18 +241,18 @@ fn a_different_filter_on_one_node_is_reported_and_a_run_time_filter_survives_fai
     assert!(String::from_utf8_lossy(&diff.stdout).contains("bridges.out.filter"), "{diff:?}");
     ctl(&cluster[0], &["bridge", "set", "out", "filter=payload is odd"]);
     let first = wait_for_sink_owner(&cluster, &[0, 1, 2]);
-    endpoint.respond(503);
+    endpoint.set_response_status(503);
     publish_numbers(&cluster[first], [1]);
     let other = &cluster[cluster.other_nodes(first)[0]];
     wait_for_bridge_status(other, "the message is replicated", |status| status["account"]["queued"] == 1);
     assert_bridge_test(other, &["--queued"], true, r#""payload":1"#);
     cluster.kill(first);
-    endpoint.respond(200);
+    endpoint.set_response_status(200);
     let second = &cluster[wait_for_sink_owner(&cluster, &cluster.other_nodes(first))];
     publish_numbers(second, 2..6);
     wait_for_bridge_status(second, "two are filtered", |status| status["account"]["discarded"]["filtered"] == 2);
     wait_for_outcome_counts(second);
-    let mut numbers = endpoint.numbers();
+    let mut numbers = endpoint.accepted_payload_numbers();
     numbers.dedup();
     assert_eq!(numbers, [1, 3, 5]);
 }

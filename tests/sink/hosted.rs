@@ -1,6 +1,6 @@
 //! PostgreSQL as hosting providers configure it.
 
-use crate::commit_proxy::{CommitProxy, Fault};
+use crate::commit_proxy::{CommitFault, CommitProxy};
 use crate::exactly_once::start_database;
 use crate::servers::Postgres;
 use crate::support::Broker;
@@ -34,7 +34,7 @@ fn a_url_with_a_password_options_and_channel_binding_works() {
     ctl(&broker, &["bridge", "set", "out", &format!("ca={}/ca", broker.scratch().display())]);
     wait_for_outcome_counts(&broker);
     assert_eq!(database.query("select json from iot.mqtt"), "1");
-    // The user postgres is trusted without SCRAM, so its connection cannot be bound.
+    // The user postgres is trusted without SCRAM, so its connection cannot use channel binding.
     assert_bridge_test(
         &broker,
         &[&format!("address={}", address.replace("writer", "postgres"))],
@@ -53,13 +53,13 @@ fn the_writable_one_of_several_hosts_is_used() {
     let broker = start_with_sink(&address, "table = 'mqtt'");
     publish_numbers(&broker, 0..5);
     wait_for_outcome_counts(&broker);
-    primary.assert_numbers(0..5);
+    primary.assert_stored_numbers(0..5);
     primary.crash();
     publish_numbers(&broker, 5..10);
     wait_for_bridge_error(&broker, "read-only");
     standby.query("set transaction read write; alter database postgres reset all");
     wait_for_outcome_counts(&broker);
-    standby.assert_numbers(5..10);
+    standby.assert_stored_numbers(5..10);
 }
 
 #[test]
@@ -85,9 +85,9 @@ fn tables_are_created_in_the_users_schema_without_default_grants() {
 #[test]
 fn an_existing_progress_row_is_preferred_to_the_tables_schema() {
     let database = start_database();
-    let proxy = CommitProxy::to(database.port);
+    let proxy = CommitProxy::start_for_port(database.port);
     let mut broker = start_with_sink(&proxy.url, "table = 'mqtt'\nack_timeout = '1h'");
-    proxy.inject(Fault::WithholdResponse, || publish_numbers(&broker, 0..10));
+    proxy.inject_fault(CommitFault::WithholdResponse, || publish_numbers(&broker, 0..10));
     broker.kill();
     database.query(
         "create schema iot; alter table mqtt set schema iot; create view mqtt as table iot.mqtt;
@@ -96,7 +96,7 @@ fn an_existing_progress_row_is_preferred_to_the_tables_schema() {
     broker.configure(&config_with_listener(&bridge_config(&database.url(), "table = 'iot.mqtt'")));
     broker.start_again();
     wait_for_outcome_counts(&broker);
-    database.assert_numbers(0..10);
+    database.assert_stored_numbers(0..10);
 }
 
 #[test]
@@ -108,14 +108,14 @@ fn row_level_security_can_be_enabled_while_the_sink_runs() {
     database.query("alter table mqtt enable row level security");
     publish_numbers(&broker, 0..10);
     wait_for_bridge_error(&broker, "violates row-level security");
-    // Pause the sink. Otherwise it would treat a message as bad if that is rejected just before the policy accepts the
-    // next one.
+    // Pause the sink while the policy changes. Otherwise, if one message were rejected just before the next is
+    // accepted, the sink would treat the rejected message as bad.
     ctl(&broker, &["bridge", "pause", "out"]);
     wait_for_bridge_state(&broker, "paused");
     database.query("create policy small on mqtt for insert to writer with check (json <> '5')");
     ctl(&broker, &["bridge", "resume", "out"]);
     assert_eq!(wait_for_outcome_counts(&broker)["dead"], json!({"rejected": 1}));
-    database.assert_numbers((0..10).filter(|number| *number != 5));
+    database.assert_stored_numbers((0..10).filter(|number| *number != 5));
 }
 
 #[test]
@@ -131,6 +131,9 @@ fn every_message_is_stored_in_any_encoding() {
             broker.v5("publisher").publish(topic, payload, 1);
         }
         assert_eq!(wait_for_outcome_counts(&broker)["delivered"], 3);
-        assert_eq!(database.query_in(encoding, "select topic, json->>0 from mqtt order by time").unwrap(), expected);
+        assert_eq!(
+            database.query_in_database(encoding, "select topic, json->>0 from mqtt order by time").unwrap(),
+            expected
+        );
     }
 }

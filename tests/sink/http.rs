@@ -7,8 +7,9 @@ use crate::support::secrets::Authority;
 use crate::support::service::run_before_start;
 use crate::support::{Broker, Publish, prop, secs, wait_until};
 use crate::{
-    TIMEOUT, bridge_config, bridge_status, config_with_listener, ctl, publish_numbers, publish_numbers_at_qos0,
-    start_with_sink, wait_for_bridge_error, wait_for_bridge_state, wait_for_bridge_status, wait_for_empty_queue,
+    CONDITION_TIMEOUT, bridge_config, bridge_status, config_with_listener, ctl, publish_numbers,
+    publish_numbers_at_qos0, start_with_sink, wait_for_bridge_error, wait_for_bridge_state, wait_for_bridge_status,
+    wait_for_empty_queue,
 };
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -18,17 +19,18 @@ use std::collections::HashSet;
 use std::time::Instant;
 
 fn reject_messages(endpoint: &Endpoint, status: u16, is_bad: fn(u64) -> bool) {
-    endpoint
-        .script(move |request| (if request.numbers().into_iter().any(is_bad) { status } else { 200 }, String::new()));
+    endpoint.set_response_script(move |request| {
+        (if request.payload_numbers().into_iter().any(is_bad) { status } else { 200 }, String::new())
+    });
 }
 
 #[test]
 fn check_10_retry_after_is_obeyed_and_one_rejected_message_becomes_a_dead_letter() {
     for batch in [1, 16] {
         let (endpoint, mut is_first) = (Endpoint::start(200), true);
-        endpoint.script(move |request| match std::mem::take(&mut is_first) {
+        endpoint.set_response_script(move |request| match std::mem::take(&mut is_first) {
             true => (503, "Retry-After: 3\r\n".to_owned()),
-            false => (if request.numbers().contains(&7) { 400 } else { 200 }, String::new()),
+            false => (if request.payload_numbers().contains(&7) { 400 } else { 200 }, String::new()),
         });
         let broker = start_with_sink(&endpoint.url, &format!("dead_letter = 'dead/'\nbatch_messages = {batch}"));
         let mut letters = broker.v5("letters");
@@ -37,8 +39,8 @@ fn check_10_retry_after_is_obeyed_and_one_rejected_message_becomes_a_dead_letter
         assert_eq!(letters.expect_payload("7").topic, "dead/t/n");
         assert_eq!(wait_for_empty_queue(&broker)["set_aside"]["refused"], 1);
         let requests = endpoint.requests();
-        assert!(requests[1].at - requests[0].at >= secs(3));
-        assert_eq!(endpoint.numbers(), Vec::from_iter((0..40).filter(|number| *number != 7)));
+        assert!(requests[1].received_at - requests[0].received_at >= secs(3));
+        assert_eq!(endpoint.accepted_payload_numbers(), Vec::from_iter((0..40).filter(|number| *number != 7)));
     }
 }
 
@@ -58,9 +60,9 @@ fn a_request_has_the_message_its_credentials_and_a_valid_signature() {
         "id": header("webhook-id"), "time": message["time"], "topic": "site/t/\"1", "retain": false,
         "encoding": "json", "payload": {"v": 1.1}, "properties": {"user": [["unit", "K"]]},
     });
-    assert_eq!((message, request.target.as_str()), (&expected, "/hook?a=1,2"));
+    assert_eq!((message, request.request_target.as_str()), (&expected, "/hook?a=1,2"));
     assert_eq!(["authorization", "x-site", "content-type"].map(header), ["Bearer abc", "7", "application/json"]);
-    let signed = format!("{}.{}.{}", header("webhook-id"), header("webhook-timestamp"), request.text());
+    let signed = format!("{}.{}.{}", header("webhook-id"), header("webhook-timestamp"), request.body_text());
     let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), signed.as_bytes());
     assert_eq!(header("webhook-signature"), format!("v1,{}", STANDARD.encode(signature)));
 }
@@ -88,21 +90,23 @@ fn endpoint_errors_lose_nothing_reveal_no_secret_and_end_by_themselves() {
     publish_numbers(&broker, 0..5);
     for code in [401, 403, 404, 405, 408, 429, 500, 301, 307, 400, 422] {
         let location = format!("Location: {}\r\n", other.url);
-        endpoint.script(move |_| (code, location.clone()));
+        endpoint.set_response_script(move |_| (code, location.clone()));
         let found = wait_for_bridge_error(&broker, &format!("HTTP {code}"));
         assert_eq!((&found["queue"]["messages"], &found["set_aside"]["refused"]), (&json!(5), &json!(0)));
         assert!(found["state"] != "connected" && !found.to_string().contains("hidden"), "{found}");
     }
     let alerts = || String::from_utf8(broker.ctl_command(&["alerts"]).output().unwrap().stdout).unwrap();
-    wait_until("an alert is raised", TIMEOUT, || alerts().contains("cannot write to its sink"));
+    wait_until("an alert is raised", CONDITION_TIMEOUT, || alerts().contains("cannot write to its sink"));
     broker.write("token", "hidden3");
-    endpoint.script(|request| match (request.target.as_str(), request.headers["authorization"].as_str()) {
-        ("/moved", "Bearer hidden3") => (200, String::new()),
-        ("/moved", _) => (401, String::new()),
-        _ => (308, "Location: /moved\r\n".to_owned()),
+    endpoint.set_response_script(|request| {
+        match (request.request_target.as_str(), request.headers["authorization"].as_str()) {
+            ("/moved", "Bearer hidden3") => (200, String::new()),
+            ("/moved", _) => (401, String::new()),
+            _ => (308, "Location: /moved\r\n".to_owned()),
+        }
     });
     wait_for_empty_queue(&broker);
-    assert_eq!((endpoint.numbers(), other.requests().len()), (vec![0, 1, 2, 3, 4], 0));
+    assert_eq!((endpoint.accepted_payload_numbers(), other.requests().len()), (vec![0, 1, 2, 3, 4], 0));
     assert!(broker.log().contains("cannot write to the sink") && !broker.log().contains("hidden"));
 }
 
@@ -123,13 +127,16 @@ fn rejected_messages_do_not_block_the_queue() {
     reject_messages(&endpoint, 400, |number| number >= 100);
     ctl(&broker, &["bridge", "set", "out", "hold_rejected=false"]);
     publish_numbers(&broker, 100..105);
-    assert_eq!((&wait_for_empty_queue(&broker)["set_aside"]["refused"], endpoint.numbers()), (&json!(25), vec![1]));
+    assert_eq!(
+        (&wait_for_empty_queue(&broker)["set_aside"]["refused"], endpoint.accepted_payload_numbers()),
+        (&json!(25), vec![1])
+    );
 }
 
 #[test]
 fn topics_keep_their_order_on_reused_connections_despite_failures() {
     let (endpoint, mut count) = (Endpoint::start(200), 0);
-    endpoint.script(move |_| {
+    endpoint.set_response_script(move |_| {
         count += 1;
         (if count % 700 == 0 { 503 } else { 200 }, String::new())
     });
@@ -139,10 +146,11 @@ fn topics_keep_their_order_on_reused_connections_despite_failures() {
     publish_all(&mut broker.v5("publisher"), messages);
     wait_for_empty_queue(&broker);
     for topic in 0..20 {
-        let numbers: Vec<u64> = endpoint.numbers().into_iter().filter(|number| number % 20 == topic).collect();
+        let numbers: Vec<u64> =
+            endpoint.accepted_payload_numbers().into_iter().filter(|number| number % 20 == topic).collect();
         assert_eq!(numbers, Vec::from_iter((topic..2_000).step_by(20)));
     }
-    let connections: HashSet<usize> = endpoint.requests().iter().map(|request| request.connection).collect();
+    let connections: HashSet<usize> = endpoint.requests().iter().map(|request| request.connection_index).collect();
     assert!((4..=24).contains(&connections.len()), "{connections:?}");
 }
 
@@ -155,7 +163,7 @@ fn ids_survive_a_crash_and_differ_between_messages() {
         client.retain("t/a", payload, 1);
     }
     let first = endpoint.wait_for_requests(1).remove(0);
-    endpoint.respond(200);
+    endpoint.set_response_status(200);
     broker.crash();
     wait_for_empty_queue(&broker);
     // Neither new rules nor a drain repeat the retained message.
@@ -167,11 +175,11 @@ fn ids_survive_a_crash_and_differ_between_messages() {
     broker.v5("publisher").publish("t/a", "last", 1);
     endpoint.wait_for_requests(6);
     wait_for_empty_queue(&broker);
-    let accepted = endpoint.accepted();
-    assert_eq!(accepted[0].text(), first.text());
+    let accepted = endpoint.accepted_requests();
+    assert_eq!(accepted[0].body_text(), first.body_text());
     let ids: HashSet<&String> = accepted.iter().map(|request| &request.headers["webhook-id"]).collect();
     assert_eq!((accepted.len(), ids.len()), (5, 5));
-    assert!(accepted[4].text().contains("last"));
+    assert!(accepted[4].body_text().contains("last"));
 }
 
 #[test]
@@ -184,9 +192,9 @@ fn a_hanging_request_times_out_and_does_not_delay_commands() {
     wait_for_bridge_state(&broker, "paused");
     ctl(&broker, &["bridge", "set", "out", "ack_timeout=1s", "mode=draining"]);
     wait_for_bridge_error(&broker, "ack_timeout");
-    endpoint.respond(200);
+    endpoint.set_response_status(200);
     wait_for_bridge_state(&broker, "drained");
-    assert_eq!(endpoint.numbers(), [0, 1, 2]);
+    assert_eq!(endpoint.accepted_payload_numbers(), [0, 1, 2]);
 }
 
 #[test]
@@ -199,7 +207,7 @@ fn a_lazy_sink_waits_for_its_threshold_and_obeys_its_rate() {
     let begin = Instant::now();
     assert!(endpoint.requests().is_empty());
     publish_numbers(&broker, [39]);
-    assert!((endpoint.wait_for_requests(40)[39].at - begin).as_millis() > 1_700);
+    assert!((endpoint.wait_for_requests(40)[39].received_at - begin).as_millis() > 1_700);
     wait_for_bridge_state(&broker, "idle");
 }
 
@@ -220,9 +228,9 @@ fn qos0_messages_stay_queued_until_the_endpoint_accepts_them() {
     broker.crash();
     ctl(&broker, &["bridge", "drain", "out"]);
     assert_ne!(wait_for_bridge_error(&broker, "503")["state"], "drained");
-    endpoint.respond(200);
+    endpoint.set_response_status(200);
     wait_for_bridge_state(&broker, "drained");
-    assert_eq!(endpoint.numbers(), Vec::from_iter(0..30));
+    assert_eq!(endpoint.accepted_payload_numbers(), Vec::from_iter(0..30));
 }
 
 #[test]
@@ -233,7 +241,9 @@ fn without_queue_qos0_only_a_connected_sink_gets_qos0_messages() {
     ctl(&broker, &["bridge", "resume", "out"]);
     wait_for_bridge_state(&broker, "connected");
     publish_numbers_at_qos0(&broker, 10..20);
-    wait_until("the later ones arrive", TIMEOUT, || endpoint.numbers() == Vec::from_iter(10..20));
+    wait_until("the later ones arrive", CONDITION_TIMEOUT, || {
+        endpoint.accepted_payload_numbers() == Vec::from_iter(10..20)
+    });
 }
 
 #[test]
@@ -255,17 +265,17 @@ fn a_bridge_changes_between_mqtt_and_a_sink_with_its_queue() {
     client.publish("t/n", "1", 2);
     ctl(&broker, &["bridge", "set", "out", &format!("address={}?a=1,2", endpoint.url), "mode=running"]);
     assert_eq!(wait_for_empty_queue(&broker)["addresses"], json!([format!("{}?***", endpoint.url)]));
-    endpoint.respond(503);
+    endpoint.set_response_status(503);
     client.publish("t/n", "2", 2);
     wait_for_bridge_error(&broker, "503");
     ctl(&broker, &["bridge", "set", "out", &format!("address={mqtt}")]);
     subscriber.expect_payload("2");
     ctl(&broker, &["bridge", "remove", "out", "--yes"]);
-    endpoint.respond(200);
+    endpoint.set_response_status(200);
     ctl(&broker, &["bridge", "add", "new", "--address", &endpoint.url, "--topic", "t/#", "batch_messages=5"]);
-    wait_until("the new sink works", TIMEOUT, || {
+    wait_until("the new sink works", CONDITION_TIMEOUT, || {
         client.publish("t/n", "3", 1);
-        endpoint.numbers().starts_with(&[1, 3])
+        endpoint.accepted_payload_numbers().starts_with(&[1, 3])
     });
 }
 
@@ -277,9 +287,14 @@ fn client_events_and_sys_topics_reach_a_sink() {
         Broker::configured_with(&config_with_listener(&tables), &[], &["mqtt.client_events=all", "sys.interval=1s"]);
     broker.v5("sensor").disconnect();
     let on_topic = |topic: &str| -> Vec<Value> {
-        endpoint.accepted().iter().flat_map(Request::messages).filter(|message| message["topic"] == topic).collect()
+        endpoint
+            .accepted_requests()
+            .iter()
+            .flat_map(Request::messages)
+            .filter(|message| message["topic"] == topic)
+            .collect()
     };
-    wait_until("both arrive", TIMEOUT, || {
+    wait_until("both arrive", CONDITION_TIMEOUT, || {
         on_topic("$events/client_disconnected").len() == 1 && on_topic("$SYS/broker/uptime").len() > 1
     });
     assert_eq!(on_topic("$events/client_disconnected")[0]["payload"]["reason"], "normal");

@@ -1,7 +1,7 @@
 //! Long runs of the Kafka sink, for `tests/long.sh`.
 
 use crate::kafka_server::{Kafka, values_with_key};
-use crate::long::{number_from_env, publish_during, sensor_reading};
+use crate::long::{number_from_env, publish_during_faults, sensor_reading};
 use crate::support::burst::publish_all;
 use crate::support::{Broker, Publish, ms, processor_time};
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
 use std::collections::HashSet;
 use std::time::Instant;
 
-const PARTITIONS: usize = 6;
+const PARTITION_COUNT: usize = 6;
 /// The size of a benchmark record in a batch.
 const RECORD_BYTES: usize = 128;
 
@@ -19,14 +19,15 @@ const RECORD_BYTES: usize = 128;
 #[ignore = "tests/long.sh kill_kafka"]
 fn no_message_is_lost_when_the_broker_or_a_leader_is_killed() {
     let mut kafka = Kafka::start(3, "min.insync.replicas=2");
-    kafka.run_tool(&format!("create plant {PARTITIONS} 3"));
+    kafka.run_tool(&format!("create plant {PARTITION_COUNT} 3"));
     let (mut broker, mut leader_kills) = (start_with_sink(&kafka.url("plant"), ""), 0);
-    let counts = publish_during(&[broker.port()], |random| {
+    let counts = publish_during_faults(&[broker.port()], |random| {
         if random.below(2) == 0 {
             broker.crash();
         } else {
-            let leader =
-                kafka.run_tool("leaders plant")[random.below(PARTITIONS as u64) as usize].as_u64().unwrap() as usize;
+            let leader = kafka.run_tool("leaders plant")[random.below(PARTITION_COUNT as u64) as usize]
+                .as_u64()
+                .unwrap() as usize;
             kafka.kill(leader);
             kafka.start_again(leader);
             leader_kills += 1;
@@ -75,10 +76,10 @@ fn measure_drain_rate(kafka: &Kafka, count: usize, lines: &str) -> f64 {
 #[ignore = "tests/long.sh drain_to_kafka"]
 fn backlog_drains_at_a_rate_comparable_to_the_java_producer() {
     let (count, kafka) = (number_from_env("NIGHTJAR_SINK_BACKLOG", 1_000_000), Kafka::start(1, ""));
-    kafka.run_tool(&format!("create plant {PARTITIONS} 1"));
+    kafka.run_tool(&format!("create plant {PARTITION_COUNT} 1"));
     for _ in 0..number_from_env("NIGHTJAR_SINK_ROUNDS", 3) {
         let java_ms =
-            kafka.run_tool(&format!("produce plant {count} {}", 1_000 * RECORD_BYTES / PARTITIONS))[0].as_f64();
+            kafka.run_tool(&format!("produce plant {count} {}", 1_000 * RECORD_BYTES / PARTITION_COUNT))[0].as_f64();
         let java = count as f64 * 1e3 / java_ms.unwrap();
         println!("Java: {java:.0} records/s; ratio {:.2}", measure_drain_rate(&kafka, count, "") / java);
         measure_drain_rate(&kafka, count, "filter = 'payload.value > 20'");

@@ -1,6 +1,6 @@
 //! Apache Kafka in KRaft mode, as child processes on loopback.
 
-use crate::TIMEOUT;
+use crate::CONDITION_TIMEOUT;
 use crate::servers::java_command;
 use crate::support::broker::free_port;
 use crate::support::secrets::Authority;
@@ -11,8 +11,9 @@ use std::process::{Child, Command};
 use tempfile::TempDir;
 
 const CLUSTER_ID: &str = "nightjar-test-cluster0";
-const PLAIN: &str = "org.apache.kafka.common.security.plain.PlainLoginModule required user_plant=\"s3cret\";";
-const SCRAM: &str = "org.apache.kafka.common.security.scram.ScramLoginModule required;";
+const PLAIN_JAAS_CONFIG: &str =
+    "org.apache.kafka.common.security.plain.PlainLoginModule required user_plant=\"s3cret\";";
+const SCRAM_JAAS_CONFIG: &str = "org.apache.kafka.common.security.scram.ScramLoginModule required;";
 
 struct Node {
     directory: TempDir,
@@ -48,7 +49,7 @@ impl Kafka {
         let mut kafka = Self { nodes: (0..count).map(node).collect(), authority: Authority::new() };
         (0..count).for_each(|id| kafka.format_storage(id, properties));
         (0..count).for_each(|id| kafka.launch(id));
-        (0..count).for_each(|id| kafka.wait_started(id));
+        (0..count).for_each(|id| kafka.wait_until_started(id));
         kafka
     }
 
@@ -66,9 +67,9 @@ impl Kafka {
             listeners=PLAINTEXT://127.0.0.1:{plain_port},SECURE://localhost:{secure_port},CONTROLLER://127.0.0.1:{controller_port}
             listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SECURE:SASL_SSL,CONTROLLER:PLAINTEXT
             sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512
-            listener.name.secure.plain.sasl.jaas.config={PLAIN}
-            listener.name.secure.scram-sha-256.sasl.jaas.config={SCRAM}
-            listener.name.secure.scram-sha-512.sasl.jaas.config={SCRAM}
+            listener.name.secure.plain.sasl.jaas.config={PLAIN_JAAS_CONFIG}
+            listener.name.secure.scram-sha-256.sasl.jaas.config={SCRAM_JAAS_CONFIG}
+            listener.name.secure.scram-sha-512.sasl.jaas.config={SCRAM_JAAS_CONFIG}
             ssl.keystore.type=PEM
             ssl.keystore.location=pem
             log.dirs=data
@@ -93,9 +94,9 @@ impl Kafka {
             Some(java_command("kafka.Kafka").arg("config").current_dir(&node.directory).stderr(log).spawn().unwrap());
     }
 
-    fn wait_started(&mut self, id: usize) {
+    fn wait_until_started(&mut self, id: usize) {
         let node = &mut self.nodes[id];
-        wait_until("Kafka starts", 2 * TIMEOUT, || {
+        wait_until("Kafka starts", 2 * CONDITION_TIMEOUT, || {
             std::thread::sleep(ms(100));
             let log = fs::read_to_string(node.directory.path().join("log")).unwrap();
             assert!(node.child.as_mut().unwrap().try_wait().unwrap().is_none(), "{log}");
@@ -112,15 +113,15 @@ impl Kafka {
 
     pub(crate) fn start_again(&mut self, id: usize) {
         self.launch(id);
-        self.wait_started(id);
+        self.wait_until_started(id);
     }
 
-    fn hosts(&self) -> String {
+    fn bootstrap_servers(&self) -> String {
         self.nodes.iter().map(|node| format!("127.0.0.1:{}", node.plain_port)).collect::<Vec<_>>().join(",")
     }
 
     pub(crate) fn url(&self, topic: &str) -> String {
-        format!("kafka://{}/{topic}", self.hosts())
+        format!("kafka://{}/{topic}", self.bootstrap_servers())
     }
 
     pub(crate) fn secure_url(&self, topic: &str) -> String {
@@ -130,7 +131,7 @@ impl Kafka {
     /// Runs a command of `java/KafkaTool.java`, and returns its lines.
     #[track_caller]
     pub(crate) fn run_tool(&self, command: &str) -> Vec<Value> {
-        let output = run(java_command("KafkaTool").arg(self.hosts()).args(command.split(' ')));
+        let output = run(java_command("KafkaTool").arg(self.bootstrap_servers()).args(command.split(' ')));
         output.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 }

@@ -13,8 +13,8 @@ use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 use tokio_postgres::{Client, NoTls};
 
-const PUBLISHERS: usize = 4;
-const BATCH: usize = 1_000;
+const PUBLISHER_COUNT: usize = 4;
+const ROWS_PER_COPY: usize = 1_000;
 
 pub(crate) fn number_from_env(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |value| value.parse().expect(variable))
@@ -31,15 +31,16 @@ impl Drop for StopOnDrop<'_> {
 
 /// Runs `fail` once for each round while clients publish. Returns the number of acknowledged messages of each client.
 /// The clients use QoS 2, so that their own retries cause no duplicates.
-pub(crate) fn publish_during(ports: &[u16], mut fail: impl FnMut(&mut Random)) -> Vec<usize> {
+pub(crate) fn publish_during_faults(ports: &[u16], mut fail: impl FnMut(&mut Random)) -> Vec<usize> {
     let (is_over, mut random) = (&AtomicBool::new(false), Random(seed()));
     scope(|scope| {
         let publish = move |name: String| {
-            let mut publisher = RetryingPublisher::among(ports.to_vec(), &name);
+            let mut publisher = RetryingPublisher::for_ports(ports.to_vec(), &name);
             let numbers = (0..).take_while(|_| !is_over.load(SeqCst));
             numbers.map(|number: u32| publisher.publish(&name, &number.to_string(), 2)).fold(0, |count, _| count + 1)
         };
-        let threads: Vec<_> = (0..PUBLISHERS).map(|index| scope.spawn(move || publish(format!("t/{index}")))).collect();
+        let threads: Vec<_> =
+            (0..PUBLISHER_COUNT).map(|index| scope.spawn(move || publish(format!("t/{index}")))).collect();
         let stop = StopOnDrop(is_over);
         for _ in 0..number_from_env("NIGHTJAR_SINK_ROUNDS", 10) {
             sleep(ms(100 + random.below(400)));
@@ -64,7 +65,7 @@ fn assert_stored_once(database: &Postgres, counts: &[usize]) {
 fn kills_of_the_broker_or_the_database_leave_each_message_once() {
     let mut database = start_database();
     let mut broker = start_with_sink(&database.url(), "table = 'mqtt'");
-    let counts = publish_during(&[broker.port()], |random| {
+    let counts = publish_during_faults(&[broker.port()], |random| {
         if random.below(2) == 0 {
             broker.crash();
         } else {
@@ -82,7 +83,7 @@ fn kills_of_the_broker_or_the_database_leave_each_message_once() {
 fn kills_of_the_owning_node_or_the_database_leave_each_message_once() {
     let mut database = start_database();
     let mut cluster = start_cluster(&database.url());
-    let counts = publish_during(&cluster.ports(), |random| {
+    let counts = publish_during_faults(&cluster.mqtt_ports(), |random| {
         let node = wait_for_sink_owner(&cluster, &[0, 1, 2]);
         if random.below(3) == 0 {
             database.crash();
@@ -104,7 +105,7 @@ pub(crate) fn sensor_reading(number: usize) -> (String, String) {
 }
 
 /// Binary COPY data for these messages.
-fn copy_data(numbers: std::ops::Range<usize>) -> Bytes {
+fn encode_copy_data(numbers: std::ops::Range<usize>) -> Bytes {
     let mut data = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0".to_vec();
     for number in numbers {
         let (topic, payload) = sensor_reading(number);
@@ -122,8 +123,10 @@ fn copy_data(numbers: std::ops::Range<usize>) -> Bytes {
 /// Measures the time of plain COPY statements. The data is encoded beforehand, and each batch is one statement that
 /// commits itself.
 async fn time_plain_copy(client: &Client, count: usize) -> Duration {
-    let batches: Vec<Bytes> =
-        (0..count).step_by(BATCH).map(|first| copy_data(first..count.min(first + BATCH))).collect();
+    let batches: Vec<Bytes> = (0..count)
+        .step_by(ROWS_PER_COPY)
+        .map(|first| encode_copy_data(first..count.min(first + ROWS_PER_COPY)))
+        .collect();
     client.batch_execute("truncate mqtt").await.unwrap();
     client.batch_execute("checkpoint").await.unwrap();
     let statement = client.prepare("copy mqtt from stdin (format binary)").await.unwrap();

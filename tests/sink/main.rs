@@ -38,7 +38,7 @@ use std::time::Duration;
 use support::{Broker, Publish, secs, wait_until};
 
 /// The time limit for a condition that involves a database on a loaded machine.
-const TIMEOUT: Duration = secs(60);
+const CONDITION_TIMEOUT: Duration = secs(60);
 
 /// The configuration of a bridge `out` for `t/#` that retries quickly, with additional lines.
 fn bridge_config(address: &str, lines: &str) -> String {
@@ -73,7 +73,7 @@ fn bridge_status(broker: &Broker) -> Value {
 #[track_caller]
 fn wait_for_bridge_status(broker: &Broker, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
     let mut found = Value::Null;
-    wait_until(what, TIMEOUT, || {
+    wait_until(what, CONDITION_TIMEOUT, || {
         std::thread::sleep(support::ms(40));
         found = bridge_status(broker);
         condition(&found)
@@ -105,14 +105,14 @@ fn wait_for_outcome_counts(broker: &Broker) -> Value {
 }
 
 /// Runs `ctl bridge test out`. Returns whether it has succeeded, and all output.
-fn test_bridge(broker: &Broker, arguments: &[&str]) -> (bool, String) {
+fn run_bridge_test(broker: &Broker, arguments: &[&str]) -> (bool, String) {
     let output = broker.ctl_command(&[&["bridge", "test", "out"], arguments].concat()).output().unwrap();
     (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 
 #[track_caller]
 fn assert_bridge_test(broker: &Broker, arguments: &[&str], succeeds: bool, expected: &str) {
-    let (has_succeeded, output) = test_bridge(broker, arguments);
+    let (has_succeeded, output) = run_bridge_test(broker, arguments);
     assert!(has_succeeded == succeeds && output.contains(expected) && !output.contains("s3cret"), "{output}");
 }
 

@@ -5,8 +5,8 @@ use crate::support::burst::publish_all;
 use crate::support::secrets::Authority;
 use crate::support::{Broker, Publish, wait_until};
 use crate::{
-    TIMEOUT, bridge_config, config_with_listener, ctl, publish_numbers, start_with_sink, wait_for_bridge_error,
-    wait_for_bridge_state, wait_for_empty_queue,
+    CONDITION_TIMEOUT, bridge_config, config_with_listener, ctl, publish_numbers, start_with_sink,
+    wait_for_bridge_error, wait_for_bridge_state, wait_for_empty_queue,
 };
 
 const TABLE_SETTING: &str = "table = 'mqtt'";
@@ -57,7 +57,7 @@ fn check_06_an_overflow_keeps_the_newest_messages() {
     publish_numbers(&broker, 5_000..75_000);
     database.start_again();
     wait_for_empty_queue(&broker);
-    database.assert_numbers(74_000..75_000);
+    database.assert_stored_numbers(74_000..75_000);
 }
 
 #[test]
@@ -71,12 +71,12 @@ fn check_07_a_row_that_violates_a_constraint_becomes_a_dead_letter() {
     ctl(&broker, &["bridge", "resume", "out"]);
     letters.expect_payload("617");
     assert_eq!(wait_for_empty_queue(&broker)["set_aside"]["refused"], 1);
-    database.assert_numbers((0..1_000).filter(|number| *number != 617));
+    database.assert_stored_numbers((0..1_000).filter(|number| *number != 617));
     // The deferred constraint fails at COMMIT.
     publish_numbers(&broker, [1_000, 5, 1_001]);
     letters.expect_payload("5");
     wait_for_empty_queue(&broker);
-    database.assert_numbers((0..1_002).filter(|number| *number != 617));
+    database.assert_stored_numbers((0..1_002).filter(|number| *number != 617));
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn check_08_the_sink_waits_for_a_dropped_or_unsuitable_table() {
     assert_eq!(wait_for_bridge_error(&broker, "23502")["queue"]["messages"], 100);
     database.query("alter table mqtt drop column site");
     wait_for_empty_queue(&broker);
-    database.assert_numbers(0..100);
+    database.assert_stored_numbers(0..100);
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn tls_and_the_password_are_verified_and_commits_are_synchronous() {
     assert_eq!(database.query(r#"select count(*), sync from "Plant"."a""b" group by sync"#), "5000|on");
     database.query("alter system set ssl = off");
     database.query("select pg_reload_conf()");
-    wait_until("TLS is off", TIMEOUT, || database.query("show ssl") == "off");
+    wait_until("TLS is off", CONDITION_TIMEOUT, || database.query("show ssl") == "off");
     ctl(&broker, &["bridge", "set", "out", "batch_messages=10"]);
     wait_for_bridge_error(&broker, "does not support TLS");
 }

@@ -1,7 +1,7 @@
 //! The recipes of the manual, with payloads in the formats of those devices.
 
 use crate::endpoint::Endpoint;
-use crate::servers::TimeSeries;
+use crate::servers::TimeSeriesDatabase;
 use crate::support::Broker;
 use crate::{config_with_listener, wait_for_outcome_counts};
 use serde_json::{Value, json};
@@ -25,9 +25,9 @@ fn run_recipe(name: &str, address: &str, messages: &[(&str, &str)]) {
 
 /// Runs a recipe against InfluxDB, and returns the stored points.
 fn run_influx_recipe(name: &str, messages: &[(&str, &str)]) -> Vec<Vec<Value>> {
-    let influx = TimeSeries::influxdb();
+    let influx = TimeSeriesDatabase::start_influxdb();
     run_recipe(name, &format!("{}/write?db=plant&u=admin&p=secret", influx.origin), messages);
-    serde_json::from_value(influx.influxql(&format!("select * from {name}"))).unwrap()
+    serde_json::from_value(influx.query_influxql(&format!("select * from {name}"))).unwrap()
 }
 
 #[test]

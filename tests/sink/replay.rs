@@ -6,12 +6,12 @@ use crate::support::{Broker, Publish};
 use crate::{bridge_config, config_with_listener, ctl, wait_for_empty_queue};
 use serde_json::Value;
 
-/// Together with the messages on the other topic, a period stays below 1,000 messages. With more in one millisecond,
-/// their timestamps would spill into the next.
+/// Together with the messages on the other topic, a period has fewer than 1,000 messages. If more were published in one
+/// millisecond, their timestamps would spill into the next millisecond.
 const MESSAGES_PER_PERIOD: usize = 450;
 
 /// Builds test messages that vary in payload type, topic and RETAIN flag.
-fn message(period: usize, number: usize) -> Publish {
+fn build_test_message(period: usize, number: usize) -> Publish {
     let payload = match number % 4 {
         0 => format!(r#"{{"period":{period},"v":{number}.5}}"#).into_bytes(),
         1 => format!("text {number}").into_bytes(),
@@ -31,10 +31,10 @@ fn delete_and_replay(shards: u16) -> [Vec<String>; 2] {
     let broker = Broker::configured_with(&config, &[], &[&format!("store.shards={shards}")]);
     for period in 0..3 {
         // The stream's offsets must differ from the positions in the sink's queue.
-        let with_other = |number| [message(period, number), Publish::new("other", "not for the sink")];
+        let with_other = |number| [build_test_message(period, number), Publish::new("other", "not for the sink")];
         let messages = (0..MESSAGES_PER_PERIOD).flat_map(with_other);
         assert_eq!(publish_all(&mut broker.v5("publisher"), messages), 0);
-        // This also takes long enough for the periods not to share a millisecond.
+        // This wait also ensures that two periods do not share a millisecond.
         wait_for_empty_queue(&broker);
     }
     // Each row begins with its time, which always has six decimals.

@@ -1,6 +1,6 @@
 //! PostgreSQL, InfluxDB, QuestDB and VictoriaMetrics as child processes on loopback.
 
-use crate::TIMEOUT;
+use crate::CONDITION_TIMEOUT;
 use crate::support::broker::free_port;
 use crate::support::secrets::SignedCertificate;
 use crate::support::{missing, ms, wait_until};
@@ -31,9 +31,9 @@ impl Postgres {
 
     pub(crate) fn start_with_tls(signed: &SignedCertificate) -> Self {
         let mut server = Self::prepare();
-        server.write("server.crt", &signed.certificate);
-        server.write("server.key", &signed.key);
-        server.write("postgresql.auto.conf", "ssl = on\n");
+        server.write_file("server.crt", &signed.certificate);
+        server.write_file("server.key", &signed.key);
+        server.write_file("postgresql.auto.conf", "ssl = on\n");
         server.start_again();
         server
     }
@@ -43,11 +43,14 @@ impl Postgres {
         chown_to_unprivileged(server.directory.path());
         let made = server.command("initdb").args(["--no-sync", "-U", "postgres", "-E", "UTF8", "--locale=C"]).output();
         assert!(made.as_ref().is_ok_and(|made| made.status.success()), "{made:?}");
-        server.write("pg_hba.conf", "host all postgres 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n");
+        server.write_file(
+            "pg_hba.conf",
+            "host all postgres 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n",
+        );
         server
     }
 
-    fn write(&self, name: &str, text: &str) {
+    fn write_file(&self, name: &str, text: &str) {
         let path = self.directory.path().join("data").join(name);
         fs::write(&path, text).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
@@ -69,7 +72,7 @@ impl Postgres {
         command.args(["-h", "127.0.0.1", "-k", "", "-p", &self.port.to_string()]);
         command.args(["-c", "shared_buffers=32MB"]).stderr(log);
         self.child = Some(command.spawn().unwrap());
-        wait_until("PostgreSQL starts", TIMEOUT, || {
+        wait_until("PostgreSQL starts", CONDITION_TIMEOUT, || {
             std::thread::sleep(ms(40));
             self.try_query("select").is_ok()
         });
@@ -84,14 +87,14 @@ impl Postgres {
     }
 
     pub(crate) fn url(&self) -> String {
-        url(self.port)
+        postgres_url(self.port)
     }
 
     fn try_query(&self, sql: &str) -> Result<String, String> {
-        self.query_in("postgres", sql)
+        self.query_in_database("postgres", sql)
     }
 
-    pub(crate) fn query_in(&self, database: &str, sql: &str) -> Result<String, String> {
+    pub(crate) fn query_in_database(&self, database: &str, sql: &str) -> Result<String, String> {
         let url = self.url().replace("/postgres?", &format!("/{database}?client_encoding=UTF8&"));
         let mut psql = Command::new(postgres_program("psql"));
         let output = psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-c", sql, &url]).output().unwrap();
@@ -114,7 +117,7 @@ impl Postgres {
 
     /// Checks the payloads in the table of [`Self::create_table`], in the order of their insertion.
     #[track_caller]
-    pub(crate) fn assert_numbers(&self, expected: impl IntoIterator<Item = u32>) {
+    pub(crate) fn assert_stored_numbers(&self, expected: impl IntoIterator<Item = u32>) {
         let found: Vec<u32> =
             self.query("select json from mqtt order by n").lines().map(|n| n.parse().unwrap()).collect();
         let expected: Vec<u32> = expected.into_iter().collect();
@@ -130,7 +133,7 @@ impl Drop for Postgres {
 }
 
 /// The address of a PostgreSQL server, or of a proxy for it.
-pub(crate) fn url(port: u16) -> String {
+pub(crate) fn postgres_url(port: u16) -> String {
     format!("postgres://postgres@127.0.0.1:{port}/postgres?sslmode=disable")
 }
 
@@ -161,15 +164,15 @@ pub(crate) fn java_command(class: &str) -> Command {
 }
 
 /// A time series database with an HTTP API.
-pub(crate) struct TimeSeries {
+pub(crate) struct TimeSeriesDatabase {
     child: Child,
     pub(crate) origin: String,
     _directory: TempDir,
 }
 
-impl TimeSeries {
+impl TimeSeriesDatabase {
     /// InfluxDB 1 with authentication, and with the database `plant` and the user `admin:secret`.
-    pub(crate) fn influxdb() -> Self {
+    pub(crate) fn start_influxdb() -> Self {
         let (directory, port, rpc_port) = (tempfile::tempdir().unwrap(), free_port(), free_port());
         // Debian and upstream use different names for the setting that disables usage reports.
         let config = format!(
@@ -179,12 +182,12 @@ impl TimeSeries {
         );
         fs::write(directory.path().join("config"), config).unwrap();
         let server = Self::start(Command::new("influxd").args(["-config", "config"]), directory, port);
-        server.influxql("create user admin with password 'secret' with all privileges");
-        server.influxql("create database plant");
+        server.query_influxql("create user admin with password 'secret' with all privileges");
+        server.query_influxql("create database plant");
         server
     }
 
-    pub(crate) fn victoria_metrics() -> Self {
+    pub(crate) fn start_victoria_metrics() -> Self {
         let port = free_port();
         Self::start(
             Command::new("victoria-metrics").arg(format!("-httpListenAddr=127.0.0.1:{port}")),
@@ -193,7 +196,7 @@ impl TimeSeries {
         )
     }
 
-    pub(crate) fn questdb() -> Self {
+    pub(crate) fn start_questdb() -> Self {
         let (mut command, port) = (java_command("io.questdb.ServerMain"), free_port());
         let disabled = ["HTTP_MIN", "PG", "LINE_TCP", "TELEMETRY"].map(|part| (format!("QDB_{part}_ENABLED"), "false"));
         command.args(["-d", "."]).envs(disabled).env("QDB_HTTP_NET_BIND_TO", format!("127.0.0.1:{port}"));
@@ -205,12 +208,12 @@ impl TimeSeries {
         command.current_dir(&directory).stdout(Stdio::null()).stderr(Stdio::null());
         let child = command.spawn().unwrap_or_else(|_| missing(program));
         let server = Self { child, origin: format!("http://127.0.0.1:{port}"), _directory: directory };
-        wait_until(program, TIMEOUT, || server.post("/ping", "").is_some());
+        wait_until(program, CONDITION_TIMEOUT, || server.post_form("/ping", "").is_some());
         server
     }
 
     /// Posts a form with one field. Returns the body of a successful response.
-    pub(crate) fn post(&self, path: &str, field: &str) -> Option<String> {
+    pub(crate) fn post_form(&self, path: &str, field: &str) -> Option<String> {
         let mut curl = Command::new("curl");
         curl.args(["-sf", "--noproxy", "*", "-u", "admin:secret", "--data-urlencode", field]);
         if field.is_empty() {
@@ -221,13 +224,13 @@ impl TimeSeries {
     }
 
     /// The rows of the first series in the result.
-    pub(crate) fn influxql(&self, query: &str) -> serde_json::Value {
-        let text = self.post("/query?db=plant&epoch=ns", &format!("q={query}")).expect(query);
+    pub(crate) fn query_influxql(&self, query: &str) -> serde_json::Value {
+        let text = self.post_form("/query?db=plant&epoch=ns", &format!("q={query}")).expect(query);
         serde_json::from_str::<serde_json::Value>(&text).unwrap()["results"][0]["series"][0]["values"].clone()
     }
 }
 
-impl Drop for TimeSeries {
+impl Drop for TimeSeriesDatabase {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

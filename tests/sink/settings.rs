@@ -77,7 +77,7 @@ fn a_reload_applies_a_changed_url_query() {
     broker.configure(&config_with_listener(&bridge_config(&format!("{}?key=2", endpoint.url), "")));
     assert!(broker.reload().contains("bridges.out.address"));
     publish_numbers(&broker, [1]);
-    assert_eq!(endpoint.wait_for_requests(1)[0].target, "/hook?key=2");
+    assert_eq!(endpoint.wait_for_requests(1)[0].request_target, "/hook?key=2");
 }
 
 #[test]

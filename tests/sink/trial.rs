@@ -2,16 +2,16 @@
 
 use crate::cluster::Cluster;
 use crate::endpoint::Endpoint;
-use crate::servers::{Postgres, TimeSeries};
+use crate::servers::{Postgres, TimeSeriesDatabase};
 use crate::support::secrets::password_line;
 use crate::support::{Broker, Connect, wait_until};
 use crate::{
-    TIMEOUT, assert_bridge_test, bridge_config, bridge_status, config_with_listener, ctl, publish_numbers,
-    start_with_sink, test_bridge, wait_for_bridge_state, wait_for_outcome_counts,
+    CONDITION_TIMEOUT, assert_bridge_test, bridge_config, bridge_status, config_with_listener, ctl, publish_numbers,
+    run_bridge_test, start_with_sink, wait_for_bridge_state, wait_for_outcome_counts,
 };
 use std::process::Command;
 
-const SEND_ARGUMENTS: [&str; 5] = ["--topic", "t/a", "--message", "7", "--send"];
+const SEND_MESSAGE_ARGUMENTS: [&str; 5] = ["--topic", "t/a", "--message", "7", "--send"];
 
 #[test]
 fn a_preview_equals_the_request_and_changes_nothing() {
@@ -29,22 +29,27 @@ fn a_preview_equals_the_request_and_changes_nothing() {
     assert_bridge_test(&broker, &["filter=payload >"], false, "filter: syntax error");
     assert!(endpoint.requests().is_empty());
     assert_bridge_test(&broker, &["--queued", "--send"], false, "HTTP 401");
-    let (_, preview) = test_bridge(&broker, &["--queued"]);
-    endpoint.respond(200);
+    let (_, preview) = run_bridge_test(&broker, &["--queued"]);
+    endpoint.set_response_status(200);
     ctl(&broker, &["bridge", "resume", "out"]);
     assert_eq!(wait_for_outcome_counts(&broker)["delivered"], 1);
-    assert!(preview.contains(endpoint.accepted()[0].text()), "{preview}");
+    assert!(preview.contains(endpoint.accepted_requests()[0].body_text()), "{preview}");
 }
 
 #[test]
 fn databases_are_checked_without_a_write() {
     let (database, influx, broker) =
-        (Postgres::start(), TimeSeries::influxdb(), Broker::configured(&config_with_listener(""), &[]));
+        (Postgres::start(), TimeSeriesDatabase::start_influxdb(), Broker::configured(&config_with_listener(""), &[]));
     let address = format!("address={}", database.url());
     let settings = [&address, "topics=t/# out 1", "table=mqtt"];
-    assert_bridge_test(&broker, &[&settings, &SEND_ARGUMENTS[..4]].concat(), true, "topic: t/a\npayload: 7\njson: 7");
+    assert_bridge_test(
+        &broker,
+        &[&settings, &SEND_MESSAGE_ARGUMENTS[..4]].concat(),
+        true,
+        "topic: t/a\npayload: 7\njson: 7",
+    );
     assert_eq!(database.query("select count(*) from pg_tables where schemaname = 'public'"), "0");
-    assert_bridge_test(&broker, &[&settings, &SEND_ARGUMENTS[..]].concat(), true, "accepted the message");
+    assert_bridge_test(&broker, &[&settings, &SEND_MESSAGE_ARGUMENTS[..]].concat(), true, "accepted the message");
     assert_eq!(database.query("select json from mqtt"), "7");
     database.query("create user reader password 's3cret'; grant create on schema public to reader");
     assert_bridge_test(
@@ -83,10 +88,12 @@ fn an_mqtt_test_leaves_the_running_bridge_and_no_session() {
     reader.subscribe("t/#", 1);
     for version in ["version=auto", "version=3.1.1"] {
         assert_bridge_test(&broker, &[version, "password=wrong"], false, "refused");
-        assert_bridge_test(&broker, &[&[version], &SEND_ARGUMENTS[..]].concat(), true, "accepted the message");
+        assert_bridge_test(&broker, &[&[version], &SEND_MESSAGE_ARGUMENTS[..]].concat(), true, "accepted the message");
         reader.expect_payload("7");
     }
-    wait_until("the sessions end", TIMEOUT, || !ctl(&remote, &["sessions", "list"]).contains("nightjar-test-"));
+    wait_until("the sessions end", CONDITION_TIMEOUT, || {
+        !ctl(&remote, &["sessions", "list"]).contains("nightjar-test-")
+    });
     assert_eq!(bridge_status(&broker)["connects"], 1);
 }
 
@@ -100,14 +107,14 @@ fn the_error_for_an_invalid_address_quotes_no_secret() {
         "http//hook/s3cret",
         "htps://hook/s3cret",
     ] {
-        let (_, output) = test_bridge(&broker, &[&format!("address={address}"), "topics=t/# out 1"]);
+        let (_, output) = run_bridge_test(&broker, &[&format!("address={address}"), "topics=t/# out 1"]);
         assert!(output.contains("address: expected") && !output.contains("s3cret"), "{output}");
     }
 }
 
 #[test]
 fn only_an_administrator_sees_the_path_of_a_webhook() {
-    let (endpoint, cluster) = (Endpoint::start(404), Cluster::prepare_with(3, &[]));
+    let (endpoint, cluster) = (Endpoint::start(404), Cluster::prepare_with_settings(3, &[]));
     let token = "a-token-that-only-reads-things";
     for node in 0..3 {
         cluster.append_config(node, &bridge_config(&format!("{}/s3cret{node}", endpoint.url), ""));

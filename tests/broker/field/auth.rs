@@ -4,21 +4,21 @@ use crate::support::secrets::password_line;
 use crate::support::{Broker, Connect, Publish, V5, V31, V311, VERSIONS};
 use std::process::Command;
 
-const CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/passwords\"\n\
+const BROKER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/passwords\"\n\
     [access]\nrules = \"{folder}/rules\"\n";
 
 /// A broker with these rules and users. Each password is the user's name.
 #[track_caller]
 fn start_with_users(users: &[&str], rules: &str) -> Broker {
     let passwords: String = users.iter().map(|user| password_line(user, user)).collect();
-    Broker::configured(CONFIG, &[("passwords", &passwords), ("rules", rules)])
+    Broker::configured(BROKER_CONFIG, &[("passwords", &passwords), ("rules", rules)])
 }
 
 fn connect_as(version: u8, user: &str, id: &str) -> Connect {
     Connect::of(version, id).user(user, Some(user.as_bytes()))
 }
 
-const RULES: &str = "allow user admin to all on #\nallow user sensor to all on sensor/#\n";
+const ACCESS_RULES: &str = "allow user admin to all on #\nallow user sensor to all on sensor/#\n";
 
 /// Asserts that the user `sensor` cannot connect with the client ID of `admin`'s session.
 #[track_caller]
@@ -35,7 +35,7 @@ fn assert_other_user_refused(broker: &Broker) {
 #[test]
 fn f61_another_user_cannot_take_over_the_session() {
     for version in VERSIONS {
-        let mut broker = start_with_users(&["admin", "sensor"], RULES);
+        let mut broker = start_with_users(&["admin", "sensor"], ACCESS_RULES);
         let owner = || {
             let owner = connect_as(version, "admin", "gateway-01").clean(false);
             if version == V5 { owner.expiry(3600) } else { owner }
@@ -69,8 +69,8 @@ fn f61_another_user_cannot_take_over_the_session() {
 #[test]
 fn f61_a_setting_gives_the_other_user_a_new_session() {
     let passwords = password_line("admin", "admin") + &password_line("sensor", "sensor");
-    let config = CONFIG.replace("[access]", "session_of_other_user = \"end\"\n[access]");
-    let broker = Broker::configured(&config, &[("passwords", &passwords), ("rules", RULES)]);
+    let config = BROKER_CONFIG.replace("[access]", "session_of_other_user = \"end\"\n[access]");
+    let broker = Broker::configured(&config, &[("passwords", &passwords), ("rules", ACCESS_RULES)]);
     let mut admin = connect_as(V5, "admin", "gateway-01").persistent().open(&broker);
     admin.subscribe("factory/secret", 1);
     admin.disconnect();
@@ -80,7 +80,7 @@ fn f61_a_setting_gives_the_other_user_a_new_session() {
     assert!(!sensor.session_present);
     assert_eq!(other.publish("factory/secret", "later", 1), 0x10);
     sensor.expect_nothing();
-    // The same holds for a connected client: the other user takes over the client ID, but gets a new session.
+    // Another user can also take over the client ID of a connected client, and again gets a new session.
     sensor.subscribe("sensor/1", 1);
     let admin = connect_as(V5, "admin", "gateway-01").persistent().open(&broker);
     assert!(!admin.session_present);

@@ -154,7 +154,7 @@ fn f06_a_response_topic_with_a_wildcard_is_refused() {
     }
     watcher.expect_nothing();
 
-    // A will with such a response topic makes the broker refuse the CONNECT.
+    // The broker refuses a CONNECT whose will has a wildcard in its response topic.
     let mut body = hex("00044d5154540506003c");
     body.extend(properties(&[]));
     body.extend(wire::field(b"willing"));

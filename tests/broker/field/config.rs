@@ -15,7 +15,7 @@ fn run_with_config(subcommand: &str, config: &Path) -> Output {
 }
 
 /// Asserts that `serve` and `check-config` both exit with code 2 and print the same text, which contains all `parts`.
-fn assert_rejected(config: &Path, parts: &[&str]) {
+fn assert_config_rejected(config: &Path, parts: &[&str]) {
     let mut texts = Vec::new();
     for subcommand in ["serve", "check-config"] {
         let output = run_with_config(subcommand, config);
@@ -39,8 +39,8 @@ fn f68_every_mistake_in_a_config_is_reported_with_its_line() {
         path
     };
     let missing = directory.path().join("missing.toml");
-    assert_rejected(&missing, &["missing.toml"]);
-    assert_rejected(directory.path(), &[&directory.path().to_string_lossy()]);
+    assert_config_rejected(&missing, &["missing.toml"]);
+    assert_config_rejected(directory.path(), &[&directory.path().to_string_lossy()]);
 
     let port = free_port();
     let unknown = write(
@@ -49,25 +49,25 @@ fn f68_every_mistake_in_a_config_is_reported_with_its_line() {
             "[[listeners]]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\n[session]\nqueue_qos0 = false\nmax_inflihgt = 5\n"
         ),
     );
-    assert_rejected(&unknown, &["unknown.toml", "7", "max_inflihgt", "max_inflight"]);
+    assert_config_rejected(&unknown, &["unknown.toml", "7", "max_inflihgt", "max_inflight"]);
     assert!(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err(), "nothing was started");
 
     let wrong =
         write("wrong.toml", "[mqtt]\nmax_qos = \"two\"\nreceive_maximum = 0\n\n[limits]\nconnect_timeout = 10\n");
-    assert_rejected(&wrong, &["wrong.toml", "max_qos"]);
+    assert_config_rejected(&wrong, &["wrong.toml", "max_qos"]);
     let impossible = write("impossible.toml", "[mqtt]\nreceive_maximum = 0\nmax_qos = 7\n");
-    assert_rejected(&impossible, &["impossible.toml", "receive_maximum", "max_qos"]);
+    assert_config_rejected(&impossible, &["impossible.toml", "receive_maximum", "max_qos"]);
 
     let address = format!("127.0.0.1:{port}");
     let listener = format!("[[listeners]]\naddress = \"{address}\"\nanonymous = true\n");
     let twice = write("twice.toml", &format!("{listener}\n{listener}"));
-    assert_rejected(&twice, &["twice.toml", &address]);
+    assert_config_rejected(&twice, &["twice.toml", &address]);
 
     let open = write("open.toml", "[[listeners]]\naddress = \"0.0.0.0:1883\"\n");
-    assert_rejected(&open, &["0.0.0.0:1883", "anonymous"]);
+    assert_config_rejected(&open, &["0.0.0.0:1883", "anonymous"]);
 
     let broken = write("broken.toml", "[mqtt]\nmax_qos = = 2\n");
-    assert_rejected(&broken, &["broken.toml", "2"]);
+    assert_config_rejected(&broken, &["broken.toml", "2"]);
 }
 
 #[test]
@@ -197,8 +197,11 @@ fn f68_duplicate_ports_and_bad_addresses_are_reported_with_their_lines() {
     );
     fs::write(&path, text).unwrap();
     let address = format!("127.0.0.1:{port}");
-    assert_rejected(&path, &["two.toml:8", "listeners.three.address", "two.toml:9", "proxy_protocol", "true or false"]);
+    assert_config_rejected(
+        &path,
+        &["two.toml:8", "listeners.three.address", "two.toml:9", "proxy_protocol", "true or false"],
+    );
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, text.split("[listeners.three]").next().unwrap()).unwrap();
-    assert_rejected(&path, &["two.toml:5", "listeners.two.address", &address, "listeners.one"]);
+    assert_config_rejected(&path, &["two.toml:5", "listeners.two.address", &address, "listeners.one"]);
 }

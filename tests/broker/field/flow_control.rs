@@ -13,7 +13,7 @@ fn f32_exceeding_the_servers_receive_maximum_disconnects_with_0x93() {
     assert_eq!(crate::support::wire::number(&p.connack, prop::RECEIVE_MAXIMUM), Some(1));
     p.send_publish(Publish::new("t", "x").qos(2).id(1));
     assert!(p.expect_ack(PUBREC, 1) < 0x80);
-    // With a quota of 0, QoS 0 and PINGREQ are still accepted [MQTT-4.9.0-3].
+    // Even when the send quota is used up, the broker accepts QoS 0 messages and PINGREQ [MQTT-4.9.0-3].
     p.publish("t", "free", 0);
     p.ping();
     watcher.expect_payload("x");
@@ -36,7 +36,7 @@ fn f32_exceeding_the_servers_receive_maximum_disconnects_with_0x93() {
 }
 
 /// Reads `n` messages without acknowledging them, and checks that no more arrive.
-fn expect_unacknowledged(client: &mut Client, n: usize) -> Vec<Publish> {
+fn read_without_acknowledging(client: &mut Client, n: usize) -> Vec<Publish> {
     let got: Vec<Publish> = (0..n).map(|_| client.expect_publish()).collect();
     client.expect_nothing();
     got
@@ -57,7 +57,7 @@ fn f33_the_send_quota_belongs_to_the_connection() {
     }
     let mut s = connect(4).open(&broker);
     assert!(s.session_present);
-    let first = expect_unacknowledged(&mut s, 4);
+    let first = read_without_acknowledging(&mut s, 4);
     for (n, m) in first.iter().enumerate() {
         assert_eq!((m.text(), m.dup), (format!("m{n}"), n == 0));
         s.ack(PUBACK, m.id);
@@ -112,15 +112,15 @@ fn f35_retransmissions_respect_a_reduced_receive_maximum() {
     for n in 0..10 {
         p.publish("t", n.to_string(), 2);
     }
-    expect_unacknowledged(&mut s, 10);
+    read_without_acknowledging(&mut s, 10);
     s.rst();
     let mut s = connect(3).open(&broker);
     assert!(s.session_present);
-    let mut outstanding = expect_unacknowledged(&mut s, 3);
+    let mut outstanding = read_without_acknowledging(&mut s, 3);
     for (n, m) in outstanding.iter().enumerate() {
         assert_eq!((m.text(), m.dup), (n.to_string(), true));
     }
-    // PUBREC does not increase the quota, PUBREL does not need any, PUBCOMP increases it [MQTT-4.9.0-2].
+    // PUBCOMP restores the send quota, but PUBREC does not. Sending PUBREL needs no quota [MQTT-4.9.0-2].
     let first = outstanding.remove(0);
     s.ack(PUBREC, first.id);
     assert_eq!(s.expect_ack(PUBREL, first.id), 0);

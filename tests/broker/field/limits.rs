@@ -68,7 +68,7 @@ fn f64_connections_without_connect_hold_little_memory_over_websocket_and_tls() {
             _ => tls().websocket(),
         };
         floods.push(Client::over(stream, V311));
-        // Clients that stall: before sending anything, in the TLS handshake, in the HTTP request, or after the upgrade.
+        // The clients stall before sending anything, in the TLS handshake, in the HTTP request, or after the upgrade.
         let stream = match n % 4 {
             0 => Stream::tcp(port),
             1 => Stream::tcp(port).after_sending(&[0x16, 3, 1, 0x40, 0, 1]),
@@ -103,8 +103,8 @@ fn f64_connections_without_connect_hold_little_memory_over_websocket_and_tls() {
 
 #[test]
 fn f65_the_backlog_of_an_offline_session_does_not_slow_others() {
-    const MESSAGES: usize = 20_000;
-    const SIZE: usize = 1024;
+    const MESSAGE_COUNT: usize = 20_000;
+    const PAYLOAD_BYTES: usize = 1024;
     let broker = Broker::start();
     for id in ["s1", "s2"] {
         let mut s = Connect::v311(id).persistent().open(&broker);
@@ -113,12 +113,12 @@ fn f65_the_backlog_of_an_offline_session_does_not_slow_others() {
     }
     let mut s2 = Connect::v311("s2").persistent().open(&broker);
     let mut p = broker.v5("p");
-    let body = "x".repeat(SIZE - 8);
+    let body = "x".repeat(PAYLOAD_BYTES - 8);
     let mut cpu_seconds = Vec::new();
     let mut resident = Vec::new();
     for _ in 0..10 {
         let before = processor_time(broker.pid());
-        for batch in 0..MESSAGES / 10 / 100 {
+        for batch in 0..MESSAGE_COUNT / 10 / 100 {
             for n in 0..100 {
                 let n = batch * 100 + n;
                 p.send_publish(Publish::new("t", format!("{n:08}{body}")).qos(1));
@@ -143,8 +143,8 @@ fn f65_the_backlog_of_an_offline_session_does_not_slow_others() {
 
     let mut s1 = Connect::v311("s1").persistent().open(&broker);
     assert!(s1.session_present);
-    for n in 0..MESSAGES {
-        assert_eq!(s1.expect_publish().payload[..8], *format!("{:08}", n % (MESSAGES / 10)).as_bytes());
+    for n in 0..MESSAGE_COUNT {
+        assert_eq!(s1.expect_publish().payload[..8], *format!("{:08}", n % (MESSAGE_COUNT / 10)).as_bytes());
     }
     assert_eq!(s1.read_packet(ms(100)), Read::Timeout);
 }

@@ -40,29 +40,29 @@ fn f40_offline_sessions_are_routed_immediately_after_a_restart() {
 
 #[test]
 fn f40_a_thousand_queues_survive_a_crash_and_a_restart() {
-    const SESSIONS: usize = 1000;
-    const MESSAGES: usize = 100;
+    const SESSION_COUNT: usize = 1000;
+    const MESSAGE_COUNT: usize = 100;
     let mut broker = Broker::start();
     let connect = |n: usize| Connect::of([V311, V5][n % 2], &format!("s{n}")).persistent();
-    for n in 0..SESSIONS {
+    for n in 0..SESSION_COUNT {
         let mut s = connect(n).open(&broker);
         s.subscribe("T", 1);
         s.disconnect();
     }
     let mut p = broker.v5("p");
-    for n in 0..MESSAGES / 2 {
+    for n in 0..MESSAGE_COUNT / 2 {
         assert_eq!(p.publish("T", n.to_string(), 1), 0);
     }
     broker.crash();
     let mut p = broker.v5("p");
-    for n in MESSAGES / 2..MESSAGES {
+    for n in MESSAGE_COUNT / 2..MESSAGE_COUNT {
         assert_eq!(p.publish("T", n.to_string(), 1), 0);
     }
     broker.restart();
-    for n in 0..SESSIONS {
+    for n in 0..SESSION_COUNT {
         let mut s = connect(n).open(&broker);
         assert!(s.session_present, "session {n}");
-        for m in 0..MESSAGES {
+        for m in 0..MESSAGE_COUNT {
             s.expect_payload(m.to_string());
         }
         s.disconnect();

@@ -139,7 +139,7 @@ fn f20_a_publish_just_before_an_abrupt_close_is_processed() {
         match round % 3 {
             0 => drop(client),
             1 => client.fin(),
-            // After an RST the broker may not have read everything. Then neither subscriber may get the message.
+            // After an RST, the broker may not have read the message. In that case, neither subscriber receives it.
             _ => client.rst(),
         }
         // The live subscriber and a new subscriber must agree on the latest message.
@@ -163,10 +163,10 @@ fn f20_a_publish_just_before_an_abrupt_close_is_processed() {
 
 #[test]
 fn f21_a_wildcard_subscription_receives_every_retained_message() {
-    const N: usize = 5000;
+    const TOPIC_COUNT: usize = 5000;
     let broker = Broker::start();
     let mut p = broker.v5("p");
-    for chunk in 0..N / 500 {
+    for chunk in 0..TOPIC_COUNT / 500 {
         for n in 0..500 {
             p.send_publish(Publish::new(&format!("r/{}", chunk * 500 + n), "x".repeat(100)).qos(1).retain());
         }
@@ -201,7 +201,7 @@ fn f21_a_wildcard_subscription_receives_every_retained_message() {
         let mut s = connect.open(broker);
         s.send_subscribe(&[("r/#", qos)], &[]);
         let mut seen = HashSet::new();
-        while seen.len() < N {
+        while seen.len() < TOPIC_COUNT {
             match s.recv() {
                 Packet::Publish(m) => {
                     assert!(m.retain && m.qos == qos);

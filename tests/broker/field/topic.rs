@@ -81,7 +81,7 @@ fn f31_overlapping_filters_give_one_copy_at_the_highest_qos() {
             expect_retained_copy(&mut late_subscriber, qos);
         }
         late_subscriber.expect_nothing();
-        // QoS 1, so that the message is deleted before the next round subscribes.
+        // Use QoS 1, so that the retained message is deleted before the next round subscribes.
         p.retain("test/bla/status", "", 1);
     }
 }

@@ -53,7 +53,7 @@ fn f58_packets_may_span_frames() {
         let subscribe = hex(if version == V5 { "82080001000002732f00" } else { "820700010002732f00" });
         let publish = Publish::new("t/1", "halved").encode(version);
 
-        // CONNECT with its first byte in a separate frame, then PUBLISH with one byte per frame.
+        // Send CONNECT with its first byte in a separate frame, then PUBLISH with one byte per frame.
         let mut client = fresh();
         client.send(&connect[..1]);
         client.send(&connect[1..]);
@@ -70,7 +70,7 @@ fn f58_packets_may_span_frames() {
         watcher.expect_payload("halved");
         assert_eq!(client.recv(), Packet::Pingresp);
 
-        // One packet in a fragmented WebSocket message.
+        // Send one packet as a fragmented WebSocket message.
         let mut client = fresh();
         client.stream().frames().send_raw(&[frame(0x02, &connect[..3]), frame(0x80, &connect[3..])].concat());
         assert!(matches!(client.recv(), Packet::Connack { code: 0, .. }));

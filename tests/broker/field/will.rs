@@ -52,7 +52,8 @@ fn f23_the_will_delay_is_honoured() {
     let after = start.elapsed();
     assert!(after >= ms(1900) && after < secs(5), "after {after:?}");
 
-    // Without a session there is no delay. A clean start that ends the old session ends the delay too.
+    // The will delay does not apply if the session ends with the connection. A clean start that ends the old session
+    // also ends the delay.
     Connect::v5("z").expiry(0).will(Will::new("w", "none").delay(30)).open(&broker).rst();
     w.expect_payload("none");
     connect.open(&broker).rst();

@@ -64,7 +64,7 @@ enum Behaviour {
 
 use Behaviour::*;
 
-const BEHAVIOURS: [Behaviour; 23] = [
+const ALL_BEHAVIOURS: [Behaviour; 23] = [
     Transient,
     OnePersistent,
     Reconnects,
@@ -124,10 +124,10 @@ fn behaviours_for_seed(seed: u64) -> Vec<Behaviour> {
         (_, OnePersistent | Expiry) => random.below(3) == 0,
         _ => random.below(3) > 0,
     };
-    BEHAVIOURS.into_iter().filter(has).collect()
+    ALL_BEHAVIOURS.into_iter().filter(has).collect()
 }
 
-fn seeds() -> Range<u64> {
+fn seeds_to_run() -> Range<u64> {
     let Ok(seeds) = std::env::var("NIGHTJAR_MODEL_SEEDS") else { return 1..5 };
     let (first, end) = seeds.split_once("..").expect("NIGHTJAR_MODEL_SEEDS is FIRST..END");
     first.parse().unwrap()..end.parse().unwrap()
@@ -136,7 +136,7 @@ fn seeds() -> Range<u64> {
 #[test]
 fn whatever_clients_do_the_delivery_guarantees_hold() {
     let mut failed = Vec::new();
-    for seed in seeds() {
+    for seed in seeds_to_run() {
         let behaviours = behaviours_for_seed(seed);
         let mut harness = Harness::new(seed, &behaviours, None);
         harness.run(|violations| !violations.is_empty());

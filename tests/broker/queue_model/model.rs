@@ -5,9 +5,9 @@ use crate::support::Publish;
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(super) const WORKERS: usize = 4;
+pub(super) const WORKER_COUNT: usize = 4;
 /// The worker that accepts no packets above `SMALL_PACKET_SIZE` bytes when `Behaviour::SizeLimit` is enabled.
-pub(super) const SMALL_WORKER: usize = 2;
+pub(super) const SIZE_LIMITED_WORKER: usize = 2;
 pub(super) const SMALL_PACKET_SIZE: usize = 300;
 /// The topic that the access rules may deny to each of the first two workers.
 pub(super) const DENIABLE_TOPICS: [&str; 2] = ["jobs/a", "jobs/b"];
@@ -48,7 +48,7 @@ pub(super) enum Guarantee {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum DeliveryStage {
     Delivered,
     /// The worker has sent PUBREC on this connection.
     Received,
@@ -57,10 +57,10 @@ pub(super) enum Stage {
 }
 
 #[derive(Debug)]
-pub(super) struct InFlight {
-    pub(super) text: String,
+pub(super) struct InFlightMessage {
+    pub(super) payload: String,
     qos: u8,
-    pub(super) stage: Stage,
+    pub(super) stage: DeliveryStage,
     /// Whether the message's PUBLISH or PUBREL has arrived on the current connection.
     pub(super) is_on_current_connection: bool,
     /// Whether the message's PUBLISH has arrived on the current connection.
@@ -68,7 +68,7 @@ pub(super) struct InFlight {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Session {
+pub(super) enum SessionKind {
     #[default]
     None,
     Transient,
@@ -78,17 +78,17 @@ pub(super) enum Session {
 /// The model of one subscriber's session.
 #[derive(Default)]
 pub(super) struct Worker {
-    pub(super) session: Session,
+    pub(super) session: SessionKind,
     /// The Receive Maximum of the current connection, or 0 while offline.
-    pub(super) window: usize,
-    pub(super) is_member: bool,
+    pub(super) receive_maximum: usize,
+    pub(super) is_group_member: bool,
     pub(super) group_qos: u8,
     pub(super) has_retained_subscription: bool,
-    pub(super) in_flight: BTreeMap<u16, InFlight>,
+    pub(super) in_flight: BTreeMap<u16, InFlightMessage>,
     /// PUBACKs that the broker may not have read yet.
-    acknowledged: BTreeMap<u16, String>,
+    unconfirmed_pubacks: BTreeMap<u16, String>,
     /// Messages accepted for the worker's own subscriptions that have not arrived yet.
-    pub(super) expected: BTreeSet<String>,
+    pub(super) expected_payloads: BTreeSet<String>,
     highest_job_number: usize,
     /// Jobs up to this number may arrive out of order.
     pub(super) unordered_up_to: usize,
@@ -99,25 +99,27 @@ impl Worker {
         self.in_flight.values().filter(|entry| entry.counts_against_window).count()
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        self.used_window_slots() < self.window
+    pub(super) fn has_window_room(&self) -> bool {
+        self.used_window_slots() < self.receive_maximum
     }
 
     /// Whether the worker is connected and waiting for a PUBREL.
-    pub(super) fn awaits_release(&self) -> bool {
-        let awaits = |entry: &InFlight| {
-            entry.stage == Stage::Received || (entry.stage == Stage::Released && !entry.is_on_current_connection)
+    pub(super) fn awaits_pubrel(&self) -> bool {
+        let awaits = |entry: &InFlightMessage| {
+            entry.stage == DeliveryStage::Received
+                || (entry.stage == DeliveryStage::Released && !entry.is_on_current_connection)
         };
-        self.window > 0 && self.in_flight.values().any(awaits)
+        self.receive_maximum > 0 && self.in_flight.values().any(awaits)
     }
 
     /// Records that the worker's connection has closed.
     pub(super) fn record_disconnect(&mut self) {
-        self.window = 0;
-        self.acknowledged.clear();
+        self.receive_maximum = 0;
+        self.unconfirmed_pubacks.clear();
         for entry in self.in_flight.values_mut() {
             (entry.is_on_current_connection, entry.counts_against_window) = (false, false);
-            entry.stage = if entry.stage == Stage::Released { Stage::Released } else { Stage::Delivered };
+            entry.stage =
+                if entry.stage == DeliveryStage::Released { DeliveryStage::Released } else { DeliveryStage::Delivered };
         }
     }
 }
@@ -135,19 +137,19 @@ pub(super) struct Job {
 
 #[derive(Default)]
 pub(super) struct Model {
-    pub(super) workers: [Worker; WORKERS],
+    pub(super) workers: [Worker; WORKER_COUNT],
     pub(super) jobs: BTreeMap<usize, Job>,
-    /// The number of the last message.
+    /// The number that identifies the most recently published message.
     pub(super) last_message_number: usize,
     /// The number of jobs published while the queue may have been full. Each permits the loss of one job.
-    pub(super) allowed_losses: usize,
-    pub(super) is_denied: [bool; 2],
+    pub(super) allowed_job_losses: usize,
+    pub(super) is_worker_denied: [bool; 2],
     /// Jobs up to this number were published before the latest change of the access rules.
     pub(super) last_job_before_access_change: usize,
     /// The payloads that any worker has received.
-    received: BTreeSet<String>,
+    received_payloads: BTreeSet<String>,
     received_at_qos2: BTreeSet<String>,
-    completed: BTreeSet<String>,
+    completed_payloads: BTreeSet<String>,
     pub(super) violations: BTreeMap<Guarantee, String>,
 }
 
@@ -161,12 +163,12 @@ impl Model {
     }
 
     pub(super) fn may_receive(&self, index: usize, job: &Job) -> bool {
-        let is_denied = DENIABLE_TOPICS.get(index) == Some(&job.topic) && self.is_denied[index];
-        !(is_denied || job.is_large && index == SMALL_WORKER)
+        let is_denied = DENIABLE_TOPICS.get(index) == Some(&job.topic) && self.is_worker_denied[index];
+        !(is_denied || job.is_large && index == SIZE_LIMITED_WORKER)
     }
 
     pub(super) fn persistent_member_count(&self) -> usize {
-        self.workers.iter().filter(|worker| worker.is_member && worker.session == Session::Persistent).count()
+        self.workers.iter().filter(|worker| worker.is_group_member && worker.session == SessionKind::Persistent).count()
     }
 
     /// Returns the jobs that are not in flight to any worker.
@@ -175,77 +177,86 @@ impl Model {
             .workers
             .iter()
             .flat_map(|worker| worker.in_flight.values())
-            .filter_map(|entry| job_number(&entry.text));
+            .filter_map(|entry| job_number(&entry.payload));
         let in_flight: BTreeSet<usize> = in_flight.collect();
         self.jobs.iter().filter(move |(number, _)| !in_flight.contains(number))
     }
 
     /// Returns the messages that are undelivered although a worker has room for them.
     pub(super) fn overdue_messages(&self) -> Vec<String> {
-        let free = || self.workers.iter().enumerate().filter(|(_, worker)| worker.has_room());
+        let free = || self.workers.iter().enumerate().filter(|(_, worker)| worker.has_window_room());
         let is_due = |job: &Job| {
-            !job.may_be_dropped && free().any(|(index, worker)| worker.is_member && self.may_receive(index, job))
+            !job.may_be_dropped && free().any(|(index, worker)| worker.is_group_member && self.may_receive(index, job))
         };
         let jobs = self.waiting_jobs().filter(|(_, job)| is_due(job)).map(|(number, _)| format!("job {number}"));
         let left = free()
             .flat_map(|(_, worker)| worker.in_flight.values())
             .filter(|entry| !entry.is_on_current_connection)
-            .map(|entry| entry.text.clone());
-        jobs.skip(self.allowed_losses)
+            .map(|entry| entry.payload.clone());
+        jobs.skip(self.allowed_job_losses)
             .chain(left)
-            .chain(free().flat_map(|(_, worker)| worker.expected.iter().cloned()))
+            .chain(free().flat_map(|(_, worker)| worker.expected_payloads.iter().cloned()))
             .collect()
     }
 
     /// Marks the jobs that the broker may drop, after a change of members or access rules.
     pub(super) fn mark_droppable_jobs(&mut self) {
-        let members: Vec<usize> = (0..WORKERS).filter(|&index| self.workers[index].is_member).collect();
+        let members: Vec<usize> = (0..WORKER_COUNT).filter(|&index| self.workers[index].is_group_member).collect();
         for job in self.jobs.values_mut() {
             job.may_be_dropped |=
-                (members.is_empty() && !job.is_durable) || (job.is_large && members == [SMALL_WORKER]);
+                (members.is_empty() && !job.is_durable) || (job.is_large && members == [SIZE_LIMITED_WORKER]);
         }
     }
 
     /// Lets the other workers receive jobs up to `number` out of order, because jobs assigned to worker `index` may be
     /// reassigned to them.
     pub(super) fn allow_reordering_for_others(&mut self, index: usize, number: usize) {
-        (0..WORKERS).filter(|&other| other != index).for_each(|other| self.workers[other].unordered_up_to = number);
+        (0..WORKER_COUNT)
+            .filter(|&other| other != index)
+            .for_each(|other| self.workers[other].unordered_up_to = number);
     }
 
     pub(super) fn on_publish(&mut self, index: usize, message: &Publish) {
         let text = message.text().trim_end().to_owned();
-        self.workers[index].expected.remove(&text);
+        self.workers[index].expected_payloads.remove(&text);
         if message.qos == 0 {
             return;
         }
-        if self.workers[index].acknowledged.get(&message.id) == Some(&text) {
+        if self.workers[index].unconfirmed_pubacks.get(&message.id) == Some(&text) {
             // The retransmission crossed the worker's PUBACK on the wire.
             return;
         }
         let worker = &self.workers[index];
-        let known = worker.in_flight.iter().find(|(_, entry)| entry.text == text).map(|(id, _)| *id);
+        let known = worker.in_flight.iter().find(|(_, entry)| entry.payload == text).map(|(id, _)| *id);
         let before = worker.in_flight.get(&message.id);
         let description = format!("w{index} gets {text:?} as {}, DUP {}, with {before:?}", message.id, message.dup);
-        let has_wrong_id = before.is_some_and(|entry| entry.text != text || entry.counts_against_window)
+        let has_wrong_id = before.is_some_and(|entry| entry.payload != text || entry.counts_against_window)
             || known.is_some_and(|id| id != message.id || !message.dup);
-        let stage =
-            before.filter(|entry| entry.text == text && entry.stage != Stage::Released).map(|entry| entry.stage);
+        let stage = before
+            .filter(|entry| entry.payload == text && entry.stage != DeliveryStage::Released)
+            .map(|entry| entry.stage);
         // Each worker has its own copies of retained messages.
         let key = if message.retain { format!("{text} {index} {}", self.last_message_number) } else { text.clone() };
         let is_qos2_duplicate = stage.is_none() && self.received_at_qos2.contains(&key);
-        let is_redelivery = self.completed.contains(&key);
-        let is_first = self.received.insert(key.clone());
+        let is_redelivery = self.completed_payloads.contains(&key);
+        let is_first = self.received_payloads.insert(key.clone());
         self.received_at_qos2.extend((message.qos == 2).then_some(key));
         if let Some(number) = job_number(&text) {
             self.check_job_delivery(index, number, message, is_first);
         }
         let worker = &mut self.workers[index];
-        let stage = stage.unwrap_or(Stage::Delivered);
+        let stage = stage.unwrap_or(DeliveryStage::Delivered);
         worker.in_flight.insert(
             message.id,
-            InFlight { text, qos: message.qos, stage, is_on_current_connection: true, counts_against_window: true },
+            InFlightMessage {
+                payload: text,
+                qos: message.qos,
+                stage,
+                is_on_current_connection: true,
+                counts_against_window: true,
+            },
         );
-        let exceeds_window = worker.used_window_slots() > worker.window;
+        let exceeds_window = worker.used_window_slots() > worker.receive_maximum;
         let rules = [
             (Guarantee::Identifier, has_wrong_id),
             (Guarantee::NoQos2Duplicate, is_qos2_duplicate),
@@ -260,7 +271,8 @@ impl Model {
 
     fn check_job_delivery(&mut self, index: usize, number: usize, message: &Publish, is_first: bool) {
         let is_unfit = |job: &Job| {
-            !self.may_receive(index, job) && (number > self.last_job_before_access_change || index == SMALL_WORKER)
+            !self.may_receive(index, job)
+                && (number > self.last_job_before_access_change || index == SIZE_LIMITED_WORKER)
         };
         if self.jobs.get(&number).is_some_and(is_unfit) {
             self.record_violation(Guarantee::Eligibility, format!("job {number} is not for w{index}"));
@@ -279,32 +291,34 @@ impl Model {
     /// Records a PUBREL. Returns whether the worker has the message in flight, in which case it answers later.
     pub(super) fn on_pubrel(&mut self, index: usize, id: u16) -> bool {
         let Some(entry) = self.workers[index].in_flight.get_mut(&id) else { return false };
-        (entry.stage, entry.is_on_current_connection) = (Stage::Released, true);
+        (entry.stage, entry.is_on_current_connection) = (DeliveryStage::Released, true);
         true
     }
 
     /// Advances an in-flight message, and returns the type of the acknowledgement that the worker must send next.
-    pub(super) fn acknowledge(&mut self, index: usize, id: u16) -> Option<u8> {
+    pub(super) fn advance_in_flight_message(&mut self, index: usize, id: u16) -> Option<u8> {
         let worker = &mut self.workers[index];
         let entry = worker.in_flight.get_mut(&id)?;
         match (entry.stage, entry.qos) {
-            (Stage::Delivered, 2) => {
-                entry.stage = Stage::Received;
+            (DeliveryStage::Delivered, 2) => {
+                entry.stage = DeliveryStage::Received;
                 Some(PUBREC)
             }
-            (Stage::Delivered, _) => {
-                let text = worker.in_flight.remove(&id)?.text;
+            (DeliveryStage::Delivered, _) => {
+                let text = worker.in_flight.remove(&id)?.payload;
                 job_number(&text).map(|number| self.jobs.remove(&number));
-                worker.acknowledged.insert(id, text);
+                worker.unconfirmed_pubacks.insert(id, text);
                 Some(PUBACK)
             }
-            (Stage::Released, _) if entry.is_on_current_connection => worker.in_flight.remove(&id).map(|_| PUBCOMP),
+            (DeliveryStage::Released, _) if entry.is_on_current_connection => {
+                worker.in_flight.remove(&id).map(|_| PUBCOMP)
+            }
             _ => None,
         }
     }
 
     /// Records that the broker has read everything that the worker has sent.
     pub(super) fn sync_with_broker(&mut self, index: usize) {
-        self.completed.extend(std::mem::take(&mut self.workers[index].acknowledged).into_values());
+        self.completed_payloads.extend(std::mem::take(&mut self.workers[index].unconfirmed_pubacks).into_values());
     }
 }

@@ -1,9 +1,9 @@
 //! Random step selection, and the steps that publish and acknowledge messages.
 
 use super::Behaviour::*;
-use super::harness::{BACKLOG_JOBS, DISK_CAPACITY, Harness, MEMORY_CAPACITY};
+use super::harness::{BACKLOG_JOB_COUNT, DISK_QUEUE_CAPACITY, Harness, MEMORY_QUEUE_CAPACITY};
 use super::members::MQTT_3_WINDOW;
-use super::model::{DENIABLE_TOPICS, Guarantee, Job, SMALL_PACKET_SIZE, Session, WORKERS};
+use super::model::{DENIABLE_TOPICS, Guarantee, Job, SMALL_PACKET_SIZE, SessionKind, WORKER_COUNT};
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL, Packet};
 use crate::support::{Connect, Publish, Read, WAIT_TIMEOUT};
 
@@ -12,22 +12,25 @@ const NO_MATCHING_SUBSCRIBERS: u8 = 0x10;
 /// retained messages.
 const MAX_PENDING_OWN_MESSAGES: usize = 12;
 /// The broker's `mqtt.receive_maximum`.
-const RECEIVE_MAXIMUM: u16 = 1_000;
+const BROKER_RECEIVE_MAXIMUM: u16 = 1_000;
 
 impl Harness {
-    pub(super) fn step(&mut self) {
-        let index = self.random.below(WORKERS as u64) as usize;
+    pub(super) fn run_random_step(&mut self) {
+        let index = self.random.below(WORKER_COUNT as u64) as usize;
         let worker = &self.model.workers[index];
-        let (is_connected, is_persistent) = (self.clients[index].is_some(), worker.session == Session::Persistent);
-        let (is_member, takes_own) =
-            (worker.is_member, worker.session != Session::None && worker.expected.len() < MAX_PENDING_OWN_MESSAGES);
+        let (is_connected, is_persistent) =
+            (self.worker_clients[index].is_some(), worker.session == SessionKind::Persistent);
+        let (is_member, takes_own) = (
+            worker.is_group_member,
+            worker.session != SessionKind::None && worker.expected_payloads.len() < MAX_PENDING_OWN_MESSAGES,
+        );
         // Without `Transient`, worker 0 stays, so that the group always has a persistent member.
         let may_leave = index > 0 || self.has_behaviour(Transient);
         match self.random.below(100) {
             0..15 => self.publish_jobs(1),
             15..20 => self.publish_jobs(usize::MAX),
             20..22 if self.has_behaviour(Overflow) && self.free_queue_slots() == 0 => {
-                self.model.allowed_losses += 1;
+                self.model.allowed_job_losses += 1;
                 self.publish_job();
             }
             22..34 if takes_own => {
@@ -41,27 +44,27 @@ impl Harness {
             }
             38..40 if takes_own && self.has_behaviour(IdentifierReuse) => self.publish_with_reused_id(index),
             40..42 if self.has_behaviour(Retained) => self.fetch_retained(index),
-            42..64 => self.acknowledge_one(index),
+            42..64 => self.acknowledge_one_message(index),
             64..67 => self.sync_with_broker(index),
             67..70 => self.expect_progress(),
-            70..82 if !is_connected => self.connect(index),
-            70..74 => self.join(index),
+            70..82 if !is_connected => self.connect_worker(index),
+            70..74 => self.join_group(index),
             82..89 if is_connected && is_persistent && self.has_behaviour(Reconnects) => {
                 self.disconnect_or_take_over(index)
             }
             89..94 if may_leave && self.has_behaviour(SessionEnds) => self.end_session(index),
-            94..96 if may_leave && is_member && self.has_behaviour(Unsubscribing) => self.unsubscribe(index),
-            96 if self.has_behaviour(AccessChanges) => self.randomize_access(),
-            97 if self.has_behaviour(Crashes) && self.model.allowed_losses == 0 => self.crash(),
+            94..96 if may_leave && is_member && self.has_behaviour(Unsubscribing) => self.leave_group(index),
+            96 if self.has_behaviour(AccessChanges) => self.randomize_access_rules(),
+            97 if self.has_behaviour(Crashes) && self.model.allowed_job_losses == 0 => self.crash_broker(),
             98 if self.has_behaviour(Load) => self.run_load(index),
-            99 if self.has_behaviour(Unreleased) => self.publish_unreleased(),
+            99 if self.has_behaviour(Unreleased) => self.publish_without_pubrel(),
             _ => {}
         }
         self.read_worker_packets();
     }
 
     /// Acknowledges one in-flight message. It prefers the newest, so that some messages stay unacknowledged for long.
-    pub(super) fn acknowledge_one(&mut self, index: usize) {
+    pub(super) fn acknowledge_one_message(&mut self, index: usize) {
         let is_early = self.has_behaviour(EarlyAcks);
         let in_flight = self.model.workers[index]
             .in_flight
@@ -79,24 +82,24 @@ impl Harness {
     fn new_expected_payload(&mut self, index: usize, kind: &str) -> String {
         self.model.last_message_number += 1;
         let text = format!("{kind} {}", self.model.last_message_number);
-        self.model.workers[index].expected.insert(text.clone());
+        self.model.workers[index].expected_payloads.insert(text.clone());
         text
     }
 
     /// Expects these messages to arrive without any acknowledgement from the worker. Otherwise `rule` is violated.
     pub(super) fn expect_without_acks(&mut self, index: usize, rule: Guarantee, texts: &[&str]) {
-        self.model.workers[index].expected.extend(texts.iter().map(|text| (*text).to_owned()));
-        let is_missing = |harness: &Self, text: &str| harness.model.workers[index].expected.contains(text);
-        self.expect(rule, |harness| {
+        self.model.workers[index].expected_payloads.extend(texts.iter().map(|text| (*text).to_owned()));
+        let is_missing = |harness: &Self, text: &str| harness.model.workers[index].expected_payloads.contains(text);
+        self.expect_nothing_missing(rule, |harness| {
             texts.iter().filter(|text| is_missing(harness, text)).map(|text| (*text).to_owned()).collect()
         });
-        self.model.workers[index].expected.retain(|text| !texts.contains(&text.as_str()));
+        self.model.workers[index].expected_payloads.retain(|text| !texts.contains(&text.as_str()));
     }
 
     /// Returns how many more jobs are certain to fit in the group's queue.
     fn free_queue_slots(&self) -> usize {
         let members = self.model.persistent_member_count();
-        (if members == 0 { MEMORY_CAPACITY } else { members * self.disk_capacity })
+        (if members == 0 { MEMORY_QUEUE_CAPACITY } else { members * self.disk_queue_capacity })
             .saturating_sub(self.model.waiting_jobs().count())
     }
 
@@ -108,8 +111,8 @@ impl Harness {
         self.model.last_message_number += 1;
         let is_durable = self.model.persistent_member_count() > 0;
         let mut job = Job { topic, is_large, is_durable, may_be_dropped: false };
-        let is_wanted =
-            (0..WORKERS).any(|index| self.model.workers[index].is_member && self.model.may_receive(index, &job));
+        let is_wanted = (0..WORKER_COUNT)
+            .any(|index| self.model.workers[index].is_group_member && self.model.may_receive(index, &job));
         job.may_be_dropped = is_large && !is_wanted;
         self.model.jobs.insert(self.model.last_message_number, job);
         let (padding, qos) = (
@@ -134,7 +137,7 @@ impl Harness {
     /// was allowed to drop.
     pub(super) fn flush_queue(&mut self) {
         let (mut flushing, mut rounds) = (Vec::new(), 0..);
-        self.expect(Guarantee::Progress, |harness| {
+        self.expect_nothing_missing(Guarantee::Progress, |harness| {
             harness.acknowledge_all();
             if flushing.iter().any(|number| !harness.model.jobs.contains_key(number)) {
                 return Vec::new();
@@ -162,11 +165,11 @@ impl Harness {
         }
     }
 
-    /// A publisher leaves messages unreleased, and uses all of its quota on its next connection.
-    fn publish_unreleased(&mut self) {
-        let left = 1 + self.random.below(RECEIVE_MAXIMUM.into()) as u16;
+    /// Makes a publisher leave QoS 2 messages without PUBREL, and then use its whole send quota on its next connection.
+    fn publish_without_pubrel(&mut self) {
+        let left = 1 + self.random.below(BROKER_RECEIVE_MAXIMUM.into()) as u16;
         self.log_event(format_args!("a publisher leaves {left} messages unreleased"));
-        for mut ids in [1..=left, left + 1..=left + RECEIVE_MAXIMUM] {
+        for mut ids in [1..=left, left + 1..=left + BROKER_RECEIVE_MAXIMUM] {
             let mut publisher = Connect::v5("unreleased").persistent().manual().open(&self.broker);
             let message = |id| Publish::new("nowhere", "x").qos(2).id(id).encode(5);
             publisher.send(&ids.clone().flat_map(message).collect::<Vec<_>>());
@@ -183,21 +186,22 @@ impl Harness {
     }
 
     /// Publishes a job for a connected member behind a large backlog that only an offline member may receive.
-    pub(super) fn run_backlog(&mut self) {
+    pub(super) fn publish_behind_backlog(&mut self) {
         const BATCH_SIZE: usize = 500;
         let (absent, present) = (0, 1);
-        if self.model.workers[absent].session != Session::Persistent {
+        if self.model.workers[absent].session != SessionKind::Persistent {
             self.end_session(absent);
             self.connect_with_session_kind(absent, MQTT_3_WINDOW, false);
         }
-        if self.clients[present].is_none() {
-            self.connect(present);
+        if self.worker_clients[present].is_none() {
+            self.connect_worker(present);
         }
-        (0..WORKERS).for_each(|index| if index <= present { self.join(index) } else { self.unsubscribe(index) });
-        self.set_access([false, true]);
+        (0..WORKER_COUNT)
+            .for_each(|index| if index <= present { self.join_group(index) } else { self.leave_group(index) });
+        self.set_access_rules([false, true]);
         self.close(absent, None);
         for (topic, count) in
-            [(DENIABLE_TOPICS[present], BATCH_SIZE); BACKLOG_JOBS / BATCH_SIZE].into_iter().chain([("jobs/c", 1)])
+            [(DENIABLE_TOPICS[present], BATCH_SIZE); BACKLOG_JOB_COUNT / BATCH_SIZE].into_iter().chain([("jobs/c", 1)])
         {
             let jobs: Vec<Publish> = (0..count).map(|_| self.new_job(topic, false).qos(1)).collect();
             let ids: Vec<u16> = jobs.into_iter().map(|job| self.publisher.send_publish(job)).collect();
@@ -209,18 +213,18 @@ impl Harness {
 
     /// Publishes without waiting for acknowledgements, as fast as the workers complete jobs.
     fn run_load(&mut self, index: usize) {
-        self.drain();
+        self.drain_all_queues();
         let worker = &self.model.workers[index];
-        let flaps = self.has_behaviour(Flapping) && worker.is_member && worker.session == Session::Persistent;
+        let flaps = self.has_behaviour(Flapping) && worker.is_group_member && worker.session == SessionKind::Persistent;
         self.log_event(format_args!("load"));
         if flaps {
             self.model.allow_reordering_for_others(index, usize::MAX);
         }
         let (end, mut sent) = (self.model.last_message_number + 300, Vec::new());
-        self.expect(Guarantee::Progress, |harness| {
+        self.expect_nothing_missing(Guarantee::Progress, |harness| {
             harness.acknowledge_all();
             while harness.model.last_message_number < end
-                && harness.model.jobs.len() < DISK_CAPACITY
+                && harness.model.jobs.len() < DISK_QUEUE_CAPACITY
                 && !harness.one_in(8)
             {
                 let job = harness.new_job("jobs/c", false);
@@ -240,7 +244,7 @@ impl Harness {
         sent.retain(|(qos, _)| *qos == 2);
         sent.iter().for_each(|(_, id)| self.publisher.ack(PUBREL, *id));
         sent.iter().for_each(|(_, id)| assert_eq!(self.publisher.wait_ack(PUBCOMP, *id), 0));
-        self.drain();
+        self.drain_all_queues();
         if flaps {
             self.model.allow_reordering_for_others(index, self.model.last_message_number);
         }
@@ -249,13 +253,13 @@ impl Harness {
     /// Wraps the packet identifiers around while a worker leaves one message, and possibly some jobs, unacknowledged.
     pub(super) fn wrap_packet_ids(&mut self) {
         const BATCH_SIZE: usize = 400;
-        let index = WORKERS - 1;
-        if self.model.workers[index].session == Session::Persistent {
-            self.take_over(index, MQTT_3_WINDOW);
+        let index = WORKER_COUNT - 1;
+        if self.model.workers[index].session == SessionKind::Persistent {
+            self.take_over_session(index, MQTT_3_WINDOW);
         } else {
             self.end_session(index);
             self.connect_with_window(index, MQTT_3_WINDOW);
-            self.join(index);
+            self.join_group(index);
         }
         let (topic, long) = (format!("own/{index}"), self.new_expected_payload(index, "own"));
         self.publisher.publish(&topic, long, 1);
@@ -281,7 +285,7 @@ impl Harness {
     }
 
     fn receive_batch(&mut self, index: usize, mut count: usize) -> Result<(), String> {
-        while let (Some(client), 1..) = (&mut self.clients[index], count) {
+        while let (Some(client), 1..) = (&mut self.worker_clients[index], count) {
             match client.read_packet(WAIT_TIMEOUT) {
                 Read::Packet(Packet::Publish(message)) if message.payload == b"many" => {
                     if self.model.workers[index].in_flight.contains_key(&message.id) {

@@ -1,8 +1,8 @@
 //! Runs the services of a Compose file as processes in private namespaces.
 
-use crate::deployment::{KillOnDrop, is_serving, nodes_up_in_haproxy};
+use crate::deployment::{KillOnDrop, is_cluster_serving, nodes_up_in_haproxy};
 use crate::engine::{expect_success, run, succeeds};
-use crate::project::{Project, check_out};
+use crate::project::{ComposeProject, copy_deployment_files};
 use crate::support::broker::program;
 use crate::support::{ms, need, secs, wait_until};
 use crate::traffic::Brokers;
@@ -18,25 +18,25 @@ use std::process::{Command, Stdio};
 use tempfile::TempDir;
 use yaml_rust2::Yaml;
 
-const NAMESPACES: [&str; 3] = ["--map-root-user", "--net", "--mount"];
-const HOSTS: [&str; 7] = ["node1", "node2", "node3", "node4", "node5", "haproxy", "mosquitto"];
+const UNSHARE_OPTIONS: [&str; 3] = ["--map-root-user", "--net", "--mount"];
+const HOST_NAMES: [&str; 7] = ["node1", "node2", "node3", "node4", "node5", "haproxy", "mosquitto"];
 
-pub(super) struct Stack {
+pub(super) struct ProcessStack {
     /// The resolved definition from which each container was created.
-    definitions: RefCell<BTreeMap<String, Yaml>>,
-    running: RefCell<BTreeMap<String, KillOnDrop>>,
+    container_definitions: RefCell<BTreeMap<String, Yaml>>,
+    running_containers: RefCell<BTreeMap<String, KillOnDrop>>,
     /// The process that keeps the network and user namespaces alive.
-    network: KillOnDrop,
+    namespace_holder: KillOnDrop,
     directory: TempDir,
     /// The passwords of the user `client` at Nightjar and at mosquitto, cached at their first use.
-    passwords: OnceCell<[String; 2]>,
+    client_passwords: OnceCell<[String; 2]>,
 }
 
 fn search_path() -> String {
     format!("{}:/usr/sbin", std::env::var("PATH").unwrap())
 }
 
-impl Stack {
+impl ProcessStack {
     /// A fresh clone, with no volumes.
     pub(super) fn new() -> Self {
         let stack = Self::without_files("172.16.83");
@@ -49,7 +49,7 @@ impl Stack {
         let stack = Self::without_files("172.31.83");
         let archive = source_path(&format!("tests/deploy/layouts/{commit}.tar.gz"));
         run(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(stack.path("")));
-        stack.adapt_haproxy();
+        stack.adapt_haproxy_config();
         stack.write_service_files("plain", "0:0", &["/tmp\ttmpfs\trw".to_owned()], &[]);
         stack
     }
@@ -61,7 +61,8 @@ impl Stack {
         {
             need(tool, shell(&format!("command -v {tool}")));
         }
-        let probe = format!("unshare {} --pid --fork --mount-proc ip link add probe type bridge", NAMESPACES.join(" "));
+        let probe =
+            format!("unshare {} --pid --fork --mount-proc ip link add probe type bridge", UNSHARE_OPTIONS.join(" "));
         need("namespaces with a bridge, by unshare", shell(&probe));
 
         let directory = tempfile::tempdir().unwrap();
@@ -73,22 +74,22 @@ impl Stack {
         symlink(fs::canonicalize(source_path("tests/deploy/processes/docker")).unwrap(), path("bin/docker")).unwrap();
         let mut command = Command::new("unshare");
         command
-            .args(NAMESPACES)
+            .args(UNSHARE_OPTIONS)
             .arg("sh")
             .arg(source_path("tests/deploy/processes/network.sh"))
             .arg(network_prefix)
-            .args(HOSTS);
+            .args(HOST_NAMES);
         command.env("PATH", search_path()).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut network = KillOnDrop(command.spawn().unwrap());
         let mut line = String::new();
         BufReader::new(network.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
         assert_eq!(line, "ready\n", "network.sh failed");
         let stack = Self {
-            definitions: RefCell::default(),
-            running: RefCell::default(),
-            network,
+            container_definitions: RefCell::default(),
+            running_containers: RefCell::default(),
+            namespace_holder: network,
             directory,
-            passwords: OnceCell::new(),
+            client_passwords: OnceCell::new(),
         };
         // The namespace has only one user, so ownership cannot change.
         stack.replace_program("chown", "");
@@ -107,19 +108,19 @@ impl Stack {
         self.directory.path().join("clone").join(name)
     }
 
-    pub(super) fn volume(&self, name: &str) -> PathBuf {
+    pub(super) fn volume_path(&self, name: &str) -> PathBuf {
         self.directory.path().join("volumes").join(name)
     }
 
     /// Updates the clone to the current files. Containers of long-running services keep their definitions.
     pub(super) fn update_clone(&self) {
-        check_out(&self.directory.path().join("clone"));
-        self.adapt_haproxy();
-        self.create(&["secrets", "credentials"]);
+        copy_deployment_files(&self.directory.path().join("clone"));
+        self.adapt_haproxy_config();
+        self.create_containers(&["secrets", "credentials"]);
     }
 
     /// Docker's name server does not exist here, so HAProxy uses the hosts file. No other file is changed.
-    fn adapt_haproxy(&self) {
+    fn adapt_haproxy_config(&self) {
         let path = self.path("deploy/compose/haproxy.cfg");
         let shipped = fs::read_to_string(&path).unwrap();
         let sections: Vec<_> = shipped.split("\n\n").filter(|section| !section.contains("nameserver")).collect();
@@ -127,23 +128,23 @@ impl Stack {
     }
 
     /// Defines the containers of these services from the current Compose files.
-    pub(super) fn create(&self, services: &[&str]) {
-        self.define_containers(&self.project(), services);
+    pub(super) fn create_containers(&self, services: &[&str]) {
+        self.define_containers(&self.resolve_project(), services);
     }
 
-    pub(super) fn project(&self) -> Project {
-        Project::resolve(&self.path(""))
+    pub(super) fn resolve_project(&self) -> ComposeProject {
+        ComposeProject::resolve(&self.path(""))
     }
 
-    fn define_containers(&self, project: &Project, services: &[&str]) {
+    fn define_containers(&self, project: &ComposeProject, services: &[&str]) {
         for name in services {
-            let service = project.service(name);
-            self.definitions.borrow_mut().insert((*name).to_owned(), service.clone());
+            let service = project.service_definition(name);
+            self.container_definitions.borrow_mut().insert((*name).to_owned(), service.clone());
             let mut mounts: Vec<_> =
                 yaml_strings(&service["tmpfs"]).iter().map(|path| format!("{path}\ttmpfs\trw")).collect();
             for mount in project.mounts(name) {
                 let is_volume = !Path::new(&mount.source).is_absolute();
-                let source = self.volume(&mount.source);
+                let source = self.volume_path(&mount.source);
                 if is_volume {
                     fs::create_dir_all(&source).unwrap();
                 }
@@ -156,7 +157,7 @@ impl Stack {
             let mut environment: Vec<_> = yaml_keys(&service["environment"]).into_iter().map(variable).collect();
             let (mut entrypoint, mut command) =
                 (yaml_strings(&service["entrypoint"]), yaml_strings(&service["command"]));
-            // The defaults of the Dockerfile.
+            // Apply the Dockerfile's default environment and command.
             if name.starts_with("node") {
                 environment.push("NIGHTJAR_CONFIG=/etc/nightjar/nightjar.toml".to_owned());
                 (entrypoint, command) = (vec!["nightjar"], vec!["serve"]);
@@ -179,30 +180,30 @@ impl Stack {
     }
 
     /// The command that runs a program on the simulated Docker host, in the clone's directory.
-    pub(super) fn program(&self, name: &str) -> Command {
+    pub(super) fn program_command(&self, name: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["--user", "--preserve-credentials", "--net", "--mount", "--target"]);
-        command.arg(self.network.0.id().to_string()).args(["env", "-C"]).arg(self.path("")).arg(name);
+        command.arg(self.namespace_holder.0.id().to_string()).args(["env", "-C"]).arg(self.path("")).arg(name);
         let path = format!("{}:{}", self.directory.path().join("bin").display(), search_path());
         command.env_clear().env("PATH", path).env("STACK", self.directory.path());
         command
     }
 
-    pub(super) fn shell(&self, line: &str) -> Command {
-        let mut command = self.program("bash");
+    pub(super) fn shell_command(&self, line: &str) -> Command {
+        let mut command = self.program_command("bash");
         command.args(["-ec", line]);
         command
     }
 
     #[track_caller]
     pub(super) fn run(&self, line: &str) -> String {
-        run(&mut self.shell(line))
+        run(&mut self.shell_command(line))
     }
 
     /// Runs a command that must fail, and returns its error output.
     #[track_caller]
     pub(super) fn run_failing(&self, line: &str) -> String {
-        let output = self.shell(line).output().unwrap();
+        let output = self.shell_command(line).output().unwrap();
         assert!(!output.status.success(), "{line} succeeded");
         String::from_utf8(output.stderr).unwrap()
     }
@@ -213,7 +214,7 @@ impl Stack {
         let path = |name: &str| requests.path().join(name);
         run(Command::new("mkfifo").arg(path("response")));
         let output = File::create(path("output")).unwrap();
-        let mut shell = self.shell(lines);
+        let mut shell = self.shell_command(lines);
         shell.env("REQUESTS", requests.path()).stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
         let mut shell = KillOnDrop(shell.spawn().unwrap());
         wait_until(&format!("`{lines}` ends"), secs(240), || {
@@ -228,59 +229,62 @@ impl Stack {
     }
 
     fn handle_compose_request(&self, request: &str) -> String {
-        let is_running = |name: &str| self.running.borrow().contains_key(name);
+        let is_running = |name: &str| self.running_containers.borrow().contains_key(name);
         match request.split_whitespace().collect::<Vec<_>>()[..] {
-            ["ps", "-q"] => return self.running.borrow().keys().flat_map(|name| [name, "\n"]).collect(),
+            ["ps", "-q"] => return self.running_containers.borrow().keys().flat_map(|name| [name, "\n"]).collect(),
             ["config", "--services"] => {
                 // `docker compose run` may follow, which uses the current definitions.
-                let project = self.project();
-                let stopped = project.nodes().into_iter().filter(|name| !is_running(name));
+                let project = self.resolve_project();
+                let stopped = project.node_names().into_iter().filter(|name| !is_running(name));
                 self.define_containers(&project, &stopped.chain(["secrets"]).collect::<Vec<_>>());
-                return project.services().join("\n");
+                return project.service_names().join("\n");
             }
             ["stop", service] => self.stop(service),
             ["up", "-d", ref named @ ..] => {
-                let project = self.project();
+                let project = self.resolve_project();
                 let routes = self.run("ip route show dev front");
                 assert!(routes.starts_with(project.front_subnet()), "Compose would recreate the network {routes}");
-                let mut services = if named.is_empty() { project.services() } else { named.to_vec() };
-                let is_current =
-                    |name: &str| is_running(name) && self.definitions.borrow()[name] == *project.service(name);
-                services.retain(|name| HOSTS.contains(name) && !is_current(name));
+                let mut services = if named.is_empty() { project.service_names() } else { named.to_vec() };
+                let is_current = |name: &str| {
+                    is_running(name) && self.container_definitions.borrow()[name] == *project.service_definition(name)
+                };
+                services.retain(|name| HOST_NAMES.contains(name) && !is_current(name));
                 services.iter().for_each(|service| self.stop(service));
-                self.up(&services);
+                self.compose_up(&services);
             }
             _ => panic!("unsupported: docker compose {request}"),
         }
         String::new()
     }
 
-    fn log(&self, service: &str) -> File {
+    fn open_log_file(&self, service: &str) -> File {
         File::options().create(true).append(true).open(self.directory.path().join("logs").join(service)).unwrap()
     }
 
     /// The output of all services.
-    pub(super) fn logs(&self) -> String {
+    pub(super) fn read_all_logs(&self) -> String {
         let files = fs::read_dir(self.directory.path().join("logs")).unwrap().map(|entry| entry.unwrap().path());
         files.map(|path| format!("--- {}\n{}", path.display(), fs::read_to_string(&path).unwrap())).collect()
     }
 
-    fn container(&self, service: &str) -> Command {
-        let mut command = self.program("docker");
+    fn container_command(&self, service: &str) -> Command {
+        let mut command = self.program_command("docker");
         command.args(["compose", "run", service]).stdin(Stdio::null());
-        command.stdout(self.log(service)).stderr(self.log(service));
+        command.stdout(self.open_log_file(service)).stderr(self.open_log_file(service));
         command
     }
 
     /// Starts or restarts a container with its existing definition.
     pub(super) fn start(&self, service: &str) {
         self.kill(service);
-        self.running.borrow_mut().insert(service.to_owned(), KillOnDrop(self.container(service).spawn().unwrap()));
+        self.running_containers
+            .borrow_mut()
+            .insert(service.to_owned(), KillOnDrop(self.container_command(service).spawn().unwrap()));
     }
 
     /// Sends SIGTERM, and waits until the service has exited.
     fn stop(&self, service: &str) {
-        let Some(mut container) = self.running.borrow_mut().remove(service) else { return };
+        let Some(mut container) = self.running_containers.borrow_mut().remove(service) else { return };
         if container.0.try_wait().unwrap().is_none() {
             // The service is the only child of `unshare`, which forwards no signals.
             run(Command::new("pkill").args(["-TERM", "-P", &container.0.id().to_string()]));
@@ -290,22 +294,24 @@ impl Stack {
 
     /// Sends SIGKILL, and waits until the service's ports are closed.
     pub(super) fn kill(&self, service: &str) {
-        if self.running.borrow_mut().remove(service).is_some() {
+        if self.running_containers.borrow_mut().remove(service).is_some() {
             let listens = || !self.run(&format!("nsenter --net=/run/netns/{service} ss -Hltn")).is_empty();
             wait_until(&format!("{service} exits"), secs(30), || !listens());
         }
     }
 
     /// `docker compose up -d SERVICE...`, which recreates the containers after the `secrets` service has finished.
-    pub(super) fn up(&self, services: &[&str]) {
-        self.create(&[&["secrets"], services].concat());
-        expect_success("the secrets service", &self.container("secrets").output().unwrap());
+    pub(super) fn compose_up(&self, services: &[&str]) {
+        self.create_containers(&[&["secrets"], services].concat());
+        expect_success("the secrets service", &self.container_command("secrets").output().unwrap());
         services.iter().for_each(|service| self.start(service));
     }
 
     pub(super) fn ctl(&self, node: &str, arguments: &str) -> Option<Value> {
-        let output =
-            self.shell(&format!("docker compose exec {node} nightjar ctl --json {arguments}")).output().unwrap();
+        let output = self
+            .shell_command(&format!("docker compose exec {node} nightjar ctl --json {arguments}"))
+            .output()
+            .unwrap();
         output.status.success().then(|| serde_json::from_slice(&output.stdout).unwrap())
     }
 
@@ -316,13 +322,13 @@ impl Stack {
     /// Waits until exactly these nodes form a ready cluster, HAProxy uses them and one of them runs the bridge.
     #[track_caller]
     pub(super) fn wait_for_nodes(&self, nodes: &[&str]) {
-        let get = |url: &str| self.program("curl").args(["-sf", "-m", "5", url]).output().unwrap();
+        let get = |url: &str| self.program_command("curl").args(["-sf", "-m", "5", url]).output().unwrap();
         for node in nodes {
             wait_until(&format!("{node} is ready"), secs(120), || {
                 // Each attempt starts several processes, which compete with the nodes for the CPU.
                 std::thread::sleep(ms(100));
                 get(&format!("http://{node}:9883/readyz")).status.success()
-                    && self.ctl(node, "cluster status").is_some_and(|status| is_serving(&status, nodes))
+                    && self.ctl(node, "cluster status").is_some_and(|status| is_cluster_serving(&status, nodes))
             });
         }
         wait_until(&format!("HAProxy uses {nodes:?}"), secs(60), || {
@@ -331,40 +337,45 @@ impl Stack {
         wait_until("a node runs the bridge", secs(90), || nodes.iter().any(|node| self.runs_the_bridge(node)));
     }
 
-    pub(super) fn credential(&self, name: &str) -> String {
+    pub(super) fn read_credential(&self, name: &str) -> String {
         self.run(&format!("docker compose run --rm -T credentials {name}"))
     }
 
     /// Returns the clients' passwords. The first call reads them with `read`, and later calls reuse them.
     pub(super) fn cached_passwords(&self, read: impl Fn(&str) -> String) -> &[String; 2] {
-        self.passwords.get_or_init(|| ["nightjar_client_password", "mosquitto_client_password"].map(read))
+        self.client_passwords.get_or_init(|| ["nightjar_client_password", "mosquitto_client_password"].map(read))
     }
 
-    pub(super) fn client(&self, program: &str, host: &str, user: &str, password: &str) -> Command {
-        let mut command = self.program(program);
+    pub(super) fn client_command(&self, program: &str, host: &str, user: &str, password: &str) -> Command {
+        let mut command = self.program_command(program);
         command.args(["-h", host, "-u", user, "-P", password]);
         command
     }
 
     pub(super) fn accepts_login(&self, host: &str, user: &str, password: &str) -> bool {
-        succeeds(self.client("mosquitto_pub", host, user, password).args(["-q", "1", "-t", "login", "-n"]))
+        succeeds(self.client_command("mosquitto_pub", host, user, password).args(["-q", "1", "-t", "login", "-n"]))
     }
 }
 
-impl Brokers for Stack {
+impl Brokers for ProcessStack {
     fn nightjar_client(&self, program: &str) -> Command {
-        self.client(program, "haproxy", "client", &self.cached_passwords(|name| self.credential(name))[0])
+        self.client_command(program, "haproxy", "client", &self.cached_passwords(|name| self.read_credential(name))[0])
     }
 
     fn mosquitto_client(&self, program: &str) -> Command {
-        self.client(program, "mosquitto", "client", &self.cached_passwords(|name| self.credential(name))[1])
+        self.client_command(
+            program,
+            "mosquitto",
+            "client",
+            &self.cached_passwords(|name| self.read_credential(name))[1],
+        )
     }
 }
 
-impl Drop for Stack {
+impl Drop for ProcessStack {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let logs = self.logs();
+            let logs = self.read_all_logs();
             for log in logs.split("--- /") {
                 let lines: Vec<_> = log.lines().collect();
                 let last = &lines[lines.len().saturating_sub(30)..];

@@ -1,6 +1,6 @@
 //! Three nodes with the listeners of the Compose deployment: one for HAProxy, a direct one, and the admin API.
 
-use super::TIMEOUT;
+use super::CONDITION_TIMEOUT;
 use crate::support::broker::free_port;
 use crate::support::{Broker, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
@@ -16,7 +16,7 @@ pub(super) struct Node {
     pub(super) name: String,
     /// The broker process. `Broker::port` returns the port of the direct listener.
     pub(super) broker: Broker,
-    pub(super) balanced_port: u16,
+    pub(super) haproxy_backend_port: u16,
     pub(super) admin_port: u16,
 }
 
@@ -36,16 +36,16 @@ impl Cluster {
 
     pub(super) fn start_nodes(&mut self) {
         self.nodes.iter_mut().for_each(|node| node.broker.launch());
-        self.wait_healthy();
+        self.wait_until_healthy();
     }
 
     /// Waits until every node is ready and sees three voters that are up.
-    pub(super) fn wait_healthy(&self) {
+    pub(super) fn wait_until_healthy(&self) {
         let is_voter =
             |member: &&Value| member["up"] == true && member["votes"] == 1 && member["control"] != "follower";
         for node in &self.nodes {
-            wait_until(&format!("{} is healthy", node.name), TIMEOUT, || {
-                is_ready(node.admin_port) && node.members().iter().filter(is_voter).count() == self.nodes.len()
+            wait_until(&format!("{} is healthy", node.name), CONDITION_TIMEOUT, || {
+                is_ready(node.admin_port) && node.cluster_members().iter().filter(is_voter).count() == self.nodes.len()
             });
         }
     }
@@ -54,8 +54,8 @@ impl Cluster {
     pub(super) fn leader_and_follower(&self) -> (&Node, &Node) {
         let node_of = |member: &Value| self.nodes.iter().find(|node| member["name"] == node.name);
         let mut found = None;
-        wait_until("the shard has a leader", TIMEOUT, || {
-            let members = self.nodes[0].members();
+        wait_until("the shard has a leader", CONDITION_TIMEOUT, || {
+            let members = self.nodes[0].cluster_members();
             let leader = members.iter().find(|member| member["leads"] == 1);
             let follower = members.iter().find(|member| member["leads"] == 0 && member["control"] != "leader");
             found = leader.and_then(node_of).zip(follower.and_then(node_of));
@@ -93,7 +93,7 @@ impl Node {
         let admin = format!("admin.address=127.0.0.1:{admin_port}");
         // With the default of one shard, a node is either the leader or a follower.
         let broker = Broker::prepare_with_config(&config, &[&admin, "store.shards=1"]);
-        Self { name, broker, balanced_port, admin_port }
+        Self { name, broker, haproxy_backend_port: balanced_port, admin_port }
     }
 
     pub(super) fn signal(&self, signal: Signal) {
@@ -101,7 +101,7 @@ impl Node {
     }
 
     /// The nodes in this node's `cluster status`; empty if it does not answer.
-    fn members(&self) -> Vec<Value> {
+    fn cluster_members(&self) -> Vec<Value> {
         let output = self.broker.ctl_command(&["--json", "cluster", "status"]).output().unwrap();
         let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         status["nodes"].as_array().cloned().unwrap_or_default()
@@ -112,7 +112,7 @@ impl Node {
 pub(super) fn is_ready(port: u16) -> bool {
     let request = || -> io::Result<bool> {
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_read_timeout(Some(CONDITION_TIMEOUT))?;
         stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n")?;
         let mut status = [0; "HTTP/1.0 200".len()];
         stream.read_exact(&mut status)?;

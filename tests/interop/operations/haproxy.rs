@@ -1,6 +1,6 @@
 //! HAProxy with the configuration of the Compose deployment, moved to loopback.
 
-use super::TIMEOUT;
+use super::CONDITION_TIMEOUT;
 use super::cluster::{Cluster, is_ready};
 use super::process::Process;
 use crate::succeeds;
@@ -19,7 +19,7 @@ pub(super) struct Haproxy {
 
 impl Haproxy {
     pub(super) fn start(cluster: &Cluster) -> Self {
-        Self::with_backends(cluster, cluster.nodes.each_ref().map(|node| node.balanced_port))
+        Self::with_backends(cluster, cluster.nodes.each_ref().map(|node| node.haproxy_backend_port))
     }
 
     /// Forwards connections to the given port of each node.
@@ -28,11 +28,11 @@ impl Haproxy {
         let program = program.unwrap_or_else(|| missing("haproxy"));
         let (port, monitor_port, directory) = (free_port(), free_port(), TempDir::new().unwrap());
         let path = directory.path().join("haproxy.cfg");
-        fs::write(&path, config(cluster, backends, port, monitor_port)).unwrap();
+        fs::write(&path, haproxy_config(cluster, backends, port, monitor_port)).unwrap();
         let process =
             Process::start(Command::new(program).args(["-db", "-f"]).arg(path), &directory.path().join("log"));
         let mut haproxy = Self { port, monitor_port, process, directory };
-        wait_until("HAProxy is ready", TIMEOUT, || {
+        wait_until("HAProxy is ready", CONDITION_TIMEOUT, || {
             assert!(haproxy.process.is_running(), "HAProxy exited");
             haproxy.has_ready_node()
         });
@@ -55,7 +55,7 @@ impl Drop for Haproxy {
 }
 
 /// Changes only addresses and name resolution, so that the shipped health checks and timeouts are tested.
-fn config(cluster: &Cluster, backends: [u16; 3], port: u16, monitor_port: u16) -> String {
+fn haproxy_config(cluster: &Cluster, backends: [u16; 3], port: u16, monitor_port: u16) -> String {
     let shipped = fs::read_to_string("deploy/compose/haproxy.cfg").unwrap();
     let sections: Vec<&str> = shipped.split("\n\n").filter(|section| !section.contains("nameserver")).collect();
     let mut config = sections.join("\n\n");

@@ -2,7 +2,7 @@
 
 use super::cluster::Cluster;
 use super::fleet::Fleet;
-use super::{TIMEOUT, next_message};
+use super::{CONDITION_TIMEOUT, next_message};
 use crate::support::{Client, Connect, Packet, Publish, Read, ms};
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -17,7 +17,7 @@ const REPLICATED_TOPIC: &str = "fleet/stored";
 const PUBLISH_INTERVAL: Duration = ms(250);
 
 /// Runs `operation` under traffic. Fails if a will is published, a client is disconnected or a message is lost.
-pub(super) fn expect_undisturbed(cluster: &Cluster, fleet: &mut Fleet, operation: impl FnOnce()) {
+pub(super) fn expect_traffic_undisturbed(cluster: &Cluster, fleet: &mut Fleet, operation: impl FnOnce()) {
     // This session is offline during the operation, so it collects the wills whichever node is affected.
     let (observer, broker) = (Connect::v5("observer").persistent(), &cluster.nodes[0].broker);
     let mut client = observer.open(broker);
@@ -26,9 +26,9 @@ pub(super) fn expect_undisturbed(cluster: &Cluster, fleet: &mut Fleet, operation
 
     let publishers = publish_during(cluster, || {
         operation();
-        cluster.wait_healthy();
+        cluster.wait_until_healthy();
     });
-    let longest_wait = publishers.iter().map(|publisher| publisher.longest_wait).max().unwrap();
+    let longest_wait = publishers.iter().map(|publisher| publisher.longest_puback_wait).max().unwrap();
     println!("longest wait for an acknowledgement: {longest_wait:?}");
 
     broker.v311("end").publish("end", "", 1);
@@ -41,11 +41,11 @@ pub(super) fn expect_undisturbed(cluster: &Cluster, fleet: &mut Fleet, operation
     for publisher in &publishers {
         assert!(publisher.failure.is_none(), "{} expected PUBACK, got {:?}", publisher.id, publisher.failure);
         if publisher.topic == REPLICATED_TOPIC {
-            let lost: Vec<_> = publisher.acknowledged.difference(&stored).collect();
+            let lost: Vec<_> = publisher.acknowledged_payloads.difference(&stored).collect();
             assert!(lost.is_empty(), "the persistent session lost {lost:?}");
         }
     }
-    fleet.expect_uninterrupted(publishers.into_iter().flat_map(|publisher| publisher.acknowledged));
+    fleet.expect_uninterrupted_delivery(publishers.into_iter().flat_map(|publisher| publisher.acknowledged_payloads));
 }
 
 /// Publishes while `operation` runs. The publishers bypass HAProxy, so that every node has a publisher for each topic.
@@ -55,7 +55,14 @@ fn publish_during(cluster: &Cluster, operation: impl FnOnce()) -> Vec<Publisher>
         for topic in [FORWARDED_TOPIC, REPLICATED_TOPIC] {
             let id = format!("{}-{}", node.name, topic.replace('/', "-"));
             let (client, acknowledged) = (node.broker.v5(&id), BTreeSet::new());
-            publishers.push(Publisher { id, topic, client, acknowledged, longest_wait: Duration::ZERO, failure: None });
+            publishers.push(Publisher {
+                id,
+                topic,
+                client,
+                acknowledged_payloads: acknowledged,
+                longest_puback_wait: Duration::ZERO,
+                failure: None,
+            });
         }
     }
     let stop = AtomicBool::new(false);
@@ -75,8 +82,8 @@ struct Publisher {
     id: String,
     topic: &'static str,
     client: Client,
-    acknowledged: BTreeSet<String>,
-    longest_wait: Duration,
+    acknowledged_payloads: BTreeSet<String>,
+    longest_puback_wait: Duration,
     /// What the publisher received instead of a successful PUBACK.
     failure: Option<Read>,
 }
@@ -92,15 +99,15 @@ impl Publisher {
     }
 
     fn publish(&mut self) -> Result<(), Read> {
-        let (payload, start) = (format!("{}-{}", self.id, self.acknowledged.len()), Instant::now());
+        let (payload, start) = (format!("{}-{}", self.id, self.acknowledged_payloads.len()), Instant::now());
         // If sending fails, the read reports why.
         self.client.try_send(&Publish::new(self.topic, &payload).qos(1).id(1).encode(5));
-        match self.client.read_packet(TIMEOUT) {
+        match self.client.read_packet(CONDITION_TIMEOUT) {
             Read::Packet(Packet::Ack { code: ..0x80, .. }) => {}
             other => return Err(other),
         }
-        self.longest_wait = self.longest_wait.max(start.elapsed());
-        self.acknowledged.insert(payload);
+        self.longest_puback_wait = self.longest_puback_wait.max(start.elapsed());
+        self.acknowledged_payloads.insert(payload);
         Ok(())
     }
 }

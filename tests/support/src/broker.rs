@@ -451,8 +451,8 @@ impl Drop for Broker {
 /// Returns a port that no other test uses, even while nothing listens on it. The port is below the ephemeral range, so
 /// no outgoing connection uses it either.
 pub fn free_port() -> u16 {
-    static PORTS: Mutex<Range<u16>> = Mutex::new(0..0);
-    let mut ports = PORTS.lock().expect("the mutex is not poisoned");
+    static UNUSED_PORTS: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut ports = UNUSED_PORTS.lock().expect("the mutex is not poisoned");
     loop {
         let Some(port) = ports.next() else {
             *ports = reserve_ports();
@@ -466,8 +466,9 @@ pub fn free_port() -> u16 {
 
 /// Reserves a range of ports by keeping the port just below the range bound until the process exits.
 fn reserve_ports() -> Range<u16> {
-    const COUNT: u16 = 250;
+    const PORTS_PER_RANGE: u16 = 250;
     let guard = |first: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *first)).map(std::mem::forget).is_ok();
-    let first = (10_000..30_000).step_by(COUNT.into()).find(guard).expect("a range of ports that no test holds");
-    first + 1..first + COUNT
+    let first =
+        (10_000..30_000).step_by(PORTS_PER_RANGE.into()).find(guard).expect("a range of ports that no test holds");
+    first + 1..first + PORTS_PER_RANGE
 }

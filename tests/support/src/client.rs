@@ -26,8 +26,8 @@ pub struct Client {
     bytes: Vec<u8>,
     version: u8,
     /// Packets that arrived while the client was waiting for a different one.
-    inbox: VecDeque<Packet>,
-    next_id: u16,
+    buffered_packets: VecDeque<Packet>,
+    next_packet_id: u16,
     /// Whether PUBLISH and PUBREL are acknowledged automatically when they are read.
     pub auto_ack: bool,
     /// The Session Present flag of the CONNACK.
@@ -62,8 +62,8 @@ impl Client {
             stream,
             bytes: Vec::new(),
             version,
-            inbox: VecDeque::new(),
-            next_id: 0,
+            buffered_packets: VecDeque::new(),
+            next_packet_id: 0,
             auto_ack: true,
             session_present: false,
             connack: Vec::new(),
@@ -93,13 +93,13 @@ impl Client {
 
     /// A packet identifier that was not used on this connection.
     pub fn fresh_id(&mut self) -> u16 {
-        self.next_id = self.next_id % 65_535 + 1;
-        self.next_id
+        self.next_packet_id = self.next_packet_id % 65_535 + 1;
+        self.next_packet_id
     }
 
     /// Returns the next packet that was buffered earlier, or else reads one from the socket.
     pub fn read_packet(&mut self, limit: Duration) -> Read {
-        match self.inbox.pop_front() {
+        match self.buffered_packets.pop_front() {
             Some(packet) => Read::Packet(packet),
             None => self.read_socket(limit),
         }
@@ -108,7 +108,7 @@ impl Client {
     fn read_socket(&mut self, limit: Duration) -> Read {
         let deadline = Instant::now() + limit;
         loop {
-            if let Some((packet, used)) = decode_front(&self.bytes, self.version) {
+            if let Some((packet, used)) = decode_first_packet(&self.bytes, self.version) {
                 self.bytes.drain(..used);
                 if self.auto_ack && self.acknowledge(&packet) {
                     continue;
@@ -156,9 +156,9 @@ impl Client {
     /// Reads until `take` accepts a packet, and returns its result. Other packets are buffered for later reads.
     #[track_caller]
     pub fn recv_where<T>(&mut self, what: &str, mut take: impl FnMut(&Packet) -> Option<T>) -> T {
-        for at in 0..self.inbox.len() {
-            if let Some(found) = take(&self.inbox[at]) {
-                self.inbox.remove(at);
+        for at in 0..self.buffered_packets.len() {
+            if let Some(found) = take(&self.buffered_packets[at]) {
+                self.buffered_packets.remove(at);
                 return found;
             }
         }
@@ -166,9 +166,9 @@ impl Client {
             match self.read_socket(WAIT_TIMEOUT) {
                 Read::Packet(packet) => match take(&packet) {
                     Some(found) => return found,
-                    None => self.inbox.push_back(packet),
+                    None => self.buffered_packets.push_back(packet),
                 },
-                other => panic!("waiting for {what}: {other:?}; put aside: {:?}", self.inbox),
+                other => panic!("waiting for {what}: {other:?}; put aside: {:?}", self.buffered_packets),
             }
         }
     }
@@ -421,7 +421,7 @@ impl Client {
 }
 
 /// Decodes the first packet, if it is complete. Panics if it is invalid.
-fn decode_front(bytes: &[u8], version: u8) -> Option<(Packet, usize)> {
+fn decode_first_packet(bytes: &[u8], version: u8) -> Option<(Packet, usize)> {
     if bytes.len() < 2 {
         return None;
     }

@@ -73,7 +73,7 @@ impl Disk {
         // A mount namespace that was created in the meantime still holds the shut-down file system. Mounting the same
         // image would return that one.
         let image = path_string(self.image.as_ref().expect("a tmpfs has no power"));
-        if !output("losetup", &["-j", &image]).expect("the loop devices").is_empty() {
+        if !run_for_output("losetup", &["-j", &image]).expect("the loop devices").is_empty() {
             let copy = format!("{image}.copy");
             run("cp", &["--sparse=always", &image, &copy]).expect("copy the image");
             fs::rename(copy, image).expect("replace the image");
@@ -84,7 +84,7 @@ impl Disk {
     /// Makes I/O fail from this offset of the file to the end of the disk. Writers get the error when they sync.
     /// Returns false if no block is allocated for the offset yet.
     pub fn fail_after_offset(&self, file: &Path, offset: u64) -> bool {
-        let extents = output("filefrag", &["-e", "-b1", &path_string(file)]).expect("where the file lies");
+        let extents = run_for_output("filefrag", &["-e", "-b1", &path_string(file)]).expect("where the file lies");
         let disk_offset = extents.lines().filter(|line| line.contains("..")).find_map(|line| {
             let words = line.split(|c: char| !c.is_ascii_digit()).filter_map(|word| word.parse::<u64>().ok());
             match words.collect::<Vec<_>>()[..] {
@@ -104,7 +104,7 @@ impl Disk {
 
     fn set_size_limit(&self, bytes: u64) {
         let image = path_string(self.image.as_ref().expect("a tmpfs does not fail"));
-        let device = output("losetup", &["-n", "-O", "NAME", "-j", &image]).expect("the loop device");
+        let device = run_for_output("losetup", &["-n", "-O", "NAME", "-j", &image]).expect("the loop device");
         run("python3", &["-c", SIZE_LIMIT_SCRIPT, device.trim(), &bytes.to_string()]).expect("limit the loop device");
     }
 
@@ -160,10 +160,10 @@ fn path_string(path: &Path) -> String {
 }
 
 fn run(program: &str, args: &[&str]) -> Result<(), String> {
-    output(program, args).map(drop)
+    run_for_output(program, args).map(drop)
 }
 
-fn output(program: &str, args: &[&str]) -> Result<String, String> {
+fn run_for_output(program: &str, args: &[&str]) -> Result<String, String> {
     let output = Command::new(program).args(args).stdin(Stdio::null()).output();
     let output = output.map_err(|error| format!("{program}: {error}"))?;
     if output.status.success() {

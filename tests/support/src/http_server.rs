@@ -19,7 +19,7 @@ pub struct Request {
 }
 
 #[derive(Default)]
-struct State {
+struct ServerState {
     responses: HashMap<String, (u16, String)>,
     requests: Vec<Request>,
 }
@@ -28,7 +28,7 @@ struct State {
 pub struct HttpServer {
     /// Scheme, host and port.
     pub origin: String,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ServerState>>,
 }
 
 impl HttpServer {
@@ -42,8 +42,8 @@ impl HttpServer {
         std::thread::spawn(move || {
             for socket in listener.incoming().flatten() {
                 match tls.clone() {
-                    Some(tls) => serve(StreamOwned::new(ServerConnection::new(tls).unwrap(), socket), &state),
-                    None => serve(socket, &state),
+                    Some(tls) => serve_request(StreamOwned::new(ServerConnection::new(tls).unwrap(), socket), &state),
+                    None => serve_request(socket, &state),
                 };
             }
         });
@@ -69,7 +69,7 @@ fn tls_config(signed: &SignedCertificate) -> Arc<ServerConfig> {
     Arc::new(builder.with_single_cert(chain, key).unwrap())
 }
 
-fn serve(stream: impl Read + Write, state: &Mutex<State>) -> Option<()> {
+fn serve_request(stream: impl Read + Write, state: &Mutex<ServerState>) -> Option<()> {
     let (mut stream, mut head, mut body) = (BufReader::new(stream), String::new(), String::new());
     while !head.ends_with("\r\n\r\n") {
         stream.read_line(&mut head).ok().filter(|bytes| *bytes > 0)?;

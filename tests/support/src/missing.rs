@@ -13,7 +13,7 @@ pub fn missing(what: &str) -> ! {
     if let Some(path) = std::env::var_os(SKIPPED_LIST_VARIABLE) {
         let mut list = OpenOptions::new().append(true).create(true).open(path).expect("open the list");
         let binary = std::env::var("NEXTEST_BINARY_ID").unwrap_or_default();
-        // One write, because other tests append at the same time.
+        // Write the line in one call, because other tests append to the file at the same time.
         let line = format!("{binary} {} ({what})\n", crate::test_name());
         list.write_all(line.as_bytes()).expect("write to the list");
     }

@@ -14,7 +14,7 @@ pub struct Mosquitto {
     folder: tempfile::TempDir,
     /// Whether a plain anonymous CONNECT would fail, so the readiness probe only opens a TCP connection.
     needs_tcp_probe: bool,
-    starts: usize,
+    start_count: usize,
     /// Whether to run without `-v`, which logs every packet.
     is_quiet: bool,
 }
@@ -38,7 +38,7 @@ impl Mosquitto {
     /// Prepares a mosquitto without configuring or starting it.
     pub fn prepare() -> Self {
         let folder = tempfile::Builder::new().prefix("nightjar-mosquitto-").tempdir().expect("temporary folder");
-        Self { child: None, port: free_port(), folder, needs_tcp_probe: false, starts: 0, is_quiet: false }
+        Self { child: None, port: free_port(), folder, needs_tcp_probe: false, start_count: 0, is_quiet: false }
     }
 
     /// Writes the config file, replacing `{folder}` with the scratch directory.
@@ -60,7 +60,7 @@ impl Mosquitto {
             command.arg("-v");
         }
         command.arg("-c").arg(self.folder.path().join("mosquitto.conf"));
-        self.starts += 1;
+        self.start_count += 1;
         let child = command.stdin(Stdio::null()).stdout(log()).stderr(log()).spawn();
         self.child = Some(child.unwrap_or_else(|_| missing("mosquitto")));
         let (port, needs_tcp_probe) = (self.port, self.needs_tcp_probe);
@@ -94,7 +94,7 @@ impl Mosquitto {
 
     /// The number of restarts.
     pub fn restarts(&self) -> usize {
-        self.starts - 1
+        self.start_count - 1
     }
 
     /// The scratch directory.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 /// A message that is not completely acknowledged.
 #[derive(Clone, Debug)]
-struct Inflight {
+struct InflightMessage {
     id: u16,
     seq: u64,
     /// Whether PUBREC was received. If so, a retransmission sends PUBREL instead of PUBLISH [MQTT-4.3.3-7].
@@ -28,8 +28,8 @@ pub struct Publisher {
     pub retain: bool,
     /// The maximum number of unacknowledged messages.
     pub window: usize,
-    inflight: VecDeque<Inflight>,
-    next_id: u16,
+    inflight: VecDeque<InflightMessage>,
+    next_packet_id: u16,
     /// The highest sequence number that was sent.
     pub attempted: u64,
     /// The acknowledged numbers, in the order of their PUBACK or PUBREC.
@@ -70,7 +70,7 @@ impl Publisher {
             retain: false,
             window: 20,
             inflight: VecDeque::new(),
-            next_id: 0,
+            next_packet_id: 0,
             attempted: 0,
             acked: Vec::new(),
             has_session: false,
@@ -102,7 +102,7 @@ impl Publisher {
             while self.inflight.len() < self.window {
                 self.attempted += 1;
                 self.progress.attempted.store(self.attempted, Ordering::SeqCst);
-                let next = Inflight { id: self.fresh_id(), seq: self.attempted, received: false };
+                let next = InflightMessage { id: self.fresh_id(), seq: self.attempted, received: false };
                 let bytes = self.message(&next).encode(client.version());
                 self.inflight.push_back(next);
                 if !client.try_send(&bytes) {
@@ -201,7 +201,7 @@ impl Publisher {
         self.progress.acked.fetch_max(seq, Ordering::SeqCst);
     }
 
-    fn message(&self, m: &Inflight) -> Publish {
+    fn message(&self, m: &InflightMessage) -> Publish {
         let text = format!("{}:{}", self.name, m.seq);
         let message = Publish::new(&self.topic, text).qos(self.qos).id(m.id);
         if self.retain { message.retain() } else { message }
@@ -209,9 +209,9 @@ impl Publisher {
 
     fn fresh_id(&mut self) -> u16 {
         loop {
-            self.next_id = self.next_id % 65_535 + 1;
-            if !self.inflight.iter().any(|m| m.id == self.next_id) {
-                return self.next_id;
+            self.next_packet_id = self.next_packet_id % 65_535 + 1;
+            if !self.inflight.iter().any(|m| m.id == self.next_packet_id) {
+                return self.next_packet_id;
             }
         }
     }
@@ -251,8 +251,8 @@ pub struct Subscriber {
     /// Whether the connection stays open after a run, so that the next run causes a takeover.
     pub takeover: bool,
     open_client: Option<Client>,
-    unreleased: BTreeSet<u16>,
-    subscribed: bool,
+    unreleased_packet_ids: BTreeSet<u16>,
+    has_subscribed: bool,
     /// The QoS 2 packets that were read, with the number of their connection, to explain duplicates.
     pub trace: Vec<(u64, String)>,
     /// The number of retained messages received after a SUBSCRIBE, in addition to the live deliveries.
@@ -276,8 +276,8 @@ impl Subscriber {
             pace: Duration::ZERO,
             takeover: false,
             open_client: None,
-            unreleased: BTreeSet::new(),
-            subscribed: false,
+            unreleased_packet_ids: BTreeSet::new(),
+            has_subscribed: false,
             trace: Vec::new(),
             retained_copies: 0,
             delivered: Vec::new(),
@@ -291,14 +291,14 @@ impl Subscriber {
         let mut client = self.connect.clone().manual().try_open(port, limit)?;
         self.open_client = None;
         self.connects += 1;
-        if self.subscribed && !client.resumed() {
+        if self.has_subscribed && !client.resumed() {
             self.session_losses += 1;
         }
-        if !self.subscribed {
+        if !self.has_subscribed {
             for filter in self.filters.clone() {
                 assert_eq!(client.subscribe(&filter, self.qos), self.qos, "{filter}");
             }
-            self.subscribed = true;
+            self.has_subscribed = true;
         }
         Some(client)
     }
@@ -370,7 +370,7 @@ impl Subscriber {
         match packet {
             Packet::Publish(m) => {
                 // The same QoS 2 identifier before PUBREL is the same message [MQTT-4.3.3-10].
-                let new = m.qos < 2 || self.unreleased.insert(m.id);
+                let new = m.qos < 2 || self.unreleased_packet_ids.insert(m.id);
                 if new && m.retain {
                     self.retained_copies += 1;
                 } else if new {
@@ -386,7 +386,7 @@ impl Subscriber {
                 }
             }
             Packet::Ack { kind: PUBREL, id, .. } => {
-                self.unreleased.remove(&id);
+                self.unreleased_packet_ids.remove(&id);
                 client.ack(PUBCOMP, id);
             }
             Packet::Disconnect { .. } => return false,

@@ -14,15 +14,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The state of the link.
 #[derive(Debug, Default)]
-struct State {
+struct LinkState {
     /// Whether new connections are closed immediately.
-    down: AtomicBool,
+    is_down: AtomicBool,
     /// Whether forwarding is suspended in both directions. Connections stay open.
-    stalled: AtomicBool,
+    is_stalled: AtomicBool,
     /// The delay before each chunk is forwarded, in milliseconds.
-    delay: AtomicU64,
-    stopped: AtomicBool,
-    accepted: AtomicUsize,
+    delay_ms: AtomicU64,
+    is_stopped: AtomicBool,
+    accepted_count: AtomicUsize,
     open: Mutex<Vec<TcpStream>>,
     packet_log: Option<Mutex<PacketLog>>,
 }
@@ -35,10 +35,11 @@ pub type MessageKey = (String, Vec<u8>);
 struct PublishLog {
     /// For each packet identifier the last message, and whether its PUBREL was sent.
     published: HashMap<u16, (MessageKey, bool)>,
-    /// QoS 2 messages that were published again after PUBREL or under another identifier, so the receiver has them twice.
+    /// QoS 2 messages that were published again after PUBREL or under another identifier, so the receiver has them
+    /// twice.
     republished: HashSet<MessageKey>,
     /// The first packet identifier of each QoS 2 message.
-    first_ids: HashMap<MessageKey, u16>,
+    first_packet_ids: HashMap<MessageKey, u16>,
     /// Identifiers of QoS 2 messages without PUBCOMP.
     open: HashSet<u16>,
     /// Messages that reused a packet identifier in `open`. The sender had lost its state, and the receiver treats them
@@ -58,7 +59,7 @@ impl PublishLog {
                 if message.qos == 2 && !self.open.insert(message.id) && !is_same {
                     self.reused_identifiers.insert(key.clone());
                 }
-                if message.qos == 2 && *self.first_ids.entry(key.clone()).or_insert(message.id) != message.id {
+                if message.qos == 2 && *self.first_packet_ids.entry(key.clone()).or_insert(message.id) != message.id {
                     self.republished.insert(key.clone());
                 }
                 match self.published.get(&message.id) {
@@ -112,7 +113,7 @@ impl PacketLog {
 #[derive(Debug)]
 pub struct Proxy {
     port: u16,
-    state: Arc<State>,
+    state: Arc<LinkState>,
 }
 
 impl Proxy {
@@ -123,31 +124,31 @@ impl Proxy {
 
     /// Starts a proxy on a given port, which refuses connections until this call.
     pub fn at(port: u16, target: u16) -> Self {
-        Self::start(port, target, State::default())
+        Self::start(port, target, LinkState::default())
     }
 
     /// Starts a proxy for `target` that records the packets of this MQTT version.
     pub fn recording(target: u16, version: u8) -> Self {
         let packet_log = Some(Mutex::new(PacketLog { version, ..PacketLog::default() }));
-        Self::start(free_port(), target, State { packet_log, ..State::default() })
+        Self::start(free_port(), target, LinkState { packet_log, ..LinkState::default() })
     }
 
-    fn start(port: u16, target: u16, state: State) -> Self {
+    fn start(port: u16, target: u16, state: LinkState) -> Self {
         let state = Arc::new(state);
         let listener = TcpListener::bind(("127.0.0.1", port)).expect("a port");
         let shared = Arc::clone(&state);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                if shared.stopped.load(Ordering::Relaxed) {
+                if shared.is_stopped.load(Ordering::Relaxed) {
                     return;
                 }
                 let Ok(stream) = stream else { continue };
-                shared.accepted.fetch_add(1, Ordering::Relaxed);
-                if shared.down.load(Ordering::Relaxed) {
+                shared.accepted_count.fetch_add(1, Ordering::Relaxed);
+                if shared.is_down.load(Ordering::Relaxed) {
                     continue;
                 }
                 if let Ok(other) = TcpStream::connect(("127.0.0.1", target)) {
-                    connect_both(&shared, stream, other);
+                    relay_both_directions(&shared, stream, other);
                 }
             }
         });
@@ -183,19 +184,19 @@ impl Proxy {
 
     /// The number of accepted connections.
     pub fn accepted(&self) -> usize {
-        self.state.accepted.load(Ordering::Relaxed)
+        self.state.accepted_count.load(Ordering::Relaxed)
     }
 
     /// Closes all connections and rejects new ones until [`Self::up`].
     pub fn down(&self) {
-        self.state.down.store(true, Ordering::Relaxed);
+        self.state.is_down.store(true, Ordering::Relaxed);
         self.cut();
     }
 
     /// Accepts connections and forwards everything.
     pub fn up(&self) {
-        self.state.down.store(false, Ordering::Relaxed);
-        self.state.stalled.store(false, Ordering::Relaxed);
+        self.state.is_down.store(false, Ordering::Relaxed);
+        self.state.is_stalled.store(false, Ordering::Relaxed);
     }
 
     /// Closes all connections but accepts new ones.
@@ -207,16 +208,16 @@ impl Proxy {
 
     /// Forwards nothing and leaves the connections open, until [`Self::up`].
     pub fn stall(&self) {
-        self.state.stalled.store(true, Ordering::Relaxed);
+        self.state.is_stalled.store(true, Ordering::Relaxed);
     }
 
     /// Delays each forwarded chunk by this time.
     pub fn delay(&self, time: Duration) {
-        self.state.delay.store(u64::try_from(time.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.state.delay_ms.store(u64::try_from(time.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 }
 
-fn connect_both(state: &Arc<State>, one: TcpStream, other: TcpStream) {
+fn relay_both_directions(state: &Arc<LinkState>, one: TcpStream, other: TcpStream) {
     let duplicate = |stream: &TcpStream| stream.try_clone().expect("a descriptor");
     for stream in [&one, &other] {
         let _ = stream.set_nodelay(true);
@@ -225,25 +226,25 @@ fn connect_both(state: &Arc<State>, one: TcpStream, other: TcpStream) {
     let directions = [(duplicate(&one), duplicate(&other), false), (other, one, true)];
     for (from, to, is_from_target) in directions {
         let state = Arc::clone(state);
-        std::thread::spawn(move || forward(&state, from, to, is_from_target));
+        std::thread::spawn(move || forward_bytes(&state, from, to, is_from_target));
     }
 }
 
-fn forward(state: &State, mut from: TcpStream, mut to: TcpStream, is_from_target: bool) {
+fn forward_bytes(state: &LinkState, mut from: TcpStream, mut to: TcpStream, is_from_target: bool) {
     let mut buffer = [0; 16 * 1024];
     let mut received = Vec::new();
     let _ = from.set_read_timeout(Some(Duration::from_millis(200)));
     loop {
-        while state.stalled.load(Ordering::Relaxed) && !state.stopped.load(Ordering::Relaxed) {
+        while state.is_stalled.load(Ordering::Relaxed) && !state.is_stopped.load(Ordering::Relaxed) {
             std::thread::sleep(POLL_INTERVAL);
         }
         match from.read(&mut buffer) {
             Ok(0) => break,
             Ok(count) => {
-                std::thread::sleep(Duration::from_millis(state.delay.load(Ordering::Relaxed)));
-                if state.stalled.load(Ordering::Relaxed) {
+                std::thread::sleep(Duration::from_millis(state.delay_ms.load(Ordering::Relaxed)));
+                if state.is_stalled.load(Ordering::Relaxed) {
                     // Bytes in transit when the link was stalled are lost if it is cut later.
-                    while state.stalled.load(Ordering::Relaxed) && !state.stopped.load(Ordering::Relaxed) {
+                    while state.is_stalled.load(Ordering::Relaxed) && !state.is_stopped.load(Ordering::Relaxed) {
                         std::thread::sleep(POLL_INTERVAL);
                     }
                 }
@@ -267,7 +268,7 @@ fn forward(state: &State, mut from: TcpStream, mut to: TcpStream, is_from_target
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
             Err(_) => break,
         }
-        if state.stopped.load(Ordering::Relaxed) {
+        if state.is_stopped.load(Ordering::Relaxed) {
             break;
         }
     }
@@ -277,7 +278,7 @@ fn forward(state: &State, mut from: TcpStream, mut to: TcpStream, is_from_target
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        self.state.stopped.store(true, Ordering::Relaxed);
+        self.state.is_stopped.store(true, Ordering::Relaxed);
         self.cut();
         // Wakes the accept thread.
         let _ = TcpStream::connect(("127.0.0.1", self.port));

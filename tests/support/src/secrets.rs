@@ -9,8 +9,8 @@ use rcgen::{
 use ring::{digest, hmac, pbkdf2};
 use std::num::NonZeroU32;
 
-/// Iterations of SCRAM's hash; few, to keep tests fast.
-const ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).unwrap();
+/// The iteration count of SCRAM's password hash, which is low to keep tests fast.
+const SCRAM_ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).unwrap();
 
 /// A password file line with the fast SHA-512 hash of older mosquitto versions.
 pub fn password_line(user: &str, password: &str) -> String {
@@ -24,12 +24,12 @@ pub fn scram_line(user: &str, password: &str) -> String {
     let stored = digest::digest(&digest::SHA256, &hmac_sha256(&salted_password, b"Client Key"));
     let server = STANDARD.encode(hmac_sha256(&salted_password, b"Server Key"));
     let (salt, stored) = (STANDARD.encode("salty"), STANDARD.encode(stored));
-    format!("{user}:$scram-sha-256$i={ITERATIONS}${salt}${stored}${server}\n")
+    format!("{user}:$scram-sha-256$i={SCRAM_ITERATIONS}${salt}${stored}${server}\n")
 }
 
 fn salted_password(password: &str, salt: &[u8]) -> [u8; 32] {
     let mut salted_password = [0; 32];
-    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ITERATIONS, salt, password.as_bytes(), &mut salted_password);
+    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, SCRAM_ITERATIONS, salt, password.as_bytes(), &mut salted_password);
     salted_password
 }
 

@@ -12,8 +12,8 @@ use std::time::Duration;
 pub fn run_before_start(broker: &mut Broker, lines: &str) {
     let (text, script) = (broker.scratch().join("start.txt"), broker.scratch().join("start"));
     fs::write(&text, format!("#!/bin/sh -e\n{lines}\nexec '{}' \"$@\"\n", program())).unwrap();
-    // Another process writes the script. A child of another test could inherit our open file, which would prevent
-    // running it.
+    // Let `install` write the script. If this process wrote it, a child of another test could inherit the open file,
+    // which would prevent running the script.
     assert!(Command::new("install").arg(text).arg(&script).status().unwrap().success());
     broker.set_program(script.to_str());
 }
@@ -98,20 +98,20 @@ impl BadReads {
 
     /// Makes the read with this number fail. Reads are counted from 1 after each start.
     pub fn fail(&self, number: u32) {
-        self.set(&format!("fail-{number}"));
+        self.set_fault_flag(&format!("fail-{number}"));
     }
 
     /// Makes each read take 10 ms, as on a hard disk.
     pub fn slow_down(&self) {
-        self.set("slow");
+        self.set_fault_flag("slow");
     }
 
     /// Blocks reads until [`Self::repair`].
     pub fn hang(&self) {
-        self.set("hang");
+        self.set_fault_flag("hang");
     }
 
-    fn set(&self, flag: &str) {
+    fn set_fault_flag(&self, flag: &str) {
         fs::write(self.0.join(format!("flag-{flag}")), "").unwrap();
     }
 

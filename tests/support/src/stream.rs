@@ -83,7 +83,8 @@ impl Stream {
         while !head.ends_with(b"\r\n\r\n") && matches!(self.read(&mut byte), Ok(1)) {
             head.push(byte[0]);
         }
-        let socket = WebSocket { inner: self, undecoded: Vec::new(), decoded: Vec::new(), control: Vec::new() };
+        let socket =
+            WebSocket { inner: self, undecoded_bytes: Vec::new(), payload_bytes: Vec::new(), control: Vec::new() };
         (Self::WebSocket(Box::new(socket)), String::from_utf8(head).expect("the head is text"))
     }
 
@@ -119,7 +120,7 @@ impl Stream {
         }
     }
 
-    /// Whether a closed connection ended correctly on its layer: with a close frame or a close_notify.
+    /// Whether a closed connection ended cleanly: with a close frame for WebSocket, or a close_notify for TLS.
     pub fn ended_cleanly(&mut self) -> bool {
         match self {
             Self::Tcp(_) | Self::Unix(_) => true,
@@ -174,8 +175,8 @@ impl Write for Stream {
 #[derive(Debug)]
 pub struct WebSocket {
     inner: Stream,
-    undecoded: Vec<u8>,
-    decoded: Vec<u8>,
+    undecoded_bytes: Vec<u8>,
+    payload_bytes: Vec<u8>,
     /// Received control frames: opcode and payload.
     pub control: Vec<(u8, Vec<u8>)>,
 }
@@ -188,25 +189,25 @@ impl WebSocket {
     }
 
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.decoded.is_empty() {
+        while self.payload_bytes.is_empty() {
             if self.take_frame()? {
                 continue;
             }
             let mut chunk = [0; 16 * 1024];
             match self.inner.read(&mut chunk)? {
                 0 => return Ok(0),
-                count => self.undecoded.extend_from_slice(&chunk[..count]),
+                count => self.undecoded_bytes.extend_from_slice(&chunk[..count]),
             }
         }
-        let count = buffer.len().min(self.decoded.len());
-        buffer[..count].copy_from_slice(&self.decoded[..count]);
-        self.decoded.drain(..count);
+        let count = buffer.len().min(self.payload_bytes.len());
+        buffer[..count].copy_from_slice(&self.payload_bytes[..count]);
+        self.payload_bytes.drain(..count);
         Ok(count)
     }
 
     /// Reads one frame from the received bytes. Returns false if none is complete.
     fn take_frame(&mut self) -> io::Result<bool> {
-        let [first, length, rest @ ..] = &self.undecoded[..] else { return Ok(false) };
+        let [first, length, rest @ ..] = &self.undecoded_bytes[..] else { return Ok(false) };
         assert_eq!(length & 0x80, 0, "a server must not mask (RFC 6455 section 5.1)");
         let (head, length) = match (length, rest) {
             (126, [a, b, ..]) => (4, usize::from(u16::from_be_bytes([*a, *b]))),
@@ -214,14 +215,14 @@ impl WebSocket {
             (126 | 127, _) => return Ok(false),
             (short, _) => (2, usize::from(*short)),
         };
-        if self.undecoded.len() < head + length {
+        if self.undecoded_bytes.len() < head + length {
             return Ok(false);
         }
         let opcode = first & 15;
-        let payload = self.undecoded[head..head + length].to_vec();
-        self.undecoded.drain(..head + length);
+        let payload = self.undecoded_bytes[head..head + length].to_vec();
+        self.undecoded_bytes.drain(..head + length);
         match opcode {
-            0 | 2 => self.decoded.extend(payload),
+            0 | 2 => self.payload_bytes.extend(payload),
             8..=10 => {
                 self.control.push((opcode, payload));
                 if opcode == 8 {
@@ -236,7 +237,7 @@ impl WebSocket {
 
 /// A masked frame, as clients send them; `first` holds FIN and opcode.
 pub fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
-    const MASK: [u8; 4] = [0x5a, 1, 0xff, 0];
+    const MASKING_KEY: [u8; 4] = [0x5a, 1, 0xff, 0];
     let mut frame = vec![first];
     match payload.len() {
         short @ 0..126 => frame.push(0x80 | short as u8),
@@ -249,7 +250,7 @@ pub fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
             frame.extend((longer as u64).to_be_bytes());
         }
     }
-    frame.extend(MASK);
-    frame.extend(payload.iter().zip(MASK.iter().cycle()).map(|(byte, mask)| byte ^ mask));
+    frame.extend(MASKING_KEY);
+    frame.extend(payload.iter().zip(MASKING_KEY.iter().cycle()).map(|(byte, mask)| byte ^ mask));
     frame
 }

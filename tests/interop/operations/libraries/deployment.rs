@@ -9,18 +9,18 @@ use crate::support::broker::free_port;
 pub(super) struct Deployment {
     pub(super) cluster: Cluster,
     pub(super) certificates: Certificates,
-    plain: Haproxy,
-    tls: Haproxy,
+    plain_haproxy: Haproxy,
+    tls_haproxy: Haproxy,
 }
 
 /// One combination of library, transport and QoS.
-pub(super) struct Case {
+pub(super) struct LibraryCase {
     pub(super) library: Library,
     pub(super) url: String,
     pub(super) qos: u8,
     pub(super) topic: String,
-    pub(super) publisher: String,
-    pub(super) subscriber: String,
+    pub(super) publisher_id: String,
+    pub(super) subscriber_id: String,
 }
 
 impl Deployment {
@@ -45,24 +45,27 @@ impl Deployment {
             )
         }));
         let (plain, tls) = (Haproxy::start(&cluster), Haproxy::with_backends(&cluster, tls_ports));
-        Self { cluster, certificates, plain, tls }
+        Self { cluster, certificates, plain_haproxy: plain, tls_haproxy: tls }
     }
 
-    pub(super) fn cases(&self) -> Vec<Case> {
+    pub(super) fn cases(&self) -> Vec<LibraryCase> {
         let mut cases = Vec::new();
         for library in LIBRARIES {
             for qos in [1, 2] {
-                for (scheme, proxy) in
-                    [("tcp", &self.plain), ("ws", &self.plain), ("ssl", &self.tls), ("wss", &self.tls)]
-                {
+                for (scheme, proxy) in [
+                    ("tcp", &self.plain_haproxy),
+                    ("ws", &self.plain_haproxy),
+                    ("ssl", &self.tls_haproxy),
+                    ("wss", &self.tls_haproxy),
+                ] {
                     let name = format!("{}-qos{qos}-{scheme}", library.name);
-                    cases.push(Case {
+                    cases.push(LibraryCase {
                         library,
                         url: format!("{scheme}://127.0.0.1:{}", proxy.port),
                         qos,
                         topic: format!("load/{name}"),
-                        publisher: format!("{name}-pub"),
-                        subscriber: format!("{name}-sub"),
+                        publisher_id: format!("{name}-pub"),
+                        subscriber_id: format!("{name}-sub"),
                     });
                 }
             }

@@ -10,7 +10,7 @@
 
 use super::library::{Language, Library};
 use crate::expect_success;
-use crate::operations::TIMEOUT;
+use crate::operations::CONDITION_TIMEOUT;
 use crate::operations::process::{Log, Process};
 use crate::support::wait_until;
 use rustix::process::Signal;
@@ -20,26 +20,26 @@ use std::process::Command;
 use tempfile::TempDir;
 
 /// How often each message number occurred.
-pub(super) type Counts = BTreeMap<u32, usize>;
+pub(super) type MessageCounts = BTreeMap<u32, usize>;
 
 pub(super) struct Drivers {
     java: Process,
     go: Process,
     log: Log,
-    clients: BTreeMap<String, (Language, History)>,
+    clients: BTreeMap<String, (Language, ClientHistory)>,
 }
 
 /// What one client has done so far.
 #[derive(Default)]
-pub(super) struct History {
-    pub(super) connections: usize,
+pub(super) struct ClientHistory {
+    pub(super) connection_count: usize,
     pub(super) is_subscribed: bool,
-    pub(super) received: Counts,
+    pub(super) received_counts: MessageCounts,
     /// The number of `publish` commands, which is also the number of the next message.
-    pub(super) published: u32,
+    pub(super) published_count: u32,
     /// The messages for which the library has not reported a result.
-    pub(super) pending: BTreeSet<u32>,
-    pub(super) acknowledged: BTreeSet<u32>,
+    pub(super) pending_numbers: BTreeSet<u32>,
+    pub(super) acknowledged_numbers: BTreeSet<u32>,
     pub(super) errors: BTreeSet<String>,
 }
 
@@ -58,23 +58,23 @@ impl Drivers {
     }
 
     pub(super) fn connect(&mut self, id: &str, library: Library, url: &str) {
-        self.clients.insert(id.to_owned(), (library.language, History::default()));
-        self.send(id, &format!("connect {} {url}", library.name));
+        self.clients.insert(id.to_owned(), (library.language, ClientHistory::default()));
+        self.send_command(id, &format!("connect {} {url}", library.name));
     }
 
     pub(super) fn subscribe(&mut self, id: &str, topic: &str, qos: u8) {
-        self.wait_for(id, "connects", |client| client.connections > 0);
-        self.send(id, &format!("subscribe {topic} {qos}"));
-        self.wait_for(id, "subscribes", |client| client.is_subscribed);
+        self.wait_for_history(id, "connects", |client| client.connection_count > 0);
+        self.send_command(id, &format!("subscribe {topic} {qos}"));
+        self.wait_for_history(id, "subscribes", |client| client.is_subscribed);
     }
 
     /// Publishes the client's next message, without waiting for the result.
     pub(super) fn publish(&mut self, id: &str, topic: &str, qos: u8) {
         let (_, history) = self.clients.get_mut(id).unwrap();
-        let number = history.published;
-        history.published += 1;
-        history.pending.insert(number);
-        self.send(id, &format!("publish {topic} {qos} {number}"));
+        let number = history.published_count;
+        history.published_count += 1;
+        history.pending_numbers.insert(number);
+        self.send_command(id, &format!("publish {topic} {qos} {number}"));
     }
 
     pub(super) fn signal(&self, signal: Signal) {
@@ -82,28 +82,28 @@ impl Drivers {
         self.go.signal(signal);
     }
 
-    pub(super) fn history(&self, id: &str) -> &History {
+    pub(super) fn client_history(&self, id: &str) -> &ClientHistory {
         &self.clients[id].1
     }
 
-    pub(super) fn wait_for(&mut self, id: &str, what: &str, condition: impl Fn(&History) -> bool) {
-        wait_until(&format!("{id} {what}"), TIMEOUT, || {
+    pub(super) fn wait_for_history(&mut self, id: &str, what: &str, condition: impl Fn(&ClientHistory) -> bool) {
+        wait_until(&format!("{id} {what}"), CONDITION_TIMEOUT, || {
             self.read_events();
-            condition(self.history(id))
+            condition(self.client_history(id))
         });
     }
 
     pub(super) fn read_events(&mut self) {
         while let Some(line) = self.log.next_line() {
             match line.trim_end().split_once(' ').and_then(|(id, event)| Some((self.clients.get_mut(id)?, event))) {
-                Some(((_, history), event)) => history.record(event),
+                Some(((_, history), event)) => history.record_event(event),
                 None => print!("driver output: {line}"),
             }
         }
         assert!(self.java.is_running() && self.go.is_running(), "a driver exited");
     }
 
-    fn send(&mut self, id: &str, command: &str) {
+    fn send_command(&mut self, id: &str, command: &str) {
         let process = match self.clients[id].0 {
             Language::Java => &mut self.java,
             Language::Go => &mut self.go,
@@ -116,7 +116,21 @@ impl Drop for Drivers {
     fn drop(&mut self) {
         if std::thread::panicking() {
             println!("--- clients ---");
-            for (id, (_, History { connections, received, acknowledged, pending, errors, .. })) in &self.clients {
+            for (
+                id,
+                (
+                    _,
+                    ClientHistory {
+                        connection_count: connections,
+                        received_counts: received,
+                        acknowledged_numbers: acknowledged,
+                        pending_numbers: pending,
+                        errors,
+                        ..
+                    },
+                ),
+            ) in &self.clients
+            {
                 let counts = format!("{} received, {} acknowledged", received.len(), acknowledged.len());
                 println!("{id}: {connections} connections, {counts}, pending {pending:?}, errors {errors:?}");
             }
@@ -124,20 +138,20 @@ impl Drop for Drivers {
     }
 }
 
-impl History {
-    fn record(&mut self, event: &str) {
+impl ClientHistory {
+    fn record_event(&mut self, event: &str) {
         let number = |text: &str| text.parse::<u32>().unwrap_or_else(|_| panic!("invalid payload in `{event}`"));
         match event.split_once(' ').unwrap_or((event, "")) {
-            ("connected", _) => self.connections += 1,
+            ("connected", _) => self.connection_count += 1,
             ("subscribed", _) => self.is_subscribed = true,
-            ("received", payload) => *self.received.entry(number(payload)).or_default() += 1,
+            ("received", payload) => *self.received_counts.entry(number(payload)).or_default() += 1,
             ("acknowledged", payload) => {
-                self.pending.remove(&number(payload));
-                self.acknowledged.insert(number(payload));
+                self.pending_numbers.remove(&number(payload));
+                self.acknowledged_numbers.insert(number(payload));
             }
             ("failed", details) => {
                 let (payload, error) = details.split_once(' ').unwrap();
-                self.pending.remove(&number(payload));
+                self.pending_numbers.remove(&number(payload));
                 self.errors.insert(error.to_owned());
             }
             ("error", error) => _ = self.errors.insert(error.to_owned()),

@@ -9,7 +9,7 @@ mod library;
 mod load;
 mod tally;
 
-use super::TIMEOUT;
+use super::CONDITION_TIMEOUT;
 use crate::expect_success;
 use crate::support::{Broker, Mosquitto, Proxy};
 use deployment::Deployment;
@@ -25,7 +25,7 @@ fn kills_lose_no_message() {
         load.publish_during(|| cluster.nodes[index].broker.kill());
         load.publish_during(|| {
             cluster.nodes[index].broker.launch();
-            cluster.wait_healthy();
+            cluster.wait_until_healthy();
         });
     }
     load.finish(&cluster.nodes[0].broker);
@@ -41,7 +41,7 @@ fn drains_lose_no_message() {
         load.publish_during(|| ctl(&["cluster", "drain", &node.name, "--wait"]));
         load.publish_during(|| {
             ctl(&["cluster", "resume", &node.name]);
-            cluster.wait_healthy();
+            cluster.wait_until_healthy();
         });
     }
     load.finish(&cluster.nodes[0].broker);
@@ -57,9 +57,9 @@ fn rolling_restart_loses_no_message() {
         for index in 0..cluster.nodes.len() {
             let node = &mut cluster.nodes[index];
             node.broker.signal_term();
-            assert!(node.broker.wait_exit(TIMEOUT).success(), "{} did not stop cleanly", node.name);
+            assert!(node.broker.wait_exit(CONDITION_TIMEOUT).success(), "{} did not stop cleanly", node.name);
             node.broker.launch();
-            cluster.wait_healthy();
+            cluster.wait_until_healthy();
         }
     });
     load.finish(&cluster.nodes[0].broker);
@@ -75,19 +75,19 @@ fn paho_java_5_resends_a_stale_topic_alias_to_any_broker() {
     for (id, port) in [("to-nightjar", nightjar.port()), ("to-mosquitto", mosquitto.port())] {
         let proxy = Proxy::to(port);
         drivers.connect(id, library::PAHO_JAVA_5, &format!("tcp://127.0.0.1:{}", proxy.port()));
-        drivers.wait_for(id, "connects", |client| client.connections == 1);
+        drivers.wait_for_history(id, "connects", |client| client.connection_count == 1);
         drivers.publish(id, "topic", 1);
-        drivers.wait_for(id, "defines the alias", |client| client.acknowledged.len() == 1);
+        drivers.wait_for_history(id, "defines the alias", |client| client.acknowledged_numbers.len() == 1);
         proxy.stall();
         drivers.publish(id, "topic", 1);
         // A driver executes commands in order, so the message is in flight once another client has connected.
         let other = format!("{id}-other");
         drivers.connect(&other, library::PAHO_JAVA_5, &format!("tcp://127.0.0.1:{port}"));
-        drivers.wait_for(&other, "connects", |client| client.connections == 1);
+        drivers.wait_for_history(&other, "connects", |client| client.connection_count == 1);
         proxy.cut();
         proxy.up();
-        drivers.wait_for(id, "is disconnected repeatedly", |_| proxy.accepted() > 3);
-        assert_eq!(drivers.history(id).acknowledged.len(), 1);
+        drivers.wait_for_history(id, "is disconnected repeatedly", |_| proxy.accepted() > 3);
+        assert_eq!(drivers.client_history(id).acknowledged_numbers.len(), 1);
     }
     nightjar.wait_log(&["to-nightjar", "mqtt.topic_alias_maximum"]);
 }
