@@ -67,8 +67,8 @@ pub(crate) struct Queue {
     entry_weights: VecDeque<Weight>,
     /// The few old entries that remain before `head`, by sequence.
     stragglers: BTreeMap<u64, Straggler>,
-    /// The in-memory entries for the sequences `tail_start..next_sequence`. An element is `None` if its entry was
-    /// removed.
+    /// The in-memory entries for the sequences `tail_start_sequence..next_sequence`. An element is `None` if its
+    /// entry was removed.
     tail: VecDeque<Option<StoredEntry>>,
     tail_start_sequence: u64,
     /// The bytes of the entries that are only in memory, and that no checkpoint has begun to write.

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 /// The in-flight limit of a fixed-rate publisher, which does not wait for acknowledgements but needs a free packet
 /// identifier.
 const MAX_IN_FLIGHT: u32 = u16::MAX as u32;
-/// How far [`Flow::run_for`] may exceed its duration while it waits for the first delivery.
+/// How far [`TrafficState::run_for`] may exceed its duration while it waits for the first delivery.
 const FIRST_DELIVERY_GRACE: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
