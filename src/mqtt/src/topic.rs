@@ -71,8 +71,9 @@ pub fn validate_filter(filter: &str) -> Result<(), DecodeError> {
     Ok(())
 }
 
-/// Splits `text` into share name and filter, and validates both. The prefix `$share/` must be followed by a share name
-/// without wildcards [MQTT-4.8.2-1] and a filter [MQTT-4.8.2-2]. Such text is never treated as a plain filter.
+/// Splits `text` into share name and filter, and validates both. The prefix `$share/` must be followed by a non-empty
+/// share name without wildcards, and then by a filter [MQTT-4.8.2-1], [MQTT-4.8.2-2]. Text with that prefix is never
+/// treated as a plain filter.
 pub fn parse_filter(text: &str) -> Result<Filter<'_>, DecodeError> {
     let Some(shared) = text.strip_prefix(SHARE_PREFIX) else {
         validate_filter(text)?;

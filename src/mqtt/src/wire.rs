@@ -101,7 +101,7 @@ impl<'a> Cursor<'a> {
         validate_text(self.read_binary()?)
     }
 
-    /// Validates a UTF-8 encoded string and returns its bytes. This takes about half the time of `string`.
+    /// Validates a UTF-8 encoded string and returns its bytes. This takes about half the time of `read_string`.
     #[inline]
     pub(crate) fn read_string_bytes(&mut self) -> Result<&'a [u8], DecodeError> {
         let bytes = self.read_binary()?;

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 pub struct Recipients<H> {
     /// The subscribers, ordered by ID. Each appears once.
     pub receivers: Vec<Recipient<H>>,
-    /// The shared subscriptions; one member of each receives the message [MQTT-4.8.2-4].
+    /// The shared subscriptions; one member of each receives the message (v5 section 4.8.2).
     pub groups: Vec<SharedRecipients<H>>,
 }
 

@@ -86,8 +86,8 @@ impl<H: Clone> Router<H> {
         self.trie.prune(place);
         let (live, occupied) = self.trie.fill();
         let (live, occupied) = (live + self.subscribers_by_slot.live(), occupied + self.subscribers_by_slot.occupied());
-        // Compaction visits only the live entries, and runs only when removed entries outnumber them, so its amortized
-        // cost per removal is constant.
+        // Compaction visits all allocated entries, but runs only when most of them were removed, so its amortized cost
+        // per removal is constant.
         let sparse = occupied > 64 && live < occupied / 4;
         if sparse || self.subscription_count == 0 {
             let slots = self.subscribers_by_slot.compact();

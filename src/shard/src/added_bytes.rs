@@ -1,4 +1,4 @@
-//! Counts the bytes that were added to queues since the last completed freeze. A shared payload counts once.
+//! Counts the bytes that were added to queues since the last completed freeze. A large shared payload counts once.
 
 use crate::large_messages::MAX_COPIED_BYTES;
 use crate::weight::Weight;
@@ -25,8 +25,8 @@ pub(crate) struct AddedBytes {
     /// The memory address and size of the last added message, used to recognize further entries with the same message.
     /// A false match is harmless, because the new message then reuses memory that is still counted.
     last_message_address_and_size: (usize, usize),
-    /// The bytes counted so far for the last added message. A small message counts once per queue, because a checkpoint
-    /// copies it into each queue.
+    /// The bytes counted so far for the last added message. A small message counts once per queue until this total
+    /// exceeds `MAX_COPIED_BYTES`, because a checkpoint copies the message into each queue only up to that size.
     last_message_bytes: u64,
 }
 

@@ -22,11 +22,10 @@ use std::sync::Arc;
 /// The default format version of a row.
 pub(crate) const DEFAULT_ROW_VERSION: u8 = 1;
 
-/// The format version of a session row that records the process of its connection. Other session rows use
-/// [`DEFAULT_ROW_VERSION`].
+/// The format version of a session row that records the process of its connection, but no login.
 const SESSION_INCARNATION_VERSION: u8 = 2;
 
-/// The version of a queue row with in-flight state. Other queue rows use [`DEFAULT_ROW_VERSION`].
+/// The format version of a queue row that adds only in-flight state to [`QueueV1`].
 const QUEUE_IN_FLIGHT_VERSION: u8 = 2;
 
 /// The format version of a queue row with [`IdentifiersV3`].
@@ -76,8 +75,7 @@ pub(crate) struct SessionRowV1 {
     pub(crate) limits: QueueLimits,
 }
 
-/// A session row that also records which broker process has the session's connection. Written only in a cluster, so a
-/// standalone node keeps writing version 1.
+/// A session row that also records which broker process has the session's connection. Written only in a cluster.
 #[derive(Serialize, Deserialize)]
 struct SessionRowV2 {
     session_row: SessionRowV1,
@@ -97,7 +95,7 @@ pub(crate) struct QueueV1 {
     pub(crate) inbound: Vec<u16>,
 }
 
-/// A queue row with in-flight state. Queues without such state are written in version 1.
+/// A queue row with in-flight state. A queue without such state is not written in this version.
 #[derive(Serialize, Deserialize)]
 struct QueueV2 {
     queue: QueueV1,

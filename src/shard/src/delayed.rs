@@ -268,7 +268,8 @@ impl Shard {
     }
 
     /// Whether a delayed message with this [`DelayedId::publisher`] may still be published again. That is the case if
-    /// such a message is pending, or if its due time is after `since`. False if `publisher` is a real session ID.
+    /// such a message is pending, or if the second in which it was due begins at or after `since`. False if `publisher`
+    /// is a real session ID.
     #[must_use]
     pub fn may_repeat_delayed(&self, publisher: SessionId, since: Wall) -> bool {
         let Some(second) = publisher.0.checked_sub(PSEUDO_SESSION_ID_BIT) else { return false };

@@ -33,7 +33,7 @@ pub(crate) struct PageRef {
     /// Whether any entry references a message that has its own row.
     pub(crate) has_large_messages: bool,
     /// Whether the entries are stored in a separate row, and the page's own row holds only a [summary](crate::summary).
-    /// `parts` then refers to the separate row.
+    /// `part_count` then refers to the separate row.
     pub(crate) has_summary: bool,
 }
 
@@ -93,7 +93,7 @@ pub(crate) struct PagePacker {
     entries: Vec<EntrySummary>,
 }
 
-/// A finished page: its reference (with `parts` still unset), its row value and the summaries of its entries.
+/// A finished page: its reference (with `part_count` still unset), its row value and the summaries of its entries.
 pub(crate) type PackedPage = (PageRef, Vec<u8>, Vec<EntrySummary>);
 
 impl PagePacker {

@@ -40,7 +40,7 @@ pub(crate) struct PublicationDedup {
     /// The publishers that have changed since the last freeze began.
     dirty_publishers: BTreeSet<PublishingSession>,
     /// The publishers whose rows the freeze in progress has yet to write. Before such a publisher changes, its row is
-    /// copied to `snapshots`.
+    /// copied to `rows_copied_before_change`.
     unwritten_publishers: BTreeSet<PublishingSession>,
     rows_copied_before_change: Vec<(PublishingSession, Option<PublicationsV1>)>,
     /// The number of parts of each publisher's row.
@@ -65,7 +65,7 @@ impl Shard {
         self.publication_dedup.digests.get(&session).into_iter().flat_map(PublicationDigests::publication_numbers)
     }
 
-    /// Whether this shard has queued a publication with this ID.
+    /// Whether this shard remembers this ID for a publication that it queued, or that had no recipients in the shard.
     #[must_use]
     pub fn has_publication(&self, id: PublicationId) -> bool {
         self.publication_dedup.has_enqueued(id)

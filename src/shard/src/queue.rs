@@ -1,9 +1,9 @@
 //! A message queue: the sequence range `[head, next_sequence)`, plus a few older entries called stragglers.
 //!
 //! ```text
-//!   stragglers    head            tail_start                 next
+//!   stragglers    head            tail_start_sequence        next_sequence
 //!     |   |        |  pages (rows in the tables)  |  tail (typed, in memory)  |
-//!   in flight --------------------> in_flight.end  waiting -------------------->
+//!   in flight -----------> in_flight.end_sequence  waiting -------------------->
 //! ```
 //!
 //! A freeze takes the tail and packs it into pages in steps. Until then, reads find those entries in a
@@ -63,7 +63,7 @@ pub(crate) struct Queue {
     next_sequence: u64,
     len: u64,
     bytes: u64,
-    /// The encoded size of each entry in `head..next_sequence`, or `Weight::REMOVED`.
+    /// The weight (size) of each entry in `head..next_sequence`, or `Weight::REMOVED`.
     entry_weights: VecDeque<Weight>,
     /// The few old entries that remain before `head`, by sequence.
     stragglers: BTreeMap<u64, Straggler>,
@@ -174,7 +174,7 @@ impl Queue {
         self.entry_weight(sequence).is_some()
     }
 
-    /// The encoded size of the entry at `sequence`, if there is one.
+    /// The weight (size) of the entry at `sequence`, if there is one.
     pub(crate) fn entry_weight(&self, sequence: u64) -> Option<Weight> {
         let Some(at) = sequence.checked_sub(self.head) else {
             return self.stragglers.get(&sequence).map(|straggler| straggler.weight);
@@ -182,7 +182,7 @@ impl Queue {
         self.entry_weights.get(usize::try_from(at).ok()?).copied().filter(|&weight| weight != Weight::REMOVED)
     }
 
-    /// The sequence and encoded size of each queued entry at or after `from`, in ascending order.
+    /// The sequence and weight (size) of each queued entry at or after `from`, in ascending order.
     pub(crate) fn entry_weights_from(&self, from: u64) -> impl Iterator<Item = (u64, Weight)> {
         let stragglers = self.stragglers.range(from..).map(|(&sequence, straggler)| (sequence, straggler.weight));
         let skip = from.saturating_sub(self.head).min(self.entry_weights.len() as u64);

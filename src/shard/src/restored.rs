@@ -92,7 +92,7 @@ impl Shard {
         }
     }
 
-    /// The QoS 2 publications of this shard's sessions that a cluster has applied, and whose PUBREL has not arrived.
+    /// The QoS 2 publications of this shard's sessions that await PUBREL and have a deduplication ID in this shard.
     pub fn open_publications(&self) -> impl Iterator<Item = PublicationId> {
         let of_session = move |session: &'_ Session| {
             let place = (self.id, session.id);

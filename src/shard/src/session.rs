@@ -415,7 +415,7 @@ impl Session {
         self.queue.is_awaiting_pubcomp(sequence)
     }
 
-    /// Whether the entry at `sequence` is in the queue and waits to be sent.
+    /// Whether the entry at `sequence` waits to be sent. The caller must check that the entry is in the queue.
     pub(crate) fn is_entry_waiting(&self, sequence: u64) -> bool {
         match &self.assignments {
             Some(assignments) => !assignments.holders_by_sequence().contains_key(&sequence),

@@ -25,7 +25,8 @@ use nightjar_mqtt::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The counts of subscriptions, queued messages and queued bytes, summed over all sessions and queues of a shard.
+/// The counts of subscriptions, queued messages and queued bytes, summed over a shard's sessions and shared
+/// subscriptions. Dead-letter queues and logs count only towards `unfrozen_bytes`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Totals {
     pub(crate) subscription_count: u64,
@@ -47,7 +48,7 @@ pub struct Shard {
     pub(crate) sessions: Sessions,
     /// The queues of shared subscriptions, by `$share/group/filter`. The queues themselves are stored in `sessions`.
     pub(crate) group_queue_ids: BTreeMap<Arc<str>, SessionId>,
-    /// The queues of shared subscriptions that still have messages assigned to sessions that have unsubscribed.
+    /// The queues of shared subscriptions that may still have messages assigned to sessions that have unsubscribed.
     pub(crate) groups_with_departed_members: BTreeSet<SessionId>,
     pub(crate) next_session_id: u64,
     pub(crate) totals: Totals,

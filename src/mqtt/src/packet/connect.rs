@@ -21,7 +21,7 @@ pub struct Connect {
     pub keep_alive: u16,
     /// The client identifier, which may be empty.
     pub client_id: String,
-    /// The message to publish if the connection ends without DISCONNECT.
+    /// The message to publish if the connection ends without a normal DISCONNECT.
     pub will: Option<Will>,
     /// The user name.
     pub username: Option<String>,

@@ -11,8 +11,8 @@ pub struct Subscribe {
     pub packet_id: u16,
     /// The v5 properties.
     pub properties: SubscribeProperties,
-    /// One or more filters as they were sent, with their options. Only the string encoding is validated, because a
-    /// filter that [`topic::parse_filter`] rejects gets its own reason code in the SUBACK.
+    /// One or more filters as they were sent, with their options. Each is a valid, non-empty string. Its syntax is not
+    /// checked, because a filter that [`topic::parse_filter`] rejects gets its own reason code in the SUBACK.
     ///
     /// Decoding copies the packet's subscription identifier into each filter's options. Encoding uses only the one in
     /// `properties`.

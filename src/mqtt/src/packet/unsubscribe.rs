@@ -11,7 +11,7 @@ pub struct Unsubscribe {
     pub packet_id: u16,
     /// User properties, the only properties of this packet (v5).
     pub user_properties: UserProperties,
-    /// One or more filters as they were sent. Only the string encoding is validated.
+    /// One or more filters as they were sent. Each is a valid, non-empty string, but its syntax is not checked.
     pub filters: Vec<String>,
 }
 

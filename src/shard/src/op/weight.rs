@@ -70,7 +70,7 @@ impl Op {
 }
 
 fn enqueue_memory_bytes(message: &Message, targets: &[Target]) -> usize {
-    // Add the copies that a checkpoint makes: a small message is written once per recipient's queue.
+    // Count the copies that a checkpoint makes of a small message: one per queue, up to `MAX_COPIED_BYTES` in total.
     let written = if message.size() <= MAX_INLINE_BYTES { message.size() * targets.len() } else { 0 };
     message.size().max(written.min(MAX_COPIED_BYTES)) + targets.len() * 64
 }
