@@ -131,7 +131,7 @@ impl MqttConnection {
         }
     }
 
-    /// Waits for the next packet, which must be smaller than [`MAX_RESPONSE_BYTES`], and removes it from `input`.
+    /// Waits for the next packet, which must not exceed [`MAX_RESPONSE_BYTES`], and removes it from `input`.
     pub(super) async fn receive_packet(
         &mut self,
         version: Version,

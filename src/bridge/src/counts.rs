@@ -44,7 +44,7 @@ pub struct RuleCounts {
     pub received: Traffic,
 }
 
-/// Counters of one bridge since it was started.
+/// Counters of one bridge since it was started or its rules were changed.
 #[derive(Debug, Default)]
 pub struct Counts {
     /// The counters of each rule, in the order of the rules.
@@ -53,13 +53,13 @@ pub struct Counts {
     pub acknowledged: Count,
     /// Messages whose packet or topic was too large for the remote.
     pub too_large: Count,
-    /// Messages that the remote refused with a reason code.
+    /// Outgoing messages that the remote refused, or that an expression or the sink's format could not process.
     pub refused: Count,
     /// Messages skipped because the remote repeatedly closed the connection after receiving them.
     pub closed_at: Count,
     /// Incoming messages that were too large for this broker.
     pub too_large_here: Count,
-    /// Incoming messages that this broker refused.
+    /// Incoming messages that this broker refused, or on which `filter` failed.
     pub refused_here: Count,
     /// Messages that match no rule any more.
     pub unmatched: Count,

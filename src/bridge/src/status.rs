@@ -62,12 +62,12 @@ impl BridgeState {
     ];
 }
 
-/// A message that is suspected of causing failures, because more than one connection has failed on it.
+/// A message that is suspected of causing failures, because connections fail on it or the remote keeps refusing it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Suspect {
     /// The message's topic, if the message is still in the queue.
     pub topic: Option<String>,
-    /// How many connections have failed on this message.
+    /// How many connections have failed on this message, or how many times the remote has refused it.
     pub failures: u32,
 }
 

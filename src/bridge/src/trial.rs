@@ -33,8 +33,8 @@ pub struct Preview {
 
 /// The result of testing a bridge's settings.
 pub struct Trial {
-    /// On success, whether the remote has checked the credentials. Otherwise, why the connection or the write has
-    /// failed.
+    /// `Ok(true)` if the remote has accepted the credentials. `Ok(false)` if an HTTP endpoint is reachable, but was
+    /// sent no request that would check them. Otherwise, why the connection or the write has failed.
     pub connection: Result<bool, String>,
     /// What the bridge would do with the sample message. `None` without a sample.
     pub preview: Option<Preview>,

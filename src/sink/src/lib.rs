@@ -61,7 +61,7 @@ pub type SettingError = (&'static str, String);
 pub struct Sink {
     bridge: Bridge,
     settings: nightjar_config::Sink,
-    // `AssertUnwindSafe` keeps `Sink` unwind safe, as it was released. A panic leaves both fields valid.
+    // `AssertUnwindSafe` keeps `Sink` unwind safe, as in earlier releases. A panic leaves both fields valid.
     encoder: AssertUnwindSafe<Result<Encoder, SettingError>>,
     field_renamer: AssertUnwindSafe<Arc<Mutex<http::FieldRenamer>>>,
     /// The PostgreSQL table existed at an earlier connection. If it is missing now, the operator has dropped it.

@@ -90,7 +90,7 @@ pub struct Record {
     pub topic: String,
     /// The message's identity.
     pub origin: Origin,
-    /// The arrival time in nanoseconds since 1970.
+    /// The arrival time in nanoseconds since 1970. For an HTTP sink, the result of the `time` expression replaces it.
     pub time_ns: u64,
     /// The record's part of a request body, or `None` if the payload is sent unchanged.
     pub(crate) encoded_body: Option<Vec<u8>>,
@@ -190,7 +190,7 @@ impl Record {
         self.encoded_body.as_deref().unwrap_or(self.message.payload())
     }
 
-    /// The arrival time in RFC 3339 format, with milliseconds.
+    /// [`Self::time_ns`] in RFC 3339 format, with milliseconds.
     pub(crate) fn rfc3339_time(&self) -> String {
         Wall(self.time_ns / 1_000_000).to_date_time()
     }

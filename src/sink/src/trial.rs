@@ -21,7 +21,10 @@ impl Sink {
         })
     }
 
-    /// Connects, and writes the record if there is one. Returns whether the server has checked the credentials.
+    /// Connects, and writes the record if there is one. Returns `true` if the server has accepted the credentials.
+    ///
+    /// `false` means that the server is reachable, but the credentials are untested. That is the result for an HTTP
+    /// sink without a record, unless its format is InfluxDB line protocol, which allows an empty write.
     ///
     /// # Errors
     /// Returns a description that contains no secrets.

@@ -321,7 +321,8 @@ impl MqttRemote {
         Ok(())
     }
 
-    /// Stores the pending incoming messages that match no rule with one disk sync, and then acknowledges them.
+    /// Performs all pending [`DriverAction::KeepUnmatched`] actions: stores their messages with one disk sync, and then
+    /// acknowledges them.
     async fn store_unmatched_messages(&mut self, queue: &mut Queue) -> Result<(), String> {
         let (mut finished, mut messages) = (Vec::new(), Vec::new());
         for action in std::mem::take(&mut self.link.io.actions) {

@@ -19,7 +19,7 @@ pub(super) struct EchoDetector {
 }
 
 impl EchoDetector {
-    /// Creates a tracker that remembers sent messages for `window` milliseconds.
+    /// Creates a detector that remembers sent messages for `window` milliseconds.
     pub(super) fn new(window: u64) -> Self {
         Self { window_ms: window, hasher: RandomState::new(), send_times: HashMap::new(), send_order: VecDeque::new() }
     }

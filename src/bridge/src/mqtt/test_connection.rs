@@ -1,7 +1,8 @@
 //! Logs in to a remote broker with a separate client ID, and optionally publishes one message.
 //!
-//! Some brokers replace the client ID with the user name. The test therefore never starts with a clean session, and
-//! removes only a session that it has created.
+//! Some brokers replace the client ID with the user name, so the test may reach the bridge's own session. Unless the
+//! bridge itself sets `clean_start`, the test therefore resumes any existing session, and removes only one that it has
+//! created.
 
 use crate::connection::{ConnectionError, MqttConnection};
 use crate::mqtt::dial::{Dialer, load_password};

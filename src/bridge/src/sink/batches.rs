@@ -63,7 +63,7 @@ pub(super) struct Batches {
     max_bytes: usize,
     /// Rejected messages that stay queued until it is known whether the endpoint works, in order, each with its error.
     held_messages: Vec<(PendingMessage, String)>,
-    /// How many of the `held` messages failed with a general error, rather than a rejection of their content.
+    /// How many of the `held_messages` failed with a general error, rather than a rejection of their content.
     failed_held_count: usize,
     /// The topics whose messages are all held back while the sink is tested with other topics.
     blocked_topics: HashSet<String>,

@@ -39,8 +39,8 @@ const MAX_RESPONSE_BODY_BYTES: usize = 1 << 20;
 const MAX_RESENDS_AFTER_RENAME: usize = 100;
 /// InfluxDB's error mentions one of these words if the address lacks a query parameter.
 const MISSING_PARAMETER_WORDS: [&str; 5] = ["database", "bucket", "orgID", "'db'", "precision"];
-/// The timeout for a response body. The status alone decides the batch's result, so a slow body must not delay the
-/// sink.
+/// The timeout for a response body. The status alone shows whether the batch was accepted, so a slow body must not
+/// delay the sink.
 const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends one request at a time. The clients of a sink share their connections, and open one only if none is idle.

@@ -124,8 +124,8 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Connects to the partition leaders. Asks the configured and the `known` brokers for the metadata at once, and
-    /// uses the first answer.
+    /// Connects to the partition leaders. Asks the configured and the `known` brokers for the metadata concurrently,
+    /// and uses the first successful answer.
     pub(super) async fn connect(connector: &Connector, known: &[BrokerAddress]) -> Result<Self, String> {
         let addresses: BTreeSet<&BrokerAddress> = connector.bootstrap_addresses.iter().chain(known).collect();
         let fetch_metadata = |address| Box::pin(connector.run_with_timeout(address, connector.fetch_metadata(address)));

@@ -59,7 +59,7 @@ use std::time::Duration;
 use verdict::MessageSuspicion;
 
 /// While the bridge uses a fallback address, the interval between probes of its first address doubles at most this
-/// often.
+/// many times.
 const MAX_PROBE_INTERVAL_DOUBLINGS: u32 = 7;
 
 /// The filters that the bridge has requested at the remote, and whether the remote has granted each.
@@ -226,13 +226,13 @@ impl Link {
         outcome
     }
 
-    /// Reports that an [`DriverAction::DeadLetter`] is complete, so the message can leave the queue.
+    /// Reports that a [`DriverAction::DeadLetter`] is complete, so the message can leave the queue.
     pub(super) fn on_dead_letter_stored(&mut self, packet_id: u16, qos: QoS) {
         self.cx.status.update_activity(|status| status.suspect = None);
         Splice::ack_dropped(packet_id, qos, &mut self.io.output);
     }
 
-    /// Reports that an [`DriverAction::KeepUnmatched`] is complete, so the remote may forget the message.
+    /// Reports that a [`DriverAction::KeepUnmatched`] is complete, so the remote may forget the message.
     pub(super) fn on_unmatched_stored(&mut self, packet_id: u16, qos: QoS) {
         if let ConnectionPhase::Relay(relay) = &mut self.phase {
             relay.splice.ack_unmatched(packet_id, qos, &mut self.io.output);

@@ -179,7 +179,7 @@ impl Relay {
         Ok(())
     }
 
-    /// Resends the temporarily refused messages whose delay is over, then handles the packets of this broker.
+    /// Sends the delayed messages that are due, then handles the packets of this broker.
     fn handle_local_input(&mut self, cx: &LinkContext, io: &mut LinkIo) -> Result<(), EndReason> {
         self.splice.awaits_opening_response = self.opening.is_pending();
         while let Some(due) = self.splice.take_delayed_message() {

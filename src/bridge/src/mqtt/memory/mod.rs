@@ -139,7 +139,8 @@ impl RemoteSessionMemory {
         has_several_addresses: bool,
         queue: BridgeSessionState,
     ) -> ResumeOutcome {
-        // Without a saved session, this broker has lost all its data, or was upgraded if its queue has been used.
+        // If no session was saved, an unused queue means that this broker has lost all its data. A used queue means
+        // that this broker was upgraded from a release that did not save the session.
         let is_local_queue_new =
             std::mem::take(&mut self.is_local_queue_deleted) || (self.session.is_none() && queue.first_unsent <= 1);
         // Older releases did not save the session. A bridge with one address is then assumed to resume the same one.

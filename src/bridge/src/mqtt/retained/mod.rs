@@ -21,9 +21,9 @@
 //! Refilling                                                    Listing ─ no page left ─> Finished
 //! ```
 //!
-//! The right branch, [`Verification`], covers the topics that no replay contains. It runs beside the left one, because
-//! a busy remote can keep that in `Replaying` for minutes. Before MQTT 5, a new session starts in `Replaying`, because
-//! its first SUBSCRIBE causes a replay.
+//! The right branch, [`Verification`], covers the topics that no replay contains. Both branches run concurrently,
+//! because a busy remote can keep the left branch in `Replaying` for minutes. Before MQTT 5, a new session starts in
+//! `Replaying`, because its first SUBSCRIBE causes a replay.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |

@@ -187,7 +187,7 @@ impl Splice {
         )
     }
 
-    /// Handles a PUBACK, PUBREC or PUBCOMP from this broker, which confirms that the message is durable.
+    /// Handles a PUBACK, PUBREC or PUBCOMP from this broker. Unless `reason` is an error, the message is durable.
     pub(super) fn handle_local_ack(
         &mut self,
         kind: PacketType,

@@ -11,7 +11,7 @@ pub(crate) struct RemoteLimits {
     pub(crate) max_qos: QoS,
     /// Whether retain flags are sent: the remote supports retained messages, and no setting forbids it.
     pub(crate) sends_retain: bool,
-    /// Whether the remote keeps the newest retained message rather than the last to arrive, as Nightjar does.
+    /// Whether the remote keeps the newest retained message, as Nightjar does, rather than the last one to arrive.
     pub(crate) keeps_newest_value: bool,
     pub(crate) max_topic_length: usize,
     pub(crate) max_topic_levels: usize,

@@ -32,7 +32,7 @@ struct ThrottledTopic {
     /// How many messages of this topic may be in flight.
     max_in_flight: usize,
     resume_at: Tick,
-    /// The time under which the topic is listed in the pacer's `schedule`, if it is listed.
+    /// The time under which the topic is listed in the pacer's `send_schedule`, if it is listed.
     due_at: Option<Tick>,
     /// How often the remote has refused this topic since it last accepted one of the topic's messages.
     consecutive_refusals: u32,

@@ -3,16 +3,17 @@
 //!
 //! A full broker refuses every message, and none of them is at fault. A broker that always refuses one message while it
 //! accepts others will never accept that message. Each refusal ends the connection, so no later message arrives. After
-//! enough connections, the refusal is therefore held until another message is accepted. That must happen on two
-//! consecutive connections, because space may have become free between the two messages.
+//! enough connections, the bridge therefore *holds* the refusal: it leaves the refused message unacknowledged, and
+//! keeps the connection open. The refusal becomes final if this broker then accepts another message on two consecutive
+//! connections. One connection is not enough, because space may have become free between the two messages.
 
 use nightjar_base::Tick;
 use nightjar_mqtt::{PacketType, ReasonCode};
 
-/// After one incoming message has ended this many connections, its refusal is held to see whether this broker accepts
-/// other messages.
+/// After one incoming message has ended this many connections, the next refusal leaves the connection open, to see
+/// whether this broker accepts other messages.
 const MAX_CLOSED_CONNECTIONS: u32 = 5;
-/// How long the refusal of an incoming message is held, waiting for this broker to acknowledge another message.
+/// How long the connection stays open after a refusal, waiting for this broker to answer another incoming message.
 const HOLD_TIMEOUT_MS: u64 = 5_000;
 
 /// The packet type, packet identifier and reason code of an acknowledgement.
