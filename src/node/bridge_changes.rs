@@ -88,7 +88,8 @@ async fn wait_until_applied(is_applied: impl Fn() -> bool) {
 }
 
 impl NodeShared {
-    /// Changes a bridge, stores the change and applies it. A failure at any step leaves everything unchanged.
+    /// Changes a bridge, stores the change and applies it. On a standalone broker, a failure at any step leaves
+    /// everything unchanged. In a cluster, a committed change remains even if this node then fails to apply it.
     pub(super) async fn change_bridge(&self, name: &str, change: BridgeChange) -> Result<(), BridgeChangeError> {
         let removes = matches!(change, BridgeChange::Remove);
         if !(removes && self.missing_bridges().contains_key(name)) {

@@ -85,7 +85,8 @@ impl NodeShared {
         let (status, now) = (&state.config_status, self.clock.tick());
         let is_server = !state.is_witness();
         let broken = status.broken_bridges.values().next().filter(|_| is_server).map(ToString::to_string);
-        // Omit the error of a rejected automatic reload, because a separate alert reports it.
+        // If the automatic reload has rejected the edits, a separate alert reports that. Report the age of the edits as
+        // 0 then, so that they do not also raise the `config_not_applied` alert.
         let is_rejected = state.config_watch.as_ref().is_some_and(|watch| watch.rejection_alert().is_some());
         ConfigReport {
             values: is_server.then(|| status.compared_values.clone()),

@@ -13,9 +13,9 @@ pub struct Assignment {
     pub is_separate_tree: bool,
     /// Replaces the client ID.
     pub client_id: Option<Arc<str>>,
-    /// The maximum packet size in bytes for this client. The listener's own limit must not be higher.
+    /// The maximum packet size in bytes for this client. The client is refused if the listener's limit is higher.
     pub max_packet_size: Option<u64>,
-    /// The maximum number of messages per second for this client. The listener's own limit must not be higher.
+    /// The maximum number of messages per second for this client. The client is refused if the listener allows more.
     pub publish_rate: Option<u64>,
 }
 

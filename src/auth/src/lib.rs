@@ -179,7 +179,8 @@ impl Identity {
         }
     }
 
-    /// Whether this is a holder of the admin token.
+    /// Whether this is the [operator](Self::operator) identity, which has all rights. Holders of the admin token have
+    /// it, and so do bridges without a user.
     #[must_use]
     pub fn is_operator(&self) -> bool {
         self.method == "admin"

@@ -66,7 +66,7 @@ struct ThrottleTables {
     counters: RecentMap<ThrottleLimit, FailureCounter>,
 }
 
-/// Limits password guessing. Holds the throttling settings and the failure counters, which survive a reload.
+/// Limits password guessing. A reload replaces the throttling settings, but keeps the failure counters.
 pub(crate) struct Throttle {
     failures_before_backoff: u64,
     first_delay_millis: u64,

@@ -44,8 +44,8 @@ pub struct AskingClient {
 pub struct Audit {
     /// The sender of the request.
     pub asker: Asker,
-    /// The name and description of each command after [`Command::AskedBy`], without passwords. An import is a single
-    /// entry.
+    /// The requested commands in order, each as its name and a description of its arguments without passwords. The
+    /// leading [`Command::AskedBy`] is omitted. All commands of an import are summarized in one entry.
     pub commands: Vec<(&'static str, String)>,
 }
 

@@ -415,8 +415,8 @@ pub enum ObjectKind {
     Role,
 }
 
-/// Rejects fields that the command would otherwise ignore silently (as mosquitto does), so that a successful reply is
-/// never misleading.
+/// Rejects fields that the command would otherwise ignore silently, so that a successful reply is never misleading.
+/// Mosquitto ignores such fields.
 fn reject_ignored_fields(kind: ObjectKind, fields: Fields<'_>) -> Result<(), Refusal> {
     let own: &[&str] = match kind {
         ObjectKind::User => {

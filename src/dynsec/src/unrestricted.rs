@@ -45,7 +45,7 @@ impl LoginMethod {
         Self::all().find(|method| method.group() == group)
     }
 
-    /// The login method's name, as it is written in `auth.chain`.
+    /// The login method's name, which is the part of its group's name after `@unrestricted-`.
     #[must_use]
     pub fn name(self) -> &'static str {
         &self.group()[UNRESTRICTED_GROUP_PREFIX.len()..]

@@ -147,8 +147,8 @@ impl Sources {
     }
 
     /// Finds a deny rule for any topic of a shared subscription. `allow` is the ACL that matched the subscription with
-    /// its `$share/GROUP/` prefix. That ACL overrides a later deny only if it is narrower, as `$share/g/jobs` is
-    /// compared to `#`.
+    /// its `$share/GROUP/` prefix. That ACL overrides a later deny only if its filter is narrower than the deny's. For
+    /// example, an ACL that allows `$share/g/jobs` overrides a later deny for `#`.
     fn find_shared_deny(&self, request: Request, name: &Name<'_>, allow: Option<&Acl>) -> Option<Decision<'_>> {
         let act = if request == Request::Unsubscribe { Act::Unsubscribe } else { Act::Subscribe };
         let is_exception = |allowed: Option<&str>, denied: &str| {

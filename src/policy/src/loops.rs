@@ -4,9 +4,10 @@
 //! it has seen, however long a link was down, because `seen` stores stamps as ranges of numbers that do not expire.
 //!
 //! Without stamps (before MQTT 5, or behind a broker that strips them), only the content can be compared. A loop
-//! delivers each message once per path. So within a time window, each message accepted from one source permits dropping
-//! one identical message from every other source. Every accepted copy counts, even a duplicate: a message that looped
-//! before the loop was detected goes around once more.
+//! delivers each message once per path. So within the *loop window* (the bridge setting `loop_window`, passed here as
+//! `window`), each message accepted from one source permits dropping one identical message from every other source.
+//! Every accepted copy counts, even a duplicate: a message that looped before the loop was detected goes around once
+//! more.
 //!
 //! Identical messages can also be a coincidence, so copies are dropped only after a loop is detected: either several
 //! messages returned soon after this node forwarded them, or one message from a local client did so twice. The first
@@ -50,8 +51,8 @@ const RETURNS_IGNORED_AS_EVIDENCE: u32 = 3;
 const COPIES_THAT_PROVE_LOOP: u32 = 1_000;
 /// The minimum time limit within which a returning message counts as having looped, in milliseconds.
 const MIN_LAP_MS: u64 = 1_000;
-/// The time limit for a lap around a loop, in round trips to the slowest remote: enough for two laps around four
-/// brokers.
+/// The time limit for a message to come back (the lap), in round trips to the slowest remote. It is enough for two
+/// trips around a loop of four brokers.
 const ROUND_TRIPS_PER_LAP: u64 = 4;
 const EVIDENCE_WINDOW_MS: u64 = 60_000;
 /// How long a detected loop is assumed to exist, in milliseconds.
@@ -203,7 +204,8 @@ impl SourceCounts {
         Self { source, stamped, accepted_per_window: [0; 2], dropped_per_window: [0; 2], accepted_earlier: 0 }
     }
 
-    /// Starts a new loop window: the current counts become the previous ones.
+    /// Ages the counts when a `loop_window` period has elapsed. The counts of that period move to index 1, and those of
+    /// the new period start at zero.
     fn start_next_window(&mut self) {
         if self.accepted_per_window[1] > 0 {
             self.accepted_earlier = self.accepted_per_window[1];

@@ -15,7 +15,7 @@ pub(crate) mod bits {
     pub(crate) const RECEIVE: u8 = 16;
     /// Any PUBLISH.
     pub(crate) const PUBLISH: u8 = PLAIN_PUBLISH | RETAIN;
-    /// Any SUBSCRIBE, and receiving its messages.
+    /// The `subscribe` action of a rule. It covers plain and shared subscriptions, and also receiving messages.
     pub(crate) const SUBSCRIBE: u8 = PLAIN_SUBSCRIBE | SHARE | RECEIVE;
     pub(crate) const ALL: u8 = PUBLISH | SUBSCRIBE;
     pub(crate) const ANY_QOS: u8 = 0b111;

@@ -112,7 +112,7 @@ impl Layers {
         }
     }
 
-    /// Whether a read would return data without using the socket.
+    /// Whether a read would return data, an error or the end of the stream without using the socket.
     pub(super) fn has_input(&self) -> bool {
         self.inbox_read_offset < self.inbox.len() || self.end.is_some()
     }
@@ -358,7 +358,7 @@ impl Layers {
         }
     }
 
-    /// The TLS connection, during the handshake.
+    /// The TLS connection, if there is a TLS layer.
     pub(super) fn tls(&mut self) -> Option<&mut Connection> {
         self.tls.as_deref_mut()
     }

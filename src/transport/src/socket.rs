@@ -300,7 +300,8 @@ impl Socket {
         }
     }
 
-    /// Sets the size limit for WebSocket frames. The initial limit, before CONNECT, is low.
+    /// Raises the size limit for WebSocket frames to `bytes`, but to at least 64 MiB, because a frame may hold many
+    /// packets. The initial limit, before CONNECT, is low.
     pub fn allow_frames(&self, bytes: usize) {
         if let SocketKind::Layered(layered) = &self.0 {
             layered.layers.lock().raise_frame_limit(bytes);

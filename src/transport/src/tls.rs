@@ -43,7 +43,7 @@ pub enum CertificateUser {
     None,
     /// The common name of the subject.
     CommonName,
-    /// The first alternative name: a host, an e-mail address or a URI.
+    /// The first alternative name: a host, an IP address, an e-mail address or a URI.
     AlternativeName,
 }
 
@@ -274,7 +274,7 @@ fn tls_file_paths(settings: &TlsSettings) -> impl Iterator<Item = &PathBuf> {
     pairs.chain(&settings.intermediates).chain(&settings.client_ca).chain(&settings.crl)
 }
 
-/// The files of these settings that cannot be read.
+/// An error for each certificate, key or CRL file that cannot be read. Files of CAs are not checked.
 #[must_use]
 pub fn unreadable_files(settings: &TlsSettings) -> Vec<TlsProblem> {
     let pairs = settings.pairs.iter().flat_map(|(chain, key)| [("certificate", chain), ("key", key)]);

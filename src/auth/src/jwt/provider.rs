@@ -121,7 +121,8 @@ impl Provider {
 
     fn start_unscheduled_download(&self, now: Tick) {
         let mut state = self.state.lock();
-        // The first download is exempt from the rate limit, so that a key rotation right after startup is noticed.
+        // The first download does not count against the rate limit, so that a key rotation right after startup is
+        // noticed.
         let is_first = state.keys.is_empty() && state.download_error.is_none();
         if now.0 >= state.earliest_unscheduled_tick && self.start_download() && !is_first {
             state.earliest_unscheduled_tick = now.0 + MIN_DOWNLOAD_INTERVAL_MILLIS;

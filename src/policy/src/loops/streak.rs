@@ -9,8 +9,8 @@
 
 use nightjar_base::Tick;
 
-/// A streak must have this many repetitions, and last for `LAPS_BEFORE_TRIAL` trips around a loop, before its message
-/// is dropped to test for a loop.
+/// A streak must have this many repetitions before its message is dropped to test for a loop. It must also last for
+/// `LAPS_BEFORE_TRIAL` times the lap, which is the time limit for a trip around a loop.
 const RETURNS_BEFORE_TRIAL: u32 = 32;
 const LAPS_BEFORE_TRIAL: u64 = 2;
 /// A copy whose retain flag was cleared to test for a loop can be lost, so the test is repeated at this interval.
