@@ -246,7 +246,7 @@ fn encode(forwarded: &Forwarded) -> Bytes {
         out.put_u64_le(id.number);
         out.put_u64_le(*digest);
     }
-    // The format allows 255 shared subscriptions per message. Other nodes serve the rest.
+    // The format allows 255 shared subscriptions per message. Any others are omitted, and do not get the message.
     let groups = &groups[..groups.len().min(255)];
     out.put_u8(u8::try_from(groups.len()).expect("the list was truncated to 255"));
     groups.iter().for_each(|group| put_length_prefixed(&mut out, group.as_bytes()));

@@ -28,7 +28,8 @@ use std::collections::BTreeMap;
 pub const LEASE_MS: u64 = 300;
 /// The tolerated drift between two nodes' clocks over [`LEASE_MS`], in milliseconds.
 pub const LEASE_MARGIN_MS: u64 = 50;
-/// The interval between lease renewals, in milliseconds. The lease survives the loss of three renewals in a row.
+/// The interval between lease renewals, in milliseconds. A lease lasts four intervals, so it survives the loss of two
+/// renewals in a row.
 pub const RENEWAL_INTERVAL_MS: u64 = 75;
 /// The lease duration of cluster protocol version 1, including the margin.
 const VERSION_1_LEASE_EXPIRY_MS: u64 = 1_750;
@@ -48,7 +49,8 @@ pub type Streak = (u64, u64);
 #[derive(Debug, Default)]
 pub struct Lease {
     expires_at: Option<Tick>,
-    /// The number of times that the lease was acquired anew after it had expired.
+    /// The number of times that the lease was acquired anew: by the first grant, or by a grant after an expiry that
+    /// does not continue the [`Streak`].
     generation: u64,
     /// The latest `generation` of the lease for which this node has caught up, by applying everything that was
     /// committed before that generation began.

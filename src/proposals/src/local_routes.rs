@@ -56,8 +56,8 @@ impl LocalRoutes {
     }
 
     /// The weight with which a filter's route is published: 0 without subscribers, and otherwise 1. For a shared
-    /// subscription it grows by one whenever the number of members doubles, so that other nodes can balance messages
-    /// across nodes.
+    /// subscription it grows by one whenever the number of members doubles, up to [`MEMBER_LEVELS`], so that other
+    /// nodes can balance messages across nodes.
     fn route_weight(&self, filter: &str) -> usize {
         match self.subscriber_counts.get(filter) {
             None => 0,

@@ -6,7 +6,7 @@ use nightjar_base::{SessionId, Tick, Wall};
 use nightjar_shard::internal::Op;
 use std::collections::VecDeque;
 
-/// The maximum number of operations and bytes in a batch.
+/// The maximum number of operations and bytes in a batch. A single operation may exceed the byte limit.
 pub(crate) const MAX_BATCH_OPS: usize = 1024;
 pub(crate) const MAX_BATCH_BYTES: usize = 256 * 1024;
 /// The maximum number of in-flight batches per shard. While one is in flight, another is sent only if it is full or has

@@ -1,4 +1,4 @@
-//! Online backup of a shard. No lock is held while rows are read or sent, so writers are never blocked.
+//! Online backup of a shard. The shard is not locked while rows are read or sent, so its operations are not blocked.
 //!
 //! ```text
 //! rows in key order ───────────────────────────────────────┬─► out
@@ -35,7 +35,7 @@ pub(crate) type RowSink<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
 pub struct ShardTotals {
     /// The number of sessions.
     pub sessions: u64,
-    /// The number of queued and delayed messages.
+    /// The number of queued messages, delayed messages and dead letters.
     pub queued: u64,
     /// The total size of the queued messages.
     pub queued_bytes: u64,

@@ -178,8 +178,8 @@ fn apply_log(files: &dyn Files, shard: &mut Shard, log: &Log) -> io::Result<()> 
                 continue;
             }
             for (batch, ops) in decode_batches(&entry.payload).map_err(io::Error::other)? {
-                // Ignore the outcome, because a batch is rejected only if it is a duplicate or comes from a fenced
-                // process.
+                // Ignore the outcome, because the running node rejects the same batches: duplicates, batches that
+                // follow a missing one, and batches from a fenced process.
                 let _ = shard.apply_ops(entry.point.index, batch.incarnation, batch.sequence, ops, &mut effects);
                 effects.clear();
             }
@@ -221,8 +221,8 @@ impl Salvage {
         let Some(checkpoint) = group.scan.checkpoint.take() else { return };
         let mut changes = Vec::new();
         for part in checkpoint.part_payloads.iter().filter_map(|payload| Part::parse(payload)) {
-            // If a checkpoint is missing before this one, discard the rows collected so far, because it may have
-            // changed them.
+            // If a checkpoint is missing before this one, discard the rows collected so far, because the missing
+            // checkpoint may have changed them.
             if part.base_index > group.last_checkpoint_index {
                 group.rows.clear();
             }

@@ -3,8 +3,8 @@
 use nightjar_base::{Position, ShardId};
 use nightjar_shard::internal::Effect;
 
-/// Handles the effects of applied operations. Runs on the journal thread after a batch is durable
-/// and applied, so every acknowledgement waits for it.
+/// Handles the effects of applied operations. The handler runs after a batch is durable and applied, so every
+/// acknowledgement waits for it. It runs on the journal thread, or in a cluster on the thread of the Raft groups.
 pub trait EffectHandler: Send {
     /// Handles the effects of a batch on one shard, in the order of the batch's operations. The shard is not locked.
     /// Effects left in `effects` are dropped.

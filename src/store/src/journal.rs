@@ -12,8 +12,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The maximum length of a new segment on a nearly full disk. Such a segment fits into the space freed by deleting the
-/// reserve file.
+/// The maximum length of a new segment on a nearly full disk, unless its first record needs more. A segment of this
+/// length fits into the space freed by deleting the reserve file.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 /// The page size of the page cache on most machines.
 const OS_PAGE_BYTES: u64 = 4096;
@@ -52,7 +52,8 @@ pub(crate) struct Segment {
 pub(crate) struct JournalSize {
     /// The bytes that recovery would read.
     pub(crate) used_bytes: u64,
-    /// The part of `used_bytes` that checkpoints can free. It excludes the active segment.
+    /// The part of `used_bytes` that checkpoints can free. It excludes the active segment and the segments that are
+    /// kept only for followers.
     pub(crate) freeable_bytes: u64,
     /// The disk space of all segments.
     pub(crate) allocated_bytes: u64,
@@ -296,8 +297,9 @@ impl Journal {
     /// Writes the record in `builder` without syncing it, and returns its location. `entries` lists the shard and index
     /// of each entry in the record.
     ///
-    /// With `small_segment`, a new segment is only as long as necessary, for a disk that is nearly full. The segment
-    /// keeps room for `reserve` more bytes after the record.
+    /// Set `small_segment` if the disk is nearly full: a newly created segment file is then limited to
+    /// [`SMALL_SEGMENT_BYTES`], unless the record needs more. The segment keeps room for `reserve` more bytes after the
+    /// record.
     pub(crate) fn append(
         &mut self,
         builder: &mut RecordBuilder,

@@ -121,7 +121,8 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Opens or creates the data directory and recovers its state. Nothing is written before [`RecoveredStore::start`].
+    /// Opens or creates the data directory and recovers its state. No submission is written before
+    /// [`RecoveredStore::start`].
     ///
     /// # Errors
     /// When the directory is in use, is damaged or has a newer format, or an I/O operation fails.

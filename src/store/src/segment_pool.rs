@@ -78,8 +78,8 @@ pub(crate) enum FillMode {
 }
 
 impl SegmentPool {
-    /// Adopts the preallocated files of an earlier process that have the initial segment length. Deletes all other
-    /// preallocated files, including unfinished ones.
+    /// Adopts the reserve files of an earlier process, and its spare segments that have the initial segment length.
+    /// Deletes all other spare segments, including unfinished ones.
     pub(crate) fn open(
         files: Arc<dyn Files>,
         max_length: u64,

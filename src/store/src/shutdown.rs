@@ -61,8 +61,8 @@ impl Store {
             thread::sleep(Duration::from_millis(1));
         }
         let join = |thread: Option<Thread>| thread.into_iter().for_each(Thread::join);
-        // Join the threads in reverse order of their start (preallocation, journal, checkpoint), because each depends
-        // on the earlier ones.
+        // Join the checkpoint thread, then the journal thread, then the preallocation thread, because each depends on
+        // those that are joined after it.
         join(threads.pop());
         core.queue.lock().stop = true;
         core.writer_wakeup.notify_all();

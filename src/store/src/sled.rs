@@ -228,7 +228,7 @@ fn open(directory: &Path, cache_bytes: u64) -> Result<OpenDatabase, OpenError> {
     restrict_permissions(directory)?;
     remove_unfinished_snapshots(directory)?;
     drop_cached_pages(directory)?;
-    // Disable sled's flusher thread: only checkpoints write, and they sync explicitly.
+    // Disable sled's flusher thread, because the engine flushes and syncs explicitly.
     let config = sled::Config::new().path(directory).cache_capacity(cache_bytes);
     let config = config.segment_size(SLED_SEGMENT_BYTES).flush_every_ms(None);
     let database = match catch_panic(|| stop_at_failed_read(|| config.open()))? {

@@ -16,8 +16,8 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A callback for the completion of a submission.
 pub trait Waiter: Send + Sync {
-    /// The submission at `position` is durable and applied. Called on the journal thread, once for each submission that
-    /// this waiter was passed with.
+    /// The submission at `position` is durable and applied. Called once for each submission that this waiter was passed
+    /// with. The caller is the journal thread, or in a cluster the replicator.
     fn durable(self: Arc<Self>, position: Position);
 }
 

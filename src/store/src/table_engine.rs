@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::ControlFlow;
 
-/// The database that stores the tables as rows ordered by key. Only checkpoints and recovery write to it.
+/// The database that stores the tables as rows ordered by key. Checkpoints, recovery, snapshot installations and
+/// restores write to it.
 pub(crate) trait TableEngine: Tables + Send + Sync {
     /// Applies `chunk` atomically. It is on disk when this returns.
     fn write(&self, chunk: &[Change]) -> Result<(), EngineError>;
@@ -191,8 +192,8 @@ impl AppliedState {
         Self { point: EntryId { term: STANDALONE_RAFT_TERM, index }, members: Bytes::new() }
     }
 
-    /// The row that stores this state, written with the last chunk of a checkpoint. A standalone node uses the older
-    /// format.
+    /// The row that stores this state. A checkpoint writes it after all other rows are synced. A standalone node uses
+    /// the older format.
     pub(crate) fn to_row(&self, group: ShardId) -> Change {
         let mut value = vec![STORE_ROW_FORMAT];
         value.extend_from_slice(&self.point.index.to_le_bytes());

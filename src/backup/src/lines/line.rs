@@ -11,8 +11,8 @@ use nightjar_shard::internal::{ArrivalTime, History};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The newest version of the export format. Exports without dead letters or messages for bridges have version 1, which
-/// older releases can read.
+/// The newest version of the export format. An export needs it only for dead letters, messages for bridges, mount
+/// points, and the users of delayed messages. Other exports have version 1, which older releases can read.
 pub(crate) const EXPORT_FORMAT_VERSION: u32 = 2;
 /// The maximum length of an MQTT string.
 const MAX_TEXT_BYTES: usize = 65_535;

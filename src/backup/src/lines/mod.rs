@@ -84,7 +84,7 @@ pub struct Counts {
     pub sessions: u64,
     /// The number of subscriptions.
     pub subscriptions: u64,
-    /// The number of queued and delayed messages.
+    /// The number of queued messages, delayed messages and dead letters.
     pub queued: u64,
     /// The number of parts of the data directory that could not be read.
     pub damaged: u64,

@@ -22,8 +22,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_IN_FLIGHT: u16 = 100;
 /// The maximum total size of unacknowledged messages.
 const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
-/// If the server disconnects on this many messages in a row, the import assumes that the server is at fault rather than
-/// the messages.
+/// If the server disconnects on more than this many messages in a row, the import assumes that the server is at fault
+/// rather than the messages.
 const MAX_CONSECUTIVE_DISCONNECTS: u32 = 10;
 const READ_BUFFER_BYTES: usize = 16 << 10;
 /// The maximum size of a packet from the server, which sends only short responses.
@@ -384,7 +384,7 @@ impl Connection {
     }
 
     /// Buffers a PUBLISH, or returns false if it is too large for the server. QoS 0 is raised to 1 where possible,
-    /// because the server could silently drop it.
+    /// because the server could silently drop a QoS 0 message.
     fn buffer_publish(&mut self, pending: &InFlightMessage, now: Wall) -> bool {
         let qos = pending.message.qos.max(QoS::AtLeastOnce).min(self.max_qos);
         let packet_id = if qos == QoS::AtMostOnce { 0 } else { pending.packet_id };

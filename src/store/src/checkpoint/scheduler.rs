@@ -65,8 +65,8 @@ impl Scheduler {
     }
 
     fn run_until_stopped(&mut self) -> Result<(), CheckpointAborted> {
-        // Call this check only for its side effect, which is to preallocate the disk space that sled needs at the next
-        // start.
+        // Call this check only for its side effect: if disk space is low, it preallocates the space that sled needs at
+        // the next start.
         self.checkpointer.is_disk_nearly_full();
         self.checkpointer.clear_write_limit();
         if self.compactor.is_due() {
@@ -133,8 +133,8 @@ impl Scheduler {
     }
 
     fn run_checkpoint_round(&mut self, is_requested: bool) -> Result<(), CheckpointAborted> {
-        // Decide on a compaction before the checkpoint, but start it afterwards, so that it does not copy rows that are
-        // already deleted in memory.
+        // Decide on a compaction before the checkpoint, but start the compaction afterwards. The compaction then does
+        // not copy rows that are already deleted in memory.
         let (must_compact, is_bloated) = (self.compactor.is_requested(), self.compactor.is_due());
         let with_shards = is_requested || must_compact || is_bloated || self.is_checkpoint_due();
         self.checkpointer.checkpoint_groups(with_shards)?;

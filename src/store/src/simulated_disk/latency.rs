@@ -22,7 +22,8 @@ struct LatencyState {
 }
 
 impl DiskLatency {
-    /// Sets the time that each I/O call takes, in milliseconds. A value of 0 also completes the calls that are waiting.
+    /// Sets the time that each sync and each table write takes, in milliseconds. A value of 0 also completes the calls
+    /// that are waiting.
     pub(super) fn set(&self, millis: u64) {
         self.state.lock().latency = millis;
         self.changed.notify_all();
