@@ -1,6 +1,6 @@
 //! The requests between the nodes of a cluster, and the error codes of their answers.
 //!
-//! Nodes of adjacent versions exchange these numbers, so none may change or be used for something else.
+//! Nodes of different versions exchange these numbers, so none may change or be used for something else.
 
 use crate::rpc::Request;
 use bytes::Bytes;

@@ -335,8 +335,8 @@ impl Control {
     }
 }
 
-/// Checks that a node whose newest protocol is `version` can use the `current` protocol. A node supports its newest
-/// version and the one before.
+/// Checks that a node that registers the protocol `version` can use the `current` protocol. `version` must be the
+/// current version or the next one.
 pub(crate) fn check_protocol_version(version: u16, current: u16) -> ApplyResult {
     if version == current || version.checked_sub(1) == Some(current) {
         return Ok(());

@@ -24,7 +24,7 @@ use std::sync::Arc;
 pub struct Owner {
     /// The node that runs the bridge.
     pub node: NodeId,
-    /// The incarnation (process ID) of the node that runs the bridge.
+    /// The incarnation of the node's process that runs the bridge.
     pub incarnation: IncarnationId,
     /// The log index at which the node became the owner.
     pub since: u64,

@@ -25,7 +25,7 @@ const MAX_PAST_INCARNATIONS: usize = 16;
 pub enum Stage {
     /// The node is receiving the state and has no shards yet.
     Joining,
-    /// The node has shards, which it keeps even while it is down.
+    /// The node can have shards. It stays in this stage even while it is down.
     Active,
     /// The node's shards are being moved to other nodes.
     Draining,
@@ -93,7 +93,7 @@ impl Node {
         &self.name
     }
 
-    /// The host and port of the node's `cluster.listen`.
+    /// The address (`host:port`) at which other nodes reach this node (`cluster.advertise`).
     #[must_use]
     pub fn address(&self) -> &Arc<str> {
         &self.address
@@ -105,7 +105,8 @@ impl Node {
         self.client_address.as_ref()
     }
 
-    /// The newest protocol version that the node supports.
+    /// The newest protocol version that the node has registered. A node registers at most one version above the
+    /// cluster's, even if it supports more.
     #[must_use]
     pub fn version(&self) -> u16 {
         self.version

@@ -1,4 +1,4 @@
-//! The ops that change the control group's state. Each carries its own timestamp, so that applying it needs no clock.
+//! The ops that change the control group's state. An op that needs the time carries it, so applying needs no clock.
 //!
 //! The log stores ops and every replica applies them. Variants may therefore only be appended, and the fields and
 //! behaviour of an existing variant must never change.
@@ -175,11 +175,11 @@ pub struct NodeRegistration {
     pub incarnation: IncarnationId,
     /// The node's display name.
     pub name: Arc<str>,
-    /// The host and port of the node's `cluster.listen`.
+    /// The address (`host:port`) at which other nodes reach this node (`cluster.advertise`).
     pub address: Arc<str>,
     /// The address that clients get when they are sent to this node.
     pub client_address: Option<Arc<str>>,
-    /// The newest protocol version that the node supports. It also supports the previous one.
+    /// The newest protocol version that the node offers. It must be the cluster's version or the next one.
     pub version: u16,
 }
 

@@ -51,8 +51,9 @@ impl Control {
     /// most one between active nodes. Nothing is moved while there are so few nodes that each shard has one voter
     /// although it should have more. Draining nodes get no shards. Without an active node the placement is unchanged.
     ///
-    /// A node that is down keeps its shards, unless it is in `away`. Its votes then move to other nodes. If there are none,
-    /// groups shrink, because three remaining voters of five tolerate no further failure, but three of three tolerate one.
+    /// A node that is down keeps its shards, unless it is in `away`. Its votes then move to other nodes. If there are
+    /// none, groups may shrink, because three remaining voters of five tolerate no further failure, but three of three
+    /// tolerate one.
     ///
     /// A node in `witnesses` votes. It is a preferred leader or the only voter of a group only if no other node can be.
     #[must_use]

@@ -65,7 +65,8 @@ pub struct Recovered {
 /// Creates a single-node cluster from a node's data directory.
 ///
 /// # Errors
-/// Fails if the directory cannot be recovered. The call can be retried; the node does not start until it succeeds.
+/// Fails if the directory cannot be recovered. The call can be retried. After a partial recovery, the node may be
+/// unable to serve clients until a retry succeeds.
 pub fn recover(opened: RecoveredStore, folder: &Path, clock: &Clock) -> Result<Recovered, RecoverError> {
     let not_clustered = || RecoverError::Alone(folder.display().to_string());
     let mut identity = ClusterIdentity::read(folder)?.filter(|_| opened.is_replicated()).ok_or_else(not_clustered)?;

@@ -12,7 +12,7 @@ use nightjar_control::{Control, NodeRegistration, Stage};
 use nightjar_store::{StoreConfig, StoreError};
 use std::path::Path;
 
-/// Quarantines a node's damaged data, so that it can rejoin as a new node.
+/// Quarantines a node's damaged data, so that the node can rejoin its cluster under a new ID.
 ///
 /// # Errors
 /// Returns `damage` if there is no other node to copy the data from, or if the data cannot be quarantined.

@@ -33,9 +33,10 @@ impl ElectionSchedule {
     /// Returns whether the node `own` should start an election now in `group`, whose leader does not respond. If so,
     /// the current time slot is marked as used.
     ///
-    /// The `candidates` take turns in slots of `election_ms`, the duration of an election, and campaign once per slot. The
-    /// first slot begins `grace_ms` after the first call with this `leadership`. A running election gets more time
-    /// after each failed one.
+    /// The `candidates` take turns in slots of `election_ms`, the duration of an election, and campaign once per slot.
+    /// The first slot begins `grace_ms` after the first call with this `leadership`. If `leadership` has no leader, an
+    /// election may be running, so the first slot begins after `election_ms` instead. That delay grows with each failed
+    /// election.
     pub(crate) fn try_claim_turn(
         &mut self,
         group: ShardId,

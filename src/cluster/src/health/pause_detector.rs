@@ -40,8 +40,7 @@ impl PauseDetector {
     /// then.
     pub(crate) fn ms_since_resume(&self, now: Tick) -> u64 {
         // Read the two fields in the opposite order to that in which `record_thread_running` writes them, so that a
-        // concurrent
-        // call cannot hide the pause.
+        // concurrent call cannot hide the pause.
         if self.is_paused(now) {
             return 0;
         }

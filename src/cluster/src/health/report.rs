@@ -27,7 +27,8 @@ pub(crate) struct HealthReport {
     pub(crate) lacks_lease: bool,
     /// The way in which the sender has recently been a slow leader, if any.
     pub(crate) slowness: Option<LeaderSlowness>,
-    /// The duration of the sender's last disk sync, in milliseconds.
+    /// The duration of the sender's recent or running disk sync, in milliseconds. `u32::MAX` if its store cannot be
+    /// written.
     pub(crate) sync_ms: u32,
     /// The extra time that other nodes get to replicate a large entry from the sender, in milliseconds.
     pub(crate) large_entry_ms: u16,

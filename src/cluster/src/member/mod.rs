@@ -42,8 +42,8 @@ use tokio::sync::{Notify, watch};
 
 /// This node as a member of its cluster.
 ///
-/// It is created before the node knows its cluster. [`run`](Self::run) finds or forms the cluster. Until then, the requests of
-/// other nodes are refused.
+/// It is created before the node knows its cluster. [`run`](Self::run) finds or forms the cluster. Until then, the
+/// requests of other nodes are refused, except for discovery probes.
 pub struct Member {
     pub(crate) node: Arc<LocalNode>,
     identity: Arc<IdentityFile>,

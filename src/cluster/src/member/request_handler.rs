@@ -17,8 +17,8 @@ use nightjar_platform::task;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The time after which a request that is still being handled is answered with `STILL_IN_PROGRESS`, so that the caller
-/// retries.
+/// The default time after which a request that is still being handled is answered with `STILL_IN_PROGRESS`, so that the
+/// caller retries.
 const IN_PROGRESS_REPLY_AFTER: Duration = Duration::from_secs(1);
 
 /// The adapter through which the RPC layer calls the [`Member`].

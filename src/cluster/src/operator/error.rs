@@ -44,7 +44,7 @@ pub enum CommandError {
     /// The node is the last one that accepts clients.
     #[error("node {0} is the last active node that is up and accepts clients")]
     Last(NodeId),
-    /// The node is still a voter or leader, so it cannot be removed yet.
+    /// The node cannot be removed yet, because it is not draining, is still a voter or leader, or still has clients.
     #[error("node {0} is not drained: {1}")]
     NotDrained(NodeId, String),
     /// Without the node, the Raft group with this number would have no majority.

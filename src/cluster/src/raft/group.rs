@@ -595,8 +595,9 @@ impl Group {
     /// Returns whether this node may start an election because a candidate had an older log. This is allowed once per
     /// election time.
     ///
-    /// With five voters that candidate can still win, so three nodes could depose each other in a loop. `ElectionSchedule`
-    /// cannot prevent this: it resets whenever the group has a leader, and each of these elections has a winner.
+    /// With five voters that candidate can still win, so three nodes could depose each other in a loop.
+    /// `ElectionSchedule` cannot prevent this: it resets whenever the group has a leader, and each of these elections
+    /// has a winner.
     fn try_acquire_campaign_permit(&self) -> bool {
         let mut last = self.last_campaign_permit.lock();
         let is_allowed = last.is_none_or(|last| last.elapsed() >= self.disk_timing.election_time_allowed());

@@ -92,7 +92,7 @@ impl Groups {
         self.disk_timing.leadership_transfer_timeout()
     }
 
-    /// The group of a shard.
+    /// The group with this ID, which may be the control group.
     #[must_use]
     pub fn get(&self, id: ShardId) -> Option<&Arc<Group>> {
         self.groups.get(usize::from(id.0))

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 /// Decides which entries of a group's log may be purged.
 ///
-/// The newest entries are always kept. Older entries are kept if they follow a snapshot that is being sent, or if a
-/// running member needs them to catch up. Otherwise that member would need one snapshot after another. The store limits
-/// retention: see [`GroupLog::too_long_up_to`].
+/// The newest entries are kept unless the caller asks to purge them. Older entries are kept if they follow a snapshot
+/// that is being sent, or if a running member needs them to catch up. Otherwise that member would need one snapshot
+/// after another. The store limits retention: see [`GroupLog::too_long_up_to`].
 pub(super) struct LogRetention {
     pub(super) log: GroupLog,
-    /// The number of newest entries that are always kept.
+    /// The number of newest checkpointed entries that are kept, unless `up_to` asks to purge them.
     pub(super) min_kept_entries: u64,
     pub(super) snapshot_offers: Arc<SnapshotOffers>,
     /// The nodes that are up. Shared by all groups.

@@ -204,7 +204,7 @@ impl SnapshotReceiver {
 fn spawn_response(work: impl Future<Output = Result<Bytes, RemoteError>> + Send + 'static) -> AnswerReceiver {
     let (sender, result) = watch::channel(None);
     drop(task::spawn(async move {
-        // Sending fails if the caller was cancelled, and the response is then not needed.
+        // Sending fails only if the caller was cancelled and the transfer was dropped, so nobody needs the response.
         let _ = sender.send(Some(work.await));
     }));
     result

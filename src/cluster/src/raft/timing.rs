@@ -24,8 +24,8 @@ pub(super) fn raft_config(timing: RaftTiming, may_lose_entries: bool) -> Arc<Con
         max_payload_entries: 256,
         replication_lag_threshold: u64::MAX,
         snapshot_policy: openraft::SnapshotPolicy::Never,
-        // Leave purging to [`Group::compact`]. With a lower value, openraft would keep entries that `compact` asks it
-        // to purge.
+        // Leave purging to `Group::compact`. With a lower value, openraft would purge on its own after each snapshot,
+        // including entries that `compact` keeps.
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
         enable_pre_vote: Some(true),
@@ -97,7 +97,7 @@ pub struct RaftTiming {
     /// The minimum time without a heartbeat before a member starts an election; the maximum is two thirds longer. The
     /// failure detector finds dead leaders earlier. This is also the timeout for a vote, which needs a sync.
     pub election_timeout: Duration,
-    /// The number of applied entries to keep for followers. A follower that lags more gets a snapshot.
+    /// The number of applied entries to keep for followers. A follower that lags more may need a snapshot.
     pub kept_entries: u64,
 }
 

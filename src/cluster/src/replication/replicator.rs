@@ -1,5 +1,5 @@
-//! Replicates the broker's operations. Sends them to the shard leaders in batches, and completes them when they are committed and
-//! applied on this node.
+//! Replicates the broker's operations. Sends them to the shard leaders in batches, and completes them when they are
+//! committed and applied on this node.
 //!
 //! ```text
 //! broker ─ submit ─► Store ─► ProposalQueue ─► leader: own group, or PROPOSE over RPC ─► Raft
@@ -228,7 +228,7 @@ impl ApplyHandler for ReplicatorState {
     fn flush(&self, group: ShardId, applier: &mut Applier) {
         if !self.is_control_group(group) {
             self.complete_applied_submissions();
-            // Wake the sender, because the applied entries may have made room for the shard's next batch.
+            // Wake the replicator, because the applied entries may have made room for the shard's next batch.
             self.wake_replicator.notify_one();
         }
         applier.publish_applied(group);

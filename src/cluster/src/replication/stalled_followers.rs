@@ -1,5 +1,5 @@
-//! Wakes followers to which replication has stopped. openraft may send nothing to a follower that was unreachable, until
-//! there is a new entry. If a follower lags and makes no progress, its leader appends an empty one.
+//! Wakes followers to which replication has stopped. openraft may send nothing to a follower that was unreachable,
+//! until there is a new entry. If a follower lags and makes no progress, its leader appends an empty entry.
 
 use crate::raft::{Group, Groups};
 use bytes::Bytes;

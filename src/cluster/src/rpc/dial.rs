@@ -122,7 +122,7 @@ pub(crate) async fn dial(
         .http2_keep_alive_interval(interval)
         .keep_alive_timeout(timeout + extra_keep_alive)
         .keep_alive_while_idle(true)
-        // The connector can be used only once, so tonic cannot reconnect without repeating the whole handshake.
+        // The connector works only once, so that tonic cannot reconnect on its own and skip the cluster handshake.
         .connect_with_connector(tower::service_fn(move |_| {
             let socket = socket.take().map(TokioIo::new).ok_or(io::ErrorKind::NotConnected);
             async move { socket.map_err(io::Error::from) }

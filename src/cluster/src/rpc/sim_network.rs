@@ -333,7 +333,7 @@ impl RpcClient for SimEndpoint {
         })
     }
 
-    /// The simulated address of a node is its name. Probes need no connection, and fail only if the link is cut.
+    /// The simulated address of a node is its name. Probes need no connection, and suffer no faults except cut links.
     fn probe(
         &self,
         address: &str,
