@@ -201,7 +201,7 @@ impl Broker {
         backlog_reader::run(self);
     }
 
-    /// Ends the backlog reader's thread.
+    /// Ends the backlog reader's threads.
     pub fn stop_backlog_reader(&self) {
         self.backlog_reader.stop();
     }
@@ -228,7 +228,7 @@ impl Broker {
         event_topics::publish_remaining_events(self);
     }
 
-    /// Starts a shutdown: disconnects every client, as in [MQTT-3.1.4-2], and refuses new connections.
+    /// Starts a shutdown: disconnects every client, and refuses new connections.
     pub fn begin_stop(&self) {
         crate::session::bridge::sync_options_and_drop_counts(self);
         self.drain.stop();
@@ -340,8 +340,8 @@ impl Broker {
         takeover::close_connections_awaiting_acks(self, all);
     }
 
-    /// Accepts the clock's current time as the cluster's time. `untrusted_ms` is the total of the recent forward clock
-    /// jumps on other nodes.
+    /// Accepts the clock's current time as the cluster's time. `untrusted_ms` is the size of the recent forward clock
+    /// jumps that are not trusted yet, as observed by this node or by another node.
     pub fn adopt_time(&self, untrusted_ms: u64) {
         self.trusted_time.adopt_current_time(untrusted_ms);
     }

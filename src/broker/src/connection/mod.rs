@@ -73,8 +73,8 @@ pub(crate) struct Connection {
 
     /// Whether the client has added data to the store, and must therefore pause while the store is congested.
     pauses_on_store_congestion: bool,
-    /// Whether the next acknowledgements must also wait for the store operations that were submitted before the current
-    /// socket read.
+    /// Whether the next acknowledgements must also wait for store operations that are already submitted, such as the
+    /// one that retains a message.
     waits_for_earlier_ops: bool,
     /// Whether any of the client's messages may have been forwarded live to other nodes.
     may_have_forwarded: bool,

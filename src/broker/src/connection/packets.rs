@@ -477,8 +477,8 @@ impl Connection {
         true
     }
 
-    /// Ends the connection if the client exceeds the receive maximum. `more` is the number of unacknowledged messages
-    /// in this read.
+    /// Ends the connection if the client exceeds the receive maximum. Unless `more` is 0, the PUBACKs of this read that
+    /// wait for the store are counted too.
     fn check_receive_maximum(&self, results: &ReadResults, more: usize) -> Result<(), DisconnectCause> {
         if self.client.version != Version::V5 {
             return Ok(());

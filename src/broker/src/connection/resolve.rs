@@ -104,8 +104,8 @@ impl Connection {
 }
 
 /// Converts an invalid topic alias to a disconnect cause. After every reconnect, Paho Java retransmits messages with
-/// the aliases of its previous connection, contrary to [MQTT-3.3.2-7]. It has no option to disable aliases, so the
-/// error names the broker's setting.
+/// the aliases of its previous connection, contrary to [MQTT-3.3.2-7]. Paho Java has no option to disable aliases, so
+/// the error names the broker's setting.
 #[cold]
 fn topic_alias_error(violation: Violation, is_retransmission: bool) -> DisconnectCause {
     if violation == Violation::AliasUnknown && is_retransmission {

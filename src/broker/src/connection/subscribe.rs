@@ -300,8 +300,8 @@ impl Connection {
             results.ops.push((binding.shard, Op::Subscribe { session: binding.session, subscriptions, now }));
         } else if !results.new_retained_replays.is_empty() && self.broker.store.is_writable() {
             // Wait for pending operations. The replay must include the messages that were retained before the route was
-            // added, and those messages must not also arrive live after the SUBACK. On a full disk, this wait might
-            // never end.
+            // added, and those messages must not also arrive live after the SUBACK. The wait is skipped on a full disk,
+            // where it might never end.
             self.waits_for_earlier_ops = self.broker.store.submitted() > self.broker.store.applied();
         }
     }

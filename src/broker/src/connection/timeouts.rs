@@ -30,8 +30,8 @@ impl Connection {
         self.client.event_loop.timers.cancel(&self.client, self.timer_slot);
     }
 
-    /// Reads all available input, then closes the connection if a deadline has passed. Time during which the broker was
-    /// not reading, or was suspended, does not count towards a deadline.
+    /// Ends the connection if a deadline has passed, unless input that has already arrived meets that deadline. Time
+    /// during which the broker was not reading, or was suspended, does not count towards a deadline.
     pub(crate) fn check_deadlines(&mut self) -> Result<(), DisconnectCause> {
         self.liveness.excuse(self.client.event_loop.timers.thread_resumed_at());
         if self.liveness.deadline(&self.limits.transfer).is_some_and(|deadline| deadline <= self.broker.clock.tick()) {

@@ -1,7 +1,8 @@
 //! Limits the memory of partially received packets of connected clients.
 //!
-//! When the pool is full, the broker disconnects the clients that have held the most bytes for the longest time. It spares
-//! the largest packet that is still growing. Otherwise, uploads of equal speed would all be aborted just before their end.
+//! When the pool is full, the broker disconnects the clients that have held the most bytes for the longest time. It
+//! spares one packet: the largest of those that are still growing and use at most half of the pool. Otherwise, uploads
+//! of equal speed would all be aborted just before their end.
 
 use crate::Broker;
 use crate::limits::memory_budget::{MemoryCharge, MemoryPool, eviction_headroom};

@@ -22,7 +22,7 @@ const LOWERED_LIMIT_GRACE_MS: u64 = 3_600_000;
 /// The state that is kept between two checks of the limits on dead letters.
 #[derive(Default)]
 struct RetentionState {
-    /// The total size of all dead letters after the last check. If the disk budget is lowered below this size, it only
+    /// The total size of all dead letters after the last check. A disk budget that is lowered below this size only
     /// stops further growth.
     dead_letter_bytes: u64,
     /// The disk space shortfall that earlier evictions already account for.
@@ -46,8 +46,8 @@ impl RetentionState {
 
     /// How many of the `used` bytes to evict so that `free` stays `margin` above the `watermark`.
     fn take_bytes_to_evict(&mut self, used: u64, free: u64, watermark: u64, margin: u64) -> u64 {
-        // Evict nothing if even evicting all dead letters would not reach the watermark, for example because it has the
-        // wrong unit.
+        // Evict nothing if even evicting all dead letters would not reach the watermark, for example because the
+        // watermark was configured with the wrong unit.
         if free.saturating_add(used) < watermark {
             return 0;
         }

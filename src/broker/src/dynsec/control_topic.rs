@@ -26,7 +26,8 @@ const RESPONSE_HEADER_BYTES: usize = 256;
 /// The error response that replaces a response that exceeds the client's maximum packet size.
 const TOO_LARGE_ERROR_RESPONSE: &str = r#"{"responses":[{"command":"Unknown command","error":"Response exceeds the client's maximum packet size: use count and offset"}]}"#;
 
-/// How long a response waits for its audit entries to be stored. After a timeout, the entries are still stored later.
+/// How long a response waits for its audit entries to be stored. After a timeout, the entries are stored later only if
+/// they were already submitted.
 const AUDIT_APPEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The queue of one connection's `$CONTROL` requests, which are served in order.
@@ -156,7 +157,7 @@ fn send_response(
     endpoint: Endpoint,
     response: Response,
 ) {
-    // Send this response only to the requester, because other subscribers would mistake it for their own.
+    // A private response goes only to the requester, because other subscribers would mistake it for their own.
     let is_private = own_subscription.is_some() || response.is_denied();
     let mut receivers = own_subscription
         .map_or_else(|| response_subscribers(broker, endpoint), |own_subscription| vec![own_subscription]);

@@ -46,7 +46,7 @@ pub enum SortValue {
 }
 
 impl SortValue {
-    /// Converts a time to a sort value. A missing time sorts last.
+    /// Converts a time to a sort value. A missing time gets the largest value.
     #[must_use]
     pub fn of_time(time: Option<Wall>) -> Self {
         Self::Number(time.map_or(u64::MAX, |at| at.0))

@@ -211,7 +211,7 @@ impl Handle {
         self.broker.drain.is_stopping()
     }
 
-    /// The node's id, in hexadecimal.
+    /// The ID of this broker or its cluster, in hexadecimal.
     #[must_use]
     pub fn broker_id_hex(&self) -> String {
         ids::broker_id_hex(&self.broker)

@@ -142,7 +142,7 @@ impl Handle {
         crate::outbound::flush::flush();
         let position =
             if ops.is_empty() { self.broker.store.submitted() } else { self.broker.store.submit_ops(&mut ops, None) };
-        // A topic policy may have retained the message, although it has no subscribers.
+        // A topic policy may have retained the message, even if the topic has no subscribers.
         if message.retain || code == ReasonCode::Success || !self.broker.limits.load().topic_policies.is_empty() {
             self.broker.store.wait(position).await;
         }

@@ -239,7 +239,8 @@ pub(crate) fn retain_and_deliver(
     let _delivering = broker.routes.retained_delivery_lock.read();
     let mut retained = Vec::with_capacity(1);
     append_retain_op(broker, source, &mut retained, now);
-    // A caller that waits for durability submits further operations, so the messages of one read share a sync.
+    // Defer the write, so that the messages of one read share a sync. A caller that waits for durability causes that
+    // sync.
     broker.store.submit_ops_deferred(&mut retained);
     deliver_on_newest_route(broker, source, route, admitted, ops, now)
 }

@@ -171,8 +171,9 @@ pub(super) async fn publish_pending_will(
     true
 }
 
-/// Publishes a delayed will, unless its client has reconnected. The will and its `WillDone` operation become durable
-/// together, so the will is published exactly once even after a crash.
+/// Publishes a delayed will, unless its client has reconnected. The will is published exactly once even after a crash.
+/// On a standalone node, the will and its `WillDone` operation become durable together. In a cluster, the shards ignore
+/// a repetition.
 pub(super) async fn publish_delayed_will(
     broker: &Broker,
     shard: ShardId,

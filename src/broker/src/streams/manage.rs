@@ -97,7 +97,8 @@ impl Handle {
         let status = |(name, KnownStream { definition, configured_settings: configured }): (&String, &KnownStream)| {
             let mut definition = definition.clone().unwrap_or_default();
             if let Some(settings) = configured {
-                // The stored definition lags the configuration by up to a second, but recording follows it immediately.
+                // The stored definition lags the configuration by up to a second, but recording follows the
+                // configuration immediately.
                 let node = self.broker.cluster.own_node_name().unwrap_or_default();
                 definition.apply_node_configuration(&node, Some(settings), |_| true, self.broker.clock.now());
             }

@@ -157,7 +157,8 @@ fn copy_for_bridge(broker: &Broker, target: &DestinationQueue, mut stored: Store
     stored
 }
 
-/// Queues the next page of a stream replay. Returns false if the destination queue has no room.
+/// Queues the next page of a stream replay. Returns false if the replay must wait, for example because the destination
+/// queue has no room.
 async fn replay_next_page(broker: &Broker, mut replay: StreamReplay, old: Arc<str>) -> Result<bool, String> {
     let shard = replay.destination_shard(broker);
     let stream = stream_catalog::id_of(broker, &replay.scan.stream).1;

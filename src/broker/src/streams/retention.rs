@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A stream may exceed its age limit by a hundredth, but by at most this many milliseconds, before it is trimmed.
-/// Trimming in such steps saves disk syncs. The next constant is the equivalent for the size limit.
+/// Trimming in such steps saves disk syncs. The size limit has no such allowance: a stream that exceeds it is trimmed
+/// to below the limit, by a hundredth or by [`MAX_SLACK_BYTES`], whichever is less.
 const MAX_SLACK_MS: u64 = 60_000;
 const MAX_SLACK_BYTES: u64 = 1 << 20;
 /// Messages that were in flight when their stream was removed are deleted after this time.
@@ -23,8 +24,8 @@ const CAP_REDUCTION_INTERVAL_MS: u64 = 60_000;
 
 /// Caps the size of all streams while the disk is nearly full.
 ///
-/// The tables reuse freed space instead of returning it. Trimming therefore does not end a shortfall, but the cap keeps it
-/// from growing.
+/// The tables reuse freed space instead of returning it to the file system. Trimming therefore does not end a
+/// shortfall, but the cap keeps the shortfall from growing.
 #[derive(Default)]
 struct LowDiskStreamCap {
     max_total_stream_bytes: Option<u64>,
@@ -44,8 +45,8 @@ impl LowDiskStreamCap {
         now: Tick,
     ) -> Option<u64> {
         let shortfall = wanted_free.max(watermark).saturating_sub(free);
-        // Do not trim if even deleting all streams would not reach the watermark, for example because it has the wrong
-        // unit.
+        // Do not trim if even deleting all streams would not reach the watermark, for example because the watermark was
+        // configured with the wrong unit.
         if shortfall == 0 || free.saturating_add(used) < watermark {
             *self = Self::default();
             return None;
