@@ -13,7 +13,7 @@ use std::io;
 pub(crate) enum DisconnectCause {
     /// The client sent DISCONNECT, and its will is discarded.
     Disconnected,
-    /// The client sent DISCONNECT with reason code 0x04, so its will must be published.
+    /// The client sent DISCONNECT with a reason code other than 0x00, so its will must be published.
     WithWill,
     /// The stream ended without DISCONNECT.
     Closed,

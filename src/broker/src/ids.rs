@@ -18,7 +18,7 @@ impl IdGenerator {
         Self { next_id: AtomicU64::new(1), next_connection_epoch: AtomicU64::new(first_epoch) }
     }
 
-    /// A new number for a subscriber, never reused in this process.
+    /// A new ID for a subscriber or a connection, never reused in this process.
     pub(crate) fn new_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }

@@ -27,7 +27,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// The maximum number of example incidents for one client or refused address. At the limit, a new example replaces the
 /// oldest.
 const MAX_EXAMPLES_PER_CLIENT: usize = 16;
-/// The maximum number of example incidents for all clients together. The least recently active client is evicted first.
+/// The maximum number of example refusals and drops for all clients together. The least recently active client is
+/// evicted first.
 const MAX_RECORDED_REFUSALS: usize = 8_192;
 /// The maximum number of recorded disconnections. They have their own table, so that a network outage does not evict
 /// the refusals.
@@ -62,7 +63,7 @@ impl IncidentReason {
     }
 }
 
-/// Repeated incidents with the same kind, topic, reason, user and address.
+/// Incidents in a row with the same kind, topic, reason, user and address.
 #[derive(Clone, Debug)]
 pub(crate) struct IncidentSeries {
     pub(crate) kind: Kind,
@@ -75,7 +76,7 @@ pub(crate) struct IncidentSeries {
     pub(crate) streak: Streak,
 }
 
-/// The count of a client's incidents that have the same alert category and cause.
+/// The count of a client's incidents that have the same kind of trouble and the same cause.
 #[derive(Debug)]
 pub(crate) struct IncidentTally {
     pub(crate) trouble: Trouble,

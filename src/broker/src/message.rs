@@ -49,7 +49,8 @@ enum MessageStorage<'a> {
 }
 
 impl<'a> MessageView<'a> {
-    /// Creates a view of a message that has just arrived. The message expires `expiry` seconds after `now`.
+    /// Creates a view of a message that has just arrived. `expiry` holds the message's expiry interval in seconds, and
+    /// the time at which that interval starts.
     pub(crate) fn from_parts(
         topic: &'a str,
         properties: &'a [u8],

@@ -60,7 +60,7 @@ fn describe_overridden_deny(deny: &RuleRef, who: &str, why: &str) -> String {
     format!("{}:{}: this deny is overridden for {who}: {why}", deny.file, deny.line)
 }
 
-/// Warnings about the ACLs of a role that can never match.
+/// Warnings about each ACL of `role` that can never match.
 pub(crate) fn role_warnings(broker: &Broker, role: &Role) -> Vec<String> {
     let limits = broker.limits.load();
     let problems: BTreeSet<_> =

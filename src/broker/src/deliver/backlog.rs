@@ -61,7 +61,7 @@ pub(crate) fn read_next_page(broker: &Broker, client: &Arc<ClientHandle>) {
 }
 
 /// Starts reading a page of the session's queue. Until the page is sent, other threads send no newer entries, and only
-/// set `lagging`. Returns the first sequence number and the number of entries to read.
+/// set `has_unoffered_entries`. Returns the first sequence number and the number of entries to read.
 pub(crate) fn begin_page_read(state: &mut SendState) -> (u64, usize) {
     (state.has_unoffered_entries, state.backlog_read_state) = (false, BacklogReadState::Page);
     (state.outbound.next(), state.entry_count_to_read(MAX_PAGE_ENTRIES))

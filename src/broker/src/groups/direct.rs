@@ -46,8 +46,8 @@ pub(crate) fn forwarding_target(member: &Member, qos: QoS) -> Option<Incarnation
 }
 
 /// Delivers a message to one member of a shared subscription that has no stored queue [MQTT-4.8.2-4]. A connected
-/// member with room is preferred. Otherwise the first member that can take the message gets it. Each occurrence of a
-/// responsive node in `remote_members` counts as one connected member.
+/// member with room is preferred. Otherwise the message waits in the group's queue, or goes to the first member that
+/// can take it. Each occurrence of a responsive node in `remote_members` counts as one connected member.
 pub(crate) fn deliver_to_group(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -67,8 +67,8 @@ pub(crate) fn deliver_to_group(
     deliver_to_member(broker, source, group, offer, || remote_members.candidate_nodes().first().copied(), queued)
 }
 
-/// Delivers a message to a member of the shared subscription, after this node was selected for it. If no local member
-/// can ever take the message, it is forwarded to `next_node`.
+/// Delivers a message to a member of the shared subscription, after this node was selected for it. If every local
+/// member is offline or cannot accept the message's size, the message is forwarded to `next_node`.
 pub(crate) fn deliver_to_member(
     broker: &Broker,
     source: &MessageView<'_>,

@@ -112,8 +112,8 @@ pub(crate) fn stored_queue_limits(broker: &Broker, members: Option<&GroupMembers
     let persistent = members.map_or(0, persistent_member_count);
     let limits = broker.limits.load();
     let QueueLimits { messages, bytes, policy } = if persistent > 0 { limits.queue } else { limits.transient_queue };
-    // Drop at most one old message per new one, so that a limit that shrinks with the number of members does not drop
-    // the accepted backlog.
+    // The limits shrink with the number of members, which must not drop the accepted backlog. `ReplaceOldest` drops old
+    // messages only while the queue is within its limits, and otherwise drops the new message.
     let policy = if policy == Overflow::DropOldest && broker.cluster.supports_packet_ids() {
         Overflow::ReplaceOldest
     } else {

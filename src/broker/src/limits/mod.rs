@@ -29,7 +29,7 @@ pub struct Limits {
     /// When a client's outbox holds more bytes than this, it accepts only acknowledgements and, for a limited time, QoS
     /// 0 messages.
     pub(crate) outbox_high_watermark: usize,
-    /// When a client's outbox holds more bytes than this, the connection is closed.
+    /// When a client's outbox holds more bytes than this besides its largest message, the connection is closed.
     pub(crate) max_outbox_bytes: usize,
     pub(crate) max_connections: usize,
     pub(crate) max_half_open: usize,
@@ -51,7 +51,8 @@ pub struct Limits {
     pub(crate) max_client_id_bytes: usize,
     pub(crate) allow_empty_client_id: bool,
     pub(crate) allow_v31: bool,
-    /// Whether a client that is refused for a temporary condition gets a CONNACK with the reason code.
+    /// Whether a client that is refused or disconnected for a temporary condition gets a CONNACK or DISCONNECT with the
+    /// reason code.
     pub(crate) sends_temporary_reasons: bool,
     /// The template for Response Information, in which `%c` is replaced by the client ID.
     pub(crate) response_information: Option<String>,

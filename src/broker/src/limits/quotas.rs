@@ -1,6 +1,7 @@
 //! Limits for each address and user: the number of connections, and the rate of new connections and of messages.
 //!
-//! Other limits are in [`crate::limits`]. An entry exists only while something is connected, so the tables stay small.
+//! Other limits are in [`crate::limits`]. An entry is kept only while it has connections, or to enforce a connection
+//! rate, so the tables stay small.
 
 use nightjar_base::Tick;
 use nightjar_policy::Bucket;
@@ -29,7 +30,7 @@ pub(crate) struct QuotaTable<K: Eq + Hash + Clone>(Mutex<HashMap<K, QuotaEntry, 
 
 /// How long an address without connections is remembered, to enforce its connection rate.
 const IDLE_RETENTION_MS: u64 = 10_000;
-/// When the quota table has this many entries, its unused entries are removed.
+/// Idle entries are removed when the quota table is about to grow, but only if it has at least this many entries.
 const MIN_ENTRIES_FOR_SWEEP: usize = 1024;
 
 impl<K: Eq + Hash + Clone> Default for QuotaTable<K> {

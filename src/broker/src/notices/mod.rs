@@ -30,7 +30,7 @@ pub struct Notice {
     pub address: String,
     /// The topic name or filter, shortened if it is long.
     pub topic: String,
-    /// How often the client has used the topic, and when.
+    /// How often the client has repeated this kind of use, on any topic, and when.
     pub streak: Streak,
 }
 
@@ -69,7 +69,8 @@ impl Notice {
         Self { client_id, address, topic: shorten(topic).into(), streak: Streak::new(1, now) }
     }
 
-    /// Counts another occurrence if `client` is the client of this notice. Returns false if it is another client.
+    /// Counts another occurrence if `client` is the client of this notice, and the notice's streak has not ended.
+    /// Returns whether the occurrence was counted.
     fn count_repetition(&mut self, client: &ClientHandle, now: Wall) -> bool {
         let is_repeated = self.streak.reaches(now) && self.client_id == shorten(&client.client_id);
         if is_repeated {

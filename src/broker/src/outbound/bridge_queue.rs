@@ -103,7 +103,7 @@ impl Subscriber {
 /// bridge's queue replaces the expiry time with the queue's age limit. The bridge removes the property before sending.
 pub const ORIGINAL_EXPIRY_PROPERTY: &str = "nightjar-expires";
 
-/// Returns a copy of `message` that expires at `age_deadline`, for a bridge queue with an age limit.
+/// Returns `message` so that it expires at `age_deadline` at the latest, for a bridge queue with an age limit.
 pub(crate) fn with_queue_age(message: &Arc<Message>, age_deadline: Wall) -> Arc<Message> {
     if message.expires.is_some_and(|expires| expires <= age_deadline) {
         return Arc::clone(message);
@@ -116,7 +116,7 @@ pub(crate) fn with_queue_age(message: &Arc<Message>, age_deadline: Wall) -> Arc<
     Arc::new(queued)
 }
 
-/// Undoes [`with_queue_age`]. Returns `None` if the message has its own expiry time.
+/// Undoes [`with_queue_age`]. Returns `None` if that function has not replaced the message's expiry time.
 pub(crate) fn without_queue_age(message: &Message) -> Option<Arc<Message>> {
     let own = forwarded_in(message.properties()).find_map(|property| match property {
         Forwarded::User(ORIGINAL_EXPIRY_PROPERTY, own) => Some(own),

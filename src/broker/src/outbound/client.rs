@@ -37,10 +37,11 @@ const WRITES_PER_FLUSH: usize = 3;
 
 /// A connected client as other threads see it.
 ///
-/// Any thread may deliver to it: lock its [`SendState`], append to the outbox, and [`schedule_flush`](Self::schedule_flush) it. The
-/// thread writes what it scheduled at the end of its pass. The handle may outlive the connection's task.
+/// Any thread may deliver to the client: lock its [`SendState`], append to the outbox, and call
+/// [`schedule_flush`](Self::schedule_flush). The thread writes what it scheduled at the end of its pass. The handle may
+/// outlive the connection's task.
 pub(crate) struct ClientHandle {
-    /// The subscriber's ID in the router, unique in this process.
+    /// The connection's ID, unique in this process. It equals the subscriber's ID only for a transient session.
     pub(crate) id: u64,
     pub(crate) client_id: ClientId,
     pub(crate) version: Version,
@@ -95,7 +96,8 @@ pub(crate) enum CloseReason {
     ShuttingDown,
     /// The client's queue overflowed, and its policy is to disconnect.
     QueueFull,
-    /// The client's outbox holds more than `max_outbox_bytes` bytes.
+    /// The client's outbox exceeds `max_outbox_bytes`, or too many retained messages were delivered live during a
+    /// replay.
     TooSlow,
     /// The buffers of all connections exceed their memory budget, and this connection uses the most.
     OutOfMemory,

@@ -49,8 +49,9 @@ pub(crate) struct TransientQueue {
 }
 
 impl TransientQueue {
-    /// Adds a message. If the queue is full, drops a message according to the overflow policy. Returns false if the
-    /// policy is to refuse. The client must then be disconnected, so that it knows that it missed messages.
+    /// Adds a message. If the queue is full, drops messages according to the overflow policy. Returns false if the
+    /// queue is full and the policy is to refuse. The client must then be disconnected, so that it knows that it missed
+    /// messages.
     pub(crate) fn push(
         &mut self,
         message: &Arc<Message>,

@@ -1,4 +1,4 @@
-//! The subscriptions and their subscribers. The module `route` holds the recipients of one topic.
+//! The subscriptions and their subscribers. The submodule `route` holds the recipients of one topic.
 
 pub(crate) mod route;
 

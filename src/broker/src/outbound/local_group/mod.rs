@@ -138,7 +138,7 @@ pub(crate) struct LocalGroups {
 }
 
 impl LocalGroups {
-    /// The group called `share`, if it has local members.
+    /// The group called `share`, if it has local members or messages that former members have returned.
     pub(crate) fn get(&self, share: &str) -> Option<Arc<LocalGroup>> {
         self.by_share.lock().get(share).cloned()
     }
@@ -307,8 +307,9 @@ impl LocalGroup {
         self.memory_queue.lock().oldest().cloned()
     }
 
-    /// Queues a message in memory until a member has room. Returns false if it was dropped. With the `Refuse` policy,
-    /// admission has already called [`Self::check_memory_queue_room`].
+    /// Queues a message in memory until a member has room. Returns false only if the `Refuse` policy has dropped the
+    /// message. With that policy, admission has already called [`Self::check_memory_queue_room`], unless the message
+    /// skips full queues.
     pub(crate) fn enqueue(
         &self,
         source: &MessageView<'_>,

@@ -86,8 +86,8 @@ pub(crate) struct SendState {
     max_packet_bytes: usize,
     /// The client's receive permissions, or `None` if it may receive everything.
     rights: Option<Box<ReceiveRights>>,
-    /// Queue entries before this sequence number were certainly sent. They are resent even if they have expired or the
-    /// permission was withdrawn [MQTT-4.3.3-7].
+    /// Queue entries before this sequence number were certainly sent. They are resent even if they have expired
+    /// [MQTT-4.3.3-7], but not if the client has lost the permission to receive them.
     pub(crate) certainly_sent_before: u64,
     /// According to the store, entries before this sequence number were in flight when the last connection ended.
     pub(crate) in_flight_before: u64,
@@ -240,7 +240,7 @@ impl SendState {
         self.outbox.response_bytes() >= MAX_UNSENT_RESPONSE_BYTES
     }
 
-    /// Whether the outbox holds more than `max_outbox_bytes` bytes.
+    /// Whether the outbox holds more than `max_outbox_bytes` bytes besides its largest message.
     pub(crate) fn is_outbox_overfull(&self) -> bool {
         self.outbox.backlog_bytes() > self.limits.max_outbox_bytes
     }
