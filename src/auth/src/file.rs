@@ -131,8 +131,8 @@ impl PasswordFile {
     }
 
     /// Whether the user exists, and its entry in the password file still has this fingerprint.
-    pub(super) fn user_has_fingerprint(&self, name: &str, line: u64) -> bool {
-        self.users.get(name).is_some_and(|user| user.fingerprint == line)
+    pub(super) fn user_has_fingerprint(&self, name: &str, expected: u64) -> bool {
+        self.users.get(name).is_some_and(|user| user.fingerprint == expected)
     }
 
     /// Whether any user has SCRAM keys.

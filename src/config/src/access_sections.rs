@@ -414,9 +414,8 @@ impl Admin {
         require(!is_device_audience, "admin.sso_audience", problem);
         let problem = "no group has a role: set admin.sso_viewers, admin.sso_operators or admin.sso_administrators";
         require(has_groups, "admin.sso_issuer", problem);
-        let is_valid_custom_header =
-            self.sso_header.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-        require(is_valid_custom_header, "admin.sso_header", "expected a header name, such as X-Forwarded-Access-Token");
+        let is_header_name = self.sso_header.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        require(is_header_name, "admin.sso_header", "expected a header name, such as X-Forwarded-Access-Token");
         let is_link = |url: &String| ["/", "https://", "http://"].iter().any(|start| url.starts_with(start));
         let problem = "expected a path such as /oauth2/sign_out, or an http:// or https:// URL";
         require(self.sso_logout_url.iter().all(is_link), "admin.sso_logout_url", problem);

@@ -368,8 +368,8 @@ struct NodeName;
 
 impl ValueType<String> for NodeName {
     fn read(&self, found: &RawValue) -> Option<String> {
-        let is_valid_table_name = |text: &&str| (1..=128).contains(&text.len()) && !text.chars().any(char::is_control);
-        found.text().filter(is_valid_table_name).map(str::to_owned)
+        let is_valid_name = |text: &&str| (1..=128).contains(&text.len()) && !text.chars().any(char::is_control);
+        found.text().filter(is_valid_name).map(str::to_owned)
     }
 
     fn show(&self, value: &String) -> String {

@@ -200,7 +200,7 @@ pub struct Page {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PageItems {
-    NamesById(Vec<Arc<str>>),
+    Names(Vec<Arc<str>>),
     /// Users with full details. Each is converted to a view only during serialization, to save memory.
     Users(Vec<Arc<User>>, Arc<NamesById>, UserConnections),
     Groups(Vec<GroupView>),
@@ -220,7 +220,7 @@ impl Serialize for Page {
 impl Serialize for PageItems {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::NamesById(names) => names.serialize(serializer),
+            Self::Names(names) => names.serialize(serializer),
             Self::Users(users, names, connections) => {
                 serializer.collect_seq(users.iter().map(|user| UserView::from_user(user, names, connections)))
             }
@@ -258,7 +258,7 @@ impl Told {
             Self::Group { group } => 1 + group.clients.len(),
             Self::Role { role } => 1 + role.acls.len(),
             Self::Page(page) => match &page.items {
-                PageItems::NamesById(names) => names.len(),
+                PageItems::Names(names) => names.len(),
                 PageItems::Users(users, ..) => users.len(),
                 PageItems::Groups(groups) => groups.iter().map(|group| 1 + group.clients.len()).sum(),
                 PageItems::Roles(roles) => roles.iter().map(|role| 1 + role.acls.len()).sum(),
@@ -307,7 +307,7 @@ impl State {
                         Arc::clone(&self.group_and_role_names),
                         UserConnections::new(),
                     ),
-                    false => PageItems::NamesById(users.map(|user| Arc::clone(&user.name)).collect()),
+                    false => PageItems::Names(users.map(|user| Arc::clone(&user.name)).collect()),
                 };
                 page("clients", items, self.users.len())
             }
@@ -315,7 +315,7 @@ impl State {
                 let groups = self.groups().skip(offset).take(count);
                 let items = match verbose {
                     true => PageItems::Groups(groups.map(|group| self.group_view(group)).collect()),
-                    false => PageItems::NamesById(groups.map(|group| Arc::clone(&group.name)).collect()),
+                    false => PageItems::Names(groups.map(|group| Arc::clone(&group.name)).collect()),
                 };
                 page("groups", items, self.groups.len())
             }
@@ -323,7 +323,7 @@ impl State {
                 let roles = self.roles().skip(offset).take(count);
                 let items = match verbose {
                     true => PageItems::Roles(roles.map(|role| RoleView::of(role)).collect()),
-                    false => PageItems::NamesById(roles.map(|role| Arc::clone(&role.name)).collect()),
+                    false => PageItems::Names(roles.map(|role| Arc::clone(&role.name)).collect()),
                 };
                 page("roles", items, self.roles.len())
             }

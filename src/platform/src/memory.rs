@@ -143,7 +143,7 @@ fn available_under_root(root: &Path) -> u64 {
 /// Parses the KiB value after `key` in a `/proc` file such as `meminfo`, and returns it in bytes.
 fn parse_kib_field(list: &str, key: &str) -> Option<u64> {
     let line = list.lines().find(|line| line.starts_with(key))?;
-    line.split_whitespace().nth(1)?.parse::<u64>().ok().map(|parse_kib_field| parse_kib_field * 1024)
+    line.split_whitespace().nth(1)?.parse::<u64>().ok().map(|kib| kib * 1024)
 }
 
 /// A mounted cgroup hierarchy that can limit memory.

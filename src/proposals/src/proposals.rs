@@ -415,8 +415,8 @@ mod tests {
             queue.resend_overdue(Tick(*now));
             !queue.next_batches(shard, Tick(*now)).is_empty()
         };
-        let sent_batches: Vec<u64> = (0..20_000).step_by(100).filter(is_sent).collect();
-        assert_eq!(sent_batches, [0, 1_100, 2_900, 10_200, 17_500]);
+        let sent_at: Vec<u64> = (0..20_000).step_by(100).filter(is_sent).collect();
+        assert_eq!(sent_at, [0, 1_100, 2_900, 10_200, 17_500]);
     }
 
     #[test]

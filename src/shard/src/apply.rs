@@ -189,7 +189,7 @@ impl Shard {
             Op::AppendToLog { log, messages, max_messages, now } => {
                 self.append_to_log(&log, messages, max_messages, now)
             }
-            Op::Requeue { source, target, entries } => self.requeue_dead_letters(source, &target, entries, effects),
+            Op::Requeue { source, target, entries } => self.requeue_entries(source, &target, entries, effects),
             Op::RemoveDeadLetters { queue, sequences, reason } => self.remove_dead_letters(queue, &sequences, reason),
             Op::SetWindow { client_id, epoch, window } => self.set_send_window(&client_id, epoch, window),
             Op::SetPacketIds { session, packet_ids } => self.set_packet_ids(session, packet_ids),

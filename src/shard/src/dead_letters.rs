@@ -224,7 +224,7 @@ impl Shard {
 
     /// Appends entries to a queue, ignoring its limits. If `source` is set, only the entries still in that dead-letter
     /// queue are moved.
-    pub(crate) fn requeue_dead_letters(
+    pub(crate) fn requeue_entries(
         &mut self,
         source: Option<SessionId>,
         target: &QueueKey,

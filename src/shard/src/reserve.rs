@@ -65,7 +65,7 @@ struct ReservedSpace {
 /// The number of retained messages for one topic that were accepted but not yet applied, and the size of the latest
 /// such message.
 #[derive(Clone, Copy, Debug, Default)]
-struct PendingRetained {
+struct PendingRetainedUsage {
     message_count: u64,
     bytes: u64,
 }
@@ -73,7 +73,7 @@ struct PendingRetained {
 /// Room that was reserved for a retained message.
 #[derive(Clone, Copy, Debug)]
 pub struct RetainedReservation {
-    previous_pending: PendingRetained,
+    previous_pending: PendingRetainedUsage,
     count_and_bytes_growth: (i64, i64),
 }
 
@@ -97,7 +97,7 @@ pub(crate) struct Reservations {
     process_token: u64,
     space_by_queue: HashMap<QueueKey, ReservedSpace>,
     total: ReservedSpace,
-    pending_retained_by_topic: HashMap<Arc<str>, PendingRetained>,
+    pending_retained_by_topic: HashMap<Arc<str>, PendingRetainedUsage>,
     /// The change in the number of retained messages once all reservations are applied.
     retained_count_growth: i64,
     retained_bytes_growth: i64,
@@ -208,7 +208,7 @@ impl Shard {
         let before = self.pending_retained_growth(message.topic());
         let replacement = self.reservations.pending_retained_by_topic.entry(message.topic().into()).or_default();
         let replaced = *replacement;
-        *replacement = PendingRetained { message_count: replaced.message_count + 1, bytes };
+        *replacement = PendingRetainedUsage { message_count: replaced.message_count + 1, bytes };
         let growth = self.update_retained_growth(message.topic(), before);
         RetainedReservation { previous_pending: replaced, count_and_bytes_growth: growth }
     }

@@ -164,7 +164,7 @@ impl Shard {
             session.rows.subscription_changes.get_or_insert_default().changed_filters.push(filter);
         }
         mark_dirty(&mut self.dirty_sessions, session);
-        self.requeue_dead_letters(None, &QueueKey::Session(id), entries, effects);
+        self.requeue_entries(None, &QueueKey::Session(id), entries, effects);
     }
 
     /// Changes a key-value record and queues `entries`, unless the change's condition fails or the session has ended.
@@ -177,7 +177,7 @@ impl Shard {
         effects: &mut Vec<Effect>,
     ) {
         if self.session(session).is_some() && self.records.apply(vec![change], now) {
-            self.requeue_dead_letters(None, &QueueKey::Session(session), entries, effects);
+            self.requeue_entries(None, &QueueKey::Session(session), entries, effects);
         }
     }
 }

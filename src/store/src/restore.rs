@@ -86,7 +86,7 @@ impl Restoration {
         // Remove the leftovers of an interrupted restore.
         restoration.remove_staging_directory().map_err(|source| restoration.io_error(source))?;
         restoration.check_directory_unused()?;
-        restoration.open(Some(node), shards)?;
+        restoration.open_staging_store(Some(node), shards)?;
         Ok(restoration)
     }
 
@@ -98,11 +98,11 @@ impl Restoration {
         let mut restoration = Self::lock(directory, IMPORT_ERROR_PREFIX, swap::IMPORT_STAGING_DIRECTORY)?;
         recover_interrupted_restore(&DiskFiles::new(directory)?)?;
         let Some(existing) = restoration.open_existing_store(CLUSTER_IMPORT_ERROR)? else {
-            restoration.open(None, shards)?;
+            restoration.open_staging_store(None, shards)?;
             return Ok(restoration);
         };
         let core = &existing.store.core;
-        restoration.open(Some(existing.store.node()), existing.store.shard_count())?;
+        restoration.open_staging_store(Some(existing.store.node()), existing.store.shard_count())?;
         for (number, shard) in core.shards.iter().enumerate() {
             // Take over the recovered shard with the changes replayed from the journal. The next `save` writes them to
             // the tables.
@@ -177,7 +177,7 @@ impl Restoration {
         Err(self.io_error(io::Error::new(io::ErrorKind::AlreadyExists, what)))
     }
 
-    fn open(&mut self, node: Option<u64>, shards: u16) -> Result<(), StoreError> {
+    fn open_staging_store(&mut self, node: Option<u64>, shards: u16) -> Result<(), StoreError> {
         self.check_free_space()?;
         let config = StoreConfig {
             node,

@@ -335,7 +335,7 @@ mod tests {
         assert_eq!(
             (RECORD_CONTENT_VERSION, operations),
             (2, 58),
-            "raise CONTENT_VERSION, unless only an optional feature writes the operation"
+            "raise RECORD_CONTENT_VERSION, unless only an optional feature writes the operation"
         );
     }
 

@@ -300,7 +300,7 @@ impl Importer {
     fn import_queued_message(&mut self, line: &MessageLine) -> Result<(), String> {
         let queue_id = self.prepare_session_queue(line.client_id.as_deref().unwrap_or_default())?;
         let (entry, session) = (self.entry_from_line(line)?, queue_id.1);
-        let imported = self.queues.get_mut(&queue_id).expect("`session` has registered the queue");
+        let imported = self.queues.get_mut(&queue_id).expect("`prepare_session_queue` has registered the queue");
         let shard = &mut self.restoration.shards()[usize::from(queue_id.0.0)];
         let packet_id = if line.state.is_some() { line.packet_id } else { imported.next_packet_id.take() };
         let sequence = skip_to_packet_id(shard, session, packet_id);

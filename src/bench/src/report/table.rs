@@ -93,12 +93,12 @@ fn result_cells(row: &Results, part: usize, series: &Series, is_compared: bool) 
         [of_medians, min, max] if min == max => of_medians,
         [of_medians, min, max] => format!("{of_medians} ({min} to {max})"),
     });
-    let elapsed_seconds = series
+    let elapsed_suffix = series
         .median(part, |run| run.elapsed_seconds)
         .map(|elapsed_seconds| format!(", all in {}", format_duration(elapsed_seconds)));
     let rate = series
         .median(part, |run| run.units_per_second)
-        .map(|rate| format_three_digits(rate) + &elapsed_seconds.unwrap_or_default());
+        .map(|rate| format_three_digits(rate) + &elapsed_suffix.unwrap_or_default());
     let latency = series.median(part, |run| run.latency_p50).zip(series.median(part, |run| run.latency_p99));
     let latency = latency.map(|(p50, p99)| format!("{}, {}", format_duration(p50), format_duration(p99)));
     let each =

@@ -195,8 +195,7 @@ impl MqttRemote {
                 std::thread::sleep(pause);
             }
             let tick = queue.node.clock.tick();
-            let verification_wake_at =
-                sockets.ack_coalescer.hold_acks_until().into_iter().fold(self.link.next_wake_at(), Ord::min);
+            let wake_at = sockets.ack_coalescer.hold_acks_until().into_iter().fold(self.link.next_wake_at(), Ord::min);
             let (reads_local, reads_remote) = self.sides_to_read(sockets);
             let (local, remote) = (sockets.local.as_ref(), sockets.remote.as_ref());
             let writes_local =
@@ -204,7 +203,7 @@ impl MqttRemote {
             tokio::select! {
                 end = &mut interrupted => return Err(end),
                 () = &mut primary_is_back, if probes_primary => probes_primary = false,
-                () = task::sleep_until(tick, verification_wake_at) => {}
+                () = task::sleep_until(tick, wake_at) => {}
                 ready = wait_readable(remote.filter(|_| reads_remote)) => {
                     ready.map_err(|error| EndReason::from_socket_error(&error))?;
                 }

@@ -76,7 +76,7 @@ impl OverlappingFilters {
             list.extend_from_slice(entry.filter.as_bytes());
             list.push(0);
             entry.identifier =
-                u32::try_from(fnv1a(&list) % MAX_FILTER_IDENTIFIER + 1).expect("MAX_IDENTIFIER fits 32 bits");
+                u32::try_from(fnv1a(&list) % MAX_FILTER_IDENTIFIER + 1).expect("MAX_FILTER_IDENTIFIER fits 32 bits");
         }
     }
 

@@ -477,9 +477,9 @@ impl Connection {
         true
     }
 
-    /// Ends the connection if the client exceeds the receive maximum. Unless `more` is 0, the PUBACKs of this read that
-    /// wait for the store are counted too.
-    fn check_receive_maximum(&self, results: &ReadResults, more: usize) -> Result<(), DisconnectCause> {
+    /// Ends the connection if the client exceeds the receive maximum. Unless `additional_count` is 0, the PUBACKs of
+    /// this read that wait for the store are counted too.
+    fn check_receive_maximum(&self, results: &ReadResults, additional_count: usize) -> Result<(), DisconnectCause> {
         if self.client.version != Version::V5 {
             return Ok(());
         }
@@ -492,7 +492,7 @@ impl Connection {
             }
         }
         let pending = self.client.lock().pending_puback_count();
-        let durable_in_read = if more == 0 { 0 } else { results.pubacks_waiting_for_store() };
+        let durable_in_read = if additional_count == 0 { 0 } else { results.pubacks_waiting_for_store() };
         Ok(self.inbound.check_quota(pending + durable_in_read, self.client.info.ingress.enforces_spec_strictly)?)
     }
 

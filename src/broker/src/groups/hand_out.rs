@@ -161,7 +161,7 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
             continue;
         }
         loop {
-            let has_receive_permission = |message: &Arc<Message>| {
+            let can_receive = |message: &Arc<Message>| {
                 let fits = fits_max_packet_size(&state, member, message);
                 if !fits {
                     largest.set(largest.get().max(message.size()));
@@ -170,7 +170,7 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
                 fits && state.has_receive_permission(message)
             };
             let first_unseen = |from| round.roster.first_unexamined_sequence(client.id, from);
-            let Some(waiting) = queue.take_first_wanted(&mut next, first_unseen, has_receive_permission) else { break };
+            let Some(waiting) = queue.take_first_wanted(&mut next, first_unseen, can_receive) else { break };
             is_served = true;
             let now = broker.trusted_time.now_for_expiry(waiting.message.expires, broker.clock.now());
             if waiting.message.is_expired(now) {
@@ -367,12 +367,12 @@ fn assign_stored_messages(
             let mut is_too_large = false;
             let receiver = (turn..turn + count).find(|at| {
                 let candidate = &ready[at % count];
-                let has_receive_permission = candidate.has_room()
+                let is_eligible = candidate.has_room()
                     && candidate.scan_position <= entry.sequence
                     && candidate.member.handle.may_receive(entry.message.topic());
-                let fits = has_receive_permission
-                    && fits_max_packet_size(&candidate.client.lock(), candidate.member, &entry.message);
-                is_too_large |= has_receive_permission && !fits;
+                let fits =
+                    is_eligible && fits_max_packet_size(&candidate.client.lock(), candidate.member, &entry.message);
+                is_too_large |= is_eligible && !fits;
                 fits
             });
             ready.iter_mut().filter(|ready_member| ready_member.has_room()).for_each(|ready_member| {

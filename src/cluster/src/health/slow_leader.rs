@@ -168,7 +168,7 @@ mod tests {
     fn a_leader_is_slow_when_others_stay_late() {
         let mut leader = SlowLeaderDetector::default();
         let samples = [(false, 0), (true, 5_400), (false, 6_000), (true, 6_400), (true, 7_399), (true, 7_400)];
-        let check_whether_slow = samples.map(|(has_late_proposers, now)| {
+        let verdicts = samples.map(|(has_late_proposers, now)| {
             leader.check_log_progress(
                 &[LeaderLogProgress { group: ShardId(0), last_index: 1, applied_index: 1, has_late_proposers }],
                 2_000,
@@ -176,7 +176,7 @@ mod tests {
             );
             leader.slowness(Tick(now)) == Some(LeaderSlowness::Awaited)
         });
-        assert_eq!(check_whether_slow, [false, false, false, false, false, true]);
+        assert_eq!(verdicts, [false, false, false, false, false, true]);
     }
 
     #[test]

@@ -241,12 +241,12 @@ fn cut_one_link(world: &World, random: &mut Random) {
 fn isolate_in_one_direction(world: &World, random: &mut Random) {
     let ids = world.node_ids();
     let target = ids[random.below(ids.len() as u64) as usize];
-    let is_reachable = random.below(2) == 0;
+    let cuts_outgoing = random.below(2) == 0;
     world
         .history
-        .record_event(|| format!("{target} {}", if is_reachable { "reaches nobody" } else { "is reached by nobody" }));
+        .record_event(|| format!("{target} {}", if cuts_outgoing { "reaches nobody" } else { "is reached by nobody" }));
     for other in ids.into_iter().filter(|other| *other != target) {
-        if is_reachable { world.network.cut(target, other) } else { world.network.cut(other, target) }
+        if cuts_outgoing { world.network.cut(target, other) } else { world.network.cut(other, target) }
     }
 }
 

@@ -192,9 +192,8 @@ impl ServiceCheck {
     /// Returns the first `min_nodes` nodes that serve a client in time, or fewer if there are not that many.
     async fn find_serving_nodes(&self, min_nodes: usize) -> Vec<Arc<SimulatedNode>> {
         let probe = |node: Arc<SimulatedNode>| async {
-            let does_node_serve_client =
-                try_client_session(&self.world, &node, &format!("asks {}", node.id), self.time_limit).await;
-            does_node_serve_client.then_some(node)
+            let is_served = try_client_session(&self.world, &node, &format!("asks {}", node.id), self.time_limit).await;
+            is_served.then_some(node)
         };
         let mut probes: FuturesUnordered<_> = self.world.running_nodes().into_iter().map(probe).collect();
         let mut serving = Vec::new();

@@ -11,7 +11,7 @@ use nightjar_base::Tick;
 
 /// A streak must have this many repetitions before its message is dropped to test for a loop. It must also last for
 /// `LAPS_BEFORE_TRIAL` times the lap, which is the time limit for a trip around a loop.
-const RETURNS_BEFORE_TRIAL: u32 = 32;
+const REPETITIONS_BEFORE_TRIAL: u32 = 32;
 const LAPS_BEFORE_TRIAL: u64 = 2;
 /// A copy whose retain flag was cleared to test for a loop can be lost, so the test is repeated at this interval.
 const MARKING_INTERVAL_MS: u64 = 60_000;
@@ -57,7 +57,7 @@ impl RepetitionStreak {
     }
 
     fn qualifies_for_trial(&self, now: Tick, lap: u64) -> bool {
-        self.repetition_count >= RETURNS_BEFORE_TRIAL && now.since(self.started_at) >= LAPS_BEFORE_TRIAL * lap
+        self.repetition_count >= REPETITIONS_BEFORE_TRIAL && now.since(self.started_at) >= LAPS_BEFORE_TRIAL * lap
     }
 
     /// Counts a message that arrived over the same bridge as the previous one. `continues` is true if it arrived within

@@ -61,10 +61,10 @@ pub(super) async fn representable_rows<'a>(client: &Client, batch: &'a [&'a Reco
 
 /// The rows of a message as text.
 pub(crate) fn preview(record: &Record) -> String {
-    let describe_error = |Row { time_ns, topic, payload, json }| {
+    let format_row = |Row { time_ns, topic, payload, json }| {
         let (time, json) = (Wall(time_ns / 1_000_000).to_date_time(), json.as_deref().unwrap_or("NULL"));
         format!("time: {time}\ntopic: {topic}\npayload: {}\njson: {json}", readable(payload))
     };
     let batch = [record];
-    batch_rows(&batch).map(describe_error).collect::<Vec<_>>().join("\n\n")
+    batch_rows(&batch).map(format_row).collect::<Vec<_>>().join("\n\n")
 }

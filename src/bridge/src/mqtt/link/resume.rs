@@ -176,8 +176,8 @@ impl Link {
     }
 
     fn supports_retain(&self, remote: &RemoteInfo) -> bool {
-        let has_announced_connected = remote.connack.properties.retain_available != Some(false);
-        self.cx.config.bridge.retain_available && has_announced_connected && self.may_support_retain()
+        let remote_allows_retain = remote.connack.properties.retain_available != Some(false);
+        self.cx.config.bridge.retain_available && remote_allows_retain && self.may_support_retain()
     }
 
     /// The topic for the bridge's state at the remote. `None` without a will, because the topic would then keep

@@ -346,21 +346,21 @@ mod tests {
 
     #[test]
     fn values_missing_from_a_replay_are_forgotten_if_the_remote_should_have_them() {
-        let (seen_on_remote, ours, theirs, deleted, out_only) = (1, 2, 3, 4, 5 | OUTGOING_ONLY_FLAG);
+        let (seen, ours, theirs, deleted, out_only) = (1, 2, 3, 4, 5 | OUTGOING_ONLY_FLAG);
         for (has_lost_data, is_complete_replay, remaining) in [
-            (false, false, vec![seen_on_remote, ours, theirs, deleted, out_only]),
-            (false, true, vec![seen_on_remote, theirs, deleted, out_only]),
-            (true, true, vec![seen_on_remote, deleted]),
+            (false, false, vec![seen, ours, theirs, deleted, out_only]),
+            (false, true, vec![seen, theirs, deleted, out_only]),
+            (true, true, vec![seen, deleted]),
         ] {
             let mut values = RemoteRetainedHashes::default();
-            [(seen_on_remote, 7), (ours, 7), (deleted, DELETED_PAYLOAD_HASH), (out_only, 7)]
+            [(seen, 7), (ours, 7), (deleted, DELETED_PAYLOAD_HASH), (out_only, 7)]
                 .into_iter()
                 .for_each(|entry| values.record_delivered(entry));
             [ours, theirs].into_iter().for_each(|topic| values.record_received((topic, 7)));
             values.start_tracking_replay();
-            values.record_seen_on_remote(seen_on_remote);
+            values.record_seen_on_remote(seen);
             assert_eq!(values.end_replay(has_lost_data, is_complete_replay), remaining.len() < 5);
-            let all = [seen_on_remote, ours, theirs, deleted, out_only].into_iter();
+            let all = [seen, ours, theirs, deleted, out_only].into_iter();
             assert_eq!(all.filter(|topic| values.get_by_topic_hash(*topic).is_some()).collect::<Vec<_>>(), remaining);
         }
     }

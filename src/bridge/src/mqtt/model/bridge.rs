@@ -310,10 +310,10 @@ impl Bridge {
         self.refresh_broker_view(local);
         self.link.poll(link_time(time))?;
         self.perform_actions(local, time);
-        let is_known_stale =
+        let has_old_client_id =
             self.connection.as_ref().is_some_and(|connection| connection.client_id != self.remote_client_id());
         let is_early = self.fault == Fault::OldSessionEndsEarly
-            && is_known_stale
+            && has_old_client_id
             && self.link.splice().is_some_and(|splice| !splice.awaits_opening_response);
         if is_early && self.link.in_flight_count() == 0 { Err(EndReason::Finished) } else { Ok(()) }
     }
@@ -361,11 +361,11 @@ impl Bridge {
         time.trace(format_args!("bridge {} disconnects: {end:?}", self.remote_client_id()));
         self.refresh_broker_view(local);
         self.perform_actions(local, time);
-        let is_clean_session = !end.is_failure();
+        let is_clean_end = !end.is_failure();
         self.link.close(end, link_time(time));
         self.perform_actions(local, time);
         let Some(mut connection) = self.connection.take() else { return };
-        if is_clean_session {
+        if is_clean_end {
             if connection.is_attached {
                 local.handle_input(&self.local_client_id, &self.link.io.output.local, time);
             }

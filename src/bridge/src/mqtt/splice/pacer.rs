@@ -36,7 +36,7 @@ struct ThrottledTopic {
     due_at: Option<Tick>,
     /// How often the remote has refused this topic since it last accepted one of the topic's messages.
     consecutive_refusals: u32,
-    /// The time of the first of the consecutive refusals, and the number of messages that the remote had accepted by
+    /// The time of the first of the consecutive refusals, and the number of messages that had been finished by
     /// then.
     first_refusal: (Tick, u64),
     /// The `send_order` of the topic's newest retained message.
@@ -76,7 +76,7 @@ pub(crate) struct TopicPacer {
     next_retained_at: HashMap<u64, Tick>,
     /// The entries of `next_retained_at`, in order of expiry.
     retained_expiry: VecDeque<(Tick, u64)>,
-    accepted_count: u64,
+    finished_count: u64,
 }
 
 impl TopicPacer {
@@ -127,7 +127,7 @@ impl TopicPacer {
     /// Records that a message is no longer in flight, which allows more messages of its topic to be in flight.
     #[inline]
     pub(super) fn record_finished(&mut self, message: OutgoingMessage) {
-        self.accepted_count += 1;
+        self.finished_count += 1;
         self.suspect_packet_id.take_if(|suspect| *suspect == message.packet_id);
         if self.throttled_topics.is_empty() {
             return;
@@ -163,15 +163,16 @@ impl TopicPacer {
         // Messages that were in flight together count as one refused attempt.
         if now >= topic.resume_at {
             if topic.consecutive_refusals == 0 {
-                topic.first_refusal = (now, self.accepted_count);
+                topic.first_refusal = (now, self.finished_count);
             }
             topic.resume_at = now.plus_millis(
                 self.retry_base_ms.saturating_mul(1 << topic.consecutive_refusals.min(20)).min(self.retry_cap_ms),
             );
             topic.consecutive_refusals += 1;
         }
-        let (since, accepted) = topic.first_refusal;
-        let is_singled_out = topic.consecutive_refusals >= REFUSALS_BEFORE_SUSPICION && self.accepted_count > accepted;
+        let (since, finished_before) = topic.first_refusal;
+        let is_singled_out =
+            topic.consecutive_refusals >= REFUSALS_BEFORE_SUSPICION && self.finished_count > finished_before;
         let has_timed_out = topic.consecutive_refusals > 1 && now.since(since) >= self.ack_timeout_ms;
         self.reschedule_topic(message.topic_hash);
         !(is_singled_out || has_timed_out || self.suspect_packet_id == Some(message.packet_id))

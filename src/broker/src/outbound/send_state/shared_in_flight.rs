@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// An in-flight message larger than this gets its own allocation, instead of being copied into the client's buffer.
 const MAX_COPIED_BYTES: usize = 4 * 1024;
 /// When the list has more in-flight records than this and most of them are acknowledged, the list is compacted.
-const MAX_DONE_RECORDS: usize = 1024;
+const COMPACTION_THRESHOLD: usize = 1024;
 /// An empty buffer with a larger capacity than this is freed.
 const MAX_KEPT_BYTES: usize = 64 * 1024;
 
@@ -135,7 +135,7 @@ impl InFlightMessages {
                 self.copied_message_bytes.drain(..lengths.iter().sum::<usize>());
             }
         }
-        if self.records.len() > MAX_DONE_RECORDS && self.records.len() > 4 * self.unacknowledged_count {
+        if self.records.len() > COMPACTION_THRESHOLD && self.records.len() > 4 * self.unacknowledged_count {
             self.compact();
         }
         if self.copied_message_bytes.is_empty() && self.copied_message_bytes.capacity() > MAX_KEPT_BYTES {
@@ -271,7 +271,7 @@ mod tests {
             if sequence % 30_000 != 0 {
                 in_flight.record_received(sequence);
             }
-            assert!(in_flight.records.len() <= 2 * MAX_DONE_RECORDS);
+            assert!(in_flight.records.len() <= 2 * COMPACTION_THRESHOLD);
         }
         assert!(in_flight.copied_message_bytes.capacity() < 4_000_000);
         assert_eq!(in_flight.into_messages().len(), 4);
