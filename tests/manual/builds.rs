@@ -112,7 +112,7 @@ fn a_command_that_would_run_no_test_is_noticed() {
     assert!(selects("test --test manual builds::a_command_that -- --test-threads 1"));
     assert!(!selects("test --test manual builds::a_command_that -- --ignored"));
     assert!(!selects("test --test manual commands::a_command_that"), "it is in another module");
-    assert!(!selects("test --test manual assert_selects"), "it is no test");
+    assert!(!selects("test --test manual assert_target_exists"), "it is not a test");
     assert!(!selects("test --test none") && !selects("run --example none") && !selects("build --profile none"));
 }
 
