@@ -113,11 +113,12 @@ fn growing_retained_values_are_refused_before_memory_runs_out() {
     let broker = limit.start(BROKER_SETTINGS);
     let fill = |bytes: usize| {
         let value = |number| Publish::new(&format!("t/{number}"), vec![7; bytes]).retain();
-        publish_all(&mut broker.v5("p"), (0..110_000).map(value))
+        publish_all(&mut broker.v5("p"), (0..70_000).map(value))
     };
+    // The topics alone stay well below the watermark, but the larger values need another 63 MB.
     assert_eq!(fill(2), 0);
     assert!(fill(900) > 0);
-    assert_eq!(broker.v5("p").retain("t/109999", "1234", 1), 0, "a value of about the same size");
+    assert_eq!(broker.v5("p").retain("t/69999", "1234", 1), 0, "a value of about the same size");
     assert_survives_restart(broker);
 }
 
