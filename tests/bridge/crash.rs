@@ -10,7 +10,7 @@ use super::{WAIT_TIMEOUT, bridge_queue_length, config_with_listener};
 use std::collections::HashSet;
 use std::time::Duration;
 
-/// The rule sets that the bridge cycles through. Each one forwards every published topic.
+/// The rule sets that the bridge cycles through. Each one forwards `out/#` to the remote and `in/#` from it.
 const RULE_SETS: [&str; 3] =
     [r##"["out/# out 2", "in/# in 2"]"##, r##"["# both 2"]"##, r##"["+/+ both 2", "in/# in 1", "out/# out 1"]"##];
 
@@ -186,7 +186,10 @@ fn run_fault_rounds(mut remote: impl Remote, version: &str, events: &[RoundEvent
         inbound.iter().for_each(|stream| check_acknowledged_arrived(stream, |message| here.contains(message)));
         return wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     }
-    let [ours, theirs] = proxy.republished();
+    let [mut ours, theirs] = proxy.republished();
+    // In a ring, the remote's messages also arrive through the third broker, and only some rule sets forward them back.
+    // A message that is in flight when its rule disappears is published again when the rule returns.
+    ours.retain(|(topic, _)| third.is_none() || !topic.starts_with("in/"));
     assert!(ours.is_empty(), "the bridge published these twice: {ours:?}");
     // The bridge uses loop detection stamps to detect duplicates from two sessions or filters. This detection does not
     // work across a kill, and mosquitto adds no stamps.
