@@ -36,6 +36,20 @@ fn each_message_goes_to_one_member_at_any_node() {
     }
 }
 
+/// One record between nodes names at most 255 shared subscriptions.
+#[test]
+fn a_message_reaches_hundreds_of_groups_at_another_node() {
+    const GROUP_COUNT: usize = 600;
+    let cluster = Cluster::start(3);
+    let mut member = cluster[0].v5("member");
+    for group in 0..GROUP_COUNT {
+        assert_eq!(member.subscribe(&format!("$share/{group}/t"), 1), 1);
+    }
+    let mut publisher = cluster[1].v5("publisher");
+    assert_eq!(publisher.publish("t", "job", 1), 0);
+    assert_eq!(count_payloads(&mut [member], GROUP_COUNT), BTreeMap::from([("job".to_owned(), GROUP_COUNT)]));
+}
+
 #[test]
 fn unacknowledged_messages_go_to_a_member_at_another_node() {
     let cluster = Cluster::start(3);

@@ -219,15 +219,30 @@ const FLAG_RETAIN: u8 = 8;
 const FLAG_HAS_EXPIRY: u8 = 16;
 const FLAG_HAS_PUBLICATION: u8 = 32;
 const FLAG_RETRANSMITTED: u8 = 64;
+/// The record only adds shared subscriptions to the previous record. It repeats the message, because earlier releases
+/// ignore this flag and deliver the record separately.
+const FLAG_CONTINUATION: u8 = 128;
 
+const MAX_GROUPS_PER_RECORD: usize = u8::MAX as usize;
+
+/// Encodes a message as one record, followed by continuation records if its shared subscriptions do not fit.
 fn encode(forwarded: &Forwarded) -> Bytes {
-    let Forwarded { message, plain, groups, hops, publication } = forwarded;
+    let mut out = BytesMut::with_capacity(64 + forwarded.message.size());
+    let mut groups = forwarded.groups.chunks(MAX_GROUPS_PER_RECORD);
+    encode_record(&mut out, forwarded, groups.next().unwrap_or_default(), false);
+    groups.for_each(|groups| encode_record(&mut out, forwarded, groups, true));
+    out.freeze()
+}
+
+fn encode_record(out: &mut BytesMut, forwarded: &Forwarded, groups: &[Arc<str>], is_continuation: bool) {
+    let Forwarded { message, plain, hops, .. } = forwarded;
+    let publication = forwarded.publication.filter(|_| !is_continuation);
     let flag = |is_set: bool, bit| if is_set { bit } else { 0 };
-    let mut out = BytesMut::with_capacity(64 + message.size());
     let again = publication.is_some_and(|publication| publication.again);
     out.put_u8(
         message.qos as u8
-            | flag(*plain, FLAG_NON_SHARED_DELIVERY)
+            | flag(is_continuation, FLAG_CONTINUATION)
+            | flag(*plain && !is_continuation, FLAG_NON_SHARED_DELIVERY)
             | flag(message.retain, FLAG_RETAIN)
             | flag(message.expires.is_some(), FLAG_HAS_EXPIRY)
             | flag(publication.is_some(), FLAG_HAS_PUBLICATION)
@@ -235,7 +250,7 @@ fn encode(forwarded: &Forwarded) -> Bytes {
     );
     out.put_u8(*hops);
     for part in [message.topic_bytes(), message.properties(), message.payload()] {
-        put_length_prefixed(&mut out, part);
+        put_length_prefixed(out, part);
     }
     if let Some(expires) = message.expires {
         out.put_u64_le(expires.0);
@@ -244,13 +259,10 @@ fn encode(forwarded: &Forwarded) -> Bytes {
         out.put_u16_le(id.session.0.0);
         out.put_u64_le(id.session.1.0);
         out.put_u64_le(id.number);
-        out.put_u64_le(*digest);
+        out.put_u64_le(digest);
     }
-    // The format allows 255 shared subscriptions per message. Any others are omitted, and do not get the message.
-    let groups = &groups[..groups.len().min(255)];
-    out.put_u8(u8::try_from(groups.len()).expect("the list was truncated to 255"));
-    groups.iter().for_each(|group| put_length_prefixed(&mut out, group.as_bytes()));
-    out.freeze()
+    out.put_u8(u8::try_from(groups.len()).expect("a record has at most `MAX_GROUPS_PER_RECORD` groups"));
+    groups.iter().for_each(|group| put_length_prefixed(out, group.as_bytes()));
 }
 
 fn put_length_prefixed(out: &mut BytesMut, part: &[u8]) {
@@ -258,7 +270,16 @@ fn put_length_prefixed(out: &mut BytesMut, part: &[u8]) {
     out.extend_from_slice(part);
 }
 
+/// Decodes a record and its continuation records.
 fn decode(input: &mut Bytes) -> Option<Forwarded> {
+    let mut forwarded = decode_record(input)?;
+    while input.first().is_some_and(|flags| flags & FLAG_CONTINUATION != 0) {
+        forwarded.groups.extend(decode_record(input)?.groups);
+    }
+    Some(forwarded)
+}
+
+fn decode_record(input: &mut Bytes) -> Option<Forwarded> {
     let (flags, hops) = (input.try_get_u8().ok()?, input.try_get_u8().ok()?);
     let is_set = |bit| flags & bit != 0;
     let (topic, properties, payload) =
@@ -323,6 +344,31 @@ mod tests {
         }
         assert_eq!(received, all);
         assert_eq!(queue.queued_bytes, 0);
+    }
+
+    #[test]
+    fn a_message_keeps_any_number_of_shared_subscriptions() {
+        for count in [0, 255, 256, 510, 511, 2_000] {
+            let groups = (0..count).map(|number| Arc::from(format!("$share/{number}/a/+"))).collect();
+            let sent = vec![Forwarded { groups, ..forwarded_message(1, 10) }, forwarded_message(2, 10)];
+            let mut queue = ForwardQueue::default();
+            assert!(sent.iter().all(|one| queue.push(one)));
+            let batch = queue.next_batch(INCARNATION_A, INCARNATION_B).unwrap();
+            assert_eq!(ForwardDedup::default().accept(INCARNATION_B, batch), Some(sent), "{count} groups");
+        }
+    }
+
+    #[test]
+    fn a_release_without_continuation_records_delivers_to_each_subscription_once() {
+        let groups: Vec<Arc<str>> = (0..300).map(|number| Arc::from(format!("$share/{number}/a/+"))).collect();
+        let sent = Forwarded { groups: groups.clone(), ..forwarded_message(1, 10) };
+        let mut bytes = encode(&sent);
+        let records: Vec<Forwarded> = std::iter::from_fn(|| decode_record(&mut bytes)).collect();
+        let first = Forwarded { groups: groups[..255].to_vec(), ..sent.clone() };
+        assert_eq!(
+            records,
+            [first, Forwarded { groups: groups[255..].to_vec(), plain: false, publication: None, ..sent }]
+        );
     }
 
     #[test]

@@ -49,7 +49,7 @@ pub type Streak = (u64, u64);
 #[derive(Debug, Default)]
 pub struct Lease {
     expires_at: Option<Tick>,
-    /// The number of times that the lease was acquired anew: by the first grant, or by a grant after an expiry that
+    /// The number of times that the lease was newly acquired: by the first grant, or by a grant after an expiry that
     /// does not continue the [`Streak`].
     generation: u64,
     /// The latest `generation` of the lease for which this node has caught up, by applying everything that was
@@ -129,10 +129,10 @@ impl Lease {
         self.held_until
     }
 
-    /// Whether this node may acknowledge client packets now, or was allowed to within the last `patience_ms`.
+    /// Whether this node may acknowledge client packets now, or was allowed to within the last `tolerance_ms`.
     #[must_use]
-    pub fn was_held(&self, patience_ms: u64, now: Tick) -> bool {
-        self.held_until.is_some_and(|until| now < until.plus_millis(patience_ms))
+    pub fn was_held(&self, tolerance_ms: u64, now: Tick) -> bool {
+        self.held_until.is_some_and(|until| now < until.plus_millis(tolerance_ms))
     }
 }
 
