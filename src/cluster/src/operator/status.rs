@@ -11,6 +11,7 @@ use crate::operator::advice::{
 use crate::operator::pending::OperatorRequests;
 use crate::raft::{Group, Groups, Members};
 use crate::replication::barrier::Barriers;
+use crate::rpc::version_to_register;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{Broker, ClusterCounts, Handle};
@@ -236,7 +237,8 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
     let waiting_for = match state {
         "waiting" => requests.waiting_status(),
         "starting" => {
-            control.settings().and_then(|_| control.admits(local.settings.protocol).err()).map(|why| why.to_string())
+            let version = version_to_register(local.settings.protocol, control.protocol());
+            control.settings().and_then(|_| control.admits(version).err()).map(|why| why.to_string())
         }
         _ => None,
     };
