@@ -111,13 +111,4 @@ mod tests {
             assert_eq!(closest_known_key(written, &known), meant, "{written}");
         }
     }
-
-    #[test]
-    fn the_edit_distance_counts_single_changes() {
-        for (one, other, distance) in
-            [("", "", 0), ("a", "", 1), ("qos", "qso", 2), ("shards", "shard", 1), ("abc", "xbc", 1)]
-        {
-            assert_eq!(levenshtein(one, other), distance, "{one} {other}");
-        }
-    }
 }

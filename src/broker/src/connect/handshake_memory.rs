@@ -28,3 +28,21 @@ impl<'b> HandshakeMemory<'b> {
         !is_above_watermark && !self.memory_charge.is_pool_exceeded(watermark)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::session::expiry::tests::new_test_broker;
+
+    #[tokio::test]
+    async fn only_the_bytes_beyond_a_usual_handshake_are_charged() {
+        let directory = tempfile::tempdir().unwrap();
+        let (broker, _) = new_test_broker(directory.path());
+        let memory = HandshakeMemory::new(&broker);
+        for (bytes, charged) in [(4096, 0), (4106, 10), (4099, 3), (0, 0)] {
+            assert!(memory.try_charge(bytes));
+            assert_eq!(memory.memory_charge.bytes(), charged, "{bytes} bytes");
+        }
+    }
+}
