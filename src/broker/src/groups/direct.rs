@@ -92,7 +92,7 @@ pub(crate) fn deliver_to_member(
     let mut offline = Vec::new();
     let mut too_large = Vec::new();
     for (skipped, member) in in_turn.enumerate() {
-        match offer_to_member(broker, source, member, &group.share, by_reference, false, queued) {
+        match offer_to_member(broker, source, member, &group.share, by_reference, BacklogOrder::Keep, queued) {
             MemberReadiness::Ready => {
                 dispatch::skip_round_robin_turns(group, skipped);
                 return true;
@@ -136,7 +136,7 @@ pub(crate) fn deliver_to_member(
         };
         if let Some(member) =
             dispatch::find_caught_up_member(broker, source, &local, group, true, |member, _, _| member)
-            && offer_to_member(broker, source, member, &group.share, by_reference, true, queued)
+            && offer_to_member(broker, source, member, &group.share, by_reference, BacklogOrder::MayOvertake, queued)
                 == MemberReadiness::Ready
         {
             return true;
@@ -167,7 +167,7 @@ fn offer_to_connected(
     let in_turn = std::iter::from_fn(|| local.dispatch_round.lock().roster.next_in_turn());
     for candidate in in_turn.take(connected.min(MAX_MEMBERS_TRIED)) {
         if let Some((member, _)) = candidate_member_and_connection(group, &candidate)
-            && offer_to_member(broker, source, member, &group.share, by_reference, false, queued)
+            && offer_to_member(broker, source, member, &group.share, by_reference, BacklogOrder::Keep, queued)
                 == MemberReadiness::Ready
         {
             return MemberReadiness::Ready;
@@ -229,8 +229,15 @@ fn queue_qos0_for_group(
     has_room
 }
 
-/// Delivers a message to a member if it is ready, and returns the member's readiness. `is_idle` means that the member
-/// can take none of the group's backlog, so the message may overtake it.
+/// Whether a new QoS 1 or 2 message must wait behind the group's backlog.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BacklogOrder {
+    Keep,
+    /// The member can take none of the backlog, so the new message need not wait for it.
+    MayOvertake,
+}
+
+/// Delivers a message to a member if it is ready, and returns the member's readiness.
 #[inline]
 fn offer_to_member(
     broker: &Broker,
@@ -238,7 +245,7 @@ fn offer_to_member(
     member: &Member,
     share: &Arc<str>,
     by_reference: bool,
-    is_idle: bool,
+    order: BacklogOrder,
     queued: &mut QueuedDeliveries,
 ) -> MemberReadiness {
     let current = member.handle.client();
@@ -250,8 +257,9 @@ fn offer_to_member(
         return if taken { MemberReadiness::Ready } else { MemberReadiness::Offline };
     };
     let mut state = client.lock();
-    let would_overtake =
-        || source.qos > QoS::AtMostOnce && !is_idle && state.group_number_if_no_backlog(share).is_none();
+    let would_overtake = || {
+        source.qos > QoS::AtMostOnce && order == BacklogOrder::Keep && state.group_number_if_no_backlog(share).is_none()
+    };
     match dispatch::member_readiness(&state, member, source) {
         // A message must not wait for a member that will never take it.
         MemberReadiness::TooLarge => return MemberReadiness::TooLarge,
