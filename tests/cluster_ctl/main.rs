@@ -120,7 +120,7 @@ fn a_node_with_a_lost_disk_is_replaced() {
             && !seen["shards_missing_replicas"].as_array().unwrap().is_empty()
     );
     three.launch();
-    let waits = three.wait_for_status("why it is not let in", |seen| {
+    let waits = three.wait_for_status("why it is not accepted", |seen| {
         seen["waiting_for"].as_str().is_some_and(|why| why.contains("ctl cluster replace"))
     });
     assert_eq!(waits["state"], "waiting");

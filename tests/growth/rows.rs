@@ -6,68 +6,64 @@ use crate::{Measurement, Workload};
 
 pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
-        description: "messages that wait for a client, then sent",
+        description: "Messages queued for one client, then delivered",
         smaller_size: 100_000,
         run_workload: fill_and_drain_queue,
     },
+    Workload { description: "Queued messages at startup", smaller_size: 100_000, run_workload: restart_with_queue },
     Workload {
-        description: "a start with messages that wait",
-        smaller_size: 100_000,
-        run_workload: restart_with_queue,
-    },
-    Workload {
-        description: "persistent sessions, each opened, left and sent a message",
+        description: "Persistent sessions, each created and sent a message while offline",
         smaller_size: 10_000,
         run_workload: create_sessions_with_messages,
     },
-    Workload { description: "a start with sessions", smaller_size: 10_000, run_workload: restart_with_sessions },
+    Workload { description: "Sessions at startup", smaller_size: 10_000, run_workload: restart_with_sessions },
     Workload {
-        description: "retained messages, stored and sent to one client",
+        description: "Retained messages, stored and sent to one client",
         smaller_size: 50_000,
         run_workload: retain_and_receive_messages,
     },
     Workload {
-        description: "filters of one session, and a message for each",
+        description: "Filters of one session, and a message for each",
         smaller_size: 10_000,
         run_workload: publish_to_many_filters,
     },
     Workload {
-        description: "filters in one SUBSCRIBE, again, and in one UNSUBSCRIBE",
+        description: "Filters in one packet, subscribed twice and unsubscribed",
         smaller_size: 10_000,
         run_workload: subscribe_to_filters_in_one_packet,
     },
     Workload {
-        description: "filters in one SUBSCRIBE, each with a retained message",
+        description: "Filters in one SUBSCRIBE, each with a retained message",
         smaller_size: 2_000,
         run_workload: subscribe_to_filters_with_retained,
     },
     Workload {
-        description: "clients that get the same 100 messages",
+        description: "Clients that receive the same 100 messages",
         smaller_size: 1_000,
         run_workload: fan_out_to_online_clients,
     },
     Workload {
-        description: "absent sessions that get the same 100 messages",
+        description: "Offline sessions that receive the same 100 messages",
         smaller_size: 1_000,
         run_workload: broadcast_to_offline_sessions,
     },
     Workload {
-        description: "bytes of a queued and a retained message for 25 sessions",
+        description: "Bytes of a queued and a retained message for 25 sessions",
         smaller_size: 1_000_000,
         run_workload: deliver_large_message,
     },
     Workload {
-        description: "members of a group, a job for each, that end together",
+        description: "Group members that leave together, with one message each",
         smaller_size: 1_000,
         run_workload: end_member_sessions,
     },
     Workload {
-        description: "jobs for one member, beside as many busy members",
+        description: "Messages for one group member, with equally many busy members",
         smaller_size: 500,
         run_workload: dispatch_beside_busy_members,
     },
     Workload {
-        description: "absent members, and ten messages of QoS 0 each, on topics of their own",
+        description: "Offline group members, with ten QoS 0 messages each on distinct topics",
         smaller_size: 1_000,
         run_workload: publish_to_offline_members,
     },

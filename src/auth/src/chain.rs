@@ -164,7 +164,7 @@ impl Auth {
     #[must_use]
     pub fn poll_keys(&self) -> bool {
         if let Some(sso) = &self.sso {
-            // Ignore whether the keys changed: the admin API verifies the token of every request anew.
+            // Ignore whether the keys changed: the admin API verifies the token again for every request.
             sso.jwt.poll_keys(self.clock.tick());
         }
         self.jwt.as_ref().is_some_and(|jwt| jwt.poll_keys(self.clock.tick()))

@@ -250,7 +250,7 @@ impl Harness {
         for text in &missing {
             let rule = match text.split(' ').next() {
                 Some("large") => Guarantee::Eligibility,
-                Some("anew") => Guarantee::ReusedIdentifier,
+                Some("reused") => Guarantee::ReusedIdentifier,
                 _ => Guarantee::NoLoss,
             };
             self.model.record_violation(rule, format!("{text} never arrived, among {missing:?}"));

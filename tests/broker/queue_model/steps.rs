@@ -154,7 +154,7 @@ impl Harness {
 
     /// Sends a QoS 2 message with packet identifier 1 on two successive connections, and never releases it.
     fn publish_with_reused_id(&mut self, index: usize) {
-        let text = self.new_expected_payload(index, "anew");
+        let text = self.new_expected_payload(index, "reused");
         for _ in 0..2 {
             let mut sensor = Connect::v5("sensor").persistent().manual().open(&self.broker);
             let mut message = Publish::new(&format!("own/{index}"), &text).qos(2).id(1);
@@ -188,27 +188,27 @@ impl Harness {
     /// Publishes a job for a connected member behind a large backlog that only an offline member may receive.
     pub(super) fn publish_behind_backlog(&mut self) {
         const BATCH_SIZE: usize = 500;
-        let (absent, present) = (0, 1);
-        if self.model.workers[absent].session != SessionKind::Persistent {
-            self.end_session(absent);
-            self.connect_with_session_kind(absent, MQTT_3_WINDOW, false);
+        let (offline, online) = (0, 1);
+        if self.model.workers[offline].session != SessionKind::Persistent {
+            self.end_session(offline);
+            self.connect_with_session_kind(offline, MQTT_3_WINDOW, false);
         }
-        if self.worker_clients[present].is_none() {
-            self.connect_worker(present);
+        if self.worker_clients[online].is_none() {
+            self.connect_worker(online);
         }
         (0..WORKER_COUNT)
-            .for_each(|index| if index <= present { self.join_group(index) } else { self.leave_group(index) });
+            .for_each(|index| if index <= online { self.join_group(index) } else { self.leave_group(index) });
         self.set_access_rules([false, true]);
-        self.close(absent, None);
+        self.close(offline, None);
         for (topic, count) in
-            [(DENIABLE_TOPICS[present], BATCH_SIZE); BACKLOG_JOB_COUNT / BATCH_SIZE].into_iter().chain([("jobs/c", 1)])
+            [(DENIABLE_TOPICS[online], BATCH_SIZE); BACKLOG_JOB_COUNT / BATCH_SIZE].into_iter().chain([("jobs/c", 1)])
         {
             let jobs: Vec<Publish> = (0..count).map(|_| self.new_job(topic, false).qos(1)).collect();
             let ids: Vec<u16> = jobs.into_iter().map(|job| self.publisher.send_publish(job)).collect();
             ids.into_iter().for_each(|id| assert_eq!(self.publisher.wait_ack(PUBACK, id), 0));
         }
         self.expect_progress();
-        self.connect_with_window(absent, MQTT_3_WINDOW);
+        self.connect_with_window(offline, MQTT_3_WINDOW);
     }
 
     /// Publishes without waiting for acknowledgements, as fast as the workers complete jobs.

@@ -167,7 +167,13 @@ impl ReverseBridges {
         has_changed
     }
 
-    fn check_reverse_delivery(&self, ours: &str, content: (&str, &[u8]), patience: Option<u64>, now: Tick) -> OtherWay {
+    fn check_reverse_delivery(
+        &self,
+        ours: &str,
+        content: (&str, &[u8]),
+        timeout_ms: Option<u64>,
+        now: Tick,
+    ) -> OtherWay {
         let mut pairs = self.pairs.lock();
         let mut tracking =
             pairs.iter_mut().filter(|pair| &*pair.own_bridge.0 == ours && !pair.tracked_messages.is_empty());
@@ -177,8 +183,8 @@ impl ReverseBridges {
             return OtherWay::None;
         };
         let preserves_topics = pair.preserves_topics_by_filter.get(&tracked.remote_bridge_filter).copied();
-        if let (None, Some(patience)) = (preserves_topics, patience) {
-            if now.since(tracked.routed_at) < patience {
+        if let (None, Some(timeout_ms)) = (preserves_topics, timeout_ms) {
+            if now.since(tracked.routed_at) < timeout_ms {
                 return OtherWay::Unknown;
             }
             // Keep tracking the message, because the remote may only be slow.
@@ -244,14 +250,14 @@ impl Handle {
     }
 
     /// Whether the remote's bridge also carries the message with this topic and payload, which our bridge `ours` is
-    /// about to send. `patience` is how many milliseconds to wait for the other copy to return, or `None` if the
+    /// about to send. `timeout_ms` is how long to wait for the other copy to return, or `None` if the
     /// bridge's rules never bring it back.
     #[must_use]
-    pub fn other_way(&self, ours: &str, content: (&str, &[u8]), patience: Option<u64>) -> OtherWay {
+    pub fn other_way(&self, ours: &str, content: (&str, &[u8]), timeout_ms: Option<u64>) -> OtherWay {
         self.broker.loop_detection.reverse_bridges.check_reverse_delivery(
             ours,
             content,
-            patience,
+            timeout_ms,
             self.broker.clock.tick(),
         )
     }

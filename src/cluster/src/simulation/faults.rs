@@ -30,7 +30,7 @@ async fn inject_random_fault(world: &World, random: &mut Random) {
         2 => partition_network(world, random),
         3 => flap_link(world, random).await,
         4 | 5 => {
-            world.history.record_event(|| "all is mended".to_owned());
+            world.history.record_event(|| "all faults have ended".to_owned());
             world.heal_network();
         }
         6 | 7 => degrade_links(world, random),

@@ -90,7 +90,7 @@ pub(super) fn not_serving_reason(node: &SimulatedNode) -> Option<String> {
     if known != Some((Stage::Active, Some(node.incarnation()))) {
         return Some(format!("{id} is known as {known:?}, and is {:?}", node.incarnation()));
     }
-    (!*node.member.readiness().borrow()).then(|| format!("{id} lets nobody in"))
+    (!*node.member.readiness().borrow()).then(|| format!("{id} accepts no clients"))
 }
 
 /// Waits until nothing is in flight, no session has a connection or a will, and all replicas are equal.

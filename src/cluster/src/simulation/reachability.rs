@@ -15,7 +15,7 @@ pub(super) async fn check_transient_delivery(world: &World) {
     let mut subscribers = Vec::new();
     for node in &nodes {
         let Some(mut connection) = connect(node, "hears").await else {
-            return world.history.record_violation(format!("{} lets nobody in when all is calm", node.id));
+            return world.history.record_violation(format!("{} accepts no clients after the faults", node.id));
         };
         let options = SubscriptionOptions { qos: QoS::AtLeastOnce, ..SubscriptionOptions::default() };
         let filters = vec![("calm/+".to_owned(), options)];

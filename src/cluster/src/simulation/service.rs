@@ -82,14 +82,18 @@ impl ServiceCheck {
         for number in 0..OFFLINE_CLIENT_COUNT {
             let id = format!("{OFFLINE_TOPIC} {number}");
             let client = Client::try_connect_within(&node, &id, with_session_for_hours, SERVICE_TIME_LIMIT).await;
-            if !client.ok_or("nobody is let in before the fault")?.subscribe(OFFLINE_TOPIC, SERVICE_TIME_LIMIT).await {
+            if !client
+                .ok_or("no client is accepted before the fault")?
+                .subscribe(OFFLINE_TOPIC, SERVICE_TIME_LIMIT)
+                .await
+            {
                 return Err("no SUBSCRIBE is answered before the fault".to_owned());
             }
         }
         for node in world.running_nodes() {
             let client =
                 Client::try_connect_within(&node, &moving_client_id(node.id), with_session, SERVICE_TIME_LIMIT).await;
-            let mut client = client.ok_or_else(|| format!("{} lets nobody in before the fault", node.id))?;
+            let mut client = client.ok_or_else(|| format!("{} accepts no clients before the fault", node.id))?;
             if !client.subscribe(&moving_client_id(node.id), SERVICE_TIME_LIMIT).await {
                 return Err(format!("{} answers no SUBSCRIBE before the fault", node.id));
             }

@@ -26,11 +26,11 @@ impl SteadyPublisher {
     /// Publishes at `node` until it closes the connection.
     pub(super) async fn start(node: &SimulatedNode) -> Result<Self, String> {
         let subscriber = Client::try_connect_within(node, SUBSCRIBER_ID, with_session, TIMEOUT).await;
-        if !subscriber.ok_or("the steady subscriber is not let in")?.subscribe(TOPIC, TIMEOUT).await {
+        if !subscriber.ok_or("the steady subscriber is not accepted")?.subscribe(TOPIC, TIMEOUT).await {
             return Err("the steady subscriber gets no SUBACK".to_owned());
         }
         let mut connection =
-            MqttConnection::new(node.connect_client().ok_or("the steady publisher is not let in")?).await;
+            MqttConnection::new(node.connect_client().ok_or("the steady publisher is not accepted")?).await;
         connection.send(&Packet::Connect(Box::new(Connect::new(Version::V5, "steady publisher"))));
         let acknowledged = Arc::default();
         let task = task::spawn_owned(publish_steadily(connection, Arc::clone(&acknowledged)));
