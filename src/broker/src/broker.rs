@@ -128,8 +128,9 @@ impl Broker {
         let routes = Routes::new(store.shard_count());
         let dynsec = DynamicSecurity::new(&store, clock.now());
         access.auth.use_directory(dynsec.directory.clone());
-        // Connection epochs increase across restarts, so that an earlier process's connection is never mistaken for a
-        // current one. In a cluster, a random first epoch makes collisions between processes unlikely.
+        // A connection of another process must not be mistaken for one of this process. A standalone node derives its
+        // first connection epoch from the clock, so that epochs increase across restarts. In a cluster, a random first
+        // epoch makes collisions between processes unlikely.
         let first_epoch = if cluster.is_standalone() { clock.now().0 << 16 } else { entropy::u64() };
         let events = Events::default();
         events.select_kinds(EventKinds::from_names(&limits.client_events));

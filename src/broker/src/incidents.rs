@@ -368,8 +368,10 @@ struct ClientIncidents {
     lru_key: u64,
     example_series: Vec<IncidentSeries>,
     tallies: Vec<IncidentTally>,
-    /// Whether the client has not reconnected. Only the table of disconnections uses this field and the next.
+    /// Whether the client is listed as offline, which ends when it reconnects. Used only in the table of
+    /// disconnections.
     is_offline: bool,
+    /// When the disconnected client last published, if known. Used only in the table of disconnections.
     last_published_at: Option<Wall>,
 }
 

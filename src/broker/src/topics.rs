@@ -33,9 +33,10 @@ const MAX_WATCHED_TOPICS_PER_STRIPE: usize = 4;
 /// another page or browser tab.
 const TRACKING_DURATION_MS: u64 = 300_000;
 
-/// The pseudo client ID of messages from the admin API. Wills have the next one. No connected client can have these IDs
-/// [MQTT-1.5.4-2].
+/// The pseudo client ID of messages from the admin API. No connected client has an empty ID.
 pub(crate) const API_CLIENT_ID: &str = "";
+/// The pseudo client ID of wills. No connected client can have this ID, because MQTT strings must not contain U+0000
+/// [MQTT-1.5.4-2].
 pub(crate) const WILL_CLIENT_ID: &str = "\0";
 
 /// The hashes of a topic and of the publisher's client ID, or 0 for none.

@@ -32,9 +32,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// How long a connecting client waits for the cluster to commit the attachment to its session. If this node still has
-/// its lease after that time, commits are merely slow, and the client waits up to `SLOW_ATTACH_TIMEOUT`.
+/// How long `wait_for_lease` waits for this node to have a lease. It is also the interval at which the lease is checked
+/// while a connecting client waits for the cluster to commit the attachment to its session.
 const SESSION_ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest time that a connecting client waits for the cluster to commit the attachment to its session. The client
+/// waits this long only if this node keeps its lease, which shows that commits are merely slow.
 const SLOW_ATTACH_TIMEOUT: Duration = Duration::from_secs(12);
 /// How often a node without a lease checks whether it has one again.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -36,8 +36,9 @@ const OP_BYTES_PER_PASS: usize = 1 << 20;
 const STORE_CONGESTION_PAUSE: Duration = Duration::from_millis(5);
 /// The number of held-back bytes at which the broker stops reading from a client.
 const MAX_HELD_BYTES: usize = 64 * 1024;
-/// How long a closing connection waits for more input between two reads. The next constant limits the total wait.
+/// How long a closing connection waits for more input between two reads.
 const REMAINING_INPUT_GAP: Duration = Duration::from_millis(20);
+/// The total time after which a closing connection stops reading its remaining input, in milliseconds.
 const REMAINING_INPUT_TIMEOUT_MS: u64 = 500;
 /// How often a client that is paused for lack of a quorum checks whether the quorum is back.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(20);

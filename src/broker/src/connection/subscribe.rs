@@ -256,7 +256,7 @@ impl Connection {
     }
 
     /// Records the granted subscriptions, and queues replays of the messages retained at or after `since`.
-    /// `retained_until` has each shard's index at the time the routes were added.
+    /// `retained_until` has each shard's applied log index at the time the routes were added.
     fn record_subscriptions(
         &mut self,
         results: &mut ReadResults,

@@ -1,7 +1,8 @@
 //! Takes undeliverable messages out of their queues.
 //!
-//! The send path only reports a sequence. One task reads the entries and submits them a page at a time, so a long denied
-//! backlog is never in memory at once. If the process dies first, the messages are still in their queue.
+//! The send path only reports the sequence number of an undeliverable entry. One task reads the reported entries and
+//! submits their removal a page at a time, so a long backlog that the client may not receive is never in memory at
+//! once. If the process dies before the removal, the messages are still in their queue.
 
 use super::{commit_ops, ensure_dead_letters_enabled};
 use crate::consumer::{MAX_PAGE_ENTRIES, QueueId, read_queue_page};

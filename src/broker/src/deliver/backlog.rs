@@ -164,8 +164,8 @@ pub(crate) fn read_and_send_page(
         }
         Some(Ok((end, next))) => send_page(broker, client, (shard, session), &page, end, next),
         Some(Err(error)) => {
-            // Never skip an unreadable entry. Keep the session and disconnect the client. The state stays marked as
-            // reading, so that nothing newer is sent.
+            // Never skip an unreadable entry. Keep the session and disconnect the client. `backlog_read_state` is not
+            // reset, so that nothing newer is sent.
             tracing::error!(
                 %error, client = %nightjar_telemetry::escape(&client.client_id),
                 "cannot read queued messages"

@@ -177,8 +177,8 @@ fn lacks_storage_for(broker: &Broker, message: &Message) -> bool {
 
 /// Publishes an event. Returns the store position of its operations, if a queue receives it.
 fn publish_event_message(broker: &Broker, message: &Message) -> Option<Position> {
-    // Always add a loop-detection stamp: a bridge's queue can receive the event while no bridge runs, for example
-    // during shutdown.
+    // Always add a loop-detection stamp. `loops::stamp_if_needed` may omit the stamp while no bridge runs, for example
+    // during shutdown, but a bridge's queue can still receive the event then.
     let message = loops::with_new_stamp(broker, message);
     let options = InternalPublishOptions { skip_full_queues: true, ..InternalPublishOptions::default() };
     let mut ops = Vec::new();

@@ -26,9 +26,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use tokio::sync::Notify;
 
-/// The topic of the event for a denied request. The next two topics are for rejected and dropped messages.
+/// The topic of the event for a request that the access rules have denied.
 pub(crate) const DENIED_EVENT_TOPIC: &str = "$events/client_check_authz_complete";
+/// The topic of the event for a published message that the broker has rejected for a reason other than authorisation.
 pub(crate) const REJECTED_EVENT_TOPIC: &str = "$events/message_dropped";
+/// The topic of the event for a message that was dropped instead of being delivered to a subscriber.
 pub(crate) const DROPPED_EVENT_TOPIC: &str = "$events/delivery_dropped";
 
 /// The capacity of the event queue. Its second half is reserved for connect and disconnect events, because one packet

@@ -1,9 +1,9 @@
 //! The hash strategies, which give all messages with the same key to one member of a group.
 //!
-//! The member is chosen when the route is computed, and is then an ordinary receiver with its own queue. Rendezvous hashing
-//! lets every node choose the same member without coordination. All nodes know the persistent members, which compete by
-//! client ID. Of transient members, the other nodes know only the node and an approximate count. So nodes compete for them,
-//! and the winning node chooses among its own.
+//! The member is chosen when the route is computed, and is then an ordinary receiver with its own queue. Rendezvous
+//! hashing lets every node choose the same member without coordination. All nodes know the persistent members, which
+//! are scored by client ID. Other nodes know only approximately how many transient members a node has. Each node is
+//! therefore scored on behalf of its transient members, and a node that wins chooses one of them.
 
 use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::queued::QueuedDeliveries;

@@ -79,7 +79,8 @@ pub(super) fn move_to_store(broker: &Broker, group: &Arc<LocalGroup>) {
     let now = broker.clock.now();
     let mut ops = Vec::new();
     for entry in take_all_unexpired(broker, group, &mut queue, now) {
-        // The queue does not stay unlimited, because each new message sets the queue's limits again.
+        // These messages were already accepted, so they are stored without limits. The stored queue does not stay
+        // unlimited, because each new message sets the queue's limits again.
         let share = Arc::clone(&group.share);
         let limits = QueueLimits::UNLIMITED;
         let mut queued = QueuedDeliveries::new(now);

@@ -148,8 +148,8 @@ pub(crate) fn redistribute_late_message(
 /// leaves one queue and enters the other in one submission.
 ///
 /// A session has such messages if a hash strategy has chosen it, or if the groups had no queues when the messages were
-/// published. `ends` means that the session is no longer a member. Otherwise it keeps the messages that a hash strategy
-/// has assigned to it.
+/// published. `ends` means that the session is no longer a member. If `ends` is false, the session keeps the messages
+/// that a hash strategy has assigned to it.
 pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session: SessionId, ends: bool) {
     if !broker.store.lock(shard).session(session).is_some_and(Session::may_have_shared) {
         return;

@@ -10,9 +10,9 @@ use nightjar_shard::internal::Op;
 use nightjar_shard::{DelayedId, DelayedMessage, TablesError};
 use serde::Serialize;
 
-/// The number of delayed messages that are read together. The next constant limits the number of such reads for one
-/// page.
+/// The maximum number of delayed messages that are read together.
 const MESSAGES_PER_READ: usize = 256;
+/// The maximum number of reads for one page of delayed messages.
 const BATCHES_PER_PAGE: usize = 16;
 
 /// A pending delayed message.

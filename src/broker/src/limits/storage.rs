@@ -5,14 +5,16 @@ use nightjar_config::internal::{Bridge, Config, Session};
 use nightjar_platform::{disk, memory};
 use nightjar_shard::QueueLimits;
 
-/// By default, a bridge's queue may use a tenth of the disk. Dead letters may use twice as much, so that a full bridge
-/// queue fits into them.
+/// By default, a bridge's queue may use a tenth of the disk.
 const BRIDGE_QUEUE_DISK_DIVISOR: u64 = 10;
+/// By default, dead letters may use a fifth of the disk. That is twice the share of a bridge's queue, so that the
+/// messages of a full bridge queue fit.
 const DEAD_LETTER_DISK_DIVISOR: u64 = 5;
 const DEAD_LETTER_BYTES_IN_MEMORY: u64 = 64 << 20;
-/// The bytes of host memory that are required for each message that a queue may hold. A queue entry needs up to 4
-/// bytes, and about 40 more if it expires.
+/// The bytes of host memory that are required for each message that a bridge's queue may hold by default. The queue
+/// entry itself needs up to 4 bytes.
 const MEMORY_PER_MESSAGE: u64 = 32;
+/// Replaces `MEMORY_PER_MESSAGE` for a bridge with a `queue_age`. A queue entry that expires needs about 40 more bytes.
 const MEMORY_PER_EXPIRING_MESSAGE: u64 = 512;
 const MAX_EVICTION_MARGIN: u64 = 512 << 20;
 

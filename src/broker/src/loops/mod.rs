@@ -30,9 +30,10 @@ pub use nightjar_shard::STAMP_PROPERTY;
 /// broker stamps later messages with higher numbers, even if its clock is behind.
 pub const CLOCK_PROPERTY: &str = "nightjar-clock";
 
-/// The default for how many milliseconds a duplicate message is recognized by its content. This broker's own bridges
-/// can override it, and also the default hop limit below.
+/// For how many milliseconds a duplicate message is recognised by its content, if this broker has no bridges of its
+/// own.
 const DEFAULT_DUPLICATE_WINDOW_MS: u64 = 10_000;
+/// The maximum number of bridges that a message may cross, if this broker has no bridges of its own.
 const DEFAULT_MAX_HOPS: u8 = 8;
 
 /// The minimum time between log lines about duplicates from one bridge, in milliseconds.

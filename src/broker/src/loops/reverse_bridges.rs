@@ -45,9 +45,9 @@ struct TrackedMessage {
 
 #[derive(Debug)]
 struct BridgePair {
-    /// The local client ID and subscriber ID of this broker's bridge. The next field holds those of the remote broker's
-    /// bridge.
+    /// The local client ID and subscriber ID of this broker's bridge.
     own_bridge: (ClientId, u64),
+    /// The local client ID and subscriber ID of the remote broker's bridge.
     remote_bridge: (ClientId, u64),
     /// Whether each filter of the remote's bridge preserves topics, where that is known.
     preserves_topics_by_filter: HashMap<Arc<str>, bool>,

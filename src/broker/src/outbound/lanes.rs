@@ -13,9 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How long the backlog reader pauses before a step while the store is congested. The next constant limits the number
-/// of pauses, because reading a client's queue may be the only way to free a full disk.
+/// How long the backlog reader pauses before a step while the store is congested.
 const STORE_CONGESTION_PAUSE: Duration = Duration::from_millis(5);
+/// The maximum number of pauses before one step. The backlog reader must not wait indefinitely, because reading a
+/// client's queue may be the only way to free a full disk.
 const MAX_CONGESTION_PAUSES: u32 = 1000;
 
 /// One of the backlog reader's threads, defined by what it may block on. Each read for a client starts in `Memory`, and

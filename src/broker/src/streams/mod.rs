@@ -28,9 +28,12 @@ use nightjar_shard::internal::{Op, RecordChange, StoredEntry};
 use std::sync::Arc;
 
 /// The user property that carries a stream message's offset. In a SUBSCRIBE, it specifies the start position, as in
-/// EMQX. The next two properties carry the message's arrival time, and the number of trimmed messages before it.
+/// EMQX.
 pub(crate) const OFFSET_PROPERTY: &str = "stream-offset";
+/// The user property that carries a stream message's arrival time.
 const ARRIVAL_TIME_PROPERTY: &str = "stream-time";
+/// The user property that carries the number of messages that the reader has missed before this one, because they were
+/// trimmed from the stream.
 const SKIPPED_COUNT_PROPERTY: &str = "stream-skipped";
 
 /// Why a request about streams failed.

@@ -30,7 +30,7 @@ use tokio::sync::Notify;
 /// The maximum number of stream subscriptions per connection. Each subscription buffers a page of messages.
 pub(crate) const MAX_READERS_PER_CONNECTION: usize = 16;
 /// The shortest polling interval of a reader that waits for its socket or its queue. The interval doubles after each
-/// attempt, up to the maximum below.
+/// attempt, up to `MAX_POLL_INTERVAL`.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a reader's position is stored while the reader only skips messages that do not match its filter, in

@@ -12,9 +12,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A stream may exceed its age limit by a hundredth, but by at most this many milliseconds, before it is trimmed.
-/// Trimming in such steps saves disk syncs. The size limit has no such allowance: a stream that exceeds it is trimmed
-/// to below the limit, by a hundredth or by [`MAX_SLACK_BYTES`], whichever is less.
+/// Trimming in such steps saves disk syncs.
 const MAX_SLACK_MS: u64 = 60_000;
+/// A stream is trimmed without any allowance when it exceeds its size limit. It is trimmed to below the limit by a
+/// hundredth, but by at most this many bytes.
 const MAX_SLACK_BYTES: u64 = 1 << 20;
 /// Messages that were in flight when their stream was removed are deleted after this time.
 const ORPHAN_TIMEOUT_MS: u64 = 600_000;

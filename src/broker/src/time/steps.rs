@@ -15,8 +15,9 @@ const JUMP_TRUST_DELAY: Duration = Duration::from_secs(60 * 60);
 /// Detects jumps of the wall clock by comparing it with the monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClockJumpDetector {
-    /// The wall-clock time at the last reading. The next field is the monotonic time of the same reading.
+    /// The wall-clock time at the last reading.
     last_wall_time: Wall,
+    /// The monotonic time at the last reading.
     last_tick: Tick,
     /// The total of the forward jumps that are not trusted yet, in milliseconds.
     untrusted_jump_ms: u64,
@@ -108,7 +109,7 @@ impl TrustedTime {
         }
     }
 
-    /// The wall-clock time, including untrusted jumps.
+    /// The raw wall-clock time. Unlike `ClockJumpDetector::expired_before`, it follows a forward jump at once.
     #[inline]
     pub(crate) fn now(&self) -> Wall {
         self.clock.now()

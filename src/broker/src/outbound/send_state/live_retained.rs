@@ -9,9 +9,10 @@ use std::collections::HashMap;
 use std::mem;
 use std::sync::Arc;
 
-/// The number of messages at which a batch of recorded messages is full. The next constant limits the batch's size in
-/// bytes. A full batch is forgotten once the store has applied its messages.
+/// The number of messages at which a batch of recorded messages is full. A full batch is forgotten once the store has
+/// applied its messages.
 const MAX_BATCH_MESSAGES: usize = 4096;
+/// The total size of topics and payloads at which a batch of recorded messages is full.
 const MAX_BATCH_BYTES: usize = 1024 * 1024;
 /// The maximum number of batches of recorded messages that may wait for the store.
 const MAX_UNAPPLIED_BATCHES: usize = 16;
