@@ -18,8 +18,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use undo::UndoLog;
 use user::{PlannedFileCopies, ServiceUser};
 
-/// The configuration and data directories of the package.
+/// The configuration directory of the Debian package.
 const CONFIG_DIR: &str = "/etc/nightjar";
+/// The data directory of the Debian package.
 const DATA_DIR: &str = "/var/lib/nightjar";
 /// The directory for copies of those mosquitto files that the service's user cannot read.
 const COPIED_FILES_DIR: &str = "/etc/nightjar/mosquitto";
@@ -111,7 +112,8 @@ impl Migration<'_> {
         Ok(ServicePlan { import, copies: copies.0, sockets, config_errors })
     }
 
-    /// Fails if the plan has configuration errors, or losses that the user has not accepted.
+    /// Fails if the plan has configuration errors, or has losses (differences from mosquitto that affect clients or
+    /// messages) and `--accept-losses` is not given.
     fn check_plan(&self, plan: &ServicePlan) -> Result<(), Failure> {
         if !plan.config_errors.is_empty() {
             return Err(Failure::Input(format!("{}nothing was imported", plan.config_errors).into()));

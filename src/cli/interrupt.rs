@@ -29,7 +29,8 @@ pub(super) fn catch_signals() -> Result<Arc<AtomicBool>, Failure> {
     on_first_signal(|_| true, move |_| set.store(true, Ordering::Relaxed)).map(|()| flag)
 }
 
-/// Calls `handler` on a separate thread for the first signal that `is_selected` accepts. All other signals are ignored.
+/// Calls `handler` on a separate thread for the first signal that `is_selected` accepts. The other signals that
+/// `Signals` listens for are ignored.
 fn on_first_signal(
     is_selected: fn(Signal) -> bool,
     handler: impl FnOnce(Signal) + Send + 'static,

@@ -20,7 +20,8 @@ const NO_COMMAND_HINT: &str = "expected a command after `passwd`: use `nightjar 
 const EXTRA_ARGUMENT_HINT: &str = "unexpected argument: passwords are not accepted on the command line; \
     enter the password at the prompt, or use --stdin or --password-file";
 
-/// The flags of `mosquitto_passwd`. If several are given, the first in this list selects the hint.
+/// The flags of `mosquitto_passwd`, each with its hint. If several flags are given, the first in this list selects the
+/// hint.
 const PASSWD_FLAG_HINTS: [(char, &str); 6] = [
     ('D', PASSWD_DELETE_HINT),
     ('U', PASSWD_UPGRADE_HINT),

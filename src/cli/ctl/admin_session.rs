@@ -74,8 +74,8 @@ impl AdminSession {
         ("nodes", (all || !self.json).then(|| "all".to_owned()))
     }
 
-    /// Like [`Self::fetch_and_print_list`], but if `must_be_complete` is set and a node is missing, fails after printing the partial
-    /// list.
+    /// Like [`Self::fetch_and_print_list`], but fails after printing the partial list if `must_be_complete` is set and
+    /// a node did not contribute to the list.
     pub(super) fn list_across_nodes(
         &self,
         must_be_complete: bool,

@@ -22,20 +22,23 @@ use tokio_rustls::TlsConnector;
 
 /// The exit code when the requested object does not exist.
 pub(super) const EXIT_NOT_FOUND: u8 = 5;
+/// The exit code when the broker rejects the credentials, denies the request or rejects a published message.
 pub(super) const EXIT_REFUSED: u8 = 6;
+/// The exit code when the broker or a required node cannot be reached, or a response is incomplete.
 pub(super) const EXIT_UNREACHABLE: u8 = 7;
 
 /// The timeout for a complete response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for changes to users, which is longer because each new password must be hashed.
 const USER_CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The idle timeout of a streamed response. A backup waits for checkpoints, which may wait for a slow disk.
+/// The idle timeout of a download. It is long because a backup waits for checkpoints, which may wait for a slow disk.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum length of a line in a streamed response.
 const MAX_LINE_BYTES: usize = 1 << 20;
-/// The Debian package's configuration file, followed by its admin socket. That socket is tried unless the arguments
-/// name another broker.
+/// The configuration file of the Debian package.
 const DEBIAN_CONFIG_PATH: &str = "/etc/nightjar/nightjar.toml";
+/// The admin socket of the Debian package. It is the last socket that is tried, and is skipped if the user has
+/// specified a data directory or a configuration file other than `DEBIAN_CONFIG_PATH`.
 const DEBIAN_SOCKET_PATH: &str = "/var/lib/nightjar/admin.sock";
 
 /// The address of the admin API.

@@ -183,7 +183,7 @@ pub(super) fn node_table(response: &Value) -> String {
     for node in &mut nodes {
         node["witness"] = response["witnesses"].as_array().is_some_and(|ids| ids.contains(&node["id"])).into();
     }
-    // Commands need the ID only to distinguish nodes with the same name.
+    // Show the ID column only if two nodes have the same name. Otherwise, commands can identify a node by its name.
     let id = nodes.iter().any(|node| !has_unique_name(&nodes, node)).then_some(("ID", "/id"));
     let role = add_role_column(&mut nodes);
     if nodes.is_empty() {

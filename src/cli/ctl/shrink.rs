@@ -112,8 +112,8 @@ fn nodes_in_status(status: &Value) -> &[Value] {
     status["nodes"].as_array().map_or(&[], Vec::as_slice)
 }
 
-/// The nodes to remove so that `keep` remain, starting with the highest number in its name. The queried node comes
-/// last, because it exits when it is removed. The error says why the nodes cannot be removed.
+/// The nodes to remove so that `keep` remain, starting with the node that has the highest number in its name. The
+/// queried node comes last, because it exits when it is removed. The error says why the nodes cannot be removed.
 fn surplus_nodes(status: &Value, keep: usize) -> Result<Vec<Value>, String> {
     let mut all = nodes_in_status(status).to_vec();
     if all.len() <= keep {

@@ -50,7 +50,7 @@ pub(super) fn print_trace_events(session: &AdminSession, trace: &Trace) -> Resul
     let mut is_complete = true;
     session.client.read_lines(&path, |line| {
         let event: Value = serde_json::from_str(line).unwrap_or_default();
-        // An older release ignores `nodes=all`. Its first line then has no `node`.
+        // An older release ignores `nodes=all`. The first line of its response then has no `node` field.
         if let Some(name) = queried_node.take().filter(|_| event["node"].is_null()) {
             eprintln!("warning: node {name} runs an older release and traces only its own clients");
             is_complete = false;

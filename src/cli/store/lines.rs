@@ -179,7 +179,8 @@ impl UnpackedBackup {
         // Keep the backup open, because a relative path to it would be invalid after the working directory changes.
         backup.keep_open()?;
         let parent = std::path::absolute(Path::new(".").join(std::env::temp_dir())).map_err(other_failure)?;
-        // Others may write to the parent directory, so the name is unpredictable and must not exist yet.
+        // Other users may be able to write to the parent directory. Therefore use an unpredictable name, and fail if
+        // that name already exists.
         let directory = parent.join(format!("nightjar-export-{:016x}", entropy::u64()));
         let failed = |error| other_failure(format!("cannot create {}: {error}", directory.display()));
         DirBuilder::new().mode(0o700).create(&directory).map_err(failed)?;

@@ -57,7 +57,8 @@ fn table_name_of_key(key: &str) -> &str {
 }
 
 impl Config {
-    /// The plain text of each secret that is masked for display, by the key of its setting.
+    /// The plain text of settings that are masked for display, by key, so that comparisons can detect a changed secret.
+    /// `auth.admin_password` and the key set URLs (`auth.jwt_jwks`, `admin.sso_jwks`) are not included.
     pub(crate) fn secret_texts_by_key(&self) -> BTreeMap<String, Zeroizing<String>> {
         let reveal = |secret: &Option<Secret>| secret.as_ref().map(|secret| secret.reveal().to_owned());
         let sections = [

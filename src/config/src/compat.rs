@@ -1,4 +1,5 @@
-//! Released API that the product no longer uses. See `docs/dev/rust-api.md`.
+//! Released API that the product no longer uses. See `docs/dev/rust-api.md`. The *added settings* are the newer
+//! settings that only the structs in `internal` can hold.
 
 #![cfg_attr(all(clippy, not(test)), deprecated = "product code must not use compat.rs")]
 #![allow(deprecated)]
@@ -169,13 +170,15 @@ fn lost_settings(loaded: &internal::Loaded, kept: &internal::Config) -> Vec<Conf
     const PROBLEM: &str =
         "config::Config cannot hold this value: use Builder::config_file, or node::load and node::run";
     let mut config = loaded.config.clone();
-    // This released value converts to the default. It must not be an error.
+    // An explicit `drop_oldest` becomes `"default"` after a round trip through the released `Bridge`. That value was
+    // valid in earlier releases, so it must not be reported as lost.
     let drop_oldest = internal::BridgeOverflow(Some(crate::Overflow::DropOldest));
     for bridge in config.bridges.iter_mut().filter(|bridge| bridge.queue_overflow == drop_oldest) {
         bridge.queue_overflow = internal::BridgeOverflow(None);
     }
     let Changes { applied, needs_restart, fixed } = config.changes(kept);
-    // A missing stream is reported as its table, but only settings have an origin.
+    // `changes` reports a missing stream by its table name, but only settings have an origin. Therefore list the
+    // settings of each missing stream.
     let is_lost = |stream: &&internal::Stream| !kept.streams.iter().any(|other| other.name == stream.name);
     let streams = config.streams.iter().filter(is_lost).flat_map(internal::Stream::describe);
     let streams = streams.map(|setting| setting.key).collect();

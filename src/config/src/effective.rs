@@ -137,7 +137,8 @@ impl Loaded {
     }
 }
 
-/// Keys with secret values. Each can also be given as a file with `KEY_file`.
+/// The keys of the secrets that the loader can also read from the file that `KEY_file` names. `is_secret` knows further
+/// secrets.
 pub(super) const SECRET_KEYS: &[&str] =
     &["auth.jwt_secret", "auth.http_token", "auth.admin_password", "admin.token", "admin.read_token"];
 

@@ -27,7 +27,8 @@ const FORMERLY_IGNORED_VARIABLES: [&str; 3] = ["NIGHTJAR_ROLE", "NIGHTJAR_SECRET
 pub struct Sources {
     /// `--config FILE`.
     pub file: Option<PathBuf>,
-    /// The environment; only variables with the prefix `NIGHTJAR_` are used.
+    /// The environment. Variables with the prefix `NIGHTJAR_` supply settings. A config file can refer to any variable
+    /// with `${NAME}`.
     pub environment: Vec<(OsString, OsString)>,
     /// `--set KEY=VALUE`, in order.
     pub set: Vec<String>,
@@ -164,7 +165,7 @@ fn apply_set_flags(settings: &[String], raw: &mut RawConfig) {
             None => raw.errors.push(ConfigError {
                 origin: Some(Origin::Flag("--set")),
                 key: String::new(),
-                // The argument is not quoted, because it may contain a secret after a mistyped separator.
+                // The error message omits the argument, because it may contain a secret after a mistyped separator.
                 problem: "expected KEY=VALUE, such as store.shards=16, found no \"=\"".to_owned(),
             }),
         }

@@ -25,7 +25,7 @@ pub(super) fn old_setting_key(key: String) -> String {
     }
 }
 
-/// The name that the manual uses for a key.
+/// The name that the manual uses for the setting `key`, without its section or table.
 pub(super) fn documented_setting_name(key: &str) -> &str {
     let section = key.split('.').next().unwrap_or_default();
     let name = key.rsplit('.').next().unwrap_or(key);

@@ -205,7 +205,7 @@ impl Config {
         if self.store.journal_budget < self.store.segment_size.saturating_mul(4) {
             reader.report_error("store.journal_budget", "expected at least four times store.segment_size".to_owned());
         }
-        // With `durability = "memory"` the directory is not used.
+        // With `durability = "memory"` the data directory is not used.
         if self.store.durability != Durability::Memory
             && let Err(problem) = access::check_folder(&self.node.data)
         {

@@ -149,7 +149,7 @@ pub enum Level {
     Warn,
     /// Start and stop, and one line for each connect and disconnect.
     Info,
-    /// Every packet of every connection.
+    /// Diagnostic details, such as port probes. Packets are logged only if the broker was also started with `-v`.
     Debug,
     /// The most detailed level, which includes all log messages.
     Trace,

@@ -10,7 +10,9 @@ use std::path::PathBuf;
 
 /// The default of `max_inflight` for sinks: two batches, so that one is read from the queue while the other is written.
 pub(super) const DEFAULT_MAX_INFLIGHT: u16 = 2 * BULK_BATCH_MESSAGES;
+/// The default of `batch_messages` for PostgreSQL, Kafka and `format = "influx"`.
 const BULK_BATCH_MESSAGES: u16 = 1_000;
+/// The default of `connections` for an HTTP sink that sends one message per request.
 const DEFAULT_SINK_CONNECTIONS: u8 = 8;
 /// The maximum length of an SQL identifier. PostgreSQL truncates longer ones.
 const MAX_IDENTIFIER_BYTES: usize = 63;
@@ -138,7 +140,7 @@ macro_rules! sink {
                 $( (field == stringify!($field) && ValueType::<$type>::read(&$kind, found).is_some()) )||+
             }
 
-            /// All settings of the bridge `name` with their values.
+            /// The sink-only settings of the bridge `name`, with their values.
             pub(super) fn describe(&self, name: &str) -> Vec<SettingInfo> {
                 vec![$( SettingInfo {
                     key: format!("bridges.{name}.{}", stringify!($field)),

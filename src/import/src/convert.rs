@@ -29,8 +29,9 @@ const SKIP_BUDGET_PER_MESSAGE: u64 = 256;
 /// The base budget of skipped sequences for sessions with QoS 2 messages in flight, enough for a hundred sessions. It
 /// also caps the budget for QoS 1.
 const BASE_SKIP_BUDGET: u64 = 4_000_000;
-/// The number of packet identifiers. Also the base budget of skipped sequences for QoS 1, where a changed identifier
-/// does no harm.
+/// The number of packet identifiers. It is also the base budget of skipped sequences for sessions with only QoS 1
+/// messages in flight. That budget can be small, because QoS 1 permits the duplicate that a changed identifier may
+/// cause.
 const PACKET_ID_COUNT: u64 = 65_535;
 /// The maximum number of queue entries that delivering unreleased QoS 2 messages may create. It exceeds what mosquitto
 /// could have had pending.

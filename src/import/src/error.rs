@@ -4,10 +4,10 @@ use super::load::LoadError;
 use nightjar_config::{ConfigErrors, access};
 use std::path::PathBuf;
 
-/// Why the import failed. No partial result is left behind.
+/// Why the import failed. `ImportPlan::write` describes which files can remain after a failure.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// mosquitto would reject this configuration.
+    /// mosquitto's configuration is invalid, unreadable or ambiguous.
     #[error("{}\nnothing was imported: {} in mosquitto's configuration", join_error_lines(lines), format_error_count(lines.len()))]
     Configuration {
         /// All errors, one per line, each with its file and line number.

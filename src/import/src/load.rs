@@ -12,14 +12,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The maximum number of ops and of bytes in one batch that is written to the store.
+/// The number of ops at which a batch is written to the store.
 const MAX_BATCH_OPS: usize = 1024;
+/// The estimated size at which a batch is written to the store. The last op can take the batch beyond this size.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 /// The maximum number of sequences that one op skips.
 const MAX_SKIPPED_PER_OP: u64 = 4096;
-/// The connection epochs of an imported session. Each session is attached twice: first without queue limits, to load
-/// its messages, and then with the limits.
+/// Each imported session is attached twice. This is the connection epoch of the first attachment, which has no queue
+/// limits so that all messages can be loaded.
 const LOADING_EPOCH: u64 = 1;
+/// The connection epoch of a session's second attachment, which sets the queue limits.
 const FINAL_EPOCH: u64 = 2;
 
 /// Why the data could not be stored.

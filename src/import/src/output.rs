@@ -1,11 +1,12 @@
-//! File operations for writing an import's output, so that a failure leaves nothing behind.
+//! File operations for writing an import's output, and for removing unfinished output after a failure.
 
 use std::fs;
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// The name prefix of the subdirectories that preserve the data directory's content from before an import.
+/// The name prefix of the subdirectories that preserve the data directory's content from before an import. `nightjar
+/// import mosquitto --service` also uses it in the backup names of the files that it replaces.
 pub const BEFORE_IMPORT: &str = "before-import-";
 
 /// The entries of a data directory, except for `lost+found` and the content that earlier imports have preserved.

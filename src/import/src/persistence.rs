@@ -14,7 +14,8 @@ use std::fs;
 use std::io::{BufReader, ErrorKind, Read as _, Seek as _};
 use std::path::{Path, PathBuf};
 
-/// Reads the database at the given path, or at the path in the configuration.
+/// Reads the database at `named`, or else at the path in mosquitto's configuration. `running` is the process ID of
+/// mosquitto, if it is running.
 pub(crate) fn read_database(
     named: Option<&Path>,
     running: Option<u32>,

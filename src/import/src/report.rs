@@ -75,8 +75,9 @@ fn make_printable(text: String) -> String {
 pub(super) struct ReportDraft {
     outcomes: Vec<Option<(OptionOutcome, String)>>,
     pub(super) notes: Vec<String>,
-    /// The indices of the options to list in [`Report::losses`]. `loss_notes` has the notes to list there.
+    /// The indices of the options to list in [`Report::losses`].
     loss_option_indices: BTreeSet<usize>,
+    /// The notes to list in `Report::losses`.
     loss_notes: Vec<String>,
 }
 

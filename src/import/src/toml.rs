@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-/// Settings that name a file.
+/// The settings that can name one of mosquitto's files or directories.
 const PATH_SETTING_KEYS: &[&str] =
     &["password_file", "mosquitto_acl", "certificate", "key", "intermediates", "client_ca", "crl", "ca"];
 

@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 use std::path::Path;
 
 const PREVIEW_PATH: &str = "/api/v1/dynsec/preview";
-/// The size of users file that every broker accepts for import. `admin.max_body` can raise a broker's limit.
+/// The maximum size of a dynamic security file that every broker accepts for import. `admin.max_body` can raise a
+/// broker's limit.
 const MAX_FILE_BYTES: u64 = 128 << 20;
 /// The maximum number of notes about an imported file that are printed. Further notes are only counted.
 const MAX_PRINTED_NOTES: usize = 20;

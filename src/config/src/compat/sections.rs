@@ -1,4 +1,5 @@
-//! The sections as they were released. These lists never change: a new setting is only a row in its section's table.
+//! The sections as they were released. These lists never change: a new setting is added only to the struct of the same
+//! name in `internal`, and is called an *added setting* here.
 
 use crate::access_sections::path_as_url;
 use crate::{

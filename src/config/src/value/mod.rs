@@ -1,7 +1,7 @@
 //! Value types: integers, sizes and durations with units, keywords and paths.
 //!
-//! A type parses a value, describes the values that it expects, and formats a value as TOML. Zero never means
-//! "unlimited", which is a separate keyword.
+//! A type parses a value, describes the values that it expects, and formats a value as TOML. In a configuration, zero
+//! never means "unlimited", which is a separate keyword.
 
 pub(crate) mod network;
 

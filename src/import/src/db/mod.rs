@@ -133,6 +133,6 @@ pub(crate) enum DeliveryState {
     Released,
     /// From the client: PUBREC sent, waiting for PUBREL (7, 8).
     AwaitsRelease,
-    /// To the client: queued (11). From the client: PUBREC not sent yet (10, 11).
+    /// To the client: queued (10, 11). From the client: PUBREC not sent yet (10, 11), or any other code except 7 and 8.
     Queued,
 }

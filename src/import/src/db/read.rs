@@ -1,4 +1,5 @@
-//! Reads a database chunk by chunk. Lengths are checked against the remaining file size, which limits memory.
+//! Reads a database chunk by chunk. Lengths are checked against the remaining file size, so that a damaged length
+//! cannot cause an allocation larger than the file.
 
 use super::fields::{FieldReader, FormatError};
 use super::{Client, ClientMessage, Database, DeliveryState};

@@ -207,7 +207,8 @@ impl Translator<'_> {
     }
 
     /// Omits each listener on which sharing another listener's password or ACL file would allow more than mosquitto
-    /// did.
+    /// did. Also omits the listeners that a plugin may have controlled, unless `closed` says that everything is denied
+    /// anyway.
     fn omit_conflicting_listeners(&mut self, listeners: &mut Vec<ListenerAccessFiles>, closed: bool) {
         for at in self.conf.option_indices(&self.conf.global) {
             let name = self.option(at).name.as_str();

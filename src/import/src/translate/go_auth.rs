@@ -179,8 +179,8 @@ impl<'c> Translator<'c> {
         let text = match acl_option {
             _ if !options.files_backend_handles("acl") => return Ok(String::new()),
             Some(at) => self.read_backend_file(at)?,
-            // Without an ACL file, go-auth allows everything if `files` is its only backend. Otherwise that backend
-            // allows nothing.
+            // Without an ACL file, go-auth allows everything if `files` is its only backend. If there are other
+            // backends, `files` allows nothing.
             None if options.list_value("backends") == ["files"] => "topic #".to_owned(),
             None => return Ok(String::new()),
         };

@@ -37,7 +37,7 @@ pub(super) struct Translation {
     pub(super) toml: Toml,
     draft: ReportDraft,
     conf: Conf,
-    /// The path of mosquitto's database, if there is one.
+    /// The path of mosquitto's database, if persistence is enabled. The file may not exist.
     pub(super) database_path: Option<PathBuf>,
     /// Whether to create an empty password file.
     pub(super) needs_empty_password_file: bool,
@@ -139,7 +139,8 @@ pub(super) fn translate(path: &Path, out: &Path, data: &Path, working: &Path) ->
 
 /// A listener that is imported.
 struct ImportedListener {
-    /// The listener's index in the configuration; `None` for the default listener.
+    /// The listener's index in `Conf::listeners`. `None` for the loopback listener that the import adds if mosquitto's
+    /// configuration has no listener, or if every listener is omitted.
     conf_index: Option<usize>,
     /// The names of the listener's TOML tables, one for each address.
     table_names: Vec<String>,
