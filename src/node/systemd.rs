@@ -23,8 +23,9 @@ fn notify(states: &[NotifyState<'_>]) {
     }
 }
 
-/// The timeout extension that a starting node requests from systemd, and the interval between requests.
+/// The timeout extension that a starting node requests from systemd.
 const START_TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);
+/// The interval between two requests for a timeout extension.
 const TIMEOUT_EXTENSION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Tells systemd that the node is still starting, until this is dropped. Recovery may take longer than systemd waits.

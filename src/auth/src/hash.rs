@@ -20,18 +20,21 @@ use std::borrow::Cow;
 use std::num::NonZeroU32;
 use subtle::ConstantTimeEq as _;
 
-/// The argon2id memory cost for new hashes. This and the next two parameters follow OWASP's recommendation.
+/// The argon2id memory cost for new hashes, as OWASP recommends.
 const ARGON2_MEMORY_KIB: u32 = 19_456;
+/// The argon2id time cost for new hashes, as OWASP recommends.
 const ARGON2_PASSES: u32 = 2;
+/// The argon2id parallelism for new hashes, as OWASP recommends.
 const ARGON2_LANES: u32 = 1;
 /// SCRAM-SHA-256 iterations for new keys. RFC 7677 requires at least 4096; the client has to compute them too.
 pub(super) const SCRAM_ITERATIONS: NonZeroU32 = NonZeroU32::new(15_000).expect("the count is not zero");
 /// The minimum size of argon2's work buffer. The allocator returns allocations above 32 MiB to the system as soon as
 /// they are freed (`M_MMAP_THRESHOLD` in mallopt(3)), and the untouched part of the buffer uses no memory.
 const MIN_ARGON2_BUFFER_BYTES: usize = 33 << 20;
-/// Upper limits for the cost parameters of stored hashes. Higher values are a mistake or an attempt to overload the
-/// broker.
+/// The maximum memory cost of a stored argon2id hash. A higher value is a mistake or an attempt to overload the broker.
 const MAX_MEMORY_KIB: u32 = 1 << 20;
+/// The maximum iteration count of a stored `$7$` or SCRAM hash. A higher value is a mistake or an attempt to overload
+/// the broker.
 const MAX_HASH_ITERATIONS: u32 = 10_000_000;
 const UNKNOWN_FORMAT_ERROR: &str = "expected a hash that begins with $argon2id$v=19$, $7$, $6$ or $scram-sha-256$";
 

@@ -25,8 +25,9 @@ use std::sync::Arc;
 /// The capacity of each map in [`ThrottleTables`].
 const THROTTLE_TABLE_CAPACITY: usize = 50_000;
 const HOUR_MILLIS: u64 = 3_600_000;
-/// The failures allowed per hour for a user name and for an address, as multiples of `auth.backoff_after`.
+/// The failures allowed per hour for a user name, as a multiple of `auth.backoff_after`.
 const USER_BUDGET_MULTIPLIER: u64 = 25;
+/// The failures allowed per hour for an address, as a multiple of `auth.backoff_after`.
 const ADDRESS_BUDGET_MULTIPLIER: u64 = 100;
 
 /// A keyed hash of an address, user name or client ID. The names themselves are not stored, because clients control

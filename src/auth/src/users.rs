@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use zeroize::Zeroizing;
 
-/// How many times, and at what interval, hashing a new password is attempted while logins keep the hashing queue full.
+/// How many times hashing a new password is attempted while logins keep the hashing queue full.
 const MAX_HASH_ATTEMPTS: u32 = 200;
+/// The pause between two attempts to hash a new password.
 const HASH_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Removes the unsupported password hashes from imported users, and adds a note for each.

@@ -147,9 +147,9 @@ pub(crate) fn validate_text(bytes: &[u8]) -> Result<&str, DecodeError> {
     Ok(text)
 }
 
-/// Masks for eight bytes at once: `LOW_BIT_PER_BYTE` has the lowest bit of each byte set, and `HIGH_BIT_PER_BYTE` the
-/// highest.
+/// A mask with the lowest bit of each of its eight bytes set.
 const LOW_BIT_PER_BYTE: u64 = 0x0101_0101_0101_0101;
+/// A mask with the highest bit of each of its eight bytes set.
 const HIGH_BIT_PER_BYTE: u64 = 0x8080_8080_8080_8080;
 
 /// Whether `bytes` are ASCII without U+0000, as most strings are. Checks eight bytes at a time.

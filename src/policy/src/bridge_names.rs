@@ -9,8 +9,9 @@ pub fn is_bridge(client_id: &str) -> bool {
     client_id.starts_with(BRIDGE_PREFIX)
 }
 
-/// The prefix and suffix of a bridge's state topic.
+/// The part of a bridge's state topic before the bridge's name.
 const STATE_TOPIC_PREFIX: &str = "$SYS/broker/connection/";
+/// The part of a bridge's state topic after the bridge's name.
 const STATE_TOPIC_SUFFIX: &str = "/state";
 
 /// The topic on which bridge `name` publishes its state, as in mosquitto. Pass `+` to get the filter for all bridges.

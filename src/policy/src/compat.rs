@@ -41,7 +41,7 @@ impl Policy {
     }
 }
 
-/// The same for the ACLs of roles.
+/// The filters of all ACLs in `roles` that deny receiving, with their placeholders filled in for this client.
 pub fn receive_denials_of_roles<'r>(
     roles: impl Iterator<Item = &'r Arc<Role>>,
     subject: &Subject<'_>,

@@ -2,8 +2,9 @@
 
 use crate::FileError;
 
-/// These limits bound the memory used to parse a malformed file.
+/// The maximum length of a line. It bounds the memory used to parse a malformed file.
 const MAX_LINE_BYTES: usize = 4 << 20;
+/// The number of errors after which parsing stops. It bounds the memory used to parse a malformed file.
 const MAX_REPORTED_ERRORS: usize = 100_000;
 
 /// Calls `parse` with the number and trimmed text of each line that is neither empty nor a comment.

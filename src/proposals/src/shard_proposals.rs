@@ -6,8 +6,9 @@ use nightjar_base::{SessionId, Tick, Wall};
 use nightjar_shard::internal::Op;
 use std::collections::VecDeque;
 
-/// The maximum number of operations and bytes in a batch. A single operation may exceed the byte limit.
+/// The maximum number of operations in a batch.
 pub(crate) const MAX_BATCH_OPS: usize = 1024;
+/// The maximum size of a batch. A single operation may exceed this limit.
 pub(crate) const MAX_BATCH_BYTES: usize = 256 * 1024;
 /// The maximum number of in-flight batches per shard. While one is in flight, another is sent only if it is full or has
 /// waited for the pipeline delay.
@@ -18,9 +19,10 @@ pub(crate) const PIPELINE_DELAY_MS: u64 = 100;
 /// The in-flight bytes above which no further batch is sent. The queues between nodes hold only a few large messages,
 /// and an overflow causes all in-flight batches to be resent.
 pub(crate) const MAX_IN_FLIGHT_BYTES: usize = 4 * 1024 * 1024;
-/// The size at which a batch is full and does not wait for the previous one. Smaller batches wait, because the cost of
-/// a batch hardly depends on its size.
+/// The number of operations at which a batch is full and does not wait for the previous one. Smaller batches wait,
+/// because the cost of a batch hardly depends on its size.
 pub(crate) const FULL_BATCH_OPS: usize = 128;
+/// The size at which a batch is full even if it has fewer than `FULL_BATCH_OPS` operations.
 pub(crate) const FULL_BATCH_BYTES: usize = 32 * 1024;
 /// The maximum batching delay for up to [`MAX_SMALL_BATCH_OPS`] operations that no client waits for, such as
 /// subscribers' acknowledgements. Acknowledged messages remain in their queues during the delay.
@@ -33,10 +35,11 @@ pub(crate) const MAX_SMALL_BATCH_OPS: usize = 8;
 /// After a batch is applied, its clients usually send more operations at once. The next batch waits up to this long for
 /// the rest of them, so that the clients share one batch instead of alternating between two.
 pub(crate) const CLIENT_REGROUP_DELAY_MS: u64 = 2;
-/// The minimum resend timeout. Between its bounds, the timeout is [`RESEND_LATENCY_FACTOR`] times the latency of the
-/// last batch.
+/// The minimum resend timeout.
 pub(crate) const MIN_RESEND_TIMEOUT_MS: u64 = 1_000;
+/// The upper bound for the part of the resend timeout that depends on latency.
 const MAX_RESEND_TIMEOUT_MS: u64 = 10_000;
+/// Between its bounds, the resend timeout is this many times the latency of the last batch.
 const RESEND_LATENCY_FACTOR: u64 = 4;
 /// The link bandwidth assumed for the resend timeout, indexed by the number of consecutive timeouts.
 const ASSUMED_LINK_BYTES_PER_MS: [u64; 3] = [1_024, 128, 16];

@@ -39,9 +39,10 @@ pub(crate) struct Assignments {
     holders_by_sequence: BTreeMap<u64, Holder>,
     /// Indexes the held messages by persistent session, so that ending one session need not scan the others.
     by_session: BTreeSet<(ShardId, SessionId, u64)>,
-    /// The number and total size of the queued entries that are assigned to a member. An entry stops counting at its
-    /// PUBREC, which removes it from the queue.
+    /// The number of queued entries that are assigned to a member. An entry stops counting at its PUBREC, which removes
+    /// it from the queue.
     held_count: u64,
+    /// The total size of the entries that `held_count` counts.
     held_bytes: u64,
     /// The sequences of the unassigned entries before `first_never_assigned_sequence`. Such an entry was returned by a
     /// member, or was skipped when later entries were assigned.

@@ -36,14 +36,15 @@ const QUEUE_IDENTIFIERS_VERSION: u8 = 3;
 /// open all other shards.
 const META_DELAYED_VERSION: u8 = 2;
 
-/// The format versions added in cluster protocol 5: meta and queue rows with counts of undelivered messages, and the
-/// session row of a dead-letter queue.
+/// The format version of a meta row with counts of undelivered messages. Added in cluster protocol 5.
 const META_LEDGER_VERSION: u8 = 3;
+/// The format version of a queue row with counts of undelivered messages. Added in cluster protocol 5.
 const QUEUE_LEDGER_VERSION: u8 = 4;
+/// The format version of the session row of a dead-letter queue. Added in cluster protocol 5.
 const DEAD_LETTERS_VERSION: u8 = 3;
-/// The format versions added in cluster protocol 5 for a session row with its login, and for a delayed message with its
-/// publisher.
+/// The format version of a session row with its login. Added in cluster protocol 5.
 const SESSION_LOGIN_VERSION: u8 = 4;
+/// The format version of a delayed message with its publisher. Added in cluster protocol 5.
 const DELAYED_PUBLISHER_VERSION: u8 = 2;
 /// The format version of a subscription row that has a position in a stream. Added in cluster protocol 5.
 const SUBSCRIPTION_STREAM_VERSION: u8 = 2;

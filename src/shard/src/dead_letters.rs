@@ -52,9 +52,10 @@ pub struct DeadLetterTotals {
 #[derive(Debug, Default)]
 pub(crate) struct DeadLetterIndex {
     by_destination: BTreeSet<(Arc<str>, Reason, SessionId)>,
-    /// The queues by the time of their last message. In this array and in `totals`, element 1 is for the queues whose
-    /// reason [needs attention](Reason::needs_attention), and element 0 for the others.
+    /// The queues by the time of their last message. Element 1 is for the queues whose reason
+    /// [needs attention](Reason::needs_attention), and element 0 for the others.
     by_age: [BTreeSet<(Wall, SessionId)>; 2],
+    /// The totals of the queues in each element of `by_age`.
     totals: [DeadLetterTotals; 2],
 }
 

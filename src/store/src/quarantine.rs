@@ -13,8 +13,9 @@ use std::path::{Path, PathBuf};
 
 /// The name of the file that identifies the node's cluster. The file is moved together with the data.
 pub const CLUSTER_NOTE: &str = "cluster";
-/// The subdirectory that quarantines damaged data, and its temporary name while the move is in progress.
+/// The subdirectory that quarantines damaged data.
 const QUARANTINE_DIRECTORY: &str = "damaged";
+/// The temporary name of `QUARANTINE_DIRECTORY` while files are being moved into it.
 const UNFINISHED_QUARANTINE_DIRECTORY: &str = "damaged.new";
 
 /// Renames the data directory to `<directory>.damaged-<n>` and returns that name.

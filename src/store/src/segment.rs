@@ -14,9 +14,10 @@ pub(crate) const HEADER_BLOCK_BYTES: usize = 12 << 10;
 /// instead of a damaged one. The operations of an optional feature are the exception, because a higher version would
 /// prevent a rollback for all other users.
 const RECORD_CONTENT_VERSION: u32 = 2;
-/// The format versions that this release writes. A cluster node uses the replicated format, whose journal contains the
-/// Raft logs of all shards and of the control group.
+/// The format version that this release writes on a standalone node.
 const STANDALONE_FORMAT_VERSION: u32 = 2 * RECORD_CONTENT_VERSION + 1;
+/// The format version that this release writes on a cluster node, whose journal contains the Raft logs of all shards
+/// and of the control group.
 const REPLICATED_FORMAT_VERSION: u32 = 2 * RECORD_CONTENT_VERSION + 2;
 const SEGMENT_MAGIC: &[u8; 8] = b"NIGHTJAR";
 const FIXED_HEADER_BYTES: usize = 64;

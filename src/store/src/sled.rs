@@ -44,9 +44,10 @@ const SLED_SEGMENT_BYTES: usize = 8 << 20;
 /// sled never overwrites a segment within a batch, which matters because even a few small rows can cause pages of large
 /// rows to be rewritten.
 const SYNC_INTERVAL_BYTES: i64 = SLED_SEGMENT_BYTES as i64 / 4;
-/// sled rewrites a whole page when it splits it, so a run of new rows would be written several times. For at least
-/// `MIN_PREINSERT_ROWS` rows of this size, the keys are inserted first, and the values follow after the splits.
+/// The value size from which a new row is preinserted: its key is inserted first, and its value follows after the page
+/// splits. sled rewrites a whole page when it splits it, so a run of new rows would otherwise be written several times.
 const LARGE_ROW_BYTES: usize = 2048;
+/// The minimum length of a run of new large rows for which the keys are preinserted.
 const MIN_PREINSERT_ROWS: usize = 8;
 /// The number of keys that are preinserted between two flushes. They split at most 9 pages, and each split moves at
 /// most two old pages, so they write far less than a segment.

@@ -100,9 +100,11 @@ fn is_environment_error(error: &io::Error) -> bool {
         || error.to_string().starts_with("could not acquire lock")
 }
 
-/// Limits for one atomic write. They keep the engine's memory small and its readers' waits short; each write costs sled
-/// two round trips to the disk.
+/// The maximum number of rows in one atomic write. Small writes keep the engine's memory small and its readers' waits
+/// short, but each write costs sled two round trips to the disk.
 const MAX_CHUNK_ROWS: usize = 256;
+/// The maximum size of the keys and values in one atomic write, for the same reasons as `MAX_CHUNK_ROWS`. A single row
+/// may exceed this limit.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
 
 /// Splits `changes` into chunks for [`TableEngine::write`].

@@ -3,13 +3,13 @@
 use nightjar_base::Tick;
 use std::time::Duration;
 
-/// The bounds of the pause between reads from the remote: long enough for several acknowledgements to arrive, but short
-/// enough that a fast remote does not wait.
+/// The longest pause between reads from the remote. It is short enough that a fast remote does not wait.
 const MAX_READ_PAUSE: Duration = Duration::from_micros(1_000);
+/// The shortest pause between reads from the remote. It is long enough for several acknowledgements to arrive.
 const MIN_READ_PAUSE: Duration = Duration::from_micros(250);
-/// The pause grows after a read with fewer than `FEW_ACKS_PER_READ` acknowledgements, and shrinks above
-/// `MANY_ACKS_PER_READ`.
+/// The pause doubles after a read with fewer acknowledgements than this.
 const FEW_ACKS_PER_READ: usize = 32;
+/// The pause halves after a read with more acknowledgements than this.
 const MANY_ACKS_PER_READ: usize = 128;
 /// How long acknowledgements for this broker may wait to be batched. The delay affects only the broker's send window,
 /// of which at most an eighth is held back.

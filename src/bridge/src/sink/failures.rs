@@ -2,8 +2,9 @@
 
 use nightjar_base::Tick;
 
-/// The search for a message that causes errors begins when the same batch has failed this often, and for this long.
+/// How many times the same batch must fail before the search for a message that causes errors begins.
 const MIN_FAILURES_BEFORE_SEARCH: usize = 3;
+/// How long the same batch must keep failing before the search for a message that causes errors begins.
 const MIN_FAILING_MS_BEFORE_SEARCH: u64 = 3_000;
 /// The upper limit on the messages that may fail on one connection before the endpoint is blamed.
 const MAX_FAILED_MESSAGES: usize = 64;

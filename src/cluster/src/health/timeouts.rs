@@ -46,10 +46,11 @@ pub(crate) struct Timeouts {
     pub(crate) heartbeat_interval_ms: u64,
     /// How long clients stay connected to a node without a lease (`cluster.grace_period`).
     pub(crate) grace_period_ms: u64,
-    /// The time allowed for a replicated write, given the slowest disk. The next two fields are the times allowed for
-    /// an election and for a leadership transfer.
+    /// The time allowed for a replicated write, given the slowest disk.
     pub(crate) write_timeout_ms: u64,
+    /// The time allowed for an election.
     pub(crate) election_timeout_ms: u64,
+    /// The time allowed for a leadership transfer.
     pub(crate) leadership_transfer_timeout_ms: u64,
     /// The extra time allowed while large log entries are being replicated.
     pub(crate) large_entry_allowance_ms: u64,

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-/// The upper and lower bounds for the size of an append request. Each timeout halves the size.
+/// The initial and highest size limit of an append request.
 const MAX_REQUEST_BYTES: usize = 1 << 20;
+/// The lowest size limit of an append request. Each timeout halves the limit, down to this value.
 const MIN_REQUEST_BYTES: usize = 16 << 10;
 /// The request size grows only after a response that is faster than this, because other traffic must wait while a
 /// request occupies the link.

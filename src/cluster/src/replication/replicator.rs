@@ -125,6 +125,9 @@ impl ReplicatorState {
         *self.peak_commit_time.lock() = (now.since(begin).max(recent - recent.div_ceil(4)), now);
     }
 
+    /// Returns the decaying maximum of recent commit times in the shards that this node leads, in milliseconds. Returns
+    /// 0 if no commit has finished within `STABLE_AFTER_MS`, so that an old slow commit does not keep extending the lag
+    /// that lease renewals tolerate.
     fn recent_commit_ms(&self, now: Tick) -> u64 {
         let (commit_ms, ended) = *self.peak_commit_time.lock();
         if now.since(ended) < STABLE_AFTER_MS { commit_ms } else { 0 }

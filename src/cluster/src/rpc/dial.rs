@@ -16,8 +16,9 @@ use tokio::sync::watch;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-/// The HTTP/2 flow control windows of a stream and of a connection. They are large enough to saturate a fast network.
+/// The HTTP/2 flow control window of a stream. It is large enough to saturate a fast network.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// The HTTP/2 flow control window of a connection. It is large enough to saturate a fast network.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// The maximum size of an HTTP/2 frame. It exceeds the default of 16 KiB because each frame is written and read
 /// separately, and a typical batch is several times that size.

@@ -70,7 +70,8 @@ struct ClientConnection<'a> {
     qos1_in_flight: BTreeMap<u16, u64>,
     /// Subscriptions that wait for SUBACK.
     pending_subscribes: BTreeMap<u16, Topic>,
-    /// The will to expect if the connection ends without DISCONNECT.
+    /// The will to expect if the connection ends without DISCONNECT. `None` for a delayed will, which a reconnection
+    /// may cancel.
     will: Option<Publication>,
     /// Whether the node must drop expired messages.
     enforces_expiry: bool,
@@ -213,7 +214,7 @@ pub(super) fn parse(payload: &[u8]) -> Publication {
 }
 
 impl ClientConnection<'_> {
-    /// Resends the messages in flight, and renews the permanent subscriptions.
+    /// Resends the QoS 2 messages in flight, and requests the permanent subscriptions that no SUBACK has confirmed yet.
     fn resend_and_resubscribe(&mut self) {
         for message in self.client_state.qos2_in_flight.clone() {
             if message.has_pubrec {

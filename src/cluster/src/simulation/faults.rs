@@ -1,5 +1,5 @@
-//! Random faults: partitions, delays, lost and repeated requests, crashes with lost writes, changes of leaders, drained nodes,
-//! pauses, CPU throttling, wrong clocks, other queue limits, checkpoints and compactions.
+//! Random faults: partitions, delays, lost and repeated requests, crashes with lost writes, changes of leaders, drained
+//! nodes, pauses, CPU throttling, wrong clocks, other queue limits, checkpoints and compactions.
 
 use super::world::World;
 use crate::operator::commands::ClusterCommand;

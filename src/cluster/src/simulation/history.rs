@@ -72,11 +72,14 @@ pub(super) struct PublishedMessage {
     /// The event number of the message's first PUBLISH.
     pub(super) first_sent: u64,
     pub(super) last_sent: u64,
-    /// The event number of the acknowledgement, after which delivery is guaranteed.
+    /// The event number of the acknowledgement, after which delivery is guaranteed. For a will, this is the event at
+    /// which the will became due.
     pub(super) acknowledged: Option<u64>,
     /// The earliest time at which the message may expire, in simulated milliseconds. It is counted from the first
-    /// PUBLISH, whereas `expires_at` is the latest such time and is counted from the acknowledgement.
+    /// PUBLISH.
     pub(super) may_expire_at: Option<u64>,
+    /// The latest time at which the message may expire, in simulated milliseconds. It is counted from the
+    /// acknowledgement.
     pub(super) expires_at: Option<u64>,
 }
 
@@ -195,7 +198,7 @@ impl History {
         }
     }
 
-    /// The time since the message expired, in milliseconds.
+    /// The time since the message expired, in milliseconds. Returns 0 unless the message has certainly expired.
     pub(super) fn ms_since_expiry(&self, publication: Publication, now: u64) -> u64 {
         let until = self.0.lock().published.get(&publication).and_then(|published| published.expires_at);
         until.map_or(0, |until| now.saturating_sub(until))

@@ -35,8 +35,9 @@ pub(super) enum InjectedFault {
     LostLog,
     /// The epoch of a detached connection is ignored, so the end of an old connection detaches the new one.
     NoEpoch,
-    /// QoS 2 publications carry no origin, so a repeated publication is not recognized. Messages can also be lost:
-    /// without the origin, a resumed session does not know that some shards may lack the publication.
+    /// QoS 2 publications carry no origin (the `id` of `Op::EnqueueOnce`), so a repeated publication is not recognised.
+    /// Messages can also be lost: without the origin, a resumed session does not know that some shards may lack the
+    /// publication.
     NoPublicationDedup,
     /// Wills carry no origin, so a will that the next leader publishes again is not recognized as a duplicate.
     NoWillDedup,
@@ -52,8 +53,8 @@ pub(super) enum InjectedFault {
     NoFence,
     /// A process uses its system clock instead of the cluster time.
     OwnClock,
-    /// The end of a connection detaches its session before everything that it submitted is applied. Only the scripted
-    /// scenario does this.
+    /// The end of a connection detaches its session before everything that the connection submitted is applied. Only a
+    /// scripted scenario triggers this, by submitting the detach itself.
     EarlyDetach,
     /// A lagging node keeps acknowledging, and has no routes to a shard's sessions while it installs a snapshot.
     NoRoutesDuringSnapshot,

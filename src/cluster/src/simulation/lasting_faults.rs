@@ -28,13 +28,13 @@ pub(super) enum LastingFault {
     MissEachOther,
     /// A node reaches the others, and none of them reaches it; or the reverse.
     OneWay,
-    /// A minority dies: two of five nodes, or one node of a smaller cluster.
+    /// Two of five nodes crash.
     LostMinority,
     /// A node starts with a clock that is a day off, while another one is down.
     WrongClock,
     /// A leader dies during a membership change, and restarts soon.
     MovingVotes,
-    /// A node lags behind a slow link, so that it gets a snapshot. It serves clients meanwhile.
+    /// A node lags behind a slow link, so that it may need a snapshot. It serves clients meanwhile.
     SlowLink,
     /// A node's uplink is very slow while other nodes publish. Its heartbeats still pass.
     SlowUplink,
@@ -42,10 +42,10 @@ pub(super) enum LastingFault {
     LongDelay,
     /// A node comes back over a slow link and needs a snapshot, while others publish.
     Comeback,
-    /// The disks take a second for each sync.
+    /// All disks take between 0.5 and 1.5 seconds for each sync.
     SlowDisks,
     /// A node with queued live messages is isolated until the cluster declares it dead. Its outbound links recover
-    /// before it learns of that.
+    /// before it learns that it was declared dead.
     LateProcess,
     /// The live messages of a node do not get through for some seconds, while everything else does.
     StuckForwarding,
@@ -293,8 +293,8 @@ async fn crash_minority(world: &Arc<World>, random: &mut Random) -> Result<(), S
     Ok(())
 }
 
-/// Describes a group that still has one of the nodes in `without` as a voter, or is changing its voters, if any. The
-/// control group has enough voters and may keep those nodes.
+/// Describes a group that has no leader, is changing its voters, or still has one of the nodes in `without` as a voter.
+/// Returns `None` if there is no such group. The control group has enough voters and may keep those nodes.
 fn pending_voter_change(world: &World, without: &BTreeSet<u64>) -> Option<String> {
     let nodes = world.running_nodes();
     (0..=world.profile.shards).map(ShardId).find_map(|id| {

@@ -1,5 +1,5 @@
-//! Simulation of three to five whole nodes in one process. The seed chooses all faults. Clients speak MQTT to the nodes, and
-//! checks compare what they sent and received.
+//! Simulation of three to five whole nodes in one process. The seed chooses all faults. Clients speak MQTT to the
+//! nodes, and checks compare what they sent and received.
 //!
 //! | file | what it does |
 //! | --- | --- |

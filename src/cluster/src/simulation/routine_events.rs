@@ -103,8 +103,8 @@ fn run_scenario(steps: impl AsyncFn(&Arc<World>)) {
     );
 }
 
-/// A node is paused or isolated, and its client reconnects elsewhere. The node then catches up with the shards before the
-/// control group tells it that it was fenced.
+/// A node is paused or isolated, and its client reconnects elsewhere. The node then catches up with the shards before
+/// the control group tells it that it was fenced.
 #[test]
 fn a_connection_that_was_taken_over_gets_no_more_messages() {
     for is_paused in [true, false] {

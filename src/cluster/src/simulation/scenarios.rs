@@ -1,5 +1,5 @@
-//! Scripted scenarios. Each forces an order of events in which one safeguard matters, and checks that a guarantee holds
-//! with the safeguard and is violated without it.
+//! Scripted scenarios. Each forces an order of events and checks that a guarantee holds. Most also run with an injected
+//! fault, and check that the guarantee is then violated.
 //!
 //! By default there are three nodes, and the first leads all groups. Messages between nodes are dropped or delayed on
 //! purpose, so the outcome does not depend on timing.
@@ -153,7 +153,8 @@ pub(super) fn is_replication(request: &Request, class: ConnectionClass, group: S
 }
 
 /// 1. A node is isolated, and a client subscribes at another one.
-/// 2. A publisher at the isolated node, which does not know the subscription, gets no PUBACK: the message would be lost.
+/// 2. A publisher at the isolated node, which does not know the subscription, gets no PUBACK: the message would be
+///    lost.
 #[test]
 fn a_node_without_a_lease_acknowledges_nothing() {
     assert_fault_breaks_scenario(InjectedFault::NoLease, async |world| {
@@ -245,7 +246,8 @@ fn a_takeover_closes_the_old_connection_first() {
 
 /// 1. A node is isolated, and then a client's connection there ends.
 /// 2. The node is fenced, and the client connects elsewhere, with a will.
-/// 3. The node is back and reports the end of the old connection. The new one keeps its session, so its will is not published.
+/// 3. The node is back and reports the end of the old connection. The new one keeps its session, so its will is not
+///    published.
 #[test]
 fn a_late_detach_does_not_end_the_next_connection() {
     assert_fault_breaks_scenario(InjectedFault::NoEpoch, async |world| {
@@ -301,7 +303,8 @@ fn a_repeated_publication_is_delivered_once() {
     });
 }
 
-/// 1. The leader of a shard publishes the will of a client, but cannot commit that it is done. Then it crashes.
+/// 1. The leader of a shard publishes the will of a client, but cannot commit that the will was published. Then the
+///    leader crashes.
 /// 2. The next leader publishes the will again.
 #[test]
 fn a_repeated_will_is_delivered_once() {
@@ -394,8 +397,8 @@ fn an_abandoned_connect_leaves_one_will() {
 }
 
 /// 1. A publisher's node cannot reach the shard of the subscriber with a QoS 2 message, and the connection ends.
-/// 2. The session stays attached until the message is applied. Otherwise the client would publish it again at another node,
-///    complete the exchange, and the delayed message would not be recognized.
+/// 2. The session stays attached until the message is applied. Otherwise the client would publish it again at another
+///    node, complete the exchange, and the delayed message would not be recognized.
 #[test]
 fn a_session_stays_attached_until_all_is_applied() {
     assert_fault_breaks_scenario(InjectedFault::EarlyDetach, async |world| {
@@ -433,9 +436,9 @@ fn a_session_stays_attached_until_all_is_applied() {
 }
 
 /// 1. A publisher's node cannot reach the shards with a QoS 2 message, and is isolated.
-/// 2. The client connects at another node, so the isolated one is fenced. It publishes the message again and completes the
-///    exchange. The publication is forgotten.
-/// 3. The isolated node reaches the shards before it learns that it was fenced. They ignore what it proposes.
+/// 2. The client connects at another node, so the isolated one is fenced. It publishes the message again and completes
+///    the exchange. The publication is forgotten.
+/// 3. The isolated node reaches the shards before it learns that it was fenced. The shards ignore its proposals.
 #[test]
 fn a_late_batch_of_a_fenced_process_is_ignored() {
     assert_fault_breaks_scenario(InjectedFault::NoFence, async |world| {
@@ -469,7 +472,7 @@ fn a_late_batch_of_a_fenced_process_is_ignored() {
 
 /// 1. A node is isolated, and the leader of a shard changes.
 /// 2. The former leader answers a repeated batch of that node with an entry of the new term. The node must not mistake
-///    it for the leader of that term.
+///    the former leader for the leader of that term.
 #[test]
 fn a_former_leader_sends_no_commit_notice_for_a_later_term() {
     assert!(run(scenario_profile(), InjectedFault::None, &async |world: &Arc<World>| {
@@ -490,8 +493,8 @@ fn a_former_leader_sends_no_commit_notice_for_a_later_term() {
 #[test]
 fn a_node_that_restarts_twice_in_an_idle_cluster_serves_promptly() {
     assert_fault_breaks_scenario(InjectedFault::Without(Safeguard::RequestCommitIndex), async |world| {
-        // Wait for the entries with which the leaders of a new cluster enable their shards' ledgers. Only then is the
-        // cluster idle.
+        // Wait for the entries with which the leaders of a new cluster enable their shards' ledgers (the counts of
+        // undelivered messages). Only then is the cluster idle.
         task::sleep(Duration::from_secs(2)).await;
         let (leader, restarted) = (node(world, 0), node(world, 1).id);
         world.stop(1).await;
@@ -517,7 +520,8 @@ fn force_snapshots(world: &Arc<World>) -> task::AbortOnDrop {
 }
 
 /// 1. A node gets no entries of a subscriber's shard, and then a snapshot of it.
-/// 2. A message is published there while the snapshot has emptied the shard. It is not acknowledged without the subscriber.
+/// 2. A message is published at that node while the shard is empty for the snapshot's installation. The message must
+///    not be acknowledged unless it reaches the subscriber.
 #[test]
 fn no_acknowledged_message_skips_a_shard_during_snapshot_install() {
     assert_fault_breaks_scenario(InjectedFault::NoRoutesDuringSnapshot, async |world| {
@@ -549,7 +553,8 @@ fn no_acknowledged_message_skips_a_shard_during_snapshot_install() {
 fn a_needless_snapshot_is_answered_when_the_log_is_on_the_disk() {
     let one_shard = FaultProfile { shards: 1, ..scenario_profile() };
     check_with_profile(one_shard, InjectedFault::Without(Safeguard::SyncLogForSnapshot), async |world| {
-        // Use the preferred leader, so that leadership does not move, and keep its append timeout short.
+        // Use the preferred leader, so that leadership does not move. Disable `FollowDisks`, so that the hanging disk
+        // does not lengthen the leader's append timeout.
         let preferred = node(world, 0).member.node.control.lock().placement().of(ShardId(0))[0];
         let first = world.node_ids().iter().position(|id| *id == preferred).unwrap();
         move_leadership_to(world, ShardId(0), first).await;

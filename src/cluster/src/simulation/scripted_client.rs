@@ -20,7 +20,8 @@ pub(super) const WORKLOAD_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The time without a packet after which a client expects no more messages.
 const RECEIVE_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// The packet identifier of all publications. One is enough, because a scripted client has only one message in flight.
+/// The packet identifier of every PUBLISH, SUBSCRIBE and UNSUBSCRIBE. One is enough, because a scripted client has only
+/// one message in flight.
 const PACKET_ID: u16 = 1;
 
 /// CONNECT options for a transient session.
@@ -59,7 +60,7 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Connects to `node`; `None` if it refuses the client.
+    /// Connects to `node`. Returns `None` if the node refuses the client or does not answer in time.
     pub(super) async fn connect(node: &SimulatedNode, id: &str, options: impl Fn(&mut Connect)) -> Option<Self> {
         let mut connect = Connect::new(Version::V5, id);
         options(&mut connect);

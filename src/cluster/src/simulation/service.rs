@@ -15,12 +15,12 @@ use nightjar_store::simulated_disk::Random;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The time from the beginning of a fault until enough nodes serve again, in milliseconds.
+/// The maximum time from the beginning of a fault until enough nodes serve again, in milliseconds.
 const MAX_FAILOVER_MS: u64 = 10_000;
 /// The time limit for a client to connect, subscribe and publish.
 const SERVICE_TIME_LIMIT: Duration = Duration::from_secs(5);
-/// The time limit for a client with a slow link in the cluster. It is longer because a client needs five commits, and a
-/// leader behind such a link is not replaced while each commit takes less than two seconds.
+/// The time limit for a client while a link between nodes is slow. It is longer because a client needs five commits,
+/// and a leader behind such a link is not replaced while each commit takes less than two seconds.
 const SLOW_LINK_LIMIT: Duration = Duration::from_secs(10);
 /// The time limit for a client to connect, subscribe and publish when the disks are slow.
 const SLOW_DISK_LIMIT: Duration = Duration::from_secs(60);
@@ -69,7 +69,7 @@ async fn try_client_session(world: &World, node: &SimulatedNode, client_id: &str
             && step("SUBACK", client.subscribe(client_id, limit).await)
             && step("PUBACK", client.publish(client_id, "served", QoS::AtLeastOnce).await)
     };
-    // If an election takes many seconds, the node may redirect its clients in the meantime, so retry once.
+    // Retry once on slow disks, where an election may take so long that the node redirects its clients.
     let served = async { attempt().await || limit == SLOW_DISK_LIMIT && attempt().await };
     task::timeout(limit, served).await == Ok(true)
 }
@@ -209,8 +209,8 @@ impl ServiceCheck {
         serving
     }
 
-    /// Checks that `min_nodes` nodes serve clients, and accept the clients of the others. The check continues beyond the failover
-    /// time, because a fault may take seconds to have any effect.
+    /// Checks that `min_nodes` nodes serve clients, and accept the clients of the others. The check continues beyond
+    /// the failover time, because a fault may take seconds to have any effect.
     pub(super) async fn check_enough_nodes_serve(&mut self, min_nodes: usize) {
         let begin = self.world.elapsed_ms();
         let mut rounds = 0;

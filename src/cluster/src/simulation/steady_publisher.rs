@@ -23,7 +23,8 @@ pub(super) struct SteadyPublisher {
 }
 
 impl SteadyPublisher {
-    /// Publishes at `node` until it closes the connection.
+    /// Creates the subscriber's session, and starts a task that publishes at `node` until the node closes the
+    /// connection.
     pub(super) async fn start(node: &SimulatedNode) -> Result<Self, String> {
         let subscriber = Client::try_connect_within(node, SUBSCRIBER_ID, with_session, TIMEOUT).await;
         if !subscriber.ok_or("the steady subscriber is not accepted")?.subscribe(TOPIC, TIMEOUT).await {

@@ -6,8 +6,9 @@ use super::{Outcome, simulate};
 use nightjar_platform::clock::Clock;
 use std::ops::{ControlFlow, Range};
 
-/// The number of seeds in a normal test run. `REPEATED_SEED_COUNT` of them also run twice to check reproducibility.
+/// The number of seeds in a normal test run.
 const DEFAULT_SEED_COUNT: u64 = 10;
+/// The number of further seeds that run twice, to check reproducibility.
 const REPEATED_SEED_COUNT: u64 = 4;
 /// The number of seeds within which each injected fault must be found.
 const MAX_SEEDS_PER_FAULT: u64 = 200;

@@ -47,8 +47,8 @@ fn retain_op(number: u64) -> (ShardId, Op) {
     (SHARD, Op::Retain { message, now: Wall(1) })
 }
 
-/// Transfers the leadership several times. For each transfer, returns the longest time in milliseconds without progress
-/// on some node.
+/// Transfers the leadership several times, while each node submits an operation every `gap`. For each transfer, returns
+/// the time in milliseconds until every node has applied 20 more of its submissions.
 fn measure_stalls_ms(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: Duration) -> Vec<u64> {
     simulation::run(seed, async {
         let mut random = Random(seed);

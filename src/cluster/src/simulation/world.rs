@@ -1,6 +1,6 @@
 //! A simulated cluster: nodes, disks, clocks and time.
 //!
-//! Each node's clock is a little fast or slow.
+//! In some runs, each node's clock is a little fast or slow (see `FaultProfile::max_drift`).
 
 use super::history::{self, History};
 use super::injected_faults::{InjectedFault, LostRequests};
@@ -44,7 +44,7 @@ pub(super) struct FaultProfile {
     pub(super) disk_jitter: u64,
     /// Whether all clocks show the same time and run at the same speed.
     pub(super) clocks_agree: bool,
-    /// The largest speed difference of a clock, in thousandths.
+    /// The largest deviation of a clock's speed from simulated time, in thousandths.
     pub(super) max_drift: u64,
     /// The overflow policy of queues, or `None` if they are unlimited.
     pub(super) queue_overflow: Option<Overflow>,
@@ -354,7 +354,7 @@ impl World {
         }
     }
 
-    /// Stops all nodes at the end of a run.
+    /// Kills all nodes at the end of a run.
     pub(super) async fn stop_all_nodes(&self) {
         for number in 0..self.node_count() {
             self.pause_checkpoints(number, false);

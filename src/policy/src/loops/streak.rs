@@ -9,9 +9,10 @@
 
 use nightjar_base::Tick;
 
-/// A streak must have this many repetitions before its message is dropped to test for a loop. It must also last for
-/// `LAPS_BEFORE_TRIAL` times the lap, which is the time limit for a trip around a loop.
+/// How many repetitions a streak must have before its message is dropped to test for a loop.
 const REPETITIONS_BEFORE_TRIAL: u32 = 32;
+/// How many laps a streak must last before its message is dropped to test for a loop. A lap is the time limit for a
+/// trip around a loop.
 const LAPS_BEFORE_TRIAL: u64 = 2;
 /// A copy whose retain flag was cleared to test for a loop can be lost, so the test is repeated at this interval.
 const MARKING_INTERVAL_MS: u64 = 60_000;

@@ -8,8 +8,9 @@ use nightjar_shard::internal::Op;
 use nightjar_shard::{QueueLimits, Shard};
 use std::sync::Arc;
 
-/// Row kinds, as stored in the third byte of a key.
+/// The row kind of a pinned message, as stored in the third byte of a key.
 const PINNED_ROW_KIND: u8 = 12;
+/// The row kind of a message body, as stored in the third byte of a key.
 const BODY_ROW_KIND: u8 = 13;
 
 fn fixture_with_sessions(size: usize) -> (Fixture, Vec<SessionId>) {

@@ -26,9 +26,10 @@ use minijinja::machinery::{CodeGenerator, Instruction, Instructions, Token, pars
 use scope::VARIABLE_NAMES;
 use std::fmt;
 
-/// The limits on an expression's tokens and nesting. They protect the stack, because the compiler recurses over chains
-/// of operators and over brackets.
+/// The maximum number of tokens in an expression. It protects the stack, because the compiler recurses over chains of
+/// operators.
 const MAX_EXPRESSION_TOKENS: usize = 800;
+/// The maximum depth of brackets in an expression. It protects the stack, because the compiler recurses over brackets.
 const MAX_BRACKET_NESTING: usize = 32;
 
 self_cell::self_cell! {

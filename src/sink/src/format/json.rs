@@ -11,8 +11,9 @@ use std::collections::BTreeMap;
 /// The deepest nesting of a payload that is embedded as JSON. With the message's object and the batch's array, it stays
 /// below the common parser limit of 128.
 const MAX_EMBEDDED_DEPTH: usize = 100;
-/// The digits that PostgreSQL's `numeric` allows before and after the decimal point.
+/// The number of digits that PostgreSQL's `numeric` allows before the decimal point.
 const MAX_INTEGER_DIGITS: i64 = 131_072;
+/// The number of digits that PostgreSQL's `numeric` allows after the decimal point.
 const MAX_FRACTION_DIGITS: i64 = 16_383;
 
 /// Encodes one message as a JSON object. A JSON payload is embedded verbatim, so that its numbers keep their precision.

@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// How often to ask again for a new topic's metadata. Kafka creates a topic asynchronously, and reports it as unknown
-/// meanwhile.
+/// How many times to ask again for a new topic's metadata. Kafka creates a topic asynchronously, and reports it as
+/// unknown meanwhile.
 const MAX_TOPIC_CREATION_POLLS: usize = 10;
 const CREATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const NO_LEADER: i32 = -1;

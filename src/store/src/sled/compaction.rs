@@ -19,9 +19,10 @@ use std::path::Path;
 
 const COPY_DIRECTORY_EXTENSION: &str = "compacting";
 const REPLACED_DIRECTORY_EXTENSION: &str = "replaced";
-/// The maximum number of bytes and rows that one compaction step copies. Smaller steps cost more, because each step
-/// rewrites the last page of the previous one.
+/// The number of copied bytes at which a compaction step ends. Smaller steps cost more, because each step rewrites the
+/// last page of the previous one.
 const MAX_STEP_BYTES: usize = 1 << 20;
+/// The maximum number of rows that one compaction step copies.
 const MAX_STEP_ROWS: usize = 1024;
 /// sled rewrites a page when it splits it. From this average row size on, it is cheaper to insert the keys first.
 const MIN_PREINSERT_ROW_BYTES: usize = 128;

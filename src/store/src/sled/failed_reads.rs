@@ -19,13 +19,14 @@ const _: () = assert!(
     "a crate has enabled a max_level feature of log: sled would not report failed reads"
 );
 
-/// The log target of sled's log reader. The following constants are prefixes of its messages.
+/// The log target of sled's log reader.
 const SLED_LOG_TARGET: &str = "sled::pagecache::iterator";
 /// The prefix of the message that sled logs before other threads read the segment headers. The message ends with the
 /// number of segments.
 const HEADER_SCAN_START_PREFIX: &str = "file len: ";
 /// The prefix of the message that sled logs for each segment header that it has read. A failed read is not logged.
 const HEADER_READ_PREFIX: &str = "SA scanned header at lid ";
+/// The prefix of the message that sled logs after it has scanned the segment headers.
 const HEADER_SCAN_END_PREFIX: &str = "ordering before clearing tears: ";
 /// The prefixes of the messages with which sled reports the end of its log. The reason follows the prefix.
 const LOG_END_PREFIXES: [&str; 2] = ["unable to load new segment: ", "failed to read log message at lid "];

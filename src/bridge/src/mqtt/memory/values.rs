@@ -33,8 +33,9 @@ const EXPIRES_FLAG: u32 = 1 << 30;
 const PAYLOAD_HASH_MASK: u32 = !(FROM_REMOTE_FLAG | EXPIRES_FLAG);
 /// A flag bit in a topic hash. It is set if no incoming rule covers the topic, so that the remote never replays it.
 pub(crate) const OUTGOING_ONLY_FLAG: u64 = 1 << 63;
-/// The encoded sizes of a topic hash and of a whole entry. An entry consists of a topic hash and two payload hashes.
+/// The encoded size of a topic hash.
 const TOPIC_HASH_BYTES: usize = 8;
+/// The encoded size of an entry, which consists of a topic hash and two payload hashes.
 const ENCODED_ENTRY_BYTES: usize = TOPIC_HASH_BYTES + 8;
 
 /// What is known about the remote's retained message on one topic.
@@ -65,9 +66,9 @@ pub(crate) struct RemoteRetainedHashes {
     changed_topics: HashSet<u64>,
     /// The topic hashes in each saved change record.
     saved_changes: [HashSet<u64>; CHANGE_RECORD_CAPACITIES.len()],
-    /// The topic hashes of the deletions that the last sweep found and that have not changed since. `swept_at` is the
-    /// time of that sweep.
+    /// The topic hashes of the deletions that the last sweep found and that have not changed since.
     old_deletions: HashSet<u64>,
+    /// The time of the last sweep for deletions.
     swept_at: Option<Tick>,
     /// The topics on which the remote has had a retained message during this connection. `None` once its replay has
     /// ended.

@@ -57,9 +57,11 @@ use verify::Verification;
 const ASSUMED_REMOTE_QUEUE_LIMIT: usize = 1_000;
 /// How long the first request for the remote's retained messages waits for the end of the remote's backlog.
 const BACKLOG_WAIT_MS: u64 = 3_000;
-/// If the remote is never idle, a replay counts as ended after `REPLAY_TIMEOUT_MS`, or after
-/// `REPLAY_BEHIND_BACKLOG_TIMEOUT_MS` while the remote is still sending its backlog.
+/// If the remote is never idle, a replay counts as ended after this time, provided that no replayed message has arrived
+/// for `MAX_REPLAY_PAUSE_MS`.
 const REPLAY_TIMEOUT_MS: u64 = 30_000;
+/// The time after which a replay always counts as ended. It replaces `REPLAY_TIMEOUT_MS` while the remote is still
+/// sending its backlog.
 const REPLAY_BEHIND_BACKLOG_TIMEOUT_MS: u64 = 600_000;
 /// A replay of retained messages is assumed never to pause for this long.
 const MAX_REPLAY_PAUSE_MS: u64 = 2_000;

@@ -18,8 +18,9 @@ use std::collections::{HashMap, HashSet};
 const PENDING_VALUE_TIMEOUT_MS: u64 = 10_000;
 /// How many recently forwarded retained messages are remembered. Beyond that, they are forgotten early.
 const MAX_PENDING_VALUES: usize = 16_384;
-/// The maximum size of each set of remembered topics, and of the set of retained messages that the remote has refused.
+/// The maximum size of each set of remembered topics.
 const MAX_REMEMBERED_TOPICS: usize = 1_000_000;
+/// How many retained messages that the remote has refused are remembered.
 const MAX_REFUSED_VALUES: usize = 4_096;
 
 /// Looks up this broker's retained value on a topic.
@@ -50,9 +51,9 @@ struct PendingValue {
 /// A retained message that arrived with QoS 0, so no acknowledgement shows whether this broker has accepted it.
 #[derive(Clone, Copy, Debug)]
 struct UnconfirmedValue {
-    /// The hashes of the topic and the payload. `previous_value_hash` is the hash of the remote's last known payload
-    /// before this message.
+    /// The hashes of the topic and the payload.
     hashes: (u64, u32),
+    /// The hash of the remote's last known payload before this message.
     previous_value_hash: Option<u32>,
     received_at: Wall,
 }

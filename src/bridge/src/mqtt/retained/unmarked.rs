@@ -8,8 +8,9 @@ use nightjar_base::{Tick, fnv1a};
 use nightjar_mqtt::topic;
 use std::collections::{HashMap, HashSet};
 
-/// How many topics and filters are remembered to recognize a replay.
+/// How many topics are remembered to recognise a replay.
 const MAX_REPLAYED_TOPICS: usize = 1_000_000;
+/// The number of remembered filters at which a new request for a replay discards the state of all earlier replays.
 const MAX_EXPECTED_FILTERS: usize = 1_024;
 
 /// The requested replays of retained messages that have no subscription identifier. An interrupted replay continues on

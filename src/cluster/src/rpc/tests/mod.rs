@@ -28,9 +28,11 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// The protocol version of the test nodes.
 const TEST_PROTOCOL_VERSION: u16 = 6;
 
-/// The kinds of request that [`EchoHandler`] handles.
+/// A request that [`EchoHandler`] echoes.
 const ECHO_REQUEST: u8 = 1;
+/// A request that is answered with an error.
 const REFUSED_REQUEST: u8 = 2;
+/// A request whose answer exceeds `MAX_PAYLOAD_BYTES`.
 const ANSWER_TOO_LARGE: u8 = 3;
 /// A request that is answered only when the test adds a permit to the handler's gate.
 const GATED_REQUEST: u8 = 4;

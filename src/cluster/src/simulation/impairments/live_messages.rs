@@ -108,8 +108,10 @@ fn a_publisher_waits_for_a_cut_link_only_until_the_cut_is_detected() {
     }));
 }
 
-/// 1. The live messages of a node do not get through for seven seconds. Its heartbeats do, so all nodes keep their clients.
-/// 2. A publisher moves to the node of the subscriber. It is accepted once its message has arrived, so the next one comes second.
+/// 1. The live messages of a node do not get through for seven seconds. Its heartbeats do, so all nodes keep their
+///    clients.
+/// 2. A publisher moves to the node of the subscriber. It is accepted once its message has arrived, so the next one
+///    comes second.
 #[test]
 fn a_publisher_waits_for_its_live_messages_while_the_link_is_not_cut() {
     assert_fault_breaks_scenario(InjectedFault::Without(Safeguard::WaitForForwarded), async |world| {
@@ -173,7 +175,7 @@ fn a_connect_abandoned_while_waiting_for_a_will_publishes_no_will() {
     }));
 }
 
-/// 1. The last subscriber of a filter leaves, while the control group commits nothing for twelve seconds.
+/// 1. The last subscriber of a filter leaves, while the control group commits nothing for fourteen seconds.
 /// 2. A new client subscribes in the meantime. It receives messages although the route's removal is committed late.
 #[test]
 fn a_route_that_is_removed_late_is_published_again() {
@@ -254,8 +256,8 @@ fn a_route_gets_through_a_slow_link() {
     });
 }
 
-/// Live messages do not get through for seven seconds, and twice in that time the link is cut for a moment. The subscriber stays
-/// connected, so it gets them.
+/// Live messages do not get through for seven seconds, and twice in that time the link is cut for a moment. The
+/// subscriber stays connected, so it gets them.
 #[test]
 fn live_messages_are_kept_while_their_link_flaps() {
     assert!(run(scenario_profile(), InjectedFault::None, &async |world: &Arc<World>| {

@@ -29,8 +29,8 @@ fn shard_voters(node: &SimulatedNode, shard: u16) -> BTreeSet<u64> {
     node.groups().unwrap().get(ShardId(shard)).unwrap().members().voters.into_iter().collect()
 }
 
-/// Waits until the only shard of a cluster with more than three nodes has its three voters. Returns the node indexes of
-/// its leader, of its other voters, and of its learners.
+/// Waits long enough for the leader and the three voters of shard 0 to settle. Returns the node indexes of the shard's
+/// leader, of its other voters, and of its learners.
 async fn wait_for_shard_roles(world: &World) -> (usize, Vec<usize>, Vec<usize>) {
     // Wait until the leaders have moved to their preferred nodes.
     task::sleep(15 * SECOND).await;

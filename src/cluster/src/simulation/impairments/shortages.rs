@@ -12,9 +12,11 @@ use nightjar_platform::task;
 use nightjar_store::simulated_disk::Random;
 use std::sync::Arc;
 
-/// A pair of memory and disk watermarks that causes no shortage. The next two pairs cause the shortage that they name.
+/// The memory and disk watermarks that cause no shortage.
 const NO_SHORTAGE: (u64, u64) = (u64::MAX, 0);
+/// The memory and disk watermarks that make a node short of disk space.
 const DISK_SHORTAGE: (u64, u64) = (u64::MAX, u64::MAX);
+/// The memory and disk watermarks that make a node short of memory.
 const MEMORY_SHORTAGE: (u64, u64) = (1, 0);
 
 /// Sets the watermarks of these nodes, and waits until heartbeats have spread the result.
@@ -23,7 +25,8 @@ async fn set_watermarks(world: &World, numbers: &[usize], (memory, disk): (u64, 
     task::sleep(2 * SECOND).await;
 }
 
-/// 1. The disk of one node is below its watermark. The node is not ready, refuses connections and redirects a publisher.
+/// 1. The disk of one node is below its watermark. The node is not ready, refuses connections and redirects a
+///    publisher.
 /// 2. The disks of all nodes are below the watermark. Every node is ready, and rejects the message.
 #[test]
 fn a_node_short_of_disk_redirects_publishers_while_others_have_space() {
@@ -84,7 +87,8 @@ fn a_node_short_of_memory_redirects_retains_and_subscribes() {
 }
 
 /// Pauses the checkpoints of these nodes while their journals are written. Returns the reason code that a publisher at
-/// node 1 gets within six seconds: the documented four, plus a heartbeat and the one-second connection check.
+/// node 1 gets within six seconds. That time covers the documented four seconds, a heartbeat and the one-second
+/// connection check.
 async fn reason_with_paused_checkpoints(world: &World, paused: &[usize]) -> Option<ReasonCode> {
     for number in paused.iter().copied() {
         world.stop(number).await;

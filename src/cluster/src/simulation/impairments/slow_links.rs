@@ -149,7 +149,8 @@ fn the_last_slow_leader_stays() {
 }
 
 /// 1. A slow leader was replaced, and its successor shuts down gracefully.
-/// 2. The third node gets the shard although the slow node is preferred, because no majority could replace it again.
+/// 2. The third node gets the shard although the slow node is preferred, because no majority could replace the slow
+///    node again.
 #[test]
 fn a_stopping_leader_avoids_a_slow_successor() {
     assert!(run(FaultProfile { shards: 1, ..large_store_profile() }, InjectedFault::None, &async |world: &Arc<

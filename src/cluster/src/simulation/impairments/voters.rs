@@ -19,7 +19,8 @@ use std::sync::Arc;
 
 /// 1. In a cluster of five, two of a shard's three voters die, with or without its leader. The control group survives.
 /// 2. A node accepts a message for that shard, and then a message from another client.
-/// 3. Both publishers are told to use another node, and no node is ready. The node serves again when most voters are back.
+/// 3. Both publishers are told to use another node, and no node is ready. The node serves again when most voters are
+///    back.
 #[test]
 fn publishers_are_redirected_when_a_shard_has_no_majority() {
     let five = FaultProfile { nodes: 5, shards: 1, ..scenario_profile() };
