@@ -46,8 +46,8 @@ fn append_source_text(root: &Path, directory: &Path, text: &mut String) -> io::R
     Ok(())
 }
 
-/// The items that contain one of the [`SCHEMA_ITEM_MARKERS`], with their comments and attributes. Item boundaries are found by
-/// indentation.
+/// The items that contain one of the [`SCHEMA_ITEM_MARKERS`], with their comments and attributes. Item boundaries are
+/// found by indentation.
 pub(crate) fn described_items(source: &str) -> Vec<String> {
     let lines: Vec<&str> = source.lines().collect();
     let indentation = |line: &str| line.len() - line.trim_start().len();

@@ -171,8 +171,8 @@ pub(crate) async fn kick_client(
     }
 }
 
-/// Drops a client's cached login on every node that the client might reconnect to. Called before the client is
-/// disconnected.
+/// Drops a client's cached authentication result on every node that the client might reconnect to. Called before the
+/// client is disconnected.
 async fn drop_cached_login(state: &Arc<AdminState>, caller: &Caller, uri: &Uri, client_id: &str) {
     if !state.handle.forget_login(client_id) || caller.is_peer() {
         return;

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 /// The time limit of a request. After it, the response has a `next` cursor with which the caller continues.
 const TIME_LIMIT_MS: u64 = 2_000;
-/// A page of messages ends when its payloads have reached this size.
+/// A page ends when the total `Message::size` of its messages has reached this limit.
 const MAX_PAGE_PAYLOAD_BYTES: usize = 1 << 20;
 
 /// Selects the dead letters that meet all given conditions.
@@ -298,8 +298,8 @@ pub(crate) async fn rename_bridge(
     if !state.handle.has_session(&format!("{BRIDGE_PREFIX}{name}")) {
         return Err(ApiError::not_found("bridge"));
     }
-    // Refuse to rename during a rolling upgrade, because older nodes could not read the change. Queues have no message
-    // counts until the upgrade is complete.
+    // Refuse to rename during a rolling upgrade, because older nodes could not read the change. `Handle::account`
+    // returns no message counts until the upgrade is complete, which is how the upgrade is detected here.
     if state.handle.account(&format!("{BRIDGE_PREFIX}{name}")).is_none() {
         return conflict("a node runs an older release: finish the upgrade first");
     }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The delay before a request with a wrong token is answered.
+/// The delay before a request with a wrong token or password is answered.
 pub(crate) const WRONG_TOKEN_DELAY: Duration = Duration::from_millis(250);
 /// The account name that is logged for a failed login if no account has the given name.
 pub(crate) const UNKNOWN_ACCOUNT_NAME: &str = "(unknown)";

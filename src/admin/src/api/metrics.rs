@@ -48,7 +48,7 @@ pub struct Metric {
     pub kind: MetricKind,
     /// The unit, as it appears in the name. Empty for plain numbers.
     pub unit: &'static str,
-    /// The labels that distinguish its series.
+    /// The names of the labels that distinguish the metric's series, separated by commas. Empty if there are none.
     pub label: &'static str,
     /// The help text.
     pub help: &'static str,

@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 /// The time limit of a request. After it, the response has a `next` cursor with which the caller continues.
 const TIME_LIMIT_MS: u64 = 2_000;
-/// A page ends when its payloads have reached this size.
+/// A page ends when the total `Message::size` of its messages has reached this limit.
 const MAX_PAGE_PAYLOAD_BYTES: usize = 1 << 20;
 const NEXT_CURSOR_HEADER: HeaderName = HeaderName::from_static("x-next-cursor");
 const DEFAULT_PLOT_BUCKETS: u64 = 500;

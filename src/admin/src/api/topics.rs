@@ -86,7 +86,8 @@ pub(crate) async fn list_active_topics(
     Ok(Json(Levels { items, next, too_many, missing }))
 }
 
-/// Counts the subscribers of each topic. Every node is queried, because a transient session is known only to its own node.
+/// Counts the subscribers of each topic. Every node is queried, because a transient session is known only to its own
+/// node.
 pub(crate) async fn count_subscribers(
     state: &Arc<AdminState>,
     topics: &[&String],

@@ -1,7 +1,8 @@
 //! The alerts of the whole cluster, as a pure function of the nodes' [`Report`]s.
 //!
-//! A client may try one node after another, so its incidents on all nodes are added up before a threshold applies. Alerts
-//! about incidents use the past tense and give the time of the last one. Only current state uses the present tense.
+//! A client may try one node after another, so its incidents on all nodes are added up before a threshold applies.
+//! Alerts about incidents use the past tense and give the time of the last one. Only current state uses the present
+//! tense.
 
 use super::drift;
 use crate::diagnostics::alerts::{Alert, Other, alert, shell_quote, sort_by_severity};

@@ -16,10 +16,12 @@ const ANNOUNCE_AFTER_MS: u64 = 9_000;
 /// An alert must be absent this long to be cleared, in milliseconds. Each recurrence within an hour doubles the time,
 /// up to [`MAX_CLEAR_AFTER_MS`].
 const CLEAR_AFTER_MS: u64 = 19_000;
+/// The longest time for which a recurring alert must be absent to be cleared, in milliseconds.
 const MAX_CLEAR_AFTER_MS: u64 = 900_000;
 const HOUR_MS: u64 = 3_600_000;
-/// How long a notice is kept and retried. The notices of active alerts are always kept.
+/// How long a notice is kept and retried. The latest notice of an active alert is always kept.
 const NOTICE_RETENTION_MS: u64 = 24 * HOUR_MS;
+/// The number of notices above which the oldest are removed early. The latest notice of an active alert is kept.
 const MAX_NOTICES: usize = 500;
 
 /// The announcement that an alert has begun or cleared. Nodes exchange it, so the field names must not change.
@@ -46,8 +48,9 @@ impl Notice {
     }
 }
 
-/// The key that identifies an alert over time. For alerts about clients or queues it omits the subject, because such an
-/// alert names whichever client or queue is currently the worst.
+/// The key that identifies an alert over time. It includes the subject only for alerts about a bridge, a node or a
+/// certificate. The subject of other alerts can change: an alert about clients or queues names whichever one is
+/// currently the worst.
 fn alert_key(alert: &Alert) -> String {
     let has_fixed_subject = ["bridge_", "node_", "certificate_"].iter().any(|start| alert.kind.starts_with(start));
     let subject = alert.subject.as_deref().filter(|_| has_fixed_subject).unwrap_or_default();
@@ -106,7 +109,8 @@ impl Notices {
         let is_active = |key: &str| latest.get(key).is_some_and(|notice| notice.announces_start());
         let begun = current.iter().filter(|(key, _)| !is_active(key));
         let begun = begun.map(|(key, alert)| (key.as_str(), *alert, ANNOUNCE_AFTER_MS));
-        // Do not clear the alerts of an unresponsive node, because its problems may still exist.
+        // Do not clear the alerts of an unresponsive node, because its problems may still exist. Bridge alerts are an
+        // exception, because a bridge fails over to another node.
         let is_unknown = |alert: &Alert| {
             !alert.kind.starts_with("bridge_")
                 && observation.missing.iter().any(|silent| alert.node.as_ref() == Some(&silent.node))

@@ -8,8 +8,9 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// The name under which the audit log records the full-access token. No account may have the name of a shared token.
+/// The name under which the audit log records the full-access token. No account may have this name.
 pub(crate) const FULL_TOKEN_NAME: &str = "admin.token";
+/// The name under which the audit log records the read-only token. No account may have this name.
 pub(crate) const READ_TOKEN_NAME: &str = "admin.read_token";
 
 /// Where a request comes from.
@@ -133,7 +134,7 @@ impl Caller {
         self.notes.lock().target = Some(target.into());
     }
 
-    /// Adds a detail to the audit entry. The detail must contain no secret.
+    /// Sets the detail of the audit entry, replacing any earlier one. The detail must contain no secret.
     pub(crate) fn audit_detail(&self, detail: impl Into<String>) {
         self.notes.lock().detail = Some(detail.into());
     }

@@ -5,7 +5,7 @@ use axum::http::{HeaderMap, HeaderValue, header};
 /// The start of the cookie's name. The port number follows it.
 const COOKIE_NAME_PREFIX: &str = "nightjar";
 
-/// Marks a request that arrived over TLS.
+/// Whether a request arrived over TLS.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ArrivedOverTls(pub(crate) bool);
 

@@ -164,8 +164,8 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
     }
 }
 
-/// The client ID or topic at the end of a path. `?name=` overrides it, because browsers normalize the segments `.` and
-/// `..`.
+/// A name in a request's path, such as a client ID, a topic or a queue. `?name=` overrides it, because browsers
+/// normalise the segments `.` and `..`.
 #[derive(Debug)]
 pub(crate) struct Name(pub(crate) String);
 

@@ -17,7 +17,7 @@ pub struct ConfigReport {
     pub stable_ms: u64,
     /// The setting `cluster.may_differ`.
     pub may_differ: Vec<String>,
-    /// Why the last reload failed, or left out a bridge.
+    /// Why the last reload failed, or why it left out a bridge.
     pub error: Option<String>,
     /// The settings whose edits are not in effect, or the error in the edited files.
     pub not_applied: Option<String>,

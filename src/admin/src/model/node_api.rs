@@ -118,7 +118,8 @@ pub trait NodeApi: Send + Sync {
         Box::pin(async { Err(BridgeChangeError::Unknown) })
     }
 
-    /// Changes a bridge permanently on all nodes. If this returns an error, nothing has changed.
+    /// Changes a bridge permanently on all nodes. If this returns an error, nothing has changed, except that a change
+    /// that the cluster did not confirm in time may still take effect.
     fn change_bridge<'a>(
         &'a self,
         name: &'a str,

@@ -17,7 +17,7 @@ pub struct AdminSettings {
 /// Settings that a reload can change.
 #[derive(Clone)]
 pub struct ReloadableSettings {
-    /// The token for full access. Without one, only the Unix socket gives access.
+    /// The shared token for full access. Accounts, API keys and the Unix socket do not depend on it.
     pub token: Option<String>,
     /// The token for read-only access.
     pub read_token: Option<String>,

@@ -43,7 +43,8 @@ pub(super) async fn deny_and_audit(
     error.into_response()
 }
 
-/// Runs a request, and returns the response once the audit entry is durable.
+/// Runs a request and writes its audit entries. Except for `PUBLISH_ACTION`, the response is returned only after
+/// `AdminState::flush_outbox` has waited for the entries to become durable.
 pub(super) async fn run_and_audit(
     state: &Arc<AdminState>,
     caller: &Caller,

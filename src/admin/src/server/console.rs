@@ -69,8 +69,8 @@ fn websocket_key(headers: &HeaderMap) -> Option<Vec<u8>> {
     key.filter(|_| upgrades && mqtt)
 }
 
-/// Copies the WebSocket frames between the browser and the broker, until the caller's access is revoked. The browser's socket
-/// stays on this thread, which has its TLS state.
+/// Copies the WebSocket frames between the browser and the broker, until either side closes the connection or the
+/// caller's access is revoked. The browser's socket stays on this thread, which has its TLS state.
 async fn relay_websocket_frames(
     state: Arc<AdminState>,
     caller: Caller,
@@ -78,7 +78,8 @@ async fn relay_websocket_frames(
     address: SocketAddr,
 ) -> io::Result<()> {
     let (mut ours, theirs) = net::socket_pair()?;
-    // The broker only reads and writes this stream, so the address family does not matter.
+    // `AdoptedSocket::WebSocket` takes a `TcpStream`, but this is a Unix socket. The broker only reads and writes the
+    // stream, so the address family does not matter.
     let stream = OwnedFd::from(theirs).into();
     state.node.adopt(AdoptedSocket::WebSocket { stream, address, rest: Vec::new() });
     let (mut from_browser, mut to_browser) = tokio::io::split(TokioIo::new(upgraded));

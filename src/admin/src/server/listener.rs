@@ -43,8 +43,8 @@ const MAX_CONNECTIONS: usize = 128;
 /// Keep-alive is disabled for new connections once fewer than this many slots are free. Browsers keep connections open,
 /// and health probes must get a slot even if many dashboards are open.
 const NO_KEEP_ALIVE_CONNECTIONS: usize = 64;
-/// The maximum number of concurrent traces. It is below [`NO_KEEP_ALIVE_CONNECTIONS`], so that traces cannot occupy all
-/// the slots that are reserved for short requests.
+/// The maximum number of concurrent traces, counted separately for TCP and the Unix socket. It is below
+/// [`NO_KEEP_ALIVE_CONNECTIONS`], so that traces cannot occupy all the slots that are reserved for short requests.
 const MAX_TRACES: usize = NO_KEEP_ALIVE_CONNECTIONS - 16;
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE_FIRST_BYTE: u8 = 0x16;

@@ -1,5 +1,5 @@
-//! Hides the paths of webhook URLs from everyone but administrators. The masking is applied to the finished response,
-//! because another node may have produced that response.
+//! Hides the URL paths in the HTTP addresses of bridges from everyone but administrators. The masking is applied to the
+//! finished response, because another node may have produced that response.
 
 use crate::http::response::ApiError;
 use axum::body::{Body, to_bytes};

@@ -33,7 +33,8 @@ pub(super) fn check_request_origin(state: &AdminState, request: &Request) -> Res
     Ok(CallerAddress::Address(client_address(&access, peer, request.headers())))
 }
 
-/// The last address in `X-Forwarded-For` that is not a trusted proxy. The client may have forged the earlier ones.
+/// Returns the client's address. If `peer` is a trusted proxy, that is the last address in `X-Forwarded-For` that is
+/// not a trusted proxy. The client may have forged the earlier addresses.
 fn client_address(access: &AccessSettings, peer: SocketAddr, headers: &HeaderMap) -> SocketAddr {
     let hops = headers.get_all("x-forwarded-for").iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     let mut hops: Vec<_> = hops.collect();
@@ -54,9 +55,10 @@ pub(super) fn is_same_origin(headers: &HeaderMap) -> bool {
     is_host("http://") || is_host("https://")
 }
 
-/// Accepts only this machine's host names, to prevent DNS rebinding: a foreign page could resolve its own name to a
-/// loopback address and send requests from the user's browser. With HTTPS, the certificate prevents that. A missing
-/// `Host` is accepted, because browsers always send one, but load balancers that probe with HTTP/1.0 do not.
+/// Accepts a `Host` header only if it is `localhost`, an IP address or one of `names`. This prevents DNS rebinding: a
+/// foreign page could resolve its own name to a loopback address and send requests from the user's browser. With HTTPS,
+/// the certificate prevents that. A missing `Host` is accepted, because browsers always send one, but load balancers
+/// that probe with HTTP/1.0 do not.
 fn check_host(headers: &HeaderMap, names: &[String]) -> Result<(), ApiError> {
     if headers.get(header::HOST).is_none_or(|host| host.to_str().is_ok_and(|host| is_own_host(host, names))) {
         return Ok(());

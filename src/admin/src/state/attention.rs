@@ -199,8 +199,8 @@ impl Attention {
     }
 }
 
-/// Removes the presence topics once no cluster node has `sys.presence` enabled. Only a node that has it disabled does
-/// so.
+/// Removes the presence topics once no cluster node has `sys.presence` enabled. Returns immediately on a standalone
+/// node, and on a node that has the setting enabled.
 pub(crate) async fn remove_presence_when_disabled(state: Arc<AdminState>) {
     while let Some(cluster) = state.node.cluster().filter(|_| !state.handle.publishes_presence()) {
         if cluster.unready().is_none() {

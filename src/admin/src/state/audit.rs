@@ -70,7 +70,8 @@ impl AdminState {
         }
     }
 
-    /// Waits until everything in the outbox is durable: replicated if possible, and otherwise in the file.
+    /// Waits until everything in the outbox is durable: replicated if possible, and otherwise saved to the outbox file.
+    /// Each of the two waits ends after `REPLICATION_TIMEOUT`, so durability is not guaranteed.
     pub(crate) async fn flush_outbox(&self) {
         let version = self.outbox.version();
         let mut stored = self.outbox.replicated_version.subscribe();

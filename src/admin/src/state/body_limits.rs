@@ -5,8 +5,9 @@ use crate::state::public_paths::is_public_path;
 
 /// The largest body on a path that needs no token.
 const MAX_PUBLIC_BODY_BYTES: usize = 8 << 10;
-/// The path that imports mosquitto's `dynamic-security.json`. Its body limit always fits half a million users.
+/// The path that imports mosquitto's `dynamic-security.json`.
 pub(crate) const USERS_IMPORT_PATH: &str = "/api/v1/dynsec/file";
+/// The body limit of an import, unless `admin.max_body` is higher. It fits half a million users.
 const MAX_USERS_IMPORT_BYTES: usize = 128 << 20;
 /// The path that previews an import of `dynamic-security.json`. It has the same body limit as [`USERS_IMPORT_PATH`].
 pub(crate) const USERS_PREVIEW_PATH: &str = "/api/v1/dynsec/preview";

@@ -14,9 +14,11 @@ use std::time::Duration;
 
 /// The interval between the samples of the last hour, in seconds.
 pub(crate) const FINE_INTERVAL_SECONDS: u64 = 10;
+/// The interval between the samples of the last day, in seconds.
 pub(crate) const COARSE_INTERVAL_SECONDS: u64 = 60;
 /// The retention period of the fine-grained samples, in seconds.
 pub(crate) const HOUR_SECONDS: u64 = 3_600;
+/// The retention period of the coarse samples and the chart events, in seconds.
 pub(crate) const DAY_SECONDS: u64 = 86_400;
 /// Every node takes a sample within this many seconds after it is due.
 pub(crate) const MAX_SAMPLE_DELAY_SECONDS: u64 = 2;
@@ -26,6 +28,7 @@ const MAX_PEER_HISTORIES: usize = 24;
 const MAX_CHART_EVENTS: usize = 64;
 /// The longest window for estimating how fast the disk fills, in seconds.
 const MAX_GROWTH_WINDOW_SECONDS: u64 = 6 * 3_600;
+/// The shortest window for estimating how fast the disk fills, in seconds.
 const MIN_GROWTH_WINDOW_SECONDS: u64 = 1_800;
 /// The minimum loss of free disk space that counts as growth. Smaller changes may only be journal segments being
 /// recycled.
@@ -246,7 +249,8 @@ impl History {
         self.histories.own.fine.last_key_value().map_or(0.0, |(_, sample)| sample[CPU_SERIES_INDEX])
     }
 
-    /// Hours until the disk is full at the recent growth rate, or `None` if usage is not growing.
+    /// Hours until the disk is full at the recent growth rate. Returns `None` if the samples cover less than
+    /// `MIN_GROWTH_WINDOW_SECONDS`, or if usage has grown by less than `MIN_GROWTH_BYTES`.
     pub(crate) fn hours_until_disk_full(&self) -> Option<f64> {
         let points = &self.histories.own.coarse;
         let (end, now) = points.last_key_value().map(|(at, sample)| (*at, sample[DISK_SERIES_INDEX]))?;

@@ -25,8 +25,8 @@ const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RETRY_DELAY_MS: u64 = 60_000;
 /// One check sends at most this many notices to a webhook, because chat services limit the rate.
 const MAX_NOTICES_PER_CHECK: usize = 5;
-/// For this many milliseconds after startup, no alert is announced as cleared, because it may not have been detected
-/// again yet.
+/// If notices from an earlier run were found on disk, no alert is announced as cleared for this many milliseconds after
+/// startup, because the alert may not have been detected again yet.
 const STARTUP_GRACE_MS: u64 = 60_000;
 /// The destination name under which a notice is published over MQTT. No webhook can have this name.
 const MQTT_DESTINATION: &str = "$mqtt";

@@ -1,7 +1,7 @@
 //! Audit entries and logins that are not replicated yet.
 //!
-//! They normally stay for a few milliseconds. Without a quorum they wait in a file, because operators must be able to log in
-//! and act at such a time, and often restart the node afterwards.
+//! Items normally stay in the outbox for a few milliseconds. Without a quorum they wait in a file, because operators
+//! must be able to log in and act at such a time, and often restart the node afterwards.
 
 use crate::state::local_file::LocalFile;
 use crate::state::logins::{Login, MAX_LOGINS_PER_OWNER, owner_prefix};

@@ -197,8 +197,8 @@ impl AdminState {
         self.query_each_node(|_| Some(path.to_owned()), None).await
     }
 
-    /// Like [`Self::query_all_nodes`], but `path` returns each node's path, or `None` to skip the node. All nodes get the same
-    /// `body`.
+    /// Like [`Self::query_all_nodes`], but `path` returns each node's path, or `None` to skip the node. All nodes get
+    /// the same `body`.
     pub(crate) async fn query_each_node(
         self: &Arc<Self>,
         path: impl Fn(Peer<'_>) -> Option<String>,

@@ -56,7 +56,8 @@ impl AdminState {
         self.handle.records(T::RECORD_KEY_PREFIX).into_iter().filter_map(parse).collect()
     }
 
-    /// Creates, changes or removes a record. Returns when every node with a quorum has the result.
+    /// Creates, changes or removes a record. After the commit, waits up to `COMMIT_TIMEOUT` until every node with a
+    /// quorum has the result.
     pub(crate) async fn update_record<T: StoredRecord>(
         &self,
         name: &str,
