@@ -72,7 +72,8 @@ pub enum Error {
     /// The broker was shut down.
     #[error("the broker has stopped")]
     Stopped,
-    /// The broker failed for this reason, such as a disk error. Acknowledged messages are not lost.
+    /// The broker failed for this reason, such as a disk error. Messages that it has acknowledged as durable are not
+    /// lost.
     #[error("the broker has failed: {0}")]
     Failed(String),
     /// The broker's threads are still stopping after this time. They hold the data directory until they end.

@@ -155,7 +155,8 @@ fn list_own_backups(directory: &Path, broker: &str) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// The modification time of the newest backup. Future times come from a clock that was ahead, and are ignored.
+/// The modification time of the newest backup. Times after `now` are ignored, because they come from a clock that was
+/// ahead.
 fn newest_backup_time(directory: &Path, broker: &str, now: Wall) -> Option<Wall> {
     let written = |name: &String| {
         let since = fs::metadata(directory.join(name)).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;

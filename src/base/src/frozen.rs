@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 /// Keys and values up to this length are copied into shared memory blocks, instead of keeping their own allocations.
 const MAX_BYTES_IN_SHARED_BLOCK: usize = 1024;
+/// The size of each shared memory block.
 const SHARED_BLOCK_BYTES: usize = 32 * MAX_BYTES_IN_SHARED_BLOCK;
 
 /// A row's key, and its new value; `None` removes the row.

@@ -15,8 +15,8 @@ pub fn key(base: &[u8], part: u16) -> Vec<u8> {
     key
 }
 
-/// Adds the changes that store `bytes` under the key `base`, replacing a value of `old` parts. Returns the new number
-/// of parts.
+/// Adds the changes that store `bytes` under the key `base`, replacing the previous value, which has `old` parts.
+/// Returns the new number of parts.
 ///
 /// # Panics
 /// When `bytes` are longer than 65,535 parts.

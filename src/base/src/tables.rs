@@ -8,7 +8,8 @@ use thiserror::Error;
 /// A callback that receives the key and value of each row, until it returns `Break`.
 pub type RowVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
-/// Checkpointed rows. A state machine only reads them. The owner of the tables applies the frozen [`Change`]s.
+/// Checkpointed rows. A state machine only reads them. The owner of the tables applies the [`Change`]s that the state
+/// machine has frozen for a checkpoint.
 pub trait Tables {
     /// The value of the row `key`, or `None` if there is no such row.
     ///

@@ -7,7 +7,8 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Wall(pub u64);
 
-/// Monotonic time, in milliseconds since the process started. It never jumps, and is not comparable between processes.
+/// Monotonic time, in milliseconds since an origin that is usually the start of the process. It never jumps, and is not
+/// comparable between processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Tick(pub u64);
 

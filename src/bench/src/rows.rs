@@ -14,7 +14,8 @@ pub(crate) struct Row {
     pub(crate) goal: Option<Goal>,
 }
 
-/// A performance goal: Nightjar's CPU time in the first part of a load may be at most `ratio` times another broker's.
+/// A performance goal: Nightjar's CPU time in the first part of a load may be at most `max_cpu_ratio` times another
+/// broker's.
 #[derive(Clone, Copy)]
 pub(crate) struct Goal {
     pub(crate) max_cpu_ratio: f64,

@@ -177,7 +177,7 @@ pub enum Fact {
         /// The number of messages that the client has published.
         published: u64,
     },
-    /// The client's last PUBLISH packet.
+    /// The client has published a message. `Finding::at` has the time of the last one.
     LastMessage,
     /// The client is connected to another node.
     ConnectedElsewhere,

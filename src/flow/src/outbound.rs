@@ -22,7 +22,8 @@ use std::collections::VecDeque;
 
 /// The maximum number of packet identifiers in use. It is below 65,535, so that a free one can always be found.
 const MAX_PACKET_IDS_IN_USE: usize = 65_000;
-/// `slots` is not compacted up to this length, because its completed entries use too little memory to matter.
+/// `Outbound::slots` is compacted only above this length. In a shorter list, the completed entries use too little
+/// memory to matter.
 const MIN_COMPACTION_LEN: usize = 256;
 
 /// The sending half of one connection's protocol state.
@@ -37,6 +38,7 @@ pub struct Outbound {
     slots: VecDeque<DeliveryState>,
     /// The number of in-flight messages in `slots`.
     in_flight_count: usize,
+    /// Messages before this sequence may have been sent on an earlier connection, so they are sent with the DUP flag.
     maybe_sent_before_sequence: u64,
     /// Messages before this sequence were in flight on an earlier connection, so the client may acknowledge them before
     /// they are resent. Their packet identifiers are derived from their sequences.
@@ -178,7 +180,8 @@ impl Outbound {
         if !self.has_room() {
             return Offer::Later;
         }
-        // The queue has no earlier message, so skip to `sequence` even if this message cannot be sent yet.
+        // The queue has no earlier message left to offer, so skip to `sequence` even if this message cannot be sent
+        // yet.
         self.skip_to(sequence);
         let derived_id = packet_id(sequence);
         let packet_id = self.packet_id_of(sequence);
@@ -203,7 +206,7 @@ impl Outbound {
     }
 
     /// Resumes a message whose PUBREC arrived on an earlier connection, and returns the packet identifier for resending
-    /// PUBREL. This needs no slot, because the send window only limits PUBLISH [MQTT-3.3.4-9].
+    /// PUBREL. The message needs no slot in the send window, because the window limits only PUBLISH [MQTT-3.3.4-9].
     pub fn release_again(&mut self, sequence: u64) -> u16 {
         let packet_id = self.packet_id_of(sequence);
         self.release_unsent_explicit_id(sequence);

@@ -1,4 +1,4 @@
-//! File operations that only Linux has. Each function says what it does on other systems.
+//! File and file system operations. Most exist only on Linux, and each of those says what it does on other systems.
 
 use crate::os;
 use std::cell::Cell;
@@ -71,7 +71,7 @@ pub fn is_in_memory(path: &Path) -> bool {
         && rustix::fs::statfs(path).is_ok_and(|system| matches!(system.f_type as u32, TMPFS_MAGIC | RAMFS_MAGIC))
 }
 
-/// The bytes that this thread has read from any file since its previous call. `None` on other systems.
+/// The bytes that this thread has read from any file since it last called this function. `None` on other systems.
 pub fn bytes_read_since_last_call() -> Option<usize> {
     thread_local! {
         static THREAD_IO_COUNTERS_FILE: Option<File> = os::proc_path("thread-self/io").and_then(|path| File::open(path).ok());

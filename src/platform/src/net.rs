@@ -101,7 +101,7 @@ pub fn receive_unannounced(stream: &impl Stream, buffer: &mut [u8]) -> io::Resul
 }
 
 /// Writes as many bytes as the kernel accepts, even if the runtime has not been notified that the socket is writable.
-/// That notification comes only when a third of the send buffer is free.
+/// The kernel sends that notification only when a third of the send buffer is free.
 pub fn send_unannounced(stream: &impl AsFd, bytes: &[u8]) -> io::Result<usize> {
     use rustix::net::SendFlags;
     #[cfg(not(target_os = "macos"))]

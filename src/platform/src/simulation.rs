@@ -161,7 +161,8 @@ async fn hold_time_until_idle(idle: Arc<Notify>) {
     }
 }
 
-/// Passes each panic on a simulation's thread to its observer. tokio would only drop the task.
+/// Passes each panic on a simulation's thread to the simulation's observer. Without this hook, tokio would only drop
+/// the task.
 fn install_panic_hook() {
     static INSTALL_PANIC_HOOK: Once = Once::new();
     INSTALL_PANIC_HOOK.call_once(|| {

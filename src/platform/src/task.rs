@@ -1,4 +1,4 @@
-//! Threads and tasks. They are [supervised](crate::supervisor) unless their function says otherwise.
+//! Threads and tasks. They are [supervised](crate::supervisor) unless the function that starts them says otherwise.
 
 #[cfg(feature = "simulation")]
 pub mod process;
@@ -156,7 +156,7 @@ pub async fn timeout<F: Future>(duration: Duration, work: F) -> Result<F::Output
     tokio::time::timeout(duration, work).await
 }
 
-/// Runs `work`, which may block, on a new isolated thread.
+/// Runs `work`, which may block, on a new thread. As with `isolated_thread`, a panic ends only that thread.
 ///
 /// # Errors
 /// When no thread can be started, or `work` panicked.

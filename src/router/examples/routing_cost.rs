@@ -21,7 +21,7 @@ fn resident_bytes() -> usize {
     pages.and_then(|text| text.split(' ').nth(1)?.parse::<usize>().ok()).unwrap_or(0) * 4096
 }
 
-/// The numbers `0..COUNT` in an order that defeats CPU caches.
+/// The numbers `0..SUBSCRIPTION_COUNT` in an order that defeats CPU caches.
 fn shuffled_indexes() -> impl Iterator<Item = usize> {
     (0..SUBSCRIPTION_COUNT).map(|n| n * 61_819 % SUBSCRIPTION_COUNT)
 }

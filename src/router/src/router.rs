@@ -9,8 +9,8 @@ use std::ops::ControlFlow;
 
 /// All subscriptions, by topic filter.
 ///
-/// `H` is the broker's handle of a subscriber; it is cloned into plans, so it should be cheap to clone (an `Arc`).
-/// Subscribers are identified by their IDs. Filters and topics must already be validated.
+/// `H` is the broker's handle of a subscriber; it is cloned into each result of `Router::plan`, so it should be cheap
+/// to clone (an `Arc`). Subscribers are identified by their IDs. Filters and topics must already be validated.
 pub struct Router<H> {
     trie: Trie,
     subscribers_by_slot: Slab<Subscribers<H>>,

@@ -47,7 +47,8 @@ impl fmt::Display for Escaped<'_> {
     }
 }
 
-/// Like [`escape`], without the surrounding quotes. Use it for broker messages that may contain untrusted text.
+/// Like [`escape`], without the surrounding quotes unless the text is truncated. Use it for broker messages that may
+/// contain untrusted text.
 #[must_use]
 pub fn plain(text: &str) -> String {
     let escaped = escape(text).to_string();

@@ -133,6 +133,7 @@ pub fn set_level(new: Level) {
 
 /// The `tracing` filter for a log level. openraft is filtered more strictly, because it logs at higher severities than
 /// other crates and logs its shutdown as an error. The cluster crate itself logs the events that an operator needs.
+/// rskafka gets the same filter as openraft.
 fn filter_for_level(level: Level) -> Targets {
     let (nightjar, raft) = match level {
         Level::Error => (LevelFilter::ERROR, LevelFilter::OFF),

@@ -3,7 +3,7 @@
 //!
 //! Lines that do not fit into the queue are dropped and counted, and the count is logged as soon as possible. Only an
 //! error line blocks until it is written, because the process may exit next. After one timeout, error lines stop
-//! blocking until a write succeeds.
+//! blocking until the writer thread finishes a write.
 
 use nightjar_platform::task;
 use parking_lot::{Condvar, Mutex};
@@ -74,14 +74,14 @@ pub(super) fn start(
     Ok(sender)
 }
 
-/// Waits until all lines so far are written, or until [`FLUSH_TIMEOUT`].
+/// Waits until all lines so far are written, or until the writer thread has made no progress for [`FLUSH_TIMEOUT`].
 pub fn flush() {
     if let Some(log) = GLOBAL_LOG_SENDER.get() {
         log.flush();
     }
 }
 
-/// The async version of [`flush`].
+/// The async version of [`flush`]. It gives up after `MAX_WRITTEN_POLLS` checks, which take at least half a second.
 pub async fn written() {
     let Some(Sender(log)) = GLOBAL_LOG_SENDER.get() else { return };
     let wanted = log.queue.lock().total_lines_queued;

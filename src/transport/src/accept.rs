@@ -46,7 +46,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// Whether `remote` is a proxy that may report the client's address.
+    /// Whether `remote` is a proxy that may report the client's address. Always false for a Unix socket.
     #[must_use]
     pub fn trusts_proxy(&self, remote: &ClientAddress) -> bool {
         *remote != ClientAddress::Unix && is_trusted_proxy(remote, self)

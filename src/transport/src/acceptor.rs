@@ -19,7 +19,7 @@ pub enum Bound {
 }
 
 impl Bound {
-    /// Binds a TCP address without listening. Other sockets of this process may share the address.
+    /// Binds a TCP address without listening. On Linux, other sockets may share the address through `SO_REUSEPORT`.
     ///
     /// # Errors
     /// When the address cannot be bound.

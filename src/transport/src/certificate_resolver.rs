@@ -44,7 +44,7 @@ impl ResolvesServerCert for CertificateResolver {
 }
 
 impl CertificateResolver {
-    /// Whether a handshake with this key can succeed in TLS 1.3, and in TLS 1.2.
+    /// Returns two flags: whether a handshake with this key can succeed in TLS 1.3, and whether it can in TLS 1.2.
     fn usable_tls_versions(&self, certified: &CertifiedKey, hello: &ClientHello<'_>) -> (bool, bool) {
         let has_suite = |is_tls13: bool| {
             self.cipher_suites.iter().any(|suite| {

@@ -4,8 +4,9 @@
 const RECORD_HEADER_BYTES: usize = 5;
 /// The largest record, with its header (RFC 8446 section 5.1).
 const MAX_RECORD_BYTES: usize = RECORD_HEADER_BYTES + (1 << 14);
-/// The TLS extension types `max_fragment_length` (RFC 6066 section 4) and `record_size_limit` (RFC 8449 section 4).
+/// The type of the TLS extension `max_fragment_length` (RFC 6066 section 4).
 const MAX_FRAGMENT_LENGTH_EXTENSION: u16 = 1;
+/// The type of the TLS extension `record_size_limit` (RFC 8449 section 4).
 const RECORD_SIZE_LIMIT_EXTENSION: u16 = 28;
 
 /// The number of bytes that the first TLS record still lacks, given the `bytes` received so far.

@@ -27,7 +27,8 @@ thread_local! {
     static REFUSED_CERTIFICATE_NAME: Cell<Option<String>> = const { Cell::new(None) };
 }
 
-/// The name in the certificate that this thread has just rejected. Must be called before the next `await`.
+/// The name in the certificate that this thread has just rejected. Must be called before the next `await`, because the
+/// name is kept in a thread-local variable.
 pub(super) fn take_refused_name() -> Option<String> {
     REFUSED_CERTIFICATE_NAME.take()
 }

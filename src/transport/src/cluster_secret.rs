@@ -39,9 +39,10 @@ const MAX_SECRET_LENGTH: usize = 1024;
 /// handshake.
 const MAX_CLUSTER_SECRETS: usize = 8;
 const MAX_FILE_BYTES: u64 = 1 << 20;
-/// The minimum number of different characters in a secret. This check and the pattern check together refuse fewer than
-/// one in 100 million results of `openssl rand -hex 32`.
+/// The minimum number of different characters in a secret. This check and that of `MIN_REJECTED_PATTERN_LENGTH`
+/// together refuse fewer than one in 100 million results of `openssl rand -hex 32`.
 const MIN_DISTINCT_CHARACTERS: usize = 8;
+/// A secret is refused if a substring of this length occurs twice, or is an ascending or descending run of characters.
 const MIN_REJECTED_PATTERN_LENGTH: usize = 10;
 const PLACEHOLDER_WORDS: [&str; 5] = ["secret", "change", "example", "password", "nightjar"];
 const HOW_TO_GENERATE: &str = "generate a secret with `openssl rand -hex 32`, and use it on every node";

@@ -80,7 +80,8 @@ impl Authority {
         Ok(Self { issuer, certificate, now })
     }
 
-    /// Returns a revocation list with the entries of `list` and with `certificate`. All three are PEM.
+    /// Returns a revocation list with the entries of `list` and with `certificate`. Both arguments and the result are
+    /// PEM.
     ///
     /// # Errors
     /// If an input cannot be parsed, or this authority has not issued the certificate.

@@ -17,7 +17,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// TLS settings of a bridge.
+/// The TLS settings of an outgoing connection, such as that of a bridge.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DialTlsSettings {
     /// The file with the trusted CAs, or `None` for the system trust store.

@@ -20,7 +20,7 @@ pub(super) enum HandshakeError {
     Full,
 }
 
-/// Decides whether this many bytes of an incomplete handshake or packet may be buffered.
+/// A callback that decides whether the given number of bytes of an incomplete handshake or packet may be buffered.
 pub type MayHold<'a> = &'a (dyn Fn(usize) -> bool + Send + Sync);
 
 impl From<io::Error> for HandshakeError {

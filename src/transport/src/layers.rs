@@ -363,7 +363,7 @@ impl Layers {
         self.tls.as_deref_mut()
     }
 
-    /// Takes the decoded bytes that were not read yet.
+    /// Takes all decoded bytes. It ignores `inbox_read_offset`, so it must be called before the first `read`.
     pub(super) fn take_inbox(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.inbox)
     }

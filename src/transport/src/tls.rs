@@ -215,8 +215,9 @@ impl Tls {
         self.settings.client_required && self.settings.client_ca.is_some()
     }
 
-    /// Whether a client certificate is still accepted: nothing in its chain is revoked, and all authorities that may have
-    /// signed it are still trusted.
+    /// Whether a client certificate is still accepted: nothing in its chain is revoked, and every CA that was trusted
+    /// during its handshake is still trusted. A certificate that a proxy has verified is accepted unless the listener
+    /// itself requires a certificate.
     #[must_use]
     pub fn still_accepts(&self, presented: &CertificateInfo) -> bool {
         let CertificateVerifiedBy::Listener(presented) = &presented.0 else { return !self.requires_certificate() };
@@ -243,7 +244,7 @@ impl Tls {
     }
 
     /// The result of the handshake of `connection`, which used `loaded`. Fails if the client's certificate is no longer
-    /// valid, because a resumed session skips verification.
+    /// valid. That check is repeated here, because rustls skips verification when it resumes a session.
     pub(super) fn handshake_info(&self, connection: &Connection, loaded: &LoadedTls) -> Result<TlsInfo, rustls::Error> {
         let version = match connection.protocol_version() {
             Some(rustls::ProtocolVersion::TLSv1_2) => "1.2",

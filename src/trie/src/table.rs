@@ -5,9 +5,10 @@ use hashbrown::HashTable;
 
 /// The length at which the table is split into parts.
 const SPLIT_THRESHOLD_LEN: usize = 1 << 13;
+/// The number of parts after the split.
 const PART_COUNT: usize = 64;
-/// Selects the hash bits that choose a part. They avoid the bits that hashbrown uses: the top seven for its tag, and
-/// the lowest for its bucket.
+/// Selects the hash bits that choose a part. These bits differ from those that hashbrown uses: the top seven for its
+/// tag, and the lowest ones for its bucket.
 const PART_INDEX_HASH_SHIFT: u32 = 64 - 7 - PART_COUNT.ilog2();
 
 #[derive(Default)]

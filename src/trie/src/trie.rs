@@ -205,8 +205,9 @@ impl Trie {
     /// Calls `visit` with the slot of every filter that matches `topic`, shorter filters first. Stops when `visit`
     /// returns `Break`.
     ///
-    /// The active nodes are the nodes whose prefix matches the topic so far. Each leads to at most two more, and none
-    /// is active twice, so their number never exceeds the number of distinct filter prefixes of that length.
+    /// The active nodes are the nodes whose prefix matches the topic so far. Each leads to at most two active nodes at
+    /// the next level, and none is active twice, so their number never exceeds the number of distinct filter prefixes
+    /// of that length.
     pub fn walk(&self, topic: &str, mut visit: impl FnMut(u32) -> ControlFlow<()>) -> ControlFlow<()> {
         let mut active: SmallVec<[u32; 16]> = smallvec![ROOT_NODE_NUMBER];
         let mut next: SmallVec<[u32; 16]> = SmallVec::new();

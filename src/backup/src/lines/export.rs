@@ -17,8 +17,9 @@ use nightjar_store::{Contents, Damage};
 use std::collections::HashMap;
 use std::io::{self, Write};
 
-/// The maximum number and size of the queued messages read at a time.
+/// The maximum number of queued messages that are read at a time.
 const MAX_MESSAGES_PER_READ: usize = 500;
+/// The size limit for the queued messages that are read at a time.
 const MAX_BYTES_PER_READ: usize = 1 << 20;
 
 /// A summary of what an export contains and omits.

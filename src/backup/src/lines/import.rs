@@ -92,7 +92,8 @@ fn find_duplicates(mut hashes: Vec<u64>) -> HashSet<u64> {
 /// Identifies a session, or the queue of a shared subscription.
 type QueueId = (ShardId, SessionId);
 
-/// A queue that the import modifies. Its limits are lifted until the end, so that the import drops no messages.
+/// A queue that the import modifies. Its limits are lifted until the import finishes, so that the import drops no
+/// messages.
 #[derive(Clone, Copy)]
 struct ImportedQueue {
     /// The queue limits to restore when the import finishes.
@@ -372,7 +373,8 @@ fn skip_to_packet_id(shard: &mut Shard, session: SessionId, packet_id: Option<u1
     sequence
 }
 
-/// Removes the shared-subscription messages in flight to a session, which are discarded together with its own queue.
+/// Removes the shared-subscription messages that are in flight to the session `holder`. The import replaces that
+/// session, so it discards these messages together with the session's own queue.
 fn remove_shared_in_flight(shard: &mut Shard, holder: QueueId) {
     let held = |queue: &Session| (queue.id(), queue.held_by(holder).map(|(sequence, _)| sequence).collect());
     let queues: Vec<(SessionId, Vec<u64>)> = shard.groups().map(|(_, queue)| held(queue)).collect();

@@ -293,7 +293,7 @@ fn parse(bytes: &[u8]) -> Result<Line, String> {
     })
 }
 
-/// Finds the field that causes the error `what` on its own, because serde does not name it.
+/// Finds the field that causes the error `what`, by parsing each field on its own. serde does not name the field.
 fn find_invalid_field(text: &str, what: &str) -> Option<String> {
     // Skip long lines, because searching for the field makes several copies of the line.
     if text.len() as u64 > SHORT_LINE_BYTES {

@@ -1,4 +1,4 @@
-//! Times in exports: written in UTC, and read in all forms of RFC 3339.
+//! Times in exports: written in UTC, and read as RFC 3339 with any UTC offset.
 
 use nightjar_base::Wall;
 use nightjar_broker::inspect::Time;

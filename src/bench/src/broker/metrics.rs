@@ -24,7 +24,7 @@ pub(super) fn http_get_if_ok(port: u16, path: &str) -> Option<String> {
 fn http_get(port: u16, path: &str) -> Option<String> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).ok()?;
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).ok()?;
-    // An HTTP/1.0 response is not chunked, and ends with the connection.
+    // The request uses HTTP/1.0, so that the response is not chunked and ends with the connection.
     let token = if path.starts_with("/api/") {
         format!("Authorization: Bearer {ADMIN_API_READ_TOKEN}\r\n")
     } else {

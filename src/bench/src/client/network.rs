@@ -113,7 +113,7 @@ impl Network {
         Ok(())
     }
 
-    /// Like [`Self::poll_once`], but fails if the broker has been silent for longer than `timeout`.
+    /// Like [`Self::poll_once`], but fails if the broker has been silent for longer than `silence_timeout`.
     pub(crate) fn poll_with_silence_timeout(
         &mut self,
         handler: impl FnMut(u32, Packet<'_>, &mut Vec<u8>) -> Result<(), Fault>,

@@ -15,7 +15,8 @@ const PINGRESP: u8 = 0xD0;
 pub(crate) const PINGREQ: [u8; 2] = [0xC0, 0];
 pub(super) const DISCONNECT: [u8; 2] = [0xE0, 0];
 
-/// The Keep Alive in seconds. It exceeds the duration of any load, so that only the ping loads have to send PINGREQ.
+/// The Keep Alive in seconds. It is twice the limit of `--seconds` (see `parse_seconds`), so that only the ping loads
+/// have to send PINGREQ.
 const KEEP_ALIVE_SECONDS: u16 = 600;
 /// The prefix of all topics that the benchmark publishes to. Messages on other topics, which a subscriber of `#` may
 /// receive, are ignored.

@@ -1,8 +1,9 @@
 //! Opens client sockets, spreading loopback connections over many source addresses.
 //!
 //! Linux has about 28,000 ephemeral ports for connections from one address to one port, and a closed connection keeps
-//! its port for a while. That is too few, so loopback clients choose their source address. They also choose their port,
-//! because a port that the kernel assigns to a bound socket is unavailable to other programs for a minute.
+//! its port for a while. That is too few for the benchmarks, so loopback clients choose their source address. They also
+//! choose their port, because a port that the kernel assigns to a bound socket is unavailable to other programs for a
+//! minute.
 
 use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};

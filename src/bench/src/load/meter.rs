@@ -24,11 +24,11 @@ pub(crate) struct Measurement {
     /// The number of units of work, such as messages or connects.
     pub(crate) unit_count: Option<f64>,
     pub(crate) page_faults_per_unit: Option<f64>,
-    /// The broker's disk usage at the end of the measurement, in bytes. Only loads that measure the disk set this field
-    /// and the next two.
+    /// The broker's disk usage at the end of the measurement, in bytes. Set only by loads that measure the disk.
     pub(crate) disk_bytes: Option<f64>,
-    /// Bytes that the block device has written, per unit of work.
+    /// Bytes that the block device has written, per unit of work. Set only by loads that measure the disk.
     pub(crate) written_bytes_per_unit: Option<f64>,
+    /// Cache flushes of the block device, per unit of work. Set only by loads that measure the disk.
     pub(crate) cache_flushes_per_unit: Option<f64>,
     /// Disk syncs of all nodes per unit of work, if the broker counts them.
     pub(crate) disk_syncs_per_unit: Option<f64>,

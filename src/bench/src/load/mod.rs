@@ -88,7 +88,8 @@ impl Load {
         }
     }
 
-    /// Multiplies the number of clients or topics by `factor`. The work per client or topic stays the same.
+    /// Multiplies the number of clients or topics by `factor`. The work per client or topic stays the same. Loads that
+    /// store a backlog or record a stream scale their number of messages instead.
     pub(crate) fn scaled(self, factor: f64) -> Self {
         let times = |number: u32| ((f64::from(number) * factor).round() as u32).max(1);
         match self {

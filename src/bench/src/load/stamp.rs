@@ -1,6 +1,6 @@
 //! The header of each payload, which identifies and validates a message on arrival.
 //!
-//! The header has 32 bits for the source, 32 for the sequence number, 48 for the time in nanoseconds, and 16 for a
+//! The header has 32 bits for the sequence ID, 32 for the sequence number, 48 for the time in nanoseconds, and 16 for a
 //! checksum of these fields and the topic. The rest of the payload is padded with a byte of the checksum, so that it
 //! differs between messages.
 

@@ -8,7 +8,8 @@ use nightjar_mqtt::QoS;
 
 impl Outbound {
     /// Protects the packet identifiers of messages that may have been sent on an earlier connection, until the messages
-    /// are offered. Messages that will be offered soon need no table entry. `sequences` must be ascending.
+    /// are offered. Messages less than `MIN_ALLOCATION_DISTANCE` ahead of the next sequence need no entry in
+    /// `explicit_ids`. `sequences` must be ascending.
     ///
     /// Some of the messages may never have been sent. If two messages map to the same packet identifier, the earlier
     /// message gets the identifier.
@@ -35,7 +36,7 @@ impl Outbound {
         kept.into_iter().for_each(|packet_id| self.record_id_collision(packet_id));
     }
 
-    /// Records that `packet_id` is in use by another message than the queued one whose sequence maps to it. A duplicate
+    /// Records that `packet_id` is in use by a message other than the queued one whose sequence maps to it. A duplicate
     /// acknowledgement must then not complete the queued message.
     pub(super) fn record_id_collision(&mut self, packet_id: u16) {
         if let Some(sequence) = self.unsent_sequence_for(packet_id) {

@@ -5,6 +5,7 @@ use std::fmt::Display;
 
 /// Parsers stop after this many errors, which bounds the time and memory spent on a file of the wrong kind.
 pub const MAX_COUNTED_ERRORS: usize = 100_000;
+/// The maximum number of errors that are shown for one file.
 const MAX_SHOWN_ERRORS: usize = 20;
 /// The number of bytes kept at each end of a long error message. The start has the location, and the end often has the
 /// cause.

@@ -9,10 +9,12 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::net::TcpListener;
 
-/// The idle time before TCP keep-alive probes on client connections. It is long, because many clients are idle and pay
-/// for their traffic.
+/// The idle time before the first TCP keep-alive probe on a client connection. It is long, because many clients are
+/// idle and pay for their traffic.
 pub(super) const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(300);
+/// The interval between TCP keep-alive probes to a client that does not respond.
 const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
+/// The number of unanswered probes after which the kernel closes a client's connection.
 const CLIENT_KEEPALIVE_PROBES: u32 = 5;
 
 /// Whether the kernel spreads connections over several listeners on one address. macOS would give all of them to one
