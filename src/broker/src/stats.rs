@@ -51,7 +51,7 @@ macro_rules! counters {
                 [$(($label, self.$dropped),)*].into_iter()
             }
 
-            /// The number of messages dropped for reasons that raise `trouble`.
+            /// The number of messages dropped for any of the reasons that are classified as `trouble`.
             #[must_use]
             pub fn dropped_with(&self, trouble: Trouble) -> u64 {
                 let counts = [$(($trouble, self.$dropped),)*].into_iter();

@@ -120,8 +120,8 @@ impl Reason {
 /// The number of undelivered messages for each reason.
 pub type ReasonCounts = BTreeMap<Reason, u64>;
 
-/// A shard's counts of undelivered messages, and the arrival time of its latest message. Both are recorded once
-/// [`Op::EnableLedger`](crate::op::Op::EnableLedger) is applied. This is a stored format.
+/// A shard's counts of undelivered messages, and the arrival time of its latest message. Recording starts with
+/// [`Op::EnableLedger`](crate::op::Op::EnableLedger), or with the first message of a stream. This is a stored format.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ShardLedger {
     pub(crate) last_arrival: Option<ArrivalTime>,

@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn each_subject_links_to_its_own_page() {
+    fn an_alert_links_to_each_affected_bridge_client_and_group() {
         let queue =
             |name: &str, messages| FullQueue { name: name.into(), messages, consequence: "c".into(), is_stored: true };
         let full_queues = vec![queue("$bridge/cloud", 9), queue("archiver", 5), queue("$share/g/a", 2)];

@@ -19,7 +19,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// The warm-up of `Storage::Warm`: long enough for the broker's journal to reach its full size under load.
 const JOURNAL_WARM_UP: Duration = Duration::from_secs(15);
 const BACKLOG_MESSAGE_SIZE: usize = 10_000;
-const ABANDONED_MESSAGE_SIZE: usize = 16;
+const ABANDONED_SESSION_MESSAGE_SIZE: usize = 16;
 const SENSOR_MESSAGE_SIZE: usize = 300;
 const MAX_IN_FLIGHT: u32 = 100;
 /// The size of the largest file system that `Storage::Refill` may fill.
@@ -171,7 +171,7 @@ fn measure_abandoned_session(broker: &Instance, messages: u32, settle: Duration)
         publish_to_offline_session(
             &mut Batch::connect(broker, 1, MAX_IN_FLIGHT)?,
             0..messages,
-            ABANDONED_MESSAGE_SIZE,
+            ABANDONED_SESSION_MESSAGE_SIZE,
         )?;
         Ok(meter.stop_after_settling(broker, unit, messages.into(), settle))
     };
@@ -273,7 +273,11 @@ impl fmt::Display for Storage {
                 )
             }
             Self::Abandoned { messages } => {
-                write!(formatter, "an offline session gets 4 × {} × {ABANDONED_MESSAGE_SIZE} B", format_count(messages))
+                write!(
+                    formatter,
+                    "an offline session gets 4 × {} × {ABANDONED_SESSION_MESSAGE_SIZE} B",
+                    format_count(messages)
+                )
             }
             Self::Home { qos } => {
                 let topics = format_count(HOME_TOPIC_COUNT);

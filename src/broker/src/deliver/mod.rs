@@ -88,8 +88,8 @@ pub(crate) fn to_subscriber(
             queued.forward_targets.add(incarnation, share);
             return true;
         }
-        // Queueing QoS 0 for an offline session is optional [MQTT-3.1.2-5]. A bridge that asks for the retain flag
-        // needs every change of a retained message.
+        // Queueing QoS 0 for an offline session is optional [MQTT-3.1.2-5]. A retained message is always queued for a
+        // bridge that subscribed with Retain As Published, so that the other broker misses no update.
         let should_queue = queued.queues_offline_qos0
             || (retain && subscriber.is_bridge_connection())
             || subscriber.bridge_queue_policy().is_some_and(BridgeQueuePolicy::keeps_qos0);

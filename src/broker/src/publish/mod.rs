@@ -226,8 +226,8 @@ fn append_retain_op(broker: &Broker, source: &MessageView<'_>, ops: &mut Vec<(Sh
     ops.push((shard, op));
 }
 
-/// Retains a message and delivers it. The message is submitted to the store before it is routed, so a client that
-/// subscribes in between finds it among the retained messages.
+/// Retains a message and delivers it. The message is submitted to the store first, and `route` is then computed again
+/// if the subscriptions have changed. A client that subscribes meanwhile gets the message either live or as retained.
 pub(crate) fn retain_and_deliver(
     broker: &Broker,
     source: &MessageView<'_>,

@@ -109,7 +109,7 @@ impl ReplicatorState {
         // The leader lets a follower lag by twice `commit_ms`. Reporting half of the large-entry allowance therefore
         // grants the whole allowance.
         let now = self.clock.tick();
-        let commit_ms = self.recent_commit_ms(now).max(self.large_entries.allowance_ms(now) / 2);
+        let commit_ms = self.recent_peak_commit_ms(now).max(self.large_entries.allowance_ms(now) / 2);
         Renewal {
             incarnation: self.incarnation(),
             clients: self.control_listener.client_count(),
@@ -121,14 +121,14 @@ impl ReplicatorState {
     /// Records the duration of a commit that started at `begin` and has just finished.
     fn record_commit_duration(&self, begin: Tick) {
         let now = self.clock.tick();
-        let recent = self.recent_commit_ms(now);
+        let recent = self.recent_peak_commit_ms(now);
         *self.peak_commit_time.lock() = (now.since(begin).max(recent - recent.div_ceil(4)), now);
     }
 
     /// Returns the decaying maximum of recent commit times in the shards that this node leads, in milliseconds. Returns
     /// 0 if no commit has finished within `STABLE_AFTER_MS`, so that an old slow commit does not keep extending the lag
     /// that lease renewals tolerate.
-    fn recent_commit_ms(&self, now: Tick) -> u64 {
+    fn recent_peak_commit_ms(&self, now: Tick) -> u64 {
         let (commit_ms, ended) = *self.peak_commit_time.lock();
         if now.since(ended) < STABLE_AFTER_MS { commit_ms } else { 0 }
     }
