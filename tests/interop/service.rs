@@ -14,6 +14,8 @@ for file in passwd group hosts nsswitch.conf ld.so.cache ld.so.conf ld.so.conf.d
 done
 mount --bind "$DIR/etc" /etc
 mount --bind "$DIR/lib" /var/lib
+# Purging the Debian package leaves its user on the host.
+sed -i '/^nightjar:/d' /etc/passwd
 echo 'nightjar:x:4242:4242::/var/lib/nightjar:/bin/false' >>/etc/passwd
 mkdir -p /etc/nightjar /etc/mosquitto /var/lib/mosquitto
 echo '# of the package' >/etc/nightjar/nightjar.toml
