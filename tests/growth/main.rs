@@ -97,10 +97,10 @@ fn measure_workload(row: &Workload, size: usize) -> Cost {
 fn nothing_grows_faster_than_the_work() {
     let files = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files }).unwrap();
-    let wanted = std::env::var("NIGHTJAR_GROWTH").unwrap_or_default();
+    let wanted = std::env::var("NIGHTJAR_GROWTH").unwrap_or_default().to_lowercase();
     println!("\n| what | size | CPU | memory | ten times: CPU | memory | ratios |\n|{}", " --- |".repeat(7));
     let mut failures = Vec::new();
-    for row in rows::WORKLOADS.iter().filter(|row| row.description.contains(&wanted)) {
+    for row in rows::WORKLOADS.iter().filter(|row| row.description.to_lowercase().contains(&wanted)) {
         let [small, large] = [row.smaller_size, 10 * row.smaller_size].map(|size| measure_workload(row, size));
         let time = large.cpu_time.as_secs_f64() / small.cpu_time.max(MIN_COST.cpu_time).as_secs_f64();
         let memory = large.memory_kib as f64 / small.memory_kib.max(MIN_COST.memory_kib) as f64;
