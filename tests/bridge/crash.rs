@@ -14,6 +14,10 @@ use std::time::Duration;
 const RULE_SETS: [&str; 3] =
     [r##"["out/# out 2", "in/# in 2"]"##, r##"["# both 2"]"##, r##"["+/+ both 2", "in/# in 1", "out/# out 1"]"##];
 
+/// The rule sets for a ring, in which the remote's own messages also arrive through the third broker. Each one forwards
+/// `in/#` back, because a message that is in flight when its rule is removed is sent again when the rule returns.
+const RING_RULE_SETS: [&str; 3] = [r##"["out/# out 2", "in/# both 2"]"##, RULE_SETS[1], RULE_SETS[2]];
+
 /// The fault or configuration change of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RoundEvent {
@@ -112,16 +116,18 @@ fn run_fault_rounds(mut remote: impl Remote, version: &str, events: &[RoundEvent
     println!("seed {seed}");
     let mut random = Random(seed);
     let proxy = Proxy::recording(remote.port(), if version == "5" { V5 } else { V311 });
+    let is_ring = events.contains(&RoundEvent::ToggleThirdLink);
+    let rule_sets = if is_ring { RING_RULE_SETS } else { RULE_SETS };
     let settings = |rules: usize, name: u64| {
         let lines = format!("version = \"{version}\"\nclient_id = \"crash{name}\"");
-        config_with_listener(&bridge_config("hub", proxy.port(), RULE_SETS[rules % RULE_SETS.len()], &lines))
+        config_with_listener(&bridge_config("hub", proxy.port(), rule_sets[rules % rule_sets.len()], &lines))
     };
     let (mut rules, mut name, mut is_third_link_down) = (0, 0, false);
     let mut broker = Broker::configured(&settings(rules, name), &[]);
     super::wait_for_bridge_state(&broker, "1");
     let (here, there) = (broker.port(), remote.port());
     let third_link = Proxy::to(there);
-    let third = events.contains(&RoundEvent::ToggleThirdLink).then(|| {
+    let third = is_ring.then(|| {
         let third = super::start_bridged_broker(
             &(bridge_config("hub", third_link.port(), RULE_SETS[1], "")
                 + &bridge_config("site", here, RULE_SETS[1], "")),
@@ -186,10 +192,7 @@ fn run_fault_rounds(mut remote: impl Remote, version: &str, events: &[RoundEvent
         inbound.iter().for_each(|stream| check_acknowledged_arrived(stream, |message| here.contains(message)));
         return wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     }
-    let [mut ours, theirs] = proxy.republished();
-    // In a ring, the remote's messages also arrive through the third broker, and only some rule sets forward them back.
-    // A message that is in flight when its rule disappears is published again when the rule returns.
-    ours.retain(|(topic, _)| third.is_none() || !topic.starts_with("in/"));
+    let [ours, theirs] = proxy.republished();
     assert!(ours.is_empty(), "the bridge published these twice: {ours:?}");
     // The bridge uses loop detection stamps to detect duplicates from two sessions or filters. This detection does not
     // work across a kill, and mosquitto adds no stamps.

@@ -45,7 +45,7 @@ pub(crate) fn read_packet(stream: &mut TcpStream) -> Option<(u8, Vec<u8>)> {
 }
 
 /// Answers the PINGREQ and UNSUBSCRIBE packets that a bridge sends to check that the remote is responsive.
-fn answer_probe(stream: &mut TcpStream, first: u8, body: &[u8]) {
+pub(crate) fn answer_probe(stream: &mut TcpStream, first: u8, body: &[u8]) {
     let _ = match first {
         0xc0 => stream.write_all(&[0xd0, 0]),
         0xa2 => stream.write_all(&[0xb0, 2, body[0], body[1]]),
@@ -328,50 +328,4 @@ fn a_bridge_acknowledges_in_order_including_dropped_messages() {
         let _broker = start_bridged_broker(&hub_bridge_config(port, r#"["a in 2"]"#, "version = \"3.1.1\""));
         assert_eq!([1, 2, 3].map(|_| acknowledged.recv_timeout(WAIT_TIMEOUT).unwrap()), [1, 2, 3], "QoS {qos}");
     }
-}
-
-/// The bridge cannot know whether the remote has received an unacknowledged message, and cannot retransmit it without a
-/// rule. It therefore releases the packet identifier and keeps the message, at the risk of a duplicate.
-#[test]
-fn an_unacknowledged_qos2_message_is_sent_again_when_its_rule_returns() {
-    const PUBLISH_QOS2: u8 = 0x34;
-    const PUBREL: u8 = 0x62;
-    const DUP_FLAG: u8 = 0x08;
-    let (sender, packets) = std::sync::mpsc::channel();
-    let (port, _) = start_fake_remote(move |mut stream, number| {
-        let _ = read_packet(&mut stream);
-        let _ = stream.write_all(&[0x20, 2, u8::from(number > 0), 0]);
-        while let Some((first, body)) = read_packet(&mut stream) {
-            answer_probe(&mut stream, first, &body);
-            if first == PUBREL {
-                let _ = stream.write_all(&[0x70, 2, body[0], body[1]]);
-                let _ = sender.send((PUBREL, body));
-            } else if first & !DUP_FLAG == PUBLISH_QOS2 {
-                let _ = sender.send((PUBLISH_QOS2, body));
-            }
-        }
-    });
-    let next_packet = |kind: u8| loop {
-        let (first, body) = packets.recv_timeout(WAIT_TIMEOUT).expect("a packet from the bridge");
-        if first == kind {
-            return body;
-        }
-    };
-    let config = |rules: &str| hub_bridge_config(port, rules, "version = '3.1.1'\nnotifications = false");
-    let broker = start_bridged_broker(&config("['t out 2']"));
-    broker.v5("sensor").publish("t", "once", 2);
-    let original = next_packet(PUBLISH_QOS2);
-    // The body has the topic `t` in three bytes, then the packet identifier, then the payload.
-    let original_id = &original[3..5];
-
-    broker.configure(&super::config_with_listener(&config("['typo out 2']")));
-    broker.reload();
-    assert_eq!(next_packet(PUBREL), original_id);
-    wait_until("the message has left the queue", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
-
-    broker.configure(&super::config_with_listener(&config("['t out 2']")));
-    broker.reload();
-    let repeated = next_packet(PUBLISH_QOS2);
-    assert_eq!(&repeated[5..], b"once");
-    assert_ne!(&repeated[3..5], original_id);
 }
