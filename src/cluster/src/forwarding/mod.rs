@@ -25,6 +25,9 @@ use nightjar_proposals::{ForwardDedup, Forwarded};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
+/// The first protocol version that forwards one copy of a payload to any number of shared subscriptions.
+const COMPACT_CONTINUATIONS_MIN_PROTOCOL: u16 = 5;
+
 /// The state of live message forwarding between this node and the others.
 #[derive(Default)]
 pub(super) struct Forwarding {
@@ -88,13 +91,15 @@ impl Forwarding {
         self.peers.lock().values().map(|(peer, _)| peer.queue.lock().waiting_bytes() as u64).sum()
     }
 
-    /// Creates a queue for each new process of another node, and drops the queues of dead processes.
+    /// Creates a queue for each new process of another node, and drops the queues of dead processes. Also selects the
+    /// encoding that the cluster protocol allows.
     ///
     /// Call this before applying the next entry of the control group, because that entry may add a route to a new
     /// process.
     pub(super) fn update_peer_queues(&self, local: &LocalNode, sender: &Arc<ForwardSender>) {
         let nodes: Vec<(NodeId, IncarnationId)> =
             local.control.lock().members().filter_map(|node| Some((node.id(), node.incarnation()?))).collect();
+        let protocol = local.cluster_protocol();
         let mut peers = self.peers.lock();
         let has_ended = |incarnation: &IncarnationId| nodes.iter().all(|(_, current)| current != incarnation);
         let ended: Vec<IncarnationId> = peers.keys().copied().filter(has_ended).collect();
@@ -117,6 +122,9 @@ impl Forwarding {
                 let sender_task = task::spawn_owned(Arc::clone(sender).run(Arc::clone(&peer), incarnation));
                 (peer, sender_task)
             });
+        }
+        if protocol >= COMPACT_CONTINUATIONS_MIN_PROTOCOL {
+            peers.values().for_each(|(peer, _)| peer.queue.lock().enable_compact_continuations());
         }
     }
 

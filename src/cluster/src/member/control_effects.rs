@@ -51,7 +51,12 @@ impl ControlListener for ControlEffects {
                 ControlEffect::BridgesChanged { .. } | ControlEffect::OverlayChanged => {
                     member.bridges.notify_watchers()
                 }
-                ControlEffect::SettingsChanged => {}
+                ControlEffect::SettingsChanged => {
+                    // The settings include the cluster protocol, which determines how forwarded messages are encoded.
+                    if let Some(running) = running_unless_stopping() {
+                        member.forwarding.update_peer_queues(&member.node, &running.forward_sender);
+                    }
+                }
             }
         }
     }
