@@ -235,9 +235,10 @@ impl ImportPlan {
 
     /// Writes the config file and the data.
     ///
-    /// # Errors When the output exists or cannot be written. The unfinished config file and data are then removed. The
-    /// output directory remains, as do any password or rules files that are already in place. If only the final sync of
-    /// the directory fails, the whole output remains.
+    /// # Errors
+    /// When the output exists or cannot be written. The unfinished config file and data are then removed. The output
+    /// directory remains, as do any password or rules files that are already in place. If only the final sync of the
+    /// directory fails, the whole output remains.
     pub fn write(&self) -> Result<(), ImportError> {
         let obstacles = self.obstacles();
         if !obstacles.is_empty() {
