@@ -1,5 +1,6 @@
 //! Compares configurations: those of two nodes, and the versions before and after a reload.
 
+use crate::access_sections::path_as_url;
 use crate::changes::needs_restart;
 use crate::effective::all_settings;
 use crate::internal::{Bridge, Config, Listener, Loaded, Stream};
@@ -58,15 +59,17 @@ fn table_name_of_key(key: &str) -> &str {
 
 impl Config {
     /// The plain text of settings that are masked for display, by key, so that comparisons can detect a changed secret.
-    /// `auth.admin_password` and the key set URLs (`auth.jwt_jwks`, `admin.sso_jwks`) are not included.
     pub(crate) fn secret_texts_by_key(&self) -> BTreeMap<String, Zeroizing<String>> {
         let reveal = |secret: &Option<Secret>| secret.as_ref().map(|secret| secret.reveal().to_owned());
         let sections = [
+            ("auth.admin_password", reveal(&self.auth.admin_password)),
+            ("auth.jwt_jwks", self.auth.jwks_url().map(str::to_owned)),
             ("auth.jwt_secret", reveal(&self.auth.jwt_secret)),
             ("auth.http_url", self.auth.http_url.clone()),
             ("auth.http_token", reveal(&self.auth.http_token)),
             ("admin.token", reveal(&self.admin.token)),
             ("admin.read_token", reveal(&self.admin.read_token)),
+            ("admin.sso_jwks", self.admin.sso_jwks.as_deref().and_then(path_as_url).map(str::to_owned)),
             ("cluster.secret", reveal(&self.cluster.secret)),
         ];
         let bridge_secrets = |bridge: &Bridge| {
@@ -190,6 +193,19 @@ mod tests {
             ("session.max_inflight=5", "", 0),
         ] {
             assert_eq!(load_config(old).config.removed_protections(&load_config(new)).len(), count, "{old}");
+        }
+    }
+
+    #[test]
+    fn a_change_of_a_masked_value_is_reported() {
+        for (key, prefix) in [
+            ("auth.admin_password", "secret-"),
+            ("auth.jwt_jwks", "https://example.com/keys?token="),
+            ("admin.sso_jwks", "https://example.com/keys?token="),
+        ] {
+            let [old, new] = ["a", "b"].map(|suffix| load_config(&format!("{key}={prefix}{suffix}")).config);
+            let changes = old.changes(&new);
+            assert_eq!([changes.applied, changes.needs_restart].concat(), [key]);
         }
     }
 
