@@ -1,6 +1,7 @@
-//! Warnings about mount points, and about each source of rules.
+//! Warnings about mount points, about each source of rules, and about missing authentication.
 
-use crate::support::Broker;
+use crate::support::secrets::password_line;
+use crate::support::{Broker, Connect};
 use crate::{
     JWT_SECRET, LISTENER_CONFIG, RULES_FILE_CONFIG, connect_as_ann, run_nightjar, signed_token,
     start_with_login_service,
@@ -158,4 +159,26 @@ fn mistakes_in_a_response_are_reported() {
         }
         expect_credentials_warning(&broker, "mistaken", warning);
     }
+}
+
+#[test]
+fn a_restart_without_the_password_file_logs_a_warning_and_keeps_the_sessions() {
+    const WARNING: &str = "has sessions of password-file users";
+    let protected = format!("{LISTENER_CONFIG}[auth]\npassword_file = '{{folder}}/passwords'\n");
+    let mut broker = Broker::configured(&protected, &[("passwords", &password_line("ann", "secret"))]);
+    let ann = Connect::v5("sensor").user("ann", Some(b"secret")).persistent();
+    let mut client = ann.open(&broker);
+    client.subscribe("t", 1);
+    client.disconnect();
+    broker.restart();
+    connect_as_ann(&broker, "publisher", "secret").publish("t", "kept", 1);
+    assert!(!broker.log().contains(WARNING), "{}", broker.log());
+
+    broker.configure(LISTENER_CONFIG);
+    broker.restart();
+    broker.wait_log(&["WARN", WARNING, "sessions=1"]);
+
+    broker.configure(&protected);
+    broker.restart();
+    ann.open(&broker).expect_payload("kept");
 }

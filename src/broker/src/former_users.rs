@@ -49,6 +49,7 @@ impl PasswordFileChanges {
 
 /// The task that applies changes of the password file to the stored sessions.
 pub(crate) async fn run(broker: Arc<Broker>) {
+    warn_if_authentication_is_missing(&broker);
     // A cluster node may start with an outdated password file, so a missing user does not prove a removal.
     let mut names = if broker.cluster.is_standalone() { changes_since_shutdown(&broker) } else { BTreeMap::new() };
     loop {
@@ -67,6 +68,24 @@ fn for_each_password_session(broker: &Broker, mut visit: impl FnMut(ShardId, &Se
                 visit(shard, session, user, entry);
             }
         }
+    }
+}
+
+/// Warns if the stored sessions show that the broker used a password file, and it has now started without
+/// authentication. The usual cause is a forgotten `--config`.
+fn warn_if_authentication_is_missing(broker: &Broker) {
+    if !broker.access.load().auth.is_empty() {
+        return;
+    }
+    let mut sessions = 0_usize;
+    for_each_password_session(broker, |_, _, _, _| sessions += 1);
+    if sessions > 0 {
+        tracing::warn!(
+            sessions,
+            "the data directory has sessions of password-file users, but authentication is not configured, so anonymous \
+             clients may be able to read stored messages; if this is unintended, restart with --config FILE or set \
+             auth.password_file"
+        );
     }
 }
 
