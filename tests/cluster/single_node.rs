@@ -1,6 +1,6 @@
-//! A standalone broker becomes the first node of a cluster.
+//! Standalone brokers become the nodes of a cluster.
 
-use crate::support::{Connect, Publish};
+use crate::support::{Connect, Publish, WAIT_TIMEOUT, wait_until};
 use crate::{Cluster, RetryingPublisher, create_offline_session, read_payloads};
 
 #[test]
@@ -56,4 +56,27 @@ fn a_new_cluster_keeps_the_data_of_its_first_node() {
         client.expect_payload("of the cluster");
         client.expect_nothing();
     }
+}
+
+/// The Debian package starts a standalone broker on every host, before the operator configures the cluster.
+#[test]
+fn brokers_that_have_run_standalone_without_storing_anything_form_a_cluster() {
+    /// Long enough for the broker's periodic tasks to have run.
+    const UPTIME_SECONDS: u64 = 3;
+    let mut cluster = Cluster::prepare(3);
+    for node in 0..3 {
+        cluster.configure_standalone(node);
+        cluster.start_again(node);
+        assert!(cluster[node].v5("probe").publish("unused", "x", 1) < 0x80);
+    }
+    for node in 0..3 {
+        wait_until("the broker has run for a while", WAIT_TIMEOUT, || {
+            cluster.ctl(node, &["status"])["uptime_seconds"].as_u64() >= Some(UPTIME_SECONDS)
+        });
+        cluster.terminate(node);
+        cluster.write_config(node);
+    }
+    cluster.launch_all();
+    cluster.wait_until_all_serving();
+    RetryingPublisher::for_port(cluster.mqtt_port(2), "pen").publish("q/x", "of the cluster", 1);
 }
