@@ -49,6 +49,8 @@ impl LinkConditions {
 #[derive(Debug)]
 pub struct SimNetwork {
     state: Mutex<NetworkState>,
+    /// Ends the calls that wait for a lost answer.
+    fail_lost_calls: watch::Sender<()>,
 }
 
 #[derive(Debug)]
@@ -132,7 +134,7 @@ impl SimNetwork {
             links: BTreeMap::new(),
             random_state: seed,
         };
-        Arc::new(Self { state: Mutex::new(state) })
+        Arc::new(Self { state: Mutex::new(state), fail_lost_calls: watch::Sender::new(()) })
     }
 
     /// Connects a node to all others; an earlier run of the same node is disconnected first. Must be called within a
@@ -183,6 +185,12 @@ impl SimNetwork {
     /// Sets the faults of everything that `from` sends to `to` from now on, requests and answers.
     pub fn set_conditions(&self, from: NodeId, to: NodeId, conditions: LinkConditions) {
         self.state.lock().conditions.insert((from, to), conditions);
+    }
+
+    /// Fails the calls whose request or answer has been lost, without waiting for their timeouts.
+    #[cfg(test)]
+    pub(crate) fn fail_lost_calls(&self) {
+        self.fail_lost_calls.send_replace(());
     }
 
     fn connect(self: &Arc<Self>, from: NodeId, to: NodeId) {
@@ -323,11 +331,13 @@ impl RpcClient for SimEndpoint {
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let timeout = timeout + payload_time_allowance(request.payload.len());
         let sent = self.network.send(self.node, to, class, request);
+        let fail_if_lost = self.network.fail_lost_calls.subscribe();
         Box::pin(async move {
             let SentRequest { answer, mut link_open } = sent?;
+            let answer = wait_for_answer(answer, fail_if_lost);
             tokio::select! {
                 biased;
-                outcome = task::timeout(timeout, wait_for_answer(answer)) => outcome.unwrap_or(Err(CallError::TimedOut)),
+                outcome = task::timeout(timeout, answer) => outcome.unwrap_or(Err(CallError::TimedOut)),
                 _ = link_open.changed() => Err(CallError::Unreachable),
             }
         })
@@ -371,10 +381,16 @@ impl Network for SimEndpoint {
     }
 }
 
-/// Waits for the answer to a request. If the answer is lost, only the caller's timeout ends the wait.
-async fn wait_for_answer(answer: oneshot::Receiver<Result<Bytes, CallError>>) -> Result<Bytes, CallError> {
+/// Waits for the answer to a request. If the answer is lost, only the caller's timeout or `fail_if_lost` ends the wait.
+async fn wait_for_answer(
+    answer: oneshot::Receiver<Result<Bytes, CallError>>,
+    mut fail_if_lost: watch::Receiver<()>,
+) -> Result<Bytes, CallError> {
     match answer.await {
         Ok(outcome) => outcome,
-        Err(_) => std::future::pending().await,
+        Err(_) => match fail_if_lost.changed().await {
+            Ok(()) => Err(CallError::Unreachable),
+            Err(_) => std::future::pending().await,
+        },
     }
 }

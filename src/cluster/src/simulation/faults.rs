@@ -161,7 +161,7 @@ fn restart_random_node(world: &World, random: &mut Random) {
 }
 
 /// The groups whose leaders are running.
-pub(super) fn groups_with_leaders(world: &World) -> Vec<Arc<Group>> {
+fn groups_with_leaders(world: &World) -> Vec<Arc<Group>> {
     let nodes = world.running_nodes();
     nodes
         .iter()

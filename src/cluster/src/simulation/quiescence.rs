@@ -2,7 +2,6 @@
 //! nothing in flight.
 
 use super::check::describe_replica_state;
-use super::faults::groups_with_leaders;
 use super::node::SimulatedNode;
 use super::world::World;
 use crate::operator::commands::ClusterCommand;
@@ -44,20 +43,6 @@ pub(super) async fn wait_until_serving(world: &Arc<World>) -> Result<(), String>
         return Err(format!("who was drained cannot stay:\n    {}", states.join("\n    ")));
     }
     wait_until(|| world.running_nodes().iter().find_map(|node| not_serving_reason(node))).await
-}
-
-/// Waits until every follower has acknowledged the entries that its leader has now. A lost append request or response
-/// blocks replication to a follower until the request times out, and the follower may report that it is ready meanwhile.
-pub(super) async fn wait_until_replicated(world: &World) -> Result<(), String> {
-    for group in groups_with_leaders(world) {
-        let (_, last_index, _) = group.progress();
-        wait_until(|| {
-            let (node, index) = group.lagging_followers().into_iter().find(|(_, index)| *index < last_index)?;
-            Some(format!("{node} has acknowledged {index} of {last_index} entries of group {}", group.id()))
-        })
-        .await?;
-    }
-    Ok(())
 }
 
 /// Resumes the nodes that are still draining, because a `resume` command may have failed during the faults.

@@ -95,6 +95,18 @@ async fn a_call_whose_answer_is_lost_times_out() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn failing_the_lost_calls_leaves_other_calls_running() {
+    let network = SimNetwork::new(1);
+    let ((a, _), (_b, _)) = (join_echo_node(&network, 1), join_echo_node(&network, 2));
+    network.set_conditions(A, B, LinkConditions { loss: 1.0, ..LinkConditions::default() });
+    let lost = a.call(B, ConnectionClass::Bulk, request(ECHO_REQUEST, "lost"), TIMEOUT);
+    network.set_conditions(A, B, LinkConditions::default());
+    let other = a.call(B, ConnectionClass::Bulk, request(ECHO_REQUEST, "other"), TIMEOUT);
+    network.fail_lost_calls();
+    assert_eq!((lost.await, other.await), (Err(CallError::Unreachable), Ok("other".into())));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_left_is_unreachable_until_it_joins_again() {
     let network = SimNetwork::new(1);
     let ((a, a_handler), (_b, b_handler)) = (join_echo_node(&network, 1), join_echo_node(&network, 2));
