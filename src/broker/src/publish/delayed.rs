@@ -125,7 +125,7 @@ pub(crate) fn accept_delayed_message(
     let shard = broker.store.shard_of(&route.topic);
     match author.and_then(|author| author.publisher).filter(|_| broker.cluster.supports_dead_letters()) {
         Some(publisher) => {
-            crate::dead_letters::ensure_dead_letters_enabled(broker, shard, ops);
+            ops.extend((!broker.store.lock(shard).has_ledger()).then_some((shard, Op::EnableLedger)));
             ops.push((shard, Op::DelayFor { delayed, publisher: Box::new(publisher.clone()), publication }));
         }
         None => ops.push((shard, Op::Delay { delayed, publication })),
