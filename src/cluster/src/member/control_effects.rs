@@ -23,6 +23,12 @@ impl ControlListener for ControlEffects {
     fn on_control_effects(&self, effects: &mut Vec<ControlEffect>) {
         let Some(member) = self.member.upgrade() else { return };
         let running_unless_stopping = || member.running.get().filter(|_| !*member.stopping.borrow());
+        // Before `running` is set, this process is not registered, so it needs no forward queues.
+        let update_peer_queues = || {
+            if let Some(running) = running_unless_stopping() {
+                member.forwarding.update_peer_queues(&member.node, &running.forward_sender);
+            }
+        };
         for effect in effects.drain(..) {
             match effect {
                 ControlEffect::RoutesChanged => self.broker.routes_changed(),
@@ -38,10 +44,7 @@ impl ControlListener for ControlEffects {
                     member.wake_reconciler.notify_one();
                 }
                 ControlEffect::NodesChanged => {
-                    // Before `running` is set, this process is not registered, so it needs no forward queues.
-                    if let Some(running) = running_unless_stopping() {
-                        member.forwarding.update_peer_queues(&member.node, &running.forward_sender);
-                    }
+                    update_peer_queues();
                     self.recorded_time.raise_to_latest(&member.node.control.lock());
                     self.drain.update_broker_drain_state(&member.health_snapshot());
                     member.wake_reconciler.notify_one();
@@ -51,12 +54,8 @@ impl ControlListener for ControlEffects {
                 ControlEffect::BridgesChanged { .. } | ControlEffect::OverlayChanged => {
                     member.bridges.notify_watchers()
                 }
-                ControlEffect::SettingsChanged => {
-                    // The settings include the cluster protocol, which determines how forwarded messages are encoded.
-                    if let Some(running) = running_unless_stopping() {
-                        member.forwarding.update_peer_queues(&member.node, &running.forward_sender);
-                    }
-                }
+                // The settings include the cluster protocol, which determines how forwarded messages are encoded.
+                ControlEffect::SettingsChanged => update_peer_queues(),
             }
         }
     }
