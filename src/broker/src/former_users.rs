@@ -82,9 +82,9 @@ fn warn_if_authentication_is_missing(broker: &Broker) {
     if sessions > 0 {
         tracing::warn!(
             sessions,
-            "the data directory has sessions of password-file users, but authentication is not configured, so anonymous \
-             clients may be able to read stored messages; if this is unintended, restart with --config FILE or set \
-             auth.password_file"
+            "the data directory has sessions of password-file users, but authentication is not configured, so \
+             anonymous clients may be able to read stored messages; if this is unintended, restart with --config FILE \
+             or set auth.password_file"
         );
     }
 }
@@ -247,7 +247,9 @@ pub(crate) fn preview_reload_effects(broker: &Broker, new: &Access) -> BTreeMap<
                 && before != now
                 && !old.auth.has_password_user(user)
             {
-                effects.insert(Arc::clone(user), "returns with another password hash, so its old sessions end and their messages become dead letters");
+                let effect = "returns with another password hash, so its old sessions end and their messages become \
+                              dead letters";
+                effects.insert(Arc::clone(user), effect);
             }
         });
     }

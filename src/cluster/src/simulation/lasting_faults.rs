@@ -140,8 +140,8 @@ impl LastingFault {
 
     /// Injects the fault for a while. Fails if the cluster does not serve clients beforehand, or never recovers.
     pub(super) async fn inject(self, world: &Arc<World>, random: &mut Random) -> Result<(), String> {
-        // The time limits below assume a healthy cluster. A call that an earlier fault has lost can block replication or
-        // SUBACKs until its timeout, although every node reports that it is ready.
+        // The time limits below assume a healthy cluster. A call that an earlier fault has lost can block replication
+        // or SUBACKs until its timeout, although every node reports that it is ready.
         world.heal_network();
         world.network.fail_lost_calls();
         quiescence::wait_until_serving(world).await?;
