@@ -10,6 +10,7 @@ use nightjar_cluster::{
 use nightjar_config::internal::Config;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
+use nightjar_store::internal::set_unused_store_aside;
 use nightjar_store::{DiscardEffects, RecoveredStore, Store, StoreConfig, StoreError};
 use nightjar_transport::TlsProblem;
 use std::collections::BTreeSet;
@@ -119,8 +120,17 @@ fn open_store_and_member(
     let config = StoreConfig { shards, ..config.clone() };
     let mut opened = Store::open(config.clone())?;
     if opened.has_state() {
+        let is_unused = opened.is_unused();
         // Checkpoint a standalone node's journal into the tables, which the cluster imports.
         opened.start_standalone(Box::new(DiscardEffects))?.stop();
+        // Only the founder can bring a written store into a cluster, and every standalone broker writes at startup.
+        if is_unused {
+            let aside = set_unused_store_aside(&config.folder)?;
+            tracing::info!(
+                directory = %aside.display(),
+                "moved the unused standalone store aside: delete the directory unless you need its audit log"
+            );
+        }
         opened = Store::open(config)?;
     }
     let member = Member::new(&opened, settings.clone(), clock.clone())?;

@@ -2,6 +2,7 @@
 
 use crate::support::{Connect, Publish, WAIT_TIMEOUT, wait_until};
 use crate::{Cluster, RetryingPublisher, create_offline_session, read_payloads};
+use std::fs;
 
 #[test]
 fn a_new_cluster_keeps_the_data_of_its_first_node() {
@@ -60,23 +61,62 @@ fn a_new_cluster_keeps_the_data_of_its_first_node() {
 
 /// The Debian package starts a standalone broker on every host, before the operator configures the cluster.
 #[test]
-fn brokers_that_have_run_standalone_without_storing_anything_form_a_cluster() {
-    /// Long enough for the broker's periodic tasks to have run.
-    const UPTIME_SECONDS: u64 = 3;
+fn unused_standalone_brokers_form_a_cluster_and_keep_their_audit_logs() {
     let mut cluster = Cluster::prepare(3);
     for node in 0..3 {
         cluster.configure_standalone(node);
         cluster.start_again(node);
         assert!(cluster[node].v5("probe").publish("unused", "x", 1) < 0x80);
+        assert!(cluster.ctl_output(node, &["reload"]).status.success());
+        wait_until("the reload is in the audit log", WAIT_TIMEOUT, || has_audited_reload(&cluster, node));
     }
-    for node in 0..3 {
-        wait_until("the broker has run for a while", WAIT_TIMEOUT, || {
-            cluster.ctl(node, &["status"])["uptime_seconds"].as_u64() >= Some(UPTIME_SECONDS)
-        });
-        cluster.terminate(node);
-        cluster.write_config(node);
-    }
+    cluster.terminate_together(&[0, 1]);
+    cluster.kill(2);
+    // The node that was killed is also interrupted while it moves its store aside.
+    let data = cluster[2].data();
+    fs::create_dir(data.join("standalone.new")).unwrap();
+    fs::rename(data.join("sled"), data.join("standalone.new/sled")).unwrap();
+    (0..3).for_each(|node| cluster.write_config(node));
     cluster.launch_all();
     cluster.wait_until_all_serving();
     RetryingPublisher::for_port(cluster.mqtt_port(2), "pen").publish("q/x", "of the cluster", 1);
+    assert!(!has_audited_reload(&cluster, 0));
+
+    cluster.terminate_together(&[0, 1, 2]);
+    for node in [0, 2] {
+        let data = cluster[node].data();
+        let former = data.with_extension("former");
+        fs::rename(&data, &former).unwrap();
+        fs::rename(former.join("standalone-1"), &data).unwrap();
+        fs::remove_dir_all(former).unwrap();
+        cluster.configure_standalone(node);
+        cluster.start_again(node);
+        assert!(has_audited_reload(&cluster, node), "node {node}");
+    }
+}
+
+fn has_audited_reload(cluster: &Cluster, node: usize) -> bool {
+    cluster.ctl(node, &["audit"]).to_string().contains("reload")
+}
+
+#[test]
+fn a_standalone_store_with_any_kind_of_data_stays_in_place() {
+    fn check(kind: &str, store_data: impl FnOnce(&Cluster)) {
+        let mut cluster = Cluster::prepare(1);
+        cluster.configure_standalone(0);
+        cluster.append_config(0, "[mqtt]\ndelayed_publish = true\n");
+        cluster.start_again(0);
+        store_data(&cluster);
+        cluster.kill(0);
+        cluster.write_config(0);
+        cluster.start_again(0);
+        assert!(!cluster[0].data().join("standalone-1").exists(), "{kind}");
+    }
+    check("session", |cluster| create_offline_session(cluster, 0, &Connect::v5("s").persistent(), "q/#"));
+    check("retained message", |cluster| assert!(cluster[0].v5("p").retain("kept", "x", 1) < 0x80));
+    check("delayed message", |cluster| assert!(cluster[0].v5("p").publish("$delayed/3600/q", "x", 1) < 0x80));
+    for command in ["api-key add deploy --role viewer", "role add device", "stream set office --topic office/#"] {
+        let arguments: Vec<&str> = command.split(' ').collect();
+        check(command, |cluster| assert!(cluster.ctl_output(0, &arguments).status.success(), "{command}"));
+    }
 }

@@ -103,6 +103,7 @@ use std::sync::Arc;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::effect_handler::EffectHandler;
+    pub use crate::quarantine::set_unused_store_aside;
 }
 
 /// A handle to the store; clones share it.

@@ -260,7 +260,17 @@ impl RecoveredStore {
         shard_totals.fold(ShardTotals::default(), ShardTotals::plus)
     }
 
-    /// Whether a standalone node has left data in the directory.
+    /// Whether the store has no sessions, messages, users, accounts, streams or dynamic security settings. It may still
+    /// have counters, an audit log and dashboard logins.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_unused(&self) -> bool {
+        let has_other_data = |shard: &Shard| shard.streams().next().is_some() || shard.directory().has_been_on();
+        self.totals() == ShardTotals::default()
+            && !self.store.core.shards.iter().any(|shard| has_other_data(&shard.lock()))
+    }
+
+    /// Whether a standalone node has written to the directory.
     #[must_use]
     pub fn has_state(&self) -> bool {
         self.logs.is_none() && self.applied_indexes().any(|applied| applied > 0)

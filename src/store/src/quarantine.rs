@@ -1,4 +1,4 @@
-//! Moves damaged data aside, so that the broker can start with an empty data directory.
+//! Moves damaged or unused data aside, so that the broker can start with an empty data directory.
 
 use super::StoreError;
 use super::export::lock_data_directory;
@@ -17,6 +17,10 @@ pub const CLUSTER_NOTE: &str = "cluster";
 const QUARANTINE_DIRECTORY: &str = "damaged";
 /// The temporary name of `QUARANTINE_DIRECTORY` while files are being moved into it.
 const UNFINISHED_QUARANTINE_DIRECTORY: &str = "damaged.new";
+/// The name, before its number, of a subdirectory that holds an unused standalone store.
+const UNUSED_STORE_PREFIX: &str = "standalone-";
+/// The temporary name of that subdirectory while files are being moved into it.
+const UNFINISHED_UNUSED_STORE_DIRECTORY: &str = "standalone.new";
 
 /// Renames the data directory to `<directory>.damaged-<n>` and returns that name.
 ///
@@ -75,6 +79,25 @@ pub fn set_aside_within(directory: &Path, free_space_floor: u64) -> Result<PathB
     Ok(aside)
 }
 
+/// Moves an [unused](crate::RecoveredStore::is_unused) standalone store into the subdirectory `standalone-<n>`, and
+/// returns that path. The store is not deleted, because it may have an audit log.
+///
+/// # Errors
+/// When the directory is in use, or an I/O operation fails. An interrupted move is completed the next time the
+/// directory is opened.
+pub fn set_unused_store_aside(directory: &Path) -> Result<PathBuf, StoreError> {
+    let (files, _lock) = lock_data_directory(directory)?;
+    let (unfinished, aside) = (directory.join(UNFINISHED_UNUSED_STORE_DIRECTORY), free_unused_store_path(directory));
+    create_directory(&unfinished)?;
+    move_store_data(&files, &unfinished, &aside)?;
+    Ok(aside)
+}
+
+fn free_unused_store_path(directory: &Path) -> PathBuf {
+    let mut paths = (1_u64..).map(|number| directory.join(format!("{UNUSED_STORE_PREFIX}{number}")));
+    paths.find(|path| !path.exists()).expect("a directory has a finite number of entries")
+}
+
 /// Whether a directory entry holds store data. Names must match exactly, because operators may keep their own files in
 /// the data directory.
 pub(crate) fn is_store_data(entry: &DirEntry) -> bool {
@@ -88,24 +111,33 @@ pub(crate) fn is_store_data(entry: &DirEntry) -> bool {
     }
 }
 
-/// Completes an interrupted [`set_aside_within`]. The caller has locked the directory.
+/// Completes an interrupted [`set_aside_within`] or [`set_unused_store_aside`]. The caller has locked the directory.
 pub(crate) fn finish_quarantine(files: &DiskFiles) -> Result<(), StoreError> {
-    let (directory, unfinished) = (files.directory(), files.directory().join(UNFINISHED_QUARANTINE_DIRECTORY));
-    if !unfinished.exists() {
-        return Ok(());
+    let directory = files.directory();
+    let unfinished = directory.join(UNFINISHED_UNUSED_STORE_DIRECTORY);
+    if unfinished.exists() {
+        move_store_data(files, &unfinished, &free_unused_store_path(directory))?;
     }
+    let unfinished = directory.join(UNFINISHED_QUARANTINE_DIRECTORY);
+    if unfinished.exists() {
+        move_store_data(files, &unfinished, &directory.join(QUARANTINE_DIRECTORY))?;
+    }
+    Ok(())
+}
+
+/// Moves the store's files into the subdirectory `unfinished`, and then renames that subdirectory to `destination`.
+fn move_store_data(files: &DiskFiles, unfinished: &Path, destination: &Path) -> Result<(), StoreError> {
+    let directory = files.directory();
     let failed = |source| StoreError::io("cannot quarantine", directory, source);
     for entry in std::fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed)? {
         if is_store_data(&entry) {
             std::fs::rename(entry.path(), unfinished.join(entry.file_name())).map_err(failed)?;
         }
     }
-    // Create a lock file in the quarantine directory, because that file marks it as a data directory.
-    drop(DirectoryLock::acquire(&unfinished)?);
-    sync_directory(&unfinished).and_then(|()| files.sync_directory()).map_err(failed)?;
-    std::fs::rename(&unfinished, directory.join(QUARANTINE_DIRECTORY))
-        .and_then(|()| files.sync_directory())
-        .map_err(failed)
+    // Create a lock file in the subdirectory, because that file marks it as a data directory.
+    drop(DirectoryLock::acquire(unfinished)?);
+    sync_directory(unfinished).and_then(|()| files.sync_directory()).map_err(failed)?;
+    std::fs::rename(unfinished, destination).and_then(|()| files.sync_directory()).map_err(failed)
 }
 
 /// The path of the quarantined data within `directory`, if any.

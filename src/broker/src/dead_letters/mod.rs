@@ -39,34 +39,14 @@ pub(crate) fn spawn_tasks(broker: &Arc<Broker>) {
 }
 
 /// Returns whether the shard can keep dead letters. If dead letters must first be enabled on the shard, appends the
-/// necessary operation to `ops`. A standalone node then enables them on all of its shards.
+/// necessary operation to `ops`.
 pub(crate) fn ensure_dead_letters_enabled(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op)>) -> bool {
     if broker.store.lock(shard).has_ledger() {
-        return true;
-    }
-    if broker.cluster.is_standalone() {
-        ops.extend(enable_ops_for_led_shards(broker));
         return true;
     }
     let is_supported = broker.cluster.supports_dead_letters();
     ops.extend(is_supported.then_some((shard, Op::EnableLedger)));
     is_supported
-}
-
-/// The operations that enable dead letters on the shards that this node leads. Empty for a standalone node that has
-/// never stored anything: its store must stay unwritten, so that the node can still join a cluster.
-pub(crate) fn enable_ops_if_store_is_used(broker: &Broker) -> Vec<(ShardId, Op)> {
-    let is_unwritten = || all_shard_ids(broker).all(|shard| broker.store.lock(shard).applied() == 0);
-    if !broker.cluster.supports_dead_letters() || (broker.cluster.is_standalone() && is_unwritten()) {
-        return Vec::new();
-    }
-    enable_ops_for_led_shards(broker).collect()
-}
-
-fn enable_ops_for_led_shards(broker: &Broker) -> impl Iterator<Item = (ShardId, Op)> {
-    all_shard_ids(broker)
-        .filter(|shard| broker.cluster.leads_shard(*shard) && !broker.store.lock(*shard).has_ledger())
-        .map(|shard| (shard, Op::EnableLedger))
 }
 
 /// Appends the operations that end a session and keep its queued messages as dead letters.

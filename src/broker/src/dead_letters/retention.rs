@@ -1,7 +1,7 @@
 //! Deletes dead letters: by age, by the disk budget, before the disk fills, and on request.
 
 use super::scan::{Cursor, DeadLetterQueue, Selection};
-use super::{BACKGROUND_CHECK_INTERVAL, all_shard_ids, commit_ops, enable_ops_if_store_is_used};
+use super::{BACKGROUND_CHECK_INTERVAL, all_shard_ids, commit_ops, ensure_dead_letters_enabled};
 use crate::consumer::MAX_PAGE_ENTRIES;
 use crate::{Broker, Handle};
 use nightjar_base::{ShardId, Tick};
@@ -74,8 +74,12 @@ pub(super) async fn run(broker: Arc<Broker>) {
             retention.dead_letter_bytes = total_dead_letter_bytes(&broker);
             continue;
         }
+        let mut ops = Vec::new();
+        for shard in all_shard_ids(&broker).filter(|shard| broker.cluster.leads_shard(*shard)) {
+            ensure_dead_letters_enabled(&broker, shard, &mut ops);
+        }
         // After a failure, the next check tries again.
-        let _ = commit_ops(&broker, enable_ops_if_store_is_used(&broker)).await;
+        let _ = commit_ops(&broker, ops).await;
         retention.dead_letter_bytes = enforce_limits(&broker, &mut retention).await;
     }
 }

@@ -12,13 +12,6 @@ use nightjar_shard::{STANDALONE, Session};
 /// shared-subscription messages of those sessions to other members, and applies the current limits to the queues.
 pub(crate) async fn recover_sessions(broker: &Broker) {
     let mut last = None;
-    if broker.cluster.is_standalone() {
-        let mut ops = crate::dead_letters::enable_ops_if_store_is_used(broker);
-        if !ops.is_empty() {
-            // Later operations follow these in the journal, so startup need not wait for them.
-            broker.store.submit_ops(&mut ops, None);
-        }
-    }
     for shard in (0..broker.store.shard_count()).map(ShardId) {
         let now = broker.clock.now();
         let detach = |session: &Session| {
@@ -28,6 +21,14 @@ pub(crate) async fn recover_sessions(broker: &Broker) {
         };
         // In a cluster, other attached sessions may have live connections on other nodes.
         let attached = |session: &&Session| session.attached() && session.incarnation() == STANDALONE;
+        let mut ops = Vec::new();
+        if broker.cluster.is_standalone()
+            && crate::dead_letters::ensure_dead_letters_enabled(broker, shard, &mut ops)
+            && !ops.is_empty()
+        {
+            // Later operations follow this one in the journal, so startup need not wait for it.
+            broker.store.submit_ops(&mut ops, None);
+        }
         let mut ops: Vec<_> = {
             let store = broker.store.lock(shard);
             let mut ops: Vec<_> = store.sessions_where(attached).map(detach).collect();

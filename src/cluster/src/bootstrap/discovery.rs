@@ -22,6 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
+const STANDALONE_DATA: &str = "standalone sessions, messages, users, accounts or streams";
+
 /// Probes other nodes in search of a cluster, and answers their probes.
 pub(crate) struct Discovery {
     node: Arc<LocalNode>,
@@ -150,10 +152,11 @@ impl Discovery {
             others.iter().filter(|(_, reply)| reply.has_state).map(|(_, reply)| reply.node).collect();
         with_state.extend(self.has_standalone_data.then_some(self.node.id.0));
         if with_state.len() > 1 && self.has_standalone_data {
-            return Err(io::Error::other(
-                "several initial members have standalone sessions or messages: all but one must start \
-             with an empty data directory",
-            ));
+            return Err(io::Error::other(format!(
+                "several initial members have {STANDALONE_DATA}, which only one node can bring into the cluster: on \
+                 the others, {}",
+                self.quarantine_advice()
+            )));
         }
         let founder = with_state.first().or(all.first()).copied();
         let all_agree = others.iter().all(|(_, reply)| reply.visible_members == all);
@@ -164,6 +167,11 @@ impl Discovery {
         let cluster = ClusterIdentity::new_cluster_id(self.node.id.0);
         let nodes = BTreeMap::from([(self.node.id, self.node.settings.address.to_string())]);
         Ok(Some(ClusterIdentity { cluster, founder: true, own: self.own_id_and_shards(), nodes }))
+    }
+
+    fn quarantine_advice(&self) -> String {
+        let directory = self.node.settings.folder.display();
+        format!("stop the broker and run `nightjar store quarantine --data {directory} --yes`")
     }
 
     /// This node's ID and shard count, for the identity file.
@@ -178,10 +186,11 @@ impl Discovery {
         former: Option<&ClusterIdentity>,
     ) -> Result<ClusterIdentity, String> {
         if self.has_standalone_data {
-            return Err(
-                "this node has standalone sessions or messages, which only the founding node of a cluster can keep"
-                    .to_owned(),
-            );
+            return Err(format!(
+                "this node has {STANDALONE_DATA}, which only the founding node can bring into a cluster: to join \
+                 without that data, {}",
+                self.quarantine_advice()
+            ));
         }
         let former = former.and_then(|former| former.own).map(|(node, _)| node);
         let registration = self.node.registration();
