@@ -1,8 +1,10 @@
 //! Standalone brokers become the nodes of a cluster.
 
+use crate::support::broker::program;
 use crate::support::{Connect, Publish, WAIT_TIMEOUT, wait_until};
 use crate::{Cluster, RetryingPublisher, create_offline_session, read_payloads};
 use std::fs;
+use std::process::Command;
 
 #[test]
 fn a_new_cluster_keeps_the_data_of_its_first_node() {
@@ -119,4 +121,32 @@ fn a_standalone_store_with_any_kind_of_data_stays_in_place() {
         let arguments: Vec<&str> = command.split(' ').collect();
         check(command, |cluster| assert!(cluster.ctl_output(0, &arguments).status.success(), "{command}"));
     }
+}
+
+#[test]
+fn two_nodes_with_standalone_data_form_a_cluster_after_one_quarantines_it() {
+    let mut cluster = Cluster::prepare(3);
+    for node in 0..2 {
+        cluster.configure_standalone(node);
+        cluster.start_again(node);
+        cluster[node].v5("p").retain("kept", format!("node {node}"), 1);
+        cluster.terminate(node);
+        cluster.write_config(node);
+    }
+    cluster.launch_all();
+    wait_until("a node with data exits", WAIT_TIMEOUT, || (0..2).any(|node| !cluster.is_running(node)));
+    let exited = usize::from(cluster.is_running(0));
+    let other = 1 - exited;
+    let conflict = format!("both this node and 127.0.0.1:{}", cluster.advertised_port(other));
+    cluster[exited].wait_log(&[&conflict, "nightjar store quarantine --yes --data"]);
+    // The other node may have found the conflict too.
+    (0..2).for_each(|node| cluster.kill(node));
+    let mut quarantine = Command::new(program());
+    quarantine.args(["store", "quarantine", "--yes", "--data"]).arg(cluster[exited].data());
+    assert!(quarantine.output().unwrap().status.success());
+    (0..2).for_each(|node| cluster.launch(node));
+    cluster.wait_until_all_serving();
+    let mut client = cluster[exited].v5("reads");
+    client.subscribe("kept", 1);
+    client.expect_payload(format!("node {other}"));
 }

@@ -22,7 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-const STANDALONE_DATA: &str = "standalone sessions, messages, users, accounts or streams";
+/// This omits the directory's path, because alerts truncate long texts.
+const QUARANTINE_ADVICE: &str = "stop the broker and run `nightjar store quarantine --yes --data DIR`";
 
 /// Probes other nodes in search of a cluster, and answers their probes.
 pub(crate) struct Discovery {
@@ -151,11 +152,11 @@ impl Discovery {
         let mut with_state: Vec<u64> =
             others.iter().filter(|(_, reply)| reply.has_state).map(|(_, reply)| reply.node).collect();
         with_state.extend(self.has_standalone_data.then_some(self.node.id.0));
-        if with_state.len() > 1 && self.has_standalone_data {
+        let other_with_data = others.iter().find(|(_, reply)| reply.has_state);
+        if let Some((address, _)) = other_with_data.filter(|_| self.has_standalone_data) {
             return Err(io::Error::other(format!(
-                "several initial members have {STANDALONE_DATA}, which only one node can bring into the cluster: on \
-                 the others, {}",
-                self.quarantine_advice()
+                "both this node and {address} have standalone sessions, messages, users, accounts or streams, which \
+                 only one node can bring into a cluster: on one of them, {QUARANTINE_ADVICE}"
             )));
         }
         let founder = with_state.first().or(all.first()).copied();
@@ -167,11 +168,6 @@ impl Discovery {
         let cluster = ClusterIdentity::new_cluster_id(self.node.id.0);
         let nodes = BTreeMap::from([(self.node.id, self.node.settings.address.to_string())]);
         Ok(Some(ClusterIdentity { cluster, founder: true, own: self.own_id_and_shards(), nodes }))
-    }
-
-    fn quarantine_advice(&self) -> String {
-        let directory = self.node.settings.folder.display();
-        format!("stop the broker and run `nightjar store quarantine --data {directory} --yes`")
     }
 
     /// This node's ID and shard count, for the identity file.
@@ -186,11 +182,7 @@ impl Discovery {
         former: Option<&ClusterIdentity>,
     ) -> Result<ClusterIdentity, String> {
         if self.has_standalone_data {
-            return Err(format!(
-                "this node has {STANDALONE_DATA}, which only the founding node can bring into a cluster: to join \
-                 without that data, {}",
-                self.quarantine_advice()
-            ));
+            return Err(format!("this node has standalone data: to join without it, {QUARANTINE_ADVICE}"));
         }
         let former = former.and_then(|former| former.own).map(|(node, _)| node);
         let registration = self.node.registration();
