@@ -2,7 +2,7 @@
 
 use crate::http::AdminClient;
 use crate::support::secrets::Authority;
-use crate::support::{Connect, secs, wait_until};
+use crate::support::{Client, Connect, secs, wait_until, wire};
 use serde_json::{Value, json};
 
 /// The response to `explain?about=`.
@@ -320,4 +320,27 @@ fn client_presence_is_correct_after_a_crash() {
     watcher.subscribe("$SYS/broker/connection/client/hall/lamp/+", 1);
     watcher.expect_publish();
     watcher.expect_payload("0");
+}
+
+#[test]
+fn a_short_reconnection_is_not_reported_as_a_broker_failure() {
+    let admin = AdminClient::open(&["sys.presence=true"]);
+    let mut watcher = admin.broker.v5("watcher");
+    for round in 0..20 {
+        let id = format!("lamp-{round}");
+        watcher.subscribe(&format!("$SYS/broker/connection/client/{id}/details"), 1);
+        let _first_connection = admin.broker.v311(&id);
+        let mut next_details = |is_connected: bool| loop {
+            let publish = watcher.expect_publish();
+            let details: Value = serde_json::from_str(&publish.text()).unwrap();
+            if publish.topic.ends_with(&format!("/{id}/details")) && details["connected"] == is_connected {
+                break details;
+            }
+        };
+        next_details(true);
+        // CONNECT and DISCONNECT in one write: the connection usually ends before the broker publishes that it began.
+        let mut second_connection = Client::raw(admin.broker.port(), 4);
+        second_connection.send(&[Connect::v311(&id).encode(), wire::hex("e0 00")].concat());
+        assert_eq!(next_details(false)["why"], "client disconnected", "round {round}");
+    }
 }

@@ -63,16 +63,23 @@ const NODE_FAILURE_REASON: &str = "the broker or node failed";
 /// A possible change of a client's presence.
 struct PresenceChange {
     client_id: ClientId,
-    /// When and why the client's local connection ended, if known.
-    disconnect_time_and_reason: Option<(Wall, String)>,
-    due_at: Tick,
+    cause: ChangeCause,
+}
+
+enum ChangeCause {
+    /// The client has connected to this node.
+    Connected,
+    /// The client's connection to this node has ended.
+    Disconnected { at: Wall, reason: String },
+    /// The published state may be outdated, for example because a node has failed.
+    Check,
 }
 
 #[derive(Default)]
 struct WorkQueue {
     immediate_changes: VecDeque<PresenceChange>,
-    /// The delayed checks, ordered by due time.
-    delayed_checks: VecDeque<PresenceChange>,
+    /// The clients to check later, ordered by due time.
+    delayed_checks: VecDeque<(Tick, ClientId)>,
     next_sweep_at: Tick,
     next_recount_at: Tick,
     stopped: bool,
@@ -107,11 +114,15 @@ impl Presence {
         self.is_on.load(Ordering::Relaxed)
     }
 
-    fn push(&self, change: PresenceChange, is_delayed: bool) {
+    fn push_change(&self, client_id: ClientId, cause: ChangeCause) {
+        self.push_bounded(|work| &mut work.immediate_changes, PresenceChange { client_id, cause });
+    }
+
+    fn push_bounded<T>(&self, select_queue: fn(&mut WorkQueue) -> &mut VecDeque<T>, item: T) {
         let mut work = self.work_queue.lock();
-        let queue = if is_delayed { &mut work.delayed_checks } else { &mut work.immediate_changes };
+        let queue = select_queue(&mut work);
         if queue.len() < MAX_PENDING_CHANGES {
-            queue.push_back(change);
+            queue.push_back(item);
         }
         drop(work);
         self.work_available.notify_one();
@@ -120,14 +131,7 @@ impl Presence {
     /// Queues an update for a client that has connected.
     pub(crate) fn on_connected(&self, client: &ClientHandle) {
         if self.is_on() && has_presence_topics(client) {
-            self.push(
-                PresenceChange {
-                    client_id: Arc::clone(&client.client_id),
-                    disconnect_time_and_reason: None,
-                    due_at: Tick(0),
-                },
-                false,
-            );
+            self.push_change(Arc::clone(&client.client_id), ChangeCause::Connected);
         }
     }
 
@@ -141,24 +145,14 @@ impl Presence {
             // The new connection publishes its own state. If its CONNECT fails, the delayed check corrects the topics.
             return self.schedule_delayed_check(&client_id, clock);
         }
-        self.push(
-            PresenceChange {
-                client_id,
-                disconnect_time_and_reason: Some((clock.now(), end.describe())),
-                due_at: Tick(0),
-            },
-            false,
-        );
+        self.push_change(client_id, ChangeCause::Disconnected { at: clock.now(), reason: end.describe() });
     }
 
     /// Schedules a delayed check of a client's topics.
     pub(crate) fn schedule_delayed_check(&self, client_id: &ClientId, clock: &Clock) {
         if self.is_on() {
             let due = clock.tick().plus_millis(CHECK_DELAY_MS);
-            self.push(
-                PresenceChange { client_id: Arc::clone(client_id), disconnect_time_and_reason: None, due_at: due },
-                true,
-            );
+            self.push_bounded(|work| &mut work.delayed_checks, (due, Arc::clone(client_id)));
         }
     }
 
@@ -173,8 +167,9 @@ impl Presence {
             if work.stopped {
                 return None;
             }
-            if work.delayed_checks.front().is_some_and(|change| change.due_at <= now) {
-                return work.delayed_checks.pop_front().map(PresenceTask::Update);
+            if work.delayed_checks.front().is_some_and(|(due, _)| *due <= now) {
+                let (_, client_id) = work.delayed_checks.pop_front()?;
+                return Some(PresenceTask::Update(PresenceChange { client_id, cause: ChangeCause::Check }));
             }
             if work.next_sweep_at <= now {
                 work.next_sweep_at = now.plus_millis(SWEEP_INTERVAL_MS);
@@ -185,7 +180,7 @@ impl Presence {
                 return Some(PresenceTask::Count);
             }
             let next = work.next_sweep_at.min(work.next_recount_at);
-            let next = work.delayed_checks.front().map_or(next, |change| change.due_at.min(next));
+            let next = work.delayed_checks.front().map_or(next, |(due, _)| next.min(*due));
             self.work_available.wait_for(&mut work, Duration::from_millis(next.since(now).max(1)));
         }
     }
@@ -259,21 +254,22 @@ fn locate_client(broker: &Broker, client_id: &ClientId) -> ClientLocation {
 }
 
 fn update_topics(broker: &Broker, change: &PresenceChange) {
-    let PresenceChange { client_id, disconnect_time_and_reason: end, .. } = change;
+    let PresenceChange { client_id, cause } = change;
     let Some(state) = presence_topic(client_id, STATE_TOPIC_SUFFIX) else { return };
     let published_state = retained::read_retained_message(broker, &state).map(|(message, _)| message.payload() == b"1");
     let was_offline = published_state == Some(false);
-    match (locate_client(broker, client_id), end) {
+    match (locate_client(broker, client_id), cause) {
         (ClientLocation::OtherNode, _) => return,
+        (ClientLocation::ThisNode(_), ChangeCause::Check) if published_state == Some(true) => return,
         (ClientLocation::ThisNode(since), _) => {
-            // A delayed check usually finds the state correct.
-            if change.due_at != Tick(0) && published_state == Some(true) {
-                return;
-            }
             publish_state(broker, client_id, (was_offline, false), since, "connected");
         }
-        (ClientLocation::Offline, Some((at, why))) => publish_state(broker, client_id, (was_offline, true), *at, why),
-        (ClientLocation::Offline, None) => {
+        // The connection has already ended, and the change that reports its end has the reason.
+        (ClientLocation::Offline, ChangeCause::Connected) => {}
+        (ClientLocation::Offline, ChangeCause::Disconnected { at, reason }) => {
+            publish_state(broker, client_id, (was_offline, true), *at, reason);
+        }
+        (ClientLocation::Offline, ChangeCause::Check) => {
             let leads_shard = broker.cluster.leads_shard(broker.store.shard_of(client_id));
             if !leads_shard || published_state != Some(true) {
                 return;
@@ -365,10 +361,7 @@ fn repair_all_topics(broker: &Broker) {
             ClientLocation::Offline => payload == b"1",
         };
         if is_stale {
-            broker.presence.push(
-                PresenceChange { client_id, disconnect_time_and_reason: None, due_at: broker.clock.tick() },
-                false,
-            );
+            broker.presence.push_change(client_id, ChangeCause::Check);
         }
     });
     broker.presence.offline_client_count.store(offline, Ordering::Relaxed);
