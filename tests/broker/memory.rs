@@ -2,12 +2,27 @@
 
 use crate::support::burst::publish_all;
 use crate::support::service::peak_mib;
-use crate::support::{Broker, Client, Connect, Packet, Publish, Read, V5, prop, secs, wait_until};
+use crate::support::{Broker, Client, Connect, Packet, Publish, Read, V5, WAIT_TIMEOUT, prop, secs, wait_until};
 use std::io::Read as _;
 
 /// Returns the growth of the broker's resident memory in MiB. `before` is in KiB.
 fn memory_growth_mib(broker: &Broker, before: u64) -> u64 {
     broker.resident_kib().saturating_sub(before) >> 10
+}
+
+/// Sends `bytes`, and waits until the kernel's queues at both ends of the connection are empty.
+fn send_until_read(client: &mut Client, bytes: &[u8]) {
+    client.send(bytes);
+    let socket = client.writer();
+    let ports = [socket.local_addr(), socket.peer_addr()].map(|address| format!(":{:04X}", address.unwrap().port()));
+    wait_until("the broker has read everything", WAIT_TIMEOUT, || {
+        let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
+        let is_drained = |local: &str, remote: &str| {
+            let mut rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+            rows.any(|row| row[1].ends_with(local) && row[2].ends_with(remote) && row[4] == "00000000:00000000")
+        };
+        is_drained(&ports[0], &ports[1]) && is_drained(&ports[1], &ports[0])
+    });
 }
 
 /// The memory budget for client buffers is 16 MiB, a quarter of the high watermark. 300 incomplete packets of 64 KiB
@@ -30,7 +45,10 @@ fn incomplete_packets_share_a_memory_limit() {
 
     let publish = Publish::new("t", vec![1; 1 << 20]).encode(V5);
     let mut partial: Vec<Client> = (0..40).map(|number| broker.v5(&format!("c{number}"))).collect();
-    for client in &mut partial {
+    // The broker spares the largest packet that is still growing, so the oldest packet must not be the largest.
+    send_until_read(&mut partial[0], &publish[..publish.len() - 10]);
+    send_until_read(&mut partial[1], &publish[..publish.len() - 5]);
+    for client in &mut partial[2..] {
         client.try_send(&publish[..publish.len() - 10]);
     }
     // The client that has held its memory longest is disconnected first, even to make room for a larger packet.
@@ -40,7 +58,8 @@ fn incomplete_packets_share_a_memory_limit() {
     drop(partial);
     let whole = Publish::new("t", vec![1; 1 << 20]).qos(1).id(1).encode(V5);
     wait_until("there is room again", secs(10), || {
-        let mut client = broker.v5("again");
+        // The broker refuses connections while it is above its memory watermark.
+        let Some(mut client) = Connect::v5("again").try_open(broker.port(), secs(5)) else { return false };
         client.try_send(&whole) && matches!(client.read_packet(secs(5)), Read::Packet(Packet::Ack { .. }))
     });
     honest.ping();
