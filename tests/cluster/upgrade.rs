@@ -37,8 +37,8 @@ fn an_upgrade_is_rolled_back_with_the_backup_from_before_it() {
 
     cluster.set_program(Some(&old));
     let refusal = cluster[0].command().output().expect("run the old program");
-    let log = String::from_utf8_lossy(&[refusal.stdout, refusal.stderr].concat()).into_owned() + &cluster[0].log();
-    assert!(!refusal.status.success() && log.contains("newer"), "{log}");
+    let error = String::from_utf8_lossy(&refusal.stderr);
+    assert!(!refusal.status.success() && error.contains("but this version supports formats up to"), "{error}");
 
     for node in 0..3 {
         run_successfully(Command::new(&old).args(["store", "quarantine", "--yes", "--data"]).arg(cluster[node].data()));
