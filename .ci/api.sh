@@ -3,7 +3,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-release=d1a37bf8f0fc
+release=2998c380afd4
 cargo=${CARGO:-cargo}
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}/api")
 tests/install-tool.sh semver-checks
