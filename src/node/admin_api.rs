@@ -7,7 +7,9 @@ use crate::node::peer_rules::AnnouncementProgress;
 use crate::node::reload::{ReloadError, ReloadOutcome};
 use futures_util::future;
 use hyper::body::Bytes;
-use nightjar_admin::internal::{AccessSettings, BridgeTest, BridgeTested, ConfigReport, ReloadPreview};
+use nightjar_admin::internal::{
+    AccessSettings, BridgeTest, BridgeTested, ConfigReport, FinalizeError, ReloadPreview, UpgradeStatus,
+};
 use nightjar_admin::{
     BridgeChange, BridgeChangeError, BridgeStatus, Concern, ListenerStatus, MappedTopic, NodeApi, ReloadableSettings,
     Reloaded, Validity, file_token,
@@ -84,6 +86,14 @@ impl NodeApi for NodeShared {
 
     fn backups(&self) -> Option<&Arc<Backups>> {
         Some(&self.backups)
+    }
+
+    fn upgrade_status(&self) -> Option<UpgradeStatus> {
+        Some(self.describe_upgrade())
+    }
+
+    fn finalize_upgrade(&self) -> future::BoxFuture<'_, Result<(), FinalizeError>> {
+        Box::pin(self.finalize_on_request())
     }
 
     fn effective_config(&self) -> String {

@@ -2,6 +2,7 @@
 
 use super::{Error, NodeShared};
 use nightjar_bridge::internal::BridgeConfig;
+use nightjar_broker::internal::BASE_PROTOCOL;
 use nightjar_broker::{BRIDGE_PREFIX, Broker, ClusterHandle, Handle};
 use nightjar_cluster::{
     BridgeAssignment, ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member, PROTOCOL, RaftTiming, Security,
@@ -118,7 +119,9 @@ fn open_store_and_member(
 ) -> Result<(RecoveredStore, Arc<Member>), StoreError> {
     let shards = shards_before(&config.folder)?.unwrap_or(config.shards);
     let config = StoreConfig { shards, ..config.clone() };
-    let mut opened = Store::open(config.clone())?;
+    // A new node takes its version from the cluster, whose upgrade may not be finalized.
+    let open = || Store::open_or_create_at(config.clone(), BASE_PROTOCOL);
+    let mut opened = open()?;
     if opened.has_state() {
         let is_unused = opened.is_unused();
         // Checkpoint a standalone node's journal into the tables, which the cluster imports.
@@ -131,7 +134,7 @@ fn open_store_and_member(
                 "moved the unused standalone store aside: delete the directory unless you need its audit log"
             );
         }
-        opened = Store::open(config)?;
+        opened = open()?;
     }
     let member = Member::new(&opened, settings.clone(), clock.clone())?;
     Ok((opened, member))

@@ -11,15 +11,13 @@ use super::watcher::CredentialWatcher;
 use super::{NodeShared, NodeState, peers};
 use futures_util::future::join_all;
 use nightjar_admin::BridgeChangeError;
+use nightjar_broker::internal::Feature;
 use nightjar_cluster::Member;
 use nightjar_config::BridgeOverrides;
 use nightjar_config::internal::{Config, Loaded};
 use nightjar_config::{ConfigError, ConfigErrors, OverridesFile};
 use std::path::PathBuf;
 use std::sync::Arc;
-
-/// The first cluster protocol version whose nodes accept the bridge settings that `setting_of_protocol_5` detects.
-const EXTENDED_BRIDGE_SETTINGS_PROTOCOL: u16 = 5;
 
 /// Whether `key` is a bridge setting. Also matches the misspelled table `[bridge.NAME]`.
 fn is_bridge_key(key: &str) -> bool {
@@ -92,13 +90,11 @@ pub(super) async fn check_on_other_nodes(
     name: &str,
     text: &str,
 ) -> Result<(), BridgeChangeError> {
-    if member.status().protocol < EXTENDED_BRIDGE_SETTINGS_PROTOCOL
+    if !Feature::ExtendedBridgeSettings.is_in(member.status().protocol)
         && let Ok(overrides) = BridgeOverrides::parse(&OverridesFile { path: PathBuf::new(), text: text.to_owned() })
         && let Some(setting) = overrides.setting_of_protocol_5()
     {
-        return Err(BridgeChangeError::Conflict(format!(
-            "{setting}: a node runs a release that does not support this: finish the upgrade first"
-        )));
+        return Err(BridgeChangeError::Conflict(format!("{setting}: {}", Feature::ExtendedBridgeSettings.refusal())));
     }
     let request = serde_json::json!({"kind": "check_bridge", "bridge": name, "overrides": text});
     let nodes = peers::reachable_peers(member);

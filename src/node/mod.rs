@@ -20,6 +20,7 @@
 //! | `config_status`, `preview` | reports values, failed reloads and unapplied edits; previews a reload |
 //! | `peers`, `peer_rules` | requests between nodes; exchanges access rules |
 //! | `backups` | backups of the running broker, and when they are due |
+//! | `upgrade`, `rollback_period` | finalizes an upgrade; measures how long the new release has run |
 //! | `allocator` | tunes the allocator, and returns freed memory |
 //! | `private_files` | restricts the files in the data directory to their owner |
 //! | `admin_api`, `systemd` | the node operations of the admin API; readiness and watchdog |
@@ -46,10 +47,12 @@ mod preview;
 mod private_files;
 pub(crate) mod process;
 mod reload;
+mod rollback_period;
 mod running;
 mod source;
 mod stream_warnings;
 mod systemd;
+mod upgrade;
 mod watcher;
 
 use crate::node::bridge_changes::OverridesStore;
@@ -63,6 +66,7 @@ pub(crate) use crate::node::source::ConfigSource;
 pub use compat::build_parts as parts;
 #[allow(deprecated)]
 pub use compat::{build_parts, load, run};
+use futures_util::FutureExt as _;
 use nightjar_backup::Backups;
 use nightjar_bridge::Bridges;
 use nightjar_bridge::internal::BridgeConfig;
@@ -159,6 +163,7 @@ pub(crate) struct NodeShared {
     peer_rules: peer_rules::PeerRules,
     admin_server: Mutex<Option<nightjar_admin::Server>>,
     backups: Arc<Backups>,
+    upgrade: upgrade::Upgrade,
     heartbeats: LoopHeartbeats,
 }
 
@@ -218,8 +223,10 @@ impl Node {
         reload::log_warnings(&parts.warnings);
         tracing::info!(limit = open_files::limit(), connections = parts.limits.max_sockets(), "file descriptor limit");
         parts.access.warn_of_unproved_names();
+        let period = rollback_period::RollbackPeriod::load(&config.node.data, config.upgrade.finalize_after);
         let (opened, member) =
             cluster::open_store(StoreConfig { fatal, ..store_config(config) }, parts.cluster, &clock)?;
+        let upgrade = upgrade::Upgrade::new(period);
         if let Some(member) = &member {
             member.set_options(cluster::member_options(config));
         }
@@ -303,6 +310,7 @@ impl Node {
             member,
             admin_server: Mutex::new(None),
             peer_rules: peer_rules::PeerRules::default(),
+            upgrade,
             heartbeats,
         });
         if let Some(member) = &shared.member {
@@ -374,8 +382,10 @@ impl Node {
         let backups = Arc::clone(&shared.backups).run(move || backups::backup_schedule(&shared));
         let mut backups = std::pin::pin!(backups);
         let mut peer_rules = std::pin::pin!(self.shared.peer_rules.run(member.as_ref(), &self.shared.broker));
+        let mut upgrade = std::pin::pin!(self.shared.run_upgrade().fuse());
         loop {
             tokio::select! {
+                () = &mut upgrade => {}
                 () = &mut peer_rules => {}
                 () = &mut backups, if change.is_none() => {}
                 outcome = &mut prepared, if change.is_some() => {
@@ -421,6 +431,7 @@ impl NodeResources {
             while shared.broker.connected() > 0 && elapsed() < until {
                 std::thread::sleep(Duration::from_millis(10));
             }
+            shared.upgrade.save_at_shutdown();
         }
         // The supervisor has already reported any panic.
         let join = |thread: JoinHandle<()>| drop(thread.join());

@@ -43,6 +43,7 @@ fn answer_config_request(shared: &NodeShared, request: &[u8]) -> Option<Value> {
     let text = |name: &str| request[name].as_str();
     match text("kind")? {
         "rules" => Some(shared.peer_rules.exchange_rules(&shared.broker, text("node")?, &request["rules"])),
+        "upgrade" => Some(shared.upgrade_report()),
         "check_bridge" => {
             let errors = shared.check_bridge_change(text("bridge")?, text("overrides")?).err();
             Some(json!(errors.map(|errors| errors.lines()).unwrap_or_default()))

@@ -136,7 +136,7 @@ impl NodeShared {
         let outcome =
             result.map(|outcome| outcome.changes.applied.join(" ")).map_err(|_| "see the node's log".to_owned());
         if let Some(admin) = &*self.admin_server.lock() {
-            admin.audit_reload(trigger, outcome);
+            admin.audit_system_action("reload", trigger, outcome);
         }
     }
 

@@ -48,5 +48,6 @@ pub mod internal {
     pub use crate::model::access::AccessSettings;
     pub use crate::model::bridge_test::{BridgeTest, BridgeTested};
     pub use crate::model::config::{Affected, ComparedValue, ConfigReport, ReloadPreview};
+    pub use crate::model::upgrade::{FinalizeError, UpgradeStatus};
     pub use crate::server::listener::start;
 }

@@ -71,6 +71,7 @@ pub const ASSETS: &[Asset] = &[
     asset!(JS_CONTENT_TYPE, "trace.js"),
     asset!(JS_CONTENT_TYPE, "tree.js"),
     asset!(JS_CONTENT_TYPE, "ui.js"),
+    asset!(JS_CONTENT_TYPE, "upgrade.js"),
     asset!(JS_CONTENT_TYPE, "users.js"),
 ];
 

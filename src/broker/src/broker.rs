@@ -53,6 +53,7 @@ use nightjar_platform::clock::Clock;
 use nightjar_platform::entropy;
 use nightjar_policy::Policy;
 use nightjar_proposals::Forwarded;
+use nightjar_shard::internal::Feature;
 use nightjar_store::Store;
 use nightjar_store::internal::EffectHandler;
 use std::sync::Arc;
@@ -124,7 +125,7 @@ impl Broker {
         access: Access,
         cluster: Option<Arc<dyn ClusterHandle>>,
     ) -> Arc<Self> {
-        let cluster = Cluster::new(cluster);
+        let cluster = Cluster::new(cluster, store.clone());
         let routes = Routes::new(store.shard_count());
         let dynsec = DynamicSecurity::new(&store, clock.now());
         access.auth.use_directory(dynsec.directory.clone());
@@ -254,7 +255,7 @@ impl Broker {
         let before = self.limits.swap(Arc::new(limits));
         stream_catalog::reload_catalog(self);
         self.routes.invalidate();
-        if before.queue != self.limits.load().queue && self.cluster.supports_group_queues() {
+        if before.queue != self.limits.load().queue && self.cluster.supports(Feature::GroupQueues) {
             let leads = |shard: &ShardId| self.cluster.leads_shard(*shard);
             (0..self.store.shard_count())
                 .map(ShardId)

@@ -157,7 +157,10 @@ pub mod internal {
     pub use crate::streams::replay::{ReplayEnd, StreamReplay};
     pub use crate::streams::scan::Scan;
     pub use crate::streams::start::parse_time;
-    pub use nightjar_shard::internal::{Account, Expected, Reason, ReasonCounts, Record, RecordChange, StoredEntry};
+    pub use nightjar_shard::internal::{
+        Account, BASE_PROTOCOL, Expected, Feature, ROLLBACK_RELEASE, Reason, ReasonCounts, Record, RecordChange,
+        StoredEntry,
+    };
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use super::client::{AdminEndpoint, Client};
 use super::{
     accounts, acl, audit, bridge, clients, cluster, config, dead_letters, delayed, history, log_level, queue, retained,
-    sessions, store, streams, subscriptions, trace, users, webhooks,
+    sessions, store, streams, subscriptions, trace, upgrade, users, webhooks,
 };
 use crate::cli::{Failure, Settings, input_path_parser, non_stdin_path_parser};
 use clap::{Args, Parser, Subcommand};
@@ -271,6 +271,12 @@ pub(super) enum Command {
     Store {
         #[command(subcommand)]
         command: Option<store::Store>,
+    },
+    /// Show whether an upgrade can be rolled back, or finalize it
+    #[command(alias = "upgrades")]
+    Upgrade {
+        #[command(subcommand)]
+        command: Option<upgrade::Upgrade>,
     },
     /// Back up a running broker or cluster to a file
     #[command(after_help = BACKUP_EXAMPLES)]

@@ -36,6 +36,7 @@ mod subscriptions;
 mod table;
 mod topics;
 mod trace;
+mod upgrade;
 mod users;
 mod webhooks;
 
@@ -160,6 +161,7 @@ fn execute_command(session: &AdminSession, command: Command) -> Result<(), Failu
             session.print(&response, |response| response["toml"].as_str().unwrap_or_default().to_owned())
         }
         Command::Store { command } => session.run_store_command(command.as_ref()),
+        Command::Upgrade { command } => session.run_upgrade_command(&command.unwrap_or(upgrade::Upgrade::Status)),
         Command::Backup { file } => session.download_backup(&file),
     }
 }

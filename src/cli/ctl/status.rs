@@ -1,6 +1,7 @@
 //! `nightjar ctl status`, `alerts`, `counts` and `nodes`: the health of the whole cluster.
 
 use super::table::strip_control_characters;
+use super::upgrade::pending_upgrade_line;
 use super::{AdminSession, report_missing_nodes, table};
 use crate::cli::Failure;
 use hyper::Method;
@@ -35,7 +36,9 @@ impl AdminSession {
             }
             Err(failure) => return Err(failure),
         };
-        super::super::print(&format_alerts(&attention, if figures { usize::MAX } else { MAX_STATUS_ALERTS }))?;
+        let upgrade = self.upgrade_status()?.as_ref().and_then(pending_upgrade_line).unwrap_or_default();
+        let max_alerts = if figures { usize::MAX } else { MAX_STATUS_ALERTS - upgrade.lines().count() };
+        super::super::print(&(format_alerts(&attention, max_alerts) + &upgrade))?;
         if figures {
             super::super::print("\n")?;
             self.fetch_and_print("/api/v1/status")?;

@@ -1,6 +1,6 @@
 //! The basic facts about this node, which exist before it knows its cluster.
 
-use crate::rpc::{Peer, version_to_register};
+use crate::rpc::{Peer, version_to_present, version_to_register};
 use crate::settings::ClusterSettings;
 use nightjar_base::{IncarnationId, NodeId, Position, ShardId};
 use nightjar_control::{Control, NodeRegistration};
@@ -73,7 +73,13 @@ impl LocalNode {
     /// Describes this process in the handshake with other nodes.
     pub(crate) fn as_peer(&self) -> Peer {
         let NodeRegistration { id: node, incarnation, name, address, .. } = self.registration();
-        Peer { node, incarnation, name, address, version: self.settings.protocol }
+        Peer {
+            node,
+            incarnation,
+            name,
+            address,
+            version: version_to_present(self.settings.protocol, self.cluster_protocol()),
+        }
     }
 
     /// Submits operations to `shards` that detach the sessions of the dead process `incarnation` and make the shards

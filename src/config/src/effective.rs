@@ -3,7 +3,7 @@
 use super::bridge::{self, Bridge};
 use super::changes::Changes;
 use super::internal::{
-    Access, Admin, Auth, Backup, Cluster, Config, Limits, Loaded, Log, Mqtt, Node, Session, Store, Sys,
+    Access, Admin, Auth, Backup, Cluster, Config, Limits, Loaded, Log, Mqtt, Node, Session, Store, Sys, Upgrade,
 };
 use super::listener::{self, Listener};
 use super::names::documented_setting_name;
@@ -30,6 +30,7 @@ pub(super) fn section_setting_keys() -> Vec<String> {
         .chain(keys_of::<Sys>())
         .chain(keys_of::<Log>())
         .chain(keys_of::<Backup>())
+        .chain(keys_of::<Upgrade>())
         .collect()
 }
 
@@ -65,6 +66,7 @@ pub(super) fn config_tables(config: &Config) -> Vec<Table> {
         section_table(&config.sys),
         section_table(&config.log),
         section_table(&config.backup),
+        section_table(&config.upgrade),
     ]);
     tables
 }

@@ -76,7 +76,7 @@ pub mod internal {
     pub use crate::limits::Limits;
     pub use crate::listener::Listener;
     pub use crate::root::{Config, Loaded};
-    pub use crate::sections::{Backup, Log, Mqtt, Node, Session, Store, Sys};
+    pub use crate::sections::{Backup, Log, Mqtt, Node, Session, Store, Sys, Upgrade};
     pub use crate::sink::{Compression, SaslMechanism};
     pub use crate::sink_address::{ChannelBinding, mask_http_paths};
     pub use crate::stream::{MAX_STREAMS, Stream};

@@ -2,6 +2,7 @@
 
 use crate::internal::{
     Access, Admin, Auth, Backup, Bridge, Cluster, Limits, Listener, Log, Mqtt, Node, Session, Store, Stream, Sys,
+    Upgrade,
 };
 use crate::reader::Reader;
 use crate::sections::Section;
@@ -41,6 +42,8 @@ pub struct Config {
     pub log: Log,
     /// Scheduled backups.
     pub backup: Backup,
+    /// The finalization of upgrades.
+    pub upgrade: Upgrade,
 }
 
 impl Default for Config {
@@ -61,6 +64,7 @@ impl Default for Config {
             sys: Sys::default(),
             log: Log::default(),
             backup: Backup::default(),
+            upgrade: Upgrade::default(),
         }
     }
 }
@@ -126,6 +130,7 @@ impl Config {
             sys: Sys::read(reader),
             log: Log::read(reader),
             backup: Backup::read(reader),
+            upgrade: Upgrade::read(reader),
         }
     }
 

@@ -35,5 +35,5 @@ pub use separation::Separation;
 /// Unstable: for Nightjar's own crates only. Any release may change these items.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::batch::{decode_batches, decode_ops, encode_batch, encode_ops};
+    pub use crate::batch::{decode_batches, decode_ops, encode_batch, encode_ops, required_protocol};
 }

@@ -37,6 +37,8 @@ impl Shard {
     #[doc(hidden)]
     pub fn begin_op(&mut self, index: u64, mut op: Op, effects: &mut Vec<Effect>) {
         self.applied_index = index;
+        // In a cluster, a newer operation can reach this shard before `ActivateProtocol` does.
+        self.protocol = self.protocol.max(op.min_protocol());
         if matches!(op, Op::Subscribe { .. } | Op::Attach { .. } | Op::AttachFrom { .. } | Op::AttachOwn { .. }) {
             self.unfrozen_session_bytes += op.weight();
         }
@@ -161,6 +163,7 @@ impl Shard {
             }
             Op::CountMissed { session, messages } => self.count_missed_qos0(session, messages),
             Op::SetBridgeOptions { session, options } => self.set_bridge_options(session, options),
+            Op::ActivateProtocol { .. } => {}
             Op::EnableLedger => self.enable_ledger(),
             Op::SetOwnExpiry { client_id, epoch } => self.set_own_expiry(&client_id, epoch),
             Op::Discard { queue, reason, sequences } => {

@@ -1,7 +1,7 @@
 //! Encodes row values as a format version followed by bincode. Long values are split into parts (`base::parts`).
 //!
 //! The structs are stored formats, so their fields must never change. A new layout needs a new struct and the next
-//! version number.
+//! version number, and an entry in the table of `protocol.rs`.
 
 use crate::DelayedMessage;
 use crate::assignments::Holder;
@@ -9,6 +9,7 @@ use crate::dead_letters::DeadLetterInfo;
 use crate::ledger::{QueueLedger, ShardLedger};
 use crate::login::Login;
 use crate::op::{QueueLimits, STANDALONE, Will};
+use crate::protocol::{BASE_PROTOCOL, NEWEST_PROTOCOL};
 use crate::streams::StreamPosition;
 use bincode::Options;
 use nightjar_base::{TablesError, Wall};
@@ -36,17 +37,19 @@ const QUEUE_IDENTIFIERS_VERSION: u8 = 3;
 /// open all other shards.
 const META_DELAYED_VERSION: u8 = 2;
 
-/// The format version of a meta row with counts of undelivered messages. Added in cluster protocol 5.
+/// The format version of a meta row with counts of undelivered messages.
 const META_LEDGER_VERSION: u8 = 3;
-/// The format version of a queue row with counts of undelivered messages. Added in cluster protocol 5.
+/// The format version of a meta row with the shard's protocol version.
+const META_PROTOCOL_VERSION: u8 = 4;
+/// The format version of a queue row with counts of undelivered messages.
 const QUEUE_LEDGER_VERSION: u8 = 4;
-/// The format version of the session row of a dead-letter queue. Added in cluster protocol 5.
+/// The format version of the session row of a dead-letter queue.
 const DEAD_LETTERS_VERSION: u8 = 3;
-/// The format version of a session row with its login. Added in cluster protocol 5.
+/// The format version of a session row with its login.
 const SESSION_LOGIN_VERSION: u8 = 4;
-/// The format version of a delayed message with its publisher. Added in cluster protocol 5.
+/// The format version of a delayed message with its publisher.
 const DELAYED_PUBLISHER_VERSION: u8 = 2;
-/// The format version of a subscription row that has a position in a stream. Added in cluster protocol 5.
+/// The format version of a subscription row that has a position in a stream.
 const SUBSCRIPTION_STREAM_VERSION: u8 = 2;
 
 /// The size limit for decoding a row. An MQTT packet is at most 256 MiB.
@@ -234,8 +237,11 @@ fn encode_with_version(version: u8, value: &impl Serialize) -> Vec<u8> {
 }
 
 /// Encodes a shard's meta row, including the serial number of the last delayed message.
-pub(crate) fn encode_meta_row(meta: MetaV1, last_delayed: u64, ledger: Option<ShardLedger>) -> Vec<u8> {
+pub(crate) fn encode_meta_row(meta: MetaV1, last_delayed: u64, ledger: Option<ShardLedger>, protocol: u16) -> Vec<u8> {
     match ledger {
+        _ if protocol > BASE_PROTOCOL => {
+            encode_with_version(META_PROTOCOL_VERSION, &(meta, last_delayed, ledger, protocol))
+        }
         Some(ledger) => encode_with_version(META_LEDGER_VERSION, &(meta, last_delayed, ledger)),
         None if last_delayed == 0 => encode(&meta),
         None => encode_with_version(META_DELAYED_VERSION, &(meta, last_delayed)),
@@ -243,14 +249,26 @@ pub(crate) fn encode_meta_row(meta: MetaV1, last_delayed: u64, ledger: Option<Sh
 }
 
 /// The inverse of [`encode_meta_row`].
-pub(crate) fn decode_meta_row(key: &[u8], bytes: &[u8]) -> Result<(MetaV1, u64, Option<ShardLedger>), TablesError> {
-    match split_version(key, bytes, META_LEDGER_VERSION)? {
-        (META_LEDGER_VERSION, rest) => {
-            deserialize_value(key, rest).map(|(meta, delayed, ledger)| (meta, delayed, Some(ledger)))
+pub(crate) fn decode_meta_row(
+    key: &[u8],
+    bytes: &[u8],
+) -> Result<(MetaV1, u64, Option<ShardLedger>, u16), TablesError> {
+    let (meta, last_delayed, ledger) = match split_version(key, bytes, META_PROTOCOL_VERSION)? {
+        (META_PROTOCOL_VERSION, rest) => {
+            return match deserialize_value::<(_, _, _, u16)>(key, rest)? {
+                (.., protocol) if protocol > NEWEST_PROTOCOL => {
+                    Err(TablesError::newer(key, u8::try_from(protocol).unwrap_or(u8::MAX), NEWEST_PROTOCOL as u8))
+                }
+                row => Ok(row),
+            };
         }
-        (META_DELAYED_VERSION, rest) => deserialize_value(key, rest).map(|(meta, delayed)| (meta, delayed, None)),
-        (_, rest) => Ok((deserialize_value(key, rest)?, 0, None)),
-    }
+        (META_LEDGER_VERSION, rest) => {
+            deserialize_value(key, rest).map(|(meta, delayed, ledger)| (meta, delayed, Some(ledger)))?
+        }
+        (META_DELAYED_VERSION, rest) => deserialize_value(key, rest).map(|(meta, delayed)| (meta, delayed, None))?,
+        (_, rest) => (deserialize_value(key, rest)?, 0, None),
+    };
+    Ok((meta, last_delayed, ledger, BASE_PROTOCOL))
 }
 
 /// Encodes a session row, including the ID of the broker process that has the session's connection.

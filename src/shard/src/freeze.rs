@@ -7,6 +7,7 @@ use crate::freezer::Freezer;
 use crate::keys;
 use crate::ledger::ShardLedger;
 use crate::page::PageRef;
+use crate::protocol::allows_row;
 use crate::rows::RowReader;
 use crate::session::Session;
 use crate::shard::Shard;
@@ -98,6 +99,7 @@ impl DeletedRows {
 #[derive(Debug)]
 pub(crate) struct FreezeProgress {
     applied_index: u64,
+    protocol: u16,
     next_session_id: u64,
     last_delayed_number: u64,
     ledger: Option<ShardLedger>,
@@ -167,6 +169,7 @@ impl Shard {
         let retained = self.retained.begin_freeze(&mut self.deleted_rows);
         self.freeze_progress = Some(Box::new(FreezeProgress {
             applied_index: self.applied_index,
+            protocol: self.protocol,
             next_session_id: self.next_session_id,
             last_delayed_number: self.delayed.last_serial_number,
             ledger: self.ledger.clone(),
@@ -245,18 +248,24 @@ impl Shard {
         let freezer = &mut self.sessions.freezer;
         self.totals.unfrozen_bytes -= freezer.take_packed_bytes();
         self.added_bytes.finish_freeze();
-        let (FreezeProgress { applied_index, next_session_id, last_delayed_number, ledger, .. }, next_message) =
-            (*freeze_progress, freezer.large_messages.last_id());
+        let (
+            FreezeProgress { applied_index, protocol, next_session_id, last_delayed_number, ledger, .. },
+            next_message,
+        ) = (*freeze_progress, freezer.large_messages.last_id());
         let mut changes = Vec::new();
         let meta = MetaV1 { applied: applied_index, next_session: next_session_id, next_message };
         parts::put(
             &mut changes,
             &keys::meta_key(self.id),
-            codec::encode_meta_row(meta, last_delayed_number, ledger),
+            codec::encode_meta_row(meta, last_delayed_number, ledger, protocol),
             1,
         );
         freezer.write_changes(changes);
         self.frozen_rows.push(freezer.finish());
+        debug_assert!(
+            self.frozen_rows.iter().all(|(key, value)| value.is_none_or(|value| allows_row(protocol, key, value))),
+            "a row has a format that protocol {protocol} does not allow"
+        );
         self.last_frozen_index = applied_index;
     }
 

@@ -36,6 +36,7 @@ mod logs;
 mod op;
 mod page;
 mod pinned;
+mod protocol;
 mod publication_dedup;
 mod queue;
 mod queue_ops;
@@ -80,6 +81,7 @@ pub mod internal {
     pub use crate::ledger::{Account, BridgeOptions, Reason, ReasonCounts};
     pub use crate::login::{Login, PasswordEntry, Publisher};
     pub use crate::op::Op;
+    pub use crate::protocol::{BASE_PROTOCOL, Feature, NEWEST_PROTOCOL, ROLLBACK_RELEASE};
     pub use crate::records::{Expected, Record, RecordChange};
     pub use crate::stored_entry::{ArrivalTime, History, StoredEntry};
     pub use crate::streams::{StreamPosition, stream_id};

@@ -173,7 +173,8 @@ impl Loader {
     }
 
     fn read_meta_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
-        let (meta, last_delayed, ledger) = codec::decode_meta_row(key, value)?;
+        let (meta, last_delayed, ledger, protocol) = codec::decode_meta_row(key, value)?;
+        self.shard.protocol = protocol;
         self.shard.ledger = ledger;
         self.shard.delayed.last_serial_number = last_delayed;
         self.shard.applied_index = meta.applied;

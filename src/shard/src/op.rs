@@ -621,4 +621,10 @@ pub enum Op {
         /// The time of the operation.
         now: Wall,
     },
+    /// Records that the upgrade to a protocol version is finalized. Older releases then reject the shard's rows as
+    /// newer, also in a snapshot or a backup.
+    ActivateProtocol {
+        /// The protocol version.
+        version: u16,
+    },
 }

@@ -11,6 +11,7 @@ use crate::fan_out::PendingFanOuts;
 use crate::freeze::{DeletedRows, FreezeProgress};
 use crate::ledger::ShardLedger;
 use crate::pinned::PinnedMessages;
+use crate::protocol::BASE_PROTOCOL;
 use crate::publication_dedup::PublicationDedup;
 use crate::records::Records;
 use crate::reserve::Reservations;
@@ -45,6 +46,7 @@ pub(crate) struct Totals {
 pub struct Shard {
     pub(crate) id: ShardId,
     pub(crate) applied_index: u64,
+    pub(crate) protocol: u16,
     pub(crate) sessions: Sessions,
     /// The queues of shared subscriptions, by `$share/group/filter`. The queues themselves are stored in `sessions`.
     pub(crate) group_queue_ids: BTreeMap<Arc<str>, SessionId>,
@@ -95,6 +97,7 @@ impl Shard {
         Self {
             id,
             applied_index: 0,
+            protocol: BASE_PROTOCOL,
             sessions: Sessions::new(id),
             group_queue_ids: BTreeMap::new(),
             groups_with_departed_members: BTreeSet::new(),

@@ -72,7 +72,7 @@ impl Contents {
     /// When the directory is in use, is not a data directory, or has a newer format. Damage is not an error.
     pub fn read(directory: &Path) -> Result<Self, StoreError> {
         drop(lock_data_directory(directory)?);
-        match RecoveredStore::open(StoreConfig::new(directory)) {
+        match crate::Store::open(StoreConfig::new(directory)) {
             Ok(opened) => Ok(Self::from_intact(opened)),
             Err(error) if error.is_damage() => Self::from_damaged(directory, &error),
             Err(error) => Err(error),

@@ -19,7 +19,7 @@ use nightjar_shard::Shard;
 use nightjar_shard::internal::Op;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Semaphore;
@@ -143,6 +143,8 @@ pub(crate) struct CheckpointSignal {
 pub(crate) struct Core {
     pub(crate) config: StoreConfig,
     pub(crate) node_id: u64,
+    /// See [`Store::active_protocol`](crate::Store::active_protocol).
+    pub(crate) active_protocol: AtomicU16,
     pub(crate) files: Arc<dyn Files>,
     pub(crate) engine: Arc<dyn TableEngine>,
     pub(crate) segment_pool: Arc<SegmentPool>,
@@ -261,9 +263,10 @@ impl Core {
         budget.min(self.segment_pool.max_journal_bytes())
     }
 
-    /// Updates the store-wide totals of uncheckpointed changes and stored messages from a group's state. The caller
-    /// must hold the state's lock.
+    /// Updates the store-wide totals of uncheckpointed changes and stored messages, and the active protocol version,
+    /// from a group's state. The caller must hold the state's lock.
     pub(crate) fn update_state_totals(&self, group: usize, state: &dyn StateMachine) {
+        self.raise_protocol(state.protocol());
         let size = state.overlay_bytes();
         let sums = [(&self.overlay_bytes, size), (&self.unbounded_overlay_bytes, size - state.bounded_overlay_bytes())];
         for ((sum, size), share) in sums.into_iter().zip(&self.overlay_bytes_by_group[group]) {

@@ -203,6 +203,8 @@ pub(crate) struct Journal {
     segments: Arc<SegmentList>,
     node_id: u64,
     is_replicated: bool,
+    /// The protocol version of the next record's segment.
+    protocol: u16,
     active_segment: Option<ActiveSegment>,
     /// For each Raft group, the newest log index that was written to the journal.
     newest_log_indexes: Vec<u64>,
@@ -226,8 +228,8 @@ pub(crate) struct JournalEnd {
     pub(crate) next_record_number: u64,
     /// The first record number, length and end offset of the last segment.
     pub(crate) last_segment: Option<(u64, u64, u64)>,
-    /// Whether the last segment has an older format version.
-    pub(crate) has_older_format: bool,
+    /// The protocol version of the last segment, or 0 if there is none.
+    pub(crate) protocol: u16,
 }
 
 impl Journal {
@@ -243,7 +245,7 @@ impl Journal {
             Some((first, length, offset)) => {
                 let file = files.open(&segment::file_name(first))?;
                 let salt = ChecksumSalt { node_id: node, first_record: first };
-                Some(ActiveSegment { file, salt, length, write_offset: offset, is_closed: end.has_older_format })
+                Some(ActiveSegment { file, salt, length, write_offset: offset, is_closed: false })
             }
             None => None,
         };
@@ -254,6 +256,7 @@ impl Journal {
             segments,
             node_id: node,
             is_replicated: replicated,
+            protocol: end.protocol,
             active_segment: current,
             newest_log_indexes: indexes,
             next_record_number: next,
@@ -273,6 +276,15 @@ impl Journal {
             self.newest_log_indexes.push(0);
         }
         Ok(())
+    }
+
+    /// Allows later records to use the protocol `version`. A newer version starts a new segment, whose header makes
+    /// older releases reject the journal as newer.
+    pub(crate) fn raise_protocol(&mut self, version: u16) {
+        if version > self.protocol {
+            self.protocol = version;
+            self.close_segment();
+        }
     }
 
     /// Makes the next record begin a new segment.
@@ -374,7 +386,7 @@ impl Journal {
             shard_count: self.shard_count(),
             segment_length: length,
             is_replicated: self.is_replicated,
-            has_older_format: false,
+            protocol: self.protocol,
         };
         let file = self.activate_segment(&name, header).map_err(|error| {
             // If the removal fails, the file is harmless: recovery ignores files that are not named like a segment.
@@ -427,10 +439,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let files: Arc<dyn Files> = Arc::new(crate::files::DiskFiles::new(directory.path()).unwrap());
         let pool = SegmentPool::open(Arc::clone(&files), 64 << 10, 0, 0, 0).unwrap();
-        let (list, end) = (
-            Arc::new(SegmentList::default()),
-            JournalEnd { next_record_number: 1, last_segment: None, has_older_format: false },
-        );
+        let (list, end) =
+            (Arc::new(SegmentList::default()), JournalEnd { next_record_number: 1, last_segment: None, protocol: 5 });
         let mut journal = Journal::new(files, pool, Arc::clone(&list), (1, false), vec![0], &end).unwrap();
         assert!(journal.begin_segment(0, false).is_ok());
         journal.switch_to_replicated().unwrap();

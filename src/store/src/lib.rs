@@ -19,6 +19,7 @@
 //! | `compaction` | returns the dead space of the tables to the file system |
 //! | `state_machine` | the store's interface to a shard or the control group |
 //! | `unlocked_reads` | reads the tables without holding a shard lock |
+//! | `protocol` | the active protocol version, which decides what is written |
 //! | `recovery` | replays the journal at startup |
 //! | `backup`, `restore` | online backup, and restore into a new directory |
 //! | `contents`, `export` | offline reads of a possibly damaged directory, as state or as raw rows |
@@ -44,6 +45,7 @@ mod journal;
 mod latency;
 mod log_writer;
 mod open;
+mod protocol;
 mod quantity;
 mod quarantine;
 mod record;
@@ -95,6 +97,7 @@ pub use table_engine::AppliedState;
 use self::core::Core;
 pub use self::state_machine::{LoadedState, Loader, StateMachine};
 use nightjar_base::{ShardId, fnv1a};
+use nightjar_shard::internal::NEWEST_PROTOCOL;
 use nightjar_shard::{Shard, Tables, TablesError};
 use parking_lot::MutexGuard;
 use std::sync::Arc;
@@ -128,7 +131,16 @@ impl Store {
     /// # Errors
     /// When the directory is in use, is damaged or has a newer format, or an I/O operation fails.
     pub fn open(config: StoreConfig) -> Result<RecoveredStore, StoreError> {
-        RecoveredStore::open(config)
+        Self::open_or_create_at(config, NEWEST_PROTOCOL)
+    }
+
+    /// Like [`Self::open`], but a new directory starts with the protocol version `initial_protocol`.
+    ///
+    /// # Errors
+    /// As for [`Self::open`].
+    #[doc(hidden)]
+    pub fn open_or_create_at(config: StoreConfig, initial_protocol: u16) -> Result<RecoveredStore, StoreError> {
+        RecoveredStore::open(config, initial_protocol)
     }
 
     /// The shard of a client identifier or topic. The unseeded hash is part of the storage format and must never

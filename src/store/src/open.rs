@@ -29,8 +29,9 @@ use nightjar_base::ShardId;
 use nightjar_platform::entropy;
 use nightjar_platform::thread::{self, Condvar, Thread};
 use nightjar_shard::Shard;
+use nightjar_shard::internal::BASE_PROTOCOL;
 use parking_lot::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -56,14 +57,14 @@ impl std::fmt::Debug for RecoveredStore {
 }
 
 impl RecoveredStore {
-    pub(crate) fn open(config: StoreConfig) -> Result<Self, StoreError> {
+    pub(crate) fn open(config: StoreConfig, initial_protocol: u16) -> Result<Self, StoreError> {
         check_config(&config)?;
         if config.durability == Durability::Memory {
-            return Self::in_memory(config);
+            return Self::in_memory(config, initial_protocol);
         }
         let files = Arc::new(DiskFiles::new(&config.folder)?);
         let has_no_space = || files.free_space().is_ok_and(|free| free < MIN_STARTUP_FREE_BYTES);
-        let mut opened = Self::open_directory(&config, &files);
+        let mut opened = Self::open_directory(&config, &files, initial_protocol);
         // Opening writes to disk: sled writes when it opens, and recovery completes an interrupted checkpoint. Only I/O
         // and table errors can result from a full disk.
         let needs_space = match &opened {
@@ -76,7 +77,7 @@ impl RecoveredStore {
         }
         if free_space_for_start(&*files) {
             for _ in 0..MAX_OPEN_ATTEMPTS {
-                opened = Self::open_directory(&config, &files);
+                opened = Self::open_directory(&config, &files, initial_protocol);
                 if opened.is_ok() {
                     return opened;
                 }
@@ -91,11 +92,11 @@ impl RecoveredStore {
         Err(StoreError::DiskFull { folder: config.folder })
     }
 
-    fn open_directory(config: &StoreConfig, files: &Arc<DiskFiles>) -> Result<Self, StoreError> {
+    fn open_directory(config: &StoreConfig, files: &Arc<DiskFiles>, initial_protocol: u16) -> Result<Self, StoreError> {
         let lock = DirectoryLock::acquire(&config.folder)?;
         finish_quarantine(files)?;
         recover_interrupted_restore(files)?;
-        Self::open_locked(config.clone(), files, Some(lock))
+        Self::open_locked(config.clone(), files, Some(lock), initial_protocol)
     }
 
     /// Opens a locked directory. If `lock` is `None`, the caller holds the lock.
@@ -103,6 +104,7 @@ impl RecoveredStore {
         config: StoreConfig,
         files: &Arc<DiskFiles>,
         lock: Option<DirectoryLock>,
+        initial_protocol: u16,
     ) -> Result<Self, StoreError> {
         let directory = config.folder.join("sled");
         let engine = SledEngine::open(&directory, config.sled_cache_bytes).map_err(|error| match error {
@@ -110,7 +112,7 @@ impl RecoveredStore {
             OpenError::Tables(error) => tables_error(&**files, error),
         })?;
         postpone_session_expiry(&**files, &engine, config.clock.now())?;
-        Self::open_with(config, Arc::clone(files) as _, Arc::new(engine), lock)
+        Self::open_with(config, Arc::clone(files) as _, Arc::new(engine), lock, initial_protocol)
     }
 
     /// Like `open`, but with the given file system and table engine.
@@ -119,6 +121,7 @@ impl RecoveredStore {
         files: Arc<dyn Files>,
         engine: Arc<dyn TableEngine>,
         lock: Option<DirectoryLock>,
+        initial_protocol: u16,
     ) -> Result<Self, StoreError> {
         let failed = |source| StoreError::io("cannot prepare the journal in", config.folder.clone(), source);
         let segments = Arc::new(SegmentList::default());
@@ -155,6 +158,9 @@ impl RecoveredStore {
             &journal_end,
         )
         .map_err(failed)?;
+        let protocol = if journal_end.last_segment.is_some() { journal_end.protocol } else { initial_protocol };
+        let protocol = shards.iter().map(Shard::protocol).fold(protocol, u16::max);
+        journal.raise_protocol(protocol);
         if journal_end.next_record_number == 1 {
             write_initial_membership(&mut journal, identity).map_err(failed)?;
         }
@@ -163,10 +169,11 @@ impl RecoveredStore {
         }
         let core =
             new_core(config, identity.node_id, files, engine, (segment_pool, segments), (shards, applied_states), lock);
+        core.raise_protocol(protocol);
         Ok(Self { store: Store { core: Arc::new(core) }, journal: Some(journal), logs })
     }
 
-    fn in_memory(config: StoreConfig) -> Result<Self, StoreError> {
+    fn in_memory(config: StoreConfig, protocol: u16) -> Result<Self, StoreError> {
         let files: Arc<dyn Files> = Arc::new(super::files::NoFiles);
         let segment_pool = SegmentPool::open(Arc::clone(&files), 0, 0, 0, 0)
             .map_err(|source| StoreError::io("cannot prepare", config.folder.clone(), source))?;
@@ -174,6 +181,7 @@ impl RecoveredStore {
         let engine = Arc::new(MemoryEngine::default());
         let (journal_parts, state) = ((segment_pool, Arc::new(SegmentList::default())), (shards, Vec::new()));
         let core = new_core(config, entropy::u64(), files, engine, journal_parts, state, None);
+        core.raise_protocol(protocol);
         Ok(Self { store: Store { core: Arc::new(core) }, journal: None, logs: None })
     }
 
@@ -300,6 +308,7 @@ impl RecoveredStore {
             Some(logs) => logs,
             None => create_group_logs(&core, journal, founding.as_ref())?,
         };
+        core.raise_protocol(control.lock().protocol());
         core.shards.iter().for_each(|shard| shard.lock().set_replicated(true));
         let applier = Applier::new(Arc::clone(&core), handler);
         let proposals = SubmissionQueue::new(Arc::clone(&core));
@@ -435,6 +444,7 @@ fn new_core(
         lock: Mutex::new(lock),
         config,
         node_id: node,
+        active_protocol: AtomicU16::new(BASE_PROTOCOL),
         files,
         engine,
         segment_pool,

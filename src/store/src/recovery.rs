@@ -79,7 +79,7 @@ pub(crate) fn recover(
     let journal_end = JournalEnd {
         next_record_number: journal_scan.next_record_number.unwrap_or(1),
         last_segment: journal_scan.last_segment,
-        has_older_format: journal_scan.has_older_format,
+        protocol: journal_scan.protocol,
     };
     journal_scan.segments.into_iter().for_each(|segment| segments.push(segment));
     Ok(RecoveredState { identity, shards, applied_states, logs, journal_end })
@@ -107,8 +107,8 @@ struct JournalScan<'a> {
     identity: Option<StoreIdentity>,
     /// Whether a cluster node has written a segment.
     is_replicated: bool,
-    /// Whether the last segment has an older format version.
-    has_older_format: bool,
+    /// The protocol version of the last segment.
+    protocol: u16,
     segments: Vec<Segment>,
     groups: Vec<GroupScan>,
     /// For each Raft group, its newest log index before the journal's first segment.
@@ -147,7 +147,7 @@ impl<'a> JournalScan<'a> {
             files,
             identity,
             is_replicated: false,
-            has_older_format: false,
+            protocol: 0,
             segments: Vec::new(),
             groups: Vec::new(),
             start_indexes: Vec::new(),
@@ -183,7 +183,7 @@ impl<'a> JournalScan<'a> {
         }
         self.next_record_number = Some(end.next_record_number);
         self.last_segment = Some((first, header.segment_length, end.offset as u64));
-        self.has_older_format = header.has_older_format;
+        self.protocol = header.protocol;
         self.previous_segment_end = Some((path, end.offset));
         let (used, has_record) = (end.offset as u64, end.offset > segment::HEADER_BLOCK_BYTES);
         self.segments.push(Segment {

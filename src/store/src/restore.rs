@@ -23,6 +23,7 @@ use crate::table_engine::AppliedState;
 use crate::{Store, StoreError};
 use nightjar_base::{ShardId, Wall};
 use nightjar_platform::atomic_file;
+use nightjar_shard::internal::{BASE_PROTOCOL, NEWEST_PROTOCOL};
 use nightjar_shard::{Change, Shard, TablesError};
 use std::fs;
 use std::io;
@@ -86,7 +87,8 @@ impl Restoration {
         // Remove the leftovers of an interrupted restore.
         restoration.remove_staging_directory().map_err(|source| restoration.io_error(source))?;
         restoration.check_directory_unused()?;
-        restoration.open_staging_store(Some(node), shards)?;
+        // The restored rows record their own version if it is newer.
+        restoration.open_staging_store(Some(node), shards, BASE_PROTOCOL)?;
         Ok(restoration)
     }
 
@@ -98,11 +100,15 @@ impl Restoration {
         let mut restoration = Self::lock(directory, IMPORT_ERROR_PREFIX, swap::IMPORT_STAGING_DIRECTORY)?;
         recover_interrupted_restore(&DiskFiles::new(directory)?)?;
         let Some(existing) = restoration.open_existing_store(CLUSTER_IMPORT_ERROR)? else {
-            restoration.open_staging_store(None, shards)?;
+            restoration.open_staging_store(None, shards, NEWEST_PROTOCOL)?;
             return Ok(restoration);
         };
         let core = &existing.store.core;
-        restoration.open_staging_store(Some(existing.store.node()), existing.store.shard_count())?;
+        restoration.open_staging_store(
+            Some(existing.store.node()),
+            existing.store.shard_count(),
+            core.active_protocol(),
+        )?;
         for (number, shard) in core.shards.iter().enumerate() {
             // Take over the recovered shard with the changes replayed from the journal. The next `save` writes them to
             // the tables.
@@ -152,7 +158,7 @@ impl Restoration {
         }
         if !is_node {
             let config = StoreConfig { sled_cache_bytes: STREAMING_CACHE_BYTES, ..StoreConfig::new(&self.directory) };
-            let opened = RecoveredStore::open_locked(config, &files, None)?;
+            let opened = RecoveredStore::open_locked(config, &files, None, BASE_PROTOCOL)?;
             if !opened.is_replicated() {
                 return Ok(Some(opened));
             }
@@ -177,7 +183,7 @@ impl Restoration {
         Err(self.io_error(io::Error::new(io::ErrorKind::AlreadyExists, what)))
     }
 
-    fn open_staging_store(&mut self, node: Option<u64>, shards: u16) -> Result<(), StoreError> {
+    fn open_staging_store(&mut self, node: Option<u64>, shards: u16, protocol: u16) -> Result<(), StoreError> {
         self.check_free_space()?;
         let config = StoreConfig {
             node,
@@ -186,7 +192,7 @@ impl Restoration {
             ..StoreConfig::new(&self.staging_directory)
         };
         self.shards = (0..shards).map(|number| Shard::new(ShardId(number))).collect();
-        self.staging_store = Some(RecoveredStore::open(config)?.store);
+        self.staging_store = Some(RecoveredStore::open(config, protocol)?.store);
         sync_directory(&self.directory).map_err(|source| self.io_error(source))
     }
 

@@ -5,20 +5,14 @@
 
 use super::StoreError;
 use super::record::{Record, u32_at, u64_at};
+use nightjar_shard::internal::NEWEST_PROTOCOL;
 use std::path::Path;
 
 /// The size of a segment's header block, after which the records begin. It has room for the start indexes of 1024
 /// shards.
 pub(crate) const HEADER_BLOCK_BYTES: usize = 12 << 10;
-/// The version of the records' content. Raise it for any change, so that an older program reports a newer directory
-/// instead of a damaged one. The operations of an optional feature are the exception, because a higher version would
-/// prevent a rollback for all other users.
-const RECORD_CONTENT_VERSION: u32 = 2;
-/// The format version that this release writes on a standalone node.
-const STANDALONE_FORMAT_VERSION: u32 = 2 * RECORD_CONTENT_VERSION + 1;
-/// The format version that this release writes on a cluster node, whose journal contains the Raft logs of all shards
-/// and of the control group.
-const REPLICATED_FORMAT_VERSION: u32 = 2 * RECORD_CONTENT_VERSION + 2;
+/// The newest format version that this release reads.
+const NEWEST_FORMAT: u32 = format_version(NEWEST_PROTOCOL, true);
 const SEGMENT_MAGIC: &[u8; 8] = b"NIGHTJAR";
 const FIXED_HEADER_BYTES: usize = 64;
 const START_INDEXES_CRC_OFFSET: usize = 40;
@@ -41,8 +35,19 @@ pub(crate) struct Header {
     pub(crate) segment_length: u64,
     /// Whether a cluster node wrote the segment.
     pub(crate) is_replicated: bool,
-    /// Whether the segment has an older format version. Nothing is appended to such a segment.
-    pub(crate) has_older_format: bool,
+    /// The newest protocol version that the segment's records may use. Below 5, the value only means "older".
+    pub(crate) protocol: u16,
+}
+
+/// Each protocol version has two formats: an odd one for standalone nodes, and an even one for cluster nodes, whose
+/// journal contains Raft logs. Protocol 5 has formats 5 and 6.
+const fn format_version(protocol: u16, is_replicated: bool) -> u32 {
+    2 * protocol as u32 - 5 + is_replicated as u32
+}
+
+/// The inverse of [`format_version`].
+fn protocol_of_format(format: u32) -> u16 {
+    u16::try_from((format + 5) / 2).unwrap_or(u16::MAX)
 }
 
 /// The file name of the segment whose first record is `first`.
@@ -62,7 +67,7 @@ impl Header {
     pub(crate) fn encode(&self, start_indexes: &[u64]) -> Vec<u8> {
         let mut block = vec![0; HEADER_BLOCK_BYTES];
         block[0..8].copy_from_slice(SEGMENT_MAGIC);
-        let format = if self.is_replicated { REPLICATED_FORMAT_VERSION } else { STANDALONE_FORMAT_VERSION };
+        let format = format_version(self.protocol, self.is_replicated);
         block[8..12].copy_from_slice(&format.to_le_bytes());
         block[12..14].copy_from_slice(&self.shard_count.to_le_bytes());
         block[16..24].copy_from_slice(&self.salt.node_id.to_le_bytes());
@@ -90,12 +95,8 @@ impl Header {
             return Err(corrupt(0, "the header's checksum is wrong"));
         }
         let format = u32_at(content, 8).unwrap_or_default();
-        if format > REPLICATED_FORMAT_VERSION {
-            return Err(StoreError::NewerFormat {
-                file: file.to_owned(),
-                found: format,
-                known: REPLICATED_FORMAT_VERSION,
-            });
+        if format > NEWEST_FORMAT {
+            return Err(StoreError::NewerFormat { file: file.to_owned(), found: format, known: NEWEST_FORMAT });
         }
         let number = |at| u64_at(content, at).unwrap_or_default();
         let header = Self {
@@ -103,7 +104,7 @@ impl Header {
             shard_count: u16::from_le_bytes([content[12], content[13]]),
             segment_length: number(32),
             is_replicated: format.is_multiple_of(2),
-            has_older_format: format < STANDALONE_FORMAT_VERSION,
+            protocol: protocol_of_format(format),
         };
         if header.segment_length != content.len() as u64 {
             let what =
@@ -193,7 +194,7 @@ mod tests {
             shard_count: 4,
             segment_length: TEST_SEGMENT_BYTES as u64,
             is_replicated: false,
-            has_older_format: false,
+            protocol: NEWEST_PROTOCOL,
         }
     }
 
@@ -317,27 +318,21 @@ mod tests {
     #[test]
     fn a_newer_format_is_not_reported_as_damage() {
         let (mut content, _) = build_segment(&[50], 1);
-        content[8] = 7;
+        content[8] = 9;
         assert!(matches!(scan_record_numbers(&content), Err(StoreError::Corrupt { .. })));
         let crc = crc32fast::hash(&content[..FIXED_HEADER_BYTES - 4]);
         content[FIXED_HEADER_BYTES - 4..FIXED_HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
-        assert!(matches!(scan_record_numbers(&content), Err(StoreError::NewerFormat { found: 7, known: 6, .. })));
+        assert!(matches!(scan_record_numbers(&content), Err(StoreError::NewerFormat { found: 9, known: 8, .. })));
     }
 
     #[test]
-    fn a_new_operation_raises_the_format() {
-        // An encoded operation starts with its variant index. The fields that follow are omitted here.
-        let is_known = |number: &u32| {
-            let one_op = [&1_u64.to_le_bytes()[..], &number.to_le_bytes()].concat();
-            !nightjar_proposals::internal::decode_ops(&one_op)
-                .is_err_and(|error| error.to_string().contains("variant index"))
-        };
-        let operations = (0..).take_while(is_known).count();
-        assert_eq!(
-            (RECORD_CONTENT_VERSION, operations),
-            (2, 58),
-            "raise RECORD_CONTENT_VERSION, unless only an optional feature writes the operation"
-        );
+    fn the_format_follows_the_protocol_version() {
+        for (protocol, is_replicated, format) in [(5, false, 5), (5, true, 6), (6, false, 7), (6, true, 8)] {
+            let header = Header { protocol, is_replicated, ..header() };
+            let mut content = header.encode(&[]);
+            content.resize(TEST_SEGMENT_BYTES, 0);
+            assert_eq!((content[8], Header::parse(&content, Path::new("x")).unwrap()), (format, header));
+        }
     }
 
     #[test]

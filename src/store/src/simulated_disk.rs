@@ -15,6 +15,7 @@ use super::files::{File, Files};
 use super::{RecoveredStore, Store, StoreConfig, StoreError};
 use crate::table_engine::{EngineError, MemoryEngine, TableEngine};
 use nightjar_platform::thread::Condvar;
+use nightjar_shard::internal::BASE_PROTOCOL;
 use nightjar_shard::{Change, Tables, TablesError};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -532,7 +533,7 @@ impl TableEngine for SimTables {
 /// # Errors
 /// Like [`Store::open`].
 pub fn open(config: StoreConfig, disk: &SimDisk, tables: &Arc<SimTables>) -> Result<RecoveredStore, StoreError> {
-    RecoveredStore::open_with(config, Arc::new(disk.clone()), Arc::clone(tables) as _, None)
+    RecoveredStore::open_with(config, Arc::new(disk.clone()), Arc::clone(tables) as _, None, BASE_PROTOCOL)
 }
 
 impl Store {

@@ -52,6 +52,11 @@ pub trait StateMachine: Send {
     fn is_within_entry(&self) -> bool {
         false
     }
+    /// The protocol version that this state records, or 0 if it records none.
+    #[doc(hidden)]
+    fn protocol(&self) -> u16 {
+        0
+    }
     /// The totals of the stored messages, including reservations.
     fn stored(&self) -> Stored {
         Stored::default()
@@ -82,6 +87,10 @@ pub type Loader = Box<dyn Fn(&dyn Tables) -> Result<LoadedState, TablesError> + 
 pub type LoadedState = Box<dyn Any + Send>;
 
 impl StateMachine for Shard {
+    fn protocol(&self) -> u16 {
+        Self::protocol(self)
+    }
+
     fn applied(&self) -> u64 {
         Self::applied(self)
     }
@@ -150,6 +159,10 @@ impl StateMachine for Shard {
 }
 
 impl StateMachine for Control {
+    fn protocol(&self) -> u16 {
+        Self::protocol(self)
+    }
+
     fn applied(&self) -> u64 {
         Self::applied(self)
     }

@@ -77,6 +77,7 @@ impl Store {
         waiter: Option<Arc<dyn Waiter>>,
         priority: SubmissionPriority,
     ) -> Position {
+        debug_assert!(ops.iter().all(|(_, op)| self.core.allows(op)), "an operation needs a newer protocol: {ops:?}");
         let bytes = ops.iter().map(|(_, op)| op.weight()).sum();
         self.core.pending_submission_bytes.fetch_add(bytes, Ordering::Relaxed);
         let mut queue = self.core.queue.lock();

@@ -5,17 +5,17 @@
 //! shares a later sync.
 
 use super::config::Durability;
-use super::core::{CheckpointJob, Core, JournalQueue, JournalRequest, LogJob, Submission};
+use super::core::{CheckpointJob, Core, JournalQueue, JournalRequest, LogJob, LogWrite, Submission};
 use super::internal::EffectHandler;
 use super::journal::{AppendError, Journal};
 use super::log_writer::LogJobs;
 use super::record::{EntryKind, RecordBuilder};
 use super::stats::Counters;
-use super::{DEFERRAL, Waiter};
+use super::{Content, DEFERRAL, Waiter};
 use nightjar_base::{Position, ShardId, Tick};
 use nightjar_platform::thread;
-use nightjar_proposals::internal::encode_ops;
-use nightjar_shard::internal::{Effect, Op};
+use nightjar_proposals::internal::{encode_ops, required_protocol};
+use nightjar_shard::internal::{Effect, NEWEST_PROTOCOL, Op};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -79,6 +79,23 @@ impl WorkBatch {
     fn is_empty(&self) -> bool {
         self.submissions.is_empty() && self.checkpoint_job.is_none() && self.log_jobs.is_empty()
     }
+
+    /// The protocol version that the journal needs for this work. It exceeds the active version if the work finalizes
+    /// an upgrade, or if a follower receives newer operations before it learns of the finalization.
+    fn required_protocol(&self, core: &Core) -> u16 {
+        let active = core.active_protocol();
+        if active == NEWEST_PROTOCOL {
+            return active;
+        }
+        let shard_jobs = self.log_jobs.iter().filter(|job| usize::from(job.group.0) < core.shards.len());
+        let entries = shard_jobs.flat_map(|job| match &job.write {
+            LogWrite::Append(entries) => entries.as_slice(),
+            _ => &[],
+        });
+        let batches = entries.filter(|entry| entry.content == Content::Batches);
+        let replicated = batches.map(|entry| required_protocol(&entry.payload));
+        self.ops.iter().map(|(_, op)| op.min_protocol()).chain(replicated).fold(active, u16::max)
+    }
 }
 
 /// The reason why the journal thread ends.
@@ -133,6 +150,9 @@ impl JournalThread {
                     Ok(()) => StopReason::Requested,
                     Err(stop) => stop,
                 };
+            }
+            if let Some(journal) = &mut self.journal {
+                journal.raise_protocol(self.fetched_work.required_protocol(&self.core));
             }
             while !self.fetched_work.is_empty() {
                 if let Err(stop) = self.write_batch() {

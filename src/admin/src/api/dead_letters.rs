@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_broker::BRIDGE_PREFIX;
 use nightjar_broker::inspect::{Page, Time};
-use nightjar_broker::internal::{self, Reason, Replay, ReplayOutcome, Selection, StoredEntry};
+use nightjar_broker::internal::{self, Feature, Reason, Replay, ReplayOutcome, Selection, StoredEntry};
 use nightjar_mqtt::topic;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -301,7 +301,7 @@ pub(crate) async fn rename_bridge(
     // Refuse to rename during a rolling upgrade, because older nodes could not read the change. `Handle::account`
     // returns no message counts until the upgrade is complete, which is how the upgrade is detected here.
     if state.handle.account(&format!("{BRIDGE_PREFIX}{name}")).is_none() {
-        return conflict("a node runs an older release: finish the upgrade first");
+        return conflict(Feature::DeadLetters.refusal());
     }
     caller.audit_detail(format!("to {to}"));
     if state.node.bridge(&name).is_some() {

@@ -34,5 +34,6 @@ pub(crate) mod topic_history;
 pub(crate) mod topic_tree;
 pub(crate) mod topics;
 pub(crate) mod trace;
+pub(crate) mod upgrade;
 pub(crate) mod users;
 pub(crate) mod webhooks;

@@ -4,6 +4,7 @@ use crate::api::health::{Check, check_readiness};
 use crate::api::sorting::NodesQuery;
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, Json, Query};
+use crate::model::upgrade::UpgradeStatus;
 use crate::state::AdminState;
 use crate::state::peers::split_responses_from_missing;
 use crate::state::rates::Rates;
@@ -63,6 +64,8 @@ pub(crate) struct Status {
     rates: Rates,
     /// The backup status.
     backup: BackupStatus,
+    /// The state of the last upgrade.
+    upgrade: Option<UpgradeStatus>,
 }
 
 /// Returns the status of this node.
@@ -93,6 +96,7 @@ pub(crate) async fn node_status(State(state): State<Arc<AdminState>>) -> Json<St
         denied: snapshot.totals.denied().collect(),
         rates,
         backup: state.node.backup_status(),
+        upgrade: state.node.upgrade_status(),
     })
 }
 

@@ -10,6 +10,7 @@ pub(crate) mod numbers;
 mod role;
 mod settings;
 pub(crate) mod sparkplug;
+pub(crate) mod upgrade;
 mod validity;
 
 pub use bridge::{

@@ -2,6 +2,7 @@
 
 use super::bridge_test::{BridgeTest, BridgeTested};
 use super::config::{ConfigReport, ReloadPreview};
+use super::upgrade::{FinalizeError, UpgradeStatus};
 use crate::model::bridge::{BridgeChange, BridgeChangeError, BridgeStatus, MappedTopic};
 use crate::model::validity::Validity;
 use axum::body::Bytes;
@@ -134,6 +135,18 @@ pub trait NodeApi: Send + Sync {
     /// The status of the backups.
     fn backup_status(&self) -> BackupStatus {
         self.backups().map(|backups| backups.status()).unwrap_or_default()
+    }
+
+    /// The state of the last upgrade, if this node tracks it.
+    #[doc(hidden)]
+    fn upgrade_status(&self) -> Option<UpgradeStatus> {
+        None
+    }
+
+    /// Finalizes the upgrade on all nodes, unless it is already finalized.
+    #[doc(hidden)]
+    fn finalize_upgrade(&self) -> future::BoxFuture<'_, Result<(), FinalizeError>> {
+        Box::pin(async { Err(FinalizeError::Blocked(vec!["this node cannot finalize upgrades".to_owned()])) })
     }
 
     /// The cluster status as seen by this node, or `None` on a standalone node.

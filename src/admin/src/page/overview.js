@@ -8,6 +8,7 @@ import { localNode } from './local-node.js';
 import { nodeDetails, nodeTable } from './nodes.js';
 import { plot } from './plot.js';
 import { field, h, say } from './ui.js';
+import { upgradeNotice } from './upgrade.js';
 
 function tile(title, href) {
   const value = h('strong', {}, '–');
@@ -67,6 +68,7 @@ function charts() {
 
 export function overview(root) {
   const top = headline();
+  const upgrade = upgradeNotice();
   const tiles = {
     connected: tile('Connected', '#/clients'),
     sessions: tile('Persistent sessions', '#/sessions'),
@@ -80,7 +82,8 @@ export function overview(root) {
   const drawn = charts();
   const details = nodeDetails();
   const own = h('h2', { class: 'between' });
-  root.append(h('div', { class: 'stack summary' }, top.element, h('div', { class: 'tiles' }, Object.values(tiles).map((t) => t.element)), nodesPanel, drawn.element),
+  root.append(h('div', { class: 'stack summary' }, top.element, upgrade.element,
+    h('div', { class: 'tiles' }, Object.values(tiles).map((t) => t.element)), nodesPanel, drawn.element),
     own, details.element);
   nodesPanel.hidden = own.hidden = true;
   let status = {};
@@ -89,6 +92,7 @@ export function overview(root) {
     status(now, attention) {
       status = now;
       top.update(attention);
+      upgrade.update(now.upgrade);
       details.status(now);
     },
     stale: top.stale,

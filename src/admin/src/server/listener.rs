@@ -157,12 +157,12 @@ impl Server {
         self.state.access.store(Arc::new(access));
     }
 
-    /// Audits a reload that was not requested through the API. `outcome` has the changed settings or the error.
+    /// Audits an action that was not requested through the API. `outcome` has the details or the error.
     #[doc(hidden)]
-    pub fn audit_reload(&self, trigger: &str, outcome: Result<String, String>) {
+    pub fn audit_system_action(&self, action: &str, trigger: &str, outcome: Result<String, String>) {
         let result = if outcome.is_ok() { AuditResult::Ok } else { AuditResult::Failed };
         let detail = Some(outcome.unwrap_or_else(|error| error)).filter(|text| !text.is_empty());
-        let entry = self.state.handle.new_audit_entry(trigger, "system", "local", "reload");
+        let entry = self.state.handle.new_audit_entry(trigger, "system", "local", action);
         self.state.audit(AuditLog::Changes, AuditEntry { result, detail, ..entry }, None);
     }
 

@@ -2,7 +2,7 @@
 
 use crate::users::USERS_SHARD;
 use crate::{Handle, SubscriptionScope};
-use nightjar_shard::internal::{Op, Record, RecordChange};
+use nightjar_shard::internal::{Feature, Op, Record, RecordChange};
 use std::sync::Arc;
 
 impl Handle {
@@ -34,7 +34,7 @@ impl Handle {
     #[must_use]
     pub fn can_store_admin_data(&self) -> bool {
         let cluster = &self.broker.cluster;
-        cluster.supports_dead_letters() && cluster.may_acknowledge() && self.broker.store.is_writable()
+        cluster.supports(Feature::AdminData) && cluster.may_acknowledge() && self.broker.store.is_writable()
     }
 
     /// Applies each group of changes atomically if its conditions hold. Waits until the result is durable and applied

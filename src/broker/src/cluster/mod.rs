@@ -25,6 +25,7 @@ use nightjar_base::{ClientId, IncarnationId, ShardId};
 use nightjar_dynsec::UserRange;
 use nightjar_platform::task;
 use nightjar_proposals::Forwarded;
+use nightjar_shard::internal::Feature;
 use nightjar_shard::{STANDALONE, Session};
 use nightjar_store::Store;
 use std::pin::pin;
@@ -45,6 +46,7 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// other nodes.
 pub(crate) struct Cluster {
     handle: Option<Arc<dyn ClusterHandle>>,
+    store: Store,
     pub(crate) recent_publications: RecentPublications,
     pub(crate) pending_attaches: PendingAttaches,
     pub(crate) deferred_detaches: DeferredDetaches,
@@ -53,9 +55,16 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(handle: Option<Arc<dyn ClusterHandle>>) -> Self {
+    pub(crate) fn new(handle: Option<Arc<dyn ClusterHandle>>, store: Store) -> Self {
         let (recent_publications, pending_attaches, deferred_detaches, round_robin) = Default::default();
-        Self { handle, recent_publications, pending_attaches, deferred_detaches, round_robin_counter: round_robin }
+        Self {
+            handle,
+            store,
+            recent_publications,
+            pending_attaches,
+            deferred_detaches,
+            round_robin_counter: round_robin,
+        }
     }
 
     /// Whether this node runs without a cluster. Callers should explain why they need a special case.
@@ -312,46 +321,9 @@ impl Cluster {
         }
     }
 
-    /// Whether all nodes support stored queues for shared subscriptions.
-    pub(crate) fn supports_group_queues(&self) -> bool {
-        const MIN_PROTOCOL_VERSION: u16 = 2;
-        self.supports_protocol_version(MIN_PROTOCOL_VERSION)
-    }
-
-    /// Whether all nodes can store message digests and packet identifiers in sessions. Such nodes also support the
-    /// overflow policy that replaces a queue's oldest message.
-    pub(crate) fn supports_packet_ids(&self) -> bool {
-        const MIN_PROTOCOL_VERSION: u16 = 3;
-        self.supports_protocol_version(MIN_PROTOCOL_VERSION)
-    }
-
-    /// Whether all nodes support the flag [`ALREADY_QUEUED_FLAG`](crate::cluster::forward_targets::ALREADY_QUEUED_FLAG). Such nodes
-    /// also keep a shared subscription's stored queue until it is empty, even if no persistent member is left.
-    pub(crate) fn supports_queue_handover(&self) -> bool {
-        const MIN_PROTOCOL_VERSION: u16 = 3;
-        self.supports_protocol_version(MIN_PROTOCOL_VERSION)
-    }
-
-    /// Whether all nodes support changes to users, groups and roles.
-    pub(crate) fn supports_user_changes(&self) -> bool {
-        const MIN_PROTOCOL_VERSION: u16 = 3;
-        self.supports_protocol_version(MIN_PROTOCOL_VERSION)
-    }
-
-    /// Whether all nodes support delayed messages and the hash strategies of shared subscriptions.
-    pub(crate) fn supports_delays_and_hashing(&self) -> bool {
-        const MIN_PROTOCOL_VERSION: u16 = 4;
-        self.supports_protocol_version(MIN_PROTOCOL_VERSION)
-    }
-
-    /// Whether all nodes support dead letters, and storing the arrival times of queued messages.
-    pub(crate) fn supports_dead_letters(&self) -> bool {
-        const MIN_PROTOCOL_VERSION: u16 = 5;
-        self.supports_protocol_version(MIN_PROTOCOL_VERSION)
-    }
-
-    /// Whether all nodes support `version` of the cluster protocol.
-    fn supports_protocol_version(&self, version: u16) -> bool {
-        self.handle.as_ref().is_none_or(|handle| handle.protocol() >= version)
+    /// Whether the active protocol version has `feature`.
+    #[inline]
+    pub(crate) fn supports(&self, feature: Feature) -> bool {
+        feature.is_in(self.handle.as_ref().map_or_else(|| self.store.active_protocol(), |handle| handle.protocol()))
     }
 }

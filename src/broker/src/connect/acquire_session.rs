@@ -19,7 +19,7 @@ use nightjar_mqtt::{Connect, ReasonCode};
 use nightjar_platform::task;
 use nightjar_policy::Rights;
 use nightjar_policy::internal::Name;
-use nightjar_shard::internal::{Login, Op, PasswordEntry, Reason};
+use nightjar_shard::internal::{Feature, Login, Op, PasswordEntry, Reason};
 use nightjar_shard::{PublicationId, Session, Shard, SubscriptionState, Will};
 use nightjar_telemetry::escape;
 use nightjar_transport::{Socket, TlsInfo};
@@ -223,7 +223,7 @@ async fn try_acquire_session(
     };
     ops.append(&mut broker.cluster.deferred_detaches.take_for_shard(shard));
     ops.push((shard, takeover::build_attach_op(broker, attach)));
-    if broker.cluster.supports_group_queues() && (expiry > 0 || resumes) {
+    if broker.cluster.supports(Feature::GroupQueues) && (expiry > 0 || resumes) {
         let client_id = Arc::clone(client_id);
         let window = limits.send_window_for(connect);
         ops.push((shard, Op::SetWindow { client_id, epoch, window }));
@@ -292,7 +292,8 @@ async fn try_acquire_session(
         session_binding: Some(binding),
     };
     drop(store);
-    if broker.cluster.supports_group_queues() && !start.incomplete_exchanges.pubrec_received_sequences.is_empty() {
+    if broker.cluster.supports(Feature::GroupQueues) && !start.incomplete_exchanges.pubrec_received_sequences.is_empty()
+    {
         // Messages that await PUBCOMP use no slot in the send window, but the store counts them as in flight.
         let received = u16::try_from(start.incomplete_exchanges.pubrec_received_sequences.len()).unwrap_or(u16::MAX);
         let window = limits.send_window_for(connect).saturating_add(received);

@@ -20,7 +20,7 @@ use nightjar_mqtt::{
     Disconnect, Frame, Packet, PacketType, PublishRef, QoS, ReasonCode, Version, decode, decode_publish, disallowed,
 };
 use nightjar_policy::internal::{Name, Request};
-use nightjar_shard::internal::Publisher;
+use nightjar_shard::internal::{Feature, Publisher};
 use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;
 
@@ -575,7 +575,7 @@ impl Connection {
         let window = state.outbound.window_beside(packet_id).filter(|_| matches!(acked, Acked::Received(_)));
         drop(state);
         if let (Some(window), Some(binding)) = (window, self.session_binding)
-            && self.broker.cluster.supports_group_queues()
+            && self.broker.cluster.supports(Feature::GroupQueues)
         {
             // Enlarge the stored send window. Otherwise the store would count the next message sent as still waiting,
             // and a full queue could drop it.

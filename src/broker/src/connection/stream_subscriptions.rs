@@ -8,7 +8,7 @@ use crate::streams::{OFFSET_PROPERTY, start};
 use crate::{stats, stream_catalog};
 use nightjar_mqtt::Subscribe;
 use nightjar_policy::internal::{Name, STREAM_PREFIX};
-use nightjar_shard::internal::{Op, StreamPosition};
+use nightjar_shard::internal::{Feature, Op, StreamPosition};
 use std::sync::Arc;
 
 /// How far a requested start offset may lie beyond the end of this node's copy of a stream. The client may have seen
@@ -41,7 +41,7 @@ impl Connection {
         if !broker.stream_catalog.all().contains_key(stream) {
             return Err(StreamRefusal::Unknown);
         }
-        if !broker.cluster.supports_dead_letters() {
+        if !broker.cluster.supports(Feature::Streams) {
             return Err(StreamRefusal::OldNodes);
         }
         match &self.stream_readers {

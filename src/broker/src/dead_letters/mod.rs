@@ -23,7 +23,7 @@ use crate::consumer::QueueId;
 use crate::outbound::flush;
 use nightjar_base::ShardId;
 use nightjar_platform::task;
-use nightjar_shard::internal::{Op, Reason};
+use nightjar_shard::internal::{Feature, Op, Reason};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ pub(crate) fn ensure_dead_letters_enabled(broker: &Broker, shard: ShardId, ops: 
     if broker.store.lock(shard).has_ledger() {
         return true;
     }
-    let is_supported = broker.cluster.supports_dead_letters();
+    let is_supported = broker.cluster.supports(Feature::DeadLetters);
     ops.extend(is_supported.then_some((shard, Op::EnableLedger)));
     is_supported
 }

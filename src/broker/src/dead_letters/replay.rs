@@ -10,7 +10,7 @@ use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::{QoS, topic};
 use nightjar_platform::task;
 use nightjar_policy::is_bridge;
-use nightjar_shard::internal::{Op, Reason, StoredEntry};
+use nightjar_shard::internal::{Feature, Op, Reason, StoredEntry};
 use nightjar_shard::{QueueKey, QueueLimits, Session, SubscriptionState, bytes_in_queue};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -187,7 +187,7 @@ impl DestinationQueue {
         let source = (self.shard == shard && from.has_dead_letters).then_some(queue);
         let mut ops = Vec::new();
         if !ensure_dead_letters_enabled(broker, self.shard, &mut ops) {
-            return Err("a node runs an older release: finish the upgrade first".to_owned());
+            return Err(Feature::DeadLetters.refusal().to_owned());
         }
         ops.push((self.shard, Op::Requeue { source, target: self.queue_key.clone(), entries }));
         commit_ops(broker, ops).await?;

@@ -10,7 +10,7 @@ use nightjar_dynsec::{
     read_typed_request,
 };
 use nightjar_platform::{entropy, task};
-use nightjar_shard::internal::Op;
+use nightjar_shard::internal::{Feature, Op};
 use nightjar_telemetry::escape_whole;
 use std::sync::Arc;
 use std::time::Duration;
@@ -176,7 +176,7 @@ async fn commit_commands(
     queries: &QueriesWithChangeCounts,
     Requester { origin, client }: Requester<'_>,
 ) -> Result<Applied, Refusal> {
-    if !broker.cluster.supports_user_changes() {
+    if !broker.cluster.supports(Feature::UserChanges) {
         return Err(OLD_NODES_REFUSAL);
     }
     let asking_client = client.map(|client| control_topic::identify_requester(broker, client, origin)).transpose()?;
@@ -219,7 +219,8 @@ async fn submit_and_wait(
 /// Waits until this node has applied every change that any node has acknowledged. Returns false if that fails.
 async fn wait_for_acknowledged_changes(broker: &Broker) -> bool {
     // Once this empty request is applied here, so is every earlier request.
-    broker.cluster.supports_user_changes() && submit_and_wait(broker, entropy::u64(), Vec::new(), None).await.is_some()
+    broker.cluster.supports(Feature::UserChanges)
+        && submit_and_wait(broker, entropy::u64(), Vec::new(), None).await.is_some()
 }
 
 /// Waits until every node with a lease enforces the changes that this node has applied, using the same barrier as
@@ -346,7 +347,9 @@ impl Handle {
     /// while it was down. Returns false after a timeout.
     pub async fn catch_up_with_users(&self, limit: Duration) -> bool {
         let has_caught_up = async {
-            while self.broker.cluster.supports_user_changes() && !wait_for_acknowledged_changes(&self.broker).await {
+            while self.broker.cluster.supports(Feature::UserChanges)
+                && !wait_for_acknowledged_changes(&self.broker).await
+            {
                 task::sleep(COMMIT_RETRY_DELAY).await;
             }
             self.broker.dynsec.change_backlog.wait_until_applied().await;

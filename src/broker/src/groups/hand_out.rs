@@ -22,7 +22,7 @@ use crate::outbound::{flush, lanes};
 use crate::reporting::report_group_drop;
 use nightjar_base::SessionId;
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::internal::Reason;
+use nightjar_shard::internal::{Feature, Reason};
 use nightjar_shard::{Entry, Session};
 use std::cell::Cell;
 use std::convert::identity;
@@ -107,7 +107,7 @@ pub(crate) fn hand_out_from_disk(broker: &Broker, group: &Arc<LocalGroup>) {
 
 /// Whether the group has a queue in the store.
 fn has_stored_queue(broker: &Broker, group: &LocalGroup, members: &GroupMembers) -> bool {
-    let has_queues = broker.cluster.supports_group_queues();
+    let has_queues = broker.cluster.supports(Feature::GroupQueues);
     let mut round = group.dispatch_round.lock();
     if round.members_changed(members)
         && round.largest_skipped_bytes > 0

@@ -19,6 +19,7 @@ use crate::outbound::share_label;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
 use crate::reporting::report_group_drop;
 use nightjar_base::Wall;
+use nightjar_shard::internal::Feature;
 use nightjar_shard::{GroupTarget, QueueLimits};
 use std::sync::Arc;
 
@@ -155,7 +156,7 @@ fn forward_to_remote_member(broker: &Broker, group: &LocalGroup, source: &Messag
         broker,
         source,
         targets,
-        if broker.cluster.supports_queue_handover() { ALREADY_QUEUED_FLAG } else { 0 },
+        if broker.cluster.supports(Feature::QueueHandover) { ALREADY_QUEUED_FLAG } else { 0 },
     );
 }
 
@@ -164,7 +165,7 @@ pub(super) fn move_if_stalled(broker: &Broker, group: &Arc<LocalGroup>) {
     // This requires that no node runs an older release. As the shard's leader, such a node would remove a queue without
     // persistent members, including the messages that members hold.
     if broker.cluster.is_standalone()
-        || !broker.cluster.supports_queue_handover()
+        || !broker.cluster.supports(Feature::QueueHandover)
         || broker.resource_pressure.is_disk_low()
     {
         return;

@@ -18,6 +18,7 @@ use nightjar_mqtt::property::append_user;
 use nightjar_mqtt::{Connect, Message, PublishRef, QoS, without_user};
 use nightjar_policy::{LoopGuard, Published, PublisherKind, Quality, Stamp, Way, bridge_of, is_bridge};
 use nightjar_shard::RetainedAge;
+use nightjar_shard::internal::Feature;
 use nightjar_telemetry::escape;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -322,7 +323,7 @@ pub(crate) fn stamp_retained_for_bridge(broker: &Broker, message: &Arc<Message>,
 pub(crate) fn stamp_if_needed(broker: &Broker, message: &Arc<Message>) -> Arc<Message> {
     // Until all nodes record arrival times, sinks take a message's time from its stamp. The message then needs a stamp
     // even if no MQTT bridge exists.
-    let is_for_sink = || !broker.cluster.supports_dead_letters() && !broker.expected_bridges.is_empty();
+    let is_for_sink = || !broker.cluster.supports(Feature::DeadLetters) && !broker.expected_bridges.is_empty();
     if (broker.loop_detection.bridge_count() == 0 && !is_for_sink()) || is_reserved_topic(message.topic()) {
         return Arc::clone(message);
     }

@@ -23,7 +23,7 @@ use nightjar_mqtt::{QoS, ReasonCode};
 use nightjar_platform::task;
 use nightjar_policy::internal::Name;
 use nightjar_proposals::Publication;
-use nightjar_shard::internal::{Op, Publisher, Reason};
+use nightjar_shard::internal::{Feature, Op, Publisher, Reason};
 use nightjar_shard::{DelayedId, DelayedMessage, Stored};
 use nightjar_store::Durability;
 use nightjar_telemetry::LogThrottle;
@@ -96,7 +96,7 @@ pub(crate) fn accept_delayed_message(
     author: Option<OriginalPublisher<'_>>,
     ops: &mut Vec<(ShardId, Op)>,
 ) -> AckReason {
-    if !broker.cluster.supports_delays_and_hashing() {
+    if !broker.cluster.supports(Feature::DelaysAndHashing) {
         return DelayError::OlderNodes.into();
     }
     if source.expires().is_some_and(|expires| expires <= due) {
@@ -123,7 +123,7 @@ pub(crate) fn accept_delayed_message(
     }
     let publication = source.publication.map(|Publication { id, digest, .. }| (id, digest));
     let shard = broker.store.shard_of(&route.topic);
-    match author.and_then(|author| author.publisher).filter(|_| broker.cluster.supports_dead_letters()) {
+    match author.and_then(|author| author.publisher).filter(|_| broker.cluster.supports(Feature::DeadLetters)) {
         Some(publisher) => {
             ops.extend((!broker.store.lock(shard).has_ledger()).then_some((shard, Op::EnableLedger)));
             ops.push((shard, Op::DelayFor { delayed, publisher: Box::new(publisher.clone()), publication }));

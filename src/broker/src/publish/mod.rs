@@ -30,7 +30,7 @@ use nightjar_mqtt::{QoS, ReasonCode};
 use nightjar_policy::internal::STREAM_PREFIX;
 use nightjar_policy::{Policy, is_bridge};
 use nightjar_proposals::Publication;
-use nightjar_shard::internal::Op;
+use nightjar_shard::internal::{Feature, Op};
 use nightjar_shard::{Overflow, QueueKey, QueueOwner};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -87,7 +87,7 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
     let has_bridge_receiver = plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection());
     let is_forwarded =
         plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection() && !receiver.handle.is_sink());
-    let has_queues = broker.cluster.supports_group_queues();
+    let has_queues = broker.cluster.supports(Feature::GroupQueues);
     let group_queues = plan.groups.iter().map(|group| groups::queue_limits(broker, &group.share)).collect();
     let may_refuse = has_queues
         && (limits.may_refuse_messages()
@@ -116,7 +116,7 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         group_queue_limits: group_queues,
         queues_offline_qos0: limits.queues_offline_qos0,
         supports_queue_reservations: has_queues,
-        supports_qos2_digests: broker.cluster.supports_packet_ids(),
+        supports_qos2_digests: broker.cluster.supports(Feature::PacketIds),
         may_refuse_messages: may_refuse,
         has_bridge_receiver,
         may_be_bridged: is_forwarded,

@@ -10,7 +10,7 @@ use crate::{Broker, groups, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_platform::task;
 use nightjar_policy::is_bridge;
-use nightjar_shard::internal::{Op, Reason};
+use nightjar_shard::internal::{Feature, Op, Reason};
 use nightjar_shard::{Due, Session};
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -162,7 +162,7 @@ async fn handle_deadline(broker: &Broker, shard: ShardId, due: Due, mut permit: 
         Due::Expired { session, client_id, expires } => {
             end_expired_session(broker, shard, session, &client_id, expires).await
         }
-        Due::Messages { session } if broker.cluster.supports_group_queues() => {
+        Due::Messages { session } if broker.cluster.supports(Feature::GroupQueues) => {
             let now = broker.trusted_time.observe_clocks().expired_before();
             if report_expired_of_bridge(broker, shard, session, now) {
                 return;

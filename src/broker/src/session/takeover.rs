@@ -18,7 +18,7 @@ use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall}
 use nightjar_diagnostics::Cause;
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::task;
-use nightjar_shard::internal::Op;
+use nightjar_shard::internal::{Feature, Op};
 use nightjar_shard::{QueueLimits, Session, Will};
 use nightjar_store::Store;
 use std::sync::Arc;
@@ -97,7 +97,7 @@ pub(crate) fn build_attach_op(broker: &Broker, request: AttachRequest) -> Op {
     let incarnation = broker.cluster.incarnation();
     let will = will.map(Box::new);
     // Older nodes cannot check the owner while applying the operation.
-    if may_take_foreign_session || !broker.cluster.supports_user_changes() {
+    if may_take_foreign_session || !broker.cluster.supports(Feature::UserChanges) {
         Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
     } else {
         Op::AttachOwn { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
@@ -157,7 +157,7 @@ pub(crate) async fn take_over_remote_session(
     // the newest state, and older nodes do not check the session's owner.
     if is_optimistic
         && broker.store.shard_count() == 1
-        && cluster.supports_user_changes()
+        && cluster.supports(Feature::UserChanges)
         && cluster.may_acknowledge()
         && is_unknown()
     {

@@ -10,7 +10,7 @@ use crate::stream_catalog::definition::{Definition, StreamSettings};
 use arc_swap::ArcSwap;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::topic;
-use nightjar_shard::internal::{Expected, Op, Record, RecordChange, stream_id};
+use nightjar_shard::internal::{Expected, Feature, Op, Record, RecordChange, stream_id};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ pub(crate) fn id_of(broker: &Broker, name: &str) -> StreamId {
 pub(crate) fn streams_recording_topic(broker: &Broker, topic: &str) -> Box<[StreamId]> {
     let known = broker.stream_catalog.streams_by_name.load();
     // An older release would ignore the messages, so its replicas would differ.
-    if known.is_empty() || !broker.cluster.supports_dead_letters() {
+    if known.is_empty() || !broker.cluster.supports(Feature::Streams) {
         return Box::default();
     }
     let id = |(name, stream): (&String, &KnownStream)| {

@@ -7,7 +7,7 @@ use crate::stream_catalog::{self, DEFINITION_KEY_PREFIX, KnownStream, StreamId};
 use crate::{Broker, Handle, SubscriptionScope};
 use nightjar_base::Wall;
 use nightjar_config::internal::{MAX_STREAMS, Stream};
-use nightjar_shard::internal::{Expected, Op, Record, RecordChange, stream_id};
+use nightjar_shard::internal::{Expected, Feature, Op, Record, RecordChange, stream_id};
 use serde_json::{Map, Value};
 use std::ops::Range;
 use std::sync::Arc;
@@ -128,7 +128,7 @@ impl Handle {
             skipped: streams.skipped_messages.load(Ordering::Relaxed),
             trimmed_for_space_at: *streams.trimmed_for_space_at.lock(),
             pending_trims: streams.pending_trims.lock().clone(),
-            waits_for_upgrade: !streams.is_empty() && cluster.may_acknowledge() && !cluster.supports_dead_letters(),
+            waits_for_upgrade: !streams.is_empty() && cluster.may_acknowledge() && !cluster.supports(Feature::Streams),
         }
     }
 

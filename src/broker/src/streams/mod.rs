@@ -24,7 +24,7 @@ use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
 use nightjar_platform::task;
-use nightjar_shard::internal::{Op, RecordChange, StoredEntry};
+use nightjar_shard::internal::{Feature, Op, RecordChange, StoredEntry};
 use std::sync::Arc;
 
 /// The user property that carries a stream message's offset. In a SUBSCRIBE, it specifies the start position, as in
@@ -84,8 +84,8 @@ fn with_stream_properties(entry: &StoredEntry, skipped: u64) -> Message {
 async fn wait_until_shard_writable(broker: &Broker, shard: ShardId) -> Result<(), StreamError> {
     let reason = if !broker.cluster.may_acknowledge() || !broker.cluster.read_barrier(shard).await {
         "this node has no quorum"
-    } else if !broker.cluster.supports_dead_letters() {
-        "a node runs an older release: finish the upgrade first"
+    } else if !broker.cluster.supports(Feature::Streams) {
+        Feature::Streams.refusal()
     } else if !broker.store.is_writable() {
         "the disk is full"
     } else {

@@ -23,6 +23,8 @@ pub(crate) struct ProcessRegistrar<'a> {
     pub(crate) groups: &'a Groups,
     pub(crate) control: &'a ControlClient,
     pub(crate) time: &'a ClusterTime,
+    /// The protocol version of the cluster, if this node forms it.
+    pub(crate) initial_protocol: u16,
 }
 
 impl ProcessRegistrar<'_> {
@@ -92,7 +94,7 @@ impl ProcessRegistrar<'_> {
                         shards: self.node.store.shard_count(),
                         replicas: self.node.settings.replicas,
                     };
-                    ControlOp::Form { settings, protocol: version, members: vec![registration], now }
+                    ControlOp::Form { settings, protocol: self.initial_protocol, members: vec![registration], now }
                 }
             };
             // The commit may fail because this node was removed, which its own replica may not show yet.

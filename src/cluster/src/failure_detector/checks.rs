@@ -3,7 +3,7 @@
 use crate::failure_detector::FailureDetector;
 use crate::failure_detector::monitor::{HealthMonitor, group_health};
 use crate::health::leadership::GroupHealth;
-use crate::health::report::{FULL_REPORT_MIN_PROTOCOL, LeaderSlowness};
+use crate::health::report::LeaderSlowness;
 use crate::health::slow_leader::{self, LeaderLogProgress};
 use crate::health::stall::{self, StallReason};
 use crate::health::view::HealthView;
@@ -13,6 +13,7 @@ use crate::safeguard::Safeguard;
 use nightjar_base::millis;
 use nightjar_broker::Shortage;
 use nightjar_platform::task;
+use nightjar_shard::internal::Feature;
 use std::sync::Arc;
 
 impl FailureDetector {
@@ -40,7 +41,7 @@ impl FailureDetector {
 
     fn find_stall(&self, view: &HealthView) -> Option<StallReason> {
         let HealthMonitor { node, groups, replicator_state, .. } = &*self.health;
-        let is_reported = node.cluster_protocol() >= FULL_REPORT_MIN_PROTOCOL;
+        let is_reported = Feature::FullHealthReports.is_in(node.cluster_protocol());
         let now = node.clock.tick();
         let lags =
             self.health.checkpoint_lag.lock().record_and_check_sustained(node.store.is_behind_with_checkpoints(), now);

@@ -6,7 +6,7 @@
 use crate::failure_detector::FailureDetector;
 use crate::failure_detector::monitor::HealthMonitor;
 use crate::failure_detector::report_codec::{decode, encode, pad_report};
-use crate::health::report::{BACKPRESSURE_REPORT_MIN_PROTOCOL, FULL_REPORT_MIN_PROTOCOL, HealthReport};
+use crate::health::report::HealthReport;
 use crate::health::timeouts::PERIODIC_CHECK_INTERVAL;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{CallError, ConnectionClass, RemoteError};
@@ -15,6 +15,7 @@ use bytes::Bytes;
 use nightjar_base::{NodeId, Wall};
 use nightjar_control::Node;
 use nightjar_platform::task;
+use nightjar_shard::internal::Feature;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +81,7 @@ impl FailureDetector {
         let HealthMonitor { node, peers, replicator_state, .. } = &*self.health;
         let report = encode(&self.build_own_report());
         let sent_at = node.clock.tick();
-        let is_padded = node.cluster_protocol() >= FULL_REPORT_MIN_PROTOCOL
+        let is_padded = Feature::FullHealthReports.is_in(node.cluster_protocol())
             && Safeguard::PadHeartbeats.is_on()
             && peers.lock().needs_padding(peer, sent_at);
         let request = ClusterRequest::Heartbeat.request_for_node(if is_padded { pad_report(report) } else { report });
@@ -137,7 +138,7 @@ impl FailureDetector {
         let HealthMonitor { node, broker, groups, replicator_state, .. } = &*self.health;
         let mut own = std::mem::take(&mut self.health.health_snapshot().node_mut(node.id).report);
         let now = node.clock.tick();
-        if node.cluster_protocol() >= FULL_REPORT_MIN_PROTOCOL {
+        if Feature::FullHealthReports.is_in(node.cluster_protocol()) {
             let late_ms = self.health.timeouts().late_after_ms();
             let awaited = replicator_state.shards_with_pending_batches();
             own.condition.late_shards = awaited
@@ -147,7 +148,7 @@ impl FailureDetector {
                 .collect();
             own.cluster_time = self.time.time_to_report();
             own.condition.blocks_publishers =
-                node.cluster_protocol() >= BACKPRESSURE_REPORT_MIN_PROTOCOL && broker.blocks_publishers();
+                Feature::BackpressureReports.is_in(node.cluster_protocol()) && broker.blocks_publishers();
             own.large_entry_ms = replicator_state.large_entries.own_allowance_ms(now);
         } else {
             own = HealthReport {

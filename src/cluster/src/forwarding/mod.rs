@@ -22,11 +22,9 @@ use nightjar_broker::{BoxFuture, Broker};
 use nightjar_platform::collections::HashMap;
 use nightjar_platform::task;
 use nightjar_proposals::{ForwardDedup, Forwarded};
+use nightjar_shard::internal::Feature;
 use parking_lot::Mutex;
 use std::sync::Arc;
-
-/// The first protocol version that forwards one copy of a payload to any number of shared subscriptions.
-const COMPACT_CONTINUATIONS_MIN_PROTOCOL: u16 = 5;
 
 /// The state of live message forwarding between this node and the others.
 #[derive(Default)]
@@ -123,7 +121,7 @@ impl Forwarding {
                 (peer, sender_task)
             });
         }
-        if protocol >= COMPACT_CONTINUATIONS_MIN_PROTOCOL {
+        if Feature::CompactForwarding.is_in(protocol) {
             peers.values().for_each(|(peer, _)| peer.queue.lock().enable_compact_continuations());
         }
     }

@@ -1,7 +1,6 @@
 //! The task that sends the forward queue of one remote process.
 
 use crate::failure_detector::monitor::HealthMonitor;
-use crate::health::report::FULL_REPORT_MIN_PROTOCOL;
 use crate::health::timeouts::RETRY_INTERVAL;
 use crate::local_node::LocalNode;
 use crate::replication::barrier::Barriers;
@@ -13,6 +12,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use nightjar_base::{IncarnationId, NodeId};
 use nightjar_platform::task;
 use nightjar_proposals::ForwardQueue;
+use nightjar_shard::internal::Feature;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -133,7 +133,7 @@ impl ForwardSender {
             // fenced. Also keep the queue in clusters with older releases, whose nodes do not disconnect their clients.
             let is_decided = || self.barriers.may_acknowledge() || self.barriers.lease_denial_reason().is_some();
             if remaining().is_zero()
-                && self.node.cluster_protocol() >= FULL_REPORT_MIN_PROTOCOL
+                && Feature::FullHealthReports.is_in(self.node.cluster_protocol())
                 && is_decided()
                 && !self.replicator_state.is_resuming_from_pause()
             {

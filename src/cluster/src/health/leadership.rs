@@ -1,11 +1,12 @@
 //! Chooses the leader of a group. The same ranking orders election candidates and selects the target of a transfer.
 
-use crate::health::report::{FULL_REPORT_MIN_PROTOCOL, LeaderSlowness};
+use crate::health::report::LeaderSlowness;
 use crate::health::timeouts::{STABLE_AFTER_MS, Timeouts, UNREADY_AFTER_MS};
 use crate::health::view::HealthView;
 use crate::raft::{Leadership, Members};
 use nightjar_base::{NodeId, ShardId};
 use nightjar_control::{Control, Node, Stage};
+use nightjar_shard::internal::Feature;
 
 /// A node's drawbacks as a leader, most important first. The node with the lowest rank should lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,7 +54,7 @@ impl GroupHealth<'_> {
         let (view, node) = (self.view, self.view.node(id));
         // Ignore reported health while the cluster has older nodes, which report none. Otherwise those nodes would
         // always look healthier than this one.
-        let is_reported = self.control.protocol() >= FULL_REPORT_MIN_PROTOCOL;
+        let is_reported = Feature::FullHealthReports.is_in(self.control.protocol());
         LeaderRank {
             is_draining: self.control.node(id).is_some_and(|node| node.stage() == Stage::Draining),
             is_unready: !node.is_reachable

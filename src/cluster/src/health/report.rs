@@ -4,13 +4,8 @@ use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::Shortage;
 use std::collections::BTreeSet;
 
-/// The first protocol version with full health reports. Older reports contain only the clock, the unreachable nodes,
-/// the led groups, `has_no_clients_left` and `is_witness`.
-pub(crate) const FULL_REPORT_MIN_PROTOCOL: u16 = 3;
-/// The first protocol version that reports [`ServingCondition::blocks_publishers`].
-pub(crate) const BACKPRESSURE_REPORT_MIN_PROTOCOL: u16 = 5;
-
-/// A node's report of its own health.
+/// A node's report of its own health. Without `Feature::FullHealthReports`, it contains only the clock, the unreachable
+/// nodes, the led groups, `has_no_clients_left` and `is_witness`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HealthReport {
     /// The nodes that do not answer the sender's heartbeats.

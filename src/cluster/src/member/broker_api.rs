@@ -1,6 +1,5 @@
 //! Implements the broker's [`ClusterHandle`] for [`Member`].
 
-use crate::health::report::BACKPRESSURE_REPORT_MIN_PROTOCOL;
 use crate::health::serving;
 use crate::health::timeouts::{COMMIT_TIMEOUT, RETRY_INTERVAL};
 use crate::identity::ClusterIdentity;
@@ -13,6 +12,7 @@ use nightjar_broker::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, Fo
 use nightjar_control::{Node, NodeSet};
 use nightjar_dynsec::UserRange;
 use nightjar_platform::task;
+use nightjar_shard::internal::Feature;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -66,7 +66,7 @@ impl ClusterHandle for Member {
     fn others_accept_publishers(&self) -> bool {
         // Older protocol versions do not report backpressure, so all nodes could wrongly rely on each other and become
         // unready at once.
-        self.protocol() >= BACKPRESSURE_REPORT_MIN_PROTOCOL
+        Feature::BackpressureReports.is_in(self.protocol())
             && serving::another_accepts_publishers(&self.health_snapshot(), &self.node.control.lock())
     }
 

@@ -55,6 +55,15 @@ impl Member {
         Ok(self.status())
     }
 
+    /// Makes the cluster use this program's protocol version. This cannot be undone.
+    ///
+    /// # Errors
+    /// [`CommandError::NoAgreement`], or [`CommandError::Overtaken`] if a member runs an older release.
+    #[doc(hidden)]
+    pub async fn finalize_upgrade(&self) -> Result<(), CommandError> {
+        commands::raise_protocol(self.control_client()?, self.node.settings.protocol).await
+    }
+
     fn node_commands(&self) -> Result<NodeCommands<'_>, CommandError> {
         let running = self.running.get().ok_or(CommandError::NotFormed)?;
         Ok(NodeCommands {

@@ -1,7 +1,6 @@
 //! Dispatches each request from another node to the component that answers it.
 
 use crate::bootstrap::admission::Admission;
-use crate::health::report::FULL_REPORT_MIN_PROTOCOL;
 use crate::health::timeouts::SINGLE_ATTEMPT_TIMEOUT;
 use crate::local_node::LocalNode;
 use crate::member::Member;
@@ -14,6 +13,7 @@ use bytes::Bytes;
 use nightjar_base::{NodeId, ShardId};
 use nightjar_control::{ControlOp, Stage};
 use nightjar_platform::task;
+use nightjar_shard::internal::Feature;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,7 +79,9 @@ impl Member {
             ClusterRequest::Reload | ClusterRequest::Query => SINGLE_ATTEMPT_TIMEOUT,
             // Allow more time for a caller with an older release, which does not detect by itself that the evicted
             // connection has ended.
-            ClusterRequest::Evict if self.node.cluster_protocol() < FULL_REPORT_MIN_PROTOCOL => SINGLE_ATTEMPT_TIMEOUT,
+            ClusterRequest::Evict if !Feature::FullHealthReports.is_in(self.node.cluster_protocol()) => {
+                SINGLE_ATTEMPT_TIMEOUT
+            }
             _ => IN_PROGRESS_REPLY_AFTER,
         };
         task::timeout(limit, answer).await.map_err(not_yet)?

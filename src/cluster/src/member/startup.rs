@@ -70,6 +70,9 @@ impl Member {
             drain: Arc::clone(&drain),
             recorded_time: Arc::clone(&recorded_time),
         });
+        // Forming a cluster from existing data, such as a restored backup, must not finalize its upgrade.
+        let newest = self.node.settings.protocol;
+        let initial_protocol = if opened.is_unused() { newest } else { newest.min(self.node.store.active_protocol()) };
         let (groups, replicator_state) =
             start_groups(&self.node, broker, Arc::clone(&network) as _, opened, identity.founder, listener).await?;
         let running = self.assemble_running_cluster(broker, network, groups, replicator_state, recorded_time);
@@ -91,7 +94,7 @@ impl Member {
             peer_addresses: Arc::clone(&running.peer_addresses),
         };
         let _search = task::spawn_owned(search.run(identity.cluster, self.readiness()));
-        self.register_process(running, &identity).await?;
+        self.register_process(running, &identity, initial_protocol).await?;
         self.serve_clients(running, drain).await
     }
 
@@ -194,9 +197,16 @@ impl Member {
         }
     }
 
-    async fn register_process(&self, running: &RunningCluster, identity: &ClusterIdentity) -> io::Result<()> {
+    async fn register_process(
+        &self,
+        running: &RunningCluster,
+        identity: &ClusterIdentity,
+        initial_protocol: u16,
+    ) -> io::Result<()> {
         let RunningCluster { network, groups, control, time, .. } = running;
-        ProcessRegistrar { node: &self.node, identity, rpc_client: &**network, groups, control, time }.run().await
+        ProcessRegistrar { node: &self.node, identity, rpc_client: &**network, groups, control, time, initial_protocol }
+            .run()
+            .await
     }
 
     /// Starts the tasks that need a registered process, and serves clients while this node holds its lease.

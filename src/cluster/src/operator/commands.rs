@@ -245,6 +245,11 @@ pub(crate) async fn set_replicas(control: &ControlClient, replicas: u8) -> Resul
     commit_and_verify(control, &ControlOp::ReplicasSet { replicas }, is_set).await
 }
 
+/// Raises the cluster's protocol version to `to`. The control group refuses unless all members have registered it.
+pub(crate) async fn raise_protocol(control: &ControlClient, to: u16) -> Result<(), CommandError> {
+    commit_and_verify(control, &ControlOp::ProtocolRaised { to }, |state| state.protocol() >= to).await
+}
+
 /// Replaces the run-time bridge settings with `text` if their version number is still `after`. Returns whether the
 /// settings then equal `text`.
 pub(crate) async fn set_bridge_overrides(

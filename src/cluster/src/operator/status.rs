@@ -1,6 +1,5 @@
 //! The cluster status that operators see, from the perspective of one node.
 
-use crate::health::report::FULL_REPORT_MIN_PROTOCOL;
 use crate::health::serving;
 use crate::health::stall::{self, StallReason};
 use crate::health::view::HealthView;
@@ -16,6 +15,7 @@ use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{Broker, ClusterCounts, Handle};
 use nightjar_control::{Control, Node, Stage};
+use nightjar_shard::internal::Feature;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -337,7 +337,7 @@ fn cannot_acknowledge_reason(inputs: &StatusInputs<'_>, control: &Control, has_q
         match barriers.stall_reason() {
             Some(StallReason::Submissions) => "its writes are not reaching the shard's leader or voters",
             Some(StallReason::Checkpoints) => "its checkpoints lag behind those of other nodes",
-            None if control.protocol() >= FULL_REPORT_MIN_PROTOCOL && others_have_leases => {
+            None if Feature::FullHealthReports.is_in(control.protocol()) && others_have_leases => {
                 "its replicas lag behind those of other nodes"
             }
             None => NO_MAJORITY_REASON,

@@ -26,6 +26,7 @@ use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, ShardId};
 use nightjar_control::{ControlOp, Node, Stage};
 use nightjar_platform::task;
+use nightjar_shard::internal::BASE_PROTOCOL;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -135,7 +136,7 @@ impl Reconciler {
     }
 
     /// Marks unresponsive nodes as down, replaces the `long_absent` nodes as voters, and raises the protocol version
-    /// when all nodes support it. Runs on the control group's leader.
+    /// when all nodes support it, unless that needs finalization. Runs on the control group's leader.
     async fn reconcile_nodes(&self, long_absent: &BTreeSet<NodeId>) {
         self.fencer.mark_silent_nodes().await;
         let witnesses = self.health.health_snapshot().witnesses();
@@ -145,7 +146,7 @@ impl Reconciler {
                 .settings()
                 .map(|_| control.plan_with_witnesses(long_absent, &witnesses))
                 .filter(|wanted_placement| wanted_placement != control.placement());
-            (wanted_placement, control.next_protocol())
+            (wanted_placement, control.next_protocol().filter(|next| *next <= BASE_PROTOCOL))
         };
         if let Some(placement) = wanted_placement.filter(|wanted_placement| !wanted_placement.control.is_empty()) {
             self.control.commit(&ControlOp::PlacementSet { placement }).await;

@@ -4,7 +4,6 @@ use crate::health::timeouts::RETRY_INTERVAL;
 use crate::raft::Leadership;
 use crate::replication::barrier::{Barriers, malformed_error, not_leader_error};
 use crate::replication::leases::{LEASE_RENEWAL_TIMEOUT, MAX_CONFIRMATION_AGE_MS};
-use crate::replication::read_index::GROUP_STATES_MIN_PROTOCOL;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError};
 use crate::safeguard::Safeguard;
@@ -15,6 +14,7 @@ use nightjar_base::{IncarnationId, NodeId, Tick};
 use nightjar_control::Node;
 use nightjar_platform::task;
 use nightjar_proposals::{Denial, LeaseGrantor, Renewal};
+use nightjar_shard::internal::Feature;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -97,7 +97,7 @@ impl Barriers {
         let (leadership, members) = (control.leadership(), control.members());
         let is_possible = leadership.leader == Some(self.node)
             && Safeguard::FollowDisks.is_on()
-            && self.replicator_state.control().protocol() >= GROUP_STATES_MIN_PROTOCOL;
+            && Feature::GroupStateRequests.is_in(self.replicator_state.control().protocol());
         if !is_possible {
             return false;
         }

@@ -19,12 +19,10 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use nightjar_base::{NodeId, ShardId};
 use nightjar_platform::task;
+use nightjar_shard::internal::Feature;
 use nightjar_store::EntryId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-/// The first protocol version that supports the `GroupStates` and `ConfirmLeader` requests.
-pub(super) const GROUP_STATES_MIN_PROTOCOL: u16 = 3;
 
 /// The term and commit index that each node has reported for each group.
 type GroupStates = BTreeMap<NodeId, BTreeMap<ShardId, GroupState>>;
@@ -33,7 +31,7 @@ impl Barriers {
     /// The read indexes of `groups`, omitting any group without a leader.
     pub(super) async fn read_indexes(&self, groups: &BTreeSet<ShardId>) -> LogIndexes {
         let mut indexes = LogIndexes::new();
-        if self.replicator_state.control().protocol() >= GROUP_STATES_MIN_PROTOCOL {
+        if Feature::GroupStateRequests.is_in(self.replicator_state.control().protocol()) {
             indexes = self.read_indexes_from_members(groups).await;
         }
         let others = groups.iter().filter(|group| !indexes.contains_key(group)).filter_map(|id| self.groups.get(*id));

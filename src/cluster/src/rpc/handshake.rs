@@ -3,21 +3,14 @@
 use crate::rpc::api::{ConnectionClass, Peer};
 use crate::rpc::proto;
 use nightjar_base::{IncarnationId, NodeId};
+use nightjar_shard::internal::{BASE_PROTOCOL, NEWEST_PROTOCOL};
 use nightjar_telemetry::escape;
 use std::sync::Arc;
 
-/// The newest protocol version of this program. It covers the requests between nodes and the replicated operations. The
-/// four previous versions are supported too, which allows rolling upgrades. A cluster uses
-/// [`Control::protocol`](nightjar_control::Control::protocol), which is raised once the last node is upgraded.
-///
-/// A release that sends or replicates anything that the previous version does not understand increments this number,
-/// and says so in `CHANGELOG.md`. These rules apply:
-///
-/// - New operations, requests and message formats come after the existing ones, and are used only if the cluster speaks
-///   the new version. Existing formats keep all their fields: an older node accepts no more and no fewer.
-/// - An operation keeps its effect, since all replicas must do the same. For another effect, add another operation.
-/// - Snapshots carry rows to other nodes, so a row may have a new format only if a new operation wrote it.
-pub const PROTOCOL: u16 = 5;
+/// The newest protocol version of this program. It covers the requests between nodes, the replicated operations and the
+/// stored formats. A cluster uses [`Control::protocol`](nightjar_control::Control::protocol), which reaches this version
+/// when the upgrade is finalized. `docs/dev/upgrades.md` has the rules for changing a format.
+pub const PROTOCOL: u16 = NEWEST_PROTOCOL;
 /// The number of older protocol versions that a program supports.
 const OLDER_VERSIONS_SUPPORTED: u16 = 4;
 /// The maximum length of a node's name or address.
@@ -119,11 +112,21 @@ pub(crate) fn version_for_legacy_peers(own: u16) -> u16 {
     (own - 1).clamp(1, 2)
 }
 
+/// The version that a node presents if it supports up to `own` and the cluster uses `protocol`. Some releases before
+/// [`BASE_PROTOCOL`] reject any version above it, so the node withholds such a version while they may be members.
+pub(crate) fn version_to_present(own: u16, protocol: u16) -> u16 {
+    if protocol < BASE_PROTOCOL { own.min(BASE_PROTOCOL) } else { own }
+}
+
 /// The protocol version that a node registers if it supports up to `own` and the cluster uses `protocol`. A cluster
 /// raises its protocol one step at a time, and admits no node that claims to be further ahead.
 pub(crate) fn version_to_register(own: u16, protocol: u16) -> u16 {
     let is_formed = protocol > 0;
-    if is_formed && own.saturating_sub(protocol) <= OLDER_VERSIONS_SUPPORTED { own.min(protocol + 1) } else { own }
+    if !is_formed {
+        return own;
+    }
+    let own = version_to_present(own, protocol);
+    if own.saturating_sub(protocol) <= OLDER_VERSIONS_SUPPORTED { own.min(protocol + 1) } else { own }
 }
 
 impl From<ConnectionClass> for i32 {

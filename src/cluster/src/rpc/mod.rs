@@ -48,7 +48,7 @@ pub use crate::rpc::api::{
 };
 pub use crate::rpc::grpc::{GrpcNetwork, RpcSettings};
 pub use crate::rpc::handshake::PROTOCOL;
-pub(crate) use crate::rpc::handshake::{version_for_legacy_peers, version_to_register};
+pub(crate) use crate::rpc::handshake::{version_for_legacy_peers, version_to_present, version_to_register};
 #[cfg(any(test, feature = "simulation"))]
 pub use crate::rpc::sim_network::{LinkConditions, SimEndpoint, SimNetwork};
 pub use crate::rpc::tls::{Security, Tls, TlsFiles};

@@ -126,7 +126,7 @@ impl RunningNode {
 }
 
 #[test]
-fn the_protocol_version_rises_with_the_last_upgrade() {
+fn the_protocol_version_rises_when_the_upgrade_is_finalized() {
     // The nodes run on their own threads, so only a global subscriber puts their logs into the report of a failure.
     let log = tracing_subscriber::fmt::layer().with_ansi(false).with_thread_names(true).with_test_writer();
     tracing_subscriber::registry().with(log).with(Targets::new().with_target("nightjar", Level::DEBUG)).init();
@@ -144,8 +144,9 @@ fn the_protocol_version_rises_with_the_last_upgrade() {
                 nodes.iter().all(|node| node.cluster_protocol() == 5),
                 "before node {number} has the newer program"
             );
+            assert_eq!(nodes[0].member.finalize_upgrade().await.is_ok(), number == 0, "only version 5 can be active");
             nodes.remove(number).stop_and_join().unwrap();
-            // A node with version 10 is too far ahead to connect to one with version 5, but a node with version 9 is
+            // A node with version 10 is too far ahead to connect to one with version 5, but a node with version 6 is
             // not.
             let newest = RunningNode::start(&slots, number, 10);
             match number {
@@ -159,16 +160,18 @@ fn the_protocol_version_rises_with_the_last_upgrade() {
                 // Ignore the result, which depends on which node leads.
                 _ => drop(newest.stop_and_join()),
             }
-            nodes.insert(number, RunningNode::start(&slots, number, 9));
+            nodes.insert(number, RunningNode::start(&slots, number, 6));
             nodes[number].wait_until_ready().await;
         }
-        wait_until("all speak the newest version", || nodes.iter().all(|node| node.cluster_protocol() == 9)).await;
+        assert!(nodes.iter().all(|node| node.cluster_protocol() == 5), "before the finalization");
+        nodes[0].member.finalize_upgrade().await.unwrap();
+        wait_until("all speak the newest version", || nodes.iter().all(|node| node.cluster_protocol() == 6)).await;
         let versions = nodes[0].member.status().nodes.iter().map(|node| node.version).collect::<Vec<_>>();
-        assert_eq!(versions, [9; 3]);
+        assert_eq!(versions, [6; 3]);
 
         nodes.remove(1).stop_and_join().unwrap();
         RunningNode::start(&slots, 1, 5).expect_failure("version 5").await;
-        nodes.insert(1, RunningNode::start(&slots, 1, 9));
+        nodes.insert(1, RunningNode::start(&slots, 1, 6));
         nodes[1].wait_until_ready().await;
         nodes.into_iter().for_each(|node| node.stop_and_join().unwrap());
     });

@@ -355,7 +355,7 @@ impl NaiveShard {
                 }
             }
             // These operations have their own tests.
-            Op::ChangeUsers { .. } | Op::Delay { .. } | Op::RemoveDelayed { .. } => {}
+            Op::ActivateProtocol { .. } | Op::ChangeUsers { .. } | Op::Delay { .. } | Op::RemoveDelayed { .. } => {}
             Op::EnableLedger
             | Op::SetOwnExpiry { .. }
             | Op::SetLogin { .. }

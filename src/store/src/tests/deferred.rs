@@ -3,6 +3,7 @@
 use super::*;
 use crate::DEFERRAL;
 use nightjar_platform::clock::Clock;
+use nightjar_shard::internal::BASE_PROTOCOL;
 
 fn start() -> Store {
     start_store_on(SimDisk::new(1), Clock::machine())
@@ -12,7 +13,7 @@ fn start_store_on(disk: SimDisk, clock: Clock) -> Store {
     let checkpoint_interval = Duration::from_secs(3600);
     let config = StoreConfig { checkpoint_interval, clock, ..small_config(Durability::Sync) };
     let tables = Arc::new(crate::table_engine::MemoryEngine::default());
-    let opened = RecoveredStore::open_with(config, Arc::new(disk), tables, None);
+    let opened = RecoveredStore::open_with(config, Arc::new(disk), tables, None, BASE_PROTOCOL);
     opened.unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap()
 }
 

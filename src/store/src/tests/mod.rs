@@ -6,6 +6,7 @@ mod backup;
 mod crash;
 mod damage;
 mod deferred;
+mod protocol;
 mod real_disk;
 mod released_api;
 mod replica;

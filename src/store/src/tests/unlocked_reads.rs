@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::table_engine::{EngineError, MemoryEngine, TableEngine};
+use nightjar_shard::internal::BASE_PROTOCOL;
 use nightjar_shard::{Change, RowVisitor, Tables, TablesError};
 use parking_lot::Condvar;
 use std::sync::atomic::Ordering;
@@ -57,7 +58,8 @@ impl TableEngine for SlowTables {
 fn a_slow_read_does_not_block_other_operations() {
     let tables = Arc::new(SlowTables::default());
     let disk = Arc::new(SimDisk::new(1));
-    let opened = RecoveredStore::open_with(small_config(Durability::Sync), disk, Arc::clone(&tables) as _, None);
+    let opened =
+        RecoveredStore::open_with(small_config(Durability::Sync), disk, Arc::clone(&tables) as _, None, BASE_PROTOCOL);
     let store = opened.unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
     submit_and_wait(&store, vec![attach_op(&store, "reader")]);
     let shard = store.shard_of("reader");

@@ -1,6 +1,6 @@
-//! A node's listeners, store, backups, configuration and log level.
+//! A node's listeners, store, backups, upgrades, configuration and log level.
 
-use crate::api::{backup, config, node, status, store};
+use crate::api::{backup, config, node, status, store, upgrade};
 #[cfg(feature = "openapi")]
 use {
     super::meanings::*,
@@ -44,6 +44,22 @@ operations! {
                  `nightjar-expected-bytes` header gives the approximate size.",
             409 => "Another backup is in progress.",
             503 => "This cluster node may be missing data that other nodes have acknowledged.",
+        }
+    }
+    "/api/v1/upgrade" in operate {
+        /// Returns the state of the last upgrade.
+        get upgrade_status = upgrade::upgrade_status {
+            role = Viewer;
+            200 => "The rollback target, the time of the automatic finalization, and the features that wait for it.",
+        }
+    }
+    "/api/v1/upgrade/finalize" in operate {
+        /// Finalizes the upgrade on all nodes. Afterwards, the previous release cannot use the data.
+        post finalize_upgrade = upgrade::finalize_upgrade {
+            role = Administrator, audit = "finalize upgrade";
+            200 => "The upgrade is finalized, or already was.",
+            409 => "Nothing was changed, because a node is down, runs an older release, or lacks a quorum or disk space.",
+            504 => "The change was not confirmed in time, and may still take effect.",
         }
     }
     "/api/v1/config" in operate {

@@ -9,7 +9,7 @@ use nightjar_base::{Position, Wall};
 use nightjar_flow::Offer;
 use nightjar_mqtt::QoS;
 use nightjar_shard::Entry;
-use nightjar_shard::internal::{Op, Reason};
+use nightjar_shard::internal::{Feature, Op, Reason};
 use std::sync::Arc;
 
 /// The reason why the next entry of a session's queue cannot be sent.
@@ -152,7 +152,7 @@ pub(crate) fn reassign_packet_id(broker: &Broker, client: &Arc<ClientHandle>, st
     if state.next_entry_blocked_by != Some(EntryBlockReason::PacketIdInUse) {
         return;
     }
-    if !broker.cluster.supports_packet_ids() {
+    if !broker.cluster.supports(Feature::PacketIds) {
         if state.outbound.forget_freed() {
             state.next_entry_blocked_by = None;
             client.schedule_flush(state);
