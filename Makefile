@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: run test test-extended test-quick simulate test-long growth bench test-packages test-armv7 check-macos test-remotes test-clients test-kafka test-containers test-kubernetes verify lint api-check audit fix docs config-docs openapi proto packages deb image
+.PHONY: run test test-extended test-quick test-upgrade simulate test-long growth bench test-packages test-armv7 check-macos test-remotes test-clients test-kafka test-containers test-kubernetes verify lint api-check audit fix docs config-docs openapi proto packages deb image
 
 # Runs the broker on 127.0.0.1:1883 with the data in ./nightjar-data.
 run:
@@ -23,6 +23,14 @@ test-extended:
 # A first check after an edit: the MQTT conformance tests against the real program, and the layer rules.
 test-quick:
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test conformance --test layers
+
+# Upgrades from the previous release, rolls back and finalizes. Builds that release unless NIGHTJAR_OLD_BIN names it.
+test-upgrade: export NEXTEST_TEST_THREADS = 2
+test-upgrade: export RUST_TEST_THREADS = 2
+test-upgrade:
+	tests/setup.sh
+	old=$$(CARGO="$(CARGO)" tests/release-binary.sh) && NIGHTJAR_OLD_BIN="$$old" \
+		CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test cluster -- --ignored rollback:: finalization::
 
 # The cluster simulation. SEEDS is FROM..TO, or one seed, whose event log is then printed; the default is 1,000 seeds.
 # FAULT injects a fault into the code, and LASTING selects lasting faults. See docs/dev/reliability.md.

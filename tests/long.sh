@@ -26,16 +26,11 @@ grow() { cargo_test --test growth -- --ignored; }
 model_queues() {
     NIGHTJAR_MODEL_SEEDS="$NIGHTJAR_SEED..$((NIGHTJAR_SEED + 200))" cargo_test --test broker whatever_clients_do --
 }
-# Runs tests against the release at commit $1. It is built from the history, unless NIGHTJAR_OLD_BIN names its binary.
+# Runs tests against the release at commit $1.
 test_with_release() {
-    local commit=$1 old=${CARGO_TARGET_DIR:-target}/$1
-    shift
-    if [ -z "${NIGHTJAR_OLD_BIN:-}" ]; then
-        mkdir -p "$old/source"
-        git archive "$commit" | tar -x -C "$old/source"
-        "${CARGO:-cargo}" build --locked --manifest-path "$old/source/Cargo.toml" --target-dir "$old" --bin nightjar
-    fi
-    NIGHTJAR_OLD_BIN=$(realpath "${NIGHTJAR_OLD_BIN:-$old/debug/nightjar}") cargo_test "$@" -- --ignored
+    local old
+    old=$(tests/release-binary.sh "$1")
+    NIGHTJAR_OLD_BIN=$old cargo_test "${@:2}" -- --ignored
 }
 find_old_faults() { test_with_release 5e8adba --test broker each_old_fault; }
 upgrade() {

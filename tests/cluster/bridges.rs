@@ -2,7 +2,7 @@
 
 #[path = "../bridge/streams.rs"]
 #[allow(dead_code, reason = "the tests of bridges use the rest")]
-mod streams;
+pub(crate) mod streams;
 
 use crate::cluster::SHORT_GRACE_PERIOD;
 use crate::support::wire::PUBREC;

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::sync::mpsc::{self, RecvTimeoutError};
 
 /// A journal of eight segments.
-const SMALL_JOURNAL_SETTINGS: [&str; 2] = ["store.segment_size=64KiB", "store.journal_budget=512KiB"];
+pub(crate) const SMALL_JOURNAL_SETTINGS: [&str; 2] = ["store.segment_size=64KiB", "store.journal_budget=512KiB"];
 const JOURNAL_BUDGET_BYTES: u64 = 512 << 10;
 const MESSAGE_COUNT: usize = 150;
 

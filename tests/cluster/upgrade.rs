@@ -4,8 +4,11 @@
 //! that binary to the one under test.
 
 use crate::Cluster;
+use crate::cluster::START_TIMEOUT;
 use crate::load::{Load, finish_and_check};
 use crate::support::burst::offline_subscriber;
+use crate::support::wait_until;
+use serde_json::{Value, json};
 use std::process::Command;
 
 const OLD_PROGRAM_VARIABLE: &str = "NIGHTJAR_OLD_BIN";
@@ -18,10 +21,12 @@ fn nothing_acknowledged_is_lost_while_each_node_is_restarted() {
 #[test]
 #[ignore = "NIGHTJAR_OLD_BIN must name an older program"]
 fn nothing_acknowledged_is_lost_while_each_node_gets_a_newer_program() {
-    rolling_restart(&mut Cluster::start_with_program(3, Some(&old_program())));
+    let mut cluster = Cluster::start_with_program(3, Some(&old_program()));
+    rolling_restart(&mut cluster);
+    finalize(&cluster, 0);
 }
 
-/// Follows "Roll back" in `docs/upgrade.md`.
+/// Follows "Roll back with a backup" in `docs/upgrade.md`.
 #[test]
 #[ignore = "NIGHTJAR_OLD_BIN must name an older program that has backups"]
 fn an_upgrade_is_rolled_back_with_the_backup_from_before_it() {
@@ -33,12 +38,10 @@ fn an_upgrade_is_rolled_back_with_the_backup_from_before_it() {
     run_successfully(Command::new(&old).args(["ctl", "--data"]).arg(cluster[1].data()).arg("backup").arg(&backup));
 
     rolling_restart(&mut cluster);
+    finalize(&cluster, 0);
     cluster.terminate_together(&[0, 1, 2]);
 
-    cluster.set_program(Some(&old));
-    let refusal = cluster[0].command().output().expect("run the old program");
-    let error = String::from_utf8_lossy(&refusal.stderr);
-    assert!(!refusal.status.success() && error.contains("but this version supports formats up to"), "{error}");
+    expect_rejected_as_newer(&mut cluster, 0);
 
     for node in 0..3 {
         run_successfully(Command::new(&old).args(["store", "quarantine", "--yes", "--data"]).arg(cluster[node].data()));
@@ -50,12 +53,12 @@ fn an_upgrade_is_rolled_back_with_the_backup_from_before_it() {
     reader.expect_payload("before the upgrade");
 }
 
-fn old_program() -> String {
+pub(crate) fn old_program() -> String {
     std::env::var(OLD_PROGRAM_VARIABLE).expect("NIGHTJAR_OLD_BIN names an older program")
 }
 
 #[track_caller]
-fn run_successfully(command: &mut Command) {
+pub(crate) fn run_successfully(command: &mut Command) {
     let output = command.output().expect("run a command");
     assert!(output.status.success(), "{command:?}: {output:?}");
 }
@@ -72,4 +75,42 @@ fn rolling_restart(cluster: &mut Cluster) {
         load.wait_for_progress();
     }
     finish_and_check(load, &cluster.mqtt_ports());
+}
+
+/// Waits until nothing blocks the finalization, and returns the state of the upgrade.
+#[track_caller]
+pub(crate) fn wait_until_unblocked(cluster: &Cluster, node: usize) -> Value {
+    let mut status = Value::Null;
+    wait_until("nothing blocks the finalization", START_TIMEOUT, || {
+        status = cluster.ctl(node, &["upgrade"]);
+        status["blocked_by"] == json!([])
+    });
+    status
+}
+
+/// Finalizes the upgrade with a command at `node`.
+#[track_caller]
+pub(crate) fn finalize(cluster: &Cluster, node: usize) {
+    assert_eq!(wait_until_unblocked(cluster, node)["finalized"], false);
+    run_successfully(&mut cluster[node].ctl_command(&["upgrade", "finalize"]));
+    wait_until_finalized(cluster);
+}
+
+#[track_caller]
+pub(crate) fn wait_until_finalized(cluster: &Cluster) {
+    wait_until("the upgrade is finalized", START_TIMEOUT, || {
+        (0..cluster.node_count()).all(|node| cluster.ctl(node, &["upgrade"])["finalized"] == true)
+    });
+}
+
+/// Selects the old program, and asserts that it rejects the directory of a stopped node as newer.
+#[track_caller]
+pub(crate) fn expect_rejected_as_newer(cluster: &mut Cluster, node: usize) {
+    cluster.set_program(Some(&old_program()));
+    let earlier = cluster[node].log().len();
+    cluster.launch(node);
+    wait_until("the old program exits", START_TIMEOUT, || !cluster.is_running(node));
+    cluster.kill(node);
+    let log = cluster[node].log().split_off(earlier);
+    assert!(log.contains("but this version supports formats up to"), "{log}");
 }

@@ -11,6 +11,9 @@ use std::{fs, thread};
 /// The highest number of replicas in any test.
 const MAX_REPLICAS: usize = 5;
 
+/// A container with this image tag runs the sandbox's `previous/nightjar`.
+pub(crate) const PREVIOUS_IMAGE_TAG: &str = "previous";
+
 /// A stand-in for `kubectl exec [-i] POD -- COMMAND`, with the mounts and the environment of the pod.
 const KUBECTL_EXEC_SCRIPT: &str = r#"#!/bin/bash -e
 if [ "$1" = -i ]; then shift; else exec </dev/null; fi
@@ -205,7 +208,9 @@ impl Kubelet {
 /// The container's command, as the pod's user. Like OpenShift, this assigns an arbitrary user if the pod names none.
 fn container_command_line(spec: &Value, container: &Value) -> String {
     let user = spec["securityContext"]["runAsUser"].as_u64().unwrap_or(1_000_680_000);
-    let entrypoint = container["command"].is_null().then_some("nightjar");
+    let is_previous = as_text(&container["image"]).ends_with(PREVIOUS_IMAGE_TAG);
+    let entrypoint =
+        container["command"].is_null().then_some(if is_previous { "./previous/nightjar" } else { "nightjar" });
     let arguments = list_items(&container["command"]).chain(list_items(&container["args"])).map(as_text);
     let words: Vec<_> = entrypoint.into_iter().chain(arguments).collect();
     format!("unshare --map-user={user} --map-group=0 {}", words.join(" "))

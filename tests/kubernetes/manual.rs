@@ -3,7 +3,7 @@
 use crate::chart::CHART_VALUE_SETS;
 use crate::clients::Load;
 use crate::control_plane::{ControlPlane, MISSING_IMAGE_TAG};
-use crate::kubelet::poll_until_some;
+use crate::kubelet::{PREVIOUS_IMAGE_TAG, poll_until_some};
 use crate::objects::{CHART_PATH, RELEASED_OBJECTS_PATH, as_text};
 use crate::pages::{self, CodeBlock};
 
@@ -13,6 +13,8 @@ const MANUAL_PAGE_PATH: &str = "docs/kubernetes.md";
 const CREATE_SECRET_EXAMPLE: &str = "sh nightjar passwd add";
 const INSTALL_EXAMPLE: &str = "sh helm install nightjar deploy/helm/nightjar -f values.yaml";
 const UPGRADE_EXAMPLE: &str = "sh helm upgrade";
+const ROLLBACK_EXAMPLE: &str = "sh helm rollback";
+const FINALIZE_EXAMPLE: &str = "sh kubectl exec nightjar-0 -- nightjar ctl upgrade finalize";
 const RELOAD_EXAMPLE: &str = "sh kubectl exec nightjar-0 -- nightjar ctl reload";
 const DELETE_LEFTOVERS_EXAMPLE: &str = "sh kubectl delete pvc data-nightjar-3";
 const DELETE_VOLUME_EXAMPLE: &str = "sh kubectl delete pvc data-nightjar-1";
@@ -74,6 +76,8 @@ fn every_shell_example_has_a_test() {
         CREATE_SECRET_EXAMPLE,
         INSTALL_EXAMPLE,
         UPGRADE_EXAMPLE,
+        ROLLBACK_EXAMPLE,
+        FINALIZE_EXAMPLE,
         RELOAD_EXAMPLE,
         DELETE_LEFTOVERS_EXAMPLE,
         DELETE_VOLUME_EXAMPLE,
@@ -171,6 +175,39 @@ fn a_missing_image_does_not_block_the_next_rolling_upgrade() {
     let created = "kubectl get pod nightjar-{2,1,0} -o jsonpath={..creationTimestamp} | xargs -n 1 date +%s -d";
     let created: Vec<u64> = plane.run(created).lines().map(|time| time.parse().unwrap()).collect();
     assert!(created[1] >= created[0] + 30 && created[2] >= created[1] + 30, "minReadySeconds is ignored: {created:?}");
+    load.finish(&plane.kubelet.shell);
+}
+
+#[test]
+#[ignore = "needs a control plane: make test-kubernetes"]
+fn helm_rolls_back_until_finalization_and_a_later_rollback_can_be_undone() {
+    let mut plane = ControlPlane::start();
+    let old = std::env::var("NIGHTJAR_OLD_BIN").expect("NIGHTJAR_OLD_BIN names the previous release");
+    plane.run(&format!("mkdir previous; cp '{old}' previous/nightjar"));
+    run_example(&mut plane, CREATE_SECRET_EXAMPLE);
+    write_values_file(&plane, 3, "");
+    plane.run(&format!("{} --set image.tag={PREVIOUS_IMAGE_TAG}", find_example(INSTALL_EXAMPLE).steps()[0].command));
+    plane.wait_for_rollout(3);
+    let load = Load::start(&plane.kubelet.shell, 3);
+    plane.max_unready_brokers = 0;
+    for example in [UPGRADE_EXAMPLE, ROLLBACK_EXAMPLE, UPGRADE_EXAMPLE] {
+        run_example(&mut plane, example);
+        plane.wait_for_rollout(3);
+        let is_upgraded = plane.kubelet.exec_in_pod("nightjar-0", "nightjar ctl upgrade status").is_ok();
+        assert_eq!(is_upgraded, example == UPGRADE_EXAMPLE);
+    }
+    run_example(&mut plane, FINALIZE_EXAMPLE);
+
+    run_example(&mut plane, ROLLBACK_EXAMPLE);
+    plane.wait_for_objects("a broker has the previous image", |objects| {
+        let mut brokers = objects.all_of_kind("Pod").filter(|pod| pod["spec"]["restartPolicy"] == "Always");
+        brokers.any(|pod| as_text(&pod["spec"]["containers"][0]["image"]).ends_with(PREVIOUS_IMAGE_TAG))
+    });
+    let error = plane.kubelet.wait_for_exit("nightjar-2").unwrap_err();
+    assert!(error.contains("but this version supports formats up to"), "{error}");
+    run_example(&mut plane, ROLLBACK_EXAMPLE);
+    plane.wait_for_rollout(3);
+    assert_eq!(plane.max_unready_brokers, 1);
     load.finish(&plane.kubelet.shell);
 }
 

@@ -5,6 +5,8 @@ cd "$(dirname "$0")/../.."
 
 tests/install-tool.sh helm
 tests/install-tool.sh kubernetes
+NIGHTJAR_OLD_BIN=$(tests/release-binary.sh)
+export NIGHTJAR_OLD_BIN
 # Each test starts its own control plane and up to five brokers.
 export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-2}" RUST_TEST_THREADS="${RUST_TEST_THREADS:-2}"
 tests/run.sh --test kubernetes "$@" -- --ignored
