@@ -2,9 +2,10 @@
 //! the data that it has accepted.
 
 use crate::support::burst::{offline_subscriber, offline_subscribers, publish_all};
-use crate::support::service::{MemoryLimit, peak_mib, wait_until_idle};
+use crate::support::service::{MemoryLimit, peak_mib};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, Will, prop, secs, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
+use std::time::Instant;
 
 const MEMORY_LIMIT_MIB: u64 = 160;
 const BROKER_SETTINGS: &[&str] = &["store.shards=1", "store.segment_size=64MiB"];
@@ -207,20 +208,28 @@ fn a_small_message_for_sessions_with_long_queues_needs_little_memory() {
     assert_survives_restart(broker);
 }
 
+/// A checkpoint needs as much memory as this test allows, so none may run during the measurement.
 #[test]
 fn mass_expiry_needs_no_extra_memory() {
+    const EXPIRY_SECONDS: u32 = 30;
     let limit = MemoryLimit::new("expiring", 1024);
-    let broker = limit.start(&["store.shards=1", "store.checkpoint_interval=1h"]);
+    let broker = limit.start(&["store.shards=1", "store.checkpoint_interval=1h", "sys.interval=1s"]);
+    // Without lasting data, expiry would leave mostly dead space, which triggers a checkpoint and a compaction.
+    offline_subscriber(&broker, "lasting", "lasting");
+    assert_eq!(publish_all(&mut broker.v5("p"), (0..150).map(|_| Publish::new("lasting", vec![7; 1_000_000]))), 0);
     offline_subscribers(&broker, 250, |_| "all".to_owned());
-    let message = |_| Publish::new("all", "on").prop(prop::message_expiry(20));
+    let message = |_| Publish::new("all", "on").prop(prop::message_expiry(EXPIRY_SECONDS));
     assert_eq!(publish_all(&mut broker.v5("p"), (0..5_000).map(message)), 0);
-    // Let the checkpoint finish, so that its memory is not attributed to expiry.
-    wait_until_idle(&broker);
-    let filled = peak_mib(&broker);
+    let all_expired_at = Instant::now() + secs(u64::from(EXPIRY_SECONDS) + 1);
+    // Even an idle broker may have changes left, which its next periodic checkpoint would write.
+    broker.checkpoint();
     // Pause the broker until all messages have expired, however long it took to publish them.
     let signal = |signal| kill_process(Pid::from_raw(broker.pid() as i32).unwrap(), signal).unwrap();
     signal(Signal::STOP);
-    std::thread::sleep(secs(21));
+    std::thread::sleep(all_expired_at.saturating_duration_since(Instant::now()));
+    // Reset the peak to the current size, because the peak of a checkpoint could hide that of expiry. See proc(5).
+    std::fs::write(format!("/proc/{}/clear_refs", broker.pid()), "5").unwrap();
+    let filled = peak_mib(&broker);
     signal(Signal::CONT);
     let mut watcher = broker.v5("watcher");
     watcher.subscribe("$SYS/broker/publish/messages/dropped", 0);
