@@ -4,6 +4,7 @@ use crate::support::broker::program;
 use crate::support::{Connect, Publish, WAIT_TIMEOUT, wait_until};
 use crate::{Cluster, RetryingPublisher, create_offline_session, read_payloads};
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 #[test]
@@ -95,6 +96,18 @@ fn unused_standalone_brokers_form_a_cluster_and_keep_their_audit_logs() {
         cluster.start_again(node);
         assert!(has_audited_reload(&cluster, node), "node {node}");
     }
+}
+
+#[test]
+fn a_store_that_was_moved_aside_is_restricted_to_its_owner() {
+    let mut cluster = Cluster::prepare(1);
+    let directories = ["standalone-1", "standalone-notes"].map(|name| cluster[0].data().join(name));
+    for directory in &directories {
+        fs::create_dir_all(directory).unwrap();
+        fs::set_permissions(directory, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    cluster.start_again(0);
+    assert_eq!(directories.map(|directory| directory.metadata().unwrap().permissions().mode() & 0o777), [0o700, 0o755]);
 }
 
 fn has_audited_reload(cluster: &Cluster, node: usize) -> bool {

@@ -23,7 +23,7 @@
 //! | `recovery` | replays the journal at startup |
 //! | `backup`, `restore` | online backup, and restore into a new directory |
 //! | `contents`, `export` | offline reads of a possibly damaged directory, as state or as raw rows |
-//! | `quarantine` | moves damaged data aside |
+//! | `quarantine` | moves damaged or unused data aside |
 //! | `group_log`, `log_writer`, `replicated` | the same journal and state for Raft groups |
 //! | `snapshot`, `snapshot_copy` | Raft snapshots for followers that are too far behind |
 //! | `status`, `stats`, `latency`, `files` | congestion, health and statistics, and the file system interface |
@@ -106,7 +106,7 @@ use std::sync::Arc;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::effect_handler::EffectHandler;
-    pub use crate::quarantine::set_unused_store_aside;
+    pub use crate::quarantine::{is_set_aside_directory, set_unused_store_aside};
 }
 
 /// A handle to the store; clones share it.

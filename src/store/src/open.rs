@@ -7,7 +7,7 @@ use super::files::{DirectoryLock, DiskFiles, Files, is_disk_full};
 use super::internal::EffectHandler;
 use super::journal::{AppendError, Journal, SegmentList};
 use super::log_writer;
-use super::quarantine::finish_quarantine;
+use super::quarantine::finish_pending_moves;
 use super::record::{EntryKind, RecordBuilder};
 use super::recovery::{RecoveredState, recover, tables_error};
 use super::restore::{postpone_session_expiry, recover_interrupted_restore, resume_session_expiry};
@@ -94,7 +94,7 @@ impl RecoveredStore {
 
     fn open_directory(config: &StoreConfig, files: &Arc<DiskFiles>, initial_protocol: u16) -> Result<Self, StoreError> {
         let lock = DirectoryLock::acquire(&config.folder)?;
-        finish_quarantine(files)?;
+        finish_pending_moves(files)?;
         recover_interrupted_restore(files)?;
         Self::open_locked(config.clone(), files, Some(lock), initial_protocol)
     }

@@ -67,7 +67,8 @@ pub fn set_aside_within(directory: &Path, free_space_floor: u64) -> Result<PathB
     let aside = directory.join(QUARANTINE_DIRECTORY);
     let refused = |kind, why: &str| Err(StoreError::io("cannot move data to", &aside, io::Error::new(kind, why)));
     if aside.exists() {
-        return refused(io::ErrorKind::AlreadyExists, "files from an earlier quarantine are still present");
+        let why = "files from an earlier quarantine are still present: rename or delete that directory";
+        return refused(io::ErrorKind::AlreadyExists, why);
     }
     // Refuse on a nearly full disk: that can look like damage, and the new data would need space in addition to the
     // quarantined data.
@@ -75,7 +76,7 @@ pub fn set_aside_within(directory: &Path, free_space_floor: u64) -> Result<PathB
         return refused(io::ErrorKind::StorageFull, "there is less free space than store.free_space_floor");
     }
     create_directory(&directory.join(UNFINISHED_QUARANTINE_DIRECTORY))?;
-    finish_quarantine(&files)?;
+    finish_pending_moves(&files)?;
     Ok(aside)
 }
 
@@ -111,8 +112,15 @@ pub(crate) fn is_store_data(entry: &DirEntry) -> bool {
     }
 }
 
+/// Whether `name` is a subdirectory that holds a quarantined or unused store, even if the move is unfinished.
+#[must_use]
+pub fn is_set_aside_directory(name: &str) -> bool {
+    [QUARANTINE_DIRECTORY, UNFINISHED_QUARANTINE_DIRECTORY, UNFINISHED_UNUSED_STORE_DIRECTORY].contains(&name)
+        || name.strip_prefix(UNUSED_STORE_PREFIX).is_some_and(|number| number.parse::<u64>().is_ok())
+}
+
 /// Completes an interrupted [`set_aside_within`] or [`set_unused_store_aside`]. The caller has locked the directory.
-pub(crate) fn finish_quarantine(files: &DiskFiles) -> Result<(), StoreError> {
+pub(crate) fn finish_pending_moves(files: &DiskFiles) -> Result<(), StoreError> {
     let directory = files.directory();
     let unfinished = directory.join(UNFINISHED_UNUSED_STORE_DIRECTORY);
     if unfinished.exists() {
@@ -128,7 +136,7 @@ pub(crate) fn finish_quarantine(files: &DiskFiles) -> Result<(), StoreError> {
 /// Moves the store's files into the subdirectory `unfinished`, and then renames that subdirectory to `destination`.
 fn move_store_data(files: &DiskFiles, unfinished: &Path, destination: &Path) -> Result<(), StoreError> {
     let directory = files.directory();
-    let failed = |source| StoreError::io("cannot quarantine", directory, source);
+    let failed = |source| StoreError::io("cannot move data to", destination, source);
     for entry in std::fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed)? {
         if is_store_data(&entry) {
             std::fs::rename(entry.path(), unfinished.join(entry.file_name())).map_err(failed)?;
@@ -147,7 +155,7 @@ fn move_store_data(files: &DiskFiles, unfinished: &Path, destination: &Path) -> 
 pub fn find_aside(directory: &Path) -> Result<Option<PathBuf>, StoreError> {
     if directory.join(UNFINISHED_QUARANTINE_DIRECTORY).exists() {
         let (files, _lock) = lock_data_directory(directory)?;
-        finish_quarantine(&files)?;
+        finish_pending_moves(&files)?;
     }
     Ok(Some(directory.join(QUARANTINE_DIRECTORY)).filter(|aside| aside.exists()))
 }

@@ -14,7 +14,7 @@ use crate::backup::ShardTotals;
 use crate::config::StoreConfig;
 use crate::files::{DirectoryLock, DiskFiles, Files, create_directory, sync_directory};
 use crate::open::RecoveredStore;
-use crate::quarantine::{CLUSTER_NOTE, finish_quarantine};
+use crate::quarantine::{CLUSTER_NOTE, finish_pending_moves};
 use crate::record::decode_changes;
 use crate::recovery::tables_error;
 use crate::sled::{STREAMING_CACHE_BYTES, SledEngine, wait_until_closed};
@@ -150,7 +150,7 @@ impl Restoration {
     /// directory.
     fn open_existing_store(&mut self, cluster_error: &str) -> Result<Option<RecoveredStore>, StoreError> {
         let files = Arc::new(DiskFiles::new(&self.directory)?);
-        finish_quarantine(&files)?;
+        finish_pending_moves(&files)?;
         swap::finish_swap(&files)?;
         let is_node = self.directory.join(CLUSTER_NOTE).is_file();
         if !is_node && !swap::has_store_data(&self.directory).map_err(|source| self.io_error(source))? {
@@ -166,18 +166,21 @@ impl Restoration {
         Err(self.io_error(io::Error::new(io::ErrorKind::AlreadyExists, cluster_error)))
     }
 
-    /// Checks that the directory holds no sessions, messages or users. An empty state left by an earlier broker run is
-    /// accepted.
+    /// Checks that the directory has no store, or an [unused](RecoveredStore::is_unused) one.
     fn check_directory_unused(&mut self) -> Result<(), StoreError> {
-        let totals = self.open_existing_store(CLUSTER_RESTORE_ERROR)?.map(|opened| opened.totals()).unwrap_or_default();
-        if totals == ShardTotals::default() {
-            return Ok(());
-        }
-        let (ShardTotals { sessions, queued, retained, users, .. }, data) = (totals, self.directory.display());
-        let (sessions, retained) =
-            (crate::quantity(sessions, "session"), crate::quantity(retained, "retained message"));
+        let used = self.open_existing_store(CLUSTER_RESTORE_ERROR)?.filter(|opened| !opened.is_unused());
+        let Some(totals) = used.map(|opened| opened.totals()) else { return Ok(()) };
+        let contents = if totals == ShardTotals::default() {
+            "streams or dynamic security settings".to_owned()
+        } else {
+            let ShardTotals { sessions, queued, retained, users, .. } = totals;
+            let (sessions, retained) =
+                (crate::quantity(sessions, "session"), crate::quantity(retained, "retained message"));
+            format!("{sessions}, {queued} queued and {retained}, {users} users and roles")
+        };
+        let data = self.directory.display();
         let what = format!(
-            "it holds {sessions}, {queued} queued and {retained}, {users} users and roles: \
+            "it holds {contents}: \
              choose another directory, or move the data with `nightjar store set-aside --yes --data {data}`"
         );
         Err(self.io_error(io::Error::new(io::ErrorKind::AlreadyExists, what)))

@@ -10,7 +10,7 @@
 
 use super::first_start;
 use crate::files::{DiskFiles, Files, sync_directory};
-use crate::quarantine::is_store_data;
+use crate::quarantine::{is_set_aside_directory, is_store_data};
 use crate::segment_pool::is_preallocated;
 use crate::{Store, StoreError, segment};
 use std::fs::{self, DirEntry};
@@ -124,7 +124,6 @@ impl Store {
         }
         let others = [
             "lock",
-            "damaged",
             first_start::PAUSE_MARKER_FILE,
             RESTORE_STAGING_DIRECTORY,
             IMPORT_STAGING_DIRECTORY,
@@ -133,7 +132,8 @@ impl Store {
         ];
         let mut pending = list_directory(directory)?;
         pending.retain(|entry| {
-            is_store_data(entry) || is_preallocated(&name_of(entry)) || others.contains(&name_of(entry).as_str())
+            let name = name_of(entry);
+            is_store_data(entry) || is_preallocated(&name) || is_set_aside_directory(&name) || others.contains(&&*name)
         });
         while let Some(entry) = pending.pop() {
             // sled may still be running, and may have renamed the file.
