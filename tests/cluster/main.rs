@@ -29,6 +29,7 @@ mod partial_partitions;
 mod qos2;
 mod replace_after;
 mod restarts;
+mod restore;
 mod retained;
 mod retrying_publisher;
 mod rollback;

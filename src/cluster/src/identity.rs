@@ -38,6 +38,11 @@ impl ClusterIdentity {
         u128::from(entropy::u64()) << 64 | u128::from(previous & LASTING | entropy::u64() & !LASTING)
     }
 
+    /// Whether `cluster` was restored or recovered from the data of this cluster. See [`Self::new_cluster_id`].
+    pub(crate) fn shares_origin_with(&self, cluster: u128) -> bool {
+        (self.cluster ^ cluster) & u128::from(LASTING) == 0
+    }
+
     /// The broker ID by which bridges identify this cluster.
     #[must_use]
     pub(crate) fn broker_id(&self) -> u64 {
@@ -125,14 +130,22 @@ pub(crate) fn former_identity(folder: &Path) -> Result<Option<ClusterIdentity>, 
 pub(crate) struct IdentityFile {
     directory: PathBuf,
     current: Mutex<Option<ClusterIdentity>>,
+    former: Option<ClusterIdentity>,
     /// Ensures that only one background write of the file runs at a time.
     write_lock: Mutex<()>,
 }
 
 impl IdentityFile {
-    pub(crate) fn load(directory: &Path) -> Result<Self, StoreError> {
+    pub(crate) fn load(directory: &Path, has_standalone_data: bool) -> Result<Self, StoreError> {
         let current = Mutex::new(ClusterIdentity::read(directory)?);
-        Ok(Self { directory: directory.to_owned(), current, write_lock: Mutex::default() })
+        // Standalone data beside a quarantine was restored or imported later, and supersedes the quarantined data.
+        let former = if has_standalone_data { None } else { former_identity(directory)? };
+        Ok(Self { directory: directory.to_owned(), current, former, write_lock: Mutex::default() })
+    }
+
+    /// The quarantined identity of a node that has neither data nor a cluster yet.
+    pub(crate) fn former(&self) -> Option<&ClusterIdentity> {
+        self.former.as_ref().filter(|_| self.lock().is_none())
     }
 
     /// Locks the identity, which is `None` until this node belongs to a cluster. Call [`Self::save`] after a change.

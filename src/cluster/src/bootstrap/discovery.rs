@@ -2,13 +2,16 @@
 //!
 //! One node, the founder, forms the cluster alone and the others join it. The founder is the node with standalone data,
 //! or else the node with the lowest ID. There is only one founder, because all nodes must first see the same members.
+//!
+//! A node with quarantined data returns to its former cluster. It takes part in a new cluster only if the founder has
+//! data, such as a restored backup, because an empty cluster would hide the loss from clients.
 
 use crate::bootstrap::messages::{
     JOIN_REQUEST_KIND, JoinRequest, JoinResponse, PROBE_REQUEST_KIND, ProbeReply, decode, encode,
 };
 use crate::bootstrap::rejoin;
 use crate::health::timeouts::{MULTI_STEP_OPERATION_TIMEOUT, PERIODIC_CHECK_INTERVAL, REQUEST_TIMEOUT};
-use crate::identity::{ClusterIdentity, IdentityFile, former_identity};
+use crate::identity::{ClusterIdentity, IdentityFile};
 use crate::local_node::LocalNode;
 use crate::operator::pending::OperatorRequests;
 use crate::rpc::{CallError, RemoteError, RpcClient, version_for_legacy_peers};
@@ -24,6 +27,8 @@ use std::sync::Arc;
 
 /// This omits the directory's path, because alerts truncate long texts.
 const QUARANTINE_ADVICE: &str = "stop the broker and run `nightjar store quarantine --yes --data DIR`";
+const UNRELATED_CLUSTER_MESSAGE: &str =
+    "this node has quarantined data of another cluster: to join, move `damaged` out of the data directory and restart";
 
 /// Probes other nodes in search of a cluster, and answers their probes.
 pub(crate) struct Discovery {
@@ -49,7 +54,7 @@ impl Discovery {
 
     /// Finds the cluster of this node, or forms it.
     pub(crate) async fn find_cluster(&self, rpc_client: &dyn RpcClient) -> io::Result<ClusterIdentity> {
-        let former = former_identity(&self.node.settings.folder).map_err(io::Error::other)?;
+        let former = self.identity.former();
         let mut reported = String::new();
         let mut report = |message: String| {
             if reported != message {
@@ -59,30 +64,25 @@ impl Discovery {
             }
         };
         loop {
-            let (addresses, expected) = match &former {
-                None => self.initial_members_to_probe().await,
-                // A node with damaged data never forms a new cluster, because its former cluster still has a copy of
-                // that data.
-                Some(former) => {
-                    (former.other_node_addresses().cloned().chain(self.initial_members_to_probe().await.0).collect(), 0)
-                }
-            };
-            let probes = addresses.iter().map(|address| self.probe_address(rpc_client, address));
-            let (mut others, mut refused) = (Vec::new(), None);
-            for (address, answer) in addresses.iter().zip(join_all(probes).await) {
-                match answer {
-                    Ok(reply) if reply.node != self.node.id.0 => others.push((address, reply)),
-                    Err(CallError::Refused(why)) => {
-                        refused = Some(format!("{address} refuses this node: {}", why.text))
-                    }
-                    Ok(_) | Err(_) => {}
-                }
+            let (initial, expected) = self.initial_members_to_probe().await;
+            let addresses = initial.iter().chain(former.into_iter().flat_map(ClusterIdentity::other_node_addresses));
+            let (mut others, mut refused) = self.probe_others(rpc_client, addresses.collect()).await;
+            let former_of = |reply: &ProbeReply| former.filter(|former| reply.cluster == Some(former.cluster));
+            // The former cluster has precedence. Without it, a former address may belong to an unrelated node.
+            match others.iter().any(|(_, reply)| former_of(reply).is_some()) {
+                true => others.retain(|(_, reply)| former_of(reply).is_some()),
+                false => others.retain(|(address, _)| initial.contains(address)),
             }
-            dedup_by_node(&mut others);
+            let sees_restored_node = others.iter().any(|(_, reply)| reply.has_state);
             // Try to join through every member, because an operator may have told only one of them that this node may
             // replace a lost node.
-            for (address, _) in others.iter().filter(|(_, reply)| reply.cluster.is_some()) {
-                match self.request_join(rpc_client, address, former.as_ref()).await {
+            for (address, reply) in &others {
+                let Some(cluster) = reply.cluster else { continue };
+                let joined = match reply.has_state || former.is_none_or(|former| former.shares_origin_with(cluster)) {
+                    true => self.request_join(rpc_client, address, former_of(reply)).await,
+                    false => Err(UNRELATED_CLUSTER_MESSAGE.to_owned()),
+                };
+                match joined {
                     Ok(identity) => return self.identity.create(identity),
                     Err(why) => refused = Some(format!("cannot join through {address}: {why}")),
                 }
@@ -90,6 +90,9 @@ impl Discovery {
             if let Some(why) = refused {
                 self.requests.record_join_refusal(&why);
                 report(why);
+            } else if let Some(former) = former.filter(|_| !sees_restored_node) {
+                self.found_initial_members.lock().clear();
+                report(rejoin::rejoin_status_message(former));
             } else if others.len() + 1 >= expected && expected > 0 {
                 if let Some(identity) = self.try_form_cluster(&others)? {
                     return self.identity.create(identity);
@@ -97,16 +100,31 @@ impl Discovery {
             } else {
                 self.found_initial_members.lock().clear();
                 match expected {
-                    0 => report(
-                        former
-                            .as_ref()
-                            .map_or_else(|| self.requests.bootstrap_status_message(), rejoin::rejoin_status_message),
-                    ),
+                    0 => report(self.requests.bootstrap_status_message()),
                     _ => report(format!("waiting for the initial members: {} of {expected} found", others.len() + 1)),
                 }
             }
             task::sleep(PERIODIC_CHECK_INTERVAL / 2).await;
         }
+    }
+
+    /// Returns the first reply of each other node at `addresses`, and the last refusal.
+    async fn probe_others<'a>(
+        &self,
+        rpc_client: &dyn RpcClient,
+        addresses: Vec<&'a String>,
+    ) -> (Vec<(&'a String, ProbeReply)>, Option<String>) {
+        let answers = join_all(addresses.iter().map(|address| self.probe_address(rpc_client, address))).await;
+        let (mut others, mut refused) = (Vec::new(), None);
+        for (address, answer) in addresses.into_iter().zip(answers) {
+            match answer {
+                Ok(reply) if reply.node != self.node.id.0 => others.push((address, reply)),
+                Err(CallError::Refused(why)) => refused = Some(format!("{address} refuses this node: {}", why.text)),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        dedup_by_node(&mut others);
+        (others, refused)
     }
 
     /// Returns the addresses to probe, and how many nodes are expected to form the cluster (0 if this node only joins).

@@ -44,7 +44,7 @@ pub fn shards_before(folder: &Path) -> Result<Option<u16>, StoreError> {
 
 /// The status message of a node that is waiting to rejoin.
 pub(crate) fn rejoin_status_message(former: &ClusterIdentity) -> String {
-    format!("waiting for another node of the cluster {} to readmit this node", former.name())
+    format!("waiting for another node of the cluster {} to readmit this node, or for a restored backup", former.name())
 }
 
 /// Logs a reminder if quarantined data still exists.

@@ -78,7 +78,7 @@ impl Member {
     pub fn new(opened: &RecoveredStore, settings: ClusterSettings, clock: Clock) -> Result<Arc<Self>, StoreError> {
         let store = opened.store().clone();
         let control = Control::load(store.shard_count(), store.tables()).map_err(|error| store.store_error(error))?;
-        let identity = Arc::new(IdentityFile::load(&settings.folder)?);
+        let identity = Arc::new(IdentityFile::load(&settings.folder, opened.has_state())?);
         let node = Arc::new(LocalNode::new(settings, clock, store, control));
         let operator_requests = Arc::default();
         let wake_reconciler = Arc::default();

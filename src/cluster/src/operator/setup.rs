@@ -2,7 +2,7 @@
 //! its outcome.
 
 use crate::health::timeouts::{MULTI_STEP_OPERATION_TIMEOUT, RETRY_INTERVAL};
-use crate::identity::{IdentityFile, former_identity};
+use crate::identity::IdentityFile;
 use crate::local_node::LocalNode;
 use crate::operator::error::CommandError;
 use crate::operator::pending::{BootstrapRequest, OperatorRequests};
@@ -50,7 +50,7 @@ impl SetupCommands<'_> {
     }
 
     pub(crate) async fn form(&self) -> Result<(), CommandError> {
-        if let Ok(Some(former)) = former_identity(&self.node.settings.folder) {
+        if let Some(former) = self.identity.former() {
             return Err(CommandError::Belongs(former.name()));
         }
         self.set_bootstrap_request(BootstrapRequest::Form)?;
