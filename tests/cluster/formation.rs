@@ -39,13 +39,10 @@ fn nodes_form_one_cluster_in_any_order_and_rejoin_it() {
     client.expect_payload("kept");
 }
 
-#[test]
-fn a_dns_name_can_list_the_initial_members() {
-    let mut cluster = Cluster::prepare(3);
-    let listen_port = cluster.advertised_port(0);
+/// Gives the nodes a private `/etc/hosts` with this text.
+pub(crate) fn use_hosts_file(cluster: &mut Cluster, text: &str) {
     let hosts = cluster[0].scratch().join("hosts");
-    let addresses = (1..=3).map(|node| format!("127.0.0.{node} nodes.test\n"));
-    std::fs::write(&hosts, addresses.collect::<String>()).unwrap();
+    std::fs::write(&hosts, text).unwrap();
     let with_hosts_file =
         |what| format!("unshare -rm sh -c 'mount --bind {} /etc/hosts && exec {what}' -", hosts.display());
     if !Command::new("sh").args(["-c", &with_hosts_file("true")]).status().is_ok_and(|status| status.success()) {
@@ -53,6 +50,14 @@ fn a_dns_name_can_list_the_initial_members() {
     }
     let program = write_wrapper_script(cluster[0].scratch(), &with_hosts_file("\"$@\""));
     cluster.set_program(Some(&program));
+}
+
+#[test]
+fn a_dns_name_can_list_the_initial_members() {
+    let mut cluster = Cluster::prepare(3);
+    let listen_port = cluster.advertised_port(0);
+    let addresses = (1..=3).map(|node| format!("127.0.0.{node} nodes.test\n"));
+    use_hosts_file(&mut cluster, &addresses.collect::<String>());
     for node in 0..3 {
         cluster[node].configure(&format!(
             "[listeners.mqtt]\naddress = \"127.0.0.1:{{port}}\"\nanonymous = true\n[cluster]\nlisten = \

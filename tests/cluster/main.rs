@@ -39,6 +39,7 @@ mod secret;
 mod shared_subscriptions;
 mod shrink;
 mod single_node;
+mod stale_dns;
 mod streams;
 mod takeover;
 mod upgrade;

@@ -1,7 +1,7 @@
 //! Opens the cluster port, and keeps its certificates current.
 
 use crate::local_node::LocalNode;
-use crate::rpc::{GrpcNetwork, Network, RpcHandler, RpcSettings, Security};
+use crate::rpc::{GrpcNetwork, Network, RpcHandler, RpcSettings, Security, SourceAddresses};
 use nightjar_platform::net;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -35,14 +35,16 @@ impl ClusterPort {
     pub(crate) fn open(&self, node: &LocalNode, handler: Arc<dyn RpcHandler>) -> io::Result<Arc<dyn Network>> {
         let listener = net::bind(node.settings.listen, false, LISTEN_BACKLOG)?;
         let own_peer = node.as_peer();
+        let sources = SourceAddresses::open(&node.settings.folder);
         let network = {
             let mut state = self.0.lock();
-            let network: Arc<dyn Network> = Arc::new(GrpcNetwork::start(
+            let network: Arc<dyn Network> = Arc::new(GrpcNetwork::start_with_sources(
                 listener,
                 own_peer,
                 state.security.clone(),
                 RpcSettings::default(),
                 handler,
+                sources,
             ));
             state.network = Some(Arc::downgrade(&network));
             network

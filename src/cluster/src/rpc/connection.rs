@@ -14,6 +14,10 @@
 //! On a slow link, the keep-alive ping can queue behind large requests and time out. Those requests are then retried,
 //! so the next connection extends its keep-alive timeout according to their size. If the link is really down, that
 //! attempt fails anyway.
+//!
+//! A host name can resolve to an old address after its node has moved. A failed attempt is therefore followed by one at
+//! the address from which the node last connected. That address may belong to a NAT gateway or a proxy, so a failure
+//! there says nothing about the node.
 
 use crate::rpc::api::{CallError, ConnectionClass, Peer, Request};
 use crate::rpc::dial::{DialError, dial, grpc_client};
@@ -23,12 +27,14 @@ use crate::rpc::pending_calls::{Call, NO_ANSWER_ID, PendingCalls};
 use crate::rpc::proto;
 use crate::rpc::secret_mismatch::SecretMismatch;
 use crate::rpc::send_queue::OutgoingStream;
+use crate::rpc::source_addresses::port_of_named_host;
 use crate::rpc::stream::ClosedByPeer;
 use nightjar_base::NodeId;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::{entropy, task};
 use nightjar_telemetry::escape;
 use parking_lot::Mutex;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -60,8 +66,14 @@ pub(crate) struct PeerConnection {
     state: Mutex<ConnectionState>,
     /// Notified to end the backoff between two connection attempts.
     retry_now: Notify,
+    /// The address from which the node last opened its own connection of this class.
+    source: Mutex<Option<IpAddr>>,
+    /// Notified when `source` changes. This cancels an attempt by name, which probably waits for the old address.
+    peer_moved: Notify,
+    /// Notified whenever the node connects. This cancels an attempt at `source`, which may wait for a NAT gateway.
+    peer_connected: Notify,
     clock: Clock,
-    pub(crate) closed_by_peer: ClosedByPeer,
+    pub(crate) closed_by_peer: Mutex<ClosedByPeer>,
     /// The mismatch that made the last connection attempt fail, if the cluster secret was the cause.
     pub(crate) secret_mismatch: Mutex<Option<SecretMismatch>>,
 }
@@ -81,11 +93,14 @@ impl PeerConnection {
             to,
             class,
             address,
+            source: Mutex::new(shared.sources.get(to)),
+            peer_moved: Notify::new(),
+            peer_connected: Notify::new(),
             shared,
             state,
             retry_now: Notify::new(),
             clock: Clock::machine(),
-            closed_by_peer: ClosedByPeer::default(),
+            closed_by_peer: Mutex::default(),
             secret_mismatch: Mutex::default(),
         })
     }
@@ -134,6 +149,20 @@ impl PeerConnection {
         }
     }
 
+    /// Records the address from which the node has just connected.
+    pub(crate) fn set_source(&self, source: Option<IpAddr>) {
+        let previous = std::mem::replace(&mut *self.source.lock(), source);
+        self.peer_connected.notify_waiters();
+        if previous.zip(source).is_some_and(|(previous, source)| previous != source) {
+            self.peer_moved.notify_one();
+        }
+    }
+
+    /// The address to dial if the node's host name does not lead to it.
+    fn fallback_address(&self) -> Option<SocketAddr> {
+        self.source.lock().zip(port_of_named_host(&self.address)).map(SocketAddr::from)
+    }
+
     /// Connects and reconnects until the task is aborted.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut retry_delay = FIRST_RETRY_DELAY;
@@ -144,13 +173,20 @@ impl PeerConnection {
         // because `self` holds the sender.
         let _ = cluster.wait_for(Option::is_some).await;
         loop {
-            let attempt = ConnectionAttempt {
+            let extra = std::mem::take(&mut extra_keep_alive);
+            let attempt = |fallback| ConnectionAttempt {
+                fallback,
                 connection: &self,
                 calls: self.next_pending_calls(),
                 peer: None,
-                extra_keep_alive: std::mem::take(&mut extra_keep_alive),
+                extra_keep_alive: extra,
             };
-            let needs_operator = match attempt.run(&mut logged_causes, &mut retry_delay, &mut last_name).await {
+            let mut outcome = attempt(None).run(&mut logged_causes, &mut retry_delay, &mut last_name).await;
+            if let (Err(_), Some(address)) = (&outcome, self.fallback_address()) {
+                let second = attempt(Some(address)).run(&mut logged_causes, &mut retry_delay, &mut last_name).await;
+                outcome = second.or(outcome);
+            }
+            let needs_operator = match outcome {
                 Ok(next_grace) => {
                     extra_keep_alive = next_grace;
                     false
@@ -184,6 +220,8 @@ fn with_jitter(delay: Duration) -> Duration {
 /// One connection attempt, and the connection that results from it. Dropping it, or aborting its task, fails its calls.
 struct ConnectionAttempt<'a> {
     connection: &'a PeerConnection,
+    /// The address to dial instead of resolving the node's host name.
+    fallback: Option<SocketAddr>,
     calls: Arc<PendingCalls>,
     /// The node at the other end, once it has identified itself.
     peer: Option<Peer>,
@@ -200,9 +238,13 @@ impl ConnectionAttempt<'_> {
         retry_delay: &mut Duration,
         last_name: &mut Option<String>,
     ) -> Result<Duration, DialError> {
-        let PeerConnection { class, shared, address, .. } = self.connection;
+        let PeerConnection { class, shared, address, peer_moved, peer_connected, .. } = self.connection;
         let limit = shared.settings.connect_timeout_for(*class);
-        let connected = task::timeout(limit, self.connect()).await.map_err(|_| DialError::TimedOut)?;
+        let cancel = if self.fallback.is_some() { peer_connected } else { peer_moved };
+        let connected = tokio::select! {
+            connected = task::timeout(limit, self.connect()) => connected.map_err(|_| DialError::TimedOut)?,
+            () = cancel.notified() => Err(DialError::Cancelled),
+        };
         // Keep the channel in a variable, because dropping it would close the stream.
         let (peer, _channel, mut answers) = connected?;
         let connected_at = self.connection.clock.tick();
@@ -211,7 +253,8 @@ impl ConnectionAttempt<'_> {
         let (node, name) = (peer.node, escape(&peer.name).to_string());
         *last_name = Some(name.clone());
         if logged_causes.insert_if_new("linked") {
-            tracing::info!(%node, %name, lane = %class, address, "established a connection to another node");
+            let via = self.fallback.map(tracing::field::display);
+            tracing::info!(%node, %name, lane = %class, address, via, "established a connection to another node");
         }
         self.peer = Some(peer);
         let mut answered_at = connected_at;
@@ -241,12 +284,19 @@ impl ConnectionAttempt<'_> {
     async fn connect(&self) -> Result<(Peer, Channel, Streaming<proto::Answers>), DialError> {
         let PeerConnection { to, class, shared, address, .. } = self.connection;
         let security = shared.security.subscribe();
-        let channel =
-            dial(address, *class, self.extra_keep_alive, security, self.connection.closed_by_peer.clone()).await;
-        *self.connection.secret_mismatch.lock() = match channel {
-            Err(DialError::Secret(mismatch)) => Some(mismatch),
-            _ => None,
+        // A refusal at the fallback address must not count as the node's exit, which would shorten its grace period.
+        let closed_by_peer = match self.fallback {
+            Some(_) => ClosedByPeer::default(),
+            None => self.connection.closed_by_peer.lock().clone(),
         };
+        let channel =
+            dial(address, self.fallback, *class, self.extra_keep_alive, security, closed_by_peer.clone()).await;
+        if self.fallback.is_none() {
+            *self.connection.secret_mismatch.lock() = match channel {
+                Err(DialError::Secret(mismatch)) => Some(mismatch),
+                _ => None,
+            };
+        }
         let channel = channel?;
         let cluster = shared.cluster.borrow().clone().unwrap_or_default();
         let handshake = Handshake { local_peer: &shared.local_peer, cluster: &cluster };
@@ -255,6 +305,8 @@ impl ConnectionAttempt<'_> {
         let mut answers = grpc_client(channel.clone()).link(requests).await?.into_inner();
         let first = answers.message().await?.ok_or(DialError::HungUp)?;
         let (peer, _) = handshake.check_peer_hello(first.hello, Some((*to, *class)))?;
+        *self.connection.closed_by_peer.lock() = closed_by_peer;
+        *self.connection.secret_mismatch.lock() = None;
         Ok((peer, channel, answers))
     }
 }

@@ -11,6 +11,7 @@ use hyper_util::rt::TokioIo;
 use nightjar_platform::net;
 use std::error::Error;
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::sync::watch;
 use tonic::Code;
@@ -36,6 +37,8 @@ pub(crate) enum DialError {
     Call(tonic::Status),
     #[error("the connection attempt timed out")]
     TimedOut,
+    #[error("the connection attempt was cancelled, because the peer has reconnected")]
+    Cancelled,
     #[error("the peer closed the connection")]
     HungUp,
     /// This node has rejected the other node's handshake.
@@ -103,15 +106,17 @@ fn keep_alive_settings(class: ConnectionClass) -> (Duration, Duration) {
 }
 
 /// Connects to the node at `address`. The caller sets the connect timeout. `extra_keep_alive` extends the keep-alive
-/// timeout.
+/// timeout. `resolved` replaces the name lookup, but the certificate must still be valid for `address`.
 pub(crate) async fn dial(
     address: &str,
+    resolved: Option<SocketAddr>,
     class: ConnectionClass,
     extra_keep_alive: Duration,
     security: watch::Receiver<Security>,
     closed_by_peer: ClosedByPeer,
 ) -> Result<Channel, DialError> {
-    let stream = net::connect(address).await.inspect_err(|error| closed_by_peer.record_error(error))?;
+    let target = resolved.map_or_else(|| address.to_owned(), |resolved| resolved.to_string());
+    let stream = net::connect(&target).await.inspect_err(|error| closed_by_peer.record_error(error))?;
     closed_by_peer.set(false);
     stream.set_nodelay(true)?;
     let mut socket = Some(Socket::connect(stream, security, host_of_address(address), closed_by_peer).await?);

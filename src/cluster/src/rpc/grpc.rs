@@ -12,6 +12,7 @@ use crate::rpc::pending_calls::to_call_error;
 use crate::rpc::proto;
 use crate::rpc::proto::probe_answer::Outcome;
 use crate::rpc::server::{InboundConnections, RpcServer};
+use crate::rpc::source_addresses::SourceAddresses;
 use crate::rpc::stream::ClosedByPeer;
 use crate::rpc::tls::Security;
 use bytes::Bytes;
@@ -21,6 +22,7 @@ use nightjar_platform::task::{self, Task};
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -60,6 +62,7 @@ pub(crate) struct SharedRpcState {
     pub(crate) security: watch::Sender<Security>,
     pub(crate) settings: RpcSettings,
     pub(crate) handler: Arc<dyn RpcHandler>,
+    pub(crate) sources: SourceAddresses,
 }
 
 impl fmt::Debug for SharedRpcState {
@@ -90,8 +93,9 @@ pub(crate) struct PeerConnections {
 }
 
 impl PeerConnections {
-    /// Retries the connections that are down, without waiting for their backoff.
-    pub(crate) fn retry_now(&self) {
+    /// Retries the connections that are down without waiting for their backoff, because the node has just connected.
+    pub(crate) fn peer_connected(&self, class: ConnectionClass, source: Option<IpAddr>) {
+        self.connections[class as usize].set_source(source);
         self.connections.iter().for_each(|connection| connection.retry_now());
     }
 }
@@ -117,9 +121,21 @@ impl GrpcNetwork {
         settings: RpcSettings,
         handler: Arc<dyn RpcHandler>,
     ) -> Self {
+        Self::start_with_sources(socket, me, security, settings, handler, SourceAddresses::default())
+    }
+
+    /// Like [`Self::start`], with the addresses from which the other nodes have connected before.
+    pub(crate) fn start_with_sources(
+        socket: TcpListener,
+        me: Peer,
+        security: Security,
+        settings: RpcSettings,
+        handler: Arc<dyn RpcHandler>,
+        sources: SourceAddresses,
+    ) -> Self {
         let cluster = watch::Sender::new(None);
         let security = watch::Sender::new(security);
-        let shared = Arc::new(SharedRpcState { local_peer: me, cluster, security, settings, handler });
+        let shared = Arc::new(SharedRpcState { local_peer: me, cluster, security, settings, handler, sources });
         let inbound = Arc::new(InboundConnections::default());
         let peers = Arc::new(OutboundConnections::default());
         let server = RpcServer::new(Arc::clone(&shared), Arc::clone(&inbound), Arc::clone(&peers));
@@ -170,7 +186,8 @@ impl Network for GrpcNetwork {
     }
 
     fn has_exited(&self, node: NodeId) -> bool {
-        self.find_connection(node, ConnectionClass::Heartbeat).is_ok_and(|connection| connection.closed_by_peer.get())
+        self.find_connection(node, ConnectionClass::Heartbeat)
+            .is_ok_and(|connection| connection.closed_by_peer.lock().get())
     }
 
     fn stop(&self) {
@@ -241,14 +258,12 @@ async fn probe_address(
         tracing::debug!(address, %error, "no response to a discovery probe");
         CallError::Unreachable
     };
-    let channel = dial(address, ConnectionClass::Bulk, Duration::ZERO, security, ClosedByPeer::default())
+    let channel = dial(address, None, ConnectionClass::Bulk, Duration::ZERO, security, ClosedByPeer::default())
         .await
         .map_err(|error| match error {
-            DialError::Secret(why) => {
-                CallError::Refused(RemoteError::new(RemoteError::SECRET_MISMATCH, why.to_string()))
-            }
-            error => unreachable(&error),
-        })?;
+        DialError::Secret(why) => CallError::Refused(RemoteError::new(RemoteError::SECRET_MISMATCH, why.to_string())),
+        error => unreachable(&error),
+    })?;
     let answer = grpc_client(channel).probe(request).await;
     let answer = answer.map_err(|status| unreachable(&DialError::from(status)))?;
     match answer.into_inner().outcome {

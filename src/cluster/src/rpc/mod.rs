@@ -18,6 +18,7 @@
 //! | `handshake` | protocol version and identity |
 //! | `stream`, `tls` | plain or encrypted byte streams; certificates |
 //! | `secret_mismatch` | explains handshakes that fail because of the cluster secret |
+//! | `source_addresses` | the IP addresses that replace outdated DNS answers |
 //! | `sim_network` | [`SimNetwork`]: a network within one process, with faults, for tests |
 
 mod api;
@@ -32,6 +33,7 @@ mod send_queue;
 mod server;
 #[cfg(any(test, feature = "simulation"))]
 mod sim_network;
+mod source_addresses;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -51,4 +53,5 @@ pub use crate::rpc::handshake::PROTOCOL;
 pub(crate) use crate::rpc::handshake::{version_for_legacy_peers, version_to_present, version_to_register};
 #[cfg(any(test, feature = "simulation"))]
 pub use crate::rpc::sim_network::{LinkConditions, SimEndpoint, SimNetwork};
+pub(crate) use crate::rpc::source_addresses::SourceAddresses;
 pub use crate::rpc::tls::{Security, Tls, TlsFiles};

@@ -9,11 +9,13 @@ use crate::rpc::proto;
 use crate::rpc::proto::cluster_server::Cluster;
 use crate::rpc::proto::{answer, probe_answer};
 use crate::rpc::send_queue::{Item, OutgoingStream, SendQueue};
+use crate::rpc::source_addresses::port_of_named_host;
 use bytes::Bytes;
 use nightjar_base::NodeId;
 use nightjar_platform::task;
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -99,13 +101,18 @@ impl Cluster for RpcServer {
         &self,
         request: tonic::Request<Streaming<proto::Requests>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
+        let source = request.extensions().get::<Option<IpAddr>>().copied().flatten();
         let mut requests = request.into_inner();
         let first = task::timeout(HANDSHAKE_TIMEOUT, requests.message());
         let first = first.await.map_err(|_| Status::deadline_exceeded("no handshake was received"))??;
         let (peer, class, hello) = self.identify_peer(first.and_then(|first| first.hello))?;
         let replaced = self.inbound.insert(peer.node, class);
+        let source = source.filter(|_| port_of_named_host(&peer.address).is_some());
+        if let Some(source) = source {
+            self.shared.sources.record(peer.node, source);
+        }
         if let Some(connections) = self.outbound.read().get(&peer.node) {
-            connections.retry_now();
+            connections.peer_connected(class, source);
         }
         let answers = SendQueue::new();
         answers.open();

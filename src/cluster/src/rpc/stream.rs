@@ -9,6 +9,7 @@ use rustls::CommonState;
 use rustls::server::Acceptor;
 use rustls_pki_types::ServerName;
 use std::io::{self, IoSlice};
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,6 +65,8 @@ pub(crate) struct Socket {
     closed_by_peer: ClosedByPeer,
     /// Completes when the secret that authenticated the peer is removed. Reads fail from then on.
     secret_removed: Option<BoxFuture<'static, ()>>,
+    /// The address from which an inbound connection comes.
+    source: Option<IpAddr>,
     /// Counts an inbound connection towards the listener's connection limit until the socket is dropped.
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -77,7 +80,13 @@ impl Socket {
         closed_by_peer: ClosedByPeer,
     ) -> Result<Self, ConnectError> {
         let Security::Tls(tls) = security.borrow().clone() else {
-            return Ok(Self { stream: Box::new(stream), closed_by_peer, secret_removed: None, _permit: None });
+            return Ok(Self {
+                stream: Box::new(stream),
+                closed_by_peer,
+                secret_removed: None,
+                source: None,
+                _permit: None,
+            });
         };
         let explain = |error| ConnectError::new(error, &tls);
         let name = if tls.uses_secret() { NODE_NAME } else { host };
@@ -89,7 +98,7 @@ impl Socket {
             stream.fill_buf().await.map_err(explain)?;
         }
         let secret_removed = secret_removed(&tls, stream.get_ref().1, security);
-        Ok(Self { stream: Box::new(stream), closed_by_peer, secret_removed, _permit: None })
+        Ok(Self { stream: Box::new(stream), closed_by_peer, secret_removed, source: None, _permit: None })
     }
 
     fn record_if_closed<T>(&self, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
@@ -103,9 +112,10 @@ impl Socket {
         permit: OwnedSemaphorePermit,
     ) -> Result<Self, ConnectError> {
         let closed_by_peer = ClosedByPeer::default();
+        let source = stream.peer_addr().ok().map(|address| address.ip().to_canonical());
         let _permit = Some(permit);
         let Security::Tls(tls) = security.borrow().clone() else {
-            return Ok(Self { stream: Box::new(stream), closed_by_peer, secret_removed: None, _permit });
+            return Ok(Self { stream: Box::new(stream), closed_by_peer, secret_removed: None, source, _permit });
         };
         let explain = |error| ConnectError::new(error, &tls);
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await.map_err(explain)?;
@@ -115,7 +125,7 @@ impl Socket {
             result => result.map_err(explain)?,
         };
         let secret_removed = secret_removed(&tls, stream.get_ref().1, security);
-        Ok(Self { stream: Box::new(stream), closed_by_peer, secret_removed, _permit })
+        Ok(Self { stream: Box::new(stream), closed_by_peer, secret_removed, source, _permit })
     }
 }
 
@@ -136,9 +146,11 @@ fn secret_removed(
 }
 
 impl Connected for Socket {
-    type ConnectInfo = ();
+    type ConnectInfo = Option<IpAddr>;
 
-    fn connect_info(&self) {}
+    fn connect_info(&self) -> Self::ConnectInfo {
+        self.source
+    }
 }
 
 impl AsyncRead for Socket {

@@ -137,6 +137,7 @@ async fn a_new_connection_of_a_node_replaces_the_old_one() {
     for _ in 0..2 {
         let channel = dial::dial(
             &b.address.to_string(),
+            None,
             ConnectionClass::Bulk,
             Duration::ZERO,
             tokio::sync::watch::channel(Security::Plain).1,

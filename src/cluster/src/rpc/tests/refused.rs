@@ -55,6 +55,7 @@ type HelloModifier = fn(&mut proto::Hello);
 async fn send_hello(node: &Node, hello: proto::Hello) -> Result<(), DialError> {
     let channel = dial::dial(
         &node.address.to_string(),
+        None,
         ConnectionClass::Bulk,
         Duration::ZERO,
         tokio::sync::watch::channel(Security::Plain).1,
