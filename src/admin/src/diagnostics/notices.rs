@@ -13,6 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// An alert must last this long to be announced, in milliseconds.
 const ANNOUNCE_AFTER_MS: u64 = 9_000;
+/// An alert that a restart can cause must last this long instead. The time includes 30 s for outdated DNS answers.
+const RESTART_ANNOUNCE_AFTER_MS: u64 = 44_000;
+/// The delay for under-replicated shards. It is longer, because that alert can span the restarts of all nodes.
+const ROLLING_RESTART_ANNOUNCE_AFTER_MS: u64 = 299_000;
 /// An alert must be absent this long to be cleared, in milliseconds. Each recurrence within an hour doubles the time,
 /// up to [`MAX_CLEAR_AFTER_MS`].
 const CLEAR_AFTER_MS: u64 = 19_000;
@@ -70,8 +74,27 @@ pub(crate) struct AlertObservation<'a> {
     /// Whether absent alerts may be announced as cleared. False shortly after startup, when some alerts may not have
     /// been detected again yet.
     pub(crate) may_clear: bool,
+    /// Whether this node is starting or stopping. Its view of the cluster is then unreliable.
+    pub(crate) is_restarting: bool,
     pub(crate) tick: Tick,
     pub(crate) now: Time,
+}
+
+impl AlertObservation<'_> {
+    /// How long `alert` must last to be announced. An announced outage shows that a missing node is not routine.
+    fn announce_delay_ms(&self, alert: &Alert, is_outage_announced: bool) -> u64 {
+        // A node of any release reports `not_serving` until its startup is complete.
+        let is_of_starting_node = alert.node.is_some()
+            && self.alerts.iter().any(|other| other.kind == "not_serving" && other.node == alert.node);
+        match alert.kind.as_str() {
+            "shard_without_replica" if !is_outage_announced => ROLLING_RESTART_ANNOUNCE_AFTER_MS,
+            "node_missing" | "node_unheard" | "shard_without_leader" | "bridge_nowhere" if !is_outage_announced => {
+                RESTART_ANNOUNCE_AFTER_MS
+            }
+            _ if self.is_restarting || is_of_starting_node => RESTART_ANNOUNCE_AFTER_MS,
+            _ => ANNOUNCE_AFTER_MS,
+        }
+    }
 }
 
 /// The recent notices, oldest first.
@@ -107,8 +130,12 @@ impl Notices {
         let current: BTreeMap<String, &Alert> =
             observation.alerts.iter().rev().map(|alert| (alert_key(alert), alert)).collect();
         let is_active = |key: &str| latest.get(key).is_some_and(|notice| notice.announces_start());
+        let is_outage_announced = current
+            .iter()
+            .any(|(key, alert)| matches!(alert.kind.as_str(), "node_missing" | "not_acknowledging") && is_active(key));
         let begun = current.iter().filter(|(key, _)| !is_active(key));
-        let begun = begun.map(|(key, alert)| (key.as_str(), *alert, ANNOUNCE_AFTER_MS));
+        let begun =
+            begun.map(|(key, alert)| (key.as_str(), *alert, observation.announce_delay_ms(alert, is_outage_announced)));
         // Do not clear the alerts of an unresponsive node, because its problems may still exist. Bridge alerts are an
         // exception, because a bridge fails over to another node.
         let is_unknown = |alert: &Alert| {
@@ -209,6 +236,7 @@ mod tests {
         notices: Notices,
         debounce: PendingAlertChanges,
         missing: Vec<Missing>,
+        is_restarting: bool,
     }
 
     impl SimulatedNode {
@@ -222,8 +250,14 @@ mod tests {
             let mut announced = Vec::new();
             for second in seconds.step_by(5) {
                 let (tick, now) = (Tick(second * 1000), Time(Wall(second * 1000)));
-                let observation =
-                    AlertObservation { alerts: &alerts(second), missing: &self.missing, may_clear: true, tick, now };
+                let observation = AlertObservation {
+                    alerts: &alerts(second),
+                    missing: &self.missing,
+                    may_clear: true,
+                    is_restarting: self.is_restarting,
+                    tick,
+                    now,
+                };
                 let due = self.notices.observe(&mut self.debounce, &observation, |_| ["chat".to_owned()].into());
                 announced.extend(due.iter().map(|notice| (second, notice.state())));
                 self.notices.prune(now);
@@ -243,6 +277,36 @@ mod tests {
             [(10, "began"), (120, "cleared")]
         );
         assert_eq!(SimulatedNode::default().run(0..600, |second| bridge_down_alert_if(second % 30 < 10)), []);
+    }
+
+    #[test]
+    fn a_rolling_restart_is_not_announced() {
+        // Each node is down for 20 s, and then starts for 20 s.
+        let alerts = |second: u64| {
+            let node = format!("n{}", second / 40);
+            let mut alerts = vec![alert("node_missing", "", "").subject(&node), alert("shard_without_replica", "", "")];
+            if second % 40 >= 20 {
+                alerts
+                    .extend(["not_serving", "not_acknowledging"].map(|kind| alert(kind, "", "").at_node(Some(&node))));
+                alerts.push(alert("shard_without_leader", "", ""));
+            }
+            alerts
+        };
+        assert_eq!(SimulatedNode::default().run(0..200, alerts), []);
+    }
+
+    #[test]
+    fn a_node_that_stays_down_is_announced_with_its_consequences() {
+        let alerts = |_| vec![alert("node_missing", "", "").subject("n2"), alert("shard_without_replica", "", "")];
+        assert_eq!(SimulatedNode::default().run(0..600, alerts), [(45, "began"), (50, "began")]);
+    }
+
+    #[test]
+    fn a_lost_quorum_is_held_back_only_during_startup() {
+        let alerts = |_| vec![alert("not_acknowledging", "", "").at_node(Some("n1")), alert("node_missing", "", "")];
+        assert_eq!(SimulatedNode::default().run(0..600, alerts), [(10, "began"), (15, "began")]);
+        let mut starting = SimulatedNode { is_restarting: true, ..SimulatedNode::default() };
+        assert_eq!(starting.run(0..600, alerts), [(45, "began"); 2]);
     }
 
     #[test]

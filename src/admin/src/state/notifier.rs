@@ -161,6 +161,7 @@ impl AdminState {
             alerts: &attention.alerts,
             missing: &attention.missing,
             may_clear,
+            is_restarting: self.handle.is_stopping() || self.node.listeners().is_empty(),
             tick,
             now: self.handle.now(),
         };
