@@ -5,6 +5,7 @@
 mod checker;
 
 mod access;
+mod alerts;
 mod bridges;
 mod client_events;
 mod clocks;

@@ -12,6 +12,9 @@ pub(crate) const SHUTTING_DOWN: ConnectError =
     ConnectError::new(ReasonCode::ServerUnavailable, Cause::Maintenance, "the broker is shutting down");
 pub(crate) const DRAINING: ConnectError =
     ConnectError::new(ReasonCode::UseAnotherServer, Cause::Maintenance, "this node is being drained");
+/// The client closed its connection while its CONNACK was waiting for the cluster or the disk.
+pub(crate) const CLIENT_DISCONNECTED: ConnectError =
+    ConnectError::new(ReasonCode::ServerUnavailable, Cause::Other, "the client disconnected before CONNACK");
 
 /// Why a well-formed CONNECT is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

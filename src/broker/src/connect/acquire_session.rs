@@ -9,7 +9,7 @@ use crate::listener::ConnectionIngress;
 use crate::outbound::event_loop::EventLoop;
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::subscriber::{Subscriber, SubscriptionsByFilter};
-use crate::refusal::ConnectError;
+use crate::refusal::{CLIENT_DISCONNECTED, ConnectError};
 use crate::session::takeover::{AttachRequest, CLIENT_ID_IN_USE, MAX_TAKEOVER_TRIES, NO_QUORUM};
 use crate::session::{SessionBinding, previous, takeover};
 use crate::{Broker, routes, stats};
@@ -27,9 +27,6 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The client closed its connection while it was waiting for CONNACK.
-pub(super) const CLIENT_DISCONNECTED: ConnectError =
-    ConnectError::new(ReasonCode::ServerUnavailable, Cause::Other, "the client disconnected before CONNACK");
 /// If a recent disk sync took this many milliseconds, a client may time out and reconnect before its CONNACK.
 const SLOW_SYNC_MS: u64 = 200;
 /// A client that has waited this many milliseconds for its CONNACK may have timed out and reconnected.

@@ -3,11 +3,10 @@
 //! Many clients retry after a closed connection, but give up after any negative CONNACK. A temporary condition
 //! therefore gets no CONNACK, unless the CONNACK names another server or `mqtt.temporary_refusal` requires one.
 
-use crate::connect::acquire_session::CLIENT_DISCONNECTED;
 use crate::connect::handshake::ConnectRequest;
 use crate::listener::ConnectionIngress;
 use crate::loops::connects_as_bridge;
-use crate::refusal::{ConnectError, ConnectRefused, client_max_packet_size, send_connack};
+use crate::refusal::{CLIENT_DISCONNECTED, ConnectError, ConnectRefused, client_max_packet_size, send_connack};
 use crate::session::takeover::NO_QUORUM;
 use crate::{Broker, drain, stats};
 use nightjar_diagnostics::Cause;

@@ -1,0 +1,63 @@
+//! The alerts and notifications that restarts and outages cause.
+
+use crate::Cluster;
+use crate::cluster::{SHORT_GRACE_PERIOD, START_TIMEOUT};
+use crate::support::broker::free_port;
+use crate::support::{Connect, secs, wait_until};
+
+fn active_kinds(cluster: &Cluster, node: usize) -> Vec<String> {
+    let alerts = cluster.ctl(node, &["alerts"])["alerts"].take();
+    alerts.as_array().unwrap().iter().map(|alert| alert["kind"].as_str().unwrap().to_owned()).collect()
+}
+
+fn is_announced(cluster: &Cluster, kind: &str) -> bool {
+    let logs: String = (0..cluster.node_count()).map(|node| cluster[node].log()).collect();
+    logs.lines().any(|line| line.contains("alert began") && line.contains(kind))
+}
+
+#[test]
+fn a_stopped_node_is_announced_later_than_an_ordinary_alert() {
+    let mut cluster = Cluster::start(3);
+    cluster.terminate(2);
+    wait_until("the node is missing", START_TIMEOUT, || active_kinds(&cluster, 0).contains(&"node_missing".into()));
+    let mut client = cluster.connect_client(0, &Connect::v5("denied"));
+    (0..3).for_each(|_| assert!(client.publish("$SYS/denied", "x", 1) >= 0x80));
+    wait_until("the later alert is announced", START_TIMEOUT, || is_announced(&cluster, "client_refused"));
+    assert!(!is_announced(&cluster, "node_missing") && !is_announced(&cluster, "shard_without"));
+    wait_until("the lasting absence is announced", secs(120), || is_announced(&cluster, "node_missing"));
+}
+
+#[test]
+fn a_startup_is_announced_only_if_it_does_not_complete() {
+    let mut cluster = Cluster::prepare(3);
+    let started = std::time::Instant::now();
+    cluster.launch(0);
+    wait_until("the node reports its state", secs(120), || is_announced(&cluster, "not_acknowledging"));
+    assert!(started.elapsed() > secs(30), "a DNS cache can delay a routine startup for this long");
+}
+
+#[test]
+fn refusals_without_a_quorum_raise_no_alert_about_the_client() {
+    let mut cluster = Cluster::start_with_settings(3, &[SHORT_GRACE_PERIOD]);
+    (1..3).for_each(|node| cluster.kill(node));
+    wait_until("the quorum is lost", START_TIMEOUT, || cluster.status(0)["has_quorum"] == false);
+    (0..6).for_each(|_| assert!(Connect::v5("meter").try_open(cluster.mqtt_port(0), START_TIMEOUT).is_none()));
+    (1..3).for_each(|node| cluster.launch(node));
+    cluster.wait_until_all_serving();
+    wait_until("the outage ends", START_TIMEOUT, || !active_kinds(&cluster, 0).contains(&"not_acknowledging".into()));
+    assert!(!active_kinds(&cluster, 0).contains(&"client_refused".into()));
+    assert!(cluster.ctl(0, &["explain", "meter"]).to_string().contains("no quorum"));
+}
+
+#[test]
+fn a_failed_authentication_service_is_not_blamed_on_the_client() {
+    let url = format!("auth.http_url=http://127.0.0.1:{}/", free_port());
+    let mut cluster = Cluster::prepare_with_settings(1, &[&url]);
+    cluster.launch(0);
+    wait_until("the node is ready", START_TIMEOUT, || cluster.is_ready(0));
+    wait_until("the failure raises an alert", START_TIMEOUT, || {
+        assert_ne!(Connect::v5("meter").user("meter", Some(b"right")).open_any(&cluster[0]).1, 0);
+        active_kinds(&cluster, 0).contains(&"service_degraded".into())
+    });
+    assert!(!active_kinds(&cluster, 0).contains(&"client_refused".into()));
+}
