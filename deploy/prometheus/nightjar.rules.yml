@@ -257,14 +257,6 @@ groups:
           summary: "{{ $labels.job }} is dropping messages for a client"
           description: "The client is a slow consumer, or the messages exceed its maximum packet size. `nightjar ctl status` names the client."
           runbook: docs/alerts.md#messages_dropped
-      - alert: NightjarServiceDegraded
-        expr: max by (job) (nightjar_alerts{alert="service_degraded"}) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.job }} cannot serve valid requests"
-          description: "The cause is in the broker or its authentication service. `nightjar ctl status` names it."
-          runbook: docs/alerts.md#service_degraded
       - alert: NightjarClientRefused
         expr: max by (job) (nightjar_alerts{alert="client_refused"}) > 0
         for: 5m

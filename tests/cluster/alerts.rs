@@ -2,7 +2,6 @@
 
 use crate::Cluster;
 use crate::cluster::{SHORT_GRACE_PERIOD, START_TIMEOUT};
-use crate::support::broker::free_port;
 use crate::support::{Connect, secs, wait_until};
 
 fn active_kinds(cluster: &Cluster, node: usize) -> Vec<String> {
@@ -47,17 +46,4 @@ fn refusals_without_a_quorum_raise_no_alert_about_the_client() {
     wait_until("the outage ends", START_TIMEOUT, || !active_kinds(&cluster, 0).contains(&"not_acknowledging".into()));
     assert!(!active_kinds(&cluster, 0).contains(&"client_refused".into()));
     assert!(cluster.ctl(0, &["explain", "meter"]).to_string().contains("no quorum"));
-}
-
-#[test]
-fn a_failed_authentication_service_is_not_blamed_on_the_client() {
-    let url = format!("auth.http_url=http://127.0.0.1:{}/", free_port());
-    let mut cluster = Cluster::prepare_with_settings(1, &[&url]);
-    cluster.launch(0);
-    wait_until("the node is ready", START_TIMEOUT, || cluster.is_ready(0));
-    wait_until("the failure raises an alert", START_TIMEOUT, || {
-        assert_ne!(Connect::v5("meter").user("meter", Some(b"right")).open_any(&cluster[0]).1, 0);
-        active_kinds(&cluster, 0).contains(&"service_degraded".into())
-    });
-    assert!(!active_kinds(&cluster, 0).contains(&"client_refused".into()));
 }

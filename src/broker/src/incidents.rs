@@ -4,16 +4,13 @@
 //! counted, and one tally per kind of trouble and cause. A client that keeps retrying therefore uses no more memory than one that
 //! tried once, and evicts no other client's records.
 
-use crate::delays::DelayError;
 use crate::disconnect::DisconnectCause;
 use crate::drop_reason::DropReason;
 use crate::events::event::RequestedAction;
-use crate::limits::reached::LimitReached;
 use crate::names::{is_assigned_client_id, shorten};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::AckReason;
 use crate::refusal::{CLIENT_DISCONNECTED, ConnectRefused, cause_of_violation};
-use crate::stream_refusal::StreamRefusal;
 use crate::time::streak::Streak;
 use crate::trouble::Trouble;
 use nightjar_auth::shown_user;
@@ -58,11 +55,6 @@ pub(crate) enum IncidentReason {
 impl IncidentReason {
     pub(crate) fn alert_category(&self) -> Cause {
         match self {
-            Self::Refused(AckReason { limit: Some(LimitReached::Memory | LimitReached::Disk), .. }) => Cause::Resources,
-            Self::Refused(
-                AckReason { delay_error: Some(DelayError::OlderNodes), .. }
-                | AckReason { stream_refusal: Some(StreamRefusal::OldNodes), .. },
-            ) => Cause::Maintenance,
             Self::Refused(AckReason { limit: Some(_), .. }) => Cause::Quota,
             Self::Refused(AckReason { code, .. }) => cause_of_violation(*code),
             Self::Logged(cause, _) => *cause,

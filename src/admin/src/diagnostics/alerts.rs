@@ -69,7 +69,6 @@ kinds! {
     Warning "stream_not_recording" "a stream has stopped recording";
     Warning "stream_limit_lowered" "a lowered limit will delete messages of a stream";
     Warning "stream_trimmed" "streams were trimmed because a disk is nearly full";
-    Warning "service_degraded" "the broker could not serve valid requests";
     Warning "client_refused" "a client was rejected repeatedly";
     Warning "client_taken_over" "two clients use the same client ID";
     Warning "foreign_prefix" "a client uses a topic prefix of another broker";

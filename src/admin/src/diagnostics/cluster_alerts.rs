@@ -130,10 +130,6 @@ pub(crate) fn compute_cluster_alerts(reports: &[Report], missing: &[Missing], no
         found.extend(match (trouble, cause) {
             // Nodes of release 0.3.0 report these refusals, although their own alerts cover the cause.
             (Trouble::Connect, Cause::NoQuorum | Cause::Maintenance) => None,
-            (_, Cause::Maintenance) => degraded_service_alert(&all, "Finish the upgrade of the cluster."),
-            (_, Cause::Resources | Cause::LoginBacklog | Cause::AuthService) => {
-                degraded_service_alert(&all, cause.advice())
-            }
             _ => incident_alert(&all),
         });
     }
@@ -248,20 +244,6 @@ fn sum_by_key<K: Ord>(mut all: Vec<Troubled>, key: impl Fn(&Troubled) -> K) -> V
         }
     }
     sums.into_values().collect()
-}
-
-/// The alert for refusals that the broker has caused. It names no client, because no client is at fault.
-fn degraded_service_alert(all: &[Troubled], next: &str) -> Option<Alert> {
-    let Troubled { trouble, reason, streak, .. } = all.iter().max_by_key(|entry| entry.streak.last)?;
-    let since = all.iter().map(|entry| entry.streak.since).min()?;
-    let count: u64 = all.iter().map(|entry| entry.streak.count).sum();
-    let requests = match trouble {
-        Trouble::Publish => "messages",
-        Trouble::Subscribe => "subscriptions",
-        _ => "connections",
-    };
-    let text = format!("The broker could not accept {count} {requests}, most recently at {}: {reason}.", streak.last);
-    Some(alert("service_degraded", text, next).since(since).command("nightjar ctl status --figures"))
 }
 
 fn incident_alert(all: &[Troubled]) -> Option<Alert> {
@@ -430,16 +412,14 @@ mod tests {
     }
 
     #[test]
-    fn refusals_that_the_broker_caused_name_no_client() {
+    fn refusals_of_an_unavailable_node_raise_no_alert() {
         let texts = |cause| {
             alert_texts(vec![vec![Troubled { cause, ..client_incidents(Trouble::Connect, Some("meter"), 5) }]], 0)
         };
         for cause in [Cause::NoQuorum, Cause::Maintenance] {
             assert_eq!(texts(cause), [""; 0]);
         }
-        for cause in [Cause::Resources, Cause::LoginBacklog, Cause::AuthService] {
-            assert_eq!(texts(cause), ["The broker could not accept 5 connections, most recently at T: why."]);
-        }
+        assert_eq!(texts(Cause::AuthService).len(), 1);
     }
 
     #[test]
