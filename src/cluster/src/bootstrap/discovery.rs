@@ -20,6 +20,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use nightjar_base::NodeId;
 use nightjar_platform::{net, task};
+use nightjar_shard::internal::BASE_PROTOCOL;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -207,10 +208,14 @@ impl Discovery {
         let mut request = JoinRequest { registration, shards: self.node.store.shard_count(), former };
         let mut answer =
             rpc_client.probe(address, JOIN_REQUEST_KIND, encode(&request), MULTI_STEP_OPERATION_TIMEOUT).await;
-        if let Err(CallError::Refused(_)) = answer {
-            // An older release does not negotiate the protocol version, so retry with a version that it accepts. If the
-            // retry fails too, the first refusal is reported.
-            request.registration.version = version_for_legacy_peers(self.node.settings.protocol);
+        // Older releases refuse a version that is too far ahead, so retry with versions that they accept. If the
+        // retries fail too, the first refusal is reported.
+        let own = self.node.settings.protocol;
+        for version in [own.min(BASE_PROTOCOL), version_for_legacy_peers(own)] {
+            if !matches!(answer, Err(CallError::Refused(_))) {
+                break;
+            }
+            request.registration.version = version;
             let older =
                 rpc_client.probe(address, JOIN_REQUEST_KIND, encode(&request), MULTI_STEP_OPERATION_TIMEOUT).await;
             answer = older.or(answer);
