@@ -6,7 +6,7 @@ use nightjar_broker::internal::BASE_PROTOCOL;
 use nightjar_broker::{BRIDGE_PREFIX, Broker, ClusterHandle, Handle};
 use nightjar_cluster::{
     BridgeAssignment, ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member, PROTOCOL, RaftTiming, Security,
-    Status, Tls, TlsFiles, prepare_rejoin, shards_before,
+    Status, Tls, TlsFiles, is_restored_after_quarantine, prepare_rejoin, shards_before,
 };
 use nightjar_config::internal::Config;
 use nightjar_platform::clock::Clock;
@@ -123,7 +123,8 @@ fn open_store_and_member(
     let open = || Store::open_or_create_at(config.clone(), BASE_PROTOCOL);
     let mut opened = open()?;
     if opened.has_state() {
-        let is_unused = opened.is_unused();
+        // Quarantined nodes wait for a restored founder, even if its backup was empty.
+        let is_unused = opened.is_unused() && !is_restored_after_quarantine(opened.store())?;
         // Checkpoint a standalone node's journal into the tables, which the cluster imports.
         opened.start_standalone(Box::new(DiscardEffects))?.stop();
         // Only the founder can bring a written store into a cluster, and every standalone broker writes at startup.

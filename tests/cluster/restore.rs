@@ -66,6 +66,16 @@ fn quarantined_nodes_wait_until_one_has_restored_a_backup() {
 }
 
 #[test]
+fn a_cluster_forms_from_its_own_backup_without_sessions_or_messages() {
+    let mut cluster = Cluster::start(3);
+    let backup = cluster[0].scratch().join("backup");
+    assert_success(&cluster.ctl_output(0, &["backup", backup.to_str().unwrap()]));
+    (0..3).for_each(|node| quarantine_as_mount_point(&mut cluster, node));
+    assert_success(&restore(&cluster[1], &backup));
+    assert_eq!(cluster.start_all()[2].v5("writer").retain("t", "stored", 1), 0);
+}
+
+#[test]
 fn a_restored_cluster_can_be_formed_by_commands() {
     let mut cluster = Cluster::start(3);
     let backup = back_up_a_message(&cluster);

@@ -55,6 +55,8 @@ mod simulation;
 mod tests;
 
 pub use crate::bootstrap::recover::{RecoverError, Recovered, recover};
+#[doc(hidden)]
+pub use crate::bootstrap::rejoin::is_restored_after_quarantine;
 pub use crate::bootstrap::rejoin::{prepare_rejoin, shards_before};
 pub use crate::operator::commands::ClusterCommand;
 pub use crate::operator::error::CommandError;

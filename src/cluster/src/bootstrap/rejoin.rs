@@ -9,7 +9,7 @@
 use crate::identity::{ClusterIdentity, former_identity};
 use nightjar_base::NodeId;
 use nightjar_control::{Control, NodeRegistration, Stage};
-use nightjar_store::{StoreConfig, StoreError};
+use nightjar_store::{Store, StoreConfig, StoreError};
 use std::path::Path;
 
 /// Quarantines a node's damaged data, so that the node can rejoin its cluster under a new ID.
@@ -40,6 +40,15 @@ pub fn prepare_rejoin(config: &StoreConfig, damage: StoreError) -> Result<(), St
 /// Fails if the quarantined identity cannot be read.
 pub fn shards_before(folder: &Path) -> Result<Option<u16>, StoreError> {
     Ok(former_identity(folder)?.and_then(|former| former.own).map(|(_, shards)| shards))
+}
+
+/// Whether `store` was restored from a backup of the cluster whose quarantined data is in the same directory.
+///
+/// # Errors
+/// Fails if the quarantined identity cannot be read.
+#[doc(hidden)]
+pub fn is_restored_after_quarantine(store: &Store) -> Result<bool, StoreError> {
+    Ok(former_identity(store.folder())?.is_some_and(|former| former.shares_origin_with(store.node().into())))
 }
 
 /// The status message of a node that is waiting to rejoin.

@@ -72,7 +72,8 @@ impl Member {
         });
         // Forming a cluster from existing data, such as a restored backup, must not finalize its upgrade.
         let newest = self.node.settings.protocol;
-        let initial_protocol = if opened.is_unused() { newest } else { newest.min(self.node.store.active_protocol()) };
+        let is_new = opened.is_unused() && !opened.has_state();
+        let initial_protocol = if is_new { newest } else { newest.min(self.node.store.active_protocol()) };
         let (groups, replicator_state) =
             start_groups(&self.node, broker, Arc::clone(&network) as _, opened, identity.founder, listener).await?;
         let running = self.assemble_running_cluster(broker, network, groups, replicator_state, recorded_time);
