@@ -138,9 +138,7 @@ impl NodeShared {
                 error => FinalizeError::Blocked(vec![error.to_string()]),
             })?;
         }
-        task::timeout(ACTIVATION_TIMEOUT, self.activate_shards()).await.map_err(|_| FinalizeError::Unconfirmed)?;
-        tracing::info!(protocol = PROTOCOL, "the upgrade is finalized: {ROLLBACK_RELEASE} can no longer use the data");
-        Ok(())
+        task::timeout(ACTIVATION_TIMEOUT, self.activate_shards()).await.map_err(|_| FinalizeError::Unconfirmed)
     }
 
     /// Returns once all shards have the newest version. A submission is repeated if the node was fenced meanwhile.
@@ -156,42 +154,37 @@ impl NodeShared {
 
     /// Runs until the upgrade is finalized and all shards have recorded that.
     pub(super) async fn run_upgrade(&self) {
-        tokio::join!(self.count_rollback_period(), self.finalize_when_due());
+        // The interval does not make up for missed ticks, so the time of a suspended process is not counted.
+        let mut seconds = task::interval(SECOND);
+        let mut was_pending = false;
+        while !self.is_finalized() {
+            if self.has_quorum() && !std::mem::replace(&mut was_pending, true) {
+                tracing::info!("the upgrade is not finalized, so you can roll back to {ROLLBACK_RELEASE}");
+            }
+            seconds.tick().await;
+            self.count_second_and_finalize_if_due().await;
+        }
+        if was_pending {
+            tracing::info!("the upgrade is finalized, so {ROLLBACK_RELEASE} can no longer use the data");
+        }
         // This also covers new directories and clusters, and a finalization that a crash has interrupted.
         self.activate_shards().await;
         self.upgrade.update_period(|period| period.set_length(None)).await;
     }
 
-    async fn count_rollback_period(&self) {
-        // The interval does not make up for missed ticks, so the time of a suspended process is not counted.
-        let mut seconds = task::interval(SECOND);
-        while !self.is_finalized() {
-            seconds.tick().await;
-            let length = self.state.lock().loaded.config.upgrade.finalize_after;
-            let has_quorum = self.has_quorum();
-            self.upgrade
-                .update_period(|period| period.set_length(length) || (has_quorum && period.count_second()))
-                .await;
-        }
-    }
-
-    async fn finalize_when_due(&self) {
-        let mut is_logged = false;
-        while !self.is_finalized() {
-            if self.has_quorum() && !std::mem::replace(&mut is_logged, true) {
-                tracing::info!(
-                    "the upgrade is not finalized, so you can roll back to {ROLLBACK_RELEASE}: see `nightjar ctl upgrade`"
-                );
-            }
-            self.fetch_upgrade_reports().await;
-            if self.seconds_until_finalization() == Ok(Some(0))
-                && !self.is_finalized()
-                && self.commit_finalization().await.is_ok()
-                && let Some(admin) = &*self.admin_server.lock()
-            {
-                admin.audit_system_action("finalize upgrade", "upgrade.finalize_after", Ok(String::new()));
-            }
-            task::sleep(SECOND).await;
+    async fn count_second_and_finalize_if_due(&self) {
+        self.fetch_upgrade_reports().await;
+        let length = self.state.lock().loaded.config.upgrade.finalize_after;
+        // The period pauses while finalization is blocked. Otherwise, removing an old or lost node could finalize at
+        // once, although the status never showed a deadline.
+        let is_running = self.seconds_until_finalization().is_ok();
+        self.upgrade.update_period(|period| period.set_length(length) || (is_running && period.count_second())).await;
+        if self.seconds_until_finalization() == Ok(Some(0))
+            && !self.is_finalized()
+            && self.commit_finalization().await.is_ok()
+            && let Some(admin) = &*self.admin_server.lock()
+        {
+            admin.audit_system_action("finalize upgrade", "upgrade.finalize_after", Ok(String::new()));
         }
     }
 }

@@ -81,13 +81,17 @@ fn every_node_must_be_upgraded_up_and_past_its_period() {
     for node in [0, 1] {
         install(&mut cluster, node, New);
         set_period(&cluster[node], "1s");
-        wait_until("the node's period has ended", START_TIMEOUT, || saved_seconds(&cluster[node]) == 1);
     }
     cluster.wait_for_contact();
     assert!(ctl_text(&cluster[0], &["upgrade", "finalize"]).contains("node n3 is not upgraded yet"));
     assert!(ctl_text(&cluster[2], &["upgrade", "finalize"]).contains("this node runs an older release"));
+    wait_until("the node has run for longer than its period", START_TIMEOUT, || {
+        cluster.ctl(1, &["status"])["uptime_seconds"].as_u64() > Some(5)
+    });
+    assert_eq!(saved_seconds(&cluster[0]), 0, "the period runs beside an old node");
 
     install(&mut cluster, 2, New);
+    wait_until("the first node's period has ended", START_TIMEOUT, || saved_seconds(&cluster[0]) == 1);
     assert!(wait_until_unblocked(&cluster, 0)["finalizes_at"].is_string());
     set_period(&cluster[2], "never");
     cluster.kill(2);

@@ -61,11 +61,12 @@ pub(super) fn pending_upgrade_line(status: &Value) -> Option<String> {
     let deadline = match (list("blocked_by"), text("finalizes_at")) {
         (Some(reasons), _) => format!("Finalization is blocked: {reasons}"),
         (None, Some(time)) => format!("Automatic finalization: {time}"),
-        (None, None) => "Automatic finalization is off".to_owned(),
+        (None, None) => "Automatic finalization is off, because a node sets upgrade.finalize_after to never".to_owned(),
     };
     let features = list("waiting_features").unwrap_or_else(|| "none".to_owned());
     Some(format!(
-        "The upgrade is not finalized, so you can roll back to {release}. {deadline}. Waiting features: {features}. \
-         [nightjar ctl upgrade finalize]\n"
+        "The upgrade is not finalized, so you can roll back to {release}. {deadline}. Features that wait for the \
+         upgrade: {features}. To finalize permanently, run `nightjar ctl upgrade finalize`.
+"
     ))
 }

@@ -23,7 +23,7 @@ export function upgradeNotice() {
       element.hidden = !upgrade?.rollback_release;
       if (!upgrade?.rollback_release) return;
       const features = upgrade.waiting_features.join('; ') || 'none';
-      say(text, `You can roll back to ${upgrade.rollback_release}. ${deadlineText(upgrade)} Waiting features: ${features}.`);
+      say(text, `You can roll back to ${upgrade.rollback_release}. ${deadlineText(upgrade)} Features that wait for the upgrade: ${features}.`);
     },
   };
 }
