@@ -168,12 +168,13 @@ services:
     <<: *hardened
     image: ${MOSQUITTO_IMAGE:-eclipse-mosquitto:2.0}
     user: "1883:1883"
-    command: ["mosquitto", "-c", "/mosquitto/config/mosquitto.conf"]
+    command: ["sh", "/mosquitto/config/mosquitto.sh", "mosquitto", "-c", "/mosquitto/config/mosquitto.conf"]
     depends_on: *after-secrets
     volumes:
       - mosquitto-data:/mosquitto/data
       - mosquitto-secrets:/run/secrets:ro
       - ./deploy/compose/mosquitto.conf:/mosquitto/config/mosquitto.conf:ro,z
+      - ./deploy/compose/mosquitto.sh:/mosquitto/config/mosquitto.sh:ro,z
     networks: [outside]
     ports:
       - "127.0.0.1:${MOSQUITTO_PORT:-1884}:1883"

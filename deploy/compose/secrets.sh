@@ -80,6 +80,8 @@ if [ "$folder" -ef "$top/deploy/compose/secrets" ]; then
         [ ! -f "$file" ] || [ -e "$folder/${file##*/}" ] || make "${file##*/}" <"$file"
     done
     rm -rf "$exported"
+    # Until setup.sh has imported the files, a deleted one would be exported again instead of getting a new value.
+    compose run --rm -T secrets </dev/null >/dev/null
 fi
 
 for name in nightjar_admin_token nightjar_client_password mosquitto_bridge_password mosquitto_client_password \

@@ -7,6 +7,7 @@
 #
 #   docker compose run --rm secrets
 #   docker compose run --rm secrets passwd add|change|remove|check|list [OPTION...] [USER]
+#   docker compose run --rm secrets rotate NAME     replace the password of a `client` user or of the bridge
 #   docker compose run --rm secrets adopt SOURCE    where copies differ, use those of `store` or of a service
 #   docker compose run --rm secrets regenerate      generate the secrets of which no copy is left
 #
@@ -27,6 +28,8 @@ BROKER_SECRETS="nightjar_passwords nightjar_admin_token mosquitto_bridge_passwor
 # The nodes do not use these. Their volumes, which survive a prune, hold copies that only root can read.
 SPARE_SECRETS="nightjar_client_password mosquitto_client_password mosquitto_passwords grafana_password"
 SECRETS="$BROKER_SECRETS $SPARE_SECRETS cluster_secret"
+# Each of these has its hash in the password file of a broker.
+PASSWORDS="nightjar_client_password mosquitto_client_password mosquitto_bridge_password"
 SELF="docker compose run --rm secrets"
 
 fail() {
@@ -255,13 +258,6 @@ supports() {
 }
 
 generate_secrets() {
-    if has mosquitto_passwords && ! has mosquitto_bridge_password && [ "$command" = regenerate ]; then
-        generate mosquitto_bridge_password random_hex 24
-        sed '/^nightjar:/d' "$(path mosquitto_passwords)" >"$work/new"
-        password_file nightjar=mosquitto_bridge_password >>"$work/new"
-        update mosquitto_passwords "$work/new"
-        echo "mosquitto needs a restart to accept the bridge's new password"
-    fi
     for name in nightjar_admin_token mosquitto_bridge_password grafana_password; do
         generate "$name" random_hex 24
     done
@@ -431,6 +427,44 @@ edit_passwords() {
     update nightjar_passwords "$edited"
 }
 
+# find_account NAME: sets `accounts` to the password file that has the hash of a password, and `user` to its user.
+find_account() {
+    accounts=${1%%_*}_passwords
+    case $1 in *_bridge_*) user=nightjar ;; *) user=client ;; esac
+    grep -q "^$user:" "$(path "$accounts")"
+}
+
+# update_hash NAME: makes a broker accept this password instead of the previous one. A removed user stays removed.
+update_hash() {
+    find_account "$1" || return 0
+    tr -d '\r' <"$(path "$1")" >"$work/password"
+    ! nightjar passwd check --stdin "$(path "$accounts")" "$user" <"$work/password" >/dev/null 2>&1 || return 0
+    if [ "$accounts" = nightjar_passwords ]; then
+        edit_passwords change --stdin "$user" <"$work/password" >/dev/null
+    else
+        awk -F : -v user="$user" '$1 != user' "$(path "$accounts")" >"$work/new"
+        password_file "$user=$1" >>"$work/new"
+        update "$accounts" "$work/new"
+    fi
+    echo "the user $user of ${1%%_*} now has the password in $1"
+}
+
+# `passwd change` gives a client another password on purpose, so a client's hash follows only a changed secret. The
+# nodes keep the previous value until the delivery, so an interrupted run does not lose the change.
+update_hashes() {
+    update_hash mosquitto_bridge_password
+    for spare in /secrets/node*/.spare/*_client_password; do
+        [ ! -s "$spare" ] || cmp -s "$spare" "$(path "${spare##*/}")" || update_hash "${spare##*/}"
+    done
+}
+
+rotate_password() {
+    find_account "$1" || fail "$accounts has no user named $user; add the user before you rotate $1"
+    random_hex 24 >"$work/rotated"
+    update "$1" "$work/rotated"
+    update_hash "$1"
+}
+
 # rotate STEP: one step of "Rotate the secret" in docs/cluster.md. An interrupted rotation can restart at `add`, because
 # every node uses one of the first two secrets.
 rotate() {
@@ -462,11 +496,17 @@ restore() {
 preferred=
 case "$#:$*" in
     0: | 1:regenerate | 1:restore | "2:rotate add" | "2:rotate promote" | "2:rotate finish" | "$#:passwd "*) ;;
+    "2:rotate "*)
+        echo "$PASSWORDS" | tr ' ' '\n' | grep -qxF -e "$2" || fail "cannot rotate $2; expected one of: $PASSWORDS"
+        ;;
     "2:adopt "*)
         [ -d "/secrets/$2" ] || fail "there is no source named $2; expected one of: $(cd /secrets && echo *)"
         preferred=$2
         ;;
-    *) fail "expected no arguments, 'passwd add|change|remove|check|list ...', 'adopt SOURCE' or 'regenerate'" ;;
+    *)
+        fail "expected no arguments, 'passwd add|change|remove|check|list ...', 'rotate NAME', 'adopt SOURCE'" \
+            "or 'regenerate'"
+        ;;
 esac
 command=${1:-}
 [ $# -eq 0 ] || shift
@@ -489,9 +529,11 @@ fi
 collect_secrets
 [ "$command" = regenerate ] || check_nothing_is_lost
 generate_secrets
-case $command in
-    passwd) edit_passwords "$@" ;;
-    rotate) rotate "$1" ;;
+update_hashes
+case $command:${1:-} in
+    passwd:*) edit_passwords "$@" ;;
+    rotate:*_password) rotate_password "$1" ;;
+    rotate:*) rotate "$1" ;;
 esac
 deliver_secrets
 [ -n "$command" ] || echo "secrets are ready; to print the credentials, run: docker compose run --rm credentials"

@@ -203,3 +203,20 @@ fn the_cluster_secret_is_rotated_while_clients_stay_connected() {
     stack.start("node3");
     stack.wait_for_nodes(&NODE_SERVICES);
 }
+
+#[test]
+fn rotated_passwords_replace_the_old_ones_and_the_bridge_keeps_working() {
+    let stack = started_stack();
+    let rotate = |name: &str, hosts: &[&str], user: &str| {
+        let old = stack.read_credential(name);
+        stack.run(&recipe_commands("secrets rotate").replace("nightjar_client_password", name));
+        let new = stack.read_credential(name);
+        for host in hosts {
+            wait_until(&format!("{host} accepts the new {name}"), secs(60), || stack.accepts_login(host, user, &new));
+            assert!(!stack.accepts_login(host, user, &old), "{host} accepts the old {name}");
+        }
+    };
+    no_message_is_lost(&stack, "password", || rotate("mosquitto_bridge_password", &["mosquitto"], "nightjar"));
+    rotate("mosquitto_client_password", &["mosquitto"], "client");
+    rotate("nightjar_client_password", &NODE_SERVICES, "client");
+}

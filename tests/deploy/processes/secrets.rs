@@ -291,3 +291,20 @@ fn a_lost_host_directory_is_recovered_from_the_nodes() {
     assert_eq!(stack.run("cat deploy/compose/secrets/{'mount-shared/a token',mount-node2/own}"), "all\none");
     assert_directory_is_private(&stack);
 }
+
+#[test]
+fn a_replaced_password_file_changes_the_hash_of_an_existing_user() {
+    let stack = ProcessStack::new();
+    let renew = format!("rm deploy/compose/secrets/*_password && sh deploy/compose/secrets.sh && {SETUP_COMMAND}");
+    stack.run("sh deploy/compose/secrets.sh");
+    let old = stack.read_credential("nightjar_client_password");
+    stack.run(&renew);
+    assert_ne!(stack.read_credential("nightjar_client_password"), old);
+    assert_secrets_complete(&stack);
+
+    stack.run(&format!("echo own | {SETUP_COMMAND} passwd change --stdin client"));
+    stack.run(&format!("echo own | {SETUP_COMMAND} passwd check --stdin client"));
+    stack.run(&format!("{SETUP_COMMAND} passwd remove client && {renew}"));
+    assert!(stack.run_failing(&format!("{SETUP_COMMAND} rotate nightjar_client_password")).contains("no user named"));
+    assert!(stack.run_failing(&format!("{SETUP_COMMAND} rotate grafana_password")).contains("expected one of"));
+}
