@@ -133,12 +133,13 @@ services:
       - "127.0.0.1:${NODE3_PORT:-18833}:1883"
       - "127.0.0.1:${NODE3_ADMIN_PORT:-9883}:9883"
 
+  # HAProxy has no depends_on. Compose stops a changed container before `secrets` runs, and would not start it again if
+  # that service failed.
   haproxy:
     <<: *hardened
     image: ${HAPROXY_IMAGE:-haproxy:3.0}
     user: "99:99"
     command: ["haproxy", "-W", "-db", "-f", "/etc/nightjar/haproxy.cfg"]
-    depends_on: [node1, node2, node3]
     environment:
       MQTTS_PORT: ${MQTTS_PORT:-}
       DASHBOARD_PORT: ${DASHBOARD_PORT:-9880}

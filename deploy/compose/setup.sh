@@ -23,6 +23,8 @@ generated=/secrets/store/generated
 imported=/secrets/store/imported
 # Has a file NAME.DIGEST for each value that the operator has replaced.
 replaced=/secrets/store/replaced
+# manage.sh lists the settings of the previous release here, for as long as a node may run that release.
+previous_settings=$clone/.previous.local.settings
 
 BROKER_SECRETS="nightjar_passwords nightjar_admin_token mosquitto_bridge_password"
 # The nodes do not use these. Their volumes, which survive a prune, hold copies that only root can read.
@@ -257,6 +259,11 @@ supports() {
     grep -qF "$1" "$work/settings"
 }
 
+# Whether a generated file may have a setting. The previous release reads the same files during an upgrade.
+may_generate() {
+    supports "$1" && { [ ! -s $previous_settings ] || grep -qF "$1" $previous_settings; }
+}
+
 generate_secrets() {
     for name in nightjar_admin_token mosquitto_bridge_password grafana_password; do
         generate "$name" random_hex 24
@@ -317,6 +324,29 @@ deliver() (
     done
 )
 
+# check_files NODE FILE...: if one of these staged files has changed, checks the configuration on standard input, which
+# names them. A node that received an invalid file could not restart.
+check_files() (
+    volume=/secrets/$1
+    cd "$work/$1"
+    shift
+    cat >../check.toml
+    for file in "$@"; do
+        ! cmp -s "$file" "$volume/$file" || continue
+        problem=$(nightjar check-config --config ../check.toml 2>&1) ||
+            fail "cannot use $(echo "$*" | sed 's/ / and /g'); the nodes keep their files until you correct" \
+                "deploy/compose/secrets: ${problem#../check.toml*: }"
+        break
+    done
+)
+
+# cluster_settings NODE LINE...: prints the smallest configuration of a cluster node.
+cluster_settings() {
+    printf '%s\n' '[cluster]' 'listen = "127.0.0.1:7883"' "advertise = '$1:7883'" "nodes = ['$1:7883']"
+    shift
+    printf '%s\n' "$@"
+}
+
 # tls_listener NODE: prints the listener behind HAProxy's port 8883, if a certificate is staged for the node.
 tls_listener() {
     pair=$work/$1/mqtts
@@ -324,13 +354,12 @@ tls_listener() {
     if [ ! -s "$pair.crt" ] || [ ! -s "$pair.key" ]; then
         fail "TLS needs mqtts.crt and mqtts.key in deploy/compose/secrets/mount-shared"
     fi
-    # A node cannot start with an invalid pair.
-    if ! cmp -s "$pair.crt" "/secrets/$1/mqtts.crt" || ! cmp -s "$pair.key" "/secrets/$1/mqtts.key"; then
-        printf '%s\n' '[listeners.mqtts]' 'address = "127.0.0.1:8884"' \
-            "certificate = '$pair.crt'" "key = '$pair.key'" >"$work/check.toml"
-        problem=$(cd "$work" && nightjar check-config --config check.toml 2>&1) ||
-            fail "cannot use mqtts.crt and mqtts.key; the nodes keep their files: $problem"
-    fi
+    check_files "$1" mqtts.crt mqtts.key <<'END'
+[listeners.mqtts]
+address = "127.0.0.1:8884"
+certificate = "mqtts.crt"
+key = "mqtts.key"
+END
     cat <<'END'
 [listeners.balanced-tls]
 address = "0.0.0.0:8884"
@@ -379,17 +408,20 @@ stage_node() {
     done
     if has cluster_secret; then
         stage "$1" cluster_secret
+        cluster_settings "$1" "secret_file = 'cluster_secret'" | check_files "$1" cluster_secret
         rm -f "$work/$1/cluster_ca" "$work/$1/$1_certificate" "$work/$1/$1_key"
         # nightjar.toml includes this file.
         printf '%s\n' '[cluster]' 'secret_file = "/run/secrets/cluster_secret"' \
             'ca = "none"' 'certificate = "none"' 'key = "none"' >"$work/$1/cluster.toml"
     else
         stage "$1" cluster_ca "$1_certificate" "$1_key"
+        cluster_settings "$1" "ca = 'cluster_ca'" "certificate = '$1_certificate'" "key = '$1_key'" |
+            check_files "$1" cluster_ca "$1_certificate" "$1_key"
     fi
     {
         # These are not in nightjar.toml, because an earlier release would reject that file.
-        ! supports node.watch_config || printf '%s\n' '[node]' 'watch_config = true'
-        ! supports admin.trusted_proxies || admin_proxies
+        ! may_generate node.watch_config || printf '%s\n' '[node]' 'watch_config = true'
+        ! may_generate admin.trusted_proxies || admin_proxies
         tls_listener "$1"
     } >"$work/$1/compose.toml"
 }

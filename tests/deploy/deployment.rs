@@ -21,6 +21,7 @@ const PROMETHEUS_IMAGE: &str = "nightjar-test/prometheus:1";
 pub(crate) const NIGHTJAR_IMAGE: &str = "nightjar-test/nightjar:1";
 
 pub(crate) const NODE_SERVICES: [&str; 3] = ["node1", "node2", "node3"];
+pub(crate) const ALL_FIVE_NODES: [&str; 5] = ["node1", "node2", "node3", "node4", "node5"];
 
 /// A Compose deployment in containers. It is stopped and removed on drop.
 pub(crate) struct ComposeDeployment {

@@ -1,6 +1,6 @@
 //! Runs the Docker and Compose examples of the manual.
 //!
-//! The test may use the machine's own engine, so it replaces the names and ports of the examples.
+//! The test replaces the names and ports of the examples with its own.
 
 use crate::deployment::{ComposeDeployment, KillOnDrop, NIGHTJAR_IMAGE, NODE_SERVICES};
 use crate::engine::run;
@@ -155,7 +155,8 @@ pub(crate) fn run_compose_operations(deployment: &ComposeDeployment) {
 
     for command in block_commands("sh docker compose exec") {
         // Start only Prometheus, because Debian has no Grafana package to build an image from.
-        run(&mut deployment.shell_command(&command.replace("watch up -d", "watch up -d prometheus")));
+        run(&mut deployment
+            .shell_command(&command.replace("watch up -d --no-recreate", "watch up -d --no-recreate prometheus")));
         if command.contains(" kill node2") {
             deployment.wait_for_nodes(&[NODE_SERVICES[0], NODE_SERVICES[2]]);
         } else if command.contains(" up ") {

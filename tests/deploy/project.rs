@@ -27,8 +27,8 @@ pub(crate) fn copy_deployment_files(clone: &Path) {
     run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(clone));
 }
 
-/// The output of `docker compose config` for all profiles. This command needs no engine.
-pub(crate) struct ComposeProject(pub(crate) Yaml);
+/// The output of `docker compose config` for all profiles, parsed and as text. This command needs no engine.
+pub(crate) struct ComposeProject(pub(crate) Yaml, pub(crate) String);
 
 pub(crate) struct Mount {
     /// An absolute path, or the name of a volume.
@@ -55,7 +55,7 @@ impl ComposeProject {
             .get_or_init(|| programs.into_iter().find(|words| succeeds(compose(words).args(["version", "--short"]))));
         let mut config = compose(program.unwrap_or_else(|| missing("docker-compose")));
         let text = run(config.args(["--profile", "watch", "--profile", "credentials", "config"]));
-        Self(YamlLoader::load_from_str(&text).unwrap().remove(0))
+        Self(YamlLoader::load_from_str(&text).unwrap().remove(0), text)
     }
 
     pub(crate) fn service_names(&self) -> Vec<&str> {

@@ -4,8 +4,9 @@ mod dashboard;
 mod recipes;
 mod secrets;
 mod stack;
+mod upgrade;
 
-use crate::deployment::{KillOnDrop, NODE_SERVICES};
+use crate::deployment::{ALL_FIVE_NODES, KillOnDrop, NODE_SERVICES};
 use crate::engine::run;
 use crate::manual::{block_commands, find_block, recipe_commands};
 use crate::support::{ms, secs, wait_until};
@@ -15,7 +16,6 @@ use stack::ProcessStack;
 use std::fs;
 
 const LONG_RUNNING_SERVICES: [&str; 5] = ["node1", "node2", "node3", "mosquitto", "haproxy"];
-const ALL_FIVE_NODES: [&str; 5] = ["node1", "node2", "node3", "node4", "node5"];
 
 fn started_stack() -> ProcessStack {
     let stack = ProcessStack::new();
@@ -128,11 +128,19 @@ fn five_nodes_survive_the_loss_of_two() {
 }
 
 #[test]
-fn a_fresh_clone_can_start_with_five_nodes() {
+fn a_fresh_clone_can_start_with_five_nodes_and_shrink() {
     let stack = ProcessStack::new();
     select_five_nodes(&stack);
     stack.compose_up(&[&LONG_RUNNING_SERVICES[..], &ALL_FIVE_NODES[3..]].concat());
     stack.wait_for_nodes(&ALL_FIVE_NODES);
+
+    no_message_is_lost(&stack, "shrink", || {
+        stack.run_with_container_control(&recipe_commands("manage.sh shrink")).unwrap();
+        stack.wait_for_nodes(&NODE_SERVICES);
+    });
+    assert_eq!(stack.resolve_project().node_names(), NODE_SERVICES);
+    assert_eq!(stack.process_ids().len(), LONG_RUNNING_SERVICES.len());
+    assert!(!stack.volume_path("node4-data").exists() && !stack.volume_path("node5-secrets").exists());
 }
 
 /// Starts the deployment of an earlier commit, and upgrades it one node at a time between two halves of the messages.

@@ -94,6 +94,9 @@ fn access_rules_and_a_sink_take_effect_without_a_reload() {
 #[test]
 fn tls_can_be_enabled_and_renewed() {
     let stack = started_stack();
+    issue_certificate(&stack, "wrong");
+    stack.run("cp wrong/ca.crt mqtts.crt && echo MQTTS_PORT=8883 >.env");
+    stack.expect_refusal(&recipe_commands("mqtts.crt"), "cannot use mqtts.crt and mqtts.key");
     enable_tls(&stack);
     assert!(stack.resolve_project().published_ports("haproxy").contains(&(String::new(), "8883".to_owned())));
 

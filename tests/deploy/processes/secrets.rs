@@ -308,3 +308,15 @@ fn a_replaced_password_file_changes_the_hash_of_an_existing_user() {
     assert!(stack.run_failing(&format!("{SETUP_COMMAND} rotate nightjar_client_password")).contains("no user named"));
     assert!(stack.run_failing(&format!("{SETUP_COMMAND} rotate grafana_password")).contains("expected one of"));
 }
+
+#[test]
+fn invalid_cluster_credentials_are_not_delivered() {
+    let stack = upgraded_stack_with_certificates();
+    stack.run(SETUP_COMMAND);
+    let before = all_delivered_secrets(&stack);
+    for (damage, name) in [("cp -f node1_key", "node3_key"), ("echo short >", "cluster_secret")] {
+        let error = stack.run_failing(&format!("(cd deploy/compose/secrets && {damage} {name}) && {SETUP_COMMAND}"));
+        assert!(error.contains(&format!("{name}; the nodes keep their files")), "{error}");
+        assert_eq!(all_delivered_secrets(&stack), before);
+    }
+}

@@ -19,6 +19,7 @@ use tempfile::TempDir;
 use yaml_rust2::Yaml;
 
 const UNSHARE_OPTIONS: [&str; 3] = ["--map-root-user", "--net", "--mount"];
+const IMAGE_TAG_FILE: &str = "tags/nightjar:latest";
 const HOST_NAMES: [&str; 7] = ["node1", "node2", "node3", "node4", "node5", "haproxy", "mosquitto"];
 
 pub(super) struct ProcessStack {
@@ -67,9 +68,10 @@ impl ProcessStack {
 
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
-        for name in ["bin", "clone", "image", "logs", "root", "volumes"] {
+        for name in ["bin", "clone", "image", "images", "images/built", "logs", "root", "tags", "volumes"] {
             fs::create_dir(path(name)).unwrap();
         }
+        fs::write(path(IMAGE_TAG_FILE), "built").unwrap();
         symlink(fs::canonicalize(program()).unwrap(), path("bin/nightjar")).unwrap();
         symlink(fs::canonicalize(source_path("tests/deploy/processes/docker")).unwrap(), path("bin/docker")).unwrap();
         let mut command = Command::new("unshare");
@@ -98,9 +100,27 @@ impl ProcessStack {
 
     /// Replaces a program of the image with a shell script.
     pub(super) fn replace_program(&self, name: &str, script: &str) {
-        let path = self.directory.path().join("image").join(name);
-        fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
-        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+        write_script(&self.directory.path().join("image").join(name), script);
+    }
+
+    /// `docker compose build`. In the new image, `nightjar` runs this script before the binary.
+    pub(super) fn build_image(&self, id: &str, script: &str) {
+        let image = self.directory.path().join("images").join(id);
+        fs::create_dir_all(&image).unwrap();
+        write_script(&image.join("nightjar"), &format!("{script}\nexec /opt/nightjar/nightjar \"$@\""));
+        fs::write(self.directory.path().join(IMAGE_TAG_FILE), id).unwrap();
+    }
+
+    fn current_image(&self) -> String {
+        fs::read_to_string(self.directory.path().join(IMAGE_TAG_FILE)).unwrap().trim_end().to_owned()
+    }
+
+    pub(super) fn image_of(&self, service: &str) -> String {
+        fs::read_to_string(self.service_file(service, "image")).unwrap().trim_end().to_owned()
+    }
+
+    fn service_file(&self, service: &str, name: &str) -> PathBuf {
+        self.directory.path().join("services").join(service).join(name)
     }
 
     /// A path in the clone.
@@ -173,6 +193,7 @@ impl ProcessStack {
     fn write_service_files(&self, name: &str, user: &str, mounts: &[String], environment: &[String]) -> PathBuf {
         let directory = self.directory.path().join("services").join(name);
         fs::create_dir_all(&directory).unwrap();
+        write_lines(&directory.join("image"), &[self.current_image()]);
         write_lines(&directory.join("user"), &[user]);
         write_lines(&directory.join("mounts"), mounts);
         write_lines(&directory.join("environment"), environment);
@@ -228,29 +249,50 @@ impl ProcessStack {
         if shell.0.wait().unwrap().success() { Ok(output) } else { Err(output) }
     }
 
+    /// Runs commands that must fail with this error before they stop any container.
+    #[track_caller]
+    pub(super) fn expect_refusal(&self, lines: &str, error: &str) {
+        let before = self.process_ids();
+        let output = self.run_with_container_control(lines).unwrap_err();
+        assert!(output.contains(error), "{output}");
+        assert_eq!(self.process_ids(), before, "{output}");
+    }
+
+    pub(super) fn process_ids(&self) -> BTreeMap<String, u32> {
+        self.running_containers.borrow().iter().map(|(name, process)| (name.clone(), process.0.id())).collect()
+    }
+
     fn handle_compose_request(&self, request: &str) -> String {
         let is_running = |name: &str| self.running_containers.borrow().contains_key(name);
         match request.split_whitespace().collect::<Vec<_>>()[..] {
-            ["ps", "-q"] => return self.running_containers.borrow().keys().flat_map(|name| [name, "\n"]).collect(),
-            ["config", "--services"] => {
+            ["ps", .., "-q"] => return self.running_containers.borrow().keys().flat_map(|name| [name, "\n"]).collect(),
+            ["config"] => {
                 // `docker compose run` may follow, which uses the current definitions.
                 let project = self.resolve_project();
-                let stopped = project.node_names().into_iter().filter(|name| !is_running(name));
-                self.define_containers(&project, &stopped.chain(["secrets"]).collect::<Vec<_>>());
-                return project.service_names().join("\n");
+                let missing = project.node_names().into_iter().filter(|name| !self.service_file(name, "pid").exists());
+                self.define_containers(&project, &missing.chain(["secrets"]).collect::<Vec<_>>());
+                return project.1;
             }
             ["stop", service] => self.stop(service),
+            ["rm", "-s", "-f", ref services @ ..] => {
+                for service in services {
+                    self.stop(service);
+                    let _ = fs::remove_file(self.service_file(service, "pid"));
+                }
+            }
             ["up", "-d", ref named @ ..] => {
                 let project = self.resolve_project();
                 let routes = self.run("ip route show dev front");
                 assert!(routes.starts_with(project.front_subnet()), "Compose would recreate the network {routes}");
                 let mut services = if named.is_empty() { project.service_names() } else { named.to_vec() };
                 let is_current = |name: &str| {
-                    is_running(name) && self.container_definitions.borrow()[name] == *project.service_definition(name)
+                    is_running(name)
+                        && self.container_definitions.borrow()[name] == *project.service_definition(name)
+                        && (!name.starts_with("node") || self.image_of(name) == self.current_image())
                 };
                 services.retain(|name| HOST_NAMES.contains(name) && !is_current(name));
                 services.iter().for_each(|service| self.stop(service));
-                self.compose_up(&services);
+                self.start_after_secrets(&project, &services);
             }
             _ => panic!("unsupported: docker compose {request}"),
         }
@@ -269,7 +311,7 @@ impl ProcessStack {
 
     fn container_command(&self, service: &str) -> Command {
         let mut command = self.program_command("docker");
-        command.args(["compose", "run", service]).stdin(Stdio::null());
+        command.args(["compose", "run", service]).env("IMAGE", self.image_of(service)).stdin(Stdio::null());
         command.stdout(self.open_log_file(service)).stderr(self.open_log_file(service));
         command
     }
@@ -277,14 +319,21 @@ impl ProcessStack {
     /// Starts or restarts a container with its existing definition.
     pub(super) fn start(&self, service: &str) {
         self.kill(service);
-        self.running_containers
-            .borrow_mut()
-            .insert(service.to_owned(), KillOnDrop(self.container_command(service).spawn().unwrap()));
+        let container = KillOnDrop(self.container_command(service).spawn().unwrap());
+        fs::write(self.service_file(service, "pid"), container.0.id().to_string()).unwrap();
+        self.running_containers.borrow_mut().insert(service.to_owned(), container);
+    }
+
+    /// Marks a container as exited, because another process may reuse its process ID.
+    fn take_process(&self, service: &str) -> Option<KillOnDrop> {
+        let process = self.running_containers.borrow_mut().remove(service)?;
+        fs::write(self.service_file(service, "pid"), "none").unwrap();
+        Some(process)
     }
 
     /// Sends SIGTERM, and waits until the service has exited.
     fn stop(&self, service: &str) {
-        let Some(mut container) = self.running_containers.borrow_mut().remove(service) else { return };
+        let Some(mut container) = self.take_process(service) else { return };
         if container.0.try_wait().unwrap().is_none() {
             // The service is the only child of `unshare`, which forwards no signals.
             run(Command::new("pkill").args(["-TERM", "-P", &container.0.id().to_string()]));
@@ -294,7 +343,7 @@ impl ProcessStack {
 
     /// Sends SIGKILL, and waits until the service's ports are closed.
     pub(super) fn kill(&self, service: &str) {
-        if self.running_containers.borrow_mut().remove(service).is_some() {
+        if self.take_process(service).is_some() {
             let listens = || !self.run(&format!("nsenter --net=/run/netns/{service} ss -Hltn")).is_empty();
             wait_until(&format!("{service} exits"), secs(30), || !listens());
         }
@@ -302,7 +351,11 @@ impl ProcessStack {
 
     /// `docker compose up -d SERVICE...`, which recreates the containers after the `secrets` service has finished.
     pub(super) fn compose_up(&self, services: &[&str]) {
-        self.create_containers(&[&["secrets"], services].concat());
+        self.start_after_secrets(&self.resolve_project(), services);
+    }
+
+    fn start_after_secrets(&self, project: &ComposeProject, services: &[&str]) {
+        self.define_containers(project, &[&["secrets"], services].concat());
         expect_success("the secrets service", &self.container_command("secrets").output().unwrap());
         services.iter().for_each(|service| self.start(service));
     }
@@ -383,6 +436,11 @@ impl Drop for ProcessStack {
             }
         }
     }
+}
+
+fn write_script(path: &Path, script: &str) {
+    fs::write(path, format!("#!/bin/sh\n{script}\n")).unwrap();
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
 fn write_lines(path: &Path, lines: &[impl AsRef<str>]) {
