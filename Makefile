@@ -86,9 +86,12 @@ test-kafka:
 	tests/build-java.sh tests/sink/java target/sink-servers
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test sink -- --ignored kafka:: questdb
 
-# Builds the image from source and tests it with docker-compose.yml, using the host's Docker daemon or a private one.
+# Tests the image, the Compose recipes and the upgrade from the last release on a private Docker engine, without a
+# registry. The image gets the binary of the tests. FROM_SOURCE=1 also tests the Dockerfile's own build.
 test-containers:
-	NIGHTJAR_DOCKER=1 $(CARGO) test $(CARGOFLAGS) --test deploy compose::the_deployment_works -- --nocapture
+	PATH="$$PATH:/usr/sbin" NIGHTJAR_DOCKER=1 NIGHTJAR_DOCKER_FROM_SOURCE=$(FROM_SOURCE) \
+		$(CARGO) test --workspace --exclude nightjar-test-support $(CARGOFLAGS) --test deploy -- \
+		--nocapture --test-threads 1 --skip processes:: $(or $(PART),compose:: recipes:: upgrade::)
 
 # Tests the Helm chart and the manifests against a real Kubernetes control plane, which it installs from conda-forge.
 test-kubernetes:

@@ -1,4 +1,4 @@
-//! `docker-compose.yml` in a container engine, with the image built from source.
+//! `docker-compose.yml` in a container engine. With `NIGHTJAR_DOCKER_FROM_SOURCE=1`, the image is built from source.
 //!
 //! The test needs root, Docker, debootstrap, mosquitto's clients and many minutes, so it runs only with
 //! `NIGHTJAR_DOCKER=1`.
@@ -42,20 +42,30 @@ fn read_retained_message(mut client: Command, topic: &str) -> String {
     run(client.args(["-t", topic, "-v", "-W", "20", "-C", "1"]))
 }
 
-fn are_docker_tests_enabled() -> bool {
-    std::env::var(DOCKER_TESTS_VARIABLE).is_ok_and(|value| value == "1")
+fn is_set(variable: &str) -> bool {
+    std::env::var(variable).is_ok_and(|value| value == "1")
+}
+
+pub(crate) fn are_docker_tests_enabled() -> bool {
+    let enabled = is_set(DOCKER_TESTS_VARIABLE);
+    if !enabled {
+        println!("skipped: set {DOCKER_TESTS_VARIABLE}=1 to start containers");
+    }
+    enabled
 }
 
 #[test]
 fn the_deployment_works() {
     if !are_docker_tests_enabled() {
-        println!("skipped: {DOCKER_TESTS_VARIABLE}=1 has it start containers");
         return;
     }
-    let deployment = ComposeDeployment::prepare();
+    let from_source = is_set("NIGHTJAR_DOCKER_FROM_SOURCE");
+    let deployment = if from_source { ComposeDeployment::from_source() } else { ComposeDeployment::prebuilt() };
     manual::start_compose(&deployment);
     secrets_are_private_and_kept(&deployment);
-    image::an_edit_rebuilds_no_dependency(&deployment);
+    if from_source {
+        image::an_edit_rebuilds_no_dependency(&deployment);
+    }
     haproxy_spreads_clients_and_passes_their_addresses(&deployment);
     the_admin_apis_are_reachable(&deployment);
     prometheus_scrapes_all_targets(&deployment);
@@ -64,8 +74,10 @@ fn the_deployment_works() {
     data_survives_a_restart(&deployment);
     manual::run_compose_operations(&deployment);
 
-    manual::build_the_image(&deployment);
-    image::prebuilt_works_with_both_builders(&deployment);
+    if from_source {
+        manual::build_the_image(&deployment);
+        image::prebuilt_works_with_both_builders(&deployment);
+    }
     image_works_without_compose(&deployment.engine);
     manual::run_single_container_examples(&deployment);
     pods_form_a_cluster(&deployment);

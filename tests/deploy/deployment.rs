@@ -1,17 +1,18 @@
 //! A running Compose deployment, with helpers to query and control it.
 
 use crate::engine::{DockerEngine, HostPorts, run};
-use crate::image::{self, BUILD_IMAGE, PREBUILT_IMAGE};
+use crate::image::{self, BUILD_IMAGE};
 use crate::project::copy_deployment_files;
+use crate::support::broker::program;
 use crate::support::{secs, wait_until};
-use crate::traffic::Brokers;
+use crate::traffic::{Brokers, no_message_is_lost_while};
 use serde_json::Value;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 
 /// The base image for Nightjar, with only `debian:bookworm-slim` and certificates. HAProxy and mosquitto use another
 /// image, so that their libraries cannot hide one that Nightjar lacks.
@@ -34,10 +35,24 @@ pub(crate) struct ComposeDeployment {
 }
 
 impl ComposeDeployment {
+    /// Prepares a deployment whose image gets the binary of the tests.
+    pub(crate) fn prebuilt() -> Self {
+        let deployment = Self::prepare("prebuilt");
+        deployment.install_binary(&program());
+        deployment
+    }
+
+    /// Prepares a deployment whose image is compiled by the Dockerfile.
+    pub(crate) fn from_source() -> Self {
+        let deployment = Self::prepare("nightjar");
+        image::create_build_image(&deployment.engine);
+        deployment
+    }
+
     /// Prepares a Docker engine with all images except Nightjar's, without starting any service.
-    pub(crate) fn prepare() -> Self {
-        let engine = DockerEngine::find_or_start();
-        let tree = create_clone(engine.directory());
+    fn prepare(build_target: &str) -> Self {
+        let engine = DockerEngine::start();
+        let tree = create_clone(engine.directory(), build_target);
         build_base_images(&engine);
         let project = format!("nightjar-test-{}", std::process::id());
         Self {
@@ -47,6 +62,73 @@ impl ComposeDeployment {
             clone_directory: tree,
             cached_secrets: RefCell::default(),
         }
+    }
+
+    /// Puts a binary where the Dockerfile's target `prebuilt` expects it.
+    pub(crate) fn install_binary(&self, binary: &str) {
+        let target = self.clone_directory.join("target");
+        run(Command::new("install").args(["-D", binary]).arg(target.join("release/nightjar")));
+        run(Command::new("chown").args(["-R", "1000:1000"]).arg(target));
+    }
+
+    /// Replaces the deployment files with those of a commit.
+    pub(crate) fn check_out(&self, commit: &str) {
+        let archive = self.engine.directory().join("commit.tar");
+        run(Command::new("git").args(["archive", "-o"]).arg(&archive).args([commit, "docker-compose.yml", "deploy"]));
+        self.run(&format!("rm -r deploy && tar -xf {}", archive.display()));
+    }
+
+    pub(crate) fn update_clone(&self) {
+        copy_deployment_files(&self.clone_directory);
+    }
+
+    #[track_caller]
+    pub(crate) fn run(&self, lines: &str) -> String {
+        run(&mut self.shell_command(lines))
+    }
+
+    /// Runs commands that must fail, and returns their error output.
+    #[track_caller]
+    pub(crate) fn run_failing(&self, lines: &str) -> String {
+        let output = self.shell_command(lines).output().unwrap();
+        assert!(!output.status.success(), "{lines} succeeded");
+        String::from_utf8(output.stderr).unwrap()
+    }
+
+    /// Runs commands while counted messages cross the bridge in both directions.
+    pub(crate) fn run_with_traffic(&self, name: &str, lines: &str) {
+        let mut shell = None;
+        no_message_is_lost_while(self, name, || {
+            let start = || KillOnDrop(self.shell_command(lines).stdin(Stdio::null()).spawn().unwrap());
+            let status = shell.get_or_insert_with(start).0.try_wait().unwrap();
+            assert!(status.is_none_or(|status| status.success()), "{lines} failed");
+            status.is_none()
+        });
+    }
+
+    /// The time at which a running service was started.
+    #[track_caller]
+    pub(crate) fn start_time(&self, service: &str) -> String {
+        assert_eq!(self.inspect_container(service, "{{.State.Status}}"), "running", "{service}");
+        self.inspect_container(service, "{{.State.StartedAt}}")
+    }
+
+    #[track_caller]
+    pub(crate) fn expect_no_restart(&self, action: impl FnOnce()) {
+        let starts = || ["node1", "node2", "node3", "haproxy", "mosquitto"].map(|service| self.start_time(service));
+        let before = starts();
+        action();
+        assert_eq!(starts(), before, "a service was restarted");
+    }
+
+    /// Runs commands that must fail with this error before they stop any container.
+    #[track_caller]
+    pub(crate) fn expect_refusal(&self, lines: &str, error: &str) {
+        self.expect_no_restart(|| {
+            let output = self.run_failing(lines);
+            print!("{output}");
+            assert!(output.contains(error), "expected: {error}");
+        });
     }
 
     pub(crate) fn read_secret(&self, name: &str) -> String {
@@ -90,7 +172,10 @@ impl ComposeDeployment {
     }
 
     pub(crate) fn container_id(&self, service: &str) -> String {
-        run(self.compose_command().args(["ps", "-q", service]))
+        // The versions of `compose ps` differ in whether they list stopped containers.
+        let filters = [&format!("service={service}"), "oneoff=False"];
+        let filters = filters.map(|label| format!("--filter=label=com.docker.compose.{label}"));
+        run(self.engine.docker_command().args(["ps", "-q", "--latest"]).args(filters))
     }
 
     pub(crate) fn inspect_container(&self, service: &str, what: &str) -> String {
@@ -213,8 +298,6 @@ impl Drop for ComposeDeployment {
             }
         }
         let _ = self.compose_command().args(["down", "-v", "-t", "5"]).output();
-        let images = [NIGHTJAR_IMAGE, PREBUILT_IMAGE, BUILD_IMAGE, TOOLS_IMAGE, PROMETHEUS_IMAGE, RUNTIME_BASE_IMAGE];
-        let _ = self.engine.docker_command().arg("rmi").args(images).output();
     }
 }
 
@@ -230,13 +313,12 @@ impl Drop for KillOnDrop {
 
 /// Creates a fresh clone of the repository's deployment files, with an override file that selects the test's base
 /// images.
-fn create_clone(directory: &Path) -> PathBuf {
+fn create_clone(directory: &Path, build_target: &str) -> PathBuf {
     let tree = directory.join("tree");
     copy_deployment_files(&tree);
     image::copy_dockerfile_inputs(&tree);
-    let images = format!(
-        "services: {{secrets: {{build: {{args: {{BUILD_IMAGE: '{BUILD_IMAGE}', RUN_IMAGE: '{RUNTIME_BASE_IMAGE}'}}}}}}}}"
-    );
+    let arguments = format!("{{BUILD_IMAGE: '{BUILD_IMAGE}', RUN_IMAGE: '{RUNTIME_BASE_IMAGE}'}}");
+    let images = format!("services: {{secrets: {{build: {{target: {build_target}, args: {arguments}}}}}}}");
     fs::write(tree.join("docker-compose.override.yml"), images).unwrap();
     // The clone belongs to an ordinary user, so that a file created by root is noticed.
     run(Command::new("chown").args(["-R", "1000:1000"]).arg(&tree));
@@ -256,5 +338,4 @@ fn build_base_images(engine: &DockerEngine) {
             chown(&data, Some(1883), Some(1883)).unwrap();
         });
     }
-    image::create_build_image(engine);
 }

@@ -1,4 +1,4 @@
-//! The Docker engine for a test: the machine's own, or a private one that the test starts.
+//! A private Docker engine for one test.
 
 use crate::support::broker::free_port;
 use crate::support::{secs, wait_until};
@@ -6,20 +6,17 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
-/// The variable that names a cache directory for root file systems. Without it, each run rebuilds them.
+/// The variable that names a cache directory for root file systems. The default is in Cargo's target directory.
 const CACHE_DIRECTORY_VARIABLE: &str = "NIGHTJAR_DOCKER_CACHE";
 
-/// The Docker engine.
-pub(crate) struct DockerEngine {
-    private_engine: Option<EngineProcess>,
-    directory: tempfile::TempDir,
-}
+/// Prepares the namespaces of the engine. The private /run hides the sockets of another engine and its containerd.
+const DAEMON_SCRIPT: &str = r#"ip link set lo up && mount -t tmpfs tmpfs /run && exec dockerd "$@""#;
 
-/// An engine that this test has started in its own network namespace, so this machine's bridges and packet filter are
-/// not changed. To reach a container a process must be in that namespace too.
-struct EngineProcess {
+/// An engine in its own network and mount namespaces, so this machine's bridges, packet filter and mounts are not
+/// changed. To reach a container, a process must be in that network namespace too.
+pub(crate) struct DockerEngine {
     daemon: Child,
-    address: String,
+    directory: tempfile::TempDir,
 }
 
 /// Runs a command. Panics with its output if it fails.
@@ -40,50 +37,53 @@ pub(crate) fn succeeds(command: &mut Command) -> bool {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|s| s.success())
 }
 
+/// With cgroup v1, a group below the test's own, so that the test's memory limit also covers the containers.
+fn parent_cgroup(directory: &Path) -> Option<String> {
+    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
+    let own = groups.lines().find_map(|line| line.split_once(":memory:"))?.1;
+    Some(format!("{}/{}", own.trim_end_matches('/'), directory.file_name()?.display()))
+}
+
 impl DockerEngine {
-    /// Uses the machine's engine if it works, and starts a private one otherwise.
-    pub(crate) fn find_or_start() -> Self {
+    /// Starts an engine whose files are all in a temporary directory.
+    pub(crate) fn start() -> Self {
+        Self::start_with(&[])
+            .or_else(|_| Self::start_with(&["--iptables=false", "--ip6tables=false"]))
+            .unwrap_or_else(|log| panic!("dockerd does not start; the test must run as root:\n{log}"))
+    }
+
+    fn start_with(options: &[&str]) -> Result<Self, String> {
+        let help = Command::new("dockerd").arg("--help").output().expect("dockerd is missing: install docker.io");
         let directory = tempfile::Builder::new().prefix("nightjar-docker-").tempdir().unwrap();
-        let mut engine = Self { private_engine: None, directory };
-        if succeeds(engine.docker_command().arg("info")) && succeeds(engine.docker_command().args(["ps"])) {
-            println!("docker: the engine of this machine");
-            return engine;
+        let path = |name: &str| directory.path().join(name);
+        fs::write(path("daemon.json"), "{}").unwrap();
+        let log = File::create(path("dockerd.log")).unwrap();
+        let mut command = Command::new("unshare");
+        command.args(["--net", "--mount", "sh", "-c", DAEMON_SCRIPT, "dockerd"]).args(options);
+        command.arg("--data-root").arg(path("data")).arg("--exec-root").arg(path("exec"));
+        command.arg("--pidfile").arg(path("docker.pid")).arg("--config-file").arg(path("daemon.json"));
+        command.args(["--host", &Self::address(directory.path()), "--exec-opt", "native.cgroupdriver=cgroupfs"]);
+        command.args(parent_cgroup(directory.path()).map(|group| format!("--cgroup-parent={group}")));
+        // Older engines lower their OOM score, which needs a capability that root in a container does not have.
+        if String::from_utf8_lossy(&help.stdout).contains("--oom-score-adjust") {
+            command.arg("--oom-score-adjust=0");
         }
-        for (how, options) in [("", &[][..]), (" without iptables", &["--iptables=false", "--ip6tables=false"][..])] {
-            if let Some(private_engine) = engine.start(options) {
-                engine.private_engine = Some(private_engine);
-                println!("docker: an engine of our own, in a network of its own{how}");
-                return engine;
-            }
-        }
-        panic!("dockerd does not start:\n{}", engine.read_daemon_log());
+        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
+        let mut engine = Self { daemon: command.spawn().unwrap(), directory };
+        let mut answers = false;
+        wait_until("dockerd answers or ends", secs(60), || {
+            answers = succeeds(engine.docker_command().arg("ps"));
+            answers || engine.daemon.try_wait().unwrap().is_some()
+        });
+        if answers { Ok(engine) } else { Err(engine.read_daemon_log()) }
+    }
+
+    fn address(directory: &Path) -> String {
+        format!("unix://{}/docker.sock", directory.display())
     }
 
     fn read_daemon_log(&self) -> String {
         fs::read_to_string(self.directory.path().join("dockerd.log")).unwrap_or_default()
-    }
-
-    /// Starts a private engine. Its files are in the test's directory, so it leaves nothing and affects no other
-    /// engine.
-    fn start(&self, options: &[&str]) -> Option<EngineProcess> {
-        let directory = self.directory.path();
-        let address = format!("unix://{}/docker.sock", directory.display());
-        let log = File::create(directory.join("dockerd.log")).unwrap();
-        let mut command = Command::new("unshare");
-        command.args(["--net", "sh", "-c", "ip link set lo up && exec dockerd \"$@\"", "dockerd", "--data-root"]);
-        command.arg(directory.join("data")).arg("--exec-root").arg(directory.join("exec"));
-        command.arg("--pidfile").arg(directory.join("docker.pid")).arg("--host").arg(&address);
-        // Lowering the OOM score needs a capability that root in a container does not have.
-        command.arg("--oom-score-adjust=0").args(options);
-        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-        let mut private_engine =
-            EngineProcess { daemon: command.spawn().expect("dockerd is there: apt-get install docker.io"), address };
-        let mut answers = false;
-        wait_until("dockerd answers or ends", secs(60), || {
-            answers = succeeds(Command::new("docker").args(["--host", &private_engine.address, "info"]));
-            answers || private_engine.daemon.try_wait().unwrap().is_some()
-        });
-        answers.then_some(private_engine)
     }
 
     /// A directory for the test's files.
@@ -93,10 +93,11 @@ impl DockerEngine {
 
     /// A command that runs in the engine's network namespace, with `DOCKER_HOST` set to the engine.
     pub(crate) fn program_command(&self, name: &str) -> Command {
-        let Some(private_engine) = &self.private_engine else { return Command::new(name) };
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net=/proc/{}/ns/net", private_engine.daemon.id())).arg(name);
-        command.env("DOCKER_HOST", &private_engine.address).env_remove("DOCKER_CONTEXT");
+        command.arg(format!("--net=/proc/{}/ns/net", self.daemon.id())).arg(name);
+        command.env("DOCKER_HOST", Self::address(self.directory())).env_remove("DOCKER_CONTEXT");
+        // The classic builder needs no plugin.
+        command.env("DOCKER_BUILDKIT", "0");
         command
     }
 
@@ -128,7 +129,7 @@ impl DockerEngine {
         and_then: impl FnOnce(&Path),
     ) {
         let cache = std::env::var_os(CACHE_DIRECTORY_VARIABLE)
-            .map_or_else(|| self.directory.path().join("cache"), PathBuf::from);
+            .map_or_else(|| Path::new(env!("CARGO_TARGET_TMPDIR")).join("docker"), PathBuf::from);
         fs::create_dir_all(&cache).unwrap();
         let archive = cache.join(format!("{}.tar", packages.replace(',', "+")));
         if !archive.exists() {
@@ -151,21 +152,18 @@ impl DockerEngine {
 
 impl Drop for DockerEngine {
     fn drop(&mut self) {
-        let Some(private_engine) = &mut self.private_engine else { return };
         if std::thread::panicking() {
-            let log = fs::read_to_string(self.directory.path().join("dockerd.log")).unwrap_or_default();
+            let log = self.read_daemon_log();
             let last: Vec<&str> = log.lines().rev().take(20).collect();
             eprintln!("dockerd, the last first:\n{}", last.join("\n"));
         }
-        let _ = Command::new("kill").arg(private_engine.daemon.id().to_string()).status();
-        let _ = private_engine.daemon.wait();
-        // A leftover mount would prevent the removal of the directory.
-        let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        let directory = self.directory.path().to_str().unwrap_or_default();
-        for mount in
-            mounts.lines().rev().filter_map(|line| line.split(' ').nth(1)).filter(|at| at.starts_with(directory))
-        {
-            let _ = Command::new("umount").arg(mount).status();
+        if matches!(self.daemon.try_wait(), Ok(None)) {
+            let _ = Command::new("kill").arg(self.daemon.id().to_string()).status();
+            let _ = self.daemon.wait();
+        }
+        let Some(group) = parent_cgroup(self.directory()) else { return };
+        for controller in fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten() {
+            let _ = fs::remove_dir(controller.path().join(group.trim_start_matches('/')));
         }
     }
 }

@@ -10,7 +10,7 @@ use std::process::Command;
 
 /// Replaces the `rust` image, because a registry may be unreachable.
 pub(crate) const BUILD_IMAGE: &str = "nightjar-test/build:1";
-pub(crate) const PREBUILT_IMAGE: &str = "nightjar-test/prebuilt:1";
+const PREBUILT_IMAGE: &str = "nightjar-test/prebuilt:1";
 
 /// The paths that the Dockerfile copies from the repository.
 pub(crate) fn dockerfile_inputs() -> Vec<String> {

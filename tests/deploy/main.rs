@@ -16,7 +16,9 @@ mod pods;
 mod processes;
 mod project;
 mod prometheus;
+mod recipes;
 mod traffic;
+mod upgrade;
 
 use nightjar_test_support as support;
 use std::fs;

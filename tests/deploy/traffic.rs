@@ -2,7 +2,7 @@
 
 use crate::deployment::KillOnDrop;
 use crate::engine::run;
-use crate::support::{secs, wait_until};
+use crate::support::{ms, secs, wait_until};
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Command, Stdio};
@@ -57,23 +57,67 @@ pub(crate) fn expect_numbers(mut subscriber: Command, id: &str, filter: &str, co
     assert_eq!(received(), (0..count).collect());
 }
 
-/// Publishes at both brokers and calls `fault` halfway. Every acknowledged message must reach an offline subscriber of
-/// Nightjar, also across the bridge, and one of mosquitto.
-pub(crate) fn no_message_is_lost(brokers: &impl Brokers, name: &str, fault: impl FnOnce()) {
-    const MESSAGE_COUNT: u32 = 100;
-    let (out, back) = (format!("site/{name}"), format!("orders/{name}"));
-    let (remote_out, remote_back) = (format!("plant7/{out}"), format!("plant7/{back}"));
-    let back_id = format!("{name}-back");
-    create_session(brokers.nightjar_client("mosquitto_sub"), name, &out);
-    create_session(brokers.nightjar_client("mosquitto_sub"), &back_id, &back);
-    create_session(brokers.mosquitto_client("mosquitto_sub"), name, &remote_out);
-    let mut fault = Some(fault);
-    for batch in (0..MESSAGE_COUNT).collect::<Vec<_>>().chunks(10) {
-        publish_numbers(|| brokers.mosquitto_client("mosquitto_pub"), &remote_back, batch, || ());
-        let fault = fault.take_if(|_| batch[0] == MESSAGE_COUNT / 2);
-        publish_numbers(|| brokers.nightjar_client("mosquitto_pub"), &out, batch, || fault.map_or((), |fault| fault()));
+/// Numbered messages from both brokers. Every acknowledged message must reach an offline subscriber of Nightjar, also
+/// across the bridge, and one of mosquitto.
+struct CountedTraffic<'a, B> {
+    brokers: &'a B,
+    name: &'a str,
+    count: u32,
+}
+
+impl<'a, B: Brokers> CountedTraffic<'a, B> {
+    fn start(brokers: &'a B, name: &'a str) -> Self {
+        let traffic = Self { brokers, name, count: 0 };
+        for (subscriber, id, filter) in traffic.subscribers() {
+            create_session(subscriber, &id, &filter);
+        }
+        traffic
     }
-    expect_numbers(brokers.nightjar_client("mosquitto_sub"), name, &out, MESSAGE_COUNT);
-    expect_numbers(brokers.mosquitto_client("mosquitto_sub"), name, &remote_out, MESSAGE_COUNT);
-    expect_numbers(brokers.nightjar_client("mosquitto_sub"), &back_id, &back, MESSAGE_COUNT);
+
+    /// The command, client ID and filter of each subscriber.
+    fn subscribers(&self) -> [(Command, String, String); 3] {
+        let (brokers, name) = (self.brokers, self.name);
+        [
+            (brokers.nightjar_client("mosquitto_sub"), name.to_owned(), format!("site/{name}")),
+            (brokers.mosquitto_client("mosquitto_sub"), name.to_owned(), format!("plant7/site/{name}")),
+            (brokers.nightjar_client("mosquitto_sub"), format!("{name}-back"), format!("orders/{name}")),
+        ]
+    }
+
+    fn publish(&mut self, count: u32, meanwhile: impl FnOnce()) {
+        let (brokers, name) = (self.brokers, self.name);
+        let batch: Vec<_> = (self.count..self.count + count).collect();
+        publish_numbers(|| brokers.mosquitto_client("mosquitto_pub"), &format!("plant7/orders/{name}"), &batch, || ());
+        publish_numbers(|| brokers.nightjar_client("mosquitto_pub"), &format!("site/{name}"), &batch, meanwhile);
+        self.count += count;
+    }
+
+    fn expect_all(self) {
+        for (subscriber, id, filter) in self.subscribers() {
+            expect_numbers(subscriber, &id, &filter, self.count);
+        }
+        println!("{}: each subscriber received all {} messages", self.name, self.count);
+    }
+}
+
+/// Publishes 100 counted messages at each broker, and calls `fault` halfway.
+pub(crate) fn no_message_is_lost(brokers: &impl Brokers, name: &str, fault: impl FnOnce()) {
+    let mut traffic = CountedTraffic::start(brokers, name);
+    (0..5).for_each(|_| traffic.publish(10, || ()));
+    traffic.publish(10, fault);
+    (0..4).for_each(|_| traffic.publish(10, || ()));
+    traffic.expect_all();
+}
+
+/// Publishes counted messages before, during and after the time in which `is_busy` returns true.
+pub(crate) fn no_message_is_lost_while(brokers: &impl Brokers, name: &str, mut is_busy: impl FnMut() -> bool) {
+    let mut traffic = CountedTraffic::start(brokers, name);
+    traffic.publish(10, || ());
+    wait_until(&format!("{name} ends"), secs(600), || {
+        // The pause limits the message rate.
+        traffic.publish(1, || std::thread::sleep(ms(200)));
+        !is_busy()
+    });
+    traffic.publish(10, || ());
+    traffic.expect_all();
 }
