@@ -3,6 +3,7 @@
 use crate::http::{AdminClient, Response, bearer_header};
 use crate::support::broker::free_port;
 use crate::support::{Client, Connect, Stream, WAIT_TIMEOUT, secs, wait_until};
+use nightjar_cluster::PROTOCOL;
 use serde_json::{Value, json};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -141,7 +142,7 @@ pub(crate) fn start_three_nodes(different: &[&str]) -> [AdminClient; 3] {
     nodes.iter_mut().for_each(|node| node.broker.wait_ready());
     for node in &nodes {
         let cluster = || node.request_over_socket("GET", "/api/v1/cluster").json();
-        wait_until("the cluster uses protocol 5", SLOW_TIMEOUT, || cluster()["protocol"] == 5);
+        wait_until("the cluster uses the newest protocol", SLOW_TIMEOUT, || cluster()["protocol"] == PROTOCOL);
     }
     nodes
 }
