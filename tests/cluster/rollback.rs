@@ -76,7 +76,10 @@ impl Installation {
         self.cluster.wait_for_bridge_owner(&Vec::from_iter(0..self.cluster.node_count()));
         // Leave data of this release in both the tables and the journal.
         self.extend_backlog();
-        self.cluster[node].checkpoint();
+        // A backup forces a checkpoint. It can be refused while leaderships move to the restarted node.
+        wait_until("the node takes a backup", START_TIMEOUT, || {
+            self.cluster[node].ctl_command(&["backup", "-"]).output().unwrap().status.success()
+        });
         self.extend_backlog();
     }
 

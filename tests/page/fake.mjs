@@ -89,6 +89,7 @@ export function fake(broker, many = 120) {
     state.drops += wave(3, 4);
     const bad = state.mode === 'bad';
     return {
+      upgrade: state.upgrade,
       version: '0.1.0', node_id: '7f3c9a10', started_at: new Date(started).toISOString(), uptime_seconds: Math.round(t),
       durability: state.mode === 'memory' ? 'memory' : 'sync', data_folder: '/var/lib/nightjar',
       ready: !bad, checks: CHECKS[bad ? 'bad' : 'good'].map(([name, ok, detail]) => ({ name, ok, detail })),

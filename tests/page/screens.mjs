@@ -33,6 +33,18 @@ const SCREENS = [
   ['config', '#/config', 'durability'], ['nowhere', '#/nowhere', 'Page not found'],
 ];
 
+async function pendingUpgrade() {
+  const notice = page.getByRole('region', { name: 'Upgrade' });
+  state.upgrade = { rollback_release: '0.3.0', finalizes_at: '2027-06-15T12:00:00Z', blocked_by: [], waiting_features: ['streams'] };
+  await visit(page, '#/');
+  await notice.getByText(/roll back to 0\.3\.0\. Automatic finalization: 2027-06-.*: streams\./).waitFor();
+  state.upgrade.blocked_by = [`node ${ODD.markup} is down`];
+  await notice.getByText(/Finalization is blocked: node .* is down/).waitFor();
+  await wellFormed(page, 'a pending upgrade');
+  state.upgrade.rollback_release = null;
+  await notice.waitFor({ state: 'hidden' });
+}
+
 async function everyScreen() {
   for (const [width, height] of [[1280, 900], [360, 740]]) {
     for (const scheme of ['light', 'dark']) {
@@ -393,7 +405,7 @@ try {
   await picture('login');
   await wellFormed(page, 'the login');
   await login(page, base, TOKEN);
-  const parts = [everyScreen, headlines, explained, liveTopics, clientsScreen, oneClient, retainedScreen, bridgesScreen, deadLettersScreen, deletionsKeepMessages, traceAndConfig, reloadScreen, troubles];
+  const parts = [everyScreen, headlines, pendingUpgrade, explained, liveTopics, clientsScreen, oneClient, retainedScreen, bridgesScreen, deadLettersScreen, deletionsKeepMessages, traceAndConfig, reloadScreen, troubles];
   for (const part of parts) if (!process.env.PARTS || process.env.PARTS.split(',').includes(part.name)) await part();
   check(`nothing went wrong beside:\n${wrong.join('\n')}`, wrong.length === 0);
   check('no markup of a client was read', (await page.title()) !== 'hacked');

@@ -107,6 +107,19 @@ fn freezing_an_idle_shard_writes_no_rows() {
 }
 
 #[test]
+fn the_rows_keep_the_activated_protocol_version() {
+    let mut fixture = Fixture::new();
+    for (op, protocol) in [(Op::EnableLedger, 5), (Op::ActivateProtocol { version: 6 }, 6), (Op::EnableLedger, 6)] {
+        fixture.apply(op);
+        fixture.reload();
+        assert_eq!(fixture.shard.protocol(), protocol);
+    }
+    fixture.apply(Op::ActivateProtocol { version: 200 });
+    fixture.checkpoint();
+    assert!(matches!(Shard::load(ShardId(0), &fixture.tables), Err(TablesError::Newer { found: 200, .. })));
+}
+
+#[test]
 fn a_load_reports_truncated_rows_and_newer_formats() {
     let mut fixture = Fixture::new();
     let (session, _) = fixture.attach(Attach::default());
@@ -129,7 +142,7 @@ fn a_load_reports_truncated_rows_and_newer_formats() {
         let error = Shard::load(ShardId(0), &tables).err();
         assert!(matches!(error, Some(TablesError::Corrupt { .. })), "{key:?}: {error:?}");
     }
-    for (row, format, known) in [(0, 4, 3), (1, 5, 4), (2, 5, 4)] {
+    for (row, format, known) in [(0, 5, 4), (1, 5, 4), (2, 5, 4)] {
         let key = fixture.tables.keys().nth(row).unwrap().clone();
         let mut tables = fixture.tables.clone();
         tables.insert(key, vec![format]);
