@@ -17,13 +17,11 @@ fn is_announced(cluster: &Cluster, kind: &str) -> bool {
 #[test]
 fn a_stopped_node_is_announced_later_than_an_ordinary_alert() {
     let mut cluster = Cluster::start(3);
+    let stopped = std::time::Instant::now();
     cluster.terminate(2);
-    wait_until("the node is missing", START_TIMEOUT, || active_kinds(&cluster, 0).contains(&"node_missing".into()));
-    let mut client = cluster.connect_client(0, &Connect::v5("denied"));
-    (0..3).for_each(|_| assert!(client.publish("$SYS/denied", "x", 1) >= 0x80));
-    wait_until("the later alert is announced", START_TIMEOUT, || is_announced(&cluster, "client_refused"));
-    assert!(!is_announced(&cluster, "node_missing") && !is_announced(&cluster, "shard_without"));
     wait_until("the lasting absence is announced", secs(120), || is_announced(&cluster, "node_missing"));
+    // The margin is one check interval, in which the cluster's own formation may already have raised the alert.
+    assert!(stopped.elapsed() > secs(14), "an ordinary alert is announced after 10 s");
 }
 
 #[test]

@@ -13,8 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// An alert must last this long to be announced, in milliseconds.
 const ANNOUNCE_AFTER_MS: u64 = 9_000;
-/// An alert that a restart can cause must last this long instead. The time includes 30 s for outdated DNS answers.
-const RESTART_ANNOUNCE_AFTER_MS: u64 = 44_000;
+/// The delay for the absence of a node. It allows for a restart, but still announces a dead node within 30 s.
+const ABSENCE_ANNOUNCE_AFTER_MS: u64 = 19_000;
+/// The delay for the alerts of a node that is starting. It includes 30 s for outdated DNS answers.
+const STARTUP_ANNOUNCE_AFTER_MS: u64 = 44_000;
 /// The delay for under-replicated shards. It is longer, because that alert can span the restarts of all nodes.
 const ROLLING_RESTART_ANNOUNCE_AFTER_MS: u64 = 299_000;
 /// An alert must be absent this long to be cleared, in milliseconds. Each recurrence within an hour doubles the time,
@@ -84,14 +86,15 @@ impl AlertObservation<'_> {
     /// How long `alert` must last to be announced. An announced outage shows that a missing node is not routine.
     fn announce_delay_ms(&self, alert: &Alert, is_outage_announced: bool) -> u64 {
         // A node of any release reports `not_serving` until its startup is complete.
-        let is_of_starting_node = alert.node.is_some()
-            && self.alerts.iter().any(|other| other.kind == "not_serving" && other.node == alert.node);
+        let node = if alert.kind == "node_missing" { &alert.subject } else { &alert.node };
+        let is_of_starting_node =
+            node.is_some() && self.alerts.iter().any(|other| other.kind == "not_serving" && other.node == *node);
         match alert.kind.as_str() {
             "shard_without_replica" if !is_outage_announced => ROLLING_RESTART_ANNOUNCE_AFTER_MS,
+            _ if self.is_restarting || is_of_starting_node => STARTUP_ANNOUNCE_AFTER_MS,
             "node_missing" | "node_unheard" | "shard_without_leader" | "bridge_nowhere" if !is_outage_announced => {
-                RESTART_ANNOUNCE_AFTER_MS
+                ABSENCE_ANNOUNCE_AFTER_MS
             }
-            _ if self.is_restarting || is_of_starting_node => RESTART_ANNOUNCE_AFTER_MS,
             _ => ANNOUNCE_AFTER_MS,
         }
     }
@@ -298,7 +301,7 @@ mod tests {
     #[test]
     fn a_node_that_stays_down_is_announced_with_its_consequences() {
         let alerts = |_| vec![alert("node_missing", "", "").subject("n2"), alert("shard_without_replica", "", "")];
-        assert_eq!(SimulatedNode::default().run(0..600, alerts), [(45, "began"), (50, "began")]);
+        assert_eq!(SimulatedNode::default().run(0..600, alerts), [(20, "began"), (25, "began")]);
     }
 
     #[test]
