@@ -98,7 +98,7 @@ impl NodeShared {
         if removes {
             // Wait until the bridge has stopped, or the node that runs it would recreate the session.
             wait_until_applied(|| !self.is_bridge_in_cluster(name)).await;
-            self.bridges.purge(name).await;
+            self.bridges.purge(name).await.map_err(|_| nightjar_cluster::CommandError::NoAgreement)?;
         }
         Ok(())
     }

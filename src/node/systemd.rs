@@ -162,11 +162,11 @@ impl Watchdog {
             return true;
         }
         let lacks_quorum = || self.member.as_ref().is_some_and(|member| !member.has_quorum());
+        #[expect(clippy::disallowed_methods, reason = "it only checks for progress")]
+        let progress = self.store.wait(self.store.submitted());
         // Without a cluster majority nothing becomes durable, but a restart would not help, so the node counts as
         // alive.
-        lacks_quorum()
-            || task::timeout(timeout, self.store.wait(self.store.submitted())).await.is_ok()
-            || lacks_quorum()
+        lacks_quorum() || task::timeout(timeout, progress).await.is_ok() || lacks_quorum()
     }
 }
 

@@ -148,6 +148,7 @@ impl NodeShared {
                 task::sleep(SECOND).await;
             }
             let Some(position) = self.store.activate_newest_protocol() else { return };
+            #[expect(clippy::disallowed_methods, reason = "the loop checks the outcome")]
             self.store.wait(position).await;
         }
     }

@@ -10,6 +10,7 @@ use crate::queue::{self, NodeContext, Queue, local_client_id, session_settings};
 use crate::task::{BridgeCommand, BridgeTask, StartupGuard};
 use crate::trial::{self, Sample, Trial};
 use nightjar_base::{Wall, millis};
+use nightjar_broker::internal::CommitError;
 use nightjar_broker::internal::Start;
 use nightjar_broker::{BRIDGE_PREFIX, BridgeQueue, Handle, Listener, LoopDrops, bridge_state_topic};
 use nightjar_config::Mode;
@@ -320,21 +321,24 @@ impl Bridges {
     }
 
     /// Deletes the session and the saved state of a bridge that is not configured. Its messages become dead letters.
+    ///
+    /// # Errors
+    /// When the commit fails.
     #[doc(hidden)]
-    pub async fn purge(&self, name: &str) {
+    pub async fn purge(&self, name: &str) -> Result<(), CommitError> {
         self.stopped(name).await;
         if self.state.lock().bridges.contains_key(name) {
-            return;
+            return Ok(());
         }
         let handle = &self.node.handle;
         for topic in MqttRemote::state_record_topics(name).into_iter().chain([bridge_state_topic(name)]) {
             if handle.retained_payload(&topic).is_some() {
                 let mut deletion = Message::new(&topic, &[], &[]);
                 (deletion.qos, deletion.retain) = (QoS::AtLeastOnce, true);
-                handle.publish(deletion).await;
+                CommitError::from_reason_code(handle.publish(deletion).await).map_or(Ok(()), Err)?;
             }
         }
-        handle.end_session(&local_client_id(name)).await;
+        handle.try_end_session(&local_client_id(name)).await.map(drop)
     }
 
     /// The state of all bridges, by name.

@@ -99,7 +99,8 @@ impl Queue {
 
     /// Deletes the session and the state topic. The queued messages become dead letters.
     pub(crate) async fn remove(&self) {
-        self.node.handle.end_session(&self.client_id).await;
+        // After a failure, an alert reports the remaining queue.
+        let _ = self.node.handle.try_end_session(&self.client_id).await;
         self.publish_retained(&self.state_topic(), b"").await;
     }
 

@@ -114,6 +114,10 @@ pub struct Broker {
 }
 
 impl Broker {
+    pub(crate) fn shard_ids(&self) -> impl Iterator<Item = ShardId> + use<> {
+        (0..self.store.shard_count()).map(ShardId)
+    }
+
     // Startup, threads and shutdown.
 
     /// Creates a broker that uses `store`, and loads the stored sessions and their routes. No listener is open yet.

@@ -4,6 +4,7 @@
 use crate::outbound::client::ClientHandle;
 use crate::outbound::flush;
 use crate::outbound::subscriber::Subscriber;
+use crate::request_error::RequestError;
 use crate::{Broker, Handle};
 use nightjar_base::{Overflow, SessionId, ShardId, Wall};
 use nightjar_shard::internal::{Op, Reason, StoredEntry};
@@ -32,7 +33,7 @@ pub(crate) async fn read_queue_page(
     queue: QueueId,
     from: u64,
     limit: usize,
-) -> Result<(Vec<StoredEntry>, u64), String> {
+) -> Result<(Vec<StoredEntry>, u64), RequestError> {
     let read = broker.store.read_in_task(queue.0, move |shard, tables| {
         let mut page: Vec<StoredEntry> = Vec::new();
         let first = shard.session(queue.1).and_then(|session| session.entries_from(from).next()).unwrap_or(from);
@@ -40,7 +41,7 @@ pub(crate) async fn read_queue_page(
         page.retain(|entry| !entry.pubrec_received);
         Ok((page, end))
     });
-    read.await.map_err(|error| format!("cannot read queued messages: {error}"))
+    read.await.map_err(|error| RequestError::Unreadable(format!("cannot read queued messages: {error}")))
 }
 
 /// One page of a queue's messages.
@@ -105,11 +106,16 @@ impl Consumer {
         if limit == 0 || !self.broker.cluster.may_acknowledge() {
             return Ok(Vec::new());
         }
-        let (mut page, end) = read_queue_page(&self.broker, self.queue, self.first_unread_sequence, limit).await?;
+        let (mut page, end) = read_queue_page(&self.broker, self.queue, self.first_unread_sequence, limit)
+            .await
+            .map_err(|error| error.to_string())?;
         let undeliverable = self.take_undeliverable(&mut page)?;
         if !undeliverable.is_empty() {
             // Store these messages as dead letters first, so that the sink's recorded progress cannot skip them.
-            Handle::new(Arc::clone(&self.broker)).set_aside(&self.subscriber.client_id, undeliverable).await?;
+            Handle::new(Arc::clone(&self.broker))
+                .set_aside(&self.subscriber.client_id, undeliverable)
+                .await
+                .map_err(|error| error.to_string())?;
         }
         self.first_unread_sequence = end;
         Ok(page)
@@ -207,7 +213,7 @@ impl Handle {
     /// # Errors
     /// When the queue cannot be read.
     #[doc(hidden)]
-    pub async fn queue_page(&self, name: &str, from: u64, limit: usize) -> Result<Option<QueuePage>, String> {
+    pub async fn queue_page(&self, name: &str, from: u64, limit: usize) -> Result<Option<QueuePage>, RequestError> {
         let Some(queue) = self.queue_id(name) else { return Ok(None) };
         let (entries, end) = read_queue_page(&self.broker, queue, from, limit).await?;
         let shard = self.broker.store.lock(queue.0);

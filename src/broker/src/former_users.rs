@@ -4,9 +4,11 @@
 //! queueing. They end if the name is added again with a different entry.
 
 use crate::access::Access;
+use crate::commit::{CommitError, commit, ensure_ledger};
 use crate::consumer::QueueId;
-use crate::dead_letters::{self, all_shard_ids, commit_ops};
+use crate::dead_letters::{self};
 use crate::publish::delayed;
+use crate::request_error::RequestError;
 use crate::{Broker, groups};
 use nightjar_base::{ShardId, fnv1a};
 use nightjar_dynsec::LoginMethod;
@@ -62,7 +64,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
 }
 
 fn for_each_password_session(broker: &Broker, mut visit: impl FnMut(ShardId, &Session, &Arc<str>, PasswordEntry)) {
-    for shard in all_shard_ids(broker) {
+    for shard in broker.shard_ids() {
         for session in broker.store.lock(shard).sessions() {
             if let Some((user, entry)) = session.user().zip(session.login().and_then(|login| login.password_entry)) {
                 visit(shard, session, user, entry);
@@ -106,7 +108,7 @@ fn changes_since_shutdown(broker: &Broker) -> BTreeMap<Arc<str>, Option<u64>> {
     names
 }
 
-async fn apply_password_changes(broker: &Broker, names: &BTreeMap<Arc<str>, Option<u64>>) -> Result<(), String> {
+async fn apply_password_changes(broker: &Broker, names: &BTreeMap<Arc<str>, Option<u64>>) -> Result<(), RequestError> {
     let access = broker.access.load_full();
     let mut marks = Vec::new();
     let mut replaced = UserNames::new();
@@ -130,7 +132,7 @@ async fn apply_password_changes(broker: &Broker, names: &BTreeMap<Arc<str>, Opti
         let login = Login { password_entry: Some(entry), ..session.login().cloned().unwrap_or_default() };
         marks.push((shard, Op::SetLogin { client_id: Arc::clone(session.client_id()), epoch: session.epoch(), login }));
     });
-    commit_ops(broker, marks).await?;
+    commit(broker, marks).await?;
     let removed_users =
         names.iter().filter(|(user, removed)| removed.is_some() && **removed != access.auth.password_entry(user));
     let removed_users: UserNames = removed_users.map(|(user, _)| Arc::clone(user)).collect();
@@ -142,28 +144,32 @@ async fn apply_password_changes(broker: &Broker, names: &BTreeMap<Arc<str>, Opti
 }
 
 /// Ends `sessions`. Then ends the shared-subscription queues that belong to `users` and have no members left.
-pub(crate) async fn end_sessions(broker: &Broker, users: &UserNames, sessions: Vec<QueueId>) -> Result<(), String> {
+pub(crate) async fn end_sessions(
+    broker: &Broker,
+    users: &UserNames,
+    sessions: Vec<QueueId>,
+) -> Result<(), CommitError> {
     let mut ops = Vec::new();
     for (shard, session) in sessions {
         groups::redistribute_queue(broker, shard, session, true).await;
         dead_letters::end_session_keeping_messages(broker, (shard, session), Reason::UserRemoved, &mut ops);
     }
-    commit_ops(broker, std::mem::take(&mut ops)).await?;
+    commit(broker, std::mem::take(&mut ops)).await?;
     let templates: Vec<String> =
         broker.listeners.all().iter().filter_map(|listener| listener.limits().mount_point.clone()).collect();
-    for shard in all_shard_ids(broker) {
+    for shard in broker.shard_ids() {
         let queues: Vec<_> =
             broker.store.lock(shard).groups().map(|(share, queue)| (Arc::clone(share), queue.id())).collect();
         for (share, queue) in queues {
             if belongs_to_users(&share, users, &templates)
                 && !share_has_remaining_members(broker, &share, users)
-                && dead_letters::ensure_dead_letters_enabled(broker, shard, &mut ops)
+                && ensure_ledger(broker, shard, &mut ops)
             {
                 dead_letters::end_session_keeping_messages(broker, (shard, queue), Reason::UserRemoved, &mut ops);
             }
         }
     }
-    commit_ops(broker, ops).await
+    commit(broker, ops).await
 }
 
 /// Whether a shared queue belongs to one of `users`. Shared queues have no owner, so this looks for the user name in
@@ -193,13 +199,13 @@ pub(crate) async fn cancel_delayed_messages(
     broker: &Broker,
     users: &UserNames,
     is_selected: fn(&str) -> bool,
-) -> Result<(), String> {
+) -> Result<(), RequestError> {
     let hashes: BTreeSet<u64> = users.iter().map(|user| fnv1a(user.as_bytes())).collect();
     let is_affected = |message: &DelayedMessage| {
         message.user().is_some_and(|user| users.contains(user))
             && message.publisher.as_ref().is_some_and(|publisher| is_selected(&publisher.method))
     };
-    for shard in all_shard_ids(broker) {
+    for shard in broker.shard_ids() {
         let mut ids: VecDeque<_> = broker
             .store
             .lock(shard)
@@ -211,7 +217,7 @@ pub(crate) async fn cancel_delayed_messages(
             let batch: Vec<_> = ids.iter().take(DELAYED_MESSAGES_PER_READ).copied().collect();
             let end = batch.last().copied();
             let read = broker.store.read_in_task(shard, move |state, tables| state.read_delayed(tables, batch.clone()));
-            let page = read.await.map_err(|error| error.to_string())?;
+            let page = read.await.map_err(|error| RequestError::Unreadable(error.to_string()))?;
             let end = page.last().map(|(id, _)| *id).or(end);
             ids.drain(..ids.partition_point(|id| Some(*id) <= end));
             let now = broker.clock.now();
@@ -219,7 +225,7 @@ pub(crate) async fn cancel_delayed_messages(
             let ops = affected
                 .map(|(id, message)| (shard, delayed::dead_letter_op(*id, message, Reason::UserRemoved, now)))
                 .collect();
-            commit_ops(broker, ops).await?;
+            commit(broker, ops).await?;
         }
     }
     Ok(())
@@ -235,7 +241,7 @@ pub(crate) fn preview_reload_effects(broker: &Broker, new: &Access) -> BTreeMap<
         .filter(|user| new.lacks_password_user(user))
         .map(|user| (fnv1a(user.as_bytes()), user))
         .collect();
-    for shard in all_shard_ids(broker).filter(|_| !removed.is_empty()) {
+    for shard in broker.shard_ids().filter(|_| !removed.is_empty()) {
         let state = broker.store.lock(shard);
         let publishers = state.delayed_users().filter_map(|(_, hash)| removed.get(&hash));
         effects

@@ -21,6 +21,7 @@
 //! | `tenant`, `delays`, `topic_policies` | mount points and client ID namespaces; due times; options by topic |
 //! | `refusal`, `stream_refusal`, `trace` | reasons for refusing a connection or a stream subscription; the live trace |
 //! | `outbound` | send state: clients, subscribers, outboxes, send windows, group members |
+//! | `commit`, `request_error`, `records` | commits operations; errors of operators' requests; typed key-value records |
 //! | `disconnect`, `registry`, `drain` | disconnect causes; connected clients; moving clients to other nodes |
 //! | `events` | collects client events |
 //! | `incidents`, `users` | recent refusals, drops and disconnections; the shared state of dynamic security |
@@ -56,6 +57,7 @@ mod backlog_reader;
 mod births;
 mod broker;
 mod cluster;
+mod commit;
 mod compat;
 mod connect;
 mod connection;
@@ -84,9 +86,11 @@ mod notices;
 mod outbound;
 mod presence;
 mod publish;
+mod records;
 mod refusal;
 mod registry;
 mod reporting;
+mod request_error;
 mod retained;
 mod rights;
 mod routes;
@@ -142,7 +146,8 @@ pub use nightjar_proposals::{Forwarded, Publication};
 /// Unstable: for Nightjar's own crates only. Any release may change these items.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::admin_data::audit::{AuditEntry, AuditLog, AuditResult, user_changes};
+    pub use crate::admin_data::audit::{AuditEntry, AuditLog, AuditResult, UserChange, user_changes};
+    pub use crate::commit::CommitError;
     pub use crate::consumer::{Consumer, QueuePage, Start};
     pub use crate::dead_letters::incoming::is_incoming;
     pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
@@ -151,8 +156,9 @@ pub mod internal {
     pub use crate::inspect::accounts::{DeadLetterSummary, FillingQueue};
     pub use crate::inspect::preview::Candidate;
     pub use crate::inspect::retained::preview;
+    pub use crate::records::{Records, StoredRecord};
+    pub use crate::request_error::RequestError;
     pub use crate::stream_catalog::definition::{Definition, StreamLimits, StreamSettings, StreamState};
-    pub use crate::streams::StreamError;
     pub use crate::streams::manage::{StreamLosses, StreamStatus};
     pub use crate::streams::replay::{ReplayEnd, StreamReplay};
     pub use crate::streams::scan::Scan;

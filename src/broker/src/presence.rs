@@ -16,7 +16,7 @@ use crate::publish::internal::InternalPublishOptions;
 use crate::sys_topics::{PRESENCE_TOPIC_PREFIX, is_presence_topic};
 use crate::time::timestamp::Time;
 use crate::{Broker, Handle, retained};
-use nightjar_base::{ClientId, ShardId, Tick, Wall};
+use nightjar_base::{ClientId, Tick, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::clock::Clock;
 use nightjar_policy::is_bridge;
@@ -413,7 +413,7 @@ fn remove_presence_topics_where(broker: &Broker, is_unwanted: impl Fn(&Message) 
 
 /// Visits the retained message of every presence topic.
 fn for_each_topic(broker: &Broker, visit: &mut dyn FnMut(&Message)) {
-    for shard in (0..broker.store.shard_count()).map(ShardId) {
+    for shard in broker.shard_ids() {
         let mut after: Option<Arc<str>> = None;
         loop {
             let mut page: Vec<RetainedMessage> = Vec::new();

@@ -56,6 +56,7 @@ impl Evictor {
             let Some(owner) = self.node.control.lock().node_of(incarnation).map(Node::id) else {
                 let shards = (0..self.node.store.shard_count()).map(ShardId);
                 let fenced = self.node.submit_fence_ops(incarnation, shards);
+                #[expect(clippy::disallowed_methods, reason = "the takeover reads the session again")]
                 return task::timeout(COMMIT_TIMEOUT, self.node.store.wait(fenced)).await.is_ok();
             };
             let request = ClusterRequest::Evict.request_for_node(payload.clone());

@@ -92,25 +92,30 @@ pub struct Reply {
     #[cfg_attr(feature = "openapi", schemars(with = "serde_json::Map<String, Value>"))]
     data: Option<Told>,
     /// The error. Omitted if the command succeeded.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "serialize_error_text")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Option<String>"))]
+    error: Option<Refusal>,
     /// What the command achieved. Present only with `explain=true`, and only if there is something to report.
     #[serde(skip_serializing_if = "Option::is_none")]
     effect: Option<Effect>,
+}
+
+fn serialize_error_text<S: serde::Serializer>(error: &Option<Refusal>, serializer: S) -> Result<S::Ok, S::Error> {
+    error.as_ref().map(|refusal| &refusal.text).serialize(serializer)
 }
 
 impl Reply {
     /// The error, if the command failed.
     #[doc(hidden)]
     #[must_use]
-    pub fn error_text(&self) -> Option<&str> {
-        self.error.as_deref()
+    pub fn refusal(&self) -> Option<&Refusal> {
+        self.error.as_ref()
     }
 
     fn new<T>(asked: &Asked<T>, name: &str, result: Result<Option<Told>, Refusal>) -> Self {
         let (command, data, error) = match result {
             Ok(data) => (name.to_owned(), data, None),
-            Err(refusal) => (asked.name.clone(), None, Some(refusal.text.into_owned())),
+            Err(refusal) => (asked.name.clone(), None, Some(refusal)),
         };
         Self { command, correlation: asked.correlation.clone(), data, error, effect: None }
     }
@@ -152,7 +157,7 @@ impl Response {
     /// Whether the request was refused because its sender is not authorized.
     #[must_use]
     pub fn is_denied(&self) -> bool {
-        self.responses.iter().any(|reply| reply.error.as_deref() == Some(&Refusal::NOT_AUTHORIZED.text))
+        self.responses.iter().any(|reply| reply.error == Some(Refusal::NOT_AUTHORIZED))
     }
 
     /// Serializes the response as JSON.

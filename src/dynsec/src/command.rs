@@ -248,11 +248,23 @@ pub struct Refusal {
 impl Refusal {
     /// The sender is not authorized.
     pub const NOT_AUTHORIZED: Self = Self::invalid("Not authorized");
+    /// The change was submitted, but not confirmed. It is a constant because the released `RefusalKind` is exhaustive.
+    #[doc(hidden)]
+    pub const NOT_COMMITTED: Self = Self::invalid(
+        "the change could not be committed in time (no quorum, or the disk is full); it may still be applied",
+    );
     pub(crate) const USER_NOT_FOUND: Self = Self::missing("Client not found");
     pub(crate) const GROUP_NOT_FOUND: Self = Self::missing("Group not found");
     pub(crate) const ROLE_NOT_FOUND: Self = Self::missing("Role not found");
     pub(crate) const MALFORMED_ROLE_LIST: Self = Self::invalid("'roles' not an array or missing/invalid rolename");
     pub(crate) const ACL_EXISTS: Self = Self::exists("ACL with this topic already exists");
+
+    /// Whether the command may have taken effect.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_outcome_unknown(&self) -> bool {
+        *self == Self::NOT_COMMITTED
+    }
 
     /// A refusal because an object does not exist.
     #[must_use]

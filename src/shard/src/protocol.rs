@@ -45,7 +45,9 @@ features! {
 }
 
 impl Feature {
-    fn min_protocol(self) -> u16 {
+    /// The first protocol version that has this feature.
+    #[must_use]
+    pub fn min_protocol(self) -> u16 {
         FEATURES[self as usize].0
     }
 
@@ -68,7 +70,9 @@ impl Feature {
     }
 }
 
-fn refusal_for(version: u16) -> &'static str {
+/// The error message for a command that needs this version before it is active.
+#[must_use]
+pub fn refusal_for(version: u16) -> &'static str {
     if version > BASE_PROTOCOL {
         "the upgrade is not finalized: run `nightjar ctl upgrade finalize`, after which you cannot roll back"
     } else {

@@ -188,6 +188,7 @@ impl Store {
     /// submitted only after the connection's earlier operations are applied.
     pub async fn wait_idle(&self) {
         for _ in 0..2 {
+            #[expect(clippy::disallowed_methods, reason = "it only orders later operations")]
             self.wait(self.submitted()).await;
         }
     }

@@ -57,8 +57,8 @@ impl AccountView {
 
 /// Lists all accounts.
 pub(crate) async fn list_accounts(State(state): State<Arc<AdminState>>) -> Json<Page<AccountView>> {
-    let items =
-        state.list_records().into_iter().map(|(name, account)| AccountView::new(&state, name, account)).collect();
+    let accounts = state.handle.records().list("");
+    let items = accounts.into_iter().map(|(name, account)| AccountView::new(&state, name, account)).collect();
     Json(Page { items, next: None })
 }
 
@@ -169,7 +169,7 @@ pub(crate) async fn remove_account(
     Path(name): Path<String>,
 ) -> ApiResult<RemovedAccount> {
     state.remove_record::<Account>(&name).await?;
-    let created = state.list_records::<ApiKey>().into_iter().filter(|(_, key)| key.created_by == name);
+    let created = state.handle.records::<ApiKey>().list("").into_iter().filter(|(_, key)| key.created_by == name);
     Ok(Json(RemovedAccount { api_keys: created.map(|(name, _)| name).collect() }))
 }
 
@@ -200,7 +200,7 @@ impl ApiKeyView {
 
 /// Lists all API keys.
 pub(crate) async fn list_api_keys(State(state): State<Arc<AdminState>>) -> Json<Page<ApiKeyView>> {
-    Json(Page { items: state.list_records().into_iter().map(ApiKeyView::new).collect(), next: None })
+    Json(Page { items: state.handle.records().list("").into_iter().map(ApiKeyView::new).collect(), next: None })
 }
 
 /// A new API key.

@@ -3,7 +3,6 @@
 use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_cursor_text};
 use crate::state::AdminState;
 use axum::extract::State;
-use axum::http::StatusCode;
 use nightjar_broker::inspect::{Page, Search};
 use nightjar_broker::internal::{AuditEntry, AuditLog};
 use serde::Deserialize;
@@ -35,7 +34,7 @@ struct ReverseAuditReader {
 }
 
 impl ReverseAuditReader {
-    async fn read_chunk_if_empty(&mut self, state: &AdminState) -> Result<(), String> {
+    async fn read_chunk_if_empty(&mut self, state: &AdminState) -> Result<(), ApiError> {
         let stored = state.handle.audit_range(self.log);
         self.end_sequence = self.end_sequence.min(stored.end);
         if self.chunk.is_empty() && self.end_sequence > stored.start {
@@ -86,10 +85,7 @@ pub(crate) async fn list_audit_entries(
         readers.map(|(log, end_sequence)| ReverseAuditReader { log, end_sequence, chunk: Vec::new() }).collect();
     for examined in 0.. {
         for reader in readers.iter_mut().filter(|reader| reader.chunk.is_empty()) {
-            reader
-                .read_chunk_if_empty(&state)
-                .await
-                .map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
+            reader.read_chunk_if_empty(&state).await?;
         }
         if readers.iter().all(|reader| reader.chunk.is_empty()) {
             return Ok(Json(Page { items, next: None }));

@@ -240,7 +240,7 @@ pub(crate) async fn end_session(
         // The client's node must close the connection before the session is deleted.
         return forward_to_client_node(&state, &caller, &Method::DELETE, &uri, &client_id, "session").await;
     }
-    if state.handle.end_session(&client_id).await {
+    if state.handle.try_end_session(&client_id).await? {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     Err(ApiError::not_found("session"))

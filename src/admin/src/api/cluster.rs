@@ -26,6 +26,7 @@ fn command_error(error: &CommandError, nodes: &[NodeStatus]) -> ApiError {
     };
     let named = nodes.iter().filter(|node| nodes.iter().filter(|other| other.name == node.name).count() == 1);
     ApiError::new(status, named.fold(error.to_string(), |text, node| text.replace(&node.id, &node.name)))
+        .with_outcome_unknown(matches!(error, CommandError::NoAgreement))
 }
 
 fn standalone_error() -> ApiError {

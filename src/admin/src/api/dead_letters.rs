@@ -169,10 +169,6 @@ pub(crate) fn encode_cursor(cursor: impl Serialize) -> Option<String> {
     serde_json::to_string(&cursor).ok().map(encode_cursor_text)
 }
 
-pub(crate) fn unavailable_error(why: String) -> ApiError {
-    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why)
-}
-
 /// Returns a function that says whether the request has reached its time limit.
 fn time_limit_check(state: &AdminState) -> impl Fn() -> bool {
     let started = state.handle.totals().0;
@@ -220,7 +216,7 @@ pub(crate) async fn list_dead_letters(
     let mut bytes = 0;
     while items.len() < page.limit() && bytes < MAX_PAGE_PAYLOAD_BYTES && !is_out_of_time() {
         let read = state.handle.read_dead_letters(&selection, &mut cursor, page.limit() - items.len()).await;
-        let Some((queue, entries)) = read.map_err(unavailable_error)? else { break };
+        let Some((queue, entries)) = read? else { break };
         bytes += entries.iter().map(|entry| entry.message.size()).sum::<usize>();
         items.extend(entries.iter().map(|entry| DeadLetter::new(&queue, entry, payloads == Some(true))));
     }
@@ -240,13 +236,11 @@ pub(crate) async fn replay_dead_letters(
     let replay = Replay { selection: query.parse(true)?, to };
     let mut cursor = decode_cursor(&page)?;
     caller.audit_target(uri.query().unwrap_or_default());
-    state.handle.catch_up().await.map_err(unavailable_error)?;
+    state.handle.catch_up().await?;
     let is_out_of_time = time_limit_check(&state);
     let mut outcome = ReplayOutcome::default();
     let mut next = None;
-    while next.is_none()
-        && state.handle.replay_dead_letters(&replay, &mut cursor, &mut outcome).await.map_err(unavailable_error)?
-    {
+    while next.is_none() && state.handle.replay_dead_letters(&replay, &mut cursor, &mut outcome).await? {
         next = encode_cursor(cursor).filter(|_| is_out_of_time());
     }
     Ok(Json(Replayed { replayed: outcome.replayed, kept: outcome.kept, next }))
@@ -263,12 +257,11 @@ pub(crate) async fn discard_dead_letters(
     let selection = query.parse(true)?;
     let mut cursor = decode_cursor(&page)?;
     caller.audit_target(uri.query().unwrap_or_default());
-    state.handle.catch_up().await.map_err(unavailable_error)?;
+    state.handle.catch_up().await?;
     let is_out_of_time = time_limit_check(&state);
     let mut result = Discarded { discarded: 0, next: None };
     while result.next.is_none()
-        && let Some(count) =
-            state.handle.erase_dead_letters(&selection, &mut cursor).await.map_err(unavailable_error)?
+        && let Some(count) = state.handle.erase_dead_letters(&selection, &mut cursor).await?
     {
         result.discarded += count;
         result.next = encode_cursor(cursor).filter(|_| is_out_of_time());
@@ -293,7 +286,7 @@ pub(crate) async fn rename_bridge(
     Query(RenameQuery { to }): Query<RenameQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Replayed> {
-    state.handle.catch_up().await.map_err(unavailable_error)?;
+    state.handle.catch_up().await?;
     let conflict = |why| Err(ApiError::new(StatusCode::CONFLICT, why));
     if !state.handle.has_session(&format!("{BRIDGE_PREFIX}{name}")) {
         return Err(ApiError::not_found("bridge"));
@@ -314,15 +307,13 @@ pub(crate) async fn rename_bridge(
         return conflict("neither name is configured: restore the bridge's configuration first");
     }
     let [from, to] = [name, to].map(|name| format!("{BRIDGE_PREFIX}{name}"));
-    state.handle.hand_over_subscriptions(&from, &to).await.map_err(unavailable_error)?;
-    state.handle.move_unmatched(&from, &to).await.map_err(unavailable_error)?;
+    state.handle.hand_over_subscriptions(&from, &to).await?;
+    state.handle.move_unmatched(&from, &to).await?;
     let mut sequence = decode_cursor(&page)?;
     let is_out_of_time = time_limit_check(&state);
     let mut outcome = ReplayOutcome::default();
     let mut next = None;
-    while next.is_none()
-        && state.handle.move_backlog(&from, &to, &mut sequence, &mut outcome).await.map_err(unavailable_error)?
-    {
+    while next.is_none() && state.handle.move_backlog(&from, &to, &mut sequence, &mut outcome).await? {
         next = encode_cursor(sequence).filter(|_| is_out_of_time());
     }
     Ok(Json(Replayed { replayed: outcome.replayed, kept: outcome.kept, next }))

@@ -60,11 +60,6 @@ pub(crate) async fn list_delayed_messages(
     Ok(Json(encode_cursor(found.map_err(|error| ApiError::internal(&error))?)))
 }
 
-async fn cancel_messages_by_id(state: &AdminState, ids: &[&str]) -> Result<usize, ApiError> {
-    let text = "this node lost contact with the cluster, so the messages may not have been cancelled; try another node";
-    state.handle.cancel_delayed(ids).await.ok_or_else(|| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text))
-}
-
 /// Cancels all delayed messages whose topics match a filter.
 pub(crate) async fn cancel_matching_messages(
     State(state): State<Arc<AdminState>>,
@@ -80,7 +75,7 @@ pub(crate) async fn cancel_matching_messages(
         let page = state.handle.delayed(Some(filter), result.next.as_deref(), CANCEL_BATCH_SIZE).await;
         let page = page.map_err(|error| ApiError::internal(&error))?;
         let ids: Vec<&str> = page.items.iter().map(|message| message.id.as_str()).collect();
-        result.cancelled += cancel_messages_by_id(&state, &ids).await?;
+        result.cancelled += state.handle.try_cancel_delayed(&ids).await?;
         result.next = page.next;
         if result.next.is_none() || state.handle.totals().0.since(started) > CANCEL_TIME_LIMIT_MS {
             return Ok(Json(result));
@@ -93,7 +88,7 @@ pub(crate) async fn cancel_delayed_message(
     State(state): State<Arc<AdminState>>,
     Name(id): Name,
 ) -> Result<StatusCode, ApiError> {
-    if cancel_messages_by_id(&state, &[&id]).await? == 0 {
+    if state.handle.try_cancel_delayed(&[&id]).await? == 0 {
         return Err(ApiError::not_found("delayed message"));
     }
     Ok(StatusCode::NO_CONTENT)

@@ -74,7 +74,7 @@ async fn verify_password(
     password: &str,
 ) -> Result<Account, ApiError> {
     state.wait_for_accounts().await;
-    let account = state.get_record::<Account>(name);
+    let account = state.handle.records::<Account>().get(name);
     let shown = if account.is_some() { name } else { UNKNOWN_ACCOUNT_NAME };
     let hash = account.as_ref().map(|account| account.password_hash.as_str());
     let why = match state.handle.access().auth.check_account_password(name, hash, password, from.ip()).await {

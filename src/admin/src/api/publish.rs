@@ -7,6 +7,7 @@ use axum::Extension;
 use axum::extract::State;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use nightjar_broker::internal::{AuditResult, CommitError};
 use nightjar_mqtt::{Message, QoS, ReasonCode, topic};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -57,7 +58,9 @@ pub(crate) async fn publish_message(
     message.retain = body.retain;
     let reason = state.handle.publish(message).await;
     if reason.is_error() {
-        caller.audit_failure(reason.text());
+        caller.audit_detail(reason.text());
+        let is_unknown = CommitError::from_reason_code(reason).is_some_and(CommitError::is_outcome_unknown);
+        caller.notes.lock().failure = Some(AuditResult::of_failure(is_unknown));
     }
     Ok(Json(Published::new(reason)))
 }

@@ -1,6 +1,6 @@
 //! Endpoints that list the messages in a queue, and count its delivered, dead-lettered and discarded messages.
 
-use crate::api::dead_letters::{PayloadQuery, decode_cursor, encode_cursor, unavailable_error};
+use crate::api::dead_letters::{PayloadQuery, decode_cursor, encode_cursor};
 use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query};
 use crate::state::AdminState;
 use axum::extract::State;
@@ -95,7 +95,7 @@ pub(crate) async fn list_messages(
     Query(PayloadQuery { payloads }): Query<PayloadQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<QueuedMessages> {
-    let read = state.handle.queue_page(&name, decode_cursor(&page)?, page.limit()).await.map_err(unavailable_error)?;
+    let read = state.handle.queue_page(&name, decode_cursor(&page)?, page.limit()).await?;
     let missing = "queue: expected the client ID of a persistent session, $bridge/NAME or $share/GROUP/FILTER";
     let read = read.ok_or_else(|| ApiError::not_found(missing))?;
     let view = |entry: &StoredEntry| QueuedMessage {

@@ -11,6 +11,7 @@ use axum::http::StatusCode;
 use futures_util::future::join_all;
 use nightjar_broker::Handle;
 use nightjar_broker::inspect::{RetainedDetail, RetainedSummary};
+use nightjar_broker::internal::CommitError;
 use nightjar_mqtt::{ReasonCode, topic};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -78,10 +79,9 @@ fn check_reason_code(code: ReasonCode, otherwise: &str) -> Result<(), ApiError> 
             let text = format!("a limit was reached, so {otherwise}; `nightjar ctl status` shows which limit");
             Err(ApiError::new(StatusCode::CONFLICT, text))
         }
+        _ if let Some(error) = CommitError::from_reason_code(code) => Err(error.into()),
         _ if code.is_error() => {
-            let text = "this node lost contact with the cluster, so the change may not have been applied; check the \
-                 result before retrying";
-            Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text))
+            Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("{otherwise}: {}", code.text())))
         }
         _ => Ok(()),
     }

@@ -7,22 +7,11 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use nightjar_broker::inspect::{Page, Time};
-use nightjar_broker::internal::{StreamError, StreamState, StreamStatus};
+use nightjar_broker::internal::{StreamState, StreamStatus};
 use nightjar_mqtt::topic;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
-
-impl From<StreamError> for ApiError {
-    fn from(error: StreamError) -> Self {
-        match error {
-            StreamError::NotFound(text) => Self::new(StatusCode::NOT_FOUND, text),
-            StreamError::Invalid(text) => Self::invalid(text),
-            StreamError::Conflict(text) => Self::new(StatusCode::CONFLICT, text),
-            StreamError::Unavailable(text) => Self::new(StatusCode::SERVICE_UNAVAILABLE, text),
-        }
-    }
-}
 
 /// A stream.
 #[derive(Serialize)]

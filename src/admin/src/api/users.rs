@@ -26,7 +26,7 @@ fn refusal_to_error(refusal: &Refusal, missing: StatusCode) -> ApiError {
         RefusalKind::Exists => StatusCode::CONFLICT,
         RefusalKind::Invalid => StatusCode::UNPROCESSABLE_ENTITY,
     };
-    ApiError::new(status, refusal.to_string())
+    ApiError::new(status, refusal.to_string()).with_outcome_unknown(refusal.is_outcome_unknown())
 }
 
 fn rejected_change_error(refusal: Refusal) -> ApiError {

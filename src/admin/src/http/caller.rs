@@ -3,6 +3,7 @@
 use crate::http::token::Token;
 use crate::model::Role;
 use nightjar_broker::Origin;
+use nightjar_broker::internal::{AuditResult, UserChange};
 use parking_lot::Mutex;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -73,11 +74,10 @@ pub(crate) struct AuditNotes {
     /// The target to record instead of the path parameter.
     pub(crate) target: Option<String>,
     pub(crate) detail: Option<String>,
-    /// Whether the request failed although its HTTP status indicates success.
-    pub(crate) has_failed: bool,
-    /// The action, target and error of each part of the request. If set, the audit log gets one entry per part instead
-    /// of one for the whole request.
-    pub(crate) parts: Option<Vec<(&'static str, String, Option<String>)>>,
+    /// The result of a request that did not succeed, although its HTTP status indicates success.
+    pub(crate) failure: Option<AuditResult>,
+    /// If set, the audit log gets one entry for each of these commands, instead of one for the whole request.
+    pub(crate) parts: Option<Vec<UserChange>>,
 }
 
 /// An authenticated caller.
@@ -142,7 +142,7 @@ impl Caller {
     /// Marks the audit entry as failed, for a request that reports its failure in the body of a successful response.
     pub(crate) fn audit_failure(&self, detail: impl Into<String>) {
         self.audit_detail(detail);
-        self.notes.lock().has_failed = true;
+        self.notes.lock().failure = Some(AuditResult::Failed);
     }
 }
 

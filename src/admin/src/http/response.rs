@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use nightjar_broker::inspect::Page;
+use nightjar_broker::internal::{CommitError, RequestError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +20,7 @@ const DEFAULT_PAGE_SIZE: usize = 100;
 const MAX_PAGE_SIZE: usize = 1_000;
 
 /// The body of an error response.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(crate) struct ErrorBody {
     /// The error message.
@@ -30,6 +31,9 @@ pub(crate) struct ErrorBody {
     /// The nodes that did not respond and may have the missing item.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub(crate) missing: Vec<Missing>,
+    /// `true` if the request may have taken effect despite the error. Otherwise omitted.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub(crate) outcome_unknown: bool,
 }
 
 /// An error response.
@@ -39,16 +43,18 @@ pub(crate) struct ApiError {
     body: ErrorBody,
 }
 
-/// The message of an error response, for the audit log.
-#[derive(Clone)]
-pub(crate) struct ErrorText(pub(crate) String);
-
 /// The result of a handler.
 pub(crate) type ApiResult<T> = Result<Json<T>, ApiError>;
 
 impl ApiError {
     pub(crate) fn new(status: StatusCode, error: impl Into<String>) -> Self {
-        Self { status, body: ErrorBody { error: error.into(), mistakes: None, missing: Vec::new() } }
+        let outcome_unknown = matches!(status, StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT);
+        Self { status, body: ErrorBody { error: error.into(), outcome_unknown, ..ErrorBody::default() } }
+    }
+
+    pub(crate) fn with_outcome_unknown(mut self, is_unknown: bool) -> Self {
+        self.body.outcome_unknown = is_unknown;
+        self
     }
 
     pub(crate) fn status(&self) -> StatusCode {
@@ -90,7 +96,7 @@ impl ApiError {
         let error = format!("{what}: nothing was changed");
         Self {
             status: StatusCode::UNPROCESSABLE_ENTITY,
-            body: ErrorBody { error, mistakes: Some(mistakes), missing: Vec::new() },
+            body: ErrorBody { error, mistakes: Some(mistakes), ..ErrorBody::default() },
         }
     }
 
@@ -100,11 +106,35 @@ impl ApiError {
     }
 }
 
+impl From<CommitError> for ApiError {
+    fn from(error: CommitError) -> Self {
+        use CommitError::{DiskFull, Fenced, NoQuorum, OlderNode, TimedOut};
+        let status = match error {
+            NoQuorum | OlderNode(_) | DiskFull | Fenced => StatusCode::SERVICE_UNAVAILABLE,
+            TimedOut => StatusCode::GATEWAY_TIMEOUT,
+        };
+        Self::new(status, error.to_string()).with_outcome_unknown(error.is_outcome_unknown())
+    }
+}
+
+impl From<RequestError> for ApiError {
+    fn from(error: RequestError) -> Self {
+        let status = match error {
+            RequestError::NotFound(_) => StatusCode::NOT_FOUND,
+            RequestError::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
+            RequestError::Conflict(_) | RequestError::ConcurrentChange(_) => StatusCode::CONFLICT,
+            RequestError::Unreadable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            RequestError::Commit(error) => return error.into(),
+        };
+        Self::new(status, error.to_string())
+    }
+}
+
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let text = ErrorText(self.body.error.clone());
-        let mut response = (self.status, Json(self.body)).into_response();
-        response.extensions_mut().insert(text);
+        let mut response = (self.status, Json(&self.body)).into_response();
+        // The audit log reads the error from this extension.
+        response.extensions_mut().insert(self.body);
         if self.status == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }

@@ -2,7 +2,7 @@
 //! from the table of operations.
 
 use crate::http::caller::{AuditNotes, Caller};
-use crate::http::response::{ApiError, ErrorText};
+use crate::http::response::{ApiError, ErrorBody};
 use crate::server::forward::node_query_parameter;
 use crate::server::operations::Requirement;
 use crate::state::AdminState;
@@ -84,20 +84,24 @@ fn build_audit_entries(
     response: &Response,
 ) -> Vec<AuditEntry> {
     let status = response.status();
+    let error = response.extensions().get::<ErrorBody>();
     let result = match status {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => AuditResult::Denied,
-        StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => AuditResult::Unknown,
-        _ if notes.has_failed || status.as_u16() >= 400 => AuditResult::Failed,
-        _ => AuditResult::Ok,
+        // A node of an older release does not set `outcome_unknown`.
+        StatusCode::GATEWAY_TIMEOUT => AuditResult::Unknown,
+        _ if status.as_u16() >= 400 => AuditResult::of_failure(error.is_some_and(|error| error.outcome_unknown)),
+        _ => notes.failure.unwrap_or(AuditResult::Ok),
     };
     if let Some(parts) = notes.parts {
-        let entry = |(action, target, detail): (&str, String, Option<String>)| {
-            let result = detail.as_deref().map_or(result, AuditResult::of_error);
-            AuditEntry { target, result, detail, ..state.new_audit_entry(caller, action) }
+        let entry = |(action, target, result, detail)| AuditEntry {
+            target,
+            result,
+            detail,
+            ..state.new_audit_entry(caller, action)
         };
         return parts.into_iter().map(entry).collect();
     }
-    let error = response.extensions().get::<ErrorText>().map(|ErrorText(text)| text.clone());
+    let error = error.map(|body| body.error.clone());
     let error = error.or_else(|| (status.as_u16() >= 400).then(|| format!("status {status}")));
     let details: Vec<String> = notes.detail.into_iter().chain(error).filter(|text| !text.is_empty()).collect();
     let detail = (!details.is_empty()).then(|| details.join(": "));

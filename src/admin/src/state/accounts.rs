@@ -2,8 +2,8 @@
 
 use crate::http::token::{Token, random_token};
 use crate::model::Role;
-use crate::state::records::StoredRecord;
 use nightjar_broker::inspect::Time;
+use nightjar_broker::internal::{Feature, StoredRecord};
 use serde::{Deserialize, Serialize};
 
 /// The prefix of every API key, so that secret scanners can recognize one.
@@ -22,8 +22,9 @@ pub(crate) struct Account {
 }
 
 impl StoredRecord for Account {
-    const RECORD_KEY_PREFIX: &'static str = "account/";
+    const KEY_PREFIX: &'static str = "account/";
     const KIND_NAME: &'static str = "account";
+    const FEATURE: Feature = Feature::AdminData;
     const MAX_RECORDS: usize = 1_000;
 }
 
@@ -39,8 +40,9 @@ pub(crate) struct ApiKey {
 }
 
 impl StoredRecord for ApiKey {
-    const RECORD_KEY_PREFIX: &'static str = "api-key/";
+    const KEY_PREFIX: &'static str = "api-key/";
     const KIND_NAME: &'static str = "API key";
+    const FEATURE: Feature = Feature::AdminData;
     const MAX_RECORDS: usize = 1_000;
 }
 

@@ -2,6 +2,7 @@
 
 use crate::http::caller::{Caller, CallerAddress};
 use crate::state::AdminState;
+use crate::state::logins::Login;
 use nightjar_broker::internal::{AuditEntry, AuditLog, AuditResult};
 use nightjar_platform::task;
 use nightjar_telemetry::{AUDIT, escape};
@@ -98,7 +99,7 @@ pub(crate) async fn replicate_outbox(state: Arc<AdminState>) {
                 pending.logins.iter().map(|(key, login)| state.changes_for_login(key, login)).collect();
             // Store the logins before the audit entries: if the second step fails, repeating the first creates no
             // duplicates.
-            state.handle.change_records(logins).await?;
+            state.handle.records::<Login>().commit(logins).await?;
             state.handle.append_audit(&pending.audit).await
         };
         if state.handle.can_store_admin_data() && store.await.is_ok() {

@@ -32,7 +32,7 @@ impl AdminState {
         }
         let name = ApiKey::parse_name(text).ok_or_else(|| unauthorized_error("wrong token"))?;
         self.wait_for_accounts().await;
-        let key = self.get_record::<ApiKey>(name).filter(|key| key.matches(text));
+        let key = self.handle.records::<ApiKey>().get(name).filter(|key| key.matches(text));
         let key = key.ok_or_else(|| unauthorized_error("this API key is wrong, or has been removed"))?;
         match key.expires_at.filter(|at| *at <= self.handle.now()) {
             Some(at) => {

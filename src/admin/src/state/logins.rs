@@ -14,7 +14,7 @@ use crate::state::AdminState;
 use crate::state::accounts::Account;
 use crate::state::peers::parse_responses;
 use nightjar_base::Wall;
-use nightjar_broker::internal::{Expected, Record, RecordChange};
+use nightjar_broker::internal::{Expected, Feature, Record, RecordChange, StoredRecord};
 use nightjar_platform::task;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -29,7 +29,6 @@ pub(crate) const MAX_LOGINS_PER_OWNER: usize = 64;
 /// How long a request waits for the other nodes to answer a query about a login.
 const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-const LOGIN_KEY_PREFIX: &str = "login/";
 const ENDED_STATE: &str = "ended";
 
 /// The state of one login. Nodes exchange it, so the field names must not change.
@@ -52,8 +51,18 @@ impl Login {
     pub(crate) fn has_ended(&self) -> bool {
         self.state == ENDED_STATE
     }
+}
 
-    fn from_record(record: Record) -> Option<Self> {
+impl StoredRecord for Login {
+    const KEY_PREFIX: &'static str = "login/";
+    const KIND_NAME: &'static str = "login";
+    const FEATURE: Feature = Feature::AdminData;
+
+    fn to_record(&self, _: Wall) -> Record {
+        Record { value: self.state.as_str().into(), expires: Some(self.expires) }
+    }
+
+    fn from_record(record: &Record) -> Option<Self> {
         Some(Self { state: record.value.to_string(), expires: record.expires? })
     }
 }
@@ -71,20 +80,20 @@ impl AdminState {
         let (credential, principal, epoch) = match self.tokens.load().find_by_name(owner) {
             Some((token, principal)) => (token.to_hex(), principal, String::new()),
             None => {
-                let account = self.get_record::<Account>(owner).filter(|account| !account.disabled)?;
+                let account = self.handle.records::<Account>().get(owner).filter(|account| !account.disabled)?;
                 let principal = Principal { name: owner.into(), role: account.role, method: "password" };
                 (account.login_epoch.clone(), principal, account.login_epoch)
             }
         };
         let digest = Token::new(&format!("{secret}.{credential}")).to_hex();
-        Some((format!("{LOGIN_KEY_PREFIX}{owner}/{digest}"), principal, epoch))
+        Some((format!("{}{owner}/{digest}", Login::KEY_PREFIX), principal, epoch))
     }
 
     /// Returns this node's copy of a login, from its outbox or from the replicated record.
     pub(crate) fn local_login(&self, key: &str) -> Option<Login> {
         // Read the outbox first, because a login leaves the outbox only after it is stored.
         let pending = self.outbox.login(key).filter(|login| login.expires > self.handle.now().0);
-        let stored = self.handle.record(key).filter(|_| key.starts_with(LOGIN_KEY_PREFIX)).and_then(Login::from_record);
+        let stored = key.strip_prefix(Login::KEY_PREFIX).and_then(|name| self.handle.records().get(name));
         pending.into_iter().chain(stored).max_by_key(Login::has_ended)
     }
 
@@ -130,20 +139,21 @@ impl AdminState {
 
     /// The number of an account's active logins.
     pub(crate) fn count_logins(&self, name: &str, account: &Account) -> usize {
-        let logins = self.handle.records(&format!("{LOGIN_KEY_PREFIX}{name}/"));
-        logins.iter().filter(|(_, record)| *record.value == account.login_epoch).count()
+        let logins = self.handle.records::<Login>().list(&format!("{name}/"));
+        logins.iter().filter(|(_, login)| login.state == account.login_epoch).count()
     }
 
     /// Returns the record changes that store a login, and that remove the owner's oldest logins beyond
     /// [`MAX_LOGINS_PER_OWNER`].
     pub(crate) fn changes_for_login(&self, key: &str, login: &Login) -> Vec<RecordChange> {
-        let mut others = self.handle.records(owner_prefix(key));
-        others.retain(|(other, _)| **other != *key);
-        others.sort_by_key(|(_, record)| Reverse(record.expires));
-        let surplus = others.into_iter().skip(MAX_LOGINS_PER_OWNER - 1);
-        let removals = surplus.map(|(key, _)| RecordChange { key, expected: Expected::Any, record: None });
-        let record = Some(Record { value: login.state.as_str().into(), expires: Some(login.expires) });
+        let Some(name) = key.strip_prefix(Login::KEY_PREFIX) else { return Vec::new() };
+        let records = self.handle.records::<Login>();
+        let mut others = records.list(owner_prefix(name));
+        others.retain(|(other, _)| other != name);
+        others.sort_by_key(|(_, login)| Reverse(login.expires));
+        let surplus = others.iter().skip(MAX_LOGINS_PER_OWNER - 1);
+        let removals = surplus.map(|(name, _)| records.change(name, Expected::Any, None));
         let expected = if login.has_ended() { Expected::Any } else { Expected::Absent };
-        removals.chain([RecordChange { key: key.into(), expected, record }]).collect()
+        removals.chain([records.change(name, expected, Some(login))]).collect()
     }
 }

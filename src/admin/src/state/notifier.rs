@@ -8,10 +8,10 @@ use crate::diagnostics::notices::{AlertObservation, Notice, Notices, PendingAler
 use crate::diagnostics::webhook::Webhook;
 use crate::state::AdminState;
 use crate::state::peers::parse_responses;
-use crate::state::records::StoredRecord;
 use futures_util::future::join_all;
 use nightjar_base::Tick;
 use nightjar_broker::inspect::Time;
+use nightjar_broker::internal::{Feature, StoredRecord};
 use nightjar_platform::{net, task};
 use nightjar_telemetry::{AUDIT, escape_whole};
 use serde::{Deserialize, Serialize};
@@ -32,8 +32,9 @@ const STARTUP_GRACE_MS: u64 = 60_000;
 const MQTT_DESTINATION: &str = "$mqtt";
 
 impl StoredRecord for Webhook {
-    const RECORD_KEY_PREFIX: &'static str = "alert-webhook/";
+    const KEY_PREFIX: &'static str = "alert-webhook/";
     const KIND_NAME: &'static str = "webhook";
+    const FEATURE: Feature = Feature::AdminData;
     const MAX_RECORDS: usize = 16;
 }
 
@@ -196,7 +197,7 @@ pub(crate) async fn run(state: Arc<AdminState>) {
             .into_iter()
             .flat_map(|other| other.notices)
             .for_each(|other| state.notifications.lock().notices.merge(other));
-        let webhooks = state.list_records::<Webhook>();
+        let webhooks = state.handle.records::<Webhook>().list("");
         let exists = |name: &str| name == MQTT_DESTINATION || webhooks.iter().any(|(known, _)| known == name);
         if is_notifier {
             state.add_notices(&webhooks, &mut debounce).await;

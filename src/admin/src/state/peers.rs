@@ -6,9 +6,10 @@
 //! are bounded.
 
 use crate::http::caller::Caller;
-use crate::http::response::ApiError;
+use crate::http::response::{ApiError, ErrorBody};
 use crate::model::Missing;
 use crate::state::AdminState;
+use axum::Extension;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, header};
@@ -253,7 +254,8 @@ impl AdminState {
         let (status, body) =
             answer.map_err(|why| ApiError::new(StatusCode::BAD_GATEWAY, format!("the node {} {why}", node.name)))?;
         let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
-        Ok((status, headers, body).into_response())
+        let error = (!status.is_success()).then(|| serde_json::from_slice::<ErrorBody>(&body).ok()).flatten();
+        Ok((status, headers, error.map(Extension), body).into_response())
     }
 }
 

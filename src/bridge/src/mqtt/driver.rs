@@ -315,7 +315,7 @@ impl MqttRemote {
             finished.push((packet_id, qos));
         }
         queue.node.handle.discard_filtered(&queue.client_id, filtered);
-        queue.node.handle.set_aside(&queue.client_id, letters).await?;
+        queue.node.handle.set_aside(&queue.client_id, letters).await.map_err(|error| error.to_string())?;
         finished.into_iter().for_each(|(packet_id, qos)| self.link.on_dead_letter_stored(packet_id, qos));
         Ok(())
     }
@@ -332,7 +332,7 @@ impl MqttRemote {
                 self.link.io.actions.push_back(action);
             }
         }
-        queue.node.handle.keep_unmatched(&queue.client_id, messages).await?;
+        queue.node.handle.keep_unmatched(&queue.client_id, messages).await.map_err(|error| error.to_string())?;
         finished.into_iter().for_each(|(packet_id, qos)| self.link.on_unmatched_stored(packet_id, qos));
         Ok(())
     }
@@ -356,7 +356,10 @@ impl MqttRemote {
                         (exclusion_reason(config.selector.as_deref(), Direction::In, &local, message, now) == Ok(None))
                             .then_some(local)
                     };
-                    handle.publish_unmatched(&queue.client_id, local_topic).await.map_err(EndReason::Lost)?;
+                    handle
+                        .publish_unmatched(&queue.client_id, local_topic)
+                        .await
+                        .map_err(|error| EndReason::Lost(error.to_string()))?;
                 }
                 DriverAction::Save(record @ StateRecord::Values(_), payload) => {
                     handle.note(&topic_for_state_record(queue, record), &payload)
@@ -383,9 +386,10 @@ impl MqttRemote {
                 DriverAction::ResendRetained { topic, qos, older } => {
                     handle.send_retained_again(&queue.client_id, &topic, qos, older);
                 }
-                DriverAction::Acknowledge { sequence } => {
-                    handle.acknowledge_peeked(&queue.client_id, sequence).await.map_err(EndReason::Lost)?
-                }
+                DriverAction::Acknowledge { sequence } => handle
+                    .acknowledge_peeked(&queue.client_id, sequence)
+                    .await
+                    .map_err(|error| EndReason::Lost(error.to_string()))?,
                 DriverAction::ObserveClock(clock) => handle.observe_clock(&clock),
                 DriverAction::RecordRoundTrip(time) => handle.record_round_trip(time),
                 DriverAction::RecordReverseBridge { client_id, is_connected } => {

@@ -214,7 +214,11 @@ impl<'a> Forwarder<'a> {
             }
             letters.extend(item.entry.map(|entry| (entry, reason, why)));
         }
-        if letters.is_empty() { Ok(()) } else { self.queue.node.handle.set_aside(&self.queue.client_id, letters).await }
+        if letters.is_empty() {
+            Ok(())
+        } else {
+            self.queue.node.handle.set_aside(&self.queue.client_id, letters).await.map_err(|error| error.to_string())
+        }
     }
 
     fn start_writes(&mut self) {
@@ -370,7 +374,7 @@ impl<'a> Forwarder<'a> {
             return Ok(false);
         }
         if !is_probe {
-            handle.acknowledge_peeked(client_id, entry.sequence).await?;
+            handle.acknowledge_peeked(client_id, entry.sequence).await.map_err(|error| error.to_string())?;
             self.queue.status.counts().acknowledged.add(1);
         }
         self.batches.blame_held_topics();

@@ -88,7 +88,7 @@ impl Reader {
         }
         self.consumer.acknowledge(skipped);
         if !unmatched.is_empty() {
-            queue.node.handle.set_aside(&queue.client_id, unmatched).await?;
+            queue.node.handle.set_aside(&queue.client_id, unmatched).await.map_err(|error| error.to_string())?;
         }
         self.read_unqueued_messages(queue, &mut items).map_err(|error| format!("local broker error: {error}"))?;
         Ok(items)

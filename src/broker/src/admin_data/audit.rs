@@ -1,6 +1,8 @@
 //! Stores and reads the audit log.
 
+use crate::commit::{CommitError, commit};
 use crate::consumer::read_queue_page;
+use crate::request_error::RequestError;
 use crate::time::timestamp::Time;
 use crate::users::USERS_SHARD;
 use crate::{Broker, Handle};
@@ -14,8 +16,6 @@ use std::sync::Arc;
 
 /// The maximum length of a text in an audit entry. Longer texts are truncated, which bounds the size of the log.
 const MAX_TEXT_BYTES: usize = 512;
-/// The suffix of the error text for a command that was not committed in time.
-const MAY_BE_APPLIED_SUFFIX: &str = "may still be applied";
 /// One dynamic security request gets at most this many entries, so that a bulk load does not displace the log.
 const MAX_COMMAND_ENTRIES: usize = 100;
 
@@ -62,7 +62,7 @@ pub enum AuditResult {
     Denied,
     /// The request was allowed, but failed.
     Failed,
-    /// The request timed out, and may still have taken effect.
+    /// The request timed out or the node lost contact with the cluster. The request may have taken effect.
     Unknown,
 }
 
@@ -95,10 +95,10 @@ pub struct AuditEntry {
 }
 
 impl AuditResult {
-    /// The result of a command that was answered with this error.
+    /// The result of a request that was allowed, but did not report success.
     #[must_use]
-    pub fn of_error(error: &str) -> Self {
-        if error.ends_with(MAY_BE_APPLIED_SUFFIX) { Self::Unknown } else { Self::Failed }
+    pub fn of_failure(is_outcome_unknown: bool) -> Self {
+        if is_outcome_unknown { Self::Unknown } else { Self::Failed }
     }
 }
 
@@ -116,18 +116,25 @@ impl AuditEntry {
     }
 }
 
-/// Returns the action, the description and any error of each change in a dynamic security request. The result contains
-/// no password.
+/// The action, target, result and error text of one dynamic security command.
+pub type UserChange = (&'static str, String, AuditResult, Option<String>);
+
+/// Describes each change in a dynamic security request. The result contains no password.
 #[must_use]
-pub fn user_changes(request: &[Asked], response: &Response) -> Vec<(&'static str, String, Option<String>)> {
+pub fn user_changes(request: &[Asked], response: &Response) -> Vec<UserChange> {
     let mut changes = request.iter().zip(&response.responses).filter_map(|(command, reply)| {
         let Ok(Task::Change(change)) = &command.task else { return None };
         let (action, target) = change.command.describe();
-        Some((action, target, reply.error_text().map(str::to_owned)))
+        let result =
+            reply.refusal().map_or(AuditResult::Ok, |refusal| AuditResult::of_failure(refusal.is_outcome_unknown()));
+        Some((action, target, result, reply.refusal().map(ToString::to_string)))
     });
     let mut listed: Vec<_> = changes.by_ref().take(MAX_COMMAND_ENTRIES).collect();
-    let omitted = changes.count();
-    listed.extend((omitted > 0).then(|| ("change users", format!("{omitted} further commands"), None)));
+    let omitted: Vec<AuditResult> = changes.map(|(_, _, result, _)| result).collect();
+    let result = [AuditResult::Unknown, AuditResult::Ok, AuditResult::Failed]
+        .into_iter()
+        .find(|result| omitted.contains(result));
+    listed.extend(result.map(|result| ("change users", format!("{} further commands", omitted.len()), result, None)));
     listed
 }
 
@@ -149,7 +156,7 @@ pub(crate) fn new_entry(broker: &Broker, account: &str, method: &str, address: &
 }
 
 /// Appends entries to the audit log, and waits until they are durable.
-pub(crate) async fn append(broker: &Broker, entries: &[(AuditLog, AuditEntry)]) -> Result<(), String> {
+pub(crate) async fn append(broker: &Broker, entries: &[(AuditLog, AuditEntry)]) -> Result<(), CommitError> {
     let now = broker.clock.now();
     let op = |log: AuditLog| {
         let texts = entries.iter().filter(|(part, _)| *part == log).flat_map(|(_, entry)| serde_json::to_vec(entry));
@@ -157,7 +164,7 @@ pub(crate) async fn append(broker: &Broker, entries: &[(AuditLog, AuditEntry)]) 
         let max_messages = log.max_entries();
         (!messages.is_empty()).then(|| Op::AppendToLog { log: log.name().into(), messages, max_messages, now })
     };
-    super::submit_and_wait(broker, AuditLog::ALL.into_iter().filter_map(op).collect::<Vec<_>>()).await
+    commit(broker, AuditLog::ALL.into_iter().filter_map(op).map(|op| (USERS_SHARD, op)).collect()).await
 }
 
 impl Handle {
@@ -173,7 +180,7 @@ impl Handle {
     /// # Errors
     /// If the node has no quorum, or another node runs an older release.
     #[doc(hidden)]
-    pub async fn append_audit(&self, entries: &[(AuditLog, AuditEntry)]) -> Result<(), String> {
+    pub async fn append_audit(&self, entries: &[(AuditLog, AuditEntry)]) -> Result<(), CommitError> {
         append(&self.broker, entries).await
     }
 
@@ -190,7 +197,11 @@ impl Handle {
     /// # Errors
     /// If the log cannot be read.
     #[doc(hidden)]
-    pub async fn read_audit(&self, log: AuditLog, sequences: Range<u64>) -> Result<Vec<(u64, AuditEntry)>, String> {
+    pub async fn read_audit(
+        &self,
+        log: AuditLog,
+        sequences: Range<u64>,
+    ) -> Result<Vec<(u64, AuditEntry)>, RequestError> {
         let Some(queue) = self.broker.store.lock(USERS_SHARD).log(log.name()).map(|log| log.id()) else {
             return Ok(Vec::new());
         };
@@ -200,8 +211,8 @@ impl Handle {
             let limit = usize::try_from(sequences.end - from).unwrap_or(usize::MAX);
             let (page, end) = read_queue_page(&self.broker, (USERS_SHARD, queue), from, limit).await?;
             for stored in page.iter().filter(|stored| sequences.contains(&stored.sequence)) {
-                let entry = serde_json::from_slice(stored.message.payload());
-                entries.push((stored.sequence, entry.map_err(|error| format!("invalid audit entry: {error}"))?));
+                let invalid = |error| RequestError::Unreadable(format!("invalid audit entry: {error}"));
+                entries.push((stored.sequence, serde_json::from_slice(stored.message.payload()).map_err(invalid)?));
             }
             from = if end > from { end } else { sequences.end };
         }

@@ -1,27 +1,25 @@
-//! The replicated data of the admin API. It is stored in the same shard as the users.
-//!
-//! | Module | Responsibility |
-//! | --- | --- |
-//! | `records` | A key-value table for accounts, API keys, logins and webhooks |
-//! | `audit` | The audit log |
+//! The replicated data of the admin API: its records and the audit log. It is stored in the same shard as the users.
 
 pub(crate) mod audit;
-mod records;
 
-use crate::Broker;
-use crate::dead_letters::{commit_ops, ensure_dead_letters_enabled};
+use crate::Handle;
+use crate::commit::check_writable;
+use crate::records::{Records, StoredRecord};
 use crate::users::USERS_SHARD;
-use nightjar_shard::internal::Op;
+use nightjar_shard::internal::Feature;
 
-const OLD_NODES_ERROR: &str = "a node runs an older release, or the cluster has not formed yet: try again afterwards";
-
-/// Submits operations to the shard of the admin data, and waits until they are durable. On a full disk, it waits for
-/// space.
-async fn submit_and_wait(broker: &Broker, ops: impl IntoIterator<Item = Op>) -> Result<(), String> {
-    let mut all = Vec::new();
-    if !ensure_dead_letters_enabled(broker, USERS_SHARD, &mut all) {
-        return Err(OLD_NODES_ERROR.to_owned());
+impl Handle {
+    /// The admin API's records of one kind.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn records<T: StoredRecord>(&self) -> Records<'_, T> {
+        Records::new(&self.broker, USERS_SHARD)
     }
-    all.extend(ops.into_iter().map(|op| (USERS_SHARD, op)));
-    commit_ops(broker, all).await
+
+    /// Whether a change to the records or the audit log would be committed without waiting for a quorum or for disk space.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn can_store_admin_data(&self) -> bool {
+        check_writable(&self.broker, Feature::AdminData).is_ok()
+    }
 }

@@ -3,6 +3,7 @@
 
 use super::pin_pieces::{PiecewisePin, is_message_piece};
 use crate::Broker;
+use crate::commit::commit;
 use crate::limits::memory_budget::MemoryPool;
 use nightjar_base::{Position, ShardId};
 use nightjar_mqtt::Message;
@@ -63,7 +64,7 @@ fn find_pinned_message(
     }
     remove_finished_pin_ops(broker, pending);
     let mut known: Vec<_> = pending.iter().map(|pin| (pin.shard, pin.pin_key, Arc::clone(&pin.message))).collect();
-    for other in (0..broker.store.shard_count()).map(ShardId) {
+    for other in broker.shard_ids() {
         known.extend(broker.store.lock(other).pinned().map(|(key, message)| (other, key, Arc::clone(message))));
     }
     known.retain(|(.., pinned)| !is_message_piece(pinned));
@@ -140,11 +141,12 @@ pub(crate) async fn run_unused_pin_removal(broker: Arc<Broker>) {
         task::sleep(Duration::from_millis(UNUSED_PIN_TIMEOUT_MS)).await;
         broker.pending_pins.piecewise_upload.lock().take_if(|upload| std::mem::replace(&mut upload.is_idle, true));
         remove_finished_pin_ops(&broker, &mut broker.pending_pins.submitted_pins.lock());
-        for shard in (0..broker.store.shard_count()).map(ShardId).filter(|shard| broker.cluster.leads_shard(*shard)) {
+        for shard in broker.shard_ids().filter(|shard| broker.cluster.leads_shard(*shard)) {
             let now = broker.clock.now();
             let keys = broker.store.lock(shard).idle_pins(now, UNUSED_PIN_TIMEOUT_MS);
             if !keys.is_empty() {
-                broker.store.wait(broker.store.submit_ops(&mut vec![(shard, Op::Unpin { keys, now })], None)).await;
+                // After a failure, the next check tries again.
+                let _ = commit(&broker, vec![(shard, Op::Unpin { keys, now })]).await;
             }
         }
     }

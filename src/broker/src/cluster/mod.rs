@@ -191,16 +191,6 @@ impl Cluster {
         task::timeout(SESSION_ATTACH_TIMEOUT, lease).await.is_ok()
     }
 
-    /// Waits for the lease, and returns the incarnation of this process, or `None` after a
-    /// [timeout](Self::wait_for_lease). Operations submitted afterwards are not dropped unless
-    /// [`incarnation`](Self::incarnation) changes.
-    pub(crate) async fn wait_for_leased_incarnation(&self) -> Option<u64> {
-        // Read the incarnation before checking the lease, because a new incarnation gets a lease only after the
-        // previous incarnation's operations are dropped.
-        let incarnation = self.incarnation();
-        (self.wait_for_lease().await && incarnation == self.incarnation()).then_some(incarnation)
-    }
-
     /// Waits for the future `applied`. Returns false if that takes longer than a client should wait. A standalone node
     /// never times out.
     pub(crate) async fn wait_until_applied_or_timeout(&self, applied: impl Future<Output = ()>) -> bool {
@@ -232,6 +222,7 @@ impl Cluster {
     pub(crate) async fn subscription_barrier(&self, store: &Store) {
         match &self.handle {
             Some(handle) => handle.subscription_barrier().await,
+            #[expect(clippy::disallowed_methods, reason = "a standalone node is never fenced")]
             None => store.wait(store.submitted()).await,
         }
     }
@@ -324,6 +315,12 @@ impl Cluster {
     /// Whether the active protocol version has `feature`.
     #[inline]
     pub(crate) fn supports(&self, feature: Feature) -> bool {
-        feature.is_in(self.handle.as_ref().map_or_else(|| self.store.active_protocol(), |handle| handle.protocol()))
+        feature.is_in(self.protocol())
+    }
+
+    /// The active protocol version.
+    #[inline]
+    pub(crate) fn protocol(&self) -> u16 {
+        self.handle.as_ref().map_or_else(|| self.store.active_protocol(), |handle| handle.protocol())
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::access::{Access, ForeignSession, belongs_to_another};
 use crate::cluster::pending_attaches::AttachOutcome;
+use crate::commit::ensure_ledger;
 use crate::connect::authenticate::{AuthenticationResult, denial_reason_code};
 use crate::limits::Limits;
 use crate::limits::quotas::CountGuard;
@@ -184,8 +185,7 @@ async fn try_acquire_session(
             return Err(CLIENT_DISCONNECTED);
         }
     }
-    let has_ledger =
-        (must_store || existing.is_some()) && crate::dead_letters::ensure_dead_letters_enabled(broker, shard, &mut ops);
+    let has_ledger = (must_store || existing.is_some()) && ensure_ledger(broker, shard, &mut ops);
     // The old session's owner did not ask to end it, so its messages become dead letters.
     if let Some(session) = existing.filter(|_| has_ledger && (is_foreign || resume_blocker.is_some())) {
         let epoch = broker.store.lock(shard).session(session).map(Session::epoch);
@@ -197,6 +197,7 @@ async fn try_acquire_session(
         if let Some(session) = existing {
             ops.push((shard, Op::End { session }));
             let position = broker.store.submit_ops(&mut ops, None);
+            #[expect(clippy::disallowed_methods, reason = "a standalone node is never fenced")]
             wait_unless_disconnected(broker, &client.socket, broker.store.wait(position)).await?;
         }
         return Ok(Some(new_transient_session(broker, client_id, None)));
@@ -233,6 +234,7 @@ async fn try_acquire_session(
     }
     let attach_guard = broker.cluster.pending_attaches.register(epoch);
     let position = broker.store.submit_ops(&mut ops, None);
+    #[expect(clippy::disallowed_methods, reason = "the outcome is read from the shard")]
     let applied = broker.cluster.wait_until_applied_or_timeout(broker.store.wait(position));
     let attached = wait_unless_disconnected(broker, &client.socket, applied).await;
     if attached != Ok(true) {

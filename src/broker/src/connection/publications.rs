@@ -105,7 +105,7 @@ impl Connection {
         // shard may have recorded it.
         let may_be_elsewhere = self.take_unconfirmed_packet_id(packet_id) || !known;
         let session = (binding.shard, binding.session);
-        for shard in (0..self.broker.store.shard_count()).map(ShardId) {
+        for shard in self.broker.shard_ids() {
             if may_be_elsewhere || self.broker.store.lock(shard).has_publisher(session) {
                 results.ops.push((shard, Op::ForgetPublications { session, numbers: vec![packet_id.into()] }));
             }

@@ -41,6 +41,7 @@ pub(super) async fn wait_for_barrier(
     position: Position,
     mut replays: Vec<RetainedReplay>,
 ) {
+    #[expect(clippy::disallowed_methods, reason = "fencing closes the connection")]
     broker.store.wait(position).await;
     let retained = replays.iter().flat_map(|replay| replay.shards_to_scan(&broker)).collect();
     broker.cluster.subscription_barrier_for(SubscriptionScope { session, retained }).await;

@@ -1,6 +1,6 @@
 //! Removes the messages that a bridge intentionally does not forward. They are counted, but not kept as dead letters.
 
-use super::ensure_dead_letters_enabled;
+use crate::commit::ensure_ledger;
 use crate::consumer::{Consumer, QueueId};
 use crate::outbound::flush;
 use crate::{Broker, Handle};
@@ -14,7 +14,7 @@ fn build_discard_ops(
     sequences: Vec<u64>,
 ) -> Vec<(ShardId, Op)> {
     let mut ops = Vec::new();
-    let op = match ensure_dead_letters_enabled(broker, shard, &mut ops) {
+    let op = match ensure_ledger(broker, shard, &mut ops) {
         true => Op::Discard { queue, reason, sequences },
         false => Op::RemoveEntries { session: queue, sequences },
     };

@@ -2,12 +2,12 @@
 //! until a rule matches them again.
 
 use super::scan::{Cursor, Selection};
-use super::{CONGESTION_POLL_INTERVAL, NO_QUORUM_MESSAGE, commit_ops, ensure_dead_letters_enabled};
 use crate::access::TopicPublishRights;
+use crate::commit::{CommitError, Committer, POLL_INTERVAL, commit, ensure_ledger};
 use crate::consumer::MAX_PAGE_ENTRIES;
 use crate::message::MessageView;
-use crate::outbound::flush;
 use crate::publish::RoutingOutcome;
+use crate::request_error::RequestError;
 use crate::{BRIDGE_PREFIX, Handle, loops, publish};
 use nightjar_base::{ShardId, fnv1a};
 use nightjar_config::ControlCharacters;
@@ -34,18 +34,18 @@ impl Handle {
     /// # Errors
     /// When the disk is full, or this node has lost contact with its cluster. The caller must then not acknowledge them.
     #[doc(hidden)]
-    pub async fn keep_unmatched(&self, client_id: &str, messages: Vec<Arc<Message>>) -> Result<(), String> {
+    pub async fn keep_unmatched(&self, client_id: &str, messages: Vec<Arc<Message>>) -> Result<(), CommitError> {
         let broker = &*self.broker;
         if broker.store.lacks_space() {
-            return Err("the local disk is full".to_owned());
+            return Err(CommitError::DiskFull);
         }
         let destination = incoming_dead_letter_destination(client_id);
         let shard = broker.store.shard_of(&destination);
         let mut ops = Vec::new();
-        if ensure_dead_letters_enabled(broker, shard, &mut ops) {
+        if ensure_ledger(broker, shard, &mut ops) {
             ops.push((shard, Op::KeepUnmatched { destination: destination.into(), messages, now: broker.clock.now() }));
         }
-        commit_ops(broker, ops).await
+        commit(broker, ops).await
     }
 
     /// Selects a bridge's incoming dead letters. Returns `None` if it has none, which saves a scan of all dead letters.
@@ -64,14 +64,14 @@ impl Handle {
     /// # Errors
     /// When the disk is full, the messages cannot be read, or this node has lost contact with its cluster.
     #[doc(hidden)]
-    pub async fn move_unmatched(&self, from: &str, to: &str) -> Result<(), String> {
+    pub async fn move_unmatched(&self, from: &str, to: &str) -> Result<(), RequestError> {
         let Some(selection) = self.select_incoming_dead_letters(from) else { return Ok(()) };
         let mut cursor = Cursor::default();
         while let Some((source, page)) = self.read_dead_letters(&selection, &mut cursor, MAX_PAGE_ENTRIES).await? {
             let (sequences, messages) = page.into_iter().map(|stored| (stored.sequence, stored.entry.message)).unzip();
             self.keep_unmatched(to, messages).await?;
             let remove = Op::RemoveDeadLetters { queue: source.id.queue, sequences, reason: None };
-            commit_ops(&self.broker, vec![(source.id.shard, remove)]).await?;
+            commit(&self.broker, vec![(source.id.shard, remove)]).await?;
         }
         Ok(())
     }
@@ -86,7 +86,7 @@ impl Handle {
         &self,
         client_id: &str,
         local_topic: impl Fn(&Message) -> Option<String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), RequestError> {
         let broker = &*self.broker;
         let Some(selection) = self.select_incoming_dead_letters(client_id) else { return Ok(()) };
         let mut cursor = Cursor::default();
@@ -97,10 +97,10 @@ impl Handle {
                     // may be filling the disk.
                     return Ok(());
                 }
-                task::sleep(CONGESTION_POLL_INTERVAL).await;
+                task::sleep(POLL_INTERVAL).await;
             }
             // Without its lease, this node may not know all subscriptions.
-            let incarnation = broker.cluster.wait_for_leased_incarnation().await.ok_or(NO_QUORUM_MESSAGE)?;
+            let committer = Committer::with_lease(broker).await?;
             let mut ops = Vec::new();
             let sequences: Vec<u64> = page
                 .iter()
@@ -113,16 +113,11 @@ impl Handle {
             if sequences.is_empty() {
                 continue;
             }
-            let position = broker.store.submit_ops(&mut ops, None);
-            flush::flush();
             // The recipients may be in other shards, so their copies must be durable before the dead letters are
             // removed.
-            broker.store.wait(position).await;
-            if incarnation != broker.cluster.incarnation() {
-                return Err(NO_QUORUM_MESSAGE.to_owned());
-            }
+            committer.commit(ops).await?;
             let remove = Op::RemoveDeadLetters { queue: source.id.queue, sequences, reason: None };
-            commit_ops(broker, vec![(source.id.shard, remove)]).await?;
+            commit(broker, vec![(source.id.shard, remove)]).await?;
         }
         Ok(())
     }

@@ -1,16 +1,18 @@
 //! Returns dead letters to the queue of one destination. They are never routed to other subscribers again.
 
+use super::BACKGROUND_CHECK_INTERVAL;
 use super::scan::{Cursor, Selection};
-use super::{BACKGROUND_CHECK_INTERVAL, commit_ops, ensure_dead_letters_enabled};
+use crate::commit::commit;
 use crate::consumer::{MAX_PAGE_ENTRIES, QueueId, read_queue_page};
 use crate::outbound::bridge_queue::without_queue_age;
 use crate::outbound::subscriber::Subscriber;
+use crate::request_error::RequestError;
 use crate::{Broker, Handle, groups};
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::{QoS, topic};
 use nightjar_platform::task;
 use nightjar_policy::is_bridge;
-use nightjar_shard::internal::{Feature, Op, Reason, StoredEntry};
+use nightjar_shard::internal::{Op, Reason, StoredEntry};
 use nightjar_shard::{QueueKey, QueueLimits, Session, SubscriptionState, bytes_in_queue};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -181,16 +183,11 @@ impl DestinationQueue {
         broker: &Broker,
         from: &SourceQueue,
         entries: Vec<StoredEntry>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, RequestError> {
         let (shard, queue) = from.queue;
         let sequences = entries.iter().map(|entry| entry.sequence).collect();
         let source = (self.shard == shard && from.has_dead_letters).then_some(queue);
-        let mut ops = Vec::new();
-        if !ensure_dead_letters_enabled(broker, self.shard, &mut ops) {
-            return Err(Feature::DeadLetters.refusal().to_owned());
-        }
-        ops.push((self.shard, Op::Requeue { source, target: self.queue_key.clone(), entries }));
-        commit_ops(broker, ops).await?;
+        commit(broker, vec![(self.shard, Op::Requeue { source, target: self.queue_key.clone(), entries })]).await?;
         if matches!(self.queue_key, QueueKey::Session(id) if broker.store.lock(self.shard).session(id).is_none()) {
             return Ok(false);
         }
@@ -199,7 +196,7 @@ impl DestinationQueue {
                 true => Op::RemoveDeadLetters { queue, sequences, reason: None },
                 false => Op::RemoveEntries { session: queue, sequences },
             };
-            commit_ops(broker, vec![(shard, remove)]).await?;
+            commit(broker, vec![(shard, remove)]).await?;
         }
         Ok(true)
     }
@@ -216,7 +213,7 @@ impl Handle {
         replay: &Replay,
         cursor: &mut Cursor,
         outcome: &mut ReplayOutcome,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, RequestError> {
         let Some((source, mut page)) = self.read_dead_letters(&replay.selection, cursor, MAX_PAGE_ENTRIES).await?
         else {
             return Ok(false);
@@ -257,7 +254,7 @@ impl Handle {
         to: &str,
         sequence: &mut u64,
         outcome: &mut ReplayOutcome,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, RequestError> {
         let Some(queue) = self.queue_id(from) else { return Ok(false) };
         let (page, next) = read_queue_page(&self.broker, queue, *sequence, MAX_PAGE_ENTRIES).await?;
         let has_more = !page.is_empty();
@@ -277,7 +274,7 @@ impl Handle {
         page: Vec<StoredEntry>,
         name: &str,
         outcome: &mut ReplayOutcome,
-    ) -> Result<(), String> {
+    ) -> Result<(), RequestError> {
         let delay = if self.broker.cluster.is_standalone() { 0 } else { ROUTING_DELAY_MS };
         let mut target = DestinationQueue::find(&self.broker, name, source.required_destination_owner.as_ref());
         let mut admit = |stored: StoredEntry| {
@@ -316,7 +313,7 @@ impl Handle {
             // clock may have been wrong.
             let mut ops = Vec::new();
             super::set_aside::remove(&self.broker, source.queue, duplicates, Reason::Duplicate, "", &mut ops);
-            commit_ops(&self.broker, ops).await?;
+            commit(&self.broker, ops).await?;
         }
         let count = entries.len() as u64;
         if let Ok(target) = target

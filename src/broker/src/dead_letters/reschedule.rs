@@ -1,8 +1,8 @@
 //! Replays dead letters that were delayed messages. They have not been published yet, so they become pending again.
 
-use super::commit_ops;
 use super::replay::{CAUSE_QUEUE_FULL, ReplayOutcome};
 use super::scan::DeadLetterQueue;
+use crate::commit::{CommitError, commit};
 use crate::message::MessageView;
 use crate::publish::delayed::{self, OriginalPublisher};
 use crate::{Broker, publish};
@@ -18,7 +18,7 @@ pub(super) async fn reschedule_delayed_messages(
     source: &DeadLetterQueue,
     page: &mut Vec<StoredEntry>,
     outcome: &mut ReplayOutcome,
-) -> Result<(), String> {
+) -> Result<(), CommitError> {
     let mut ops = Vec::new();
     let mut sequences = Vec::new();
     page.retain(|entry| {
@@ -34,11 +34,11 @@ pub(super) async fn reschedule_delayed_messages(
     }
     // A dead letter is normally in the shard of its topic. Only an imported dead letter can be in another shard.
     if ops.iter().any(|(shard, _)| *shard != source.id.shard) {
-        commit_ops(broker, std::mem::take(&mut ops)).await?;
+        commit(broker, std::mem::take(&mut ops)).await?;
     }
     let count = sequences.len() as u64;
     ops.push((source.id.shard, Op::RemoveDeadLetters { queue: source.id.queue, sequences, reason: None }));
-    commit_ops(broker, ops).await.map(|()| outcome.replayed += count)
+    commit(broker, ops).await.map(|()| outcome.replayed += count)
 }
 
 fn schedule_delayed_message(

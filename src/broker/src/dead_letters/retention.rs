@@ -1,8 +1,10 @@
 //! Deletes dead letters: by age, by the disk budget, before the disk fills, and on request.
 
+use super::BACKGROUND_CHECK_INTERVAL;
 use super::scan::{Cursor, DeadLetterQueue, Selection};
-use super::{BACKGROUND_CHECK_INTERVAL, all_shard_ids, commit_ops, ensure_dead_letters_enabled};
+use crate::commit::{commit, ensure_ledger};
 use crate::consumer::MAX_PAGE_ENTRIES;
+use crate::request_error::RequestError;
 use crate::{Broker, Handle};
 use nightjar_base::{ShardId, Tick};
 use nightjar_platform::task;
@@ -75,18 +77,18 @@ pub(super) async fn run(broker: Arc<Broker>) {
             continue;
         }
         let mut ops = Vec::new();
-        for shard in all_shard_ids(&broker).filter(|shard| broker.cluster.leads_shard(*shard)) {
-            ensure_dead_letters_enabled(&broker, shard, &mut ops);
+        for shard in broker.shard_ids().filter(|shard| broker.cluster.leads_shard(*shard)) {
+            ensure_ledger(&broker, shard, &mut ops);
         }
         // After a failure, the next check tries again.
-        let _ = commit_ops(&broker, ops).await;
+        let _ = commit(&broker, ops).await;
         retention.dead_letter_bytes = enforce_limits(&broker, &mut retention).await;
     }
 }
 
 fn total_dead_letter_bytes(broker: &Broker) -> u64 {
     let totals: DeadLetterTotals =
-        all_shard_ids(broker).flat_map(|shard| broker.store.lock(shard).dead_letter_totals()).sum();
+        broker.shard_ids().flat_map(|shard| broker.store.lock(shard).dead_letter_totals()).sum();
     totals.bytes + totals.queues * QUEUE_OVERHEAD_BYTES
 }
 
@@ -112,7 +114,7 @@ async fn enforce_limits(broker: &Broker, retention: &mut RetentionState) -> u64 
     loop {
         let used = total_dead_letter_bytes(broker);
         let ops = plan_eviction(broker, used.saturating_sub(allowed), oldest_kept);
-        if ops.is_empty() || commit_ops(broker, ops).await.is_err() {
+        if ops.is_empty() || commit(broker, ops).await.is_err() {
             return used;
         }
     }
@@ -123,7 +125,7 @@ async fn enforce_limits(broker: &Broker, retention: &mut RetentionState) -> u64 
 /// first.
 fn plan_eviction(broker: &Broker, mut excess: u64, oldest_kept: u64) -> Vec<(ShardId, Op)> {
     let mut candidates = Vec::new();
-    for shard in all_shard_ids(broker) {
+    for shard in broker.shard_ids() {
         let state = broker.store.lock(shard);
         for needs_attention in [false, true] {
             let queues =
@@ -169,14 +171,18 @@ impl Handle {
     /// # Errors
     /// When the messages cannot be read, or this node has lost contact with its cluster.
     #[doc(hidden)]
-    pub async fn erase_dead_letters(&self, selection: &Selection, cursor: &mut Cursor) -> Result<Option<u64>, String> {
+    pub async fn erase_dead_letters(
+        &self,
+        selection: &Selection,
+        cursor: &mut Cursor,
+    ) -> Result<Option<u64>, RequestError> {
         let Some((source, page)) = self.read_dead_letters(selection, cursor, MAX_PAGE_ENTRIES).await? else {
             return Ok(None);
         };
         if !page.is_empty() {
             let sequences = page.iter().map(|entry| entry.sequence).collect();
             let op = Op::RemoveDeadLetters { queue: source.id.queue, sequences, reason: Some(Reason::Erased) };
-            commit_ops(&self.broker, vec![(source.id.shard, op)]).await?;
+            commit(&self.broker, vec![(source.id.shard, op)]).await?;
         }
         Ok(Some(page.len() as u64))
     }

@@ -1,8 +1,8 @@
 //! Selects dead letters, and reads them a page at a time.
 
-use super::{NO_QUORUM_MESSAGE, all_shard_ids};
 use crate::Handle;
 use crate::consumer::read_queue_page;
+use crate::request_error::RequestError;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::topic;
 use nightjar_shard::Session;
@@ -118,20 +118,6 @@ impl DeadLetterQueue {
 }
 
 impl Handle {
-    /// Waits until this node has applied everything that the cluster has committed.
-    ///
-    /// # Errors
-    /// When this node has lost contact with its cluster.
-    #[doc(hidden)]
-    pub async fn catch_up(&self) -> Result<(), String> {
-        for shard in all_shard_ids(&self.broker) {
-            if !self.broker.cluster.read_barrier(shard).await {
-                return Err(NO_QUORUM_MESSAGE.to_owned());
-            }
-        }
-        Ok(())
-    }
-
     /// Moves the cursor to the next selected dead-letter queue, unless the cursor already points into such a queue. The
     /// selection's topic filter is ignored.
     #[doc(hidden)]
@@ -165,7 +151,7 @@ impl Handle {
         selection: &Selection,
         cursor: &mut Cursor,
         limit: usize,
-    ) -> Result<Option<(DeadLetterQueue, Vec<StoredEntry>)>, String> {
+    ) -> Result<Option<(DeadLetterQueue, Vec<StoredEntry>)>, RequestError> {
         let Some(queue) = self.seek_dead_letters(selection, cursor) else { return Ok(None) };
         let single = selection.id.and_then(|id| id.sequence).map(|sequence| (sequence, sequence.saturating_add(1)));
         let (from, end) = cursor.sequences.or(single).unwrap_or((0, queue.next_sequence));

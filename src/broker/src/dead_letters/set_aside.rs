@@ -4,7 +4,7 @@
 //! submits their removal a page at a time, so a long backlog that the client may not receive is never in memory at
 //! once. If the process dies before the removal, the messages are still in their queue.
 
-use super::{commit_ops, ensure_dead_letters_enabled};
+use crate::commit::{CommitError, commit, ensure_ledger};
 use crate::consumer::{MAX_PAGE_ENTRIES, QueueId, read_queue_page};
 use crate::outbound::bridge_queue::without_queue_age;
 use crate::outbound::share_label;
@@ -97,8 +97,7 @@ pub(super) async fn run(broker: Arc<Broker>) {
             }
             // The messages may be copied to a shared subscription's queue in another shard, so commit the copies before
             // removing the originals.
-            if commit_ops(&broker, plan.copy_ops).await.is_err() || commit_ops(&broker, plan.removal_ops).await.is_err()
-            {
+            if commit(&broker, plan.copy_ops).await.is_err() || commit(&broker, plan.removal_ops).await.is_err() {
                 task::sleep(super::BACKGROUND_CHECK_INTERVAL).await;
                 continue;
             }
@@ -123,7 +122,7 @@ impl RemovalPlan {
         let (Some(&first), Some(&last)) = (reports.keys().next(), reports.keys().next_back()) else { return };
         let read = read_queue_page(broker, queue, first, usize::try_from(last - first + 1).unwrap_or(usize::MAX)).await;
         let (page, end) =
-            read.inspect_err(|error| tracing::error!(error, "messages stay in their queue")).unwrap_or_default();
+            read.inspect_err(|error| tracing::error!(%error, "messages stay in their queue")).unwrap_or_default();
         if end > first {
             reports.split_off(&end);
         }
@@ -157,7 +156,7 @@ impl RemovalPlan {
         let limits = groups::stored_queue_limits(broker, broker.routes.members_of(share).as_ref());
         if !may_move
             || limits.reached(messages, bytes, 0).is_some()
-            || !ensure_dead_letters_enabled(broker, shard, &mut self.copy_ops)
+            || !ensure_ledger(broker, shard, &mut self.copy_ops)
         {
             return false;
         }
@@ -179,7 +178,7 @@ pub(super) fn remove(
 ) {
     let (shard, queue) = queue;
     let sequences = entries.iter().map(|entry| entry.sequence).collect();
-    let op = if !ensure_dead_letters_enabled(broker, shard, ops) {
+    let op = if !ensure_ledger(broker, shard, ops) {
         Op::RemoveEntries { session: queue, sequences }
     } else if reason.keeps_message() {
         let entries = entries.into_iter().map(|entry| entry.leaving(queue, detail)).collect();
@@ -197,7 +196,11 @@ impl Handle {
     /// # Errors
     /// When this node has lost contact with its cluster. The caller must then not acknowledge the entries.
     #[doc(hidden)]
-    pub async fn set_aside(&self, client_id: &str, letters: Vec<(StoredEntry, Reason, String)>) -> Result<(), String> {
+    pub async fn set_aside(
+        &self,
+        client_id: &str,
+        letters: Vec<(StoredEntry, Reason, String)>,
+    ) -> Result<(), CommitError> {
         let Some(queue) = self.queue_id(client_id) else { return Ok(()) };
         let mut ops = Vec::new();
         for (entry, reason, detail) in letters {
@@ -211,6 +214,6 @@ impl Handle {
                 &mut ops,
             );
         }
-        commit_ops(&self.broker, ops).await
+        commit(&self.broker, ops).await
     }
 }

@@ -2,7 +2,7 @@
 //! retained messages.
 
 use crate::Broker;
-use crate::admin_data::audit::{AuditEntry, AuditLog, AuditResult, append, new_entry, user_changes};
+use crate::admin_data::audit::{AuditEntry, AuditLog, append, new_entry, user_changes};
 use crate::dynsec::requests::{Origin, Requester};
 use crate::dynsec::{audit, requests};
 use crate::listener::Listener;
@@ -71,8 +71,7 @@ pub(crate) async fn serve_control_requests(
 async fn append_changes_to_audit(broker: &Broker, client: &ClientHandle, commands: &[Asked], response: &Response) {
     let user = client.info.identity.user.as_deref().map(nightjar_auth::shown_user).unwrap_or(&client.client_id);
     let address = client.info.ingress.client_address.to_string();
-    let entry = |(action, target, detail): (&str, String, Option<String>)| {
-        let result = detail.as_deref().map_or(AuditResult::Ok, AuditResult::of_error);
+    let entry = |(action, target, result, detail)| {
         let entry = AuditEntry { target, result, detail, ..new_entry(broker, user, "mqtt", &address, action) };
         (AuditLog::Changes, entry.bounded())
     };

@@ -144,6 +144,6 @@ fn dead_letter_note(broker: &Broker, user: &str) -> Option<String> {
         let owned = state.dead_letters_by_age(true).filter(|queue| queue.user().is_some_and(|owner| **owner == *user));
         owned.map(nightjar_shard::Session::queued).sum()
     };
-    let messages: u64 = crate::dead_letters::all_shard_ids(broker).map(count).sum();
+    let messages: u64 = broker.shard_ids().map(count).sum();
     (messages > 0).then(|| format!("the backlog of {user} is kept as dead letters (messages: {messages})"))
 }

@@ -4,6 +4,7 @@
 //! The sessions may be in other shards than the users. The users' shard therefore keeps a removed name, and refuses its
 //! logins, until the shard's leader has ended all its sessions. After a crash, the next leader continues.
 
+use crate::commit::commit;
 use crate::users::USERS_SHARD;
 use crate::{Broker, former_users};
 use nightjar_base::{SessionId, ShardId};
@@ -63,8 +64,7 @@ async fn end_sessions_of_removed(broker: &Broker) -> bool {
         return false;
     }
     let forget = Op::ChangeUsers { request: 0, commands: vec![Command::ForgetRemoved(removed)] };
-    broker.store.wait(broker.store.submit_ops(&mut vec![(USERS_SHARD, forget)], None)).await;
-    true
+    commit(broker, vec![(USERS_SHARD, forget)]).await.is_ok()
 }
 
 /// The stored sessions of a user, except those of this broker's bridges, which the configuration owns.

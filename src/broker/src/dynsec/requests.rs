@@ -20,9 +20,6 @@ use tokio::sync::oneshot;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The additional time allowed per command.
 const TIMEOUT_PER_COMMAND: Duration = Duration::from_micros(500);
-const NOT_COMMITTED: Refusal = Refusal::invalid(
-    "the change could not be committed in time (no quorum, or the disk is full); it may still be applied",
-);
 const OLD_NODES_REFUSAL: Refusal =
     Refusal::invalid("a cluster node's version does not support this change; upgrade all nodes and try again");
 const PASSWORD_HASHING_BUSY: Refusal =
@@ -193,7 +190,7 @@ async fn commit_commands(
     directory.ask_within(request, Vec::new());
     applied.ok_or_else(|| {
         audit::log_request_timeout(origin, request);
-        NOT_COMMITTED
+        Refusal::NOT_COMMITTED
     })
 }
 
@@ -377,7 +374,7 @@ impl Handle {
                     return Ok(());
                 }
                 match self.change_users(Change::initialize(name, password)?, origin.clone()).await {
-                    Err(refusal) if [NOT_COMMITTED, PASSWORD_HASHING_BUSY].contains(&refusal) => {}
+                    Err(refusal) if [Refusal::NOT_COMMITTED, PASSWORD_HASHING_BUSY].contains(&refusal) => {}
                     // Another node has created the administrator first.
                     Err(_) if directory.is_on() && directory.read().counts().0 > 0 => return Ok(()),
                     done => return done,

@@ -34,8 +34,7 @@ pub(crate) async fn sweep_group_queues(broker: &Broker) {
         .lock()
         .retain(|(shard, queue), _| broker.store.lock(*shard).session(*queue).is_some());
     let has_groups = |shard| broker.store.lock(shard).groups().next().is_some();
-    let led =
-        (0..broker.store.shard_count()).map(ShardId).filter(|shard| has_groups(*shard) && leads_shard(broker, *shard));
+    let led = broker.shard_ids().filter(|shard| has_groups(*shard) && leads_shard(broker, *shard));
     let led: Vec<ShardId> = led.collect();
     if led.is_empty() || !knows_all_sessions(broker).await {
         return;
@@ -99,7 +98,7 @@ fn leads_shard(broker: &Broker, shard: ShardId) -> bool {
 /// Whether this node has applied everything that was acknowledged to any client. If so, a session that is missing from
 /// the store has certainly ended.
 async fn knows_all_sessions(broker: &Broker) -> bool {
-    for shard in (0..broker.store.shard_count()).map(ShardId) {
+    for shard in broker.shard_ids() {
         if !broker.cluster.read_barrier(shard).await {
             return false;
         }

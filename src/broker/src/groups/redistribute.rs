@@ -2,6 +2,7 @@
 
 use crate::Broker;
 use crate::cluster::remote_routes::RemoteMembers;
+use crate::commit::{Committer, commit_until_confirmed};
 use crate::deliver::queued::QueuedDeliveries;
 use crate::deliver::{forward, remove_unauthorized_recipients};
 use crate::drop_reason::DropReason;
@@ -157,7 +158,7 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
     let (leaving_member, sent) = member_and_first_unsent(broker, shard, session);
     let mut from = 0;
     loop {
-        let Some(incarnation) = broker.cluster.wait_for_leased_incarnation().await else { continue };
+        let Ok(committer) = Committer::with_lease(broker).await else { continue };
         let read = broker.store.read_in_task(shard, move |store, tables| {
             let mut page = Vec::new();
             let end = store.read_queue(tables, session, from, MAX_PAGE_ENTRIES, MAX_PAGE_BYTES, &mut page)?;
@@ -195,16 +196,13 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
         if !broker.cluster.is_standalone() && !ops.is_empty() {
             // The target shards must have the messages before this shard removes them. A repetition is safe, because
             // shards ignore duplicates.
-            let position = broker.store.submit_ops(&mut ops, None);
-            broker.store.wait(position).await;
-            if incarnation != broker.cluster.incarnation() {
+            if committer.commit(std::mem::take(&mut ops)).await.is_err() {
                 continue;
             }
         }
         if !moved.is_empty() {
             ops.push((shard, Op::RemoveEntries { session, sequences: moved }));
-            let position = broker.store.submit_ops(&mut ops, None);
-            broker.store.wait(position).await;
+            commit_until_confirmed(broker, ops).await;
         }
         if is_finished {
             return;

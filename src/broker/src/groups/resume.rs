@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// allows ([`resend_to_holder`](crate::deliver::held::resend_to_holder)).
 pub(crate) fn reclaim_held_messages(broker: &Broker, client: &Arc<ClientHandle>, session: (ShardId, SessionId)) {
     let mut groups = client.lock().groups().to_vec();
-    for shard in (0..broker.store.shard_count()).map(ShardId) {
+    for shard in broker.shard_ids() {
         let mut left_shares: Vec<Arc<str>> = broker.store.lock(shard).left_groups(session).cloned().collect();
         left_shares.retain(|share| groups.iter().all(|group| group.share != *share));
         for share in &left_shares {

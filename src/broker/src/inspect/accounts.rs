@@ -2,7 +2,6 @@
 
 use crate::Handle;
 use crate::consumer::{Start, queue_by_name};
-use crate::dead_letters::all_shard_ids;
 use crate::dead_letters::scan::DeadLetterQueue;
 use crate::inspect::queues::describe_stored_queue;
 use nightjar_shard::Session;
@@ -53,7 +52,7 @@ impl Handle {
     #[must_use]
     pub fn dead_letter_summary(&self) -> DeadLetterSummary {
         let mut summary = DeadLetterSummary::default();
-        for id in all_shard_ids(&self.broker) {
+        for id in self.broker.shard_ids() {
             let shard = self.broker.store.lock(id);
             let [routine, unhandled] = shard.dead_letter_totals();
             summary.totals = [summary.totals, routine, unhandled].into_iter().sum();

@@ -4,11 +4,14 @@
 #![allow(deprecated)]
 
 use crate::Handle;
+use crate::commit::POLL_INTERVAL;
 use crate::inspect::{
     ClientDetail, ClientFilter, ClientSearch, ClientSummary, DroppedRun, Order, Page, Search, SessionSummary, Subject,
     Troubled,
 };
+use nightjar_base::TablesError;
 use nightjar_diagnostics::{Check, OtherReceivers, Report, Statement};
+use nightjar_platform::task;
 use serde::{Deserialize, Serialize};
 
 /// One finding, as text.
@@ -136,6 +139,36 @@ pub fn queue_settings(name: &str, is_stored: bool) -> String {
 }
 
 impl Handle {
+    /// Ends a session and its connection, and returns when that is durable. The queued messages become dead letters.
+    /// Returns false if there is no such session.
+    pub async fn end_session(&self, client_id: &str) -> bool {
+        loop {
+            match self.try_end_session(client_id).await {
+                Ok(existed) => return existed,
+                Err(_) => task::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Durably removes a topic's retained message without notifying subscribers. Returns false if there is none.
+    ///
+    /// # Errors
+    /// When the tables cannot be read.
+    pub async fn forget_retained(&self, topic: &str) -> Result<bool, TablesError> {
+        loop {
+            match self.delete_retained(topic, false).await? {
+                Some(code) if code.is_error() => task::sleep(POLL_INTERVAL).await,
+                code => return Ok(code.is_some()),
+            }
+        }
+    }
+
+    /// Cancels delayed messages by their IDs, and waits until that is durable. Returns how many of them were pending, or
+    /// `None` if this node has lost contact with its cluster.
+    pub async fn cancel_delayed(&self, ids: &[&str]) -> Option<usize> {
+        self.try_cancel_delayed(ids).await.ok()
+    }
+
     /// Connected clients, sorted by client identifier.
     #[must_use]
     pub fn clients(&self, who: &ClientFilter, cursor: Option<&str>, limit: usize) -> Page<ClientSummary> {

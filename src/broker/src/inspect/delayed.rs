@@ -1,6 +1,7 @@
 //! Lists and cancels delayed messages.
 
 use crate::Handle;
+use crate::commit::{CommitError, Committer};
 use crate::inspect::retained::preview;
 use crate::inspect::{Page, Time};
 use crate::publish::delayed;
@@ -108,7 +109,7 @@ impl Handle {
 
     fn delayed_keys_after(&self, after: Option<DelayedMessageKey>, count: usize) -> Vec<DelayedMessageKey> {
         let mut positions = Vec::new();
-        for shard in (0..self.broker.store.shard_count()).map(ShardId) {
+        for shard in self.broker.shard_ids() {
             // Start just before the cursor's ID, because a later shard may have a message with the same ID.
             let before = after.map(|(id, _)| DelayedId::new(id.due, id.number.saturating_sub(1)));
             let state = self.broker.store.lock(shard);
@@ -125,7 +126,7 @@ impl Handle {
         positions: Vec<DelayedMessageKey>,
     ) -> Result<Vec<(DelayedMessageKey, DelayedSummary)>, TablesError> {
         let mut found = Vec::new();
-        for shard in (0..self.broker.store.shard_count()).map(ShardId) {
+        for shard in self.broker.shard_ids() {
             let mut ids: Vec<_> = positions.iter().filter(|(_, other)| *other == shard).map(|(id, _)| *id).collect();
             while !ids.is_empty() {
                 let wanted = ids.clone();
@@ -144,18 +145,21 @@ impl Handle {
         Ok(found)
     }
 
-    /// Cancels delayed messages by their IDs, and waits until that is durable. Returns how many of them were pending, or
-    /// `None` if this node has lost contact with its cluster.
-    pub async fn cancel_delayed(&self, ids: &[&str]) -> Option<usize> {
+    /// Cancels delayed messages by their IDs, and waits until that is durable. Returns how many of them were pending.
+    ///
+    /// # Errors
+    /// When the commit fails.
+    #[doc(hidden)]
+    pub async fn try_cancel_delayed(&self, ids: &[&str]) -> Result<usize, CommitError> {
         let (store, cluster) = (&self.broker.store, &self.broker.cluster);
-        let incarnation = cluster.wait_for_leased_incarnation().await?;
+        let committer = Committer::with_lease(&self.broker).await?;
         let positions: Vec<DelayedMessageKey> = ids.iter().filter_map(|id| parse_delayed_id(id)).collect();
         let mut ops = Vec::new();
         let mut count = 0;
         for shard in (0..store.shard_count()).map(ShardId) {
             let mut ids: Vec<_> = positions.iter().filter(|(_, other)| *other == shard).map(|(id, _)| *id).collect();
             if !ids.is_empty() && !cluster.read_barrier(shard).await {
-                return None;
+                return Err(CommitError::NoQuorum);
             }
             let state = store.lock(shard);
             ids.retain(|id| state.has_delayed(*id));
@@ -163,8 +167,8 @@ impl Handle {
             ops.extend((!ids.is_empty()).then_some((shard, Op::RemoveDelayed { ids })));
         }
         if !ops.is_empty() {
-            store.wait(store.submit_ops(&mut ops, None)).await;
+            committer.commit(ops).await?;
         }
-        (incarnation == cluster.incarnation()).then_some(count)
+        Ok(count)
     }
 }

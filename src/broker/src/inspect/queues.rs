@@ -102,7 +102,7 @@ impl Handle {
     #[must_use]
     pub fn longest_shared_queues(&self, limit: usize) -> Vec<(String, u64)> {
         let mut queues = Vec::new();
-        for shard in (0..self.broker.store.shard_count()).map(ShardId) {
+        for shard in self.broker.shard_ids() {
             let store = self.broker.store.lock(shard);
             let used = store.groups().filter(|(_, queue)| queue.queued() > 0);
             queues.extend(used.map(|(share, queue)| (Reverse(queue.queued()), Arc::clone(share))));
@@ -135,7 +135,7 @@ impl Handle {
 
     /// Visits the fullest stored queues. The work does not depend on the number of sessions.
     pub(super) fn for_each_fullest_queue(&self, mut visit: impl FnMut(&Arc<str>, &Session)) {
-        for shard in (0..self.broker.store.shard_count()).map(ShardId) {
+        for shard in self.broker.shard_ids() {
             self.broker.store.lock(shard).for_each_crowded_queue(MAX_FULL_QUEUES, &mut visit);
         }
     }

@@ -1,6 +1,7 @@
 //! Lists, edits and deletes retained messages for the admin API.
 
 use crate::Handle;
+use crate::commit::{CommitError, Committer};
 use crate::inspect::order::columns;
 use crate::inspect::{Order, Page, SortValue, Sorting, Time};
 use crate::publish::internal::InternalPublishOptions;
@@ -261,48 +262,26 @@ impl Handle {
         }))
     }
 
-    /// Durably removes a topic's retained message without notifying subscribers. Returns false if there is none.
-    ///
-    /// # Errors
-    /// When the tables cannot be read.
-    pub async fn forget_retained(&self, topic: &str) -> Result<bool, TablesError> {
-        let store = &self.broker.store;
-        let shard = store.shard_of(topic);
-        let found = store.read(shard, |shard, tables| shard.retained(tables, topic))?;
-        let Some((_, index)) = found else { return Ok(false) };
-        let position = store.submit_ops(&mut vec![(shard, Op::RemoveRetained { topic: topic.into(), index })], None);
-        store.wait(position).await;
-        Ok(true)
-    }
-
-    /// Like [`Self::forget_retained`]. With `notify`, subscribers get an empty message unless their queues are full.
+    /// Durably removes a retained message. With `notify`, subscribers get an empty message unless their queues are full.
     /// Returns the reason code that a PUBACK would have, or `None` if the topic has no retained message.
     ///
     /// # Errors
     /// When the tables cannot be read.
     pub async fn delete_retained(&self, topic: &str, notify: bool) -> Result<Option<ReasonCode>, TablesError> {
+        let shard = self.broker.store.shard_of(topic);
+        let Ok(committer) = Committer::with_latest_state(&self.broker, shard).await else {
+            return Ok(Some(CommitError::NoQuorum.reason_code()));
+        };
+        let found = self.broker.store.read(shard, |shard, tables| shard.retained(tables, topic))?;
+        let Some((previous, index)) = found else { return Ok(None) };
         if !notify {
-            let incarnation = self.broker.cluster.incarnation();
-            let existed = self.forget_retained(topic).await?;
-            let code = if incarnation == self.broker.cluster.incarnation() {
-                ReasonCode::Success
-            } else {
-                ReasonCode::UnspecifiedError
-            };
-            return Ok(existed.then_some(code));
+            let removed = committer.commit(vec![(shard, Op::RemoveRetained { topic: topic.into(), index })]).await;
+            return Ok(Some(removed.map_or_else(CommitError::reason_code, |()| ReasonCode::Success)));
         }
-        let store = &self.broker.store;
-        let found = store.read(store.shard_of(topic), |shard, tables| shard.retained(tables, topic))?;
-        let Some((previous, _)) = found else { return Ok(None) };
         let mut message = Message::new(topic, &[], &[]);
         (message.qos, message.retain) = (previous.qos, true);
-        Ok(Some(
-            self.publish_with_options(
-                message,
-                InternalPublishOptions { skip_full_queues: true, ..InternalPublishOptions::default() },
-            )
-            .await,
-        ))
+        let options = InternalPublishOptions { skip_full_queues: true, ..InternalPublishOptions::default() };
+        Ok(Some(self.publish_with_options(message, options).await))
     }
 
     /// Whether any presence topics may exist.

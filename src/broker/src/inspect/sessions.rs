@@ -1,6 +1,7 @@
 //! Persistent sessions, with and without a connection.
 
 use crate::Handle;
+use crate::commit::{CommitError, Committer};
 use crate::inspect::order::columns;
 use crate::inspect::page::PageCollector;
 use crate::inspect::{Order, Page, Search, SortValue, Sorting, SubscriptionOfClient, Time};
@@ -220,26 +221,30 @@ impl Handle {
 
     /// Ends a session and its connection, and returns when that is durable. The queued messages become dead letters.
     /// Returns false if there is no such session.
-    pub async fn end_session(&self, client_id: &str) -> bool {
+    ///
+    /// # Errors
+    /// When the commit fails.
+    #[doc(hidden)]
+    pub async fn try_end_session(&self, client_id: &str) -> Result<bool, CommitError> {
         let broker = &*self.broker;
         let client_id: ClientId = client_id.into();
+        let shard = broker.store.shard_of(&client_id);
+        let committer = Committer::with_latest_state(broker, shard).await?;
         let client_lock = broker.registry.lock_client(&client_id).await;
         if let Some(client) = client_lock.current_connection() {
             client.close(CloseReason::Kicked);
             client.wait_closed().await;
         }
         // The connection's last operations must be applied before its session can be finished.
-        broker.store.wait(broker.store.submitted()).await;
-        let shard = broker.store.shard_of(&client_id);
-        let Some(session) = broker.store.lock(shard).session_id_by_client(&client_id) else { return false };
+        committer.confirm(broker.store.submitted()).await?;
+        let Some(session) = broker.store.lock(shard).session_id_by_client(&client_id) else { return Ok(false) };
         let mut ops = Vec::new();
-        while !previous::clean_up_previous_connection(broker, shard, session, false, &mut ops).await {}
+        if !previous::clean_up_previous_connection(broker, shard, session, false, &mut ops).await {
+            return Err(CommitError::NoQuorum);
+        }
         let reason =
             if nightjar_policy::is_bridge(&client_id) { Reason::BridgeRemoved } else { Reason::SessionDeleted };
         crate::dead_letters::end_session_keeping_messages(broker, (shard, session), reason, &mut ops);
-        let position = broker.store.submit_ops(&mut ops, None);
-        crate::outbound::flush::flush();
-        broker.store.wait(position).await;
-        true
+        committer.commit(ops).await.map(|()| true)
     }
 }

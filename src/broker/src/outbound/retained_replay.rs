@@ -96,7 +96,7 @@ impl RetainedReplay {
     /// The shards that may have matching messages.
     pub(crate) fn shards_to_scan(&self, broker: &Broker) -> Vec<ShardId> {
         match topic::has_wildcard(&self.filter) {
-            true => (0..broker.store.shard_count()).map(ShardId).collect(),
+            true => broker.shard_ids().collect(),
             false => vec![broker.store.shard_of(&self.filter)],
         }
     }

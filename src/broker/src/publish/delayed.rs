@@ -4,6 +4,7 @@
 //! deliveries and the removal are one submission. In a cluster the removal follows the deliveries, which have a publication
 //! ID. If a new leader repeats the deliveries, the shards ignore the duplicates.
 
+use crate::commit::{Committer, ensure_ledger};
 use crate::delays::DelayError;
 use crate::drop_reason::DropReason;
 use crate::limits::overload::{self, AllocationKind};
@@ -123,9 +124,8 @@ pub(crate) fn accept_delayed_message(
     }
     let publication = source.publication.map(|Publication { id, digest, .. }| (id, digest));
     let shard = broker.store.shard_of(&route.topic);
-    match author.and_then(|author| author.publisher).filter(|_| broker.cluster.supports(Feature::DeadLetters)) {
+    match author.and_then(|author| author.publisher).filter(|_| ensure_ledger(broker, shard, ops)) {
         Some(publisher) => {
-            ops.extend((!broker.store.lock(shard).has_ledger()).then_some((shard, Op::EnableLedger)));
             ops.push((shard, Op::DelayFor { delayed, publisher: Box::new(publisher.clone()), publication }));
         }
         None => ops.push((shard, Op::Delay { delayed, publication })),
@@ -179,7 +179,7 @@ pub(crate) fn start_publishing_due_messages(broker: &Arc<Broker>, shard: ShardId
 /// Publishes the oldest due messages and removes them. Returns whether more may be due.
 async fn publish_due_batch(broker: &Broker, shard: ShardId) -> bool {
     let cluster = &broker.cluster;
-    let Some(incarnation) = cluster.wait_for_leased_incarnation().await else { return false };
+    let Ok(committer) = Committer::with_lease(broker).await else { return false };
     // After the read barrier, this node knows which messages an earlier leader has removed. Nothing is published during
     // a shutdown, because subscribers are being disconnected.
     if !cluster.leads_shard(shard)
@@ -205,19 +205,15 @@ async fn publish_due_batch(broker: &Broker, shard: ShardId) -> bool {
     flush::flush();
     if !cluster.is_standalone() {
         let position = broker.store.submit_ops(&mut ops, None);
-        let forwarded = cluster.wait_for_forwarded();
-        broker.store.wait(position).await;
-        if let Some(forwarded) = forwarded {
+        if let Some(forwarded) = cluster.wait_for_forwarded() {
             forwarded.await;
         }
-        if incarnation != cluster.incarnation() {
+        if committer.confirm(position).await.is_err() {
             return false;
         }
     }
     ops.push((shard, Op::RemoveDelayed { ids: due.into_iter().map(|(id, _)| id).collect() }));
-    let position = broker.store.submit_ops(&mut ops, None);
-    broker.store.wait(position).await;
-    true
+    committer.commit(ops).await.is_ok()
 }
 
 /// Leaves due messages pending while the queues exceed a total limit. Publishing the messages could exceed that limit

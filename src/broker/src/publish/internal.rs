@@ -1,5 +1,6 @@
 //! Publishes messages that do not come from a connection: from the broker itself, bridges and operators.
 
+use crate::commit::{CommitError, Committer};
 use crate::delays::Delay;
 use crate::message::MessageView;
 use crate::outbound::send_state::AckReason;
@@ -124,14 +125,12 @@ impl Handle {
         if self.broker.client_events.reserves_topic(message.topic()) {
             return ReasonCode::NotAuthorized;
         }
-        let cluster = &self.broker.cluster;
         // Without its lease this node may not know all subscriptions.
-        let incarnation = if message.qos > QoS::AtMostOnce {
-            cluster.wait_for_leased_incarnation().await
-        } else {
-            Some(cluster.incarnation())
+        let committer = match message.qos {
+            QoS::AtMostOnce => Ok(Committer::without_lease(&self.broker)),
+            _ => Committer::with_lease(&self.broker).await,
         };
-        let Some(incarnation) = incarnation else { return ReasonCode::ServerUnavailable };
+        let Ok(committer) = committer else { return CommitError::NoQuorum.reason_code() };
         let message = Arc::new(message);
         let now = self.broker.clock.now();
         let mut ops = Vec::new();
@@ -144,9 +143,8 @@ impl Handle {
             if ops.is_empty() { self.broker.store.submitted() } else { self.broker.store.submit_ops(&mut ops, None) };
         // A topic policy may have retained the message, even if the topic has no subscribers.
         if message.retain || code == ReasonCode::Success || !self.broker.limits.load().topic_policies.is_empty() {
-            self.broker.store.wait(position).await;
+            return committer.confirm(position).await.map_or_else(CommitError::reason_code, |()| code);
         }
-        // If the incarnation has changed, the cluster has fenced this process and dropped its uncommitted operations.
-        if incarnation == cluster.incarnation() { code } else { ReasonCode::UnspecifiedError }
+        code
     }
 }

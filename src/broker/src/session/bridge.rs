@@ -1,6 +1,7 @@
 //! The session of a bridge. It is persistent, exists before the remote is ever reached, and has a queue with its own
 //! limits.
 
+use crate::commit::{CommitError, Committer, commit, ensure_ledger};
 use crate::consumer::Start;
 use crate::loops::with_stamp;
 use crate::outbound::flush;
@@ -86,6 +87,17 @@ impl Handle {
 
     /// Durably creates or updates a bridge's session before the bridge connects. Closes any existing connection.
     pub async fn prepare_bridge(&self, wanted: &BridgeSession) -> BridgeSessionState {
+        if let Err(error) = self.store_bridge_session(wanted).await {
+            // A fenced node loses its bridges, and their next owner prepares the session again.
+            tracing::warn!(client = wanted.client_id, %error, "cannot store the bridge's session");
+        }
+        self.with_session(&wanted.client_id, |session| BridgeSessionState {
+            head: session.first_unfinished(),
+            first_unsent: stored::first_certainly_unsent(&self.broker, session),
+        })
+    }
+
+    async fn store_bridge_session(&self, wanted: &BridgeSession) -> Result<(), CommitError> {
         let broker = &*self.broker;
         let client_id: ClientId = wanted.client_id.as_str().into();
         let client_lock = broker.registry.lock_client(&client_id).await;
@@ -112,13 +124,11 @@ impl Handle {
             may_take_foreign_session: true,
         };
         let mut ops = Vec::new();
-        let has_ledger = crate::dead_letters::ensure_dead_letters_enabled(broker, shard, &mut ops);
+        let has_ledger = ensure_ledger(broker, shard, &mut ops);
         ops.push((shard, takeover::build_attach_op(broker, attach)));
-        let position = broker.store.submit_ops(&mut ops, None);
-        broker.store.wait(position).await;
-        let Some(id) = broker.store.lock(shard).session_id_by_client(&client_id) else {
-            return BridgeSessionState::default();
-        };
+        let committer = Committer::without_lease(broker);
+        committer.commit(ops).await?;
+        let Some(id) = broker.store.lock(shard).session_id_by_client(&client_id) else { return Ok(()) };
         let subscriber = routes::add_subscriber(broker, shard, id, &client_id, wanted.identity.owner());
         subscriber
             .set_owner(&wanted.identity, broker.access.load().rights_without_address(&client_id, &wanted.identity));
@@ -130,15 +140,7 @@ impl Handle {
         let now = broker.clock.now();
         ops.push((shard, Op::Detach { session: id, epoch, expiry: None, discard_will: true, first_unsent: 0, now }));
         broker.routes.invalidate();
-        let position = broker.store.submit_ops(&mut ops, None);
-        flush::flush();
-        broker.store.wait(position).await;
-        let store = broker.store.lock(shard);
-        let session = store.session(id);
-        BridgeSessionState {
-            head: session.map_or(1, |session| session.first_unfinished()),
-            first_unsent: session.map_or(1, |session| stored::first_certainly_unsent(broker, session)),
-        }
+        committer.commit(ops).await
     }
 
     /// Registers one of this broker's bridges, which may run on another node. The bridge's session gets the queue
@@ -218,9 +220,9 @@ impl Handle {
     /// # Errors
     /// When this node has lost contact with its cluster.
     #[doc(hidden)]
-    pub async fn acknowledge_peeked(&self, client_id: &str, sequence: u64) -> Result<(), String> {
+    pub async fn acknowledge_peeked(&self, client_id: &str, sequence: u64) -> Result<(), CommitError> {
         let remove = |(shard, session)| (shard, Op::RemoveEntries { session, sequences: vec![sequence] });
-        crate::dead_letters::commit_ops(&self.broker, self.queue_id(client_id).map(remove).into_iter().collect()).await
+        commit(&self.broker, self.queue_id(client_id).map(remove).into_iter().collect()).await
     }
 
     /// Counts QoS 0 messages that a bridge has dropped because its connection ended.
@@ -237,7 +239,7 @@ impl Handle {
     /// # Errors
     /// When this node has lost contact with its cluster.
     #[doc(hidden)]
-    pub async fn hand_over_subscriptions(&self, old: &str, new: &str) -> Result<(), String> {
+    pub async fn hand_over_subscriptions(&self, old: &str, new: &str) -> Result<(), CommitError> {
         let broker = &*self.broker;
         let (Some(subscriber), Some((shard, session))) = (subscriber_of(broker, old), self.queue_id(old)) else {
             return Ok(());
@@ -247,7 +249,7 @@ impl Handle {
         filters.retain(|filter| self.has_subscription(new, filter));
         broker.cluster.subscription_barrier(&broker.store).await;
         filters.iter().for_each(|filter| routes::remove(broker, &subscriber, filter));
-        crate::dead_letters::commit_ops(broker, vec![(shard, Op::Unsubscribe { session, filters })]).await?;
+        commit(broker, vec![(shard, Op::Unsubscribe { session, filters })]).await?;
         broker.cluster.subscription_barrier(&broker.store).await;
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! Publishes delayed wills and messages, and removes expired sessions and messages. Runs every 200 ms.
 
+use crate::commit::commit_until_confirmed;
 use crate::limits::overload;
 use crate::outbound::flush;
 use crate::publish::delayed;
@@ -121,7 +122,7 @@ fn expire_deduplication_entries(broker: &Broker, ended: &mut EndedSessions) {
     let mut ops = Vec::new();
     let leads = |shard| broker.cluster.leads_shard(shard);
     let cutoff = Wall(broker.clock.now().0.saturating_sub(WILL_DEDUP_MS));
-    for dedup_shard in (0..broker.store.shard_count()).map(ShardId) {
+    for dedup_shard in broker.shard_ids() {
         let publishers: Vec<_> = {
             let state = broker.store.lock(dedup_shard);
             let expired_wills = |session| {
@@ -167,8 +168,7 @@ async fn handle_deadline(broker: &Broker, shard: ShardId, due: Due, mut permit: 
             if report_expired_of_bridge(broker, shard, session, now) {
                 return;
             }
-            let position = broker.store.submit_ops(&mut vec![(shard, Op::DropExpired { session, now })], None);
-            broker.store.wait(position).await;
+            commit_until_confirmed(broker, vec![(shard, Op::DropExpired { session, now })]).await;
         }
         Due::Messages { .. } => {}
         Due::Retained { topic, index } => {
@@ -204,8 +204,7 @@ async fn end_expired_session(broker: &Broker, shard: ShardId, session: SessionId
     groups::redistribute_queue(broker, shard, session, true).await;
     // The age of the dead letters counts from this time.
     let now = expires.max(broker.trusted_time.observe_clocks().expired_before());
-    let position = broker.store.submit_ops(&mut vec![(shard, Op::Expire { session, now })], None);
-    broker.store.wait(position).await;
+    commit_until_confirmed(broker, vec![(shard, Op::Expire { session, now })]).await;
     stats::add(|s| &s.sessions_expired, 1);
     tracing::info!(client = %nightjar_telemetry::escape(client_id), "session expired");
 }

@@ -1,5 +1,6 @@
 //! Recovers from a crash, a shutdown or an upgrade before the broker accepts clients.
 
+use crate::commit::{commit_until_confirmed, ensure_ledger};
 use crate::session::expiry::MAX_EXPIRY_SCAN_ENTRIES;
 use crate::session::stored;
 use crate::{Broker, groups};
@@ -12,7 +13,7 @@ use nightjar_shard::{STANDALONE, Session};
 /// shared-subscription messages of those sessions to other members, and applies the current limits to the queues.
 pub(crate) async fn recover_sessions(broker: &Broker) {
     let mut last = None;
-    for shard in (0..broker.store.shard_count()).map(ShardId) {
+    for shard in broker.shard_ids() {
         let now = broker.clock.now();
         let detach = |session: &Session| {
             let sent = stored::first_certainly_unsent(broker, session);
@@ -22,10 +23,7 @@ pub(crate) async fn recover_sessions(broker: &Broker) {
         // In a cluster, other attached sessions may have live connections on other nodes.
         let attached = |session: &&Session| session.attached() && session.incarnation() == STANDALONE;
         let mut ops = Vec::new();
-        if broker.cluster.is_standalone()
-            && crate::dead_letters::ensure_dead_letters_enabled(broker, shard, &mut ops)
-            && !ops.is_empty()
-        {
+        if broker.cluster.is_standalone() && ensure_ledger(broker, shard, &mut ops) && !ops.is_empty() {
             // Later operations follow this one in the journal, so startup need not wait for it.
             broker.store.submit_ops(&mut ops, None);
         }
@@ -42,10 +40,11 @@ pub(crate) async fn recover_sessions(broker: &Broker) {
         }
     }
     if let Some(position) = last {
+        #[expect(clippy::disallowed_methods, reason = "it acknowledges nothing, and only keeps clients waiting")]
         broker.store.wait(position).await;
     }
     if broker.cluster.is_standalone() {
-        for shard in (0..broker.store.shard_count()).map(ShardId) {
+        for shard in broker.shard_ids() {
             upgrade_old_queues(broker, shard).await;
             drop_expired_messages(broker, shard).await;
         }
@@ -56,7 +55,7 @@ pub(crate) async fn recover_sessions(broker: &Broker) {
 async fn upgrade_old_queues(broker: &Broker, shard: ShardId) {
     stored::update_queue_limits(broker, shard);
     let window = broker.limits.load().max_inflight;
-    let (mut ops, shared): (Vec<_>, Vec<SessionId>) = {
+    let (ops, shared): (Vec<_>, Vec<SessionId>) = {
         let store = broker.store.lock(shard);
         // An older release did not record which messages were in flight.
         let lacks_window = |session: &&Session| {
@@ -72,8 +71,7 @@ async fn upgrade_old_queues(broker: &Broker, shard: ShardId) {
         (store.sessions_where(lacks_window).map(set_window).collect(), shared)
     };
     if !ops.is_empty() {
-        let position = broker.store.submit_ops(&mut ops, None);
-        broker.store.wait(position).await;
+        commit_until_confirmed(broker, ops).await;
     }
     for session in shared {
         groups::redistribute_queue(broker, shard, session, false).await;
@@ -93,14 +91,13 @@ async fn drop_expired_messages(broker: &Broker, shard: ShardId) {
         .map(|session| (session.id(), session.queued()))
         .collect();
     let mut queues = queues.into_iter().peekable();
-    let mut ops = Vec::new();
     while queues.peek().is_some() {
+        let mut ops = Vec::new();
         let mut entries = 0;
         while let Some((session, queued)) = queues.next_if(|_| entries < MAX_EXPIRY_SCAN_ENTRIES) {
             ops.push((shard, Op::DropExpired { session, now }));
             entries += queued;
         }
-        let position = broker.store.submit_ops(&mut ops, None);
-        broker.store.wait(position).await;
+        commit_until_confirmed(broker, ops).await;
     }
 }

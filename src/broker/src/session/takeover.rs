@@ -121,6 +121,7 @@ pub(crate) fn detach_when_attached(
 ) {
     let (broker, client_id) = (Arc::clone(broker), Arc::clone(client_id));
     task::spawn(async move {
+        #[expect(clippy::disallowed_methods, reason = "the next statement reads the outcome from the shard")]
         broker.store.wait(position).await;
         let session = {
             let store = broker.store.lock(shard);

@@ -8,6 +8,7 @@
 //! A unique publication number prevents duplicates. In a cluster, `cluster/reconcile` detaches the sessions of a dead
 //! node, which makes their wills due.
 
+use crate::commit::{Committer, commit_until_confirmed};
 use crate::delays::DelayError;
 use crate::limits::reached::LimitReached;
 use crate::outbound::flush;
@@ -130,7 +131,7 @@ pub(super) async fn publish_pending_will(
     if pending_will().is_none() {
         return true;
     }
-    let Some(incarnation) = broker.cluster.wait_for_leased_incarnation().await else { return false };
+    let Ok(committer) = Committer::with_lease(broker).await else { return false };
     // Check again: with a lease, this node knows whether another node has published the will.
     let Some(DueWill { connection_epoch: epoch, due_at: due, client_id, user, publisher, message }) = pending_will()
     else {
@@ -158,8 +159,7 @@ pub(super) async fn publish_pending_will(
         flush::flush();
         let position = broker.store.submit_ops(&mut published, None);
         let forwarded = broker.cluster.wait_for_forwarded();
-        broker.store.wait(position).await;
-        if incarnation != broker.cluster.incarnation() {
+        if committer.confirm(position).await.is_err() {
             return false;
         }
         if let Some(forwarded) = forwarded {
@@ -187,8 +187,7 @@ pub(super) async fn publish_delayed_will(
     // Retry here, because the deadline fires only once on this node, which may remain the leader.
     while !publish_pending_will(broker, (shard, session), |session| session.epoch() == epoch, &mut ops, permit).await {}
     if !ops.is_empty() {
-        let position = broker.store.submit_ops(&mut ops, None);
-        broker.store.wait(position).await;
+        commit_until_confirmed(broker, ops).await;
     }
 }
 

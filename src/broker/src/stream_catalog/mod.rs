@@ -6,19 +6,28 @@
 pub(crate) mod definition;
 
 use crate::Broker;
+use crate::records::{Records, StoredRecord};
 use crate::stream_catalog::definition::{Definition, StreamSettings};
 use arc_swap::ArcSwap;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::topic;
-use nightjar_shard::internal::{Expected, Feature, Op, Record, RecordChange, stream_id};
+use nightjar_shard::internal::{Expected, Feature, Op, Record, stream_id};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use tokio::sync::watch;
 
-/// The prefix of a definition's record key. The key also determines the stream's shard.
-pub(crate) const DEFINITION_KEY_PREFIX: &str = "stream/";
+impl StoredRecord for Definition {
+    const KEY_PREFIX: &'static str = "stream/";
+    const KIND_NAME: &'static str = "stream";
+    const FEATURE: Feature = Feature::Streams;
+
+    fn to_record(&self, _: Wall) -> Record {
+        // The stored format has sorted keys.
+        Record { value: serde_json::json!(self).to_string().into(), expires: None }
+    }
+}
 
 pub(crate) type StreamId = (ShardId, SessionId);
 
@@ -66,7 +75,12 @@ impl StreamCatalog {
 }
 
 pub(crate) fn id_of(broker: &Broker, name: &str) -> StreamId {
-    (broker.store.shard_of(&format!("{DEFINITION_KEY_PREFIX}{name}")), stream_id(name))
+    (broker.store.shard_of(&format!("{}{name}", Definition::KEY_PREFIX)), stream_id(name))
+}
+
+/// The definitions in the shard of the stream `name`.
+pub(crate) fn definitions<'a>(broker: &'a Broker, name: &str) -> Records<'a, Definition> {
+    Records::new(broker, id_of(broker, name).0)
 }
 
 /// The streams that record a topic.
@@ -93,9 +107,7 @@ fn submit_definition(broker: &Broker, name: &str, settings: Option<&StreamSettin
     let mut definition = Definition::default();
     let now = broker.clock.now();
     definition.apply_node_configuration(&broker.cluster.own_node_name().unwrap_or_default(), settings, |_| true, now);
-    let record = Some(Record { value: serde_json::json!(definition).to_string().into(), expires: None });
-    let changes =
-        vec![RecordChange { key: format!("{DEFINITION_KEY_PREFIX}{name}").into(), expected: Expected::Absent, record }];
+    let changes = vec![definitions(broker, name).change(name, Expected::Absent, Some(&definition))];
     let ops = [Op::EnableLedger, Op::ChangeRecords { changes, now }];
     broker.store.submit_ops(&mut ops.map(|op| (id_of(broker, name).0, op)).into(), None);
 }
@@ -103,7 +115,7 @@ fn submit_definition(broker: &Broker, name: &str, settings: Option<&StreamSettin
 /// Reloads the stream catalog if a stream definition is among the changed records. Other records, such as accounts,
 /// logins and replays, are ignored.
 pub(crate) fn on_records_changed(broker: &Broker, keys: &[Arc<str>]) {
-    if keys.iter().any(|key| key.starts_with(DEFINITION_KEY_PREFIX)) {
+    if keys.iter().any(|key| key.starts_with(Definition::KEY_PREFIX)) {
         reload_catalog(broker);
     }
 }
@@ -112,10 +124,9 @@ pub(crate) fn on_records_changed(broker: &Broker, keys: &[Arc<str>]) {
 pub(crate) fn reload_catalog(broker: &Broker) {
     let _guard = broker.stream_catalog.reload_lock.lock();
     let mut known: BTreeMap<String, KnownStream> = BTreeMap::new();
-    for shard in (0..broker.store.shard_count()).map(ShardId) {
-        for (key, record) in broker.store.lock(shard).records(DEFINITION_KEY_PREFIX) {
-            known.entry(key[DEFINITION_KEY_PREFIX.len()..].to_owned()).or_default().definition =
-                serde_json::from_str(&record.value).ok();
+    for shard in broker.shard_ids() {
+        for (name, record) in Records::<Definition>::new(broker, shard).list_encoded("") {
+            known.entry(name).or_default().definition = Definition::from_record(&record);
         }
     }
     for stream in &broker.limits.load().streams {

@@ -1,16 +1,17 @@
 //! Creates, changes and removes streams, and reports their state.
 
-use super::{StreamError, commit_record_change, scan, wait_until_shard_writable};
-use crate::dead_letters::commit_ops;
+use super::scan;
+use crate::commit::commit;
+use crate::records::StoredRecord;
+use crate::request_error::RequestError;
 use crate::stream_catalog::definition::{Definition, StreamSettings, StreamState};
-use crate::stream_catalog::{self, DEFINITION_KEY_PREFIX, KnownStream, StreamId};
-use crate::{Broker, Handle, SubscriptionScope};
+use crate::stream_catalog::{self, KnownStream, StreamId};
+use crate::{Broker, Handle};
 use nightjar_base::Wall;
 use nightjar_config::internal::{MAX_STREAMS, Stream};
-use nightjar_shard::internal::{Expected, Feature, Op, Record, RecordChange, stream_id};
+use nightjar_shard::internal::{Feature, Op, stream_id};
 use serde_json::{Map, Value};
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// The maximum number of messages that one operation trims. Applying it takes about a millisecond.
@@ -46,45 +47,33 @@ pub struct StreamLosses {
     pub waits_for_upgrade: bool,
 }
 
-pub(super) fn unknown_stream_error(broker: &Broker) -> StreamError {
+pub(super) fn unknown_stream_error(broker: &Broker) -> RequestError {
     let names: Vec<String> = broker.stream_catalog.all().keys().cloned().collect();
     let known = if names.is_empty() { "there are none".to_owned() } else { format!("there are {}", names.join(", ")) };
-    StreamError::NotFound(format!("no such stream; {known}"))
+    RequestError::NotFound(format!("no such stream; {known}"))
 }
 
 /// Changes a definition, or removes it if `change` returns `None`. Returns once this node has applied the change.
 pub(super) async fn update_definition(
     broker: &Broker,
     name: &str,
-    change: impl Fn(Option<Definition>) -> Result<Option<Definition>, StreamError>,
-) -> Result<(), StreamError> {
-    let (shard, _) = stream_catalog::id_of(broker, name);
-    let key: Arc<str> = format!("{DEFINITION_KEY_PREFIX}{name}").into();
+    change: impl Fn(Option<Definition>) -> Result<Option<Definition>, RequestError>,
+) -> Result<(), RequestError> {
     for _ in 0..MAX_DEFINITION_UPDATE_ATTEMPTS {
-        wait_until_shard_writable(broker, shard).await?;
-        let old = broker.store.lock(shard).record(&key).map(|record| Arc::clone(&record.value));
-        let parsed = old.as_deref().map(serde_json::from_str).transpose();
-        let parsed =
-            parsed.map_err(|error| StreamError::Conflict(format!("a newer release has defined it: {error}")))?;
-        let new = change(parsed)?.map(|definition| Arc::from(serde_json::json!(definition).to_string()));
-        if new == old {
-            return Ok(());
-        }
-        let record = new.map(|value| Record { value, expires: None });
-        let expected = old.map_or(Expected::Absent, Expected::Value);
-        if commit_record_change(broker, shard, RecordChange { key: Arc::clone(&key), expected, record }).await? {
-            return Ok(());
+        match stream_catalog::definitions(broker, name).update(name, &change).await {
+            Err(RequestError::ConcurrentChange(_)) => {}
+            result => return result.map(drop),
         }
     }
-    Err(StreamError::Conflict("other requests keep changing this stream: try again".to_owned()))
+    Err(RequestError::ConcurrentChange(Definition::KIND_NAME))
 }
 
 /// Removes the messages before an offset.
-pub(super) async fn trim_before_offset(broker: &Broker, stream: StreamId, before: u64) -> Result<(), String> {
+pub(super) async fn trim_before_offset(broker: &Broker, stream: StreamId, before: u64) -> Result<(), RequestError> {
     let mut first = scan::stream_offset_range(broker, stream).start;
     while first < before {
         first = before.min(first + MAX_MESSAGES_PER_TRIM);
-        commit_ops(broker, vec![(stream.0, Op::TrimLog { log: stream.1, before: first })]).await?;
+        commit(broker, vec![(stream.0, Op::TrimLog { log: stream.1, before: first })]).await?;
     }
     Ok(())
 }
@@ -136,8 +125,8 @@ impl Handle {
     async fn change_managed_stream(
         &self,
         name: &str,
-        change: impl Fn(Option<Definition>) -> Result<Option<Definition>, StreamError>,
-    ) -> Result<(), StreamError> {
+        change: impl Fn(Option<Definition>) -> Result<Option<Definition>, RequestError>,
+    ) -> Result<(), RequestError> {
         let broker = &*self.broker;
         let is_configured_here =
             broker.stream_catalog.all().get(name).is_some_and(|stream| stream.configured_settings.is_some());
@@ -145,13 +134,12 @@ impl Handle {
             if is_configured_here || definition.as_ref().is_some_and(|old| old.state == StreamState::Configured) {
                 let text =
                     format!("[streams.{name}] is in the configuration: change or remove it there, on every node");
-                return Err(StreamError::Conflict(text));
+                return Err(RequestError::Conflict(text));
             }
             change(definition)
         };
         update_definition(broker, name, checked).await?;
-        let scope = SubscriptionScope { session: Some(stream_catalog::id_of(broker, name).0), ..Default::default() };
-        broker.cluster.subscription_barrier_for(scope).await;
+        stream_catalog::definitions(broker, name).replicated().await;
         Ok(())
     }
 
@@ -160,14 +148,14 @@ impl Handle {
     /// # Errors
     /// If the settings are invalid, the stream is in the configuration, or the change cannot be stored.
     #[doc(hidden)]
-    pub async fn set_stream(&self, name: &str, settings: &Map<String, Value>) -> Result<(), StreamError> {
+    pub async fn set_stream(&self, name: &str, settings: &Map<String, Value>) -> Result<(), RequestError> {
         let set = |definition: Option<Definition>| {
             let known = self.broker.stream_catalog.all();
             if definition.is_none() && known.len() >= MAX_STREAMS {
-                return Err(StreamError::Conflict(format!("there are {MAX_STREAMS} streams: remove one first")));
+                return Err(RequestError::Conflict(format!("there are {MAX_STREAMS} streams: remove one first")));
             }
             if let Some(other) = known.keys().find(|other| *other != name && stream_id(other) == stream_id(name)) {
-                return Err(StreamError::Conflict(format!(
+                return Err(RequestError::Conflict(format!(
                     "the name has the same hash as {other}: choose another one"
                 )));
             }
@@ -175,7 +163,7 @@ impl Handle {
             let is_misspelled = base.is_none() && !settings.contains_key("topics");
             let hint = if is_misspelled { "; no stream has this name yet" } else { "" };
             let stream = Stream::with_settings(name, base.as_ref(), settings)
-                .map_err(|problem| StreamError::Invalid(problem + hint))?;
+                .map_err(|problem| RequestError::Invalid(problem + hint))?;
             let mut definition = definition.unwrap_or_default();
             definition.start_recording(StreamState::Managed, StreamSettings::of(&stream), self.broker.clock.now());
             Ok(Some(definition))
@@ -188,7 +176,7 @@ impl Handle {
     /// # Errors
     /// If there is no such stream, it is in the configuration, or the change cannot be stored.
     #[doc(hidden)]
-    pub async fn stop_stream(&self, name: &str) -> Result<(), StreamError> {
+    pub async fn stop_stream(&self, name: &str) -> Result<(), RequestError> {
         let stop = |definition: Option<Definition>| {
             let mut definition = definition.ok_or_else(|| unknown_stream_error(&self.broker))?;
             definition.stop(StreamState::Stopped);
@@ -202,7 +190,7 @@ impl Handle {
     /// # Errors
     /// If there is no such stream, or the change cannot be stored.
     #[doc(hidden)]
-    pub async fn trim_stream(&self, name: &str) -> Result<(), StreamError> {
+    pub async fn trim_stream(&self, name: &str) -> Result<(), RequestError> {
         let broker = &*self.broker;
         super::retention::sync_with_configuration(broker).await;
         let lower = |definition: Option<Definition>| {
@@ -215,7 +203,7 @@ impl Handle {
         else {
             return Ok(());
         };
-        super::retention::enforce_limits(broker, name, definition.limits).await.map_err(StreamError::Unavailable)
+        super::retention::enforce_limits(broker, name, definition.limits).await
     }
 
     /// Removes a stream and its messages.
@@ -223,13 +211,11 @@ impl Handle {
     /// # Errors
     /// As for [`Self::stop_stream`].
     #[doc(hidden)]
-    pub async fn remove_stream(&self, name: &str) -> Result<(), StreamError> {
+    pub async fn remove_stream(&self, name: &str) -> Result<(), RequestError> {
         // Remove the stream's definition last, so that an interrupted removal can be repeated.
         self.stop_stream(name).await?;
         let id = stream_catalog::id_of(&self.broker, name);
-        trim_before_offset(&self.broker, id, scan::stream_offset_range(&self.broker, id).end)
-            .await
-            .map_err(StreamError::Unavailable)?;
+        trim_before_offset(&self.broker, id, scan::stream_offset_range(&self.broker, id).end).await?;
         self.change_managed_stream(name, |definition| Ok(definition.filter(Definition::is_recording))).await
     }
 }

@@ -19,12 +19,11 @@ pub(crate) mod scan;
 pub(crate) mod start;
 
 use crate::Broker;
-use crate::dead_letters::{commit_ops, ensure_dead_letters_enabled};
-use nightjar_base::{ShardId, Wall};
+use nightjar_base::Wall;
 use nightjar_mqtt::Message;
 use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
 use nightjar_platform::task;
-use nightjar_shard::internal::{Feature, Op, RecordChange, StoredEntry};
+use nightjar_shard::internal::StoredEntry;
 use std::sync::Arc;
 
 /// The user property that carries a stream message's offset. In a SUBSCRIBE, it specifies the start position, as in
@@ -35,19 +34,6 @@ const ARRIVAL_TIME_PROPERTY: &str = "stream-time";
 /// The user property that carries the number of messages that the reader has missed before this one, because they were
 /// trimmed from the stream.
 const SKIPPED_COUNT_PROPERTY: &str = "stream-skipped";
-
-/// Why a request about streams failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StreamError {
-    /// The object does not exist.
-    NotFound(String),
-    /// The request is invalid.
-    Invalid(String),
-    /// The current state forbids the request.
-    Conflict(String),
-    /// The store or the cluster cannot serve the request now.
-    Unavailable(String),
-}
 
 pub(crate) fn spawn_tasks(broker: &Arc<Broker>) {
     task::spawn(retention::run(Arc::clone(broker)));
@@ -78,28 +64,4 @@ fn with_stream_properties(entry: &StoredEntry, skipped: u64) -> Message {
     let mut message = Message::new(source.topic(), &properties, source.payload());
     message.qos = source.qos;
     message
-}
-
-/// Waits until this node has a shard's latest state, and is able to commit changes to the shard.
-async fn wait_until_shard_writable(broker: &Broker, shard: ShardId) -> Result<(), StreamError> {
-    let reason = if !broker.cluster.may_acknowledge() || !broker.cluster.read_barrier(shard).await {
-        "this node has no quorum"
-    } else if !broker.cluster.supports(Feature::Streams) {
-        Feature::Streams.refusal()
-    } else if !broker.store.is_writable() {
-        "the disk is full"
-    } else {
-        return Ok(());
-    };
-    Err(StreamError::Unavailable(format!("nothing was changed: {reason}")))
-}
-
-/// Commits a conditional change. Returns false if another change came first.
-async fn commit_record_change(broker: &Broker, shard: ShardId, change: RecordChange) -> Result<bool, StreamError> {
-    let mut ops = Vec::new();
-    let RecordChange { key, record, .. } = change.clone();
-    ensure_dead_letters_enabled(broker, shard, &mut ops);
-    ops.push((shard, Op::ChangeRecords { changes: vec![change], now: broker.clock.now() }));
-    commit_ops(broker, ops).await.map_err(StreamError::Unavailable)?;
-    Ok(broker.store.lock(shard).record(&key) == record.as_ref())
 }

@@ -5,12 +5,13 @@
 
 use super::{scan, with_stream_properties};
 use crate::Broker;
-use crate::dead_letters::commit_ops;
+use crate::commit::commit;
 use crate::message::MessageView;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::flush;
 use crate::outbound::send_state::DeliveryOptions;
 use crate::outbound::subscriber::Subscriber;
+use crate::request_error::RequestError;
 use crate::stream_catalog::{self, StreamId};
 use nightjar_base::{SessionId, ShardId, Tick};
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic};
@@ -144,7 +145,7 @@ async fn run(context: ReaderContext) {
                 Ok(step) => result = result.max(step),
                 Err(error) => {
                     let client = escape(&context.client.client_id);
-                    tracing::error!(%client, stream = reader.stream_name, error, "cannot send a stream");
+                    tracing::error!(%client, stream = reader.stream_name, %error, "cannot send a stream");
                     return context.client.close(CloseReason::StoreFailed);
                 }
             }
@@ -226,7 +227,7 @@ impl StreamReader {
         self.unsent_entries.front().map(|entry| entry.sequence).or(self.next_read_offset)
     }
 
-    async fn read_and_deliver_page(&mut self, context: &ReaderContext) -> Result<ReaderStepResult, String> {
+    async fn read_and_deliver_page(&mut self, context: &ReaderContext) -> Result<ReaderStepResult, RequestError> {
         let broker = &*context.broker;
         let Some(next) = self.next_read_offset else { return self.resolve_start_offset(context).await };
         let has_read = self.unsent_entries.is_empty() && next < scan::stream_offset_range(broker, self.id).end;
@@ -246,9 +247,10 @@ impl StreamReader {
     }
 
     /// Waits until the SUBACK is sent, and then resolves the subscription's start position to an offset.
-    async fn resolve_start_offset(&mut self, context: &ReaderContext) -> Result<ReaderStepResult, String> {
+    async fn resolve_start_offset(&mut self, context: &ReaderContext) -> Result<ReaderStepResult, RequestError> {
         let broker = &*context.broker;
         if context.subscriber.session.is_some() {
+            #[expect(clippy::disallowed_methods, reason = "fencing closes the connection")]
             broker.store.wait(broker.store.submitted()).await;
         }
         {
@@ -271,7 +273,7 @@ impl StreamReader {
         Ok(ReaderStepResult::Advanced)
     }
 
-    async fn fill_buffer(&mut self, context: &ReaderContext, next: u64) -> Result<(), String> {
+    async fn fill_buffer(&mut self, context: &ReaderContext, next: u64) -> Result<(), RequestError> {
         let broker = &*context.broker;
         let page = scan::read_stream_entries(broker, self.id, next, scan::MAX_PAGE_ENTRIES).await?;
         let first = page
@@ -406,7 +408,7 @@ impl StreamReader {
             entries,
         };
         // If the commit fails, the next step continues from the old stored position.
-        match commit_ops(broker, vec![(shard, op)]).await {
+        match commit(broker, vec![(shard, op)]).await {
             Ok(()) => ReaderStepResult::Advanced,
             Err(_) => ReaderStepResult::Blocked,
         }

@@ -4,22 +4,24 @@
 //! is queued once, whichever node leads the shard.
 
 use super::scan::Scan;
-use super::{StreamError, commit_record_change, wait_until_shard_writable, with_stream_properties};
+use super::with_stream_properties;
+use crate::commit::{CommitError, commit};
+use crate::dead_letters::BACKGROUND_CHECK_INTERVAL;
 use crate::dead_letters::replay::DestinationQueue;
-use crate::dead_letters::{BACKGROUND_CHECK_INTERVAL, all_shard_ids, commit_ops};
+use crate::records::{Records, StoredRecord};
+use crate::request_error::RequestError;
 use crate::{Broker, Handle, loops, stream_catalog};
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_platform::{entropy, task};
 use nightjar_policy::BRIDGE_PREFIX;
 use nightjar_shard::QueueKey;
-use nightjar_shard::internal::{Expected, Op, Record, RecordChange, StoredEntry};
+use nightjar_shard::internal::{Expected, Feature, Op, Record, StoredEntry};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-const REPLAY_KEY_PREFIX: &str = "replay/";
 /// A replay's record expires this many milliseconds after its last progress. The expiry also keeps an old replay from
 /// resuming when a backup is restored.
 const REPLAY_RECORD_RETENTION_MS: u64 = 30 * 86_400_000;
@@ -71,10 +73,10 @@ fn bridge_queue_name(bridge: &str) -> String {
     format!("{BRIDGE_PREFIX}{bridge}")
 }
 
-fn find_destination_queue(broker: &Broker, bridge: &str) -> Result<DestinationQueue, StreamError> {
+fn find_destination_queue(broker: &Broker, bridge: &str) -> Result<DestinationQueue, RequestError> {
     let missing = "bridge: there is no such bridge or sink, or it has no stored queue (clean_local)";
     DestinationQueue::find(broker, &bridge_queue_name(bridge), None)
-        .map_err(|_| StreamError::NotFound(missing.to_owned()))
+        .map_err(|_| RequestError::NotFound(missing.to_owned()))
 }
 
 impl StreamReplay {
@@ -82,35 +84,32 @@ impl StreamReplay {
         broker.store.shard_of(&bridge_queue_name(&self.bridge))
     }
 
-    fn record_key(&self) -> Arc<str> {
-        format!("{REPLAY_KEY_PREFIX}{}", self.id).into()
+    fn records<'a>(&self, broker: &'a Broker) -> Records<'a, Self> {
+        Records::new(broker, self.destination_shard(broker))
     }
 
-    /// The change that stores this replay in place of `old`.
-    fn to_record_change(&self, old: Option<Arc<str>>, now: Wall) -> RecordChange {
-        let record = Record {
-            value: serde_json::json!(self).to_string().into(),
-            expires: Some(Wall(now.0 + REPLAY_RECORD_RETENTION_MS)),
-        };
-        RecordChange {
-            key: self.record_key(),
-            expected: old.map_or(Expected::Absent, Expected::Value),
-            record: Some(record),
-        }
+    async fn store(&self, broker: &Broker, expected: Expected) -> Result<(), CommitError> {
+        let records = self.records(broker);
+        records.commit(vec![vec![records.change(&self.id, expected, Some(self))]]).await
+    }
+}
+
+impl StoredRecord for StreamReplay {
+    const KEY_PREFIX: &'static str = "replay/";
+    const KIND_NAME: &'static str = "replay";
+    const FEATURE: Feature = Feature::Streams;
+
+    fn to_record(&self, now: Wall) -> Record {
+        let expires = Some(Wall(now.0 + REPLAY_RECORD_RETENTION_MS));
+        Record { value: serde_json::json!(self).to_string().into(), expires }
     }
 }
 
 /// All replays with their stored values, oldest first.
 fn stored_replays(broker: &Broker) -> Vec<(StreamReplay, Arc<str>)> {
-    let mut replays = Vec::new();
-    let now = broker.clock.now();
-    for shard in all_shard_ids(broker) {
-        let state = broker.store.lock(shard);
-        let current = state.records(REPLAY_KEY_PREFIX).filter(|(_, record)| record.expires.is_none_or(|at| at > now));
-        replays.extend(current.map(|(_, record)| Arc::clone(&record.value)));
-    }
-    let parse = |value: Arc<str>| Some((serde_json::from_str::<StreamReplay>(&value).ok()?, value));
-    let mut replays: Vec<_> = replays.into_iter().filter_map(parse).collect();
+    let records = broker.shard_ids().flat_map(|shard| Records::<StreamReplay>::new(broker, shard).list_encoded(""));
+    let mut replays: Vec<_> =
+        records.filter_map(|(_, record)| Some((StreamReplay::from_record(&record)?, record.value))).collect();
     replays.sort_by_key(|(replay, _)| replay.started_at);
     replays
 }
@@ -130,7 +129,7 @@ pub(super) async fn run(broker: Arc<Broker>) {
                     Ok(true) => Duration::ZERO,
                     Ok(false) => FULL_QUEUE_INTERVAL,
                     Err(error) => {
-                        tracing::debug!(error, "a replay will be retried");
+                        tracing::debug!(%error, "a replay will be retried");
                         BACKGROUND_CHECK_INTERVAL
                     }
                 });
@@ -159,13 +158,12 @@ fn copy_for_bridge(broker: &Broker, target: &DestinationQueue, mut stored: Store
 
 /// Queues the next page of a stream replay. Returns false if the replay must wait, for example because the destination
 /// queue has no room.
-async fn replay_next_page(broker: &Broker, mut replay: StreamReplay, old: Arc<str>) -> Result<bool, String> {
-    let shard = replay.destination_shard(broker);
+async fn replay_next_page(broker: &Broker, mut replay: StreamReplay, old: Arc<str>) -> Result<bool, RequestError> {
     let stream = stream_catalog::id_of(broker, &replay.scan.stream).1;
     let Ok(mut target) = find_destination_queue(broker, &replay.bridge) else {
         replay.end = Some(ReplayEnd::Failed("the bridge was removed".to_owned()));
-        let change = replay.to_record_change(Some(old), broker.clock.now());
-        return commit_record_change(broker, shard, change).await.map_err(|error| format!("{error:?}"));
+        replay.store(broker, Expected::Value(old)).await?;
+        return Ok(true);
     };
     // A draining bridge has no subscriptions, and would exclude every message.
     if !target.has_subscriptions()
@@ -204,15 +202,15 @@ async fn commit_page_and_progress(
     (mut replay, old): (StreamReplay, Arc<str>),
     target: &DestinationQueue,
     entries: Vec<StoredEntry>,
-) -> Result<bool, String> {
+) -> Result<bool, RequestError> {
     replay.queued += entries.len() as u64;
     replay.end = replay.scan.is_finished().then_some(ReplayEnd::Finished);
     let now = broker.clock.now();
     let shard = replay.destination_shard(broker);
-    let change = Box::new(replay.to_record_change(Some(Arc::clone(&old)), now));
+    let change = Box::new(replay.records(broker).change(&replay.id, Expected::Value(Arc::clone(&old)), Some(&replay)));
     let has_progress = change.record.as_ref().is_some_and(|record| record.value != old);
     let (&QueueKey::Session(session), true) = (target.queue_key(), has_progress) else { return Ok(false) };
-    commit_ops(broker, vec![(shard, Op::RequeueIf { change, session, entries, now })]).await?;
+    commit(broker, vec![(shard, Op::RequeueIf { change, session, entries, now })]).await?;
     if replay.end.is_some() {
         let StreamReplay { id, bridge, queued, excluded, scan, .. } = &replay;
         tracing::info!(id, bridge, stream = scan.stream, queued, excluded, skipped = scan.skipped, "replay finished");
@@ -233,7 +231,7 @@ impl Handle {
     /// # Errors
     /// If there is no such bridge, or the stream cannot be read.
     #[doc(hidden)]
-    pub async fn preview_replay_page(&self, bridge: &str, scan: &mut Scan) -> Result<(u64, u64), StreamError> {
+    pub async fn preview_replay_page(&self, bridge: &str, scan: &mut Scan) -> Result<(u64, u64), RequestError> {
         let target = find_destination_queue(&self.broker, bridge)?;
         let mut page = self.scan_page(scan).await?;
         let accepted =
@@ -247,7 +245,7 @@ impl Handle {
     /// # Errors
     /// If there is no such bridge, too many replays run, or the replay cannot be stored.
     #[doc(hidden)]
-    pub async fn start_replay(&self, bridge: &str, scan: Scan, started_by: &str) -> Result<StreamReplay, StreamError> {
+    pub async fn start_replay(&self, bridge: &str, scan: Scan, started_by: &str) -> Result<StreamReplay, RequestError> {
         let broker = &*self.broker;
         let now = self.broker.clock.now();
         let replay = StreamReplay {
@@ -261,20 +259,20 @@ impl Handle {
             started_by: started_by.to_owned(),
             end: None,
         };
-        wait_until_shard_writable(broker, replay.destination_shard(broker)).await?;
+        replay.records(broker).prepare_change().await?;
         find_destination_queue(broker, bridge)?;
         let (ended, running): (Vec<_>, Vec<_>) =
             self.stream_replays().into_iter().partition(|other| other.end.is_some());
         if running.len() >= MAX_RUNNING_REPLAYS {
-            return Err(StreamError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "{MAX_RUNNING_REPLAYS} replays are running: wait, or cancel one"
             )));
         }
         for old in ended.iter().rev().skip(MAX_ENDED_REPLAYS) {
-            let removal = RecordChange { key: old.record_key(), expected: Expected::Any, record: None };
-            commit_record_change(broker, old.destination_shard(broker), removal).await?;
+            let records = old.records(broker);
+            records.commit(vec![vec![records.change(&old.id, Expected::Any, None)]]).await?;
         }
-        commit_record_change(broker, replay.destination_shard(broker), replay.to_record_change(None, now)).await?;
+        replay.store(broker, Expected::Absent).await?;
         Ok(replay)
     }
 
@@ -283,19 +281,18 @@ impl Handle {
     /// # Errors
     /// If there is no such replay, or the change cannot be stored.
     #[doc(hidden)]
-    pub async fn cancel_replay(&self, id: &str) -> Result<StreamReplay, StreamError> {
+    pub async fn cancel_replay(&self, id: &str) -> Result<StreamReplay, RequestError> {
         let broker = &*self.broker;
         let find = || {
             let found = self.stream_replays().into_iter().find(|replay| replay.id == id);
-            found.ok_or_else(|| StreamError::NotFound("no such replay".to_owned()))
+            found.ok_or_else(|| RequestError::NotFound("no such replay".to_owned()))
         };
-        wait_until_shard_writable(broker, find()?.destination_shard(broker)).await?;
+        find()?.records(broker).prepare_change().await?;
         let mut replay = find()?;
         if replay.end.is_none() {
             replay.end = Some(ReplayEnd::Cancelled);
             // A running replay updates its record constantly, so a conditional change might never succeed.
-            let change = RecordChange { expected: Expected::Any, ..replay.to_record_change(None, broker.clock.now()) };
-            commit_record_change(broker, replay.destination_shard(broker), change).await?;
+            replay.store(broker, Expected::Any).await?;
         }
         Ok(replay)
     }

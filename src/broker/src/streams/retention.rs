@@ -3,7 +3,8 @@
 use super::manage::{MAX_MESSAGES_PER_TRIM, trim_before_offset, update_definition};
 use super::scan;
 use crate::Broker;
-use crate::dead_letters::{BACKGROUND_CHECK_INTERVAL, all_shard_ids};
+use crate::dead_letters::BACKGROUND_CHECK_INTERVAL;
+use crate::request_error::RequestError;
 use crate::stream_catalog::definition::{Definition, StreamLimits, StreamState};
 use crate::stream_catalog::{self, StreamId};
 use nightjar_base::{Tick, Wall};
@@ -129,7 +130,7 @@ fn log_definition_change(stream: &str, old: Option<&Definition>, new: Option<&De
 
 /// Finds the lowered limits that will delete messages, so that an alert can report them. After a restart with a wrong
 /// unit, that alert is the only warning.
-async fn find_pending_trims(broker: &Broker) -> Result<(), String> {
+async fn find_pending_trims(broker: &Broker) -> Result<(), RequestError> {
     let mut pending = Vec::new();
     for (name, stream) in broker.stream_catalog.all().iter() {
         let Some(Definition { lowers_at: Some(at), settings, limits, .. }) = &stream.definition else { continue };
@@ -148,7 +149,7 @@ async fn find_pending_trims(broker: &Broker) -> Result<(), String> {
     Ok(())
 }
 
-async fn enforce_all_limits(broker: &Broker, orphans: &mut BTreeMap<StreamId, Tick>) -> Result<(), String> {
+async fn enforce_all_limits(broker: &Broker, orphans: &mut BTreeMap<StreamId, Tick>) -> Result<(), RequestError> {
     let known = broker.stream_catalog.all();
     let mut undefined = stored_stream_sizes(broker);
     for (name, stream) in known.iter() {
@@ -171,7 +172,7 @@ async fn enforce_all_limits(broker: &Broker, orphans: &mut BTreeMap<StreamId, Ti
 /// The size of each stream that has messages.
 fn stored_stream_sizes(broker: &Broker) -> BTreeMap<StreamId, u64> {
     let mut sizes = BTreeMap::new();
-    for shard in all_shard_ids(broker) {
+    for shard in broker.shard_ids() {
         let state = broker.store.lock(shard);
         sizes.extend(state.streams().filter(|log| log.queued() > 0).map(|log| ((shard, log.id()), log.queued_bytes())));
     }
@@ -182,7 +183,7 @@ fn trim_target_bytes(max_bytes: u64) -> u64 {
     max_bytes - (max_bytes / 100).min(MAX_SLACK_BYTES)
 }
 
-pub(super) async fn enforce_limits(broker: &Broker, name: &str, limits: StreamLimits) -> Result<(), String> {
+pub(super) async fn enforce_limits(broker: &Broker, name: &str, limits: StreamLimits) -> Result<(), RequestError> {
     let id = stream_catalog::id_of(broker, name);
     let StreamLimits { max_age_ms, max_bytes } = limits;
     if broker.store.lock(id.0).stream(id.1).is_some_and(|log| log.queued_bytes() > max_bytes) {
@@ -196,7 +197,7 @@ pub(super) async fn enforce_limits(broker: &Broker, name: &str, limits: StreamLi
     Ok(())
 }
 
-async fn trim_to_size(broker: &Broker, id: StreamId, bytes: u64) -> Result<(), String> {
+async fn trim_to_size(broker: &Broker, id: StreamId, bytes: u64) -> Result<(), RequestError> {
     loop {
         let step = |log: &nightjar_shard::Session| {
             (log.first_unfinished(), log.offset_for_size(bytes, MAX_MESSAGES_PER_TRIM as usize))
@@ -211,7 +212,7 @@ async fn trim_to_size(broker: &Broker, id: StreamId, bytes: u64) -> Result<(), S
 
 /// Trims streams while this node's disk is nearly full. All streams lose the same share of their size, before dead
 /// letters are evicted.
-async fn trim_if_disk_is_low(broker: &Broker, guard: &mut LowDiskStreamCap) -> Result<(), String> {
+async fn trim_if_disk_is_low(broker: &Broker, guard: &mut LowDiskStreamCap) -> Result<(), RequestError> {
     let sizes = stored_stream_sizes(broker);
     let used: u64 = sizes.values().sum();
     let Some(free) = (used > 0).then(|| broker.store.free_space()).flatten() else { return Ok(()) };

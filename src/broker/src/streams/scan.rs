@@ -1,6 +1,7 @@
 //! Reads a stream by offset or time.
 
-use super::{StreamError, arrival_time};
+use super::arrival_time;
+use crate::request_error::RequestError;
 use crate::stream_catalog::{self, StreamId};
 use crate::{Broker, Handle};
 use nightjar_base::Wall;
@@ -29,13 +30,13 @@ pub(super) async fn read_stream_entries(
     (shard, id): StreamId,
     from: u64,
     limit: usize,
-) -> Result<Vec<StoredEntry>, String> {
+) -> Result<Vec<StoredEntry>, RequestError> {
     let read = broker.store.read_in_task(shard, move |shard, tables| {
         let mut page: Vec<StoredEntry> = Vec::new();
         shard.read_stored(tables, id, from.max(shard.stream_offsets(id).start), limit, MAX_PAGE_BYTES, &mut page)?;
         Ok(page)
     });
-    let page = read.await.map_err(|error| format!("cannot read the stream: {error}"));
+    let page = read.await.map_err(|error| RequestError::Unreadable(format!("cannot read the stream: {error}")));
     // A read from memory never suspends, so yield to keep a scan from monopolizing the thread.
     tokio::task::yield_now().await;
     page
@@ -46,12 +47,12 @@ pub(super) async fn arrival_time_at_offset(
     broker: &Broker,
     stream: StreamId,
     offset: u64,
-) -> Result<Option<Wall>, String> {
+) -> Result<Option<Wall>, RequestError> {
     Ok(read_stream_entries(broker, stream, offset, 1).await?.first().map(arrival_time))
 }
 
 /// Finds the first offset at or after `time` by binary search, assuming that arrival times increase.
-pub(super) async fn binary_search_time(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, String> {
+pub(super) async fn binary_search_time(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, RequestError> {
     let Range { start: mut low, end: mut high } = stream_offset_range(broker, stream);
     while low < high {
         let middle = u64::midpoint(low, high);
@@ -68,7 +69,7 @@ fn max_reordering_ms(broker: &Broker) -> u64 {
 }
 
 /// Returns the offset of the first message that arrived at or after `time`, or the end of the stream if there is none.
-pub(super) async fn find_offset_by_time(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, String> {
+pub(super) async fn find_offset_by_time(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, RequestError> {
     let end = stream_offset_range(broker, stream).end;
     let mut offset = binary_search_time(broker, stream, Wall(time.0.saturating_sub(max_reordering_ms(broker)))).await?;
     while offset < end && max_reordering_ms(broker) > 0 {
@@ -109,12 +110,14 @@ impl Scan {
     }
 
     /// Reads the next page, and returns its selected messages. The result may be empty.
-    pub(super) async fn read_page(&mut self, broker: &Broker) -> Result<Vec<StoredEntry>, String> {
+    pub(super) async fn read_page(&mut self, broker: &Broker) -> Result<Vec<StoredEntry>, RequestError> {
         let stream = stream_catalog::id_of(broker, &self.stream);
         let mut page = read_stream_entries(broker, stream, self.next, MAX_PAGE_ENTRIES).await?;
         let stored = stream_offset_range(broker, stream);
         if page.is_empty() && stored.end < self.end {
-            return Err("this node has not received all of the stream yet: try again".to_owned());
+            return Err(RequestError::Unreadable(
+                "this node has not received all of the stream yet: try again".to_owned(),
+            ));
         }
         let first = page.first().map_or(stored.start, |entry| entry.sequence).min(self.end);
         self.skipped += first.saturating_sub(self.next);
@@ -129,7 +132,7 @@ impl Scan {
 }
 
 /// Chooses the only stream that overlaps `filter`, or else the only stream that covers it completely.
-fn choose_stream(broker: &Broker, filter: &str) -> Result<String, StreamError> {
+fn choose_stream(broker: &Broker, filter: &str) -> Result<String, RequestError> {
     let known = broker.stream_catalog.all();
     let recorded = |name: &str, relates: fn(&str, &str) -> bool| {
         let stream = &known[name];
@@ -140,14 +143,14 @@ fn choose_stream(broker: &Broker, filter: &str) -> Result<String, StreamError> {
     };
     let candidates: Vec<&str> = known.keys().map(String::as_str).filter(|name| recorded(name, overlaps)).collect();
     match candidates[..] {
-        [] => Err(StreamError::NotFound(
+        [] => Err(RequestError::NotFound(
             "no stream records this filter: see `nightjar ctl stream`, and `nightjar ctl stream set` to create one"
                 .to_owned(),
         )),
         [only] => Ok(only.to_owned()),
         _ => match candidates.iter().filter(|name| recorded(name, covers)).collect::<Vec<_>>()[..] {
             [only] => Ok((*only).to_owned()),
-            _ => Err(StreamError::Invalid(format!(
+            _ => Err(RequestError::Invalid(format!(
                 "stream: several streams record this filter; choose one of {}",
                 candidates.join(", ")
             ))),
@@ -166,12 +169,12 @@ impl Handle {
         stream: Option<&str>,
         filter: &str,
         times: Range<Wall>,
-    ) -> Result<Scan, StreamError> {
+    ) -> Result<Scan, RequestError> {
         let broker = &*self.broker;
         match topic::parse_filter(filter) {
-            Err(error) => return Err(StreamError::Invalid(format!("filter: {error}"))),
+            Err(error) => return Err(RequestError::Invalid(format!("filter: {error}"))),
             Ok(_) if times.is_empty() => {
-                return Err(StreamError::Invalid("from: expected a time before `to`".to_owned()));
+                return Err(RequestError::Invalid("from: expected a time before `to`".to_owned()));
             }
             Ok(_) => {}
         }
@@ -186,14 +189,13 @@ impl Handle {
             broker.cluster.read_barrier(id.0).await;
         }
         let next = match times.start {
-            Wall(0) => Ok(stream_offset_range(broker, id).start),
-            start => find_offset_by_time(broker, id, start).await,
+            Wall(0) => stream_offset_range(broker, id).start,
+            start => find_offset_by_time(broker, id, start).await?,
         };
         let end = match times.end {
-            Wall(u64::MAX) => Ok(stream_offset_range(broker, id).end),
-            end => binary_search_time(broker, id, Wall(end.0.saturating_add(max_reordering_ms(broker)))).await,
+            Wall(u64::MAX) => stream_offset_range(broker, id).end,
+            end => binary_search_time(broker, id, Wall(end.0.saturating_add(max_reordering_ms(broker)))).await?,
         };
-        let (next, end) = (next.map_err(StreamError::Unavailable)?, end.map_err(StreamError::Unavailable)?);
         Ok(Scan { stream, filter: filter.to_owned(), from: times.start, to: times.end, next, end, skipped: 0 })
     }
 
@@ -202,7 +204,7 @@ impl Handle {
     /// # Errors
     /// When the stream cannot be read.
     #[doc(hidden)]
-    pub async fn scan_page(&self, scan: &mut Scan) -> Result<Vec<StoredEntry>, StreamError> {
-        scan.read_page(&self.broker).await.map_err(StreamError::Unavailable)
+    pub async fn scan_page(&self, scan: &mut Scan) -> Result<Vec<StoredEntry>, RequestError> {
+        scan.read_page(&self.broker).await
     }
 }

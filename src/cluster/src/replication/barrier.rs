@@ -335,6 +335,7 @@ impl Barriers {
             waiting.insert(from, (indexes, position));
             position
         };
+        #[expect(clippy::disallowed_methods, reason = "dropped messages are not acknowledged")]
         self.store.wait(routed_before).await;
         // Forget the saved submission position. A later request may name the same entries, but must also wait for newer
         // messages.

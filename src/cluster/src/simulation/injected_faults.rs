@@ -262,6 +262,7 @@ impl ClusterHandle for FaultyClusterHandle {
             Box::pin(async move {
                 let Some(session) = session else { return true };
                 let over = Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: 0, now };
+                #[expect(clippy::disallowed_methods, reason = "it acknowledges nothing")]
                 store.wait(store.submit_ops(&mut vec![(shard, over)], None)).await;
                 true
             })

@@ -65,6 +65,7 @@ operations! {
             204 => "The session was deleted. Its queued messages are dead letters.",
             404 => SESSION_NOT_FOUND,
             409 => "The session belongs to a bridge. Remove the bridge instead.",
+            503 => LOST_CLUSTER_CONTACT,
         }
     }
     "/api/v1/subscriptions" in subscriptions {
