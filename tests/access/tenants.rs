@@ -1,10 +1,9 @@
 //! Namespaces for client IDs, changes of mount points, and the limits that tenants share.
 
 use crate::site::{DEFAULT_CLIENT_ADDRESS, NOT_AUTHORIZED, NodeSetup, Site, password_login, publish};
-use crate::support::broker::program;
+use crate::support::command::nightjar;
 use crate::support::{Client, Connect, Publish, burst};
 use serde_json::json;
-use std::process::Command;
 
 const NAMESPACE_SETTINGS: &str = "mount_point = 't/%u/'\nclient_id_namespace = 'mount_point'";
 const TENANTS: [&str; 2] = ["ann", "bob"];
@@ -106,7 +105,7 @@ fn namespaces_survive_a_kill_a_restore_and_an_import() {
     queue_for_tenants(&site);
     let [backup, export] = ["backup", "export"].map(|name| site.cluster[0].scratch().join(name).display().to_string());
     let store = |arguments: &[&str]| {
-        let output = Command::new(program()).arg("store").args(arguments).output().unwrap();
+        let output = nightjar().arg("store").args(arguments).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         output.stdout
     };

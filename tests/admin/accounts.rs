@@ -2,12 +2,13 @@
 
 use crate::document::{api_operations, example_path};
 use crate::http::{AdminClient, READ_ONLY_TOKEN, bearer_header};
+use crate::support::command::nightjar;
 use crate::support::secrets::password_line;
 use crate::support::{Connect, Stream, WAIT_TIMEOUT, wait_until};
 use crate::team::{ACCOUNT_PASSWORD, expect_success, session_cookie_of};
 use serde_json::json;
 use std::io::Write as _;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 const ACCOUNT_ROLES: [&str; 3] = ["viewer", "operator", "administrator"];
 
@@ -224,7 +225,7 @@ fn a_backup_restores_everything_but_logins() {
     admin.ctl(&["backup", file.to_str().unwrap()]);
 
     let mut restored = AdminClient::prepare(&[]);
-    let mut restore = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut restore = nightjar();
     let output = restore.args(["store", "restore"]).arg(file).arg("--data").arg(restored.broker.data()).output();
     assert!(output.as_ref().unwrap().status.success(), "{output:?}");
     restored.broker.start_again();

@@ -1,12 +1,12 @@
 //! Shows and changes bridges through the admin API, with another broker as the remote.
 
 use crate::http::{AdminClient, FULL_ACCESS_TOKEN, READ_ONLY_TOKEN, bearer_header};
+use crate::support::command::stdout_and_stderr;
 use crate::support::{Broker, Connect, WAIT_TIMEOUT, wait_until};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::process::Command;
 
 const LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
 const CANARY_SECRET: &str = "canary-7391";
@@ -340,11 +340,8 @@ fn the_metrics_count_the_messages_of_a_bridge() {
 /// Runs `nightjar ctl bridge`. Returns its exit code and output.
 fn run_ctl_bridge(admin: &AdminClient, arguments: &[&str]) -> (i32, String) {
     assert_eq!(admin.get("/livez").status, 200);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
-    let output =
-        command.args(["ctl", "bridge"]).args(arguments).arg("--data").arg(admin.broker.data()).output().unwrap();
-    let ctl_text = [output.stdout, output.stderr].concat();
-    (output.status.code().unwrap_or(-1), String::from_utf8_lossy(&ctl_text).into_owned())
+    let output = admin.broker.ctl_output(&[&["bridge"], arguments].concat());
+    (output.status.code().unwrap_or(-1), stdout_and_stderr(&output))
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `nightjar ctl`, `health`, trace and explain, as an operator uses them.
 
 use crate::http::AdminClient;
+use crate::support::command::{nightjar, run_with_code, stdout_and_stderr};
 use crate::support::{Connect, Publish, secs, wait_until};
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Output, Stdio};
@@ -8,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 fn nightjar_command(admin: &AdminClient, arguments: &[&str]) -> Command {
     // The admin API opens a moment after the listeners.
     assert_eq!(admin.get("/livez").status, 200);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut command = nightjar();
     command.args(arguments).arg("--data").arg(admin.broker.data());
     command
 }
@@ -17,14 +18,8 @@ fn run_nightjar(admin: &AdminClient, arguments: &[&str]) -> Output {
     nightjar_command(admin, arguments).output().unwrap()
 }
 
-fn stdout_and_stderr(output: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
-}
-
 fn ctl_output(admin: &AdminClient, arguments: &[&str]) -> String {
-    let output = run_nightjar(admin, arguments);
-    assert!(output.status.success(), "{arguments:?}: {}", stdout_and_stderr(&output));
-    stdout_and_stderr(&output)
+    stdout_and_stderr(&run_with_code(&mut nightjar_command(admin, arguments), 0))
 }
 
 #[test]
@@ -46,7 +41,7 @@ fn exit_codes_show_the_result() {
         let output = run_nightjar(&admin, arguments);
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", stdout_and_stderr(&output));
     }
-    let output = Command::new(env!("CARGO_BIN_EXE_nightjar"))
+    let output = nightjar()
         .args(["ctl", "--url", &format!("http://127.0.0.1:{}", admin.port), "status"])
         .env_remove("NIGHTJAR_ADMIN_TOKEN")
         .output()

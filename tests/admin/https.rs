@@ -1,11 +1,12 @@
 //! HTTPS for the dashboard and the API.
 
 use crate::http::{AdminClient, FULL_ACCESS_TOKEN, Response, read_response};
+use crate::support::command::nightjar;
 use crate::support::secrets::{Authority, SignedCertificate};
 use crate::support::{Stream, WAIT_TIMEOUT, wait_until};
 use serde_json::json;
 use std::io::Write as _;
-use std::process::{Command, Output};
+use std::process::Output;
 
 fn write_certificate(admin: &AdminClient, signed: &SignedCertificate) {
     admin.broker.write("admin.key", &signed.key);
@@ -34,7 +35,7 @@ fn log_in(admin: &AdminClient, authority: &Authority) -> Response {
 
 fn ctl_status(admin: &AdminClient, trusted: &Authority) -> Output {
     admin.broker.write("trusted.crt", &trusted.certificate());
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut command = nightjar();
     command.args(["ctl", "status", "--url", &format!("https://localhost:{}", admin.port), "--ca"]);
     command
         .arg(admin.broker.scratch().join("trusted.crt"))

@@ -1,6 +1,7 @@
 //! Recording, retention and queries of streams.
 
 use crate::http::AdminClient;
+use crate::support::command::stdout_and_stderr;
 use crate::support::{Client, Connect, Disk, Publish, WAIT_TIMEOUT, Will, missing, prop, wait_until};
 use crate::team::{SLOW_TIMEOUT, expect_success, start_three_nodes};
 use serde_json::{Value, json};
@@ -182,7 +183,7 @@ fn a_stream_is_trimmed_by_size_and_age_but_a_lowered_limit_waits() {
     wait_until("an alert warns", WAIT_TIMEOUT, || admin.has_alert("stream_limit_lowered"));
     for command in ["trim", "remove"] {
         let refusal = admin.broker.ctl_command(&["stream", command, "plant"]).output().unwrap();
-        let text = String::from_utf8([refusal.stdout, refusal.stderr].concat()).unwrap();
+        let text = stdout_and_stderr(&refusal);
         assert!(!refusal.status.success() && text.contains("add --yes"), "{text}");
     }
     admin.ctl(&["stream", "trim", "plant", "--yes"]);

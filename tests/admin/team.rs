@@ -112,9 +112,7 @@ impl AdminClient {
     #[track_caller]
     pub(crate) fn ctl(&self, arguments: &[&str]) -> String {
         assert_eq!(self.get("/livez").status, 200);
-        let output = self.broker.ctl_command(arguments).output().unwrap();
-        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).unwrap()
+        self.broker.ctl(arguments)
     }
 
     #[track_caller]

@@ -2,6 +2,7 @@
 
 use crate::honest_clients::{HONEST_CLIENT_COUNT, HonestClients, PASSWORD, PASSWORD_HASH};
 use crate::support::broker::free_port;
+use crate::support::command::nightjar;
 use crate::support::{Client, Connect, Packet, Random, Read, Stream, V311, secs, wait_until};
 use nightjar::auth::hash::Hash;
 use socket2::{Domain, Socket, Type};
@@ -9,7 +10,7 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -61,12 +62,8 @@ impl AttackedBroker {
         let path = |name: &str| directory.path().join(name);
         fs::write(path("passwords"), password_file_text()).unwrap();
         fs::write(path("rules"), ACCESS_RULES).unwrap();
-        let certificates = Command::new(env!("CARGO_BIN_EXE_nightjar"))
-            .args(["cert", "dev"])
-            .arg(path("tls"))
-            .args(["--name", "localhost"])
-            .output()
-            .unwrap();
+        let certificates =
+            nightjar().args(["cert", "dev"]).arg(path("tls")).args(["--name", "localhost"]).output().unwrap();
         assert!(certificates.status.success(), "{certificates:?}");
         let (port, tls_port, proxy_port) = (free_port(), free_port(), free_port());
         let dir = directory.path().display();
@@ -102,7 +99,7 @@ level = "debug"
         );
         fs::write(path("nightjar.toml"), config).unwrap();
         let log = || File::options().create(true).append(true).open(path("log")).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+        let mut command = nightjar();
         command.args(["serve", "--config"]).arg(path("nightjar.toml")).arg("--data").arg(path("data"));
         let child = command.stdin(Stdio::null()).stdout(log()).stderr(log()).spawn().unwrap();
         let mut target = Self {

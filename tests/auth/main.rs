@@ -13,7 +13,7 @@ mod warnings;
 
 use nightjar_test_support as support;
 use serde_json::{Value, json};
-use std::process::Command;
+use support::command::{nightjar, run_with_code, stdout_and_stderr};
 use support::http_server::HttpServer;
 use support::secrets::{in_seconds, token};
 use support::{Broker, Client, Connect};
@@ -74,9 +74,5 @@ fn signed_token(changes: &Value) -> String {
 /// Runs `nightjar`, asserts that it succeeds, and returns its standard output and standard error.
 #[track_caller]
 fn run_nightjar(broker: &Broker, arguments: &[&str]) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
-    let output = command.args(arguments).arg("--data").arg(broker.data()).output().unwrap();
-    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    assert!(output.status.success(), "{arguments:?}: {text}");
-    text
+    stdout_and_stderr(&run_with_code(nightjar().args(arguments).arg("--data").arg(broker.data()), 0))
 }

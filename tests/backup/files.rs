@@ -1,6 +1,6 @@
 //! Backup files: permissions, detection of damage, and the state that a restore recreates.
 
-use crate::support::broker::program;
+use crate::support::command::nightjar;
 use crate::support::{Broker, Connect, list_files, secs, wait_until};
 use crate::{back_up, run_nightjar, run_nightjar_ok, start_restored};
 use nightjar_backup::{BackupError, Source, inspect_from};
@@ -82,9 +82,9 @@ fn an_interrupted_command_leaves_no_file() {
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
     };
     // Both commands block: the export on its unread output, and the backup on the paused broker.
-    interrupt(Command::new(program()).env("TMPDIR", &directory).args(["store", "export", "--backup"]).arg(&file));
+    interrupt(nightjar().env("TMPDIR", &directory).args(["store", "export", "--backup"]).arg(&file));
     kill_process(Pid::from_raw(broker.pid() as i32).unwrap(), Signal::STOP).unwrap();
-    interrupt(Command::new(program()).args(["ctl", "--data"]).arg(&data).arg("backup").arg(&file));
+    interrupt(nightjar().args(["ctl", "--data"]).arg(&data).arg("backup").arg(&file));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `import --to`: publishing to another server, and reporting the messages that it rejects.
 
 use crate::export_import::{read_retained_messages, stopped_broker_with_data};
+use crate::support::command::stdout_and_stderr;
 use crate::support::{Broker, Connect, Mosquitto, secs};
 use crate::{run_nightjar, run_nightjar_failing, run_nightjar_ok, write_lines};
 use serde_json::json;
@@ -54,7 +55,7 @@ fn rejected_messages_are_reported_and_do_not_block_the_import() {
     ];
     write_lines(&file, messages.map(retain));
     let output = run_nightjar(&[&"store", &"import", &file, &"--to", &local_mqtt_url(port)]);
-    let output_text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    let output_text = stdout_and_stderr(&output);
     for part in [": 2 retained", "1 were skipped", "3 were refused", "line 2, \"shut\"", "packet too large", "line 4, "]
     {
         assert!(output.status.code() == Some(1) && output_text.contains(part), "{part}: {output_text}");
@@ -99,7 +100,7 @@ fn import_reports_an_mqtt_3_fallback_and_the_progress_before_a_disconnect() {
         });
         let output = run_nightjar(&[&"store", &"import", &file, &"--to", &local_mqtt_url(port)]);
         assert_eq!(output.status.success(), answers == 2, "{output:?}");
-        let output_text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        let output_text = stdout_and_stderr(&output);
         assert!(expected.iter().all(|part| output_text.contains(part)), "{output_text}");
         server.join().unwrap();
     }

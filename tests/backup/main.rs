@@ -1,16 +1,6 @@
 //! End-to-end tests of backup, restore, export and import with real brokers.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[allow(dead_code)]
-#[path = "../cluster/cluster.rs"]
-mod cluster;
-#[allow(dead_code)]
-#[path = "../cluster/links.rs"]
-mod links;
-#[allow(dead_code)]
-#[path = "../cluster/namespaces.rs"]
-mod namespaces;
-
 mod directories;
 mod export_import;
 mod files;
@@ -29,28 +19,26 @@ use serde_json::Value;
 use std::ffi::OsStr;
 use std::io::Write as _;
 use std::path::Path;
-use std::process::{Command, Output};
-use support::{Broker, broker::program, wait_until};
+use std::process::Output;
+use support::cluster;
+use support::command::{nightjar, run_ok, run_with_code};
+use support::{Broker, wait_until};
 
 /// Runs `nightjar` with these arguments.
 fn run_nightjar(arguments: &[&dyn AsRef<OsStr>]) -> Output {
-    Command::new(program()).args(arguments.iter().map(|argument| argument.as_ref())).output().unwrap()
+    nightjar().args(arguments).output().unwrap()
 }
 
 /// Runs `nightjar`, asserts that it succeeds, and returns its standard output.
 #[track_caller]
 fn run_nightjar_ok(arguments: &[&dyn AsRef<OsStr>]) -> String {
-    let output = run_nightjar(arguments);
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
+    run_ok(nightjar().args(arguments))
 }
 
 /// Runs `nightjar`, asserts that it exits with `code`, and returns its standard error.
 #[track_caller]
 fn run_nightjar_failing(code: i32, arguments: &[&dyn AsRef<OsStr>]) -> String {
-    let output = run_nightjar(arguments);
-    assert_eq!(output.status.code(), Some(code), "{output:?}");
-    String::from_utf8(output.stderr).unwrap()
+    String::from_utf8(run_with_code(nightjar().args(arguments), code).stderr).unwrap()
 }
 
 fn write_lines(file: &Path, lines: impl IntoIterator<Item = Value>) {

@@ -1,6 +1,7 @@
 //! Measures the cost of backups. Run these with `make test-long PART=back_up`, preferably with `CARGOFLAGS=--release`.
 
 use crate::support::broker::program;
+use crate::support::command::nightjar;
 use crate::support::{Broker, Connect, burst, ms, secs, wait_until};
 use crate::{back_up, write_lines};
 use serde_json::json;
@@ -46,7 +47,7 @@ fn peak_memory_mib(pid: u32) -> u64 {
 /// Runs a command, and returns its duration and peak memory.
 fn measure_command(arguments: &[&str]) -> (Duration, u64) {
     let (begin, mut memory) = (Instant::now(), 0);
-    let mut child = Command::new(program()).args(arguments).stdout(Stdio::null()).spawn().unwrap();
+    let mut child = nightjar().args(arguments).stdout(Stdio::null()).spawn().unwrap();
     loop {
         memory = memory.max(peak_memory_mib(child.id()));
         if let Some(status) = child.try_wait().unwrap() {

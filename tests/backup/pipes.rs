@@ -1,6 +1,7 @@
 //! Backups and exports that arrive on standard input.
 
 use crate::support::broker::program;
+use crate::support::command::nightjar;
 use crate::support::{Broker, secs, wait_until};
 use crate::{back_up, lines_of_type, parse_json_lines, run_nightjar_ok};
 use std::fs;
@@ -22,7 +23,7 @@ fn run_shell(directory: &Path, line: &str) -> Output {
 }
 
 fn store_command(directory: &Path, arguments: &str) -> Command {
-    let mut command = Command::new(program());
+    let mut command = nightjar();
     command.arg("store").args(arguments.split(' ')).current_dir(directory);
     command
 }

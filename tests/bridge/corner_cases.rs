@@ -1,12 +1,12 @@
 //! Corner cases of bridges: request/response, message expiry, dead letters and the bridge's session.
 
+use super::support::command::nightjar;
 use super::support::wire::prop;
 use super::support::{Broker, Connect, Proxy, Publish, SILENCE_TIMEOUT, ms, wait_until};
 use super::{
     WAIT_TIMEOUT, bridge_queue_length, connect_subscriber, hub_bridge_config, publish, start_bridged_broker,
     wait_for_bridge_state,
 };
-use std::process::Command;
 
 #[test]
 fn a_response_with_correlation_data_returns_to_the_requester() {
@@ -73,7 +73,7 @@ fn the_session_of_a_bridge_only_ends_with_the_bridge() {
     proxy.down();
     let broker = start_bridged_broker(&hub_bridge_config(proxy.port(), r##"["a/# out 1"]"##, ""));
     publish(broker.port(), "a/x", "kept", 1);
-    let mut ctl = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut ctl = nightjar();
     let ctl = ctl.args(["ctl", "--data"]).arg(broker.data()).args(["sessions", "delete", "$bridge/hub"]);
     let output = ctl.output().unwrap();
     assert!(!output.status.success(), "{output:?}");

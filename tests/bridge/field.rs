@@ -1,5 +1,6 @@
 //! Inputs that broke the bridges of other brokers. Each test name starts with the case number.
 
+use super::support::command::nightjar;
 use super::support::wire::prop;
 use super::support::{
     Broker, Connect, Mosquitto, Packet, Proxy, Publish, Read, SILENCE_TIMEOUT, V5, ms, secs, wait_until,
@@ -317,7 +318,7 @@ fn f68_an_invalid_address_is_reported_before_the_start() {
     let broker = Broker::prepare(&[]);
     for address in ["mqtt://host:0", "://", "host", "mqtt://a b", "ftp://host"] {
         broker.configure(&config_with_listener(&format!("[bridges.hub]\naddress = \"{address}\"\ntopics = [\"#\"]\n")));
-        let mut check = std::process::Command::new(env!("CARGO_BIN_EXE_nightjar"));
+        let mut check = nightjar();
         let output = check.args(["check-config", "--config"]).arg(broker.config_path()).output().unwrap();
         let reported = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(2), "{reported}");

@@ -58,12 +58,8 @@ fn wait_for_bridge_state(broker: &Broker, state: &str) {
 
 /// The number of messages in the queue of the bridge `hub`, according to the admin API.
 fn bridge_queue_length(broker: &Broker) -> u64 {
-    let mut ctl = std::process::Command::new(env!("CARGO_BIN_EXE_nightjar"));
-    let ctl = ctl.args(["ctl", "--json", "--data"]).arg(broker.data()).args(["sessions", "show", "$bridge/hub"]);
-    let output = ctl.output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let rest = text.split("\"queued\":").nth(1).unwrap_or_else(|| panic!("{output:?}"));
-    rest.trim_start().chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap()
+    let session = broker.ctl_json(&["sessions", "show", "$bridge/hub"]);
+    session["queued"].as_u64().unwrap_or_else(|| panic!("{session}"))
 }
 
 /// Returns the value of a metric. `name` includes the labels.

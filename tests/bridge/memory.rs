@@ -3,6 +3,7 @@
 
 use super::misbehaving::{read_packet, start_fake_remote};
 use super::streams::{DeliveryGuarantee, MessageStreams, check_guarantee};
+use super::support::command::nightjar;
 use super::support::wire::prop;
 use super::support::{Broker, Connect, Mosquitto, Proxy, Publish, Read, SILENCE_TIMEOUT, ms, wait_until};
 use super::{
@@ -11,7 +12,6 @@ use super::{
 };
 use std::collections::HashSet;
 use std::io::Write as _;
-use std::process::Command;
 
 /// Returns the payload that a new subscriber receives as the retained message of `topic`, if any.
 fn read_retained_value(port: u16, topic: &str) -> Option<String> {
@@ -161,7 +161,7 @@ fn the_session_of_an_old_client_id_is_drained_before_it_ends() {
     broker.reload();
     here.expect_payload("waits for the old name");
     let sessions = || {
-        let mut ctl = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+        let mut ctl = nightjar();
         let output = ctl.args(["ctl", "--data"]).arg(remote.data()).args(["sessions", "list"]).output().unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
     };

@@ -1,5 +1,6 @@
 //! Bridges between two Nightjars, and changes that an operator makes to a running bridge.
 
+use super::support::command::nightjar;
 use super::support::{Broker, SILENCE_TIMEOUT, wait_until};
 use super::{
     WAIT_TIMEOUT, config_with_listener, connect_subscriber, expect_payloads, hub_bridge_config, publish,
@@ -251,7 +252,7 @@ fn refused_messages_become_dead_letters_and_block_nothing() {
 fn loops_within_one_bridge_are_rejected_before_the_start() {
     let broker = Broker::prepare(&[]);
     broker.configure(&config_with_listener(&hub_bridge_config(1, r##"["# out 1 \"\" a/", "# in 1 b/ \"\""]"##, "")));
-    let mut check = std::process::Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut check = nightjar();
     let output = check.args(["check-config", "--config"]).arg(broker.config_path()).output().unwrap();
     assert_eq!(output.status.code(), Some(2));
     let reported = String::from_utf8_lossy(&output.stderr);

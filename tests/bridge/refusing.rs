@@ -80,9 +80,7 @@ pub(crate) fn contains_text(body: &[u8], text: &str) -> bool {
 
 /// Returns the value of `field` in the output of `ctl bridge show hub`.
 pub(crate) fn bridge_status_field(broker: &Broker, field: &str) -> String {
-    let mut ctl = Command::new(env!("CARGO_BIN_EXE_nightjar"));
-    let output = ctl.args(["ctl", "--data"]).arg(broker.data()).args(["bridge", "show", "hub"]).output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    let text = broker.ctl_text(&["bridge", "show", "hub"]);
     let line = text.lines().find_map(|line| line.strip_prefix(field).filter(|rest| rest.starts_with(' ')));
     line.unwrap_or_else(|| panic!("{field} in {text}")).trim().to_owned()
 }

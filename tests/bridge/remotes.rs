@@ -1,5 +1,6 @@
 //! A real mosquitto as the remote: every direction, QoS, prefix, retain mode and transport.
 
+use super::support::command::nightjar;
 use super::support::wire::prop;
 use super::support::{Broker, Connect, Mosquitto, Packet, Publish, V5};
 use super::{
@@ -99,7 +100,7 @@ fn a_bridge_to_mosquitto_works_over_websocket_with_and_without_tls() {
 fn start_tls_mosquitto(lines: &str, protocol: &str) -> (Mosquitto, u16) {
     let mut mosquitto = Mosquitto::prepare();
     let dir = mosquitto.folder().join("tls");
-    let output = Command::new(env!("CARGO_BIN_EXE_nightjar")).args(["cert", "dev"]).arg(&dir).output().unwrap();
+    let output = nightjar().args(["cert", "dev"]).arg(&dir).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let plain = super::support::broker::free_port();
     mosquitto.configure(&format!(

@@ -181,9 +181,7 @@ fn count_lost_messages(found: &BTreeSet<usize>, link: &Proxy) -> LostMessages {
 }
 
 fn ctl(broker: &Broker, arguments: &[&str]) -> String {
-    let mut ctl = Command::new(env!("CARGO_BIN_EXE_nightjar"));
-    let output = ctl.arg("ctl").arg("--json").arg("--data").arg(broker.data()).args(arguments).output().unwrap();
-    String::from_utf8_lossy(&output.stdout).into_owned()
+    String::from_utf8_lossy(&broker.ctl_output(&[&["--json"], arguments].concat()).stdout).into_owned()
 }
 
 fn bridge_status(broker: &Broker) -> serde_json::Value {

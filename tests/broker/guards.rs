@@ -2,6 +2,7 @@
 //! client may use.
 
 use crate::support::broker::free_port;
+use crate::support::command::nightjar;
 use crate::support::secrets::{Authority, in_seconds, password_line, token};
 use crate::support::{Broker, Client, Connect, Read, Stream, V5, Will, ms, secs, wait_until};
 use std::os::unix::fs::PermissionsExt as _;
@@ -173,11 +174,8 @@ fn data_files_are_accessible_only_to_their_owner() {
 
 #[test]
 fn the_admin_token_variable_is_not_parsed_as_a_setting() {
-    let output = Command::new(env!("CARGO_BIN_EXE_nightjar"))
-        .arg("check-config")
-        .env("NIGHTJAR_ADMIN_TOKEN", "a-token-of-enough-characters")
-        .output()
-        .unwrap();
+    let output =
+        nightjar().arg("check-config").env("NIGHTJAR_ADMIN_TOKEN", "a-token-of-enough-characters").output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 

@@ -1,5 +1,6 @@
 //! Settings that limit the resources a client can use.
 
+use crate::support::command::nightjar;
 use crate::support::wire::{self, packet};
 use crate::support::{Broker, Connect, Packet, Publish, Read, V5, V311, VERSIONS, ms, secs};
 use std::io::Write as _;
@@ -176,7 +177,7 @@ fn a_second_process_cannot_use_the_same_data_directory() {
 #[test]
 fn a_public_listener_without_authentication_or_anonymous_access_does_not_start() {
     let broker = Broker::prepare(&[]);
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut command = nightjar();
     command.arg("serve").arg("--data").arg(broker.data()).args(["--listen", "0.0.0.0:0"]);
     let output = command.output().unwrap();
     assert_eq!(output.status.code(), Some(2));

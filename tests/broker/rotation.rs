@@ -29,11 +29,6 @@ fn prepare_with_certificate(config: &str, ca: &Authority) -> Broker {
     broker
 }
 
-pub(crate) fn ctl(broker: &Broker, arguments: &[&str]) -> String {
-    let output = Command::new(program()).args(["ctl", "--data"]).arg(broker.data()).args(arguments).output().unwrap();
-    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
-}
-
 #[test]
 fn a_listener_keeps_its_certificate_until_the_new_pair_is_complete() {
     let (old, new) = (Authority::new(), Authority::new());
@@ -114,7 +109,7 @@ fn a_bridge_connects_with_its_last_valid_files() {
     broker.wait_log(&[KEPT_LOG_LINE, "bridges.hub"]);
     remote.start_again();
     wait_until("the bridge connects", secs(90), || {
-        ctl(&broker, &["--json", "bridge", "list"]).contains("\"connected\"")
+        broker.ctl_text(&["--json", "bridge", "list"]).contains("\"connected\"")
     });
 }
 
@@ -138,12 +133,14 @@ fn nodes_load_new_certificates_before_and_after_they_form_a_cluster() {
     });
     for node in &nodes {
         node.wait_log(&["a certificate has expired", "cluster.certificate"]);
-        wait_until("the alert fires", WAIT_TIMEOUT, || ctl(node, &["status", "--figures"]).contains(EXPIRY_ALERT_TEXT));
+        wait_until("the alert fires", WAIT_TIMEOUT, || {
+            node.ctl_text(&["status", "--figures"]).contains(EXPIRY_ALERT_TEXT)
+        });
         swap_secret_directory(node, &ca, &ca.sign("renewed", 2));
     }
     nodes.iter_mut().for_each(Broker::wait_ready);
     wait_until("the alert clears", WAIT_TIMEOUT, || {
-        !ctl(&nodes[0], &["status", "--figures"]).contains(EXPIRY_ALERT_TEXT)
+        !nodes[0].ctl_text(&["status", "--figures"]).contains(EXPIRY_ALERT_TEXT)
     });
 
     let ca = Authority::new();
@@ -183,14 +180,14 @@ fn a_reload_warns_about_replaced_single_file_mounts() {
     broker.set_program(directory.join("container").to_str());
     broker.start_again();
     broker.write("host-my passwords", &password_line("bob", "written in place"));
-    assert_eq!(ctl(&broker, &["reload"]), "reloaded: auth.password_file\n");
+    assert_eq!(broker.ctl_text(&["reload"]), "reloaded: auth.password_file\n");
 
     fs::rename(directory.join("host-rules"), directory.join("host-rules~")).unwrap();
     for (name, text) in files {
         broker.write("new", text);
         fs::rename(directory.join("new"), directory.join(format!("host-{name}"))).unwrap();
     }
-    let output = ctl(&broker, &["reload"]);
+    let output = broker.ctl_text(&["reload"]);
     for (name, _) in files {
         let warning = format!("warning: {}/{name}: this single-file mount was replaced", directory.display());
         assert_eq!(output.contains(&warning), name != "unused", "{name}: {output}");

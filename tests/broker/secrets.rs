@@ -1,8 +1,8 @@
 //! Secrets never appear in the log, in responses or in command output, even after errors.
 
+use crate::support::command::{nightjar, stdout_and_stderr};
 use crate::support::secrets::{Authority, in_seconds, password_line, token};
 use crate::support::{Broker, Client, Connect, Stream, V5, V311};
-use std::process::Command;
 
 /// A marker that the test's secrets contain, so that a leak is easy to find.
 const SECRET_CANARY: &str = "canary-0451";
@@ -15,13 +15,7 @@ const CONFIG_WITH_SECRETS: &str = "[listeners.main]\naddress = \"127.0.0.1:{port
 
 /// Runs the command, and returns its standard output and standard error.
 fn run_nightjar(broker: &Broker, arguments: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_nightjar"))
-        .args(arguments)
-        .arg("--config")
-        .arg(broker.config_path())
-        .output()
-        .unwrap();
-    [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat()
+    stdout_and_stderr(&nightjar().args(arguments).arg("--config").arg(broker.config_path()).output().unwrap())
 }
 
 #[test]
@@ -143,7 +137,7 @@ fn secrets_are_never_shown() {
     broker.reload();
 
     // Secrets from environment variables must not appear either.
-    let command_output = Command::new(env!("CARGO_BIN_EXE_nightjar"))
+    let command_output = nightjar()
         .args(["check-config", "--effective"])
         .env("NIGHTJAR_AUTH__JWT_SECRET", "short-0451")
         .env("NIGHTJAR_AUTH__HTTP_TOKEN", format!("environment-{SECRET_CANARY}"))

@@ -1,6 +1,5 @@
 //! Listeners with several certificates: selection, with OpenSSL as the client, and expiry alerts.
 
-use crate::rotation::ctl;
 use crate::support::secrets::in_seconds;
 use crate::support::{Broker, WAIT_TIMEOUT, need, wait_until};
 use std::process::{Command, Stdio};
@@ -87,13 +86,13 @@ fn expiry_alerts_depend_on_the_lifetime_of_each_certificate() {
     issue(&broker, "short", 6, 48);
     issue(&broker, "long", 90, 30 * 24);
     broker.start_again();
-    let status = ctl(&broker, &["status"]);
+    let status = broker.ctl_text(&["status"]);
     assert!(!status.contains("certificate"), "{status}");
     for (name, days, hours_left, remaining) in [("long", 90, 240, "10 days"), ("short", 6, 20, "20 hours")] {
         issue(&broker, name, days, hours_left);
         broker.wait_log(&["a certificate expires soon", remaining]);
         let alert = format!("The certificate of the listener main expires in {remaining}.");
-        wait_until(&alert, WAIT_TIMEOUT, || ctl(&broker, &["status"]).contains(&alert));
+        wait_until(&alert, WAIT_TIMEOUT, || broker.ctl_text(&["status"]).contains(&alert));
     }
     assert!(!broker.log().contains("days=2"));
 }

@@ -1,6 +1,7 @@
 //! Notifications to systemd.
 
-use crate::support::broker::{free_port, program};
+use crate::support::broker::free_port;
+use crate::support::command::nightjar;
 use crate::support::{Broker, secs, wait_until};
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixDatagram;
@@ -101,7 +102,7 @@ fn a_service_without_an_admin_socket_is_reloaded_too() {
     let broker = Broker::configured(config, &[]);
     let reload = |extra: &str| {
         broker.configure(&format!("{config}{extra}"));
-        let mut command = Command::new(program());
+        let mut command = nightjar();
         command.args(["ctl", "--config"]).arg(broker.config_path()).arg("reload").current_dir(broker.scratch());
         command.env("MAINPID", broker.pid().to_string()).output().unwrap()
     };

@@ -9,7 +9,6 @@ mod alerts;
 mod bridges;
 mod client_events;
 mod clocks;
-mod cluster;
 mod crash;
 mod damage;
 mod failover;
@@ -19,12 +18,10 @@ mod formation;
 mod journal;
 mod keepalived;
 mod large_messages;
-mod links;
 mod load;
 mod machines;
 mod measure;
 mod minority;
-mod namespaces;
 mod node_loss;
 mod partial_partitions;
 mod qos2;
@@ -55,6 +52,7 @@ use retrying_publisher::RetryingPublisher;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use support::{Client, Connect, Packet, Publish, Read, WAIT_TIMEOUT, ms};
+use support::{cluster, links, namespaces};
 
 /// Reads the next `count` messages, and returns their payloads.
 #[track_caller]

@@ -1,6 +1,7 @@
 //! Restores a backup after `store quarantine` on mount points, where the old data stays within the data directory.
 
 use crate::support::broker::program;
+use crate::support::command::nightjar;
 use crate::support::{Broker, Connect, WAIT_TIMEOUT, need, wait_until};
 use crate::{Cluster, create_offline_session};
 use std::path::{Path, PathBuf};
@@ -36,7 +37,7 @@ fn quarantine_as_mount_point(cluster: &mut Cluster, node: usize) {
 }
 
 fn restore(broker: &Broker, backup: &Path) -> Output {
-    Command::new(program()).args(["store", "restore"]).arg(backup).arg("--data").arg(broker.data()).output().unwrap()
+    nightjar().args(["store", "restore"]).arg(backup).arg("--data").arg(broker.data()).output().unwrap()
 }
 
 /// Starts a node without initial members, and runs a `cluster` command there.

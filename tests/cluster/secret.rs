@@ -2,11 +2,11 @@
 
 use crate::cluster::Cluster;
 use crate::support::broker::{free_port, program};
+use crate::support::command::nightjar;
 use crate::support::{Connect, ms, secs, wait_until};
 use crate::{connect_subscriber, wait_for_payload};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
 
 const OLD_SECRET: &str = "a9aef4d861b6d7c24efc9eca24d92945a4cee5d6813a958f1fb330fae7938bbe";
 const NEW_SECRET: &str = "83a7a7bf836321c6335d11d2c63018d0dd6b5aa3bda9ff0c9de3886f4f5542ca";
@@ -41,7 +41,7 @@ fn edit_config(cluster: &Cluster, node: usize, edit: impl FnOnce(String) -> Stri
 /// Configures these nodes with certificates of one CA.
 fn use_certificates(cluster: &Cluster, nodes: &[usize]) {
     let directory = tempfile::tempdir().unwrap();
-    let mut command = Command::new(program());
+    let mut command = nightjar();
     assert!(
         command.args(["cert", "dev", "--node", "localhost"]).arg(directory.path()).output().unwrap().status.success()
     );
@@ -241,7 +241,7 @@ fn three_nodes_need_only_environment_variables() {
         cluster.launch(node);
     }
     let ctl = |arguments: &str| {
-        let mut command = Command::new(program());
+        let mut command = nightjar();
         command.args(["ctl", "--url", &format!("http://{}", admin[1])]).args(arguments.split(' '));
         let output = command.env("NIGHTJAR_ADMIN_TOKEN", ADMIN_TOKEN).output().unwrap();
         assert!(output.status.success(), "{output:?}");

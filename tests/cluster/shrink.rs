@@ -3,10 +3,10 @@
 use crate::Cluster;
 use crate::cluster::START_TIMEOUT;
 use crate::load::{Load, finish_and_check};
-use crate::support::broker::{free_port, program};
+use crate::support::broker::free_port;
+use crate::support::command::nightjar;
 use crate::support::{Broker, wait_until};
 use serde_json::Value;
-use std::process::Command;
 
 fn sorted_node_names(status: &Value) -> Vec<&str> {
     let mut names: Vec<&str> =
@@ -70,7 +70,7 @@ fn shrinking_succeeds_where_there_is_no_cluster() {
 
     let url = format!("http://127.0.0.1:{}", free_port());
     let exit_code = |flags: &[&str]| {
-        let mut command = Command::new(program());
+        let mut command = nightjar();
         command.args(["ctl", "--url", &url, "cluster", "shrink", "3"]).args(flags).status().unwrap().code()
     };
     assert_eq!((exit_code(&[]), exit_code(&["--if-running"])), (Some(7), Some(0)));

@@ -1,11 +1,10 @@
 //! Standalone brokers become the nodes of a cluster.
 
-use crate::support::broker::program;
+use crate::support::command::nightjar;
 use crate::support::{Connect, Publish, WAIT_TIMEOUT, wait_until};
 use crate::{Cluster, RetryingPublisher, create_offline_session, read_payloads};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
 
 #[test]
 fn a_new_cluster_keeps_the_data_of_its_first_node() {
@@ -154,7 +153,7 @@ fn two_nodes_with_standalone_data_form_a_cluster_after_one_quarantines_it() {
     cluster[exited].wait_log(&[&conflict, "nightjar store quarantine --yes --data"]);
     // The other node may have found the conflict too.
     (0..2).for_each(|node| cluster.kill(node));
-    let mut quarantine = Command::new(program());
+    let mut quarantine = nightjar();
     quarantine.args(["store", "quarantine", "--yes", "--data"]).arg(cluster[exited].data());
     assert!(quarantine.output().unwrap().status.success());
     (0..2).for_each(|node| cluster.launch(node));

@@ -1,14 +1,13 @@
 //! A stream keeps every acknowledged message at one offset while nodes are killed.
 
 use crate::cluster::START_TIMEOUT;
-use crate::support::broker::program;
 use crate::support::client::ack_bytes;
+use crate::support::command::nightjar;
 use crate::support::wire::{self, PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Broker, Client, Connect, Packet, Prop, Publish, Random, Read, ms, secs, seed, wait_until};
 use crate::{Cluster, RetryingPublisher};
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -145,7 +144,7 @@ fn restore_backup(cluster: &Cluster, node: usize) -> Broker {
     let (mut restored, file) = (Broker::prepare(&[]), cluster[node].scratch().join("backup"));
     let output = cluster.ctl_output(node, &["backup", file.to_str().unwrap()]);
     assert!(output.status.success(), "{output:?}");
-    let mut restore = Command::new(program());
+    let mut restore = nightjar();
     let output = restore.args(["store", "restore"]).arg(file).arg("--data").arg(restored.data()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     restored.start_again();

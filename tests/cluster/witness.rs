@@ -50,11 +50,6 @@ fn wait_until_a_server_leads(cluster: &Cluster, asked: usize) {
     });
 }
 
-fn ctl_text(node: &Broker, arguments: &[&str]) -> String {
-    let output = node.ctl_command(arguments).output().expect("run a command");
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
-}
-
 #[test]
 fn a_witness_redirects_clients_and_is_never_ready() {
     let cluster = start_two_servers_and_witness();
@@ -62,12 +57,12 @@ fn a_witness_redirects_clients_and_is_never_ready() {
         let status = cluster.status(node);
         assert_eq!(status["witnesses"].as_array(), Some(&vec![witness_entry_in(&status)["id"].clone()]), "{status}");
         for command in [&["cluster", "status"][..], &["nodes"]] {
-            let table = ctl_text(&cluster[node], command);
+            let table = cluster[node].ctl_text(command);
             assert_eq!(table.lines().filter(|line| line.ends_with(" witness")).count(), 1, "{table}");
         }
     }
     wait_until("there is no alert", START_TIMEOUT, || {
-        ctl_text(&cluster[WITNESS_NODE], &["status"]).starts_with("All is well")
+        cluster[WITNESS_NODE].ctl_text(&["status"]).starts_with("All is well")
     });
     assert!(!cluster.is_ready(WITNESS_NODE) && cluster.is_ready(0));
 
@@ -91,7 +86,7 @@ fn a_drain_leaves_the_votes_and_the_clients_to_the_other_server() {
             && witness_entry_in(&status)["votes"] == 0
             && cluster.control_group_leader(1) == Some(1)
     });
-    let refused = ctl_text(&cluster[1], &["cluster", "drain", "n2"]);
+    let refused = cluster[1].ctl_text(&["cluster", "drain", "n2"]);
     assert!(refused.contains("n2 is the last active node"), "{refused}");
 }
 

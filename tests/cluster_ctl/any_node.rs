@@ -1,10 +1,11 @@
 //! `nightjar ctl` on a node that does not own the client or bridge in question.
 
 use crate::nodes::{CLUSTER_TIMEOUT, Node, node_entry, start_cluster, stdout_and_stderr};
-use crate::support::broker::{free_port, program};
+use crate::support::broker::free_port;
+use crate::support::command::nightjar;
 use crate::support::{Connect, wait_until};
 use serde_json::Value;
-use std::process::{Child, Command, Output};
+use std::process::{Child, Output};
 use tempfile::NamedTempFile;
 
 fn run_ctl(node: &Node, command: &str) -> Output {
@@ -43,7 +44,7 @@ impl Trace {
     fn start(node: &Node, arguments: &str) -> Self {
         let file = NamedTempFile::new().unwrap();
         let output = || file.as_file().try_clone().unwrap();
-        let mut command = Command::new(program());
+        let mut command = nightjar();
         command.args(["ctl", "trace"]).args(arguments.split(' ')).arg("--data").arg(node.data_directory());
         Self { child: command.stdout(output()).stderr(output()).spawn().unwrap(), output_file: file }
     }

@@ -1,6 +1,8 @@
 //! Runs cluster nodes as processes, each with its own ports and directory.
 
-use crate::support::broker::{free_port, program};
+use crate::support::broker::free_port;
+use crate::support::command::nightjar;
+pub(crate) use crate::support::command::stdout_and_stderr;
 use crate::support::{Client, Connect, wait_until};
 use serde_json::Value;
 use std::fs::{self, File};
@@ -79,7 +81,7 @@ impl Node {
         let path = self.directory.path().join("nightjar.toml");
         fs::write(&path, config).expect("write the config");
         let log = || File::options().create(true).append(true).open(self.log_path()).expect("log file");
-        let mut command = Command::new(program());
+        let mut command = nightjar();
         command.arg("serve").arg("--config").arg(path);
         command.stdin(Stdio::null()).stdout(log()).stderr(log());
         self.child = Some(command.spawn().expect("start the node"));
@@ -111,19 +113,14 @@ impl Node {
     /// Generates certificates in `directory`, with the existing CA or a new one.
     #[track_caller]
     pub(crate) fn generate_certificates(directory: &Path, more: &[&str]) {
-        let mut command = Command::new(program());
+        let mut command = nightjar();
         let output = command.args(["cert", "dev"]).arg(directory).args(more).output().expect("run a command");
         assert!(output.status.success(), "{}", stdout_and_stderr(&output));
     }
 
     /// Runs `nightjar …` with the node's data directory.
     pub(crate) fn run(&self, arguments: &[&str]) -> Output {
-        Command::new(program())
-            .args(arguments)
-            .arg("--data")
-            .arg(self.data_directory())
-            .output()
-            .expect("run a command")
+        nightjar().args(arguments).arg("--data").arg(self.data_directory()).output().expect("run a command")
     }
 
     /// Runs `nightjar ctl cluster …`, which must succeed.
@@ -204,10 +201,6 @@ impl Drop for Node {
             tail.iter().rev().for_each(|line| println!("{line}"));
         }
     }
-}
-
-pub(crate) fn stdout_and_stderr(output: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
 /// The entry of the named node in a cluster status.

@@ -1,5 +1,6 @@
 //! `nightjar cert`: development certificates for servers, clients and cluster nodes, and their revocation.
 
+use nightjar_test_support::command::{nightjar, stdout_and_stderr};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
@@ -7,16 +8,12 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, Server
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::sync::Arc;
 
 fn run_cert_dev(dir: &Path, arguments: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut command = nightjar();
     command.args(["cert", "dev"]).arg(dir).args(arguments).env_clear().output().unwrap()
-}
-
-fn output_text(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
 fn read_certificate_chain(dir: &Path, name: &str) -> Vec<CertificateDer<'static>> {
@@ -73,11 +70,11 @@ fn certificates_of_nodes_work_in_both_directions() {
         &dir,
         &["--node", "node1", "--node", "node2.example.org", "--node", "10.0.0.3", "--node", "node1"],
     );
-    assert!(output.status.success(), "{}", output_text(&output));
+    assert!(output.status.success(), "{}", stdout_and_stderr(&output));
     assert!(
-        output_text(&output).contains("cluster-ca, 10.0.0.3, node1, node2.example.org (.pem and .key)"),
+        stdout_and_stderr(&output).contains("cluster-ca, 10.0.0.3, node1, node2.example.org (.pem and .key)"),
         "{}",
-        output_text(&output)
+        stdout_and_stderr(&output)
     );
     let nodes = ["10.0.0.3", "node1", "node2.example.org"];
     let mut files = vec!["10.0.0.3.key", "10.0.0.3.pem", "cluster-ca.key", "cluster-ca.pem", "node1.key", "node1.pem"];
@@ -119,9 +116,9 @@ fn files_are_only_replaced_with_force() {
         let again = run_cert_dev(dir, options);
         assert_eq!(again.status.code(), Some(1));
         assert!(
-            output_text(&again).contains(&format!("{file} already exists; use --force to overwrite it")),
+            stdout_and_stderr(&again).contains(&format!("{file} already exists; use --force to overwrite it")),
             "{}",
-            output_text(&again)
+            stdout_and_stderr(&again)
         );
         assert_eq!(super::sorted_entry_names(dir), ["cluster-ca.key", "cluster-ca.pem", "node1.key", "node1.pem"]);
     }
@@ -141,11 +138,11 @@ fn new_authority_with_force_replaces_the_server_ca() {
     let before = read();
 
     let refused = run_cert_dev(dir, &["--new-authority"]);
-    assert!(output_text(&refused).contains("ca.crt already exists"), "{}", output_text(&refused));
+    assert!(stdout_and_stderr(&refused).contains("ca.crt already exists"), "{}", stdout_and_stderr(&refused));
     assert_eq!((refused.status.code(), read()), (Some(1), before.clone()));
 
     let replaced = run_cert_dev(dir, &["--new-authority", "--force"]);
-    assert!(replaced.status.success(), "{}", output_text(&replaced));
+    assert!(replaced.status.success(), "{}", stdout_and_stderr(&replaced));
     assert!(read().iter().zip(&before).all(|(new, old)| new != old), "every file is replaced");
 }
 
@@ -162,7 +159,7 @@ fn another_nodes_certificate_has_the_same_authority() {
     fs::remove_file(dir.join("cluster-ca.key")).unwrap();
     let without = run_cert_dev(dir, &["--node", "node4"]);
     assert_eq!(without.status.code(), Some(1), "nobody can sign without the key");
-    assert!(output_text(&without).contains("cluster-ca.key"), "{}", output_text(&without));
+    assert!(stdout_and_stderr(&without).contains("cluster-ca.key"), "{}", stdout_and_stderr(&without));
 }
 
 #[test]
@@ -171,7 +168,7 @@ fn the_name_of_a_node_must_be_a_host() {
     let dir = temp_dir.path();
     for host in ["../node1", "a/b", "..", "", "cluster-ca", "*.example.org", "node1:7883"] {
         let refused = run_cert_dev(dir, &["--node", host]);
-        assert_eq!(refused.status.code(), Some(2), "{host}: {}", output_text(&refused));
+        assert_eq!(refused.status.code(), Some(2), "{host}: {}", stdout_and_stderr(&refused));
     }
     assert_eq!(run_cert_dev(dir, &["--node", "node1", "--name", "broker"]).status.code(), Some(2));
     assert_eq!(run_cert_dev(dir, &["--node", "node1", "--client", "ann"]).status.code(), Some(2));
@@ -193,14 +190,12 @@ fn further_devices_are_issued_and_revoked_with_the_existing_authority() {
     let mut broker = Broker::prepare(&[]);
     let dir = &broker.scratch().to_owned();
     let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap();
-    let revoke = |dir: &Path, file: &Path| {
-        Command::new(env!("CARGO_BIN_EXE_nightjar")).args(["cert", "revoke"]).arg(dir).arg(file).output().unwrap()
-    };
+    let revoke = |dir: &Path, file: &Path| nightjar().args(["cert", "revoke"]).arg(dir).arg(file).output().unwrap();
     assert!(run_cert_dev(dir, &[]).status.success());
     let authority = read("ca.crt");
     for arguments in [&["--client", "lost"][..], &["--client", "pump"], &["--client", "../valve"], &["--force"]] {
         let output = run_cert_dev(dir, arguments);
-        assert!(output.status.success() && read("ca.crt") == authority, "{}", output_text(&output));
+        assert!(output.status.success() && read("ca.crt") == authority, "{}", stdout_and_stderr(&output));
     }
     assert!(!run_cert_dev(dir, &["--client", "pump"]).status.success());
     assert!(!run_cert_dev(dir, &["--client", "ca", "--force"]).status.success());

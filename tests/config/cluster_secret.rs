@@ -3,6 +3,7 @@
 use super::ConfigSetup;
 use nightjar::config::Changes;
 use nightjar::config::internal::Config;
+use nightjar_test_support::command::{nightjar, stdout_and_stderr};
 use nightjar_transport::cluster_secret::NodeCredentials;
 use rustls::RootCertStore;
 use rustls::client::WebPkiServerVerifier;
@@ -11,7 +12,6 @@ use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use std::fs;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,13 +50,13 @@ fn is_certificate_accepted(certificate: &CertificateDer<'_>, seconds: u64) -> bo
 
 /// Runs `check-config --effective` in the setup's directory. Returns the exit code and all output.
 fn check_config(setup: &ConfigSetup) -> (Option<i32>, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut command = nightjar();
     command
         .args(["check-config", "--effective", "--config"])
         .arg(setup.config_path())
         .current_dir(setup.directory.path());
     let output = command.env_clear().envs(setup.sources.environment.clone()).output().unwrap();
-    (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    (output.status.code(), stdout_and_stderr(&output))
 }
 
 /// If this test fails, nodes of different releases can no longer connect to each other.

@@ -1,13 +1,14 @@
 //! The output and exit codes of the `nightjar` command.
 
 use super::ConfigSetup;
+use nightjar_test_support::command::nightjar;
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 
 fn run_nightjar(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_nightjar")).args(arguments).env_clear().output().unwrap()
+    nightjar().args(arguments).env_clear().output().unwrap()
 }
 
 /// Runs a command that must succeed, with `input` piped to it. The input must fit in the pipe's buffer.
@@ -15,7 +16,7 @@ fn run_with_input(directory: &Path, arguments: &str, input: &[u8]) -> Output {
     let (reader, mut writer) = std::io::pipe().unwrap();
     writer.write_all(input).unwrap();
     drop(writer);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut command = nightjar();
     let output = command.args(arguments.split(' ')).env_clear().current_dir(directory).stdin(reader).output().unwrap();
     assert!(output.status.success(), "{arguments}: {output:?}");
     output
@@ -173,7 +174,7 @@ fn the_short_flags_of_mosquitto_are_accepted() {
 fn mosquitto_habits_get_a_one_line_hint_without_the_password() {
     let setup = ConfigSetup::without_file();
     let refused = |arguments: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+        let mut command = nightjar();
         let output =
             command.args(arguments.split(' ')).env_clear().current_dir(setup.directory.path()).output().unwrap();
         assert!(output.status.code() == Some(2) && output.stdout.is_empty(), "{arguments}: {output:?}");
@@ -222,7 +223,7 @@ fn a_certificate_can_be_read_from_a_socket() {
     let (mut ours, theirs) = std::os::unix::net::UnixStream::pair().unwrap();
     ours.write_all(&fs::read(setup.directory.path().join("tls/server.crt")).unwrap()).unwrap();
     drop(ours);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut command = nightjar();
     let shown = command.args(["cert", "show", "-"]).stdin(std::os::fd::OwnedFd::from(theirs)).output().unwrap();
     assert!(shown.stdout.starts_with(b"subject: "), "{shown:?}");
 }
@@ -270,7 +271,7 @@ fn log_lines_have_a_priority_prefix_only_for_the_systemd_journal() {
     let theirs = std::fs::File::from(OwnedFd::from(theirs));
     let metadata = theirs.metadata().unwrap();
     let start = |stream: String, log: std::process::Stdio| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+        let mut command = nightjar();
         command
             .args(["serve", "--listen", "127.0.0.1:0", "--set", "admin.address=off", "--data"])
             .arg(directory.path());

@@ -2,9 +2,10 @@
 
 use super::ConfigSetup;
 use nightjar::config::internal::Config;
+use nightjar_test_support::command::nightjar;
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 
 /// The directories that the examples refer to.
 const EXAMPLE_DIRECTORIES: [&str; 2] = ["/etc/nightjar", "/run/secrets"];
@@ -28,7 +29,7 @@ fn code_blocks<'p>(page: &'p str, language: &str) -> Vec<&'p str> {
 
 /// Runs `nightjar` in `directory`, trusting the CA in that directory instead of the system's CAs.
 fn run_nightjar(directory: &Path, arguments: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut command = nightjar();
     command.current_dir(directory);
     command.args(arguments).env_clear().env("SSL_CERT_FILE", directory.join("tls/ca.crt")).output().unwrap()
 }

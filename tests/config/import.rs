@@ -6,9 +6,10 @@ use nightjar::config::internal::Config;
 use nightjar_mqtt::QoS;
 use nightjar_policy::internal::{Name, Request};
 use nightjar_policy::{Policy, Rules, Subject};
+use nightjar_test_support::command::nightjar;
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::Output;
 use tempfile::TempDir;
 
 /// A temporary directory with mosquitto's files.
@@ -32,7 +33,7 @@ impl MosquittoImport {
     }
 
     fn run_import(&self, arguments: &[&str]) -> Output {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+        let mut command = nightjar();
         command.args(["import", "mosquitto", "--conf"]).arg(self.path("mosquitto.conf"));
         command.arg("--out").arg(self.path("out")).args(arguments).env_clear();
         command.output().unwrap()
@@ -89,7 +90,7 @@ fn an_import_writes_a_configuration_and_a_store() {
     assert_eq!((config.session.max_inflight, config.node.data), (7, import.path("out/data")));
     let names = sorted_entry_names(&import.path("out"));
     assert_eq!(names, ["data", "nightjar.toml"]);
-    let mut export = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut export = nightjar();
     let export = export.args(["store", "export", "--data"]).arg(import.path("out/data")).output().unwrap();
     assert!(export.status.success() && String::from_utf8_lossy(&export.stdout).contains(r#""type":"retained""#));
 }
@@ -256,7 +257,7 @@ fn a_dry_run_reports_a_changed_admin_port() {
 fn the_default_output_directory_avoids_the_name_of_the_binary() {
     let import = MosquittoImport::new("listener 1883 127.0.0.1\nallow_anonymous true\n");
     fs::write(import.path("nightjar"), "the program").unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut command = nightjar();
     let result = command
         .args(["import", "mosquitto", "--conf", "mosquitto.conf"])
         .current_dir(import.path(""))
@@ -321,7 +322,7 @@ fn a_user_name_owns_no_session_if_its_listener_may_be_anonymous() {
         bytes.extend(b"\0\x03\0\0\0\0cann");
         fs::write(import.path("mosquitto.db"), bytes).unwrap();
         assert_eq!(import.run_and_get_report(&[]).contains("auth.foreign_session"), !extra.is_empty());
-        let mut export = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+        let mut export = nightjar();
         let export = export.args(["store", "export", "--data"]).arg(import.path("out/data")).output().unwrap();
         let lines = String::from_utf8_lossy(&export.stdout);
         assert!(lines.contains("\"c\"") && lines.contains("\"ann\"") == is_owned, "{port}: {lines}");

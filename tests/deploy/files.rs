@@ -2,11 +2,11 @@
 
 use crate::engine::run;
 use crate::project::{ComposeProject, FIVE_NODES_ENV_LINE, copy_deployment_files};
+use crate::support::command::nightjar;
 use crate::{list_files, read_source_file, read_yaml, yaml_keys, yaml_strings};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 use tempfile::TempDir;
 use yaml_rust2::Yaml;
 
@@ -36,7 +36,7 @@ fn the_configuration_of_the_image_is_valid() {
         .replace("/var/lib/nightjar", root);
     fs::write(directory.path().join("nightjar.toml"), config).unwrap();
     fs::write(directory.path().join("nightjar_passwords"), PASSWORD_FILE_LINE).unwrap();
-    let mut program = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut program = nightjar();
     run(program.args(["check-config", "--config", "nightjar.toml"]).current_dir(root));
 }
 

@@ -4,6 +4,7 @@
 use crate::deployment::{ComposeDeployment, NIGHTJAR_IMAGE};
 use crate::engine::run;
 use crate::read_yaml;
+use crate::support::command::nightjar;
 use crate::support::secrets::password_line;
 use crate::support::{secs, wait_until};
 use std::fs;
@@ -102,7 +103,7 @@ pub(crate) fn pods_form_a_cluster(deployment: &ComposeDeployment) {
     }
     write_file(&directory.join("secrets/admin-token"), "not a secret, but long enough");
     write_file(&directory.join("secrets/passwords"), &password_line("client", "secret"));
-    let mut certificates = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut certificates = nightjar();
     certificates.args(["cert", "dev"]).arg(directory.join("cluster"));
     (0..3).for_each(|number| {
         certificates.args(["--node", &pods.host_name_template.replace('#', &number.to_string())]);

@@ -1,9 +1,9 @@
 //! Access control for dynamic security commands, secrecy of passwords, and durability of changes.
 
 use crate::fixture::{
-    Admin, Fixture, REQUEST_TOPIC, RESPONSE_TOPIC, create_role_command, create_user_command, ctl, ctl_stdout,
-    password_login,
+    Admin, Fixture, REQUEST_TOPIC, RESPONSE_TOPIC, create_role_command, create_user_command, password_login,
 };
+use crate::support::command::nightjar;
 use crate::support::{Broker, Connect, VERSIONS};
 use serde_json::json;
 
@@ -15,7 +15,7 @@ fn control_requests_are_ignored_until_dynamic_security_is_enabled() {
     client.subscribe(RESPONSE_TOPIC, 0);
     client.publish(REQUEST_TOPIC, r#"{"commands":[{"command":"createClient","username":"me","password":"p"}]}"#, 1);
     client.expect_nothing();
-    assert!(!ctl_stdout(&broker, &["user", "list"]).contains("me"));
+    assert!(!broker.ctl(&["user", "list"]).contains("me"));
 }
 
 #[test]
@@ -46,8 +46,8 @@ fn control_topics_require_an_acl_that_names_them() {
             client.ping();
         }
     }
-    assert!(ctl_stdout(&fixture.broker, &["user", "list"]).contains('u'));
-    assert!(!ctl_stdout(&fixture.broker, &["retained", "list", "$CONTROL/#"]).contains("CONTROL/x"));
+    assert!(fixture.broker.ctl(&["user", "list"]).contains('u'));
+    assert!(!fixture.broker.ctl(&["retained", "list", "$CONTROL/#"]).contains("CONTROL/x"));
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn acknowledged_changes_survive_a_crash() {
     }
     fixture.admin.apply_commands(&json!([{"command": "createClient", "username": "u", "password": "p"}]));
     fixture.broker.crash();
-    let roles = ctl_stdout(&fixture.broker, &["role", "list"]);
+    let roles = fixture.broker.ctl(&["role", "list"]);
     (0..20).for_each(|number| assert!(roles.contains(&format!("r{number}")), "{roles}"));
     Connect::v5("c").user("u", Some(b"p")).open(&fixture.broker).ping();
     // The roles also survive a checkpoint and a clean restart.
@@ -87,8 +87,8 @@ fn no_password_is_shown_or_logged() {
     ]));
     fixture.admin.send_request(r#"{"commands":[{"command":"createClient","username":"u","password":"hidden-3"}]}"#);
     let shown = [
-        ctl_stdout(&fixture.broker, &["user", "show", "u", "--json"]),
-        ctl_stdout(&fixture.broker, &["user", "export"]),
+        fixture.broker.ctl(&["user", "show", "u", "--json"]),
+        fixture.broker.ctl(&["user", "export"]),
         fixture.admin.apply_commands(&json!([{"command": "getClient", "username": "u"}])).to_string(),
         fixture.broker.wait_log(&["users not changed", "Client already exists"]),
     ];
@@ -107,7 +107,7 @@ fn the_acl_that_refuses_a_shared_subscription_is_named() {
     ]));
     let mut client = Connect::v5("c").user("u", Some(b"p")).open(&fixture.broker);
     assert_eq!((client.subscribe("lamps", 0), client.subscribe("$share/g/lamps", 0)), (0, 0x87));
-    let story = ctl_stdout(&fixture.broker, &["explain", "c"]);
+    let story = fixture.broker.ctl(&["explain", "c"]);
     let refused = story.lines().find(|line| line.contains("$share/g/lamps")).unwrap_or_default();
     assert!(refused.contains("subscribeLiteral"), "{story}");
 }
@@ -123,8 +123,8 @@ fn live_topics_reveal_no_passwords() {
     let mut client = Connect::v5("c").user("u", Some(b"hidden-0")).open(&fixture.broker);
     let broker = &fixture.broker;
     let (all, control) = std::thread::scope(|scope| {
-        let all = scope.spawn(|| ctl_stdout(broker, &["topics", "--json"]));
-        let control = scope.spawn(|| ctl_stdout(broker, &["topics", "$CONTROL/dynamic-security", "--json"]));
+        let all = scope.spawn(|| broker.ctl(&["topics", "--json"]));
+        let control = scope.spawn(|| broker.ctl(&["topics", "$CONTROL/dynamic-security", "--json"]));
         while !all.is_finished() || !control.is_finished() {
             assert_eq!(client.publish("moves", "seen", 1), 16);
             fixture
@@ -147,7 +147,7 @@ fn password_file_users_are_authorized_by_the_rules_file() {
     let password = broker.scratch().join("password");
     for user in ["ann", "u"] {
         let arguments = ["passwd", "add", users.to_str().unwrap(), user, "--password-file", password.to_str().unwrap()];
-        let done = std::process::Command::new(env!("CARGO_BIN_EXE_nightjar")).args(arguments).status().unwrap();
+        let done = nightjar().args(arguments).status().unwrap();
         assert!(done.success());
     }
     let passwords = std::fs::read_to_string(&users).unwrap();
@@ -174,7 +174,11 @@ fn password_file_users_are_authorized_by_the_rules_file() {
     let mut client = Connect::v5("c").user("u", Some(b"p")).open(&fixture.broker);
     assert_eq!(client.publish("by-role/a", "x", 1), 16, "a reload changes nothing");
     assert!(
-        !ctl(&fixture.broker, &["user", "init", "eve", "--password-file", password.to_str().unwrap()]).status.success()
+        !fixture
+            .broker
+            .ctl_output(&["user", "init", "eve", "--password-file", password.to_str().unwrap()])
+            .status
+            .success()
     );
 }
 

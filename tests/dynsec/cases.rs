@@ -1,6 +1,6 @@
 //! Replays recorded cases of permissions, changes and sessions, and compares the results with those of mosquitto.
 
-use crate::fixture::{Admin, Fixture, connect_of_case, ctl_stdout, recorded_cases};
+use crate::fixture::{Admin, Fixture, connect_of_case, recorded_cases};
 use crate::support::{Client, Publish, Will};
 use serde_json::{Value, json};
 use std::collections::HashMap;
@@ -36,7 +36,7 @@ const DIFFERENCES_FROM_MOSQUITTO: &[(&str, usize, &str, &str)] = &[
 /// Resets the users to the initial file, reconnects the administrator, and applies the case's setup.
 fn reset_users(fixture: &mut Fixture, setup: &Value) {
     let file = fixture.broker.scratch().join("start.json");
-    ctl_stdout(&fixture.broker, &["user", "import", file.to_str().unwrap()]);
+    fixture.broker.ctl(&["user", "import", file.to_str().unwrap()]);
     fixture.admin = Admin::connect(&fixture.broker);
     fixture.admin.apply_commands(setup);
 }

@@ -1,9 +1,9 @@
 //! Managing dynamic security with `nightjar ctl`.
 
-use crate::fixture::{Fixture, ctl, ctl_stdout};
+use crate::fixture::Fixture;
+use crate::support::command::nightjar;
 use crate::support::{Broker, Connect, secs, wait_until};
 use serde_json::{Value, json};
-use std::process::Command;
 
 /// Follows the manual, from an empty broker to three users with roles.
 #[test]
@@ -12,13 +12,13 @@ fn ctl_sets_up_users_and_roles_on_an_empty_broker() {
     broker.write("password", "secret\n");
     let file = broker.scratch().join("password");
     let from = ["--password-file", file.to_str().unwrap()];
-    let with_password = |arguments: &[&str]| ctl_stdout(&broker, &[arguments, &from].concat());
+    let with_password = |arguments: &[&str]| broker.ctl(&[arguments, &from].concat());
     with_password(&["user", "init", "admin"]);
-    ctl_stdout(&broker, &["role", "add", "device"]);
-    ctl_stdout(&broker, &["role", "allow", "device", "publish", "plant/%u/#"]);
-    ctl_stdout(&broker, &["role", "allow", "device", "subscribe,receive", "commands/%u"]);
-    ctl_stdout(&broker, &["role", "add", "reader"]);
-    ctl_stdout(&broker, &["role", "allow", "reader", "subscribe", "plant/#"]);
+    broker.ctl(&["role", "add", "device"]);
+    broker.ctl(&["role", "allow", "device", "publish", "plant/%u/#"]);
+    broker.ctl(&["role", "allow", "device", "subscribe,receive", "commands/%u"]);
+    broker.ctl(&["role", "add", "reader"]);
+    broker.ctl(&["role", "allow", "reader", "subscribe", "plant/#"]);
     with_password(&["user", "add", "pump", "--role", "device", "--client-id", "pump"]);
     with_password(&["user", "add", "ann", "--role", "reader:5"]);
     let open = |user: &str| Connect::v5(user).user(user, Some(b"secret")).open(&broker);
@@ -29,21 +29,21 @@ fn ctl_sets_up_users_and_roles_on_an_empty_broker() {
     assert_eq!((pump.publish("plant/other", "7", 1), ann.publish("plant/x", "7", 1)), (0x87, 0x87));
     assert_eq!(Connect::v5("elsewhere").user("pump", Some(b"secret")).open_any(&broker).1, 0x86);
     // `acl test` names the deciding rule.
-    let test = ctl_stdout(&broker, &["acl", "test", "pump", "pump", "publish", "plant/pump/a"]);
+    let test = broker.ctl(&["acl", "test", "pump", "pump", "publish", "plant/pump/a"]);
     assert!(test.starts_with("allowed: role device: publishClientSend allow plant/%u/#:"), "{test}");
-    let test = ctl_stdout(&broker, &["acl", "test", "ann", "ann", "publish", "x"]);
+    let test = broker.ctl(&["acl", "test", "ann", "ann", "publish", "x"]);
     assert!(test.starts_with("denied: no ACL matches"), "{test}");
-    let shown: Value = serde_json::from_str(&ctl_stdout(&broker, &["user", "show", "ann", "--json"])).unwrap();
+    let shown: Value = serde_json::from_str(&broker.ctl(&["user", "show", "ann", "--json"])).unwrap();
     assert_eq!(shown["roles"], json!([{"rolename": "reader", "priority": 5}]));
     assert_eq!(shown["connections"].as_array().unwrap().len(), 1);
     // Invalid commands fail.
     for wrong in [&["user", "grant", "ann", "reader"][..], &["role", "add", "device"], &["user", "remove", "nobody"]] {
-        assert_eq!(ctl(&broker, wrong).status.code(), Some(1), "{wrong:?}");
+        assert_eq!(broker.ctl_output(wrong).status.code(), Some(1), "{wrong:?}");
     }
-    ctl_stdout(&broker, &["role", "deny", "reader", "receive", "plant/pump/level", "--priority", "10"]);
+    broker.ctl(&["role", "deny", "reader", "receive", "plant/pump/level", "--priority", "10"]);
     ann.expect_disconnect(&[0x98]);
     // With dynamic security off, anonymous clients can publish again.
-    ctl_stdout(&broker, &["user", "off"]);
+    broker.ctl(&["user", "off"]);
     assert_eq!(broker.v5("anybody").publish("x", "x", 1), 16);
 }
 
@@ -58,7 +58,7 @@ fn a_user_cannot_log_in_after_its_expiry_date() {
     assert_eq!(login.open_any(&fixture.broker).1, 0x86);
     fixture.admin.apply_commands(&end("2099-12-31"));
     login.open(&fixture.broker).ping();
-    let shown = ctl_stdout(&fixture.broker, &["user", "show", "u"]);
+    let shown = fixture.broker.ctl(&["user", "show", "u"]);
     assert!(shown.contains("2099-12-31T00:00:00.000Z"), "{shown}");
     fixture.admin.apply_commands(&end(""));
     login.open(&fixture.broker).ping();
@@ -70,7 +70,7 @@ fn a_user_cannot_log_in_after_its_expiry_date() {
 fn a_mosquitto_file_can_be_imported_and_exported() {
     let fixture = Fixture::start();
     let out = |edition: &str| -> Value {
-        serde_json::from_str(&ctl_stdout(&fixture.broker, &["user", "export", "--mosquitto", edition])).unwrap()
+        serde_json::from_str(&fixture.broker.ctl(&["user", "export", "--mosquitto", edition])).unwrap()
     };
     let file: Value =
         serde_json::from_str(&std::fs::read_to_string(fixture.broker.scratch().join("start.json")).unwrap()).unwrap();
@@ -80,7 +80,11 @@ fn a_mosquitto_file_can_be_imported_and_exported() {
     for text in ["{\"clients\": 5}", "{\"clients\": [], \"roles\": []}"] {
         fixture.broker.write("bad.json", text);
         let bad = fixture.broker.scratch().join("bad.json");
-        assert_eq!(ctl(&fixture.broker, &["user", "import", bad.to_str().unwrap()]).status.code(), Some(1), "{text}");
+        assert_eq!(
+            fixture.broker.ctl_output(&["user", "import", bad.to_str().unwrap()]).status.code(),
+            Some(1),
+            "{text}"
+        );
     }
     Connect::v5("c").user("admin", Some(b"admin")).open(&fixture.broker).ping();
 }
@@ -97,14 +101,14 @@ fn explain_names_the_role() {
     ]));
     let mut client = Connect::v5("c").persistent().user("u", Some(b"p")).open(&fixture.broker);
     client.subscribe("a/#", 1);
-    let explained = ctl_stdout(&fixture.broker, &["explain", "c", "a/secret"]);
+    let explained = fixture.broker.ctl(&["explain", "c", "a/secret"]);
     assert!(explained.contains("role r: publishClientReceive deny a/secret"), "{explained}");
     client.disconnect();
     fixture.admin.apply_commands(
         &json!([{"command": "removeRoleACL", "rolename": "r", "acltype": "subscribePattern", "topic": "a/#"}]),
     );
     wait_until("the subscription is muted", secs(5), || {
-        ctl_stdout(&fixture.broker, &["explain", "c", "a/x"]).contains("do not allow a/#")
+        fixture.broker.ctl(&["explain", "c", "a/x"]).contains("do not allow a/#")
     });
 }
 
@@ -119,7 +123,7 @@ fn a_mosquitto_import_includes_the_users() {
     let conf =
         format!("listener {} 127.0.0.1\n{plugin} {}/dynamic-security.json\n", broker.port(), directory.display());
     broker.write("mosquitto.conf", &conf);
-    let mut import = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut import = nightjar();
     import.args(["import", "mosquitto", "--conf"]).arg(directory.join("mosquitto.conf"));
     let output = import.arg("--out").arg(directory.join("new")).output().unwrap();
     assert!(output.status.success(), "{output:?}");
@@ -140,7 +144,7 @@ fn the_configuration_can_name_the_first_password() {
     assert!(can_log_in(&broker, b"first") && !can_log_in(&broker, b"other"));
     broker.write("password", "second\n");
     let file = broker.scratch().join("password");
-    ctl_stdout(&broker, &["user", "password", "admin", "--password-file", file.to_str().unwrap()]);
+    broker.ctl(&["user", "password", "admin", "--password-file", file.to_str().unwrap()]);
     broker.restart();
     assert!(can_log_in(&broker, b"second") && !can_log_in(&broker, b"first"));
 }

@@ -1,6 +1,6 @@
 //! Commands report what they achieved, and wrongly typed input is rejected.
 
-use crate::fixture::{Fixture, ctl_output_with_code, ctl_stdout, http_request};
+use crate::fixture::{Fixture, ctl_output_with_code, http_request};
 use crate::support::Broker;
 use crate::support::secrets::password_line;
 use serde_json::json;
@@ -72,7 +72,7 @@ fn commands_without_effect_say_why() {
         assert!(is_expected, "{line}\n{output}");
     }
     let plain = r#"{"responses":[{"command":"disableClient"}]}"#;
-    assert_eq!(ctl_stdout(&broker, &["user", "disable", "ann", "--json"]).trim(), plain);
+    assert_eq!(broker.ctl(&["user", "disable", "ann", "--json"]).trim(), plain);
     let request = json!({"commands": [{"command": "disableClient", "username": "ann"}]});
     assert_eq!(http_request(&broker, "POST", "dynsec", &request).1, plain);
 }
@@ -113,7 +113,7 @@ fn wrongly_typed_fields_are_rejected_with_their_location() {
     let defaults = json!({"commands": [{"command": "setDefaultACLAccess", "acls": acls}]});
     assert!(http_request(&fixture.broker, "POST", "dynsec", &defaults).1.contains("allow: expected"));
     assert_eq!(http_request(&fixture.broker, "PUT", "roles/r", &json!({"acls": acls})).0, 422);
-    assert_eq!(ctl_stdout(&fixture.broker, &["user", "list"]).lines().count(), 2, "only the header and admin");
+    assert_eq!(fixture.broker.ctl(&["user", "list"]).lines().count(), 2, "only the header and admin");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! What enabling dynamic security does to the clients that a broker already has.
 
-use crate::fixture::{REQUEST_TOPIC, ctl, ctl_output_with_code, ctl_stdout, http_request, password_login};
+use crate::fixture::{REQUEST_TOPIC, ctl_output_with_code, http_request, password_login};
 use crate::support::secrets::{in_seconds, password_line, token};
 use crate::support::{Broker, Connect};
 use serde_json::json;
@@ -70,12 +70,12 @@ fn revoked_access_stays_revoked() {
     let mut ann = password_login("ann").open(&broker);
     run_ctl_with_password(&broker, "user init admin");
     assert_ne!(ann.publish("t", "x", 1), NOT_AUTHORIZED);
-    ctl_stdout(&broker, &["group", "remove", "@unrestricted-password"]);
+    broker.ctl(&["group", "remove", "@unrestricted-password"]);
     assert_eq!(ann.publish("t", "x", 1), NOT_AUTHORIZED);
-    let story = ctl_stdout(&broker, &["explain", "ann"]);
+    let story = broker.ctl(&["explain", "ann"]);
     assert!(!story.contains("no such user"), "{story}");
     // A data directory of an earlier release is in this state too.
-    ctl_stdout(&broker, &["user", "off"]);
+    broker.ctl(&["user", "off"]);
     assert!(ctl_output_with_code(&broker, "user on", 0).contains("(ann, bob) lose access"));
     import_users(&broker);
     assert_eq!(
@@ -136,7 +136,7 @@ fn access_rules_apply_as_before() {
 fn ctl_asks_for_confirmation_before_clients_lose_access() {
     let broker = start_with_config("anonymous = true\n");
     let _sensor = broker.v5("sensor");
-    ctl_stdout(&broker, &["user", "add", "admin", "--no-password"]);
+    broker.ctl(&["user", "add", "admin", "--no-password"]);
     let command = format!("'{}' ctl user on --data '{}'", env!("CARGO_BIN_EXE_nightjar"), broker.data().display());
     for (reply, is_enabled) in [("\n", false), ("y\n", true)] {
         let mut script = Command::new("script");
@@ -149,5 +149,5 @@ fn ctl_asks_for_confirmation_before_clients_lose_access() {
         assert!(screen.contains("(sensor) lose access") && screen.contains("Continue?"), "{screen}");
         assert_eq!((output.status.success(), may_publish(&broker, &Connect::v5("c"))), (is_enabled, !is_enabled));
     }
-    assert_eq!(ctl(&broker, &["user", "on", "--keep", "none,jwt"]).status.code(), Some(1));
+    assert_eq!(broker.ctl_output(&["user", "on", "--keep", "none,jwt"]).status.code(), Some(1));
 }

@@ -1,10 +1,10 @@
 //! A broker with dynamic security, and its administrator.
 
+use crate::support::command::{run_with_code, stdout_and_stderr};
 use crate::support::{Broker, Client, Connect, V5};
 use serde_json::{Value, json};
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
-use std::process::{Command, Output};
 
 pub(crate) const REQUEST_TOPIC: &str = "$CONTROL/dynamic-security/v1";
 pub(crate) const RESPONSE_TOPIC: &str = "$CONTROL/dynamic-security/v1/response";
@@ -19,28 +19,10 @@ pub(crate) fn recorded_cases(kind: &str) -> Vec<Value> {
     found
 }
 
-/// Runs `nightjar ctl` at a broker.
-pub(crate) fn ctl(broker: &Broker, arguments: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
-    command.arg("ctl").args(arguments).arg("--data").arg(broker.data()).output().unwrap()
-}
-
-/// The standard output of a `nightjar ctl` command that must succeed.
-#[track_caller]
-pub(crate) fn ctl_stdout(broker: &Broker, arguments: &[&str]) -> String {
-    let output = ctl(broker, arguments);
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{arguments:?}: {text}{}", String::from_utf8_lossy(&output.stderr));
-    text
-}
-
 /// Standard output and standard error of a `nightjar ctl` command that must exit with `code`.
 #[track_caller]
 pub(crate) fn ctl_output_with_code(broker: &Broker, command: &str, code: i32) -> String {
-    let output = ctl(broker, &command.split(' ').collect::<Vec<_>>());
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert_eq!(output.status.code(), Some(code), "{command}: {text}");
-    text
+    stdout_and_stderr(&run_with_code(&mut broker.ctl_command(&command.split(' ').collect::<Vec<_>>()), code))
 }
 
 /// A broker with the initial users of the recorded cases, and its administrator.
@@ -58,7 +40,7 @@ impl Fixture {
     #[track_caller]
     pub(crate) fn with_broker(broker: Broker) -> Self {
         broker.write("start.json", &recorded_cases("about")[0]["start_file"].to_string());
-        ctl_stdout(&broker, &["user", "import", broker.scratch().join("start.json").to_str().unwrap()]);
+        broker.ctl(&["user", "import", broker.scratch().join("start.json").to_str().unwrap()]);
         let admin = Admin::connect(&broker);
         Self { broker, admin }
     }

@@ -2,9 +2,9 @@
 //! `cargo test --release --test dynsec measure -- --ignored --nocapture`.
 
 use crate::fixture::{Admin, Fixture};
+use crate::support::command::nightjar;
 use crate::support::{Broker, Connect, Read, processor_time, secs};
 use serde_json::{Value, json};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 const USER_COUNT: usize = 100_000;
@@ -43,7 +43,7 @@ fn start_with_imported_users() -> Broker {
         format!("listener {} 127.0.0.1\n{plugin} {}/dynamic-security.json\n", broker.port(), directory.display());
     broker.write("mosquitto.conf", &conf);
     let begin = Instant::now();
-    let mut import = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut import = nightjar();
     import.args(["import", "mosquitto", "--conf"]).arg(directory.join("mosquitto.conf"));
     let output = import.arg("--out").arg(directory.join("new")).output().unwrap();
     assert!(output.status.success(), "{output:?}");
@@ -82,7 +82,7 @@ fn measure_cost_of_many_users() {
     println!("a login by dynsec: {:?} of processor time", cpu_time_per_login(&fixture.broker, "admin", b"admin"));
     let file = Broker::prepare(&[]);
     file.write("password", "admin\n");
-    let mut passwd = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut passwd = nightjar();
     passwd.args(["passwd", "add"]).arg(file.scratch().join("passwords")).arg("admin");
     assert!(passwd.arg("--password-file").arg(file.scratch().join("password")).status().unwrap().success());
     let passwords = std::fs::read_to_string(file.scratch().join("passwords")).unwrap();

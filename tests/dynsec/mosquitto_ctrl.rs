@@ -1,6 +1,7 @@
 //! Compatibility with Debian's `mosquitto_ctrl` and similar tools.
 
-use crate::fixture::{Fixture, REQUEST_TOPIC, RESPONSE_TOPIC, ctl_stdout};
+use crate::fixture::{Fixture, REQUEST_TOPIC, RESPONSE_TOPIC};
+use crate::support::command::stdout_and_stderr;
 use crate::support::{Broker, Connect, need, secs, wait_until};
 use serde_json::{Value, json};
 use std::process::{Command, Output};
@@ -14,7 +15,7 @@ fn run_mosquitto_ctrl(broker: &Broker, arguments: &[&str]) -> Output {
 
 /// The tool's output without its warning about missing encryption.
 fn output_without_warning(output: &Output) -> String {
-    let printed = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let printed = stdout_and_stderr(&output);
     let is_warning = |line: &&str| line.contains("without encryption") || line.contains("This means all of the");
     printed.lines().filter(|line| !is_warning(line)).collect::<Vec<_>>().join("\n")
 }
@@ -25,7 +26,7 @@ fn mosquitto_ctrl_works_as_with_mosquitto() {
     let broker = Broker::start();
     broker.write("password", "first\n");
     let password = broker.scratch().join("password");
-    ctl_stdout(&broker, &["user", "init", "admin", "--password-file", password.to_str().unwrap()]);
+    broker.ctl(&["user", "init", "admin", "--password-file", password.to_str().unwrap()]);
     for (arguments, expected) in [
         (&["createRole", "device"][..], ""),
         (&["createRole", "device"], "Role already exists"),
@@ -69,7 +70,7 @@ fn responses_reach_other_subscribers_if_the_requester_is_not_subscribed() {
     let broker = Broker::start();
     broker.write("password", "first\n");
     let password = broker.scratch().join("password");
-    ctl_stdout(&broker, &["user", "init", "admin", "--password-file", password.to_str().unwrap()]);
+    broker.ctl(&["user", "init", "admin", "--password-file", password.to_str().unwrap()]);
     let open = |id: &str| Connect::v311(id).user("admin", Some(b"first")).open(&broker);
     let (mut listener, mut other, mut requester) = (open("listener"), open("other"), open("asker"));
     listener.subscribe(RESPONSE_TOPIC, 0);
@@ -88,10 +89,10 @@ fn the_broker_control_topic_lists_plugins_and_listeners() {
     let fixture = Fixture::start();
     fixture.broker.write("password", "p\n");
     let file = fixture.broker.scratch().join("password");
-    ctl_stdout(&fixture.broker, &["user", "add", "tool", "--password-file", file.to_str().unwrap()]);
-    ctl_stdout(&fixture.broker, &["role", "add", "asks"]);
-    ctl_stdout(&fixture.broker, &["role", "allow", "asks", "publish,subscribe,receive", "$CONTROL/broker/#"]);
-    ctl_stdout(&fixture.broker, &["user", "grant", "tool", "asks"]);
+    fixture.broker.ctl(&["user", "add", "tool", "--password-file", file.to_str().unwrap()]);
+    fixture.broker.ctl(&["role", "add", "asks"]);
+    fixture.broker.ctl(&["role", "allow", "asks", "publish,subscribe,receive", "$CONTROL/broker/#"]);
+    fixture.broker.ctl(&["user", "grant", "tool", "asks"]);
     let mut tool = Connect::v5("").user("tool", Some(b"p")).open(&fixture.broker);
     assert!(tool.subscribe("$CONTROL/broker/v1/response", 1) < 0x80);
     let request = json!({"commands": [{"command": "listPlugins"}, {"command": "listListeners"}]});

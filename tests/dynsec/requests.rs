@@ -1,8 +1,8 @@
 //! Each request is one atomic log entry, is audited, and needs little memory regardless of the number of users.
 
 use crate::fixture::{
-    Admin, Fixture, REQUEST_TOPIC, create_role_command, create_user_command, ctl, ctl_stdout, http_request,
-    password_login, recorded_cases, send_http,
+    Admin, Fixture, REQUEST_TOPIC, create_role_command, create_user_command, http_request, password_login,
+    recorded_cases, send_http,
 };
 use crate::support::service::wait_until_idle;
 use crate::support::{Broker, Publish, secs, wait_until};
@@ -23,9 +23,9 @@ fn a_query_sees_earlier_changes_and_keeps_the_request_atomic() {
     let mut commands = vec![create_role_command("first", "subscribePattern", "a"), json!({"command": "listRoles"})];
     commands.extend((0..500).map(|number| create_user_command(&format!("u{number}"), "first")));
     fixture.admin.0.publish_as(Publish::new(REQUEST_TOPIC, json!({"commands": commands}).to_string()).qos(1));
-    assert!(!ctl_stdout(&fixture.broker, &["role", "list"]).contains("first"));
+    assert!(!fixture.broker.ctl(&["role", "list"]).contains("first"));
     fixture.broker.crash();
-    assert!(!ctl_stdout(&fixture.broker, &["role", "list"]).contains("first"));
+    assert!(!fixture.broker.ctl(&["role", "list"]).contains("first"));
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn a_put_request_is_atomic() {
 #[test]
 fn each_change_is_logged_in_full_at_every_log_level() {
     let mut fixture = Fixture::start();
-    ctl_stdout(&fixture.broker, &["log", "set", "error"]);
+    fixture.broker.ctl(&["log", "set", "error"]);
     // The client disconnects before the passwords of these users are hashed.
     let commands: Vec<Value> = (0..40).map(|number| create_user_command(&format!("u{number}"), "admin")).collect();
     let gone = send_http(&fixture.broker, "POST", "dynsec", &json!({"commands": commands}).to_string());
@@ -90,12 +90,12 @@ fn exporting_and_listing_many_users_needs_little_memory() {
         user
     }));
     broker.write("users.json", &file.to_string());
-    ctl_stdout(&broker, &["user", "import", broker.scratch().join("users.json").to_str().unwrap()]);
+    broker.ctl(&["user", "import", broker.scratch().join("users.json").to_str().unwrap()]);
     // Changed users are checkpointed within 10 s, which would count as memory that the requests use.
     broker.checkpoint();
     let mut admin = Admin::connect(&broker);
     let before = broker.resident_kib();
-    assert!(ctl_stdout(&broker, &["user", "export"]).contains("user-19999"));
+    assert!(broker.ctl(&["user", "export"]).contains("user-19999"));
     let list = json!({"command": "listClients", "verbose": true});
     assert_eq!(
         admin.apply_commands(&json!([list]))["responses"][0]["data"]["clients"].as_array().unwrap().len(),
@@ -128,10 +128,10 @@ fn request_bodies_are_limited_and_never_quoted_in_errors() {
 fn init_creates_a_working_administrator_or_fails() {
     let broker = Broker::start();
     let init = || http_request(&broker, "POST", "dynsec/init", &json!({"username": "admin", "password": "admin"}));
-    let added = ctl(&broker, &["role", "add", "admin"]);
+    let added = broker.ctl_output(&["role", "add", "admin"]);
     assert!(String::from_utf8_lossy(&added.stderr).contains("dynamic security is off"), "{added:?}");
     assert!(init().1.contains("$CONTROL"));
-    ctl_stdout(&broker, &["role", "remove", "admin"]);
+    broker.ctl(&["role", "remove", "admin"]);
     // In the second round, dynamic security is still on, but its last user was deleted.
     for _ in 0..2 {
         assert_eq!((init().0, init().0), (200, 409));
@@ -143,12 +143,12 @@ fn init_creates_a_working_administrator_or_fails() {
 fn the_configured_admin_password_enables_dynamic_security_only_once() {
     let open = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
     let mut broker = Broker::configured(open, &[]);
-    ctl_stdout(&broker, &["user", "add", "ann", "--no-password"]);
+    broker.ctl(&["user", "add", "ann", "--no-password"]);
     broker.configure(&format!("{open}[auth]\nadmin_password = \"admin\"\n"));
     broker.restart();
     wait_until("users are on", secs(10), || broker.v5("c").subscribe("#", 0) == 0x87);
     Admin::connect(&broker).apply_commands(&json!([{"command": "listClients"}]));
-    ctl_stdout(&broker, &["user", "off"]);
+    broker.ctl(&["user", "off"]);
     broker.restart();
     broker.wait_log(&["WARN", "dynamic security was disabled"]);
 }

@@ -1,8 +1,6 @@
 //! Revoked permissions stop working, and permissions cannot be bypassed.
 
-use crate::fixture::{
-    Fixture, REQUEST_TOPIC, RESPONSE_TOPIC, create_user_command, ctl_stdout, http_request, password_login,
-};
+use crate::fixture::{Fixture, REQUEST_TOPIC, RESPONSE_TOPIC, create_user_command, http_request, password_login};
 use crate::support::secrets::{in_seconds, password_line, token};
 use crate::support::service::wait_until_idle;
 use crate::support::{Broker, Connect, Will, secs, wait_until};
@@ -28,7 +26,7 @@ fn pending_requests_of_a_revoked_administrator_are_denied() {
         // The request is denied after its last password is hashed, and that time depends on the load of the machine.
         wait_until_idle(&fixture.broker);
         fixture.broker.wait_log(&["dynamic security request denied", name]);
-        assert!(!ctl_stdout(&fixture.broker, &["user", "list"]).contains("made"));
+        assert!(!fixture.broker.ctl(&["user", "list"]).contains("made"));
     }
 }
 
@@ -41,14 +39,14 @@ fn a_dynsec_user_cannot_log_in_through_the_password_file() {
         let (status, summary) =
             http_request(&broker, "POST", "dynsec/init", &json!({"username": "admin", "password": "own"}));
         assert_eq!((status, summary.contains("no listener uses the dynsec method")), (200, code != 0), "{summary}");
-        ctl_stdout(&broker, &["role", "allow", "admin", "publish", "will"]);
-        ctl_stdout(&broker, &["user", "off"]);
+        broker.ctl(&["role", "allow", "admin", "publish", "will"]);
+        broker.ctl(&["user", "off"]);
         let mut by_file = by("file").expiry(60).will(Will::new("will", "gone").retain()).open(&broker);
-        ctl_stdout(&broker, &["user", "on"]);
+        broker.ctl(&["user", "on"]);
         by_file.expect_disconnect(&[0x87]);
         // This change is stored after any will that the disconnect has published.
-        ctl_stdout(&broker, &["role", "add", "behind"]);
-        assert!(!ctl_stdout(&broker, &["retained", "list", "#"]).contains("will"));
+        broker.ctl(&["role", "add", "behind"]);
+        assert!(!broker.ctl(&["retained", "list", "#"]).contains("will"));
         assert_eq!((by("file").open_any(&broker).1, by("own").open_any(&broker).1), (0x86, code), "{chain}");
     }
 }
@@ -62,7 +60,7 @@ fn dynamic_security_ends_implicit_anonymous_access() {
         if code != 0 {
             broker.wait_log(&["accepts only authenticated clients", "main"]);
         }
-        ctl_stdout(&broker, &["user", "off"]);
+        broker.ctl(&["user", "off"]);
         broker.v5("c").ping();
     }
 }
@@ -73,7 +71,7 @@ fn responses_cannot_be_forged_and_requests_are_not_delivered() {
     broker.v5("early").retain(RESPONSE_TOPIC, r#"{"responses":[]}"#, 1);
     let mut fixture = Fixture::with_broker(broker);
     assert!(fixture.admin.apply_commands(&json!([{"command": "listRoles"}])).to_string().contains("admin"));
-    ctl_stdout(&fixture.broker, &["user", "off"]);
+    fixture.broker.ctl(&["user", "off"]);
     let mut listener = fixture.broker.v5("listener");
     listener.subscribe("$CONTROL/#", 1);
     let request = json!({"commands": [create_user_command("u", "admin")]}).to_string();
@@ -163,9 +161,7 @@ fn subscriptions_granted_by_a_token_keep_working_offline() {
     let mut client = login.open(&fixture.broker);
     assert_eq!(client.subscribe("a/#", 1), 1);
     client.disconnect();
-    wait_until("the client is offline", secs(10), || {
-        !ctl_stdout(&fixture.broker, &["clients", "list"]).contains("lee")
-    });
+    wait_until("the client is offline", secs(10), || !fixture.broker.ctl(&["clients", "list"]).contains("lee"));
     fixture.broker.restart();
     let mut sender = Connect::v5("s").user("s", Some(b"p")).open(&fixture.broker);
     sender.publish("a/1", "queued", 1);

@@ -1,8 +1,6 @@
 //! The effect of user changes on sessions, queues and wills.
 
-use crate::fixture::{
-    Admin, Fixture, REQUEST_TOPIC, create_role_command, create_user_command, ctl_stdout, password_login,
-};
+use crate::fixture::{Admin, Fixture, REQUEST_TOPIC, create_role_command, create_user_command, password_login};
 use crate::support::secrets::{in_seconds, token};
 use crate::support::{Broker, Client, Connect, Publish, Will, secs, wait_until};
 use nightjar_base::Wall;
@@ -93,7 +91,7 @@ fn messages_queued_only_by_a_revoked_subscription_are_not_sent() {
     for topic in ["plant/1", "open/1"] {
         assert_eq!(connect_sender(&fixture).publish(topic, topic, 1), 0);
     }
-    ctl_stdout(&fixture.broker, &["user", "revoke", "ann", "reader"]);
+    fixture.broker.ctl(&["user", "revoke", "ann", "reader"]);
     password_login("ann").persistent().open(&fixture.broker).expect_payload("open/1");
 }
 
@@ -132,7 +130,7 @@ fn create_offline_sessions(fixture: &Fixture, names: &[&str], delay: u32) {
     for (client, name) in clients.into_iter().zip(names) {
         client.fin();
         wait_until("the client is offline", secs(10), || {
-            !ctl_stdout(&fixture.broker, &["clients", "list", "--user", name]).contains(name)
+            !fixture.broker.ctl(&["clients", "list", "--user", name]).contains(name)
         });
         assert_eq!(connect_sender(fixture).publish(&format!("open/{name}"), "queued", 1), 0);
     }
@@ -160,8 +158,8 @@ fn removed_disabled_and_expired_users_get_no_messages_and_publish_no_wills() {
     for (name, cause) in [("disabled", "the user is disabled"), ("ended", "the user expired at")] {
         assert_eq!(password_login(name).open_any(&fixture.broker).1, 0x86);
         fixture.broker.wait_log(&["refused", cause]);
-        assert!(ctl_stdout(&fixture.broker, &["acl", "test", name, name, "unsubscribe", "open/a"]).contains(cause));
-        assert!(ctl_stdout(&fixture.broker, &["explain", name]).contains(cause));
+        assert!(fixture.broker.ctl(&["acl", "test", name, name, "unsubscribe", "open/a"]).contains(cause));
+        assert!(fixture.broker.ctl(&["explain", name]).contains(cause));
     }
     fixture.admin.apply_commands(&json!([{"command": "enableClient", "username": "disabled"}]));
     password_login("disabled").persistent().open(&fixture.broker).expect_payload("queued");
@@ -186,7 +184,7 @@ fn a_recreated_user_inherits_no_sessions_even_after_a_crash() {
         }
         fixture.broker.crash();
         fixture.admin = Admin::connect(&fixture.broker);
-        let is_next = ctl_stdout(&fixture.broker, &["user", "show", &name]).contains("the next");
+        let is_next = fixture.broker.ctl(&["user", "show", &name]).contains("the next");
         assert!(is_next || round > 0);
         fixture.admin.apply_commands(&json!([{"command": "setClientPassword", "username": name, "password": "p"}]));
         assert_eq!(password_login(&name).persistent().open(&fixture.broker).session_present, !is_next, "round {round}");
@@ -197,10 +195,10 @@ fn a_recreated_user_inherits_no_sessions_even_after_a_crash() {
 fn an_import_deletes_only_the_sessions_of_omitted_users() {
     let mut fixture = start_with_tokens_and_rules();
     fixture.admin.apply_commands(&json!([create_user_command("stays", "admin")]));
-    fixture.broker.write("users.json", &ctl_stdout(&fixture.broker, &["user", "export"]));
+    fixture.broker.write("users.json", &fixture.broker.ctl(&["user", "export"]));
     fixture.admin.apply_commands(&json!([create_user_command("goes", "admin")]));
     ["stays", "goes"].into_iter().for_each(|name| create_offline_sessions(&fixture, &[name], 600));
-    ctl_stdout(&fixture.broker, &["user", "import", fixture.broker.scratch().join("users.json").to_str().unwrap()]);
+    fixture.broker.ctl(&["user", "import", fixture.broker.scratch().join("users.json").to_str().unwrap()]);
     password_login("stays").persistent().open(&fixture.broker).expect_payload("queued");
     assert!(!Connect::v5("goes").persistent().open(&fixture.broker).session_present);
 }

@@ -3,14 +3,14 @@
 use futures_util::future::join_all;
 use nightjar::config::{Config, Sources};
 use nightjar::{Broker, Builder, Error, Message, QoS, ReasonCode, Subscription};
-use nightjar_test_support::broker::{free_port, program};
+use nightjar_test_support::broker::free_port;
+use nightjar_test_support::command::{nightjar, run_ok};
 use nightjar_test_support::secrets::password_line;
 use nightjar_test_support::{Client, Connect, Disk, WAIT_TIMEOUT, missing, wait_until};
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
-use std::process::Command;
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
@@ -34,9 +34,7 @@ fn receive_text(subscription: &mut Subscription) -> String {
 }
 
 fn ctl(directory: &Path, arguments: &[&str]) -> String {
-    let output = Command::new(program()).arg("ctl").args(arguments).arg("--data").arg(directory).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
+    run_ok(nightjar().arg("ctl").args(arguments).arg("--data").arg(directory))
 }
 
 #[test]

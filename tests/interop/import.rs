@@ -2,6 +2,7 @@
 //! clients resume their sessions on Nightjar.
 
 use super::{expect_success, succeeds};
+use crate::support::command::nightjar;
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, need, prop, secs, wait_until};
 use std::net::TcpStream;
@@ -58,7 +59,7 @@ impl Drop for Mosquitto {
 
 /// Imports the mosquitto files in the broker's scratch directory, and returns the report.
 fn run_import(broker: &Broker, arguments: &[&str]) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let mut command = nightjar();
     let directory = broker.scratch();
     command.args(["import", "mosquitto", "--conf"]).arg(directory.join("mosquitto.conf")).arg("--out").arg(directory);
     expect_success("import", command.args(arguments).output().unwrap())

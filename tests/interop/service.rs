@@ -2,6 +2,7 @@
 
 use super::succeeds;
 use crate::support::broker::free_port;
+use crate::support::command::stdout_and_stderr;
 use crate::support::need;
 use std::process::Command;
 
@@ -59,7 +60,7 @@ fn run_in_namespace(script: &str) -> String {
     command.env("DIR", directory.path()).env("PORT", free_port().to_string());
     command.env("NIGHTJAR", env!("CARGO_BIN_EXE_nightjar"));
     let done = command.output().unwrap();
-    let text = format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    let text = stdout_and_stderr(&done);
     assert!(done.status.success(), "{text}");
     text
 }

@@ -1,6 +1,7 @@
 //! The same clients over every transport: TLS, WebSocket, secure WebSocket, Unix socket.
 
 use super::{expect_success, interop_directory, python_with_paho, require_mosquitto_clients, require_mqttjs, succeeds};
+use crate::support::command::nightjar;
 use crate::support::{Broker, need};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::PathBuf;
@@ -16,7 +17,7 @@ impl MultiListenerBroker {
     fn open() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name).display().to_string();
-        let made = Command::new(env!("CARGO_BIN_EXE_nightjar")).args(["cert", "dev", &path("tls")]).output().unwrap();
+        let made = nightjar().args(["cert", "dev", &path("tls")]).output().unwrap();
         expect_success("nightjar cert dev", made);
         let settings = [
             "listeners.tls.address=127.0.0.1:0".to_owned(),

@@ -2,11 +2,10 @@
 //! diagrams.
 
 use crate::pages;
-use crate::support::broker::program;
+use crate::support::command::nightjar;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 /// The commands of a page's examples.
 fn example_commands(page: &str) -> Vec<String> {
@@ -52,7 +51,7 @@ fn documented_nightjar_commands_exist() {
         // Prose may mention an option without its value.
         let last_option = words.pop_if(|word| word.starts_with("--"));
         if seen.insert(format!("{words:?} {last_option:?}")) {
-            let help = Command::new(program()).args(&words).arg("--help").output().unwrap();
+            let help = nightjar().args(&words).arg("--help").output().unwrap();
             let is_known = last_option.is_none_or(|option| String::from_utf8_lossy(&help.stdout).contains(option));
             assert!(help.status.success() && is_known, "{page}: {command}\n{}", String::from_utf8_lossy(&help.stderr));
         }

@@ -2,12 +2,11 @@
 
 use crate::retrying_publisher::RetryingPublisher;
 use crate::site::{Site, connack_code};
-use crate::support::broker::program;
 use crate::support::burst::{self, publish_all};
+use crate::support::command::nightjar;
 use crate::support::{Broker, Connect, Publish, Random, WAIT_TIMEOUT, Will, ms, prop, secs, seed, wait_until};
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::process::Command;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 const DELAYED_PUBLISH_SETTING: &str = "mqtt.delayed_publish=true";
@@ -202,7 +201,7 @@ fn backups_and_exports_contain_pending_messages() {
     assert!(original.ctl_command(&["backup", backup.to_str().unwrap()]).output().unwrap().status.success());
     original.terminate();
     let store = |arguments: &[&str], broker: &Broker| {
-        let output = Command::new(program()).args(arguments).arg("--data").arg(broker.data()).output().unwrap();
+        let output = nightjar().args(arguments).arg("--data").arg(broker.data()).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         output.stdout
     };

@@ -18,15 +18,6 @@ macro_rules! on_one_node_and_three {
     )*};
 }
 
-#[path = "../cluster/cluster.rs"]
-#[allow(dead_code, reason = "the cluster tests use the rest")]
-mod cluster;
-#[path = "../cluster/links.rs"]
-#[allow(dead_code, reason = "the cluster tests use the rest")]
-mod links;
-#[path = "../cluster/namespaces.rs"]
-#[allow(dead_code, reason = "the cluster tests use the rest")]
-mod namespaces;
 #[path = "../cluster/retrying_publisher.rs"]
 #[allow(dead_code, reason = "the cluster tests use the rest")]
 mod retrying_publisher;
@@ -42,3 +33,4 @@ mod site;
 mod strategies;
 
 use nightjar_test_support as support;
+use support::cluster;

@@ -3,6 +3,7 @@
 use crate::endpoint::Endpoint;
 use crate::site::{ALLOW_ALL_RULES, DENY_READER_RULES, Site, bridge_config, expect_numbers, reader_connect};
 use crate::support::Connect;
+use crate::support::command::stdout_and_stderr;
 use serde_json::json;
 use std::io::Write as _;
 use std::process::Stdio;
@@ -13,7 +14,7 @@ fn ctl_text(site: &Site, command: &str, input: &str) -> (bool, String) {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
-    (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    (output.status.success(), stdout_and_stderr(&output))
 }
 
 #[test]

@@ -1,10 +1,11 @@
 //! Dead letters of clients and shared subscriptions.
 
 use crate::site::{ALLOW_ALL_RULES, DENY_READER_RULES, Site, dead_letter_count, expect_numbers, reader_connect};
-use crate::support::broker::{free_port, program};
+use crate::support::broker::free_port;
+use crate::support::command::nightjar;
 use crate::support::{Connect, Random, ms, prop, seed};
 use serde_json::json;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 fn start_with_backlog(tables: &str, count: u64) -> Site {
     let site = Site::start(&[tables]);
@@ -75,7 +76,7 @@ fn dead_letters_survive_a_backup_and_an_export_and_can_go_to_another_destination
     assert_eq!(site.ctl("dead-letters discard --all")["discarded"], 5);
     site.cluster.terminate(0);
     let run = |arguments: &[&str]| {
-        let output = Command::new(program()).args(arguments).output().unwrap();
+        let output = nightjar().args(arguments).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         output.stdout
     };

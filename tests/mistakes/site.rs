@@ -104,8 +104,7 @@ impl Site {
     }
 
     pub(crate) fn ctl_at(&self, node: usize, command: &str) -> Value {
-        let arguments: Vec<&str> = std::iter::once("--json").chain(command.split(' ')).collect();
-        serde_json::from_slice(&self.cluster[node].ctl_command(&arguments).output().unwrap().stdout).unwrap_or_default()
+        self.cluster.ctl(node, &command.split(' ').collect::<Vec<_>>())
     }
 
     #[track_caller]

@@ -2,6 +2,7 @@
 
 use crate::load::Load;
 use crate::support::burst::{offline_subscriber, publish_all};
+use crate::support::command::nightjar;
 use crate::support::{Broker, Disk, Publish, Random, missing, ms, secs, wait_until};
 use crate::{number_from_env, seeded_random};
 use rustix::process::{Pid, Signal, kill_process};
@@ -83,7 +84,7 @@ fn a_backup_that_spans_a_compaction_is_complete() {
     let mut restored = Broker::prepare(&[]);
     let file = restored.scratch().join("backup");
     std::fs::write(&file, content).unwrap();
-    let mut restore = std::process::Command::new(crate::support::broker::program());
+    let mut restore = nightjar();
     assert!(
         restore.args(["store", "restore"]).arg(file).arg("--data").arg(restored.data()).status().unwrap().success()
     );

@@ -1,12 +1,12 @@
 //! Damaged files in a used store, with a trimmed journal and thousands of rows. Each kind of damage is applied to each
 //! file in turn. The broker must either keep all data or report the damage.
 
+use crate::support::command::nightjar;
 use crate::support::{Broker, Connect, Read, copy_directory, list_files, secs, wait_until};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 const BROKER_SETTINGS: &[&str] =
     &["store.segment_size=128KiB", "store.checkpoint_interval=30ms", "store.shards=4", "store.reserve=64KiB"];
@@ -153,7 +153,7 @@ fn recover_from_damage(broker: &mut Broker, file: &Path, case: &str) {
         assert!(line.contains(part), "{case}: the line must have {part:?}: {line}");
     }
     let run = |verb: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+        let mut command = nightjar();
         let output = command.args(["store", verb, "--data"]).arg(broker.data()).output().unwrap();
         assert_eq!(output.status.code(), Some(0), "{case}: {verb}: {output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()

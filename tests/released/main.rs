@@ -7,6 +7,7 @@
 use nightjar_test_support as support;
 use std::collections::{BTreeSet, HashMap};
 use std::process::Command;
+use support::command::{nightjar, run_ok};
 use support::{Broker, Connect, Packet, Read, secs, wait_until};
 
 const RELEASE_COMMITS: [&str; 2] = ["05fe04b", "5e8adba"];
@@ -95,9 +96,7 @@ fn check_stored_data(broker: &Broker) {
 }
 
 fn run_nightjar(arguments: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_nightjar")).args(arguments).output().unwrap();
-    assert!(output.status.success(), "nightjar {arguments:?}");
-    String::from_utf8(output.stdout).unwrap()
+    run_ok(nightjar().args(arguments))
 }
 
 #[test]

@@ -3,14 +3,13 @@
 use crate::cluster::Cluster;
 use crate::commit_proxy::{CommitFault, CommitProxy};
 use crate::servers::Postgres;
-use crate::support::broker::program;
+use crate::support::command::nightjar;
 use crate::support::{Broker, Random, copy_directory, ms, secs, seed, wait_until};
 use crate::{
-    CONDITION_TIMEOUT, bridge_config, bridge_status, ctl, publish_numbers, publish_numbers_at_qos0, start_with_sink,
+    CONDITION_TIMEOUT, bridge_config, bridge_status, publish_numbers, publish_numbers_at_qos0, start_with_sink,
     wait_for_bridge_error, wait_for_bridge_state, wait_for_bridge_status, wait_for_empty_queue,
 };
 use std::fs;
-use std::process::Command;
 use std::thread::sleep;
 
 const TABLE_SETTING: &str = "table = 'mqtt'";
@@ -79,7 +78,7 @@ fn check_03_messages_are_stored_once_despite_a_lost_commit_response() {
     wait_for_empty_queue(&broker);
     // A change of the rules does not change the identity of a message.
     proxy.inject_fault(CommitFault::WithholdResponse, || publish_numbers(&broker, 1_000..1_500));
-    ctl(&broker, &["bridge", "set", "out", r#"topics=["t/# out 1 \"\" site/"]"#]);
+    broker.ctl(&["bridge", "set", "out", r#"topics=["t/# out 1 \"\" site/"]"#]);
     wait_for_empty_queue(&broker);
     database.assert_stored_numbers(0..1_500);
 }
@@ -142,7 +141,7 @@ fn a_gap_behind_the_messages_in_flight_does_not_confuse_sequences() {
     proxy.inject_fault(CommitFault::WithholdResponse, || publish_numbers(&broker, 0..10));
     // Wrap the packet identifiers around, so that queued messages share identifiers with the messages in flight.
     publish_numbers(&broker, 10..65_600);
-    proxy.inject_fault(CommitFault::LoseResponse, || drop(ctl(&broker, &["bridge", "set", "out", "max_inflight=200"])));
+    proxy.inject_fault(CommitFault::LoseResponse, || drop(broker.ctl(&["bridge", "set", "out", "max_inflight=200"])));
     wait_for_empty_queue(&broker);
     database.assert_stored_numbers((0..10).chain(65_500..65_600));
     assert_eq!(database.query("select upto from nightjar_progress"), "65600");
@@ -153,10 +152,10 @@ fn reused_sequences_are_not_mistaken_for_stored_messages() {
     let database = start_database();
     let mut broker = start_with_sink(&database.url(), TABLE_SETTING);
     let publish_while_paused = |broker: &Broker, numbers| {
-        ctl(broker, &["bridge", "pause", "out"]);
+        broker.ctl(&["bridge", "pause", "out"]);
         wait_for_bridge_state(broker, "paused");
         publish_numbers(broker, numbers);
-        ctl(broker, &["bridge", "resume", "out"]);
+        broker.ctl(&["bridge", "resume", "out"]);
         wait_for_empty_queue(broker);
     };
     broker.terminate();
@@ -171,8 +170,8 @@ fn reused_sequences_are_not_mistaken_for_stored_messages() {
     broker.start_again();
     publish_while_paused(&broker, 50..150);
 
-    ctl(&broker, &["bridge", "remove", "out"]);
-    ctl(&broker, &["bridge", "reset", "out"]);
+    broker.ctl(&["bridge", "remove", "out"]);
+    broker.ctl(&["bridge", "reset", "out"]);
     publish_while_paused(&broker, 150..300);
 
     let other = start_with_sink(&database.url(), TABLE_SETTING);
@@ -188,11 +187,10 @@ fn a_backup_has_the_queue_and_stored_messages_are_skipped_after_a_restore() {
     let mut broker = start_with_sink(&proxy.url, "table = 'mqtt'\nbatch_messages = 10\nack_timeout = '1h'");
     proxy.inject_fault(CommitFault::WithholdResponse, || publish_numbers(&broker, 0..100));
     let backup = broker.scratch().join("backup");
-    ctl(&broker, &["backup", backup.to_str().unwrap()]);
+    broker.ctl(&["backup", backup.to_str().unwrap()]);
     broker.kill();
     fs::remove_dir_all(broker.data()).unwrap();
-    let restored =
-        Command::new(program()).args(["store", "restore"]).arg(backup).arg("--data").arg(broker.data()).output();
+    let restored = nightjar().args(["store", "restore"]).arg(backup).arg("--data").arg(broker.data()).output();
     assert!(restored.as_ref().unwrap().status.success(), "{restored:?}");
     broker.start_again();
     publish_numbers(&broker, 100..200);

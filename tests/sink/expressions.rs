@@ -5,20 +5,19 @@ use crate::commit_proxy::{CommitFault, CommitProxy};
 use crate::endpoint::Endpoint;
 use crate::exactly_once::{start_database, wait_for_sink_owner};
 use crate::servers::TimeSeriesDatabase;
-use crate::support::broker::program;
+use crate::support::command::nightjar;
 use crate::support::{Broker, Publish, prop, wait_until};
 use crate::{
-    CONDITION_TIMEOUT, assert_bridge_test, bridge_config, bridge_status, config_with_listener, ctl, publish_numbers,
+    CONDITION_TIMEOUT, assert_bridge_test, bridge_config, bridge_status, config_with_listener, publish_numbers,
     start_with_sink, wait_for_bridge_state, wait_for_bridge_status, wait_for_outcome_counts,
 };
 use serde_json::{Value, json};
-use std::process::Command;
 
 #[test]
 fn a_typo_in_a_mapping_is_recoverable_after_a_restore() {
     let endpoint = Endpoint::start(200);
     let mut broker = start_with_sink(&endpoint.url, "exclude = ['t/log/#']\nfilter = 'payload.v > 80'");
-    ctl(&broker, &["bridge", "set", "out", "body={'v': payload.w}"]);
+    broker.ctl(&["bridge", "set", "out", "body={'v': payload.w}"]);
     let mut client = broker.v5("publisher");
     for (topic, payload) in [("t/log", r#"{"v":99}"#), ("t/a", r#"{"v":80}"#), ("t/a", "{}"), ("t/a", r#"{"v":81}"#)] {
         client.publish_as(Publish::new(topic, payload).qos(1).prop(prop::user("unit", "K")));
@@ -30,23 +29,22 @@ fn a_typo_in_a_mapping_is_recoverable_after_a_restore() {
         (expected.clone(), json!(3))
     );
     let backup = broker.scratch().join("backup");
-    ctl(&broker, &["backup", backup.to_str().unwrap()]);
+    broker.ctl(&["backup", backup.to_str().unwrap()]);
     broker.kill();
     std::fs::remove_dir_all(broker.data()).unwrap();
-    let restored =
-        Command::new(program()).args(["store", "restore"]).arg(backup).arg("--data").arg(broker.data()).output();
+    let restored = nightjar().args(["store", "restore"]).arg(backup).arg("--data").arg(broker.data()).output();
     assert!(restored.unwrap().status.success());
     broker.start_again();
     assert_eq!(wait_for_outcome_counts(&broker), expected);
-    let letters: Value = serde_json::from_str(&ctl(&broker, &["--json", "dead-letters", "show"])).unwrap();
+    let letters: Value = serde_json::from_str(&broker.ctl(&["--json", "dead-letters", "show"])).unwrap();
     assert_bridge_test(
         &broker,
         &["--dead-letter", letters[0]["id"].as_str().unwrap()],
         false,
         "body: the message lacks payload.w",
     );
-    ctl(&broker, &["bridge", "set", "out", "body={'v': payload.v ~ properties.user.unit}"]);
-    ctl(&broker, &["dead-letters", "replay", "--bridge", "out"]);
+    broker.ctl(&["bridge", "set", "out", "body={'v': payload.v ~ properties.user.unit}"]);
+    broker.ctl(&["dead-letters", "replay", "--bridge", "out"]);
     assert_eq!(endpoint.wait_for_requests(1)[0].body_text(), r#"{"v":"81K"}"#);
 }
 
@@ -57,7 +55,7 @@ fn a_misspelled_filter_is_reported_before_it_discards_a_backlog() {
     let cluster = cluster.start_all();
     let node = wait_for_sink_owner(&cluster, &[0, 1, 2]);
     let (running, other) = (&cluster[node], &cluster[cluster.other_nodes(node)[0]]);
-    ctl(other, &["bridge", "pause", "out"]);
+    other.ctl(&["bridge", "pause", "out"]);
     wait_for_bridge_state(running, "paused");
     let mut client = other.v5("publisher");
     for _ in 0..30 {
@@ -66,13 +64,13 @@ fn a_misspelled_filter_is_reported_before_it_discards_a_backlog() {
     wait_for_bridge_status(running, "the backlog is replicated", |status| status["queue"]["messages"] == 30);
     let output = other.ctl_command(&["bridge", "set", "out", "filter=payload.temprature > 80"]).output().unwrap();
     assert!(String::from_utf8_lossy(&output.stderr).contains("lack payload.temprature"), "{output:?}");
-    assert!(ctl(other, &["bridge", "show", "out"]).contains("lack payload.temprature"));
+    assert!(other.ctl(&["bridge", "show", "out"]).contains("lack payload.temprature"));
     assert_bridge_test(running, &["--queued"], true, "(no payload.temprature)\ntopic: t/a\npayload: {");
     wait_until("an alert names the field", CONDITION_TIMEOUT, || {
         alerts_as_text(other).contains("lack payload.temprature")
     });
 
-    ctl(running, &["bridge", "set", "out", "filter=payload.temperature > 80", "mode=running"]);
+    running.ctl(&["bridge", "set", "out", "filter=payload.temperature > 80", "mode=running"]);
     assert_eq!(
         (wait_for_outcome_counts(running)["delivered"].take(), bridge_status(running)["filter_warning"].take()),
         (json!(30), json!(null))
@@ -85,7 +83,7 @@ fn a_misspelled_filter_raises_an_alert_until_a_message_has_the_field() {
     let broker = start_with_sink(&endpoint.url, "filter = 'payload.v is number and payload.v > 80'");
     publish_numbers(&broker, 0..20);
     wait_until("an alert names the field", CONDITION_TIMEOUT, || alerts_as_text(&broker).contains("lack payload.v"));
-    ctl(&broker, &["reload"]);
+    broker.ctl(&["reload"]);
     assert!(bridge_status(&broker)["filter_warning"].is_string());
     broker.v5("publisher").publish("t/a", r#"{"v":1}"#, 1);
     wait_until("the alert clears", CONDITION_TIMEOUT, || !alerts_as_text(&broker).contains("lack payload.v"));
@@ -174,7 +172,7 @@ fn retained_deletions_pass_a_filter_and_withheld_values_follow_its_removal() {
         reader.expect_payload(payload);
     }
     wait_for_outcome_counts(&broker);
-    ctl(&broker, &["bridge", "set", "out", "filter=none"]);
+    broker.ctl(&["bridge", "set", "out", "filter=none"]);
     reader.expect_payload("1");
 }
 
@@ -198,7 +196,7 @@ fn an_mqtt_bridge_filters_in_both_directions() {
         publisher.publish(&format!("{prefix}/b/{prefix}"), "hot", 1);
     }
     wait_until("both messages are dead letters", CONDITION_TIMEOUT, || {
-        let letters = ctl(&broker, &["--json", "dead-letters", "show"]);
+        let letters = broker.ctl(&["--json", "dead-letters", "show"]);
         letters.contains("cannot compare string") && letters.contains("us/b/us")
     });
     assert_eq!(bridge_status(&broker)["filtered"], 12);
@@ -207,9 +205,9 @@ fn an_mqtt_bridge_filters_in_both_directions() {
     let (mut here, mut there) = (broker.v5("reader"), remote.v5("reader"));
     here.subscribe("t/+/us", 1);
     there.subscribe("us/+/t", 1);
-    ctl(&broker, &["bridge", "set", "out", "filter=none"]);
+    broker.ctl(&["bridge", "set", "out", "filter=none"]);
     here.expect_payload("hot");
-    ctl(&broker, &["dead-letters", "replay", "--bridge", "out"]);
+    broker.ctl(&["dead-letters", "replay", "--bridge", "out"]);
     there.expect_payload("hot");
 }
 
@@ -239,7 +237,7 @@ fn a_different_filter_on_one_node_is_reported_and_a_run_time_filter_survives_fai
     let mut cluster = cluster.start_all();
     let diff = cluster[0].ctl_command(&["config", "diff"]).output().unwrap();
     assert!(String::from_utf8_lossy(&diff.stdout).contains("bridges.out.filter"), "{diff:?}");
-    ctl(&cluster[0], &["bridge", "set", "out", "filter=payload is odd"]);
+    cluster[0].ctl(&["bridge", "set", "out", "filter=payload is odd"]);
     let first = wait_for_sink_owner(&cluster, &[0, 1, 2]);
     endpoint.set_response_status(503);
     publish_numbers(&cluster[first], [1]);

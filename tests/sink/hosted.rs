@@ -7,8 +7,8 @@ use crate::support::Broker;
 use crate::support::broker::free_port;
 use crate::support::secrets::Authority;
 use crate::{
-    assert_bridge_test, bridge_config, config_with_listener, ctl, publish_numbers, start_with_sink,
-    wait_for_bridge_error, wait_for_bridge_state, wait_for_outcome_counts,
+    assert_bridge_test, bridge_config, config_with_listener, publish_numbers, start_with_sink, wait_for_bridge_error,
+    wait_for_bridge_state, wait_for_outcome_counts,
 };
 use serde_json::json;
 
@@ -31,7 +31,7 @@ fn a_url_with_a_password_options_and_channel_binding_works() {
     );
     publish_numbers(&broker, [1]);
     assert!(!wait_for_bridge_error(&broker, "set `ca`").to_string().contains("s3cret"));
-    ctl(&broker, &["bridge", "set", "out", &format!("ca={}/ca", broker.scratch().display())]);
+    broker.ctl(&["bridge", "set", "out", &format!("ca={}/ca", broker.scratch().display())]);
     wait_for_outcome_counts(&broker);
     assert_eq!(database.query("select json from iot.mqtt"), "1");
     // The user postgres is trusted without SCRAM, so its connection cannot use channel binding.
@@ -73,7 +73,7 @@ fn tables_are_created_in_the_users_schema_without_default_grants() {
     let broker = start_with_sink(&writer_url(&database), "table = 'iot.mqtt'");
     publish_numbers(&broker, [1]);
     wait_for_outcome_counts(&broker);
-    ctl(&broker, &["bridge", "set", "out", "table=none", "statement=insert into iot.mqtt values ($1, $2, $3, $4)"]);
+    broker.ctl(&["bridge", "set", "out", "table=none", "statement=insert into iot.mqtt values ($1, $2, $3, $4)"]);
     publish_numbers(&broker, [2]);
     wait_for_outcome_counts(&broker);
     assert_eq!(database.query("select upto from iot.nightjar_progress"), "2");
@@ -110,10 +110,10 @@ fn row_level_security_can_be_enabled_while_the_sink_runs() {
     wait_for_bridge_error(&broker, "violates row-level security");
     // Pause the sink while the policy changes. Otherwise, if one message were rejected just before the next is
     // accepted, the sink would treat the rejected message as bad.
-    ctl(&broker, &["bridge", "pause", "out"]);
+    broker.ctl(&["bridge", "pause", "out"]);
     wait_for_bridge_state(&broker, "paused");
     database.query("create policy small on mqtt for insert to writer with check (json <> '5')");
-    ctl(&broker, &["bridge", "resume", "out"]);
+    broker.ctl(&["bridge", "resume", "out"]);
     assert_eq!(wait_for_outcome_counts(&broker)["dead"], json!({"rejected": 1}));
     database.assert_stored_numbers((0..10).filter(|number| *number != 5));
 }

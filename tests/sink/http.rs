@@ -7,9 +7,8 @@ use crate::support::secrets::Authority;
 use crate::support::service::run_before_start;
 use crate::support::{Broker, Publish, prop, secs, wait_until};
 use crate::{
-    CONDITION_TIMEOUT, bridge_config, bridge_status, config_with_listener, ctl, publish_numbers,
-    publish_numbers_at_qos0, start_with_sink, wait_for_bridge_error, wait_for_bridge_state, wait_for_bridge_status,
-    wait_for_empty_queue,
+    CONDITION_TIMEOUT, bridge_config, bridge_status, config_with_listener, publish_numbers, publish_numbers_at_qos0,
+    start_with_sink, wait_for_bridge_error, wait_for_bridge_state, wait_for_bridge_status, wait_for_empty_queue,
 };
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -125,7 +124,7 @@ fn rejected_messages_do_not_block_the_queue() {
     publish_numbers(&broker, 100..103);
     assert_eq!(wait_for_empty_queue(&broker)["set_aside"]["too_large"], 3);
     reject_messages(&endpoint, 400, |number| number >= 100);
-    ctl(&broker, &["bridge", "set", "out", "hold_rejected=false"]);
+    broker.ctl(&["bridge", "set", "out", "hold_rejected=false"]);
     publish_numbers(&broker, 100..105);
     assert_eq!(
         (&wait_for_empty_queue(&broker)["set_aside"]["refused"], endpoint.accepted_payload_numbers()),
@@ -167,10 +166,10 @@ fn ids_survive_a_crash_and_differ_between_messages() {
     broker.crash();
     wait_for_empty_queue(&broker);
     // Neither new rules nor a drain repeat the retained message.
-    ctl(&broker, &["bridge", "set", "out", r#"topics=["t/+ out 1", "+/a out 1"]"#]);
-    ctl(&broker, &["bridge", "drain", "out"]);
+    broker.ctl(&["bridge", "set", "out", r#"topics=["t/+ out 1", "+/a out 1"]"#]);
+    broker.ctl(&["bridge", "drain", "out"]);
     wait_for_bridge_state(&broker, "drained");
-    ctl(&broker, &["bridge", "resume", "out"]);
+    broker.ctl(&["bridge", "resume", "out"]);
     wait_for_bridge_state(&broker, "connected");
     broker.v5("publisher").publish("t/a", "last", 1);
     endpoint.wait_for_requests(6);
@@ -188,9 +187,9 @@ fn a_hanging_request_times_out_and_does_not_delay_commands() {
     let broker = start_with_sink(&endpoint.url, "ack_timeout = '1h'");
     publish_numbers(&broker, 0..3);
     endpoint.wait_for_requests(1);
-    ctl(&broker, &["bridge", "pause", "out"]);
+    broker.ctl(&["bridge", "pause", "out"]);
     wait_for_bridge_state(&broker, "paused");
-    ctl(&broker, &["bridge", "set", "out", "ack_timeout=1s", "mode=draining"]);
+    broker.ctl(&["bridge", "set", "out", "ack_timeout=1s", "mode=draining"]);
     wait_for_bridge_error(&broker, "ack_timeout");
     endpoint.set_response_status(200);
     wait_for_bridge_state(&broker, "drained");
@@ -218,15 +217,15 @@ fn qos0_messages_stay_queued_until_the_endpoint_accepts_them() {
     wait_for_bridge_state(&broker, "connected");
     publish_numbers_at_qos0(&broker, 0..10);
     endpoint.wait_for_requests(3);
-    ctl(&broker, &["bridge", "pause", "out"]);
+    broker.ctl(&["bridge", "pause", "out"]);
     wait_for_bridge_state(&broker, "paused");
     publish_numbers_at_qos0(&broker, 10..20);
-    ctl(&broker, &["bridge", "resume", "out"]);
+    broker.ctl(&["bridge", "resume", "out"]);
     broker.restart();
     publish_numbers_at_qos0(&broker, 20..30);
     wait_for_bridge_status(&broker, "all are queued", |status| status["queue"]["messages"] == 30);
     broker.crash();
-    ctl(&broker, &["bridge", "drain", "out"]);
+    broker.ctl(&["bridge", "drain", "out"]);
     assert_ne!(wait_for_bridge_error(&broker, "503")["state"], "drained");
     endpoint.set_response_status(200);
     wait_for_bridge_state(&broker, "drained");
@@ -238,7 +237,7 @@ fn without_queue_qos0_only_a_connected_sink_gets_qos0_messages() {
     let endpoint = Endpoint::start(200);
     let broker = start_with_sink(&endpoint.url, "mode = 'paused'\nqueue_qos0 = false");
     publish_numbers_at_qos0(&broker, 0..10);
-    ctl(&broker, &["bridge", "resume", "out"]);
+    broker.ctl(&["bridge", "resume", "out"]);
     wait_for_bridge_state(&broker, "connected");
     publish_numbers_at_qos0(&broker, 10..20);
     wait_until("the later ones arrive", CONDITION_TIMEOUT, || {
@@ -251,7 +250,7 @@ fn removing_a_sink_with_a_backlog_logs_a_warning() {
     let endpoint = Endpoint::start(503);
     let broker = start_with_sink(&endpoint.url, "");
     publish_numbers(&broker, 0..7);
-    ctl(&broker, &["bridge", "remove", "out", "--yes"]);
+    broker.ctl(&["bridge", "remove", "out", "--yes"]);
     broker.wait_log(&["WARN", "bridge removed", "queued=7"]);
 }
 
@@ -263,16 +262,16 @@ fn a_bridge_changes_between_mqtt_and_a_sink_with_its_queue() {
     let (mut client, mut subscriber) = (broker.v5("publisher"), remote.v5("subscriber"));
     subscriber.subscribe("t/#", 1);
     client.publish("t/n", "1", 2);
-    ctl(&broker, &["bridge", "set", "out", &format!("address={}?a=1,2", endpoint.url), "mode=running"]);
+    broker.ctl(&["bridge", "set", "out", &format!("address={}?a=1,2", endpoint.url), "mode=running"]);
     assert_eq!(wait_for_empty_queue(&broker)["addresses"], json!([format!("{}?***", endpoint.url)]));
     endpoint.set_response_status(503);
     client.publish("t/n", "2", 2);
     wait_for_bridge_error(&broker, "503");
-    ctl(&broker, &["bridge", "set", "out", &format!("address={mqtt}")]);
+    broker.ctl(&["bridge", "set", "out", &format!("address={mqtt}")]);
     subscriber.expect_payload("2");
-    ctl(&broker, &["bridge", "remove", "out", "--yes"]);
+    broker.ctl(&["bridge", "remove", "out", "--yes"]);
     endpoint.set_response_status(200);
-    ctl(&broker, &["bridge", "add", "new", "--address", &endpoint.url, "--topic", "t/#", "batch_messages=5"]);
+    broker.ctl(&["bridge", "add", "new", "--address", &endpoint.url, "--topic", "t/#", "batch_messages=5"]);
     wait_until("the new sink works", CONDITION_TIMEOUT, || {
         client.publish("t/n", "3", 1);
         endpoint.accepted_payload_numbers().starts_with(&[1, 3])

@@ -5,8 +5,8 @@ use crate::servers::TimeSeriesDatabase;
 use crate::support::burst::publish_all;
 use crate::support::{Broker, Publish, wait_until};
 use crate::{
-    CONDITION_TIMEOUT, bridge_config, config_with_listener, ctl, publish_numbers, start_with_sink,
-    wait_for_bridge_error, wait_for_empty_queue, wait_for_outcome_counts,
+    CONDITION_TIMEOUT, bridge_config, config_with_listener, publish_numbers, start_with_sink, wait_for_bridge_error,
+    wait_for_empty_queue, wait_for_outcome_counts,
 };
 use serde_json::{Value, json};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -48,9 +48,9 @@ fn influxdb_stores_every_point() {
     let mut client = broker.v5("burst");
     publish_all(&mut client, (0..3_000).map(|number| Publish::new("plant/line 1/temp", number.to_string())));
     wait_for_bridge_error(&broker, "HTTP 401");
-    ctl(&broker, &["bridge", "set", "out", "password=secret"]);
+    broker.ctl(&["bridge", "set", "out", "password=secret"]);
     wait_for_bridge_error(&broker, "database not found");
-    ctl(&broker, &["bridge", "set", "out", &format!("address={}/write?db=plant", influx.origin)]);
+    broker.ctl(&["bridge", "set", "out", &format!("address={}/write?db=plant", influx.origin)]);
     wait_for_empty_queue(&broker);
     publish_special_characters(&broker);
     // Two of these payloads cause type conflicts, and two have no fields.
@@ -101,7 +101,7 @@ fn reported_line_numbers_isolate_rejected_points_without_bisection() {
     });
     let broker = start_with_sink(&endpoint.url, "format = 'influx'\nmode = 'paused'");
     publish_numbers(&broker, 0..100);
-    ctl(&broker, &["bridge", "resume", "out"]);
+    broker.ctl(&["bridge", "resume", "out"]);
     assert_eq!(wait_for_outcome_counts(&broker)["dead"], json!({"rejected": 10}));
     assert_eq!(
         Vec::from_iter(endpoint.requests().iter().map(|request| request.body_text().lines().count())),
@@ -118,7 +118,7 @@ fn questdb_stores_each_reading_once() {
     for payload in [r#"{"v":"a"}"#, r#"{"v":1,"PM2.5":2}"#, r#"{"PM2.5":"off","timestamp":3}"#] {
         broker.v5("publisher").publish("plant/1/a:b", payload, 1);
     }
-    ctl(&broker, &["bridge", "resume", "out"]);
+    broker.ctl(&["bridge", "resume", "out"]);
     assert_eq!(wait_for_outcome_counts(&broker)["delivered"], 3);
     wait_until("the rows can be read", CONDITION_TIMEOUT, || {
         let result = server.post_form("/exec?query=select+v,v_float,PM2_5,PM2_5_string,timestamp_+from+a_b", "");

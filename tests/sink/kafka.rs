@@ -4,8 +4,8 @@ use crate::kafka_server::{Kafka, values_with_key};
 use crate::support::burst::publish_all;
 use crate::support::{Broker, Publish, prop};
 use crate::{
-    assert_bridge_test, bridge_config, config_with_listener, ctl, publish_numbers, start_with_sink,
-    wait_for_bridge_error, wait_for_outcome_counts,
+    assert_bridge_test, bridge_config, config_with_listener, publish_numbers, start_with_sink, wait_for_bridge_error,
+    wait_for_outcome_counts,
 };
 use serde_json::json;
 
@@ -30,7 +30,7 @@ fn records_keep_their_order_and_properties_through_outages() {
     kafka.start_again(0);
     assert_eq!(wait_for_outcome_counts(&broker)["delivered"], 3_001);
 
-    ctl(&broker, &["bridge", "set", "out", "kafka_key=payload.id", "each=payload.all", "time=item.t", "body=item.v"]);
+    broker.ctl(&["bridge", "set", "out", "kafka_key=payload.id", "each=payload.all", "time=item.t", "body=item.v"]);
     for time in [4_000_000_000_u64, 1_700_000_000] {
         let payload = json!({"id": 7, "all": [{"t": time, "v": 1}, {"t": time - 60, "v": 2}]});
         broker.v5("publisher").publish("t/a", payload.to_string(), 1);
@@ -72,7 +72,7 @@ fn tls_sasl_compression_and_quotas_work() {
         (0..).zip([("PLAIN", "gzip"), ("SCRAM-SHA-256", "lz4"), ("SCRAM-SHA-512", "snappy")])
     {
         let settings = [format!("sasl_mechanism={sasl}"), format!("compression={compression}")];
-        ctl(&broker, &["bridge", "set", "out", "mode=running", &settings[0], &settings[1]]);
+        broker.ctl(&["bridge", "set", "out", "mode=running", &settings[0], &settings[1]]);
         assert_bridge_test(&broker, &["password=wrong"], false, "check username, the password");
         publish_numbers(&broker, round * 100..round * 100 + 100);
         wait_for_outcome_counts(&broker);
@@ -81,9 +81,9 @@ fn tls_sasl_compression_and_quotas_work() {
     assert_bridge_test(&broker, &["--topic", "t/n", "--message", "300", "--send"], true, "accepted the message");
     // Each batch exceeds the quota, so Kafka throttles every response.
     kafka.run_tool("quota nightjar-out 30000");
-    ctl(&broker, &["bridge", "set", "out", "compression=none", "mode=paused"]);
+    broker.ctl(&["bridge", "set", "out", "compression=none", "mode=paused"]);
     publish_numbers(&broker, 301..2_301);
-    ctl(&broker, &["bridge", "resume", "out"]);
+    broker.ctl(&["bridge", "resume", "out"]);
     wait_for_outcome_counts(&broker);
     assert_eq!(values_with_key(&kafka.run_tool("read plant"), "t/n"), Vec::from_iter(0..2_301));
 }

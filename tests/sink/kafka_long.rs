@@ -5,7 +5,7 @@ use crate::long::{number_from_env, publish_during_faults, sensor_reading};
 use crate::support::burst::publish_all;
 use crate::support::{Broker, Publish, ms, processor_time};
 use crate::{
-    bridge_config, bridge_status, config_with_listener, ctl, start_with_sink, wait_for_bridge_status,
+    bridge_config, bridge_status, config_with_listener, start_with_sink, wait_for_bridge_status,
     wait_for_outcome_counts,
 };
 use std::collections::HashSet;
@@ -59,7 +59,7 @@ fn measure_drain_rate(kafka: &Kafka, count: usize, lines: &str) -> f64 {
     broker.restart();
     let (begin, cpu_before) = (Instant::now(), processor_time(broker.pid()));
     let mut resident = Vec::new();
-    ctl(&broker, &["bridge", "resume", "out"]);
+    broker.ctl(&["bridge", "resume", "out"]);
     while bridge_status(&broker)["account"]["queued"] != 0 {
         resident.push(broker.resident_kib() >> 10);
         std::thread::sleep(ms(250));

@@ -5,7 +5,7 @@ use crate::retrying_publisher::RetryingPublisher;
 use crate::servers::Postgres;
 use crate::support::burst::publish_all;
 use crate::support::{Broker, Publish, Random, ms, seed};
-use crate::{bridge_config, config_with_listener, ctl, start_with_sink, wait_for_bridge_state, wait_for_empty_queue};
+use crate::{bridge_config, config_with_listener, start_with_sink, wait_for_bridge_state, wait_for_empty_queue};
 use bytes::Bytes;
 use futures_util::SinkExt as _;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -144,7 +144,7 @@ async fn measure_drain(broker: &Broker, client: &Client, count: usize) -> (Durat
     client.batch_execute("checkpoint").await.unwrap();
     let progress = client.prepare("select upto from nightjar_progress").await.unwrap();
     let mut resident = vec![broker.resident_kib() >> 10];
-    ctl(broker, &["bridge", "resume", "out"]);
+    broker.ctl(&["bridge", "resume", "out"]);
     let begin = Instant::now();
     while client.query_one(&progress, &[]).await.unwrap().get::<_, i64>(0) < count as i64 {
         resident.push(broker.resident_kib() >> 10);
@@ -160,7 +160,7 @@ fn a_backlog_drains_almost_as_fast_as_plain_copy() {
     let tables = bridge_config(&database.url(), "table = 'mqtt'\nqueue_messages = 'unlimited'");
     let mut broker = Broker::configured_with(&config_with_listener(&tables), &[], &["store.segment_size=64MiB"]);
     wait_for_bridge_state(&broker, "connected");
-    ctl(&broker, &["bridge", "pause", "out"]);
+    broker.ctl(&["bridge", "pause", "out"]);
     wait_for_bridge_state(&broker, "paused");
     let messages = (0..count).map(sensor_reading).map(|(topic, payload)| Publish::new(&topic, payload));
     assert_eq!(publish_all(&mut broker.v5("publisher"), messages), 0);

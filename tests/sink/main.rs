@@ -1,15 +1,6 @@
 //! Sinks: a real broker writes to real databases, and to a scripted HTTP endpoint.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../cluster/cluster.rs"]
-#[allow(dead_code, reason = "the cluster tests use the rest")]
-mod cluster;
-#[path = "../cluster/links.rs"]
-#[allow(dead_code, reason = "the cluster tests use the rest")]
-mod links;
-#[path = "../cluster/namespaces.rs"]
-#[allow(dead_code, reason = "the cluster tests use the rest")]
-mod namespaces;
 #[path = "../cluster/retrying_publisher.rs"]
 #[allow(dead_code, reason = "the cluster tests use the rest")]
 mod retrying_publisher;
@@ -35,6 +26,8 @@ mod trial;
 use nightjar_test_support as support;
 use serde_json::Value;
 use std::time::Duration;
+use support::cluster;
+use support::command::stdout_and_stderr;
 use support::{Broker, Publish, secs, wait_until};
 
 /// The time limit for a condition that involves a database on a loaded machine.
@@ -57,17 +50,9 @@ fn start_with_sink(address: &str, lines: &str) -> Broker {
     Broker::configured(&config_with_listener(&bridge_config(address, lines)), &[])
 }
 
-/// Runs `nightjar ctl`, which must succeed, and returns its output.
-#[track_caller]
-fn ctl(broker: &Broker, arguments: &[&str]) -> String {
-    let output = broker.ctl_command(arguments).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
 #[track_caller]
 fn bridge_status(broker: &Broker) -> Value {
-    serde_json::from_str(&ctl(broker, &["--json", "bridge", "show", "out"])).unwrap()
+    serde_json::from_str(&broker.ctl(&["--json", "bridge", "show", "out"])).unwrap()
 }
 
 #[track_caller]
@@ -107,7 +92,7 @@ fn wait_for_outcome_counts(broker: &Broker) -> Value {
 /// Runs `ctl bridge test out`. Returns whether it has succeeded, and all output.
 fn run_bridge_test(broker: &Broker, arguments: &[&str]) -> (bool, String) {
     let output = broker.ctl_command(&[&["bridge", "test", "out"], arguments].concat()).output().unwrap();
-    (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    (output.status.success(), stdout_and_stderr(&output))
 }
 
 #[track_caller]

@@ -5,8 +5,8 @@ use crate::support::burst::publish_all;
 use crate::support::secrets::Authority;
 use crate::support::{Broker, Publish, wait_until};
 use crate::{
-    CONDITION_TIMEOUT, bridge_config, config_with_listener, ctl, publish_numbers, start_with_sink,
-    wait_for_bridge_error, wait_for_bridge_state, wait_for_empty_queue,
+    CONDITION_TIMEOUT, bridge_config, config_with_listener, publish_numbers, start_with_sink, wait_for_bridge_error,
+    wait_for_bridge_state, wait_for_empty_queue,
 };
 
 const TABLE_SETTING: &str = "table = 'mqtt'";
@@ -30,7 +30,7 @@ fn check_05_arbitrary_topics_and_payloads_are_stored_verbatim() {
     let broker = start_with_sink(&database.url(), "topics = ['# out 1']\ntable = 'mqtt'");
     let mut expected = Vec::new();
     for setting in [&["table=mqtt"][..], &["table=none", "statement=insert into mqtt values ($1, $2, $3, $4)"]] {
-        ctl(&broker, &[&["bridge", "set", "out"], setting].concat());
+        broker.ctl(&[&["bridge", "set", "out"], setting].concat());
         let mut client = broker.v5("publisher");
         for (payload, json) in cases {
             client.publish(topic, payload, 1);
@@ -68,7 +68,7 @@ fn check_07_a_row_that_violates_a_constraint_becomes_a_dead_letter() {
     let mut letters = broker.v5("letters");
     letters.subscribe("dead/#", 1);
     publish_numbers(&broker, 0..1_000);
-    ctl(&broker, &["bridge", "resume", "out"]);
+    broker.ctl(&["bridge", "resume", "out"]);
     letters.expect_payload("617");
     assert_eq!(wait_for_empty_queue(&broker)["set_aside"]["refused"], 1);
     database.assert_stored_numbers((0..1_000).filter(|number| *number != 617));
@@ -119,11 +119,11 @@ fn a_statement_that_fails_for_every_message_loses_none() {
     let mut broker =
         start_with_sink(&database.url(), "statement = 'insert into readings select $4::float8'\nmode = 'paused'");
     publish_numbers(&broker, 0..50);
-    ctl(&broker, &["bridge", "resume", "out"]);
+    broker.ctl(&["bridge", "resume", "out"]);
     let status = wait_for_bridge_error(&broker, "rejects every message");
     assert_eq!((&status["queue"]["messages"], &status["set_aside"]["refused"]), (&50.into(), &0.into()));
     broker.crash();
-    ctl(&broker, &["bridge", "set", "out", "statement=insert into readings select $4::float8, 'a'"]);
+    broker.ctl(&["bridge", "set", "out", "statement=insert into readings select $4::float8, 'a'"]);
     assert_eq!(wait_for_empty_queue(&broker)["set_aside"]["refused"], 3);
     let expected = (0..50).filter(|number| !(10..=12).contains(number)).map(|number| number.to_string());
     assert!(database.query("select v from readings order by n").lines().eq(expected));
@@ -157,6 +157,6 @@ fn tls_and_the_password_are_verified_and_commits_are_synchronous() {
     database.query("alter system set ssl = off");
     database.query("select pg_reload_conf()");
     wait_until("TLS is off", CONDITION_TIMEOUT, || database.query("show ssl") == "off");
-    ctl(&broker, &["bridge", "set", "out", "batch_messages=10"]);
+    broker.ctl(&["bridge", "set", "out", "batch_messages=10"]);
     wait_for_bridge_error(&broker, "does not support TLS");
 }

@@ -3,7 +3,7 @@
 use crate::servers::Postgres;
 use crate::support::burst::publish_all;
 use crate::support::{Broker, Publish};
-use crate::{bridge_config, config_with_listener, ctl, wait_for_empty_queue};
+use crate::{bridge_config, config_with_listener, wait_for_empty_queue};
 use serde_json::Value;
 
 /// Together with the messages on the other topic, a period has fewer than 1,000 messages. If more were published in one
@@ -49,7 +49,7 @@ fn delete_and_replay(shards: u16) -> [Vec<String>; 2] {
     database.query(&format!("delete from mqtt where time >= '{from}' and time < '{to}'"));
     assert_eq!(rows().len(), 2 * MESSAGES_PER_PERIOD);
 
-    let output = ctl(&broker, &["--json", "replay", "start", "out", "t/#", "--from", &from, "--to", &to, "--yes"]);
+    let output = broker.ctl(&["--json", "replay", "start", "out", "t/#", "--from", &from, "--to", &to, "--yes"]);
     let replay: Value = serde_json::from_str(&output).unwrap();
     assert!(replay["state"] == "finished" && replay["queued"] == MESSAGES_PER_PERIOD, "{replay}");
     wait_for_empty_queue(&broker);

@@ -2,18 +2,16 @@
 
 use crate::endpoint::Endpoint;
 use crate::support::Broker;
-use crate::support::broker::program;
+use crate::support::command::{nightjar, stdout_and_stderr};
 use crate::{bridge_config, config_with_listener, publish_numbers, start_with_sink};
-use std::process::Command;
 
 /// Runs `check-config --effective`. Returns whether the settings are valid, and all output.
 fn check_sink_config(address: &str, lines: &str) -> (bool, String) {
     let broker = Broker::prepare_with_config(&config_with_listener(&bridge_config(address, lines)), &[]);
     broker.write("secret", "s3cret");
-    let output =
-        Command::new(program()).args(["check-config", "--effective", "--config"]).arg(broker.config_path()).output();
+    let output = nightjar().args(["check-config", "--effective", "--config"]).arg(broker.config_path()).output();
     let output = output.unwrap();
-    (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    (output.status.success(), stdout_and_stderr(&output))
 }
 
 #[test]
@@ -83,7 +81,7 @@ fn a_reload_applies_a_changed_url_query() {
 #[test]
 fn adding_a_sink_at_run_time_reports_no_other_changes() {
     let (endpoint, broker) = (Endpoint::start(200), crate::support::Broker::configured(&config_with_listener(""), &[]));
-    crate::ctl(&broker, &["bridge", "add", "out", "--address", &endpoint.url, "--topic", "t/# out 1"]);
+    broker.ctl(&["bridge", "add", "out", "--address", &endpoint.url, "--topic", "t/# out 1"]);
     broker.wait_log(&["sink connected"]);
     assert!(!broker.log().contains("other changes"), "{}", broker.log());
 }

@@ -6,7 +6,7 @@ use crate::servers::{Postgres, TimeSeriesDatabase};
 use crate::support::secrets::password_line;
 use crate::support::{Broker, Connect, wait_until};
 use crate::{
-    CONDITION_TIMEOUT, assert_bridge_test, bridge_config, bridge_status, config_with_listener, ctl, publish_numbers,
+    CONDITION_TIMEOUT, assert_bridge_test, bridge_config, bridge_status, config_with_listener, publish_numbers,
     run_bridge_test, start_with_sink, wait_for_bridge_state, wait_for_outcome_counts,
 };
 use std::process::Command;
@@ -31,7 +31,7 @@ fn a_preview_equals_the_request_and_changes_nothing() {
     assert_bridge_test(&broker, &["--queued", "--send"], false, "HTTP 401");
     let (_, preview) = run_bridge_test(&broker, &["--queued"]);
     endpoint.set_response_status(200);
-    ctl(&broker, &["bridge", "resume", "out"]);
+    broker.ctl(&["bridge", "resume", "out"]);
     assert_eq!(wait_for_outcome_counts(&broker)["delivered"], 1);
     assert!(preview.contains(endpoint.accepted_requests()[0].body_text()), "{preview}");
 }
@@ -72,7 +72,7 @@ fn databases_are_checked_without_a_write() {
     let without_database =
         [&address.replace("?db=plant", ""), settings[1], "format=influx", "username=admin", "password=secret"];
     assert_bridge_test(&broker, &without_database, false, "database is required");
-    assert_eq!(ctl(&broker, &["--json", "bridge", "list"]).trim(), "[]");
+    assert_eq!(broker.ctl(&["--json", "bridge", "list"]).trim(), "[]");
 }
 
 #[test]
@@ -91,9 +91,7 @@ fn an_mqtt_test_leaves_the_running_bridge_and_no_session() {
         assert_bridge_test(&broker, &[&[version], &SEND_MESSAGE_ARGUMENTS[..]].concat(), true, "accepted the message");
         reader.expect_payload("7");
     }
-    wait_until("the sessions end", CONDITION_TIMEOUT, || {
-        !ctl(&remote, &["sessions", "list"]).contains("nightjar-test-")
-    });
+    wait_until("the sessions end", CONDITION_TIMEOUT, || !remote.ctl(&["sessions", "list"]).contains("nightjar-test-"));
     assert_eq!(bridge_status(&broker)["connects"], 1);
 }
 
@@ -139,5 +137,5 @@ fn only_an_administrator_sees_the_path_of_a_webhook() {
         }
     }
     assert!((0..3).all(|node| !cluster[node].log().contains("s3cret")));
-    assert!(ctl(&cluster[0], &["--json", "bridge", "list"]).contains("/hook/s3cret0"));
+    assert!(cluster[0].ctl(&["--json", "bridge", "list"]).contains("/hook/s3cret0"));
 }

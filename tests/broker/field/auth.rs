@@ -1,8 +1,8 @@
 //! F61 to F63: session ownership, and authorization of shared subscriptions.
 
+use crate::support::command::nightjar;
 use crate::support::secrets::password_line;
 use crate::support::{Broker, Connect, Publish, V5, V31, V311, VERSIONS};
-use std::process::Command;
 
 const BROKER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/passwords\"\n\
     [access]\nrules = \"{folder}/rules\"\n";
@@ -143,11 +143,7 @@ fn f63_rules_apply_to_the_filter_of_a_shared_subscription() {
     let literal = "allow user u to subscribe on ibm/c7/msg\nallow user u to subscribe on $share/g1/ibm/c7/msg\n";
     let broker = start_with_users(&["u"], rules);
     broker.write("rules", literal);
-    let output = Command::new(env!("CARGO_BIN_EXE_nightjar"))
-        .args(["check-config", "--config"])
-        .arg(broker.config_path())
-        .output()
-        .unwrap();
+    let output = nightjar().args(["check-config", "--config"]).arg(broker.config_path()).output().unwrap();
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{text}");
     assert!(text.contains("rules:2") && text.contains("$share"), "{text}");

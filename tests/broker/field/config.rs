@@ -1,6 +1,7 @@
 //! F67 and F68: error messages for invalid configuration and unreadable files.
 
 use crate::support::broker::free_port;
+use crate::support::command::nightjar;
 use crate::support::secrets::{Authority, password_line};
 use crate::support::{Broker, Connect};
 use std::fs;
@@ -11,7 +12,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 fn run_with_config(subcommand: &str, config: &Path) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_nightjar")).args([subcommand, "--config"]).arg(config).output().unwrap()
+    nightjar().args([subcommand, "--config"]).arg(config).output().unwrap()
 }
 
 /// Asserts that `serve` and `check-config` both exit with code 2 and print the same text, which contains all `parts`.
@@ -76,18 +77,14 @@ fn f68_an_unknown_variable_or_flag_value_is_refused_too() {
         ("NIGHTJAR_SESSION__MAX_INFLIHGT", "5", ["MAX_INFLIHGT", "max_inflight"]),
         ("NIGHTJAR_MQTT__MAX_QOS", "many", ["max_qos", "many"]),
     ] {
-        let output =
-            Command::new(env!("CARGO_BIN_EXE_nightjar")).arg("check-config").env(name, value).output().unwrap();
+        let output = nightjar().arg("check-config").env(name, value).output().unwrap();
         let text = String::from_utf8_lossy(&output.stderr).to_lowercase();
         assert_eq!(output.status.code(), Some(2), "{text}");
         for part in parts {
             assert!(text.contains(&part.to_lowercase()), "{part:?} must be named: {text}");
         }
     }
-    let output = Command::new(env!("CARGO_BIN_EXE_nightjar"))
-        .args(["serve", "--set", "mqtt.max_qoss=1", "--set", "store.shards=0"])
-        .output()
-        .unwrap();
+    let output = nightjar().args(["serve", "--set", "mqtt.max_qoss=1", "--set", "store.shards=0"]).output().unwrap();
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{text}");
     assert!(text.contains("max_qoss") && text.contains("shards"), "all at once: {text}");

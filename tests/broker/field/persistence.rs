@@ -1,5 +1,6 @@
 //! F40 to F43: restarts, SIGKILL and damaged store files.
 
+use crate::support::command::nightjar;
 use crate::support::persist::{Publisher, Subscriber};
 use crate::support::{Broker, Connect, Packet, Random, Read, V5, V311, VERSIONS, copy_directory, list_files, ms, secs};
 use std::collections::BTreeSet;
@@ -106,7 +107,7 @@ fn assert_recovers_or_reports_damage(broker: &mut Broker, file: &Path, case: &st
     let before = broker.log().len();
     let data = broker.data().to_owned();
     let run = |verb: &str| {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_nightjar"));
+        let mut command = nightjar();
         command.args(["store", verb, "--data"]).arg(&data).output().unwrap()
     };
     broker.launch();

@@ -137,7 +137,7 @@ fn f59_the_address_comes_from_the_proxy_header() {
         assert_eq!(bare.expect_closed(), []);
         let mut http = Client::over(Stream::tcp(broker.port()), V311);
         http.send(b"GET /mqtt HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert_eq!(http.bytes_until_closed(), []);
+        assert_eq!(http.bytes_until_closed(), b"");
         broker.wait_log(&["refused", "the header is missing"]);
         let log = broker.log();
         assert!(

@@ -329,13 +329,6 @@ impl Broker {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
 
-    /// The command `nightjar ctl` with these arguments, for this broker.
-    pub fn ctl_command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(program());
-        command.arg("ctl").args(arguments).arg("--data").arg(self.data());
-        command
-    }
-
     /// The disk space of the data directory in MiB.
     pub fn disk_mib(&self) -> u64 {
         // `du` fails if a file disappears during the scan, but it still prints the total.

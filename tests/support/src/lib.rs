@@ -1,4 +1,4 @@
-//! Shared code for the integration tests: a broker process to start and stop, and a scripted MQTT client.
+//! Shared code for the integration tests: brokers and clusters to start and stop, and a scripted MQTT client.
 //!
 //! The client has its own codec, so that a bug in Nightjar's codec cannot cancel out on both sides.
 
@@ -7,12 +7,16 @@
 pub mod broker;
 pub mod burst;
 pub mod client;
+pub mod cluster;
+pub mod command;
 pub mod connect;
 pub mod directory;
 pub mod disk;
 pub mod http_server;
+pub mod links;
 pub mod missing;
 pub mod mosquitto;
+pub mod namespaces;
 pub mod persist;
 pub mod proxy;
 pub mod secrets;

@@ -12,6 +12,7 @@ use super::library::{Language, Library};
 use crate::expect_success;
 use crate::operations::CONDITION_TIMEOUT;
 use crate::operations::process::{Log, Process};
+use crate::support::command::nightjar;
 use crate::support::wait_until;
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
@@ -166,7 +167,7 @@ pub(super) struct Certificates(TempDir);
 impl Certificates {
     pub(super) fn create() -> Self {
         let files = Self(TempDir::new().unwrap());
-        let mut create = Command::new(crate::support::broker::program());
+        let mut create = nightjar();
         expect_success("nightjar cert dev", create.args(["cert", "dev", &files.path("")]).output().unwrap());
         let mut import = Command::new("keytool");
         import.args(["-importcert", "-noprompt", "-storetype", "JKS", "-storepass", "unused"]);

@@ -16,7 +16,7 @@ use std::sync::Mutex;
 
 /// Network namespaces and the bridge between them. Removed when dropped.
 #[derive(Debug)]
-pub(crate) struct NetworkNamespaces {
+pub struct NetworkNamespaces {
     node_count: usize,
     filter_rules: Mutex<PacketFilterRules>,
 }
@@ -31,7 +31,7 @@ struct PacketFilterRules {
 
 impl NetworkNamespaces {
     /// Creates this many namespaces.
-    pub(crate) fn new(count: usize) -> Self {
+    pub fn new(count: usize) -> Self {
         let rules =
             Mutex::new(PacketFilterRules { link_modes: vec![vec![LinkMode::Open; count]; count], loss_percent: 0 });
         let namespaces = Self { node_count: count, filter_rules: rules };
@@ -54,7 +54,7 @@ impl NetworkNamespaces {
     }
 
     /// The namespace of a node.
-    pub(crate) fn name(&self, node: usize) -> String {
+    pub fn name(&self, node: usize) -> String {
         format!("nj{}n{node}", std::process::id())
     }
 
@@ -76,19 +76,19 @@ impl NetworkNamespaces {
     }
 
     /// Sets the mode for everything that one node sends to another.
-    pub(crate) fn set_link_mode(&self, from: usize, to: usize, mode: LinkMode) {
+    pub fn set_link_mode(&self, from: usize, to: usize, mode: LinkMode) {
         let mut rules = self.filter_rules.lock().expect("the mutex is not poisoned");
         rules.link_modes[to][from] = mode;
         self.apply_rules(to, &rules);
     }
 
     /// Connects or disconnects the network cable of a node.
-    pub(crate) fn set_cable_connected(&self, node: usize, is_connected: bool) {
+    pub fn set_cable_connected(&self, node: usize, is_connected: bool) {
         run_ip_command(&format!("link set {} {}", self.veth_name(node), if is_connected { "up" } else { "down" }));
     }
 
     /// Drops this percentage of packets between nodes.
-    pub(crate) fn set_packet_loss(&self, percent: u8) {
+    pub fn set_packet_loss(&self, percent: u8) {
         let mut rules = self.filter_rules.lock().expect("the mutex is not poisoned");
         rules.loss_percent = percent;
         (0..self.node_count).for_each(|node| self.apply_rules(node, &rules));
@@ -129,12 +129,12 @@ impl Drop for NetworkNamespaces {
 }
 
 /// The address of a node.
-pub(crate) fn node_ip_address(node: usize) -> String {
+pub fn node_ip_address(node: usize) -> String {
     format!("10.83.7.{}", node + 1)
 }
 
 /// Forwards connections to this loopback port to the same port at `address`, until the test ends.
-pub(crate) fn forward_port(address: String, port: u16) {
+pub fn forward_port(address: String, port: u16) {
     let listener = TcpListener::bind(("127.0.0.1", port)).expect("a port");
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {

@@ -4,8 +4,8 @@
 //! node 0 ─► port of the link ─► finds the sender by its process ─► port of node 1
 //! ```
 
-use crate::support::broker::free_port;
-use crate::support::ms;
+use crate::broker::free_port;
+use crate::ms;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType, netlink, recv, send, socket};
 use std::fs;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 /// How a link treats traffic in one direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum LinkMode {
+pub enum LinkMode {
     /// Forwards everything.
     Open,
     /// Forwards nothing, but keeps connections open.
