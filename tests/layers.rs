@@ -131,6 +131,22 @@ fn only_platform_depends_on_the_operating_system() {
     }
 }
 
+#[test]
+fn only_queue_owner_parses_the_names_of_owners() {
+    // These files define or re-export the released constant.
+    let exempt = ["/queue_owner.rs", "/bridge_names.rs", "/lib.rs", "/tests", "/simulation/", "src/bench/"];
+    let patterns = ["BRIDGE_PREFIX", "\"$bridge/", "/in\"", "_with('\\0')", "prefix('\\0')", "start_matches('\\0')"];
+    for (file, text) in rust_sources("src").iter().filter(|(file, _)| !exempt.iter().any(|part| file.contains(part))) {
+        for (number, line) in (1..).zip(text.lines().take_while(|line| !line.ends_with("mod tests {"))) {
+            // Topics and filters have these prefixes too.
+            let parses_prefix =
+                ["is_shared(", "(\"$share/\")", "(\"$delayed/\")"].iter().any(|call| line.contains(call));
+            let parses_owner = parses_prefix && ["client_id", "destination"].iter().any(|name| line.contains(name));
+            assert!(!parses_owner && !patterns.iter().any(|text| line.contains(text)), "{file}:{number}: use Owner");
+        }
+    }
+}
+
 /// The path and contents of each Rust file below `directory`.
 fn rust_sources(directory: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();

@@ -1,9 +1,10 @@
 //! Sets up and runs the node's cluster membership.
 
 use super::{Error, NodeShared};
+use nightjar_base::internal::Owner;
 use nightjar_bridge::internal::BridgeConfig;
 use nightjar_broker::internal::BASE_PROTOCOL;
-use nightjar_broker::{BRIDGE_PREFIX, Broker, ClusterHandle, Handle};
+use nightjar_broker::{Broker, ClusterHandle, Handle};
 use nightjar_cluster::{
     BridgeAssignment, ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member, PROTOCOL, RaftTiming, Security,
     Status, Tls, TlsFiles, is_restored_after_quarantine, prepare_rejoin, shards_before,
@@ -254,7 +255,7 @@ pub(super) async fn create_bridge_sessions(
     shared.bridges.reconfigure(bridges, &[])?;
     member.want_bridges(names.clone());
     let started = shared.clock.tick();
-    let has_session = |name: &String| handle.has_session(&format!("{BRIDGE_PREFIX}{name}"));
+    let has_session = |name: &String| handle.has_session(&Owner::Bridge(name).client_id());
     while !names.iter().all(has_session) && shared.clock.tick().since(started) < BRIDGE_SESSIONS_TIMEOUT_MS {
         task::sleep(SESSION_POLL_INTERVAL).await;
     }

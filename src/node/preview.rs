@@ -4,8 +4,9 @@ use super::NodeShared;
 use super::build::build_parts;
 use super::files::FileContents;
 use nightjar_admin::internal::ReloadPreview;
+use nightjar_base::internal::Owner;
 use nightjar_broker::internal::Candidate;
-use nightjar_broker::{BRIDGE_PREFIX, Handle, Listener};
+use nightjar_broker::{Handle, Listener};
 use nightjar_config::{Changes, ConfigErrors};
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ impl NodeShared {
             state.loaded.config.bridges.iter().filter(|old| !parts.broken_bridges.contains_key(&old.name)).map(|old| {
                 let new = parts.bridges.iter().find(|bridge_config| bridge_config.bridge.name == old.name);
                 (
-                    format!("{BRIDGE_PREFIX}{}", old.name),
+                    Owner::Bridge(&old.name).client_id(),
                     new.map(|bridge_config| (Arc::clone(&bridge_config.rules), bridge_config.limits.queue())),
                 )
             });

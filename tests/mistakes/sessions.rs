@@ -169,3 +169,43 @@ fn kills_during_dead_lettering_and_replay_neither_lose_nor_duplicate() {
     numbers.sort_unstable();
     assert!(numbers.into_iter().eq(0..MESSAGE_COUNT));
 }
+
+#[test]
+fn a_client_and_a_group_with_the_same_name_keep_their_own_dead_letters() {
+    const NAME: &str = "$share/g/t/#";
+    let mut site = Site::start(&[""]);
+    let connects = [Connect::v5(NAME).persistent(), Connect::v5("worker").persistent()];
+    let mut limited = connects.clone().map(|connect| site.connect(&connect.prop(prop::maximum_packet_size(100))));
+    limited[0].subscribe("t/both", 1);
+    limited[1].subscribe(NAME, 1);
+    let mut publisher = site.connect(&Connect::v5("publisher"));
+    for topic in ["t/both", "t/group"] {
+        assert_eq!(publisher.publish(topic, [0; 200], 1), 0);
+    }
+    site.wait_for_dead_letters("too_large", 3);
+    site.kill_and_restart();
+    let [mut client, mut worker] = connects.map(|connect| site.connect(&connect));
+    client.subscribe("t/#", 1);
+    assert_eq!(site.ctl(&format!("dead-letters replay --destination {NAME}"))["replayed"], 3);
+    assert_eq!(client.expect_publish().topic, "t/both");
+    assert_eq!([(); 2].map(|()| worker.expect_publish().topic), ["t/both", "t/group"]);
+    client.expect_nothing();
+    worker.expect_nothing();
+}
+
+#[test]
+fn clients_named_like_other_owners_get_their_dead_letters() {
+    let site = Site::start(&[""]);
+    for name in ["$share/g/t/#", "$delayed/reader", "$audit/changes", "out/in"] {
+        let connect = Connect::v5(name).persistent();
+        for destination in [String::new(), format!(" --to {name}")] {
+            site.create_offline_session(&connect);
+            site.publish_numbers("t/n", 0..3);
+            site.ctl(&format!("sessions delete {name}"));
+            site.create_offline_session(&connect);
+            assert_eq!(site.ctl(&format!("dead-letters replay --all{destination}"))["replayed"], 3, "{name}");
+            expect_numbers(&mut site.connect(&connect), 0..3);
+            site.connect(&Connect::v5(name)).disconnect();
+        }
+    }
+}

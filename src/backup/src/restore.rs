@@ -2,8 +2,9 @@
 
 use crate::format::{End, PartKind, Reader, ShardEnd, Summary};
 use crate::{BackupError, Source};
+use nightjar_base::internal::Owner;
 use nightjar_base::{ShardId, Wall};
-use nightjar_broker::{BRIDGE_PREFIX, LASTING};
+use nightjar_broker::LASTING;
 use nightjar_platform::entropy;
 use nightjar_shard::Shard;
 use nightjar_store::{Restoration, RestoredShard, ShardTotals, StoreError};
@@ -117,7 +118,7 @@ pub fn restore_from(
                 restored.subscriptions += subscriptions;
                 let state = &mut restoration.shards()[usize::from(shard)];
                 state.resume_copy(Wall(copied), now.unwrap_or(Wall(copied)));
-                state.widen_gaps(entropy::u64(), &|client_id| client_id.starts_with(BRIDGE_PREFIX));
+                state.widen_gaps(entropy::u64(), &|client_id| Owner::bridge_name(client_id).is_some());
                 restoration.save()?;
             }
             Part::File(name, content) => restoration.add_file(name, content)?,

@@ -9,6 +9,7 @@ mod ids;
 mod json_size;
 mod overflow;
 pub mod parts;
+mod queue_owner;
 mod tables;
 mod time;
 
@@ -27,4 +28,8 @@ pub const LARGEST_CLUSTER_PACKET: u32 = 16 << 20;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::json_size::JsonSize;
+    pub use crate::queue_owner::{BRIDGE_PREFIX, Owner};
+
+    /// Identifies a queue of any owner.
+    pub type QueueId = (crate::ShardId, crate::SessionId);
 }

@@ -9,10 +9,11 @@ use crate::mqtt::selection::exclusion_reason;
 use crate::queue::{self, NodeContext, Queue, local_client_id, session_settings};
 use crate::task::{BridgeCommand, BridgeTask, StartupGuard};
 use crate::trial::{self, Sample, Trial};
+use nightjar_base::internal::Owner;
 use nightjar_base::{Wall, millis};
 use nightjar_broker::internal::CommitError;
 use nightjar_broker::internal::Start;
-use nightjar_broker::{BRIDGE_PREFIX, BridgeQueue, Handle, Listener, LoopDrops, bridge_state_topic};
+use nightjar_broker::{BridgeQueue, Handle, Listener, LoopDrops, bridge_state_topic};
 use nightjar_config::Mode;
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::clock::Clock;
@@ -291,7 +292,7 @@ impl Bridges {
     pub fn unconfigured(&self) -> BTreeMap<String, u64> {
         let handle = &self.node.handle;
         let describe = |id: &Arc<str>| {
-            let name = id.strip_prefix(BRIDGE_PREFIX).filter(|name| !self.state.lock().bridges.contains_key(*name))?;
+            let name = Owner::bridge_name(id).filter(|name| !self.state.lock().bridges.contains_key(*name))?;
             Some((name.to_owned(), handle.bridge_queue(id).messages))
         };
         handle.bridge_sessions().iter().filter_map(describe).collect()

@@ -8,11 +8,11 @@ use crate::internal::BridgeConfig;
 use crate::parallel::ParallelBridges;
 use crate::status::{BridgeState, BridgeStatus};
 use nightjar_auth::Identity;
+use nightjar_base::internal::Owner;
 use nightjar_base::millis;
 use nightjar_broker::internal::Reason;
 use nightjar_broker::{
-    BRIDGE_PREFIX, BridgeQueue, BridgeSession, BridgeSessionState, Handle, Limits, Listener, ListenerSettings,
-    bridge_state_topic,
+    BridgeQueue, BridgeSession, BridgeSessionState, Handle, Limits, Listener, ListenerSettings, bridge_state_topic,
 };
 use nightjar_config::{ListenAddress, Mode, Start};
 use nightjar_mqtt::{Connect, Message, Packet, QoS, Version, encode};
@@ -208,7 +208,7 @@ impl Queue {
 
 /// The client ID of the bridge `name` at this broker.
 pub(crate) fn local_client_id(name: &str) -> String {
-    format!("{BRIDGE_PREFIX}{name}")
+    Owner::Bridge(name).client_id()
 }
 
 /// Creates the internal listener through which a bridge connects to this broker.

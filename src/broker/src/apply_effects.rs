@@ -11,6 +11,7 @@ use crate::reporting::{ClientEvent, report};
 use crate::session::takeover::AttachedSession;
 use crate::session::{shard_replacement, takeover};
 use crate::{Broker, dynsec, groups, routes, stats, stream_catalog};
+use nightjar_base::internal::Owner;
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{PacketType, ReasonCode, SubscriptionOptions};
@@ -157,7 +158,7 @@ impl EffectApplier {
 
     /// The name of the client or shared subscription that owns a queue.
     fn queue_owner_name(&self, shard: ShardId, session: SessionId) -> Option<String> {
-        Some(self.broker.store.lock(shard).session(session)?.client_id().trim_start_matches('\0').to_owned())
+        Some(self.broker.store.lock(shard).session(session)?.owner().to_string())
     }
 
     fn on_queue_overflow(&mut self, shard: ShardId, session: SessionId, reason: StoreDrop) {
@@ -225,8 +226,8 @@ impl EffectHandler for EffectApplier {
                     group.iter().for_each(|group| group.record_returned_message(sequence));
                     self.schedule_group_dispatch(group);
                 }
-                Effect::Ended { client_id, .. } if client_id.starts_with('\0') => {
-                    groups::on_queue_ended(&self.broker, client_id.trim_start_matches('\0'));
+                Effect::Ended { ref client_id, .. } if let Owner::Group(share) = Owner::of_client_id(client_id) => {
+                    groups::on_queue_ended(&self.broker, share);
                 }
                 Effect::Ended { session, client_id, subscriptions } => {
                     self.schedule_presence_check(&client_id);

@@ -6,6 +6,7 @@ use crate::outbound::flush;
 use crate::outbound::subscriber::Subscriber;
 use crate::request_error::RequestError;
 use crate::{Broker, Handle};
+use nightjar_base::internal::QueueId;
 use nightjar_base::{Overflow, SessionId, ShardId, Wall};
 use nightjar_shard::internal::{Op, Reason, StoredEntry};
 use nightjar_shard::{Session, Shard};
@@ -14,8 +15,6 @@ use std::sync::Arc;
 pub(crate) const MAX_PAGE_ENTRIES: usize = 1_024;
 const MAX_PAGE_BYTES: usize = 1 << 20;
 const MAX_PEEKED_ENTRIES: usize = 128;
-
-pub(crate) type QueueId = (ShardId, SessionId);
 
 /// The position in a queue at which a read begins.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +53,7 @@ pub struct QueuePage {
     pub total: u64,
 }
 
-/// The queue of a client or a shared subscription.
+/// The queue that an operator has named. A shared subscription precedes a client with the same name.
 pub(crate) fn queue_by_name<'a>(shard: &'a Shard, name: &str) -> Option<&'a Session> {
     shard.group(name).or_else(|| shard.session_by_client(name))
 }

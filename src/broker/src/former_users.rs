@@ -5,11 +5,11 @@
 
 use crate::access::Access;
 use crate::commit::{CommitError, commit, ensure_ledger};
-use crate::consumer::QueueId;
 use crate::dead_letters::{self};
 use crate::publish::delayed;
 use crate::request_error::RequestError;
 use crate::{Broker, groups};
+use nightjar_base::internal::QueueId;
 use nightjar_base::{ShardId, fnv1a};
 use nightjar_dynsec::LoginMethod;
 use nightjar_mqtt::topic;

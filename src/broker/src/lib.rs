@@ -149,7 +149,6 @@ pub mod internal {
     pub use crate::admin_data::audit::{AuditEntry, AuditLog, AuditResult, UserChange, user_changes};
     pub use crate::commit::CommitError;
     pub use crate::consumer::{Consumer, QueuePage, Start};
-    pub use crate::dead_letters::incoming::is_incoming;
     pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
     pub use crate::dead_letters::scan::{Cursor, DeadLetterId, DeadLetterQueue, Selection};
     pub use crate::inspect::access::AccessTest;

@@ -4,9 +4,10 @@
 use crate::{Broker, Handle};
 use nightjar_auth::Identity;
 use nightjar_base::ClientId;
+use nightjar_base::internal::Owner;
 use nightjar_dynsec::{Role, User};
 use nightjar_policy::internal::mount_point_warning;
-use nightjar_policy::{BRIDGE_PREFIX, Bucket, Rights, RuleRef};
+use nightjar_policy::{Bucket, Rights, RuleRef};
 use nightjar_telemetry::{LogThrottle, escape, escape_whole};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -113,7 +114,7 @@ pub(crate) fn denied_bridges(broker: &Broker) -> BTreeMap<String, String> {
         let rights = broker.access.load().offline_rights(&client_id, Some(&user));
         let (filter, verdict) = filters.iter().find_map(|filter| Some((filter, rights.withholds_all(filter)?)))?;
         let problem = format!("its local_user {user} may receive no topic of {filter} ({})", verdict.why);
-        Some((client_id.strip_prefix(BRIDGE_PREFIX)?.to_owned(), problem))
+        Some((Owner::bridge_name(&client_id)?.to_owned(), problem))
     };
     broker.expected_bridges.client_ids_with_sessions().into_iter().filter_map(describe).collect()
 }

@@ -5,7 +5,7 @@ use super::{AdminSession, QueryParameters, path_with_query, table};
 use crate::cli::{Failure, print};
 use clap::{Args, Subcommand};
 use hyper::Method;
-use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_base::internal::Owner;
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -86,7 +86,7 @@ pub(super) struct Selection {
 }
 
 pub(super) fn bridge_destination(name: &str) -> String {
-    format!("{BRIDGE_PREFIX}{name}")
+    Owner::Bridge(name).client_id()
 }
 
 impl Queues {

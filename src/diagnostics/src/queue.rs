@@ -1,6 +1,6 @@
 //! The state of a queue.
 
-use nightjar_policy::BRIDGE_PREFIX;
+use nightjar_base::internal::Owner;
 
 /// What happens to a new message when a queue is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ impl Queue {
 /// Names the settings that limit the queue of the client, bridge or shared subscription `name`.
 #[must_use]
 pub fn queue_settings(name: &str, is_stored: bool) -> String {
-    let prefix = match name.strip_prefix(BRIDGE_PREFIX) {
+    let prefix = match Owner::bridge_name(name) {
         Some(bridge) => format!("bridges.{bridge}."),
         None if is_stored => "session.".to_owned(),
         None => "session.transient_".to_owned(),

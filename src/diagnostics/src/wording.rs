@@ -5,7 +5,8 @@ use crate::delivery::{Check, Delivery, Presence};
 use crate::finding::{Denial, Fact, Incident, IncidentKind, Login, Permission, Publisher};
 use crate::names::{messages, named};
 use crate::queue::{Queue, WhenFull, queue_settings};
-use nightjar_policy::{BRIDGE_PREFIX, Verdict};
+use nightjar_base::internal::Owner;
+use nightjar_policy::Verdict;
 use nightjar_telemetry::plain;
 use std::fmt::{Display, Formatter, Result};
 
@@ -254,7 +255,7 @@ impl Display for Incident {
 }
 
 fn write_receiver(f: &mut Formatter<'_>, client_id: &str, delivery: &Delivery) -> Result {
-    let (who, outcome) = match client_id.strip_prefix(BRIDGE_PREFIX) {
+    let (who, outcome) = match Owner::bridge_name(client_id) {
         Some(bridge) => (format!("The bridge {}", named(bridge)), "accepts this topic for forwarding"),
         None if delivery.checks.contains(&Check::Client(Presence::Here)) => (named(client_id), "receives this topic"),
         None => (named(client_id), "is offline. QoS 1 and 2 messages are queued"),

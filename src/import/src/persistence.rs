@@ -6,9 +6,9 @@ use crate::db::{self, Database};
 use crate::error::ImportError;
 use crate::translate::Translation;
 use nightjar_base::Wall;
+use nightjar_base::internal::Owner;
 use nightjar_config::access;
 use nightjar_config::internal::Config;
-use nightjar_policy::BRIDGE_PREFIX;
 use nightjar_shard::{NEVER, QueueLimits};
 use std::fs;
 use std::io::{BufReader, ErrorKind, Read as _, Seek as _};
@@ -136,20 +136,21 @@ pub(crate) fn convert_database(
 
 /// Converts the sessions of mosquitto's bridges to those of Nightjar's, which have other client identifiers.
 fn convert_bridge_sessions(database: &mut Database, translation: &mut Translation) {
-    let reserved = |client: &db::Client| client.id.starts_with(BRIDGE_PREFIX);
+    let reserved = |client: &db::Client| Owner::bridge_name(&client.id).is_some();
     let before = database.clients.len();
     database.clients.retain(|client| !reserved(client));
     if database.clients.len() < before {
-        translation.add_note(format!(
-            "sessions are skipped because their client IDs begin with {BRIDGE_PREFIX}, which is reserved for bridges"
-        ));
+        translation.add_note(
+            "sessions are skipped because their client IDs begin with $bridge/, which is reserved for bridges"
+                .to_owned(),
+        );
     }
     for bridge in translation.bridges.clone() {
         let Some(client) = database.clients.iter_mut().find(|client| bridge.owns_session(&client.id)) else { continue };
         if let Some(id) = bridge.default_remote_client_id(&client.id) {
             bridge.write_client_id(&mut translation.toml, id);
         }
-        (client.id, client.user) = (format!("{BRIDGE_PREFIX}{}", bridge.name), None);
+        (client.id, client.user) = (Owner::Bridge(&bridge.name).client_id(), None);
         // mosquitto stores no expiry interval for bridges, since their sessions never end.
         (client.expiry_seconds, client.expiry_time) = (NEVER, 0);
         translation.add_note(format!(

@@ -8,6 +8,7 @@ use crate::apply::mark_dirty;
 use crate::effect::{Effect, Entry, GroupEntry};
 use crate::ledger::{self, Reason};
 use crate::op::{QueueLimits, STANDALONE};
+use crate::protocol::Feature;
 use crate::queue::ReleasedEntry;
 use crate::queue_ops::queue_name;
 use crate::reserve::QueueKey;
@@ -15,6 +16,7 @@ use crate::session::{RowState, Session};
 use crate::shard::Shard;
 use crate::stored_entry::StoredEntry;
 use crate::weight::Weight;
+use nightjar_base::internal::Owner;
 use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::Message;
 use serde::{Deserialize, Serialize};
@@ -34,6 +36,19 @@ pub struct DeadLetterInfo {
     pub since: Wall,
     /// When the last message was added.
     pub latest: Wall,
+}
+
+impl DeadLetterInfo {
+    /// The original destination of a dead-letter queue with this name and user.
+    #[must_use]
+    pub fn destination<'a>(&self, name: &'a str, user: Option<&str>) -> Owner<'a> {
+        // A client may have chosen the name of a group. A group has neither a user nor a session.
+        match Owner::of_name(name) {
+            _ if matches!(self.reason, Reason::SessionDeleted | Reason::SessionReplaced) => Owner::of_client_id(name),
+            Owner::Group(_) if user.is_some() => Owner::Client(name),
+            owner => owner,
+        }
+    }
 }
 
 /// The size of a set of dead-letter queues.
@@ -173,6 +188,16 @@ impl Shard {
         self.save_dead_letter_queue(queue);
     }
 
+    /// The user of a queue's dead letters. An anonymous client that is named like a group gets an empty user name,
+    /// which keeps its dead letters apart from those of the group.
+    fn dead_letter_user(&self, queue: &Session) -> Option<Arc<str>> {
+        let is_ambiguous = matches!(Owner::of_name(&queue.client_id), Owner::Group(_));
+        queue
+            .user
+            .clone()
+            .or_else(|| (is_ambiguous && Feature::AnonymousDeadLetters.is_in(self.protocol)).then(Arc::default))
+    }
+
     pub(crate) fn move_to_dead_letters(
         &mut self,
         queue: SessionId,
@@ -182,7 +207,7 @@ impl Shard {
     ) {
         entries.retain(|entry| self.remove_entry_as_undelivered(queue, entry.sequence, reason));
         if let Some(session) = self.session(queue).filter(|_| !entries.is_empty()) {
-            self.add_dead_letters(queue_name(session), session.user.clone(), reason, entries, now);
+            self.add_dead_letters(queue_name(session), self.dead_letter_user(session), reason, entries, now);
         }
     }
 
@@ -215,7 +240,7 @@ impl Shard {
         let RowState { dirty, session_row_parts, queue_row_parts: queue_parts, .. } = ended.rows;
         let blank = Session::new(ended.id, queue_name(&ended), QueueLimits::UNLIMITED);
         self.save_dead_letter_queue(Box::new(Session {
-            user: ended.user,
+            user: self.dead_letter_user(&ended),
             queue: ended.queue,
             dead_letter_info: Some(Box::new(DeadLetterInfo { reason, since: now, latest: now })),
             rows: RowState { dirty, session_row_parts, queue_row_parts: queue_parts, ..RowState::default() },

@@ -13,6 +13,7 @@ use crate::publication_dedup::PublicationKind;
 use crate::shard::Shard;
 use crate::stored_entry::StoredEntry;
 use nightjar_base::fnv1a;
+use nightjar_base::internal::Owner;
 use nightjar_base::{SessionId, ShardId, Tables, TablesError, Wall, parts};
 use nightjar_mqtt::Message;
 use serde::{Deserialize, Serialize};
@@ -26,9 +27,6 @@ const MAX_READ_BYTES: usize = 1 << 20;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 /// The bit that distinguishes a [`DelayedId::publisher`] number from a real session ID.
 const PSEUDO_SESSION_ID_BIT: u64 = 1 << 63;
-
-/// When a delayed message becomes a dead letter, its destination is this prefix followed by the publisher's client ID.
-const DEAD_LETTER_PREFIX: &str = "$delayed/";
 
 /// Identifies a delayed message within its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -83,8 +81,8 @@ impl DelayedMessage {
     /// second.
     #[doc(hidden)]
     #[must_use]
-    pub fn of_dead_letter(destination: &str, entry: &StoredEntry) -> Option<Self> {
-        let client_id = destination.strip_prefix(DEAD_LETTER_PREFIX)?;
+    pub fn of_dead_letter(destination: Owner<'_>, entry: &StoredEntry) -> Option<Self> {
+        let Owner::Delayed(client_id) = destination else { return None };
         let second = entry.history.as_ref()?.queue.0.checked_sub(PSEUDO_SESSION_ID_BIT)?;
         let mut message = Message::clone(&entry.message);
         message.retain = entry.retain;
@@ -233,7 +231,7 @@ impl Shard {
             pubrec_received: false,
         };
         let entry = StoredEntry { entry, arrived: None, history: None }.leaving(id.publisher(), "");
-        let destination = format!("{DEAD_LETTER_PREFIX}{}", client_id.unwrap_or_default());
+        let destination = Owner::Delayed(&client_id.unwrap_or_default()).to_string();
         self.add_dead_letters(destination.into(), user, reason, vec![entry], now);
     }
 

@@ -7,19 +7,17 @@ use crate::deadlines::Deadline;
 use crate::keys::{self, Kind};
 use crate::large_messages::MessageLocation;
 use crate::ledger::QueueLedger;
-use crate::logs::LOG_CLIENT_ID_PREFIX;
 use crate::page::{self, PageRef};
 use crate::queue::Queue;
-use crate::queue_ops::GROUP_CLIENT_ID_PREFIX;
 use crate::retained;
 use crate::session::{InboundQos2Messages, RetainedCursor, RowState, Session, SubscriptionState};
 use crate::shard::Shard;
 use crate::small_map::SmallMap;
 use crate::summary::{self, EntrySummary};
 use crate::weight::Weight;
+use nightjar_base::internal::Owner;
 use nightjar_base::{SessionId, ShardId, Tables, TablesError, Wall, parts};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 impl Shard {
     /// Loads a shard from the tables.
@@ -193,13 +191,12 @@ impl Loader {
         if let Some(at) = session_row.expires.filter(|_| session_row.expiry != 0) {
             self.shard.deadlines.set(at, Deadline::Expiry(id));
         }
-        let is_log = session_row.client_id.starts_with(LOG_CLIENT_ID_PREFIX);
-        let share = session_row.client_id.strip_prefix(GROUP_CLIENT_ID_PREFIX).filter(|_| !is_log).map(Arc::from);
-        let assignments = share.is_some().then(Box::default);
-        let another = match share {
+        let owner = Owner::of_client_id(&session_row.client_id);
+        let assignments = matches!(owner, Owner::Group(_)).then(Box::default);
+        let another = match owner {
             _ if dead_letters.is_some() => None,
-            Some(share) => self.shard.group_queue_ids.insert(share, id),
-            None => self.shard.session_id_by_client(&session_row.client_id),
+            Owner::Group(share) => self.shard.group_queue_ids.insert(share.into(), id),
+            _ => self.shard.session_id_by_client(&session_row.client_id),
         };
         if another.is_some() {
             return Err(TablesError::corrupt(key, "its client has another session"));
@@ -370,7 +367,7 @@ impl Loader {
                 }
                 continue;
             }
-            if session.client_id.starts_with(LOG_CLIENT_ID_PREFIX) {
+            if let Owner::Log(_) = session.owner() {
                 if let Some(mut log) = self.shard.sessions.remove(id) {
                     log.queue.clear_delivery_state();
                     self.shard.sessions.logs.insert(*id, log);

@@ -11,13 +11,10 @@ use crate::session::Session;
 use crate::shard::Shard;
 use crate::stored_entry::StoredEntry;
 use crate::weight::Weight;
+use nightjar_base::internal::Owner;
 use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::{Message, QoS};
 use std::sync::Arc;
-
-/// The prefix of the client ID in a log's session row. Real client IDs contain no zero byte [MQTT-1.5.4-2], and a
-/// shared subscription's prefix is a single zero byte.
-pub(crate) const LOG_CLIENT_ID_PREFIX: &str = "\0\0";
 
 impl Shard {
     /// The log with this name, if anything was ever appended to it. [`Self::read_stored`] reads the log's entries.
@@ -25,13 +22,12 @@ impl Shard {
     #[must_use]
     pub fn log(&self, name: &str) -> Option<&Session> {
         let mut logs = self.sessions.logs.values().map(|log| &**log);
-        logs.find(|log| log.client_id.strip_prefix(LOG_CLIENT_ID_PREFIX) == Some(name))
+        logs.find(|log| log.owner() == Owner::Log(name))
     }
 
     pub(crate) fn append_to_log(&mut self, name: &str, messages: Vec<Arc<Message>>, max_messages: u64, now: Wall) {
         let id = self.log(name).map(Session::id).unwrap_or_else(|| self.allocate_session_id());
-        let create =
-            || Box::new(Session::new(id, format!("{LOG_CLIENT_ID_PREFIX}{name}").into(), QueueLimits::UNLIMITED));
+        let create = || Box::new(Session::new(id, Owner::Log(name).client_id().into(), QueueLimits::UNLIMITED));
         let end = self.sessions.logs.entry(id).or_insert_with(create).next_sequence() + messages.len() as u64;
         for message in messages {
             self.advance_arrival_time(now);

@@ -42,6 +42,7 @@ features! {
     ExtendedBridgeSettings = 5, "run-time changes to newer bridge settings";
     BackpressureReports = 5, "backpressure between nodes";
     CompactForwarding = 5, "forwarding one payload to many shared subscriptions";
+    AnonymousDeadLetters = 6, "separate dead letters for client IDs that begin with $share/";
 }
 
 impl Feature {

@@ -9,11 +9,9 @@ use crate::codec::PublicationsV1;
 use crate::keys;
 use crate::op::PublicationId;
 use crate::shard::Shard;
+use nightjar_base::internal::QueueId;
 use nightjar_base::{Change, SessionId, ShardId, TablesError, parts};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Identifies a publishing session across shards.
-type PublishingSession = (ShardId, SessionId);
 
 /// Whether a publication was queued or retained in this shard. One publication may be both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,19 +30,19 @@ struct PublicationDigests {
 /// The publications that this shard has applied and that may still be repeated.
 #[derive(Debug, Default)]
 pub(crate) struct PublicationDedup {
-    digests: BTreeMap<PublishingSession, PublicationDigests>,
+    digests: BTreeMap<QueueId, PublicationDigests>,
     /// The total number of recorded publications.
     publication_count: usize,
     /// The number of publications recorded since the last freeze began.
     recorded_since_freeze: usize,
     /// The publishers that have changed since the last freeze began.
-    dirty_publishers: BTreeSet<PublishingSession>,
+    dirty_publishers: BTreeSet<QueueId>,
     /// The publishers whose rows the freeze in progress has yet to write. Before such a publisher changes, its row is
     /// copied to `rows_copied_before_change`.
-    unwritten_publishers: BTreeSet<PublishingSession>,
-    rows_copied_before_change: Vec<(PublishingSession, Option<PublicationsV1>)>,
+    unwritten_publishers: BTreeSet<QueueId>,
+    rows_copied_before_change: Vec<(QueueId, Option<PublicationsV1>)>,
     /// The number of parts of each publisher's row.
-    row_part_counts: BTreeMap<PublishingSession, u16>,
+    row_part_counts: BTreeMap<QueueId, u16>,
 }
 
 impl Shard {
@@ -108,7 +106,7 @@ impl PublicationDedup {
     }
 
     /// Forgets publications that will not be repeated. Empty `numbers` means all publications of the publisher.
-    pub(crate) fn forget_publications(&mut self, publisher: PublishingSession, numbers: &[u64]) {
+    pub(crate) fn forget_publications(&mut self, publisher: QueueId, numbers: &[u64]) {
         self.snapshot_before_change(publisher);
         let Some(digests) = self.digests.get_mut(&publisher) else { return };
         self.publication_count -= digests.len();
@@ -135,7 +133,7 @@ impl PublicationDedup {
         self.unwritten_publishers = std::mem::take(&mut self.dirty_publishers);
     }
 
-    fn snapshot_before_change(&mut self, publisher: PublishingSession) {
+    fn snapshot_before_change(&mut self, publisher: QueueId) {
         if self.unwritten_publishers.remove(&publisher) {
             self.rows_copied_before_change
                 .push((publisher, self.digests.get(&publisher).map(PublicationDigests::to_row)));
@@ -161,7 +159,7 @@ impl PublicationDedup {
     /// Restores one publisher's deduplication IDs from its row while the shard is loaded.
     pub(crate) fn restore_row(
         &mut self,
-        publisher: PublishingSession,
+        publisher: QueueId,
         parts: u16,
         key: &[u8],
         value: &[u8],

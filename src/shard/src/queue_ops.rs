@@ -16,13 +16,10 @@ use crate::shard::{Shard, Totals};
 use crate::stored_entry::{ArrivalTime, StoredEntry};
 use crate::streams::is_stream;
 use crate::weight::Weight;
+use nightjar_base::internal::Owner;
 use nightjar_base::{Overflow, SessionId, Wall};
 use nightjar_mqtt::Message;
 use std::sync::Arc;
-
-/// The first character of the client ID under which a shared subscription's queue is stored. No real client ID contains
-/// this character [MQTT-1.5.4-2].
-pub(crate) const GROUP_CLIENT_ID_PREFIX: char = '\0';
 
 impl Shard {
     /// Queues a message for sessions and shared subscriptions, unless it is a duplicate.
@@ -118,7 +115,7 @@ impl Shard {
             return queue;
         }
         let id = self.allocate_session_id();
-        let mut session = Session::new(id, format!("{GROUP_CLIENT_ID_PREFIX}{share}").into(), limits);
+        let mut session = Session::new(id, Owner::Group(share).client_id().into(), limits);
         session.assignments = Some(Box::default());
         mark_dirty(&mut self.dirty_sessions, &mut session);
         self.sessions.insert(id, Box::new(session));
@@ -317,7 +314,10 @@ pub(crate) fn orphaned_effect(session: SessionId, entry: &Entry) -> Option<Effec
 
 /// The name of a queue: the client ID of a session, or `$share/group/filter` for a shared subscription.
 pub(crate) fn queue_name(session: &Session) -> Arc<str> {
-    session.client_id.trim_start_matches(GROUP_CLIENT_ID_PREFIX).into()
+    match session.owner() {
+        Owner::Group(share) => share.into(),
+        _ => Arc::clone(&session.client_id),
+    }
 }
 
 /// Removes one entry from a queue and updates the totals. Returns whether the entry existed.

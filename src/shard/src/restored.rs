@@ -16,6 +16,7 @@ use crate::apply::mark_dirty;
 use crate::op::{PublicationId, STANDALONE};
 use crate::session::Session;
 use crate::shard::Shard;
+use nightjar_base::internal::Owner;
 use nightjar_base::{SessionId, Wall};
 
 /// The minimum number of sequences that a restored queue skips: half of the packet identifier space.
@@ -33,7 +34,7 @@ impl Shard {
         for id in self.queue_ids() {
             // Do not drop expired messages from bridge queues, because the broker turns those messages into dead
             // letters once they exceed `queue_age`.
-            if !self.session(id).is_some_and(|session| session.client_id.starts_with("$bridge/")) {
+            if !matches!(self.session(id).map(Session::owner), Some(Owner::Bridge(_))) {
                 self.drop_expired_messages(id, now, &mut Vec::new());
             }
             let Some(session) = self.sessions.get_mut(&id) else { continue };

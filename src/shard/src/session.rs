@@ -9,6 +9,7 @@ use crate::op::{FIRST_UNSENT_IS_EXACT, NEVER, QueueLimits, STANDALONE, Will};
 use crate::queue::Queue;
 use crate::small_map::SmallMap;
 use crate::streams::StreamPosition;
+use nightjar_base::internal::Owner;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::SubscriptionOptions;
 use std::collections::BTreeMap;
@@ -135,6 +136,13 @@ pub(crate) struct SubscriptionChanges {
 }
 
 impl Session {
+    /// The owner of this queue. For dead letters, see `DeadLetterInfo::destination`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn owner(&self) -> Owner<'_> {
+        Owner::of_client_id(&self.client_id)
+    }
+
     /// An empty, detached session that never expires.
     pub(crate) fn new(id: SessionId, client_id: Arc<str>, limits: QueueLimits) -> Self {
         Self {

@@ -5,7 +5,6 @@
 
 use crate::apply::mark_dirty;
 use crate::effect::{Effect, Entry};
-use crate::logs::LOG_CLIENT_ID_PREFIX;
 use crate::op::{Op, QueueLimits};
 use crate::queue::FIRST_SEQUENCE;
 use crate::records::RecordChange;
@@ -13,6 +12,7 @@ use crate::reserve::QueueKey;
 use crate::session::{Session, SubscriptionState};
 use crate::shard::Shard;
 use crate::stored_entry::{ArrivalTime, StoredEntry};
+use nightjar_base::internal::Owner;
 use nightjar_base::{SessionId, Wall, fnv1a};
 use nightjar_mqtt::Message;
 use serde::{Deserialize, Serialize};
@@ -109,7 +109,8 @@ impl Shard {
         effects: &mut Vec<Effect>,
     ) {
         let create = || {
-            Box::new(Session::new(id, format!("{LOG_CLIENT_ID_PREFIX}stream {}", id.0).into(), QueueLimits::UNLIMITED))
+            let client_id = Owner::Log(&format!("stream {}", id.0)).client_id();
+            Box::new(Session::new(id, client_id.into(), QueueLimits::UNLIMITED))
         };
         self.sessions.logs.entry(id).or_insert_with(create);
         self.push_to_log(id, StoredEntry { entry, arrived, history: None });

@@ -9,7 +9,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_base::internal::Owner;
 use nightjar_broker::internal::{Cursor, Selection, StoredEntry};
 use nightjar_mqtt::{Message, topic};
 use serde::Deserialize;
@@ -69,7 +69,7 @@ impl TestRequest {
                 )
             }
             None if self.queued => {
-                (state.handle.peek(&format!("{BRIDGE_PREFIX}{bridge}"), 0).map(|(page, _)| page), "queued message")
+                (state.handle.peek(&Owner::Bridge(bridge).client_id(), 0).map(|(page, _)| page), "queued message")
             }
             None => return Ok(None),
         };

@@ -11,7 +11,7 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_base::internal::Owner;
 use nightjar_broker::inspect::Page;
 use nightjar_config::internal::{ShownSetting, mask_http_paths};
 use nightjar_mqtt::topic;
@@ -93,7 +93,7 @@ pub(crate) async fn show_bridge(
     let status = state.node.bridge(&name).ok_or(BridgeChangeError::Unknown)?;
     let filtered = state.node.filtered_by_bridge().remove(&name).unwrap_or(0);
     let filter_warning = state.node.filter_warnings().remove(&name);
-    let account = QueueAccount::of(&state, &format!("{BRIDGE_PREFIX}{name}"));
+    let account = QueueAccount::of(&state, &Owner::Bridge(&name).client_id());
     Ok(Json(BridgeDetail { status, account, filtered, filter_warning }))
 }
 

@@ -9,8 +9,9 @@ use axum::extract::State;
 use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::join_all;
+use nightjar_base::internal::Owner;
+use nightjar_broker::Handle;
 use nightjar_broker::inspect::{ClientFilter, ClientSearch, Order, Search, SessionDetail, SessionSummary};
-use nightjar_broker::{BRIDGE_PREFIX, Handle};
 use serde::Deserialize;
 use serde_json::Value;
 use std::sync::Arc;
@@ -232,7 +233,7 @@ pub(crate) async fn end_session(
     if state.handle.session(&client_id).is_none() {
         return Err(ApiError::not_found("session"));
     }
-    if client_id.starts_with(BRIDGE_PREFIX) {
+    if Owner::bridge_name(&client_id).is_some() {
         return Err(ApiError::new(StatusCode::CONFLICT, "this session belongs to a bridge: remove the bridge instead"));
     }
     drop_cached_login(&state, &caller, &uri, &client_id).await;

@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_base::internal::Owner;
 use nightjar_broker::inspect::{Page, Time};
 use nightjar_broker::internal::{self, Feature, Reason, Replay, ReplayOutcome, Selection, StoredEntry};
 use nightjar_mqtt::topic;
@@ -288,12 +288,12 @@ pub(crate) async fn rename_bridge(
 ) -> ApiResult<Replayed> {
     state.handle.catch_up().await?;
     let conflict = |why| Err(ApiError::new(StatusCode::CONFLICT, why));
-    if !state.handle.has_session(&format!("{BRIDGE_PREFIX}{name}")) {
+    if !state.handle.has_session(&Owner::Bridge(&name).client_id()) {
         return Err(ApiError::not_found("bridge"));
     }
     // Refuse to rename during a rolling upgrade, because older nodes could not read the change. `Handle::account`
     // returns no message counts until the upgrade is complete, which is how the upgrade is detected here.
-    if state.handle.account(&format!("{BRIDGE_PREFIX}{name}")).is_none() {
+    if state.handle.account(&Owner::Bridge(&name).client_id()).is_none() {
         return conflict(Feature::DeadLetters.refusal());
     }
     caller.audit_detail(format!("to {to}"));
@@ -306,7 +306,7 @@ pub(crate) async fn rename_bridge(
     if state.node.bridge(&to).is_none() {
         return conflict("neither name is configured: restore the bridge's configuration first");
     }
-    let [from, to] = [name, to].map(|name| format!("{BRIDGE_PREFIX}{name}"));
+    let [from, to] = [name, to].map(|name| Owner::Bridge(&name).client_id());
     state.handle.hand_over_subscriptions(&from, &to).await?;
     state.handle.move_unmatched(&from, &to).await?;
     let mut sequence = decode_cursor(&page)?;

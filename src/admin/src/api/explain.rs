@@ -14,7 +14,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::Method;
 use futures_util::future::{join, join_all};
-use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_base::internal::Owner;
 use nightjar_broker::inspect::Subject;
 use nightjar_broker::internal::AuditEntry;
 use nightjar_diagnostics::{Report, Statement};
@@ -123,7 +123,7 @@ async fn diagnose_each_subject_kind(
     let name = |kind| if kind == Kind::Share { state.handle.routed_filter(&about).into_owned() } else { about.clone() };
     let mut subjects: Vec<(Kind, String)> = kinds.iter().map(|kind| (*kind, name(*kind))).collect();
     if kinds.len() > 1 && state.node.bridges().iter().any(|bridge| bridge.name == about) {
-        subjects.insert(0, (Kind::Client, format!("{BRIDGE_PREFIX}{about}")));
+        subjects.insert(0, (Kind::Client, Owner::Bridge(&about).client_id()));
     }
     let changes = recent_admin_changes(state).await;
     let diagnoses = subjects.iter().map(|(kind, name)| diagnose_subject(state, *kind, name, &changes));

@@ -9,10 +9,9 @@ use crate::diagnostics::alerts::{Alert, Other, alert, shell_quote, sort_by_sever
 use crate::model::Missing;
 use crate::model::config::ConfigReport;
 use nightjar_base::Wall;
-use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_base::internal::Owner;
 use nightjar_broker::inspect::{FullQueue, Streak, Trouble};
 use nightjar_diagnostics::{Cause, messages, named, queue_settings};
-use nightjar_mqtt::topic::is_shared;
 use nightjar_telemetry::percent_encode;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -303,10 +302,10 @@ impl<'a> Subject<'a> {
 
     fn to_phrase(self) -> String {
         match self {
-            Self::Named(name) => match name.strip_prefix(BRIDGE_PREFIX) {
-                Some(bridge) => format!("the bridge {}", named(bridge)),
-                None if is_shared(name) => format!("the shared subscription {}", named(name)),
-                None => named(name),
+            Self::Named(name) => match Owner::of_name(name) {
+                Owner::Bridge(bridge) => format!("the bridge {}", named(bridge)),
+                Owner::Group(_) => format!("the shared subscription {}", named(name)),
+                _ => named(name),
             },
             Self::From(address, None) => format!("a client at {address}"),
             Self::From(address, Some(user)) => format!("a client at {address} (user {})", named(user)),
@@ -317,10 +316,10 @@ impl<'a> Subject<'a> {
     /// The subject's name and the link to its dashboard page.
     fn name_and_link(self) -> Option<Other> {
         let (name, page) = match self {
-            Self::Named(name) => match name.strip_prefix(BRIDGE_PREFIX) {
-                Some(bridge) => (bridge, "#/bridges/"),
-                None if is_shared(name) => (name, "#/explain?about="),
-                None => (name, "#/clients/"),
+            Self::Named(name) => match Owner::of_name(name) {
+                Owner::Bridge(bridge) => (bridge, "#/bridges/"),
+                Owner::Group(_) => (name, "#/explain?about="),
+                _ => (name, "#/clients/"),
             },
             Self::From(address, _) => (address, "#/explain?about="),
             Self::Unknown => return None,

@@ -3,7 +3,7 @@
 use crate::diagnostics::alerts::Alert;
 use crate::model::Missing;
 use nightjar_base::Wall;
-use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_base::internal::Owner;
 use nightjar_broker::internal::{AuditEntry, AuditResult};
 use nightjar_diagnostics::{Category, OtherReceivers, Report, Statement, named};
 use serde::{Deserialize, Serialize};
@@ -175,7 +175,7 @@ impl Answer {
 
     /// Returns the bridge's name, if this diagnosis is about a bridge.
     fn bridge_name(&self) -> Option<&str> {
-        self.name.strip_prefix(BRIDGE_PREFIX).filter(|_| self.kind == Kind::Client)
+        Owner::bridge_name(&self.name).filter(|_| self.kind == Kind::Client)
     }
 
     /// If this diagnosis is about a connected client, returns the name of its node. The name is empty on a standalone
@@ -290,7 +290,7 @@ fn statement_from_audit_entry(kind: Kind, name: &str, change: &AuditEntry) -> Op
         _ if change.result != AuditResult::Ok => return None,
         (Kind::Client, "end session") if is_target => (Category::Session, "deleted the session".to_owned()),
         (Kind::Client, "disconnect client") if is_target => (Category::Session, "disconnected the client".to_owned()),
-        (Kind::Client, "change bridge") if name.strip_prefix(BRIDGE_PREFIX) == Some(target) => {
+        (Kind::Client, "change bridge") if Owner::bridge_name(name) == Some(target) => {
             (Category::Session, format!("changed the bridge ({})", named(detail.as_deref().unwrap_or_default())))
         }
         (Kind::Topic, "edit retained message") if is_target => {
@@ -319,7 +319,7 @@ fn statement_from_audit_entry(kind: Kind, name: &str, change: &AuditEntry) -> Op
 }
 
 fn subscribing_bridge_name(statement: &Statement) -> Option<&str> {
-    statement.client_id.as_deref().filter(|_| statement.about == Category::Receivers)?.strip_prefix(BRIDGE_PREFIX)
+    Owner::bridge_name(statement.client_id.as_deref().filter(|_| statement.about == Category::Receivers)?)
 }
 
 #[cfg(test)]

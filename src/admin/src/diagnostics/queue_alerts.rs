@@ -2,9 +2,9 @@
 //! alerts.
 
 use crate::diagnostics::alerts::{Alert, alert, shell_quote};
-use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_base::internal::Owner;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::{DeadLetterSummary, FillingQueue, is_incoming};
+use nightjar_broker::internal::{DeadLetterSummary, FillingQueue};
 use nightjar_diagnostics::{messages, named, queue_settings};
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ fn missing_bridge_alert(name: &str, queued: u64) -> Alert {
     );
     alert("bridge_missing", text, next)
         .subject(name)
-        .command(format!("nightjar ctl queue {}", shell_quote(&format!("{BRIDGE_PREFIX}{name}"))))
+        .command(format!("nightjar ctl queue {}", shell_quote(&Owner::Bridge(name).client_id())))
         .link("#/config")
 }
 
@@ -43,7 +43,7 @@ fn dead_letters_alert(summary: &DeadLetterSummary) -> Option<Alert> {
         named(&oldest.destination),
         oldest.info.reason.name()
     );
-    let next = if is_incoming(&oldest.destination) {
+    let next = if let Owner::BridgeIncoming(_) = oldest.owner() {
         "Correct the incoming rules or the filter of the bridge. It then publishes these dead letters."
     } else {
         "Fix the cause and replay the dead letters, or discard them."

@@ -7,8 +7,8 @@ use crate::lines::line::{
 };
 use crate::lines::timestamp::Timestamp;
 use crate::{Counts, Selection};
+use nightjar_base::internal::Owner;
 use nightjar_base::{SessionId, ShardId, Wall};
-use nightjar_broker::BRIDGE_PREFIX;
 use nightjar_flow::packet_id;
 use nightjar_mqtt::QoS;
 use nightjar_shard::internal::StoredEntry;
@@ -56,7 +56,7 @@ pub fn export(
     let (selector, exported) = (Selector::new(selection), Exported::default());
     let mut exporter = Exporter { contents, selector, out, report_progress: progress, summary: exported };
     let has_new_fields = |session: &&Session| {
-        mount_point(session).is_some() || (session.client_id().starts_with(BRIDGE_PREFIX) && session.queued() > 0)
+        mount_point(session).is_some() || (Owner::bridge_name(session.client_id()).is_some() && session.queued() > 0)
     };
     let needs_newest_format = |shard: &Shard| {
         shard.has_ledger()
@@ -212,7 +212,7 @@ impl Exporter<'_> {
         }))?;
         // Omit a bridge's subscriptions, because the bridge derives them from its rules. If they were imported without
         // the bridge, they would fill a queue that has no consumer.
-        let is_bridge = client_id.starts_with(BRIDGE_PREFIX);
+        let is_bridge = Owner::bridge_name(client_id).is_some();
         self.summary.lacks_bridges |= is_bridge;
         for (filter, subscribed) in session.subscriptions().filter(|_| !is_bridge) {
             let line = SubscriptionLine::new(client_id, filter, subscribed.options, subscribed.replay.is_some());

@@ -7,8 +7,9 @@ use crate::lines::Selector;
 use crate::lines::line::{DeliveryState, Line, MessageLine, SessionLine, SubscriptionLine, parse_qos};
 use crate::lines::read::{ExportReader, is_selected, validate_export};
 use crate::{Counts, ImportError, Selection, Source};
+use nightjar_base::internal::{Owner, QueueId};
 use nightjar_base::{SessionId, ShardId, Wall, fnv1a};
-use nightjar_broker::{BRIDGE_PREFIX, Limits};
+use nightjar_broker::Limits;
 use nightjar_config::internal::{Config, Mqtt};
 use nightjar_flow::sequence_of;
 use nightjar_mqtt::Message;
@@ -88,9 +89,6 @@ fn find_duplicates(mut hashes: Vec<u64>) -> HashSet<u64> {
     hashes.sort_unstable();
     hashes.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect()
 }
-
-/// Identifies a session, or the queue of a shared subscription.
-type QueueId = (ShardId, SessionId);
 
 /// A queue that the import modifies. Its limits are lifted until the import finishes, so that the import drops no
 /// messages.
@@ -288,7 +286,7 @@ impl Importer {
     }
 
     fn import_subscription(&mut self, line: &SubscriptionLine) -> Result<(), String> {
-        if line.client_id.starts_with(BRIDGE_PREFIX) {
+        if Owner::bridge_name(&line.client_id).is_some() {
             return Err("a bridge's subscriptions come from its topic rules: remove this line".to_owned());
         }
         let ((shard, session), now) = (self.prepare_session_queue(&line.client_id)?, self.now);

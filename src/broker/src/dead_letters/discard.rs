@@ -1,10 +1,11 @@
 //! Removes the messages that a bridge intentionally does not forward. They are counted, but not kept as dead letters.
 
 use crate::commit::ensure_ledger;
-use crate::consumer::{Consumer, QueueId};
+use crate::consumer::Consumer;
 use crate::outbound::flush;
 use crate::{Broker, Handle};
 use nightjar_base::ShardId;
+use nightjar_base::internal::QueueId;
 use nightjar_shard::internal::{Op, Reason};
 
 fn build_discard_ops(

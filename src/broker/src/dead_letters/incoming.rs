@@ -8,7 +8,8 @@ use crate::consumer::MAX_PAGE_ENTRIES;
 use crate::message::MessageView;
 use crate::publish::RoutingOutcome;
 use crate::request_error::RequestError;
-use crate::{BRIDGE_PREFIX, Handle, loops, publish};
+use crate::{Handle, loops, publish};
+use nightjar_base::internal::Owner;
 use nightjar_base::{ShardId, fnv1a};
 use nightjar_config::ControlCharacters;
 use nightjar_mqtt::{Message, disallowed, topic};
@@ -19,13 +20,7 @@ use std::sync::Arc;
 /// The destination name under which a bridge's incoming messages are stored as dead letters. No client may use this
 /// name, and a replay of the bridge's outgoing messages does not select it.
 fn incoming_dead_letter_destination(client_id: &str) -> String {
-    format!("{client_id}/in")
-}
-
-/// Whether the dead letters with this destination are incoming messages of a bridge.
-#[must_use]
-pub fn is_incoming(destination: &str) -> bool {
-    destination.strip_suffix("/in").and_then(|client_id| client_id.strip_prefix(BRIDGE_PREFIX)).is_some()
+    Owner::BridgeIncoming(Owner::bridge_name(client_id).unwrap_or(client_id)).to_string()
 }
 
 impl Handle {

@@ -20,8 +20,8 @@ pub(crate) mod set_aside;
 
 use crate::Broker;
 use crate::commit::ensure_ledger;
-use crate::consumer::QueueId;
 use nightjar_base::ShardId;
+use nightjar_base::internal::QueueId;
 use nightjar_platform::task;
 use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;

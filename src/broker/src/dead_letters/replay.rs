@@ -3,11 +3,12 @@
 use super::BACKGROUND_CHECK_INTERVAL;
 use super::scan::{Cursor, Selection};
 use crate::commit::commit;
-use crate::consumer::{MAX_PAGE_ENTRIES, QueueId, read_queue_page};
+use crate::consumer::{MAX_PAGE_ENTRIES, read_queue_page};
 use crate::outbound::bridge_queue::without_queue_age;
 use crate::outbound::subscriber::Subscriber;
 use crate::request_error::RequestError;
 use crate::{Broker, Handle, groups};
+use nightjar_base::internal::{Owner, QueueId};
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::{QoS, topic};
 use nightjar_platform::task;
@@ -73,14 +74,14 @@ fn size_of_entry(entry: &StoredEntry) -> u64 {
 }
 
 impl DestinationQueue {
-    /// Looks up the queue of the client or shared subscription `name`. `owner` is the user that must own the session,
-    /// if any.
-    pub(crate) fn find(broker: &Broker, name: &str, owner: Option<&Arc<str>>) -> Result<Self, &'static str> {
-        if super::incoming::is_incoming(name) {
+    /// Looks up the queue of `owner`. If that is a client, its session must belong to `user`, if any.
+    pub(crate) fn find(broker: &Broker, owner: Owner<'_>, user: Option<&str>) -> Result<Self, &'static str> {
+        if let Owner::BridgeIncoming(_) = owner {
             return Err("incoming");
         }
+        let name = &owner.to_string();
         let shard = broker.store.shard_of(name);
-        if topic::is_shared(name) {
+        if let Owner::Group(name) = owner {
             let members = broker.routes.members_of(name).ok_or(CAUSE_NO_DESTINATION)?;
             let used = broker.store.lock(shard).group(name).map_or((0, 0), Session::waiting);
             let receivers = members.members.iter().map(|member| Arc::clone(&member.handle)).collect();
@@ -97,7 +98,7 @@ impl DestinationQueue {
         let state = broker.store.lock(shard);
         let session =
             state.session_by_client(name).filter(|session| session.expiry() > 0).ok_or(CAUSE_NO_DESTINATION)?;
-        if !is_bridge(name) && owner.is_some() && session.user() != owner {
+        if !is_bridge(name) && user.is_some_and(|user| user != session.user().map_or("", |user| user)) {
             return Err("other_user");
         }
         let subscriptions =
@@ -233,13 +234,16 @@ impl Handle {
         if replay.to.is_none() {
             super::reschedule::reschedule_delayed_messages(&self.broker, &source, &mut page, outcome).await?;
         }
-        let name = replay.to.as_deref().unwrap_or(&source.destination);
+        let owner = match replay.to.as_deref().map(Owner::of_name) {
+            Some(Owner::Group(name)) if self.broker.routes.members_of(name).is_none() => Owner::Client(name),
+            named => named.unwrap_or_else(|| source.owner()),
+        };
         let from = SourceQueue {
             queue: (source.id.shard, source.id.queue),
             has_dead_letters: true,
-            required_destination_owner: source.user.filter(|_| replay.to.is_none()),
+            required_destination_owner: source.user.clone().filter(|_| replay.to.is_none()),
         };
-        self.move_page_to_destination(&from, page, name, outcome).await.map(|()| true)
+        self.move_page_to_destination(&from, page, owner, outcome).await.map(|()| true)
     }
 
     /// Durably moves the next page of messages from a queue without a consumer to another destination. Returns false
@@ -260,7 +264,7 @@ impl Handle {
         let has_more = !page.is_empty();
         *sequence = next;
         let source = SourceQueue { queue, has_dead_letters: false, required_destination_owner: None };
-        self.move_page_to_destination(&source, page, to, outcome).await.map(|()| has_more)
+        self.move_page_to_destination(&source, page, Owner::of_client_id(to), outcome).await.map(|()| has_more)
     }
 
     /// Whether an entry matches the topic's current retained value. An empty entry matches a topic without one.
@@ -272,11 +276,12 @@ impl Handle {
         &self,
         source: &SourceQueue,
         page: Vec<StoredEntry>,
-        name: &str,
+        owner: Owner<'_>,
         outcome: &mut ReplayOutcome,
     ) -> Result<(), RequestError> {
         let delay = if self.broker.cluster.is_standalone() { 0 } else { ROUTING_DELAY_MS };
-        let mut target = DestinationQueue::find(&self.broker, name, source.required_destination_owner.as_ref());
+        let mut target = DestinationQueue::find(&self.broker, owner, source.required_destination_owner.as_deref());
+        let stored_id = owner.client_id();
         let mut admit = |stored: StoredEntry| {
             let target = target.as_mut().map_err(|cause| *cause)?;
             let mut stored = stored.leaving(source.queue.1, "");
@@ -287,8 +292,8 @@ impl Handle {
             {
                 return Err(CAUSE_ALREADY_RECEIVED);
             }
-            if outcome.full_destinations.contains(name) || !target.try_reserve_space(&stored) {
-                outcome.full_destinations.insert(name.to_owned());
+            if outcome.full_destinations.contains(&stored_id) || !target.try_reserve_space(&stored) {
+                outcome.full_destinations.insert(stored_id.clone());
                 return Err(CAUSE_QUEUE_FULL);
             }
             // Keep the retain flag only on the topic's current value. An old value would replace the current one at a

@@ -22,7 +22,7 @@ pub(super) async fn reschedule_delayed_messages(
     let mut ops = Vec::new();
     let mut sequences = Vec::new();
     page.retain(|entry| {
-        let Some(message) = DelayedMessage::of_dead_letter(&source.destination, entry) else { return true };
+        let Some(message) = DelayedMessage::of_dead_letter(source.owner(), entry) else { return true };
         match schedule_delayed_message(broker, message, source.user.as_ref(), &mut ops) {
             Ok(()) => sequences.push(entry.sequence),
             Err(cause) => *outcome.kept.entry(cause).or_default() += 1,

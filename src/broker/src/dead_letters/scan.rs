@@ -3,6 +3,7 @@
 use crate::Handle;
 use crate::consumer::read_queue_page;
 use crate::request_error::RequestError;
+use nightjar_base::internal::Owner;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::topic;
 use nightjar_shard::Session;
@@ -104,6 +105,12 @@ pub struct DeadLetterQueue {
 }
 
 impl DeadLetterQueue {
+    /// The original destination of the messages.
+    #[must_use]
+    pub fn owner(&self) -> Owner<'_> {
+        self.info.destination(&self.destination, self.user.as_deref())
+    }
+
     pub(crate) fn new(shard: ShardId, queue: &Session) -> Option<Self> {
         Some(Self {
             id: DeadLetterId { shard, queue: queue.id(), sequence: None },

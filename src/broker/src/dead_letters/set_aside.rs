@@ -5,11 +5,12 @@
 //! once. If the process dies before the removal, the messages are still in their queue.
 
 use crate::commit::{CommitError, commit, ensure_ledger};
-use crate::consumer::{MAX_PAGE_ENTRIES, QueueId, read_queue_page};
+use crate::consumer::{MAX_PAGE_ENTRIES, read_queue_page};
 use crate::outbound::bridge_queue::without_queue_age;
 use crate::outbound::share_label;
 use crate::{Broker, Handle, groups};
 use nightjar_base::ShardId;
+use nightjar_base::internal::QueueId;
 use nightjar_mqtt::QoS;
 use nightjar_platform::task;
 use nightjar_shard::internal::{Op, Reason, StoredEntry};

@@ -2,8 +2,9 @@
 
 use crate::Handle;
 use crate::incidents::{IncidentReason, IncidentSeries, address_without_port};
+use nightjar_base::internal::Owner;
 use nightjar_diagnostics::{Denial, Fact, Finding, Findings, Incident, IncidentKind, Reason};
-use nightjar_mqtt::{QoS, topic};
+use nightjar_mqtt::QoS;
 use nightjar_policy::internal::{Name, Request};
 use std::collections::BTreeMap;
 
@@ -54,7 +55,7 @@ impl Handle {
         if matches!(incident.reason, Reason::PublishDenied | Reason::SubscribeDenied) {
             incident.denial = self.currently_denying_rule(name, run);
         }
-        let link = non_empty(name).filter(|name| !topic::is_shared(name));
+        let link = non_empty(name).filter(|name| !matches!(Owner::of_name(name), Owner::Group(_)));
         Finding::new(Fact::Incident(incident), Some(run.streak.last.0), link)
     }
 

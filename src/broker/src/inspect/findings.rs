@@ -12,6 +12,7 @@ use crate::outbound::local_group::Member;
 use crate::outbound::subscriber::Subscriber;
 use crate::{Handle, retained, routes};
 use nightjar_auth::shown_user;
+use nightjar_base::internal::Owner;
 use nightjar_config::SharedStrategy;
 use nightjar_diagnostics::{Fact, Finding, Findings, IncidentKind, Login, Permission};
 use nightjar_mqtt::{QoS, topic};
@@ -87,7 +88,7 @@ impl Handle {
                 findings.state.extend(queue.map(|queue| Fact::SharedQueue(filter.clone(), queue).into()));
                 keys.push(shorten(filter).into_owned());
             }
-        } else if topic::is_shared(client_id) {
+        } else if let Owner::Group(_) = Owner::of_name(client_id) {
             return findings;
         } else {
             self.add_namespaced_clients(&mut findings, client_id);

@@ -7,7 +7,6 @@ use crate::names::shorten;
 use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_diagnostics::{Queue, WhenFull};
-use nightjar_mqtt::topic::is_shared;
 use nightjar_shard::{Overflow, QueueLimits, Session};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -127,7 +126,7 @@ impl Handle {
         });
         for name in overflowed {
             let client_queue = self.subscriber_of(&name).and_then(|subscriber| self.describe_client_queue(&subscriber));
-            let queue = client_queue.or_else(|| is_shared(&name).then(|| self.queue_of_share(&name))?);
+            let queue = client_queue.or_else(|| self.queue_of_share(&name));
             found.extend(queue.filter(|queue| !queue.is_stored).and_then(|queue| to_full_queue(&name, queue)));
         }
         found

@@ -4,8 +4,8 @@ use crate::Broker;
 use crate::deliver::queued::QueuedDeliveries;
 use crate::limits::overload::{self, AllocationKind};
 use crate::message::MessageView;
-use crate::stream_catalog::StreamId;
 use nightjar_base::ShardId;
+use nightjar_base::internal::QueueId;
 use nightjar_mqtt::QoS;
 use nightjar_shard::internal::Op;
 use nightjar_store::Durability;
@@ -27,7 +27,7 @@ pub(crate) fn has_space_for_qos0(broker: &Broker, bytes: usize) -> bool {
 pub(super) fn record_in_streams(
     broker: &Broker,
     source: &MessageView<'_>,
-    streams: &[StreamId],
+    streams: &[QueueId],
     queued: &mut QueuedDeliveries,
     ops: &mut Vec<(ShardId, Op)>,
 ) {

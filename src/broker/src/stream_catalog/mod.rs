@@ -9,7 +9,8 @@ use crate::Broker;
 use crate::records::{Records, StoredRecord};
 use crate::stream_catalog::definition::{Definition, StreamSettings};
 use arc_swap::ArcSwap;
-use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_base::Wall;
+use nightjar_base::internal::QueueId;
 use nightjar_mqtt::topic;
 use nightjar_shard::internal::{Expected, Feature, Op, Record, stream_id};
 use parking_lot::Mutex;
@@ -28,8 +29,6 @@ impl StoredRecord for Definition {
         Record { value: serde_json::json!(self).to_string().into(), expires: None }
     }
 }
-
-pub(crate) type StreamId = (ShardId, SessionId);
 
 /// What this node knows of one stream.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -74,7 +73,7 @@ impl StreamCatalog {
     }
 }
 
-pub(crate) fn id_of(broker: &Broker, name: &str) -> StreamId {
+pub(crate) fn id_of(broker: &Broker, name: &str) -> QueueId {
     (broker.store.shard_of(&format!("{}{name}", Definition::KEY_PREFIX)), stream_id(name))
 }
 
@@ -84,7 +83,7 @@ pub(crate) fn definitions<'a>(broker: &'a Broker, name: &str) -> Records<'a, Def
 }
 
 /// The streams that record a topic.
-pub(crate) fn streams_recording_topic(broker: &Broker, topic: &str) -> Box<[StreamId]> {
+pub(crate) fn streams_recording_topic(broker: &Broker, topic: &str) -> Box<[QueueId]> {
     let known = broker.stream_catalog.streams_by_name.load();
     // An older release would ignore the messages, so its replicas would differ.
     if known.is_empty() || !broker.cluster.supports(Feature::Streams) {

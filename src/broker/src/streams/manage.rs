@@ -5,9 +5,10 @@ use crate::commit::commit;
 use crate::records::StoredRecord;
 use crate::request_error::RequestError;
 use crate::stream_catalog::definition::{Definition, StreamSettings, StreamState};
-use crate::stream_catalog::{self, KnownStream, StreamId};
+use crate::stream_catalog::{self, KnownStream};
 use crate::{Broker, Handle};
 use nightjar_base::Wall;
+use nightjar_base::internal::QueueId;
 use nightjar_config::internal::{MAX_STREAMS, Stream};
 use nightjar_shard::internal::{Feature, Op, stream_id};
 use serde_json::{Map, Value};
@@ -69,7 +70,7 @@ pub(super) async fn update_definition(
 }
 
 /// Removes the messages before an offset.
-pub(super) async fn trim_before_offset(broker: &Broker, stream: StreamId, before: u64) -> Result<(), RequestError> {
+pub(super) async fn trim_before_offset(broker: &Broker, stream: QueueId, before: u64) -> Result<(), RequestError> {
     let mut first = scan::stream_offset_range(broker, stream).start;
     while first < before {
         first = before.min(first + MAX_MESSAGES_PER_TRIM);

@@ -12,7 +12,8 @@ use crate::outbound::flush;
 use crate::outbound::send_state::DeliveryOptions;
 use crate::outbound::subscriber::Subscriber;
 use crate::request_error::RequestError;
-use crate::stream_catalog::{self, StreamId};
+use crate::stream_catalog;
+use nightjar_base::internal::QueueId;
 use nightjar_base::{SessionId, ShardId, Tick};
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic};
 use nightjar_platform::task;
@@ -181,7 +182,7 @@ struct StreamReader {
     subscription_filter: Arc<str>,
     start: Arc<StreamPosition>,
     stream_name: String,
-    id: StreamId,
+    id: QueueId,
     /// The filter for the messages' topics.
     topic_filter: String,
     /// The next offset to read. `None` until the subscription's start position is resolved to an offset.

@@ -11,10 +11,10 @@ use crate::dead_letters::replay::DestinationQueue;
 use crate::records::{Records, StoredRecord};
 use crate::request_error::RequestError;
 use crate::{Broker, Handle, loops, stream_catalog};
+use nightjar_base::internal::Owner;
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_platform::{entropy, task};
-use nightjar_policy::BRIDGE_PREFIX;
 use nightjar_shard::QueueKey;
 use nightjar_shard::internal::{Expected, Feature, Op, Record, StoredEntry};
 use serde::{Deserialize, Serialize};
@@ -69,19 +69,14 @@ pub struct StreamReplay {
     pub end: Option<ReplayEnd>,
 }
 
-fn bridge_queue_name(bridge: &str) -> String {
-    format!("{BRIDGE_PREFIX}{bridge}")
-}
-
 fn find_destination_queue(broker: &Broker, bridge: &str) -> Result<DestinationQueue, RequestError> {
     let missing = "bridge: there is no such bridge or sink, or it has no stored queue (clean_local)";
-    DestinationQueue::find(broker, &bridge_queue_name(bridge), None)
-        .map_err(|_| RequestError::NotFound(missing.to_owned()))
+    DestinationQueue::find(broker, Owner::Bridge(bridge), None).map_err(|_| RequestError::NotFound(missing.to_owned()))
 }
 
 impl StreamReplay {
     fn destination_shard(&self, broker: &Broker) -> ShardId {
-        broker.store.shard_of(&bridge_queue_name(&self.bridge))
+        broker.store.shard_of(&Owner::Bridge(&self.bridge).client_id())
     }
 
     fn records<'a>(&self, broker: &'a Broker) -> Records<'a, Self> {

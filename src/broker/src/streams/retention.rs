@@ -5,8 +5,9 @@ use super::scan;
 use crate::Broker;
 use crate::dead_letters::BACKGROUND_CHECK_INTERVAL;
 use crate::request_error::RequestError;
+use crate::stream_catalog;
 use crate::stream_catalog::definition::{Definition, StreamLimits, StreamState};
-use crate::stream_catalog::{self, StreamId};
+use nightjar_base::internal::QueueId;
 use nightjar_base::{Tick, Wall};
 use nightjar_platform::task;
 use std::collections::BTreeMap;
@@ -149,7 +150,7 @@ async fn find_pending_trims(broker: &Broker) -> Result<(), RequestError> {
     Ok(())
 }
 
-async fn enforce_all_limits(broker: &Broker, orphans: &mut BTreeMap<StreamId, Tick>) -> Result<(), RequestError> {
+async fn enforce_all_limits(broker: &Broker, orphans: &mut BTreeMap<QueueId, Tick>) -> Result<(), RequestError> {
     let known = broker.stream_catalog.all();
     let mut undefined = stored_stream_sizes(broker);
     for (name, stream) in known.iter() {
@@ -170,7 +171,7 @@ async fn enforce_all_limits(broker: &Broker, orphans: &mut BTreeMap<StreamId, Ti
 }
 
 /// The size of each stream that has messages.
-fn stored_stream_sizes(broker: &Broker) -> BTreeMap<StreamId, u64> {
+fn stored_stream_sizes(broker: &Broker) -> BTreeMap<QueueId, u64> {
     let mut sizes = BTreeMap::new();
     for shard in broker.shard_ids() {
         let state = broker.store.lock(shard);
@@ -197,7 +198,7 @@ pub(super) async fn enforce_limits(broker: &Broker, name: &str, limits: StreamLi
     Ok(())
 }
 
-async fn trim_to_size(broker: &Broker, id: StreamId, bytes: u64) -> Result<(), RequestError> {
+async fn trim_to_size(broker: &Broker, id: QueueId, bytes: u64) -> Result<(), RequestError> {
     loop {
         let step = |log: &nightjar_shard::Session| {
             (log.first_unfinished(), log.offset_for_size(bytes, MAX_MESSAGES_PER_TRIM as usize))

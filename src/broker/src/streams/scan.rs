@@ -2,9 +2,10 @@
 
 use super::arrival_time;
 use crate::request_error::RequestError;
-use crate::stream_catalog::{self, StreamId};
+use crate::stream_catalog;
 use crate::{Broker, Handle};
 use nightjar_base::Wall;
+use nightjar_base::internal::QueueId;
 use nightjar_mqtt::topic;
 use nightjar_policy::{covers, overlaps};
 use nightjar_shard::internal::StoredEntry;
@@ -19,7 +20,7 @@ pub(super) const MAX_PAGE_BYTES: usize = 256 << 10;
 /// for up to a second.
 const CLUSTER_MAX_REORDERING_MS: u64 = 1_500;
 
-pub(super) fn stream_offset_range(broker: &Broker, (shard, id): StreamId) -> Range<u64> {
+pub(super) fn stream_offset_range(broker: &Broker, (shard, id): QueueId) -> Range<u64> {
     broker.store.lock(shard).stream_offsets(id)
 }
 
@@ -27,7 +28,7 @@ pub(super) fn stream_offset_range(broker: &Broker, (shard, id): StreamId) -> Ran
 /// oldest message.
 pub(super) async fn read_stream_entries(
     broker: &Broker,
-    (shard, id): StreamId,
+    (shard, id): QueueId,
     from: u64,
     limit: usize,
 ) -> Result<Vec<StoredEntry>, RequestError> {
@@ -45,14 +46,14 @@ pub(super) async fn read_stream_entries(
 /// The arrival time of the stream's first message at or after `offset`.
 pub(super) async fn arrival_time_at_offset(
     broker: &Broker,
-    stream: StreamId,
+    stream: QueueId,
     offset: u64,
 ) -> Result<Option<Wall>, RequestError> {
     Ok(read_stream_entries(broker, stream, offset, 1).await?.first().map(arrival_time))
 }
 
 /// Finds the first offset at or after `time` by binary search, assuming that arrival times increase.
-pub(super) async fn binary_search_time(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, RequestError> {
+pub(super) async fn binary_search_time(broker: &Broker, stream: QueueId, time: Wall) -> Result<u64, RequestError> {
     let Range { start: mut low, end: mut high } = stream_offset_range(broker, stream);
     while low < high {
         let middle = u64::midpoint(low, high);
@@ -69,7 +70,7 @@ fn max_reordering_ms(broker: &Broker) -> u64 {
 }
 
 /// Returns the offset of the first message that arrived at or after `time`, or the end of the stream if there is none.
-pub(super) async fn find_offset_by_time(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, RequestError> {
+pub(super) async fn find_offset_by_time(broker: &Broker, stream: QueueId, time: Wall) -> Result<u64, RequestError> {
     let end = stream_offset_range(broker, stream).end;
     let mut offset = binary_search_time(broker, stream, Wall(time.0.saturating_sub(max_reordering_ms(broker)))).await?;
     while offset < end && max_reordering_ms(broker) > 0 {

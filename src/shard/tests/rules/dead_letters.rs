@@ -1,6 +1,7 @@
 //! Dead letters, and the arrival times and counters of queued messages.
 
 use crate::fixture::{Attach, Fixture, enqueue_op, subscribe_op, write_changes};
+use nightjar_base::internal::Owner;
 use nightjar_base::{SessionId, ShardId, Wall, fnv1a};
 use nightjar_shard::internal::{Op, Reason, StoredEntry};
 use nightjar_shard::{QueueKey, Session, Shard};
@@ -117,5 +118,27 @@ fn the_state_does_not_depend_on_when_checkpoints_run() {
             }
             assert!(queue_state_snapshot(&frozen) == queue_state_snapshot(&plain), "seed {seed}, step {step}");
         }
+    }
+}
+
+#[test]
+fn a_client_named_like_a_group_is_marked_only_after_finalization() {
+    const NAME: &str = "$share/g/t";
+    for (is_finalized, reason, user, owner) in [
+        (false, Reason::SessionDeleted, None, Owner::Client(NAME)),
+        (false, Reason::SessionExpired, None, Owner::Group(NAME)),
+        (true, Reason::SessionExpired, Some(""), Owner::Client(NAME)),
+    ] {
+        let (mut fixture, _) = fixture_with_dead_letters_enabled();
+        if is_finalized {
+            fixture.apply(Op::ActivateProtocol { version: 6 });
+        }
+        let (session, _) = fixture.attach(Attach { client: NAME, ..Attach::default() });
+        fixture.enqueue(session, b"kept");
+        fixture.apply(Op::Retire { session, epoch: None, reason, now: Wall(1) });
+        fixture.reload();
+        let queue = fixture.shard.dead_letter_queues(SessionId(0)).next().unwrap();
+        assert_eq!(queue.user().map(|user| &**user), user);
+        assert_eq!(queue.dead_letter_info().unwrap().destination(queue.client_id(), user), owner);
     }
 }

@@ -5,16 +5,15 @@
 //! as having a backlog: new messages go to its queue, and the affected session gets no others.
 
 use crate::outbound::send_state::PendingResend;
-use nightjar_base::{Position, SessionId, ShardId};
+use nightjar_base::Position;
+use nightjar_base::internal::QueueId;
 use std::collections::{BTreeSet, HashMap, VecDeque};
-
-type SessionKey = (ShardId, SessionId);
 
 /// A move of shared-subscription messages that is submitted to the store, but may not be applied yet.
 #[derive(Default)]
 pub(crate) struct Transit {
     /// The session that held the messages.
-    pub(crate) holding_session: Option<SessionKey>,
+    pub(crate) holding_session: Option<QueueId>,
     /// The messages that the session's new connection has claimed.
     pub(crate) reclaimed_messages: Vec<PendingResend>,
 }
@@ -31,23 +30,23 @@ pub(crate) struct SessionTransits {
 #[derive(Default)]
 pub(crate) struct Transits {
     pub(crate) pending_moves: VecDeque<(Position, Transit)>,
-    pub(crate) moves_by_session: HashMap<SessionKey, SessionTransits>,
+    pub(crate) moves_by_session: HashMap<QueueId, SessionTransits>,
     /// The total number of messages that sessions have returned to the queue without having been sent them.
     pub(crate) returned_message_count: u64,
 }
 
 impl Transits {
     /// Whether the session must get no new messages, because some of its earlier messages are still being moved.
-    pub(crate) fn blocks_session(&self, session: SessionKey) -> bool {
+    pub(crate) fn blocks_session(&self, session: QueueId) -> bool {
         self.moves_by_session.contains_key(&session)
     }
 
     /// Whether a message that the store shows as held by the session was never sent to it.
-    pub(crate) fn is_unsent(&self, session: SessionKey, sequence: u64) -> bool {
+    pub(crate) fn is_unsent(&self, session: QueueId, sequence: u64) -> bool {
         self.moves_by_session.get(&session).is_some_and(|state| state.unsent_sequences.contains(&sequence))
     }
 
-    pub(crate) fn finish_for_session(&mut self, session: SessionKey) {
+    pub(crate) fn finish_for_session(&mut self, session: QueueId) {
         let Some(state) = self.moves_by_session.get_mut(&session) else { return };
         state.pending_move_count -= 1;
         if state.pending_move_count == 0 {
