@@ -35,6 +35,7 @@ impl Shard {
     /// Like [`Self::apply_op`], but leaves the queueing of a message with very many recipients to
     /// [`Self::continue_op`].
     #[doc(hidden)]
+    #[expect(clippy::too_many_lines, reason = "one arm for each operation")]
     pub fn begin_op(&mut self, index: u64, mut op: Op, effects: &mut Vec<Effect>) {
         self.applied_index = index;
         // In a cluster, a newer operation can reach this shard before `ActivateProtocol` does.

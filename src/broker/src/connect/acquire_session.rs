@@ -14,6 +14,7 @@ use crate::refusal::{CLIENT_DISCONNECTED, ConnectError};
 use crate::session::takeover::{AttachRequest, CLIENT_ID_IN_USE, MAX_TAKEOVER_TRIES, NO_QUORUM};
 use crate::session::{SessionBinding, previous, takeover};
 use crate::{Broker, routes, stats};
+use nightjar_base::internal::QueueId;
 use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId, Tick};
 use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{Connect, ReasonCode};
@@ -145,16 +146,7 @@ async fn try_acquire_session(
         // Submit nothing for this client while the disk is full.
         wait_unless_disconnected(broker, &client.socket, wait_for_disk_space(broker)).await?;
     }
-    let may_take = |owner: Option<&str>, holder: Option<IncarnationId>| {
-        if client.has_abandoned_connect(broker) {
-            return Err(CLIENT_DISCONNECTED);
-        }
-        check_login_still_valid(broker, client)?;
-        check_session_owner(client, owner)?;
-        let holder = holder.map(|holder| broker.cluster.node_name(holder).unwrap_or_else(|| "another node".into()));
-        holder.map_or(Ok(()), |holder| check_takeover_rate(broker, client, client_id, &holder))
-    };
-    takeover::take_over_remote_session(broker, client_id, is_optimistic, may_take).await?;
+    take_over_from_other_nodes(broker, client, client_id, is_optimistic).await?;
     let (existing, owner, resume_blocker) = {
         let store = broker.store.lock(shard);
         let existing = store.session_id_by_client(client_id);
@@ -172,18 +164,7 @@ async fn try_acquire_session(
     let resumes = existing.is_some() && !clean_start;
     let mut ops = Vec::new();
     if let Some(session) = existing {
-        if !wait_unless_disconnected(broker, &client.socket, takeover::wait_for_previous_connection(broker, resumes))
-            .await?
-        {
-            return Err(NO_QUORUM);
-        }
-        if !previous::clean_up_previous_connection(broker, shard, session, resumes, &mut ops).await {
-            return Err(NO_QUORUM);
-        }
-        if !ops.is_empty() && client.has_abandoned_connect(broker) {
-            broker.store.submit_ops(&mut ops, None);
-            return Err(CLIENT_DISCONNECTED);
-        }
+        ops = finish_previous_connection(broker, client, (shard, session), resumes).await?;
     }
     let has_ledger = (must_store || existing.is_some()) && ensure_ledger(broker, shard, &mut ops);
     // The old session's owner did not ask to end it, so its messages become dead letters.
@@ -246,6 +227,71 @@ async fn try_acquire_session(
         AttachOutcome::Attached { present } => Some(present),
         AttachOutcome::Unknown => None,
     };
+    let attachment = Attachment { shard, epoch, existing, applied_present, in_flight_before };
+    read_attached_session(broker, client, client_id, attachment).map(Some)
+}
+
+/// Closes the client's connection on another node, if the client may take over its session.
+async fn take_over_from_other_nodes(
+    broker: &Broker,
+    client: &AuthenticatedClient,
+    client_id: &ClientId,
+    is_optimistic: bool,
+) -> Result<(), ConnectError> {
+    let may_take = |owner: Option<&str>, holder: Option<IncarnationId>| {
+        if client.has_abandoned_connect(broker) {
+            return Err(CLIENT_DISCONNECTED);
+        }
+        check_login_still_valid(broker, client)?;
+        check_session_owner(client, owner)?;
+        let holder = holder.map(|holder| broker.cluster.node_name(holder).unwrap_or_else(|| "another node".into()));
+        holder.map_or(Ok(()), |holder| check_takeover_rate(broker, client, client_id, &holder))
+    };
+    takeover::take_over_remote_session(broker, client_id, is_optimistic, may_take).await
+}
+
+/// Waits for the session's previous connection, and returns the operations that clean up after it.
+async fn finish_previous_connection(
+    broker: &Broker,
+    client: &AuthenticatedClient,
+    (shard, session): QueueId,
+    resumes: bool,
+) -> Result<Vec<(ShardId, Op)>, ConnectError> {
+    let mut ops = Vec::new();
+    if !wait_unless_disconnected(broker, &client.socket, takeover::wait_for_previous_connection(broker, resumes))
+        .await?
+    {
+        return Err(NO_QUORUM);
+    }
+    if !previous::clean_up_previous_connection(broker, shard, session, resumes, &mut ops).await {
+        return Err(NO_QUORUM);
+    }
+    if !ops.is_empty() && client.has_abandoned_connect(broker) {
+        broker.store.submit_ops(&mut ops, None);
+        return Err(CLIENT_DISCONNECTED);
+    }
+    Ok(ops)
+}
+
+/// An attachment to a session that the shard has not refused.
+struct Attachment {
+    shard: ShardId,
+    epoch: u64,
+    /// The client's session before the attachment, as far as this node knew.
+    existing: Option<SessionId>,
+    /// Whether the shard resumed a session. `None` if this node has not seen the outcome.
+    applied_present: Option<bool>,
+    in_flight_before: u64,
+}
+
+/// Reads the state with which the connection starts. Fails if the connection no longer owns the session.
+fn read_attached_session(
+    broker: &Broker,
+    client: &AuthenticatedClient,
+    client_id: &ClientId,
+    Attachment { shard, epoch, existing, applied_present, in_flight_before }: Attachment,
+) -> Result<SessionStart, ConnectError> {
+    let AuthenticatedClient { connect, limits, .. } = client;
     let store = broker.store.lock(shard);
     // The client lock protects the session on this node only. Other nodes may have fenced this process meanwhile, which
     // closes its connections and publishes their wills. The client must then send CONNECT again, because another
@@ -258,11 +304,15 @@ async fn try_acquire_session(
     let id = session.id();
     // Prefer the applied outcome, because this node's store may have been stale when `existing` was read.
     let present = applied_present.unwrap_or(existing == Some(id));
-    let binding =
-        SessionBinding { shard, session: id, connection_epoch: epoch, has_stored_queue: expiry > 0 || present };
+    let binding = SessionBinding {
+        shard,
+        session: id,
+        connection_epoch: epoch,
+        has_stored_queue: limits.session_expiry_for(connect) > 0 || present,
+    };
     if !binding.has_stored_queue {
         // The session is stored only for its will and for takeovers. All other state ends with the connection.
-        return Ok(Some(new_transient_session(broker, client_id, Some(binding))));
+        return Ok(new_transient_session(broker, client_id, Some(binding)));
     }
     let subscriptions = || session.subscriptions();
     let subscriber = routes::add_subscriber(broker, shard, id, client_id, client.session_owner_name());
@@ -299,7 +349,7 @@ async fn try_acquire_session(
         let op = Op::SetWindow { client_id: Arc::clone(client_id), epoch, window };
         broker.store.submit_ops(&mut vec![(shard, op)], None);
     }
-    Ok(Some(start))
+    Ok(start)
 }
 
 /// Returns the reason why the new login cannot or must not resume the session, or `None` if it may.

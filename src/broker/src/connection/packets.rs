@@ -134,28 +134,7 @@ impl Connection {
         } else if let Some(Ok(delay)) = route.delay {
             self.accept_delayed_message(results, publish, arrival, &route, delay)?
         } else {
-            let mut checked;
-            let mut publish = publish;
-            if self.is_bridge_connection || route.has_bridge_receiver {
-                let from = SendingConnection {
-                    subscriber: &self.subscriber,
-                    is_bridge_connection: self.is_bridge_connection,
-                    connected_at: self.client.info.connected_at,
-                    now: results.now,
-                };
-                checked = *publish;
-                verdict = loops::check_for_loop(&self.broker, &from, &mut checked, &route);
-                publish = &checked;
-            }
-            let accepted = self.route_message(results, publish, arrival, &route, &verdict);
-            if !self.may_have_forwarded && !self.broker.cluster.is_standalone() {
-                // A retained message is routed again if subscriptions have changed. It may therefore be forwarded even
-                // if `route` lists no other nodes.
-                let is_retained = publish.retain || route.options.forces_retain(false, publish.payload);
-                let was_rerouted = is_retained && route.routes_version != self.broker.routes.version();
-                self.may_have_forwarded = was_rerouted || route.may_forward_live(publish.qos);
-            }
-            accepted?
+            self.route_unless_looped(results, publish, arrival, &route, &mut verdict)?
         };
         if trace::is_enabled() {
             trace::record_routed_message(
@@ -168,18 +147,7 @@ impl Connection {
             );
         }
         if reason.code.is_error() {
-            let topic = if reason.delay_error.is_some() { &route.topic_as_sent } else { &route.topic };
-            self.report_refusal(RequestedAction::Publish, topic, reason);
-            if self.is_bridge_connection && reason.limit.is_some() {
-                loops::forget_refused_message(&self.broker, publish, &route.topic);
-            }
-            self.close_if_other_node_has_room(reason)?;
-            if let Some(error) = reason.delay_error
-                && self.client.version != Version::V5
-                && publish.qos > QoS::AtMostOnce
-            {
-                return Err(DisconnectCause::Violation(error.code(), error.text()));
-            }
+            self.on_publish_refused(publish, &route, reason)?;
         } else if route.delay.is_none() {
             self.record_topic_activity(&route, publish, results.now);
         }
@@ -208,6 +176,62 @@ impl Connection {
                 self.acknowledge_qos2(results, (publish.packet_id, digest), reason, durable)
             }
         }
+    }
+
+    /// Routes an authorized message, and sets `verdict` to the result of loop detection.
+    #[inline]
+    fn route_unless_looped(
+        &mut self,
+        results: &mut ReadResults,
+        publish: &PublishRef<'_>,
+        arrival: Arrival,
+        route: &Arc<Route>,
+        verdict: &mut LoopVerdict,
+    ) -> Result<AckReason, DisconnectCause> {
+        let mut checked;
+        let mut publish = publish;
+        if self.is_bridge_connection || route.has_bridge_receiver {
+            let from = SendingConnection {
+                subscriber: &self.subscriber,
+                is_bridge_connection: self.is_bridge_connection,
+                connected_at: self.client.info.connected_at,
+                now: results.now,
+            };
+            checked = *publish;
+            *verdict = loops::check_for_loop(&self.broker, &from, &mut checked, route);
+            publish = &checked;
+        }
+        let accepted = self.route_message(results, publish, arrival, route, verdict);
+        if !self.may_have_forwarded && !self.broker.cluster.is_standalone() {
+            // A retained message is routed again if subscriptions have changed. It may therefore be forwarded even
+            // if `route` lists no other nodes.
+            let is_retained = publish.retain || route.options.forces_retain(false, publish.payload);
+            let was_rerouted = is_retained && route.routes_version != self.broker.routes.version();
+            self.may_have_forwarded = was_rerouted || route.may_forward_live(publish.qos);
+        }
+        accepted
+    }
+
+    /// Reports a refused message. Fails if the refusal closes the connection.
+    fn on_publish_refused(
+        &mut self,
+        publish: &PublishRef<'_>,
+        route: &Arc<Route>,
+        reason: AckReason,
+    ) -> Result<(), DisconnectCause> {
+        let topic = if reason.delay_error.is_some() { &route.topic_as_sent } else { &route.topic };
+        self.report_refusal(RequestedAction::Publish, topic, reason);
+        if self.is_bridge_connection && reason.limit.is_some() {
+            loops::forget_refused_message(&self.broker, publish, &route.topic);
+        }
+        self.close_if_other_node_has_room(reason)?;
+        if let Some(error) = reason.delay_error
+            && self.client.version != Version::V5
+            && publish.qos > QoS::AtMostOnce
+        {
+            return Err(DisconnectCause::Violation(error.code(), error.text()));
+        }
+        Ok(())
     }
 
     /// Records the topic's last publisher, and samples the message while topic tracking is on.

@@ -185,6 +185,7 @@ impl NaiveShard {
         self.sessions.values_mut().for_each(NaiveSession::prune_packet_ids);
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each operation")]
     fn apply_op(&mut self, index: u64, op: &Op) {
         match op.clone() {
             Op::Attach { client_id, user: _, clean_start, expiry, epoch, will, limits, now } => {

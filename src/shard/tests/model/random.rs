@@ -191,6 +191,7 @@ pub fn random_batch(rng: &mut Rng, state: &NaiveShard, now: Wall) -> Batch {
 }
 
 /// A random operation at the time `now`.
+#[expect(clippy::too_many_lines, reason = "one arm for each operation")]
 pub fn random_op(rng: &mut Rng, state: &NaiveShard, now: Wall) -> Op {
     let session = random_session_id(rng, state);
     let epoch = state.sessions.get(&session.0).map_or(7, |session| session.epoch);
