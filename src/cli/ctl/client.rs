@@ -18,7 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
-use tokio_rustls::TlsConnector;
+use tokio_rustls::{TlsConnector, rustls};
 
 /// The exit code when the requested object does not exist.
 pub(super) const EXIT_NOT_FOUND: u8 = 5;
@@ -304,9 +304,11 @@ impl Client {
 }
 
 fn tls_failure(authority: &str, error: &io::Error) -> Failure {
-    let hint = match error.to_string().contains("certificate") {
-        true => "name the server's CA with --ca, and use a host name that is in its certificate",
-        false => "if the broker has no admin.certificate, use http://",
+    let hint = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(_)) => {
+            "name the server's CA with --ca, and use a host name that is in its certificate"
+        }
+        _ => "if the broker has no admin.certificate, use http://",
     };
     failure_with_exit_code(EXIT_UNREACHABLE, format!("the TLS handshake with {authority} failed: {error}; {hint}"))
 }
