@@ -130,3 +130,17 @@ fn released_and_internal_ops_have_the_same_encoding() {
     }
     assert!(options().deserialize::<nightjar_shard::Op>(&zeroed(RELEASED_VARIANT_COUNT)).is_err());
 }
+
+/// Fails if a new operation is listed under a protocol version that is already released.
+#[test]
+fn released_protocols_keep_their_operations() {
+    const OPERATION_COUNTS: [u32; 5] = [20, 28, 32, 34, 58];
+    let options = bincode::DefaultOptions::new().with_fixint_encoding().allow_trailing_bytes();
+    for variant in 0..u32::from(u8::MAX) {
+        let expected = 1 + OPERATION_COUNTS.partition_point(|count| *count <= variant);
+        match options.deserialize::<Op>(&[&variant.to_le_bytes()[..], &[0; 256]].concat()) {
+            Ok(Op::ActivateProtocol { .. }) | Err(_) => assert_eq!(expected, 6, "operation {variant}"),
+            Ok(op) => assert_eq!(usize::from(op.min_protocol()), expected, "{op:?}"),
+        }
+    }
+}
