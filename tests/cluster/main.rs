@@ -13,6 +13,7 @@ mod crash;
 mod damage;
 mod failover;
 mod fake_clocks;
+mod fenced_writes;
 mod finalization;
 mod formation;
 mod journal;

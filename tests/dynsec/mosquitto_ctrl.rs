@@ -15,7 +15,7 @@ fn run_mosquitto_ctrl(broker: &Broker, arguments: &[&str]) -> Output {
 
 /// The tool's output without its warning about missing encryption.
 fn output_without_warning(output: &Output) -> String {
-    let printed = stdout_and_stderr(&output);
+    let printed = stdout_and_stderr(output);
     let is_warning = |line: &&str| line.contains("without encryption") || line.contains("This means all of the");
     printed.lines().filter(|line| !is_warning(line)).collect::<Vec<_>>().join("\n")
 }
