@@ -18,6 +18,56 @@ fn run_nightjar(broker: &Broker, arguments: &[&str]) -> String {
     stdout_and_stderr(&nightjar().args(arguments).arg("--config").arg(broker.config_path()).output().unwrap())
 }
 
+/// Checks and reloads invalid settings that contain secrets. Returns the output of the commands.
+fn try_invalid_settings(broker: &Broker) -> String {
+    let mut seen = String::new();
+    for (key, value) in [
+        ("jwt_secret", "jwt_secret = [\"canary-0451\"]"),
+        ("jwt_secret", "jwt_secret = \"canary-0451\""),
+        ("http_token", "http_token = { x = \"canary-0451\" }"),
+        ("token", "token = \"canary-0451\"\nunknown = \"x\""),
+        ("http_url", "http_url = \"ftp://user:canary-0451@localhost/\""),
+        ("http_url", "http_url = \"http://user:canary-0451@localhost/\""),
+    ] {
+        let line = CONFIG_WITH_SECRETS.lines().find(|line| line.starts_with(&format!("{key} ="))).unwrap();
+        broker.configure(&CONFIG_WITH_SECRETS.replace(line, value));
+        let command_output = run_nightjar(broker, &["check-config"]);
+        assert!(command_output.contains(key), "{command_output}");
+        seen += &command_output;
+        broker.reload();
+    }
+    for url in ["http://u:canary-0451@127.0.0.1:1", "http://127.0.0.1:1/?mail=a@b&token=canary-0451"] {
+        let printed = run_nightjar(broker, &["ctl", "status", "--url", url]);
+        assert!(printed.contains("expected http://HOST:PORT"), "{printed}");
+        seen += &printed;
+    }
+    // A syntax error on a line with a secret is reported only by its location.
+    let line = CONFIG_WITH_SECRETS.lines().position(|line| line.starts_with("jwt_secret")).unwrap();
+    for typo in [
+        "jwt_secret = \"canary-0451-jwt",
+        "jwt_secret \"canary-0451-jwt\"",
+        "jwt_secret = canary-0451-jwt",
+        "canary-0451-jwt",
+        "jwt_secret = \"canary-0451-jwt\" x",
+        "jwt_secret = { canary-0451 = 1 }",
+        "jwt_secret.canary-0451 = \"x\"",
+        "jwt_secret = \"${canary-0451}\"",
+        "jwt_secret = \"${canary-0451\"",
+        "jwt_secrets = \"canary-0451-jwt\"",
+    ] {
+        let lines = CONFIG_WITH_SECRETS.lines().enumerate().map(|(at, text)| if at == line { typo } else { text });
+        broker.configure(&lines.collect::<Vec<_>>().join("\n"));
+        let command_output = run_nightjar(broker, &["check-config"]);
+        assert!(command_output.contains(&format!("nightjar.toml:{}", line + 1)), "{typo}: {command_output}");
+        seen += &command_output;
+        broker.reload();
+    }
+    for arguments in [["--set", "admin.token:canary-0451"], ["--set", "admin=canary-0451"], ["--set", "canary-0451"]] {
+        seen += &run_nightjar(broker, &[&["check-config"], &arguments[..]].concat());
+    }
+    seen
+}
+
 #[test]
 fn secrets_are_never_shown() {
     let authority = Authority::new();
@@ -67,50 +117,7 @@ fn secrets_are_never_shown() {
     // Check and reload both valid and invalid configurations.
     seen += &run_nightjar(&broker, &["check-config", "--effective"]);
     assert!(seen.contains("jwt_secret"), "{seen}");
-    for (key, value) in [
-        ("jwt_secret", "jwt_secret = [\"canary-0451\"]"),
-        ("jwt_secret", "jwt_secret = \"canary-0451\""),
-        ("http_token", "http_token = { x = \"canary-0451\" }"),
-        ("token", "token = \"canary-0451\"\nunknown = \"x\""),
-        ("http_url", "http_url = \"ftp://user:canary-0451@localhost/\""),
-        ("http_url", "http_url = \"http://user:canary-0451@localhost/\""),
-    ] {
-        let line = CONFIG_WITH_SECRETS.lines().find(|line| line.starts_with(&format!("{key} ="))).unwrap();
-        broker.configure(&CONFIG_WITH_SECRETS.replace(line, value));
-        let command_output = run_nightjar(&broker, &["check-config"]);
-        assert!(command_output.contains(key), "{command_output}");
-        seen += &command_output;
-        broker.reload();
-    }
-    for url in ["http://u:canary-0451@127.0.0.1:1", "http://127.0.0.1:1/?mail=a@b&token=canary-0451"] {
-        let printed = run_nightjar(&broker, &["ctl", "status", "--url", url]);
-        assert!(printed.contains("expected http://HOST:PORT"), "{printed}");
-        seen += &printed;
-    }
-    // A syntax error on a line with a secret is reported only by its location.
-    let line = CONFIG_WITH_SECRETS.lines().position(|line| line.starts_with("jwt_secret")).unwrap();
-    for typo in [
-        "jwt_secret = \"canary-0451-jwt",
-        "jwt_secret \"canary-0451-jwt\"",
-        "jwt_secret = canary-0451-jwt",
-        "canary-0451-jwt",
-        "jwt_secret = \"canary-0451-jwt\" x",
-        "jwt_secret = { canary-0451 = 1 }",
-        "jwt_secret.canary-0451 = \"x\"",
-        "jwt_secret = \"${canary-0451}\"",
-        "jwt_secret = \"${canary-0451\"",
-        "jwt_secrets = \"canary-0451-jwt\"",
-    ] {
-        let lines = CONFIG_WITH_SECRETS.lines().enumerate().map(|(at, text)| if at == line { typo } else { text });
-        broker.configure(&lines.collect::<Vec<_>>().join("\n"));
-        let command_output = run_nightjar(&broker, &["check-config"]);
-        assert!(command_output.contains(&format!("nightjar.toml:{}", line + 1)), "{typo}: {command_output}");
-        seen += &command_output;
-        broker.reload();
-    }
-    for arguments in [["--set", "admin.token:canary-0451"], ["--set", "admin=canary-0451"], ["--set", "canary-0451"]] {
-        seen += &run_nightjar(&broker, &[&["check-config"], &arguments[..]].concat());
-    }
+    seen += &try_invalid_settings(&broker);
     // URLs can contain secrets too.
     let auth_url = "http://127.0.0.1:9/auth?key=canary-0451";
     broker.configure(
@@ -143,9 +150,7 @@ fn secrets_are_never_shown() {
         .env("NIGHTJAR_AUTH__HTTP_TOKEN", format!("environment-{SECRET_CANARY}"))
         .output()
         .unwrap();
-    seen += &[command_output.stdout, command_output.stderr]
-        .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
-        .concat();
+    seen += &stdout_and_stderr(&command_output);
 
     let all = seen + &broker.log();
     for secret in [SECRET_CANARY, "short-0451", &hash, &key, &good, &bad, good.rsplit('.').next().unwrap()] {

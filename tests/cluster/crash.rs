@@ -267,6 +267,7 @@ fn pick_third_node(cluster: &Cluster, node: usize, other: usize) -> usize {
 }
 
 /// Injects the fault at `node`, calls `probe` to measure when the other nodes serve clients again, and ends the fault.
+#[expect(clippy::too_many_lines, reason = "a table with one short arm for each fault")]
 fn inject_fault(
     cluster: &mut Cluster,
     fault: Fault,
