@@ -3,6 +3,8 @@
 use crate::Cluster;
 use crate::cluster::{SHORT_GRACE_PERIOD, START_TIMEOUT};
 use crate::support::{Connect, secs, wait_until};
+use nightjar_base::Wall;
+use serde_json::Value;
 
 fn active_kinds(cluster: &Cluster, node: usize) -> Vec<String> {
     let alerts = cluster.ctl(node, &["alerts"])["alerts"].take();
@@ -17,11 +19,14 @@ fn is_announced(cluster: &Cluster, kind: &str) -> bool {
 #[test]
 fn a_stopped_node_is_announced_later_than_an_ordinary_alert() {
     let mut cluster = Cluster::start(3);
-    let stopped = std::time::Instant::now();
+    let mut watcher = Connect::v5("watcher").keep_alive(0).open(&cluster[0]);
+    assert_eq!(watcher.subscribe("$SYS/broker/alerts/node_missing", 1), 1);
     cluster.terminate(2);
     wait_until("the lasting absence is announced", secs(120), || is_announced(&cluster, "node_missing"));
-    // The margin is one check interval, in which the cluster's own formation may already have raised the alert.
-    assert!(stopped.elapsed() > secs(14), "an ordinary alert is announced after 10 s");
+    // The notice has the exact delay. The test's clock would add up to one check interval, or miss an earlier start.
+    let notice: Value = serde_json::from_slice(&watcher.expect_publish().payload).unwrap();
+    let millis = |field: &str| Wall::from_date_time(notice[field].as_str().unwrap()).unwrap().0;
+    assert!(millis("at") - millis("began_at") >= 19_000, "{notice}");
 }
 
 #[test]

@@ -109,8 +109,8 @@ pub(crate) fn expect_rejected_as_newer(cluster: &mut Cluster, node: usize) {
     cluster.set_program(Some(&old_program()));
     let earlier = cluster[node].log().len();
     cluster.launch(node);
-    wait_until("the old program exits", START_TIMEOUT, || !cluster.is_running(node));
-    cluster.kill(node);
+    let status = cluster.wait_exit(node);
     let log = cluster[node].log().split_off(earlier);
     assert!(log.contains("but this version supports formats up to"), "{log}");
+    assert_eq!(status.code(), Some(1), "{log}");
 }
