@@ -3,6 +3,8 @@
 use super::support::broker::free_port;
 use super::support::{Broker, Proxy, SILENCE_TIMEOUT, ms, secs, wait_until};
 use super::{WAIT_TIMEOUT, bridge_queue_length, connect_subscriber, hub_bridge_config, publish, start_bridged_broker};
+use crate::support::bounds::assert_memory_growth;
+use crate::support::service::peak_kib;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
@@ -102,7 +104,7 @@ fn malformed_packets_from_a_remote_do_not_exhaust_memory() {
             return;
         }
         let chunk = vec![0; 1 << 20];
-        for _ in 0..64 {
+        for _ in 0..200 {
             if stream.write_all(&chunk).is_err() {
                 return;
             }
@@ -113,11 +115,10 @@ fn malformed_packets_from_a_remote_do_not_exhaust_memory() {
         r##"["a/# both 1"]"##,
         "version = \"5\"\nconnect_timeout = \"1s\"\n",
     ));
-    let before = broker.resident_kib();
+    let before = peak_kib(&broker);
     wait_until("every malformed response was sent twice", secs(60), || count.load(Ordering::Relaxed) > 14);
     expect_local_clients_served(&broker);
-    let after = broker.resident_kib();
-    assert!(after < before + 48 * 1024, "{before} KiB before, {after} KiB after");
+    assert_memory_growth(before, peak_kib(&broker), 48);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Malformed and illegal packets are handled as the specification requires, and affect only their own connection.
 
+use crate::support::bounds::assert_memory_growth;
 use crate::support::client::ack_bytes;
 use crate::support::wire::{V5, V31, V311, VERSIONS_WITH_NAMES, field, packet, properties, varint};
 use crate::support::{Broker, Connect, Packet, Publish, Random, Read, VERSIONS, ms, prop, secs};
@@ -267,8 +268,7 @@ fn random_bytes_affect_only_their_own_connection() {
         c.fin();
     }
     bystander.ping();
-    let grown = broker.resident_kib().saturating_sub(before);
-    assert!(grown < 32 * 1024, "memory grew by {grown} KiB");
+    assert_memory_growth(before, broker.resident_kib(), 32);
     broker.v5("after").ping();
     assert_eq!(varint(321), [0xc1, 0x02]);
     assert_eq!(properties(&[]), [0]);

@@ -10,8 +10,8 @@ fn silence_beyond_one_and_a_half_keep_alives_ends_the_connection() {
         for version in VERSIONS {
             let broker = &broker;
             scope.spawn(move || {
-                let mut c = Connect::of(version, &format!("c{version}")).keep_alive(1).open(broker);
                 let start = Instant::now();
+                let mut c = Connect::of(version, &format!("c{version}")).keep_alive(1).open(broker);
                 c.expect_closed_by_broker(&[0x8d]);
                 let after = start.elapsed();
                 assert!(after >= ms(1400) && after < secs(4), "cut after {after:?}");
@@ -29,9 +29,9 @@ fn silence_beyond_one_and_a_half_keep_alives_ends_the_connection() {
 fn deliveries_do_not_keep_a_silent_client_alive() {
     let broker = Broker::start();
     let mut c = Connect::v311("c").keep_alive(2).open(&broker);
+    let start = Instant::now();
     c.subscribe("t", 0);
     let mut p = broker.v311("p");
-    let start = Instant::now();
     loop {
         p.publish("t", "x", 0);
         match c.read_packet(ms(200)) {

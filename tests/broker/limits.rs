@@ -1,8 +1,10 @@
 //! Settings that limit the resources a client can use.
 
+use crate::support::bounds::{assert_memory_growth, check_speed};
 use crate::support::command::nightjar;
+use crate::support::service::peak_kib;
 use crate::support::wire::{self, packet};
-use crate::support::{Broker, Connect, Packet, Publish, Read, V5, V311, VERSIONS, ms, secs};
+use crate::support::{Broker, Client, Connect, Packet, Publish, Read, V5, V311, VERSIONS, WAIT_TIMEOUT, ms, secs};
 use std::io::Write as _;
 use std::process::Stdio;
 use std::time::Instant;
@@ -10,10 +12,10 @@ use std::time::Instant;
 #[test]
 fn a_silent_socket_is_closed_after_the_connect_timeout() {
     let broker = Broker::with(&["limits.connect_timeout=1s"]);
+    let start = Instant::now();
     let mut silent = broker.socket();
     let mut half = broker.socket();
     half.send_hex("100e00044d515454");
-    let start = Instant::now();
     assert_eq!(silent.expect_closed(), []);
     assert_eq!(half.expect_closed(), []);
     let after = start.elapsed();
@@ -26,8 +28,8 @@ fn an_incomplete_packet_times_out() {
     let broker = Broker::with(&["limits.packet_timeout=1s"]);
     for version in VERSIONS {
         let mut slow = broker.client(version, "slow");
-        slow.send_hex("30640001");
         let start = Instant::now();
+        slow.send_hex("30640001");
         // "Maximum connect time" (0xA0) is the closest standard reason code.
         slow.expect_closed_by_broker(&[0xa0, 0x8d]);
         assert!(start.elapsed() > ms(700) && start.elapsed() < secs(4), "{:?}", start.elapsed());
@@ -54,7 +56,7 @@ fn the_number_of_connections_is_limited() {
     }
     clients.iter_mut().for_each(|c| c.ping());
     clients.pop();
-    crate::support::wait_until("a place is free", secs(5), || {
+    crate::support::wait_until("a place is free", WAIT_TIMEOUT, || {
         Connect::v311("next").try_open(broker.port(), secs(2)).is_some()
     });
 }
@@ -106,19 +108,26 @@ fn old_versions_and_empty_ids_may_be_refused() {
     broker.v311("c").ping();
 }
 
+/// Subscribes two clients to `t`, at QoS 0 and 1. They read nothing afterwards.
+fn connect_stalled_subscribers(broker: &Broker) -> [Client; 2] {
+    [(Connect::v311("deaf"), 0), (Connect::v5("deaf1"), 1)].map(|(connect, qos)| {
+        let mut client = connect.keep_alive(0).receive_buffer(8 * 1024).open(broker);
+        client.subscribe("t", qos);
+        client
+    })
+}
+
+/// Without either limit, the broker would hold 150 MB. The stalled clients never time out, so a publisher that waited
+/// for them would not finish.
 #[test]
 fn a_client_that_does_not_read_uses_limited_memory() {
-    let broker = Broker::with(&["limits.write_timeout=3s"]);
-    let mut stalled_qos0 = Connect::v311("deaf").receive_buffer(8 * 1024).open(&broker);
-    stalled_qos0.subscribe("t", 0);
-    let mut stalled_qos1 = Connect::v5("deaf1").receive_buffer(8 * 1024).open(&broker);
-    stalled_qos1.subscribe("t", 1);
-    let mut reader = broker.v5("reads");
+    let broker =
+        Broker::with(&["limits.write_timeout=1h", "limits.outbox_max=4MiB", "session.transient_queue_bytes=4MiB"]);
+    let _stalled = connect_stalled_subscribers(&broker);
+    let mut reader = Connect::v5("reads").keep_alive(0).open(&broker);
     reader.subscribe("t", 1);
     let mut p = broker.v311("p");
-    p.publish("t", vec![1; 16], 1);
-    reader.expect_publish();
-    let before = broker.resident_kib();
+    let before = peak_kib(&broker);
     let payload = vec![7; 100_000];
     let mut worst = secs(0);
     for _ in 0..1500 {
@@ -127,14 +136,22 @@ fn a_client_that_does_not_read_uses_limited_memory() {
         assert_eq!(reader.expect_publish().payload.len(), payload.len());
         worst = worst.max(start.elapsed());
     }
-    let grown = broker.resident_kib().saturating_sub(before);
-    assert!(grown < 200 * 1024, "150 MB went past two deaf clients; memory grew by {grown} KiB");
-    assert!(worst < secs(1), "a publish took {worst:?}");
-    // The write timeout or the limit on pending bytes closes both connections. Check the log, because reading from the
-    // connections would keep them open.
+    assert_memory_growth(before, peak_kib(&broker), 64);
+    check_speed("the slowest publish", worst, secs(1));
+}
+
+#[test]
+fn a_client_that_does_not_read_is_disconnected() {
+    let broker = Broker::with(&["limits.write_timeout=1s"]);
+    let _stalled = connect_stalled_subscribers(&broker);
+    let mut p = broker.v311("p");
+    for _ in 0..200 {
+        p.publish("t", vec![7; 100_000], 1);
+    }
+    // Check the log, because reading from the connections would keep them open.
     broker.wait_log(&["\"deaf\"", "disconnected"]);
     broker.wait_log(&["\"deaf1\"", "disconnected"]);
-    reader.ping();
+    p.ping();
 }
 
 #[test]
@@ -149,7 +166,7 @@ fn a_flood_of_pings_or_subscribes_does_not_affect_others() {
             for _ in 0..20 {
                 let start = Instant::now();
                 other.ping();
-                assert!(start.elapsed() < secs(1), "{:?}", start.elapsed());
+                check_speed("a ping", start.elapsed(), secs(1));
                 std::thread::sleep(ms(10));
             }
             while let Read::Packet(_) = flood.read_packet(ms(300)) {}
@@ -157,6 +174,27 @@ fn a_flood_of_pings_or_subscribes_does_not_affect_others() {
         drop(flood);
     }
     assert!(broker.resident_kib() < 300 * 1024);
+}
+
+/// The broker is paused while both clients send, so the order of delivery depends only on its own scheduling.
+#[test]
+fn another_client_overtakes_a_flood_of_pings_or_subscribes() {
+    let broker = Broker::with(&["node.workers=1"]);
+    let mut other = broker.v311("other");
+    other.subscribe("order", 0);
+    // Each flood is larger than one read of the broker.
+    for bytes in [[0xc0, 0].repeat(48_000), packet(0x82, &[0, 1, 0, 1, 0x61, 0]).repeat(12_000)] {
+        let mut flood = broker.v311("flood");
+        // A large message opens the TCP window for the whole flood.
+        flood.publish("unused", vec![0; 1 << 20], 1);
+        other.ping();
+        broker.pause();
+        flood.send(&[bytes, Publish::new("order", "after the flood").encode(V311)].concat());
+        other.publish("order", "other", 0);
+        broker.resume();
+        other.expect_payload("other");
+        other.expect_payload("after the flood");
+    }
 }
 
 #[test]
@@ -197,8 +235,7 @@ fn memory_is_not_allocated_for_the_announced_size_of_a_packet() {
             c
         })
         .collect();
-    let grown = broker.resident_kib().saturating_sub(before);
-    assert!(grown < 64 * 1024, "memory grew by {grown} KiB for what was only announced");
+    assert_memory_growth(before, broker.resident_kib(), 64);
     held.clear();
     assert_eq!(wire::varint(2 * 1024 * 1024), [0x80, 0x80, 0x80, 0x01]);
 }

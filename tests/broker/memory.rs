@@ -1,14 +1,10 @@
 //! Limits on the memory that clients can make the broker hold.
 
+use crate::support::bounds::assert_memory_growth;
 use crate::support::burst::publish_all;
-use crate::support::service::peak_mib;
+use crate::support::service::peak_kib;
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, V5, WAIT_TIMEOUT, prop, secs, wait_until};
 use std::io::Read as _;
-
-/// Returns the growth of the broker's resident memory in MiB. `before` is in KiB.
-fn memory_growth_mib(broker: &Broker, before: u64) -> u64 {
-    broker.resident_kib().saturating_sub(before) >> 10
-}
 
 /// Sends `bytes`, and waits until the kernel's queues at both ends of the connection are empty.
 fn send_until_read(client: &mut Client, bytes: &[u8]) {
@@ -38,7 +34,7 @@ fn incomplete_packets_share_a_memory_limit() {
         client.try_send(&connect[..connect.len() - 10]);
     }
     partial.last_mut().unwrap().expect_closed();
-    assert!(memory_growth_mib(&broker, before) < 40, "{} MiB", memory_growth_mib(&broker, before));
+    assert_memory_growth(before, broker.resident_kib(), 40);
     // A client that sends a complete packet is not affected.
     broker.v5("new").ping();
     drop(partial);
@@ -53,7 +49,7 @@ fn incomplete_packets_share_a_memory_limit() {
     }
     // The client that has held its memory longest is disconnected first, even to make room for a larger packet.
     partial[0].expect_closed_by_broker(&[0x97]);
-    assert!(memory_growth_mib(&broker, before) < 60, "{} MiB", memory_growth_mib(&broker, before));
+    assert_memory_growth(before, broker.resident_kib(), 60);
     assert_eq!(honest.publish("t", vec![1; 3 << 20], 1), 0x10);
     drop(partial);
     let whole = Publish::new("t", vec![1; 1 << 20]).qos(1).id(1).encode(V5);
@@ -95,7 +91,7 @@ fn slow_readers_share_one_copy_of_a_large_message() {
         client.stream().read_exact(&mut [0; 64]).expect("the message begins");
     }
     let limit_mib = 6 * IMAGE_MIB as u64;
-    assert!(memory_growth_mib(&broker, before) < limit_mib, "from queues: {} MiB", memory_growth_mib(&broker, before));
+    assert_memory_growth(before, broker.resident_kib(), limit_mib);
     drop(clients);
     let mut clients: Vec<Client> = (0..DEVICE_COUNT)
         .map(|number| Connect::v5(&format!("new-{number}")).receive_buffer(4096).open(&broker))
@@ -104,7 +100,7 @@ fn slow_readers_share_one_copy_of_a_large_message() {
         client.subscribe("retained", 0);
         client.stream().read_exact(&mut [0; 64]).expect("the message begins");
     }
-    assert!(memory_growth_mib(&broker, before) < limit_mib, "retained: {} MiB", memory_growth_mib(&broker, before));
+    assert_memory_growth(before, broker.resident_kib(), limit_mib);
 }
 
 /// Connects a transient client that subscribes at QoS 1 and then stops reading.
@@ -122,7 +118,7 @@ const HIGH_WATERMARK_SETTING: &str = "limits.memory_high_watermark=128MiB";
 fn transient_queues_share_a_memory_limit() {
     const MESSAGE_COUNT: usize = 800;
     let broker = Broker::with(&[HIGH_WATERMARK_SETTING]);
-    let before = peak_mib(&broker);
+    let before = peak_kib(&broker);
     let mut slow: Vec<Client> = (0..16)
         .map(|number| connect_stalled_subscriber(&broker, &format!("slow-{number}"), &format!("t/{}", number % 4)))
         .collect();
@@ -132,7 +128,7 @@ fn transient_queues_share_a_memory_limit() {
     publish_all(&mut publisher, (0..100).map(|number| Publish::new("modest", format!("{number:1000}"))));
     let message = |number: usize| Publish::new(&format!("t/{}", number % 4), format!("{:50000}", number / 4));
     assert_eq!(publish_all(&mut publisher, (0..4 * MESSAGE_COUNT).map(message)), 0);
-    assert!(peak_mib(&broker) - before < 80, "{} MiB for 160 MB", peak_mib(&broker) - before);
+    assert_memory_growth(before, peak_kib(&broker), 80);
 
     // The largest queues have lost their oldest messages, and the small queue has lost nothing.
     (0..100).for_each(|number| drop(modest.expect_payload(format!("{number:1000}"))));
@@ -152,14 +148,14 @@ fn clients_are_disconnected_when_their_messages_cannot_be_dropped() {
             &format!("session.queue_overflow={policy}"),
             "session.max_inflight=1",
         ]);
-        let before = peak_mib(&broker);
+        let before = peak_kib(&broker);
         let _slow: Vec<Client> = (0..30)
             .map(|number| connect_stalled_subscriber(&broker, &format!("slow-{number}"), &format!("t/{number}")))
             .collect();
         let message = |number: usize| Publish::new(&format!("t/{}", number % 30), vec![7; bytes]);
         assert_eq!(publish_all(&mut broker.v5("p"), (0..30 * messages).map(message)), 0);
         broker.wait_log(&["disconnected", "slow-", "limits.memory_high_watermark"]);
-        assert!(peak_mib(&broker) - before < 85, "{policy}: {} MiB", peak_mib(&broker) - before);
+        assert_memory_growth(before, peak_kib(&broker), 85);
         assert!(broker.log().matches("buffer memory is exhausted").count() < 30, "{policy}: some may stay");
         broker.v5("new").ping();
     }
@@ -170,12 +166,12 @@ fn slow_readers_share_properties_and_smaller_messages_too() {
     let broker = Broker::with(&[HIGH_WATERMARK_SETTING, "session.max_inflight=10000"]);
     let mut slow: Vec<Client> =
         (0..60).map(|number| connect_stalled_subscriber(&broker, &format!("slow-{number}"), "t")).collect();
-    let before = peak_mib(&broker);
+    let before = peak_kib(&broker);
     let properties: Vec<_> = (0..60).map(|number| prop::user(&format!("key-{number}"), &"v".repeat(60_000))).collect();
     let mut publisher = broker.v5("p");
     publisher.publish_as(Publish { props: properties.clone(), ..Publish::new("t", "wide").qos(1) });
     publish_all(&mut publisher, (0..200).map(|number| Publish::new("t", format!("{number:7000}"))));
-    assert!(peak_mib(&broker) - before < 45, "{} MiB", peak_mib(&broker) - before);
+    assert_memory_growth(before, peak_kib(&broker), 45);
     assert!(slow[59].expect_payload("wide").props == properties);
     (0..200).for_each(|number| drop(slow[59].expect_payload(format!("{number:7000}"))));
     assert!(!broker.log().contains("buffer memory is exhausted"), "no client was disconnected");

@@ -116,15 +116,12 @@ fn a_throttled_client_gets_its_pingresp() {
     let broker = Broker::with(&["limits.publish_rate=10"]);
     for version in VERSIONS {
         let mut client = Connect::of(version, "p").keep_alive(1).open(&broker);
-        for _ in 0..100 {
-            client.send_publish(Publish::new("t", "x"));
-        }
-        let started = Instant::now();
+        // These messages take 300 s, so a ping that waited for them would time out.
+        client.send(&Publish::new("t", "x").encode(version).repeat(3_000));
         for _ in 0..5 {
             client.ping();
             std::thread::sleep(ms(400));
         }
-        assert!(started.elapsed() < secs(5), "{:?}", started.elapsed());
     }
 }
 

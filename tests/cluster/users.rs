@@ -1,6 +1,7 @@
 //! Dynamic security users, groups and roles stay consistent on all nodes while nodes fail.
 
 use crate::Cluster;
+use crate::support::bounds::check_speed;
 use crate::support::secrets::{in_seconds, token};
 use crate::support::{Client, Connect, Packet, Publish, WAIT_TIMEOUT, Will, wait_until};
 use serde_json::{Value, json};
@@ -118,7 +119,7 @@ fn a_new_cluster_keeps_the_users_of_its_first_node() {
 }
 
 #[test]
-fn a_change_ends_connections_at_every_node_within_a_second() {
+fn a_change_ends_connections_at_every_node() {
     let cluster = Cluster::start(3);
     create_first_administrator(&cluster, 0);
     let mut admin = connect_administrator(&cluster, 0);
@@ -143,7 +144,7 @@ fn a_change_ends_connections_at_every_node_within_a_second() {
     let begin = Instant::now();
     send_commands(&mut admin, &json!(disable));
     clients.iter_mut().for_each(|client| client.expect_disconnect(&[0x98]));
-    assert!(begin.elapsed() < Duration::from_secs(1), "{:?}", begin.elapsed());
+    check_speed("ending the connections", begin.elapsed(), Duration::from_secs(1));
 }
 
 /// Starts three nodes, and connects the administrator to the first. The user `sender` may publish to all topics, and

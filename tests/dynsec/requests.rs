@@ -4,6 +4,7 @@ use crate::fixture::{
     Admin, Fixture, REQUEST_TOPIC, create_role_command, create_user_command, http_request, password_login,
     recorded_cases, send_http,
 };
+use crate::support::bounds::assert_memory_growth;
 use crate::support::service::wait_until_idle;
 use crate::support::{Broker, Publish, secs, wait_until};
 use serde_json::{Value, json};
@@ -101,8 +102,7 @@ fn exporting_and_listing_many_users_needs_little_memory() {
         admin.apply_commands(&json!([list]))["responses"][0]["data"]["clients"].as_array().unwrap().len(),
         USER_COUNT + 1
     );
-    let grown = broker.resident_kib().saturating_sub(before);
-    assert!(grown < 30 << 10, "{grown} KiB");
+    assert_memory_growth(before, broker.resident_kib(), 30);
     let again =
         http_request(&broker, "POST", "dynsec", &json!({"commands": vec![json!({"command": "listClients"}); 12]})).1;
     assert_eq!(again.matches("The response is too large").count(), 2);

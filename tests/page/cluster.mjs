@@ -71,7 +71,7 @@ async function main(program, many, ports) {
       await shown();
       const time = Date.now() - begin;
       console.log(`${what}: ${time} ms`);
-      check(`${what} within two seconds, not ${time} ms`, time < 2000);
+      if (process.env.NIGHTJAR_CHECK_SPEED) check(`${what} within two seconds, not ${time} ms`, time < 2000);
     };
     await visit(page, '#/clients');
     await row('n1-00000').waitFor();

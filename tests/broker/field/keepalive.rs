@@ -20,6 +20,15 @@ fn send_pingreq(client: &mut Client) {
     client.send(&[0xc0, 0]);
 }
 
+/// Checks that one packet restarts a keep alive of 4 s. A delay in the test can only lengthen the measured time.
+fn expect_keep_alive_restarted_by(client: &mut Client, send: impl FnOnce(&mut Client)) {
+    client.expect_nothing_for(secs(2));
+    let start = Instant::now();
+    send(client);
+    client.expect_closed_by_broker(&[0x8d]);
+    assert!(start.elapsed() > ms(5900), "cut after {:?}", start.elapsed());
+}
+
 #[test]
 fn f38_server_keep_alive_applies_only_to_v5_clients() {
     let broker = Broker::with(&["mqtt.server_keep_alive=3s"]);
@@ -33,9 +42,10 @@ fn f38_server_keep_alive_applies_only_to_v5_clients() {
             assert_eq!(wire::number(&new.connack, prop::SERVER_KEEP_ALIVE), Some(3));
             expect_kept_alive_by(&mut new, ms(2200), 3, send_pingreq);
             let start = Instant::now();
+            new.ping();
             new.expect_closed_by_broker(&[0x8d]);
-            let after = start.elapsed() + ms(300);
-            assert!(after > ms(4300) && after < ms(7500), "cut after {after:?}");
+            let after = start.elapsed();
+            assert!(after > ms(4300) && after < ms(7200), "cut after {after:?}");
         });
     });
 }
@@ -48,11 +58,11 @@ fn f39_no_client_is_disconnected_before_one_and_a_half_keep_alives() {
         for version in [V311, V5] {
             scope.spawn(move || {
                 let mut pings = Connect::of(version, &format!("pings{version}")).keep_alive(4).open(broker);
-                expect_kept_alive_by(&mut pings, ms(5200), 3, send_pingreq);
+                expect_keep_alive_restarted_by(&mut pings, Client::ping);
             });
             scope.spawn(move || {
                 let mut publishes = Connect::of(version, &format!("publishes{version}")).keep_alive(4).open(broker);
-                expect_kept_alive_by(&mut publishes, ms(5200), 3, |c| {
+                expect_keep_alive_restarted_by(&mut publishes, |c| {
                     c.send_publish(Publish::new("t", "x"));
                 });
             });

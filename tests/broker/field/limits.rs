@@ -1,19 +1,21 @@
 //! F64 and F65: floods before CONNECT, and the backlog of an offline session.
 
+use crate::support::bounds::{assert_memory_growth, check_speed};
 use crate::support::broker::free_port;
 use crate::support::secrets::Authority;
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, Stream, V311, ms, processor_time, secs};
 use std::time::{Duration, Instant};
 
+/// No connection times out here. The broker must therefore reject each flood by its header, and serve the normal client
+/// while the silent ones are still connected.
 #[test]
 fn f64_connections_without_connect_hold_little_memory() {
     const CLIENTS_PER_KIND: usize = 200;
-    let broker = Broker::with(&["limits.connect_timeout=3s"]);
+    let broker = Broker::with(&["limits.connect_timeout=1h"]);
     broker.v311("warm").disconnect();
     let before = broker.resident_kib();
-    let start = Instant::now();
     let mut floods: Vec<Client> = (0..CLIENTS_PER_KIND).map(|_| broker.socket()).collect();
-    let mut silent: Vec<Client> = (0..CLIENTS_PER_KIND).map(|_| broker.socket()).collect();
+    let _silent: Vec<Client> = (0..CLIENTS_PER_KIND).map(|_| broker.socket()).collect();
     let piece = vec![0x61; 64 * 1024];
     let mut worst = Duration::ZERO;
     for round in 0..4 {
@@ -27,22 +29,41 @@ fn f64_connections_without_connect_hold_little_memory() {
         let connect_start = Instant::now();
         broker.v311("normal").disconnect();
         worst = worst.max(connect_start.elapsed());
-        let grown = broker.resident_kib().saturating_sub(before);
-        assert!(grown < 64 * 1024, "memory grew by {grown} KiB");
-        std::thread::sleep(ms(300));
+        assert_memory_growth(before, broker.resident_kib(), 64);
     }
     for flood in &mut floods {
-        assert_eq!(flood.expect_closed_within(secs(2)), [], "closed on the header");
+        assert_eq!(flood.expect_closed(), [], "closed on the header");
     }
-    assert!(worst < secs(1), "a normal client waited {worst:?}");
+    check_speed("the slowest normal connection", worst, secs(1));
+}
+
+#[test]
+fn f64_connections_without_connect_time_out() {
+    let broker = Broker::with(&["limits.connect_timeout=3s"]);
+    let start = Instant::now();
+    let mut silent: Vec<Client> = (0..200).map(|_| broker.socket()).collect();
     for client in &mut silent {
-        assert_eq!(client.expect_closed_within(secs(10)), []);
+        assert_eq!(client.expect_closed(), []);
     }
     assert!(start.elapsed() >= secs(3), "silent clients are closed only after the connect timeout");
 }
 
 #[test]
 fn f64_connections_without_connect_hold_little_memory_over_websocket_and_tls() {
+    flood_over_websocket_and_tls("1h");
+}
+
+#[test]
+fn f64_connections_without_connect_time_out_over_websocket_and_tls() {
+    let (broker, mut silent) = flood_over_websocket_and_tls("3s");
+    for client in &mut silent {
+        client.bytes_until_closed();
+    }
+    broker.v311("after").disconnect();
+}
+
+/// Checks that the broker closes oversized handshakes and serves a normal client. Returns the clients that stalled.
+fn flood_over_websocket_and_tls(connect_timeout: &str) -> (Broker, Vec<Client>) {
     const CLIENTS_PER_KIND: usize = 60;
     let authority = Authority::new();
     let server = authority.sign("localhost", 1);
@@ -50,7 +71,7 @@ fn f64_connections_without_connect_hold_little_memory_over_websocket_and_tls() {
     let config = format!(
         "[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\nanonymous = true\n\
          [listeners.tls]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\ncertificate = \"{{folder}}/server.crt\"\n\
-         key = \"{{folder}}/server.key\"\n[limits]\nconnect_timeout = \"3s\"\n"
+         key = \"{{folder}}/server.key\"\n[limits]\nconnect_timeout = \"{connect_timeout}\"\n"
     );
     let files = [("server.crt", server.certificate.as_str()), ("server.key", server.key.as_str())];
     let broker = Broker::configured(&config, &files);
@@ -89,16 +110,12 @@ fn f64_connections_without_connect_hold_little_memory_over_websocket_and_tls() {
     }
     let connect_start = Instant::now();
     broker.v311("normal").disconnect();
-    assert!(connect_start.elapsed() < secs(1), "a normal client waited {:?}", connect_start.elapsed());
-    let grown = broker.resident_kib().saturating_sub(before);
-    assert!(grown < 64 * 1024, "memory grew by {grown} KiB");
+    check_speed("a normal connection", connect_start.elapsed(), secs(1));
+    assert_memory_growth(before, broker.resident_kib(), 64);
     for flood in &mut floods {
-        flood.expect_closed_within(secs(10));
+        flood.expect_closed();
     }
-    for client in &mut silent {
-        client.bytes_until_closed();
-    }
-    broker.v311("after").disconnect();
+    (broker, silent)
 }
 
 #[test]

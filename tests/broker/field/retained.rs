@@ -1,6 +1,7 @@
 //! F17 to F21: retained messages.
 
 use super::CONNECT_V311;
+use crate::support::bounds::{assert_memory_growth, check_speed};
 use crate::support::wire::PUBACK;
 use crate::support::{Broker, Connect, Packet, Publish, Read, V5, VERSIONS, hex, ms, prop, secs};
 use std::collections::HashSet;
@@ -164,7 +165,7 @@ fn f20_a_publish_just_before_an_abrupt_close_is_processed() {
 #[test]
 fn f21_a_wildcard_subscription_receives_every_retained_message() {
     const TOPIC_COUNT: usize = 5000;
-    let broker = Broker::start();
+    let broker = Broker::with(&["node.workers=1"]);
     let mut p = broker.v5("p");
     for chunk in 0..TOPIC_COUNT / 500 {
         for n in 0..500 {
@@ -175,6 +176,11 @@ fn f21_a_wildcard_subscription_receives_every_retained_message() {
         }
     }
     let before = broker.resident_kib();
+    // This replay never finishes, so the other clients of the thread are served only if they do not wait for it.
+    let mut stalled = Connect::v5("stalled").manual().receive_maximum(1).open(&broker);
+    stalled.subscribe("r/#", 1);
+    stalled.expect_publish();
+    stalled.ping();
     std::thread::scope(|scope| {
         let slow = scope.spawn(|| receive_all_retained(&broker, Connect::v5("slow").manual(), 1, ms(1)));
         let small =
@@ -192,10 +198,10 @@ fn f21_a_wildcard_subscription_receives_every_retained_message() {
         // Use the 95th percentile, because a loaded machine may cause occasional delays.
         waits.sort();
         let (typical, worst) = (waits[waits.len() * 95 / 100], waits[waits.len() - 1]);
-        assert!(typical < ms(100) && worst < ms(1000), "a third client waited {typical:?}, at worst {worst:?}");
+        check_speed("a typical ping", typical, ms(100));
+        check_speed("the slowest ping", worst, secs(1));
     });
-    let grown = broker.resident_kib().saturating_sub(before);
-    assert!(grown < 32 * 1024, "memory grew by {grown} KiB");
+    assert_memory_growth(before, broker.resident_kib(), 32);
 
     fn receive_all_retained(broker: &Broker, connect: Connect, qos: u8, delay: Duration) {
         let mut s = connect.open(broker);

@@ -1,6 +1,7 @@
 //! Runs the broker as a child process with its own port and data directory, and keeps its log for failed tests.
 
 use super::{Client, Connect, V311, WAIT_TIMEOUT, secs, wait_until};
+use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
@@ -162,8 +163,7 @@ impl Broker {
             log.lines().filter(results).map(str::to_owned).collect::<Vec<_>>()
         };
         let before = lines(&self.log()).len();
-        let pid = rustix::process::Pid::from_child(self.child.as_ref().expect("running"));
-        rustix::process::kill_process(pid, rustix::process::Signal::HUP).expect("send SIGHUP");
+        self.signal(Signal::HUP);
         let mut results = Vec::new();
         wait_until("the broker reloads", WAIT_TIMEOUT, || {
             results = lines(&self.log());
@@ -303,9 +303,26 @@ impl Broker {
 
     /// Sends SIGTERM and does not wait.
     pub fn signal_term(&self) {
-        let child = self.child.as_ref().expect("running");
-        let pid = rustix::process::Pid::from_child(child);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("send SIGTERM");
+        self.signal(Signal::TERM);
+    }
+
+    /// Suspends the process with SIGSTOP.
+    pub fn pause(&self) {
+        self.signal(Signal::STOP);
+        // The other threads keep running until the main thread is scheduled and handles the signal.
+        wait_until("the process has stopped", WAIT_TIMEOUT, || {
+            let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap_or_default();
+            !["R", "S", "D"].iter().any(|state| status.contains(&format!("State:\t{state}")))
+        });
+    }
+
+    /// Resumes a paused process with SIGCONT.
+    pub fn resume(&self) {
+        self.signal(Signal::CONT);
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(self.child.as_ref().expect("running")), signal).expect("send a signal");
     }
 
     /// Waits for the process to exit.

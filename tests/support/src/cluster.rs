@@ -5,7 +5,6 @@ use crate::command::nightjar;
 use crate::links::{LinkMode, Links};
 use crate::namespaces::{self, NetworkNamespaces};
 use crate::{Broker, Client, Connect, secs, wait_until};
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::ops::Index;
 use std::os::unix::fs::PermissionsExt as _;
@@ -429,23 +428,12 @@ impl Cluster {
 
     /// Suspends a node with SIGSTOP.
     pub fn pause(&self, node: usize) {
-        self.signal(node, Signal::STOP);
-        // The other threads keep running until the main thread is scheduled and handles the signal.
-        let status = format!("/proc/{}/status", self.nodes[node].pid());
-        wait_until("the process has stopped", crate::WAIT_TIMEOUT, || {
-            let status = std::fs::read_to_string(&status).unwrap_or_default();
-            !["R", "S", "D"].iter().any(|state| status.contains(&format!("State:\t{state}")))
-        });
+        self.nodes[node].pause();
     }
 
     /// Resumes a paused node with SIGCONT.
     pub fn resume(&self, node: usize) {
-        self.signal(node, Signal::CONT);
-    }
-
-    fn signal(&self, node: usize, signal: Signal) {
-        let pid = Pid::from_raw(self.nodes[node].pid().try_into().expect("a process id"));
-        kill_process(pid.expect("a process id"), signal).expect("send a signal");
+        self.nodes[node].resume();
     }
 
     /// Connects as soon as the node accepts this client. After a node failure, that may require an election.

@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests panic, read clocks and start threads")]
 
+pub mod bounds;
 pub mod broker;
 pub mod burst;
 pub mod client;
@@ -79,7 +80,7 @@ pub fn test_name() -> String {
     std::env::var("NEXTEST_TEST_NAME").unwrap_or_else(|_| std::thread::current().name().unwrap_or("test").to_owned())
 }
 
-/// The seed of a randomised test: `NIGHTJAR_SEED`, which `make test` derives from the source tree, or 0.
+/// The seed of a randomised test: `NIGHTJAR_SEED`, or 0.
 pub fn seed() -> u64 {
     std::env::var("NIGHTJAR_SEED").map_or(0, |seed| seed.parse().expect("NIGHTJAR_SEED is a number"))
 }
