@@ -15,10 +15,11 @@ test:
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --core
 
 # Runs all tests that `make test` omits: the slow ones, and those that need databases, a browser, Helm or root.
+# PARTITION=1/3 runs the first third of them, and needs cargo-nextest.
 test-extended:
 	tests/setup.sh
 	-CARGO="$(CARGO)" tests/install-tool.sh nextest
-	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --extended
+	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --extended $(if $(PARTITION),--partition hash:$(PARTITION))
 
 # A first check after an edit: the MQTT conformance tests against the real program, and the layer rules.
 test-quick:
@@ -38,7 +39,7 @@ simulate:
 	NIGHTJAR_SIM_SEEDS="$(SEEDS)" NIGHTJAR_SIM_FAULT="$(FAULT)" NIGHTJAR_SIM_LASTING="$(LASTING)" \
 		CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/long.sh simulate_nodes
 
-# Long-running tests: crashes, power failures, node failures and cluster simulations.
+# Long-running tests: crashes, power failures, node failures and cluster simulations, with new seeds.
 # tests/long.sh lists the parts; PART=kill_nodes runs one of them.
 test-long:
 	tests/setup.sh

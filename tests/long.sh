@@ -9,8 +9,9 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$PATH:/usr/sbin"
 
-NIGHTJAR_SEED=$(tests/seed.sh)
-export NIGHTJAR_SEED
+# Each run explores new seeds, unless NIGHTJAR_SEED is set.
+NIGHTJAR_SEED=${NIGHTJAR_SEED:-$((RANDOM << 15 | RANDOM))}
+export NIGHTJAR_SEED PROPTEST_RNG_SEED=$NIGHTJAR_SEED
 cargo_test() {
     # shellcheck disable=SC2086 # CARGOFLAGS is a list of flags.
     "${CARGO:-cargo}" test ${CARGOFLAGS:-} "$@" --nocapture
@@ -25,6 +26,25 @@ spare_neighbours() { cargo_test --test power neighbours -- --ignored --test-thre
 grow() { cargo_test --test growth -- --ignored; }
 model_queues() {
     NIGHTJAR_MODEL_SEEDS="$NIGHTJAR_SEED..$((NIGHTJAR_SEED + 200))" cargo_test --test broker whatever_clients_do --
+}
+model_bridges() {
+    NIGHTJAR_MODEL_SEEDS="$NIGHTJAR_SEED..$((NIGHTJAR_SEED + 2000))" cargo_test -p nightjar-bridge --lib every_message_reaches --
+}
+# The property tests, and the randomised tests that have no long run of their own.
+vary_inputs() {
+    cargo_test --package=nightjar-{base,control,flow,import,mqtt,policy,router,shard,telemetry,trie} --
+    cargo_test --test access --
+    cargo_test --test mistakes --
+    cargo_test --test migration mount_points:: --
+    cargo_test --test sink exactly_once:: --
+    cargo_test --test broker pace:: --
+    cargo_test --test cluster -- bridges:: streams::
+}
+# Enforces the latency targets that a normal run only prints. It needs an idle machine.
+check_speed() {
+    NIGHTJAR_CHECK_SPEED=1 cargo_test --test broker -- limits:: f21_ --test-threads 1
+    NIGHTJAR_CHECK_SPEED=1 cargo_test --test cluster a_change_ends_connections --
+    NIGHTJAR_CHECK_SPEED=1 cargo_test --test page many_clients --
 }
 # Runs tests against the release at commit $1.
 test_with_release() {
@@ -75,7 +95,8 @@ find_injected_faults() { simulate every_injected; }
 
 parts=(build_clients kill_a_process cut_the_power fail_disks spare_neighbours grow kill_at_start fill_the_disk kill_bridges kill_nodes keep_leaders
     kill_two_of_five part_networks move_the_address slow_the_witness break_machines attack simulate_nodes simulate_lasting_faults repeat_seeds
-    kill_sinks drain_a_sink kill_kafka drain_to_kafka kill_delays delay_a_million find_injected_faults back_up model_queues find_old_faults upgrade roll_back interrupt_compactions soak)
+    kill_sinks drain_a_sink kill_kafka drain_to_kafka kill_delays delay_a_million find_injected_faults back_up model_queues find_old_faults upgrade roll_back interrupt_compactions soak
+    model_bridges vary_inputs check_speed)
 [ $# -gt 0 ] || set -- "${parts[@]}"
 for part in "$@"; do
     if [[ " ${parts[*]} " != *" $part "* ]]; then
@@ -83,7 +104,10 @@ for part in "$@"; do
         exit 2
     fi
     begun=$SECONDS
-    echo "--- $part ---"
+    repeat="NIGHTJAR_SEED=$NIGHTJAR_SEED make test-long PART=$part"
+    echo "--- $part: $repeat ---"
+    trap 'echo "--- $part failed. To repeat it, keep any other variables and run: $repeat ---"' EXIT
     "$part"
+    trap - EXIT
     echo "--- $part: $((SECONDS - begun)) s ---"
 done

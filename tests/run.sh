@@ -37,7 +37,8 @@ esac
 export PATH="$PATH:/usr/sbin:$PWD/target/tools/nextest/bin"
 # A broker raises an alert if its data is in memory, and some systems keep /tmp there.
 if [ "$(stat -f -c %T "${TMPDIR:-/tmp}")" = tmpfs ]; then export TMPDIR=/var/tmp; fi
-NIGHTJAR_SEED=$(tests/seed.sh)
+# The seed is fixed, so that an unrelated change cannot fail on a new one. tests/long.sh explores other seeds.
+NIGHTJAR_SEED=${NIGHTJAR_SEED:-0}
 export NIGHTJAR_SEED PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-$NIGHTJAR_SEED}"
 # A test that needs a missing tool adds its name to this file, and fails.
 NIGHTJAR_SKIPPED=$(mktemp)
@@ -64,6 +65,10 @@ if [ -s "$NIGHTJAR_SKIPPED" ]; then
     sort -u "$NIGHTJAR_SKIPPED"
 fi
 grep -qs '<testcase ' "$report" || exit "$status"
+
+printf '\nThe slowest tests:\n'
+sed -n 's/^ *<testcase name="\([^"]*\)" classname="\([^"]*\)".* time="\([0-9.]*\)".*/\3 \2 \1/p' "$report" |
+    LC_ALL=C sort -rn | awk 'NR <= 10 { printf "%7.1f s  %s %s\n", $1, $2, $3 }'
 
 count() { sed -n "s/^<testsuites .* $1=\"\([0-9]*\)\".*/\1/p" "$report"; }
 # The binary and the name of each test that did not pass.

@@ -103,7 +103,8 @@ fn links_in_the_manual_are_valid() {
     let directories =
         ["docs", "docs/dev"].into_iter().flat_map(|directory| fs::read_dir(repository_root().join(directory)).unwrap());
     let docs = directories.map(|entry| entry.unwrap().path());
-    let top = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(|name| repository_root().join(name));
+    let top =
+        ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "tests/README.md"].map(|name| repository_root().join(name));
     let mut checked = 0;
     for page in docs.filter(|path| path.extension().is_some_and(|extension| extension == "md")).chain(top) {
         let text = fs::read_to_string(&page).unwrap();

@@ -24,8 +24,9 @@ fn release_step_command(root: &Path, name: &str) -> Command {
 }
 
 #[test]
-fn actionlint_accepts_the_workflow() {
-    run(Command::new(find_program("actionlint")).arg(".github/workflows/release.yml")).unwrap();
+fn actionlint_accepts_the_workflows() {
+    let workflows = fs::read_dir(".github/workflows").unwrap().map(|file| file.unwrap().path());
+    run(Command::new(find_program("actionlint")).args(workflows)).unwrap();
 }
 
 #[test]
@@ -33,6 +34,7 @@ fn the_workflow_uses_the_rust_version_of_the_workspace() {
     let (workflow, rust) =
         (fs::read_to_string(".github/workflows/release.yml").unwrap(), env!("CARGO_PKG_RUST_VERSION"));
     assert!(workflow.contains(&format!("rust:{rust}-")) && workflow.contains(&format!("rustup default {rust}\n")));
+    assert!(fs::read_to_string(".github/workflows/ci.yml").unwrap().contains(&format!("rust:{rust}-")));
 }
 
 #[test]

@@ -6,6 +6,7 @@
 
 mod bridges;
 mod builds;
+mod ci;
 mod client_events;
 mod clusters;
 mod commands;

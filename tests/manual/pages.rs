@@ -56,7 +56,10 @@ impl fmt::Display for CodeBlock {
 pub(crate) fn all_paths() -> Vec<String> {
     let files = ["docs", "docs/dev"].into_iter().flat_map(|directory| fs::read_dir(directory).unwrap());
     let paths = files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "md"));
-    paths.map(|path| path.display().to_string()).chain(["README.md", "CONTRIBUTING.md"].map(String::from)).collect()
+    paths
+        .map(|path| path.display().to_string())
+        .chain(["README.md", "CONTRIBUTING.md", "tests/README.md"].map(String::from))
+        .collect()
 }
 
 /// The blocks of a page, also those inside a list.

@@ -47,16 +47,15 @@ fn a_test_that_fails_once_fails_the_run_and_a_missing_tool_is_reported() {
     let config = fs::read_to_string(".config/nextest.toml").unwrap();
     write(".config/nextest.toml", config.split_once("[test-groups]").unwrap().0);
     fs::create_dir(directory.path().join("tests")).unwrap();
-    for script in ["tests/run.sh", "tests/seed.sh"] {
-        fs::copy(script, directory.path().join(script)).unwrap();
-    }
+    fs::copy("tests/run.sh", directory.path().join("tests/run.sh")).unwrap();
 
     let (is_green, output) = run_script(directory.path());
     assert!(!is_green && output.contains("fails_only_on_its_first_attempt ... FAILED"), "{output}");
     assert!(output.contains("missing on this machine:\nsample lacks_a_tool (a tool)"), "{output}");
     // `cargo test` cannot tell a missing tool from a failure.
     if !output.contains("cargo-nextest is not installed") {
-        assert!(output.contains("1 passed, 1 failed, 1 skipped"), "{output}");
+        assert!(output.contains("1 passed, 1 failed, 1 skipped (NIGHTJAR_SEED=0)"), "{output}");
+        assert!(output.split_once("The slowest tests:").unwrap().1.contains(" s  sample passes"), "{output}");
         let (is_green, output) = run_script(directory.path());
         assert!(is_green && output.contains("2 passed, 0 failed, 1 skipped"), "{output}");
     }
