@@ -17,7 +17,7 @@ const MAX_FAILED_SEEDS: usize = 10;
 /// The number of events before the first violation that a failure report shows.
 const EVENTS_PER_FAILURE_REPORT: usize = 100;
 
-/// Returns `count` consecutive seeds starting at `NIGHTJAR_SEED`, which `make test` derives from the source tree.
+/// Returns `count` consecutive seeds starting at `NIGHTJAR_SEED`, or at 0.
 fn default_seeds(count: u64) -> Range<u64> {
     let first = std::env::var("NIGHTJAR_SEED").map_or(0, |seed| seed.parse().unwrap());
     first..first + count
