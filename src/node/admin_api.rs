@@ -1,6 +1,7 @@
 //! Implements the node operations that the admin API calls, and starts the API.
 
 use crate::node::NodeShared;
+use crate::node::admin_settings::{admin_socket_path, admin_token_path, reloadable_admin_settings};
 use crate::node::config_watch::ConfigWatch;
 use crate::node::files::Credential;
 use crate::node::peer_rules::AnnouncementProgress;
@@ -11,8 +12,7 @@ use nightjar_admin::internal::{
     AccessSettings, BridgeTest, BridgeTested, ConfigReport, FinalizeError, ReloadPreview, UpgradeStatus,
 };
 use nightjar_admin::{
-    BridgeChange, BridgeChangeError, BridgeStatus, Concern, ListenerStatus, MappedTopic, NodeApi, ReloadableSettings,
-    Reloaded, Validity, file_token,
+    BridgeChange, BridgeChangeError, BridgeStatus, Concern, ListenerStatus, MappedTopic, NodeApi, Reloaded, Validity,
 };
 use nightjar_backup::Backups;
 use nightjar_broker::inspect::Time;
@@ -26,7 +26,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -323,43 +322,6 @@ fn dashboard_url(scheme: &str, mut address: SocketAddr) -> String {
         address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
     }
     format!("{scheme}://{address}/")
-}
-
-/// The file that stores the generated admin token.
-fn admin_token_path(config: &Config) -> PathBuf {
-    config.node.data.join("admin.token")
-}
-
-/// The Unix socket of the admin API.
-fn admin_socket_path(config: &Config) -> Option<PathBuf> {
-    match config.admin.socket.as_deref() {
-        Some("off") => None,
-        Some(path) => Some(path.into()),
-        None => Some(config.node.data.join("admin.sock")),
-    }
-}
-
-/// The settings of the admin API that a reload may change.
-pub(super) fn reloadable_admin_settings(config: &Config) -> ReloadableSettings {
-    let admin = &config.admin;
-    let token = admin.token.as_ref().map(|token| token.reveal().to_owned()).or_else(|| {
-        let path = admin_token_path(config);
-        match file_token(&path) {
-            Ok(token) => Some(token),
-            Err(error) => {
-                let path = path.display();
-                tracing::warn!(%error, %path, "cannot read or create the admin token file; set admin.token instead");
-                None
-            }
-        }
-    });
-    ReloadableSettings {
-        token,
-        read_token: admin.read_token.as_ref().map(|token| token.reveal().to_owned()),
-        open_metrics: admin.open_metrics,
-        page: admin.page,
-        max_body: admin.max_body,
-    }
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! it is stored and applied. In a cluster, it is replicated first, and each node then applies it.
 
 use crate::node::cluster_bridges::check_on_other_nodes;
-use crate::node::reload::{ReloadCause, ReloadError, differs_only_in_mode};
+use crate::node::reload::{ReloadCause, ReloadError, bridge_config_error};
 use crate::node::{NodeShared, NodeState, build};
 use nightjar_admin::{BridgeChange, BridgeChangeError};
 use nightjar_bridge::internal::BridgeConfig;
@@ -355,14 +355,6 @@ impl NodeShared {
         let loaded = self.load_with_overrides(OverridesFile { path: PathBuf::new(), text: without.to_text() });
         loaded.map_or(true, |loaded| loaded.config.bridges.iter().any(|bridge| bridge.name == name))
     }
-}
-
-/// The configuration error of the bridge `name`, if any. A change of only `mode` is not checked, so that a broken
-/// bridge can still be paused and resumed.
-pub(super) fn bridge_config_error(state: &NodeState, loaded: &Loaded, name: &str) -> Option<ConfigError> {
-    let new = loaded.config.bridges.iter().find(|bridge| bridge.name == name)?;
-    let is_changed = !state.loaded.config.bridges.iter().any(|old| differs_only_in_mode(old, new));
-    is_changed.then(|| build::build_bridges(loaded).1.remove(name))?
 }
 
 /// Converts validation errors for the API. Omits their locations in `unsaved`, because that file is not written yet.

@@ -3,10 +3,9 @@
 //! Only the bridges change. The operator has not reviewed the config files on the other nodes, so pending edits in
 //! those files must neither take effect nor block the bridge change.
 
-use super::bridge_changes::bridge_config_error;
 use super::build::build_bridges;
 use super::files::{FileContents, referenced_files};
-use super::reload::{ReloadError, ReloadOutcome};
+use super::reload::{ReloadError, ReloadOutcome, bridge_config_error};
 use super::watcher::CredentialWatcher;
 use super::{NodeShared, NodeState, peers};
 use futures_util::future::join_all;

@@ -9,6 +9,10 @@ use nightjar_policy::{Direction, FileError, Policy, TopicRule};
 /// How many warnings about the rules file are shown.
 const MAX_RULE_WARNINGS: usize = 20;
 
+pub(super) fn log_warnings(warnings: &[String]) {
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+}
+
 /// Warns about origins with a path or a wildcard, which no browser sends. This is not an error, because the other
 /// origins still work.
 pub(super) fn warn_about_unmatchable_origins(listener: &nightjar_config::internal::Listener) {

@@ -3,22 +3,19 @@
 //! No operator has confirmed that the files are complete, and a truncated file is often valid. An automatic reload is
 //! therefore stricter than a manual one: it rejects files that look incomplete, and changes that turn off a protection.
 
+use super::file_texts::{FileTexts, MANUAL_RELOAD_HINT};
 use super::files::{FileContents, referenced_files};
 use super::reload::{ReloadCause, ReloadError, ReloadOutcome};
 use super::watcher::ChangeDetector;
 use super::{ConfigSource, NodeShared, NodeState};
 use nightjar_config::internal::Config;
-use nightjar_config::{ConfigError, ConfigErrors, Origin};
-use nightjar_platform::access::read_text;
+use nightjar_config::{ConfigError, ConfigErrors};
 use nightjar_transport::FileVersions;
-use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::MetadataExt as _;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
-use zeroize::Zeroizing;
 
 /// The setting that the alert about a rejected automatic reload names as its subject.
 const RELOAD_ALERT_SUBJECT: &str = "node.watch_config";
-const MANUAL_RELOAD_HINT: &str = "if this is intended, run `nightjar ctl reload`";
 
 /// The state of the automatic reload.
 pub(super) struct ConfigWatch {
@@ -32,59 +29,6 @@ pub(super) struct ConfigWatch {
     /// Why the automatic reload rejected the changed files. Cleared when the files are applied or their old contents
     /// are restored.
     rejection_reason: Option<String>,
-}
-
-/// The contents of the watched files. `None` means that the file cannot be read.
-pub(super) struct FileTexts(BTreeMap<PathBuf, Option<FileText>>);
-
-struct FileText {
-    inode: u64,
-    text: Zeroizing<String>,
-}
-
-impl FileTexts {
-    /// Reads the files of `config`, except the credentials, which the credential watcher loads without a reload.
-    pub(super) fn read(source: &ConfigSource, config: &Config) -> Self {
-        let named = referenced_files(config).into_iter().filter(|file| file.credential.is_none()).map(|file| file.path);
-        let read = |path: PathBuf| {
-            let inode = path.metadata().ok().filter(|file| file.is_file()).map(|file| file.ino());
-            let text = inode.and_then(|inode| Some(FileText { inode, text: read_text(&path).ok()?.into() }));
-            (path, text)
-        };
-        Self(source.files().into_iter().chain(named).map(read).collect())
-    }
-
-    /// An error for each file that looks partly written, compared with its contents in `before`.
-    fn truncation_errors_since(&self, before: &Self) -> Vec<ConfigError> {
-        let check = |(path, now): (&PathBuf, &Option<FileText>)| {
-            let symptom = now.as_ref()?.truncation_symptom(before.0.get(path)?.as_ref()?)?;
-            let origin = Some(Origin::File { path: path.clone(), line: None });
-            Some(ConfigError {
-                origin,
-                key: String::new(),
-                problem: format!("the file {symptom}; {MANUAL_RELOAD_HINT}"),
-            })
-        };
-        self.0.iter().filter_map(check).collect()
-    }
-}
-
-impl FileText {
-    fn truncation_symptom(&self, before: &Self) -> Option<&'static str> {
-        let (now, then) = (self.text.as_str(), before.text.as_str());
-        if now.trim().is_empty() {
-            return (!then.trim().is_empty()).then_some("is empty");
-        }
-        // A file with a new inode was put in place by a rename or a symlink swap, which happens after it is written.
-        let has_shrunk_in_place = self.inode == before.inode && now.trim_end().len() < then.trim_end().len();
-        // Missing whole lines are accepted, because deleting the last user or rule must revoke access.
-        let ends_within_line = match then.strip_prefix(now) {
-            _ if now.ends_with('\n') => false,
-            Some(rest) => !rest.starts_with('\n'),
-            None => then.ends_with('\n'),
-        };
-        (has_shrunk_in_place && ends_within_line).then_some("ends in the middle of a line")
-    }
 }
 
 impl ConfigWatch {
@@ -120,7 +64,7 @@ impl ConfigWatch {
         // List the config files at every poll, because a new file may match an include pattern.
         let current = source.files();
         FileVersions::of(
-            self.applied_texts.0.keys().chain(&self.rejected_config_files).chain(&current).collect::<BTreeSet<_>>(),
+            self.applied_texts.paths().chain(&self.rejected_config_files).chain(&current).collect::<BTreeSet<_>>(),
         )
     }
 

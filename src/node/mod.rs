@@ -5,27 +5,31 @@
 //! - Stop: stop bridges, disconnect clients, checkpoint and sync.
 //! - Reload: read the new configuration and the files that it names, bind new sockets, and only then change anything.
 //!
-//! | file | what it does |
+//! A module may import only earlier modules of this table, and the items that this file defines.
+//!
+//! | module | purpose |
 //! | --- | --- |
+//! | `allocator`, `systemd` | tunes the allocator, and returns freed memory; readiness and watchdog |
+//! | `private_files` | restricts the files in the data directory to their owner |
+//! | `source`, `files` | where the configuration comes from; digests of the files that it names |
+//! | `file_texts`, `mounts` | detect partly written files and stale bind mounts |
+//! | `config_warnings`, `stream_warnings` | warn about settings that are valid but probably unintended |
+//! | `peers`, `peer_rules`, `cluster` | requests between nodes; exchanges access rules; the node as part of a cluster |
+//! | `admin_settings`, `build` | build the parts from the configuration |
+//! | `listeners`, `event_loop`, `bridges` | listeners; the threads that serve connections; bridges |
+//! | `backups` | backups of the running broker, and when they are due |
+//! | `rollback_period`, `upgrade` | measures how long the new release has run; finalizes an upgrade |
+//! | `watcher` | loads rotated credentials |
+//! | `config_status`, `preview` | reports values, failed reloads and unapplied edits; previews a reload |
+//! | `reload`, `config_watch` | applies a new configuration; reloads when the configuration files change |
+//! | `cluster_bridges`, `bridge_changes` | applies run-time bridge changes in a cluster; makes and stores them |
+//! | `admin_api` | the node operations of the admin API |
 //! | `running` | runs a node on its own thread: the only way to start and stop one |
 //! | `process` | adds what the program needs: signals, systemd, limits and exit codes |
-//! | `source`, `build` | where the configuration comes from; builds the parts from it |
-//! | `config_warnings` | warns about settings that are valid but probably unintended |
-//! | `event_loop` | the threads that serve connections |
-//! | `listeners`, `bridges`, `cluster` | listeners; bridges; the node as part of a cluster |
-//! | `reload`, `bridge_changes` | applies a new configuration; bridge settings that change at run time |
-//! | `cluster_bridges` | applies those changes on each node of a cluster |
-//! | `files`, `watcher`, `mounts` | the files that settings name; loads rotated credentials; detects stale bind mounts |
-//! | `config_watch` | reloads when the configuration files change |
-//! | `config_status`, `preview` | reports values, failed reloads and unapplied edits; previews a reload |
-//! | `peers`, `peer_rules` | requests between nodes; exchanges access rules |
-//! | `backups` | backups of the running broker, and when they are due |
-//! | `upgrade`, `rollback_period` | finalizes an upgrade; measures how long the new release has run |
-//! | `allocator` | tunes the allocator, and returns freed memory |
-//! | `private_files` | restricts the files in the data directory to their owner |
-//! | `admin_api`, `systemd` | the node operations of the admin API; readiness and watchdog |
+//! | `compat` | released API that the product no longer uses |
 
 mod admin_api;
+mod admin_settings;
 mod allocator;
 mod backups;
 mod bridge_changes;
@@ -38,6 +42,7 @@ mod config_status;
 mod config_warnings;
 mod config_watch;
 mod event_loop;
+mod file_texts;
 mod files;
 mod listeners;
 mod mounts;
@@ -220,7 +225,7 @@ impl Node {
         let files = files::FileContents::read(config);
         let config_watch = config.node.watch_config.then(|| config_watch::ConfigWatch::new(&source, config));
         let (watcher, parts) = watcher::CredentialWatcher::start(config, || build::build_parts(&loaded, &clock, None))?;
-        reload::log_warnings(&parts.warnings);
+        config_warnings::log_warnings(&parts.warnings);
         tracing::info!(limit = open_files::limit(), connections = parts.limits.max_sockets(), "file descriptor limit");
         parts.access.warn_of_unproved_names();
         let period = rollback_period::RollbackPeriod::load(&config.node.data, config.upgrade.finalize_after);
@@ -235,7 +240,7 @@ impl Node {
         resources.store = Some(store.clone());
         let broker = Broker::new(store.clone(), clock.clone(), parts.limits, parts.access, cluster);
         resources.broker = Some(Arc::clone(&broker));
-        reload::log_warnings(&broker.role_warnings());
+        config_warnings::log_warnings(&broker.role_warnings());
         let is_closed = |listener: &&nightjar_config::internal::Listener| {
             listener.anonymous && broker.access().auth.closes(&listener.name)
         };

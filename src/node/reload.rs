@@ -2,9 +2,10 @@
 //! applies completely or changes nothing.
 
 use super::{ConfigSource, Error, NodeShared, NodeState, unix_mode};
-use crate::node::admin_api::reloadable_admin_settings;
-use crate::node::build::{BrokenBridges, Previous, build_parts_with, load};
-use crate::node::config_watch::FileTexts;
+use crate::node::admin_settings::reloadable_admin_settings;
+use crate::node::build::{BrokenBridges, Previous, build_bridges, build_parts_with, load};
+use crate::node::config_warnings::log_warnings;
+use crate::node::file_texts::FileTexts;
 use crate::node::files::{FileContents, referenced_files};
 use crate::node::watcher::CredentialWatcher;
 use nightjar_bridge::internal::BridgeConfig;
@@ -87,12 +88,16 @@ impl NodeState {
     }
 }
 
-pub(super) fn differs_only_in_mode(old: &Bridge, new: &Bridge) -> bool {
+fn differs_only_in_mode(old: &Bridge, new: &Bridge) -> bool {
     *new == Bridge { mode: new.mode, ..old.clone() }
 }
 
-pub(super) fn log_warnings(warnings: &[String]) {
-    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+/// The configuration error of the bridge `name`, if any. A change of only `mode` is not checked, so that a broken
+/// bridge can still be paused and resumed.
+pub(super) fn bridge_config_error(state: &NodeState, loaded: &Loaded, name: &str) -> Option<ConfigError> {
+    let new = loaded.config.bridges.iter().find(|bridge| bridge.name == name)?;
+    let is_changed = !state.loaded.config.bridges.iter().any(|old| differs_only_in_mode(old, new));
+    is_changed.then(|| build_bridges(loaded).1.remove(name))?
 }
 
 /// Reloads this node at the request of another node, and returns the warnings. A reload blocks, so it runs on its own thread.

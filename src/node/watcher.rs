@@ -3,8 +3,8 @@
 //! The watcher polls file metadata, which also works across symlink swaps and on network file systems. It takes its paths from
 //! the active configuration and never reads the config file. If new files are invalid, the previous credentials stay in use.
 
+use super::config_warnings::log_warnings;
 use super::files::{Credential, referenced_files};
-use super::reload::log_warnings;
 use super::{NodeShared, NodeState, cluster};
 use nightjar_admin::Validity;
 use nightjar_base::Wall;
