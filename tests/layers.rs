@@ -202,6 +202,28 @@ fn cluster_modules_use_only_those_before_them() {
 }
 
 #[test]
+fn node_modules_use_only_those_before_them() {
+    let root = fs::read_to_string("src/node/mod.rs").expect("the module has a root");
+    let rows = root.lines().filter_map(|line| line.strip_prefix("//! | `")?.split("` |").next());
+    let order: Vec<&str> = rows.flat_map(|row| row.split("`, `")).collect();
+    let imports = root.lines().filter_map(|line| Some(line.split_once("use ")?.1.trim_start_matches("crate::node::")));
+    let imports: Vec<_> = imports.filter_map(|path| path.split_once("::")).collect();
+    for (file, text) in rust_sources("src/node").into_iter().filter(|(file, _)| file != "src/node/mod.rs") {
+        let module = file.split(['/', '.']).nth(2).unwrap_or_default();
+        let position = order.iter().position(|listed| *listed == module);
+        let position = position.unwrap_or_else(|| panic!("{file}: {module} is not listed in mod.rs"));
+        let code: String = text.split_inclusive('\n').filter(|line| !line.trim_start().starts_with("//")).collect();
+        for used in root_imports(&code.replace("crate::node::", "crate::").replace("super::", "crate::")) {
+            // A name that mod.rs imports could hide a later module.
+            let import =
+                imports.iter().find(|(_, names)| names.split(['{', '}', ',', ' ', ';']).any(|name| name == used));
+            let used = import.map_or(used, |(source, _)| source);
+            assert!(!order[position + 1..].contains(&used), "{file} uses {used}, which is listed after it");
+        }
+    }
+}
+
+#[test]
 fn admin_modules_import_only_earlier_modules() {
     let root = fs::read_to_string("src/admin/src/lib.rs").expect("the crate has a root");
     let order: Vec<&str> = root.lines().filter_map(|line| line.strip_prefix("//! | `")?.split('`').next()).collect();
