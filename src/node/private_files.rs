@@ -1,22 +1,20 @@
 //! Restricts the files in the data directory to their owner. New files are created that way, but a copy or an older
 //! release may have left wider permissions.
 
-use nightjar_store::internal::is_set_aside_directory;
+use nightjar_backup::Schedule;
+use nightjar_store::internal::is_auxiliary_file;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-/// The broker's own files and directories. Other files in the data directory are not changed.
-const BROKER_FILE_NAMES: [&str; 7] =
-    ["admin.token", "backups", "bridges.toml", "cluster", "lock", "reserve", "reserve-for-start"];
 /// The name prefixes of the broker's numbered files.
-const NUMBERED_FILE_PREFIXES: [&str; 3] = ["journal-", "snapshot-", "spare-"];
+const NUMBERED_FILE_PREFIXES: [&str; 2] = ["journal-", "snapshot-"];
 
 /// Removes group and other permissions from the broker's files in `data`. The store protects its database files itself.
 pub(super) fn restrict_to_owner(data: &Path) {
     let is_own = |name: &str| {
-        BROKER_FILE_NAMES.contains(&name)
-            || is_set_aside_directory(name)
+        name == Schedule::FOLDER
+            || is_auxiliary_file(name)
             || NUMBERED_FILE_PREFIXES.iter().any(|start| name.starts_with(start))
     };
     let entries = fs::read_dir(data).into_iter().flatten().flatten();

@@ -106,7 +106,8 @@ use std::sync::Arc;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::effect_handler::EffectHandler;
-    pub use crate::quarantine::{is_set_aside_directory, set_unused_store_aside};
+    pub use crate::quarantine::set_unused_store_aside;
+    pub use crate::restore::is_auxiliary_file;
 }
 
 /// A handle to the store; clones share it.

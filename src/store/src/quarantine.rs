@@ -114,7 +114,7 @@ pub(crate) fn is_store_data(entry: &DirEntry) -> bool {
 
 /// Whether `name` is a subdirectory that holds a quarantined or unused store, even if the move is unfinished.
 #[must_use]
-pub fn is_set_aside_directory(name: &str) -> bool {
+pub(crate) fn is_set_aside_directory(name: &str) -> bool {
     [QUARANTINE_DIRECTORY, UNFINISHED_QUARANTINE_DIRECTORY, UNFINISHED_UNUSED_STORE_DIRECTORY].contains(&name)
         || name.strip_prefix(UNUSED_STORE_PREFIX).is_some_and(|number| number.parse::<u64>().is_ok())
 }

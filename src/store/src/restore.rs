@@ -8,6 +8,7 @@ mod first_start;
 mod swap;
 
 pub(crate) use first_start::{postpone_session_expiry, resume_session_expiry};
+pub use swap::is_auxiliary_file;
 pub(crate) use swap::recover_interrupted_restore;
 
 use crate::backup::ShardTotals;

@@ -10,7 +10,7 @@
 
 use super::first_start;
 use crate::files::{DiskFiles, Files, sync_directory};
-use crate::quarantine::{is_set_aside_directory, is_store_data};
+use crate::quarantine::{CLUSTER_NOTE, is_set_aside_directory, is_store_data};
 use crate::segment_pool::is_preallocated;
 use crate::{Store, StoreError, segment};
 use std::fs::{self, DirEntry};
@@ -108,6 +108,17 @@ pub(crate) fn recover_interrupted_restore(files: &DiskFiles) -> Result<(), Store
     finish_swap(files)
 }
 
+/// Whether the broker creates this entry of a data directory, in addition to the journal, the snapshots, the tables and
+/// the backups. Operators may keep their own files there, whose owners and permissions must not change.
+#[must_use]
+pub fn is_auxiliary_file(name: &str) -> bool {
+    let store = ["lock", CLUSTER_NOTE, first_start::PAUSE_MARKER_FILE];
+    let swap = [RESTORE_STAGING_DIRECTORY, IMPORT_STAGING_DIRECTORY, COMMITTED_STATE_DIRECTORY, MOVING_STATE_DIRECTORY];
+    let node = ["bridges.toml", "jwks-cache.json", "peer-addresses", "rollback-period"];
+    let admin = ["admin.token", "alert-notices.json", "audit-outbox.json", "jwks-cache.sso.json"];
+    [&store[..], &swap, &node, &admin].concat().contains(&name) || is_preallocated(name) || is_set_aside_directory(name)
+}
+
 impl Store {
     /// Transfers files that root created in a data directory to the directory's owner, so that a broker running as that
     /// user can open them. Even opening the tables creates files.
@@ -122,19 +133,8 @@ impl Store {
         if !rustix::process::geteuid().is_root() || !directory.join("lock").is_file() {
             return Ok(());
         }
-        let others = [
-            "lock",
-            first_start::PAUSE_MARKER_FILE,
-            RESTORE_STAGING_DIRECTORY,
-            IMPORT_STAGING_DIRECTORY,
-            COMMITTED_STATE_DIRECTORY,
-            MOVING_STATE_DIRECTORY,
-        ];
         let mut pending = list_directory(directory)?;
-        pending.retain(|entry| {
-            let name = name_of(entry);
-            is_store_data(entry) || is_preallocated(&name) || is_set_aside_directory(&name) || others.contains(&&*name)
-        });
+        pending.retain(|entry| is_store_data(entry) || is_auxiliary_file(&name_of(entry)));
         while let Some(entry) = pending.pop() {
             // sled may still be running, and may have renamed the file.
             let Ok(found) = entry.metadata() else { continue };
