@@ -151,6 +151,9 @@ fn files_created_as_root_belong_to_the_data_directory_owner() {
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         assert_eq!(all().find(|path| path.metadata().unwrap().uid() != owner), None, "{output:?}");
     };
+    for name in ["rollback-period", "peer-addresses"] {
+        fs::write(data.join(name), "").unwrap();
+    }
     check(&[&"export"], 0);
     check(&[&"import", &lines], 0);
     check(&[&"restore", &kept], 1);

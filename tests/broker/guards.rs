@@ -151,7 +151,7 @@ fn data_files_are_accessible_only_to_their_owner() {
     // own.
     let other = broker.data().join("server.crt");
     std::fs::create_dir(broker.data().join("backups")).unwrap();
-    for name in ["server.crt", "admin.token", "backups/nightjar-1.backup"] {
+    for name in ["server.crt", "admin.token", "peer-addresses", "jwks-cache.json", "backups/nightjar-1.backup"] {
         std::fs::write(broker.data().join(name), "some content").unwrap();
     }
     assert!(Command::new("chmod").args(["-R", "go+rX"]).arg(broker.data()).status().unwrap().success());
