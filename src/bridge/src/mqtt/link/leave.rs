@@ -45,8 +45,6 @@ pub(super) struct ClientIdChange {
     ends_session: bool,
     /// How often the link has subscribed under the new client ID without reaching the session of the old one.
     old_session_attempts: u32,
-    /// The remote had no session for the new client ID, so the new session holds no stale packet identifiers.
-    is_new_session_unused: bool,
     /// The hashes of the messages that were received from the already existing session of the new client ID.
     pub(super) received_keys: HandoverKeys,
 }
@@ -81,8 +79,7 @@ impl Link {
         tracing::info!(bridge, %client_id, "removing the session of the previous client ID");
         self.transient.id_change.old_session_attempts += 1;
         if !remote.connack.session_present {
-            (self.prepared_client_id, self.transient.id_change.is_new_session_unused) =
-                (Some(remote.attempt.client_id.clone()), true);
+            (self.prepared_client_id, self.is_new_session_unused) = (Some(remote.attempt.client_id.clone()), true);
         }
         if self.prepared_client_id.as_ref() == Some(&remote.attempt.client_id) {
             ConnectionRole::Subscribe
@@ -136,7 +133,7 @@ impl Link {
     pub(super) fn record_session_end_requested(&mut self) {
         let id_change = std::mem::take(&mut self.transient.id_change);
         if id_change.old_id.is_some() {
-            self.forget_old_session(id_change.is_new_session_unused);
+            self.forget_old_session();
         }
     }
 
@@ -164,13 +161,13 @@ impl Link {
         tracing::warn!(bridge, %client_id, "cannot remove the previous session: its messages remain queued");
         // This broker may not have accepted every message of the old session, so their copies must not be dropped.
         self.handover.clear();
-        let id_change = std::mem::take(&mut self.transient.id_change);
-        self.forget_old_session(id_change.is_new_session_unused);
+        self.transient.id_change = ClientIdChange::default();
+        self.forget_old_session();
     }
 
-    fn forget_old_session(&mut self, is_new_session_unused: bool) {
+    fn forget_old_session(&mut self) {
         self.prepared_client_id = None;
-        self.memory.record_session_ended(is_new_session_unused);
+        self.memory.record_session_ended(std::mem::take(&mut self.is_new_session_unused));
         self.save_remote_session();
     }
 }

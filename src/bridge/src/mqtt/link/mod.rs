@@ -101,6 +101,8 @@ pub(super) struct Link {
     unmarked_replays: UnmarkedReplays,
     /// The new client ID during a change of ID, once this link has created or emptied its remote session.
     prepared_client_id: Option<String>,
+    /// The remote had no session for the new client ID, so the new session holds no stale packet identifiers.
+    is_new_session_unused: bool,
     transient: TransientState,
 }
 
@@ -146,6 +148,7 @@ impl Link {
             handover: HandoverKeys::new(),
             unmarked_replays: UnmarkedReplays::default(),
             prepared_client_id: None,
+            is_new_session_unused: false,
             transient: TransientState::default(),
         };
         link.reconfigure(config);
@@ -154,6 +157,9 @@ impl Link {
 
     /// Applies new settings between two connections.
     pub(super) fn reconfigure(&mut self, config: BridgeConfig) {
+        let (old, new) = (&self.cx.config.bridge, &config.bridge);
+        self.is_new_session_unused &=
+            (&old.address, &old.client_id, &old.username) == (&new.address, &new.client_id, &new.username);
         let capabilities = config.bridge.address.iter().map(|_| Capabilities::default()).collect();
         (self.cx.config, self.transient) = (config, TransientState { capabilities, ..TransientState::default() });
     }

@@ -37,6 +37,7 @@ impl Link {
             other => return self.phase = other,
         };
         let (role, is_present, head) = (remote.role, remote.connack.session_present, session.head);
+        self.is_new_session_unused &= role != ConnectionRole::Forward;
         let (must_release_inbound, unfinished) = match role {
             // During a client ID change, the old session remains the current one until it is drained.
             ConnectionRole::ReceiveBacklog | ConnectionRole::Subscribe => (false, Vec::new()),
@@ -127,6 +128,7 @@ impl Link {
         let lookup = Box::new(move |topic: &str| broker.retained(topic));
         let mut tracker = RetainedTracker::new(lookup, cx.broker.identity().id, take(&mut self.memory.values));
         tracker.has_other_bridges = cx.broker.has_several_bridges();
+        tracker.remote_keeps_newest_value = remote.nightjar_broker_id.is_some();
         let mut reconciler =
             RetainedReconciler::new(tracker, self.memory.gaps, remote.version() != Version::V5, cx.now.tick);
         // The queue does not count the messages that it drops for their age, so assume that it has dropped some.

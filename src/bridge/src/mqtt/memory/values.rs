@@ -228,6 +228,12 @@ impl RemoteRetainedHashes {
         }
     }
 
+    /// Whether the remote has shown or acknowledged this value on this connection. Always false after its replay.
+    pub(crate) fn is_confirmed(&self, (topic, value): (u64, u32)) -> bool {
+        self.seen_on_remote.as_ref().is_some_and(|seen| seen.contains(&topic))
+            && self.get_by_topic_hash(topic) == Some(value)
+    }
+
     /// Forgets the values that the remote's replay omitted, so that they are resent. Returns whether there were any.
     /// Unless `has_lost_data` is set, this applies only after a complete replay and only to values that came from this
     /// broker, because the remote may have deleted its own values.

@@ -457,6 +457,16 @@ fn a_change_of_the_client_id_repeats_nothing_and_keeps_the_newest_value() {
 }
 
 #[test]
+fn a_late_retained_message_during_a_replay_repeats_no_newer_value() {
+    assert_eq!(World::new(321, Fault::None).run(), Ok(()));
+}
+
+#[test]
+fn a_change_of_rules_during_a_change_of_the_client_id_repeats_nothing() {
+    assert_eq!(World::new(2_580, Fault::None).run(), Ok(()));
+}
+
+#[test]
 fn a_topology_without_a_cycle_forwards_every_repeated_reading() {
     const READING_COUNT: usize = 120;
     let is_suitable = |scenario: Scenario| {

@@ -33,7 +33,7 @@ pub(crate) enum RetainedComparison {
     RemoteNewer,
     /// This broker already knows the remote's retained message, so nothing has to be done.
     Known,
-    /// The remote's retained message is unknown here, but a local one is in transit and will replace it.
+    /// The remote's retained message is unknown here, but a local one has replaced it or is in transit.
     Superseded,
     /// This broker's retained message is newer, and must be resent.
     LocalNewer,
@@ -117,6 +117,8 @@ pub(crate) struct RetainedTracker {
     has_remote_reverted: bool,
     /// This broker has other bridges.
     pub(crate) has_other_bridges: bool,
+    /// The remote never replaces a retained message with an older one.
+    pub(crate) remote_keeps_newest_value: bool,
 }
 
 impl RetainedTracker {
@@ -138,6 +140,7 @@ impl RetainedTracker {
             needs_another_replay: false,
             has_remote_reverted: false,
             has_other_bridges: false,
+            remote_keeps_newest_value: false,
         }
     }
 
@@ -433,10 +436,14 @@ impl RetainedTracker {
         let is_other = |last: &u32| ours.published.is_some() && *last != hash_payload(ours.message.payload());
         let is_queued = ours.at >= self.replay_cutoff
             && self.received_value_hashes.get(&hash_local_topic(local_topic)).is_none_or(is_other);
+        let our_entry = (hash_topic((remote_topic, local_topic)), hash_payload(ours.message.payload()));
+        let is_ours_kept = || self.remote_keeps_newest_value && self.remote_hashes.is_confirmed(our_entry);
         match (stamp.and_then(|stamp| stamp.published(wall)), ours.published) {
             (Some(theirs), Some(ours)) if theirs > ours => RetainedComparison::RemoteNewer,
             _ if is_queued && before == Some(value) => RetainedComparison::Known,
             _ if is_queued => RetainedComparison::Superseded,
+            // A late message that the remote only passes on during the replay has the replay's identifier too.
+            (Some(_), Some(_)) if is_ours_kept() => RetainedComparison::Superseded,
             // The local message came from a broker without timestamps, so it was published before this broker retained
             // it.
             (Some(theirs), None) if theirs.is_after(ours.at) => RetainedComparison::RemoteNewer,

@@ -67,6 +67,24 @@ fn the_later_published_value_wins() {
 }
 
 #[test]
+fn a_late_message_causes_no_resend_if_the_remote_has_kept_the_newer_value() {
+    for (keeps_newest, has_replayed_ours, expected) in [
+        (true, true, RetainedComparison::Superseded),
+        (true, false, RetainedComparison::LocalNewer),
+        (false, true, RetainedComparison::LocalNewer),
+    ] {
+        let mut tracker = tracker_with(Some(b"ours"), 5_000);
+        tracker.remote_keeps_newest_value = keeps_newest;
+        tracker.remote_hashes.record_payload_hash(TOPIC_NAMES, hash_payload(b"ours"));
+        tracker.remote_hashes.start_tracking_replay();
+        if has_replayed_ours {
+            compare_replayed(&mut tracker, None, b"ours", Some(stamp(LOCAL_NODE, 5_000)));
+        }
+        assert_eq!(compare_replayed(&mut tracker, None, b"late", Some(stamp(REMOTE_NODE, 9_000))), expected);
+    }
+}
+
+#[test]
 fn an_untimed_value_wins_unless_the_remote_had_it_before() {
     let untimed = |node| Some(Stamp { is_timed: false, ..stamp(node, 0) });
     for (before, stamp, expected) in [
