@@ -164,13 +164,28 @@ pub(super) fn build_parts_with(
             .collect(),
     ]
     .concat();
+    Ok(NodeParts {
+        access: build_access(loaded, auth, policy),
+        limits: Limits::for_clients(config, None),
+        listeners,
+        admin,
+        renewals,
+        bridges,
+        broken_bridges,
+        cluster,
+        warnings,
+    })
+}
+
+fn build_access(loaded: &Loaded, auth: Auth, policy: Policy) -> Access {
+    let config = &loaded.config;
     let exempt = config.listeners.iter().filter(|listener| !listener.access_rules);
     let has_default_anonymous = |name: &&String| !loaded.origins.contains_key(&format!("listeners.{name}.anonymous"));
     let default_anonymous =
         config.listeners.iter().map(|listener| &listener.name).filter(has_default_anonymous).cloned().collect();
     let is_unchecked =
         |listener: &nightjar_config::internal::Listener| listener.authentication.as_ref().is_some_and(Vec::is_empty);
-    let access = Access {
+    Access {
         auth: auth.with_unsaid(default_anonymous).with_unchecked_listener(config.listeners.iter().any(is_unchecked)),
         policy,
         exempt_listeners: exempt.map(|listener| listener.name.as_str().into()).collect(),
@@ -182,18 +197,7 @@ pub(super) fn build_parts_with(
             nightjar_config::ForeignSession::Refuse => ForeignSession::Refuse,
             nightjar_config::ForeignSession::End => ForeignSession::End,
         },
-    };
-    Ok(NodeParts {
-        access,
-        limits: Limits::for_clients(config, None),
-        listeners,
-        admin,
-        renewals,
-        bridges,
-        broken_bridges,
-        cluster,
-        warnings,
-    })
+    }
 }
 
 /// Builds the valid bridges, and returns the errors of the others.

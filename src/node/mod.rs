@@ -63,7 +63,7 @@ mod watcher;
 use crate::node::bridge_changes::OverridesStore;
 use crate::node::event_loop::run_event_loop;
 pub(crate) use crate::node::listeners::LocalListener;
-use crate::node::listeners::{ListenerChange, MAX_PENDING_COMMANDS, OpenListeners};
+use crate::node::listeners::{ListenerChange, LoopCommand, MAX_PENDING_COMMANDS, OpenListeners};
 pub(crate) use crate::node::running::{Lifecycle, Phase, RunningNode, StopError};
 pub(crate) use crate::node::source::ConfigSource;
 #[doc(hidden)]
@@ -94,7 +94,7 @@ use systemd::LoopHeartbeats;
 pub use systemd::notify_failed;
 use thiserror::Error;
 use tokio::runtime::Builder;
-use tokio::sync::mpsc::channel;
+use tokio::sync::mpsc::{Receiver, channel};
 use tokio::sync::watch;
 
 /// How long a stop waits for the last checkpoint.
@@ -253,52 +253,26 @@ impl Node {
         let mut listeners = OpenListeners::new(commands);
         // The sockets are bound before any thread starts, so an address in use is reported early.
         let listener_change = listeners.prepare_change(parts.listeners, |name| unix_mode(config, name))?;
-        let stopped = resources.loop_stop_signal.subscribe();
         match &member {
             Some(member) => {
                 resources.membership = Some(cluster::Membership::start(Arc::clone(member), opened, &broker)?)
             }
             None => {
                 opened.start_standalone(broker.effect_applier())?;
-                detach_sessions_after_crash(&broker, &store, stopped.clone())?;
+                detach_sessions_after_crash(&broker, &store, resources.loop_stop_signal.subscribe())?;
             }
         }
-        broker.publish_presence(config.sys.presence);
-        resources.presence_thread = {
-            let broker = Arc::clone(&broker);
-            Some(task::thread("presence", move || broker.run_presence())?)
-        };
-        resources.backlog_reader_thread = {
-            let broker = Arc::clone(&broker);
-            Some(task::thread("feeder", move || broker.run_backlog_reader())?)
-        };
-        let heartbeats = LoopHeartbeats::new(clock.clone(), workers);
-        let (prepared, started) = sync_channel(workers);
-        for (number, inbox) in inboxes.into_iter().enumerate() {
-            let (broker, prepared, stopped) = (Arc::clone(&broker), prepared.clone(), stopped.clone());
-            let (sys_interval, heartbeats) = (config.sys.interval, heartbeats.clone());
-            let body = move || run_event_loop(&broker, number, heartbeats, sys_interval, inbox, prepared, stopped);
-            resources.loop_threads.push(task::thread(&format!("loop-{number}"), body)?);
-        }
-        drop(prepared);
-        let next_loop =
-            || started.recv().map_err(|_| std::io::Error::other("a worker thread exited during startup"))?;
-        let event_loop = next_loop()?;
-        for _ in 1..workers {
-            next_loop()?;
-        }
+        let (event_loop, heartbeats) = resources.start_threads(&broker, config, &clock, inboxes)?;
         listeners.set_console_limits(Arc::new(Limits::for_clients(config, None)));
-        let overrides = OverridesStore::new(&loaded.config);
-        let (startup_config, needs_restart) = (loaded.config.clone(), Vec::new());
         let state = Mutex::new(NodeState {
             config_status: Default::default(),
-            startup_config,
-            settings_needing_restart: needs_restart,
+            startup_config: config.clone(),
+            overrides_store: OverridesStore::new(config),
+            settings_needing_restart: Vec::new(),
             loaded,
             file_contents: files,
             credential_watcher: watcher,
             config_watch,
-            overrides_store: overrides,
             listeners,
         });
         let shared = Arc::new_cyclic(|shared| NodeShared {
@@ -417,6 +391,42 @@ impl Node {
 }
 
 impl NodeResources {
+    /// Starts the broker's threads, with one event loop for each inbox, and waits until the loops run. Returns one loop.
+    fn start_threads(
+        &mut self,
+        broker: &Arc<Broker>,
+        config: &Config,
+        clock: &Clock,
+        inboxes: Vec<Receiver<LoopCommand>>,
+    ) -> Result<(tokio::runtime::Handle, LoopHeartbeats), Error> {
+        let (workers, stopped) = (inboxes.len(), self.loop_stop_signal.subscribe());
+        broker.publish_presence(config.sys.presence);
+        self.presence_thread = {
+            let broker = Arc::clone(broker);
+            Some(task::thread("presence", move || broker.run_presence())?)
+        };
+        self.backlog_reader_thread = {
+            let broker = Arc::clone(broker);
+            Some(task::thread("feeder", move || broker.run_backlog_reader())?)
+        };
+        let heartbeats = LoopHeartbeats::new(clock.clone(), workers);
+        let (prepared, started) = sync_channel(workers);
+        for (number, inbox) in inboxes.into_iter().enumerate() {
+            let (broker, prepared, stopped) = (Arc::clone(broker), prepared.clone(), stopped.clone());
+            let (sys_interval, heartbeats) = (config.sys.interval, heartbeats.clone());
+            let body = move || run_event_loop(&broker, number, heartbeats, sys_interval, inbox, prepared, stopped);
+            self.loop_threads.push(task::thread(&format!("loop-{number}"), body)?);
+        }
+        drop(prepared);
+        let next_loop =
+            || started.recv().map_err(|_| std::io::Error::other("a worker thread exited during startup"))?;
+        let event_loop = next_loop()?;
+        for _ in 1..workers {
+            next_loop()?;
+        }
+        Ok((event_loop, heartbeats))
+    }
+
     /// Stops the node. Waits up to `client_time` for clients to disconnect, and up to `checkpoint_time` for the last
     /// checkpoint.
     fn stop(self, client_time: Duration, checkpoint_time: Duration) {
