@@ -3,7 +3,6 @@
 use crate::node::NodeShared;
 use crate::node::admin_settings::{admin_socket_path, admin_token_path, reloadable_admin_settings};
 use crate::node::config_watch::ConfigWatch;
-use crate::node::files::Credential;
 use crate::node::peer_rules::AnnouncementProgress;
 use crate::node::reload::{ReloadError, ReloadOutcome};
 use futures_util::future;
@@ -18,7 +17,7 @@ use nightjar_backup::Backups;
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{AdoptedSocket, BoxFuture, Handle, Listener};
 use nightjar_cluster::{ClusterCommand, CommandError, NodeReload, Status};
-use nightjar_config::internal::{Config, ShownSetting};
+use nightjar_config::internal::{Config, Credential, ShownSetting};
 use nightjar_config::{Changes, Durability, Level};
 use nightjar_policy::{Rights, Subject};
 use nightjar_transport::Tls;

@@ -4,7 +4,7 @@
 //! those files must neither take effect nor block the bridge change.
 
 use super::build::build_bridges;
-use super::files::{FileContents, referenced_files};
+use super::files::FileContents;
 use super::reload::{ReloadError, ReloadOutcome, bridge_config_error};
 use super::watcher::CredentialWatcher;
 use super::{NodeShared, NodeState, peers};
@@ -67,7 +67,7 @@ impl NodeShared {
         let overrides = self.current_overrides(state)?;
         let loaded = self.load_bridges(state, overrides.clone())?;
         let files = FileContents::from_files(
-            referenced_files(&loaded.config).into_iter().filter(|file| is_bridge_key(&file.setting)),
+            loaded.config.referenced_files().into_iter().filter(|file| is_bridge_key(&file.setting)),
         );
         let changes = state.config_changes(&loaded.config, &files);
         let (watcher, (bridges, broken)) = CredentialWatcher::start(&loaded.config, || {

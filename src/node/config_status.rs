@@ -2,11 +2,11 @@
 //! has applied.
 
 use super::build::{BrokenBridges, Previous, build_bridges, build_parts};
-use super::files::{FileContents, ReferencedFile, digest, referenced_files};
+use super::files::{FileContents, digest};
 use super::{NodeShared, NodeState};
 use nightjar_admin::internal::{ComparedValue, ConfigReport};
 use nightjar_base::Tick;
-use nightjar_config::internal::SharedValue;
+use nightjar_config::internal::{ReferencedFile, SharedValue};
 use nightjar_config::{Changes, ConfigErrors, NodeRole};
 use nightjar_platform::access::shorten;
 use nightjar_transport::FileVersions;
@@ -27,6 +27,8 @@ pub(super) struct ConfigStatus {
     unapplied_edits: Option<(Tick, String)>,
     /// The config file, its includes and its secret files, as of the last listing.
     config_files: Vec<PathBuf>,
+    /// The files that the active configuration names. Listing them visits every setting, which is too slow for each poll.
+    referenced_files: Option<Vec<ReferencedFile>>,
     file_versions: Option<FileVersions>,
     poll_count: u32,
 }
@@ -35,7 +37,7 @@ impl ConfigStatus {
     /// Records that new bridge settings have taken effect. The next poll compares the config files with the active
     /// configuration again.
     pub(super) fn record_bridge_reload(&mut self, broken: &BrokenBridges) {
-        (self.broken_bridges, self.file_versions) = (broken.clone(), None);
+        (self.broken_bridges, self.referenced_files, self.file_versions) = (broken.clone(), None, None);
     }
 
     pub(super) fn record_failure(&mut self, error: String) {
@@ -105,7 +107,8 @@ impl NodeShared {
     /// If the config files have changed, records which of their edits are not in effect yet.
     pub(super) fn poll_config_status(&self) {
         let state = &mut *self.state.lock();
-        let named = referenced_files(&state.loaded.config);
+        let named =
+            state.config_status.referenced_files.get_or_insert_with(|| state.loaded.config.referenced_files()).clone();
         let mut paths: BTreeSet<&PathBuf> = named.iter().map(|file| &file.path).chain(&state.loaded.files).collect();
         if !state.listeners.are_open()
             || !self.config_source.can_read_again()
@@ -148,7 +151,9 @@ impl NodeShared {
         let Changes { applied, needs_restart, fixed } = state.loaded.config.changes(&loaded.config);
         let mut edited = [applied, needs_restart, fixed].concat();
         let files = FileContents::from_files(
-            referenced_files(&loaded.config)
+            loaded
+                .config
+                .referenced_files()
                 .into_iter()
                 .filter(|file| !file.applies_without_reload() && !is_special_file(&file.path)),
         );

@@ -4,7 +4,7 @@
 //! therefore stricter than a manual one: it rejects files that look incomplete, and changes that turn off a protection.
 
 use super::file_texts::{FileTexts, MANUAL_RELOAD_HINT};
-use super::files::{FileContents, referenced_files};
+use super::files::FileContents;
 use super::reload::{ReloadCause, ReloadError, ReloadOutcome};
 use super::watcher::ChangeDetector;
 use super::{ConfigSource, NodeShared, NodeState};
@@ -162,6 +162,6 @@ impl NodeShared {
     fn files_of_pending_config(&self) -> Vec<PathBuf> {
         let ConfigSource::Layers(sources) = &self.config_source else { return Vec::new() };
         let Ok((loaded, _)) = Config::load_partly(sources) else { return Vec::new() };
-        referenced_files(&loaded.config).into_iter().map(|file| file.path).collect()
+        loaded.config.referenced_files().into_iter().map(|file| file.path).collect()
     }
 }

@@ -1,7 +1,6 @@
 //! Detects configuration files that look partly written.
 
 use super::ConfigSource;
-use super::files::referenced_files;
 use nightjar_config::internal::Config;
 use nightjar_config::{ConfigError, Origin};
 use nightjar_platform::access::read_text;
@@ -23,7 +22,8 @@ struct FileText {
 impl FileTexts {
     /// Reads the files of `config`, except the credentials, which the credential watcher loads without a reload.
     pub(super) fn read(source: &ConfigSource, config: &Config) -> Self {
-        let named = referenced_files(config).into_iter().filter(|file| file.credential.is_none()).map(|file| file.path);
+        let named =
+            config.referenced_files().into_iter().filter(|file| file.credential.is_none()).map(|file| file.path);
         let read = |path: PathBuf| {
             let inode = path.metadata().ok().filter(|file| file.is_file()).map(|file| file.ino());
             let text = inode.and_then(|inode| Some(FileText { inode, text: read_text(&path).ok()?.into() }));

@@ -6,7 +6,7 @@ use crate::node::admin_settings::reloadable_admin_settings;
 use crate::node::build::{BrokenBridges, Previous, build_bridges, build_parts_with, load};
 use crate::node::config_warnings::log_warnings;
 use crate::node::file_texts::FileTexts;
-use crate::node::files::{FileContents, referenced_files};
+use crate::node::files::FileContents;
 use crate::node::watcher::CredentialWatcher;
 use nightjar_bridge::internal::BridgeConfig;
 use nightjar_broker::{BoxFuture, Limits};
@@ -282,7 +282,7 @@ impl NodeShared {
     /// Returns a warning for each file of the configuration that is a stale single-file mount.
     pub(super) fn config_mount_warnings(&self, config: &Config) -> Vec<String> {
         let mut paths = self.config_source.files();
-        paths.extend(referenced_files(config).into_iter().map(|file| file.path));
+        paths.extend(config.referenced_files().into_iter().map(|file| file.path));
         self.startup_mounts.stale_mount_warnings(&paths)
     }
 }

@@ -4,12 +4,11 @@
 //! the active configuration and never reads the config file. If new files are invalid, the previous credentials stay in use.
 
 use super::config_warnings::log_warnings;
-use super::files::{Credential, referenced_files};
 use super::{NodeShared, NodeState, cluster};
 use nightjar_admin::Validity;
 use nightjar_base::Wall;
 use nightjar_bridge::internal::tls_settings;
-use nightjar_config::internal::Config;
+use nightjar_config::internal::{Config, Credential};
 use nightjar_transport::{DialTls, DialTlsSettings, FileVersions, Tls, certificate, certificates};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -77,7 +76,7 @@ impl CredentialWatcher {
     /// `load`.
     pub(super) fn start<T, E>(config: &Config, load: impl FnOnce() -> Result<T, E>) -> Result<(Self, T), E> {
         let mut all = BTreeMap::<Credential, WatchedCredential>::new();
-        for file in referenced_files(config) {
+        for file in config.referenced_files() {
             let Some(credential) = file.credential else { continue };
             let watched = all.entry(credential).or_default();
             if file.setting.ends_with(".certificate") {

@@ -1,7 +1,10 @@
 //! Settings of authentication, access rules and the admin API.
 
+use crate::auth_method::AuthMethod;
 use crate::reader::Reader;
-use crate::sections::{Section, SettingInfo, section};
+use crate::referenced_files::Credential;
+use crate::sections::{Section, section};
+use crate::setting::{SettingInfo, When};
 use crate::value::network::{IpAddress, NetworkList, PathList, Secret, SecretString, ServiceUrl, StringList};
 use crate::value::{AnyString, Count, DurationRange, FilePath, Flag, OneOf, OrKeyword, RawValue, Size, ValueType};
 use ipnet::IpNet;
@@ -14,11 +17,6 @@ const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// The authentication methods.
-pub(super) const AUTH_METHOD_LIST: StringList = StringList {
-    is_valid: |text| ["certificate", "dynsec", "password", "jwt", "http", "scram"].contains(&text),
-    description: "certificate, dynsec, password, jwt, http, scram",
-};
 const JWT_ALGORITHM_LIST: StringList = StringList {
     is_valid: |text| {
         ["HS256", "HS384", "HS512", "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA"]
@@ -136,6 +134,14 @@ impl ValueType<PathBuf> for PathOrUrl {
     fn expected(&self) -> String {
         "a path or a URL".to_owned()
     }
+
+    fn masked_text(&self, value: &PathBuf) -> Option<String> {
+        path_as_url(value).map(str::to_owned)
+    }
+
+    fn paths(&self, value: &PathBuf) -> Vec<PathBuf> {
+        if path_as_url(value).is_some() { Vec::new() } else { vec![value.clone()] }
+    }
 }
 
 pub(super) fn path_as_url(path: &Path) -> Option<&str> {
@@ -166,26 +172,31 @@ section! {
     Auth = "auth" {
         /// Authentication methods to try, in order. `"all"` tries every configured method in this order: certificate,
         /// dynsec (dynamic security), password, jwt, http, scram.
-        chain: Option<Vec<String>> = None, OrKeyword("all", AUTH_METHOD_LIST) => protects("the restriction of login methods");
+        chain: Option<Vec<String>> = None, OrKeyword("all", AuthMethod::list_type())
+            => protects("the restriction of login methods") => enables_login();
         /// Initial password of the dynamic security administrator, `admin`. The broker creates this user at startup if
         /// dynamic security has never been enabled or has no users. The password of an existing `admin` is not
         /// changed. See docs/dynamic-security.md.
-        admin_password: Option<Secret> = None, OrKeyword("none", SecretString(1)) => per_node();
+        admin_password: Option<Secret> = None, OrKeyword("none", SecretString(1)) => per_node()
+            => takes_effect(When::Restart) => enables_login();
         /// Password file created by `nightjar passwd` or `mosquitto_passwd`.
-        password_file: Option<PathBuf> = None, OrKeyword("none", FilePath) => protects("the password file");
+        password_file: Option<PathBuf> = None, OrKeyword("none", FilePath) => protects("the password file")
+            => enables_login();
         /// File or URL of the JSON Web Key Set (JWKS) that verifies tokens.
-        jwt_jwks: Option<PathBuf> = None, OrKeyword("none", PathOrUrl);
+        jwt_jwks: Option<PathBuf> = None, OrKeyword("none", PathOrUrl) => enables_login()
+            => rotates(|_| Credential::JwtKeys);
         /// Locates and downloads the key set of `jwt_issuer` through OpenID Connect (OIDC) discovery.
-        jwt_discovery: bool = false, Flag;
+        jwt_discovery: bool = false, Flag => enables_login();
         /// Time between downloads of the key set. A key that the provider has revoked stays valid until the next
         /// download.
         jwt_refresh: Duration = 5 * MINUTE, DurationRange(10 * SECOND, DAY);
         /// CA certificates (PEM) that verify the key set's server. `"system"` uses the system trust store.
         jwt_ca: Option<PathBuf> = None, OrKeyword("system", FilePath) => protects("the private CA of the key server");
         /// Shared secret that verifies HS256, HS384 and HS512 tokens.
-        jwt_secret: Option<Secret> = None, OrKeyword("none", SecretString(16));
+        jwt_secret: Option<Secret> = None, OrKeyword("none", SecretString(16)) => enables_login();
         /// Public key (PEM) that verifies tokens signed with an RS, PS, ES or EdDSA algorithm.
-        jwt_public_key: Option<PathBuf> = None, OrKeyword("none", FilePath);
+        jwt_public_key: Option<PathBuf> = None, OrKeyword("none", FilePath) => enables_login()
+            => rotates(|_| Credential::JwtKeys);
         /// Accepted signature algorithms. `"all"` accepts every algorithm that matches a configured key.
         jwt_algorithms: Option<Vec<String>> = None, OrKeyword("all", JWT_ALGORITHM_LIST)
             => protects("the restriction of token algorithms");
@@ -221,7 +232,7 @@ section! {
         jwt_from: TokenIn = TokenIn::Password, TOKEN_LOCATION_KEYWORDS;
         /// URL of an HTTP authentication service (webhook). See docs/authentication.md for the request and response
         /// formats.
-        http_url: Option<String> = None, OrKeyword("none", ServiceUrl);
+        http_url: Option<String> = None, OrKeyword("none", ServiceUrl) => enables_login();
         /// Request and response format. Set it to reuse a service that was written for another broker.
         http_format: HttpFormat = HttpFormat::Nightjar, HTTP_FORMAT_KEYWORDS
             => protects("the response format of the login service");
@@ -243,7 +254,7 @@ section! {
         /// Maximum number of concurrent authentication requests.
         http_concurrency: usize = 8, Count(1..=256);
         /// Token sent to the authentication service in the `Authorization: Bearer` header.
-        http_token: Option<Secret> = None, OrKeyword("none", SecretString(1));
+        http_token: Option<Secret> = None, OrKeyword("none", SecretString(1)) => bearer_token();
         /// Number of threads that verify password hashes. Each busy thread uses one CPU core, and 19 MiB of memory for
         /// a hash created by `nightjar passwd`.
         hash_threads: usize = 2, Count(1..=64) => per_node();
@@ -278,35 +289,19 @@ impl Auth {
         self.jwt_jwks.as_deref().and_then(path_as_url)
     }
 
-    /// Whether a setting that enables an authentication method has an invalid value.
-    pub(super) fn has_invalid_method(reader: &Reader) -> bool {
-        [
-            "password_file",
-            "jwt_jwks",
-            "jwt_discovery",
-            "jwt_secret",
-            "jwt_public_key",
-            "http_url",
-            "admin_password",
-            "chain",
-        ]
-        .iter()
-        .any(|field| reader.is_invalid(&format!("auth.{field}")))
-    }
-
     /// Whether any authentication method is configured. Set `certificates` if a listener takes user names from client
     /// certificates.
     #[must_use]
     pub fn is_configured(&self, certificates: bool) -> bool {
-        certificates
-            || self.password_file.is_some()
-            || self.jwt_jwks.is_some()
-            || self.jwt_discovery
-            || self.jwt_secret.is_some()
-            || self.jwt_public_key.is_some()
-            || self.http_url.is_some()
-            || self.admin_password.is_some()
-            || self.chain.iter().flatten().any(|method| method == "dynsec")
+        let has_keys = self.jwt_jwks.is_some() || self.jwt_secret.is_some() || self.jwt_public_key.is_some();
+        let is_listed = |method: AuthMethod| self.chain.iter().flatten().any(|name| name == method.name());
+        AuthMethod::ALL.into_iter().any(|method| match method {
+            AuthMethod::Certificate => certificates,
+            AuthMethod::Dynsec => self.admin_password.is_some() || is_listed(method),
+            AuthMethod::Password | AuthMethod::Scram => self.password_file.is_some(),
+            AuthMethod::Jwt => has_keys || self.jwt_discovery,
+            AuthMethod::Http => self.http_url.is_some(),
+        })
     }
 }
 
@@ -330,15 +325,15 @@ section! {
         /// IP address and port of the admin endpoint. With `"off"`, only the Unix socket is available.
         address: Option<SocketAddr> = Some(SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9883)),
             OrKeyword("off", IpAddress { example_port: 9883 })
-            => per_node();
+            => per_node() => takes_effect(When::Restart);
         /// Path of the admin Unix socket. `"auto"` is `admin.sock` in the data directory. See docs/api.md for which
         /// users can use the socket without a token.
-        socket: Option<String> = None, OrKeyword("auto", AnyString) => per_node();
+        socket: Option<String> = None, OrKeyword("auto", AnyString) => per_node() => takes_effect(When::Restart);
         /// API token with full access. `"auto"` generates a token at the first start and stores it in `admin.token` in
         /// the data directory. Only the broker's system user can read that file.
-        token: Option<Secret> = None, OrKeyword("auto", SecretString(16));
+        token: Option<Secret> = None, OrKeyword("auto", SecretString(16)) => bearer_token();
         /// API token with read-only access.
-        read_token: Option<Secret> = None, OrKeyword("none", SecretString(16));
+        read_token: Option<Secret> = None, OrKeyword("none", SecretString(16)) => bearer_token();
         /// Serves `/metrics` without a token. Metrics contain no client IDs or topic names.
         open_metrics: bool = true, Flag => protects("the token for metrics");
         /// Enables the web dashboard.
@@ -347,9 +342,10 @@ section! {
         max_body: usize = 1 << 20, Size(1 << 10..=256 << 20);
         /// Server certificate chain (PEM), or a list of chains. Enables HTTPS on `address`. Plain HTTP then serves only
         /// the health checks, and `/metrics` if it needs no token.
-        certificate: Vec<PathBuf> = Vec::new(), PathList => per_node() => protects("HTTPS");
+        certificate: Vec<PathBuf> = Vec::new(), PathList => per_node() => protects("HTTPS")
+            => rotates(|_| Credential::Admin);
         /// Private key (PEM) for each `certificate`, in the same order.
-        key: Vec<PathBuf> = Vec::new(), PathList => per_node();
+        key: Vec<PathBuf> = Vec::new(), PathList => per_node() => rotates(|_| Credential::Admin);
         /// Reverse proxies that are trusted to report a client's address in the `X-Forwarded-For` header. The audit log
         /// and login throttling use that address.
         trusted_proxies: Vec<IpNet> = Vec::new(), NetworkList => protects("the list of trusted proxies");
@@ -363,7 +359,7 @@ section! {
         sso_audience: Option<String> = None, OrKeyword("none", AnyString);
         /// File or URL of the identity provider's JSON Web Key Set. `"discover"` finds it through OpenID Connect
         /// discovery.
-        sso_jwks: Option<PathBuf> = None, OrKeyword("discover", PathOrUrl);
+        sso_jwks: Option<PathBuf> = None, OrKeyword("discover", PathOrUrl) => rotates(|_| Credential::Admin);
         /// CA certificates (PEM) that verify the identity provider. `"system"` uses the system trust store.
         sso_ca: Option<PathBuf> = None, OrKeyword("system", FilePath)
             => protects("the private CA of the identity provider");

@@ -1,13 +1,15 @@
 //! Settings of bridges: `[bridges.NAME]`.
 
+use super::effective::setting_keys;
 use super::limits::{BYTE_RATE_LIMIT_TYPE, RATE_LIMIT_TYPE};
 use super::preset::Preset;
 use super::reader::Reader;
 use super::remote::Remote;
-use super::sections::SettingInfo;
 use super::sink::{self, Sink};
 use super::sink_address::{BridgeAddresses, SinkAddress};
 use crate::Overflow;
+use crate::referenced_files::Credential;
+use crate::setting::{Remotes, SettingInfo, SettingRole};
 use crate::value::network::{Secret, SecretString, StringList, UserName};
 use crate::value::{
     AnyString, Count, DurationRange, FilePath, Flag, KeepAlive, OneOf, OrKeyword, OrUnlimited, RawValue, Sha256, Size,
@@ -116,7 +118,7 @@ const QUEUE_OVERFLOW_KEYWORDS: OneOf<BridgeOverflow> = OneOf(&[
 ]);
 
 macro_rules! bridge {
-    ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:literal)?))*; )+) => {
+    ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:expr)?))*; )+) => {
         /// The settings of one bridge.
         #[derive(Clone, Debug, PartialEq)]
         pub struct Bridge {
@@ -155,14 +157,9 @@ macro_rules! bridge {
             /// The settings in [`BRIDGE_KEYS`] with their values.
             fn describe_bridge_keys(&self) -> Vec<SettingInfo> {
                 vec![$( {
-                    let kind = $kind;
-                    SettingInfo {
-                        key: format!("bridges.{}.{}", self.name, stringify!($field)),
-                        description: concat!($($doc, "\n"),+).to_owned(),
-                        expected: ValueType::<$type>::expected(&kind),
-                        value: ValueType::<$type>::show(&kind, &self.$field),
-                        role: $crate::comparison::SettingRole::SAME_ON_ALL_NODES$(.$role($($what)?))*,
-                    }
+                    let key = format!("bridges.{}.{}", self.name, stringify!($field));
+                    let role = SettingRole::default()$(.$role($($what)?))*;
+                    SettingInfo::new(key, concat!($($doc, "\n"),+), &$kind, &self.$field, role)
                 } ),+]
             }
         }
@@ -172,18 +169,18 @@ macro_rules! bridge {
 bridge! {
     /// URL of the remote broker, or a list of URLs to try in order. See docs/bridges.md for the schemes. An
     /// `http://`, `https://`, `postgres://` or `kafka://` URL makes the bridge a sink: see docs/sinks.md.
-    address: Vec<Remote> = Vec::new(), BridgeAddresses;
+    address: Vec<Remote> = Vec::new(), BridgeAddresses => used_by(Remotes::All);
     /// Forwarding rules in mosquitto's syntax. For example, `"sensors/# out 1"` forwards matching messages to the
     /// remote broker with QoS 1. See docs/bridges.md.
-    topics: Vec<String> = Vec::new(), FORWARDING_RULE_LIST;
+    topics: Vec<String> = Vec::new(), FORWARDING_RULE_LIST => used_by(Remotes::All);
     /// Topic filters of messages that the bridge discards in either direction. They match the local topic.
-    exclude: Vec<String> = Vec::new(), TOPIC_FILTER_LIST;
+    exclude: Vec<String> = Vec::new(), TOPIC_FILTER_LIST => used_by(Remotes::All);
     /// An [expression](expressions.md) that selects the messages to forward, such as `"payload.temperature > 80"`. The
     /// bridge discards the others, in either direction.
-    filter: Option<String> = None, OrKeyword("none", AnyString);
+    filter: Option<String> = None, OrKeyword("none", AnyString) => used_by(Remotes::All);
     /// Operating mode. `"running"` forwards messages. `"paused"` disconnects and queues messages. `"draining"` forwards
     /// the backlog but accepts no new messages.
-    mode: Mode = Mode::Running, BRIDGE_MODE_KEYWORDS;
+    mode: Mode = Mode::Running, BRIDGE_MODE_KEYWORDS => used_by(Remotes::All);
     /// Applies defaults for a known MQTT service. Explicit settings override the preset.
     preset: Preset = Preset::None, super::preset::PRESET_KEYWORDS;
     /// Moves to the next address after a connection failure and stays there. With `false`, the first address is the
@@ -194,11 +191,11 @@ bridge! {
     home_interval: Duration = Duration::from_secs(30), DurationRange(SECOND, DAY);
     /// Controls when the bridge connects. `"automatic"` connects immediately and reconnects after failures. `"lazy"`
     /// connects when `lazy_threshold` messages are queued. `"once"` does not reconnect after losing the connection.
-    start: Start = Start::Automatic, START_MODE_KEYWORDS;
+    start: Start = Start::Automatic, START_MODE_KEYWORDS => used_by(Remotes::All);
     /// Number of queued messages at which a lazy bridge connects.
-    lazy_threshold: u64 = 10, Count(1..=1_000_000_000);
+    lazy_threshold: u64 = 10, Count(1..=1_000_000_000) => used_by(Remotes::All);
     /// Time without messages after which a lazy bridge disconnects.
-    idle_timeout: Duration = Duration::from_secs(60), DurationRange(SECOND, DAY);
+    idle_timeout: Duration = Duration::from_secs(60), DurationRange(SECOND, DAY) => used_by(Remotes::All);
     /// MQTT protocol version. `"auto"` tries MQTT 5 and falls back to older versions.
     version: Version = Version::Auto, MQTT_VERSION_KEYWORDS;
     /// Client ID on the remote broker. `"auto"` is the bridge name, a dot and a number that identifies this data
@@ -206,44 +203,48 @@ bridge! {
     /// show` report when the remote broker rejects a longer ID.
     client_id: Option<String> = None, OrKeyword("auto", AnyString);
     /// User name for the remote broker.
-    username: Option<String> = None, OrKeyword("none", UserName);
+    username: Option<String> = None, OrKeyword("none", UserName) => used_by(Remotes::All);
     /// Password for the remote broker.
-    password: Option<Secret> = None, OrKeyword("none", SecretString(1));
+    password: Option<Secret> = None, OrKeyword("none", SecretString(1)) => used_by(Remotes::All);
     /// File that contains the password or token, as an alternative to `password`.
-    password_file: Option<PathBuf> = None, OrKeyword("none", FilePath);
+    password_file: Option<PathBuf> = None, OrKeyword("none", FilePath) => used_by(Remotes::All);
     /// Keep alive interval. The bridge closes the connection if the remote broker is silent for 1.5 times this
     /// interval.
     keep_alive: u16 = 60, KeepAlive;
     /// Timeout for a connection attempt, from DNS lookup to CONNACK.
-    connect_timeout: Duration = Duration::from_secs(20), DurationRange(SECOND, HOUR);
+    connect_timeout: Duration = Duration::from_secs(20), DurationRange(SECOND, HOUR) => used_by(Remotes::All);
     /// Starts a new session on the remote broker at every reconnect. Messages that the remote broker would have queued
     /// are lost, and in-flight messages may be duplicated.
     clean_start: bool = false, Flag;
     /// Discards the bridge's local queue when the connection is lost. No messages are queued while the bridge is
     /// disconnected.
-    clean_local: bool = false, Flag;
+    clean_local: bool = false, Flag => used_by(Remotes::All);
     /// Time that an MQTT 5 remote broker keeps the session while the bridge is offline.
     session_expiry: Option<Duration> = Some(14 * DAY),
         OrKeyword("unlimited", DurationRange(Duration::ZERO, MAX_SESSION_EXPIRY));
     /// CA certificates (PEM) that verify the remote broker's certificate. `"system"` uses the system trust store.
-    ca: Option<PathBuf> = None, OrKeyword("system", FilePath) => protects("the private CA");
+    ca: Option<PathBuf> = None, OrKeyword("system", FilePath) => protects("the private CA") => used_by(Remotes::All)
+        => rotates(Credential::Bridge);
     /// Client certificate chain (PEM), for remote brokers that require mTLS.
-    certificate: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node();
+    certificate: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node() => used_by(Remotes::All)
+        => rotates(Credential::Bridge);
     /// Private key (PEM) for `certificate`.
-    key: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node();
+    key: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node() => used_by(Remotes::All)
+        => rotates(Credential::Bridge);
     /// Host name that the remote broker's certificate must contain. The bridge also sends this name as SNI. `"address"`
     /// uses the host in `address`.
-    server_name: Option<String> = None, OrKeyword("address", AnyString);
+    server_name: Option<String> = None, OrKeyword("address", AnyString) => used_by(Remotes::All);
     /// ALPN protocol names to offer in the TLS handshake.
     alpn: Vec<String> = Vec::new(), ALPN_PROTOCOL_LIST;
     /// Pins the remote broker's certificate by its SHA-256 fingerprint. The bridge accepts only this certificate,
     /// regardless of the issuer. Update the value when the certificate is renewed.
-    fingerprint: Option<[u8; 32]> = None, OrKeyword("none", Sha256) => protects("the pinned certificate");
+    fingerprint: Option<[u8; 32]> = None, OrKeyword("none", Sha256) => protects("the pinned certificate")
+        => used_by(Remotes::All);
     /// Matches the host name against the common name if the certificate has no subject alternative names. mosquitto's
     /// manual creates such certificates. This check is weaker, because CAs do not validate the common name.
-    common_name: bool = false, Flag;
+    common_name: bool = false, Flag => used_by(Remotes::All);
     /// Disables certificate verification. An attacker between the two brokers can then read and modify all messages.
-    insecure: bool = false, Flag;
+    insecure: bool = false, Flag => used_by(Remotes::All);
     /// Identifies the connection as a bridge to MQTT 3 brokers, like mosquitto's `try_private`. The remote broker then
     /// preserves retain flags and does not echo the bridge's messages. If the remote broker rejects the flag, the
     /// bridge reconnects without it.
@@ -252,40 +253,44 @@ bridge! {
     /// brokers.
     identify: bool = true, Flag;
     /// Publishes the bridge's connection state on the local and remote brokers. See docs/bridges.md for the topics.
-    notifications: bool = true, Flag;
+    notifications: bool = true, Flag => used_by(Remotes::All);
     /// Publishes the connection state only on the local broker.
     notifications_local_only: bool = false, Flag;
     /// Overrides the connection state topic on both brokers.
-    notification_topic: Option<String> = None, OrKeyword("default", AnyString);
+    notification_topic: Option<String> = None, OrKeyword("default", AnyString) => used_by(Remotes::All);
     /// Preserves the retain flag on messages forwarded to the remote broker.
     outgoing_retain: bool = true, Flag;
     /// User whose access rules apply to the bridge on the local broker. With `"none"`, the bridge is unrestricted.
-    local_user: Option<String> = None, OrKeyword("none", AnyString) => protects("the permissions of the bridge");
+    local_user: Option<String> = None, OrKeyword("none", AnyString) => protects("the permissions of the bridge")
+        => used_by(Remotes::All);
     /// Maximum number of messages queued on disk for the remote broker. `"default"` uses `session.queue_messages` if
     /// you have changed that, and otherwise [depends on the memory](bridges.md#queue-size).
-    queue_messages: Option<u64> = None, OrKeyword("default", OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1)));
+    queue_messages: Option<u64> = None, OrKeyword("default", OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1)))
+        => used_by(Remotes::All);
     /// Maximum size of the bridge's queue. `"default"` uses `session.queue_bytes` if you have changed that, and
     /// otherwise a tenth of the disk, but at least 1 GiB.
-    queue_bytes: Option<u64> = None, OrKeyword("default", OrUnlimited(u64::MAX, Size(1 << 10..=1 << 50)));
+    queue_bytes: Option<u64> = None, OrKeyword("default", OrUnlimited(u64::MAX, Size(1 << 10..=1 << 50)))
+        => used_by(Remotes::All);
     /// Maximum time that a message stays in the queue. Older messages become dead letters.
-    queue_age: Option<Duration> = None, OrKeyword("unlimited", DurationRange(SECOND, MAX_SESSION_EXPIRY));
+    queue_age: Option<Duration> = None, OrKeyword("unlimited", DurationRange(SECOND, MAX_SESSION_EXPIRY))
+        => used_by(Remotes::All);
     /// Policy for a full queue, with the values of `session.queue_overflow`. `"default"` is `"refuse"` if sessions have
     /// that policy, and otherwise `"drop_oldest"`.
-    queue_overflow: BridgeOverflow = BridgeOverflow(None), QUEUE_OVERFLOW_KEYWORDS;
+    queue_overflow: BridgeOverflow = BridgeOverflow(None), QUEUE_OVERFLOW_KEYWORDS => used_by(Remotes::All);
     /// Queues QoS 0 messages too, and forwards them with QoS 1. For sinks, the default is `true`.
-    queue_qos0: bool = false, Flag;
+    queue_qos0: bool = false, Flag => used_by(Remotes::All);
     /// Maximum number of unacknowledged QoS 1 and 2 messages sent to the remote broker. The remote broker's Receive
     /// Maximum applies if it is lower. For sinks, the default is 2000.
-    max_inflight: u16 = 1_000, Count(1..=65_535);
+    max_inflight: u16 = 1_000, Count(1..=65_535) => used_by(Remotes::All);
     /// Maximum number of unacknowledged QoS 1 and 2 messages that an MQTT 5 remote broker may send.
     receive_maximum: u16 = 1_000, Count(1..=65_535);
     /// Outbound rate limit, in messages per second. Use it for services that drop messages above a quota.
-    publish_rate: u64 = 0, RATE_LIMIT_TYPE;
+    publish_rate: u64 = 0, RATE_LIMIT_TYPE => used_by(Remotes::All);
     /// Outbound rate limit, in bytes per second.
-    publish_bytes: u64 = 0, BYTE_RATE_LIMIT_TYPE;
+    publish_bytes: u64 = 0, BYTE_RATE_LIMIT_TYPE => used_by(Remotes::All);
     /// Timeout for the acknowledgement of the oldest in-flight message. After the timeout, the bridge reconnects and
     /// resends the message.
-    ack_timeout: Duration = Duration::from_secs(60), DurationRange(SECOND, DAY);
+    ack_timeout: Duration = Duration::from_secs(60), DurationRange(SECOND, DAY) => used_by(Remotes::All);
     /// Maximum size of a packet sent to the remote broker. The remote broker's own limit applies if it is lower.
     max_packet_size: u32 = MAX_PACKET_BYTES, OrUnlimited(MAX_PACKET_BYTES, Size(128..=MAX_PACKET_BYTES));
     /// Highest QoS level that the remote broker accepts. Messages with a higher QoS are downgraded.
@@ -310,7 +315,7 @@ bridge! {
     max_filters: usize = 100, Count(1..=10_000);
     /// Dead-letter topic prefix. A copy of each message that the remote rejects is published locally under this prefix.
     /// With `"drop"`, no copy is published. The broker [stores dead letters](dead-letters.md) in both cases.
-    dead_letter: Option<String> = None, OrKeyword("drop", crate::value::TopicPrefix);
+    dead_letter: Option<String> = None, OrKeyword("drop", crate::value::TopicPrefix) => used_by(Remotes::All);
     /// Time window for detecting looped messages by topic and payload. This stops loops through brokers that drop user
     /// properties, such as MQTT 3 brokers. Detection starts only after messages have arrived by several paths. With
     /// `"off"`, messages in such loops circulate indefinitely. The largest value of any bridge applies to all bridges.
@@ -319,11 +324,12 @@ bridge! {
     /// value of any bridge applies to all bridges.
     max_hops: u8 = 8, Count(1..=255);
     /// Initial reconnect delay, with jitter. The delay doubles after each failure (exponential backoff).
-    retry_base: Duration = SECOND, DurationRange(Duration::from_millis(100), HOUR);
+    retry_base: Duration = SECOND, DurationRange(Duration::from_millis(100), HOUR) => used_by(Remotes::All);
     /// Maximum reconnect delay.
-    retry_cap: Duration = Duration::from_secs(60), DurationRange(Duration::from_millis(100), DAY);
+    retry_cap: Duration = Duration::from_secs(60), DurationRange(Duration::from_millis(100), DAY)
+        => used_by(Remotes::All);
     /// Time that a connection must stay up before the reconnect delay resets to `retry_base`.
-    retry_reset: Duration = Duration::from_secs(10), DurationRange(SECOND, DAY);
+    retry_reset: Duration = Duration::from_secs(10), DurationRange(SECOND, DAY) => used_by(Remotes::All);
 }
 
 /// The names of all bridge settings, including those that apply only to sinks.
@@ -356,8 +362,8 @@ impl Bridge {
     pub fn shown_settings(&self) -> Vec<ShownSetting> {
         let default = Self { name: self.name.clone(), ..Self::defaults(self.preset, self.sink.is_some()) };
         let defaults = Self { preset: Preset::None, ..default }.describe_all_settings();
-        let show = |SettingInfo { key, value, expected, .. }| ShownSetting {
-            is_secret: crate::effective::is_secret(&key),
+        let show = |SettingInfo { key, value, expected, role, .. }| ShownSetting {
+            is_secret: role.is_secret,
             is_default: defaults.iter().any(|default| default.key == key && default.value == value),
             key: key.rsplit('.').next().unwrap_or_default().to_owned(),
             // The TOML form of every value is also valid JSON.
@@ -365,6 +371,13 @@ impl Bridge {
             expected,
         };
         self.describe().into_iter().map(show).collect()
+    }
+
+    /// The names of the secrets that are an alternative to a setting `NAME_file`.
+    #[must_use]
+    pub fn secret_names() -> Vec<&'static str> {
+        let has_file = |name: &&str| SETTING_KEYS.iter().any(|key| key.strip_suffix("_file") == Some(name));
+        setting_keys(|role| role.is_secret).filter_map(|key| key.strip_prefix("bridges.*.")).filter(has_file).collect()
     }
 
     /// All settings with their values, including those that do not apply to this kind of bridge (MQTT or sink).
@@ -377,12 +390,12 @@ impl Bridge {
     /// The settings that apply to this kind of bridge (MQTT or sink), with their values.
     pub(super) fn describe(&self) -> Vec<SettingInfo> {
         let mut settings = self.describe_all_settings();
-        settings
-            .retain(|setting| sink::setting_applies_to(&setting.key, self.sink.as_ref().map(|sink| sink.address.kind)));
+        settings.retain(|setting| setting.role.applies_to(self.sink.as_ref().map(|sink| sink.address.kind)));
         if let Some((sink, address)) =
             self.sink.as_ref().zip(settings.iter_mut().find(|setting| setting.key.ends_with(".address")))
         {
             address.value = quote(&sink.address.to_string());
+            address.masked_text = Some(sink.address.masked_parts().into());
         }
         settings
     }

@@ -2,40 +2,8 @@
 
 use crate::effective::all_settings;
 use crate::internal::Config;
+use crate::setting::{SettingInfo, When};
 use std::collections::BTreeMap;
-
-/// Prefixes of the settings whose changes take effect only after a restart.
-const RESTART_KEY_PREFIXES: &[&str] = &[
-    "node.",
-    "store.",
-    "cluster.",
-    "admin.address",
-    "admin.socket",
-    "auth.admin_password",
-    "sys.",
-    "log.format",
-    "log.file",
-    "limits.backlog",
-];
-/// Exceptions to [`RESTART_KEY_PREFIXES`]: a reload applies these settings, as long as connections between nodes stay
-/// encrypted.
-const NODE_CREDENTIAL_KEYS: &[&str] =
-    &["cluster.ca", "cluster.certificate", "cluster.key", "cluster.secret", "cluster.secret_file"];
-
-pub(super) fn needs_restart(key: &str) -> bool {
-    RESTART_KEY_PREFIXES.iter().any(|fixed| key.starts_with(fixed))
-        && !NODE_CREDENTIAL_KEYS.contains(&key)
-        && key != "cluster.may_differ"
-}
-
-/// A phrase that says when a change of `key` takes effect, or `None` if a reload applies the change.
-pub(super) fn describe_when_effective(key: &str) -> Option<&'static str> {
-    match key {
-        "store.shards" => Some("when the data directory is created"),
-        "cluster.replicas" => Some("when the cluster forms"),
-        _ => needs_restart(key).then_some("after a restart"),
-    }
-}
 
 /// The differences between two configurations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,17 +21,15 @@ impl Config {
     #[must_use]
     pub fn changes(&self, new: &Self) -> Changes {
         let values = |config: &Self| -> BTreeMap<String, _> {
-            let mut masked = config.secret_texts_by_key();
-            all_settings(config)
-                .into_iter()
-                .map(|setting| (setting.key.clone(), (setting.value, masked.remove(&setting.key))))
-                .collect()
+            let entry =
+                |SettingInfo { key, value, masked_text, role, .. }| (key, (role.takes_effect, value, masked_text));
+            all_settings(config).into_iter().map(entry).collect()
         };
         let (before, after) = (values(self), values(new));
         let changes_encryption = self.cluster.uses_tls() != new.cluster.uses_tls();
         let mut changes = Changes::default();
-        let keys: std::collections::BTreeSet<&String> = before.keys().chain(after.keys()).collect();
-        for key in keys.into_iter().filter(|key| before.get(*key) != after.get(*key)) {
+        let settings: BTreeMap<_, _> = before.iter().chain(&after).collect();
+        for (key, (when, ..)) in settings.into_iter().filter(|(key, _)| before.get(*key) != after.get(*key)) {
             // Report an added or removed table once, not each of its settings.
             let table = key.rsplit_once('.').map_or(key.as_str(), |(table, _)| table);
             let named = |config: &Self| config.has_table(table);
@@ -73,13 +39,12 @@ impl Config {
                 }
                 continue;
             }
-            let is_fixed = key == "store.shards" || (key == "cluster.replicas" && self.cluster.listen.is_some());
-            let list = if is_fixed {
-                &mut changes.fixed
-            } else if needs_restart(key) || (changes_encryption && NODE_CREDENTIAL_KEYS.contains(&key.as_str())) {
-                &mut changes.needs_restart
-            } else {
-                &mut changes.applied
+            let list = match when {
+                When::DataDirectoryCreation => &mut changes.fixed,
+                When::ClusterFormation if self.cluster.listen.is_some() => &mut changes.fixed,
+                When::Restart | When::ClusterFormation => &mut changes.needs_restart,
+                When::ReloadIfStillEncrypted if changes_encryption => &mut changes.needs_restart,
+                When::Reload | When::ReloadIfStillEncrypted => &mut changes.applied,
             };
             list.push(key.clone());
         }

@@ -3,7 +3,9 @@
 use super::ListenAddress;
 use super::internal::Config;
 use super::reader::Reader;
-use super::sections::{Durability, Section, SettingInfo, section};
+use super::sections::{Durability, Section, section};
+use crate::referenced_files::Credential;
+use crate::setting::{SettingInfo, When};
 use crate::value::network::{IpAddress, Secret, SecretString, StringList};
 use crate::value::{Count, DurationRange, FilePath, Flag, OneOf, OrKeyword, RawValue, ValueType, quote, show_size};
 use nightjar_base::LARGEST_CLUSTER_PACKET;
@@ -38,7 +40,7 @@ section! {
     /// Clustering for high availability. Without `listen`, the node is standalone and the other settings must keep
     /// their defaults. With `nodes` or `dns`, the initial nodes form the cluster automatically. Otherwise, the node
     /// waits for `nightjar ctl cluster form` or `join`.
-    Cluster = "cluster" {
+    Cluster = "cluster" => takes_effect(When::Restart) {
         /// Address on which this node accepts connections from other nodes. MQTT clients do not use this address.
         listen: Option<SocketAddr> = None, OrKeyword("off", IpAddress { example_port: 7883 }) => per_node();
         /// Host and port that other nodes use to reach and identify this node. `"auto"` uses `listen`.
@@ -58,23 +60,28 @@ section! {
         members: u64 = 3, Count(1..=MAX_CLUSTER_NODES as u64) => per_node();
         /// Number of voting replicas per shard. 3 replicas tolerate 1 node failure, and 5 tolerate 2. The value is
         /// capped at the number of nodes and rounded down to an odd number. See docs/cluster.md.
-        replicas: u8 = 5, Count(1..=7) => per_node();
+        replicas: u8 = 5, Count(1..=7) => per_node() => takes_effect(When::ClusterFormation);
         /// File with a random secret of at least 32 characters that all nodes share. It enables mTLS between nodes, as an
         /// alternative to `ca`, `certificate` and `key`. Any holder of the secret is accepted as a node. Generate the
         /// secret with `openssl rand -hex 32`. During a rotation the file has one secret per line: the node uses the
         /// first and accepts all. See docs/cluster.md.
-        secret_file: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node();
+        secret_file: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node()
+            => takes_effect(When::ReloadIfStillEncrypted) => rotates(|_| Credential::Cluster);
         /// The shared secret itself, as an alternative to `secret_file` on platforms that cannot mount files. During a
         /// rotation, separate the secrets with a space.
-        secret: Option<Secret> = None, OrKeyword("none", SharedSecret) => per_node();
+        secret: Option<Secret> = None, OrKeyword("none", SharedSecret) => per_node()
+            => takes_effect(When::ReloadIfStillEncrypted);
         /// Certificate authority (CA) for node certificates, in PEM format. Together with `certificate` and `key`, this
         /// enables mTLS between nodes. Any holder of a certificate from this CA is accepted as a node.
-        ca: Option<PathBuf> = None, OrKeyword("none", FilePath);
+        ca: Option<PathBuf> = None, OrKeyword("none", FilePath) => takes_effect(When::ReloadIfStillEncrypted)
+            => rotates(|_| Credential::Cluster);
         /// This node's certificate chain (PEM). The certificate must be valid for server and client authentication, and
         /// must contain the host in `advertise`.
-        certificate: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node();
+        certificate: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node()
+            => takes_effect(When::ReloadIfStillEncrypted) => rotates(|_| Credential::Cluster);
         /// Private key (PEM) for `certificate`.
-        key: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node();
+        key: Option<PathBuf> = None, OrKeyword("none", FilePath) => per_node()
+            => takes_effect(When::ReloadIfStillEncrypted) => rotates(|_| Credential::Cluster);
         /// Connects nodes without TLS. Any host that can reach the cluster port can then read and modify all data.
         insecure: bool = false, Flag;
         /// Host and port that clients use to reach this node. MQTT 5 clients that are redirected to this node receive
@@ -103,7 +110,7 @@ section! {
         replace_after: Option<Duration> = None, OrKeyword("never", DurationRange(5 * SECOND, 30 * DAY));
         /// Settings or tables that deliberately differ between nodes, such as `"limits.max_connections"` or
         /// `"bridges.hub"`. They raise no alert. An entry on any node applies to the whole cluster.
-        may_differ: Vec<String> = Vec::new(), SETTING_NAME_LIST => per_node();
+        may_differ: Vec<String> = Vec::new(), SETTING_NAME_LIST => per_node() => takes_effect(When::Reload);
     }
 }
 
@@ -349,6 +356,8 @@ impl SharedSecret {
 }
 
 impl ValueType<Secret> for SharedSecret {
+    const IS_SECRET: bool = true;
+
     fn read(&self, found: &RawValue) -> Option<Secret> {
         Self::STRING_TYPE.read(found)
     }
@@ -359,6 +368,10 @@ impl ValueType<Secret> for SharedSecret {
 
     fn expected(&self) -> String {
         format!("{}, such as the output of `openssl rand -hex 32`", Self::STRING_TYPE.expected())
+    }
+
+    fn masked_text(&self, value: &Secret) -> Option<String> {
+        Self::STRING_TYPE.masked_text(value)
     }
 }
 

@@ -1,43 +1,12 @@
 //! Compares configurations: those of two nodes, and the versions before and after a reload.
 
-use crate::access_sections::path_as_url;
-use crate::changes::needs_restart;
 use crate::effective::all_settings;
 use crate::internal::{Bridge, Config, Listener, Loaded, Stream};
 use crate::names::documented_setting_name;
+use crate::setting::SettingInfo;
 use crate::sink_address::mask_http_paths;
-use crate::value::network::Secret;
 use std::collections::BTreeMap;
 use zeroize::Zeroizing;
-
-/// How a setting is treated when two configurations are compared. The settings tables declare it after `=>`.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SettingRole {
-    /// Whether each node of a cluster normally has its own value for this setting.
-    is_per_node: bool,
-    /// The security protection that is lost when the setting returns to its default, such as "TLS". Settings of one
-    /// table with the same text provide the same protection, so any of them keeps it.
-    protects: Option<&'static str>,
-}
-
-impl SettingRole {
-    /// The default: the setting should be equal on all nodes, and provides no security protection.
-    pub(crate) const SAME_ON_ALL_NODES: Self = Self { is_per_node: false, protects: None };
-
-    pub(crate) const fn per_node(self) -> Self {
-        Self { is_per_node: true, ..self }
-    }
-
-    pub(crate) const fn protects(self, what: &'static str) -> Self {
-        Self { protects: Some(what), ..self }
-    }
-
-    /// The sentences that the manual adds to the description of a setting with this role.
-    pub(crate) fn describe(self) -> String {
-        let protection = self.protects.map(|_| " This is a [protection](#automatic-reload).");
-        protection.into_iter().chain(self.is_per_node.then_some(" Each node may have its own value.")).collect()
-    }
-}
 
 /// The non-default value of a setting, in the form that cluster nodes compare with each other.
 pub struct SharedValue {
@@ -58,46 +27,8 @@ fn table_name_of_key(key: &str) -> &str {
 }
 
 impl Config {
-    /// The plain text of settings that are masked for display, by key, so that comparisons can detect a changed secret.
-    pub(crate) fn secret_texts_by_key(&self) -> BTreeMap<String, Zeroizing<String>> {
-        let reveal = |secret: &Option<Secret>| secret.as_ref().map(|secret| secret.reveal().to_owned());
-        let sections = [
-            ("auth.admin_password", reveal(&self.auth.admin_password)),
-            ("auth.jwt_jwks", self.auth.jwks_url().map(str::to_owned)),
-            ("auth.jwt_secret", reveal(&self.auth.jwt_secret)),
-            ("auth.http_url", self.auth.http_url.clone()),
-            ("auth.http_token", reveal(&self.auth.http_token)),
-            ("admin.token", reveal(&self.admin.token)),
-            ("admin.read_token", reveal(&self.admin.read_token)),
-            ("admin.sso_jwks", self.admin.sso_jwks.as_deref().and_then(path_as_url).map(str::to_owned)),
-            ("cluster.secret", reveal(&self.cluster.secret)),
-        ];
-        let bridge_secrets = |bridge: &Bridge| {
-            let sink = bridge.sink.as_ref();
-            let paths = bridge
-                .address
-                .iter()
-                .map(|remote| remote.path.clone())
-                .chain(sink.map(|sink| sink.address.masked_parts()));
-            let fields = [
-                ("address", Some(paths.collect())),
-                ("username", bridge.username.clone()),
-                ("password", reveal(&bridge.password)),
-                ("headers", sink.map(|sink| sink.headers.join("\n"))),
-                ("token", sink.and_then(|sink| reveal(&sink.token))),
-                ("signing_secret", sink.and_then(|sink| reveal(&sink.signing_secret))),
-            ];
-            fields.map(|(field, value)| (format!("bridges.{}.{field}", bridge.name), value))
-        };
-        let all = sections
-            .into_iter()
-            .map(|(key, value)| (key.to_owned(), value))
-            .chain(self.bridges.iter().flat_map(bridge_secrets));
-        all.filter_map(|(key, value)| Some((key, value?.into()))).collect()
-    }
-
-    /// The keys, shown values and roles of the settings that differ from their defaults.
-    fn non_default_settings(&self) -> Vec<(String, String, SettingRole)> {
+    /// The settings that differ from their defaults.
+    fn non_default_settings(&self) -> Vec<SettingInfo> {
         let listeners =
             self.listeners.iter().map(|listener| Listener { name: listener.name.clone(), ..Listener::default() });
         let mut defaults = all_settings(&Self { listeners: listeners.collect(), ..Self::default() });
@@ -112,9 +43,7 @@ impl Config {
         }
         defaults.extend(self.streams.iter().flat_map(|stream| Stream::defaults(&stream.name).describe()));
         let defaults: BTreeMap<_, _> = defaults.into_iter().map(|setting| (setting.key, setting.value)).collect();
-        let changed =
-            all_settings(self).into_iter().filter(|setting| defaults.get(&setting.key) != Some(&setting.value));
-        changed.map(|setting| (setting.key, setting.value, setting.role)).collect()
+        all_settings(self).into_iter().filter(|setting| defaults.get(&setting.key) != Some(&setting.value)).collect()
     }
 
     /// The values that should be equal on all nodes, plus one entry for each listener, bridge and stream. Defaults are
@@ -122,16 +51,15 @@ impl Config {
     /// values from `started`, the configuration at startup.
     #[must_use]
     pub fn shared_values(&self, started: &Self) -> BTreeMap<String, SharedValue> {
-        let masked = self.secret_texts_by_key();
-        let reloaded = self.non_default_settings().into_iter().filter(|(key, ..)| !needs_restart(key));
-        let in_effect =
-            reloaded.chain(started.non_default_settings().into_iter().filter(|(key, ..)| needs_restart(key)));
+        let reloaded = self.non_default_settings().into_iter().filter(|setting| !setting.role.needs_restart());
+        let kept = started.non_default_settings().into_iter().filter(|setting| setting.role.needs_restart());
         let shared =
-            in_effect.filter(|(.., role)| !role.is_per_node || role.protects.is_some()).map(|(key, shown, role)| {
-                let exact = Zeroizing::new(format!("{shown}{}", masked.get(&key).map_or("", |text| text)));
-                let shown = if key.starts_with("bridges.") { mask_http_paths(&shown) } else { shown };
-                (documented_setting_key(&key), SharedValue { shown, exact: (!role.is_per_node).then_some(exact) })
-            });
+            reloaded.chain(kept).filter(|setting| !setting.role.is_per_node || setting.role.protects.is_some());
+        let shared = shared.map(|SettingInfo { key, value: shown, masked_text, role, .. }| {
+            let exact = Zeroizing::new(format!("{shown}{}", masked_text.as_ref().map_or("", |text| text)));
+            let shown = if key.starts_with("bridges.") { mask_http_paths(&shown) } else { shown };
+            (documented_setting_key(&key), SharedValue { shown, exact: (!role.is_per_node).then_some(exact) })
+        });
         let tables =
             self.named_table_keys().map(|table| (table, SharedValue { shown: "configured".to_owned(), exact: None }));
         shared.chain(tables).collect()
@@ -145,7 +73,7 @@ impl Config {
             config
                 .non_default_settings()
                 .into_iter()
-                .filter_map(|(key, _, role)| Some((documented_setting_key(&key), role.protects?)))
+                .filter_map(|SettingInfo { key, role, .. }| Some((documented_setting_key(&key), role.protects?)))
                 .collect()
         };
         let remaining = protections(&new.config);
@@ -206,6 +134,25 @@ mod tests {
             let [old, new] = ["a", "b"].map(|suffix| load_config(&format!("{key}={prefix}{suffix}")).config);
             let changes = old.changes(&new);
             assert_eq!([changes.applied, changes.needs_restart].concat(), [key]);
+        }
+    }
+
+    /// A difference would raise an alert in a cluster of two releases.
+    #[test]
+    fn masked_values_are_compared_as_in_earlier_releases() {
+        let settings = "auth.http_url=http://h?a auth.jwt_jwks=http://h?b bridges.m.address=ws://h/p?c \
+            bridges.m.username=u bridges.m.password=d bridges.s.address=http://h/e bridges.s.headers=A:f,B:g";
+        let values = load_config(settings).config.shared_values(&Config::default());
+        for (key, exact) in [
+            ("auth.http_url", r#""http://h?***"http://h?a"#),
+            ("auth.jwt_jwks", r#""http://h?***"http://h?b"#),
+            ("bridges.m.address", r#"["ws://h:80/p?***"]/p?c"#),
+            ("bridges.m.username", r#""u"u"#),
+            ("bridges.m.password", r#""***"d"#),
+            ("bridges.s.address", r#""http://h/e"("/e", false, None, None, None, Disable)"#),
+            ("bridges.s.headers", "[\"A: ***\", \"B: ***\"]A:f\nB:g"),
+        ] {
+            assert_eq!(values[key].exact.as_deref().map(String::as_str), Some(exact));
         }
     }
 

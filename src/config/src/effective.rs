@@ -2,36 +2,36 @@
 
 use super::bridge::{self, Bridge};
 use super::changes::Changes;
-use super::internal::{
-    Access, Admin, Auth, Backup, Cluster, Config, Limits, Loaded, Log, Mqtt, Node, Session, Store, Sys, Upgrade,
-};
+use super::internal::{Config, Loaded};
 use super::listener::{self, Listener};
 use super::names::documented_setting_name;
 use super::preset::Preset;
-use super::sections::{Section, SettingInfo};
+use super::sections::Section;
 use super::stream::{self, Stream};
+use crate::setting::{SettingInfo, SettingRole};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::sync::LazyLock;
+
+/// The keys of the settings whose role is selected. A `*` stands for the name of a listener, bridge or stream.
+pub(super) fn setting_keys(is_selected: fn(&SettingRole) -> bool) -> impl Iterator<Item = &'static str> {
+    static ROLES: LazyLock<Vec<(String, SettingRole)>> = LazyLock::new(|| {
+        let settings = documented_tables().into_iter().flat_map(|table| table.settings);
+        settings.map(|setting| (without_table_name(&setting.key), setting.role)).collect()
+    });
+    ROLES.iter().filter(move |(_, role)| is_selected(role)).map(|(key, _)| key.as_str())
+}
+
+fn without_table_name(key: &str) -> String {
+    match key.split_once('.').and_then(|(section, rest)| Some((section, rest.rsplit_once('.')?))) {
+        Some((section, (name, field))) if !name.is_empty() => format!("{section}.*.{field}"),
+        _ => key.to_owned(),
+    }
+}
 
 /// The keys of all settings, except the settings of listeners, bridges and streams.
 pub(super) fn section_setting_keys() -> Vec<String> {
-    fn keys_of<S: Section>() -> impl Iterator<Item = String> {
-        S::SETTING_KEYS.iter().map(|key| format!("{}.{key}", S::KEY))
-    }
-    keys_of::<Node>()
-        .chain(keys_of::<Store>())
-        .chain(keys_of::<Session>())
-        .chain(keys_of::<Mqtt>())
-        .chain(keys_of::<Limits>())
-        .chain(keys_of::<Auth>())
-        .chain(keys_of::<Access>())
-        .chain(keys_of::<Admin>())
-        .chain(keys_of::<Cluster>())
-        .chain(keys_of::<Sys>())
-        .chain(keys_of::<Log>())
-        .chain(keys_of::<Backup>())
-        .chain(keys_of::<Upgrade>())
-        .collect()
+    setting_keys(|_| true).filter(|key| !key.contains('*')).map(str::to_owned).collect()
 }
 
 /// One table of the config file.
@@ -41,7 +41,7 @@ pub(super) struct Table {
     pub(super) settings: Vec<SettingInfo>,
 }
 
-pub(super) fn config_tables(config: &Config) -> Vec<Table> {
+fn config_tables(config: &Config) -> Vec<Table> {
     fn section_table<S: Section>(section: &S) -> Table {
         Table { name: S::KEY.to_owned(), description: S::SECTION_DESCRIPTION.to_owned(), settings: section.describe() }
     }
@@ -71,11 +71,20 @@ pub(super) fn config_tables(config: &Config) -> Vec<Table> {
     tables
 }
 
+/// Every kind of table that a config file can contain, with its default values.
+pub(super) fn documented_tables() -> Vec<Table> {
+    let mut tables = config_tables(&Config::default());
+    let bridge = Bridge::default();
+    tables.push(Table { settings: bridge.describe_all_settings(), ..bridge_table(&bridge) });
+    tables.push(stream_table(&Stream::defaults("NAME")));
+    tables
+}
+
 pub(super) fn all_settings(config: &Config) -> Vec<SettingInfo> {
     config_tables(config).into_iter().flat_map(|table| table.settings).collect()
 }
 
-pub(super) fn bridge_table(bridge: &Bridge) -> Table {
+fn bridge_table(bridge: &Bridge) -> Table {
     Table {
         name: format!("bridges.{}", bridge.name),
         description: bridge::SECTION_DESCRIPTION.to_owned(),
@@ -83,7 +92,7 @@ pub(super) fn bridge_table(bridge: &Bridge) -> Table {
     }
 }
 
-pub(super) fn stream_table(stream: &Stream) -> Table {
+fn stream_table(stream: &Stream) -> Table {
     Table {
         name: format!("streams.{}", stream.name),
         description: stream::SECTION_DESCRIPTION.to_owned(),
@@ -139,22 +148,16 @@ impl Loaded {
     }
 }
 
-/// The keys of the secrets that the loader can also read from the file that `KEY_file` names. `is_secret` knows further
-/// secrets.
-pub(super) const SECRET_KEYS: &[&str] =
-    &["auth.jwt_secret", "auth.http_token", "auth.admin_password", "admin.token", "admin.read_token"];
+/// The secrets that the loader also reads from the file that `KEY_file` names, unless that is a setting of its own.
+pub(super) fn loadable_secret_keys() -> impl Iterator<Item = &'static str> {
+    let has_file_setting = |key| setting_keys(|_| true).any(|other| other.strip_suffix("_file") == Some(key));
+    setting_keys(|role| role.is_secret).filter(move |key| !key.contains('*') && !has_file_setting(*key))
+}
 
 /// Whether the value of `key` is secret.
 pub(super) fn is_secret(key: &str) -> bool {
-    // A bridge may be named `password`, in which case `bridges.password` is its table and not a secret.
-    let is_bridge_secret = |rest: &str| {
-        rest.rsplit_once('.').is_some_and(|(name, field)| {
-            !name.is_empty() && matches!(field, "password" | "headers" | "token" | "signing_secret")
-        })
-    };
-    // `cluster.secret` is not in `SECRET_KEYS`, because `cluster.secret_file` is a separate setting whose file the broker
-    // watches.
-    SECRET_KEYS.contains(&key) || key == "cluster.secret" || key.strip_prefix("bridges.").is_some_and(is_bridge_secret)
+    let key = without_table_name(key);
+    setting_keys(|role| role.is_secret).any(|secret| secret == key)
 }
 
 impl Config {

@@ -1,6 +1,6 @@
 //! Reads config files with includes, variables, and secrets in separate files.
 
-use super::effective::{SECRET_KEYS, is_secret};
+use super::effective::{is_secret, loadable_secret_keys, setting_keys};
 use super::mosquitto;
 use super::names::old_setting_key;
 use super::reader::{Origin, RawConfig};
@@ -17,8 +17,6 @@ use std::path::{Path, PathBuf};
 const SECRET_VARIABLE_ERROR: &str = "expected ${NAME} to name a variable that is set; write $${ for a literal ${";
 /// The top-level key that lists additional files.
 const INCLUDE_KEY: &str = "include";
-/// The secrets that are sent in an HTTP header, which cannot contain surrounding whitespace.
-const BEARER_TOKEN_KEYS: [&str; 3] = ["auth.http_token", "admin.token", "admin.read_token"];
 
 /// Reads a config file and the files that it includes.
 ///
@@ -183,12 +181,13 @@ fn substitute_in_text(text: &str, environment: &[(OsString, OsString)]) -> Resul
 
 /// Reads secrets from the files that settings refer to, and trims bearer tokens from any source.
 pub(super) fn read_secret_files(raw: &mut RawConfig) {
-    for key in BEARER_TOKEN_KEYS {
+    let bearer_tokens: Vec<_> = setting_keys(|role| role.is_bearer_token).collect();
+    for &key in &bearer_tokens {
         if let Some((RawValue::Text(token) | RawValue::Untyped(token), _)) = raw.values.get_mut(key) {
             *token = token.trim().to_owned();
         }
     }
-    for key in SECRET_KEYS {
+    for key in loadable_secret_keys() {
         let Some((found, origin)) = raw.values.remove(&format!("{key}_file")) else { continue };
         let path = match found {
             RawValue::Text(path) | RawValue::Untyped(path) => PathBuf::from(path),
@@ -198,11 +197,11 @@ pub(super) fn read_secret_files(raw: &mut RawConfig) {
                 continue;
             }
         };
-        let read = if BEARER_TOKEN_KEYS.contains(key) { access::read_secret } else { access::read_password };
+        let read = if bearer_tokens.contains(&key) { access::read_secret } else { access::read_password };
         match read(&path) {
             Ok(secret) => {
                 raw.files.push(path);
-                raw.values.insert((*key).to_owned(), (RawValue::Text(secret), origin));
+                raw.values.insert(key.to_owned(), (RawValue::Text(secret), origin));
             }
             Err(problem) => {
                 let problem = format!("{}: {problem}", path.display());

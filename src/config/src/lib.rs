@@ -13,6 +13,7 @@
 //! An unknown key, a wrong type, an invalid value or an unreadable file is an error, and any error prevents startup.
 
 mod access_sections;
+mod auth_method;
 mod bridge;
 mod changes;
 mod cluster;
@@ -30,9 +31,11 @@ mod names;
 mod overlay;
 mod preset;
 mod reader;
+mod referenced_files;
 mod remote;
 mod root;
 mod sections;
+mod setting;
 mod sink;
 mod sink_address;
 mod stream;
@@ -70,15 +73,17 @@ pub use topics::{ClientEventFormat, ControlCharacters, SharedStrategy, TopicPoli
 #[doc(hidden)]
 pub mod internal {
     pub use crate::access_sections::{Access, Admin, Audiences, Auth};
+    pub use crate::auth_method::AuthMethod;
     pub use crate::bridge::{Bridge, BridgeOverflow, ShownSetting};
     pub use crate::cluster::Cluster;
     pub use crate::comparison::SharedValue;
     pub use crate::limits::Limits;
     pub use crate::listener::Listener;
+    pub use crate::referenced_files::{Credential, ReferencedFile};
     pub use crate::root::{Config, Loaded};
     pub use crate::sections::{Backup, Log, Mqtt, Node, Session, Store, Sys, Upgrade};
     pub use crate::sink::{Compression, SaslMechanism};
-    pub use crate::sink_address::{ChannelBinding, mask_http_paths};
+    pub use crate::sink_address::{ChannelBinding, SinkProtocol, is_sink_url, mask_http_paths};
     pub use crate::stream::{MAX_STREAMS, Stream};
     pub use crate::topics::{ClientIdNamespace, EscapeProperties};
 }

@@ -1,7 +1,8 @@
 //! Settings of resource limits.
 
 use super::reader::Reader;
-use super::sections::{Section, SettingInfo, section};
+use super::sections::{Section, section};
+use crate::setting::{SettingInfo, When};
 use crate::value::{Count, DurationRange, OneOf, OrKeyword, OrUnlimited, Size};
 use std::time::Duration;
 
@@ -56,7 +57,7 @@ section! {
         half_open: usize = 10_000, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
         /// Listen backlog: the number of new connections that the operating system queues per listener until the broker
         /// accepts them.
-        backlog: u16 = 4_096, Count(1..=65_535) => per_node();
+        backlog: u16 = 4_096, Count(1..=65_535) => per_node() => takes_effect(When::Restart);
         /// Maximum number of clients per IPv4 address or IPv6 /64 network. Further clients are rejected. The same
         /// number of additional connections may be awaiting CONNECT.
         connections_per_address: usize = usize::MAX, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));

@@ -2,8 +2,9 @@
 
 use super::limits::RATE_LIMIT_TYPE;
 use super::reader::Reader;
-use super::sections::SettingInfo;
-use crate::access_sections::AUTH_METHOD_LIST;
+use crate::auth_method::AuthMethod;
+use crate::referenced_files::Credential;
+use crate::setting::{SettingInfo, SettingRole};
 use crate::topics::{
     CLIENT_ID_NAMESPACE_KEYWORDS, CONTROL_CHARACTER_KEYWORDS, ClientIdNamespace, ControlCharacters,
     ESCAPE_PROPERTIES_KEYWORDS, EscapeProperties, MountPoint,
@@ -90,7 +91,7 @@ macro_rules! key {
 }
 
 macro_rules! listener {
-    ($( $(#[doc = $doc:literal])+ $field:ident $(as $key:ident)?: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:literal)?))*; )+) => {
+    ($( $(#[doc = $doc:literal])+ $field:ident $(as $key:ident)?: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:expr)?))*; )+) => {
         /// The settings of one listener.
         #[derive(Clone, Debug, PartialEq)]
         pub struct Listener {
@@ -125,14 +126,9 @@ macro_rules! listener {
             /// All settings of this listener with their values.
             pub(super) fn describe(&self) -> Vec<SettingInfo> {
                 vec![$( {
-                    let kind = $kind;
-                    SettingInfo {
-                        key: format!("listeners.{}.{}", self.name, key!($field $($key)?)),
-                        description: concat!($($doc, "\n"),+).to_owned(),
-                        expected: ValueType::<$type>::expected(&kind),
-                        value: ValueType::<$type>::show(&kind, &self.$field),
-                        role: $crate::comparison::SettingRole::SAME_ON_ALL_NODES$(.$role($($what)?))*,
-                    }
+                    let key = format!("listeners.{}.{}", self.name, key!($field $($key)?));
+                    let role = SettingRole::default()$(.$role($($what)?))*;
+                    SettingInfo::new(key, concat!($($doc, "\n"),+), &$kind, &self.$field, role)
                 } ),+]
             }
         }
@@ -153,18 +149,18 @@ listener! {
     /// Server certificate chain (PEM). Setting a certificate enables TLS. With several certificates, a client receives
     /// the first that matches its requested host name (SNI) and supported key types, such as RSA or ECDSA. The broker
     /// reloads changed files within ten seconds.
-    certificate: Vec<PathBuf> = Vec::new(), PathList => per_node() => protects("TLS");
+    certificate: Vec<PathBuf> = Vec::new(), PathList => per_node() => protects("TLS") => rotates(Credential::Listener);
     /// Private key (PEM) for each `certificate`, in the same order.
-    key: Vec<PathBuf> = Vec::new(), PathList => per_node();
+    key: Vec<PathBuf> = Vec::new(), PathList => per_node() => rotates(Credential::Listener);
     /// Files or directories with intermediate CA certificates (PEM). If `certificate` contains a single certificate,
     /// the broker uses them to complete the chain that it sends to clients.
-    intermediates: Vec<PathBuf> = Vec::new(), PathList => per_node();
+    intermediates: Vec<PathBuf> = Vec::new(), PathList => per_node() => rotates(Credential::Listener);
     /// File with the CA certificates (PEM) that verify client certificates. Setting it enables mutual TLS (mTLS).
-    client_ca: Vec<PathBuf> = Vec::new(), PathList => protects("client certificates");
+    client_ca: Vec<PathBuf> = Vec::new(), PathList => protects("client certificates") => rotates(Credential::Listener);
     /// Requires a client certificate when `client_ca` is set. With `false`, client certificates are optional.
     client_certificate_required: bool = true, Flag;
     /// Certificate revocation list (PEM) for client certificates. The log reports an expired list.
-    crl: Vec<PathBuf> = Vec::new(), PathList => protects("revocation lists");
+    crl: Vec<PathBuf> = Vec::new(), PathList => protects("revocation lists") => rotates(Credential::Listener);
     /// Takes the user name from the client certificate. `"cn"` uses the common name, and `"san"` uses the first subject
     /// alternative name.
     identity: Identity = Identity::None, CERTIFICATE_IDENTITY_KEYWORDS => protects("user names from certificates");
@@ -182,7 +178,8 @@ listener! {
     unix_mode: u32 = 0o660, FileMode => per_node();
     /// Authentication methods for this listener. With an empty list and `anonymous = true`, the listener ignores user
     /// names and passwords.
-    authentication: Option<Vec<String>> = None, OrKeyword("default", AUTH_METHOD_LIST) => protects("its own login methods");
+    authentication: Option<Vec<String>> = None, OrKeyword("default", AuthMethod::list_type())
+        => protects("its own login methods");
     /// Applies `access.rules` or `access.mosquitto_acl` to this listener's clients. With `false`, these clients are
     /// authorized as if neither file were configured.
     access_rules: bool = true, Flag;

@@ -1,9 +1,9 @@
 //! Generates the example config file and the manual's reference page from the settings tables.
 
-use crate::changes::describe_when_effective;
-use crate::effective::{Table, bridge_table, config_tables, stream_table};
-use crate::internal::{Bridge, Config, Stream};
+use crate::effective::{Table, documented_tables};
+use crate::internal::Config;
 use crate::names::{documented_setting_name, old_names_section};
+use crate::setting::When;
 use std::fmt::Write as _;
 
 impl Config {
@@ -50,9 +50,13 @@ impl Config {
             let _ = write!(text, "\n## `[{name}]`\n\n{}\n", manual_paragraph(&table.description));
             for setting in &table.settings {
                 let (key, value, expected) = (documented_setting_name(&setting.key), &setting.value, &setting.expected);
-                let when = describe_when_effective(&setting.key)
-                    .map_or_else(String::new, |when| format!(". Takes effect {when}"));
-                let about = manual_paragraph(&setting.description) + &setting.role.describe();
+                let when = match setting.role.takes_effect {
+                    When::Reload | When::ReloadIfStillEncrypted => "",
+                    When::Restart => ". Takes effect after a restart",
+                    When::DataDirectoryCreation => ". Takes effect when the data directory is created",
+                    When::ClusterFormation => ". Takes effect when the cluster forms",
+                };
+                let about = manual_paragraph(setting.description) + &setting.role.describe();
                 // Links and scripts depend on this heading, which has the full name of the setting.
                 let _ =
                     write!(text, "\n### `{name}.{key}`\n\n{about}\n\nDefault: `{value}`. Values: {expected}{when}.\n");
@@ -60,15 +64,6 @@ impl Config {
         }
         text + &old_names_section()
     }
-}
-
-/// Every kind of table that a config file can contain, with its default values.
-fn documented_tables() -> Vec<Table> {
-    let mut tables = config_tables(&Config::default());
-    let bridge = Bridge::default();
-    tables.push(Table { settings: bridge.describe_all_settings(), ..bridge_table(&bridge) });
-    tables.push(stream_table(&Stream::defaults("NAME")));
-    tables
 }
 
 /// Formats doc lines as a paragraph of the manual, and turns page names into links.

@@ -110,7 +110,8 @@ impl Reader {
     /// Whether `key`, or `key_file` for a secret, was set to a value that could not be read.
     pub(super) fn is_invalid(&self, key: &str) -> bool {
         self.invalid_keys.contains(key)
-            || (effective::SECRET_KEYS.contains(&key) && self.invalid_keys.contains(&format!("{key}_file")))
+            || (self.invalid_keys.contains(&format!("{key}_file"))
+                && effective::loadable_secret_keys().any(|secret| secret == key))
     }
 
     /// The names of the tables under `kind`, which is `listeners`, `bridges` or `streams`.

@@ -1,5 +1,6 @@
 //! The whole configuration: its sections, and the checks that span several of them.
 
+use crate::effective::setting_keys;
 use crate::internal::{
     Access, Admin, Auth, Backup, Bridge, Cluster, Limits, Listener, Log, Mqtt, Node, Session, Store, Stream, Sys,
     Upgrade,
@@ -144,7 +145,8 @@ impl Config {
     fn check(&self, reader: &mut Reader) {
         // An authentication method whose setting is invalid was already reported, and must not also be reported as
         // missing.
-        let authentication = self.has_authentication() || Auth::has_invalid_method(reader);
+        let authentication =
+            self.has_authentication() || setting_keys(|role| role.enables_login).any(|key| reader.is_invalid(key));
         for (position, listener) in self.listeners.iter().enumerate() {
             listener.check(reader);
             let key = format!("listeners.{}.address", listener.name);

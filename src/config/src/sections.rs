@@ -6,6 +6,7 @@
 
 use super::limits::MAX_BUFFER_BYTES;
 use super::reader::Reader;
+use crate::setting::{SettingInfo, When};
 use crate::topics::{
     CLIENT_EVENT_FORMAT_KEYWORDS, CONTROL_CHARACTER_KEYWORDS, ClientEventFormat, ControlCharacters,
     ESCAPE_PROPERTIES_KEYWORDS, EscapeProperties, FOREIGN_PREFIX_LIST, GroupStrategies, SHARED_STRATEGY_KEYWORDS,
@@ -31,24 +32,10 @@ const MAX_SESSION_EXPIRY: Duration = Duration::from_secs(u32::MAX as u64 - 1);
 /// The largest remaining length that four bytes can encode [MQTT5 1.5.5].
 const MAX_PACKET_BYTES: u32 = 268_435_455;
 
-/// A setting, as documented in the manual.
-pub(super) struct SettingInfo {
-    /// The setting's full key, as `section.key`.
-    pub(super) key: String,
-    /// The setting's description.
-    pub(super) description: String,
-    /// A description of the values that the setting accepts.
-    pub(super) expected: String,
-    /// The value, as TOML.
-    pub(super) value: String,
-    pub(super) role: crate::comparison::SettingRole,
-}
-
 /// One section of the config file.
 pub(super) trait Section: Default {
     const KEY: &'static str;
     const SECTION_DESCRIPTION: &'static str;
-    const SETTING_KEYS: &'static [&'static str];
     /// Reads the section. Invalid settings are reported to the reader and keep their defaults.
     fn read(reader: &mut Reader) -> Self;
     /// All settings with their values in `self`.
@@ -58,8 +45,8 @@ pub(super) trait Section: Default {
 macro_rules! section {
     (
         $(#[doc = $about:literal])+
-        $name:ident = $section:literal {
-            $( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:literal)?))*; )+
+        $name:ident = $section:literal $(=> takes_effect($when:expr))? {
+            $( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:expr)?))*; )+
         }
     ) => {
         $(#[doc = $about])+
@@ -75,7 +62,6 @@ macro_rules! section {
         impl Section for $name {
             const KEY: &'static str = $section;
             const SECTION_DESCRIPTION: &'static str = concat!($($about, "\n"),+);
-            const SETTING_KEYS: &'static [&'static str] = &[$(stringify!($field)),+];
 
             fn read(reader: &mut Reader) -> Self {
                 let default = Self::default();
@@ -83,16 +69,11 @@ macro_rules! section {
             }
 
             fn describe(&self) -> Vec<SettingInfo> {
-                use $crate::value::ValueType;
+                let section_role = $crate::setting::SettingRole::default()$(.takes_effect($when))?;
                 vec![$( {
-                    let kind = $kind;
-                    SettingInfo {
-                        key: concat!($section, ".", stringify!($field)).to_owned(),
-                        description: concat!($($doc, "\n"),+).to_owned(),
-                        expected: ValueType::<$type>::expected(&kind),
-                        value: ValueType::<$type>::show(&kind, &self.$field),
-                        role: $crate::comparison::SettingRole::SAME_ON_ALL_NODES$(.$role($($what)?))*,
-                    }
+                    let key = format!("{}.{}", $section, stringify!($field));
+                    let role = section_role$(.$role($($what)?))*;
+                    SettingInfo::new(key, concat!($($doc, "\n"),+), &$kind, &self.$field, role)
                 } ),+]
             }
         }
@@ -182,11 +163,11 @@ const LOG_FORMAT_KEYWORDS: OneOf<Format> = OneOf(&[("text", Format::Text), ("jso
 
 section! {
     /// Settings of the broker process.
-    Node = "node" {
+    Node = "node" => takes_effect(When::Restart) {
         /// Number of threads that serve clients. `"cores"` starts one thread per CPU core available to the process.
         workers: Option<usize> = None, OrKeyword("cores", Count(1..=1024)) => per_node();
         /// Data directory. The broker creates the directory if necessary. Only one process can use it at a time.
-        data: PathBuf = PathBuf::from("./nightjar-data"), FilePath => per_node();
+        data: PathBuf = PathBuf::from("./nightjar-data"), FilePath => per_node() => output();
         /// Time that clients have to disconnect at shutdown before the broker closes their connections. Acknowledged
         /// messages are not affected.
         shutdown_timeout: Duration = 5 * SECOND, DurationRange(MILLISECOND, HOUR) => per_node();
@@ -206,7 +187,7 @@ impl Node {
 section! {
     /// Persistence and durability. The broker first writes persistent messages to the *journal*, its write-ahead log. A
     /// *checkpoint* later moves the data that is still needed into the database (sled) and frees journal space.
-    Store = "store" {
+    Store = "store" => takes_effect(When::Restart) {
         /// Controls when a message is acknowledged. `"sync"` waits for fsync, so acknowledged messages survive a crash
         /// or power failure. With `"interval"`, a power failure can lose the last `sync_interval` of messages. With
         /// `"memory"`, a restart loses all state. See docs/durability.md.
@@ -216,7 +197,7 @@ section! {
         /// Number of partitions of the stored state. In a cluster, each shard has its own leader. One shard suits most
         /// deployments. More shards spread the leader's network traffic across nodes, but use more CPU.
         /// Use the same value on all nodes.
-        shards: u16 = 1, Count(1..=1024) => per_node();
+        shards: u16 = 1, Count(1..=1024) => per_node() => takes_effect(When::DataDirectoryCreation);
         /// Maximum size of a journal file. Files start at 4 MiB, and their size adapts to the load. The value is capped
         /// at 1/16 of available memory.
         segment_size: u64 = 64 * MIB, Size(64 * KIB..=4 * GIB) => per_node();
@@ -375,7 +356,7 @@ section! {
 
 section! {
     /// Broker statistics and client presence under `$SYS`.
-    Sys = "sys" {
+    Sys = "sys" => takes_effect(When::Restart) {
         /// Time between updates of the `$SYS` statistics. `"off"` disables them.
         interval: Option<Duration> = Some(10 * SECOND), OrKeyword("off", DurationRange(100 * MILLISECOND, HOUR));
         /// Publishes each client's online status to a retained topic (see docs/sys-topics.md). Every connect and
@@ -390,10 +371,11 @@ section! {
         /// Minimum severity to log. `"info"` logs each connect and disconnect, but not individual messages.
         level: Level = Level::Info, LOG_LEVEL_KEYWORDS => per_node();
         /// Log format. `"text"` is human-readable, and `"json"` writes one JSON object per line.
-        format: Format = Format::Text, LOG_FORMAT_KEYWORDS => per_node();
+        format: Format = Format::Text, LOG_FORMAT_KEYWORDS => per_node() => takes_effect(When::Restart);
         /// Writes the log to a file instead of standard error. The broker creates a new file if the current file is
         /// renamed or removed, for example by logrotate. Errors that prevent startup always go to standard error.
-        file: Option<PathBuf> = None, OrKeyword("stderr", FilePath) => per_node();
+        file: Option<PathBuf> = None, OrKeyword("stderr", FilePath) => per_node() => output()
+            => takes_effect(When::Restart);
     }
 }
 
@@ -409,7 +391,7 @@ section! {
         /// `backups` in the data directory, which the packaged service can always write to. Any other directory must
         /// already exist, because a missing directory may indicate an unmounted disk. Backups on the data disk leave
         /// `store.free_space_floor` free.
-        folder: Option<PathBuf> = None, OrKeyword("data", FilePath) => per_node();
+        folder: Option<PathBuf> = None, OrKeyword("data", FilePath) => per_node() => output();
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::bridge::Bridge;
 use crate::reader::Reader;
-use crate::sections::SettingInfo;
+use crate::setting::{Remotes, SettingInfo, SettingRole};
 use crate::sink_address::{SinkAddress, SinkKind};
 use crate::value::network::{Secret, SecretString, StringList};
 use crate::value::{AnyString, Count, FilePath, Flag, OneOf, OrKeyword, RawValue, Size, ValueType, quote};
@@ -16,38 +16,6 @@ const BULK_BATCH_MESSAGES: u16 = 1_000;
 const DEFAULT_SINK_CONNECTIONS: u8 = 8;
 /// The maximum length of an SQL identifier. PostgreSQL truncates longer ones.
 const MAX_IDENTIFIER_BYTES: usize = 63;
-
-/// The settings of MQTT bridges that also apply to sinks, apart from those that start with `queue_` or `retry_`.
-const KEYS_SHARED_WITH_MQTT_BRIDGES: &[&str] = &[
-    "address",
-    "topics",
-    "exclude",
-    "filter",
-    "mode",
-    "start",
-    "lazy_threshold",
-    "idle_timeout",
-    "username",
-    "password",
-    "password_file",
-    "connect_timeout",
-    "clean_local",
-    "ca",
-    "certificate",
-    "key",
-    "server_name",
-    "fingerprint",
-    "common_name",
-    "insecure",
-    "notifications",
-    "notification_topic",
-    "local_user",
-    "max_inflight",
-    "publish_rate",
-    "publish_bytes",
-    "ack_timeout",
-    "dead_letter",
-];
 
 /// Headers that the sink sets itself.
 const RESERVED_HEADERS: &[&str] = &[
@@ -108,7 +76,7 @@ const COMPRESSION_KEYWORDS: OneOf<Compression> =
     OneOf(&[("gzip", Compression::Gzip), ("lz4", Compression::Lz4), ("snappy", Compression::Snappy)]);
 
 macro_rules! sink {
-    ($( $(#[doc = $doc:literal])+ $([$hidden:meta])? $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:literal)?))*; )+) => {
+    ($( $(#[doc = $doc:literal])+ $([$hidden:meta])? $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:expr)?))*; )+) => {
         /// The bridge settings that apply only to sinks.
         #[derive(Clone, Debug, PartialEq)]
         #[non_exhaustive]
@@ -142,17 +110,19 @@ macro_rules! sink {
 
             /// The sink-only settings of the bridge `name`, with their values.
             pub(super) fn describe(&self, name: &str) -> Vec<SettingInfo> {
-                vec![$( SettingInfo {
-                    key: format!("bridges.{name}.{}", stringify!($field)),
-                    description: concat!($($doc, "\n"),+).to_owned(),
-                    expected: ValueType::<$type>::expected(&$kind),
-                    value: ValueType::<$type>::show(&$kind, &self.$field),
-                    role: $crate::comparison::SettingRole::SAME_ON_ALL_NODES$(.$role($($what)?))*,
+                vec![$( {
+                    let key = format!("bridges.{name}.{}", stringify!($field));
+                    let role = SettingRole::default().used_by(Remotes::Sinks)$(.$role($($what)?))*;
+                    SettingInfo::new(key, concat!($($doc, "\n"),+), &$kind, &self.$field, role)
                 } ),+]
             }
         }
     };
 }
+
+const HTTP: Remotes = Remotes::Only(&[SinkKind::Http]);
+const POSTGRES: Remotes = Remotes::Only(&[SinkKind::Postgres]);
+const KAFKA: Remotes = Remotes::Only(&[SinkKind::Kafka]);
 
 sink! {
     /// Sinks only. Maximum number of messages in one request or transaction. `"auto"` is 1000 for PostgreSQL, Kafka and
@@ -162,37 +132,38 @@ sink! {
     batch_bytes: u32 = 1 << 20, Size(1 << 10..=64 << 20);
     /// HTTP sinks only. The request body: a JSON object for each message, the payload alone, or InfluxDB line protocol.
     /// See docs/sinks.md.
-    format: SinkFormat = SinkFormat::Json, SINK_FORMAT_KEYWORDS;
+    format: SinkFormat = SinkFormat::Json, SINK_FORMAT_KEYWORDS => used_by(HTTP);
     /// HTTP sinks only. Maps topic levels to the measurement and tags of `format = "influx"`, such as
     /// `"plant/{line}/{_measurement}"`. Other topics get the measurement `mqtt` and the tag `topic`.
-    influx_topic: Option<String> = None, OrKeyword("none", AnyString);
+    influx_topic: Option<String> = None, OrKeyword("none", AnyString) => used_by(HTTP);
     /// HTTP sinks only. Maximum number of concurrent requests. Messages on one topic are never sent concurrently.
     /// `"auto"` is 1 with batches, and otherwise 8.
-    connections: Option<u8> = None, OrKeyword("auto", Count(1..=64));
+    connections: Option<u8> = None, OrKeyword("auto", Count(1..=64)) => used_by(HTTP);
     /// HTTP sinks only. An API token, as an alternative to `token_file`.
-    token: Option<Secret> = None, OrKeyword("none", SecretString(1));
+    token: Option<Secret> = None, OrKeyword("none", SecretString(1)) => used_by(HTTP);
     /// HTTP sinks only. File that contains an API token.
-    token_file: Option<PathBuf> = None, OrKeyword("none", FilePath);
+    token_file: Option<PathBuf> = None, OrKeyword("none", FilePath) => used_by(HTTP);
     /// HTTP sinks only. The header that carries the token, and optionally a prefix, such as `"X-API-Key"` or
     /// `"Authorization: Splunk"`. `"auto"` is `"Authorization: Token"` for `format = "influx"`, and otherwise
     /// `"Authorization: Bearer"`.
-    token_header: Option<String> = None, OrKeyword("auto", AnyString);
+    token_header: Option<String> = None, OrKeyword("auto", AnyString) => used_by(HTTP);
     /// HTTP sinks only. The secret for signing requests, as an alternative to `signing_secret_file`.
-    signing_secret: Option<Secret> = None, OrKeyword("none", SecretString(1)) => protects("signatures");
+    signing_secret: Option<Secret> = None, OrKeyword("none", SecretString(1)) => protects("signatures")
+        => used_by(HTTP);
     /// HTTP sinks only. File that contains a Standard Webhooks secret (`whsec_…`) for signing requests. To rotate the
     /// secret, put the old and the new one on separate lines.
-    signing_secret_file: Option<PathBuf> = None, OrKeyword("none", FilePath) => protects("signatures");
+    signing_secret_file: Option<PathBuf> = None, OrKeyword("none", FilePath) => protects("signatures") => used_by(HTTP);
     /// HTTP sinks only. Additional request headers.
-    headers: Vec<String> = Vec::new(), HttpHeaderList;
+    headers: Vec<String> = Vec::new(), HttpHeaderList => used_by(HTTP);
     /// HTTP and PostgreSQL sinks only. Keeps messages queued while the remote rejects all of them. With `false`,
     /// each rejected message becomes a dead letter immediately.
-    hold_rejected: bool = true, Flag;
+    hold_rejected: bool = true, Flag => used_by(Remotes::Only(&[SinkKind::Http, SinkKind::Postgres]));
     /// PostgreSQL sinks only. The table for the messages, as `NAME` or `SCHEMA.NAME`. The sink creates it if it is
     /// missing.
-    table: Option<String> = None, OrKeyword("none", AnyString);
+    table: Option<String> = None, OrKeyword("none", AnyString) => used_by(POSTGRES);
     /// PostgreSQL sinks only. An SQL statement to execute for each message, as an alternative to `table`. Its
     /// parameters are `$1` (time), `$2` (topic), `$3` (payload) and `$4` (payload as JSON).
-    statement: Option<String> = None, OrKeyword("none", AnyString);
+    statement: Option<String> = None, OrKeyword("none", AnyString) => used_by(POSTGRES);
     /// Sinks only. An [expression](expressions.md#times) for the time of a reading, such as `"payload.timestamp"`. By
     /// default, it is the arrival time.
     [hidden] time: Option<String> = None, OrKeyword("none", AnyString);
@@ -202,19 +173,19 @@ sink! {
     /// records.
     [hidden] each: Option<String> = None, OrKeyword("none", AnyString);
     /// HTTP sinks only. An [expression](expressions.md#map-messages) for the measurement of `format = "influx"`.
-    [hidden] measurement: Option<String> = None, OrKeyword("none", AnyString);
+    [hidden] measurement: Option<String> = None, OrKeyword("none", AnyString) => used_by(HTTP);
     /// HTTP sinks only. An expression for additional tags of `format = "influx"`, such as `"{'room': payload.room}"`.
-    [hidden] tags: Option<String> = None, OrKeyword("none", AnyString);
+    [hidden] tags: Option<String> = None, OrKeyword("none", AnyString) => used_by(HTTP);
     /// HTTP sinks only. An expression for the fields of `format = "influx"`, such as `"{'watts': payload.power}"`. By
     /// default, the whole payload is stored.
-    [hidden] fields: Option<String> = None, OrKeyword("none", AnyString);
+    [hidden] fields: Option<String> = None, OrKeyword("none", AnyString) => used_by(HTTP);
     /// Kafka sinks only. An [expression](expressions.md) for the record key. `"auto"` is the MQTT topic, and `"none"`
     /// writes no key.
-    [hidden] kafka_key: Option<String> = None, OrKeyword("auto", AnyString);
+    [hidden] kafka_key: Option<String> = None, OrKeyword("auto", AnyString) => used_by(KAFKA);
     /// Kafka sinks only. The SASL mechanism for `username` and the password.
-    [hidden] sasl_mechanism: Option<SaslMechanism> = None, OrKeyword("none", SASL_MECHANISM_KEYWORDS);
+    [hidden] sasl_mechanism: Option<SaslMechanism> = None, OrKeyword("none", SASL_MECHANISM_KEYWORDS) => used_by(KAFKA);
     /// Kafka sinks only. The compression of record batches.
-    [hidden] compression: Option<Compression> = None, OrKeyword("none", COMPRESSION_KEYWORDS);
+    [hidden] compression: Option<Compression> = None, OrKeyword("none", COMPRESSION_KEYWORDS) => used_by(KAFKA);
 }
 
 impl Sink {
@@ -404,24 +375,6 @@ impl Sink {
     }
 }
 
-/// Whether the setting `key` applies to a sink of this `kind`, or to an MQTT bridge if `kind` is `None`.
-pub(super) fn setting_applies_to(key: &str, kind: Option<SinkKind>) -> bool {
-    let field = key.rsplit('.').next().unwrap_or(key);
-    match field {
-        "batch_messages" | "batch_bytes" | "time" | "body" | "each" => kind.is_some(),
-        "hold_rejected" => matches!(kind, Some(SinkKind::Http | SinkKind::Postgres)),
-        "kafka_key" | "sasl_mechanism" | "compression" => kind == Some(SinkKind::Kafka),
-        "table" | "statement" => kind == Some(SinkKind::Postgres),
-        _ if SETTING_KEYS.contains(&field) => kind == Some(SinkKind::Http),
-        _ => {
-            kind.is_none()
-                || KEYS_SHARED_WITH_MQTT_BRIDGES.contains(&field)
-                || field.starts_with("queue_")
-                || field.starts_with("retry_")
-        }
-    }
-}
-
 /// Reports the settings that this kind of bridge or sink would ignore. Default values are accepted, so that a run-time
 /// change can reset a setting that the config file sets.
 fn report_inapplicable_settings(
@@ -437,7 +390,7 @@ fn report_inapplicable_settings(
         Some(SinkKind::Kafka) => "a Kafka sink",
     };
     for (setting, SettingInfo { value: default, .. }) in found.into_iter().zip(defaults) {
-        if setting.value != default && !setting_applies_to(&setting.key, kind) {
+        if setting.value != default && !setting.role.applies_to(kind) {
             reader.report_error(&setting.key, format!("does not apply to {remote}: remove it, or set it to {default}"));
         }
     }
@@ -456,6 +409,8 @@ fn is_valid_custom_header(name: &str, value: &str) -> bool {
 struct HttpHeaderList;
 
 impl ValueType<Vec<String>> for HttpHeaderList {
+    const IS_SECRET: bool = true;
+
     fn read(&self, found: &RawValue) -> Option<Vec<String>> {
         let is_valid =
             |line: &String| line.split_once(':').is_some_and(|(name, value)| is_valid_custom_header(name, value));
@@ -469,5 +424,9 @@ impl ValueType<Vec<String>> for HttpHeaderList {
 
     fn expected(&self) -> String {
         "a list of headers that the sink does not set itself, such as [\"X-Site: plant7\"]".to_owned()
+    }
+
+    fn masked_text(&self, value: &Vec<String>) -> Option<String> {
+        Some(value.join("\n"))
     }
 }

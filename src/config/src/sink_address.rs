@@ -19,6 +19,17 @@ pub enum SinkKind {
     Kafka,
 }
 
+/// [`SinkKind`] as a closed enum, which other crates can match without a wildcard arm.
+#[derive(Clone, Copy, Debug)]
+pub enum SinkProtocol {
+    /// See [`SinkKind::Http`].
+    Http,
+    /// See [`SinkKind::Postgres`].
+    Postgres,
+    /// See [`SinkKind::Kafka`].
+    Kafka,
+}
+
 /// The URL scheme names of sinks, each with its protocol, its default port and whether it uses TLS by default.
 const SINK_URL_SCHEMES: &[(&str, SinkKind, u16, bool)] = &[
     ("http", SinkKind::Http, 80, false),
@@ -83,6 +94,17 @@ impl SinkAddress {
         }
     }
 
+    /// The sink's `kind`, for exhaustive matches.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn protocol(&self) -> SinkProtocol {
+        match self.kind {
+            SinkKind::Http => SinkProtocol::Http,
+            SinkKind::Postgres => SinkProtocol::Postgres,
+            SinkKind::Kafka => SinkProtocol::Kafka,
+        }
+    }
+
     /// All hosts with their ports.
     #[doc(hidden)]
     #[must_use]
@@ -98,9 +120,9 @@ impl SinkAddress {
     /// The URL in the `address` setting `found`, if it is a single URL with the scheme of a sink.
     pub(super) fn extract_sink_url(found: &RawValue) -> Option<String> {
         // A URL may contain commas, so it is not split like a list.
-        let whole = found.text().filter(|text| split_scheme(text).is_some());
+        let whole = found.text().filter(|text| is_sink_url(text));
         let [text] = whole.map(|text| [text.to_owned()]).or_else(|| StringList::split(found)?.try_into().ok())?;
-        split_scheme(&text).is_some().then_some(text)
+        is_sink_url(&text).then_some(text)
     }
 
     /// The parts of the address that are masked for display, as text for detecting changes.
@@ -254,6 +276,12 @@ impl fmt::Debug for SinkAddress {
     }
 }
 
+/// Whether `text` has the URL scheme of a sink.
+#[must_use]
+pub fn is_sink_url(text: &str) -> bool {
+    split_scheme(text).is_some()
+}
+
 fn split_scheme(text: &str) -> Option<((SinkKind, u16, bool), &str)> {
     let (scheme, rest) = text.split_once("://")?;
     let (_, kind, port, tls) = SINK_URL_SCHEMES.iter().find(|(known, ..)| known.eq_ignore_ascii_case(scheme))?;
@@ -286,6 +314,10 @@ impl ValueType<Vec<Remote>> for BridgeAddresses {
             "{}, or a single \"https://\", \"postgres://\" or \"kafka://\" URL for a sink",
             RemoteAddressList.expected()
         )
+    }
+
+    fn masked_text(&self, value: &Vec<Remote>) -> Option<String> {
+        Some(value.iter().map(|remote| remote.path.as_str()).collect())
     }
 }
 

@@ -1,9 +1,8 @@
 //! Settings of streams: `[streams.NAME]`.
 
-use crate::comparison::SettingRole;
 use crate::overlay::to_raw_value;
 use crate::reader::{Origin, RawConfig, Reader, is_valid_table_name, unknown_setting_message};
-use crate::sections::SettingInfo;
+use crate::setting::{SettingInfo, SettingRole};
 use crate::value::network::StringList;
 use crate::value::{DurationRange, OrKeyword, RawValue, Size, ValueType};
 use serde_json::{Map, Value};
@@ -33,7 +32,7 @@ const MAX_AGE_RANGE: OrKeyword<DurationRange> =
 const MAX_BYTES_RANGE: Size<u64> = Size(4 << 10..=1 << 40);
 
 macro_rules! stream {
-    ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr; )+) => {
+    ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:expr)?))*; )+) => {
         /// The settings of one stream.
         #[derive(Clone, Debug, PartialEq)]
         pub struct Stream {
@@ -59,12 +58,10 @@ macro_rules! stream {
 
             /// All settings of this stream with their values.
             pub(super) fn describe(&self) -> Vec<SettingInfo> {
-                vec![$( SettingInfo {
-                    key: stream_setting_key(&self.name, stringify!($field)),
-                    description: concat!($($doc, "\n"),+).to_owned(),
-                    expected: ValueType::<$type>::expected(&$kind),
-                    value: ValueType::<$type>::show(&$kind, &self.$field),
-                    role: SettingRole::SAME_ON_ALL_NODES,
+                vec![$( {
+                    let key = stream_setting_key(&self.name, stringify!($field));
+                    let role = SettingRole::default()$(.$role($($what)?))*;
+                    SettingInfo::new(key, concat!($($doc, "\n"),+), &$kind, &self.$field, role)
                 } ),+]
             }
         }

@@ -75,12 +75,22 @@ impl RawValue {
 
 /// Parses, formats and describes the values of a setting.
 pub(crate) trait ValueType<T> {
+    /// Whether the whole value is secret, so that even an error message must not quote it.
+    const IS_SECRET: bool = false;
     /// Parses a value; `None` if it is invalid.
     fn read(&self, found: &RawValue) -> Option<T>;
     /// The value as TOML.
     fn show(&self, value: &T) -> String;
     /// Describes the valid values, as a phrase that follows "expected" in an error message.
     fn expected(&self) -> String;
+    /// The text that `show` may mask, for detecting changes. Nodes compare its digest, so releases must agree on it.
+    fn masked_text(&self, _: &T) -> Option<String> {
+        None
+    }
+    /// The files or directories that the value names.
+    fn paths(&self, _: &T) -> Vec<PathBuf> {
+        Vec::new()
+    }
 }
 
 /// The value type of a boolean setting: `true` or `false`.
@@ -222,6 +232,8 @@ impl ValueType<u16> for KeepAlive {
 pub(crate) struct OrKeyword<Inner>(pub(crate) &'static str, pub(crate) Inner);
 
 impl<T, Inner: ValueType<T>> ValueType<Option<T>> for OrKeyword<Inner> {
+    const IS_SECRET: bool = Inner::IS_SECRET;
+
     fn read(&self, found: &RawValue) -> Option<Option<T>> {
         if found.text() == Some(self.0) { Some(None) } else { self.1.read(found).map(Some) }
     }
@@ -232,6 +244,14 @@ impl<T, Inner: ValueType<T>> ValueType<Option<T>> for OrKeyword<Inner> {
 
     fn expected(&self) -> String {
         format!("{}, or \"{}\"", self.1.expected(), self.0)
+    }
+
+    fn masked_text(&self, value: &Option<T>) -> Option<String> {
+        self.1.masked_text(value.as_ref()?)
+    }
+
+    fn paths(&self, value: &Option<T>) -> Vec<PathBuf> {
+        value.iter().flat_map(|value| self.1.paths(value)).collect()
     }
 }
 
@@ -293,6 +313,10 @@ impl ValueType<PathBuf> for FilePath {
 
     fn expected(&self) -> String {
         "a path".to_owned()
+    }
+
+    fn paths(&self, value: &PathBuf) -> Vec<PathBuf> {
+        vec![value.clone()]
     }
 }
 

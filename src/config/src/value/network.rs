@@ -116,6 +116,10 @@ impl ValueType<String> for ServiceUrl {
     fn expected(&self) -> String {
         "a string".to_owned()
     }
+
+    fn masked_text(&self, value: &String) -> Option<String> {
+        Some(value.clone())
+    }
 }
 
 /// The value type of a user name for another service. The name is masked for display if it looks like a JWT.
@@ -133,6 +137,10 @@ impl ValueType<String> for UserName {
 
     fn expected(&self) -> String {
         AnyString.expected()
+    }
+
+    fn masked_text(&self, value: &String) -> Option<String> {
+        Some(value.clone())
     }
 }
 
@@ -158,6 +166,8 @@ impl fmt::Debug for Secret {
 pub(crate) struct SecretString(pub(crate) usize);
 
 impl ValueType<Secret> for SecretString {
+    const IS_SECRET: bool = true;
+
     fn read(&self, found: &RawValue) -> Option<Secret> {
         found.text().filter(|text| text.len() >= self.0).map(|text| Secret(text.to_owned().into()))
     }
@@ -171,6 +181,10 @@ impl ValueType<Secret> for SecretString {
             1 => "a non-empty secret".to_owned(),
             length => format!("a secret of at least {length} characters"),
         }
+    }
+
+    fn masked_text(&self, value: &Secret) -> Option<String> {
+        Some(value.reveal().to_owned())
     }
 }
 
@@ -228,6 +242,10 @@ impl ValueType<Vec<PathBuf>> for PathList {
 
     fn expected(&self) -> String {
         "a path, or a list of paths".to_owned()
+    }
+
+    fn paths(&self, value: &Vec<PathBuf>) -> Vec<PathBuf> {
+        value.clone()
     }
 }
 
