@@ -109,6 +109,13 @@ mod tests {
         assert!(named > ASSETS.len());
     }
 
+    /// The API describes only the settings of existing bridges, so the form for a new one needs the names.
+    #[test]
+    fn the_bridge_form_masks_every_secret() {
+        let line = format!("const SECRET_KEY = /^({})$/;", nightjar_config::internal::Bridge::secret_names().join("|"));
+        assert!(include_str!("page/bridge-form.js").contains(&line), "bridge-form.js needs this line: {line}");
+    }
+
     #[test]
     fn every_bridge_state_has_an_icon() {
         let script = ASSETS.iter().find(|asset| asset_file_name(asset) == "bridges.js").unwrap().text;

@@ -156,7 +156,7 @@ pub(super) enum Bridge {
 #[derive(Debug, clap::Args)]
 pub(super) struct Secrets {
     /// Read this secret from a line of standard input; add and set store it on all nodes; can be repeated
-    #[arg(long, value_name = "KEY", value_parser = ["password", "token", "signing_secret"])]
+    #[arg(long, value_name = "KEY", value_parser = nightjar_config::internal::Bridge::secret_names())]
     stdin: Vec<String>,
 }
 
