@@ -7,7 +7,8 @@ use crate::record::{MappedOutput, Reading};
 use crate::{Record, SettingError};
 use minijinja::Value;
 use minijinja::value::ValueKind;
-use nightjar_config::{Sink, SinkFormat, SinkKind};
+use nightjar_config::internal::SinkProtocol;
+use nightjar_config::{Sink, SinkFormat};
 
 const MAX_EACH_ITEMS: usize = 10_000;
 
@@ -45,7 +46,7 @@ impl From<&'static str> for EncodeError {
 
 /// Encodes the records of one sink.
 pub(crate) struct Encoder {
-    kind: SinkKind,
+    kind: SinkProtocol,
     format: SinkFormat,
     influx_topic: Option<String>,
     /// Whether any of the following expressions, which transform a message, is set.
@@ -66,11 +67,14 @@ impl Encoder {
         }
         let per_item =
             |name, source: &Option<String>| Expression::compile(name, source.as_deref(), settings.each.is_some());
-        let kind = settings.address.kind;
+        let kind = settings.address.protocol();
         let Sink { each, time, body, fields, measurement, tags, kafka_key, .. } = settings;
         Ok(Self {
             kind,
-            format: if kind == SinkKind::Kafka { SinkFormat::Raw } else { settings.format },
+            format: match kind {
+                SinkProtocol::Kafka => SinkFormat::Raw,
+                SinkProtocol::Http | SinkProtocol::Postgres => settings.format,
+            },
             influx_topic: settings.influx_topic.clone(),
             has_mappings: [each, time, body, fields, measurement, tags, kafka_key].into_iter().any(Option::is_some),
             each_expression: Expression::compile("each", each.as_deref(), false)?,
@@ -87,8 +91,8 @@ impl Encoder {
             self.filter_and_map(record, selector)?;
         }
         match (self.kind, self.format, &record.encoded_body) {
-            (SinkKind::Http, SinkFormat::Json, None) => record.encoded_body = Some(json::encode_object(record)),
-            (SinkKind::Http, SinkFormat::Influx, None) => {
+            (SinkProtocol::Http, SinkFormat::Json, None) => record.encoded_body = Some(json::encode_object(record)),
+            (SinkProtocol::Http, SinkFormat::Influx, None) => {
                 let payload = influx::parse(record.message.payload()).map_err(NotWritten::Format)?;
                 let line = influx::encode_line(&self.influx_series(record), &payload, record.time_ns)
                     .map_err(NotWritten::Format)?;
@@ -97,8 +101,8 @@ impl Encoder {
                 }
                 record.encoded_body = Some(line.into_bytes());
             }
-            (SinkKind::Kafka, ..) => record.overhead_bytes = crate::kafka::overhead_bytes(record),
-            _ => {}
+            (SinkProtocol::Kafka, ..) => record.overhead_bytes = crate::kafka::overhead_bytes(record),
+            (SinkProtocol::Http | SinkProtocol::Postgres, ..) => {}
         }
         Ok(())
     }
@@ -128,7 +132,7 @@ impl Encoder {
         }
         let mut mapped = self.apply_mappings(record, &mut scope)?;
         let first = mapped.readings.first().ok_or(EncodeError::Other(NotWritten::NoValues))?;
-        if self.kind == SinkKind::Http {
+        if matches!(self.kind, SinkProtocol::Http) {
             record.time_ns = first.time_ns;
             let bodies: Option<Vec<_>> = mapped.readings.drain(..).map(|reading| reading.body).collect();
             record.encoded_body = bodies.map(|bodies| match bodies.concat() {

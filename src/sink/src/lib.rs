@@ -39,8 +39,8 @@ pub mod internal {
 
 use encoder::{Encoder, NotWritten};
 use expression::Selector;
-use nightjar_config::internal::Bridge;
-use nightjar_config::{SinkKind, access};
+use nightjar_config::access;
+use nightjar_config::internal::{Bridge, SinkProtocol};
 use nightjar_platform::clock::Clock;
 use nightjar_transport::{DialTls, Target};
 use parking_lot::Mutex;
@@ -159,10 +159,10 @@ impl Sink {
     /// Returns the first unusable setting.
     pub fn check(&self) -> Result<(), SettingError> {
         self.encoder.as_ref().map_err(Clone::clone)?;
-        if self.settings.address.kind == SinkKind::Http {
-            http::Endpoint::new(&self.bridge, &self.settings)?;
+        match self.settings.address.protocol() {
+            SinkProtocol::Http => http::Endpoint::new(&self.bridge, &self.settings).map(drop),
+            SinkProtocol::Postgres | SinkProtocol::Kafka => Ok(()),
         }
-        Ok(())
     }
 
     /// The settings that only sinks have.
@@ -200,17 +200,17 @@ impl Sink {
     /// Returns a description that contains no secrets.
     pub async fn connect(&mut self, tls: Option<DialTls>, broker: u64, clock: &Clock) -> Result<Connection, String> {
         let dialer = self.new_dialer(tls);
-        let (writers, protocol) = match self.settings.address.kind {
-            SinkKind::Postgres => {
+        let (writers, protocol) = match self.settings.address.protocol() {
+            SinkProtocol::Postgres => {
                 let connection = postgres::connect(self, &dialer, broker).await?;
                 self.has_seen_table = true;
                 return Ok(connection);
             }
-            SinkKind::Kafka => {
+            SinkProtocol::Kafka => {
                 let client = kafka::Client::connect(self, dialer, true, clock).await?;
                 (vec![Writer(WriterKind::Kafka(Box::new(client)))], "Kafka")
             }
-            _ => {
+            SinkProtocol::Http => {
                 let client = http::connect(self, &dialer, clock).await?;
                 let writer = |_| Writer(WriterKind::Http(client.clone()));
                 ((0..self.settings.connection_count()).map(writer).collect(), "HTTP/1.1")
@@ -265,7 +265,10 @@ impl Writer {
     /// the queue.
     #[must_use]
     pub fn is_ordered(&self) -> bool {
-        matches!(self.0, WriterKind::Postgres(_))
+        match self.0 {
+            WriterKind::Postgres(_) => true,
+            WriterKind::Http(_) | WriterKind::Kafka(_) => false,
+        }
     }
 
     /// Tests whether an [ordered](Self::is_ordered) sink would accept the records, without storing them.

@@ -76,10 +76,7 @@ impl BridgeStatus {
 
     /// Whether the remote is an HTTP endpoint, a database or Kafka.
     pub(crate) fn is_sink(&self) -> bool {
-        let has_scheme = |address: &String, scheme: &str| address.to_ascii_lowercase().starts_with(scheme);
-        self.addresses
-            .iter()
-            .any(|address| ["http", "postgres", "kafka"].iter().any(|scheme| has_scheme(address, scheme)))
+        self.addresses.iter().any(|address| nightjar_config::internal::is_sink_url(address))
     }
 
     /// Whether the bridge should be connected but is not. The first connection attempt does not count until it fails.

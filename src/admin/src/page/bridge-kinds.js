@@ -90,7 +90,7 @@ export const KINDS = {
  * @param {unknown} [format]
  */
 export function kindOf(url, format) {
-  const kind = /^(http|postgres|kafka)/i.exec(url)?.[1].toLowerCase() ?? 'mqtt';
+  const kind = Object.keys(KINDS).find((key) => url.toLowerCase().startsWith(key)) ?? 'mqtt';
   return kind === 'http' && format === 'influx' ? 'influx' : kind;
 }
 
