@@ -7,17 +7,15 @@ use crate::operators::SingleSignOn;
 use crate::throttle::Throttle;
 use crate::verifier::PasswordVerifier;
 use crate::{AllowedMethods, FileError, Identity, Proof};
+use nightjar_config::internal::AuthMethod;
 use nightjar_dynsec::Directory;
 use nightjar_platform::clock::Clock;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-/// The authentication methods, in the order in which they are tried by default.
-const DEFAULT_METHOD_ORDER: [&str; 6] = ["certificate", "dynsec", "password", "jwt", "http", "scram"];
-
 /// All configured authentication methods. A configuration reload creates a new `Auth`.
 pub struct Auth {
-    pub(super) method_order: Vec<String>,
+    pub(super) method_order: Vec<AuthMethod>,
     has_configured_method: bool,
     uses_certificate_user_names: bool,
     /// The listeners that accept anonymous clients only because no authentication method is configured.
@@ -71,7 +69,10 @@ impl Auth {
             return Err(problems);
         }
         Ok(Self {
-            method_order: settings.chain.clone().unwrap_or_else(|| DEFAULT_METHOD_ORDER.map(str::to_owned).to_vec()),
+            method_order: match &settings.chain {
+                Some(names) => names.iter().filter_map(|name| AuthMethod::from_name(name)).collect(),
+                None => AuthMethod::ALL.to_vec(),
+            },
             has_configured_method: settings.is_configured(certificates),
             uses_certificate_user_names: certificates,
             anonymous_by_default_listeners: Vec::new(),
@@ -206,18 +207,26 @@ impl Auth {
     #[doc(hidden)]
     #[must_use]
     pub fn asks_about_anonymous(&self, methods: Option<&[String]>) -> bool {
-        self.callout.as_ref().is_some_and(Callout::decides_anonymous_logins) && self.is_method_allowed("http", methods)
+        self.callout.as_ref().is_some_and(Callout::decides_anonymous_logins)
+            && self.is_method_allowed(AuthMethod::Http, methods)
     }
 
     /// Whether `method` is configured, and usable on a listener that allows `methods`.
     #[must_use]
     pub fn offers(&self, method: &str, methods: Option<&[String]>) -> bool {
+        AuthMethod::from_name(method).is_some_and(|method| self.offers_method(method, methods))
+    }
+
+    /// Like [`Self::offers`], for a parsed method.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn offers_method(&self, method: AuthMethod, methods: Option<&[String]>) -> bool {
         let is_configured = match method {
-            "certificate" => self.uses_certificate_user_names,
-            "password" | "scram" => self.password_file.is_some(),
-            "jwt" => self.jwt.is_some(),
-            "http" => self.callout.is_some(),
-            _ => self.directory().is_some(),
+            AuthMethod::Certificate => self.uses_certificate_user_names,
+            AuthMethod::Dynsec => self.directory().is_some(),
+            AuthMethod::Password | AuthMethod::Scram => self.password_file.is_some(),
+            AuthMethod::Jwt => self.jwt.is_some(),
+            AuthMethod::Http => self.callout.is_some(),
         };
         is_configured && self.is_method_allowed(method, methods)
     }
@@ -225,13 +234,17 @@ impl Auth {
     /// Whether any configured authentication method can assign groups or access rights to a client.
     #[must_use]
     pub fn may_grant(&self) -> bool {
-        self.jwt.is_some() || self.callout.is_some()
+        AuthMethod::ALL.into_iter().any(|method| match method {
+            AuthMethod::Jwt => self.jwt.is_some(),
+            AuthMethod::Http => self.callout.is_some(),
+            AuthMethod::Certificate | AuthMethod::Dynsec | AuthMethod::Password | AuthMethod::Scram => false,
+        })
     }
 
     /// Whether `method` is in `auth.chain` and among a listener's `methods`, regardless of whether it is configured.
-    pub(crate) fn is_method_allowed(&self, method: &str, methods: Option<&[String]>) -> bool {
-        self.method_order.iter().any(|name| name == method)
-            && methods.is_none_or(|methods| methods.iter().any(|name| name == method))
+    pub(crate) fn is_method_allowed(&self, method: AuthMethod, methods: Option<&[String]>) -> bool {
+        self.method_order.contains(&method)
+            && methods.is_none_or(|methods| methods.iter().any(|name| name == method.name()))
     }
 
     /// Whether the credentials behind `identity` are still valid at a listener, after a reload or a change of users.
@@ -243,7 +256,7 @@ impl Auth {
             "anonymous" if self.asks_about_anonymous(listener.methods) => false,
             // An anonymous client with an unverified user name may stay only while no method could verify that name.
             "anonymous" => listener.anonymous && (identity.user.is_none() || self.is_empty()),
-            method => self.is_method_allowed(method, listener.methods),
+            name => AuthMethod::from_name(name).is_some_and(|method| self.is_method_allowed(method, listener.methods)),
         };
         is_allowed_here && self.is_proof_valid(identity) && !self.has_borrowed_name(identity)
     }

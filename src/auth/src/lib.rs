@@ -49,6 +49,7 @@ pub mod internal {
     pub use crate::http::{check_url, post};
     pub use crate::jwt::is_token;
     pub use crate::operators::SignedOn;
+    pub use nightjar_dynsec::LoginMethod;
 }
 
 use nightjar_base::Wall;

@@ -5,6 +5,7 @@ use crate::scram::{self, Exchange, Step};
 use crate::throttle::{Guess, LoginSource};
 use crate::users::can_authenticate_dynsec_users;
 use crate::{ConnectionDetails, Credentials, Denied, Identity, MethodResult, Proof, Refusal, fingerprint};
+use nightjar_config::internal::AuthMethod;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -71,15 +72,15 @@ impl Auth {
 
     async fn try_methods(&self, attempt: &Credentials<'_>, details: &ConnectionDetails) -> Result<Identity, Refusal> {
         let is_dynsec_user = attempt.user.is_some_and(|user| self.is_dynsec_user(user));
-        let applies = |method: &str| {
-            attempt.methods.is_none_or(|allowed| allowed.iter().any(|name| name == method))
+        let applies = |method| {
+            self.is_method_allowed(method, attempt.methods)
                 && (!is_dynsec_user || can_authenticate_dynsec_users(method))
         };
         let certificate = attempt.certificate_user.or(details.certificate_subject.as_deref());
         let source = LoginSource { address: attempt.address, certificate, client_id: attempt.client_id };
         let mut guess = self.throttle.begin_attempt(source, attempt.user, attempt.password);
         // Verify a token first, so that a method that precedes `jwt` in the chain cannot throttle a valid token.
-        let mut token = match self.jwt.as_ref().filter(|_| applies("jwt") && self.is_method_allowed("jwt", None)) {
+        let mut token = match self.jwt.as_ref().filter(|_| applies(AuthMethod::Jwt)) {
             Some(jwt) => {
                 Some(jwt.authenticate(attempt.user, attempt.password, attempt.client_id, self.clock.tick()).await)
             }
@@ -89,20 +90,21 @@ impl Auth {
             guess.exempt_from_limits();
         }
         let mut probable_cause = None;
-        for method in self.method_order.iter().map(String::as_str).filter(|method| applies(method)) {
+        for method in self.method_order.iter().copied().filter(|method| applies(*method)) {
             let result = match (method, attempt.certificate_user) {
-                ("certificate", Some(user)) => {
-                    return Ok(Identity { user: Some(user.into()), method: "certificate", ..Identity::default() });
+                (AuthMethod::Certificate, Some(user)) => {
+                    return Ok(Identity { user: Some(user.into()), method: method.name(), ..Identity::default() });
                 }
-                ("jwt", _) => match token.take() {
+                (AuthMethod::Jwt, _) => match token.take() {
                     Some(MethodResult::Accepted(identity)) => return Ok(identity),
                     Some(MethodResult::Rejected(refusal)) => return Err(refusal),
                     other => other.unwrap_or(MethodResult::Unknown(None)),
                 },
-                ("dynsec", _) => self.check_dynsec_password(attempt, &mut guess).await?,
-                ("password", _) => self.check_password(attempt, &mut guess).await?,
-                ("http", _) => self.ask_http_service(attempt, details, &guess).await?,
-                _ => continue,
+                (AuthMethod::Dynsec, _) => self.check_dynsec_password(attempt, &mut guess).await?,
+                (AuthMethod::Password, _) => self.check_password(attempt, &mut guess).await?,
+                (AuthMethod::Http, _) => self.ask_http_service(attempt, details, &guess).await?,
+                // SCRAM has its own exchange of packets.
+                (AuthMethod::Certificate, None) | (AuthMethod::Scram, _) => continue,
             };
             match result {
                 MethodResult::Accepted(identity) => return Ok(guess.record_success().map(|()| identity)?),
@@ -114,7 +116,7 @@ impl Auth {
             // Verify against a dummy hash, so that an unknown user takes as long as an existing one.
             let account = fingerprint(&[attempt.user.unwrap_or_default().as_bytes()]);
             self.password_verifier.verify(account, || None, attempt.password, &mut guess).await?;
-        } else if self.callout.is_none() && self.offers("jwt", attempt.methods) {
+        } else if self.callout.is_none() && self.offers_method(AuthMethod::Jwt, attempt.methods) {
             probable_cause.get_or_insert("the credentials contain no JWT; opaque tokens are not supported");
         }
         guess.record_failure()?;
@@ -133,7 +135,7 @@ impl Auth {
         let proof = Proof::PasswordEntry(user.fingerprint);
         Ok(MethodResult::Accepted(Identity {
             user: Some(name.into()),
-            method: "password",
+            method: AuthMethod::Password.name(),
             proof,
             ..Identity::default()
         }))
@@ -150,7 +152,8 @@ impl Auth {
         if let MethodResult::Accepted(Identity { user: user @ None, .. }) = &mut result {
             // Prefer the certificate's name if the certificate method is off, because the service may have checked only
             // the certificate and not the user name in CONNECT.
-            let verified = attempt.certificate_user.filter(|_| !self.is_method_allowed("certificate", attempt.methods));
+            let verified =
+                attempt.certificate_user.filter(|_| !self.is_method_allowed(AuthMethod::Certificate, attempt.methods));
             *user = verified.or(attempt.user).or(attempt.certificate_user).map(Into::into);
         }
         Ok(result)
@@ -160,7 +163,7 @@ impl Auth {
     #[must_use]
     pub fn start_exchange(&self, method: &str, methods: Option<&[String]>) -> Option<Exchange> {
         let file = self.password_file.as_ref().filter(|file| file.has_scram_users())?;
-        let offered = method == scram::SCRAM_METHOD_NAME && self.is_method_allowed("scram", methods);
+        let offered = method == scram::SCRAM_METHOD_NAME && self.is_method_allowed(AuthMethod::Scram, methods);
         offered.then(|| Exchange::new(Arc::clone(file)))
     }
 

@@ -12,6 +12,7 @@ use super::hash::{Hash, ScramKeys, constant_time_eq, hmac_sha256};
 use super::{Identity, Proof};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use nightjar_config::internal::AuthMethod;
 use nightjar_platform::entropy;
 use std::sync::Arc;
 
@@ -128,7 +129,12 @@ impl Exchange {
 }
 
 fn scram_identity(user: &str, line: u64) -> Identity {
-    Identity { user: Some(user.into()), method: "scram", proof: Proof::PasswordEntry(line), ..Identity::default() }
+    Identity {
+        user: Some(user.into()),
+        method: AuthMethod::Scram.name(),
+        proof: Proof::PasswordEntry(line),
+        ..Identity::default()
+    }
 }
 
 /// The server's signature, if the client's proof is valid.

@@ -4,6 +4,7 @@ use crate::chain::Auth;
 use crate::hash::{Hash, StoredHash};
 use crate::throttle::Guess;
 use crate::{Credentials, Denied, Identity, MethodResult, Proof, fingerprint};
+use nightjar_config::internal::AuthMethod;
 use nightjar_dynsec::{Command, Directory, FileNotes, KeptOut, Login, Password, PasswordHash, RoleRights};
 use nightjar_platform::task;
 use nightjar_policy::internal::sent_client_id;
@@ -54,7 +55,9 @@ impl Auth {
     /// for such users.
     #[must_use]
     pub fn has_borrowed_name(&self, identity: &Identity) -> bool {
-        !can_authenticate_dynsec_users(identity.method)
+        // A bridge may run as such a user, because its name comes from the configuration.
+        identity.method != "bridge"
+            && !AuthMethod::from_name(identity.method).is_some_and(can_authenticate_dynsec_users)
             && identity.owner().is_some_and(|user| self.is_dynsec_user(user))
     }
 
@@ -78,7 +81,7 @@ impl Auth {
     /// Whether dynamic security users can log in with a password at a listener with these `methods`.
     #[must_use]
     pub fn asks_users(&self, methods: Option<&[String]>) -> bool {
-        self.is_method_allowed("dynsec", methods)
+        self.is_method_allowed(AuthMethod::Dynsec, methods)
     }
 
     /// Hashes a new password, waiting for a free hashing thread if necessary.
@@ -114,7 +117,13 @@ impl Auth {
             return Ok(MethodResult::Rejected(Denied::KeptOut(why).into()));
         }
         let (user, expires, proof) = (Some(name.into()), login.expires, Proof::User(account));
-        Ok(MethodResult::Accepted(Identity { user, method: "dynsec", expires, proof, ..Identity::default() }))
+        Ok(MethodResult::Accepted(Identity {
+            user,
+            method: AuthMethod::Dynsec.name(),
+            expires,
+            proof,
+            ..Identity::default()
+        }))
     }
 
     /// Whether the user's login settings still have the fingerprint `before`.
@@ -123,10 +132,12 @@ impl Auth {
     }
 }
 
-/// Whether `method` may authenticate a dynamic security user. `bridge` may, because a bridge's user comes from the
-/// configuration.
-pub(crate) fn can_authenticate_dynsec_users(method: &str) -> bool {
-    matches!(method, "dynsec" | "certificate" | "bridge")
+/// Whether `method` may authenticate a dynamic security user.
+pub(crate) fn can_authenticate_dynsec_users(method: AuthMethod) -> bool {
+    match method {
+        AuthMethod::Dynsec | AuthMethod::Certificate => true,
+        AuthMethod::Password | AuthMethod::Jwt | AuthMethod::Http | AuthMethod::Scram => false,
+    }
 }
 
 /// A fingerprint of all settings that determine whether a user may log in.

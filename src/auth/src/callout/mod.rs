@@ -12,6 +12,7 @@ use crate::{
 };
 use format::Verdict;
 use nightjar_base::{Tick, millis};
+use nightjar_config::internal::AuthMethod;
 use nightjar_config::{HttpBody, HttpFormat, shown_address};
 use nightjar_platform::clock::Clock;
 use nightjar_telemetry::LogThrottle;
@@ -121,7 +122,7 @@ impl Callout {
                 ));
             }
         };
-        let method = if identity.user.is_some() { "http" } else { "anonymous" };
+        let method = if identity.user.is_some() { AuthMethod::Http.name() } else { "anonymous" };
         Ok(Identity { method, proof: Proof::Service(self.url_fingerprint()), lacks_credentials: true, ..identity })
     }
 
@@ -164,7 +165,7 @@ impl Callout {
                 ))
             }
             Verdict::Allow(identity) => MethodResult::Accepted(Identity {
-                method: "http",
+                method: AuthMethod::Http.name(),
                 proof: Proof::Service(self.url_fingerprint()),
                 ..identity
             }),

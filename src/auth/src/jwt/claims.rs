@@ -5,6 +5,7 @@ use crate::Identity;
 use crate::assignment::read_required_mount_point;
 use crate::permissions::{add_acl, add_filters, find_json_field, is_superuser, parse_string_list};
 use nightjar_base::Wall;
+use nightjar_config::internal::AuthMethod;
 use nightjar_policy::Grants;
 use serde_json::Value;
 use std::sync::{Arc, Once};
@@ -59,7 +60,7 @@ impl ClaimReader {
             groups: self.read_groups(claims)?,
             grants: self.read_grants(claims)?.map(Arc::new),
             expires: Some(expires),
-            method: "jwt",
+            method: AuthMethod::Jwt.name(),
             ..Identity::default()
         };
         if let Some(name) = &settings.jwt_mount_point_claim {
