@@ -2,6 +2,7 @@
 
 use crate::listener::ConnectionIngress;
 use nightjar_auth::{AllowedMethods, Auth, Denied, Identity};
+use nightjar_config::internal::AuthMethod;
 use nightjar_dynsec::LoginMethod;
 use nightjar_mqtt::QoS;
 use nightjar_policy::internal::{Name, Request, sent_client_id};
@@ -143,7 +144,14 @@ impl Access {
 
     /// Whether an authentication method is configured, and is among the methods that logins are checked against.
     pub(crate) fn offers_login_method(&self, method: LoginMethod) -> bool {
-        self.auth.offers(method.name(), None) || (method == LoginMethod::Password && self.auth.offers("scram", None))
+        let belongs = |offered: &AuthMethod| match offered {
+            AuthMethod::Certificate => method == LoginMethod::Certificate,
+            AuthMethod::Password | AuthMethod::Scram => method == LoginMethod::Password,
+            AuthMethod::Jwt => method == LoginMethod::Jwt,
+            AuthMethod::Http => method == LoginMethod::Http,
+            AuthMethod::Dynsec => false,
+        };
+        AuthMethod::ALL.into_iter().filter(belongs).any(|offered| self.auth.offers_method(offered, None))
     }
 
     /// Whether some clients are subject to no access rules.

@@ -10,6 +10,7 @@ use crate::outbound::send_state::MutedFilters;
 use crate::outbound::subscriber::Subscriber;
 use crate::{Broker, routes, tenant};
 use nightjar_auth::Denied;
+use nightjar_config::internal::AuthMethod;
 use nightjar_dynsec::KeptOut;
 use nightjar_mqtt::{Message, SubscriptionOptions};
 use nightjar_policy::internal::{Name, Request, sent_client_id};
@@ -153,7 +154,7 @@ pub(crate) fn apply_changes_since_login(
     // The session may have been treated as offline while the client was connecting.
     if is_reloaded || !subscriber.has_login_rights() || broker.dynsec.directory.has_been_on() {
         refresh_and_enforce_rights(broker, subscriber);
-    } else if client.info.identity.method == "jwt" {
+    } else if client.info.identity.method == AuthMethod::Jwt.name() {
         // Signing keys change without a reload.
         recheck_credentials(broker, client);
     }

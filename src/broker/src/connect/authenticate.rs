@@ -10,6 +10,7 @@ use crate::refusal::{ConnectRefused, cause_of_denial};
 use crate::{Broker, stats};
 use nightjar_auth::{ConnectionDetails, Credentials, Denied, Identity, Refusal, Step};
 use nightjar_base::millis;
+use nightjar_config::internal::AuthMethod;
 use nightjar_diagnostics::Cause;
 use nightjar_dynsec::KeptOut;
 use nightjar_mqtt::{ConnAck, Connect, Packet, ReasonCode, Version, decode, frame};
@@ -135,7 +136,7 @@ async fn authenticate_by_credentials(
         methods: settings.methods.as_deref(),
     };
     let mut details = ConnectionDetails::default();
-    if access.auth.offers("http", attempt.methods) {
+    if access.auth.offers_method(AuthMethod::Http, attempt.methods) {
         if let Some(names) = socket.client_certificate_names(tls) {
             (details.certificate_subject, details.certificate_common_name) = (names.subject, names.common_name);
         }

@@ -128,7 +128,8 @@ pub(super) fn describe_remaining_logins(broker: &Broker, user: &str) -> Vec<Stri
             LoginMethod::Password => ("through the password file", "use `nightjar passwd remove` and reload"),
             LoginMethod::Certificate => ("with a client certificate", DISABLE_USER_ADVICE),
             LoginMethod::Jwt => ("with a token", DISABLE_USER_ADVICE),
-            _ => ("through the HTTP callout", DISABLE_USER_ADVICE),
+            LoginMethod::Http => ("through the HTTP callout", DISABLE_USER_ADVICE),
+            _ => ("with another login method", DISABLE_USER_ADVICE),
         };
         let is_kept = access.has_listener_without_rules() && broker.dynsec.directory.read().keeps_access(method);
         let extent = if is_kept { ", with unrestricted access" } else { "" };

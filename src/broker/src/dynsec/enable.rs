@@ -12,8 +12,6 @@ use std::sync::Arc;
 
 /// The maximum number of users or clients that one message lists.
 const MAX_LISTED_NAMES: usize = 10;
-/// The login methods whose users are not known until they connect.
-const METHODS_WITH_UNKNOWN_USERS: [LoginMethod; 3] = [LoginMethod::Jwt, LoginMethod::Http, LoginMethod::Certificate];
 
 /// A change that enables dynamic security.
 #[non_exhaustive]
@@ -191,9 +189,7 @@ fn unrestricted_users_by_method(
         return clients;
     }
     let anonymous = (!anonymous_listeners(broker).is_empty()).then_some(LoginMethod::Anonymous);
-    for method in
-        METHODS_WITH_UNKNOWN_USERS.into_iter().filter(|method| access.offers_login_method(*method)).chain(anonymous)
-    {
+    for method in methods_with_unknown_users(access).chain(anonymous) {
         clients.entry(method).or_default();
     }
     if access.offers_login_method(LoginMethod::Password) {
@@ -230,12 +226,16 @@ fn likely_login_methods(access: &Access, client_id: &str, user: Option<&str>) ->
     if methods.contains(&LoginMethod::Password) { vec![LoginMethod::Password] } else { methods }
 }
 
+/// The offered login methods whose users are not known until they connect.
+fn methods_with_unknown_users(access: &Access) -> impl Iterator<Item = LoginMethod> {
+    LoginMethod::all().filter(|method| *method != LoginMethod::Password && access.offers_login_method(*method))
+}
+
 /// The users that are connected to other nodes, whose clean sessions this node does not see. The list is fetched only
 /// when dynamic security is first enabled.
 async fn users_on_other_nodes(broker: &Broker) -> Vec<String> {
     let access = broker.access.load_full();
-    let may_lose_access = access.has_listener_without_rules()
-        && METHODS_WITH_UNKNOWN_USERS.into_iter().any(|method| access.offers_login_method(method));
+    let may_lose_access = access.has_listener_without_rules() && methods_with_unknown_users(&access).next().is_some();
     if broker.dynsec.directory.has_been_on() || !may_lose_access {
         return Vec::new();
     }

@@ -10,6 +10,7 @@ use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::SendStats;
 use nightjar_auth::shown_user;
 use nightjar_base::{IncarnationId, SessionId, ShardId, Wall, millis};
+use nightjar_config::internal::AuthMethod;
 use nightjar_transport::TransportKind;
 use serde::Serialize;
 use std::sync::Arc;
@@ -400,7 +401,7 @@ impl Handle {
     pub fn forget_login(&self, client_id: &str) -> bool {
         let auth = &self.broker.access.load().auth;
         auth.forget_login(client_id);
-        auth.offers("http", None)
+        auth.offers_method(AuthMethod::Http, None)
     }
 
     /// Disconnects the dashboard console with this address, because its credential was revoked.

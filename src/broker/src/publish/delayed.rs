@@ -19,6 +19,7 @@ use crate::sys_topics::is_reserved_topic;
 use crate::topics::API_CLIENT_ID;
 use crate::{Broker, rights, stats};
 use nightjar_base::{ShardId, Wall, fnv1a};
+use nightjar_config::internal::AuthMethod;
 use nightjar_dynsec::LoginMethod;
 use nightjar_mqtt::{QoS, ReasonCode};
 use nightjar_platform::task;
@@ -254,7 +255,11 @@ fn reason_to_withhold(broker: &Broker, delayed: &DelayedMessage) -> Option<Reaso
     let is_removed = |user: &Arc<str>| match LoginMethod::from_name(&publisher.method) {
         // In a cluster, this node may have an older password file than the node that accepted the message.
         Some(LoginMethod::Password) => broker.cluster.is_standalone() && access.lacks_password_user(user),
-        _ => &*publisher.method == "dynsec" && access.auth.directory().is_some() && !access.is_dynsec_user(user),
+        _ => {
+            &*publisher.method == AuthMethod::Dynsec.name()
+                && access.auth.directory().is_some()
+                && !access.is_dynsec_user(user)
+        }
     };
     if delayed.user().is_some_and(is_removed) {
         return Some(Reason::UserRemoved);

@@ -8,6 +8,7 @@ use crate::cli::passwd::PasswordSource;
 use clap::Args;
 use hyper::Method;
 use hyper::body::Bytes;
+use nightjar_auth::internal::LoginMethod;
 use nightjar_platform::access;
 use nightjar_telemetry::percent_encode;
 use serde_json::value::RawValue;
@@ -25,7 +26,7 @@ const MAX_PRINTED_NOTES: usize = 20;
 pub(in crate::cli::ctl) struct EnableOptions {
     /// Clients that use these login methods keep their current access [default: the authenticated methods in use]
     #[arg(long, value_name = "METHODS", value_delimiter = ',')]
-    #[arg(value_parser = ["password", "jwt", "http", "certificate", "bridge", "anonymous", "none"])]
+    #[arg(value_parser = Vec::from_iter(LoginMethod::all().map(LoginMethod::name).chain(["none"])))]
     keep: Vec<String>,
     /// Show which clients would keep or lose access, without making changes
     #[arg(long)]
