@@ -124,4 +124,15 @@ fn one_command_sets_and_tests_a_webhook() {
     assert!(listed.contains("ntfy") && !listed.contains("secret"), "{listed}");
     let typo = admin.broker.ctl_command(&["alerts", "webhook", "set", "typo", &server.origin]).output().unwrap();
     assert!(!typo.status.success() && String::from_utf8_lossy(&typo.stderr).contains("404"), "{typo:?}");
+
+    let plain = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("https://{}", plain.local_addr().unwrap());
+    // The thread returns its socket, which keeps the connection open.
+    let _server = std::thread::spawn(move || {
+        let (mut socket, _) = plain.accept().unwrap();
+        std::io::Write::write_all(&mut socket, b"HTTP/1.1 400 Bad Request\r\n\r\n").unwrap();
+        socket
+    });
+    let refusal = admin.broker.ctl_text(&["alerts", "webhook", "set", "plain", &url]);
+    assert!(refusal.contains("does not speak TLS"), "{refusal}");
 }

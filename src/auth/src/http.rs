@@ -71,7 +71,15 @@ pub(crate) fn build_agent(
 pub fn post(url: &str, headers: &[(&str, String)], body: &str, timeout: Duration) -> Result<u16, String> {
     let request = build_agent(url, timeout, "", None).map_err(|error| error.text)?.post(url);
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
-    let response = request.send(body).map_err(|error| error.to_string().replace(url, "the URL"))?;
+    let response = request.send(body).map_err(|error| match &error {
+        ureq::Error::Io(cause)
+            if let Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) =
+                cause.get_ref().and_then(|inner| inner.downcast_ref()) =>
+        {
+            "the server does not speak TLS: check the port, or use http://".to_owned()
+        }
+        _ => error.to_string().replace(url, "the URL"),
+    })?;
     Ok(response.status().as_u16())
 }
 

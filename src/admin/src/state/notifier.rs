@@ -100,9 +100,6 @@ impl AdminState {
                 Err(format!("status {status}: check the URL and the authorization"))
             }
             Ok(status) => Err(format!("status {status}")),
-            Err(error) if error.contains("InvalidContentType") => {
-                Err("the server does not speak TLS: check the port, or use http://".to_owned())
-            }
             Err(error) => Err(error),
         };
         let at = self.handle.now();
