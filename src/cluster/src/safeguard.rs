@@ -55,8 +55,6 @@ pub(crate) enum Safeguard {
     NoticeHangingMajority,
     /// Timeouts are extended while a large entry is in flight.
     AllowForLargeEntries,
-    /// A follower that already has a snapshot's entries responds only after they are synced.
-    SyncLogForSnapshot,
     /// A follower that waits for committed entries makes the leader repeat the commit index.
     RequestCommitIndex,
 }

@@ -13,7 +13,7 @@ use futures_util::stream::{BoxStream, Fuse, FuturesOrdered, Stream, StreamExt as
 use nightjar_platform::task;
 use openraft::entry::RaftEntry as _;
 use openraft::errors::RPCError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use openraft::type_config::{TypeConfigExt as _, alias::InstantOf};
 use openraft::{EntryPayload, Instant as _};
 use std::time::Duration;
@@ -24,11 +24,11 @@ const MAX_REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_IN_FLIGHT: usize = 16;
 
 type AppendRequest = AppendEntriesRequest<Types>;
-type AppendResult = Result<StreamAppendResult<Types>, RPCError<Types>>;
+type PipelineResult = Result<AppendResult<Types>, RPCError<Types>>;
 
 /// The outcome of one append request.
 struct AppendOutcome {
-    outcome: Result<AppendEntriesResponse<Types>, PeerError>,
+    outcome: Result<AppendResult<Types>, PeerError>,
     /// The log ID of the entry that precedes the request's entries.
     prev_log_id: Option<RaftLogId>,
     last_log_id: Option<RaftLogId>,
@@ -60,7 +60,7 @@ pub(super) fn send_pipelined<'s, S>(
     peer: &'s mut RaftPeer,
     input: S,
     usual_timeout: Duration,
-) -> BoxStream<'s, AppendResult>
+) -> BoxStream<'s, PipelineResult>
 where
     S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
 {
@@ -78,7 +78,7 @@ where
 }
 
 impl<S: Stream<Item = AppendRequest> + Unpin> AppendPipeline<'_, S> {
-    async fn next(mut self) -> Option<(AppendResult, Self)> {
+    async fn next(mut self) -> Option<(PipelineResult, Self)> {
         while !self.is_finished {
             let max_bytes = self.peer.pace.max_request_bytes();
             if self.in_flight.is_empty() {
@@ -113,13 +113,12 @@ impl<S: Stream<Item = AppendRequest> + Unpin> AppendPipeline<'_, S> {
     fn send_request(&mut self, request: AppendRequest) {
         let begin = Types::now();
         let timeout = self.peer.pace.timeout(self.usual_timeout);
-        let prev_log_id = request.prev_log_id;
+        let (prev_log_id, last_log_id) = log_range(&request);
         let is_pipelined = !self.in_flight.is_empty();
         let has_more_parts = self.requests.unsent_remainder.is_some();
-        let last_log_id = request.entries.last().map(RaftEntry::log_id).or(prev_log_id);
         let request = codec::encode_append_request(request);
         let bytes = request.len();
-        let answer = self.peer.send_append(request, timeout);
+        let answer = self.peer.send_append(request, (prev_log_id, last_log_id), timeout);
         self.in_flight.push_back(Box::pin(async move {
             let outcome = answer.await;
             AppendOutcome {
@@ -138,7 +137,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> AppendPipeline<'_, S> {
     }
 
     /// Handles a response. Returns the result for openraft, unless more parts of its request follow.
-    fn handle_response(&mut self, answer: AppendOutcome) -> Option<AppendResult> {
+    fn handle_response(&mut self, answer: AppendOutcome) -> Option<PipelineResult> {
         let AppendOutcome {
             mut outcome,
             prev_log_id,
@@ -157,18 +156,18 @@ impl<S: Stream<Item = AppendRequest> + Unpin> AppendPipeline<'_, S> {
             Err(PeerError::Call(CallError::TimedOut)) => self.peer.pace.record_timeout(timeout),
             Err(_) => {}
         }
-        if is_pipelined && matches!(outcome, Ok(AppendEntriesResponse::Conflict)) {
+        if is_pipelined && matches!(outcome, Ok(Err(AppendError::Conflict { .. }))) {
             outcome = Err(PeerError::Overtaken);
         }
         let partial = self.last_acknowledged_part.take();
         let result = match outcome {
-            Ok(AppendEntriesResponse::Success) if has_more_parts => {
+            Ok(Ok(matching)) if has_more_parts && matching == last_log_id => {
                 self.last_acknowledged_part = last_log_id;
                 return None;
             }
             // Report a partial success, because the follower has stored the earlier parts of this request.
             Err(_) if partial.is_some() => Ok(Ok(partial)),
-            outcome => outcome.map(|answer| answer.into_stream_result(prev_log_id, last_log_id)),
+            outcome => outcome,
         };
         self.is_finished = !matches!(&result, Ok(Ok(matching)) if *matching == last_log_id);
         Some(result.map_err(Into::into))
@@ -206,6 +205,11 @@ impl<S: Stream<Item = AppendRequest> + Unpin> UnsentRequests<S> {
         task::sleep(pause).await;
         self.next(max_bytes).await
     }
+}
+
+/// The ID of the entry that precedes the request, and the ID of its last entry. They are equal if it has no entries.
+pub(super) fn log_range(request: &AppendRequest) -> (Option<RaftLogId>, Option<RaftLogId>) {
+    (request.prev_log_id, request.entries.last().map(RaftEntry::log_id).or(request.prev_log_id))
 }
 
 /// Truncates `entries` to `max_bytes`, keeping at least one entry, and returns the removed entries.

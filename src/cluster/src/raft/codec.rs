@@ -14,7 +14,7 @@ use crate::raft::types::{
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use nightjar_store::{Content, EntryId, LogEntry};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use openraft::storage::SnapshotMeta;
 
@@ -151,16 +151,13 @@ pub(super) fn decode_append_request(bytes: Bytes) -> Result<AppendEntriesRequest
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-pub(super) fn encode_append_response(response: &AppendEntriesResponse<Types>) -> Bytes {
+/// Encodes a follower's response. The format omits the log IDs that the request implies, and openraft's conflict hint.
+pub(super) fn encode_append_response(response: &AppendResult<Types>) -> Bytes {
     let mut out = new_message(32);
     match response {
-        AppendEntriesResponse::Success => out.put_u8(0),
-        AppendEntriesResponse::PartialSuccess(id) => {
-            out.put_u8(1);
-            put_log_id(&mut out, *id);
-        }
-        AppendEntriesResponse::Conflict => out.put_u8(2),
-        AppendEntriesResponse::HigherVote(vote) => {
+        Ok(_) => out.put_u8(0),
+        Err(AppendError::Conflict { .. }) => out.put_u8(2),
+        Err(AppendError::HigherVote(vote)) => {
             out.put_u8(3);
             put_vote(&mut out, vote);
         }
@@ -168,14 +165,19 @@ pub(super) fn encode_append_response(response: &AppendEntriesResponse<Types>) ->
     out.freeze()
 }
 
-pub(super) fn decode_append_response(bytes: Bytes) -> Result<AppendEntriesResponse<Types>, RaftDecodeError> {
+/// Decodes the response to a request whose entries follow `prev` and end with `last`.
+pub(super) fn decode_append_response(
+    bytes: Bytes,
+    prev: Option<RaftLogId>,
+    last: Option<RaftLogId>,
+) -> Result<AppendResult<Types>, RaftDecodeError> {
     let message_kind = "append response";
     let mut reader = MessageReader::new(bytes, message_kind)?;
-    let response = match reader.read_u8()? {
-        0 => AppendEntriesResponse::Success,
-        1 => AppendEntriesResponse::PartialSuccess(reader.read_log_id()?),
-        2 => AppendEntriesResponse::Conflict,
-        3 => AppendEntriesResponse::HigherVote(reader.read_vote()?),
+    let response = match (reader.read_u8()?, prev) {
+        (0, _) => Ok(last),
+        (1, _) => Ok(reader.read_log_id()?),
+        (2, Some(log_id)) => Err(AppendError::Conflict { log_id, hint: None }),
+        (3, _) => Err(AppendError::HigherVote(reader.read_vote()?)),
         _ => return Err(RaftDecodeError(message_kind)),
     };
     reader.expect_end().map(|()| response)
@@ -185,15 +187,16 @@ pub(super) fn encode_vote_request(request: &VoteRequest<Types>) -> Bytes {
     let mut out = new_message(64);
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.last_log_id);
-    out.put_u8(request.leadership_transfer.into());
+    out.put_u8(request.leadership_transfer_from.is_some().into());
     out.freeze()
 }
 
-pub(super) fn decode_vote_request(bytes: Bytes) -> Result<VoteRequest<Types>, RaftDecodeError> {
+/// Decodes a vote request, and whether the election is forced, which means that voters must not protect their leader.
+pub(super) fn decode_vote_request(bytes: Bytes) -> Result<(VoteRequest<Types>, bool), RaftDecodeError> {
     let mut reader = MessageReader::new(bytes, "vote request")?;
-    let mut request = VoteRequest::new(reader.read_vote()?, reader.read_log_id()?);
-    request.leadership_transfer = reader.read_bool()?;
-    reader.expect_end().map(|()| request)
+    let request = VoteRequest::new(reader.read_vote()?, reader.read_log_id()?);
+    let is_forced = reader.read_bool()?;
+    reader.expect_end().map(|()| (request, is_forced))
 }
 
 pub(super) fn encode_vote_response(response: &VoteResponse<Types>) -> Bytes {
@@ -320,24 +323,38 @@ mod tests {
         assert_eq!((read.vote, read.prev_log_id, read.leader_commit), (request.vote, request.prev_log_id, None));
         assert_eq!(read.entries, entries);
         assert!(rejects_wrong_lengths(&bytes, decode_append_request));
-        for answer in [
-            AppendEntriesResponse::Success,
-            AppendEntriesResponse::PartialSuccess(id(1, 2)),
-            AppendEntriesResponse::Conflict,
-            AppendEntriesResponse::HigherVote(new_vote(8, 1, false)),
+    }
+
+    /// The expected bytes are those of release 0.3.0.
+    #[test]
+    fn append_responses_are_encoded_exactly() {
+        let decode = |bytes| decode_append_response(bytes, id(1, 4), id(2, 7));
+        let higher_vote = [&[1, 3][..], &8_u64.to_le_bytes(), &1_u64.to_le_bytes(), &[0]].concat();
+        for (answer, expected) in [
+            (Ok(id(2, 7)), vec![1, 0]),
+            (Err(AppendError::Conflict { log_id: id(1, 4).unwrap(), hint: None }), vec![1, 2]),
+            (Err(AppendError::HigherVote(new_vote(8, 1, false))), higher_vote),
         ] {
             let bytes = encode_append_response(&answer);
-            assert_eq!(decode_append_response(bytes.clone()).unwrap(), answer);
-            assert!(rejects_wrong_lengths(&bytes, decode_append_response));
+            assert_eq!(bytes, expected);
+            assert_eq!(decode(bytes.clone()).unwrap(), answer);
+            assert!(rejects_wrong_lengths(&bytes, decode));
         }
+        let partial = Bytes::from([&[1, 1][..], &2_u64.to_le_bytes(), &5_u64.to_le_bytes()].concat());
+        assert_eq!(decode(partial.clone()).unwrap(), Ok(id(2, 5)));
+        assert!(rejects_wrong_lengths(&partial, decode));
+        assert!(decode_append_response(vec![1, 2].into(), None, None).is_err(), "the start of a log cannot conflict");
     }
 
     #[test]
     fn votes_transfers_and_snapshots_are_encoded_exactly() {
-        let mut request = VoteRequest::new(new_vote(3, 4, false), id(2, 8));
-        request.leadership_transfer = true;
-        let bytes = encode_vote_request(&request);
-        assert_eq!(decode_vote_request(bytes.clone()).unwrap(), request);
+        let request = VoteRequest::new(new_vote(3, 4, false), id(2, 8));
+        assert_eq!(decode_vote_request(encode_vote_request(&request)).unwrap(), (request.clone(), false));
+        let bytes =
+            encode_vote_request(&VoteRequest { leadership_transfer_from: Some(new_vote(2, 9, true)), ..request });
+        let [vote, last] = [[3, 4], [2, 8]].map(|numbers| numbers.map(u64::to_le_bytes).concat());
+        assert_eq!(bytes, [&[1][..], &vote, &[0], &last, &[1]].concat(), "the bytes of release 0.3.0");
+        assert_eq!(decode_vote_request(bytes.clone()).unwrap(), (request, true));
         assert!(rejects_wrong_lengths(&bytes, decode_vote_request));
 
         let response = VoteResponse::new(new_vote(3, 4, false), None, true);

@@ -28,6 +28,7 @@ use openraft::{ChangeMembers, Config, EmptyNode, Instant as _, Raft};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A placeholder node ID. It matches no real node, because node IDs are random.
 const PLACEHOLDER_NODE_ID: u64 = 0;
@@ -94,6 +95,7 @@ pub struct Group {
     snapshot_receiver: SnapshotReceiver,
     /// The last time that this node started an election because a candidate's log was older than this node's log.
     last_campaign_permit: Mutex<Option<InstantOf<Types>>>,
+    is_stop_requested: AtomicBool,
 }
 
 impl Group {
@@ -136,9 +138,18 @@ impl Group {
             snapshot_offers,
             up_nodes: Arc::clone(up_nodes),
         };
-        let disk_timing = Arc::clone(disk_timing);
-        let last_campaign_permit = Mutex::default();
-        Ok(Self { id, node, raft, log, log_retention, proposers, disk_timing, snapshot_receiver, last_campaign_permit })
+        Ok(Self {
+            id,
+            node,
+            raft,
+            log,
+            log_retention,
+            proposers,
+            disk_timing: Arc::clone(disk_timing),
+            snapshot_receiver,
+            last_campaign_permit: Mutex::default(),
+            is_stop_requested: AtomicBool::new(false),
+        })
     }
 
     fn refusal_error(&self, why: impl std::fmt::Display) -> GroupError {
@@ -302,8 +313,8 @@ impl Group {
             if self.await_new_leader_with_timeout(leadership.term).await {
                 break;
             }
-            // The transfer has failed, so force an election: openraft's leader accepts no proposals and sends no
-            // heartbeats once a transfer has begun.
+            // The transfer has failed, so force an election: openraft's leader would accept no proposals and send no
+            // heartbeats for a whole election timeout.
             self.campaign_after_term(self.leadership().term + 1).await?;
         }
         Ok(())
@@ -338,15 +349,24 @@ impl Group {
     /// count it. The election then starts as if leadership had been transferred to this node.
     async fn campaign_after_term(&self, term: u64) -> Result<(), GroupError> {
         let max_entry = EntryId { term: u64::MAX, index: u64::MAX };
-        let mut request = VoteRequest::new(RaftVote::new(term, PLACEHOLDER_NODE_ID), log_id_of(max_entry));
-        request.leadership_transfer = true;
-        let answer = self.raft.vote(request).await.map_err(|error| self.refusal_error(error))?;
+        let request = VoteRequest::new(RaftVote::new(term, PLACEHOLDER_NODE_ID), log_id_of(max_entry));
+        let answer = self.force_vote(request).await.map_err(|error| self.refusal_error(error))?;
         if !answer.vote_granted {
             // The dummy vote was refused, because the group has already reached a later term.
             return Ok(());
         }
         let request = TransferLeaderRequest::new(answer.vote, self.node.0, None);
         self.raft.handle_transfer_leader(request).await.map(drop).map_err(|error| self.refusal_error(error))
+    }
+
+    /// Passes a vote request to openraft as if this node's leader had transferred its leadership to the candidate.
+    ///
+    /// openraft stops protecting a leader only for a request that names that leader's vote. The candidate cannot supply
+    /// it, because voters may follow different leaders. Leases do not rely on this protection: a new leader of the
+    /// control group waits until the earlier leases have ended.
+    async fn force_vote(&self, request: VoteRequest<Types>) -> Result<VoteResponse<Types>, RaftError<Types>> {
+        let own_vote = self.raft.with_raft_state(|state| *state.vote_ref()).await?;
+        self.raft.vote(VoteRequest { leadership_transfer_from: Some(own_vote), ..request }).await
     }
 
     /// Starts an election at once, unless the group's leadership differs from `leadership` by now. Use this when the
@@ -462,7 +482,7 @@ impl Group {
 
     /// Waits until the leadership differs from `known`, and returns it. Never returns if the group stops.
     pub async fn leadership_changed(&self, known: Leadership) -> Leadership {
-        // Watch only the server metrics, because openraft's other metrics change with every entry.
+        // Watch only the server metrics, because openraft's other metrics change several times for each entry.
         let mut metrics = self.raft.server_metrics();
         loop {
             let leadership = Leadership::from_metrics(&metrics.borrow_and_update());
@@ -511,7 +531,9 @@ impl Group {
         let is_closed = (0..2).any(|_| matches!(metrics.changed().now_or_never(), Some(Err(_))));
         match &metrics.borrow_watched().running_state {
             Ok(()) if is_closed => Some(format!("Raft group {} panicked", self.id)),
-            Ok(()) | Err(Fatal::Stopped) => None,
+            Ok(()) => None,
+            // openraft can also report `Stopped` after the state machine has failed.
+            Err(Fatal::Stopped) if self.is_stop_requested.load(Ordering::SeqCst) => None,
             Err(fatal) => Some(format!("Raft group {} failed: {fatal}", self.id)),
         }
     }
@@ -524,6 +546,7 @@ impl Group {
 
     /// Stops the group on this node.
     pub async fn stop(&self) {
+        self.is_stop_requested.store(true, Ordering::SeqCst);
         // Ignore the error, which means that the group has already stopped.
         let _ = self.raft.shutdown().await;
     }
@@ -537,11 +560,13 @@ impl Group {
                 Ok(codec::encode_append_response(&answer))
             }
             RaftRpc::Vote => {
-                let request = codec::decode_vote_request(payload).map_err(malformed_error)?;
-                Ok(codec::encode_vote_response(&self.handle_vote_request(request).await.map_err(stopped_error)?))
+                let (request, is_forced) = codec::decode_vote_request(payload).map_err(malformed_error)?;
+                let answer =
+                    if is_forced { self.handle_forced_vote(request).await } else { self.raft.vote(request).await };
+                Ok(codec::encode_vote_response(&answer.map_err(stopped_error)?))
             }
             RaftRpc::PreVote => {
-                let request = codec::decode_vote_request(payload).map_err(malformed_error)?;
+                let (request, _) = codec::decode_vote_request(payload).map_err(malformed_error)?;
                 self.release_former_leader(&request).await.map_err(stopped_error)?;
                 let answer = self.raft.pre_vote(request).await.map_err(stopped_error)?;
                 Ok(codec::encode_vote_response(&answer))
@@ -557,29 +582,30 @@ impl Group {
         }
     }
 
-    /// Makes openraft abandon the current leader if `request` comes from that same node for a later term, which means
-    /// that the node has restarted.
+    /// Makes openraft abandon the current leader for a candidate of a later term, if the candidate is that leader and
+    /// has restarted, or if this node has not heard from the leader since its own start.
     ///
-    /// Otherwise openraft would reject the node's pre-vote for a whole election timeout, to protect its own former
-    /// leadership. The node may be the only possible candidate, for example if the followers have not yet learned that
-    /// they are voters.
+    /// Otherwise openraft would reject the pre-vote for a whole election timeout, to protect a leadership that has
+    /// ended. The candidate may be the only possible one, for example if the followers have not yet learned that they
+    /// are voters.
     async fn release_former_leader(&self, request: &VoteRequest<Types>) -> Result<(), Fatal<Types>> {
-        let known = self.raft.server_metrics().borrow_watched().vote;
-        let candidate = request.vote.leader_id;
-        if known.committed && known.leader_id.voted_for == candidate.voted_for && known.leader_id.term < candidate.term
-        {
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
+        let (known, candidate) = (metrics.vote, request.vote.leader_id);
+        let is_silent = metrics.last_leader_contact.is_none() && !metrics.state.is_leader();
+        let is_former = is_silent || known.leader_id.voted_for == candidate.voted_for;
+        if known.committed && is_former && known.leader_id.term < candidate.term {
             let _ =
                 self.raft.handle_transfer_leader(TransferLeaderRequest::new(known, PLACEHOLDER_NODE_ID, None)).await?;
         }
         Ok(())
     }
 
-    /// Handles a vote request. If a candidate tries to replace a dead leader but has an older log than this node, it
-    /// cannot get this vote. This node then starts the next election itself, unless it is the leader being replaced.
-    async fn handle_vote_request(&self, request: VoteRequest<Types>) -> Result<VoteResponse<Types>, RaftError<Types>> {
-        let (is_forced, term, last) = (request.leadership_transfer, request.vote.leader_id.term, request.last_log_id);
-        let answer = self.raft.vote(request).await?;
-        let has_older_log = is_forced && !answer.vote_granted && last < answer.last_log_id;
+    /// Handles the vote request of a forced election. A candidate with an older log than this node cannot get this
+    /// vote. This node then starts the next election itself, unless it is the leader being replaced.
+    async fn handle_forced_vote(&self, request: VoteRequest<Types>) -> Result<VoteResponse<Types>, RaftError<Types>> {
+        let (term, last) = (request.vote.leader_id.term, request.last_log_id);
+        let answer = self.force_vote(request).await?;
+        let has_older_log = !answer.vote_granted && last < answer.last_log_id;
         if has_older_log
             && !self.leads()
             && self.leadership().term < term

@@ -35,7 +35,7 @@ impl LogStore {
                 None => {
                     let log = self.0.clone();
                     match task::blocking("log", move || log.read(from, to, max_bytes)).await? {
-                        // The first entries were purged in the meantime.
+                        // The installation of a snapshot has purged the first entries in the meantime.
                         Err(error) if error.kind() == io::ErrorKind::NotFound && self.0.state().first > from => {
                             continue;
                         }

@@ -1,6 +1,6 @@
 //! openraft's network to the other members of a group.
 
-use super::types::{RaftDecodeError, RaftSnapshot, RaftVote, Types};
+use super::types::{RaftDecodeError, RaftLogId, RaftSnapshot, RaftVote, Types};
 use crate::raft::append_pace::AppendPace;
 use crate::raft::append_pipeline;
 use crate::raft::codec;
@@ -18,8 +18,8 @@ use nightjar_base::{NodeId, ShardId};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::{AnyError, EmptyNode, OptionalSend};
 use std::future::Future;
@@ -72,7 +72,7 @@ impl RaftNetworkFactory<Types> for RaftNetworkClients {
 }
 
 /// The responses to a stream of append requests.
-type AppendStream<'s> = Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>;
+type AppendStream<'s> = Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>;
 
 /// The client that sends Raft requests to one other member of a group, over one class of connection.
 pub(super) struct RaftPeer {
@@ -141,14 +141,15 @@ impl RaftPeer {
         self.disk_timing.sync_time_if_slow().filter(|_| self.is_shard_group)
     }
 
-    /// Sends an encoded append request.
+    /// Sends an encoded append request whose entries follow `prev` and end with `last`.
     pub(super) fn send_append(
         &self,
         request: Bytes,
+        (prev, last): (Option<RaftLogId>, Option<RaftLogId>),
         timeout: Duration,
-    ) -> impl Future<Output = Result<AppendEntriesResponse<Types>, PeerError>> + use<> {
+    ) -> impl Future<Output = Result<AppendResult<Types>, PeerError>> + use<> {
         let answer = self.call(self.class, RaftRpc::Append, request, timeout);
-        async move { Ok(codec::decode_append_response(answer.await?)?) }
+        async move { Ok(codec::decode_append_response(answer.await?, prev, last)?) }
     }
 
     async fn request_vote(
@@ -181,13 +182,14 @@ impl RaftPeer {
 impl RaftNetworkV2<Types> for RaftPeer {
     type SnapshotData = SnapshotData;
 
-    /// Sends a heartbeat. Entries are sent by [`Self::stream_append`].
+    /// Required by the trait. openraft sends both entries and heartbeats with [`Self::stream_append`].
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        Ok(self.send_append(codec::encode_append_request(request), self.append_timeout(&option)).await?)
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        let range = append_pipeline::log_range(&request);
+        Ok(self.send_append(codec::encode_append_request(request), range, self.append_timeout(&option)).await?)
     }
 
     fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> BoxFuture<'s, AppendStream<'s>>

@@ -14,13 +14,11 @@ use crate::raft::state_machine::{GroupStateMachine, SnapshotData};
 use crate::raft::types::{Types, entry_id_of};
 use crate::requests::{RaftRpc, error_code};
 use crate::rpc::RemoteError;
-use crate::safeguard::Safeguard;
 use bytes::Bytes;
 use nightjar_base::ShardId;
 use nightjar_platform::{entropy, task};
 use nightjar_store::{SnapshotWriter, Store};
 use openraft::Raft;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::storage::Snapshot;
 use std::collections::BTreeMap;
 use std::io;
@@ -183,18 +181,7 @@ impl SnapshotReceiver {
         let raft = self.raft.clone();
         Ok(spawn_response(async move {
             let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(writer) };
-            let mut answer = raft.install_full_snapshot(vote, snapshot).await.map_err(stopped_error)?;
-            // If the log already has the snapshot's entries, openraft responds at once, although they may not be
-            // synced. The leader would then rely on entries that a crash can lose. An empty append completes only after
-            // the sync.
-            let empty_append =
-                AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-            if Safeguard::SyncLogForSnapshot.is_on()
-                && let AppendEntriesResponse::HigherVote(later) =
-                    raft.append_entries(empty_append).await.map_err(stopped_error)?
-            {
-                answer.vote = later;
-            }
+            let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(stopped_error)?;
             Ok(codec::encode_snapshot_response(&answer))
         }))
     }

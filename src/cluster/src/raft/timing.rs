@@ -32,7 +32,7 @@ pub(super) fn raft_config(timing: RaftTiming, may_lose_entries: bool) -> Arc<Con
         allow_log_reversion: Some(may_lose_entries),
         enable_leader_restore: Some(false),
         // The delay before retrying a follower that has answered with an error.
-        backoff: "20ms".to_owned(),
+        backoff: Some("20ms".to_owned()),
         ..Config::default()
     };
     Arc::new(config.validate().expect("the settings' own bounds keep an election above two heartbeats"))

@@ -552,7 +552,7 @@ fn no_acknowledged_message_skips_a_shard_during_snapshot_install() {
 #[test]
 fn a_needless_snapshot_is_answered_when_the_log_is_on_the_disk() {
     let one_shard = FaultProfile { shards: 1, ..scenario_profile() };
-    check_with_profile(one_shard, InjectedFault::Without(Safeguard::SyncLogForSnapshot), async |world| {
+    assert!(run(one_shard, InjectedFault::None, &async |world: &Arc<World>| {
         // Use the preferred leader, so that leadership does not move. Disable `FollowDisks`, so that the hanging disk
         // does not lengthen the leader's append timeout.
         let preferred = node(world, 0).member.node.control.lock().placement().of(ShardId(0))[0];
@@ -584,7 +584,7 @@ fn a_needless_snapshot_is_answered_when_the_log_is_on_the_disk() {
         world.set_disk_latency(follower, 0);
         wait_until("it has caught up", || !is_lagging()).await;
         guarantee_holds
-    });
+    }));
 }
 
 /// Detaches a client's session at once, as the fault [`InjectedFault::EarlyDetach`] requires.

@@ -260,6 +260,45 @@ fn a_restarted_leader_is_elected_without_waiting_for_its_own_timeout() {
 }
 
 #[test]
+fn a_restarted_follower_protects_only_a_leader_that_it_has_heard_from() {
+    run(async {
+        let (network, folders) = (SimNetwork::new(8), temp_directories(2));
+        let timing = RaftTiming { election_timeout: 100 * TIMEOUT, ..fast_timing() };
+        let leader = Node::start_with_timing(&network, folders[0].path(), timing).await;
+        let follower = Node::start_with_timing(&network, folders[1].path(), timing).await;
+        leader.shard_group().initialize(&[leader.id, follower.id, NodeId(1)].into()).await.unwrap();
+        commit_test_batch(&[&leader], 1).await;
+        wait_until_applied(&[&follower], 1).await;
+        let grants_pre_vote = async |node: &Node| {
+            let last = types::log_id_of(node.store.group_log(SHARD).state().last);
+            let request = codec::encode_vote_request(&VoteRequest::new(types::new_vote(9, 1, false), last));
+            let answer = node.shard_group().handle(RaftRpc::PreVote, request).await.unwrap();
+            codec::decode_vote_response(answer).unwrap().vote_granted
+        };
+        assert!(!grants_pre_vote(&leader).await && !grants_pre_vote(&follower).await);
+        leader.stop(&network).await;
+        follower.stop(&network).await;
+        let restarted = Node::start_with_timing(&network, folders[1].path(), timing).await;
+        wait_until("it has loaded its vote", || restarted.shard_group().leader().is_some()).await;
+        assert!(grants_pre_vote(&restarted).await);
+        restarted.stop(&network).await;
+    });
+}
+
+#[test]
+fn a_group_has_failed_if_it_stops_without_a_request() {
+    run(async {
+        let (network, folders) = (SimNetwork::new(9), temp_directories(1));
+        let node = Node::start(&network, folders[0].path()).await;
+        node.groups.control().stop().await;
+        assert_eq!(node.groups.control().fatal_error(), None);
+        node.shard_group().raft.shutdown().await.unwrap();
+        assert!(node.shard_group().fatal_error().is_some());
+        node.stop(&network).await;
+    });
+}
+
+#[test]
 fn a_follower_that_lags_far_gets_a_snapshot() {
     run(async {
         let (network, folders) = (SimNetwork::new(2), temp_directories(3));
@@ -473,7 +512,7 @@ fn a_voter_replaces_only_one_candidate_per_election_time() {
         let mut own_term = 0;
         for term in [1_000, 2_000, 3_000] {
             let mut request = VoteRequest::new(types::new_vote(term, 1, false), None);
-            request.leadership_transfer = true;
+            request.leadership_transfer_from = Some(types::new_vote(term - 1, 2, true));
             let answer = voter.shard_group().handle(RaftRpc::Vote, codec::encode_vote_request(&request)).await.unwrap();
             own_term = codec::decode_vote_response(answer).unwrap().vote.leader_id.term;
         }
