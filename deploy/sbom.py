@@ -44,7 +44,7 @@ def component(crate: re.Match[str], checksum: str | None) -> Json:
     if crate["license"]:
         # Old manifests separate alternatives with a slash, which SPDX does not allow.
         described["licenses"] = [{"expression": re.sub(r" */ *", " OR ", crate["license"])}]
-    # A package URL would make scanners mistake the crates in src/stubs for their namesakes on crates.io.
+    # A package URL would make scanners mistake a crate of this workspace for a namesake on crates.io.
     if checksum:
         described["purl"] = f"pkg:cargo/{name}@{quote(version)}"
         described["hashes"] = [{"alg": "SHA-256", "content": checksum}]

@@ -88,14 +88,13 @@ ARG CARGO_BUILD_JOBS=default
 ENV JEMALLOC_SYS_WITH_MALLOC_CONF=dirty_decay_ms:1000
 # The dependencies. The skeleton, and so this layer, is the same after an edit to the source code.
 COPY --from=source /skeleton .
-RUN touch -d 2000-01-01 /tmp/old && find src/stubs -exec touch -r /tmp/old {} + && \
-    cargo build --profile "$NIGHTJAR_PROFILE" --features post-quantum,jemalloc --locked --bin nightjar
+RUN cargo build --profile "$NIGHTJAR_PROFILE" --features post-quantum,jemalloc --locked --bin nightjar
 COPY --from=source /source .
 # The build context has no .git directory, so this argument supplies the commit for `nightjar --version`.
 ARG NIGHTJAR_COMMIT=unknown
 # Cargo compares modification times, and COPY preserves those of the host. The real sources must be newer than the
-# skeleton's build. The [patch] crates must be older, or the dependencies that use them would be rebuilt.
-RUN find src -exec touch {} + && find src/stubs -exec touch -r /tmp/old {} + && \
+# skeleton's build.
+RUN find src -exec touch {} + && \
     cargo build --profile "$NIGHTJAR_PROFILE" --features post-quantum,jemalloc --locked --bin nightjar && \
     mv "target/$NIGHTJAR_PROFILE/nightjar" /nightjar
 

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Reduces a copy of the workspace to what determines the build of its dependencies: the manifests, the [patch] crates
-# and an empty root for each target. The Dockerfile builds the result in a layer that source edits do not invalidate.
+# Reduces a copy of the workspace to what determines the build of its dependencies: the manifests, and an empty root
+# for each target. The Dockerfile builds the result in a layer that source edits do not invalidate.
 #
 #   sh deploy/docker/skeleton.sh SOURCE TARGET
 set -eu
@@ -8,8 +8,8 @@ mkdir -p "$2"
 target=$(cd "$2" && pwd)
 cd "$1"
 
-cp --parents -R Cargo.toml Cargo.lock src/stubs "$target"
-find src tests/support examples -path src/stubs -prune -o -type f -print | while read -r file; do
+cp Cargo.toml Cargo.lock "$target"
+find src tests/support examples -type f -print | while read -r file; do
     case $file in
         */Cargo.toml) text=$(cat "$file") ;;
         */lib.rs) text='//! Placeholder.' ;;

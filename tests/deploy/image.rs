@@ -112,7 +112,6 @@ pub(crate) fn an_edit_rebuilds_no_dependency(deployment: &ComposeDeployment) {
     let file = "src/base/src/lib.rs";
     run(&mut deployment
         .shell_command(&format!("echo 'compile_error!(\"edited\");' >>{file} && touch -d 2001-01-01 {file}")));
-    run(&mut deployment.shell_command("find src/stubs -exec touch {} +"));
     let output = deployment.shell_command("docker compose build 2>&1").output().unwrap();
     run(&mut deployment.shell_command(&format!("sed -i '$d' {file}")));
     // The classic builder colours each write to standard error, which can split a line anywhere.

@@ -19,7 +19,7 @@ components = {component["name"]: component for component in document["components
 assert {"nightjar-store", "sled", "rustls", "aws-lc-sys"} <= components.keys()
 assert not {"tempfile", "generator", "cc", "syn", "windows-sys"} & components.keys(), "these crates are not linked"
 assert components["sled"]["purl"].startswith("pkg:cargo/sled@")
-assert "purl" not in components["chrono-tz"], "the stub is not the crate on crates.io"
+assert "purl" not in components["nightjar-store"], "the crate does not come from crates.io"
 
 described = [document["metadata"]["component"], *document["components"]]
 references = {component["bom-ref"] for component in described}
