@@ -6,11 +6,13 @@
 use crate::member::Member;
 use crate::operator::reload::NodeReload;
 use crate::replication::replicator::{ControlListener, ReplicatorState};
+use crate::rpc::{GrpcNetwork, Peer, RpcHandler, RpcSettings, Security, SourceAddresses};
 use futures_util::TryFutureExt as _;
 use nightjar_base::IncarnationId;
 use nightjar_broker::BoxFuture;
 use nightjar_control::Control;
 use nightjar_platform::clock::Clock;
+use nightjar_platform::net::TcpListener;
 use nightjar_store::SubmissionQueue;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -29,6 +31,20 @@ impl Member {
     /// [`Self::reload_others_with_warnings`] without the warnings.
     pub async fn reload_others(self: Arc<Self>, ask: bool) -> Vec<NodeReload> {
         self.reload_others_with_warnings(ask).await.into_iter().map(|(node, _)| node).collect()
+    }
+}
+
+impl GrpcNetwork {
+    /// Starts to listen within the current runtime, until [`Network::stop`](crate::rpc::Network::stop) is called.
+    #[must_use]
+    pub fn start(
+        socket: TcpListener,
+        me: Peer,
+        security: Security,
+        settings: RpcSettings,
+        handler: Arc<dyn RpcHandler>,
+    ) -> Self {
+        Self::start_with_sources(socket, me, security, settings, handler, SourceAddresses::default())
     }
 }
 

@@ -109,22 +109,10 @@ impl Drop for PeerConnections {
 
 impl GrpcNetwork {
     /// Starts to listen. Other nodes may probe this one from then on; connections are made after
-    /// [`Network::set_cluster`].
+    /// [`Network::set_cluster`]. `sources` has the addresses from which the other nodes have connected before.
     ///
     /// Must be called within a runtime. The handler often holds a reference to the network, so call [`Network::stop`]
     /// instead of relying on drop.
-    #[must_use]
-    pub fn start(
-        socket: TcpListener,
-        me: Peer,
-        security: Security,
-        settings: RpcSettings,
-        handler: Arc<dyn RpcHandler>,
-    ) -> Self {
-        Self::start_with_sources(socket, me, security, settings, handler, SourceAddresses::default())
-    }
-
-    /// Like [`Self::start`], with the addresses from which the other nodes have connected before.
     pub(crate) fn start_with_sources(
         socket: TcpListener,
         me: Peer,
