@@ -1,5 +1,7 @@
 //! Runs the previous release, this one, the previous one and this one again on the same data, and then finalizes.
 
+mod leaders;
+
 use crate::Cluster;
 use crate::bridges::streams::{DeliveryGuarantee, MessageStreams, check_guarantee};
 use crate::cluster::START_TIMEOUT;
