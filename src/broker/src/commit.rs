@@ -136,11 +136,11 @@ pub(crate) async fn commit(broker: &Broker, ops: Vec<(ShardId, Op)>) -> Result<(
     Committer::with_lease(broker).await?.commit(ops).await
 }
 
-/// Repeats a commit until it is confirmed. In a cluster, the operations must be idempotent.
-pub(crate) async fn commit_until_confirmed(broker: &Broker, ops: Vec<(ShardId, Op)>) {
-    while async { Committer::with_lease(broker).await?.commit(ops.clone()).await }.await.is_err() {
-        task::sleep(POLL_INTERVAL).await;
-    }
+/// Submits operations whose success is reported to nobody, and waits for them. After fencing, `nightjar-proposals`
+/// proposes those again that would otherwise never be repeated.
+pub(crate) async fn submit_housekeeping(broker: &Broker, mut ops: Vec<(ShardId, Op)>) {
+    #[expect(clippy::disallowed_methods, reason = "it acknowledges nothing")]
+    broker.store.wait(broker.store.submit_ops(&mut ops, None)).await;
 }
 
 /// Fails if a change that needs `feature` would be refused, or would wait for a quorum or for disk space.

@@ -3,7 +3,7 @@
 
 use super::pin_pieces::{PiecewisePin, is_message_piece};
 use crate::Broker;
-use crate::commit::commit;
+use crate::commit::submit_housekeeping;
 use crate::limits::memory_budget::MemoryPool;
 use nightjar_base::{Position, ShardId};
 use nightjar_mqtt::Message;
@@ -145,8 +145,7 @@ pub(crate) async fn run_unused_pin_removal(broker: Arc<Broker>) {
             let now = broker.clock.now();
             let keys = broker.store.lock(shard).idle_pins(now, UNUSED_PIN_TIMEOUT_MS);
             if !keys.is_empty() {
-                // After a failure, the next check tries again.
-                let _ = commit(&broker, vec![(shard, Op::Unpin { keys, now })]).await;
+                submit_housekeeping(&broker, vec![(shard, Op::Unpin { keys, now })]).await;
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::Broker;
 use crate::cluster::remote_routes::RemoteMembers;
-use crate::commit::{Committer, commit_until_confirmed};
+use crate::commit::{Committer, submit_housekeeping};
 use crate::deliver::queued::QueuedDeliveries;
 use crate::deliver::{forward, remove_unauthorized_recipients};
 use crate::drop_reason::DropReason;
@@ -202,7 +202,7 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
         }
         if !moved.is_empty() {
             ops.push((shard, Op::RemoveEntries { session, sequences: moved }));
-            commit_until_confirmed(broker, ops).await;
+            submit_housekeeping(broker, ops).await;
         }
         if is_finished {
             return;

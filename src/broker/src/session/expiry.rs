@@ -1,6 +1,6 @@
 //! Publishes delayed wills and messages, and removes expired sessions and messages. Runs every 200 ms.
 
-use crate::commit::commit_until_confirmed;
+use crate::commit::submit_housekeeping;
 use crate::limits::overload;
 use crate::outbound::flush;
 use crate::publish::delayed;
@@ -168,7 +168,7 @@ async fn handle_deadline(broker: &Broker, shard: ShardId, due: Due, mut permit: 
             if report_expired_of_bridge(broker, shard, session, now) {
                 return;
             }
-            commit_until_confirmed(broker, vec![(shard, Op::DropExpired { session, now })]).await;
+            submit_housekeeping(broker, vec![(shard, Op::DropExpired { session, now })]).await;
         }
         Due::Messages { .. } => {}
         Due::Retained { topic, index } => {
@@ -204,7 +204,7 @@ async fn end_expired_session(broker: &Broker, shard: ShardId, session: SessionId
     groups::redistribute_queue(broker, shard, session, true).await;
     // The age of the dead letters counts from this time.
     let now = expires.max(broker.trusted_time.observe_clocks().expired_before());
-    commit_until_confirmed(broker, vec![(shard, Op::Expire { session, now })]).await;
+    submit_housekeeping(broker, vec![(shard, Op::Expire { session, now })]).await;
     stats::add(|s| &s.sessions_expired, 1);
     tracing::info!(client = %nightjar_telemetry::escape(client_id), "session expired");
 }

@@ -1,6 +1,6 @@
 //! Recovers from a crash, a shutdown or an upgrade before the broker accepts clients.
 
-use crate::commit::{commit_until_confirmed, ensure_ledger};
+use crate::commit::{ensure_ledger, submit_housekeeping};
 use crate::session::expiry::MAX_EXPIRY_SCAN_ENTRIES;
 use crate::session::stored;
 use crate::{Broker, groups};
@@ -71,7 +71,7 @@ async fn upgrade_old_queues(broker: &Broker, shard: ShardId) {
         (store.sessions_where(lacks_window).map(set_window).collect(), shared)
     };
     if !ops.is_empty() {
-        commit_until_confirmed(broker, ops).await;
+        submit_housekeeping(broker, ops).await;
     }
     for session in shared {
         groups::redistribute_queue(broker, shard, session, false).await;
@@ -98,6 +98,6 @@ async fn drop_expired_messages(broker: &Broker, shard: ShardId) {
             ops.push((shard, Op::DropExpired { session, now }));
             entries += queued;
         }
-        commit_until_confirmed(broker, ops).await;
+        submit_housekeeping(broker, ops).await;
     }
 }

@@ -8,7 +8,7 @@
 //! A unique publication number prevents duplicates. In a cluster, `cluster/reconcile` detaches the sessions of a dead
 //! node, which makes their wills due.
 
-use crate::commit::{Committer, commit_until_confirmed};
+use crate::commit::{Committer, submit_housekeeping};
 use crate::delays::DelayError;
 use crate::limits::reached::LimitReached;
 use crate::outbound::flush;
@@ -187,7 +187,7 @@ pub(super) async fn publish_delayed_will(
     // Retry here, because the deadline fires only once on this node, which may remain the leader.
     while !publish_pending_will(broker, (shard, session), |session| session.epoch() == epoch, &mut ops, permit).await {}
     if !ops.is_empty() {
-        commit_until_confirmed(broker, ops).await;
+        submit_housekeeping(broker, ops).await;
     }
 }
 
