@@ -149,7 +149,14 @@ impl ClusterHandle for Member {
     }
 
     fn node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {
-        self.node.control.lock().node_of(incarnation).map(|node| Arc::clone(node.name()))
+        let control = self.node.control.lock();
+        // After fencing, this process runs for a while before the cluster knows its new incarnation.
+        let node = if incarnation == self.node.incarnation() {
+            control.node(self.node.id)
+        } else {
+            control.node_of(incarnation)
+        };
+        node.map(|node| Arc::clone(node.name()))
     }
 
     fn member_names(&self) -> Option<Vec<Arc<str>>> {
