@@ -4,6 +4,8 @@ use super::client::EXIT_REFUSED;
 use super::{AdminSession, table};
 use crate::cli::Failure;
 use hyper::Method;
+use nightjar_broker::internal::CommitError;
+use nightjar_mqtt::ReasonCode;
 use serde_json::json;
 
 impl AdminSession {
@@ -13,8 +15,12 @@ impl AdminSession {
         self.print(&response, |response| format!("{}\n", table::cell(&response["reason"])))?;
         // Reason codes from 0x80 are failures (MQTT 5, 2.4).
         match response["code"].as_u64() {
-            Some(0x80..) => {
-                Err(Failure::Answered { code: EXIT_REFUSED, text: "the broker rejected the message".into() })
+            Some(code @ 0x80..) => {
+                let error =
+                    u8::try_from(code).ok().and_then(ReasonCode::from_u8).and_then(CommitError::from_reason_code);
+                let text =
+                    error.map_or_else(|| "the broker rejected the message".to_owned(), |error| error.to_string());
+                Err(Failure::Answered { code: EXIT_REFUSED, text })
             }
             _ => Ok(()),
         }
