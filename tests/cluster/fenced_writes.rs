@@ -37,7 +37,7 @@ const WRITES: &[Write] = &[
     write("replay start target t --yes --no-wait", "start replay", "replay list", "target"),
     write("api-key add robot --role viewer", "robot", "api-key list", "robot"),
     write("role add sensors", "sensors", "role list", "sensors"),
-    write("bridge remove retired", "retired remove", "sessions list", "$bridge/retired"),
+    write("bridge remove retired", "retired", "sessions list", "$bridge/retired"),
     write("sessions delete online", "end online", "sessions list", "online"),
 ];
 
@@ -55,10 +55,13 @@ impl Write {
         ctl(cluster, node, self.effect.0).to_string().contains(self.effect.1)
     }
 
-    fn audit_result(&self, cluster: &Cluster, node: usize) -> Value {
-        let result = || ctl(cluster, node, &format!("audit {}", self.audit_words))[0]["result"].take();
-        wait_until(&format!("`{}` is audited", self.command), START_TIMEOUT, || !result().is_null());
-        result()
+    /// Waits until `observer` has the entry that `writer` has made for this command.
+    fn audit_result(&self, cluster: &Cluster, observer: usize, writer: usize) -> Value {
+        let newest = || ctl(cluster, observer, &format!("audit {}", self.audit_words))[0].clone();
+        wait_until(&format!("`{}` is audited", self.command), START_TIMEOUT, || {
+            newest()["node"] == format!("n{}", writer + 1)
+        });
+        newest()["result"].take()
     }
 }
 
@@ -101,9 +104,8 @@ fn a_fenced_node_reports_success_only_for_committed_writes() {
     // The last command has begun its write once it has closed this connection.
     online.expect_closed();
     cluster.set_links_of(victim, LinkMode::Closed);
-    wait_until("the node is declared down", START_TIMEOUT, || {
-        cluster.status(observer)["nodes"].as_array().unwrap().iter().any(|node| node["up"] == false)
-    });
+    // The session is still attached to the unreachable node, so this takeover fences that node.
+    cluster.connect_client(observer, &Connect::v5("online").persistent()).disconnect();
     cluster.restore_all_links();
     cluster[victim].wait_log(&["was fenced"]);
     let outputs: Vec<_> = running.into_iter().map(|child| child.wait_with_output().unwrap()).collect();
@@ -112,7 +114,7 @@ fn a_fenced_node_reports_success_only_for_committed_writes() {
     let mut dropped_writes = 0;
     for ((write, output), before) in WRITES.iter().zip(outputs).zip(before) {
         // The audit entry follows the write in the same log, so the observer now has the write, or never will.
-        let result = write.audit_result(&cluster, observer);
+        let result = write.audit_result(&cluster, observer, victim);
         let is_visible = || write.has_text(&cluster, observer) != before;
         let report = format!("{}: audited as {result}: {}", write.command, stdout_and_stderr(&output));
         println!("{report}");
@@ -125,5 +127,6 @@ fn a_fenced_node_reports_success_only_for_committed_writes() {
             wait_until(write.command, START_TIMEOUT, is_visible);
         }
     }
+    println!("dropped writes: {dropped_writes}");
     assert!(dropped_writes > 0, "the node was fenced during a write");
 }
