@@ -8,8 +8,8 @@ use crate::load::{Load, finish_and_check};
 use crate::support::wait_until;
 use serde_json::Value;
 
-/// The longest election timeout. Voters then protect a leader for longer than any wait of these tests, so a group gets
-/// a new leader only if both releases understand each other's forced elections and transfers.
+/// The longest election timeout. It exceeds every wait of these tests, so only the failure detector and transfers can
+/// replace a leader.
 const SETTINGS: [&str; 1] = ["cluster.election=60s"];
 
 #[test]

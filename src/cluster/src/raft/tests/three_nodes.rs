@@ -285,6 +285,29 @@ fn a_restarted_follower_protects_only_a_leader_that_it_has_heard_from() {
     });
 }
 
+/// Release 0.3.0 does not name the leader that a forced election replaces.
+#[test]
+fn a_forced_vote_is_granted_whichever_leader_the_voter_follows() {
+    run(async {
+        let (network, folders) = (SimNetwork::new(10), temp_directories(2));
+        let timing = RaftTiming { election_timeout: 100 * TIMEOUT, ..fast_timing() };
+        let leader = Node::start_with_timing(&network, folders[0].path(), timing).await;
+        let follower = Node::start_with_timing(&network, folders[1].path(), timing).await;
+        leader.shard_group().initialize(&[leader.id, follower.id, NodeId(1)].into()).await.unwrap();
+        commit_test_batch(&[&leader], 1).await;
+        for node in [leader, follower] {
+            let last = types::log_id_of(node.store.group_log(SHARD).state().last);
+            for from in [None, Some(types::new_vote(8, 2, true))] {
+                let mut request = VoteRequest::new(types::new_vote(9, 1, false), last);
+                request.leadership_transfer_from = from;
+                let answer = node.shard_group().handle(RaftRpc::Vote, codec::encode_vote_request(&request)).await;
+                assert_eq!(codec::decode_vote_response(answer.unwrap()).unwrap().vote_granted, from.is_some());
+            }
+            node.stop(&network).await;
+        }
+    });
+}
+
 #[test]
 fn a_group_has_failed_if_it_stops_without_a_request() {
     run(async {
