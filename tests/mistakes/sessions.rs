@@ -191,6 +191,13 @@ fn a_client_and_a_group_with_the_same_name_keep_their_own_dead_letters() {
     assert_eq!([(); 2].map(|()| worker.expect_publish().topic), ["t/both", "t/group"]);
     client.expect_nothing();
     worker.expect_nothing();
+
+    client.disconnect();
+    worker.disconnect();
+    site.publish_numbers("t/n", 0..2);
+    site.connect(&Connect::v5(NAME).persistent().manual()).subscribe("own", 1);
+    site.publish_numbers("own", 0..5);
+    assert!(site.cluster[0].ctl(&["sessions", "delete", NAME]).contains("(messages: 7)"));
 }
 
 #[test]

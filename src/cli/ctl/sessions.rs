@@ -45,10 +45,11 @@ impl AdminSession {
             }
             Sessions::Delete { client } => {
                 let path = format!("/api/v1/sessions/{}", percent_encode(&client));
-                let (queued, fate) = match self.queue_length(&client) {
-                    Some(queued) => (queued, "kept as dead letters, unless the disk is nearly full"),
-                    None => (self.client.call(Method::GET, &path, None)?["queued"].as_u64().unwrap_or(0), "lost"),
-                };
+                // Take the count from the session, because a shared subscription may have the same name.
+                let queued = self.client.call(Method::GET, &path, None)?["queued"].as_u64().unwrap_or(0);
+                let fate = self
+                    .queue_length(&client)
+                    .map_or("lost", |_| "kept as dead letters, unless the disk is nearly full");
                 let backlog =
                     if queued > 0 { format!("; the backlog is {fate} (messages: {queued})") } else { String::new() };
                 self.delete_and_print(&path, &format!("deleted{backlog}"))
