@@ -167,7 +167,12 @@ impl NodeShared {
             let (new, _) = self.prepare_bridge_change(&self.state.lock(), name, change.clone())?;
             check_on_other_nodes(member, name, &new.text).await?;
             if member.set_bridge_overrides(after, new.text.into()).await? {
-                return self.apply_committed_overrides().map_err(reload_to_change_error);
+                return self.apply_committed_overrides().map_err(|error| match reload_to_change_error(error) {
+                    BridgeChangeError::Failed(why) => BridgeChangeError::Failed(format!(
+                        "the cluster has the change, but this node cannot apply it: {why}"
+                    )),
+                    other => other,
+                });
             }
             // A concurrent change was committed first, so prepare this change again on top of it.
         }

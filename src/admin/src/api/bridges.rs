@@ -34,6 +34,12 @@ impl From<BridgeChangeError> for ApiError {
     }
 }
 
+/// The response to a failed change. In a cluster, a node can fail to apply a change that is already committed.
+pub(super) fn change_error(state: &AdminState, error: BridgeChangeError) -> ApiError {
+    let may_be_committed = matches!(error, BridgeChangeError::Failed(_)) && state.node.cluster().is_some();
+    ApiError::from(error).with_outcome_unknown(may_be_committed)
+}
+
 /// Bridge settings, with the same value types as in the configuration file: strings, numbers, booleans and lists.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
@@ -165,7 +171,7 @@ async fn apply_bridge_change(
     caller.audit_detail(summary);
     let settings = || state.node.bridge_settings(name).unwrap_or_default();
     let old = settings();
-    state.node.change_bridge(name, change).await?;
+    state.node.change_bridge(name, change).await.map_err(|error| change_error(state, error))?;
     caller.audit_detail(format!("{summary}{}", describe_setting_changes(&old, &settings())));
     state.add_chart_event(format!("bridge {name}: {summary}"));
     let mut status = state.node.bridge(name);
@@ -208,7 +214,7 @@ pub(crate) async fn remove_bridge(
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     caller.audit_detail("removed");
-    state.node.change_bridge(&name, BridgeChange::Remove).await?;
+    state.node.change_bridge(&name, BridgeChange::Remove).await.map_err(|error| change_error(&state, error))?;
     state.add_chart_event(format!("bridge {name}: removed"));
     Ok(StatusCode::NO_CONTENT)
 }

@@ -297,11 +297,13 @@ pub(crate) async fn rename_bridge(
         return conflict(Feature::DeadLetters.refusal());
     }
     caller.audit_detail(format!("to {to}"));
-    if state.node.bridge(&name).is_some() {
-        state.node.rename_bridge(&name, &to).await?;
+    let is_renamed_now = state.node.bridge(&name).is_some();
+    if is_renamed_now {
+        state.node.rename_bridge(&name, &to).await.map_err(|error| super::bridges::change_error(&state, error))?;
     }
     if !state.node.missing_bridges().contains_key(&name) {
-        return conflict("another node still has the old bridge: reload that node, and repeat the command");
+        let why = "another node still has the old bridge: reload that node, and repeat the command";
+        return Err(ApiError::new(StatusCode::CONFLICT, why).with_outcome_unknown(is_renamed_now));
     }
     if state.node.bridge(&to).is_none() {
         return conflict("neither name is configured: restore the bridge's configuration first");
