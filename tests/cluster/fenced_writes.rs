@@ -37,7 +37,7 @@ const WRITES: &[Write] = &[
     write("replay start target t --yes --no-wait", "start replay", "replay list", "target"),
     write("api-key add robot --role viewer", "robot", "api-key list", "robot"),
     write("role add sensors", "sensors", "role list", "sensors"),
-    write("bridge remove retired", "retired", "sessions list", "$bridge/retired"),
+    write("bridge remove retired --yes", "retired", "sessions list", "$bridge/retired"),
     write("sessions delete online", "end online", "sessions list", "online"),
 ];
 

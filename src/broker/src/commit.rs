@@ -73,13 +73,12 @@ impl<'a> Committer<'a> {
         has_lease.then_some(committer).ok_or(CommitError::NoQuorum)
     }
 
-    /// Waits for the lease and for the shard's latest state. During an election, it waits as long as clients do.
-    pub(crate) async fn with_latest_state(broker: &'a Broker, shard: ShardId) -> Result<Self, CommitError> {
+    /// Waits for the lease and for the shard's latest state, without a time limit.
+    pub(crate) async fn with_latest_state(broker: &'a Broker, shard: ShardId) -> Self {
         loop {
             match Self::with_lease(broker).await {
-                Ok(committer) if broker.cluster.read_barrier(shard).await => return Ok(committer),
-                _ if broker.cluster.is_lease_suspended() => {}
-                _ => return Err(CommitError::NoQuorum),
+                Ok(committer) if broker.cluster.read_barrier(shard).await => return committer,
+                _ => task::sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -145,12 +144,13 @@ pub(crate) async fn submit_housekeeping(broker: &Broker, mut ops: Vec<(ShardId, 
 
 /// Fails if a change that needs `feature` would be refused, or would wait for a quorum or for disk space.
 pub(crate) fn check_writable(broker: &Broker, feature: Feature) -> Result<(), CommitError> {
-    if !broker.cluster.may_acknowledge() {
+    // Check the disk first, because a full disk also costs the node its lease.
+    if !broker.store.is_writable() {
+        Err(CommitError::DiskFull)
+    } else if !broker.cluster.may_acknowledge() {
         Err(CommitError::NoQuorum)
     } else if !broker.cluster.supports(feature) {
         Err(CommitError::OlderNode(feature.min_protocol()))
-    } else if !broker.store.is_writable() {
-        Err(CommitError::DiskFull)
     } else {
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Typed access to the replicated key-value table of a shard.
 
-use crate::commit::{CommitError, Committer, check_writable, commit};
+use crate::commit::{CommitError, check_writable, commit};
 use crate::request_error::RequestError;
 use crate::{Broker, SubscriptionScope};
 use nightjar_base::{ShardId, Wall};
@@ -96,9 +96,11 @@ impl<'a, T: StoredRecord> Records<'a, T> {
     ///
     /// # Errors
     /// If this node cannot change them now.
-    pub async fn prepare_change(&self) -> Result<(), CommitError> {
-        check_writable(self.broker, T::FEATURE)?;
-        Committer::with_latest_state(self.broker, self.shard).await.map(drop)
+    pub async fn prepare_change(&self) -> Result<(), RequestError> {
+        let cluster = &self.broker.cluster;
+        let is_current = cluster.read_barrier(self.shard).await && cluster.wait_for_lease().await;
+        check_writable(self.broker, T::FEATURE).map_err(RequestError::NotStarted)?;
+        is_current.then_some(()).ok_or(RequestError::NotStarted(CommitError::NoQuorum))
     }
 
     /// Creates, changes or removes a record, and returns its new value. `change` gets the latest value.

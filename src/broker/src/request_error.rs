@@ -20,6 +20,9 @@ pub enum RequestError {
     /// The store cannot be read.
     #[error("{0}")]
     Unreadable(String),
+    /// The node cannot commit now, and has not begun the change.
+    #[error("nothing was changed: {0}")]
+    NotStarted(CommitError),
     /// The change was not confirmed.
     #[error(transparent)]
     Commit(#[from] CommitError),

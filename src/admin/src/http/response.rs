@@ -53,7 +53,7 @@ impl ApiError {
     }
 
     pub(crate) fn with_outcome_unknown(mut self, is_unknown: bool) -> Self {
-        self.body.outcome_unknown = is_unknown;
+        self.body.outcome_unknown |= is_unknown;
         self
     }
 
@@ -123,7 +123,7 @@ impl From<RequestError> for ApiError {
             RequestError::NotFound(_) => StatusCode::NOT_FOUND,
             RequestError::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
             RequestError::Conflict(_) | RequestError::ConcurrentChange(_) => StatusCode::CONFLICT,
-            RequestError::Unreadable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            RequestError::Unreadable(_) | RequestError::NotStarted(_) => StatusCode::SERVICE_UNAVAILABLE,
             RequestError::Commit(error) => return error.into(),
         };
         Self::new(status, error.to_string())

@@ -269,12 +269,12 @@ impl Handle {
     /// When the tables cannot be read.
     pub async fn delete_retained(&self, topic: &str, notify: bool) -> Result<Option<ReasonCode>, TablesError> {
         let shard = self.broker.store.shard_of(topic);
-        let Ok(committer) = Committer::with_latest_state(&self.broker, shard).await else {
-            return Ok(Some(CommitError::NoQuorum.reason_code()));
-        };
-        let found = self.broker.store.read(shard, |shard, tables| shard.retained(tables, topic))?;
-        let Some((previous, index)) = found else { return Ok(None) };
+        let read = || self.broker.store.read(shard, |shard, tables| shard.retained(tables, topic));
+        let Some((previous, _)) = read()? else { return Ok(None) };
         if !notify {
+            let committer = Committer::with_latest_state(&self.broker, shard).await;
+            // Read again, because the operation would ignore a message that is newer than this node knew.
+            let Some((_, index)) = read()? else { return Ok(None) };
             let removed = committer.commit(vec![(shard, Op::RemoveRetained { topic: topic.into(), index })]).await;
             return Ok(Some(removed.map_or_else(CommitError::reason_code, |()| ReasonCode::Success)));
         }

@@ -229,7 +229,7 @@ impl Handle {
         let broker = &*self.broker;
         let client_id: ClientId = client_id.into();
         let shard = broker.store.shard_of(&client_id);
-        let committer = Committer::with_latest_state(broker, shard).await?;
+        let committer = Committer::with_latest_state(broker, shard).await;
         let client_lock = broker.registry.lock_client(&client_id).await;
         if let Some(client) = client_lock.current_connection() {
             client.close(CloseReason::Kicked);
