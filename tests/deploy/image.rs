@@ -74,12 +74,7 @@ fn the_skeleton_has_the_same_dependencies_and_ignores_source_edits() {
         run(&mut cargo).replace(fs::canonicalize(workspace).unwrap().to_str().unwrap(), "")
     };
     assert_eq!(dependencies(&directory.path().join("before")), dependencies(&source));
-    // Dependencies are compiled against the [patch] crates, so those must be complete.
-    let manifest = read_source_file("Cargo.toml");
-    let patches = manifest.split_once("[patch.crates-io]\n").unwrap().1.lines().take_while(|line| !line.is_empty());
-    for path in patches.flat_map(|patch| list_files(patch.split('"').nth(1).unwrap(), &[""])) {
-        assert_eq!(before[&format!("/{path}")], read_source_file(&path));
-    }
+    assert!(!read_source_file("Cargo.toml").contains("[patch."), "the skeleton would empty a patched dependency");
 }
 
 /// Adds this machine's Rust toolchain and the crates of Cargo.lock to an image that has a C compiler.
