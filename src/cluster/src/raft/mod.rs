@@ -8,7 +8,7 @@
 //! | `snapshot_sender`, `snapshot_receiver` | give a member that is too far behind the whole state |
 //! | `network`, `codec`, `commit_notices` | requests between members, and their encoding |
 //! | `append_pipeline`, `append_pace` | send entries as fast as a follower's disk and link allow |
-//! | `runtime` | openraft's tasks and random numbers |
+//! | `runtime`, `watch` | openraft's tasks and random numbers; its watch channel |
 //! | `timing` | heartbeats and elections |
 //! | `kept_log` | log retention for members that lag |
 //! | `types`, `members` | openraft's type configuration and its encodings; group membership |
@@ -33,6 +33,7 @@ mod state_machine;
 mod tests;
 mod timing;
 mod types;
+mod watch;
 
 /// The initial state of each group when a standalone node with data founds a cluster.
 #[must_use]
