@@ -1,11 +1,7 @@
 //! Chooses the cluster time from the clocks of all nodes. These functions are pure.
 
-use crate::health::peer_clock::PeerClock;
+use crate::health::peer_clock::{CLOCK_TOLERANCE_MS, PeerClock};
 use nightjar_base::Wall;
-
-/// Clocks that differ by at most this many milliseconds count as equal, because a health report may take this long to
-/// arrive.
-const CLOCK_TOLERANCE_MS: u64 = 1_000;
 
 /// The clock readings from which the cluster time is chosen. To make the readings comparable, each is expressed as the
 /// start time of this process according to that clock.

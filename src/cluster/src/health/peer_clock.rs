@@ -3,6 +3,10 @@
 use crate::health::report::{HealthReport, ReportedClusterTime};
 use nightjar_base::{NodeId, Tick, Wall};
 
+/// Clocks that differ by at most this many milliseconds count as equal, because a health report may take this long to
+/// arrive.
+pub(crate) const CLOCK_TOLERANCE_MS: u64 = 1_000;
+
 /// The clock readings of another node. To make them comparable, each is expressed as the start time of the local
 /// process according to that clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

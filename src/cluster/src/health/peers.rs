@@ -1,6 +1,6 @@
 //! Records the heartbeats of the other nodes.
 
-use crate::health::peer_clock::PeerClock;
+use crate::health::peer_clock::{CLOCK_TOLERANCE_MS, PeerClock};
 use crate::health::report::HealthReport;
 use crate::health::timeouts::{FAULT_AFTER_MS, LONG_ROUND_TRIP_MS};
 use crate::health::view::{HealthView, NodeHealth};
@@ -33,6 +33,15 @@ struct PeerState {
 }
 
 impl PeerState {
+    /// Records a report of unknown age. A pause of either process makes the report's clocks appear to be behind, so
+    /// only [`PeerTracker::on_round_trip`] replaces a known cluster time.
+    fn record_report(&mut self, node: NodeId, report: HealthReport, now: Tick) {
+        if self.clock.is_none_or(|clock| clock.cluster_time.is_none()) {
+            self.clock = Some(PeerClock::new(node, &report, now));
+        }
+        self.report = report;
+    }
+
     fn has_high_latency(&self) -> bool {
         self.high_latency_since.zip(self.last_reply_at).is_some_and(|(since, last)| last.since(since) >= FAULT_AFTER_MS)
     }
@@ -86,17 +95,19 @@ impl PeerTracker {
     pub(crate) fn on_heartbeat_reply(&mut self, node: NodeId, report: HealthReport, now: Tick) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.first_contact_at.get_or_insert(now);
-            (peer.last_reply_at, peer.is_disconnected, peer.clock) =
-                (Some(now), false, Some(PeerClock::new(node, &report, now)));
-            peer.report = report;
+            (peer.last_reply_at, peer.is_disconnected) = (Some(now), false);
+            peer.record_report(node, report, now);
         }
     }
 
-    /// Records the round trip of a heartbeat to `node` that was sent at `sent_at`.
+    /// Records that the heartbeat which `node` has just answered was sent at `sent_at`.
     pub(crate) fn on_round_trip(&mut self, node: NodeId, sent_at: Tick, now: Tick) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.high_latency_since =
                 peer.high_latency_since.or(Some(now)).filter(|_| now.since(sent_at) >= LONG_ROUND_TRIP_MS);
+            if now.since(sent_at) < CLOCK_TOLERANCE_MS {
+                peer.clock = Some(PeerClock::new(node, &peer.report, now));
+            }
         }
     }
 
@@ -125,7 +136,7 @@ impl PeerTracker {
             // ignored forever.
             let answers = peer.last_reply_at.is_some_and(|last| now.since(last) < self.suspect_after_ms);
             if !(answers && report.system_clock < peer.report.system_clock && Safeguard::IgnoreOldReports.is_on()) {
-                (peer.clock, peer.report) = (Some(PeerClock::new(node, &report, now)), report);
+                peer.record_report(node, report, now);
             }
         }
     }
@@ -192,7 +203,7 @@ impl PeerTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::report::ServingCondition;
+    use crate::health::report::{ReportedClusterTime, ServingCondition};
     use crate::health::slow_leader::has_late_proposers as is_shard_awaited;
     use crate::health::timeouts::HUNG_AFTER_MS;
     use crate::raft::Members;
@@ -347,6 +358,24 @@ mod tests {
         exchange_heartbeat(&mut peers, C, &report, now);
         peers.connection_lost(B);
         assert_eq!(peers.clocks_and_answer_count(false, now), (vec![clock(C)], 2));
+    }
+
+    #[test]
+    fn a_report_that_waited_during_a_pause_does_not_set_the_clock_back() {
+        let report_at = |time: u64| HealthReport {
+            system_clock: Wall(time),
+            cluster_time: Some(ReportedClusterTime { now: Wall(time), untrusted_jump_ms: 0 }),
+            ..HealthReport::default()
+        };
+        let mut peers = peers_of_node_a();
+        let mut start_time_after = |time: u64, sent_at: u64, now: u64| {
+            exchange_heartbeat(&mut peers, B, &report_at(time), Tick(now));
+            peers.on_round_trip(B, Tick(sent_at), Tick(now));
+            peers.clocks_and_answer_count(false, Tick(now)).0[0].cluster_time.map(|time| time.now)
+        };
+        assert_eq!(start_time_after(50_000, 0, 0), Some(Wall(50_000)));
+        assert_eq!(start_time_after(50_100, 100, 3_400), Some(Wall(50_000)));
+        assert_eq!(start_time_after(23_500, 3_490, 3_500), Some(Wall(20_000)), "a prompt reply shows a real change");
     }
 
     #[test]
