@@ -19,7 +19,7 @@ use futures_util::FutureExt as _;
 use nightjar_base::{NodeId, ShardId, millis};
 use nightjar_platform::task;
 use nightjar_store::{EntryId, GroupLog};
-use openraft::errors::{ClientWriteError, Fatal, InitializeError, LinearizableReadError, RaftError};
+use openraft::errors::{ClientWriteError, Fatal, ForwardReason, InitializeError, LinearizableReadError, RaftError};
 use openraft::raft::{AppendEntriesRequest, ReadPolicy, TransferLeaderRequest, VoteRequest, VoteResponse};
 use openraft::type_config::TypeConfigExt as _;
 use openraft::type_config::alias::InstantOf;
@@ -179,10 +179,16 @@ impl Group {
     /// # Errors
     /// When this node does not lead the group, or loses its leadership.
     pub async fn propose(&self, entry: Bytes) -> Result<EntryId, GroupError> {
-        match self.raft.client_write(Proposal(entry)).await {
-            Ok(written) => Ok(entry_id_of(Some(written.log_id))),
-            Err(error) => Err(self.convert_write_error(error)),
+        let mut result = self.raft.client_write(Proposal(entry.clone())).await;
+        // openraft rejects writes until a majority has acknowledged a new leader, which takes one round trip.
+        if let Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) = &result
+            && forward.reason == ForwardReason::LeaseExpired
+        {
+            let mut metrics = self.raft.metrics();
+            while self.leads() && self.last_quorum_ack().is_none() && metrics.changed().await.is_ok() {}
+            result = self.raft.client_write(Proposal(entry)).await;
         }
+        result.map(|written| entry_id_of(Some(written.log_id))).map_err(|error| self.convert_write_error(error))
     }
 
     /// Builds the notice that tells a proposer that its entry at `point` is committed; see

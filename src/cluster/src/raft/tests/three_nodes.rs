@@ -260,6 +260,25 @@ fn a_restarted_leader_is_elected_without_waiting_for_its_own_timeout() {
 }
 
 #[test]
+fn a_new_leader_accepts_its_first_proposal() {
+    run(async {
+        let (network, folders) = (SimNetwork::new(9), temp_directories(2));
+        let timing = RaftTiming { election_timeout: 100 * TIMEOUT, ..fast_timing() };
+        let leader = Node::start_with_timing(&network, folders[0].path(), timing).await;
+        let follower = Node::start_with_timing(&network, folders[1].path(), timing).await;
+        let group = leader.shard_group();
+        group.initialize(&[leader.id, follower.id].into()).await.unwrap();
+        while group.leader().is_none() {
+            group.leadership_changed(group.leadership()).await;
+        }
+        assert_eq!(group.last_quorum_ack(), None);
+        group.propose(encode_test_batch(1)).await.unwrap();
+        leader.stop(&network).await;
+        follower.stop(&network).await;
+    });
+}
+
+#[test]
 fn a_restarted_follower_protects_only_a_leader_that_it_has_heard_from() {
     run(async {
         let (network, folders) = (SimNetwork::new(8), temp_directories(2));
