@@ -40,7 +40,7 @@ vary_inputs() {
     cargo_test --test broker pace:: --
     cargo_test --test cluster -- bridges:: streams::
 }
-# Enforces the latency targets that a normal run only prints. It needs an idle machine.
+# Enforces the latency targets without the margin of a normal run. It needs an idle machine.
 check_speed() {
     NIGHTJAR_CHECK_SPEED=1 cargo_test --test broker -- limits:: f21_ --test-threads 1
     NIGHTJAR_CHECK_SPEED=1 cargo_test --test cluster a_change_ends_connections --

@@ -71,7 +71,8 @@ async function main(program, many, ports) {
       await shown();
       const time = Date.now() - begin;
       console.log(`${what}: ${time} ms`);
-      if (process.env.NIGHTJAR_CHECK_SPEED) check(`${what} within two seconds, not ${time} ms`, time < 2000);
+      const limit = process.env.NIGHTJAR_CHECK_SPEED ? 2000 : 20000;
+      check(`${what} within ${limit} ms, not ${time} ms`, time < limit);
     };
     await visit(page, '#/clients');
     await row('n1-00000').waitFor();

@@ -11,10 +11,11 @@ pub fn assert_memory_growth(before_kib: u64, after_kib: u64, limit_mib: u64) {
     assert!(grown_mib < limit_mib, "memory grew from {before_kib} to {after_kib} KiB");
 }
 
-/// Reports a time that depends on the machine's load. Only `make test-long PART=check_speed` enforces the target, so
-/// the test must detect its fault without this check.
+/// Checks a time that depends on the machine's load. A normal run allows ten times the target, and
+/// `make test-long PART=check_speed` enforces the target itself.
 #[track_caller]
 pub fn check_speed(what: &str, time: Duration, target: Duration) {
     println!("{what} took {time:?} (target {target:?})");
-    assert!(time < target || std::env::var_os("NIGHTJAR_CHECK_SPEED").is_none(), "{what} is too slow");
+    let margin = if std::env::var_os("NIGHTJAR_CHECK_SPEED").is_some() { 1 } else { 10 };
+    assert!(time < target * margin, "{what} is too slow");
 }
