@@ -130,3 +130,17 @@ fn a_fenced_node_reports_success_only_for_committed_writes() {
     println!("dropped writes: {dropped_writes}");
     assert!(dropped_writes > 0, "the node was fenced during a write");
 }
+
+#[test]
+fn a_committed_change_that_a_node_cannot_apply_is_audited_as_unknown() {
+    let cluster = Cluster::with_links_and_settings(3, &["store.shards=1"]);
+    let address = format!("mqtt://127.0.0.1:{}", free_port());
+    cluster.ctl(0, &["bridge", "add", "edited", "--address", &address, "--topic", "t out 1"]);
+    // A directory in the place of the temporary file makes the write fail, as a full disk would.
+    std::fs::create_dir(cluster[0].data().join("bridges.toml.new")).unwrap();
+    let write = write("bridge set edited client_id=renamed", "edited", "bridge show edited", "client_id");
+    let output = write.start(&cluster, 0).wait_with_output().unwrap();
+    assert!(stdout_and_stderr(&output).contains("the cluster has the change"), "{output:?}");
+    wait_until("the change is audited", START_TIMEOUT, || write.audit_result(&cluster, 1, 0) == "unknown");
+    wait_until("another node has the change", START_TIMEOUT, || write.has_text(&cluster, 1));
+}
