@@ -11,6 +11,7 @@ use nightjar_platform::task;
 use nightjar_shard::internal::{Feature, Op, refusal_for};
 use std::time::Duration;
 
+/// How often a commit checks for a lease, or for the end of congestion. Neither sends a notification.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why a change was not confirmed.
