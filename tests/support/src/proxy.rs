@@ -1,4 +1,4 @@
-//! A TCP proxy whose connections can be closed, stalled and left half-open.
+//! A TCP proxy whose connections can be closed, slowed, stalled and left half-open.
 
 use super::broker::free_port;
 use super::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL, Packet, body, decode};
@@ -7,7 +7,7 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often a stalled direction checks whether it may continue.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -21,10 +21,37 @@ struct LinkState {
     is_stalled: AtomicBool,
     /// The delay before each chunk is forwarded, in milliseconds.
     delay_ms: AtomicU64,
+    /// The bandwidth of each direction in bytes per second, or 0 for no limit.
+    bytes_per_second: AtomicUsize,
+    /// For each direction, when the link has transmitted the chunks that all connections have given it.
+    busy_until: [Mutex<Option<Instant>>; 2],
     is_stopped: AtomicBool,
     accepted_count: AtomicUsize,
     open: Mutex<Vec<TcpStream>>,
     packet_log: Option<Mutex<PacketLog>>,
+}
+
+impl LinkState {
+    /// The largest chunk to forward. A slow link forwards small chunks, so that the receiver sees steady progress.
+    fn max_chunk_bytes(&self) -> usize {
+        match self.bytes_per_second.load(Ordering::Relaxed) {
+            0 => usize::MAX,
+            rate => rate.div_ceil(20),
+        }
+    }
+
+    fn wait_for_transmission(&self, bytes: usize, is_from_target: bool) {
+        let rate = self.bytes_per_second.load(Ordering::Relaxed);
+        if rate > 0 {
+            let mut busy_until =
+                self.busy_until[usize::from(is_from_target)].lock().expect("the mutex is not poisoned");
+            let now = Instant::now();
+            let end = busy_until.unwrap_or(now).max(now) + Duration::from_micros((bytes * 1_000_000 / rate) as u64);
+            *busy_until = Some(end);
+            drop(busy_until);
+            std::thread::sleep(end - now);
+        }
+    }
 }
 
 /// A message, by topic and payload.
@@ -211,6 +238,11 @@ impl Proxy {
         self.state.is_stalled.store(true, Ordering::Relaxed);
     }
 
+    /// Limits each direction to this many bytes per second, which all connections share. 0 removes the limit.
+    pub fn limit_bandwidth(&self, bytes_per_second: usize) {
+        self.state.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
+    }
+
     /// Delays each forwarded chunk by this time.
     pub fn delay(&self, time: Duration) {
         self.state.delay_ms.store(u64::try_from(time.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
@@ -238,9 +270,11 @@ fn forward_bytes(state: &LinkState, mut from: TcpStream, mut to: TcpStream, is_f
         while state.is_stalled.load(Ordering::Relaxed) && !state.is_stopped.load(Ordering::Relaxed) {
             std::thread::sleep(POLL_INTERVAL);
         }
-        match from.read(&mut buffer) {
+        let size = buffer.len().min(state.max_chunk_bytes());
+        match from.read(&mut buffer[..size]) {
             Ok(0) => break,
             Ok(count) => {
+                state.wait_for_transmission(count, is_from_target);
                 std::thread::sleep(Duration::from_millis(state.delay_ms.load(Ordering::Relaxed)));
                 if state.is_stalled.load(Ordering::Relaxed) {
                     // Bytes in transit when the link was stalled are lost if it is cut later.
