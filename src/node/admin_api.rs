@@ -2,6 +2,7 @@
 
 use crate::node::NodeShared;
 use crate::node::admin_settings::{admin_socket_path, admin_token_path, reloadable_admin_settings};
+use crate::node::config_warnings::missing_qos_warning;
 use crate::node::config_watch::ConfigWatch;
 use crate::node::peer_rules::AnnouncementProgress;
 use crate::node::reload::{ReloadError, ReloadOutcome};
@@ -153,6 +154,15 @@ impl NodeApi for NodeShared {
         Box::pin(NodeShared::test_bridge(self, name, test))
     }
 
+    fn bridge_rule_warning(&self, name: &str) -> Option<String> {
+        let config = &self.state.lock().loaded.config;
+        missing_qos_warning(config, config.bridges.iter().find(|bridge| bridge.name == name)?)
+    }
+
+    fn bridge_drain_rate(&self, name: &str) -> Option<f64> {
+        self.bridges.inspect(name)?.drain_rate
+    }
+
     fn filtered_by_bridge(&self) -> BTreeMap<String, u64> {
         self.bridges.filtered()
     }
@@ -202,7 +212,7 @@ impl NodeApi for NodeShared {
     }
 
     fn missing_bridges(&self) -> BTreeMap<String, u64> {
-        NodeShared::missing_bridges(self)
+        NodeShared::missing_bridges(self, &self.state.lock().loaded.config)
     }
 
     fn secret_mismatches(&self) -> BTreeMap<String, String> {

@@ -12,7 +12,6 @@ use nightjar_config::internal::{Config, Loaded};
 use nightjar_config::{BridgeOverrides, ConfigError, ConfigErrors, Durability, Origin, OverridesFile};
 use nightjar_platform::task;
 use serde_json::{Map, Value};
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,13 +91,14 @@ impl NodeShared {
     /// everything unchanged. In a cluster, a committed change remains even if this node then fails to apply it.
     pub(super) async fn change_bridge(&self, name: &str, change: BridgeChange) -> Result<(), BridgeChangeError> {
         let removes = matches!(change, BridgeChange::Remove);
-        if !(removes && self.missing_bridges().contains_key(name)) {
+        if !(removes && self.missing_bridges(&self.state.lock().loaded.config).contains_key(name)) {
             self.edit_bridge(name, BridgeEdit::Change(change)).await?;
         }
         if removes {
             // Wait until the bridge has stopped, or the node that runs it would recreate the session.
             wait_until_applied(|| !self.is_bridge_in_cluster(name)).await;
             self.bridges.purge(name).await.map_err(|_| nightjar_cluster::CommandError::NoAgreement)?;
+            self.update_deleted_bridges(&self.state.lock().loaded.config);
         }
         Ok(())
     }
@@ -139,21 +139,6 @@ impl NodeShared {
         }
         wait_until_applied(|| self.bridges.is_subscribed(name)).await;
         Ok(())
-    }
-
-    fn is_bridge_in_cluster(&self, name: &str) -> bool {
-        self.member.as_ref().is_some_and(|member| member.has_bridge(name))
-    }
-
-    /// The names and queue lengths of the bridges that have a session, but that no node has configured.
-    pub(super) fn missing_bridges(&self) -> BTreeMap<String, u64> {
-        let mut missing = self.bridges.unconfigured();
-        // Also check the config directly, because a starting node has not passed it to `self.bridges` yet.
-        missing.retain(|name, _| {
-            !self.is_bridge_in_cluster(name)
-                && self.state.lock().loaded.config.bridges.iter().all(|bridge| bridge.name != *name)
-        });
-        missing
     }
 
     async fn change_bridge_in_cluster(

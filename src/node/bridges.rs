@@ -1,7 +1,7 @@
 //! Connects bridges to the node, and converts their state for the admin API.
 
 use super::NodeShared;
-use nightjar_admin::internal::{BridgeTest, BridgeTested};
+use nightjar_admin::internal::{BRIDGE_DROP_REASONS, BridgeTest, BridgeTested};
 use nightjar_admin::{
     BridgeChangeError, BridgeQueue, BridgeRule, BridgeStatus, Carried, Mapped, MappedTopic, NotTaken, SetAside,
 };
@@ -10,6 +10,7 @@ use nightjar_bridge::internal::{BridgeConfig, BridgeSnapshot, Sample, Trial};
 use nightjar_bridge::{BridgeActivity, BridgeHost, BridgeState};
 use nightjar_broker::Listener;
 use nightjar_broker::inspect::Time;
+use nightjar_broker::internal::Reason;
 use nightjar_config::{Mode, Origin};
 use nightjar_policy::{Direction, TopicRule};
 use nightjar_transport::{DialTls, DialTlsSettings};
@@ -98,7 +99,11 @@ fn topic_rule_lines(bridge_config: &BridgeConfig) -> Vec<String> {
 }
 
 fn bridge_status(snapshot: &BridgeSnapshot, changed: &[(String, String)], time: Wall) -> BridgeStatus {
-    let BridgeSnapshot { config: bridge_config, activity, counts, queue, oldest_ms: oldest, loop_drops } = snapshot;
+    let BridgeSnapshot { config: bridge_config, activity, counts, queue, oldest_ms: oldest, loop_drops, .. } = snapshot;
+    // The ledger is durable. This process's counts are higher only for messages that the ledger lacks, such as unqueued
+    // QoS 0 messages.
+    let ledger = |reasons: &[Reason]| reasons.iter().filter_map(|reason| snapshot.undelivered.get(reason)).sum::<u64>();
+    let rejected = ledger(&[Reason::Rejected, Reason::Expression]).saturating_sub(counts.closed_at.get());
     let settings = &bridge_config.bridge;
     let is_connected = matches!(activity.state, BridgeState::Connected | BridgeState::Draining);
     let rule = |(number, line): (usize, String)| {
@@ -138,16 +143,16 @@ fn bridge_status(snapshot: &BridgeSnapshot, changed: &[(String, String)], time: 
             oldest_ms: *oldest,
             waits_for: (queue.messages > 0).then(|| queue_wait_reason(snapshot)),
             under_way: activity.in_flight,
-            dropped: queue.overflowed,
+            dropped: ledger(&BRIDGE_DROP_REASONS).max(queue.overflowed),
         },
         set_aside: SetAside {
-            too_large: counts.too_large.get(),
-            refused: counts.refused.get(),
+            too_large: ledger(&[Reason::TooLarge]).max(counts.too_large.get()),
+            refused: rejected.max(counts.refused.get()),
             closed_at: counts.closed_at.get(),
         },
         not_taken: NotTaken { too_large: counts.too_large_here.get(), refused: counts.refused_here.get() },
         acknowledged: counts.acknowledged.get(),
-        unmatched: counts.unmatched.get(),
+        unmatched: ledger(&[Reason::Unmatched]).max(counts.unmatched.get()),
         echoes: counts.echoes.get(),
         loops: loop_drops.messages,
         loop_topic: Some(loop_drops.topic.clone()).filter(|_| loop_drops.messages > 0),

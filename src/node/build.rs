@@ -3,7 +3,9 @@
 
 use crate::node::cluster;
 pub(crate) use crate::node::config_warnings::filter_warning;
-use crate::node::config_warnings::{access_rule_warnings, tenant_warnings, warn_about_unmatchable_origins};
+use crate::node::config_warnings::{
+    access_rule_warnings, missing_qos_warning, tenant_warnings, warn_about_unmatchable_origins,
+};
 use nightjar_admin::internal::AccessSettings;
 use nightjar_auth::Auth;
 use nightjar_bridge::internal::{BridgeConfig, tls_settings};
@@ -152,6 +154,7 @@ pub(super) fn build_parts_with(
         access_rule_warnings(config, &policy, &auth),
         tenant_warnings(config),
         auth.sign_on_warnings(config),
+        config.bridges.iter().filter_map(|bridge| missing_qos_warning(config, bridge)).collect(),
         config
             .bridges
             .iter()

@@ -1,8 +1,9 @@
 //! Warnings about settings and access rules that are valid but probably unintended.
 
 use nightjar_auth::Auth;
-use nightjar_config::internal::{ClientIdNamespace, Config};
+use nightjar_config::internal::{Bridge, ClientIdNamespace, Config};
 use nightjar_config::{HttpFormat, access};
+use nightjar_mqtt::QoS;
 use nightjar_policy::internal::{Reach, mount_point_warning};
 use nightjar_policy::{Direction, FileError, Policy, TopicRule};
 
@@ -33,6 +34,23 @@ pub(crate) fn filter_warning(bridge: &str, filter: &str, rules: &[impl AsRef<str
         |direction| rules.iter().any(|line| line.as_ref().parse().is_ok_and(|rule: TopicRule| rule.carries(direction)));
     (carries(Direction::In) && carries(Direction::Out) && !filter.contains("direction")).then(|| {
         format!("bridges.{bridge}.filter also discards incoming messages: to keep them, begin it with `direction == 'in' or`")
+    })
+}
+
+/// Warns about the rules of a bridge that queue nothing because they have no QoS. An explicit 0 is taken as intended.
+pub(super) fn missing_qos_warning(config: &Config, bridge: &Bridge) -> Option<String> {
+    let queues_outgoing = bridge.sink.is_some() || bridge.queue_qos0 || config.session.queue_qos0;
+    let queues_nothing =
+        |rule: TopicRule| rule.qos() == QoS::AtMostOnce && (rule.carries(Direction::In) || !queues_outgoing);
+    let is_explicit = |line: &str| line.split_whitespace().skip(2).any(|word| word.trim_matches('"') == "0");
+    let lines = bridge.topics.iter().filter(|line| line.parse().is_ok_and(queues_nothing) && !is_explicit(line));
+    let lines = lines.map(|line| format!("{line:?}")).collect::<Vec<_>>().join(", ");
+    (!lines.is_empty()).then(|| {
+        format!(
+            "bridges.{}.topics: a rule without a QoS queues nothing, so its messages are dropped during an outage: add \
+             a QoS to {lines}, as in \"sensors/# out 1\"; QoS 0 accepts the loss",
+            bridge.name
+        )
     })
 }
 

@@ -17,6 +17,7 @@
 //! | `peers`, `peer_rules`, `cluster` | requests between nodes; exchanges access rules; the node as part of a cluster |
 //! | `admin_settings`, `build` | build the parts from the configuration |
 //! | `listeners`, `event_loop`, `bridges` | listeners; the threads that serve connections; bridges |
+//! | `deleted_bridges` | finds the queues of bridges that are no longer configured |
 //! | `backups` | backups of the running broker, and when they are due |
 //! | `rollback_period`, `upgrade` | measures how long the new release has run; finalizes an upgrade |
 //! | `watcher` | loads rotated credentials |
@@ -41,6 +42,7 @@ mod compat;
 mod config_status;
 mod config_warnings;
 mod config_watch;
+mod deleted_bridges;
 mod event_loop;
 mod file_texts;
 mod files;
@@ -163,6 +165,7 @@ pub(crate) struct NodeShared {
     startup_mounts: mounts::Mounts,
     state: Mutex<NodeState>,
     bridges: Bridges,
+    deleted_bridges: Mutex<deleted_bridges::DeletedBridges>,
     /// The node's cluster membership, or `None` for a standalone node.
     member: Option<Arc<Member>>,
     peer_rules: peer_rules::PeerRules,
@@ -288,6 +291,7 @@ impl Node {
             state,
             member,
             admin_server: Mutex::new(None),
+            deleted_bridges: Mutex::default(),
             peer_rules: peer_rules::PeerRules::default(),
             upgrade,
             heartbeats,
@@ -312,6 +316,7 @@ impl Node {
             // Bridges start before clients can publish, or earlier messages would be acknowledged but not forwarded.
             // They also start before the API, because starting them would undo a change made through it.
             node.shared.bridges.start_all(std::mem::take(bridges))?;
+            node.shared.update_deleted_bridges(&node.shared.state.lock().loaded.config);
         }
         // The API starts before the listeners, so that it is available as soon as clients can connect.
         crate::node::admin_api::start_admin_api(&node.shared, parts.admin)?;
@@ -338,6 +343,7 @@ impl Node {
     ) -> Result<(), Error> {
         self.shared.poll_credentials();
         let mut polls = task::interval(watcher::FILE_POLL_INTERVAL);
+        let mut bridge_polls = task::interval(deleted_bridges::POLL_INTERVAL);
         let member = self.shared.member.clone();
         if member.is_none() && self.pending_bridges_and_listeners.is_some() {
             self.shared.create_initial_administrator().await;
@@ -380,6 +386,9 @@ impl Node {
                     let _ = self.shared.apply_committed_overrides();
                 }
                 error = &mut membership_end => return Err(error.into()),
+                _ = bridge_polls.tick(), if member.is_some() => {
+                    self.shared.update_deleted_bridges(&self.shared.state.lock().loaded.config);
+                }
                 _ = polls.tick() => {
                     self.shared.reload_if_files_changed();
                     self.shared.poll_credentials();

@@ -277,6 +277,7 @@ impl NodeShared {
         if let Some(member) = &self.member {
             member.want_bridges(names);
         }
+        self.update_deleted_bridges(config);
     }
 
     /// Returns a warning for each file of the configuration that is a stale single-file mount.

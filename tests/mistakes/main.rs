@@ -11,7 +11,9 @@ mod retrying_publisher;
 #[allow(dead_code, reason = "the sink tests use the rest")]
 mod endpoint;
 
+mod bridge_figures;
 mod bridges;
+mod deleted_bridges;
 mod drift;
 mod model;
 mod sessions;

@@ -25,6 +25,8 @@ async function createBridge() {
   await open('#/bridges', 'night-shift');
   await inspect('bridges');
   await link('New bridge').click();
+  await fill({ Rules: 'a/#\nb/# out 0\n"c d" both retain=drop' });
+  await main.getByText('Add a QoS to a/#, "c d" both retain=drop, as in').waitFor();
   await fill({ Name: 'cloud', Address: 'mqtt://one.example\nmqtt://two.example', Rules: 'a/# out 1\n\nb/# in 0', Password: '12345', 'MQTT version': '5' });
   await button('Test').click();
   await main.getByText('a bridge with this name already exists').waitFor();

@@ -11,8 +11,7 @@ use crate::task::{BridgeCommand, BridgeTask, StartupGuard};
 use crate::trial::{self, Sample, Trial};
 use nightjar_base::internal::Owner;
 use nightjar_base::{Wall, millis};
-use nightjar_broker::internal::CommitError;
-use nightjar_broker::internal::Start;
+use nightjar_broker::internal::{CommitError, ReasonCounts, Start};
 use nightjar_broker::{BridgeQueue, Handle, Listener, LoopDrops, bridge_state_topic};
 use nightjar_config::Mode;
 use nightjar_mqtt::{Message, QoS};
@@ -98,6 +97,10 @@ pub struct BridgeSnapshot {
     pub oldest_ms: Option<u64>,
     /// The remote's messages that were dropped because they had already arrived over another path.
     pub loop_drops: LoopDrops,
+    /// The queue's durable counts of undelivered messages.
+    pub undelivered: ReasonCounts,
+    /// By how many messages per second the queue has recently shrunk.
+    pub drain_rate: Option<f64>,
 }
 
 impl Bridges {
@@ -397,11 +400,15 @@ impl Bridges {
     fn take_snapshot(&self, entry: &BridgeEntry) -> BridgeSnapshot {
         let client_id = local_client_id(&entry.config.bridge.name);
         let queue = self.node.handle.bridge_queue(&client_id);
+        let read_arrival =
+            || Some(self.node.handle.browse(&client_id, Start::Sequence(0), 1).ok()?.pop()?.arrived?.wall());
         BridgeSnapshot {
             config: entry.config.clone(),
             activity: entry.status.activity(),
             counts: entry.status.counts(),
-            oldest_ms: entry.status.oldest_message_age_ms(&queue, self.node.clock.tick()),
+            oldest_ms: entry.status.oldest_message_age_ms(&queue, &self.node.clock, read_arrival),
+            undelivered: self.node.handle.account(&client_id).unwrap_or_default().undelivered,
+            drain_rate: entry.status.drain_rate(&queue, self.node.clock.tick()),
             queue,
             loop_drops: self.node.handle.loop_drops(&client_id),
         }

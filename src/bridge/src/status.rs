@@ -3,6 +3,7 @@
 use super::counts::{Count, Counts};
 use nightjar_base::{Tick, Wall};
 use nightjar_broker::BridgeQueue;
+use nightjar_platform::clock::Clock;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -114,6 +115,9 @@ pub(super) struct BridgeStatus {
     /// Messages that `exclude` or `filter` has removed, in either direction.
     pub(super) filtered_count: Arc<Count>,
     queue_ages: Mutex<QueueAges>,
+    /// The sequence number and arrival time of the oldest message that was last read from the store.
+    stored_arrival: Mutex<Option<(u64, Option<Wall>)>>,
+    queue_lengths: Mutex<QueueLengths>,
 }
 
 impl BridgeStatus {
@@ -123,6 +127,8 @@ impl BridgeStatus {
             counts: Mutex::new(Arc::new(Counts::new(rules))),
             filtered_count: Arc::default(),
             queue_ages: Mutex::default(),
+            stored_arrival: Mutex::default(),
+            queue_lengths: Mutex::default(),
         }
     }
 
@@ -150,6 +156,7 @@ impl BridgeStatus {
         let continues = current.state == state || (is_retrying(current.state) && is_retrying(state));
         if !continues || current.since == Wall::default() {
             current.since = now;
+            self.queue_lengths.lock().0.clear();
         }
         current.state = state;
         if state != BridgeState::Waiting {
@@ -164,11 +171,55 @@ impl BridgeStatus {
     /// Records the state of the queue at this time.
     pub(super) fn record_queue_sample(&self, queue: &BridgeQueue, now: Tick) {
         self.queue_ages.lock().record_sample(queue, now);
+        self.queue_lengths.lock().record_sample(queue.messages, now);
     }
 
-    /// Age of the oldest queued message in milliseconds, accurate to the recording interval.
-    pub(super) fn oldest_message_age_ms(&self, queue: &BridgeQueue, now: Tick) -> Option<u64> {
-        self.queue_ages.lock().oldest_message_age_ms(queue, now)
+    /// Age of the oldest queued message in milliseconds, accurate to the recording interval. `read_arrival` reads its
+    /// stored arrival time, which is needed if the message was queued before this node ran the bridge.
+    pub(super) fn oldest_message_age_ms(
+        &self,
+        queue: &BridgeQueue,
+        clock: &Clock,
+        read_arrival: impl FnOnce() -> Option<Wall>,
+    ) -> Option<u64> {
+        let observed = self.queue_ages.lock().oldest_message_age_ms(queue, clock.tick())?;
+        if self.queue_ages.lock().first_observed.is_some_and(|first| queue.head >= first) {
+            return Some(observed);
+        }
+        let mut stored = self.stored_arrival.lock();
+        stored.take_if(|(sequence, _)| *sequence != queue.head);
+        let (_, arrived) = stored.get_or_insert_with(|| (queue.head, read_arrival()));
+        Some(observed.max(arrived.map_or(0, |arrived| clock.now().0.saturating_sub(arrived.0))))
+    }
+
+    /// By how many messages per second the queue has recently shrunk. `None` if it has not shrunk.
+    pub(super) fn drain_rate(&self, queue: &BridgeQueue, now: Tick) -> Option<f64> {
+        self.queue_lengths.lock().drain_rate(queue.messages, now)
+    }
+}
+
+const LENGTH_SAMPLE_INTERVAL_MS: u64 = 1_000;
+const MAX_LENGTH_SAMPLES: usize = 30;
+
+/// Recent samples of the queue's length, each with its time.
+#[derive(Debug, Default)]
+struct QueueLengths(VecDeque<(u64, Tick)>);
+
+impl QueueLengths {
+    fn record_sample(&mut self, messages: u64, now: Tick) {
+        if self.0.back().is_some_and(|(_, at)| now.since(*at) < LENGTH_SAMPLE_INTERVAL_MS) {
+            return;
+        }
+        // Samples from before a burst or a replay say nothing about how fast it drains.
+        while self.0.len() >= MAX_LENGTH_SAMPLES || self.0.front().is_some_and(|(length, _)| *length < messages) {
+            self.0.pop_front();
+        }
+        self.0.push_back((messages, now));
+    }
+
+    fn drain_rate(&self, messages: u64, now: Tick) -> Option<f64> {
+        let (length, at) = *self.0.front()?;
+        (length > messages && self.0.len() > 1).then(|| (length - messages) as f64 * 1_000.0 / now.since(at) as f64)
     }
 }
 
@@ -176,25 +227,30 @@ impl BridgeStatus {
 const MAX_QUEUE_SAMPLES: usize = 1024;
 
 /// Samples of the queue's next sequence number, each with its time. The age of a queued message follows from the first
-/// sample that includes it, so the queue does not have to store times.
+/// sample that includes it. Unlike a stored arrival time, this needs no disk access, and ignores steps of the clock.
 #[derive(Debug, Default)]
-struct QueueAges(VecDeque<(u64, Tick)>);
+struct QueueAges {
+    samples: VecDeque<(u64, Tick)>,
+    /// The first sequence number that was queued after sampling began.
+    first_observed: Option<u64>,
+}
 
 impl QueueAges {
     fn record_sample(&mut self, queue: &BridgeQueue, now: Tick) {
-        while self.0.len() > 1 && self.0[1].0 <= queue.head {
-            self.0.pop_front();
+        self.first_observed.get_or_insert(queue.next);
+        while self.samples.len() > 1 && self.samples[1].0 <= queue.head {
+            self.samples.pop_front();
         }
-        if self.0.back().is_none_or(|(next, _)| *next != queue.next) {
-            if self.0.len() == MAX_QUEUE_SAMPLES {
+        if self.samples.back().is_none_or(|(next, _)| *next != queue.next) {
+            if self.samples.len() == MAX_QUEUE_SAMPLES {
                 // Drop every other sample, except the first two, which determine the age of the oldest message.
                 let mut index = 0;
-                self.0.retain(|_| {
+                self.samples.retain(|_| {
                     index += 1;
                     index <= 2 || index % 2 == 1
                 });
             }
-            self.0.push_back((queue.next, now));
+            self.samples.push_back((queue.next, now));
         }
     }
 
@@ -202,7 +258,7 @@ impl QueueAges {
         if queue.messages == 0 {
             return None;
         }
-        let sample = self.0.iter().find(|(next, _)| *next > queue.head);
+        let sample = self.samples.iter().find(|(next, _)| *next > queue.head);
         Some(sample.map_or(0, |(_, at)| now.since(*at)))
     }
 }
@@ -210,6 +266,18 @@ impl QueueAges {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_drain_rate_ignores_the_time_before_a_burst_and_ends_with_a_stall() {
+        let (mut lengths, mut now) = (QueueLengths::default(), Tick(0));
+        let mut sample = |messages| {
+            now = now.plus_millis(1_000);
+            lengths.record_sample(messages, now);
+            lengths.drain_rate(messages, now)
+        };
+        assert_eq!([0, 0, 900, 800, 500].map(&mut sample), [None, None, None, Some(100.0), Some(200.0)]);
+        assert_eq!([500; MAX_LENGTH_SAMPLES].map(sample).last(), Some(&None));
+    }
 
     #[test]
     fn age_of_the_oldest_message_follows_from_samples() {
@@ -225,7 +293,7 @@ mod tests {
         for number in 0..10_000 {
             ages.record_sample(&queue(1, 6 + number), Tick(3_000 + number));
         }
-        assert!(ages.0.len() <= MAX_QUEUE_SAMPLES);
+        assert!(ages.samples.len() <= MAX_QUEUE_SAMPLES);
         assert_eq!(ages.oldest_message_age_ms(&queue(1, 10_006), Tick(20_000)), Some(19_000));
     }
 }

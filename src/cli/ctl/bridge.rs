@@ -47,9 +47,13 @@ fn format_bridges(bridges: &Value) -> String {
         let error = &bridge["last_error"];
         let repeated_error = format!(": {}", error.as_str().unwrap_or_default());
         let waits_for = bridge["queue"]["waits_for"].as_str().map(|what| what.trim_end_matches(&repeated_error)).into();
-        for (label, value) in
-            [("waiting for", &waits_for), ("remote limitations", &bridge["limitations"]), ("last error", error)]
-        {
+        for (label, value) in [
+            ("waiting for", &waits_for),
+            ("discarded", &format_reasons(&bridge["account"]["discarded"])),
+            ("became dead letters", &format_reasons(&bridge["account"]["dead"])),
+            ("remote limitations", &bridge["limitations"]),
+            ("last error", error),
+        ] {
             let value = table::cell(value);
             if value != "-" {
                 text += &format!("{}: {label}: {value}\n", table::cell(&bridge["name"]));
@@ -57,6 +61,12 @@ fn format_bridges(bridges: &Value) -> String {
         }
     }
     text
+}
+
+/// Formats message counts by reason.
+fn format_reasons(counts: &Value) -> Value {
+    let counts = counts.as_object().into_iter().flatten().map(|(reason, count)| format!("{count} ({reason})"));
+    counts.collect::<Vec<_>>().join(", ").into()
 }
 
 #[derive(Debug, Subcommand)]
@@ -280,6 +290,11 @@ impl AdminSession {
             status["rules"].as_array().into_iter().flatten().filter_map(|rule| rule["line"].as_str()).collect();
         let filter = body.and_then(|settings| settings["filter"].as_str()).filter(|filter| *filter != "none");
         if let Some(warning) = filter.and_then(|filter| filter_warning(name, filter, &rules)) {
+            eprintln!("warning: {warning}");
+        }
+        if body.is_some_and(|settings| ["topics", "queue_qos0"].iter().any(|key| settings.get(key).is_some()))
+            && let Some(warning) = self.add_bridge_details(status.clone())["rule_warning"].as_str()
+        {
             eprintln!("warning: {warning}");
         }
         if !self.json && status["state"] == "elsewhere" {

@@ -162,7 +162,8 @@ impl Shard {
                     self.end_session_with_reason(session, reason, now, effects);
                 }
             }
-            Op::CountMissed { session, messages } => self.count_missed_qos0(session, messages),
+            Op::CountMissed { session, messages } => self.count_unqueued(session, Reason::Qos0Offline, messages),
+            Op::CountOverflow { session, messages } => self.count_unqueued(session, Reason::QueueFull, messages),
             Op::SetBridgeOptions { session, options } => self.set_bridge_options(session, options),
             Op::ActivateProtocol { .. } => {}
             Op::EnableLedger => self.enable_ledger(),

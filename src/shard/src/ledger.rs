@@ -275,9 +275,9 @@ impl Shard {
         was_queued
     }
 
-    pub(crate) fn count_missed_qos0(&mut self, id: SessionId, messages: u64) {
+    pub(crate) fn count_unqueued(&mut self, id: SessionId, reason: Reason, messages: u64) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
-        count_undelivered(&mut self.ledger, session, Reason::Qos0Offline, messages);
+        count_undelivered(&mut self.ledger, session, reason, messages);
         session.ledger.exceptions.get_or_insert_default().never_queued += messages;
         mark_dirty(&mut self.dirty_sessions, session);
     }

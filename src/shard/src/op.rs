@@ -627,4 +627,11 @@ pub enum Op {
         /// The protocol version.
         version: u16,
     },
+    /// Counts messages that were not queued for a deleted bridge, because its queue may not grow any further.
+    CountOverflow {
+        /// The bridge's session.
+        session: SessionId,
+        /// The number of messages.
+        messages: u64,
+    },
 }

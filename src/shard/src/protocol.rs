@@ -144,6 +144,7 @@ impl Op {
             | Self::TrimLog { .. }
             | Self::QueueFromStream { .. }
             | Self::RequeueIf { .. } => 5,
+            Self::CountOverflow { .. } => 6,
             Self::ActivateProtocol { version } => *version,
         }
     }

@@ -60,7 +60,8 @@ pub(crate) async fn list_bridges(
     Query(nodes): Query<NodesQuery>,
 ) -> Result<Response, ApiError> {
     if !nodes.covers_all_nodes()? || caller.is_peer() {
-        return Ok(Json(state.node.bridges()).into_response());
+        let bridges = state.node.bridges().into_iter().map(|status| ListedBridge::new(&state, status));
+        return Ok(Json(bridges.collect::<Vec<_>>()).into_response());
     }
     let (answers, _) = split_responses_from_missing(state.query_all_nodes("/api/v1/bridges").await);
     let mut found: BTreeMap<String, Value> = BTreeMap::new();
@@ -80,11 +81,28 @@ pub(crate) async fn list_bridges(
 /// The status of a bridge with its message counts.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub(crate) struct BridgeDetail {
+pub(crate) struct ListedBridge {
     #[serde(flatten)]
     status: BridgeStatus,
     /// What has become of the outgoing messages. `null` until the bridge has a queue.
     account: Option<QueueAccount>,
+}
+
+impl ListedBridge {
+    fn new(state: &AdminState, status: BridgeStatus) -> Self {
+        let account = QueueAccount::of(state, &Owner::Bridge(&status.name).client_id());
+        Self { account, status }
+    }
+}
+
+/// The status of a bridge with its message counts and warnings.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct BridgeDetail {
+    #[serde(flatten)]
+    listed: ListedBridge,
+    /// Names the rules that queue nothing because they have no QoS. `null` if there are none.
+    rule_warning: Option<String>,
     /// The messages that `exclude` or `filter` has removed in either direction, since this node began to run the bridge.
     filtered: u64,
     /// Names a field of `filter` that is probably misspelled. `null` if there is none.
@@ -99,8 +117,8 @@ pub(crate) async fn show_bridge(
     let status = state.node.bridge(&name).ok_or(BridgeChangeError::Unknown)?;
     let filtered = state.node.filtered_by_bridge().remove(&name).unwrap_or(0);
     let filter_warning = state.node.filter_warnings().remove(&name);
-    let account = QueueAccount::of(&state, &Owner::Bridge(&name).client_id());
-    Ok(Json(BridgeDetail { status, account, filtered, filter_warning }))
+    let rule_warning = state.node.bridge_rule_warning(&name);
+    Ok(Json(BridgeDetail { listed: ListedBridge::new(&state, status), rule_warning, filtered, filter_warning }))
 }
 
 /// One setting of a bridge.

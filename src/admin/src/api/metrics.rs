@@ -5,15 +5,15 @@
 
 use crate::api::users::DynsecSummary;
 use crate::diagnostics::alerts::{Alert, KINDS};
-use crate::model::{BRIDGE_STATES, BridgeRule, BridgeStatus, Carried, ListenerStatus};
+use crate::model::{BRIDGE_DROP_REASONS, BRIDGE_STATES, BridgeRule, BridgeStatus, Carried, ListenerStatus};
 use nightjar_backup::BackupStatus;
 use nightjar_broker::inspect::Snapshot;
-use nightjar_broker::internal::{DeadLetterSummary, Reason};
+use nightjar_broker::internal::{Account, DeadLetterSummary, Reason};
 use nightjar_broker::internal::{StreamLosses, StreamStatus};
 use nightjar_broker::{DropReason, Totals};
 use nightjar_cluster::Status;
 use nightjar_store::{DiskUsage, Health, Latency};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 /// The type of a metric.
@@ -61,7 +61,8 @@ pub(crate) struct MetricSources {
     pub(crate) snapshot: Snapshot,
     pub(crate) listeners: Vec<ListenerStatus>,
     pub(crate) bridges: Vec<BridgeStatus>,
-    pub(crate) filtered_by_bridge: std::collections::BTreeMap<String, u64>,
+    pub(crate) filtered_by_bridge: BTreeMap<String, u64>,
+    pub(crate) bridge_accounts: BTreeMap<String, Account>,
     pub(crate) cluster: Option<Status>,
     pub(crate) is_witness: bool,
     pub(crate) ready: bool,
@@ -184,6 +185,17 @@ fn series_by_stream(sources: &MetricSources, read: impl Fn(&StreamStatus) -> u64
     MetricValues::ByLabel(sources.streams.iter().map(|stream| (stream.name.clone(), read(stream) as f64)).collect())
 }
 
+/// The drops of every bridge that has a queue, including deleted bridges.
+fn bridge_drop_series(sources: &MetricSources) -> MetricValues {
+    let series = sources.bridge_accounts.iter().flat_map(|(name, account)| {
+        BRIDGE_DROP_REASONS.map(|reason| {
+            let labels = vec![("bridge", name.clone()), ("reason", reason.name().to_owned())];
+            (labels, account.undelivered.get(&reason).copied().unwrap_or(0) as f64)
+        })
+    });
+    MetricValues::Series(series.collect())
+}
+
 fn dead_letter_series(sources: &MetricSources) -> MetricValues {
     by_bridge_and_reason(sources, |bridge| {
         let letters = &bridge.set_aside;
@@ -280,7 +292,7 @@ metrics! {
     "nightjar_bridge_queue_messages" Gauge "" "bridge" "Messages queued for the remote (the backlog), including in-flight messages."
         |f| series_by_bridge(f, |bridge| bridge.queue.messages);
     "nightjar_bridge_queue_bytes" Gauge "bytes" "bridge" "Total size of the messages queued for the remote." |f| series_by_bridge(f, |bridge| bridge.queue.bytes);
-    "nightjar_bridge_oldest_waiting_seconds" Gauge "seconds" "bridge" "Age of the oldest queued message in whole seconds, or 0 if the queue is empty. The age resets when the broker restarts or the bridge moves to another node."
+    "nightjar_bridge_oldest_waiting_seconds" Gauge "seconds" "bridge" "Age of the oldest queued message in whole seconds, or 0 if the queue is empty."
         |f| series_by_bridge(f, |bridge| bridge.queue.oldest_ms.unwrap_or(0) / 1000);
     "nightjar_bridge_inflight_messages" Gauge "" "bridge" "Messages sent to the remote and not yet acknowledged." |f| series_by_bridge(f, |bridge| bridge.queue.under_way as u64);
     "nightjar_bridge_under_way" Gauge "" "bridge" "Older name of `nightjar_bridge_inflight_messages`." |f| series_by_bridge(f, |bridge| bridge.queue.under_way as u64);
@@ -288,8 +300,8 @@ metrics! {
         |f| by_bridge_rule(f, |carried| carried.messages);
     "nightjar_bridge_payload_bytes_total" Counter "bytes" "bridge, rule, direction" "Payload bytes sent to (`out`) or received from (`in`) the remote." |f| by_bridge_rule(f, |carried| carried.bytes);
     "nightjar_bridge_acknowledged_total" Counter "" "bridge" "QoS 1 and 2 messages acknowledged by the remote." |f| series_by_bridge(f, |bridge| bridge.acknowledged);
-    "nightjar_bridge_dropped_total" Counter "" "bridge, reason" "Messages dropped because the bridge queue was full (`queue_full`)."
-        |f| by_bridge_and_reason(f, |bridge| vec![("queue_full", bridge.queue.dropped)]);
+    "nightjar_bridge_dropped_total" Counter "" "bridge, reason" "Messages dropped from a full queue (`queue_full`), at QoS 0 during an outage (`qos0_offline`), or on expiry (`expired`). All nodes report the same durable counts."
+        bridge_drop_series;
     "nightjar_bridge_dead_letters_total" Counter "" "bridge, reason" "Undeliverable outgoing messages: too large for the remote (`too_large`), rejected (`refused`), or repeatedly followed by a disconnect (`closed_at`)."
         dead_letter_series;
     "nightjar_bridge_set_aside_total" Counter "" "bridge, reason" "Older name of `nightjar_bridge_dead_letters_total`."

@@ -44,6 +44,7 @@ pub(crate) async fn serve_metrics(
         snapshot,
         listeners,
         bridges: state.node.bridges(),
+        bridge_accounts: state.handle.bridge_accounts(),
         filtered_by_bridge: state.node.filtered_by_bridge(),
         cluster,
         backup: state.node.backup_status(),

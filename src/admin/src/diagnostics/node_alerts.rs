@@ -373,7 +373,8 @@ fn add_bridge_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
                 _ if is_sink => "Check the sink's settings and the log of its endpoint or database.",
                 _ => "Check the connection settings and the remote broker's log.",
             };
-            let next = format!("The bridge has {} queued. {advice}", messages(bridge.queue.messages));
+            let drops = facts.queues.describe_bridge_drops(&bridge.name);
+            let next = format!("The bridge has {} queued.{drops} {advice}", messages(bridge.queue.messages));
             let problem = if is_sink { "cannot write to its sink" } else { "is not connected" };
             let alert = alert("bridge_down", format!("The bridge {name} {problem}: {why}."), next);
             found.push(

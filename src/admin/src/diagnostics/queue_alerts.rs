@@ -2,9 +2,10 @@
 //! alerts.
 
 use crate::diagnostics::alerts::{Alert, alert, shell_quote};
+use crate::model::BRIDGE_DROP_REASONS;
 use nightjar_base::internal::Owner;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::{DeadLetterSummary, FillingQueue};
+use nightjar_broker::internal::{Account, DeadLetterSummary, FillingQueue, Reason};
 use nightjar_diagnostics::{messages, named, queue_settings};
 use std::collections::BTreeMap;
 
@@ -15,21 +16,32 @@ pub(crate) struct QueueFacts {
     pub(crate) filling_queue: Option<FillingQueue>,
     /// The queue length of each bridge that is no longer configured, by name.
     pub(crate) missing_bridges: BTreeMap<String, u64>,
+    pub(crate) bridge_accounts: BTreeMap<String, Account>,
+}
+
+impl QueueFacts {
+    /// A sentence about a bridge's dropped messages, with a leading space. Empty if there are none.
+    pub(super) fn describe_bridge_drops(&self, name: &str) -> String {
+        let count = |reason: &Reason| Some((*self.bridge_accounts.get(name)?.undelivered.get(reason)?, reason.name()));
+        let drops = BRIDGE_DROP_REASONS.iter().filter_map(count);
+        let drops: Vec<_> = drops.map(|(count, reason)| format!("{} ({reason})", messages(count))).collect();
+        if drops.is_empty() { String::new() } else { format!(" In total, it has dropped {}.", drops.join(" and ")) }
+    }
 }
 
 pub(super) fn compute_queue_alerts(facts: &QueueFacts) -> impl Iterator<Item = Alert> {
-    let bridges = facts.missing_bridges.iter().map(|(name, queued)| missing_bridge_alert(name, *queued));
+    let bridges = facts.missing_bridges.iter().map(|(name, queued)| missing_bridge_alert(facts, name, *queued));
     bridges.chain(dead_letters_alert(&facts.dead_letters)).chain(facts.filling_queue.as_ref().map(filling_queue_alert))
 }
 
-fn missing_bridge_alert(name: &str, queued: u64) -> Alert {
+fn missing_bridge_alert(facts: &QueueFacts, name: &str, queued: u64) -> Alert {
     let text = format!("The bridge {} is no longer configured, and has {} queued.", named(name), messages(queued));
     let next = format!(
         "Restore its configuration. If you have renamed it, run nightjar ctl bridge rename {0} NEW_NAME. \
          Otherwise run nightjar ctl bridge remove {0}.",
         shell_quote(name)
     );
-    alert("bridge_missing", text, next)
+    alert("bridge_missing", text + &facts.describe_bridge_drops(name), next)
         .subject(name)
         .command(format!("nightjar ctl queue {}", shell_quote(&Owner::Bridge(name).client_id())))
         .link("#/config")

@@ -56,12 +56,16 @@ impl Trends {
         self.refused_connections.sample(totals.refused_connections, now);
         self.bridges.retain(|name, _| bridges.iter().any(|bridge| bridge.name == *name));
         for bridge in bridges {
+            let is_new = !self.bridges.contains_key(&bridge.name);
             let trends = self.bridges.entry(bridge.name.clone()).or_default();
             trends.down_since = bridge.is_down().then(|| trends.down_since.unwrap_or(bridge.since));
-            let (undeliverable, rejected) = (&bridge.set_aside, &bridge.not_taken);
-            trends
-                .undeliverable_outgoing
-                .sample(undeliverable.too_large + undeliverable.refused + undeliverable.closed_at, now);
+            let (letters, rejected) = (&bridge.set_aside, &bridge.not_taken);
+            let undeliverable = letters.too_large + letters.refused + letters.closed_at;
+            // The count is durable and replicated, but a node reports only what happens while it runs the bridge.
+            if is_new || bridge.state == "elsewhere" {
+                trends.undeliverable_outgoing.value = undeliverable;
+            }
+            trends.undeliverable_outgoing.sample(undeliverable, now);
             trends.rejected_incoming.sample(rejected.too_large + rejected.refused, now);
         }
     }

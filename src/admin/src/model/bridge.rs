@@ -1,6 +1,7 @@
 //! The status of a bridge, and changes to it.
 
 use nightjar_broker::inspect::Time;
+use nightjar_broker::internal::Reason;
 use nightjar_cluster::CommandError;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -8,6 +9,9 @@ use serde_json::{Map, Value};
 /// All values of [`BridgeStatus::state`].
 pub const BRIDGE_STATES: [&str; 9] =
     ["connecting", "connected", "waiting", "idle", "paused", "draining", "drained", "ended", "elsewhere"];
+
+/// The reasons that [`BridgeQueue::dropped`] counts. Other messages become dead letters, or were not meant for the remote.
+pub const BRIDGE_DROP_REASONS: [Reason; 3] = [Reason::QueueFull, Reason::Qos0Offline, Reason::Expired];
 
 /// The status of a bridge.
 #[derive(Clone, Debug, Serialize)]
@@ -108,14 +112,14 @@ pub struct BridgeQueue {
     pub messages: u64,
     /// The total size of the queued messages, in bytes.
     pub bytes: u64,
-    /// The age of the oldest message in milliseconds, accurate to one second. The age counts from the bridge's start on
-    /// this node at the earliest. `null` if the queue is empty.
+    /// The age of the oldest message in milliseconds, accurate to one second. `null` if the queue is empty.
     pub oldest_ms: Option<u64>,
     /// A description of what the queued messages are waiting for, such as a connection. `null` if the queue is empty.
     pub waits_for: Option<String>,
     /// The number of in-flight messages: sent to the remote broker, but not yet acknowledged.
     pub under_way: usize,
-    /// The number of messages dropped because the queue was full.
+    /// The number of messages dropped because the queue was full, because they had QoS 0 while the bridge was
+    /// disconnected, or because they expired. The count survives a restart.
     pub dropped: u64,
 }
 
@@ -127,7 +131,8 @@ pub struct SetAside {
     pub too_large: u64,
     /// Messages that the remote broker rejected with a reason code.
     pub refused: u64,
-    /// Messages on which the remote broker repeatedly closed the connection.
+    /// Messages on which the remote broker repeatedly closed the connection. After a restart, and on other nodes, they
+    /// count as `refused`.
     pub closed_at: u64,
 }
 

@@ -14,8 +14,8 @@ pub(crate) mod upgrade;
 mod validity;
 
 pub use bridge::{
-    BRIDGE_STATES, BridgeChange, BridgeChangeError, BridgeQueue, BridgeRule, BridgeStatus, Carried, Mapped,
-    MappedTopic, NotTaken, SetAside,
+    BRIDGE_DROP_REASONS, BRIDGE_STATES, BridgeChange, BridgeChangeError, BridgeQueue, BridgeRule, BridgeStatus,
+    Carried, Mapped, MappedTopic, NotTaken, SetAside,
 };
 pub(crate) use missing::Missing;
 pub use node_api::{Concern, ListenerStatus, NodeApi, Reloaded};

@@ -97,6 +97,18 @@ pub trait NodeApi: Send + Sync {
         Box::pin(async { Err(BridgeChangeError::Unknown) })
     }
 
+    /// A warning about the bridge's rules that queue nothing because they have no QoS.
+    #[doc(hidden)]
+    fn bridge_rule_warning(&self, _name: &str) -> Option<String> {
+        None
+    }
+
+    /// By how many messages per second the bridge's queue has recently shrunk, if this node runs the bridge.
+    #[doc(hidden)]
+    fn bridge_drain_rate(&self, _name: &str) -> Option<f64> {
+        None
+    }
+
     /// By bridge name: the number of messages that the bridge's `exclude` or `filter` has removed on this node.
     #[doc(hidden)]
     fn filtered_by_bridge(&self) -> BTreeMap<String, u64> {

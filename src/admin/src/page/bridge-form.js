@@ -135,6 +135,18 @@ function otherSettings(settings, common) {
   return { element: panel('Other settings', h('p', { class: 'note' }, note), rows, add, names), changes: () => editors.flatMap((editor) => editor.changes()) };
 }
 
+/** Matches a rule that ends before its QoS. */
+const RULE_WITHOUT_QOS = /^("(\\.|[^"\\])*"|\S+)(\s+(out|in|both))?(\s+retain=\w+)?$/i;
+
+/**
+ * The warning for an MQTT bridge's rules without a QoS, or an empty string.
+ * @param {string} rules One rule on each line.
+ */
+function missingQosWarning(rules) {
+  const lines = rules.split('\n').map((line) => line.trim()).filter((line) => RULE_WITHOUT_QOS.test(line));
+  return lines.length ? `By default, a rule without a QoS queues nothing, so its messages are dropped during an outage. Add a QoS to ${visible(lines.join(', '))}, as in plant/# out 1.` : '';
+}
+
 /**
  * @param {string | null} id The name of the bridge, or `null` for a new one.
  * @param {Map<string, Setting>} settings
@@ -147,6 +159,9 @@ function bridgeForm(id, settings) {
   const [wide, narrow] = [h('div', { class: 'fields halves' }), h('div', { class: 'fields' })];
   /** @type {Map<string, ReturnType<typeof commonEditor>>} */
   let editors = new Map();
+  const warning = h('p', { class: 'is-warn', 'aria-live': 'polite' });
+  const showWarning = () => say(warning, kind.input.value === 'mqtt' ? missingQosWarning(editors.get('topics')?.input.value ?? '') : '');
+  wide.addEventListener('input', showWarning);
 
   function showFields() {
     const previous = editors;
@@ -156,6 +171,7 @@ function bridgeForm(id, settings) {
     const elements = [...editors.values()].map((editor) => editor.element);
     wide.replaceChildren(...elements.slice(0, 2));
     narrow.replaceChildren(...elements.slice(2));
+    showWarning();
   }
 
   kind.input.addEventListener('change', showFields);
@@ -179,7 +195,7 @@ function bridgeForm(id, settings) {
   const save = h('button', { form: 'bridge-form' }, id === null ? 'Create bridge' : 'Save changes');
   const [result, mistakes] = [outcome(), mistakeList()];
   const identity = id === null && h('div', { class: 'fields halves' }, bridgeName.element, kind.element);
-  const content = [panel(id === null ? 'Settings' : `Settings: ${KINDS[kind.input.value].label}`, identity, wide, narrow), others.element];
+  const content = [panel(id === null ? 'Settings' : `Settings: ${KINDS[kind.input.value].label}`, identity, wide, warning, narrow), others.element];
   const form = actionForm({ id: 'bridge-form', class: 'stack' }, content, save, result, async () => {
     mistakes.element.replaceChildren();
     const bridge = await subject();

@@ -63,7 +63,7 @@ const oldest = (queue) => (queue.oldest_ms === null ? '–' : duration(queue.old
 const ask = () => api('bridges', { parameters: { nodes: 'all' } });
 
 export function bridges(root, _rest, parameters) {
-  const flat = (one) => ({ ...one, ...rates(one), remote: one.address || one.addresses[0], queued: one.queue.messages, oldest_ms: one.queue.oldest_ms });
+  const flat = (one) => ({ ...one, ...rates(one), remote: one.address || one.addresses[0], queued: one.queue.messages, dropped: one.queue.dropped, oldest_ms: one.queue.oldest_ms });
   const screen = list(root, {
     title: 'Bridges', parameters, key: (row) => row.name, ask: inBrowser(async () => (await ask()).map(flat), (row) => row.name),
     note: 'Connections to other brokers, HTTP endpoints and databases. Messages for an offline remote are queued on disk.',
@@ -75,6 +75,7 @@ export function bridges(root, _rest, parameters) {
       { title: 'Remote', sort: 'remote', value: (row) => ({ name: row.remote }) },
       { title: 'Queued', sort: 'queued', number: true, value: (row) => ({ text: count(row.queued), mark: row.queued ? 'is-warn' : '' }) },
       { title: 'Oldest', sort: 'oldest_ms', number: true, value: (row) => oldest(row.queue) },
+      { title: 'Dropped', sort: 'dropped', number: true, value: (row) => ({ text: count(row.dropped), mark: row.dropped ? 'is-warn' : '' }) },
       { title: 'Out', sort: 'sent', number: true, value: (row) => ({ text: rate(row.sent), mark: 'nowrap' }) },
       { title: 'In', sort: 'received', number: true, value: (row) => ({ text: isSink(row) ? '–' : rate(row.received), mark: 'nowrap' }) },
       { title: 'Node', sort: 'node', value: (row) => (row.node ? { name: row.node } : '–') },
@@ -167,7 +168,7 @@ function showBridge(bridge, connection, queue, losses) {
   ]);
   const loss = (label, number) => [label, { text: count(number), mark: number ? 'is-warn' : '' }];
   losses.update([
-    loss('Dropped: queue full', bridge.queue.dropped),
+    loss('Dropped: queue full, QoS 0 or expired', bridge.queue.dropped),
     loss('Dead letters: too large', bridge.set_aside.too_large),
     loss('Dead letters: rejected', bridge.set_aside.refused),
     loss('Dead letters: disconnects or timeouts', bridge.set_aside.closed_at),

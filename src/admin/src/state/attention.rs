@@ -109,6 +109,7 @@ impl AdminState {
             queues: QueueFacts {
                 dead_letters: self.handle.dead_letter_summary(),
                 filling_queue: self.handle.filling_queue(),
+                bridge_accounts: self.handle.bridge_accounts(),
                 missing_bridges: self.node.missing_bridges(),
             },
             streams: self.handle.streams(),

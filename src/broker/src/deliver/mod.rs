@@ -17,7 +17,7 @@ use crate::deliver::queued::QueuedDeliveries;
 use crate::drop_reason::DropReason;
 use crate::limits::overload::{self, AllocationKind};
 use crate::message::MessageView;
-use crate::outbound::bridge_queue::BridgeQueuePolicy;
+use crate::outbound::bridge_queue::{BridgeQueuePolicy, effective_total_limits};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::send_state::DeliveryOptions;
 use crate::outbound::subscriber::Subscriber;
@@ -170,10 +170,7 @@ pub(crate) fn reserve_queue_space(
             source.publish_parts().payload.len() + QUEUE_ENTRY_MEMORY_BYTES,
         );
     let is_reserved = !lacks_memory
-        && broker
-            .store
-            .reserve(shard, queue_key, receiver, bytes, &broker.limits.load().total_storage_limits())
-            .is_ok();
+        && broker.store.reserve(shard, queue_key, receiver, bytes, &effective_total_limits(broker)).is_ok();
     if !is_reserved {
         stats::count_dropped(DropReason::QueueFull);
     }

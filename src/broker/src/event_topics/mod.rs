@@ -120,7 +120,12 @@ fn enqueue_summary_events(broker: &Broker) {
 fn update_drop_subscribers(broker: &Broker) {
     let route = publish::find_route(broker, DROPPED_EVENT_TOPIC, 0);
     let groups = &route.recipients.groups;
-    let receivers = route.recipients.receivers.iter().chain(groups.iter().flat_map(|group| group.members.iter()));
+    let receivers = route
+        .recipients
+        .receivers
+        .iter()
+        .chain(&route.deleted_bridges)
+        .chain(groups.iter().flat_map(|group| group.members.iter()));
     let remote_shares = route.remote_routes.iter().flat_map(|routes| &routes.members_by_share).map(|(share, _)| share);
     let shares = groups.iter().map(|group| &group.share).chain(remote_shares);
     let names = receivers.map(|receiver| &receiver.handle.client_id).chain(shares);

@@ -4,8 +4,10 @@ use crate::Handle;
 use crate::consumer::{Start, queue_by_name};
 use crate::dead_letters::scan::DeadLetterQueue;
 use crate::inspect::queues::describe_stored_queue;
+use nightjar_base::internal::Owner;
 use nightjar_shard::Session;
 use nightjar_shard::internal::{Account, DeadLetterTotals, ReasonCounts};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The fraction of its limit at which a queue is reported as nearly full.
@@ -45,6 +47,14 @@ impl Handle {
     pub fn account(&self, name: &str) -> Option<Account> {
         let shard = self.broker.store.lock(self.broker.store.shard_of(name));
         queue_by_name(&shard, name).filter(|_| shard.has_ledger()).map(Session::account)
+    }
+
+    /// The delivery accounting of each bridge that has a queue, by name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bridge_accounts(&self) -> BTreeMap<String, Account> {
+        let account = |id: &Arc<str>| Some((Owner::bridge_name(id)?.to_owned(), self.account(id).unwrap_or_default()));
+        self.bridge_sessions().iter().filter_map(account).collect()
     }
 
     /// The dead letters of the whole broker.

@@ -2,9 +2,11 @@
 
 use crate::Handle;
 use crate::inspect::queues::describe_stored_queue;
+use crate::outbound::bridge_queue::effective_total_limits;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::subscriber::Subscriber;
-use nightjar_diagnostics::{Check, Delivery, Presence, Queue};
+use crate::publish::deleted_bridges::has_spare_room;
+use nightjar_diagnostics::{Check, Delivery, Presence, Queue, WhenFull};
 use nightjar_mqtt::{QoS, topic};
 use nightjar_policy::internal::{Name, Request};
 use std::borrow::Cow;
@@ -103,10 +105,16 @@ impl Handle {
         let Some((shard, id)) = subscriber.session else { return };
         let store = self.broker.store.lock(shard);
         let Some(session) = store.session(id) else { return };
-        let (messages, bytes) = (session.queued(), session.queued_bytes());
-        checks.push(Check::OfflineQueue { queue: describe_stored_queue(session), messages, bytes });
+        let (mut queue, messages, bytes) = (describe_stored_queue(session), session.queued(), session.queued_bytes());
+        drop(store);
+        if self.broker.expected_bridges.deleted.load().contains(&subscriber.client_id) {
+            queue.is_full = !has_spare_room(&self.broker, (shard, id), bytes / messages.max(1));
+            queue.when_full = WhenFull::DropNewest;
+            return checks.push(Check::OfflineQueue { queue, messages, bytes });
+        }
+        checks.push(Check::OfflineQueue { queue, messages, bytes });
         let stored = self.broker.store.stored();
-        let limit = limits.total_storage_limits();
+        let limit = effective_total_limits(&self.broker);
         if stored.queued >= limit.queued
             || stored.queued_bytes >= limit.queued_bytes
             || self.broker.resource_pressure.is_disk_low()

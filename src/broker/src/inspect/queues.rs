@@ -4,6 +4,7 @@ use crate::Handle;
 use crate::inspect::Trouble;
 use crate::limits::reached::LimitReached;
 use crate::names::shorten;
+use crate::outbound::bridge_queue::effective_total_limits;
 use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_diagnostics::{Queue, WhenFull};
@@ -132,10 +133,16 @@ impl Handle {
         found
     }
 
-    /// Visits the fullest stored queues. The work does not depend on the number of sessions.
+    /// Visits the fullest stored queues, except those of deleted bridges, which have their own alert. The work does not
+    /// depend on the number of sessions.
     pub(super) fn for_each_fullest_queue(&self, mut visit: impl FnMut(&Arc<str>, &Session)) {
+        let deleted = self.broker.expected_bridges.deleted.load();
         for shard in self.broker.shard_ids() {
-            self.broker.store.lock(shard).for_each_crowded_queue(MAX_FULL_QUEUES, &mut visit);
+            self.broker.store.lock(shard).for_each_crowded_queue(MAX_FULL_QUEUES, |name, queue| {
+                if !deleted.contains(name) {
+                    visit(name, queue);
+                }
+            });
         }
     }
 
@@ -158,7 +165,7 @@ impl Handle {
         let broker = &*self.broker;
         let limits = self.broker.limits.load();
         let stored = broker.store.stored();
-        let total_limits = broker.presence_topics.raise_retained_limits(limits.total_storage_limits());
+        let total_limits = broker.presence_topics.raise_retained_limits(effective_total_limits(broker));
         let queued = (stored.queued, stored.queued_bytes);
         let retained = (stored.retained, stored.retained_bytes);
         let refuses_queued = "QoS 1 and 2 messages for persistent sessions are refused";

@@ -62,6 +62,10 @@ pub(crate) struct ResourcePressure {
     /// Whether memory use is above the threshold of each [`AllocationKind`].
     memory_low_by_kind: [AtomicBool; 3],
     is_disk_low: AtomicBool,
+    /// Whether free disk space is close to the point at which streams are trimmed, which precedes any refusal.
+    is_disk_tight: AtomicBool,
+    /// Whether memory use is above half of its watermark.
+    is_memory_tight: AtomicBool,
     /// When publishers were last seen without backpressure.
     last_unblocked_at: AtomicU64,
     /// The bytes requested since memory was last measured.
@@ -141,6 +145,17 @@ pub(crate) fn has_memory_for(broker: &Broker, kind: AllocationKind, bytes: usize
     !broker.resource_pressure.memory_low_by_kind[kind as usize].load(Ordering::Relaxed)
 }
 
+/// Whether `bytes` more may be allocated for data that must not bring the node close to a refusal.
+pub(crate) fn has_spare_memory(broker: &Broker, bytes: usize) -> bool {
+    has_memory_for(broker, AllocationKind::RetainedTopic, bytes)
+        && !broker.resource_pressure.is_memory_tight.load(Ordering::Relaxed)
+}
+
+/// Whether the disk has room for data that must not bring the node close to a refusal.
+pub(crate) fn has_spare_disk(broker: &Broker) -> bool {
+    !broker.resource_pressure.is_disk_tight.load(Ordering::Relaxed) && !broker.store.lacks_space()
+}
+
 /// Whether fewer clients are connected than before memory rose above the mark.
 ///
 /// An allocator keeps part of what closed connections have freed. If it does not report how much, the node could stay
@@ -158,6 +173,7 @@ pub(crate) fn update_memory_pressure(broker: &Broker) {
     broker.resource_pressure.bytes_since_measurement.store(0, Ordering::Relaxed);
     let mark = broker.limits.load().memory_watermark;
     let (resident, _) = memory::resident_bytes();
+    broker.resource_pressure.is_memory_tight.store(resident > mark / 2, Ordering::Relaxed);
     // Freed memory affects the result only near the watermark.
     let is_near = resident > AllocationKind::RetainedTopic.memory_threshold(mark);
     let is_reused = is_near && memory::has_one_pool();
@@ -203,7 +219,14 @@ pub(crate) fn update_memory_pressure(broker: &Broker) {
 
 pub(crate) fn update_disk_pressure(broker: &Broker) {
     let limits = broker.limits.load();
-    let disk = limits.disk_watermark > 0 && broker.store.free_space().is_some_and(|free| free < limits.disk_watermark);
+    let free = broker.store.free_space().unwrap_or(u64::MAX);
+    // Dead letters are evicted at one margin from the floor, and streams are trimmed at two.
+    let spare = free.saturating_sub(limits.disk_watermark.max(limits.dead_letters.min_free_disk_bytes));
+    broker
+        .resource_pressure
+        .is_disk_tight
+        .store(spare < 3 * limits.dead_letters.eviction_margin_bytes, Ordering::Relaxed);
+    let disk = free < limits.disk_watermark;
     if broker.resource_pressure.is_disk_low.swap(disk, Ordering::Relaxed) != disk {
         if disk {
             tracing::warn!(

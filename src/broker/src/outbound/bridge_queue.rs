@@ -1,10 +1,13 @@
 //! Special rules for this broker's own bridges: their queues, and their replays of retained messages.
 
+use crate::Broker;
 use crate::outbound::subscriber::Subscriber;
+use arc_swap::ArcSwap;
 use nightjar_base::{ClientId, Wall};
 use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic, without_user};
 use nightjar_policy::{is_bridge, overlaps};
+use nightjar_shard::Stored;
 use nightjar_shard::internal::BridgeOptions;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
@@ -25,6 +28,8 @@ pub(crate) struct BridgeQueuePolicy {
     /// The number of QoS 0 messages that were dropped while the bridge was disconnected, and that are not yet counted
     /// in its stored session.
     pub(crate) missed_qos0_count: AtomicU64,
+    /// Likewise, the number of messages that found no room while the bridge was deleted.
+    pub(crate) missed_while_deleted_count: AtomicU64,
     /// Wakes a sink's consumer when a message is queued.
     pub(crate) on_queued: Notify,
 }
@@ -138,6 +143,21 @@ pub(crate) struct ExpectedBridges {
     last_stored_options: Mutex<HashMap<ClientId, BridgeOptions>>,
     /// The bridges that have had a session, even if they are not configured.
     bridges_with_sessions: Mutex<BTreeSet<ClientId>>,
+    /// The bridges that have a session, but that no node has in its configuration.
+    pub(crate) deleted: ArcSwap<Vec<ClientId>>,
+}
+
+/// The total limits, raised by the backlogs of deleted bridges so that these do not count. The caller must not hold a
+/// shard's lock.
+pub(crate) fn effective_total_limits(broker: &Broker) -> Stored {
+    let mut limits = broker.limits.load().total_storage_limits();
+    for client_id in broker.expected_bridges.deleted.load().iter() {
+        if let Some(session) = broker.store.lock(broker.store.shard_of(client_id)).session_by_client(client_id) {
+            limits.queued = limits.queued.saturating_add(session.queued());
+            limits.queued_bytes = limits.queued_bytes.saturating_add(session.queued_bytes());
+        }
+    }
+    limits
 }
 
 impl ExpectedBridges {

@@ -10,6 +10,7 @@ use crate::limits::overload;
 use crate::limits::overload::AllocationKind;
 use crate::limits::reached::LimitReached;
 use crate::message::MessageView;
+use crate::outbound::bridge_queue::effective_total_limits;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::drops::RecentDrops;
 use crate::outbound::local_group::GroupMembers;
@@ -146,7 +147,7 @@ fn reserve_in_all_queues(
     admitted: &mut AdmissionReservations,
 ) -> Result<(), LimitReached> {
     let limits = broker.limits.load();
-    let total_limits = limits.total_storage_limits();
+    let total_limits = effective_total_limits(broker);
     if limits.transient_queue.policy == Overflow::Refuse {
         let in_memory = groups_with_limits(broker, source, route).filter(|(_, queue)| queue.is_none());
         for (group, members) in in_memory.filter_map(|(members, _)| Some((broker.groups.get(&members.share)?, members)))

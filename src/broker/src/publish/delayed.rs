@@ -10,6 +10,7 @@ use crate::drop_reason::DropReason;
 use crate::limits::overload::{self, AllocationKind};
 use crate::limits::reached::LimitReached;
 use crate::message::MessageView;
+use crate::outbound::bridge_queue::effective_total_limits;
 use crate::outbound::flush;
 use crate::outbound::send_state::AckReason;
 use crate::publish::admission;
@@ -152,11 +153,11 @@ fn reserve_delayed_message_space(broker: &Broker, delayed: &Arc<DelayedMessage>)
     if count + pending_message_count(broker) >= limits.max_delayed_messages {
         return Err(LimitReached::DelayedMessages);
     }
-    let stored = broker.store.stored();
-    if stored.queued + count >= limits.max_queued_messages {
+    let (stored, totals) = (broker.store.stored(), effective_total_limits(broker));
+    if stored.queued + count >= totals.queued {
         return Err(LimitReached::QueuedMessagesTotal);
     }
-    if stored.queued_bytes + in_transit.total_bytes + bytes > limits.max_queued_bytes {
+    if stored.queued_bytes + in_transit.total_bytes + bytes > totals.queued_bytes {
         return Err(LimitReached::QueuedBytesTotal);
     }
     in_transit.messages.push_back((Arc::downgrade(delayed), bytes));
@@ -220,7 +221,7 @@ async fn publish_due_batch(broker: &Broker, shard: ShardId) -> bool {
 /// Leaves due messages pending while the queues exceed a total limit. Publishing the messages could exceed that limit
 /// further, because a pending message counts only once, but may be queued for many recipients.
 fn postpone_while_over_limit(broker: &Broker, due: &mut Vec<(DelayedId, DelayedMessage)>) {
-    let limit = broker.limits.load().total_storage_limits();
+    let limit = effective_total_limits(broker);
     if (limit.queued, limit.queued_bytes) == (u64::MAX, u64::MAX) {
         return;
     }

@@ -7,6 +7,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod delayed;
+pub(crate) mod deleted_bridges;
 pub(crate) mod forwarded;
 pub(crate) mod internal;
 pub(crate) mod record;
@@ -89,8 +90,13 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection() && !receiver.handle.is_sink());
     let has_queues = broker.cluster.supports(Feature::GroupQueues);
     let group_queues = plan.groups.iter().map(|group| groups::queue_limits(broker, &group.share)).collect();
+    let deleted = broker.expected_bridges.deleted.load();
+    let deleted_bridges: Box<[_]> =
+        plan.receivers.extract_if(.., |receiver| has_queues && deleted.contains(&receiver.handle.client_id)).collect();
+    // An operation releases a reservation in each of its queues, so all must reserve if a deleted bridge does.
     let may_refuse = has_queues
         && (limits.may_refuse_messages()
+            || !deleted_bridges.is_empty()
             || plan.receivers.iter().any(|receiver| is_refusing_bridge(broker, &receiver.handle)));
     let name: Arc<str> = topic.into();
     Route {
@@ -106,6 +112,7 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         hashed_member_labels: Vec::new(),
         publisher_hashes: crate::topics::TopicPublisherHashes::default(),
         recipients: plan,
+        deleted_bridges,
         recording_streams: stream_catalog::streams_recording_topic(broker, topic),
         // Clients must not publish on `$stream/…`, because stream subscriptions have ordinary routes and would receive
         // the message.
@@ -168,7 +175,7 @@ pub(crate) fn deliver_admitted(
         && (route.queues_offline_qos0 || route.may_refuse_messages)
         && (source.qos == QoS::AtMostOnce || route.has_session_at_qos0());
     let reserves_one_by_one = (route.may_refuse_messages && source.skip_full_queues) || may_queue_qos0;
-    if admitted.has_queue_reservations() || reserves_one_by_one {
+    if admitted.has_queue_reservations() || reserves_one_by_one || !route.deleted_bridges.is_empty() {
         queued.reservation_token = broker.store.reservation_token();
     }
     let by_reference = route.recipients.receivers.len() + route.recipients.groups.len() > 1;
@@ -180,7 +187,12 @@ pub(crate) fn deliver_admitted(
     for member in members.iter().zip(&route.hashed_member_labels) {
         affinity::deliver_to_hashed_member(broker, source, member, by_reference, &mut queued);
     }
-    let mut has_recipients = !route.recipients.receivers.is_empty() || !admitted.group_targets.is_empty();
+    for bridge in &route.deleted_bridges {
+        deleted_bridges::queue_or_count(broker, source, bridge, &mut queued);
+    }
+    let mut has_recipients = !route.recipients.receivers.is_empty()
+        || !route.deleted_bridges.is_empty()
+        || !admitted.group_targets.is_empty();
     // `admitted.group_targets` has the same order as `route.recipients.groups`.
     let mut admitted_groups = admitted.group_targets.iter().peekable();
     for group in &route.recipients.groups {

@@ -50,6 +50,8 @@ pub(crate) struct Route {
     /// publisher.
     pub(crate) publisher_hashes: Source,
     pub(crate) recipients: Recipients<Arc<Subscriber>>,
+    /// The subscribed bridges that are no longer configured. They are not in `recipients`, so they cause no refusal.
+    pub(crate) deleted_bridges: Box<[Recipient<Arc<Subscriber>>]>,
     /// The streams that record the topic.
     pub(crate) recording_streams: Box<[(ShardId, SessionId)]>,
     /// Whether the topic is reserved, so that clients may not publish to it.
@@ -79,6 +81,7 @@ impl Route {
     /// The number of recipients; a shared subscription counts as one.
     pub(crate) fn receiver_count(&self) -> usize {
         self.recipients.receivers.len()
+            + self.deleted_bridges.len()
             + self.recipients.groups.len()
             + self.remote_routes.as_ref().map_or(0, |remote_routes| remote_routes.non_shared_nodes.len())
     }
@@ -121,7 +124,10 @@ impl Route {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.recipients.is_empty() && self.remote_routes.is_none() && self.recording_streams.is_empty()
+        self.recipients.is_empty()
+            && self.deleted_bridges.is_empty()
+            && self.remote_routes.is_none()
+            && self.recording_streams.is_empty()
     }
 }
 
@@ -259,6 +265,7 @@ mod tests {
             hashed_member_labels: Vec::new(),
             publisher_hashes: Source::default(),
             recipients: Recipients { receivers: Vec::new(), groups: Vec::new() },
+            deleted_bridges: Box::default(),
             recording_streams: Box::default(),
             is_reserved_topic: false,
             is_sparkplug_birth: false,

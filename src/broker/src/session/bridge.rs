@@ -158,6 +158,13 @@ impl Handle {
         }
     }
 
+    /// Sets the client IDs of the bridges that no node has in its configuration. Their queues cause no refusals.
+    #[doc(hidden)]
+    pub fn set_deleted_bridges(&self, client_ids: Vec<ClientId>) {
+        self.broker.expected_bridges.deleted.store(Arc::new(client_ids));
+        self.broker.routes.invalidate();
+    }
+
     /// Sets the limits of the queue of a bridge's session.
     pub fn set_queue_limits(&self, client_id: &str, limits: QueueLimits) {
         let store = &self.broker.store;
@@ -382,7 +389,7 @@ pub(crate) fn apply_stored_options(broker: &Broker, subscriber: &Subscriber) {
     }
 }
 
-/// Applies the stored options of all bridges, and stores their counts of missed QoS 0 messages without a sync.
+/// Applies the stored options of all bridges, and stores their counts of missed messages without a sync.
 pub(crate) fn sync_options_and_drop_counts(broker: &Broker) {
     for subscriber in
         broker.expected_bridges.client_ids_with_sessions().iter().filter_map(|id| subscriber_of(broker, id))
@@ -391,11 +398,39 @@ pub(crate) fn sync_options_and_drop_counts(broker: &Broker) {
         if let (Some((shard, session)), Some(policy)) = (subscriber.session, subscriber.bridge_queue_policy())
             && broker.cluster.may_acknowledge()
             && broker.store.lock(shard).has_ledger()
-            && let messages @ 1.. = policy.missed_qos0_count.swap(0, Ordering::Relaxed)
         {
-            broker.store.submit_ops_unsynced(&mut vec![(shard, Op::CountMissed { session, messages })]);
+            if let messages @ 1.. = policy.missed_qos0_count.swap(0, Ordering::Relaxed) {
+                broker.store.submit_ops_unsynced(&mut vec![(shard, Op::CountMissed { session, messages })]);
+            }
+            if let messages @ 1.. = policy.missed_while_deleted_count.swap(0, Ordering::Relaxed) {
+                record_missed_while_deleted(broker, &subscriber, (shard, session), messages);
+            }
         }
     }
+}
+
+/// Counts the messages that a deleted bridge has missed. Some may have been retained, so this also makes the bridge
+/// send its retained messages again if it is restored.
+fn record_missed_while_deleted(
+    broker: &Broker,
+    subscriber: &Subscriber,
+    (shard, session): (ShardId, SessionId),
+    messages: u64,
+) {
+    // Before protocol 6, the only available operation counts them as `qos0_offline`.
+    let count =
+        Some(Op::CountOverflow { session, messages }).filter(|op| op.min_protocol() <= broker.cluster.protocol());
+    let mut ops = vec![(shard, count.unwrap_or(Op::CountMissed { session, messages }))];
+    if !subscriber.is_sink()
+        && broker.expected_bridges.deleted.load().contains(&subscriber.client_id)
+        && let Some(stored) = broker.store.lock(shard).session(session)
+    {
+        for (filter, state) in stored.subscriptions().filter(|(_, state)| state.replay.is_none()) {
+            let subscriptions = vec![Subscription { filter: Arc::clone(filter), options: state.options, replay: true }];
+            ops.push((shard, Op::Subscribe { session, subscriptions, now: broker.clock.now() }));
+        }
+    }
+    broker.store.submit_ops_unsynced(&mut ops);
 }
 
 /// Changes the subscriptions of an offline session to `wanted`, and returns the operations. The retained messages of a

@@ -378,6 +378,7 @@ impl NaiveShard {
             | Op::Retire { .. }
             | Op::RetireGroup { .. }
             | Op::CountMissed { .. }
+            | Op::CountOverflow { .. }
             | Op::SetBridgeOptions { .. }
             | Op::Requeue { .. }
             | Op::RemoveDeadLetters { .. } => unreachable!("see rules/dead_letters.rs"),

@@ -2,14 +2,14 @@
 
 use crate::api::{bridge_test, bridges, dead_letters};
 #[cfg(feature = "openapi")]
-use {super::meanings::*, crate::model::BridgeStatus, crate::openapi::AtNode};
+use {super::meanings::*, crate::openapi::AtNode};
 
 operations! {
     "/api/v1/bridges" in bridges {
         /// Lists all bridges. With `nodes=all`, each status comes from the node that runs the bridge.
         get bridges = bridges::list_bridges {
             role = Viewer;
-            200: Vec<AtNode<BridgeStatus>> => "The status of each bridge, sorted by name.",
+            200: Vec<AtNode<bridges::ListedBridge>> => "The status of each bridge, sorted by name.",
             422 => INVALID_NODES_PARAMETER,
         }
     }
