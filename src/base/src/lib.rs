@@ -2,6 +2,7 @@
 //!
 //! This crate reads no clocks or random numbers. Callers obtain them from the `platform` crate and pass them in.
 
+mod backoff;
 mod date;
 mod frozen;
 mod hash;
@@ -27,6 +28,7 @@ pub const LARGEST_CLUSTER_PACKET: u32 = 16 << 20;
 /// Unstable items for the other crates of this workspace.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::backoff::backoff_delay_ms;
     pub use crate::json_size::JsonSize;
     pub use crate::queue_owner::{BRIDGE_PREFIX, Owner};
 

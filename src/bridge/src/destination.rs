@@ -18,7 +18,7 @@ pub(crate) struct ConnectionOutcome {
 /// How the bridge's last connection affects the delay before its next connection attempt.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RetryHint {
-    /// The remote has accepted messages, so the backoff is reset.
+    /// The remote has accepted messages, or a sink will try smaller batches. The backoff is then reset.
     pub(crate) has_accepted_messages: bool,
     /// The delay that the remote has asked for.
     pub(crate) min_delay_ms: u64,

@@ -9,7 +9,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `manager` | Starts, changes and stops the bridges of a node |
-//! | `task`, `backoff` | Commands, modes and reconnect delays |
+//! | `task` | Commands, modes and reconnect delays |
 //! | `queue` | The session at this broker, the state topic and dead letters |
 //! | `destination` | The interface between the task and each kind of remote |
 //! | `mqtt` | Remotes that are MQTT brokers |
@@ -20,7 +20,6 @@
 //! | `connection` | A buffered socket |
 //! | `status`, `counts` | State and statistics for the API |
 
-mod backoff;
 mod compat;
 mod config;
 mod connection;

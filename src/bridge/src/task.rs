@@ -2,11 +2,11 @@
 //!
 //! This file knows nothing about the protocol of the remote. A [`Destination`] runs one connection at a time.
 
-use crate::backoff::backoff_delay_ms;
 use crate::destination::{ConnectionOutcome, Destination};
 use crate::internal::BridgeConfig;
 use crate::queue::Queue;
 use crate::status::BridgeState;
+use nightjar_base::internal::backoff_delay_ms;
 use nightjar_base::{Wall, millis};
 use nightjar_broker::BridgeQueue;
 use nightjar_config::{Mode, Start};

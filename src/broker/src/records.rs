@@ -21,6 +21,11 @@ pub trait StoredRecord: Serialize + DeserializeOwned {
     /// The number of records in a shard at which [`Records::update`] creates no more.
     const MAX_RECORDS: usize = usize::MAX;
 
+    /// The feature that this value needs. It is newer than [`Self::FEATURE`] if the value uses a newer field.
+    fn required_feature(&self) -> Feature {
+        Self::FEATURE
+    }
+
     /// Encodes the value. This is a stored format.
     fn to_record(&self, _now: Wall) -> Record {
         Record { value: serde_json::to_string(self).expect("records have only text keys").into(), expires: None }
@@ -116,6 +121,9 @@ impl<'a, T: StoredRecord> Records<'a, T> {
         let (old, kind) = (self.get_encoded(name), T::KIND_NAME);
         let unreadable = || RequestError::Conflict(format!("a newer release has defined this {kind}"));
         let new = change(old.as_ref().map(|old| T::from_record(old).ok_or_else(unreadable)).transpose()?)?;
+        if let Some(new) = &new {
+            check_writable(self.broker, new.required_feature()).map_err(RequestError::NotStarted)?;
+        }
         if old.is_none() && self.list_encoded("").len() >= T::MAX_RECORDS {
             let text = format!("the limit of {} {kind}s is reached: remove one first", T::MAX_RECORDS);
             return Err(RequestError::Conflict(text).into());

@@ -82,7 +82,7 @@ pub mod internal {
     pub use crate::referenced_files::{Credential, ReferencedFile};
     pub use crate::root::{Config, Loaded};
     pub use crate::sections::{Backup, Log, Mqtt, Node, Session, Store, Sys, Upgrade};
-    pub use crate::sink::{Compression, SaslMechanism};
+    pub use crate::sink::{Compression, KafkaTimestamp, SaslMechanism};
     pub use crate::sink_address::{ChannelBinding, SinkProtocol, is_sink_url, mask_http_paths};
     pub use crate::stream::{MAX_STREAMS, Stream};
     pub use crate::topics::{ClientIdNamespace, EscapeProperties};

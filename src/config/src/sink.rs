@@ -75,6 +75,18 @@ pub enum Compression {
 const COMPRESSION_KEYWORDS: OneOf<Compression> =
     OneOf(&[("gzip", Compression::Gzip), ("lz4", Compression::Lz4), ("snappy", Compression::Snappy)]);
 
+/// The timestamp of a Kafka record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KafkaTimestamp {
+    /// The message's arrival time, or the result of the setting `time`.
+    Message,
+    /// The time at which the sink sends the record.
+    Send,
+}
+
+const KAFKA_TIMESTAMP_KEYWORDS: OneOf<KafkaTimestamp> =
+    OneOf(&[("message", KafkaTimestamp::Message), ("send", KafkaTimestamp::Send)]);
+
 macro_rules! sink {
     ($( $(#[doc = $doc:literal])+ $([$hidden:meta])? $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:expr)?))*; )+) => {
         /// The bridge settings that apply only to sinks.
@@ -155,9 +167,9 @@ sink! {
     signing_secret_file: Option<PathBuf> = None, OrKeyword("none", FilePath) => protects("signatures") => used_by(HTTP);
     /// HTTP sinks only. Additional request headers.
     headers: Vec<String> = Vec::new(), HttpHeaderList => used_by(HTTP);
-    /// HTTP and PostgreSQL sinks only. Keeps messages queued while the remote rejects all of them. With `false`,
+    /// Sinks only. Keeps messages queued while the remote rejects all of them. With `false`,
     /// each rejected message becomes a dead letter immediately.
-    hold_rejected: bool = true, Flag => used_by(Remotes::Only(&[SinkKind::Http, SinkKind::Postgres]));
+    hold_rejected: bool = true, Flag;
     /// PostgreSQL sinks only. The table for the messages, as `NAME` or `SCHEMA.NAME`. The sink creates it if it is
     /// missing.
     table: Option<String> = None, OrKeyword("none", AnyString) => used_by(POSTGRES);
@@ -182,6 +194,9 @@ sink! {
     /// Kafka sinks only. An [expression](expressions.md) for the record key. `"auto"` is the MQTT topic, and `"none"`
     /// writes no key.
     [hidden] kafka_key: Option<String> = None, OrKeyword("auto", AnyString) => used_by(KAFKA);
+    /// Kafka sinks only. The timestamp of a record. `"message"` is the arrival time or the result of `time`. `"send"`
+    /// is the time of the request, so that Kafka's retention does not delete replayed messages at once.
+    [hidden] kafka_timestamp: KafkaTimestamp = KafkaTimestamp::Message, KAFKA_TIMESTAMP_KEYWORDS => used_by(KAFKA);
     /// Kafka sinks only. The SASL mechanism for `username` and the password.
     [hidden] sasl_mechanism: Option<SaslMechanism> = None, OrKeyword("none", SASL_MECHANISM_KEYWORDS) => used_by(KAFKA);
     /// Kafka sinks only. The compression of record batches.

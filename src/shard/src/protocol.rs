@@ -43,6 +43,7 @@ features! {
     BackpressureReports = 5, "backpressure between nodes";
     CompactForwarding = 5, "forwarding one payload to many shared subscriptions";
     AnonymousDeadLetters = 6, "separate dead letters for client IDs that begin with $share/";
+    WebhookBodies = 6, "body expressions for alert webhooks";
 }
 
 impl Feature {

@@ -1,8 +1,9 @@
-//! The delay before a bridge connects again.
+//! The delay before a bridge or a webhook tries again.
 
 /// Milliseconds to wait after consecutive `failures`. The delay doubles up to `cap`. `random` varies it by up to half,
 /// so that bridges that lost the same remote do not reconnect at the same time.
-pub(crate) fn backoff_delay_ms(base: u64, cap: u64, failures: u32, random: u64) -> u64 {
+#[must_use]
+pub fn backoff_delay_ms(base: u64, cap: u64, failures: u32, random: u64) -> u64 {
     let wait = base.saturating_mul(1 << failures.min(20)).min(cap);
     wait / 2 + random % (wait + 1)
 }
