@@ -21,7 +21,7 @@ pub use frame::{Frame, MAX_PACKET_SIZE, PacketType};
 pub use message::{Message, MessageStart};
 pub use packet::{
     Ack, Auth, ConnAck, Connect, Disconnect, Packet, Publish, SubAck, Subscribe, UnsubAck, Unsubscribe, Will,
-    connect_version, decode, decode_connect, encode, encode_ack,
+    connect_version, decode, decode_connect, decode_with_any_failure_code, encode, encode_ack,
 };
 pub use property::UserProperties;
 pub use publish::{

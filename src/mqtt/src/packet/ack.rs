@@ -1,6 +1,6 @@
 //! PUBACK, PUBREC, PUBREL and PUBCOMP, which share one layout (v5 sections 3.4 to 3.7).
 
-use super::read_reason_code;
+use super::ReadCode;
 use crate::property::{self, UserProperties, id};
 use crate::wire::{self, Cursor};
 use crate::{DecodeError, PacketType, ReasonCode, Version};
@@ -58,11 +58,16 @@ impl Ack {
         Self { packet_id, reason, properties: AckProperties::default() }
     }
 
-    pub(super) fn decode(kind: PacketType, mut body: Cursor<'_>, version: Version) -> Result<Self, DecodeError> {
+    pub(super) fn decode(
+        kind: PacketType,
+        mut body: Cursor<'_>,
+        version: Version,
+        read_code: ReadCode,
+    ) -> Result<Self, DecodeError> {
         let mut ack = Self::new(body.read_packet_id("MQTT-2.2.1-5")?, ReasonCode::Success);
         // In v5, the packet may end before the reason code or before the property length (section 3.4.2.1).
         if version == Version::V5 && !body.is_empty() {
-            ack.reason = read_reason_code(kind, &mut body)?;
+            ack.reason = read_code(kind, &mut body)?;
             if !body.is_empty() {
                 ack.properties = AckProperties::decode(body.read_property_block()?)?;
             }

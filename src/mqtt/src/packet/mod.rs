@@ -87,19 +87,36 @@ impl Packet {
 ///
 /// `version` is ignored for CONNECT, which contains its own protocol version.
 pub fn decode(frame: &Frame<'_>, version: Version) -> Result<Packet, DecodeError> {
+    decode_with(frame, version, read_reason_code)
+}
+
+/// Like [`decode`], but accepts any failure code in an acknowledgement. For example, mosquitto rejects a large message
+/// with 0x95, which MQTT does not list for PUBACK. A failure code that MQTT does not define becomes Protocol Error.
+#[doc(hidden)]
+pub fn decode_with_any_failure_code(frame: &Frame<'_>, version: Version) -> Result<Packet, DecodeError> {
+    decode_with(frame, version, |kind, cursor| match cursor.read_u8()? {
+        code @ 0x80.. => Ok(ReasonCode::from_u8(code).unwrap_or(ReasonCode::ProtocolError)),
+        code => read_reason_code(kind, &mut Cursor::new(&[code])),
+    })
+}
+
+/// Reads the reason code of an acknowledgement.
+type ReadCode = fn(PacketType, &mut Cursor<'_>) -> Result<ReasonCode, DecodeError>;
+
+fn decode_with(frame: &Frame<'_>, version: Version, read_code: ReadCode) -> Result<Packet, DecodeError> {
     let body = Cursor::new(frame.body);
     Ok(match frame.kind {
         PacketType::Connect => Packet::Connect(Box::new(decode_connect(frame)?)),
         PacketType::ConnAck => Packet::ConnAck(Box::new(ConnAck::decode(body, version)?)),
         PacketType::Publish => Packet::Publish(Publish::decode(frame, version)?),
-        PacketType::PubAck => Packet::PubAck(Ack::decode(frame.kind, body, version)?),
-        PacketType::PubRec => Packet::PubRec(Ack::decode(frame.kind, body, version)?),
-        PacketType::PubRel => Packet::PubRel(Ack::decode(frame.kind, body, version)?),
-        PacketType::PubComp => Packet::PubComp(Ack::decode(frame.kind, body, version)?),
+        PacketType::PubAck => Packet::PubAck(Ack::decode(frame.kind, body, version, read_code)?),
+        PacketType::PubRec => Packet::PubRec(Ack::decode(frame.kind, body, version, read_code)?),
+        PacketType::PubRel => Packet::PubRel(Ack::decode(frame.kind, body, version, read_code)?),
+        PacketType::PubComp => Packet::PubComp(Ack::decode(frame.kind, body, version, read_code)?),
         PacketType::Subscribe => Packet::Subscribe(Subscribe::decode(body, version)?),
-        PacketType::SubAck => Packet::SubAck(SubAck::decode(body, version)?),
+        PacketType::SubAck => Packet::SubAck(SubAck::decode(body, version, read_code)?),
         PacketType::Unsubscribe => Packet::Unsubscribe(Unsubscribe::decode(body, version)?),
-        PacketType::UnsubAck => Packet::UnsubAck(UnsubAck::decode(body, version)?),
+        PacketType::UnsubAck => Packet::UnsubAck(UnsubAck::decode(body, version, read_code)?),
         PacketType::PingReq => body.require_end().map(|()| Packet::PingReq)?,
         PacketType::PingResp => body.require_end().map(|()| Packet::PingResp)?,
         PacketType::Disconnect => Packet::Disconnect(Disconnect::decode(body, version)?),

@@ -1,6 +1,6 @@
 //! SUBACK and UNSUBACK (v5 sections 3.9 and 3.11).
 
-use super::{AckProperties, read_reason_code};
+use super::{AckProperties, ReadCode};
 use crate::wire::{self, Cursor};
 use crate::{DecodeError, PacketType, ReasonCode, Version};
 
@@ -27,11 +27,11 @@ pub struct UnsubAck {
 }
 
 impl SubAck {
-    pub(super) fn decode(mut body: Cursor<'_>, version: Version) -> Result<Self, DecodeError> {
+    pub(super) fn decode(mut body: Cursor<'_>, version: Version, read_code: ReadCode) -> Result<Self, DecodeError> {
         let packet_id = body.read_packet_id("MQTT-2.2.1-6")?;
         let properties = read_properties(&mut body, version)?;
         let codes = if version == Version::V5 {
-            read_reason_codes(PacketType::SubAck, body)?
+            read_reason_codes(PacketType::SubAck, body, read_code)?
         } else {
             body.take_rest().iter().map(|&code| parse_v3_return_code(code)).collect::<Result<_, _>>()?
         };
@@ -51,11 +51,11 @@ impl SubAck {
 }
 
 impl UnsubAck {
-    pub(super) fn decode(mut body: Cursor<'_>, version: Version) -> Result<Self, DecodeError> {
+    pub(super) fn decode(mut body: Cursor<'_>, version: Version, read_code: ReadCode) -> Result<Self, DecodeError> {
         let packet_id = body.read_packet_id("MQTT-2.2.1-6")?;
         let properties = read_properties(&mut body, version)?;
         let codes = if version == Version::V5 {
-            read_reason_codes(PacketType::UnsubAck, body)?
+            read_reason_codes(PacketType::UnsubAck, body, read_code)?
         } else {
             body.require_end()?;
             Vec::new()
@@ -80,10 +80,14 @@ fn read_properties(body: &mut Cursor<'_>, version: Version) -> Result<AckPropert
     }
 }
 
-fn read_reason_codes(kind: PacketType, mut body: Cursor<'_>) -> Result<Vec<ReasonCode>, DecodeError> {
+fn read_reason_codes(
+    kind: PacketType,
+    mut body: Cursor<'_>,
+    read_code: ReadCode,
+) -> Result<Vec<ReasonCode>, DecodeError> {
     let mut codes = Vec::with_capacity(body.remaining_len());
     while !body.is_empty() {
-        codes.push(read_reason_code(kind, &mut body)?);
+        codes.push(read_code(kind, &mut body)?);
     }
     Ok(codes)
 }

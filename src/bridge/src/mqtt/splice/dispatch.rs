@@ -2,7 +2,10 @@
 
 use super::{ForwardingMode, PerBrokerBuffers, Splice, SpliceError, SpliceEvent};
 use nightjar_broker::OtherWay;
-use nightjar_mqtt::{Packet, PacketType, ReasonCode, Version, decode, decode_publish_from_server, encode_ack, frame};
+use nightjar_mqtt::{
+    Packet, PacketType, ReasonCode, Version, decode, decode_publish_from_server, decode_with_any_failure_code,
+    encode_ack, frame,
+};
 
 /// How long an outgoing message waits before the next check of whether the remote's own bridge forwards it.
 const REVERSE_BRIDGE_POLL_MS: u64 = 5;
@@ -107,7 +110,7 @@ impl Splice {
                 self.handle_incoming_publish(&frame, out)?;
                 continue;
             }
-            match decode(&frame, self.remote_limits.version).map_err(SpliceError::Remote)? {
+            match decode_with_any_failure_code(&frame, self.remote_limits.version).map_err(SpliceError::Remote)? {
                 Packet::PubAck(ack) => self.handle_remote_ack(PacketType::PubAck, ack.packet_id, ack.reason, out)?,
                 Packet::PubRec(ack) => self.handle_remote_ack(PacketType::PubRec, ack.packet_id, ack.reason, out)?,
                 Packet::PubComp(ack) if self.remotely_released_ids.remove(&ack.packet_id) => {

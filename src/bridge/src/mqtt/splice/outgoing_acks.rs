@@ -150,6 +150,11 @@ fn is_permanent_refusal(reason: ReasonCode) -> bool {
         ReasonCode::UnspecifiedError
             | ReasonCode::ImplementationSpecificError
             | ReasonCode::QuotaExceeded
+            | ReasonCode::ServerUnavailable
+            | ReasonCode::ServerBusy
+            | ReasonCode::ServerShuttingDown
+            | ReasonCode::ReceiveMaximumExceeded
+            | ReasonCode::MessageRateTooHigh
             | ReasonCode::PacketIdentifierInUse
     )
 }
