@@ -7,6 +7,7 @@ use crate::node::{NodeShared, NodeState, build};
 use nightjar_admin::{BridgeChange, BridgeChangeError};
 use nightjar_bridge::internal::BridgeConfig;
 use nightjar_broker::Handle;
+use nightjar_broker::internal::Feature;
 use nightjar_cluster::Member;
 use nightjar_config::internal::{Config, Loaded};
 use nightjar_config::{BridgeOverrides, ConfigError, ConfigErrors, Durability, Origin, OverridesFile};
@@ -120,6 +121,10 @@ impl NodeShared {
         let old = self.current_overrides(&self.state.lock()).map_err(invalid_config_error)?;
         let mut overrides = BridgeOverrides::parse(&old).map_err(invalid_config_error)?;
         overrides.set(name, settings).map_err(invalid_config_error)?;
+        let feature = Feature::OutageBridgeSettings;
+        if let Some(setting) = overrides.setting_of_protocol_6().filter(|_| !feature.is_in(self.active_protocol())) {
+            return Err(BridgeChangeError::Conflict(format!("{setting}: {}", feature.refusal())));
+        }
         let new = OverridesFile { text: overrides.to_text(), ..old };
         let loaded = self.load_with_overrides(new.clone()).map_err(|errors| invalid_change_error(errors, &new))?;
         let keys: Vec<String> =

@@ -47,7 +47,7 @@ impl Upgrade {
 }
 
 impl NodeShared {
-    fn active_protocol(&self) -> u16 {
+    pub(super) fn active_protocol(&self) -> u16 {
         self.member.as_ref().map_or_else(|| self.store.active_protocol(), |member| member.protocol())
     }
 

@@ -1,6 +1,8 @@
 //! Bridge tests, with real broker processes on both sides and a proxy that can cut the link between them.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+mod blocked_queues;
+mod catch_up;
 mod corner_cases;
 mod crash;
 mod field;
@@ -18,6 +20,7 @@ mod reverse;
 mod servers;
 mod sessions;
 mod settings;
+mod slow_subscribers;
 mod streams;
 mod upgrade;
 

@@ -251,3 +251,18 @@ fn backups_restores_and_imports_keep_the_active_version() {
     assert_eq!(cluster.ctl(1, &["upgrade"])["finalized"], true);
     cluster.connect_client(1, &reader).expect_payload("kept");
 }
+
+#[test]
+#[ignore = "needs the previous release: make test-upgrade"]
+fn a_new_bridge_setting_waits_for_the_finalization() {
+    let remote = Broker::start();
+    let mut site = start_old(1, |site, node| site.add_bridge(node, remote.port(), "['out/# out 1']", ""));
+    let change = ["bridge", "set", "hub", "catch_up_rate=500"];
+    install(&mut site, 0, New);
+    let refusal = site.ctl_output(0, &change);
+    assert!(crate::support::command::stdout_and_stderr(&refusal).contains("not finalized"), "{refusal:?}");
+    install(&mut site, 0, Old);
+    install(&mut site, 0, New);
+    finalize(&site, 0);
+    site.ctl(0, &change);
+}

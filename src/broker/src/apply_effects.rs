@@ -10,6 +10,7 @@ use crate::outbound::subscriber::Subscriber;
 use crate::reporting::{ClientEvent, report};
 use crate::session::takeover::AttachedSession;
 use crate::session::{shard_replacement, takeover};
+use crate::slow_subscribers::WatchedQueue;
 use crate::{Broker, dynsec, groups, routes, stats, stream_catalog};
 use nightjar_base::internal::Owner;
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
@@ -32,6 +33,8 @@ pub(crate) struct EffectApplier {
     pending_ops: Vec<(ShardId, Op)>,
     /// The shared subscriptions that have messages to dispatch to their members on this node.
     groups_to_dispatch: BTreeMap<u64, Arc<LocalGroup>>,
+    /// The connected subscribers that could not take a message of this batch at once.
+    lagging_subscribers: BTreeMap<u64, Arc<Subscriber>>,
     logged_overflows: HashSet<(ShardId, SessionId)>,
     /// The numbers of dropped messages, by queue and reason. They are reported once per batch of effects, because
     /// reporting takes a contended lock.
@@ -54,6 +57,7 @@ impl EffectApplier {
             groups_to_dispatch,
             logged_overflows,
             drop_counts,
+            lagging_subscribers: BTreeMap::new(),
             has_new_stream_messages: false,
             has_thread_counters: false,
         }
@@ -78,12 +82,26 @@ impl EffectApplier {
         if let Some(EntryOfferResult::Undeliverable(reason)) = offered {
             self.broker.undeliverable_entries.add((shard, session), entry.sequence, reason);
         }
+        // This broker's bridges have their own queues for a slow remote, and so slow no other bridge.
+        if offered == Some(EntryOfferResult::Later)
+            && let Some((_, _, subscriber)) = &self.last_subscriber
+            && subscriber.bridge_queue_policy().is_none()
+        {
+            self.lagging_subscribers.entry(subscriber.id).or_insert_with(|| Arc::clone(subscriber));
+        }
         if offered == Some(EntryOfferResult::Done) {
             let sequences = vec![entry.sequence];
             self.pending_ops.push((shard, Op::RemoveEntries { session, sequences }));
         }
         if let Some(client) = client {
             queue_entries::reassign_packet_id(&self.broker, &client, &mut client.lock());
+        }
+    }
+
+    fn on_replayed(&mut self, shard: ShardId, session: SessionId, count: u64) {
+        if let Some(client) = self.cached_subscriber(shard, session).and_then(|subscriber| subscriber.client().clone())
+        {
+            client.lock().catch_up.iter().for_each(|catch_up| catch_up.pace.lock().record_replayed(count));
         }
     }
 
@@ -182,6 +200,7 @@ impl EffectApplier {
 /// Sends a newly queued message to a connected client, unless older messages are still waiting for that client.
 fn offer_live(client: &Arc<ClientHandle>, entry: &Entry, now: Wall) -> EntryOfferResult {
     let mut state = client.lock();
+    state.catch_up.iter().for_each(|catch_up| catch_up.record_queued());
     if state.has_unoffered_entries || state.backlog_read_state != BacklogReadState::Idle {
         state.has_unoffered_entries = true;
         return EntryOfferResult::Later;
@@ -206,6 +225,7 @@ impl EffectHandler for EffectApplier {
         for effect in effects.drain(..) {
             match effect {
                 Effect::Queued { session, entry } => self.on_queued(shard, session, &entry, now),
+                Effect::Replayed { session, count } => self.on_replayed(shard, session, count),
                 Effect::PubrecReceived { holder: Some(holder), .. } => self.on_member_pubrec(&holder),
                 Effect::PubrecReceived { session, sequence, .. } => self.on_pubrec(shard, session, sequence),
                 Effect::Dropped { session, reason: StoreDrop::Expired, .. } => {
@@ -316,9 +336,13 @@ impl EffectHandler for EffectApplier {
         if std::mem::take(&mut self.has_new_stream_messages) {
             self.broker.stream_catalog.on_messages_recorded.send_replace(());
         }
-        std::mem::take(&mut self.groups_to_dispatch)
-            .values()
-            .for_each(|group| groups::hand_out_backlog(&self.broker, group));
+        for group in std::mem::take(&mut self.groups_to_dispatch).into_values() {
+            groups::hand_out_backlog(&self.broker, &group);
+            WatchedQueue::Group(group).check(&self.broker);
+        }
+        for subscriber in std::mem::take(&mut self.lagging_subscribers).into_values() {
+            WatchedQueue::Client(subscriber).check(&self.broker);
+        }
         for ((shard, session, reason), count) in std::mem::take(&mut self.drop_counts) {
             if let Some(name) = self.queue_owner_name(shard, session) {
                 let session = (shard, session);

@@ -29,6 +29,7 @@ use crate::outbound::bridge_queue::ExpectedBridges;
 use crate::outbound::client::CloseReason;
 use crate::outbound::lanes::BacklogReader;
 use crate::outbound::local_group::LocalGroups;
+use crate::outbound::send_state::escaping::StrictClients;
 use crate::presence::Presence;
 use crate::publish::delayed::DelayedMessages;
 use crate::publish::forwarded;
@@ -38,6 +39,7 @@ use crate::routes::Routes;
 use crate::rule_warnings::CredentialChecks;
 use crate::session::shard_replacement::ReplacedShards;
 use crate::session::{startup, stored, takeover};
+use crate::slow_subscribers::SlowSubscribers;
 use crate::stats::CounterRegistry;
 use crate::stream_catalog::{self, StreamCatalog};
 use crate::sys_topics::{PresenceTopics, SysTopics};
@@ -47,7 +49,7 @@ use crate::users::DynamicSecurity;
 use crate::worker::Worker;
 use crate::{backlog_reader, drain, event_topics, presence, rights};
 use arc_swap::ArcSwap;
-use nightjar_base::{ShardId, Wall};
+use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_dynsec::UserRange;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::entropy;
@@ -87,6 +89,8 @@ pub struct Broker {
     pub(crate) listeners: OpenListeners,
     pub(crate) registry: Registry,
     pub(crate) drain: Drain,
+    pub(crate) strict_clients: StrictClients,
+    pub(crate) slow_subscribers: SlowSubscribers,
 
     // Message routing and delivery.
     pub(crate) routes: Routes,
@@ -159,6 +163,8 @@ impl Broker {
             listeners: OpenListeners::default(),
             registry: Registry::new(),
             drain: Drain::default(),
+            strict_clients: StrictClients::default(),
+            slow_subscribers: SlowSubscribers::default(),
             routes,
             groups: LocalGroups::default(),
             delayed_messages: DelayedMessages::default(),
@@ -333,6 +339,12 @@ impl Broker {
     /// Delivers a message that another node has forwarded to this node's connections.
     pub fn deliver_forwarded(&self, forwarded: &Forwarded, now: Wall) {
         forwarded::deliver_forwarded_message(self, forwarded, now);
+    }
+
+    /// Handles a [`ClusterHandle::announce_slow_filters`] of another node.
+    #[doc(hidden)]
+    pub fn set_slow_filters(&self, node: NodeId, filters: Vec<String>) {
+        self.slow_subscribers.set_remote_filters(node, filters, self.clock.tick());
     }
 
     /// Closes a client's local connection with this `epoch`, because the client is connecting to another node.

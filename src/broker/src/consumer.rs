@@ -1,6 +1,7 @@
 //! Reads stored queues for code in this process, such as sinks. Each message comes with its sequence number and arrival
 //! time.
 
+use crate::catch_up::PACE_INTERVAL;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::flush;
 use crate::outbound::subscriber::Subscriber;
@@ -8,6 +9,7 @@ use crate::request_error::RequestError;
 use crate::{Broker, Handle};
 use nightjar_base::internal::QueueId;
 use nightjar_base::{Overflow, SessionId, ShardId, Wall};
+use nightjar_platform::task;
 use nightjar_shard::internal::{Op, Reason, StoredEntry};
 use nightjar_shard::{Session, Shard};
 use std::sync::Arc;
@@ -94,6 +96,8 @@ impl Consumer {
     pub async fn ready(&self) {
         if !(self.broker.cluster.may_acknowledge() && self.has_unread()) {
             self.subscriber.bridge_queue_policy_or_default().on_queued.notified().await;
+        } else if self.client.lock().pace_allowance() == 0 {
+            task::sleep(PACE_INTERVAL).await;
         }
     }
 
@@ -102,6 +106,7 @@ impl Consumer {
     /// # Errors
     /// When the connection has lost the session, or the queue cannot be read.
     pub async fn read(&mut self, limit: usize) -> Result<Vec<StoredEntry>, String> {
+        let limit = limit.min(self.client.lock().pace_allowance());
         if limit == 0 || !self.broker.cluster.may_acknowledge() {
             return Ok(Vec::new());
         }
@@ -137,6 +142,7 @@ impl Consumer {
             undeliverable.extend(skip_reason.map(|reason| (entry.clone(), reason, String::new())));
             skip_reason.is_none()
         });
+        state.catch_up.iter().for_each(|catch_up| catch_up.record_sent(page.len() as u64));
         state.sent_publishes += page.len() as u64;
         crate::stats::add(|stats| &stats.publish_sent, page.len() as u64);
         crate::stats::add(

@@ -31,10 +31,12 @@
 //! | `rule_warnings` | mistakes that appear only when the sources of permissions are combined |
 //! | `loops` | detects message loops between bridged brokers |
 //! | `stream_catalog` | which streams exist, and which topics they record |
+//! | `slow_subscribers` | decides which subscribers slow incoming bridges |
 //! | `deliver` | delivers one message to one subscriber; sends a session's backlog |
 //! | `groups` | shared subscriptions: which member gets a message |
 //! | `publish` | admits a message and delivers it to all recipients |
 //! | `backlog_reader` | the threads that read queues and retained messages for lagging clients |
+//! | `catch_up` | sends a bridge's backlog at a limited rate |
 //! | `consumer`, `dead_letters` | reads queues for code in this process; stores, replays and evicts dead letters |
 //! | `admin_data` | stores the admin API's accounts and the audit log |
 //! | `streams` | manages, trims, reads and replays streams |
@@ -56,6 +58,7 @@ mod apply_effects;
 mod backlog_reader;
 mod births;
 mod broker;
+mod catch_up;
 mod cluster;
 mod commit;
 mod compat;
@@ -96,6 +99,7 @@ mod rights;
 mod routes;
 mod rule_warnings;
 mod session;
+mod slow_subscribers;
 mod stats;
 mod stream_catalog;
 mod stream_refusal;
@@ -147,6 +151,7 @@ pub use nightjar_proposals::{Forwarded, Publication};
 #[doc(hidden)]
 pub mod internal {
     pub use crate::admin_data::audit::{AuditEntry, AuditLog, AuditResult, UserChange, user_changes};
+    pub use crate::catch_up::CatchUpStatus;
     pub use crate::commit::CommitError;
     pub use crate::consumer::{Consumer, QueuePage, Start};
     pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
@@ -175,12 +180,13 @@ mod tests {
     /// An idle connection may use 2 KiB in total, excluding its socket. The limits below include 8 bytes in the socket
     /// for tokio's multi-threaded scheduler, which openraft enables, and 8 bytes in each struct to distinguish the
     /// sessions of a cluster. They also include bytes for shared subscriptions (8), job ordering (8), partial packets
-    /// (16), lag tracking (40), user changes (8), the mount point (16), the last topic (24) and stream readers (8).
+    /// (16), lag tracking (40), user changes (8), the mount point (16), the last topic (24), stream readers (8),
+    /// the pace of bridges (16) and messages that end a connection (16).
     #[test]
     fn an_idle_connection_is_small() {
-        assert!(size_of::<super::connection::Connection>() <= 320, "{}", size_of::<super::connection::Connection>());
+        assert!(size_of::<super::connection::Connection>() <= 328, "{}", size_of::<super::connection::Connection>());
         assert!(
-            size_of::<super::outbound::client::ClientHandle>() <= 664,
+            size_of::<super::outbound::client::ClientHandle>() <= 688,
             "{}",
             size_of::<super::outbound::client::ClientHandle>()
         );

@@ -56,6 +56,7 @@ impl Worker {
             task::spawn(crate::backlog_reader::pins::run_unused_pin_removal(Arc::clone(broker)));
             task::spawn(crate::former_users::run(Arc::clone(broker)));
             task::spawn(crate::dynsec::enforce::run(Arc::clone(broker)));
+            task::spawn(crate::slow_subscribers::run(Arc::clone(broker)));
             task::spawn(event_topics::run(Arc::clone(broker)));
             if let Some(interval) = sys_interval {
                 task::spawn(sys::run(Arc::clone(broker), interval));

@@ -43,6 +43,8 @@ pub(crate) enum ClusterRequest {
     Query,
     /// Asks where users are connected to the called node.
     UserConnections,
+    /// Announces the filters of the caller's slow subscribers. It needs no answer, so an older node may reject it.
+    SlowFilters,
 }
 
 /// A message between two members of a Raft group.
@@ -59,7 +61,7 @@ pub(crate) enum RaftRpc {
 }
 
 impl ClusterRequest {
-    const ALL: [Self; 23] = [
+    const ALL: [Self; 24] = [
         Self::Raft(RaftRpc::Append),
         Self::Raft(RaftRpc::Vote),
         Self::Raft(RaftRpc::PreVote),
@@ -83,6 +85,7 @@ impl ClusterRequest {
         Self::ConfirmLeader,
         Self::Query,
         Self::UserConnections,
+        Self::SlowFilters,
     ];
 
     /// The number that identifies this kind of request on the wire.
@@ -105,6 +108,7 @@ impl ClusterRequest {
             Self::ConfirmLeader => 29,
             Self::Query => 30,
             Self::UserConnections => 31,
+            Self::SlowFilters => 32,
         }
     }
 

@@ -288,6 +288,9 @@ bridge! {
     publish_rate: u64 = 0, RATE_LIMIT_TYPE => used_by(Remotes::All);
     /// Outbound rate limit, in bytes per second.
     publish_bytes: u64 = 0, BYTE_RATE_LIMIT_TYPE => used_by(Remotes::All);
+    /// Rate at which a backlog or replay is sent, in messages per second, in addition to the rate of new messages. It
+    /// protects slow consumers at the remote. The `mosquitto` preset sets 300.
+    catch_up_rate: u64 = 0, RATE_LIMIT_TYPE => used_by(Remotes::All);
     /// Timeout for the acknowledgement of the oldest in-flight message. After the timeout, the bridge reconnects and
     /// resends the message.
     ack_timeout: Duration = Duration::from_secs(60), DurationRange(SECOND, DAY) => used_by(Remotes::All);

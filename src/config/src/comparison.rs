@@ -36,6 +36,8 @@ impl Config {
             defaults.extend(
                 Bridge {
                     name: bridge.name.clone(),
+                    // Release 0.3.0 has the preset, but does not know this value of it.
+                    catch_up_rate: bridge.preset.settings().catch_up_rate,
                     ..Bridge::defaults(Bridge::default().preset, bridge.sink.is_some())
                 }
                 .describe_all_settings(),

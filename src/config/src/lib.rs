@@ -79,6 +79,7 @@ pub mod internal {
     pub use crate::comparison::SharedValue;
     pub use crate::limits::Limits;
     pub use crate::listener::Listener;
+    pub use crate::preset::MOSQUITTO_CATCH_UP_RATE;
     pub use crate::referenced_files::{Credential, ReferencedFile};
     pub use crate::root::{Config, Loaded};
     pub use crate::sections::{Backup, Log, Mqtt, Node, Session, Store, Sys, Upgrade};

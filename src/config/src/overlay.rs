@@ -250,6 +250,14 @@ impl BridgeOverrides {
         self.0.values().flat_map(|bridge| &bridge.settings).find(is_new).map(|(field, _)| field.as_str())
     }
 
+    /// The name of an overridden setting that releases before cluster protocol 6 would reject, if there is one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn setting_of_protocol_6(&self) -> Option<&str> {
+        let mut fields = self.0.values().flat_map(|bridge| bridge.settings.keys()).map(String::as_str);
+        fields.find(|field| matches!(*field, "catch_up_rate" | "kafka_timestamp"))
+    }
+
     /// Removes the override of the setting `field` of a bridge, or all of the bridge's overrides if `field` is `None`.
     ///
     /// # Errors

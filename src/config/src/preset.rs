@@ -4,6 +4,10 @@ use super::bridge::{Bridge, Version};
 use crate::value::OneOf;
 use std::time::Duration;
 
+/// A catch-up rate that a consumer of 400 messages per second can follow. By default, mosquitto queues only 1,000
+/// messages for a consumer, and acknowledges the messages that it then drops.
+pub const MOSQUITTO_CATCH_UP_RATE: u64 = 300;
+
 /// A well-known MQTT service that a bridge can connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Preset {
@@ -134,8 +138,8 @@ impl Preset {
                 max_packet_size: 5 << 20,
                 ..cloud
             },
-            // This is the default of mosquitto's `max_inflight_messages`.
-            Self::Mosquitto => Bridge { receive_maximum: 20, ..plain },
+            // 20 is the default of mosquitto's `max_inflight_messages`.
+            Self::Mosquitto => Bridge { receive_maximum: 20, catch_up_rate: MOSQUITTO_CATCH_UP_RATE, ..plain },
             Self::TheThingsStack => Bridge { version: Version::V311, max_qos: 0, retain_available: false, ..cloud },
             Self::ThingsBoard => Bridge {
                 // ThingsBoard disconnects a device that has more than 100 unprocessed packets of any type.

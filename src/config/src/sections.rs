@@ -4,8 +4,9 @@
 //! These tables generate the struct that the broker reads, its validation, `docs/configuration.md` and the output of
 //! `check-config --effective`.
 
-use super::limits::MAX_BUFFER_BYTES;
+use super::limits::{MAX_BUFFER_BYTES, RATE_LIMIT_TYPE};
 use super::reader::Reader;
+use crate::preset::MOSQUITTO_CATCH_UP_RATE;
 use crate::setting::{SettingInfo, When};
 use crate::topics::{
     CLIENT_EVENT_FORMAT_KEYWORDS, CONTROL_CHARACTER_KEYWORDS, ClientEventFormat, ControlCharacters,
@@ -254,6 +255,11 @@ section! {
         /// Maximum number of unacknowledged QoS 1 and 2 messages sent to a client. The client's Receive Maximum applies
         /// if it is lower.
         max_inflight: u16 = 1_000, Count(1..=65_535);
+        /// Like `bridges.NAME.catch_up_rate`, for the bridges with which other brokers, such as mosquitto, connect to
+        /// this one. It does not apply to Nightjar's bridges on MQTT 5.
+        bridge_catch_up_rate: u64 = MOSQUITTO_CATCH_UP_RATE, RATE_LIMIT_TYPE;
+        /// Maximum time for which a connected subscriber with a half-full queue slows the bridges that send its messages.
+        max_bridge_slowdown: Option<Duration> = Some(900 * SECOND), OrKeyword("off", DurationRange(SECOND, DAY));
     }
 }
 
@@ -348,8 +354,9 @@ section! {
         /// `"escape"` percent-encodes them on delivery, and `"allow"` delivers them unchanged. `"reject"` is like
         /// `"escape"`, but disconnects a client that publishes to such a topic.
         control_characters: ControlCharacters = ControlCharacters::Escape, CONTROL_CHARACTER_KEYWORDS;
-        /// Receivers for which control characters in MQTT 5 properties are percent-encoded too. `"bridges"` selects only
-        /// bridged brokers other than Nightjar, because mosquitto closes the connection for such a property.
+        /// Receivers for which control characters in MQTT 5 properties are percent-encoded too. `"bridges"` selects
+        /// bridged brokers other than Nightjar, because mosquitto closes the connection for such a property. It
+        /// also selects a client that has twice dropped its connection at such a message.
         escape_properties: EscapeProperties = EscapeProperties::Bridges, ESCAPE_PROPERTIES_KEYWORDS;
     }
 }

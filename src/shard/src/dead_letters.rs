@@ -269,6 +269,9 @@ impl Shard {
             entries.retain(|entry| self.release_dead_letter(&mut queue, entry.sequence));
             self.save_dead_letter_queue(queue);
         }
+        if let QueueKey::Session(session) = *target {
+            effects.push(Effect::Replayed { session, count: entries.len() as u64 });
+        }
         for mut stored in entries {
             stored.entry.sequence = self.session(id).map_or(0, Session::next_sequence);
             let entry = stored.entry.clone();

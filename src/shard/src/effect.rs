@@ -121,6 +121,13 @@ pub enum Effect {
         /// The message. Its sequence is `u64::MAX` if it was never queued.
         entry: Box<Entry>,
     },
+    /// A replay has added old messages to a session's queue. A [`Self::Queued`] follows for each of them.
+    Replayed {
+        /// The session.
+        session: SessionId,
+        /// The number of messages.
+        count: u64,
+    },
     /// A stream has new messages.
     Recorded,
     /// These keys of the administrative key-value table were written or removed.

@@ -32,6 +32,8 @@ pub(super) enum Feature {
     Identity,
     /// Publishing the bridge's state, and subscribing to the states of the remote's bridges.
     StateTopic,
+    /// Subscribing to the remote's count of dropped messages.
+    DropCounter,
     /// The subscription of an incoming rule.
     Filter(String),
     /// Subscribing to outgoing topics to verify their retained messages.

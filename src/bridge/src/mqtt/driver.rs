@@ -391,6 +391,7 @@ impl MqttRemote {
                     .await
                     .map_err(|error| EndReason::Lost(error.to_string()))?,
                 DriverAction::ObserveClock(clock) => handle.observe_clock(&clock),
+                DriverAction::RecordRemoteDrops(count) => handle.record_remote_drops(&queue.config.bridge.name, count),
                 DriverAction::RecordRoundTrip(time) => handle.record_round_trip(time),
                 DriverAction::RecordReverseBridge { client_id, is_connected } => {
                     let address = sockets.remote.as_ref().and_then(|remote| remote.socket.peer_ip());

@@ -41,3 +41,6 @@ use nightjar_mqtt::SubscriptionOptions;
 
 /// Topic filters with their options.
 type FiltersWithOptions = Vec<(String, SubscriptionOptions)>;
+
+/// The topic on which mosquitto counts the messages that it has dropped because a client's queue was full.
+const DROP_COUNTER_TOPIC: &str = "$SYS/broker/publish/messages/dropped";

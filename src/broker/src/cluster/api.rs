@@ -95,6 +95,11 @@ pub trait ClusterHandle: Send + Sync {
         None
     }
 
+    /// Tells the other nodes to slow the incoming bridges whose messages match `filters`. The announcement replaces the
+    /// previous one, and may be lost.
+    #[doc(hidden)]
+    fn announce_slow_filters(&self, _filters: &[String]) {}
+
     /// The name of the node that runs `incarnation`, or `None` if the process has ended.
     fn node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>>;
 

@@ -283,6 +283,13 @@ impl Cluster {
         }
     }
 
+    /// See [`ClusterHandle::announce_slow_filters`].
+    pub(crate) fn announce_slow_filters(&self, filters: impl FnOnce() -> Vec<String>) {
+        if let Some(handle) = &self.handle {
+            handle.announce_slow_filters(&filters());
+        }
+    }
+
     /// See [`ClusterHandle::forwarded`].
     pub(crate) fn wait_for_forwarded(&self) -> Option<BoxFuture<()>> {
         self.handle.as_ref()?.forwarded()

@@ -17,7 +17,7 @@ use crate::outbound::send_state::SendState;
 use crate::registry::ClientLock;
 use crate::reporting::{ClientEvent, report};
 use crate::session::{SessionBinding, takeover};
-use crate::{Broker, groups, ids, notices, rights, stats};
+use crate::{Broker, catch_up, groups, ids, notices, rights, stats};
 use nightjar_config::ControlCharacters;
 use nightjar_config::internal::EscapeProperties;
 use nightjar_flow::Outbound;
@@ -77,6 +77,13 @@ pub(super) fn establish_connection(
     stats::add(|s| &s.connections, 1);
     report(broker, ClientEvent::Accepted { client: &client, keep_alive: connect.keep_alive });
     report_suspicious_topics(broker, &client, &connect, &limits, &start);
+
+    if limits.escape_properties != EscapeProperties::Never
+        && broker.strict_clients.contains(&client, broker.clock.tick())
+    {
+        client.lock().escapes_properties = true;
+    }
+    catch_up::start(broker, &client, &start.subscriber, &connect);
 
     client_lock.register_connection(&client);
     let shares = restore_subscriptions(broker, &client, &mut start);

@@ -29,6 +29,8 @@ impl Connection {
             );
             self.broker.routes.invalidate();
         }
+        let is_dropped = matches!(end, DisconnectCause::Closed | DisconnectCause::Io(_) | DisconnectCause::WithWill);
+        self.broker.strict_clients.record_disconnect(&self.client, is_dropped, self.broker.clock.tick());
         let (shared, sent, is_exact, has_drops) = {
             let mut state = self.client.lock();
             let sent = state.outbound.sent();

@@ -4,6 +4,7 @@
 //! end of a read, the operations are submitted together. Each acknowledgement is sent immediately, or once its
 //! operations are durable.
 
+mod bridge_inflow;
 pub(crate) mod control;
 pub(crate) mod end;
 pub(crate) mod flush_outbox;
@@ -113,6 +114,7 @@ pub(crate) struct Connection {
     /// Nightjar bridge is known to keep such a message.
     may_discard_refused_messages: bool,
     has_bridge_flag: bool,
+    bridge_inflow: Option<Box<bridge_inflow::BridgeInflow>>,
     /// Whether the last read contained so many packets that the task must yield.
     exceeded_packet_budget: bool,
     /// Whether the task has read since it last yielded, and so must yield before it reads again.

@@ -17,7 +17,8 @@ use crate::{groups, loops, notices, publish, stats, trace};
 use nightjar_base::Wall;
 use nightjar_flow::{Acked, Arrival, SharedMessage};
 use nightjar_mqtt::{
-    Disconnect, Frame, Packet, PacketType, PublishRef, QoS, ReasonCode, Version, decode, decode_publish, disallowed,
+    Disconnect, Frame, Packet, PacketType, PublishRef, QoS, ReasonCode, Version, decode, decode_publish,
+    decode_with_any_failure_code, disallowed,
 };
 use nightjar_policy::internal::{Name, Request};
 use nightjar_shard::internal::{Feature, Publisher};
@@ -52,7 +53,7 @@ impl Connection {
             }
             _ => {}
         }
-        match decode(frame, self.client.version)? {
+        match decode(frame, self.client.version).or_else(|error| self.decode_unlisted_failure(frame).ok_or(error))? {
             Packet::PubAck(ack) if ack.reason.is_error() => {
                 self.handle_negative_ack(results, |state| state.outbound.puback(ack.packet_id))
             }
@@ -62,7 +63,12 @@ impl Connection {
             Packet::PubComp(ack) => self.handle_ack(results, |state| state.outbound.pubcomp(ack.packet_id)),
             Packet::Subscribe(subscribe) => self.subscribe(results, &subscribe),
             Packet::Unsubscribe(unsubscribe) => self.unsubscribe(results, &unsubscribe),
-            Packet::Disconnect(disconnect) => Err(self.handle_disconnect(&disconnect)),
+            Packet::Disconnect(disconnect) => {
+                if disconnect.reason == ReasonCode::PacketTooLarge {
+                    self.reject_largest_message(results);
+                }
+                Err(self.handle_disconnect(&disconnect))
+            }
             Packet::Auth(auth) => self.handle_auth(&auth),
             // The remaining types were handled above, or are rejected by the decoder, like a PINGREQ with a body.
             _ => Err(protocol_error("unexpected packet")),
@@ -150,6 +156,9 @@ impl Connection {
             self.on_publish_refused(publish, &route, reason)?;
         } else if route.delay.is_none() {
             self.record_topic_activity(&route, publish, results.now);
+            if self.is_bridge_connection && publish.qos > QoS::AtMostOnce {
+                self.slow_bridge_if_needed(&route, publish.payload.len());
+            }
         }
         if let Some(limit) = reason.limit
             && (self.client.version != Version::V5 || (self.may_discard_refused_messages && limit.is_per_queue()))
@@ -530,6 +539,29 @@ impl Connection {
         self.record_ack(results, acked)
     }
 
+    /// Decodes the answer to an in-flight message whose failure code MQTT does not list [MQTT-3.4.2-1]. After a
+    /// disconnect, the client would get the same message again, and never the later ones.
+    #[cold]
+    fn decode_unlisted_failure(&self, frame: &Frame<'_>) -> Option<Packet> {
+        let packet = decode_with_any_failure_code(frame, self.client.version).ok()?;
+        let (Packet::PubAck(ack) | Packet::PubRec(ack) | Packet::PubComp(ack)) = &packet else { return None };
+        self.client.lock().outbound.is_packet_id_in_use(ack.packet_id).then_some(packet)
+    }
+
+    /// Handles a client that disconnects because a packet exceeds a limit that it has not announced, as mosquitto's
+    /// bridge does. If any message of this connection exceeds that limit, the largest one does.
+    #[cold]
+    fn reject_largest_message(&mut self, results: &mut ReadResults) {
+        // The connection ends with the client's reason in any case.
+        let _ = self.handle_negative_ack(results, |state| match state.largest_sent.1 {
+            0 => Acked::Unknown,
+            packet_id => match state.outbound.puback(packet_id) {
+                Acked::Misplaced => state.outbound.pubrec_refused(packet_id),
+                acked => acked,
+            },
+        });
+    }
+
     /// Handles a PUBACK or PUBREC with an error code. Before this broker's own bridges send such a packet, they store
     /// the refused message as a dead letter themselves.
     #[cold]
@@ -562,6 +594,9 @@ impl Connection {
             }
             (acked, state.take_full_mark())
         };
+        if matches!(acked, Acked::Complete(_) | Acked::CompleteShared(_)) {
+            self.subscriber.lag.record_acknowledged();
+        }
         if was_full {
             groups::mark_available_in_groups(&self.client);
         }

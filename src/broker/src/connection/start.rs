@@ -2,12 +2,13 @@
 
 use crate::Broker;
 use crate::connection::Connection;
+use crate::connection::bridge_inflow::BridgeInflow;
 use crate::connection::queued_jobs::PendingGroupQueues;
 use crate::connection::reauthentication::Reauthentication;
 use crate::connection::unfinished::UnfinishedPacket;
 use crate::limits::Limits;
 use crate::limits::quotas::{PublishThrottle, UserQuota};
-use crate::loops::connects_as_bridge;
+use crate::loops::{connects_as_bridge, is_nightjar_bridge};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::subscriber::Subscriber;
 use crate::routes::route::RouteCache;
@@ -73,9 +74,9 @@ impl Connection {
         Self {
             broker: Arc::clone(broker),
             is_bridge_connection,
-            may_discard_refused_messages: is_own_bridge
-                || (is_bridge_connection && !crate::loops::is_nightjar_bridge(connect)),
+            may_discard_refused_messages: is_own_bridge || (is_bridge_connection && !is_nightjar_bridge(connect)),
             has_bridge_flag: connect.bridge,
+            bridge_inflow: is_bridge_connection.then(|| BridgeInflow::new(is_nightjar_bridge(connect), now)),
             stream_readers: ConnectionStreamReaders::resume(broker, &client, &subscriber),
             subscriber,
             session_binding: binding,

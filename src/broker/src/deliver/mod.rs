@@ -22,12 +22,13 @@ use crate::outbound::client::ClientHandle;
 use crate::outbound::send_state::DeliveryOptions;
 use crate::outbound::subscriber::Subscriber;
 use crate::reporting::{ClientEvent, report};
+use crate::slow_subscribers::WatchedQueue;
 use crate::{Broker, stats};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
 use nightjar_router::{Recipient, Recipients};
 use nightjar_shard::{QueueKey, QueueOwner, bytes_in_queue};
-use nightjar_store::{Durability, Store};
+use nightjar_store::Durability;
 use std::sync::Arc;
 
 /// The approximate size of a queue entry that stays in memory.
@@ -105,11 +106,12 @@ pub(crate) fn to_subscriber(
     };
     queued.skips_live_subscribers
         || deliver_live(
+            broker,
+            subscriber,
             client,
             source,
             &DeliveryOptions { qos, retain, subscription_ids: identifiers, share },
             by_reference,
-            &broker.store,
         )
 }
 
@@ -191,11 +193,12 @@ pub(crate) fn size_in_queue(source: &MessageView<'_>, identifiers: usize) -> u64
 
 /// Appends a copy of the message to a connected client's outbox or in-memory queue.
 fn deliver_live(
+    broker: &Broker,
+    subscriber: &Arc<Subscriber>,
     client: &Arc<ClientHandle>,
     source: &MessageView<'_>,
     options: &DeliveryOptions<'_>,
     by_reference: bool,
-    store: &Store,
 ) -> bool {
     let mut state = client.lock();
     if state.is_closed() {
@@ -205,10 +208,15 @@ fn deliver_live(
     // Record a retained message only if it was sent or queued. Otherwise a running replay of retained messages must
     // still send it.
     if source.updates_retained() && (sent || options.qos > QoS::AtMostOnce) {
-        state.record_live_retained(source.message(), store);
+        state.record_live_retained(source.message(), &broker.store);
     }
     if sent {
         client.schedule_flush(&mut state);
+    } else if options.qos > QoS::AtMostOnce
+        && !client.info.identity.is_operator()
+        && subscriber.lag.hold_if_reached(state.transient_fill())
+    {
+        WatchedQueue::Client(Arc::clone(subscriber)).watch(broker, state.transient_fill());
     }
     if state.close_reason.is_some() {
         drop(state);

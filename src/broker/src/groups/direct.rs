@@ -15,6 +15,7 @@ use crate::outbound::drops::RecentDrops;
 use crate::outbound::local_group::{BacklogLocation, GroupMembers, Member, persistent_member_count};
 use crate::outbound::send_state::{DeliveryOptions, MemberReadiness};
 use crate::reporting::report_group_drops;
+use crate::slow_subscribers::WatchedQueue;
 use crate::{Broker, deliver};
 use nightjar_base::IncarnationId;
 use nightjar_mqtt::QoS;
@@ -146,6 +147,7 @@ pub(crate) fn deliver_to_member(
         report_group_drops(broker, &group.share, drops);
         // A member may have gained room meanwhile.
         hand_out_backlog(broker, &local);
+        WatchedQueue::Group(local).check(broker);
         return kept;
     }
     busy.into_iter()

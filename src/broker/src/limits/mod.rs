@@ -84,6 +84,10 @@ pub struct Limits {
     /// The queue limits of a transient session.
     pub(crate) transient_queue: QueueLimits,
     pub(crate) max_inflight: u16,
+    /// The rate of a bridge's backlog in messages per second, or 0 for unlimited.
+    pub(crate) catch_up_rate: u64,
+    /// How long one subscriber may slow incoming bridges.
+    pub(crate) max_bridge_slowdown_ms: u64,
     pub(crate) connections_per_address: usize,
     pub(crate) connections_per_user: usize,
     /// New connections per second from one address, or 0 for unlimited.
@@ -174,6 +178,7 @@ impl Limits {
             control_characters: if escapes { ControlCharacters::Escape } else { ControlCharacters::Allow },
             receive_maximum: u16::MAX,
             max_inflight: bridge.max_inflight,
+            catch_up_rate: bridge.catch_up_rate,
             server_keep_alive: None,
             max_keep_alive: None,
             max_qos: QoS::ExactlyOnce,
@@ -368,6 +373,8 @@ impl Limits {
                 policy: overflow,
             },
             max_inflight: session.max_inflight,
+            catch_up_rate: session.bridge_catch_up_rate,
+            max_bridge_slowdown_ms: session.max_bridge_slowdown.map_or(0, millis),
             connections_per_address: limits.connections_per_address,
             connections_per_user: limits.connections_per_user,
             connect_rate_per_address: limits.connect_rate_per_address,

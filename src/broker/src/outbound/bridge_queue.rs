@@ -1,6 +1,7 @@
 //! Special rules for this broker's own bridges: their queues, and their replays of retained messages.
 
 use crate::Broker;
+use crate::outbound::pace::Pace;
 use crate::outbound::subscriber::Subscriber;
 use arc_swap::ArcSwap;
 use nightjar_base::{ClientId, Wall};
@@ -32,6 +33,8 @@ pub(crate) struct BridgeQueuePolicy {
     pub(crate) missed_while_deleted_count: AtomicU64,
     /// Wakes a sink's consumer when a message is queued.
     pub(crate) on_queued: Notify,
+    /// The pace of the backlog. It outlives a connection, so that a reduced rate does too.
+    pub(crate) pace: Arc<Mutex<Pace>>,
 }
 
 impl BridgeQueuePolicy {

@@ -11,6 +11,7 @@
 //! | `transient_queue`, `waiting`, `drops` | in-memory queues; their total memory; recent drops |
 //! | `retained_replay`, `replays` | retained messages that are still to be sent |
 //! | `local_group` | a shared subscription with members on this node |
+//! | `pace`, `lag` | the rate of a bridge's backlog; the queues that slow incoming bridges |
 //! | `lanes` | the work queues of the backlog reader |
 
 pub(crate) mod activity;
@@ -19,9 +20,11 @@ pub(crate) mod client;
 pub(crate) mod drops;
 pub(crate) mod event_loop;
 pub(crate) mod flush;
+pub(crate) mod lag;
 pub(crate) mod lanes;
 pub(crate) mod local_group;
 pub(crate) mod outbox;
+pub(crate) mod pace;
 pub(crate) mod replays;
 pub(crate) mod retained_replay;
 pub(crate) mod send_state;

@@ -2,6 +2,7 @@
 
 use crate::outbound::bridge_queue::BridgeQueuePolicy;
 use crate::outbound::client::ClientHandle;
+use crate::outbound::lag::LagMark;
 use nightjar_auth::Identity;
 use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId};
 use nightjar_mqtt::{QoS, SubscriptionOptions};
@@ -70,6 +71,7 @@ pub(crate) struct Subscriber {
     is_bridge_connection: AtomicBool,
     /// Whether a QoS 0 message may have been submitted to the session's queue, and not be applied yet.
     has_queued_qos0: AtomicBool,
+    pub(crate) lag: LagMark,
 }
 
 impl Subscriber {
@@ -101,6 +103,7 @@ impl Subscriber {
             bridge_queue_policy: bridge_queue,
             is_bridge_connection,
             has_queued_qos0: AtomicBool::new(false),
+            lag: LagMark::default(),
         }
     }
 

@@ -7,6 +7,8 @@ use crate::member::Member;
 use crate::operator::status;
 use crate::operator::user_connections::{self, RemoteUsers};
 use crate::replication::barrier::BarrierScope;
+use crate::requests::ClusterRequest;
+use crate::rpc::ConnectionClass;
 use nightjar_base::{ClientId, IncarnationId, ShardId};
 use nightjar_broker::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, Forwarded, SubscriptionScope};
 use nightjar_control::{Node, NodeSet};
@@ -142,6 +144,16 @@ impl ClusterHandle for Member {
         let forwarded = self.forwarding.wait_until_queues_drain()?;
         let timeout = Duration::from_millis(self.running.get()?.health.timeouts().max_forward_wait_ms());
         Some(Box::pin(async move { task::timeout(timeout, forwarded).await.unwrap_or_default() }))
+    }
+
+    fn announce_slow_filters(&self, filters: &[String]) {
+        let Some(running) = self.running.get() else { return };
+        // A filter cannot contain a null character [MQTT-4.7.3-2].
+        let request = ClusterRequest::SlowFilters.request_for_node(filters.join("\0").into());
+        let nodes: Vec<_> = self.node.control.lock().members().map(|node| node.id()).collect();
+        for node in nodes.into_iter().filter(|node| *node != self.node.id) {
+            running.network.notify(node, ConnectionClass::Bulk, request.clone());
+        }
     }
 
     fn former_node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {

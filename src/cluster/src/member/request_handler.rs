@@ -133,6 +133,11 @@ impl Member {
             ClusterRequest::Reload => self.reloader.handle_reload_request().await,
             ClusterRequest::Query => self.queries.answer_query(payload).await,
             ClusterRequest::UserConnections => user_connections::answer_user_query(&running.broker, &payload),
+            ClusterRequest::SlowFilters => {
+                let filters = String::from_utf8_lossy(&payload).split_terminator('\0').map(str::to_owned).collect();
+                running.broker.set_slow_filters(from.node, filters);
+                Ok(Bytes::new())
+            }
         }
     }
 }

@@ -150,7 +150,10 @@ impl Outbound {
         self.explicit_ids.as_ref()?.uses_by_packet_id.get(&packet_id).copied()
     }
 
-    pub(super) fn is_packet_id_in_use(&self, packet_id: u16) -> bool {
+    /// Whether a message with this packet identifier is in flight.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_packet_id_in_use(&self, packet_id: u16) -> bool {
         let slot = sequence_of(packet_id, self.base_sequence)
             .and_then(|sequence| self.slots.get(usize::try_from(sequence - self.base_sequence).ok()?));
         self.is_explicit_id(packet_id) || slot.is_some_and(|slot| *slot != DeliveryState::Done)

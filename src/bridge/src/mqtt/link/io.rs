@@ -104,6 +104,8 @@ pub(crate) enum DriverAction {
     ObserveClock(String),
     /// Record a round trip time in milliseconds, for loop detection.
     RecordRoundTrip(u64),
+    /// Record that the remote has dropped this many messages, which may slow a catch-up.
+    RecordRemoteDrops(u64),
     /// Record the state of one of the remote's own bridges. If that bridge leads here, call
     /// [`Link::watch_reverse_bridge`](super::Link::watch_reverse_bridge).
     RecordReverseBridge { client_id: String, is_connected: bool },

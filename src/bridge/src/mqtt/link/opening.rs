@@ -6,13 +6,13 @@
 use super::leave::ConnectionRole;
 use super::relay::Relay;
 use super::{DriverAction, EndReason, Link, LinkContext, LinkIo, RemoteSubscriptions, StateRecord};
-use crate::mqtt::FiltersWithOptions;
 use crate::mqtt::capabilities::{ConnectionStage, Feature};
 use crate::mqtt::overlap::OverlappingFilters;
+use crate::mqtt::{DROP_COUNTER_TOPIC, FiltersWithOptions};
 use crate::status::BridgeState;
 use nightjar_base::{Tick, millis};
 use nightjar_broker::bridge_state_topic;
-use nightjar_config::Mode;
+use nightjar_config::{Mode, Preset};
 use nightjar_flow::packet_id;
 use nightjar_mqtt::{
     Delivery, Packet, PublishParts, QoS, SubAck, Subscribe, SubscriptionOptions, Unsubscribe, Version, encode,
@@ -24,6 +24,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 /// How long queued messages wait for the remote to respond to the bridge's initial packets.
 const MAX_OPENING_WAIT_MS: u64 = 1_000;
+/// With a backlog of this many messages, the bridge watches the remote's drops even without a catch-up rate.
+const LARGE_BACKLOG_MESSAGES: u64 = 1_000;
 /// The overhead in bytes that is assumed for a SUBSCRIBE or UNSUBSCRIBE packet.
 const PACKET_OVERHEAD_BYTES: usize = 64;
 /// The overhead in bytes of each filter in a SUBSCRIBE or UNSUBSCRIBE packet.
@@ -131,6 +133,7 @@ impl Link {
             }
             relay.splice.overlaps.remember_earlier_lists(self.memory.filter_lists.iter().cloned());
         }
+        let watches_drops = self.should_watch_drops(relay);
         let (capabilities, opening, now) = (self.capabilities(), &mut relay.opening, self.cx.now.tick);
         opening.detects_reverse_bridge = relay.role == ConnectionRole::Forward
             && subscribes
@@ -140,14 +143,29 @@ impl Link {
         let uses_state = relay.state_topic.is_some() || opening.detects_reverse_bridge;
         opening.unsent_features.extend(uses_state.then_some(Feature::StateTopic));
         opening.unsent_features.extend(wanted.into_iter().map(|(filter, _)| Feature::Filter(filter)));
+        opening.unsent_features.extend(watches_drops.then_some(Feature::DropCounter));
         opening.is_probe = capabilities.is_omitting_suspect(ConnectionStage::Opening);
         let mut features = opening.filters.iter().map(|(filter, _)| Feature::Filter(filter.clone()));
         opening.sends_one_by_one = capabilities.failure_streak(ConnectionStage::Opening).1 > 0
             || capabilities.is_unconfirmed(&Feature::StateTopic)
+            || (watches_drops && capabilities.is_unconfirmed(&Feature::DropCounter))
             || features.any(|feature| capabilities.is_unconfirmed(&feature));
         opening.hold_messages_until = Some(now.plus_millis(MAX_OPENING_WAIT_MS));
         opening.deadline = Some(now.plus_millis(millis(self.cx.config.bridge.connect_timeout)));
         relay.send_opening_packets(&self.cx, &mut self.io);
+    }
+
+    /// Whether to subscribe to the remote's count of dropped messages. The services of the other presets have none.
+    fn should_watch_drops(&self, relay: &Relay) -> bool {
+        let (bridge, rules) = (&self.cx.config.bridge, &self.cx.config.rules);
+        relay.role == ConnectionRole::Forward
+            && relay.remote.nightjar_broker_id.is_none()
+            && (bridge.preset == Preset::Mosquitto || (bridge.preset == Preset::None && self.publishes_remote_state()))
+            && (bridge.catch_up_rate > 0 || self.cx.broker.queue().messages >= LARGE_BACKLOG_MESSAGES)
+            && rules.rules().iter().any(|rule| rule.carries(Direction::Out))
+            // The subscription of an incoming rule may already deliver the count.
+            && rules.map(Direction::In, DROP_COUNTER_TOPIC).is_none()
+            && self.capabilities().should_use(&Feature::DropCounter)
     }
 
     /// Whether to subscribe to `filter`. Reports a filter that the remote does not support.
@@ -243,6 +261,9 @@ impl Relay {
         for filters in self.split_into_packets(plain, |(filter, _)| filter, cx) {
             self.subscribe_and_track(filters, self.splice.overlaps.non_overlapping_identifier(), Vec::new(), cx, io);
         }
+        if features.contains(&Feature::DropCounter) {
+            self.subscribe_optionally(DROP_COUNTER_TOPIC.to_owned(), cx, io);
+        }
         if is_last {
             let replaced = std::mem::take(&mut self.opening.replaced_filters);
             self.unsubscribe(replaced, cx, io);
@@ -260,10 +281,14 @@ impl Relay {
             self.opening.state_check_packet_id = self.unsubscribe(vec![state.topic.clone()], cx, io);
         }
         if self.opening.detects_reverse_bridge {
-            // The SUBACK does not matter: if the remote rejects this filter, its own bridges merely go undetected.
-            let options = SubscriptionOptions { qos: QoS::AtMostOnce, ..SubscriptionOptions::default() };
-            self.subscribe(vec![(bridge_state_topic("+"), options)], None, Vec::new(), cx, io);
+            self.subscribe_optionally(bridge_state_topic("+"), cx, io);
         }
+    }
+
+    /// Subscribes to information that the bridge can do without, so the SUBACK is not checked.
+    fn subscribe_optionally(&mut self, filter: String, cx: &LinkContext, io: &mut LinkIo) {
+        let options = SubscriptionOptions { qos: QoS::AtMostOnce, ..SubscriptionOptions::default() };
+        self.subscribe(vec![(filter, options)], None, Vec::new(), cx, io);
     }
 
     /// Sends the next opening packets if the remote has responded to all earlier ones, and checks the response

@@ -8,7 +8,7 @@ use super::opening::{Opening, RemoteStateTopic};
 use super::verdict::{FAILURES_BEFORE_ISOLATION, SuspectProbe};
 use super::{DriverAction, EndReason, LinkContext, LinkIo};
 use crate::mqtt::progress::{InflowMeter, OldestUnacked, PingTracker, max_transit_ms};
-use crate::mqtt::splice::{Splice, SpliceEvent};
+use crate::mqtt::splice::{Splice, SpliceEvent, SuspectTrial};
 use crate::queue::DROPPED_MESSAGE_LOG_INTERVAL;
 use nightjar_base::{Tick, millis};
 use nightjar_broker::internal::StoredEntry;
@@ -63,6 +63,8 @@ pub(super) struct Relay {
     pub(super) ping: PingTracker,
     pub(super) inflow: InflowMeter,
     oldest_unacked: OldestUnacked,
+    /// The number of dropped messages that the remote last reported.
+    drop_counter: Option<u64>,
     /// Whether the bridge's status currently reports a message that the remote keeps refusing temporarily.
     status_names_delayed_message: bool,
     /// Whether the bridge's status currently reports that the remote rejects every message.
@@ -105,6 +107,7 @@ impl Relay {
             ping: PingTracker::new(now),
             inflow: InflowMeter::new(now),
             oldest_unacked: OldestUnacked::default(),
+            drop_counter: None,
             status_names_delayed_message: false,
             status_reports_rejections: false,
             recent_queue_ends: [0; 2],
@@ -205,6 +208,11 @@ impl Relay {
                 SpliceEvent::ControlAccepted { sequence } => {
                     io.actions.push_back(DriverAction::Acknowledge { sequence })
                 }
+                SpliceEvent::DropCounter(total) => {
+                    if let Some(earlier) = self.drop_counter.replace(total).filter(|earlier| *earlier < total) {
+                        io.actions.push_back(DriverAction::RecordRemoteDrops(total - earlier));
+                    }
+                }
                 SpliceEvent::PingResponse => self.ping.record_answer(),
                 SpliceEvent::Subscribed(response) => self.on_suback(&response, cx),
                 SpliceEvent::Unsubscribed(packet_id) => {
@@ -294,7 +302,8 @@ impl Relay {
         let has_passed = self.probe == SuspectProbe::SuspectAlone
             && splice.has_remote_acknowledged()
             && splice.are_qos2_messages_released();
-        if has_passed || splice.suspect_trial.as_ref().is_some_and(|trial| trial.is_accepted) {
+        let has_lasted = |trial: &SuspectTrial| self.last_received_at.since(self.began_at) >= trial.min_duration_ms;
+        if has_passed || splice.suspect_trial.as_ref().is_some_and(|trial| trial.is_accepted && has_lasted(trial)) {
             return Err(EndReason::ProbePassed);
         }
         if self.finish_deadline.is_some_and(|at| splice.are_all_exchanges_complete() || now >= at) {
@@ -452,6 +461,11 @@ impl Relay {
     /// for one.
     fn check_suspect_trial(&mut self, cx: &LinkContext, io: &mut LinkIo) -> Result<(), EndReason> {
         let Some(trial) = &self.splice.suspect_trial else { return Ok(()) };
+        if trial.is_accepted && cx.now.tick.since(self.began_at) >= trial.min_duration_ms && !self.ping.is_pending() {
+            // The response shows that the connection has lasted.
+            self.send_ping(cx, io);
+            return Ok(());
+        }
         if !trial.lacks_test_message() {
             return Ok(self.splice.send_fallback_test_message(&mut io.output)?);
         }

@@ -3,9 +3,11 @@
 
 use super::relay::Relay;
 use super::{EndReason, Link, LinkContext};
+use crate::mqtt::DROP_COUNTER_TOPIC;
 use crate::mqtt::capabilities::{ConnectionFailure, ConnectionStage, FailureVerdict, Feature};
 use crate::mqtt::splice::{DeadLetterReason, Splice, SuspectTrial};
 use crate::status::Suspect;
+use nightjar_base::Tick;
 use nightjar_flow::{packet_id, sequence_of};
 use nightjar_mqtt::QoS;
 use nightjar_telemetry::escape;
@@ -22,6 +24,13 @@ const EVIDENT_FAILURE_THRESHOLD: u32 = 3;
 const AMBIGUOUS_FAILURE_THRESHOLD: u32 = 5;
 /// After this many failures, a message is named in the status and sent alone, so that no other message is blamed.
 pub(super) const FAILURES_BEFORE_ISOLATION: u32 = 2;
+/// A connection without the suspected message must last this many times as long as any that was closed with it.
+const TRIAL_DURATION_FACTOR: u64 = 3;
+/// The further confirmations that an unexplained failure needs after each suspicion that has proved wrong.
+const CONFIRMATIONS_PER_WRONG_SUSPICION: u32 = 4;
+const MAX_WRONG_SUSPICIONS: u32 = 5;
+/// How long the network is considered unreliable after a wrong suspicion.
+const UNRELIABLE_NETWORK_MS: u64 = 600_000;
 /// How many topics of failed test messages are remembered. Beyond that, all topics are tried again.
 const MAX_FAILED_TOPICS: usize = 4_096;
 
@@ -43,6 +52,21 @@ pub(super) struct MessageSuspicion {
     /// Hashes of the topics whose messages failed when sent instead of the suspected one. The remote may reject more
     /// than one topic.
     failed_topics: HashSet<u64>,
+    /// How long a connection without the suspected message must last.
+    min_trial_ms: u64,
+    /// How often the network has caused repeated failures at one message, and when it last did.
+    wrong_suspicions: (u32, Tick),
+}
+
+impl MessageSuspicion {
+    fn recent_wrong_suspicions(&self, now: Tick) -> u32 {
+        let (count, at) = self.wrong_suspicions;
+        if now.since(at) < UNRELIABLE_NETWORK_MS { count } else { 0 }
+    }
+
+    fn record_wrong_suspicion(&mut self, now: Tick) {
+        self.wrong_suspicions = ((self.recent_wrong_suspicions(now) + 1).min(MAX_WRONG_SUSPICIONS), now);
+    }
 }
 
 impl LinkContext {
@@ -71,7 +95,8 @@ impl Link {
             return SuspectProbe::None;
         }
         if !capabilities.should_use(&message) {
-            splice.suspect_trial = Some(SuspectTrial::new(id, self.transient.suspicion.failed_topics.clone()));
+            let MessageSuspicion { failed_topics, min_trial_ms, .. } = &self.transient.suspicion;
+            splice.suspect_trial = Some(SuspectTrial::new(id, failed_topics.clone(), *min_trial_ms));
             return SuspectProbe::OtherMessage;
         }
         let is_unconfirmed = capabilities.is_unconfirmed(&message);
@@ -151,9 +176,12 @@ impl Link {
                 capabilities.record_success(ConnectionStage::Publish)
             }
             (EndReason::ProbePassed, SuspectProbe::SuspectAlone) => {
+                if !capabilities.is_omitting_suspect(ConnectionStage::Publish) {
+                    self.transient.suspicion.record_wrong_suspicion(now);
+                }
                 capabilities.record_success(ConnectionStage::Publish);
                 capabilities.reset_suspicion(ConnectionStage::Publish);
-                self.transient.suspicion = MessageSuspicion::default();
+                self.transient.suspicion.failed_topics.clear();
                 self.cx.status.update_activity(|status| status.suspect = None);
             }
             (EndReason::NothingToProbe, _) => capabilities.reset_suspicion(ConnectionStage::Publish),
@@ -162,14 +190,17 @@ impl Link {
     }
 
     fn evaluate_message_failure(&mut self, relay: &Relay, end: &EndReason) {
-        let (splice, head) = (&relay.splice, self.cx.broker.queue().head);
+        let (splice, head, now) = (&relay.splice, self.cx.broker.queue().head, self.cx.now.tick);
         if let Some(trial) = &splice.suspect_trial {
-            // The test message failed too, so the suspected message is not to blame.
+            // The test failed too, so the suspected message is not to blame.
+            if trial.is_accepted {
+                self.transient.suspicion.record_wrong_suspicion(now);
+            }
             let topics = &mut self.transient.suspicion.failed_topics;
             if topics.len() >= MAX_FAILED_TOPICS {
                 topics.clear();
             }
-            topics.extend(trial.test_topic_hash());
+            topics.extend(trial.test_topic_hash().filter(|_| !trial.is_accepted));
             return self.capabilities_mut().reset_suspicion(ConnectionStage::Publish);
         }
         // The CONNACK of a Nightjar broker lists everything that it lacks.
@@ -195,7 +226,7 @@ impl Link {
             (Feature::Message(subject), true),
         ];
         let suspects = suspects.into_iter().filter_map(|(feature, applies)| applies.then_some(feature)).collect();
-        let (threshold, confirmations, reason) = match end {
+        let (threshold, mut confirmations, reason) = match end {
             // The remote may have had room for the test message only by chance, so the suspected message must fail
             // twice more.
             EndReason::Refused { reason, .. } => (AMBIGUOUS_FAILURE_THRESHOLD, 2, DeadLetterReason::Refused(*reason)),
@@ -205,7 +236,15 @@ impl Link {
             _ => (EVIDENT_FAILURE_THRESHOLD, 1, DeadLetterReason::CausedDisconnect),
         };
         let is_new = self.capabilities().failure_streak(ConnectionStage::Publish).0 != subject;
-        self.transient.suspicion.reason = Some(reason);
+        let suspicion = &mut self.transient.suspicion;
+        suspicion.reason = Some(reason);
+        if is_new {
+            suspicion.min_trial_ms = 0;
+        }
+        if let Some(trial_ms) = trial_ms_to_exclude_network(relay, end, now) {
+            suspicion.min_trial_ms = suspicion.min_trial_ms.max(trial_ms);
+            confirmations += CONFIRMATIONS_PER_WRONG_SUSPICION * suspicion.recent_wrong_suspicions(now);
+        }
         self.record_failure(&ConnectionFailure {
             stage: ConnectionStage::Publish,
             subject_id: subject,
@@ -229,6 +268,7 @@ impl Link {
         let what = match self.capabilities_mut().record_failure(failure, now) {
             FailureVerdict::Missing(Feature::StateTopic) => "the bridge's state".to_owned(),
             FailureVerdict::Missing(Feature::Filter(filter)) => format!("the subscription to {filter}"),
+            FailureVerdict::Missing(Feature::DropCounter) => format!("the subscription to {DROP_COUNTER_TOPIC}"),
             FailureVerdict::Missing(Feature::Verification) => {
                 "the subscription that verifies retained messages".to_owned()
             }
@@ -245,5 +285,17 @@ impl Link {
         };
         let bridge = &self.cx.config.bridge.name;
         tracing::warn!(bridge, what = %escape(&what), "the connection fails after this packet: the bridge will omit the packet");
+    }
+}
+
+/// If the network may have ended a connection that sent only the suspected message, returns how long a connection
+/// without that message must last to rule that out.
+fn trial_ms_to_exclude_network(relay: &Relay, end: &EndReason, now: Tick) -> Option<u64> {
+    let duration_ms = (relay.probe == SuspectProbe::SuspectAlone).then(|| now.since(relay.began_at))?;
+    match end {
+        EndReason::Closed { is_explained: false, .. } => Some(TRIAL_DURATION_FACTOR * duration_ms),
+        // This duration already includes a long timeout.
+        EndReason::Silent(_) => Some(duration_ms),
+        _ => None,
     }
 }

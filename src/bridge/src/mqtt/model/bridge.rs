@@ -346,6 +346,7 @@ impl Bridge {
                 DriverAction::KeepUnmatched { packet_id, message } => {
                     self.link.on_unmatched_stored(packet_id, message.qos)
                 }
+                DriverAction::RecordRemoteDrops(_) => {}
                 DriverAction::RecordRoundTrip(round_trip) => local.record_round_trip(round_trip, time),
                 // The model never restarts the process, so it need not save the link's state.
                 DriverAction::Save(..) | DriverAction::Announce(_) => {}

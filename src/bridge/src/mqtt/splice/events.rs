@@ -24,6 +24,8 @@ pub(crate) enum SpliceEvent {
     ReplayStarted,
     /// The remote reports whether its bridge with this client identifier is connected.
     RemoteBridge { client_id: String, connected: bool },
+    /// The remote reports how many messages it has dropped since it started.
+    DropCounter(u64),
     /// The remote answered PINGREQ.
     PingResponse,
     /// The remote lacks QoS 2, so further messages are sent with QoS 1.

@@ -1,5 +1,6 @@
 //! Forwards messages from the remote to this broker.
 
+use crate::mqtt::DROP_COUNTER_TOPIC;
 use crate::mqtt::memory::hash_topic;
 use crate::mqtt::retained::ForwardingDecision;
 use crate::mqtt::splice::outgoing::message_from_publish;
@@ -24,6 +25,9 @@ impl Splice {
         if publish.qos > QoS::AtMostOnce {
             self.reconciler.backlog.record_exchange_open(publish.packet_id, self.now);
         }
+        if name == DROP_COUNTER_TOPIC {
+            self.events.extend(String::from_utf8_lossy(publish.payload).parse().map(SpliceEvent::DropCounter));
+        }
         if self.overlaps.has_preferred_copy(name, publish.properties.identifiers()) {
             self.ack_unforwarded_message(publish.packet_id, publish.qos, out);
             return Ok(());
@@ -34,6 +38,7 @@ impl Splice {
                     let (client_id, is_connected) = (client_id.to_owned(), publish.payload == b"1");
                     self.events.push(SpliceEvent::RemoteBridge { client_id, connected: is_connected });
                 }
+                None if name == DROP_COUNTER_TOPIC => {}
                 None if self.reconciler.on_unmatched_message(name, &publish, self.wall) => {}
                 // The remote queued the message for a rule that has since changed.
                 None => {

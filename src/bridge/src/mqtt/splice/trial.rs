@@ -24,11 +24,13 @@ pub(crate) struct SuspectTrial {
     fallback_packet: Option<Vec<u8>>,
     /// The remote has acknowledged the test message.
     pub(crate) is_accepted: bool,
+    /// How long the connection must last. A short test would also pass on a network that interrupts every long transfer.
+    pub(crate) min_duration_ms: u64,
 }
 
 impl SuspectTrial {
-    pub(crate) fn new(suspect: u16, failed_topics: HashSet<u64>) -> Self {
-        Self { suspect_packet_id: suspect, failed_topics, ..Self::default() }
+    pub(crate) fn new(suspect: u16, failed_topics: HashSet<u64>, min_duration_ms: u64) -> Self {
+        Self { suspect_packet_id: suspect, failed_topics, min_duration_ms, ..Self::default() }
     }
 
     /// The hash of the test message's topic.

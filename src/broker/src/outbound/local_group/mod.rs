@@ -16,6 +16,7 @@ pub(crate) mod transits;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::drops::RecentDrops;
+use crate::outbound::lag::LagMark;
 use crate::outbound::local_group::progress::QueueStallDetector;
 use crate::outbound::local_group::roster::MemberRoster;
 use crate::outbound::local_group::transits::Transits;
@@ -52,6 +53,7 @@ pub(crate) struct LocalGroup {
     pub(crate) dispatch_round: Mutex<DispatchRound>,
     /// The index of the member that was last found to be offline, or to accept a message too large for others.
     pub(crate) large_message_member_index: AtomicUsize,
+    pub(crate) lag: LagMark,
 }
 
 /// A location that may hold a shared subscription's backlog. A location's flag is cleared only under the lock that is
@@ -164,6 +166,7 @@ impl LocalGroups {
             // QoS 0 messages submitted before the group existed were not tracked.
             dispatch_round: Mutex::new(DispatchRound { may_have_pending_qos0: true, ..DispatchRound::default() }),
             large_message_member_index: AtomicUsize::new(0),
+            lag: LagMark::default(),
         };
         Arc::clone(self.by_share.lock().entry(Arc::clone(share)).or_insert_with(|| Arc::new(new())))
     }

@@ -1,7 +1,8 @@
 //! The send state of one client, protected by the lock of its handle.
 
 mod acks;
-mod escaping;
+mod catch_up;
+pub(crate) mod escaping;
 mod held;
 mod live_retained;
 pub(crate) mod queue_entries;
@@ -17,6 +18,7 @@ pub(crate) use crate::outbound::send_state::send_stats::SendStats;
 pub(crate) use crate::outbound::send_state::types::{
     AckReason, BacklogReadState, DeliveryOptions, EntryOfferResult, MemberReadiness, PendingAck, SharedInFlight,
 };
+pub(crate) use catch_up::CatchUp;
 pub(crate) use receivable::MutedFilters;
 
 use crate::drop_reason::DropReason;
@@ -25,6 +27,7 @@ use crate::limits::memory_budget::MemoryBudget;
 use crate::message::MessageView;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::drops::RecentDrops;
+use crate::outbound::lag::Fill;
 use crate::outbound::outbox::Outbox;
 use crate::outbound::replays::PendingRetainedReplays;
 use crate::outbound::send_state::acks::PendingAcks;
@@ -76,7 +79,13 @@ pub(crate) struct SendState {
     /// Whether control characters are also replaced in properties, although MQTT requires those to stay unaltered
     /// [MQTT-3.3.2-17].
     pub(crate) escapes_properties: bool,
+    /// The first message that was sent with control characters in its properties.
+    pub(crate) first_unescaped: Option<Box<escaping::UnescapedMessage>>,
+    /// The size and packet identifier of the largest message that was sent.
+    pub(crate) largest_sent: (u32, u16),
     pub(crate) outbound: Outbound,
+    /// Limits the rate of the queue's backlog, if the client is a bridge.
+    pub(crate) catch_up: Option<Box<CatchUp>>,
     /// The topic aliases for messages to the client. Most clients allow no aliases.
     topic_aliases: Option<Box<Aliases>>,
     /// The limits that were in effect at CONNECT.
@@ -145,7 +154,10 @@ impl SendState {
             sends_reason_strings: false,
             escapes_properties: false,
             escapes_control_characters: limits.control_characters != ControlCharacters::Allow,
+            first_unescaped: None,
+            largest_sent: (0, 0),
             outbound: out,
+            catch_up: None,
             topic_aliases: aliases.map(Box::new),
             limits,
             memory_budget: memory,
@@ -419,6 +431,12 @@ impl SendState {
         queued
     }
 
+    /// How full a transient session's queue is.
+    pub(crate) fn transient_fill(&self) -> Fill {
+        let (messages, bytes) = self.transient_queue.as_ref().map_or((0, 0), |queue| queue.message_count_and_bytes());
+        Fill::new((messages as u64, bytes), &self.limits.transient_queue)
+    }
+
     /// Whether a transient session's queue holds messages.
     #[inline]
     pub(crate) fn has_transient_backlog(&self) -> bool {
@@ -515,7 +533,11 @@ impl SendState {
         } else {
             encode_publish(self.version, &parts, &delivery, self.outbox.buffer());
         }
-        self.outbox.record_appended_message(parts.topic.len() + shared + 16);
+        let size = parts.topic.len() + shared + 16;
+        self.outbox.record_appended_message(size);
+        if size as u32 > self.largest_sent.0 {
+            self.largest_sent = (size as u32, packet_id);
+        }
         self.sent_publishes += 1;
         if trace::is_enabled()
             && let Some(client) = self.client.upgrade()
@@ -593,7 +615,7 @@ impl SendState {
     /// messages that must go to other members, in order.
     pub(crate) fn close_and_take_shared(&mut self) -> Vec<SharedInFlight> {
         self.closed = true;
-        self.has_unoffered_entries = false;
+        (self.has_unoffered_entries, self.catch_up) = (false, None);
         self.retained_replays.clear();
         // A QoS 2 message that was sent stays with this client [MQTT-4.8.2-5].
         let in_flight = self

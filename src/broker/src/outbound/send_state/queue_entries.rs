@@ -22,6 +22,8 @@ pub(super) enum EntryBlockReason {
     /// Another message still uses the entry's packet identifier. A cluster with older nodes cannot assign a different
     /// one.
     PacketIdInUse,
+    /// A bridge has reached its catch-up rate.
+    Pace,
 }
 
 impl SendState {
@@ -31,7 +33,7 @@ impl SendState {
         let is_unblocked = match self.next_entry_blocked_by {
             None => true,
             Some(EntryBlockReason::Window) => self.outbound.has_room(),
-            Some(EntryBlockReason::NewPacketId(_) | EntryBlockReason::PacketIdInUse) => false,
+            Some(EntryBlockReason::NewPacketId(_) | EntryBlockReason::PacketIdInUse | EntryBlockReason::Pace) => false,
         };
         is_unblocked && !self.is_slow_reader() && !self.limits.has_queue_consumer
     }
@@ -39,7 +41,7 @@ impl SendState {
     /// How many queue entries to read. That is one more than fits in the send window, because the extra entry may have
     /// QoS 0.
     pub(crate) fn entry_count_to_read(&self, limit: usize) -> usize {
-        (self.outbound.room() + 1).min(limit)
+        (self.outbound.room().min(self.pace_allowance()) + 1).min(limit)
     }
 
     /// Unblocks the next entry if its new packet identifier is durable at `position`.
@@ -120,7 +122,12 @@ impl SendState {
             self.outbound.skip_to(entry.sequence + 1);
             return EntryOfferResult::Undeliverable(reason);
         }
+        if self.pace_allowance() == 0 {
+            self.wait_for_pace();
+            return EntryOfferResult::Later;
+        }
         if entry.qos == QoS::AtMostOnce {
+            self.catch_up.iter().for_each(|catch_up| catch_up.record_sent(1));
             self.outbound.skip_to(entry.sequence + 1);
             self.append_publish(&source, &options, 0, false, true);
             return EntryOfferResult::Done;
@@ -128,6 +135,7 @@ impl SendState {
         match self.outbound.offer(entry.sequence, entry.qos) {
             Offer::Publish { packet_id, dup } => {
                 self.next_entry_blocked_by = None;
+                self.catch_up.iter().for_each(|catch_up| catch_up.record_sent(1));
                 self.append_publish(&source, &options, packet_id, dup, true);
                 EntryOfferResult::Sent
             }
