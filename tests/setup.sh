@@ -30,6 +30,8 @@ if [ "${1:-}" != --core ]; then
     [ -e "/usr/lib/$(uname -m)-linux-gnu/faketime" ] || need libfaketime
     docker compose version >/dev/null 2>&1 || have docker-compose || need docker-compose
     compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || have initdb || need postgresql
+    have pgbouncer || [ -x /usr/sbin/pgbouncer ] || need pgbouncer
+    have prometheus-alertmanager || need prometheus-alertmanager
     have influxd || need influxdb
     have victoria-metrics || need victoria-metrics
     have node || need nodejs

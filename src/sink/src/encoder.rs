@@ -1,6 +1,6 @@
 //! Applies the expressions of a sink to a message, and encodes the results in the sink's format.
 
-use crate::expression::{EvaluationError, EvaluationScope, Expression, MissingFieldHandling, Selector, time};
+use crate::expression::{EvaluationError, EvaluationScope, Expression, Input, MissingFieldHandling, Selector, time};
 use crate::format::influx::{self, Series};
 use crate::format::{json, lines, payload};
 use crate::record::{MappedOutput, Reading};
@@ -206,30 +206,12 @@ impl Encoder {
                 line if line.is_empty() => return Ok(()),
                 line => (Some(line.into_bytes()), None),
             },
-            Some((expression, value)) => Some(self.encode_body(scope, expression, &value)?).unzip(),
+            Some((expression, value)) => Some(encode_body(self.format, scope, expression, &value)?).unzip(),
             None => (None, None),
         };
         mapped.content_type = content_type;
         mapped.readings.push(Reading { time_ns, body });
         Ok(())
-    }
-
-    /// Converts a result of `expression` to a body and its content type.
-    fn encode_body(
-        &self,
-        scope: &mut EvaluationScope<'_>,
-        expression: &Expression,
-        value: &Value,
-    ) -> Result<(Vec<u8>, &'static str), EvaluationError> {
-        let Some(bytes) = value.as_bytes().filter(|_| self.format == SinkFormat::Raw) else {
-            return Ok((
-                scope.convert_to_json(expression, value, MissingFieldHandling::Error)?.to_string().into_bytes(),
-                "application/json",
-            ));
-        };
-        scope.charge_output(expression, bytes.len())?;
-        let is_text = value.kind() == ValueKind::String;
-        Ok((bytes.to_vec(), if is_text { "text/plain; charset=utf-8" } else { "application/octet-stream" }))
     }
 
     fn encode_point(
@@ -286,4 +268,48 @@ fn evaluate_tags(
         Ok((if influx::is_reserved_name(&name) { name + "_" } else { name }, value))
     };
     pairs.map(tag).collect()
+}
+
+/// Converts a result of `expression` to a body and its content type.
+fn encode_body(
+    format: SinkFormat,
+    scope: &mut EvaluationScope<'_>,
+    expression: &Expression,
+    value: &Value,
+) -> Result<(Vec<u8>, &'static str), EvaluationError> {
+    let Some(bytes) = value.as_bytes().filter(|_| format == SinkFormat::Raw) else {
+        return Ok((
+            scope.convert_to_json(expression, value, MissingFieldHandling::Error)?.to_string().into_bytes(),
+            "application/json",
+        ));
+    };
+    scope.charge_output(expression, bytes.len())?;
+    let is_text = value.kind() == ValueKind::String;
+    Ok((bytes.to_vec(), if is_text { "text/plain; charset=utf-8" } else { "application/octet-stream" }))
+}
+
+/// A `body` expression outside a sink. Its results are encoded as with `format = "raw"`.
+pub struct BodyExpression(Expression);
+
+impl BodyExpression {
+    /// Compiles the expression, if there is one.
+    ///
+    /// # Errors
+    /// When the expression is invalid.
+    pub fn compile(source: Option<&str>) -> Result<Option<Self>, String> {
+        Ok(Expression::compile("body", source, false)
+            .map_err(|(name, problem)| format!("{name}: {problem}"))?
+            .map(Self))
+    }
+
+    /// The body and its content type, or `None` if the result is `none`.
+    ///
+    /// # Errors
+    /// When the expression fails.
+    pub fn evaluate(&self, input: Input<'_>) -> Result<Option<(Vec<u8>, &'static str)>, String> {
+        let mut scope = EvaluationScope::new(input);
+        let value = scope.evaluate(&self.0).map_err(|error| error.to_string())?;
+        let body = (!value.is_none()).then(|| encode_body(SinkFormat::Raw, &mut scope, &self.0, &value));
+        body.transpose().map_err(|error| error.to_string())
+    }
 }

@@ -12,15 +12,19 @@
 //! | `http` | Requests, credentials, signatures and the meaning of responses |
 //! | `postgres` | Transactions, the progress table and the meaning of errors |
 //! | `kafka` | Records, partitions and their leaders |
+//! | `parts` | Splits the results of `each` into several requests |
 //! | `trial` | Previews and connection tests |
+//! | `activity` | Times out a request on lack of progress |
 //! | `stream` | Lets the client libraries use the broker's TCP and TLS sockets |
 
+mod activity;
 mod compat;
 mod encoder;
 mod expression;
 mod format;
 mod http;
 mod kafka;
+mod parts;
 mod postgres;
 mod record;
 mod stream;
@@ -32,8 +36,10 @@ pub use record::{Origin, Record};
 /// Unstable: for Nightjar's own crates only. Any release may change these items.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::encoder::NotWritten;
+    pub use crate::activity::slow_transit_time;
+    pub use crate::encoder::{BodyExpression, NotWritten};
     pub use crate::expression::{Input, Selector};
+    pub use crate::http::{classify_status, quote_response};
     pub use crate::trial::readable;
 }
 
@@ -82,7 +88,11 @@ pub struct Connection {
 }
 
 /// Writes batches to a sink, one at a time.
-pub struct Writer(WriterKind);
+pub struct Writer {
+    kind: WriterKind,
+    /// The size above which the results of `each` are split. `None` if the sink does not split them.
+    max_part_bytes: Option<usize>,
+}
 
 enum WriterKind {
     Http(http::Client),
@@ -109,6 +119,19 @@ pub struct WriteError {
     /// Whether each record is committed despite the error. Empty if that is unknown.
     #[doc(hidden)]
     pub is_stored: Vec<bool>,
+    /// Set if the request has begun, but the server has not completed it.
+    #[doc(hidden)]
+    pub interruption: Option<Interruption>,
+}
+
+/// Why a request was not completed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum Interruption {
+    /// The connection was closed.
+    Closed,
+    /// The sink, the server or a gateway has stopped waiting.
+    TimedOut,
 }
 
 /// Why the server has rejected a batch.
@@ -134,7 +157,19 @@ impl WriteError {
             is_response: false,
             blamed: BTreeMap::new(),
             is_stored: Vec::new(),
+            interruption: None,
         }
+    }
+
+    fn interrupted(interruption: Interruption, why: impl Into<String>) -> Self {
+        Self { interruption: Some(interruption), ..Self::retry(why) }
+    }
+
+    /// Whether the size of the batch may have caused the error.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn suggests_smaller_batch(&self) -> bool {
+        self.interruption.is_some() || self.rejection == Some(Rejection::TooLarge)
     }
 }
 
@@ -200,6 +235,7 @@ impl Sink {
     /// Returns a description that contains no secrets.
     pub async fn connect(&mut self, tls: Option<DialTls>, broker: u64, clock: &Clock) -> Result<Connection, String> {
         let dialer = self.new_dialer(tls);
+        let max_part_bytes = self.settings.each.as_ref().map(|_| self.settings.batch_bytes as usize);
         let (writers, protocol) = match self.settings.address.protocol() {
             SinkProtocol::Postgres => {
                 let connection = postgres::connect(self, &dialer, broker).await?;
@@ -208,11 +244,11 @@ impl Sink {
             }
             SinkProtocol::Kafka => {
                 let client = kafka::Client::connect(self, dialer, true, clock).await?;
-                (vec![Writer(WriterKind::Kafka(Box::new(client)))], "Kafka")
+                (vec![Writer { kind: WriterKind::Kafka(Box::new(client)), max_part_bytes }], "Kafka")
             }
             SinkProtocol::Http => {
                 let client = http::connect(self, &dialer, clock).await?;
-                let writer = |_| Writer(WriterKind::Http(client.clone()));
+                let writer = |_| Writer { kind: WriterKind::Http(client.clone()), max_part_bytes };
                 ((0..self.settings.connection_count()).map(writer).collect(), "HTTP/1.1")
             }
         };
@@ -247,17 +283,38 @@ impl Dialer {
     }
 }
 
+impl WriterKind {
+    async fn write(&mut self, batch: &[&Record]) -> Result<(), WriteError> {
+        match self {
+            Self::Http(client) => client.write(batch).await,
+            Self::Postgres(client) => client.write(batch, true).await,
+            Self::Kafka(client) => client.write(batch).await,
+        }
+    }
+}
+
 impl Writer {
-    /// Writes the records in order, and returns when the server has committed them. The caller must apply a timeout,
-    /// and must drop the writer if it cancels the call.
+    /// Writes the records in order, and returns when the server has committed them. The call fails after `ack_timeout`
+    /// without progress. The caller must drop the writer if it cancels the call.
     ///
     /// # Errors
     /// When the batch was rejected, or its result is unknown. The writer remains usable only after a rejection.
     pub async fn write(&mut self, batch: &[&Record]) -> Result<(), WriteError> {
-        match &mut self.0 {
-            WriterKind::Http(client) => client.write(batch).await,
-            WriterKind::Postgres(client) => client.write(batch, true).await,
-            WriterKind::Kafka(client) => client.write(batch).await,
+        match (batch, self.max_part_bytes) {
+            ([record], Some(max_bytes)) => self.kind.write_in_parts(record, max_bytes).await,
+            _ => self.kind.write(batch).await,
+        }
+    }
+
+    /// Whether this newly connected writer can repeat the failed write of `previous`: the server responds, and has
+    /// recorded no further progress.
+    #[doc(hidden)]
+    pub async fn can_replace(&self, previous: &Self) -> bool {
+        match (&self.kind, &previous.kind) {
+            (WriterKind::Http(client), _) => client.is_responding().await,
+            (WriterKind::Kafka(client), _) => client.check_leaders_reachable().is_ok(),
+            (WriterKind::Postgres(new), WriterKind::Postgres(old)) => new.progress() == old.progress(),
+            (WriterKind::Postgres(_), _) => false,
         }
     }
 
@@ -265,7 +322,7 @@ impl Writer {
     /// the queue.
     #[must_use]
     pub fn is_ordered(&self) -> bool {
-        match self.0 {
+        match self.kind {
             WriterKind::Postgres(_) => true,
             WriterKind::Http(_) | WriterKind::Kafka(_) => false,
         }
@@ -276,7 +333,7 @@ impl Writer {
     /// # Errors
     /// As for [`Self::write`].
     pub async fn probe(&mut self, batch: &[&Record]) -> Result<(), WriteError> {
-        match &mut self.0 {
+        match &mut self.kind {
             WriterKind::Http(_) => Err(WriteError::retry("an HTTP request cannot be rolled back")),
             WriterKind::Kafka(_) => Err(WriteError::retry("a Kafka record cannot be rolled back")),
             WriterKind::Postgres(client) => client.write(batch, false).await,

@@ -104,6 +104,8 @@ pub struct Record {
 pub(crate) struct MappedOutput {
     /// The time and body of each row or Kafka record that the message produces.
     pub(crate) readings: Vec<Reading>,
+    /// The index of the first reading, if these are only a part of the message's readings.
+    pub(crate) first_index: Option<usize>,
     /// The result of the expression in the setting `kafka_key`, if that is set.
     pub(crate) key: Option<Option<String>>,
     /// The content type of the mapped body, which replaces that of the message.
@@ -152,7 +154,11 @@ impl Record {
 
     #[inline(never)]
     fn size_of_readings(&self) -> usize {
-        self.readings().map(|(_, body)| self.topic.len() + body.len() + self.overhead_bytes).sum()
+        self.reading_sizes().sum()
+    }
+
+    pub(crate) fn reading_sizes(&self) -> impl Iterator<Item = usize> {
+        self.readings().map(|(_, body)| self.topic.len() + body.len() + self.overhead_bytes)
     }
 
     /// The time and the body of each row or Kafka record.

@@ -16,7 +16,7 @@ impl Sink {
     pub fn preview(&self, record: &Record, now: Wall) -> Result<String, String> {
         Ok(match self.settings.address.protocol() {
             SinkProtocol::Postgres => postgres::preview(record),
-            SinkProtocol::Kafka => kafka::preview(record),
+            SinkProtocol::Kafka => kafka::preview(record, self.settings.kafka_timestamp, now),
             SinkProtocol::Http => self.new_http_endpoint()?.preview(record, now),
         })
     }

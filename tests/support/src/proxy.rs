@@ -42,11 +42,11 @@ impl LinkState {
 
     fn wait_for_transmission(&self, bytes: usize, is_from_target: bool) {
         let rate = self.bytes_per_second.load(Ordering::Relaxed);
-        if rate > 0 {
+        if let Some(micros) = (bytes * 1_000_000).checked_div(rate) {
             let mut busy_until =
                 self.busy_until[usize::from(is_from_target)].lock().expect("the mutex is not poisoned");
             let now = Instant::now();
-            let end = busy_until.unwrap_or(now).max(now) + Duration::from_micros((bytes * 1_000_000 / rate) as u64);
+            let end = busy_until.unwrap_or(now).max(now) + Duration::from_micros(micros as u64);
             *busy_until = Some(end);
             drop(busy_until);
             std::thread::sleep(end - now);

@@ -28,11 +28,17 @@ pub(super) struct PendingMessage {
     pub(super) is_last_attempt: bool,
     /// A batch with only this message has failed during the search for the cause of repeated errors.
     pub(super) has_failed_alone: bool,
+    /// The sink has rejected this message for its size.
+    pub(super) is_too_large: bool,
 }
 
 impl PendingMessage {
     pub(super) fn sequence(&self) -> Option<u64> {
         self.record.origin.sequence
+    }
+
+    fn into_dead_letter(self, why: String) -> DeadLetter {
+        DeadLetter { reason: if self.is_too_large { Reason::TooLarge } else { Reason::Rejected }, item: self, why }
     }
 
     fn memory_bytes(&self) -> usize {
@@ -61,6 +67,8 @@ pub(super) struct Batches {
     lanes: Vec<Lane>,
     max_messages: usize,
     max_bytes: usize,
+    /// A message below this size that the sink finds too large is held, because the sink's limit may be wrong.
+    pub(super) min_expected_limit_bytes: usize,
     /// Rejected messages that stay queued until it is known whether the endpoint works, in order, each with its error.
     held_messages: Vec<(PendingMessage, String)>,
     /// How many of the `held_messages` failed with a general error, rather than a rejection of their content.
@@ -115,15 +123,19 @@ impl Batches {
     }
 
     /// Takes the next batch from the idle lane (topic partition) with the oldest message. Also returns the lane's
-    /// index.
-    pub(super) fn take_next_batch(&mut self, is_idle: impl Fn(usize) -> bool) -> Option<(usize, Vec<PendingMessage>)> {
+    /// index. `limit_bytes` applies in addition to the configured limits.
+    pub(super) fn take_next_batch(
+        &mut self,
+        limit_bytes: usize,
+        is_idle: impl Fn(usize) -> bool,
+    ) -> Option<(usize, Vec<PendingMessage>)> {
         let ready = self.lanes.iter_mut().enumerate().filter(|(index, lane)| is_idle(*index) && !lane.items.is_empty());
         let (index, lane) = ready.min_by_key(|(_, lane)| lane.items.front().map(PendingMessage::sequence))?;
         let size = lane.next_batch_sizes.pop().unwrap_or_else(|| {
             let mut bytes = 0;
             let fits = |item: &&PendingMessage| {
                 bytes += item.record.size() + 1;
-                bytes < self.max_bytes
+                bytes < self.max_bytes.min(limit_bytes)
             };
             lane.items.iter().take(self.max_messages).take_while(fits).count().max(1)
         });
@@ -236,12 +248,14 @@ impl Batches {
         why: String,
     ) {
         match <[PendingMessage; 1]>::try_from(batch) {
-            Ok([item]) if rejection == Rejection::Ambiguous && item.may_hold_if_rejected => {
-                self.held_messages.push((item, why))
-            }
-            Ok([item]) => {
-                let reason = if rejection == Rejection::TooLarge { Reason::TooLarge } else { Reason::Rejected };
-                self.dead_letters.push_back(DeadLetter { item, why, reason });
+            Ok([mut item]) => {
+                item.is_too_large = rejection == Rejection::TooLarge;
+                let is_ambiguous = rejection == Rejection::Ambiguous
+                    || (item.is_too_large && item.record.size() < self.min_expected_limit_bytes);
+                match is_ambiguous && item.may_hold_if_rejected {
+                    true => self.held_messages.push((item, why)),
+                    false => self.dead_letters.push_back(item.into_dead_letter(why)),
+                }
             }
             Err(batch) => {
                 self.lanes[lane].next_batch_sizes.extend([batch.len().div_ceil(2), batch.len() / 2]);
@@ -290,11 +304,7 @@ impl Batches {
 
     /// Turns the held messages into dead letters.
     pub(super) fn dead_letter_held(&mut self) {
-        self.dead_letters.extend(self.held_messages.drain(..).map(|(item, why)| DeadLetter {
-            item,
-            why,
-            reason: Reason::Rejected,
-        }));
+        self.dead_letters.extend(self.held_messages.drain(..).map(|(item, why)| item.into_dead_letter(why)));
     }
 
     pub(super) fn take_dead_letter(&mut self) -> Option<DeadLetter> {
@@ -334,6 +344,7 @@ mod tests {
                     may_hold_if_rejected: true,
                     is_last_attempt: false,
                     has_failed_alone: false,
+                    is_too_large: false,
                 },
                 Ok(()),
             );
@@ -345,7 +356,7 @@ mod tests {
     /// letters.
     fn write_all_batches(batches: &mut Batches, mut rejects: impl FnMut(u64) -> bool) -> (Vec<u64>, Vec<u64>) {
         let mut stored = Vec::new();
-        while let Some((lane, batch)) = batches.take_next_batch(|_| true) {
+        while let Some((lane, batch)) = batches.take_next_batch(usize::MAX, |_| true) {
             if batch.iter().any(|item| rejects(item.sequence().unwrap_or_default())) {
                 batches.record_rejected(lane, batch, Rejection::Ambiguous, String::new());
             } else {
@@ -388,7 +399,9 @@ mod tests {
     fn a_batch_is_limited_by_bytes_but_never_empty() {
         for (max_bytes, size) in [(350, 3), (10, 1), (10_000, 8)] {
             assert_eq!(
-                batches_with_messages(20, max_bytes).take_next_batch(|_| true).map(|(_, batch)| batch.len()),
+                batches_with_messages(20, max_bytes)
+                    .take_next_batch(usize::MAX, |_| true)
+                    .map(|(_, batch)| batch.len()),
                 Some(size)
             );
         }

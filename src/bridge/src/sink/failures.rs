@@ -1,6 +1,8 @@
 //! Decides when repeated errors justify a search for a message that causes them, without I/O.
 
-use nightjar_base::Tick;
+use nightjar_base::{Tick, millis};
+use nightjar_sink::Interruption;
+use nightjar_sink::internal::slow_transit_time;
 
 /// How many times the same batch must fail before the search for a message that causes errors begins.
 const MIN_FAILURES_BEFORE_SEARCH: usize = 3;
@@ -35,4 +37,27 @@ impl RepeatedFailures {
     pub(super) fn max_failed_messages(&self) -> usize {
         self.failure_count.clamp(MIN_FAILURES_BEFORE_SEARCH, MAX_FAILED_MESSAGES)
     }
+}
+
+/// The [`evidence_against_message`] at which a series of unanswered requests counts as an error response.
+pub(super) const SUFFICIENT_EVIDENCE: u32 = 64;
+
+/// How strongly an unanswered request points to its message rather than to the network. The request has failed after
+/// `request_ms`, on a connection that took `connect_ms` to open and test.
+pub(super) fn evidence_against_message(
+    interruption: Interruption,
+    bytes: usize,
+    request_ms: u64,
+    connect_ms: u64,
+) -> u32 {
+    // A server enforces a size limit within a few round trips. The last term allows for encoding the message.
+    let is_prompt = request_ms <= 100 + 3 * connect_ms + bytes as u64 / 10_000;
+    // An unreliable link interrupts long transfers far more often than the short exchanges that test it.
+    let may_be_in_transit = !is_prompt && request_ms < millis(slow_transit_time(bytes));
+    let attempts = match (interruption, may_be_in_transit) {
+        (Interruption::TimedOut, false) => 4,
+        (Interruption::TimedOut, true) | (Interruption::Closed, false) => 8,
+        (Interruption::Closed, true) => 64,
+    };
+    SUFFICIENT_EVIDENCE / attempts
 }

@@ -4,6 +4,7 @@ use crate::destination::ConnectionOutcome;
 use crate::queue::Queue;
 use crate::sink::SinkRemote;
 use crate::sink::batches::{Batches, DeadLetter, PendingMessage};
+use crate::sink::failures::{SUFFICIENT_EVIDENCE, evidence_against_message};
 use crate::sink::reader::Reader;
 use crate::status::BridgeState;
 use crate::task::CommandReceiver;
@@ -17,7 +18,7 @@ use nightjar_config::internal::mask_http_paths;
 use nightjar_config::{Mode, SinkKind, Start};
 use nightjar_platform::task;
 use nightjar_sink::internal::NotWritten;
-use nightjar_sink::{Connection, Record, WriteError, Writer};
+use nightjar_sink::{Connection, Interruption, Record, WriteError, Writer};
 use std::time::Duration;
 
 /// How often the queue's state is sampled.
@@ -31,6 +32,8 @@ const FAILURE_SEARCH_MS: u64 = 10_000;
 const CONTROL_MESSAGES_PER_CONNECTION: usize = 16;
 /// The burst size of a rate limit is the rate per second divided by this number.
 const RATE_TO_BURST_DIVISOR: u64 = 10;
+/// Kafka accepts records of this size by default.
+const KAFKA_DEFAULT_LIMIT_BYTES: usize = 1_000_000;
 
 /// The result of writing one batch to the sink, together with the batch and its writer.
 struct WriteOutcome {
@@ -40,6 +43,8 @@ struct WriteOutcome {
     /// The write was a trial that the sink did not commit.
     is_probe: bool,
     result: Result<(), WriteError>,
+    /// The write has remained unanswered repeatedly, although the server was responding.
+    is_confirmed: bool,
 }
 
 pub(super) struct Forwarder<'a> {
@@ -77,7 +82,10 @@ impl<'a> Forwarder<'a> {
         };
         let idle: Vec<_> = connection.writers.drain(..).map(Some).collect();
         let max_bytes = within_burst(settings.batch_bytes as usize, limit.bytes);
-        let batches = Batches::new(idle.len(), within_burst(settings.batch_size(), limit.messages), max_bytes);
+        let mut batches = Batches::new(idle.len(), within_burst(settings.batch_size(), limit.messages), max_bytes);
+        if settings.address.kind == SinkKind::Kafka {
+            batches.min_expected_limit_bytes = KAFKA_DEFAULT_LIMIT_BYTES;
+        }
         let now = queue.node.clock.tick();
         Self {
             remote,
@@ -152,11 +160,18 @@ impl<'a> Forwarder<'a> {
                 self.report_connected().await;
             }
             let (now, has_buffer_room) = (self.now(), self.free_message_slots() > 0);
-            let lost = self.connection.lost.as_mut();
+            // A write reports a lost connection itself, together with its batch.
+            let lost = self.connection.lost.as_mut().filter(|_| self.writes_in_flight.is_empty());
             tokio::select! {
                 biased;
                 _ = commands.changed() => return Ok(()),
-                Some(written) = self.writes_in_flight.next() => {
+                Some(mut written) = self.writes_in_flight.next() => {
+                    if self.is_unanswered_suspect(&written) {
+                        tokio::select! {
+                            _ = commands.changed() => return Ok(()),
+                            () = self.repeat_unanswered_write(&mut written) => {}
+                        }
+                    }
                     has_written = written.result.is_ok();
                     self.on_write_finished(written)?;
                 }
@@ -222,12 +237,13 @@ impl<'a> Forwarder<'a> {
     }
 
     fn start_writes(&mut self) {
-        let (now, timeout) = (self.now(), self.queue.config.bridge.ack_timeout);
+        let (now, limit) = (self.now(), self.remote.batch_limit.bytes);
         // Until the sink has accepted something, it gets one request at a time.
         while now >= self.next_write_at
             && (self.remote.retry_hint.has_accepted_messages || self.writes_in_flight.is_empty())
         {
-            let Some((lane, batch)) = self.batches.take_next_batch(|lane| self.idle_writers[lane].is_some()) else {
+            let Some((lane, batch)) = self.batches.take_next_batch(limit, |lane| self.idle_writers[lane].is_some())
+            else {
                 return;
             };
             let mut writer = self.idle_writers[lane].take().expect("the lane is idle");
@@ -240,8 +256,8 @@ impl<'a> Forwarder<'a> {
             // While messages are held, the write is only a trial: a commit would move the sink's progress past them.
             let is_probe = writer.is_ordered() && self.batches.has_held_messages();
             self.writes_in_flight.push(Box::pin(async move {
-                let result = write_batch(&mut writer, &batch, is_probe, timeout).await;
-                WriteOutcome { lane, writer, batch, is_probe, result }
+                let result = write_batch(&mut writer, &batch, is_probe).await;
+                WriteOutcome { lane, writer, batch, is_probe, result, is_confirmed: false }
             }));
         }
     }
@@ -254,21 +270,25 @@ impl<'a> Forwarder<'a> {
             self.failure_search_until = self.last_activity;
         }
         self.batches.record_accepted(batch);
+        self.remote.batch_limit.record_success(batch_bytes(batch));
         self.record_success();
     }
 
     fn on_write_finished(
         &mut self,
-        WriteOutcome { lane, writer, mut batch, is_probe, result }: WriteOutcome,
+        WriteOutcome { lane, writer, mut batch, is_probe, result, is_confirmed }: WriteOutcome,
     ) -> Result<(), String> {
         self.last_activity = self.now();
+        let shrinks = batch.len() > 1 && result.as_ref().is_err_and(WriteError::suggests_smaller_batch);
+        if shrinks {
+            self.remote.batch_limit.shrink(batch_bytes(&batch));
+        }
         if let Err(WriteError { is_stored, .. }) = &result
             && is_stored.contains(&true)
         {
             let mut is_stored = is_stored.iter();
             self.on_batch_stored(&batch.extract_if(.., |_| is_stored.next() == Some(&true)).collect::<Vec<_>>());
         }
-        let is_http = self.remote.sink.settings().address.kind == SinkKind::Http;
         match result {
             Ok(()) if is_probe => self.batches.record_probe_accepted(lane, batch),
             Ok(()) => self.on_batch_stored(&batch),
@@ -278,15 +298,22 @@ impl<'a> Forwarder<'a> {
             Err(WriteError { why, rejection: Some(rejection), .. }) => {
                 self.batches.record_rejected(lane, batch, rejection, why)
             }
-            // After an error without a response, only an HTTP writer can be used again. Timeouts make the search for a
-            // failing message slow, so an outage may well end during it, and the search must then not reorder a topic.
-            Err(WriteError { why, is_response, retry_after: None, .. })
-                if (is_response || is_http) && self.may_blame_batch(&batch) =>
-            {
-                self.batches.record_failed(lane, batch, why, is_response);
+            Err(WriteError { why, interruption, .. }) if is_confirmed => {
+                // Timeouts make the search slow, so an outage may well end during it. The search must then not reorder
+                // a topic. An ordered sink commits nothing during the search.
+                let may_reorder = interruption == Some(Interruption::Closed) || writer.is_ordered();
+                let why = format!(
+                    "the remote is reachable, but never answers this message of {} bytes: {why}",
+                    batch_bytes(&batch)
+                );
+                self.batches.record_failed(lane, batch, why, may_reorder);
+            }
+            Err(WriteError { why, is_response: true, retry_after: None, .. }) if self.may_blame_batch(&batch) => {
+                self.batches.record_failed(lane, batch, why, true);
             }
             Err(WriteError { why, retry_after, .. }) => {
                 let hint = &mut self.remote.retry_hint;
+                hint.has_accepted_messages |= shrinks;
                 hint.min_delay_ms = hint.min_delay_ms.max(retry_after.map_or(0, millis));
                 self.remote.is_failing = true;
                 return Err(why);
@@ -295,6 +322,47 @@ impl<'a> Forwarder<'a> {
         self.held_since = self.batches.has_held_messages().then(|| self.held_since.unwrap_or(self.last_activity));
         self.idle_writers[lane] = Some(writer);
         Ok(())
+    }
+
+    /// Whether a single queued message keeps getting no response, and may be the cause.
+    fn is_unanswered_suspect(&mut self, written: &WriteOutcome) -> bool {
+        self.suspicious_interruption(&written.result).is_some()
+            && matches!(&written.batch[..], [item] if item.sequence().is_some())
+            && self.may_blame_batch(&written.batch)
+    }
+
+    fn suspicious_interruption(&self, result: &Result<(), WriteError>) -> Option<Interruption> {
+        let error = result.as_ref().err().filter(|error| !error.is_response && error.retry_after.is_none())?;
+        // A timeout at Kafka concerns a partition, whose messages must wait although other partitions work.
+        let is_kafka = self.remote.sink.settings().address.kind == SinkKind::Kafka;
+        error.interruption.filter(|interruption| !is_kafka || *interruption == Interruption::Closed)
+    }
+
+    /// Distinguishes a message that the server never answers from an unreliable network. Repeats the write on new
+    /// connections, and confirms the failure only if the server responds before and after every attempt.
+    async fn repeat_unanswered_write(&mut self, written: &mut WriteOutcome) {
+        let (bytes, mut evidence) = (batch_bytes(&written.batch), 0);
+        loop {
+            let began_at = self.now();
+            let Ok(Connection { mut writers, lost, .. }) = self.remote.connect(self.queue).await else { return };
+            if !writers[0].can_replace(&written.writer).await {
+                return;
+            }
+            (written.writer, self.connection.lost) = (writers.swap_remove(0), lost);
+            if evidence >= SUFFICIENT_EVIDENCE {
+                written.is_confirmed = true;
+                return;
+            }
+            let connected_at = self.now();
+            written.result = write_batch(&mut written.writer, &written.batch, written.is_probe).await;
+            let Some(interruption) = self.suspicious_interruption(&written.result) else { return };
+            evidence += evidence_against_message(
+                interruption,
+                bytes,
+                self.now().since(connected_at),
+                connected_at.since(began_at),
+            );
+        }
     }
 
     /// Records that writing `batch` has failed. Returns whether one of its messages may be the cause.
@@ -367,9 +435,8 @@ impl<'a> Forwarder<'a> {
             return Ok(false);
         };
         let is_probe = writer.is_ordered();
-        let timeout = self.queue.config.bridge.ack_timeout;
         if self.remote.sink.prepare(&mut item.record, self.queue.config.selector.as_deref()).is_err()
-            || write_batch(writer, &[item], is_probe, timeout).await.is_err()
+            || write_batch(writer, &[item], is_probe).await.is_err()
         {
             return Ok(false);
         }
@@ -406,13 +473,11 @@ impl<'a> Forwarder<'a> {
 }
 
 /// Writes a batch. With `is_probe`, only tests whether the sink would accept it.
-async fn write_batch(
-    writer: &mut Writer,
-    batch: &[PendingMessage],
-    is_probe: bool,
-    timeout: Duration,
-) -> Result<(), WriteError> {
+async fn write_batch(writer: &mut Writer, batch: &[PendingMessage], is_probe: bool) -> Result<(), WriteError> {
     let records: Vec<&Record> = batch.iter().map(|item| &item.record).collect();
-    let write = async { if is_probe { writer.probe(&records).await } else { writer.write(&records).await } };
-    task::timeout(timeout, write).await.unwrap_or_else(|_| Err(WriteError::retry("no response within ack_timeout")))
+    if is_probe { writer.probe(&records).await } else { writer.write(&records).await }
+}
+
+fn batch_bytes(batch: &[PendingMessage]) -> usize {
+    batch.iter().map(|item| item.record.size()).sum()
 }

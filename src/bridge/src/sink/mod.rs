@@ -4,9 +4,11 @@
 //! | --- | --- |
 //! | `reader` | Reads and acknowledges the local session, and skips what the sink has stored already |
 //! | `batches` | Forms batches, and isolates rejected messages, without I/O |
+//! | `batch_limit` | Shrinks batches after failures, and grows them again |
 //! | `failures` | Decides when repeated errors may be the fault of one message |
 //! | `forward` | The event loop of one connection |
 
+mod batch_limit;
 mod batches;
 mod failures;
 mod forward;
@@ -43,6 +45,7 @@ pub(crate) struct SinkRemote {
     /// The sink has rejected a message, and has accepted none since.
     is_rejecting: bool,
     failures: failures::RepeatedFailures,
+    batch_limit: batch_limit::BatchLimit,
     look_ahead: ControlMessageSearch,
     retry_hint: RetryHint,
 }
@@ -55,6 +58,7 @@ impl SinkRemote {
             is_failing: false,
             is_rejecting: false,
             failures: failures::RepeatedFailures::default(),
+            batch_limit: batch_limit::BatchLimit::new(),
             look_ahead: ControlMessageSearch::default(),
             retry_hint,
         }

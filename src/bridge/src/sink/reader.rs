@@ -192,6 +192,7 @@ fn pending_message(
         may_hold_if_rejected,
         is_last_attempt: false,
         has_failed_alone: false,
+        is_too_large: false,
     })
 }
 

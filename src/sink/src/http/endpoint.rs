@@ -26,6 +26,7 @@ pub(crate) struct Endpoint {
     pub(super) bridge_name: String,
     pub(super) format: SinkFormat,
     pub(super) connect_timeout: Duration,
+    pub(super) ack_timeout: Duration,
     address: SinkAddress,
     uri: Uri,
     headers: HeaderMap,
@@ -47,6 +48,7 @@ impl Endpoint {
             bridge_name: bridge.name.clone(),
             format: settings.format,
             connect_timeout: bridge.connect_timeout,
+            ack_timeout: bridge.ack_timeout,
             address: address.clone(),
             uri: address.resource.parse().map_err(|error| ("address", format!("the URL is invalid: {error}")))?,
             headers: HeaderMap::new(),
@@ -149,6 +151,14 @@ impl Endpoint {
         headers.entry(CONTENT_TYPE).or_insert_with(|| self.content_type(batch));
         let mut request = Request::new(Full::new(body));
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (Method::POST, self.uri.clone(), headers);
+        request
+    }
+
+    /// `OPTIONS /` without credentials, which has no effect on the server.
+    pub(super) fn build_ping(&self) -> Request<Full<Bytes>> {
+        let mut request = Request::<Full<Bytes>>::default();
+        *request.method_mut() = Method::OPTIONS;
+        request.headers_mut().insert(HOST, self.headers[HOST].clone());
         request
     }
 

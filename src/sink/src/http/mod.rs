@@ -10,10 +10,12 @@ mod signature;
 
 pub(crate) use endpoint::Endpoint;
 pub(crate) use names::FieldRenamer;
+pub use response::{classify_status, quote_response};
 
+use crate::activity::Activity;
 use crate::format::lines;
 use crate::stream::Stream;
-use crate::{Dialer, Record, Sink, WriteError, format_with_causes, one_line_excerpt};
+use crate::{Dialer, Interruption, Record, Sink, WriteError, format_with_causes, one_line_excerpt};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -55,6 +57,7 @@ pub(crate) struct Client {
 
 struct HttpConnection {
     sender: SendRequest<Full<Bytes>>,
+    activity: Activity,
     _driver: AbortOnDrop,
 }
 
@@ -125,6 +128,11 @@ impl Client {
         }
     }
 
+    /// Whether the server responds with any status. A connection alone may have reached only a proxy.
+    pub(crate) async fn is_responding(&self) -> bool {
+        self.send_request(&self.endpoint.build_ping(), &[]).await.is_ok()
+    }
+
     fn learn_field_conflicts(&self, reports: &[ServerError], body: &[u8], may_log: bool) {
         let (body, mut names) = (String::from_utf8_lossy(body), self.field_renamer.lock());
         let lines: Vec<&str> = body.split_terminator('\n').collect();
@@ -149,7 +157,7 @@ impl Client {
         let mut request = self.endpoint.build_request(batch, body, self.clock.now());
         let mut redirects = 0;
         loop {
-            let response = self.send_request(&request).await.map_err(WriteError::retry)?;
+            let response = self.send_request(&request, batch).await?;
             match self.endpoint.redirect_target(&response).filter(|_| redirects < MAX_REDIRECTS) {
                 Some(uri) => *request.uri_mut() = uri,
                 None => return Ok(response),
@@ -158,28 +166,38 @@ impl Client {
         }
     }
 
-    async fn send_request(&self, request: &Request<Full<Bytes>>) -> Result<Response<Vec<u8>>, String> {
+    async fn send_request(
+        &self,
+        request: &Request<Full<Bytes>>,
+        batch: &[&Record],
+    ) -> Result<Response<Vec<u8>>, WriteError> {
         // A server may close an idle connection at any moment, so a request that fails on one is retried on a new
         // connection.
         let idle = self.idle_connections.lock().pop();
-        if let Some(connection) = idle
-            && let Ok(response) = self.send_on_connection(connection, request).await
-        {
-            return Ok(response);
+        if let Some(connection) = idle {
+            match self.send_on_connection(connection, request, batch).await {
+                Err(WriteError { interruption: Some(Interruption::Closed), .. }) => {}
+                result => return result,
+            }
         }
-        let connection = self.dial().await?;
-        self.send_on_connection(connection, request)
-            .await
-            .map_err(|error| format!("the request failed: {}", format_with_causes(&error)))
+        self.send_on_connection(self.dial().await.map_err(WriteError::retry)?, request, batch).await
     }
 
     async fn send_on_connection(
         &self,
         mut connection: HttpConnection,
         request: &Request<Full<Bytes>>,
-    ) -> hyper::Result<Response<Vec<u8>>> {
-        connection.sender.ready().await?;
-        let (head, incoming) = connection.sender.send_request(request.clone()).await?.into_parts();
+        batch: &[&Record],
+    ) -> Result<Response<Vec<u8>>, WriteError> {
+        let closed = |error: hyper::Error| {
+            WriteError::interrupted(Interruption::Closed, format!("the request failed: {}", format_with_causes(&error)))
+        };
+        let exchange = async {
+            connection.sender.ready().await.map_err(closed)?;
+            connection.sender.send_request(request.clone()).await.map_err(closed)
+        };
+        let (head, incoming) =
+            connection.activity.watch(self.endpoint.ack_timeout, batch, exchange).await?.into_parts();
         let mut body = Vec::new();
         if task::timeout(RESPONSE_BODY_TIMEOUT, read_body(incoming, &mut body)).await == Ok(true) {
             self.idle_connections.lock().push(connection);
@@ -190,10 +208,12 @@ impl Client {
     async fn dial(&self) -> Result<HttpConnection, String> {
         let dialed = task::timeout(self.endpoint.connect_timeout, dial(&self.target)).await;
         let socket = dialed.map_err(|_| "connection timed out".to_owned())?.map_err(|error| error.to_string())?;
-        let (sender, connection) =
-            handshake(TokioIo::new(Stream(socket))).await.map_err(|error| format_with_causes(&error))?;
+        let activity = Activity::default();
+        let (sender, connection) = handshake(TokioIo::new(Stream(socket, activity.clone())))
+            .await
+            .map_err(|error| format_with_causes(&error))?;
         // A failure of the connection is ignored here, because the next request reports it.
-        Ok(HttpConnection { sender, _driver: task::spawn_owned(async move { drop(connection.await) }) })
+        Ok(HttpConnection { sender, activity, _driver: task::spawn_owned(async move { drop(connection.await) }) })
     }
 }
 

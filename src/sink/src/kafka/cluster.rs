@@ -1,8 +1,11 @@
 //! Finds the leaders of a topic's partitions, and connects to them.
 
+use crate::activity::Activity;
 use crate::stream::Stream;
 use crate::{Dialer, Sink, load_password, one_line_excerpt};
-use futures_util::future::{join_all, select_ok};
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use nightjar_config::internal::SaslMechanism;
 use nightjar_platform::task;
 use nightjar_transport::dial;
@@ -24,6 +27,7 @@ const CREATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const NO_LEADER: i32 = -1;
 
 type BrokerAddress = (String, u16);
+type Connection = (Messenger<Stream>, Activity);
 
 /// The settings that every connection of a sink needs.
 pub(super) struct Connector {
@@ -59,12 +63,14 @@ impl Connector {
         })
     }
 
-    async fn open(&self, (host, port): &BrokerAddress) -> Result<Messenger<Stream>, String> {
+    async fn open(&self, (host, port): &BrokerAddress) -> Result<Connection, String> {
         let socket = dial(&self.dialer.target(host, *port)).await.map_err(|error| match error {
             nightjar_transport::DialError::Closed => format!("{error}: use kafka:// for a listener without TLS"),
             error => error.to_string(),
         })?;
-        let mut connection = Messenger::new(Stream(socket), MAX_RESPONSE_BYTES, Arc::clone(&self.client_id));
+        let activity = Activity::default();
+        let mut connection =
+            Messenger::new(Stream(socket, activity.clone()), MAX_RESPONSE_BYTES, Arc::clone(&self.client_id));
         connection.sync_versions().await.map_err(|error| {
             format!("no Kafka response (check the port, and whether it needs kafkas:// or a certificate): {error}")
         })?;
@@ -74,7 +80,7 @@ impl Connector {
                 error => format!("SASL failed: {error}"),
             })?;
         }
-        Ok(connection)
+        Ok((connection, activity))
     }
 
     /// Runs `work` for one broker with the timeout, and adds the broker's address to its error.
@@ -89,7 +95,7 @@ impl Connector {
     }
 
     async fn fetch_metadata(&self, address: &BrokerAddress) -> Result<MetadataResponse, String> {
-        let connection = self.open(address).await?;
+        let (connection, _) = self.open(address).await?;
         let request = MetadataRequest {
             topics: Some(vec![MetadataRequestTopic { name: String_(self.topic.clone()) }]),
             allow_auto_topic_creation: Some(Boolean(self.may_create_topic)),
@@ -120,7 +126,7 @@ pub(super) struct Cluster {
     pub(super) leader_ids: Vec<i32>,
     /// The advertised addresses of the leaders.
     pub(super) leader_addresses: Vec<BrokerAddress>,
-    connections: BTreeMap<i32, Result<Messenger<Stream>, String>>,
+    connections: BTreeMap<i32, Result<Connection, String>>,
 }
 
 impl Cluster {
@@ -128,8 +134,17 @@ impl Cluster {
     /// and uses the first successful answer.
     pub(super) async fn connect(connector: &Connector, known: &[BrokerAddress]) -> Result<Self, String> {
         let addresses: BTreeSet<&BrokerAddress> = connector.bootstrap_addresses.iter().chain(known).collect();
-        let fetch_metadata = |address| Box::pin(connector.run_with_timeout(address, connector.fetch_metadata(address)));
-        let metadata = select_ok(addresses.into_iter().map(fetch_metadata)).await?.0;
+        let fetch_metadata = |address| connector.run_with_timeout(address, connector.fetch_metadata(address));
+        let mut answers: FuturesUnordered<_> = addresses.into_iter().map(fetch_metadata).collect();
+        let mut errors = BTreeSet::new();
+        let metadata = loop {
+            match answers.next().await {
+                Some(Ok(metadata)) => break metadata,
+                Some(Err(why)) => errors.insert(why),
+                None => return Err(Vec::from_iter(errors).join("; ")),
+            };
+        };
+        drop(answers);
         let partitions = metadata.topics.iter().flat_map(|topic| &topic.partitions);
         let by_index: BTreeMap<i32, i32> = partitions.map(|one| (one.partition_index.0, one.leader_id.0)).collect();
         let leaders: Vec<i32> =
@@ -149,7 +164,7 @@ impl Cluster {
         })
     }
 
-    pub(super) fn connection(&self, leader: i32) -> Result<&Messenger<Stream>, String> {
+    pub(super) fn connection(&self, leader: i32) -> Result<&Connection, String> {
         let connection = self.connections.get(&leader).ok_or_else(|| describe_error(Error::LeaderNotAvailable))?;
         connection
             .as_ref()
@@ -166,7 +181,9 @@ pub(super) fn describe_error(error: Error) -> String {
             " (the listener does not offer this sasl_mechanism)"
         }
         Error::MessageTooLarge => " (raise the topic's max.message.bytes)",
-        Error::InvalidTimestamp => " (the time is outside the range that the topic allows)",
+        Error::InvalidTimestamp => {
+            " (the time is outside the range that the topic allows: check the clocks, or set kafka_timestamp = \"send\")"
+        }
         Error::InvalidRecord => " (a compacted topic requires a key, for example)",
         _ => "",
     };

@@ -3,14 +3,14 @@
 use crate::Record;
 use crate::trial::readable;
 use nightjar_base::Wall;
-use nightjar_config::internal::Compression;
+use nightjar_config::internal::{Compression, KafkaTimestamp};
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use rskafka::protocol::record::{
     self as kafka, ControlBatchOrRecords, RecordBatch, RecordBatchCompression, RecordBatchTimestampType, RecordHeader,
 };
 
 /// An upper bound for the framing of a record and for the headers that all records have, without the topic.
-const RECORD_OVERHEAD_BYTES: usize = 150;
+const RECORD_OVERHEAD_BYTES: usize = 185;
 /// An upper bound for the name and framing of the Kafka header that carries one MQTT property.
 const HEADER_OVERHEAD_BYTES: usize = 24;
 
@@ -52,22 +52,32 @@ fn record_headers(record: &Record, id: String) -> Vec<RecordHeader> {
 }
 
 /// The Kafka records of a message. Their `timestamp_delta` is still the Unix time, not relative to the batch.
-fn kafka_records(record: &Record) -> impl Iterator<Item = kafka::Record> {
-    let (mut id, is_single) = (record.id(), record.readings().len() == 1);
-    record.readings().enumerate().map(move |(index, (time_ns, body))| kafka::Record {
-        timestamp_delta: (time_ns / 1_000_000).cast_signed(),
-        offset_delta: 0,
-        key: record_key(record).map(Into::into),
-        value: Some(body.to_vec()),
-        headers: record_headers(record, if is_single { std::mem::take(&mut id) } else { format!("{id}.{index}") }),
+/// `send_time` replaces the message's time, which then becomes a header.
+fn kafka_records(record: &Record, send_time: Option<Wall>) -> impl Iterator<Item = kafka::Record> {
+    let first_index = record.mapped_output.as_ref().and_then(|mapped| mapped.first_index);
+    let (mut id, is_single) = (record.id(), record.readings().len() == 1 && first_index.is_none());
+    (first_index.unwrap_or(0)..).zip(record.readings()).map(move |(index, (time_ns, body))| {
+        let time = Wall(time_ns / 1_000_000);
+        let mut headers =
+            record_headers(record, if is_single { std::mem::take(&mut id) } else { format!("{id}.{index}") });
+        headers
+            .extend(send_time.map(|_| RecordHeader { key: "mqtt-time".to_owned(), value: time.to_date_time().into() }));
+        kafka::Record {
+            timestamp_delta: send_time.unwrap_or(time).0.cast_signed(),
+            offset_delta: 0,
+            key: record_key(record).map(Into::into),
+            value: Some(body.to_vec()),
+            headers,
+        }
     })
 }
 
 pub(super) fn build_record_batch<'a>(
     messages: impl Iterator<Item = &'a Record>,
     compression: Option<Compression>,
+    send_time: Option<Wall>,
 ) -> RecordBatch {
-    let mut records: Vec<_> = messages.flat_map(kafka_records).collect();
+    let mut records: Vec<_> = messages.flat_map(|record| kafka_records(record, send_time)).collect();
     let first_timestamp = records.first().map_or(0, |record| record.timestamp_delta);
     let max_timestamp = records.iter().map(|record| record.timestamp_delta).max().unwrap_or(0);
     for (offset, record) in (0..).zip(&mut records) {
@@ -96,12 +106,15 @@ pub(super) fn build_record_batch<'a>(
 }
 
 /// The records of a message as text.
-pub(crate) fn preview(record: &Record) -> String {
+pub(crate) fn preview(record: &Record, timestamp: KafkaTimestamp, now: Wall) -> String {
     let describe = |one: kafka::Record| {
         let time = Wall(one.timestamp_delta.cast_unsigned()).to_date_time();
         let mut text = format!("key: {}\ntimestamp: {time}\n", record_key(record).unwrap_or("(none)"));
         text.extend(one.headers.iter().map(|header| format!("header {}: {}\n", header.key, readable(&header.value))));
         format!("{text}value: {}", readable(&one.value.unwrap_or_default()))
     };
-    kafka_records(record).map(describe).collect::<Vec<_>>().join("\n\n")
+    kafka_records(record, (timestamp == KafkaTimestamp::Send).then_some(now))
+        .map(describe)
+        .collect::<Vec<_>>()
+        .join("\n\n")
 }

@@ -1,8 +1,8 @@
 //! Classifies database errors as rejections or reasons to retry.
 
-use crate::{Rejection, WriteError, format_with_causes, one_line_excerpt};
+use crate::{Interruption, Rejection, WriteError, format_with_causes, one_line_excerpt};
 use tokio_postgres::Error;
-use tokio_postgres::error::DbError;
+use tokio_postgres::error::{DbError, Severity, SqlState};
 
 /// Describes an error with its SQLSTATE. PostgreSQL's DETAIL field is left out, because it quotes entire rows.
 pub(super) fn describe_error(error: Error) -> String {
@@ -21,7 +21,15 @@ pub(super) fn describe_error(error: Error) -> String {
 /// and loses nothing.
 pub(super) fn classify_error(error: Error, is_table: bool) -> WriteError {
     let rejection = error.as_db_error().and_then(|error| rejection_for_error(error, is_table));
-    WriteError { is_response: error.as_db_error().is_some(), rejection, ..WriteError::retry(describe_error(error)) }
+    // A fatal error also ends the connection.
+    let is_response = error
+        .as_db_error()
+        .is_some_and(|error| !matches!(error.parsed_severity(), Some(Severity::Fatal | Severity::Panic)));
+    let interruption = match is_response {
+        true => (error.code() == Some(&SqlState::QUERY_CANCELED)).then_some(Interruption::TimedOut),
+        false => Some(Interruption::Closed),
+    };
+    WriteError { is_response, rejection, interruption, ..WriteError::retry(describe_error(error)) }
 }
 
 fn rejection_for_error(error: &DbError, is_table: bool) -> Option<Rejection> {

@@ -6,7 +6,8 @@
 
 use crate::postgres::tables::{create_if_missing, find_progress_table};
 use crate::{Origin, Record};
-use tokio_postgres::{Client, Error, Statement};
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Error};
 
 const PROGRESS_COLUMNS: &str = "bridge text not null, broker text not null, upto bigint not null default 0, \
     message_id text not null default '', newest_stamp bigint not null default 0, primary key (bridge, broker)";
@@ -58,7 +59,7 @@ pub(super) struct ProgressRow {
     bridge_name: String,
     broker_id: String,
     stored_progress: Progress,
-    update_statement: Statement,
+    update_statement: String,
 }
 
 impl ProgressRow {
@@ -88,7 +89,7 @@ impl ProgressRow {
             bridge_name: bridge.to_owned(),
             broker_id: broker,
             stored_progress: stored,
-            update_statement: client.prepare(&update).await?,
+            update_statement: update,
         })
     }
 
@@ -105,9 +106,15 @@ impl ProgressRow {
     pub(super) async fn advance(&self, client: &Client, next: &Progress) -> Result<bool, Error> {
         let Self { bridge_name: bridge, broker_id: broker, stored_progress: stored, update_statement: update } = self;
         let [upto, newest, old_upto] = [next.upto, next.newest_stamp_number, stored.upto].map(u64::cast_signed);
-        let changed = client
-            .execute(update, &[bridge, broker, &upto, &next.message_id, &newest, &old_upto, &stored.message_id])
-            .await?;
-        Ok(changed == 1)
+        let parameters: [(&(dyn ToSql + Sync), Type); 7] = [
+            (bridge, Type::TEXT),
+            (broker, Type::TEXT),
+            (&upto, Type::INT8),
+            (&next.message_id, Type::TEXT),
+            (&newest, Type::INT8),
+            (&old_upto, Type::INT8),
+            (&stored.message_id, Type::TEXT),
+        ];
+        Ok(client.execute_typed(update, &parameters).await? == 1)
     }
 }

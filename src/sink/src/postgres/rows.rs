@@ -1,6 +1,7 @@
 //! Turns messages into rows, with binary COPY or with the operator's statement. No message ever becomes SQL text.
 
 use crate::postgres::errors::describe_error;
+use crate::postgres::session::Session;
 use crate::postgres::tables::{create_if_missing, quote_table_name};
 use crate::postgres::values::Row;
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -24,25 +25,48 @@ const COPY_CHUNK_BYTES: usize = 16 * 1024;
 const POSTGRES_EPOCH_MICROS: i64 = 946_684_800_000_000;
 const JSONB_VERSION: &[u8] = &[1];
 
-/// The prepared statement that stores messages.
-pub(super) enum InsertStatement {
-    Copy(Statement),
+/// The statement that stores messages.
+pub(super) struct InsertStatement {
+    kind: StatementKind,
+    text: String,
+    /// `None` if each transaction prepares the statement for itself.
+    prepared: Option<Statement>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StatementKind {
+    Copy,
     /// An INSERT statement, for a table with row-level security, which COPY does not support.
-    Insert(Statement),
-    Execute(Statement),
+    Insert,
+    Custom,
 }
 
 impl InsertStatement {
-    pub(super) async fn prepare(client: &Client, settings: &Sink, may_create: bool) -> Result<Self, String> {
-        let Some(table) = &settings.table else {
-            // All four types are declared, so that the statement may leave parameters unused.
-            let prepared = client.prepare_typed(settings.statement.as_deref().unwrap_or_default(), &COLUMN_TYPES).await;
-            let statement = prepared.map_err(describe_error)?;
-            if statement.params().len() > COLUMN_TYPES.len() {
-                return Err("statement may use only the parameters $1 to $4".to_owned());
-            }
-            return Ok(Self::Execute(statement));
+    /// Checks the statement in the current transaction.
+    pub(super) async fn open(session: &Session, settings: &Sink, may_create: bool) -> Result<Self, String> {
+        let (kind, text) = match &settings.table {
+            Some(table) => Self::for_table(&session.client, table, may_create).await?,
+            None => (StatementKind::Custom, settings.statement.clone().unwrap_or_default()),
         };
+        let statement = Self { kind, text, prepared: None };
+        let prepared = statement.prepare(&session.client).await.map_err(describe_error)?;
+        if prepared.params().len() > COLUMN_TYPES.len() {
+            return Err("statement may use only the parameters $1 to $4".to_owned());
+        }
+        // A pooler may run the next transaction in another server process, where the name means something else.
+        Ok(Self { prepared: session.is_direct.then_some(prepared), ..statement })
+    }
+
+    async fn prepare(&self, client: &Client) -> Result<Statement, Error> {
+        match &self.prepared {
+            Some(prepared) => Ok(prepared.clone()),
+            None if self.kind == StatementKind::Copy => client.prepare(&self.text).await,
+            // All four types are declared, so that the statement may leave parameters unused.
+            None => client.prepare_typed(&self.text, &COLUMN_TYPES).await,
+        }
+    }
+
+    async fn for_table(client: &Client, table: &str, may_create: bool) -> Result<(StatementKind, String), String> {
         let table = quote_table_name(table);
         if may_create {
             create_if_missing(client, &table, COLUMN_DEFINITIONS).await.map_err(describe_error)?;
@@ -60,33 +84,35 @@ impl InsertStatement {
         }
         let has_policies = client.query_one("select row_security_active($1::text)", &[&table]).await;
         if has_policies.and_then(|row| row.try_get(0)).map_err(describe_error)? {
-            let insert = format!("insert into {table} ({COLUMN_NAMES}) values ($1, $2, $3, $4)");
-            return client.prepare_typed(&insert, &COLUMN_TYPES).await.map(Self::Insert).map_err(describe_error);
+            return Ok((
+                StatementKind::Insert,
+                format!("insert into {table} ({COLUMN_NAMES}) values ($1, $2, $3, $4)"),
+            ));
         }
-        let copy = format!("copy {table} ({COLUMN_NAMES}) from stdin (format binary)");
-        client.prepare(&copy).await.map(Self::Copy).map_err(describe_error)
+        Ok((StatementKind::Copy, format!("copy {table} ({COLUMN_NAMES}) from stdin (format binary)")))
     }
 
     pub(super) fn writes_to_table(&self) -> bool {
-        !matches!(self, Self::Execute(_))
+        self.kind != StatementKind::Custom
     }
 
     /// Starts an insertion without sending any row, so that it can share a round trip with BEGIN.
-    pub(super) async fn start(&self, client: &Client) -> Result<Insert<'_>, Error> {
-        Ok(match self {
-            Self::Copy(statement) => Insert::Copy(Box::pin(client.copy_in(statement).await?)),
-            Self::Insert(statement) | Self::Execute(statement) => Insert::Execute(statement),
+    pub(super) async fn start(&self, client: &Client) -> Result<Insert, Error> {
+        let statement = self.prepare(client).await?;
+        Ok(match self.kind {
+            StatementKind::Copy => Insert::Copy(Box::pin(client.copy_in(&statement).await?)),
+            StatementKind::Insert | StatementKind::Custom => Insert::Execute(statement),
         })
     }
 }
 
 /// An insertion within the current transaction.
-pub(super) enum Insert<'a> {
+pub(super) enum Insert {
     Copy(Pin<Box<CopyInSink<Bytes>>>),
-    Execute(&'a Statement),
+    Execute(Statement),
 }
 
-impl Insert<'_> {
+impl Insert {
     /// Inserts the rows in order, and ends the transaction: with COMMIT if `commits` is set, otherwise with ROLLBACK.
     /// After an error, COMMIT also rolls back. Deferred constraints fail at the COMMIT itself.
     pub(super) async fn finish(
@@ -99,7 +125,8 @@ impl Insert<'_> {
         let (inserted, committed) = match self {
             // The library queues the COMMIT behind the end of the COPY, which saves a round trip.
             Self::Copy(sink) => join(copy_rows(sink, rows), client.batch_execute(end)).await,
-            Self::Execute(statement) => {
+            Self::Execute(prepared) => {
+                let statement = &prepared;
                 let execute = |row| async move {
                     let time = encode_time(&row);
                     client.execute_raw(statement, row_values(&row, &time)).await
@@ -107,6 +134,8 @@ impl Insert<'_> {
                 // The statements are pipelined. Only the first error is reported, because it aborts the transaction and
                 // causes the others.
                 let results = join_all(rows.map(execute)).await;
+                // A statement that was prepared for this transaction must be closed within it.
+                drop(prepared);
                 let inserted = results.into_iter().try_for_each(|result| result.map(drop));
                 let end = if inserted.is_ok() { end } else { "rollback" };
                 (inserted, client.batch_execute(end).await)

@@ -1,14 +1,15 @@
 //! Logs in to the first writable server of an address.
 
+use crate::activity::Activity;
 use crate::postgres::errors::describe_error;
 use crate::stream::Stream;
 use crate::{Dialer, Sink, load_password};
 use nightjar_config::internal::ChannelBinding;
-use nightjar_platform::net::TcpStream;
+use nightjar_platform::net::{TcpStream, socket_pair};
 use nightjar_platform::task::{self, AbortOnDrop};
-use nightjar_transport::{Target, dial_with};
+use nightjar_transport::{Socket, Target, dial_with};
 use std::future::{Ready, ready};
-use std::io;
+use std::io::{self, Read as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::oneshot;
 use tokio_postgres::config::{self, SslMode, SslNegotiation};
@@ -22,6 +23,9 @@ const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 pub(super) struct Session {
     pub(super) client: Client,
     pub(super) is_utf8: bool,
+    /// The connection has its own server process, without a pooler in between.
+    pub(super) is_direct: bool,
+    pub(super) activity: Activity,
     /// Reports why the connection has ended.
     pub(super) close_reason: Option<oneshot::Receiver<String>>,
     _driver: AbortOnDrop,
@@ -46,20 +50,36 @@ impl Session {
         let negotiate =
             async |stream: &mut TcpStream| if target.tls.is_some() { request_tls(stream).await } else { Ok(()) };
         let socket = dial_with(target, negotiate).await.map_err(|error| error.to_string())?;
-        let (client, connection) = config.connect_raw(Stream(socket), ExistingTls).await.map_err(describe_error)?;
+        let activity = Activity::default();
+        let (client, connection) =
+            config.connect_raw(Stream(socket, activity.clone()), ExistingTls).await.map_err(describe_error)?;
         let is_utf8 = connection.parameter("server_encoding").is_none_or(|encoding| encoding == "UTF8");
         let (report, lost) = oneshot::channel();
         let driver = task::spawn_owned(async move {
             let _ =
                 report.send(connection.await.map_or_else(describe_error, |()| "the connection was closed".to_owned()));
         });
-        let is_read_only =
-            client.query_typed("select where current_setting('transaction_read_only') = 'on'", &[]).await;
-        if !is_read_only.map_err(describe_error)?.is_empty() {
-            return Err("the server is read-only: the address must include the primary".to_owned());
-        }
-        Ok(Self { client, is_utf8, close_reason: Some(lost), _driver: driver })
+        let query = "select pg_backend_pid() where current_setting('transaction_read_only') <> 'on'";
+        let row = client.query_typed_opt(query, &[]).await.map_err(describe_error)?;
+        let row = row.ok_or("the server is read-only: the address must include the primary")?;
+        let is_direct = announced_process_id(&client).await.is_some_and(|id| row.try_get(0).ok() == Some(id));
+        Ok(Self { client, is_utf8, is_direct, activity, close_reason: Some(lost), _driver: driver })
     }
+}
+
+/// The process ID that the server has sent at login. A pooler invents one. tokio-postgres reveals the ID only in a
+/// CancelRequest, so this function writes that message to a local socket.
+async fn announced_process_id(client: &Client) -> Option<i32> {
+    let (writer, mut reader) = socket_pair().ok()?;
+    client
+        .cancel_token()
+        .cancel_query_raw(Stream(Socket::unix(writer), Activity::default()), ExistingTls)
+        .await
+        .ok()?;
+    // The ID follows the message's length and code.
+    let mut fields = [[0; 4]; 3];
+    reader.read_exact(fields.as_flattened_mut()).ok()?;
+    Some(i32::from_be_bytes(fields[2]))
 }
 
 fn connection_config(sink: &Sink, application: &str) -> Result<Config, String> {
