@@ -45,6 +45,7 @@ fn a_restored_bridge_delivers_its_oldest_messages_and_the_missed_retained_value(
         site.reload_config("", ALLOW_ALL_RULES);
         remote.wait_for_ctl("clients list", |clients| *clients == serde_json::json!([]));
         site.publish_numbers("t/n", 0..30);
+        wait_for_counts(&site, 9, 21);
         site.connect(&Connect::v5("sensor")).retain("t/state", "on", 1);
         wait_for_counts(&site, 9, 22);
         site.cluster.terminate(0);

@@ -355,6 +355,10 @@ pub(super) async fn replay_unmatched_on_rule_change(broker: Arc<Broker>) {
 /// Returns a bridge's filters with their creation times, if this node should replay the bridge's dead letters that
 /// matched no rule.
 fn rules_with_unmatched(broker: &Broker, client_id: &Arc<str>) -> Option<Vec<(Arc<str>, Wall)>> {
+    // A deleted bridge has no rules, but the times of its subscriptions change whenever it misses messages.
+    if broker.expected_bridges.deleted.load().contains(client_id) {
+        return None;
+    }
     let shard = Some(broker.store.shard_of(client_id)).filter(|shard| broker.cluster.leads_shard(*shard))?;
     let state = broker.store.lock(shard);
     state.dead_letters_for(client_id, Reason::Unmatched).next()?;

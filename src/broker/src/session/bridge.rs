@@ -397,6 +397,7 @@ pub(crate) fn sync_options_and_drop_counts(broker: &Broker) {
         apply_stored_options(broker, &subscriber);
         if let (Some((shard, session)), Some(policy)) = (subscriber.session, subscriber.bridge_queue_policy())
             && broker.cluster.may_acknowledge()
+            && broker.store.is_writable()
             && broker.store.lock(shard).has_ledger()
         {
             if let messages @ 1.. = policy.missed_qos0_count.swap(0, Ordering::Relaxed) {
@@ -425,7 +426,8 @@ fn record_missed_while_deleted(
         && broker.expected_bridges.deleted.load().contains(&subscriber.client_id)
         && let Some(stored) = broker.store.lock(shard).session(session)
     {
-        for (filter, state) in stored.subscriptions().filter(|(_, state)| state.replay.is_none()) {
+        // A pending replay is renewed too, because it omits the messages that were retained after its request.
+        for (filter, state) in stored.subscriptions() {
             let subscriptions = vec![Subscription { filter: Arc::clone(filter), options: state.options, replay: true }];
             ops.push((shard, Op::Subscribe { session, subscriptions, now: broker.clock.now() }));
         }
