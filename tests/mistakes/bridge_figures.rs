@@ -61,3 +61,37 @@ fn a_rule_without_a_qos_is_reported_if_it_queues_nothing() {
         assert_eq!(String::from_utf8_lossy(&output.stderr).contains(WARNING), warns, "{name}");
     }
 }
+
+#[test]
+fn every_node_shows_the_time_remaining_and_how_to_go_faster() {
+    let remote = Site::start(&[""]);
+    let bridge = bridge_config(&format!("mqtt://127.0.0.1:{}", remote.cluster.mqtt_port(0)));
+    let site = Site::start(&[&*format!("{bridge}mode = 'paused'\ncatch_up_rate = 10"); 3]);
+    site.wait_for_ctl("bridge show out --all", |status| status["state"] == "paused");
+    site.publish_numbers("t/n", 0..2_000);
+    assert!(site.ctl("bridge show out --all")["catch_up"].is_null());
+    site.ctl("bridge resume out");
+    for node in 0..3 {
+        site.wait_for_ctl_at(node, "bridge list --all", |bridges| {
+            let catch_up = &bridges[0]["catch_up"];
+            catch_up["remaining_seconds"].as_u64().is_some_and(|seconds| (20..2_000).contains(&seconds))
+                && catch_up["advice"].as_str().is_some_and(|advice| advice.contains("bridges.out.catch_up_rate"))
+        });
+    }
+}
+
+#[test]
+fn a_slow_sink_has_an_estimate_but_no_advice_to_raise_its_rate() {
+    let endpoint = Endpoint::start(200);
+    endpoint.set_response_script(|_| {
+        std::thread::sleep(crate::support::ms(100));
+        (200, String::new())
+    });
+    for rate in ["", "catch_up_rate = 10000"] {
+        let site =
+            Site::start(&[&format!("{}batch_messages = 1\nmax_inflight = 2\n{rate}", bridge_config(&endpoint.url))]);
+        site.publish_numbers("t/n", 0..1_000);
+        site.wait_for_ctl("bridge show out", |status| status["catch_up"]["remaining_seconds"].is_u64());
+        assert!(site.ctl("bridge show out")["catch_up"]["advice"].is_null());
+    }
+}

@@ -64,7 +64,8 @@ function makeBridges() {
     rules: [carries('"sensors/#" out 1 "" "plant7/"', 81_210, 0), carries('"commands/#" in 1 "" "plant7/"', 0, 512)], changed: [], ...more,
   });
   return [
-    of('cloud', 'connected', { queue: { messages: 3, bytes: 540, oldest_ms: 1000, under_way: 3, dropped: 0 }, changed: ['keep_alive'] }),
+    of('cloud', 'connected', { queue: { messages: 3, bytes: 540, oldest_ms: 1000, under_way: 3, dropped: 0 }, changed: ['keep_alive'],
+      catch_up: { remaining_seconds: 720, rate: 300, advice: 'raise bridges.cloud.catch_up_rate' }, remote_dropped: 4 }),
     of('hub', 'waiting', {
       last_error: `mqtts://hub.example:8883: ${ODD.markup} refused: not authorized (0x87)`, last_error_at: at(-4000), retry_at: at(21_000), failures: 41,
       queue: { messages: 120_331, bytes: 21_000_000, oldest_ms: 5_400_000, under_way: 0, dropped: 7 }, set_aside: { too_large: 2, refused: 0, closed_at: 1 },

@@ -22,6 +22,8 @@ async function addSetting(key, value) {
 
 async function createBridge() {
   await start();
+  await open('#/bridges/cloud', 'about 12 min');
+  await main.getByText('raise bridges.cloud.catch_up_rate').waitFor();
   await open('#/bridges', 'night-shift');
   await inspect('bridges');
   await link('New bridge').click();

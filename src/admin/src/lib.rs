@@ -48,6 +48,7 @@ pub mod internal {
     pub use crate::model::BRIDGE_DROP_REASONS;
     pub use crate::model::access::AccessSettings;
     pub use crate::model::bridge_test::{BridgeTest, BridgeTested};
+    pub use crate::model::catch_up::format_estimate;
     pub use crate::model::config::{Affected, ComparedValue, ConfigReport, ReloadPreview};
     pub use crate::model::upgrade::{FinalizeError, UpgradeStatus};
     pub use crate::server::listener::start;

@@ -7,6 +7,7 @@ use crate::cli::Failure;
 use crate::node::build::filter_warning;
 use clap::Subcommand;
 use hyper::Method;
+use nightjar_admin::internal::format_estimate;
 use nightjar_config::parse_argument;
 use nightjar_platform::access::read_password_line;
 use nightjar_telemetry::percent_encode;
@@ -49,6 +50,9 @@ fn format_bridges(bridges: &Value) -> String {
         let waits_for = bridge["queue"]["waits_for"].as_str().map(|what| what.trim_end_matches(&repeated_error)).into();
         for (label, value) in [
             ("waiting for", &waits_for),
+            ("time remaining", &bridge["catch_up"]["remaining_seconds"].as_u64().map(format_estimate).into()),
+            ("to go faster", &bridge["catch_up"]["advice"]),
+            ("dropped by the remote", &bridge["remote_dropped"].as_u64().filter(|count| *count > 0).into()),
             ("discarded", &format_reasons(&bridge["account"]["discarded"])),
             ("became dead letters", &format_reasons(&bridge["account"]["dead"])),
             ("remote limitations", &bridge["limitations"]),

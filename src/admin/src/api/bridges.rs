@@ -4,6 +4,7 @@ use crate::api::queues::QueueAccount;
 use crate::api::sorting::NodesQuery;
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, Query};
+use crate::model::catch_up::CatchUpReport;
 use crate::model::{BridgeChange, BridgeChangeError, BridgeStatus, MappedTopic};
 use crate::state::AdminState;
 use crate::state::peers::split_responses_from_missing;
@@ -86,12 +87,18 @@ pub(crate) struct ListedBridge {
     status: BridgeStatus,
     /// What has become of the outgoing messages. `null` until the bridge has a queue.
     account: Option<QueueAccount>,
+    #[serde(flatten)]
+    progress: CatchUpReport,
 }
 
 impl ListedBridge {
-    fn new(state: &AdminState, status: BridgeStatus) -> Self {
+    fn new(state: &AdminState, mut status: BridgeStatus) -> Self {
         let account = QueueAccount::of(state, &Owner::Bridge(&status.name).client_id());
-        Self { account, status }
+        let progress = CatchUpReport::new(&state.handle, &*state.node, &status);
+        if progress.catch_up.as_ref().is_some_and(|catch_up| catch_up.advice.is_some()) {
+            status.queue.waits_for = Some("the catch-up rate".to_owned());
+        }
+        Self { status, account, progress }
     }
 }
 

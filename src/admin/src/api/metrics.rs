@@ -5,6 +5,7 @@
 
 use crate::api::users::DynsecSummary;
 use crate::diagnostics::alerts::{Alert, KINDS};
+use crate::model::catch_up::CatchUpReport;
 use crate::model::{BRIDGE_DROP_REASONS, BRIDGE_STATES, BridgeRule, BridgeStatus, Carried, ListenerStatus};
 use nightjar_backup::BackupStatus;
 use nightjar_broker::inspect::Snapshot;
@@ -62,6 +63,7 @@ pub(crate) struct MetricSources {
     pub(crate) listeners: Vec<ListenerStatus>,
     pub(crate) bridges: Vec<BridgeStatus>,
     pub(crate) filtered_by_bridge: BTreeMap<String, u64>,
+    pub(crate) catch_ups: BTreeMap<String, CatchUpReport>,
     pub(crate) bridge_accounts: BTreeMap<String, Account>,
     pub(crate) cluster: Option<Status>,
     pub(crate) is_witness: bool,
@@ -294,6 +296,10 @@ metrics! {
     "nightjar_bridge_queue_bytes" Gauge "bytes" "bridge" "Total size of the messages queued for the remote." |f| series_by_bridge(f, |bridge| bridge.queue.bytes);
     "nightjar_bridge_oldest_waiting_seconds" Gauge "seconds" "bridge" "Age of the oldest queued message in whole seconds, or 0 if the queue is empty."
         |f| series_by_bridge(f, |bridge| bridge.queue.oldest_ms.unwrap_or(0) / 1000);
+    "nightjar_bridge_catch_up_remaining_seconds" Gauge "seconds" "bridge" "Estimated time until the backlog is sent, or 0 if it is not shrinking."
+        |f| series_by_bridge(f, |bridge| f.catch_ups.get(&bridge.name).and_then(CatchUpReport::remaining_seconds).unwrap_or(0));
+    "nightjar_bridge_remote_dropped_messages" Gauge "" "bridge" "Messages that the remote broker dropped during recent catch-ups."
+        |f| series_by_bridge(f, |bridge| f.catch_ups.get(&bridge.name).map_or(0, |report| report.remote_dropped));
     "nightjar_bridge_inflight_messages" Gauge "" "bridge" "Messages sent to the remote and not yet acknowledged." |f| series_by_bridge(f, |bridge| bridge.queue.under_way as u64);
     "nightjar_bridge_under_way" Gauge "" "bridge" "Older name of `nightjar_bridge_inflight_messages`." |f| series_by_bridge(f, |bridge| bridge.queue.under_way as u64);
     "nightjar_bridge_messages_total" Counter "" "bridge, rule, direction" "Messages sent to (`out`) or received from (`in`) the remote, including retransmissions. Rules are numbered from 1 in configuration order."

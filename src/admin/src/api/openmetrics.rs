@@ -4,6 +4,7 @@ use crate::api::health::check_readiness;
 use crate::api::metrics::{METRICS, Metric, MetricKind, MetricSources, MetricValues};
 use crate::api::users::DynsecSummary;
 use crate::http::response::ApiError;
+use crate::model::catch_up::CatchUpReport;
 use crate::state::AdminState;
 use axum::extract::State;
 use axum::http::{HeaderMap, header};
@@ -44,6 +45,7 @@ pub(crate) async fn serve_metrics(
         snapshot,
         listeners,
         bridges: state.node.bridges(),
+        catch_ups: CatchUpReport::by_bridge(&state.handle, &*state.node),
         bridge_accounts: state.handle.bridge_accounts(),
         filtered_by_bridge: state.node.filtered_by_bridge(),
         cluster,

@@ -5,6 +5,7 @@ use crate::diagnostics::queue_alerts::{self, QueueFacts};
 use crate::diagnostics::stream_alerts;
 use crate::diagnostics::topic_alerts;
 use crate::diagnostics::trends::Trends;
+use crate::model::catch_up::CatchUpReport;
 use crate::model::{BridgeStatus, Concern, ListenerStatus, Validity};
 use nightjar_base::Wall;
 use nightjar_broker::inspect::{FullLimit, Memory, Notice, PrefixNotice, Time};
@@ -47,6 +48,7 @@ pub(crate) struct NodeFacts {
     pub(crate) full_limits: Vec<FullLimit>,
     pub(crate) listeners: Vec<ListenerStatus>,
     pub(crate) bridges: Vec<BridgeStatus>,
+    pub(crate) catch_ups: BTreeMap<String, CatchUpReport>,
     pub(crate) cluster: Option<Status>,
     /// When this node's cluster certificate expires.
     pub(crate) node_certificate_expires: Option<Time>,
@@ -85,6 +87,7 @@ pub(crate) fn compute_node_alerts(facts: &NodeFacts) -> Vec<Alert> {
         add_credential_alerts,
         add_concern_alerts,
         add_bridge_alerts,
+        add_remote_drop_alerts,
         add_backup_alert,
     ] {
         rule(facts, &mut own);
@@ -420,6 +423,18 @@ fn add_bridge_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
     }
 }
 
+fn add_remote_drop_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
+    for (name, report) in facts.catch_ups.iter().filter(|(_, report)| report.remote_dropped > 0) {
+        let dropped = messages(report.remote_dropped);
+        let text = format!("The remote broker dropped {dropped} while the bridge {} sent its backlog.", named(name));
+        let next = format!(
+            "A subscriber there is probably too slow. Raise the remote's max_queued_messages, or lower \
+             bridges.{name}.catch_up_rate."
+        );
+        found.push(alert("bridge_remote_dropped", text, next).for_bridge(name));
+    }
+}
+
 fn add_backup_alert(facts: &NodeFacts, found: &mut Vec<Alert>) {
     let Some((at, why)) = &facts.failed_backup else { return };
     let text = format!("The scheduled backup failed: {}.", plain(why));
@@ -463,6 +478,7 @@ mod tests {
             full_limits: Vec::new(),
             listeners: vec![listener],
             bridges: Vec::new(),
+            catch_ups: BTreeMap::new(),
             cluster: None,
             node_certificate_expires: None,
             certificate_validities: BTreeMap::new(),
@@ -523,6 +539,16 @@ mod tests {
             cannot_acknowledge: None,
             lack_of_room: None,
         }
+    }
+
+    #[test]
+    fn drops_at_the_remote_raise_an_alert_for_that_bridge() {
+        let report = |name: &str, remote_dropped| (name.to_owned(), CatchUpReport { catch_up: None, remote_dropped });
+        let catch_ups = [report("cloud", 0), report("hub", 7)].into();
+        let [alert] = &compute_node_alerts(&NodeFacts { catch_ups, ..healthy_facts() })[..] else {
+            panic!("one alert")
+        };
+        assert_eq!((&*alert.kind, alert.subject.as_deref()), ("bridge_remote_dropped", Some("hub")));
     }
 
     #[test]

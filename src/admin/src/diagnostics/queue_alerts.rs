@@ -3,6 +3,7 @@
 
 use crate::diagnostics::alerts::{Alert, alert, shell_quote};
 use crate::model::BRIDGE_DROP_REASONS;
+use crate::model::catch_up::format_estimate;
 use nightjar_base::internal::Owner;
 use nightjar_broker::inspect::Time;
 use nightjar_broker::internal::{Account, DeadLetterSummary, FillingQueue, Reason};
@@ -67,18 +68,18 @@ fn dead_letters_alert(summary: &DeadLetterSummary) -> Option<Alert> {
 fn filling_queue_alert(queue: &FillingQueue) -> Alert {
     let mut text = format!("The queue of {} is {}% full.", named(&queue.name), (queue.fraction * 100.0).floor());
     if let Some(seconds) = queue.seconds_left {
-        let left = match seconds {
-            0..120 => "less than 2 minutes".to_owned(),
-            120..7_200 => format!("about {} minutes", seconds / 60),
-            _ => format!("about {} hours", seconds / 3_600),
-        };
+        let left = if seconds < 120 { "less than 2 minutes".to_owned() } else { format_estimate(seconds) };
         text += &format!(" Without deliveries, it will be full in {left}.");
     }
     if queue.others > 0 {
         text += &format!(" Other nearly full queues: {}.", queue.others);
     }
     let settings = queue_settings(&queue.name, true);
-    let next = format!("Check whether the consumer is offline or too slow, or raise the limit ({settings}).");
+    let cause = match Owner::bridge_name(&queue.name) {
+        Some(_) => "the remote is offline or too slow, or the bridge is already catching up",
+        None => "the consumer is offline or too slow",
+    };
+    let next = format!("Check whether {cause}, or raise the limit ({settings}).");
     alert("queue_filling", text, next)
         .subject(&queue.name)
         .command(format!("nightjar ctl queue -- {}", shell_quote(&queue.name)))

@@ -3,6 +3,7 @@
 pub(crate) mod access;
 mod bridge;
 pub(crate) mod bridge_test;
+pub(crate) mod catch_up;
 pub(crate) mod config;
 mod missing;
 mod node_api;

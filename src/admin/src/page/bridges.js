@@ -163,12 +163,15 @@ function showBridge(bridge, connection, queue, losses) {
     ['Bytes', bytes(bridge.queue.bytes)],
     ['Oldest message age', oldest(bridge.queue)],
     ...(bridge.queue.waits_for ? [['Waiting for', { name: bridge.queue.waits_for }]] : []),
+    ...(bridge.catch_up ? [['Time remaining', bridge.catch_up.remaining_seconds ? `about ${duration(bridge.catch_up.remaining_seconds)}` : 'unknown: the queue has not shrunk recently']] : []),
+    ...(bridge.catch_up?.advice ? [['To go faster', bridge.catch_up.advice]] : []),
     ['In flight', count(bridge.queue.under_way)],
     ['Acknowledged', count(bridge.acknowledged)],
   ]);
   const loss = (label, number) => [label, { text: count(number), mark: number ? 'is-warn' : '' }];
   losses.update([
     loss('Dropped: queue full, QoS 0 or expired', bridge.queue.dropped),
+    ...(bridge.remote_dropped ? [loss('Dropped by the remote during a catch-up', bridge.remote_dropped)] : []),
     loss('Dead letters: too large', bridge.set_aside.too_large),
     loss('Dead letters: rejected', bridge.set_aside.refused),
     loss('Dead letters: disconnects or timeouts', bridge.set_aside.closed_at),

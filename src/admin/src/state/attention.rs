@@ -5,6 +5,7 @@ use crate::diagnostics::cluster_alerts::{self, Report, Troubled};
 use crate::diagnostics::node_alerts::{self, NodeFacts};
 use crate::diagnostics::queue_alerts::QueueFacts;
 use crate::model::Missing;
+use crate::model::catch_up::CatchUpReport;
 use crate::state::AdminState;
 use crate::state::alert_cache::PeerReports;
 use crate::state::peers::parse_responses;
@@ -114,6 +115,7 @@ impl AdminState {
             },
             streams: self.handle.streams(),
             stream_losses: self.handle.stream_losses(),
+            catch_ups: CatchUpReport::by_bridge(&self.handle, &*self.node),
             denied_bridges: self.handle.denied_bridges(),
             filter_warnings: self.node.filter_warnings(),
             foreign_prefixes: self.handle.foreign_prefixes(),
