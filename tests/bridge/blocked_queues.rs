@@ -4,8 +4,10 @@ use super::catch_up::{RULES, expect_numbers, publish_numbers};
 use super::refusing::{RemoteReaction, contains_text, start_scripted_remote};
 use super::support::burst::offline_subscriber;
 use super::support::wire::packet;
-use super::support::{Broker, Connect, Proxy, Publish, WAIT_TIMEOUT, ms, prop, secs, wait_until};
-use super::{bridge_queue_length, hub_bridge_config, start_bridged_broker};
+use super::support::{Broker, Connect, Mosquitto, Proxy, Publish, WAIT_TIMEOUT, ms, prop, secs, wait_until};
+use super::{bridge_queue_length, connect_subscriber, hub_bridge_config, start_bridged_broker};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 fn dead_letter_count(broker: &Broker) -> u64 {
@@ -93,8 +95,8 @@ fn a_subscriber_that_acknowledges_control_characters_keeps_getting_them() {
 
 #[test]
 fn a_network_that_interrupts_every_long_transfer_makes_no_dead_letter() {
-    let hub = Broker::start();
-    let reader = offline_subscriber(&hub, "reader", "plant/photo");
+    let hub = Mosquitto::start();
+    let mut reader = connect_subscriber(hub.port(), "reader", &["plant/photo"]);
     let link = Proxy::to(hub.port());
     link.limit_bandwidth(8_000);
     let site = start_bridged_broker(&hub_bridge_config(link.port(), RULES, ""));
@@ -112,5 +114,25 @@ fn a_network_that_interrupts_every_long_transfer_makes_no_dead_letter() {
     link.limit_bandwidth(0);
     wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&site) == 0);
     assert_eq!(dead_letter_count(&site), 0);
-    assert_eq!(reader.open(&hub).expect_publish().payload.len(), 1_000_000);
+    assert_eq!(reader.expect_publish().payload.len(), 1_000_000);
+}
+
+#[test]
+fn a_network_that_fails_after_some_bytes_makes_no_dead_letter() {
+    let (bytes, connections) = (AtomicUsize::new(0), Arc::new(AtomicUsize::new(0)));
+    let counted = Arc::clone(&connections);
+    let (port, _arrived) = start_scripted_remote(true, move |first, body| {
+        if first >> 4 == 1 {
+            bytes.store(0, Ordering::SeqCst);
+            counted.fetch_add(1, Ordering::SeqCst);
+        }
+        let is_beyond = bytes.fetch_add(body.len(), Ordering::SeqCst) + body.len() > 20_000;
+        if is_beyond && counted.load(Ordering::SeqCst) <= 10 { RemoteReaction::Close } else { RemoteReaction::Normal }
+    });
+    let site = start_bridged_broker(&hub_bridge_config(port, RULES, ""));
+    site.v5("camera").publish("plant/photo", vec![b'x'; 50_000], 1);
+    publish_numbers(&site, 0..20);
+    wait_until("the queue is empty", secs(120), || bridge_queue_length(&site) == 0);
+    assert_eq!(dead_letter_count(&site), 0);
+    assert!(connections.load(Ordering::SeqCst) > 10);
 }

@@ -27,6 +27,10 @@ const REVERSE_BRIDGE_WAIT_ROUND_TRIPS: u64 = 4;
 /// After a client ID change, how long the bridge waits for an existing session of the new ID to start delivering. The
 /// remote may have to load that session from disk.
 const BACKLOG_START_WAIT_MS: u64 = 2_000;
+/// The network is tested with UNSUBSCRIBE packets that have no effect, and are too small for any size limit.
+const PADDING_FILTER_BYTES: usize = 200;
+/// Each of these packets needs its own packet identifier.
+const MAX_PADDING_PACKETS: usize = 16_000;
 
 /// The state of one connection in the relay phase.
 pub(super) struct Relay {
@@ -302,8 +306,9 @@ impl Relay {
         let has_passed = self.probe == SuspectProbe::SuspectAlone
             && splice.has_remote_acknowledged()
             && splice.are_qos2_messages_released();
-        let has_lasted = |trial: &SuspectTrial| self.last_received_at.since(self.began_at) >= trial.min_duration_ms;
-        if has_passed || splice.suspect_trial.as_ref().is_some_and(|trial| trial.is_accepted && has_lasted(trial)) {
+        let is_done =
+            |trial: &SuspectTrial| trial.is_accepted && trial.network_test.is_none() && !self.ping.is_pending();
+        if has_passed || splice.suspect_trial.as_ref().is_some_and(is_done) {
             return Err(EndReason::ProbePassed);
         }
         if self.finish_deadline.is_some_and(|at| splice.are_all_exchanges_complete() || now >= at) {
@@ -460,9 +465,16 @@ impl Relay {
     /// topic is queued, a message of the same topic is sent. Without any such message, the link waits up to `retry_cap`
     /// for one.
     fn check_suspect_trial(&mut self, cx: &LinkContext, io: &mut LinkIo) -> Result<(), EndReason> {
-        let Some(trial) = &self.splice.suspect_trial else { return Ok(()) };
-        if trial.is_accepted && cx.now.tick.since(self.began_at) >= trial.min_duration_ms && !self.ping.is_pending() {
-            // The response shows that the connection has lasted.
+        let Some(trial) = &mut self.splice.suspect_trial else { return Ok(()) };
+        if trial.is_accepted
+            && !self.ping.is_pending()
+            && let Some(test) = trial.network_test.take_if(|test| cx.now.tick.since(self.began_at) >= test.duration_ms)
+        {
+            // A remote that accepts the state topic has answered an UNSUBSCRIBE for it. Cloud services limit their rate.
+            let packets = if self.state_topic.is_some() { test.bytes / PADDING_FILTER_BYTES } else { 0 };
+            for _ in 0..packets.min(MAX_PADDING_PACKETS) {
+                self.unsubscribe(vec![format!("{:-<PADDING_FILTER_BYTES$}", "nightjar-network-test")], cx, io);
+            }
             self.send_ping(cx, io);
             return Ok(());
         }

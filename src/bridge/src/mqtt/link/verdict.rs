@@ -5,7 +5,7 @@ use super::relay::Relay;
 use super::{EndReason, Link, LinkContext};
 use crate::mqtt::DROP_COUNTER_TOPIC;
 use crate::mqtt::capabilities::{ConnectionFailure, ConnectionStage, FailureVerdict, Feature};
-use crate::mqtt::splice::{DeadLetterReason, Splice, SuspectTrial};
+use crate::mqtt::splice::{DeadLetterReason, NetworkTest, Splice, SuspectTrial};
 use crate::status::Suspect;
 use nightjar_base::Tick;
 use nightjar_flow::{packet_id, sequence_of};
@@ -24,8 +24,8 @@ const EVIDENT_FAILURE_THRESHOLD: u32 = 3;
 const AMBIGUOUS_FAILURE_THRESHOLD: u32 = 5;
 /// After this many failures, a message is named in the status and sent alone, so that no other message is blamed.
 pub(super) const FAILURES_BEFORE_ISOLATION: u32 = 2;
-/// A connection without the suspected message must last this many times as long as any that was closed with it.
-const TRIAL_DURATION_FACTOR: u64 = 3;
+/// A network test has this many times the duration and the size of the failed transfers.
+const NETWORK_TEST_FACTOR: u64 = 3;
 /// The further confirmations that an unexplained failure needs after each suspicion that has proved wrong.
 const CONFIRMATIONS_PER_WRONG_SUSPICION: u32 = 4;
 const MAX_WRONG_SUSPICIONS: u32 = 5;
@@ -52,13 +52,32 @@ pub(super) struct MessageSuspicion {
     /// Hashes of the topics whose messages failed when sent instead of the suspected one. The remote may reject more
     /// than one topic.
     failed_topics: HashSet<u64>,
-    /// How long a connection without the suspected message must last.
-    min_trial_ms: u64,
+    /// Set if the network may have caused the failures of the suspected message.
+    network_test: Option<NetworkTest>,
     /// How often the network has caused repeated failures at one message, and when it last did.
     wrong_suspicions: (u32, Tick),
 }
 
 impl MessageSuspicion {
+    /// Plans to rule out the network, if it may have ended a connection that sent only the suspected message. Returns
+    /// how many further confirmations the message then needs.
+    fn plan_network_test(&mut self, relay: &Relay, end: &EndReason, now: Tick) -> u32 {
+        let duration_factor = match end {
+            _ if relay.probe != SuspectProbe::SuspectAlone => return 0,
+            EndReason::Closed { is_explained: false, .. } => NETWORK_TEST_FACTOR,
+            // The duration already includes a long timeout.
+            EndReason::Silent(_) => 1,
+            _ => return 0,
+        };
+        let test = self.network_test.get_or_insert_default();
+        test.duration_ms = test.duration_ms.max(duration_factor * now.since(relay.began_at));
+        test.bytes = NETWORK_TEST_FACTOR as usize * relay.splice.oldest_unacked_bytes();
+        // A Nightjar broker explains its rejections, so only a proxy could be rejecting the message.
+        let is_nightjar = relay.remote.nightjar_broker_id.is_some();
+        let doubts = if is_nightjar { MAX_WRONG_SUSPICIONS } else { self.recent_wrong_suspicions(now) };
+        CONFIRMATIONS_PER_WRONG_SUSPICION * doubts
+    }
+
     fn recent_wrong_suspicions(&self, now: Tick) -> u32 {
         let (count, at) = self.wrong_suspicions;
         if now.since(at) < UNRELIABLE_NETWORK_MS { count } else { 0 }
@@ -95,8 +114,9 @@ impl Link {
             return SuspectProbe::None;
         }
         if !capabilities.should_use(&message) {
-            let MessageSuspicion { failed_topics, min_trial_ms, .. } = &self.transient.suspicion;
-            splice.suspect_trial = Some(SuspectTrial::new(id, failed_topics.clone(), *min_trial_ms));
+            let trial =
+                splice.suspect_trial.insert(SuspectTrial::new(id, self.transient.suspicion.failed_topics.clone()));
+            trial.network_test = self.transient.suspicion.network_test;
             return SuspectProbe::OtherMessage;
         }
         let is_unconfirmed = capabilities.is_unconfirmed(&message);
@@ -226,7 +246,7 @@ impl Link {
             (Feature::Message(subject), true),
         ];
         let suspects = suspects.into_iter().filter_map(|(feature, applies)| applies.then_some(feature)).collect();
-        let (threshold, mut confirmations, reason) = match end {
+        let (threshold, confirmations, reason) = match end {
             // The remote may have had room for the test message only by chance, so the suspected message must fail
             // twice more.
             EndReason::Refused { reason, .. } => (AMBIGUOUS_FAILURE_THRESHOLD, 2, DeadLetterReason::Refused(*reason)),
@@ -239,12 +259,9 @@ impl Link {
         let suspicion = &mut self.transient.suspicion;
         suspicion.reason = Some(reason);
         if is_new {
-            suspicion.min_trial_ms = 0;
+            suspicion.network_test = None;
         }
-        if let Some(trial_ms) = trial_ms_to_exclude_network(relay, end, now) {
-            suspicion.min_trial_ms = suspicion.min_trial_ms.max(trial_ms);
-            confirmations += CONFIRMATIONS_PER_WRONG_SUSPICION * suspicion.recent_wrong_suspicions(now);
-        }
+        let confirmations = confirmations + suspicion.plan_network_test(relay, end, now);
         self.record_failure(&ConnectionFailure {
             stage: ConnectionStage::Publish,
             subject_id: subject,
@@ -285,17 +302,5 @@ impl Link {
         };
         let bridge = &self.cx.config.bridge.name;
         tracing::warn!(bridge, what = %escape(&what), "the connection fails after this packet: the bridge will omit the packet");
-    }
-}
-
-/// If the network may have ended a connection that sent only the suspected message, returns how long a connection
-/// without that message must last to rule that out.
-fn trial_ms_to_exclude_network(relay: &Relay, end: &EndReason, now: Tick) -> Option<u64> {
-    let duration_ms = (relay.probe == SuspectProbe::SuspectAlone).then(|| now.since(relay.began_at))?;
-    match end {
-        EndReason::Closed { is_explained: false, .. } => Some(TRIAL_DURATION_FACTOR * duration_ms),
-        // This duration already includes a long timeout.
-        EndReason::Silent(_) => Some(duration_ms),
-        _ => None,
     }
 }

@@ -43,7 +43,7 @@ use crate::mqtt::retained::RetainedReconciler;
 use crate::mqtt::selection;
 pub(super) use crate::mqtt::splice::rate_limit::SendRateLimit;
 pub(super) use crate::mqtt::splice::refusals::RefusalTracker;
-pub(super) use crate::mqtt::splice::trial::SuspectTrial;
+pub(super) use crate::mqtt::splice::trial::{NetworkTest, SuspectTrial};
 use crate::parallel::ParallelView;
 use nightjar_base::{Tick, Wall};
 use nightjar_broker::OtherWay;

@@ -228,13 +228,13 @@ fn a_suspect_is_held_back_with_its_topic_while_another_message_is_offered() {
     let message = |topic, packet_id| publish_packet(V5, topic, QoS::AtLeastOnce, packet_id, b"");
     let puback = ack_packet(PacketType::PubAck, 5, ReasonCode::Success);
     let mut splice = splice_with_rules(&["# out 2"], remote_limits(V5));
-    splice.suspect_trial = Some(SuspectTrial::new(3, HashSet::new(), 0));
+    splice.suspect_trial = Some(SuspectTrial::new(3, HashSet::new()));
     let bytes = [message("a", 3), message("a", 4), message("b", 5), message("c", 6)].concat();
     assert_eq!(feed_and_describe(&mut splice, true, &bytes).1, ["PUBLISH 5 q1 b"]);
     feed_and_describe(&mut splice, false, &puback);
     assert!(splice.suspect_trial.as_ref().is_some_and(|trial| trial.is_accepted));
     // If there is no other topic, a later message of the same topic is used.
-    splice.suspect_trial = Some(SuspectTrial::new(3, HashSet::new(), 0));
+    splice.suspect_trial = Some(SuspectTrial::new(3, HashSet::new()));
     assert_eq!(feed_and_describe(&mut splice, true, &[message("a", 3), message("a", 5)].concat()).1, [""; 0]);
     let mut out = PerBrokerBuffers::default();
     splice.send_fallback_test_message(&mut out).expect("spliced");

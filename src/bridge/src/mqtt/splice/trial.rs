@@ -24,13 +24,21 @@ pub(crate) struct SuspectTrial {
     fallback_packet: Option<Vec<u8>>,
     /// The remote has acknowledged the test message.
     pub(crate) is_accepted: bool,
-    /// How long the connection must last. A short test would also pass on a network that interrupts every long transfer.
-    pub(crate) min_duration_ms: u64,
+    /// What the connection has yet to withstand after the test message.
+    pub(crate) network_test: Option<NetworkTest>,
+}
+
+/// The load that shows that the network has not caused the suspect's failures. One short message would also pass a
+/// network that interrupts every long transfer.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct NetworkTest {
+    pub(crate) duration_ms: u64,
+    pub(crate) bytes: usize,
 }
 
 impl SuspectTrial {
-    pub(crate) fn new(suspect: u16, failed_topics: HashSet<u64>, min_duration_ms: u64) -> Self {
-        Self { suspect_packet_id: suspect, failed_topics, min_duration_ms, ..Self::default() }
+    pub(crate) fn new(suspect: u16, failed_topics: HashSet<u64>) -> Self {
+        Self { suspect_packet_id: suspect, failed_topics, ..Self::default() }
     }
 
     /// The hash of the test message's topic.
