@@ -121,10 +121,6 @@ impl NodeShared {
         let old = self.current_overrides(&self.state.lock()).map_err(invalid_config_error)?;
         let mut overrides = BridgeOverrides::parse(&old).map_err(invalid_config_error)?;
         overrides.set(name, settings).map_err(invalid_config_error)?;
-        let feature = Feature::OutageBridgeSettings;
-        if let Some(setting) = overrides.setting_of_protocol_6().filter(|_| !feature.is_in(self.active_protocol())) {
-            return Err(BridgeChangeError::Conflict(format!("{setting}: {}", feature.refusal())));
-        }
         let new = OverridesFile { text: overrides.to_text(), ..old };
         let loaded = self.load_with_overrides(new.clone()).map_err(|errors| invalid_change_error(errors, &new))?;
         let keys: Vec<String> =
@@ -246,6 +242,12 @@ impl NodeShared {
         let loaded = loaded.map_err(|errors| invalid_change_error(errors, &new))?;
         if let Some(error) = bridge_config_error(state, &loaded, name) {
             return Err(invalid_change_error(ConfigErrors(vec![error]), &new));
+        }
+        let feature = Feature::OutageBridgeSettings;
+        if let Some(setting) =
+            overrides.setting_of_protocol_6(&loaded.config).filter(|_| !feature.is_in(self.active_protocol()))
+        {
+            return Err(BridgeChangeError::Conflict(format!("{setting}: {}", feature.refusal())));
         }
         if !removes {
             check_change_takes_effect(&loaded, &new, name, &changed_keys).map_err(invalid_config_error)?;

@@ -9,6 +9,7 @@ use super::names::old_setting_name;
 use super::reader::{Origin, RawConfig, is_valid_table_name, unknown_setting_message};
 use super::sections::Node;
 use crate::SinkAddress;
+use crate::SinkKind;
 use crate::error::{ConfigError, ConfigErrors};
 use crate::value::network::StringList;
 use crate::value::{RawValue, quote};
@@ -253,9 +254,17 @@ impl BridgeOverrides {
     /// The name of an overridden setting that releases before cluster protocol 6 would reject, if there is one.
     #[doc(hidden)]
     #[must_use]
-    pub fn setting_of_protocol_6(&self) -> Option<&str> {
+    pub fn setting_of_protocol_6(&self, config: &crate::internal::Config) -> Option<&str> {
+        // Older releases accept `hold_rejected = false` only for the other sinks.
+        let discards_for_kafka = |name: &String| {
+            let sink =
+                config.bridges.iter().find(|bridge| bridge.name == *name).and_then(|bridge| bridge.sink.as_ref());
+            sink.is_some_and(|sink| sink.address.kind == SinkKind::Kafka && !sink.hold_rejected)
+        };
         let mut fields = self.0.values().flat_map(|bridge| bridge.settings.keys()).map(String::as_str);
-        fields.find(|field| matches!(*field, "catch_up_rate" | "kafka_timestamp"))
+        fields
+            .find(|field| matches!(*field, "catch_up_rate" | "kafka_timestamp"))
+            .or_else(|| self.0.keys().any(discards_for_kafka).then_some("hold_rejected"))
     }
 
     /// Removes the override of the setting `field` of a bridge, or all of the bridge's overrides if `field` is `None`.
