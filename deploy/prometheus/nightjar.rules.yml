@@ -225,6 +225,15 @@ groups:
           summary: "Bridge {{ $labels.bridge }} on {{ $labels.instance }} is not forwarding all messages"
           description: "The bridge's subscriptions or messages are being rejected. `nightjar ctl status` shows the details."
           runbook: docs/alerts.md#bridge_refused
+      - alert: NightjarBridgeRemoteDropped
+        expr: >-
+          nightjar_alert_subjects{alert="bridge_remote_dropped"} > 0
+          or on (job, instance) nightjar_alerts{alert="bridge_remote_dropped"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The remote of bridge {{ $labels.bridge }} on {{ $labels.instance }} dropped messages during a catch-up"
+          description: "Raise the remote's `max_queued_messages`, or lower the bridge's `catch_up_rate`."
+          runbook: docs/alerts.md#bridge_remote_dropped
       - alert: NightjarPublishersWait
         expr: nightjar_alerts{alert="publishers_held_back"} > 0
         for: 1m
@@ -443,14 +452,19 @@ groups:
           description: "Above limits.memory_high_watermark, new connections, subscriptions and retained topics are rejected."
           runbook: docs/alerts.md#memory_high
       - alert: NightjarBridgeBehind
-        expr: nightjar_bridge_oldest_waiting_seconds > 600
+        expr: >-
+          nightjar_bridge_oldest_waiting_seconds > 600
+          unless on (job, instance, bridge) nightjar_bridge_state{state="elsewhere"} == 1
         labels: {severity: warning}
         annotations:
           summary: "Bridge {{ $labels.bridge }} on {{ $labels.instance }} has a backlog older than ten minutes"
-          description: "The remote broker is offline or slow, or the bridge is paused."
+          description: "The remote broker is offline or slow, or the bridge is paused or catching up. `nightjar ctl bridge` shows the time remaining."
           runbook: docs/bridges-operating.md#a-message-did-not-arrive
       - alert: NightjarBridgeLoses
-        expr: increase(nightjar_bridge_dropped_total[10m]) > 0 or increase(nightjar_bridge_set_aside_total[10m]) > 0
+        expr: >-
+          (increase(nightjar_bridge_dropped_total{reason!="expired"}[10m]) > 0
+          or increase(nightjar_bridge_set_aside_total[10m]) > 0)
+          unless on (job, instance, bridge) nightjar_bridge_state{state="elsewhere"} == 1
         labels: {severity: warning}
         annotations:
           summary: "Bridge {{ $labels.bridge }} on {{ $labels.instance }} is losing messages: {{ $labels.reason }}"
