@@ -298,6 +298,10 @@ impl Batches {
             .map(|(_, why)| (self.message_count, why.as_str()))
     }
 
+    pub(super) fn holds_topic_of(&self, item: &PendingMessage) -> bool {
+        self.held_messages.iter().any(|(held, _)| held.record.topic == item.record.topic)
+    }
+
     pub(super) fn has_held_messages(&self) -> bool {
         !self.held_messages.is_empty()
     }

@@ -29,6 +29,8 @@ const FINISH_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
 const REJECTED_HOLD_MS: u64 = 2_000;
 /// How long the search for messages that cause errors continues after it has begun or has found such a message.
 const FAILURE_SEARCH_MS: u64 = 10_000;
+/// The time for sending a request whose response is not awaited, in addition to the round trips.
+const MIN_SEND_MS: u64 = 20;
 const CONTROL_MESSAGES_PER_CONNECTION: usize = 16;
 /// The burst size of a rate limit is the rate per second divided by this number.
 const RATE_TO_BURST_DIVISOR: u64 = 10;
@@ -274,10 +276,9 @@ impl<'a> Forwarder<'a> {
         self.record_success();
     }
 
-    fn on_write_finished(
-        &mut self,
-        WriteOutcome { lane, writer, mut batch, is_probe, result, is_confirmed }: WriteOutcome,
-    ) -> Result<(), String> {
+    fn on_write_finished(&mut self, written: WriteOutcome) -> Result<(), String> {
+        let has_timed_out_overtaking = self.has_timed_out_overtaking(&written);
+        let WriteOutcome { lane, writer, mut batch, is_probe, result, is_confirmed } = written;
         self.last_activity = self.now();
         let shrinks = batch.len() > 1 && result.as_ref().is_err_and(WriteError::suggests_smaller_batch);
         if shrinks {
@@ -298,15 +299,15 @@ impl<'a> Forwarder<'a> {
             Err(WriteError { why, rejection: Some(rejection), .. }) => {
                 self.batches.record_rejected(lane, batch, rejection, why)
             }
-            Err(WriteError { why, interruption, .. }) if is_confirmed => {
-                // Timeouts make the search slow, so an outage may well end during it. The search must then not reorder
-                // a topic. An ordered sink commits nothing during the search.
-                let may_reorder = interruption == Some(Interruption::Closed) || writer.is_ordered();
+            Err(WriteError { why, .. }) if is_confirmed => {
                 let why = format!(
                     "the remote is reachable, but never answers this message of {} bytes: {why}",
                     batch_bytes(&batch)
                 );
-                self.batches.record_failed(lane, batch, why, may_reorder);
+                self.batches.record_failed(lane, batch, why, true);
+            }
+            Err(WriteError { why, .. }) if has_timed_out_overtaking => {
+                self.batches.record_failed(lane, batch, why, false)
             }
             Err(WriteError { why, is_response: true, retry_after: None, .. }) if self.may_blame_batch(&batch) => {
                 self.batches.record_failed(lane, batch, why, true);
@@ -326,13 +327,28 @@ impl<'a> Forwarder<'a> {
 
     /// Whether a single queued message keeps getting no response, and may be the cause.
     fn is_unanswered_suspect(&mut self, written: &WriteOutcome) -> bool {
-        self.suspicious_interruption(&written.result).is_some()
+        self.suspicious_interruption(written).is_some()
+            && !self.has_timed_out_overtaking(written)
             && matches!(&written.batch[..], [item] if item.sequence().is_some())
             && self.may_blame_batch(&written.batch)
     }
 
-    fn suspicious_interruption(&self, result: &Result<(), WriteError>) -> Option<Interruption> {
-        let error = result.as_ref().err().filter(|error| !error.is_response && error.retry_after.is_none())?;
+    /// Whether a message has timed out while it was overtaking a held message of its topic. It is not repeated, because
+    /// an outage may well end during a series of timeouts, which would reorder the topic.
+    fn has_timed_out_overtaking(&self, written: &WriteOutcome) -> bool {
+        self.suspicious_interruption(written) == Some(Interruption::TimedOut)
+            && !written.is_probe
+            && matches!(&written.batch[..], [item] if !item.is_last_attempt && self.batches.holds_topic_of(item))
+    }
+
+    fn suspicious_interruption(&self, written: &WriteOutcome) -> Option<Interruption> {
+        // A gateway reports its own network failures in a response, so one such response must not make a dead letter.
+        let is_last_attempt = written.batch.first().is_some_and(|item| item.is_last_attempt);
+        let error = written
+            .result
+            .as_ref()
+            .err()
+            .filter(|error| (!error.is_response || is_last_attempt) && error.retry_after.is_none())?;
         // A timeout at Kafka concerns a partition, whose messages must wait although other partitions work.
         let is_kafka = self.remote.sink.settings().address.kind == SinkKind::Kafka;
         error.interruption.filter(|interruption| !is_kafka || *interruption == Interruption::Closed)
@@ -350,12 +366,23 @@ impl<'a> Forwarder<'a> {
             }
             (written.writer, self.connection.lost) = (writers.swap_remove(0), lost);
             if evidence >= SUFFICIENT_EVIDENCE {
+                // The server may have recovered during the last timeout. It then gets this message before a later one.
+                if !written.writer.is_ordered() && self.suspicious_interruption(written) == Some(Interruption::TimedOut)
+                {
+                    let time = Duration::from_millis(MIN_SEND_MS + 2 * self.now().since(began_at));
+                    if let Ok(result) =
+                        task::timeout(time, write_batch(&mut written.writer, &written.batch, false)).await
+                    {
+                        written.result = result;
+                        return;
+                    }
+                }
                 written.is_confirmed = true;
                 return;
             }
             let connected_at = self.now();
             written.result = write_batch(&mut written.writer, &written.batch, written.is_probe).await;
-            let Some(interruption) = self.suspicious_interruption(&written.result) else { return };
+            let Some(interruption) = self.suspicious_interruption(written) else { return };
             evidence += evidence_against_message(
                 interruption,
                 bytes,
