@@ -330,6 +330,14 @@ groups:
           summary: "sys.presence is enabled on only some nodes in {{ $labels.job }}"
           description: "Presence topics are incorrect for clients of the other nodes."
           runbook: docs/alerts.md#presence_differs
+      - alert: NightjarWebhookFailing
+        expr: nightjar_alerts{alert="webhook_failing"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot deliver alert notifications to a webhook"
+          description: "`nightjar ctl alerts webhook` shows the error."
+          runbook: docs/alerts.md#webhook_failing
       - alert: NightjarAcknowledgesEarly
         expr: nightjar_alerts{alert="acknowledged_early"} > 0
         for: 1h

@@ -266,3 +266,17 @@ fn a_new_bridge_setting_waits_for_the_finalization() {
     finalize(&site, 0);
     site.ctl(0, &change);
 }
+
+#[test]
+#[ignore = "needs the previous release: make test-upgrade"]
+fn a_webhook_body_waits_for_the_finalization() {
+    let mut site = start_old(1, |_, _| {});
+    let url = crate::support::http_server::HttpServer::start(None).origin;
+    let change = ["alerts", "webhook", "set", "chat", &url, "--no-test", "--body", "payload.text"];
+    install(&mut site, 0, New);
+    site.ctl(0, &change[..6]);
+    let refusal = site.ctl_output(0, &change);
+    assert!(crate::support::command::stdout_and_stderr(&refusal).contains("not finalized"), "{refusal:?}");
+    finalize(&site, 0);
+    site.ctl(0, &change);
+}

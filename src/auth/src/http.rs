@@ -3,12 +3,15 @@
 use crate::FileError;
 use nightjar_config::shown_address;
 use nightjar_platform::access;
+use std::io::Read as _;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 use ureq::http::{Response, Uri};
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, TlsProvider, parse_pem};
 use ureq::{Agent, Body, Proxy};
+
+const MAX_ERROR_BODY_BYTES: u64 = 64 << 10;
 
 /// Checks a URL before it is used.
 ///
@@ -64,11 +67,16 @@ pub(crate) fn build_agent(
     Ok(config.build().into())
 }
 
-/// Sends a blocking POST request, and returns the status of the response.
+/// Sends a blocking POST request. Only an unsuccessful response is returned with the start of its body.
 ///
 /// # Errors
 /// If there is no response. The error omits the path of the URL, which is the secret of many webhooks.
-pub fn post(url: &str, headers: &[(&str, String)], body: &str, timeout: Duration) -> Result<u16, String> {
+pub fn post(
+    url: &str,
+    headers: &[(&str, String)],
+    body: &[u8],
+    timeout: Duration,
+) -> Result<Response<Vec<u8>>, String> {
     let request = build_agent(url, timeout, "", None).map_err(|error| error.text)?.post(url);
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
     let response = request.send(body).map_err(|error| match &error {
@@ -80,7 +88,12 @@ pub fn post(url: &str, headers: &[(&str, String)], body: &str, timeout: Duration
         }
         _ => error.to_string().replace(url, "the URL"),
     })?;
-    Ok(response.status().as_u16())
+    let ((head, body), mut start) = (response.into_parts(), Vec::new());
+    if !head.status.is_success() {
+        // The status is valid even if the body is incomplete.
+        let _ = body.into_reader().take(MAX_ERROR_BODY_BYTES).read_to_end(&mut start);
+    }
+    Ok(Response::from_parts(head, start))
 }
 
 /// Reads the status and body of the response from `url`. Error messages omit the secret parts of the URL.

@@ -21,6 +21,7 @@ const WEBHOOK_COLUMNS: &[(&str, &str)] = &[
     ("FORMAT", "/format"),
     ("SEVERITY", "/severity"),
     ("LAST SENT", "/last_sent_at"),
+    ("REJECTED", "/rejected"),
     ("LAST ERROR", "/last_error"),
 ];
 
@@ -49,6 +50,9 @@ pub(super) enum Webhook {
         /// The format of the requests
         #[arg(long, default_value = "json", value_parser = ["json", "slack", "ntfy"])]
         format: String,
+        /// An expression that builds the request body from `payload`, the JSON event
+        #[arg(long, value_name = "EXPRESSION")]
+        body: Option<String>,
         /// The lowest severity that is sent
         #[arg(long, default_value = "warning", value_parser = ["warning", "critical"])]
         severity: String,
@@ -80,14 +84,20 @@ impl AdminSession {
     pub(super) fn run_webhook_command(&self, command: Webhook) -> Result<(), Failure> {
         match command {
             Webhook::List => self.fetch_and_print_list(WEBHOOKS_PATH, WEBHOOK_COLUMNS),
-            Webhook::Set { name, destination, format, severity, authorization_file, no_test } => {
+            Webhook::Set { name, destination, format, body: expression, severity, authorization_file, no_test } => {
                 let read = |file: PathBuf| {
                     read_secret(&file).map_err(|why| Failure::Other(format!("{}: {why}", file.display()).into()))
                 };
                 let authorization = authorization_file.map(read).transpose()?;
-                let body =
-                    json!({"url": destination, "format": format, "severity": severity, "authorization": authorization});
+                let body = json!({
+                    "url": destination, "format": format, "severity": severity, "authorization": authorization,
+                    "body": expression,
+                });
                 let webhook = self.client.call(Method::PUT, &webhook_path(&name), Some(&body))?;
+                if expression.is_some() && webhook["has_body"] != true {
+                    let text = "the webhook was stored without --body: upgrade the broker, and repeat the command";
+                    return Err(Failure::Answered { code: 1, text: text.to_owned() });
+                }
                 if no_test {
                     return self.print(&webhook, |_| "stored\n".to_owned());
                 }

@@ -6,16 +6,21 @@ use crate::diagnostics::webhook::{Format, Webhook};
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, Query};
 use crate::state::AdminState;
-use crate::state::notifier::{NotifierReport, WebhookAttempt};
+use crate::state::notifier::NotifierReport;
 use crate::state::records::check_record_name;
+use crate::state::webhook_delivery::WebhookAttempt;
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::{HeaderValue, StatusCode};
 use nightjar_broker::inspect::{Page, Time};
+use nightjar_sink::internal::BodyExpression;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use std::time::Duration;
 
 const MAX_FIELD_BYTES: usize = 4_096;
+/// A test must end before the API request times out.
+const TEST_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A webhook, without its secrets.
 #[derive(Serialize)]
@@ -31,6 +36,10 @@ pub(crate) struct WebhookView {
     severity: Severity,
     /// Whether the requests have an `Authorization` header.
     has_authorization: bool,
+    /// Whether an expression builds the request body. The expression is not shown, because it may contain a key.
+    has_body: bool,
+    /// How many notifications were discarded since the nodes started, because the webhook rejected them.
+    rejected: u64,
     /// When a request last succeeded. `null` if none has since the nodes started.
     last_sent_at: Option<Time>,
     /// Why the last request failed. `null` if it did not.
@@ -45,6 +54,8 @@ impl WebhookView {
             format: webhook.format,
             severity: webhook.severity,
             has_authorization: webhook.authorization.is_some(),
+            has_body: webhook.body.is_some(),
+            rejected: attempts.iter().map(|attempt| attempt.rejected).sum(),
             last_sent_at: attempts.iter().filter_map(|attempt| attempt.last_sent_at).max(),
             last_error: attempts.iter().max_by_key(|attempt| attempt.at).and_then(|last| last.error.clone()),
         }
@@ -84,6 +95,10 @@ pub(crate) async fn put_webhook(
     if !webhook.authorization.iter().all(is_header) {
         return Err(ApiError::invalid("authorization: expected one line of up to 4,096 bytes, such as `Bearer TOKEN`"));
     }
+    if webhook.body.as_ref().is_some_and(|body| body.len() > MAX_FIELD_BYTES) {
+        return Err(ApiError::invalid("body: expected an expression of up to 4,096 bytes"));
+    }
+    BodyExpression::compile(webhook.body.as_deref()).map_err(ApiError::invalid)?;
     caller.audit_detail(webhook.masked_url());
     state.update_record(&name, |_| Ok(Some(webhook.clone()))).await?;
     Ok(Json(WebhookView::new(name, &webhook, &[])))
@@ -115,7 +130,10 @@ pub(crate) async fn send_test_notification(
     let alert = test_notification_alert(&name);
     let now = state.handle.now();
     let notice = Notice { key: "test".to_owned(), number: 1, at: now, began_at: now, alert, undelivered: [].into() };
-    let error = state.call_webhook(&name, &webhook, &notice).await.err();
+    let error = match state.call_webhook(&name, &webhook, &notice, TEST_TIMEOUT).await {
+        Ok(is_sent) => (!is_sent).then(|| "body: the result for the test is none, so nothing was sent".to_owned()),
+        Err(error) => Some(error.why),
+    };
     error.iter().for_each(|error| caller.audit_failure(error));
     Ok(Json(WebhookTested { error }))
 }

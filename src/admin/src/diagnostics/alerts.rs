@@ -79,6 +79,7 @@ kinds! {
     Warning "config_not_applied" "an edited configuration file is not in effect";
     Warning "restart_pending" "a changed setting requires a restart";
     Warning "presence_differs" "client presence is enabled on only some nodes";
+    Warning "webhook_failing" "a webhook does not receive its notifications";
     Warning "acknowledged_early" "messages are acknowledged before they are synced to disk";
 }
 

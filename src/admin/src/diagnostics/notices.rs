@@ -54,11 +54,12 @@ impl Notice {
     }
 }
 
-/// The key that identifies an alert over time. It includes the subject only for alerts about a bridge, a node or a
-/// certificate. The subject of other alerts can change: an alert about clients or queues names whichever one is
-/// currently the worst.
+/// The key that identifies an alert over time. It includes the subject only for alerts about a bridge, a node, a
+/// certificate or a webhook. The subject of other alerts can change: an alert about clients or queues names whichever
+/// one is currently the worst.
 fn alert_key(alert: &Alert) -> String {
-    let has_fixed_subject = ["bridge_", "node_", "certificate_"].iter().any(|start| alert.kind.starts_with(start));
+    let has_fixed_subject =
+        ["bridge_", "node_", "certificate_", "webhook_"].iter().any(|start| alert.kind.starts_with(start));
     let subject = alert.subject.as_deref().filter(|_| has_fixed_subject).unwrap_or_default();
     // Omit the node for bridge alerts, so that the key stays the same when the bridge fails over.
     let node = alert.node.as_deref().filter(|_| !alert.kind.starts_with("bridge_")).unwrap_or_default();
@@ -212,9 +213,14 @@ impl Notices {
         self.0.iter().map(hash).fold(0, u64::wrapping_add)
     }
 
+    /// The notices that a destination has not received, oldest first.
+    pub(crate) fn undelivered(&self, destination: &str) -> impl Iterator<Item = &Notice> {
+        self.0.iter().filter(move |notice| notice.undelivered.contains(destination))
+    }
+
     /// The oldest notice that a destination has not received.
     pub(crate) fn next_undelivered(&self, destination: &str) -> Option<Notice> {
-        self.0.iter().find(|notice| notice.undelivered.contains(destination)).cloned()
+        self.undelivered(destination).next().cloned()
     }
 
     pub(crate) fn mark_delivered(&mut self, delivered: &Notice, destination: &str) {

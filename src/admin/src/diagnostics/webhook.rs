@@ -3,11 +3,19 @@
 use crate::diagnostics::alerts::Severity;
 use crate::diagnostics::notices::Notice;
 use nightjar_base::fnv1a;
+use nightjar_policy::Direction;
+use nightjar_sink::internal::{BodyExpression, Input};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 /// The maximum length of a notification's text. ntfy treats a message of more than 4,096 bytes as an attachment.
 const MAX_TEXT_BYTES: usize = 3_000;
+/// Shorter parts of a URL are not masked in responses, because they occur in ordinary words.
+const MIN_URL_SECRET_BYTES: usize = 8;
+/// Shorter strings in `body` are not masked, because they are usually field names, which explain an error.
+const MIN_BODY_SECRET_BYTES: usize = 20;
+
+type Headers = Vec<(&'static str, String)>;
 
 /// The format of a webhook's requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +46,9 @@ pub(crate) struct Webhook {
     /// The value of the `Authorization` header, such as `Bearer …`.
     #[serde(default)]
     pub(crate) authorization: Option<String>,
+    /// An expression whose result replaces the request body. Its variable `payload` is the object of the format `json`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) body: Option<String>,
 }
 
 fn lowest_severity() -> Severity {
@@ -73,8 +84,43 @@ impl Notice {
 }
 
 impl Webhook {
-    /// The headers and the body of the request for a notice.
-    pub(crate) fn build_request(&self, notice: &Notice, sender: &str) -> (Vec<(&'static str, String)>, String) {
+    /// The headers and the body of the request for a notice. `None` if the `body` expression skips the notice.
+    pub(crate) fn build_request(&self, notice: &Notice, sender: &str) -> Result<Option<(Headers, Vec<u8>)>, String> {
+        let (mut headers, body) = self.format_request(notice, sender);
+        let Some(expression) = BodyExpression::compile(self.body.as_deref())? else {
+            return Ok(Some((headers, body.into())));
+        };
+        let (topic, event) = (format!("$SYS/broker/alerts/{}", notice.alert.kind), notice.to_event(sender).to_string());
+        let input = Input {
+            topic: &topic,
+            payload: event.as_bytes(),
+            properties: &[],
+            retain: false,
+            arrival_ns: notice.at.0.0.saturating_mul(1_000_000),
+            direction: Direction::Out,
+        };
+        Ok(expression.evaluate(input)?.map(|(body, content_type)| {
+            headers.retain(|(name, _)| *name != "Content-Type");
+            headers.push(("Content-Type", content_type.to_owned()));
+            (headers, body)
+        }))
+    }
+
+    /// The texts to mask if a response repeats them.
+    pub(crate) fn secrets(&self) -> impl Iterator<Item = &str> {
+        let address = self.url.split_once("://").unwrap_or_default().1;
+        let resource = address.find(['/', '?']).map_or("", |start| &address[start..]);
+        let path_and_query = resource.split('?').filter(|part| part.len() > 1);
+        let url_parts = resource.split(['/', '?', '&', '=']).filter(|part| part.len() >= MIN_URL_SECRET_BYTES);
+        let credentials = self.authorization.iter().filter_map(|value| value.rsplit(' ').next());
+        let strings = self.body.iter().flat_map(|body| body.split(['\'', '"']));
+        credentials
+            .chain(strings.filter(|part| part.len() >= MIN_BODY_SECRET_BYTES))
+            .chain(path_and_query)
+            .chain(url_parts)
+    }
+
+    fn format_request(&self, notice: &Notice, sender: &str) -> (Headers, String) {
         let json_type = vec![("Content-Type", "application/json".to_owned())];
         let (mut headers, body) = match self.format {
             Format::Json => (json_type, notice.to_event(sender).to_string()),
@@ -120,10 +166,11 @@ mod tests {
         let at = Time(Wall(0));
         let notice = Notice { key: String::new(), number: 1, at, began_at: at, alert, undelivered: [].into() };
         let url = "https://chat.example?token=secret".to_owned();
-        let webhook = Webhook { url, format: Format::Slack, severity: Severity::Warning, authorization: None };
-        assert!(webhook.build_request(&notice, "n1").1.contains("&lt;!channel&gt; &amp;"));
+        let webhook =
+            Webhook { url, format: Format::Slack, severity: Severity::Warning, authorization: None, body: None };
+        assert!(webhook.format_request(&notice, "n1").1.contains("&lt;!channel&gt; &amp;"));
         assert_eq!(webhook.masked_url(), "https://chat.example/***");
-        let (headers, body) = Webhook { format: Format::Ntfy, ..webhook }.build_request(&notice, "n1");
+        let (headers, body) = Webhook { format: Format::Ntfy, ..webhook }.format_request(&notice, "n1");
         assert!(body.contains("<!channel>") && headers.iter().all(|(_, value)| !value.contains("channel")));
     }
 }

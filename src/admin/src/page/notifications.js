@@ -8,7 +8,7 @@ import { confirm, field, h, outcome, panel, table } from './ui.js';
 
 /**
  * @typedef {{ name: string, url: string, format: string, severity: string, has_authorization: boolean, last_sent_at: string | null,
- *   last_error: string | null }} Webhook
+ *   last_error: string | null, has_body?: boolean, rejected?: number }} Webhook
  */
 
 /** @type {Record<string, string>} */
@@ -31,15 +31,17 @@ function addPanel(onAdded) {
   const format = field('Format', {}, Object.entries(FORMATS));
   const severity = field('Alerts', {}, Object.entries(SEVERITIES));
   const authorization = field('Authorization header', { class: 'masked', autocapitalize: 'none', hint: 'Optional. For example, Bearer followed by a token.' });
+  const expression = field('Body expression', { autocapitalize: 'none', hint: "Optional. Replaces the request body. For example, {'content': payload.text}." });
   const [button, result, mistakes] = [h('button', {}, 'Add webhook'), outcome(), mistakeList()];
-  const content = [h('div', { class: 'fields' }, [name, url, format, severity, authorization].map((one) => one.element)), button];
+  const content = [h('div', { class: 'fields' }, [name, url, format, severity, authorization, expression].map((one) => one.element)), button];
   const element = panel('Add a webhook', actionForm({}, content, button, result, async () => {
     const id = name.input.value.trim();
     const exists = (await readWebhooks()).some((webhook) => webhook.name === id);
-    if (exists && !(await confirm('Replace this webhook?', 'Replace', id, { lost: 'Its URL and authorization header will be overwritten.' }))) return '';
-    const body = { url: url.input.value, format: format.input.value, severity: severity.input.value, authorization: authorization.input.value.trim() || undefined };
+    if (exists && !(await confirm('Replace this webhook?', 'Replace', id, { lost: 'Its URL, authorization header and body expression will be overwritten.' }))) return '';
+    const body = { url: url.input.value, format: format.input.value, severity: severity.input.value, authorization: authorization.input.value.trim() || undefined,
+      body: expression.input.value.trim() || undefined };
     await mistakes.during(api(pathOf(id), { method: 'PUT', body }));
-    for (const { input } of [name, url, authorization]) input.value = '';
+    for (const { input } of [name, url, authorization, expression]) input.value = '';
     await onAdded();
     return `${exists ? 'Replaced' : 'Added'} the webhook ${visible(id)}. Use Test to check it.`;
   }), result.element, mistakes.element);
@@ -72,10 +74,11 @@ export function notifications(root) {
   const rows = table('Webhooks', [
     { title: 'Webhook', value: (/** @type {Webhook} */ row) => ({ name: row.name }) },
     { title: 'URL', value: (/** @type {Webhook} */ row) => ({ name: row.url }) },
-    { title: 'Format', value: (/** @type {Webhook} */ row) => FORMATS[row.format] ?? row.format },
+    { title: 'Format', value: (/** @type {Webhook} */ row) => (row.has_body ? 'Expression' : FORMATS[row.format] ?? row.format) },
     { title: 'Alerts', value: (/** @type {Webhook} */ row) => SEVERITIES[row.severity] ?? row.severity },
     { title: 'Authorization', minor: true, value: (/** @type {Webhook} */ row) => (row.has_authorization ? 'yes' : 'no') },
     { title: 'Last sent', value: (/** @type {Webhook} */ row) => timeCell(row.last_sent_at, 'never') },
+    { title: 'Rejected', minor: true, value: (/** @type {Webhook} */ row) => String(row.rejected ?? 0) },
     { title: 'Last error', value: (/** @type {Webhook} */ row) => (row.last_error ? { text: visible(row.last_error), mark: 'is-bad' } : '–') },
   ], {
     key: (/** @type {Webhook} */ row) => row.name, empty: 'There are no webhooks. An administrator can add one.',

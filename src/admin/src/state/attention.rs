@@ -66,7 +66,7 @@ impl AdminState {
         }
         let running = facts.bridges.iter().filter(|bridge| bridge.mode == "running");
         let report = Report {
-            alerts: node_alerts::compute_node_alerts(&facts),
+            alerts: [node_alerts::compute_node_alerts(&facts), self.webhook_alerts(facts.node.as_deref())].concat(),
             full_queues: self.handle.full_queues(),
             troubled,
             bridges: running.map(|bridge| (bridge.name.clone(), bridge.state != "elsewhere")).collect(),

@@ -8,6 +8,7 @@
 //! | `peers` | queries to and from other nodes |
 //! | `records`, `accounts`, `logins` | replicated records; accounts and API keys; logins |
 //! | `credentials`, `audit` | finds the owner of a credential; writes the audit log |
+//! | `webhook_delivery` | sends notices to one webhook, and retries them |
 //! | `attention`, `notifier` | collects the inputs of the alerts from all nodes; sends notifications |
 
 pub(crate) mod accounts;
@@ -28,5 +29,6 @@ pub(crate) mod rates;
 pub(crate) mod records;
 mod shared;
 pub(crate) mod traces;
+pub(crate) mod webhook_delivery;
 
 pub(crate) use shared::AdminState;
