@@ -1,6 +1,7 @@
 //! A scripted HTTP endpoint with persistent connections.
 
 use crate::CONDITION_TIMEOUT;
+use crate::support::proxy::Proxy;
 use crate::support::wait_until;
 use serde_json::Value;
 use std::collections::HashMap;
@@ -12,6 +13,8 @@ use std::time::Instant;
 
 /// A pseudo-status that makes the endpoint send no response.
 pub(crate) const NO_RESPONSE: u16 = 0;
+/// A pseudo-status that makes the endpoint close the connection.
+pub(crate) const CLOSE: u16 = 1;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
@@ -54,6 +57,7 @@ struct EndpointState {
 
 pub(crate) struct Endpoint {
     pub(crate) url: String,
+    port: u16,
     state: Arc<Mutex<EndpointState>>,
 }
 
@@ -65,8 +69,8 @@ impl Endpoint {
             script: Box::new(move |_| (status, String::new())),
             requests: Vec::new(),
         }));
-        let endpoint =
-            Self { url: format!("http://{}/hook", listener.local_addr().unwrap()), state: Arc::clone(&state) };
+        let port = listener.local_addr().unwrap().port();
+        let endpoint = Self { url: format!("http://127.0.0.1:{port}/hook"), port, state: Arc::clone(&state) };
         thread::spawn(move || {
             for (connection, socket) in listener.incoming().flatten().enumerate() {
                 let state = Arc::clone(&state);
@@ -77,6 +81,13 @@ impl Endpoint {
             }
         });
         endpoint
+    }
+
+    /// Starts a proxy for the endpoint, and returns it with its URL.
+    pub(crate) fn behind_proxy(&self) -> (Proxy, String) {
+        let proxy = Proxy::to(self.port);
+        let url = format!("http://127.0.0.1:{}/hook", proxy.port());
+        (proxy, url)
     }
 
     pub(crate) fn set_response_script(&self, script: impl FnMut(&Request) -> (u16, String) + Send + 'static) {
@@ -109,9 +120,13 @@ impl Endpoint {
 
 fn serve_one_request(socket: &mut BufReader<TcpStream>, connection: usize, state: &Mutex<EndpointState>) -> Option<()> {
     let mut lines = socket.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty());
-    let target = lines.next()?.strip_prefix("POST ")?.split(' ').next()?.to_owned();
+    let request_line = lines.next()?;
     let header = |line: String| line.split_once(": ").map(|(name, value)| (name.to_lowercase(), value.to_owned()));
     let headers: HashMap<_, _> = lines.filter_map(header).collect();
+    let Some(target) = request_line.strip_prefix("POST ") else {
+        return socket.get_mut().write_all(b"HTTP/1.1 405 X\r\nContent-Length: 0\r\n\r\n").ok();
+    };
+    let target = target.split(' ').next()?.to_owned();
     let mut body = vec![0; headers.get("content-length").map_or(0, |length| length.parse().unwrap())];
     socket.read_exact(&mut body).ok()?;
     // Like some real servers, the endpoint repeats the request's credentials in its response.
@@ -129,5 +144,9 @@ fn serve_one_request(socket: &mut BufReader<TcpStream>, connection: usize, state
     state.requests.push(Request { response_status: status, ..request });
     let (lines, echo) = if lines.starts_with('{') { (String::new(), lines) } else { (lines, echo) };
     let response = format!("HTTP/1.1 {status} X\r\n{lines}Content-Length: {}\r\n\r\n{echo}", echo.len());
-    if status == NO_RESPONSE { Some(()) } else { socket.get_mut().write_all(response.as_bytes()).ok() }
+    match status {
+        NO_RESPONSE => Some(()),
+        CLOSE => None,
+        _ => socket.get_mut().write_all(response.as_bytes()).ok(),
+    }
 }

@@ -2,7 +2,7 @@
 
 use crate::commit_proxy::{CommitFault, CommitProxy};
 use crate::exactly_once::start_database;
-use crate::servers::Postgres;
+use crate::servers::{PgBouncer, Postgres, postgres_url};
 use crate::support::Broker;
 use crate::support::broker::free_port;
 use crate::support::secrets::Authority;
@@ -136,4 +136,49 @@ fn every_message_is_stored_in_any_encoding() {
             expected
         );
     }
+}
+
+#[test]
+fn a_transaction_pooler_is_shared_and_keeps_exactly_once() {
+    let database = Postgres::start();
+    database.create_table(", check (json <> '15')");
+    let statement = "statement = 'insert into mqtt values (default, $1, $2, $3, $4)'";
+    for (forgets, setting) in
+        [(true, "table = 'mqtt'"), (false, "table = 'mqtt'"), (true, statement), (false, statement)]
+    {
+        let pooler = PgBouncer::start(&database, forgets);
+        let proxy = CommitProxy::start_for_port(pooler.port);
+        let broker = start_with_sink(&proxy.url, setting);
+        for first in [0, 10, 20] {
+            publish_numbers(&broker, first..first + 10);
+            wait_for_outcome_counts(&broker);
+            // The sink has returned the only server connection, and has left nothing in it.
+            assert_eq!(pooler.query("select name from pg_prepared_statements where name like 's%'").unwrap(), "");
+        }
+        assert!(!broker.log().contains("cannot write"), "{}", broker.log());
+        assert_bridge_test(&broker, &[&format!("address={}", postgres_url(pooler.port))], true, "");
+        match setting == statement {
+            true => publish_numbers(&broker, 30..40),
+            false => proxy.inject_fault(CommitFault::LoseResponse, || publish_numbers(&broker, 30..40)),
+        }
+        wait_for_outcome_counts(&broker);
+        database.assert_stored_numbers((0..40).filter(|number| *number != 15));
+        database.query("truncate mqtt");
+    }
+}
+
+#[test]
+fn a_direct_connection_prepares_its_statement_once() {
+    let authority = Authority::new();
+    let database = Postgres::start_with_tls(&authority.sign("localhost", 1));
+    database.create_table("");
+    database.run_before_each_row("new.topic = (select name from pg_prepared_statements)");
+    let tables = bridge_config(
+        &format!("postgres://postgres@localhost:{}/postgres", database.port),
+        "table = 'mqtt'\nbatch_messages = 1\nca = '{folder}/ca'",
+    );
+    let broker = Broker::configured(&config_with_listener(&tables), &[("ca", &authority.certificate())]);
+    publish_numbers(&broker, 0..3);
+    wait_for_outcome_counts(&broker);
+    assert_eq!(database.query("select count(topic), count(distinct topic) from mqtt"), "3|1");
 }

@@ -87,3 +87,33 @@ fn tls_sasl_compression_and_quotas_work() {
     wait_for_outcome_counts(&broker);
     assert_eq!(values_with_key(&kafka.run_tool("read plant"), "t/n"), Vec::from_iter(0..2_301));
 }
+
+#[test]
+#[ignore = "needs Java: make test-kafka"]
+fn requests_adapt_to_the_limits_and_records_can_have_the_send_time() {
+    let kafka = Kafka::start(1, "socket.request.max.bytes=100000");
+    kafka.run_tool("create plant 1 1");
+    kafka.run_tool("set plant/max.message.bytes 10");
+    let broker = start_with_sink(&kafka.url("plant"), "");
+    publish_numbers(&broker, 0..10);
+    assert_eq!(wait_for_bridge_error(&broker, "rejects every message")["queue"]["messages"], 10);
+    broker.ctl(&["bridge", "pause", "out"]);
+    kafka.run_tool("set plant/max.message.bytes 30000");
+    // Kafka closes the connection at this message.
+    broker.v5("publisher").publish("t/n", "x".repeat(200_000), 1);
+    publish_numbers(&broker, 10..2_000);
+    broker.ctl(&["bridge", "resume", "out"]);
+    assert_eq!(wait_for_outcome_counts(&broker)["dead"], json!({"rejected": 1}));
+
+    broker.ctl(&["bridge", "set", "out", "each=payload", "time=1000000000 + item", "kafka_timestamp=send"]);
+    broker.v5("publisher").publish("t/each", json!(Vec::from_iter(0..3_000)).to_string(), 1);
+    assert_eq!(wait_for_outcome_counts(&broker)["delivered"], 2_001);
+    let records = kafka.run_tool("read plant");
+    assert_eq!(values_with_key(&records, "t/n"), Vec::from_iter(0..2_000));
+    assert_eq!(values_with_key(&records, "t/each"), Vec::from_iter(0..3_000));
+    for (index, record) in records[2_000..].iter().enumerate() {
+        assert!(record["headers"][0].as_str().unwrap().ends_with(&format!(".{index}")), "{record}");
+        assert!(record["headers"].to_string().contains("mqtt-time=2001-09-09"), "{record}");
+        assert!(record["time"].as_u64() >= records[0]["time"].as_u64(), "{record}");
+    }
+}

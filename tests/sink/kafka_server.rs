@@ -3,6 +3,7 @@
 use crate::CONDITION_TIMEOUT;
 use crate::servers::java_command;
 use crate::support::broker::free_port;
+use crate::support::proxy::Proxy;
 use crate::support::secrets::Authority;
 use crate::support::{ms, wait_until};
 use serde_json::Value;
@@ -53,12 +54,28 @@ impl Kafka {
         kafka
     }
 
+    /// Starts one node with a listener that advertises the port of a proxy. The tool bypasses that proxy.
+    pub(crate) fn start_behind_proxy() -> (Self, Proxy) {
+        let port = free_port();
+        let proxy = Proxy::to(port);
+        let properties = format!(
+            "listeners=PLAINTEXT://{{plain}},CONTROLLER://{{controller}},LINK://127.0.0.1:{port}
+            advertised.listeners=PLAINTEXT://{{plain}},LINK://127.0.0.1:{}
+            listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,LINK:PLAINTEXT",
+            proxy.port()
+        );
+        (Self::start(1, &properties), proxy)
+    }
+
     fn format_storage(&self, id: usize, properties: &str) {
         let Node { directory, plain_port, secure_port, controller_port, .. } = &self.nodes[id];
         let voters: Vec<_> =
             (0..).zip(&self.nodes).map(|(id, node)| format!("{id}@127.0.0.1:{}", node.controller_port)).collect();
         let signed = self.authority.sign("localhost", 1);
         fs::write(directory.path().join("pem"), signed.key + &signed.certificate).unwrap();
+        let properties = properties
+            .replace("{plain}", &format!("127.0.0.1:{plain_port}"))
+            .replace("{controller}", &format!("127.0.0.1:{controller_port}"));
         let config = format!(
             "node.id={id}
             process.roles=broker,controller

@@ -5,6 +5,7 @@
 #[allow(dead_code, reason = "the cluster tests use the rest")]
 mod retrying_publisher;
 
+mod adapting;
 mod commit_proxy;
 mod endpoint;
 mod exactly_once;
@@ -16,6 +17,9 @@ mod kafka;
 mod kafka_long;
 mod kafka_server;
 mod long;
+mod notifications;
+mod outage;
+mod outage_sinks;
 mod postgres;
 mod recipes;
 mod replay;

@@ -1,4 +1,4 @@
-//! PostgreSQL, InfluxDB, QuestDB and VictoriaMetrics as child processes on loopback.
+//! PostgreSQL, PgBouncer, InfluxDB, QuestDB and VictoriaMetrics as child processes on loopback.
 
 use crate::CONDITION_TIMEOUT;
 use crate::support::broker::free_port;
@@ -96,10 +96,7 @@ impl Postgres {
 
     pub(crate) fn query_in_database(&self, database: &str, sql: &str) -> Result<String, String> {
         let url = self.url().replace("/postgres?", &format!("/{database}?client_encoding=UTF8&"));
-        let mut psql = Command::new(postgres_program("psql"));
-        let output = psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-c", sql, &url]).output().unwrap();
-        let text = |bytes| String::from_utf8_lossy(bytes).trim_end().to_owned();
-        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+        run_psql(&url, sql)
     }
 
     /// Runs a query. The result has one line for each row, and `|` between the columns.
@@ -112,6 +109,14 @@ impl Postgres {
     pub(crate) fn create_table(&self, more: &str) {
         self.query(&format!(
             "create table mqtt (n serial, time timestamptz, topic text, payload bytea, json jsonb {more})"
+        ));
+    }
+
+    /// Adds a trigger with this PL/pgSQL statement to the table `mqtt`.
+    pub(crate) fn run_before_each_row(&self, statement: &str) {
+        self.query(&format!(
+            "create function on_row() returns trigger language plpgsql as $$ begin {statement}; return new; end $$;
+            create trigger on_row before insert on mqtt for each row execute function on_row()"
         ));
     }
 
@@ -130,6 +135,53 @@ impl Drop for Postgres {
     fn drop(&mut self) {
         self.crash();
     }
+}
+
+/// PgBouncer in transaction mode, with one server connection for all clients.
+pub(crate) struct PgBouncer {
+    child: Child,
+    pub(crate) port: u16,
+}
+
+impl PgBouncer {
+    /// With `forgets`, the server connection loses its prepared statements after each transaction.
+    pub(crate) fn start(database: &Postgres, forgets: bool) -> Self {
+        let port = free_port();
+        let config = format!(
+            "[databases]\npostgres = host=127.0.0.1 port={} user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
+             listen_port = {port}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\n\
+             default_pool_size = 1\nquery_wait_timeout = 30\nserver_reset_query_always = {}\n",
+            database.port,
+            u8::from(forgets)
+        );
+        database.write_file("pgbouncer.ini", &config);
+        let mut command = Command::new("pgbouncer");
+        command.arg(database.directory.path().join("data/pgbouncer.ini"));
+        if geteuid().is_root() {
+            command.uid(UNPRIVILEGED_UID).gid(UNPRIVILEGED_UID);
+        }
+        let pooler = Self { child: command.spawn().unwrap_or_else(|_| missing("pgbouncer")), port };
+        wait_until("PgBouncer starts", CONDITION_TIMEOUT, || pooler.query("select").is_ok());
+        pooler
+    }
+
+    pub(crate) fn query(&self, sql: &str) -> Result<String, String> {
+        run_psql(&postgres_url(self.port), sql)
+    }
+}
+
+impl Drop for PgBouncer {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn run_psql(url: &str, sql: &str) -> Result<String, String> {
+    let mut psql = Command::new(postgres_program("psql"));
+    let output = psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-c", sql, url]).output().unwrap();
+    let text = |bytes| String::from_utf8_lossy(bytes).trim_end().to_owned();
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
 /// The address of a PostgreSQL server, or of a proxy for it.

@@ -8,12 +8,15 @@ import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ExecutionException;
 import org.apache.kafka.clients.admin.Admin;
+import org.apache.kafka.clients.admin.AlterConfigOp;
+import org.apache.kafka.clients.admin.ConfigEntry;
 import org.apache.kafka.clients.admin.NewTopic;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.clients.producer.internals.BuiltInPartitioner;
 import org.apache.kafka.common.TopicPartition;
+import org.apache.kafka.common.config.ConfigResource;
 import org.apache.kafka.common.errors.UnknownTopicOrPartitionException;
 import org.apache.kafka.common.quota.ClientQuotaAlteration;
 import org.apache.kafka.common.quota.ClientQuotaEntity;
@@ -41,6 +44,12 @@ final class KafkaTool {
                     var client = new ClientQuotaEntity(Map.of(ClientQuotaEntity.CLIENT_ID, name));
                     var rate = new ClientQuotaAlteration.Op("producer_byte_rate", (double) numbers[0]);
                     admin.alterClientQuotas(List.of(new ClientQuotaAlteration(client, List.of(rate)))).all().get();
+                }
+                case "set" -> {
+                    String[] topicAndKey = name.split("/");
+                    var topic = new ConfigResource(ConfigResource.Type.TOPIC, topicAndKey[0]);
+                    var change = new AlterConfigOp(new ConfigEntry(topicAndKey[1], arguments[3]), AlterConfigOp.OpType.SET);
+                    admin.incrementalAlterConfigs(Map.of(topic, List.of(change))).all().get();
                 }
                 case "read" -> read(name);
                 case "produce" -> produce(name, numbers[0], numbers[1]);
