@@ -156,8 +156,14 @@ pub(crate) fn alerts(reader: &ManualReader) {
 
     let receiver = reader.shell.start(WEBHOOK_RECEIVER_COMMAND);
     reader.shell.retry_until_success("curl -s http://127.0.0.1:8080");
-    for step in reader.take_block("sh nightjar ctl alerts webhook").steps() {
-        let hosts = ["https://hooks.slack.com", "https://ntfy.sh"];
+    for step in (0..2).flat_map(|_| reader.take_block("sh nightjar ctl alerts webhook").steps()) {
+        let hosts = [
+            "https://hooks.slack.com",
+            "https://ntfy.sh",
+            "https://discord.com",
+            "https://WORKFLOW-URL",
+            "http://alertmanager:9093",
+        ];
         reader.run_command(
             &hosts.iter().fold(step.command, |command, host| command.replace(host, "http://127.0.0.1:8080")),
         );

@@ -20,9 +20,9 @@ fn wait_for(what: &str, condition: impl Fn() -> bool) {
 }
 
 /// The `--body` of the manual's recipe for a service.
-fn recipe(service: &str) -> &'static str {
+fn recipe(service: &str) -> String {
     let command = include_str!("../../docs/alerts.md").split_once(&format!("webhook set {service} ")).unwrap().1;
-    command.split('"').nth(1).unwrap()
+    command.split('"').nth(1).unwrap().replace("\\\n", "")
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn a_body_expression_builds_the_request() {
     let (broker, endpoint) = (Broker::start(), Endpoint::start(200));
     let set = |body: &str| broker.ctl_text(&["alerts", "webhook", "set", "chat", &endpoint.url, "--body", body]);
     for (service, pointer) in [("discord", "/content"), ("teams", "/attachments/0/content/body/0/inlines/0/text")] {
-        let output = set(recipe(service));
+        let output = set(&recipe(service));
         assert!(output.contains("was sent"), "{output}");
         let request = endpoint.requests().pop().unwrap();
         assert!(request.messages()[0].pointer(pointer).unwrap().as_str().unwrap().starts_with("Nightjar: "));
@@ -109,7 +109,7 @@ fn an_alert_fires_and_resolves_in_alertmanager() {
     };
     wait_for("Alertmanager starts", || active().is_array());
     let broker = start_with_alert();
-    broker.ctl(&["alerts", "webhook", "set", "alertmanager", &url, "--body", recipe("alertmanager")]);
+    broker.ctl(&["alerts", "webhook", "set", "alertmanager", &url, "--body", &recipe("alertmanager")]);
     wait_for("the alert fires", || active()[0]["labels"]["alertname"] == "bridge_down");
     // Without this end, Alertmanager would resolve the alert after five minutes.
     assert!(active()[0]["endsAt"].as_str().unwrap().starts_with("2200"));
