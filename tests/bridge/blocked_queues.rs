@@ -1,10 +1,10 @@
 //! One message never blocks a queue, and an unreliable network makes no dead letters.
 
-use super::catch_up::{RULES, expect_numbers, publish_numbers};
+use super::catch_up::{RULES, publish_numbers};
 use super::refusing::{RemoteReaction, contains_text, start_scripted_remote};
 use super::support::burst::offline_subscriber;
 use super::support::wire::packet;
-use super::support::{Broker, Connect, Mosquitto, Proxy, Publish, WAIT_TIMEOUT, ms, prop, secs, wait_until};
+use super::support::{Broker, Connect, Mosquitto, Proxy, Publish, WAIT_TIMEOUT, Will, ms, prop, secs, wait_until};
 use super::{bridge_queue_length, connect_subscriber, hub_bridge_config, start_bridged_broker};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -45,18 +45,26 @@ fn any_failure_code_of_a_subscriber_rejects_only_its_message() {
 }
 
 #[test]
-fn a_subscriber_that_disconnects_for_a_large_packet_gets_the_other_messages() {
+fn an_incoming_bridge_that_loses_connections_during_a_large_message_still_gets_it() {
     let broker = Broker::start();
-    let connect = || Connect::v5("reader").persistent();
-    let mut reader = connect().manual().open(&broker);
-    reader.subscribe("plant/#", 2);
-    for text in ["0", "a message above the limit", "1"] {
-        broker.v5("writer").publish("plant/a", text, 2);
-        reader.expect_payload(text);
+    let bridge = Connect::v311("edge").persistent().manual().will(Will::new("$SYS/broker/connection/edge/state", "0"));
+    let (mut client, payload) = (bridge.open(&broker), vec![b'x'; 10_000]);
+    client.subscribe("plant/#", 1);
+    broker.v5("camera").publish("plant/photo", &payload, 1);
+    for failures in 1..=6 {
+        if failures == 3 {
+            assert_eq!(client.bytes_until_closed().len(), 3, "the test for a size limit sends only a header");
+        } else {
+            client.expect_payload(&payload);
+        }
+        client.rst();
+        wait_until("the broker notices the failure", WAIT_TIMEOUT, || {
+            broker.log().matches(r#"disconnected client="edge""#).count() == failures
+        });
+        client = bridge.open(&broker);
     }
-    reader.disconnect_with(0x95, &[]);
-    wait_until("the large message is a dead letter", WAIT_TIMEOUT, || dead_letter_count(&broker) == 1);
-    expect_numbers(&mut connect().open(&broker), 0..2);
+    client.expect_payload(&payload);
+    assert_eq!(dead_letter_count(&broker), 0);
 }
 
 #[test]

@@ -30,6 +30,7 @@ use crate::outbound::client::CloseReason;
 use crate::outbound::lanes::BacklogReader;
 use crate::outbound::local_group::LocalGroups;
 use crate::outbound::send_state::escaping::StrictClients;
+use crate::outbound::send_state::size_search::SizeSearches;
 use crate::presence::Presence;
 use crate::publish::delayed::DelayedMessages;
 use crate::publish::forwarded;
@@ -90,6 +91,7 @@ pub struct Broker {
     pub(crate) registry: Registry,
     pub(crate) drain: Drain,
     pub(crate) strict_clients: StrictClients,
+    pub(crate) size_searches: SizeSearches,
     pub(crate) slow_subscribers: SlowSubscribers,
 
     // Message routing and delivery.
@@ -164,6 +166,7 @@ impl Broker {
             registry: Registry::new(),
             drain: Drain::default(),
             strict_clients: StrictClients::default(),
+            size_searches: SizeSearches::default(),
             slow_subscribers: SlowSubscribers::default(),
             routes,
             groups: LocalGroups::default(),

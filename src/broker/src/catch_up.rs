@@ -43,6 +43,7 @@ pub(crate) fn start(broker: &Arc<Broker>, client: &Arc<ClientHandle>, subscriber
     let (pace, setting) = if listener.settings().bridge {
         (Arc::clone(&subscriber.bridge_queue_policy_or_default().pace), "the bridge's catch_up_rate")
     } else if connects_as_bridge(connect) && !is_nightjar_bridge(connect) {
+        broker.size_searches.resume(client);
         (Arc::default(), "session.bridge_catch_up_rate")
     } else {
         return;

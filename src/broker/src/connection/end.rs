@@ -31,6 +31,9 @@ impl Connection {
         }
         let is_dropped = matches!(end, DisconnectCause::Closed | DisconnectCause::Io(_) | DisconnectCause::WithWill);
         self.broker.strict_clients.record_disconnect(&self.client, is_dropped, self.broker.clock.tick());
+        if is_dropped {
+            self.broker.size_searches.record_failure(&self.client);
+        }
         let (shared, sent, is_exact, has_drops) = {
             let mut state = self.client.lock();
             let sent = state.outbound.sent();

@@ -63,12 +63,7 @@ impl Connection {
             Packet::PubComp(ack) => self.handle_ack(results, |state| state.outbound.pubcomp(ack.packet_id)),
             Packet::Subscribe(subscribe) => self.subscribe(results, &subscribe),
             Packet::Unsubscribe(unsubscribe) => self.unsubscribe(results, &unsubscribe),
-            Packet::Disconnect(disconnect) => {
-                if disconnect.reason == ReasonCode::PacketTooLarge {
-                    self.reject_largest_message(results);
-                }
-                Err(self.handle_disconnect(&disconnect))
-            }
+            Packet::Disconnect(disconnect) => Err(self.handle_disconnect(&disconnect)),
             Packet::Auth(auth) => self.handle_auth(&auth),
             // The remaining types were handled above, or are rejected by the decoder, like a PINGREQ with a body.
             _ => Err(protocol_error("unexpected packet")),
@@ -546,20 +541,6 @@ impl Connection {
         let packet = decode_with_any_failure_code(frame, self.client.version).ok()?;
         let (Packet::PubAck(ack) | Packet::PubRec(ack) | Packet::PubComp(ack)) = &packet else { return None };
         self.client.lock().outbound.is_packet_id_in_use(ack.packet_id).then_some(packet)
-    }
-
-    /// Handles a client that disconnects because a packet exceeds a limit that it has not announced, as mosquitto's
-    /// bridge does. If any message of this connection exceeds that limit, the largest one does.
-    #[cold]
-    fn reject_largest_message(&mut self, results: &mut ReadResults) {
-        // The connection ends with the client's reason in any case.
-        let _ = self.handle_negative_ack(results, |state| match state.largest_sent.1 {
-            0 => Acked::Unknown,
-            packet_id => match state.outbound.puback(packet_id) {
-                Acked::Misplaced => state.outbound.pubrec_refused(packet_id),
-                acked => acked,
-            },
-        });
     }
 
     /// Handles a PUBACK or PUBREC with an error code. Before this broker's own bridges send such a packet, they store

@@ -9,6 +9,7 @@ pub(crate) mod queue_entries;
 mod receivable;
 mod send_stats;
 mod shared_in_flight;
+pub(crate) mod size_search;
 mod slow_reader;
 mod types;
 
@@ -81,8 +82,8 @@ pub(crate) struct SendState {
     pub(crate) escapes_properties: bool,
     /// The first message that was sent with control characters in its properties.
     pub(crate) first_unescaped: Option<Box<escaping::UnescapedMessage>>,
-    /// The size and packet identifier of the largest message that was sent.
-    pub(crate) largest_sent: (u32, u16),
+    /// Set if the client is a bridge that may have an unannounced packet size limit.
+    size_search: Option<Box<size_search::SizeSearch>>,
     pub(crate) outbound: Outbound,
     /// Limits the rate of the queue's backlog, if the client is a bridge.
     pub(crate) catch_up: Option<Box<CatchUp>>,
@@ -155,7 +156,7 @@ impl SendState {
             escapes_properties: false,
             escapes_control_characters: limits.control_characters != ControlCharacters::Allow,
             first_unescaped: None,
-            largest_sent: (0, 0),
+            size_search: None,
             outbound: out,
             catch_up: None,
             topic_aliases: aliases.map(Box::new),
@@ -447,10 +448,10 @@ impl SendState {
     /// [MQTT-3.1.2-25].
     #[inline(always)]
     pub(crate) fn message_fits_packet_limit(&self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
-        self.max_packet_bytes == usize::MAX || self.is_within_max_packet(parts, options)
+        self.max_packet_bytes == usize::MAX || self.packet_size(parts, options) <= self.max_packet_bytes
     }
 
-    fn is_within_max_packet(&self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
+    fn packet_size(&self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> usize {
         let delivery = Delivery {
             qos: options.qos,
             retain: options.retain,
@@ -459,8 +460,8 @@ impl SendState {
             identifiers: options.subscription_ids,
             alias: None,
         };
-        let fits = |parts: &PublishParts<'_>| publish_size(self.version, parts, &delivery) <= self.max_packet_bytes;
-        fits(parts) || self.topic_as_sent(parts.topic).is_some_and(|topic| fits(&PublishParts { topic, ..*parts }))
+        let topic = self.topic_as_sent(parts.topic).unwrap_or(parts.topic);
+        publish_size(self.version, &PublishParts { topic, ..*parts }, &delivery)
     }
 
     /// The topic without the client's mount point, or `None` if it is outside the mount point.
@@ -533,11 +534,7 @@ impl SendState {
         } else {
             encode_publish(self.version, &parts, &delivery, self.outbox.buffer());
         }
-        let size = parts.topic.len() + shared + 16;
-        self.outbox.record_appended_message(size);
-        if size as u32 > self.largest_sent.0 {
-            self.largest_sent = (size as u32, packet_id);
-        }
+        self.outbox.record_appended_message(parts.topic.len() + shared + 16);
         self.sent_publishes += 1;
         if trace::is_enabled()
             && let Some(client) = self.client.upgrade()

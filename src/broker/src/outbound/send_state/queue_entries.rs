@@ -22,7 +22,7 @@ pub(super) enum EntryBlockReason {
     /// Another message still uses the entry's packet identifier. A cluster with older nodes cannot assign a different
     /// one.
     PacketIdInUse,
-    /// A bridge has reached its catch-up rate.
+    /// A bridge has reached its catch-up rate, or its size limit is being tested. A timer resumes the queue.
     Pace,
 }
 
@@ -122,7 +122,8 @@ impl SendState {
             self.outbound.skip_to(entry.sequence + 1);
             return EntryOfferResult::Undeliverable(reason);
         }
-        if self.pace_allowance() == 0 {
+        let bytes = if self.size_search.is_some() { self.packet_size(&source.publish_parts(), &options) } else { 0 };
+        if self.pace_allowance() == 0 || self.waits_for_size_search(bytes) {
             self.wait_for_pace();
             return EntryOfferResult::Later;
         }
@@ -136,6 +137,7 @@ impl SendState {
             Offer::Publish { packet_id, dup } => {
                 self.next_entry_blocked_by = None;
                 self.catch_up.iter().for_each(|catch_up| catch_up.record_sent(1));
+                self.size_search.iter_mut().for_each(|search| search.record_sent(bytes, packet_id));
                 self.append_publish(&source, &options, packet_id, dup, true);
                 EntryOfferResult::Sent
             }
