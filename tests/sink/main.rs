@@ -19,6 +19,7 @@ mod kafka_server;
 mod long;
 mod notifications;
 mod outage;
+mod outage_brokers;
 mod outage_sinks;
 mod postgres;
 mod recipes;

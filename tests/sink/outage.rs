@@ -36,8 +36,8 @@ pub(crate) trait Destination {
     fn stop_rejecting(&mut self);
     /// The [`payload_number`] of each message that the final consumer has received so far.
     fn received(&mut self) -> Vec<u32>;
-    /// Waits until the site's queue is empty, and counts its dead letters. `None` if the site has no such count.
-    fn dead_letters(&self) -> Option<u64>;
+    /// Waits until the site's queue is empty, and counts its dead letters.
+    fn dead_letters(&self) -> u64;
     fn is_exactly_once(&self) -> bool {
         false
     }
@@ -76,9 +76,7 @@ fn backlog_reaches_the_consumer<D: Destination>(condition: Condition) {
         std::thread::sleep(ms(200));
         BTreeSet::from_iter(destination.received()).iter().eq(&expected)
     });
-    if let Some(dead_letters) = destination.dead_letters() {
-        assert_eq!(dead_letters, u64::from(lost.is_some()));
-    }
+    assert_eq!(destination.dead_letters(), u64::from(lost.is_some()));
     if destination.is_exactly_once() {
         assert_eq!(destination.received(), expected);
     }
@@ -104,6 +102,9 @@ macro_rules! destinations {
 }
 
 destinations! {
+    nightjar: crate::outage_brokers::Bridged<crate::support::Broker>;
+    mosquitto: crate::outage_brokers::Bridged<crate::support::Mosquitto>;
+    bridge_of_mosquitto: crate::outage_brokers::Bridged<crate::outage_brokers::FetchingMosquitto>;
     http: crate::outage_sinks::Sink<crate::endpoint::Endpoint>;
     postgres: crate::outage_sinks::Sink<crate::servers::Postgres>;
     #[ignore = "needs Java: make test-kafka"]

@@ -52,9 +52,9 @@ impl<R: Receiver> Destination for Sink<R> {
         self.receiver.stored_numbers()
     }
 
-    fn dead_letters(&self) -> Option<u64> {
+    fn dead_letters(&self) -> u64 {
         let counts = wait_for_outcome_counts(&self.site);
-        Some(counts["dead"].as_object().unwrap().values().map(|count| count.as_u64().unwrap()).sum())
+        counts["dead"].as_object().unwrap().values().map(|count| count.as_u64().unwrap()).sum()
     }
 
     fn is_exactly_once(&self) -> bool {
