@@ -200,6 +200,10 @@ fn bridge_drop_series(sources: &MetricSources) -> MetricValues {
 
 fn dead_letter_series(sources: &MetricSources) -> MetricValues {
     by_bridge_and_reason(sources, |bridge| {
+        // Every node knows the counts, but a sum over the nodes must include them only once.
+        if bridge.state == "elsewhere" {
+            return Vec::new();
+        }
         let letters = &bridge.set_aside;
         vec![("too_large", letters.too_large), ("refused", letters.refused), ("closed_at", letters.closed_at)]
     })
@@ -308,7 +312,7 @@ metrics! {
     "nightjar_bridge_acknowledged_total" Counter "" "bridge" "QoS 1 and 2 messages acknowledged by the remote." |f| series_by_bridge(f, |bridge| bridge.acknowledged);
     "nightjar_bridge_dropped_total" Counter "" "bridge, reason" "Messages dropped from a full queue (`queue_full`), at QoS 0 during an outage (`qos0_offline`), or on expiry (`expired`). All nodes report the same durable counts."
         bridge_drop_series;
-    "nightjar_bridge_dead_letters_total" Counter "" "bridge, reason" "Undeliverable outgoing messages: too large for the remote (`too_large`), rejected (`refused`), or repeatedly followed by a disconnect (`closed_at`)."
+    "nightjar_bridge_dead_letters_total" Counter "" "bridge, reason" "Undeliverable outgoing messages: too large for the remote (`too_large`), rejected (`refused`), or repeatedly followed by a disconnect (`closed_at`). Only the node that runs the bridge reports them."
         dead_letter_series;
     "nightjar_bridge_set_aside_total" Counter "" "bridge, reason" "Older name of `nightjar_bridge_dead_letters_total`."
         dead_letter_series;
