@@ -169,12 +169,12 @@ mod tests {
     #[test]
     fn request_numbers_are_stable() {
         let numbers = ClusterRequest::ALL.map(ClusterRequest::wire_number);
-        assert_eq!(numbers, [1, 2, 3, 4, 5, 6, 7, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31]);
+        assert_eq!(numbers, [1, 2, 3, 4, 5, 6, 7, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32]);
         assert!(
             ClusterRequest::ALL
                 .iter()
                 .all(|request| ClusterRequest::from_wire_number(request.wire_number()) == Some(*request))
         );
-        assert_eq!([0, 8, 15, 32, u8::MAX].map(ClusterRequest::from_wire_number), [None; 5]);
+        assert_eq!([0, 8, 15, 33, u8::MAX].map(ClusterRequest::from_wire_number), [None; 5]);
     }
 }
