@@ -144,3 +144,15 @@ fn a_network_that_fails_after_some_bytes_makes_no_dead_letter() {
     assert_eq!(dead_letter_count(&site), 0);
     assert!(connections.load(Ordering::SeqCst) > 10);
 }
+
+#[test]
+fn a_large_message_is_found_although_the_acknowledgements_before_it_are_lost() {
+    let hub = Mosquitto::with("max_packet_size 1000");
+    let site = super::catch_up::start_with_backlog(hub.port(), 15, "version = '3.1.1'");
+    site.v5("camera").publish("plant/photo", vec![b'x'; 5_000], 1);
+    publish_numbers(&site, 15..20);
+    site.ctl_text(&["bridge", "resume", "hub"]);
+    wait_until("the queue is empty", secs(60), || bridge_queue_length(&site) == 0);
+    assert_eq!(dead_letter_count(&site), 1);
+    assert!(hub.log().matches("oversize").count() < 25);
+}

@@ -62,7 +62,7 @@ impl Destination {
     /// The retry hint from the last call of [`Self::run`].
     pub(crate) fn retry_hint(&self) -> RetryHint {
         match self {
-            Self::Mqtt(_) => RetryHint::default(),
+            Self::Mqtt(remote) => remote.retry_hint,
             Self::Sink(remote) => remote.retry_hint(),
         }
     }

@@ -1,7 +1,7 @@
 //! Runs a [`Link`] on sockets: moves its bytes, keeps its timer and performs its actions at this broker.
 
 use crate::connection::{ConnectionError, MqttConnection};
-use crate::destination::ConnectionOutcome;
+use crate::destination::{ConnectionOutcome, RetryHint};
 use crate::mqtt::ack_coalescer::AckCoalescer;
 use crate::mqtt::dial::{self, Dialer};
 use crate::mqtt::link::{BrokerIdentity, DriverAction, EndReason, Link, LocalBroker, Now, StateRecord};
@@ -42,6 +42,7 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A destination that is another MQTT broker. It drives the [`Link`] to that broker.
 pub(crate) struct MqttRemote {
     link: Link,
+    pub(crate) retry_hint: RetryHint,
 }
 
 /// The bridge's sockets to this broker and to the remote, for one connection.
@@ -71,7 +72,7 @@ impl MqttRemote {
                 link.restore_state_record(record, &payload, session);
             }
         }
-        Self { link }
+        Self { link, retry_hint: RetryHint::default() }
     }
 
     pub(crate) fn reconfigure(&mut self, queue: &Queue) {
@@ -116,6 +117,7 @@ impl MqttRemote {
             if matches!(*commands.borrow(), BridgeCommand::Remove) { EndReason::Removed } else { EndReason::Stopped }
         };
         let outcome = self.run_connection(queue, interrupted).await;
+        self.retry_hint.has_accepted_messages = self.link.take_search_progress();
         if self.link.must_end_session() {
             let is_removed = matches!(*commands.borrow(), BridgeCommand::Remove);
             let timeout = if is_removed { DISCONNECT_TIMEOUT } else { queue.config.bridge.connect_timeout };

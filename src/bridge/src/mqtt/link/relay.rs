@@ -37,6 +37,8 @@ pub(super) struct Relay {
     pub(super) remote: RemoteInfo,
     pub(super) role: ConnectionRole,
     pub(super) probe: SuspectProbe,
+    /// How many messages [`SuspectProbe::SuspectAlone`] must send.
+    pub(super) suspect_count: u64,
     pub(super) splice: Splice,
     pub(super) opening: Opening,
     /// The state topic at the remote, if the bridge publishes its state there.
@@ -93,6 +95,7 @@ impl Relay {
             role: remote.role,
             remote,
             probe: SuspectProbe::None,
+            suspect_count: 0,
             splice,
             opening: Opening::default(),
             state_topic: None,
@@ -305,6 +308,7 @@ impl Relay {
         // about the downgrade.
         let has_passed = self.probe == SuspectProbe::SuspectAlone
             && splice.has_remote_acknowledged()
+            && splice.pacer.finished_count >= self.suspect_count
             && splice.are_qos2_messages_released();
         let is_done =
             |trial: &SuspectTrial| trial.is_accepted && trial.network_test.is_none() && !self.ping.is_pending();

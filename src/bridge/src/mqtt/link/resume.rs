@@ -65,6 +65,7 @@ impl Link {
         let state = self.remote_state_topic(&remote).filter(|_| role.sends_queued_messages());
         let mut relay = Relay::new(remote, splice, &self.cx);
         (relay.probe, relay.unfinished_sequences, relay.state_topic) = (probe, unfinished, state);
+        relay.suspect_count = take(&mut self.transient.suspicion.failed_window);
         relay.retained_synced_at = self.transient.retained_synced_at.filter(|_| is_synced);
         relay.may_verify_retained = self.capabilities().should_use(&Feature::Verification);
         // A remote with a new session may not have this broker's retained messages either.

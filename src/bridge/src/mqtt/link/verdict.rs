@@ -38,7 +38,7 @@ const MAX_FAILED_TOPICS: usize = 4_096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SuspectProbe {
     None,
-    /// The connection sends only the suspected message, and ends when the remote has acknowledged it.
+    /// The connection sends one message at a time, and ends when the remote has acknowledged the suspected ones.
     SuspectAlone,
     /// The connection skips the suspected message and sends another one.
     OtherMessage,
@@ -52,6 +52,13 @@ pub(super) struct MessageSuspicion {
     /// Hashes of the topics whose messages failed when sent instead of the suspected one. The remote may reject more
     /// than one topic.
     failed_topics: HashSet<u64>,
+    /// How many messages were in flight when the remote closed the connection. A reset discards acknowledgements, so any
+    /// of them may be the cause.
+    pub(super) failed_window: u64,
+    /// Whether a message has failed while it was the only one in flight, and no cause has been found since.
+    has_failed_alone: bool,
+    /// Whether the last connection was a test on which the remote acknowledged a message.
+    has_progressed: bool,
     /// Set if the network may have caused the failures of the suspected message.
     network_test: Option<NetworkTest>,
     /// How often the network has caused repeated failures at one message, and when it last did.
@@ -85,6 +92,7 @@ impl MessageSuspicion {
 
     fn record_wrong_suspicion(&mut self, now: Tick) {
         self.wrong_suspicions = ((self.recent_wrong_suspicions(now) + 1).min(MAX_WRONG_SUSPICIONS), now);
+        self.has_failed_alone = false;
     }
 }
 
@@ -96,6 +104,11 @@ impl LinkContext {
 }
 
 impl Link {
+    /// Whether the search for a failing message is advancing, so that the reconnect delay starts over.
+    pub(crate) fn take_search_progress(&mut self) -> bool {
+        std::mem::take(&mut self.transient.suspicion.has_progressed)
+    }
+
     /// Decides how the connection tests the suspected message, if that is still queued, and configures `splice` for the
     /// test. `head` is the queue's oldest sequence number.
     pub(super) fn plan_suspect_probe(&mut self, splice: &mut Splice, head: u64) -> SuspectProbe {
@@ -131,6 +144,8 @@ impl Link {
     /// Updates the remote's capabilities from the outcome of a connection.
     pub(super) fn evaluate_connection(&mut self, relay: &Relay, end: &EndReason) {
         self.record_connect_features_work(&relay.remote);
+        self.transient.suspicion.has_progressed =
+            relay.probe != SuspectProbe::None && relay.splice.has_remote_acknowledged();
         self.record_working_features(relay, end);
         if !end.may_be_packet_related() {
             return;
@@ -260,8 +275,13 @@ impl Link {
         suspicion.reason = Some(reason);
         if is_new {
             suspicion.network_test = None;
+            if suspicion.has_failed_alone {
+                suspicion.record_wrong_suspicion(now);
+            }
         }
-        let confirmations = confirmations + suspicion.plan_network_test(relay, end, now);
+        let confirmations = confirmations + if is_new { 0 } else { suspicion.plan_network_test(relay, end, now) };
+        suspicion.has_failed_alone |= may_lack_features && relay.probe == SuspectProbe::SuspectAlone;
+        suspicion.failed_window = if may_lack_features { splice.in_flight_count() as u64 } else { 0 };
         self.record_failure(&ConnectionFailure {
             stage: ConnectionStage::Publish,
             subject_id: subject,
@@ -282,7 +302,9 @@ impl Link {
 
     fn record_failure(&mut self, failure: &ConnectionFailure) {
         let now = self.cx.now.tick;
-        let what = match self.capabilities_mut().record_failure(failure, now) {
+        let verdict = self.capabilities_mut().record_failure(failure, now);
+        self.transient.suspicion.has_failed_alone &= !matches!(verdict, FailureVerdict::Missing(_));
+        let what = match verdict {
             FailureVerdict::Missing(Feature::StateTopic) => "the bridge's state".to_owned(),
             FailureVerdict::Missing(Feature::Filter(filter)) => format!("the subscription to {filter}"),
             FailureVerdict::Missing(Feature::DropCounter) => format!("the subscription to {DROP_COUNTER_TOPIC}"),

@@ -60,7 +60,7 @@ pub(crate) enum DeadLetterReason {
 impl DeadLetterReason {
     pub(crate) fn to_stored_reason(self) -> Reason {
         match self {
-            Self::TooLarge => Reason::TooLarge,
+            Self::TooLarge | Self::Refused(ReasonCode::PacketTooLarge) => Reason::TooLarge,
             Self::Refused(_) | Self::CausedDisconnect => Reason::Rejected,
             Self::Unmatched => Reason::Unmatched,
             Self::Expired => Reason::Expired,

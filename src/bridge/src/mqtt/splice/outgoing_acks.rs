@@ -136,7 +136,9 @@ impl Splice {
     /// Emits a dead letter event for each message whose rejection is final.
     pub(crate) fn emit_dead_letters(&mut self) {
         for HeldMessage { message, qos, reason } in self.rejections.dead_letters.drain(..) {
-            self.counts.refused.add(1);
+            let is_too_large = reason == Some(ReasonCode::PacketTooLarge);
+            let count = if is_too_large { &self.counts.too_large } else { &self.counts.refused };
+            count.add(1);
             let why = DeadLetterReason::Refused(reason.unwrap_or(ReasonCode::UnspecifiedError));
             self.events.push(SpliceEvent::DeadLetter { packet_id: message.packet_id, qos, why, message: None });
         }

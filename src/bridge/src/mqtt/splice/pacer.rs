@@ -76,7 +76,7 @@ pub(crate) struct TopicPacer {
     next_retained_at: HashMap<u64, Tick>,
     /// The entries of `next_retained_at`, in order of expiry.
     retained_expiry: VecDeque<(Tick, u64)>,
-    finished_count: u64,
+    pub(crate) finished_count: u64,
 }
 
 impl TopicPacer {
