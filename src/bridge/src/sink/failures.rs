@@ -40,16 +40,16 @@ impl RepeatedFailures {
 }
 
 /// The [`evidence_against_message`] at which a series of unanswered requests counts as an error response.
-pub(super) const SUFFICIENT_EVIDENCE: u32 = 64;
+pub(super) const SUFFICIENT_EVIDENCE: u32 = 8;
 
 /// How strongly an unanswered request points to its message rather than to the network. The request has failed after
-/// `request_ms`, on a connection that took `connect_ms` to open and test.
+/// `request_ms`, on a connection that took `connect_ms` to open and test. `None` if the network explains it.
 pub(super) fn evidence_against_message(
     interruption: Interruption,
     bytes: usize,
     request_ms: u64,
     connect_ms: u64,
-) -> u32 {
+) -> Option<u32> {
     // A server enforces a size limit within a few round trips. The last term allows for encoding the message.
     let is_prompt = request_ms <= 100 + 3 * connect_ms + bytes as u64 / 10_000;
     // An unreliable link interrupts long transfers far more often than the short exchanges that test it.
@@ -57,7 +57,18 @@ pub(super) fn evidence_against_message(
     let attempts = match (interruption, may_be_in_transit) {
         (Interruption::TimedOut, false) => 4,
         (Interruption::TimedOut, true) | (Interruption::Closed, false) => 8,
-        (Interruption::Closed, true) => 64,
+        (Interruption::Closed, true) => return None,
     };
-    SUFFICIENT_EVIDENCE / attempts
+    Some(SUFFICIENT_EVIDENCE / attempts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_that_ends_during_a_transfer_is_no_evidence() {
+        let evidence = |request_ms| evidence_against_message(Interruption::Closed, 200_000, request_ms, 10);
+        assert_eq!([20, 600].map(evidence), [Some(1), None]);
+    }
 }

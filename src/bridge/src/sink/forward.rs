@@ -383,12 +383,9 @@ impl<'a> Forwarder<'a> {
             let connected_at = self.now();
             written.result = write_batch(&mut written.writer, &written.batch, written.is_probe).await;
             let Some(interruption) = self.suspicious_interruption(written) else { return };
-            evidence += evidence_against_message(
-                interruption,
-                bytes,
-                self.now().since(connected_at),
-                connected_at.since(began_at),
-            );
+            let (request_ms, connect_ms) = (self.now().since(connected_at), connected_at.since(began_at));
+            let Some(more) = evidence_against_message(interruption, bytes, request_ms, connect_ms) else { return };
+            evidence += more;
         }
     }
 
