@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 const MAX_TEXT_BYTES: usize = 3_000;
 /// Shorter parts of a URL are not masked in responses, because they occur in ordinary words.
 const MIN_URL_SECRET_BYTES: usize = 8;
-/// Shorter strings in `body` are not masked, because they are usually field names, which explain an error.
+/// Shorter strings in `body` are masked only if they have a digit. Others are usually field names, which explain an error.
 const MIN_BODY_SECRET_BYTES: usize = 20;
 
 type Headers = Vec<(&'static str, String)>;
@@ -114,8 +114,10 @@ impl Webhook {
         let url_parts = resource.split(['/', '?', '&', '=']).filter(|part| part.len() >= MIN_URL_SECRET_BYTES);
         let credentials = self.authorization.iter().filter_map(|value| value.rsplit(' ').next());
         let strings = self.body.iter().flat_map(|body| body.split(['\'', '"']));
+        let resembles_key =
+            |part: &str| part.len() >= MIN_URL_SECRET_BYTES && part.contains(|c: char| c.is_ascii_digit());
         credentials
-            .chain(strings.filter(|part| part.len() >= MIN_BODY_SECRET_BYTES))
+            .chain(strings.filter(move |part| part.len() >= MIN_BODY_SECRET_BYTES || resembles_key(part)))
             .chain(path_and_query)
             .chain(url_parts)
     }
