@@ -118,3 +118,33 @@ fn a_remote_that_denies_its_drop_counter_gets_all_messages() {
         assert!(!site.log().contains("rejected a subscription"));
     }
 }
+
+#[test]
+fn the_backlog_of_a_site_is_paced_by_the_next_bridge() {
+    let cloud = Broker::start();
+    let hub = start_bridged_broker(&hub_bridge_config(cloud.port(), RULES, "catch_up_rate = 100"));
+    wait_for_bridge_state(&hub, "1");
+    let site = start_with_backlog(hub.port(), 250, "");
+    // Only its age distinguishes the backlog from live traffic.
+    std::thread::sleep(ms(2_100));
+    expect_paced(250, || {
+        let reader = connect_subscriber(cloud.port(), "reader", &["plant/#"]);
+        site.ctl_text(&["bridge", "resume", "hub"]);
+        reader
+    });
+}
+
+#[test]
+fn a_qos_2_backlog_reaches_the_bridge_of_mosquitto() {
+    let site = Broker::start();
+    let link = Proxy::to(site.port());
+    let hub = Mosquitto::with(&super::mosquitto_bridge_config(link.port(), "topic plant/# in 2"));
+    wait_until("the bridge has subscribed", WAIT_TIMEOUT, || hub.log().contains("Received SUBACK"));
+    link.down();
+    let (mut reader, mut writer) = (connect_subscriber(hub.port(), "reader", &["plant/#"]), site.v5("writer"));
+    for number in 0..100 {
+        writer.publish("plant/a", number.to_string(), 2);
+    }
+    link.up();
+    expect_numbers(&mut reader, 0..100);
+}

@@ -2,7 +2,7 @@
 
 use super::catch_up::{expect_numbers, start_with_backlog};
 use super::support::cluster::Cluster;
-use super::support::{Broker, Client, Connect, ms, secs, wait_until};
+use super::support::{Broker, Client, Connect, Publish, Will, ms, secs, wait_until};
 use super::{bridge_queue_length, connect_subscriber, hub_bridge_config, publish, start_bridged_broker};
 
 const SMALL_QUEUES: [&str; 2] = ["session.transient_queue_messages=400", "session.queue_messages=400"];
@@ -52,6 +52,7 @@ fn a_stalled_subscriber_does_not_stop_a_site() {
     let site = start_with_backlog(hub.port(), BACKLOG, "");
     site.ctl_text(&["bridge", "resume", "hub"]);
     hub.wait_log(&[SLOWING_LOG_LINE, "stalled"]);
+    wait_until("there is an alert", secs(100), || hub.ctl(&["alerts"]).contains("is slowed"));
     wait_until("the site's queue is empty", secs(100), || bridge_queue_length(&site) == 0);
 }
 
@@ -67,4 +68,14 @@ fn a_bridge_with_other_topics_is_not_slowed() {
     (0..3).for_each(|number| publish(other.port(), "other", &number.to_string(), 1));
     expect_numbers(&mut reader, 0..3);
     assert_eq!(hub.log().matches(SLOWING_LOG_LINE).count(), 1);
+}
+
+#[test]
+fn another_product_is_not_slowed_for_a_subscriber_that_was_already_behind() {
+    let hub = Broker::with(&SMALL_QUEUES);
+    let _stalled = subscribe(&hub, Connect::v5("stalled"), "plant/#");
+    super::catch_up::publish_numbers(&hub, 0..300);
+    let mut bridge = Connect::v311("edge").will(Will::new("$SYS/broker/connection/edge/state", "0")).open(&hub);
+    super::support::burst::publish_all(&mut bridge, (0..20).map(|number| Publish::new("plant/b", number.to_string())));
+    assert!(!hub.log().contains(SLOWING_LOG_LINE));
 }

@@ -200,7 +200,7 @@ impl EffectApplier {
 /// Sends a newly queued message to a connected client, unless older messages are still waiting for that client.
 fn offer_live(client: &Arc<ClientHandle>, entry: &Entry, now: Wall) -> EntryOfferResult {
     let mut state = client.lock();
-    state.catch_up.iter().for_each(|catch_up| catch_up.record_queued());
+    state.catch_up.iter().for_each(|catch_up| catch_up.record_queued(entry, now));
     if state.has_unoffered_entries || state.backlog_read_state != BacklogReadState::Idle {
         state.has_unoffered_entries = true;
         return EntryOfferResult::Later;

@@ -38,7 +38,16 @@ pub struct CatchUpStatus {
 
 /// Starts pacing the queue of a new connection, if the connection is a bridge that may need it.
 pub(crate) fn start(broker: &Arc<Broker>, client: &Arc<ClientHandle>, subscriber: &Subscriber, connect: &Connect) {
-    let Some((shard, session)) = subscriber.session else { return };
+    let Some((shard, session)) = subscriber.session else {
+        if !connect.clean_start && connects_as_bridge(connect) && !is_nightjar_bridge(connect) {
+            tracing::warn!(
+                client = %escape(&client.client_id),
+                "the bridge requests no session expiry interval, so nothing is queued for it during an outage: set an \
+                 interval, or use MQTT 3.1.1"
+            );
+        }
+        return;
+    };
     let listener = &client.info.ingress.listener;
     let (pace, setting) = if listener.settings().bridge {
         (Arc::clone(&subscriber.bridge_queue_policy_or_default().pace), "the bridge's catch_up_rate")

@@ -3,12 +3,12 @@
 //! The message path marks a queue when it becomes half full. One task then watches the queue, and removes the mark. Each
 //! node watches its own connections, and announces their filters to the other nodes.
 
-use crate::Broker;
 use crate::outbound::lag::{Fill, Lag, LagMark, LagVerdict};
 use crate::outbound::local_group::LocalGroup;
 use crate::outbound::subscriber::Subscriber;
 use crate::routes::route::Route;
-use nightjar_base::{NodeId, Tick};
+use crate::{Broker, Handle};
+use nightjar_base::{ClientId, NodeId, Tick};
 use nightjar_mqtt::{QoS, topic};
 use nightjar_platform::task;
 use nightjar_shard::Session;
@@ -111,6 +111,8 @@ pub(crate) struct SlowSubscribers {
     remote_filters: Mutex<BTreeMap<NodeId, (Vec<String>, Tick)>>,
     /// No subscriber holds bridges back after this tick, which saves examining each route.
     active_until: AtomicU64,
+    /// The bridge and the subscriber of the latest long slowdown, and the time until which they are reported.
+    pub(crate) reported: Mutex<Option<(ClientId, Arc<str>, Tick)>>,
 }
 
 impl SlowSubscribers {
@@ -123,6 +125,16 @@ impl SlowSubscribers {
         let mut all = self.remote_filters.lock();
         all.retain(|_, (_, at)| now.since(*at) < ANNOUNCEMENT_MS);
         all.insert(node, (filters, now));
+    }
+}
+
+impl Handle {
+    /// The client ID of an incoming bridge that has been slowed for a while, and the subscriber for which it waits.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn slowed_bridge(&self) -> Option<(String, String)> {
+        let (bridge, subscriber, until) = self.broker.slow_subscribers.reported.lock().clone()?;
+        (self.broker.clock.tick() < until).then(|| (bridge.to_string(), subscriber.to_string()))
     }
 }
 

@@ -42,6 +42,13 @@ pub struct Published {
 }
 
 impl Published {
+    /// The time on the clock of the publisher's broker.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn time(&self) -> Wall {
+        Wall(self.number >> COUNTER_BITS)
+    }
+
     /// Whether the message was published after this time.
     #[must_use]
     pub fn is_after(&self, time: Wall) -> bool {

@@ -234,6 +234,14 @@ groups:
           summary: "The remote of bridge {{ $labels.bridge }} on {{ $labels.instance }} dropped messages during a catch-up"
           description: "Raise the remote's `max_queued_messages`, or lower the bridge's `catch_up_rate`."
           runbook: docs/alerts.md#bridge_remote_dropped
+      - alert: NightjarSubscriberSlowsBridge
+        expr: nightjar_alerts{alert="subscriber_slows_bridge"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A slow subscriber delays an incoming bridge on {{ $labels.instance }}"
+          description: "`nightjar ctl status` names the subscriber and the bridge."
+          runbook: docs/alerts.md#subscriber_slows_bridge
       - alert: NightjarPublishersWait
         expr: nightjar_alerts{alert="publishers_held_back"} > 0
         for: 1m

@@ -62,6 +62,7 @@ kinds! {
     Warning "bridge_missing" "a bridge has a queue but is not configured";
     Warning "bridge_refused" "a bridge is not forwarding all messages";
     Warning "bridge_remote_dropped" "a remote broker dropped messages during a catch-up";
+    Warning "subscriber_slows_bridge" "a slow subscriber delays an incoming bridge";
     Warning "memory_high" "memory use is near or above the high watermark";
     Warning "queue_full" "a queue is full or was full recently";
     Warning "queue_filling" "a queue is nearly full";

@@ -49,6 +49,8 @@ pub(crate) struct NodeFacts {
     pub(crate) listeners: Vec<ListenerStatus>,
     pub(crate) bridges: Vec<BridgeStatus>,
     pub(crate) catch_ups: BTreeMap<String, CatchUpReport>,
+    /// The client ID of an incoming bridge that is being slowed, and the subscriber for which it waits.
+    pub(crate) slowed_bridge: Option<(String, String)>,
     pub(crate) cluster: Option<Status>,
     /// When this node's cluster certificate expires.
     pub(crate) node_certificate_expires: Option<Time>,
@@ -88,6 +90,7 @@ pub(crate) fn compute_node_alerts(facts: &NodeFacts) -> Vec<Alert> {
         add_concern_alerts,
         add_bridge_alerts,
         add_remote_drop_alerts,
+        add_slow_subscriber_alert,
         add_backup_alert,
     ] {
         rule(facts, &mut own);
@@ -428,11 +431,19 @@ fn add_remote_drop_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
         let dropped = messages(report.remote_dropped);
         let text = format!("The remote broker dropped {dropped} while the bridge {} sent its backlog.", named(name));
         let next = format!(
-            "A subscriber there is probably too slow. Raise the remote's max_queued_messages, or lower \
-             bridges.{name}.catch_up_rate."
+            "A subscriber there is slow or offline. Raise the remote's max_queued_messages. For a slow subscriber, you can \
+             instead lower bridges.{name}.catch_up_rate."
         );
         found.push(alert("bridge_remote_dropped", text, next).for_bridge(name));
     }
+}
+
+fn add_slow_subscriber_alert(facts: &NodeFacts, found: &mut Vec<Alert>) {
+    let Some((bridge, subscriber)) = &facts.slowed_bridge else { return };
+    let text =
+        format!("The subscriber {} is behind, so the incoming bridge {} is slowed.", named(subscriber), named(bridge));
+    let next = "Other subscribers get that bridge's messages late. Speed up the subscriber, or raise its queue limit.";
+    found.push(alert("subscriber_slows_bridge", text, next).link("#/clients"));
 }
 
 fn add_backup_alert(facts: &NodeFacts, found: &mut Vec<Alert>) {
@@ -479,6 +490,7 @@ mod tests {
             listeners: vec![listener],
             bridges: Vec::new(),
             catch_ups: BTreeMap::new(),
+            slowed_bridge: None,
             cluster: None,
             node_certificate_expires: None,
             certificate_validities: BTreeMap::new(),

@@ -28,7 +28,7 @@ impl CatchUp {
     /// `observed` is the number of messages by which the queue shrinks each second.
     fn new(bridge: &BridgeStatus, pace: CatchUpStatus, observed: Option<f64>) -> Option<Self> {
         let queue = &bridge.queue;
-        if !bridge.is_connected() || queue.messages <= queue.under_way as u64 || queue.oldest_ms? < MIN_BACKLOG_AGE_MS {
+        if !bridge.is_connected() || queue.oldest_ms? < MIN_BACKLOG_AGE_MS {
             return None;
         }
         let rate = Some(pace.rate).filter(|rate| *rate > 0);
@@ -36,9 +36,13 @@ impl CatchUp {
         let observed = observed.map(|observed| rate.map_or(observed, |rate| observed.min(rate as f64)));
         let is_limit = |rate: &u64| observed.is_some_and(|observed| observed >= *rate as f64 * RATE_LIMITED_FRACTION);
         let advice = rate.filter(is_limit).map(|rate| {
+            if pace.remote_dropped > 0 {
+                return format!(
+                    "raise the remote's max_queued_messages (it drops messages; the rate is {rate} messages/s)"
+                );
+            }
             let first = if bridge.is_sink() { "" } else { "; on a mosquitto remote, first raise max_queued_messages" };
-            let cause = if pace.remote_dropped > 0 { ", because the remote dropped messages" } else { "" };
-            format!("raise bridges.{}.catch_up_rate (the rate is {rate} messages/s{cause}){first}", bridge.name)
+            format!("raise bridges.{}.catch_up_rate (the rate is {rate} messages/s){first}", bridge.name)
         });
         Some(Self {
             remaining_seconds: observed.map(|rate| (queue.messages as f64 / rate).ceil() as u64),

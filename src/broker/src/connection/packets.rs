@@ -152,7 +152,7 @@ impl Connection {
         } else if route.delay.is_none() {
             self.record_topic_activity(&route, publish, results.now);
             if self.is_bridge_connection && publish.qos > QoS::AtMostOnce {
-                self.slow_bridge_if_needed(&route, publish.payload.len());
+                self.slow_bridge_if_needed(&route, publish, results.now);
             }
         }
         if let Some(limit) = reason.limit

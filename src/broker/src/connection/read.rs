@@ -36,6 +36,9 @@ const OP_BYTES_PER_PASS: usize = 1 << 20;
 const STORE_CONGESTION_PAUSE: Duration = Duration::from_millis(5);
 /// The number of held-back bytes at which the broker stops reading from a client.
 const MAX_HELD_BYTES: usize = 64 * 1024;
+/// The same for a bridge that waits for a subscriber. The acknowledgements for the other direction follow a whole window of
+/// its messages.
+const MAX_HELD_BRIDGE_BYTES: usize = 512 * 1024;
 /// How long a closing connection waits for more input between two reads.
 const REMAINING_INPUT_GAP: Duration = Duration::from_millis(20);
 /// The total time after which a closing connection stops reading its remaining input, in milliseconds.
@@ -68,7 +71,8 @@ impl Connection {
     /// Whether the broker may keep reading from a paused client, so that its acknowledgements and pings are still
     /// handled.
     pub(super) fn may_read_ahead(&self) -> bool {
-        self.input_buffer.len() < MAX_HELD_BYTES
+        let is_slowed_bridge = self.bridge_inflow.as_ref().is_some_and(|inflow| inflow.is_slowed());
+        self.input_buffer.len() < if is_slowed_bridge { MAX_HELD_BRIDGE_BYTES } else { MAX_HELD_BYTES }
     }
 
     pub(super) fn read(&mut self) -> Result<(), DisconnectCause> {

@@ -136,10 +136,12 @@ impl Lag {
             return LagVerdict::Ignored;
         }
         let (started_at, start_level, start_acknowledged) = self.period;
+        let messages = acknowledged.wrapping_sub(start_acknowledged);
+        let bytes = u64::from(messages) * (fill.bytes / fill.messages.max(1));
+        let lacks_progress = messages < MIN_PERIOD_MESSAGES && bytes < MIN_PERIOD_BYTES;
+        self.is_stalled &= lacks_progress;
         if now.since(started_at) >= PERIOD_MS {
-            let messages = acknowledged.wrapping_sub(start_acknowledged);
-            let bytes = u64::from(messages) * (fill.bytes / fill.messages.max(1));
-            self.is_stalled = messages < MIN_PERIOD_MESSAGES && bytes < MIN_PERIOD_BYTES;
+            self.is_stalled = lacks_progress;
             let has_grown = !std::mem::take(&mut self.has_released) && fill.level >= start_level;
             self.growing_periods = if has_grown { self.growing_periods + 1 } else { 0 };
             self.period = (now, fill.level, acknowledged);

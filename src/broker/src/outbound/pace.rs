@@ -3,6 +3,7 @@
 //! 1. The queue is sent in order. Each new message allows one message to be sent, so new messages are never limited.
 //! 2. The catch-up rate allows further messages, so the backlog always shrinks.
 //! 3. The backlog consists of the messages that were queued before the connection began, during a stall, or by a replay.
+//!    It also includes the backlog of another broker that passes through this one.
 
 use nightjar_base::Tick;
 use nightjar_config::internal::MOSQUITTO_CATCH_UP_RATE;
@@ -10,6 +11,10 @@ use nightjar_config::internal::MOSQUITTO_CATCH_UP_RATE;
 /// If nothing is sent for this long, the waiting messages become part of the backlog. A network can fail and recover
 /// without ending the connection.
 const STALL_MS: u64 = 2_000;
+/// A message that has taken this long from another broker is part of that broker's backlog.
+const LATE_MS: u64 = 2_000;
+/// Late messages that keep arriving for this long count as new, because the other broker's clock may be slow.
+const MAX_LATE_RUN_MS: u64 = 60_000;
 /// The allowance of this much time may be sent at once.
 const BURST_MS: u64 = 250;
 /// How long after a catch-up the remote may report its drops. mosquitto reports every ten seconds by default.
@@ -38,6 +43,9 @@ pub(crate) struct Pace {
     credit: i64,
     /// When a message was last sent, or `credit` became positive.
     progressed_at: Tick,
+    is_stalled: bool,
+    /// When the latest series of late messages began, and when its last message arrived.
+    late_run: Option<(Tick, Tick)>,
     /// The allowance of the catch-up rate that is used up at `refilled_at`, in thousandths of a message.
     used_allowance: u64,
     refilled_at: Tick,
@@ -58,7 +66,7 @@ impl Pace {
     /// Starts a connection whose queue has `backlog` messages.
     pub(crate) fn start(&mut self, rate: u64, backlog: u64, now: Tick) {
         self.set_rate(rate);
-        (self.backlog, self.credit, self.progressed_at) = (backlog, 0, now);
+        (self.backlog, self.credit, self.progressed_at, self.is_stalled) = (backlog, 0, now, false);
     }
 
     /// Sets the configured rate. A new value also replaces a reduced rate.
@@ -83,9 +91,19 @@ impl Pace {
         self.drops.total
     }
 
-    pub(crate) fn record_queued(&mut self, now: Tick) {
+    /// Records a queued message that has taken `transit_ms` from another broker.
+    pub(crate) fn record_queued(&mut self, transit_ms: u64, now: Tick) {
         self.advance(now);
-        self.credit += 1;
+        let is_late = transit_ms >= LATE_MS && {
+            let began_at = self.late_run.filter(|(_, last)| now.since(*last) < LATE_MS).map_or(now, |(first, _)| first);
+            self.late_run = Some((began_at, now));
+            now.since(began_at) < MAX_LATE_RUN_MS
+        };
+        if self.credit >= 0 && (is_late || self.is_stalled) {
+            self.backlog += 1;
+        } else {
+            self.credit += 1;
+        }
     }
 
     /// Records that the next `count` queued messages are old.
@@ -106,6 +124,7 @@ impl Pace {
     pub(crate) fn record_sent(&mut self, count: u64, now: Tick) {
         let from_backlog = count.saturating_sub(self.spare_credit()).min(self.backlog);
         (self.credit, self.progressed_at) = (self.credit.saturating_sub_unsigned(count - from_backlog), now);
+        self.is_stalled = false;
         if from_backlog > 0 {
             self.backlog -= from_backlog;
             self.used_allowance += from_backlog * 1_000;
@@ -135,9 +154,9 @@ impl Pace {
         if now <= self.refilled_at {
             return;
         }
-        if now.since(self.progressed_at) >= STALL_MS {
+        if self.credit > 0 && now.since(self.progressed_at) >= STALL_MS {
             self.backlog += self.spare_credit();
-            self.credit = self.credit.min(0);
+            (self.credit, self.is_stalled) = (0, true);
         }
         if self.credit <= 0 {
             self.progressed_at = now;
@@ -175,7 +194,7 @@ mod tests {
         }
 
         fn push(&mut self, count: u64) {
-            (0..count).for_each(|_| self.pace.record_queued(self.now));
+            (0..count).for_each(|_| self.pace.record_queued(0, self.now));
             self.length += count;
         }
 
@@ -226,9 +245,22 @@ mod tests {
         let mut stalled = Queue::new(300, 0);
         stalled.push(5_000);
         stalled.now = Tick(STALL_MS);
+        stalled.push(500);
         for mut queue in [replayed, stalled] {
             assert_eq!([queue.send(), queue.run(1, 0)], [75, 300]);
         }
+    }
+
+    #[test]
+    fn late_messages_are_paced_until_a_slow_clock_is_the_likelier_cause() {
+        let mut queue = Queue::new(300, 0);
+        let second = |_| {
+            (0..1_000).for_each(|_| queue.pace.record_queued(LATE_MS, queue.now));
+            queue.length += 1_000;
+            queue.run(1, 0)
+        };
+        let sent: Vec<_> = (0..62).map(second).collect();
+        assert_eq!([sent[1], sent[59], sent[61]], [300, 300, 1_300]);
     }
 
     #[test]

@@ -3,8 +3,11 @@
 use crate::outbound::pace::Pace;
 use crate::outbound::send_state::SendState;
 use crate::outbound::send_state::queue_entries::EntryBlockReason;
+use nightjar_base::Wall;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::task::AbortOnDrop;
+use nightjar_policy::Stamp;
+use nightjar_shard::Entry;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -19,8 +22,16 @@ pub(crate) struct CatchUp {
 }
 
 impl CatchUp {
-    pub(crate) fn record_queued(&self) {
-        self.pace.lock().record_queued(self.clock.tick());
+    pub(crate) fn record_queued(&self, entry: &Entry, now: Wall) {
+        let mut pace = self.pace.lock();
+        let transit_ms = || {
+            let stamp =
+                nightjar_shard::stamp_of(&entry.message)?.parse().ok().filter(|stamp: &Stamp| stamp.hops > 0)?;
+            now.0.checked_sub(stamp.published(now)?.time().0)
+        };
+        // Subscription identifiers mark the retained messages that a bridge sends after connecting.
+        let transit_ms = if pace.rate() > 0 && entry.identifiers.is_none() { transit_ms() } else { None };
+        pace.record_queued(transit_ms.unwrap_or(0), self.clock.tick());
     }
 
     pub(crate) fn record_sent(&self, count: u64) {

@@ -7,10 +7,13 @@ use crate::outbound::client::ClientHandle;
 use crate::outbound::send_state::{DeliveryOptions, EntryOfferResult, SendState};
 use nightjar_base::{Position, Wall};
 use nightjar_flow::Offer;
-use nightjar_mqtt::QoS;
+use nightjar_mqtt::{QoS, Version};
 use nightjar_shard::Entry;
 use nightjar_shard::internal::{Feature, Op, Reason};
 use std::sync::Arc;
+
+/// mosquitto acknowledges and drops the QoS 2 messages beyond this many in flight. MQTT 3 cannot announce that limit.
+const MQTT3_BRIDGE_QOS2_WINDOW: usize = 20;
 
 /// The reason why the next entry of a session's queue cannot be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +27,8 @@ pub(super) enum EntryBlockReason {
     PacketIdInUse,
     /// A bridge has reached its catch-up rate, or its size limit is being tested. A timer resumes the queue.
     Pace,
+    /// Another broker's bridge has [`MQTT3_BRIDGE_QOS2_WINDOW`] messages in flight.
+    Qos2Window,
 }
 
 impl SendState {
@@ -33,6 +38,7 @@ impl SendState {
         let is_unblocked = match self.next_entry_blocked_by {
             None => true,
             Some(EntryBlockReason::Window) => self.outbound.has_room(),
+            Some(EntryBlockReason::Qos2Window) => self.outbound.under_way() < MQTT3_BRIDGE_QOS2_WINDOW,
             Some(EntryBlockReason::NewPacketId(_) | EntryBlockReason::PacketIdInUse | EntryBlockReason::Pace) => false,
         };
         is_unblocked && !self.is_slow_reader() && !self.limits.has_queue_consumer
@@ -121,6 +127,11 @@ impl SendState {
         }) {
             self.outbound.skip_to(entry.sequence + 1);
             return EntryOfferResult::Undeliverable(reason);
+        }
+        let has_small_window = self.catch_up.is_some() && self.version != Version::V5 && entry.qos == QoS::ExactlyOnce;
+        if has_small_window && self.outbound.under_way() >= MQTT3_BRIDGE_QOS2_WINDOW {
+            self.next_entry_blocked_by = Some(EntryBlockReason::Qos2Window);
+            return EntryOfferResult::Later;
         }
         let bytes = if self.size_search.is_some() { self.packet_size(&source.publish_parts(), &options) } else { 0 };
         if self.pace_allowance() == 0 || self.waits_for_size_search(bytes) {
