@@ -107,3 +107,14 @@ fn the_points_of_one_message_are_split_to_fit_the_endpoint() {
         assert_eq!(keys.len(), requests.len());
     }
 }
+
+#[test]
+fn a_sink_sends_its_backlog_at_the_catch_up_rate() {
+    let endpoint = Endpoint::start(200);
+    let (_link, url) = endpoint.behind_proxy();
+    let broker = start_with_sink(&url, "mode = 'paused'\ncatch_up_rate = 100");
+    let began = std::time::Instant::now();
+    drain_backlog(&broker, 330);
+    assert!(began.elapsed() >= ms(3_000));
+    assert_eq!(wait_for_outcome_counts(&broker)["delivered"], 330);
+}
