@@ -1,11 +1,13 @@
 //! One message never blocks a queue, and an unreliable network makes no dead letters.
 
-use super::catch_up::{RULES, publish_numbers};
+use super::catch_up::{RULES, publish_numbers, start_with_backlog};
+use super::misbehaving::{read_packet, start_fake_remote};
 use super::refusing::{RemoteReaction, contains_text, start_scripted_remote};
 use super::support::burst::offline_subscriber;
 use super::support::wire::packet;
 use super::support::{Broker, Connect, Mosquitto, Proxy, Publish, WAIT_TIMEOUT, Will, ms, prop, secs, wait_until};
 use super::{bridge_queue_length, connect_subscriber, hub_bridge_config, start_bridged_broker};
+use std::io::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
@@ -146,13 +148,29 @@ fn a_network_that_fails_after_some_bytes_makes_no_dead_letter() {
 }
 
 #[test]
-fn a_large_message_is_found_although_the_acknowledgements_before_it_are_lost() {
-    let hub = Mosquitto::with("max_packet_size 1000");
-    let site = super::catch_up::start_with_backlog(hub.port(), 15, "version = '3.1.1'");
-    site.v5("camera").publish("plant/photo", vec![b'x'; 5_000], 1);
+fn a_bad_message_is_found_although_the_acknowledgements_before_it_are_lost() {
+    let (port, connections) = start_fake_remote(|mut stream, _| {
+        while let Some((first, body)) = read_packet(&mut stream) {
+            // A reset discards the acknowledgements of the messages that were sent together with the bad one.
+            let mut unread = [0; 4_096];
+            stream.set_nonblocking(true).unwrap();
+            let count = stream.peek(&mut unread).unwrap_or(0);
+            stream.set_nonblocking(false).unwrap();
+            let answer = match first >> 4 {
+                _ if contains_text(&[&body, &unread[..count]].concat(), "unwanted") => return,
+                1 => packet(0x20, &[0, 0]),
+                3 => packet(0x40, &body[2 + usize::from(body[1])..][..2]),
+                12 => packet(0xd0, &[]),
+                _ => return,
+            };
+            let _ = stream.write_all(&answer);
+        }
+    });
+    let site = start_with_backlog(port, 15, "version = '3.1.1'\nnotifications = false");
+    site.v5("camera").publish("plant/photo", "unwanted", 1);
     publish_numbers(&site, 15..20);
     site.ctl_text(&["bridge", "resume", "hub"]);
     wait_until("the queue is empty", secs(60), || bridge_queue_length(&site) == 0);
     assert_eq!(dead_letter_count(&site), 1);
-    assert!(hub.log().matches("oversize").count() < 25);
+    assert!(connections.load(Ordering::SeqCst) < 25, "{connections:?}");
 }
