@@ -44,6 +44,7 @@ features! {
     CompactForwarding = 5, "forwarding one payload to many shared subscriptions";
     AnonymousDeadLetters = 6, "separate dead letters for client IDs that begin with $share/";
     OutageBridgeSettings = 6, "run-time changes to the newest bridge settings, such as catch_up_rate";
+    SessionReplays = 6, "replays of streams into sessions";
     WebhookBodies = 6, "body expressions for alert webhooks";
 }
 
