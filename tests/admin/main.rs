@@ -18,6 +18,7 @@ mod lists;
 mod metrics;
 mod notifications;
 mod queues;
+mod recovery;
 mod single_sign_on;
 mod stream_readers;
 mod stream_replays;

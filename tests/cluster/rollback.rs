@@ -269,6 +269,27 @@ fn a_new_bridge_setting_waits_for_the_finalization() {
 
 #[test]
 #[ignore = "needs the previous release: make test-upgrade"]
+fn a_replay_into_a_session_waits_for_the_finalization() {
+    let remote = Broker::start();
+    let stream = "[streams.history]\ntopics = ['out/#']\n";
+    let mut site = start_old(1, |site, node| site.add_bridge(node, remote.port(), "['out/# out 1']", stream));
+    assert_eq!(site[0].v5("writer").publish("out/a", "recorded", 1), 0);
+    let reader = offline_subscriber(&site[0], "reader", "out/#");
+    let replay = ["replay", "start", "--session", "reader", "out/#"];
+    install(&mut site, 0, New);
+    let refusal = site.ctl_output(0, &replay);
+    assert!(crate::support::command::stdout_and_stderr(&refusal).contains("not finalized"), "{refusal:?}");
+    let id = site.ctl(0, &["replay", "start", "hub", "out/#"])["id"].take();
+    install(&mut site, 0, Old);
+    assert_eq!(site.ctl(0, &["replay", "list"])[0]["id"], id);
+    install(&mut site, 0, New);
+    finalize(&site, 0);
+    site.ctl(0, &replay);
+    site.connect_client(0, &reader).expect_payload("recorded");
+}
+
+#[test]
+#[ignore = "needs the previous release: make test-upgrade"]
 fn a_webhook_body_waits_for_the_finalization() {
     let mut site = start_old(1, |_, _| {});
     let url = crate::support::http_server::HttpServer::start(None).origin;

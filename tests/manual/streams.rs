@@ -20,10 +20,13 @@ pub(crate) fn record_and_read(reader: &ManualReader) {
     reader.shell.write("sink.toml", &format!("{stream}\n{SINK_CONFIG}"));
     let receiver = reader.shell.start(WEBHOOK_RECEIVER_COMMAND);
     let broker = reader.run_command("nightjar serve --config sink.toml");
-    let steps = reader.take_block("sh nightjar ctl replay").steps();
+    let steps = reader.take_block("sh nightjar ctl replay start archive").steps();
     let jobs: Vec<_> = steps.iter().map(|step| reader.run_command(&step.command.replace("-8h", "now"))).collect();
     jobs[2].expect_output("finished");
     receiver.expect_output(r#""payload":21.5"#);
+    reader.run_command("mosquitto_sub -c -i historian -q 1 -t 'plant/#' -E");
+    reader.run_block("sh nightjar ctl replay start --session");
+    reader.run_command("timeout 10 mosquitto_sub -c -i historian -q 1 -t 'plant/#' -C 1").expect_output("21.5");
     reader.run_command("mosquitto_pub -q 1 -t plant/8/temperature -m 19 && mosquitto_pub -q 1 -t plant/7/state -m on");
     reader.shell.stop(&broker);
 

@@ -17,6 +17,7 @@ export function makeDeadLetters(odd) {
 
 /** Answers a request. A replay to the original destination keeps the messages for which `state.keptCause(letter)` has a cause. */
 export function deadLetterAnswer(state, method, action, query, paged) {
+  if (action === 'budget') return { free_bytes: state.deadLetterRoom ?? 2 ** 40 };
   const isSelected = (queue) => ['id', 'destination'].every((name) => !query.has(name) || query.get(name) === queue[name]);
   const queues = state.deadLetters.filter((queue) => queue.letters.length && isSelected(queue));
   if (method === 'GET') {
@@ -35,6 +36,7 @@ export function deadLetterAnswer(state, method, action, query, paged) {
   }
   const [done, next] = [before - queue.letters.length, rest[BATCH]?.id ?? null];
   if (method === 'DELETE') return { discarded: done, next };
+  state.includedExpired = query.get('include_expired');
   state.replayedTo = query.get('to');
   return { replayed: done, kept, next };
 }

@@ -313,8 +313,11 @@ async function deadLettersScreen() {
   await page.getByText(/Replayed 57 messages\. Kept 1 message: .*not authorized.* Kept 2 messages: .*is full/).waitFor();
   equal('a replay goes to the original destination', state.replayedTo, null);
   await page.getByLabel('Replay to').fill(ODD.path);
+  equal('expired messages are left out by default', state.includedExpired, null);
+  await page.getByLabel('Include expired messages').check();
   await confirmed('Replay', ODD.path);
   await page.getByText('Replayed 3 messages.', { exact: true }).waitFor();
+  equal('expired messages are included on request', state.includedExpired, 'true');
   equal('a replay goes to the named destination', state.replayedTo, ODD.path);
 
   await visit(page, '#/dead-letters/0-2');
@@ -341,6 +344,9 @@ async function deletionsKeepMessages() {
   for (const [hash, button, number] of [[`#/clients/${id(client)}`, 'Delete session', '1,204'], ['#/bridges/hub', 'Remove', '120,331'], [`#/users/${user}`, 'Delete', '1,204']]) {
     await visit(page, hash);
     await confirmed(button, `${number} queued messages will be kept as dead letters.`, 'Cancel');
+    state.deadLetterRoom = 1000;
+    await confirmed(button, 'The broker will permanently delete some', 'Cancel');
+    state.deadLetterRoom = undefined;
   }
 }
 

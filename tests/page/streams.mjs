@@ -179,7 +179,7 @@ async function manage() {
 
 async function replay() {
   await visit(page, '#/streams');
-  await label('Bridge or sink').selectOption('hub');
+  await label('Destination').selectOption('hub');
   await label('Stream').selectOption('plant');
   await label('Topic filter').fill('plant/#');
   await button('Preview').click();
@@ -201,6 +201,11 @@ async function replay() {
   await button('Cancel', waiting).click();
   await answer('Cancel replay');
   await waiting.getByText('Cancelled').waitFor();
+
+  await label('Destination').selectOption('A client’s session');
+  await label('Client ID').fill('nobody');
+  await button('Preview').click();
+  await main.getByText('no client with this ID has a persistent session').waitFor();
 }
 
 async function viewer() {

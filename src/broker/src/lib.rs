@@ -154,6 +154,7 @@ pub mod internal {
     pub use crate::catch_up::CatchUpStatus;
     pub use crate::commit::CommitError;
     pub use crate::consumer::{Consumer, QueuePage, Start};
+    pub use crate::dead_letters::budget::DeadLetterBudget;
     pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
     pub use crate::dead_letters::scan::{Cursor, DeadLetterId, DeadLetterQueue, Selection};
     pub use crate::inspect::access::AccessTest;
@@ -164,7 +165,8 @@ pub mod internal {
     pub use crate::request_error::RequestError;
     pub use crate::stream_catalog::definition::{Definition, StreamLimits, StreamSettings, StreamState};
     pub use crate::streams::manage::{StreamLosses, StreamStatus};
-    pub use crate::streams::replay::{ReplayEnd, StreamReplay};
+    pub use crate::streams::query::QueryScan;
+    pub use crate::streams::replay::{ReplayCounts, ReplayDestination, ReplayEnd, StreamReplay};
     pub use crate::streams::scan::Scan;
     pub use crate::streams::start::parse_time;
     pub use nightjar_shard::internal::{

@@ -223,7 +223,7 @@ pub(super) enum Command {
     /// Show the recorded messages of topics
     #[command(after_help = history::HISTORY_EXAMPLES)]
     History(history::History),
-    /// Send recorded messages to a bridge or sink
+    /// Send recorded messages to a bridge, a sink or a session
     #[command(after_help = history::REPLAY_EXAMPLES, visible_alias = "replays")]
     Replay {
         #[command(subcommand)]

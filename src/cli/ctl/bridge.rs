@@ -316,21 +316,26 @@ impl AdminSession {
     }
 
     fn remove_bridge(&self, name: &str, yes: bool) -> Result<(), Failure> {
-        let (queued, fate) = match self.queue_length(&bridge_destination(name)) {
-            Some(queued) => (queued, "kept as dead letters"),
-            None => (
-                self.call_bridge_endpoint(Method::GET, name, "", None)?["queue"]["messages"].as_u64().unwrap_or(0),
-                "lost",
-            ),
+        let destination = bridge_destination(name);
+        let status = || self.call_bridge_endpoint(Method::GET, name, "", None);
+        let stored = self.queue_length(&destination);
+        let queued = match stored {
+            Some(queued) => queued,
+            None => status()?["queue"]["messages"].as_u64().unwrap_or(0),
         };
         if queued > 0 && !yes {
+            let bytes = status().ok().and_then(|status| status["queue"]["bytes"].as_u64()).unwrap_or(0);
+            let fate = match stored.map(|_| self.limit_exceeded_by(bytes)) {
+                None => "be lost".to_owned(),
+                Some(None) => "be kept as dead letters".to_owned(),
+                Some(Some(limit)) => format!("exceed {limit}, so the broker would evict dead letters"),
+            };
             let text =
-                format!("the backlog would be {fate} (messages: {queued}): use `drain` to forward it first, or --yes");
+                format!("the backlog would {fate} (messages: {queued}): use `drain` to forward it first, or --yes");
             return Err(Failure::Answered { code: 1, text });
         }
-        let response = self.call_bridge_endpoint(Method::DELETE, name, "", None)?;
-        let backlog = if queued > 0 { format!("; the backlog is {fate} (messages: {queued})") } else { String::new() };
-        self.print(&response, |_| format!("removed{backlog}\n"))
+        let delete = || self.call_bridge_endpoint(Method::DELETE, name, "", None);
+        self.delete_with_backlog((&destination, "bridge_removed"), queued, "removed", delete)
     }
 
     /// Renames a bridge and moves its backlog. The old queue is removed last, so an interrupted command loses nothing

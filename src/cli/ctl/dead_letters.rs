@@ -53,6 +53,9 @@ pub(super) enum DeadLetters {
         /// Replay to this bridge
         #[arg(long, value_name = "NAME", conflicts_with = "to")]
         to_bridge: Option<String>,
+        /// Also replay expired messages. All replayed messages then lose their expiry time
+        #[arg(long)]
+        include_expired: bool,
     },
     /// Delete the messages permanently
     Discard(Selection),
@@ -116,6 +119,7 @@ fn advice_for_unmoved(cause: &str) -> &str {
             "their user was removed: if the same user is back, replay them by ID or with --reason user_removed"
         }
         "other_user" => "the client ID now belongs to another user: name it with --to if that is intended",
+        "expired" => "they have expired: add --include-expired to deliver them anyway, or discard them",
         "queue_full" => "the destination's queue is full: repeat the command when it has room",
         "already_received" => {
             "they arrived while both bridges were subscribed, so the new bridge has them too; nothing needs to be done"
@@ -139,9 +143,10 @@ impl AdminSession {
                     Ok(true)
                 })
             }
-            DeadLetters::Replay { selection, to, to_bridge } => {
+            DeadLetters::Replay { selection, to, to_bridge, include_expired } => {
                 let mut parameters = self.validate_selection(selection)?;
                 parameters.push(("to", to_bridge.as_deref().map(bridge_destination).or(to)));
+                parameters.push(("include_expired", include_expired.then(|| "true".to_owned())));
                 self.move_messages(REPLAY_PATH, &parameters, "replayed")
             }
             DeadLetters::Discard(selection) => {

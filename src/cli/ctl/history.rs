@@ -1,4 +1,4 @@
-//! `nightjar ctl history` and `nightjar ctl replay`: show recorded messages, and send them to a bridge or sink again.
+//! `nightjar ctl history` and `nightjar ctl replay`: show recorded messages, and send them again.
 
 use super::{AdminSession, prompt, table};
 use crate::cli::{Failure, print};
@@ -17,6 +17,7 @@ Examples:
 pub(super) const REPLAY_EXAMPLES: &str = "\
 Examples:
   nightjar ctl replay start database 'plant/#' --from -12h --to -8h
+  nightjar ctl replay start --session historian 'plant/#' --from -1h
   nightjar ctl replay cancel 1f0c77a2";
 
 const MESSAGES_PATH: &str = "/api/v1/stream-messages";
@@ -36,6 +37,9 @@ const REPLAY_COLUMNS: &[(&str, &str)] = &[
     ("QUEUED", "/queued"),
     ("EXCLUDED", "/excluded"),
     ("SKIPPED", "/skipped"),
+    ("EXPIRED", "/expired"),
+    ("INCOMPLETE", "/is_incomplete"),
+    ("SESSION", "/session"),
 ];
 
 #[derive(Debug, Args)]
@@ -72,26 +76,35 @@ pub(super) struct History {
     limit: Option<usize>,
 }
 
+#[derive(Debug, Args)]
+pub(super) struct Start {
+    /// The name of the bridge or sink, or with --session a client ID
+    destination: String,
+    #[command(flatten)]
+    selection: Selection,
+    /// Replay into a client's persistent session
+    #[arg(long)]
+    session: bool,
+    /// Also send expired messages to an MQTT bridge or a session. A sink always gets them
+    #[arg(long)]
+    include_expired: bool,
+    /// Only count the messages
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Return at once, instead of showing the progress
+    #[arg(long)]
+    no_wait: bool,
+}
+
 #[derive(Debug, Subcommand)]
 pub(super) enum Replay {
     /// List the replays with their progress (the default command)
     List,
-    /// Count the selected messages, ask for confirmation, and queue them for a bridge or sink
-    Start {
-        /// The name of the bridge or sink
-        bridge: String,
-        #[command(flatten)]
-        selection: Selection,
-        /// Only count the messages
-        #[arg(long)]
-        dry_run: bool,
-        /// Do not ask for confirmation
-        #[arg(long)]
-        yes: bool,
-        /// Return at once, instead of showing the progress
-        #[arg(long)]
-        no_wait: bool,
-    },
+    /// Count the selected messages, ask for confirmation, and queue them for a bridge, a sink or a session
+    Start(Start),
     /// Cancel a replay. The messages that it has queued are still delivered
     Cancel {
         /// The replay's ID
@@ -107,14 +120,28 @@ fn message_table(items: &Value) -> String {
     table::table(MESSAGE_COLUMNS, &rows)
 }
 
-fn describe_replay_preview(preview: &Value) -> String {
+fn describe_replay_preview(preview: &Value, is_for_session: bool) -> String {
     let [stream, from, to] = ["stream", "from", "to"].map(|field| table::cell(&preview[field]));
     let about = if preview["is_estimate"] == true { "about " } else { "" };
     let mut text = format!("Messages to replay from {stream}, {from} to {to}: {about}{}\n", preview["messages"]);
     if preview["excluded"] != 0 {
-        text += &format!("Excluded by the bridge's rules, permissions or queue size: {about}{}\n", preview["excluded"]);
+        let rules = if is_for_session { "session's subscriptions" } else { "bridge's rules" };
+        text += &format!("Excluded by the {rules}, permissions or queue size: {about}{}\n", preview["excluded"]);
+    }
+    if let Some(expired) = preview["expired"].as_u64().filter(|expired| *expired > 0) {
+        text += &format!("Expired, and skipped without --include-expired: {about}{expired}\n");
     }
     text
+}
+
+/// Warns on standard error if the stream has trimmed a part of the period of a query, preview or replay.
+fn warn_if_incomplete(response: &Value, activity: &str) {
+    if let Some(time) = response["trimmed_before"].as_str() {
+        eprintln!("warning: the period may be incomplete: the stream has trimmed its messages before {time}");
+    }
+    if let Some(skipped) = response["skipped"].as_u64().filter(|skipped| *skipped > 0) {
+        eprintln!("warning: messages of the stream that were trimmed during the {activity}: {skipped}");
+    }
 }
 
 fn replay_table(replay: &Value) -> String {
@@ -125,58 +152,78 @@ impl AdminSession {
     pub(super) fn show_history(&self, History { selection, format, limit }: History) -> Result<(), Failure> {
         let Selection { filter, from, to, stream } = selection;
         let mut parameters = vec![("filter", Some(filter)), ("from", from), ("to", to), ("stream", stream)];
-        if format == Format::Table {
-            let (items, has_more) =
-                self.fetch_first_items(MESSAGES_PATH, parameters, limit.unwrap_or(DEFAULT_TABLE_ROWS))?;
-            self.print(&items, message_table)?;
+        let is_table = format == Format::Table;
+        let mut remaining = limit.unwrap_or(if is_table { DEFAULT_TABLE_ROWS } else { usize::MAX });
+        parameters.push(("limit", Some(if is_table { remaining.saturating_add(1) } else { 1_000 }.to_string())));
+        let mut text = if format == Format::Csv { csv_line(CSV_COLUMNS) } else { String::new() };
+        let (mut rows, mut has_more, mut trimmed) = (Vec::new(), false, Value::Null);
+        self.for_each_response(&Method::GET, MESSAGES_PATH, &parameters, |page| {
+            let items = page["items"].as_array().map_or(&[][..], Vec::as_slice);
+            has_more = items.len() > remaining;
+            for item in items.iter().take(remaining) {
+                match format {
+                    Format::Table => rows.push(item.clone()),
+                    Format::Jsonl => text += &format!("{item}\n"),
+                    Format::Csv => text += &csv_row(item),
+                }
+                remaining -= 1;
+            }
+            trimmed = json!({"trimmed_before": page["trimmed_before"], "skipped": page["skipped"]});
+            print(&std::mem::take(&mut text)).map(|()| if is_table { !has_more } else { remaining > 0 })
+        })?;
+        if is_table {
+            self.print(&rows.into(), message_table)?;
             if has_more {
                 eprintln!("note: there are later messages: set --from, raise --limit, or use --format jsonl or csv");
             }
-            return Ok(());
         }
-        parameters.push(("limit", Some("1000".to_owned())));
-        let (mut remaining, mut skipped) = (limit.unwrap_or(usize::MAX), json!(0));
-        let mut text = if format == Format::Csv { csv_line(CSV_COLUMNS) } else { String::new() };
-        self.for_each_response(&Method::GET, MESSAGES_PATH, &parameters, |page| {
-            for item in page["items"].as_array().into_iter().flatten().take(remaining) {
-                text += &if format == Format::Csv { csv_row(item) } else { format!("{item}\n") };
-                remaining -= 1;
-            }
-            skipped = page["skipped"].clone();
-            print(&std::mem::take(&mut text)).map(|()| remaining > 0)
-        })?;
-        if skipped != 0 {
-            eprintln!("warning: messages of the stream that were trimmed during the export: {skipped}");
-        }
+        warn_if_incomplete(&trimmed, "export");
         Ok(())
     }
 
     pub(super) fn run_replay_command(&self, command: Replay) -> Result<(), Failure> {
-        let (bridge, Selection { filter, from, to, stream }, dry_run, yes, no_wait) = match command {
-            Replay::List => return self.fetch_and_print_list(REPLAYS_PATH, REPLAY_COLUMNS),
+        match command {
+            Replay::List => self.fetch_and_print_list(REPLAYS_PATH, REPLAY_COLUMNS),
             Replay::Cancel { id } => {
                 let replay =
                     self.client.call(Method::DELETE, &format!("{REPLAYS_PATH}/{}", percent_encode(&id)), None)?;
-                return self.print(&replay, replay_table);
+                self.print(&replay, replay_table)
             }
-            Replay::Start { bridge, selection, dry_run, yes, no_wait } => (bridge, selection, dry_run, yes, no_wait),
-        };
-        let mut request = json!({"bridge": bridge, "filter": filter, "from": from, "to": to, "stream": stream});
+            Replay::Start(start) => self.start_replay(start),
+        }
+    }
+
+    fn start_replay(&self, start: Start) -> Result<(), Failure> {
+        let Start { destination, selection, session, include_expired, dry_run, yes, no_wait } = start;
+        let Selection { filter, from, to, stream } = selection;
+        let mut request = json!({"filter": filter, "from": from, "to": to, "stream": stream});
+        request[if session { "session" } else { "bridge" }] = destination.into();
+        // An older broker rejects the field, whatever its value.
+        if include_expired {
+            request["include_expired"] = true.into();
+        }
         if dry_run || (!yes && prompt::is_interactive()) {
             let preview = self.client.call(Method::POST, &format!("{REPLAYS_PATH}/preview"), Some(&request))?;
+            let text = describe_replay_preview(&preview, session);
+            warn_if_incomplete(&preview, "count");
             if dry_run || (preview["messages"] == 0 && preview["is_estimate"] == false) {
-                return self.print(&preview, describe_replay_preview);
+                return self.print(&preview, |_| text.clone());
             }
-            prompt::confirm(
-                &(describe_replay_preview(&preview) + "The receiver gets them again, even if it still has them.\n"),
-            )?;
-            ["stream", "from", "to"].into_iter().for_each(|field| request[field] = preview[field].clone());
+            prompt::confirm(&(text + "The receiver gets them again, even if it still has them.\n"))?;
+            // An open start stays open, because a time before the oldest message would count as incomplete.
+            for field in ["stream", "to"].into_iter().chain(from.map(|_| "from")) {
+                request[field] = preview[field].clone();
+            }
         }
         let mut replay = self.client.call(Method::POST, REPLAYS_PATH, Some(&request))?;
         if !no_wait {
             replay = self.follow_replay(replay)?;
         }
         self.print(&replay, replay_table)?;
+        warn_if_incomplete(&replay, "replay");
+        if let Some(expired) = replay["expired"].as_u64().filter(|expired| *expired > 0) {
+            eprintln!("note: expired messages that were skipped without --include-expired: {expired}");
+        }
         match replay["error"].as_str() {
             Some(error) => Err(Failure::Answered { code: 1, text: format!("the replay failed: {error}") }),
             None => Ok(()),

@@ -7,6 +7,7 @@ mod acl;
 mod admin_session;
 mod args;
 mod audit;
+mod backlog;
 mod backup;
 mod bridge;
 mod bridge_owner;

@@ -4,6 +4,7 @@ use super::{AdminSession, table};
 use crate::cli::Failure;
 use clap::Subcommand;
 use hyper::Method;
+use nightjar_base::internal::Owner;
 use nightjar_telemetry::percent_encode;
 
 #[derive(Debug, Subcommand)]
@@ -47,12 +48,9 @@ impl AdminSession {
                 let path = format!("/api/v1/sessions/{}", percent_encode(&client));
                 // Take the count from the session, because a shared subscription may have the same name.
                 let queued = self.client.call(Method::GET, &path, None)?["queued"].as_u64().unwrap_or(0);
-                let fate = self
-                    .queue_length(&client)
-                    .map_or("lost", |_| "kept as dead letters, unless the disk is nearly full");
-                let backlog =
-                    if queued > 0 { format!("; the backlog is {fate} (messages: {queued})") } else { String::new() };
-                self.delete_and_print(&path, &format!("deleted{backlog}"))
+                let delete = || self.client.call(Method::DELETE, &path, None);
+                let reason = if Owner::bridge_name(&client).is_some() { "bridge_removed" } else { "session_deleted" };
+                self.delete_with_backlog((&client, reason), queued, "deleted", delete)
             }
         }
     }

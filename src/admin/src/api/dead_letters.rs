@@ -63,12 +63,14 @@ pub(crate) struct PayloadQuery {
     pub(crate) payloads: Option<bool>,
 }
 
-/// Where a replay goes.
+/// Where a replay goes, and what it includes.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(crate) struct ReplayQuery {
     /// A destination to use instead of the original one.
     to: Option<String>,
+    /// Whether to replay expired messages too. All replayed messages then lose their expiry time.
+    include_expired: Option<bool>,
 }
 
 /// Dead letters with the same destination and reason.
@@ -160,6 +162,22 @@ pub(crate) struct Discarded {
     next: Option<String>,
 }
 
+/// The size of the dead letters, and its limit.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct DeadLetterBudget {
+    /// The bytes that count towards the limit.
+    bytes: u64,
+    /// This node's `limits.dead_letter_bytes`.
+    max_bytes: u64,
+    /// The size of the largest backlog that can become dead letters without an eviction.
+    free_bytes: u64,
+    /// Whether this node's disk is short of space, so that the dead letters cannot grow.
+    is_disk_short: bool,
+    /// The number of dead letters that have ever been evicted, by size or by age.
+    evicted: u64,
+}
+
 pub(crate) fn decode_cursor<T: Default + DeserializeOwned>(page: &PageQuery) -> Result<T, ApiError> {
     let parsed = page.cursor()?.map_or(Ok(T::default()), |text| serde_json::from_str(&text));
     parsed.map_err(|_| ApiError::invalid("cursor: expected the value of next from the previous response"))
@@ -202,6 +220,13 @@ pub(crate) async fn list_dead_letter_queues(
     Ok(Json(Page { items, next: None }))
 }
 
+/// Returns the size of the dead letters, and its limit.
+pub(crate) async fn show_budget(State(state): State<Arc<AdminState>>) -> Json<DeadLetterBudget> {
+    let internal::DeadLetterBudget { bytes, max_bytes, free_bytes, is_disk_short, evicted } =
+        state.handle.dead_letter_budget();
+    Json(DeadLetterBudget { bytes, max_bytes, free_bytes, is_disk_short, evicted })
+}
+
 /// Lists dead letters.
 pub(crate) async fn list_dead_letters(
     State(state): State<Arc<AdminState>>,
@@ -229,11 +254,11 @@ pub(crate) async fn replay_dead_letters(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<DeadLetterSelectionQuery>,
-    Query(ReplayQuery { to }): Query<ReplayQuery>,
+    Query(ReplayQuery { to, include_expired }): Query<ReplayQuery>,
     Query(page): Query<PageQuery>,
     uri: Uri,
 ) -> ApiResult<Replayed> {
-    let replay = Replay { selection: query.parse(true)?, to };
+    let replay = Replay { selection: query.parse(true)?, to, include_expired: include_expired == Some(true) };
     let mut cursor = decode_cursor(&page)?;
     caller.audit_target(uri.query().unwrap_or_default());
     state.handle.catch_up().await?;

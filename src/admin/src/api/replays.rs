@@ -1,13 +1,13 @@
 //! Endpoints to preview, start, list and cancel the replays of streams.
 
-use crate::api::stream_messages::{Period, resolve_open_period};
+use crate::api::stream_messages::{Completeness, Period, resolve_open_period};
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json};
 use crate::state::AdminState;
 use axum::Extension;
 use axum::extract::{Path, State};
 use nightjar_broker::inspect::{Page, Time};
-use nightjar_broker::internal::{ReplayEnd, Scan, StreamReplay};
+use nightjar_broker::internal::{QueryScan, ReplayCounts, ReplayDestination, ReplayEnd, Scan, StreamReplay};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -19,8 +19,13 @@ const PREVIEW_TIME_LIMIT_MS: u64 = 10_000;
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ReplayRequest {
-    /// The name of the bridge or sink.
-    bridge: String,
+    /// The name of the bridge or sink. Give either this or `session`.
+    bridge: Option<String>,
+    /// The ID of a client with a persistent session. It gets only the topics that it subscribes to and may receive.
+    session: Option<String>,
+    /// Whether an MQTT bridge or a session also gets the expired messages. A sink always gets them.
+    #[serde(default)]
+    include_expired: bool,
     /// A topic filter, including any mount point.
     filter: String,
     /// The stream. It is needed only if several streams record the topics.
@@ -32,9 +37,17 @@ pub(crate) struct ReplayRequest {
 }
 
 impl ReplayRequest {
-    async fn begin_scan(self, state: &AdminState) -> Result<(String, Scan), ApiError> {
+    fn destination(&self) -> Result<ReplayDestination, ApiError> {
+        match (self.bridge.clone(), self.session.clone()) {
+            (Some(name), None) => Ok(ReplayDestination::Bridge(name)),
+            (None, Some(client_id)) => Ok(ReplayDestination::Session(client_id)),
+            _ => Err(ApiError::invalid("expected either bridge or session")),
+        }
+    }
+
+    async fn begin_scan(self, state: &AdminState) -> Result<QueryScan, ApiError> {
         let scan = Period { stream: self.stream, from: self.from, to: self.to }.begin_scan(state, &self.filter).await?;
-        Ok((self.bridge, resolve_open_period(state, scan).await))
+        Ok(resolve_open_period(state, scan).await)
     }
 }
 
@@ -50,10 +63,14 @@ pub(crate) struct ReplayPreview {
     to: Time,
     /// The messages that would be queued. The bridge's `filter` and `exclude` apply afterwards.
     messages: u64,
-    /// The selected messages that the bridge's rules, permissions or queue size exclude.
+    /// The selected messages that the destination's rules, subscriptions, permissions or queue size exclude.
     excluded: u64,
+    /// The selected messages that would be skipped because they have expired.
+    expired: u64,
     /// Whether the counts are extrapolated, because the period could not be read in ten seconds.
     is_estimate: bool,
+    #[serde(flatten)]
+    completeness: Completeness,
 }
 
 /// Counts the messages that a replay would queue.
@@ -62,17 +79,19 @@ pub(crate) async fn preview_replay(
     Json(request): Json<ReplayRequest>,
 ) -> ApiResult<ReplayPreview> {
     let began = state.handle.tick();
-    let (bridge, mut scan) = request.begin_scan(&state).await?;
-    let (first, mut counts) = (scan.next, (0, 0));
+    let (destination, include_expired) = (request.destination()?, request.include_expired);
+    let mut query = request.begin_scan(&state).await?;
+    let (first, mut counts) = (query.scan.next, ReplayCounts::default());
     loop {
-        let (queued, excluded) = state.handle.preview_replay_page(&bridge, &mut scan).await?;
-        counts = (counts.0 + queued, counts.1 + excluded);
-        if scan.is_finished() || state.handle.tick().since(began) >= PREVIEW_TIME_LIMIT_MS {
+        state.handle.preview_replay_page(&destination, &mut query.scan, include_expired, &mut counts).await?;
+        if query.scan.is_finished() || state.handle.tick().since(began) >= PREVIEW_TIME_LIMIT_MS {
             break;
         }
     }
+    let (completeness, scan) = (Completeness::of(&query), query.scan);
     let share = scanned_fraction(first, &scan).max(f64::MIN_POSITIVE);
-    let [messages, excluded] = <[u64; 2]>::from(counts).map(|count| (count as f64 / share) as u64);
+    let [messages, excluded, expired] =
+        [counts.queued, counts.excluded, counts.expired].map(|count| (count as f64 / share) as u64);
     let is_estimate = !scan.is_finished();
     Ok(Json(ReplayPreview {
         stream: scan.stream,
@@ -80,7 +99,9 @@ pub(crate) async fn preview_replay(
         to: Time(scan.to),
         messages,
         excluded,
+        expired,
         is_estimate,
+        completeness,
     }))
 }
 
@@ -96,8 +117,10 @@ pub(crate) struct ReplayView {
     id: String,
     /// The stream.
     stream: String,
-    /// The bridge or sink.
+    /// The bridge or sink. Empty if the destination is a session.
     bridge: String,
+    /// The client ID of the destination session. `null` for a bridge or sink.
+    session: Option<String>,
     /// The topic filter.
     filter: String,
     /// The beginning of the period.
@@ -112,20 +135,28 @@ pub(crate) struct ReplayView {
     percent: u8,
     /// The messages that were queued.
     queued: u64,
-    /// The selected messages that the bridge's rules, permissions or queue size excluded.
+    /// The selected messages that the destination's rules, subscriptions, permissions or queue size excluded.
     excluded: u64,
+    /// The selected messages that were skipped because they had expired.
+    expired: u64,
     /// The messages that were trimmed before the replay reached them, whatever their topics.
     skipped: u64,
     /// When it was requested.
     started_at: Time,
     /// Who requested it.
     started_by: String,
+    #[serde(flatten)]
+    completeness: Completeness,
 }
 
 impl ReplayView {
-    fn new(
-        StreamReplay { id, bridge, scan, first, queued, excluded, started_at, started_by, end }: StreamReplay,
-    ) -> Self {
+    fn new(replay: StreamReplay) -> Self {
+        let StreamReplay { id, destination, scan, trimmed_before, first, counts, started_at, started_by, end, .. } =
+            replay;
+        let (bridge, session) = match destination {
+            ReplayDestination::Bridge(name) => (name, None),
+            ReplayDestination::Session(client_id) => (String::new(), Some(client_id)),
+        };
         let (state, error) = match end {
             None => ("running", None),
             Some(ReplayEnd::Finished) => ("finished", None),
@@ -133,12 +164,16 @@ impl ReplayView {
             Some(ReplayEnd::Failed(why)) => ("failed", Some(why)),
         };
         let percent = (100.0 * scanned_fraction(first, &scan)) as u8;
-        let Scan { stream, filter, from, to, skipped, .. } = scan;
+        let query = QueryScan { scan, trimmed_before };
+        let completeness = Completeness::of(&query);
+        let Scan { stream, filter, from, to, skipped, .. } = query.scan;
+        let ReplayCounts { queued, excluded, expired } = counts;
         let (from, to, started_at) = (Time(from), Time(to), Time(started_at));
         Self {
             id,
             stream,
             bridge,
+            session,
             filter,
             from,
             to,
@@ -147,9 +182,11 @@ impl ReplayView {
             percent,
             queued,
             excluded,
+            expired,
             skipped,
             started_at,
             started_by,
+            completeness,
         }
     }
 }
@@ -165,10 +202,18 @@ pub(crate) async fn start_replay(
     Extension(caller): Extension<Caller>,
     Json(request): Json<ReplayRequest>,
 ) -> ApiResult<ReplayView> {
-    caller.audit_target(&request.bridge);
-    let (bridge, scan) = request.begin_scan(&state).await?;
-    caller.audit_detail(format!("{} of {} from {} to {}", scan.filter, scan.stream, Time(scan.from), Time(scan.to)));
-    Ok(Json(ReplayView::new(state.handle.start_replay(&bridge, scan, &caller.principal.name).await?)))
+    let (destination, include_expired) = (request.destination()?, request.include_expired);
+    let (target, kind) = match &destination {
+        ReplayDestination::Bridge(name) => (name, ""),
+        ReplayDestination::Session(client_id) => (client_id, ", into a session"),
+    };
+    caller.audit_target(target);
+    let query = request.begin_scan(&state).await?;
+    let Scan { filter, stream, from, to, .. } = &query.scan;
+    let expired = if include_expired { ", including expired messages" } else { "" };
+    caller.audit_detail(format!("{filter} of {stream} from {} to {}{kind}{expired}", Time(*from), Time(*to)));
+    let replay = state.handle.start_replay(destination, query, include_expired, &caller.principal.name).await?;
+    Ok(Json(ReplayView::new(replay)))
 }
 
 /// Cancels a replay.

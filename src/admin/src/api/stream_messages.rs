@@ -14,7 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use nightjar_base::Wall;
 use nightjar_broker::STAMP_PROPERTY;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::{Scan, StoredEntry, parse_time};
+use nightjar_broker::internal::{QueryScan, StoredEntry, parse_time};
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use nightjar_mqtt::topic;
 use nightjar_telemetry::csv_line;
@@ -29,6 +29,7 @@ const TIME_LIMIT_MS: u64 = 2_000;
 /// A page ends when the total `Message::size` of its messages has reached this limit.
 const MAX_PAGE_PAYLOAD_BYTES: usize = 1 << 20;
 const NEXT_CURSOR_HEADER: HeaderName = HeaderName::from_static("x-next-cursor");
+const INCOMPLETE_HEADER: HeaderName = HeaderName::from_static("x-incomplete");
 const DEFAULT_PLOT_BUCKETS: u64 = 500;
 const MAX_PLOT_BUCKETS: u64 = 2_000;
 const MAX_PLOT_SERIES: usize = 64;
@@ -69,9 +70,26 @@ impl Period {
         Ok(parse("from", &self.from, Wall(0))?..parse("to", &self.to, Wall(u64::MAX))?)
     }
 
-    pub(crate) async fn begin_scan(&self, state: &AdminState, filter: &str) -> Result<Scan, ApiError> {
+    pub(crate) async fn begin_scan(&self, state: &AdminState, filter: &str) -> Result<QueryScan, ApiError> {
         let times = self.parse_time_range(state.handle.now().0)?;
-        Ok(state.handle.begin_scan(self.stream.as_deref(), filter, times).await?)
+        let scan = state.handle.begin_scan(self.stream.as_deref(), filter, times).await?;
+        Ok(state.handle.check_period(scan).await?)
+    }
+}
+
+/// Whether the stream has the whole period.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct Completeness {
+    /// Whether the stream may have trimmed messages of the period, before they were requested or since then.
+    is_incomplete: bool,
+    /// The time before which the stream had trimmed its messages, if the period begins earlier. Otherwise `null`.
+    trimmed_before: Option<Time>,
+}
+
+impl Completeness {
+    pub(crate) fn of(query: &QueryScan) -> Self {
+        Self { is_incomplete: query.is_incomplete(), trimmed_before: query.trimmed_before.map(Time) }
     }
 }
 
@@ -92,8 +110,8 @@ pub(crate) enum Format {
 pub(crate) struct MessagesQuery {
     /// A topic filter, including any mount point. The default is `#`.
     filter: Option<String>,
-    /// With `jsonl` and `csv`, the header `X-Next-Cursor` has the next page's `cursor`. Only the first page of CSV has column
-    /// names.
+    /// With `jsonl` and `csv`, the header `X-Next-Cursor` has the next page's `cursor`. `X-Incomplete: true`
+    /// replaces `is_incomplete`. Only the first page of CSV has column names.
     #[serde(default)]
     format: Format,
 }
@@ -165,10 +183,12 @@ pub(crate) struct StreamMessages {
     next: Option<String>,
     /// The messages that were trimmed between the pages so far, whatever their topics.
     skipped: u64,
+    #[serde(flatten)]
+    completeness: Completeness,
 }
 
-fn next_cursor(scan: &Scan) -> Option<String> {
-    (!scan.is_finished()).then(|| encode_cursor(scan)).flatten()
+fn next_cursor(query: &QueryScan) -> Option<String> {
+    (!query.scan.is_finished()).then(|| encode_cursor(query)).flatten()
 }
 
 /// Returns a page of a stream's messages.
@@ -179,13 +199,13 @@ pub(crate) async fn list_messages(
     Query(page): Query<PageQuery>,
 ) -> Result<Response, ApiError> {
     let began = state.handle.tick();
-    let mut scan = match decode_cursor(&page)? {
-        Some(scan) => scan,
+    let mut progress = match decode_cursor(&page)? {
+        Some(progress) => progress,
         None => period.begin_scan(&state, query.filter.as_deref().unwrap_or("#")).await?,
     };
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let (scan, mut items, mut bytes) = (&mut progress.scan, Vec::new(), 0);
     'pages: while !scan.is_finished() && state.handle.tick().since(began) < TIME_LIMIT_MS {
-        for entry in state.handle.scan_page(&mut scan).await? {
+        for entry in state.handle.scan_page(scan).await? {
             if items.len() == page.limit() || bytes >= MAX_PAGE_PAYLOAD_BYTES {
                 scan.next = entry.sequence;
                 break 'pages;
@@ -194,10 +214,11 @@ pub(crate) async fn list_messages(
             items.push(StreamMessage::new(&entry));
         }
     }
-    let next = next_cursor(&scan);
+    let (next, completeness) = (next_cursor(&progress), Completeness::of(&progress));
     let (kind, body): (_, String) = match query.format {
         Format::Json => {
-            return Ok(Json(StreamMessages { stream: scan.stream, items, next, skipped: scan.skipped }).into_response());
+            let (stream, skipped) = (progress.scan.stream, progress.scan.skipped);
+            return Ok(Json(StreamMessages { stream, items, next, skipped, completeness }).into_response());
         }
         Format::Jsonl => ("application/jsonl", items.iter().map(|item| format!("{}\n", json!(item))).collect()),
         Format::Csv => {
@@ -208,8 +229,9 @@ pub(crate) async fn list_messages(
             )
         }
     };
-    Ok(([(header::CONTENT_TYPE, kind)], AppendHeaders(next.map(|next| (NEXT_CURSOR_HEADER, next))), body)
-        .into_response())
+    let incomplete = completeness.is_incomplete.then(|| (INCOMPLETE_HEADER, "true".to_owned()));
+    let headers = next.map(|next| (NEXT_CURSOR_HEADER, next)).into_iter().chain(incomplete);
+    Ok(([(header::CONTENT_TYPE, kind)], AppendHeaders(headers), body).into_response())
 }
 
 /// The resolution of a plot.
@@ -250,6 +272,8 @@ pub(crate) struct StreamPlot {
     series: Vec<PlotSeries>,
     /// The `cursor` for the rest of the period, whose points follow these. `null` at the end.
     next: Option<String>,
+    #[serde(flatten)]
+    completeness: Completeness,
 }
 
 /// The lowest and the highest point of each field in each interval of a plot. Unlike an average, they preserve peaks.
@@ -288,10 +312,11 @@ pub(crate) async fn plot_topic_values(
 ) -> ApiResult<StreamPlot> {
     topic::validate_name(name.as_bytes()).map_err(|error| ApiError::invalid(format!("topic: {error}")))?;
     let began = state.handle.tick();
-    let mut scan = match decode_cursor(&PageQuery { limit: None, cursor })? {
-        Some(scan) => scan,
+    let mut progress = match decode_cursor(&PageQuery { limit: None, cursor })? {
+        Some(progress) => progress,
         None => resolve_open_period(&state, period.begin_scan(&state, &name).await?).await,
     };
+    let scan = &mut progress.scan;
     let bucket_ms = scan
         .to
         .0
@@ -303,7 +328,7 @@ pub(crate) async fn plot_topic_values(
     let births = sparkplug::is_sparkplug(&name).then(|| [Birth::default(), Birth::new(&definitions)]);
     let (mut extremes, mut messages) = (BucketExtremes::default(), 0);
     while !scan.is_finished() && state.handle.tick().since(began) < TIME_LIMIT_MS {
-        for entry in state.handle.scan_page(&mut scan).await? {
+        for entry in state.handle.scan_page(scan).await? {
             let (payload, at) = (entry.message.payload(), arrival_time(&entry).0);
             let decoded =
                 births.as_ref().and_then(|births| sparkplug::decode(payload, &births[usize::from(at >= born.0.0)]));
@@ -314,7 +339,8 @@ pub(crate) async fn plot_topic_values(
             messages += 1;
         }
     }
-    let (next, series) = (next_cursor(&scan), extremes.into_series());
+    let (next, completeness) = (next_cursor(&progress), Completeness::of(&progress));
+    let (scan, series) = (progress.scan, extremes.into_series());
     Ok(Json(StreamPlot {
         from: Time(scan.from),
         to: Time(scan.to),
@@ -323,12 +349,14 @@ pub(crate) async fn plot_topic_values(
         messages,
         series,
         next,
+        completeness,
     }))
 }
 
 /// Gives a scan's period a concrete start and end where it has none, so that the period can be displayed, divided into
 /// intervals and requested again.
-pub(crate) async fn resolve_open_period(state: &AdminState, mut scan: Scan) -> Scan {
+pub(crate) async fn resolve_open_period(state: &AdminState, mut query: QueryScan) -> QueryScan {
+    let scan = &mut query.scan;
     let times = match state.handle.streams().iter().find(|stream| stream.name == scan.stream) {
         Some(stream) => state.handle.stream_times(stream).await,
         None => None,
@@ -342,5 +370,5 @@ pub(crate) async fn resolve_open_period(state: &AdminState, mut scan: Scan) -> S
         // Start a little earlier, because in a cluster the first message need not have the earliest arrival time.
         scan.from = Wall(oldest.min(scan.to).0.saturating_sub(2_000));
     }
-    scan
+    query
 }

@@ -118,9 +118,9 @@ const ACTIONS = {
 };
 
 /** Does one of the actions after a question. */
-async function act(kind, bridge, queued, button, result, mistakes) {
+async function act(kind, bridge, backlog, button, result, mistakes) {
   const [question, action, done] = ACTIONS[kind];
-  const lost = kind === 'remove' ? keptAsDeadLetters(queued) : null;
+  const lost = kind === 'remove' ? await keptAsDeadLetters(backlog.messages, backlog.bytes) : null;
   if (!(await confirm(question, action, bridge, { lost }))) return false;
   return run(button, result, async () => {
     mistakes.replaceChildren();
@@ -196,14 +196,14 @@ function accountFacts(account) {
 }
 
 export function bridge(root, id) {
-  let queued = 0;
+  let backlog = { messages: 0, bytes: 0 };
   let status = null;
   const result = outcome();
   const mistakes = h('ul', { class: 'mistakes' });
   const state = h('span', { class: 'state' });
   const buttons = Object.fromEntries(Object.entries(ACTIONS).map(([kind, [, action]]) => {
     const button = h('button', { type: 'button', class: { remove: 'danger needs-administrator', reset: 'needs-administrator' }[kind] ?? 'needs-operator', hidden: true }, action);
-    button.addEventListener('click', async () => { if (await act(kind, id, queued, button, result, mistakes)) refresh().catch(() => {}); });
+    button.addEventListener('click', async () => { if (await act(kind, id, backlog, button, result, mistakes)) refresh().catch(() => {}); });
     return [kind, button];
   }));
   const connection = facts();
@@ -253,7 +253,7 @@ export function bridge(root, id) {
     const shownRules = isSink(found) ? sinkRules : rules;
     if (!shownRules.element.isConnected) rulesPlace.replaceChildren(shownRules.element);
     shownRules.update(found.rules.map((rule, i) => ({ ...rule, number: i + 1 })));
-    queued = found.queue.messages;
+    backlog = found.queue;
     status = found;
     // The bridge may be configured only on another node.
     const { account } = await api(`bridges/${segment(id)}`, { parameters: { node: found.node } }).catch((error) => ([404, 502].includes(error.status) ? {} : Promise.reject(error)));

@@ -22,6 +22,7 @@ const CAUSES = {
   not_subscribed: 'The destination is not subscribed to the topic. Subscribe it, or add a bridge rule.',
   denied: 'The destination is not authorized. Allow it to receive the topic.',
   other_user: 'The client ID now belongs to another user. If that is intended, enter it in “Replay to”.',
+  expired: 'The messages have expired. To deliver them anyway, select “Include expired messages”.',
   queue_full: 'The queue of the destination is full. Replay again when it has room.',
 };
 
@@ -95,9 +96,10 @@ export function deadLetterQueue(root, id, parameters) {
   const summary = facts();
   const result = outcome();
   const to = field('Replay to', { placeholder: 'original destination' });
+  const expired = field('Include expired messages', { type: 'checkbox' });
   const replayButton = h('button', {}, 'Replay');
   const discardButton = h('button', { type: 'button', class: 'danger', onclick: () => act(discardButton, discard) }, 'Discard');
-  const form = h('form', { class: 'filters' }, to.element, replayButton, discardButton);
+  const form = h('form', { class: 'filters' }, to.element, expired.element, replayButton, discardButton);
   form.addEventListener('submit', (/** @type {Event} */ event) => {
     event.preventDefault();
     act(replayButton, replay);
@@ -134,7 +136,7 @@ export function deadLetterQueue(root, id, parameters) {
 
   /** @param {Queue} queue */
   async function replay(queue) {
-    const request = { method: 'POST', parameters: { id, to: to.input.value }, body: {} };
+    const request = { method: 'POST', parameters: { id, to: to.input.value, include_expired: expired.input.checked ? 'true' : '' }, body: {} };
     if (!(await confirm(`Replay ${messages(queue.messages)} to this destination?`, 'Replay', to.input.value || queue.destination))) return;
     const { done, kept } = await complete('dead-letters/replay', request, (number) => result.show(`Replaying: ${messages(number)} so far.`));
     const causes = [...kept].map(([cause, number]) => `Kept ${messages(number)}: ${CAUSES[cause] ?? `${words(cause)}.`}`);

@@ -172,9 +172,13 @@ export function list(root, { title, note = '', path = '', filters, columns, key,
 
 const messages = (n) => (n === 1 ? '1 queued message' : `${count(n)} queued messages`);
 
-/** Says what becomes of the `n` messages of a queue that is deleted. */
-export function keptAsDeadLetters(n) {
-  return n ? `${messages(n)} will be kept as ${n === 1 ? 'a dead letter' : 'dead letters'}.` : 'No messages are queued.';
+/** Says what becomes of the `n` messages of a queue that is deleted. `size` is their size in bytes. */
+export async function keptAsDeadLetters(n, size) {
+  if (!n) return 'No messages are queued.';
+  const room = (await api('dead-letters/budget').catch(() => null))?.free_bytes;
+  const letters = n === 1 ? 'a dead letter' : 'dead letters';
+  if (!(room === 0 || size > room)) return `${messages(n)} will be kept as ${letters}.`;
+  return `${messages(n)} will become ${letters}, but only ${bytes(room)} are free for dead letters. The broker will permanently delete some of these or older ones.`;
 }
 
 /** A button that disconnects a client after a question. `its` is what is known of the client. */
@@ -193,7 +197,7 @@ export async function kick(id, its, button, result) {
 /** A button that deletes a session after a question. */
 export async function endSession(id, its, button, result) {
   const subscriptions = its?.subscriptions === 1 ? '1 subscription' : `${count(its?.subscriptions || 0)} subscriptions`;
-  const lost = `${subscriptions} will be permanently deleted. ${keptAsDeadLetters(its?.queued)}`;
+  const lost = `${subscriptions} will be permanently deleted. ${await keptAsDeadLetters(its?.queued, its?.queued_bytes)}`;
   if (!(await confirm('Delete this session?', 'Delete', id, { lost }))) return false;
   return run(button, result, async () => {
     await api(item('sessions', id), { method: 'DELETE' });

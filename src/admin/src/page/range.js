@@ -1,11 +1,22 @@
 // A choice of the period whose recorded messages are wanted.
 
+import { fullTime } from './format.js';
 import { field, h } from './ui.js';
 
 /** @typedef {{ from?: string, to?: string }} Period An absent end is open. */
+/** @typedef {{ is_incomplete?: boolean, trimmed_before?: string | null }} Completeness */
 
 /** The times are relative, so that the broker's clock decides and not the browser's. */
 const RANGES = [['-1h', 'Last hour'], ['-12h', 'Last 12 hours'], ['-1d', 'Last day'], ['-1w', 'Last week'], ['all', 'All'], ['custom', 'Custom']];
+
+/**
+ * A sentence that says why a period is incomplete, or an empty text.
+ * @param {Completeness} period
+ */
+export function incompleteNote({ is_incomplete: isIncomplete, trimmed_before: before }) {
+  if (!isIncomplete) return '';
+  return `The period may be incomplete: the stream has deleted ${before ? `its messages before ${fullTime(before)}` : 'messages in the meantime'}.`;
+}
 
 export function rangeFields() {
   const choice = field('Range', {}, RANGES);

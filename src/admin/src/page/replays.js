@@ -1,18 +1,23 @@
-// The replays of streams into bridges and sinks, and the form that previews and starts one.
+// The replays of streams into bridges, sinks and sessions, and the form that previews and starts one.
 
 import { api, segment } from './api.js';
 import { count, fullTime, visible, words } from './format.js';
 import { act, actionForm, actionTable, messageCount, setChoices } from './forms.js';
 import { may } from './login.js';
-import { rangeFields } from './range.js';
+import { incompleteNote, rangeFields } from './range.js';
 import { confirm, field, h, outcome, panel, say } from './ui.js';
 
 /**
- * @typedef {{ bridge: string, filter: string, stream: string, from: string, to: string }} Selection
- * @typedef {Selection & { id: string, state: string, error: string | null, percent: number, queued: number, excluded: number,
- *   skipped: number, started_at: string, started_by: string }} Replay
- * @typedef {{ stream: string, from: string, to: string, messages: number, excluded: number, is_estimate: boolean }} Preview
+ * @typedef {import('./range.js').Completeness} Completeness
+ * @typedef {{ filter: string, stream: string, from: string, to: string }} Selection
+ * @typedef {Selection & Completeness & { id: string, bridge: string, session: string | null, state: string, error: string | null,
+ *   percent: number, queued: number, excluded: number, expired: number, skipped: number, started_at: string, started_by: string }} Replay
+ * @typedef {Completeness & { stream: string, from: string, to: string, messages: number, excluded: number, expired: number,
+ *   is_estimate: boolean }} Preview
  */
+
+/** The choice of a session as the destination. No bridge can have this name. */
+const SESSION = '$session';
 
 /** The broker counts for up to ten seconds, after it has found the period. */
 const PREVIEW_SECONDS = 30;
@@ -25,21 +30,31 @@ function stateOf({ state, error, percent }) {
 }
 
 /** @param {Replay} replay */
-function countsOf({ queued, excluded, skipped }) {
-  const parts = [`${count(queued)} queued`, excluded && `${count(excluded)} excluded`, skipped && `${count(skipped)} deleted before their turn`];
-  return { text: parts.filter(Boolean).join(', '), mark: skipped ? 'is-warn' : '' };
+function countsOf(replay) {
+  const { queued, excluded, expired, skipped } = replay;
+  const note = incompleteNote(replay);
+  const parts = [`${count(queued)} queued`, excluded && `${count(excluded)} excluded`, expired && `${count(expired)} expired`,
+    skipped && `${count(skipped)} deleted before their turn`, note && 'period incomplete'];
+  return { text: parts.filter(Boolean).join(', '), title: note, mark: note ? 'is-warn' : '' };
+}
+
+/** @param {Replay} replay */
+function destinationOf({ bridge, session }) {
+  return session ? { name: session, href: `#/clients/${segment(session)}` } : { name: bridge, href: `#/bridges/${segment(bridge)}` };
 }
 
 /** @param {() => Promise<void>} onStarted */
 function replayForm(onStarted) {
-  const bridge = field('Bridge or sink', { required: true }, []);
+  const destination = field('Destination', { required: true }, []);
+  const client = field('Client ID', { required: true, autocapitalize: 'none' });
   const stream = field('Stream', {}, []);
   const filter = field('Topic filter', { required: true, placeholder: 'plant/#', autocapitalize: 'none' });
   const range = rangeFields();
+  const expired = field('Include expired messages', { type: 'checkbox' });
   const [button, result] = [h('button', {}, 'Preview'), outcome()];
   const [summary, start] = [h('p', { class: 'note whole', role: 'status' }), h('button', { type: 'button', hidden: true }, 'Start replay')];
-  const none = h('p', { class: 'empty', hidden: true }, 'A replay needs a stream, and a ', h('a', { href: '#/bridges' }, 'bridge or sink'), ' as its destination.');
-  /** @type {Selection | null} What the shown preview has counted. */
+  const none = h('p', { class: 'empty', hidden: true }, 'A replay needs a stream.');
+  /** @type {object | null} What the shown preview has counted. */
   let previewed = null;
   let edits = 0;
 
@@ -47,23 +62,28 @@ function replayForm(onStarted) {
     edits += 1;
     previewed = null;
     start.hidden = true;
+    client.element.hidden = client.input.disabled = destination.input.value !== SESSION;
     say(summary, '');
   }
 
   async function preview() {
     forget();
     const mine = edits;
-    const wanted = { bridge: String(bridge.input.value), filter: String(filter.input.value) };
+    const isSession = destination.input.value === SESSION;
+    const name = String((isSession ? client : destination).input.value);
+    // An older node rejects `include_expired`, whatever its value.
+    const wanted = { [isSession ? 'session' : 'bridge']: name, filter: String(filter.input.value), include_expired: expired.input.checked || undefined };
     const body = { ...wanted, stream: stream.input.value || undefined, ...range.period() };
     /** @type {Preview} */
     const found = await api('replays/preview', { method: 'POST', body, seconds: PREVIEW_SECONDS });
     if (mine !== edits) return;
-    // A relative range has moved by the time of the start.
-    previewed = { ...wanted, stream: found.stream, from: found.from, to: found.to };
+    // A relative range has moved by the time of the start. An open start stays open, or the period would count as incomplete.
+    previewed = { ...wanted, stream: found.stream, from: body.from && found.from, to: found.to };
     const about = found.is_estimate ? 'About ' : '';
-    const excluded = found.excluded ? ` The rules, permissions or queue size of the destination exclude ${about.toLowerCase()}${messageCount(found.excluded)}.` : '';
+    const excluded = found.excluded ? ` The rules, subscriptions, permissions or queue size of the destination exclude ${about.toLowerCase()}${messageCount(found.excluded)}.` : '';
+    const skipped = found.expired ? ` The replay skips ${about.toLowerCase()}${messageCount(found.expired)} whose expiry time has passed.` : '';
     say(summary, `${about}${messageCount(found.messages)} of the stream ${found.stream}, from ${fullTime(found.from)} to ${fullTime(found.to)}, `
-      + `would be queued for ${visible(wanted.bridge)}.${excluded}`);
+      + `would be queued for ${visible(name)}.${excluded}${skipped} ${incompleteNote(found)}`.trimEnd());
     start.hidden = found.messages === 0 && !found.is_estimate;
   }
 
@@ -75,7 +95,7 @@ function replayForm(onStarted) {
     return 'Started the replay.';
   }));
   const form = actionForm({ class: 'stack', 'aria-label': 'Replay' }, [
-    h('div', { class: 'filters' }, bridge.element, stream.element, filter.element, ...range.elements, button), range.note, summary,
+    h('div', { class: 'filters' }, destination.element, client.element, stream.element, filter.element, ...range.elements, expired.element, button), range.note, summary,
   ], button, result, preview);
   form.addEventListener('input', forget);
   const element = panel('Start a replay', none, form, start, result.element);
@@ -89,17 +109,18 @@ function replayForm(onStarted) {
     const before = select.value;
     setChoices(select, choices);
     if (select.value !== before) forget();
-    form.hidden = bridge.input.length < 2 || stream.input.length < 2;
-    none.hidden = !form.hidden || bridge.input.length === 0 || stream.input.length === 0;
+    form.hidden = destination.input.length < 2 || stream.input.length < 2;
+    none.hidden = !form.hidden || destination.input.length === 0 || stream.input.length === 0;
   }
 
   /** @type {(items: { name: string }[]) => [string, string][]} */
   const named = (items) => items.map(({ name }) => [name, visible(name)]);
   form.hidden = true;
+  forget();
   return {
     element,
     /** @param {{ name: string }[]} items */
-    offerBridges: (items) => offer(bridge.input, [['', 'Choose…'], ...named(items)]),
+    offerBridges: (items) => offer(destination.input, [['', 'Choose…'], ...named(items), [SESSION, 'A client’s session']]),
     /** @param {{ name: string }[]} items */
     offerStreams: (items) => offer(stream.input, [['', 'Automatic'], ...named(items)]),
   };
@@ -112,7 +133,7 @@ export function replayPanels() {
   const update = () => refreshList().catch(() => {});
   const form = replayForm(update);
   const rows = actionTable('Replays', [
-    { title: 'Destination', value: (/** @type {Replay} */ row) => ({ name: row.bridge, href: `#/bridges/${segment(row.bridge)}` }) },
+    { title: 'Destination', value: destinationOf },
     { title: 'State', value: stateOf },
     { title: 'Messages', value: countsOf },
     { title: 'Stream', value: (/** @type {Replay} */ row) => ({ name: row.stream }) },
@@ -126,7 +147,7 @@ export function replayPanels() {
   /** @param {Replay} replay */
   async function cancel(replay) {
     const lost = 'The messages that it has already queued will still be delivered.';
-    if (!(await confirm('Cancel the replay to this destination?', 'Cancel replay', replay.bridge, { lost }))) return '';
+    if (!(await confirm('Cancel the replay to this destination?', 'Cancel replay', destinationOf(replay).name, { lost }))) return '';
     const { state } = await api(`replays/${segment(replay.id)}`, { method: 'DELETE' });
     await update();
     return state === 'cancelled' ? 'Cancelled the replay.' : `The replay had already ${state}.`;

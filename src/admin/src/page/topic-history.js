@@ -6,7 +6,7 @@ import { act, messageCount, setChoices } from './forms.js';
 import { may } from './login.js';
 import { chooseField, payloadView, readings, textOf } from './payload.js';
 import { plot } from './plot.js';
-import { rangeFields } from './range.js';
+import { incompleteNote, rangeFields } from './range.js';
 import { streamForm } from './stream-form.js';
 import { field, h, outcome, panel, say, table } from './ui.js';
 
@@ -16,7 +16,7 @@ import { field, h, outcome, panel, say, table } from './ui.js';
  * @typedef {{ stream: string, filter: string, from: string, to: string }} Selection
  * @typedef {{ offset: number, arrived_at: string, qos: number, retain: boolean, payload: string | null, payload_base64: string | null }} Stored
  * @typedef {{ from: string, to: string, bucket_ms: number, messages: number, series: { field: string, points: Point[] }[],
- *   next: string | null }} PlotPart
+ *   next: string | null } & import('./range.js').Completeness} PlotPart
  */
 
 const PAGE = 20;
@@ -186,6 +186,7 @@ function historyView(topic, chosen) {
       draw();
       const found = `${messageCount(messages)} from ${fullTime(from)} to ${fullTime(to)}.`;
       say(status, cursor ? `Loading: ${messageCount(messages)} so far.` : `${found}${messages && !series.size ? ' There are no numbers to plot.' : ''}`);
+      if (part.is_incomplete) result.warn(incompleteNote(part));
       // The plot's absolute times give the list and the file the same messages.
       if (!cursor && messages) await list.select({ stream: parameters.stream, filter: topic, from, to });
     } while (cursor);

@@ -74,8 +74,9 @@ function listOutcome() {
 /** Says what becomes of the sessions of a deleted user. Omits the count if one request cannot list them all. */
 async function sessionLoss(user) {
   const page = await api('sessions', { parameters: { search: user, limit: 1000 } }).catch(() => null);
-  const kept = !page || page.next ? 'Their queued messages will be kept as dead letters.'
-    : keptAsDeadLetters(page.items.filter((session) => session.user === user).reduce((sum, session) => sum + session.queued, 0));
+  const total = (name) => page.items.filter((session) => session.user === user).reduce((sum, session) => sum + session[name], 0);
+  const kept = !page || page.next ? 'Their queued messages will be kept as dead letters, as far as there is room for them.'
+    : await keptAsDeadLetters(total('queued'), total('queued_bytes'));
   return `The sessions of this user will be deleted. ${kept}`;
 }
 

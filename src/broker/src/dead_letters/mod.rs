@@ -4,12 +4,14 @@
 //! | --- | --- |
 //! | `set_aside` | Takes undeliverable messages out of their queues |
 //! | `discard` | Removes and counts filtered messages |
+//! | `budget` | Reports the room for further dead letters |
 //! | `scan` | Selects and reads dead letters |
 //! | `replay` | Returns dead letters to a queue |
 //! | `reschedule` | Makes delayed messages pending again |
 //! | `incoming` | Keeps a remote's messages until a bridge rule matches them |
 //! | `retention` | Evicts and erases dead letters |
 
+pub(crate) mod budget;
 mod discard;
 pub(crate) mod incoming;
 pub(crate) mod replay;

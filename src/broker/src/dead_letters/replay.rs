@@ -4,14 +4,15 @@ use super::BACKGROUND_CHECK_INTERVAL;
 use super::scan::{Cursor, Selection};
 use crate::commit::commit;
 use crate::consumer::{MAX_PAGE_ENTRIES, read_queue_page};
-use crate::outbound::bridge_queue::without_queue_age;
+use crate::outbound::bridge_queue::{with_queue_age, without_queue_age};
 use crate::outbound::subscriber::Subscriber;
 use crate::request_error::RequestError;
 use crate::{Broker, Handle, groups};
 use nightjar_base::internal::{Owner, QueueId};
 use nightjar_base::{ShardId, Wall};
-use nightjar_mqtt::{QoS, topic};
+use nightjar_mqtt::{Message, QoS, topic};
 use nightjar_platform::task;
+use nightjar_policy::internal::{Name, Resolver};
 use nightjar_policy::is_bridge;
 use nightjar_shard::internal::{Op, Reason, StoredEntry};
 use nightjar_shard::{QueueKey, QueueLimits, Session, SubscriptionState, bytes_in_queue};
@@ -22,6 +23,7 @@ use std::sync::Arc;
 const ROUTING_DELAY_MS: u64 = 2_000;
 const CAUSE_ALREADY_RECEIVED: &str = "already_received";
 pub(super) const CAUSE_QUEUE_FULL: &str = "queue_full";
+pub(super) const CAUSE_EXPIRED: &str = "expired";
 const CAUSE_NO_DESTINATION: &str = "no_destination";
 
 /// A request to replay dead letters.
@@ -31,6 +33,8 @@ pub struct Replay {
     pub selection: Selection,
     /// The client or shared subscription that gets the messages. `None` selects their original destination.
     pub to: Option<String>,
+    /// Whether to replay expired messages too. All replayed messages then lose their expiry time.
+    pub include_expired: bool,
 }
 
 /// The progress of a replay.
@@ -49,6 +53,7 @@ pub struct ReplayOutcome {
 struct SourceQueue {
     queue: QueueId,
     has_dead_letters: bool,
+    include_expired: bool,
     /// The user that must own the destination's session, if any.
     required_destination_owner: Option<Arc<str>>,
 }
@@ -59,14 +64,80 @@ pub(crate) struct DestinationQueue {
     queue_key: QueueKey,
     /// The destination session's subscriber, or the members of the destination shared subscription.
     receivers: Vec<Arc<Subscriber>>,
-    subscriptions: Vec<(Arc<str>, SubscriptionState)>,
+    subscriptions: Vec<Subscription>,
     limits: QueueLimits,
     /// The number of messages in the destination queue, and their total size in bytes.
     queued_messages_and_bytes: (u64, u64),
 }
 
+/// A subscription of a destination session.
+struct Subscription {
+    filter: Arc<str>,
+    state: SubscriptionState,
+    /// The stream's name and the topic filter, if the subscription reads a stream.
+    stream: Option<(String, String)>,
+}
+
+impl Subscription {
+    fn new((filter, state): (&Arc<str>, &SubscriptionState)) -> Self {
+        Self { filter: Arc::clone(filter), state: state.clone(), stream: stream_and_filter(filter, state) }
+    }
+
+    fn matches(&self, entry: &StoredEntry) -> bool {
+        match &self.stream {
+            Some((_, filter)) => topic::matches(filter, entry.message.topic()),
+            None => filter_matches(&self.filter, entry),
+        }
+    }
+
+    fn is_authorized(&self, receiver: &Subscriber, topic: &str) -> bool {
+        match &self.stream {
+            Some(stream) => may_read_from_stream(receiver, stream, topic),
+            None => !receiver.is_subscription_suspended(&self.filter),
+        }
+    }
+}
+
 fn filter_matches(filter: &str, entry: &StoredEntry) -> bool {
     topic::parse_filter(filter).is_ok_and(|parsed| topic::matches(parsed.filter, entry.message.topic()))
+}
+
+/// The stream and the topic filter of a subscription that reads a stream.
+fn stream_and_filter(filter: &str, state: &SubscriptionState) -> Option<(String, String)> {
+    state.stream_position()?;
+    let name = Resolver { stream_prefix: true, ..Resolver::default() }.filter(filter).ok()?;
+    Some((name.stream()?.0.to_owned(), if name.topic().is_empty() { "#" } else { name.topic() }.to_owned()))
+}
+
+/// Whether a stream reader would send this topic to its client. The send path checks only the topic's own permission.
+fn may_read_from_stream(receiver: &Subscriber, (stream, filter): &(String, String), topic: &str) -> bool {
+    let rights = receiver.rights();
+    let may_subscribe = |filter: &str| rights.granted_qos(&Name::routed(filter), QoS::ExactlyOnce).is_some();
+    rights.is_open()
+        || (rights.may_read_stream(stream) && rights.receive(topic) && (may_subscribe(topic) || may_subscribe(filter)))
+}
+
+/// Whether a delivery would drop this message now, because it has expired.
+pub(crate) fn has_expired(broker: &Broker, message: &Message) -> bool {
+    message.is_expired(broker.trusted_time.now_for_expiry(message.expires, broker.clock.now()))
+}
+
+pub(crate) fn without_expiry(mut message: Arc<Message>) -> Arc<Message> {
+    if message.expires.is_some() {
+        Arc::make_mut(&mut message).expires = None;
+    }
+    message
+}
+
+/// Prepares a dead letter for the queue of `owner`, so that the message cannot be lost by expiring there.
+fn protect_from_expiry(message: Arc<Message>, owner: Owner<'_>, include_expired: bool) -> Arc<Message> {
+    match (message.expires, owner) {
+        // An age limit just before the expiry time makes the message a dead letter again. Only bridges have one.
+        (Some(expires), Owner::Bridge(_)) if !include_expired => {
+            with_queue_age(&message, Wall(expires.0.saturating_sub(1)))
+        }
+        _ => without_expiry(message),
+    }
 }
 
 fn size_of_entry(entry: &StoredEntry) -> u64 {
@@ -101,8 +172,7 @@ impl DestinationQueue {
         if !is_bridge(name) && user.is_some_and(|user| user != session.user().map_or("", |user| user)) {
             return Err("other_user");
         }
-        let subscriptions =
-            session.subscriptions().map(|(filter, state)| (Arc::clone(filter), state.clone())).collect();
+        let subscriptions = session.subscriptions().map(Subscription::new).collect();
         let id = session.id();
         let limits = *session.limits();
         let used = (session.queued(), session.queued_bytes());
@@ -122,7 +192,7 @@ impl DestinationQueue {
     /// the destination is a session, returns the creation time of its earliest matching subscription.
     pub(crate) fn authorize_entry(&self, stored: &mut StoredEntry) -> Result<Option<Wall>, &'static str> {
         let mut matching: Vec<_> =
-            self.subscriptions.iter().filter(|(filter, _)| filter_matches(filter, stored)).collect();
+            self.subscriptions.iter().filter(|subscription| subscription.matches(stored)).collect();
         let is_for_group = matches!(&self.queue_key, QueueKey::Group(share) if filter_matches(share, stored));
         if matching.is_empty() && !is_for_group {
             return Err("not_subscribed");
@@ -138,12 +208,13 @@ impl DestinationQueue {
             entry.identifiers = None;
             return Ok(None);
         }
-        matching.retain(|(filter, _)| !receiver.is_subscription_suspended(filter));
-        let granted = matching.iter().map(|(_, state)| state.options.qos).max().ok_or("denied")?;
+        matching.retain(|subscription| subscription.is_authorized(receiver, entry.message.topic()));
+        let states = || matching.iter().map(|subscription| &subscription.state);
+        let granted = states().map(|state| state.options.qos).max().ok_or("denied")?;
         entry.qos = receiver.delivery_qos(entry.qos.min(granted), true);
-        let identifiers: Arc<[u32]> = matching.iter().filter_map(|(_, state)| state.options.identifier).collect();
+        let identifiers: Arc<[u32]> = states().filter_map(|state| state.options.identifier).collect();
         entry.identifiers = (!identifiers.is_empty()).then_some(identifiers);
-        Ok(matching.iter().map(|(_, state)| state.replay_requested_at).min())
+        Ok(states().map(|state| state.replay_requested_at).min())
     }
 
     pub(crate) fn queue_key(&self) -> &QueueKey {
@@ -152,6 +223,11 @@ impl DestinationQueue {
 
     pub(crate) fn is_sink(&self) -> bool {
         self.receivers.iter().any(|receiver| receiver.is_sink())
+    }
+
+    /// Whether the destination is a bridge of this or another broker.
+    pub(crate) fn is_bridge_connection(&self) -> bool {
+        self.receivers.iter().any(|receiver| is_bridge(&receiver.client_id) || receiver.is_bridge_connection())
     }
 
     pub(crate) fn has_subscriptions(&self) -> bool {
@@ -232,7 +308,7 @@ impl Handle {
             return Ok(true);
         }
         if replay.to.is_none() {
-            super::reschedule::reschedule_delayed_messages(&self.broker, &source, &mut page, outcome).await?;
+            super::reschedule::reschedule_delayed_messages(&self.broker, &source, replay, &mut page, outcome).await?;
         }
         let owner = match replay.to.as_deref().map(Owner::of_name) {
             Some(Owner::Group(name)) if self.broker.routes.members_of(name).is_none() => Owner::Client(name),
@@ -241,6 +317,7 @@ impl Handle {
         let from = SourceQueue {
             queue: (source.id.shard, source.id.queue),
             has_dead_letters: true,
+            include_expired: replay.include_expired,
             required_destination_owner: source.user.clone().filter(|_| replay.to.is_none()),
         };
         self.move_page_to_destination(&from, page, owner, outcome).await.map(|()| true)
@@ -263,7 +340,8 @@ impl Handle {
         let (page, next) = read_queue_page(&self.broker, queue, *sequence, MAX_PAGE_ENTRIES).await?;
         let has_more = !page.is_empty();
         *sequence = next;
-        let source = SourceQueue { queue, has_dead_letters: false, required_destination_owner: None };
+        let source =
+            SourceQueue { queue, has_dead_letters: false, include_expired: false, required_destination_owner: None };
         self.move_page_to_destination(&source, page, Owner::of_client_id(to), outcome).await.map(|()| has_more)
     }
 
@@ -292,6 +370,13 @@ impl Handle {
             {
                 return Err(CAUSE_ALREADY_RECEIVED);
             }
+            stored.entry.message = without_queue_age(&stored.message).unwrap_or(stored.entry.message);
+            if source.has_dead_letters {
+                if !source.include_expired && has_expired(&self.broker, &stored.message) {
+                    return Err(CAUSE_EXPIRED);
+                }
+                stored.entry.message = protect_from_expiry(stored.entry.message, owner, source.include_expired);
+            }
             if outcome.full_destinations.contains(&stored_id) || !target.try_reserve_space(&stored) {
                 outcome.full_destinations.insert(stored_id.clone());
                 return Err(CAUSE_QUEUE_FULL);
@@ -299,7 +384,6 @@ impl Handle {
             // Keep the retain flag only on the topic's current value. An old value would replace the current one at a
             // bridge's remote broker.
             stored.entry.retain = stored.retain && self.is_current_value(&stored);
-            stored.entry.message = without_queue_age(&stored.message).unwrap_or(stored.entry.message);
             Ok(stored)
         };
         let mut entries = Vec::new();

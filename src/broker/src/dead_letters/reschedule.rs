@@ -1,6 +1,6 @@
 //! Replays dead letters that were delayed messages. They have not been published yet, so they become pending again.
 
-use super::replay::{CAUSE_QUEUE_FULL, ReplayOutcome};
+use super::replay::{CAUSE_EXPIRED, CAUSE_QUEUE_FULL, Replay, ReplayOutcome, has_expired, without_expiry};
 use super::scan::DeadLetterQueue;
 use crate::commit::{CommitError, commit};
 use crate::message::MessageView;
@@ -16,14 +16,18 @@ use std::sync::Arc;
 pub(super) async fn reschedule_delayed_messages(
     broker: &Broker,
     source: &DeadLetterQueue,
+    replay: &Replay,
     page: &mut Vec<StoredEntry>,
     outcome: &mut ReplayOutcome,
 ) -> Result<(), CommitError> {
     let mut ops = Vec::new();
     let mut sequences = Vec::new();
     page.retain(|entry| {
-        let Some(message) = DelayedMessage::of_dead_letter(source.owner(), entry) else { return true };
-        match schedule_delayed_message(broker, message, source.user.as_ref(), &mut ops) {
+        let Some(mut pending) = DelayedMessage::of_dead_letter(source.owner(), entry) else { return true };
+        if replay.include_expired {
+            pending.message = without_expiry(pending.message);
+        }
+        match schedule_delayed_message(broker, pending, source.user.as_ref(), &mut ops) {
             Ok(()) => sequences.push(entry.sequence),
             Err(cause) => *outcome.kept.entry(cause).or_default() += 1,
         }
@@ -66,6 +70,10 @@ fn schedule_delayed_message(
         || !access.any_login_could_publish(&client_id, name, message.topic(), message.qos, message.retain)
     {
         return Err("publish_denied");
+    }
+    // The stored due time is rounded, so it can be later than the expiry time.
+    if has_expired(broker, &message) || message.is_expired(due) {
+        return Err(CAUSE_EXPIRED);
     }
     let publisher = Publisher::vouched_for(user.cloned());
     let author = OriginalPublisher { client_id: &client_id, publisher: Some(&publisher) };

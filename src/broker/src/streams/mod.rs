@@ -4,14 +4,16 @@
 //! | --- | --- |
 //! | `start` | Parses times and the start of a reader |
 //! | `scan` | Reads a stream by offset or time |
+//! | `query` | Tells whether a period is complete |
 //! | `manage` | Creates, changes and removes streams, and reports their state |
 //! | `retention` | Follows the configuration, and trims by age, size and free disk space |
-//! | `replay` | Copies a range into the queue of a bridge or sink |
+//! | `replay` | Copies a range into the queue of a bridge, a sink or a session |
 //! | `readers` | Sends a stream to MQTT clients |
 //!
 //! [`stream_catalog`](crate::stream_catalog) decides what is recorded, and `publish` records it like a message for a queue.
 
 pub(crate) mod manage;
+pub(crate) mod query;
 pub(crate) mod readers;
 pub(crate) mod replay;
 mod retention;

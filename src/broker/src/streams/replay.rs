@@ -1,22 +1,23 @@
-//! Copies a range of a stream into the queue of a bridge or sink.
+//! Copies a range of a stream into the queue of a bridge, a sink or a session.
 //!
 //! A replay is a record in the shard of its destination. One operation queues a page and advances the record, so each message
 //! is queued once, whichever node leads the shard.
 
+use super::query::QueryScan;
 use super::scan::Scan;
 use super::with_stream_properties;
-use crate::commit::{CommitError, commit};
+use crate::commit::{CommitError, check_writable, commit};
 use crate::dead_letters::BACKGROUND_CHECK_INTERVAL;
-use crate::dead_letters::replay::DestinationQueue;
+use crate::dead_letters::replay::{DestinationQueue, has_expired, without_expiry};
 use crate::records::{Records, StoredRecord};
 use crate::request_error::RequestError;
 use crate::{Broker, Handle, loops, stream_catalog};
 use nightjar_base::internal::Owner;
-use nightjar_base::{ShardId, Wall};
-use nightjar_mqtt::Message;
+use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_platform::{entropy, task};
 use nightjar_shard::QueueKey;
 use nightjar_shard::internal::{Expected, Feature, Op, Record, StoredEntry};
+use nightjar_telemetry::escape;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,21 +47,75 @@ pub enum ReplayEnd {
     Failed(String),
 }
 
+/// The queue that a replay fills. This is a stored format.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ReplayDestination {
+    /// The bridge or sink with this name.
+    Bridge(String),
+    /// The persistent session of the client with this ID.
+    Session(String),
+}
+
+impl ReplayDestination {
+    fn owner(&self) -> Owner<'_> {
+        match self {
+            Self::Bridge(name) => Owner::Bridge(name),
+            Self::Session(client_id) => Owner::Client(client_id),
+        }
+    }
+
+    fn find_queue(&self, broker: &Broker) -> Result<DestinationQueue, RequestError> {
+        let queue = DestinationQueue::find(broker, self.owner(), None).ok();
+        let (queue, missing) = match self {
+            Self::Bridge(_) => {
+                (queue, "bridge: there is no such bridge or sink, or it has no stored queue (clean_local)")
+            }
+            Self::Session(client_id) => (
+                queue.filter(|_| Owner::of_client_id(client_id) == self.owner()),
+                "session: no client with this ID has a persistent session",
+            ),
+        };
+        queue.ok_or_else(|| RequestError::NotFound(missing.to_owned()))
+    }
+}
+
+/// The numbers of selected messages, by what a replay does with them. This is a stored format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplayCounts {
+    /// The queued messages.
+    pub queued: u64,
+    /// The messages that the destination's rules, subscriptions, permissions or queue size exclude.
+    pub excluded: u64,
+    /// The messages that are skipped because they have expired.
+    #[serde(default)]
+    pub expired: u64,
+}
+
 /// A replay and its progress. This is a stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamReplay {
     /// A random identifier.
     pub id: String,
-    /// The name of the bridge or sink.
-    pub bridge: String,
+    /// The destination.
+    #[serde(flatten)]
+    pub destination: ReplayDestination,
+    /// The destination session's ID. A later session with the same client ID may belong to another user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    session_id: Option<SessionId>,
+    /// Whether an MQTT destination gets only unexpired messages. Release 0.3.0 ignores this field, and sends all.
+    #[serde(default)]
+    skips_expired: bool,
+    /// The time before which the stream had trimmed its messages at the start, if that affects the period.
+    #[serde(default)]
+    pub trimmed_before: Option<Wall>,
     /// The scan that selects the messages to replay, and tracks its progress.
     pub scan: Scan,
     /// The offset at which the replay began.
     pub first: u64,
-    /// The number of messages that the replay has queued.
-    pub queued: u64,
-    /// The number of selected messages that the bridge's rules, permissions or queue size exclude.
-    pub excluded: u64,
+    /// What the replay has done with the messages so far.
+    #[serde(flatten)]
+    pub counts: ReplayCounts,
     /// When the replay was requested.
     pub started_at: Wall,
     /// The account that requested the replay.
@@ -69,14 +124,9 @@ pub struct StreamReplay {
     pub end: Option<ReplayEnd>,
 }
 
-fn find_destination_queue(broker: &Broker, bridge: &str) -> Result<DestinationQueue, RequestError> {
-    let missing = "bridge: there is no such bridge or sink, or it has no stored queue (clean_local)";
-    DestinationQueue::find(broker, Owner::Bridge(bridge), None).map_err(|_| RequestError::NotFound(missing.to_owned()))
-}
-
 impl StreamReplay {
     fn destination_shard(&self, broker: &Broker) -> ShardId {
-        broker.store.shard_of(&Owner::Bridge(&self.bridge).client_id())
+        broker.store.shard_of(&self.destination.owner().client_id())
     }
 
     fn records<'a>(&self, broker: &'a Broker) -> Records<'a, Self> {
@@ -93,6 +143,13 @@ impl StoredRecord for StreamReplay {
     const KEY_PREFIX: &'static str = "replay/";
     const KIND_NAME: &'static str = "replay";
     const FEATURE: Feature = Feature::Streams;
+
+    fn required_feature(&self) -> Feature {
+        match self.destination {
+            ReplayDestination::Bridge(_) => Self::FEATURE,
+            ReplayDestination::Session(_) => Feature::SessionReplays,
+        }
+    }
 
     fn to_record(&self, now: Wall) -> Record {
         let expires = Some(Wall(now.0 + REPLAY_RECORD_RETENTION_MS));
@@ -115,7 +172,7 @@ pub(super) async fn run(broker: Arc<Broker>) {
         // The replays of one destination run in turn, so that its messages stay in order.
         let mut busy = BTreeSet::new();
         for (replay, value) in stored_replays(&broker) {
-            let is_next = replay.end.is_none() && busy.insert(replay.bridge.clone());
+            let is_next = replay.end.is_none() && busy.insert(replay.destination.clone());
             if is_next
                 && broker.cluster.may_acknowledge()
                 && broker.cluster.leads_shard(replay.destination_shard(&broker))
@@ -136,27 +193,46 @@ pub(super) async fn run(broker: Arc<Broker>) {
     }
 }
 
-/// The copy of a recorded message for a bridge's queue.
-fn copy_for_bridge(broker: &Broker, target: &DestinationQueue, mut stored: StoredEntry) -> StoredEntry {
+/// Returns the copy of a recorded message for the destination's queue, or counts why the destination gets none.
+fn copy_for_destination(
+    broker: &Broker,
+    target: &DestinationQueue,
+    mut stored: StoredEntry,
+    skips_expired: bool,
+    counts: &mut ReplayCounts,
+) -> Option<StoredEntry> {
+    if target.authorize_entry(&mut stored).is_err() {
+        counts.excluded += 1;
+        return None;
+    }
     stored.entry.message = if target.is_sink() {
-        let mut message = Message::clone(&stored.message);
-        message.expires = None;
-        Arc::new(message)
+        without_expiry(stored.entry.message)
+    } else if skips_expired && has_expired(broker, &stored.message) {
+        counts.expired += 1;
+        return None;
     } else {
-        // Clear the retain flag, so that the message cannot replace a newer retained value. Also replace the message's
-        // old loop-detection stamp, with which it would count as a loop.
+        let mut message = with_stream_properties(&stored, 0);
+        // A command must not be executed late because it has waited in the queue.
+        message.expires = stored.message.expires.filter(|_| skips_expired);
+        // Clear the retain flag, so that the message cannot replace a newer retained value.
         stored.entry.retain = false;
-        loops::with_new_stamp(broker, &with_stream_properties(&stored, 0))
+        // With its old loop-detection stamp, the message would count as a loop.
+        if target.is_bridge_connection() { loops::with_new_stamp(broker, &message) } else { Arc::new(message) }
     };
-    stored
+    let fits = target.fits_in_empty_queue(&stored);
+    counts.excluded += u64::from(!fits);
+    fits.then_some(stored)
 }
 
 /// Queues the next page of a stream replay. Returns false if the replay must wait, for example because the destination
 /// queue has no room.
 async fn replay_next_page(broker: &Broker, mut replay: StreamReplay, old: Arc<str>) -> Result<bool, RequestError> {
     let stream = stream_catalog::id_of(broker, &replay.scan.stream).1;
-    let Ok(mut target) = find_destination_queue(broker, &replay.bridge) else {
-        replay.end = Some(ReplayEnd::Failed("the bridge was removed".to_owned()));
+    let is_same =
+        |target: &DestinationQueue| replay.session_id.is_none_or(|id| *target.queue_key() == QueueKey::Session(id));
+    let Some(mut target) = replay.destination.find_queue(broker).ok().filter(is_same) else {
+        let cause = if replay.session_id.is_some() { "the session has ended" } else { "the bridge was removed" };
+        replay.end = Some(ReplayEnd::Failed(cause.to_owned()));
         replay.store(broker, Expected::Value(old)).await?;
         return Ok(true);
     };
@@ -169,16 +245,13 @@ async fn replay_next_page(broker: &Broker, mut replay: StreamReplay, old: Arc<st
     }
     let mut entries = Vec::new();
     for _ in 0..PAGES_PER_STEP {
-        for mut stored in replay.scan.read_page(broker).await? {
-            if target.authorize_entry(&mut stored).is_err() {
-                replay.excluded += 1;
+        for stored in replay.scan.read_page(broker).await? {
+            let (offset, stored) = (stored.sequence, stored.leaving(stream, ""));
+            let Some(copy) = copy_for_destination(broker, &target, stored, replay.skips_expired, &mut replay.counts)
+            else {
                 continue;
-            }
-            let offset = stored.sequence;
-            let copy = copy_for_bridge(broker, &target, stored.leaving(stream, ""));
-            if !target.fits_in_empty_queue(&copy) {
-                replay.excluded += 1;
-            } else if target.is_below_fill_limit(MAX_QUEUED_MESSAGES_AND_BYTES) && target.try_reserve_space(&copy) {
+            };
+            if target.is_below_fill_limit(MAX_QUEUED_MESSAGES_AND_BYTES) && target.try_reserve_space(&copy) {
                 entries.push(copy);
             } else {
                 replay.scan.next = offset;
@@ -198,7 +271,7 @@ async fn commit_page_and_progress(
     target: &DestinationQueue,
     entries: Vec<StoredEntry>,
 ) -> Result<bool, RequestError> {
-    replay.queued += entries.len() as u64;
+    replay.counts.queued += entries.len() as u64;
     replay.end = replay.scan.is_finished().then_some(ReplayEnd::Finished);
     let now = broker.clock.now();
     let shard = replay.destination_shard(broker);
@@ -207,8 +280,13 @@ async fn commit_page_and_progress(
     let (&QueueKey::Session(session), true) = (target.queue_key(), has_progress) else { return Ok(false) };
     commit(broker, vec![(shard, Op::RequeueIf { change, session, entries, now })]).await?;
     if replay.end.is_some() {
-        let StreamReplay { id, bridge, queued, excluded, scan, .. } = &replay;
-        tracing::info!(id, bridge, stream = scan.stream, queued, excluded, skipped = scan.skipped, "replay finished");
+        let StreamReplay { id, destination, scan: Scan { stream, skipped, .. }, counts, .. } = &replay;
+        let (bridge, client) = match destination {
+            ReplayDestination::Bridge(name) => (Some(name), None),
+            ReplayDestination::Session(id) => (None, Some(tracing::field::display(escape(id)))),
+        };
+        let ReplayCounts { queued, excluded, expired } = counts;
+        tracing::info!(id, bridge, client, stream, queued, excluded, expired, skipped, "replay finished");
     }
     Ok(true)
 }
@@ -221,41 +299,62 @@ impl Handle {
         stored_replays(&self.broker).into_iter().map(|(replay, _)| replay).collect()
     }
 
-    /// Counts the next page of a scan: the messages that a replay to `bridge` would queue, and those that it would exclude.
+    /// Adds the next page of a scan to the counts that a replay would have.
     ///
     /// # Errors
-    /// If there is no such bridge, or the stream cannot be read.
+    /// If there is no such destination, or the stream cannot be read.
     #[doc(hidden)]
-    pub async fn preview_replay_page(&self, bridge: &str, scan: &mut Scan) -> Result<(u64, u64), RequestError> {
-        let target = find_destination_queue(&self.broker, bridge)?;
-        let mut page = self.scan_page(scan).await?;
-        let accepted =
-            page.iter_mut().map(|stored| target.authorize_entry(stored).is_ok() && target.fits_in_empty_queue(stored));
-        let queued = accepted.filter(|is_accepted| *is_accepted).count() as u64;
-        Ok((queued, page.len() as u64 - queued))
+    pub async fn preview_replay_page(
+        &self,
+        destination: &ReplayDestination,
+        scan: &mut Scan,
+        include_expired: bool,
+        counts: &mut ReplayCounts,
+    ) -> Result<(), RequestError> {
+        let target = destination.find_queue(&self.broker)?;
+        for stored in self.scan_page(scan).await? {
+            let copy = copy_for_destination(&self.broker, &target, stored, !include_expired, counts);
+            counts.queued += u64::from(copy.is_some());
+        }
+        Ok(())
     }
 
     /// Starts a replay. It continues in the background, also after a restart.
     ///
     /// # Errors
-    /// If there is no such bridge, too many replays run, or the replay cannot be stored.
+    /// If there is no such destination, too many replays run, or the replay cannot be stored.
     #[doc(hidden)]
-    pub async fn start_replay(&self, bridge: &str, scan: Scan, started_by: &str) -> Result<StreamReplay, RequestError> {
+    pub async fn start_replay(
+        &self,
+        destination: ReplayDestination,
+        QueryScan { scan, trimmed_before }: QueryScan,
+        include_expired: bool,
+        started_by: &str,
+    ) -> Result<StreamReplay, RequestError> {
         let broker = &*self.broker;
-        let now = self.broker.clock.now();
-        let replay = StreamReplay {
+        let mut replay = StreamReplay {
             id: format!("{:08x}", entropy::u64() >> 32),
-            bridge: bridge.to_owned(),
+            destination,
+            session_id: None,
+            skips_expired: !include_expired,
+            trimmed_before,
             first: scan.next,
             scan,
-            queued: 0,
-            excluded: 0,
-            started_at: now,
+            counts: ReplayCounts::default(),
+            started_at: broker.clock.now(),
             started_by: started_by.to_owned(),
             end: None,
         };
         replay.records(broker).prepare_change().await?;
-        find_destination_queue(broker, bridge)?;
+        check_writable(broker, replay.required_feature()).map_err(RequestError::NotStarted)?;
+        let target = replay.destination.find_queue(broker)?;
+        if let (ReplayDestination::Session(_), QueueKey::Session(id)) = (&replay.destination, target.queue_key()) {
+            if !target.has_subscriptions() {
+                let text = "session: it has no subscriptions, so it would get no messages; subscribe the client first";
+                return Err(RequestError::Conflict(text.to_owned()));
+            }
+            replay.session_id = Some(*id);
+        }
         let (ended, running): (Vec<_>, Vec<_>) =
             self.stream_replays().into_iter().partition(|other| other.end.is_some());
         if running.len() >= MAX_RUNNING_REPLAYS {

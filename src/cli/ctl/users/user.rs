@@ -210,7 +210,9 @@ impl AdminSession {
             User::Revoke { name, role } => {
                 self.run_dynsec_command("removeClientRole", json!({"username": name, "rolename": role}), "revoked")
             }
-            User::Remove { name } => self.run_dynsec_command("deleteClient", json!({"username": name}), "removed"),
+            User::Remove { name } => self
+                .watch_eviction(|| self.run_dynsec_command("deleteClient", json!({"username": name}), "removed"))
+                .map(drop),
             User::Import { file, options } => self.import_users(&file, &options),
             User::Export { mosquitto } => {
                 let response =

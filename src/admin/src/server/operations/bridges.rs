@@ -41,7 +41,7 @@ operations! {
         /// Removes a bridge. A bridge from the configuration file stays removed until its settings are reset.
         delete remove = bridges::remove_bridge {
             role = Administrator, audit = "change bridge";
-            204 => "The bridge was removed. Its queued messages are dead letters.",
+            204 => "The bridge was removed. Its queued messages are dead letters, as far as their budget allows.",
             404 => BRIDGE_NOT_FOUND,
             409 => CHANGE_REFUSED,
             422 => INVALID_BRIDGE_CONFIG,

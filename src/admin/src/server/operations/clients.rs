@@ -62,7 +62,7 @@ operations! {
         /// Deletes a session permanently. A connected client is disconnected.
         delete end_session = clients::end_session {
             role = Operator, audit = "end session";
-            204 => "The session was deleted. Its queued messages are dead letters.",
+            204 => "The session was deleted. Its queued messages are dead letters, as far as their budget allows.",
             404 => SESSION_NOT_FOUND,
             409 => "The session belongs to a bridge. Remove the bridge instead.",
             503 => LOST_CLUSTER_CONTACT,

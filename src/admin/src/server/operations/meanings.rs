@@ -29,7 +29,8 @@ pub(crate) const ACCOUNT_NOT_FOUND: &str = "There is no such account.";
 pub(crate) const STREAM_NOT_FOUND: &str = "There is no such stream.";
 pub(crate) const STREAM_DEFINED_IN_CONFIG: &str = "The stream is in the configuration of a node.";
 pub(crate) const TOPICS_NOT_RECORDED: &str = "No stream records these topics, or the named stream does not exist.";
-pub(crate) const NOTHING_TO_REPLAY: &str = "There is no such bridge, or no stream records these topics.";
+pub(crate) const NOTHING_TO_REPLAY: &str =
+    "There is no such bridge or persistent session, or no stream records these topics.";
 pub(crate) const INVALID_PERIOD: &str = "The filter or a time is invalid, or several streams record these topics.";
 pub(crate) const UNREADABLE_STREAM: &str = "This node cannot read the stream.";
 pub(crate) const WEBHOOK_NOT_FOUND: &str = "There is no such webhook.";

@@ -38,6 +38,13 @@ operations! {
             503 => LOST_CLUSTER_CONTACT,
         }
     }
+    "/api/v1/dead-letters/budget" in sessions {
+        /// Returns the size of the dead letters, and the room for more.
+        get dead_letter_budget = dead_letters::show_budget {
+            role = Viewer;
+            200 => "The size and its limit. Beyond the limit, the broker evicts dead letters within seconds.",
+        }
+    }
     "/api/v1/dead-letters/messages" in sessions {
         /// Lists the selected dead letters.
         get dead_letter_messages = dead_letters::list_dead_letters {

@@ -76,7 +76,7 @@ operations! {
         }
     }
     "/api/v1/replays" in streams {
-        /// Lists the replays of streams into bridges and sinks.
+        /// Lists the replays of streams into bridges, sinks and sessions.
         get replays = replays::list_replays {
             role = Viewer;
             200 => "The running and recent replays, newest first.",
@@ -86,7 +86,7 @@ operations! {
             role = Operator, audit = "start replay";
             200 => "The replay is stored, and begins within a second.",
             404 => NOTHING_TO_REPLAY,
-            409 => "Too many replays are running.",
+            409 => "Too many replays are running, or the session has no subscriptions.",
             422 => INVALID_PERIOD,
             503 => CHANGE_NOT_STORED,
         }
