@@ -212,9 +212,41 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Streams were trimmed for lack of disk space in {{ $labels.job }}"
+          summary: "A stream replaces old messages for lack of disk space in {{ $labels.job }}"
           description: "Free some space, enlarge the disk, or lower the streams' max_bytes."
           runbook: docs/alerts.md#stream_trimmed
+      - alert: NightjarStreamCutShort
+        expr: max by (job) (nightjar_alerts{alert="stream_cut_short"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A stream keeps far less than its max_age in {{ $labels.job }}"
+          description: "Raise max_bytes, or record the largest topics in a separate stream."
+          runbook: docs/alerts.md#stream_cut_short
+      - alert: NightjarDeadLettersEvicted
+        expr: max by (job) (nightjar_alerts{alert="dead_letters_evicted"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Dead letters were evicted in {{ $labels.job }}"
+          description: "Handle the remaining dead letters, and acknowledge the alert."
+          runbook: docs/alerts.md#dead_letters_evicted
+      - alert: NightjarDeadLetterLimitLowered
+        expr: max by (job) (nightjar_alerts{alert="dead_letter_limit_lowered"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A lowered limit will delete dead letters in {{ $labels.job }}"
+          description: "If the limit is a mistake, raise it within an hour of the change."
+          runbook: docs/alerts.md#dead_letter_limit_lowered
+      - alert: NightjarClockUntrusted
+        expr: max by (job) (nightjar_alerts{alert="clock_untrusted"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock differs from the last trusted time in {{ $labels.job }}"
+          description: "If the clock is wrong, correct it within the hour."
+          runbook: docs/alerts.md#clock_untrusted
       - alert: NightjarBridgeRefused
         expr: >-
           nightjar_alert_subjects{alert="bridge_refused"} > 0

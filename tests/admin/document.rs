@@ -380,6 +380,7 @@ const CHANGE_REQUESTS: &str = r##"
     200 POST /api/v1/store/compact
     200 GET /api/v1/store
     200 POST /api/v1/upgrade/finalize
+    200 POST /api/v1/alerts/dead_letters_evicted/acknowledge
     200 POST /api/v1/backup
     200 GET /api/v1/config/diff
     200 POST /api/v1/reload/preview?local=true

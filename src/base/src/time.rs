@@ -13,6 +13,14 @@ pub struct Wall(pub u64);
 pub struct Tick(pub u64);
 
 impl Wall {
+    /// Whether this time is before 2020, and so comes from a clock that was never set.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn is_unset(self) -> bool {
+        self.0 < 1_577_836_800_000
+    }
+
     /// This time plus `seconds`, saturating.
     #[must_use]
     pub fn plus_seconds(self, seconds: u64) -> Self {

@@ -188,8 +188,7 @@ impl BridgeStatus {
         }
         let mut stored = self.stored_arrival.lock();
         stored.take_if(|(sequence, _)| *sequence != queue.head);
-        let (_, arrived) =
-            stored.get_or_insert_with(|| (queue.head, read_arrival().filter(|at| *at >= EARLIEST_ARRIVAL)));
+        let (_, arrived) = stored.get_or_insert_with(|| (queue.head, read_arrival().filter(|at| !at.is_unset())));
         Some(observed.max(arrived.map_or(0, |arrived| clock.now().0.saturating_sub(arrived.0))))
     }
 
@@ -199,8 +198,6 @@ impl BridgeStatus {
     }
 }
 
-/// The start of 2020. An earlier arrival time comes from a clock that was not set yet.
-const EARLIEST_ARRIVAL: Wall = Wall(1_577_836_800_000);
 const LENGTH_SAMPLE_INTERVAL_MS: u64 = 1_000;
 const MAX_LENGTH_SAMPLES: usize = 30;
 

@@ -35,6 +35,7 @@ use crate::presence::Presence;
 use crate::publish::delayed::DelayedMessages;
 use crate::publish::forwarded;
 use crate::registry::Registry;
+use crate::retention::{self, status::PendingDeletions};
 use crate::rights::RightsUpdateLocks;
 use crate::routes::Routes;
 use crate::rule_warnings::CredentialChecks;
@@ -99,6 +100,7 @@ pub struct Broker {
     pub(crate) groups: LocalGroups,
     pub(crate) delayed_messages: DelayedMessages,
     pub(crate) stream_catalog: StreamCatalog,
+    pub(crate) pending_deletions: parking_lot::Mutex<PendingDeletions>,
     pub(crate) loop_detection: LoopDetection,
     pub(crate) expected_bridges: ExpectedBridges,
     /// The access rules of the nodes whose rules differ from this node's.
@@ -172,6 +174,7 @@ impl Broker {
             groups: LocalGroups::default(),
             delayed_messages: DelayedMessages::default(),
             stream_catalog: StreamCatalog::default(),
+            pending_deletions: parking_lot::Mutex::default(),
             loop_detection: LoopDetection::new(first_epoch),
             expected_bridges: ExpectedBridges::default(),
             other_node_policies: ArcSwap::default(),
@@ -190,6 +193,10 @@ impl Broker {
         });
         (0..broker.store.shard_count()).for_each(|shard| stored::load_subscribers_and_routes(&broker, ShardId(shard)));
         stream_catalog::reload_catalog(&broker);
+        // A host without a battery-backed clock boots in 1970. Timestamps and deadlines from that time would all be
+        // overdue once the clock is set.
+        broker.clock.continue_if_unset(retention::clock::load(&broker));
+        broker.trusted_time.adopt_current_time(0);
         broker
     }
 
@@ -365,6 +372,14 @@ impl Broker {
     /// jumps that are not trusted yet, as observed by this node or by another node.
     pub fn adopt_time(&self, untrusted_ms: u64) {
         self.trusted_time.adopt_current_time(untrusted_ms);
+        retention::clock::load(self);
+    }
+
+    /// Whether this node's disk is so full that streams and dead letters should stop growing.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_disk_short(&self) -> bool {
+        self.resource_pressure.is_disk_short()
     }
 
     /// The size of the forward clock jump that is not trusted yet, in milliseconds.

@@ -37,9 +37,10 @@
 //! | `publish` | admits a message and delivers it to all recipients |
 //! | `backlog_reader` | the threads that read queues and retained messages for lagging clients |
 //! | `catch_up` | sends a bridge's backlog at a limited rate |
-//! | `consumer`, `dead_letters` | reads queues for code in this process; stores, replays and evicts dead letters |
+//! | `consumer`, `dead_letters` | reads queues for code in this process; stores and replays dead letters |
 //! | `admin_data` | stores the admin API's accounts and the audit log |
-//! | `streams` | manages, trims, reads and replays streams |
+//! | `streams` | manages, reads and replays streams |
+//! | `retention` | deletes old stream messages and dead letters |
 //! | `session` | takeover, wills, expiry, recovery, the sessions of bridges |
 //! | `sys`, `presence` | publish `$SYS`, and which clients are connected |
 //! | `event_topics` | publishes client events under `$events` |
@@ -95,6 +96,7 @@ mod registry;
 mod reporting;
 mod request_error;
 mod retained;
+mod retention;
 mod rights;
 mod routes;
 mod rule_warnings;
@@ -163,6 +165,8 @@ pub mod internal {
     pub use crate::inspect::retained::preview;
     pub use crate::records::{Records, StoredRecord};
     pub use crate::request_error::RequestError;
+    pub use crate::retention::policy::SizeCause;
+    pub use crate::retention::status::{EarlyTrim, Evictions, PendingDeletions, RetentionStatus};
     pub use crate::stream_catalog::definition::{Definition, StreamLimits, StreamSettings, StreamState};
     pub use crate::streams::manage::{StreamLosses, StreamStatus};
     pub use crate::streams::query::QueryScan;

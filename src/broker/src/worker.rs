@@ -53,6 +53,7 @@ impl Worker {
             task::spawn(expiry::run(Arc::clone(broker)));
             crate::dead_letters::spawn_tasks(broker);
             crate::streams::spawn_tasks(broker);
+            task::spawn(crate::retention::run(Arc::clone(broker)));
             task::spawn(crate::backlog_reader::pins::run_unused_pin_removal(Arc::clone(broker)));
             task::spawn(crate::former_users::run(Arc::clone(broker)));
             task::spawn(crate::dynsec::enforce::run(Arc::clone(broker)));

@@ -108,6 +108,11 @@ fn execute_command(session: &AdminSession, command: Command) -> Result<(), Failu
         Command::Alerts { command: Some(webhooks::Alerts::Webhook { command }), .. } => {
             session.run_webhook_command(command.unwrap_or(webhooks::Webhook::List))
         }
+        Command::Alerts { command: Some(webhooks::Alerts::Acknowledge { kind }), .. } => {
+            let response = session.client.call(Method::POST, &format!("/api/v1/alerts/{kind}/acknowledge"), None)?;
+            session
+                .print(&response, |response| format!("evicted dead letters acknowledged: {}\n", response["messages"]))
+        }
         Command::Alerts { history: false, .. } => session.show_alerts(),
         Command::Alerts { history: true, .. } => session.show_alert_history(),
         Command::Account { command } => session.run_account_command(command.unwrap_or(accounts::Account::List)),

@@ -33,6 +33,13 @@ pub(super) enum Alerts {
         #[command(subcommand)]
         command: Option<Webhook>,
     },
+    /// End an alert that lasts until an operator has seen it
+    #[command(visible_alias = "ack")]
+    Acknowledge {
+        /// The kind of alert
+        #[arg(value_parser = ["dead_letters_evicted"])]
+        kind: String,
+    },
 }
 
 #[derive(Debug, Subcommand)]

@@ -12,6 +12,8 @@ pub struct Clock {
     source: TimeSource,
     /// The wall-clock time of tick 0, in milliseconds since 1970; 0 if it was not set.
     start_time: Arc<AtomicU64>,
+    /// Replaces `start_time` while the machine's clock is unset; 0 if there is no replacement.
+    fallback_start_time: Arc<AtomicU64>,
 }
 
 #[derive(Clone, Debug)]
@@ -46,13 +48,31 @@ impl Clock {
     }
 
     fn from_source(source: TimeSource) -> Self {
-        Self { source, start_time: Arc::default() }
+        Self { source, start_time: Arc::default(), fallback_start_time: Arc::default() }
     }
 
     /// Wall-clock time, which may jump. Use it for times that outlive the process.
     #[must_use]
     pub fn now(&self) -> Wall {
         match self.start_time.load(Ordering::Relaxed) {
+            0 => Some(self.machine_wall_time()).filter(|now| !now.is_unset()).unwrap_or_else(|| self.fallback_time()),
+            start_time => Wall(start_time.saturating_add(self.tick().0)),
+        }
+    }
+
+    /// Makes wall-clock time continue from `last_known` for as long as the machine's clock is unset.
+    #[doc(hidden)]
+    pub fn continue_if_unset(&self, last_known: Wall) {
+        let start_time = if last_known.is_unset() { 0 } else { last_known.0.saturating_sub(self.tick().0) };
+        self.fallback_start_time.store(start_time, Ordering::Relaxed);
+    }
+
+    /// The time that replaces an unset clock: see [`Self::continue_if_unset`].
+    #[doc(hidden)]
+    #[cold]
+    #[must_use]
+    pub fn fallback_time(&self) -> Wall {
+        match self.fallback_start_time.load(Ordering::Relaxed) {
             0 => self.machine_wall_time(),
             start_time => Wall(start_time.saturating_add(self.tick().0)),
         }

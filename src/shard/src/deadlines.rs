@@ -16,41 +16,44 @@ pub(crate) enum Deadline {
     Retained(Arc<str>),
 }
 
-/// The pending deadlines.
+/// The pending deadlines. Wills have their own set, so that they can be found among many deadlines that must wait.
 #[derive(Debug, Default)]
-pub(crate) struct Deadlines(BTreeSet<(Wall, Deadline)>);
+pub(crate) struct Deadlines {
+    wills: BTreeSet<(Wall, Deadline)>,
+    others: BTreeSet<(Wall, Deadline)>,
+}
 
 impl Deadlines {
+    fn set_of(&mut self, deadline: &Deadline) -> &mut BTreeSet<(Wall, Deadline)> {
+        if matches!(deadline, Deadline::Will(_)) { &mut self.wills } else { &mut self.others }
+    }
+
     pub(crate) fn set(&mut self, at: Wall, deadline: Deadline) {
-        self.0.insert((at, deadline));
+        self.set_of(&deadline).insert((at, deadline));
     }
 
     pub(crate) fn clear(&mut self, at: Wall, deadline: Deadline) {
-        self.0.remove(&(at, deadline));
+        self.set_of(&deadline).remove(&(at, deadline));
+    }
+
+    fn first(&self) -> Option<&(Wall, Deadline)> {
+        self.wills.first().into_iter().chain(self.others.first()).min()
     }
 
     pub(crate) fn earliest(&self) -> Option<Wall> {
-        self.0.first().map(|&(at, _)| at)
+        self.first().map(|&(at, _)| at)
     }
 
     pub(crate) fn pop_due(&mut self, now: Wall) -> Option<(Wall, Deadline)> {
-        if self.earliest()? > now {
-            return None;
-        }
-        self.0.pop_first()
+        let (_, deadline) = self.first().filter(|(at, _)| *at <= now)?.clone();
+        self.set_of(&deadline).pop_first()
     }
 
     /// Removes the will deadlines in `(after, now]` and returns their sessions.
     pub(crate) fn take_due_wills(&mut self, after: Wall, now: Wall) -> Vec<SessionId> {
-        let first = (Wall(after.0.saturating_add(1)), Deadline::Will(SessionId(0)));
-        let late = self.0.range(first..).take_while(|(at, _)| *at <= now);
-        let will = |(at, deadline): &(Wall, Deadline)| match deadline {
-            Deadline::Will(id) => Some((*at, *id)),
-            _ => None,
-        };
-        let wills: Vec<_> = late.filter_map(will).collect();
-        wills.iter().for_each(|&(at, id)| self.clear(at, Deadline::Will(id)));
-        wills.into_iter().map(|(_, id)| id).collect()
+        let bound = |at: Wall| (Wall(at.0.saturating_add(1)), Deadline::Will(SessionId(0)));
+        let due = self.wills.extract_if(bound(after)..bound(now.max(after)), |_| true);
+        due.filter_map(|(_, deadline)| if let Deadline::Will(id) = deadline { Some(id) } else { None }).collect()
     }
 }
 

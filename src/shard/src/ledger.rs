@@ -10,7 +10,7 @@ use crate::queue_ops::remove_queue_entry;
 use crate::session::Session;
 use crate::shard::Shard;
 use crate::stored_entry::ArrivalTime;
-use nightjar_base::SessionId;
+use nightjar_base::{SessionId, Wall};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ reasons! {
     Unmatched = "unmatched",
     /// The message was too large for the receiver.
     TooLarge = "too_large",
-    /// The message exceeded the bridge's `queue_age`.
+    /// The message exceeded the bridge's `queue_age`, or expired during a downtime that was not trusted yet.
     QueueAge = "queue_age",
     /// An operator deleted the session.
     SessionDeleted = "session_deleted",
@@ -239,6 +239,13 @@ impl Shard {
     #[must_use]
     pub fn has_ledger(&self) -> bool {
         self.ledger.is_some()
+    }
+
+    /// The arrival time of the shard's last message.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_arrival(&self) -> Option<Wall> {
+        self.last_arrival_time().map(ArrivalTime::wall)
     }
 
     /// The number of undelivered messages by reason, summed over all queues of the shard.

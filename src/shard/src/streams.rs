@@ -52,20 +52,10 @@ impl SubscriptionState {
 }
 
 impl Session {
-    /// The offset to which this stream must be trimmed so that the remaining entries total at most `bytes`. Advances by
-    /// at most `max_step` entries.
+    /// The sequence and the size in bytes of each queued entry at or after `from`, in ascending order.
     #[doc(hidden)]
-    #[must_use]
-    pub fn offset_for_size(&self, bytes: u64, max_step: usize) -> u64 {
-        let mut excess = self.queued_bytes().saturating_sub(bytes);
-        let mut offset = self.first_unfinished();
-        for (sequence, weight) in self.queue.entry_weights_from(0).take(max_step) {
-            if excess == 0 {
-                break;
-            }
-            (offset, excess) = (sequence + 1, excess.saturating_sub(weight.bytes()));
-        }
-        offset
+    pub fn entry_sizes_from(&self, from: u64) -> impl Iterator<Item = (u64, u64)> {
+        self.queue.entry_weights_from(from).map(|(sequence, weight)| (sequence, weight.bytes()))
     }
 }
 

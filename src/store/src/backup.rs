@@ -50,7 +50,9 @@ pub struct ShardTotals {
 impl ShardTotals {
     pub(crate) fn from_shard(shard: &Shard) -> Self {
         let (users, groups, roles) = shard.directory().read().counts();
-        let records = shard.records("").filter(|(_, record)| record.expires.is_none()).count();
+        // The broker writes the records about retention by itself, so they do not make a store count as used.
+        let is_user_data = |key: &str| !key.starts_with("retention/");
+        let records = shard.records("").filter(|(key, record)| record.expires.is_none() && is_user_data(key)).count();
         Self {
             users: (users + groups + roles + records) as u64,
             sessions: shard.session_count() as u64,

@@ -2,12 +2,13 @@
 
 use crate::diagnostics::cluster_alerts::{self, Report};
 use crate::http::caller::Caller;
-use crate::http::response::Json;
+use crate::http::response::{ApiResult, Json};
 use crate::state::AdminState;
 use crate::state::alert_history::AlertOccurrence;
 use crate::state::attention::Attention;
 use axum::Extension;
 use axum::extract::State;
+use serde::Serialize;
 use std::sync::Arc;
 
 /// Returns the report that this node contributes to the cluster's alerts. Called by other nodes.
@@ -36,4 +37,22 @@ pub(crate) async fn alert_history(
         state.observe_alerts().await;
     }
     Json(state.alert_history.lock().occurrences())
+}
+
+/// The result of acknowledging evictions.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct AcknowledgedEvictions {
+    /// The number of dead letters that were evicted since the previous acknowledgement.
+    messages: u64,
+}
+
+/// Ends the alert `dead_letters_evicted`.
+pub(crate) async fn acknowledge_evictions(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+) -> ApiResult<AcknowledgedEvictions> {
+    let messages = state.handle.acknowledge_evictions().await?.map_or(0, |evictions| evictions.messages);
+    caller.audit_detail(format!("messages: {messages}"));
+    Ok(Json(AcknowledgedEvictions { messages }))
 }

@@ -49,6 +49,7 @@ kinds! {
     Critical "publishers_held_back" "storage is applying backpressure to publishers";
     Warning "limit_reached" "a broker limit has been reached";
     Warning "disk_filling" "a disk is nearly full";
+    Warning "clock_untrusted" "the clock differs from the last trusted time";
     Warning "certificate_expiring" "a certificate expires soon";
     Warning "credentials_stale" "certificates, token keys or watched configuration files cannot be loaded";
     Warning "revocation_list" "a certificate revocation list has expired or is from an unknown CA";
@@ -68,9 +69,12 @@ kinds! {
     Warning "queue_filling" "a queue is nearly full";
     Warning "messages_dropped" "messages for a client were dropped";
     Warning "dead_letters" "undelivered messages are waiting for an operator";
+    Warning "dead_letters_evicted" "dead letters were deleted before their age limit";
+    Warning "dead_letter_limit_lowered" "a lowered limit will delete dead letters";
     Warning "stream_not_recording" "a stream has stopped recording";
     Warning "stream_limit_lowered" "a lowered limit will delete messages of a stream";
-    Warning "stream_trimmed" "streams were trimmed because a disk is nearly full";
+    Warning "stream_trimmed" "a stream replaces old messages because disks are nearly full";
+    Warning "stream_cut_short" "a stream's size limit keeps it far below its age limit";
     Warning "client_refused" "a client was rejected repeatedly";
     Warning "client_taken_over" "two clients use the same client ID";
     Warning "foreign_prefix" "a client uses a topic prefix of another broker";

@@ -7,6 +7,7 @@
 //! | `node_alerts`, `cluster_alerts` | the alerts of one node, and of all nodes together |
 //! | `queue_alerts` | dead letters, nearly full queues, and queues without their bridge |
 //! | `stream_alerts`, `topic_alerts`, `drift` | streams; suspicious topics; configurations that differ |
+//! | `retention_alerts` | early and pending deletions, and clocks that are not trusted |
 //! | `notices`, `webhook` | when alerts are announced, and the requests that announce them |
 //! | `explain` | merges the nodes' findings about a subject, and selects the verdict |
 //! | `checklist` | whether a client would receive a message on a topic |
@@ -19,6 +20,7 @@ pub(crate) mod explain;
 pub(crate) mod node_alerts;
 pub(crate) mod notices;
 pub(crate) mod queue_alerts;
+mod retention_alerts;
 mod stream_alerts;
 mod topic_alerts;
 pub(crate) mod trends;

@@ -67,6 +67,7 @@ pub(crate) struct NodeFacts {
     pub(crate) queues: QueueFacts,
     pub(crate) streams: Vec<StreamStatus>,
     pub(crate) stream_losses: StreamLosses,
+    pub(crate) retention: nightjar_broker::internal::RetentionStatus,
     /// For each affected bridge, the reason why the permissions of its `local_user` prevent forwarding.
     pub(crate) denied_bridges: BTreeMap<String, String>,
     /// By bridge name: a warning that the bridge's `filter` refers to a field that no message has, which is probably a
@@ -95,13 +96,14 @@ pub(crate) fn compute_node_alerts(facts: &NodeFacts) -> Vec<Alert> {
     ] {
         rule(facts, &mut own);
     }
-    own.extend(stream_alerts::early_trim_alert(&facts.stream_losses, facts.now));
+    own.extend(super::retention_alerts::unset_clock_alert(&facts.retention));
     topic_alerts::add_foreign_prefix_alerts(facts, &mut own);
     topic_alerts::add_control_character_alert(facts, &mut own);
     let mut found: Vec<Alert> = own.into_iter().map(|alert| alert.at_node(facts.node.as_deref())).collect();
     found.extend(facts.full_limits.iter().filter(|limit| limit.is_of_cluster).map(limit_reached_alert));
     found.extend(queue_alerts::compute_queue_alerts(&facts.queues));
     found.extend(stream_alerts::cluster_wide_stream_alerts(&facts.streams, &facts.stream_losses));
+    found.extend(super::retention_alerts::cluster_wide_retention_alerts(&facts.retention));
     if let Some(status) = &facts.cluster {
         add_cluster_node_alerts(status, &mut found);
         add_shard_alerts(status, &mut found);
@@ -502,6 +504,7 @@ mod tests {
             queues: QueueFacts::default(),
             streams: Vec::new(),
             stream_losses: StreamLosses::default(),
+            retention: nightjar_broker::internal::RetentionStatus::default(),
             denied_bridges: BTreeMap::new(),
             filter_warnings: BTreeMap::new(),
             foreign_prefixes: Vec::new(),

@@ -115,6 +115,7 @@ impl AdminState {
             },
             streams: self.handle.streams(),
             stream_losses: self.handle.stream_losses(),
+            retention: self.handle.retention_status(),
             slowed_bridge: self.handle.slowed_bridge(),
             catch_ups: CatchUpReport::by_bridge(&self.handle, &*self.node),
             denied_bridges: self.handle.denied_bridges(),

@@ -44,6 +44,12 @@ pub trait ClusterHandle: Send + Sync {
         false
     }
 
+    /// Whether so many voters are short of disk space that the others are no majority.
+    #[doc(hidden)]
+    fn is_short_of_disk_space(&self) -> bool {
+        false
+    }
+
     /// Whether this node is a witness, which accepts no clients.
     fn is_witness(&self) -> bool {
         false

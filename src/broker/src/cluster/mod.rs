@@ -159,6 +159,11 @@ impl Cluster {
         self.handle.as_ref().is_some_and(|handle| handle.others_have_more_room())
     }
 
+    /// See [`ClusterHandle::is_short_of_disk_space`]. A standalone node has only its own disk.
+    pub(crate) fn is_short_of_disk_space(&self, is_own_disk_short: bool) -> bool {
+        self.handle.as_ref().map_or(is_own_disk_short, |handle| handle.is_short_of_disk_space())
+    }
+
     /// See [`ClusterHandle::is_witness`].
     pub(crate) fn is_witness(&self) -> bool {
         self.handle.as_ref().is_some_and(|handle| handle.is_witness())

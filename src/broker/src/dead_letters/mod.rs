@@ -9,14 +9,14 @@
 //! | `replay` | Returns dead letters to a queue |
 //! | `reschedule` | Makes delayed messages pending again |
 //! | `incoming` | Keeps a remote's messages until a bridge rule matches them |
-//! | `retention` | Evicts and erases dead letters |
+//! | `erase` | Deletes dead letters on request |
 
 pub(crate) mod budget;
 mod discard;
+mod erase;
 pub(crate) mod incoming;
 pub(crate) mod replay;
 mod reschedule;
-mod retention;
 pub(crate) mod scan;
 pub(crate) mod set_aside;
 
@@ -34,7 +34,6 @@ pub(crate) const BACKGROUND_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn spawn_tasks(broker: &Arc<Broker>) {
     task::spawn(set_aside::run(Arc::clone(broker)));
-    task::spawn(retention::run(Arc::clone(broker)));
     task::spawn(replay::replay_unmatched_on_rule_change(Arc::clone(broker)));
 }
 
@@ -47,7 +46,7 @@ pub(crate) fn end_session_keeping_messages(
 ) {
     let (shard, session) = queue;
     let op = match ensure_ledger(broker, shard, ops) {
-        true => Op::Retire { session, epoch: None, reason, now: broker.clock.now() },
+        true => Op::Retire { session, epoch: None, reason, now: broker.trusted_time.bounds().latest },
         false => Op::End { session },
     };
     ops.push((shard, op));

@@ -16,8 +16,8 @@ use std::sync::Arc;
 /// Identifies a dead-letter queue, or one of its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeadLetterId {
-    pub(super) shard: ShardId,
-    pub(super) queue: SessionId,
+    pub(crate) shard: ShardId,
+    pub(crate) queue: SessionId,
     sequence: Option<u64>,
 }
 

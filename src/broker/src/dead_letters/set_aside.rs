@@ -132,7 +132,7 @@ impl RemovalPlan {
             let reason = match reports.get(&entry.sequence) {
                 None => continue,
                 Some(Reason::Denied | Reason::TooLarge) if self.pass_to_group(broker, queue, &entry) => continue,
-                Some(Reason::Expired) if without_queue_age(&entry.message).is_some() => Reason::QueueAge,
+                Some(Reason::Expired) if is_kept_after_expiry(broker, &entry) => Reason::QueueAge,
                 Some(reason) => *reason,
             };
             by_reason.entry(reason).or_default().push(entry);
@@ -168,6 +168,13 @@ impl RemovalPlan {
     }
 }
 
+/// Whether an expired message becomes a dead letter. It does if a bridge's `queue_age` has ended it, or a time that is
+/// not trusted yet.
+fn is_kept_after_expiry(broker: &Broker, entry: &StoredEntry) -> bool {
+    without_queue_age(&entry.message).is_some()
+        || entry.message.expires.is_some_and(|at| broker.trusted_time.bounds().was_skipped(at))
+}
+
 /// Appends the operation that removes undelivered entries.
 pub(super) fn remove(
     broker: &Broker,
@@ -183,7 +190,7 @@ pub(super) fn remove(
         Op::RemoveEntries { session: queue, sequences }
     } else if reason.keeps_message() {
         let entries = entries.into_iter().map(|entry| entry.leaving(queue, detail)).collect();
-        Op::SetAside { queue, reason, entries, now: broker.clock.now() }
+        Op::SetAside { queue, reason, entries, now: broker.trusted_time.bounds().latest }
     } else {
         Op::Discard { queue, reason, sequences }
     };
@@ -205,7 +212,7 @@ impl Handle {
         let Some(queue) = self.queue_id(client_id) else { return Ok(()) };
         let mut ops = Vec::new();
         for (entry, reason, detail) in letters {
-            let is_too_old = reason == Reason::Expired && without_queue_age(&entry.message).is_some();
+            let is_too_old = reason == Reason::Expired && is_kept_after_expiry(&self.broker, &entry);
             remove(
                 &self.broker,
                 queue,

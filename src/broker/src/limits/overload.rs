@@ -64,6 +64,7 @@ pub(crate) struct ResourcePressure {
     is_disk_low: AtomicBool,
     /// Whether free disk space is close to the point at which streams are trimmed, which precedes any refusal.
     is_disk_tight: AtomicBool,
+    is_disk_short: AtomicBool,
     /// Whether memory use is above half of its watermark.
     is_memory_tight: AtomicBool,
     /// When publishers were last seen without backpressure.
@@ -88,6 +89,16 @@ impl ResourcePressure {
     #[inline]
     pub(crate) fn is_disk_low(&self) -> bool {
         self.is_disk_low.load(Ordering::Relaxed)
+    }
+
+    /// Whether free disk space is so low that streams and dead letters should stop growing.
+    pub(crate) fn is_disk_short(&self) -> bool {
+        self.is_disk_short.load(Ordering::Relaxed)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn set_disk_short(&self, is_short: bool) {
+        self.is_disk_short.store(is_short, Ordering::Relaxed);
     }
 
     /// The most severe current shortage.
@@ -226,6 +237,8 @@ pub(crate) fn update_disk_pressure(broker: &Broker) {
         .resource_pressure
         .is_disk_tight
         .store(spare < 3 * limits.dead_letters.eviction_margin_bytes, Ordering::Relaxed);
+    let is_short = spare < 2 * limits.dead_letters.eviction_margin_bytes;
+    broker.resource_pressure.is_disk_short.store(is_short, Ordering::Relaxed);
     let disk = free < limits.disk_watermark;
     if broker.resource_pressure.is_disk_low.swap(disk, Ordering::Relaxed) != disk {
         if disk {

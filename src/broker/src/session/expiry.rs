@@ -6,7 +6,7 @@ use crate::outbound::flush;
 use crate::publish::delayed;
 use crate::session::wills;
 use crate::session::wills::is_will_due_before;
-use crate::time::steps::ClockJumpDetector;
+use crate::time::timeline::TRUSTED_DOWNTIME_MS;
 use crate::{Broker, groups, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_platform::task;
@@ -53,14 +53,14 @@ pub(crate) async fn run(broker: Arc<Broker>) {
         super::bridge::sync_options_and_drop_counts(&broker);
         groups::hand_out_all(&broker);
         flush::flush();
-        let steps = broker.trusted_time.observe_clocks();
+        let now = broker.trusted_time.bounds().now;
         for shard in 0..broker.store.shard_count() {
             let shard = ShardId(shard);
             delayed::start_publishing_due_messages(&broker, shard);
-            if !may_have_due_deadline(&broker, shard, &steps) || !is_current_leader(&broker, shard).await {
+            if !may_have_due_deadline(&broker, shard, now) || !is_current_leader(&broker, shard).await {
                 continue;
             }
-            take_due_deadlines(&broker, shard, &steps, &mut due);
+            take_due_deadlines(&broker, shard, &mut due);
             for due in due.drain(..) {
                 // Deadlines are handled concurrently, so that they share syncs. The semaphore bounds their number.
                 let Ok(permit) =
@@ -88,9 +88,8 @@ fn permits_needed_for_deadline(broker: &Broker, shard: ShardId, due: &Due) -> u3
 }
 
 /// Whether any deadline in the shard may have passed.
-fn may_have_due_deadline(broker: &Broker, shard: ShardId, steps: &ClockJumpDetector) -> bool {
-    let next = broker.store.lock(shard).next_deadline();
-    next.is_some_and(|deadline| deadline <= steps.expired_before() || steps.range_since_untrusted_jump().is_some())
+fn may_have_due_deadline(broker: &Broker, shard: ShardId, now: Wall) -> bool {
+    broker.store.lock(shard).next_deadline().is_some_and(|deadline| deadline <= now)
 }
 
 /// Whether this node leads the shard and has applied all its committed entries. Otherwise this node could treat a
@@ -100,12 +99,12 @@ async fn is_current_leader(broker: &Broker, shard: ShardId) -> bool {
     cluster.leads_shard(shard) && cluster.may_acknowledge() && cluster.read_barrier(shard).await
 }
 
-/// Collects the deadlines that have passed. A forward jump of the clock neither deletes anything nor delays a will.
-fn take_due_deadlines(broker: &Broker, shard: ShardId, steps: &ClockJumpDetector, due: &mut Vec<Due>) {
+/// Collects the deadlines that have passed. A forward jump or a long downtime neither deletes anything nor delays a will.
+fn take_due_deadlines(broker: &Broker, shard: ShardId, due: &mut Vec<Due>) {
+    let (steps, earliest) = (broker.trusted_time.observe_clocks(), broker.trusted_time.bounds().earliest);
     let mut store = broker.store.lock(shard);
-    if store.next_deadline().is_some_and(|deadline| deadline <= steps.expired_before()) {
-        store.due(steps.expired_before(), due);
-    }
+    store.due(earliest, due);
+    store.due_wills(earliest, steps.expired_before(), due);
     if let Some((set, now)) = steps.range_since_untrusted_jump() {
         store.due_wills(set, now, due);
     }
@@ -164,7 +163,7 @@ async fn handle_deadline(broker: &Broker, shard: ShardId, due: Due, mut permit: 
             end_expired_session(broker, shard, session, &client_id, expires).await
         }
         Due::Messages { session } if broker.cluster.supports(Feature::GroupQueues) => {
-            let now = broker.trusted_time.observe_clocks().expired_before();
+            let now = broker.trusted_time.bounds().earliest;
             if report_expired_of_bridge(broker, shard, session, now) {
                 return;
             }
@@ -198,13 +197,18 @@ fn report_expired_of_bridge(broker: &Broker, shard: ShardId, id: SessionId, now:
 /// other members.
 async fn end_expired_session(broker: &Broker, shard: ShardId, session: SessionId, client_id: &ClientId, expires: Wall) {
     let _client_lock = broker.registry.lock_client(client_id).await;
-    if !broker.store.lock(shard).session(session).is_some_and(|session| session.is_expired(expires)) {
-        return;
-    }
+    let expired_epoch = |session: &Session| session.is_expired(expires).then(|| session.epoch());
+    let Some(epoch) = broker.store.lock(shard).session(session).and_then(expired_epoch) else { return };
     groups::redistribute_queue(broker, shard, session, true).await;
     // The age of the dead letters counts from this time.
-    let now = expires.max(broker.trusted_time.observe_clocks().expired_before());
-    submit_housekeeping(broker, vec![(shard, Op::Expire { session, now })]).await;
+    let now = expires.max(broker.trusted_time.bounds().latest);
+    // A deadline that is long past may come from a wrong clock, so the messages are kept even if the client has chosen
+    // the expiry interval.
+    let op = match now.0 - expires.0 > TRUSTED_DOWNTIME_MS && broker.store.lock(shard).has_ledger() {
+        true => Op::Retire { session, epoch: Some(epoch), reason: Reason::SessionExpired, now },
+        false => Op::Expire { session, now },
+    };
+    submit_housekeeping(broker, vec![(shard, op)]).await;
     stats::add(|s| &s.sessions_expired, 1);
     tracing::info!(client = %nightjar_telemetry::escape(client_id), "session expired");
 }
@@ -273,7 +277,7 @@ pub(crate) mod tests {
     /// Describes the deadlines that have passed.
     fn describe_due_deadlines(broker: &Broker) -> Vec<String> {
         let mut due = Vec::new();
-        take_due_deadlines(broker, ShardId(0), &broker.trusted_time.observe_clocks(), &mut due);
+        take_due_deadlines(broker, ShardId(0), &mut due);
         let describe = |due| match due {
             Due::Will { client_id, .. } => format!("will of {client_id}"),
             Due::Expired { client_id, .. } => format!("end of {client_id}"),

@@ -81,7 +81,7 @@ async fn upgrade_old_queues(broker: &Broker, shard: ShardId) {
 /// Drops the queued messages that expired while the broker was down. Otherwise a client that connects before the first
 /// expiry tick would get the expired QoS 2 messages that may have been sent to it.
 async fn drop_expired_messages(broker: &Broker, shard: ShardId) {
-    let now = broker.trusted_time.observe_clocks().expired_before();
+    let now = broker.trusted_time.bounds().earliest;
     let may_have_expired =
         |session: &&Session| session.may_have_expired_messages(now) && !is_bridge(session.client_id());
     let queues: Vec<_> = broker

@@ -11,8 +11,8 @@ use crate::cluster::pending_attaches::AttachOutcome;
 use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::Subscriber;
 use crate::refusal::ConnectError;
-use crate::session::SessionBinding;
 use crate::session::stored::is_persistent;
+use crate::session::{SessionBinding, previous};
 use crate::{Broker, rights, routes};
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_diagnostics::Cause;
@@ -89,8 +89,7 @@ pub(crate) fn build_attach_op(broker: &Broker, request: AttachRequest) -> Op {
         limits,
         may_take_foreign_session,
     } = request;
-    // This time decides whether an existing session has expired or can be resumed.
-    let now = broker.trusted_time.observe_clocks().expired_before();
+    let now = previous::time_for_resuming(broker, &client_id);
     if broker.cluster.is_standalone() {
         return Op::Attach { client_id, user, clean_start, expiry, epoch, will, limits, now };
     }

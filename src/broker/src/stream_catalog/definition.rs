@@ -3,13 +3,14 @@
 //! Each node stores the settings of its own configuration, and the most generous ones apply. Nodes that differ therefore
 //! never overwrite each other, and never delete what one of them wants to keep.
 
+use crate::time::GRACE_PERIOD_MS;
 use nightjar_base::{Wall, millis};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A lowered stream limit applies only after this many milliseconds, so that an operator can correct a wrong unit.
-const LOWERED_LIMIT_GRACE_MS: u64 = 3_600_000;
+/// The announced time of lowered limits is corrected when it is wrong by more than this many milliseconds.
+const MAX_ANNOUNCEMENT_ERROR_MS: u64 = 60_000;
 /// The maximum number of a stream's former topic filters that are remembered, so that queries for them still find the
 /// stream.
 const MAX_RECORDED_TOPICS: usize = 256;
@@ -90,11 +91,14 @@ pub struct Definition {
     pub state: StreamState,
     /// The requested settings. A stream that does not record keeps its last ones.
     pub settings: StreamSettings,
-    /// The limits in effect. After the requested limits are lowered, the higher limits stay in effect until
-    /// `lowers_at`.
+    /// The limits in effect. After the requested limits are lowered, the higher limits stay in effect for the
+    /// grace period, so that an operator can correct a wrong unit.
     pub limits: StreamLimits,
-    /// The time at which lowered limits take effect, if any are pending.
+    /// The time at which lowered limits are expected to take effect, if any are pending.
     pub lowers_at: Option<Wall>,
+    /// The running time at which lowered limits take effect, once their grace period has begun.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    grace_ends_ms: Option<u64>,
     /// The topic filters that the stream records now, or has recorded in the past.
     pub recorded_topics: Vec<String>,
     /// The settings in each node's configuration, by the node's name.
@@ -102,6 +106,11 @@ pub struct Definition {
 }
 
 impl Definition {
+    /// A definition whose first limits wait for the grace period, like any lowered limits.
+    pub(crate) fn unlimited() -> Self {
+        Self { limits: StreamLimits { max_age_ms: u64::MAX, max_bytes: u64::MAX }, ..Self::default() }
+    }
+
     /// Whether new messages are recorded.
     #[must_use]
     pub fn is_recording(&self) -> bool {
@@ -127,10 +136,11 @@ impl Definition {
     }
 
     pub(crate) fn start_recording(&mut self, state: StreamState, settings: StreamSettings, now: Wall) {
-        let deadline = self.lowers_at.filter(|_| settings.limits == self.settings.limits);
         self.limits = self.limits.max(settings.limits);
-        self.lowers_at =
-            (self.limits != settings.limits).then(|| deadline.unwrap_or(Wall(now.0 + LOWERED_LIMIT_GRACE_MS)));
+        if self.lowers_at.is_none() || settings.limits != self.settings.limits {
+            self.lowers_at = (self.limits != settings.limits).then_some(Wall(now.0 + GRACE_PERIOD_MS));
+            self.grace_ends_ms = None;
+        }
         add_missing_topics(&mut self.recorded_topics, &settings.topics);
         let former = self.recorded_topics.iter().filter(|topic| !settings.topics.contains(topic)).count();
         let mut surplus = former.saturating_sub(MAX_RECORDED_TOPICS);
@@ -144,11 +154,24 @@ impl Definition {
 
     /// Stops recording. The messages no longer age, because they must be kept until the stream is removed.
     pub(crate) fn stop(&mut self, state: StreamState) {
-        (self.state, self.limits.max_age_ms, self.lowers_at) = (state, u64::MAX, None);
+        (self.state, self.limits.max_age_ms, self.lowers_at, self.grace_ends_ms) = (state, u64::MAX, None, None);
+    }
+
+    /// Begins or ends the grace period of lowered limits. Only running time counts, so neither a downtime nor a clock
+    /// can shorten it.
+    pub(crate) fn advance_grace_period(&mut self, now: Wall, running_ms: u64) {
+        let Some(announced) = self.lowers_at else { return };
+        let remaining_ms = self.grace_ends_ms.get_or_insert(running_ms + GRACE_PERIOD_MS).saturating_sub(running_ms);
+        if remaining_ms == 0 {
+            self.apply_lowered_limits();
+        } else if announced.0.abs_diff(now.0 + remaining_ms) > MAX_ANNOUNCEMENT_ERROR_MS {
+            self.lowers_at = Some(Wall(now.0 + remaining_ms));
+        }
     }
 
     /// Applies lowered limits.
     pub(crate) fn apply_lowered_limits(&mut self) {
+        self.grace_ends_ms = None;
         if self.lowers_at.take().is_some() {
             self.limits = self.settings.limits;
         }
@@ -185,7 +208,7 @@ mod tests {
         let mut definition = Definition::default();
         let mut set = |max_age_ms, now| {
             definition.start_recording(StreamState::Managed, settings("x", max_age_ms), Wall(now));
-            (definition.limits.max_age_ms, definition.lowers_at.map(|at| at.0 - LOWERED_LIMIT_GRACE_MS))
+            (definition.limits.max_age_ms, definition.lowers_at.map(|at| at.0 - GRACE_PERIOD_MS))
         };
         let steps = [set(70, 0), set(7, 1), set(7, 2), set(6, 3), set(70, 4), set(7, 5)];
         assert_eq!(steps, [(70, None), (70, Some(1)), (70, Some(1)), (70, Some(3)), (70, None), (70, Some(5))]);
@@ -194,15 +217,26 @@ mod tests {
     }
 
     #[test]
+    fn a_grace_period_counts_only_running_time() {
+        let mut definition = Definition::unlimited();
+        definition.start_recording(StreamState::Managed, settings("x", 7), Wall(0));
+        let mut check = |now, running_ms| {
+            definition.advance_grace_period(Wall(now), running_ms);
+            (definition.limits.max_age_ms, definition.lowers_at)
+        };
+        let later = 100 * GRACE_PERIOD_MS;
+        assert_eq!(check(0, 50), (u64::MAX, Some(Wall(GRACE_PERIOD_MS))));
+        assert_eq!(check(later, GRACE_PERIOD_MS), (u64::MAX, Some(Wall(later + 50))));
+        assert_eq!(check(0, GRACE_PERIOD_MS + 50), (7, None));
+    }
+
+    #[test]
     fn a_resumed_stream_keeps_its_old_messages_for_the_grace_period() {
         let mut definition = Definition::default();
         definition.start_recording(StreamState::Managed, settings("x", 70), Wall(0));
         definition.stop(StreamState::Stopped);
         definition.start_recording(StreamState::Managed, settings("y", 70), Wall(9));
-        assert_eq!(
-            (definition.limits.max_age_ms, definition.lowers_at),
-            (u64::MAX, Some(Wall(9 + LOWERED_LIMIT_GRACE_MS)))
-        );
+        assert_eq!((definition.limits.max_age_ms, definition.lowers_at), (u64::MAX, Some(Wall(9 + GRACE_PERIOD_MS))));
         assert_eq!(definition.recorded_topics, ["x", "y"]);
     }
 }

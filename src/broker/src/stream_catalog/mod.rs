@@ -56,10 +56,6 @@ pub(crate) struct StreamCatalog {
     pub(crate) unrecorded_messages: AtomicU64,
     /// The number of messages that were trimmed before this node's readers got them.
     pub(crate) skipped_messages: AtomicU64,
-    /// When this node last trimmed streams because its disk was nearly full.
-    pub(crate) trimmed_for_space_at: Mutex<Option<Wall>>,
-    /// The streams whose lowered limits will delete messages, each with the time at which that will happen.
-    pub(crate) pending_trims: Mutex<Vec<(String, Wall)>>,
 }
 
 impl StreamCatalog {

@@ -16,7 +16,7 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 /// The maximum number of messages that one operation trims. Applying it takes about a millisecond.
-pub(super) const MAX_MESSAGES_PER_TRIM: u64 = 65_536;
+pub(crate) const MAX_MESSAGES_PER_TRIM: u64 = 65_536;
 /// The number of attempts at a change that conflicts with other nodes' changes to the same definition.
 const MAX_DEFINITION_UPDATE_ATTEMPTS: usize = 5;
 
@@ -33,29 +33,25 @@ pub struct StreamStatus {
     pub bytes: u64,
 }
 
-/// The actual and impending data losses of streams on this node.
+/// The messages that streams or their readers have missed on this node.
 #[derive(Clone, Debug, Default)]
 pub struct StreamLosses {
     /// The number of QoS 0 messages that were not recorded for lack of space.
     pub unrecorded: u64,
     /// The number of messages that were trimmed before a reader got them.
     pub skipped: u64,
-    /// When streams were last trimmed because the disk was nearly full.
-    pub trimmed_for_space_at: Option<Wall>,
-    /// The streams whose lowered limits will delete messages, each with the time at which that will happen.
-    pub pending_trims: Vec<(String, Wall)>,
     /// Whether nothing is recorded, because another node runs an older release.
     pub waits_for_upgrade: bool,
 }
 
-pub(super) fn unknown_stream_error(broker: &Broker) -> RequestError {
+pub(crate) fn unknown_stream_error(broker: &Broker) -> RequestError {
     let names: Vec<String> = broker.stream_catalog.all().keys().cloned().collect();
     let known = if names.is_empty() { "there are none".to_owned() } else { format!("there are {}", names.join(", ")) };
     RequestError::NotFound(format!("no such stream; {known}"))
 }
 
 /// Changes a definition, or removes it if `change` returns `None`. Returns once this node has applied the change.
-pub(super) async fn update_definition(
+pub(crate) async fn update_definition(
     broker: &Broker,
     name: &str,
     change: impl Fn(Option<Definition>) -> Result<Option<Definition>, RequestError>,
@@ -70,7 +66,7 @@ pub(super) async fn update_definition(
 }
 
 /// Removes the messages before an offset.
-pub(super) async fn trim_before_offset(broker: &Broker, stream: QueueId, before: u64) -> Result<(), RequestError> {
+pub(crate) async fn trim_before_offset(broker: &Broker, stream: QueueId, before: u64) -> Result<(), RequestError> {
     let mut first = scan::stream_offset_range(broker, stream).start;
     while first < before {
         first = before.min(first + MAX_MESSAGES_PER_TRIM);
@@ -108,7 +104,7 @@ impl Handle {
         Some((oldest, scan::arrival_time_at_offset(&self.broker, id, stream.offsets.end - 1).await.ok()??))
     }
 
-    /// The actual and impending data losses of streams on this node.
+    /// The messages that streams or their readers have missed on this node.
     #[doc(hidden)]
     #[must_use]
     pub fn stream_losses(&self) -> StreamLosses {
@@ -116,8 +112,6 @@ impl Handle {
         StreamLosses {
             unrecorded: streams.unrecorded_messages.load(Ordering::Relaxed),
             skipped: streams.skipped_messages.load(Ordering::Relaxed),
-            trimmed_for_space_at: *streams.trimmed_for_space_at.lock(),
-            pending_trims: streams.pending_trims.lock().clone(),
             waits_for_upgrade: !streams.is_empty() && cluster.may_acknowledge() && !cluster.supports(Feature::Streams),
         }
     }
@@ -184,27 +178,6 @@ impl Handle {
             Ok(Some(definition))
         };
         self.change_managed_stream(name, stop).await
-    }
-
-    /// Applies a stream's lowered limits now.
-    ///
-    /// # Errors
-    /// If there is no such stream, or the change cannot be stored.
-    #[doc(hidden)]
-    pub async fn trim_stream(&self, name: &str) -> Result<(), RequestError> {
-        let broker = &*self.broker;
-        super::retention::sync_with_configuration(broker).await;
-        let lower = |definition: Option<Definition>| {
-            let mut definition = definition.ok_or_else(|| unknown_stream_error(broker))?;
-            definition.apply_lowered_limits();
-            Ok(Some(definition))
-        };
-        update_definition(broker, name, lower).await?;
-        let Some(definition) = broker.stream_catalog.all().get(name).and_then(|stream| stream.definition.clone())
-        else {
-            return Ok(());
-        };
-        super::retention::enforce_limits(broker, name, definition.limits).await
     }
 
     /// Removes a stream and its messages.

@@ -6,7 +6,6 @@
 //! | `scan` | Reads a stream by offset or time |
 //! | `query` | Tells whether a period is complete |
 //! | `manage` | Creates, changes and removes streams, and reports their state |
-//! | `retention` | Follows the configuration, and trims by age, size and free disk space |
 //! | `replay` | Copies a range into the queue of a bridge, a sink or a session |
 //! | `readers` | Sends a stream to MQTT clients |
 //!
@@ -16,7 +15,6 @@ pub(crate) mod manage;
 pub(crate) mod query;
 pub(crate) mod readers;
 pub(crate) mod replay;
-mod retention;
 pub(crate) mod scan;
 pub(crate) mod start;
 
@@ -38,7 +36,6 @@ const ARRIVAL_TIME_PROPERTY: &str = "stream-time";
 const SKIPPED_COUNT_PROPERTY: &str = "stream-skipped";
 
 pub(crate) fn spawn_tasks(broker: &Arc<Broker>) {
-    task::spawn(retention::run(Arc::clone(broker)));
     task::spawn(replay::run(Arc::clone(broker)));
 }
 

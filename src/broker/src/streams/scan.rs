@@ -19,14 +19,16 @@ pub(super) const MAX_PAGE_BYTES: usize = 256 << 10;
 /// How many milliseconds a stream's arrival times can be out of order in a cluster. Each node batches QoS 0 messages
 /// for up to a second.
 const CLUSTER_MAX_REORDERING_MS: u64 = 1_500;
+/// A search by time checks up to this many consecutive messages for wrong timestamps.
+const MAX_CHECKED_ENTRIES: u64 = 64;
 
-pub(super) fn stream_offset_range(broker: &Broker, (shard, id): QueueId) -> Range<u64> {
+pub(crate) fn stream_offset_range(broker: &Broker, (shard, id): QueueId) -> Range<u64> {
     broker.store.lock(shard).stream_offsets(id)
 }
 
 /// Reads up to `limit` messages of a stream, starting at the offset `from`. If that offset was trimmed, starts at the
 /// oldest message.
-pub(super) async fn read_stream_entries(
+pub(crate) async fn read_stream_entries(
     broker: &Broker,
     (shard, id): QueueId,
     from: u64,
@@ -44,7 +46,7 @@ pub(super) async fn read_stream_entries(
 }
 
 /// The arrival time of the stream's first message at or after `offset`.
-pub(super) async fn arrival_time_at_offset(
+pub(crate) async fn arrival_time_at_offset(
     broker: &Broker,
     stream: QueueId,
     offset: u64,
@@ -52,17 +54,79 @@ pub(super) async fn arrival_time_at_offset(
     Ok(read_stream_entries(broker, stream, offset, 1).await?.first().map(arrival_time))
 }
 
-/// Finds the first offset at or after `time` by binary search, assuming that arrival times increase.
-pub(super) async fn binary_search_time(broker: &Broker, stream: QueueId, time: Wall) -> Result<u64, RequestError> {
-    let Range { start: mut low, end: mut high } = stream_offset_range(broker, stream);
-    while low < high {
-        let middle = u64::midpoint(low, high);
-        match arrival_time_at_offset(broker, stream, middle).await? {
-            Some(arrived) if arrived < time => low = middle + 1,
-            _ => high = middle,
+/// The message that a search by time must not miss.
+#[derive(Clone, Copy, PartialEq)]
+enum Sought {
+    /// The first message that arrived at or after the time.
+    FirstLater,
+    /// The last message that arrived before the time.
+    LastEarlier,
+}
+
+/// Returns the offset of the first later message, or the offset after the last earlier one.
+///
+/// Arrival times increase, except around messages that a wrong clock has stamped. Those can mislead a binary search, so
+/// the search checks the part that it has excluded, and continues there if it finds a sought message.
+async fn search_by_time(
+    broker: &Broker,
+    stream: QueueId,
+    mut offsets: Range<u64>,
+    (sought, time): (Sought, Wall),
+) -> Result<u64, RequestError> {
+    let (bounds, is_first) = (broker.trusted_time.bounds(), sought == Sought::FirstLater);
+    let is_sought = |arrived: Wall| bounds.can_compare(arrived, time) && (arrived >= time) == is_first;
+    'search: loop {
+        let Range { start: mut low, end: mut high } = offsets;
+        while low < high {
+            let middle = u64::midpoint(low, high);
+            match arrival_time_at_offset(broker, stream, middle).await? {
+                Some(arrived) if is_sought(arrived) != is_first => low = middle + 1,
+                _ => high = middle,
+            }
         }
+        let excluded = if is_first { offsets.start..low } else { low..offsets.end };
+        for part in parts_near_ends(&excluded) {
+            let page = read_stream_entries(broker, stream, part.start, (part.end - part.start) as usize).await?;
+            let mut entries = page.iter().filter(|entry| part.contains(&entry.sequence));
+            if let Some(found) = entries.find(|entry| is_sought(arrival_time(entry))) {
+                offsets = if is_first { offsets.start..found.sequence } else { found.sequence + 1..offsets.end };
+                continue 'search;
+            }
+        }
+        return Ok(low);
     }
-    Ok(low)
+}
+
+/// Short parts of `range` at doubling distances from both ends. They cover the offsets next to the ends completely.
+fn parts_near_ends(range: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<> {
+    let Range { start, end } = *range;
+    let distances = (0..u64::BITS).map(|power| 1 << power).take_while(move |distance| *distance <= end - start);
+    distances.flat_map(move |distance: u64| {
+        let length = distance.min(MAX_CHECKED_ENTRIES);
+        let (from_start, to_end) = (start + distance - 1, end - distance + 1);
+        [from_start..end.min(from_start + length), to_end.saturating_sub(length).max(start)..to_end]
+    })
+}
+
+/// Finds the first offset whose message arrived at or after `time`.
+pub(super) async fn binary_search_time(broker: &Broker, stream: QueueId, time: Wall) -> Result<u64, RequestError> {
+    search_by_time(broker, stream, stream_offset_range(broker, stream), (Sought::FirstLater, time)).await
+}
+
+/// Finds the offset before which all messages have certainly arrived before `time`. A message with a wrong timestamp
+/// is included only if a later message is old enough.
+pub(crate) async fn find_end_of_older_messages(
+    broker: &Broker,
+    stream: QueueId,
+    time: Wall,
+) -> Result<u64, RequestError> {
+    let first = stream_offset_range(broker, stream).start;
+    let is_later = |arrived| arrived >= time && broker.trusted_time.bounds().can_compare(arrived, time);
+    if arrival_time_at_offset(broker, stream, first).await?.is_none_or(is_later) {
+        return Ok(first);
+    }
+    let first_later = binary_search_time(broker, stream, time).await?;
+    search_by_time(broker, stream, first..first_later, (Sought::LastEarlier, time)).await
 }
 
 fn max_reordering_ms(broker: &Broker) -> u64 {
@@ -195,7 +259,10 @@ impl Handle {
         };
         let end = match times.end {
             Wall(u64::MAX) => stream_offset_range(broker, id).end,
-            end => binary_search_time(broker, id, Wall(end.0.saturating_add(max_reordering_ms(broker)))).await?,
+            end => {
+                let sought = (Sought::LastEarlier, Wall(end.0.saturating_add(max_reordering_ms(broker))));
+                search_by_time(broker, id, next..stream_offset_range(broker, id).end.max(next), sought).await?
+            }
         };
         Ok(Scan { stream, filter: filter.to_owned(), from: times.start, to: times.end, next, end, skipped: 0 })
     }

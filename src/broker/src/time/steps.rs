@@ -1,16 +1,15 @@
 //! Decides which deadlines have passed. Deadlines that outlive the process use the wall clock, which can jump. A
 //! deadline does not count as passed merely because the clock jumped over it.
 
-use nightjar_base::{Tick, Wall, millis};
+use super::GRACE_PERIOD_MS;
+use super::timeline::{TimeBounds, Timeline};
+use nightjar_base::{Tick, Wall};
 use nightjar_platform::clock::Clock;
-use parking_lot::Mutex;
-use std::time::Duration;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The drift between the wall clock and the monotonic clock that does not count as a jump, in milliseconds. The process
 /// may be suspended between reading the two clocks.
 const JUMP_TOLERANCE_MS: u64 = 10_000;
-/// A forward jump is trusted after this time, which gives an operator time to correct the clock.
-const JUMP_TRUST_DELAY: Duration = Duration::from_secs(60 * 60);
 
 /// Detects jumps of the wall clock by comparing it with the monotonic clock.
 #[derive(Clone, Copy, Debug)]
@@ -39,13 +38,13 @@ impl ClockJumpDetector {
         if forward.max(back) > JUMP_TOLERANCE_MS {
             self.untrusted_jump_ms = self.untrusted_jump_ms.saturating_add(forward).saturating_sub(back);
             self.last_jump = (wall, tick);
-        } else if tick.since(self.last_jump.1) >= millis(JUMP_TRUST_DELAY) {
+        } else if tick.since(self.last_jump.1) >= GRACE_PERIOD_MS {
             self.untrusted_jump_ms = 0;
         }
         Some(forward).filter(|forward| *forward > JUMP_TOLERANCE_MS)
     }
 
-    /// Deadlines up to this time have certainly passed.
+    /// Deadlines up to this time have passed, if the clock was correct at startup.
     pub(crate) fn expired_before(&self) -> Wall {
         Wall(self.last_wall_time.0.saturating_sub(self.untrusted_jump_ms))
     }
@@ -63,15 +62,59 @@ impl ClockJumpDetector {
     }
 }
 
-/// A node's clock, with protection against forward jumps.
+/// A node's clock, with protection against jumps.
+///
+/// The monotonic clock proves that a jump of a running process took no time, so the jump does not expire messages. A
+/// downtime may be real, so the messages that it expires are not delivered. Neither deletes data until it is trusted.
 pub(crate) struct TrustedTime {
     clock: Clock,
     jump_detector: Mutex<ClockJumpDetector>,
+    timeline: Mutex<RunningTimeline>,
+}
+
+struct RunningTimeline {
+    timeline: Timeline,
+    advanced_at: Tick,
+    /// The number of jumps that this process has added to its timelines.
+    jumps: u64,
 }
 
 impl TrustedTime {
     pub(crate) fn new(clock: Clock) -> Self {
-        Self { jump_detector: Mutex::new(ClockJumpDetector::new(clock.now(), clock.tick())), clock }
+        let (now, tick) = (clock.now(), clock.tick());
+        let timeline = Mutex::new(RunningTimeline { timeline: Timeline::new(now), advanced_at: tick, jumps: 0 });
+        Self { jump_detector: Mutex::new(ClockJumpDetector::new(now, tick)), timeline, clock }
+    }
+
+    /// Continues from a stored timeline. The time since it was stored counts as downtime.
+    pub(crate) fn resume(&self, timeline: Timeline) {
+        let mut running = self.timeline.lock();
+        (running.timeline, running.advanced_at) = (timeline, self.clock.tick());
+    }
+
+    fn advance_timeline(&self) -> MutexGuard<'_, RunningTimeline> {
+        let mut running = self.timeline.lock();
+        let tick = self.clock.tick();
+        let elapsed_ms = tick.since(std::mem::replace(&mut running.advanced_at, tick));
+        running.jumps += u64::from(running.timeline.advance(self.clock.now(), elapsed_ms));
+        running
+    }
+
+    /// The current timeline, and a number that changes with each jump in it.
+    pub(crate) fn timeline(&self) -> (Timeline, u64) {
+        let running = self.advance_timeline();
+        (running.timeline.clone(), running.jumps)
+    }
+
+    /// The total time for which the broker or cluster has run. A grace period is a stored deadline on this clock.
+    pub(crate) fn running_ms(&self) -> u64 {
+        self.advance_timeline().timeline.running_ms()
+    }
+
+    /// The limits of the true time.
+    pub(crate) fn bounds(&self) -> TimeBounds {
+        let stored = self.advance_timeline().timeline.bounds();
+        TimeBounds { earliest: stored.earliest.min(self.observe_clocks().expired_before()), ..stored }
     }
 
     /// Accepts the clock's current time as the cluster time, without treating the change as a jump. `untrusted_ms` is
@@ -90,7 +133,7 @@ impl TrustedTime {
     pub(crate) fn observe_clocks(&self) -> ClockJumpDetector {
         let mut steps = self.jump_detector.lock();
         if let Some(forward) = steps.record_reading(self.clock.now(), self.clock.tick()) {
-            let (seconds, minutes) = (forward / 1000, JUMP_TRUST_DELAY.as_secs() / 60);
+            let (seconds, minutes) = (forward / 1000, GRACE_PERIOD_MS / 60_000);
             tracing::warn!(
                 seconds,
                 "the system clock jumped forward: sessions and messages that became due in the skipped time will \
@@ -120,6 +163,7 @@ impl TrustedTime {
 mod tests {
     use super::*;
     use nightjar_platform::clock::Clock;
+    use std::time::Duration;
 
     const SECOND: u64 = 1_000;
     const HOUR: u64 = 3_600 * SECOND;

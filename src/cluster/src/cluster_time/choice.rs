@@ -27,7 +27,12 @@ impl ClockReadings<'_> {
     pub(super) fn majority_time(&self) -> Option<Wall> {
         let median = lower_median(self.system_clocks())?;
         let agree = self.system_clocks().into_iter().filter(|machine| are_within_tolerance(*machine, median)).count();
-        (agree * 2 > self.node_count).then_some(median)
+        (agree * 2 > self.node_count && !self.is_unset(median)).then_some(median)
+    }
+
+    /// Whether `time` comes from a clock that was never set, although the cluster has had a correct time before.
+    fn is_unset(&self, time: Wall) -> bool {
+        time.is_unset() && !self.last_recorded_time.is_unset()
     }
 
     /// Returns the time up to which sessions and messages may safely expire if `chosen` becomes the cluster time. If
@@ -47,7 +52,10 @@ impl ClockReadings<'_> {
             (Some(_), _) if self.majority_time().is_some() => self.majority_time()?,
             (Some(own), Some(shared)) if are_within_tolerance(own, shared) => own,
             (_, Some(shared)) => shared,
-            (_, None) if may_decide => median_nearest_to(self.system_clocks(), self.last_recorded_time)?,
+            (_, None) if may_decide => match median_nearest_to(self.system_clocks(), self.last_recorded_time)? {
+                median if self.is_unset(median) => self.last_recorded_time,
+                median => median,
+            },
             (_, None) => return None,
         };
         // Prefer the local clock when it is close, so that its small corrections take effect.

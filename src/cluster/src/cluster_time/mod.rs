@@ -120,7 +120,10 @@ impl ClusterTime {
         let has_served_clients = self.has_served_clients.load(Ordering::Relaxed);
         let in_use = || Wall(clock.now().0.saturating_sub(now.0));
         let nodes = self.node.control.lock().members().count();
-        let recorded = Wall(self.recorded.raise_to_latest(&self.node.control.lock()).0.saturating_sub(now.0));
+        let recorded = self.recorded.raise_to_latest(&self.node.control.lock());
+        // The broker's last known time is more recent than the control state, and replaces an unset system clock.
+        let recorded = if machine.is_unset() { recorded.max(clock.fallback_time()) } else { recorded };
+        let recorded = Wall(recorded.0.saturating_sub(now.0));
         let clocks = ClockReadings {
             system_clock: machine,
             cluster_time: has_served_clients.then(in_use),

@@ -159,6 +159,7 @@ fn base_health_report(
         condition: ServingCondition {
             lacks_quorum: state >= ServingState::Unready,
             shortage: broker.map_or(Shortage::None, Broker::shortage),
+            is_disk_short: broker.is_some_and(Broker::is_disk_short),
             ..ServingCondition::default()
         },
         ..HealthReport::default()

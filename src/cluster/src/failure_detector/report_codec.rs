@@ -37,6 +37,8 @@ const TAG_HIGH_LATENCY: u16 = u16::MAX - 12;
 const TAG_WITNESS: u16 = u16::MAX - 13;
 /// Marks a node whose publishers are blocked by backpressure.
 const TAG_BLOCKS_PUBLISHERS: u16 = u16::MAX - 14;
+/// Marks a node that is short of disk space.
+const TAG_DISK_SHORT: u16 = u16::MAX - 15;
 
 const SHORTAGES_BY_CODE: [Shortage; 4] =
     [Shortage::RetainedTopics, Shortage::Subscriptions, Shortage::Messages, Shortage::Connections];
@@ -91,6 +93,9 @@ pub(super) fn encode(report: &HealthReport) -> Bytes {
     if report.condition.blocks_publishers {
         out.put_u16_le(TAG_BLOCKS_PUBLISHERS);
     }
+    if report.condition.is_disk_short {
+        out.put_u16_le(TAG_DISK_SHORT);
+    }
     if report.condition.checkpoints_lag {
         out.put_u16_le(TAG_CHECKPOINTS_LAG);
     }
@@ -128,6 +133,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
             TAG_LACKS_QUORUM => report.condition.lacks_quorum = true,
             TAG_LATE_SHARD => drop(report.condition.late_shards.insert(ShardId(bytes.try_get_u16_le().ok()?))),
             TAG_BLOCKS_PUBLISHERS => report.condition.blocks_publishers = true,
+            TAG_DISK_SHORT => report.condition.is_disk_short = true,
             TAG_CHECKPOINTS_LAG => report.condition.checkpoints_lag = true,
             TAG_SHORTAGE => {
                 report.condition.shortage = *SHORTAGES_BY_CODE.get(usize::from(bytes.try_get_u8().ok()?))?
@@ -170,6 +176,7 @@ mod tests {
                 checkpoints_lag: true,
                 blocks_publishers: true,
                 shortage,
+                is_disk_short: true,
             },
             ..basic.clone()
         });

@@ -53,6 +53,8 @@ pub(crate) struct ServingCondition {
     pub(crate) blocks_publishers: bool,
     /// The kind of work that the node rejects for lack of memory or disk space.
     pub(crate) shortage: Shortage,
+    /// Whether the node's disk is so full that streams and dead letters should stop growing.
+    pub(crate) is_disk_short: bool,
 }
 
 impl ServingCondition {

@@ -2,6 +2,7 @@
 
 use crate::health::serving;
 use crate::health::timeouts::{COMMIT_TIMEOUT, RETRY_INTERVAL};
+use crate::health::view::NodeHealth;
 use crate::identity::ClusterIdentity;
 use crate::member::Member;
 use crate::operator::status;
@@ -70,6 +71,12 @@ impl ClusterHandle for Member {
         // unready at once.
         Feature::BackpressureReports.is_in(self.protocol())
             && serving::another_accepts_publishers(&self.health_snapshot(), &self.node.control.lock())
+    }
+
+    fn is_short_of_disk_space(&self) -> bool {
+        let Some(running) = self.running.get() else { return false };
+        let has_space = |_, node: &NodeHealth| !node.condition().is_some_and(|condition| condition.is_disk_short);
+        !self.health_snapshot().is_voter_majority(&running.groups.control().members(), has_space)
     }
 
     fn is_witness(&self) -> bool {

@@ -57,6 +57,14 @@ operations! {
             200 => "The active alerts, followed by up to 200 cleared alerts with the most recent first.",
         }
     }
+    "/api/v1/alerts/dead_letters_evicted/acknowledge" in broker {
+        /// Ends the alert about evicted dead letters, until the next eviction.
+        post acknowledge_evictions = alerts::acknowledge_evictions {
+            role = Operator, audit = "acknowledge evictions";
+            200 => "The alert has ended, or was not active.",
+            503 => CHANGE_NOT_STORED,
+        }
+    }
     "/api/v1/alert-webhooks" in broker {
         /// Lists the webhooks that receive alert notifications.
         get webhooks = webhooks::list_webhooks {
