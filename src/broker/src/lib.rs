@@ -156,7 +156,6 @@ pub mod internal {
     pub use crate::catch_up::CatchUpStatus;
     pub use crate::commit::CommitError;
     pub use crate::consumer::{Consumer, QueuePage, Start};
-    pub use crate::dead_letters::budget::DeadLetterBudget;
     pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
     pub use crate::dead_letters::scan::{Cursor, DeadLetterId, DeadLetterQueue, Selection};
     pub use crate::inspect::access::AccessTest;
@@ -165,6 +164,7 @@ pub mod internal {
     pub use crate::inspect::retained::preview;
     pub use crate::records::{Records, StoredRecord};
     pub use crate::request_error::RequestError;
+    pub use crate::retention::budget::DeadLetterBudget;
     pub use crate::retention::policy::SizeCause;
     pub use crate::retention::status::{EarlyTrim, Evictions, PendingDeletions, RetentionStatus};
     pub use crate::stream_catalog::definition::{Definition, StreamLimits, StreamSettings, StreamState};

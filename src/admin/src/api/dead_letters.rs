@@ -168,11 +168,11 @@ pub(crate) struct Discarded {
 pub(crate) struct DeadLetterBudget {
     /// The bytes that count towards the limit.
     bytes: u64,
-    /// This node's `limits.dead_letter_bytes`.
+    /// The value of `limits.dead_letter_bytes` that is in effect.
     max_bytes: u64,
     /// The size of the largest backlog that can become dead letters without an eviction.
     free_bytes: u64,
-    /// Whether this node's disk is short of space, so that the dead letters cannot grow.
+    /// Whether disk space is short, so that the dead letters cannot grow.
     is_disk_short: bool,
     /// The number of dead letters that have ever been evicted, by size or by age.
     evicted: u64,

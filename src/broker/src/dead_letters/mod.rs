@@ -4,14 +4,12 @@
 //! | --- | --- |
 //! | `set_aside` | Takes undeliverable messages out of their queues |
 //! | `discard` | Removes and counts filtered messages |
-//! | `budget` | Reports the room for further dead letters |
 //! | `scan` | Selects and reads dead letters |
 //! | `replay` | Returns dead letters to a queue |
 //! | `reschedule` | Makes delayed messages pending again |
 //! | `incoming` | Keeps a remote's messages until a bridge rule matches them |
 //! | `erase` | Deletes dead letters on request |
 
-pub(crate) mod budget;
 mod discard;
 mod erase;
 pub(crate) mod incoming;
