@@ -1,6 +1,7 @@
 //! End-to-end tests of backup, restore, export and import with real brokers.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+mod bridges;
 mod directories;
 mod export_import;
 mod files;
@@ -10,9 +11,11 @@ mod limits;
 mod load;
 mod manual;
 mod measure;
+mod merge;
 mod pipes;
 mod rescue;
 mod schedule;
+mod streams;
 
 use nightjar_test_support as support;
 use serde_json::Value;

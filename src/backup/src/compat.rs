@@ -3,14 +3,32 @@
 #![cfg_attr(all(clippy, not(test)), deprecated = "product code must not use compat.rs")]
 #![allow(deprecated)]
 
+use crate::internal::{self, ImportMode};
 use crate::restore::Progress;
 use crate::{
-    BackupError, ImportError, Imported, Published, Restored, Selection, Server, Source, Summary, inspect_from,
-    internal, publish_from, restore_from,
+    BackupError, Exported, ImportError, Imported, Published, Restored, Selection, Server, Source, Summary, inspect_from,
 };
 use nightjar_base::Wall;
 use nightjar_config::Mqtt;
+use nightjar_store::Contents;
+use std::io::{self, Write};
 use std::path::Path;
+
+/// Writes the selected parts of `contents` to `out`, one item per line: first retained messages, then each session with
+/// its subscriptions and queue, then the queues of shared subscriptions, delayed messages and dead letters. `progress`
+/// receives the numbers of finished and total messages.
+///
+/// # Errors
+/// When a write to `out` fails. Unreadable data is not an error, and is reported in `damage` lines.
+pub fn export(
+    contents: &Contents,
+    selection: &Selection,
+    now: Wall,
+    out: &mut dyn Write,
+    progress: &mut dyn FnMut(u64, u64),
+) -> io::Result<Exported> {
+    internal::export(contents, selection, (now, None), out, progress)
+}
 
 /// Imports the selected part of an export into a data directory, which is created with the given number of shards if
 /// necessary. Imported retained messages, sessions and shared queues replace existing ones. `progress` receives the
@@ -40,7 +58,37 @@ pub fn import_from(
     now: Wall,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Imported, ImportError> {
-    internal::import(source, selection, target, &mqtt.to_internal(), now, progress)
+    let request = (selection, ImportMode::Replace);
+    Ok(internal::import(source, request, target, &mqtt.to_internal(), now, progress)?.0)
+}
+
+/// Restores a backup into the empty directory `directory`, for a node that starts at `now` or later. Without `now`, the
+/// restore assumes that no time has passed since the backup.
+///
+/// # Errors
+/// When the directory is in use or not empty, or the backup cannot be read. The directory is then unchanged.
+pub fn restore_from(
+    source: &mut Source,
+    directory: &Path,
+    now: Option<Wall>,
+    progress: Progress<'_>,
+) -> Result<Restored, BackupError> {
+    Ok(internal::restore(source, directory, now, None, progress)?.0)
+}
+
+/// Publishes the selected retained messages of an export. `progress` receives the numbers of accepted and total
+/// messages.
+///
+/// # Errors
+/// When the file is invalid, in which case nothing is published. When the server fails, the error reports the progress.
+pub async fn publish_from(
+    source: &mut Source,
+    selection: &Selection,
+    server: &Server,
+    now: Wall,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<Published, ImportError> {
+    Ok(internal::publish(source, (selection, ImportMode::Replace), server, now, progress).await?.0)
 }
 
 /// Like [`inspect_from`], for the file at `path`.

@@ -11,9 +11,11 @@
 //! | `service`, `schedule` | on-demand and scheduled backups of the running broker |
 //! | `new_file` | atomic creation of a file |
 //! | `restore` | verifies a backup and restores it into a data directory |
+//! | `bridges` | finds and pauses the bridges in a backup |
 //! | `source` | the file that a restore or an import reads |
 //! | `lines` | exports and imports |
 
+mod bridges;
 mod compat;
 mod error;
 mod format;
@@ -25,16 +27,16 @@ mod service;
 mod source;
 
 #[allow(deprecated)]
-pub use compat::{import, import_from, inspect, publish, restore};
+pub use compat::{export, import, import_from, inspect, publish, publish_from, restore, restore_from};
 pub use error::BackupError;
 pub use format::Summary;
-pub use lines::export::{Exported, export};
+pub use lines::export::Exported;
 pub use lines::import::Imported;
-pub use lines::publish::{Published, Server, publish_from};
+pub use lines::publish::{Published, Server};
 pub use lines::read::LineError;
 pub use lines::{Counts, ImportError, Selection};
 pub use new_file::NewFile;
-pub use restore::{Restored, inspect_from, restore_from};
+pub use restore::{Restored, inspect_from};
 pub use schedule::Schedule;
 pub use service::{Backup, BackupStatus, Backups, KeptFile};
 pub use source::Source;
@@ -42,5 +44,11 @@ pub use source::Source;
 /// Unstable: for Nightjar's own crates only. Any release may change these items.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::bridges::{StoredBridge, StoredBridges};
+    pub use crate::lines::conflicts::{Conflicts, ImportMode};
+    pub use crate::lines::export::export;
     pub use crate::lines::import::import;
+    pub use crate::lines::publish::publish;
+    pub use crate::lines::stream::{export_stream, stream_names};
+    pub use crate::restore::{inspect, restore};
 }

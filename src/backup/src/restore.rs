@@ -1,5 +1,6 @@
 //! Verifies a backup, and restores it into an empty data directory.
 
+use crate::bridges::{OVERRIDES_FILE_NAME, StoredBridges};
 use crate::format::{End, PartKind, Reader, ShardEnd, Summary};
 use crate::{BackupError, Source};
 use nightjar_base::internal::Owner;
@@ -24,7 +25,7 @@ pub struct Restored {
 }
 
 /// The files in a data directory that a backup may hold.
-const RESTORABLE_FILE_NAMES: &[&str] = &["bridges.toml"];
+const RESTORABLE_FILE_NAMES: &[&str] = &[OVERRIDES_FILE_NAME];
 
 /// The decoded content of a backup part.
 enum Part<'a> {
@@ -67,42 +68,60 @@ fn read_parts(
 /// # Errors
 /// When the file is not a backup, or is damaged, incomplete or of a newer format.
 pub fn inspect_from(source: &mut Source, progress: Progress<'_>) -> Result<Summary, BackupError> {
+    Ok(inspect(source, progress)?.0)
+}
+
+/// Like [`inspect_from`], but also finds the backup's bridges.
+///
+/// # Errors
+/// The same as those of [`inspect_from`].
+pub fn inspect(source: &mut Source, progress: Progress<'_>) -> Result<(Summary, StoredBridges), BackupError> {
     let mut reader = Reader::open(source)?;
-    let mut files = Vec::new();
+    let (mut files, mut bridges) = (Vec::new(), StoredBridges::default());
     let End { held } = read_parts(&mut reader, progress, &mut |part, _| {
-        if let Part::File(name, _) = part {
-            files.push(name.to_owned());
+        match part {
+            Part::Rows(_, rows) => bridges.add_rows(rows),
+            Part::Shard(_) => {}
+            Part::File(name, content) => {
+                files.push(name.to_owned());
+                if name == OVERRIDES_FILE_NAME {
+                    bridges.set_overrides(content);
+                }
+            }
         }
         Ok(())
     })?;
-    Ok(Summary {
+    let summary = Summary {
         created: Wall(reader.header.created),
         version: reader.header.version.clone(),
         shards: reader.header.shards,
         totals: held,
         files,
         bytes: reader.file_length(),
-    })
+    };
+    Ok((summary, bridges))
 }
 
 /// Restores a backup into the empty directory `directory`, for a node that starts at `now` or later. Without `now`, the
-/// restore assumes that no time has passed since the backup.
+/// restore assumes that no time has passed since the backup. `bridge_overrides` replace the backup's run-time
+/// changes to bridges. Also returns the time at which the backup was complete.
 ///
 /// # Errors
 /// When the directory is in use or not empty, or the backup cannot be read. The directory is then unchanged.
-pub fn restore_from(
+pub fn restore(
     source: &mut Source,
     directory: &Path,
     now: Option<Wall>,
+    bridge_overrides: Option<&str>,
     progress: Progress<'_>,
-) -> Result<Restored, BackupError> {
+) -> Result<(Restored, Wall), BackupError> {
     let mut reader = Reader::open(source)?;
     let previous_id = u64::from_str_radix(&reader.header.broker, 16).unwrap_or_default();
     // Keep the bits of the broker ID by which remote brokers recognize this broker's bridges, so that the bridges can
     // resume their remote sessions.
     let node = previous_id & LASTING | entropy::u64() & !LASTING;
     let mut restoration = Restoration::begin(directory, node, reader.header.shards)?;
-    let mut restored = Restored::default();
+    let (mut restored, mut backed_up_at) = (Restored::default(), Wall(0));
     read_parts(&mut reader, progress, &mut |part, reader| {
         match part {
             Part::Rows(shard, rows) => restoration.write_rows(shard, rows)?,
@@ -116,6 +135,7 @@ pub fn restore_from(
                 })?;
                 restored.totals = restored.totals.plus(totals);
                 restored.subscriptions += subscriptions;
+                backed_up_at = backed_up_at.max(Wall(copied));
                 let state = &mut restoration.shards()[usize::from(shard)];
                 state.resume_copy(Wall(copied), now.unwrap_or(Wall(copied)));
                 state.widen_gaps(entropy::u64(), &|client_id| Owner::bridge_name(client_id).is_some());
@@ -125,11 +145,14 @@ pub fn restore_from(
         }
         Ok(())
     })?;
+    if let Some(text) = bridge_overrides {
+        restoration.add_file(OVERRIDES_FILE_NAME, text.as_bytes())?;
+    }
     let open: HashSet<_> = restoration.shards().iter().flat_map(Shard::open_publications).collect();
     restoration.shards().iter_mut().for_each(|shard| shard.keep_publications(&|id| open.contains(&id)));
     if let Some(now) = now {
         restoration.stop_time(now)?;
     }
     restoration.finish()?;
-    Ok(restored)
+    Ok((restored, backed_up_at))
 }

@@ -6,7 +6,9 @@ use super::super::progress::Progress;
 use super::super::{Failure, STDIN_PATH, input_path_parser, non_stdin_path_parser, print};
 use super::{input, print_note};
 use clap::Args;
-use nightjar_backup::{Counts, Exported, Imported, Published, Selection, Server, restore_from};
+use nightjar_backup::internal::{self as backup, Conflicts, ImportMode};
+use nightjar_backup::{Counts, Exported, Imported, Published, Selection, Server};
+use nightjar_base::Wall;
 use nightjar_config::Remote;
 use nightjar_config::internal::Mqtt;
 use nightjar_platform::clock::Clock;
@@ -24,6 +26,7 @@ Examples:
   nightjar store export --data /var/lib/nightjar > everything.jsonl
   nightjar store export --data /var/lib/nightjar --retained 'sensors/#' > sensors.jsonl
   nightjar store export --backup nightjar.backup --client gateway-01 > gateway.jsonl
+  nightjar store export --backup nightjar.backup --stream plant > history.jsonl
 
 Stop the broker before exporting its data directory. Unreadable data is reported in lines of type `damage`.
 An export does not include users, roles or bridge settings. Use a backup to save those.";
@@ -31,12 +34,15 @@ An export does not include users, roles or bridge settings. Use a backup to save
 pub(super) const IMPORT_EXAMPLES: &str = "\
 Examples:
   nightjar store import everything.jsonl --data /srv/nightjar
-  nightjar store import everything.jsonl --data /srv/nightjar --client gateway-01
+  nightjar store import everything.jsonl --data /srv/nightjar --client gateway-01 --merge
   zcat everything.jsonl.gz | nightjar store import - --data /srv/nightjar
   nightjar store import sensors.jsonl --to mqtts://broker.example.org --user ann --password-file password
 
-An import into a data directory is atomic. Imported retained messages replace those with the same topic.
-Imported sessions replace those with the same client identifier.
+An import into a data directory is atomic. Repeating an import adds no message that is still there.
+
+Without --merge, imported retained messages and sessions replace existing ones. The command lists the replaced
+topics, and the messages of replaced queues become dead letters. With --merge and --to, every retained message
+on the server counts as newer, and the user needs permission to read the topics.
 
 Piped input is first copied to a temporary file on the file system of the data directory, or in $TMPDIR with --to.";
 
@@ -69,6 +75,9 @@ pub(in crate::cli) struct Export {
     backup: Option<PathBuf>,
     #[command(flatten)]
     parts: SelectionArgs,
+    /// Export only this stream's messages, in the form of `ctl history --format jsonl`, which cannot be imported
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["retained", "client", "raw"])]
+    stream: Option<String>,
     /// Write database rows and journal entries in hexadecimal with checksums, for debugging the store
     #[arg(long, conflicts_with_all = ["backup", "retained", "client"])]
     raw: bool,
@@ -103,8 +112,17 @@ pub(in crate::cli) struct Import {
     /// The CA certificates that verify the destination broker [default: the system's CAs]
     #[arg(long, value_name = "FILE", requires = "to", value_parser = non_stdin_path_parser())]
     ca: Option<PathBuf>,
+    /// Keep newer retained messages, and add queued messages to existing queues instead of replacing them
+    #[arg(long, visible_alias = "keep-newer")]
+    merge: bool,
     #[command(flatten)]
     parts: SelectionArgs,
+}
+
+impl Import {
+    fn mode(&self) -> ImportMode {
+        if self.merge { ImportMode::Merge } else { ImportMode::Replace }
+    }
 }
 
 fn other_failure(error: impl std::fmt::Display) -> Failure {
@@ -114,32 +132,59 @@ fn other_failure(error: impl std::fmt::Display) -> Failure {
 pub(super) fn export(export: &Export) -> Result<(), Failure> {
     let selection = export.parts.selection()?;
     let mut out = BufWriter::new(std::io::stdout().lock());
+    let write = |directory: &Path, backed_up_at, out: &mut dyn std::io::Write| {
+        let contents = Contents::read(directory)?;
+        match &export.stream {
+            Some(name) => write_stream(&contents, name, out),
+            None => write_json_lines(&contents, &selection, backed_up_at, out),
+        }
+    };
     match (&export.data, &export.backup) {
         (Some(directory), _) if export.raw => {
             nightjar_store::export(directory, &mut out)?;
             out.flush().map_err(other_failure)
         }
-        (Some(directory), _) => write_json_lines(directory, &selection, &mut out),
+        (Some(directory), _) => write(directory, None, &mut out),
         (None, Some(backup)) => {
-            let _unpacked = UnpackedBackup::new(backup)?;
-            write_json_lines(Path::new(UNPACKED_DATA_DIR), &selection, &mut out)
+            let unpacked = UnpackedBackup::new(backup)?;
+            write(Path::new(UNPACKED_DATA_DIR), unpacked.backed_up_at, &mut out)
         }
         (None, None) => Err(Failure::Input("expected --data or --backup".into())),
     }
 }
 
-fn write_json_lines(directory: &Path, selection: &Selection, out: &mut dyn std::io::Write) -> Result<(), Failure> {
-    let contents = Contents::read(directory)?;
+/// Runs an export with a progress bar. Returns `None` if the reader has closed the pipe, which is not a failure.
+fn run_export<T>(write: impl FnOnce(&mut dyn FnMut(u64, u64)) -> std::io::Result<T>) -> Result<Option<T>, Failure> {
     // A progress bar would mix with the exported lines on a terminal.
     let progress = (!std::io::stdout().is_terminal()).then(|| Progress::count("export"));
-    let mut step = |done, all| progress.iter().for_each(|progress| progress.set(done, all));
-    let exported = nightjar_backup::export(&contents, selection, Clock::machine().now(), out, &mut step);
-    drop(progress);
-    let Exported { counts, lacks_users, lacks_bridges, unmatched } = match exported {
-        // A closed pipe is not a failure.
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
-        exported => exported.map_err(other_failure)?,
+    match write(&mut |done, all| progress.iter().for_each(|progress| progress.set(done, all))) {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(None),
+        written => written.map(Some).map_err(other_failure),
+    }
+}
+
+fn write_stream(contents: &Contents, name: &str, out: &mut dyn std::io::Write) -> Result<(), Failure> {
+    let Some(exported) = run_export(|step| backup::export_stream(contents, name, out, step))? else { return Ok(()) };
+    let Some(unreadable) = exported else {
+        let names = backup::stream_names(contents);
+        let known = if names.is_empty() { "there are no streams".into() } else { format!("expected one of {names:?}") };
+        return Err(Failure::Input(format!("--stream: no stream is named {name:?}; {known}").into()));
     };
+    if unreadable > 0 || !contents.damage().is_empty() {
+        print_note("the export comes from a damaged store and may be incomplete: check it for gaps in the offsets");
+    }
+    Ok(())
+}
+
+fn write_json_lines(
+    contents: &Contents,
+    selection: &Selection,
+    backed_up_at: Option<Wall>,
+    out: &mut dyn std::io::Write,
+) -> Result<(), Failure> {
+    let times = (Clock::machine().now(), backed_up_at);
+    let exported = run_export(|step| backup::export(contents, selection, times, out, step))?;
+    let Some(Exported { counts, lacks_users, lacks_bridges, unmatched }) = exported else { return Ok(()) };
     warn_if_damaged(counts.damaged);
     if lacks_users {
         print_note(
@@ -147,7 +192,7 @@ fn write_json_lines(directory: &Path, selection: &Selection, out: &mut dyn std::
         );
     }
     if contents.shards().iter().flat_map(|shard| shard.streams()).any(|stream| stream.queued() > 0) {
-        print_note("streams are not in an export: use `nightjar ctl history` or a backup to save them");
+        print_note("streams are not in an export: use --stream, `nightjar ctl history` or a backup to save them");
     }
     if lacks_bridges {
         print_note(
@@ -171,6 +216,7 @@ const UNPACKED_DATA_DIR: &str = "./unpacked-backup";
 /// A temporary directory that holds an unpacked backup. It becomes the working directory of the process.
 struct UnpackedBackup {
     directory: PathBuf,
+    backed_up_at: Option<Wall>,
 }
 
 impl UnpackedBackup {
@@ -184,7 +230,7 @@ impl UnpackedBackup {
         let directory = parent.join(format!("nightjar-export-{:016x}", entropy::u64()));
         let failed = |error| other_failure(format!("cannot create {}: {error}", directory.display()));
         DirBuilder::new().mode(0o700).create(&directory).map_err(failed)?;
-        let unpacked = Self { directory: directory.clone() };
+        let mut unpacked = Self { directory: directory.clone(), backed_up_at: None };
         // Work with relative paths inside the temporary directory. The store creates missing parent directories, so
         // with an absolute path it could recreate the directory after an interrupt has removed it. Nothing can be
         // created in a removed working directory.
@@ -194,7 +240,9 @@ impl UnpackedBackup {
             while fs::remove_dir_all(&directory).is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty) {}
         })?;
         let progress = Progress::bytes("unpack");
-        restore_from(&mut backup, Path::new(UNPACKED_DATA_DIR), None, &mut |done, all| progress.set(done, all))?;
+        let mut step = |done, all| progress.set(done, all);
+        let (_, backed_up_at) = backup::restore(&mut backup, Path::new(UNPACKED_DATA_DIR), None, None, &mut step)?;
+        unpacked.backed_up_at = Some(backed_up_at);
         Ok(unpacked)
     }
 }
@@ -218,7 +266,8 @@ pub(super) fn import(import: &Import) -> Result<(), Failure> {
     let mut step = |done, all| progress.set(done, all);
     let Import { max_topic_levels, max_topic_length, .. } = *import;
     let mqtt = Mqtt { max_topic_levels, max_topic_length, ..Mqtt::default() };
-    let imported = nightjar_backup::internal::import(&mut source, &selection, (data, shards), &mqtt, now, &mut step)?;
+    let request = (&selection, import.mode());
+    let (imported, conflicts) = backup::import(&mut source, request, (data, shards), &mqtt, now, &mut step)?;
     drop(progress);
     let Imported { counts: Counts { retained, sessions, subscriptions, queued, damaged }, shards } = imported;
     warn_if_damaged(damaged);
@@ -229,7 +278,35 @@ pub(super) fn import(import: &Import) -> Result<(), Failure> {
         quantity(sessions, "session"),
         quantity(subscriptions, "subscription"),
         quantity(retained, "retained message"),
-    ))
+    ))?;
+    print(&describe_conflicts(&conflicts))
+}
+
+/// Reports what an import did to existing data.
+fn describe_conflicts(conflicts: &Conflicts) -> String {
+    let Conflicts { duplicates, dead_letters, kept_retained, replaced_retained, replaced_topics, unchecked } =
+        conflicts;
+    let mut text = String::new();
+    for (count, what, advice) in [
+        (duplicates, "messages that were already there and were not duplicated", ""),
+        (kept_retained, "newer retained messages that were kept", ""),
+        (dead_letters, "replaced queued messages that are now dead letters", " (see `nightjar ctl dead-letters`)"),
+        (replaced_retained, "retained messages that were replaced", ", on these topics:"),
+    ] {
+        if *count > 0 {
+            text += &format!("{what}: {count}{advice}\n");
+        }
+    }
+    for topic in replaced_topics {
+        text += &format!("  {}\n", nightjar_telemetry::escape(topic));
+    }
+    if *replaced_retained > replaced_topics.len() as u64 {
+        text += &format!("  and {} more\n", replaced_retained - replaced_topics.len() as u64);
+    }
+    if let Some(why) = unchecked {
+        text += &format!("cannot tell which of the server's retained messages were replaced: {why}\n");
+    }
+    text
 }
 
 fn publish_retained_to_remote(import: &Import, address: &Remote, selection: &Selection) -> Result<(), Failure> {
@@ -260,7 +337,8 @@ fn publish_retained_to_remote(import: &Import, address: &Remote, selection: &Sel
     let mut step = |done, all| progress.set(done, all);
     let runtime = Builder::new_current_thread().enable_all().build().map_err(other_failure)?;
     let now = Clock::machine().now();
-    let published = runtime.block_on(nightjar_backup::publish_from(&mut source, selection, &server, now, &mut step))?;
+    let request = (selection, import.mode());
+    let (published, conflicts) = runtime.block_on(backup::publish(&mut source, request, &server, now, &mut step))?;
     drop(progress);
     let Published { published, unconfirmed, stripped, expired, reserved, refused, reasons, damaged } = published;
     let mut text = format!("published to {address}: {}\n", quantity(published, "retained message"));
@@ -277,7 +355,7 @@ fn publish_retained_to_remote(import: &Import, address: &Remote, selection: &Sel
         text += &format!("check that the server has stored all messages: {why}\n");
     }
     warn_if_damaged(damaged);
-    print(&text)?;
+    print(&(text + &describe_conflicts(&conflicts)))?;
     if refused > 0 {
         return Err(other_failure(format!("{refused} were refused:\n{}", reasons.join("\n"))));
     }

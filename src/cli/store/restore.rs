@@ -4,7 +4,8 @@ use super::super::progress::Progress;
 use super::super::{Failure, STDIN_PATH, input_path_parser, print};
 use super::input;
 use clap::Args;
-use nightjar_backup::{Restored, inspect_from, restore_from};
+use nightjar_backup::Restored;
+use nightjar_backup::internal::{self as backup, StoredBridge};
 use nightjar_platform::clock::Clock;
 use nightjar_store::{Restoration, quantity};
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   nightjar store restore nightjar.backup --data /var/lib/nightjar
   nightjar store restore nightjar.backup --dry-run
+  nightjar store restore nightjar.backup --data /srv/copy --pause-bridges
   ssh broker1 nightjar ctl backup - | nightjar store restore - --data /var/lib/nightjar
 
 The whole backup is verified before anything is written. The data directory must be empty or belong to an
@@ -32,26 +34,31 @@ pub(in crate::cli) struct Restore {
     /// Verify the backup and the data directory, and print a summary without restoring
     #[arg(long)]
     dry_run: bool,
+    /// Leave the backup's bridges and sinks paused until `nightjar ctl bridge resume`
+    #[arg(long)]
+    pause_bridges: bool,
 }
 
 pub(super) fn restore(restore: &Restore) -> Result<(), Failure> {
-    let Restore { file, data, dry_run } = restore;
+    let Restore { file, data, dry_run, pause_bridges } = restore;
     if file.as_path() == Path::new(STDIN_PATH) {
         // Check the data directory first, so that an unusable one is reported before a long transfer.
         data.as_deref().map(Restoration::check).transpose()?;
     }
     let mut source = input::open(file, data.as_deref())?;
     let progress = Progress::bytes("verify");
-    let summary = inspect_from(&mut source, &mut |done, all| progress.set(done, all))?;
+    let (summary, bridges) = backup::inspect(&mut source, &mut |done, all| progress.set(done, all))?;
     drop(progress);
     print(&format!("{}: a backup {summary}\n", source.name().display()))?;
+    let overrides = if *pause_bridges { bridges.paused_overrides()? } else { None };
+    print(&describe_bridges(&bridges.list(), *pause_bridges))?;
     let (Some(data), false) = (data, dry_run) else {
         data.as_deref().map(Restoration::check).transpose()?;
         return print("nothing was restored (--dry-run)\n");
     };
     let progress = Progress::bytes("restore");
-    let restored =
-        restore_from(&mut source, data, Some(Clock::machine().now()), &mut |done, all| progress.set(done, all))?;
+    let (now, mut step) = (Some(Clock::machine().now()), |done, all| progress.set(done, all));
+    let (restored, _) = backup::restore(&mut source, data, now, overrides.as_deref(), &mut step)?;
     drop(progress);
     let Restored { totals, subscriptions } = restored;
     print(&format!(
@@ -63,4 +70,25 @@ pub(super) fn restore(restore: &Restore) -> Result<(), Failure> {
         quantity(totals.retained, "retained message")
     ))?;
     print(&format!("to add cluster nodes, set store.shards = {} on them before their first start\n", summary.shards))
+}
+
+/// Says what each bridge will do when the restored broker starts.
+fn describe_bridges(bridges: &[StoredBridge], pauses_all: bool) -> String {
+    let mut text = String::new();
+    for StoredBridge { name, is_defined, is_paused } in bridges {
+        let outcome = match (pauses_all || *is_paused, is_defined) {
+            (true, _) => "will be paused",
+            (false, true) => "will connect",
+            (false, false) => "will connect if it is configured",
+        };
+        text += &format!("bridge {} {outcome}\n", name.escape_debug());
+    }
+    if pauses_all {
+        text += "bridges that are not in the backup will not be paused; to resume a bridge, run \
+                 `nightjar ctl bridge resume NAME`\n";
+    } else if bridges.iter().any(|bridge| !bridge.is_paused) {
+        text += "a restored bridge takes over the original's remote session and sends its queue again: to prevent \
+                 this, restore with --pause-bridges\n";
+    }
+    text
 }

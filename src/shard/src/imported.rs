@@ -3,6 +3,7 @@
 
 use crate::apply::mark_dirty;
 use crate::codec::RetainedV1;
+use crate::session::Session;
 use crate::shard::Shard;
 use nightjar_base::{Change, SessionId, Wall};
 use nightjar_mqtt::Message;
@@ -28,6 +29,35 @@ impl Shard {
             session.queue.record_nothing_in_flight();
         }
         (session.rows.session_row_dirty, session.rows.queue_row_dirty) = (true, true);
+        mark_dirty(&mut self.dirty_sessions, session);
+        self.applied_index += 1;
+    }
+
+    /// Removes an entry that the import queues again, from a queue or from the dead letters. The entry counts neither
+    /// as delivered nor as undelivered.
+    #[doc(hidden)]
+    pub fn withdraw_entry(&mut self, id: SessionId, sequence: u64) {
+        if let Some(info) = self.sessions.get_any_queue(&id).and_then(Session::dead_letter_info) {
+            self.remove_dead_letters(id, &[sequence], None);
+            if let Some(count) = self.ledger.as_mut().and_then(|ledger| ledger.undelivered.get_mut(&info.reason)) {
+                *count = count.saturating_sub(1);
+            }
+        } else {
+            self.enable_ledger();
+            self.remove_entries(id, &[sequence]);
+            if let Some(session) = self.sessions.get_mut(&id) {
+                session.ledger.uncounted += 1;
+            }
+        }
+        self.applied_index += 1;
+    }
+
+    /// Makes a disconnected session's expiry interval count from `now`, unless that would shorten its life.
+    #[doc(hidden)]
+    pub fn restart_session_expiry(&mut self, id: SessionId, now: Wall) {
+        let Some(session) = self.sessions.get_mut(&id) else { return };
+        session.expires_at = session.expires_at.map(|at| at.max(now.plus_seconds(session.expiry_seconds.into())));
+        session.rows.session_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
         self.applied_index += 1;
     }

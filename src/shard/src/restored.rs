@@ -13,6 +13,8 @@
 //! applying any operation.
 
 use crate::apply::mark_dirty;
+use crate::codec;
+use crate::keys::Kind;
 use crate::op::{PublicationId, STANDALONE};
 use crate::session::Session;
 use crate::shard::Shard;
@@ -28,6 +30,18 @@ const LONG_QUEUE_MIN_ENTRIES: u64 = 4_096;
 const SKIPPED_SESSION_IDS: u64 = 1 << 32;
 
 impl Shard {
+    /// The name of the bridge whose session a row of a backup stores, if any.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bridge_of_row(key: &[u8], value: &[u8]) -> Option<String> {
+        // A bridge has no will, so its row has one part.
+        if key.get(2) != Some(&(Kind::Session as u8)) || !key.ends_with(&[0, 0]) {
+            return None;
+        }
+        let (row, _, dead_letters, _) = codec::decode_session_row(key, value).ok()?;
+        Owner::bridge_name(&row.client_id).filter(|_| dead_letters.is_none()).map(str::to_owned)
+    }
+
     /// Adjusts a shard that was restored from a backup taken at the time `copied`, for a node that starts at `now`.
     pub fn resume_copy(&mut self, copied: Wall, now: Wall) {
         self.delay_sessions(copied, now);

@@ -107,7 +107,7 @@ use std::sync::Arc;
 pub mod internal {
     pub use crate::effect_handler::EffectHandler;
     pub use crate::quarantine::set_unused_store_aside;
-    pub use crate::restore::is_auxiliary_file;
+    pub use crate::restore::{is_auxiliary_file, track_bridge_sessions};
 }
 
 /// A handle to the store; clones share it.

@@ -25,7 +25,8 @@ use crate::{Store, StoreError};
 use nightjar_base::{ShardId, Wall};
 use nightjar_platform::atomic_file;
 use nightjar_shard::internal::{BASE_PROTOCOL, NEWEST_PROTOCOL};
-use nightjar_shard::{Change, Shard, TablesError};
+use nightjar_shard::{Change, Shard, Tables, TablesError};
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -49,6 +50,19 @@ pub struct RestoredShard {
     pub totals: ShardTotals,
     /// The number of subscriptions of all sessions.
     pub subscriptions: u64,
+}
+
+/// Updates the names of the bridges that have a session, by row key, with a chunk of rows from [`Store::copy_shard`].
+pub fn track_bridge_sessions(rows: &[u8], names: &mut BTreeMap<Vec<u8>, String>) {
+    let mut changes = Vec::new();
+    // A restore reports malformed rows.
+    let _ = decode_changes(rows, &mut changes);
+    for Change { key, value } in changes {
+        match value.and_then(|value| Shard::bridge_of_row(&key, &value)) {
+            Some(name) => names.insert(key, name),
+            None => names.remove(&key),
+        };
+    }
 }
 
 /// A restore or import in progress. Dropping it before [`Self::finish`] leaves the data directory unchanged.
@@ -267,6 +281,20 @@ impl Restoration {
     pub fn shard_of(&mut self, key: &str) -> &mut Shard {
         let shard = self.staging_store().shard_of(key);
         &mut self.shards[usize::from(shard.0)]
+    }
+
+    /// Calls `read` with a shard and the new tables.
+    ///
+    /// # Errors
+    /// When `read` fails.
+    #[doc(hidden)]
+    pub fn read<T>(
+        &self,
+        shard: ShardId,
+        read: impl FnOnce(&Shard, &dyn Tables) -> Result<T, TablesError>,
+    ) -> Result<T, StoreError> {
+        read(&self.shards[usize::from(shard.0)], &*self.staging_store().core.engine)
+            .map_err(|error| self.tables_error(error))
     }
 
     /// Writes the shards' changes to the tables, which frees their memory.

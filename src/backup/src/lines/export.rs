@@ -37,14 +37,14 @@ pub struct Exported {
 
 /// Writes the selected parts of `contents` to `out`, one item per line: first retained messages, then each session with
 /// its subscriptions and queue, then the queues of shared subscriptions, delayed messages and dead letters. `progress`
-/// receives the numbers of finished and total messages.
+/// receives the numbers of finished and total messages. `backed_up_at` is set if `contents` come from a backup.
 ///
 /// # Errors
 /// When a write to `out` fails. Unreadable data is not an error, and is reported in `damage` lines.
 pub fn export(
     contents: &Contents,
     selection: &Selection,
-    now: Wall,
+    (now, backed_up_at): (Wall, Option<Wall>),
     out: &mut dyn Write,
     progress: &mut dyn FnMut(u64, u64),
 ) -> io::Result<Exported> {
@@ -66,7 +66,8 @@ pub fn export(
     };
     let format = if contents.shards().iter().any(needs_newest_format) { EXPORT_FORMAT_VERSION } else { 1 };
     let version = env!("CARGO_PKG_VERSION").to_owned();
-    exporter.write_line(&Line::Export(Head { format, version, exported_at: Timestamp(now) }))?;
+    let (exported_at, backed_up_at) = (Timestamp(now), backed_up_at.map(Timestamp));
+    exporter.write_line(&Line::Export(Head { format, version, exported_at, backed_up_at }))?;
     contents.damage().iter().try_for_each(|damage| exporter.write_damage(damage))?;
     contents.shards().iter().try_for_each(|shard| exporter.write_retained(shard))?;
     for shard in contents.shards() {
@@ -284,27 +285,40 @@ impl Exporter<'_> {
         line_of: &dyn Fn(&StoredEntry) -> Option<MessageLine>,
     ) -> io::Result<()> {
         let kind = if session.dead_letter_info().is_some() { Line::DeadLetter } else { Line::Queued };
-        let (mut from, end) = (0, session.next_sequence());
-        while from < end {
-            let mut entries = Vec::new();
-            let tables = self.contents.tables();
-            let read =
-                shard.read_stored(tables, session.id(), from, MAX_MESSAGES_PER_READ, MAX_BYTES_PER_READ, &mut entries);
-            let read = read.or_else(|_| {
-                entries.clear();
-                shard.read_stored(tables, session.id(), from, 1, 1, &mut entries)
-            });
-            let next = read.or_else(|error| {
-                self.write_unreadable(&format!("a message for {}", session.client_id()), &error)?;
-                let unreadable = session.entries_from(from).next().unwrap_or(end);
-                Ok::<_, io::Error>(unreadable + 1)
-            })?;
-            entries.iter().filter_map(line_of).try_for_each(|line| self.write_line(&kind(line)))?;
-            // Advance by at least one sequence number, so that the loop terminates.
-            from = next.max(from + 1);
-        }
-        Ok(())
+        read_entries(self.contents, shard, session, &mut |entry| match entry {
+            Ok(entry) => line_of(entry).map_or(Ok(()), |line| self.write_line(&kind(line))),
+            Err(error) => self.write_unreadable(&format!("a message for {}", session.client_id()), error),
+        })
     }
+}
+
+/// A callback that receives an entry of a queue, or the error that makes the entry unreadable.
+type EntryVisitor<'a> = &'a mut dyn FnMut(Result<&StoredEntry, &TablesError>) -> io::Result<()>;
+
+/// Visits the entries of a queue or stream in order.
+pub(super) fn read_entries(
+    contents: &Contents,
+    shard: &Shard,
+    queue: &Session,
+    visit: EntryVisitor<'_>,
+) -> io::Result<()> {
+    let (mut from, end) = (queue.first_unfinished(), queue.next_sequence());
+    while from < end {
+        let (mut entries, tables) = (Vec::<StoredEntry>::new(), contents.tables());
+        let read = shard.read_stored(tables, queue.id(), from, MAX_MESSAGES_PER_READ, MAX_BYTES_PER_READ, &mut entries);
+        let read = read.or_else(|_| {
+            entries.clear();
+            shard.read_stored(tables, queue.id(), from, 1, 1, &mut entries)
+        });
+        let next = match read {
+            Ok(next) => next,
+            Err(error) => visit(Err(&error)).map(|()| queue.entries_from(from).next().unwrap_or(end) + 1)?,
+        };
+        entries.iter().try_for_each(|entry| visit(Ok(entry)))?;
+        // Advance by at least one sequence number, so that the loop terminates.
+        from = next.max(from + 1);
+    }
+    Ok(())
 }
 
 /// Whether any state of the session remains after its connection ends. In a cluster, even transient connections have a

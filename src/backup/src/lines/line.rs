@@ -51,6 +51,9 @@ pub(crate) struct Head {
     /// The Nightjar version that wrote the export.
     pub(crate) version: String,
     pub(crate) exported_at: Timestamp,
+    /// When the backup was complete, if the export was made from a backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) backed_up_at: Option<Timestamp>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

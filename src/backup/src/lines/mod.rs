@@ -2,12 +2,15 @@
 //!
 //! `docs/backup-format.md` specifies the fields. Binary data is encoded as base64.
 
+pub(crate) mod conflicts;
+mod copies;
 pub(crate) mod export;
 pub(crate) mod import;
 pub(crate) mod line;
 mod long_line;
 pub(crate) mod publish;
 pub(crate) mod read;
+pub(crate) mod stream;
 pub(crate) mod timestamp;
 
 use crate::LineError;

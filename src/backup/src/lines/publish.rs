@@ -1,10 +1,14 @@
 //! Publishes the retained messages of an export to any MQTT server, with the RETAIN flag set.
 
+mod lookup;
+
 use crate::lines::Selector;
+use crate::lines::conflicts::{Conflicts, ImportMode};
 use crate::lines::line::Line;
 use crate::lines::read::{ExportReader, validate_export};
 use crate::{ImportError, Selection, Source};
-use nightjar_base::Wall;
+use lookup::{Answer, Lookup, MAX_TOPICS_PER_LOOKUP, SILENCE};
+use nightjar_base::{Wall, fnv1a};
 use nightjar_config::Remote;
 use nightjar_mqtt::{
     Ack, ConnAck, Connect, Delivery, Disconnect, Frame, Message, Packet, PacketType, QoS, ReasonCode, Version, decode,
@@ -12,12 +16,15 @@ use nightjar_mqtt::{
 };
 use nightjar_platform::{entropy, task};
 use nightjar_transport::{DialTls, Socket, Target, dial};
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::time::Duration;
 
 /// The timeout for each response from the server.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a merge waits for a retained message that the server must have. It is shorter than [`RESPONSE_TIMEOUT`],
+/// so that a server that hides the message is not reported as silent.
+const MERGE_MARKER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum number of unacknowledged messages. The server's Receive Maximum can lower it.
 const MAX_IN_FLIGHT: u16 = 100;
 /// The maximum total size of unacknowledged messages.
@@ -26,7 +33,7 @@ const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
 /// rather than the messages.
 const MAX_CONSECUTIVE_DISCONNECTS: u32 = 10;
 const READ_BUFFER_BYTES: usize = 16 << 10;
-/// The maximum size of a packet from the server, which sends only short responses.
+/// The maximum size of a packet on the publishing connection, which receives only short responses.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// The maximum number of rejected messages listed in the result.
 const MAX_LISTED_REJECTIONS: usize = 10;
@@ -82,6 +89,10 @@ enum ServerError {
     Refused(ReasonCode),
     #[error("expected a response to {0}, got {1}")]
     Unexpected(&'static str, &'static str),
+    #[error("the server did not return the retained message of {0}: check that the user may read this topic")]
+    Unreadable(String),
+    #[error("a subscription was refused: {0}")]
+    Denied(&'static str),
 }
 
 impl ServerError {
@@ -99,23 +110,27 @@ impl ServerError {
 ///
 /// # Errors
 /// When the file is invalid, in which case nothing is published. When the server fails, the error reports the progress.
-pub async fn publish_from(
+pub async fn publish(
     source: &mut Source,
-    selection: &Selection,
+    (selection, mode): (&Selection, ImportMode),
     server: &Server,
     now: Wall,
     progress: &mut dyn FnMut(u64, u64),
-) -> Result<Published, ImportError> {
+) -> Result<(Published, Conflicts), ImportError> {
     // The server applies its own topic limits.
     let counts = validate_export(source, selection, None, &mut |_| {})?;
     let (mut lines, mut selector) = (ExportReader::open(source)?, Selector::new(selection));
     let failed = |what: String| ImportError::Server { server: server.address.to_string(), what };
-    let connection = Connection::open(server).await.map_err(|error| failed(error.to_string()))?;
+    let connection = Connection::open(server, MAX_RESPONSE_BYTES).await.map_err(|error| failed(error.to_string()))?;
     let result = Published { damaged: counts.damaged, ..Published::default() };
     let mut publisher = Publisher {
         server,
+        mode,
         now,
         connection,
+        lookup: None,
+        batch: Vec::new(),
+        conflicts: Conflicts::default(),
         in_flight: VecDeque::new(),
         last_packet_id: 0,
         consecutive_disconnects: 0,
@@ -131,13 +146,13 @@ pub async fn publish_from(
             publisher.summary.reserved += 1;
         } else if message.is_expired(now) {
             publisher.summary.expired += 1;
-        } else if let Err(error) = publisher.publish(lines.line_number(), message).await {
+        } else if let Err(error) = publisher.add_to_batch(lines.line_number(), message).await {
             return Err(failed(publisher.describe_error(&error, counts.retained)));
         }
         progress(publisher.summary.published, counts.retained);
     }
     match publisher.finish().await {
-        Ok(()) => Ok(publisher.summary),
+        Ok(()) => Ok((publisher.summary, publisher.conflicts)),
         Err(error) => Err(failed(publisher.describe_error(&error, counts.retained))),
     }
 }
@@ -147,6 +162,8 @@ struct InFlightMessage {
     line_number: u64,
     message: Message,
     packet_id: u16,
+    /// Whether the server has another value on the topic.
+    replaces_value: bool,
 }
 
 impl InFlightMessage {
@@ -157,8 +174,13 @@ impl InFlightMessage {
 
 struct Publisher<'a> {
     server: &'a Server,
+    mode: ImportMode,
     now: Wall,
     connection: Connection,
+    lookup: Option<Lookup>,
+    /// The messages whose topics have yet to be looked up.
+    batch: Vec<InFlightMessage>,
+    conflicts: Conflicts,
     /// The unacknowledged messages, in line order.
     in_flight: VecDeque<InFlightMessage>,
     last_packet_id: u16,
@@ -168,9 +190,82 @@ struct Publisher<'a> {
 }
 
 impl Publisher<'_> {
-    async fn publish(&mut self, line: u64, message: Message) -> Result<(), ServerError> {
+    async fn add_to_batch(&mut self, line_number: u64, message: Message) -> Result<(), ServerError> {
         self.last_packet_id = self.last_packet_id.checked_add(1).unwrap_or(1);
-        let next = InFlightMessage { line_number: line, message, packet_id: self.last_packet_id };
+        let packet_id = self.last_packet_id;
+        self.batch.push(InFlightMessage { line_number, message, packet_id, replaces_value: false });
+        let bytes: usize = self.batch.iter().map(|pending| pending.message.size()).sum();
+        if self.batch.len() >= MAX_TOPICS_PER_LOOKUP || bytes >= MAX_IN_FLIGHT_BYTES {
+            self.publish_batch().await?;
+        }
+        Ok(())
+    }
+
+    /// Compares the batch with the server's retained messages, and publishes the messages that the mode allows.
+    async fn publish_batch(&mut self) -> Result<(), ServerError> {
+        let mut batch = VecDeque::from(std::mem::take(&mut self.batch));
+        let mut answers = self.look_up(&batch).await?;
+        while let Some(mut next) = batch.pop_front() {
+            let is_same = |hash: &u64| *hash == fnv1a(next.message.payload());
+            match (self.mode, answers.get(next.message.topic())) {
+                (ImportMode::Merge, Some(Answer::Value(hash))) if is_same(hash) => self.conflicts.duplicates += 1,
+                (ImportMode::Merge, Some(Answer::Value(_))) => self.conflicts.kept_retained += 1,
+                (ImportMode::Merge, Some(Answer::Denied(why))) => {
+                    self.record_outcome(&next, Err(&format!("--merge cannot subscribe to the topic: {why}")));
+                }
+                (_, answer) => {
+                    next.replaces_value = matches!(answer, Some(Answer::Value(hash)) if !is_same(hash));
+                    let lacks_marker = self.lookup.as_ref().is_some_and(|lookup| !lookup.has_marker());
+                    self.publish(next).await?;
+                    if lacks_marker {
+                        // Silence is weak evidence, so only one message relies on it. That message is the marker for
+                        // another lookup of the others.
+                        self.drain_in_flight().await?;
+                        if self.lookup.as_ref().is_some_and(Lookup::has_marker) {
+                            answers = self.look_up(&batch).await?;
+                        }
+                    }
+                }
+            }
+        }
+        // A merge publishes at once, because a value that is retained after the lookup would be overwritten.
+        if self.mode == ImportMode::Merge { self.drain_in_flight().await } else { Ok(()) }
+    }
+
+    /// Reads the server's retained messages on the topics of `batch`. Only a merge depends on them, so a failure
+    /// otherwise just ends the lookups.
+    async fn look_up(&mut self, batch: &VecDeque<InFlightMessage>) -> Result<HashMap<String, Answer>, ServerError> {
+        if batch.is_empty() || self.conflicts.unchecked.is_some() {
+            return Ok(HashMap::new());
+        }
+        let mut topics: Vec<&str> = batch.iter().map(|pending| pending.message.topic()).collect();
+        topics.sort_unstable();
+        topics.dedup();
+        let is_merge = self.mode == ImportMode::Merge;
+        let read = async {
+            let marker_timeout = if is_merge { MERGE_MARKER_TIMEOUT } else { SILENCE };
+            match &mut self.lookup {
+                Some(lookup) => lookup.read(&topics).await,
+                closed => closed.insert(Lookup::open(self.server, marker_timeout).await?).read(&topics).await,
+            }
+        };
+        let answers = read.await;
+        if is_merge {
+            return answers;
+        }
+        let denial = |answer: &Answer| match answer {
+            Answer::Denied(why) => Some(ServerError::Denied(why).to_string()),
+            Answer::Value(_) => None,
+        };
+        self.conflicts.unchecked = match &answers {
+            Ok(answers) => answers.values().find_map(denial),
+            Err(error) => Some(error.to_string()),
+        };
+        self.lookup.take_if(|_| self.conflicts.unchecked.is_some());
+        Ok(answers.unwrap_or_default())
+    }
+
+    async fn publish(&mut self, next: InFlightMessage) -> Result<(), ServerError> {
         if !self.connection.buffer_publish(&next, self.now) {
             self.record_outcome(&next, Err("the message exceeds the server's maximum packet size"));
             return Ok(());
@@ -188,7 +283,7 @@ impl Publisher<'_> {
     /// that causes another disconnect counts as rejected, so that it does not block the others.
     async fn drain_in_flight(&mut self) -> Result<(), ServerError> {
         match self.wait_for_responses(0).await {
-            Err(error) if error.is_disconnect() => self.connection = Connection::open(self.server).await?,
+            Err(error) if error.is_disconnect() => self.reconnect().await?,
             done => return done,
         }
         while let Some(first) = self.in_flight.front() {
@@ -198,7 +293,7 @@ impl Publisher<'_> {
             };
             match answered {
                 Err(error) if error.is_disconnect() && self.consecutive_disconnects < MAX_CONSECUTIVE_DISCONNECTS => {
-                    self.connection = Connection::open(self.server).await?;
+                    self.reconnect().await?;
                     self.consecutive_disconnects += 1;
                     if let Some(first) = self.in_flight.pop_front() {
                         self.record_outcome(&first, Err(&error.to_string()));
@@ -207,6 +302,11 @@ impl Publisher<'_> {
                 other => other?,
             }
         }
+        Ok(())
+    }
+
+    async fn reconnect(&mut self) -> Result<(), ServerError> {
+        self.connection = Connection::open(self.server, MAX_RESPONSE_BYTES).await?;
         Ok(())
     }
 
@@ -255,9 +355,16 @@ impl Publisher<'_> {
             return;
         }
         result.published += 1;
+        let message = &pending.message;
+        if pending.replaces_value {
+            self.conflicts.record_replaced(message.topic());
+        }
+        if let Some(lookup) = &mut self.lookup {
+            lookup.offer_marker(message.topic(), message.expires.is_some(), message.payload().len());
+        }
         if *version != Version::V5 {
             result.unconfirmed = Some("the server uses MQTT 3.1.1, which cannot report rejected messages");
-            result.stripped += u64::from(pending.message.expires.is_some() || !pending.message.properties().is_empty());
+            result.stripped += u64::from(message.expires.is_some() || !message.properties().is_empty());
         } else if *max_qos == QoS::AtMostOnce {
             result.unconfirmed = Some("the server supports QoS 0 only, which has no acknowledgements");
         }
@@ -278,11 +385,12 @@ impl Publisher<'_> {
 
     /// Waits until the server has answered everything, and disconnects.
     async fn finish(&mut self) -> Result<(), ServerError> {
+        self.publish_batch().await?;
         self.drain_in_flight().await?;
-        self.connection.buffer_packet(&Packet::Disconnect(Disconnect::new(ReasonCode::Success)));
-        self.connection.flush().await?;
-        self.connection.socket.finish();
-        Ok(())
+        if let Some(lookup) = self.lookup.take() {
+            lookup.close().await;
+        }
+        self.connection.close().await
     }
 }
 
@@ -318,22 +426,27 @@ struct Connection {
     max_qos: QoS,
     max_packet_bytes: usize,
     max_in_flight: usize,
+    max_response_bytes: usize,
 }
 
 impl Connection {
     /// Connects with MQTT 5, and falls back to 3.1.1 if the server does not support it.
-    async fn open(server: &Server) -> Result<Self, ServerError> {
-        match Self::open_with_version(Version::V5, server).await {
+    async fn open(server: &Server, max_response_bytes: usize) -> Result<Self, ServerError> {
+        match Self::open_with_version(Version::V5, server, max_response_bytes).await {
             Err(
                 ServerError::Closed
                 | ServerError::Decode(_)
                 | ServerError::Refused(ReasonCode::UnsupportedProtocolVersion | ReasonCode::MalformedPacket),
-            ) => Self::open_with_version(Version::V311, server).await,
+            ) => Self::open_with_version(Version::V311, server, max_response_bytes).await,
             connected => connected,
         }
     }
 
-    async fn open_with_version(version: Version, server: &Server) -> Result<Self, ServerError> {
+    async fn open_with_version(
+        version: Version,
+        server: &Server,
+        max_response_bytes: usize,
+    ) -> Result<Self, ServerError> {
         let address = &server.address;
         let target = Target {
             authority: address.authority(),
@@ -341,7 +454,7 @@ impl Connection {
             tls: server.tls.clone(),
             path: address.scheme.websocket.then(|| address.path.clone()),
             subprotocol: "mqtt",
-            max_frame: MAX_RESPONSE_BYTES,
+            max_frame: max_response_bytes,
         };
         let socket = task::timeout(RESPONSE_TIMEOUT, dial(&target)).await??;
         let (input, output) = Default::default();
@@ -354,6 +467,7 @@ impl Connection {
             max_qos,
             max_packet_bytes,
             max_in_flight,
+            max_response_bytes,
         };
         let mut connect = Connect::new(version, format!("nightjar-import-{:08x}", entropy::u64() >> 32));
         connect.username.clone_from(&server.username);
@@ -377,6 +491,13 @@ impl Connection {
         connection.max_in_flight =
             properties.receive_maximum.map_or(max_in_flight, |maximum| max_in_flight.min(maximum.into()));
         Ok(connection)
+    }
+
+    async fn close(&mut self) -> Result<(), ServerError> {
+        self.buffer_packet(&Packet::Disconnect(Disconnect::new(ReasonCode::Success)));
+        self.flush().await?;
+        self.socket.finish();
+        Ok(())
     }
 
     fn buffer_packet(&mut self, packet: &Packet) {
@@ -420,7 +541,7 @@ impl Connection {
     /// Waits for the next packet.
     async fn receive(&mut self) -> Result<Response, ServerError> {
         loop {
-            if let Some(frame) = frame::peek(&self.read_buffer, MAX_RESPONSE_BYTES, self.mqtt_version)? {
+            if let Some(frame) = frame::peek(&self.read_buffer, self.max_response_bytes, self.mqtt_version)? {
                 let (packet, size) = (Response::decode(&frame, self.mqtt_version)?, frame.size);
                 self.read_buffer.drain(..size);
                 return Ok(packet);
