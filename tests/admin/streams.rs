@@ -256,7 +256,7 @@ fn all_nodes_record_a_stream_that_only_one_has_configured() {
 }
 
 #[test]
-fn a_nearly_full_disk_trims_streams_and_raises_an_alert() {
+fn a_stream_on_a_nearly_full_disk_keeps_its_size_and_raises_an_alert() {
     let mut admin = AdminClient::prepare(&[PLANT_STREAM_SETTING]);
     let _disk = Disk::tmpfs(&admin.broker.data(), 600).unwrap_or_else(|why| missing(&why));
     admin.broker.start_again();

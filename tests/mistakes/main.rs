@@ -16,6 +16,7 @@ mod bridges;
 mod deleted_bridges;
 mod drift;
 mod model;
+mod retention;
 mod sessions;
 mod site;
 

@@ -110,13 +110,13 @@ fn lowered_limits_stop_growth_and_trim_nothing() {
 
 #[test]
 fn dead_letters_are_evicted_by_budget_and_by_age_but_not_by_a_wrong_watermark() {
-    for (limit, range) in [
-        ("dead_letter_bytes = '20KiB'", 1..100),
-        ("dead_letter_age = '1s'", 0..1),
-        ("dead_letter_bytes = '20KiB'\ndisk_low_watermark = '1000TiB'", 1..100),
+    for (limit, watermark, range) in [
+        ("dead_letter_bytes = '20KiB'", "0B", 1..100),
+        ("dead_letter_age = '1s'", "0B", 0..1),
+        ("dead_letter_bytes = '20KiB'", "1000TiB", 1..100),
     ] {
-        let mut site = start_with_backlog("", 200);
-        site.reload_config(&format!("[limits]\n{limit}\n"), ALLOW_ALL_RULES);
+        let mut site = start_with_backlog(&format!("[limits]\n{limit}\n"), 200);
+        site.reload_config(&format!("[limits]\n{limit}\ndisk_low_watermark = '{watermark}'\n"), ALLOW_ALL_RULES);
         site.cluster.ctl(0, &["sessions", "delete", "reader"]);
         site.wait_for_ctl("dead-letters list", |queues| {
             dead_letter_count(queues).is_some_and(|count| range.contains(&count))

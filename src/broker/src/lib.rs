@@ -40,8 +40,8 @@
 //! | `consumer`, `dead_letters` | reads queues for code in this process; stores and replays dead letters |
 //! | `admin_data` | stores the admin API's accounts and the audit log |
 //! | `streams` | manages, reads and replays streams |
-//! | `retention` | deletes old stream messages and dead letters |
 //! | `session` | takeover, wills, expiry, recovery, the sessions of bridges |
+//! | `retention` | deletes old stream messages and dead letters |
 //! | `sys`, `presence` | publish `$SYS`, and which clients are connected |
 //! | `event_topics` | publishes client events under `$events` |
 //! | `former_users` | cleans up after removed users |

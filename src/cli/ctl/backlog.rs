@@ -9,6 +9,7 @@ use serde_json::Value;
 use std::time::Duration;
 
 const BUDGET_PATH: &str = "/api/v1/dead-letters/budget";
+const LIMIT: &str = "limits.dead_letter_bytes";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of polls without an eviction after which a command stops waiting.
 const MAX_IDLE_POLLS: u32 = 50;
@@ -23,12 +24,7 @@ impl Budget {
 
     /// Whether the dead letters have grown beyond their limit since `before`.
     fn is_exceeded_since(&self, before: &Self) -> bool {
-        self.get("bytes") > before.get("bytes")
-            && (self.0["is_disk_short"] == true || self.get("bytes") > self.get("max_bytes"))
-    }
-
-    fn limit(&self) -> &'static str {
-        if self.0["is_disk_short"] == true { "the space on the disk" } else { "limits.dead_letter_bytes" }
+        self.get("bytes") > before.get("bytes") && self.get("bytes") > self.get("max_bytes")
     }
 }
 
@@ -40,7 +36,7 @@ impl AdminSession {
     /// Names the limit that a backlog of this size would exceed as dead letters, if any.
     pub(super) fn limit_exceeded_by(&self, bytes: u64) -> Option<&'static str> {
         let budget = self.dead_letter_budget();
-        (bytes > budget.0["free_bytes"].as_u64()?).then(|| budget.limit())
+        (bytes > budget.0["free_bytes"].as_u64()?).then_some(LIMIT)
     }
 
     /// Runs a command that creates dead letters, and warns if they cause an eviction. Also returns whether they did.
@@ -53,13 +49,13 @@ impl AdminSession {
             let previous = std::mem::replace(&mut now, self.dead_letter_budget());
             idle_polls = if now.get("bytes") < previous.get("bytes") { 0 } else { idle_polls + 1 };
         }
-        let (evicted, limit) = (now.get("evicted").saturating_sub(before.get("evicted")), now.limit());
+        let evicted = now.get("evicted").saturating_sub(before.get("evicted"));
         if evicted > 0 {
-            eprintln!("warning: the dead letters exceeded {limit}, so the broker evicted some (messages: {evicted})");
+            eprintln!("warning: the dead letters exceeded {LIMIT}, so the broker evicted some (messages: {evicted})");
         }
         if now.is_exceeded_since(&before) {
             eprintln!(
-                "warning: the dead letters exceed {limit}, so the broker may evict some: export or replay them now"
+                "warning: the dead letters exceed {LIMIT}, so the broker may evict some: export or replay them now"
             );
         }
         Ok((result, evicted > 0))

@@ -172,8 +172,6 @@ pub(crate) struct DeadLetterBudget {
     max_bytes: u64,
     /// The size of the largest backlog that can become dead letters without an eviction.
     free_bytes: u64,
-    /// Whether disk space is short, so that the dead letters cannot grow.
-    is_disk_short: bool,
     /// The number of dead letters that have ever been evicted, by size or by age.
     evicted: u64,
 }
@@ -222,9 +220,8 @@ pub(crate) async fn list_dead_letter_queues(
 
 /// Returns the size of the dead letters, and its limit.
 pub(crate) async fn show_budget(State(state): State<Arc<AdminState>>) -> Json<DeadLetterBudget> {
-    let internal::DeadLetterBudget { bytes, max_bytes, free_bytes, is_disk_short, evicted } =
-        state.handle.dead_letter_budget();
-    Json(DeadLetterBudget { bytes, max_bytes, free_bytes, is_disk_short, evicted })
+    let internal::DeadLetterBudget { bytes, max_bytes, free_bytes, evicted } = state.handle.dead_letter_budget();
+    Json(DeadLetterBudget { bytes, max_bytes, free_bytes, evicted })
 }
 
 /// Lists dead letters.

@@ -6,8 +6,7 @@
 //! | `clock` | Stores the history of the clock |
 //! | `limits` | Stores each node's limits, and applies lowered ones after the grace period |
 //! | `streams`, `dead_letters` | Delete what the policy decides, and record early deletions |
-//! | `status` | Reports past and pending deletions |
-//! | `budget` | Reports the room for further dead letters |
+//! | `status`, `budget` | Report past and pending deletions, and the room for dead letters |
 //!
 //! In a cluster, only the leader of shard 0 deletes. It uses the stored limits and the condition of all disks, so its
 //! own configuration and disk have no special role.

@@ -238,16 +238,21 @@ pub(crate) mod tests {
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// Creates a broker with one shard, no listeners and a manual clock.
-    pub(crate) fn new_test_broker(directory: &std::path::Path) -> (Arc<Broker>, Clock) {
-        let clock = Clock::manual(Wall(1_700_000_000_000));
-        let access = Access {
+    /// Admits every client to every topic.
+    pub(crate) fn open_access(clock: &Clock) -> Access {
+        Access {
             auth: Auth::from_settings(&nightjar_config::internal::Auth::default(), false, clock.clone(), None).unwrap(),
             policy: Policy::Open,
             exempt_listeners: Vec::new(),
             denied_publish: DeniedPublish::Drop,
             other_user: ForeignSession::Refuse,
-        };
+        }
+    }
+
+    /// Creates a broker with one shard, no listeners and a manual clock.
+    pub(crate) fn new_test_broker(directory: &std::path::Path) -> (Arc<Broker>, Clock) {
+        let clock = Clock::manual(Wall(1_700_000_000_000));
+        let access = open_access(&clock);
         let opened = Store::open(StoreConfig { shards: 1, ..StoreConfig::new(directory) }).unwrap();
         let limits = Limits::for_clients(&Config::default(), None);
         let broker = Broker::new(opened.store().clone(), clock.clone(), limits, access, None);

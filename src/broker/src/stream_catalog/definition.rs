@@ -25,7 +25,7 @@ pub struct StreamLimits {
 }
 
 impl StreamLimits {
-    fn max(self, other: Self) -> Self {
+    pub(crate) fn max(self, other: Self) -> Self {
         Self { max_age_ms: self.max_age_ms.max(other.max_age_ms), max_bytes: self.max_bytes.max(other.max_bytes) }
     }
 }

@@ -19,7 +19,7 @@ pub(super) const MAX_PAGE_BYTES: usize = 256 << 10;
 /// How many milliseconds a stream's arrival times can be out of order in a cluster. Each node batches QoS 0 messages
 /// for up to a second.
 const CLUSTER_MAX_REORDERING_MS: u64 = 1_500;
-/// A search by time checks up to this many consecutive messages for wrong timestamps.
+/// A search by time checks this many messages next to its result for wrong timestamps.
 const MAX_CHECKED_ENTRIES: u64 = 64;
 
 pub(crate) fn stream_offset_range(broker: &Broker, (shard, id): QueueId) -> Range<u64> {
@@ -84,28 +84,32 @@ async fn search_by_time(
                 _ => high = middle,
             }
         }
-        let excluded = if is_first { offsets.start..low } else { low..offsets.end };
-        for part in parts_near_ends(&excluded) {
-            let page = read_stream_entries(broker, stream, part.start, (part.end - part.start) as usize).await?;
-            let mut entries = page.iter().filter(|entry| part.contains(&entry.sequence));
-            if let Some(found) = entries.find(|entry| is_sought(arrival_time(entry))) {
-                offsets = if is_first { offsets.start..found.sequence } else { found.sequence + 1..offsets.end };
-                continue 'search;
+        let (excluded, adjacent) = match sought {
+            Sought::FirstLater => (offsets.start..low, low.saturating_sub(MAX_CHECKED_ENTRIES).max(offsets.start)..low),
+            Sought::LastEarlier => (low..offsets.end, low..offsets.end.min(low + MAX_CHECKED_ENTRIES)),
+        };
+        let samples = offsets_near_ends(&excluded).filter(|offset| !adjacent.contains(offset));
+        let parts: Vec<_> = std::iter::once(adjacent.clone()).chain(samples.map(|offset| offset..offset + 1)).collect();
+        for mut part in parts {
+            while !part.is_empty() {
+                let page = read_stream_entries(broker, stream, part.start, (part.end - part.start) as usize).await?;
+                let mut entries = page.iter().filter(|entry| part.contains(&entry.sequence));
+                if let Some(found) = entries.find(|entry| is_sought(arrival_time(entry))) {
+                    offsets = if is_first { offsets.start..found.sequence } else { found.sequence + 1..offsets.end };
+                    continue 'search;
+                }
+                part.start = page.last().map_or(part.end, |entry| entry.sequence + 1);
             }
         }
         return Ok(low);
     }
 }
 
-/// Short parts of `range` at doubling distances from both ends. They cover the offsets next to the ends completely.
-fn parts_near_ends(range: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<> {
+/// The offsets at doubling distances from both ends of `range`.
+fn offsets_near_ends(range: &Range<u64>) -> impl Iterator<Item = u64> + use<> {
     let Range { start, end } = *range;
     let distances = (0..u64::BITS).map(|power| 1 << power).take_while(move |distance| *distance <= end - start);
-    distances.flat_map(move |distance: u64| {
-        let length = distance.min(MAX_CHECKED_ENTRIES);
-        let (from_start, to_end) = (start + distance - 1, end - distance + 1);
-        [from_start..end.min(from_start + length), to_end.saturating_sub(length).max(start)..to_end]
-    })
+    distances.flat_map(move |distance: u64| [start + distance - 1, end - distance])
 }
 
 /// Finds the first offset whose message arrived at or after `time`.

@@ -113,8 +113,9 @@ impl TrustedTime {
 
     /// The limits of the true time.
     pub(crate) fn bounds(&self) -> TimeBounds {
-        let stored = self.advance_timeline().timeline.bounds();
-        TimeBounds { earliest: stored.earliest.min(self.observe_clocks().expired_before()), ..stored }
+        let mut bounds = self.advance_timeline().timeline.bounds();
+        bounds.earliest = bounds.earliest.min(self.observe_clocks().expired_before());
+        bounds
     }
 
     /// Accepts the clock's current time as the cluster time, without treating the change as a jump. `untrusted_ms` is

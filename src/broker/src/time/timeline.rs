@@ -20,8 +20,10 @@ pub(crate) struct TimeBounds {
     pub(crate) earliest: Wall,
     /// The time that the clock shows.
     pub(crate) now: Wall,
-    /// The true time is not later than this, even if the clock was set back by mistake.
+    /// The last trusted time if the clock is behind it, and otherwise `now`.
     pub(crate) latest: Wall,
+    /// No recent setting of the clock can have produced a correct timestamp after this time.
+    future_after: Wall,
     /// The clock has not jumped since it showed this time.
     pub(crate) steady_since: Wall,
 }
@@ -35,7 +37,7 @@ impl TimeBounds {
     /// Whether `stamp` tells if something happened before `time`. A timestamp from the future or from an unset clock is
     /// certainly wrong, and is comparable only with a time that is wrong in the same way.
     pub(crate) fn can_compare(&self, stamp: Wall, time: Wall) -> bool {
-        let is_future = |at: Wall| at.0 > self.latest.0.saturating_add(MAX_SKEW_MS);
+        let is_future = |at: Wall| at > self.future_after;
         (!stamp.is_unset() || time.is_unset()) && (!is_future(stamp) || is_future(time))
     }
 }
@@ -47,6 +49,14 @@ struct FormerClock {
     lead_ms: i64,
     /// The running time of the jump.
     replaced_at_ms: u64,
+    was_trusted: bool,
+}
+
+impl FormerClock {
+    /// Whether only skew or a short downtime separates this clock from the present one.
+    fn agrees(&self) -> bool {
+        (-TRUSTED_DOWNTIME_MS.cast_signed()..=MAX_SKEW_MS.cast_signed()).contains(&self.lead_ms)
+    }
 }
 
 /// The last reading of the clock, and the recent jumps. This is a stored format.
@@ -55,7 +65,7 @@ pub(crate) struct Timeline {
     time: Wall,
     /// The total time for which the broker or cluster has run.
     running_ms: u64,
-    /// The clocks that were in use during the last grace period, oldest first. The first one was trusted.
+    /// The clocks that were in use during the last grace period, oldest first.
     former_clocks: Vec<FormerClock>,
 }
 
@@ -80,13 +90,17 @@ impl Timeline {
         let clocks = &mut self.former_clocks;
         // Each jump has its own grace period, so that a host with frequent long downtimes still makes progress.
         clocks.retain(|clock| self.running_ms.saturating_sub(clock.replaced_at_ms) < GRACE_PERIOD_MS);
+        let was_trusted = clocks.iter().all(FormerClock::agrees);
         clocks.iter_mut().for_each(|clock| clock.lead_ms = clock.lead_ms.saturating_sub(step));
-        if (-MAX_SKEW_MS.cast_signed()..=TRUSTED_DOWNTIME_MS.cast_signed()).contains(&step) {
+        let replaced = FormerClock { lead_ms: step.saturating_neg(), replaced_at_ms: self.running_ms, was_trusted };
+        if replaced.agrees() {
             return false;
         }
-        clocks.push(FormerClock { lead_ms: step.saturating_neg(), replaced_at_ms: self.running_ms });
-        // A clock that was ahead and never trusted has simply been corrected.
-        clocks.extract_if(1.., |clock| clock.lead_ms > 0).for_each(drop);
+        clocks.push(replaced);
+        // A return to a trusted clock shows that the untrusted clocks ahead of it were wrong.
+        if clocks.iter().any(|clock| clock.was_trusted && clock.agrees()) {
+            clocks.retain(|clock| clock.was_trusted || clock.lead_ms < 0);
+        }
         if clocks.len() > MAX_FORMER_CLOCKS {
             let merged = clocks.remove(1);
             clocks[1].lead_ms = clocks[1].lead_ms.min(merged.lead_ms);
@@ -96,13 +110,17 @@ impl Timeline {
 
     /// The limits of the true time at the last reading.
     pub(crate) fn bounds(&self) -> TimeBounds {
-        let shown = |lead: Option<i64>| Wall(self.time.0.saturating_add_signed(lead.unwrap_or(0)));
-        let leads = || self.former_clocks.iter().map(|clock| clock.lead_ms);
+        let shown = |lead_ms: i64| Wall(self.time.0.saturating_add_signed(lead_ms));
+        let clocks = || self.former_clocks.iter().filter(|clock| !clock.agrees());
+        let max_lead = |is_included: fn(&&FormerClock) -> bool| {
+            clocks().filter(is_included).map(|clock| clock.lead_ms).fold(0, i64::max)
+        };
         let steady_ms = self.former_clocks.last().map(|clock| self.running_ms.saturating_sub(clock.replaced_at_ms));
         TimeBounds {
-            earliest: shown(leads().min().filter(|lead| *lead < -TRUSTED_DOWNTIME_MS.cast_signed())),
+            earliest: shown(clocks().map(|clock| clock.lead_ms).fold(0, i64::min)),
             now: self.time,
-            latest: shown(leads().next().filter(|lead| *lead > MAX_SKEW_MS.cast_signed())),
+            latest: shown(max_lead(|clock| clock.was_trusted)),
+            future_after: shown(max_lead(|_| true).saturating_add_unsigned(MAX_SKEW_MS)),
             steady_since: steady_ms.map_or(Wall(0), |steady_ms| Wall(self.time.0.saturating_sub(steady_ms))),
         }
     }
@@ -164,6 +182,16 @@ mod tests {
         assert_eq!(run(&mut timeline, behind, 10), (behind + 10 * MINUTE, START + 10 * MINUTE));
         assert_eq!(run(&mut timeline, START + 10 * MINUTE, 59), (behind + 69 * MINUTE, START + 69 * MINUTE));
         assert_eq!(run(&mut timeline, START + 69 * MINUTE, 1).0, START + 70 * MINUTE);
+    }
+
+    #[test]
+    fn timestamps_from_an_untrusted_clock_count_unless_the_trusted_time_returns() {
+        for (time, is_comparable) in [(START - 40 * DAY, true), (START + 10 * MINUTE, false)] {
+            let mut timeline = Timeline::new(Wall(START));
+            run(&mut timeline, START + 3 * DAY, 5);
+            run(&mut timeline, time, 0);
+            assert_eq!(timeline.bounds().can_compare(Wall(START + 3 * DAY), Wall(time)), is_comparable);
+        }
     }
 
     #[test]
