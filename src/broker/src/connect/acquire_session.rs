@@ -173,6 +173,9 @@ async fn try_acquire_session(
         let reason = resume_blocker.map_or(Reason::SessionReplaced, |(reason, _)| reason);
         ops.push((shard, Op::Retire { session, epoch, reason, now: broker.clock.now() }));
     }
+    if connect.clean_start && !is_foreign && resume_blocker.is_none() {
+        log_erased_backlog(broker, shard, client_id);
+    }
     // In a cluster, even transient sessions are attached, to ensure one connection per client ID.
     if broker.cluster.is_standalone() && !must_store && !resumes {
         if let Some(session) = existing {
@@ -229,6 +232,16 @@ async fn try_acquire_session(
     };
     let attachment = Attachment { shard, epoch, existing, applied_present, in_flight_before };
     read_attached_session(broker, client, client_id, attachment).map(Some)
+}
+
+/// Logs the size of the backlog that a clean start is about to erase. Another program may have used the client ID by
+/// mistake.
+fn log_erased_backlog(broker: &Broker, shard: ShardId, client_id: &ClientId) {
+    let size = |session: &Session| (session.queued(), session.queued_bytes());
+    let backlog = broker.store.lock(shard).session_by_client(client_id).map(size);
+    if let Some((messages @ 1.., bytes)) = backlog {
+        tracing::warn!(client = %escape(client_id), messages, bytes, "a clean start erases queued messages");
+    }
 }
 
 /// Closes the client's connection on another node, if the client may take over its session.
