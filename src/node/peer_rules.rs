@@ -3,7 +3,7 @@
 //! A node sends its rules when they change and when a peer comes up, and receives the peer's rules in the response. The
 //! broker uses them only to decide what to queue. Each delivery is still authorized by the delivering node's own rules.
 
-use super::files::digest;
+use super::files::{FileContents, digest};
 use super::{NodeState, peers};
 use futures_util::future::join_all;
 use nightjar_broker::{Access, Broker};
@@ -52,6 +52,9 @@ pub(super) enum AnnouncementProgress {
 struct KnownRules {
     /// This node's access rules in the form that is sent to peers. Null on a witness node, which delivers no messages.
     own_rules: Value,
+    /// Whether a reload is replacing this node's rules. The rules of every peer then count as different, because each
+    /// session may have either the old or the new rules.
+    is_changing: bool,
     peers: BTreeMap<String, PeerRuleState>,
     /// The parsed access rules of the peers whose rules differ from this node's, by digest. The broker holds a copy of
     /// these policies.
@@ -82,8 +85,8 @@ fn parse_peer_rules(rules: &Value, own_rules: &Value) -> Policy {
 
 impl KnownRules {
     fn update_broker_policies(&mut self, broker: &Broker) {
-        let differing =
-            self.peers.values().map(|peer| &peer.rules).filter(|rules| rules["digest"] != self.own_rules["digest"]);
+        let differs = |rules: &&Value| self.is_changing || rules["digest"] != self.own_rules["digest"];
+        let differing = self.peers.values().map(|peer| &peer.rules).filter(differs);
         let wanted: BTreeMap<u64, &Value> =
             differing.filter_map(|rules| Some((rules["digest"].as_u64()?, rules))).collect();
         if !wanted.keys().eq(self.parsed_policies.keys()) {
@@ -96,14 +99,30 @@ impl KnownRules {
     }
 }
 
+/// A node's access rules in the form that is sent to peers.
+fn describe_rules(files: &FileContents, access: &Access) -> Value {
+    let (setting, text) = files.rules.as_ref().map_or(("", ""), |(setting, text)| (setting, text));
+    let sent = Some(text).filter(|text| text.len() <= MAX_SENT_RULES_BYTES);
+    let grants_more = access.auth.may_grant() || !access.exempt_listeners.is_empty();
+    let digest = digest([setting, text, &grants_more.to_string()]);
+    json!({"digest": digest, "setting": setting, "text": sent, "grants_more": grants_more})
+}
+
 impl PeerRules {
-    pub(super) fn set_own_rules(&self, state: &NodeState, access: &Access) {
-        let (setting, text) = state.file_contents.rules.as_ref().map_or(("", ""), |(setting, text)| (setting, text));
-        let sent = Some(text).filter(|text| text.len() <= MAX_SENT_RULES_BYTES);
-        let grants_more = access.auth.may_grant() || !access.exempt_listeners.is_empty();
-        let digest = digest([setting, text, &grants_more.to_string()]);
-        let own_rules = json!({"digest": digest, "setting": setting, "text": sent, "grants_more": grants_more});
+    /// Gives the broker the peers' rules before a reload applies new rules. Otherwise this node would not queue the
+    /// messages that only its peers still allow. [`Self::set_own_rules`] ends the change.
+    pub(super) fn begin_change(&self, broker: &Broker, files: &FileContents, access: &Access) {
         let mut known = self.known_rules.lock();
+        if !known.peers.is_empty() && known.own_rules != describe_rules(files, access) {
+            known.is_changing = true;
+            known.update_broker_policies(broker);
+        }
+    }
+
+    pub(super) fn set_own_rules(&self, state: &NodeState, access: &Access) {
+        let own_rules = describe_rules(&state.file_contents, access);
+        let mut known = self.known_rules.lock();
+        known.is_changing = false;
         if !state.is_witness() && known.own_rules != own_rules {
             known.own_rules = own_rules;
             known.peers.values_mut().for_each(|peer| peer.has_our_rules = false);

@@ -232,6 +232,7 @@ impl NodeShared {
         state.listeners.set_console_limits(Arc::new(Limits::for_clients(&loaded.config, None)));
         self.local_listener.reload(&loaded.config);
         warnings.extend(self.broker.removal_warnings(&new.access));
+        self.peer_rules.begin_change(&self.broker, &files, &new.access);
         new.apply(&self.broker);
         warnings.extend(self.broker.role_warnings());
         self.broker.drop_revoked();

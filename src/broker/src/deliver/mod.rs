@@ -230,13 +230,17 @@ fn deliver_live(
 pub(crate) fn remove_unauthorized_recipients(broker: &Broker, plan: &mut Recipients<Arc<Subscriber>>, topic: &str) {
     let is_allowed_elsewhere =
         |subscriber: &Subscriber| crate::rights::may_receive_on_other_node(broker, subscriber, topic);
-    plan.receivers
-        .retain(|receiver| receiver.handle.should_route_topic(topic) || is_allowed_elsewhere(&receiver.handle));
+    // A reload may correct this node's rules between the first two checks, and then forget the rules of the other
+    // nodes, which no longer differ. The third check sees the correction.
+    plan.receivers.retain(|Recipient { handle, .. }| {
+        handle.should_route_topic(topic) || is_allowed_elsewhere(handle) || handle.should_route_topic(topic)
+    });
     // A shared subscription has other members to choose from, so exclude a connected member that this node's rules
     // deny.
     let permitted = |member: &Recipient<Arc<Subscriber>>| {
         member.handle.should_route_topic(topic)
             || (is_allowed_elsewhere(&member.handle) && member.handle.client().is_none())
+            || member.handle.should_route_topic(topic)
     };
     for group in &mut plan.groups {
         if !group.members.iter().all(permitted) {
