@@ -50,6 +50,8 @@ pub(crate) struct Records {
     /// The records by key, each with the number of the table row that stores it.
     by_key: BTreeMap<Arc<str>, (u64, Record)>,
     keys_by_row: BTreeMap<u64, Arc<str>>,
+    /// The keys of the records that have an expiry time, so that a change need not visit all records.
+    expiring_keys: BTreeSet<Arc<str>>,
     /// The number of parts of each row that is in the tables.
     part_counts_by_row: BTreeMap<u64, u16>,
     changed_rows: BTreeSet<u64>,
@@ -75,8 +77,8 @@ impl Records {
     }
 
     pub(crate) fn remove_expired(&mut self, now: Wall) {
-        let expired = self.by_key.iter().filter(|(_, (_, record))| record.expires.is_some_and(|at| at <= now));
-        for key in expired.map(|(key, _)| Arc::clone(key)).collect::<Vec<_>>() {
+        let expired = self.expiring_keys.iter().filter(|key| self.by_key[*key].1.expires.is_some_and(|at| at <= now));
+        for key in expired.cloned().collect::<Vec<_>>() {
             self.set(key, None);
         }
     }
@@ -85,13 +87,19 @@ impl Records {
         let old_row = self.by_key.remove(&key).map(|(row, _)| row);
         if let Some(row) = old_row {
             self.keys_by_row.remove(&row);
+            self.expiring_keys.remove(&key);
             self.changed_rows.insert(row);
         }
         let Some(record) = record else { return };
         let row = old_row.unwrap_or_else(|| self.keys_by_row.last_key_value().map_or(1, |(last, _)| last + 1));
+        self.insert(key, row, record);
+        self.changed_rows.insert(row);
+    }
+
+    fn insert(&mut self, key: Arc<str>, row: u64, record: Record) {
+        self.expiring_keys.extend(record.expires.map(|_| Arc::clone(&key)));
         self.keys_by_row.insert(row, Arc::clone(&key));
         self.by_key.insert(key, (row, record));
-        self.changed_rows.insert(row);
     }
 
     pub(crate) fn unwritten_change_bytes(&self) -> usize {
@@ -121,8 +129,7 @@ impl Records {
             return Err(TablesError::corrupt(base, "another row has the same key"));
         }
         self.part_counts_by_row.insert(row, parts);
-        self.keys_by_row.insert(row, Arc::clone(&key));
-        self.by_key.insert(key, (row, record));
+        self.insert(key, row, record);
         Ok(())
     }
 
