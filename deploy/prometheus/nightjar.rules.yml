@@ -191,6 +191,30 @@ groups:
           summary: "Dead letters are waiting in {{ $labels.job }}"
           description: "Fix the cause and replay them, or discard them."
           runbook: docs/alerts.md#dead_letters
+      - alert: NightjarDeliveryStopped
+        expr: max by (job) (nightjar_alerts{alert="delivery_stopped"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "An edit has stopped the messages for a bridge or subscriber in {{ $labels.job }}"
+          description: "If the edit is a mistake, correct it now. `nightjar ctl status` names the destination."
+          runbook: docs/alerts.md#delivery_stopped
+      - alert: NightjarStreamReaderWaiting
+        expr: max by (job) (nightjar_alerts{alert="stream_reader_waiting"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A stream reader waits for a lost permission in {{ $labels.job }}"
+          description: "Restore the permission within an hour, or the reader skips messages."
+          runbook: docs/alerts.md#stream_reader_waiting
+      - alert: NightjarStreamReaderSkipped
+        expr: max by (job) (nightjar_alerts{alert="stream_reader_skipped"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A stream reader has skipped messages in {{ $labels.job }}"
+          description: "The reader has lost a permission. `nightjar ctl status` gives the first skipped offset."
+          runbook: docs/alerts.md#stream_reader_skipped
       - alert: NightjarStreamNotRecording
         expr: max by (job) (nightjar_alerts{alert="stream_not_recording"}) > 0
         for: 5m

@@ -15,6 +15,7 @@ mod bridge_figures;
 mod bridges;
 mod deleted_bridges;
 mod drift;
+mod edits;
 mod model;
 mod retention;
 mod sessions;

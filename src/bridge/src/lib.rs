@@ -11,6 +11,7 @@
 //! | `manager` | Starts, changes and stops the bridges of a node |
 //! | `task` | Commands, modes and reconnect delays |
 //! | `queue` | The session at this broker, the state topic and dead letters |
+//! | `edits` | Protects the backlog from an edit of the filter, and reports an edit that stops the messages |
 //! | `destination` | The interface between the task and each kind of remote |
 //! | `mqtt` | Remotes that are MQTT brokers |
 //! | `sink` | Remotes that are HTTP endpoints, databases or Kafka |
@@ -25,6 +26,7 @@ mod config;
 mod connection;
 mod counts;
 mod destination;
+mod edits;
 mod look_ahead;
 mod manager;
 mod mqtt;

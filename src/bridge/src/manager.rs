@@ -181,7 +181,7 @@ impl Bridges {
             }
         }
         for mut config in configs {
-            let is_assigned = state.is_assigned(&config.bridge.name);
+            let (is_assigned, is_standalone) = (state.is_assigned(&config.bridge.name), state.assigned_names.is_none());
             match state.bridges.get_mut(&config.bridge.name) {
                 Some(entry) => {
                     let (is_same, has_same_limits) =
@@ -192,6 +192,9 @@ impl Bridges {
                         config.selector.clone_from(&entry.config.selector);
                     } else if entry.runs_here {
                         self.test_filter_on_backlog(&config);
+                        // A cluster node's copy of the queue may still lack acknowledged messages.
+                        let queue_end = self.node.handle.bridge_queue(&local_client_id(&new.name)).next;
+                        *entry.status.filter_edited_at.lock() = is_standalone.then_some(queue_end);
                     }
                     entry.config = config.clone();
                     if !is_same && entry.runs_here {
@@ -214,7 +217,7 @@ impl Bridges {
     }
 
     /// Evaluates a new filter for the oldest queued messages, so that a misspelled field is reported before the backlog
-    /// is discarded.
+    /// leaves the queue.
     fn test_filter_on_backlog(&self, config: &BridgeConfig) {
         let Some(selector) = config.selector.as_deref() else { return };
         let page =

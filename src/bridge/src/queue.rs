@@ -4,6 +4,7 @@
 
 use crate::BridgeHost;
 use crate::connection::{ConnectionError, MqttConnection};
+use crate::edits::{FILTER_CHANGED, FilterHistory, IncomingActivity};
 use crate::internal::BridgeConfig;
 use crate::parallel::ParallelBridges;
 use crate::status::{BridgeState, BridgeStatus};
@@ -48,6 +49,7 @@ pub(crate) struct Queue {
     /// The bridge's own listener, which holds its current limits. A reload can change them without a new connection.
     pub(crate) listener: Arc<Listener>,
     pub(crate) client_id: String,
+    pub(crate) incoming_activity: IncomingActivity,
     log_throttle: LogThrottle,
 }
 
@@ -56,7 +58,7 @@ impl Queue {
         let status = Arc::new(BridgeStatus::new(config.rules.rules().len()));
         let (listener, client_id) = (new_bridge_listener(&config), local_client_id(&config.bridge.name));
         let log_throttle = LogThrottle::new(DROPPED_MESSAGE_LOG_INTERVAL);
-        Self { node, config, status, listener, client_id, log_throttle }
+        Self { node, config, status, listener, client_id, incoming_activity: IncomingActivity::default(), log_throttle }
     }
 
     /// Creates or updates the session and its subscriptions, durably.
@@ -79,6 +81,7 @@ impl Queue {
     /// Applies a configuration. Returns the state of the session if the bridge's settings have changed.
     pub(crate) async fn reconfigure(&mut self, config: BridgeConfig) -> Option<BridgeSessionState> {
         if config.rules != self.config.rules {
+            IncomingActivity::on_rules_changed(self, &config);
             self.status.reset_counts(config.rules.rules().len());
         }
         let (old_topic, has_changed) = (self.state_topic(), config.bridge != self.config.bridge);
@@ -90,6 +93,7 @@ impl Queue {
         self.status
             .update_activity(|status| (status.last_error, status.last_error_at, status.suspect) = (None, None, None));
         let session = self.prepare_session().await;
+        FilterHistory::update(self).await;
         if !self.config.bridge.notifications || old_topic != self.state_topic() {
             self.publish_retained(&old_topic, b"").await;
         }
@@ -154,8 +158,11 @@ impl Queue {
     ) -> Result<(), String> {
         if let Some(held_back) = self.log_throttle.admit(self.node.clock.tick()) {
             let (bridge, topic) = (&self.config.bridge.name, escape(message.map_or("?", Message::topic)));
-            let cause =
-                if reason == Reason::Expression { "an expression fails on" } else { "the remote permanently rejects" };
+            let cause = match reason {
+                Reason::Expression if why == FILTER_CHANGED => "the edited filter rejects",
+                Reason::Expression => "an expression fails on",
+                _ => "the remote permanently rejects",
+            };
             tracing::warn!(bridge, %topic, why, held_back, "{cause} this message: it becomes a dead letter");
         }
         let (Some(prefix), Some(message)) = (&self.config.bridge.dead_letter, message) else { return Ok(()) };

@@ -1,6 +1,7 @@
 //! The state and activity of a bridge, for the API.
 
 use super::counts::{Count, Counts};
+use crate::edits::FilterHistory;
 use nightjar_base::{Tick, Wall};
 use nightjar_broker::BridgeQueue;
 use nightjar_platform::clock::Clock;
@@ -114,6 +115,9 @@ pub(super) struct BridgeStatus {
     counts: Mutex<Arc<Counts>>,
     /// Messages that `exclude` or `filter` has removed, in either direction.
     pub(super) filtered_count: Arc<Count>,
+    filter_history: Mutex<Arc<FilterHistory>>,
+    /// The queue's next sequence number at the last edit of the filter, until the bridge's task has handled that edit.
+    pub(super) filter_edited_at: Mutex<Option<u64>>,
     queue_ages: Mutex<QueueAges>,
     /// The sequence number and arrival time of the oldest message that was last read from the store.
     stored_arrival: Mutex<Option<(u64, Option<Wall>)>>,
@@ -126,10 +130,20 @@ impl BridgeStatus {
             activity: Mutex::default(),
             counts: Mutex::new(Arc::new(Counts::new(rules))),
             filtered_count: Arc::default(),
+            filter_history: Mutex::default(),
+            filter_edited_at: Mutex::default(),
             queue_ages: Mutex::default(),
             stored_arrival: Mutex::default(),
             queue_lengths: Mutex::default(),
         }
+    }
+
+    pub(super) fn filter_history(&self) -> Arc<FilterHistory> {
+        Arc::clone(&self.filter_history.lock())
+    }
+
+    pub(super) fn set_filter_history(&self, history: FilterHistory) {
+        *self.filter_history.lock() = Arc::new(history);
     }
 
     pub(super) fn activity(&self) -> BridgeActivity {

@@ -3,6 +3,7 @@
 //! This file knows nothing about the protocol of the remote. A [`Destination`] runs one connection at a time.
 
 use crate::destination::{ConnectionOutcome, Destination};
+use crate::edits::FilterHistory;
 use crate::internal::BridgeConfig;
 use crate::queue::Queue;
 use crate::status::BridgeState;
@@ -50,6 +51,7 @@ impl BridgeTask {
     /// Creates the bridge's session, so that it queues messages from now on.
     pub(crate) async fn start(queue: Queue, commands: CommandReceiver) -> Self {
         let session = queue.prepare_session().await;
+        FilterHistory::update(&queue).await;
         let destination = Destination::new(&queue, &session);
         Self { queue, destination, commands, consecutive_failures: 0, was_connection_lost: false }
     }

@@ -12,6 +12,7 @@ use crate::cluster::api::ClusterHandle;
 use crate::connection::unfinished::UnfinishedPackets;
 use crate::dead_letters::set_aside::UndeliverableEntries;
 use crate::drain::Drain;
+use crate::edits::Edits;
 use crate::event_topics::EventPublisher;
 use crate::events::Events;
 use crate::events::event::EventKinds;
@@ -82,6 +83,7 @@ pub struct Broker {
     pub(crate) pending_pins: PendingPins,
     pub(crate) dynsec: DynamicSecurity,
     pub(crate) rights_update_locks: RightsUpdateLocks,
+    pub(crate) edits: Edits,
     pub(crate) resource_pressure: ResourcePressure,
     pub(crate) connection_counts: ConnectionCounts,
     pub(crate) memory_budget: Arc<MemoryBudget>,
@@ -160,6 +162,7 @@ impl Broker {
             pending_pins: PendingPins::default(),
             dynsec,
             rights_update_locks: RightsUpdateLocks::default(),
+            edits: Edits::default(),
             resource_pressure: ResourcePressure::default(),
             connection_counts: ConnectionCounts::default(),
             memory_budget: Arc::default(),

@@ -27,7 +27,8 @@
 //! | `incidents`, `users` | recent refusals, drops and disconnections; the shared state of dynamic security |
 //! | `reporting` | passes each client event to the log, the trace, `incidents` and `events` |
 //! | `notices` | topics that are accepted, but probably do not do what their clients expect |
-//! | `routes`, `retained`, `rights` | subscriptions; retained messages in the store; keeps the rights of sessions current |
+//! | `routes`, `retained` | subscriptions; retained messages in the store |
+//! | `edits`, `rights` | remembers the settings before an edit; keeps the rights of sessions current |
 //! | `rule_warnings` | mistakes that appear only when the sources of permissions are combined |
 //! | `loops` | detects message loops between bridged brokers |
 //! | `stream_catalog` | which streams exist, and which topics they record |
@@ -73,6 +74,7 @@ mod disconnect;
 mod drain;
 mod drop_reason;
 mod dynsec;
+mod edits;
 mod event_topics;
 mod events;
 mod former_users;
@@ -158,6 +160,9 @@ pub mod internal {
     pub use crate::consumer::{Consumer, QueuePage, Start};
     pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
     pub use crate::dead_letters::scan::{Cursor, DeadLetterId, DeadLetterQueue, Selection};
+    pub use crate::edits::bridges::{EarlierFilter, FilterSettings};
+    pub use crate::edits::readers::{DeniedReader, DeniedReaderState};
+    pub use crate::edits::watch::{EditWatch, EditedSetting, StoppedDestination};
     pub use crate::inspect::access::AccessTest;
     pub use crate::inspect::accounts::{DeadLetterSummary, FillingQueue};
     pub use crate::inspect::preview::Candidate;

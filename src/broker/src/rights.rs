@@ -8,7 +8,7 @@ use crate::listener::{ConnectionIngress, Listener};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::MutedFilters;
 use crate::outbound::subscriber::Subscriber;
-use crate::{Broker, routes, tenant};
+use crate::{Broker, edits, routes, tenant};
 use nightjar_auth::Denied;
 use nightjar_config::internal::AuthMethod;
 use nightjar_dynsec::KeptOut;
@@ -120,12 +120,19 @@ fn update_routes(broker: &Broker, subscriber: &Arc<Subscriber>) {
 pub(crate) fn replace_access(broker: &Broker, access: Access) {
     access.auth.use_directory(broker.dynsec.directory.clone());
     broker.access.store(Arc::new(access));
-    routes::all_subscribers(broker).iter().for_each(|subscriber| refresh_and_enforce_rights(broker, subscriber));
+    routes::all_subscribers(broker).iter().for_each(|subscriber| apply_edited_rights(broker, subscriber));
     invalidate_routes_and_scans(broker);
 }
 
+/// Renews a session's rights after an edit of the rules or roles, and watches it if it has lost topics.
+pub(crate) fn apply_edited_rights(broker: &Broker, subscriber: &Arc<Subscriber>) {
+    let before = subscriber.routing_rights();
+    refresh_and_enforce_rights(broker, subscriber);
+    edits::watch::on_rights_edited(broker, subscriber, &before);
+}
+
 /// Renews a session's rights, and disconnects its client if it could no longer log in.
-pub(crate) fn refresh_and_enforce_rights(broker: &Broker, subscriber: &Arc<Subscriber>) {
+fn refresh_and_enforce_rights(broker: &Broker, subscriber: &Arc<Subscriber>) {
     let client = subscriber.client().clone();
     if let Some(client) = client {
         recheck_credentials(broker, &client);

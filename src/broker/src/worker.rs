@@ -55,6 +55,7 @@ impl Worker {
             crate::streams::spawn_tasks(broker);
             task::spawn(crate::retention::run(Arc::clone(broker)));
             task::spawn(crate::backlog_reader::pins::run_unused_pin_removal(Arc::clone(broker)));
+            task::spawn(crate::edits::run(Arc::clone(broker)));
             task::spawn(crate::former_users::run(Arc::clone(broker)));
             task::spawn(crate::dynsec::enforce::run(Arc::clone(broker)));
             task::spawn(crate::slow_subscribers::run(Arc::clone(broker)));

@@ -2,12 +2,19 @@
 //! the boundary of a rule, so the examples are derived from the client's rules.
 
 use crate::decide::{Request, strip_share_prefix};
-use crate::filter_sets::common_topic;
+use crate::filter_sets::{common_topic, intersection};
 use crate::name::Name;
 use crate::{Rights, Verdict};
 use nightjar_dynsec::RoleRights;
 use nightjar_mqtt::{QoS, topic};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+
+/// The maximum number of regions into which [`Rights::regions_of`] divides a filter.
+const MAX_REGIONS: usize = 512;
+/// Replacements for the wildcards of a region, which no narrower rule is expected to match.
+const ANY_LEVEL: &str = "\u{1}";
+const ANY_LEVELS: &str = "+/+/+/+/+/+/+/+";
 
 /// Example topics that match `filter`: first topics that also match one of `rules`, then arbitrary ones.
 pub(crate) fn example_topics<'a>(filter: &'a str, rules: &'a [Arc<str>]) -> impl Iterator<Item = String> + 'a {
@@ -74,6 +81,31 @@ impl Rights {
             let loses_publish = example_topics(&rule, &reachable).any(|name| is_lost(publish, name));
             loses_publish.then_some((publish, rule))
         })
+    }
+
+    /// Whether a subscription gets a message under these rights that it does not get under the rights `new`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn loses_messages_in(&self, new: &Self, subscription: &str) -> bool {
+        let (rules, is_muted) = ([self.filters(true), new.filters(false)].concat(), new.mutes(subscription));
+        let is_lost = |name: String| self.receive(&name) && (is_muted || !new.receive(&name));
+        !self.mutes(subscription) && example_topics(Name::subscribed(subscription).topic(), &rules).any(is_lost)
+    }
+
+    /// Divides `filter` at the boundaries of the client's rules, and returns each region with an example topic. A topic
+    /// gets the same decisions as the example of the narrowest region that matches it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn regions_of(&self, filter: &str) -> Vec<(String, String)> {
+        let mounted = self.mount_point().map(|prefix| format!("{prefix}#").into());
+        let rules = mounted.into_iter().chain(self.filters(true)).chain(self.filters(false));
+        let mut regions = BTreeSet::from([filter.to_owned()]);
+        for rule in rules.filter(|rule| topic::validate_filter(rule).is_ok()) {
+            let parts = regions.iter().filter_map(|region| intersection(region, &rule));
+            regions.extend(parts.take(MAX_REGIONS - regions.len()).collect::<Vec<_>>());
+        }
+        let example = |region: &str| region.replace('#', ANY_LEVELS).replace('+', ANY_LEVEL);
+        regions.iter().map(|region| (region.clone(), example(region))).collect()
     }
 
     /// Whether a topic is below the client's mount point, if it has one.

@@ -81,11 +81,43 @@ pub fn common_topic(one: &str, other: &str) -> Option<String> {
     Some(topic.join("/"))
 }
 
+/// The filter that matches exactly the topics that both filters match, if there are any. They must be valid and without
+/// `$share`.
+pub(crate) fn intersection(one: &str, other: &str) -> Option<String> {
+    if !overlaps(one, other) {
+        return None;
+    }
+    let (mut one, mut other, mut common) = (levels(one), levels(other), Vec::new());
+    loop {
+        match (one.next(), other.next()) {
+            (Some("#"), level) => common.extend(level.into_iter().chain(other.by_ref())),
+            (level, Some("#")) => common.extend(level.into_iter().chain(one.by_ref())),
+            (Some("+"), Some(level)) | (Some(level), Some(_)) => common.push(level),
+            _ => return Some(common.join("/")),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use nightjar_mqtt::topic::matches;
     use proptest::prelude::*;
+
+    #[test]
+    fn intersection_matches_examples() {
+        for (one, other, expected) in [
+            ("#", "a/+/#", Some("a/+/#")),
+            ("a/#", "+/b", Some("a/b")),
+            ("a/#", "a", Some("a")),
+            ("+/+", "+/#", Some("+/+")),
+            ("a/#", "b/#", None),
+            ("#", "$SYS/#", None),
+        ] {
+            assert_eq!(intersection(one, other).as_deref(), expected);
+            assert_eq!(intersection(other, one).as_deref(), expected);
+        }
+    }
 
     #[test]
     fn covers_matches_examples() {

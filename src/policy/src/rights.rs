@@ -4,6 +4,7 @@ use crate::decide::{Decision, Request};
 use crate::name::{Name, STREAM_PREFIX};
 use nightjar_dynsec::{Act, Decision as RoleDecision, RoleRights};
 use nightjar_mqtt::QoS;
+use std::mem::discriminant;
 use std::sync::Arc;
 
 /// Bits for the actions in a rule.
@@ -155,6 +156,28 @@ impl Rights {
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.0.is_none()
+    }
+
+    /// Whether these rights are a clone of `other`. Rights that were computed separately are not, unless they are open.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_clone_of(&self, other: &Self) -> bool {
+        self.0.as_ref().map(Arc::as_ptr) == other.0.as_ref().map(Arc::as_ptr)
+    }
+
+    /// Whether both rights consist of the same rules. This quick check does not compare roles, and is false with them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_same_rules(&self, other: &Self) -> bool {
+        fn rules(entries: &[Entry]) -> impl Iterator<Item = impl PartialEq> {
+            entries.iter().map(|e| (e.allow, e.actions, e.qos_mask, &e.filter, e.exact, e.is_relative))
+        }
+        let (Some(one), Some(other)) = (self.sources(), other.sources()) else { return self.is_clone_of(other) };
+        one.roles.is_empty()
+            && other.roles.is_empty()
+            && (&one.mount_point, discriminant(&one.file)) == (&other.mount_point, discriminant(&other.file))
+            && rules(&one.credential_rules).eq(rules(&other.credential_rules))
+            && rules(one.file.entries()).eq(rules(other.file.entries()))
     }
 
     /// Whether nothing but a mount point restricts the client.

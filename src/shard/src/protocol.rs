@@ -46,6 +46,7 @@ features! {
     OutageBridgeSettings = 6, "run-time changes to the newest bridge settings, such as catch_up_rate";
     SessionReplays = 6, "replays of streams into sessions";
     WebhookBodies = 6, "body expressions for alert webhooks";
+    EditHistory = 6, "protection of backlogs from edits across restarts and failovers";
 }
 
 impl Feature {

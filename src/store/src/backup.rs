@@ -50,8 +50,8 @@ pub struct ShardTotals {
 impl ShardTotals {
     pub(crate) fn from_shard(shard: &Shard) -> Self {
         let (users, groups, roles) = shard.directory().read().counts();
-        // The broker writes the records about retention by itself, so they do not make a store count as used.
-        let is_user_data = |key: &str| !key.starts_with("retention/");
+        // The broker writes the records about retention and edits by itself, so they do not make a store count as used.
+        let is_user_data = |key: &str| !key.starts_with("retention/") && !key.starts_with("edit/");
         let records = shard.records("").filter(|(key, record)| record.expires.is_none() && is_user_data(key)).count();
         Self {
             users: (users + groups + roles + records) as u64,

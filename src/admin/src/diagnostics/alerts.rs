@@ -71,6 +71,9 @@ kinds! {
     Warning "dead_letters" "undelivered messages are waiting for an operator";
     Warning "dead_letters_evicted" "dead letters were deleted before their age limit";
     Warning "dead_letter_limit_lowered" "a lowered limit will delete dead letters";
+    Warning "delivery_stopped" "an edit has stopped the messages for a bridge or subscriber";
+    Warning "stream_reader_waiting" "a stream reader waits for a lost permission";
+    Warning "stream_reader_skipped" "a stream reader has skipped messages after losing a permission";
     Warning "stream_not_recording" "a stream has stopped recording";
     Warning "stream_limit_lowered" "a lowered limit will delete messages of a stream";
     Warning "stream_trimmed" "a stream replaces old messages because disks are nearly full";

@@ -6,6 +6,7 @@
 //! | `trends` | whether a counter is still rising, and since when a bridge is down |
 //! | `node_alerts`, `cluster_alerts` | the alerts of one node, and of all nodes together |
 //! | `queue_alerts` | dead letters, nearly full queues, and queues without their bridge |
+//! | `edit_alerts` | edits that stop a destination or a stream reader |
 //! | `stream_alerts`, `topic_alerts`, `drift` | streams; suspicious topics; configurations that differ |
 //! | `retention_alerts` | early and pending deletions, and clocks that are not trusted |
 //! | `notices`, `webhook` | when alerts are announced, and the requests that announce them |
@@ -16,6 +17,7 @@ pub(crate) mod alerts;
 pub(crate) mod checklist;
 pub(crate) mod cluster_alerts;
 pub(crate) mod drift;
+mod edit_alerts;
 pub(crate) mod explain;
 pub(crate) mod node_alerts;
 pub(crate) mod notices;

@@ -2,11 +2,12 @@
 //! alerts.
 
 use crate::diagnostics::alerts::{Alert, alert, shell_quote};
+use crate::diagnostics::edit_alerts::{denied_reader_alerts, stopped_delivery_alerts};
 use crate::model::BRIDGE_DROP_REASONS;
 use crate::model::catch_up::format_estimate;
 use nightjar_base::internal::Owner;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::{Account, DeadLetterSummary, FillingQueue, Reason};
+use nightjar_broker::internal::{Account, DeadLetterSummary, DeniedReader, FillingQueue, Reason, StoppedDestination};
 use nightjar_diagnostics::{messages, named, queue_settings};
 use std::collections::BTreeMap;
 
@@ -18,6 +19,9 @@ pub(crate) struct QueueFacts {
     /// The queue length of each bridge that is no longer configured, by name.
     pub(crate) missing_bridges: BTreeMap<String, u64>,
     pub(crate) bridge_accounts: BTreeMap<String, Account>,
+    /// Unlike the other facts, these differ between nodes, because each node sees only its own publishers.
+    pub(crate) stopped_destinations: Vec<StoppedDestination>,
+    pub(crate) denied_readers: Vec<DeniedReader>,
 }
 
 impl QueueFacts {
@@ -32,7 +36,11 @@ impl QueueFacts {
 
 pub(super) fn compute_queue_alerts(facts: &QueueFacts) -> impl Iterator<Item = Alert> {
     let bridges = facts.missing_bridges.iter().map(|(name, queued)| missing_bridge_alert(facts, name, *queued));
-    bridges.chain(dead_letters_alert(&facts.dead_letters)).chain(facts.filling_queue.as_ref().map(filling_queue_alert))
+    bridges
+        .chain(dead_letters_alert(&facts.dead_letters))
+        .chain(facts.filling_queue.as_ref().map(filling_queue_alert))
+        .chain(stopped_delivery_alerts(&facts.stopped_destinations))
+        .chain(denied_reader_alerts(&facts.denied_readers))
 }
 
 fn missing_bridge_alert(facts: &QueueFacts, name: &str, queued: u64) -> Alert {
@@ -57,7 +65,7 @@ fn dead_letters_alert(summary: &DeadLetterSummary) -> Option<Alert> {
         oldest.info.reason.name()
     );
     let next = if let Owner::BridgeIncoming(_) = oldest.owner() {
-        "Correct the incoming rules or the filter of the bridge. It then publishes these dead letters."
+        "Correct the incoming rules, the filter or the permissions of the bridge. It then publishes these dead letters."
     } else {
         "Fix the cause and replay the dead letters, or discard them."
     };

@@ -112,6 +112,8 @@ impl AdminState {
                 filling_queue: self.handle.filling_queue(),
                 bridge_accounts: self.handle.bridge_accounts(),
                 missing_bridges: self.node.missing_bridges(),
+                stopped_destinations: self.handle.stopped_destinations(),
+                denied_readers: self.handle.denied_readers(),
             },
             streams: self.handle.streams(),
             stream_losses: self.handle.stream_losses(),

@@ -2,6 +2,7 @@
 
 use crate::connection::{ConnectionError, MqttConnection};
 use crate::destination::{ConnectionOutcome, RetryHint};
+use crate::edits::FILTER_CHANGED;
 use crate::mqtt::ack_coalescer::AckCoalescer;
 use crate::mqtt::dial::{self, Dialer};
 use crate::mqtt::link::{BrokerIdentity, DriverAction, EndReason, Link, LocalBroker, Now, StateRecord};
@@ -185,7 +186,11 @@ impl MqttRemote {
             }
         });
         let mut probes_primary = true;
+        let (mut rights_changes, history) = (queue.node.handle.bridge_rights_changes(), queue.status.filter_history());
         loop {
+            if history.take_unsaved_backlog_end() {
+                queue.node.handle.record_remote_backlog_end(&queue.client_id).await;
+            }
             if self.link.has_pending_actions() {
                 self.perform_actions(queue, sockets).await?;
                 // An action may have unblocked input that has already been read.
@@ -206,6 +211,9 @@ impl MqttRemote {
                 end = &mut interrupted => return Err(end),
                 () = &mut primary_is_back, if probes_primary => probes_primary = false,
                 () = task::sleep_until(tick, wake_at) => {}
+                _ = rights_changes.changed(), if local.is_some() && queue.config.bridge.local_user.is_some() => {
+                    publish_incoming_dead_letters(queue).await.map_err(EndReason::Lost)?;
+                }
                 ready = wait_readable(remote.filter(|_| reads_remote)) => {
                     ready.map_err(|error| EndReason::from_socket_error(&error))?;
                 }
@@ -265,10 +273,14 @@ impl MqttRemote {
         }
     }
 
-    fn flush(&mut self, queue: &Queue, sockets: &mut Sockets) -> Result<(), EndReason> {
+    fn flush(&mut self, queue: &mut Queue, sockets: &mut Sockets) -> Result<(), EndReason> {
         let (tick, bytes) = (queue.node.clock.tick(), self.link.io.output.local.len());
         if bytes > 0 {
-            sockets.ack_coalescer.record_output(bytes, !self.link.take_has_new_messages(), tick);
+            let has_new_messages = self.link.take_has_new_messages();
+            sockets.ack_coalescer.record_output(bytes, !has_new_messages, tick);
+            if has_new_messages {
+                queue.incoming_activity.record_message(tick);
+            }
         }
         self.move_output_to_sockets(sockets);
         if self.link.in_flight_count() == 0
@@ -295,6 +307,7 @@ impl MqttRemote {
     async fn store_dead_letters(&mut self, queue: &mut Queue) -> Result<(), String> {
         let (mut letters, mut filtered) = (Vec::new(), Vec::new());
         let mut finished = Vec::new();
+        let (history, session) = (queue.status.filter_history(), queue.node.handle.bridge_session_id(&queue.client_id));
         while let Some(DriverAction::DeadLetter { packet_id, qos, why, message }) =
             self.link.io.actions.pop_front_if(|action| matches!(action, DriverAction::DeadLetter { .. }))
         {
@@ -309,13 +322,21 @@ impl MqttRemote {
                 queue.announce_dead_letter(reason, &detail, message.as_ref()).await?;
             }
             if qos > nightjar_mqtt::QoS::AtMostOnce {
+                let is_protected =
+                    |entry: &StoredEntry| session.is_some_and(|session| history.protects_queued(session, entry, now));
                 match queue.node.handle.bridge_entry(&queue.client_id, packet_id)? {
+                    Some(entry) if reason == Reason::Filtered && is_protected(&entry) => {
+                        queue.status.counts().refused.add(1);
+                        queue.announce_dead_letter(Reason::Expression, FILTER_CHANGED, message.as_ref()).await?;
+                        letters.push((entry, Reason::Expression, FILTER_CHANGED.to_owned()));
+                    }
                     Some(entry) if reason == Reason::Filtered => filtered.push(entry.sequence),
                     entry => letters.extend(entry.map(|entry| (entry, reason, detail))),
                 }
             }
             finished.push((packet_id, qos));
         }
+        queue.status.filtered_count.add(filtered.len() as u64);
         queue.node.handle.discard_filtered(&queue.client_id, filtered);
         queue.node.handle.set_aside(&queue.client_id, letters).await.map_err(|error| error.to_string())?;
         finished.into_iter().for_each(|(packet_id, qos)| self.link.on_dead_letter_stored(packet_id, qos));
@@ -334,9 +355,15 @@ impl MqttRemote {
                 self.link.io.actions.push_back(action);
             }
         }
-        queue.node.handle.keep_unmatched(&queue.client_id, messages).await.map_err(|error| error.to_string())?;
+        let handle = &queue.node.handle;
+        handle.keep_unmatched(&queue.client_id, messages.clone()).await.map_err(|error| error.to_string())?;
         finished.into_iter().for_each(|(packet_id, qos)| self.link.on_unmatched_stored(packet_id, qos));
-        Ok(())
+        // The permissions may have been corrected after this broker denied a message, and before it was stored.
+        let is_allowed = |message: &Arc<Message>| {
+            local_topic(queue, message)
+                .is_some_and(|topic| handle.may_bridge_publish(&queue.client_id, &topic, message))
+        };
+        if messages.iter().any(is_allowed) { publish_incoming_dead_letters(queue).await } else { Ok(()) }
     }
 
     /// Performs the pending actions. After an error, the remaining ones stay pending.
@@ -352,16 +379,7 @@ impl MqttRemote {
                     let connected = queue.connect(window, nightjar, &mut self.link.io.input.local).await;
                     (sockets.local, sockets.local_send_window) =
                         (Some(connected.map_err(EndReason::Lost)?), window.into());
-                    let (config, now) = (&queue.config, queue.node.clock.now());
-                    let local_topic = |message: &nightjar_mqtt::Message| {
-                        let (_, local) = config.rules.map(Direction::In, message.topic())?;
-                        (exclusion_reason(config.selector.as_deref(), Direction::In, &local, message, now) == Ok(None))
-                            .then_some(local)
-                    };
-                    handle
-                        .publish_unmatched(&queue.client_id, local_topic)
-                        .await
-                        .map_err(|error| EndReason::Lost(error.to_string()))?;
+                    publish_incoming_dead_letters(queue).await.map_err(EndReason::Lost)?;
                 }
                 DriverAction::Save(record @ StateRecord::Values(_), payload) => {
                     handle.note(&topic_for_state_record(queue, record), &payload)
@@ -406,6 +424,19 @@ impl MqttRemote {
         }
         Ok(())
     }
+}
+
+/// The local topic of an incoming message, if the bridge's rules and filter accept the message.
+fn local_topic(queue: &Queue, message: &Message) -> Option<String> {
+    let (_, local) = queue.config.rules.map(Direction::In, message.topic())?;
+    let (selector, now) = (queue.config.selector.as_deref(), queue.node.clock.now());
+    (exclusion_reason(selector, Direction::In, &local, message, now) == Ok(None)).then_some(local)
+}
+
+/// Publishes the incoming dead letters that the bridge's rules, filter and permissions accept now.
+async fn publish_incoming_dead_letters(queue: &Queue) -> Result<(), String> {
+    let published = queue.node.handle.publish_unmatched(&queue.client_id, |message| local_topic(queue, message)).await;
+    published.map_err(|error| error.to_string())
 }
 
 fn current_time(queue: &Queue) -> Now {

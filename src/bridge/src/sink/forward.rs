@@ -1,6 +1,7 @@
 //! The event loop of one connection to a sink. It reads the next batches while earlier ones are being written.
 
 use crate::destination::ConnectionOutcome;
+use crate::edits::FILTER_CHANGED;
 use crate::queue::Queue;
 use crate::sink::SinkRemote;
 use crate::sink::batches::{Batches, DeadLetter, PendingMessage};
@@ -12,11 +13,12 @@ use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use nightjar_base::{Tick, millis};
-use nightjar_broker::internal::Reason;
+use nightjar_broker::internal::{Reason, StoredEntry};
 use nightjar_broker::{RateLimit, Rates};
 use nightjar_config::internal::mask_http_paths;
 use nightjar_config::{Mode, SinkKind, Start};
 use nightjar_platform::task;
+use nightjar_policy::Direction;
 use nightjar_sink::internal::NotWritten;
 use nightjar_sink::{Connection, Interruption, Record, WriteError, Writer};
 use std::time::Duration;
@@ -202,12 +204,26 @@ impl<'a> Forwarder<'a> {
             return Ok(());
         }
         let (mut filtered, mut without_values) = (Vec::new(), Vec::new());
-        for mut item in self.reader.read(self.queue, room).await? {
-            match self.remote.sink.prepare(&mut item.record, self.queue.config.selector.as_deref()) {
+        let (items, history) = (self.reader.read(self.queue, room).await?, self.queue.status.filter_history());
+        let (selector, session, wall) =
+            (self.queue.config.selector.as_deref(), self.reader.session(), self.queue.node.clock.now());
+        for mut item in items {
+            let prepared = self.remote.sink.prepare(&mut item.record, selector);
+            if let Err(NotWritten::Filtered(_)) = prepared {
+                let message = &item.record.message;
+                history.record_rejected(selector, (Direction::Out, message.topic(), message, wall), self.now());
+            } else {
+                history.record_accepted(Direction::Out);
+            }
+            let is_protected = |entry: &StoredEntry| history.protects_queued(session, entry, wall);
+            match prepared {
                 Ok(()) => self.batches.push(item, Ok(())),
                 Err(NotWritten::Format(why)) => self.batches.push(item, Err((Reason::Rejected, why.to_owned()))),
                 Err(NotWritten::Expression(why)) => self.batches.push(item, Err((Reason::Expression, why))),
                 Err(NotWritten::NoValues) => without_values.extend(item.sequence()),
+                Err(NotWritten::Filtered(_)) if item.entry.as_ref().is_some_and(is_protected) => {
+                    self.batches.push(item, Err((Reason::Expression, FILTER_CHANGED.to_owned())));
+                }
                 Err(NotWritten::Filtered(_)) => {
                     self.queue.status.filtered_count.add(1);
                     filtered.extend(item.sequence());

@@ -7,6 +7,7 @@ use crate::connection::{ConnectionError, MqttConnection};
 use crate::queue::Queue;
 use crate::sink::batches::PendingMessage;
 use crate::sink::stable_broker_id;
+use nightjar_base::SessionId;
 use nightjar_broker::internal::{Consumer, Reason, Start, StoredEntry};
 use nightjar_broker::{ORIGINAL_EXPIRY_PROPERTY, STAMP_PROPERTY};
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
@@ -92,6 +93,10 @@ impl Reader {
         }
         self.read_unqueued_messages(queue, &mut items).map_err(|error| format!("local broker error: {error}"))?;
         Ok(items)
+    }
+
+    pub(super) fn session(&self) -> SessionId {
+        self.consumer.session()
     }
 
     pub(super) fn first_unread_sequence(&self) -> u64 {

@@ -5,7 +5,7 @@ use crate::connection::results::ReadResults;
 use crate::stream_refusal::StreamRefusal;
 use crate::streams::readers::ConnectionStreamReaders;
 use crate::streams::{OFFSET_PROPERTY, start};
-use crate::{stats, stream_catalog};
+use crate::{edits, stats, stream_catalog};
 use nightjar_mqtt::Subscribe;
 use nightjar_policy::internal::{Name, STREAM_PREFIX};
 use nightjar_shard::internal::{Feature, Op, StreamPosition};
@@ -66,9 +66,14 @@ impl Connection {
         readers.add(Arc::clone(filter), start);
     }
 
-    /// Appends the operations that store the start positions of stream subscriptions. The SUBACK waits for them too.
+    /// Appends the operations that store the start positions and permissions of stream subscriptions. The SUBACK waits
+    /// for them too.
     pub(super) fn store_stream_starts(&self, results: &mut ReadResults, starts: Vec<(Arc<str>, StreamPosition)>) {
         let Some(binding) = self.session_binding.filter(|binding| binding.has_stored_queue) else { return };
+        for (filter, _) in &starts {
+            let owner = (&*self.client.client_id, &**filter);
+            results.ops.extend(edits::readers::subscribe_ops(&self.broker, owner, &self.subscriber.rights()));
+        }
         let op = |(filter, to)| Op::QueueFromStream {
             session: binding.session,
             filter,

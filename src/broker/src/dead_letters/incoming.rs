@@ -1,5 +1,5 @@
-//! Keeps the messages that a remote broker had queued for a bridge rule that no longer exists. They are dead letters
-//! until a rule matches them again.
+//! Keeps the messages of a remote broker that a bridge's rules, filter or permissions no longer accept. They are dead
+//! letters until the mistake is corrected.
 
 use super::scan::{Cursor, Selection};
 use crate::access::TopicPublishRights;
@@ -12,7 +12,7 @@ use crate::{Handle, loops, publish};
 use nightjar_base::internal::Owner;
 use nightjar_base::{ShardId, fnv1a};
 use nightjar_config::ControlCharacters;
-use nightjar_mqtt::{Message, disallowed, topic};
+use nightjar_mqtt::{Message, QoS, disallowed, topic};
 use nightjar_platform::task;
 use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;
@@ -117,6 +117,29 @@ impl Handle {
         Ok(())
     }
 
+    /// Whether a connected bridge may publish a message on the local topic `sent`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_bridge_publish(&self, client_id: &str, sent: &str, message: &Message) -> bool {
+        self.authorize_bridge_topic(client_id, sent, (message.qos, message.retain)).is_some()
+    }
+
+    /// Returns the topic on which a bridge publishes when it sends `sent`, and the bridge's subscriber ID.
+    fn authorize_bridge_topic(&self, client_id: &str, sent: &str, (qos, retain): (QoS, bool)) -> Option<(String, u64)> {
+        let client = self.broker.registry.find(client_id)?;
+        let bridge = client.subscriber.upgrade()?;
+        let limits = self.broker.limits.load();
+        let name = limits.topic_resolver(client.info.mount_point.as_deref()).topic(sent);
+        // Topics that start with `$` are reserved or are commands, which only a client's connection handles.
+        let is_valid = !sent.starts_with('$')
+            && topic::validate_name(name.topic().as_bytes()).is_ok()
+            && name.topic().len() <= topic::MAX_LENGTH
+            && limits.accepts_topic(name.topic())
+            && !(limits.control_characters == ControlCharacters::Reject && disallowed::in_text(sent.as_bytes()));
+        let is_allowed = is_valid && TopicPublishRights::for_topic(&bridge.rights(), &name).allows(qos, retain);
+        is_allowed.then(|| (name.topic().to_owned(), bridge.id))
+    }
+
     /// Publishes a message as the bridge. Returns `None` if the message has expired, or the bridge may not publish it.
     fn publish_as_bridge(
         &self,
@@ -126,30 +149,16 @@ impl Handle {
         ops: &mut Vec<(ShardId, Op)>,
     ) -> Option<RoutingOutcome> {
         let broker = &*self.broker;
-        let client = broker.registry.find(client_id)?;
-        let bridge = client.subscriber.upgrade()?;
-        let limits = broker.limits.load();
         let now = broker.clock.now();
-        let name = limits.topic_resolver(client.info.mount_point.as_deref()).topic(sent);
-        // Topics that start with `$` are reserved or are commands, which only a client's connection handles.
-        let is_valid = !sent.starts_with('$')
-            && topic::validate_name(name.topic().as_bytes()).is_ok()
-            && name.topic().len() <= topic::MAX_LENGTH
-            && limits.accepts_topic(name.topic())
-            && !(limits.control_characters == ControlCharacters::Reject && disallowed::in_text(sent.as_bytes()));
-        if !is_valid
-            || original.is_expired(now)
-            || !TopicPublishRights::for_topic(&bridge.rights(), &name).allows(original.qos, false)
-        {
-            return None;
-        }
-        let mut message = Message::new(name.topic(), original.properties(), original.payload());
+        let (topic, publisher) = self
+            .authorize_bridge_topic(client_id, sent, (original.qos, false))
+            .filter(|_| !original.is_expired(now))?;
+        let mut message = Message::new(&topic, original.properties(), original.payload());
         (message.qos, message.expires) = (original.qos, original.expires);
         let message = Arc::new(message);
         let message =
             if loops::stamp_of(&message).is_some() { message } else { loops::stamp_if_needed(broker, &message) };
-        let route =
-            publish::route_with_hashed_members(broker, name.topic(), bridge.id, Some(fnv1a(client_id.as_bytes())));
+        let route = publish::route_with_hashed_members(broker, &topic, publisher, Some(fnv1a(client_id.as_bytes())));
         Some(publish::deliver(broker, &MessageView::from_message(&message, now), &route, ops, now))
     }
 }

@@ -7,8 +7,8 @@
 //! | `scan` | Selects and reads dead letters |
 //! | `replay` | Returns dead letters to a queue |
 //! | `reschedule` | Makes delayed messages pending again |
-//! | `incoming` | Keeps a remote's messages until a bridge rule matches them |
 //! | `erase` | Deletes dead letters on request |
+//! | `incoming` | Keeps a remote's messages until the bridge may publish them |
 
 mod discard;
 mod erase;

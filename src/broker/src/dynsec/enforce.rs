@@ -121,6 +121,6 @@ fn enforce_on_session(broker: &Broker, subscriber: &Arc<Subscriber>, affected: &
     if let Some(client) = client.filter(|client| has_changed && !is_internal(client.info.identity.method)) {
         broker.dynsec.close_after_response(&client, CloseReason::RightsChanged);
     }
-    rights::refresh_and_enforce_rights(broker, subscriber);
+    rights::apply_edited_rights(broker, subscriber);
     true
 }

@@ -151,6 +151,11 @@ impl Subscriber {
         self.owner.lock().rights.clone()
     }
 
+    /// The rights that decide what is routed and queued.
+    pub(crate) fn routing_rights(&self) -> Rights {
+        self.owner.lock().widest_rights().clone()
+    }
+
     /// Whether the owner may receive messages on `topic`.
     pub(crate) fn may_receive(&self, topic: &str) -> bool {
         self.owner.lock().rights.receive(topic)

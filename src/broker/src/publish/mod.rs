@@ -22,6 +22,7 @@ use crate::message::MessageView;
 use crate::outbound::send_state::AckReason;
 use crate::outbound::subscriber::Subscriber;
 use crate::publish::admission::AdmissionReservations;
+use crate::rights::may_receive_on_other_node;
 use crate::routes::route::Route;
 use crate::sys_topics::is_reserved_topic;
 use crate::topic_policies::TopicOptions;
@@ -83,6 +84,10 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
     {
         remove_unauthorized_recipients(broker, &mut plan, topic);
     }
+    broker
+        .edits
+        .watches
+        .observe_route(broker, topic, |subscriber| may_receive_on_other_node(broker, subscriber, topic));
     broker.loop_detection.reverse_bridges.remove_redundant_bridge(&mut plan, topic, publisher);
     let limits = broker.limits.load();
     let has_bridge_receiver = plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection());

@@ -6,6 +6,7 @@
 use super::{scan, with_stream_properties};
 use crate::Broker;
 use crate::commit::commit;
+use crate::edits::readers::{ReaderPermissions, Verdict, parse_subscription};
 use crate::message::MessageView;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::flush;
@@ -18,7 +19,6 @@ use nightjar_base::{SessionId, ShardId, Tick};
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic};
 use nightjar_platform::task;
 use nightjar_policy::Rights;
-use nightjar_policy::internal::{Name, Resolver};
 use nightjar_shard::internal::{Op, StoredEntry, StreamPosition};
 use nightjar_shard::{Entry, bytes_in_queue};
 use nightjar_telemetry::escape;
@@ -191,23 +191,25 @@ struct StreamReader {
     unsent_entries: VecDeque<StoredEntry>,
     /// The number of trimmed messages to report with the next message.
     skipped_message_count: u64,
+    /// Loaded when the start position is resolved.
+    permissions: ReaderPermissions,
     /// The reader position that is stored in the persistent session, and the time at which it was stored.
     saved_position_and_time: (StreamPosition, Tick),
 }
 
 impl StreamReader {
     fn new(broker: &Broker, filter: &Arc<str>, start: &Arc<StreamPosition>) -> Option<Self> {
-        let name = Resolver { stream_prefix: true, ..Resolver::default() }.filter(filter).ok()?;
-        let (stream, _) = name.stream()?;
+        let (stream_name, topic_filter) = parse_subscription(filter)?;
         Some(Self {
             subscription_filter: Arc::clone(filter),
             start: Arc::clone(start),
-            stream_name: stream.to_owned(),
-            id: stream_catalog::id_of(broker, stream),
-            topic_filter: if name.topic().is_empty() { "#" } else { name.topic() }.to_owned(),
+            id: stream_catalog::id_of(broker, &stream_name),
+            stream_name,
+            topic_filter,
             next_read_offset: None,
             unsent_entries: VecDeque::new(),
             skipped_message_count: 0,
+            permissions: ReaderPermissions::default(),
             saved_position_and_time: (**start, broker.clock.tick()),
         })
     }
@@ -237,13 +239,22 @@ impl StreamReader {
         }
         let Some(options) = self.subscription_options(context) else { return Ok(ReaderStepResult::Advanced) };
         let rights = context.subscriber.rights();
-        if !self.unsent_entries.is_empty() && !rights.may_read_stream(&self.stream_name) {
+        self.permissions.update(&rights);
+        let denied = self.unsent_entries.front().filter(|_| !rights.may_read_stream(&self.stream_name));
+        let step = match (denied, context.subscriber.session) {
+            (Some(entry), _) => {
+                self.permissions.wait_for_stream(entry);
+                ReaderStepResult::Blocked
+            }
+            (None, Some(session)) => self.queue_for_persistent_session(broker, session, (options, &rights)).await,
+            (None, None) => self.send_to_transient_session(context, (options, &rights)),
+        };
+        if self.next_send_offset().is_some_and(|offset| offset >= scan::stream_offset_range(broker, self.id).end) {
+            self.permissions.record_caught_up();
+        }
+        if self.subscription_options(context).is_some() && self.permissions.save(broker).await.is_err() {
             return Ok(ReaderStepResult::Blocked);
         }
-        let step = match context.subscriber.session {
-            Some(session) => self.queue_for_persistent_session(broker, session, (options, &rights)).await,
-            None => self.send_to_transient_session(context, (options, &rights)),
-        };
         Ok(if has_read { ReaderStepResult::Advanced } else { step })
     }
 
@@ -266,6 +277,10 @@ impl StreamReader {
         if !broker.cluster.read_barrier(self.id.0).await {
             return Ok(ReaderStepResult::Blocked);
         }
+        let (owner, is_persistent) =
+            ((&*context.client.client_id, &*self.subscription_filter), context.subscriber.session.is_some());
+        self.permissions = ReaderPermissions::load(broker, owner, &self.topic_filter, is_persistent);
+        self.permissions.update(&context.subscriber.rights());
         self.next_read_offset = Some(match self.saved_position_and_time.0 {
             // A restored backup can have a shorter stream than its reader has seen.
             StreamPosition::Offset(offset) => offset.min(scan::stream_offset_range(broker, self.id).end),
@@ -293,24 +308,25 @@ impl StreamReader {
         Ok(())
     }
 
-    /// Returns the next authorized message without removing it, and drops the denied messages before it. A message is
-    /// authorized if a subscription to the filter, or to the message's topic, would have delivered it.
-    fn peek_authorized_message(&mut self, rights: &Rights) -> Option<Arc<Message>> {
-        let may_subscribe = |filter: &str| rights.granted_qos(&Name::routed(filter), QoS::ExactlyOnce).is_some();
+    /// Returns the next authorized message without removing it, and drops the denied messages before it. Returns `None`
+    /// at a message for which the reader has lost its permission, until the grace period has ended.
+    fn peek_authorized_message(&mut self, broker: &Broker, rights: &Rights) -> Option<Arc<Message>> {
         while let Some(entry) = self.unsent_entries.front() {
-            let topic = entry.message.topic();
-            if rights.is_open()
-                || (rights.receive(topic) && (may_subscribe(topic) || may_subscribe(&self.topic_filter)))
-            {
-                return Some(Arc::new(with_stream_properties(entry, self.skipped_message_count)));
-            }
-            self.unsent_entries.pop_front();
+            match self.permissions.judge(broker, rights, entry) {
+                Verdict::Deliver => {
+                    let skipped = self.skipped_message_count + self.permissions.unreported_gap();
+                    return Some(Arc::new(with_stream_properties(entry, skipped)));
+                }
+                Verdict::Skip => self.unsent_entries.pop_front(),
+                Verdict::Wait => return None,
+            };
         }
         None
     }
 
     fn pop_next_entry(&mut self) -> Option<StoredEntry> {
         self.skipped_message_count = 0;
+        self.permissions.record_gap_reported();
         self.unsent_entries.pop_front()
     }
 
@@ -331,7 +347,7 @@ impl StreamReader {
             } else {
                 state.has_send_window_room() && !state.has_transient_backlog()
             }
-            && let Some(message) = self.peek_authorized_message(rights)
+            && let Some(message) = self.peek_authorized_message(&context.broker, rights)
         {
             state.deliver_live_message(&MessageView::from_message(&message, now), &delivery, true);
             self.pop_next_entry();
@@ -378,7 +394,7 @@ impl StreamReader {
         let identifiers = options.identifier.map(|identifier| Arc::from([identifier]));
         let mut entries = Vec::new();
         while messages < max_messages
-            && let Some(message) = self.peek_authorized_message(rights)
+            && let Some(message) = self.peek_authorized_message(broker, rights)
         {
             bytes +=
                 bytes_in_queue(message.topic_bytes().len(), message.properties().len(), message.payload().len(), 1);
@@ -397,7 +413,7 @@ impl StreamReader {
         if to == saved && self.unsent_entries.is_empty() {
             return ReaderStepResult::CaughtUp;
         }
-        if entries.is_empty() && now.since(self.saved_position_and_time.1) < SAVE_INTERVAL_MS {
+        if entries.is_empty() && (to == saved || now.since(self.saved_position_and_time.1) < SAVE_INTERVAL_MS) {
             return ReaderStepResult::Blocked;
         }
         self.saved_position_and_time = (to, now);

@@ -44,6 +44,12 @@ impl Selector {
         }))
     }
 
+    /// Turns off the warnings about misspelled fields, for a filter that is no longer in effect.
+    #[must_use]
+    pub fn without_warnings(self) -> Self {
+        Self { miss_counts: Vec::new(), ..self }
+    }
+
     /// Returns why an MQTT bridge must not forward the message, or `None` if it may.
     ///
     /// # Errors

@@ -109,6 +109,8 @@ impl Link {
         splice.rate_limit = SendRateLimit::new(bridge.publish_rate, bridge.publish_bytes);
         (splice.pacer, splice.parallel_view) = (TopicPacer::new(bridge), parallel);
         (splice.selector, splice.filtered_count) = (cx.config.selector.clone(), Arc::clone(&cx.status.filtered_count));
+        splice.filter_history = cx.status.filter_history();
+        splice.unanswered_copies = bridge.local_user.as_ref().map(|_| Default::default());
         (splice.refusals, splice.handover) = (take(&mut self.refusals), take(&mut self.handover));
         splice.stale_packet_ids = take(&mut self.memory.stale_packet_ids);
         splice.refusals.clear_held_refusal();

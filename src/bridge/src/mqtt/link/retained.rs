@@ -84,7 +84,10 @@ impl Relay {
                 );
                 self.splice.on_remote_reverted(cx.broker.queue().next);
             }
-            ReconcilerTask::EndBacklog => self.splice.handover.clear(),
+            ReconcilerTask::EndBacklog => {
+                self.splice.handover.clear();
+                self.splice.filter_history.record_remote_backlog_end();
+            }
             ReconcilerTask::Fill if bridge.mode == Mode::Draining => {}
             ReconcilerTask::Fill => _ = cx.request_local_retained(|_| true, io),
             ReconcilerTask::SubscribePage { filter, cursor } => {

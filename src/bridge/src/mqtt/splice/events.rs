@@ -10,7 +10,7 @@ pub(crate) enum SpliceEvent {
     /// A queued message cannot be forwarded. Call [`Splice::ack_dropped`](super::Splice::ack_dropped) once it is stored
     /// as a dead letter. `message` is `None` if it must be read from the queue.
     DeadLetter { packet_id: u16, qos: QoS, why: DeadLetterReason, message: Option<Message> },
-    /// No rule matches a message from the remote, or `filter` has failed on it. Call
+    /// The bridge's rules, filter or permissions do not accept a message from the remote. Call
     /// [`Splice::ack_unmatched`](super::Splice::ack_unmatched) once the message is stored.
     Unmatched { packet_id: u16, message: Message },
     /// The remote has accepted the queued message with this sequence number, which was sent ahead of its turn as a

@@ -1,15 +1,17 @@
 //! Forwards messages from the remote to this broker.
 
+use crate::edits::FILTER_CHANGED;
 use crate::mqtt::DROP_COUNTER_TOPIC;
 use crate::mqtt::memory::hash_topic;
 use crate::mqtt::retained::ForwardingDecision;
 use crate::mqtt::splice::outgoing::message_from_publish;
 use crate::mqtt::splice::refusals::Acknowledgement;
 use crate::mqtt::splice::{ForwardingMode, PerBrokerBuffers, Splice, SpliceError, SpliceEvent};
+use nightjar_base::Wall;
 use nightjar_broker::{STAMP_PROPERTY, bridge_of};
 use nightjar_mqtt::{
-    Delivery, Frame, PacketType, PublishParts, PublishRef, QoS, ReasonCode, Version, decode_publish_from_server,
-    encode_ack, encode_publish, frame, publish_size, topic, without_user,
+    Delivery, Frame, Message, PacketType, PublishParts, PublishRef, QoS, ReasonCode, Version,
+    decode_publish_from_server, encode_ack, encode_publish, frame, publish_size, topic, without_user,
 };
 use nightjar_policy::Direction;
 
@@ -111,6 +113,7 @@ impl Splice {
             self.has_new_messages = true;
             if publish.qos > QoS::AtMostOnce {
                 self.ack_order.record_forwarded(publish.packet_id);
+                self.copy_until_answered(&publish, name);
             }
             self.counts.rules[number].received.add(publish.payload.len());
         } else {
@@ -124,10 +127,32 @@ impl Splice {
     /// Stores a QoS 1 or 2 message as a dead letter, which is published once the settings are corrected.
     fn keep_as_dead_letter(&mut self, publish: &PublishRef<'_>, remote_topic: &str) {
         if publish.qos > QoS::AtMostOnce {
-            let mut message = message_from_publish(publish, remote_topic);
-            message.expires = publish.properties.message_expiry.map(|seconds| self.wall.plus_seconds(seconds.into()));
+            let message = to_dead_letter(publish, remote_topic, self.wall);
             self.ack_order.record_forwarded(publish.packet_id);
             self.events.push(SpliceEvent::Unmatched { packet_id: publish.packet_id, message });
+        }
+    }
+
+    /// Keeps a copy of a forwarded message if this broker may deny it. Checking the permissions here instead would race
+    /// with a reload. A replayed retained message needs no copy, because the remote keeps it.
+    #[inline]
+    fn copy_until_answered(&mut self, publish: &PublishRef<'_>, remote_topic: &str) {
+        if self.unanswered_copies.is_some() && !self.has_replay_identifier(publish) {
+            let copy = (publish.packet_id, to_dead_letter(publish, remote_topic, self.wall));
+            self.unanswered_copies.get_or_insert_default().push_back(copy);
+        }
+    }
+
+    fn take_copy(&mut self, packet_id: u16) -> Option<Message> {
+        let copies = self.unanswered_copies.as_mut()?;
+        copies.remove(copies.iter().position(|(id, _)| *id == packet_id)?).map(|(_, message)| message)
+    }
+
+    /// Whether a filtered message is from the remote's backlog, and only an edit has made the filter reject it.
+    fn is_protected_from_edit(&self, publish: &PublishRef<'_>, local_topic: &str) -> bool {
+        publish.qos > QoS::AtMostOnce && self.reconciler.backlog.is_watched() && {
+            let message = message_from_publish(publish, "");
+            self.filter_history.protects_incoming((Direction::In, local_topic, &message, self.wall))
         }
     }
 
@@ -145,7 +170,9 @@ impl Splice {
         }
         if is_marked {
             // A replayed retained message is not counted as filtered again.
-        } else if let Some(why) = error {
+        } else if let Some(why) =
+            error.or_else(|| self.is_protected_from_edit(publish, names.1).then(|| FILTER_CHANGED.to_owned()))
+        {
             self.counts.refused_here.add(1);
             self.events.push(SpliceEvent::Rejected { topic: names.0.to_owned(), why });
             return self.keep_as_dead_letter(publish, names.0);
@@ -213,6 +240,11 @@ impl Splice {
             self.counts.refused_here.add(1);
             let why = format!("the local broker refused it: {reason}");
             self.events.push(SpliceEvent::Rejected { topic: String::new(), why });
+        }
+        let copy = if kind == PacketType::PubComp { None } else { self.take_copy(packet_id) };
+        if let Some(message) = copy.filter(|_| reason == ReasonCode::NotAuthorized) {
+            // The remote is acknowledged once the dead letter is durable.
+            return self.events.push(SpliceEvent::Unmatched { packet_id, message });
         }
         if kind != PacketType::PubRec {
             self.reconciler.backlog.record_exchange_complete(packet_id, self.now);
@@ -288,6 +320,12 @@ impl Splice {
 
 /// Bytes by which a packet must exceed this broker's limit to be skipped without being decoded.
 const OVERSIZE_SLACK_BYTES: usize = 128 * 1024;
+
+fn to_dead_letter(publish: &PublishRef<'_>, remote_topic: &str, now: Wall) -> Message {
+    let mut message = message_from_publish(publish, remote_topic);
+    message.expires = publish.properties.message_expiry.map(|seconds| now.plus_seconds(seconds.into()));
+    message
+}
 
 /// Whether this broker may accept the message later.
 fn is_temporary_refusal(reason: ReasonCode) -> bool {

@@ -37,6 +37,7 @@ pub(super) use self::pacer::TopicPacer;
 use super::echo::EchoDetector;
 use crate::Count;
 use crate::counts::Counts;
+use crate::edits::FilterHistory;
 use crate::mqtt::memory::StalePacketIds;
 use crate::mqtt::overlap::OverlappingFilters;
 use crate::mqtt::retained::RetainedReconciler;
@@ -47,7 +48,7 @@ pub(super) use crate::mqtt::splice::trial::{NetworkTest, SuspectTrial};
 use crate::parallel::ParallelView;
 use nightjar_base::{Tick, Wall};
 use nightjar_broker::OtherWay;
-use nightjar_mqtt::{PacketType, PublishRef, QoS, ReasonCode, Version, encode_ack};
+use nightjar_mqtt::{Message, PacketType, PublishRef, QoS, ReasonCode, Version, encode_ack};
 use nightjar_policy::{Direction, TopicRules};
 use nightjar_sink::internal::Selector;
 use std::collections::{HashSet, VecDeque};
@@ -123,7 +124,11 @@ pub(super) struct Splice {
     /// This bridge's view of the other bridges to the same remote.
     pub(super) parallel_view: ParallelView,
     pub(super) selector: Option<Arc<Selector>>,
+    pub(super) filter_history: Arc<FilterHistory>,
     pub(super) filtered_count: Arc<Count>,
+    /// Copies of the incoming messages that this broker has not answered, with their packet identifiers. A copy becomes
+    /// a dead letter if this broker denies the message. `None` if the bridge has no `local_user`.
+    pub(super) unanswered_copies: Option<VecDeque<(u16, Message)>>,
     /// Packet identifiers that the remote may still hold for abandoned QoS 2 messages.
     pub(super) stale_packet_ids: StalePacketIds,
     /// Identifiers for which the bridge has sent its own PUBREL to the remote. Their PUBCOMP is not forwarded.
@@ -202,7 +207,9 @@ impl Splice {
             suspect_trial: None,
             parallel_view: ParallelView::default(),
             selector: None,
+            filter_history: Arc::default(),
             filtered_count: Arc::default(),
+            unanswered_copies: None,
             stale_packet_ids: StalePacketIds::default(),
             remotely_released_ids: HashSet::new(),
             awaited_pubrel_count: 0,
@@ -348,16 +355,19 @@ impl Splice {
         name: &str,
         publish: &PublishRef<'_>,
     ) -> Result<Option<&'static str>, String> {
-        match self.selector.as_deref() {
-            None => Ok(None),
-            selector => selection::exclusion_reason(
-                selector,
-                direction,
-                name,
-                &outgoing::message_from_publish(publish, ""),
-                self.wall,
-            ),
+        let selector @ Some(_) = self.selector.as_deref() else { return Ok(None) };
+        let message = outgoing::message_from_publish(publish, "");
+        let exclusion = selection::exclusion_reason(selector, direction, name, &message, self.wall);
+        // Replayed retained messages say nothing about the current traffic.
+        let is_replayed = publish.retain && publish.properties.identifiers > 0;
+        match exclusion {
+            Ok(None) if !is_replayed => self.filter_history.record_accepted(direction),
+            Ok(Some(_)) if !is_replayed => {
+                self.filter_history.record_rejected(selector, (direction, name, &message, self.wall), self.now);
+            }
+            _ => {}
         }
+        exclusion
     }
 
     /// The properties of a message that is forwarded in this `direction`. The rules of the opposite direction map the

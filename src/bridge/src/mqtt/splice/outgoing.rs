@@ -79,7 +79,9 @@ impl Splice {
                 Ok(_) => (&*self.filtered_count, DeadLetterReason::Filtered),
                 Err(_) => (&self.counts.refused, DeadLetterReason::Expression),
             };
-            count.add(u64::from(!is_replayed));
+            // The driver counts the queued messages that are filtered, because it may keep them as dead letters.
+            let is_counted_later = why == DeadLetterReason::Filtered && publish.qos > QoS::AtMostOnce;
+            count.add(u64::from(!is_replayed && !is_counted_later));
             self.reconciler.has_withheld_value |= retain;
             self.dead_letter_without_sending(&publish, &name, why, out);
             return Ok(());
