@@ -302,6 +302,9 @@ fn publish_due_message(
         return stats::count_dropped(DropReason::Denied);
     }
     if message.is_expired(broker.trusted_time.now_for_expiry(message.expires, now)) {
+        if message.expires.is_some_and(|at| broker.trusted_time.bounds().was_skipped(at)) {
+            ops.push((shard, dead_letter_op(id, delayed, Reason::QueueAge, now)));
+        }
         return stats::count_dropped(DropReason::Expired);
     }
     let is_repeatable = !broker.cluster.is_standalone();
