@@ -284,7 +284,7 @@ metrics! {
     "nightjar_stream_recorded_total" Counter "" "stream" "Messages that the stream has ever recorded, on any node." |f| series_by_stream(f, |stream| stream.offsets.end - 1);
     "nightjar_stream_trimmed_total" Counter "" "stream" "Messages that were ever deleted from the stream." |f| series_by_stream(f, |stream| stream.offsets.start - 1);
     "nightjar_stream_unrecorded_total" Counter "" "" "QoS 0 messages that were not recorded for lack of space." |f| single_value(f.stream_losses.unrecorded);
-    "nightjar_stream_skipped_total" Counter "" "" "Messages that were trimmed before an MQTT reader got them." |f| single_value(f.stream_losses.skipped);
+    "nightjar_stream_skipped_total" Counter "" "" "Messages that an MQTT reader missed, because they were trimmed or it had lost a permission." |f| single_value(f.stream_losses.skipped);
 
     "nightjar_dynsec_users" Gauge "" "" "Users in [dynamic security](dynamic-security.md)." |f| single_count(f.users.users);
     "nightjar_dynsec_groups" Gauge "" "" "Groups in dynamic security." |f| single_count(f.users.groups);

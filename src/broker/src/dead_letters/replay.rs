@@ -4,6 +4,7 @@ use super::BACKGROUND_CHECK_INTERVAL;
 use super::scan::{Cursor, Selection};
 use crate::commit::commit;
 use crate::consumer::{MAX_PAGE_ENTRIES, read_queue_page};
+use crate::edits::readers;
 use crate::outbound::bridge_queue::{with_queue_age, without_queue_age};
 use crate::outbound::subscriber::Subscriber;
 use crate::request_error::RequestError;
@@ -12,7 +13,6 @@ use nightjar_base::internal::{Owner, QueueId};
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::{Message, QoS, topic};
 use nightjar_platform::task;
-use nightjar_policy::internal::{Name, Resolver};
 use nightjar_policy::is_bridge;
 use nightjar_shard::internal::{Op, Reason, StoredEntry};
 use nightjar_shard::{QueueKey, QueueLimits, Session, SubscriptionState, bytes_in_queue};
@@ -80,7 +80,8 @@ struct Subscription {
 
 impl Subscription {
     fn new((filter, state): (&Arc<str>, &SubscriptionState)) -> Self {
-        Self { filter: Arc::clone(filter), state: state.clone(), stream: stream_and_filter(filter, state) }
+        let stream = state.stream_position().and_then(|_| readers::parse_subscription(filter));
+        Self { filter: Arc::clone(filter), state: state.clone(), stream }
     }
 
     fn matches(&self, entry: &StoredEntry) -> bool {
@@ -102,19 +103,10 @@ fn filter_matches(filter: &str, entry: &StoredEntry) -> bool {
     topic::parse_filter(filter).is_ok_and(|parsed| topic::matches(parsed.filter, entry.message.topic()))
 }
 
-/// The stream and the topic filter of a subscription that reads a stream.
-fn stream_and_filter(filter: &str, state: &SubscriptionState) -> Option<(String, String)> {
-    state.stream_position()?;
-    let name = Resolver { stream_prefix: true, ..Resolver::default() }.filter(filter).ok()?;
-    Some((name.stream()?.0.to_owned(), if name.topic().is_empty() { "#" } else { name.topic() }.to_owned()))
-}
-
 /// Whether a stream reader would send this topic to its client. The send path checks only the topic's own permission.
 fn may_read_from_stream(receiver: &Subscriber, (stream, filter): &(String, String), topic: &str) -> bool {
     let rights = receiver.rights();
-    let may_subscribe = |filter: &str| rights.granted_qos(&Name::routed(filter), QoS::ExactlyOnce).is_some();
-    rights.is_open()
-        || (rights.may_read_stream(stream) && rights.receive(topic) && (may_subscribe(topic) || may_subscribe(filter)))
+    rights.is_open() || (rights.may_read_stream(stream) && readers::may_read(&rights, filter, topic))
 }
 
 /// Whether a delivery would drop this message now, because it has expired.

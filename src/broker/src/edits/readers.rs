@@ -29,7 +29,7 @@ pub(crate) fn parse_subscription(subscription: &str) -> Option<(String, String)>
 }
 
 /// Whether a subscription to `filter`, or to `topic` itself, would have delivered a message on `topic`.
-fn may_read(rights: &Rights, filter: &str, topic: &str) -> bool {
+pub(crate) fn may_read(rights: &Rights, filter: &str, topic: &str) -> bool {
     let may_subscribe = |filter: &str| rights.granted_qos(&Name::routed(filter), QoS::ExactlyOnce).is_some();
     rights.is_open() || (rights.receive(topic) && (may_subscribe(topic) || may_subscribe(filter)))
 }
