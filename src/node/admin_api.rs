@@ -159,6 +159,11 @@ impl NodeApi for NodeShared {
         missing_qos_warning(config, config.bridges.iter().find(|bridge| bridge.name == name)?)
     }
 
+    fn disk_budget_warning(&self) -> Option<String> {
+        let managed_streams = self.managed_stream_budget();
+        super::disk_budget::budget_warning(&self.state.lock().loaded.config, managed_streams)
+    }
+
     fn bridge_drain_rate(&self, name: &str) -> Option<f64> {
         self.bridges.inspect(name)?.drain_rate
     }

@@ -153,6 +153,7 @@ pub(super) fn build_parts_with(
         auth.settings_warnings(&config.auth),
         access_rule_warnings(config, &policy, &auth),
         tenant_warnings(config),
+        super::disk_budget::budget_warning(config, 0).into_iter().collect(),
         auth.sign_on_warnings(config),
         config.bridges.iter().filter_map(|bridge| missing_qos_warning(config, bridge)).collect(),
         config

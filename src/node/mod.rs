@@ -24,6 +24,7 @@
 //! | `config_status`, `preview` | reports values, failed reloads and unapplied edits; previews a reload |
 //! | `reload`, `config_watch` | applies a new configuration; reloads when the configuration files change |
 //! | `cluster_bridges`, `bridge_changes` | applies run-time bridge changes in a cluster; makes and stores them |
+//! | `disk_budget` | warns when the configured budgets cannot fit the disk |
 //! | `admin_api` | the node operations of the admin API |
 //! | `running` | runs a node on its own thread: the only way to start and stop one |
 //! | `process` | adds what the program needs: signals, systemd, limits and exit codes |
@@ -43,6 +44,7 @@ mod config_status;
 mod config_warnings;
 mod config_watch;
 mod deleted_bridges;
+mod disk_budget;
 mod event_loop;
 mod file_texts;
 mod files;
@@ -366,12 +368,16 @@ impl Node {
         let shared = Arc::clone(&self.shared);
         let backups = Arc::clone(&shared.backups).run(move || backups::backup_schedule(&shared));
         let mut backups = std::pin::pin!(backups);
+        let yield_space = Arc::clone(&self.shared.backups).yield_space(|| backups::backup_schedule(&self.shared));
+        let mut disk_care =
+            std::pin::pin!(futures_util::future::join(yield_space, self.shared.watch_managed_streams()));
         let mut peer_rules = std::pin::pin!(self.shared.peer_rules.run(member.as_ref(), &self.shared.broker));
         let mut upgrade = std::pin::pin!(self.shared.run_upgrade().fuse());
         loop {
             tokio::select! {
                 () = &mut upgrade => {}
                 () = &mut peer_rules => {}
+                _ = &mut disk_care => {}
                 () = &mut backups, if change.is_none() => {}
                 outcome = &mut prepared, if change.is_some() => {
                     outcome?;

@@ -208,6 +208,7 @@ impl NodeShared {
             build_parts_with(&loaded, &self.clock, Some(&previous), cause != ReloadCause::Reload)
         })?;
         let mut warnings = [self.config_mount_warnings(&loaded.config), std::mem::take(&mut new.warnings)].concat();
+        self.add_managed_stream_warning(&loaded.config, &mut warnings);
         warnings.extend(super::stream_warnings::stream_warnings(&state.loaded.config, &loaded.config));
         warnings.extend(state.loaded.config.removed_protections(&loaded).into_iter().map(|(key, what)| {
             match key.starts_with("access.") {

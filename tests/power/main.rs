@@ -29,6 +29,7 @@ mod full_disk;
 mod load;
 mod memory;
 mod neighbours;
+mod short_disk;
 mod small_disk;
 mod soak;
 mod startup;

@@ -25,6 +25,7 @@ mod restore;
 mod schedule;
 mod service;
 mod source;
+mod space;
 
 #[allow(deprecated)]
 pub use compat::{export, import, import_from, inspect, publish, publish_from, restore, restore_from};

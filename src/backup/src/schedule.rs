@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// How often to check whether a backup is due or the settings have changed.
-const SCHEDULE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const SCHEDULE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before retrying a failed backup, unless the schedule's interval is shorter.
 const FAILED_BACKUP_RETRY_DELAY: Duration = Duration::from_secs(60);
 const FILE_NAME_PREFIX: &str = "nightjar-";
@@ -94,7 +94,7 @@ impl Backups {
                 }
                 // Prune before writing too, because surplus backups may be what fills the disk.
                 remove_old_backups(&schedule, &broker, now)?;
-                let summary = backup.write_file(directory, &name, schedule.free_space_floor)?;
+                let summary = backup.write_file(&schedule, &name)?;
                 remove_old_backups(&schedule, &broker, now)?;
                 Ok(summary)
             };
@@ -165,15 +165,29 @@ fn newest_backup_time(directory: &Path, broker: &str, now: Wall) -> Option<Wall>
     list_own_backups(directory, broker).ok()?.iter().filter_map(written).filter(|at| *at <= now).max()
 }
 
-/// Removes all but the newest `keep` backups, and any temporary files left by a crash.
-fn remove_old_backups(schedule: &Schedule, broker: &str, now: Wall) -> io::Result<()> {
-    remove_abandoned_temporary_files(&schedule.folder, &|name| is_own_backup(name, broker));
-    let (mut names, present) = (list_own_backups(&schedule.folder, broker)?, backup_file_name(now, broker));
+/// The paths of this broker's scheduled backups, in the order in which they were written.
+pub(crate) fn backups_by_age(directory: &Path, broker: &str, now: Wall) -> io::Result<Vec<PathBuf>> {
+    let (mut names, present) = (list_own_backups(directory, broker)?, backup_file_name(now, broker));
     // Files dated in the future were written earlier by a clock that was ahead, so treat them as the oldest.
     let later = names.partition_point(|name| *name <= present);
     names.rotate_left(later);
-    let old = names.len().saturating_sub(schedule.keep.max(1));
-    names[..old].iter().try_for_each(|name| fs::remove_file(schedule.folder.join(name)))
+    Ok(names.iter().map(|name| directory.join(name)).collect())
+}
+
+/// Deletes a backup, unless another thread has just done so.
+pub(crate) fn delete_backup(path: &Path, reason: &str) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.inspect(|()| tracing::info!(file = %path.display(), reason, "scheduled backup deleted")),
+    }
+}
+
+/// Removes all but the newest `keep` backups, and any temporary files left by a crash.
+fn remove_old_backups(schedule: &Schedule, broker: &str, now: Wall) -> io::Result<()> {
+    remove_abandoned_temporary_files(&schedule.folder, &|name| is_own_backup(name, broker));
+    let paths = backups_by_age(&schedule.folder, broker, now)?;
+    let old = paths.len().saturating_sub(schedule.keep.max(1));
+    paths[..old].iter().try_for_each(|path| delete_backup(path, "backup.keep is exceeded"))
 }
 
 #[cfg(test)]

@@ -3,18 +3,20 @@
 use crate::BackupError;
 use crate::format::{End, PartKind, ShardEnd, Summary, Writer};
 use crate::new_file::NewFile;
+use crate::schedule::Schedule;
+use crate::space::{self, SpaceLimitedFile};
 use nightjar_base::{ShardId, Wall};
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{ClusterHandle, Handle};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
+use nightjar_store::internal::TemporarySpace;
 use nightjar_store::{ShardTotals, Store};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 /// The size of the write buffer.
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
@@ -44,12 +46,16 @@ pub struct BackupStatus {
 
 /// Creates backups of the running broker.
 pub struct Backups {
-    store: Store,
+    pub(crate) store: Store,
     pub(crate) broker_handle: Handle,
     cluster: Option<Arc<dyn ClusterHandle>>,
     pub(crate) clock: Clock,
     read_state_files: FileSource,
     pub(crate) status: Mutex<BackupStatus>,
+    /// The scheduled backups on the data disk, except for the newest.
+    pub(crate) older_backups: TemporarySpace,
+    /// The size of all files in the backup directory, if that is on the data disk.
+    pub(crate) bytes_on_data_disk: AtomicU64,
 }
 
 impl Backups {
@@ -63,6 +69,8 @@ impl Backups {
         files: FileSource,
     ) -> Arc<Self> {
         Arc::new(Self {
+            older_backups: store.temporary_space(),
+            bytes_on_data_disk: AtomicU64::new(0),
             store,
             broker_handle: handle,
             cluster,
@@ -119,7 +127,7 @@ impl Backup {
             let shard = store.lock(ShardId(shard));
             shard.queued_bytes() + shard.retained_bytes() + 256 * shard.session_count() as u64
         });
-        shards.sum()
+        shards.sum::<u64>() + store.history_bytes()
     }
 
     /// Writes the backup to `out`. Call this on a dedicated thread, because it blocks and lowers the thread's priority.
@@ -133,17 +141,20 @@ impl Backup {
         Ok(summary)
     }
 
-    /// Atomically writes the backup to a file in `directory`. If that is on the data directory's disk, at least
-    /// `min_free_bytes` bytes are left free.
-    pub(crate) fn write_file(&self, directory: &Path, name: &str, min_free_bytes: u64) -> io::Result<Summary> {
-        let store = &self.backups.store;
-        let device = |path: &Path| path.metadata().map(|metadata| metadata.dev());
-        let is_on_data_disk = Some(device(directory)?) == device(store.folder()).ok();
-        let min_free_bytes = if is_on_data_disk { min_free_bytes } else { 0 };
-        let mut out = SpaceLimitedFile { file: NewFile::create(&directory.join(name))?, store, min_free_bytes };
-        out.check_free_space(self.expected_bytes())?;
-        let summary = self.write_backup(&mut out)?;
-        out.file.finish()?;
+    /// Atomically writes the backup to a file in the schedule's directory. On the data disk, the backup yields to the
+    /// broker's data.
+    pub(crate) fn write_file(&self, schedule: &Schedule, name: &str) -> io::Result<Summary> {
+        let mut file = NewFile::create(&schedule.folder.join(name))?;
+        let summary = if space::is_on_data_disk(&self.backups.store, &schedule.folder) {
+            let mut out = SpaceLimitedFile::new(file, &self.backups, schedule, self.expected_bytes())?;
+            let summary = self.write_backup(&mut out)?;
+            out.finish()?;
+            summary
+        } else {
+            let summary = self.write_backup(&mut file)?;
+            file.finish()?;
+            summary
+        };
         self.record_success();
         Ok(summary)
     }
@@ -188,37 +199,5 @@ impl Backup {
 
     fn record_success(&self) {
         self.backups.status.lock().last_at = Some(Time(self.started_at));
-    }
-}
-
-/// A file whose writes fail if they would leave less than `min_free_bytes` bytes free on the store's disk.
-/// `min_free_bytes` is 0 if the file is on another disk.
-struct SpaceLimitedFile<'a> {
-    file: NewFile,
-    store: &'a Store,
-    min_free_bytes: u64,
-}
-
-impl SpaceLimitedFile<'_> {
-    fn check_free_space(&self, bytes: u64) -> io::Result<()> {
-        if self.min_free_bytes == 0
-            || self.store.free_space().is_none_or(|free| free >= self.min_free_bytes.saturating_add(bytes))
-        {
-            return Ok(());
-        }
-        let what = "the backup would leave less than store.free_space_floor on the data disk: set backup.folder to another \
-            disk, or lower backup.keep";
-        Err(io::Error::new(io::ErrorKind::StorageFull, what))
-    }
-}
-
-impl Write for SpaceLimitedFile<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.check_free_space(bytes.len() as u64)?;
-        self.file.write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
     }
 }

@@ -26,6 +26,14 @@ impl AdminSession {
         }
     }
 
+    /// Prints the node's warning about budgets that cannot fit its disk, if the node answers and has one.
+    pub(super) fn warn_about_disk_budget(&self) {
+        let status = self.client.call(Method::GET, STATUS_PATH, None).unwrap_or_default();
+        if let Some(warning) = status["budget_warning"].as_str() {
+            eprint!("{}", super::config::warning_line(warning));
+        }
+    }
+
     fn compact_and_wait(&self) -> Result<(), Failure> {
         let before = self.client.call(Method::GET, STATUS_PATH, None)?;
         let mut status = self.client.call(Method::POST, "/api/v1/store/compact", None)?;

@@ -132,7 +132,9 @@ impl AdminSession {
                     ("max_bytes", max_bytes.map(Value::from)),
                 ];
                 let settings = given.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
-                self.client.call(Method::PUT, &stream_path(&name), Some(&settings))?
+                let stream = self.client.call(Method::PUT, &stream_path(&name), Some(&settings))?;
+                self.warn_about_disk_budget();
+                stream
             }
             Stream::Stop { name } => self.client.call(Method::POST, &(stream_path(&name) + "/stop"), None)?,
             Stream::Trim { name, yes } => {

@@ -392,7 +392,8 @@ section! {
         /// Time between backups. `"off"` disables scheduled backups. A backup covers the whole cluster, so only one
         /// node needs a schedule.
         every: Option<Duration> = None, OrKeyword("off", DurationRange(SECOND, 365 * DAY)) => per_node();
-        /// Number of backups to keep. The broker deletes the oldest backup after a new backup is complete.
+        /// Number of backups to keep. The broker deletes the oldest backup after a new backup is complete. On the data
+        /// disk, it also deletes older backups when [space is short](sizing.md#a-short-disk), but never the newest.
         keep: usize = 7, Count(1..=100_000) => per_node();
         /// Backup directory. Use a separate disk, so that backups survive a failure of the data disk. `"data"` means
         /// `backups` in the data directory, which the packaged service can always write to. Any other directory must

@@ -3,8 +3,11 @@
 //! sled reuses free space within its file, but only returns the end of the file to the file system. It also rewrites
 //! all free space when it opens. A compaction replaces the file with a copy of the live rows.
 
+pub(crate) mod reserve;
+
 use crate::Store;
 use crate::core::Core;
+use crate::space::TemporarySpace;
 use crate::table_engine::{CompactionStep, EngineError};
 use nightjar_base::Tick;
 use std::sync::Arc;
@@ -13,6 +16,8 @@ use std::sync::atomic::Ordering;
 /// A compaction is due when the database file is larger than this multiple of the live data, plus
 /// [`TOLERATED_DEAD_BYTES`].
 const MAX_SPACE_AMPLIFICATION: u64 = 4;
+/// Replaces [`MAX_SPACE_AMPLIFICATION`] on a short disk, where dead space keeps the streams from growing.
+const SHORT_DISK_SPACE_AMPLIFICATION: u64 = 3;
 /// The dead space that never triggers a compaction. It equals five sled segments: the first one, plus the four that a
 /// nearly empty database cycles through.
 const TOLERATED_DEAD_BYTES: u64 = 40 << 20;
@@ -22,6 +27,8 @@ const FULL_DISK_DEAD_BYTES: u64 = 16 << 20;
 /// Free space that a compaction needs besides the copy: sled fills its last segment when it opens, and the journal
 /// must remain writable.
 const MIN_WORKING_SPACE_BYTES: u64 = 10 << 20;
+/// One step grows the copy by less than this: two segments of sled.
+const MAX_COPY_GROWTH_BYTES: u64 = 16 << 20;
 const MIN_RETRY_DELAY_MS: u64 = 10_000;
 const MAX_DELAY_AFTER_FAILURE_MS: u64 = 600_000;
 /// The longest backoff after a compaction that freed too little. That happens if the estimate of the live data is much
@@ -66,6 +73,10 @@ impl Store {
             let mut status = self.core.compaction_status.lock();
             status.is_requested |= !status.is_running;
         }
+        // The checkpoint thread may be waiting for disk space, and could then not release the reserve itself.
+        if !self.is_writable() {
+            self.core.compaction_reserve.release();
+        }
         self.core.request_checkpoint();
     }
 
@@ -96,9 +107,9 @@ impl Store {
 /// The size of the tables in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TableSize {
-    live_bytes: u64,
+    pub(crate) live_bytes: u64,
     /// The file size, excluding space preallocated for the next checkpoint.
-    file_bytes: u64,
+    pub(crate) file_bytes: u64,
 }
 
 impl TableSize {
@@ -116,8 +127,8 @@ impl TableSize {
         (self.file_bytes.saturating_sub(EMPTY_FILE_BYTES) / 3).saturating_sub(self.live_bytes)
     }
 
-    fn is_bloated(self, slack_bytes: u64) -> bool {
-        self.file_bytes > MAX_SPACE_AMPLIFICATION * self.live_bytes + slack_bytes
+    fn exceeds(self, amplification: u64, slack_bytes: u64) -> bool {
+        self.file_bytes > amplification * self.live_bytes + slack_bytes
     }
 }
 
@@ -148,12 +159,13 @@ pub(crate) struct Compactor {
     core: Arc<Core>,
     /// The size of the tables when the running compaction started, or `None` if no compaction is running.
     size_at_start: Option<TableSize>,
+    copy_space: TemporarySpace,
     backoff: Option<CompactionBackoff>,
 }
 
 impl Compactor {
     pub(crate) fn new(core: Arc<Core>) -> Self {
-        Self { core, size_at_start: None, backoff: None }
+        Self { copy_space: core.temporary_space(), core, size_at_start: None, backoff: None }
     }
 
     pub(crate) fn is_running(&self) -> bool {
@@ -175,14 +187,23 @@ impl Compactor {
             && !was_installing
             && !is_installing()
             && self.backoff.is_none_or(|backoff| backoff.has_ended(self.core.config.clock.tick(), size))
-            && size.is_bloated(self.tolerated_dead_bytes())
+            && self.is_bloated(size)
     }
 
-    fn tolerated_dead_bytes(&self) -> u64 {
-        if self.core.counters.are_checkpoints_paused.load(Ordering::Relaxed) {
-            FULL_DISK_DEAD_BYTES
-        } else {
-            TOLERATED_DEAD_BYTES
+    fn is_bloated(&self, size: TableSize) -> bool {
+        let is_paused = self.core.counters.are_checkpoints_paused.load(Ordering::Relaxed);
+        size.exceeds(MAX_SPACE_AMPLIFICATION, if is_paused { FULL_DISK_DEAD_BYTES } else { TOLERATED_DEAD_BYTES })
+            || (size.exceeds(SHORT_DISK_SPACE_AMPLIFICATION, TOLERATED_DEAD_BYTES) && self.core.is_disk_short())
+    }
+
+    /// Releases the reserve if a compaction is about to start, and refills it afterwards.
+    pub(crate) fn adjust_reserve(&self, will_compact: bool) {
+        let core = &self.core;
+        if will_compact {
+            core.compaction_reserve.release();
+        } else if !self.is_running() && !core.counters.are_checkpoints_paused.load(Ordering::Relaxed) {
+            let (streams, dead_letters) = core.history_bytes();
+            core.compaction_reserve.refill(core, streams + dead_letters + core.usage.stored_bytes());
         }
     }
 
@@ -206,6 +227,7 @@ impl Compactor {
     /// # Errors
     /// The reason for a fatal error, after which the tables must not be written.
     pub(crate) fn step(&mut self) -> Result<bool, String> {
+        self.copy_space.set(self.core.engine.compaction_copy_bytes() + MAX_COPY_GROWTH_BYTES);
         let error = match self.check_space_for_copy(0).map(|()| self.core.engine.compact()) {
             Ok(Ok(CompactionStep::Copied)) => return Ok(false),
             Ok(Ok(CompactionStep::Finished)) => None,
@@ -250,8 +272,9 @@ impl Compactor {
                 bytes_after = after.file_bytes,
                 "the database was compacted"
             );
-            after.is_bloated(self.tolerated_dead_bytes()).then(|| backoff(MAX_DELAY_AFTER_NO_GAIN_MS))
+            self.is_bloated(after).then(|| backoff(MAX_DELAY_AFTER_NO_GAIN_MS))
         };
+        self.copy_space.set(0);
         let mut status = self.core.compaction_status.lock();
         status.completed_count += u64::from(error.is_none());
         (status.is_running, status.error) = (false, error);
@@ -276,7 +299,9 @@ mod tests {
     fn a_file_is_bloated_when_it_is_large_and_mostly_dead() {
         let sizes = [(0, 40), (0, 41), (100, 440), (100, 441)];
         assert_eq!(
-            sizes.map(|(live, file)| table_size_in_mib(live, file).is_bloated(TOLERATED_DEAD_BYTES)),
+            sizes.map(
+                |(live, file)| table_size_in_mib(live, file).exceeds(MAX_SPACE_AMPLIFICATION, TOLERATED_DEAD_BYTES)
+            ),
             [false, true, false, true]
         );
     }

@@ -8,6 +8,7 @@ use super::stats::{Counters, HealthCell};
 use crate::account::UsageTotals;
 use crate::checkpoint::feed::CheckpointFeed;
 use crate::compaction::CompactionStatus;
+use crate::compaction::reserve::CompactionReserve;
 use crate::group_log::{EntryId, Log, LogEntry};
 use crate::segment_pool::SegmentPool;
 use crate::state_machine::StateMachine;
@@ -191,6 +192,11 @@ pub(crate) struct Core {
     pub(crate) checkpoint_signal: Mutex<CheckpointSignal>,
     pub(crate) checkpoint_wakeup: Condvar,
     pub(crate) compaction_status: Mutex<CompactionStatus>,
+    pub(crate) compaction_reserve: CompactionReserve,
+    /// The total size of all [`TemporarySpace`](crate::space::TemporarySpace).
+    pub(crate) temporary_bytes: Arc<AtomicU64>,
+    /// See [`Store::set_low_watermark`](crate::Store::set_low_watermark).
+    pub(crate) low_watermark: AtomicU64,
     /// Whether the store is stopping, in which case no thread may wait for disk space.
     pub(crate) stopping: AtomicBool,
     pub(crate) health: HealthCell,

@@ -17,6 +17,7 @@
 //! | `open`, `shutdown` | starts and stops the threads |
 //! | `checkpoint`, `table_engine`, `sled` | the tables, and the checkpoints that write them |
 //! | `compaction` | returns the dead space of the tables to the file system |
+//! | `space` | decides when the disk is short, and reports what uses it |
 //! | `state_machine` | the store's interface to a shard or the control group |
 //! | `unlocked_reads` | reads the tables without holding a shard lock |
 //! | `protocol` | the active protocol version, which decides what is written |
@@ -60,6 +61,7 @@ pub mod simulated_disk;
 mod sled;
 mod snapshot;
 mod snapshot_copy;
+mod space;
 mod state_machine;
 mod stats;
 mod status;
@@ -108,6 +110,7 @@ pub mod internal {
     pub use crate::effect_handler::EffectHandler;
     pub use crate::quarantine::set_unused_store_aside;
     pub use crate::restore::{is_auxiliary_file, track_bridge_sessions};
+    pub use crate::space::{SPACE_PER_STORED_BYTE, SpaceUsage, TemporarySpace, short_disk_threshold};
 }
 
 /// A handle to the store; clones share it.

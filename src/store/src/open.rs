@@ -19,6 +19,7 @@ use super::{DiscardEffects, Store, StoreError};
 use crate::account::UsageTotals;
 use crate::backup::ShardTotals;
 use crate::checkpoint::feed::CheckpointFeed;
+use crate::compaction::reserve::CompactionReserve;
 use crate::group_log::{EntryId, Log};
 use crate::replicated::{Applier, SubmissionQueue};
 use crate::segment_pool::{SegmentPool, free_space_for_start};
@@ -436,6 +437,9 @@ fn new_core(
         checkpoint_signal: Mutex::new(CheckpointSignal::default()),
         checkpoint_wakeup: Condvar::default(),
         compaction_status: Mutex::default(),
+        compaction_reserve: CompactionReserve::new(files.directory(), config.durability != Durability::Memory),
+        temporary_bytes: Arc::default(),
+        low_watermark: AtomicU64::new(0),
         stopping: AtomicBool::new(false),
         health: HealthCell::default(),
         counters: Counters::default(),

@@ -9,6 +9,7 @@ use super::snapshot;
 use nightjar_base::ShardId;
 use std::fs::DirEntry;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 /// The name of the file that identifies the node's cluster. The file is moved together with the data.
@@ -117,6 +118,30 @@ pub(crate) fn is_store_data(entry: &DirEntry) -> bool {
 pub(crate) fn is_set_aside_directory(name: &str) -> bool {
     [QUARANTINE_DIRECTORY, UNFINISHED_QUARANTINE_DIRECTORY, UNFINISHED_UNUSED_STORE_DIRECTORY].contains(&name)
         || name.strip_prefix(UNUSED_STORE_PREFIX).is_some_and(|number| number.parse::<u64>().is_ok())
+}
+
+/// The disk space of the data that was set aside within or beside `directory`, on the same disk.
+pub(crate) fn quarantined_bytes(directory: &Path) -> u64 {
+    let Ok(directory) = directory.canonicalize() else { return 0 };
+    let Ok(device) = directory.metadata().map(|metadata| metadata.dev()) else { return 0 };
+    let sibling_prefix = format!("{}.damaged-", directory.file_name().unwrap_or_default().display());
+    let within = entries_of(&directory).filter(|entry| entry.file_name().to_str().is_some_and(is_set_aside_directory));
+    let beside = directory.parent().into_iter().flat_map(entries_of);
+    let beside = beside.filter(|entry| entry.file_name().to_string_lossy().starts_with(&sibling_prefix));
+    within.chain(beside).map(|entry| tree_bytes(&entry, device)).sum()
+}
+
+fn entries_of(directory: &Path) -> impl Iterator<Item = DirEntry> + use<> {
+    std::fs::read_dir(directory).into_iter().flatten().flatten()
+}
+
+/// The disk space of a file or directory on `device`. Symbolic links are not followed.
+fn tree_bytes(entry: &DirEntry, device: u64) -> u64 {
+    match entry.metadata().ok().filter(|metadata| metadata.dev() == device) {
+        Some(metadata) if metadata.is_dir() => entries_of(&entry.path()).map(|entry| tree_bytes(&entry, device)).sum(),
+        Some(metadata) => metadata.blocks() * 512,
+        None => 0,
+    }
 }
 
 /// Completes an interrupted [`set_aside_within`] or [`set_unused_store_aside`]. The caller has locked the directory.

@@ -73,6 +73,7 @@ impl Store {
             group,
             file: SnapshotFile::create(&*self.core.files, group)?,
             last_included_entry: point,
+            space: self.core.temporary_space(),
         })
     }
 

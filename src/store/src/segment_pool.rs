@@ -2,6 +2,7 @@
 //! journal.
 //! Overwriting existing blocks halves the time of a sync, and filling a file takes tens of milliseconds.
 
+use crate::compaction::reserve::COMPACTION_RESERVE_FILE;
 use crate::files::{BACKGROUND_IO_STEP_BYTES, Files, is_disk_full};
 use crate::journal::JournalSize;
 use nightjar_platform::thread::Condvar;
@@ -110,7 +111,9 @@ impl SegmentPool {
                 state.reserve_file_bytes = if is_wanted { length } else { 0 };
             } else if name == START_RESERVE_FILE {
                 state.has_start_reserve = length == pool.start_reserve_length();
-            } else if let Some(number) = name.strip_prefix(SPARE_FILE_PREFIX) {
+            } else if let Some(number) =
+                name.strip_prefix(SPARE_FILE_PREFIX).filter(|_| name != COMPACTION_RESERVE_FILE)
+            {
                 state.next_spare_number = number
                     .parse()
                     .map_or(state.next_spare_number, |number: u64| state.next_spare_number.max(number + 1));

@@ -10,7 +10,9 @@
 //!   it, and never write it again.
 //! - A failed read is treated as the end of the log. See [`failed_reads`].
 //! - The cache respects its size limit only if pages are accessed often.
+//! - Deleted data keeps its space until further writes arrive. See [`cleaning`].
 
+mod cleaning;
 mod compaction;
 mod errors;
 mod failed_reads;
@@ -366,6 +368,14 @@ impl TableEngine for SledEngine {
 
     fn compact(&self) -> Result<CompactionStep, EngineError> {
         self.run_compaction_step()
+    }
+
+    fn compaction_copy_bytes(&self) -> u64 {
+        compaction::copy_bytes(&self.directory)
+    }
+
+    fn clean(&self, writes: usize) -> Result<(), EngineError> {
+        self.write_filler(writes)
     }
 
     fn cancel_compaction(&self) {

@@ -13,6 +13,7 @@ use crate::files::File;
 use crate::snapshot::{
     RowChunk, SNAPSHOT_CHUNK_BYTES, applied_state_chunk, encoded_rows, file_name, push_row, read_chunk,
 };
+use crate::space::TemporarySpace;
 use crate::table_engine::AppliedState;
 use nightjar_base::{FrozenRows, ShardId};
 use std::collections::HashMap;
@@ -37,6 +38,7 @@ pub struct SnapshotCopy {
     changed_rows: HashMap<Vec<u8>, Option<FileRange>>,
     /// The file ranges of the rows that changed during the copy, grouped into chunks.
     changed_chunks: Vec<Vec<FileRange>>,
+    _space: TemporarySpace,
 }
 
 impl SnapshotCopy {
@@ -55,8 +57,8 @@ impl SnapshotCopy {
         take_changes: impl Fn() -> Option<(Vec<FrozenRows>, AppliedState)>,
     ) -> io::Result<Self> {
         let name = format!("{}-copy", file_name(group));
-        let mut writer =
-            CopyWriter { file: core.files.create(&name)?, length: 0, max_length: core.files.free_space()? / 2 };
+        let (file, space) = (core.files.create(&name)?, core.temporary_space());
+        let mut writer = CopyWriter { file, length: 0, max_length: core.files.free_space()? / 2, space };
         core.files.remove(&name)?;
         let (mut rows, mut changed, mut last_key) = (Vec::new(), HashMap::new(), Vec::new());
         let state = loop {
@@ -81,7 +83,8 @@ impl SnapshotCopy {
             }
         };
         let changed_chunks = group_into_chunks(changed.values().copied().flatten().collect());
-        Ok(Self { group, state, file: writer.file, original_chunks: rows, changed_rows: changed, changed_chunks })
+        let CopyWriter { file, space, .. } = writer;
+        Ok(Self { group, state, file, original_chunks: rows, changed_rows: changed, changed_chunks, _space: space })
     }
 
     /// The last entry that the snapshot includes, and the members at that time.
@@ -177,6 +180,7 @@ struct CopyWriter {
     length: u64,
     /// The maximum length of the snapshot copy's file, chosen to leave disk space for the journal and the tables.
     max_length: u64,
+    space: TemporarySpace,
 }
 
 impl CopyWriter {
@@ -188,6 +192,7 @@ impl CopyWriter {
                 "the snapshot would use more than half of the free disk space",
             ));
         }
+        self.space.set(self.length + rows.len() as u64);
         self.file.write_at(self.length, rows)?;
         self.length += rows.len() as u64;
         Ok(range)

@@ -52,6 +52,14 @@ pub(crate) trait TableEngine: Tables + Send + Sync {
     }
     /// Deletes the files of an unfinished compaction.
     fn cancel_compaction(&self) {}
+    /// The disk space of an unfinished compaction.
+    fn compaction_copy_bytes(&self) -> u64 {
+        0
+    }
+    /// Makes dead space reusable, with this many small writes that change no row.
+    fn clean(&self, _writes: usize) -> Result<(), EngineError> {
+        Ok(())
+    }
 }
 
 /// The result of [`TableEngine::compact`].

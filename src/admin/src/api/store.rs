@@ -22,10 +22,24 @@ pub(crate) struct StoreStatus {
     compactions: u64,
     /// Why the most recent compaction failed. `null` if it succeeded or none has run.
     compaction_error: Option<String>,
+    /// Whether the disk is short of space. Streams and dead letters stop growing while that holds on most nodes.
+    is_disk_short: bool,
+    /// The size of the messages in streams, in bytes.
+    stream_bytes: u64,
+    /// The size of the dead letters, in bytes.
+    dead_letter_bytes: u64,
+    /// The size of the backup directory if it is on the data disk, in bytes.
+    backup_bytes: u64,
+    /// The disk space used by quarantined data, in bytes.
+    quarantine_bytes: u64,
+    /// The disk space used by other programs, in bytes.
+    other_bytes: u64,
+    /// Why the configured budgets cannot fit the disk. `null` if they fit.
+    budget_warning: Option<String>,
 }
 
 pub(crate) async fn store_status(State(state): State<Arc<AdminState>>) -> Json<StoreStatus> {
-    let usage = state.handle.disk_usage();
+    let (usage, space) = (state.handle.disk_usage(), state.space_usage());
     Json(StoreStatus {
         live_bytes: usage.live_bytes,
         allocated_bytes: usage.allocated_bytes,
@@ -33,6 +47,13 @@ pub(crate) async fn store_status(State(state): State<Arc<AdminState>>) -> Json<S
         compacting: usage.is_compacting,
         compactions: usage.compactions,
         compaction_error: usage.compaction_error,
+        is_disk_short: state.handle.is_disk_short(),
+        stream_bytes: space.streams,
+        dead_letter_bytes: space.dead_letters,
+        backup_bytes: space.backups,
+        quarantine_bytes: space.quarantine,
+        other_bytes: space.other_files,
+        budget_warning: state.node.disk_budget_warning(),
     })
 }
 

@@ -5,6 +5,7 @@
 //! | `alerts` | the kinds of alerts, and the headline |
 //! | `trends` | whether a counter is still rising, and since when a bridge is down |
 //! | `node_alerts`, `cluster_alerts` | the alerts of one node, and of all nodes together |
+//! | `disk_alerts` | a disk that is filling up, and what uses it |
 //! | `queue_alerts` | dead letters, nearly full queues, and queues without their bridge |
 //! | `edit_alerts` | edits that stop a destination or a stream reader |
 //! | `stream_alerts`, `topic_alerts`, `drift` | streams; suspicious topics; configurations that differ |
@@ -16,6 +17,7 @@
 pub(crate) mod alerts;
 pub(crate) mod checklist;
 pub(crate) mod cluster_alerts;
+mod disk_alerts;
 pub(crate) mod drift;
 mod edit_alerts;
 pub(crate) mod explain;

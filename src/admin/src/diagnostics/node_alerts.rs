@@ -1,6 +1,7 @@
 //! The alerts that a node detects locally, as a pure function from [`NodeFacts`] to [`Alert`]s.
 
 use crate::diagnostics::alerts::{Alert, alert, shell_quote, sort_by_severity};
+use crate::diagnostics::disk_alerts::{add_disk_alert, disk_space_alert};
 use crate::diagnostics::queue_alerts::{self, QueueFacts};
 use crate::diagnostics::stream_alerts;
 use crate::diagnostics::topic_alerts;
@@ -12,17 +13,10 @@ use nightjar_broker::inspect::{FullLimit, Memory, Notice, PrefixNotice, Time};
 use nightjar_broker::internal::{StreamLosses, StreamStatus};
 use nightjar_cluster::Status;
 use nightjar_diagnostics::{messages, named};
+use nightjar_store::internal::SpaceUsage;
 use nightjar_store::{DiskUsage, Health};
 use nightjar_telemetry::{escape, plain};
 use std::collections::BTreeMap;
-
-/// An alert is raised if the free disk space falls below this size or a third of the disk's capacity, whichever is
-/// less.
-const LOW_DISK_BYTES: u64 = 1 << 30;
-/// The disk alert advises draining the queues only if they hold at least this many bytes.
-const SIGNIFICANT_QUEUED_BYTES: u64 = 1 << 20;
-/// An alert is raised if the disk will be full within this many hours at the current growth rate.
-const DISK_FULL_WARNING_HOURS: f64 = 24.0;
 
 const STATISTICS_COMMAND: &str = "nightjar ctl status --figures";
 const LONGEST_QUEUES_LINK: &str = "#/sessions?sort=queued&order=desc";
@@ -40,6 +34,8 @@ pub(crate) struct NodeFacts {
     pub(crate) is_stopping: bool,
     pub(crate) disk_free_bytes: Option<u64>,
     pub(crate) disk: DiskUsage,
+    pub(crate) is_disk_short: bool,
+    pub(crate) space: SpaceUsage,
     pub(crate) checkpoint_waits_for_space: bool,
     pub(crate) queued_bytes: u64,
     /// Hours until the disk is full, at the growth rate of the last few hours.
@@ -83,7 +79,7 @@ pub(crate) fn compute_node_alerts(facts: &NodeFacts) -> Vec<Alert> {
     for rule in [
         add_store_alerts,
         add_availability_alerts,
-        add_disk_alerts,
+        add_disk_alert,
         add_memory_alert,
         add_node_limit_alerts,
         add_certificate_alerts,
@@ -125,13 +121,11 @@ fn add_store_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
                 "Messages are not acknowledged because the journal is temporarily unwritable ({}).",
                 escape(why)
             );
-            let next = "Free some disk space. The broker resumes automatically.";
-            found.push(alert("not_durable", text, next).command(STATISTICS_COMMAND));
+            found.push(disk_space_alert("not_durable", &text, facts));
         }
         Health::Writable if facts.has_backpressure && facts.checkpoint_waits_for_space => {
             let text = "Publishers are blocked: the remaining disk space is reserved for delivering stored messages.";
-            let next = "Reconnect the consumers, or free some disk space. Publishing resumes automatically.";
-            found.push(alert("publishers_held_back", text, next).command("nightjar ctl store"));
+            found.push(disk_space_alert("publishers_held_back", text, facts));
         }
         Health::Writable if facts.has_backpressure => {
             let text = "Publishers are under backpressure because storage cannot keep up.";
@@ -180,24 +174,6 @@ fn add_availability_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
         let next = "Start any offline nodes, and check the network and the free disk space of each node. This node \
              disconnects its clients after cluster.grace_period.";
         found.push(alert("not_acknowledging", text, next).command("nightjar ctl cluster status").link("#/nodes"));
-    }
-}
-
-fn add_disk_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
-    let Some(free) = facts.disk_free_bytes else { return };
-    let alert = |text| {
-        if facts.queued_bytes < SIGNIFICANT_QUEUED_BYTES {
-            return alert("disk_filling", text, "Free some space, or enlarge the disk.").command("nightjar ctl store");
-        }
-        let next = "Free some space, or let offline clients connect and receive their queued messages.";
-        alert("disk_filling", text, next).command("nightjar ctl sessions list").link(LONGEST_QUEUES_LINK)
-    };
-    let megabytes = free >> 20;
-    let limit = facts.disk.capacity_bytes.map_or(LOW_DISK_BYTES, |capacity| LOW_DISK_BYTES.min(capacity / 3));
-    if free < limit || facts.checkpoint_waits_for_space {
-        found.push(alert(format!("The disk has {megabytes} MiB left.")));
-    } else if let Some(hours) = facts.hours_until_disk_full.filter(|hours| *hours < DISK_FULL_WARNING_HOURS) {
-        found.push(alert(format!("The disk will be full in about {hours:.0} hours at the current growth rate.")));
     }
 }
 
@@ -484,6 +460,8 @@ mod tests {
             is_stopping: false,
             disk_free_bytes: Some(100 << 30),
             disk: DiskUsage::default(),
+            is_disk_short: false,
+            space: SpaceUsage::default(),
             checkpoint_waits_for_space: false,
             queued_bytes: 0,
             hours_until_disk_full: None,
@@ -627,11 +605,22 @@ mod tests {
         assert!(!compute_node_alerts(&facts)[1].next.contains("queued"));
         (facts.checkpoint_waits_for_space, facts.disk_free_bytes, facts.queued_bytes) =
             (false, Some(300 << 20), 400 << 20);
+        facts.space.other_live_data = facts.queued_bytes;
         assert!(compute_node_alerts(&facts)[1].next.contains("queued"));
     }
 
     #[test]
+    fn a_short_disk_raises_an_alert_that_names_its_uses_by_size() {
+        let space = SpaceUsage { backups: 5 << 20, quarantine: 9 << 20, journal: 1, ..SpaceUsage::default() };
+        let [alert] = &compute_node_alerts(&NodeFacts { is_disk_short: true, space, ..healthy_facts() })[..] else {
+            panic!("one alert")
+        };
+        assert!(alert.text.ends_with("In use: quarantine 9 MiB, backups 5 MiB."), "{alert:?}");
+    }
+
+    #[test]
     fn disk_alert_is_raised_before_the_disk_is_full() {
+        const LOW_DISK_BYTES: u64 = 1 << 30;
         for (free, hours, expected) in [
             (LOW_DISK_BYTES - 1, None, 1),
             (LOW_DISK_BYTES, None, 0),

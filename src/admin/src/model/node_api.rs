@@ -103,6 +103,12 @@ pub trait NodeApi: Send + Sync {
         None
     }
 
+    /// A warning if the configured budgets cannot fit this node's disk.
+    #[doc(hidden)]
+    fn disk_budget_warning(&self) -> Option<String> {
+        None
+    }
+
     /// By how many messages per second the bridge's queue has recently shrunk, if this node runs the bridge.
     #[doc(hidden)]
     fn bridge_drain_rate(&self, _name: &str) -> Option<f64> {

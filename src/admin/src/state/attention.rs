@@ -79,6 +79,10 @@ impl AdminState {
         report
     }
 
+    pub(crate) fn space_usage(&self) -> nightjar_store::internal::SpaceUsage {
+        self.handle.space_usage(self.node.backups().map_or(0, |backups| backups.bytes_on_data_disk()))
+    }
+
     fn collect_alert_facts(&self) -> NodeFacts {
         let (snapshot, cluster) = (self.handle.snapshot(), self.node.cluster());
         let backup = self.node.backup_status();
@@ -92,6 +96,8 @@ impl AdminState {
             is_stopping: self.handle.is_stopping(),
             disk_free_bytes: snapshot.disk_free,
             disk: self.handle.disk_usage(),
+            is_disk_short: self.handle.is_disk_short(),
+            space: self.space_usage(),
             checkpoint_waits_for_space: snapshot.store.checkpoint_held,
             queued_bytes: snapshot.queued.bytes,
             hours_until_disk_full: self.history.lock().hours_until_disk_full(),

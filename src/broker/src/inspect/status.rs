@@ -5,6 +5,7 @@ use crate::inspect::Time;
 use crate::limits::overload;
 use crate::{Handle, Totals, ids, sys};
 use nightjar_base::{Tick, Wall};
+use nightjar_store::internal::SpaceUsage;
 use nightjar_store::{DiskUsage, Durability, Health, Stats};
 use serde::Serialize;
 use std::sync::atomic::Ordering;
@@ -160,6 +161,20 @@ impl Handle {
     #[must_use]
     pub fn disk_usage(&self) -> DiskUsage {
         self.broker.store.disk_usage()
+    }
+
+    /// What uses the disk, which has `backups` bytes of backups.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn space_usage(&self, backups: u64) -> SpaceUsage {
+        self.broker.store.space_usage(backups)
+    }
+
+    /// Whether this node's disk is short of space.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_disk_short(&self) -> bool {
+        self.broker.resource_pressure.is_disk_short()
     }
 
     /// Requests a compaction of the store. [`Self::disk_usage`] reports the result.

@@ -62,7 +62,7 @@ pub(crate) struct ResourcePressure {
     /// Whether memory use is above the threshold of each [`AllocationKind`].
     memory_low_by_kind: [AtomicBool; 3],
     is_disk_low: AtomicBool,
-    /// Whether free disk space is close to the point at which streams are trimmed, which precedes any refusal.
+    /// Whether the disk is within one margin of being short.
     is_disk_tight: AtomicBool,
     is_disk_short: AtomicBool,
     /// Whether memory use is above half of its watermark.
@@ -231,14 +231,15 @@ pub(crate) fn update_memory_pressure(broker: &Broker) {
 pub(crate) fn update_disk_pressure(broker: &Broker) {
     let limits = broker.limits.load();
     let free = broker.store.free_space().unwrap_or(u64::MAX);
-    // Dead letters are evicted at one margin from the floor, and streams are trimmed at two.
-    let spare = free.saturating_sub(limits.disk_watermark.max(limits.dead_letters.min_free_disk_bytes));
-    broker
-        .resource_pressure
-        .is_disk_tight
-        .store(spare < 3 * limits.dead_letters.eviction_margin_bytes, Ordering::Relaxed);
-    let is_short = spare < 2 * limits.dead_letters.eviction_margin_bytes;
-    broker.resource_pressure.is_disk_short.store(is_short, Ordering::Relaxed);
+    broker.store.set_low_watermark(limits.disk_watermark);
+    let headroom = broker.store.disk_headroom();
+    let is_tight = headroom.saturating_sub_unsigned(broker.store.disk_margin()) < 0 || free < limits.disk_watermark;
+    broker.resource_pressure.is_disk_tight.store(is_tight, Ordering::Relaxed);
+    match (broker.resource_pressure.is_disk_short.swap(headroom < 0, Ordering::Relaxed), headroom < 0) {
+        (false, true) => tracing::warn!(free, "the disk is short of space: `nightjar ctl alerts` shows what uses it"),
+        (true, false) => tracing::info!(free, "the disk has enough space again"),
+        _ => {}
+    }
     let disk = free < limits.disk_watermark;
     if broker.resource_pressure.is_disk_low.swap(disk, Ordering::Relaxed) != disk {
         if disk {

@@ -16,7 +16,6 @@ const DEAD_LETTER_BYTES_IN_MEMORY: u64 = 64 << 20;
 const MEMORY_PER_MESSAGE: u64 = 32;
 /// Replaces `MEMORY_PER_MESSAGE` for a bridge with a `queue_age`. A queue entry that expires needs about 40 more bytes.
 const MEMORY_PER_EXPIRING_MESSAGE: u64 = 512;
-const MAX_EVICTION_MARGIN: u64 = 512 << 20;
 
 fn disk_capacity_bytes(config: &Config) -> Option<u64> {
     disk::capacity(&config.node.data).filter(|_| config.store.durability != Durability::Memory)
@@ -47,11 +46,6 @@ pub(super) fn bridge_queue_limits(config: &Config, bridge: &Bridge) -> QueueLimi
 pub(crate) struct DeadLetterLimits {
     pub(crate) max_age_ms: Option<u64>,
     pub(crate) max_bytes: u64,
-    /// Dead letters are evicted when the free disk space is within this many bytes of the point at which publishers are
-    /// refused.
-    pub(crate) eviction_margin_bytes: u64,
-    /// The free space below which the store makes publishers wait when its data grows.
-    pub(crate) min_free_disk_bytes: u64,
 }
 
 impl DeadLetterLimits {
@@ -61,8 +55,6 @@ impl DeadLetterLimits {
         Self {
             max_age_ms: config.limits.dead_letter_age.map(nightjar_base::millis),
             max_bytes: config.limits.dead_letter_bytes.unwrap_or(default_bytes),
-            eviction_margin_bytes: disk.map_or(0, |disk| (disk / 10).min(MAX_EVICTION_MARGIN)),
-            min_free_disk_bytes: disk.map_or(0, |disk| (disk / 3).min(config.store.free_space_floor)),
         }
     }
 }

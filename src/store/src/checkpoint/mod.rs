@@ -44,6 +44,9 @@ const SPACE_PER_CHANGE: u64 = 5;
 /// them first needs new sled segments. Without preinsertion, sled leaves unused segments that allow a full disk to be
 /// emptied.
 pub(crate) const AMPLE_SPACE_BYTES: u64 = 256 << 20;
+/// Without cleaning, a large deletion grows the database by up to half of the deleted data. This much cleaning lets the
+/// deletion reuse the segments that it has emptied.
+const CLEANING_WRITES_PER_DELETION: usize = 5;
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often the checkpoint thread checks for a shutdown while it waits to retry after an error.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -57,6 +60,8 @@ struct Checkpointer {
     baseline_stored_bytes: u64,
     /// Whether at least [`AMPLE_SPACE_BYTES`] of disk space was free when the current round of checkpoints began.
     has_ample_space: bool,
+    /// Whether the free space was less than the database when the current round of checkpoints began.
+    is_cramped: bool,
 }
 
 /// The error for a round of checkpoints that was aborted because the store is stopping or the journal has failed.
@@ -72,6 +77,7 @@ impl Checkpointer {
             previous_checkpoint_indexes: previous_checkpoints,
             baseline_stored_bytes: stored,
             has_ample_space: false,
+            is_cramped: false,
         }
     }
 
@@ -140,17 +146,25 @@ impl Checkpointer {
             }
         };
         self.has_ample_space = free >= AMPLE_SPACE_BYTES.saturating_add(SPACE_PER_CHANGE * changes);
+        self.is_cramped = free < self.core.engine.size().0;
         let is_paused = if !self.is_space_low(free, changes) {
             self.baseline_stored_bytes = stored;
             false
         } else {
             let (tables, reserved) = self.core.engine.size();
             let total_space = free + journal.allocated_bytes + tables;
-            // Finished journal segments may count for half of the required free space, because checkpoints free them.
-            let (free_now, free_after_trim) = (free + reserved, free + reserved + journal.freeable_bytes);
+            // Space that can be freed may count for half of the required free space: finished journal segments, the
+            // compaction's reserve, and streams, which may have outgrown the point at which the disk is short.
+            let (free_now, (streams, _)) = (free + reserved, self.core.history_bytes());
+            let reserve = self.core.compaction_reserve.bytes();
+            let freeable = journal.freeable_bytes + reserve + streams;
             self.set_write_limit(changes, free_now.saturating_sub(floor.min(total_space / 6)));
-            let has_floor = free_now >= 3 * changes + floor.min(total_space / 6)
-                && free_after_trim >= 3 * changes + floor.min(total_space / 3);
+            // New messages of streams must not block the queues: they replace old ones long before the floor.
+            let queue_growth = stored.saturating_sub(self.baseline_stored_bytes).min(changes);
+            let growth = changes.saturating_sub(streams).max(queue_growth);
+            // The disk becomes short as if the reserve were free, so streams may have taken that much of the floor.
+            let has_floor = free_now + reserve.min(streams) >= 3 * growth + floor.min(total_space / 6)
+                && free_now + freeable >= 3 * growth + floor.min(total_space / 3);
             if has_floor {
                 self.baseline_stored_bytes = stored;
             }
@@ -301,7 +315,7 @@ impl Checkpointer {
                     }
                     split_into_write_chunks(&batch)
                         .take_while(|_| self.check_not_abandoned().is_ok())
-                        .try_for_each(|chunk| engine.write_unsynced(chunk))
+                        .try_for_each(|chunk| self.write_chunk(chunk))
                 });
             self.check_not_abandoned()?;
             let written = written.and_then(|()| engine.sync()).and_then(|()| engine.write(last));
@@ -311,6 +325,15 @@ impl Checkpointer {
                 Err(EngineError::Lost(why)) => return Err(self.report_fatal_error(&why)),
             }
         }
+    }
+
+    fn write_chunk(&self, chunk: &[Change]) -> Result<(), EngineError> {
+        self.core.engine.write_unsynced(chunk)?;
+        if !self.is_cramped {
+            return Ok(());
+        }
+        let deletions = chunk.iter().filter(|row| row.value.is_none()).count();
+        self.core.engine.clean(CLEANING_WRITES_PER_DELETION * deletions)
     }
 
     /// Opens the tables again after an error, with increasing delays.

@@ -137,6 +137,7 @@ impl Scheduler {
         // not copy rows that are already deleted in memory.
         let (must_compact, is_bloated) = (self.compactor.is_requested(), self.compactor.is_due());
         let with_shards = is_requested || must_compact || is_bloated || self.is_checkpoint_due();
+        self.compactor.adjust_reserve(must_compact || is_bloated);
         self.checkpointer.checkpoint_groups(with_shards)?;
         if with_shards {
             self.last_checkpoint_at = self.clock.tick();

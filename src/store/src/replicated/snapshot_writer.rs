@@ -2,10 +2,13 @@
 
 use super::Applier;
 use super::raft_log::on_purge_durable;
+use crate::checkpoint::AMPLE_SPACE_BYTES;
+use crate::compaction::TableSize;
 use crate::core::{Core, DurableCallback, LogJob, LogWrite};
 use crate::group_log::EntryId;
 use crate::snapshot;
 use crate::snapshot::SnapshotFile;
+use crate::space::{SPACE_PER_STORED_BYTE, TemporarySpace};
 use crate::state_machine::StateMachine;
 use crate::table_engine::{AppliedState, MemoryEngine};
 use nightjar_base::{ShardId, Tables};
@@ -22,15 +25,34 @@ pub struct SnapshotWriter {
     pub(super) group: ShardId,
     pub(super) file: SnapshotFile,
     pub(super) last_included_entry: EntryId,
+    pub(super) space: TemporarySpace,
 }
 
 impl SnapshotWriter {
     /// Writes the next chunk.
     ///
     /// # Errors
-    /// When the chunk cannot be written.
+    /// When the chunk cannot be written, or the disk has no room to install the snapshot. The file is then deleted.
     pub fn write_chunk(&mut self, chunk: &[u8]) -> io::Result<()> {
-        self.file.write(chunk)
+        self.space.set(self.space.bytes() + chunk.len() as u64);
+        let written = self.file.write(chunk).and_then(|()| self.check_room_to_install());
+        written.inspect_err(|_| drop(self.core.files.remove(&snapshot::file_name(self.group))))
+    }
+
+    /// Fails if the rows received so far do not fit into the tables. A full disk during the installation is fatal,
+    /// whereas a refused snapshot is sent again.
+    fn check_room_to_install(&self) -> io::Result<()> {
+        let (core, received) = (&self.core, self.space.bytes());
+        let free = core.files.free_space()?;
+        if core.files.capacity().is_none() || free >= AMPLE_SPACE_BYTES + received + received / 4 {
+            return Ok(());
+        }
+        let replaced = core.shards.get(usize::from(self.group.0)).map_or(0, |shard| shard.lock().table_bytes());
+        let kept = TableSize::measure(core).live_bytes.saturating_sub(replaced);
+        if free + core.engine.size().0.saturating_sub(kept) >= SPACE_PER_STORED_BYTE * received {
+            return Ok(());
+        }
+        Err(io::Error::new(io::ErrorKind::StorageFull, "the disk has no room to install the snapshot"))
     }
 
     /// Replaces the group's state with the complete snapshot, and purges the log up to it. This call blocks, but locks
@@ -39,7 +61,7 @@ impl SnapshotWriter {
     /// # Errors
     /// When the snapshot is damaged or the store cannot be written, which is also reported as fatal.
     pub fn install(self, applier: &Mutex<Applier>) -> io::Result<AppliedState> {
-        let Self { core, group, file: incoming, last_included_entry: point } = self;
+        let Self { core, group, file: incoming, last_included_entry: point, space } = self;
         let at = usize::from(group.0);
         let is_shard = at < core.shards.len();
         let install = incoming.finish(&*core.files, point)?;
@@ -62,6 +84,7 @@ impl SnapshotWriter {
         core.release_row_claim(at);
         // Ignore a failure to delete the file, because the next snapshot overwrites it.
         let _ = core.files.remove(install.file_name());
+        drop(space);
         if is_shard {
             applier.lock().effect_handler.replaced(group);
         }

@@ -33,6 +33,11 @@ pub(crate) fn is_database_directory(name: &str) -> bool {
         || matches!(name.strip_prefix("sled."), Some(COPY_DIRECTORY_EXTENSION | REPLACED_DIRECTORY_EXTENSION))
 }
 
+/// The disk space of the copy that a compaction of the database in `directory` is filling.
+pub(super) fn copy_bytes(directory: &Path) -> u64 {
+    fs::metadata(directory.with_extension(COPY_DIRECTORY_EXTENSION).join("db")).map_or(0, |file| file.blocks() * 512)
+}
+
 /// The new database that a running compaction is filling.
 pub(super) struct PartialCopy {
     target: Box<SledEngine>,
