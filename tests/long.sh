@@ -34,6 +34,7 @@ model_bridges() {
 vary_inputs() {
     cargo_test --package=nightjar-{base,control,flow,import,mqtt,policy,router,shard,telemetry,trie} --
     cargo_test --test access --
+    cargo_test -p nightjar-broker --lib retention::model --
     cargo_test --test mistakes --
     cargo_test --test migration mount_points:: --
     cargo_test --test sink exactly_once:: --

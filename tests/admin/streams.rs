@@ -266,13 +266,17 @@ fn a_stream_on_a_nearly_full_disk_keeps_its_size_and_raises_an_alert() {
     admin.broker.checkpoint();
     assert_eq!(admin.stream_details("plant")["first_offset"], 1);
     let other = std::fs::File::create(admin.broker.data().join("another program")).unwrap();
-    rustix::fs::fallocate(other, rustix::fs::FallocateFlags::empty(), 0, 300 << 20).unwrap();
-    // Publish more than the free disk space, in steps that are slow enough for the broker's periodic checks.
+    rustix::fs::fallocate(other, rustix::fs::FallocateFlags::empty(), 0, 370 << 20).unwrap();
+    admin.broker.wait_log(&["the disk is short of space"]);
+    // Publish more than the free disk space, in steps that are slow enough for the broker's periodic checks. The check
+    // that notices the shortage may come after the first step.
     for _ in 0..30 {
-        wait_until("the stream is trimmed", SLOW_TIMEOUT, || {
-            admin.stream_details("plant")["bytes"].as_u64() < Some(20_000_000)
-        });
         publish_10_mb();
+        wait_until("the stream has stopped growing", SLOW_TIMEOUT, || {
+            let messages = admin.stream_details("plant")["messages"].as_u64().unwrap();
+            assert!(messages >= 150, "{messages}");
+            messages <= 200
+        });
     }
     wait_until("an alert says so", SLOW_TIMEOUT, || admin.has_alert("stream_trimmed"));
     assert_eq!(admin.stream_details("plant")["next_offset"], 1_651);
