@@ -100,6 +100,23 @@ fn a_merge_queues_missing_messages_before_newer_ones() {
 }
 
 #[test]
+fn an_import_takes_back_the_dead_letters_of_a_deleted_session() {
+    for (command, has_reconnected) in [(import as fn(&Path, &Path) -> String, false), (merge, true)] {
+        let (mut broker, file) = broker_with_newer_backlog("valve");
+        broker.start_again();
+        broker.ctl(&["sessions", "delete", "reader"]);
+        if has_reconnected {
+            reader().open(&broker).disconnect();
+        }
+        broker.terminate();
+        command(&file, &broker.data());
+        broker.start_again();
+        assert_eq!(broker.ctl_json(&["dead-letters", "replay", "--all"])["replayed"], 2);
+        expect_exactly(&broker, &["first", "open", "open", "old", "shut", "open"]);
+    }
+}
+
+#[test]
 fn a_message_in_flight_to_a_replaced_member_becomes_a_dead_letter() {
     let (broker, file) = broker_with_newer_backlog("$share/g/valve");
     write_lines(&file, [json!({"type": "session", "client_id": "reader"})]);

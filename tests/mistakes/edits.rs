@@ -271,6 +271,23 @@ fn an_edit_that_arrives_with_a_restart_raises_the_alert() {
 }
 
 #[test]
+fn an_edit_that_takes_effect_at_the_next_login_raises_the_alert() {
+    // The rule for a user keeps an anonymous offline session routed, because its next login could be that user.
+    let rules =
+        "allow client reader to subscribe on t/#\nallow user other to subscribe on x\nallow everyone to publish on #\n";
+    let mut site = Site::start(&[""]);
+    site.reload_config("", rules);
+    site.create_offline_session(&reader_connect());
+    site.reload_config("", &rules.replace("on t/#", "on typo/#"));
+    site.publish_numbers("t/n", 0..1);
+    site.connect(&reader_connect()).disconnect();
+    site.wait_for_ctl("alerts", |alerts| {
+        site.publish_numbers("t/n", 0..1);
+        alert_subjects(alerts, "delivery_stopped") == ["reader"]
+    });
+}
+
+#[test]
 fn a_misspelled_incoming_topic_of_a_busy_bridge_raises_the_alert() {
     let remote = Site::start(&[""]);
     let bridge = incoming_bridge(&remote, 1);

@@ -171,7 +171,7 @@ pub mod internal {
     pub use crate::request_error::RequestError;
     pub use crate::retention::budget::DeadLetterBudget;
     pub use crate::retention::policy::SizeCause;
-    pub use crate::retention::status::{EarlyTrim, Evictions, PendingDeletions, RetentionStatus};
+    pub use crate::retention::status::{ClockJump, EarlyTrim, Evictions, PendingDeletions, RetentionStatus};
     pub use crate::stream_catalog::definition::{Definition, StreamLimits, StreamSettings, StreamState};
     pub use crate::streams::manage::{StreamLosses, StreamStatus};
     pub use crate::streams::query::QueryScan;

@@ -126,9 +126,9 @@ pub(crate) fn replace_access(broker: &Broker, access: Access) {
 
 /// Renews a session's rights after an edit of the rules or roles, and watches it if it has lost topics.
 pub(crate) fn apply_edited_rights(broker: &Broker, subscriber: &Arc<Subscriber>) {
-    let before = subscriber.routing_rights();
+    let before = (subscriber.rights(), subscriber.routing_rights());
     refresh_and_enforce_rights(broker, subscriber);
-    edits::watch::on_rights_edited(broker, subscriber, &before);
+    edits::watch::on_rights_edited(broker, subscriber, (&before.0, &before.1));
 }
 
 /// Renews a session's rights, and disconnects its client if it could no longer log in.

@@ -2,6 +2,7 @@
 
 use crate::diagnostics::alerts::{Alert, Other, alert, shell_quote};
 use nightjar_base::internal::Owner;
+use nightjar_broker::inspect::Time;
 use nightjar_broker::internal::{DeniedReader, DeniedReaderState, EditedSetting, StoppedDestination};
 use nightjar_diagnostics::{messages, named};
 use nightjar_telemetry::percent_encode;
@@ -19,7 +20,7 @@ fn for_clients<'a>(mut alert: Alert, client_id: &str, others: impl ExactSizeIter
     alert.subject(client_id).command(format!("nightjar ctl explain {}", shell_quote(client_id))).link(link(client_id))
 }
 
-fn stopped_alert(destination: &str, StoppedDestination { setting, topic, .. }: &StoppedDestination) -> Alert {
+fn stopped_alert(destination: &str, StoppedDestination { setting, topic, since, .. }: &StoppedDestination) -> Alert {
     let edited = match setting {
         EditedSetting::Permissions => "its permissions",
         EditedSetting::OutgoingTopics => "its outgoing topics",
@@ -28,8 +29,8 @@ fn stopped_alert(destination: &str, StoppedDestination { setting, topic, .. }: &
     };
     let text = format!("{destination} no longer gets the messages on {} since an edit of {edited}.", named(topic));
     let next = "If the edit is a mistake, correct it now, because new messages are not kept for this destination. \
-                Otherwise the alert clears within an hour.";
-    alert("delivery_stopped", text, next)
+                A stream that has recorded them can replay them. Otherwise the alert clears within an hour.";
+    alert("delivery_stopped", text, next).since(Time(*since))
 }
 
 /// One alert for each stopped bridge, and one for all stopped clients.

@@ -8,6 +8,7 @@ use nightjar_broker::inspect::Time;
 use nightjar_broker::internal::{EarlyTrim, Evictions, RetentionStatus, SizeCause};
 use nightjar_diagnostics::named;
 
+const DAY_MS: u64 = 86_400_000;
 const DEAD_LETTERS_PAGE_LINK: &str = "#/dead-letters";
 
 /// The alerts that are the same on all nodes of a cluster.
@@ -32,8 +33,15 @@ pub(super) fn cluster_wide_retention_alerts(status: &RetentionStatus) -> Vec<Ale
         .collect()
 }
 
+fn format_duration(millis: u64) -> String {
+    match (millis + DAY_MS / 2) / DAY_MS {
+        days @ 3.. => format!("about {days} days"),
+        _ => format_estimate(millis / 1_000),
+    }
+}
+
 fn early_trim_alert((name, trim): &(String, EarlyTrim)) -> Alert {
-    let (stream, kept) = (named(name), format_estimate(trim.kept_ms / 1_000));
+    let (stream, kept) = (named(name), format_duration(trim.kept_ms));
     let topics: Vec<_> =
         trim.largest_topics.iter().map(|(topic, percent)| format!("{} ({percent}%)", named(topic))).collect();
     let topics =
@@ -76,17 +84,18 @@ fn eviction_alert(evictions: &Evictions) -> Alert {
 }
 
 fn clock_alert(status: &RetentionStatus) -> Option<Alert> {
-    let ahead = status.pending.trusted_time.map(|trusted| {
+    let ahead = status.pending.clock_jump.map(|jump| {
         let text = format!(
-            "The clock is far ahead of the last trusted time ({}), because of a downtime, a restore or a wrong clock. \
-             Old sessions, messages and dead letters will be deleted an hour after that start or jump.",
-            trusted.to_date_time()
+            "The clock is {} ahead of the last trusted time, because of a downtime, a restore or a wrong clock. Old \
+             sessions, messages and dead letters will be deleted by {}.",
+            format_duration(jump.ahead_ms),
+            jump.trusted_at.to_date_time()
         );
         let next = "If the clock is wrong, correct it. Otherwise save any old data that you need before then.";
         alert("clock_untrusted", text, next)
     });
-    let behind = status.clock_is_behind.map(|trusted| {
-        let text = format!("The clock is behind the last trusted time ({}).", trusted.to_date_time());
+    let behind = (status.clock_behind_ms > 0).then(|| {
+        let text = format!("The clock is {} behind the last trusted time.", format_duration(status.clock_behind_ms));
         alert("clock_untrusted", text, "If the clock is wrong, correct it. Otherwise this alert ends within an hour.")
     });
     behind.or(ahead)

@@ -7,8 +7,8 @@ use nightjar_base::internal::QueueId;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
-use nightjar_shard::DelayedMessage;
 use nightjar_shard::internal::{ArrivalTime, Reason, StoredEntry};
+use nightjar_shard::{DelayedMessage, Session};
 use nightjar_store::{Restoration, StoreError};
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -85,6 +85,30 @@ impl Copies {
                     let (digest, sequence) = (delayed_digest(delayed), copies.0.len() as u64);
                     copies.0.insert(StoredCopy { digest, arrived: None, queue: SessionId(0), sequence });
                 }
+            }
+        }
+        Ok(copies)
+    }
+
+    /// Indexes the messages of a session that have become dead letters since the snapshot.
+    pub(super) fn of_recent_dead_letters(
+        restoration: &mut Restoration,
+        (client_id, user): (&str, Option<&str>),
+        snapshot: SnapshotTime,
+    ) -> Result<Self, StoreError> {
+        let (shard, destination) = (&*restoration.shard_of(client_id), client_id.into());
+        let reasons = Reason::ALL.iter().filter(|_| shard.dead_letter_count() > 0);
+        let is_recent = |queue: &&Session| {
+            queue.user().map(|user| &**user) == user
+                && queue.dead_letter_info().is_some_and(|info| info.since > snapshot.0)
+        };
+        let recent = reasons.flat_map(|reason| shard.dead_letters_for(&destination, *reason)).filter(is_recent);
+        let queues: Vec<_> = recent.map(|queue| (shard.id(), queue.id())).collect();
+        let mut copies = Self::default();
+        for queue in queues {
+            let mut pages = QueuePages::new(queue, 0..u64::MAX);
+            while let Some(page) = pages.next(restoration)? {
+                page.iter().for_each(|entry| copies.insert(queue.1, entry));
             }
         }
         Ok(copies)

@@ -8,7 +8,7 @@ use crate::names::shorten;
 use crate::outbound::subscriber::Subscriber;
 use crate::time::GRACE_PERIOD_MS;
 use crate::{Broker, Handle};
-use nightjar_base::{ClientId, Tick};
+use nightjar_base::{ClientId, Tick, Wall};
 use nightjar_mqtt::{QoS, SubscriptionOptions, topic};
 use nightjar_platform::task;
 use nightjar_policy::internal::{Name, STREAM_PREFIX};
@@ -51,6 +51,8 @@ pub struct StoppedDestination {
     pub setting: EditedSetting,
     /// The topic of the first missed message, or the filter of a removed incoming rule.
     pub topic: String,
+    /// When the first message was missed.
+    pub since: Wall,
 }
 
 /// The source of a watch's observations.
@@ -106,7 +108,9 @@ impl EditWatch {
         let matches = |filters: &[String]| filters.iter().any(|filter| topic::matches(filter, topic));
         match &self.scope {
             Scope::Subscriber { subscriber, subscriptions, .. } if receives(subscriber, subscriptions, topic) => {
-                self.end();
+                if subscriber.may_receive(topic) {
+                    self.end();
+                }
             }
             Scope::Subscriber { subscriber, before, .. }
                 if before.receive(topic) && !is_queued_for_other_node(subscriber) =>
@@ -262,14 +266,18 @@ fn watch_subscriptions(broker: &Broker, subscriber: &Arc<Subscriber>, before: &R
     watches.start(broker, key, (scope, filters), broker.trusted_time.running_ms() + GRACE_PERIOD_MS);
 }
 
-/// Handles an edit of the rules or roles, before which the subscriber had the rights `before`.
-pub(crate) fn on_rights_edited(broker: &Broker, subscriber: &Arc<Subscriber>, before: &Rights) {
+/// Handles an edit of the rules or roles, given the subscriber's own rights and its routing rights before the edit.
+///
+/// An offline session may be routed by wider rights than its own. It then misses messages only after its next login.
+pub(crate) fn on_rights_edited(broker: &Broker, subscriber: &Arc<Subscriber>, (own, routing): (&Rights, &Rights)) {
     if is_bridge(&subscriber.client_id) {
         broker.edits.bridge_rights_changes.send_replace(());
     }
-    let after = subscriber.routing_rights();
-    if !after.is_open() && !before.has_same_rules(&after) {
-        watch_subscriptions(broker, subscriber, before, |filter| before.loses_messages_in(&after, filter));
+    let mut changes = vec![(own, subscriber.rights()), (routing, subscriber.routing_rights())];
+    changes.retain(|(before, after)| !after.is_open() && !before.has_same_rules(after));
+    if !changes.is_empty() {
+        let is_lost = |filter: &str| changes.iter().any(|(before, after)| before.loses_messages_in(after, filter));
+        watch_subscriptions(broker, subscriber, routing, is_lost);
     }
 }
 
@@ -309,7 +317,8 @@ impl Handle {
             let miss = watch.first_miss.lock();
             let miss = miss.as_ref().filter(|miss| now.since(miss.at) >= REPORT_DELAY_MS && !watch.has_ended())?;
             let topic = shorten(&miss.topic).into_owned();
-            Some(StoppedDestination { client_id: Arc::clone(client_id), setting: *setting, topic })
+            let since = Wall(self.broker.clock.now().0.saturating_sub(now.since(miss.at)));
+            Some(StoppedDestination { client_id: Arc::clone(client_id), setting: *setting, topic, since })
         };
         self.broker.edits.watches.table.read().by_destination.iter().filter_map(describe).collect()
     }

@@ -6,6 +6,7 @@ use super::{RECORD_SHARD, dead_letters, limits, policy, streams};
 use crate::records::Records;
 use crate::request_error::RequestError;
 use crate::stream_catalog::{self, definition::Definition};
+use crate::time::GRACE_PERIOD_MS;
 use crate::{Broker, Handle};
 use nightjar_base::Wall;
 use nightjar_shard::internal::Expected;
@@ -17,8 +18,17 @@ pub struct PendingDeletions {
     pub streams: Vec<(String, Wall)>,
     /// When lowered limits will delete dead letters.
     pub dead_letters: Option<Wall>,
-    /// The last trusted time, if deletions by age are waiting because the clock is far ahead of it.
-    pub trusted_time: Option<Wall>,
+    /// The deletions by age that wait because the clock is far ahead of the last trusted time.
+    pub clock_jump: Option<ClockJump>,
+}
+
+/// A forward jump of the clock, or a downtime, that is not trusted yet.
+#[derive(Clone, Copy, Debug)]
+pub struct ClockJump {
+    /// The length of the jump.
+    pub ahead_ms: u64,
+    /// When the jump is expected to be trusted.
+    pub trusted_at: Wall,
 }
 
 /// The past and pending deletions that an operator must know about.
@@ -30,8 +40,8 @@ pub struct RetentionStatus {
     pub early_trims: Vec<(String, EarlyTrim)>,
     /// The evictions of dead letters that no operator has acknowledged.
     pub evictions: Option<Evictions>,
-    /// The last trusted time, if the clock is behind it.
-    pub clock_is_behind: Option<Wall>,
+    /// How far the clock is behind the last trusted time.
+    pub clock_behind_ms: u64,
     /// Whether this node's system clock is not set, although the broker has had a correct time before.
     pub is_system_clock_unset: bool,
 }
@@ -74,7 +84,10 @@ pub(super) async fn find_pending_deletions(broker: &Broker) {
         });
         is_due |= is_waiting && has_older(policy::oldest_kept(definition.settings.limits, time.now));
     }
-    pending.trusted_time = is_due.then_some(time.earliest);
+    let jumped_at =
+        time.steady_since.max(broker.trusted_time.observe_clocks().range_since_untrusted_jump().unwrap_or_default().0);
+    let trusted_at = Wall(jumped_at.0 + GRACE_PERIOD_MS);
+    pending.clock_jump = is_due.then(|| ClockJump { ahead_ms: time.now.0 - time.earliest.0, trusted_at });
     *broker.pending_deletions.lock() = pending;
 }
 
@@ -92,7 +105,7 @@ impl Handle {
             pending: broker.pending_deletions.lock().clone(),
             early_trims: early_trims.collect(),
             evictions: Records::new(broker, RECORD_SHARD).get(""),
-            clock_is_behind: (time.now < time.latest).then_some(time.latest),
+            clock_behind_ms: time.latest.0 - time.now.0,
             is_system_clock_unset: broker.clock.machine_start_time().is_unset() && !time.now.is_unset(),
         }
     }

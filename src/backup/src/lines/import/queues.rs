@@ -36,11 +36,13 @@ pub(super) struct ImportedQueue {
     merged: Option<Range<u64>>,
     staying: Copies,
     displaced: Copies,
+    /// The messages that have become dead letters since the export. A replay of them would duplicate the imported ones.
+    dead: Copies,
 }
 
 impl ImportedQueue {
     fn new(limits: QueueLimits) -> Self {
-        let (staying, displaced) = Default::default();
+        let (staying, displaced, dead) = Default::default();
         Self {
             limits,
             next_packet_id: None,
@@ -49,6 +51,7 @@ impl ImportedQueue {
             merged: None,
             staying,
             displaced,
+            dead,
         }
     }
 
@@ -65,13 +68,17 @@ impl ImportedQueue {
 impl Importer {
     pub(super) fn import_session(&mut self, line: &SessionLine) -> Result<(), LineFailure> {
         let (client_id, now) = (line.client_id.as_str(), self.now);
+        let owner = (client_id, line.user.as_deref());
+        let dead = Copies::of_recent_dead_letters(&mut self.restoration, owner, self.snapshot)?;
         let shard = self.restoration.shard_of(client_id);
         let old = shard.session_by_client(client_id).map(|old| ((shard.id(), old.id()), old.expiry()));
         let mut displaced = Copies::default();
         if let Some((old, expiry)) = old {
             // A session without an expiry interval exists only for its will, so it cannot keep messages.
             if self.mode == ImportMode::Merge && expiry != 0 {
-                return self.merge_session(line, old);
+                self.merge_session(line, old)?;
+                self.queues.entry(old).and_modify(|imported| imported.dead = dead);
+                return Ok(());
             }
             displaced = self.retire_queue(old, client_id, Reason::SessionReplaced)?;
             self.replaced_sessions.insert(old);
@@ -94,7 +101,7 @@ impl Importer {
         }
         apply_op(shard, Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: 0, now });
         let blank = ImportedQueue::new(self.new_queue_limits);
-        let imported = ImportedQueue { next_packet_id: line.next_packet_id, displaced, ..blank };
+        let imported = ImportedQueue { next_packet_id: line.next_packet_id, displaced, dead, ..blank };
         self.queues.insert((shard.id(), session), imported);
         Ok(())
     }
@@ -224,7 +231,9 @@ impl Importer {
         let imported = self.queues.get_mut(&queue).expect("the queue is prepared before its messages");
         let displaced = imported.displaced.take(&entry, self.snapshot);
         let is_staying = displaced.is_none() && imported.staying.take(&entry, self.snapshot).is_some();
-        if let Some(copy) = displaced {
+        let dead = (displaced.is_none() && !is_staying).then(|| imported.dead.take(&entry, self.snapshot)).flatten();
+        self.accounted_dead_letters -= u64::from(dead.is_some());
+        if let Some(copy) = displaced.or(dead) {
             entry.arrived = copy.arrived;
             self.shard_mut(queue.0).withdraw_entry(copy.queue, copy.sequence);
         }
