@@ -146,6 +146,37 @@ fn a_cluster_with_unset_clocks_continues_from_its_stored_time() {
 }
 
 #[test]
+fn setting_an_unset_clock_reveals_the_downtime() {
+    let mut site = Site::start_with(&[""], use_fake_clocks);
+    site.create_offline_session(&Connect::v5("meter").persistent().expiry(u32::MAX));
+    let mut publisher = site.connect(&Connect::v5("publisher"));
+    publisher.publish_as(Publish::new("t/command", "open").qos(1).prop(prop::message_expiry(3_600)));
+    publisher.publish("t/n", "reading", 1);
+    site.wait_for_retention_checks();
+    site.boot(UNSET_CLOCK_HOURS);
+    set_clock_offset(&site.cluster, 0, 3 * DAY_HOURS);
+    site.wait_for_ctl("alerts", |alerts| alerts.to_string().contains("The time has moved forward by about 3 days"));
+    site.connect(&meter_connect()).expect_payload("reading");
+    site.wait_for_dead_letters("queue_age", 1);
+}
+
+#[test]
+fn a_waiting_replay_survives_a_start_a_year_ahead() {
+    let mut site = Site::start_with(&[&format!("{PLANT_STREAM}[session]\nqueue_messages = 40\n")], use_fake_clocks);
+    site.publish_numbers("t/n", 0..100);
+    site.create_offline_session(&meter_connect());
+    // The command waits for the replay, which waits for room in the queue.
+    let mut command = site.cluster[0].ctl_command(&["replay", "start", "--session", "meter", "t/#"]).spawn().unwrap();
+    site.wait_for_ctl("queue meter", |queue| queue["queued"].as_u64() > Some(0));
+    command.kill().unwrap();
+    command.wait().unwrap();
+    site.boot(365 * DAY_HOURS);
+    site.wait_for_retention_checks();
+    site.boot(0);
+    expect_numbers(&mut site.connect(&meter_connect()), 0..100);
+}
+
+#[test]
 fn lowered_limits_wait_through_a_reload_a_restart_and_a_failover() {
     let lowered = format!("{PLANT_STREAM}max_age = '1s'\n[limits]\ndead_letter_age = '1s'\n");
     let mut site = Site::start(&[PLANT_STREAM; 3]);

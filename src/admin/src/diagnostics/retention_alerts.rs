@@ -86,7 +86,7 @@ fn eviction_alert(evictions: &Evictions) -> Alert {
 fn clock_alert(status: &RetentionStatus) -> Option<Alert> {
     let ahead = status.pending.clock_jump.map(|jump| {
         let text = format!(
-            "The clock is {} ahead of the last trusted time, because of a downtime, a restore or a wrong clock. Old \
+            "The time has moved forward by {}, because of a downtime, a restore or a change of the clock. Old \
              sessions, messages and dead letters will be deleted by {}.",
             format_duration(jump.ahead_ms),
             jump.trusted_at.to_date_time()

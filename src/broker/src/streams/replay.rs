@@ -23,8 +23,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A replay's record expires this many milliseconds after its last progress. The expiry also keeps an old replay from
-/// resuming when a backup is restored.
+/// A replay's record expires this many milliseconds after the replay has ended.
 const REPLAY_RECORD_RETENTION_MS: u64 = 30 * 86_400_000;
 const MAX_RUNNING_REPLAYS: usize = 16;
 const MAX_ENDED_REPLAYS: usize = 100;
@@ -152,7 +151,8 @@ impl StoredRecord for StreamReplay {
     }
 
     fn to_record(&self, now: Wall) -> Record {
-        let expires = Some(Wall(now.0 + REPLAY_RECORD_RETENTION_MS));
+        // No clock may end a running replay. Its record still needs an expiry time, so that a restore removes it.
+        let expires = Some(Wall(if self.end.is_some() { now.0 + REPLAY_RECORD_RETENTION_MS } else { u64::MAX }));
         Record { value: serde_json::json!(self).to_string().into(), expires }
     }
 }

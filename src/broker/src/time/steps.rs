@@ -6,6 +6,7 @@ use super::timeline::{TimeBounds, Timeline};
 use nightjar_base::{Tick, Wall};
 use nightjar_platform::clock::Clock;
 use parking_lot::{Mutex, MutexGuard};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The drift between the wall clock and the monotonic clock that does not count as a jump, in milliseconds. The process
 /// may be suspended between reading the two clocks.
@@ -70,6 +71,8 @@ pub(crate) struct TrustedTime {
     clock: Clock,
     jump_detector: Mutex<ClockJumpDetector>,
     timeline: Mutex<RunningTimeline>,
+    /// Whether the process has started with an unset system clock, and has not seen a jump since.
+    awaits_clock: AtomicBool,
 }
 
 struct RunningTimeline {
@@ -83,7 +86,8 @@ impl TrustedTime {
     pub(crate) fn new(clock: Clock) -> Self {
         let (now, tick) = (clock.now(), clock.tick());
         let timeline = Mutex::new(RunningTimeline { timeline: Timeline::new(now), advanced_at: tick, jumps: 0 });
-        Self { jump_detector: Mutex::new(ClockJumpDetector::new(now, tick)), timeline, clock }
+        let awaits_clock = clock.machine_start_time().is_unset().into();
+        Self { jump_detector: Mutex::new(ClockJumpDetector::new(now, tick)), timeline, awaits_clock, clock }
     }
 
     /// Continues from a stored timeline. The time since it was stored counts as downtime.
@@ -133,7 +137,12 @@ impl TrustedTime {
     /// Reads the clocks, logs a forward jump, and returns the updated state.
     pub(crate) fn observe_clocks(&self) -> ClockJumpDetector {
         let mut steps = self.jump_detector.lock();
-        if let Some(forward) = steps.record_reading(self.clock.now(), self.clock.tick()) {
+        let before = steps.last_wall_time;
+        let jump = steps.record_reading(self.clock.now(), self.clock.tick());
+        if jump.is_some() && self.awaits_clock.swap(false, Ordering::Relaxed) && !before.is_unset() {
+            // The process has continued from its stored time, so this jump is the downtime before its start.
+            *steps = ClockJumpDetector::new(steps.last_wall_time, steps.last_tick);
+        } else if let Some(forward) = jump {
             let (seconds, minutes) = (forward / 1000, GRACE_PERIOD_MS / 60_000);
             tracing::warn!(
                 seconds,
