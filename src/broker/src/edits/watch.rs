@@ -108,9 +108,8 @@ impl EditWatch {
         let matches = |filters: &[String]| filters.iter().any(|filter| topic::matches(filter, topic));
         match &self.scope {
             Scope::Subscriber { subscriber, subscriptions, .. } if receives(subscriber, subscriptions, topic) => {
-                if subscriber.may_receive(topic) {
-                    self.end();
-                }
+                // A session that is routed only by wider rights than its own may still miss messages after a login.
+                self.has_ended.fetch_or(subscriber.may_receive(topic), Relaxed);
             }
             Scope::Subscriber { subscriber, before, .. }
                 if before.receive(topic) && !is_queued_for_other_node(subscriber) =>
