@@ -125,7 +125,7 @@ pub(crate) struct ReaderPermissions {
 }
 
 impl ReaderPermissions {
-    /// Loads the state of a subscription. A transient subscription always starts anew.
+    /// Loads the state of a subscription. A transient subscription has no stored state.
     pub(crate) fn load(broker: &Broker, owner: RecordOwner<'_>, topic_filter: &str, is_persistent: bool) -> Self {
         Self {
             client_id: owner.0.into(),
