@@ -14,6 +14,7 @@
 //! | `source`, `files` | where the configuration comes from; digests of the files that it names |
 //! | `file_texts`, `mounts` | detect partly written files and stale bind mounts |
 //! | `config_warnings`, `stream_warnings` | warn about settings that are valid but probably unintended |
+//! | `disk_budget` | warns when the configured budgets cannot fit the disk |
 //! | `peers`, `peer_rules`, `cluster` | requests between nodes; exchanges access rules; the node as part of a cluster |
 //! | `admin_settings`, `build` | build the parts from the configuration |
 //! | `listeners`, `event_loop`, `bridges` | listeners; the threads that serve connections; bridges |
@@ -24,7 +25,6 @@
 //! | `config_status`, `preview` | reports values, failed reloads and unapplied edits; previews a reload |
 //! | `reload`, `config_watch` | applies a new configuration; reloads when the configuration files change |
 //! | `cluster_bridges`, `bridge_changes` | applies run-time bridge changes in a cluster; makes and stores them |
-//! | `disk_budget` | warns when the configured budgets cannot fit the disk |
 //! | `admin_api` | the node operations of the admin API |
 //! | `running` | runs a node on its own thread: the only way to start and stop one |
 //! | `process` | adds what the program needs: signals, systemd, limits and exit codes |

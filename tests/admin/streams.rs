@@ -2,7 +2,7 @@
 
 use crate::http::AdminClient;
 use crate::support::command::stdout_and_stderr;
-use crate::support::{Client, Connect, Disk, Publish, WAIT_TIMEOUT, Will, missing, prop, wait_until};
+use crate::support::{Client, Connect, Disk, Publish, WAIT_TIMEOUT, Will, missing, ms, prop, wait_until};
 use crate::team::{SLOW_TIMEOUT, expect_success, start_three_nodes};
 use serde_json::{Value, json};
 use std::ops::Range;
@@ -261,24 +261,29 @@ fn a_stream_on_a_nearly_full_disk_keeps_its_size_and_raises_an_alert() {
     let _disk = Disk::tmpfs(&admin.broker.data(), 600).unwrap_or_else(|why| missing(&why));
     admin.broker.start_again();
     let mut publisher = admin.broker.v5("publisher");
-    let mut publish_10_mb = || (0..50).for_each(|_| assert_eq!(publisher.publish("plant/a", vec![7; 200_000], 1), 0));
-    (0..3).for_each(|_| publish_10_mb());
+    let mut publish = |count| (0..count).for_each(|_| assert_eq!(publisher.publish("plant/a", vec![7; 200_000], 1), 0));
+    publish(150);
     admin.broker.checkpoint();
     assert_eq!(admin.stream_details("plant")["first_offset"], 1);
     let other = std::fs::File::create(admin.broker.data().join("another program")).unwrap();
     rustix::fs::fallocate(other, rustix::fs::FallocateFlags::empty(), 0, 370 << 20).unwrap();
     admin.broker.wait_log(&["the disk is short of space"]);
-    // Publish more than the free disk space, in steps that are slow enough for the broker's periodic checks. The check
-    // that notices the shortage may come after the first step.
-    for _ in 0..30 {
-        publish_10_mb();
-        wait_until("the stream has stopped growing", SLOW_TIMEOUT, || {
-            let messages = admin.stream_details("plant")["messages"].as_u64().unwrap();
-            assert!(messages >= 150, "{messages}");
-            messages <= 200
-        });
+    let messages = || admin.stream_details("plant")["messages"].as_u64().unwrap();
+    let mut published = 150;
+    wait_until("a new message has replaced an old one", SLOW_TIMEOUT, || {
+        publish(1);
+        published += 1;
+        std::thread::sleep(ms(200));
+        messages() < published
+    });
+    let size = messages();
+    // Publish more than the free disk space, in steps that are slow enough for the broker's periodic checks.
+    for _ in 0..20 {
+        publish(50);
+        wait_until("the stream has stopped growing", SLOW_TIMEOUT, || messages() <= size);
+        assert!(messages() >= 150);
     }
     wait_until("an alert says so", SLOW_TIMEOUT, || admin.has_alert("stream_trimmed"));
-    assert_eq!(admin.stream_details("plant")["next_offset"], 1_651);
+    assert_eq!(admin.stream_details("plant")["next_offset"], published + 1_001);
     admin.broker.kill();
 }
