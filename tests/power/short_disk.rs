@@ -34,8 +34,12 @@ fn free_mib(broker: &Broker) -> u64 {
 /// Another program takes all but `leave_mib` of the free space.
 fn occupy(broker: &Broker, leave_mib: u64) -> PathBuf {
     let path = broker.data().join("another program");
-    let bytes = (free_mib(broker) - leave_mib) << 20;
-    rustix::fs::fallocate(File::create(&path).unwrap(), rustix::fs::FallocateFlags::empty(), 0, bytes).unwrap();
+    // The broker may allocate space between the measurement and the allocation.
+    wait_until("the space is taken", TIMEOUT, || {
+        let file = File::create(&path).unwrap();
+        let bytes = (free_mib(broker) - leave_mib) << 20;
+        rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes).is_ok()
+    });
     path
 }
 

@@ -255,7 +255,8 @@ fn clean_connections_share_log_entries() {
             assert!(client.subscribe(id, TIMEOUT).await && client.publish(id, "message", QoS::AtLeastOnce).await);
             client.disconnect().await;
         };
-        task::sleep(SECOND).await;
+        // After its start, each node stores its retention limits once.
+        task::sleep(5 * SECOND).await;
         let before = entries();
         for number in 0..10 {
             visit(1, &format!("visitor {number}")).await;

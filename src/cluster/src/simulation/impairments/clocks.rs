@@ -13,6 +13,7 @@ use crate::simulation::scripted_client::{Client, with_session_for_hours};
 use crate::simulation::service::does_node_serve_client;
 use crate::simulation::world::{DAY_MS, FaultProfile, World};
 use nightjar_base::Wall;
+use nightjar_mqtt::Connect;
 use nightjar_platform::task;
 use nightjar_shard::Session;
 use nightjar_store::simulated_disk::Random;
@@ -70,14 +71,19 @@ async fn session_survives_when_others_start(world: &World, voter: usize) -> bool
     Client::connect_within(&node(world, voter), "client", with_session_for_hours, TIMEOUT).await.session_present
 }
 
+/// The stored time covers a clock that is more than an hour ahead, so this clock is ahead by less.
 #[test]
 fn a_sole_voter_with_a_fast_clock_expires_nothing() {
     check_with_profile(
         FaultProfile { shards: 1, ..scenario_profile() },
         InjectedFault::Without(Safeguard::DistrustLoneClock),
         async |world| {
-            drop(Client::connect(&node(world, 0), "client", with_session_for_hours).await.unwrap());
-            let voter = start_only_voter(world, DAY_MS.cast_signed()).await;
+            let for_minutes = |connect: &mut Connect| {
+                with_session_for_hours(connect);
+                connect.properties.session_expiry = 20 * 60;
+            };
+            drop(Client::connect(&node(world, 0), "client", for_minutes).await.unwrap());
+            let voter = start_only_voter(world, 40 * 60_000).await;
             let guarantee_holds = session_survives_when_others_start(world, voter).await;
             assert_eq!(node(world, voter).broker.untrusted_time(), 0, "most clocks agree");
             guarantee_holds
