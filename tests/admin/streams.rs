@@ -277,13 +277,14 @@ fn a_stream_on_a_nearly_full_disk_keeps_its_size_and_raises_an_alert() {
         messages() < published
     });
     let size = messages();
+    assert!(size <= 200, "the stream grew to {size} messages on a short disk");
     // Publish more than the free disk space, in steps that are slow enough for the broker's periodic checks.
-    for _ in 0..20 {
+    for _ in 0..30 {
         publish(50);
         wait_until("the stream has stopped growing", SLOW_TIMEOUT, || messages() <= size);
         assert!(messages() >= 150);
     }
     wait_until("an alert says so", SLOW_TIMEOUT, || admin.has_alert("stream_trimmed"));
-    assert_eq!(admin.stream_details("plant")["next_offset"], published + 1_001);
+    assert_eq!(admin.stream_details("plant")["next_offset"], published + 1_501);
     admin.broker.kill();
 }
