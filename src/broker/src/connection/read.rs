@@ -29,6 +29,11 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 const READS_PER_PASS: usize = 4;
 /// The number of packets in one read above which the task yields. A read can contain very many small packets.
 const PACKETS_PER_PASS: u64 = 1000;
+/// The size of a read while a client floods the broker with packets of at most [`TINY_PACKET_BYTES`]. A full buffer
+/// would hold 32,768 pings, and the thread's other clients would wait for all of them.
+const TINY_PACKET_READ_BYTES: usize = 4 * 1024;
+/// The size of a ping or an acknowledgement.
+const TINY_PACKET_BYTES: u64 = 4;
 /// When the pending operations of one read exceed this size, they are submitted before the read is finished. A short
 /// message can fan out to thousands of queues.
 const OP_BYTES_PER_PASS: usize = 1 << 20;
@@ -106,7 +111,8 @@ impl Connection {
         receive: impl FnOnce(&Self, &mut [u8]) -> io::Result<usize>,
     ) -> Result<usize, DisconnectCause> {
         READ_BUFFER.with(|buffer| {
-            let buffer = &mut *buffer.borrow_mut();
+            let length = if self.sends_tiny_packets { TINY_PACKET_READ_BYTES } else { READ_BUFFER_BYTES };
+            let buffer = &mut buffer.borrow_mut()[..length];
             let count = match receive(self, buffer) {
                 Ok(0) => return Err(DisconnectCause::Closed),
                 Ok(count) => count,
@@ -303,6 +309,8 @@ impl Connection {
         self.is_closing |= result.is_err();
         stats::add(|s| &s.packets_received, packets);
         self.exceeded_packet_budget = packets > PACKETS_PER_PASS;
+        let are_tiny = packets > 0 && consumed as u64 <= packets * TINY_PACKET_BYTES;
+        self.sends_tiny_packets = are_tiny && (self.sends_tiny_packets || self.exceeded_packet_budget);
         (consumed, result)
     }
 

@@ -91,6 +91,7 @@ impl Connection {
             waits_for_earlier_ops: false,
             may_have_forwarded: false,
             exceeded_packet_budget: false,
+            sends_tiny_packets: false,
             must_yield_before_read: false,
             is_closing: false,
             drops_remaining_messages: false,
