@@ -70,9 +70,9 @@ impl Shard {
     }
 
     /// Whether any user, group, role or key-value record (such as a dashboard account) has changed since the last
-    /// freeze.
+    /// freeze. Records that the broker writes by itself do not count.
     #[must_use]
     pub fn has_user_changes(&self) -> bool {
-        self.users.unwritten_change_bytes() + self.records.unwritten_change_bytes() > 0
+        self.users.unwritten_change_bytes() > 0 || self.records.has_user_changes
     }
 }

@@ -82,7 +82,7 @@ pub mod internal {
     pub use crate::login::{Login, PasswordEntry, Publisher};
     pub use crate::op::Op;
     pub use crate::protocol::{BASE_PROTOCOL, Feature, NEWEST_PROTOCOL, ROLLBACK_RELEASE, refusal_for};
-    pub use crate::records::{Expected, Record, RecordChange};
+    pub use crate::records::{Expected, Record, RecordChange, is_housekeeping_record};
     pub use crate::stored_entry::{ArrivalTime, History, StoredEntry};
     pub use crate::streams::{StreamPosition, stream_id};
 }

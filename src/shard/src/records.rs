@@ -1,6 +1,6 @@
 //! A small key-value table for administrative data, such as dashboard accounts. Requires cluster protocol 5.
 //!
-//! The shard does not interpret keys or values, so a new kind of record needs no new operation or row format.
+//! The shard does not interpret values, so a new kind of record needs no new operation or row format.
 
 use crate::freezer::Freezer;
 use crate::{Shard, codec, keys};
@@ -12,6 +12,13 @@ use std::sync::Arc;
 
 /// The approximate size, in bytes, of the row of one changed key-value record.
 const ESTIMATED_ROW_BYTES: usize = 512;
+
+/// Whether the broker writes the record with this key by itself. Such a record does not make a store count as used, and
+/// does not justify a checkpoint.
+#[must_use]
+pub fn is_housekeeping_record(key: &str) -> bool {
+    key.starts_with("retention/") || key.starts_with("edit/")
+}
 
 /// A value in the key-value table. This is a stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +62,8 @@ pub(crate) struct Records {
     /// The number of parts of each row that is in the tables.
     part_counts_by_row: BTreeMap<u64, u16>,
     changed_rows: BTreeSet<u64>,
+    /// Whether any of the changed rows is not a housekeeping record.
+    pub(crate) has_user_changes: bool,
     /// The previous records, which answer queries while a snapshot is replacing the shard's state.
     previous_records: Option<Box<Records>>,
 }
@@ -85,6 +94,7 @@ impl Records {
 
     fn set(&mut self, key: Arc<str>, record: Option<Record>) {
         let old_row = self.by_key.remove(&key).map(|(row, _)| row);
+        self.has_user_changes |= (old_row.is_some() || record.is_some()) && !is_housekeeping_record(&key);
         if let Some(row) = old_row {
             self.keys_by_row.remove(&row);
             self.expiring_keys.remove(&key);
@@ -108,6 +118,7 @@ impl Records {
 
     pub(crate) fn begin_freeze(&mut self, shard: ShardId, freezer: &mut Freezer) {
         let mut changes = Vec::new();
+        self.has_user_changes = false;
         for row in std::mem::take(&mut self.changed_rows) {
             let base = keys::record_key(shard, row);
             let old_parts = self.part_counts_by_row.remove(&row).unwrap_or(0);

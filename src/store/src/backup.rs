@@ -15,6 +15,7 @@ use crate::snapshot::{RowChunk, SNAPSHOT_CHUNK_BYTES, read_chunk};
 use nightjar_base::{FrozenRows, ShardId};
 use nightjar_platform::thread;
 use nightjar_shard::Shard;
+use nightjar_shard::internal::is_housekeeping_record;
 use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -50,9 +51,8 @@ pub struct ShardTotals {
 impl ShardTotals {
     pub(crate) fn from_shard(shard: &Shard) -> Self {
         let (users, groups, roles) = shard.directory().read().counts();
-        // The broker writes the records about retention and edits by itself, so they do not make a store count as used.
-        let is_user_data = |key: &str| !key.starts_with("retention/") && !key.starts_with("edit/");
-        let records = shard.records("").filter(|(key, record)| record.expires.is_none() && is_user_data(key)).count();
+        let records =
+            shard.records("").filter(|(key, record)| record.expires.is_none() && !is_housekeeping_record(key)).count();
         Self {
             users: (users + groups + roles + records) as u64,
             sessions: shard.session_count() as u64,

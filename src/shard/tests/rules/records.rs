@@ -43,3 +43,15 @@ fn a_reused_row_keeps_nothing_of_its_previous_record() {
         apply_and_list_records(&mut fixture, vec![record_change("small", Expected::Any, None, None)], 10).is_empty()
     );
 }
+
+#[test]
+fn housekeeping_records_are_stored_but_do_not_ask_for_a_checkpoint() {
+    let mut fixture = Fixture::new();
+    for (key, is_user_change) in [("account/ann", true), ("retention/clock", false), ("edit/reader", false)] {
+        let changes = vec![record_change(key, Expected::Any, Some("1"), None)];
+        fixture.apply(Op::ChangeRecords { changes, now: Wall(0) });
+        assert_eq!(fixture.shard.has_user_changes(), is_user_change, "{key}");
+        fixture.reload();
+        assert!(fixture.shard.record(key).is_some() && !fixture.shard.has_user_changes(), "{key}");
+    }
+}
