@@ -255,8 +255,14 @@ fn clean_connections_share_log_entries() {
             assert!(client.subscribe(id, TIMEOUT).await && client.publish(id, "message", QoS::AtLeastOnce).await);
             client.disconnect().await;
         };
-        // After its start, each node stores its retention limits once.
-        task::sleep(5 * SECOND).await;
+        let has_all_limits = || {
+            let observer = node(world, 0);
+            let shard = observer.store.lock(ShardId(0));
+            let limits = shard.record("retention/dead-letters");
+            limits.is_some_and(|limits| ["n1", "n2", "n3"].iter().all(|name| limits.value.contains(name)))
+        };
+        wait_until("each node has stored its retention limits", has_all_limits).await;
+        task::sleep(SECOND).await;
         let before = entries();
         for number in 0..10 {
             visit(1, &format!("visitor {number}")).await;

@@ -92,6 +92,15 @@ fn a_sole_voter_with_a_fast_clock_expires_nothing() {
 }
 
 #[test]
+fn a_sole_voter_whose_clock_is_a_day_ahead_expires_nothing() {
+    assert!(run(FaultProfile { shards: 1, ..scenario_profile() }, InjectedFault::None, &async |world: &Arc<World>| {
+        drop(Client::connect(&node(world, 0), "client", with_session_for_hours).await.unwrap());
+        let voter = start_only_voter(world, DAY_MS.cast_signed()).await;
+        session_survives_when_others_start(world, voter).await
+    }));
+}
+
+#[test]
 fn a_session_detached_under_a_slow_clock_survives_the_correction() {
     assert!(run(FaultProfile { shards: 1, ..scenario_profile() }, InjectedFault::None, &async |world: &Arc<World>| {
         let voter = start_only_voter(world, -DAY_MS.cast_signed()).await;
