@@ -1,7 +1,8 @@
 //! Wrong clocks, short disks and lowered limits delete nothing that the operator has not asked to delete.
 
-use crate::fake_clocks::{set_clock_offset, use_fake_clocks};
+use crate::fake_clocks::{FAKETIME_LIBRARY, set_clock_offset, use_fake_clocks};
 use crate::site::{ALLOW_ALL_RULES, Site, dead_letter_count, expect_numbers};
+use crate::support::command::nightjar;
 use crate::support::{Connect, Disk, Publish, Will, burst, missing, prop};
 use serde_json::Value;
 
@@ -85,6 +86,24 @@ fn a_start_with_the_clock_a_year_ahead_deletes_nothing() {
 #[test]
 fn a_cluster_that_starts_a_year_ahead_deletes_nothing() {
     start_a_year_ahead(3);
+}
+
+#[test]
+fn a_restore_with_the_clock_a_year_ahead_deletes_nothing() {
+    let mut site = Site::start_with(&[""], use_fake_clocks);
+    site.create_offline_session(&meter_connect());
+    let command = Publish::new("t/command", "open").qos(1).prop(prop::message_expiry(3_600));
+    site.connect(&Connect::v5("publisher")).publish_as(command);
+    let (backup, data) = (site.cluster[0].scratch().join("backup"), site.cluster[0].data());
+    site.cluster[0].ctl(&["backup", backup.to_str().unwrap()]);
+    site.cluster.kill(0);
+    std::fs::remove_dir_all(&data).unwrap();
+    let mut restore = nightjar();
+    restore.envs([("LD_PRELOAD", FAKETIME_LIBRARY), ("FAKETIME", "+365d"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);
+    let output = restore.args(["store", "restore"]).arg(backup).arg("--data").arg(data).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    site.cluster.start_again(0);
+    site.connect(&meter_connect()).expect_payload("open");
 }
 
 #[test]

@@ -46,10 +46,10 @@ impl Shard {
     pub fn resume_copy(&mut self, copied: Wall, now: Wall) {
         self.delay_sessions(copied, now);
         for id in self.queue_ids() {
-            // Do not drop expired messages from bridge queues, because the broker turns those messages into dead
-            // letters once they exceed `queue_age`.
+            // The broker decides about the messages that have expired since the backup, because `now` may be wrong.
+            // It also turns those in bridge queues into dead letters once they exceed `queue_age`.
             if !matches!(self.session(id).map(Session::owner), Some(Owner::Bridge(_))) {
-                self.drop_expired_messages(id, now, &mut Vec::new());
+                self.drop_expired_messages(id, copied, &mut Vec::new());
             }
             let Some(session) = self.sessions.get_mut(&id) else { continue };
             // Sessions that were connected are detached at startup, as after a crash.
