@@ -196,6 +196,21 @@ fn a_waiting_replay_survives_a_start_a_year_ahead() {
 }
 
 #[test]
+fn a_reload_warns_about_lowered_limits_of_dead_letters() {
+    let mut site = Site::start(&[""]);
+    for (limits, is_lowered) in [
+        ("dead_letter_bytes = '1MiB'", true),
+        ("dead_letter_bytes = '2MiB'", false),
+        ("dead_letter_age = 'unlimited'", false),
+        ("", true),
+    ] {
+        site.write_config(0, &format!("[limits]\n{limits}\n"), ALLOW_ALL_RULES);
+        let response = site.ctl("reload").to_string();
+        assert_eq!(response.contains("the lower limit deletes"), is_lowered, "{limits}: {response}");
+    }
+}
+
+#[test]
 fn lowered_limits_wait_through_a_reload_a_restart_and_a_failover() {
     let lowered = format!("{PLANT_STREAM}max_age = '1s'\n[limits]\ndead_letter_age = '1s'\n");
     let mut site = Site::start(&[PLANT_STREAM; 3]);

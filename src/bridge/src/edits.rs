@@ -7,7 +7,9 @@ use crate::internal::BridgeConfig;
 use crate::mqtt::selection::exclusion_reason;
 use crate::queue::Queue;
 use nightjar_base::{SessionId, Tick, Wall};
-use nightjar_broker::internal::{EarlierFilter, EditWatch, EditedSetting, FilterSettings, StoredEntry};
+use nightjar_broker::internal::{
+    EarlierFilter, EditWatch, EditedSetting, FilterSettings, GRACE_PERIOD_MS, StoredEntry,
+};
 use nightjar_config::internal::Bridge;
 use nightjar_mqtt::Message;
 use nightjar_policy::{Direction, overlaps};
@@ -18,8 +20,6 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 /// The description in the dead letter of a message that only the edited filter rejects.
 pub(crate) const FILTER_CHANGED: &str =
     "filter or exclude has changed since the message was queued, and now rejects it";
-/// A bridge is busy if it has received a message in this many milliseconds before an edit.
-const BUSY_MS: u64 = 60_000;
 
 /// A message with its direction, local topic and arrival time.
 pub(crate) type Candidate<'a> = (Direction, &'a str, &'a Message, Wall);
@@ -109,7 +109,7 @@ impl FilterHistory {
 }
 
 /// Watches an edit of the incoming rules. The remote no longer sends the messages of a removed rule, so they are
-/// presumed to continue if the bridge was busy until the edit.
+/// presumed to continue if the bridge has received a message within one grace period before the edit.
 #[derive(Default)]
 pub(crate) struct IncomingActivity {
     last_message_at: Option<Tick>,
@@ -129,7 +129,7 @@ impl IncomingActivity {
         queue.incoming_activity.watch.take_if(|(filter, _)| !is_lost(filter));
         let (counts, now) = (queue.status.counts(), queue.node.clock.tick());
         let mut used = queue.config.rules.rules().iter().zip(&counts.rules);
-        if queue.incoming_activity.last_message_at.is_some_and(|at| now.since(at) < BUSY_MS)
+        if queue.incoming_activity.last_message_at.is_some_and(|at| now.since(at) < GRACE_PERIOD_MS)
             && let Some((rule, _)) =
                 used.find(|(rule, counts)| counts.received.messages.get() > 0 && is_lost(rule.remote_filter()))
         {

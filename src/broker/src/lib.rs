@@ -167,6 +167,7 @@ pub mod internal {
     pub use crate::inspect::accounts::{DeadLetterSummary, FillingQueue};
     pub use crate::inspect::preview::Candidate;
     pub use crate::inspect::retained::preview;
+    pub use crate::limits::storage::DeadLetterLimits;
     pub use crate::records::{Records, StoredRecord};
     pub use crate::request_error::RequestError;
     pub use crate::retention::budget::DeadLetterBudget;
@@ -178,6 +179,7 @@ pub mod internal {
     pub use crate::streams::replay::{ReplayCounts, ReplayDestination, ReplayEnd, StreamReplay};
     pub use crate::streams::scan::Scan;
     pub use crate::streams::start::parse_time;
+    pub use crate::time::GRACE_PERIOD_MS;
     pub use nightjar_shard::internal::{
         Account, BASE_PROTOCOL, Expected, Feature, ROLLBACK_RELEASE, Reason, ReasonCounts, Record, RecordChange,
         StoredEntry,

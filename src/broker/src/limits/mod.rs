@@ -5,7 +5,7 @@ pub(crate) mod memory_budget;
 pub(crate) mod overload;
 pub(crate) mod quotas;
 pub(crate) mod reached;
-mod storage;
+pub(crate) mod storage;
 
 use crate::limits::quotas::RateLimit;
 use nightjar_base::millis;

@@ -43,18 +43,26 @@ pub(super) fn bridge_queue_limits(config: &Config, bridge: &Bridge) -> QueueLimi
 
 /// The limits at which dead letters are evicted.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct DeadLetterLimits {
+pub struct DeadLetterLimits {
     pub(crate) max_age_ms: Option<u64>,
     pub(crate) max_bytes: u64,
 }
 
 impl DeadLetterLimits {
-    pub(super) fn new(config: &Config) -> Self {
+    /// The limits that `config` sets.
+    #[must_use]
+    pub fn new(config: &Config) -> Self {
         let disk = disk_capacity_bytes(config);
         let default_bytes = disk.map_or(DEAD_LETTER_BYTES_IN_MEMORY, |disk| disk / DEAD_LETTER_DISK_DIVISOR);
         Self {
             max_age_ms: config.limits.dead_letter_age.map(nightjar_base::millis),
             max_bytes: config.limits.dead_letter_bytes.unwrap_or(default_bytes),
         }
+    }
+
+    /// Whether either limit is lower than in `other`.
+    #[must_use]
+    pub fn is_stricter_than(self, other: Self) -> bool {
+        self.max_bytes < other.max_bytes || self.max_age_ms.unwrap_or(u64::MAX) < other.max_age_ms.unwrap_or(u64::MAX)
     }
 }

@@ -14,4 +14,4 @@ pub(crate) mod timestamp;
 
 /// The running time that an operator has to correct a clock, a limit or a permission before the broker discards data
 /// because of it.
-pub(crate) const GRACE_PERIOD_MS: u64 = 3_600_000;
+pub const GRACE_PERIOD_MS: u64 = 3_600_000;
