@@ -171,6 +171,53 @@ fn a_stream_reader_waits_only_for_topics_that_it_could_read_before() {
     }
 }
 
+/// Leaves the messages 0 to 9 in the queue of an offline stream reader, which then loses their topic.
+fn site_with_denied_messages_in_the_queue(nodes: usize, other_filter: Option<&str>) -> Site {
+    let mut site = site_with_offline_stream_reader(nodes, "t/# other");
+    let mut reader = site.connect(&Connect::v5("reader").clean(false).expiry(1_000_000).manual());
+    other_filter.into_iter().for_each(|filter| assert_eq!(reader.subscribe(filter, 1), 1));
+    site.publish_numbers("t/lost", 0..10);
+    expect_numbers(&mut reader, 0..10);
+    reader.disconnect();
+    site.reload_config(STREAM, &reader_rules("t/kept other"));
+    site
+}
+
+#[test]
+fn a_stream_reader_waits_at_a_message_in_its_queue() {
+    for nodes in [1, 3] {
+        let mut site = site_with_denied_messages_in_the_queue(nodes, None);
+        site.publish_numbers("t/kept", 10..11);
+        site.kill_and_restart();
+        let mut reader = stream_reader(&site);
+        wait_for_subjects(&site, "stream_reader_waiting", &["reader"]);
+        site.reload_config(STREAM, &reader_rules("t/#"));
+        expect_numbers(&mut reader, 0..11);
+        wait_for_subjects(&site, "stream_reader_waiting", &[]);
+        site.wait_for_dead_letters("denied", 0);
+    }
+}
+
+#[test]
+fn denied_messages_in_the_queue_become_dead_letters_after_the_grace_period() {
+    let mut site = site_with_denied_messages_in_the_queue(1, None);
+    let _reader = stream_reader(&site);
+    wait_for_subjects(&site, "stream_reader_waiting", &["reader"]);
+    restart_after_running_for(&mut site, 70);
+    let mut reader = stream_reader(&site);
+    site.wait_for_dead_letters("denied", 10);
+    site.wait_for_ctl("alerts", |alerts| alerts.to_string().contains("skipped 10 messages"));
+    site.publish_numbers("t/kept", 10..11);
+    expect_numbers(&mut reader, 10..11);
+}
+
+#[test]
+fn denied_stream_messages_do_not_block_other_subscriptions() {
+    let site = site_with_denied_messages_in_the_queue(1, Some("other"));
+    let _reader = stream_reader(&site);
+    site.wait_for_dead_letters("denied", 10);
+}
+
 #[test]
 fn a_transient_stream_reader_waits_too() {
     let mut site = Site::start(&[STREAM]);

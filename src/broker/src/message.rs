@@ -6,6 +6,10 @@ use nightjar_proposals::Publication;
 use std::cell::OnceCell;
 use std::sync::Arc;
 
+/// The user property that carries a stream message's offset. In a SUBSCRIBE, it specifies the start position, as in
+/// EMQX.
+pub(crate) const STREAM_OFFSET_PROPERTY: &str = "stream-offset";
+
 /// The messages that one publisher has sent to a shared subscription's stored queue, and that the store has not applied
 /// yet.
 pub(crate) struct PendingGroupQueue {

@@ -17,6 +17,7 @@ use crate::outbound::send_state::SendState;
 use crate::registry::ClientLock;
 use crate::reporting::{ClientEvent, report};
 use crate::session::{SessionBinding, takeover};
+use crate::streams::readers::ConnectionStreamReaders;
 use crate::{Broker, catch_up, groups, ids, notices, rights, stats};
 use nightjar_config::ControlCharacters;
 use nightjar_config::internal::EscapeProperties;
@@ -89,6 +90,8 @@ pub(super) fn establish_connection(
     let shares = restore_subscriptions(broker, &client, &mut start);
     rights::apply_changes_since_login(broker, &client, &start.subscriber, &access);
     close_if_unservable(broker, &client, &start);
+    // The readers come first, because they decide about the denied stream messages in the queue.
+    let stream_readers = ConnectionStreamReaders::resume(broker, &client, &start.subscriber);
     resume_queues(broker, &client, &start, &shares);
     report(broker, ClientEvent::Connected { client: &client });
 
@@ -102,6 +105,7 @@ pub(super) fn establish_connection(
     let start = InitialConnectionState {
         client,
         subscriber,
+        stream_readers,
         session_binding: binding,
         inbound_awaiting_pubrel: inbound,
         unconfirmed_packet_ids,

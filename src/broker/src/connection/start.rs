@@ -24,6 +24,7 @@ use std::sync::Arc;
 pub(crate) struct InitialConnectionState {
     pub(crate) client: Arc<ClientHandle>,
     pub(crate) subscriber: Arc<Subscriber>,
+    pub(crate) stream_readers: Option<Box<ConnectionStreamReaders>>,
     pub(crate) session_binding: Option<SessionBinding>,
     /// The packet identifiers and digests of the client's QoS 2 messages that await PUBREL.
     pub(crate) inbound_awaiting_pubrel: Vec<(u16, u64)>,
@@ -45,6 +46,7 @@ impl Connection {
         let InitialConnectionState {
             client,
             subscriber,
+            stream_readers,
             session_binding: binding,
             inbound_awaiting_pubrel: inbound,
             unconfirmed_packet_ids,
@@ -77,7 +79,7 @@ impl Connection {
             may_discard_refused_messages: is_own_bridge || (is_bridge_connection && !is_nightjar_bridge(connect)),
             has_bridge_flag: connect.bridge,
             bridge_inflow: is_bridge_connection.then(|| BridgeInflow::new(is_nightjar_bridge(connect), now)),
-            stream_readers: ConnectionStreamReaders::resume(broker, &client, &subscriber),
+            stream_readers,
             subscriber,
             session_binding: binding,
             session_expiry_seconds: client.info.session_expiry_seconds,

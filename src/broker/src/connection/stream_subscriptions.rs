@@ -2,9 +2,10 @@
 
 use crate::connection::Connection;
 use crate::connection::results::ReadResults;
+use crate::message::STREAM_OFFSET_PROPERTY;
 use crate::stream_refusal::StreamRefusal;
 use crate::streams::readers::ConnectionStreamReaders;
-use crate::streams::{OFFSET_PROPERTY, start};
+use crate::streams::start;
 use crate::{edits, stats, stream_catalog};
 use nightjar_mqtt::Subscribe;
 use nightjar_policy::internal::{Name, STREAM_PREFIX};
@@ -51,7 +52,7 @@ impl Connection {
             }
             _ => {}
         }
-        let property = subscribe.properties.user_properties.iter().find(|(name, _)| name == OFFSET_PROPERTY);
+        let property = subscribe.properties.user_properties.iter().find(|(name, _)| name == STREAM_OFFSET_PROPERTY);
         let start = start.or(property.map(|(_, value)| value.as_str())).unwrap_or("earliest");
         let (shard, id) = stream_catalog::id_of(broker, stream);
         let lag = if broker.cluster.is_standalone() { 0 } else { MAX_REPLICA_LAG_MESSAGES };

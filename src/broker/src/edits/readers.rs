@@ -104,6 +104,7 @@ pub(crate) fn subscribe_ops(broker: &Broker, owner: RecordOwner<'_>, rights: &Ri
 }
 
 /// What a reader does with a message.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Deliver,
     Skip,
@@ -161,28 +162,31 @@ impl ReaderPermissions {
         self.has_unsaved_changes = true;
     }
 
-    fn start_waiting(&mut self, entry: &StoredEntry, until_ms: Option<u64>) {
-        let (client, subscription, topic) =
-            (escape(&self.client_id), escape(&self.subscription), entry.message.topic());
+    /// Whether the reader waits for a lost permission, or skips messages after having waited.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.loss.wait.is_some()
+    }
+
+    fn start_waiting(&mut self, offset: u64, topic: &str, until_ms: Option<u64>) {
+        let (client, subscription) = (escape(&self.client_id), escape(&self.subscription));
         tracing::warn!(%client, %subscription, topic = %escape(topic), "a stream reader waits for a lost permission");
-        self.loss.wait = Some(Wait { offset: entry.sequence, topic: topic.to_owned(), until_ms });
+        self.loss.wait = Some(Wait { offset, topic: topic.to_owned(), until_ms });
         self.has_unsaved_changes = true;
     }
 
     /// Records that the reader stops at `entry`, because it may not read the stream at all.
     pub(crate) fn wait_for_stream(&mut self, entry: &StoredEntry) {
         if self.loss.wait.as_ref().is_none_or(|wait| wait.until_ms.is_some()) {
-            self.start_waiting(entry, None);
+            self.start_waiting(entry.sequence, entry.message.topic(), None);
         }
     }
 
     /// Decides about the reader's next message.
-    pub(crate) fn judge(&mut self, broker: &Broker, rights: &Rights, entry: &StoredEntry) -> Verdict {
-        let topic = entry.message.topic();
+    pub(crate) fn judge(&mut self, broker: &Broker, rights: &Rights, offset: u64, topic: &str) -> Verdict {
         let is_allowed = may_read(rights, &self.topic_filter, topic);
         let is_skipping = self.loss.is_skipping();
         let is_over =
-            |wait: &mut Wait| wait.until_ms.is_none() || (is_allowed && !is_skipping && entry.sequence >= wait.offset);
+            |wait: &mut Wait| wait.until_ms.is_none() || (is_allowed && !is_skipping && offset >= wait.offset);
         self.has_unsaved_changes |= self.loss.wait.take_if(is_over).is_some();
         if is_allowed {
             return Verdict::Deliver;
@@ -190,16 +194,18 @@ impl ReaderPermissions {
         let was_allowed = self.history.0.split_last().is_some_and(|(current, earlier)| {
             !current.contains(topic) && earlier.iter().any(|earlier| earlier.contains(topic))
         });
-        let is_counted = self.loss.gap.as_ref().is_some_and(|gap| entry.sequence < gap.end_offset);
+        let is_counted = self.loss.gap.as_ref().is_some_and(|gap| offset < gap.end_offset);
         if !was_allowed || is_counted {
             return Verdict::Skip;
         }
         let now_ms = broker.trusted_time.running_ms();
+        // A message in the session's queue precedes those in the stream.
+        self.loss.wait.iter_mut().for_each(|wait| wait.offset = wait.offset.min(offset));
         match self.loss.wait.as_ref().and_then(|wait| wait.until_ms) {
-            None => self.start_waiting(entry, Some(now_ms + GRACE_PERIOD_MS)),
+            None => self.start_waiting(offset, topic, Some(now_ms + GRACE_PERIOD_MS)),
             Some(until_ms) if now_ms < until_ms => {}
             Some(_) => {
-                self.count_skipped(entry.sequence, now_ms);
+                self.count_skipped(offset, now_ms);
                 broker.stream_catalog.skipped_messages.fetch_add(1, Ordering::Relaxed);
                 return Verdict::Skip;
             }

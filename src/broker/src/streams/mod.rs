@@ -19,6 +19,7 @@ pub(crate) mod scan;
 pub(crate) mod start;
 
 use crate::Broker;
+use crate::message::STREAM_OFFSET_PROPERTY;
 use nightjar_base::Wall;
 use nightjar_mqtt::Message;
 use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
@@ -26,9 +27,6 @@ use nightjar_platform::task;
 use nightjar_shard::internal::StoredEntry;
 use std::sync::Arc;
 
-/// The user property that carries a stream message's offset. In a SUBSCRIBE, it specifies the start position, as in
-/// EMQX.
-pub(crate) const OFFSET_PROPERTY: &str = "stream-offset";
 /// The user property that carries a stream message's arrival time.
 const ARRIVAL_TIME_PROPERTY: &str = "stream-time";
 /// The user property that carries the number of messages that the reader has missed before this one, because they were
@@ -50,12 +48,12 @@ fn with_stream_properties(entry: &StoredEntry, skipped: u64) -> Message {
     let mut properties = Vec::new();
     // Remove any existing stream properties, so that a publisher cannot forge them.
     let is_label = |property: &Forwarded<'_>| {
-        matches!(property, Forwarded::User(OFFSET_PROPERTY | ARRIVAL_TIME_PROPERTY | SKIPPED_COUNT_PROPERTY, _))
+        matches!(property, Forwarded::User(STREAM_OFFSET_PROPERTY | ARRIVAL_TIME_PROPERTY | SKIPPED_COUNT_PROPERTY, _))
     };
     forwarded_in(source.properties())
         .filter(|property| !is_label(property))
         .for_each(|kept| kept.encode(&mut properties));
-    append_user(OFFSET_PROPERTY, &entry.sequence.to_string(), &mut properties);
+    append_user(STREAM_OFFSET_PROPERTY, &entry.sequence.to_string(), &mut properties);
     append_user(ARRIVAL_TIME_PROPERTY, &arrival_time(entry).to_date_time(), &mut properties);
     if skipped > 0 {
         append_user(SKIPPED_COUNT_PROPERTY, &skipped.to_string(), &mut properties);

@@ -6,11 +6,12 @@
 use super::{scan, with_stream_properties};
 use crate::Broker;
 use crate::commit::commit;
+use crate::deliver::backlog;
 use crate::edits::readers::{ReaderPermissions, Verdict, parse_subscription};
 use crate::message::MessageView;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::flush;
-use crate::outbound::send_state::DeliveryOptions;
+use crate::outbound::send_state::{DeliveryOptions, DeniedEntry};
 use crate::outbound::subscriber::Subscriber;
 use crate::request_error::RequestError;
 use crate::stream_catalog;
@@ -44,7 +45,7 @@ struct SharedReaderState {
     /// The start position of each subscription. The `Arc`'s identity distinguishes a subscription from an earlier one
     /// with the same filter.
     start_positions: Mutex<BTreeMap<Arc<str>, Arc<StreamPosition>>>,
-    task_wakeup: Notify,
+    task_wakeup: Arc<Notify>,
 }
 
 /// The stream readers of one connection. Dropping this value stops them.
@@ -64,6 +65,7 @@ impl ConnectionStreamReaders {
     /// never runs while a packet is handled.
     pub(crate) fn spawn(broker: &Arc<Broker>, client: &Arc<ClientHandle>, subscriber: &Arc<Subscriber>) -> Box<Self> {
         let shared = Arc::<SharedReaderState>::default();
+        client.lock().stop_at_denied_entries(Arc::clone(&shared.task_wakeup));
         let (broker, client, subscriber) = (Arc::clone(broker), Arc::clone(client), Arc::clone(subscriber));
         let task =
             task::spawn_isolated(run(ReaderContext { broker, client, subscriber, shared_state: Arc::clone(&shared) }));
@@ -117,6 +119,14 @@ struct ReaderContext {
     shared_state: Arc<SharedReaderState>,
 }
 
+impl ReaderContext {
+    /// Resumes a queue that has stopped at a denied message.
+    fn resume_queue(&self, verdict: Verdict) {
+        self.client.lock().release_denied_entry(verdict == Verdict::Skip);
+        backlog::read_next_page(&self.broker, &self.client);
+    }
+}
+
 /// The result of one step of a stream reader. The variants are ordered, and the greatest result among a connection's
 /// readers decides how long their task sleeps.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -140,9 +150,14 @@ async fn run(context: ReaderContext) {
                 readers.extend(StreamReader::new(&context.broker, filter, start));
             }
         }
+        let mut denied = context.client.lock().denied_entry();
+        // The other subscriptions of a session use the same queue, and must not wait for this permission.
+        if denied.take_if(|_| readers.len() != 1 || context.subscriber.filters().len() != 1).is_some() {
+            context.resume_queue(Verdict::Skip);
+        }
         let mut result = ReaderStepResult::CaughtUp;
         for reader in &mut readers {
-            match reader.read_and_deliver_page(&context).await {
+            match reader.read_and_deliver_page(&context, denied.as_ref()).await {
                 Ok(step) => result = result.max(step),
                 Err(error) => {
                     let client = escape(&context.client.client_id);
@@ -157,7 +172,7 @@ async fn run(context: ReaderContext) {
             ReaderStepResult::Advanced => tokio::task::yield_now().await,
             ReaderStepResult::Blocked => {
                 // New messages matter only to the readers that have caught up.
-                let wants_messages = readers.iter().any(|reader| reader.unsent_entries.is_empty());
+                let wants_messages = denied.is_none() && readers.iter().any(|reader| reader.unsent_entries.is_empty());
                 tokio::select! {
                     biased;
                     () = woken => pause = MIN_POLL_INTERVAL,
@@ -230,9 +245,21 @@ impl StreamReader {
         self.unsent_entries.front().map(|entry| entry.sequence).or(self.next_read_offset)
     }
 
-    async fn read_and_deliver_page(&mut self, context: &ReaderContext) -> Result<ReaderStepResult, RequestError> {
+    /// Performs one step. `denied` is the message at which the session's queue has stopped.
+    async fn read_and_deliver_page(
+        &mut self,
+        context: &ReaderContext,
+        denied: Option<&DeniedEntry>,
+    ) -> Result<ReaderStepResult, RequestError> {
         let broker = &*context.broker;
         let Some(next) = self.next_read_offset else { return self.resolve_start_offset(context).await };
+        if let Some(denied) = denied {
+            return Ok(self.judge_queued_message(context, denied).await);
+        }
+        // The message at which the reader waits may be in the unsent part of the queue. Reading on would end the wait.
+        if self.permissions.is_waiting() && context.client.lock().has_qos1_or_2_backlog() {
+            return Ok(ReaderStepResult::Blocked);
+        }
         let has_read = self.unsent_entries.is_empty() && next < scan::stream_offset_range(broker, self.id).end;
         if has_read {
             self.fill_buffer(context, next).await?;
@@ -240,8 +267,8 @@ impl StreamReader {
         let Some(options) = self.subscription_options(context) else { return Ok(ReaderStepResult::Advanced) };
         let rights = context.subscriber.rights();
         self.permissions.update(&rights);
-        let denied = self.unsent_entries.front().filter(|_| !rights.may_read_stream(&self.stream_name));
-        let step = match (denied, context.subscriber.session) {
+        let unreadable = self.unsent_entries.front().filter(|_| !rights.may_read_stream(&self.stream_name));
+        let step = match (unreadable, context.subscriber.session) {
             (Some(entry), _) => {
                 self.permissions.wait_for_stream(entry);
                 ReaderStepResult::Blocked
@@ -256,6 +283,18 @@ impl StreamReader {
             return Ok(ReaderStepResult::Blocked);
         }
         Ok(if has_read { ReaderStepResult::Advanced } else { step })
+    }
+
+    /// Decides whether the session's queue waits at a message for which the reader has lost its permission.
+    async fn judge_queued_message(&mut self, context: &ReaderContext, denied: &DeniedEntry) -> ReaderStepResult {
+        let (broker, rights) = (&*context.broker, context.subscriber.rights());
+        self.permissions.update(&rights);
+        let verdict = self.permissions.judge(broker, &rights, denied.stream_offset, &denied.topic);
+        if self.permissions.save(broker).await.is_err() || verdict == Verdict::Wait {
+            return ReaderStepResult::Blocked;
+        }
+        context.resume_queue(verdict);
+        ReaderStepResult::Advanced
     }
 
     /// Waits until the SUBACK is sent, and then resolves the subscription's start position to an offset.
@@ -312,7 +351,7 @@ impl StreamReader {
     /// at a message for which the reader has lost its permission, until the grace period has ended.
     fn peek_authorized_message(&mut self, broker: &Broker, rights: &Rights) -> Option<Arc<Message>> {
         while let Some(entry) = self.unsent_entries.front() {
-            match self.permissions.judge(broker, rights, entry) {
+            match self.permissions.judge(broker, rights, entry.sequence, entry.message.topic()) {
                 Verdict::Deliver => {
                     let skipped = self.skipped_message_count + self.permissions.unreported_gap();
                     return Some(Arc::new(with_stream_properties(entry, skipped)));

@@ -2,6 +2,7 @@
 
 mod acks;
 mod catch_up;
+mod denied_entry;
 pub(crate) mod escaping;
 mod held;
 mod live_retained;
@@ -20,6 +21,7 @@ pub(crate) use crate::outbound::send_state::types::{
     AckReason, BacklogReadState, DeliveryOptions, EntryOfferResult, MemberReadiness, PendingAck, SharedInFlight,
 };
 pub(crate) use catch_up::CatchUp;
+pub(crate) use denied_entry::DeniedEntry;
 pub(crate) use receivable::MutedFilters;
 
 use crate::drop_reason::DropReason;
@@ -96,6 +98,8 @@ pub(crate) struct SendState {
     max_packet_bytes: usize,
     /// The client's receive permissions, or `None` if it may receive everything.
     rights: Option<Box<ReceiveRights>>,
+    /// Set if the client reads streams.
+    denied_entry_gate: Option<Box<denied_entry::DeniedEntryGate>>,
     /// Queue entries before this sequence number were certainly sent. They are resent even if they have expired
     /// [MQTT-4.3.3-7], but not if the client has lost the permission to receive them.
     pub(crate) certainly_sent_before: u64,
@@ -164,6 +168,7 @@ impl SendState {
             memory_budget: memory,
             max_packet_bytes: max_packet,
             rights: None,
+            denied_entry_gate: None,
             certainly_sent_before: 0,
             in_flight_before: 0,
             pending_acks: None,
@@ -240,7 +245,7 @@ impl SendState {
 
     /// Whether the client has a backlog of QoS 1 or 2 messages.
     #[inline]
-    fn has_qos1_or_2_backlog(&self) -> bool {
+    pub(crate) fn has_qos1_or_2_backlog(&self) -> bool {
         self.has_unoffered_entries
             || self.backlog_read_state == BacklogReadState::Page
             || self.has_transient_backlog()

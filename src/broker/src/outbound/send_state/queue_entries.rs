@@ -29,6 +29,8 @@ pub(super) enum EntryBlockReason {
     Pace,
     /// Another broker's bridge has [`MQTT3_BRIDGE_QOS2_WINDOW`] messages in flight.
     Qos2Window,
+    /// The client has lost the permission for a stream message. Its stream reader resumes the queue.
+    Permission,
 }
 
 impl SendState {
@@ -39,7 +41,12 @@ impl SendState {
             None => true,
             Some(EntryBlockReason::Window) => self.outbound.has_room(),
             Some(EntryBlockReason::Qos2Window) => self.outbound.under_way() < MQTT3_BRIDGE_QOS2_WINDOW,
-            Some(EntryBlockReason::NewPacketId(_) | EntryBlockReason::PacketIdInUse | EntryBlockReason::Pace) => false,
+            Some(
+                EntryBlockReason::NewPacketId(_)
+                | EntryBlockReason::PacketIdInUse
+                | EntryBlockReason::Pace
+                | EntryBlockReason::Permission,
+            ) => false,
         };
         is_unblocked && !self.is_slow_reader() && !self.limits.has_queue_consumer
     }
@@ -66,6 +73,16 @@ impl SendState {
 
     fn is_denied(&self, entry: &Entry) -> bool {
         self.rights.as_ref().is_some_and(|rights| !rights.allows(entry))
+    }
+
+    /// Whether an entry is denied, but stays in the queue for now.
+    #[inline]
+    fn waits_for_permission(&mut self, entry: &Entry) -> bool {
+        match self.close_reason {
+            // A client that is being disconnected may have its permissions back when it reconnects.
+            Some(_) => self.is_denied(entry),
+            None => self.denied_entry_gate.is_some() && self.is_denied(entry) && self.stop_at_denied_entry(entry),
+        }
     }
 
     /// Returns why an entry must not be sent, if it has expired or is denied, and counts it as dropped. A message whose
@@ -116,9 +133,7 @@ impl SendState {
         if !self.may_read_queue() {
             return EntryOfferResult::Later;
         }
-        // Keep the entry queued for a client that is being disconnected, because the client may have its permissions
-        // back when it reconnects.
-        if self.close_reason.is_some() && self.is_denied(entry) {
+        if self.waits_for_permission(entry) {
             return EntryOfferResult::Later;
         }
         let undeliverable_reason = self.undeliverable_reason(entry, has_started, now);
