@@ -5,10 +5,10 @@
 
 pub(crate) mod reserve;
 
-use crate::Store;
 use crate::core::Core;
 use crate::space::TemporarySpace;
 use crate::table_engine::{CompactionStep, EngineError};
+use crate::{Health, Store};
 use nightjar_base::Tick;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,6 +29,9 @@ const FULL_DISK_DEAD_BYTES: u64 = 16 << 20;
 const MIN_WORKING_SPACE_BYTES: u64 = 10 << 20;
 /// One step grows the copy by less than this: two segments of sled.
 const MAX_COPY_GROWTH_BYTES: u64 = 16 << 20;
+/// A compaction is reported as failed once a full disk has stalled the journal for this long. It still continues when
+/// space is available.
+const MAX_STALL_MS: u64 = 10_000;
 const MIN_RETRY_DELAY_MS: u64 = 10_000;
 const MAX_DELAY_AFTER_FAILURE_MS: u64 = 600_000;
 /// The longest backoff after a compaction that freed too little. That happens if the estimate of the live data is much
@@ -61,6 +64,7 @@ pub struct DiskUsage {
 #[derive(Default)]
 pub(crate) struct CompactionStatus {
     is_requested: bool,
+    requested_at: Tick,
     is_running: bool,
     completed_count: u64,
     error: Option<String>,
@@ -72,6 +76,7 @@ impl Store {
         {
             let mut status = self.core.compaction_status.lock();
             status.is_requested |= !status.is_running;
+            status.requested_at = self.core.config.clock.tick();
         }
         // The checkpoint thread may be waiting for disk space, and could then not release the reserve itself.
         if !self.is_writable() {
@@ -87,8 +92,15 @@ impl Store {
         // Read the compaction status before the sizes, so that the sizes are current when a compaction is reported as
         // finished.
         let (is_compacting, compactions, compaction_error) = {
-            let status = core.compaction_status.lock();
-            (status.is_requested || status.is_running, status.completed_count, status.error.clone())
+            let (health, status) = (self.health(), core.compaction_status.lock());
+            let is_pending = status.is_requested || status.is_running;
+            let is_long = |since: Tick| core.config.clock.tick().since(since.max(status.requested_at)) >= MAX_STALL_MS;
+            if is_pending && matches!(health, Health::Stalled { since, .. } if is_long(since)) {
+                let error = format!("the disk is full and the reserve is used up: {}", space_advice(core));
+                (false, status.completed_count, Some(error))
+            } else {
+                (is_pending, status.completed_count, status.error.clone())
+            }
         };
         let allocated_bytes = core.engine.size().0;
         DiskUsage {
@@ -102,6 +114,10 @@ impl Store {
             compaction_error,
         }
     }
+}
+
+fn space_advice(core: &Core) -> String {
+    format!("free some space on the disk of {}", core.files.directory().display())
 }
 
 /// The size of the tables in bytes.
@@ -252,8 +268,11 @@ impl Compactor {
         if free >= needed {
             return Ok(());
         }
-        let (needed, free, directory) = (needed.div_ceil(1 << 20), free >> 20, self.core.files.directory().display());
-        Err(format!("the copy needs {needed} MiB and {free} MiB are free: free some space on the disk of {directory}"))
+        // The part that is already copied will be deleted.
+        let copied = self.core.engine.compaction_copy_bytes();
+        let (needed, free) = ((needed + copied).div_ceil(1 << 20), (free + copied) >> 20);
+        let at_least = if copied > 0 { "at least " } else { "" };
+        Err(format!("the copy needs {at_least}{needed} MiB and {free} MiB are free: {}", space_advice(&self.core)))
     }
 
     fn finish(&mut self, error: Option<String>) {

@@ -58,6 +58,9 @@ struct Checkpointer {
     previous_checkpoint_indexes: Vec<u64>,
     /// The size of the stored messages when the disk last had enough free space. Later growth is measured against it.
     baseline_stored_bytes: u64,
+    /// The largest size of the streams and dead letters in the tables since then. What has been deleted from them
+    /// offsets the growth of the stored messages.
+    peak_history_bytes: u64,
     /// Whether at least [`AMPLE_SPACE_BYTES`] of disk space was free when the current round of checkpoints began.
     has_ample_space: bool,
     /// Whether the free space was less than the database when the current round of checkpoints began.
@@ -72,13 +75,23 @@ impl Checkpointer {
         let previous_checkpoints = vec![0; core.checkpointed_indexes.len()];
         // sled reuses dead space, so a file that once held more messages can take them again without growing.
         let stored = core.usage.stored_bytes() + TableSize::measure(&core).reusable_bytes();
+        let (streams, dead_letters) = core.history_bytes();
         Self {
             core,
             previous_checkpoint_indexes: previous_checkpoints,
             baseline_stored_bytes: stored,
+            peak_history_bytes: streams + dead_letters,
             has_ample_space: false,
             is_cramped: false,
         }
+    }
+
+    /// Records that the file has no dead space left that additional messages could reuse.
+    fn record_compaction(&mut self) {
+        let (stored, (streams, dead_letters)) = (self.core.usage.stored_bytes(), self.core.history_bytes());
+        let deleted_history = self.peak_history_bytes.saturating_sub(streams + dead_letters);
+        self.baseline_stored_bytes = (self.baseline_stored_bytes + deleted_history).min(stored);
+        self.peak_history_bytes = streams + dead_letters;
     }
 
     fn checkpointed_index(&self, group: usize) -> u64 {
@@ -147,15 +160,17 @@ impl Checkpointer {
         };
         self.has_ample_space = free >= AMPLE_SPACE_BYTES.saturating_add(SPACE_PER_CHANGE * changes);
         self.is_cramped = free < self.core.engine.size().0;
+        let (streams, dead_letters) = self.core.history_bytes();
+        let history = streams + dead_letters;
         let is_paused = if !self.is_space_low(free, changes) {
-            self.baseline_stored_bytes = stored;
+            (self.baseline_stored_bytes, self.peak_history_bytes) = (stored, history);
             false
         } else {
             let (tables, reserved) = self.core.engine.size();
             let total_space = free + journal.allocated_bytes + tables;
             // Space that can be freed may count for half of the required free space: finished journal segments, the
             // compaction's reserve, and streams, which may have outgrown the point at which the disk is short.
-            let (free_now, (streams, _)) = (free + reserved, self.core.history_bytes());
+            let free_now = free + reserved;
             let reserve = self.core.compaction_reserve.bytes();
             let freeable = journal.freeable_bytes + reserve + streams;
             self.set_write_limit(changes, free_now.saturating_sub(floor.min(total_space / 6)));
@@ -166,16 +181,20 @@ impl Checkpointer {
             let has_floor = free_now + reserve.min(streams) >= 3 * growth + floor.min(total_space / 6)
                 && free_now + freeable >= 3 * growth + floor.min(total_space / 3);
             if has_floor {
-                self.baseline_stored_bytes = stored;
+                (self.baseline_stored_bytes, self.peak_history_bytes) = (stored, history);
             }
             // The changes are written to the journal, which can use the preallocated files, and to the tables. The
             // journal's share must stay free: otherwise the journal waits for space while the checkpoint waits for it.
             let in_journal =
                 (2 * changes + JOURNAL_HEADROOM_BYTES).saturating_sub(self.core.segment_pool.spare_bytes());
             let room = (free + reserved).saturating_sub(in_journal);
-            let may_grow = has_floor || stored <= self.baseline_stored_bytes + MAX_GROWTH_BYTES;
+            let deleted_history = self.peak_history_bytes.saturating_sub(history);
+            let may_grow = has_floor || stored <= self.baseline_stored_bytes + deleted_history + MAX_GROWTH_BYTES;
             !(may_grow && 2 * changes <= room && self.core.engine.reserve(2 * changes, room).is_ok())
         };
+        if !is_paused {
+            self.peak_history_bytes = self.peak_history_bytes.max(history);
+        }
         if is_paused != self.core.counters.are_checkpoints_paused.swap(is_paused, Ordering::Relaxed) {
             let folder = self.core.files.directory().display();
             if is_paused {

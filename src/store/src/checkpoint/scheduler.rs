@@ -103,9 +103,7 @@ impl Scheduler {
         let began = self.clock.tick();
         while self.compactor.is_running() && !self.core.is_stopping() {
             if self.compactor.step().map_err(|reason| self.checkpointer.report_fatal_error(&reason))? {
-                // The compacted file has no dead space left that additional messages could reuse.
-                self.checkpointer.baseline_stored_bytes =
-                    self.checkpointer.baseline_stored_bytes.min(self.core.usage.stored_bytes());
+                self.checkpointer.record_compaction();
             }
             if self.elapsed(began) >= duration {
                 break;
