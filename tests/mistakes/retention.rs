@@ -211,6 +211,18 @@ fn a_reload_warns_about_lowered_limits_of_dead_letters() {
 }
 
 #[test]
+fn a_limit_that_is_lowered_before_there_are_dead_letters_waits_too() {
+    let mut site = Site::start(&[""]);
+    site.wait_for_retention_checks();
+    site.reload_config("[limits]\ndead_letter_bytes = '4KiB'\n", ALLOW_ALL_RULES);
+    site.wait_for_retention_checks();
+    site.make_dead_letters("deleted", 20, 1_000);
+    site.wait_for_alert("dead_letter_limit_lowered", true);
+    site.wait_for_retention_checks();
+    assert_eq!(site.dead_letters_of("deleted"), Some(20));
+}
+
+#[test]
 fn lowered_limits_wait_through_a_reload_a_restart_and_a_failover() {
     let lowered = format!("{PLANT_STREAM}max_age = '1s'\n[limits]\ndead_letter_age = '1s'\n");
     let mut site = Site::start(&[PLANT_STREAM; 3]);

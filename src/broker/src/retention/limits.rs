@@ -57,8 +57,9 @@ pub(super) async fn synchronize(broker: &Broker, is_responsible: bool) -> bool {
     let change = |definition: Option<Definition>| {
         // The dead letters of an older release were kept under unknown limits.
         let mut definition = definition.unwrap_or_else(Definition::unlimited);
+        let is_new = definition.limits == Definition::unlimited().limits;
         update(&mut definition, Some(&own));
-        if definition.lowers_at.is_some() && dead_letters::total_bytes(broker) == 0 {
+        if is_new && dead_letters::total_bytes(broker) == 0 {
             definition.apply_lowered_limits();
         }
         definition
