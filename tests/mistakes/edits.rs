@@ -191,6 +191,7 @@ fn a_stream_reader_waits_at_a_message_in_its_queue() {
         site.kill_and_restart();
         let mut reader = stream_reader(&site);
         wait_for_subjects(&site, "stream_reader_waiting", &["reader"]);
+        assert!(site.ctl("explain reader").to_string().contains("may no longer read t/lost"));
         site.reload_config(STREAM, &reader_rules("t/#"));
         expect_numbers(&mut reader, 0..11);
         wait_for_subjects(&site, "stream_reader_waiting", &[]);
@@ -216,6 +217,17 @@ fn denied_stream_messages_do_not_block_other_subscriptions() {
     let site = site_with_denied_messages_in_the_queue(1, Some("other"));
     let _reader = stream_reader(&site);
     site.wait_for_dead_letters("denied", 10);
+}
+
+#[test]
+fn a_dry_run_names_a_stream_reader_that_would_lose_a_recorded_topic() {
+    let mut site = site_with_offline_stream_reader(1, "t/# other");
+    let _reader = stream_reader(&site);
+    for (topics, is_affected) in [("t/#", false), ("typo/# other", true)] {
+        site.write_config(0, STREAM, &reader_rules(topics));
+        let preview = site.ctl("reload --dry-run").to_string();
+        assert_eq!(preview.contains("could no longer receive"), is_affected, "{preview}");
+    }
 }
 
 #[test]

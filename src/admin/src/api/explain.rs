@@ -165,6 +165,10 @@ async fn diagnose_subject(
     if let Some(node) = unresponsive {
         answer.add_unresponsive_node(node);
     }
+    if kind == Kind::Client {
+        let readers = state.handle.denied_readers();
+        readers.iter().filter(|reader| reader.client_id == name).for_each(|reader| answer.add_denied_reader(reader));
+    }
     if !filters.is_empty() {
         let path = |node: Peer<'_>| missing.iter().all(|down| down.node != node.name).then(|| "/peer/matched".into());
         let (matches, _) =

@@ -59,9 +59,10 @@ pub(super) fn denied_reader_alerts(readers: &[DeniedReader]) -> impl Iterator<It
     })
 }
 
-fn denied_reader_alert(DeniedReader { client_id, stream, state }: &DeniedReader) -> Alert {
+pub(super) fn denied_reader_alert(DeniedReader { client_id, stream, state }: &DeniedReader) -> Alert {
     let (client, stream) = (named(client_id), named(stream));
-    let restore = "If the edit is a mistake, restore the permission. The reader then continues without a gap.";
+    let restore = "If the edit is a mistake, restore the permission, and the reader continues. Then replay its dead \
+                   letters, if it has any.";
     match state {
         DeniedReaderState::WaitsForStream => {
             let text = format!("Client {client} waits, because it may no longer read the stream {stream}.");

@@ -1,11 +1,13 @@
 //! Merges the nodes' findings about one client, user, address or topic, and selects the verdict that summarizes them.
 
 use crate::diagnostics::alerts::Alert;
+use crate::diagnostics::edit_alerts::denied_reader_alert;
 use crate::model::Missing;
 use nightjar_base::Wall;
 use nightjar_base::internal::Owner;
-use nightjar_broker::internal::{AuditEntry, AuditResult};
+use nightjar_broker::internal::{AuditEntry, AuditResult, DeniedReader};
 use nightjar_diagnostics::{Category, OtherReceivers, Report, Statement, named};
+use nightjar_policy::internal::STREAM_PREFIX;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 
@@ -160,12 +162,18 @@ impl Answer {
         }
     }
 
+    /// Adds the finding that the client waits in a stream, or has skipped messages, because it has lost a permission.
+    pub(crate) fn add_denied_reader(&mut self, reader: &DeniedReader) {
+        self.add_finding(Category::Subscriptions, Some(false), denied_reader_alert(reader).text);
+    }
+
     /// Adds the last message on any node that matched `filter`.
     pub(crate) fn add_last_match<'a>(&mut self, filter: &str, of_nodes: impl Iterator<Item = &'a Statement>) {
         match of_nodes.max_by_key(|statement| &statement.at) {
             Some(last) => self.sentences.push(last.clone()),
             // Wildcards are matched only against topics with current traffic, so the absence of a match proves nothing.
-            None if nightjar_mqtt::topic::has_wildcard(filter) => {}
+            // No message is published on the name of a stream.
+            None if nightjar_mqtt::topic::has_wildcard(filter) || filter.starts_with(STREAM_PREFIX) => {}
             None => {
                 let text = format!("The broker has no record of a message on {}.", named(filter));
                 self.add_finding(Category::Matched, None, text);

@@ -1,11 +1,12 @@
 //! Predicts how another configuration would affect the connected clients and the stored backlogs. It changes nothing.
 
 use crate::consumer::Start;
+use crate::edits::readers::parse_subscription;
 use crate::listener::ConnectionIngress;
 use crate::outbound::client::ClientHandle;
 use crate::{Access, Handle, Limits, Listener, rights};
 use nightjar_policy::internal::Request;
-use nightjar_policy::{Direction, TopicRules, is_bridge};
+use nightjar_policy::{Direction, TopicRules, covers, is_bridge, overlaps};
 use nightjar_shard::QueueLimits;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -76,8 +77,9 @@ impl Handle {
             }
         }
         let subscriber = candidate.changes_rules.then(|| self.subscriber_of(&client.client_id)).flatten();
-        let filters: Vec<Arc<str>> =
+        let mut filters: Vec<Arc<str>> =
             subscriber.map(|subscriber| subscriber.filters().keys().cloned().collect()).unwrap_or_default();
+        filters.extend(filters.iter().flat_map(|filter| self.topics_read_from_stream(filter)).collect::<Vec<_>>());
         let rights = |access: &Access| {
             access.rights_for_ingress(
                 ingress,
@@ -89,6 +91,16 @@ impl Handle {
         let lost = || rights(&self.broker.access.load()).lost_in(&rights(&candidate.access), &filters);
         let (request, filter) = candidate.changes_rules.then(lost)??;
         Some(format!("could no longer {} {filter}", if request == Request::Receive { "receive" } else { "publish to" }))
+    }
+
+    /// The topic filters that a subscription reads from a stream. An ordinary subscription has none.
+    fn topics_read_from_stream(&self, subscription: &str) -> Vec<Arc<str>> {
+        let Some((name, filter)) = parse_subscription(subscription) else { return Vec::new() };
+        let streams = self.broker.stream_catalog.all();
+        let recorded = streams.get(&name).and_then(|stream| stream.definition.as_ref()).into_iter();
+        let recorded = recorded.flat_map(|definition| &definition.recorded_topics);
+        let narrower = |topics: &String| Arc::from(if covers(&filter, topics) { &**topics } else { &*filter });
+        recorded.filter(|topics| overlaps(topics, &filter)).map(narrower).collect()
     }
 
     fn effect_on_backlog(&self, candidate: &Candidate, name: &str, is_sampled: bool) -> Option<String> {
