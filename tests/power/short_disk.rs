@@ -122,20 +122,21 @@ fn space_can_be_freed_after_another_program_has_filled_the_disk() {
 
 #[test]
 fn a_trim_frees_space_although_a_backlog_awaits_its_checkpoint() {
-    let (mut broker, disk) = start_on_tmpfs(400, &[]);
+    let (mut broker, disk) = start_on_tmpfs(512, &[]);
     broker.ctl(&["stream", "set", "plant", "--topic", "plant/#", "--max-bytes", "100MiB"]);
     let reader = offline_subscriber(&broker, "reader", "jobs");
     publish_mb(&broker, "plant/a", 60);
-    // The reserve is sized before a checkpoint.
+    // The checkpoint creates the reserve. The restart shortens the journal, which would cause another checkpoint.
     broker.checkpoint();
-    publish_mb(&broker, "jobs", 8);
+    broker.restart();
+    publish_mb(&broker, "jobs", 12);
     disk.fill();
     broker.ctl(&["stream", "set", "plant", "--max-bytes", "5MiB"]);
     broker.ctl(&["stream", "trim", "plant", "--yes"]);
     broker.ctl(&["store", "compact"]);
     assert!(free_mib(&broker) > 60, "{} MiB\n{}", free_mib(&broker), broker.log());
     broker.crash();
-    receive_mb(&broker, &reader, 8);
+    receive_mb(&broker, &reader, 12);
 }
 
 #[test]

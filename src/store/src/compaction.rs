@@ -5,10 +5,10 @@
 
 pub(crate) mod reserve;
 
+use crate::Store;
 use crate::core::Core;
 use crate::space::TemporarySpace;
 use crate::table_engine::{CompactionStep, EngineError};
-use crate::{Health, Store};
 use nightjar_base::Tick;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,9 +29,9 @@ const FULL_DISK_DEAD_BYTES: u64 = 16 << 20;
 const MIN_WORKING_SPACE_BYTES: u64 = 10 << 20;
 /// One step grows the copy by less than this: two segments of sled.
 const MAX_COPY_GROWTH_BYTES: u64 = 16 << 20;
-/// A compaction is reported as failed once a full disk has stalled the journal for this long. It still continues when
-/// space is available.
-const MAX_STALL_MS: u64 = 10_000;
+/// A compaction is reported as failed if the disk is still full this long after its request, because the preceding
+/// checkpoint then waits for space. It continues when space is available.
+const MAX_FULL_DISK_WAIT_MS: u64 = 10_000;
 const MIN_RETRY_DELAY_MS: u64 = 10_000;
 const MAX_DELAY_AFTER_FAILURE_MS: u64 = 600_000;
 /// The longest backoff after a compaction that freed too little. That happens if the estimate of the live data is much
@@ -92,10 +92,10 @@ impl Store {
         // Read the compaction status before the sizes, so that the sizes are current when a compaction is reported as
         // finished.
         let (is_compacting, compactions, compaction_error) = {
-            let (health, status) = (self.health(), core.compaction_status.lock());
+            let is_full = !self.is_writable() || self.free_space().is_some_and(|free| free < MIN_WORKING_SPACE_BYTES);
+            let status = core.compaction_status.lock();
             let is_pending = status.is_requested || status.is_running;
-            let is_long = |since: Tick| core.config.clock.tick().since(since.max(status.requested_at)) >= MAX_STALL_MS;
-            if is_pending && matches!(health, Health::Stalled { since, .. } if is_long(since)) {
+            if is_pending && is_full && core.config.clock.tick().since(status.requested_at) >= MAX_FULL_DISK_WAIT_MS {
                 let error = format!("the disk is full and the reserve is used up: {}", space_advice(core));
                 (false, status.completed_count, Some(error))
             } else {
