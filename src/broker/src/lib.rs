@@ -193,13 +193,13 @@ mod tests {
     /// An idle connection may use 2 KiB in total, excluding its socket. The limits below include 8 bytes in the socket
     /// for tokio's multi-threaded scheduler, which openraft enables, and 8 bytes in each struct to distinguish the
     /// sessions of a cluster. They also include bytes for shared subscriptions (8), job ordering (8), partial packets
-    /// (16), lag tracking (40), user changes (8), the mount point (16), the last topic (24), stream readers (8),
+    /// (16), lag tracking (40), user changes (8), the mount point (16), the last topic (24), stream readers (16),
     /// the pace of bridges (16) and messages that end a connection (16).
     #[test]
     fn an_idle_connection_is_small() {
         assert!(size_of::<super::connection::Connection>() <= 328, "{}", size_of::<super::connection::Connection>());
         assert!(
-            size_of::<super::outbound::client::ClientHandle>() <= 688,
+            size_of::<super::outbound::client::ClientHandle>() <= 696,
             "{}",
             size_of::<super::outbound::client::ClientHandle>()
         );

@@ -115,10 +115,7 @@ pub(crate) struct Connection {
     may_discard_refused_messages: bool,
     has_bridge_flag: bool,
     bridge_inflow: Option<Box<bridge_inflow::BridgeInflow>>,
-    /// Whether the last read contained so many packets that the task must yield.
-    exceeded_packet_budget: bool,
-    /// Whether such a read, and every read since, contained only tiny packets. Reads are then shorter.
-    sends_tiny_packets: bool,
+    packet_load: read::PacketLoad,
     /// Whether the task has read since it last yielded, and so must yield before it reads again.
     must_yield_before_read: bool,
     /// Whether the connection is closing. Packets that were held back are then handled immediately, and the client's

@@ -29,9 +29,9 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 const READS_PER_PASS: usize = 4;
 /// The number of packets in one read above which the task yields. A read can contain very many small packets.
 const PACKETS_PER_PASS: u64 = 1000;
-/// The size of a read while a client floods the broker with packets of at most [`TINY_PACKET_BYTES`]. A full buffer
-/// would hold 32,768 pings, and the thread's other clients would wait for all of them.
-const TINY_PACKET_READ_BYTES: usize = 4 * 1024;
+/// The size of a read during a [`PacketLoad::Flood`]. A full buffer would hold 32,768 pings, and the thread's other
+/// clients would wait for all of them.
+const FLOOD_READ_BYTES: usize = 4 * 1024;
 /// The size of a ping or an acknowledgement.
 const TINY_PACKET_BYTES: u64 = 4;
 /// When the pending operations of one read exceed this size, they are submitted before the read is finished. A short
@@ -53,6 +53,30 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 thread_local! {
     pub(super) static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BUFFER_BYTES]);
+}
+
+/// How much work the client's last read has caused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PacketLoad {
+    Light,
+    /// The read contained so many packets that the task must yield.
+    Heavy,
+    /// A heavy read, and every read since, contained only tiny packets.
+    Flood,
+}
+
+impl PacketLoad {
+    #[inline]
+    fn after_read(self, packets: u64, bytes: u64) -> Self {
+        let (is_heavy, are_tiny) = (packets > PACKETS_PER_PASS, packets > 0 && bytes <= packets * TINY_PACKET_BYTES);
+        if are_tiny && (is_heavy || self == Self::Flood) {
+            Self::Flood
+        } else if is_heavy {
+            Self::Heavy
+        } else {
+            Self::Light
+        }
+    }
 }
 
 impl Connection {
@@ -98,7 +122,7 @@ impl Connection {
                 break;
             }
             let count = self.read_once(&receive)?;
-            if count < READ_BUFFER_BYTES || self.exceeded_packet_budget {
+            if count < READ_BUFFER_BYTES || self.packet_load != PacketLoad::Light {
                 break;
             }
         }
@@ -111,7 +135,7 @@ impl Connection {
         receive: impl FnOnce(&Self, &mut [u8]) -> io::Result<usize>,
     ) -> Result<usize, DisconnectCause> {
         READ_BUFFER.with(|buffer| {
-            let length = if self.sends_tiny_packets { TINY_PACKET_READ_BYTES } else { READ_BUFFER_BYTES };
+            let length = if self.packet_load == PacketLoad::Flood { FLOOD_READ_BYTES } else { READ_BUFFER_BYTES };
             let buffer = &mut buffer.borrow_mut()[..length];
             let count = match receive(self, buffer) {
                 Ok(0) => return Err(DisconnectCause::Closed),
@@ -308,9 +332,7 @@ impl Connection {
         };
         self.is_closing |= result.is_err();
         stats::add(|s| &s.packets_received, packets);
-        self.exceeded_packet_budget = packets > PACKETS_PER_PASS;
-        let are_tiny = packets > 0 && consumed as u64 <= packets * TINY_PACKET_BYTES;
-        self.sends_tiny_packets = are_tiny && (self.sends_tiny_packets || self.exceeded_packet_budget);
+        self.packet_load = self.packet_load.after_read(packets, consumed as u64);
         (consumed, result)
     }
 
@@ -428,5 +450,20 @@ impl Connection {
         }
         self.backpressure_pause = Some(Box::pin(task::sleep(QUORUM_CHECK_INTERVAL)));
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PacketLoad::{Flood, Heavy, Light};
+
+    #[test]
+    fn a_flood_lasts_until_a_read_contains_a_larger_packet() {
+        let (mut load, reads) = (Light, [(1, 2), (2_000, 60_000), (30_000, 60_000), (10, 20), (0, 0), (10, 20)]);
+        let loads = reads.map(|(packets, bytes)| {
+            load = load.after_read(packets, bytes);
+            load
+        });
+        assert_eq!(loads, [Light, Heavy, Flood, Flood, Light, Light]);
     }
 }

@@ -4,6 +4,7 @@ use crate::Broker;
 use crate::connection::Connection;
 use crate::connection::bridge_inflow::BridgeInflow;
 use crate::connection::queued_jobs::PendingGroupQueues;
+use crate::connection::read::PacketLoad;
 use crate::connection::reauthentication::Reauthentication;
 use crate::connection::unfinished::UnfinishedPacket;
 use crate::limits::Limits;
@@ -92,8 +93,7 @@ impl Connection {
             pauses_on_store_congestion: false,
             waits_for_earlier_ops: false,
             may_have_forwarded: false,
-            exceeded_packet_budget: false,
-            sends_tiny_packets: false,
+            packet_load: PacketLoad::Light,
             must_yield_before_read: false,
             is_closing: false,
             drops_remaining_messages: false,
