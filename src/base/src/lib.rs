@@ -7,7 +7,7 @@ mod date;
 mod frozen;
 mod hash;
 mod ids;
-mod json_size;
+mod json;
 mod overflow;
 pub mod parts;
 mod queue_owner;
@@ -29,7 +29,7 @@ pub const LARGEST_CLUSTER_PACKET: u32 = 16 << 20;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::backoff::backoff_delay_ms;
-    pub use crate::json_size::JsonSize;
+    pub use crate::json::{JsonError, JsonSize, MAX_JSON_VALUES, parse_json_payload};
     pub use crate::queue_owner::{BRIDGE_PREFIX, Owner};
 
     /// Identifies a queue of any owner.

@@ -1,10 +1,13 @@
 //! Finds the numeric fields in a payload. The dashboard's `payload.js` does the same for live messages, and gives the
 //! fields the same names.
 
+use nightjar_base::internal::{JsonError, parse_json_payload};
 use serde_json::Value;
 
 const MAX_NUMERIC_FIELDS: usize = 64;
 const MAX_JSON_DEPTH: usize = 8;
+/// Fields with a longer path are ignored, because each field below a key repeats that key.
+const MAX_PATH_BYTES: usize = 1024;
 /// The limit on a number's absolute value. Larger values would overflow the range of a chart's axis.
 const MAX_NUMBER_MAGNITUDE: f64 = 1e300;
 
@@ -22,6 +25,9 @@ fn collect_json_numbers(
         return;
     }
     let mut below = |key: &str, inner: &Value| {
+        if path.len() + key.len() > MAX_PATH_BYTES {
+            return;
+        }
         let path = if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
         collect_json_numbers(&path, inner, (depth + 1, is_sparkplug), fields);
     };
@@ -61,8 +67,9 @@ fn parse_number_with_unit(text: &str) -> Option<f64> {
 /// The numbers in a payload, by their JSON path, Sparkplug metric or position.
 pub(crate) fn numeric_fields(text: &str, is_sparkplug: bool) -> Vec<(String, f64)> {
     let (text, mut fields) = (text.trim(), Vec::new());
-    if let Ok(json) = serde_json::from_str(text) {
-        collect_json_numbers("", &json, (0, is_sparkplug), &mut fields);
+    let json = parse_json_payload(text);
+    if json != Err(JsonError::Invalid) {
+        json.iter().for_each(|json| collect_json_numbers("", json, (0, is_sparkplug), &mut fields));
         return fields;
     }
     // Commas separate values only if there are several. A single comma may be a decimal separator.

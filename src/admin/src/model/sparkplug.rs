@@ -12,6 +12,11 @@ use std::collections::HashMap;
 const NODE_MESSAGE_TYPES: [&str; 4] = ["NBIRTH", "NDEATH", "NDATA", "NCMD"];
 const DEVICE_MESSAGE_TYPES: [&str; 4] = ["DBIRTH", "DDEATH", "DDATA", "DCMD"];
 
+/// A longer payload is not decoded, because its values can need several hundred times as much memory.
+const MAX_DECODED_BYTES: usize = 256 << 10;
+/// A longer name in a BIRTH is not filled in, because every metric of a payload could repeat it.
+const MAX_FILLED_NAME_BYTES: usize = 1024;
+
 /// The names of the data types, by number.
 const DATA_TYPE_NAMES: &str = "Unknown Int8 Int16 Int32 Int64 UInt8 UInt16 UInt32 UInt64 Float Double Boolean String \
     DateTime Text UUID DataSet Bytes File Template PropertySet PropertySetList Int8Array Int16Array Int32Array \
@@ -84,7 +89,8 @@ impl<'a> Birth<'a> {
                 Some(name) => self.by_name.get(name.as_str()),
                 None => metric.alias.and_then(|alias| self.by_alias.get(&alias)),
             };
-            metric.name = name.or_else(|| definition?.name.clone());
+            metric.name =
+                name.or_else(|| definition?.name.as_ref().filter(|name| name.len() <= MAX_FILLED_NAME_BYTES).cloned());
             let Some(definition) = definition else { continue };
             metric.datatype = metric.datatype.filter(|number| *number != 0).or(definition.datatype);
             if let Some(Datum::Template(template)) = &mut metric.value {
@@ -94,8 +100,11 @@ impl<'a> Birth<'a> {
     }
 }
 
-/// The payload as JSON text, or `None` if it is malformed.
+/// The payload as JSON text, or `None` if it is malformed or too long.
 pub(crate) fn decode(payload: &[u8], birth: &Birth<'_>) -> Option<String> {
+    if payload.len() > MAX_DECODED_BYTES {
+        return None;
+    }
     let Payload { timestamp, mut metrics, seq, uuid, body } = Payload::decode(payload).ok()?;
     birth.fill_in_metrics(&mut metrics);
     let (metrics, body) = (metrics_json(metrics), body.map(|bytes| STANDARD.encode(bytes)));

@@ -1,11 +1,7 @@
 //! Reads a payload as a value.
 
-use nightjar_base::internal::JsonSize;
-use serde::de::{DeserializeOwned, IgnoredAny};
-
-/// The limit on the JSON values in a payload, because a parsed value can need a hundred times as much memory as its
-/// text.
-const MAX_JSON_VALUES: usize = 65_536;
+use nightjar_base::internal::{JsonError, parse_json_payload};
+use serde::de::DeserializeOwned;
 
 /// The payload as text, without surrounding white space, byte order mark and trailing NULs. `None` if it is not UTF-8.
 pub(crate) fn trimmed_text(payload: &[u8]) -> Option<&str> {
@@ -18,26 +14,23 @@ pub(crate) fn parse<'a, T>(text: &'a str) -> Result<T, &'static str>
 where
     T: DeserializeOwned + From<&'a str> + From<f64> + From<()>,
 {
-    if text.len() > MAX_JSON_VALUES && JsonSize::of(text.as_bytes()).values > MAX_JSON_VALUES {
-        // Invalid JSON counts as text. It is checked without building values, which the parser would allocate up to the
-        // error.
-        return match serde_json::from_str::<IgnoredAny>(text) {
-            Ok(_) => Err("the payload has more than 65,536 JSON values"),
-            Err(_) => Ok(text.into()),
-        };
-    }
     // Devices also send numbers that are not JSON, such as `+5` and `007`.
     let number = text.parse::<f64>().ok().filter(|number| number.is_finite());
     Ok(match number {
         Some(number) if text.contains(['.', 'e', 'E']) => number.into(),
         _ if text.is_empty() => ().into(),
-        _ => serde_json::from_str(text).ok().or(number.map(T::from)).unwrap_or_else(|| text.into()),
+        _ => match parse_json_payload(text) {
+            Ok(value) => value,
+            Err(JsonError::Invalid) => number.map_or_else(|| text.into(), T::from),
+            Err(JsonError::TooManyValues) => return Err("the payload has more than 65,536 JSON values"),
+        },
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nightjar_base::internal::{JsonSize, MAX_JSON_VALUES};
     use serde_json::Value;
 
     #[test]
