@@ -36,6 +36,7 @@ const PURE_LIBRARIES: &[&str] = &[
     "serde_json",
     "smallvec",
     "thiserror",
+    "zstd",
 ];
 
 /// The paths through which the standard library and chrono perform I/O or read a clock.

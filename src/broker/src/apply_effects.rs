@@ -39,7 +39,6 @@ pub(crate) struct EffectApplier {
     /// The numbers of dropped messages, by queue and reason. They are reported once per batch of effects, because
     /// reporting takes a contended lock.
     drop_counts: HashMap<(ShardId, SessionId, DropReason), u64>,
-    has_new_stream_messages: bool,
     has_thread_counters: bool,
 }
 
@@ -58,7 +57,6 @@ impl EffectApplier {
             logged_overflows,
             drop_counts,
             lagging_subscribers: BTreeMap::new(),
-            has_new_stream_messages: false,
             has_thread_counters: false,
         }
     }
@@ -304,7 +302,9 @@ impl EffectHandler for EffectApplier {
                 Effect::Orphaned { session, entry } => {
                     groups::redistribute_late_message(&self.broker, (shard, session), *entry, &mut self.pending_ops);
                 }
-                Effect::Recorded => self.has_new_stream_messages = true,
+                Effect::Recorded { stream, offset, message } => {
+                    self.broker.stream_catalog.watchers.announce(stream, offset, message.topic_bytes());
+                }
                 Effect::RecordsChanged(keys) => stream_catalog::on_records_changed(&self.broker, &keys),
                 Effect::UsersChanged(applied) => dynsec::on_users_changed(&self.broker, *applied),
                 Effect::InboundReleased { session, packet_id } if !self.broker.cluster.is_standalone() => {
@@ -328,14 +328,11 @@ impl EffectHandler for EffectApplier {
         enforce::on_shard_replaced(&self.broker, shard);
         groups::on_shard_replaced(&self.broker, shard, &mut self.pending_ops);
         stream_catalog::reload_catalog(&self.broker);
-        self.broker.stream_catalog.on_messages_recorded.send_replace(());
+        self.broker.stream_catalog.watchers.wake_all();
     }
 
     fn applied(&mut self, _position: Position) {
         self.last_subscriber = None;
-        if std::mem::take(&mut self.has_new_stream_messages) {
-            self.broker.stream_catalog.on_messages_recorded.send_replace(());
-        }
         for group in std::mem::take(&mut self.groups_to_dispatch).into_values() {
             groups::hand_out_backlog(&self.broker, &group);
             WatchedQueue::Group(group).check(&self.broker);

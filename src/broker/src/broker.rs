@@ -308,7 +308,8 @@ impl Broker {
         new.auth.use_directory(self.dynsec.directory.clone());
         let effects =
             crate::former_users::preview_reload_effects(self, new).into_iter().take(crate::rule_warnings::MAX_WARNINGS);
-        effects.map(|(user, effect)| format!("auth.password_file: user {user} {effect}")).collect()
+        let effects = effects.map(|(user, effect)| format!("auth.password_file: user {user} {effect}"));
+        effects.chain(crate::former_users::history_warnings(self, new)).collect()
     }
 
     /// Warnings about likely mistakes in the dynamic-security roles, given the current rules file and settings.

@@ -8,6 +8,8 @@ use crate::commit::{CommitError, commit, ensure_ledger};
 use crate::dead_letters::{self};
 use crate::publish::delayed;
 use crate::request_error::RequestError;
+use crate::rule_warnings::MAX_WARNINGS;
+use crate::streams::inheritance::describe_inherited_history;
 use crate::{Broker, groups};
 use nightjar_base::internal::QueueId;
 use nightjar_base::{ShardId, fnv1a};
@@ -260,6 +262,21 @@ pub(crate) fn preview_reload_effects(broker: &Broker, new: &Access) -> BTreeMap<
         });
     }
     effects
+}
+
+/// Warnings about the history of the password-file users that the access settings `new` no longer have.
+pub(crate) fn history_warnings(broker: &Broker, new: &Access) -> Vec<String> {
+    let old = broker.access.load();
+    let warning = |user| {
+        let history = describe_inherited_history(broker, new, user)?;
+        Some(format!("auth.password_file: user {user} is removed, and {history}"))
+    };
+    old.auth
+        .password_users()
+        .filter(|user| new.lacks_password_user(user))
+        .filter_map(warning)
+        .take(MAX_WARNINGS)
+        .collect()
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@
 //! | `catch_up` | sends a bridge's backlog at a limited rate |
 //! | `consumer`, `dead_letters` | reads queues for code in this process; stores and replays dead letters |
 //! | `admin_data` | stores the admin API's accounts and the audit log |
-//! | `streams` | manages, reads and replays streams |
+//! | `streams` | manages, reads, replays and erases streams |
 //! | `session` | takeover, wills, expiry, recovery, the sessions of bridges |
 //! | `retention` | deletes old stream messages and dead letters |
 //! | `sys`, `presence` | publish `$SYS`, and which clients are connected |
@@ -166,6 +166,7 @@ pub mod internal {
     pub use crate::inspect::access::AccessTest;
     pub use crate::inspect::accounts::{DeadLetterSummary, FillingQueue};
     pub use crate::inspect::preview::Candidate;
+    pub use crate::inspect::recorded_levels::{RecordedLevel, RecordedLevels, RecordedValue};
     pub use crate::inspect::retained::preview;
     pub use crate::limits::storage::DeadLetterLimits;
     pub use crate::records::{Records, StoredRecord};
@@ -174,11 +175,13 @@ pub mod internal {
     pub use crate::retention::policy::SizeCause;
     pub use crate::retention::status::{ClockJump, EarlyTrim, Evictions, PendingDeletions, RetentionStatus};
     pub use crate::stream_catalog::definition::{Definition, StreamLimits, StreamSettings, StreamState};
+    pub use crate::streams::erase::{Erased, ErasureCursor};
     pub use crate::streams::manage::{StreamLosses, StreamStatus};
     pub use crate::streams::query::QueryScan;
     pub use crate::streams::replay::{ReplayCounts, ReplayDestination, ReplayEnd, StreamReplay};
     pub use crate::streams::scan::Scan;
     pub use crate::streams::start::parse_time;
+    pub use crate::streams::topics::TopicCursor;
     pub use crate::time::GRACE_PERIOD_MS;
     pub use nightjar_shard::internal::{
         Account, BASE_PROTOCOL, Expected, Feature, ROLLBACK_RELEASE, Reason, ReasonCounts, Record, RecordChange,

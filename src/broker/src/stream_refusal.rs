@@ -6,21 +6,23 @@ use nightjar_mqtt::ReasonCode;
 pub(crate) enum StreamRefusal {
     Denied,
     Unknown,
+    NoFilter,
     InvalidStart,
     BeyondEnd,
     Shared,
     TooMany,
     OldNodes,
+    NotFinalized,
 }
 
 impl StreamRefusal {
     pub(crate) fn code(self) -> ReasonCode {
         match self {
             Self::Denied => ReasonCode::NotAuthorized,
-            Self::Unknown | Self::InvalidStart | Self::BeyondEnd => ReasonCode::TopicFilterInvalid,
+            Self::Unknown | Self::NoFilter | Self::InvalidStart | Self::BeyondEnd => ReasonCode::TopicFilterInvalid,
             Self::Shared => ReasonCode::SharedSubscriptionsNotSupported,
             Self::TooMany => ReasonCode::QuotaExceeded,
-            Self::OldNodes => ReasonCode::ImplementationSpecificError,
+            Self::OldNodes | Self::NotFinalized => ReasonCode::ImplementationSpecificError,
         }
     }
 
@@ -28,6 +30,7 @@ impl StreamRefusal {
         match self {
             Self::Denied => "not authorized: reading a stream needs permission to subscribe to $stream/NAME",
             Self::Unknown => "no such stream: see `nightjar ctl stream`",
+            Self::NoFilter => "a topic filter must follow the stream's name, as in $history/NAME/#",
             Self::InvalidStart => {
                 "invalid start: expected earliest, latest, an offset, or a time such as -1h or 2027-01-31T08:00:00Z"
             }
@@ -35,6 +38,9 @@ impl StreamRefusal {
             Self::Shared => "a stream cannot be read through a shared subscription",
             Self::TooMany => "a client can have at most 16 subscriptions to streams",
             Self::OldNodes => "streams cannot be read until all nodes are upgraded",
+            Self::NotFinalized => {
+                "a persistent session cannot read $history/ until the upgrade is finalized: see `nightjar ctl upgrade`"
+            }
         }
     }
 }

@@ -99,6 +99,14 @@ fn expand_mount_point(template: &str, user: Option<&str>, client_id: &str) -> Re
     Ok(prefix.into())
 }
 
+/// The part of a listener's mount point that a user name determines, if the mount point has one.
+pub(crate) fn mount_point_of_user(template: &str, user: &str) -> Option<String> {
+    let (before, _) = template.split_once("%u")?;
+    let levels = template.split_inclusive('/').take(before.matches('/').count() + 1);
+    let mount_point = levels.map(|level| if level.contains("%c") { "+/" } else { level }).collect::<String>();
+    Some(mount_point.replace("%u", user)).filter(|_| !user.contains(['/', '+', '#']))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -33,14 +33,23 @@ struct Stored {
 }
 
 /// The leading fields of a serialized [`Message`], for reading its expiry time without its body.
-#[derive(Clone, Copy, Debug, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct MessageStart {
-    _topic_length: u16,
+    topic_length: u16,
     _properties_length: u32,
     _qos: QoS,
     _retain: bool,
     /// The message's expiry time, if any.
     pub expires: Option<Wall>,
+}
+
+impl MessageStart {
+    /// The length of the topic, with which the message's body begins.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn topic_length(&self) -> usize {
+        self.topic_length.into()
+    }
 }
 
 impl TryFrom<Stored> for Message {

@@ -83,7 +83,8 @@ pub fn common_topic(one: &str, other: &str) -> Option<String> {
 
 /// The filter that matches exactly the topics that both filters match, if there are any. They must be valid and without
 /// `$share`.
-pub(crate) fn intersection(one: &str, other: &str) -> Option<String> {
+#[must_use]
+pub fn intersection(one: &str, other: &str) -> Option<String> {
     if !overlaps(one, other) {
         return None;
     }

@@ -63,7 +63,8 @@ pub use stamps::{Published, Stamp};
 pub mod internal {
     pub use crate::client_ids::{qualified_client_id, sent_client_id};
     pub use crate::decide::Request;
-    pub use crate::name::{Name, Prefix, Resolver, STREAM_PREFIX};
+    pub use crate::filter_sets::intersection;
+    pub use crate::name::{HISTORY_PREFIX, Name, Prefix, Resolver, STREAM_PREFIX, history_stream};
     pub use crate::warnings::{Reach, mount_point_warning};
 }
 

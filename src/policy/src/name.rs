@@ -6,6 +6,7 @@
 //! | `$share/g/a` | share | `m/a` | `$share/g/m/a` |
 //! | `$queue/a` | queue | `m/a` | `$share/$queue/m/a` |
 //! | `$stream/s@-1h/a` | stream | `m/a` | `$stream/s@-1h/m/a` |
+//! | `$history/s/a` | stream | `m/a` | `$history/s/m/a` |
 //! | `$delayed/5/a` | five seconds | `m/a` | `$delayed/5/m/a` |
 
 use nightjar_mqtt::{DecodeError, topic};
@@ -22,10 +23,21 @@ pub struct Resolver<'m> {
     pub delayed_publish: bool,
     /// Whether `$stream/` starts a stream subscription, which it does if any stream exists.
     pub stream_prefix: bool,
+    /// Whether `$history/` starts a stream subscription, which it does if the [named stream](history_stream) exists.
+    pub history_prefix: bool,
 }
 
 /// The prefix of a filter that subscribes to a stream.
 pub const STREAM_PREFIX: &str = "$stream/";
+
+/// The prefix of a filter that subscribes to a stream, and that the delivered topics keep.
+pub const HISTORY_PREFIX: &str = "$history/";
+
+/// The name of the stream that a topic or filter below `$history/` refers to.
+#[must_use]
+pub fn history_stream(text: &str) -> Option<&str> {
+    text.strip_prefix(HISTORY_PREFIX)?.split(['/', '@']).next()
+}
 
 /// The special prefix in front of a topic name or filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +48,7 @@ pub enum Prefix {
     Share,
     /// `$queue/`.
     Queue,
-    /// `$stream/NAME/` or `$stream/NAME@START/`.
+    /// `$stream/NAME/` or `$history/NAME/`, each with an optional `@START` after the name.
     Stream,
     /// `$delayed/NUMBER/`.
     Delay(u64),
@@ -70,7 +82,8 @@ impl Resolver<'_> {
     /// # Errors
     /// If the filter is invalid, with or without the mount point.
     pub fn filter<'t>(&self, sent: &'t str) -> Result<Name<'t>, DecodeError> {
-        if let Some(rest) = sent.strip_prefix(STREAM_PREFIX).filter(|_| self.stream_prefix) {
+        let history = sent.strip_prefix(HISTORY_PREFIX).filter(|_| self.history_prefix);
+        if let Some(rest) = sent.strip_prefix(STREAM_PREFIX).filter(|_| self.stream_prefix).or(history) {
             return self.stream_filter(sent, rest);
         }
         let (prefix, stored) = if self.queue_prefix && sent.starts_with("$queue/") {
@@ -86,7 +99,7 @@ impl Resolver<'_> {
         Ok(name)
     }
 
-    /// Resolves a `$stream/` subscription. If it has no topic filter, the topic is empty, or `#` below a mount point.
+    /// Resolves a subscription to a stream. If it has no topic filter, the topic is empty, or `#` below a mount point.
     fn stream_filter<'t>(&self, sent: &'t str, rest: &str) -> Result<Name<'t>, DecodeError> {
         let (stored, topic_start) = match rest.split_once('/') {
             Some((_, filter)) => {
@@ -156,9 +169,21 @@ impl<'t> Name<'t> {
     /// The stream's name and the start position after its `@`, if this subscription reads a stream.
     #[must_use]
     pub fn stream(&self) -> Option<(&'t str, Option<&'t str>)> {
-        let level =
-            self.sent.strip_prefix(STREAM_PREFIX).filter(|_| self.prefix == Prefix::Stream)?.split('/').next()?;
+        let level = self.sent.split('/').nth(1).filter(|_| self.prefix == Prefix::Stream)?;
         Some(level.split_once('@').map_or((level, None), |(name, start)| (name, Some(start))))
+    }
+
+    /// Whether this is a subscription to `$history/NAME`.
+    #[must_use]
+    pub fn is_history(&self) -> bool {
+        self.prefix == Prefix::Stream && self.sent.starts_with(HISTORY_PREFIX)
+    }
+
+    /// The levels `$history/NAME[@START]/` that precede each delivered topic. `None` unless a filter follows them.
+    #[must_use]
+    pub fn delivered_prefix(&self) -> Option<&'t str> {
+        let (end, _) = self.sent.match_indices('/').nth(1).filter(|_| self.is_history())?;
+        Some(&self.sent[..=end])
     }
 
     /// The topic or filter with the mount point, and without the prefix. Rules, limits and routing apply to it.
@@ -179,8 +204,13 @@ impl<'t> Name<'t> {
 mod tests {
     use super::*;
 
-    const MOUNTED_RESOLVER: Resolver<'_> =
-        Resolver { mount_point: Some("m/"), queue_prefix: true, delayed_publish: true, stream_prefix: true };
+    const MOUNTED_RESOLVER: Resolver<'_> = Resolver {
+        mount_point: Some("m/"),
+        queue_prefix: true,
+        delayed_publish: true,
+        stream_prefix: true,
+        history_prefix: true,
+    };
 
     #[test]
     fn the_mount_point_follows_the_prefix() {
@@ -194,6 +224,9 @@ mod tests {
             assert_eq!((name.sent(), name.topic(), name.stored()), (sent, topic, stored));
             assert_eq!(Name::subscribed(stored).topic(), topic);
         }
+        let name = MOUNTED_RESOLVER.filter("$history/s@-1h/a/#").expect("valid filter");
+        assert_eq!((name.stream(), name.topic()), (Some(("s", Some("-1h"))), "m/a/#"));
+        assert_eq!((name.delivered_prefix(), name.stored()), (Some("$history/s@-1h/"), "$history/s@-1h/m/a/#"));
         let name = MOUNTED_RESOLVER.topic("$delayed/5/a");
         assert_eq!((name.prefix(), name.topic(), name.stored()), (Prefix::Delay(5), "m/a", "$delayed/5/m/a"));
     }

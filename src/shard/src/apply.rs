@@ -184,6 +184,7 @@ impl Shard {
             Op::RecordUnacknowledged { stream, message, retain, now } => {
                 self.append_qos0_to_stream(stream, message, retain, now, effects)
             }
+            Op::Erase { queue, sequences } => self.erase(queue, sequences),
             Op::TrimLog { log, before } => self.trim_log(log, before),
             Op::QueueFromStream { session, filter, from, to, entries } => {
                 self.queue_from_stream((session, filter), (from, to), entries, effects)

@@ -128,8 +128,15 @@ pub enum Effect {
         /// The number of messages.
         count: u64,
     },
-    /// A stream has new messages.
-    Recorded,
+    /// A stream has a new message.
+    Recorded {
+        /// The stream.
+        stream: SessionId,
+        /// The message's offset.
+        offset: u64,
+        /// The message.
+        message: Arc<Message>,
+    },
     /// These keys of the administrative key-value table were written or removed.
     RecordsChanged(Box<[Arc<str>]>),
 }

@@ -3,14 +3,17 @@
 //! A freeze runs in steps, and operations may be applied between them: see [`Freezer`].
 
 use crate::codec::{self, MetaV1};
+use crate::erasure::Erasure;
+use crate::freeze_task::{FreezeTask, Work};
 use crate::freezer::Freezer;
 use crate::keys;
 use crate::ledger::ShardLedger;
 use crate::page::PageRef;
-use crate::protocol::allows_row;
+use crate::protocol::{Feature, allows_row};
 use crate::rows::RowReader;
 use crate::session::Session;
 use crate::shard::Shard;
+use crate::topic_index::IndexUpdate;
 use nightjar_base::{Change, FrozenRows, SessionId, ShardId, Tables, TablesError, parts};
 use nightjar_dynsec::{Id, Row as UserRow};
 use std::sync::Arc;
@@ -108,6 +111,8 @@ pub(crate) struct FreezeProgress {
     /// The numbers of the retained-message rows to write.
     retained_rows_to_write: Vec<u64>,
     user_rows_to_write: Vec<(Id, Option<UserRow>)>,
+    erasures: Vec<Erasure>,
+    index_updates: Vec<IndexUpdate>,
 }
 
 impl Shard {
@@ -177,6 +182,11 @@ impl Shard {
             rows_to_delete: std::mem::take(&mut self.deleted_rows),
             retained_rows_to_write: retained,
             user_rows_to_write: self.users.directory.take_changed_rows(),
+            erasures: self.take_erasures(),
+            index_updates: match Feature::CompressedHistory.is_in(self.protocol) {
+                true => self.plan_index_updates(),
+                false => Vec::new(),
+            },
         }));
     }
 
@@ -193,6 +203,9 @@ impl Shard {
                 self.finish_freeze();
                 return Ok(Some(self.frozen_rows.clone()));
             }
+            if self.freeze_task.is_some() {
+                break;
+            }
             done += self.sessions.freezer.take_work_units();
         }
         Ok(None)
@@ -200,13 +213,18 @@ impl Shard {
 
     /// Writes the next few rows of the freeze in progress. Returns true if none remain.
     fn write_next_rows(&mut self, tables: &dyn Tables) -> Result<bool, TablesError> {
+        if self.complete_freeze_task(tables)? {
+            return Ok(false);
+        }
         let Some(freeze_progress) = &mut self.freeze_progress else { return Ok(true) };
+        if Feature::CompressedHistory.is_in(freeze_progress.protocol)
+            && let Some((id, batch)) = self.sessions.freezer.next_batch()
+        {
+            self.freeze_task = Some(FreezeTask::new(id, Work::Pack(batch)));
+            return Ok(false);
+        }
         if let Some((id, pages)) = self.sessions.freezer.pack_next_entries() {
-            match self.sessions.any_queue_mut_without_write(&id) {
-                Some((session, _)) => pages.into_iter().for_each(|page| session.queue.add_page(page)),
-                // The session has ended since the freeze began, so the next freeze deletes the new pages.
-                None => self.deleted_rows.pages.extend(pages.into_iter().map(|page| (id, page))),
-            }
+            self.add_pages(id, pages);
             return Ok(false);
         }
         if let Some(id) = freeze_progress.sessions_to_write.pop() {
@@ -233,6 +251,7 @@ impl Shard {
         }
         if !freeze_progress.rows_to_delete.delete_next_batch(self.id, &mut self.sessions.freezer)
             || !self.sessions.freezer.run_deferred_work()
+            || !self.update_history_rows()
         {
             return Ok(false);
         }
@@ -241,6 +260,32 @@ impl Shard {
             frozen_rows: &self.frozen_rows,
             current_freeze_rows: None,
         })
+    }
+
+    pub(crate) fn add_pages(&mut self, id: SessionId, pages: Vec<PageRef>) {
+        match self.sessions.any_queue_mut_without_write(&id) {
+            Some((session, _)) => pages.into_iter().for_each(|page| session.queue.add_page(page)),
+            // The session has ended since the freeze began, so the next freeze deletes the new pages.
+            None => self.deleted_rows.pages.extend(pages.into_iter().map(|page| (id, page))),
+        }
+    }
+
+    /// Takes the next step in erasing messages from the rows and in indexing streams. Returns true if none remains.
+    fn update_history_rows(&mut self) -> bool {
+        let Some(mut progress) = self.freeze_progress.take() else { return true };
+        let FreezeProgress { erasures, index_updates, .. } = &mut *progress;
+        let is_done = erasures.is_empty() && index_updates.is_empty();
+        if self.delete_trimmed_segment(index_updates) {
+            self.sessions.freezer.add_work_units(1);
+        } else if let Some(erasure) = erasures.last_mut() {
+            self.freeze_task = self.next_erasure_task(erasure);
+            erasures.pop_if(|_| self.freeze_task.is_none());
+        } else if let Some(update) = index_updates.last_mut() {
+            self.freeze_task = self.next_index_task(update);
+            index_updates.pop_if(|_| self.freeze_task.is_none());
+        }
+        self.freeze_progress = Some(progress);
+        is_done
     }
 
     fn finish_freeze(&mut self) {

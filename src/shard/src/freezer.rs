@@ -12,14 +12,17 @@ mod long_rows;
 
 use crate::codec::{self, GroupV1, IdentifiersV3, InFlightV2, QueueV1, RetainedV1, SessionRowV1, SubscriptionV1};
 use crate::dirty::Dirty;
+use crate::footprint::Savings;
 use crate::frozen_tail::FrozenTail;
 use crate::keys;
 use crate::large_messages::{
     ALWAYS_INLINE_BYTES, LONG_MESSAGE_BYTES, LargeMessages, MAX_COPIED_BYTES, MAX_INLINE_BYTES, MessageLocation,
 };
-use crate::page::{self, PackedPage, PagePacker, PageRef};
+use crate::page::{self, PageLimits, PagePacker, PageRef};
+use crate::page_encoding::{EncodedPage, EntryBatch};
 use crate::rows::RowReader;
 use crate::session::{RetainedCursor, Session};
+use crate::streams::is_stream;
 use crate::summary::{self, MIN_SUMMARIZED_BYTES};
 use crate::weight::Weight;
 use long_rows::{LongRowValue, LongRows};
@@ -40,6 +43,12 @@ const WORK_PER_SESSION: usize = 8;
 /// The number of deleted pages to read in one step, to find the messages that they reference.
 const DELETED_PAGES_READ_PER_STEP: usize = 64;
 
+/// Fewer new messages of a queue than this many bytes are not compressed, because they would save little.
+const MIN_COMPRESSED_BYTES: usize = 4 << 10;
+/// The limits of the entries that one task compresses.
+const MAX_BATCH_ENTRIES: usize = 4096;
+const MAX_BATCH_BYTES: usize = 2 << 20;
+
 /// The rows that the freeze in progress has written, and the state needed to write the rest.
 #[derive(Debug)]
 pub(crate) struct Freezer {
@@ -52,6 +61,7 @@ pub(crate) struct Freezer {
     /// freezes.
     pub(crate) rows: ChangedRows,
     pub(crate) large_messages: LargeMessages,
+    pub(crate) savings: Savings,
     pending_long_rows: LongRows,
     /// The queue entries that still have to be packed into pages, by session. Contains only queues whose own row is
     /// already written.
@@ -77,6 +87,7 @@ impl Freezer {
             writes_summaries: false,
             rows: ChangedRows::default(),
             large_messages: LargeMessages::default(),
+            savings: Savings::default(),
             pending_long_rows: LongRows::default(),
             unpacked_entries_by_queue: BTreeMap::new(),
             consumed_pages: Vec::new(),
@@ -167,7 +178,10 @@ impl Freezer {
         write_assignments_row(self.shard, session, &mut changes);
         if std::mem::replace(&mut session.rows.queue_row_dirty, appended > 0) {
             let next = session.queue.next_sequence() - u64::from(appended);
-            self.consumed_pages.extend(session.queue.take_consumed_pages().into_iter().map(|page| (session.id, page)));
+            for mut page in session.queue.take_consumed_pages() {
+                *self.savings.of_mut(session.id) -= u64::from(std::mem::take(&mut page.saved_bytes));
+                self.consumed_pages.push((session.id, page));
+            }
             let tail = session.queue.take_tail_for_freeze(next);
             if !tail.is_empty() {
                 self.unpacked_entries_by_queue.insert(session.id, tail);
@@ -203,36 +217,75 @@ impl Freezer {
         self.unpacked_entries_by_queue.get(&session)
     }
 
-    /// Packs the oldest unpacked entries of one queue. Returns the session and its new pages, or `None` if no entries
+    /// Copies the oldest unpacked entries of the next queue for compression, unless they are few. They stay readable
+    /// until [`Self::write_packed_entries`].
+    pub(crate) fn next_batch(&mut self) -> Option<(SessionId, EntryBatch)> {
+        let mut bytes = 0;
+        self.unpacked_entries_by_queue.first_key_value()?.1.iter().find(|entry| {
+            bytes += entry.message.size();
+            bytes >= MIN_COMPRESSED_BYTES
+        })?;
+        let (id, tail) = self.unpacked_entries_by_queue.pop_first()?;
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for entry in tail.iter().take(MAX_BATCH_ENTRIES) {
+            // Decide before the entry is cloned, because the number of holders tells whether the message is shared.
+            let large_message = self.get_or_create_message_row(&entry.message);
+            entries.push((entry.clone(), large_message));
+            bytes += entry.message.size();
+            if bytes >= MAX_BATCH_BYTES {
+                break;
+            }
+        }
+        self.unpacked_entries_by_queue.insert(id, tail);
+        Some((id, EntryBatch { entries, is_log: is_stream(id) }))
+    }
+
+    /// Writes the pages that contain the oldest `count` unpacked entries of a queue.
+    pub(crate) fn write_packed_entries(
+        &mut self,
+        id: SessionId,
+        count: usize,
+        pages: Vec<EncodedPage>,
+    ) -> Vec<PageRef> {
+        if let Some(mut tail) = self.unpacked_entries_by_queue.remove(&id) {
+            let packed = std::iter::from_fn(|| tail.pop()).take(count);
+            self.packed_bytes += packed.map(|entry| Weight::of_stored_entry(&entry).bytes()).sum::<u64>();
+            self.unpacked_entries_by_queue.extend((!tail.is_empty()).then_some((id, tail)));
+        }
+        pages.into_iter().map(|page| self.write_page(id, page)).collect()
+    }
+
+    /// Packs the oldest unpacked entries of one queue, without compression. Returns the session and its new pages, or `None` if no entries
     /// remain.
     pub(crate) fn pack_next_entries(&mut self) -> Option<(SessionId, Vec<PageRef>)> {
         let (id, mut tail) = self.unpacked_entries_by_queue.pop_first()?;
         let (mut packer, mut pages, until) =
-            (PagePacker::default(), Vec::new(), self.work_units + SESSION_WORK_PER_STEP);
+            (PagePacker::new(PageLimits::UNCOMPRESSED), Vec::new(), self.work_units + SESSION_WORK_PER_STEP);
+        let has_summaries = self.writes_summaries;
+        let encode = |packed| EncodedPage::uncompressed(packed, has_summaries);
         while self.work_units < until
             && let Some(entry) = tail.pop()
         {
             let weight = Weight::of_stored_entry(&entry);
             let large_message = self.get_or_create_message_row(&entry.message);
-            pages.extend(packer.add(&entry, weight, large_message).map(|page| self.write_page(id, page)));
+            pages.extend(packer.add(&entry, weight, large_message).map(|page| self.write_page(id, encode(page))));
             self.packed_bytes += weight.bytes();
             self.work_units += 1;
         }
-        pages.extend(packer.finish().map(|page| self.write_page(id, page)));
+        pages.extend(packer.finish().map(|page| self.write_page(id, encode(page))));
         if !tail.is_empty() {
             self.unpacked_entries_by_queue.insert(id, tail);
         }
         Some((id, pages))
     }
 
-    fn write_page(&mut self, session: SessionId, (mut page, value, entries): PackedPage) -> PageRef {
-        let mut changes = Vec::new();
-        page.has_summary = self.writes_summaries && value.len() >= MIN_SUMMARIZED_BYTES;
-        page.part_count = parts::put(&mut changes, &page.key(self.shard, session), value, 0);
-        if page.has_summary {
-            // The summary fits in one part: an entry's summary is shorter than its record, and only a page with a
-            // single record can exceed one part.
-            let summary = summary::encode(summary::PAGE_SUMMARY_VERSION, page.part_count, &entries);
+    pub(crate) fn write_page(&mut self, session: SessionId, encoded: EncodedPage) -> PageRef {
+        let (EncodedPage { page, contents, summary }, mut changes) = (encoded, Vec::new());
+        *self.savings.of_mut(session) += u64::from(page.saved_bytes);
+        parts::put(&mut changes, &page.key(self.shard, session), contents, 0);
+        if let Some(summary) = summary {
+            // The summary fits in one part: an entry's summary is shorter than its record, and a page that exceeds one
+            // part has few records.
             parts::put(&mut changes, &keys::page_key(self.shard, session, page.first_sequence), summary, 0);
         }
         self.write_changes(changes);
@@ -291,6 +344,12 @@ impl Freezer {
         if page.has_large_messages {
             self.deleted_pages.push((session, page));
         }
+        self.delete_page_rows(session, page);
+    }
+
+    /// Deletes a page's rows, without releasing the messages that it references.
+    pub(crate) fn delete_page_rows(&mut self, session: SessionId, page: PageRef) {
+        *self.savings.of_mut(session) -= u64::from(page.saved_bytes);
         self.delete_row(&page.key(self.shard, session), page.part_count);
         if page.has_summary {
             self.delete_row(&keys::page_key(self.shard, session, page.first_sequence), 1);
@@ -322,21 +381,25 @@ impl Freezer {
         below.prefetch(pages.iter().map(|(key, page)| (key.clone(), page.part_count, 0)))?;
         let mut ids = Vec::new();
         for (key, page) in pages {
-            for record in page::parse_records(&key, page.first_sequence, &below.read_row(&key, page.part_count)?)? {
+            let contents = page::expand(&key, below.read_row(&key, page.part_count)?)?;
+            for record in page::parse_records(&key, page.first_sequence, &contents)? {
                 ids.extend(Some(record?.large_message_id).filter(|&id| id != 0));
             }
         }
         self.deleted_pages.truncate(read);
         self.work_units += DELETED_PAGES_READ_PER_STEP;
-        for id in ids {
-            if let Some(location) = self.large_messages.release_reference(id) {
-                self.delete_row(&location.key(self.shard, id), location.part_count);
-                if location.has_summary {
-                    self.delete_row(&keys::message_key(self.shard, id), 1);
-                }
+        ids.into_iter().for_each(|id| self.release_message(id));
+        Ok(self.deleted_pages.is_empty())
+    }
+
+    /// Releases a page's reference to the message `id`, and deletes the message if no other page references it.
+    pub(crate) fn release_message(&mut self, id: u64) {
+        if let Some(location) = self.large_messages.release_reference(id) {
+            self.delete_row(&location.key(self.shard, id), location.part_count);
+            if location.has_summary {
+                self.delete_row(&keys::message_key(self.shard, id), 1);
             }
         }
-        Ok(self.deleted_pages.is_empty())
     }
 }
 

@@ -22,6 +22,11 @@ impl FrozenTail {
         self.stragglers.is_empty() && self.entries.is_empty()
     }
 
+    /// The entries, oldest first.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &StoredEntry> {
+        self.stragglers.values().chain(self.entries.iter().flatten())
+    }
+
     /// Takes the oldest entry.
     pub(crate) fn pop(&mut self) -> Option<StoredEntry> {
         if let Some((_, entry)) = self.stragglers.pop_first() {

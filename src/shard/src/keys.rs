@@ -4,6 +4,7 @@
 //! never in keys, because they may be 64 KiB long.
 
 use crate::delayed::DelayedId;
+use nightjar_base::internal::QueueId;
 use nightjar_base::{SessionId, ShardId};
 
 /// The kind of a row. Its number is part of the key.
@@ -27,11 +28,15 @@ pub(crate) enum Kind {
     /// not read these rows.
     Body = 13,
     Record = 14,
+    /// The directory of a segment of a stream's topic index.
+    Index = 15,
+    /// The blocks of such a segment. Startup does not read these rows.
+    IndexBlocks = 16,
 }
 
 impl Kind {
     pub(crate) fn from_u8(kind: u8) -> Option<Self> {
-        const ALL_KINDS: [Kind; 15] = [
+        const ALL_KINDS: [Kind; 17] = [
             Kind::Meta,
             Kind::Session,
             Kind::Queue,
@@ -47,6 +52,8 @@ impl Kind {
             Kind::Pinned,
             Kind::Body,
             Kind::Record,
+            Kind::Index,
+            Kind::IndexBlocks,
         ];
         ALL_KINDS.get(usize::from(kind)).copied()
     }
@@ -66,7 +73,7 @@ impl Kind {
             | Self::Pinned => 8,
             Self::Publications => 10,
             Self::Subscription => 12,
-            Self::Page | Self::Delayed | Self::Body => 16,
+            Self::Page | Self::Delayed | Self::Body | Self::Index | Self::IndexBlocks => 16,
         }
     }
 }
@@ -84,6 +91,12 @@ fn numbered_key(shard: ShardId, kind: Kind, number: u64) -> Vec<u8> {
     key
 }
 
+fn key_within_queue((shard, queue): QueueId, kind: Kind, number: u64) -> Vec<u8> {
+    let mut key = numbered_key(shard, kind, queue.0);
+    key.extend_from_slice(&number.to_be_bytes());
+    key
+}
+
 /// The half-open key range of a shard.
 fn shard_key_range(shard: ShardId) -> (Vec<u8>, Vec<u8>) {
     let from = shard.0.to_be_bytes().to_vec();
@@ -93,16 +106,20 @@ fn shard_key_range(shard: ShardId) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// A shard's key ranges in load order. Messages come first, because page entries take their expiry times from them.
-pub(crate) fn ranges_in_load_order(shard: ShardId, with_bodies: bool) -> [(Vec<u8>, Vec<u8>); 4] {
+pub(crate) fn ranges_in_load_order(shard: ShardId, with_bodies: bool) -> [(Vec<u8>, Vec<u8>); 5] {
     let (from, to) = shard_key_range(shard);
     let at = |kind| key_prefix(shard, kind);
-    let mut rest = at(Kind::Body);
-    rest[2] += u8::from(!with_bodies);
+    let from_body = |kind| {
+        let mut key = key_prefix(shard, kind);
+        key[2] += u8::from(!with_bodies);
+        key
+    };
     [
         (at(Kind::Message), at(Kind::Retained)),
         (from, at(Kind::Message)),
         (at(Kind::Retained), at(Kind::Body)),
-        (rest, to),
+        (from_body(Kind::Body), at(Kind::IndexBlocks)),
+        (from_body(Kind::IndexBlocks), to),
     ]
 }
 
@@ -131,9 +148,16 @@ pub(crate) fn subscription_key(shard: ShardId, session: SessionId, row: u32) -> 
 }
 
 pub(crate) fn page_key(shard: ShardId, session: SessionId, first: u64) -> Vec<u8> {
-    let mut key = numbered_key(shard, Kind::Page, session.0);
-    key.extend_from_slice(&first.to_be_bytes());
-    key
+    key_within_queue((shard, session), Kind::Page, first)
+}
+
+/// The key of the directory of the index segment that begins at the offset `first`.
+pub(crate) fn index_key(stream: QueueId, first: u64) -> Vec<u8> {
+    key_within_queue(stream, Kind::Index, first)
+}
+
+pub(crate) fn index_blocks_key(stream: QueueId, first: u64) -> Vec<u8> {
+    key_within_queue(stream, Kind::IndexBlocks, first)
 }
 
 pub(crate) fn message_key(shard: ShardId, id: u64) -> Vec<u8> {
@@ -145,9 +169,7 @@ pub(crate) const MESSAGE_BODY_OWNER: SessionId = SessionId(0);
 
 /// The key of the contents of a large page or message. `number` is the page's first sequence or the message's ID.
 pub(crate) fn body_key(shard: ShardId, owner: SessionId, number: u64) -> Vec<u8> {
-    let mut key = numbered_key(shard, Kind::Body, owner.0);
-    key.extend_from_slice(&number.to_be_bytes());
-    key
+    key_within_queue((shard, owner), Kind::Body, number)
 }
 
 pub(crate) fn pinned_message_key(shard: ShardId, key: u64) -> Vec<u8> {

@@ -7,7 +7,7 @@ use crate::loaded::{self, LoadedMessages};
 use crate::rows::RowReader;
 use crate::weight::Weight;
 use nightjar_base::{ShardId, TablesError};
-use nightjar_mqtt::Message;
+use nightjar_mqtt::{Message, MessageStart};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
@@ -146,6 +146,26 @@ impl LargeMessages {
                 self.rows.get(&id).map(|row| (row.location.key(shard, id), row.location.part_count, 0))
             }),
         )
+    }
+
+    /// Reads only the topic of the message `id`. Returns `None` if there is no such message.
+    pub(crate) fn read_topic(
+        &self,
+        shard: ShardId,
+        id: u64,
+        reader: &RowReader<'_>,
+    ) -> Result<Option<String>, TablesError> {
+        let Some(row) = self.rows.get(&id) else { return Ok(None) };
+        if let Some(message) = self.loaded_messages.get(id, 0) {
+            return Ok(Some(message.topic().to_owned()));
+        }
+        let key = row.location.key(shard, id);
+        let first_part = reader.read_row(&key, 1)?;
+        let start: MessageStart = codec::deserialize_leading_fields(&key, codec::strip_version(&key, &first_part)?)?;
+        // The length of the body precedes the topic.
+        let at = codec::encoded_length(&start) + size_of::<u64>();
+        let topic = reader.read_range(&key, at..at + start.topic_length(), 0)?;
+        String::from_utf8(topic).map(Some).map_err(|error| TablesError::corrupt(&key, error))
     }
 
     /// Reads the message `id`. `key` is the referencing page, for error messages.

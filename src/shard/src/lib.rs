@@ -6,6 +6,7 @@
 //!
 //! In a cluster, operations arrive in batches, which may be duplicated: see [`Shard::apply_ops`].
 
+mod access;
 mod added_bytes;
 mod apply;
 mod assignments;
@@ -13,15 +14,18 @@ mod attach;
 mod batch_dedup;
 mod codec;
 mod compat;
+mod compression;
 mod crowded;
 mod dead_letters;
 mod deadlines;
 mod delayed;
 mod dirty;
 mod effect;
+mod erasure;
 mod fan_out;
 mod footprint;
 mod freeze;
+mod freeze_task;
 mod freezer;
 mod frozen_tail;
 mod group_ops;
@@ -35,6 +39,7 @@ mod login;
 mod logs;
 mod op;
 mod page;
+mod page_encoding;
 mod pinned;
 mod protocol;
 mod publication_dedup;
@@ -53,6 +58,7 @@ mod small_map;
 mod stored_entry;
 mod streams;
 mod summary;
+mod topic_index;
 mod users;
 mod weight;
 
@@ -76,13 +82,18 @@ pub use shard::Shard;
 /// Unstable: for Nightjar's own crates only. Any release may change these items.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::access::{ReadStep, ShardAccess};
     pub use crate::dead_letters::{DeadLetterInfo, DeadLetterTotals};
     pub use crate::effect::Effect;
+    pub use crate::freeze_task::FreezeTask;
     pub use crate::ledger::{Account, BridgeOptions, Reason, ReasonCounts};
+    pub use crate::loaded::share_message;
     pub use crate::login::{Login, PasswordEntry, Publisher};
     pub use crate::op::Op;
     pub use crate::protocol::{BASE_PROTOCOL, Feature, NEWEST_PROTOCOL, ROLLBACK_RELEASE, refusal_for};
     pub use crate::records::{Expected, Record, RecordChange, is_housekeeping_record};
     pub use crate::stored_entry::{ArrivalTime, History, StoredEntry};
+    pub use crate::streams::read::{IndexLookup, StreamRead};
+    pub use crate::streams::topics::{TopicList, TopicQuery};
     pub use crate::streams::{StreamPosition, stream_id};
 }

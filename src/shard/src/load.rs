@@ -13,7 +13,7 @@ use crate::retained;
 use crate::session::{InboundQos2Messages, RetainedCursor, RowState, Session, SubscriptionState};
 use crate::shard::Shard;
 use crate::small_map::SmallMap;
-use crate::summary::{self, EntrySummary};
+use crate::summary::{self, EntrySummary, PageSummary};
 use crate::weight::Weight;
 use nightjar_base::internal::Owner;
 use nightjar_base::{SessionId, ShardId, Tables, TablesError, Wall, parts};
@@ -112,9 +112,9 @@ struct Loader {
     holders_by_queue: BTreeMap<SessionId, BTreeMap<u64, Holder>>,
     /// The expiry times of the messages that have their own rows, by message ID.
     expiry_by_message_id: BTreeMap<u64, Wall>,
-    /// The [`Kind::Body`] rows that a summary refers to but that have not been read yet, each with its number of parts.
-    /// `None` if this load skips those rows.
-    expected_body_rows: Option<BTreeMap<(SessionId, u64), u16>>,
+    /// The keys of the rows that a summary or an index directory refers to but that have not been read yet, each with
+    /// its number of parts. `None` if this load skips those rows.
+    expected_body_rows: Option<BTreeMap<Vec<u8>, u16>>,
     /// The number of parts of the row being loaded.
     current_row_parts: u16,
 }
@@ -151,7 +151,8 @@ impl Loader {
             }
             Kind::Proposer => self.shard.batch_dedup.restore_row(keys::read_u64(base, 3), base, value)?,
             Kind::Pinned => self.shard.pinned_messages.restore_row(base, value, parts)?,
-            Kind::Body => self.check_body_row(base, value)?,
+            Kind::Body | Kind::IndexBlocks => self.check_body_row(kind, base, value)?,
+            Kind::Index => self.read_index(base, value)?,
             Kind::User => self.shard.users.restore_row(base, value, parts)?,
             Kind::Record => self.shard.records.restore_row(base, value, parts)?,
             Kind::Delayed => self.shard.delayed.restore_row(base, value, parts)?,
@@ -245,6 +246,7 @@ impl Loader {
         identifiers.digests.resize(queue.inbound.len(), 0);
         let session = self.session_for_key(key)?;
         session.queue = Queue::restore(queue.head, queue.next, queue.received.into());
+        session.queue.is_log = matches!(session.owner(), Owner::Log(_));
         session.queue.restore_in_flight(&flight.stragglers, flight.window, flight.end);
         let inbound = InboundQos2Messages { packet_ids: queue.inbound, digests: identifiers.digests };
         session.inbound = (!inbound.packet_ids.is_empty()).then(|| Box::new(inbound));
@@ -282,10 +284,14 @@ impl Loader {
     fn read_page(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let id = SessionId(keys::read_u64(key, 3));
         let first = keys::read_u64(key, 11);
-        let summary = summary::decode(summary::PAGE_SUMMARY_VERSION, key, value)?;
+        let summary = summary::decode_page(key, value)?;
         let has_summary = summary.is_some();
-        let (parts, entries) =
-            summary.map_or_else(|| summarize_page(key, value).map(|entries| (self.current_row_parts, entries)), Ok)?;
+        let PageSummary { part_count: parts, saved_bytes, entries } = match summary {
+            Some(summary) => summary,
+            None => {
+                PageSummary { part_count: self.current_row_parts, saved_bytes: 0, entries: summarize_page(key, value)? }
+            }
+        };
         let session =
             self.shard.sessions.get_mut(&id).ok_or_else(|| TablesError::corrupt(key, "its session does not exist"))?;
         if session.queue.pages.back().is_some_and(|before| before.end_sequence() > first) {
@@ -297,7 +303,10 @@ impl Loader {
             part_count: parts,
             has_large_messages: false,
             has_summary,
+            saved_bytes,
         };
+        // Messages in logs and dead letters do not expire, and their expiry times could exhaust the memory.
+        let can_expire = !session.queue.is_log && session.dead_letter_info.is_none();
         for entry in &entries {
             let sequence = first.saturating_add(entry.offset.into());
             if sequence < page.end_sequence() || sequence >= session.queue.next_sequence() {
@@ -308,11 +317,13 @@ impl Loader {
                 session.queue.qos0_end_sequence = sequence + 1;
             }
             session.queue.has_shared_messages |= entry.is_shared;
-            let expires = entry.expires.or_else(|| self.expiry_by_message_id.get(&entry.large_message).copied());
+            let expires = || entry.expires.or_else(|| self.expiry_by_message_id.get(&entry.large_message).copied());
+            let expires = can_expire.then(expires).flatten();
             session.queue.restore_entry(sequence, Weight::from_bits(entry.weight), expires);
             page.sequence_span = entry.offset + 1;
         }
         session.queue.add_page(page);
+        *self.shard.sessions.freezer.savings.of_mut(id) += u64::from(saved_bytes);
         for entry in entries.iter().filter(|entry| entry.large_message != 0) {
             self.shard
                 .sessions
@@ -321,7 +332,17 @@ impl Loader {
                 .restore_reference(entry.large_message, Weight::from_bits(entry.weight));
         }
         if let Some(missing) = self.expected_body_rows.as_mut().filter(|_| has_summary) {
-            missing.insert((id, first), parts);
+            missing.insert(page.key(self.shard.id, id), parts);
+        }
+        Ok(())
+    }
+
+    fn read_index(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
+        let stream = self.session_for_key(key)?.id;
+        let index = self.shard.topic_indexes.entry(stream).or_default();
+        let parts = index.restore_row(key, value, self.current_row_parts)?;
+        if let Some(missing) = &mut self.expected_body_rows {
+            missing.insert(keys::index_blocks_key((self.shard.id, stream), keys::read_u64(key, 11)), parts);
         }
         Ok(())
     }
@@ -338,21 +359,19 @@ impl Loader {
         self.shard.sessions.freezer.large_messages.restore_row(id, location);
         self.expiry_by_message_id.extend(expires.map(|at| (id, at)));
         if let Some(missing) = self.expected_body_rows.as_mut().filter(|_| location.has_summary) {
-            missing.insert((keys::MESSAGE_BODY_OWNER, id), location.part_count);
+            missing.insert(location.key(self.shard.id, id), location.part_count);
         }
         Ok(())
     }
 
-    fn check_body_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
-        let owner = SessionId(keys::read_u64(key, 3));
-        if self.expected_body_rows.as_mut().and_then(|missing| missing.remove(&(owner, keys::read_u64(key, 11))))
-            != Some(self.current_row_parts)
-        {
+    fn check_body_row(&mut self, kind: Kind, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
+        if self.expected_body_rows.as_mut().and_then(|missing| missing.remove(key)) != Some(self.current_row_parts) {
             return Err(TablesError::corrupt(key, "it does not match its summary"));
         }
-        match owner {
+        match SessionId(keys::read_u64(key, 3)) {
+            _ if kind == Kind::IndexBlocks => codec::strip_version(key, value).map(drop),
             keys::MESSAGE_BODY_OWNER => codec::read_message_expiry(key, codec::strip_version(key, value)?).map(drop),
-            _ => summarize_page(key, value).map(drop),
+            _ => summarize_page(key, &page::expand(key, value.to_vec())?).map(drop),
         }
     }
 
@@ -396,7 +415,7 @@ impl Loader {
             .first_missing_id()
             .map(|id| keys::message_key(self.shard.id, id));
         let body = self.expected_body_rows.and_then(|mut missing| missing.pop_first());
-        let missing = message.or(body.map(|((owner, number), _)| keys::body_key(self.shard.id, owner, number)));
+        let missing = message.or(body.map(|(key, _)| key));
         (self.shard, missing.map(|key| TablesError::corrupt(&key, "it is missing")))
     }
 }

@@ -34,6 +34,12 @@ pub(crate) fn intern(message: Arc<Message>, published: Option<Wall>) -> Arc<Mess
     })
 }
 
+/// Returns an equal message if a large one is still in memory, so that many readers of a stream share one copy.
+#[must_use]
+pub fn share_message(message: Arc<Message>) -> Arc<Message> {
+    intern(message, None)
+}
+
 /// Weak references to messages, by row number and log index. The index distinguishes versions of a row that can change.
 #[derive(Debug, Default)]
 pub(crate) struct LoadedMessages(RefCell<WeakMessages>);

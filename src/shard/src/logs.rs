@@ -14,7 +14,14 @@ use crate::weight::Weight;
 use nightjar_base::internal::Owner;
 use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::{Message, QoS};
+use std::ops::Range;
 use std::sync::Arc;
+
+pub(crate) fn new_log(id: SessionId, name: &str) -> Box<Session> {
+    let mut log = Session::new(id, Owner::Log(name).client_id().into(), QueueLimits::UNLIMITED);
+    log.queue.is_log = true;
+    Box::new(log)
+}
 
 impl Shard {
     /// The log with this name, if anything was ever appended to it. [`Self::read_stored`] reads the log's entries.
@@ -27,8 +34,8 @@ impl Shard {
 
     pub(crate) fn append_to_log(&mut self, name: &str, messages: Vec<Arc<Message>>, max_messages: u64, now: Wall) {
         let id = self.log(name).map(Session::id).unwrap_or_else(|| self.allocate_session_id());
-        let create = || Box::new(Session::new(id, Owner::Log(name).client_id().into(), QueueLimits::UNLIMITED));
-        let end = self.sessions.logs.entry(id).or_insert_with(create).next_sequence() + messages.len() as u64;
+        let end =
+            self.sessions.logs.entry(id).or_insert_with(|| new_log(id, name)).next_sequence() + messages.len() as u64;
         for message in messages {
             self.advance_arrival_time(now);
             let entry = Entry {
@@ -48,22 +55,24 @@ impl Shard {
     /// Appends an entry to the log `id`, and gives the entry the log's next sequence.
     pub(crate) fn push_to_log(&mut self, id: SessionId, mut stored: StoredEntry) {
         let Some(log) = self.sessions.log_mut(id) else { return };
-        let (weight, expires) = (Weight::of_stored_entry(&stored), stored.message.expires);
+        let weight = Weight::of_stored_entry(&stored);
         self.totals.unfrozen_bytes += weight.bytes();
         self.added_bytes.add(&stored.message, weight);
         stored.entry.sequence = log.queue.next_sequence();
         log.queue.push(stored, weight);
-        if expires.is_some() {
-            log.queue.clear_delivery_state();
-        }
         log.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, log);
     }
 
     /// Removes the log's entries before the sequence `before`.
     pub(crate) fn trim_log(&mut self, id: SessionId, before: u64) {
+        let Range { start, end } = self.stream_offsets(id);
+        self.remove_from_log(id, start..before.min(end));
+    }
+
+    pub(crate) fn remove_from_log(&mut self, id: SessionId, sequences: impl Iterator<Item = u64>) {
         let Some(log) = self.sessions.log_mut(id) else { return };
-        for sequence in log.first_unfinished()..before.min(log.next_sequence()) {
+        for sequence in sequences {
             if let Some(ReleasedEntry { bytes, was_in_memory: true }) = log.queue.remove_and_refill_window(sequence) {
                 self.totals.unfrozen_bytes -= bytes;
             }

@@ -634,4 +634,12 @@ pub enum Op {
         /// The number of messages.
         messages: u64,
     },
+    /// Erases messages from a stream or a dead-letter queue, including their stored contents. The other messages keep
+    /// their sequences.
+    Erase {
+        /// The stream or dead-letter queue.
+        queue: SessionId,
+        /// The sequences of the messages. In a stream, the older messages of their topics must be erased first.
+        sequences: Vec<u64>,
+    },
 }

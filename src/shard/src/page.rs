@@ -4,7 +4,8 @@
 //! version u8 | record | record | …
 //! record: sequence - first u32 | weight u16 | message id u64, 0 inline | length u32 | body (bincode)
 //! ```
-//! In version 2, each body ends with the arrival time and the history.
+//! In version 2, each body ends with the arrival time and the history. Version 3 is followed by a compressed page of
+//! version 1 or 2.
 //! Numbers are little-endian. The record headers are enough to skip entries, and to rebuild a queue's weights and the
 //! messages' reference counts.
 
@@ -12,7 +13,7 @@ use crate::effect::Entry;
 use crate::stored_entry::StoredEntry;
 use crate::summary::EntrySummary;
 use crate::weight::Weight;
-use crate::{codec, keys};
+use crate::{codec, compression, keys};
 use nightjar_base::{SessionId, ShardId, TablesError, parts};
 use nightjar_mqtt::{Message, MessageStart, QoS};
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,10 @@ use std::sync::Arc;
 
 const RECORD_HEADER_BYTES: usize = 18;
 const VERSION_WITH_ARRIVAL_TIME: u8 = 2;
+pub(crate) const COMPRESSED_VERSION: u8 = 3;
+/// The size of a page before compression. A larger page compresses only slightly better, and a query for one message
+/// must decompress all of it.
+pub(crate) const COMPRESSED_PAGE_BYTES: usize = 2 * parts::LENGTH;
 
 /// The location and extent of a stored page of queue entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +40,8 @@ pub(crate) struct PageRef {
     /// Whether the entries are stored in a separate row, and the page's own row holds only a [summary](crate::summary).
     /// `part_count` then refers to the separate row.
     pub(crate) has_summary: bool,
+    /// How much less disk space the page needs than its entries would without compression.
+    pub(crate) saved_bytes: u32,
 }
 
 impl PageRef {
@@ -82,9 +89,41 @@ struct BodyStart<'a> {
     message: Option<MessageStart>,
 }
 
+/// The beginning of a record's body, with the whole message.
+#[derive(Deserialize)]
+struct BorrowedBody<'a> {
+    _qos: QoS,
+    _retain: bool,
+    _identifiers: Option<Vec<u32>>,
+    _share: Option<&'a str>,
+    #[serde(borrow)]
+    message: Option<(MessageStart, &'a [u8])>,
+}
+
+/// The limits of a page. A page with one entry may exceed them.
+#[derive(Clone, Copy)]
+pub(crate) struct PageLimits {
+    bytes: usize,
+    entries: usize,
+    /// The limit of the entries' weights, which include the messages that have their own rows.
+    weight_bytes: u64,
+}
+
+impl PageLimits {
+    pub(crate) const UNCOMPRESSED: Self = Self { bytes: parts::LENGTH, entries: usize::MAX, weight_bytes: u64::MAX };
+
+    /// The limits of a page that will be compressed. The entry limit keeps its summary within one part. A log's weight
+    /// is limited too, because the number of pages decides when they are indexed.
+    pub(crate) fn compressed(is_log: bool) -> Self {
+        let weight_bytes = if is_log { 2 * COMPRESSED_PAGE_BYTES as u64 } else { u64::MAX };
+        Self { bytes: COMPRESSED_PAGE_BYTES, entries: 256, weight_bytes }
+    }
+}
+
 /// Packs entries into pages.
-#[derive(Default)]
 pub(crate) struct PagePacker {
+    limits: PageLimits,
+    weight_bytes: u64,
     first_sequence: u64,
     end_sequence: u64,
     has_large_messages: bool,
@@ -97,6 +136,21 @@ pub(crate) struct PagePacker {
 pub(crate) type PackedPage = (PageRef, Vec<u8>, Vec<EntrySummary>);
 
 impl PagePacker {
+    pub(crate) fn new(limits: PageLimits) -> Self {
+        let (bytes, scratch, entries) = Default::default();
+        let has_large_messages = false;
+        Self {
+            limits,
+            weight_bytes: 0,
+            first_sequence: 0,
+            end_sequence: 0,
+            has_large_messages,
+            bytes,
+            scratch,
+            entries,
+        }
+    }
+
     /// Adds an entry, whose sequence must be higher than that of the previous entry. `large_message` is the ID of the
     /// entry's message if the message has its own row, and otherwise 0. Returns the finished previous page if the entry
     /// did not fit into that page.
@@ -119,12 +173,15 @@ impl PagePacker {
             codec::serialize_value(&(entry.arrived, &entry.history), &mut self.scratch);
         }
         let full = self.bytes.first() != Some(&version)
-            || self.bytes.len() + RECORD_HEADER_BYTES + self.scratch.len() > parts::LENGTH;
+            || self.bytes.len() + RECORD_HEADER_BYTES + self.scratch.len() > self.limits.bytes
+            || self.entries.len() == self.limits.entries
+            || self.weight_bytes + weight.bytes() > self.limits.weight_bytes;
         let before = if full { self.finish() } else { None };
         if self.bytes.is_empty() {
             self.bytes.push(version);
-            self.first_sequence = entry.sequence;
+            (self.first_sequence, self.weight_bytes) = (entry.sequence, 0);
         }
+        self.weight_bytes += weight.bytes();
         let delta =
             u32::try_from(entry.sequence - self.first_sequence).expect("a page's entries lie within one window");
         let length = u32::try_from(self.scratch.len()).expect("a packet is at most 256 MiB on the wire");
@@ -157,6 +214,7 @@ impl PagePacker {
             sequence_span: span,
             part_count: 0,
             has_summary: false,
+            saved_bytes: 0,
             has_large_messages: std::mem::take(&mut self.has_large_messages),
         };
         // Clone to drop the spare capacity, because a checkpoint holds all its pages in memory at once.
@@ -174,11 +232,21 @@ pub(crate) struct PageRecord<'a> {
     pub(crate) weight: Weight,
     /// The ID of the message if it is stored in its own row, or 0 if it is inline.
     pub(crate) large_message_id: u64,
+    /// The record's header and body.
+    encoded: &'a [u8],
     body: &'a [u8],
     version: u8,
 }
 
-/// Iterates over the entries of an encoded page. `first` is the sequence of its first entry.
+/// Decompresses a page's row, if it is compressed.
+pub(crate) fn expand(key: &[u8], value: Vec<u8>) -> Result<Vec<u8>, TablesError> {
+    match codec::split_version(key, &value, COMPRESSED_VERSION)? {
+        (COMPRESSED_VERSION, compressed) => compression::decompress(key, compressed),
+        _ => Ok(value),
+    }
+}
+
+/// Iterates over the entries of an [expanded](expand) page. `first` is the sequence of its first entry.
 pub(crate) fn parse_records<'a>(
     key: &'a [u8],
     first: u64,
@@ -203,17 +271,34 @@ fn next_record<'a>(first: u64, version: u8, rest: &mut &'a [u8]) -> Option<PageR
     let (large_message, after) = after.split_first_chunk::<8>()?;
     let (length, after) = after.split_first_chunk::<4>()?;
     let (body, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-    *rest = after;
+    let encoded = &std::mem::replace(rest, after)[..RECORD_HEADER_BYTES + body.len()];
     Some(PageRecord {
         sequence: first.checked_add(u64::from(u32::from_le_bytes(*delta)))?,
         weight: Weight::from_bits(u16::from_le_bytes(*weight)),
         large_message_id: u64::from_le_bytes(*large_message),
+        encoded,
         body,
         version,
     })
 }
 
-impl PageRecord<'_> {
+impl<'a> PageRecord<'a> {
+    /// Appends the record to a page that has the same first sequence.
+    pub(crate) fn append_to(&self, page: &mut Vec<u8>) {
+        page.extend(page.is_empty().then_some(self.version));
+        page.extend_from_slice(self.encoded);
+    }
+
+    /// The message's topic, unless the message has its own row.
+    pub(crate) fn inline_topic(&self, key: &[u8]) -> Result<Option<&'a str>, TablesError> {
+        let body: BorrowedBody<'a> = codec::deserialize_leading_fields(key, self.body)?;
+        let topic = |(start, bytes): (MessageStart, &'a [u8])| {
+            let topic = bytes.get(..start.topic_length()).and_then(|topic| str::from_utf8(topic).ok());
+            topic.ok_or_else(|| TablesError::corrupt(key, "a topic is invalid"))
+        };
+        body.message.map(topic).transpose()
+    }
+
     /// The approximate size of the message, without decoding it.
     pub(crate) fn message_size(&self) -> usize {
         usize::try_from(self.weight.bytes()).unwrap_or(usize::MAX)

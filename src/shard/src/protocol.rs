@@ -47,6 +47,10 @@ features! {
     SessionReplays = 6, "replays of streams into sessions";
     WebhookBodies = 6, "body expressions for alert webhooks";
     EditHistory = 6, "protection of backlogs from edits across restarts and failovers";
+    CompressedHistory = 6, "compressed queues and streams, and the index of recorded topics";
+    HistorySessions = 6, "subscriptions of persistent sessions to $history/";
+    SnapshotsInPlace = 6, "replacing a node whose disk is more than a third full";
+    Erasure = 6, "erasing topics from streams";
 }
 
 impl Feature {
@@ -148,7 +152,7 @@ impl Op {
             | Self::TrimLog { .. }
             | Self::QueueFromStream { .. }
             | Self::RequeueIf { .. } => 5,
-            Self::CountOverflow { .. } => 6,
+            Self::CountOverflow { .. } | Self::Erase { .. } => 6,
             Self::ActivateProtocol { version } => *version,
         }
     }
@@ -161,13 +165,14 @@ fn row_protocols(kind: Kind) -> &'static [u16] {
         Kind::Session => &[1, 1, 5, 5],
         Kind::Queue => &[1, 2, 3, 5],
         Kind::Subscription | Kind::Message => &[1, 5],
-        Kind::Page => &[1, 5, 5],
+        Kind::Page => &[1, 5, 5, 6],
         Kind::Retained | Kind::Proposer | Kind::Publications => &[1],
         Kind::Group => &[2],
         Kind::User => &[3],
         Kind::Delayed => &[4, 5],
         Kind::Pinned | Kind::Record => &[5],
-        Kind::Body => &[5, 5],
+        Kind::Body => &[5, 5, 6],
+        Kind::Index | Kind::IndexBlocks => &[6],
     }
 }
 

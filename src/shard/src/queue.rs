@@ -9,7 +9,7 @@
 //! A freeze takes the tail and packs it into pages in steps. Until then, reads find those entries in a
 //! [`FrozenTail`](crate::frozen_tail::FrozenTail).
 //!
-//! Each entry's size and existence are always in memory, as a two-byte weight. No decision therefore reads the tables
+//! Each entry's size and existence are always in memory, as a weight of up to two bytes. No decision therefore reads the tables
 //! or depends on when a freeze happened.
 //!
 //! The first entries are *in flight*: they were sent, or the client's send window has room for them. They are never
@@ -21,6 +21,7 @@
 mod pages;
 mod received;
 mod restore;
+mod weights;
 mod window;
 
 use crate::page::PageRef;
@@ -29,6 +30,7 @@ use crate::weight::Weight;
 use nightjar_base::Wall;
 use nightjar_mqtt::QoS;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use weights::Weights;
 
 /// The state of the in-flight entries, which are all entries before `end_sequence`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -64,7 +66,7 @@ pub(crate) struct Queue {
     len: u64,
     bytes: u64,
     /// The weight (size) of each entry in `head..next_sequence`, or `Weight::REMOVED`.
-    entry_weights: VecDeque<Weight>,
+    entry_weights: Weights,
     /// The few old entries that remain before `head`, by sequence.
     stragglers: BTreeMap<u64, Straggler>,
     /// The in-memory entries for the sequences `tail_start_sequence..next_sequence`. An element is `None` if its
@@ -77,6 +79,9 @@ pub(crate) struct Queue {
     /// The expiry time and sequence of each entry that expires. May include entries that were already removed.
     expiry_times: BTreeSet<(Wall, u64)>,
     in_flight: InFlight,
+    /// Whether this is the queue of a log. A log ignores expiry times and has no stragglers. Its pages, not its row,
+    /// show which entries were erased.
+    pub(crate) is_log: bool,
     /// Whether the queue has held a message of a shared subscription since it was loaded.
     pub(crate) has_shared_messages: bool,
     /// The sequence after the last QoS 0 entry that was added, even if that entry has since been removed.
@@ -105,7 +110,7 @@ impl Queue {
             next_sequence: next,
             len: 0,
             bytes: 0,
-            entry_weights: VecDeque::new(),
+            entry_weights: Weights::default(),
             stragglers: BTreeMap::new(),
             tail: VecDeque::new(),
             tail_start_sequence: next,
@@ -113,6 +118,7 @@ impl Queue {
             awaiting_pubcomp: received,
             expiry_times: BTreeSet::new(),
             in_flight: InFlight::default(),
+            is_log: false,
             has_shared_messages: false,
             qos0_end_sequence: 0,
             expiry_deadline: None,
@@ -179,7 +185,7 @@ impl Queue {
         let Some(at) = sequence.checked_sub(self.head) else {
             return self.stragglers.get(&sequence).map(|straggler| straggler.weight);
         };
-        self.entry_weights.get(usize::try_from(at).ok()?).copied().filter(|&weight| weight != Weight::REMOVED)
+        self.entry_weights.get(usize::try_from(at).ok()?).filter(|&weight| weight != Weight::REMOVED)
     }
 
     /// The sequence and weight (size) of each queued entry at or after `from`, in ascending order.
@@ -187,15 +193,15 @@ impl Queue {
         let stragglers = self.stragglers.range(from..).map(|(&sequence, straggler)| (sequence, straggler.weight));
         let skip = from.saturating_sub(self.head).min(self.entry_weights.len() as u64);
         let first = self.head + skip;
-        let dense = (first..).zip(self.entry_weights.range(skip as usize..).copied());
+        let dense = (first..).zip(self.entry_weights.iter_from(skip as usize));
         stragglers.chain(dense.filter(|&(_, weight)| weight != Weight::REMOVED))
     }
 
     /// The removed sequences above `head`, which the queue's row must list.
     pub(crate) fn removed_sequences(&self) -> Vec<u64> {
-        let mut missing = self.entry_weights.len() - self.entry_count_from_head();
+        let mut missing = if self.is_log { 0 } else { self.entry_weights.len() - self.entry_count_from_head() };
         let mut removed = Vec::with_capacity(missing);
-        for (at, &weight) in self.entry_weights.iter().enumerate() {
+        for (at, weight) in self.entry_weights.iter_from(0).enumerate() {
             if missing == 0 {
                 break;
             }
@@ -225,7 +231,7 @@ impl Queue {
         if entry.qos == QoS::AtMostOnce {
             self.qos0_end_sequence = self.next_sequence + 1;
         }
-        self.expiry_times.extend(entry.message.expires.map(|at| (at, entry.sequence)));
+        self.expiry_times.extend(entry.message.expires.filter(|_| !self.is_log).map(|at| (at, entry.sequence)));
         if self.tail.capacity() == 0 {
             // After a message to all sessions, every offline session has one entry here. The default capacity would
             // double the memory of those lists.
@@ -272,7 +278,7 @@ impl Queue {
 
     fn release_from_contiguous_range(&mut self, sequence: u64) -> Option<(Weight, bool)> {
         let weight = self.entry_weight(sequence)?;
-        self.entry_weights[(sequence - self.head) as usize] = Weight::REMOVED;
+        self.entry_weights.mark_removed((sequence - self.head) as usize);
         let in_tail = sequence.checked_sub(self.tail_start_sequence);
         if let Some(at) = in_tail {
             self.tail[at as usize] = None;
@@ -283,10 +289,11 @@ impl Queue {
     /// Advances `head` past removed entries. If few entries remain in a long range of sequences, moves the oldest
     /// entries to `stragglers`, so that the range's memory can be freed.
     fn advance_head(&mut self) {
-        while let Some(&weight) = self.entry_weights.front() {
+        while let Some(weight) = self.entry_weights.get(0) {
             if weight != Weight::REMOVED {
                 if self.entry_weights.len() <= MIN_COMPACTION_LEN
                     || self.entry_weights.len() <= 4 * self.entry_count_from_head()
+                    || self.is_log
                 {
                     break;
                 }
@@ -301,7 +308,7 @@ impl Queue {
             self.tail.pop_front();
             self.tail_start_sequence += 1;
         }
-        shrink_if_mostly_empty(&mut self.entry_weights);
+        self.entry_weights.shrink();
     }
 
     /// Skips the next `count` sequences.
@@ -309,7 +316,7 @@ impl Queue {
         self.next_sequence += count;
         if self.entry_count_from_head() == 0 {
             (self.head, self.tail_start_sequence) = (self.next_sequence, self.next_sequence);
-            self.entry_weights.clear();
+            self.entry_weights = Weights::default();
             self.tail.clear();
             return;
         }
@@ -317,7 +324,7 @@ impl Queue {
             self.tail_start_sequence = self.next_sequence;
         }
         self.tail.resize((self.next_sequence - self.tail_start_sequence) as usize, None);
-        self.entry_weights.resize((self.next_sequence - self.head) as usize, Weight::REMOVED);
+        self.entry_weights.pad_to((self.next_sequence - self.head) as usize);
         self.advance_head();
     }
 
@@ -341,7 +348,7 @@ impl Queue {
 
     /// The bytes of memory that the queue uses, excluding the messages.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.entry_weights.capacity() * size_of::<Weight>()
+        self.entry_weights.memory_bytes()
             + self.stragglers.len() * (size_of::<(u64, Straggler)>() + 8)
             + self.expiry_times.len() * (size_of::<(Wall, u64)>() + 8)
             + self.tail.capacity() * size_of::<Option<StoredEntry>>()

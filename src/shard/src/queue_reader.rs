@@ -1,15 +1,14 @@
 //! Reads a queue in sequence order from its pages and its tail, merging in the sequences that await PUBCOMP.
 
+use crate::access::StoredPage;
 use crate::effect::Entry;
 use crate::frozen_tail::FrozenTail;
-use crate::large_messages::LargeMessages;
-use crate::page::{self, PageRecord, PageRef};
+use crate::page::{PageRecord, PageRef};
 use crate::queue::Queue;
-use crate::rows::RowReader;
 use crate::session::Session;
 use crate::shard::Shard;
 use crate::stored_entry::StoredEntry;
-use nightjar_base::{SessionId, ShardId, Tables, TablesError, parts};
+use nightjar_base::{SessionId, Tables, TablesError, parts};
 use nightjar_mqtt::{Message, QoS};
 use std::iter::Peekable;
 use std::sync::Arc;
@@ -102,15 +101,15 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
     }
 
     /// Takes about as many pages from `pages` as the remaining entry and byte limits allow, but at least one page.
-    fn take_next_pages<'p>(&self, pages: &mut Peekable<impl Iterator<Item = &'p PageRef>>) -> Vec<&'p PageRef> {
+    fn take_next_pages<'p>(&self, pages: &mut Peekable<impl Iterator<Item = &'p PageRef>>) -> Vec<PageRef> {
         let (mut entries, mut bytes) = (0, 0);
         let mut fits = |page: &&PageRef| {
             let fits = entries < self.entries_left && bytes < self.bytes_left;
-            entries += page.sequence_span as usize;
-            bytes += usize::from(page.part_count) * parts::LENGTH;
+            entries += page.end_sequence().saturating_sub(page.first_sequence.max(self.start_sequence)) as usize;
+            bytes += usize::from(page.part_count) * parts::LENGTH + page.saved_bytes as usize;
             fits
         };
-        std::iter::from_fn(|| pages.next_if(&mut fits)).collect()
+        std::iter::from_fn(|| pages.next_if(&mut fits)).copied().collect()
     }
 
     /// Adds the IDs of the large messages that a page references to `ids`, up to the byte limit. `bytes` is the running
@@ -143,35 +142,28 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
 /// Reads the entries that are stored in pages. Returns whether the reader has room for more entries.
 pub(crate) fn read_paged_entries(
     queue_reader: &mut QueueReader<'_, impl From<StoredEntry>>,
-    shard: ShardId,
+    shard: &Shard,
+    tables: &dyn Tables,
     session: &Session,
-    large_messages: &LargeMessages,
-    reader: &RowReader<'_>,
 ) -> Result<bool, TablesError> {
+    let (large_messages, reader) = (&shard.sessions.freezer.large_messages, &shard.row_reader(tables));
     let mut pages = session.queue.pages_from(queue_reader.start_sequence).peekable();
     while pages.peek().is_some() {
         if queue_reader.is_full() {
             return Ok(false);
         }
         let next = queue_reader.take_next_pages(&mut pages);
-        let key = |page: &PageRef| page.key(shard, session.id);
-        reader.prefetch(next.iter().map(|page| (key(page), page.part_count, 0)))?;
-        let read =
-            |page: &&PageRef| Ok((key(page), page.first_sequence, reader.read_row(&key(page), page.part_count)?));
-        let rows = next.iter().map(read).collect::<Result<Vec<_>, TablesError>>()?;
+        let rows = shard.copy_pages(tables, session.id, &next)?.into_iter().map(StoredPage::expand);
+        let rows = rows.collect::<Result<Vec<_>, TablesError>>()?;
         if next.iter().any(|page| page.has_large_messages) {
             let (mut ids, mut bytes) = (Vec::new(), 0);
-            for (key, first, value) in &rows {
-                queue_reader.collect_large_message_ids(
-                    page::parse_records(key, *first, value)?,
-                    &mut bytes,
-                    &mut ids,
-                )?;
+            for page in &rows {
+                queue_reader.collect_large_message_ids(page.records()?, &mut bytes, &mut ids)?;
             }
-            large_messages.prefetch(shard, &ids, reader)?;
+            large_messages.prefetch(shard.id, &ids, reader)?;
         }
-        for (key, first, value) in &rows {
-            for record in page::parse_records(key, *first, value)? {
+        for page in &rows {
+            for record in page.records()? {
                 let record = record?;
                 if record.sequence < queue_reader.start_sequence || !session.queue.has_entry(record.sequence) {
                     continue;
@@ -181,7 +173,8 @@ pub(crate) fn read_paged_entries(
                 {
                     return Ok(false);
                 }
-                let entry = record.decode_entry(key, |id| large_messages.read(shard, key, id, reader))?;
+                let entry =
+                    record.decode_entry(&page.key, |id| large_messages.read(shard.id, &page.key, id, reader))?;
                 let size = entry.message.size();
                 queue_reader.push_entry(entry, size);
             }
@@ -230,13 +223,7 @@ impl Shard {
         let Some(session) = self.sessions.get_any_queue(&queue) else { return Ok(from) };
         let mut queue_reader =
             QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.pubrec_placeholder_message, out);
-        if !read_paged_entries(
-            &mut queue_reader,
-            self.id,
-            session,
-            &self.sessions.freezer.large_messages,
-            &self.row_reader(tables),
-        )? {
+        if !read_paged_entries(&mut queue_reader, self, tables, session)? {
             return Ok(queue_reader.next_sequence());
         }
         Ok(queue_reader.read_in_memory_entries(self.sessions.freezer.unpacked_entries(session.id)))

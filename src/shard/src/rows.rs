@@ -2,6 +2,7 @@
 //! tables.
 
 use nightjar_base::{ChangedRows, FrozenRows, Tables, TablesError, parts};
+use std::ops::Range;
 
 /// Reads rows as they will be once all pending checkpoints are written to the tables.
 #[derive(Clone, Copy)]
@@ -30,6 +31,27 @@ impl RowReader<'_> {
     /// The row's change that is not yet in the tables, if any. The inner `None` is a deletion.
     fn pending_change(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         self.current_freeze_rows.and_then(|in_progress| in_progress.get(key)).or_else(|| self.frozen_rows.get(key))
+    }
+
+    /// Reads the bytes at `range` of the row with the key `base`, from only those parts that contain them.
+    pub(crate) fn read_range(&self, base: &[u8], range: Range<usize>, version: u64) -> Result<Vec<u8>, TablesError> {
+        if range.is_empty() {
+            return Ok(Vec::new());
+        }
+        let too_short = || TablesError::corrupt(base, "it is too short");
+        let end = u16::try_from(range.end.div_ceil(parts::LENGTH)).map_err(|_| too_short())?;
+        let keys = ((range.start / parts::LENGTH) as u16..end).map(|part| parts::key(base, part));
+        let stored = keys.clone().filter(|key| self.pending_change(key).is_none());
+        self.tables.prepare(&mut stored.map(|key| (key, version)))?;
+        let mut bytes = Vec::new();
+        for key in keys {
+            bytes.extend(self.get(&key)?.ok_or_else(too_short)?);
+        }
+        Ok(bytes
+            .get(range.start % parts::LENGTH..)
+            .and_then(|rest| rest.get(..range.len()))
+            .ok_or_else(too_short)?
+            .to_vec())
     }
 
     /// Reads and concatenates the `parts` parts of the row with the key `base`.

@@ -7,8 +7,10 @@ use crate::dead_letters::DeadLetterIndex;
 use crate::deadlines::Deadlines;
 use crate::delayed::DelayedStore;
 use crate::dirty::DirtyList;
+use crate::erasure::Erasures;
 use crate::fan_out::PendingFanOuts;
 use crate::freeze::{DeletedRows, FreezeProgress};
+use crate::freeze_task::FreezeTask;
 use crate::ledger::ShardLedger;
 use crate::pinned::PinnedMessages;
 use crate::protocol::BASE_PROTOCOL;
@@ -19,6 +21,7 @@ use crate::retained;
 use crate::rows::RowReader;
 use crate::session::Session;
 use crate::sessions::Sessions;
+use crate::topic_index::TopicIndex;
 use crate::users::Users;
 use nightjar_base::{FrozenRows, SessionId, ShardId, Tables};
 use nightjar_dynsec::Directory;
@@ -65,7 +68,12 @@ pub struct Shard {
     pub(crate) prepared_session_count: usize,
     /// The freeze in progress.
     pub(crate) freeze_progress: Option<Box<FreezeProgress>>,
+    /// The task that the freeze in progress waits for.
+    pub(crate) freeze_task: Option<Arc<FreezeTask>>,
     pub(crate) deleted_rows: DeletedRows,
+    pub(crate) erasures: Erasures,
+    /// The index of each stream that has one.
+    pub(crate) topic_indexes: BTreeMap<SessionId, TopicIndex>,
     pub(crate) batch_dedup: BatchDedup,
     pub(crate) publication_dedup: PublicationDedup,
     /// The applied log index that the last freeze captured for a checkpoint.
@@ -110,7 +118,10 @@ impl Shard {
             dirty_sessions: DirtyList::default(),
             prepared_session_count: 0,
             freeze_progress: None,
+            freeze_task: None,
             deleted_rows: DeletedRows::default(),
+            erasures: Erasures::default(),
+            topic_indexes: BTreeMap::new(),
             batch_dedup: BatchDedup::default(),
             publication_dedup: PublicationDedup::default(),
             last_frozen_index: 0,

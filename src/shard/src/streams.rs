@@ -3,16 +3,21 @@
 //! The ID of a stream follows from its name, and its first message creates it. A node can therefore record from its
 //! first PUBLISH on, without waiting for any definition. A log is never deleted, so an offset is never used twice.
 
+mod cursor;
+pub(crate) mod read;
+pub(crate) mod topics;
+
 use crate::apply::mark_dirty;
 use crate::effect::{Effect, Entry};
-use crate::op::{Op, QueueLimits};
+use crate::loaded::share_message;
+use crate::logs::new_log;
+use crate::op::Op;
 use crate::queue::FIRST_SEQUENCE;
 use crate::records::RecordChange;
 use crate::reserve::QueueKey;
 use crate::session::{Session, SubscriptionState};
 use crate::shard::Shard;
 use crate::stored_entry::{ArrivalTime, StoredEntry};
-use nightjar_base::internal::Owner;
 use nightjar_base::{SessionId, Wall, fnv1a};
 use nightjar_mqtt::Message;
 use serde::{Deserialize, Serialize};
@@ -98,15 +103,10 @@ impl Shard {
         arrived: Option<ArrivalTime>,
         effects: &mut Vec<Effect>,
     ) {
-        let create = || {
-            let client_id = Owner::Log(&format!("stream {}", id.0)).client_id();
-            Box::new(Session::new(id, client_id.into(), QueueLimits::UNLIMITED))
-        };
-        self.sessions.logs.entry(id).or_insert_with(create);
+        let create = || new_log(id, &format!("stream {}", id.0));
+        let offset = self.sessions.logs.entry(id).or_insert_with(create).next_sequence();
+        effects.push(Effect::Recorded { stream: id, offset, message: Arc::clone(&entry.message) });
         self.push_to_log(id, StoredEntry { entry, arrived, history: None });
-        if !matches!(effects.last(), Some(Effect::Recorded)) {
-            effects.push(Effect::Recorded);
-        }
     }
 
     pub(crate) fn append_qos0_to_stream(
@@ -142,9 +142,11 @@ impl Shard {
         &mut self,
         (id, filter): (SessionId, Arc<str>),
         (from, to): (Option<StreamPosition>, StreamPosition),
-        entries: Vec<StoredEntry>,
+        mut entries: Vec<StoredEntry>,
         effects: &mut Vec<Effect>,
     ) {
+        // The journal and other nodes provide a separate copy of a message for each reader.
+        entries.iter_mut().for_each(|stored| stored.entry.message = share_message(Arc::clone(&stored.message)));
         let Some(session) = self.sessions.get_mut(&id) else { return };
         let subscription = session.subscriptions.get_mut(&filter);
         let Some(subscription) = subscription.filter(|subscription| subscription.stream_position() == from) else {

@@ -25,6 +25,14 @@ pub(crate) trait File: Send + Sync {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
     /// Returns when the content is on disk (`fdatasync`).
     fn sync(&self) -> io::Result<()>;
+    /// The length of the file.
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.read_all()?.len() as u64)
+    }
+    /// Shortens the file to free disk space. The call may have no effect, or be undone by a crash.
+    fn truncate(&self, _length: u64) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// The files of one directory. Created, renamed and removed names are on disk after `sync_directory`.
@@ -228,6 +236,14 @@ impl File for DiskFile {
 
     fn sync(&self) -> io::Result<()> {
         self.0.sync_data()
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.0.metadata()?.len())
+    }
+
+    fn truncate(&self, length: u64) -> io::Result<()> {
+        self.0.set_len(length)
     }
 }
 

@@ -26,7 +26,7 @@
 //! | `contents`, `export` | offline reads of a possibly damaged directory, as state or as raw rows |
 //! | `quarantine` | moves damaged or unused data aside |
 //! | `group_log`, `log_writer`, `replicated` | the same journal and state for Raft groups |
-//! | `snapshot`, `snapshot_copy` | Raft snapshots for followers that are too far behind |
+//! | `snapshot`, `snapshot_copy`, `snapshot_install` | Raft snapshots for followers that are too far behind |
 //! | `status`, `stats`, `latency`, `files` | congestion, health and statistics, and the file system interface |
 
 mod account;
@@ -61,6 +61,7 @@ pub mod simulated_disk;
 mod sled;
 mod snapshot;
 mod snapshot_copy;
+mod snapshot_install;
 mod space;
 mod state_machine;
 mod stats;
@@ -200,6 +201,15 @@ impl Store {
     #[must_use]
     pub fn compaction_targets(&self) -> Option<Vec<u64>> {
         self.core.segments.newest_before_recent(self.core.journal_budget() / 4)
+    }
+
+    /// Like [`Self::compaction_targets`], for use while a node is offline. The journal may then grow to the size of the
+    /// data, so that the node needs no snapshot when it returns.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn compaction_targets_for_outage(&self) -> Option<Vec<u64>> {
+        self.compaction_targets()?;
+        self.core.segments.newest_before_recent(self.core.log_bytes_for_offline_nodes())
     }
 
     /// Like [`Self::compaction_targets`], for use while all nodes are online. The journal is then trimmed to the size

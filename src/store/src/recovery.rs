@@ -11,9 +11,10 @@ use super::files::Files;
 use super::journal::{JournalEnd, Segment, SegmentList};
 use super::record::{Entry, EntryKind, Part, u64_at};
 use super::segment::{self, Header, scan};
-use super::snapshot::{self, SnapshotInstall};
+use super::snapshot::SnapshotInstall;
 use super::writer::STANDALONE_RAFT_TERM;
 use crate::group_log::{Content, DiskLocation, EntryId, Log, LogEntry};
+use crate::snapshot_install::{install_rows, must_truncate};
 use crate::table_engine::{AppliedState, StoreIdentity, TableEngine, split_into_write_chunks};
 use bytes::Bytes;
 use nightjar_base::ShardId;
@@ -388,7 +389,7 @@ fn finish_interrupted_checkpoint(
         if let Some(install) =
             group_scan.snapshot_install.take().filter(|found| found.last_included_entry().index > state.point.index)
         {
-            snapshot::install_rows(files, engine, id, &install).map_err(store_error)?;
+            install_rows(files, engine, (id, &install), must_truncate(files, &install)).map_err(store_error)?;
             state = applied_state()?;
         }
         // A checkpoint contains only changes, so it can be applied only to tables that are at its base index.

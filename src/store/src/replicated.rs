@@ -44,11 +44,11 @@ impl Store {
         self.core.checkpoint_feeds[usize::from(group.0)].checkpointed_state()
     }
 
-    /// Copies the state of `group` for followers that are too far behind. Blocks while it reads the tables. Only one
-    /// copy per group can be in progress.
+    /// Captures the state of `group` for followers that are too far behind. Blocks on file I/O. Checkpoints are slower
+    /// while the result exists, because they save the rows that they change.
     ///
     /// # Errors
-    /// When the tables cannot be read, or there is no disk space for the copy.
+    /// When there is no disk space for the changes of the running checkpoint, or a snapshot is replacing the group.
     pub fn copy_snapshot(&self, group: ShardId) -> io::Result<SnapshotCopy> {
         SnapshotCopy::create(&self.core, group)
     }

@@ -1,90 +1,69 @@
-//! A temporary copy of a group's rows, which a leader creates for followers that are too far behind. The copy is
-//! written at the speed of the disk and sent at the speed of the follower, while checkpoints continue.
+//! A group's rows at one checkpoint, which a leader sends to followers that are too far behind. Checkpoints continue
+//! while the rows are sent at the speed of the follower.
 //!
-//! ```text
-//! rows in key order ─► file ◄─ changes of concurrent checkpoints
-//!                       └─► chunks: first the unchanged rows, then the changed rows
-//! ```
-//! A row may be read before or after a checkpoint changes it. In both cases the file also contains the changed row, and
-//! only that version is sent. The chunks therefore form the state at the latest of these checkpoints.
+//! Unchanged rows are read from the tables. Before a later checkpoint changes a row, it saves the old value in a
+//! temporary file. The disk space therefore depends on the changes during the transfer, not on the size of the group.
 
 use crate::core::Core;
-use crate::files::File;
-use crate::snapshot::{
-    RowChunk, SNAPSHOT_CHUNK_BYTES, applied_state_chunk, encoded_rows, file_name, push_row, read_chunk,
-};
+use crate::files::{File, Files};
+use crate::snapshot::{SNAPSHOT_CHUNK_BYTES, applied_state_chunk, file_name, group_key_range, push_row};
 use crate::space::TemporarySpace;
-use crate::table_engine::AppliedState;
+use crate::table_engine::{AppliedState, TableEngine};
 use nightjar_base::{FrozenRows, ShardId};
-use std::collections::HashMap;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::io;
+use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
-/// The location of one or more rows in the file.
-#[derive(Clone, Copy)]
-struct FileRange {
-    offset: u64,
-    length: usize,
-}
-
-/// The state of a group at a checkpoint. It is stored in an unlinked file, which disappears when the process exits.
+/// The state of a group at a checkpoint.
 pub struct SnapshotCopy {
     group: ShardId,
     state: AppliedState,
+    rows: Arc<Mutex<SnapshotRows>>,
+}
+
+/// The rows of a [`SnapshotCopy`].
+pub(crate) struct SnapshotRows {
+    engine: Arc<dyn TableEngine>,
+    files: Arc<dyn Files>,
+    /// The saved values. The file is unlinked, so it disappears when the process exits.
     file: Arc<dyn File>,
-    /// The file ranges of the rows as they were first read, one per chunk, in key order.
-    original_chunks: Vec<FileRange>,
-    /// The newest version of each row that changed during the copy, or `None` if the row was deleted.
-    changed_rows: HashMap<Vec<u8>, Option<FileRange>>,
-    /// The file ranges of the rows that changed during the copy, grouped into chunks.
-    changed_chunks: Vec<Vec<FileRange>>,
-    _space: TemporarySpace,
+    file_space: TemporarySpace,
+    /// The rows that may differ in the tables, each with the offset and length of its value in the file. `None` if the
+    /// snapshot does not have the row.
+    saved_rows: BTreeMap<Vec<u8>, Option<(u64, usize)>>,
+    /// The first key of each chunk that has been read, and of the chunk after those.
+    chunk_starts: Vec<Vec<u8>>,
+    end_key: Vec<u8>,
+    /// Why the rows can no longer be read.
+    failure: Option<String>,
 }
 
 impl SnapshotCopy {
-    /// Copies the rows of `group`. Blocks on file I/O.
+    /// Captures the rows of `group` at its newest checkpoint. Blocks on file I/O.
     pub(crate) fn create(core: &Core, group: ShardId) -> io::Result<Self> {
-        let feed = &core.checkpoint_feeds[usize::from(group.0)];
-        let number = feed.begin_snapshot_copy();
-        let result = Self::copy_rows(core, group, || feed.take_snapshot_copy_changes(number));
-        feed.end_snapshot_copy(number);
-        result
-    }
-
-    fn copy_rows(
-        core: &Core,
-        group: ShardId,
-        take_changes: impl Fn() -> Option<(Vec<FrozenRows>, AppliedState)>,
-    ) -> io::Result<Self> {
         let name = format!("{}-copy", file_name(group));
-        let (file, space) = (core.files.create(&name)?, core.temporary_space());
-        let mut writer = CopyWriter { file, length: 0, max_length: core.files.free_space()? / 2, space };
+        let (file, (first_key, end_key)) = (core.files.create(&name)?, group_key_range(group));
         core.files.remove(&name)?;
-        let (mut rows, mut changed, mut last_key) = (Vec::new(), HashMap::new(), Vec::new());
-        let state = loop {
-            if core.is_stopping() {
-                return Err(io::Error::other("the store is shutting down"));
-            }
-            let RowChunk { encoded_rows: read, last_key: last } =
-                read_chunk(&*core.engine, group, &last_key).map_err(io::Error::other)?;
-            let is_end = read.is_empty();
-            if !is_end {
-                rows.push(writer.append(&read)?);
-                last_key = last;
-            }
-            let (changes, state) = take_changes()
-                .ok_or_else(|| io::Error::other("another copy was started, or the rows were replaced"))?;
-            for (key, value) in changes.iter().flat_map(FrozenRows::iter) {
-                let range = value.map(|value| writer.append_row(key, value)).transpose()?;
-                changed.insert(key.to_vec(), range);
-            }
-            if is_end {
-                break state;
-            }
-        };
-        let changed_chunks = group_into_chunks(changed.values().copied().flatten().collect());
-        let CopyWriter { file, space, .. } = writer;
-        Ok(Self { group, state, file, original_chunks: rows, changed_rows: changed, changed_chunks, _space: space })
+        let rows = Arc::new(Mutex::new(SnapshotRows {
+            engine: Arc::clone(&core.engine),
+            files: Arc::clone(&core.files),
+            file,
+            file_space: core.temporary_space(),
+            saved_rows: BTreeMap::new(),
+            chunk_starts: vec![first_key],
+            end_key,
+            failure: None,
+        }));
+        // The lock delays the next checkpoint until the changes of the running one are saved.
+        let mut locked = rows.lock();
+        let registered = core.checkpoint_feeds[usize::from(group.0)].register_snapshot(&rows);
+        let (state, unwritten) = registered.ok_or_else(|| io::Error::other("the rows are being replaced"))?;
+        let max_bytes = locked.max_file_bytes()?;
+        unwritten.iter().try_for_each(|(key, value)| locked.save(key, value, max_bytes))?;
+        drop(locked);
+        Ok(Self { group, state, rows })
     }
 
     /// The last entry that the snapshot includes, and the members at that time.
@@ -93,38 +72,104 @@ impl SnapshotCopy {
         &self.state
     }
 
-    /// Reads chunk `number` from the file, or returns `None` after the last chunk. Repeated calls return the same data.
+    /// Reads chunk `number`, or returns `None` after the last chunk. Repeated calls return the same data.
     ///
     /// # Errors
-    /// When the file cannot be read.
+    /// When the rows cannot be read, or a checkpoint could not save the rows that it has changed.
     pub fn chunk(&self, number: usize) -> io::Result<Option<Vec<u8>>> {
-        if let Some(range) = self.original_chunks.get(number) {
-            let rows = self.read(*range)?;
-            if self.changed_rows.is_empty() {
-                return Ok(Some(rows));
-            }
-            let mut unchanged = Vec::with_capacity(rows.len());
-            for (key, row) in encoded_rows(&rows).filter(|(key, _)| !self.changed_rows.contains_key(*key)) {
-                debug_assert!(row.len() > key.len());
-                unchanged.extend_from_slice(row);
-            }
-            return Ok(Some(unchanged));
+        let mut rows = self.rows.lock();
+        if let Some(failure) = &rows.failure {
+            return Err(io::Error::other(failure.clone()));
         }
-        let number = number - self.original_chunks.len();
-        if let Some(ranges) = self.changed_chunks.get(number) {
-            let mut rows = Vec::new();
-            for range in ranges {
-                rows.extend(self.read(*range)?);
+        loop {
+            let next = number.min(rows.chunk_starts.len() - 1);
+            if rows.chunk_starts[next] == rows.end_key {
+                return Ok((next == number).then(|| applied_state_chunk(self.group, &self.state)));
             }
-            return Ok(Some(rows));
+            let chunk = rows.read_chunk(next)?;
+            if next == number {
+                return Ok(Some(chunk));
+            }
         }
-        Ok((number == self.changed_chunks.len()).then(|| applied_state_chunk(self.group, &self.state)))
+    }
+}
+
+impl SnapshotRows {
+    /// Saves the rows that a checkpoint is about to change. A failure ends the snapshot instead of the checkpoint.
+    pub(crate) fn save_before(&mut self, changes: &FrozenRows) {
+        let saved = self.max_file_bytes().and_then(|max_bytes| {
+            changes.iter().try_for_each(|(key, _)| {
+                if self.failure.is_some() || self.saved_rows.contains_key(key) {
+                    return Ok(());
+                }
+                let value = self.engine.get(key).map_err(io::Error::other)?;
+                self.save(key, value.as_deref(), max_bytes)
+            })
+        });
+        if let Err(error) = saved {
+            self.fail(error.to_string());
+        }
     }
 
-    fn read(&self, FileRange { offset, length }: FileRange) -> io::Result<Vec<u8>> {
-        let mut rows = vec![0; length];
-        self.file.read_at(offset, &mut rows)?;
-        Ok(rows)
+    pub(crate) fn fail(&mut self, reason: String) {
+        self.failure.get_or_insert(reason);
+    }
+
+    /// The limit of the file, which leaves disk space for the journal and the tables.
+    fn max_file_bytes(&self) -> io::Result<u64> {
+        Ok(self.files.free_space()?.saturating_add(self.file_space.bytes()) / 2)
+    }
+
+    fn save(&mut self, key: &[u8], value: Option<&[u8]>, max_file_bytes: u64) -> io::Result<()> {
+        let offset = self.file_space.bytes();
+        if let Some(value) = value {
+            if offset + value.len() as u64 > max_file_bytes {
+                let cause = "the changes during the snapshot would use more than half of the free disk space";
+                return Err(io::Error::new(io::ErrorKind::StorageFull, cause));
+            }
+            self.file_space.set(offset + value.len() as u64);
+            self.file.write_at(offset, value)?;
+        }
+        self.saved_rows.insert(key.to_vec(), value.map(|value| (offset, value.len())));
+        Ok(())
+    }
+
+    /// Reads a chunk whose start is known. The first read of a chunk decides where it ends.
+    fn read_chunk(&mut self, number: usize) -> io::Result<Vec<u8>> {
+        let (start, known_end) = (&self.chunk_starts[number], self.chunk_starts.get(number + 1));
+        let max_bytes = if known_end.is_some() { usize::MAX } else { SNAPSHOT_CHUNK_BYTES };
+        let is_full = |bytes: &mut usize, row_bytes: usize| {
+            *bytes += row_bytes;
+            *bytes > max_bytes.max(row_bytes)
+        };
+        let mut end = known_end.unwrap_or(&self.end_key).clone();
+        let (mut rows, mut bytes) = (BTreeMap::new(), 0);
+        let read = self.engine.range(start, &end.clone(), &mut |key, value| {
+            if is_full(&mut bytes, key.len() + value.len()) {
+                end = key.to_vec();
+                return ControlFlow::Break(());
+            }
+            rows.extend((!self.saved_rows.contains_key(key)).then(|| (key.to_vec(), value.to_vec())));
+            ControlFlow::Continue(())
+        });
+        read.map_err(io::Error::other)?;
+        let (saved, mut bytes) =
+            (self.saved_rows.range::<[u8], _>((Bound::Included(&**start), Bound::Excluded(&*end))), 0);
+        for (key, (offset, length)) in saved.filter_map(|(key, value)| Some((key, (*value)?))) {
+            if is_full(&mut bytes, key.len() + length) {
+                end.clone_from(key);
+                break;
+            }
+            let mut value = vec![0; length];
+            self.file.read_at(offset, &mut value)?;
+            rows.insert(key.clone(), value);
+        }
+        let mut chunk = Vec::new();
+        rows.iter().take_while(|(key, _)| **key < end).for_each(|(key, value)| push_row(&mut chunk, key, value));
+        if known_end.is_none() {
+            self.chunk_starts.push(end);
+        }
+        Ok(chunk)
     }
 }
 
@@ -155,52 +200,5 @@ impl SnapshotReader {
         let chunk = self.copy.chunk(self.next_chunk_number)?;
         self.next_chunk_number += usize::from(chunk.is_some());
         Ok(chunk)
-    }
-}
-
-/// Groups rows into chunks of up to [`SNAPSHOT_CHUNK_BYTES`], in file order.
-fn group_into_chunks(mut ranges: Vec<FileRange>) -> Vec<Vec<FileRange>> {
-    ranges.sort_unstable_by_key(|range| range.offset);
-    let (mut chunks, mut bytes) = (Vec::<Vec<FileRange>>::new(), SNAPSHOT_CHUNK_BYTES);
-    for range in ranges {
-        bytes += range.length;
-        match chunks.last_mut().filter(|_| bytes <= SNAPSHOT_CHUNK_BYTES) {
-            Some(chunk) => chunk.push(range),
-            None => {
-                chunks.push(vec![range]);
-                bytes = range.length;
-            }
-        }
-    }
-    chunks
-}
-
-struct CopyWriter {
-    file: Arc<dyn File>,
-    length: u64,
-    /// The maximum length of the snapshot copy's file, chosen to leave disk space for the journal and the tables.
-    max_length: u64,
-    space: TemporarySpace,
-}
-
-impl CopyWriter {
-    fn append(&mut self, rows: &[u8]) -> io::Result<FileRange> {
-        let range = FileRange { offset: self.length, length: rows.len() };
-        if self.length + rows.len() as u64 > self.max_length {
-            return Err(io::Error::new(
-                io::ErrorKind::StorageFull,
-                "the snapshot would use more than half of the free disk space",
-            ));
-        }
-        self.space.set(self.length + rows.len() as u64);
-        self.file.write_at(self.length, rows)?;
-        self.length += rows.len() as u64;
-        Ok(range)
-    }
-
-    fn append_row(&mut self, key: &[u8], value: &[u8]) -> io::Result<FileRange> {
-        let mut row = Vec::with_capacity(8 + key.len() + value.len());
-        push_row(&mut row, key, value);
-        self.append(&row)
     }
 }

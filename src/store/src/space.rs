@@ -88,11 +88,11 @@ impl Core {
         TemporarySpace { total: Arc::clone(&self.temporary_bytes), bytes: AtomicU64::new(0) }
     }
 
-    /// The size of all streams, and that of all dead letters.
+    /// The disk space of all streams, and the size of all dead letters before compression.
     pub(crate) fn history_bytes(&self) -> (u64, u64) {
         self.shards.iter().fold((0, 0), |(all_streams, all_dead_letters), shard| {
             let shard = shard.lock();
-            let streams: u64 = shard.streams().map(nightjar_shard::Session::queued_bytes).sum();
+            let streams: u64 = shard.streams().map(|log| shard.stream_stored_bytes(log)).sum();
             let dead_letters: u64 = shard.dead_letter_totals().iter().map(|totals| totals.bytes).sum();
             // These totals count every reference to a message that is stored only once.
             let stored = shard.table_bytes() + shard.overlay_bytes() as u64;
@@ -122,6 +122,18 @@ impl Core {
         let needed = threshold + eventual_file_bytes.saturating_sub(size.file_bytes);
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         signed(free.saturating_add(preallocated + journal.freeable_bytes)) - signed(needed)
+    }
+
+    /// How much of the journal is kept for an offline node. Up to the size of the data, sending the log is cheaper than
+    /// sending a snapshot. The log must not make the disk short.
+    pub(crate) fn log_bytes_for_offline_nodes(&self) -> u64 {
+        let (budget, journal) = (self.journal_budget(), self.segments.size());
+        if self.counters.are_checkpoints_paused.load(Ordering::Relaxed) {
+            return budget / 4;
+        }
+        let margin = self.files.capacity().map_or(0, margin_bytes);
+        let room = (journal.used_bytes - journal.freeable_bytes).saturating_add_signed(self.disk_headroom());
+        budget.max(TableSize::measure(self).live_bytes).min(room.saturating_sub(margin)).max(budget / 4)
     }
 
     pub(crate) fn is_disk_short(&self) -> bool {
@@ -174,10 +186,12 @@ impl Store {
         let used = disk.capacity_bytes.zip(self.free_space()).map_or(0, |(all, free)| all.saturating_sub(free));
         let journal = disk.journal_allocated_bytes + core.compaction_reserve.bytes();
         let quarantine = if core.is_in_memory() { 0 } else { quarantined_bytes(core.files.directory()) };
+        let saved: u64 = core.shards.iter().map(|shard| shard.lock().queue_bytes_saved()).sum();
+        let queues = core.usage.stored_bytes().saturating_sub(saved);
         SpaceUsage {
             streams,
             dead_letters,
-            other_live_data: disk.live_bytes.saturating_sub(streams + dead_letters).max(core.usage.stored_bytes()),
+            other_live_data: disk.live_bytes.saturating_sub(streams + dead_letters).max(queues),
             unused_database: disk.allocated_bytes - disk.live_bytes,
             journal,
             backups,

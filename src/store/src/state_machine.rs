@@ -3,6 +3,7 @@
 use crate::backup::ShardTotals;
 use nightjar_base::{Change, FrozenRows};
 use nightjar_control::Control;
+use nightjar_shard::internal::FreezeTask;
 use nightjar_shard::{Shard, Stored, Tables, TablesError};
 use std::any::Any;
 use std::sync::Arc;
@@ -35,6 +36,11 @@ pub trait StateMachine: Send {
     /// When the tables cannot be read. The next call resumes the freeze.
     fn continue_freeze(&mut self, tables: &dyn Tables, _work: usize) -> Result<Option<FrozenRows>, TablesError> {
         Ok(Some(self.freeze(tables)?.iter().cloned().collect()))
+    }
+    /// Work that the caller should do without the lock, before it continues the freeze.
+    #[doc(hidden)]
+    fn freeze_task(&self) -> Option<Arc<FreezeTask>> {
+        None
     }
     /// Releases the changes captured for a checkpoint. Called once they are written to the tables.
     fn thaw(&mut self);
@@ -114,6 +120,10 @@ impl StateMachine for Shard {
 
     fn continue_freeze(&mut self, tables: &dyn Tables, work: usize) -> Result<Option<FrozenRows>, TablesError> {
         Self::continue_freeze(self, tables, work)
+    }
+
+    fn freeze_task(&self) -> Option<Arc<FreezeTask>> {
+        Self::freeze_task(self)
     }
 
     fn thaw(&mut self) {

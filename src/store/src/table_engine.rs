@@ -171,6 +171,11 @@ fn applied_state_key(shard: ShardId) -> Vec<u8> {
     [STORE_KEY_PREFIX.as_slice(), b"checkpoint", &shard.0.to_be_bytes()].concat()
 }
 
+/// The key of the row that marks a partly installed snapshot, whose file has been truncated.
+pub(crate) fn install_marker_key(group: ShardId) -> Vec<u8> {
+    [STORE_KEY_PREFIX.as_slice(), b"install", &group.0.to_be_bytes()].concat()
+}
+
 impl StoreIdentity {
     pub(crate) fn to_row(self) -> Change {
         let value =

@@ -2,9 +2,12 @@
 //! lock.
 
 use crate::Store;
+use crate::core::Core;
 use nightjar_base::ShardId;
 use nightjar_platform::task;
+use nightjar_shard::internal::{ReadStep, ShardAccess};
 use nightjar_shard::{RowVisitor, Shard, Tables, TablesError};
+use parking_lot::Mutex;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -69,6 +72,42 @@ impl FetchedRows {
     }
 }
 
+/// A shard whose lock is taken for each step of a read.
+pub(crate) struct UnlockedShard<'a> {
+    shard: &'a Mutex<Shard>,
+    /// The tables. Without them, a step fails if it needs rows from disk.
+    tables: Option<&'a dyn Tables>,
+}
+
+impl<'a> UnlockedShard<'a> {
+    pub(crate) fn new(core: &'a Core, shard: usize) -> Self {
+        Self { shard: &core.shards[shard], tables: Some(&*core.engine) }
+    }
+
+    fn read<T>(&self, mut read: impl FnMut(&Shard, &dyn Tables) -> Result<T, TablesError>) -> Result<T, TablesError> {
+        let (mut fetched, mut generation) = (FetchedRows::default(), None);
+        loop {
+            let result = {
+                let shard = self.shard.lock();
+                // Discard rows that were fetched before a snapshot replaced the shard.
+                if generation.replace(shard.generation()).is_some_and(|before| before != shard.generation()) {
+                    fetched = FetchedRows::default();
+                }
+                read(&shard, &fetched)
+            };
+            if !self.tables.map_or(Ok(false), |tables| fetched.fetch_missing_rows(tables))? {
+                return result;
+            }
+        }
+    }
+}
+
+impl ShardAccess for UnlockedShard<'_> {
+    fn run_step(&self, step: ReadStep<'_>) -> Result<(), TablesError> {
+        self.read(step)
+    }
+}
+
 impl Store {
     /// Calls `read` with the locked shard and its rows. If `read` needs rows from disk, it must return the error that
     /// it gets. The rows are then fetched without the lock, and `read` is called again.
@@ -78,22 +117,9 @@ impl Store {
     pub fn read<T>(
         &self,
         shard: ShardId,
-        mut read: impl FnMut(&Shard, &dyn Tables) -> Result<T, TablesError>,
+        read: impl FnMut(&Shard, &dyn Tables) -> Result<T, TablesError>,
     ) -> Result<T, TablesError> {
-        let (mut fetched, mut generation) = (FetchedRows::default(), None);
-        loop {
-            let result = {
-                let shard = self.lock(shard);
-                // Discard rows that were fetched before a snapshot replaced the shard.
-                if generation.replace(shard.generation()).is_some_and(|before| before != shard.generation()) {
-                    fetched = FetchedRows::default();
-                }
-                read(&shard, &fetched)
-            };
-            if !fetched.fetch_missing_rows(self.tables())? {
-                return result;
-            }
-        }
+        UnlockedShard::new(&self.core, shard.0.into()).read(read)
     }
 
     /// Async version of [`Self::read`], which waits for the disk on another thread.
@@ -108,10 +134,37 @@ impl Store {
         if let Some(result) = self.read_from_memory(shard, &mut read) {
             return result;
         }
+        self.on_reader_thread(move |store| store.read(shard, read)).await
+    }
+
+    /// Runs `read`, which accesses the shard in several steps. If `may_be_in_memory`, it first runs on this thread, and
+    /// is repeated on another one only if it needs rows from disk.
+    ///
+    /// # Errors
+    /// The same as those of [`Self::read_in_task`].
+    #[doc(hidden)]
+    pub async fn read_in_steps<T: Send + 'static>(
+        &self,
+        shard: ShardId,
+        may_be_in_memory: bool,
+        mut read: impl FnMut(&dyn ShardAccess) -> Result<T, TablesError> + Send + 'static,
+    ) -> Result<T, TablesError> {
+        let number = usize::from(shard.0);
+        if may_be_in_memory && let Ok(result) = read(&UnlockedShard { shard: &self.core.shards[number], tables: None })
+        {
+            return Ok(result);
+        }
+        self.on_reader_thread(move |store| read(&UnlockedShard::new(&store.core, number))).await
+    }
+
+    async fn on_reader_thread<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Self) -> Result<T, TablesError> + Send + 'static,
+    ) -> Result<T, TablesError> {
         let (store, permit) = (self.clone(), Arc::clone(&self.core.reader_permits).acquire_owned().await);
         let read = task::blocking("read", move || {
             let _permit = permit;
-            store.read(shard, read)
+            read(&store)
         });
         read.await
             .unwrap_or_else(|error| Err(TablesError::Unavailable(format!("cannot start a reader thread: {error}"))))

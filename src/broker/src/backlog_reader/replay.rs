@@ -297,7 +297,8 @@ impl RetainedReplay {
     /// Sends a retained message. It has the retain flag, because a new subscription has caused it [MQTT-3.3.1-8].
     fn send_retained_message(&self, state: &mut SendState, message: &Arc<Message>, qos: QoS, now: Wall) {
         let identifiers = self.options.identifier.as_slice();
-        let options = DeliveryOptions { qos, retain: true, subscription_ids: identifiers, share: None };
+        let options =
+            DeliveryOptions { qos, retain: true, subscription_ids: identifiers, share: None, topic_prefix: None };
         state.deliver_live_message(&MessageView::from_message(message, now), &options, true);
     }
 

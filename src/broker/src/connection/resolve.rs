@@ -22,8 +22,7 @@ const MAX_UNCHECKED_ALIAS_TOPIC_BYTES: usize = 256;
 
 impl Connection {
     pub(super) fn topic_resolver(&self) -> Resolver<'_> {
-        let resolver = self.limits.topic_resolver(self.client.info.mount_point.as_deref());
-        Resolver { stream_prefix: !self.broker.stream_catalog.is_empty(), ..resolver }
+        self.limits.topic_resolver(self.client.info.mount_point.as_deref())
     }
 
     /// The route of the message's topic, by name or by alias.

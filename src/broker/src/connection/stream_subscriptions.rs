@@ -1,4 +1,4 @@
-//! The part of SUBSCRIBE that concerns `$stream/`.
+//! The part of SUBSCRIBE that concerns `$history/` and `$stream/`.
 
 use crate::connection::Connection;
 use crate::connection::results::ReadResults;
@@ -8,7 +8,7 @@ use crate::streams::readers::ConnectionStreamReaders;
 use crate::streams::start;
 use crate::{edits, stats, stream_catalog};
 use nightjar_mqtt::Subscribe;
-use nightjar_policy::internal::{Name, STREAM_PREFIX};
+use nightjar_policy::internal::{Name, Resolver};
 use nightjar_shard::internal::{Feature, Op, StreamPosition};
 use std::sync::Arc;
 
@@ -27,10 +27,7 @@ impl Connection {
         let broker = &*self.broker;
         let Some((stream, start)) = name.stream() else {
             let topic = name.topic().strip_prefix(self.client.info.mount_point.as_deref().unwrap_or_default());
-            if name.is_shared()
-                && topic.is_some_and(|topic| topic.starts_with(STREAM_PREFIX))
-                && !broker.stream_catalog.is_empty()
-            {
+            if name.is_shared() && topic.is_some_and(|topic| broker.stream_catalog.has_stream_prefix(topic)) {
                 return Err(StreamRefusal::Shared);
             }
             return Ok(None);
@@ -45,6 +42,13 @@ impl Connection {
         if !broker.cluster.supports(Feature::Streams) {
             return Err(StreamRefusal::OldNodes);
         }
+        if name.is_history() && name.delivered_prefix().is_none() {
+            return Err(StreamRefusal::NoFilter);
+        }
+        let is_stored = self.session_binding.is_some_and(|binding| binding.has_stored_queue);
+        if name.is_history() && is_stored && !broker.cluster.supports(Feature::HistorySessions) {
+            return Err(StreamRefusal::NotFinalized);
+        }
         match &self.stream_readers {
             Some(readers) if readers.contains(name.stored()) => return Ok(None),
             Some(readers) if readers.is_at_reader_limit() => {
@@ -58,6 +62,14 @@ impl Connection {
         let lag = if broker.cluster.is_standalone() { 0 } else { MAX_REPLICA_LAG_MESSAGES };
         let offsets = broker.store.lock(shard).stream_offsets(id);
         start::parse_start_position(start, offsets, lag, broker.clock.now()).map(Some)
+    }
+
+    /// Resolves the filter of an UNSUBSCRIBE. Its stream may have been created or removed since the SUBSCRIBE.
+    pub(super) fn resolve_subscribed_filter<'t>(&self, sent: &'t str) -> Option<Name<'t>> {
+        let resolver = self.topic_resolver();
+        let as_stream = Resolver { stream_prefix: true, history_prefix: true, ..resolver }.filter(sent).ok();
+        let is_reading = |name: &Name<'_>| self.stream_readers.as_ref().is_some_and(|all| all.contains(name.stored()));
+        as_stream.filter(is_reading).or_else(|| resolver.filter(sent).ok())
     }
 
     pub(super) fn add_stream_reader(&mut self, filter: &Arc<str>, start: StreamPosition) {

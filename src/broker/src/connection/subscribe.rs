@@ -92,7 +92,7 @@ impl Connection {
         // Check all filters before adding any route, so that an error leaves no partial state.
         let mut checked = Vec::with_capacity(subscribe.filters.len());
         for (sent, options) in &subscribe.filters {
-            checked.push(match self.topic_resolver().filter(sent) {
+            checked.push(match self.broker.stream_catalog.resolver_for(sent, self.topic_resolver()).filter(sent) {
                 Ok(name) => (self.check_filter(&name, *options)?, name),
                 Err(_) => (Err(ReasonCode::TopicFilterInvalid), Name::routed(sent)),
             });
@@ -325,7 +325,7 @@ impl Connection {
         let mut removed = Vec::new();
         let rights = self.subscriber.rights();
         for sent in &unsubscribe.filters {
-            let resolved = self.topic_resolver().filter(sent).ok();
+            let resolved = self.resolve_subscribed_filter(sent);
             // A `$queue/` filter is stored literally if the session subscribed before `mqtt.queue_prefix` was set.
             let is_literal = self.client.info.mount_point.is_none() && {
                 let filters = self.subscriber.filters();

@@ -206,6 +206,11 @@ impl DestinationQueue {
         entry.qos = receiver.delivery_qos(entry.qos.min(granted), true);
         let identifiers: Arc<[u32]> = states().filter_map(|state| state.options.identifier).collect();
         entry.identifiers = (!identifiers.is_empty()).then_some(identifiers);
+        // A client that reads only through `$history/` has no callback for the original topic.
+        let prefix = |subscription: &&Subscription| {
+            subscription.stream.as_ref().and(readers::delivered_prefix(&subscription.filter))
+        };
+        entry.share = matching.iter().map(prefix).min().flatten();
         Ok(states().map(|state| state.replay_requested_at).min())
     }
 

@@ -69,14 +69,14 @@ pub(crate) fn to_subscriber(
             source,
             receiver,
             session,
-            DeliveryOptions { qos, retain, subscription_ids: identifiers, share },
+            DeliveryOptions { qos, retain, subscription_ids: identifiers, share, topic_prefix: None },
             queued,
         );
         return true;
     }
     if queued.queues_offline_qos0 && queued.reservation_token != 0 && has_older_qos0(broker, subscriber) {
         if let Some(session) = subscriber.session {
-            let options = DeliveryOptions { qos, retain, subscription_ids: identifiers, share };
+            let options = DeliveryOptions { qos, retain, subscription_ids: identifiers, share, topic_prefix: None };
             queue_for_session(broker, source, receiver, session, options, queued);
         }
         return true;
@@ -95,7 +95,7 @@ pub(crate) fn to_subscriber(
             || (retain && subscriber.is_bridge_connection())
             || subscriber.bridge_queue_policy().is_some_and(BridgeQueuePolicy::keeps_qos0);
         if let (Some(session), true) = (subscriber.session, should_queue) {
-            let options = DeliveryOptions { qos, retain, subscription_ids: identifiers, share };
+            let options = DeliveryOptions { qos, retain, subscription_ids: identifiers, share, topic_prefix: None };
             queue_for_session(broker, source, receiver, session, options, queued);
             return true;
         }
@@ -110,7 +110,7 @@ pub(crate) fn to_subscriber(
             subscriber,
             client,
             source,
-            &DeliveryOptions { qos, retain, subscription_ids: identifiers, share },
+            &DeliveryOptions { qos, retain, subscription_ids: identifiers, share, topic_prefix: None },
             by_reference,
         )
 }

@@ -75,7 +75,7 @@ impl QueuedDeliveries {
         (shard, session): (ShardId, SessionId),
         options: DeliveryOptions<'_>,
     ) {
-        let DeliveryOptions { qos, retain, subscription_ids: identifiers, share } = options;
+        let DeliveryOptions { qos, retain, subscription_ids: identifiers, share, .. } = options;
         let target = Target { session, qos, retain, identifiers: identifiers.to_vec(), share: share.cloned() };
         let queues = self.queues.get_or_insert_default();
         if let Some(age_deadline) = subscriber.bridge_queue_policy().and_then(|policy| policy.age_deadline(self.now)) {

@@ -176,8 +176,13 @@ fn send_response(
             &too_large
         };
         let identifiers = receiver.identifiers.as_slice();
-        let options =
-            DeliveryOptions { qos: QoS::AtMostOnce, retain: false, subscription_ids: identifiers, share: None };
+        let options = DeliveryOptions {
+            qos: QoS::AtMostOnce,
+            retain: false,
+            subscription_ids: identifiers,
+            share: None,
+            topic_prefix: None,
+        };
         if state.deliver_response(&MessageView::from_message(message, broker.clock.now()), &options) {
             client.schedule_flush(&mut state);
         }

@@ -1,5 +1,6 @@
 //! Adds broker-level warnings to the explanation of a command: other login methods, listeners and access rules.
 
+use crate::streams::inheritance::describe_inherited_history;
 use crate::{Broker, rule_warnings};
 use nightjar_dynsec::{Command, Effect, LoginMethod, Refusal, RefusalKind};
 use nightjar_policy::Policy;
@@ -50,7 +51,12 @@ fn command_warnings(broker: &Broker, command: &Command) -> Vec<String> {
     };
     match command {
         Command::DeleteUser(user) => {
-            describe_remaining_logins(broker, user).into_iter().chain(dead_letter_note(broker, user)).collect()
+            let history = describe_inherited_history(broker, &access, user);
+            describe_remaining_logins(broker, user)
+                .into_iter()
+                .chain(dead_letter_note(broker, user))
+                .chain(history)
+                .collect()
         }
         Command::DeleteGroup(group) => {
             let lost = |method: LoginMethod| format!("{} no longer have unrestricted access", method.clients());

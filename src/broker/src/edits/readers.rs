@@ -13,7 +13,7 @@ use nightjar_mqtt::{QoS, topic};
 use nightjar_policy::internal::{Name, Resolver};
 use nightjar_policy::{Rights, covers};
 use nightjar_shard::Session;
-use nightjar_shard::internal::{Op, StoredEntry};
+use nightjar_shard::internal::Op;
 use nightjar_telemetry::escape;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -22,10 +22,23 @@ use std::sync::atomic::Ordering;
 /// The number of different sets of permissions that are remembered for a reader.
 const MAX_PERMISSION_VERSIONS: usize = 8;
 
-/// The stream and the topic filter of a subscription to `$stream/…`.
+const STREAM_RESOLVER: Resolver<'_> = Resolver {
+    mount_point: None,
+    queue_prefix: false,
+    delayed_publish: false,
+    stream_prefix: true,
+    history_prefix: true,
+};
+
+/// The stream and the topic filter of a stored subscription to a stream.
 pub(crate) fn parse_subscription(subscription: &str) -> Option<(String, String)> {
-    let name = Resolver { stream_prefix: true, ..Resolver::default() }.filter(subscription).ok()?;
+    let name = STREAM_RESOLVER.filter(subscription).ok()?;
     Some((name.stream()?.0.to_owned(), if name.topic().is_empty() { "#" } else { name.topic() }.to_owned()))
+}
+
+/// The levels that precede the topics of a subscription to `$history/`. A queue entry stores them as its label.
+pub(crate) fn delivered_prefix(subscription: &str) -> Option<Arc<str>> {
+    STREAM_RESOLVER.filter(subscription).ok()?.delivered_prefix().map(Arc::from)
 }
 
 /// Whether a subscription to `filter`, or to `topic` itself, would have delivered a message on `topic`.
@@ -174,10 +187,10 @@ impl ReaderPermissions {
         self.has_unsaved_changes = true;
     }
 
-    /// Records that the reader stops at `entry`, because it may not read the stream at all.
-    pub(crate) fn wait_for_stream(&mut self, entry: &StoredEntry) {
+    /// Records that the reader stops at a message, because it may not read the stream at all.
+    pub(crate) fn wait_for_stream(&mut self, offset: u64, topic: &str) {
         if self.loss.wait.as_ref().is_none_or(|wait| wait.until_ms.is_some()) {
-            self.start_waiting(entry.sequence, entry.message.topic(), None);
+            self.start_waiting(offset, topic, None);
         }
     }
 

@@ -11,7 +11,7 @@ use crate::{Broker, Handle};
 use nightjar_base::{ClientId, Tick, Wall};
 use nightjar_mqtt::{QoS, SubscriptionOptions, topic};
 use nightjar_platform::task;
-use nightjar_policy::internal::{Name, STREAM_PREFIX};
+use nightjar_policy::internal::Name;
 use nightjar_policy::{Rights, is_bridge};
 use nightjar_router::Router;
 use parking_lot::{Mutex, RwLock};
@@ -252,9 +252,10 @@ impl Watches {
 fn watch_subscriptions(broker: &Broker, subscriber: &Arc<Subscriber>, before: &Rights, is_lost: impl Fn(&str) -> bool) {
     let Some((shard, id)) = subscriber.session else { return };
     let mut subscriptions: Vec<Arc<str>> = (broker.store.lock(shard).session(id).into_iter())
-        .flat_map(|session| session.subscriptions().map(|(filter, _)| Arc::clone(filter)))
+        .flat_map(|session| session.subscriptions().filter(|(_, state)| state.stream_position().is_none()))
+        .map(|(filter, _)| Arc::clone(filter))
         .collect();
-    subscriptions.retain(|filter| !filter.starts_with(STREAM_PREFIX) && is_lost(filter));
+    subscriptions.retain(|filter| is_lost(filter));
     let watches = &broker.edits.watches;
     if subscriptions.is_empty() || watches.table.read().by_destination.len() >= MAX_WATCHED_SUBSCRIBERS {
         return;

@@ -66,7 +66,7 @@ pub(super) fn skip_round_robin_turns(group: &GroupMembers, skipped: usize) {
 pub(super) fn delivery_options_for(member: &Member, qos: QoS, retain: bool) -> DeliveryOptions<'_> {
     let qos = qos.min(member.qos);
     let retain = retain && member.retain_as_published;
-    DeliveryOptions { qos, retain, subscription_ids: member.identifiers.as_slice(), share: None }
+    DeliveryOptions { qos, retain, subscription_ids: member.identifiers.as_slice(), share: None, topic_prefix: None }
 }
 
 /// Whether a member can take a new message now. A message that is too large is left to other members [MQTT-3.1.2-25].

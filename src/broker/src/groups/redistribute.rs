@@ -175,7 +175,9 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
         let mut moved = Vec::new();
         let mut is_finished = end >= next || end <= from;
         for entry in page.iter().filter(|entry| may_change_member(entry, sent)) {
-            let Some(share) = &entry.share else { continue };
+            let Some(share) = entry.share.as_ref().filter(|label| !share_label::is_topic_prefix(label)) else {
+                continue;
+            };
             if !ends && share_label::parse(share).is_some() {
                 // A hash strategy assigned this entry, so it and all later entries were queued after shared
                 // subscriptions got their own queues.

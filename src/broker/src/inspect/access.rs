@@ -165,7 +165,8 @@ impl Handle {
         let rights =
             access.rights_for_listener(&listener_name, test.address, &client_id, &identity, mount_point.as_ref());
         let streams = self.broker.stream_catalog.all();
-        let resolver = Resolver { stream_prefix: !streams.is_empty(), ..limits.topic_resolver(mount_point.as_deref()) };
+        let resolver =
+            self.broker.stream_catalog.resolver_for(test.topic, limits.topic_resolver(mount_point.as_deref()));
         let valid = topic::validate_name(test.topic.as_bytes());
         let name = match test.request {
             Request::Publish { .. } => valid.map(|sent| resolver.topic(sent)),

@@ -1,6 +1,7 @@
 //! Checks whether a client would receive a message on a topic.
 
 use crate::Handle;
+use crate::edits::readers::parse_subscription;
 use crate::inspect::queues::describe_stored_queue;
 use crate::outbound::bridge_queue::effective_total_limits;
 use crate::outbound::client::ClientHandle;
@@ -63,14 +64,25 @@ impl Handle {
     /// Returns the highest QoS of the matching subscriptions.
     fn check_subscriptions(&self, subscriber: &Arc<Subscriber>, name: &str, checks: &mut Vec<Check>) -> Option<QoS> {
         let all = self.subscriptions_of(subscriber);
-        let matches =
-            |filter: &str| topic::parse_filter(filter).is_ok_and(|parsed| topic::matches(parsed.filter, name));
+        let catalog = &self.broker.stream_catalog;
+        let reads_from_stream = |filter: &str| {
+            parse_subscription(filter).is_some_and(|(stream, topics)| {
+                topic::matches(&topics, name)
+                    && catalog.all().get(&stream).is_some_and(|stream| stream.records_topic(name))
+                    && subscriber.rights().may_read_stream(&stream)
+            })
+        };
+        let matches = |filter: &str| {
+            reads_from_stream(filter)
+                || topic::parse_filter(filter).is_ok_and(|parsed| topic::matches(parsed.filter, name))
+        };
+        let is_suspended = |filter: &str| !reads_from_stream(filter) && subscriber.is_subscription_suspended(filter);
         let matching: Vec<_> = all.iter().filter(|subscription| matches(&subscription.filter)).collect();
         let Some(first) = matching.first() else {
             checks.push(Check::NoSubscription(all.len()));
             return None;
         };
-        if matching.iter().all(|subscription| subscriber.is_subscription_suspended(&subscription.filter)) {
+        if matching.iter().all(|subscription| is_suspended(&subscription.filter)) {
             let verdict =
                 subscriber.rights().verdict(Request::Subscribe(QoS::AtMostOnce), &Name::subscribed(&first.filter));
             checks.push(Check::Suspended(

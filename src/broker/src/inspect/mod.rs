@@ -37,6 +37,7 @@ mod page;
 pub(crate) mod preview;
 mod queues;
 mod receivers;
+pub(crate) mod recorded_levels;
 pub(crate) mod retained;
 mod search;
 mod sessions;

@@ -4,9 +4,10 @@ use crate::consumer::Start;
 use crate::edits::readers::parse_subscription;
 use crate::listener::ConnectionIngress;
 use crate::outbound::client::ClientHandle;
+use crate::stream_catalog::KnownStream;
 use crate::{Access, Handle, Limits, Listener, rights};
-use nightjar_policy::internal::Request;
-use nightjar_policy::{Direction, TopicRules, covers, is_bridge, overlaps};
+use nightjar_policy::internal::{Request, intersection};
+use nightjar_policy::{Direction, TopicRules, is_bridge};
 use nightjar_shard::QueueLimits;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -97,10 +98,8 @@ impl Handle {
     fn topics_read_from_stream(&self, subscription: &str) -> Vec<Arc<str>> {
         let Some((name, filter)) = parse_subscription(subscription) else { return Vec::new() };
         let streams = self.broker.stream_catalog.all();
-        let recorded = streams.get(&name).and_then(|stream| stream.definition.as_ref()).into_iter();
-        let recorded = recorded.flat_map(|definition| &definition.recorded_topics);
-        let narrower = |topics: &String| Arc::from(if covers(&filter, topics) { &**topics } else { &*filter });
-        recorded.filter(|topics| overlaps(topics, &filter)).map(narrower).collect()
+        let recorded = streams.get(&name).into_iter().flat_map(KnownStream::recorded_filters);
+        recorded.filter_map(|topics| intersection(topics, &filter)).map(Arc::from).collect()
     }
 
     fn effect_on_backlog(&self, candidate: &Candidate, name: &str, is_sampled: bool) -> Option<String> {

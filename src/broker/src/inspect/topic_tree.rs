@@ -22,7 +22,7 @@ pub struct TreeSelection<'a> {
     /// The search text, if it is a topic filter. Otherwise `search` holds the words of the text.
     filter: Option<&'a str>,
     search: Search,
-    after_level: Option<&'a str>,
+    pub(super) after_level: Option<&'a str>,
     pub(super) max_levels: usize,
 }
 
@@ -32,6 +32,17 @@ impl<'a> TreeSelection<'a> {
     pub fn new(under: Option<&'a str>, search: &'a str, after: Option<&'a str>, limit: usize) -> Self {
         let filter = Some(search).filter(|text| topic::has_wildcard(text) && topic::validate_filter(text).is_ok());
         Self { parent_level: under, filter, search: Search::new(search), after_level: after, max_levels: limit }
+    }
+
+    /// Whether whole topics are selected instead of levels.
+    pub(super) fn is_search(&self) -> bool {
+        !self.search.is_empty()
+    }
+
+    /// A filter that matches all selected topics.
+    pub(super) fn covering_filter(&self) -> String {
+        let below_parent = || self.parent_level.map_or("#".to_owned(), |parent| format!("{parent}/#"));
+        self.filter.map_or_else(below_parent, str::to_owned)
     }
 
     /// The selected level that contains `name`, and whether that level is the topic itself.

@@ -21,6 +21,9 @@ pub(crate) enum MemoryPool {
     SharedInFlight,
     /// The route caches of publishers. When this pool is full, a cache that grows is cleared.
     RouteCaches,
+    /// The pages that readers, queries and replays have read from streams. When this pool is full, reads wait, and
+    /// readers that cannot send drop their pages.
+    StreamPages,
     /// Outboxes and transient queues. Several of them can share a message, so their memory is measured by a scan
     /// instead of a [`MemoryCharge`].
     Backlogs,
@@ -37,7 +40,7 @@ impl MemoryPool {
     pub(crate) fn limit_bytes(self, watermark: u64) -> u64 {
         let divisor = match self {
             Self::PartialPackets | Self::Backlogs => 4,
-            Self::Bursts | Self::SharedInFlight | Self::Pins => 8,
+            Self::Bursts | Self::SharedInFlight | Self::StreamPages | Self::Pins => 8,
             Self::Handshakes | Self::RouteCaches => 16,
         };
         watermark / divisor

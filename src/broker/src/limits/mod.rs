@@ -206,6 +206,7 @@ impl Limits {
             queue_prefix: self.is_queue_prefix_enabled,
             delayed_publish: self.is_delayed_publish_enabled,
             stream_prefix: false,
+            history_prefix: false,
         }
     }
 

@@ -244,7 +244,13 @@ mod tests {
             let mut message = Message::new("t", &[], &vec![0; size]);
             // Every message of an odd size expires at once.
             message.expires = (size % 2 == 1).then_some(Wall(1));
-            let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, subscription_ids: &[], share: None };
+            let options = DeliveryOptions {
+                qos: QoS::AtLeastOnce,
+                retain: false,
+                subscription_ids: &[],
+                share: None,
+                topic_prefix: None,
+            };
             stays_connected &= queue.push(&Arc::new(message), &options, &limits, Wall(9), &mut RecentDrops::default());
         }
         (queue.into_messages().map(|entry| entry.message.payload().len()).collect(), stays_connected)
@@ -265,7 +271,13 @@ mod tests {
             let limits = QueueLimits::UNLIMITED;
             let share: Arc<str> = "$share/g/t".into();
             for (topic, share) in [("job", Some(&share)), ("a", None), ("b", None), ("c", None)] {
-                let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, subscription_ids: &[], share };
+                let options = DeliveryOptions {
+                    qos: QoS::AtLeastOnce,
+                    retain: false,
+                    subscription_ids: &[],
+                    share,
+                    topic_prefix: None,
+                };
                 let message = Arc::new(Message::new(topic, &[], &[0; 1_000]));
                 queue.push(&message, &options, &limits, Wall(0), &mut RecentDrops::default());
             }
@@ -280,7 +292,13 @@ mod tests {
     #[test]
     fn sequence_numbers_are_never_reused() {
         let limits = QueueLimits { messages: 9, bytes: 1_000, policy: Overflow::Refuse };
-        let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, subscription_ids: &[], share: None };
+        let options = DeliveryOptions {
+            qos: QoS::AtLeastOnce,
+            retain: false,
+            subscription_ids: &[],
+            share: None,
+            topic_prefix: None,
+        };
         let message = |topic: &str| Arc::new(Message::new(topic, &[], b""));
         let mut queue = TransientQueue::default();
         let mut next = 0;

@@ -46,7 +46,7 @@ pub(super) fn queue_or_count(
         queued.add_session_queue(
             subscriber,
             session,
-            DeliveryOptions { qos, retain, subscription_ids: &[], share: None },
+            DeliveryOptions { qos, retain, subscription_ids: &[], share: None, topic_prefix: None },
         );
     } else {
         policy.count_overflow();

@@ -29,7 +29,6 @@ use crate::topic_policies::TopicOptions;
 use crate::{Broker, deliver, groups, stream_catalog};
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::{QoS, ReasonCode};
-use nightjar_policy::internal::STREAM_PREFIX;
 use nightjar_policy::{Policy, is_bridge};
 use nightjar_proposals::Publication;
 use nightjar_shard::internal::{Feature, Op};
@@ -119,10 +118,9 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         recipients: plan,
         deleted_bridges,
         recording_streams: stream_catalog::streams_recording_topic(broker, topic),
-        // Clients must not publish on `$stream/…`, because stream subscriptions have ordinary routes and would receive
-        // the message.
-        is_reserved_topic: is_reserved_topic(topic)
-            || (topic.starts_with(STREAM_PREFIX) && !broker.stream_catalog.is_empty()),
+        // Clients must not publish below the prefix of a stream, because stream subscriptions have ordinary routes and
+        // would receive the message.
+        is_reserved_topic: is_reserved_topic(topic) || broker.stream_catalog.has_stream_prefix(topic),
         is_sparkplug_birth: crate::births::is_sparkplug_birth_topic(topic),
         publish_rights: TopicPublishRights::ALL,
         group_queue_limits: group_queues,

@@ -197,10 +197,7 @@ async fn sample_topics(broker: &Broker, id: QueueId) -> Result<Vec<String>, Requ
         // A large message can cover several positions, and is read only once.
         let topic = match topics.last().filter(|_| next == offset) {
             Some(topic) => Some(topic.clone()),
-            None => {
-                let page = scan::read_stream_entries(broker, id, next, 1).await?;
-                page.first().map(|entry| names::shorten(entry.message.topic()).into_owned())
-            }
+            None => scan::topic_at_offset(broker, id, next).await?.map(|topic| names::shorten(&topic).into_owned()),
         };
         topics.extend(topic);
         offset = next;

@@ -4,20 +4,22 @@
 //! acknowledged message on its topics is recorded.
 
 pub(crate) mod definition;
+pub(crate) mod watchers;
 
 use crate::Broker;
 use crate::records::{Records, StoredRecord};
 use crate::stream_catalog::definition::{Definition, StreamSettings};
+use crate::stream_catalog::watchers::StreamWatchers;
 use arc_swap::ArcSwap;
 use nightjar_base::Wall;
 use nightjar_base::internal::QueueId;
 use nightjar_mqtt::topic;
+use nightjar_policy::internal::{Resolver, STREAM_PREFIX, history_stream};
 use nightjar_shard::internal::{Expected, Feature, Op, Record, stream_id};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use tokio::sync::watch;
 
 impl StoredRecord for Definition {
     const KEY_PREFIX: &'static str = "stream/";
@@ -38,7 +40,13 @@ pub(crate) struct KnownStream {
 }
 
 impl KnownStream {
-    fn records_topic(&self, name: &str) -> bool {
+    /// The filters that the stream records, or has recorded.
+    pub(crate) fn recorded_filters(&self) -> impl Iterator<Item = &String> {
+        let defined = self.definition.iter().flat_map(|definition| &definition.recorded_topics);
+        defined.chain(self.configured_settings.iter().flat_map(|settings| &settings.topics))
+    }
+
+    pub(crate) fn records_topic(&self, name: &str) -> bool {
         let defined = self.definition.iter().filter(|definition| definition.is_recording());
         let settings = defined.map(|definition| &definition.settings).chain(&self.configured_settings);
         settings.flat_map(|settings| &settings.topics).any(|filter| topic::matches(filter, name))
@@ -50,8 +58,7 @@ pub(crate) struct StreamCatalog {
     streams_by_name: ArcSwap<BTreeMap<String, KnownStream>>,
     /// Held during a reload of the catalog, so that an older catalog cannot replace a newer one.
     reload_lock: Mutex<()>,
-    /// Notifies readers when any stream has new messages.
-    pub(crate) on_messages_recorded: watch::Sender<()>,
+    pub(crate) watchers: Arc<StreamWatchers>,
     /// The number of QoS 0 messages that were not recorded for lack of space.
     pub(crate) unrecorded_messages: AtomicU64,
     /// The number of messages that were trimmed before this node's readers got them.
@@ -66,6 +73,26 @@ impl StreamCatalog {
     /// Whether there are no streams. `$stream/` is then an ordinary topic level.
     pub(crate) fn is_empty(&self) -> bool {
         self.streams_by_name.load().is_empty()
+    }
+
+    /// The names of the streams that record a topic, or have recorded it.
+    pub(crate) fn streams_that_recorded(&self, name: &str) -> Vec<String> {
+        let has_recorded = |stream: &KnownStream| stream.recorded_filters().any(|filter| topic::matches(filter, name));
+        self.all().iter().filter(|(_, stream)| has_recorded(stream)).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Whether a topic or filter begins with a prefix that reads a stream.
+    pub(crate) fn has_stream_prefix(&self, text: &str) -> bool {
+        match history_stream(text) {
+            Some(name) => self.streams_by_name.load().contains_key(name),
+            None => text.starts_with(STREAM_PREFIX) && !self.is_empty(),
+        }
+    }
+
+    /// Makes `resolver` recognize `filter` as a subscription to a stream, if it is one.
+    pub(crate) fn resolver_for<'m>(&self, filter: &str, resolver: Resolver<'m>) -> Resolver<'m> {
+        let reads_stream = self.has_stream_prefix(filter);
+        Resolver { stream_prefix: reads_stream, history_prefix: reads_stream, ..resolver }
     }
 }
 

@@ -29,8 +29,12 @@ pub struct StreamStatus {
     pub definition: Definition,
     /// The range of offsets of the stream's messages.
     pub offsets: Range<u64>,
+    /// The number of messages. Erased messages leave gaps in the offsets.
+    pub messages: u64,
     /// The total size of the stream's messages, in bytes.
     pub bytes: u64,
+    /// The approximate disk space of the messages, in bytes.
+    pub stored_bytes: u64,
 }
 
 /// The messages that streams or their readers have missed on this node.
@@ -90,8 +94,16 @@ impl Handle {
             }
             let (shard, id) = stream_catalog::id_of(&self.broker, name);
             let shard = self.broker.store.lock(shard);
-            let bytes = shard.stream(id).map_or(0, nightjar_shard::Session::queued_bytes);
-            StreamStatus { name: name.clone(), definition, offsets: shard.stream_offsets(id), bytes }
+            let sizes = shard.stream(id).map(|log| (log.queued(), log.queued_bytes(), shard.stream_stored_bytes(log)));
+            let (messages, bytes, stored_bytes) = sizes.unwrap_or_default();
+            StreamStatus {
+                name: name.clone(),
+                definition,
+                offsets: shard.stream_offsets(id),
+                messages,
+                bytes,
+                stored_bytes,
+            }
         };
         self.broker.stream_catalog.all().iter().map(status).collect()
     }
@@ -101,7 +113,7 @@ impl Handle {
     pub async fn stream_times(&self, stream: &StreamStatus) -> Option<(Wall, Wall)> {
         let id = stream_catalog::id_of(&self.broker, &stream.name);
         let oldest = scan::arrival_time_at_offset(&self.broker, id, stream.offsets.start).await.ok()??;
-        Some((oldest, scan::arrival_time_at_offset(&self.broker, id, stream.offsets.end - 1).await.ok()??))
+        Some((oldest, scan::newest_arrival_time(&self.broker, id).await.ok()??))
     }
 
     /// The messages that streams or their readers have missed on this node.

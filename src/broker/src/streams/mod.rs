@@ -3,20 +3,27 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `start` | Parses times and the start of a reader |
-//! | `scan` | Reads a stream by offset or time |
+//! | `pages` | Reads pages of messages within the memory budget |
+//! | `scan` | Selects messages by topic and time |
+//! | `topics` | Finds the last message of each topic |
 //! | `query` | Tells whether a period is complete |
 //! | `manage` | Creates, changes and removes streams, and reports their state |
 //! | `replay` | Copies a range into the queue of a bridge, a sink or a session |
 //! | `readers` | Sends a stream to MQTT clients |
+//! | `erase`, `inheritance` | Erase topics, and find the history that a removed user leaves behind |
 //!
 //! [`stream_catalog`](crate::stream_catalog) decides what is recorded, and `publish` records it like a message for a queue.
 
+pub(crate) mod erase;
+pub(crate) mod inheritance;
 pub(crate) mod manage;
+pub(crate) mod pages;
 pub(crate) mod query;
 pub(crate) mod readers;
 pub(crate) mod replay;
 pub(crate) mod scan;
 pub(crate) mod start;
+pub(crate) mod topics;
 
 use crate::Broker;
 use crate::message::STREAM_OFFSET_PROPERTY;

@@ -1,27 +1,29 @@
-//! Sends streams to the MQTT clients that subscribe to `$stream/NAME`.
+//! Sends streams to the MQTT clients that subscribe to `$history/NAME` or `$stream/NAME`.
 //!
 //! Old and new messages take the same path, so none is missed at the transition. For a persistent session, one
 //! operation queues a page and advances the stored position. A transient session's position is in memory.
 
+use super::pages::{MAX_PAGE_BYTES, MAX_PAGE_ENTRIES, PageReader};
 use super::{scan, with_stream_properties};
 use crate::Broker;
 use crate::commit::commit;
 use crate::deliver::backlog;
-use crate::edits::readers::{ReaderPermissions, Verdict, parse_subscription};
+use crate::edits::readers::{ReaderPermissions, Verdict, delivered_prefix, parse_subscription};
 use crate::message::MessageView;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::flush;
-use crate::outbound::send_state::{DeliveryOptions, DeniedEntry};
+use crate::outbound::send_state::{DeliveryOptions, DeniedEntry, SendState};
 use crate::outbound::subscriber::Subscriber;
 use crate::request_error::RequestError;
 use crate::stream_catalog;
+use crate::stream_catalog::watchers::StreamWatch;
 use nightjar_base::internal::QueueId;
 use nightjar_base::{SessionId, ShardId, Tick};
-use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic};
+use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
 use nightjar_platform::task;
 use nightjar_policy::Rights;
-use nightjar_shard::internal::{Op, StoredEntry, StreamPosition};
-use nightjar_shard::{Entry, bytes_in_queue};
+use nightjar_shard::internal::{Op, StoredEntry, StreamPosition, StreamRead, share_message};
+use nightjar_shard::{Entry, Session, bytes_in_queue};
 use nightjar_telemetry::escape;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -38,7 +40,7 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a reader's position is stored while the reader only skips messages that do not match its filter, in
 /// milliseconds.
-const SAVE_INTERVAL_MS: u64 = 5_000;
+const SAVE_INTERVAL_MS: u64 = 30_000;
 
 #[derive(Default)]
 struct SharedReaderState {
@@ -141,13 +143,11 @@ enum ReaderStepResult {
 async fn run(context: ReaderContext) {
     let mut readers = Vec::<StreamReader>::new();
     let mut pause = MIN_POLL_INTERVAL;
-    let mut recorded = context.broker.stream_catalog.on_messages_recorded.subscribe();
     loop {
-        recorded.mark_unchanged();
         readers.retain(|reader| reader.subscription_options(&context).is_some());
         for (filter, start) in context.shared_state.start_positions.lock().iter() {
             if readers.iter().all(|reader| reader.subscription_filter != *filter) {
-                readers.extend(StreamReader::new(&context.broker, filter, start));
+                readers.extend(StreamReader::new(&context, filter, start));
             }
         }
         let mut denied = context.client.lock().denied_entry();
@@ -171,12 +171,9 @@ async fn run(context: ReaderContext) {
         match result {
             ReaderStepResult::Advanced => tokio::task::yield_now().await,
             ReaderStepResult::Blocked => {
-                // New messages matter only to the readers that have caught up.
-                let wants_messages = denied.is_none() && readers.iter().any(|reader| reader.unsent_entries.is_empty());
                 tokio::select! {
                     biased;
                     () = woken => pause = MIN_POLL_INTERVAL,
-                    _ = recorded.changed(), if wants_messages => {}
                     () = task::sleep(pause) => pause = MAX_POLL_INTERVAL.min(2 * pause),
                 }
                 continue;
@@ -184,7 +181,7 @@ async fn run(context: ReaderContext) {
             ReaderStepResult::CaughtUp => tokio::select! {
                 biased;
                 () = woken => {}
-                _ = recorded.changed() => {}
+                () = task::sleep(Duration::from_millis(SAVE_INTERVAL_MS)), if context.subscriber.session.is_some() => {}
             },
         }
         pause = MIN_POLL_INTERVAL;
@@ -193,13 +190,17 @@ async fn run(context: ReaderContext) {
 
 /// One subscription to a stream.
 struct StreamReader {
-    /// The subscription's filter, including the `$stream/` prefix.
+    /// The subscription's filter, including its prefix.
     subscription_filter: Arc<str>,
     start: Arc<StreamPosition>,
     stream_name: String,
     id: QueueId,
     /// The filter for the messages' topics.
-    topic_filter: String,
+    topic_filter: Arc<str>,
+    /// The levels that precede each delivered topic.
+    topic_prefix: Option<Arc<str>>,
+    watch: StreamWatch,
+    pages: PageReader,
     /// The next offset to read. `None` until the subscription's start position is resolved to an offset.
     next_read_offset: Option<u64>,
     /// The messages that were read and match the filter, but were not sent yet.
@@ -213,14 +214,19 @@ struct StreamReader {
 }
 
 impl StreamReader {
-    fn new(broker: &Broker, filter: &Arc<str>, start: &Arc<StreamPosition>) -> Option<Self> {
-        let (stream_name, topic_filter) = parse_subscription(filter)?;
+    fn new(context: &ReaderContext, filter: &Arc<str>, start: &Arc<StreamPosition>) -> Option<Self> {
+        let (broker, (stream_name, topic_filter)) = (&*context.broker, parse_subscription(filter)?);
+        let (id, topic_filter) = (stream_catalog::id_of(broker, &stream_name), Arc::from(topic_filter));
+        let wakeup = Arc::clone(&context.shared_state.task_wakeup);
         Some(Self {
             subscription_filter: Arc::clone(filter),
             start: Arc::clone(start),
-            id: stream_catalog::id_of(broker, &stream_name),
+            id,
             stream_name,
+            watch: broker.stream_catalog.watchers.watch(id.1, Arc::clone(&topic_filter), wakeup),
             topic_filter,
+            topic_prefix: delivered_prefix(filter),
+            pages: PageReader::default(),
             next_read_offset: None,
             unsent_entries: VecDeque::new(),
             skipped_message_count: 0,
@@ -260,17 +266,17 @@ impl StreamReader {
         if self.permissions.is_waiting() && context.client.lock().has_qos1_or_2_backlog() {
             return Ok(ReaderStepResult::Blocked);
         }
-        let has_read = self.unsent_entries.is_empty() && next < scan::stream_offset_range(broker, self.id).end;
-        if has_read {
-            self.fill_buffer(context, next).await?;
-        }
+        let reading = match self.unsent_entries.is_empty() {
+            true => self.fill_buffer(context, next).await?,
+            false => ReaderStepResult::CaughtUp,
+        };
         let Some(options) = self.subscription_options(context) else { return Ok(ReaderStepResult::Advanced) };
         let rights = context.subscriber.rights();
         self.permissions.update(&rights);
         let unreadable = self.unsent_entries.front().filter(|_| !rights.may_read_stream(&self.stream_name));
         let step = match (unreadable, context.subscriber.session) {
             (Some(entry), _) => {
-                self.permissions.wait_for_stream(entry);
+                self.permissions.wait_for_stream(entry.sequence, entry.message.topic());
                 ReaderStepResult::Blocked
             }
             (None, Some(session)) => self.queue_for_persistent_session(broker, session, (options, &rights)).await,
@@ -282,14 +288,30 @@ impl StreamReader {
         if self.subscription_options(context).is_some() && self.permissions.save(broker).await.is_err() {
             return Ok(ReaderStepResult::Blocked);
         }
-        Ok(if has_read { ReaderStepResult::Advanced } else { step })
+        if step == ReaderStepResult::Blocked && !self.unsent_entries.is_empty() && self.pages.should_give_way(broker) {
+            self.next_read_offset = self.next_send_offset();
+            self.drop_page();
+            return Ok(step);
+        }
+        if self.unsent_entries.is_empty() {
+            self.drop_page();
+        }
+        Ok(step.max(reading))
     }
 
     /// Decides whether the session's queue waits at a message for which the reader has lost its permission.
     async fn judge_queued_message(&mut self, context: &ReaderContext, denied: &DeniedEntry) -> ReaderStepResult {
         let (broker, rights) = (&*context.broker, context.subscriber.rights());
         self.permissions.update(&rights);
-        let verdict = self.permissions.judge(broker, &rights, denied.stream_offset, &denied.topic);
+        // The offset is a user property, so the message may come from a replay or a publisher instead of this reader.
+        let verdict = if self.next_send_offset().is_none_or(|next| denied.stream_offset >= next) {
+            Verdict::Skip
+        } else if rights.may_read_stream(&self.stream_name) {
+            self.permissions.judge(broker, &rights, denied.stream_offset, &denied.topic)
+        } else {
+            self.permissions.wait_for_stream(denied.stream_offset, &denied.topic);
+            Verdict::Wait
+        };
         if self.permissions.save(broker).await.is_err() || verdict == Verdict::Wait {
             return ReaderStepResult::Blocked;
         }
@@ -328,23 +350,45 @@ impl StreamReader {
         Ok(ReaderStepResult::Advanced)
     }
 
-    async fn fill_buffer(&mut self, context: &ReaderContext, next: u64) -> Result<(), RequestError> {
+    /// Reads the next page, if the stream has one and the client has room for messages.
+    async fn fill_buffer(&mut self, context: &ReaderContext, next: u64) -> Result<ReaderStepResult, RequestError> {
         let broker = &*context.broker;
-        let page = scan::read_stream_entries(broker, self.id, next, scan::MAX_PAGE_ENTRIES).await?;
-        let first = page
-            .first()
-            .map_or_else(|| scan::stream_offset_range(broker, self.id).start.max(next), |entry| entry.sequence);
-        if first > next {
+        // A client without room must not hold a page, nor be woken for each message.
+        if !self.has_room(context) {
+            return Ok(ReaderStepResult::Blocked);
+        }
+        let unmatched = self.watch.take_unmatched_offsets();
+        let next = if unmatched.contains(&next) { unmatched.end } else { next };
+        self.next_read_offset = Some(next);
+        let offsets = next..scan::stream_offset_range(broker, self.id).end;
+        if offsets.is_empty() {
+            return Ok(ReaderStepResult::CaughtUp);
+        }
+        let selection = StreamRead::new(self.id.1, Arc::clone(&self.topic_filter), offsets);
+        let Some((progress, page)) = self.pages.read(broker, self.id, selection).await? else {
+            return Ok(ReaderStepResult::Blocked);
+        };
+        if let skipped @ 1.. = progress.trimmed {
             let client = escape(&context.client.client_id);
-            let skipped = first - next;
             tracing::warn!(%client, stream = self.stream_name, skipped, "a reader skips messages that the stream no longer has");
             broker.stream_catalog.skipped_messages.fetch_add(skipped, Ordering::Relaxed);
             self.skipped_message_count += skipped;
         }
-        self.next_read_offset = Some(page.last().map_or(first, |entry| entry.sequence + 1));
-        self.unsent_entries =
-            page.into_iter().filter(|entry| topic::matches(&self.topic_filter, entry.message.topic())).collect();
-        Ok(())
+        (self.next_read_offset, self.unsent_entries) = (Some(progress.offsets.start), page.into());
+        // A match after this page wakes the reader. A filter that has passed a busy stream's end therefore stops reading.
+        Ok(if progress.offsets.is_empty() { ReaderStepResult::CaughtUp } else { ReaderStepResult::Advanced })
+    }
+
+    fn has_room(&self, context: &ReaderContext) -> bool {
+        match (context.subscriber.session, self.subscription_options(context)) {
+            (Some((shard, id)), _) => context.broker.store.lock(shard).session(id).is_some_and(has_room_in_queue),
+            (None, options) => options.is_some_and(|options| has_room_to_send(&context.client.lock(), options.qos)),
+        }
+    }
+
+    fn drop_page(&mut self) {
+        self.unsent_entries = VecDeque::new();
+        self.pages.release();
     }
 
     /// Returns the next authorized message without removing it, and drops the denied messages before it. Returns `None`
@@ -354,7 +398,7 @@ impl StreamReader {
             match self.permissions.judge(broker, rights, entry.sequence, entry.message.topic()) {
                 Verdict::Deliver => {
                     let skipped = self.skipped_message_count + self.permissions.unreported_gap();
-                    return Some(Arc::new(with_stream_properties(entry, skipped)));
+                    return Some(share_message(Arc::new(with_stream_properties(entry, skipped))));
                 }
                 Verdict::Skip => self.unsent_entries.pop_front(),
                 Verdict::Wait => return None,
@@ -377,15 +421,17 @@ impl StreamReader {
     ) -> ReaderStepResult {
         let before = self.unsent_entries.len();
         let now = context.broker.clock.now();
-        let identifiers = options.identifier.as_slice();
-        let delivery = DeliveryOptions { qos: options.qos, retain: false, subscription_ids: identifiers, share: None };
+        let (identifiers, topic_prefix) = (options.identifier.as_slice(), self.topic_prefix.clone());
+        let delivery = DeliveryOptions {
+            qos: options.qos,
+            retain: false,
+            subscription_ids: identifiers,
+            share: None,
+            topic_prefix: topic_prefix.as_ref(),
+        };
         let mut state = context.client.lock();
         while !state.is_closed()
-            && if options.qos == QoS::AtMostOnce {
-                !state.is_slow_reader()
-            } else {
-                state.has_send_window_room() && !state.has_transient_backlog()
-            }
+            && has_room_to_send(&state, options.qos)
             && let Some(message) = self.peek_authorized_message(&context.broker, rights)
         {
             state.deliver_live_message(&MessageView::from_message(&message, now), &delivery, true);
@@ -401,8 +447,7 @@ impl StreamReader {
         }
     }
 
-    /// Moves stream messages into the queue of a persistent session. Half of the queue's capacity is left for other
-    /// subscriptions.
+    /// Moves stream messages into the queue of a persistent session.
     async fn queue_for_persistent_session(
         &mut self,
         broker: &Broker,
@@ -412,9 +457,11 @@ impl StreamReader {
         let read = |state: &nightjar_shard::Shard| {
             let session = state.session(session)?;
             let position = session.subscription(&self.subscription_filter)?.stream_position()?;
-            Some((position, *session.limits(), session.queued(), session.queued_bytes()))
+            Some((position, queue_share(session), has_room_in_queue(session), session.queued(), session.queued_bytes()))
         };
-        let Some((saved, limits, mut messages, mut bytes)) = read(&broker.store.lock(shard)) else {
+        let Some((saved, (max_messages, max_bytes), has_room, mut messages, mut bytes)) =
+            read(&broker.store.lock(shard))
+        else {
             return ReaderStepResult::Blocked;
         };
         if saved != self.saved_position_and_time.0 {
@@ -424,10 +471,7 @@ impl StreamReader {
             self.unsent_entries.clear();
             return ReaderStepResult::Advanced;
         }
-        let max_messages = (limits.messages / 2).clamp(1, scan::MAX_PAGE_ENTRIES as u64);
-        let max_bytes = (limits.bytes / 2).min(scan::MAX_PAGE_BYTES as u64);
-        // Wait until the session's queue holds at most half a page, so that each operation queues many messages.
-        if !self.unsent_entries.is_empty() && (messages > max_messages / 2 || bytes > max_bytes / 2) {
+        if !self.unsent_entries.is_empty() && !has_room {
             return ReaderStepResult::Blocked;
         }
         let identifiers = options.identifier.map(|identifier| Arc::from([identifier]));
@@ -442,18 +486,14 @@ impl StreamReader {
             }
             messages += 1;
             let qos = options.qos;
-            let identifiers = identifiers.clone();
-            let entry =
-                Entry { sequence: 0, message, qos, retain: false, identifiers, share: None, pubrec_received: false };
+            let (identifiers, share) = (identifiers.clone(), self.topic_prefix.clone());
+            let entry = Entry { sequence: 0, message, qos, retain: false, identifiers, share, pubrec_received: false };
             entries.extend(self.pop_next_entry().map(|stored| StoredEntry { entry, ..stored }));
         }
         let to = self.next_send_offset().map_or(saved, StreamPosition::Offset);
         let now = broker.clock.tick();
-        if to == saved && self.unsent_entries.is_empty() {
-            return ReaderStepResult::CaughtUp;
-        }
         if entries.is_empty() && (to == saved || now.since(self.saved_position_and_time.1) < SAVE_INTERVAL_MS) {
-            return ReaderStepResult::Blocked;
+            return if self.unsent_entries.is_empty() { ReaderStepResult::CaughtUp } else { ReaderStepResult::Blocked };
         }
         self.saved_position_and_time = (to, now);
         let op = Op::QueueFromStream {
@@ -469,4 +509,23 @@ impl StreamReader {
             Err(_) => ReaderStepResult::Blocked,
         }
     }
+}
+
+fn has_room_to_send(state: &SendState, qos: QoS) -> bool {
+    match qos {
+        QoS::AtMostOnce => !state.is_slow_reader(),
+        _ => state.has_send_window_room() && !state.has_transient_backlog(),
+    }
+}
+
+/// The messages and bytes to which streams fill a session's queue. Half of its capacity is left for other subscriptions.
+fn queue_share(session: &Session) -> (u64, u64) {
+    let limits = session.limits();
+    ((limits.messages / 2).clamp(1, MAX_PAGE_ENTRIES as u64), (limits.bytes / 2).min(MAX_PAGE_BYTES as u64))
+}
+
+/// Whether a session's queue holds at most half of its share, so that one operation can queue many messages.
+fn has_room_in_queue(session: &Session) -> bool {
+    let (messages, bytes) = queue_share(session);
+    session.queued() <= messages / 2 && session.queued_bytes() <= bytes / 2
 }

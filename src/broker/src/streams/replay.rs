@@ -32,7 +32,7 @@ const MAX_ENDED_REPLAYS: usize = 100;
 const MAX_QUEUED_MESSAGES_AND_BYTES: (u64, u64) = (4_096, 16 << 20);
 const FULL_QUEUE_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum number of pages that one step reads without finding a selected message.
-const PAGES_PER_STEP: usize = 128;
+const PAGES_PER_STEP: usize = 16;
 
 /// How a replay has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,7 +92,7 @@ pub struct ReplayCounts {
 }
 
 /// A replay and its progress. This is a stored format.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StreamReplay {
     /// A random identifier.
     pub id: String,
@@ -254,7 +254,7 @@ async fn replay_next_page(broker: &Broker, mut replay: StreamReplay, old: Arc<st
             if target.is_below_fill_limit(MAX_QUEUED_MESSAGES_AND_BYTES) && target.try_reserve_space(&copy) {
                 entries.push(copy);
             } else {
-                replay.scan.next = offset;
+                replay.scan.resume_at(offset);
                 return commit_page_and_progress(broker, (replay, old), &target, entries).await;
             }
         }

@@ -1,6 +1,7 @@
-//! Reads a stream by offset or time.
+//! Selects the messages of a stream by topic and time.
 
 use super::arrival_time;
+use super::pages::{MAX_PAGE_ENTRIES, PageReader, read_entry_headers, unreadable_stream_error};
 use crate::request_error::RequestError;
 use crate::stream_catalog;
 use crate::{Broker, Handle};
@@ -8,14 +9,10 @@ use nightjar_base::Wall;
 use nightjar_base::internal::QueueId;
 use nightjar_mqtt::topic;
 use nightjar_policy::{covers, overlaps};
-use nightjar_shard::internal::StoredEntry;
+use nightjar_shard::internal::{StoredEntry, StreamRead};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// The maximum number of messages in one page of a stream. Pages are small because a read decodes its entries under the
-/// shard lock, which delays acknowledgements.
-pub(super) const MAX_PAGE_ENTRIES: usize = 512;
-pub(super) const MAX_PAGE_BYTES: usize = 256 << 10;
 /// How many milliseconds a stream's arrival times can be out of order in a cluster. Each node batches QoS 0 messages
 /// for up to a second.
 const CLUSTER_MAX_REORDERING_MS: u64 = 1_500;
@@ -26,23 +23,41 @@ pub(crate) fn stream_offset_range(broker: &Broker, (shard, id): QueueId) -> Rang
     broker.store.lock(shard).stream_offsets(id)
 }
 
-/// Reads up to `limit` messages of a stream, starting at the offset `from`. If that offset was trimmed, starts at the
-/// oldest message.
-pub(crate) async fn read_stream_entries(
+/// Reads the arrival times of up to `limit` messages, from the first one at or after the offset `from`.
+async fn read_arrivals(
     broker: &Broker,
-    (shard, id): QueueId,
+    stream: QueueId,
     from: u64,
     limit: usize,
 ) -> Result<Vec<StoredEntry>, RequestError> {
-    let read = broker.store.read_in_task(shard, move |shard, tables| {
-        let mut page: Vec<StoredEntry> = Vec::new();
-        shard.read_stored(tables, id, from.max(shard.stream_offsets(id).start), limit, MAX_PAGE_BYTES, &mut page)?;
-        Ok(page)
+    let read = broker.store.read_in_steps(stream.0, true, move |access| {
+        read_entry_headers(access, (stream.1, from..u64::MAX), false, limit)
     });
-    let page = read.await.map_err(|error| RequestError::Unreadable(format!("cannot read the stream: {error}")));
-    // A read from memory never suspends, so yield to keep a scan from monopolizing the thread.
+    let page = read.await.map_err(unreadable_stream_error);
+    // A read from memory never suspends, so yield to keep a search from monopolizing the thread.
     tokio::task::yield_now().await;
     page
+}
+
+/// The arrival time of the stream's newest message.
+pub(super) async fn newest_arrival_time(broker: &Broker, stream: QueueId) -> Result<Option<Wall>, RequestError> {
+    let offsets = stream_offset_range(broker, stream);
+    let read = broker
+        .store
+        .read_in_steps(stream.0, true, move |access| read_entry_headers(access, (stream.1, offsets.clone()), true, 1));
+    Ok(read.await.map_err(unreadable_stream_error)?.first().map(arrival_time))
+}
+
+/// The topic of the stream's first message at or after `offset`.
+pub(crate) async fn topic_at_offset(
+    broker: &Broker,
+    stream: QueueId,
+    offset: u64,
+) -> Result<Option<String>, RequestError> {
+    let read = broker.store.read_in_steps(stream.0, true, move |access| {
+        StreamRead::new(stream.1, "#".into(), offset..u64::MAX).next_page(access, 1, 1)
+    });
+    Ok(read.await.map_err(unreadable_stream_error)?.first().map(|entry| entry.message.topic().to_owned()))
 }
 
 /// The arrival time of the stream's first message at or after `offset`.
@@ -51,7 +66,7 @@ pub(crate) async fn arrival_time_at_offset(
     stream: QueueId,
     offset: u64,
 ) -> Result<Option<Wall>, RequestError> {
-    Ok(read_stream_entries(broker, stream, offset, 1).await?.first().map(arrival_time))
+    Ok(read_arrivals(broker, stream, offset, 1).await?.first().map(arrival_time))
 }
 
 /// The message that a search by time must not miss.
@@ -92,7 +107,7 @@ async fn search_by_time(
         let parts: Vec<_> = std::iter::once(adjacent.clone()).chain(samples.map(|offset| offset..offset + 1)).collect();
         for mut part in parts {
             while !part.is_empty() {
-                let page = read_stream_entries(broker, stream, part.start, (part.end - part.start) as usize).await?;
+                let page = read_arrivals(broker, stream, part.start, (part.end - part.start) as usize).await?;
                 let mut entries = page.iter().filter(|entry| part.contains(&entry.sequence));
                 if let Some(found) = entries.find(|entry| is_sought(arrival_time(entry))) {
                     offsets = if is_first { offsets.start..found.sequence } else { found.sequence + 1..offsets.end };
@@ -142,7 +157,7 @@ pub(super) async fn find_offset_by_time(broker: &Broker, stream: QueueId, time: 
     let end = stream_offset_range(broker, stream).end;
     let mut offset = binary_search_time(broker, stream, Wall(time.0.saturating_sub(max_reordering_ms(broker)))).await?;
     while offset < end && max_reordering_ms(broker) > 0 {
-        let page = read_stream_entries(broker, stream, offset, MAX_PAGE_ENTRIES).await?;
+        let page = read_arrivals(broker, stream, offset, MAX_PAGE_ENTRIES).await?;
         match (page.iter().find(|entry| arrival_time(entry) >= time), page.last()) {
             (Some(first), _) => return Ok(first.sequence),
             (None, Some(last)) => offset = last.sequence + 1,
@@ -153,7 +168,7 @@ pub(super) async fn find_offset_by_time(broker: &Broker, stream: QueueId, time: 
 }
 
 /// The messages that a query or replay selects, and its progress. This is a stored format.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Scan {
     /// The stream's name.
     pub stream: String,
@@ -169,6 +184,11 @@ pub struct Scan {
     pub end: u64,
     /// The number of messages, on any topic, that were trimmed before the scan reached them.
     pub skipped: u64,
+    /// Whether the scan reads backwards, which lowers `end` instead of raising `next`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_newest_first: bool,
+    #[serde(skip)]
+    pages: PageReader,
 }
 
 impl Scan {
@@ -178,24 +198,20 @@ impl Scan {
         self.next >= self.end
     }
 
+    /// Makes the next page begin with the message at `offset`, which the last page has returned.
+    pub fn resume_at(&mut self, offset: u64) {
+        if self.is_newest_first { self.end = offset + 1 } else { self.next = offset }
+    }
+
     /// Reads the next page, and returns its selected messages. The result may be empty.
     pub(super) async fn read_page(&mut self, broker: &Broker) -> Result<Vec<StoredEntry>, RequestError> {
         let stream = stream_catalog::id_of(broker, &self.stream);
-        let mut page = read_stream_entries(broker, stream, self.next, MAX_PAGE_ENTRIES).await?;
-        let stored = stream_offset_range(broker, stream);
-        if page.is_empty() && stored.end < self.end {
-            return Err(RequestError::Unreadable(
-                "this node has not received all of the stream yet: try again".to_owned(),
-            ));
-        }
-        let first = page.first().map_or(stored.start, |entry| entry.sequence).min(self.end);
-        self.skipped += first.saturating_sub(self.next);
-        self.next = page.last().map_or(first, |entry| entry.sequence + 1).min(self.end).max(self.next);
-        page.retain(|entry| {
-            entry.sequence < self.end
-                && (self.from..self.to).contains(&arrival_time(entry))
-                && topic::matches(&self.filter, entry.message.topic())
-        });
+        let selection = StreamRead::new(stream.1, self.filter.as_str().into(), self.next..self.end);
+        let selection = StreamRead { is_newest_first: self.is_newest_first, ..selection };
+        let (progress, mut page) = self.pages.read_when_possible(broker, stream, selection).await?;
+        (self.next, self.end) = (progress.offsets.start, progress.offsets.end);
+        self.skipped += progress.trimmed;
+        page.retain(|entry| (self.from..self.to).contains(&arrival_time(entry)));
         Ok(page)
     }
 }
@@ -204,11 +220,7 @@ impl Scan {
 fn choose_stream(broker: &Broker, filter: &str) -> Result<String, RequestError> {
     let known = broker.stream_catalog.all();
     let recorded = |name: &str, relates: fn(&str, &str) -> bool| {
-        let stream = &known[name];
-        let defined = stream.definition.iter().flat_map(|definition| &definition.recorded_topics);
-        defined
-            .chain(stream.configured_settings.iter().flat_map(|settings| &settings.topics))
-            .any(|topics| relates(topics, filter))
+        known[name].recorded_filters().any(|topics| relates(topics, filter))
     };
     let candidates: Vec<&str> = known.keys().map(String::as_str).filter(|name| recorded(name, overlaps)).collect();
     match candidates[..] {
@@ -268,7 +280,17 @@ impl Handle {
                 search_by_time(broker, id, next..stream_offset_range(broker, id).end.max(next), sought).await?
             }
         };
-        Ok(Scan { stream, filter: filter.to_owned(), from: times.start, to: times.end, next, end, skipped: 0 })
+        Ok(Scan {
+            stream,
+            filter: filter.to_owned(),
+            from: times.start,
+            to: times.end,
+            next,
+            end,
+            skipped: 0,
+            is_newest_first: false,
+            pages: PageReader::default(),
+        })
     }
 
     /// Continues a scan. A page can be empty before the scan is finished.

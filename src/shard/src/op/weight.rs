@@ -32,9 +32,9 @@ impl Op {
             | Self::RequeueIf { entries, .. } => {
                 FIXED_OP_BYTES + entries.iter().map(|entry| entry.message.size() + 256).sum::<usize>()
             }
-            Self::Discard { sequences, .. } | Self::RemoveDeadLetters { sequences, .. } => {
-                FIXED_OP_BYTES + sequences.len() * 8
-            }
+            Self::Discard { sequences, .. }
+            | Self::RemoveDeadLetters { sequences, .. }
+            | Self::Erase { sequences, .. } => FIXED_OP_BYTES + sequences.len() * 8,
             Self::ChangeRecords { changes, .. } => {
                 let values = changes.iter().filter_map(|change| change.record.as_ref());
                 FIXED_OP_BYTES + changes.len() * 128 + values.map(|record| record.value.len()).sum::<usize>()

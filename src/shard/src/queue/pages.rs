@@ -22,25 +22,47 @@ impl Queue {
         pages.filter(|page| !self.is_page_consumed(page))
     }
 
+    /// The first page that ends after `sequence`.
+    pub(crate) fn page_ending_after(&self, sequence: u64) -> Option<&PageRef> {
+        self.pages.get(self.pages.partition_point(|page| page.end_sequence() <= sequence))
+    }
+
+    /// The last page that starts before `sequence`.
+    pub(crate) fn page_starting_before(&self, sequence: u64) -> Option<&PageRef> {
+        self.pages.get(self.pages.partition_point(|page| page.first_sequence < sequence).checked_sub(1)?)
+    }
+
+    /// Replaces a page with its rewritten version, or removes it.
+    pub(crate) fn replace_page(&mut self, old: PageRef, new: Option<PageRef>) {
+        let at = self.pages.partition_point(|page| page.first_sequence < old.first_sequence);
+        match new {
+            Some(new) => self.pages[at] = new,
+            None => drop(self.pages.remove(at)),
+        }
+    }
+
     fn is_page_consumed(&self, page: &PageRef) -> bool {
         page.end_sequence() <= self.head
             && self.stragglers.range(page.first_sequence..page.end_sequence()).next().is_none()
     }
 
     /// The pages whose entries have all been removed.
-    fn fully_consumed_pages(&self) -> impl Iterator<Item = &PageRef> {
+    pub(crate) fn fully_consumed_pages(&self) -> impl Iterator<Item = &PageRef> {
         self.pages.iter().take_while(|page| page.end_sequence() <= self.head).filter(|page| self.is_page_consumed(page))
     }
 
     /// Removes and returns the pages whose entries have all left the queue.
     pub(crate) fn take_consumed_pages(&mut self) -> Vec<PageRef> {
         let passed: Vec<PageRef> = self.fully_consumed_pages().copied().collect();
-        if !passed.is_empty() {
+        if self.stragglers.is_empty() {
+            // Do not visit the other pages, of which a stream can have millions.
+            self.pages.drain(..passed.len());
+        } else if !passed.is_empty() {
             let mut pages = std::mem::take(&mut self.pages);
             pages.retain(|page| !self.is_page_consumed(page));
             self.pages = pages;
-            shrink_if_mostly_empty(&mut self.pages);
         }
+        shrink_if_mostly_empty(&mut self.pages);
         passed
     }
 

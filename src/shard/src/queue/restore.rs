@@ -21,10 +21,7 @@ impl Queue {
             let Some(straggler) = self.stragglers.get_mut(&sequence) else { return };
             straggler.weight = weight;
         } else {
-            let at = (sequence - self.head) as usize;
-            while self.entry_weights.len() < at {
-                self.entry_weights.push_back(Weight::REMOVED);
-            }
+            self.entry_weights.pad_to((sequence - self.head) as usize);
             self.entry_weights.push_back(weight);
         }
         self.len += 1;
@@ -38,7 +35,7 @@ impl Queue {
 
     /// Finishes a load by dropping the entries that the pages still contain, but that the queue's row lists as removed.
     pub(crate) fn drop_removed_entries(&mut self, removed: &[u64]) {
-        self.entry_weights.resize((self.next_sequence - self.head) as usize, Weight::REMOVED);
+        self.entry_weights.pad_to((self.next_sequence - self.head) as usize);
         for &sequence in removed {
             self.remove_entry(sequence);
         }

@@ -379,6 +379,7 @@ impl NaiveShard {
             | Op::RetireGroup { .. }
             | Op::CountMissed { .. }
             | Op::CountOverflow { .. }
+            | Op::Erase { .. }
             | Op::SetBridgeOptions { .. }
             | Op::Requeue { .. }
             | Op::RemoveDeadLetters { .. } => unreachable!("see rules/dead_letters.rs"),

@@ -7,6 +7,7 @@ mod dead_letters;
 mod delayed;
 mod fixture;
 mod format;
+mod history;
 mod incarnations;
 mod logs;
 mod publications;

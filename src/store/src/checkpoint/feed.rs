@@ -1,10 +1,12 @@
 //! Passes the changes of checkpoints to backups and snapshot copies that are reading the tables concurrently.
 
 use crate::backup::{BackupFeed, CopiedState, ShardTotals};
+use crate::snapshot_copy::SnapshotRows;
 use crate::table_engine::AppliedState;
 use nightjar_base::FrozenRows;
 use parking_lot::Mutex;
 use std::io;
+use std::sync::{Arc, Weak};
 
 /// Passes the row changes of one group's checkpoints to a running backup or snapshot copy.
 #[derive(Default)]
@@ -18,10 +20,8 @@ struct FeedState {
     changes_being_written: Option<FrozenRows>,
     /// Whether a snapshot from another node is currently replacing the group's rows.
     is_replacing_rows: bool,
-    /// The number of snapshot copies started so far, which is also the ID of the latest one.
-    latest_copy_id: u64,
-    /// The checkpoint changes that the running snapshot copy has not taken yet. `None` if no copy is running.
-    snapshot_copy_changes: Option<Vec<FrozenRows>>,
+    /// The snapshots that read the tables.
+    snapshots: Vec<Weak<Mutex<SnapshotRows>>>,
     /// The counts and sizes of the group's contents at its newest checkpoint.
     totals: ShardTotals,
     backup: BackupFeed,
@@ -37,9 +37,10 @@ impl CheckpointFeed {
         let mut feed = self.0.lock();
         (feed.applied_state, feed.totals) = (state.clone(), totals);
         feed.changes_being_written = Some(changes.clone());
-        if let Some(copy_changes) = &mut feed.snapshot_copy_changes {
-            copy_changes.push(changes.clone());
-        }
+        feed.snapshots.retain(|snapshot| snapshot.strong_count() > 0);
+        let snapshots = feed.snapshots.clone();
+        drop(feed);
+        snapshots.iter().filter_map(Weak::upgrade).for_each(|snapshot| snapshot.lock().save_before(changes));
     }
 
     /// Records that the checkpoint's changes are in the tables.
@@ -53,8 +54,13 @@ impl CheckpointFeed {
     /// Records that a snapshot is about to replace all rows. Copies and backups fail until the replacement is complete.
     pub(crate) fn begin_replacing_rows(&self) {
         let mut feed = self.0.lock();
-        (feed.is_replacing_rows, feed.snapshot_copy_changes) = (true, None);
+        feed.is_replacing_rows = true;
         feed.backup.fail("a snapshot from another node replaced the shard during the backup: try again");
+        let snapshots = std::mem::take(&mut feed.snapshots);
+        drop(feed);
+        for snapshot in snapshots.iter().filter_map(Weak::upgrade) {
+            snapshot.lock().fail("a snapshot from another node has replaced the rows".to_owned());
+        }
     }
 
     /// Records that the rows have been replaced and correspond to `state`.
@@ -100,28 +106,12 @@ impl CheckpointFeed {
         self.0.lock().backup.end(backup);
     }
 
-    /// Starts a snapshot copy and returns its ID. Any earlier copy that is still running will fail.
-    pub(crate) fn begin_snapshot_copy(&self) -> u64 {
+    /// Registers a snapshot, for which later checkpoints save the rows that they change. Returns its state, and its
+    /// changes that may not be in the tables yet. Returns `None` while the rows are being replaced.
+    pub(crate) fn register_snapshot(&self, rows: &Arc<Mutex<SnapshotRows>>) -> Option<(AppliedState, FrozenRows)> {
         let mut feed = self.0.lock();
-        feed.snapshot_copy_changes =
-            (!feed.is_replacing_rows).then(|| feed.changes_being_written.iter().cloned().collect());
-        feed.latest_copy_id += 1;
-        feed.latest_copy_id
-    }
-
-    /// Takes the changes since the last call, and the resulting state. Returns `None` if another copy has started or
-    /// the rows are being replaced.
-    pub(crate) fn take_snapshot_copy_changes(&self, copy: u64) -> Option<(Vec<FrozenRows>, AppliedState)> {
-        let mut feed = self.0.lock();
-        let is_newest = feed.latest_copy_id == copy;
-        let changes = std::mem::take(feed.snapshot_copy_changes.as_mut().filter(|_| is_newest)?);
-        Some((changes, feed.applied_state.clone()))
-    }
-
-    pub(crate) fn end_snapshot_copy(&self, copy: u64) {
-        let mut feed = self.0.lock();
-        if feed.latest_copy_id == copy {
-            feed.snapshot_copy_changes = None;
-        }
+        feed.snapshots.push(Arc::downgrade(rows));
+        let unwritten = feed.changes_being_written.clone().unwrap_or_default();
+        (!feed.is_replacing_rows).then(|| (feed.applied_state.clone(), unwritten))
     }
 }

@@ -17,10 +17,11 @@ use super::stats::Counters;
 use crate::compaction::TableSize;
 use crate::state_machine::StateMachine;
 use crate::table_engine::{AppliedState, EngineError, split_into_preinsert_batches, split_into_write_chunks};
-use crate::unlocked_reads::FetchedRows;
+use crate::unlocked_reads::{FetchedRows, UnlockedShard};
 use nightjar_base::{FrozenRows, ShardId};
 use nightjar_platform::thread;
 use nightjar_shard::Change;
+use nightjar_shard::internal::FreezeTask;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -256,13 +257,20 @@ impl Checkpointer {
             }
         };
         let (mut pause, mut rows) = (MIN_RETRY_DELAY, FetchedRows::default());
+        let mut task: Option<Arc<FreezeTask>> = None;
         loop {
             self.check_not_abandoned()?;
             if self.core.with_group_state(number, |state, _| state.is_within_entry()) {
                 thread::sleep(FAN_OUT_PAUSE);
             }
+            if let Some(Err(error)) = task.take().map(|task| task.run(&UnlockedShard::new(&self.core, number))) {
+                self.reopen_tables(&error.to_string(), &mut pause)?;
+                task = self.core.with_group_state(number, |state, _| state.freeze_task());
+                continue;
+            }
             let (frozen, (applied_state, totals)) = self.core.with_group_state(number, |state, applied| {
                 let frozen = state.continue_freeze(&rows, FREEZE_WORK_PER_STEP);
+                task = state.freeze_task();
                 self.core.update_state_totals(number, state);
                 (frozen, frozen_position.clone().unwrap_or_else(|| position(state, applied)))
             });

@@ -168,6 +168,7 @@ impl Scheduler {
             // Checkpoint changes to users promptly, because a cluster node that restarts without a quorum has only the
             // users and accounts of its last checkpoint.
             || self.core.shards[0].lock().has_user_changes()
+            || self.core.shards.iter().any(|shard| shard.lock().unwritten_erasure_bytes() > 0)
     }
 
     /// Replaces large segments left over from a period of high load with small ones.

@@ -127,7 +127,9 @@ impl GroupLog {
         let max_bytes = if core.counters.are_checkpoints_paused.load(Ordering::Relaxed) {
             budget / 4
         } else {
-            budget.max(MIN_FOLLOWER_LOG_BYTES).max(core.engine.size().0.saturating_mul(2)).min(free / 2)
+            let while_running = budget.max(MIN_FOLLOWER_LOG_BYTES).max(core.engine.size().0.saturating_mul(2));
+            // A node that has just returned still needs the entries that were kept for it.
+            while_running.min(free / 2).max(core.log_bytes_for_offline_nodes())
         };
         core.segments.newest_of_group_before_recent(max_bytes, usize::from(self.group.0))
     }

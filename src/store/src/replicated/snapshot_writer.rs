@@ -8,11 +8,13 @@ use crate::core::{Core, DurableCallback, LogJob, LogWrite};
 use crate::group_log::EntryId;
 use crate::snapshot;
 use crate::snapshot::SnapshotFile;
+use crate::snapshot_install::{WORKING_SPACE_BYTES, install_rows, must_truncate};
 use crate::space::{SPACE_PER_STORED_BYTE, TemporarySpace};
 use crate::state_machine::StateMachine;
 use crate::table_engine::{AppliedState, MemoryEngine};
 use nightjar_base::{ShardId, Tables};
 use nightjar_platform::thread;
+use nightjar_shard::internal::Feature;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
@@ -49,7 +51,10 @@ impl SnapshotWriter {
         }
         let replaced = core.shards.get(usize::from(self.group.0)).map_or(0, |shard| shard.lock().table_bytes());
         let kept = TableSize::measure(core).live_bytes.saturating_sub(replaced);
-        if free + core.engine.size().0.saturating_sub(kept) >= SPACE_PER_STORED_BYTE * received {
+        let reusable = core.engine.size().0.saturating_sub(kept);
+        // Rows that take the place of their file are packed densely.
+        let fits_in_place = may_truncate(core) && free >= WORKING_SPACE_BYTES + (received / 4).saturating_sub(reusable);
+        if fits_in_place || free + reusable >= SPACE_PER_STORED_BYTE * received {
             return Ok(());
         }
         Err(io::Error::new(io::ErrorKind::StorageFull, "the disk has no room to install the snapshot"))
@@ -76,7 +81,9 @@ impl SnapshotWriter {
             // exempt: it does not read the tables, and its routes are needed until the new ones are loaded.
             replace_state(&core, at, &MemoryEngine::default(), |_, _| {})?;
         }
-        let finished = snapshot::install_rows(&*core.files, &*core.engine, group, &install).map_err(io::Error::other);
+        let truncates = may_truncate(&core) && must_truncate(&*core.files, &install);
+        let finished =
+            install_rows(&*core.files, &*core.engine, (group, &install), truncates).map_err(io::Error::other);
         let applied_state = finished.and_then(|()| load_state(&core, group)).inspect_err(|error| {
             // The installation is recorded in the journal, so the next start completes it or reports the error.
             core.report_fatal_error(&format!("cannot install a snapshot of group {group}: {error}"));
@@ -90,6 +97,11 @@ impl SnapshotWriter {
         }
         Ok(applied_state)
     }
+}
+
+/// Whether a snapshot's file may be truncated. An older release could not complete such an installation after a crash.
+fn may_truncate(core: &Core) -> bool {
+    Feature::SnapshotsInPlace.is_in(core.active_protocol.load(Ordering::Relaxed))
 }
 
 /// The polling interval while a checkpoint waits for a log entry to be fully applied, or a snapshot installation waits

@@ -10,7 +10,7 @@ use crate::{
 use bytes::Bytes;
 use nightjar_shard::Shard;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 const GROUP_COUNT: u16 = 3;
 
@@ -376,18 +376,24 @@ fn a_snapshot_copy_is_consistent_despite_concurrent_checkpoints() {
         node.store.checkpoint();
         wait_until("a checkpoint", || node.store.group_log(group).checkpointed() == index);
     };
+    let check = |copy: &SnapshotCopy| {
+        let index = copy.applied_state().point.index;
+        let expected = vec![index; topics.len() - usize::from(index.is_multiple_of(2))];
+        assert_eq!(retained_values_in_snapshot(copy, group, &topics), (expected, index));
+    };
     apply(1);
-    let overlapping = AtomicU64::new(0);
+    let (first, is_finished) = (node.store.copy_snapshot(group).unwrap(), AtomicBool::new(false));
+    let second_chunk = first.chunk(1).unwrap();
     std::thread::scope(|scope| {
-        scope.spawn(|| (2..).take_while(|_| overlapping.load(Ordering::SeqCst) < 5).for_each(apply));
-        while overlapping.load(Ordering::SeqCst) < 5 {
-            let before = node.store.group_log(group).checkpointed();
-            let copy = node.store.copy_snapshot(group).unwrap();
-            let index = copy.applied_state().point.index;
-            let expected = vec![index; topics.len() - usize::from(index.is_multiple_of(2))];
-            assert_eq!(retained_values_in_snapshot(&copy, group, &topics), (expected, index));
-            overlapping.fetch_add(u64::from(index > before), Ordering::SeqCst);
+        scope.spawn(|| {
+            (2..20).for_each(apply);
+            is_finished.store(true, Ordering::SeqCst);
+        });
+        while !is_finished.load(Ordering::SeqCst) {
+            check(&node.store.copy_snapshot(group).unwrap());
         }
     });
+    assert!(first.chunk(1).unwrap() == second_chunk);
+    check(&first);
     node.store.stop();
 }

@@ -261,7 +261,13 @@ impl LocalGroup {
         let mut round = self.dispatch_round.lock();
         self.mark_backlog(BacklogLocation::Memory);
         for SharedInFlight { message, qos, .. } in returned.iter().rev() {
-            let options = DeliveryOptions { qos: *qos, retain: message.retain, subscription_ids: &[], share: None };
+            let options = DeliveryOptions {
+                qos: *qos,
+                retain: message.retain,
+                subscription_ids: &[],
+                share: None,
+                topic_prefix: None,
+            };
             round.roster.record_returned_message(queue.push_front(message, &options));
         }
     }
@@ -320,7 +326,13 @@ impl LocalGroup {
         now: Wall,
         drops: &mut RecentDrops,
     ) -> bool {
-        let options = DeliveryOptions { qos: source.qos, retain: source.retain, subscription_ids: &[], share: None };
+        let options = DeliveryOptions {
+            qos: source.qos,
+            retain: source.retain,
+            subscription_ids: &[],
+            share: None,
+            topic_prefix: None,
+        };
         let mut queue = self.memory_queue.lock();
         let (messages, bytes) = queue.message_count_and_bytes();
         let limits = match limits.policy {

@@ -40,7 +40,7 @@ impl SendState {
     }
 
     /// Stops the queue at a denied entry if a stream reader must decide about it. Returns whether it has stopped.
-    pub(super) fn stop_at_denied_entry(&mut self, entry: &Entry) -> bool {
+    pub(super) fn ask_reader_about(&mut self, entry: &Entry) -> bool {
         let gate = self.denied_entry_gate.as_mut().filter(|gate| entry.sequence >= gate.first_undecided);
         let Some((gate, stream_offset)) = gate.zip(stream_offset(entry)) else { return false };
         gate.waiting =

@@ -241,7 +241,13 @@ impl SendState {
         }
         let source = MessageView::from_message(&entry.message, now);
         let retain = entry.retain && subscribed.retain_as_published;
-        let options = DeliveryOptions { qos, retain, subscription_ids: subscribed.identifier.as_slice(), share: None };
+        let options = DeliveryOptions {
+            qos,
+            retain,
+            subscription_ids: subscribed.identifier.as_slice(),
+            share: None,
+            topic_prefix: None,
+        };
         if !entry.pubrec_received && !self.message_fits_packet_limit(&source.publish_parts(), &options) {
             self.outbound.cancel_shared(packet_id);
             return if *is_resend { HeldMessageOutcome::TooLarge } else { HeldMessageOutcome::Returned };

@@ -48,7 +48,7 @@ use nightjar_config::ControlCharacters;
 use nightjar_flow::{Aliases, Outbound};
 use nightjar_mqtt::{
     Delivery, Message, PacketType, PublishParts, QoS, ReasonCode, Version, encode_ack, encode_publish,
-    encode_publish_own, publish_size,
+    encode_publish_own, publish_size, topic,
 };
 use nightjar_platform::clock;
 use nightjar_policy::Rights;
@@ -423,6 +423,7 @@ impl SendState {
                 retain: queued.retain,
                 subscription_ids: &queued.subscription_ids,
                 share: queued.share.as_ref(),
+                topic_prefix: None,
             };
             grown |= self.send_qos1_or_2(&source, &options, true);
         }
@@ -453,7 +454,8 @@ impl SendState {
     /// [MQTT-3.1.2-25].
     #[inline(always)]
     pub(crate) fn message_fits_packet_limit(&self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
-        self.max_packet_bytes == usize::MAX || self.packet_size(parts, options) <= self.max_packet_bytes
+        (self.max_packet_bytes == usize::MAX || self.packet_size(parts, options) <= self.max_packet_bytes)
+            && options.topic_prefix.is_none_or(|prefix| prefix.len() + parts.topic.len() <= topic::MAX_LENGTH)
     }
 
     fn packet_size(&self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> usize {
@@ -466,7 +468,8 @@ impl SendState {
             alias: None,
         };
         let topic = self.topic_as_sent(parts.topic).unwrap_or(parts.topic);
-        publish_size(self.version, &PublishParts { topic, ..*parts }, &delivery)
+        let prefixed = options.prefixed_topic(topic);
+        publish_size(self.version, &PublishParts { topic: prefixed.as_deref().unwrap_or(topic), ..*parts }, &delivery)
     }
 
     /// The topic without the client's mount point, or `None` if it is outside the mount point.
@@ -523,6 +526,8 @@ impl SendState {
             let Some(topic) = self.topic_as_sent(parts.topic) else { return false };
             parts.topic = topic;
         }
+        let prefixed = options.prefixed_topic(parts.topic);
+        parts.topic = prefixed.as_deref().unwrap_or(parts.topic);
         let alias = self.get_or_assign_alias(&parts, options);
         let delivery = Delivery {
             qos: options.qos,

@@ -5,6 +5,7 @@ use crate::drop_reason::DropReason;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::send_state::{DeliveryOptions, EntryOfferResult, SendState};
+use crate::outbound::share_label;
 use nightjar_base::{Position, Wall};
 use nightjar_flow::Offer;
 use nightjar_mqtt::{QoS, Version};
@@ -81,7 +82,7 @@ impl SendState {
         match self.close_reason {
             // A client that is being disconnected may have its permissions back when it reconnects.
             Some(_) => self.is_denied(entry),
-            None => self.denied_entry_gate.is_some() && self.is_denied(entry) && self.stop_at_denied_entry(entry),
+            None => self.denied_entry_gate.is_some() && self.is_denied(entry) && self.ask_reader_about(entry),
         }
     }
 
@@ -127,8 +128,14 @@ impl SendState {
             || entry.sequence < self.in_flight_before
             || (entry.qos == QoS::ExactlyOnce && entry.sequence < self.outbound.sent());
         let identifiers = entry.identifiers.as_deref().unwrap_or_default();
-        let options =
-            DeliveryOptions { qos: entry.qos, retain: entry.retain, subscription_ids: identifiers, share: None };
+        let topic_prefix = entry.share.as_ref().filter(|label| share_label::is_topic_prefix(label));
+        let options = DeliveryOptions {
+            qos: entry.qos,
+            retain: entry.retain,
+            subscription_ids: identifiers,
+            share: None,
+            topic_prefix,
+        };
         let source = MessageView::from_message(&entry.message, now);
         if !self.may_read_queue() {
             return EntryOfferResult::Later;

@@ -64,6 +64,16 @@ pub(crate) struct DeliveryOptions<'a> {
     pub(crate) retain: bool,
     pub(crate) subscription_ids: &'a [u32],
     pub(crate) share: Option<&'a Arc<str>>,
+    /// The levels that precede the topic, for a subscription to `$history/`.
+    pub(crate) topic_prefix: Option<&'a Arc<str>>,
+}
+
+impl DeliveryOptions<'_> {
+    /// The topic with its prefix, if it has one.
+    #[inline]
+    pub(super) fn prefixed_topic(&self, topic: &[u8]) -> Option<Vec<u8>> {
+        self.topic_prefix.map(|prefix| [prefix.as_bytes(), topic].concat())
+    }
 }
 
 /// Whether a member of a shared subscription can take a message now.
