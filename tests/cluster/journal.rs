@@ -1,7 +1,7 @@
 //! The journal, which all Raft groups of a node share, stays within its budget however unevenly they write.
 
 use crate::support::burst::publish_all;
-use crate::support::{Connect, Publish, ms, secs, wait_until};
+use crate::support::{Connect, Publish, Random, ms, secs, wait_until};
 use crate::{Cluster, create_offline_session, read_payloads};
 use std::fs;
 use std::process::Stdio;
@@ -74,4 +74,30 @@ fn a_snapshot_is_transferred_while_all_nodes_compact() {
     cluster.kill(2);
     cluster.start_again(2);
     assert!(read_payloads(&mut cluster.connect_client(2, &offline), texts.len()) == texts);
+}
+
+#[test]
+fn a_node_that_missed_less_than_the_data_needs_no_snapshot() {
+    let mut cluster = Cluster::start_with_settings(3, &SMALL_JOURNAL_SETTINGS);
+    let offline = Connect::v5("offline").persistent();
+    create_offline_session(&cluster, 1, &offline, "much");
+    let mut random = Random(1);
+    let mut publish = |cluster: &Cluster, count: usize, length: usize| {
+        let mut writer = cluster[0].v5("writer");
+        for _ in 0..count {
+            assert_eq!(writer.publish("much", (0..length).map(|_| random.below(256) as u8).collect::<Vec<_>>(), 1), 0);
+        }
+    };
+    publish(&cluster, 100, 60_000);
+    wait_until("the data is in the tables", secs(30), || (0..3).all(|node| journal_bytes(&cluster, node) < 2 << 20));
+    cluster.terminate(2);
+    wait_until("the node is down", secs(30), || cluster.status(0)["nodes"].to_string().contains(r#""up":false"#));
+    // These messages exceed the journal's budget, and the entries that are always kept.
+    publish(&cluster, 1_200, 500);
+    // A node overwrites such a file when it receives a snapshot, and removes it after the installation.
+    let markers = [0, 1, 2].map(|shard| cluster[2].data().join(format!("snapshot-{shard:04x}")));
+    markers.iter().for_each(|marker| fs::write(marker, "").unwrap());
+    cluster.start_again(2);
+    wait_until("the node has caught up", secs(30), || cluster.ctl(2, &["queue", "show", "offline"])["queued"] == 1_300);
+    assert!(markers.iter().all(|marker| marker.metadata().is_ok_and(|file| file.len() == 0)));
 }

@@ -2,6 +2,7 @@
 
 use crate::health::view::HealthView;
 use crate::operator::status::NodeStatus;
+use crate::raft::SnapshotProgress;
 use nightjar_base::NodeId;
 use nightjar_control::{Control, Stage};
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,6 +85,21 @@ pub(super) fn suggested_actions(
         ));
     }
     advice
+}
+
+/// Describes the snapshots that this node is receiving, if any.
+pub(super) fn describe_transfer(snapshots: impl Iterator<Item = SnapshotProgress>) -> Option<String> {
+    let snapshots: Vec<SnapshotProgress> = snapshots.collect();
+    let mib = |bytes: fn(&SnapshotProgress) -> u64| snapshots.iter().map(bytes).sum::<u64>().div_ceil(1 << 20);
+    let received = mib(|snapshot| snapshot.received_bytes);
+    let expected = mib(|snapshot| snapshot.expected_bytes.max(snapshot.received_bytes));
+    (!snapshots.is_empty()).then(|| match snapshots.iter().all(|snapshot| snapshot.is_installing) {
+        true => format!("this node is installing {received} MiB of data from the other nodes"),
+        false if expected == received => {
+            format!("this node is copying data from the other nodes ({received} MiB so far)")
+        }
+        false => format!("this node is copying data from the other nodes ({received} of about {expected} MiB)"),
+    })
 }
 
 /// A warning if draining has left too few active nodes for three voters.

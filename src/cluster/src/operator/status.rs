@@ -5,10 +5,10 @@ use crate::health::stall::{self, StallReason};
 use crate::health::view::HealthView;
 use crate::local_node::LocalNode;
 use crate::operator::advice::{
-    BACKPRESSURE_ADVICE, impaired_nodes, single_voter_advice, suggested_actions, witness_advice,
+    BACKPRESSURE_ADVICE, describe_transfer, impaired_nodes, single_voter_advice, suggested_actions, witness_advice,
 };
 use crate::operator::pending::OperatorRequests;
-use crate::raft::{Group, Groups, Members};
+use crate::raft::{Group, Groups, Members, SnapshotProgress};
 use crate::replication::barrier::Barriers;
 use crate::rpc::version_to_register;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
@@ -112,6 +112,7 @@ pub(crate) struct GroupView {
     pub(crate) leader: Option<NodeId>,
     pub(crate) members: Members,
     unapplied_entries: u64,
+    incoming_snapshot: Option<SnapshotProgress>,
 }
 
 impl GroupView {
@@ -120,7 +121,14 @@ impl GroupView {
         let snapshot = |group: &Arc<Group>| {
             let (_, last, applied) = group.progress();
             let unapplied_entries = last.saturating_sub(applied);
-            Self { id: group.id(), leader: group.leader(), members: group.members(), unapplied_entries }
+            let incoming_snapshot = group.incoming_snapshot();
+            Self {
+                id: group.id(),
+                leader: group.leader(),
+                members: group.members(),
+                unapplied_entries,
+                incoming_snapshot,
+            }
         };
         groups.all().map(snapshot).collect()
     }
@@ -234,6 +242,7 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
     let control = local.control.lock();
     let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
     let state = state_name(&control, local.id, local.incarnation(), cluster.is_some());
+    let transfer = describe_transfer(shards.iter().filter_map(|shard| shard.incoming_snapshot));
     let waiting_for = match state {
         "waiting" => requests.waiting_status(),
         "starting" => {
@@ -242,6 +251,7 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
         }
         _ => None,
     };
+    let waiting_for = waiting_for.or_else(|| transfer.clone());
     let up: BTreeSet<NodeId> = control.nodes().filter(|node| is_up(view, node)).map(Node::id).collect();
     let nodes: Vec<NodeStatus> = control
         .members()
@@ -260,7 +270,8 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
         shard.members.voters.iter().filter(|id| up_to_date.contains(&NodeId(**id))).count() < voters
     };
     let shards_missing_replicas: Vec<u16> = shards.iter().filter(lacks_replica).map(|shard| shard.id.0).collect();
-    let cannot_acknowledge = cannot_acknowledge_reason(inputs, &control, in_touch);
+    // A node that lacks its data also lacks a lease, and may know no leader. The transfer is the cause of both.
+    let cannot_acknowledge = cannot_acknowledge_reason(inputs, &control, in_touch).map(|why| transfer.unwrap_or(why));
     let is_witness = view.node(local.id).report.is_witness;
     let lack_of_room = serving::lack_of_room(view, &control).filter(|_| !is_witness);
     let mut advice = suggested_actions(
@@ -303,7 +314,12 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
 fn shards_without_leader(view: &HealthView, shards: &[GroupView], is_sustained: bool) -> Vec<u16> {
     let lacks_leader =
         |shard: &&GroupView| shard.leader.is_none_or(|leader| is_sustained && !view.can_lead(leader, &shard.members));
-    shards.iter().filter(lacks_leader).map(|shard| shard.id.0).collect()
+    shards
+        .iter()
+        .filter(|shard| shard.incoming_snapshot.is_none())
+        .filter(lacks_leader)
+        .map(|shard| shard.id.0)
+        .collect()
 }
 
 /// The nodes in `up` that have current data: they hold a lease and their disks work. If no node has a quorum, only the
@@ -386,7 +402,13 @@ pub(crate) mod tests {
     /// A group with these voters, led by the first.
     pub(crate) fn group_with_voters(id: u16, voters: &[u64]) -> GroupView {
         let members = Members { voters: voters.iter().copied().collect(), ..Members::default() };
-        GroupView { id: ShardId(id), leader: voters.first().copied().map(NodeId), members, unapplied_entries: 0 }
+        GroupView {
+            id: ShardId(id),
+            leader: voters.first().copied().map(NodeId),
+            members,
+            unapplied_entries: 0,
+            incoming_snapshot: None,
+        }
     }
 
     #[test]

@@ -528,6 +528,11 @@ impl Group {
         }
     }
 
+    /// The progress of the snapshot that this node is receiving, if any.
+    pub(crate) fn incoming_snapshot(&self) -> Option<super::SnapshotProgress> {
+        self.snapshot_receiver.progress.current()
+    }
+
     /// The fatal error that stopped this group, if any.
     #[must_use]
     pub fn fatal_error(&self) -> Option<String> {

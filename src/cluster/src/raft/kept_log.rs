@@ -34,10 +34,11 @@ impl LogRetention {
         let unneeded = checkpointed.saturating_sub(self.min_kept_entries).max(up_to.unwrap_or(0));
         let purged = self.log.state().purged.index;
         // Keep no entries for a member that needs entries that are already purged, because that member will get a
-        // snapshot anyway.
+        // snapshot anyway. The index of a member that has just returned is 0 until the leader has probed its log.
         let catching_up = {
             let up_nodes = self.up_nodes.lock();
-            members.filter(|(node, index)| *index >= purged && up_nodes.contains(node)).map(|(_, index)| index).min()
+            let running = members.filter(|(node, _)| up_nodes.contains(node));
+            running.map(|(_, index)| if index == 0 { purged } else { index }).filter(|index| *index >= purged).min()
         };
         let offered = self.snapshot_offers.offered_index();
         let needed_after = offered.into_iter().chain(catching_up).min().unwrap_or(u64::MAX);

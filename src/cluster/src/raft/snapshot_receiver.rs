@@ -10,6 +10,7 @@
 use crate::raft::codec;
 use crate::raft::codec::ChunkId;
 use crate::raft::group::{malformed_error, stopped_error};
+use crate::raft::snapshot_progress::{PROBE_CHUNK, ProgressTracker};
 use crate::raft::state_machine::{GroupStateMachine, SnapshotData};
 use crate::raft::types::{Types, entry_id_of};
 use crate::requests::{RaftRpc, error_code};
@@ -68,11 +69,12 @@ pub(super) struct SnapshotReceiver {
     store: Store,
     raft: Raft<Types, GroupStateMachine>,
     state: Mutex<TransferState>,
+    pub(super) progress: Arc<ProgressTracker>,
 }
 
 impl SnapshotReceiver {
     pub(super) fn new(group: ShardId, store: Store, raft: Raft<Types, GroupStateMachine>) -> Self {
-        Self { group, store, raft, state: Mutex::default() }
+        Self { group, store, raft, state: Mutex::default(), progress: Arc::default() }
     }
 
     /// Handles one message of a transfer.
@@ -97,6 +99,7 @@ impl SnapshotReceiver {
             writer: Arc::new(parking_lot::Mutex::new(Some(writer))),
             last: None,
         };
+        self.progress.update(|progress| progress.received_bytes = 0);
         Ok(next.encode_with_content(&[MAX_CHUNKS_IN_FLIGHT]))
     }
 
@@ -118,6 +121,9 @@ impl SnapshotReceiver {
 
     async fn receive_chunk(&self, payload: Bytes) -> Result<Bytes, RemoteError> {
         let (id, rows) = ChunkId::decode_with_content(payload).map_err(malformed_error)?;
+        if id == PROBE_CHUNK {
+            self.progress.record_probe(&rows);
+        }
         let answer = match &mut *self.state.lock().await {
             TransferState::Receiving { next, .. } if next.transfer_id != id.transfer_id => {
                 return Err(unknown_transfer_error());
@@ -134,6 +140,8 @@ impl SnapshotReceiver {
             TransferState::Receiving { next, out_of_order, writer, last } if *next == id => {
                 let following = (id.number + 1..).map_while(|number| out_of_order.remove(&number));
                 let chunks: Vec<Bytes> = std::iter::once(rows).chain(following).inspect(|_| next.number += 1).collect();
+                let bytes: usize = chunks.iter().map(Bytes::len).sum();
+                self.progress.update(|progress| progress.received_bytes += bytes as u64);
                 let writer = Arc::clone(writer);
                 let previous = last.take();
                 last.insert(spawn_response(async move {
@@ -178,11 +186,13 @@ impl SnapshotReceiver {
 
     fn spawn_install(&self, head: Bytes, writer: SnapshotWriter) -> Result<AnswerReceiver, RemoteError> {
         let (vote, meta) = codec::decode_snapshot_header(head).map_err(malformed_error)?;
-        let raft = self.raft.clone();
+        let (raft, progress) = (self.raft.clone(), Arc::clone(&self.progress));
+        progress.update(|progress| progress.is_installing = true);
         Ok(spawn_response(async move {
             let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(writer) };
-            let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(stopped_error)?;
-            Ok(codec::encode_snapshot_response(&answer))
+            let answer = raft.install_full_snapshot(vote, snapshot).await;
+            progress.finish();
+            Ok(codec::encode_snapshot_response(&answer.map_err(stopped_error)?))
         }))
     }
 }

@@ -1,11 +1,12 @@
 //! Sends snapshots of a group to members that are too far behind.
 //!
 //! 1. The leader offers a snapshot, and retains the log entries that follow it.
-//! 2. When a member responds, the rows are copied, once for all members.
-//! 3. The copy is sent in chunks. After a lost connection, the transfer resumes with the next chunk.
+//! 2. When a member responds, the rows are captured, once for all members.
+//! 3. The rows are sent in chunks. After a lost connection, the transfer resumes with the next chunk.
 //! 4. The member installs the snapshot.
 
 use crate::raft::codec::{self, ChunkId};
+use crate::raft::snapshot_progress::PROBE_CHUNK;
 use crate::raft::snapshot_window::ChunkWindow;
 use crate::raft::state_machine::snapshot_meta;
 use crate::raft::types::{RaftVote, Types};
@@ -137,7 +138,9 @@ impl SnapshotOffer {
     /// Whether the snapshot's rows have been copied, and the copy is in use or was used recently.
     fn has_live_copy(self: &Arc<Self>) -> bool {
         let has_copy = self.copy.lock().as_ref().is_some_and(|copy| !matches!(copy.peek(), Some(Err(_))));
-        has_copy && (Arc::strong_count(self) > 1 || self.last_used_at.lock().elapsed() < UNUSED_COPY_RETENTION)
+        has_copy
+            && !self.is_withdrawn.load(Ordering::Relaxed)
+            && (Arc::strong_count(self) > 1 || self.last_used_at.lock().elapsed() < UNUSED_COPY_RETENTION)
     }
 
     /// Returns the copy of the snapshot's rows. The first call creates it.
@@ -169,9 +172,12 @@ impl SnapshotOffer {
     {
         let known = self.transfers.lock().get(&to).copied();
         if known.is_none() {
-            // Check that the member is reachable before creating a copy for it.
-            let empty_chunk = ChunkId { transfer_id: 0, number: 0 }.encode_with_content(&[]);
-            let answer = call(RaftRpc::SnapshotChunk, empty_chunk, TRANSFER_REQUEST_TIMEOUT).await;
+            // Check that the member is reachable before creating a copy for it. The probe also announces the estimated
+            // size, which older releases ignore.
+            let is_shard = self.group.0 < self.store.shard_count();
+            let bytes = if is_shard { self.store.lock(self.group).table_bytes() } else { 0 };
+            let probe = PROBE_CHUNK.encode_with_content(&bytes.to_le_bytes());
+            let answer = call(RaftRpc::SnapshotChunk, probe, TRANSFER_REQUEST_TIMEOUT).await;
             answer.map(drop).or_else(|error| if is_unknown_transfer_error(&error) { Ok(()) } else { Err(error) })?;
         }
         if self.is_withdrawn.load(Ordering::Relaxed) {
@@ -179,11 +185,7 @@ impl SnapshotOffer {
         }
         let copy = match self.get_or_create_copy().await {
             Ok(copy) => copy,
-            Err(error) => {
-                tracing::warn!(%error, group = self.group.0, node = %to, "cannot create a snapshot for a follower");
-                task::sleep(COPY_RETRY_DELAY).await;
-                return Err(SnapshotSendError::Read(error));
-            }
+            Err(error) => return Err(self.give_up(to, error).await),
         };
         let head = codec::encode_snapshot_header(vote, &snapshot_meta(copy.applied_state())?);
         let (mut next, limit) = match known {
@@ -242,8 +244,10 @@ impl SnapshotOffer {
     where
         F: Future<Output = Result<Bytes, CallError>>,
     {
-        let Some(rows) = task::blocking("snapshot", move || copy.chunk(id.number as usize)).await?? else {
-            return Ok(None);
+        let rows = match task::blocking("snapshot", move || copy.chunk(id.number as usize)).await? {
+            Ok(Some(rows)) => rows,
+            Ok(None) => return Ok(None),
+            Err(error) => return Err(self.give_up(to, error.into()).await),
         };
         let chunk = id.encode_with_content(&rows);
         let started = Types::now();
@@ -255,6 +259,15 @@ impl SnapshotOffer {
             }
         }
         Ok(Some(started.elapsed()))
+    }
+
+    /// Ends an offer whose rows cannot be read. The next attempt makes a new one.
+    async fn give_up(&self, to: NodeId, error: Arc<io::Error>) -> SnapshotSendError {
+        if !self.is_withdrawn.swap(true, Ordering::Relaxed) {
+            tracing::warn!(%error, group = self.group.0, node = %to, "cannot create a snapshot for a follower");
+        }
+        task::sleep(COPY_RETRY_DELAY).await;
+        SnapshotSendError::Read(error)
     }
 
     fn record_transfer_start(&self, to: NodeId, answer: Bytes) -> Result<(ChunkId, u8), SnapshotSendError> {

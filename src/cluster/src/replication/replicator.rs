@@ -33,6 +33,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
+/// The most log entries that a group keeps for an offline node, because each takes about 64 bytes of memory.
+const MAX_ENTRIES_FOR_OFFLINE_NODES: u64 = 500_000;
 /// The interval at which logs are compacted.
 const LOG_COMPACTION_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -361,18 +363,32 @@ impl Replicator {
     /// Compacts the logs of the groups that keep the oldest journal segments in use. A group with little traffic would
     /// otherwise keep those segments forever. Followers that need purged entries get a snapshot.
     fn compact_for_space(&self) {
-        let are_all_up = self.state.control().down_members().next().is_none();
-        let targets =
-            if are_all_up { self.store.compaction_targets_for_load() } else { self.store.compaction_targets() };
+        let targets = match self.are_all_nodes_up() {
+            true => self.store.compaction_targets_for_load(),
+            false => self.store.compaction_targets_for_outage(),
+        };
         let Some(indexes) = targets else { return };
         for (group, index) in self.groups.all().zip(indexes).filter(|(_, index)| *index > 0) {
             start_compaction(group, Some(index));
         }
     }
 
-    /// Drops the log entries that no follower is likely to need.
+    /// Drops the log entries that no follower is likely to need. Every node keeps them for an offline node, because any
+    /// node may lead when that node returns.
     fn compact_logs(&self) {
-        self.groups.all().for_each(|group| start_compaction(group, None));
+        let are_all_up = self.are_all_nodes_up();
+        let is_too_long = |group: &Group| {
+            let log = self.store.group_log(group.id()).state();
+            log.last.index.saturating_sub(log.purged.index) > MAX_ENTRIES_FOR_OFFLINE_NODES
+        };
+        self.groups
+            .all()
+            .filter(|group| are_all_up || is_too_long(group))
+            .for_each(|group| start_compaction(group, None));
+    }
+
+    fn are_all_nodes_up(&self) -> bool {
+        self.state.control().down_members().next().is_none()
     }
 
     fn send_batches(self: &Arc<Self>, now: Tick) {
