@@ -12,6 +12,7 @@ mod ctl;
 mod document;
 mod explain;
 mod headline;
+mod history;
 mod http;
 mod https;
 mod lists;

@@ -135,6 +135,7 @@ fn check_no_loss(node_count: usize, steps: impl FnOnce(&mut Installation)) {
         site.extend_backlog();
         steps(&mut site);
         (0..node_count).for_each(|node| site.switch(node, Cluster::kill, New));
+        assert!(!site.cluster.ctl_output(0, &["erase", "backlog", "--yes"]).status.success());
         finalize(&site.cluster, 0);
         site.cluster.kill(0);
         expect_rejected_as_newer(&mut site.cluster, 0);
@@ -146,6 +147,8 @@ fn check_no_loss(node_count: usize, steps: impl FnOnce(&mut Installation)) {
     streams.check_retained_values(&[&ports[..], &[remote.port()]].concat());
     expect_in_order(&mut site.cluster.connect_client(0, &site.reader), &site.backlog);
     assert_eq!(site.cluster.ctl(0, &["stream", "show", "history"])["messages"], site.backlog.len());
+    // Old and new pages are erased alike.
+    assert_eq!(site.cluster.ctl(0, &["erase", "backlog", "--yes"])["streams"]["history"], site.backlog.len());
     assert_eq!(site.node_ids(), ids);
 }
 

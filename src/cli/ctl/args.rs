@@ -2,8 +2,8 @@
 
 use super::client::{AdminEndpoint, Client};
 use super::{
-    accounts, acl, audit, bridge, clients, cluster, config, dead_letters, delayed, history, log_level, queue, retained,
-    sessions, store, streams, subscriptions, trace, upgrade, users, webhooks,
+    accounts, acl, audit, bridge, clients, cluster, config, dead_letters, delayed, erase, history, log_level, queue,
+    retained, sessions, store, streams, subscriptions, trace, upgrade, users, webhooks,
 };
 use crate::cli::{Failure, Settings, input_path_parser, non_stdin_path_parser};
 use clap::{Args, Parser, Subcommand};
@@ -229,6 +229,9 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Option<history::Replay>,
     },
+    /// Erase topics from streams, dead letters and retained messages
+    #[command(after_help = erase::EXAMPLES)]
+    Erase(erase::Erase),
     /// Publish a message
     Publish {
         /// The topic

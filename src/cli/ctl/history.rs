@@ -12,6 +12,9 @@ use std::time::Duration;
 pub(super) const HISTORY_EXAMPLES: &str = "\
 Examples:
   nightjar ctl history 'plant/#' --from -12h --to -8h
+  nightjar ctl history plant/7/temperature --newest-first --limit 10
+  nightjar ctl history 'plant/+/temperature' --last
+  nightjar ctl history 'plant/#' --silent-for 2h
   nightjar ctl history plant/7/temperature --from 2027-01-31 --format csv > readings.csv";
 
 pub(super) const REPLAY_EXAMPLES: &str = "\
@@ -21,6 +24,7 @@ Examples:
   nightjar ctl replay cancel 1f0c77a2";
 
 const MESSAGES_PATH: &str = "/api/v1/stream-messages";
+const TOPICS_PATH: &str = "/api/v1/stream-topics";
 const REPLAYS_PATH: &str = "/api/v1/replays";
 const DEFAULT_TABLE_ROWS: usize = 100;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -74,6 +78,15 @@ pub(super) struct History {
     /// The maximum number of messages; by default 100 in a table, and otherwise all
     #[arg(long)]
     limit: Option<usize>,
+    /// Begin with the newest message
+    #[arg(long, conflicts_with_all = ["last", "silent_for"])]
+    newest_first: bool,
+    /// Show only the last message of each topic, sorted by topic
+    #[arg(long)]
+    last: bool,
+    /// Like --last, but only for the topics without a message for this long, such as 90m or 2d
+    #[arg(long, value_name = "DURATION", conflicts_with = "to")]
+    silent_for: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -149,15 +162,22 @@ fn replay_table(replay: &Value) -> String {
 }
 
 impl AdminSession {
-    pub(super) fn show_history(&self, History { selection, format, limit }: History) -> Result<(), Failure> {
+    pub(super) fn show_history(&self, history: History) -> Result<(), Failure> {
+        let History { selection, format, limit, newest_first, last, silent_for } = history;
         let Selection { filter, from, to, stream } = selection;
         let mut parameters = vec![("filter", Some(filter)), ("from", from), ("to", to), ("stream", stream)];
+        let (path, hint) = match (last || silent_for.is_some(), newest_first) {
+            (true, _) => (TOPICS_PATH, "more topics: narrow the filter"),
+            (false, true) => (MESSAGES_PATH, "earlier messages: set --to"),
+            (false, false) => (MESSAGES_PATH, "later messages: set --from"),
+        };
+        parameters.extend([("silent_for", silent_for), ("order", newest_first.then(|| "newest_first".to_owned()))]);
         let is_table = format == Format::Table;
         let mut remaining = limit.unwrap_or(if is_table { DEFAULT_TABLE_ROWS } else { usize::MAX });
         parameters.push(("limit", Some(if is_table { remaining.saturating_add(1) } else { 1_000 }.to_string())));
         let mut text = if format == Format::Csv { csv_line(CSV_COLUMNS) } else { String::new() };
         let (mut rows, mut has_more, mut trimmed) = (Vec::new(), false, Value::Null);
-        self.for_each_response(&Method::GET, MESSAGES_PATH, &parameters, |page| {
+        self.for_each_response(&Method::GET, path, &parameters, |page| {
             let items = page["items"].as_array().map_or(&[][..], Vec::as_slice);
             has_more = items.len() > remaining;
             for item in items.iter().take(remaining) {
@@ -174,7 +194,7 @@ impl AdminSession {
         if is_table {
             self.print(&rows.into(), message_table)?;
             if has_more {
-                eprintln!("note: there are later messages: set --from, raise --limit, or use --format jsonl or csv");
+                eprintln!("note: there are {hint}, raise --limit, or use --format jsonl or csv");
             }
         }
         warn_if_incomplete(&trimmed, "export");

@@ -19,6 +19,7 @@ mod config;
 mod dead_letters;
 mod delayed;
 mod duration;
+mod erase;
 mod explain;
 mod history;
 mod listeners;
@@ -137,6 +138,7 @@ fn execute_command(session: &AdminSession, command: Command) -> Result<(), Failu
             session.run_retained_command(command.unwrap_or(retained::Retained::List { filter }))
         }
         Command::Stream { command } => session.run_stream_command(command.unwrap_or(streams::Stream::List)),
+        Command::Erase(erase) => session.erase(erase),
         Command::History(history) => session.show_history(history),
         Command::Replay { command } => session.run_replay_command(command.unwrap_or(history::Replay::List)),
         Command::Queue(queue) => session.show_queue(queue),

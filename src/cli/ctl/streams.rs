@@ -11,7 +11,7 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   nightjar ctl stream set plant --topic 'plant/#' --max-age 7d --max-bytes 2GiB
   nightjar ctl history 'plant/+/temperature' --from -12h --to -8h
-  mosquitto_sub -v -t '$stream/plant@-1h'";
+  mosquitto_sub -v -t '$history/plant@-1h/#'";
 
 const STREAMS_PATH: &str = "/api/v1/streams";
 const STREAM_COLUMNS: &[(&str, &str)] = &[
@@ -23,6 +23,7 @@ const STREAM_COLUMNS: &[(&str, &str)] = &[
     ("MAX BYTES", "/max_bytes"),
     ("MAX AGE", "/max_age"),
     ("OLDEST", "/oldest_at"),
+    ("STORED BYTES", "/stored_bytes"),
 ];
 
 #[derive(Debug, Subcommand)]

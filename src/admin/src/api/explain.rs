@@ -17,7 +17,7 @@ use futures_util::future::{join, join_all};
 use nightjar_base::internal::Owner;
 use nightjar_broker::inspect::Subject;
 use nightjar_broker::internal::AuditEntry;
-use nightjar_diagnostics::{Report, Statement};
+use nightjar_diagnostics::{Category, Report, Statement, named};
 use nightjar_mqtt::topic;
 use nightjar_policy::{Direction, TopicRule, overlaps};
 use nightjar_telemetry::percent_encode;
@@ -160,6 +160,9 @@ async fn diagnose_subject(
     let filters = with_state.map(|(_, report)| report.filters.clone()).unwrap_or_default();
     let unresponsive = unresponsive_node_of(state, name, &missing).filter(|_| kind == Kind::Client);
     reports.iter_mut().for_each(|(_, report)| report.is_known |= unresponsive.is_some());
+    if kind == Kind::Topic {
+        add_last_recording(state, name, &mut reports).await;
+    }
     let answer = Answer::with_changes(Answer::merge(kind, name, reports), kind, name, changes);
     let Some(mut answer) = answer else { return (None, missing) };
     if let Some(node) = unresponsive {
@@ -189,6 +192,23 @@ async fn diagnose_subject(
             .for_each(|one| answer.add_bridge_alert(one, &used));
     }
     (Some(answer.sort_and_select_verdict(state.handle.now().0)), missing)
+}
+
+/// Adds the last recorded message on a topic to the first report, unless a node remembers the topic's last publisher.
+async fn add_last_recording(state: &AdminState, name: &str, reports: &mut [(Option<String>, Report)]) {
+    let knows_publisher = |report: &Report| {
+        report.state.iter().chain(&report.events).any(|statement| statement.about == Category::Published)
+    };
+    if !reports.iter().any(|(_, report)| knows_publisher(report))
+        && let Some((at, stream)) = state.handle.last_recording(name).await
+        && let Some((_, report)) = reports.first_mut()
+    {
+        let text = format!("The stream {} has recorded the last message on this topic.", named(&stream));
+        let mut statement = Statement::new(Category::Published, None, text);
+        statement.at = Some(at.to_date_time());
+        report.events.push(statement);
+        report.is_known = true;
+    }
 }
 
 /// The bridges that forward the client's last topic, or import topics to which the client subscribes.

@@ -279,10 +279,11 @@ metrics! {
         |f| series_by_label(Reason::ALL.iter().map(|reason| (reason.name(), f.dead_letters.undelivered.get(reason).copied().unwrap_or_default())));
     "nightjar_dead_letter_messages" Gauge "" "" "Stored dead letters." |f| single_value(f.dead_letters.totals.messages);
     "nightjar_dead_letter_bytes" Gauge "bytes" "" "Total size of the stored dead letters." |f| single_value(f.dead_letters.totals.bytes);
-    "nightjar_stream_messages" Gauge "" "stream" "Messages in the stream." |f| series_by_stream(f, |stream| stream.offsets.end - stream.offsets.start);
+    "nightjar_stream_messages" Gauge "" "stream" "Messages in the stream." |f| series_by_stream(f, |stream| stream.messages);
     "nightjar_stream_bytes" Gauge "bytes" "stream" "Total size of the stream's messages." |f| series_by_stream(f, |stream| stream.bytes);
+    "nightjar_stream_stored_bytes" Gauge "bytes" "stream" "Estimated disk space of the stream's messages after compression." |f| series_by_stream(f, |stream| stream.stored_bytes);
     "nightjar_stream_recorded_total" Counter "" "stream" "Messages that the stream has ever recorded, on any node." |f| series_by_stream(f, |stream| stream.offsets.end - 1);
-    "nightjar_stream_trimmed_total" Counter "" "stream" "Messages that were ever deleted from the stream." |f| series_by_stream(f, |stream| stream.offsets.start - 1);
+    "nightjar_stream_trimmed_total" Counter "" "stream" "Messages that were ever deleted from the stream." |f| series_by_stream(f, |stream| stream.offsets.end - 1 - stream.messages);
     "nightjar_stream_unrecorded_total" Counter "" "" "QoS 0 messages that were not recorded for lack of space." |f| single_value(f.stream_losses.unrecorded);
     "nightjar_stream_skipped_total" Counter "" "" "Messages that an MQTT reader missed, because they were trimmed or it had lost a permission." |f| single_value(f.stream_losses.skipped);
 

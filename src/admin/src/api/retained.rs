@@ -122,7 +122,7 @@ const DELETE_BATCH_SIZE: usize = 256;
 const DELETE_TIME_LIMIT: Duration = Duration::from_secs(20);
 
 /// Deletes the retained message of one topic.
-async fn delete_retained_on_topic(state: &AdminState, topic: &str, notify: bool) -> Result<bool, ApiError> {
+pub(super) async fn delete_retained_on_topic(state: &AdminState, topic: &str, notify: bool) -> Result<bool, ApiError> {
     let code = state.handle.delete_retained(topic, notify).await.map_err(|error| ApiError::internal(&error))?;
     code.map_or(Ok(false), |code| check_reason_code(code, "the message was not deleted").map(|()| true))
 }

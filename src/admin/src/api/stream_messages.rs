@@ -25,7 +25,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// The time limit of a request. After it, the response has a `next` cursor with which the caller continues.
-const TIME_LIMIT_MS: u64 = 2_000;
+pub(super) const TIME_LIMIT_MS: u64 = 2_000;
 /// A page ends when the total `Message::size` of its messages has reached this limit.
 const MAX_PAGE_PAYLOAD_BYTES: usize = 1 << 20;
 const NEXT_CURSOR_HEADER: HeaderName = HeaderName::from_static("x-next-cursor");
@@ -104,6 +104,16 @@ pub(crate) enum Format {
     Csv,
 }
 
+/// The order of messages.
+#[derive(Clone, Copy, Default, PartialEq, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(inline))]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Order {
+    #[default]
+    OldestFirst,
+    NewestFirst,
+}
+
 /// Selects messages by topic.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
@@ -114,6 +124,9 @@ pub(crate) struct MessagesQuery {
     /// replaces `is_incomplete`. Only the first page of CSV has column names.
     #[serde(default)]
     format: Format,
+    /// Whether the oldest or the newest message comes first.
+    #[serde(default)]
+    order: Order,
 }
 
 /// A recorded message.
@@ -145,7 +158,7 @@ fn arrival_time(entry: &StoredEntry) -> Wall {
 }
 
 impl StreamMessage {
-    fn new(entry: &StoredEntry) -> Self {
+    pub(super) fn new(entry: &StoredEntry) -> Self {
         let (message, mut content_type, mut user_properties) = (&entry.message, None, Vec::new());
         for property in forwarded_in(message.properties()) {
             match property {
@@ -177,7 +190,7 @@ impl StreamMessage {
 pub(crate) struct StreamMessages {
     /// The stream that was read.
     stream: String,
-    /// The messages, in the order of their offsets.
+    /// The messages, in the requested order of their offsets.
     items: Vec<StreamMessage>,
     /// The `cursor` of the next page, which remembers the selection. `null` on the last page.
     next: Option<String>,
@@ -201,13 +214,17 @@ pub(crate) async fn list_messages(
     let began = state.handle.tick();
     let mut progress = match decode_cursor(&page)? {
         Some(progress) => progress,
-        None => period.begin_scan(&state, query.filter.as_deref().unwrap_or("#")).await?,
+        None => {
+            let mut progress = period.begin_scan(&state, query.filter.as_deref().unwrap_or("#")).await?;
+            progress.scan.is_newest_first = query.order == Order::NewestFirst;
+            progress
+        }
     };
     let (scan, mut items, mut bytes) = (&mut progress.scan, Vec::new(), 0);
     'pages: while !scan.is_finished() && state.handle.tick().since(began) < TIME_LIMIT_MS {
         for entry in state.handle.scan_page(scan).await? {
             if items.len() == page.limit() || bytes >= MAX_PAGE_PAYLOAD_BYTES {
-                scan.next = entry.sequence;
+                scan.resume_at(entry.sequence);
                 break 'pages;
             }
             bytes += entry.message.size();

@@ -33,8 +33,10 @@ pub(crate) struct StreamView {
     limits_apply_at: Option<Time>,
     /// The number of stored messages.
     messages: u64,
-    /// Their size, in bytes.
+    /// Their size, in bytes. `max_bytes` limits this size.
     bytes: u64,
+    /// An estimate of their disk space on this node after compression, in bytes.
+    stored_bytes: u64,
     /// The offset of the oldest message. The first message of a stream has the offset 1.
     first_offset: u64,
     /// The offset that the next message gets.
@@ -47,7 +49,7 @@ pub(crate) struct StreamView {
 
 async fn build_stream_view(state: &AdminState, stream: StreamStatus) -> StreamView {
     let (oldest, newest) = state.handle.stream_times(&stream).await.unzip();
-    let StreamStatus { name, definition, offsets, bytes } = stream;
+    let StreamStatus { name, definition, offsets, messages, bytes, stored_bytes } = stream;
     let limits = definition.settings.limits;
     StreamView {
         name,
@@ -61,8 +63,9 @@ async fn build_stream_view(state: &AdminState, stream: StreamStatus) -> StreamVi
         max_age_seconds: (limits.max_age_ms != u64::MAX).then_some(limits.max_age_ms / 1_000),
         max_bytes: limits.max_bytes,
         limits_apply_at: definition.lowers_at.map(Time),
-        messages: offsets.end - offsets.start,
+        messages,
         bytes,
+        stored_bytes,
         first_offset: offsets.start,
         next_offset: offsets.end,
         oldest_at: oldest.map(Time),
@@ -148,7 +151,7 @@ pub(crate) async fn remove_stream(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let messages = find_stream(&state, &name).map_or(0, |stream| stream.offsets.end - stream.offsets.start);
+    let messages = find_stream(&state, &name).map_or(0, |stream| stream.messages);
     caller.audit_detail(format!("messages: {messages}"));
     state.handle.remove_stream(&name).await?;
     Ok(StatusCode::NO_CONTENT)

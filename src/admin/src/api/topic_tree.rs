@@ -1,4 +1,4 @@
-//! The topic explorer's tree, which combines the retained messages with the live traffic of all nodes.
+//! The topic explorer's tree, which combines the retained and recorded messages with the live traffic of all nodes.
 
 use crate::api::topics::count_subscribers;
 use crate::http::caller::Caller;
@@ -11,6 +11,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::Uri;
 use nightjar_broker::inspect::{RetainedLevel, SeenLevels, Time, TopicLevel, TreeSelection};
+use nightjar_broker::internal::RecordedLevel;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,8 +41,8 @@ pub(crate) struct Tree {
     items: Vec<TreeLevel>,
     /// The `cursor` value for the next page. `null` on the last page.
     next: Option<String>,
-    /// Whether more topics are active than a node can track. If `true`, some topics without a retained message are
-    /// omitted.
+    /// Whether more topics are active or recorded than a node examines. If `true`, some topics without a retained
+    /// message are omitted.
     too_many: bool,
     /// The nodes that did not respond. Their live traffic is missing.
     missing: Vec<Missing>,
@@ -53,23 +54,26 @@ pub(crate) struct Tree {
 struct TreeLevel {
     /// The topic name up to and including this level.
     topic: String,
-    /// The number of topics that have a retained message or live traffic.
+    /// The number of topics that have a retained message or live traffic, or the number of recorded topics if that is
+    /// higher.
     topics: usize,
     /// The number of retained messages.
     retained: usize,
+    /// The number of topics that have messages in a stream. With several streams, it is that of the largest.
+    recorded: usize,
     /// The number of messages since recording started.
     messages: u64,
-    /// When the newest live or retained message arrived.
+    /// When the newest live, retained or recorded message arrived.
     last_message_at: Option<Time>,
     /// The last message on exactly this topic. `null` if only topics below it have messages.
     value: Option<TreeValue>,
 }
 
-/// The last message on a topic, or its retained message if it has no live traffic.
+/// The last live message on a topic, or else its retained message, or else its last recorded message.
 #[derive(Debug, Default, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 struct TreeValue {
-    /// The payload size, in bytes. `null` for a retained message of more than 64 KiB, which is not read.
+    /// The payload size, in bytes. `null` for a large stored message, which is not read.
     bytes: Option<usize>,
     /// The start of the payload. `null` if it is not text or was not read.
     payload_preview: Option<String>,
@@ -93,9 +97,19 @@ impl TreeLevel {
             topic: topic.to_owned(),
             topics: level.topics,
             retained: level.topics,
+            recorded: 0,
             messages: 0,
             last_message_at: Some(Time(level.last)),
             value: level.is_retained.then_some(value),
+        }
+    }
+
+    fn add_recorded(&mut self, topic: String, level: RecordedLevel) {
+        (self.topic, self.recorded, self.topics) = (topic, level.topics, self.topics.max(level.topics));
+        self.last_message_at = self.last_message_at.max(Some(Time(level.last)));
+        if let Some(message) = level.message.filter(|_| self.value.is_none()) {
+            let (bytes, preview) = message.preview.unzip();
+            self.value = Some(TreeValue { bytes, payload_preview: preview.flatten(), ..TreeValue::default() });
         }
     }
 
@@ -138,11 +152,17 @@ pub(crate) async fn show_topic_tree(
     let retained = state.handle.retained_levels(&query.selection(after.as_deref(), limit));
     let (retained, has_more_retained) = retained.map_err(|error| ApiError::internal(&error))?;
 
-    let (has_more_live, too_many) = (live.has_more, live.has_forgotten);
+    let search = query.search.as_deref().unwrap_or_default();
+    let recorded = state.handle.recorded_levels(query.under.as_deref(), search, after.as_deref(), limit).await;
+
+    let (has_more_live, too_many) = (live.has_more, live.has_forgotten || recorded.is_partial);
     let mut levels: BTreeMap<String, TreeLevel> =
         retained.into_iter().map(|(topic, level)| (topic.clone(), TreeLevel::from_retained(&topic, level))).collect();
     for level in live.into_levels() {
         levels.entry(level.topic.clone()).or_default().add_live_traffic(level);
+    }
+    for (topic, level) in recorded.levels {
+        levels.entry(topic.clone()).or_default().add_recorded(topic, level);
     }
     let has_more = has_more_retained || has_more_live || levels.len() > limit;
     let mut items: Vec<TreeLevel> = levels.into_values().take(limit).collect();

@@ -7,7 +7,7 @@ use nightjar_base::Wall;
 use nightjar_base::internal::Owner;
 use nightjar_broker::internal::{AuditEntry, AuditResult, DeniedReader};
 use nightjar_diagnostics::{Category, OtherReceivers, Report, Statement, named};
-use nightjar_policy::internal::STREAM_PREFIX;
+use nightjar_policy::internal::{HISTORY_PREFIX, STREAM_PREFIX};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 
@@ -173,7 +173,8 @@ impl Answer {
             Some(last) => self.sentences.push(last.clone()),
             // Wildcards are matched only against topics with current traffic, so the absence of a match proves nothing.
             // No message is published on the name of a stream.
-            None if nightjar_mqtt::topic::has_wildcard(filter) || filter.starts_with(STREAM_PREFIX) => {}
+            None if nightjar_mqtt::topic::has_wildcard(filter)
+                || [STREAM_PREFIX, HISTORY_PREFIX].iter().any(|prefix| filter.starts_with(prefix)) => {}
             None => {
                 let text = format!("The broker has no record of a message on {}.", named(filter));
                 self.add_finding(Category::Matched, None, text);

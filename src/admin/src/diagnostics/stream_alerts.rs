@@ -9,8 +9,8 @@ pub(super) const STREAMS_PAGE_LINK: &str = "#/streams";
 
 /// The alerts that are the same on all nodes of a cluster.
 pub(super) fn cluster_wide_stream_alerts(streams: &[StreamStatus], losses: &StreamLosses) -> Vec<Alert> {
-    let unconfigured = |StreamStatus { name, offsets, .. }: &StreamStatus| {
-        let kept = messages(offsets.end - offsets.start);
+    let unconfigured = |StreamStatus { name, messages: count, .. }: &StreamStatus| {
+        let kept = messages(*count);
         let text =
             format!("The stream {} is no longer configured, so it records nothing. It keeps {kept}.", named(name));
         let next = format!(

@@ -8,7 +8,7 @@ import { field, h, outcome, say } from './ui.js';
 /**
  * @typedef {{ name: string, state: 'recording' | 'stopped' | 'unconfigured', is_configured: boolean, topics: string[],
  *   max_age_seconds: number | null, max_bytes: number, limits_apply_at: string | null, messages: number, bytes: number,
- *   oldest_at: string | null, newest_at: string | null }} Stream
+ *   stored_bytes: number, oldest_at: string | null, newest_at: string | null }} Stream
  */
 
 /** @type {[string, number][]} */

@@ -56,6 +56,7 @@ export function streamsPage(root) {
     { title: 'Topics', value: (/** @type {Stream} */ row) => ({ text: row.topics.map(visibleName).join('\n'), mark: 'lines' }) },
     { title: 'Messages', number: true, value: (/** @type {Stream} */ row) => ({ text: count(row.messages), mark: 'nowrap' }) },
     { title: 'Size', number: true, value: (/** @type {Stream} */ row) => ({ text: `${bytes(row.bytes)} of ${shownSize(row)}`, mark: 'nowrap' }) },
+    { title: 'On disk', number: true, value: (/** @type {Stream} */ row) => ({ text: bytes(row.stored_bytes), mark: 'nowrap' }) },
     { title: 'Maximum age', value: (/** @type {Stream} */ row) => (row.max_age_seconds === null ? 'unlimited' : duration(row.max_age_seconds)) },
     { title: 'Oldest', value: (/** @type {Stream} */ row) => timeCell(row.oldest_at) },
   ], { key: (/** @type {Stream} */ row) => row.name, empty: 'No streams found. An administrator can create one here, or in the configuration file.' }, [

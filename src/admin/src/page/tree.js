@@ -181,8 +181,8 @@ export function topicTree(root, _rest, parameters) {
     const rows = rowsOf(null, 0);
     updateRows(rows);
     [grid.hidden, none.hidden] = [rows.length === 0, rows.length > 0];
-    say(none, isSearch() ? 'No topic matches yet.' : 'There are no retained messages, and nothing has been published since you opened this page.');
-    const omitted = pages[0].too_many ? 'There are too many live topics to track, so the least recently active are omitted. ' : '';
+    say(none, isSearch() ? 'No topic matches yet.' : 'There are no retained or recorded messages, and nothing has been published since you opened this page.');
+    const omitted = pages[0].too_many ? 'There are too many topics to list, so the least recently active are omitted. ' : '';
     say(note, omitted + without(pages[0].missing));
   }
 

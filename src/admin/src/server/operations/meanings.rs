@@ -32,6 +32,7 @@ pub(crate) const TOPICS_NOT_RECORDED: &str = "No stream records these topics, or
 pub(crate) const NOTHING_TO_REPLAY: &str =
     "There is no such bridge or persistent session, or no stream records these topics.";
 pub(crate) const INVALID_PERIOD: &str = "The filter or a time is invalid, or several streams record these topics.";
+pub(crate) const INVALID_ERASURE: &str = "The filter is invalid or reserved, or the cursor belongs to another request.";
 pub(crate) const UNREADABLE_STREAM: &str = "This node cannot read the stream.";
 pub(crate) const WEBHOOK_NOT_FOUND: &str = "There is no such webhook.";
 pub(crate) const TOO_MANY_WRONG_PASSWORDS: &str =

@@ -1,6 +1,6 @@
 //! Streams, their recorded messages, and replays.
 
-use crate::api::{replays, stream_messages, streams};
+use crate::api::{erasure, replays, stream_messages, stream_topics, streams};
 #[cfg(feature = "openapi")]
 use {super::meanings::*, crate::openapi::MessagePage};
 
@@ -59,10 +59,36 @@ operations! {
         /// Lists recorded messages by topic filter and arrival time.
         get stream_messages = stream_messages::list_messages {
             role = Viewer;
-            200: MessagePage => "A page of messages, oldest first. A short or empty page can still have a `next`.",
+            200: MessagePage => "A page of messages. A short or empty page can still have a `next`.",
             404 => TOPICS_NOT_RECORDED,
             422 => INVALID_PERIOD,
             503 => UNREADABLE_STREAM,
+        }
+    }
+    "/api/v1/stream-topics" in streams {
+        /// Lists the last recorded message of each topic, or of each topic that has become silent.
+        get stream_topics = stream_topics::list_last_messages {
+            role = Viewer;
+            200 => "A page of topics. A short or empty page can still have a `next`.",
+            404 => TOPICS_NOT_RECORDED,
+            422 => INVALID_PERIOD,
+            503 => UNREADABLE_STREAM,
+        }
+    }
+    "/api/v1/erasure" in streams {
+        /// Counts the recorded messages, dead letters and retained messages that match a topic filter.
+        get preview_erasure = erasure::preview_erasure {
+            role = Viewer;
+            200 => "The counts of this request.",
+            422 => INVALID_ERASURE,
+            503 => "This node has no quorum, or cannot read the messages.",
+        }
+        /// Permanently erases the recorded messages, dead letters and retained messages that match a topic filter.
+        delete erase = erasure::erase {
+            role = Administrator, audit = "erase topics";
+            200 => "The counts of this request. After the last one, every running node has erased the messages.",
+            422 => INVALID_ERASURE,
+            503 => "The node has no quorum, its disk is full, or the upgrade is not finalized.",
         }
     }
     "/api/v1/stream-plot/{topic}" in streams {
