@@ -26,7 +26,8 @@ fi
 "${CARGO:-cargo}" build ${CARGOFLAGS:-}
 work=$(mktemp -d)
 port=$((20000 + RANDOM % 10000))
-"$target/debug/nightjar" --data "$work/data" --listen "127.0.0.1:$port" --set admin.address=off 2>"$work/log" &
+"$target/debug/nightjar" --data "$work/data" --listen "127.0.0.1:$port" --set admin.address=off \
+    --set 'streams.log.topics=["recorded/#"]' 2>"$work/log" &
 broker=$!
 trap 'kill "$broker" 2>/dev/null || true; wait "$broker" 2>/dev/null || true; rm -rf "$work"' EXIT
 "$target/debug/nightjar" health --data "$work/data" --wait 2>/dev/null || sleep 2
@@ -62,9 +63,11 @@ for package in mqtt@2 mqtt@3 mqtt@4 mqtt@5 async-mqtt@2 u8-mqtt@0.6; do
 done
 [ -d "$folder/node-red" ] || npm install --silent --no-audit --no-fund --prefix "$folder/node-red" node-red@3
 mkdir "$work/node-red"
+mosquitto_pub -p "$port" -q 1 -t recorded/room -m hello
 sed "s/PORT/$port/" tests/interop/node-red.json >"$work/node-red/flows.json"
 timeout 40 node "$folder/node-red/node_modules/node-red/red.js" --userDir "$work/node-red" --port 0 "$work/node-red/flows.json" >/dev/null 2>&1 &
 try "Node-RED 3" mosquitto_sub -p "$port" -t clients/node-red/back -C 1 -W 35
+try "Node-RED 3, history" mosquitto_sub -p "$port" -t clients/node-red/history -C 1 -W 10
 for version in 31 311 5; do
     mosquitto_pub -p "$port" -V "$version" -q 1 -r -t "clients/mosquitto_$version" -m hello
     try "mosquitto_sub, MQTT $version" mosquitto_sub -p "$port" -V "$version" -q 1 -t "clients/mosquitto_$version" -C 1 -W 10

@@ -201,6 +201,14 @@ fn paho_for_python() {
     }
 }
 
+#[test]
+fn paho_for_python_passes_history_to_its_own_callback() {
+    let broker = Broker::with(&[r#"streams.plant.topics=["plant/#"]"#]);
+    let mut command = Command::new(python_with_paho());
+    command.arg(interop_directory().join("paho_history.py")).arg(broker.port().to_string());
+    expect_success("paho", command.output().unwrap());
+}
+
 /// Finds a Python interpreter with Paho: the one that `tests/setup.sh` installs, or the system's.
 fn python_with_paho() -> String {
     let own = "target/paho/bin/python";

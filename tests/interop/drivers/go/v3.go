@@ -1,8 +1,15 @@
 package main
 
-import mqtt "github.com/eclipse/paho.mqtt.golang"
+import (
+	"strings"
 
-type v3Client struct{ mqtt.Client }
+	mqtt "github.com/eclipse/paho.mqtt.golang"
+)
+
+type v3Client struct {
+	mqtt.Client
+	id string
+}
 
 func connectV3(id, address string) client {
 	options := mqtt.NewClientOptions().AddBroker(address).SetClientID(id).SetCleanSession(false)
@@ -11,13 +18,17 @@ func connectV3(id, address string) client {
 	options.SetDefaultPublishHandler(func(_ mqtt.Client, message mqtt.Message) {
 		report(id, "received", string(message.Payload()))
 	})
-	c := v3Client{mqtt.NewClient(options)}
+	c := v3Client{mqtt.NewClient(options), id}
 	check(wait(c.Connect()))
 	return c
 }
 
 func (c v3Client) subscribe(topic string, qos byte) error {
-	return wait(c.Subscribe(topic, qos, nil))
+	var handler mqtt.MessageHandler
+	if strings.HasPrefix(topic, "$history/") {
+		handler = func(_ mqtt.Client, message mqtt.Message) { report(c.id, "matched", string(message.Payload())) }
+	}
+	return wait(c.Subscribe(topic, qos, handler))
 }
 
 func (c v3Client) publish(topic string, qos byte, payload string) error {

@@ -35,7 +35,11 @@ final class Paho3 extends Client implements MqttCallbackExtended {
 
     @Override
     protected void subscribe(String topic, int qos) throws MqttException {
-        client.subscribe(topic, qos).waitForCompletion();
+        if (topic.startsWith("$history/")) {
+            client.subscribe(topic, qos, (name, message) -> report("matched " + message)).waitForCompletion();
+        } else {
+            client.subscribe(topic, qos).waitForCompletion();
+        }
     }
 
     @Override

@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `connect LIBRARY URL` | `connected` for each connection, and `error TEXT` |
 //! | `subscribe TOPIC QOS` | `subscribed`, and `received PAYLOAD` for each message |
+//! | `subscribe $history/… QOS` | Paho for MQTT 3 reports `matched PAYLOAD` instead, from the subscription's own callback |
 //! | `publish TOPIC QOS PAYLOAD` | `acknowledged PAYLOAD` or `failed PAYLOAD TEXT` |
 
 use super::library::{Language, Library};
@@ -36,6 +37,8 @@ pub(super) struct ClientHistory {
     pub(super) connection_count: usize,
     pub(super) is_subscribed: bool,
     pub(super) received_counts: MessageCounts,
+    /// The messages that the library has matched with a subscription to `$history/`.
+    pub(super) matched_counts: MessageCounts,
     /// The number of `publish` commands, which is also the number of the next message.
     pub(super) published_count: u32,
     /// The messages for which the library has not reported a result.
@@ -146,6 +149,7 @@ impl ClientHistory {
             ("connected", _) => self.connection_count += 1,
             ("subscribed", _) => self.is_subscribed = true,
             ("received", payload) => *self.received_counts.entry(number(payload)).or_default() += 1,
+            ("matched", payload) => *self.matched_counts.entry(number(payload)).or_default() += 1,
             ("acknowledged", payload) => {
                 self.pending_numbers.remove(&number(payload));
                 self.acknowledged_numbers.insert(number(payload));

@@ -65,6 +65,28 @@ fn rolling_restart_loses_no_message() {
     load.finish(&cluster.nodes[0].broker);
 }
 
+#[test]
+#[ignore = "needs Java and Go: make test-clients"]
+fn every_library_reads_history() {
+    let (broker, certificates) = (Broker::with(&[r#"streams.plant.topics=["plant/#"]"#]), Certificates::create());
+    let (mut drivers, url) = (Drivers::start(&certificates), format!("tcp://127.0.0.1:{}", broker.port()));
+    drivers.connect("device", library::PAHO_JAVA_5, &url);
+    drivers.wait_for_history("device", "connects", |client| client.connection_count == 1);
+    (0..3).for_each(|_| drivers.publish("device", "plant/7", 1));
+    drivers.wait_for_history("device", "publishes", |client| client.acknowledged_numbers.len() == 3);
+    for library in library::LIBRARIES {
+        drivers.connect(library.name, library, &url);
+        drivers.subscribe(library.name, "$history/plant@-1h/plant/+", 1);
+        let expected = match library.name {
+            "paho-java-3" | "paho.mqtt.golang" => (3, 0),
+            _ => (0, 3),
+        };
+        drivers.wait_for_history(library.name, "reads the history", |client| {
+            (client.matched_counts.len(), client.received_counts.len()) == expected
+        });
+    }
+}
+
 /// This defect is why the other tests disable topic aliases. Paho's `ClientState.send` removes the topic from the
 /// message that it keeps for retransmission, although an alias is valid on only one connection [MQTT-3.3.2-7].
 #[test]
