@@ -13,7 +13,10 @@ pub(crate) fn record_and_read(reader: &ManualReader) {
     reader.run_command("mosquitto_pub -q 1 -t plant/7/temperature -m 21.5");
     reader.run_block("console $ nightjar ctl history");
     reader.run_command("cat plant.csv").expect_output("plant/7/temperature,1,false,21.5,");
+    reader.run_block("sh nightjar ctl history")[1].expect_output("plant/7/temperature");
     reader.run_block("console $ mosquitto_sub");
+    reader.run_command("mosquitto_pub -q 1 -r -t plant/9/temperature -m 20");
+    reader.run_block("console $ nightjar ctl erase");
     reader.shell.stop(&broker);
 
     // The sink is newer than the message, so only a replay can deliver it.
@@ -35,6 +38,6 @@ pub(crate) fn record_and_read(reader: &ManualReader) {
     reader
         .run_command("nightjar serve --config plant.toml --set auth.password_file=passwords --set access.rules=rules");
     reader
-        .run_command("timeout 10 mosquitto_sub -u ann -P secret -C 2 -t '$stream/plant' | paste -s")
+        .run_command("timeout 10 mosquitto_sub -u ann -P secret -C 2 -t '$history/plant/#' | paste -s")
         .expect_output("21.5\ton");
 }
