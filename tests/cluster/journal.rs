@@ -98,6 +98,8 @@ fn a_node_that_missed_less_than_the_data_needs_no_snapshot() {
     let markers = [0, 1, 2].map(|shard| cluster[2].data().join(format!("snapshot-{shard:04x}")));
     markers.iter().for_each(|marker| fs::write(marker, "").unwrap());
     cluster.start_again(2);
-    wait_until("the node has caught up", secs(30), || cluster.ctl(2, &["queue", "show", "offline"])["queued"] == 1_300);
+    wait_until("the node has caught up", secs(30), || {
+        cluster.ctl(2, &["sessions", "show", "offline"])["queued"] == 1_300
+    });
     assert!(markers.iter().all(|marker| marker.metadata().is_ok_and(|file| file.len() == 0)));
 }
