@@ -177,5 +177,5 @@ fn removing_a_tenant_reports_its_history() {
     assert_eq!(ann.expect_payload("open").topic, "$history/plant/door");
     admin.broker.write("passwords", &password_line("bob", "p"));
     let output = stdout_and_stderr(&admin.broker.ctl_command(&["reload"]).output().unwrap());
-    assert!(output.contains("could read the history of plant/ann/# in the stream plant"), "{output}");
+    assert!(output.contains("could read any history of plant/ann/# in the stream plant"), "{output}");
 }

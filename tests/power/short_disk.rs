@@ -3,7 +3,7 @@
 use crate::support::burst::{offline_subscriber, publish_all};
 use crate::support::cluster::Cluster;
 use crate::support::command::{nightjar, stdout_and_stderr};
-use crate::support::{Broker, Connect, Disk, Publish, list_files, missing, ms, secs, wait_until};
+use crate::support::{Broker, Connect, Disk, Publish, Random, list_files, missing, ms, secs, wait_until};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -137,6 +137,28 @@ fn a_trim_frees_space_although_a_backlog_awaits_its_checkpoint() {
     assert!(free_mib(&broker) > 60, "{} MiB\n{}", free_mib(&broker), broker.log());
     broker.crash();
     receive_mb(&broker, &reader, 12);
+}
+
+#[test]
+fn an_erasure_on_a_full_disk_blocks_no_publisher() {
+    let (mut broker, _disk) = start_on_tmpfs(256, &[PLANT_STREAM]);
+    let (mut publisher, mut random) = (broker.v5("publisher"), Random(1));
+    for _ in 0..40 {
+        let mut payload = || (0..500).flat_map(|_| random.next().to_le_bytes()).collect::<Vec<u8>>();
+        publish_all(&mut publisher, (0..100).map(|n| Publish::new(&format!("plant/{}", n % 5), payload())));
+    }
+    broker.restart();
+    let other = occupy(&broker, 3);
+    let output = broker.ctl_command(&["erase", "plant/3", "--yes"]).output().unwrap();
+    assert!(!output.status.success() && stdout_and_stderr(&output).contains("disk is full"));
+    fs::remove_file(other).unwrap();
+    occupy(&broker, 40);
+    assert_eq!(broker.v5("publisher").publish("elsewhere", "message", 1), 0x10);
+    wait_until("the erasure succeeds", TIMEOUT, || {
+        broker.ctl_command(&["erase", "plant/3", "--yes"]).output().unwrap().status.success()
+    });
+    assert_eq!(broker.ctl_json(&["erase", "plant/3", "--dry-run"])["streams"], serde_json::json!({}));
+    assert_eq!(broker.v5("publisher").retain("elsewhere", "message", 1), 0x10);
 }
 
 #[test]

@@ -13,7 +13,7 @@ Examples:
   nightjar ctl erase 'plant/7/#' --yes";
 
 const ERASURE_PATH: &str = "/api/v1/erasure";
-const REMAINING_COPIES_NOTE: &str = "note: no query or reader gets these messages any more. Their bytes stay in the \
+const REMAINING_COPIES_NOTE: &str = "note: queries and new readers no longer get these messages. Their bytes stay in the \
     database file until you run `nightjar ctl store compact` on each node, and in the journal until it is overwritten. \
     Backups and the queues of sessions and bridges keep their copies";
 
@@ -64,7 +64,10 @@ impl AdminSession {
             }
             prompt::confirm(&(preview + "This permanently erases them on all nodes.\n"))?;
         }
-        self.print_erasure(&self.run_erasure(&Method::DELETE, &filter)?, "Erased:", true)?;
+        let counts = self.run_erasure(&Method::DELETE, &filter);
+        let counts =
+            counts.inspect_err(|_| eprintln!("note: some messages may be erased; --dry-run counts the others"))?;
+        self.print_erasure(&counts, "Erased:", true)?;
         eprintln!("{REMAINING_COPIES_NOTE}");
         Ok(())
     }

@@ -193,7 +193,7 @@ impl AdminSession {
         })?;
         if is_table {
             self.print(&rows.into(), message_table)?;
-            if has_more {
+            if has_more && !(newest_first && limit.is_some()) {
                 eprintln!("note: there are {hint}, raise --limit, or use --format jsonl or csv");
             }
         }

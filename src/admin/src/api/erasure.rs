@@ -12,7 +12,6 @@ use futures_util::future::join_all;
 use nightjar_broker::internal::{Erased, ErasureCursor};
 use nightjar_mqtt::topic;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -129,6 +128,7 @@ pub(crate) async fn erase(
     let result = run(&state, query, false, &mut counts).await;
     // A request that fails may already have erased messages.
     let Erasure { streams, dead_letters, retained, .. } = &counts;
-    caller.audit_detail(format!("streams: {}, dead letters: {dead_letters}, retained: {retained}", json!(streams)));
+    let recorded: u64 = streams.values().sum();
+    caller.audit_detail(format!("recorded: {recorded}, dead letters: {dead_letters}, retained: {retained}"));
     result.map(|()| Json(counts))
 }

@@ -194,20 +194,22 @@ async fn diagnose_subject(
     (Some(answer.sort_and_select_verdict(state.handle.now().0)), missing)
 }
 
-/// Adds the last recorded message on a topic to the first report, unless a node remembers the topic's last publisher.
+/// Adds the stream that has a topic to the first report. Its last message stands in for a publisher that no node
+/// remembers.
 async fn add_last_recording(state: &AdminState, name: &str, reports: &mut [(Option<String>, Report)]) {
-    let knows_publisher = |report: &Report| {
+    let Some((at, stream)) = state.handle.last_recording(name).await else { return };
+    let knows_publisher = reports.iter().any(|(_, report)| {
         report.state.iter().chain(&report.events).any(|statement| statement.about == Category::Published)
-    };
-    if !reports.iter().any(|(_, report)| knows_publisher(report))
-        && let Some((at, stream)) = state.handle.last_recording(name).await
-        && let Some((_, report)) = reports.first_mut()
-    {
+    });
+    let Some((_, report)) = reports.first_mut() else { return };
+    report.is_known = true;
+    let text = format!("The stream {} has messages on this topic. Its readers are not listed.", named(&stream));
+    report.state.push(Statement::new(Category::Receivers, None, text));
+    if !knows_publisher {
         let text = format!("The stream {} has recorded the last message on this topic.", named(&stream));
         let mut statement = Statement::new(Category::Published, None, text);
         statement.at = Some(at.to_date_time());
         report.events.push(statement);
-        report.is_known = true;
     }
 }
 

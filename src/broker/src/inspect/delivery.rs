@@ -2,6 +2,7 @@
 
 use crate::Handle;
 use crate::edits::readers::parse_subscription;
+use crate::inspect::SubscriptionOfClient;
 use crate::inspect::queues::describe_stored_queue;
 use crate::outbound::bridge_queue::effective_total_limits;
 use crate::outbound::client::ClientHandle;
@@ -50,28 +51,34 @@ impl Handle {
         }));
         let highest_qos = self.check_subscriptions(subscriber, name, checks);
         checks.push(check_access(subscriber, name));
+        let is_reader =
+            |subscription: &SubscriptionOfClient| self.reads_from_stream(subscriber, &subscription.filter, name);
         match (highest_qos, &client, node) {
             (None, ..) => {}
             (Some(qos), Some(client), _) => {
                 check_connection(client, self.describe_client_queue(subscriber), qos, checks)
             }
             (Some(_), None, Some(node)) => checks.push(Check::RemoteConnection(node.to_string())),
+            // A stream keeps the messages for its offline readers, at any QoS.
+            (Some(_), None, None) if self.subscriptions_of(subscriber).iter().any(is_reader) => {}
             (Some(qos), None, None) => self.check_offline_queue(subscriber, qos, checks),
         }
         delivery
     }
 
+    /// Whether the subscription `filter` reads the topic `name` from a stream.
+    fn reads_from_stream(&self, subscriber: &Subscriber, filter: &str, name: &str) -> bool {
+        parse_subscription(filter).is_some_and(|(stream, topics)| {
+            topic::matches(&topics, name)
+                && self.broker.stream_catalog.all().get(&stream).is_some_and(|stream| stream.records_topic(name))
+                && subscriber.rights().may_read_stream(&stream)
+        })
+    }
+
     /// Returns the highest QoS of the matching subscriptions.
     fn check_subscriptions(&self, subscriber: &Arc<Subscriber>, name: &str, checks: &mut Vec<Check>) -> Option<QoS> {
         let all = self.subscriptions_of(subscriber);
-        let catalog = &self.broker.stream_catalog;
-        let reads_from_stream = |filter: &str| {
-            parse_subscription(filter).is_some_and(|(stream, topics)| {
-                topic::matches(&topics, name)
-                    && catalog.all().get(&stream).is_some_and(|stream| stream.records_topic(name))
-                    && subscriber.rights().may_read_stream(&stream)
-            })
-        };
+        let reads_from_stream = |filter: &str| self.reads_from_stream(subscriber, filter, name);
         let matches = |filter: &str| {
             reads_from_stream(filter)
                 || topic::parse_filter(filter).is_ok_and(|parsed| topic::matches(parsed.filter, name))

@@ -3,6 +3,7 @@
 //! One node reports a client's current state: the node that it is connected to, or else the node that received the query.
 //! Each node reports its own events.
 
+use crate::edits::readers::parse_subscription;
 use crate::groups::affinity;
 use crate::incidents::IncidentSeries;
 use crate::inspect::{ClientFilter, ClientSearch, SubscriptionOfClient};
@@ -17,7 +18,7 @@ use nightjar_config::SharedStrategy;
 use nightjar_diagnostics::{Fact, Finding, Findings, IncidentKind, Login, Permission};
 use nightjar_mqtt::{QoS, topic};
 use nightjar_policy::internal::{Name, Request, sent_client_id};
-use nightjar_policy::is_bridge;
+use nightjar_policy::{Rights, is_bridge};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -271,6 +272,13 @@ fn subscription_permission(
     let whole = &subscription.filter;
     if is_bridge(&subscriber.client_id) && rights.is_open() {
         return Permission::Bridge;
+    }
+    if let Some((stream, filter)) = parse_subscription(whole).filter(|(stream, _)| rights.may_read_stream(stream)) {
+        return match (rights.withholds_all(&filter), rights.withheld(&filter, denied)) {
+            (Some(verdict), _) => Permission::Denied(verdict),
+            (None, Some((name, verdict))) => Permission::PartlyDenied(name, verdict),
+            (None, None) => Permission::Allowed(rights.decide_stream(&stream, Rights::verdict)),
+        };
     }
     let name = Name::subscribed(whole);
     let filter = name.topic();

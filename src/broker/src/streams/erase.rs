@@ -7,6 +7,7 @@ use crate::consumer::MAX_PAGE_ENTRIES;
 use crate::dead_letters::scan::{Cursor, Selection};
 use crate::request_error::RequestError;
 use crate::{Broker, Handle, stream_catalog};
+use nightjar_base::ShardId;
 use nightjar_base::internal::QueueId;
 use nightjar_platform::task;
 use nightjar_shard::internal::{Feature, Op, StreamRead};
@@ -15,7 +16,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// An erasure waits for a checkpoint once that must rewrite this much, so that it does not slow down publishers.
-const MAX_UNWRITTEN_BYTES: usize = 16 << 20;
+const MAX_UNWRITTEN_BYTES: u64 = 16 << 20;
+/// A checkpoint that does not fit the disk cannot be divided, and would block all publishers.
+const FREE_SPACE_PER_REWRITTEN_BYTE: u64 = 12;
+const BYTES_PER_PAGE: usize = 32 << 10;
+const MIN_PAGES_PER_OPERATION: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The progress of an erasure or its preview. This is the format of the API's cursors.
@@ -37,15 +42,36 @@ pub enum Erased {
     DeadLetters(u64),
 }
 
-async fn erase(broker: &Broker, (shard, queue): QueueId, sequences: Vec<u64>) -> Result<(), CommitError> {
-    while broker.store.lock(shard).unwritten_erasure_bytes() > MAX_UNWRITTEN_BYTES {
-        if broker.store.lacks_space() {
+/// Waits until the next checkpoint can rewrite further pages, and returns their number.
+async fn wait_for_room(broker: &Broker, shard: ShardId) -> Result<usize, CommitError> {
+    loop {
+        let affordable = broker.store.free_space().unwrap_or(u64::MAX) / FREE_SPACE_PER_REWRITTEN_BYTE;
+        let limit = affordable.min(MAX_UNWRITTEN_BYTES) as usize;
+        let pages = limit.saturating_sub(broker.store.lock(shard).unwritten_erasure_bytes()) / BYTES_PER_PAGE;
+        if pages >= MIN_PAGES_PER_OPERATION {
+            return Ok(pages);
+        }
+        if limit < MIN_PAGES_PER_OPERATION * BYTES_PER_PAGE
+            || broker.store.lacks_space()
+            || broker.store.stats().checkpoint_held
+        {
             return Err(CommitError::DiskFull);
         }
         broker.store.checkpoint();
         task::sleep(POLL_INTERVAL).await;
     }
-    commit(broker, vec![(shard, Op::Erase { queue, sequences })]).await
+}
+
+async fn erase(broker: &Broker, (shard, queue): QueueId, mut sequences: &[u64]) -> Result<(), CommitError> {
+    loop {
+        // Each message may be in a different page.
+        let (next, rest) = sequences.split_at(wait_for_room(broker, shard).await?.min(sequences.len()));
+        commit(broker, vec![(shard, Op::Erase { queue, sequences: next.to_vec() })]).await?;
+        if rest.is_empty() {
+            return Ok(());
+        }
+        sequences = rest;
+    }
 }
 
 impl Handle {
@@ -90,7 +116,7 @@ impl Handle {
         let (count, is_finished) = (offsets.len() as u64, progress.offsets.is_empty());
         // An operation without offsets still removes the contents of trimmed messages.
         if !is_preview && (count > 0 || is_finished) {
-            erase(broker, stream, offsets).await?;
+            erase(broker, stream, &offsets).await?;
         }
         if is_finished {
             cursor.pages = PageReader::default();
@@ -113,7 +139,7 @@ impl Handle {
         let sequences: Vec<u64> = page.into_iter().map(|entry| entry.sequence).collect();
         let count = sequences.len() as u64;
         if !is_preview && count > 0 {
-            erase(&self.broker, (queue.id.shard, queue.id.queue), sequences).await?;
+            erase(&self.broker, (queue.id.shard, queue.id.queue), &sequences).await?;
         }
         Ok(Some(Erased::DeadLetters(count)))
     }

@@ -56,8 +56,8 @@ pub(crate) fn describe_inherited_history(broker: &Broker, access: &Access, user:
     filters.truncate(MAX_LISTED_FILTERS);
     (!streams.is_empty()).then(|| {
         format!(
-            "a new user with this name could read the history of {}{more} in the stream {}; `nightjar ctl erase \
-             FILTER` shows and erases it",
+            "a new user with this name could read any history of {}{more} in the stream {}; `nightjar ctl erase \
+             FILTER --dry-run` counts it",
             filters.join(", "),
             streams.join(", ")
         )

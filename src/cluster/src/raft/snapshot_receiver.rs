@@ -20,10 +20,12 @@ use nightjar_base::ShardId;
 use nightjar_platform::{entropy, task};
 use nightjar_store::{SnapshotWriter, Store};
 use openraft::Raft;
+use openraft::raft::SnapshotResponse;
 use openraft::storage::Snapshot;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{Mutex, MutexGuard, watch};
 
 /// How many chunks a sender may have in flight. The answer to `begin` announces this limit; older releases announce
@@ -51,12 +53,17 @@ enum TransferState {
         last: ChunkId,
         result: AnswerReceiver,
     },
+    /// The node has installed this snapshot before, but restarted before it could answer. The chunks are discarded,
+    /// because the disk may have no room for a second copy.
+    Repeated {
+        transfer_id: u64,
+    },
 }
 
 impl TransferState {
     fn last_answer(&self) -> Option<&AnswerReceiver> {
         match self {
-            Self::Idle => None,
+            Self::Idle | Self::Repeated { .. } => None,
             Self::Receiving { last, .. } => last.as_ref(),
             Self::Installing { result, .. } => Some(result),
         }
@@ -70,11 +77,20 @@ pub(super) struct SnapshotReceiver {
     raft: Raft<Types, GroupStateMachine>,
     state: Mutex<TransferState>,
     pub(super) progress: Arc<ProgressTracker>,
+    /// Whether a failed write has been logged since the last complete transfer. The leader repeats a failed transfer.
+    has_logged_failure: Arc<AtomicBool>,
 }
 
 impl SnapshotReceiver {
     pub(super) fn new(group: ShardId, store: Store, raft: Raft<Types, GroupStateMachine>) -> Self {
-        Self { group, store, raft, state: Mutex::default(), progress: Arc::default() }
+        Self {
+            group,
+            store,
+            raft,
+            state: Mutex::default(),
+            progress: Arc::default(),
+            has_logged_failure: Arc::default(),
+        }
     }
 
     /// Handles one message of a transfer.
@@ -91,8 +107,12 @@ impl SnapshotReceiver {
         let mut state = self.lock_when_idle().await;
         // Drop any unfinished transfer first, because the new one writes to the same file.
         *state = TransferState::Idle;
-        let writer = self.store.receive_snapshot(self.group, entry_id_of(meta.last_log_id)).map_err(stopped_error)?;
-        let next = ChunkId { transfer_id: entropy::u64(), number: 0 };
+        let (point, next) = (entry_id_of(meta.last_log_id), ChunkId { transfer_id: entropy::u64(), number: 0 });
+        if point.index > 0 && self.store.checkpointed_state(self.group).point == point {
+            *state = TransferState::Repeated { transfer_id: next.transfer_id };
+            return Ok(next.encode_with_content(&[MAX_CHUNKS_IN_FLIGHT]));
+        }
+        let writer = self.store.receive_snapshot(self.group, point).map_err(stopped_error)?;
         *state = TransferState::Receiving {
             next,
             out_of_order: BTreeMap::new(),
@@ -125,6 +145,7 @@ impl SnapshotReceiver {
             self.progress.record_probe(&rows);
         }
         let answer = match &mut *self.state.lock().await {
+            TransferState::Repeated { transfer_id } if *transfer_id == id.transfer_id => return Ok(Bytes::new()),
             TransferState::Receiving { next, .. } if next.transfer_id != id.transfer_id => {
                 return Err(unknown_transfer_error());
             }
@@ -142,7 +163,8 @@ impl SnapshotReceiver {
                 let chunks: Vec<Bytes> = std::iter::once(rows).chain(following).inspect(|_| next.number += 1).collect();
                 let bytes: usize = chunks.iter().map(Bytes::len).sum();
                 self.progress.update(|progress| progress.received_bytes += bytes as u64);
-                let writer = Arc::clone(writer);
+                let (writer, has_logged, group) =
+                    (Arc::clone(writer), Arc::clone(&self.has_logged_failure), self.group.0);
                 let previous = last.take();
                 last.insert(spawn_response(async move {
                     if let Some(previous) = previous {
@@ -157,7 +179,13 @@ impl SnapshotReceiver {
                         *slot = Some(writer);
                         Ok(Bytes::new())
                     });
-                    written.await.and_then(|written| written).map_err(stopped_error)
+                    let written = written.await.and_then(|written| written);
+                    if let Err(error) = &written
+                        && !has_logged.swap(true, Ordering::Relaxed)
+                    {
+                        tracing::warn!(%error, group, "cannot store a snapshot: free disk space, or replace this node");
+                    }
+                    written.map_err(stopped_error)
                 }))
                 .clone()
             }
@@ -178,6 +206,12 @@ impl SnapshotReceiver {
                     result
                 }
                 TransferState::Installing { last, result } if *last == id => result.clone(),
+                // The snapshot has only committed entries, so any leader may learn that this node has them.
+                TransferState::Repeated { transfer_id } if *transfer_id == id.transfer_id => {
+                    let (vote, _) = codec::decode_snapshot_header(head).map_err(malformed_error)?;
+                    self.progress.finish();
+                    return Ok(codec::encode_snapshot_response(&SnapshotResponse::new(vote)));
+                }
                 _ => return Err(unknown_transfer_error()),
             }
         };
@@ -188,6 +222,7 @@ impl SnapshotReceiver {
         let (vote, meta) = codec::decode_snapshot_header(head).map_err(malformed_error)?;
         let (raft, progress) = (self.raft.clone(), Arc::clone(&self.progress));
         progress.update(|progress| progress.is_installing = true);
+        self.has_logged_failure.store(false, Ordering::Relaxed);
         Ok(spawn_response(async move {
             let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(writer) };
             let answer = raft.install_full_snapshot(vote, snapshot).await;
