@@ -2,11 +2,12 @@
 
 use super::super::{ApplyHandler, Group, Groups, GroupsConfig, RaftTiming};
 use super::retained_number;
+use crate::raft::snapshot_sender::SnapshotOffer;
 use crate::raft::{codec, types};
 use crate::requests::{ClusterRequest, RaftRpc};
 use crate::rpc::{
-    BoxFuture, ConnectionClass, LinkConditions, PROTOCOL, Peer, RemoteError, Request, RpcHandler, SimEndpoint,
-    SimNetwork,
+    BoxFuture, CallError, ConnectionClass, LinkConditions, PROTOCOL, Peer, RemoteError, Request, RpcHandler,
+    SimEndpoint, SimNetwork,
 };
 use crate::tests::{IgnoreEffects, TIMEOUT, run, temp_directories, wait_until};
 use bytes::Bytes;
@@ -256,6 +257,30 @@ fn a_restarted_leader_is_elected_without_waiting_for_its_own_timeout() {
         wait_until_applied(&[&restarted, &follower], 2).await;
         restarted.stop(&network).await;
         follower.stop(&network).await;
+    });
+}
+
+#[test]
+fn a_snapshot_that_is_already_installed_takes_no_disk_space() {
+    run(async {
+        let (network, folders) = (SimNetwork::new(1), temp_directories(1));
+        let node = Node::start(&network, folders[0].path()).await;
+        node.shard_group().initialize(&[node.id].into()).await.unwrap();
+        commit_test_batch(&[&node], 1).await;
+        wait_until("a checkpoint has the batch", || {
+            let log = node.store.group_log(SHARD);
+            log.checkpointed() == log.state().last.index
+        })
+        .await;
+        let (groups, file) = (&node.groups, &folders[0].path().join("snapshot-0000"));
+        let call = |rpc, payload, _| async move {
+            let answer = groups.handle(SHARD, rpc, payload).await;
+            assert!(!file.exists());
+            answer.map_err(CallError::Refused)
+        };
+        let vote = types::new_vote(9, 1, true);
+        assert_eq!(SnapshotOffer::new(&node.store, SHARD).send(node.id, &vote, call).await.unwrap().vote, vote);
+        node.stop(&network).await;
     });
 }
 
