@@ -355,6 +355,9 @@ const CHANGE_REQUESTS: &str = r##"
     404 DELETE /api/v1/replays/0
     422 GET /api/v1/stream-messages?from=yesterday
     404 GET /api/v1/stream-messages?filter=other
+    422 GET /api/v1/stream-topics?silent_for=long
+    422 DELETE /api/v1/erasure?filter=t/%23/a
+    200 DELETE /api/v1/erasure?filter=t/r
     422 PUT /api/v1/streams/s {"max_age": "7"}
     200 PUT /api/v1/streams/s {"max_age": "1h"}
     200 POST /api/v1/streams/s/trim
@@ -453,6 +456,7 @@ fn responses_match_the_openapi_document() {
         let query = match path.rsplit('/').next() {
             Some("test") => "action=receive&topic=t",
             Some("explain") => "client=a&topic=t/x",
+            Some("erasure") => "filter=t/%23",
             Some("map") => "topic=out/x",
             Some("trace") => "client=a&seconds=1",
             _ => "",

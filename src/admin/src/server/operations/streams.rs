@@ -59,7 +59,7 @@ operations! {
         /// Lists recorded messages by topic filter and arrival time.
         get stream_messages = stream_messages::list_messages {
             role = Viewer;
-            200: MessagePage => "A page of messages. A short or empty page can still have a `next`.",
+            200: MessagePage => "A page of recorded messages. A short or empty page can still have a `next`.",
             404 => TOPICS_NOT_RECORDED,
             422 => INVALID_PERIOD,
             503 => UNREADABLE_STREAM,
