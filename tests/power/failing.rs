@@ -4,6 +4,7 @@
 //! After a failed write, Linux still serves the unwritten data from the page cache until the power is cut. A broker
 //! that relied on that data would lose everything that it wrote afterwards.
 
+use crate::incompressible_bytes;
 use crate::load::Load;
 use crate::support::burst::{offline_subscriber, publish_all};
 use crate::support::service::BadReads;
@@ -99,7 +100,7 @@ fn a_failed_read_during_startup_loses_nothing() {
     const MESSAGE_COUNT: usize = 1_500;
     let mut broker = Broker::with(&["store.checkpoint_interval=20ms", "store.journal_budget=4MiB"]);
     let reader = offline_subscriber(&broker, "reader", "t");
-    let message = |number: usize| Publish::new("t", format!("{number:10000}"));
+    let message = |number: usize| Publish::new("t", incompressible_bytes(number as u64, 10_000));
     assert_eq!(publish_all(&mut broker.v5("p"), (0..MESSAGE_COUNT).map(message)), 0);
     broker.checkpoint();
     broker.terminate();

@@ -49,3 +49,9 @@ fn seeded_random(test: &str) -> Random {
     println!("{test}: seed {seed}");
     Random(test.bytes().fold(seed, |sum, byte| sum.wrapping_mul(31).wrapping_add(u64::from(byte))))
 }
+
+/// A payload that takes its full size in the store.
+fn incompressible_bytes(seed: u64, length: usize) -> Vec<u8> {
+    let mut random = Random(seed);
+    std::iter::repeat_with(|| random.next().to_le_bytes()).flatten().take(length).collect()
+}

@@ -1,6 +1,7 @@
 //! A broker with a memory limit that the kernel enforces. It must be able to restart, under the same limit, with all
 //! the data that it has accepted.
 
+use crate::incompressible_bytes;
 use crate::support::burst::{offline_subscriber, offline_subscribers, publish_all};
 use crate::support::service::{MemoryLimit, peak_mib};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, Will, prop, secs, wait_until};
@@ -171,7 +172,8 @@ fn a_full_memory_store_refuses_messages_and_new_sessions_but_resumes_existing_on
     let broker = limit.start(&["store.durability=memory"]);
     let reader = offline_subscriber(&broker, "reader", "t");
     let mut publisher = broker.v5("p");
-    assert!((0..5_000).any(|_| publisher.publish("t", [7; 50_000], 1) == 0x97));
+    let payload = incompressible_bytes(1, 50_000);
+    assert!((0..5_000).any(|_| publisher.publish("t", &payload, 1) == 0x97));
     assert_eq!(Connect::v5("new").persistent().open_any(&broker).1, Connect::CLOSED);
     assert_eq!(reader.open(&broker).expect_publish().payload.len(), 50_000);
 }
@@ -183,8 +185,9 @@ fn a_memory_store_limits_retained_values_and_queued_qos_0_at_the_watermark() {
     offline_subscriber(&broker, "reader", "t");
     let mut publisher = broker.v5("p");
     (0..400).for_each(|number| assert_eq!(publisher.retain(&format!("value/{number}"), "1", 1), 0));
+    let payload = incompressible_bytes(1, 50_000);
     for _ in 0..5_000 {
-        publisher.send_publish(Publish::new("t", [7; 50_000]));
+        publisher.send_publish(Publish::new("t", &payload));
     }
     assert!((0..400).any(|number| publisher.retain(&format!("value/{number}"), vec![7; 500_000], 1) == 0x97));
     assert_eq!(publisher.retain("value/0", "2", 1), 0);

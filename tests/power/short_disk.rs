@@ -1,9 +1,10 @@
 //! A disk that is short of space or full: backups yield, the alert explains, and the operator can free space.
 
+use crate::incompressible_bytes;
 use crate::support::burst::{offline_subscriber, publish_all};
 use crate::support::cluster::Cluster;
 use crate::support::command::{nightjar, stdout_and_stderr};
-use crate::support::{Broker, Connect, Disk, Publish, Random, list_files, missing, ms, secs, wait_until};
+use crate::support::{Broker, Connect, Disk, Publish, list_files, missing, ms, secs, wait_until};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -142,11 +143,8 @@ fn a_trim_frees_space_although_a_backlog_awaits_its_checkpoint() {
 #[test]
 fn an_erasure_on_a_full_disk_blocks_no_publisher() {
     let (mut broker, _disk) = start_on_tmpfs(256, &[PLANT_STREAM]);
-    let (mut publisher, mut random) = (broker.v5("publisher"), Random(1));
-    for _ in 0..40 {
-        let mut payload = || (0..500).flat_map(|_| random.next().to_le_bytes()).collect::<Vec<u8>>();
-        publish_all(&mut publisher, (0..100).map(|n| Publish::new(&format!("plant/{}", n % 5), payload())));
-    }
+    let message = |number| Publish::new(&format!("plant/{}", number % 5), incompressible_bytes(number, 4_000));
+    publish_all(&mut broker.v5("publisher"), (0..4_000).map(message));
     broker.restart();
     let other = occupy(&broker, 3);
     let output = broker.ctl_command(&["erase", "plant/3", "--yes"]).output().unwrap();
@@ -158,7 +156,7 @@ fn an_erasure_on_a_full_disk_blocks_no_publisher() {
         broker.ctl_command(&["erase", "plant/3", "--yes"]).output().unwrap().status.success()
     });
     assert_eq!(broker.ctl_json(&["erase", "plant/3", "--dry-run"])["streams"], serde_json::json!({}));
-    assert_eq!(broker.v5("publisher").retain("elsewhere", "message", 1), 0x10);
+    assert_eq!(broker.v5("publisher").retain("elsewhere", "message", 1), 0);
 }
 
 #[test]
