@@ -367,6 +367,10 @@ impl Checkpointer {
     fn reopen_tables(&self, error: &str, pause: &mut Duration) -> Result<(), CheckpointAborted> {
         Counters::add(&self.core.counters.tables_errors, 1);
         tracing::error!(%error, "writing the tables failed: reopening the database; the journal still has the unwritten changes");
+        // sled can need more space than the checkpoint has reserved. No data can be deleted until the checkpoint ends.
+        if self.core.files.free_space().is_ok_and(|free| free < self.core.compaction_reserve.bytes()) {
+            self.core.compaction_reserve.release();
+        }
         let mut waited = Duration::ZERO;
         while waited < *pause {
             if self.core.is_stopping() {
