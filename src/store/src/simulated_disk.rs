@@ -14,6 +14,7 @@ use self::latency::DiskLatency;
 use super::files::{File, Files};
 use super::{RecoveredStore, Store, StoreConfig, StoreError};
 use crate::table_engine::{EngineError, MemoryEngine, TableEngine};
+use nightjar_base::ChangedRow;
 use nightjar_platform::thread::Condvar;
 use nightjar_shard::internal::BASE_PROTOCOL;
 use nightjar_shard::{Change, Tables, TablesError};
@@ -514,13 +515,13 @@ impl TableEngine for SimTables {
     }
 
     /// Inserts new keys with empty values, as the sled engine does for large rows.
-    fn preinsert_keys(&self, changes: &[Change]) -> Result<(), EngineError> {
+    fn preinsert_keys(&self, changes: &mut dyn Iterator<Item = ChangedRow<'_>>) -> Result<(), EngineError> {
         let state = self.disk.state.lock();
         if state.current_process_id != self.disk.process_id || state.io_call_count >= state.power_cut_at_call {
             return Err(EngineError::Lost(power_off_error().to_string()));
         }
-        let new = changes.iter().filter(|row| row.value.is_some() && matches!(self.rows.get(&row.key), Ok(None)));
-        self.rows.write(&new.map(|row| Change { key: row.key.clone(), value: Some(Vec::new()) }).collect::<Vec<_>>())
+        let new = changes.filter(|(key, value)| value.is_some() && matches!(self.rows.get(key), Ok(None)));
+        self.rows.write(&new.map(|(key, _)| Change { key: key.to_vec(), value: Some(Vec::new()) }).collect::<Vec<_>>())
     }
 
     fn reopen(&self) -> Result<(), EngineError> {

@@ -29,6 +29,7 @@ use compaction::PartialCopy;
 use errors::{catch_errors, catch_panic, database_closed_error, fatal_write_error, tables_error};
 use failed_reads::{FailedRead, stop_at_failed_read};
 use files::{preallocate_segments, remove_unfinished_snapshots, restrict_permissions};
+use nightjar_base::ChangedRow;
 use nightjar_platform::{disk, entropy};
 use nightjar_shard::{Change, Tables, TablesError};
 use parking_lot::{Mutex, RwLock};
@@ -305,9 +306,9 @@ impl TableEngine for SledEngine {
         self.flush(is_sync_due)
     }
 
-    fn preinsert_keys(&self, changes: &[Change]) -> Result<(), EngineError> {
-        let large = changes.iter().filter(|row| row.value.as_ref().is_some_and(|value| value.len() >= LARGE_ROW_BYTES));
-        let keys: Vec<&[u8]> = large.map(|row| &*row.key).collect();
+    fn preinsert_keys(&self, changes: &mut dyn Iterator<Item = ChangedRow<'_>>) -> Result<(), EngineError> {
+        let large = changes.filter(|(_, value)| value.is_some_and(|value| value.len() >= LARGE_ROW_BYTES));
+        let keys: Vec<&[u8]> = large.map(|(key, _)| key).collect();
         let mut rest = &keys[..];
         // The empty placeholder rows are not mirrored to a running compaction, because their real values are written
         // next.
@@ -472,7 +473,7 @@ mod tests {
         engine.write(&[put_change(&[1, 200], b"between"), put_change(&[2, 0], b"replaced")]).unwrap();
         let rows: Vec<Change> =
             (0..4).flat_map(|queue| (0..150).map(move |page| put_change(&[queue, page], &[page; 12_000]))).collect();
-        engine.preinsert_keys(&rows).unwrap();
+        engine.preinsert_keys(&mut rows.iter().map(Change::as_row)).unwrap();
         split_into_write_chunks(&rows).for_each(|chunk| engine.write_unsynced(chunk).unwrap());
         let log_end = engine.open.read().as_ref().unwrap().database.log_end_offset();
         assert!(log_end < 600 * 12_000 * 3 / 2, "{log_end}");

@@ -62,7 +62,7 @@ pub(crate) fn install_rows(
         read_rows(&*file, range, |_, mut rows| {
             rows.retain(|row| !AppliedState::is_applied_state_row(row, group));
             if preinserts {
-                engine.preinsert_keys(&rows)?;
+                engine.preinsert_keys(&mut rows.iter().map(Change::as_row))?;
             }
             write_rows(engine, &rows)
         })

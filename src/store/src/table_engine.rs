@@ -3,7 +3,7 @@
 use crate::group_log::EntryId;
 use crate::writer::STANDALONE_RAFT_TERM;
 use bytes::Bytes;
-use nightjar_base::{FrozenRows, ShardId};
+use nightjar_base::{ChangedRow, FrozenRows, ShardId};
 use nightjar_shard::{Change, Tables, TablesError};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ pub(crate) trait TableEngine: Tables + Send + Sync {
     }
     /// Inserts the keys of `changes` ahead of their values, to reduce write amplification. `changes` must be sorted by
     /// key and written next. Until then their rows have arbitrary values, even after a crash.
-    fn preinsert_keys(&self, _changes: &[Change]) -> Result<(), EngineError> {
+    fn preinsert_keys(&self, _changes: &mut dyn Iterator<Item = ChangedRow<'_>>) -> Result<(), EngineError> {
         Ok(())
     }
     /// Returns when everything that was written is on disk.
@@ -115,37 +115,33 @@ const MAX_CHUNK_ROWS: usize = 256;
 /// may exceed this limit.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
 
+/// The number of leading `rows` that form one chunk. It is at least 1, unless there are no rows.
+fn chunk_length<'a>(rows: impl Iterator<Item = ChangedRow<'a>>) -> usize {
+    let mut bytes = 0;
+    let fits = |(position, (key, value)): &(usize, ChangedRow<'_>)| {
+        bytes += key.len() + value.map_or(0, <[u8]>::len);
+        bytes <= MAX_CHUNK_BYTES || *position == 0
+    };
+    rows.take(MAX_CHUNK_ROWS).enumerate().take_while(fits).count()
+}
+
 /// Splits `changes` into chunks for [`TableEngine::write`].
 pub(crate) fn split_into_write_chunks(changes: &[Change]) -> impl Iterator<Item = &[Change]> {
     let mut rest = changes;
     std::iter::from_fn(move || {
-        let mut bytes = 0;
-        let fits = |change: &&Change| {
-            bytes += change.key.len() + change.value.as_ref().map_or(0, Vec::len);
-            bytes <= MAX_CHUNK_BYTES
-        };
-        let count = rest.iter().take(MAX_CHUNK_ROWS).take_while(fits).count().max(1).min(rest.len());
-        let (chunk, after) = rest.split_at(count);
+        let (chunk, after) = rest.split_at(chunk_length(rest.iter().map(Change::as_row)));
         rest = after;
         (!chunk.is_empty()).then_some(chunk)
     })
 }
 
-/// Splits frozen changes into batches for [`TableEngine::preinsert_keys`]. Batches are built lazily, because together
-/// they are as large as all changes.
-pub(crate) fn split_into_preinsert_batches(rows: &FrozenRows) -> impl Iterator<Item = Vec<Change>> {
-    const CHUNKS_PER_BATCH: usize = 8;
-    let mut rows = rows.iter();
+/// Like [`split_into_write_chunks`]. The chunks are copied lazily, because together they are as large as all changes.
+pub(crate) fn copy_into_write_chunks(rows: &FrozenRows) -> impl Iterator<Item = Vec<Change>> {
+    let mut rest = rows.iter();
     std::iter::from_fn(move || {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while batch.len() < CHUNKS_PER_BATCH * MAX_CHUNK_ROWS
-            && bytes < CHUNKS_PER_BATCH * MAX_CHUNK_BYTES
-            && let Some((key, value)) = rows.next()
-        {
-            bytes += key.len() + value.map_or(0, <[u8]>::len);
-            batch.push(Change { key: key.to_vec(), value: value.map(<[u8]>::to_vec) });
-        }
-        (!batch.is_empty()).then_some(batch)
+        let length = chunk_length(rest.clone());
+        let copy = |(key, value): ChangedRow<'_>| Change { key: key.to_vec(), value: value.map(<[u8]>::to_vec) };
+        (length > 0).then(|| rest.by_ref().take(length).map(copy).collect())
     })
 }
 
@@ -303,7 +299,7 @@ mod tests {
         let cut: Vec<&[Change]> = split_into_write_chunks(&changes).collect();
         assert_eq!(cut.concat(), changes);
         let frozen: FrozenRows = changes.iter().cloned().collect();
-        assert_eq!(split_into_preinsert_batches(&frozen).flatten().collect::<Vec<_>>(), cut.concat());
+        assert_eq!(copy_into_write_chunks(&frozen).collect::<Vec<_>>(), cut);
         for chunk in cut {
             let bytes: usize = chunk.iter().map(|c| c.key.len() + c.value.as_ref().unwrap().len()).sum();
             assert!(chunk.len() <= MAX_CHUNK_ROWS && bytes <= MAX_CHUNK_BYTES);

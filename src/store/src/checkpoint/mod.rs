@@ -16,7 +16,7 @@ use super::segment;
 use super::stats::Counters;
 use crate::compaction::TableSize;
 use crate::state_machine::StateMachine;
-use crate::table_engine::{AppliedState, EngineError, split_into_preinsert_batches, split_into_write_chunks};
+use crate::table_engine::{AppliedState, EngineError, copy_into_write_chunks};
 use crate::unlocked_reads::{FetchedRows, UnlockedShard};
 use nightjar_base::{FrozenRows, ShardId};
 use nightjar_platform::thread;
@@ -334,16 +334,12 @@ impl Checkpointer {
             let engine = &self.core.engine;
             // Write the rows without syncing, because recovery can restore them from the journal. The applied-state row
             // is written after the sync, and marks them as durable.
-            let written = split_into_preinsert_batches(changes)
-                .take_while(|_| self.check_not_abandoned().is_ok())
-                .try_for_each(|batch| {
-                    if self.has_ample_space {
-                        engine.preinsert_keys(&batch)?;
-                    }
-                    split_into_write_chunks(&batch)
-                        .take_while(|_| self.check_not_abandoned().is_ok())
-                        .try_for_each(|chunk| self.write_chunk(chunk))
-                });
+            let preinserted = if self.has_ample_space { engine.preinsert_keys(&mut changes.iter()) } else { Ok(()) };
+            let written = preinserted.and_then(|()| {
+                copy_into_write_chunks(changes)
+                    .take_while(|_| self.check_not_abandoned().is_ok())
+                    .try_for_each(|chunk| self.write_chunk(&chunk))
+            });
             self.check_not_abandoned()?;
             let written = written.and_then(|()| engine.sync()).and_then(|()| engine.write(last));
             match written {
