@@ -1,6 +1,7 @@
 //! Compresses pages and the blocks of topic indexes with Zstandard. Requires cluster protocol 6.
 
 use nightjar_base::TablesError;
+use std::cell::RefCell;
 
 /// Higher levels save a few percent, and take twice as long.
 const LEVEL: i32 = 1;
@@ -8,6 +9,11 @@ const LEVEL: i32 = 1;
 const MAX_BLOCK_BYTES: u64 = 64 << 20;
 /// The number of pages that are stored without an attempt after an incompressible one.
 const PAGES_SKIPPED_AFTER_FAILURE: u32 = 15;
+
+thread_local! {
+    /// Creating a context takes a tenth as long as decompressing a page.
+    static DECOMPRESSOR: RefCell<zstd::bulk::Decompressor<'static>> = RefCell::default();
+}
 
 /// Compresses a series of blocks. Each can be decompressed on its own.
 #[derive(Default)]
@@ -39,7 +45,8 @@ pub(crate) fn decompress(key: &[u8], compressed: &[u8]) -> Result<Vec<u8>, Table
     let length = zstd::zstd_safe::get_frame_content_size(compressed).ok().flatten();
     let length = length.filter(|length| *length <= MAX_BLOCK_BYTES);
     let length = length.ok_or_else(|| TablesError::corrupt(key, "its compressed length is invalid"))?;
-    zstd::bulk::decompress(compressed, length as usize).map_err(|error| TablesError::corrupt(key, error))
+    let block = DECOMPRESSOR.with_borrow_mut(|context| context.decompress(compressed, length as usize));
+    block.map_err(|error| TablesError::corrupt(key, error))
 }
 
 #[cfg(test)]
@@ -49,9 +56,9 @@ mod tests {
     #[test]
     fn damage_is_an_error() {
         let compressed = Compressor::default().compress(&[7; 5_000]);
-        assert_eq!(decompress(b"key", &compressed), Ok(vec![7; 5_000]));
         for length in 0..compressed.len() {
             assert!(matches!(decompress(b"key", &compressed[..length]), Err(TablesError::Corrupt { .. })));
+            assert_eq!(decompress(b"key", &compressed), Ok(vec![7; 5_000]));
         }
     }
 }

@@ -255,8 +255,8 @@ impl Freezer {
         pages.into_iter().map(|page| self.write_page(id, page)).collect()
     }
 
-    /// Packs the oldest unpacked entries of one queue, without compression. Returns the session and its new pages, or `None` if no entries
-    /// remain.
+    /// Packs the oldest unpacked entries of one queue, without compression. Returns the session and its new pages, or
+    /// `None` if no entries remain.
     pub(crate) fn pack_next_entries(&mut self) -> Option<(SessionId, Vec<PageRef>)> {
         let (id, mut tail) = self.unpacked_entries_by_queue.pop_first()?;
         let (mut packer, mut pages, until) =

@@ -22,9 +22,11 @@ use std::sync::Arc;
 const RECORD_HEADER_BYTES: usize = 18;
 const VERSION_WITH_ARRIVAL_TIME: u8 = 2;
 pub(crate) const COMPRESSED_VERSION: u8 = 3;
-/// The size of a page before compression. A larger page compresses only slightly better, and a query for one message
-/// must decompress all of it.
-pub(crate) const COMPRESSED_PAGE_BYTES: usize = 2 * parts::LENGTH;
+/// The size of a log's page before compression. Larger pages need fewer rows, but a query for one message must
+/// decompress its whole page.
+pub(crate) const LOG_PAGE_BYTES: usize = 3 * parts::LENGTH;
+/// The same for other queues, whose readers often take only a few entries at a time.
+const QUEUE_PAGE_BYTES: usize = 2 * parts::LENGTH;
 
 /// The location and extent of a stored page of queue entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,8 +117,9 @@ impl PageLimits {
     /// The limits of a page that will be compressed. The entry limit keeps its summary within one part. A log's weight
     /// is limited too, because the number of pages decides when they are indexed.
     pub(crate) fn compressed(is_log: bool) -> Self {
-        let weight_bytes = if is_log { 2 * COMPRESSED_PAGE_BYTES as u64 } else { u64::MAX };
-        Self { bytes: COMPRESSED_PAGE_BYTES, entries: 256, weight_bytes }
+        let (bytes, weight_bytes) =
+            if is_log { (LOG_PAGE_BYTES, 2 * LOG_PAGE_BYTES as u64) } else { (QUEUE_PAGE_BYTES, u64::MAX) };
+        Self { bytes, entries: 256, weight_bytes }
     }
 }
 

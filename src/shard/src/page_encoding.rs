@@ -10,7 +10,7 @@ use nightjar_base::parts;
 
 /// The approximate disk space of the keys of a page and its summary, and of the summary of one entry.
 const ROW_OVERHEAD_BYTES: usize = 80;
-const ENTRY_SUMMARY_BYTES: usize = 2;
+const ENTRY_SUMMARY_BYTES: usize = 1;
 
 /// The rows of a page.
 #[derive(Debug)]

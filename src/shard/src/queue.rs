@@ -9,8 +9,8 @@
 //! A freeze takes the tail and packs it into pages in steps. Until then, reads find those entries in a
 //! [`FrozenTail`](crate::frozen_tail::FrozenTail).
 //!
-//! Each entry's size and existence are always in memory, as a weight of up to two bytes. No decision therefore reads the tables
-//! or depends on when a freeze happened.
+//! Each entry's size and existence are always in memory, as a weight of up to two bytes. No decision therefore reads
+//! the tables or depends on when a freeze happened.
 //!
 //! The first entries are *in flight*: they were sent, or the client's send window has room for them. They are never
 //! dropped and do not count towards the limits [MQTT-4.4.0-1]. All other entries are *waiting*.

@@ -8,7 +8,6 @@ use crate::codec;
 use crate::page::PageRef;
 use bincode::Options as _;
 use nightjar_base::{TablesError, Wall};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// A page or message below this size gets no summary, because reading it in full costs less than writing a second row.
@@ -32,34 +31,31 @@ pub(crate) struct EntrySummary {
     pub(crate) expires: Option<Wall>,
 }
 
-/// An entry in a compact summary. This is a stored format.
-#[derive(Serialize, Deserialize)]
-enum CompactEntry {
-    /// An inline entry without flags or expiry that directly follows the previous one. The value is the difference of
-    /// their weights.
-    Plain(i16),
-    Full(EntrySummary),
-}
+/// A compact summary has the saved bytes, a byte for each entry, and the entries that such a byte cannot describe. This
+/// is a stored format.
+type CompactSummary<'a> = (u32, &'a [u8], Vec<EntrySummary>);
 
-/// The entry that [`CompactEntry::Plain`] describes.
-fn plain_entry(previous: &EntrySummary, difference: i16) -> EntrySummary {
-    let (offset, weight) = (previous.offset.wrapping_add(1), previous.weight.wrapping_add_signed(difference));
-    EntrySummary { offset, weight, ..EntrySummary::default() }
+/// The byte of an entry that is listed in full.
+const FULL_ENTRY: u8 = 0x80;
+
+/// The entry that any other byte describes. It directly follows the previous one, is inline, and has no flags or expiry.
+/// The byte is the signed difference of their weights.
+fn plain_entry(previous: &EntrySummary, byte: u8) -> EntrySummary {
+    let weight = previous.weight.wrapping_add_signed(byte.cast_signed().into());
+    EntrySummary { offset: previous.offset.wrapping_add(1), weight, ..EntrySummary::default() }
 }
 
 pub(crate) fn encode_compact_page(page: &PageRef, entries: &[EntrySummary]) -> Vec<u8> {
-    let mut previous = EntrySummary::default();
-    let compact = |entry: &EntrySummary| {
-        let previous = std::mem::replace(&mut previous, *entry);
-        let difference = entry.weight.wrapping_sub(previous.weight).cast_signed();
-        if plain_entry(&previous, difference) == *entry {
-            CompactEntry::Plain(difference)
-        } else {
-            CompactEntry::Full(*entry)
-        }
-    };
-    let entries: Vec<CompactEntry> = entries.iter().map(compact).collect();
-    encode(COMPACT_PAGE_SUMMARY_VERSION, page.part_count, &(page.saved_bytes, entries))
+    let (mut previous, mut bytes, mut full) = (&EntrySummary::default(), Vec::with_capacity(entries.len()), Vec::new());
+    for entry in entries {
+        let byte = entry.weight.wrapping_sub(previous.weight) as u8;
+        let byte = if plain_entry(previous, byte) == *entry { byte } else { FULL_ENTRY };
+        full.extend((byte == FULL_ENTRY).then_some(*entry));
+        bytes.push(byte);
+        previous = entry;
+    }
+    let summary: CompactSummary<'_> = (page.saved_bytes, &bytes, full);
+    encode(COMPACT_PAGE_SUMMARY_VERSION, page.part_count, &summary)
 }
 
 /// The contents of a page's summary.
@@ -71,20 +67,21 @@ pub(crate) struct PageSummary {
 
 /// Decodes a page's summary of any version. Returns `None` if the row holds the page itself.
 pub(crate) fn decode_page(key: &[u8], value: &[u8]) -> Result<Option<PageSummary>, TablesError> {
-    let compact = decode::<(u32, Vec<CompactEntry>)>(COMPACT_PAGE_SUMMARY_VERSION, key, value)?;
-    let Some((part_count, (saved_bytes, compact))) = compact else {
+    let compact = decode::<CompactSummary<'_>>(COMPACT_PAGE_SUMMARY_VERSION, key, value)?;
+    let Some((part_count, (saved_bytes, bytes, full))) = compact else {
         let summary = decode(PAGE_SUMMARY_VERSION, key, value)?;
         return Ok(summary.map(|(part_count, entries)| PageSummary { part_count, saved_bytes: 0, entries }));
     };
-    let mut previous = EntrySummary::default();
-    let expand = |entry| {
-        previous = match entry {
-            CompactEntry::Plain(difference) => plain_entry(&previous, difference),
-            CompactEntry::Full(entry) => entry,
+    let (mut entry, mut full, mut entries) =
+        (EntrySummary::default(), full.into_iter(), Vec::with_capacity(bytes.len()));
+    for &byte in bytes {
+        entry = match byte {
+            FULL_ENTRY => full.next().ok_or_else(|| TablesError::corrupt(key, "its summary is truncated"))?,
+            _ => plain_entry(&entry, byte),
         };
-        previous
-    };
-    Ok(Some(PageSummary { part_count, saved_bytes, entries: compact.into_iter().map(expand).collect() }))
+        entries.push(entry);
+    }
+    Ok(Some(PageSummary { part_count, saved_bytes, entries }))
 }
 
 /// Encodes a summary: the entry metadata of a page, or the expiry time of a message. `parts` is the number of parts of
@@ -97,13 +94,35 @@ pub(crate) fn encode(version: u8, parts: u16, contents: &impl Serialize) -> Vec<
 
 /// The inverse of [`encode`]. Returns `None` if the row has an earlier format, which holds the full contents instead of
 /// a summary.
-pub(crate) fn decode<T: DeserializeOwned>(
+pub(crate) fn decode<'a, T: Deserialize<'a>>(
     version: u8,
     key: &[u8],
-    value: &[u8],
+    value: &'a [u8],
 ) -> Result<Option<(u16, T)>, TablesError> {
     let (found, rest) = codec::split_version(key, value, version)?;
     (found == version)
         .then(|| bincode::options().deserialize(rest).map_err(|error| TablesError::corrupt(key, error)))
         .transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_compact_summary_keeps_every_difference_of_weights() {
+        let weights = (0..300).flat_map(|difference| [1_000, 1_000 + difference]);
+        let entry = |(offset, weight)| EntrySummary { offset, weight, is_qos0: offset == 7, ..EntrySummary::default() };
+        let entries: Vec<EntrySummary> = (0..).filter(|offset| *offset != 20).zip(weights).map(entry).collect();
+        let page = PageRef {
+            first_sequence: 1,
+            sequence_span: 601,
+            part_count: 2,
+            has_large_messages: false,
+            has_summary: true,
+            saved_bytes: 9,
+        };
+        let summary = decode_page(b"key", &encode_compact_page(&page, &entries)).ok().flatten().expect("a summary");
+        assert_eq!((summary.part_count, summary.saved_bytes, summary.entries), (2, 9, entries));
+    }
 }

@@ -17,14 +17,15 @@ use crate::freezer::Freezer;
 use crate::keys;
 use crate::page::PageRef;
 use crate::shard::Shard;
+use hashbrown::HashMap;
 use nightjar_base::internal::QueueId;
 use nightjar_base::{SessionId, TablesError, parts};
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
 /// Fewer pages than this get no segment, because reading them takes only milliseconds.
-const MIN_PAGES_PER_SEGMENT: usize = 256;
+const MIN_PAGES_PER_SEGMENT: usize = 192;
 const MAX_PAGES_PER_SEGMENT: usize = 2048;
 /// A segment ends early when its distinct topics need this much memory.
 const MAX_TOPIC_MEMORY_BYTES: usize = 8 << 20;

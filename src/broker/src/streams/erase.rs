@@ -19,7 +19,7 @@ use std::time::Duration;
 const MAX_UNWRITTEN_BYTES: u64 = 16 << 20;
 /// A checkpoint that does not fit the disk cannot be divided, and would block all publishers.
 const FREE_SPACE_PER_REWRITTEN_BYTE: u64 = 12;
-const BYTES_PER_PAGE: usize = 32 << 10;
+const BYTES_PER_PAGE: usize = 40 << 10;
 const MIN_PAGES_PER_OPERATION: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -21,11 +21,13 @@ impl Chunk {
         let present = || weights.iter().copied().filter(|&weight| weight != 0);
         let base = present().min().map_or(0, |smallest| smallest - 1);
         let width = (u16::BITS - present().max().map_or(0, |largest| largest - base).leading_zeros()) as usize;
-        let mut chunk = Self { base, width, bits: vec![0; CHUNK_LEN * width / 8 + size_of::<u32>()].into() };
-        for (at, weight) in weights.iter().enumerate() {
-            chunk.set(at, weight.saturating_sub(base));
+        let mut bits = vec![0; CHUNK_LEN * width / 8 + size_of::<u128>()];
+        // Eight weights fill exactly `width` bytes.
+        for (number, group) in weights.as_chunks::<8>().0.iter().enumerate() {
+            let word = group.iter().rfold(0, |word, weight| word << width | u128::from(weight.saturating_sub(base)));
+            bits[number * width..][..size_of::<u128>()].copy_from_slice(&word.to_le_bytes());
         }
-        chunk
+        Self { base, width, bits: bits.into() }
     }
 
     /// The four bytes that contain the weight `at`, the position of the first of them, and the weight's first bit.
@@ -42,9 +44,9 @@ impl Chunk {
         }
     }
 
-    fn set(&mut self, at: usize, distance: u16) {
+    fn mark_removed(&mut self, at: usize) {
         let (word, byte, bit) = self.word(at);
-        let word = word & !(((1 << self.width) - 1) << bit) | u32::from(distance) << bit;
+        let word = word & !(((1 << self.width) - 1) << bit);
         self.bits[byte..byte + size_of::<u32>()].copy_from_slice(&word.to_le_bytes());
     }
 }
@@ -94,7 +96,9 @@ impl Weights {
     pub(super) fn mark_removed(&mut self, at: usize) {
         let packed_len = self.packed_len();
         match self.packed.as_mut().filter(|_| at < packed_len) {
-            Some(packed) => packed.chunks[(packed.taken + at) / CHUNK_LEN].set((packed.taken + at) % CHUNK_LEN, 0),
+            Some(packed) => {
+                packed.chunks[(packed.taken + at) / CHUNK_LEN].mark_removed((packed.taken + at) % CHUNK_LEN)
+            }
             None => self.recent[at - packed_len] = Weight::REMOVED,
         }
     }

@@ -3,7 +3,7 @@
 
 use super::cursor::{Cursor, Location, intersection};
 use crate::access::{ShardAccess, StoredPage};
-use crate::page::COMPRESSED_PAGE_BYTES;
+use crate::page::LOG_PAGE_BYTES;
 use crate::shard::Shard;
 use crate::stored_entry::StoredEntry;
 use crate::topic_index::{Blocks, TopicRange};
@@ -180,7 +180,7 @@ impl StreamRead {
                 let matches = self.matches_near(cursor.next_offset());
                 let max_pages = match matches {
                     Some(_) => MAX_PAGES_PER_STEP,
-                    None => out.bytes_left.div_ceil(COMPRESSED_PAGE_BYTES).min(MAX_PAGES_PER_STEP),
+                    None => out.bytes_left.div_ceil(LOG_PAGE_BYTES).min(MAX_PAGES_PER_STEP),
                 };
                 let (mut pages, mut entries) = (0, 0);
                 let (offsets, pages) = cursor.select_pages(log, matches, |count| {
