@@ -12,18 +12,18 @@ use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
 use nightjar_router::{Recipient, Recipients};
 use nightjar_shard::QueueLimits;
+use smallvec::SmallVec;
 use std::borrow::Borrow;
 use std::collections::HashSet;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-/// The maximum number of routes in one connection's cache. The cache is cleared when it reaches this limit, or the
-/// following limit on recipients.
+/// The maximum number of routes in one connection's cache. A full cache keeps its routes for a while. A publisher that
+/// cycles through more topics would otherwise replace each route before using it again.
 const MAX_CACHED_ROUTES: usize = 1024;
 
+/// A cache is cleared when the routes that were offered to it reach this many receivers, or the following topic bytes.
 const MAX_CACHED_RECEIVERS: u32 = 16_384;
-
-/// The limit for the topic bytes in one connection's cache.
 const MAX_CACHED_TOPIC_BYTES: u32 = 256 * 1024;
 
 /// The bytes of each cache that are not charged to the memory budget.
@@ -53,7 +53,7 @@ pub(crate) struct Route {
     /// The subscribed bridges that are no longer configured. They are not in `recipients`, so they cause no refusal.
     pub(crate) deleted_bridges: Box<[Recipient<Arc<Subscriber>>]>,
     /// The streams that record the topic.
-    pub(crate) recording_streams: Box<[(ShardId, SessionId)]>,
+    pub(crate) recording_streams: SmallVec<[(ShardId, SessionId); 1]>,
     /// Whether the topic is reserved, so that clients may not publish to it.
     pub(crate) is_reserved_topic: bool,
     /// Whether the topic is that of a Sparkplug BIRTH.
@@ -136,9 +136,9 @@ impl Route {
 pub(crate) struct RouteCache {
     routes_version: u64,
     last_used_route: Option<Arc<Route>>,
-    /// The total number of receivers in the cached routes.
+    /// The total number of receivers in the routes that were offered since the cache was cleared.
     receiver_count: u32,
-    /// The total length of the cached topics.
+    /// The total length of their topics.
     topic_bytes: u32,
     memory_charge: Option<Box<MemoryCharge>>,
     /// Allocated only for a publisher with several topics.
@@ -229,8 +229,7 @@ impl RouteCache {
     pub(crate) fn insert(&mut self, route: &Arc<Route>) {
         let saturating_u32 = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
         let topic = saturating_u32(route.topic.len().max(route.topic_as_sent.len()));
-        if self.routes.as_ref().is_some_and(|routes| routes.len() >= MAX_CACHED_ROUTES)
-            || self.receiver_count >= MAX_CACHED_RECEIVERS
+        if self.receiver_count >= MAX_CACHED_RECEIVERS
             || self.topic_bytes.saturating_add(topic) > MAX_CACHED_TOPIC_BYTES
         {
             self.clear();
@@ -242,7 +241,9 @@ impl RouteCache {
             if routes.is_empty() {
                 routes.insert(RouteKeyedByTopic(before));
             }
-            routes.insert(RouteKeyedByTopic(Arc::clone(route)));
+            if routes.len() < MAX_CACHED_ROUTES {
+                routes.insert(RouteKeyedByTopic(Arc::clone(route)));
+            }
         }
     }
 }
@@ -266,7 +267,7 @@ mod tests {
             publisher_hashes: Source::default(),
             recipients: Recipients { receivers: Vec::new(), groups: Vec::new() },
             deleted_bridges: Box::default(),
-            recording_streams: Box::default(),
+            recording_streams: SmallVec::new(),
             is_reserved_topic: false,
             is_sparkplug_birth: false,
             publish_rights: TopicPublishRights::ALL,
@@ -308,6 +309,18 @@ mod tests {
             cache.enforce_memory_budget(&Arc::default(), memory_watermark);
             assert_eq!(cache.get(topic.as_bytes()).is_some(), is_kept);
         }
+    }
+
+    #[test]
+    fn a_full_cache_keeps_its_routes_until_many_others_were_offered() {
+        let mut cache = RouteCache::default();
+        let mut count_hits = |numbers: std::ops::Range<usize>| {
+            let is_hit =
+                |topic: &String| cache.get(topic.as_bytes()).ok_or_else(|| cache.insert(&route(topic))).is_ok();
+            numbers.map(|number| format!("{number:032}")).filter(is_hit).count()
+        };
+        assert_eq!([count_hits(0..2_000), count_hits(0..2_000)], [0, MAX_CACHED_ROUTES]);
+        assert!((0..20).any(|_| count_hits(5_000..5_500) == 500), "new topics never enter the cache");
     }
 
     #[test]

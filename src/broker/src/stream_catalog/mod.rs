@@ -17,6 +17,7 @@ use nightjar_mqtt::topic;
 use nightjar_policy::internal::{Resolver, STREAM_PREFIX, history_stream};
 use nightjar_shard::internal::{Expected, Feature, Op, Record, stream_id};
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -33,8 +34,9 @@ impl StoredRecord for Definition {
 }
 
 /// What this node knows of one stream.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct KnownStream {
+    pub(crate) id: QueueId,
     pub(crate) definition: Option<Definition>,
     pub(crate) configured_settings: Option<StreamSettings>,
 }
@@ -106,17 +108,17 @@ pub(crate) fn definitions<'a>(broker: &'a Broker, name: &str) -> Records<'a, Def
 }
 
 /// The streams that record a topic.
-pub(crate) fn streams_recording_topic(broker: &Broker, topic: &str) -> Box<[QueueId]> {
+pub(crate) fn streams_recording_topic(broker: &Broker, topic: &str) -> SmallVec<[QueueId; 1]> {
     let known = broker.stream_catalog.streams_by_name.load();
     // An older release would ignore the messages, so its replicas would differ.
     if known.is_empty() || !broker.cluster.supports(Feature::Streams) {
-        return Box::default();
+        return SmallVec::new();
     }
     let id = |(name, stream): (&String, &KnownStream)| {
         if stream.definition.is_none() {
             submit_definition(broker, name, stream.configured_settings.as_ref());
         }
-        id_of(broker, name)
+        stream.id
     };
     known.iter().filter(|(_, stream)| stream.records_topic(topic)).map(id).collect()
 }
@@ -146,13 +148,14 @@ pub(crate) fn on_records_changed(broker: &Broker, keys: &[Arc<str>]) {
 pub(crate) fn reload_catalog(broker: &Broker) {
     let _guard = broker.stream_catalog.reload_lock.lock();
     let mut known: BTreeMap<String, KnownStream> = BTreeMap::new();
+    let new = |name: &String| KnownStream { id: id_of(broker, name), definition: None, configured_settings: None };
     for shard in broker.shard_ids() {
         for (name, record) in Records::<Definition>::new(broker, shard).list_encoded("") {
-            known.entry(name).or_default().definition = Definition::from_record(&record);
+            known.entry(name).or_insert_with_key(new).definition = Definition::from_record(&record);
         }
     }
     for stream in &broker.limits.load().streams {
-        known.entry(stream.name.clone()).or_default().configured_settings = Some(StreamSettings::of(stream));
+        known.entry(stream.name.clone()).or_insert_with_key(new).configured_settings = Some(StreamSettings::of(stream));
     }
     if **broker.stream_catalog.streams_by_name.load() != known {
         broker.stream_catalog.streams_by_name.store(Arc::new(known));

@@ -84,15 +84,15 @@ impl Handle {
     #[doc(hidden)]
     #[must_use]
     pub fn streams(&self) -> Vec<StreamStatus> {
-        let status = |(name, KnownStream { definition, configured_settings: configured }): (&String, &KnownStream)| {
-            let mut definition = definition.clone().unwrap_or_default();
-            if let Some(settings) = configured {
+        let status = |(name, stream): (&String, &KnownStream)| {
+            let mut definition = stream.definition.clone().unwrap_or_default();
+            if let Some(settings) = &stream.configured_settings {
                 // The stored definition lags the configuration by up to a second, but recording follows the
                 // configuration immediately.
                 let node = self.broker.cluster.own_node_name().unwrap_or_default();
                 definition.apply_node_configuration(&node, Some(settings), |_| true, self.broker.clock.now());
             }
-            let (shard, id) = stream_catalog::id_of(&self.broker, name);
+            let (shard, id) = stream.id;
             let shard = self.broker.store.lock(shard);
             let sizes = shard.stream(id).map(|log| (log.queued(), log.queued_bytes(), shard.stream_stored_bytes(log)));
             let (messages, bytes, stored_bytes) = sizes.unwrap_or_default();
