@@ -97,6 +97,20 @@ fn an_idle_reader_misses_nothing_when_other_topics_are_trimmed() {
 }
 
 #[test]
+fn explain_knows_that_an_offline_reader_gets_a_recorded_topic() {
+    let admin = AdminClient::open(&[PLANT_STREAM_SETTING]);
+    let mut reader = Connect::v5("reader").persistent().open(&admin.broker);
+    reader.subscribe("$history/plant/+/a", 0);
+    reader.disconnect();
+    wait_until("the reader is offline", WAIT_TIMEOUT, || {
+        admin.ctl(&["explain", "reader", "plant/a"]).contains("offline")
+    });
+    let receives =
+        |topic| admin.get(&format!("/api/v1/explain?client=reader&topic={topic}")).json()["receives"] == true;
+    assert_eq!(["plant/a", "plant/b", "unrecorded/a"].map(receives), [true, false, false]);
+}
+
+#[test]
 fn a_plot_ignores_payloads_that_would_exhaust_the_memory() {
     let admin = AdminClient::open(&[PLANT_STREAM_SETTING]);
     let mut publisher = admin.broker.v5("publisher");

@@ -17,7 +17,7 @@ fn a_queue_larger_than_memory_is_recovered() {
     let limit = MemoryLimit::new("queue", MEMORY_LIMIT_MIB);
     let mut broker = limit.start(BROKER_SETTINGS);
     let reader = offline_subscriber(&broker, "reader", "t");
-    let message = |number: usize| Publish::new("t", format!("{number:9000}"));
+    let message = |number: usize| Publish::new("t", incompressible_bytes(number as u64, 9_000));
     assert_eq!(publish_all(&mut broker.v5("p"), (0..MESSAGE_COUNT).map(message)), 0);
     let running = peak_mib(&broker);
     broker.crash();
@@ -78,6 +78,29 @@ fn a_retained_message_in_many_queues_is_recovered() {
     assert!(tables < (DEVICE_COUNT * IMAGE_BYTES / 4) as u64, "the tables have {} MiB", tables >> 20);
 }
 
+#[test]
+fn the_readers_of_a_stream_share_a_large_message() {
+    const IMAGE_BYTES: usize = 2 << 20;
+    let limit = MemoryLimit::new("readers", MEMORY_LIMIT_MIB);
+    let mut broker = limit.start(&[BROKER_SETTINGS, &[r#"streams.images.topics=["image"]"#]].concat());
+    broker.v5("p").publish("image", vec![7; IMAGE_BYTES], 1);
+    broker.restart();
+    let mut readers: Vec<Client> = (0..200)
+        .map(|number| Connect::v5(&format!("device-{number}")).manual())
+        .enumerate()
+        .map(|(number, connect)| if number % 2 == 0 { connect.persistent() } else { connect }.open(&broker))
+        .collect();
+    for reader in &mut readers {
+        reader.send_subscribe(&[("$history/images/#", 1)], &[]);
+    }
+    for reader in &mut readers {
+        reader.recv();
+        assert_eq!(reader.expect_publish().payload.len(), IMAGE_BYTES);
+    }
+    broker.crash();
+    broker.v5("new").ping();
+}
+
 /// Asserts that the final checkpoint of a clean stop, and the next start, both fit in the memory limit.
 fn assert_survives_restart(mut broker: Broker) {
     assert!(broker.stop().success(), "it was killed");
@@ -102,7 +125,8 @@ fn a_queue_larger_than_memory_can_be_deleted() {
     let mut broker = limit.start(BROKER_SETTINGS);
     let long = offline_subscriber(&broker, "long", "t/#");
     offline_subscriber(&broker, "other", "t/both");
-    let pair = |_| [Publish::new("t/own", [7; 9_000]), Publish::new("t/both", [7; 1_100])];
+    let payload = incompressible_bytes(1, 9_000);
+    let pair = |_| [Publish::new("t/own", &payload), Publish::new("t/both", &payload[..1_100])];
     assert_eq!(publish_all(&mut broker.v5("p"), (0..18_000).flat_map(pair)), 0);
     broker.restart();
     long.clean(true).expiry(0).open(&broker).disconnect();

@@ -152,9 +152,11 @@ fn an_erasure_on_a_full_disk_blocks_no_publisher() {
     fs::remove_file(other).unwrap();
     occupy(&broker, 40);
     assert_eq!(broker.v5("publisher").publish("elsewhere", "message", 1), 0x10);
-    wait_until("the erasure succeeds", TIMEOUT, || {
-        broker.ctl_command(&["erase", "plant/3", "--yes"]).output().unwrap().status.success()
+    wait_until("checkpoints are not paused", TIMEOUT, || {
+        let log = broker.log();
+        log.matches("checkpoints are paused").count() == log.matches("checkpoints resume").count()
     });
+    broker.ctl(&["erase", "plant/3", "--yes"]);
     assert_eq!(broker.ctl_json(&["erase", "plant/3", "--dry-run"])["streams"], serde_json::json!({}));
     assert_eq!(broker.v5("publisher").retain("elsewhere", "message", 1), 0);
 }
@@ -277,4 +279,25 @@ fn a_node_with_a_full_disk_falls_behind_and_catches_up() {
         wait_until("the node catches up", TIMEOUT, || cluster.is_ready(2) && plant(&cluster[2], "messages") == 2_020);
         (0..3).for_each(|node| cluster.kill(node));
     }
+}
+
+#[test]
+fn a_node_is_replaced_on_a_disk_that_cannot_hold_its_snapshot_three_times() {
+    let journal = ["store.journal_budget=16MiB", "store.segment_size=2MiB", "store.checkpoint_size=8MiB"];
+    let settings = [&journal[..], &[PLANT_STREAM, "store.free_space_floor=16MiB"]].concat();
+    let mut cluster = Cluster::prepare_with_settings(3, &settings).start_all();
+    cluster.wait_for_voters();
+    publish_mb(&cluster[0], "plant/a", 100);
+    cluster.kill(2);
+    // The new disk hides the node's data.
+    let _disk = mount(&cluster[2], 220);
+    wait_until("the node can be replaced", TIMEOUT, || {
+        cluster.ctl_output(0, &["cluster", "replace", "n3"]).status.success()
+    });
+    cluster.launch(2);
+    wait_until("the new node has the stream", TIMEOUT, || {
+        cluster.is_ready(2) && plant(&cluster[2], "messages") == 1_000
+    });
+    assert_eq!(plant(&cluster[0], "messages"), 1_000);
+    (0..3).for_each(|node| cluster.kill(node));
 }

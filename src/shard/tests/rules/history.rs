@@ -268,6 +268,21 @@ fn a_query_reads_only_the_pages_of_its_topics() {
 }
 
 #[test]
+fn expiry_times_in_a_stream_take_no_memory_after_a_restart() {
+    // The pages of protocol 5 have the expiry times in their summaries.
+    for version in [5, NEWEST_PROTOCOL] {
+        let mut recorder = Recorder::new(0);
+        recorder.apply(Op::ActivateProtocol { version });
+        let mut message = Message::new("t", &[], b"value");
+        message.expires = Some(Wall(1 << 40));
+        (0..10_000).for_each(|_| recorder.publish(Arc::new(message.clone())));
+        recorder.fixture.reload();
+        let bytes = recorder.fixture.shard.stream(recorder.stream).unwrap().queue_memory();
+        assert!(bytes < 40_000, "{bytes} bytes with protocol {version}");
+    }
+}
+
+#[test]
 fn a_long_queue_is_compressed_only_after_finalization() {
     let [before, after] = [false, true].map(|is_finalized| {
         let mut fixture = Fixture::new();
