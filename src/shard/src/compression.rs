@@ -8,7 +8,7 @@ const LEVEL: i32 = 1;
 /// No block is longer. A greater length is damage, and must not exhaust the memory.
 const MAX_BLOCK_BYTES: u64 = 64 << 20;
 /// The number of pages that are stored without an attempt after an incompressible one.
-const PAGES_SKIPPED_AFTER_FAILURE: u32 = 15;
+const PAGES_SKIPPED_AFTER_FAILURE: u32 = 31;
 
 thread_local! {
     /// Creating a context takes a tenth as long as decompressing a page.
@@ -28,13 +28,14 @@ impl Compressor {
         context.compress(block).expect("the output has room for any input")
     }
 
-    /// Compresses a page if that saves at least an eighth of it.
+    /// Compresses a page if that saves at least half of it. Smaller savings come from topics and headers alone, and
+    /// would make incompressible payloads cost more CPU time.
     pub(crate) fn compress_if_worthwhile(&mut self, page: &[u8]) -> Option<Vec<u8>> {
         if let Some(fewer) = self.pages_to_skip.checked_sub(1) {
             self.pages_to_skip = fewer;
             return None;
         }
-        let compressed = Some(self.compress(page)).filter(|compressed| compressed.len() <= page.len() / 8 * 7);
+        let compressed = Some(self.compress(page)).filter(|compressed| compressed.len() <= page.len() / 2);
         self.pages_to_skip = if compressed.is_some() { 0 } else { PAGES_SKIPPED_AFTER_FAILURE };
         compressed
     }

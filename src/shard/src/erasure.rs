@@ -79,7 +79,7 @@ impl Erasure {
         access: &dyn ShardAccess,
         pages: &[PageRef],
     ) -> Result<Vec<RewrittenPage>, TablesError> {
-        let (mut compressor, mut rewritten) = (Compressor::default(), Vec::new());
+        let mut rewritten = Vec::new();
         for stored in access.read(|shard, tables| shard.copy_pages(tables, self.queue, pages))? {
             let (stored, mut contents, mut entries, mut released) = (stored.expand()?, vec![], vec![], vec![]);
             let mut page = PageRef { has_large_messages: false, saved_bytes: 0, ..stored.page };
@@ -96,6 +96,8 @@ impl Erasure {
                 entries.push(entry);
             }
             let packed = (!entries.is_empty()).then_some((page, contents, entries));
+            // A shared compressor would skip the pages after an incompressible one, and an erasure would enlarge them.
+            let mut compressor = Compressor::default();
             let new = packed.map(|packed| EncodedPage::compressed(packed, is_stream(self.queue), &mut compressor));
             rewritten.push(RewrittenPage { old: stored.page, new, released_messages: released });
         }

@@ -298,6 +298,18 @@ fn a_long_queue_is_compressed_only_after_finalization() {
 }
 
 #[test]
+fn random_payloads_are_not_compressed() {
+    let mut recorder = Recorder::new(1);
+    recorder.apply(Op::ActivateProtocol { version: NEWEST_PROTOCOL });
+    for _ in 0..1_000 {
+        let payload: Vec<u8> = (0..200).map(|_| recorder.random.below(256) as u8).collect();
+        recorder.publish(Arc::new(Message::new("plant/7/sensor-00007/telemetry", &[], &payload)));
+    }
+    recorder.fixture.reload();
+    assert!(table_bytes(&recorder.fixture.tables) > 250_000, "the topics and headers were compressed");
+}
+
+#[test]
 fn erased_dead_letters_leave_the_rows() {
     let mut fixture = Fixture::new();
     let (session, _) = fixture.attach(Attach::default());
