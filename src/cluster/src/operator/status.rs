@@ -111,6 +111,7 @@ pub(crate) struct GroupView {
     pub(crate) id: ShardId,
     pub(crate) leader: Option<NodeId>,
     pub(crate) members: Members,
+    committed_voters: BTreeSet<u64>,
     unapplied_entries: u64,
     incoming_snapshot: Option<SnapshotProgress>,
 }
@@ -126,6 +127,7 @@ impl GroupView {
                 id: group.id(),
                 leader: group.leader(),
                 members: group.members(),
+                committed_voters: group.committed_voters(),
                 unapplied_entries,
                 incoming_snapshot,
             }
@@ -133,9 +135,9 @@ impl GroupView {
         groups.all().map(snapshot).collect()
     }
 
-    /// Whether `node` is the leader or a voter of this group.
+    /// Whether `node` is the leader or a voter of this group. It counts as a voter until its removal is committed.
     pub(crate) fn is_leader_or_voter(&self, node: NodeId) -> bool {
-        self.leader == Some(node) || self.members.voters.contains(&node.0)
+        self.leader == Some(node) || self.members.voters.contains(&node.0) || self.committed_voters.contains(&node.0)
     }
 }
 
@@ -405,10 +407,20 @@ pub(crate) mod tests {
         GroupView {
             id: ShardId(id),
             leader: voters.first().copied().map(NodeId),
+            committed_voters: members.voters.clone(),
             members,
             unapplied_entries: 0,
             incoming_snapshot: None,
         }
+    }
+
+    #[test]
+    fn a_node_is_not_drained_until_the_change_of_voters_is_committed() {
+        let mut control = formed_control(4);
+        apply_control_op(&mut control, ControlOp::NodeDraining { id: NodeId(4), now: Wall(0) });
+        let (node, committed) = (control.node(NodeId(4)).expect("a member"), group_with_voters(0, &[1, 2, 3]));
+        let changing = GroupView { committed_voters: [1, 2, 3, 4].into(), ..committed.clone() };
+        assert_eq!([changing, committed].map(|group| is_drained(node, &[group])), [false, true]);
     }
 
     #[test]

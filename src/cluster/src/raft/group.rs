@@ -480,6 +480,11 @@ impl Group {
         Members::from_stored(&self.raft.server_metrics().borrow_watched().membership_config)
     }
 
+    /// The voters of the last committed membership. The group may need their votes until a later one is committed.
+    pub(crate) fn committed_voters(&self) -> BTreeSet<u64> {
+        self.raft.server_metrics().borrow_watched().committed_membership_config.membership().voter_ids().collect()
+    }
+
     /// The term and its leader, as far as this node knows.
     #[must_use]
     pub fn leadership(&self) -> Leadership {
