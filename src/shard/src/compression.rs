@@ -28,8 +28,8 @@ impl Compressor {
         context.compress(block).expect("the output has room for any input")
     }
 
-    /// Compresses a page if that saves at least half of it. Smaller savings come from topics and headers alone, and
-    /// would make incompressible payloads cost more CPU time.
+    /// Compresses a page if that saves at least half of it. With a lower threshold, pages of random payloads would be
+    /// compressed for their topics and headers alone, which is not worth the CPU time.
     pub(crate) fn compress_if_worthwhile(&mut self, page: &[u8]) -> Option<Vec<u8>> {
         if let Some(fewer) = self.pages_to_skip.checked_sub(1) {
             self.pages_to_skip = fewer;

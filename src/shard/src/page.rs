@@ -25,7 +25,7 @@ pub(crate) const COMPRESSED_VERSION: u8 = 3;
 /// The size of a log's page before compression. Larger pages need fewer rows, but a query for one message must
 /// decompress its whole page.
 pub(crate) const LOG_PAGE_BYTES: usize = 3 * parts::LENGTH;
-/// The same for other queues, whose readers often take only a few entries at a time.
+/// The size of the pages of other queues, whose readers often take only a few entries at a time.
 const QUEUE_PAGE_BYTES: usize = 2 * parts::LENGTH;
 
 /// The location and extent of a stored page of queue entries.

@@ -35,11 +35,11 @@ pub(crate) struct EntrySummary {
 /// is a stored format.
 type CompactSummary<'a> = (u32, &'a [u8], Vec<EntrySummary>);
 
-/// The byte of an entry that is listed in full.
+/// The byte that marks an entry that is listed in full.
 const FULL_ENTRY: u8 = 0x80;
 
-/// The entry that any other byte describes. It directly follows the previous one, is inline, and has no flags or expiry.
-/// The byte is the signed difference of their weights.
+/// Decodes a byte other than [`FULL_ENTRY`], which is the entry's weight minus that of the previous entry. Such an
+/// entry directly follows the previous one, is inline, and has no flags or expiry.
 fn plain_entry(previous: &EntrySummary, byte: u8) -> EntrySummary {
     let weight = previous.weight.wrapping_add_signed(byte.cast_signed().into());
     EntrySummary { offset: previous.offset.wrapping_add(1), weight, ..EntrySummary::default() }

@@ -18,12 +18,15 @@ use std::collections::HashSet;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-/// The maximum number of routes in one connection's cache. A full cache keeps its routes for a while. A publisher that
-/// cycles through more topics would otherwise replace each route before using it again.
+/// The maximum number of routes in one connection's cache. A full cache rejects new routes instead of being cleared.
+/// Otherwise a publisher that cycles through more topics would lose each route before using it again.
 const MAX_CACHED_ROUTES: usize = 1024;
 
-/// A cache is cleared when the routes that were offered to it reach this many receivers, or the following topic bytes.
+/// A cache is cleared when its routes have this many receivers in total. Rejected routes count too, so that new topics
+/// eventually enter a full cache.
 const MAX_CACHED_RECEIVERS: u32 = 16_384;
+
+/// The corresponding limit for the total length of the topics.
 const MAX_CACHED_TOPIC_BYTES: u32 = 256 * 1024;
 
 /// The bytes of each cache that are not charged to the memory budget.
@@ -136,7 +139,7 @@ impl Route {
 pub(crate) struct RouteCache {
     routes_version: u64,
     last_used_route: Option<Arc<Route>>,
-    /// The total number of receivers in the routes that were offered since the cache was cleared.
+    /// The total number of receivers in the cached and rejected routes.
     receiver_count: u32,
     /// The total length of their topics.
     topic_bytes: u32,

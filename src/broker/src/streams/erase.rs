@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// An erasure waits for a checkpoint once that must rewrite this much, so that it does not slow down publishers.
+/// An erasure pauses when the next checkpoint has this many bytes to rewrite, so that publishers are not slowed down.
 const MAX_UNWRITTEN_BYTES: u64 = 16 << 20;
 /// A checkpoint that does not fit the disk cannot be divided, and would block all publishers.
 const FREE_SPACE_PER_REWRITTEN_BYTE: u64 = 12;

@@ -111,6 +111,7 @@ pub(crate) struct GroupView {
     pub(crate) id: ShardId,
     pub(crate) leader: Option<NodeId>,
     pub(crate) members: Members,
+    /// The voters of the last committed membership. `members` may not be committed yet.
     committed_voters: BTreeSet<u64>,
     unapplied_entries: u64,
     incoming_snapshot: Option<SnapshotProgress>,
