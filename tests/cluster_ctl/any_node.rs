@@ -171,9 +171,13 @@ fn a_drained_node_restarts_without_a_critical_alert() {
     three.kill();
     three.launch();
     three.wait_for_status("it has rejoined", |seen| seen["state"] == "draining");
-    let alerts = three.alerts();
-    let has_alert = |kind: &str| alerts.iter().any(|alert| alert["kind"] == kind);
-    assert!(has_alert("node_drained") && !has_alert("not_serving"), "{alerts:?}");
+    // A node caches its alerts for a second, so the first response can describe its startup. The listeners stay closed,
+    // so a wrong `not_serving` would never clear.
+    wait_until("the node reports node_drained without not_serving", CLUSTER_TIMEOUT, || {
+        let alerts = three.alerts();
+        let has_alert = |kind: &str| alerts.iter().any(|alert| alert["kind"] == kind);
+        has_alert("node_drained") && !has_alert("not_serving")
+    });
 }
 
 #[test]
