@@ -42,20 +42,24 @@ impl Wall {
     }
 
     /// Parses a date, or a time with any UTC offset. Beyond RFC 3339, it accepts the forms that people and databases
-    /// write: without seconds, and with an offset in whole hours.
+    /// write: without seconds, and with an offset in whole hours, without a colon or after a space.
     #[doc(hidden)]
     #[must_use]
     pub fn from_zoned_date_time(text: &str) -> Option<Self> {
         let text = text.to_ascii_uppercase();
         let Some((date, time)) = text.split_once(['T', ' ']) else { return Self::from_date_time(&text) };
         let (clock, zone) = time.split_at(time.find(['Z', '+', '-'])?);
-        let (clock, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
+        let (clock, fraction) = clock.trim_end().split_once('.').unwrap_or((clock.trim_end(), "0"));
         let fraction = Some(fraction).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_digit()))?;
         let seconds = if clock.matches(':').count() == 1 { ":00" } else { "" };
         let local = Self::from_date_time(&format!("{date}T{clock}{seconds}.{fraction:.3}Z"))?.0;
         let offset_millis = |offset: &str| {
-            let minutes = if offset.len() == "00".len() { ":00" } else { "" };
-            Some(Self::from_date_time(&format!("1970-01-01T{offset}{minutes}:00Z"))?.0)
+            let (hours, minutes) = match offset.split_once(':') {
+                Some(parts) => parts,
+                None if offset.len() == "00".len() => (offset, "00"),
+                None => offset.split_at_checked(2).filter(|(_, minutes)| minutes.len() == 2)?,
+            };
+            Some(Self::from_date_time(&format!("1970-01-01T{hours}:{minutes}:00Z"))?.0)
         };
         match zone.split_at(1) {
             ("Z", "") => Some(Self(local)),

@@ -1,7 +1,8 @@
 //! Parses the JSON in payloads within a bound on memory. The text is measured first, because a parsed value can need a
 //! hundred times as much memory as its text.
 
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::{DeserializeOwned, DeserializeSeed, IgnoredAny};
+use std::marker::PhantomData;
 
 /// The limit on the values in the arrays and objects of a payload.
 pub const MAX_JSON_VALUES: usize = 65_536;
@@ -20,11 +21,20 @@ pub enum JsonError {
 /// # Errors
 /// If the payload is not JSON, or has too many values.
 pub fn parse_json_payload<T: DeserializeOwned>(text: &str) -> Result<T, JsonError> {
+    parse_json_payload_with(text, PhantomData)
+}
+
+/// Like [`parse_json_payload`], with a `builder` for the value.
+///
+/// # Errors
+/// If the payload is not JSON, or has too many values.
+pub fn parse_json_payload_with<'a, B: DeserializeSeed<'a>>(text: &'a str, builder: B) -> Result<B::Value, JsonError> {
     if text.len() > MAX_JSON_VALUES && JsonSize::of(text.as_bytes()).values > MAX_JSON_VALUES {
         // Check the syntax without building values, which the parser would allocate up to an error.
         return Err(serde_json::from_str::<IgnoredAny>(text).map_or(JsonError::Invalid, |_| JsonError::TooManyValues));
     }
-    serde_json::from_str(text).map_err(|_| JsonError::Invalid)
+    let mut parser = serde_json::Deserializer::from_str(text);
+    builder.deserialize(&mut parser).and_then(|value| parser.end().map(|()| value)).map_err(|_| JsonError::Invalid)
 }
 
 /// Upper bounds for the number of values and objects in a JSON text.

@@ -13,6 +13,7 @@ pub mod parts;
 mod queue_owner;
 mod tables;
 mod time;
+mod units;
 
 pub use frozen::{ChangedRow, ChangedRows, FrozenRows};
 pub use hash::fnv1a;
@@ -29,8 +30,12 @@ pub const LARGEST_CLUSTER_PACKET: u32 = 16 << 20;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::backoff::backoff_delay_ms;
-    pub use crate::json::{JsonError, JsonSize, MAX_JSON_VALUES, parse_json_payload};
+    pub use crate::json::{JsonError, JsonSize, MAX_JSON_VALUES, parse_json_payload, parse_json_payload_with};
     pub use crate::queue_owner::{BRIDGE_PREFIX, Owner};
+    pub use crate::units::{
+        AMBIGUOUS_UNIT_ADVICE, DURATION_UNITS, DurationError, EXPECTED_TIME, SIZE_UNITS, parse_duration, parse_size,
+        parse_time,
+    };
 
     /// Identifies a queue of any owner.
     pub type QueueId = (crate::ShardId, crate::SessionId);
