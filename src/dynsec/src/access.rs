@@ -176,11 +176,7 @@ impl RoleRights {
     pub fn acls(&self) -> impl Iterator<Item = (&Role, &Acl, Cow<'_, str>)> {
         let all = self.roles.iter().flat_map(|role| role.acls.iter().map(move |acl| (&**role, acl)));
         all.filter_map(|(role, acl)| {
-            Some((
-                role,
-                acl,
-                if acl.kind.is_literal() { Cow::from(&*acl.topic) } else { self.substitute_placeholders(&acl.topic)? },
-            ))
+            Some((role, acl, if acl.kind.is_literal() { Cow::from(&*acl.topic) } else { self.filter_of(acl)? }))
         })
     }
 
@@ -214,9 +210,8 @@ impl RoleRights {
     }
 
     fn acl_matches(&self, acl: &Acl, act: Act, topic: &str) -> bool {
-        let pattern = |compare: fn(&str, &str) -> bool| {
-            self.substitute_placeholders(&acl.topic).is_some_and(|pattern| compare(&pattern, topic))
-        };
+        let pattern =
+            |compare: fn(&str, &str) -> bool| self.filter_of(acl).is_some_and(|pattern| compare(&pattern, topic));
         match (acl.kind, act) {
             (AclKind::PublishClientSend, Act::Send) | (AclKind::PublishClientReceive, Act::Receive) => pattern(matches),
             (AclKind::SubscribeLiteral, Act::Subscribe) | (AclKind::UnsubscribeLiteral, Act::Unsubscribe) => {
@@ -227,6 +222,17 @@ impl RoleRights {
             }
             _ => false,
         }
+    }
+
+    /// The filter of an ACL with its placeholders filled in, if the ACL applies to this client.
+    fn filter_of<'a>(&self, acl: &'a Acl) -> Option<Cow<'a, str>> {
+        let fill = |level: &str| match level {
+            "%c" => Some(self.client_id.to_string()),
+            "%u" => self.user.as_deref().map(str::to_owned),
+            plain => Some(plain.to_owned()),
+        };
+        let for_deny = || filter_for_deny(&acl.topic, fill).map(Cow::Owned);
+        self.substitute_placeholders(&acl.topic).or_else(|| (!acl.allow).then(for_deny)?)
     }
 
     /// Substitutes the client identifier for each `%c` level of an ACL's filter, and the user name for each `%u` level.
@@ -253,6 +259,21 @@ impl RoleRights {
         }
         Some(Cow::Owned(filled))
     }
+}
+
+/// The filter of a deny rule for a client whose name does not fit into one topic level. `fill` substitutes the names in
+/// one level of `pattern`, or returns `None` if the client lacks a name.
+///
+/// A name with slashes becomes several levels. No topic can contain a wildcard, so a level in which the name has one
+/// denies every value.
+#[must_use]
+pub fn filter_for_deny(pattern: &str, fill: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let widen = |level: &str| if level.contains(['+', '#', '\0']) { "+".to_owned() } else { level.to_owned() };
+    let fill_level = |level: &str| match fill(level)? {
+        unchanged if unchanged == level => Some(unchanged),
+        filled => Some(levels(&filled).map(widen).collect::<Vec<_>>().join("/")),
+    };
+    Some(levels(pattern).map(fill_level).collect::<Option<Vec<_>>>()?.join("/"))
 }
 
 /// Strips the `$share/GROUP/` prefix from an ACL's filter. `$share/#` becomes `#`, since it allows every shared

@@ -6,7 +6,7 @@
 
 use crate::filter_sets::{covers, overlaps};
 use crate::lines::parse_lines;
-use crate::lint::suspicious_text_warning;
+use crate::lint::{FilterUse, suspicious_text_warning, topic_filter_warning};
 use crate::rights::{Entry, File, RuleSource, bits};
 use crate::{FileError, Subject};
 use nightjar_mqtt::topic;
@@ -18,7 +18,7 @@ use std::sync::Arc;
 const MAX_COMPARED_DENY_LINES: usize = 64;
 
 /// A parsed ACL file.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Acl {
     file: Arc<str>,
     lines_by_user: BTreeMap<String, Vec<Entry>>,
@@ -49,13 +49,13 @@ impl Acl {
 
     fn add_line(&mut self, number: usize, text: &str, user: &mut Option<String>) -> Result<(), String> {
         let (keyword, rest) = text.split_once([' ', '\t']).unwrap_or((text, ""));
-        let typo = |text| suspicious_text_warning(text).map(|problem| FileError { line: number, problem });
+        let typo = |problem| FileError { line: number, problem };
         let rest = rest.trim();
         match keyword {
             "user" if rest.is_empty() => Err("expected a name after user".to_owned()),
             "user" => {
                 self.lines_by_user.entry(rest.to_owned()).or_default();
-                self.typo_warnings.extend(typo(rest));
+                self.typo_warnings.extend(suspicious_text_warning(rest).map(typo));
                 *user = Some(rest.to_owned());
                 Ok(())
             }
@@ -63,7 +63,7 @@ impl Acl {
                 let (allow, actions, filter) = parse_access(rest)?;
                 topic::validate_filter(filter)
                     .map_err(|error| format!("{filter:?} is not a valid topic filter: {error}"))?;
-                self.typo_warnings.extend(typo(filter));
+                self.typo_warnings.extend(topic_filter_warning(filter, FilterUse::Rule).map(typo));
                 if keyword == "topic" && (filter.contains("%u") || filter.contains("%c")) {
                     let problem = format!("{filter:?} is matched literally: %u and %c need a pattern line");
                     self.typo_warnings.push(FileError { line: number, problem });

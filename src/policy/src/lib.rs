@@ -64,6 +64,7 @@ pub mod internal {
     pub use crate::client_ids::{qualified_client_id, sent_client_id};
     pub use crate::decide::Request;
     pub use crate::filter_sets::intersection;
+    pub use crate::lint::{FilterUse, bridge_filter_warnings, topic_filter_warning};
     pub use crate::name::{HISTORY_PREFIX, Name, Prefix, Resolver, STREAM_PREFIX, history_stream};
     pub use crate::warnings::{Reach, mount_point_warning};
 }
@@ -77,7 +78,7 @@ use std::fmt;
 use std::sync::Arc;
 
 /// The access rules in effect.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Policy {
     /// No rules: every client may do everything.
     Open,

@@ -38,6 +38,52 @@ pub(crate) fn suspicious_text_warning(text: &str) -> Option<String> {
     Some(format!("{text:?} is matched literally: {cause}"))
 }
 
+/// Where a topic filter is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FilterUse {
+    /// In an access rule, which has placeholders.
+    Rule,
+    /// In a stream, where no quotes show that a space is intended.
+    Stream,
+    /// In another setting.
+    Setting,
+}
+
+/// A warning if a valid topic filter is probably a mistake, such as a list or a filter with `*`.
+#[must_use]
+pub fn topic_filter_warning(filter: &str, usage: FilterUse) -> Option<String> {
+    let is_placeholder = |level: &str| {
+        ["%u", "%c", "%U", "%C", "${"].iter().any(|mark| level.contains(mark))
+            || matches!(level.as_bytes(), [b'{', .., b'}'] | [b'<', .., b'>'])
+    };
+    let cause = if usage != FilterUse::Rule && topic::levels(filter).any(is_placeholder) {
+        "there are no placeholders here; write + for any one level"
+    } else if usage != FilterUse::Rule && filter.starts_with('!') {
+        "! does not negate"
+    } else if let Some(warning) = suspicious_text_warning(filter) {
+        return Some(warning);
+    } else if filter.contains(',') {
+        "a comma does not separate filters; write each filter separately"
+    } else if topic::levels(filter).any(|level| level.trim() != level) {
+        "a level begins or ends with a space; remove it"
+    } else if usage == FilterUse::Stream && filter.contains(char::is_whitespace) {
+        "it matches only topics that contain this space; a stream takes one filter in each entry, without options"
+    } else {
+        return None;
+    };
+    Some(format!("{filter:?} is matched literally: {cause}"))
+}
+
+/// The warnings about the settings `topics` and `exclude` of a bridge. Each begins with the setting's name.
+#[must_use]
+pub fn bridge_filter_warnings(rules: &[String], exclude: &[String]) -> Vec<String> {
+    let check = |filter: &str| topic_filter_warning(filter, FilterUse::Setting);
+    let rules = rules.iter().filter_map(|line| line.parse::<crate::TopicRule>().ok());
+    let in_rules = rules.filter_map(|rule| check(rule.local_filter()).or_else(|| check(rule.remote_filter())));
+    let excluded = exclude.iter().filter_map(|filter| check(filter)).map(|warning| format!("exclude: {warning}"));
+    in_rules.map(|warning| format!("topics: {warning}")).chain(excluded).collect()
+}
+
 /// The warnings for a rules file, ordered by line. `external_groups` says that credentials can name groups that the
 /// file does not define.
 pub(crate) fn rules_file_warnings(rules: &Rules, external_groups: bool) -> Vec<FileError> {

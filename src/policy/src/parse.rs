@@ -8,7 +8,7 @@
 use crate::FileError;
 use crate::filter_list::split_filters;
 use crate::lines::parse_lines;
-use crate::lint::suspicious_text_warning;
+use crate::lint::{FilterUse, suspicious_text_warning, topic_filter_warning};
 use crate::pattern::Pattern;
 use crate::rights::{RuleSource, bits};
 use crate::rules::{Condition, Group, Name, Rule, Rules};
@@ -100,12 +100,12 @@ impl Words<'_> {
         if !word.quoted && matches!(&*word.text, "%u" | "%c") {
             self.warnings.push(format!("{:?} is matched literally: placeholders work only in filters", word.text));
         }
-        self.check_for_typos(word);
+        self.check_for_typos(word, suspicious_text_warning);
     }
 
     /// Warns about a probable typo in `word`, unless double quotes show that it is meant literally.
-    fn check_for_typos(&mut self, word: &Word) {
-        self.warnings.extend(suspicious_text_warning(&word.text).filter(|_| !word.quoted));
+    fn check_for_typos(&mut self, word: &Word, lint: fn(&str) -> Option<String>) {
+        self.warnings.extend(lint(&word.text).filter(|_| !word.quoted));
     }
 }
 
@@ -151,7 +151,7 @@ fn parse_rule(allow: bool, words: &mut Words<'_>, file: &Arc<str>, line: usize) 
     let (written, comment) = split_filters(words.rest)?;
     let mut filters = Vec::new();
     for word in written {
-        words.check_for_typos(&word);
+        words.check_for_typos(&word, |filter| topic_filter_warning(filter, FilterUse::Rule));
         let literal = word.text.strip_prefix('=');
         filters.push((literal.is_some(), Pattern::parse(literal.unwrap_or(&word.text))?));
     }

@@ -1,6 +1,8 @@
 //! Topic filters with placeholders for user name and client identifier.
 
 use crate::Subject;
+use crate::acl::substitute_placeholders;
+use nightjar_dynsec::internal::filter_for_deny;
 use nightjar_mqtt::topic;
 use std::sync::Arc;
 
@@ -34,6 +36,13 @@ impl Pattern {
     /// The pattern as it was written.
     pub(crate) fn text(&self) -> &str {
         &self.text
+    }
+
+    /// Like [`Self::for_subject`] for an allow rule. A deny rule also applies to a name that does not fit into one
+    /// level, as [`filter_for_deny`] describes.
+    pub(crate) fn for_rule(&self, subject: &Subject<'_>, allow: bool) -> Option<Arc<str>> {
+        let for_deny = || filter_for_deny(&self.text, |level| substitute_placeholders(level, subject)).map(Arc::from);
+        self.for_subject(subject).or_else(|| (!allow).then(for_deny)?)
     }
 
     /// The filter with a client's user name and client ID substituted. `None` if it needs a name that the client does

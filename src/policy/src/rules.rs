@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A rules file.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Rules {
     pub(crate) rules: Vec<Rule>,
     pub(crate) groups: BTreeMap<String, Group>,
@@ -18,7 +18,7 @@ pub struct Rules {
 }
 
 /// A group of users, merged from all `group` lines with its name.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Group {
     /// The number of the group's first line.
     pub(crate) line: usize,
@@ -26,7 +26,7 @@ pub(crate) struct Group {
 }
 
 /// An `allow` or `deny` line of a rules file.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Rule {
     pub(crate) allow: bool,
     /// Conditions that must all be met.
@@ -146,8 +146,10 @@ impl Rules {
     fn select_entries(&self, subject: &Subject<'_>, applies: impl Fn(&Rule) -> bool) -> File {
         let mut entries = Vec::new();
         for rule in self.rules.iter().filter(|rule| applies(rule)) {
-            let filters =
-                rule.filters.iter().filter_map(|(exact, pattern)| Some((*exact, pattern.for_subject(subject)?)));
+            let filters = rule
+                .filters
+                .iter()
+                .filter_map(|(exact, pattern)| Some((*exact, pattern.for_rule(subject, rule.allow)?)));
             for (exact, filter) in filters {
                 let (allow, actions, qos) = (rule.allow, rule.actions, rule.qos_mask);
                 entries.push(Entry {

@@ -4,8 +4,9 @@
 use crate::decide::{Decision, Request, strip_share_prefix};
 use crate::examples::example_topics;
 use crate::filter_sets::overlaps;
-use crate::lint::suspicious_text_warning;
+use crate::lint::{FilterUse, suspicious_text_warning, topic_filter_warning};
 use crate::name::Name;
+use crate::name::{HISTORY_PREFIX, STREAM_PREFIX};
 use crate::rights::{Entry, bits};
 use crate::{FileError, Policy, Rights, RuleRef};
 use nightjar_dynsec::{Acl, Decision as RoleDecision};
@@ -33,6 +34,9 @@ impl Reach {
         if let Some((_, prefix)) = removed.iter().find(|(is_removed, prefix)| *is_removed && filter.starts_with(prefix))
         {
             return Some(format!("the {prefix} filter never matches: rules apply to the topic without this prefix"));
+        }
+        if let Some(why) = why_stream_rule_never_matches(filter) {
+            return Some(why);
         }
         let first = self.mount_points.first()?;
         let topics = placeholders_as_wildcards(filter);
@@ -67,7 +71,7 @@ impl Reach {
             return Some(format!("{:?} never matches: roles see it as \"$share/{}\"", acl.topic, acl.topic));
         }
         let topics = strip_share_prefix(&acl.topic).unwrap_or(&acl.topic);
-        acl.typo().or_else(|| suspicious_text_warning(topics)).or_else(|| self.why_never_matches(topics))
+        acl.typo().or_else(|| topic_filter_warning(topics, FilterUse::Rule)).or_else(|| self.why_never_matches(topics))
     }
 
     /// A warning about the rules in a client's token or in the response of the login service.
@@ -80,9 +84,21 @@ impl Reach {
                 return Some(format!("{filter:?} probably never matches: write EMQX rules without the mount point"));
             }
             let reach = if *is_relative { &unmounted } else { &mounted };
-            suspicious_text_warning(filter).or_else(|| reach.why_never_matches(filter))
+            topic_filter_warning(filter, FilterUse::Rule).or_else(|| reach.why_never_matches(filter))
         })
     }
+}
+
+/// The reason why a rule has no effect on the readers of a stream, if it is written like their subscriptions.
+fn why_stream_rule_never_matches(filter: &str) -> Option<String> {
+    let rest = filter.strip_prefix(STREAM_PREFIX).or_else(|| filter.strip_prefix(HISTORY_PREFIX))?;
+    let (name, topics) = rest.split_once('/').unwrap_or((rest, "#"));
+    (filter.starts_with(HISTORY_PREFIX) || name.contains('@') || topics != "#").then(|| {
+        let name = name.split('@').next().unwrap_or(name);
+        let stream = format!("write {STREAM_PREFIX}{name} for the whole stream");
+        let topics = if topics == "#" { String::new() } else { format!(", or {topics} for these topics") };
+        format!("{filter:?} never matches the reader of a stream: {stream}{topics}")
+    })
 }
 
 /// Replaces the levels that have a placeholder with `+`.
