@@ -1,5 +1,6 @@
 //! Settings of authentication, access rules and the admin API.
 
+use crate::admin_roles::{AdminRole, READ_ROLE_KEYWORDS, UserRoles};
 use crate::auth_method::AuthMethod;
 use crate::reader::Reader;
 use crate::referenced_files::Credential;
@@ -123,6 +124,8 @@ pub enum HttpBody {
 struct PathOrUrl;
 
 impl ValueType<PathBuf> for PathOrUrl {
+    const IS_FREE_TEXT: bool = true;
+
     fn read(&self, found: &RawValue) -> Option<PathBuf> {
         FilePath.read(found)
     }
@@ -334,6 +337,8 @@ section! {
         token: Option<Secret> = None, OrKeyword("auto", SecretString(16)) => bearer_token();
         /// API token with read-only access.
         read_token: Option<Secret> = None, OrKeyword("none", SecretString(16)) => bearer_token();
+        /// [Role](accounts.md#roles) of `read_token`. Unlike a viewer, a monitor sees no payloads and no audit log.
+        read_token_role: AdminRole = AdminRole::Viewer, READ_ROLE_KEYWORDS => protects("the limit on admin.read_token");
         /// Serves `/metrics` without a token. Metrics contain no client IDs or topic names.
         open_metrics: bool = true, Flag => protects("the token for metrics");
         /// Enables the web dashboard.
@@ -369,6 +374,11 @@ section! {
         sso_user_claim: String = "email".to_owned(), AnyString;
         /// Claim with the user's groups.
         sso_groups_claim: String = "groups".to_owned(), AnyString => protects("a custom groups claim");
+        /// Roles of individual users, by the value of `sso_user_claim`. An e-mail address counts only if the token has
+        /// `email_verified`.
+        sso_users: Vec<(String, AdminRole)> = Vec::new(), UserRoles;
+        /// Groups whose members are monitors.
+        sso_monitors: Vec<String> = Vec::new(), GROUP_NAME_LIST;
         /// Groups whose members are viewers.
         sso_viewers: Vec<String> = Vec::new(), GROUP_NAME_LIST;
         /// Groups whose members are operators.
@@ -397,7 +407,8 @@ impl Admin {
         };
         let problem = "expected as many keys as certificates, in the same order";
         require(self.certificate.len() == self.key.len(), "admin.key", problem);
-        let has_groups = [&self.sso_viewers, &self.sso_operators, &self.sso_administrators].map(Vec::len) != [0; 3];
+        let groups = [&self.sso_monitors, &self.sso_viewers, &self.sso_operators, &self.sso_administrators];
+        let has_roles = groups.map(Vec::len) != [0; 4] || !self.sso_users.is_empty();
         if self.sso_issuer.is_none() {
             return;
         }
@@ -408,8 +419,9 @@ impl Admin {
         let problem = "this is also in auth.jwt_audience, so the tokens of devices would be accepted: \
              register the dashboard as a separate application";
         require(!is_device_audience, "admin.sso_audience", problem);
-        let problem = "no group has a role: set admin.sso_viewers, admin.sso_operators or admin.sso_administrators";
-        require(has_groups, "admin.sso_issuer", problem);
+        let problem = "no group has a role: set admin.sso_viewers, admin.sso_operators or admin.sso_administrators, or list \
+             users in admin.sso_users";
+        require(has_roles, "admin.sso_issuer", problem);
         let is_header_name = self.sso_header.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         require(is_header_name, "admin.sso_header", "expected a header name, such as X-Forwarded-Access-Token");
         let is_link = |url: &String| ["/", "https://", "http://"].iter().any(|start| url.starts_with(start));

@@ -126,12 +126,14 @@ macro_rules! bridge {
             pub name: String,
             /// The sink settings, if this bridge is a sink (HTTP, PostgreSQL or Kafka). `address` is then empty.
             pub sink: Option<Sink>,
+            /// The values that the bridge's settings have taken from the environment.
+            pub substitutions: crate::masking::Substitutions,
             $( $(#[doc = $doc])+ pub $field: $type, )+
         }
 
         impl Default for Bridge {
             fn default() -> Self {
-                Self { name: "NAME".to_owned(), sink: None, $( $field: $default, )+ }
+                Self { name: "NAME".to_owned(), sink: None, substitutions: Default::default(), $( $field: $default, )+ }
             }
         }
 
@@ -144,6 +146,7 @@ macro_rules! bridge {
                     name: name.to_owned(),
                     sink: Sink::read(name, reader),
                     $( $field: reader.value(&key(stringify!($field)), &$kind, default.$field), )+
+                    substitutions: reader.substitutions.of_table(&format!("bridges.{name}")),
                 }
             }
 
@@ -351,6 +354,8 @@ pub struct ShownSetting {
     pub key: String,
     /// The value as in the configuration file, with secrets masked.
     pub value: serde_json::Value,
+    /// The value for an administrator who edits the bridge. It has the path of a webhook, and text from variables.
+    pub editable_value: serde_json::Value,
     /// Whether the whole value is a secret.
     pub is_secret: bool,
     /// Whether the value is the default.
@@ -365,13 +370,15 @@ impl Bridge {
     pub fn shown_settings(&self) -> Vec<ShownSetting> {
         let default = Self { name: self.name.clone(), ..Self::defaults(self.preset, self.sink.is_some()) };
         let defaults = Self { preset: Preset::None, ..default }.describe_all_settings();
-        let show = |SettingInfo { key, value, expected, role, .. }| ShownSetting {
-            is_secret: role.is_secret,
-            is_default: defaults.iter().any(|default| default.key == key && default.value == value),
-            key: key.rsplit('.').next().unwrap_or_default().to_owned(),
-            // The TOML form of every value is also valid JSON.
-            value: serde_json::from_str(&value).unwrap_or(serde_json::Value::String(value)),
-            expected,
+        // The TOML form of every value is also valid JSON.
+        let to_json = |value: String| serde_json::from_str(&value).unwrap_or(serde_json::Value::String(value));
+        let show = |setting: SettingInfo| ShownSetting {
+            is_secret: setting.role.is_secret,
+            is_default: defaults.iter().any(|default| default.key == setting.key && default.value == setting.value),
+            key: setting.key.rsplit('.').next().unwrap_or_default().to_owned(),
+            value: to_json(self.substitutions.show(&setting)),
+            editable_value: to_json(setting.value),
+            expected: setting.expected,
         };
         self.describe().into_iter().map(show).collect()
     }

@@ -4,7 +4,6 @@ use crate::effective::all_settings;
 use crate::internal::{Bridge, Config, Listener, Loaded, Stream};
 use crate::names::documented_setting_name;
 use crate::setting::SettingInfo;
-use crate::sink_address::mask_http_paths;
 use std::collections::BTreeMap;
 use zeroize::Zeroizing;
 
@@ -53,15 +52,20 @@ impl Config {
     /// values from `started`, the configuration at startup.
     #[must_use]
     pub fn shared_values(&self, started: &Self) -> BTreeMap<String, SharedValue> {
-        let reloaded = self.non_default_settings().into_iter().filter(|setting| !setting.role.needs_restart());
-        let kept = started.non_default_settings().into_iter().filter(|setting| setting.role.needs_restart());
-        let shared =
-            reloaded.chain(kept).filter(|setting| !setting.role.is_per_node || setting.role.protects.is_some());
-        let shared = shared.map(|SettingInfo { key, value: shown, masked_text, role, .. }| {
-            let exact = Zeroizing::new(format!("{shown}{}", masked_text.as_ref().map_or("", |text| text)));
-            let shown = if key.starts_with("bridges.") { mask_http_paths(&shown) } else { shown };
-            (documented_setting_key(&key), SharedValue { shown, exact: (!role.is_per_node).then_some(exact) })
-        });
+        let shared_by = |config: &Self, needs_restart: bool| {
+            let mut settings = config.non_default_settings();
+            settings.retain(|SettingInfo { role, .. }| {
+                role.needs_restart() == needs_restart && (!role.is_per_node || role.protects.is_some())
+            });
+            let share = |setting: SettingInfo| {
+                let shown = config.substitutions.show(&setting);
+                let SettingInfo { key, value, masked_text, role, .. } = setting;
+                let exact = Zeroizing::new(format!("{value}{}", masked_text.as_ref().map_or("", |text| text)));
+                (documented_setting_key(&key), SharedValue { shown, exact: (!role.is_per_node).then_some(exact) })
+            };
+            settings.into_iter().map(share).collect::<Vec<_>>()
+        };
+        let shared = shared_by(self, false).into_iter().chain(shared_by(started, true));
         let tables =
             self.named_table_keys().map(|table| (table, SharedValue { shown: "configured".to_owned(), exact: None }));
         shared.chain(tables).collect()

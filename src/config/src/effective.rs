@@ -126,7 +126,8 @@ impl Loaded {
     pub fn in_force(&self, started: &Config) -> String {
         let Changes { needs_restart, fixed, .. } = started.changes(&self.config);
         let old = config_tables(started).into_iter().flat_map(|table| table.settings);
-        let old: BTreeMap<String, String> = old.map(|setting| (setting.key, setting.value)).collect();
+        let old: BTreeMap<String, String> =
+            old.map(|setting| (setting.key.clone(), started.substitutions.show(&setting))).collect();
         let mut text = String::new();
         let presets = preset_names_by_key(&self.config);
         for table in config_tables(&self.config) {
@@ -135,7 +136,8 @@ impl Loaded {
                 let default =
                     || presets.get(&setting.key).map_or_else(|| "default".into(), |preset| format!("preset {preset}"));
                 let origin = self.origins.get(&setting.key).map_or_else(default, ToString::to_string);
-                let (name, SettingInfo { key, value, .. }) = (documented_setting_name(&setting.key), &setting);
+                let (key, value) = (&setting.key, self.config.substitutions.show(&setting));
+                let name = documented_setting_name(key);
                 let _ = match old.get(key).filter(|_| needs_restart.contains(key) || fixed.contains(key)) {
                     Some(old) => {
                         writeln!(text, "{name} = {old} # in effect since startup; not applied: {value}, {origin}")

@@ -7,6 +7,7 @@ use super::reader::{Origin, RawConfig};
 use crate::error::ConfigError;
 use crate::internal::Config;
 use crate::value::RawValue;
+use crate::value::network::Secret;
 use config::{File, FileFormat, Map, Source, Value, ValueKind};
 use nightjar_platform::access;
 use std::collections::HashMap;
@@ -85,10 +86,12 @@ fn read_config_file(path: &Path, environment: &[(OsString, OsString)], raw: &mut
         problem,
     })?;
     raw.files.push(path.to_owned());
-    raw.substituted_variables
-        .extend(text.split("${").skip(1).filter_map(|rest| Some(rest.split_once([':', '}'])?.0.to_owned())));
+    raw.substituted_variables.extend(variable_names(&text).map(str::to_owned));
     for (key, found, line) in parse(path, &text)? {
         let origin = origin(line);
+        let names = found.texts().iter().flat_map(|text| variable_names(text));
+        let values = names.filter_map(|name| variable_value(name, environment)).filter(|value| !value.is_empty());
+        raw.substituted_values.extend(values.map(|value| (origin.clone(), Secret::new(value))));
         match reject_emqx_placeholders(&key, &found).and_then(|()| substitute_variables(found, environment)) {
             Ok(found) => drop(raw.values.insert(key, (found, origin))),
             Err(problem) => {
@@ -99,6 +102,14 @@ fn read_config_file(path: &Path, environment: &[(OsString, OsString)], raw: &mut
         }
     }
     Ok(())
+}
+
+fn variable_names(text: &str) -> impl Iterator<Item = &str> {
+    text.split("${").skip(1).filter_map(|rest| Some(rest.split_once([':', '}'])?.0))
+}
+
+fn variable_value<'e>(name: &str, environment: &'e [(OsString, OsString)]) -> Option<&'e str> {
+    environment.iter().find(|(variable, _)| variable == name).and_then(|(_, value)| value.to_str())
 }
 
 /// Parses a config file into its keys and values, each with its line number.
@@ -163,9 +174,7 @@ fn substitute_in_text(text: &str, environment: &[(OsString, OsString)]) -> Resul
             return Err("expected } after the variable name; write $${ for a literal ${".to_owned());
         };
         let (name, default) = variable.split_once(":-").map_or((variable, None), |(name, or)| (name, Some(or)));
-        let set =
-            environment.iter().find(|(variable_name, _)| variable_name == name).and_then(|(_, value)| value.to_str());
-        match set.or(default) {
+        match variable_value(name, environment).or(default) {
             Some(value) => expanded.push_str(value),
             None => {
                 return Err(format!(

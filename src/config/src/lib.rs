@@ -13,6 +13,7 @@
 //! An unknown key, a wrong type, an invalid value or an unreadable file is an error, and any error prevents startup.
 
 mod access_sections;
+mod admin_roles;
 mod auth_method;
 mod bridge;
 mod changes;
@@ -26,6 +27,7 @@ mod layers;
 mod limits;
 mod listener;
 mod manual;
+mod masking;
 mod mosquitto;
 mod names;
 mod overlay;
@@ -41,6 +43,7 @@ mod sink_address;
 mod stream;
 mod topics;
 mod value;
+mod variables;
 
 pub use crate::access_sections::{DeniedPublish, ForeignSession, HttpBody, HttpFormat, TokenIn};
 pub use crate::error::{ConfigError, ConfigErrors};
@@ -73,18 +76,20 @@ pub use topics::{ClientEventFormat, ControlCharacters, SharedStrategy, TopicPoli
 #[doc(hidden)]
 pub mod internal {
     pub use crate::access_sections::{Access, Admin, Audiences, Auth};
+    pub use crate::admin_roles::AdminRole;
     pub use crate::auth_method::AuthMethod;
     pub use crate::bridge::{Bridge, BridgeOverflow, ShownSetting};
     pub use crate::cluster::Cluster;
     pub use crate::comparison::SharedValue;
     pub use crate::limits::Limits;
     pub use crate::listener::Listener;
+    pub use crate::masking::{Substitutions, mask_http_paths};
     pub use crate::preset::MOSQUITTO_CATCH_UP_RATE;
     pub use crate::referenced_files::{Credential, ReferencedFile};
     pub use crate::root::{Config, Loaded};
     pub use crate::sections::{Backup, Log, Mqtt, Node, Session, Store, Sys, Upgrade};
     pub use crate::sink::{Compression, KafkaTimestamp, SaslMechanism};
-    pub use crate::sink_address::{ChannelBinding, SinkProtocol, is_sink_url, mask_http_paths};
+    pub use crate::sink_address::{ChannelBinding, SinkProtocol, is_sink_url};
     pub use crate::stream::{MAX_STREAMS, Stream};
     pub use crate::topics::{ClientIdNamespace, EscapeProperties};
 }

@@ -12,7 +12,8 @@ use crate::SinkAddress;
 use crate::SinkKind;
 use crate::error::{ConfigError, ConfigErrors};
 use crate::value::network::StringList;
-use crate::value::{RawValue, quote};
+use crate::value::{RawValue, quote, show_duration};
+use nightjar_base::internal::{DurationError, parse_duration};
 use nightjar_platform::access;
 use nightjar_platform::atomic_file;
 use serde_json::{Map, Value};
@@ -127,7 +128,8 @@ pub(super) fn apply_overrides(given: Option<&OverridesFile>, raw: &mut RawConfig
                 let has_higher_precedence =
                     raw.values.get(key).is_some_and(|(_, origin)| !matches!(origin, Origin::File { .. }));
                 if !has_higher_precedence {
-                    raw.values.insert(key.clone(), (found.clone(), origin));
+                    let field = split_bridge_key(key).map_or("", |(_, field)| field);
+                    raw.values.insert(key.clone(), (as_minutes(field, found).unwrap_or_else(|| found.clone()), origin));
                 }
             }
         }
@@ -135,6 +137,38 @@ pub(super) fn apply_overrides(given: Option<&OverridesFile>, raw: &mut RawConfig
     for name in removed {
         raw.values.retain(|key, _| split_bridge_key(key).is_none_or(|(bridge, _)| bridge != name));
     }
+}
+
+/// Reads an ambiguous duration such as `30M` as minutes. Release 0.3.0 stored such values with that meaning, so they
+/// must not prevent a start. Returns `None` for any other value.
+fn as_minutes(field: &str, found: &RawValue) -> Option<RawValue> {
+    let Err(DurationError::Ambiguous(minutes)) = parse_duration(found.text()?) else { return None };
+    let minutes = RawValue::Text(show_duration(minutes));
+    (!Bridge::is_valid_value(field, found) && Bridge::is_valid_value(field, &minutes)).then_some(minutes)
+}
+
+/// Rewrites `1h30m` and a quoted number of bytes in forms that release 0.3.0 can read, so that a rollback works.
+/// Rejects masked and ambiguous values.
+fn to_stored_form(field: &str, found: RawValue) -> Result<RawValue, String> {
+    if found.texts().iter().any(|text| crate::masking::is_masked(text)) {
+        return Err("*** only hides a value: write the real value, or omit this setting to keep it".to_owned());
+    }
+    if as_minutes(field, &found).is_some() {
+        return Err(format!("expected a duration, found {}{}", found.describe(), found.unit_advice()));
+    }
+    let takes_any_text = |text: &&str| Bridge::is_valid_value(field, &RawValue::Text(format!("{text}x")));
+    let Some(text) = found.text().filter(|text| Bridge::is_valid_value(field, &found) && !takes_any_text(text)) else {
+        return Ok(found);
+    };
+    let has_several_units = text.trim_start_matches(|next: char| !next.is_alphabetic()).contains(char::is_numeric);
+    let number = text.trim().replace('_', "").parse().map(RawValue::Number);
+    Ok(match (parse_duration(text), number) {
+        (Ok(duration) | Err(DurationError::Ambiguous(duration)), _) if has_several_units => {
+            RawValue::Text(show_duration(duration))
+        }
+        (_, Ok(number)) if Bridge::is_valid_value(field, &number) => number,
+        _ => RawValue::Text(text.trim().to_owned()),
+    })
 }
 
 /// The settings of the bridge `old` that the bridge `new` does not have itself, under their new keys.
@@ -227,7 +261,7 @@ impl BridgeOverrides {
                 errors.push(ConfigError { origin: None, key, problem });
                 continue;
             }
-            match to_raw_value(value) {
+            match to_raw_value(value).and_then(|found| found.map(|found| to_stored_form(field, found)).transpose()) {
                 Ok(Some(found)) => drop(changed.settings.insert(field.to_owned(), found)),
                 Ok(None) => drop(changed.settings.remove(field)),
                 Err(problem) => errors.push(ConfigError { origin: None, key, problem }),
@@ -265,6 +299,16 @@ impl BridgeOverrides {
         fields
             .find(|field| matches!(*field, "catch_up_rate" | "kafka_timestamp"))
             .or_else(|| self.0.keys().any(discards_for_kafka).then_some("hold_rejected"))
+    }
+
+    /// The overridden settings that are expressions, with their names.
+    #[doc(hidden)]
+    pub fn expressions(&self) -> impl Iterator<Item = (&str, &str)> {
+        const NAMES: [&str; 8] = ["filter", "time", "body", "each", "measurement", "tags", "fields", "kafka_key"];
+        let settings = self.0.values().flat_map(|bridge| &bridge.settings);
+        settings
+            .filter(|(field, _)| NAMES.contains(&field.as_str()))
+            .filter_map(|(field, found)| Some((field.as_str(), found.text()?)))
     }
 
     /// Removes the override of the setting `field` of a bridge, or all of the bridge's overrides if `field` is `None`.
@@ -440,6 +484,27 @@ mod tests {
             let reported = overrides.set(bridge, &json_object(settings)).map_err(|errors| errors.to_string());
             assert!(reported.as_ref().is_err_and(|line| line.contains(problems)), "{reported:?}");
         }
+    }
+
+    #[test]
+    fn a_masked_value_never_replaces_a_secret() {
+        for settings in
+            [json!({"token": "***"}), json!({"headers": ["X-Key: ***"]}), json!({"address": "http://a/***"})]
+        {
+            assert!(BridgeOverrides::default().set("hub", &json_object(settings)).is_err());
+        }
+    }
+
+    #[test]
+    fn quantities_are_stored_in_forms_that_the_previous_release_reads() {
+        let mut overrides = BridgeOverrides::default();
+        let settings = json!({"queue_age": "1h30m", "queue_bytes": "2000000", "client_id": "1h30m", "version": "5"});
+        assert_eq!(overrides.set("hub", &json_object(settings)), Ok(()));
+        let stored = "client_id = \"1h30m\"\nqueue_age = \"90m\"\nqueue_bytes = 2000000\nversion = \"5\"\n";
+        assert!(overrides.to_text().ends_with(stored), "{}", overrides.to_text());
+        let error = overrides.set("hub", &json_object(json!({"queue_age": "6M"}))).expect_err("ambiguous");
+        assert!(error.to_string().contains("minutes or months"), "{error}");
+        assert_eq!(as_minutes("queue_age", &RawValue::Text("6M".to_owned())), Some(RawValue::Text("6m".to_owned())));
     }
 
     #[test]

@@ -2,6 +2,8 @@
 
 use super::{bridge, effective, listener, mosquitto, stream};
 use crate::error::{ConfigError, closest_known_key};
+use crate::masking::Substitutions;
+use crate::value::network::Secret;
 use crate::value::{RawValue, ValueType};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -47,6 +49,10 @@ pub(super) struct RawConfig {
     pub(super) files: Vec<PathBuf>,
     /// The names of the environment variables that the config files use in `${NAME}`.
     pub(super) substituted_variables: BTreeSet<String>,
+    /// The values of those variables, each with the place that uses it.
+    pub(super) substituted_values: Vec<(Origin, Secret)>,
+    /// The names of the ignored environment variables that resemble settings.
+    pub(super) stray_variables: Vec<String>,
 }
 
 /// Reads typed settings from the merged sources by key, and collects the errors.
@@ -55,12 +61,14 @@ pub(super) struct Reader {
     /// The keys whose value could not be parsed. Later checks see the defaults of these settings, not what the operator
     /// wrote.
     invalid_keys: BTreeSet<String>,
+    /// The substitutions in the settings that have been read.
+    pub(super) substitutions: Substitutions,
 }
 
 impl Reader {
     /// Creates a reader. Unknown keys are errors.
     pub(super) fn new(raw: RawConfig) -> Self {
-        let mut reader = Self { raw, invalid_keys: BTreeSet::new() };
+        let mut reader = Self { raw, invalid_keys: BTreeSet::new(), substitutions: Substitutions::default() };
         reader.report_unknown_keys();
         reader.invalid_keys =
             reader.raw.errors.iter().map(|error| error.key.clone()).filter(|key| !reader.has_setting(key)).collect();
@@ -68,7 +76,10 @@ impl Reader {
     }
 
     /// The value of `key`, or `default` if it is missing or invalid.
-    pub(super) fn value<T>(&mut self, key: &str, kind: &impl ValueType<T>, default: T) -> T {
+    pub(super) fn value<T, V: ValueType<T>>(&mut self, key: &str, kind: &V, default: T) -> T {
+        if V::IS_FREE_TEXT {
+            self.record_substitutions(key);
+        }
         let Some((found, _)) = self.raw.values.get(key) else { return default };
         if let Some(value) = kind.read(found) {
             return value;
@@ -77,6 +88,8 @@ impl Reader {
         let describe = if is_remote { RawValue::describe_address } else { RawValue::describe };
         let shown = if effective::is_secret(key) {
             "another value (hidden because it is a secret)".to_owned()
+        } else if self.substitutions.0.contains_key(key) {
+            "another value (hidden because it comes from a variable)".to_owned()
         } else if let RawValue::List(entries) = found
             && kind.read(&RawValue::List(Vec::new())).is_some()
             && let Some(entry) =
@@ -86,10 +99,24 @@ impl Reader {
         } else {
             describe(found)
         };
-        let problem = format!("expected {}, found {shown}", kind.expected());
+        let expected = kind.expected();
+        let advice = if expected.contains("size") { String::new() } else { found.unit_advice() };
+        let problem = format!("expected {expected}, found {shown}{advice}");
         self.report_error(key, problem);
         self.invalid_keys.insert(key.to_owned());
         default
+    }
+
+    fn record_substitutions(&mut self, key: &str) {
+        let Some((found, origin)) = self.raw.values.get(key) else { return };
+        let is_part = |(place, value): &&(Origin, Secret)| {
+            place == origin && found.texts().iter().any(|text| text.contains(value.reveal()))
+        };
+        let values: Vec<_> =
+            self.raw.substituted_values.iter().filter(is_part).map(|(_, value)| value.clone()).collect();
+        if !values.is_empty() {
+            self.substitutions.0.insert(key.to_owned(), values);
+        }
     }
 
     /// The unparsed value of `key`, as the operator wrote it.

@@ -5,6 +5,7 @@ use crate::internal::{
     Access, Admin, Auth, Backup, Bridge, Cluster, Limits, Listener, Log, Mqtt, Node, Session, Store, Stream, Sys,
     Upgrade,
 };
+use crate::masking::Substitutions;
 use crate::reader::Reader;
 use crate::sections::Section;
 use crate::{ConfigErrors, Durability, ListenAddress, Origin, Sources, access, layers, topics};
@@ -45,6 +46,10 @@ pub struct Config {
     pub backup: Backup,
     /// The finalization of upgrades.
     pub upgrade: Upgrade,
+    /// The values that the config files have taken from the environment.
+    pub substitutions: Substitutions,
+    /// The names of the ignored environment variables that resemble settings.
+    pub stray_variables: Vec<String>,
 }
 
 impl Default for Config {
@@ -66,6 +71,8 @@ impl Default for Config {
             log: Log::default(),
             backup: Backup::default(),
             upgrade: Upgrade::default(),
+            substitutions: Substitutions::default(),
+            stray_variables: Vec::new(),
         }
     }
 }
@@ -98,9 +105,9 @@ impl Config {
     /// When a config file cannot be read.
     pub fn load_partly(sources: &Sources) -> Result<(Loaded, ConfigErrors), ConfigErrors> {
         let raw = layers::merge_sources(sources)?;
-        let files = raw.files.clone();
+        let (files, stray_variables) = (raw.files.clone(), raw.stray_variables.clone());
         let mut reader = Reader::new(raw);
-        let config = Self::read(&mut reader);
+        let config = Self { stray_variables, ..Self::read(&mut reader) };
         config.check(&mut reader);
         let (origins, errors) = reader.finish();
         Ok((Loaded { config, origins, files }, ConfigErrors(errors)))
@@ -132,7 +139,22 @@ impl Config {
             log: Log::read(reader),
             backup: Backup::read(reader),
             upgrade: Upgrade::read(reader),
+            substitutions: reader.substitutions.clone(),
+            stray_variables: Vec::new(),
         }
+    }
+
+    /// A warning about the [`stray_variables`](Self::stray_variables), if there are any.
+    #[must_use]
+    pub fn stray_variable_warning(&self) -> Option<String> {
+        let names = self.stray_variables.iter().map(|name| name.escape_debug().to_string()).collect::<Vec<_>>();
+        (!names.is_empty()).then(|| {
+            format!(
+                "the broker ignores {}: the variable of a setting has two underscores between its parts, as in \
+                 NIGHTJAR_LOG__LEVEL",
+                names.join(", ")
+            )
+        })
     }
 
     /// Whether any authentication method is configured.

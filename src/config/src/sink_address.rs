@@ -204,19 +204,6 @@ impl SinkAddress {
 
 const MAX_KAFKA_TOPIC_BYTES: usize = 249;
 
-/// Masks the path of an HTTP URL, or of each quoted URL in `text`. The path is the only credential of many webhooks.
-#[must_use]
-pub fn mask_http_paths(text: &str) -> String {
-    let mask = |word: &str| {
-        let (scheme, rest) = word.split_once("://")?;
-        let (authority, path) = rest.split_once('/')?;
-        let is_mqtt_or_database = ["mqtt", "ws", "postgres", "kafka"].iter().any(|known| scheme.starts_with(known));
-        // A URL with a misspelled scheme is masked too, because it may be meant as an HTTP URL.
-        (!is_mqtt_or_database && !path.is_empty()).then(|| format!("{scheme}://{authority}/***"))
-    };
-    text.split('"').map(|word| mask(word).unwrap_or_else(|| word.to_owned())).collect::<Vec<_>>().join("\"")
-}
-
 impl std::str::FromStr for SinkAddress {
     /// A description of the problem and its fix that never quotes the URL.
     type Err = String;
@@ -301,6 +288,8 @@ fn percent_decode(text: &str) -> Result<String, String> {
 pub(super) struct BridgeAddresses;
 
 impl ValueType<Vec<Remote>> for BridgeAddresses {
+    const IS_FREE_TEXT: bool = true;
+
     fn read(&self, found: &RawValue) -> Option<Vec<Remote>> {
         if SinkAddress::extract_sink_url(found).is_some() { Some(Vec::new()) } else { RemoteAddressList.read(found) }
     }

@@ -5,6 +5,9 @@
 
 pub(crate) mod network;
 
+use nightjar_base::internal::{
+    AMBIGUOUS_UNIT_ADVICE, DURATION_UNITS, DurationError, SIZE_UNITS, parse_duration, parse_size,
+};
 use nightjar_base::millis;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -36,7 +39,7 @@ impl RawValue {
             Self::Text(text) | Self::Untyped(text) => {
                 // A `#` alone is a topic wildcard, not part of a URL.
                 let shown = if text.contains("://") || text.contains(['@', '?']) {
-                    crate::sink_address::mask_http_paths(&network::shown_address(text))
+                    crate::masking::mask_http_paths(&network::shown_address(text))
                 } else {
                     text.clone()
                 };
@@ -55,6 +58,23 @@ impl RawValue {
             Some(format!("{}***", &shown[..=shown.find(['/', '=', ' '])?]))
         });
         cut.map_or_else(|| self.describe(), |text| Self::Text(text).describe())
+    }
+
+    /// Advice for an invalid value that has the ambiguous unit `M`, as the end of an error message.
+    pub(crate) fn unit_advice(&self) -> String {
+        let is_ambiguous = |text: &String| {
+            matches!(parse_duration(text.rsplit('=').next().unwrap_or(text)), Err(DurationError::Ambiguous(_)))
+        };
+        if self.texts().iter().any(is_ambiguous) { format!("; {AMBIGUOUS_UNIT_ADVICE}") } else { String::new() }
+    }
+
+    /// The text, or the entries of the list.
+    pub(crate) fn texts(&self) -> &[String] {
+        match self {
+            Self::Text(text) | Self::Untyped(text) => std::slice::from_ref(text),
+            Self::List(entries) => entries,
+            _ => &[],
+        }
     }
 
     pub(crate) fn text(&self) -> Option<&str> {
@@ -77,6 +97,8 @@ impl RawValue {
 pub(crate) trait ValueType<T> {
     /// Whether the whole value is secret, so that even an error message must not quote it.
     const IS_SECRET: bool = false;
+    /// Whether the value is arbitrary text, so that a variable in it may hold a secret.
+    const IS_FREE_TEXT: bool = false;
     /// Parses a value; `None` if it is invalid.
     fn read(&self, found: &RawValue) -> Option<T>;
     /// The value as TOML.
@@ -140,18 +162,6 @@ where
     }
 }
 
-const SIZE_UNITS: [(&str, u64); 9] = [
-    ("TiB", 1 << 40),
-    ("GiB", 1 << 30),
-    ("MiB", 1 << 20),
-    ("KiB", 1 << 10),
-    ("TB", 1_000_000_000_000),
-    ("GB", 1_000_000_000),
-    ("MB", 1_000_000),
-    ("KB", 1_000),
-    ("B", 1),
-];
-
 /// The value type of a size within a range: `"64KiB"`, `"1.5MB"`, or a bare number of bytes.
 pub(crate) struct Size<T>(pub(crate) RangeInclusive<T>);
 
@@ -177,19 +187,26 @@ where
     }
 }
 
-const DAY_MILLIS: u64 = 86_400_000;
+/// The factor by which a month of 30 days is longer than a minute.
+const MINUTES_PER_MONTH: u32 = 30 * 24 * 60;
 /// The duration that error messages and the manual show as an example.
 const EXAMPLE_DURATION: Duration = Duration::from_secs(5);
-const DURATION_UNITS: [(&str, u64); 6] =
-    [("w", 7 * DAY_MILLIS), ("d", DAY_MILLIS), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
-/// `DurationRange(min, max)` accepts a duration within these bounds, such as `"500ms"`, `"30s"` or `"7d"`. The unit is
-/// required, since a bare number would be ambiguous.
+/// `DurationRange(min, max)` accepts a duration within these bounds, such as `"500ms"`, `"1h30m"` or `"7d"`. The unit is
+/// required, since a bare number would be ambiguous. `M` means minutes only if as many months would exceed `max`.
 pub(crate) struct DurationRange(pub(crate) Duration, pub(crate) Duration);
 
 impl ValueType<Duration> for DurationRange {
     fn read(&self, found: &RawValue) -> Option<Duration> {
-        let duration = Duration::from_millis(parse_quantity(found.text()?, &DURATION_UNITS)?);
+        let duration = match parse_duration(found.text()?) {
+            Ok(duration) => duration,
+            Err(DurationError::Ambiguous(minutes))
+                if minutes.is_zero() || minutes.saturating_mul(MINUTES_PER_MONTH) > self.1 =>
+            {
+                minutes
+            }
+            Err(_) => return None,
+        };
         (self.0 <= duration && duration <= self.1).then_some(duration)
     }
 
@@ -233,6 +250,7 @@ pub(crate) struct OrKeyword<Inner>(pub(crate) &'static str, pub(crate) Inner);
 
 impl<T, Inner: ValueType<T>> ValueType<Option<T>> for OrKeyword<Inner> {
     const IS_SECRET: bool = Inner::IS_SECRET;
+    const IS_FREE_TEXT: bool = Inner::IS_FREE_TEXT;
 
     fn read(&self, found: &RawValue) -> Option<Option<T>> {
         if found.text() == Some(self.0) { Some(None) } else { self.1.read(found).map(Some) }
@@ -324,6 +342,8 @@ impl ValueType<PathBuf> for FilePath {
 pub(crate) struct AnyString;
 
 impl ValueType<String> for AnyString {
+    const IS_FREE_TEXT: bool = true;
+
     fn read(&self, found: &RawValue) -> Option<String> {
         found.text().filter(|text| !text.is_empty()).map(str::to_owned)
     }
@@ -395,32 +415,11 @@ pub(crate) fn quote(text: &str) -> String {
     quoted
 }
 
-/// Parses a whole number with a unit. Returns it in the smallest unit.
-fn parse_quantity(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let digits = text.find(|character: char| !character.is_ascii_digit() && character != '_')?;
-    let (number, unit) = text.split_at(digits);
-    let (_, factor) = units.iter().find(|(known, _)| known.eq_ignore_ascii_case(unit.trim()))?;
-    number.replace('_', "").parse::<u64>().ok()?.checked_mul(*factor)
-}
-
-/// Parses a size with a unit, such as `64KiB` or `1.5MiB`. The result is rounded down to whole bytes.
-fn parse_size(text: &str) -> Option<u64> {
-    let Some((whole, rest)) = text.split_once('.') else { return parse_quantity(text, &SIZE_UNITS) };
-    let (fraction, unit) = rest.split_at(rest.find(|character: char| !character.is_ascii_digit())?);
-    // Reject a fraction with the unit `B`, such as `1.5B`, because it must be a typo.
-    let (_, factor) =
-        SIZE_UNITS.iter().find(|(known, factor)| *factor > 1 && known.eq_ignore_ascii_case(unit.trim()))?;
-    // Integer arithmetic keeps decimal sizes exact: in floating point, 4.1MB would be 4099999 bytes.
-    let scale = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
-    let part = fraction.parse::<u128>().ok()?.checked_mul(u128::from(*factor))? / scale;
-    whole.replace('_', "").parse::<u64>().ok()?.checked_mul(*factor)?.checked_add(u64::try_from(part).ok()?)
-}
-
 pub(crate) fn show_size(bytes: u64) -> String {
     show_quantity(bytes, &SIZE_UNITS[..4], "B")
 }
 
-fn show_duration(duration: Duration) -> String {
+pub(crate) fn show_duration(duration: Duration) -> String {
     show_quantity(millis(duration), &DURATION_UNITS[1..5], "ms")
 }
 
@@ -464,7 +463,7 @@ mod tests {
             ("1.2.3MB", None),
             ("-0.5MB", None),
             ("99999999999.5TiB", None),
-            ("2", None),
+            ("2", Some(2)),
             ("99999999999999999999KiB", None),
             ("99999999999TiB", None),
             ("", None),
@@ -494,6 +493,13 @@ mod tests {
             assert_eq!(duration.read(&text_value(written)), millis.map(Duration::from_millis), "{written}");
         }
         assert_eq!(duration.read(&RawValue::Number(30)), None);
+    }
+
+    #[test]
+    fn a_capital_m_means_minutes_only_if_months_are_out_of_range() {
+        let year = DurationRange(Duration::ZERO, Duration::from_secs(365 * 86_400));
+        assert_eq!(year.read(&text_value("6M")), None);
+        assert_eq!(year.read(&text_value("30M")), Some(Duration::from_secs(1_800)));
     }
 
     #[test]

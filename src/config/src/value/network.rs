@@ -105,6 +105,8 @@ pub fn shown_address(address: &str) -> String {
 pub(crate) struct ServiceUrl;
 
 impl ValueType<String> for ServiceUrl {
+    const IS_FREE_TEXT: bool = true;
+
     fn read(&self, found: &RawValue) -> Option<String> {
         AnyString.read(found)
     }
@@ -126,6 +128,8 @@ impl ValueType<String> for ServiceUrl {
 pub(crate) struct UserName;
 
 impl ValueType<String> for UserName {
+    const IS_FREE_TEXT: bool = true;
+
     fn read(&self, found: &RawValue) -> Option<String> {
         AnyString.read(found)
     }
@@ -149,6 +153,10 @@ impl ValueType<String> for UserName {
 pub struct Secret(zeroize::Zeroizing<String>);
 
 impl Secret {
+    pub(crate) fn new(text: &str) -> Self {
+        Self(text.to_owned().into())
+    }
+
     /// The secret as plain text.
     #[must_use]
     pub fn reveal(&self) -> &str {
@@ -169,7 +177,7 @@ impl ValueType<Secret> for SecretString {
     const IS_SECRET: bool = true;
 
     fn read(&self, found: &RawValue) -> Option<Secret> {
-        found.text().filter(|text| text.len() >= self.0).map(|text| Secret(text.to_owned().into()))
+        found.text().filter(|text| text.len() >= self.0).map(Secret::new)
     }
 
     fn show(&self, _: &Secret) -> String {
@@ -212,6 +220,8 @@ impl StringList {
 }
 
 impl ValueType<Vec<String>> for StringList {
+    const IS_FREE_TEXT: bool = true;
+
     fn read(&self, found: &RawValue) -> Option<Vec<String>> {
         Self::split(found).filter(|list| list.iter().all(|text| (self.is_valid)(text)))
     }
