@@ -62,10 +62,7 @@ fn the_effective_configuration_has_only_applicable_settings_and_no_secrets() {
     let (is_valid, output) = check_sink_config("http://localhost/hook?key=s3cret", "headers = ['X-Key: s3cret']");
     let table = output.split("[bridges.out]").nth(1).and_then(|rest| rest.split("\n\n").next()).expect(&output);
     assert!(is_valid && !output.contains("s3cret") && !table.contains("keep_alive"), "{output}");
-    assert!(
-        table.contains("address = \"http://localhost/hook?***\"") && table.contains("max_inflight = 2000"),
-        "{table}"
-    );
+    assert!(table.contains("address = \"http://localhost/***\"") && table.contains("max_inflight = 2000"), "{table}");
 }
 
 #[test]

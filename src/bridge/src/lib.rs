@@ -57,6 +57,7 @@ pub mod internal {
     pub use crate::sink::check_sink;
     pub use crate::trial::{Preview, Sample, Trial};
     pub use nightjar_sink::internal::Selector;
+    pub use nightjar_sink::internal::expression_needs_protocol_6;
 }
 
 /// The size limit for a response to a packet that the bridge itself creates, such as CONNACK or SUBACK.

@@ -1,6 +1,6 @@
 //! Applies the expressions of a sink to a message, and encodes the results in the sink's format.
 
-use crate::expression::{EvaluationError, EvaluationScope, Expression, Input, MissingFieldHandling, Selector, time};
+use crate::expression::{EvaluationError, EvaluationScope, Expression, Input, Selector, time};
 use crate::format::influx::{self, Series};
 use crate::format::{json, lines, payload};
 use crate::record::{MappedOutput, Reading};
@@ -233,11 +233,7 @@ impl Encoder {
         let Some((expression, fields)) = fields else {
             return Ok(influx::encode_line(&series, &influx::parse(record.message.payload())?, time_ns)?);
         };
-        let line = influx::encode_line(
-            &series,
-            &scope.convert_to_json(expression, &fields, MissingFieldHandling::Null)?,
-            time_ns,
-        )?;
+        let line = influx::encode_line(&series, &scope.convert_to_fields(expression, &fields)?, time_ns)?;
         scope.charge_output(expression, line.len())?;
         // Devices differ in their fields, so single fields may be missing. If a message lacks all of them, the
         // expression probably has a typo.
@@ -278,10 +274,8 @@ fn encode_body(
     value: &Value,
 ) -> Result<(Vec<u8>, &'static str), EvaluationError> {
     let Some(bytes) = value.as_bytes().filter(|_| format == SinkFormat::Raw) else {
-        return Ok((
-            scope.convert_to_json(expression, value, MissingFieldHandling::Error)?.to_string().into_bytes(),
-            "application/json",
-        ));
+        let mut json = Vec::new();
+        return scope.write_json(expression, value, &mut json).map(|()| (json, "application/json"));
     };
     scope.charge_output(expression, bytes.len())?;
     let is_text = value.kind() == ValueKind::String;

@@ -38,7 +38,7 @@ pub use record::{Origin, Record};
 pub mod internal {
     pub use crate::activity::slow_transit_time;
     pub use crate::encoder::{BodyExpression, NotWritten};
-    pub use crate::expression::{Input, Selector};
+    pub use crate::expression::{Input, Selector, expression_needs_protocol_6};
     pub use crate::http::{classify_status, quote_response};
     pub use crate::trial::readable;
 }

@@ -14,11 +14,12 @@ impl Sink {
     /// When a file with a secret cannot be read.
     #[doc(hidden)]
     pub fn preview(&self, record: &Record, now: Wall) -> Result<String, String> {
-        Ok(match self.settings.address.protocol() {
+        let text = match self.settings.address.protocol() {
             SinkProtocol::Postgres => postgres::preview(record),
             SinkProtocol::Kafka => kafka::preview(record, self.settings.kafka_timestamp, now),
             SinkProtocol::Http => self.new_http_endpoint()?.preview(record, now),
-        })
+        };
+        Ok(self.bridge.substitutions.mask(&text))
     }
 
     /// Connects, and writes the record if there is one. Returns `true` if the server has accepted the credentials.

@@ -35,6 +35,7 @@ pub(crate) async fn run(queue: &Queue, record: Option<&Record>) -> Result<(), St
                 Ok(session) => return login.publish_and_close(session, record).await,
                 Err(failure) if failure.may_be_version_mismatch && Some(&version) != versions.last() => {}
                 Err(failure) => {
+                    let address = queue.config.bridge.substitutions.mask_in_path(address);
                     errors.push(format!("{address}: {}", failure.why));
                     break;
                 }

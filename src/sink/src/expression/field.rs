@@ -16,9 +16,9 @@ pub(super) struct Field {
 }
 
 impl Field {
-    pub(super) fn exists_in(&self, variable: &Value) -> bool {
+    pub(super) fn value_in(&self, variable: &Value) -> Option<Value> {
         let found = self.keys.iter().try_fold(variable.clone(), |value, key| value.get_item(key).ok());
-        found.is_some_and(|value| !value.is_undefined())
+        found.filter(|value| !value.is_undefined())
     }
 
     /// Whether `self` is `other` or a part of it.

@@ -2,12 +2,17 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | `environment` | The filters and operators that expressions can use |
+//! | `compiler` | Generates instructions that follow three-valued logic |
+//! | `environment` | The filters and tests that expressions can use |
+//! | `comparison`, `conversion` | The tests that compare values, and the filters that convert them |
 //! | `field` | The fields that an expression reads by name |
 //! | `scope` | The variables of one message, and its limits on work and memory |
 //! | `selector` | The settings `exclude` and `filter` |
 //! | `time` | Reads the times that devices send |
 
+mod comparison;
+mod compiler;
+mod conversion;
 mod environment;
 mod field;
 mod scope;
@@ -16,13 +21,14 @@ mod selector;
 mod tests;
 pub(crate) mod time;
 
+pub(crate) use scope::EvaluationScope;
 pub use scope::Input;
-pub(crate) use scope::{EvaluationScope, MissingFieldHandling};
 pub use selector::Selector;
 
 use crate::{SettingError, one_line_excerpt};
+use compiler::{CompileError, Traits, Usage};
 use field::Field;
-use minijinja::machinery::{CodeGenerator, Instruction, Instructions, Token, parse_expr, tokenize};
+use minijinja::machinery::{CodeGenerator, Instructions, Token, ast, parse_expr, tokenize};
 use scope::VARIABLE_NAMES;
 use std::fmt;
 
@@ -44,8 +50,7 @@ self_cell::self_cell! {
 pub(crate) struct Expression {
     setting_name: &'static str,
     program: Program,
-    /// The indexes in [`VARIABLE_NAMES`] that the expression reads. The other variables are never computed.
-    variable_indexes: Vec<usize>,
+    traits: Traits,
     /// The fields that the expression reads without `is defined` or `default`.
     required_fields: Vec<Field>,
 }
@@ -73,65 +78,101 @@ impl Expression {
         has_item: bool,
     ) -> Result<Option<Self>, SettingError> {
         let Some(source) = source else { return Ok(None) };
-        let mut variables = Vec::new();
+        let usage = if setting == "filter" { Usage::Condition } else { Usage::Value };
+        let (mut traits, mut required_fields) = Default::default();
         let program = Program::try_new(source.to_owned(), |source| {
-            let mut instructions = parse(source)?;
-            for index in 0.. {
-                let Some(instruction) = instructions.get_mut(index) else { break };
-                variables.extend(check_instruction(instruction, has_item)?);
-                environment::replace_operator(instruction);
-            }
+            let tree = parse(source)?;
+            let instructions;
+            (instructions, traits) = compiler::compile(source, &tree, usage, has_item)?;
+            // Fields are easier to recognize in MiniJinja's own instructions, which have no guards.
+            let mut generator = CodeGenerator::new("", source);
+            generator.compile_expr(&tree);
+            required_fields = field::required_fields(&generator.finish().0);
             Ok(instructions)
         });
-        let program = program.map_err(|problem| (setting, problem))?;
-        Ok(Some(Self {
-            setting_name: setting,
-            required_fields: field::required_fields(program.borrow_dependent()),
-            program,
-            variable_indexes: variables,
-        }))
+        let program = program.map_err(|(at, why): CompileError| (setting, why + &describe_position(source, at)))?;
+        Ok(Some(Self { setting_name: setting, program, traits, required_fields }))
     }
 
     pub(crate) fn error(&self, why: &str) -> EvaluationError {
-        EvaluationError { setting_name: self.setting_name, why: one_line_excerpt(why), is_field_missing: false }
+        self.error_at(why, None)
+    }
+
+    /// An error at a byte offset in the source.
+    fn error_at(&self, why: &str, at: Option<usize>) -> EvaluationError {
+        let position = at.map(|at| describe_position(self.program.borrow_owner(), at)).unwrap_or_default();
+        EvaluationError {
+            setting_name: self.setting_name,
+            why: one_line_excerpt(why) + &position,
+            is_field_missing: false,
+        }
+    }
+
+    fn reads_variable(&self, name: &str) -> bool {
+        self.traits.variable_indexes.iter().any(|index| VARIABLE_NAMES[*index] == name)
+    }
+
+    fn applies_filter(&self, name: &str) -> bool {
+        self.traits.filter_names.iter().any(|applied| applied == name)
+    }
+}
+
+/// Whether an expression uses a name that releases before cluster protocol 6 would reject.
+#[doc(hidden)]
+#[must_use]
+pub fn expression_needs_protocol_6(source: &str) -> bool {
+    Expression::compile("body", Some(source), true).ok().flatten().is_some_and(|expression| {
+        let is_used =
+            |name| expression.applies_filter(name) || (expression.applies_filter("map") && source.contains(name));
+        expression.reads_variable("bytes") || ["base64_encode", "base64_decode", "from_json"].into_iter().any(is_used)
+    })
+}
+
+/// The end of an error message that gives the position of a byte offset in `source`.
+fn describe_position(source: &str, at: usize) -> String {
+    let before = source.get(..at).unwrap_or(source);
+    let column = before.chars().rev().take_while(|character| *character != '\n').count() + 1;
+    match before.matches('\n').count() {
+        0 => format!(" (at column {column})"),
+        breaks => format!(" (at line {}, column {column})", breaks + 1),
     }
 }
 
 /// Enforces the limits on tokens and nesting, and rejects map keys without quotes: in `{text: topic}`, the key would be
 /// the value of the variable `text`.
-fn check_tokens(source: &str) -> Result<(), String> {
+fn check_tokens(source: &str) -> Result<(), CompileError> {
     // For each open bracket, whether it is a curly brace.
     let mut brackets = Vec::new();
     let (mut expects_key, mut bare_key) = (false, None);
-    for (index, (token, _)) in tokenize(source, true, Default::default()).map_while(Result::ok).enumerate() {
+    for (index, (token, span)) in tokenize(source, true, Default::default()).map_while(Result::ok).enumerate() {
+        let at = span.start_offset as usize;
         match (&token, bare_key.take()) {
             (Token::ParenOpen | Token::BracketOpen, _) => brackets.push(false),
             (Token::BraceOpen, _) => brackets.push(true),
             (Token::ParenClose | Token::BracketClose | Token::BraceClose, _) => drop(brackets.pop()),
-            (Token::Ident(name), _) if expects_key => bare_key = Some(*name),
-            (Token::Colon, Some(name)) => {
-                return Err(format!("a key needs quotes: write '{name}', or ({name}) for the value of a variable"));
+            (Token::Ident(name), _) if expects_key => bare_key = Some((*name, at)),
+            (Token::Colon, Some((name, at))) => {
+                let why = format!("a key needs quotes: write '{name}', or ({name}) for the value of a variable");
+                return Err((at, why));
             }
             _ => {}
         }
         expects_key = matches!(token, Token::BraceOpen | Token::Comma) && brackets.last() == Some(&true);
         if index == MAX_EXPRESSION_TOKENS || brackets.len() > MAX_BRACKET_NESTING {
-            return Err(format!(
-                "an expression may have at most {MAX_EXPRESSION_TOKENS} tokens and {MAX_BRACKET_NESTING} levels of brackets"
-            ));
+            let limits = format!("{MAX_EXPRESSION_TOKENS} tokens and {MAX_BRACKET_NESTING} levels of brackets");
+            return Err((at, format!("an expression may have at most {limits}")));
         }
     }
     Ok(())
 }
 
-fn parse(source: &str) -> Result<Instructions<'_>, String> {
+fn parse(source: &str) -> Result<ast::Expr<'_>, CompileError> {
     check_tokens(source)?;
-    if source.contains("{{") || source.trim_start().starts_with("{%") {
-        return Err(
-            "expected an expression, not a template: remove the double braces, and join text with `~`".to_owned()
-        );
+    if let Some(at) = source.find("{{").or_else(|| source.trim_start().starts_with("{%").then_some(0)) {
+        let why = "expected an expression, not a template: remove the double braces, and join text with `~`";
+        return Err((at, why.to_owned()));
     }
-    let tree = parse_expr(source).map_err(|error| {
+    parse_expr(source).map_err(|error| {
         let advice = if ["&&", "||", " = ", " AND ", " OR "].iter().any(|typo| source.contains(typo)) {
             ": write `and`, `or` and `==`"
         } else if source.contains(['‘', '’', '“', '”']) {
@@ -139,32 +180,20 @@ fn parse(source: &str) -> Result<Instructions<'_>, String> {
         } else {
             ""
         };
-        format!("syntax error: {}{advice}", error.detail().unwrap_or_default())
-    })?;
-    let mut generator = CodeGenerator::new("", source);
-    generator.compile_expr(&tree);
-    Ok(generator.finish().0)
+        let detail = error.detail().unwrap_or_default();
+        (find_syntax_error(source, detail), format!("syntax error: {detail}{advice}"))
+    })
 }
 
-/// Rejects unknown names, because a typo would otherwise discard every message. Returns the variable that is read.
-fn check_instruction(instruction: &Instruction<'_>, has_item: bool) -> Result<Option<usize>, String> {
-    match *instruction {
-        Instruction::Lookup("item") if !has_item => {
-            Err("item requires each, and exists only in time, body, measurement, tags and fields".to_owned())
+/// The offset of the first token with which the source has this error. MiniJinja reports only the line.
+fn find_syntax_error(source: &str, detail: &str) -> usize {
+    let mut end = 0;
+    for (_, span) in tokenize(source, true, Default::default()).map_while(Result::ok) {
+        end = span.end_offset as usize;
+        let has_error = |text| parse_expr(text).is_err_and(|error| error.detail() == Some(detail));
+        if !detail.contains("end of input") && source.get(..end).is_some_and(has_error) {
+            return span.start_offset as usize;
         }
-        Instruction::Lookup(name) => {
-            VARIABLE_NAMES.iter().position(|known| *known == name).map(Some).ok_or_else(|| {
-                format!("unknown variable {name}: expected {}, none, or text in quotes", VARIABLE_NAMES.join(", "))
-            })
-        }
-        Instruction::ApplyFilter(name, ..) if !environment::is_known_filter(name) => {
-            Err(format!("unknown filter {name}"))
-        }
-        Instruction::PerformTest(name, ..) if !environment::is_known_test(name) => Err(format!("unknown test {name}")),
-        Instruction::CallFunction("dict" | "range", _) => Ok(None),
-        Instruction::CallFunction(name, _) | Instruction::CallMethod(name, _) => Err(format!(
-            "unknown function {name}: use a filter or a test, as in `text | lower` or `topic is startingwith('a')`"
-        )),
-        _ => Ok(None),
     }
+    source.len() - source.get(end..).unwrap_or_default().trim_start().len()
 }

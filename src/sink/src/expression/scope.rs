@@ -1,12 +1,12 @@
 //! Evaluates expressions for one message, within its limits on work and memory.
 
-use super::environment::{ENVIRONMENT, MAX_FUEL_PER_MESSAGE, is_missing_value_error};
+use super::environment::{ENVIRONMENT, is_missing_value_error};
 use super::field::Field;
 use super::{EvaluationError, Expression, time};
-use crate::format::payload;
+use crate::format::payload::{self, LongNumbers};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use minijinja::value::{Object, ValueKind};
+use minijinja::value::{Object, ValueIter, ValueKind};
 use minijinja::{AutoEscape, ErrorKind, Value, machinery};
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use nightjar_policy::Direction;
@@ -14,10 +14,15 @@ use serde_json::Value as Json;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub(super) const VARIABLE_NAMES: [&str; 9] =
-    ["payload", "text", "topic", "levels", "properties", "retain", "arrival", "direction", "item"];
+pub(super) const VARIABLE_NAMES: [&str; 10] =
+    ["payload", "text", "bytes", "topic", "levels", "properties", "retain", "arrival", "direction", "item"];
 const PAYLOAD_VARIABLE_INDEX: usize = 0;
 const ITEM_VARIABLE_INDEX: usize = VARIABLE_NAMES.len() - 1;
+/// The name under which `from_json` finds the message's [`LongNumbers`]. Expressions cannot read it.
+pub(super) const LONG_NUMBERS_NAME: &str = "?numbers";
+
+/// The limit on the work of all evaluations for one message, in MiniJinja's units of fuel.
+const MAX_FUEL_PER_MESSAGE: u64 = 1_500_000;
 
 /// The output of expressions for a message is limited relative to its size, because a sink encodes many messages at
 /// once.
@@ -26,6 +31,8 @@ const OUTPUT_PER_INPUT_BYTE: usize = 64;
 const MAX_OUTPUT_BYTES: usize = 32 << 20;
 /// The bytes that each value converted to JSON counts toward the output limit, in addition to its text.
 const VALUE_OVERHEAD_BYTES: usize = 32;
+/// A number whose shortest form is longer than this is not the result of `round`.
+const MAX_ROUNDED_BYTES: usize = 15;
 
 /// The parts of a message that expressions can read.
 #[derive(Clone, Copy, Debug)]
@@ -45,12 +52,20 @@ pub struct Input<'a> {
 }
 
 impl Input<'_> {
-    fn compute_variable(&self, name: &str) -> Result<Value, &'static str> {
+    fn parse_payload(&self, long_numbers: &LongNumbers) -> Result<Value, &'static str> {
+        let Some(text) = payload::trimmed_text(self.payload) else {
+            return Ok(Value::from_bytes(self.payload.to_vec()));
+        };
+        // Binary data can be valid UTF-8 by chance, and its outer bytes can look like white space.
+        let is_binary = text.len() < self.payload.len()
+            && (text.is_empty() || text.bytes().any(|byte| byte.is_ascii_control() && !b"\t\n\r".contains(&byte)));
+        if is_binary { Ok(String::from_utf8_lossy(self.payload).into()) } else { payload::parse(text, long_numbers) }
+    }
+
+    fn compute_variable(&self, name: &str, long_numbers: &LongNumbers) -> Result<Value, &'static str> {
         Ok(match name {
-            "payload" => match payload::trimmed_text(self.payload) {
-                Some(text) => payload::parse(text)?,
-                None => Value::from_bytes(self.payload.to_vec()),
-            },
+            "payload" => self.parse_payload(long_numbers)?,
+            "bytes" => Value::from_bytes(self.payload.to_vec()),
             "text" => payload::trimmed_text(self.payload).map_or(Value::UNDEFINED, Value::from),
             "topic" => self.topic.into(),
             "levels" => self.topic.split('/').map(Value::from).collect::<Vec<_>>().into(),
@@ -61,6 +76,10 @@ impl Input<'_> {
             _ => Value::UNDEFINED,
         })
     }
+}
+
+fn as_fraction(value: &Value) -> Option<f64> {
+    (value.is_number() && !value.is_integer()).then(|| f64::try_from(value.clone()).ok())?
 }
 
 fn properties_to_value(encoded: &[u8]) -> Value {
@@ -80,19 +99,18 @@ fn properties_to_value(encoded: &[u8]) -> Value {
 
 /// The values of [`VARIABLE_NAMES`] for one message. Each is computed when an expression first needs it.
 #[derive(Clone, Debug, Default)]
-struct VariableValues([Option<Value>; VARIABLE_NAMES.len()]);
+struct VariableValues {
+    values: [Option<Value>; VARIABLE_NAMES.len()],
+    long_numbers: Arc<LongNumbers>,
+}
 
 impl Object for VariableValues {
     fn get_value_by_str(self: &Arc<Self>, name: &str) -> Option<Value> {
-        self.0[VARIABLE_NAMES.iter().position(|known| *known == name)?].clone()
+        match VARIABLE_NAMES.iter().position(|known| *known == name) {
+            Some(index) => self.values[index].clone(),
+            None => (name == LONG_NUMBERS_NAME).then(|| Value::from_dyn_object(Arc::clone(&self.long_numbers))),
+        }
     }
-}
-
-/// How to treat a missing field inside a result.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MissingFieldHandling {
-    Error,
-    Null,
 }
 
 /// The variables and the used resources of all expression evaluations for one message.
@@ -112,15 +130,16 @@ impl<'a> EvaluationScope<'a> {
     }
 
     pub(crate) fn set_item(&mut self, item: Value) {
-        Arc::make_mut(&mut self.variables).0[ITEM_VARIABLE_INDEX] = Some(item);
+        Arc::make_mut(&mut self.variables).values[ITEM_VARIABLE_INDEX] = Some(item);
     }
 
     /// Evaluates an expression. The result is never undefined.
     pub(crate) fn evaluate(&mut self, expression: &Expression) -> Result<Value, EvaluationError> {
-        for &index in &expression.variable_indexes {
-            if self.variables.0[index].is_none() {
-                let value = self.input.compute_variable(VARIABLE_NAMES[index]).map_err(|why| expression.error(why))?;
-                Arc::make_mut(&mut self.variables).0[index] = Some(value);
+        for &index in &expression.traits.variable_indexes {
+            if self.variables.values[index].is_none() {
+                let value = self.input.compute_variable(VARIABLE_NAMES[index], &self.variables.long_numbers);
+                let value = value.map_err(|why| expression.error(why))?;
+                Arc::make_mut(&mut self.variables).values[index] = Some(value);
             }
         }
         let too_much_work = || expression.error("the message needs more work or memory than expressions may use");
@@ -135,8 +154,13 @@ impl<'a> EvaluationScope<'a> {
         )
         .map_err(|error| match error.kind() {
             ErrorKind::OutOfFuel => too_much_work(),
-            _ if is_missing_value_error(&error) => self.missing_field_error(expression),
-            kind => expression.error(error.detail().unwrap_or(&kind.to_string())),
+            // The evaluation has ended early, so the result is unknown only if no other branch could have decided it.
+            _ if is_missing_value_error(&error) => {
+                let mut error = self.missing_field_error(expression);
+                error.is_field_missing &= !expression.traits.has_alternatives;
+                error
+            }
+            kind => expression.error_at(error.detail().unwrap_or(&kind.to_string()), error.line()),
         })?;
         self.used_fuel += state.fuel_levels().map_or(0, |(used, _)| used);
         if self.used_fuel > MAX_FUEL_PER_MESSAGE {
@@ -147,23 +171,38 @@ impl<'a> EvaluationScope<'a> {
 
     /// Whether the message has `field`. The field's expression must already have been evaluated.
     pub(super) fn has_field(&self, field: &Field) -> bool {
-        self.variables.0[field.variable_index].as_ref().is_some_and(|variable| field.exists_in(variable))
+        self.value_of(field).is_some()
     }
 
-    /// Builds the error for an expression that has read a missing field, and names that field if possible.
+    fn value_of(&self, field: &Field) -> Option<Value> {
+        field.value_in(self.variables.values[field.variable_index].as_ref()?)
+    }
+
+    /// Builds the error for an expression whose result is unknown, and names the responsible field if possible.
     pub(crate) fn missing_field_error(&self, expression: &Expression) -> EvaluationError {
-        let field = expression.required_fields.iter().find(|field| !self.has_field(field));
-        let payload = self.variables.0[PAYLOAD_VARIABLE_INDEX]
-            .as_ref()
-            .filter(|_| expression.variable_indexes.contains(&PAYLOAD_VARIABLE_INDEX));
+        let fields = || expression.required_fields.iter();
+        let missing = fields().find(|field| !self.has_field(field));
+        let null = fields().find(|field| self.value_of(field).is_some_and(|value| value.is_none()));
+        let payload = self.variables.values[PAYLOAD_VARIABLE_INDEX].as_ref();
+        let payload = payload.filter(|_| expression.reads_variable("payload"));
         let is_text = payload.is_some_and(|payload| matches!(payload.kind(), ValueKind::String | ValueKind::Bytes));
-        let why = if is_text && field.is_none_or(|field| field.variable_index == PAYLOAD_VARIABLE_INDEX) {
-            "the payload is not a valid JSON object, so it has no fields".to_owned()
-        } else {
-            let field = field.map_or("a field that the expression needs", |field| &field.name);
-            format!("the message lacks {field}: check its name, or add `| default(VALUE)`")
+        let why = match (missing, null) {
+            _ if is_text && missing.is_none_or(|field| field.variable_index == PAYLOAD_VARIABLE_INDEX) => {
+                "the payload is not a valid JSON object, so it has no fields".to_owned()
+            }
+            (None, Some(field)) => format!(
+                "{} is null: test `is not none`, or give a conversion a default, as in `| float(0)`",
+                field.name
+            ),
+            _ => {
+                let field = missing.map_or("a field that the expression needs", |field| &field.name);
+                format!("the message lacks {field}: check its name, or add `| default(VALUE)`")
+            }
         };
-        EvaluationError { setting_name: expression.setting_name, why, is_field_missing: true }
+        let at = missing.or(null).and_then(|field| expression.program.borrow_owner().find(&field.name));
+        // A broken object, such as one with `NaN`, may well have the field. A filter must not discard it.
+        let is_broken_object = payload.and_then(Value::as_str).is_some_and(|text| text.starts_with("{\""));
+        EvaluationError { is_field_missing: !is_broken_object, ..expression.error_at(&why, at) }
     }
 
     /// Counts output of `expression` towards the message's limit.
@@ -174,35 +213,89 @@ impl<'a> EvaluationScope<'a> {
         Ok(())
     }
 
-    /// Converts a result of `expression` to JSON, and counts it toward the output limit. MiniJinja's fuel limit does
-    /// not bound its size, because lists can be lazy or share their items.
-    pub(crate) fn convert_to_json(
+    /// Counts a part of a result toward the output limit, and returns its items or keys. MiniJinja's fuel limit does not
+    /// bound the size of a result, because lists can be lazy or share their items.
+    fn visit(&mut self, expression: &Expression, value: &Value) -> Result<Option<ValueIter>, EvaluationError> {
+        self.charge_output(expression, VALUE_OVERHEAD_BYTES + value.as_bytes().map_or(0, <[u8]>::len))?;
+        match value.kind() {
+            ValueKind::Seq | ValueKind::Iterable | ValueKind::Map => {
+                value.try_iter().map(Some).map_err(|error| expression.error(&error.to_string()))
+            }
+            ValueKind::Invalid => Err(expression.error(&value.to_string())),
+            _ if as_fraction(value).is_some_and(|number| !number.is_finite()) => {
+                Err(expression.error("a result is infinite or not a number"))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Converts a result of `expression` to InfluxDB fields. Unknown values become null.
+    pub(crate) fn convert_to_fields(
         &mut self,
         expression: &Expression,
         value: &Value,
-        missing: MissingFieldHandling,
     ) -> Result<Json, EvaluationError> {
-        self.charge_output(expression, VALUE_OVERHEAD_BYTES + value.as_bytes().map_or(0, <[u8]>::len))?;
-        let items = || value.try_iter().map_err(|error| expression.error(&error.to_string()));
-        Ok(match value.kind() {
-            ValueKind::Undefined if missing == MissingFieldHandling::Error => {
-                return Err(self.missing_field_error(expression));
-            }
-            ValueKind::Bytes => STANDARD.encode(value.as_bytes().unwrap_or_default()).into(),
-            ValueKind::Seq | ValueKind::Iterable => Json::Array(
-                items()?.map(|item| self.convert_to_json(expression, &item, missing)).collect::<Result<_, _>>()?,
-            ),
-            ValueKind::Map => {
+        Ok(match (self.visit(expression, value)?, value.kind()) {
+            (Some(keys), ValueKind::Map) => {
                 let member = |key: Value| {
-                    let member =
-                        self.convert_to_json(expression, &value.get_item(&key).unwrap_or_default(), missing)?;
+                    let member = self.convert_to_fields(expression, &value.get_item(&key).unwrap_or_default())?;
                     Ok((self.convert_to_name(expression, &key)?, member))
                 };
-                Json::Object(items()?.map(member).collect::<Result<_, _>>()?)
+                Json::Object(keys.map(member).collect::<Result<_, _>>()?)
             }
-            ValueKind::Invalid => return Err(expression.error(&value.to_string())),
-            _ => serde_json::to_value(value).map_err(|error| expression.error(&error.to_string()))?,
+            (Some(items), _) => {
+                items.map(|item| self.convert_to_fields(expression, &item)).collect::<Result<_, _>>()?
+            }
+            (None, ValueKind::Bytes) => STANDARD.encode(value.as_bytes().unwrap_or_default()).into(),
+            // The sink writes every number as a float.
+            (None, ValueKind::Number) => f64::try_from(value.clone()).ok().into(),
+            (None, _) => serde_json::to_value(value).map_err(|error| expression.error(&error.to_string()))?,
         })
+    }
+
+    /// Appends a result of `expression` to `out` as JSON. An unknown value is an error.
+    pub(crate) fn write_json(
+        &mut self,
+        expression: &Expression,
+        value: &Value,
+        out: &mut Vec<u8>,
+    ) -> Result<(), EvaluationError> {
+        let Some(items) = self.visit(expression, value)? else {
+            let written = match (value.kind(), self.copied_digits(expression, value)?) {
+                (ValueKind::Undefined, _) => return Err(self.missing_field_error(expression)),
+                (ValueKind::Bytes, _) => {
+                    serde_json::to_writer(out, &STANDARD.encode(value.as_bytes().unwrap_or_default()))
+                }
+                (_, Some(digits)) => {
+                    out.extend_from_slice(digits.as_bytes());
+                    return self.charge_output(expression, digits.len());
+                }
+                (_, None) => serde_json::to_writer(out, value),
+            };
+            return written.map_err(|error| expression.error(&error.to_string()));
+        };
+        let is_map = value.kind() == ValueKind::Map;
+        out.push(if is_map { b'{' } else { b'[' });
+        for (index, mut item) in items.enumerate() {
+            out.extend((index > 0).then_some(b','));
+            if is_map {
+                let name = self.convert_to_name(expression, &item)?;
+                serde_json::to_writer(&mut *out, &name).map_err(|error| expression.error(&error.to_string()))?;
+                out.push(b':');
+                item = value.get_item(&item).unwrap_or_default();
+            }
+            self.write_json(expression, &item, out)?;
+        }
+        out.push(if is_map { b'}' } else { b']' });
+        Ok(())
+    }
+
+    /// The payload's text for `value`, if that is a number with more digits than an `f64` holds.
+    fn copied_digits(&self, expression: &Expression, value: &Value) -> Result<Option<String>, EvaluationError> {
+        let Some(number) = as_fraction(value) else { return Ok(None) };
+        let digits = self.variables.long_numbers.text_of(number).map_err(|why| expression.error(why))?;
+        // Some libraries print 21.4 as 21.399999999999999. Rounding that number gives the same `f64`, and is no copy.
+        Ok(digits.filter(|_| !expression.applies_filter("round") || number.to_string().len() > MAX_ROUNDED_BYTES))
     }
 
     /// Converts a result of `expression` to text that serves as a name, a tag or a key.
@@ -212,7 +305,9 @@ impl<'a> EvaluationScope<'a> {
         value: &Value,
     ) -> Result<String, EvaluationError> {
         let name = match value.kind() {
-            ValueKind::String | ValueKind::Number => value.to_string(),
+            ValueKind::String | ValueKind::Number => {
+                self.copied_digits(expression, value)?.unwrap_or_else(|| value.to_string())
+            }
             ValueKind::Bool => value.is_true().to_string(),
             ValueKind::Undefined | ValueKind::None => return Err(self.missing_field_error(expression)),
             kind => return Err(expression.error(&format!("expected text or a number, found {kind}"))),

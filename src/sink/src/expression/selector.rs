@@ -31,7 +31,7 @@ impl Selector {
     pub fn new(bridge: &Bridge) -> Result<Option<Self>, SettingError> {
         let filter = Expression::compile("filter", bridge.filter.as_deref(), false)?;
         let is_flag = matches!(bridge.filter.as_deref(), Some("true" | "false"));
-        if !is_flag && filter.as_ref().is_some_and(|filter| filter.variable_indexes.is_empty()) {
+        if !is_flag && filter.as_ref().is_some_and(|filter| filter.traits.variable_indexes.is_empty()) {
             return Err(("filter", "the result does not depend on the message: remove any extra quotes".to_owned()));
         }
         let misses = filter.iter().flat_map(|filter| &filter.required_fields).map(|_| AtomicU64::new(0)).collect();
@@ -100,7 +100,7 @@ impl Selector {
     }
 
     fn count_missing_fields(&self, scope: &EvaluationScope<'_>, rejection_reason: Option<&str>) {
-        // Evaluation stops at the first missing field, so only that field is counted as missing.
+        // Only the first missing field is counted, because `and` skips the later ones.
         let mut is_missing_field_pending = rejection_reason == Some(MISSING_FIELD_REASON);
         for (field, misses) in self.fields_with_miss_counts() {
             let count = misses.load(Relaxed);

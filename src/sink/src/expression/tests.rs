@@ -1,5 +1,7 @@
 use super::*;
 use crate::record::tests::sample_record;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use minijinja::Value;
 use nightjar_config::internal::Bridge;
 
@@ -7,6 +9,145 @@ fn filter_accepts(filter: &str, payload: &str) -> Result<bool, String> {
     let bridge = Bridge { filter: Some(filter.to_owned()), ..Bridge::default() };
     let selector = Selector::new(&bridge).map_err(|(_, problem)| problem)?.expect("there is a filter");
     Ok(selector.check(sample_record("a/b", payload.as_bytes()).expression_input())?.is_none())
+}
+
+/// The body that `source` makes of `payload`, as a sink with the format `raw` would send it.
+fn body_of(source: &str, payload: &[u8]) -> Result<Vec<u8>, String> {
+    let expression = Expression::compile("body", Some(source), false).map_err(|(_, why)| why)?.expect("a source");
+    let record = sample_record("a/b", payload);
+    let mut scope = EvaluationScope::new(record.expression_input());
+    let value = scope.evaluate(&expression).map_err(|error| error.to_string())?;
+    let mut body = value.as_bytes().unwrap_or_default().to_vec();
+    if value.as_bytes().is_none() {
+        scope.write_json(&expression, &value, &mut body).map_err(|error| error.to_string())?;
+    }
+    Ok(body)
+}
+
+fn text_of(source: &str, payload: &str) -> Result<String, String> {
+    body_of(source, payload.as_bytes()).map(|body| String::from_utf8(body).expect("text"))
+}
+
+/// A seeded generator of payloads.
+struct Payloads(u64);
+
+impl Payloads {
+    fn next(&mut self) -> u64 {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        self.0
+    }
+
+    fn json(&mut self, depth: u64) -> String {
+        let count = self.next() % 4;
+        match self.next() % (8 + depth) {
+            0 => ["null", "true", "false", "0", "-1"][count as usize + depth as usize % 2].to_owned(),
+            1 => self.next().to_string(),
+            2 => self.next().cast_signed().to_string(),
+            3 => format!("{}{}", 1 + self.next() % 999, self.next()),
+            4 => format!("{}.{}1", self.next() % 1_000, self.next()),
+            5 => format!("{}.{}1", 1 + self.next() % 100, self.next() % 1_000),
+            6 => Value::from(1.0 + f64::from(self.next() as u32) / 7.0).to_string(),
+            7 => serde_json::json!(format!("{}\"\\é {}", self.next() % 100, self.next())).to_string(),
+            8 => format!("[{}]", (0..count).map(|_| self.json(depth - 1)).collect::<Vec<_>>().join(",")),
+            _ => {
+                let members = (0..count).map(|index| format!("\"k{index}\":{}", self.json(depth - 1)));
+                format!("{{{}}}", members.collect::<Vec<_>>().join(","))
+            }
+        }
+    }
+}
+
+#[test]
+fn an_expression_that_copies_a_payload_preserves_it() {
+    let mut payloads = Payloads(108);
+    for _ in 0..300 {
+        let member = payloads.json(4);
+        let json = format!(r#"{{"a":{member}}}"#);
+        for source in ["payload", "{'a': payload.a}", "payload | pick('a')", "payload | omit('b')", "text | from_json"]
+        {
+            assert_eq!(text_of(source, &json).as_ref(), Ok(&json), "{source}");
+        }
+        let alphabet = [0, 9, 10, 32, b'1', b'a', 0xc3, 0xa9, 0xff];
+        let bytes: Vec<u8> = (0..payloads.next() % 6).map(|_| alphabet[payloads.next() as usize % 9]).collect();
+        for source in ["bytes", "bytes | base64_encode | base64_decode(none)"] {
+            assert_eq!(body_of(source, &bytes).as_ref(), Ok(&bytes), "{source}");
+        }
+        assert_eq!(body_of("[bytes]", &bytes), Ok(format!(r#"["{}"]"#, STANDARD.encode(&bytes)).into_bytes()));
+    }
+}
+
+#[test]
+fn missing_fields_follow_three_valued_logic() {
+    let operands = [("payload.yes", Some(true)), ("payload.no", Some(false)), ("payload.absent > 1", None)];
+    let truth_of = |source: String| {
+        let result = text_of(&format!("({source}) | default('unknown')"), r#"{"yes":true,"no":false}"#);
+        result.expect(&source).parse::<bool>().ok()
+    };
+    for (left, a) in operands {
+        assert_eq!(truth_of(format!("not ({left})")), a.map(|a| !a));
+        for (right, b) in operands {
+            let decided_by = |value| if [a, b].contains(&Some(value)) { Some(value) } else { a.and(b) };
+            assert_eq!(truth_of(format!("{left} or {right}")), decided_by(true), "{left} or {right}");
+            assert_eq!(truth_of(format!("{left} and {right}")), decided_by(false), "{left} and {right}");
+        }
+    }
+    assert_eq!(filter_accepts("payload.temperature > 80 or payload.smoke", r#"{"smoke":true}"#), Ok(true));
+    let broken = filter_accepts("payload.temperature > 80 or payload.smoke", r#"{"temperature":NaN,"smoke":true}"#);
+    assert!(broken.is_err_and(|why| why.contains("not a valid JSON object")));
+    assert_eq!(text_of("'hot' if payload.t > 80 else 'fine'", "{}").as_deref(), Ok("fine"));
+}
+
+#[test]
+fn conversions_give_the_right_value_or_an_error() {
+    let payload = r#"{"null":null,"off":"OFF","n":"21","word":"unavailable","json":"{\"a\":1}"}"#;
+    for (source, expected) in [
+        ("payload.off | bool", "false"),
+        ("payload.n | float * 2", "42.0"),
+        ("payload.null | float(0)", "0"),
+        ("payload.word | int(default=-1)", "-1"),
+        ("[payload.n == 21, payload.n > 3, 21 in [payload.n], payload.n != 21]", "[true,true,true,false]"),
+        ("(payload.json | from_json).a", "1"),
+        ("'aGk' | base64_decode", "hi"),
+        ("[payload.word | float(none), payload.null | int(default=none), 'ff' | int(0, 16)]", "[null,null,255]"),
+        ("[payload.absent or 0, payload.null or '', payload.n or 0, payload.n > '100']", r#"[0,"","21",false]"#),
+        ("[1, payload.absent, 3] | join(',')", "1,,3"),
+        ("('a' ~ payload.null) | default('-') ~ ('%s' | format(payload.n) | replace('1', ''))", "-2"),
+    ] {
+        assert_eq!(text_of(source, payload).as_deref(), Ok(expected), "{source}");
+    }
+    for (source, expected) in [
+        ("payload.null | float", "payload.null is null"),
+        ("payload.word | float", "cannot convert this string to a number"),
+        ("payload.word | bool", "cannot convert"),
+        ("'a' ~ payload.null", "payload.null is null"),
+        ("payload.null | upper", "payload.null is null"),
+        ("'%s' | format(payload.null)", "payload.null is null"),
+        ("[1, payload.null] | join", "payload.null is null"),
+        ("[payload] | map(attribute='absent') | sum", "the message lacks"),
+        ("[payload.n, 100] | max", "cannot order text among numbers"),
+        ("'nan' | int", "cannot convert"),
+        ("payload.n * 2", "cannot multiply string"),
+        ("payload.word | from_json", "not valid JSON"),
+        ("1e308 * 10", "infinite"),
+    ] {
+        let result = text_of(source, payload);
+        assert!(result.as_ref().is_err_and(|why| why.contains(expected)), "{source}: {result:?}");
+    }
+}
+
+#[test]
+fn errors_give_their_position() {
+    for (source, position) in [
+        ("1 + paylod", "column 5"),
+        ("1 +\n  * 2", "line 2, column 3"),
+        ("'é' ~ (payload.n * 2)", "column 18"),
+        ("[1, payload.absent]", "column 5"),
+    ] {
+        let result = text_of(source, r#"{"n":"21"}"#);
+        assert!(result.as_ref().is_err_and(|why| why.ends_with(&format!("(at {position})"))), "{source}: {result:?}");
+    }
 }
 
 #[test]
@@ -111,7 +252,7 @@ fn errors_name_their_cause() {
         ("{{ payload.t }}", "not a template"),
         ("text == '{{ topic }} hot'", "not a template"),
         ("'payload.t > 80'", "extra quotes"),
-        ("'x' * payload.n", "more work or memory"),
+        ("'x' * payload.n", "cannot multiply"),
         ("([1] * payload.n) | sum", "more work or memory"),
         (&"1+".repeat(3_000), "at most 800 tokens"),
     ] {

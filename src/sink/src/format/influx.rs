@@ -108,7 +108,8 @@ pub(crate) fn encode_line(series: &Series<'_>, payload: &Value, time_ns: u64) ->
 }
 
 pub(crate) fn parse(payload: &[u8]) -> Result<Value, &'static str> {
-    payload::parse(payload::trimmed_text(payload).ok_or("the payload is binary, which InfluxDB cannot store")?)
+    let text = payload::trimmed_text(payload).ok_or("the payload is binary, which InfluxDB cannot store")?;
+    payload::parse(text, &payload::LongNumbers::default())
 }
 
 /// The fields of a point, with escaped names and values.

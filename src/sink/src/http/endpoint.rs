@@ -71,6 +71,7 @@ impl Endpoint {
         endpoint.secrets.retain(|value| value.len() >= MIN_MASKED_SECRET_BYTES);
         // InfluxDB 1 takes its password, of any length, in the parameter `p`.
         endpoint.secrets.extend(address.query().filter(|(name, _)| matches!(*name, "p" | "password")).map(decoded));
+        endpoint.secrets.extend(bridge.substitutions.values().map(str::to_owned));
         endpoint.set_credentials(bridge, settings)?;
         endpoint.secrets.retain(|secret| !secret.is_empty());
         Ok(endpoint)

@@ -114,7 +114,7 @@ impl Link {
         (self.io, self.cx.now) = (LinkIo::default(), now);
         self.capabilities_mut().expire_missing_features(false, now.tick);
         let address = self.current_address().clone();
-        self.cx.status.update_activity(|status| status.address = Some(address.to_string()));
+        self.cx.status.update_activity(|status| status.address = Some(self.shown_address()));
         let attempt = self.next_attempt();
         let (connect, version) = (self.build_connect_packet(&attempt, password), attempt.version);
         encode(&Packet::Connect(Box::new(connect)), version, &mut self.io.output.remote);
@@ -246,7 +246,7 @@ impl Link {
         if let Some(node) = &remote.nightjar_broker_id {
             protocol = format!("{protocol}, to Nightjar node {}", escape(node));
         }
-        let (bridge, address) = (&self.cx.config.bridge.name, self.current_address().to_string());
+        let (bridge, address) = (&self.cx.config.bridge.name, self.shown_address());
         let session_present = remote.connack.session_present;
         tracing::info!(bridge, address, speech = protocol, protocol, session_present, "connected");
         self.cx.status.counts().connects.add(1);

@@ -212,7 +212,7 @@ impl Link {
     /// for both sides.
     pub(super) fn close(&mut self, end: EndReason, now: Now) -> ConnectionOutcome {
         self.cx.now = now;
-        let address = self.current_address().to_string();
+        let address = self.shown_address();
         let mut outcome = match std::mem::take(&mut self.phase) {
             ConnectionPhase::Offline => ConnectionOutcome::default(),
             ConnectionPhase::Handshake(attempt) => {
@@ -303,6 +303,10 @@ impl Link {
     /// The address of the current connection, or of the next attempt.
     fn current_address(&self) -> &Remote {
         &self.cx.config.bridge.address[self.transient.address_index]
+    }
+
+    fn shown_address(&self) -> String {
+        self.cx.config.bridge.substitutions.mask_in_path(self.current_address())
     }
 
     fn switch_to_next_address(&mut self) {
