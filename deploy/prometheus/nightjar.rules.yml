@@ -386,6 +386,21 @@ groups:
           summary: "An edited configuration file of {{ $labels.job }} is not in effect"
           description: "`nightjar ctl reload --dry-run` shows what a reload would change."
           runbook: docs/alerts.md#config_not_applied
+      - alert: NightjarVariableIgnored
+        expr: max by (job) (nightjar_alerts{alert="variable_ignored"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "An environment variable of {{ $labels.job }} resembles a setting, but is ignored"
+          description: "`nightjar ctl status` names the variable."
+          runbook: docs/alerts.md#variable_ignored
+      - alert: NightjarMountPointsNested
+        expr: max by (job) (nightjar_alerts{alert="mount_points_nested"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "One tenant of {{ $labels.job }} can reach the topics of another"
+          description: "`nightjar ctl status` names the two mount points."
+          runbook: docs/alerts.md#mount_points_nested
       - alert: NightjarPresenceDiffers
         expr: max by (job) (nightjar_alerts{alert="presence_differs"}) > 0
         for: 1h

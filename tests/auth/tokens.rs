@@ -1,7 +1,7 @@
 //! The claims of tokens, and the reasons for refusing one.
 
-use crate::support::Broker;
 use crate::support::secrets::{in_seconds, token};
+use crate::support::{Broker, WAIT_TIMEOUT, wait_until};
 use crate::{
     JWT_SECRET, RULES_FILE_CONFIG, claims_with, connect_as_ann, login_reason_code, observe_full_topic, run_nightjar,
     signed_token, writable_topics,
@@ -108,6 +108,9 @@ fn a_configured_mount_point_claim_is_required() {
         assert_eq!(login_reason_code(&broker, "c", "", &token_for(invalid)), 0x86, "{invalid}");
     }
     broker.wait_log(&["refused", "org.id", "mount point"]);
+    broker.wait_log(&["WARN", "two mount points are nested", "7/a/"]);
+    let is_raised = || broker.ctl_text(&["alerts", "--json"]).contains("mount_points_nested");
+    wait_until("the alert is raised", WAIT_TIMEOUT, is_raised);
 }
 
 #[test]

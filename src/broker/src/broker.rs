@@ -5,6 +5,7 @@
 //! defines methods of [`Broker`], and this crate calls none of them.
 
 use crate::access::Access;
+use crate::admin_data::consoles::ConsoleObservers;
 use crate::apply_effects::EffectApplier;
 use crate::backlog_reader::pins::PendingPins;
 use crate::cluster::Cluster;
@@ -115,6 +116,7 @@ pub struct Broker {
     pub(crate) counters: CounterRegistry,
     pub(crate) incidents: Incidents,
     pub(crate) topic_notices: TopicNotices,
+    pub(crate) console_observers: ConsoleObservers,
     pub(crate) client_events: Events,
     pub(crate) event_publisher: EventPublisher,
     pub(crate) topic_activity: TopicActivity,
@@ -187,6 +189,7 @@ impl Broker {
             counters: CounterRegistry::default(),
             incidents: Incidents::new(),
             topic_notices: TopicNotices::default(),
+            console_observers: ConsoleObservers::default(),
             client_events: events,
             event_publisher: EventPublisher::default(),
             topic_activity: TopicActivity::default(),
@@ -422,6 +425,13 @@ impl Broker {
     /// The kind of work that this node refuses for lack of memory or disk space.
     pub fn shortage(&self) -> Shortage {
         self.resource_pressure.shortage()
+    }
+
+    /// Describes the latest pair of nested mount points since the node started, if there is one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn nested_mount_point_warning(&self) -> Option<String> {
+        crate::notices::nested_mount_point_warning(self)
     }
 
     /// Whether backpressure has kept publishers waiting for seconds without interruption.

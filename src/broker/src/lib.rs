@@ -155,6 +155,7 @@ pub use nightjar_proposals::{Forwarded, Publication};
 #[doc(hidden)]
 pub mod internal {
     pub use crate::admin_data::audit::{AuditEntry, AuditLog, AuditResult, UserChange, user_changes};
+    pub use crate::admin_data::consoles::{ConsoleObserverGuard, ConsolePublish};
     pub use crate::catch_up::CatchUpStatus;
     pub use crate::commit::CommitError;
     pub use crate::consumer::{Consumer, QueuePage, Start};
@@ -180,7 +181,6 @@ pub mod internal {
     pub use crate::streams::query::QueryScan;
     pub use crate::streams::replay::{ReplayCounts, ReplayDestination, ReplayEnd, StreamReplay};
     pub use crate::streams::scan::Scan;
-    pub use crate::streams::start::parse_time;
     pub use crate::streams::topics::TopicCursor;
     pub use crate::time::GRACE_PERIOD_MS;
     pub use nightjar_shard::internal::{

@@ -51,6 +51,7 @@ features! {
     HistorySessions = 6, "subscriptions of persistent sessions to $history/";
     SnapshotsInPlace = 6, "replacing a node whose disk is more than a third full";
     Erasure = 6, "erasing topics from streams";
+    MonitorRole = 6, "accounts and API keys with the role monitor";
 }
 
 impl Feature {

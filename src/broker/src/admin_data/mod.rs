@@ -1,6 +1,7 @@
 //! The replicated data of the admin API: its records and the audit log. It is stored in the same shard as the users.
 
 pub(crate) mod audit;
+pub(crate) mod consoles;
 
 use crate::Handle;
 use crate::commit::check_writable;

@@ -146,6 +146,10 @@ fn authorize_client(
             .map_err(|why| ConnectError::new(ReasonCode::NotAuthorized, Cause::Setting, why))?;
     handshake::check_new_session(broker, &client.connect, &client.limits, &client_id)?;
     let rights = client.access.rights_for_ingress(&client.ingress, &client_id, identity, mount_point.as_ref());
+    if let Some(mount_point) = &mount_point {
+        let is_assigned = identity.assignment().is_some_and(|assignment| assignment.mount_point.is_some());
+        crate::notices::record_mount_point(broker, mount_point, is_assigned);
+    }
     if mount_point.is_some() || identity.grants.is_some() {
         broker.routes.has_restricted_clients.store(true, Ordering::SeqCst);
         rule_warnings::warn_of_credential_mistakes(broker, &client_id, identity, &rights);

@@ -1,6 +1,7 @@
 //! Handles the packets of a client.
 
 use crate::access::DeniedPublish;
+use crate::admin_data::consoles::{ConsolePublish, report_console_publish};
 use crate::connection::Connection;
 use crate::connection::results::ReadResults;
 use crate::delays::{Delay, DelayError};
@@ -147,6 +148,9 @@ impl Connection {
                 route.receiver_count(),
             );
         }
+        if self.client.is_console() {
+            self.audit_console_publish(&route, publish, reason.code);
+        }
         if reason.code.is_error() {
             self.on_publish_refused(publish, &route, reason)?;
         } else if route.delay.is_none() {
@@ -214,6 +218,13 @@ impl Connection {
             self.may_have_forwarded = was_rerouted || route.may_forward_live(publish.qos);
         }
         accepted
+    }
+
+    #[cold]
+    fn audit_console_publish(&self, route: &Route, publish: &PublishRef<'_>, code: ReasonCode) {
+        let (topic, deletes_retained) = (&*route.topic_as_sent, publish.retain && publish.payload.is_empty());
+        let publish = ConsolePublish { topic, is_will: false, deletes_retained, code };
+        report_console_publish(&self.broker, &self.client, publish);
     }
 
     /// Reports a refused message. Fails if the refusal closes the connection.

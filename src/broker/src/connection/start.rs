@@ -1,6 +1,7 @@
 //! Creates a [`Connection`] once its client has a session and CONNACK is queued.
 
 use crate::Broker;
+use crate::admin_data::consoles::{ConsolePublish, report_console_publish};
 use crate::connection::Connection;
 use crate::connection::bridge_inflow::BridgeInflow;
 use crate::connection::queued_jobs::PendingGroupQueues;
@@ -17,7 +18,7 @@ use crate::session::SessionBinding;
 use crate::streams::readers::ConnectionStreamReaders;
 use nightjar_base::Wall;
 use nightjar_flow::{Inbound, Liveness};
-use nightjar_mqtt::{Connect, Version};
+use nightjar_mqtt::{Connect, ReasonCode, Version};
 use nightjar_shard::Will;
 use std::sync::Arc;
 
@@ -73,6 +74,11 @@ impl Connection {
         }
         if subscriber.set_bridge_connection(is_bridge_connection) {
             broker.routes.invalidate();
+        }
+        if let Some(will) = connect.will.as_ref().filter(|_| client.is_console()) {
+            let (topic, deletes_retained) = (&*will.topic, will.retain && will.payload.is_empty());
+            let publish = ConsolePublish { topic, is_will: true, deletes_retained, code: ReasonCode::Success };
+            report_console_publish(broker, &client, publish);
         }
         Self {
             broker: Arc::clone(broker),

@@ -11,7 +11,6 @@ use crate::outbound::send_state::SendStats;
 use nightjar_auth::shown_user;
 use nightjar_base::{IncarnationId, SessionId, ShardId, Wall, millis};
 use nightjar_config::internal::AuthMethod;
-use nightjar_transport::TransportKind;
 use serde::Serialize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -413,13 +412,7 @@ impl Handle {
     }
 
     pub(crate) fn dashboard_console_clients(&self) -> impl Iterator<Item = Arc<ClientHandle>> {
-        // Bridges and an embedding program have the same rights as a console, but use no token and connect through a
-        // socket pair.
-        self.broker
-            .registry
-            .clients()
-            .into_iter()
-            .filter(|client| client.info.identity.is_operator() && client.info.ingress.transport != TransportKind::Unix)
+        self.broker.registry.clients().into_iter().filter(|client| client.is_console())
     }
 
     fn summarize_client(&self, client: &Arc<ClientHandle>) -> (ClientSummary, StoredSessionState, SendStats) {

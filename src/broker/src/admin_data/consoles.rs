@@ -1,0 +1,70 @@
+//! Reports the messages that the dashboard's MQTT consoles publish, so that the admin API can audit them.
+
+use crate::outbound::client::ClientHandle;
+use crate::{Broker, Handle};
+use nightjar_mqtt::ReasonCode;
+use nightjar_transport::{ClientAddress, TransportKind};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// A message from a console.
+#[derive(Clone, Copy, Debug)]
+pub struct ConsolePublish<'a> {
+    /// The topic.
+    pub topic: &'a str,
+    /// Whether the message is a will, which the broker publishes if the connection is lost.
+    pub is_will: bool,
+    /// Whether the message deletes the topic's retained message.
+    pub deletes_retained: bool,
+    /// Whether the broker has accepted the message.
+    pub code: ReasonCode,
+}
+
+type Observer = Arc<dyn Fn(ConsolePublish<'_>) + Send + Sync>;
+
+/// The observer of each console, by the console's address.
+#[derive(Default)]
+pub(crate) struct ConsoleObservers(Mutex<HashMap<SocketAddr, Observer>>);
+
+/// Removes a console's observer when it is dropped.
+pub struct ConsoleObserverGuard {
+    broker: Arc<Broker>,
+    address: SocketAddr,
+}
+
+impl Drop for ConsoleObserverGuard {
+    fn drop(&mut self) {
+        self.broker.console_observers.0.lock().remove(&self.address);
+    }
+}
+
+impl ClientHandle {
+    /// Bridges and an embedding program have the same rights as a console, but use no token and connect through a
+    /// socket pair.
+    pub(crate) fn is_console(&self) -> bool {
+        self.info.identity.is_operator() && self.info.ingress.transport != TransportKind::Unix
+    }
+}
+
+#[cold]
+pub(crate) fn report_console_publish(broker: &Broker, client: &ClientHandle, publish: ConsolePublish<'_>) {
+    let ClientAddress::Ip(address) = &client.info.ingress.client_address else { return };
+    let observer = broker.console_observers.0.lock().get(address).cloned();
+    observer.into_iter().for_each(|observer| observer(publish));
+}
+
+impl Handle {
+    /// Calls `observer` for each message of the console with this address. It runs on an event loop, and must not block.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn observe_console(
+        &self,
+        address: SocketAddr,
+        observer: impl Fn(ConsolePublish<'_>) + Send + Sync + 'static,
+    ) -> ConsoleObserverGuard {
+        self.broker.console_observers.0.lock().insert(address, Arc::new(observer));
+        ConsoleObserverGuard { broker: Arc::clone(&self.broker), address }
+    }
+}
