@@ -96,6 +96,17 @@ fn a_team_works_over_https_behind_haproxy() {
 }
 
 #[test]
+fn the_dashboard_works_behind_nginx() {
+    let works = |program: &&str| Command::new(program).arg("-v").stdin(Stdio::null()).output().is_ok();
+    let nginx = ["nginx", "/usr/sbin/nginx"].into_iter().find(works);
+    need("nginx", nginx.is_some());
+    let mut command = script_command("proxy.mjs");
+    command.env("NGINX", nginx.unwrap());
+    command.arg(support::broker::program()).args((0..3).map(|_| free_port().to_string()));
+    run_and_expect_ok(command);
+}
+
+#[test]
 fn payloads_are_read_compared_and_plotted() {
     run_and_expect_ok(script_command("payloads.mjs"));
 }

@@ -26,6 +26,7 @@ if [ "${1:-}" != --core ]; then
     have nft || [ -x /usr/sbin/nft ] || need nftables
     have keepalived || [ -x /usr/sbin/keepalived ] || need keepalived
     have haproxy || [ -x /usr/sbin/haproxy ] || need haproxy
+    have nginx || [ -x /usr/sbin/nginx ] || need nginx
     [ -e /usr/include/MQTTClient.h ] || need libpaho-mqtt-dev
     [ -e "/usr/lib/$(uname -m)-linux-gnu/faketime" ] || need libfaketime
     docker compose version >/dev/null 2>&1 || have docker-compose || need docker-compose

@@ -10,12 +10,12 @@ use serde_json::json;
 use std::io::Write as _;
 use std::process::Stdio;
 
-const ACCOUNT_ROLES: [&str; 3] = ["viewer", "operator", "administrator"];
+const ACCOUNT_ROLES: [&str; 4] = ["monitor", "viewer", "operator", "administrator"];
 
 #[test]
 fn every_route_accepts_exactly_its_role_and_higher_ones() {
     let admin = AdminClient::open(&["admin.open_metrics=false"]);
-    let mut callers = vec![(0, [bearer_header(READ_ONLY_TOKEN)])];
+    let mut callers = vec![(1, [bearer_header(READ_ONLY_TOKEN)])];
     for (rank, role) in ACCOUNT_ROLES.into_iter().enumerate() {
         admin.add_account(role, role);
         callers.extend([(rank, admin.log_in(role)), (rank, admin.add_api_key(role, role))]);
@@ -25,7 +25,7 @@ fn every_route_accepts_exactly_its_role_and_higher_ones() {
     {
         let needed = ACCOUNT_ROLES.iter().position(|role| operation["x-role"] == *role).unwrap();
         let (method, target) = (method.to_uppercase(), example_path(path));
-        assert!(method == "GET" || needed > 0 || path == "/api/v1/login/password", "a viewer may {method} {path}");
+        assert!(method == "GET" || needed > 1 || path == "/api/v1/login/password", "a viewer may {method} {path}");
         assert_eq!(admin.request(&method, &target, &[], None).status, 401, "{method} {path}");
         for (rank, credential) in &callers {
             let status = admin.request(&method, &target, credential, None).status;
@@ -35,7 +35,7 @@ fn every_route_accepts_exactly_its_role_and_higher_ones() {
     for (rank, [header]) in &callers {
         let fields = format!("{header}\r\nSec-WebSocket-Protocol: mqtt\r\n");
         let (_, head) = Stream::tcp(admin.port).upgrade("/mqtt", &fields);
-        assert!(head.starts_with(if *rank == 0 { "HTTP/1.1 403" } else { "HTTP/1.1 101" }), "{head}");
+        assert!(head.starts_with(if *rank < 2 { "HTTP/1.1 403" } else { "HTTP/1.1 101" }), "{head}");
     }
 }
 

@@ -1,7 +1,8 @@
 //! The audit log of one node.
 
 use crate::http::{AdminClient, FULL_ACCESS_TOKEN, bearer_header};
-use crate::support::{Connect, WAIT_TIMEOUT, wait_until};
+use crate::support::command::{nightjar, run_ok};
+use crate::support::{Connect, Stream, WAIT_TIMEOUT, Will, wait_until};
 use crate::team::{ACCOUNT_PASSWORD, expect_success};
 use serde_json::{Value, json};
 
@@ -116,14 +117,16 @@ fn changes_by_signal_and_over_mqtt_are_recorded() {
 #[test]
 fn pages_contain_each_entry_once_and_targets_are_escaped() {
     let admin = AdminClient::open(&[]);
-    let key = admin.add_api_key("ci", "viewer");
+    let key = admin.add_api_key("ci", "operator");
+    let viewers = ["a", "b", "c"].map(|name| admin.add_api_key(name, "viewer"));
     for number in 0..30 {
         admin.delete(&format!("/api/v1/sessions/s{number}"));
         admin.request("DELETE", &format!("/api/v1/sessions/s{number}"), &key, None);
+        admin.request("DELETE", &format!("/api/v1/sessions/d{number}"), &viewers[number % 3], None);
     }
     admin.delete(&format!("/api/v1/sessions/a%0Aadmin%20login%1B%5B2J{}", "x".repeat(5_000)));
     let all = admin.list_all("/api/v1/audit?limit=1000");
-    assert_eq!((all.len(), &all), (62, &admin.list_all("/api/v1/audit?limit=7")));
+    assert_eq!((all.len(), &all), (95, &admin.list_all("/api/v1/audit?limit=7")));
     assert_eq!(admin.list_all("/api/v1/audit?limit=7&account=ci").len(), 30);
     assert_eq!(admin.list_all("/api/v1/audit?search=delete+SESSION+s29").len(), 2);
     assert!(all[0]["target"].as_str().unwrap().len() < 600);
@@ -143,4 +146,60 @@ fn a_change_of_a_bridge_records_the_old_values_and_reports_the_new_address() {
     assert_eq!(expect_success(admin.send("PATCH", "/api/v1/bridges/hub", &typos)).json()["address"], typos["address"]);
     let detail = admin.audit_entries().pop().unwrap()["detail"].as_str().unwrap().to_owned();
     assert!(detail.contains(&old) && detail.contains(r#"topics was ["sensors/# out 1"], is now"#), "{detail}");
+}
+
+#[test]
+fn repeated_denials_are_merged_and_counted() {
+    let mut admin = AdminClient::open(&[]);
+    let (script, other) = (admin.add_api_key("script", "viewer"), admin.add_api_key("other", "viewer"));
+    for _ in 0..200 {
+        admin.request("POST", "/api/v1/reload", &script, None);
+    }
+    admin.request("POST", "/api/v1/backup", &other, None);
+    admin.broker.restart();
+    let denials: Vec<_> = admin.audit_entries().into_iter().filter(|entry| entry["result"] == "denied").collect();
+    let count = |entry: &Value| {
+        let merged = entry["detail"].as_str()?.strip_prefix("the last of ")?;
+        merged.split(' ').next()?.parse::<u64>().ok()
+    };
+    assert!(denials.len() < 6 && denials.iter().any(|entry| entry["account"] == "other"), "{denials:?}");
+    assert_eq!(denials.iter().map(|entry| count(entry).unwrap_or(1)).sum::<u64>(), 201);
+}
+
+#[test]
+fn the_use_of_an_expired_key_is_recorded_with_its_name() {
+    let admin = AdminClient::open(&[]);
+    let key = json!({"name": "nightly", "role": "viewer", "expires_in_seconds": 1});
+    let created = expect_success(admin.send("POST", "/api/v1/api-keys", &key)).json();
+    let credential = [bearer_header(created["key"].as_str().unwrap())];
+    wait_until("the key expires", WAIT_TIMEOUT, || admin.http_status_for(&credential) == 401);
+    assert_eq!(admin.audit_lines().last().unwrap(), "nightly: log in: denied");
+}
+
+#[test]
+fn the_messages_of_the_console_are_recorded_without_their_payloads() {
+    let admin = AdminClient::open(&[]);
+    let [header] = admin.add_api_key("tool", "operator");
+    let (stream, _) =
+        Stream::tcp(admin.port).upgrade("/mqtt", &format!("{header}\r\nSec-WebSocket-Protocol: mqtt\r\n"));
+    let mut console = Connect::v5("").will(Will::new("valve/will", "hunter2")).open_over(stream);
+    for qos in 0..3 {
+        console.publish(&format!("valve/{qos}"), "hunter2", qos);
+    }
+    let recorded = || admin.audit_lines().iter().filter(|line| line.starts_with("tool: publish valve/")).count();
+    wait_until("the will and each message are recorded", WAIT_TIMEOUT, || recorded() == 4);
+    assert!(!json!(admin.audit_entries()).to_string().contains("hunter2"));
+}
+
+#[test]
+fn a_restore_is_recorded() {
+    let (original, mut restored) = (AdminClient::open(&[]), AdminClient::prepare(&[]));
+    let backup = original.broker.scratch().join("nightly.backup");
+    original.ctl(&["backup", backup.to_str().unwrap()]);
+    run_ok(nightjar().args(["store", "restore"]).arg(&backup).arg("--data").arg(restored.broker.data()));
+    restored.broker.start_again();
+    restored.broker.restart();
+    let lines = restored.audit_lines();
+    let is_restore = |line: &&String| line.contains("restore backup") && line.ends_with("nightly.backup: ok");
+    assert_eq!(lines.iter().filter(is_restore).count(), 1, "{lines:?}");
 }

@@ -140,7 +140,7 @@ fn an_erasure_removes_topics_everywhere_keeps_offsets_and_survives_a_kill() {
     let counts = |erased| json!({"erased": erased, "streams": {"plant": 2}, "dead_letters": 2, "retained": 2});
     let unconfirmed = admin.broker.ctl_command(&["erase", "plant/secret-device/#"]).output().unwrap();
     assert!(!unconfirmed.status.success() && stdout_and_stderr(&unconfirmed).contains("add --yes"));
-    assert_eq!(admin.delete("/api/v1/erasure?filter=plant/%23&stream=other").status, 400);
+    assert_eq!(admin.delete("/api/v1/erasure?filter=plant/%23&stream=other").status, 422);
     assert_eq!(erase(&admin, "--dry-run"), counts(false));
     assert_eq!(erase(&admin, "--yes"), counts(true));
     admin.broker.crash();

@@ -85,6 +85,24 @@ fn groups_decide_the_role_and_the_audit_log_names_the_person() {
 }
 
 #[test]
+fn a_user_gets_a_role_only_by_a_verified_address() {
+    let provider = IdentityProvider::start(1);
+    let roles = "sso_users = [\"Alice@example.org=administrator\"]\nsso_monitors = [\"staff\"]\n";
+    let admin = AdminClient::start_with_config(&provider.broker_config(Some(roles)));
+    for (claims, role, account) in [
+        (json!({"email_verified": true, "groups": null}), "administrator", "alice@example.org"),
+        (json!({"email_verified": "true"}), "administrator", "alice@example.org"),
+        (json!({"email_verified": true, "email": "bob@example.org"}), "monitor", "bob@example.org"),
+        (json!({}), "monitor", "alice@example.org"),
+        (json!({"email_verified": false}), "monitor", "sub:1"),
+    ] {
+        let login = admin.request("GET", "/api/v1/login", &provider.token_credential(&claims), None).json();
+        assert_eq!([&login["role"], &login["account"]], [role, account], "{claims}");
+    }
+    assert_eq!(admin.http_status_for(&provider.token_credential(&json!({"groups": null}))), 403);
+}
+
+#[test]
 fn tokens_of_devices_and_invalid_tokens_are_rejected() {
     let provider = IdentityProvider::start(1);
     let admin = AdminClient::start_with_config(&provider.broker_config(Some(SSO_ROLES_CONFIG)));

@@ -45,6 +45,7 @@ pub use server::routes::document;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::api::stream_messages::{CSV_COLUMNS, csv_row};
+    pub use crate::http::response::WARNING_HEADER;
     pub use crate::model::BRIDGE_DROP_REASONS;
     pub use crate::model::access::AccessSettings;
     pub use crate::model::bridge_test::{BridgeTest, BridgeTested};
@@ -52,4 +53,5 @@ pub mod internal {
     pub use crate::model::config::{Affected, ComparedValue, ConfigReport, ReloadPreview};
     pub use crate::model::upgrade::{FinalizeError, UpgradeStatus};
     pub use crate::server::listener::start;
+    pub use crate::state::outbox::audit_offline_action;
 }

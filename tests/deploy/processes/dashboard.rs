@@ -51,11 +51,17 @@ fn a_login_survives_the_loss_of_nodes() {
     wait_until_served_by(&stack, &NODE_SERVICES);
 
     log_in_at(&stack, "node1:9883");
-    let audit = request_with_login_cookie(&stack, LOAD_BALANCER_ADDRESS, "audit", &[]).unwrap();
-    let logins = audit["items"].as_array().unwrap().iter().filter(|entry| entry["action"] == "log in");
+    // A login does not wait long for the replication of its entry.
+    let mut logins = Vec::new();
+    wait_until("both logins are in the audit log", secs(60), || {
+        let audit = request_with_login_cookie(&stack, LOAD_BALANCER_ADDRESS, "audit", &[]).unwrap();
+        logins =
+            audit["items"].as_array().unwrap().iter().filter(|entry| entry["action"] == "log in").cloned().collect();
+        logins.len() >= 2
+    });
     // Only the address of a direct connection has a port.
-    let addresses: Vec<_> = logins.filter_map(|entry| entry["address"].as_str()?.split(':').next()).collect();
-    assert_eq!(addresses, [HOST_ADDRESS, HOST_ADDRESS], "{audit}");
+    let addresses: Vec<_> = logins.iter().filter_map(|entry| entry["address"].as_str()?.split(':').next()).collect();
+    assert_eq!(addresses, [HOST_ADDRESS, HOST_ADDRESS], "{logins:?}");
 
     // A node that is alive but not ready gets no requests while others are ready.
     stack.run("docker compose exec node1 nightjar ctl cluster drain node1");

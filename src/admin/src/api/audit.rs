@@ -80,6 +80,9 @@ pub(crate) async fn list_audit_entries(
         // Without a quorum, the latest entries are only in this node's outbox.
         items.extend(state.outbox.contents().audit.into_iter().rev().map(|(_, entry)| entry).filter(is_selected));
     }
+    // These denials are stored only at the end of their period.
+    let merged = if ends.is_none() { state.denials.lock().pending() } else { Vec::new() };
+    items.extend(merged.into_iter().filter(is_selected));
     let readers = AuditLog::ALL.into_iter().zip(ends.unwrap_or([u64::MAX; AuditLog::ALL.len()]));
     let mut readers: Vec<ReverseAuditReader> =
         readers.map(|(log, end_sequence)| ReverseAuditReader { log, end_sequence, chunk: Vec::new() }).collect();
@@ -88,7 +91,7 @@ pub(crate) async fn list_audit_entries(
             reader.read_chunk_if_empty(&state).await?;
         }
         if readers.iter().all(|reader| reader.chunk.is_empty()) {
-            return Ok(Json(Page { items, next: None }));
+            return Ok(Json(newest_first(items, None)));
         }
         if items.len() >= page.limit() || examined == MAX_EXAMINED_PER_REQUEST {
             break;
@@ -101,7 +104,12 @@ pub(crate) async fn list_audit_entries(
         items.extend(entry);
     }
     let ends: Vec<u64> = readers.iter().map(|reader| reader.end_sequence).collect();
-    Ok(Json(Page { items, next: Some(encode_cursor_text(json!(ends).to_string())) }))
+    Ok(Json(newest_first(items, Some(encode_cursor_text(json!(ends).to_string())))))
+}
+
+fn newest_first(mut items: Vec<AuditEntry>, next: Option<String>) -> Page<AuditEntry> {
+    items.sort_by_key(|entry| std::cmp::Reverse(entry.at));
+    Page { items, next }
 }
 
 /// Returns the latest administrative changes from the audit log, oldest first.

@@ -14,9 +14,10 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use nightjar_base::internal::Owner;
 use nightjar_broker::inspect::Page;
-use nightjar_config::internal::{ShownSetting, mask_http_paths};
+use nightjar_config::internal::ShownSetting;
 use nightjar_mqtt::topic;
 use nightjar_platform::task;
+use nightjar_policy::internal::bridge_filter_warnings;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -147,12 +148,13 @@ pub(crate) struct BridgeSetting {
 /// Lists the settings of a bridge.
 pub(crate) async fn list_bridge_settings(
     State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> ApiResult<Page<BridgeSetting>> {
     let settings = state.node.bridge_settings(&name).ok_or(BridgeChangeError::Unknown)?;
-    let view = |ShownSetting { key, value, is_secret, is_default, expected }| BridgeSetting {
+    let view = |ShownSetting { key, value, editable_value, is_secret, is_default, expected }| BridgeSetting {
         key,
-        value,
+        value: if caller.is_administrator() { editable_value } else { value },
         is_secret,
         is_default,
         expected,
@@ -179,7 +181,7 @@ const MAX_CHANGE_POLLS: u32 = 150;
 fn describe_setting_changes(old: &[ShownSetting], new: &[ShownSetting]) -> String {
     let describe = |new: &ShownSetting| {
         let old = old.iter().find(|old| old.key == new.key && old.value != new.value)?;
-        Some(mask_http_paths(&format!("; {} was {}, is now {}", new.key, old.value, new.value)))
+        Some(format!("; {} was {}, is now {}", new.key, old.value, new.value))
     };
     new.iter().filter(|setting| !setting.is_secret).filter_map(describe).collect()
 }
@@ -197,7 +199,14 @@ async fn apply_bridge_change(
     let settings = || state.node.bridge_settings(name).unwrap_or_default();
     let old = settings();
     state.node.change_bridge(name, change).await.map_err(|error| change_error(state, error))?;
-    caller.audit_detail(format!("{summary}{}", describe_setting_changes(&old, &settings())));
+    let new = settings();
+    caller.audit_detail(format!("{summary}{}", describe_setting_changes(&old, &new)));
+    let list = |key: &str| -> Vec<String> {
+        let is_changed = |setting: &&ShownSetting| !old.iter().any(|old| old.key == key && old.value == setting.value);
+        let setting = new.iter().find(|setting| setting.key == key).filter(is_changed);
+        setting.and_then(|setting| serde_json::from_value(setting.editable_value.clone()).ok()).unwrap_or_default()
+    };
+    caller.warn(bridge_filter_warnings(&list("topics"), &list("exclude")));
     state.add_chart_event(format!("bridge {name}: {summary}"));
     let mut status = state.node.bridge(name);
     for _ in 0..MAX_CHANGE_POLLS {

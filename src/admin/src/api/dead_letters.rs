@@ -55,6 +55,25 @@ impl DeadLetterSelectionQuery {
     }
 }
 
+/// Where a replay or a deletion continues.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct ContinuationQuery {
+    /// Not supported: a request with this parameter is refused, because it would affect all selected messages.
+    limit: Option<usize>,
+    /// The `next` of the previous response.
+    cursor: Option<String>,
+}
+
+impl ContinuationQuery {
+    fn decode<T: Default + DeserializeOwned>(self) -> Result<T, ApiError> {
+        if self.limit.is_some() {
+            return Err(ApiError::invalid("limit: this request affects all selected messages: select one with id"));
+        }
+        decode_cursor(&PageQuery { limit: None, cursor: self.cursor })
+    }
+}
+
 /// What a page of messages contains.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
@@ -252,11 +271,11 @@ pub(crate) async fn replay_dead_letters(
     Extension(caller): Extension<Caller>,
     Query(query): Query<DeadLetterSelectionQuery>,
     Query(ReplayQuery { to, include_expired }): Query<ReplayQuery>,
-    Query(page): Query<PageQuery>,
+    Query(continuation): Query<ContinuationQuery>,
     uri: Uri,
 ) -> ApiResult<Replayed> {
     let replay = Replay { selection: query.parse(true)?, to, include_expired: include_expired == Some(true) };
-    let mut cursor = decode_cursor(&page)?;
+    let mut cursor = continuation.decode()?;
     caller.audit_target(uri.query().unwrap_or_default());
     state.handle.catch_up().await?;
     let is_out_of_time = time_limit_check(&state);
@@ -273,11 +292,11 @@ pub(crate) async fn discard_dead_letters(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<DeadLetterSelectionQuery>,
-    Query(page): Query<PageQuery>,
+    Query(continuation): Query<ContinuationQuery>,
     uri: Uri,
 ) -> ApiResult<Discarded> {
     let selection = query.parse(true)?;
-    let mut cursor = decode_cursor(&page)?;
+    let mut cursor = continuation.decode()?;
     caller.audit_target(uri.query().unwrap_or_default());
     state.handle.catch_up().await?;
     let is_out_of_time = time_limit_check(&state);

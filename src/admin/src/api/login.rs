@@ -42,7 +42,7 @@ pub(crate) struct LoginBody {
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(crate) struct LoggedIn {
-    /// `full` for an administrator, `operate` for an operator, or `read` for a viewer.
+    /// `full` for an administrator, `operate` for an operator, `read` for a viewer, or `monitor`.
     scope: &'static str,
     /// The caller's role.
     role: Role,
@@ -106,7 +106,8 @@ pub(crate) async fn login(
 ) -> Result<Response, ApiError> {
     let (principal, epoch) = match body {
         LoginBody { token: Some(token), username: None, .. } => {
-            let Some(principal) = state.tokens.load().find_principal(&token) else {
+            let Some(principal) = state.tokens.load().find_principal(&token, state.access.load().read_token_role())
+            else {
                 state.audit_failed_login_throttled(UNKNOWN_ACCOUNT_NAME, "token", from, "wrong token");
                 task::sleep(WRONG_TOKEN_DELAY).await;
                 return Err(ApiError::new(StatusCode::UNAUTHORIZED, "wrong token"));

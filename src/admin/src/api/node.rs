@@ -19,11 +19,14 @@ use std::sync::Arc;
 pub(crate) struct Effective {
     /// The configuration in TOML format, with the origin of each value. Secrets are masked.
     toml: String,
+    /// The absolute paths of the configuration file, its includes and its secret files. Empty without a configuration
+    /// file.
+    files: Vec<String>,
 }
 
 /// Returns the configuration that is in effect on this node.
 pub(crate) async fn effective_config(State(state): State<Arc<AdminState>>) -> Json<Effective> {
-    Json(Effective { toml: state.node.effective_config() })
+    Json(Effective { toml: state.node.effective_config(), files: state.node.config_files() })
 }
 
 /// The nodes to reload.

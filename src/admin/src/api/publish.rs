@@ -9,7 +9,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_broker::internal::{AuditResult, CommitError};
 use nightjar_mqtt::{Message, QoS, ReasonCode, topic};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A message to publish.
@@ -28,6 +30,9 @@ pub(crate) struct PublishBody {
     /// Whether to store the message as the topic's retained message. An empty payload deletes the retained message.
     #[serde(default)]
     retain: bool,
+    #[serde(flatten)]
+    #[cfg_attr(feature = "openapi", schemars(skip))]
+    unknown: BTreeMap<String, IgnoredAny>,
 }
 
 /// The result of a publish.
@@ -52,6 +57,14 @@ pub(crate) async fn publish_message(
     caller.audit_target(name);
     state.handle.check_topic(name).map_err(|why| ApiError::invalid(format!("topic: {why}")))?;
     check_not_reserved(&state, name)?;
+    let describe =
+        |name: &String| format!("unknown field {name:.64}: expected topic, payload, payload_base64, qos or retain");
+    // With a misnamed payload, the message would be empty and delete the retained message.
+    let lacks_payload = body.retain && body.payload.is_none() && body.payload_base64.is_none();
+    if let Some(name) = body.unknown.keys().next().filter(|_| lacks_payload) {
+        return Err(ApiError::invalid(describe(name)));
+    }
+    caller.warn(body.unknown.keys().map(describe));
     let payload = decode_payload(body.payload, body.payload_base64)?;
     let mut message = Message::new(name, &[], &payload);
     message.qos = QoS::from_bits(body.qos).ok_or_else(|| ApiError::invalid("qos: expected 0, 1 or 2"))?;

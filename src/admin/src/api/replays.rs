@@ -46,6 +46,13 @@ impl ReplayRequest {
     }
 
     async fn begin_scan(self, state: &AdminState) -> Result<QueryScan, ApiError> {
+        // An empty time usually comes from an unset variable, and its default would resend the whole stream.
+        if let Some((name, _)) =
+            [("from", &self.from), ("to", &self.to)].into_iter().find(|(_, time)| time.as_deref() == Some(""))
+        {
+            let problem = format!("{name}: the time is empty: give a time, or omit it to leave the period open");
+            return Err(ApiError::invalid(problem));
+        }
         let scan = Period { stream: self.stream, from: self.from, to: self.to }.begin_scan(state, &self.filter).await?;
         Ok(resolve_open_period(state, scan).await)
     }

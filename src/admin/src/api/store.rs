@@ -24,7 +24,7 @@ pub(crate) struct StoreStatus {
     compaction_error: Option<String>,
     /// Whether the disk is short of space. Streams and dead letters stop growing while that holds on most nodes.
     is_disk_short: bool,
-    /// The size of the messages in streams, in bytes.
+    /// The stored size of the messages in streams, after compression.
     stream_bytes: u64,
     /// The size of the dead letters, in bytes.
     dead_letter_bytes: u64,

@@ -12,9 +12,10 @@ use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_base::Wall;
+use nightjar_base::internal::{EXPECTED_TIME, parse_time};
 use nightjar_broker::STAMP_PROPERTY;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::{QueryScan, StoredEntry, parse_time};
+use nightjar_broker::internal::{QueryScan, StoredEntry};
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use nightjar_mqtt::topic;
 use nightjar_telemetry::csv_line;
@@ -64,8 +65,7 @@ impl Period {
     fn parse_time_range(&self, now: Wall) -> Result<Range<Wall>, ApiError> {
         let parse = |key: &str, text: &Option<String>, default| {
             let Some(text) = text.as_deref().filter(|text| !text.is_empty()) else { return Ok(default) };
-            let expected = "a time before now such as -12h, a date, or a time with its zone such as 2027-01-31T08:00Z";
-            parse_time(text, now).ok_or_else(|| ApiError::invalid(format!("{key}: expected {expected}")))
+            parse_time(text, now).ok_or_else(|| ApiError::invalid(format!("{key}: expected {EXPECTED_TIME}")))
         };
         Ok(parse("from", &self.from, Wall(0))?..parse("to", &self.to, Wall(u64::MAX))?)
     }

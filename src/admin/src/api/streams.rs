@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use nightjar_broker::inspect::{Page, Time};
 use nightjar_broker::internal::{StreamState, StreamStatus};
 use nightjar_mqtt::topic;
+use nightjar_policy::internal::{FilterUse, topic_filter_warning};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
@@ -124,6 +125,9 @@ pub(crate) async fn create_or_update_stream(
     let old = find_stream(&state, &name).map(|old| format!("; was {}", json!(old.definition.settings)));
     caller.audit_detail(format!("{}{}", json!(settings), old.unwrap_or_default()));
     state.handle.set_stream(&name, &settings).await?;
+    let stream = find_stream(&state, &name).filter(|_| settings.contains_key("topics"));
+    let filters = stream.iter().flat_map(|stream| &stream.definition.settings.topics);
+    caller.warn(filters.filter_map(|filter| topic_filter_warning(filter, FilterUse::Stream)));
     show_stream(State(state), Path(name)).await
 }
 

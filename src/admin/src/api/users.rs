@@ -1,11 +1,11 @@
 //! Endpoints for users, groups and roles. The objects and commands are those of mosquitto's dynamic security.
 
 use crate::http::caller::Caller;
-use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_cursor};
+use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query, encode_cursor};
 use crate::state::AdminState;
 use crate::state::body_limits::{USERS_IMPORT_PATH, max_body_bytes};
 use axum::Extension;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use nightjar_broker::inspect::Page;
@@ -489,7 +489,7 @@ macro_rules! handlers {
         /// Returns the details of the user, group or role.
         pub(crate) async fn $read(
             State(state): State<Arc<AdminState>>,
-            Path(name): Path<String>,
+            Name(name): Name,
         ) -> Result<Response, ApiError> {
             show_dynsec_object(&state, $kind, &name).await
         }
@@ -498,7 +498,7 @@ macro_rules! handlers {
         pub(crate) async fn $put(
             State(state): State<Arc<AdminState>>,
             Extension(caller): Extension<Caller>,
-            Path(name): Path<String>,
+            Name(name): Name,
             Json($fields(fields)): Json<$fields>,
         ) -> Result<Response, ApiError> {
             put_dynsec_object(&state, &caller, $kind, &name, &fields).await
@@ -508,7 +508,7 @@ macro_rules! handlers {
         pub(crate) async fn $delete(
             State(state): State<Arc<AdminState>>,
             Extension(caller): Extension<Caller>,
-            Path(name): Path<String>,
+            Name(name): Name,
         ) -> ApiResult<Removed> {
             delete_dynsec_object(&state, &caller, $kind, &name).await
         }

@@ -72,10 +72,16 @@ pub(super) fn config_drift_alerts(reports: &ConfigReportsByNode<'_>) -> impl Ite
             "Check the edit with nightjar ctl reload --dry-run and reload, or undo it. A restart would apply it.";
         alert("config_not_applied", format!("An edited file is not in effect{text}"), next)
     });
-    [failed, config_drift_alert(reports), edited]
-        .into_iter()
-        .flatten()
-        .map(|alert| alert.command(DIFF_COMMAND).link("#/config"))
+    let stray = format_nodes_and_first_problem(reports, |report| report.stray_variables.as_ref()).map(|text| {
+        let next = "Correct the variable's name, or remove it from the broker's environment, and restart the broker.";
+        alert("variable_ignored", format!("An environment variable has no effect{text}"), next)
+    });
+    let nested = format_nodes_and_first_problem(reports, |report| report.nested_mount_points.as_ref()).map(|text| {
+        let next = "Assign mount points of which none begins with another. A restart clears this alert.";
+        alert("mount_points_nested", format!("Two mount points are nested{text}"), next)
+    });
+    let compared = [failed, config_drift_alert(reports), edited].into_iter().flatten();
+    compared.map(|alert| alert.command(DIFF_COMMAND)).chain(stray).chain(nested).map(|alert| alert.link("#/config"))
 }
 
 /// Formats the names of the nodes that have a problem, followed by the first node's problem.

@@ -13,6 +13,8 @@ use std::sync::Arc;
 pub(crate) const FULL_TOKEN_NAME: &str = "admin.token";
 /// The name under which the audit log records the read-only token. No account may have this name.
 pub(crate) const READ_TOKEN_NAME: &str = "admin.read_token";
+/// The number of warnings that one check may add to a response.
+const MAX_WARNINGS: usize = 5;
 
 /// Where a request comes from.
 #[derive(Clone, Copy, Debug)]
@@ -87,11 +89,13 @@ pub(crate) struct Caller {
     pub(crate) principal: Principal,
     pub(crate) credential: Credential,
     pub(crate) notes: Arc<Mutex<AuditNotes>>,
+    /// The probable mistakes that the response reports in its headers.
+    pub(crate) warnings: Arc<Mutex<Vec<String>>>,
 }
 
 impl Caller {
     pub(crate) fn new(from: CallerAddress, principal: Principal, credential: Credential) -> Self {
-        Self { from, principal, credential, notes: Arc::default() }
+        Self { from, principal, credential, notes: Arc::default(), warnings: Arc::default() }
     }
 
     /// The caller for a request from another node, which has already checked the original caller's role. It gets the
@@ -129,6 +133,11 @@ impl Caller {
         Origin { who, address: self.from.to_string() }
     }
 
+    /// Reports probable mistakes in a request that is carried out nevertheless.
+    pub(crate) fn warn(&self, warnings: impl IntoIterator<Item = String>) {
+        self.warnings.lock().extend(warnings.into_iter().take(MAX_WARNINGS));
+    }
+
     /// Sets the target of the audit entry, for requests whose path does not name one. The text must contain no secret.
     pub(crate) fn audit_target(&self, target: impl Into<String>) {
         self.notes.lock().target = Some(target.into());
@@ -153,20 +162,21 @@ pub(crate) struct SharedTokens {
 }
 
 impl SharedTokens {
-    /// The token with this name, and its principal.
-    pub(crate) fn find_by_name(&self, name: &str) -> Option<(&Token, Principal)> {
+    /// The token with this name, and its principal. `read_role` is the role of the read-only token.
+    pub(crate) fn find_by_name(&self, name: &str, read_role: Role) -> Option<(&Token, Principal)> {
         let (token, role) = match name {
             FULL_TOKEN_NAME => (&self.full, Role::Administrator),
-            READ_TOKEN_NAME => (&self.read, Role::Viewer),
+            READ_TOKEN_NAME => (&self.read, read_role),
             _ => return None,
         };
         Some((token.as_ref()?, Principal { name: name.into(), role, method: "token" }))
     }
 
     /// The principal of the shared token that equals `text`, if any.
-    pub(crate) fn find_principal(&self, text: &str) -> Option<Principal> {
+    pub(crate) fn find_principal(&self, text: &str, read_role: Role) -> Option<Principal> {
         let presented = Token::new(text);
-        let mut tokens = [FULL_TOKEN_NAME, READ_TOKEN_NAME].into_iter().filter_map(|name| self.find_by_name(name));
+        let mut tokens =
+            [FULL_TOKEN_NAME, READ_TOKEN_NAME].into_iter().filter_map(|name| self.find_by_name(name, read_role));
         tokens.find(|(token, _)| token.matches(&presented)).map(|(_, principal)| principal)
     }
 }
@@ -184,11 +194,11 @@ mod tests {
     fn each_token_has_its_role() {
         let tokens =
             SharedTokens { full: Some(Token::new("all of it, please")), read: Some(Token::new("just looking")) };
-        let role = |text| tokens.find_principal(text).map(|principal| principal.role);
+        let role = |text| tokens.find_principal(text, Role::Viewer).map(|principal| principal.role);
         assert_eq!(
             ["all of it, please", "just looking", ""].map(role),
             [Some(Role::Administrator), Some(Role::Viewer), None]
         );
-        assert_eq!(SharedTokens { full: None, read: None }.find_principal(""), None);
+        assert_eq!(SharedTokens { full: None, read: None }.find_principal("", Role::Viewer), None);
     }
 }

@@ -5,7 +5,7 @@ use crate::model::Missing;
 use axum::extract::rejection::{JsonRejection, QueryRejection};
 use axum::extract::{FromRequest, FromRequestParts, Path, Request};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -18,6 +18,20 @@ use serde::{Deserialize, Serialize};
 const DEFAULT_PAGE_SIZE: usize = 100;
 /// Maximum page size.
 const MAX_PAGE_SIZE: usize = 1_000;
+/// Proxies reject a response with long headers. The default limit of nginx is 4 KiB.
+const MAX_WARNING_CHARACTERS: usize = 250;
+
+/// The response header that reports a probable mistake in a request. It can be repeated.
+pub const WARNING_HEADER: &str = "nightjar-warning";
+
+/// Adds a [`WARNING_HEADER`]. Characters other than printable ASCII are escaped.
+pub(crate) fn add_warning(headers: &mut HeaderMap, text: &str) {
+    let escape = |next: char| if (' '..='~').contains(&next) { next.into() } else { next.escape_unicode().to_string() };
+    if let Ok(value) = HeaderValue::try_from(text.chars().take(MAX_WARNING_CHARACTERS).map(escape).collect::<String>())
+    {
+        headers.append(WARNING_HEADER, value);
+    }
+}
 
 /// The body of an error response.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -195,7 +209,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
 }
 
 /// A name in a request's path, such as a client ID, a topic or a queue. `?name=` overrides it, because browsers
-/// normalise the segments `.` and `..`.
+/// and proxies normalise dots and slashes in a path.
 #[derive(Debug)]
 pub(crate) struct Name(pub(crate) String);
 
@@ -203,8 +217,8 @@ pub(crate) struct Name(pub(crate) String);
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(crate) struct NameQuery {
-    /// Replaces the last path segment. Use it for the names `.` and `..`, which a path cannot contain.
-    name: Option<String>,
+    /// Replaces the name in the path. Use it for `.` and `..`, and behind a proxy for any name with a slash.
+    pub(crate) name: Option<String>,
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for Name {

@@ -1,6 +1,7 @@
 //! The settings for HTTPS, reverse proxies and single sign-on.
 
 use crate::model::Role;
+use nightjar_auth::internal::SignedOn;
 use nightjar_config::internal::Admin;
 use nightjar_transport::Tls;
 use std::net::IpAddr;
@@ -25,12 +26,23 @@ impl AccessSettings {
         self.config.sso_issuer.as_ref().map(|_| self.config.sso_header.as_str())
     }
 
-    /// Returns the highest admin role that the configuration grants to any of these single sign-on groups.
-    pub(crate) fn role_of_groups(&self, groups: &[Arc<str>]) -> Option<Role> {
-        let Admin { sso_administrators, sso_operators, sso_viewers, .. } = &self.config;
-        let roles =
-            [(sso_administrators, Role::Administrator), (sso_operators, Role::Operator), (sso_viewers, Role::Viewer)];
-        let has_member = |mapped: &[String]| groups.iter().any(|group| mapped.iter().any(|name| **name == **group));
-        roles.into_iter().find(|(mapped, _)| has_member(mapped)).map(|(_, role)| role)
+    pub(crate) fn read_token_role(&self) -> Role {
+        self.config.read_token_role.into()
+    }
+
+    /// Returns the highest role that the configuration grants to a single sign-on user or to any of the user's groups.
+    pub(crate) fn role_of(&self, person: &SignedOn) -> Option<Role> {
+        let Admin { sso_administrators, sso_operators, sso_viewers, sso_monitors, sso_users, .. } = &self.config;
+        let groups = [
+            (sso_administrators, Role::Administrator),
+            (sso_operators, Role::Operator),
+            (sso_viewers, Role::Viewer),
+            (sso_monitors, Role::Monitor),
+        ];
+        let is_member = |groups: &[String]| groups.iter().any(|name| person.groups.iter().any(|own| **own == **name));
+        let by_group = groups.into_iter().filter(|(groups, _)| is_member(groups)).map(|(_, role)| role);
+        let by_name =
+            sso_users.iter().filter(|(name, _)| person.has_verified_name(name)).map(|(_, role)| (*role).into());
+        by_group.chain(by_name).max()
     }
 }

@@ -23,6 +23,10 @@ pub struct ConfigReport {
     pub not_applied: Option<String>,
     /// For how many milliseconds the edits have not been in effect.
     pub not_applied_ms: u64,
+    /// A warning about environment variables that resemble settings and are ignored.
+    pub stray_variables: Option<String>,
+    /// A warning about an assigned mount point that is nested with another one.
+    pub nested_mount_points: Option<String>,
 }
 
 /// The value of one setting.

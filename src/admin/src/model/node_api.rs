@@ -84,6 +84,12 @@ pub trait NodeApi: Send + Sync {
         None
     }
 
+    /// The absolute paths of the configuration file, its includes and its secret files.
+    #[doc(hidden)]
+    fn config_files(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Maps a topic by the bridge's rules; `None` if there is no such bridge.
     fn map_topic(&self, bridge: &str, topic: &str) -> Option<MappedTopic>;
 

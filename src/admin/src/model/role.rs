@@ -1,5 +1,7 @@
 //! The roles of the admin API.
 
+use nightjar_broker::internal::Feature;
+use nightjar_config::internal::AdminRole;
 use serde::{Deserialize, Serialize};
 
 /// What a caller may do. Each role includes the previous one.
@@ -7,6 +9,8 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "AccountRole"))]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
+    /// Reads the state of the broker, without payloads and the audit log.
+    Monitor,
     /// Reads everything except secrets and accounts.
     Viewer,
     /// Also manages clients, messages, the modes of bridges, and reloads.
@@ -15,9 +19,26 @@ pub(crate) enum Role {
     Administrator,
 }
 
+impl From<AdminRole> for Role {
+    fn from(role: AdminRole) -> Self {
+        match role {
+            AdminRole::Monitor => Self::Monitor,
+            AdminRole::Viewer => Self::Viewer,
+            AdminRole::Operator => Self::Operator,
+            AdminRole::Administrator => Self::Administrator,
+        }
+    }
+}
+
 impl Role {
+    /// The feature that must be active before an account or API key may have this role.
+    pub(crate) fn required_feature(self) -> Feature {
+        if self == Self::Monitor { Feature::MonitorRole } else { Feature::AdminData }
+    }
+
     pub(crate) fn name(self) -> &'static str {
         match self {
+            Self::Monitor => "monitor",
             Self::Viewer => "viewer",
             Self::Operator => "operator",
             Self::Administrator => "administrator",
@@ -27,6 +48,7 @@ impl Role {
     /// Returns the role's value for the API field `scope`, which older releases used instead of roles.
     pub(crate) fn legacy_scope_name(self) -> &'static str {
         match self {
+            Self::Monitor => "monitor",
             Self::Viewer => "read",
             Self::Operator => "operate",
             Self::Administrator => "full",

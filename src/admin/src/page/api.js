@@ -17,6 +17,13 @@ export function whenLoggedOut(action) {
   onLogin = action;
 }
 
+let onWarning = () => {};
+
+/** Sets the function that shows the broker's warnings about a change. */
+export function whenWarned(action) {
+  onWarning = action;
+}
+
 /** An address beside this page, so that a proxy may serve it below any path. */
 export function address(path) {
   return new URL(path, document.baseURI);
@@ -27,14 +34,14 @@ function query(path, parameters) {
   return pairs.length ? (path.includes('?') ? '&' : '?') + new URLSearchParams(pairs) : '';
 }
 
-/** A path's last segment: a client identifier or a topic, slashes and all. */
+/** A path segment. Use `item` for a name that can contain slashes. */
 export function segment(text) {
   return encodeURIComponent(text);
 }
 
-/** The path of a client, a session or a retained message. A browser takes `.` and `..` out of a path, so they go beside it. */
-export function item(kind, name) {
-  return /^\.\.?$/.test(name) ? `${kind}/-?name=${name}` : `${kind}/${segment(name)}`;
+/** The path of a named item, such as a client or a retained message. A name that a browser or a proxy could normalise goes into the query. */
+export function item(kind, name, suffix = '') {
+  return /^\.\.?$|[/\\%;]/.test(name) ? `${kind}/-${suffix}?name=${segment(name)}` : `${kind}/${segment(name)}${suffix}`;
 }
 
 /** Sends a request. A read is repeated if it reaches no broker, because a load balancer sends the next attempt to another node. */
@@ -66,6 +73,7 @@ export async function open(path, { method = 'GET', parameters = {}, body, signal
     throw new ApiError(0, 'the broker is not responding');
   }
   compareClocks(answer.headers.get('Date'), sentAt);
+  if (method !== 'GET') onWarning(answer.headers.get('Nightjar-Warning'));
   if (answer.ok) return answer;
   const told = await answer.json().catch(() => ({}));
   if (answer.status === 401 && !expects401) await onLogin();

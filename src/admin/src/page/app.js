@@ -2,7 +2,7 @@
 
 import { account, accounts, apiKeys } from './accounts.js';
 import { alertHistory } from './alerts.js';
-import { api, whenLoggedOut } from './api.js';
+import { api, whenLoggedOut, whenWarned } from './api.js';
 import { sign, verdict } from './attention.js';
 import { auditLog } from './audit.js';
 import { editBridge, newBridge } from './bridge-form.js';
@@ -42,17 +42,17 @@ const SCREENS = [
   ['Clients', 'disconnected', 'Disconnected', disconnected],
   ['Clients', 'sessions', 'Sessions', sessions],
   ['Clients', 'subscriptions', 'Subscriptions', subscriptions],
-  ['Clients', 'queues', null, sessions, queuePage],
-  ['Topics', 'topics', 'Explorer', topicTree, topicPage],
-  ['Topics', 'retained', 'Retained', retained, message],
+  ['Clients', 'queues', null, sessions, queuePage, 'viewer'],
+  ['Topics', 'topics', 'Explorer', topicTree, topicPage, 'viewer'],
+  ['Topics', 'retained', 'Retained', retained, message, 'viewer'],
   ['Topics', 'streams', 'Streams', streamsPage],
   ['Topics', 'console', 'Console', console_, null, 'operator'],
-  ['Diagnose', 'explain', 'Explain', explain],
-  ['Diagnose', 'trace', 'Trace', trace],
+  ['Diagnose', 'explain', 'Explain', explain, null, 'viewer'],
+  ['Diagnose', 'trace', 'Trace', trace, null, 'viewer'],
   ['Diagnose', 'alerts', 'Alert history', alertHistory],
   ['Diagnose', 'notifications', 'Notifications', notifications],
-  ['Diagnose', 'dead-letters', 'Dead letters', deadLetters, deadLetterQueue],
-  ['Diagnose', 'audit', 'Audit log', auditLog],
+  ['Diagnose', 'dead-letters', 'Dead letters', deadLetters, deadLetterQueue, 'viewer'],
+  ['Diagnose', 'audit', 'Audit log', auditLog, null, 'viewer'],
   ['Broker', 'nodes', 'Nodes', nodes, node],
   ['Broker', 'bridges', 'Bridges', bridges, bridge],
   ['Broker', 'bridge-form', null, newBridge, editBridge, 'administrator'],
@@ -63,7 +63,7 @@ const SCREENS = [
   ['Access', 'accounts', 'Accounts', accounts, account, 'administrator'],
   ['Access', 'api-keys', 'API keys', apiKeys, null, 'administrator'],
   [null, 'account', null, ownAccount],
-].map(([section, path, title, all, one, needs = 'viewer']) => ({ section, path, title, all, one, needs }));
+].map(([section, path, title, all, one, needs = 'monitor']) => ({ section, path, title, all, one, needs }));
 
 const main = document.getElementById('main');
 const nav = document.getElementById('nav');
@@ -84,7 +84,10 @@ nav.append(...sections.map(({ section, path }) => h('a', { href: `#/${path}` }, 
 
 function showNavigation(current) {
   const mark = (link, isCurrent) => (isCurrent ? link.setAttribute('aria-current', 'page') : link.removeAttribute('aria-current'));
-  sections.forEach(({ section }, index) => mark(nav.children[index], section === current?.section));
+  sections.forEach(({ section, path }, index) => {
+    mark(nav.children[index], section === current?.section);
+    nav.children[index].setAttribute('href', `#/${SCREENS.find((entry) => entry.section === section && may(entry.needs))?.path ?? path}`);
+  });
   const pages = SCREENS.filter((entry) => entry.title && entry.section === current?.section && may(entry.needs));
   subnav.replaceChildren(...pages.map((entry) => h('a', { href: `#/${entry.path}`, 'aria-current': entry === current && 'page' }, entry.title)));
   subnav.hidden = pages.length < 2;
@@ -198,6 +201,13 @@ function showHealth(attention) {
   say(unheard, unheard.hidden ? '' : visible(`Data is incomplete: ${silent}.`));
   avoidNodes(attention.missing.map((node) => node.node)).then(localNode).then((node) => say(where, node ? `on ${visible(node)}` : ''), () => {});
 }
+
+// A warning stays until the next change, because most forms open another screen when they succeed.
+whenWarned((text) => {
+  const warning = document.getElementById('warning');
+  warning.hidden = !text;
+  say(warning, text ? `Warning: ${text}.` : '');
+});
 
 whenLoggedOut(async () => {
   if (screen?.login || !(await isLoggedOut()) || screen?.login) return;

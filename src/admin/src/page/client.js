@@ -3,6 +3,7 @@
 import { ApiError, api, item, segment } from './api.js';
 import { ago, bound, bytes, count, duration, fullTime, messageRate, visible, words } from './format.js';
 import { bridgeOf, endSession, ends, kick, options, timeCell } from './lists.js';
+import { may } from './login.js';
 import { queuePanel } from './queues.js';
 import { steps, storyPanel } from './story.js';
 import { facts, field, h, name, outcome, panel, run, say, table } from './ui.js';
@@ -36,7 +37,7 @@ function explainer(client) {
       const pairs = [['Authorization', { text: rule.allowed ? '✓ allowed' : '✕ denied', mark: rule.allowed ? 'is-good' : 'is-bad' }]];
       if (rule.why) pairs.push(['Reason', visible(rule.why)]);
       if (rule.rule) pairs.push([`${rule.rule.file}, line ${rule.rule.line}`, { name: rule.rule.text }]);
-      if (action.input.value === 'receive') {
+      if (action.input.value === 'receive' && may('viewer')) {
         const story = await api('explain', { parameters: { ...asked, topic: rule.topic } }).catch(answerOf);
         if (story) pairs.push(['Receives messages', visible(`${story.receives ? 'yes' : 'no'}: ${story.summary}`)], ...steps(story));
       }

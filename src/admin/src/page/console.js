@@ -1,12 +1,13 @@
 // Publish and subscribe by hand, over a WebSocket to the broker that serves this page.
 
-import { address } from './api.js';
+import { address, api } from './api.js';
 import { bytes, clockTime, count, hex, utf8, visible } from './format.js';
 import { Client, reason } from './mqtt.js';
 import { MOST, bounded } from './trace.js';
 import { field, h, name, outcome, panel, run, say } from './ui.js';
 
 const QOS = [['0', '0: at most once'], ['1', '1: at least once'], ['2', '2: exactly once']];
+const NOT_AUTHORIZED = 0x87;
 
 function shown(message) {
   if (message.payload.length === 0) return h('span', { class: 'none' }, '(empty)');
@@ -44,6 +45,7 @@ export function console_(root) {
   let client = null;
   let open = false;
   let paused = false;
+  let isClosed = false;
   let seen = 0;
   let missed = 0;
 
@@ -59,14 +61,19 @@ export function console_(root) {
     say(number, `${count(seen)} messages${held}. Only the last ${MOST} are kept.`);
   }
 
-  function start() {
+  /** Connects, and subscribes to the filters in `earlier` again. */
+  function start(earlier = []) {
     const url = address('mqtt');
     url.protocol = url.protocol.replace('http', 'ws');
     result.show('');
     client = new Client(url, {
       clientId: `console-${crypto.getRandomValues(new Uint32Array(1))[0].toString(36)}`,
       on: {
-        open: () => showState('Connected', true),
+        open() {
+          showState('Connected', true);
+          const restored = Promise.all(earlier.map((item) => addSubscription(item.filter, item.qos)));
+          restored.catch((error) => result.show(error.message, true));
+        },
         message(message) {
           seen += 1;
           if (paused) {
@@ -74,15 +81,25 @@ export function console_(root) {
             showNumber();
           } else log.add({ ...message, at: Date.now() });
         },
-        close(why) {
+        close(why, code) {
+          const lost = [...subscriptions.children];
           client = null;
           subscriptions.replaceChildren();
           showState('Not connected', false);
           if (why !== 'disconnected') result.show(why, true);
+          if (code === NOT_AUTHORIZED) resume(lost);
         },
       },
     });
     showState('Connecting', false);
+  }
+
+  /** The broker disconnects a console when its login expires. A single sign-on proxy renews that login with the next request. */
+  async function resume(earlier) {
+    const login = await api('login').catch(() => null);
+    if (client || isClosed || !['operator', 'administrator'].includes(login?.role)) return;
+    start(earlier);
+    result.warn('The login was renewed, and the console has reconnected. Messages in between are not shown.');
   }
 
   connect.addEventListener('click', () => (client ? client.close() : start()));
@@ -92,6 +109,7 @@ export function console_(root) {
     end.setAttribute('aria-label', `Unsubscribe from ${visible(text)}`);
     const item = h('li', {}, name(text), h('small', {}, ` QoS ${granted} `), end);
     item.filter = text;
+    item.qos = granted;
     end.addEventListener('click', () => run(end, result, async () => {
       await client.unsubscribe(text);
       item.remove();
@@ -99,15 +117,18 @@ export function console_(root) {
     return item;
   }
 
+  async function addSubscription(text, wanted) {
+    const granted = await client.subscribe(text, { qos: wanted });
+    for (const item of [...subscriptions.children]) if (item.filter === text) item.remove();
+    subscriptions.append(chip(text, granted));
+  }
+
   const subscribing = h('form', { class: 'filters' }, filter.element, filterQos.element, subscribe);
   subscribing.addEventListener('submit', (event) => {
     event.preventDefault();
     run(subscribe, result, async () => {
       result.show('');
-      const text = filter.input.value;
-      const granted = await client.subscribe(text, { qos: Number(filterQos.input.value) });
-      for (const item of [...subscriptions.children]) if (item.filter === text) item.remove();
-      subscriptions.append(chip(text, granted));
+      await addSubscription(filter.input.value, Number(filterQos.input.value));
     }).then(() => { subscribe.disabled = !open; });
   });
 
@@ -147,6 +168,7 @@ export function console_(root) {
   return {
     title: 'Console',
     close() {
+      isClosed = true;
       client?.close();
     },
   };

@@ -6,12 +6,12 @@ import { actionForm } from './forms.js';
 import { facts, field, h, outcome, panel, say } from './ui.js';
 
 /**
- * @typedef {'viewer' | 'operator' | 'administrator'} Role
+ * @typedef {'monitor' | 'viewer' | 'operator' | 'administrator'} Role
  * @typedef {{ role: Role, account: string | null, method: string, logout_url: string | null }} Login
  */
 
 /** @type {Role[]} Each role includes the rights of those before it. */
-export const ROLES = ['viewer', 'operator', 'administrator'];
+export const ROLES = ['monitor', 'viewer', 'operator', 'administrator'];
 export const MIN_PASSWORD_LENGTH = 12;
 
 /** @type {Record<string, string>} */
@@ -45,7 +45,7 @@ export function setLogin(login) {
   if (current) wasSignedOn = current.method === 'sso';
   for (const role of ROLES) document.body.classList.toggle(`is-${role}`, may(role));
   byId('account').hidden = !current;
-  byId('read-only').hidden = current?.role !== 'viewer';
+  byId('read-only').hidden = !current || may('operator');
   byId('logout').hidden = !current || current.method === 'socket' || (current.method === 'sso' && !current.logout_url);
   say(byId('account-name'), visible(current?.account ?? 'Shared token'));
   say(byId('account-role'), current?.role ?? '');
@@ -133,7 +133,8 @@ function passwordPanel(account) {
 
 /** @type {Record<Role, string>} */
 export const ROLE_DESCRIPTIONS = {
-  viewer: 'Can see the state of the broker, but cannot change it.',
+  monitor: 'Can see the state of the broker, but no payloads and no audit log.',
+  viewer: 'Can also see payloads and the audit log, but cannot change anything.',
   operator: 'Can also manage clients, sessions and messages, pause and test bridges, and reload the configuration.',
   administrator: 'Can also manage accounts, API keys, MQTT users, bridges, webhooks and backups.',
 };

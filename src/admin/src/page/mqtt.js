@@ -108,7 +108,7 @@ class Reader {
 }
 
 /**
- * One connection. `on`: `open(properties)`, `message(message)`, `close(why)`, each called with plain values. It does not
+ * One connection. `on`: `open(properties)`, `message(message)`, `close(why, disconnectCode)`, each called with plain values. It does not
  * connect again by itself: the console says that it ended, and a person decides.
  */
 export class Client {
@@ -217,7 +217,7 @@ export class Client {
     for (const one of [...this.pending.values(), ...this.waiting]) one.reject(new Error(this.why));
     this.pending.clear();
     this.waiting = [];
-    this.on.close(this.why);
+    this.on.close(this.why, this.disconnectCode);
   }
 
   /** A packet may come in pieces, and a piece may hold several. */
@@ -261,6 +261,7 @@ export class Client {
       case 14: {
         const code = fields.left ? fields.byte() : 0;
         const told = fields.left ? fields.properties().reasonString : null;
+        this.disconnectCode = code;
         return this.#fail(`the broker disconnected: ${told || reason(code)}`);
       }
       default: throw new Error(`unexpected packet type ${first >> 4}`);

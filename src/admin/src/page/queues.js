@@ -1,9 +1,10 @@
 // Browses the queue of a client, a bridge or a shared subscription without consuming it.
 
-import { api, segment } from './api.js';
+import { api, item, segment } from './api.js';
 import { bytes, count, fromBase64, fullTime, visibleName } from './format.js';
 import { act } from './forms.js';
 import { bridgeOf, list } from './lists.js';
+import { may } from './login.js';
 import { payloadView, readings } from './payload.js';
 import { h, name, outcome, panel, say, table } from './ui.js';
 
@@ -33,9 +34,7 @@ const key = (row) => String(row.sequence);
  * @returns {Promise<Page | null>} `null` if there is no such queue.
  */
 function readQueue(queue, parameters) {
-  // A browser removes `.` and `..` from a path.
-  const path = /^\.\.?$/.test(queue) ? `queues/-/messages?name=${queue}` : `queues/${segment(queue)}/messages`;
-  return api(path, { parameters }).catch((error) => (error.status === 404 ? null : Promise.reject(error)));
+  return api(item('queues', queue, '/messages'), { parameters }).catch((error) => (error.status === 404 ? null : Promise.reject(error)));
 }
 
 /**
@@ -126,7 +125,7 @@ export function queuePanel(queue) {
     element,
     /** @param {number} queued */
     async refresh(queued) {
-      const page = queued ? await readQueue(queue, { limit: PREVIEWED }) : null;
+      const page = queued && may('viewer') ? await readQueue(queue, { limit: PREVIEWED }) : null;
       element.hidden = !page?.items.length;
       rows.update(page?.items ?? []);
       say(link, `Browse the queue (${count(page?.total ?? queued)})`);

@@ -3,6 +3,7 @@
 import { api, segment } from './api.js';
 import { partialMatches } from './devices.js';
 import { ago, fullTime, told, visible, words } from './format.js';
+import { may } from './login.js';
 import { field, h, keyed, name, outcome, panel, run, say, setLink, setName } from './ui.js';
 
 const MARKS = { true: ['✓', 'is-good', 'OK'], false: ['✕', 'is-bad', 'problem'], null: ['·', '', 'note'] };
@@ -56,6 +57,7 @@ function lacking(found) {
 
 /** What the broker knows; no answers if it knows nothing. */
 async function known(parameters) {
+  if (!may('viewer')) return { answers: [] };
   try {
     return await api('explain', { parameters });
   } catch (error) {

@@ -8,6 +8,8 @@ export const MOST = 500;
 
 /** The minimum time between two drawings. Drawing every frame would leave a slow machine no time to receive messages. */
 const DRAW_INTERVAL_MS = 200;
+/** The minimum time between two requests of one trace. */
+const RESUME_INTERVAL_MS = 1000;
 
 /** A list of the newest items, drawn in batches. `drawn` is called after each batch. */
 export function bounded(label, draw, drawn = () => {}) {
@@ -97,14 +99,20 @@ export function trace(root, _rest, parameters) {
     say(number, '');
     result.show('Tracing.');
     try {
-      const answer = await open('trace', { parameters: { ...wanted, nodes: 'all', seconds: seconds.input.value }, signal: running.signal });
-      await lines(answer.body, (item) => {
-        // Each node confirms that its trace has started.
-        if (item.event === 'tracing') return;
-        log.add(item);
-        seen += 1;
-        say(number, `${seen} events`);
-      });
+      const end = Date.now() + 1000 * Number(seconds.input.value);
+      // The broker ends a trace when its login expires. A single sign-on proxy sends a new token with the next request.
+      for (let left = Number(seconds.input.value); left > 1; left = Math.floor((end - Date.now()) / 1000)) {
+        const pause = new Promise((resolve) => { setTimeout(resolve, RESUME_INTERVAL_MS); });
+        const answer = await open('trace', { parameters: { ...wanted, nodes: 'all', seconds: left }, signal: running.signal });
+        await lines(answer.body, (item) => {
+          // Each node confirms that its trace has started.
+          if (item.event === 'tracing') return;
+          log.add(item);
+          seen += 1;
+          say(number, `${seen} events`);
+        });
+        await pause;
+      }
       result.show('Trace finished.');
     } catch (error) {
       if (running.signal.aborted) result.show('Stopped.');

@@ -1,6 +1,6 @@
 // Users, groups and roles that change while the broker runs: who there is, and what each may do.
 
-import { api, segment } from './api.js';
+import { api, item, segment } from './api.js';
 import { count, visible, visibleName } from './format.js';
 import { inBrowser, keptAsDeadLetters, list } from './lists.js';
 import { confirm, facts, field, h, outcome, panel, run, table } from './ui.js';
@@ -250,7 +250,7 @@ export function user(root, name) {
 
   async function refresh() {
     const first = now === null;
-    now = await api(address('user', name));
+    now = await api(item(KINDS.user.path, name));
     disable.textContent = now.disabled ? 'Enable' : 'Disable';
     shown.update([
       ['Enabled', now.disabled ? { text: '✕ disabled', mark: 'is-bad' } : { text: now.expires ? `until ${now.expires}` : 'yes' }],
@@ -274,7 +274,7 @@ export function group(root, name) {
   return {
     title: visible(name),
     async refresh() {
-      const now = await api(address('group', name));
+      const now = await api(item(KINDS.group.path, name));
       shown.update([
         ['Description', { name: now.textdescription || null }],
         ['Roles', { name: held(now.roles, 'role') || null }],
@@ -345,7 +345,7 @@ export function role(root, name) {
     result.element);
 
   async function refresh() {
-    ({ acls = [] } = await api(address('role', name)));
+    ({ acls = [] } = await api(item(KINDS.role.path, name)));
     rows.update(acls);
   }
   return { title: visible(name), refresh };

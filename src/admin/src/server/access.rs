@@ -3,7 +3,7 @@
 use crate::api::login::{UNKNOWN_ACCOUNT_NAME, WRONG_TOKEN_DELAY};
 use crate::http::caller::{Caller, CallerAddress, Credential, Principal};
 use crate::http::cookie;
-use crate::http::response::ApiError;
+use crate::http::response::{ApiError, add_warning};
 use crate::http::token::Token;
 use crate::model::Role;
 use crate::server::operations::Requirement;
@@ -12,7 +12,7 @@ use crate::state::AdminState;
 use crate::state::logins::MAX_LOGINS_PER_OWNER;
 use crate::state::public_paths::is_public_path;
 use axum::extract::{MatchedPath, Request, State};
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use nightjar_auth::internal::is_token;
@@ -45,7 +45,10 @@ pub(crate) async fn authorize(State(state): State<Arc<AdminState>>, mut request:
             return ApiError::new(StatusCode::UNAUTHORIZED, text).into_response();
         }
         Err((method, failure)) => {
-            state.audit_failed_login_throttled(UNKNOWN_ACCOUNT_NAME, method, from, failure.text());
+            let bearer = request.headers().get(header::AUTHORIZATION).and_then(parse_bearer_token);
+            let expired_key = bearer.and_then(|text| state.name_of_api_key(text));
+            let (account, method) = expired_key.map_or((UNKNOWN_ACCOUNT_NAME, method), |name| (name, "api_key"));
+            state.audit_failed_login_throttled(account, method, from, failure.text());
             task::sleep(WRONG_TOKEN_DELAY).await;
             return failure.into_response();
         }
@@ -56,13 +59,14 @@ pub(crate) async fn authorize(State(state): State<Arc<AdminState>>, mut request:
     if let Some(role) = requirement.role.filter(|role| !is_public && caller.principal.role < *role) {
         return audited::deny_and_audit(&state, &caller, requirement, request, missing_role_error(&caller, role)).await;
     }
-    let must_mask = !caller.is_administrator() && masking::returns_bridge_addresses(request.uri().path());
-    let response = match requirement.action {
+    let must_mask = masking::needs_masking(caller.principal.role, request.uri().path());
+    let mut response = match requirement.action {
         Some(action) => audited::run_and_audit(&state, &caller, action, request, next).await,
         None => next.run(request).await,
     };
+    caller.warnings.lock().drain(..).for_each(|warning| add_warning(response.headers_mut(), &warning));
     if must_mask {
-        masking::mask_addresses(response).await
+        masking::mask_response(caller.principal.role, response).await
     } else {
         revocable::end_stream_on_revocation(state, caller, response)
     }
@@ -72,13 +76,14 @@ pub(crate) async fn authorize(State(state): State<Arc<AdminState>>, mut request:
 pub(crate) fn missing_role_error(caller: &Caller, needed: Role) -> ApiError {
     let Principal { name, role, method } = &caller.principal;
     let text = match *method {
+        "token" if needed == Role::Viewer => "this token has the role monitor: see admin.read_token_role".to_owned(),
         "token" => "this token is read-only".to_owned(),
         _ => format!("this request needs the role {}, but {name} has the role {}", needed.name(), role.name()),
     };
     ApiError::new(StatusCode::FORBIDDEN, text)
 }
 
-fn parse_bearer_token(value: &header::HeaderValue) -> Option<&str> {
+fn parse_bearer_token(value: &HeaderValue) -> Option<&str> {
     let (scheme, token) = value.to_str().ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
@@ -98,7 +103,11 @@ async fn authenticate(
     is_public: bool,
 ) -> Result<Option<Caller>, (&'static str, ApiError)> {
     let sign_on = sign_on_token(state, headers);
-    if let Some(value) = headers.get(header::AUTHORIZATION) {
+    let authorization = headers.get(header::AUTHORIZATION);
+    // A proxy with its own login passes the `Basic` header on. That header is not meant for the broker.
+    let is_basic =
+        |value: &&HeaderValue| value.as_bytes().get(..6).is_some_and(|it| it.eq_ignore_ascii_case(b"basic "));
+    if let Some(value) = authorization.filter(|value| !is_basic(value)) {
         let text = parse_bearer_token(value).unwrap_or_default();
         match state.principal_of_bearer(text).await {
             Ok(principal) => return Ok(Some(Caller::new(from, principal, Credential::Bearer(text.into())))),
@@ -107,7 +116,9 @@ async fn authenticate(
             Err(_) => {}
         }
     }
+    // The users of such a proxy do not become administrators if it connects to the Unix socket.
     if let CallerAddress::User(uid) = from
+        && !authorization.iter().any(is_basic)
         && (uid == state.uid || uid == 0)
     {
         let principal = Principal { name: format!("uid {uid}").into(), role: Role::Administrator, method: "socket" };

@@ -2,12 +2,12 @@
 //! from the table of operations.
 
 use crate::http::caller::{AuditNotes, Caller};
-use crate::http::response::{ApiError, ErrorBody};
+use crate::http::response::{ApiError, ErrorBody, NameQuery};
 use crate::server::forward::node_query_parameter;
 use crate::server::operations::Requirement;
 use crate::state::AdminState;
 use axum::RequestExt as _;
-use axum::extract::{RawPathParams, Request};
+use axum::extract::{Query, RawPathParams, Request};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
@@ -17,12 +17,15 @@ use std::sync::Arc;
 
 /// The audit action of `POST /api/v1/publish`. Programs publish often, so the response does not wait until the audit
 /// entry is durable.
-const PUBLISH_ACTION: &str = "publish";
+pub(super) const PUBLISH_ACTION: &str = "publish";
 
-/// The first path parameter, which the audit log records as the request's target.
+/// The first path parameter, which the audit log records as the request's target. The placeholder `-` stands for the
+/// query parameter `name`.
 async fn audit_target_from_path(request: &mut Request) -> String {
     let parameters = request.extract_parts::<RawPathParams>().await;
-    parameters.ok().and_then(|all| Some(all.iter().next()?.1.to_owned())).unwrap_or_default()
+    let first = parameters.ok().and_then(|all| Some(all.iter().next()?.1.to_owned())).unwrap_or_default();
+    let name = Query::<NameQuery>::try_from_uri(request.uri()).ok().and_then(|query| query.0.name);
+    name.filter(|_| first == "-").unwrap_or(first)
 }
 
 /// Records and rejects a request that the caller's role does not allow.

@@ -2,6 +2,7 @@
 
 use crate::http::caller::{Caller, PeerPort};
 use crate::http::response::ApiError;
+use crate::server::audited::PUBLISH_ACTION;
 use crate::state::AdminState;
 use axum::Extension;
 use axum::body::Body;
@@ -10,6 +11,7 @@ use axum::http::{HeaderMap, HeaderName, Response, StatusCode, header};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use nightjar_broker::AdoptedSocket;
+use nightjar_broker::internal::{AuditEntry, AuditLog, AuditResult, ConsolePublish};
 use nightjar_platform::{net, task};
 use std::io;
 use std::net::SocketAddr;
@@ -17,6 +19,7 @@ use std::os::fd::OwnedFd;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::AsyncWriteExt as _;
 use tungstenite::handshake::derive_accept_key;
 
 /// How long a console connection stays open after its access is revoked, so that the browser receives the DISCONNECT
@@ -81,14 +84,42 @@ async fn relay_websocket_frames(
     // `AdoptedSocket::WebSocket` takes a `TcpStream`, but this is a Unix socket. The broker only reads and writes the
     // stream, so the address family does not matter.
     let stream = OwnedFd::from(theirs).into();
+    let observer = {
+        let (state, caller) = (Arc::clone(&state), caller.clone());
+        move |publish: ConsolePublish<'_>| audit_console_publish(&state, &caller, publish)
+    };
+    let _guard = state.handle.observe_console(address, observer);
     state.node.adopt(AdoptedSocket::WebSocket { stream, address, rest: Vec::new() });
     let (mut from_browser, mut to_browser) = tokio::io::split(TokioIo::new(upgraded));
     let (mut from_broker, mut to_broker) = ours.split();
-    let mut outgoing = pin!(tokio::io::copy(&mut from_broker, &mut to_browser));
-    tokio::select! {
-        result = tokio::io::copy(&mut from_browser, &mut to_broker) => return result.map(drop),
-        result = &mut outgoing => return result.map(drop),
-        () = Arc::clone(&state).wait_until_revoked(caller) => state.handle.close_console(address),
+    let relayed = async {
+        let mut outgoing = pin!(tokio::io::copy(&mut from_broker, &mut to_browser));
+        tokio::select! {
+            result = tokio::io::copy(&mut from_browser, &mut to_broker) => return result,
+            result = &mut outgoing => return result,
+            () = Arc::clone(&state).wait_until_revoked(caller) => state.handle.close_console(address),
+        }
+        task::timeout(DISCONNECT_TIMEOUT, outgoing).await.unwrap_or(Ok(0))
     }
-    task::timeout(DISCONNECT_TIMEOUT, outgoing).await.unwrap_or(Ok(0)).map(drop)
+    .await;
+    // The broker may still have messages to read, and the observer must see them. It closes its end afterwards.
+    drop((from_browser, to_browser));
+    to_broker.shutdown().await?;
+    tokio::io::copy(&mut from_broker, &mut tokio::io::sink()).await.and(relayed).map(drop)
+}
+
+fn audit_console_publish(state: &AdminState, caller: &Caller, publish: ConsolePublish<'_>) {
+    let ConsolePublish { topic, is_will, deletes_retained, code } = publish;
+    let notes = [
+        Some(if is_will { "as the will of the console" } else { "in the console" }),
+        deletes_retained.then_some("deletes the retained message"),
+        code.is_error().then(|| code.text()),
+    ];
+    let entry = AuditEntry {
+        target: topic.to_owned(),
+        result: if code.is_error() { AuditResult::Failed } else { AuditResult::Ok },
+        detail: Some(notes.into_iter().flatten().collect::<Vec<_>>().join(": ")),
+        ..state.new_audit_entry(caller, PUBLISH_ACTION)
+    };
+    state.audit(AuditLog::Publishes, entry, Some(caller));
 }

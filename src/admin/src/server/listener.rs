@@ -19,6 +19,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use nightjar_base::Tick;
 use nightjar_broker::Handle;
 use nightjar_broker::internal::{AuditEntry, AuditLog, AuditResult};
 use nightjar_cluster::QueryHandler;
@@ -208,6 +209,7 @@ fn run(
         task::spawn(notifier::run(Arc::clone(state)));
         task::spawn(peers::serve_queries(Arc::clone(state), pending_queries));
         let _ = stopped.wait_for(|stopped| *stopped).await;
+        state.record_merged_denials(Tick(u64::MAX));
         let _ = task::timeout(HANDSHAKE_AND_SHUTDOWN_TIMEOUT, state.outbox.save()).await;
     });
     runtime.shutdown_background();
@@ -223,6 +225,7 @@ async fn sample_rates(state: Arc<AdminState>) {
             state.history.lock().record_sample(&snapshot, state.handle.stored_drops(), clock::processor_time());
         }
         state.sample_counters();
+        state.record_merged_denials(now);
         state.traces.lock().drop_abandoned(now);
         state.handle.rest_from_topics();
         seconds.tick().await;

@@ -7,7 +7,7 @@ use crate::api::{
 use crate::http::response::{ApiError, Json};
 use crate::server::access::authorize;
 use crate::server::forward::forward_to_named_node;
-use crate::server::{assets, console, operations};
+use crate::server::{assets, console, operations, parameters};
 use crate::state::AdminState;
 use crate::state::body_limits::{USERS_IMPORT_PATH, USERS_PREVIEW_PATH, max_body_bytes};
 use axum::Router;
@@ -24,10 +24,12 @@ use std::time::Duration;
 /// Time limit for a request until its response begins.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
+pub(super) static OPENAPI_TEXT: &str = include_str!("../openapi.json");
+
 /// The OpenAPI 3.1 document of all paths, served at `/api/openapi.json`. `make openapi` writes it.
 #[must_use]
 pub fn document() -> Value {
-    let text = include_str!("../openapi.json").replace("{version}", env!("CARGO_PKG_VERSION"));
+    let text = OPENAPI_TEXT.replace("{version}", env!("CARGO_PKG_VERSION"));
     serde_json::from_str(&text).expect("a test reads it")
 }
 
@@ -71,6 +73,7 @@ pub(crate) fn public_router(state: Arc<AdminState>) -> Router {
             ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "this path does not support that method")
         })
         .layer(from_fn_with_state(Arc::clone(&state), forward_to_named_node))
+        .layer(from_fn_with_state(Arc::clone(&state), parameters::check_parameters))
         .layer(from_fn(limit_request_time))
         .layer(from_fn_with_state(Arc::clone(&state), limit_body))
         .layer(from_fn_with_state(Arc::clone(&state), authorize))

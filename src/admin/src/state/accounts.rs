@@ -26,6 +26,10 @@ impl StoredRecord for Account {
     const KIND_NAME: &'static str = "account";
     const FEATURE: Feature = Feature::AdminData;
     const MAX_RECORDS: usize = 1_000;
+
+    fn required_feature(&self) -> Feature {
+        self.role.required_feature()
+    }
 }
 
 /// An API key, without its secret. This is a stored format.
@@ -44,6 +48,10 @@ impl StoredRecord for ApiKey {
     const KIND_NAME: &'static str = "API key";
     const FEATURE: Feature = Feature::AdminData;
     const MAX_RECORDS: usize = 1_000;
+
+    fn required_feature(&self) -> Feature {
+        self.role.required_feature()
+    }
 }
 
 impl ApiKey {

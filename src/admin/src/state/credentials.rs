@@ -5,6 +5,7 @@ use crate::http::response::ApiError;
 use crate::state::AdminState;
 use crate::state::accounts::ApiKey;
 use axum::http::StatusCode;
+use nightjar_auth::internal::NameKind;
 use nightjar_platform::task;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,8 +27,14 @@ impl AdminState {
         let _ = self.has_caught_up.subscribe().wait_for(|has_caught_up| *has_caught_up).await;
     }
 
+    /// The name of the API key `text`, even if it has expired.
+    pub(crate) fn name_of_api_key<'t>(&self, text: &'t str) -> Option<&'t str> {
+        ApiKey::parse_name(text)
+            .filter(|name| self.handle.records::<ApiKey>().get(name).is_some_and(|key| key.matches(text)))
+    }
+
     pub(crate) async fn principal_of_bearer(&self, text: &str) -> Result<Principal, ApiError> {
-        if let Some(principal) = self.tokens.load().find_principal(text) {
+        if let Some(principal) = self.tokens.load().find_principal(text, self.access.load().read_token_role()) {
             return Ok(principal);
         }
         let name = ApiKey::parse_name(text).ok_or_else(|| unauthorized_error("wrong token"))?;
@@ -45,10 +52,14 @@ impl AdminState {
     pub(crate) async fn principal_of_sign_on(&self, token: &str) -> Result<Principal, ApiError> {
         let signed_on = self.handle.access().auth.sign_on(token).await;
         let person = signed_on.map_err(|why| unauthorized_error(format!("single sign-on failed: {why}")))?;
-        let role = self.access.load().role_of_groups(&person.groups).ok_or_else(|| {
+        let role = self.access.load().role_of(&person).ok_or_else(|| {
+            let by_name = match person.name_kind {
+                NameKind::UnverifiedEmail => "admin.sso_users does not apply, because the e-mail address is not verified",
+                NameKind::VerifiedEmail | NameKind::Other => "the user is not in admin.sso_users",
+            };
             let text = format!(
                 "{} has no role: none of the token's groups ({} in all) is in admin.sso_viewers, admin.sso_operators or \
-                 admin.sso_administrators",
+                 admin.sso_administrators, and {by_name}",
                 person.name,
                 person.groups.len()
             );

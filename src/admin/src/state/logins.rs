@@ -77,14 +77,15 @@ impl AdminState {
     /// owner cannot log in.
     fn locate_login(&self, cookie: &str) -> Option<(String, Principal, String)> {
         let (secret, owner) = cookie.split_once('.')?;
-        let (credential, principal, epoch) = match self.tokens.load().find_by_name(owner) {
-            Some((token, principal)) => (token.to_hex(), principal, String::new()),
-            None => {
-                let account = self.handle.records::<Account>().get(owner).filter(|account| !account.disabled)?;
-                let principal = Principal { name: owner.into(), role: account.role, method: "password" };
-                (account.login_epoch.clone(), principal, account.login_epoch)
-            }
-        };
+        let (credential, principal, epoch) =
+            match self.tokens.load().find_by_name(owner, self.access.load().read_token_role()) {
+                Some((token, principal)) => (token.to_hex(), principal, String::new()),
+                None => {
+                    let account = self.handle.records::<Account>().get(owner).filter(|account| !account.disabled)?;
+                    let principal = Principal { name: owner.into(), role: account.role, method: "password" };
+                    (account.login_epoch.clone(), principal, account.login_epoch)
+                }
+            };
         let digest = Token::new(&format!("{secret}.{credential}")).to_hex();
         Some((format!("{}{owner}/{digest}", Login::KEY_PREFIX), principal, epoch))
     }

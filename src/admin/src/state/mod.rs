@@ -2,7 +2,7 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `rates`, `history`, `traces`, `alert_cache`, `alert_history`, `outbox`, `local_file` | the parts of the state |
+//! | `rates`, `history`, `traces`, `alert_cache`, `alert_history`, `denials`, `outbox`, `local_file` | the parts of the state |
 //! | `shared` | [`AdminState`], which holds the parts |
 //! | `public_paths`, `body_limits` | request rules that depend on the settings |
 //! | `peers` | queries to and from other nodes |
@@ -18,11 +18,12 @@ pub(crate) mod attention;
 pub(crate) mod audit;
 pub(crate) mod body_limits;
 pub(crate) mod credentials;
+mod denials;
 pub(crate) mod history;
 mod local_file;
 pub(crate) mod logins;
 pub(crate) mod notifier;
-mod outbox;
+pub(crate) mod outbox;
 pub(crate) mod peers;
 pub(crate) mod public_paths;
 pub(crate) mod rates;

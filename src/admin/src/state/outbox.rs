@@ -5,12 +5,18 @@
 
 use crate::state::local_file::LocalFile;
 use crate::state::logins::{Login, MAX_LOGINS_PER_OWNER, owner_prefix};
-use nightjar_broker::internal::{AuditEntry, AuditLog};
+use nightjar_base::Wall;
+use nightjar_broker::inspect::Time;
+use nightjar_broker::internal::{AuditEntry, AuditLog, AuditResult};
+use nightjar_platform::{atomic_file, entropy, net};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
 use tokio::sync::{Notify, watch};
 
+pub(super) const OUTBOX_FILE_NAME: &str = "audit-outbox.json";
 /// The maximum number of audit entries that wait for replication.
 const MAX_PENDING_AUDIT_ENTRIES: usize = 2_000;
 
@@ -28,6 +34,30 @@ impl OutboxContents {
     pub(crate) fn is_empty(&self) -> bool {
         self.audit.is_empty() && self.logins.is_empty()
     }
+}
+
+/// Records a command that has changed the data directory of a stopped broker. The entry joins the audit log at the next
+/// start.
+///
+/// # Errors
+/// If the entry cannot be written.
+pub fn audit_offline_action(directory: &Path, action: &str, target: &str, detail: String, now: Wall) -> io::Result<()> {
+    let entry = AuditEntry {
+        id: format!("{:016x}", entropy::u64()),
+        at: Time(now),
+        account: format!("uid {}", net::own_uid()),
+        role: None,
+        method: "system".to_owned(),
+        address: "local".to_owned(),
+        node: None,
+        action: action.to_owned(),
+        target: target.to_owned(),
+        result: AuditResult::Ok,
+        detail: Some(detail).filter(|detail| !detail.is_empty()),
+    };
+    let mut contents: OutboxContents = LocalFile::new(Some(directory), OUTBOX_FILE_NAME).read().unwrap_or_default();
+    contents.audit.push((AuditLog::Changes, entry.bounded()));
+    atomic_file::write_atomic(&directory.join(OUTBOX_FILE_NAME), &serde_json::to_vec(&contents)?)
 }
 
 pub(crate) struct Outbox {

@@ -45,7 +45,8 @@ pub(crate) struct AdminState {
     pub(crate) login_lookup_permits: Semaphore,
     /// The single sign-on tokens that this node has recorded as logins, newest first.
     pub(crate) audited_sign_ons: Mutex<VecDeque<Token>>,
-    /// Rate-limits the audit entries for rejected credentials.
+    pub(crate) denials: Mutex<super::denials::Denials>,
+    /// Rate-limits the log lines for rejected credentials.
     pub(crate) rejection_throttle: LogThrottle,
     pub(crate) notifications: Mutex<Notifications>,
     pub(crate) notices_file: LocalFile,
@@ -87,10 +88,11 @@ impl AdminState {
             tokens: ArcSwap::from_pointee(parse_tokens(&settings)),
             settings: ArcSwap::from_pointee(settings),
             access: ArcSwap::from_pointee(access),
-            outbox: Outbox::open(LocalFile::new(directory, "audit-outbox.json")),
+            outbox: Outbox::open(LocalFile::new(directory, super::outbox::OUTBOX_FILE_NAME)),
             has_caught_up: watch::Sender::new(false),
             login_lookup_permits: Semaphore::new(MAX_LOGIN_LOOKUPS),
             audited_sign_ons: Mutex::default(),
+            denials: Mutex::default(),
             rejection_throttle: LogThrottle::new(Duration::from_secs(1)),
             notifications: Mutex::new(Notifications { notices, ..Notifications::default() }),
             has_earlier_notices: notices_file.exists(),

@@ -27,7 +27,7 @@ operations! {
     "/api/v1/login/password" in login {
         /// Changes the caller's own password. The account's other logins end.
         post change_password = login::change_password {
-            role = Viewer, audit = "change password";
+            role = Monitor, audit = "change password";
             204 => "The password was changed. `Set-Cookie` contains a new login cookie.",
             403 => "The current password is wrong.",
             422 => "The new password is too short, or the caller did not log in with a password.",

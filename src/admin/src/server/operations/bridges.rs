@@ -8,7 +8,7 @@ operations! {
     "/api/v1/bridges" in bridges {
         /// Lists all bridges. With `nodes=all`, each status comes from the node that runs the bridge.
         get bridges = bridges::list_bridges {
-            role = Viewer;
+            role = Monitor;
             200: Vec<AtNode<bridges::ListedBridge>> => "The status of each bridge, sorted by name.",
             422 => INVALID_NODES_PARAMETER,
         }
@@ -16,7 +16,7 @@ operations! {
     "/api/v1/bridges/{bridge}" in bridges {
         /// Returns the status of a bridge.
         get bridge = bridges::show_bridge {
-            role = Viewer;
+            role = Monitor;
             200 => "The bridge's status on this node.",
             404 => BRIDGE_NOT_FOUND,
         }
@@ -51,7 +51,7 @@ operations! {
     "/api/v1/bridges/{bridge}/settings" in bridges {
         /// Lists the settings of a bridge on this node.
         get bridge_settings = bridges::list_bridge_settings {
-            role = Viewer;
+            role = Monitor;
             200 => "The settings that apply to this kind of bridge, with secrets masked.",
             404 => BRIDGE_NOT_FOUND,
         }
@@ -133,7 +133,7 @@ operations! {
     "/api/v1/bridges/{bridge}/map" in bridges {
         /// Shows how a bridge's current rules map a topic.
         get map = bridges::map_topic {
-            role = Viewer;
+            role = Monitor;
             200 => "The mapped topic name for each direction in which a rule forwards the topic.",
             404 => BRIDGE_NOT_FOUND,
             422 => "`topic` is not a valid topic name.",

@@ -13,7 +13,7 @@ operations! {
     "/api/v1/clients" in clients {
         /// Lists connected clients.
         get clients = clients::list_clients {
-            role = Viewer;
+            role = Monitor;
             sort = Handle::CLIENT_COLUMNS;
             200: Listed<WithActivity<ClientSummary>> => "A page of matching clients, sorted by client ID unless `sort` is given.",
             422 => "`sort`, `order` or `nodes` has an unknown value.",
@@ -22,7 +22,7 @@ operations! {
     "/api/v1/clients/{client_id}" in clients {
         /// Returns the details of a client that is connected to any node.
         get client = clients::show_client {
-            role = Viewer;
+            role = Monitor;
             200: WithActivity<ClientDetail> => "The client's connection, session, limits and subscriptions.",
             404 => CLIENT_NOT_CONNECTED,
         }
@@ -37,7 +37,7 @@ operations! {
         /// Lists the clients that have disconnected from any node and not returned. Each node keeps its last 16,384
         /// disconnections in memory.
         get disconnected_clients = clients::list_disconnected_clients {
-            role = Viewer;
+            role = Monitor;
             sort = Handle::DISCONNECTED_COLUMNS;
             200: Listed<DisconnectedClient> => "A page of matching clients, most recent first unless `sort` is given.",
             422 => "`sort` or `order` has an unknown value.",
@@ -46,7 +46,7 @@ operations! {
     "/api/v1/sessions" in sessions {
         /// Lists online and offline persistent sessions. Every node has the complete list.
         get sessions = clients::list_sessions {
-            role = Viewer;
+            role = Monitor;
             sort = Handle::SESSION_COLUMNS;
             200 => "A page of matching sessions, sorted by client ID unless `sort` is given.",
             422 => "`sort` or `order` has an unknown value.",
@@ -55,7 +55,7 @@ operations! {
     "/api/v1/sessions/{client_id}" in sessions {
         /// Returns the details of a persistent session.
         get session = clients::show_session {
-            role = Viewer;
+            role = Monitor;
             200 => "The session's queue, subscriptions and last will.",
             404 => SESSION_NOT_FOUND,
         }
@@ -71,7 +71,7 @@ operations! {
     "/api/v1/subscriptions" in subscriptions {
         /// Lists the subscriptions of persistent sessions and of this node's clients.
         get subscriptions = subscriptions::list_subscriptions {
-            role = Viewer;
+            role = Monitor;
             sort = Handle::SUBSCRIPTION_COLUMNS;
             200: Listed<SubscriptionSummary> =>
                 "A page of matching subscriptions, sorted by client ID and filter unless `sort` is given.",

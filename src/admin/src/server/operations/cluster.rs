@@ -8,14 +8,14 @@ operations! {
     "/api/v1/nodes" in cluster {
         /// Lists all nodes with their statistics.
         get nodes = nodes::list_nodes {
-            role = Viewer;
+            role = Monitor;
             200 => "One item per node, including unreachable nodes. A standalone node returns one item.",
         }
     }
     "/api/v1/cluster" in cluster {
         /// Returns the cluster status as seen by this node.
         get cluster = cluster::cluster_status {
-            role = Viewer;
+            role = Monitor;
             200 => "The cluster's nodes and shards, with recommended actions. Also available while the node is \
                  waiting for its cluster.",
             404 => NODE_IS_STANDALONE,

@@ -31,7 +31,7 @@ operations! {
     "/api/v1/rules/test" in operate {
         /// Checks whether a client is authorized for an action, and shows the deciding rule.
         get test_rule = node::test_access_rule {
-            role = Viewer;
+            role = Monitor;
             200 => "The authorization decision: allow or deny.",
             422 => "`action` is unknown, `qos` is above 2, or `topic` or `address` is invalid.",
         }

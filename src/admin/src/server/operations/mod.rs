@@ -105,6 +105,25 @@ mod tests {
     use crate::state::public_paths::PUBLIC_PATHS;
 
     #[test]
+    fn a_monitor_may_call_no_operation_that_returns_a_payload() {
+        /// Whether a schema has a field for a payload. `payload_bytes` is only a size.
+        fn has_payload(document: &serde_json::Value, schema: &serde_json::Value) -> bool {
+            let is_payload = |name: &str| name.starts_with("payload") && name != "payload_bytes";
+            let target = schema["$ref"].as_str().and_then(|path| document.pointer(&path[1..]));
+            let mut members = schema.as_object().into_iter().flatten();
+            members.any(|(name, member)| is_payload(name) || has_payload(document, member))
+                || schema.as_array().into_iter().flatten().chain(target).any(|other| has_payload(document, other))
+        }
+        let document = crate::server::routes::document();
+        let returns_payload =
+            |method: &str, path: &str| has_payload(&document, &document["paths"][path][method]["responses"]);
+        assert!(returns_payload("get", "/api/v1/retained"));
+        for (method, path, requirement) in requirements().filter(|(method, path, _)| returns_payload(method, path)) {
+            assert!(requirement.role > Some(Role::Monitor), "{method} {path}");
+        }
+    }
+
+    #[test]
     fn every_change_needs_an_operator_and_is_audited() {
         for (method, path, Requirement { role, action }) in requirements() {
             assert_eq!(role.is_none(), PUBLIC_PATHS.contains(path), "{method} {path}");

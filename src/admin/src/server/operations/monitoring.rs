@@ -32,28 +32,28 @@ operations! {
     "/metrics" in health {
         /// Returns this node's Prometheus metrics. A token is required only with `admin.open_metrics = false`.
         get metrics = openmetrics::serve_metrics {
-            role = Viewer;
+            role = Monitor;
             200: MetricsText => "The metrics as OpenMetrics 1.0, or in Prometheus's text format 0.0.4 if `Accept` prefers that.",
         }
     }
     "/api/v1/status" in status {
         /// Returns the status of this node.
         get status = status::node_status {
-            role = Viewer;
+            role = Monitor;
             200 => "The node's current statistics, and its counters since startup.",
         }
     }
     "/api/v1/alerts" in broker {
         /// Lists the active alerts of the whole cluster.
         get attention = alerts::active_alerts {
-            role = Viewer;
+            role = Monitor;
             200 => "The active alerts, most severe first, each with a recommended action.",
         }
     }
     "/api/v1/alerts/history" in broker {
         /// Lists when the alerts of the whole cluster began and cleared. The history is lost when this node restarts.
         get alert_history = alerts::alert_history {
-            role = Viewer;
+            role = Monitor;
             200 => "The active alerts, followed by up to 200 cleared alerts with the most recent first.",
         }
     }
@@ -68,7 +68,7 @@ operations! {
     "/api/v1/alert-webhooks" in broker {
         /// Lists the webhooks that receive alert notifications.
         get webhooks = webhooks::list_webhooks {
-            role = Viewer;
+            role = Monitor;
             200 => "All webhooks, each with the result of its last request.",
         }
     }
@@ -100,14 +100,14 @@ operations! {
     "/api/v1/counts" in broker {
         /// Counts the clients, sessions, subscriptions, and retained and queued messages of the whole cluster.
         get counts = counts::cluster_counts {
-            role = Viewer;
+            role = Monitor;
             200 => "The `total` of each of these lists, without filters and with `nodes=all`.",
         }
     }
     "/api/v1/history" in broker {
         /// Returns cluster-wide statistics for the last few hours.
         get history = history::show_charts {
-            role = Viewer;
+            role = Monitor;
             200 => "A time series for each statistic, oldest value first.",
         }
     }

@@ -12,7 +12,7 @@ operations! {
     "/api/v1/listeners" in status {
         /// Lists the open listeners.
         get listeners = status::list_listeners {
-            role = Viewer;
+            role = Monitor;
             200: Vec<AtNode<ListenerStatus>> => "The listeners of this node, or of every reachable node with `nodes=all`.",
             422 => INVALID_NODES_PARAMETER,
         }
@@ -20,7 +20,7 @@ operations! {
     "/api/v1/store" in operate {
         /// Returns the disk usage of this node.
         get store_status = store::store_status {
-            role = Viewer;
+            role = Monitor;
             200 => "Live and allocated bytes, and the state of the compaction.",
         }
     }
@@ -34,7 +34,7 @@ operations! {
     "/api/v1/backup" in operate {
         /// Returns the backup status of this node.
         get backup_status = backup::backup_status {
-            role = Viewer;
+            role = Monitor;
             200 => "Whether a backup is running, the schedule, and the result of the last backup.",
         }
         /// Creates and streams a full backup. The backup contains all stored messages and bridge passwords.
@@ -49,7 +49,7 @@ operations! {
     "/api/v1/upgrade" in operate {
         /// Returns the state of the last upgrade.
         get upgrade_status = upgrade::upgrade_status {
-            role = Viewer;
+            role = Monitor;
             200 => "The rollback target, the time of the automatic finalization, and the features that wait for it.",
         }
     }
@@ -65,14 +65,14 @@ operations! {
     "/api/v1/config" in operate {
         /// Returns the active configuration.
         get config = node::effective_config {
-            role = Viewer;
+            role = Monitor;
             200 => "The settings of this node, in configuration file format.",
         }
     }
     "/api/v1/config/diff" in operate {
         /// Compares the configurations of the nodes with each other and with their files.
         get config_diff = config::compare_node_configs {
-            role = Viewer;
+            role = Monitor;
             200 => "The differences. Secrets and the contents of files are never included.",
         }
     }
@@ -84,7 +84,8 @@ operations! {
         }
     }
     "/api/v1/reload" in operate {
-        /// Reloads the configuration and the files that it references. A failed reload changes nothing.
+        /// Reloads the configuration and the files that it references. A failed reload only revokes the users that were
+        /// removed from the password file, or whose passwords were changed there.
         post reload = node::reload_config {
             role = Operator, audit = "reload";
             200 => "This node reloaded its configuration. The lists name the changed settings, and `others` \
@@ -96,7 +97,7 @@ operations! {
     "/api/v1/log" in operate {
         /// Returns the log level.
         get level = node::log_level {
-            role = Viewer;
+            role = Monitor;
             200 => "The current log level of this node.",
         }
         /// Sets the log level until the next reload or restart.

@@ -8,7 +8,7 @@ operations! {
     "/api/v1/queues/{queue}" in sessions {
         /// Returns what has become of the messages of a session, a bridge or a shared subscription.
         get queue = queues::message_counts {
-            role = Viewer;
+            role = Monitor;
             200 => "The counts of accepted, delivered, queued, dead and discarded messages.",
             404 => "No stored queue has this name.",
         }
@@ -26,7 +26,7 @@ operations! {
     "/api/v1/dead-letters" in sessions {
         /// Lists the dead letters, grouped into queues by destination, reason and hour.
         get dead_letters = dead_letters::list_dead_letter_queues {
-            role = Viewer;
+            role = Monitor;
             200 => "A page of dead-letter queues.",
             422 => "A condition is invalid.",
         }
@@ -41,7 +41,7 @@ operations! {
     "/api/v1/dead-letters/budget" in sessions {
         /// Returns the size of the dead letters, and the room for more.
         get dead_letter_budget = dead_letters::show_budget {
-            role = Viewer;
+            role = Monitor;
             200 => "The size and its limit. Beyond the limit, the broker evicts dead letters within seconds.",
         }
     }

@@ -8,14 +8,14 @@ operations! {
     "/api/v1/streams" in streams {
         /// Lists the streams, which record the history of topics.
         get streams = streams::list_streams {
-            role = Viewer;
+            role = Monitor;
             200 => "The streams, sorted by name.",
         }
     }
     "/api/v1/streams/{stream}" in streams {
         /// Returns the settings and the size of a stream.
         get stream = streams::show_stream {
-            role = Viewer;
+            role = Monitor;
             200 => "The stream as this node has it.",
             404 => STREAM_NOT_FOUND,
         }
@@ -78,7 +78,7 @@ operations! {
     "/api/v1/erasure" in streams {
         /// Counts the recorded messages, dead letters and retained messages that match a topic filter.
         get preview_erasure = erasure::preview_erasure {
-            role = Viewer;
+            role = Monitor;
             200 => "The counts of this request.",
             422 => INVALID_ERASURE,
             503 => "This node has no quorum, or cannot read the messages.",
@@ -104,7 +104,7 @@ operations! {
     "/api/v1/replays" in streams {
         /// Lists the replays of streams into bridges, sinks and sessions.
         get replays = replays::list_replays {
-            role = Viewer;
+            role = Monitor;
             200 => "The running and recent replays, newest first.",
         }
         /// Starts a replay. It continues in the background, also after a restart or failover.

@@ -11,7 +11,7 @@ operations! {
     "/api/v1/dynsec" in users {
         /// Returns the status of dynamic security.
         get dynsec = users::dynsec_status {
-            role = Viewer;
+            role = Monitor;
             200 => "Whether dynamic security is enabled, and the number of users, groups and roles.",
         }
         /// Runs `$CONTROL/dynamic-security/v1` commands.
@@ -39,7 +39,7 @@ operations! {
     "/api/v1/dynsec/preview" in users {
         /// Shows who would keep or lose access if dynamic security were enabled.
         get dynsec_preview = users::preview_enabling_dynsec {
-            role = Viewer;
+            role = Monitor;
             200 => "The clients that would be affected.",
             409 => "`username` is given, but dynamic security is already on or the user exists.",
             422 => "A parameter is invalid, or dynamic security cannot be enabled this way.",
@@ -54,7 +54,7 @@ operations! {
     "/api/v1/dynsec/limits" in users {
         /// Returns the size limit for imports.
         get dynsec_limits = users::import_limits {
-            role = Viewer;
+            role = Monitor;
             200 => "The limit on this node.",
         }
     }
@@ -75,14 +75,14 @@ operations! {
     "/api/v1/users" in users {
         /// Lists users.
         get users = users::list_users {
-            role = Viewer;
+            role = Monitor;
             200 => "A page of the users, sorted by name.",
         }
     }
     "/api/v1/users/{user}" in users {
         /// Returns the details of a user.
         get user = users::user {
-            role = Viewer;
+            role = Monitor;
             200: UserView => "The user, with its roles, groups and connections.",
             404 => USER_NOT_FOUND,
         }
@@ -103,14 +103,14 @@ operations! {
     "/api/v1/groups" in users {
         /// Lists groups.
         get groups = users::list_groups {
-            role = Viewer;
+            role = Monitor;
             200 => "A page of the groups, sorted by name.",
         }
     }
     "/api/v1/groups/{group}" in users {
         /// Returns the details of a group.
         get group = users::group {
-            role = Viewer;
+            role = Monitor;
             200: GroupView => "The group, with its members and roles.",
             404 => GROUP_NOT_FOUND,
         }
@@ -131,14 +131,14 @@ operations! {
     "/api/v1/roles" in users {
         /// Lists roles.
         get roles = users::list_roles {
-            role = Viewer;
+            role = Monitor;
             200 => "A page of the roles, sorted by name.",
         }
     }
     "/api/v1/roles/{role}" in users {
         /// Returns the details of a role.
         get role = users::role {
-            role = Viewer;
+            role = Monitor;
             200: RoleView => "The role, with its rules.",
             404 => ROLE_NOT_FOUND,
         }
