@@ -278,7 +278,8 @@ fn check_config(sources: &Sources, effective: bool) -> Result<(), Failure> {
     let loaded = node::build::load(sources, &Clock::machine())?;
     // This also opens the files that the configuration names, such as certificates. Nothing is started.
     let parts = node::build::build_parts(&loaded, &Clock::machine(), None)?;
-    parts.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    let unused = node::build::unused_file_warning(sources, &loaded.config, &loaded.files);
+    unused.iter().chain(&parts.warnings).for_each(|warning| eprintln!("warning: {warning}"));
     if effective {
         return print(&loaded.effective());
     }

@@ -20,6 +20,9 @@ fn run(sources: &Sources, log_packets: bool) -> Result<(), Failure> {
     let log = nightjar_telemetry::install(log, Some(&node.data));
     let _log = log.map_err(|error| Failure::Other(error.into()))?;
     log_startup(sources, &loaded.config);
+    if let Some(warning) = node::build::unused_file_warning(sources, &loaded.config, &loaded.files) {
+        warn!("{warning}");
+    }
     if log_packets {
         super::packet_log::start().map_err(|error| Failure::Other(format!("cannot log packets: {error}").into()))?;
     }

@@ -7,6 +7,7 @@ mod restore;
 use super::Failure;
 use super::interrupt::on_interrupt;
 use clap::Subcommand;
+use nightjar_admin::internal::audit_offline_action;
 use nightjar_backup::Schedule;
 use nightjar_cluster::{RecoverError, Recovered};
 use nightjar_platform::clock::Clock;
@@ -97,6 +98,14 @@ fn run_subcommand(command: &Command) -> Result<(), Failure> {
     }
 }
 
+/// Adds a command that has changed a data directory to the broker's audit log. A failure is only a warning, because the
+/// command has succeeded.
+fn audit(directory: &Path, action: &str, target: &str, detail: String) {
+    if let Err(error) = audit_offline_action(directory, action, target, detail, Clock::machine().now()) {
+        print_note(&format!("warning: the audit log will lack this command: {}: {error}", directory.display()));
+    }
+}
+
 /// Prints a note to standard error, because standard output may be redirected to a file.
 fn print_note(text: &str) {
     // A write error cannot be reported anywhere.
@@ -166,6 +175,7 @@ fn recover_as_single_node(directory: &Path, is_confirmed: bool) -> Result<(), Fa
     let lost =
         lost_nodes.iter().map(|name| nightjar_telemetry::escape(name).to_string()).collect::<Vec<_>>().join(", ");
     let node = nightjar_telemetry::escape(&node).to_string();
+    audit(directory, "recover cluster", &node, format!("removed nodes: {lost}"));
     super::print(&format!(
         "{node} is now the only node of cluster {cluster}. Removed nodes: {lost}. Start this node first, then start the \
          other nodes with empty data directories.\n"

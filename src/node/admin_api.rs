@@ -100,6 +100,11 @@ impl NodeApi for NodeShared {
         state.loaded.in_force(&state.startup_config)
     }
 
+    fn config_files(&self) -> Vec<String> {
+        let files = self.state.lock().loaded.files.clone();
+        files.iter().map(|path| std::path::absolute(path).as_ref().unwrap_or(path).display().to_string()).collect()
+    }
+
     fn log_level(&self) -> &'static str {
         let level = nightjar_telemetry::level();
         LOG_LEVELS.iter().find(|(_, known)| Some(*known) == level).map_or("info", |(name, _)| name)

@@ -6,6 +6,7 @@ use crate::node::reload::{ReloadCause, ReloadError, bridge_config_error};
 use crate::node::{NodeShared, NodeState, build};
 use nightjar_admin::{BridgeChange, BridgeChangeError};
 use nightjar_bridge::internal::BridgeConfig;
+use nightjar_bridge::internal::expression_needs_protocol_6;
 use nightjar_broker::Handle;
 use nightjar_broker::internal::Feature;
 use nightjar_cluster::Member;
@@ -244,8 +245,10 @@ impl NodeShared {
             return Err(invalid_change_error(ConfigErrors(vec![error]), &new));
         }
         let feature = Feature::OutageBridgeSettings;
-        if let Some(setting) =
-            overrides.setting_of_protocol_6(&loaded.config).filter(|_| !feature.is_in(self.active_protocol()))
+        let new_expression = || overrides.expressions().find(|(_, text)| expression_needs_protocol_6(text));
+        if !feature.is_in(self.active_protocol())
+            && let Some(setting) =
+                overrides.setting_of_protocol_6(&loaded.config).or_else(|| new_expression().map(|(name, _)| name))
         {
             return Err(BridgeChangeError::Conflict(format!("{setting}: {}", feature.refusal())));
         }

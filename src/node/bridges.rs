@@ -130,7 +130,7 @@ fn bridge_status(snapshot: &BridgeSnapshot, changed: &[(String, String)], time: 
         address: activity.address.clone(),
         addresses: match &settings.sink {
             Some(sink) => vec![sink.address.to_string()],
-            None => settings.address.iter().map(ToString::to_string).collect(),
+            None => settings.address.iter().map(|address| settings.substitutions.mask_in_path(address)).collect(),
         },
         speaks: activity.protocol.clone().filter(|_| is_connected),
         certificate_expires: settings.certificate.as_deref().and_then(nightjar_transport::expiry).map(Time),

@@ -2,10 +2,10 @@
 //! started. `check-config`, startup and reload all use this module, so they report the same errors.
 
 use crate::node::cluster;
-pub(crate) use crate::node::config_warnings::filter_warning;
 use crate::node::config_warnings::{
-    access_rule_warnings, missing_qos_warning, tenant_warnings, warn_about_unmatchable_origins,
+    access_rule_warnings, missing_qos_warning, tenant_warnings, topic_filter_warnings, warn_about_unmatchable_origins,
 };
+pub(crate) use crate::node::config_warnings::{filter_warning, is_among, unused_file_warning};
 use nightjar_admin::internal::AccessSettings;
 use nightjar_auth::Auth;
 use nightjar_bridge::internal::{BridgeConfig, tls_settings};
@@ -136,20 +136,16 @@ pub(super) fn build_parts_with(
     let cluster = cluster::cluster_settings(config);
     let cluster =
         cluster.map_err(|TlsProblem { key, text }| report(format!("cluster.{key}"), text)).unwrap_or_default();
-    let certificates = config.listeners.iter().any(nightjar_config::internal::Listener::uses_certificate_names);
-    let previous_auth = previous.map(|previous| &previous.access.auth);
-    let auth = Auth::from_settings(&config.auth, certificates, clock.clone(), previous_auth)
-        .and_then(|auth| auth.with_single_sign_on(config, previous_auth));
+    let auth = build_authentication(config, clock, previous.map(|previous| &previous.access.auth));
     let auth =
         auth.map_err(|problems| problems.into_iter().for_each(|problem| report(problem.key.to_owned(), problem.text)));
     let policy = read_access_policy(&config.access);
     let policy = policy.map_err(|(key, all)| all.into_iter().for_each(|problem| report(key.to_owned(), problem)));
     let (Ok(auth), Ok(policy), true) = (auth, policy, errors.is_empty()) else { return Err(ConfigErrors(errors)) };
-    if config.store.durability != Durability::Memory {
-        auth.use_key_cache(&config.node.data.join(KEY_CACHE_FILE));
-    }
     let warnings = [
         config.secret_warnings(),
+        config.stray_variable_warning().into_iter().collect(),
+        topic_filter_warnings(config),
         auth.settings_warnings(&config.auth),
         access_rule_warnings(config, &policy, &auth),
         tenant_warnings(config),
@@ -181,8 +177,26 @@ pub(super) fn build_parts_with(
     })
 }
 
+fn build_authentication(
+    config: &Config,
+    clock: &Clock,
+    previous: Option<&Auth>,
+) -> Result<Auth, Vec<nightjar_auth::FileError>> {
+    let certificates = config.listeners.iter().any(nightjar_config::internal::Listener::uses_certificate_names);
+    Auth::from_settings(&config.auth, certificates, clock.clone(), previous)?.with_single_sign_on(config, previous)
+}
+
+/// Reads the files for authentication again, and keeps the access rules of `current`. `None` if a file is invalid.
+pub(super) fn rebuild_authentication(loaded: &Loaded, clock: &Clock, current: &Access) -> Option<Access> {
+    let auth = build_authentication(&loaded.config, clock, Some(&current.auth)).ok()?;
+    Some(build_access(loaded, auth, current.policy.clone()))
+}
+
 fn build_access(loaded: &Loaded, auth: Auth, policy: Policy) -> Access {
     let config = &loaded.config;
+    if config.store.durability != Durability::Memory {
+        auth.use_key_cache(&config.node.data.join(KEY_CACHE_FILE));
+    }
     let exempt = config.listeners.iter().filter(|listener| !listener.access_rules);
     let has_default_anonymous = |name: &&String| !loaded.origins.contains_key(&format!("listeners.{name}.anonymous"));
     let default_anonymous =
@@ -212,7 +226,7 @@ pub(super) fn build_bridges(loaded: &Loaded) -> (Vec<BridgeConfig>, BrokenBridge
         match build_bridge(bridge, &loaded.config) {
             Ok(bridge_config) => bridge_configs.push(bridge_config),
             Err((key, problem)) => {
-                let key = format!("bridges.{}.{key}", bridge.name);
+                let (key, problem) = (format!("bridges.{}.{key}", bridge.name), bridge.substitutions.mask(&problem));
                 broken.insert(
                     bridge.name.clone(),
                     ConfigError { origin: loaded.origins.get(&key).cloned(), key, problem },

@@ -101,6 +101,8 @@ impl NodeShared {
                 .as_ref()
                 .filter(|_| !is_rejected)
                 .map_or(0, |(since, _)| now.since(*since)),
+            stray_variables: state.loaded.config.stray_variable_warning(),
+            nested_mount_points: self.broker.nested_mount_point_warning(),
         }
     }
 

@@ -2,16 +2,52 @@
 
 use nightjar_auth::Auth;
 use nightjar_config::internal::{Bridge, ClientIdNamespace, Config};
-use nightjar_config::{HttpFormat, access};
+use nightjar_config::{HttpFormat, Sources, access};
 use nightjar_mqtt::QoS;
-use nightjar_policy::internal::{Reach, mount_point_warning};
+use nightjar_policy::internal::{FilterUse, Reach, bridge_filter_warnings, mount_point_warning, topic_filter_warning};
 use nightjar_policy::{Direction, FileError, Policy, TopicRule};
+use std::path::{Path, PathBuf};
 
+/// The places where an operator may expect the broker to find a config file.
+const USUAL_CONFIG_PATHS: [&str; 2] = ["nightjar.toml", "/etc/nightjar/nightjar.toml"];
 /// How many warnings about the rules file are shown.
 const MAX_RULE_WARNINGS: usize = 20;
 
 pub(super) fn log_warnings(warnings: &[String]) {
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+}
+
+/// Whether `path` is one of `files`, under any name.
+pub(crate) fn is_among(path: &Path, files: &[PathBuf]) -> bool {
+    let resolve = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
+    files.iter().any(|file| resolve(file) == resolve(path))
+}
+
+/// Warns about a config file in the working directory or another usual place, if the broker does not read it. `files`
+/// are those that it reads. A file that `--config` names is taken as a deliberate choice.
+pub(crate) fn unused_file_warning(sources: &Sources, config: &Config, files: &[PathBuf]) -> Option<String> {
+    let in_data_directory = config.node.data.join(USUAL_CONFIG_PATHS[0]);
+    let mut candidates = USUAL_CONFIG_PATHS.map(PathBuf::from).into_iter().chain([in_data_directory]);
+    let path = candidates.find(|path| sources.file.is_none() && path.is_file() && !is_among(path, files))?;
+    let used = sources.file().map_or("the built-in defaults".to_owned(), |file| file.display().to_string());
+    Some(format!("{0} is not in use, because the broker uses {used}: add --config {0} to use it", path.display()))
+}
+
+/// Warnings about the topic filters of streams, bridges and topic policies.
+pub(super) fn topic_filter_warnings(config: &Config) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for stream in &config.streams {
+        let found = stream.topics.iter().filter_map(|filter| topic_filter_warning(filter, FilterUse::Stream));
+        warnings.extend(found.map(|warning| format!("streams.{}.topics: {warning}", stream.name)));
+    }
+    for bridge in &config.bridges {
+        let found = bridge_filter_warnings(&bridge.topics, &bridge.exclude);
+        warnings.extend(found.into_iter().map(|warning| format!("bridges.{}.{warning}", bridge.name)));
+    }
+    let policies = config.mqtt.topic_policies.iter();
+    let found = policies.filter_map(|policy| topic_filter_warning(&policy.filter, FilterUse::Setting));
+    warnings.extend(found.map(|warning| format!("mqtt.topic_policies: {warning}")));
+    warnings
 }
 
 /// Warns about origins with a path or a wildcard, which no browser sends. This is not an error, because the other

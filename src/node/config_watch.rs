@@ -9,7 +9,7 @@ use super::reload::{ReloadCause, ReloadError, ReloadOutcome};
 use super::watcher::ChangeDetector;
 use super::{ConfigSource, NodeShared, NodeState};
 use nightjar_config::internal::Config;
-use nightjar_config::{ConfigError, ConfigErrors};
+use nightjar_config::{ConfigError, ConfigErrors, Origin};
 use nightjar_transport::FileVersions;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -82,6 +82,17 @@ impl ConfigWatch {
     }
 }
 
+impl NodeState {
+    fn is_password_file_complete(&self, source: &ConfigSource) -> bool {
+        let config = &self.loaded.config;
+        let is_password_file = |error: ConfigError| match error.origin {
+            Some(Origin::File { path, .. }) => config.auth.password_file == Some(path),
+            _ => false,
+        };
+        !self.config_watch.iter().flat_map(|watch| watch.incomplete_file_errors(source, config)).any(is_password_file)
+    }
+}
+
 impl NodeShared {
     /// Reloads if the configuration files have changed and then stayed the same for one poll.
     pub(super) fn reload_if_files_changed(&self) {
@@ -99,8 +110,11 @@ impl NodeShared {
                 return;
             }
             watch.rejected_config_files = self.files_of_pending_config();
-            let error = error.to_string();
-            if watch.rejection_reason.replace(error.clone()) == Some(error) {
+            let text = error.to_string();
+            let is_reported = watch.rejection_reason.replace(text.clone()) == Some(text);
+            let has_revoked =
+                state.is_password_file_complete(&self.config_source) && self.revoke_removed_users(&mut state).is_some();
+            if is_reported && !has_revoked {
                 return;
             }
         }

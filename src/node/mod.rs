@@ -23,6 +23,7 @@
 //! | `rollback_period`, `upgrade` | measures how long the new release has run; finalizes an upgrade |
 //! | `watcher` | loads rotated credentials |
 //! | `config_status`, `preview` | reports values, failed reloads and unapplied edits; previews a reload |
+//! | `revocation` | revokes users although a reload has failed |
 //! | `reload`, `config_watch` | applies a new configuration; reloads when the configuration files change |
 //! | `cluster_bridges`, `bridge_changes` | applies run-time bridge changes in a cluster; makes and stores them |
 //! | `admin_api` | the node operations of the admin API |
@@ -56,6 +57,7 @@ mod preview;
 mod private_files;
 pub(crate) mod process;
 mod reload;
+mod revocation;
 mod rollback_period;
 mod running;
 mod source;
@@ -215,6 +217,8 @@ struct NodeState {
     credential_watcher: watcher::CredentialWatcher,
     /// The state of the automatic reload, or `None` unless `node.watch_config` is set.
     config_watch: Option<config_watch::ConfigWatch>,
+    /// The users of the last successful reload, if a later one has failed.
+    access_before_revocation: Option<Arc<nightjar_broker::Access>>,
     overrides_store: OverridesStore,
     listeners: OpenListeners,
 }
@@ -278,6 +282,7 @@ impl Node {
             file_contents: files,
             credential_watcher: watcher,
             config_watch,
+            access_before_revocation: None,
             listeners,
         });
         let shared = Arc::new_cyclic(|shared| NodeShared {

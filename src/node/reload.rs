@@ -1,5 +1,5 @@
 //! Applies a new configuration to a running node. The configuration is fully validated first, so a reload either
-//! applies completely or changes nothing.
+//! applies completely or changes nothing. The only exception is in `revocation`.
 
 use super::{ConfigSource, Error, NodeShared, NodeState, unix_mode};
 use crate::node::admin_settings::reloadable_admin_settings;
@@ -125,9 +125,12 @@ impl NodeShared {
         reload: fn(&Self, &mut NodeState) -> Result<ReloadOutcome, ReloadError>,
     ) -> Result<ReloadOutcome, ReloadError> {
         let mut state = self.state.lock();
-        let result = reload(self, &mut state);
-        if let Some(error) = result.as_ref().err().filter(|error| !matches!(error, ReloadError::NotOpen)) {
+        let mut result = reload(self, &mut state);
+        if let Some(error) = result.as_mut().err().filter(|error| !matches!(error, ReloadError::NotOpen)) {
             state.config_status.record_failure(error.to_string());
+            if let (Some(note), ReloadError::Mistakes(errors)) = (self.revoke_removed_users(&mut state), error) {
+                errors.0.push(note);
+            }
         }
         drop(state);
         self.report_reload(result.as_ref());
@@ -249,7 +252,7 @@ impl NodeShared {
         }
         (state.loaded, state.file_contents, state.settings_needing_restart) =
             (loaded, files, changes.needs_restart.clone());
-        state.credential_watcher = watcher;
+        (state.credential_watcher, state.access_before_revocation) = (watcher, None);
         self.record_config_applied(state, &broken);
         if let (Some(watch), Some(texts)) = (&mut state.config_watch, texts) {
             watch.record_applied_files(texts);

@@ -20,6 +20,7 @@ mod model;
 mod retention;
 mod sessions;
 mod site;
+mod unapplied;
 
 use nightjar_test_support as support;
 use support::cluster;

@@ -122,6 +122,11 @@ impl PasswordFile {
         Ok(())
     }
 
+    fn count_differences(&self, other: &Self) -> usize {
+        let changed = other.users.iter().filter(|(name, entry)| !self.user_has_fingerprint(name, entry.fingerprint));
+        changed.count() + self.users.keys().filter(|name| !other.users.contains_key(*name)).count()
+    }
+
     pub(super) fn user_names(&self) -> impl Iterator<Item = &str> {
         self.users.keys().map(String::as_str)
     }
@@ -153,6 +158,21 @@ impl PasswordFile {
         let key = hmac_sha256(&first.fake_salt_secret, &second.fake_salt_secret);
         let block = |number: u8| hmac_sha256(&key, &[&[number], name.as_bytes()].concat());
         Some((first.iterations, (0..=u8::MAX).flat_map(block).take(first.salt_len).collect()))
+    }
+}
+
+impl crate::Auth {
+    /// Removes the users that the password file of `accepted` lacks. Returns in how many users the result differs from
+    /// the file of `current`.
+    #[doc(hidden)]
+    pub fn keep_only_users_of(&mut self, accepted: &Self, current: &Self) -> usize {
+        let file = self.password_file.as_mut().and_then(std::sync::Arc::get_mut);
+        let (Some(file), Some(accepted), Some(current)) = (file, &accepted.password_file, &current.password_file)
+        else {
+            return 0;
+        };
+        file.users.retain(|name, _| accepted.users.contains_key(name));
+        file.count_differences(current)
     }
 }
 

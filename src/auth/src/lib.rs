@@ -48,7 +48,7 @@ pub use users::check_hashes;
 pub mod internal {
     pub use crate::http::{check_url, post};
     pub use crate::jwt::is_token;
-    pub use crate::operators::SignedOn;
+    pub use crate::operators::{NameKind, SignedOn};
     pub use nightjar_dynsec::LoginMethod;
 }
 

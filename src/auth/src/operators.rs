@@ -24,15 +24,58 @@ pub(crate) struct SingleSignOn {
     pub(crate) jwt: Jwt,
     /// The audiences of MQTT clients' tokens. The admin API rejects a token that has any of them.
     mqtt_client_audiences: Vec<String>,
+    /// Whether `admin.sso_user_claim` is `email`.
+    is_named_by_email: bool,
 }
 
 /// A person whom the identity provider has authenticated.
 #[derive(Clone, Debug)]
 pub struct SignedOn {
-    /// The value of `admin.sso_user_claim`.
+    /// The value of `admin.sso_user_claim`. The token's subject replaces an e-mail address that the provider marks as
+    /// unverified, because the user may have entered another person's address.
     pub name: Arc<str>,
+    /// Whether `name` identifies the person.
+    pub name_kind: NameKind,
     /// The values of `admin.sso_groups_claim`.
     pub groups: Vec<Arc<str>>,
+}
+
+/// What a single sign-on token says about the user's name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NameKind {
+    /// The name is the claim `email`, and the token has `email_verified`.
+    VerifiedEmail,
+    /// The name is the claim `email`, but the token does not confirm that address.
+    UnverifiedEmail,
+    /// The name is another claim.
+    Other,
+}
+
+impl SignedOn {
+    /// Whether the identity provider vouches that this person has the name `expected`.
+    #[must_use]
+    pub fn has_verified_name(&self, expected: &str) -> bool {
+        match self.name_kind {
+            NameKind::VerifiedEmail => self.name.eq_ignore_ascii_case(expected),
+            NameKind::UnverifiedEmail => false,
+            NameKind::Other => *self.name == *expected,
+        }
+    }
+
+    fn new(name: Arc<str>, groups: Vec<Arc<str>>, claims: &Value, is_email: bool) -> Self {
+        // Amazon Cognito writes this flag as a string.
+        let flag = &claims["email_verified"];
+        let is_verified = flag.as_bool().or_else(|| flag.as_str()?.parse().ok());
+        let (name, name_kind) = match is_verified {
+            _ if !is_email => (name, NameKind::Other),
+            Some(true) => (name, NameKind::VerifiedEmail),
+            Some(false) => {
+                (format!("sub:{}", claims["sub"].as_str().unwrap_or_default()).into(), NameKind::UnverifiedEmail)
+            }
+            None => (name, NameKind::UnverifiedEmail),
+        };
+        Self { name, name_kind, groups }
+    }
 }
 
 /// Rewrites the `auth.jwt_*` setting names in an error of the JWT code to their `admin.sso_*` counterparts.
@@ -49,9 +92,9 @@ fn into_sso_error(FileError { key, text }: FileError) -> FileError {
     FileError { key, text: rename_settings_for_sso(&text) }
 }
 
-fn read_audiences(token: &str) -> Option<Vec<String>> {
-    let claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()?;
-    Some(parse_string_list(&claims["aud"]).ok()?.into_iter().map(str::to_owned).collect())
+/// The claims of a token whose signature has been verified.
+fn read_claims(token: &str) -> Option<Value> {
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()
 }
 
 impl Auth {
@@ -78,7 +121,11 @@ impl Auth {
         let jwt =
             Jwt::new(&settings, previous).map_err(|all| all.into_iter().map(into_sso_error).collect::<Vec<_>>())?;
         let mqtt_client_audiences = config.auth.jwt_audience.0.clone();
-        self.sso = jwt.map(|jwt| SingleSignOn { jwt, mqtt_client_audiences });
+        self.sso = jwt.map(|jwt| SingleSignOn {
+            jwt,
+            mqtt_client_audiences,
+            is_named_by_email: admin.sso_user_claim == "email",
+        });
         Ok(self)
     }
 
@@ -113,12 +160,12 @@ impl Auth {
             MethodResult::Rejected(refusal) => return Err(rename_settings_for_sso(&refusal.reason)),
             MethodResult::Unknown(cause) => return Err(cause.unwrap_or("the token is not a JWT").to_owned()),
         };
-        if read_audiences(token)
-            .is_none_or(|all| all.iter().any(|audience| sso.mqtt_client_audiences.contains(audience)))
-        {
+        let claims = read_claims(token).unwrap_or_default();
+        let is_for_clients = |audience: &&str| sso.mqtt_client_audiences.iter().any(|other| other == audience);
+        if parse_string_list(&claims["aud"]).map_or(true, |all| all.iter().any(is_for_clients)) {
             return Err("the token was issued for MQTT clients too: its audience is in auth.jwt_audience".to_owned());
         }
-        Ok(SignedOn { name: identity.user.unwrap_or_default(), groups: identity.groups })
+        Ok(SignedOn::new(identity.user.unwrap_or_default(), identity.groups, &claims, sso.is_named_by_email))
     }
 
     /// Reads the key file for single sign-on again.

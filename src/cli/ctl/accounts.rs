@@ -25,7 +25,7 @@ Examples:
 
 const ACCOUNTS_PATH: &str = "/api/v1/accounts";
 const API_KEYS_PATH: &str = "/api/v1/api-keys";
-const ROLES: [&str; 3] = ["viewer", "operator", "administrator"];
+const ROLES: [&str; 4] = ["monitor", "viewer", "operator", "administrator"];
 
 const ACCOUNT_COLUMNS: &[(&str, &str)] = &[
     ("NAME", "/name"),

@@ -13,11 +13,18 @@ pub(super) type QueryParameters = Vec<(&'static str, Option<String>)>;
 pub(super) fn path_with_query(path: &str, parameters: &[(&str, Option<String>)]) -> String {
     let set = |(name, value): &(&str, Option<String>)| Some(format!("{name}={}", percent_encode(value.as_ref()?)));
     let set: Vec<String> = parameters.iter().filter_map(set).collect();
-    if set.is_empty() { path.to_owned() } else { format!("{path}?{}", set.join("&")) }
+    let separator = if path.contains('?') { '&' } else { '?' };
+    if set.is_empty() { path.to_owned() } else { format!("{path}{separator}{}", set.join("&")) }
 }
 
-pub(super) fn queue_path(name: &str) -> String {
-    format!("/api/v1/queues/{}", percent_encode(name))
+/// The path of a named item, such as a client or a retained message, followed by `suffix`. A name that a proxy could
+/// normalise to another name goes into the query.
+pub(super) fn item_path(kind: &str, name: &str, suffix: &str) -> String {
+    let encoded = percent_encode(name);
+    match matches!(name, "." | "..") || name.contains(['/', '\\', '%', ';']) {
+        true => format!("/api/v1/{kind}/-{suffix}?name={encoded}"),
+        false => format!("/api/v1/{kind}/{encoded}{suffix}"),
+    }
 }
 
 /// Prints to standard error which nodes did not contribute to a response. If `must_be_complete` is set, returns an
@@ -60,7 +67,7 @@ impl AdminSession {
     /// Returns the number of messages in a queue. Returns `None` if the queue does not exist, or if a node runs an
     /// older release that lacks queue counts.
     pub(super) fn queue_length(&self, name: &str) -> Option<u64> {
-        self.client.call(Method::GET, &queue_path(name), None).ok()?["queued"].as_u64()
+        self.client.call(Method::GET, &item_path("queues", name, ""), None).ok()?["queued"].as_u64()
     }
 
     /// Fetches all pages of a list, and prints them as a table.

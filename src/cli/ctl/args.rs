@@ -82,6 +82,14 @@ pub(in crate::cli) struct BrokerArgs {
 }
 
 impl BrokerArgs {
+    /// The config file that the operator probably takes for the broker's: the named one, or the one in the working
+    /// directory. With `--url`, only `--config` counts, because the broker may run on another machine.
+    pub(super) fn expected_config_file(&self, environment: &[(OsString, OsString)]) -> Option<PathBuf> {
+        let named = Settings { config: self.config.clone(), ..Settings::default() }.into_sources(environment.to_vec());
+        let adjacent = || Some(PathBuf::from("nightjar.toml")).filter(|path| path.is_file());
+        named.file().or_else(adjacent).filter(|_| self.url.is_none() || self.config.is_some())
+    }
+
     pub(in crate::cli) fn connect(self, environment: Vec<(OsString, OsString)>) -> Result<Client, Failure> {
         let token = match &self.token_file {
             Some(path) => Some(

@@ -8,6 +8,7 @@ use crate::node::build::filter_warning;
 use clap::Subcommand;
 use hyper::Method;
 use nightjar_admin::internal::format_estimate;
+use nightjar_config::internal::mask_http_paths;
 use nightjar_config::parse_argument;
 use nightjar_platform::access::read_password_line;
 use nightjar_telemetry::percent_encode;
@@ -41,9 +42,28 @@ const BRIDGE_COLUMNS: &[(&str, &str)] = &[
     ("DROPPED", "/queue/dropped"),
 ];
 
+/// Masks the paths of webhooks in a bridge or a list of bridges. The API shows them to administrators, whose programs
+/// may need them, but text for people gets pasted into chats and bug reports.
+fn with_masked_addresses(mut value: Value) -> Value {
+    match &mut value {
+        Value::String(address) => *address = mask_http_paths(address),
+        Value::Array(items) => items.iter_mut().for_each(|item| *item = with_masked_addresses(item.take())),
+        Value::Object(fields) => {
+            let addresses = fields.iter_mut().filter(|(name, _)| name.starts_with("address"));
+            addresses.for_each(|(_, field)| *field = with_masked_addresses(field.take()));
+        }
+        _ => {}
+    }
+    value
+}
+
+fn format_bridge_details(bridge: &Value) -> String {
+    table::format_fields(&with_masked_addresses(bridge.clone()))
+}
+
 /// Formats a table of bridges. Long texts are printed below the table, so that it fits a terminal.
 fn format_bridges(bridges: &Value) -> String {
-    let mut text = table::table_with_nodes(BRIDGE_COLUMNS, bridges);
+    let mut text = table::table_with_nodes(BRIDGE_COLUMNS, &with_masked_addresses(bridges.clone()));
     for bridge in bridges.as_array().into_iter().flatten() {
         let error = &bridge["last_error"];
         let repeated_error = format!(": {}", error.as_str().unwrap_or_default());
@@ -243,12 +263,12 @@ impl AdminSession {
     fn show_bridge(&self, name: &str, all: bool) -> Result<(), Failure> {
         let queries_owner = (all || !self.json) && self.client.node.is_none();
         if queries_owner && let Some(status) = self.fetch_bridge_from_owner(name) {
-            return self.print(&self.add_bridge_details(status), table::format_fields);
+            return self.print(&self.add_bridge_details(status), format_bridge_details);
         }
         // Report unresponsive nodes, because one of them may be running the bridge.
         self.report_unresponsive_nodes(all)?;
         let status = self.call_bridge_endpoint(Method::GET, name, "", None)?;
-        self.print(&status, table::format_fields)?;
+        self.print(&status, format_bridge_details)?;
         self.print_bridge_owner(&status);
         Ok(())
     }

@@ -6,6 +6,7 @@ use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
+use nightjar_admin::internal::WARNING_HEADER;
 use nightjar_config::internal::Config;
 use nightjar_config::{Sources, shown_address};
 use nightjar_platform::net;
@@ -162,6 +163,9 @@ impl Client {
             let round_trip = async {
                 let response = self.send(method, path, body).await?;
                 let status = response.status();
+                for warning in response.headers().get_all(WARNING_HEADER) {
+                    eprintln!("warning: {}", warning.to_str().unwrap_or_default());
+                }
                 let bytes = response.into_body().collect().await.map_err(|error| self.incomplete_response(&error))?;
                 Ok((status, bytes.to_bytes()))
             };

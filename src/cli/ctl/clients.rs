@@ -4,7 +4,6 @@ use super::duration::parse_duration;
 use super::{AdminSession, path_with_query, report_missing_nodes, table};
 use crate::cli::Failure;
 use clap::{Args, Subcommand};
-use nightjar_telemetry::percent_encode;
 use serde_json::Value;
 use std::time::Duration;
 
@@ -98,7 +97,7 @@ fn seconds_parameter(duration: Option<Duration>) -> Option<String> {
 
 impl AdminSession {
     pub(super) fn run_clients_command(&self, command: Clients) -> Result<(), Failure> {
-        let path = |client: &str| format!("/api/v1/clients/{}", percent_encode(client));
+        let path = |client: &str| super::item_path("clients", client, "");
         match command {
             Clients::List(list) => self.list_connected_clients(list),
             Clients::Disconnected { within, search } => {

@@ -2,10 +2,12 @@
 
 use super::{AdminSession, report_missing_nodes, table};
 use crate::cli::Failure;
+use crate::node::build::is_among;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::Value;
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 #[derive(Debug, Args)]
 pub(super) struct Reload {
@@ -40,6 +42,20 @@ fn format_as_one_line(text: &Value) -> String {
 }
 
 impl AdminSession {
+    /// Warns if the broker does not read the config file `path`. The option `--config` only locates the broker.
+    pub(super) fn warn_if_unused(&self, path: &Path) {
+        let mut response = self.client.call(Method::GET, "/api/v1/config", None).unwrap_or_default();
+        // Older releases do not report their files, and the command itself reports an unreachable broker.
+        let Ok(files) = serde_json::from_value::<Vec<PathBuf>>(response["files"].take()) else { return };
+        if !is_among(path, &files) {
+            let used = files.first().map_or("no configuration file".to_owned(), |file| file.display().to_string());
+            let path = path.display();
+            eprintln!(
+                "warning: the broker does not use {path}, but {used}: restart it with --config {path} to apply that file"
+            );
+        }
+    }
+
     pub(super) fn reload(&self, options: &Reload) -> Result<(), Failure> {
         if options.dry_run {
             return self.preview_reload(options);

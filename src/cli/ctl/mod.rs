@@ -46,7 +46,7 @@ pub(super) use args::{BrokerArgs, Ctl};
 
 use super::{Failure, Settings};
 use crate::node;
-use admin_session::{AdminSession, QueryParameters, path_with_query, queue_path, report_missing_nodes};
+use admin_session::{AdminSession, QueryParameters, item_path, path_with_query, report_missing_nodes};
 use args::Command;
 use config::warning_line;
 use hyper::Method;
@@ -92,7 +92,12 @@ fn reload_by_signal(sources: &Sources, process: i32) -> Result<(), Failure> {
 }
 
 fn connect_and_execute(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> {
+    let expected_file = ctl.broker.expected_config_file(&environment).filter(|_| ctl.at_node.is_none());
+    let concerns_config = matches!(ctl.command, Command::Reload(_) | Command::Config { .. });
     let mut session = AdminSession { client: ctl.broker.connect(environment)?, json: ctl.json };
+    if let Some(path) = expected_file.filter(|_| concerns_config) {
+        session.warn_if_unused(&path);
+    }
     session.client.node = ctl.at_node;
     let scope = scope::Scope::of(&ctl.command).filter(|_| !ctl.json);
     let result = execute_command(&session, ctl.command);

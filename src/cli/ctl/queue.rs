@@ -1,6 +1,6 @@
 //! `nightjar ctl queue`: the counts and the messages of a queue. Nothing is consumed.
 
-use super::{AdminSession, queue_path, table};
+use super::{AdminSession, item_path, table};
 use crate::cli::{Failure, print};
 use clap::Args;
 use hyper::Method;
@@ -31,7 +31,7 @@ pub(super) struct Queue {
 
 impl AdminSession {
     pub(super) fn show_queue(&self, Queue { name, messages, limit, export }: Queue) -> Result<(), Failure> {
-        let path = queue_path(&name) + "/messages";
+        let path = item_path("queues", &name, "/messages");
         if export {
             let parameters = vec![("payloads", Some("true".to_owned())), ("limit", Some("1000".to_owned()))];
             return self.for_each_response(&Method::GET, &path, &parameters, |page| {
@@ -40,7 +40,7 @@ impl AdminSession {
             });
         }
         if !messages {
-            return self.fetch_and_print(&queue_path(&name));
+            return self.fetch_and_print(&item_path("queues", &name, ""));
         }
         let (items, has_more) = self.fetch_first_items(&path, Vec::new(), limit)?;
         self.print(&items, |items| table::table_with_nodes(QUEUED_MESSAGE_COLUMNS, items))?;

@@ -1,5 +1,6 @@
 //! `nightjar ctl retained`: lists, shows, edits and deletes retained messages.
 
+use super::item_path;
 use super::{AdminSession, path_with_query, table};
 use crate::cli::Failure;
 use clap::Subcommand;
@@ -54,14 +55,14 @@ impl AdminSession {
                     ("PAYLOAD", "/payload_preview"),
                 ],
             ),
-            Retained::Show { topic } => self.fetch_and_print(&format!("/api/v1/retained/{}", percent_encode(&topic))),
+            Retained::Show { topic } => self.fetch_and_print(&item_path("retained", &topic, "")),
             Retained::Edit { topic, message } => {
-                let path = format!("/api/v1/retained/{}", percent_encode(&topic));
+                let path = item_path("retained", &topic, "");
                 let response = self.client.call(Method::PUT, &path, Some(&json!({"payload": message})))?;
                 self.print(&response, |response| format!("{}\n", table::cell(&response["reason"])))
             }
             Retained::Delete { topic, all: false, notify } => {
-                let path = format!("/api/v1/retained/{}?notify={notify}", percent_encode(&topic));
+                let path = path_with_query(&item_path("retained", &topic, ""), &[("notify", Some(notify.to_string()))]);
                 self.delete_and_print(&path, "removed")
             }
             Retained::Delete { topic: filter, all: true, notify } => {

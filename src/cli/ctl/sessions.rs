@@ -1,11 +1,11 @@
 //! `nightjar ctl sessions`: lists, shows and deletes persistent sessions.
 
+use super::item_path;
 use super::{AdminSession, table};
 use crate::cli::Failure;
 use clap::Subcommand;
 use hyper::Method;
 use nightjar_base::internal::Owner;
-use nightjar_telemetry::percent_encode;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Sessions {
@@ -40,12 +40,11 @@ impl AdminSession {
                 ],
             ),
             Sessions::Show { client } => {
-                let session =
-                    self.client.call(Method::GET, &format!("/api/v1/sessions/{}", percent_encode(&client)), None)?;
+                let session = self.client.call(Method::GET, &item_path("sessions", &client, ""), None)?;
                 self.print(&session, table::format_fields_with_limits)
             }
             Sessions::Delete { client } => {
-                let path = format!("/api/v1/sessions/{}", percent_encode(&client));
+                let path = item_path("sessions", &client, "");
                 // Take the count from the session, because a shared subscription may have the same name.
                 let queued = self.client.call(Method::GET, &path, None)?["queued"].as_u64().unwrap_or(0);
                 let delete = || self.client.call(Method::DELETE, &path, None);

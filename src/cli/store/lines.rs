@@ -270,6 +270,8 @@ pub(super) fn import(import: &Import) -> Result<(), Failure> {
     let (imported, conflicts) = backup::import(&mut source, request, (data, shards), &mqtt, now, &mut step)?;
     drop(progress);
     let Imported { counts: Counts { retained, sessions, subscriptions, queued, damaged }, shards } = imported;
+    let detail = format!("sessions: {sessions}, queued: {queued}, retained: {retained}");
+    super::audit(data, "import data", &source.name().display().to_string(), detail);
     warn_if_damaged(damaged);
     print(&format!(
         "imported into {}: {} with {}, {queued} queued and {}\n\

@@ -60,6 +60,7 @@ pub(super) fn restore(restore: &Restore) -> Result<(), Failure> {
     let (now, mut step) = (Some(Clock::machine().now()), |done, all| progress.set(done, all));
     let (restored, _) = backup::restore(&mut source, data, now, overrides.as_deref(), &mut step)?;
     drop(progress);
+    super::audit(data, "restore backup", &source.name().display().to_string(), format!("a backup {summary}"));
     let Restored { totals, subscriptions } = restored;
     print(&format!(
         "restored into {}: {} with {}, {} queued and {}\n",

@@ -50,6 +50,7 @@ pub struct Broker {
     /// The network namespace of the broker, if it is not the test's.
     namespace: Option<String>,
     flags: Vec<&'static str>,
+    variables: Vec<(&'static str, &'static str)>,
     /// The binary to run instead of the one under test, if any.
     program: Option<String>,
     /// The length of the log when the process was started.
@@ -84,6 +85,7 @@ impl Broker {
             configured: false,
             namespace: None,
             flags: Vec::new(),
+            variables: Vec::new(),
             program: None,
             previous_log_length: 0,
         }
@@ -125,6 +127,11 @@ impl Broker {
     /// Adds a command-line flag for the next start.
     pub fn add_flag(&mut self, flag: &'static str) {
         self.flags.push(flag);
+    }
+
+    /// Adds an environment variable for the next start.
+    pub fn add_variable(&mut self, name: &'static str, value: &'static str) {
+        self.variables.push((name, value));
     }
 
     /// Sets the network namespace for the next start.
@@ -202,7 +209,7 @@ impl Broker {
         for setting in defaults.into_iter().chain(self.settings.iter().map(String::as_str)) {
             command.args(["--set", setting]);
         }
-        command.args(&self.flags);
+        command.args(&self.flags).envs(self.variables.iter().copied());
         command
     }
 

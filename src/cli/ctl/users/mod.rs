@@ -12,7 +12,7 @@ pub(super) use user::{USER_EXAMPLES, User};
 use super::{AdminSession, table};
 use crate::cli::Failure;
 use hyper::Method;
-use nightjar_telemetry::{escape_whole, percent_encode};
+use nightjar_telemetry::escape_whole;
 use serde_json::{Value, json};
 use std::convert::Infallible;
 
@@ -93,7 +93,7 @@ impl AdminSession {
 }
 
 fn dynsec_object_path(kind: &str, name: &str) -> String {
-    format!("/api/v1/{kind}/{}", percent_encode(name))
+    super::item_path(kind, name, "")
 }
 
 /// Prepares an object for a table: assignments become `NAME[:PRIORITY]`, and ACLs and connections become counts.
