@@ -206,6 +206,6 @@ fn a_reload_applies_a_secret_unless_it_turns_tls_on() {
 fn variables_that_earlier_releases_ignored_are_still_ignored() {
     assert_eq!(
         ConfigSetup::without_file().with_variable("NIGHTJAR_SECRET", CLUSTER_SECRET).load_config(),
-        Config::default()
+        Config { stray_variables: vec!["NIGHTJAR_SECRET".to_owned()], ..Config::default() }
     );
 }

@@ -71,6 +71,8 @@ fn every_example_is_a_valid_configuration() {
         }
         for example in examples {
             count += 1;
+            let is_open_to_all = example.contains("anonymous = true") && !example.contains("\"127.0.0.1:");
+            assert!(!is_open_to_all, "{name}: a reader who copies this example opens the broker:\n{example}");
             let directory_path = directory.path().to_str().unwrap();
             let setup = ConfigSetup::with_file(
                 &EXAMPLE_DIRECTORIES

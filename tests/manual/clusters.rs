@@ -50,12 +50,13 @@ pub(crate) fn cluster(reader: &ManualReader) {
     need("openssl", reader.shell.start("command -v openssl").wait() == 0);
     reader.run_block("sh (umask");
     reader.run_command("cp cluster-secret /etc/nightjar");
+    reader.run_command("echo secret | nightjar passwd add /etc/nightjar/passwords ann --stdin");
 
     let [one, two, three] = [1, 2, 3].map(|number| start_node(reader, number, &config(number, listed)));
     select_node(reader, 1);
     wait_for_voters(reader, ["node1", "node2", "node3"]);
     reader.run_block("sh nightjar ctl cluster status")[0].expect_output("node3");
-    reader.run_command("mosquitto_pub -h node2 -q 1 -r -t kept -m hello");
+    reader.run_command("mosquitto_pub -h node2 -u ann -P secret -q 1 -r -t kept -m hello");
     reader.run_block("sh nightjar ctl cluster replicas");
 
     reader.shell.stop(&three);
@@ -74,7 +75,7 @@ pub(crate) fn cluster(reader: &ManualReader) {
     [one, two, four].iter().for_each(|node| reader.shell.stop(node));
     recover_first_node(reader);
     let one = start_node(reader, 1, &config(1, listed));
-    reader.shell.retry_until_success("mosquitto_sub -h node1 -t kept -C 1 -W 5 | grep hello");
+    reader.shell.retry_until_success("mosquitto_sub -h node1 -u ann -P secret -t kept -C 1 -W 5 | grep hello");
     reader.shell.stop(&one);
 
     reader.run_command("rm -r data?");

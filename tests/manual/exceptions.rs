@@ -50,6 +50,7 @@ const EXAMPLES_WITHOUT_WALKTHROUGH: &[(&str, &str, TestMethod, &str)] = &[
     ("docs/deployment.md", "text published at", Elsewhere, DOCKER_TEST_FILE),
     ("docs/embedding.md", "rust ", Elsewhere, "tests/embed/manual.rs"),
     ("docs/https-and-sso.md", "text defaults", Elsewhere, "tests/page/team.mjs"),
+    ("docs/https-and-sso.md", "nginx map", Elsewhere, "tests/page/proxy.mjs"),
     ("docs/https-and-sso.md", "ini provider", Untested, "needs oauth2-proxy and an identity provider"),
     ("docs/install.md", "console $ make packages", Elsewhere, PACKAGE_TEST_FILE),
     ("docs/install.md", "sh sudo nightjar passwd", Elsewhere, PACKAGE_TEST_FILE),

@@ -264,11 +264,17 @@ def servers(balancer):
     return {row["svname"]: (row["status"], row["check_status"]) for row in rows if not row["svname"].isupper()}
 
 
+def without_passwords(config):
+    """Opens an example's listener to the checks, which connect without credentials."""
+    config = re.sub(r"\n\[auth\]\npassword_file = .*\n", "", config)
+    return config.replace('address = "0.0.0.0:1883"\n', 'address = "0.0.0.0:1883"\nanonymous = true\n')
+
+
 def balancer(start):
     broker = start("broker")
     install(broker)
     listener, section = blocks("transports.md", "Behind a load balancer")
-    broker.write(CONFIG, '[node]\ndata = "/var/lib/nightjar"\n' + listener)
+    broker.write(CONFIG, '[node]\ndata = "/var/lib/nightjar"\n' + without_passwords(listener))
     broker.run("sudo systemctl reload nightjar")
     balancer = with_haproxy(start, section)
     wait_until("HAProxy finds it alive", lambda: servers(balancer) == {"nightjar": ("UP", "L4OK")})
@@ -281,6 +287,7 @@ def balancer(start):
 def cluster(start):
     nodes = [start("node%d" % number) for number in (1, 2, 3)]
     config, secret, commands, *_ = blocks("cluster.md", "Set up three nodes")
+    config = without_passwords(config)
     own = lambda text, node: re.sub(r"(?m)^(?!nodes =).*", lambda line: line[0].replace("node1", node.name), text)
     for node in nodes:
         install(node)
@@ -304,7 +311,7 @@ def cluster(start):
     listener, section = blocks("transports.md", "Behind a load balancer")
     admin, checks = blocks("transports.md", "In front of a cluster")
     for node in nodes:
-        node.write(CONFIG, re.sub(r"(?s)\[listeners\..*?\n\n", listener, own(config, node)) + admin)
+        node.write(CONFIG, re.sub(r"(?s)\[listeners\..*?\n\n", without_passwords(listener), own(config, node)) + admin)
         node.run("sudo systemctl restart nightjar")
     balancer = with_haproxy(start, re.sub(r"(?m)^ +server .*\n", checks, section))
     alive = lambda: {name for name, state in servers(balancer).items() if state == ("UP", "L7OK")}
