@@ -6,7 +6,7 @@ use super::environment::invalid_operation;
 use crate::format::payload;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
-use minijinja::value::{Kwargs, Rest, ValueKind, from_args};
+use minijinja::value::{Kwargs, Rest, ValueKind, ValueOrKwargs, from_args};
 use minijinja::{Error, State, Value, filters};
 
 const TRUE_WORDS: [&str; 5] = ["true", "on", "yes", "enable", "1"];
@@ -42,12 +42,14 @@ fn finite_number(value: &Value) -> Option<f64> {
     number.filter(|number| number.is_finite())
 }
 
-pub(super) fn to_float(value: &Value, arguments: Rest<Value>) -> Result<Value, Error> {
+pub(super) fn to_float(value: &Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error> {
+    let arguments = arguments.into_values();
     let (arguments, named): (&[Value], Kwargs) = from_args(&arguments)?;
     convert_or_default(value, arguments, &named, "a number", || finite_number(value).map(Value::from))
 }
 
-pub(super) fn to_integer(state: &State, value: &Value, arguments: Rest<Value>) -> Result<Value, Error> {
+pub(super) fn to_integer(state: &State, value: &Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error> {
+    let arguments = arguments.into_values();
     let (arguments, named): (&[Value], Kwargs) = from_args(&arguments)?;
     let base = arguments.get(1).cloned().map(u32::try_from).transpose()?.or(named.get("base")?);
     convert_or_default(value, arguments, &named, "an integer", || {
@@ -59,7 +61,8 @@ pub(super) fn to_integer(state: &State, value: &Value, arguments: Rest<Value>) -
     })
 }
 
-pub(super) fn to_boolean(value: &Value, arguments: Rest<Value>) -> Result<Value, Error> {
+pub(super) fn to_boolean(value: &Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error> {
+    let arguments = arguments.into_values();
     let (arguments, named): (&[Value], Kwargs) = from_args(&arguments)?;
     convert_or_default(value, arguments, &named, "true or false", || {
         let Some(text) = value.as_str() else { return Some(value.is_true().into()) };
