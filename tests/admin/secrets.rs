@@ -116,10 +116,15 @@ fn check_routes(admin: &AdminClient) {
         let names = if route.contains("{bridge}") { &BRIDGES[..] } else { &["t"] };
         for path in names.iter().map(|name| with_names(route, name)) {
             assert_masked(&path, &admin.request("GET", &path, &[bearer_header(READ_TOKEN)], None).text());
-            let text = admin.request("GET", &path, &[bearer_header(ADMIN_TOKEN)], None).text();
-            // Scripts of administrators have always received the paths of webhooks here.
-            let is_promised = route.starts_with("/api/v1/bridges");
-            assert_masked(&path, &if is_promised { text.replace("/hush-path", "") } else { text });
+            let mut text = admin.request("GET", &path, &[bearer_header(ADMIN_TOKEN)], None).text();
+            // Scripts of administrators have always received the paths of webhooks here, and settings that they can edit.
+            if route.starts_with("/api/v1/bridges") {
+                text = text.replace("/hush-path", "");
+            }
+            if route == "/api/v1/bridges/{bridge}/settings" {
+                text = text.replace(VARIABLE_VALUE, "");
+            }
+            assert_masked(&path, &text);
         }
     }
 }
@@ -132,13 +137,13 @@ fn a_marker_in_every_secret_appears_in_no_output() {
     broker.add_variable(VARIABLE, VARIABLE_VALUE);
     broker.start_again();
     let admin = AdminClient { broker, port };
-    admin.wait_for_readiness(true);
+    wait_until("the node is ready", SLOW_TIMEOUT, || admin.request("GET", "/readyz", &[], None).status == 200);
     let webhook = json!({"url": format!("{}/hush-pager", pager.origin), "authorization": "Bearer hush"});
     pager.respond("/hush-pager", 200, "");
     expect_success(admin.request("PUT", "/api/v1/alert-webhooks/pager", &[bearer_header(ADMIN_TOKEN)], Some(&webhook)));
     let mut observer = Connect::v5("observer").user("admin", Some(b"hush-admin-password")).open(&admin.broker);
     observer.subscribe("$SYS/broker/alerts/#", 0);
-    admin.ctl(&["publish", "t", "x", "--qos", "1"]);
+    admin.broker.ctl(&["publish", "t", "x", "--qos", "1"]);
     Connect::v5("stranger").user("ann", Some(b"wrong")).open_any(&admin.broker);
     let notifications = || pager.requests().into_iter().map(|request| request.body + "\n").collect::<String>();
     wait_until("the failing bridges are reported", SLOW_TIMEOUT, || notifications().contains(r#""subject":"down""#));

@@ -4,9 +4,10 @@ import { execFileSync, spawn } from 'node:child_process';
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
+import { request } from 'playwright-core';
 import { connected } from './console.mjs';
 import { browser, check, counted, equal, login, visit, watched } from './drive.mjs';
-import { READ_TOKEN, TOKEN, client, subscribe, until } from './nodes.mjs';
+import { READ_TOKEN, TOKEN, client, publish as publishPacket, subscribe, until } from './nodes.mjs';
 
 const BASIC = { username: 'gate', password: 'a-password-for-the-proxy' };
 /** nginx turns each of these names into `door`, or into another route, if it is part of a path. */
@@ -96,7 +97,10 @@ async function deleteByName() {
 async function renewLogin() {
   const cookie = (await context.cookies()).map(({ name, value }) => `${name}=${value}`).join('; ');
   check('the new login', (await context.request.post(`${base}api/v1/login`, { data: { token: TOKEN } })).ok());
-  check('the end of the old login', (await context.request.delete(`${base}api/v1/login`, { headers: { cookie } })).ok());
+  // The response to a logout deletes the cookie, so the browser must not receive it.
+  const other = await request.newContext({ ignoreHTTPSErrors: true, httpCredentials: BASIC });
+  check('the end of the old login', (await other.delete(`${base}api/v1/login`, { headers: { cookie } })).ok());
+  await other.dispose();
 }
 
 async function resumeConsole() {
@@ -119,10 +123,12 @@ async function resumeTrace() {
   await page.getByLabel('Topic filter').fill('traced/#');
   await Promise.all([started(), button('Start').click()]);
   await Promise.all([started(), renewLogin()]);
+  const device = await client(Number(mqttPort), 'device');
   await until('the trace shows a new message', async () => {
-    await publish('traced/again', 'x');
+    device.write(publishPacket('traced/again', 'x', { qos: 0 }));
     return await page.locator('.log').getByText('traced/again').count() > 0;
   });
+  device.destroy();
 }
 
 async function browseAsMonitor() {
