@@ -117,13 +117,19 @@ impl ResourcePressure {
         }
     }
 
-    /// The freed bytes that the allocator keeps, from a recent measurement.
-    fn allocator_freed_bytes(&self, clock: &Clock) -> u64 {
+    /// The freed bytes that the allocator keeps, from a recent measurement. If it keeps more than `limit`, it is first
+    /// asked to release them, because the excess would count as used.
+    fn allocator_freed_bytes(&self, clock: &Clock, limit: u64) -> u64 {
         let started = clock.micros();
         let due = &self.next_freed_check;
         let is_due = |at| (at <= started).then_some(u64::MAX);
         if due.fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_ok() {
-            self.allocator_freed_bytes.store(memory::freed_bytes(), Ordering::Relaxed);
+            let mut freed = memory::freed_bytes();
+            if freed > limit {
+                memory::trim();
+                freed = memory::freed_bytes();
+            }
+            self.allocator_freed_bytes.store(freed, Ordering::Relaxed);
             let ended = clock.micros();
             due.store(ended + FREED_MEASUREMENT_PAUSE_FACTOR * ended.saturating_sub(started), Ordering::Relaxed);
         }
@@ -189,7 +195,12 @@ pub(crate) fn update_memory_pressure(broker: &Broker) {
     let is_near = resident > AllocationKind::RetainedTopic.memory_threshold(mark);
     let is_reused = is_near && memory::has_one_pool();
     let needs_freed_bytes = is_reused || (is_near && resident <= mark.saturating_add(mark / MAX_FREED_MEMORY_DIVISOR));
-    let freed = if needs_freed_bytes { broker.resource_pressure.allocator_freed_bytes(&broker.clock) } else { 0 };
+    let (freed, resident) = if needs_freed_bytes {
+        let freed = broker.resource_pressure.allocator_freed_bytes(&broker.clock, mark / MAX_FREED_MEMORY_DIVISOR);
+        (freed, memory::resident_bytes().0)
+    } else {
+        (0, resident)
+    };
     let can_replace_clients = !memory::has_glibc_allocator() && has_lost_clients(broker, resident > mark);
     for kind in [AllocationKind::RetainedTopic, AllocationKind::Subscription, AllocationKind::Connection] {
         let reusable = match kind {
