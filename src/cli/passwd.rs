@@ -1,7 +1,7 @@
 //! `nightjar passwd`: manages the users in a password file.
 
 use super::{Failure, non_stdin_path_parser};
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use nightjar_auth::file::{PasswordFile, parse_line};
 use nightjar_auth::hash::{Hash, StoredHash};
 use nightjar_platform::{access, atomic_file};
@@ -54,8 +54,19 @@ pub(super) struct UserArgs {
     /// Also store SCRAM-SHA-256 keys, so that MQTT 5 clients can authenticate without sending the password
     #[arg(long)]
     scram: bool,
+    /// The format of the hash [default: mosquitto in a file of mosquitto, otherwise argon2id]
+    #[arg(long, value_name = "FORMAT")]
+    hash: Option<HashFormat>,
     #[command(flatten)]
     from: PasswordSource,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum HashFormat {
+    /// The strongest format
+    Argon2id,
+    /// PBKDF2, which mosquitto can read
+    Mosquitto,
 }
 
 /// The source of the password. The default is a prompt on the terminal.
@@ -121,11 +132,13 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
                         .into(),
                 ));
             }
-            save_user(args, lines)
+            let is_shared = is_mosquittos_file(args, &lines);
+            save_user(args, lines, is_shared)
         }
         Command::Change(args) => {
-            let lines = remove_user(read_password_file(&args.file, false)?, &args.user, &args.file)?;
-            save_user(args, lines)
+            let lines = read_password_file(&args.file, false)?;
+            let is_shared = is_mosquittos_file(args, &lines);
+            save_user(args, remove_user(lines, &args.user, &args.file)?, is_shared)
         }
         Command::Remove { file, user } => {
             let lines = remove_user(read_password_file(file, false)?, user, file)?;
@@ -193,7 +206,23 @@ fn remove_user(mut lines: Vec<String>, user: &str, path: &Path) -> Result<Vec<St
     if lines.len() == count { Err(unknown_user_failure(user, path)) } else { Ok(lines) }
 }
 
-fn save_user(args: &UserArgs, mut lines: Vec<String>) -> Result<(), Failure> {
+/// Whether mosquitto may use the file too. mosquitto does not start if a file has a hash that it cannot read.
+///
+/// The other users' hashes decide, so that a new password can repair the only foreign hash. Without other users, the
+/// user's own hash or the location of the file decides.
+fn is_mosquittos_file(args: &UserArgs, lines: &[String]) -> bool {
+    let is_mosquittos = |(_, hash): &(&str, &str)| hash.starts_with("$6$") || hash.starts_with("$7$");
+    let (own, others): (Vec<_>, Vec<_>) =
+        lines.iter().filter_map(|line| parse_line(line)).partition(|(name, _)| *name == args.user);
+    if !others.is_empty() {
+        return others.iter().all(is_mosquittos);
+    }
+    let path = std::path::absolute(&args.file).unwrap_or_default();
+    own.iter().any(is_mosquittos)
+        || path.ancestors().skip(1).take(2).any(|folder| folder.join("mosquitto.conf").exists())
+}
+
+fn save_user(args: &UserArgs, mut lines: Vec<String>, is_shared: bool) -> Result<(), Failure> {
     let name = &args.user;
     if name.is_empty() || name.trim() != name || name.contains([':', '\n', '\r']) || name.starts_with(['#', '\u{feff}'])
     {
@@ -201,7 +230,13 @@ fn save_user(args: &UserArgs, mut lines: Vec<String>) -> Result<(), Failure> {
         return Err(Failure::Other(expected.into()));
     }
     let password = zeroize::Zeroizing::new(args.from.read(true)?);
-    lines.push(format!("{name}:{}", Hash::make(password.as_bytes()).to_text()));
+    let format = args.hash.unwrap_or(if is_shared { HashFormat::Mosquitto } else { HashFormat::Argon2id });
+    let make = if format == HashFormat::Mosquitto { Hash::make_for_mosquitto } else { Hash::make };
+    lines.push(format!("{name}:{}", make(password.as_bytes()).to_text()));
+    if is_shared && (args.scram || format != HashFormat::Mosquitto) {
+        let path = args.file.display();
+        let _ = writeln!(io::stderr(), "warning: mosquitto cannot read this entry, and will not start with {path}");
+    }
     if args.scram {
         lines.push(format!("{name}:{}", Hash::make_scram(password.as_bytes()).to_text()));
     }
@@ -267,7 +302,7 @@ mod tests {
         let source = directory.join("password");
         fs::write(&source, format!("{password}\n")).unwrap();
         let from = PasswordSource { stdin: false, password_file: Some(source) };
-        UserArgs { file: directory.join("users"), user: user.to_owned(), scram, from }
+        UserArgs { file: directory.join("users"), user: user.to_owned(), scram, hash: None, from }
     }
 
     #[test]

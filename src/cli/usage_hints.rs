@@ -13,8 +13,7 @@ const PASSWD_CREATE_HINT: &str = "mosquitto_passwd's -c is not needed: `nightjar
 const PASSWD_DELETE_HINT: &str = "mosquitto_passwd's -D is not supported: use `nightjar passwd remove FILE USER`";
 const PASSWD_UPGRADE_HINT: &str = "mosquitto_passwd's -U is not supported: add each user to a new file with \
     `nightjar passwd add FILE USER`";
-const PASSWD_HASH_HINT: &str =
-    "mosquitto_passwd's -H and -I are not supported: `nightjar passwd add FILE USER` always uses Argon2id";
+const PASSWD_HASH_HINT: &str = "mosquitto_passwd's -H and -I are not supported: use `nightjar passwd add FILE USER`, and `--hash` to choose the format";
 const NO_COMMAND_HINT: &str = "expected a command after `passwd`: use `nightjar passwd add FILE USER` for a new user, \
     or `nightjar passwd change FILE USER` for an existing user";
 const EXTRA_ARGUMENT_HINT: &str = "unexpected argument: passwords are not accepted on the command line; \

@@ -187,7 +187,7 @@ fn mosquitto_habits_get_a_one_line_hint_without_the_password() {
         ("passwd -c users ann", "`nightjar passwd add FILE USER` creates"),
         ("passwd -D users ann", "nightjar passwd remove FILE USER"),
         ("passwd -U users", "nightjar passwd add FILE USER"),
-        ("passwd -H sha512 users ann", "Argon2id"),
+        ("passwd -H sha512 users ann", "--hash"),
         ("passwd ./users ann", "nightjar passwd change FILE USER"),
         ("passwd add users ann hunter2", "--stdin"),
         ("ctl --data . user add ann hunter2", "--stdin"),

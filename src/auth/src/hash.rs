@@ -3,7 +3,7 @@
 //! | prefix | algorithm | written by |
 //! | --- | --- | --- |
 //! | `$argon2id$v=19$m=…,t=…,p=…$salt$hash` | argon2id | `nightjar passwd`, mosquitto from 2.1 |
-//! | `$7$iterations$salt$hash` | PBKDF2-HMAC-SHA512 | mosquitto 2.0 |
+//! | `$7$iterations$salt$hash` | PBKDF2-HMAC-SHA512 | mosquitto 2.0, `nightjar passwd` in mosquitto's files |
 //! | `$6$salt$hash` | SHA-512 of password and salt | mosquitto before 2.0 |
 //! | `$scram-sha-256$i=…$salt$stored$server` | the keys of SCRAM-SHA-256 | `nightjar passwd --scram` |
 
@@ -28,6 +28,8 @@ const ARGON2_PASSES: u32 = 2;
 const ARGON2_LANES: u32 = 1;
 /// SCRAM-SHA-256 iterations for new keys. RFC 7677 requires at least 4096; the client has to compute them too.
 pub(super) const SCRAM_ITERATIONS: NonZeroU32 = NonZeroU32::new(15_000).expect("the count is not zero");
+/// PBKDF2 iterations for new hashes in mosquitto's files. mosquitto serves no other client while it checks a password.
+const MOSQUITTO_ITERATIONS: NonZeroU32 = NonZeroU32::new(10_000).expect("the count is not zero");
 /// The minimum size of argon2's work buffer. The allocator returns allocations above 32 MiB to the system as soon as
 /// they are freed (`M_MMAP_THRESHOLD` in mallopt(3)), and the untouched part of the buffer uses no memory.
 const MIN_ARGON2_BUFFER_BYTES: usize = 33 << 20;
@@ -138,6 +140,17 @@ impl Hash {
         let costs = (ARGON2_MEMORY_KIB, ARGON2_PASSES, ARGON2_LANES);
         let hash = argon2id(password, costs, &salt, 32).expect("the costs above are within argon2's bounds");
         Self::Argon2id { costs, salt, hash }
+    }
+
+    /// A new hash of `password` that mosquitto 2.0 and 2.1 can read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn make_for_mosquitto(password: &[u8]) -> Self {
+        // mosquitto 2.0 accepts no other length of the salt.
+        let (mut salt, mut hash) = (vec![0; 12], vec![0; 64]);
+        entropy::fill(&mut salt);
+        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA512, MOSQUITTO_ITERATIONS, &salt, password, &mut hash);
+        Self::Pbkdf2 { iterations: MOSQUITTO_ITERATIONS, salt, hash }
     }
 
     /// New keys of SCRAM-SHA-256 for `password`.
