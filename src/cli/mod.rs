@@ -1,5 +1,5 @@
-//! The command line: `nightjar serve · check-config · ctl · health · passwd · cert · import · version ·
-//! store`.
+//! The command line: `nightjar serve · check-config · ctl · health · passwd · cert · import · export ·
+//! mosquitto · version · store`.
 //!
 //! Exit codes: 0 success, 1 failure, 2 invalid configuration or usage, 3 damaged store, 4 data directory in use.
 //! `ctl` adds 5 not found, 6 rejected and 7 broker unreachable.
@@ -8,10 +8,12 @@ mod allocator;
 mod cert;
 mod ctl;
 mod exit_code;
+mod export;
 mod health;
 mod import;
 mod import_service;
 mod interrupt;
+mod mosquitto;
 mod packet_log;
 mod passwd;
 mod progress;
@@ -151,6 +153,12 @@ enum Command {
     /// Import the configuration and data of another broker
     #[command(subcommand, after_help = IMPORT_EXAMPLES)]
     Import(import::Command),
+    /// Convert a data directory for another broker
+    #[command(subcommand, after_help = export::EXAMPLES)]
+    Export(export::Command),
+    /// Run the broker in place of mosquitto, with its command line, configuration and data
+    #[command(version = VERSION, after_help = mosquitto::EXAMPLES)]
+    Mosquitto(mosquitto::Mosquitto),
     /// Print the version
     Version,
     /// Export, import, restore or recover the data of a stopped broker
@@ -224,7 +232,7 @@ fn non_stdin_path_parser() -> impl TypedValueParser<Value = PathBuf> {
 /// Parses the command line, runs the command and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match Cli::try_parse_from(mosquitto::command_line()) {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&error),
     };
@@ -249,6 +257,8 @@ pub fn main() -> ExitCode {
         Command::Passwd(command) => passwd::run(&command),
         Command::Cert(command) => cert::run(&command),
         Command::Import(command) => import::run(command),
+        Command::Export(command) => export::run(command, environment),
+        Command::Mosquitto(command) => mosquitto::run(&command, environment),
         Command::Store(command) => store::run(&command),
         Command::ConfigDocs { metrics: true, .. } => print(&nightjar_admin::manual()),
         Command::ConfigDocs { example, .. } => print(&if example { Config::example() } else { Config::manual() }),
@@ -266,7 +276,7 @@ fn report_failure(failure: &Failure) -> ExitCode {
 
 /// Prints the hint for a usage error. Without a hint, clap prints its error, the help or the version, and exits.
 fn report_usage_error(error: &clap::Error) -> ExitCode {
-    let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let arguments: Vec<OsString> = mosquitto::command_line().into_iter().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(|argument| argument.to_str().unwrap_or_default()).collect();
     match usage_hints::hint_for_error(error, &arguments) {
         Some(hint) => report_failure(&Failure::Input(hint.into())),

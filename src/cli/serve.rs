@@ -5,6 +5,7 @@ use crate::node;
 use nightjar_config::internal::Config;
 use nightjar_config::{Durability, Sources};
 use nightjar_platform::clock::Clock;
+use std::path::Path;
 use tracing::{error, info, warn};
 
 /// Runs the broker until it is stopped.
@@ -19,25 +20,32 @@ fn run(sources: &Sources, log_packets: bool) -> Result<(), Failure> {
     let has_file = log.file.is_some();
     let log = nightjar_telemetry::install(log, Some(&node.data));
     let _log = log.map_err(|error| Failure::Other(error.into()))?;
-    log_startup(sources, &loaded.config);
+    log_startup(sources.file().as_deref(), &loaded.config);
     if let Some(warning) = node::build::unused_file_warning(sources, &loaded.config, &loaded.files) {
         warn!("{warning}");
     }
     if log_packets {
-        super::packet_log::start().map_err(|error| Failure::Other(format!("cannot log packets: {error}").into()))?;
+        start_packet_log()?;
     }
-    let outcome = node::process::run(sources, loaded).map_err(Failure::from);
-    // The caller prints the failure to standard error, so it is logged only if the log goes to a file.
-    if let (Err(failure), true) = (&outcome, has_file) {
+    report_outcome(node::process::run(sources, loaded).map_err(Failure::from), has_file)
+}
+
+pub(super) fn start_packet_log() -> Result<(), Failure> {
+    super::packet_log::start().map_err(|error| Failure::Other(format!("cannot log packets: {error}").into()))
+}
+
+/// Logs a failure if the log goes to a file. The caller prints it to standard error.
+pub(super) fn report_outcome(outcome: Result<(), Failure>, has_log_file: bool) -> Result<(), Failure> {
+    if let (Err(failure), true) = (&outcome, has_log_file) {
         error!(%failure, "exiting after a fatal error");
     }
     outcome
 }
 
 /// Logs which configuration was read, where the data is, and which clients each listener accepts.
-fn log_startup(sources: &Sources, config: &Config) {
+pub(super) fn log_startup(file: Option<&Path>, config: &Config) {
     let version = env!("CARGO_PKG_VERSION");
-    match sources.file() {
+    match file {
         Some(path) => info!(version, config = %path.display(), "starting nightjar"),
         None => info!(version, config = "none, built-in defaults", "starting nightjar"),
     }

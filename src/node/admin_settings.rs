@@ -25,6 +25,8 @@ pub(super) fn reloadable_admin_settings(config: &Config) -> ReloadableSettings {
         let path = admin_token_path(config);
         match file_token(&path) {
             Ok(token) => Some(token),
+            // Without an address, nobody needs the token.
+            Err(_) if admin.address.is_none() => None,
             Err(error) => {
                 let path = path.display();
                 tracing::warn!(%error, %path, "cannot read or create the admin token file; set admin.token instead");

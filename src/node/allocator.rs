@@ -1,9 +1,10 @@
-//! Tunes glibc's allocator for large messages, and makes it return freed memory.
+//! Tunes glibc's allocator for large messages, and makes the allocator return freed memory.
 
 use nightjar_platform::{memory, task};
 use std::time::Duration;
 
 const MEMORY_TRIM_INTERVAL: Duration = Duration::from_secs(15);
+const DECAY_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum amount of free memory that triggers a trim. Smaller amounts are kept for reuse.
 const MIN_TRIM_BYTES: u64 = 32 << 20;
 
@@ -21,6 +22,10 @@ pub(super) fn raise_malloc_thresholds() {
 /// Periodically returns memory that has stayed free to the operating system. By itself, glibc shrinks each heap only
 /// from its end.
 pub(super) async fn trim_memory_periodically() {
+    while memory::needs_decay() {
+        task::sleep(DECAY_INTERVAL).await;
+        memory::decay();
+    }
     let mut previous = 0;
     // Free gaps that are smaller than a page remain after a trim, and must not trigger the next trim.
     let mut fragments = 0;

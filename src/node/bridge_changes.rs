@@ -344,7 +344,8 @@ impl NodeShared {
     }
 
     fn load_with_overrides(&self, overrides: OverridesFile) -> Result<Loaded, ConfigErrors> {
-        self.config_source.load(overrides, Config::load)
+        let (loaded, errors) = self.config_source.load_partly(Some(overrides))?;
+        if errors.0.is_empty() { Ok(loaded) } else { Err(errors) }
     }
 
     /// Whether the configuration defines the bridge `name` even without its run-time overrides. Returns `true` if the

@@ -62,7 +62,11 @@ pub struct Previous<'a> {
 /// # Errors
 /// Returns all errors in the configuration and in the files that it names.
 pub(crate) fn load(sources: &Sources, clock: &Clock) -> Result<Loaded, ConfigErrors> {
-    let (loaded, mut errors) = Config::load_partly(sources)?;
+    complete(Config::load_partly(sources)?, clock)
+}
+
+/// Accepts a configuration without errors. Otherwise, adds the errors in the files that it names.
+pub(crate) fn complete((loaded, mut errors): (Loaded, ConfigErrors), clock: &Clock) -> Result<Loaded, ConfigErrors> {
     if errors.0.is_empty() {
         return Ok(loaded);
     }

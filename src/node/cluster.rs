@@ -102,15 +102,24 @@ pub(super) fn open_store(
     settings: Option<ClusterSettings>,
     clock: &Clock,
 ) -> Result<(RecoveredStore, Option<Arc<Member>>), StoreError> {
-    let Some(settings) = settings else { return Ok((Store::open(config)?, None)) };
-    let (opened, member) = match open_store_and_member(&config, &settings, clock) {
-        Err(error) if error.is_damage() => {
-            prepare_rejoin(&config, error)?;
-            open_store_and_member(&config, &settings, clock)?
-        }
-        opened => opened?,
+    let configured = config.shards;
+    let (opened, member) = if let Some(settings) = settings {
+        let (opened, member) = match open_store_and_member(&config, &settings, clock) {
+            Err(error) if error.is_damage() => {
+                prepare_rejoin(&config, error)?;
+                open_store_and_member(&config, &settings, clock)?
+            }
+            opened => opened?,
+        };
+        (opened, Some(member))
+    } else {
+        (Store::open(config)?, None)
     };
-    Ok((opened, Some(member)))
+    let kept = opened.store().shard_count();
+    if kept != configured {
+        tracing::warn!(configured, kept, "the number of shards is fixed when the data directory is created");
+    }
+    Ok((opened, member))
 }
 
 fn open_store_and_member(

@@ -13,7 +13,7 @@ use nightjar_admin::BridgeChangeError;
 use nightjar_broker::internal::Feature;
 use nightjar_cluster::Member;
 use nightjar_config::BridgeOverrides;
-use nightjar_config::internal::{Config, Loaded};
+use nightjar_config::internal::Loaded;
 use nightjar_config::{ConfigError, ConfigErrors, OverridesFile};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,11 +26,11 @@ fn is_bridge_key(key: &str) -> bool {
 impl NodeShared {
     /// Returns the configuration in effect, with only its bridges reloaded from the config files and `overrides`.
     pub(super) fn load_bridges(&self, state: &NodeState, overrides: OverridesFile) -> Result<Loaded, ConfigErrors> {
-        let new = self.config_source.load(overrides, |sources| {
-            let (loaded, mut errors) = Config::load_partly(sources)?;
-            errors.0.retain(|error| error.key.is_empty() || is_bridge_key(&error.key));
-            if errors.0.is_empty() { Ok(loaded) } else { Err(errors) }
-        })?;
+        let (new, mut errors) = self.config_source.load_partly(Some(overrides))?;
+        errors.0.retain(|error| error.key.is_empty() || is_bridge_key(&error.key));
+        if !errors.0.is_empty() {
+            return Err(errors);
+        }
         let mut loaded = state.loaded.clone();
         loaded.config.bridges = new.config.bridges;
         loaded.origins.retain(|key, _| !is_bridge_key(key));

@@ -174,8 +174,7 @@ impl NodeShared {
 
     /// The files that the configuration on disk names, as far as it can be read.
     fn files_of_pending_config(&self) -> Vec<PathBuf> {
-        let ConfigSource::Layers(sources) = &self.config_source else { return Vec::new() };
-        let Ok((loaded, _)) = Config::load_partly(sources) else { return Vec::new() };
+        let Ok((loaded, _)) = self.config_source.load_partly(None) else { return Vec::new() };
         loaded.config.referenced_files().into_iter().map(|file| file.path).collect()
     }
 }

@@ -11,6 +11,7 @@
 //! | --- | --- |
 //! | `allocator`, `systemd` | tunes the allocator, and returns freed memory; readiness and watchdog |
 //! | `private_files` | restricts the files in the data directory to their owner |
+//! | `mosquitto` | the configuration and the exports of a node that runs in mosquitto's place |
 //! | `source`, `files` | where the configuration comes from; digests of the files that it names |
 //! | `file_texts`, `mounts` | detect partly written files and stale bind mounts |
 //! | `config_warnings`, `stream_warnings` | warn about settings that are valid but probably unintended |
@@ -50,6 +51,7 @@ mod event_loop;
 mod file_texts;
 mod files;
 mod listeners;
+pub(crate) mod mosquitto;
 mod mounts;
 mod peer_rules;
 mod peers;

@@ -1,12 +1,14 @@
 //! Runs a node as the whole process: signals, systemd, resource limits, the allocator and the exit code.
 
+use super::mosquitto::Exporter;
 use super::running::log_panic;
 use super::systemd::{self, StartupNotifier, Watchdog};
 use super::{ConfigSource, Error, Phase, RunningNode, StopError, allocator, cluster};
 use nightjar_config::Sources;
 use nightjar_config::internal::Loaded;
-use nightjar_platform::signal::{Signal, Signals};
+use nightjar_platform::signal::{Signal, Signals, UserSignal};
 use nightjar_platform::{open_files, supervisor, task};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Builder;
 
@@ -20,6 +22,11 @@ const FAULT_EXIT_CODE: i32 = 70;
 
 /// Runs a node until SIGTERM or SIGINT. SIGHUP reloads the configuration from `sources`. A fault ends the process.
 pub(crate) fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
+    run_source(ConfigSource::Layers(sources.clone()), loaded, None)
+}
+
+/// Like [`run`]. `autosave` exports the store for mosquitto while the node runs.
+pub(crate) fn run_source(source: ConfigSource, loaded: Loaded, autosave: Option<Arc<Exporter>>) -> Result<(), Error> {
     // This handles panics in threads that do not belong to the node, such as the log writer.
     supervisor::set_handler(|source, panic| {
         log_panic(source, panic);
@@ -31,11 +38,15 @@ pub(crate) fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     // Signal handlers come first: an early SIGHUP, sent by a log rotation, must not end the process.
     let signals = runtime.block_on(async { Signals::new() })?;
+    let user_signal = runtime.block_on(async { autosave.is_some().then(UserSignal::new).transpose() })?;
     let starting = StartupNotifier::begin(|| "recovering the data".to_owned())?;
-    let node = RunningNode::start(ConfigSource::Layers(sources.clone()), loaded, exit_after_fault)?;
+    let node = RunningNode::start(source, loaded, exit_after_fault)?;
     drop(starting);
     allocator::raise_malloc_thresholds();
     runtime.spawn(allocator::trim_memory_periodically());
+    if let (Some(exporter), Some(signal), Some(shared)) = (autosave, user_signal, node.shared.upgrade()) {
+        runtime.spawn(exporter.autosave(shared.store.clone(), signal));
+    }
     let outcome = runtime.block_on(wait_for_stop(&node, signals));
     systemd::notify_stopping();
     match node.stop(SHUTDOWN_TIMEOUT_MARGIN) {

@@ -3,7 +3,7 @@
 
 use super::{ConfigSource, Error, NodeShared, NodeState, unix_mode};
 use crate::node::admin_settings::reloadable_admin_settings;
-use crate::node::build::{BrokenBridges, Previous, build_bridges, build_parts_with, load};
+use crate::node::build::{BrokenBridges, Previous, build_bridges, build_parts_with, complete};
 use crate::node::config_warnings::log_warnings;
 use crate::node::file_texts::FileTexts;
 use crate::node::files::FileContents;
@@ -181,7 +181,7 @@ impl NodeShared {
     /// Reads the configuration, and returns it with the bridge overrides that it includes.
     pub(super) fn read_config(&self, state: &NodeState) -> Result<(Loaded, OverridesFile), ConfigErrors> {
         let overrides = self.current_overrides(state)?;
-        Ok((self.config_source.load(overrides.clone(), |sources| load(sources, &self.clock))?, overrides))
+        Ok((complete(self.config_source.load_partly(Some(overrides.clone()))?, &self.clock)?, overrides))
     }
 
     /// Applies a configuration. `save_overrides` is called after everything else that can fail.
@@ -211,6 +211,7 @@ impl NodeShared {
             build_parts_with(&loaded, &self.clock, Some(&previous), cause != ReloadCause::Reload)
         })?;
         let mut warnings = [self.config_mount_warnings(&loaded.config), std::mem::take(&mut new.warnings)].concat();
+        warnings.extend(self.config_source.warnings());
         self.add_managed_stream_warning(&loaded.config, &mut warnings);
         warnings.extend(super::stream_warnings::stream_warnings(&state.loaded.config, &loaded.config));
         warnings.extend(state.loaded.config.removed_protections(&loaded).into_iter().map(|(key, what)| {

@@ -5,9 +5,8 @@
 
 use super::build::rebuild_authentication;
 use super::config_warnings::log_warnings;
-use super::{ConfigSource, NodeShared, NodeState};
+use super::{NodeShared, NodeState};
 use nightjar_config::ConfigError;
-use nightjar_config::internal::Config;
 use std::sync::Arc;
 
 const PASSWORD_FILE_KEY: &str = "auth.password_file";
@@ -18,10 +17,7 @@ impl NodeShared {
     pub(super) fn revoke_removed_users(&self, state: &mut NodeState) -> Option<ConfigError> {
         let path = state.loaded.config.auth.password_file.as_ref().filter(|path| path.is_file())?;
         // An operator who moves the users to another file may already have emptied this one.
-        let pending = match &self.config_source {
-            ConfigSource::Layers(sources) if self.config_source.can_read_again() => Config::load_partly(sources).ok(),
-            _ => None,
-        };
+        let pending = self.config_source.can_read_again().then(|| self.config_source.load_partly(None).ok()).flatten();
         let is_replaced = pending.and_then(|(new, _)| new.config.auth.password_file).is_some_and(|new| new != *path);
         if is_replaced {
             return None;

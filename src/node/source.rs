@@ -1,5 +1,6 @@
 //! Where a node reads its configuration at a reload.
 
+use super::mosquitto::MosquittoSource;
 use nightjar_config::internal::{Config, Loaded};
 use nightjar_config::{ConfigError, ConfigErrors, OverridesFile, Sources};
 use std::collections::BTreeMap;
@@ -9,30 +10,41 @@ use std::path::PathBuf;
 pub(crate) enum ConfigSource {
     /// A config file, environment variables and flags.
     Layers(Sources),
+    /// mosquitto's configuration, below those layers.
+    Mosquitto(MosquittoSource),
     /// A configuration that the embedding program passed in. A reload rereads only the files that its settings name.
     Fixed(Box<Config>),
 }
 
 impl ConfigSource {
-    /// Returns the configuration with these bridge overrides applied. `read` is called to load a `Layers` source.
-    pub(super) fn load(
-        &self,
-        overrides: OverridesFile,
-        read: impl FnOnce(&Sources) -> Result<Loaded, ConfigErrors>,
-    ) -> Result<Loaded, ConfigErrors> {
-        match self {
-            Self::Layers(sources) => read(&Sources { overrides: Some(overrides), ..sources.clone() }),
-            Self::Fixed(config) if overrides.text.trim().is_empty() => {
-                Ok(Loaded { config: Config::clone(config), origins: BTreeMap::new(), files: Vec::new() })
+    /// Returns the configuration with these bridge overrides applied, and its errors.
+    ///
+    /// # Errors
+    /// When a config file cannot be read.
+    pub(super) fn load_partly(&self, overrides: Option<OverridesFile>) -> Result<(Loaded, ConfigErrors), ConfigErrors> {
+        match (self, overrides) {
+            (Self::Layers(sources), overrides) => {
+                Config::load_partly(&Sources { overrides: overrides.or(sources.overrides.clone()), ..sources.clone() })
             }
-            Self::Fixed(_) => {
+            (Self::Mosquitto(source), overrides) => source.load_partly(&source.arguments.translate()?, overrides),
+            (Self::Fixed(_), Some(overrides)) if !overrides.text.trim().is_empty() => {
                 let problem = format!(
                     "a broker that was started from a Config value cannot apply run-time changes ({}); change the Config",
                     overrides.path.display()
                 );
                 Err(ConfigErrors(vec![ConfigError { origin: None, key: "bridges".to_owned(), problem }]))
             }
+            (Self::Fixed(config), _) => {
+                let loaded = Loaded { config: Config::clone(config), origins: BTreeMap::new(), files: Vec::new() };
+                Ok((loaded, ConfigErrors(Vec::new())))
+            }
         }
+    }
+
+    /// The warnings about the source itself.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let Self::Mosquitto(source) = self else { return Vec::new() };
+        source.arguments.translate().map(|drop_in| drop_in.warnings).unwrap_or_default()
     }
 
     pub(super) fn can_read_again(&self) -> bool {
@@ -42,8 +54,12 @@ impl ConfigSource {
     /// The config file, its includes and its secret files. If the config file or an include is invalid, only the config
     /// file is listed.
     pub(super) fn files(&self) -> Vec<PathBuf> {
-        let Self::Layers(sources) = self else { return Vec::new() };
-        let mut files = if can_read_again(sources) { sources.files() } else { Vec::new() };
+        let (sources, mut files) = match self {
+            Self::Layers(sources) => (sources.clone(), Vec::new()),
+            Self::Mosquitto(source) => (source.own_sources(), source.arguments.files()),
+            Self::Fixed(_) => return Vec::new(),
+        };
+        files.extend(if can_read_again(&sources) { sources.files() } else { Vec::new() });
         files.extend(sources.file().filter(|path| !files.contains(path)));
         files
     }

@@ -25,6 +25,7 @@ mod retrying_publisher;
 mod addresses;
 mod control_characters;
 mod delayed;
+mod drop_in;
 mod mount_points;
 mod policies;
 mod prefixes;

@@ -64,7 +64,7 @@ impl PasswordFile {
     pub fn read(path: &Path) -> Result<Self, Vec<FileError>> {
         let problem = |text: String| FileError { key: "auth.password_file", text: format!("{}{text}", path.display()) };
         let text = access::read_text(path).map_err(|why| vec![problem(format!(": {why}"))])?;
-        if fs::metadata(path).is_ok_and(|found| found.mode() & 0o004 != 0) {
+        if fs::metadata(path).is_ok_and(|found| found.is_file() && found.mode() & 0o004 != 0) {
             tracing::warn!(file = %path.display(), "the password file is world-readable; restrict access with chmod o-r");
         }
         Self::parse(&text)

@@ -86,8 +86,19 @@ fn read_config_file(path: &Path, environment: &[(OsString, OsString)], raw: &mut
         problem,
     })?;
     raw.files.push(path.to_owned());
-    raw.substituted_variables.extend(variable_names(&text).map(str::to_owned));
-    for (key, found, line) in parse(path, &text)? {
+    add_settings(path, &text, &origin, environment, raw)
+}
+
+/// Adds the settings in `text`. `origin` gives the origin of a line.
+pub(super) fn add_settings(
+    path: &Path,
+    text: &str,
+    origin: &dyn Fn(Option<usize>) -> Origin,
+    environment: &[(OsString, OsString)],
+    raw: &mut RawConfig,
+) -> Result<(), ConfigError> {
+    raw.substituted_variables.extend(variable_names(text).map(str::to_owned));
+    for (key, found, line) in parse(path, text)? {
         let origin = origin(line);
         let names = found.texts().iter().flat_map(|text| variable_names(text));
         let values = names.filter_map(|name| variable_value(name, environment)).filter(|value| !value.is_empty());

@@ -43,13 +43,29 @@ impl Sources {
     /// The config file, its includes and the secret files that were read. Empty if a config file is unreadable.
     #[must_use]
     pub fn files(&self) -> Vec<PathBuf> {
-        merge_sources(self).map(|raw| raw.files).unwrap_or_default()
+        merge_sources(None, self).map(|raw| raw.files).unwrap_or_default()
     }
 }
 
+/// Settings that were translated from another broker's configuration. All [`Sources`] take precedence over them.
+#[derive(Clone)]
+pub struct BaseLayer {
+    /// The file to report as their origin.
+    pub path: PathBuf,
+    /// The settings as TOML. The text may contain secrets.
+    pub text: String,
+    /// The files that were translated.
+    pub files: Vec<PathBuf>,
+}
+
 /// Collects the value of each key from the source with the highest precedence.
-pub(super) fn merge_sources(sources: &Sources) -> Result<RawConfig, ConfigErrors> {
+pub(super) fn merge_sources(base: Option<&BaseLayer>, sources: &Sources) -> Result<RawConfig, ConfigErrors> {
     let mut raw = RawConfig::default();
+    if let Some(BaseLayer { path, text, files }) = base {
+        let origin = |_| Origin::File { path: path.clone(), line: None };
+        files::add_settings(path, text, &origin, &[], &mut raw).map_err(|error| ConfigErrors(vec![error]))?;
+        raw.files.clone_from(files);
+    }
     if let Some(path) = sources.file() {
         // Stop if the config file is unreadable, because the other sources cannot be validated without it.
         files::read_with_includes(&path, &sources.environment, &mut raw).map_err(ConfigErrors)?;

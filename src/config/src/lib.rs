@@ -81,6 +81,7 @@ pub mod internal {
     pub use crate::bridge::{Bridge, BridgeOverflow, ShownSetting};
     pub use crate::cluster::Cluster;
     pub use crate::comparison::SharedValue;
+    pub use crate::layers::BaseLayer;
     pub use crate::limits::Limits;
     pub use crate::listener::Listener;
     pub use crate::masking::{Substitutions, mask_http_paths};

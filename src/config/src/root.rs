@@ -104,7 +104,18 @@ impl Config {
     /// # Errors
     /// When a config file cannot be read.
     pub fn load_partly(sources: &Sources) -> Result<(Loaded, ConfigErrors), ConfigErrors> {
-        let raw = layers::merge_sources(sources)?;
+        Self::load_partly_over(None, sources)
+    }
+
+    /// Like [`Self::load_partly`], with a layer below the sources.
+    ///
+    /// # Errors
+    /// When a config file cannot be read.
+    pub fn load_partly_over(
+        base: Option<&layers::BaseLayer>,
+        sources: &Sources,
+    ) -> Result<(Loaded, ConfigErrors), ConfigErrors> {
+        let raw = layers::merge_sources(base, sources)?;
         let (files, stray_variables) = (raw.files.clone(), raw.stray_variables.clone());
         let mut reader = Reader::new(raw);
         let config = Self { stray_variables, ..Self::read(&mut reader) };

@@ -248,6 +248,9 @@ section! {
         queue_overflow: Overflow = Overflow::DropOldest, QUEUE_OVERFLOW_KEYWORDS;
         /// Queues QoS 0 messages for offline clients that have a persistent session.
         queue_qos0: bool = false, Flag;
+        /// Makes a standalone broker publish the wills of its clients when it shuts down, instead of after the restart.
+        /// Only subscribers with a persistent session then receive them.
+        wills_at_shutdown: bool = false, Flag;
         /// Maximum number of messages queued in memory for a non-persistent (clean) session.
         transient_queue_messages: usize = 100_000, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
         /// Maximum size of the in-memory queue of a non-persistent (clean) session.
@@ -383,6 +386,10 @@ section! {
         /// renamed or removed, for example by logrotate. Errors that prevent startup always go to standard error.
         file: Option<PathBuf> = None, OrKeyword("stderr", FilePath) => per_node() => output()
             => takes_effect(When::Restart);
+        /// Writes the log to standard error even if `file` is set.
+        copy_to_stderr: bool = false, Flag => per_node() => takes_effect(When::Restart);
+        /// Logs each connect and disconnect. Refused connections are logged regardless.
+        connections: bool = true, Flag => per_node() => takes_effect(When::Restart);
     }
 }
 

@@ -6,19 +6,26 @@
 //! ```
 //!
 //! Everything is read and checked before anything is written, and files are moved into place when they are complete.
+//!
+//! A broker can also run in mosquitto's place. `drop_in` then translates the configuration in memory, `export` converts
+//! the store back, and `volume` decides when to import.
 
 mod conf;
 mod convert;
 mod db;
+mod drop_in;
 mod error;
+mod export;
 mod go_auth;
 mod load;
+mod new_file;
 mod output;
 mod persistence;
 mod report;
 mod running;
 mod toml;
 mod translate;
+mod volume;
 
 pub use crate::convert::Counts;
 pub use error::ImportError;
@@ -26,6 +33,15 @@ pub use load::LoadError;
 pub use output::{BEFORE_IMPORT, content_of};
 pub use report::{Entry, OptionOutcome, Report};
 pub use running::{process_of, working_folder_of};
+
+/// Unstable: for Nightjar's own crates only. Any release may change these items.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::drop_in::{DropIn, MosquittoArguments};
+    pub use crate::export::{ExportReport, ExportSource};
+    pub use crate::translate::ProcessOptions;
+    pub use crate::volume::{Volume, VolumeError, VolumeImport};
+}
 
 use crate::convert::Conversion;
 use nightjar_base::Wall;

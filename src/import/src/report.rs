@@ -114,6 +114,14 @@ impl ReportDraft {
         self.loss_option_indices.insert(at);
     }
 
+    pub(super) fn outcome(&self, at: usize) -> Option<(OptionOutcome, &str)> {
+        self.outcomes[at].as_ref().map(|(outcome, text)| (*outcome, text.as_str()))
+    }
+
+    pub(super) fn is_loss(&self, at: usize) -> bool {
+        self.loss_option_indices.contains(&at)
+    }
+
     /// Adds a note, and lists it in [`Report::losses`].
     pub(super) fn add_loss_note(&mut self, text: impl Into<String>) {
         let text = make_printable(text.into());

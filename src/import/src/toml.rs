@@ -36,6 +36,11 @@ impl Toml {
         settings.iter().find(|(name, _)| name == key).and_then(|(_, value)| unquote(value))
     }
 
+    /// Whether `key` is set in `table`.
+    pub(super) fn has(&self, table: &str, key: &str) -> bool {
+        self.tables.iter().any(|(name, settings)| name == table && settings.iter().any(|(name, _)| name == key))
+    }
+
     /// Removes a table.
     pub(super) fn remove(&mut self, table: &str) {
         self.tables.retain(|(name, _)| name != table);

@@ -27,3 +27,5 @@ pub mod simulation;
 pub mod supervisor;
 pub mod task;
 pub mod thread;
+#[doc(hidden)]
+pub mod user;

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-#[cfg(not(all(feature = "jemalloc", target_os = "linux", target_env = "gnu")))]
+#[cfg(not(all(feature = "jemalloc", target_os = "linux", any(target_env = "gnu", target_pointer_width = "64"))))]
 #[doc(hidden)]
 pub use std::alloc::System as Allocator;
-#[cfg(all(feature = "jemalloc", target_os = "linux", target_env = "gnu"))]
+#[cfg(all(feature = "jemalloc", target_os = "linux", any(target_env = "gnu", target_pointer_width = "64")))]
 #[doc(hidden)]
 pub use tikv_jemallocator::Jemalloc as Allocator;
 
@@ -51,7 +51,10 @@ pub fn has_glibc_allocator() -> bool {
 /// Records that the program's global allocator is [`Allocator`]. This crate cannot detect that by itself.
 #[doc(hidden)]
 pub fn declare_allocator() {
-    HAS_JEMALLOC.store(cfg!(all(feature = "jemalloc", target_os = "linux", target_env = "gnu")), Ordering::Relaxed);
+    HAS_JEMALLOC.store(
+        cfg!(all(feature = "jemalloc", target_os = "linux", any(target_env = "gnu", target_pointer_width = "64"))),
+        Ordering::Relaxed,
+    );
 }
 
 /// Whether the program's global allocator is jemalloc.
@@ -74,6 +77,28 @@ pub fn trim() {
         }
         PEAK_BEFORE_TRIM.fetch_max(resident_bytes().0, Ordering::Relaxed);
         malloc_trim(0);
+    }
+}
+
+/// Whether the program must call [`decay`] regularly. jemalloc's background threads do not support musl.
+#[doc(hidden)]
+#[must_use]
+pub fn needs_decay() -> bool {
+    cfg!(target_env = "musl") && has_jemalloc()
+}
+
+/// Returns the pages that jemalloc has not used for its decay time to the system.
+#[doc(hidden)]
+pub fn decay() {
+    #[cfg(all(feature = "jemalloc", target_env = "musl", target_pointer_width = "64"))]
+    {
+        use std::ptr::null_mut;
+        // SAFETY: The name ends with NUL, and this control takes and returns no value. See `arena.<i>.decay` in
+        // jemalloc(3), where 4096 stands for all arenas.
+        #[allow(unsafe_code)]
+        unsafe {
+            tikv_jemalloc_sys::mallctl(c"arena.4096.decay".as_ptr(), null_mut(), null_mut(), null_mut(), 0);
+        }
     }
 }
 

@@ -33,6 +33,12 @@ pub fn working_directory(process: u32) -> Option<PathBuf> {
     fs::read_link(os::proc_path(&format!("{process}/cwd"))?).ok()
 }
 
+/// Sets the name under which `ps` and `pidof` know this process, where the system allows it.
+#[doc(hidden)]
+pub fn set_name(name: &str) {
+    os::proc_path("self/comm").into_iter().for_each(|path| drop(fs::write(path, name)));
+}
+
 fn device_and_inode(path: &Path) -> Option<(u64, u64)> {
     fs::metadata(path).ok().map(|found| (found.dev(), found.ino()))
 }

@@ -43,6 +43,39 @@ impl Signals {
     }
 }
 
+/// Keeps SIGHUP, SIGUSR1 and SIGUSR2 from ending the process. They have no effect until it handles them.
+///
+/// # Errors
+/// When a handler cannot be installed.
+#[doc(hidden)]
+pub fn ignore_control_signals() -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let _context = runtime.enter();
+    // tokio never removes a handler.
+    let kinds = [SignalKind::hangup(), SignalKind::user_defined1(), SignalKind::user_defined2()];
+    kinds.into_iter().try_for_each(|kind| signal(kind).map(drop))
+}
+
+/// Handles SIGUSR1.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct UserSignal(unix::Signal);
+
+impl UserSignal {
+    /// Installs the handler. Must be called within a runtime.
+    ///
+    /// # Errors
+    /// When the handler cannot be installed.
+    pub fn new() -> io::Result<Self> {
+        signal(SignalKind::user_defined1()).map(Self)
+    }
+
+    /// Waits for SIGUSR1.
+    pub async fn next(&mut self) {
+        self.0.recv().await;
+    }
+}
+
 /// Sends SIGHUP to a process.
 ///
 /// # Errors

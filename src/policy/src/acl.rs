@@ -33,6 +33,28 @@ impl Acl {
         !self.lines_by_user.is_empty() || self.pattern_lines.iter().any(|line| line.filter.contains("%u"))
     }
 
+    /// The user and the filter of each `topic` line that allows writing.
+    #[doc(hidden)]
+    pub fn writable_topics(&self) -> impl Iterator<Item = (Option<&str>, &str)> {
+        let by_user = self.lines_by_user.iter().map(|(user, lines)| (Some(user.as_str()), lines));
+        let lists = [(None, &self.anonymous_lines)].into_iter().chain(by_user);
+        lists.flat_map(|(user, lines)| writable_filters(lines).map(move |filter| (user, filter)))
+    }
+
+    /// The filter of each `pattern` line that allows writing.
+    #[doc(hidden)]
+    pub fn writable_patterns(&self) -> impl Iterator<Item = &str> {
+        writable_filters(&self.pattern_lines)
+    }
+
+    /// The filters of all lines that apply to a client.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn filters_for(&self, subject: &Subject<'_>) -> Vec<String> {
+        let File::Mosquitto(lines) = self.entries_for_client(subject) else { return Vec::new() };
+        lines.iter().map(|line| line.filter.to_string()).collect()
+    }
+
     /// Parses `text`, the content of `file`.
     ///
     /// # Errors
@@ -133,6 +155,10 @@ impl Acl {
         let patterns = self.pattern_lines.iter().filter(|_| !unsafe_name).filter_map(filled);
         File::Mosquitto(list.iter().cloned().chain(patterns).collect())
     }
+}
+
+fn writable_filters(lines: &[Entry]) -> impl Iterator<Item = &str> {
+    lines.iter().filter(|line| line.allow && line.actions & bits::PUBLISH != 0).map(|line| &*line.filter)
 }
 
 /// Removes a trailing comment: a `#` between white space, after the name or filter. Names and filters may contain

@@ -130,13 +130,6 @@ impl RecoveredStore {
             StoreIdentity { node_id: config.node.unwrap_or_else(entropy::u64), shard_count: config.shards };
         let RecoveredState { identity, shards, applied_states, logs, journal_end } =
             recover(&*files, &*engine, &segments, new_identity)?;
-        if identity.shard_count != config.shards {
-            tracing::warn!(
-                configured = config.shards,
-                kept = identity.shard_count,
-                "the number of shards is fixed when the data directory is created"
-            );
-        }
         let segment_pool = SegmentPool::open(
             Arc::clone(&files),
             config.segment_bytes,

@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use std::io::{IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -31,6 +32,10 @@ use tracing_subscriber::{Registry, reload};
 
 /// The target of audit lines. They are written at every log level, and have a much larger queue limit than other lines.
 pub const AUDIT: &str = "audit";
+
+/// The target of the lines that `log.connections` controls.
+#[doc(hidden)]
+pub const CONNECTIONS: &str = "connections";
 
 /// Writes the remaining lines of the log when it is dropped.
 #[derive(Debug)]
@@ -75,11 +80,13 @@ pub fn install(log: &Log, private: Option<&Path>) -> Result<Guard, Error> {
                 path,
                 private.is_some_and(|folder| log_file::is_inside_directory(folder, path)),
             );
-            Box::new(file.map_err(|source| Error::File { path: path.clone(), source })?)
+            let file = file.map_err(|source| Error::File { path: path.clone(), source })?;
+            if log.copy_to_stderr { Box::new(log_file::CopyToStderr(file)) } else { Box::new(file) }
         }
         None => Box::new(std::io::stderr()),
     };
     let writer = writer::start(out, log.file.is_none() && is_stderr_journald(), format_lost)?;
+    HIDES_CONNECTIONS.store(!log.connections, Ordering::Relaxed);
     let (level, handle) = reload::Layer::new(filter_for_level(log.level));
     let layer = tracing_subscriber::fmt::layer().with_writer(writer).with_target(false);
     let registry = tracing_subscriber::registry().with(level);
@@ -116,6 +123,8 @@ fn is_stderr_journald() -> bool {
 /// The current log level, and the handle that changes it at run time.
 static CURRENT_LOG_LEVEL: OnceLock<(reload::Handle<Targets, Registry>, Mutex<Level>)> = OnceLock::new();
 
+static HIDES_CONNECTIONS: AtomicBool = AtomicBool::new(false);
+
 /// The current log level, or `None` before logging is set up.
 #[must_use]
 pub fn level() -> Option<Level> {
@@ -146,5 +155,6 @@ fn filter_for_level(level: Level) -> Targets {
         .with_default(nightjar)
         .with_target("openraft", raft)
         .with_target("rskafka", raft)
+        .with_target(CONNECTIONS, if HIDES_CONNECTIONS.load(Ordering::Relaxed) { LevelFilter::OFF } else { nightjar })
         .with_target(AUDIT, LevelFilter::INFO)
 }

@@ -38,6 +38,21 @@ impl LogFile {
     }
 }
 
+/// Writes to a log file and to standard error.
+pub(super) struct CopyToStderr(pub(super) LogFile);
+
+impl Write for CopyToStderr {
+    fn write(&mut self, text: &[u8]) -> io::Result<usize> {
+        // A failure of one destination must not silence the other.
+        let copied = io::stderr().write_all(text);
+        self.0.write_all(text).or(copied).map(|()| text.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 impl Write for LogFile {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         if !self.is_still_at_path()

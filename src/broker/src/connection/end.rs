@@ -167,11 +167,10 @@ impl Connection {
 
     /// Whether the will is published as soon as the connection ends [MQTT-3.1.2-8].
     fn publishes_will_now(&self, will: &Will, end: &DisconnectCause) -> bool {
-        match end {
-            // The subscribers are being disconnected too, so the will is published after the restart.
-            DisconnectCause::ClosedByBroker(CloseReason::ShuttingDown) => false,
-            _ => will.due_after(self.session_expiry_seconds) == 0,
-        }
+        // At a shutdown, the subscribers are being disconnected too, so by default the will waits for the restart.
+        let waits_for_restart = matches!(end, DisconnectCause::ClosedByBroker(CloseReason::ShuttingDown))
+            && !self.broker.limits.load().publishes_wills_at_shutdown;
+        !waits_for_restart && will.due_after(self.session_expiry_seconds) == 0
     }
 }
 

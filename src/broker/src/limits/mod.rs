@@ -81,6 +81,7 @@ pub struct Limits {
     pub(crate) queue: QueueLimits,
     pub(crate) queue_overflow_policy: Overflow,
     pub(crate) queues_offline_qos0: bool,
+    pub(crate) publishes_wills_at_shutdown: bool,
     /// The queue limits of a transient session.
     pub(crate) transient_queue: QueueLimits,
     pub(crate) max_inflight: u16,
@@ -367,6 +368,7 @@ impl Limits {
             queue: QueueLimits { messages: session.queue_messages, bytes: session.queue_bytes, policy: overflow },
             queue_overflow_policy: overflow,
             queues_offline_qos0: session.queue_qos0,
+            publishes_wills_at_shutdown: session.wills_at_shutdown,
             // With `refuse`, a transient session is disconnected, so that the client knows that it missed messages.
             transient_queue: QueueLimits {
                 messages: session.transient_queue_messages as u64,

@@ -25,6 +25,7 @@ static UNTRUSTED_PROXY_THROTTLES: [LogThrottle; 256] = [const { LogThrottle::new
 pub(super) fn log_connected(client: &ClientHandle, keep_alive: u16) {
     let info = &client.info;
     tracing::info!(
+        target: nightjar_telemetry::CONNECTIONS,
         client = %escape(&client.client_id), user = %escape(user_of(client)),
         address = %info.ingress.client_address, listener = %info.ingress.listener.name,
         transport = info.ingress.transport.name(), version = client.version as u8, clean = info.clean_start,
@@ -35,6 +36,7 @@ pub(super) fn log_connected(client: &ClientHandle, keep_alive: u16) {
 pub(super) fn log_disconnected(client: &ClientHandle, cause: &DisconnectCause) {
     let ingress = &client.info.ingress;
     tracing::info!(
+        target: nightjar_telemetry::CONNECTIONS,
         client = %escape(&client.client_id), address = %ingress.client_address, listener = %ingress.listener.name,
         version = client.version as u8, reason = %escape(&cause.describe()), "disconnected"
     );

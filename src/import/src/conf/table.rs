@@ -81,7 +81,7 @@ pub(crate) fn is_path_option(name: &str) -> bool {
 const NON_NEGATIVE_I32: ValueKind = ValueKind::Number(0, i32::MAX as i64);
 const ANY_I32: ValueKind = ValueKind::Number(i32::MIN as i64, i32::MAX as i64);
 const ANY_U16: ValueKind = ValueKind::Number(0, 65_535);
-const NO_PLUGINS_ADVICE: &str = "Nightjar has no plugins. For authentication, use a password file, JWTs (auth.jwt_*), client \
+pub(crate) const NO_PLUGINS_ADVICE: &str = "Nightjar has no plugins. For authentication, use a password file, JWTs (auth.jwt_*), client \
     certificates or an HTTP service (auth.http_url). For authorization, use access.rules or access.mosquitto_acl";
 const ALWAYS_ON_DISK: &str = "not needed: messages are written to disk before they are acknowledged";
 const LOGS_TO_STDERR: &str = "logs go to standard error, where the service manager collects them";

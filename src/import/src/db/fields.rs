@@ -21,14 +21,18 @@ pub(super) struct ForwardedProperties {
 /// Prefixes encoded properties with their length, as in a packet.
 pub(super) fn with_length_prefix(block: &[u8]) -> Vec<u8> {
     let mut whole = Vec::new();
-    let mut length = block.len();
-    while length >= 0x80 {
-        whole.push((length & 0x7f) as u8 | 0x80);
-        length >>= 7;
-    }
-    whole.push(length as u8);
+    push_variable_integer(&mut whole, block.len());
     whole.extend(block);
     whole
+}
+
+/// Appends MQTT's Variable Byte Integer.
+pub(super) fn push_variable_integer(out: &mut Vec<u8>, mut number: usize) {
+    while number >= 0x80 {
+        out.push((number & 0x7f) as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
 }
 
 /// The unread bytes of a chunk.

@@ -1,4 +1,4 @@
-//! Reads mosquitto's persistence file, `mosquitto.db`. The `sqlite` module reads the database of the SQLite plugin.
+//! Reads and writes mosquitto's persistence file, `mosquitto.db`. The `sqlite` module reads the database of the SQLite plugin.
 //!
 //! | chunk | holds |
 //! | --- | --- |
@@ -18,6 +18,7 @@ mod read;
 pub(crate) mod sqlite;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod write;
 
 pub(crate) use fields::FormatError;
 pub(crate) use read::{ReadError, read};

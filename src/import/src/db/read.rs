@@ -9,13 +9,13 @@ use std::collections::HashMap;
 use std::io::{ErrorKind, Read};
 use std::sync::Arc;
 
-const FILE_MAGIC: &[u8; 15] = b"\0\xb5\0mosquitto db";
-const CONFIGURATION_CHUNK: u32 = 1;
-const MESSAGE_CHUNK: u32 = 2;
-const CLIENT_MESSAGE_CHUNK: u32 = 3;
-const RETAINED_CHUNK: u32 = 4;
-const SUBSCRIPTION_CHUNK: u32 = 5;
-const CLIENT_CHUNK: u32 = 6;
+pub(super) const FILE_MAGIC: &[u8; 15] = b"\0\xb5\0mosquitto db";
+pub(super) const CONFIGURATION_CHUNK: u32 = 1;
+pub(super) const MESSAGE_CHUNK: u32 = 2;
+pub(super) const CLIENT_MESSAGE_CHUNK: u32 = 3;
+pub(super) const RETAINED_CHUNK: u32 = 4;
+pub(super) const SUBSCRIPTION_CHUNK: u32 = 5;
+pub(super) const CLIENT_CHUNK: u32 = 6;
 /// mosquitto's size limit for payloads.
 const MAX_PAYLOAD_BYTES: usize = 268_435_455;
 /// The size limit for a chunk: the largest packet, plus room for the client ID and user name that are stored with it.

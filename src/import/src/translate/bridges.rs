@@ -2,6 +2,7 @@
 
 use super::{Translator, unique_table_name};
 use crate::conf::{OptionGroup, parse_number};
+use crate::export::BridgeClientId;
 use crate::report::OptionOutcome;
 use crate::toml::{Toml, quote};
 use nightjar_policy::{Direction, TopicRule, TopicRules, bridge_state_topic, common_topic};
@@ -31,6 +32,17 @@ enum ClientId {
 }
 
 impl ImportedBridge {
+    /// The client ID under which mosquitto on this host stores the bridge's queue.
+    pub(crate) fn local_client_id(&self) -> BridgeClientId {
+        match &self.client_id {
+            ClientId::Configured(id) => BridgeClientId { id: id.clone(), depends_on_host_name: false },
+            ClientId::HostDefault => BridgeClientId {
+                id: format!("local.{}.{}", hostname(), self.mosquitto_name),
+                depends_on_host_name: true,
+            },
+        }
+    }
+
     /// Whether `client` is the client ID of this bridge's session in mosquitto's database.
     pub(crate) fn owns_session(&self, client: &str) -> bool {
         match &self.client_id {

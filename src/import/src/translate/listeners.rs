@@ -24,14 +24,16 @@ struct ListenerAddress {
 }
 
 impl Translator<'_> {
-    pub(super) fn translate_listeners(&mut self) {
+    /// Translates the listeners. If there are none, `local_ports` replace the default port on loopback.
+    pub(super) fn translate_listeners(&mut self, local_ports: &[u16]) {
         for at in 0..self.conf.listeners.len() {
             self.translate_listener(at);
         }
         self.avoid_admin_port_conflict();
         let is_local_only = self.conf.listeners.is_empty();
         if is_local_only && !self.has_clientid_prefixes() {
-            self.add_default_listener();
+            let ports = if local_ports.is_empty() { &[1883] } else { local_ports };
+            ports.iter().for_each(|port| self.add_default_listener(*port));
         }
         for at in self.conf.option_indices(&self.conf.unopened_listener_options) {
             if is_local_only {
@@ -132,10 +134,10 @@ impl Translator<'_> {
     }
 
     /// Adds the loopback listener that mosquitto opens if none is configured. It accepts anonymous clients by default.
-    fn add_default_listener(&mut self) {
+    fn add_default_listener(&mut self, port: u16) {
         let anonymous = self.conf.flag_value(&self.conf.global, "allow_anonymous").unwrap_or(true);
         let addresses =
-            self.addresses_per_family(IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST), 1883, None);
+            self.addresses_per_family(IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST), port, None);
         let tables = self.create_listener_tables("local", &addresses);
         self.draft.add_note(format!(
             "the configuration defines no listener: like mosquitto, Nightjar listens on loopback only (listeners.{})",
@@ -144,7 +146,7 @@ impl Translator<'_> {
         self.imported_listeners.push(ImportedListener {
             conf_index: None,
             table_names: tables,
-            port: 1883,
+            port,
             uses_certificate_names: false,
             allows_anonymous: anonymous,
         });

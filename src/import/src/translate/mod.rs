@@ -10,11 +10,13 @@
 //! | `limits` | sessions, queues, packets, persistence |
 //! | `log` | the log and the `$SYS` topics |
 //! | `bridges` | bridges |
+//! | `drop_in` | the differences for a broker that runs in mosquitto's place |
 //!
 //! If a security feature cannot be preserved (TLS-PSK, a topic prefix, a required certificate), the listener or bridge
 //! is omitted rather than made more permissive.
 
 mod bridges;
+mod drop_in;
 mod files;
 mod go_auth;
 mod limits;
@@ -29,6 +31,8 @@ use super::toml::Toml;
 use nightjar_dynsec::Command;
 use std::path::{Path, PathBuf};
 
+pub(super) use drop_in::DropInParts;
+pub use drop_in::ProcessOptions;
 pub(super) use limits::QueueBounds;
 
 /// The result of translating mosquitto's configuration to Nightjar's settings.
@@ -58,9 +62,23 @@ pub(super) struct Translation {
     pub(super) converted_files: Vec<(PathBuf, String)>,
     /// The imported bridges.
     pub(super) bridges: Vec<bridges::ImportedBridge>,
+    /// What a broker needs beyond its settings to run in mosquitto's place. Empty for an import.
+    pub(super) drop_in: DropInParts,
 }
 
 impl Translation {
+    pub(super) fn notes(&self) -> &[String] {
+        &self.draft.notes
+    }
+
+    pub(super) fn has_listener_option(&self) -> bool {
+        !self.conf.listeners.is_empty()
+    }
+
+    pub(super) fn has_sqlite_plugin(&self) -> bool {
+        self.conf.options.iter().any(|option| files::loads_plugin_named(option, "persist_sqlite"))
+    }
+
     /// Adds a note that concerns no single option.
     pub(super) fn add_note(&mut self, text: impl Into<String>) {
         self.draft.add_note(text);
@@ -96,6 +114,22 @@ pub(super) fn translate(path: &Path, out: &Path, data: &Path, working: &Path) ->
             dir.display()
         ));
     }
+    translate_conf(conf, draft, Purpose::Import { out, data })
+}
+
+/// Translates a configuration for a broker that runs in mosquitto's place. `local_ports` are those of `-p`.
+pub(super) fn translate_for_drop_in(conf: Conf, local_ports: &[u16]) -> Result<Translation, Vec<ConfError>> {
+    let draft = ReportDraft::new(&conf);
+    translate_conf(conf, draft, Purpose::DropIn { local_ports })
+}
+
+#[derive(Clone, Copy)]
+enum Purpose<'a> {
+    Import { out: &'a Path, data: &'a Path },
+    DropIn { local_ports: &'a [u16] },
+}
+
+fn translate_conf(conf: Conf, draft: ReportDraft, purpose: Purpose<'_>) -> Result<Translation, Vec<ConfError>> {
     let mut writer = Translator {
         conf: &conf,
         toml: Toml::default(),
@@ -107,14 +141,24 @@ pub(super) fn translate(path: &Path, out: &Path, data: &Path, working: &Path) ->
         dynamic_security: None,
         converted_files: Vec::new(),
     };
-    writer.set_path("node", "data", data);
-    writer.translate_listeners();
+    let (out, local_ports) = match purpose {
+        Purpose::Import { out, data } => {
+            writer.set_path("node", "data", data);
+            (out, &[][..])
+        }
+        Purpose::DropIn { local_ports } => (Path::new(""), local_ports),
+    };
+    writer.translate_listeners(local_ports);
     let security = writer.translate_security(out);
     writer.translate_global_listener_options();
     let (queues, expiration) = writer.translate_limits();
     let database = writer.translate_persistence();
     writer.translate_logging();
     let bridges = writer.translate_bridges();
+    let drop_in = match purpose {
+        Purpose::Import { .. } => DropInParts::default(),
+        Purpose::DropIn { .. } => writer.adapt_for_drop_in(&security, database.as_deref(), &bridges),
+    };
     let Translator { toml, draft, errors, ports_without_user_names, dynamic_security, converted_files, .. } = writer;
     if !errors.is_empty() {
         return Err(errors);
@@ -134,6 +178,7 @@ pub(super) fn translate(path: &Path, out: &Path, data: &Path, working: &Path) ->
         user_commands: dynamic_security.map(|imported| imported.commands).unwrap_or_default(),
         converted_files,
         bridges,
+        drop_in,
     })
 }
 

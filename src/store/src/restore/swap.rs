@@ -115,8 +115,11 @@ pub fn is_auxiliary_file(name: &str) -> bool {
     let store = ["lock", CLUSTER_NOTE, first_start::PAUSE_MARKER_FILE];
     let swap = [RESTORE_STAGING_DIRECTORY, IMPORT_STAGING_DIRECTORY, COMMITTED_STATE_DIRECTORY, MOVING_STATE_DIRECTORY];
     let node = ["bridges.toml", "jwks-cache.json", "peer-addresses", "rollback-period"];
+    let mosquitto = ["mosquitto-digests", "mosquitto-exported"];
     let admin = ["admin.token", "alert-notices.json", "audit-outbox.json", "jwks-cache.sso.json"];
-    [&store[..], &swap, &node, &admin].concat().contains(&name) || is_preallocated(name) || is_set_aside_directory(name)
+    [&store[..], &swap, &node, &admin, &mosquitto].concat().contains(&name)
+        || is_preallocated(name)
+        || is_set_aside_directory(name)
 }
 
 impl Store {
