@@ -91,7 +91,7 @@ test-kafka:
 # registry. The image gets the binary of the tests. FROM_SOURCE=1 also tests the Dockerfile's own build.
 test-containers:
 	PATH="$$PATH:/usr/sbin" NIGHTJAR_DOCKER=1 NIGHTJAR_DOCKER_FROM_SOURCE=$(FROM_SOURCE) \
-		$(CARGO) test --workspace $(CARGOFLAGS) --test deploy -- --nocapture --test-threads 1 --skip processes:: $(or $(PART),compose:: recipes:: upgrade::)
+		$(CARGO) test --workspace $(CARGOFLAGS) --test deploy -- --nocapture --test-threads 1 --skip processes:: $(or $(PART),compose:: mosquitto:: recipes:: upgrade::)
 
 # Tests the Helm chart and the manifests against a real Kubernetes control plane, which it installs from conda-forge.
 test-kubernetes:
@@ -147,6 +147,7 @@ proto:
 packages deb:
 	deploy/package.sh $(ARCH)
 
-# Builds the container image.
+# Builds the container images.
 image:
 	docker build -f deploy/docker/Dockerfile -t nightjar --build-arg NIGHTJAR_COMMIT="$$(git rev-parse --short=8 HEAD)" .
+	docker build -f deploy/docker/mosquitto.Dockerfile -t nightjar:mosquitto --build-arg NIGHTJAR_COMMIT="$$(git rev-parse --short=8 HEAD)" .

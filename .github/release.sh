@@ -38,21 +38,32 @@ login() {
 }
 
 # Builds one image per architecture from the binary in its archive, and combines them under one tag.
-image() {
-    local arch name images=() tags=(--tag "$IMAGE_REPOSITORY:$version")
+#
+#   publish_image ARCHIVE_SUFFIX TAG MOVING_TAG COMMAND BUILD_OPTION...
+#
+# COMMAND has the arguments with which a container prints the version.
+publish_image() {
+    local suffix=$1 tag=$2 moving_tag=$3 arch name command images=()
+    local tags=(--tag "$IMAGE_REPOSITORY:$tag")
+    read -ra command <<<"$4"
     mkdir -p target/release
     for arch in amd64 arm64; do
-        name=nightjar-$version-linux-$arch
+        name=nightjar-$version-linux-$arch$suffix
         # .dockerignore admits this path.
         tar -xzf "$out/$name.tar.gz" -C target/release --strip-components=1 "$name/nightjar"
-        images+=("$IMAGE_REPOSITORY:$version-$arch")
-        docker build -f deploy/docker/Dockerfile --target prebuilt --platform "linux/$arch" --pull --tag "${images[-1]}" \
+        images+=("$IMAGE_REPOSITORY:$tag-$arch")
+        docker build "${@:5}" --platform "linux/$arch" --pull --tag "${images[-1]}" \
             --build-arg BINARY=target/release/nightjar --build-arg VERSION="$version" .
-        docker run --rm --platform "linux/$arch" "${images[-1]}" --version
+        docker run --rm --platform "linux/$arch" "${images[-1]}" "${command[@]}"
     done
     for name in "${images[@]}"; do docker push "$name"; done
-    [[ $version == *-* ]] || tags+=(--tag "$IMAGE_REPOSITORY:latest")
+    [[ $version == *-* ]] || tags+=(--tag "$IMAGE_REPOSITORY:$moving_tag")
     docker buildx imagetools create "${tags[@]}" "${images[@]}"
+}
+
+image() {
+    publish_image "" "$version" latest --version -f deploy/docker/Dockerfile --target prebuilt
+    publish_image -static "$version-mosquitto" mosquitto "mosquitto --version" -f deploy/docker/mosquitto.Dockerfile
 }
 
 # Publishes the chart with the published image, pinned by digest, as its default.

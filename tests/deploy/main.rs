@@ -9,6 +9,7 @@ mod files;
 mod image;
 mod manual;
 mod metrics;
+mod mosquitto;
 #[path = "../manual/pages.rs"]
 #[expect(dead_code, reason = "only one page is read here")]
 mod pages;

@@ -69,7 +69,7 @@ fn create_checkout(digest: &str) -> tempfile::TempDir {
     }
     let archives = format!(
         "mkdir -p bin target/package
-        for arch in amd64 arm64; do
+        for arch in amd64 arm64 amd64-static arm64-static; do
             name=nightjar-{PACKAGE_VERSION}-linux-$arch; mkdir $name; echo $arch >$name/nightjar
             tar -czf target/package/$name.tar.gz $name
         done"
@@ -111,12 +111,14 @@ fn the_published_chart_pins_the_published_image() {
             "--tag {image}-arm64 --build-arg BINARY=target/release/nightjar --build-arg VERSION={PACKAGE_VERSION} .\narm64\n"
         ),
         format!(" {image}-amd64 {image}-arm64\n"),
+        format!("VERSION={PACKAGE_VERSION} .\narm64-static\n"),
+        format!(" {image}-mosquitto-amd64 {image}-mosquitto-arm64\n"),
         format!("helm push target/package/{chart} oci://{}\n", WORKFLOW_VARIABLES[1].1),
         format!("gh release create v{PACKAGE_VERSION} --draft"),
     ] {
         assert!(log.contains(&expected), "{expected}\nis not in\n{log}");
     }
-    assert_eq!(read("target/package/SHA256SUMS").lines().count(), 3);
+    assert_eq!(read("target/package/SHA256SUMS").lines().count(), 5);
     assert!(read("target/notes.md").contains("### ") && !read("target/notes.md").contains("\n## "));
     let package = root.path().join("target/package").join(chart);
     let objects = Objects::parse(&run_helm(&["template", "nightjar", package.to_str().unwrap()], "").unwrap());

@@ -25,6 +25,7 @@ use TestMethod::{Diagram, Elsewhere, Untested};
 const API_TEST_FILE: &str = "tests/interop/api.rs";
 /// Part of `make test-containers`.
 const DOCKER_TEST_FILE: &str = "tests/deploy/manual.rs";
+const MOSQUITTO_IMAGE_TEST_FILE: &str = "tests/deploy/mosquitto.rs";
 const BROWSER_TEST_FILE: &str = "tests/interop/browser_example.rs";
 /// Part of `make test-packages`.
 const PACKAGE_TEST_FILE: &str = "tests/package/manual.py";
@@ -59,6 +60,10 @@ const EXAMPLES_WITHOUT_WALKTHROUGH: &[(&str, &str, TestMethod, &str)] = &[
     ("docs/kubernetes.md", "yaml image:", Elsewhere, "tests/kubernetes/manual.rs"),
     ("docs/kubernetes.md", "yaml apiVersion: cert-manager", Elsewhere, "tests/kubernetes/chart.rs"),
     ("docs/kubernetes.md", "yaml env:", Elsewhere, "tests/kubernetes/pods.rs"),
+    ("README.md", "sh docker build", Elsewhere, MOSQUITTO_IMAGE_TEST_FILE),
+    ("README.md", "diff ", Elsewhere, MOSQUITTO_IMAGE_TEST_FILE),
+    ("docs/migrating-from-mosquitto.md", "sh docker build", Elsewhere, MOSQUITTO_IMAGE_TEST_FILE),
+    ("docs/migrating-from-mosquitto.md", "diff ", Elsewhere, MOSQUITTO_IMAGE_TEST_FILE),
     ("docs/migrating-from-mosquitto.md", "console $ sudo nightjar import", Elsewhere, PACKAGE_TEST_FILE),
     ("docs/transports.md", "text listen mqtt", Elsewhere, PACKAGE_TEST_FILE),
     ("docs/transports.md", "text     option httpchk", Elsewhere, PACKAGE_TEST_FILE),

@@ -179,7 +179,7 @@ def move(start):
     broker = with_mosquitto(start)
     install(broker)
     assert not broker.works("systemctl is-enabled nightjar") and state(broker, "nightjar") == "inactive", "it leaves the port alone"
-    look, take_over = lines(blocks("migrating-from-mosquitto.md", "Migrating from mosquitto")[0])
+    look, take_over = lines(blocks("migrating-from-mosquitto.md", "Import")[0])
     assert "has not saved yet" in broker.run(look)
     said = broker.run(take_over)
     assert "1 session" in said
@@ -236,7 +236,7 @@ def move_with_obstacles(start):
 def move_by_hand(start):
     broker = with_mosquitto(start)
     run("sh", "-c", 'dpkg-deb --fsys-tarfile "$0" | tar -C "$1" -x ./usr/bin/nightjar', sys.argv[2], broker.root)
-    *steps, serve = lines(blocks("migrating-from-mosquitto.md", "Migrating from mosquitto")[1])
+    *steps, serve = lines(blocks("migrating-from-mosquitto.md", "Import")[1])
     for line in steps:
         broker.run(line)
     # It ends with the machine.
