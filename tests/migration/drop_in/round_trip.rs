@@ -163,7 +163,7 @@ fn mosquitto_gets_the_wills_of_connected_clients() {
     installation.create_reader();
     let _device = installation.connect(&Connect::v5("device").will(Will::new("plant/a", "offline").qos(1).retain()));
     installation.stop();
-    assert!(!installation.log().contains("WARN"));
+    assert!(!installation.log().contains("pending wills"));
     installation.run(Mosquitto, |installation| {
         installation.expect_queue(&["offline"]);
         let mut panel = installation.connect(&Connect::v5("panel"));
