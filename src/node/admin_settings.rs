@@ -1,6 +1,7 @@
 //! Derives the admin API's settings from the configuration.
 
 use nightjar_admin::{ReloadableSettings, file_token};
+use nightjar_config::Durability;
 use nightjar_config::internal::Config;
 use std::path::PathBuf;
 
@@ -25,8 +26,8 @@ pub(super) fn reloadable_admin_settings(config: &Config) -> ReloadableSettings {
         let path = admin_token_path(config);
         match file_token(&path) {
             Ok(token) => Some(token),
-            // Without an address, nobody needs the token.
-            Err(_) if admin.address.is_none() => None,
+            // A broker without a data directory or an admin address is not expected to have a token file.
+            Err(_) if admin.address.is_none() && config.store.durability == Durability::Memory => None,
             Err(error) => {
                 let path = path.display();
                 tracing::warn!(%error, %path, "cannot read or create the admin token file; set admin.token instead");

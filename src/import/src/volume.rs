@@ -11,7 +11,7 @@ use crate::export::{ExportReport, ExportSource, write_database};
 use crate::load::load_into_store;
 use crate::new_file::NewFile;
 use crate::persistence::{convert_database, queue_limits, read_database};
-use nightjar_base::Wall;
+use nightjar_base::{Wall, hex};
 use nightjar_config::access;
 use nightjar_config::internal::Config;
 use nightjar_platform::atomic_file;
@@ -25,6 +25,8 @@ use std::path::{Path, PathBuf};
 const DIGESTS_FILE: &str = "mosquitto-digests";
 /// This file exists while the store has nothing that the database lacks. Removing it needs no disk space.
 const EXPORTED_FILE: &str = "mosquitto-exported";
+/// The files that outlast an import: the bridges that were changed at run time, and the admin token.
+const SETTINGS_FILES: [&str; 2] = ["bridges.toml", "admin.token"];
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// Why the volume cannot be used.
@@ -214,6 +216,12 @@ impl Volume {
         load_into_store(store, &conversion, limits, now).map_err(ImportError::from)?;
         record_digests(staging, &digest)?;
         write_record(staging, EXPORTED_FILE, "")?;
+        for name in SETTINGS_FILES {
+            let path = self.data.join(name);
+            if path.exists() {
+                write_record(staging, name, &fs::read_to_string(&path).map_err(failed("read", &path))?)?;
+            }
+        }
         let original = digest.map(|_| self.keep_database()).transpose()?;
         // A rename replaces only an empty directory.
         let has_files = fs::read_dir(&self.data).is_ok_and(|mut entries| entries.next().is_some());
@@ -273,7 +281,7 @@ impl Volume {
         let mut report = write_database(source, &drop_in.target, now, &mut out).map_err(&write_failed)?;
         out.flush().map_err(&write_failed)?;
         drop(out);
-        let (old, new) = (digest_of(&self.database)?, hexadecimal(file.digest.clone()));
+        let (old, new) = (digest_of(&self.database)?, hex(file.digest.clone().finish().as_ref()));
         if old.as_ref().is_some_and(|old| !known_digests(&self.data).contains(old)) {
             report.replaced_database = Some(self.keep_database()?);
         }
@@ -297,11 +305,7 @@ fn digest_of(path: &Path) -> Result<Option<String>, VolumeError> {
         let length = bytes.len();
         file.consume(length);
     }
-    Ok(context.map(hexadecimal))
-}
-
-fn hexadecimal(context: Context) -> String {
-    context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    Ok(context.map(|context| hex(context.finish().as_ref())))
 }
 
 /// `PATH.SUFFIX`, or `PATH.SUFFIX-N` if that exists.

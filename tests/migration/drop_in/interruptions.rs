@@ -4,7 +4,7 @@ use super::Installation;
 use super::Program::{Mosquitto, Nightjar};
 use crate::support::broker::free_port;
 use crate::support::command::{run_ok, run_with_code, stdout_and_stderr};
-use crate::support::{need, secs, wait_until};
+use crate::support::{Connect, Will, need, secs, wait_until};
 use rustix::process::Signal;
 use std::fs;
 use std::net::TcpListener;
@@ -79,9 +79,11 @@ fn the_command_exports_after_a_kill() {
     installation.start(Nightjar);
     installation.create_reader();
     installation.publish(&["acknowledged"]);
+    let _device = installation.connect(&Connect::v5("device").will(Will::new("state", "offline").qos(1)));
     run_with_code(&mut installation.export_command(), 4);
     installation.kill();
-    let output = run_ok(&mut installation.export_command());
+    let output = stdout_and_stderr(&run_with_code(&mut installation.export_command(), 0));
+    assert!(output.contains("pending wills that mosquitto will not publish: 1"), "{output}");
     assert!(output.contains("1 session, 1 queued message and 0 retained messages"), "{output}");
     installation.run(Mosquitto, |installation| {
         installation.expect_queue(&["acknowledged"]);

@@ -2,6 +2,8 @@
 
 use super::Program::{Mosquitto, Nightjar};
 use super::{Installation, PERSISTENCE, login};
+use crate::support::broker::free_port;
+use crate::support::command::{nightjar, run_ok};
 use crate::support::wire::{PUBCOMP, PUBREC, PUBREL};
 use crate::support::{self, Connect, Packet, Publish, V5, V311, Will, prop};
 use std::collections::BTreeSet;
@@ -163,13 +165,32 @@ fn mosquitto_gets_the_wills_of_connected_clients() {
     installation.create_reader();
     let _device = installation.connect(&Connect::v5("device").will(Will::new("plant/a", "offline").qos(1).retain()));
     installation.stop();
-    assert!(!installation.log().contains("pending wills"));
+    assert!(!["pending wills", "number of shards"].iter().any(|warning| installation.log().contains(warning)));
     installation.run(Mosquitto, |installation| {
         installation.expect_queue(&["offline"]);
         let mut panel = installation.connect(&Connect::v5("panel"));
         panel.subscribe("plant/a", 0);
         panel.expect_payload("offline");
     });
+}
+
+#[test]
+fn the_admin_token_and_bridges_added_at_run_time_outlast_an_import() {
+    let mut installation = Installation::persistent("");
+    let ctl = |installation: &Installation, arguments: &[&str]| {
+        run_ok(nightjar().arg("ctl").arg("--data").arg(installation.path("data/nightjar")).args(arguments))
+    };
+    let token = |installation: &Installation| std::fs::read(installation.path("data/nightjar/admin.token")).unwrap();
+    installation.run(Nightjar, Installation::create_reader);
+    let original_token = token(&installation);
+    let bridge = format!("[bridges.cloud]\naddress = \"mqtt://127.0.0.1:{}\"\ntopics = [\"up/# out 1\"]", free_port());
+    installation.write("data/nightjar/bridges.toml", &bridge);
+    installation.run(Mosquitto, |installation| installation.publish(&["new"]));
+    installation.run(Nightjar, |installation| {
+        installation.expect_queue(&["new"]);
+        assert!(ctl(installation, &["bridge", "list"]).contains("cloud"));
+    });
+    assert_eq!(token(&installation), original_token);
 }
 
 #[test]

@@ -169,7 +169,8 @@ struct SessionState {
     awaiting_pubcomp: usize,
     awaiting_pubrel: u64,
     stream_subscriptions: u64,
-    has_pending_will: bool,
+    has_will: bool,
+    is_attached: bool,
 }
 
 impl SessionState {
@@ -186,7 +187,8 @@ impl SessionState {
             awaiting_pubcomp: session.received().count(),
             awaiting_pubrel: session.inbound().len() as u64,
             stream_subscriptions: (session.subscription_count() - subscriptions.len()) as u64,
-            has_pending_will: session.will().is_some() && !session.attached(),
+            has_will: session.will().is_some(),
+            is_attached: session.attached(),
             client: Client {
                 id: session.client_id().to_string(),
                 user: session.user().map(ToString::to_string),
@@ -244,7 +246,9 @@ impl Exporter<'_> {
             self.source.read(shard, |shard, _| Ok(shard.session(id).map(|found| SessionState::of(found, now))))?;
         let Some(mut state) = state else { return Ok(()) };
         let report = &mut self.report;
-        report.note("pending wills that mosquitto will not publish", state.has_pending_will.into());
+        // After a kill, the sessions are still attached although their clients are gone.
+        let is_connected = state.is_attached && matches!(self.source, ExportSource::Running(_));
+        report.note("pending wills that mosquitto will not publish", (state.has_will && !is_connected).into());
         state.client.port = self.target.listener_port;
         if let Owner::Bridge(name) = Owner::of_client_id(&state.client.id) {
             let Some(bridge) = self.target.bridge_client_ids.get(name) else {
@@ -260,6 +264,7 @@ impl Exporter<'_> {
             // A bridge derives its subscriptions from its rules.
             state.client = Client { id: bridge.id.clone(), expiry_seconds: NEVER, ..Client::default() };
         } else if state.client.expiry_seconds == 0 {
+            report.note("not exported: messages of sessions that end with their connection", state.queued);
             return Ok(());
         }
         report.sessions += 1;
