@@ -88,31 +88,21 @@ fn a_disk_that_a_queue_has_filled_is_freed_by_its_reader() {
     }
 }
 
+/// Counts messages, because the free space at which publishers stop depends on the timing of the checkpoints.
 #[test]
 fn reconnecting_publishers_do_not_bypass_the_free_space_reserve() {
-    let free = [false, true].map(|reconnects| {
-        let (broker, _disk) = start_on_tmpfs(128, &["session.queue_bytes=unlimited"]);
-        crate::support::burst::offline_subscriber(&broker, "reader", "t");
+    let (broker, _disk) = start_on_tmpfs(128, &["session.queue_bytes=unlimited"]);
+    crate::support::burst::offline_subscriber(&broker, "reader", "t");
+    let connect_and_send = || {
         let mut publisher = broker.v5("p");
-        let send = |publisher: &mut Client| {
-            if reconnects {
-                *publisher = broker.v5("p");
-            }
-            publisher.send_publish(Publish::new("t", vec![3; 200_000]).qos(1));
-        };
-        let is_full = (0..1_000).any(|_| {
-            send(&mut publisher);
-            !is_acknowledged(&broker, &mut publisher)
-        });
-        assert!(is_full, "more than fits");
-        if reconnects {
-            for _ in 0..60 {
-                send(&mut publisher);
-                assert_eq!(publisher.read_packet(ms(20)), Read::Timeout);
-            }
-        }
-        let space = rustix::fs::statvfs(broker.data()).unwrap();
-        (space.f_bavail * space.f_frsize) >> 20
-    });
-    assert!(free[1] >= free[0] / 2, "{free:?} MiB");
+        publisher.send_publish(Publish::new("t", vec![3; 200_000]).qos(1));
+        publisher
+    };
+    assert!((0..1_000).any(|_| !is_acknowledged(&broker, &mut connect_and_send())), "more than fits");
+    let queued = || broker.ctl_json(&["sessions", "show", "reader"])["queued"].as_u64().unwrap();
+    let queued_when_full = queued();
+    for _ in 0..60 {
+        assert_eq!(connect_and_send().read_packet(ms(20)), Read::Timeout);
+    }
+    assert_eq!(queued(), queued_when_full);
 }
