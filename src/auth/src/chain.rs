@@ -12,6 +12,7 @@ use nightjar_dynsec::Directory;
 use nightjar_platform::clock::Clock;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 /// All configured authentication methods. A configuration reload creates a new `Auth`.
 pub struct Auth {
@@ -24,7 +25,8 @@ pub struct Auth {
     has_unchecked_listener: bool,
     pub(super) password_file: Option<Arc<PasswordFile>>,
     pub(super) jwt: Option<Jwt>,
-    pub(super) callout: Option<Callout>,
+    pub(super) callouts: Vec<Callout>,
+    pub(super) database_refresh: Duration,
     /// Single sign-on, which applies only to the admin API.
     pub(super) sso: Option<SingleSignOn>,
     /// The directory of dynamic security users, which the broker sets once.
@@ -57,11 +59,12 @@ impl Auth {
             problems.extend(errors);
             None
         });
-        let callout = Callout::new(settings, previous.and_then(|previous| previous.callout.as_ref()));
-        let callout = callout.unwrap_or_else(|error| {
-            problems.push(error);
-            None
+        let callouts = AuthMethod::SERVICES.into_iter().filter_map(|method| {
+            let callout =
+                Callout::new(method, settings, &clock, previous.and_then(|previous| previous.callout(method)));
+            callout.map_err(|error| problems.push(error)).ok()?
         });
+        let callouts = callouts.collect();
         let verifier =
             PasswordVerifier::new(settings, clock.clone(), previous.map(|previous| &previous.password_verifier))
                 .map_err(|error| vec![FileError { key: "auth.hash_threads", text: error.to_string() }])?;
@@ -79,13 +82,37 @@ impl Auth {
             has_unchecked_listener: false,
             password_file: file.map(Arc::new),
             jwt,
-            callout,
+            callouts,
+            database_refresh: settings.database_refresh,
             sso: None,
             dynsec_directory: OnceLock::new(),
             password_verifier: verifier,
             throttle: Arc::new(Throttle::new(settings, clock.clone(), previous.map(|previous| &*previous.throttle))),
             clock,
         })
+    }
+
+    pub(crate) fn callout(&self, method: AuthMethod) -> Option<&Callout> {
+        self.callouts.iter().find(|callout| callout.method == method)
+    }
+
+    /// The services whose last request has failed, each with the name of its method and the cause.
+    #[doc(hidden)]
+    pub fn service_failures(&self) -> impl Iterator<Item = (&'static str, String)> {
+        self.callouts.iter().filter_map(|callout| Some((callout.method.name(), callout.failure()?)))
+    }
+
+    /// Whether the password file decides about `user` before `method` is asked.
+    pub(crate) fn is_shadowed_by_password_file(
+        &self,
+        method: AuthMethod,
+        user: &str,
+        methods: Option<&[String]>,
+    ) -> bool {
+        let mut earlier = self.method_order.iter().take_while(|other| **other != method);
+        earlier.any(|other| *other == AuthMethod::Password)
+            && self.is_method_allowed(AuthMethod::Password, methods)
+            && self.has_password_user(user)
     }
 
     /// Sets the listeners that accept anonymous clients only because no authentication method is configured.
@@ -177,10 +204,10 @@ impl Auth {
         self.jwt.as_ref()?.download_error()
     }
 
-    /// Makes the next login of this client ask the HTTP service again. Cached password checks need no invalidation,
+    /// Makes the next login of this client ask the HTTP service or the database again. Cached password checks need no invalidation,
     /// because each is keyed by the stored hash.
     pub fn forget_login(&self, client_id: &str) {
-        self.callout
+        self.callouts
             .iter()
             .for_each(|callout| callout.forget_cached_verdicts(nightjar_policy::internal::sent_client_id(client_id)));
     }
@@ -207,7 +234,7 @@ impl Auth {
     #[doc(hidden)]
     #[must_use]
     pub fn asks_about_anonymous(&self, methods: Option<&[String]>) -> bool {
-        self.callout.as_ref().is_some_and(Callout::decides_anonymous_logins)
+        self.callout(AuthMethod::Http).is_some_and(Callout::decides_anonymous_logins)
             && self.is_method_allowed(AuthMethod::Http, methods)
     }
 
@@ -226,7 +253,7 @@ impl Auth {
             AuthMethod::Dynsec => self.directory().is_some(),
             AuthMethod::Password | AuthMethod::Scram => self.password_file.is_some(),
             AuthMethod::Jwt => self.jwt.is_some(),
-            AuthMethod::Http => self.callout.is_some(),
+            AuthMethod::Http | AuthMethod::Sql | AuthMethod::Ldap => self.callout(method).is_some(),
         };
         is_configured && self.is_method_allowed(method, methods)
     }
@@ -236,7 +263,7 @@ impl Auth {
     pub fn may_grant(&self) -> bool {
         AuthMethod::ALL.into_iter().any(|method| match method {
             AuthMethod::Jwt => self.jwt.is_some(),
-            AuthMethod::Http => self.callout.is_some(),
+            AuthMethod::Http | AuthMethod::Sql | AuthMethod::Ldap => self.callout(method).is_some(),
             AuthMethod::Certificate | AuthMethod::Dynsec | AuthMethod::Password | AuthMethod::Scram => false,
         })
     }
@@ -264,9 +291,7 @@ impl Auth {
     fn is_proof_valid(&self, identity: &Identity) -> bool {
         match identity.proof {
             Proof::None => true,
-            Proof::Service(fingerprint) => {
-                self.callout.as_ref().is_some_and(|callout| callout.url_fingerprint() == fingerprint)
-            }
+            Proof::Service(fingerprint) => self.callouts.iter().any(|callout| callout.fingerprint() == fingerprint),
             Proof::PasswordEntry(fingerprint) => {
                 let user = identity.user.as_deref().unwrap_or_default();
                 self.password_file.as_ref().is_some_and(|file| file.user_has_fingerprint(user, fingerprint))

@@ -1,7 +1,7 @@
 //! Authentication: the methods by which a client proves who it is.
 //!
 //! ```text
-//! credentials ─> certificate ─> dynsec ─> password ─> jwt ─> http   (in the configured order)
+//! credentials ─> certificate ─> dynsec ─> password ─> jwt ─> http ─> sql ─> ldap   (in the configured order)
 //!                the first method that knows the user decides
 //! ```
 //!
@@ -11,7 +11,8 @@
 //! | `login` | tries the methods in order |
 //! | `users` | dynamic security users |
 //! | `file`, `hash`, `verifier` | the password file; hash formats; cached password verification |
-//! | `jwt`, `callout`, `scram` | tokens; an HTTP service; MQTT 5's enhanced authentication |
+//! | `jwt`, `callout`, `scram` | tokens; requests to other services; MQTT 5's enhanced authentication |
+//! | `database` | accounts in SQL databases and LDAP directories, for `callout` |
 //! | `permissions`, `http` | permissions in JSON and the HTTP client, for `jwt` and `callout` |
 //! | `assignment` | mount points and other connection settings from the same two methods |
 //! | `operators` | passwords and single sign-on for the admin API |
@@ -23,6 +24,7 @@ mod cache;
 mod callout;
 mod chain;
 mod compat;
+mod database;
 pub mod file;
 pub mod hash;
 mod http;
@@ -46,6 +48,7 @@ pub use users::check_hashes;
 /// Unstable: for Nightjar's own crates only. Any release may change these items.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::callout::LoginChange;
     pub use crate::http::{check_url, post};
     pub use crate::jwt::is_token;
     pub use crate::operators::{NameKind, SignedOn};
@@ -78,7 +81,7 @@ pub struct Credentials<'a> {
     pub methods: Option<&'a [String]>,
 }
 
-/// Details about a client's connection that are sent to the HTTP authentication service.
+/// Details about a client's connection for the HTTP authentication service and for the queries of a database.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ConnectionDetails {
@@ -90,6 +93,9 @@ pub struct ConnectionDetails {
     pub port: u16,
     /// The Clean Start flag of CONNECT.
     pub clean_start: bool,
+    /// The mount point of the listener.
+    #[doc(hidden)]
+    pub mount_point: Option<String>,
 }
 
 /// An authenticated client.
@@ -109,6 +115,8 @@ pub struct Identity {
     assignment: Option<Box<Assignment>>,
     /// Whether the HTTP service accepted this client although it sent no credentials.
     lacks_credentials: bool,
+    /// Set if a database has accepted this client.
+    stored: Option<Arc<callout::StoredLogin>>,
 }
 
 /// A fingerprint of whatever verified the credentials, used later to check that they are still valid.
@@ -121,7 +129,7 @@ enum Proof {
     PasswordEntry(u64),
     /// The fingerprint of the key that signed the token.
     Key(u64),
-    /// The fingerprint of the HTTP service's URL.
+    /// The fingerprint of the service that accepted the client.
     Service(u64),
     /// The fingerprint of the dynamic security user's login settings.
     User(u64),
@@ -225,7 +233,7 @@ pub enum Denied {
     /// Too many credential checks are queued.
     #[error("the broker is busy: too many credentials to check at once")]
     Busy,
-    /// The HTTP service has not answered.
+    /// The HTTP service or the database has not answered.
     #[error("the authentication service did not answer: {0}")]
     Unavailable(String),
 }
@@ -264,6 +272,7 @@ pub struct FileError {
 }
 
 /// The result of trying one authentication method.
+#[derive(Clone)]
 enum MethodResult {
     /// The client is authenticated.
     Accepted(Identity),

@@ -48,13 +48,13 @@ impl Auth {
         }
         // Box the futures, so that this function's future stays small. Most anonymous clients return earlier, and so
         // avoid the allocation.
-        let mut identity = match self.callout.as_ref().filter(|_| asks_service) {
+        let mut identity = match self.callout(AuthMethod::Http).filter(|_| asks_service) {
             Some(callout) => {
                 let source = LoginSource { address: attempt.address, certificate: None, client_id: attempt.client_id };
                 let mut guess = self.throttle.begin_attempt(source, None, None);
                 // Skip throttling, because there is no password to guess.
                 guess.exempt_from_limits();
-                Box::pin(callout.authenticate_anonymous(attempt, details, guess, &self.clock)).await?
+                Box::pin(callout.authenticate_anonymous(attempt, details, guess, &self.password_verifier)).await?
             }
             None => Box::pin(self.try_methods(attempt, details)).await?,
         };
@@ -102,7 +102,9 @@ impl Auth {
                 },
                 (AuthMethod::Dynsec, _) => self.check_dynsec_password(attempt, &mut guess).await?,
                 (AuthMethod::Password, _) => self.check_password(attempt, &mut guess).await?,
-                (AuthMethod::Http, _) => self.ask_http_service(attempt, details, &guess).await?,
+                (AuthMethod::Http | AuthMethod::Sql | AuthMethod::Ldap, _) => {
+                    self.ask_service(method, attempt, details, &mut guess).await?
+                }
                 // SCRAM has its own exchange of packets.
                 (AuthMethod::Certificate, None) | (AuthMethod::Scram, _) => continue,
             };
@@ -116,7 +118,7 @@ impl Auth {
             // Verify against a dummy hash, so that an unknown user takes as long as an existing one.
             let account = fingerprint(&[attempt.user.unwrap_or_default().as_bytes()]);
             self.password_verifier.verify(account, || None, attempt.password, &mut guess).await?;
-        } else if self.callout.is_none() && self.offers_method(AuthMethod::Jwt, attempt.methods) {
+        } else if self.callouts.is_empty() && self.offers_method(AuthMethod::Jwt, attempt.methods) {
             probable_cause.get_or_insert("the credentials contain no JWT; opaque tokens are not supported");
         }
         guess.record_failure()?;
@@ -141,14 +143,23 @@ impl Auth {
         }))
     }
 
-    async fn ask_http_service(
+    async fn ask_service(
         &self,
+        method: AuthMethod,
         attempt: &Credentials<'_>,
         details: &ConnectionDetails,
-        guess: &Guess,
+        guess: &mut Guess,
     ) -> Result<MethodResult, Denied> {
-        let Some(callout) = &self.callout else { return Ok(MethodResult::Unknown(None)) };
-        let mut result = callout.authenticate(attempt, details, guess, &self.clock).await?;
+        let Some(callout) = self.callout(method) else { return Ok(MethodResult::Unknown(None)) };
+        let mut result = callout.authenticate(attempt, details, guess, &self.password_verifier).await?;
+        if let MethodResult::Accepted(Identity { user: Some(user), stored: Some(_), .. }) = &result
+            && self.is_shadowed_by_password_file(method, user, attempt.methods)
+        {
+            // The database has matched another spelling of a name for which it would not have been asked.
+            return Ok(MethodResult::Rejected(Refusal::bad_credentials(
+                "this user must log in through the password file",
+            )));
+        }
         if let MethodResult::Accepted(Identity { user: user @ None, .. }) = &mut result {
             // Prefer the certificate's name if the certificate method is off, because the service may have checked only
             // the certificate and not the user name in CONNECT.

@@ -47,7 +47,8 @@ pub(crate) fn add_acl(grants: &mut Grants, acl: &Value) -> Result<(), String> {
     }
 }
 
-fn add_rule(grants: &mut Grants, rule: &Value) -> Result<(), String> {
+/// Adds one rule in EMQX's format.
+pub(crate) fn add_rule(grants: &mut Grants, rule: &Value) -> Result<(), String> {
     const KNOWN_RULE_FIELDS: [&str; 7] = ["id", "permission", "action", "topic", "topics", "qos", "retain"];
     let fields = rule.as_object().ok_or("expected each rule to be an object")?;
     // An unknown field may restrict the rule, so ignoring it could widen access.

@@ -11,7 +11,7 @@ type Job = Box<dyn FnOnce() + Send>;
 /// A thread pool. Its threads exit when the pool is dropped.
 pub(super) struct Pool {
     jobs: SyncSender<Job>,
-    thread_count: usize,
+    pub(super) thread_count: usize,
     queue_capacity: usize,
 }
 

@@ -136,7 +136,12 @@ impl Auth {
 pub(crate) fn can_authenticate_dynsec_users(method: AuthMethod) -> bool {
     match method {
         AuthMethod::Dynsec | AuthMethod::Certificate => true,
-        AuthMethod::Password | AuthMethod::Jwt | AuthMethod::Http | AuthMethod::Scram => false,
+        AuthMethod::Password
+        | AuthMethod::Jwt
+        | AuthMethod::Http
+        | AuthMethod::Sql
+        | AuthMethod::Ldap
+        | AuthMethod::Scram => false,
     }
 }
 

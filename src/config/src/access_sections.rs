@@ -2,6 +2,10 @@
 
 use crate::admin_roles::{AdminRole, READ_ROLE_KEYWORDS, UserRoles};
 use crate::auth_method::AuthMethod;
+use crate::database::{
+    LDAP_PERMISSIONS_KEYWORDS, LdapPermissions, SALT_POSITION_KEYWORDS, SQL_FORMAT_KEYWORDS, SQL_HASH_KEYWORDS,
+    SaltPosition, SqlFormat, SqlHash,
+};
 use crate::reader::Reader;
 use crate::referenced_files::Credential;
 use crate::sections::{Section, section};
@@ -174,7 +178,7 @@ section! {
     /// of `chain`, and the first method that recognizes the user decides.
     Auth = "auth" {
         /// Authentication methods to try, in order. `"all"` tries every configured method in this order: certificate,
-        /// dynsec (dynamic security), password, jwt, http, scram.
+        /// dynsec (dynamic security), password, jwt, http, sql, ldap, scram.
         chain: Option<Vec<String>> = None, OrKeyword("all", AuthMethod::list_type())
             => protects("the restriction of login methods") => enables_login();
         /// Initial password of the dynamic security administrator, `admin`. The broker creates this user at startup if
@@ -248,16 +252,77 @@ section! {
         /// CA certificates (PEM) that verify an `https` service. `"system"` uses the system trust store.
         http_ca: Option<PathBuf> = None, OrKeyword("system", FilePath)
             => protects("the private CA of the login service");
-        /// Timeout for an authentication request. A slow response delays only the client that is being authenticated.
+        /// Timeout for a request to the HTTP service, the SQL database or the LDAP directory. A slow response delays
+        /// only the client that is being authenticated.
         http_timeout: Duration = 5 * SECOND, DurationRange(Duration::from_millis(10), MINUTE);
-        /// Time that a response is cached and reused for the same credentials.
+        /// Time that a response is cached and reused for the same credentials. For SQL and LDAP, only accepted logins
+        /// are cached, and for less than `database_refresh`.
         http_cache: Duration = MINUTE, DurationRange(Duration::ZERO, DAY);
         /// Number of recent clients whose responses stay cached. The cache can grow to twice this number.
         http_cache_size: usize = 10_000, Count(0..=10_000_000);
-        /// Maximum number of concurrent authentication requests.
+        /// Maximum number of concurrent requests to each of the HTTP service, the SQL database and the LDAP directory.
+        /// A request uses one connection, or two for LDAP.
         http_concurrency: usize = 8, Count(1..=256);
         /// Token sent to the authentication service in the `Authorization: Bearer` header.
         http_token: Option<Secret> = None, OrKeyword("none", SecretString(1)) => bearer_token();
+        /// URL of a database with logins: `postgres://USER@HOST/DATABASE` or `mysql://USER@HOST/DATABASE`. The
+        /// connection uses verified TLS, unless the URL ends with `?sslmode=disable`. See docs/database-logins.md.
+        sql_url: Option<String> = None, OrKeyword("none", ServiceUrl) => enables_login();
+        /// Password of the database user. It overrides a password in `sql_url`.
+        sql_password: Option<Secret> = None, OrKeyword("none", SecretString(1));
+        /// CA certificates (PEM) that verify the database server. `"system"` uses the system trust store.
+        sql_ca: Option<PathBuf> = None, OrKeyword("system", FilePath) => protects("the private CA of the database");
+        /// Client certificate (PEM) for the database.
+        sql_certificate: Option<PathBuf> = None, OrKeyword("none", FilePath);
+        /// Private key (PEM) for `sql_certificate`.
+        sql_key: Option<PathBuf> = None, OrKeyword("none", FilePath);
+        /// Broker for which the tables were made. It selects the default queries and the meaning of their columns.
+        sql_format: SqlFormat = SqlFormat::Emqx, SQL_FORMAT_KEYWORDS;
+        /// Query that returns a client's password hash. Placeholders such as `${username}` become parameters.
+        sql_login_query: Option<String> = None, OrKeyword("default", AnyString);
+        /// Query that returns a client's permissions. With `"none"`, only the access rules restrict the client. That
+        /// is the default for `go-auth`.
+        sql_acl_query: Option<String> = None, OrKeyword("default", AnyString) => protects("a custom ACL query");
+        /// Query that returns a positive number or true if the client is a superuser.
+        sql_superuser_query: Option<String> = None, OrKeyword("none", AnyString);
+        /// Encoding of the password column. `"auto"` recognizes the [hash formats](database-logins.md#password-hashes)
+        /// by their prefix or length.
+        sql_hash: SqlHash = SqlHash::Auto, SQL_HASH_KEYWORDS;
+        /// Whether the `salt` column is added before or after the password, or is ignored.
+        sql_salt_position: SaltPosition = SaltPosition::Prefix, SALT_POSITION_KEYWORDS;
+        /// Number of iterations if `sql_hash` selects PBKDF2.
+        sql_pbkdf2_iterations: u32 = 4_096, Count(1..=10_000_000);
+        /// URL of an LDAP directory with logins: `ldaps://HOST`, or `ldap://HOST` for StartTLS. The connection uses
+        /// verified TLS, unless the URL ends with `?sslmode=disable`. See docs/database-logins.md.
+        ldap_url: Option<String> = None, OrKeyword("none", ServiceUrl) => enables_login();
+        /// DN of the account with which the broker searches the directory.
+        ldap_bind_dn: Option<String> = None, OrKeyword("anonymous", AnyString);
+        /// Password of `ldap_bind_dn`.
+        ldap_password: Option<Secret> = None, OrKeyword("none", SecretString(1));
+        /// CA certificates (PEM) that verify the directory server. `"system"` uses the system trust store.
+        ldap_ca: Option<PathBuf> = None, OrKeyword("system", FilePath) => protects("the private CA of the directory");
+        /// DN of the subtree that contains the users. It may contain placeholders.
+        ldap_base_dn: Option<String> = None, OrKeyword("none", AnyString);
+        /// Filter that selects a client's entry.
+        ldap_filter: String = "(uid=${username})".to_owned(), AnyString => protects("a custom LDAP filter");
+        /// Where the directory keeps permissions: in EMQX's attributes of the user, or in groups as for
+        /// mosquitto-go-auth. With `"none"`, only the access rules restrict the client.
+        ldap_permissions: LdapPermissions = LdapPermissions::Emqx, LDAP_PERMISSIONS_KEYWORDS;
+        /// Filter that matches an entry below `ldap_base_dn` if the client is a superuser.
+        ldap_superuser_filter: Option<String> = None, OrKeyword("none", AnyString);
+        /// DN of the subtree that contains the groups, for `ldap_permissions = "go-auth"`.
+        ldap_group_dn: Option<String> = None, OrKeyword("none", AnyString);
+        /// Filter that selects a client's groups.
+        ldap_group_filter: String = "(member=${username})".to_owned(), AnyString;
+        /// Attribute of a group that lists its topic filters.
+        ldap_topic_attribute: Option<String> = None, OrKeyword("none", AnyString);
+        /// Attribute of a group that contains the sum of its rights: 1 to receive, 2 to publish and 4 to subscribe. A
+        /// group without the attribute has all three.
+        ldap_access_attribute: Option<String> = None, OrKeyword("none", AnyString)
+            => protects("the access attribute of groups");
+        /// Time within which a change in the SQL database or the LDAP directory applies to connected clients. The
+        /// broker repeats each connected client's queries about once in this time.
+        database_refresh: Duration = MINUTE, DurationRange(SECOND, DAY);
         /// Number of threads that verify password hashes. Each busy thread uses one CPU core, and 19 MiB of memory for
         /// a hash created by `nightjar passwd`.
         hash_threads: usize = 2, Count(1..=64) => per_node();
@@ -304,6 +369,8 @@ impl Auth {
             AuthMethod::Password | AuthMethod::Scram => self.password_file.is_some(),
             AuthMethod::Jwt => has_keys || self.jwt_discovery,
             AuthMethod::Http => self.http_url.is_some(),
+            AuthMethod::Sql => self.sql_url.is_some(),
+            AuthMethod::Ldap => self.ldap_url.is_some(),
         })
     }
 }

@@ -16,13 +16,21 @@ pub enum AuthMethod {
     Jwt,
     /// The HTTP authentication service.
     Http,
+    /// An SQL database.
+    Sql,
+    /// An LDAP directory.
+    Ldap,
     /// The password file, through MQTT 5's enhanced authentication.
     Scram,
 }
 
 impl AuthMethod {
     /// All methods, in the order in which they are tried by default.
-    pub const ALL: [Self; 6] = [Self::Certificate, Self::Dynsec, Self::Password, Self::Jwt, Self::Http, Self::Scram];
+    pub const ALL: [Self; 8] =
+        [Self::Certificate, Self::Dynsec, Self::Password, Self::Jwt, Self::Http, Self::Sql, Self::Ldap, Self::Scram];
+
+    /// The methods that ask another service, and cache its answers.
+    pub const SERVICES: [Self; 3] = [Self::Http, Self::Sql, Self::Ldap];
 
     /// The name in settings, in the admin API and in stored data.
     #[must_use]
@@ -33,6 +41,8 @@ impl AuthMethod {
             Self::Password => "password",
             Self::Jwt => "jwt",
             Self::Http => "http",
+            Self::Sql => "sql",
+            Self::Ldap => "ldap",
             Self::Scram => "scram",
         }
     }

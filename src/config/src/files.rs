@@ -4,6 +4,7 @@ use super::effective::{is_secret, loadable_secret_keys, setting_keys};
 use super::mosquitto;
 use super::names::old_setting_key;
 use super::reader::{Origin, RawConfig};
+use crate::database;
 use crate::error::ConfigError;
 use crate::internal::Config;
 use crate::value::RawValue;
@@ -99,7 +100,7 @@ pub(super) fn add_settings(
 ) -> Result<(), ConfigError> {
     raw.substituted_variables.extend(variable_names(text).map(str::to_owned));
     for (key, found, line) in parse(path, text)? {
-        let origin = origin(line);
+        let (origin, found) = (origin(line), database::escape_placeholders(&key, found));
         let names = found.texts().iter().flat_map(|text| variable_names(text));
         let values = names.filter_map(|name| variable_value(name, environment)).filter(|value| !value.is_empty());
         raw.substituted_values.extend(values.map(|value| (origin.clone(), Secret::new(value))));
@@ -240,6 +241,8 @@ impl Config {
         let mut check = |key: &str, secret: &str| warnings.extend(access::whitespace_warning(key, secret));
         self.auth.jwt_secret.iter().for_each(|secret| check("auth.jwt_secret", secret.reveal()));
         self.auth.admin_password.iter().for_each(|secret| check("auth.admin_password", secret.reveal()));
+        self.auth.sql_password.iter().for_each(|secret| check("auth.sql_password", secret.reveal()));
+        self.auth.ldap_password.iter().for_each(|secret| check("auth.ldap_password", secret.reveal()));
         for bridge in &self.bridges {
             let inline = bridge.password.as_ref().map(|secret| secret.reveal().to_owned());
             if let Some(password) = inline.or_else(|| access::read_password(bridge.password_file.as_ref()?).ok()) {

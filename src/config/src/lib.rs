@@ -20,6 +20,7 @@ mod changes;
 mod cluster;
 mod comparison;
 mod compat;
+mod database;
 mod effective;
 mod error;
 mod files;
@@ -81,6 +82,7 @@ pub mod internal {
     pub use crate::bridge::{Bridge, BridgeOverflow, ShownSetting};
     pub use crate::cluster::Cluster;
     pub use crate::comparison::SharedValue;
+    pub use crate::database::{DatabaseKind, DatabaseUrl, LdapPermissions, SaltPosition, SqlFormat, SqlHash};
     pub use crate::layers::BaseLayer;
     pub use crate::limits::Limits;
     pub use crate::listener::Listener;

@@ -209,8 +209,18 @@ impl std::str::FromStr for SinkAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let ((kind, default_port, tls), rest) =
-            split_scheme(text).ok_or("expected an HTTP, PostgreSQL or Kafka URL")?;
+        let (scheme, rest) = split_scheme(text).ok_or("expected an HTTP, PostgreSQL or Kafka URL")?;
+        Self::parse_after_scheme(text, scheme, rest)
+    }
+}
+
+impl SinkAddress {
+    /// Parses `rest`, the part of the URL `text` that follows `://`.
+    pub(crate) fn parse_after_scheme(
+        text: &str,
+        (kind, default_port, tls): (SinkKind, u16, bool),
+        rest: &str,
+    ) -> Result<Self, String> {
         if !text.chars().all(|character| character.is_ascii_graphic() && !"#\"<>`".contains(character)) {
             return Err("the URL contains a space, `#` or another special character: percent-encode it".to_owned());
         }

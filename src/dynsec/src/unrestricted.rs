@@ -25,12 +25,17 @@ pub enum LoginMethod {
     Bridge,
     /// The client sends no credentials.
     Anonymous,
+    /// An SQL database accepts the client.
+    Sql,
+    /// An LDAP directory accepts the client.
+    Ldap,
 }
 
 impl LoginMethod {
     /// Iterates over all login methods.
     pub fn all() -> impl Iterator<Item = Self> {
-        [Self::Password, Self::Jwt, Self::Http, Self::Certificate, Self::Bridge, Self::Anonymous].into_iter()
+        [Self::Password, Self::Jwt, Self::Http, Self::Certificate, Self::Bridge, Self::Anonymous, Self::Sql, Self::Ldap]
+            .into_iter()
     }
 
     /// The method with this name. `scram` is an alias of `password`.
@@ -61,6 +66,8 @@ impl LoginMethod {
             Self::Certificate => "@unrestricted-certificate",
             Self::Bridge => "@unrestricted-bridge",
             Self::Anonymous => "@unrestricted-anonymous",
+            Self::Sql => "@unrestricted-sql",
+            Self::Ldap => "@unrestricted-ldap",
         }
     }
 
@@ -74,6 +81,8 @@ impl LoginMethod {
             Self::Certificate => "clients whose certificate names no dynamic-security user",
             Self::Bridge => "bridges whose local_user is not a dynamic-security user",
             Self::Anonymous => "anonymous clients",
+            Self::Sql => "clients of the SQL database, if it has no ACL query",
+            Self::Ldap => "clients of the LDAP directory, if it has no permissions",
         }
     }
 

@@ -1,4 +1,5 @@
-//! Permissions from the client's credentials: claims of a token, or the response of an HTTP service.
+//! Permissions from the client's credentials: claims of a token, the response of an HTTP service, or rows
+//! of a database.
 
 use crate::Subject;
 use crate::pattern::Pattern;
@@ -24,6 +25,9 @@ pub struct Grant {
     pub publish: bool,
     /// Whether the rule covers subscribing and receiving.
     pub subscribe: bool,
+    /// Whether the rule covers receiving, if that differs from `subscribe`.
+    #[doc(hidden)]
+    pub receive: Option<bool>,
     /// The QoS levels that the rule covers, indexed by level; `None` for all.
     pub qos: Option<[bool; 3]>,
     /// The retain flag of the messages that the rule covers; `None` for both.
@@ -42,6 +46,8 @@ struct ParsedGrant {
     exact: bool,
     is_relative: bool,
     pattern: Pattern,
+    /// The row or attribute that contains the rule.
+    source: Option<Arc<RuleSource>>,
 }
 
 impl Grants {
@@ -73,9 +79,12 @@ impl Grants {
         let pattern = if exact { pattern.without_placeholders() } else { pattern };
         let qos = grant.qos.map_or(bits::ANY_QOS, |levels| (0..3).map(|qos| u8::from(levels[qos]) << qos).sum());
         let publish = if grant.publish { grant.retain.map_or(bits::PUBLISH, bits::publish_bit) } else { 0 };
-        let actions = bits::actions_at_qos(publish | if grant.subscribe { bits::SUBSCRIBE } else { 0 }, allow, qos);
-        let rule = ParsedGrant { allow, actions, qos_mask: qos, exact, is_relative: grant.relative, pattern };
-        if allow && exact && grant.subscribe {
+        let subscribe = if grant.subscribe { bits::SUBSCRIBE & !bits::RECEIVE } else { 0 };
+        let receive = if grant.receive.unwrap_or(grant.subscribe) { bits::RECEIVE } else { 0 };
+        let actions = bits::actions_at_qos(publish | subscribe | receive, allow, qos);
+        let rule =
+            ParsedGrant { allow, actions, qos_mask: qos, exact, is_relative: grant.relative, pattern, source: None };
+        if allow && exact && receive != 0 {
             // The subscription must equal the filter literally, but the topics of its messages only match the filter.
             self.rules.push(ParsedGrant { actions: bits::RECEIVE, exact: false, ..rule.clone() });
         }
@@ -88,13 +97,48 @@ impl Grants {
         self.is_exclusive = true;
     }
 
+    /// Names the origin of the rules that were added since the last call, for explanations.
+    #[doc(hidden)]
+    pub fn name_new_rules(&mut self, method: &str, text: String) {
+        let source = Arc::new(RuleSource { file: method.into(), line: 0, text });
+        let unnamed = self.rules.iter_mut().rev().take_while(|rule| rule.source.is_none());
+        unnamed.for_each(|rule| rule.source = Some(Arc::clone(&source)));
+    }
+
+    /// Describes each rule in one line. Returns `None` for a superuser.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn describe(&self) -> Option<Vec<String>> {
+        let describe = |rule: &ParsedGrant| match &rule.source {
+            Some(source) => source.text.clone(),
+            None => {
+                let actions = [(bits::PUBLISH, " publish"), (bits::SUBSCRIBE, " subscribe")];
+                let actions: String =
+                    actions.iter().filter(|(bit, _)| rule.actions & bit != 0).map(|one| one.1).collect();
+                format!("{}{actions} {}", if rule.allow { "allow" } else { "deny" }, rule.pattern.text())
+            }
+        };
+        let mut lines: Vec<_> = self.rules.iter().map(describe).collect();
+        lines.dedup();
+        (!self.is_superuser).then_some(lines)
+    }
+
+    /// Whether the rules file is ignored for requests that these rules do not decide.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_exclusive(&self) -> bool {
+        self.is_exclusive
+    }
+
     pub(crate) fn entries(&self, subject: &Subject<'_>) -> Vec<Entry> {
         let source = |text: &str| Arc::new(RuleSource { file: "credentials".into(), line: 0, text: text.into() });
         let granted = source("granted by the credentials");
-        let entry = |&ParsedGrant { allow, actions, qos_mask: qos, exact, is_relative, ref pattern }: &ParsedGrant| {
+        let entry = |rule: &ParsedGrant| {
+            let &ParsedGrant { allow, actions, qos_mask: qos, exact, is_relative, ref pattern, .. } = rule;
             // A client must not escape a deny rule by choosing an identifier that does not fit into the filter.
             let filter = pattern.for_subject(subject).or_else(|| (!allow).then(|| widest_filter(pattern.text())))?;
-            let source = if allow { Arc::clone(&granted) } else { source("denied by the credentials") };
+            let unnamed = || if allow { Arc::clone(&granted) } else { source("denied by the credentials") };
+            let source = rule.source.clone().unwrap_or_else(unnamed);
             Some(Entry { allow, actions, qos_mask: qos, filter, exact, is_relative, source })
         };
         self.rules.iter().filter_map(entry).collect()

@@ -6,7 +6,7 @@
 //! | `tokens`, `filter_list`, `parse`, `rules` | our rules file, from text to rules |
 //! | `lines` | the lines of both file formats |
 //! | `acl` | mosquitto's ACL file |
-//! | `grants` | rights from a token or an HTTP service |
+//! | `grants` | rights from a token, an HTTP service or a database |
 //! | `name`, `client_ids` | prefixes and mount points; namespaces for client IDs |
 //! | `rights` | all sources of permissions for one client |
 //! | `decide`, `explain` | the authorization decision and its explanation |

@@ -112,7 +112,7 @@ pub(crate) struct Sources {
     pub(crate) mount_point: Option<Arc<str>>,
     /// The client's dynamic security roles. Empty while dynamic security is off.
     pub(crate) roles: Box<[RoleRights]>,
-    /// The rules from a token or the login service.
+    /// The rules from a token, the login service or a database.
     pub(crate) credential_rules: Box<[Entry]>,
     pub(crate) file: File,
     /// Whether the client is a bridge. Its subscriptions come from the configuration, so only its messages are

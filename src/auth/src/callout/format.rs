@@ -22,14 +22,6 @@ pub(super) enum Verdict {
     NotFound,
 }
 
-impl Verdict {
-    /// The client ID that the service has assigned.
-    pub(super) fn assigned_client_id(&self) -> Option<&str> {
-        let Self::Allow(identity) = self else { return None };
-        identity.assignment()?.client_id.as_deref()
-    }
-}
-
 /// Builds the fields of the authentication request in the given format.
 pub(super) fn build_request_fields(
     format: HttpFormat,

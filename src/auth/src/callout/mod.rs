@@ -1,51 +1,53 @@
-//! Asks an HTTP service about credentials, with a timeout, a cache and limited concurrency.
+//! Asks another service about credentials: an HTTP service, an SQL database or an LDAP directory. All three use the
+//! same timeout, cache, bounded queue and report of outages.
 
 mod emqx;
+mod endpoint;
 mod format;
+mod stored;
 mod vernemq;
 
+pub use stored::LoginChange;
+pub(crate) use stored::StoredLogin;
+
 use crate::cache::{Digest, RecentMap, keyed_digest};
+use crate::database::{self, Database};
 use crate::pool::Pool;
 use crate::throttle::Guess;
-use crate::{
-    ConnectionDetails, Credentials, Denied, FileError, Identity, MethodResult, Proof, Refusal, fingerprint, http,
-};
-use format::Verdict;
+use crate::verifier::PasswordVerifier;
+use crate::{ConnectionDetails, Credentials, Denied, FileError, Identity, MethodResult, Proof, Refusal, fingerprint};
+use endpoint::Endpoint;
 use nightjar_base::{Tick, millis};
-use nightjar_config::internal::AuthMethod;
-use nightjar_config::{HttpBody, HttpFormat, shown_address};
+use nightjar_config::HttpFormat;
+use nightjar_config::internal::{self as config, AuthMethod};
 use nightjar_platform::clock::Clock;
-use nightjar_telemetry::LogThrottle;
+use nightjar_telemetry::{LogThrottle, escape_whole};
 use parking_lot::Mutex;
-use serde_json::{Map, Value};
-use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::sync::Arc;
 use std::time::Duration;
-use ureq::Agent;
 
 /// The maximum number of queued requests per thread.
 const MAX_QUEUED_PER_THREAD: usize = 64;
-/// The maximum size of the HTTP authentication service's response.
-const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
-const NOT_FOUND_MESSAGE: &str = "the authentication service returned 404: auth.http_url is probably wrong";
+/// For how long a failure is reported if no further request is made.
+const FAILURE_REPORT_MS: u64 = 300_000;
 
-/// The client of the HTTP authentication service, with its thread pool and verdict cache.
+/// The client of one service, with its thread pool and verdict cache.
 pub(crate) struct Callout {
-    endpoint: Arc<Endpoint>,
+    pub(crate) method: AuthMethod,
+    service: Service,
     pool: Arc<Pool>,
+    clock: Clock,
     cache_ttl_millis: u64,
     /// The service's most recent verdict for each client, keyed by [`cache_key`].
     verdict_cache: Mutex<RecentMap<Digest, CachedVerdict>>,
-    not_found_log: LogThrottle,
+    /// When and why the last request has failed.
+    failure: Mutex<Option<(Tick, String)>>,
+    failure_log: LogThrottle,
 }
 
-struct Endpoint {
-    agent: Agent,
-    url: String,
-    authorization_header: Option<String>,
-    format: HttpFormat,
-    body_encoding: HttpBody,
-    mount_point_field: Option<String>,
+enum Service {
+    Http(Arc<Endpoint>),
+    Database(Arc<dyn Database>),
 }
 
 struct CachedVerdict {
@@ -53,41 +55,55 @@ struct CachedVerdict {
     client_id_fingerprint: u64,
     password_digest: Digest,
     expires: Tick,
-    verdict: Verdict,
+    verdict: MethodResult,
 }
 
 impl Callout {
-    /// Creates the client for `auth.http_url`. Returns `None` if that setting is absent.
+    /// Creates the client for `method`. Returns `None` if that method is not a configured service.
     pub(crate) fn new(
-        settings: &nightjar_config::internal::Auth,
+        method: AuthMethod,
+        settings: &config::Auth,
+        clock: &Clock,
         previous: Option<&Self>,
     ) -> Result<Option<Self>, FileError> {
-        let Some(url) = &settings.http_url else { return Ok(None) };
-        let error = |text: String| FileError { key: "auth.http_url", text };
-        let hint = if url.contains('@') { "; set secrets in auth.http_token" } else { "" };
-        http::check_url(url).map_err(|cause| error(cause + hint))?;
-        let endpoint = Endpoint {
-            agent: http::build_agent(url, settings.http_timeout, "auth.http_ca", settings.http_ca.as_deref())?,
-            url: url.clone(),
-            authorization_header: settings.http_token.as_ref().map(|token| format!("Bearer {}", token.reveal())),
-            format: settings.http_format,
-            body_encoding: settings.http_body,
-            mount_point_field: settings.http_mount_point_field.clone(),
+        let service = match (method, &settings.http_url, &settings.sql_url, &settings.ldap_url) {
+            (AuthMethod::Http, Some(url), ..) => Service::Http(Arc::new(Endpoint::new(settings, url)?)),
+            (AuthMethod::Sql, _, Some(url), _) => Service::Database(database::open_sql(settings, url, clock)?.into()),
+            (AuthMethod::Ldap, .., Some(url)) => Service::Database(database::open_ldap(settings, url, clock)?.into()),
+            _ => return Ok(None),
+        };
+        let cache_ttl = match service {
+            Service::Http(_) => settings.http_cache,
+            Service::Database(_) => settings.http_cache.min(stored::age_for_refresh(settings.database_refresh)),
         };
         let (threads, pool) = (settings.http_concurrency, previous.map(|previous| &previous.pool));
-        let pool = Pool::reuse_or_start(pool, "auth-http", threads, threads * MAX_QUEUED_PER_THREAD);
+        let name = format!("auth-{}", method.name());
+        let pool = Pool::reuse_or_start(pool, &name, threads, threads * MAX_QUEUED_PER_THREAD);
         Ok(Some(Self {
-            endpoint: Arc::new(endpoint),
-            pool: pool.map_err(|cause| error(cause.to_string()))?,
-            cache_ttl_millis: millis(settings.http_cache),
+            method,
+            service,
+            pool: pool.map_err(|cause| FileError { key: "auth.http_concurrency", text: cause.to_string() })?,
+            clock: clock.clone(),
+            cache_ttl_millis: millis(cache_ttl),
             verdict_cache: Mutex::new(RecentMap::new(settings.http_cache_size)),
-            not_found_log: LogThrottle::new(Duration::from_secs(600)),
+            failure: Mutex::default(),
+            failure_log: LogThrottle::new(Duration::from_secs(60)),
         }))
     }
 
-    /// A hash of the service's URL, used to detect that a reload has changed the URL.
-    pub(crate) fn url_fingerprint(&self) -> u64 {
-        fingerprint(&[self.endpoint.url.as_bytes()])
+    /// What a login through this service depends on. A reload that changes it revokes the login. The settings of a
+    /// database are not part of it, because its logins are checked again anyway.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        match &self.service {
+            Service::Http(endpoint) => fingerprint(&[endpoint.url.as_bytes()]),
+            Service::Database(_) => fingerprint(&[self.method.name().as_bytes()]),
+        }
+    }
+
+    /// Why the last request has failed, if it was recent.
+    pub(crate) fn failure(&self) -> Option<String> {
+        let (at, why) = self.failure.lock().clone()?;
+        (self.clock.tick().since(at) < FAILURE_REPORT_MS).then_some(why)
     }
 
     /// Drops the cached verdicts for `client_id`, and for the empty client ID: a client whose ID the broker assigned
@@ -97,10 +113,14 @@ impl Callout {
         self.verdict_cache.lock().retain(|cached| !client_ids.contains(&cached.client_id_fingerprint));
     }
 
-    /// Whether the service is also asked about clients without credentials. EMQX and VerneMQ do that, so services in
-    /// their formats expect it.
+    /// Whether the service is also asked about clients without credentials. EMQX and VerneMQ do that, so HTTP services
+    /// in their formats expect it.
     pub(crate) fn decides_anonymous_logins(&self) -> bool {
-        matches!(self.endpoint.format, HttpFormat::Emqx | HttpFormat::Emqx4 | HttpFormat::VerneMq)
+        matches!(self.http_format(), Some(HttpFormat::Emqx | HttpFormat::Emqx4 | HttpFormat::VerneMq))
+    }
+
+    fn http_format(&self) -> Option<HttpFormat> {
+        if let Service::Http(endpoint) = &self.service { Some(endpoint.format) } else { None }
     }
 
     /// Asks the service about a client without credentials. The client stays anonymous unless the service names a user.
@@ -108,13 +128,13 @@ impl Callout {
         &self,
         attempt: &Credentials<'_>,
         details: &ConnectionDetails,
-        guess: Guess,
-        clock: &Clock,
+        mut guess: Guess,
+        verifier: &PasswordVerifier,
     ) -> Result<Identity, Refusal> {
-        let identity = match self.authenticate(attempt, details, &guess, clock).await? {
+        let identity = match self.authenticate(attempt, details, &mut guess, verifier).await? {
             MethodResult::Accepted(identity) => identity,
             // If the service does not know the client, only EMQX 4 falls back to its `allow_anonymous` setting.
-            MethodResult::Unknown(None) if self.endpoint.format == HttpFormat::Emqx4 => Identity::default(),
+            MethodResult::Unknown(None) if self.http_format() == Some(HttpFormat::Emqx4) => Identity::default(),
             MethodResult::Unknown(Some(cause)) => return Err(Refusal::bad_credentials(cause)),
             _ => {
                 return Err(Refusal::bad_credentials(
@@ -123,7 +143,7 @@ impl Callout {
             }
         };
         let method = if identity.user.is_some() { AuthMethod::Http.name() } else { "anonymous" };
-        Ok(Identity { method, proof: Proof::Service(self.url_fingerprint()), lacks_credentials: true, ..identity })
+        Ok(Identity { method, proof: Proof::Service(self.fingerprint()), lacks_credentials: true, ..identity })
     }
 
     /// Checks credentials against the cache or the service. An accepted identity has a user name only if the service
@@ -132,57 +152,53 @@ impl Callout {
         &self,
         attempt: &Credentials<'_>,
         details: &ConnectionDetails,
-        guess: &Guess,
-        clock: &Clock,
+        guess: &mut Guess,
+        verifier: &PasswordVerifier,
     ) -> Result<MethodResult, Denied> {
         guess.check_not_throttled()?;
         let client = cache_key(attempt, details);
         let password = keyed_digest(&[&client, attempt.password.unwrap_or_default()]);
-        let verdict = match self.cached_verdict(client, password, clock) {
+        let verdict = match self.cached_verdict(client, password) {
             Some(verdict) => verdict,
             None => {
-                let expires = clock.tick().plus_millis(self.cache_ttl_millis);
-                let verdict = self
-                    .send_request(format::build_request_fields(self.endpoint.format, attempt, details), guess, clock)
-                    .await?;
-                let client_id = fingerprint(&[verdict.assigned_client_id().unwrap_or(attempt.client_id).as_bytes()]);
-                self.verdict_cache.lock().insert(
-                    client,
-                    CachedVerdict {
-                        client_id_fingerprint: client_id,
+                let expires = self.clock.tick().plus_millis(self.cache_ttl_millis);
+                let verdict = self.ask(attempt, details, guess, verifier).await?;
+                let identity = if let MethodResult::Accepted(identity) = &verdict { Some(identity) } else { None };
+                // A new row must work at once, also for a device that has already tried to log in.
+                if identity.is_some() || self.http_format().is_some() {
+                    let assigned = identity.and_then(|identity| identity.assignment()?.client_id.as_deref());
+                    let cached = CachedVerdict {
+                        client_id_fingerprint: fingerprint(&[assigned.unwrap_or(attempt.client_id).as_bytes()]),
                         password_digest: password,
                         expires,
                         verdict: verdict.clone(),
-                    },
-                );
+                    };
+                    self.verdict_cache.lock().insert(client, cached);
+                }
                 verdict
             }
         };
         Ok(match verdict {
-            Verdict::Allow(identity) if identity.expires.is_some_and(|expires| expires < clock.now()) => {
+            MethodResult::Accepted(identity) if identity.expires.is_some_and(|expires| expires < self.clock.now()) => {
                 MethodResult::Rejected(Refusal::bad_credentials(
                     "the authentication service returned an expiry in the past",
                 ))
             }
-            Verdict::Allow(identity) => MethodResult::Accepted(Identity {
-                method: AuthMethod::Http.name(),
-                proof: Proof::Service(self.url_fingerprint()),
+            MethodResult::Accepted(identity) => MethodResult::Accepted(Identity {
+                method: self.method.name(),
+                proof: Proof::Service(self.fingerprint()),
                 ..identity
             }),
-            Verdict::Deny => {
-                MethodResult::Rejected(Refusal::bad_credentials("the authentication service refused the credentials"))
-            }
-            Verdict::UnknownUser => MethodResult::Unknown(None),
-            Verdict::NotFound => MethodResult::Unknown(Some(NOT_FOUND_MESSAGE)),
+            other => other,
         })
     }
 
-    fn cached_verdict(&self, client: Digest, password: Digest, clock: &Clock) -> Option<Verdict> {
+    fn cached_verdict(&self, client: Digest, password: Digest) -> Option<MethodResult> {
         let mut cache = self.verdict_cache.lock();
         let cached = cache.get(client)?;
-        let has_expired = |identity: &Identity| identity.expires.is_some_and(|expires| expires <= clock.now());
-        let is_stale = cached.expires <= clock.tick()
-            || matches!(&cached.verdict, Verdict::Allow(identity) if has_expired(identity));
+        let has_expired = |identity: &Identity| identity.expires.is_some_and(|expires| expires <= self.clock.now());
+        let is_stale = cached.expires <= self.clock.tick()
+            || matches!(&cached.verdict, MethodResult::Accepted(identity) if has_expired(identity));
         if cached.password_digest == password && !is_stale {
             return Some(cached.verdict.clone());
         }
@@ -192,18 +208,41 @@ impl Callout {
         None
     }
 
-    async fn send_request(&self, fields: Map<String, Value>, guess: &Guess, clock: &Clock) -> Result<Verdict, Denied> {
-        let (endpoint, guess) = (Arc::clone(&self.endpoint), guess.clone());
-        // Check the throttling limits again, because the requests queued before this one may have reached one of them.
-        let job =
-            move || guess.check_not_throttled().and_then(|()| endpoint.post(&fields).map_err(Denied::Unavailable));
-        let (status, body) = self.pool.run(job).await.map_err(|_| Denied::Busy)??;
-        if status == 404 && self.not_found_log.admit(clock.tick()).is_some() {
-            tracing::warn!(url = shown_address(&self.endpoint.url), "{NOT_FOUND_MESSAGE}");
+    async fn ask(
+        &self,
+        attempt: &Credentials<'_>,
+        details: &ConnectionDetails,
+        guess: &mut Guess,
+        verifier: &PasswordVerifier,
+    ) -> Result<MethodResult, Denied> {
+        match &self.service {
+            Service::Http(endpoint) => {
+                let (fields, endpoint) = (endpoint.request_fields(attempt, details), Arc::clone(endpoint));
+                let clock = self.clock.clone();
+                self.run(Some(guess.clone()), move || endpoint.ask(&fields, &clock)).await.map(endpoint::result_of)
+            }
+            Service::Database(database) => self.ask_database(database, attempt, details, guess, verifier).await,
         }
-        let Endpoint { format, mount_point_field, .. } = &*self.endpoint;
-        format::interpret_response(*format, mount_point_field.as_deref(), status, &body, clock.now())
-            .map_err(Denied::Unavailable)
+    }
+
+    /// Runs a request on the service's threads, and records whether the service has failed.
+    async fn run<T: Send + 'static>(
+        &self,
+        guess: Option<Guess>,
+        request: impl FnOnce() -> Result<T, String> + Send + 'static,
+    ) -> Result<T, Denied> {
+        // Check the throttling limits again, because the requests queued before this one may have reached one of them.
+        let job = move || guess.iter().try_for_each(Guess::check_not_throttled).map(|()| request());
+        let (result, now) = (self.pool.run(job).await.map_err(|_| Denied::Busy)??, self.clock.tick());
+        *self.failure.lock() = result.as_ref().err().map(|why| (now, why.clone()));
+        result.map_err(|why| {
+            // Without this line, nothing would be logged while no client logs in.
+            if self.http_format().is_none() && self.failure_log.admit(now).is_some() {
+                let (method, error) = (self.method.name(), escape_whole(&why));
+                tracing::warn!(method, %error, "cannot read logins: connected clients keep their permissions");
+            }
+            Denied::Unavailable(why)
+        })
     }
 }
 
@@ -220,34 +259,6 @@ fn cache_key(attempt: &Credentials<'_>, details: &ConnectionDetails) -> Digest {
         details.certificate_common_name.as_deref(),
     ];
     keyed_digest(&parts.map(|part| part.unwrap_or_default().as_bytes()))
-}
-
-impl Endpoint {
-    fn post(&self, fields: &Map<String, Value>) -> Result<(u16, Vec<u8>), String> {
-        let send = || {
-            let mut request = self.agent.post(&self.url);
-            if let Some(bearer) = &self.authorization_header {
-                request = request.header("Authorization", bearer);
-            }
-            if matches!(self.format, HttpFormat::VerneMq | HttpFormat::Auto) {
-                request = request.header("vernemq-hook", "auth_on_register");
-            }
-            if self.body_encoding == HttpBody::Json {
-                return request.send_json(fields);
-            }
-            let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-            request
-                .send_form(fields.iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| (name, text(value))))
-        };
-        let response = match send() {
-            // Retry once, because the service may close an idle connection just as it is reused.
-            Err(ureq::Error::Io(error)) if matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) => {
-                send()
-            }
-            response => response,
-        };
-        http::read_response(response, &self.url, MAX_RESPONSE_BYTES)
-    }
 }
 
 #[cfg(test)]

@@ -31,13 +31,13 @@ fn start_service(answer: &'static str) -> (String, Arc<AtomicUsize>) {
     (url, requests)
 }
 
-fn new_callout(url: &str) -> Callout {
+fn new_callout(url: &str, clock: &Clock) -> Callout {
     let settings = nightjar_config::internal::Auth {
         http_url: Some(url.to_owned()),
         http_timeout: Duration::from_millis(500),
         ..nightjar_config::internal::Auth::default()
     };
-    Callout::new(&settings, None).unwrap().unwrap()
+    Callout::new(AuthMethod::Http, &settings, clock, None).unwrap().unwrap()
 }
 
 fn credentials_with_password<'a>(password: &'a [u8]) -> Credentials<'a> {
@@ -55,8 +55,11 @@ fn credentials_with_password<'a>(password: &'a [u8]) -> Credentials<'a> {
 
 async fn authenticate_password(callout: &Callout, password: &[u8], clock: &Clock) -> Result<MethodResult, Denied> {
     let throttle = Arc::new(Throttle::new(&nightjar_config::internal::Auth::default(), clock.clone(), None));
-    let guess = throttle.begin_attempt(LoginSource { address: None, certificate: None, client_id: "" }, None, None);
-    callout.authenticate(&credentials_with_password(password), &ConnectionDetails::default(), &guess, clock).await
+    let mut guess = throttle.begin_attempt(LoginSource { address: None, certificate: None, client_id: "" }, None, None);
+    let verifier = PasswordVerifier::new(&config::Auth::default(), clock.clone(), None).unwrap();
+    callout
+        .authenticate(&credentials_with_password(password), &ConnectionDetails::default(), &mut guess, &verifier)
+        .await
 }
 
 #[tokio::test]
@@ -65,7 +68,7 @@ async fn verdicts_of_the_service_are_cached() {
     let body = r#"{"allow":true,"groups":["ops"],"publish":["up/#"],"expires_in":60}"#;
     let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
     let (url, requests) = start_service(answer.leak());
-    let callout = new_callout(&url);
+    let callout = new_callout(&url, &clock);
     for _ in 0..3 {
         let MethodResult::Accepted(identity) = authenticate_password(&callout, b"pw", &clock).await.unwrap() else {
             panic!("the service allows it")
@@ -98,7 +101,7 @@ async fn only_a_valid_response_authenticates() {
         ("garbage", false, false, false),
     ] {
         let (url, _) = start_service(answer);
-        let result = authenticate_password(&new_callout(&url), b"canary", &clock).await;
+        let result = authenticate_password(&new_callout(&url, &clock), b"canary", &clock).await;
         assert_eq!(matches!(result, Ok(MethodResult::Accepted(_))), yes, "{answer}");
         assert_eq!(matches!(result, Ok(MethodResult::Rejected(_))), no, "{answer}");
         assert_eq!(matches!(result, Ok(MethodResult::Unknown(_))), unknown, "{answer}");
@@ -107,6 +110,6 @@ async fn only_a_valid_response_authenticates() {
         }
     }
     let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let result = authenticate_password(&new_callout(&format!("http://{gone}/")), b"pw", &clock).await;
+    let result = authenticate_password(&new_callout(&format!("http://{gone}/"), &clock), b"pw", &clock).await;
     assert!(matches!(result, Err(Denied::Unavailable(_))));
 }

@@ -1,11 +1,12 @@
 //! Every hash format that a password can be verified against, including those that Nightjar never writes.
 
 use super::{Hash, MAX_HASH_ITERATIONS, UNKNOWN_FORMAT_ERROR, decode_base64};
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{GeneralPurpose, STANDARD, STANDARD_NO_PAD};
 use ring::pbkdf2;
 use std::num::NonZeroU32;
 
-/// A password hash: a [`Hash`], bcrypt (`$2a$`, `$2b$`, `$2y$`), or mosquitto-go-auth's `PBKDF2$…`.
+/// A password hash: a [`Hash`], bcrypt (`$2a$`, `$2b$`, `$2y$`), or mosquitto-go-auth's `PBKDF2$…` and
+/// `$pbkdf2-sha512$…`.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct StoredHash(HashFormat);
@@ -14,7 +15,13 @@ pub struct StoredHash(HashFormat);
 enum HashFormat {
     Native(Hash),
     Bcrypt(String),
-    GoAuth { algorithm: pbkdf2::Algorithm, iterations: NonZeroU32, salt: String, hash: Vec<u8> },
+    /// The password is correct if it matches with any of the `salts`.
+    Pbkdf2 {
+        algorithm: pbkdf2::Algorithm,
+        iterations: NonZeroU32,
+        salts: Vec<Vec<u8>>,
+        hash: Vec<u8>,
+    },
 }
 
 impl std::fmt::Debug for StoredHash {
@@ -50,13 +57,11 @@ impl StoredHash {
                     "sha256" => pbkdf2::PBKDF2_HMAC_SHA256,
                     _ => return Err("expected sha512 or sha256 after PBKDF2$"),
                 };
-                let iterations = iterations.parse().ok().filter(|count: &NonZeroU32| count.get() <= MAX_HASH_ITERATIONS);
-                let iterations = iterations.ok_or("expected 1 to 10,000,000 iterations")?;
-                let hash = decode_base64(&STANDARD, hash)?;
-                if !(16..=256).contains(&hash.len()) {
-                    return Err("expected a hash of 16 to 256 bytes");
-                }
-                Ok(Self(HashFormat::GoAuth { algorithm, iterations, salt: salt.to_owned(), hash }))
+                Self::go_auth(algorithm, iterations, &STANDARD, salt, hash)
+            }
+            ["", "pbkdf2-sha512", parameters, salt, hash] => {
+                let iterations = parameters.split(',').find_map(|parameter| parameter.strip_prefix("i="));
+                Self::go_auth(pbkdf2::PBKDF2_HMAC_SHA512, iterations.unwrap_or_default(), &STANDARD_NO_PAD, salt, hash)
             }
             _ => Hash::parse(text).map(Self::from).map_err(|error| match error {
                 UNKNOWN_FORMAT_ERROR => {
@@ -67,17 +72,41 @@ impl StoredHash {
         }
     }
 
+    fn go_auth(
+        algorithm: pbkdf2::Algorithm,
+        iterations: &str,
+        base64: &GeneralPurpose,
+        salt: &str,
+        hash: &str,
+    ) -> Result<Self, &'static str> {
+        // Try the salt as base64 and as plain text: its encoding is a go-auth setting, which the hash does not record.
+        let salts = decode_base64(base64, salt).into_iter().chain([salt.into()]).collect();
+        Self::pbkdf2(algorithm, iterations.parse().unwrap_or(0), salts, decode_base64(base64, hash)?)
+    }
+
+    /// A PBKDF2 hash from its parts.
+    pub(crate) fn pbkdf2(
+        algorithm: pbkdf2::Algorithm,
+        iterations: u32,
+        salts: Vec<Vec<u8>>,
+        hash: Vec<u8>,
+    ) -> Result<Self, &'static str> {
+        let iterations = NonZeroU32::new(iterations).filter(|count| count.get() <= MAX_HASH_ITERATIONS);
+        let iterations = iterations.ok_or("expected 1 to 10,000,000 iterations")?;
+        if !(16..=256).contains(&hash.len()) {
+            return Err("expected a hash of 16 to 256 bytes");
+        }
+        Ok(Self(HashFormat::Pbkdf2 { algorithm, iterations, salts, hash }))
+    }
+
     /// Whether `password` matches this hash. The time that the check takes depends on the hash's cost parameters.
     #[must_use]
     pub fn verify(&self, password: &[u8]) -> bool {
         match &self.0 {
             HashFormat::Native(hash) => hash.verify(password),
             HashFormat::Bcrypt(text) => bcrypt::verify(password, text).unwrap_or(false),
-            HashFormat::GoAuth { algorithm, iterations, salt, hash } => {
-                // Try the salt as base64 and as plain text: its encoding is a go-auth setting, which the hash does not
-                // record.
-                let matches = |salt: &[u8]| pbkdf2::verify(*algorithm, *iterations, salt, password, hash).is_ok();
-                decode_base64(&STANDARD, salt).is_ok_and(|salt| matches(&salt)) || matches(salt.as_bytes())
+            HashFormat::Pbkdf2 { algorithm, iterations, salts, hash } => {
+                salts.iter().any(|salt| pbkdf2::verify(*algorithm, *iterations, salt, password, hash).is_ok())
             }
         }
     }
@@ -110,6 +139,7 @@ mod tests {
             &BCRYPT_TEST_HASH.replace("$2b", "$2y"),
             PBKDF2_TEST_HASHES[0],
             PBKDF2_TEST_HASHES[1],
+            "$pbkdf2-sha512$i=100,l=32$c2FsdA$YFYvFQMCJFMlv7DspQaLVvSMduPUKhGY2ZjRz7/ixt4",
         ] {
             let hash = StoredHash::parse(text).expect(text);
             assert!(hash.verify(b"secret") && !hash.verify(b"Secret"), "{text}");

@@ -1,0 +1,312 @@
+//! Finds a client's accounts in the tables of EMQX, VerneMQ or mosquitto-go-auth.
+
+use super::acl::{GO_AUTH_ACCESSES, Permissions};
+use super::connections::{Failure, Source};
+use super::password::{HashScheme, PasswordCheck};
+use super::placeholders::{Client, Placeholder};
+use super::query::{CLIENT_ID_COLUMN, Dialect, NAME_COLUMN, Query, USER_COLUMN};
+use super::{Account, MAX_ROWS};
+use crate::permissions::is_superuser;
+use crate::{FileError, Identity, fingerprint};
+use nightjar_config::internal::{self as config, AuthMethod, SqlFormat};
+use nightjar_policy::Grants;
+use std::sync::Arc;
+
+pub(super) const NO_TLS_ERROR: &str =
+    "the server does not support TLS: enable it there, or add ?sslmode=disable to the URL";
+
+const LOGIN_KEY: &str = "auth.sql_login_query";
+const ACL_KEY: &str = "auth.sql_acl_query";
+const EMQX_LOGIN_QUERY: &str =
+    "SELECT password_hash, salt, is_superuser FROM mqtt_user WHERE username = ${username} LIMIT 1";
+/// Selects all columns, because `qos` and `retain` are optional, and omitting them would widen a rule.
+const EMQX_ACL_QUERY: &str = "SELECT * FROM mqtt_acl WHERE username = ${username}";
+const VERNEMQ_LOGIN_QUERY: &str = "SELECT username, client_id, password, publish_acl, subscribe_acl FROM vmq_auth_acl \
+    WHERE mountpoint = ${mountpoint} AND (client_id = ${clientid} OR client_id = '*') AND username = ${username}";
+
+/// A row with its column names in lower case, and its values as text.
+pub(super) struct Row(pub(super) Vec<(String, Option<Vec<u8>>)>);
+
+impl Row {
+    fn get(&self, column: &str) -> Option<&[u8]> {
+        self.0.iter().find(|(name, _)| name == column)?.1.as_deref()
+    }
+
+    fn text(&self, column: &str) -> Option<&str> {
+        std::str::from_utf8(self.get(column)?).ok()
+    }
+
+    /// The value of the first of `columns` that the query has returned.
+    fn require(&self, key: &str, columns: &[&str]) -> Result<Option<&[u8]>, Failure> {
+        let found = columns.iter().find(|column| self.0.iter().any(|(name, _)| name == *column));
+        found.map(|column| self.get(column)).ok_or_else(|| {
+            let names = self.0.iter().map(|(name, _)| name.as_str()).filter(|name| !name.starts_with("nightjar_"));
+            let (wanted, found) = (columns.join(" or "), names.collect::<Vec<_>>().join(", "));
+            Failure::Query(format!("{key}: expected a column named {wanted}, found {found}; rename it with AS"))
+        })
+    }
+
+    fn first(&self) -> Option<&[u8]> {
+        self.0.first()?.1.as_deref()
+    }
+}
+
+/// The protocol of an SQL server.
+pub(super) trait Driver: Send + Sync {
+    const DIALECT: Dialect;
+    type Connection: Send;
+
+    async fn connect(&self, host: &str, port: u16) -> Result<Self::Connection, String>;
+
+    async fn query(
+        connection: &mut Self::Connection,
+        query: &Query,
+        values: &[Option<&str>],
+    ) -> Result<Vec<Row>, Failure>;
+
+    /// See [`Source::cancel`].
+    async fn cancel(_: &Self::Connection) {}
+}
+
+/// The rest of the result is unread, so the connection cannot be used again.
+pub(super) fn too_many_rows() -> Failure {
+    Failure::Connection(format!("the query returned more than {MAX_ROWS} rows"))
+}
+
+pub(super) struct Sql<D> {
+    driver: D,
+    format: SqlFormat,
+    hashes: HashScheme,
+    login: Query,
+    acl: Option<Query>,
+    superuser: Option<Query>,
+}
+
+impl<D: Driver> Sql<D> {
+    pub(super) fn new(settings: &config::Auth, driver: D) -> Result<Self, FileError> {
+        let format = settings.sql_format;
+        let invalid = |key, text: &str| FileError { key, text: text.to_owned() };
+        let login = match (settings.sql_login_query.as_deref(), format) {
+            (Some(text), _) => text,
+            (None, SqlFormat::Emqx) => EMQX_LOGIN_QUERY,
+            (None, SqlFormat::VerneMq) => VERNEMQ_LOGIN_QUERY,
+            (None, SqlFormat::GoAuth) => return Err(invalid(LOGIN_KEY, "go-auth has no default: copy its userquery")),
+        };
+        let acl = match (settings.sql_acl_query.as_deref(), format) {
+            (None, SqlFormat::Emqx) => Some(EMQX_ACL_QUERY),
+            (Some("none") | None, _) => None,
+            (Some(_), SqlFormat::VerneMq) => return Err(invalid(ACL_KEY, "VerneMQ's login query returns the ACLs")),
+            (text, _) => text,
+        };
+        let checked = |key, query: Result<Query, String>| match query {
+            Ok(query)
+                if query.parameters.contains(&Placeholder::Access) && (key, format) != (ACL_KEY, SqlFormat::GoAuth) =>
+            {
+                Err(invalid(key, "only the ACL query of sql_format = \"go-auth\" has a second positional parameter"))
+            }
+            query => query.map_err(|text| FileError { key, text }),
+        };
+        let optional = |key, text: Option<&str>| text.map(|text| checked(key, Query::new(key, text, D::DIALECT)));
+        Ok(Self {
+            driver,
+            format,
+            hashes: HashScheme::new(settings),
+            login: checked(LOGIN_KEY, Query::for_login(LOGIN_KEY, login, D::DIALECT))?,
+            acl: optional(ACL_KEY, acl).transpose()?,
+            superuser: optional("auth.sql_superuser_query", settings.sql_superuser_query.as_deref()).transpose()?,
+        })
+    }
+
+    async fn run(
+        connection: &mut D::Connection,
+        query: &Query,
+        client: &Client,
+        access: u8,
+    ) -> Result<Vec<Row>, Failure> {
+        let value = |placeholder: &Placeholder| match placeholder {
+            Placeholder::Access => Some(access.to_string().into()),
+            other => client.value(*other),
+        };
+        let values: Vec<_> = query.parameters.iter().map(value).collect();
+        let values: Vec<_> = values.iter().map(Option::as_deref).collect();
+        // An error of the server can quote a parameter.
+        let describe = |why: String| match client.value(Placeholder::Password) {
+            Some(password) => format!("{}: {}", query.key, why.replace(&*password, "***")),
+            None => format!("{}: {why}", query.key),
+        };
+        D::query(connection, query, &values).await.map_err(|failure| match failure {
+            Failure::Connection(why) => Failure::Connection(describe(why)),
+            Failure::Query(why) => Failure::Query(describe(why)),
+        })
+    }
+
+    async fn account(
+        &self,
+        connection: &mut D::Connection,
+        row: &Row,
+        client: &Client,
+        password: Option<&[u8]>,
+    ) -> Result<Account, Failure> {
+        let hash = match self.format {
+            SqlFormat::GoAuth => row.first(),
+            _ => row.require(LOGIN_KEY, &["password_hash", "password"])?,
+        };
+        let name_columns = [USER_COLUMN, "username", NAME_COLUMN];
+        if row.require(LOGIN_KEY, &name_columns).is_err() {
+            let why = "cannot tell which column has the user name: return that column AS username";
+            return Err(Failure::Query(format!("{LOGIN_KEY}: {why}")));
+        }
+        let Some(name) = name_columns.iter().find_map(|column| row.text(column).filter(|name| !name.is_empty())) else {
+            return Ok(Account::unusable("the row has no user name"));
+        };
+        if row.get(CLIENT_ID_COLUMN).is_some_and(|stored| stored != client.id.as_bytes()) {
+            return Ok(Account::unusable("the client ID is not spelled exactly as in the row"));
+        }
+        let Some(hash) = hash.filter(|hash| !hash.is_empty()) else {
+            return Ok(Account::unusable("the row has no password"));
+        };
+        let salt = row.get("salt").unwrap_or_default();
+        let password = match password {
+            Some(password) => self.check_password(connection, hash, salt, password).await?,
+            None => PasswordCheck::Wrong(String::new()),
+        };
+        let mut identity = self.permissions(connection, row, &client.named(name)).await?;
+        if let Ok(identity) = &mut identity {
+            identity.user = Some(name.into());
+            if let Some(client_id) = row.text("clientid_override").filter(|id| !id.is_empty()) {
+                identity.assignment_mut().client_id = Some(client_id.into());
+            }
+        }
+        Ok(Account { fingerprint: fingerprint(&[name.as_bytes(), hash, salt]), password, identity })
+    }
+
+    async fn check_password(
+        &self,
+        connection: &mut D::Connection,
+        hash: &[u8],
+        salt: &[u8],
+        password: &[u8],
+    ) -> Result<PasswordCheck, Failure> {
+        let why = match self.hashes.check(hash, salt, password) {
+            Ok(check) => return Ok(check),
+            Err(why) => why,
+        };
+        if (self.format, D::DIALECT) != (SqlFormat::VerneMq, Dialect::Postgres) {
+            return Ok(PasswordCheck::Wrong(why));
+        }
+        // VerneMQ uses pgcrypto, which has more hash formats than the broker.
+        let query = Query { key: LOGIN_KEY, text: "SELECT crypt($1, $2) = $2".to_owned(), parameters: Vec::new() };
+        let values = [password, hash].map(|value| std::str::from_utf8(value).ok());
+        Ok(match D::query(connection, &query, &values).await {
+            Ok(rows) if rows.first().and_then(Row::first) == Some(b"true") => PasswordCheck::Correct,
+            Ok(_) => PasswordCheck::Wrong("wrong password (compared by PostgreSQL's crypt)".to_owned()),
+            Err(Failure::Query(_)) => PasswordCheck::Wrong(why),
+            Err(lost) => return Err(lost),
+        })
+    }
+
+    /// An identity with the client's permissions. The inner error is a mistake in the client's own rows.
+    async fn permissions(
+        &self,
+        connection: &mut D::Connection,
+        row: &Row,
+        client: &Client,
+    ) -> Result<Result<Identity, String>, Failure> {
+        let is_set = |flag: Option<&[u8]>| is_superuser(&String::from_utf8_lossy(flag.unwrap_or_default()).into());
+        let mut is_superuser = self.format == SqlFormat::Emqx && is_set(row.get("is_superuser"));
+        if let Some(query) = self.superuser.as_ref().filter(|_| !is_superuser) {
+            is_superuser = is_set(Self::run(connection, query, client, 0).await?.first().and_then(Row::first));
+        }
+        if is_superuser {
+            return Ok(Ok(Identity { grants: Some(Arc::new(Grants::superuser())), ..Identity::default() }));
+        }
+        let mut permissions = Permissions::new(AuthMethod::Sql.name(), client);
+        let added = match (self.format, &self.acl) {
+            (SqlFormat::VerneMq, _) => add_vernemq_row(&mut permissions, row)?,
+            (_, None) => return Ok(Ok(Identity::default())),
+            (SqlFormat::Emqx, Some(query)) => {
+                add_emqx_rows(&mut permissions, &Self::run(connection, query, client, 0).await?)?
+            }
+            (SqlFormat::GoAuth, Some(query)) => {
+                let mut added = Ok(());
+                for (access, _) in GO_AUTH_ACCESSES {
+                    let rows = Self::run(connection, query, client, access).await?;
+                    added = added.and_then(|()| add_go_auth_rows(&mut permissions, access, &rows));
+                }
+                added
+            }
+        };
+        Ok(added.map(|()| {
+            let mut identity = Identity { grants: Some(Arc::new(permissions.grants)), ..Identity::default() };
+            if permissions.max_payload_bytes.is_some() {
+                identity.assignment_mut().max_packet_size = permissions.max_payload_bytes;
+            }
+            identity
+        }))
+    }
+}
+
+fn add_emqx_rows(permissions: &mut Permissions<'_>, rows: &[Row]) -> Result<Result<(), String>, Failure> {
+    for column in ["permission", "action", "topic"] {
+        rows.first().map(|row| row.require(ACL_KEY, &[column])).transpose()?;
+    }
+    Ok((1..).zip(rows).try_for_each(|(number, row)| {
+        let field = |(name, value): &(String, Option<Vec<u8>>)| {
+            (name.clone(), value.as_deref().map(String::from_utf8_lossy).into())
+        };
+        let place = row.text("id").map_or_else(|| format!("ACL row {number}"), |id| format!("ACL row with id {id}"));
+        permissions.add_emqx_rule(&place, row.0.iter().map(field).collect())
+    }))
+}
+
+fn add_vernemq_row(permissions: &mut Permissions<'_>, row: &Row) -> Result<Result<(), String>, Failure> {
+    permissions.grants.make_exclusive();
+    let mut added = Ok(());
+    for column in ["publish_acl", "subscribe_acl"] {
+        if let Some(json) = row.require(LOGIN_KEY, &[column])?.filter(|json| !json.is_empty()) {
+            added = added.and_then(|()| permissions.add_vernemq_acl(column, json));
+        }
+    }
+    Ok(added)
+}
+
+fn add_go_auth_rows(permissions: &mut Permissions<'_>, access: u8, rows: &[Row]) -> Result<(), String> {
+    let filters = rows.iter().filter_map(Row::first).filter(|filter| !filter.is_empty());
+    // The order of rules that only allow has no meaning, and the server may change it.
+    let filters: std::collections::BTreeSet<_> = filters.map(String::from_utf8_lossy).collect();
+    filters.iter().try_for_each(|filter| permissions.add_go_auth_filter("ACL row", access, filter))
+}
+
+impl<D: Driver> Source for Sql<D> {
+    type Connection = D::Connection;
+
+    async fn connect(&self, host: &str, port: u16) -> Result<D::Connection, String> {
+        self.driver.connect(host, port).await
+    }
+
+    async fn look_up(
+        &self,
+        connection: &mut D::Connection,
+        client: &Client,
+        password: Option<&[u8]>,
+    ) -> Result<Vec<Account>, Failure> {
+        let mut rows = Self::run(connection, &self.login, client, 0).await?;
+        // VerneMQ tries the client's own row, and then the row for any client ID.
+        let is_vernemq = self.format == SqlFormat::VerneMq;
+        rows.sort_by_key(|row| is_vernemq && row.text("client_id") == Some("*"));
+        let mut accounts = Vec::new();
+        for row in rows.iter().take(if is_vernemq { 2 } else { 1 }) {
+            accounts.push(self.account(connection, row, client, password).await?);
+        }
+        Ok(accounts)
+    }
+
+    async fn cancel(&self, connection: &D::Connection) {
+        D::cancel(connection).await;
+    }
+
+    fn needs_password(&self) -> bool {
+        let mut queries = [&self.acl, &self.superuser].into_iter().flatten().chain([&self.login]);
+        queries.any(|query| query.parameters.contains(&Placeholder::Password))
+    }
+}
