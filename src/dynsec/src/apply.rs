@@ -196,14 +196,25 @@ impl State {
         if list.is_malformed { Err(malformed) } else { Ok(held) }
     }
 
-    fn create_user(&mut self, name: Arc<str>, details: UserDetails, concerned: &mut Concerned) -> CommandOutcome {
-        if self.users.contains_key(&name) {
+    /// Checks whether a user could be created.
+    #[doc(hidden)]
+    pub fn check_new_user(&self, name: &str, details: &UserDetails) -> Result<(), Refusal> {
+        self.roles_and_groups_of_new_user(name, details).map(drop)
+    }
+
+    fn roles_and_groups_of_new_user(&self, name: &str, details: &UserDetails) -> Result<[Vec<Held>; 2], Refusal> {
+        if self.users.contains_key(name) {
             return Err(Refusal::exists("Client already exists"));
         }
         let roles =
             details.roles.as_ref().map(|list| self.find_roles(list, Refusal::MALFORMED_ROLE_LIST)).transpose()?;
         let groups =
             details.groups.as_ref().map(|list| self.find_groups(list, Refusal::GROUP_NOT_FOUND)).transpose()?;
+        Ok([roles, groups].map(Option::unwrap_or_default))
+    }
+
+    fn create_user(&mut self, name: Arc<str>, details: UserDetails, concerned: &mut Concerned) -> CommandOutcome {
+        let [roles, groups] = self.roles_and_groups_of_new_user(&name, &details)?;
         let user = User {
             id: self.allocate_id(),
             name: Arc::clone(&name),
@@ -212,8 +223,8 @@ impl State {
             texts: Texts { name: details.text_name, description: details.text_description },
             disabled: details.disabled.unwrap_or(false),
             expires: details.expires.flatten(),
-            roles: roles.unwrap_or_default(),
-            groups: groups.unwrap_or_default(),
+            roles,
+            groups,
         };
         self.put_user(user);
         // A client may have logged in under this name by another method, and the new user changes its rights.

@@ -86,6 +86,20 @@ impl Directory {
         Applied { request, outcomes, concerned, audit, told }
     }
 
+    /// Like [`Self::apply`], but refuses all commands if any of the new users cannot be created.
+    #[doc(hidden)]
+    pub fn add_users(&self, request: u64, commands: Vec<Command>) -> Applied {
+        let checked = commands.iter().try_for_each(|command| match command {
+            Command::CreateUser(name, details) => self.read().check_new_user(name, details),
+            _ => Ok(()),
+        });
+        let Err(refusal) = checked else { return self.apply(request, commands) };
+        let (audit, mut outcomes) = (Audit::from_request(&commands), vec![Err(refusal); commands.len()]);
+        // The first command names the sender.
+        outcomes[0] = Ok(());
+        Applied { request, outcomes, concerned: Concerned::default(), audit, told: Vec::new() }
+    }
+
     /// Registers queries to answer when this node applies `request`, each after the given number of commands. The
     /// request thus needs only one log entry, and each query sees exactly the changes before it. An empty list cancels
     /// the registration.

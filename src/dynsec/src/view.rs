@@ -117,6 +117,24 @@ struct Connection {
 }
 
 impl UserView {
+    /// A user that dynamic security does not manage.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unmanaged(username: Arc<str>, connections: &UserConnections) -> Self {
+        let addresses = connections.get(&*username).into_iter().flatten();
+        Self {
+            clientid: None,
+            connections: addresses.map(|address| Connection { address: address.clone() }).collect(),
+            disabled: false,
+            expires: None,
+            groups: Vec::new(),
+            roles: Vec::new(),
+            textdescription: None,
+            textname: None,
+            username,
+        }
+    }
+
     pub(crate) fn from_user(user: &User, names: &NamesById, connections: &UserConnections) -> Self {
         let mut view = Self {
             clientid: user.client_id.clone(),

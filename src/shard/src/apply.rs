@@ -221,6 +221,9 @@ impl Shard {
             Op::ChangeUsers { request, commands } => {
                 effects.push(Effect::UsersChanged(Box::new(self.users.apply(request, commands))));
             }
+            Op::AddUsers { request, commands } => {
+                effects.push(Effect::UsersChanged(Box::new(self.users.directory.add_users(request, commands))));
+            }
         }
     }
 

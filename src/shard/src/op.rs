@@ -642,4 +642,11 @@ pub enum Op {
         /// The sequences of the messages. In a stream, the older messages of their topics must be erased first.
         sequences: Vec<u64>,
     },
+    /// Like [`Op::ChangeUsers`], but applies nothing if any of the users cannot be created.
+    AddUsers {
+        /// A random ID with which the requesting node recognizes the result.
+        request: u64,
+        /// The sender, and the commands that create users with different names.
+        commands: Vec<Command>,
+    },
 }

@@ -52,6 +52,8 @@ features! {
     SnapshotsInPlace = 6, "replacing a node whose disk is more than a third full";
     Erasure = 6, "erasing topics from streams";
     MonitorRole = 6, "accounts and API keys with the role monitor";
+    Bans = 6, "bans and limits of single devices";
+    UserImports = 6, "imports of users from CSV files";
 }
 
 impl Feature {
@@ -153,7 +155,7 @@ impl Op {
             | Self::TrimLog { .. }
             | Self::QueueFromStream { .. }
             | Self::RequeueIf { .. } => 5,
-            Self::CountOverflow { .. } | Self::Erase { .. } => 6,
+            Self::CountOverflow { .. } | Self::Erase { .. } | Self::AddUsers { .. } => 6,
             Self::ActivateProtocol { version } => *version,
         }
     }

@@ -57,7 +57,9 @@ impl Op {
             Self::Subscribe { subscriptions, .. } => {
                 FIXED_OP_BYTES + subscriptions.iter().map(|subscription| subscription.filter.len() + 128).sum::<usize>()
             }
-            Self::ChangeUsers { commands, .. } => FIXED_OP_BYTES + commands.iter().map(Command::weight).sum::<usize>(),
+            Self::ChangeUsers { commands, .. } | Self::AddUsers { commands, .. } => {
+                FIXED_OP_BYTES + commands.iter().map(Command::weight).sum::<usize>()
+            }
             Self::Attach { client_id, will, .. } => {
                 FIXED_OP_BYTES + client_id.len() + will.as_ref().map_or(0, |will| will.message.size())
             }

@@ -380,6 +380,7 @@ impl NaiveShard {
             | Op::CountMissed { .. }
             | Op::CountOverflow { .. }
             | Op::Erase { .. }
+            | Op::AddUsers { .. }
             | Op::SetBridgeOptions { .. }
             | Op::Requeue { .. }
             | Op::RemoveDeadLetters { .. } => unreachable!("see rules/dead_letters.rs"),

@@ -193,3 +193,19 @@ fn users_are_kept_until_a_snapshot_replaces_them() {
     fixture.shard.swap(&mut other.shard);
     assert!(!may_publish());
 }
+
+/// Another administrator may create one of the users between the preview and the import.
+#[test]
+fn add_users_creates_all_users_or_none() {
+    let create = |name: &str| Command::CreateUser(name.into(), Box::default());
+    let mut fixture = Fixture::new();
+    let mut names_after = |op| {
+        fixture.apply(op);
+        fixture.checkpoint();
+        fixture.reload();
+        Vec::from_iter(fixture.shard.directory().read().users().map(|user| user.name.to_string()))
+    };
+    assert_eq!(names_after(Op::ChangeUsers { request: 1, commands: vec![Command::Switch(true), create("b")] }), ["b"]);
+    assert_eq!(names_after(Op::AddUsers { request: 2, commands: vec![create("a"), create("b"), create("c")] }), ["b"]);
+    assert_eq!(names_after(Op::AddUsers { request: 3, commands: vec![create("a"), create("c")] }), ["a", "b", "c"]);
+}
