@@ -149,6 +149,8 @@ impl Access {
             AuthMethod::Password | AuthMethod::Scram => method == LoginMethod::Password,
             AuthMethod::Jwt => method == LoginMethod::Jwt,
             AuthMethod::Http => method == LoginMethod::Http,
+            AuthMethod::Sql => method == LoginMethod::Sql,
+            AuthMethod::Ldap => method == LoginMethod::Ldap,
             AuthMethod::Dynsec => false,
         };
         AuthMethod::ALL.into_iter().filter(belongs).any(|offered| self.auth.offers_method(offered, None))

@@ -11,7 +11,7 @@ use crate::reporting::{ClientEvent, report};
 use crate::session::takeover::AttachedSession;
 use crate::session::{shard_replacement, takeover};
 use crate::slow_subscribers::WatchedQueue;
-use crate::{Broker, dynsec, groups, routes, stats, stream_catalog};
+use crate::{Broker, bans, dynsec, groups, routes, stats, stream_catalog};
 use nightjar_base::internal::Owner;
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::topic::is_shared;
@@ -305,7 +305,10 @@ impl EffectHandler for EffectApplier {
                 Effect::Recorded { stream, offset, message } => {
                     self.broker.stream_catalog.watchers.announce(stream, offset, message.topic_bytes());
                 }
-                Effect::RecordsChanged(keys) => stream_catalog::on_records_changed(&self.broker, &keys),
+                Effect::RecordsChanged(keys) => {
+                    stream_catalog::on_records_changed(&self.broker, &keys);
+                    bans::on_records_changed(&self.broker, &keys);
+                }
                 Effect::UsersChanged(applied) => dynsec::on_users_changed(&self.broker, *applied),
                 Effect::InboundReleased { session, packet_id } if !self.broker.cluster.is_standalone() => {
                     let id = PublicationId { session: (shard, session), number: packet_id.into() };
@@ -328,6 +331,7 @@ impl EffectHandler for EffectApplier {
         enforce::on_shard_replaced(&self.broker, shard);
         groups::on_shard_replaced(&self.broker, shard, &mut self.pending_ops);
         stream_catalog::reload_catalog(&self.broker);
+        bans::reload(&self.broker);
         self.broker.stream_catalog.watchers.wake_all();
     }
 

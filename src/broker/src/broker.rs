@@ -8,6 +8,7 @@ use crate::access::Access;
 use crate::admin_data::consoles::ConsoleObservers;
 use crate::apply_effects::EffectApplier;
 use crate::backlog_reader::pins::PendingPins;
+use crate::bans::{self, Bans};
 use crate::cluster::Cluster;
 use crate::cluster::api::ClusterHandle;
 use crate::connection::unfinished::UnfinishedPackets;
@@ -83,6 +84,7 @@ pub struct Broker {
     pub(crate) credential_checks: CredentialChecks,
     pub(crate) pending_pins: PendingPins,
     pub(crate) dynsec: DynamicSecurity,
+    pub(crate) bans: Bans,
     pub(crate) rights_update_locks: RightsUpdateLocks,
     pub(crate) edits: Edits,
     pub(crate) resource_pressure: ResourcePressure,
@@ -163,6 +165,7 @@ impl Broker {
             credential_checks: CredentialChecks::default(),
             pending_pins: PendingPins::default(),
             dynsec,
+            bans: Bans::default(),
             rights_update_locks: RightsUpdateLocks::default(),
             edits: Edits::default(),
             resource_pressure: ResourcePressure::default(),
@@ -199,6 +202,7 @@ impl Broker {
         });
         (0..broker.store.shard_count()).for_each(|shard| stored::load_subscribers_and_routes(&broker, ShardId(shard)));
         stream_catalog::reload_catalog(&broker);
+        bans::reload(&broker);
         // A host without a battery-backed clock boots in 1970. Timestamps and deadlines from that time would all be
         // overdue once the clock is set.
         broker.clock.continue_if_unset(retention::clock::load(&broker));

@@ -70,7 +70,7 @@ impl DisconnectCause {
             Self::Closed | Self::Io(_) => "tcp_closed",
             Self::KeepAlive => "keepalive_timeout",
             Self::ClosedByBroker(Close::TakenOver) => "takenover",
-            Self::ClosedByBroker(Close::Kicked) => "kicked",
+            Self::ClosedByBroker(Close::Kicked | Close::Banned) => "kicked",
             Self::Violation(ReasonCode::NotAuthorized, _)
             | Self::ClosedByBroker(Close::Revoked | Close::Expired | Close::RightsChanged) => "not_authorized",
             Self::LimitReached(_)
@@ -119,6 +119,7 @@ impl DisconnectCause {
                 CloseReason::Expired => "the client's credentials have expired",
                 CloseReason::RightsChanged => "the client's user, roles or groups have changed",
                 CloseReason::Kicked => "disconnected by an operator",
+                CloseReason::Banned => "banned by an operator",
                 CloseReason::NoQuorum => "this node is temporarily unable to acknowledge messages",
                 CloseReason::Draining => DRAINING.message,
             }

@@ -314,13 +314,16 @@ impl Incidents {
                 | ConnectRefused::Io(_)
                 | ConnectRefused::Transport(AcceptError::Io(_) | AcceptError::Closed)
         );
-        // The node's own alerts report these conditions, and end with them.
-        let is_node_unavailable = matches!(refusal.alert_category(), Cause::NoQuorum | Cause::Maintenance)
-            || matches!(refusal, ConnectRefused::ForClient { error: CLIENT_DISCONNECTED, .. });
+        // The node's own alerts report these conditions, and end with them. A ban is intended, and needs no attention.
+        let needs_no_alert = matches!(refusal.alert_category(), Cause::NoQuorum | Cause::Maintenance)
+            || matches!(
+                refusal,
+                ConnectRefused::ForClient { error: CLIENT_DISCONNECTED, .. } | ConnectRefused::Banned { .. }
+            );
         self.refused_connections.lock().record(
             &address_without_port(address),
             &incident,
-            (!is_probe && !is_node_unavailable).then_some(Trouble::Connect),
+            (!is_probe && !needs_no_alert).then_some(Trouble::Connect),
         );
     }
 

@@ -25,6 +25,7 @@
 //! | `disconnect`, `registry`, `drain` | disconnect causes; connected clients; moving clients to other nodes |
 //! | `events` | collects client events |
 //! | `incidents`, `users` | recent refusals, drops and disconnections; the shared state of dynamic security |
+//! | `bans`, `login_refresh` | bans and limits of single devices; checks logins from a database again |
 //! | `reporting` | passes each client event to the log, the trace, `incidents` and `events` |
 //! | `notices` | topics that are accepted, but probably do not do what their clients expect |
 //! | `routes`, `retained` | subscriptions; retained messages in the store |
@@ -58,6 +59,7 @@ mod access;
 mod admin_data;
 mod apply_effects;
 mod backlog_reader;
+mod bans;
 mod births;
 mod broker;
 mod catch_up;
@@ -85,6 +87,7 @@ mod incidents;
 pub mod inspect;
 mod limits;
 mod listener;
+mod login_refresh;
 mod loops;
 mod message;
 mod names;
@@ -156,6 +159,7 @@ pub use nightjar_proposals::{Forwarded, Publication};
 pub mod internal {
     pub use crate::admin_data::audit::{AuditEntry, AuditLog, AuditResult, UserChange, user_changes};
     pub use crate::admin_data::consoles::{ConsoleObserverGuard, ConsolePublish};
+    pub use crate::bans::table::{Ban, BanTarget};
     pub use crate::catch_up::CatchUpStatus;
     pub use crate::commit::CommitError;
     pub use crate::consumer::{Consumer, QueuePage, Start};

@@ -60,6 +60,8 @@ pub(crate) enum ConnectRefused {
     ForClient { client_id: String, error: ConnectError },
     #[error("{reason}, client {client_id:?}, user {user:?}")]
     Denied { client_id: String, user: String, cause: Cause, reason: String },
+    #[error("{reason}, client {client_id:?}")]
+    Banned { client_id: String, reason: String },
 }
 
 impl ConnectRefused {
@@ -85,7 +87,9 @@ impl ConnectRefused {
     /// The claimed client ID, if the CONNECT was read.
     pub(crate) fn client_id(&self) -> Option<&str> {
         match self {
-            Self::Denied { client_id, .. } | Self::ForClient { client_id, .. } => Some(client_id),
+            Self::Denied { client_id, .. } | Self::ForClient { client_id, .. } | Self::Banned { client_id, .. } => {
+                Some(client_id)
+            }
             _ => None,
         }
     }
@@ -108,13 +112,14 @@ impl ConnectRefused {
             Self::Protocol(_) => Cause::Protocol,
             Self::TooMany(error) | Self::ForClient { error, .. } => error.cause,
             Self::Denied { cause, .. } => *cause,
+            Self::Banned { .. } => Cause::Credentials,
         }
     }
 
     /// The description of the refusal, without the client ID and the user name.
     pub(crate) fn reason(&self) -> String {
         match self {
-            Self::Denied { reason, .. } => reason.clone(),
+            Self::Denied { reason, .. } | Self::Banned { reason, .. } => reason.clone(),
             Self::ForClient { error, .. } => error.message.to_owned(),
             other => other.to_string(),
         }

@@ -8,7 +8,7 @@ use crate::listener::{ConnectionIngress, Listener};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::MutedFilters;
 use crate::outbound::subscriber::Subscriber;
-use crate::{Broker, edits, routes, tenant};
+use crate::{Broker, bans, edits, routes, tenant};
 use nightjar_auth::Denied;
 use nightjar_config::internal::AuthMethod;
 use nightjar_dynsec::KeptOut;
@@ -166,6 +166,7 @@ pub(crate) fn apply_changes_since_login(
         recheck_credentials(broker, client);
     }
     disconnect_if_listener_rejects(broker, client);
+    bans::disconnect_if_banned(broker, client);
 }
 
 /// Disconnects clients whose certificates are no longer accepted, and clients of closed listeners that no open listener

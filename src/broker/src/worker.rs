@@ -58,6 +58,8 @@ impl Worker {
             task::spawn(crate::edits::run(Arc::clone(broker)));
             task::spawn(crate::former_users::run(Arc::clone(broker)));
             task::spawn(crate::dynsec::enforce::run(Arc::clone(broker)));
+            task::spawn(crate::bans::run(Arc::clone(broker)));
+            task::spawn(crate::login_refresh::run(Arc::clone(broker)));
             task::spawn(crate::slow_subscribers::run(Arc::clone(broker)));
             task::spawn(event_topics::run(Arc::clone(broker)));
             if let Some(interval) = sys_interval {

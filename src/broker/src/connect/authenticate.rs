@@ -136,7 +136,8 @@ async fn authenticate_by_credentials(
         methods: settings.methods.as_deref(),
     };
     let mut details = ConnectionDetails::default();
-    if access.auth.offers_method(AuthMethod::Http, attempt.methods) {
+    if AuthMethod::SERVICES.into_iter().any(|method| access.auth.offers_method(method, attempt.methods)) {
+        details.mount_point.clone_from(&ingress.listener.limits().mount_point);
         if let Some(names) = socket.client_certificate_names(tls) {
             (details.certificate_subject, details.certificate_common_name) = (names.subject, names.common_name);
         }

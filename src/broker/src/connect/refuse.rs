@@ -3,12 +3,13 @@
 //! Many clients retry after a closed connection, but give up after any negative CONNACK. A temporary condition
 //! therefore gets no CONNACK, unless the CONNACK names another server or `mqtt.temporary_refusal` requires one.
 
+use crate::bans::table::Device;
 use crate::connect::handshake::ConnectRequest;
 use crate::listener::ConnectionIngress;
 use crate::loops::connects_as_bridge;
 use crate::refusal::{CLIENT_DISCONNECTED, ConnectError, ConnectRefused, client_max_packet_size, send_connack};
 use crate::session::takeover::NO_QUORUM;
-use crate::{Broker, drain, stats};
+use crate::{Broker, bans, drain, stats};
 use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{ConnAck, Connect, Packet, ReasonCode, Version, encode};
 use nightjar_platform::task;
@@ -49,6 +50,15 @@ impl ConnectingClient<'_> {
         // are correct.
         connack.properties.reason_string = (error.cause == Cause::ForeignSession).then(|| error.message.to_owned());
         self.refuse_with_connack(&connack, error).await
+    }
+
+    /// Refuses a client if a ban matches `device`.
+    pub(super) async fn refuse_if_banned(self, broker: &Broker, device: Device<'_>) -> Result<(), ConnectRefused> {
+        let Some(reason) = bans::refusal(broker, device) else { return Ok(()) };
+        stats::add(|s| &s.refused_connect, 1);
+        self.send_refusal(&ConnAck::new(false, ReasonCode::Banned)).await;
+        let client_id = device.client_id.unwrap_or(&self.connect.client_id).to_owned();
+        Err(ConnectRefused::Banned { client_id, reason })
     }
 
     async fn refuse_with_connack(self, connack: &ConnAck, error: ConnectError) -> ConnectRefused {

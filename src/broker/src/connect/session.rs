@@ -5,6 +5,7 @@
 //! ```
 //! On a standalone node a transient session without a will stores nothing, so it waits for nothing.
 
+use crate::bans::{self, table::Device};
 use crate::connect::acquire_session::AuthenticatedClient;
 use crate::connect::handshake::ConnectRequest;
 use crate::connect::negotiate::generate_client_id;
@@ -58,11 +59,13 @@ pub(super) async fn handle_connect(
         Ok(()) => wait_for_current_users(broker).await,
         refused => refused,
     };
+    let connecting = ConnectingClient { socket: &socket, ingress: &ingress, connect: &request.connect };
     if let Err(refused) = checked {
-        return Err(ConnectingClient { socket: &socket, ingress: &ingress, connect: &request.connect }
-            .refuse(refused)
-            .await);
+        return Err(connecting.refuse(refused).await);
     }
+    // A banned address must not cost a password check. The client ID and the user are known only after the login.
+    let address = ingress.client_address.ip().filter(|_| ingress.listener.settings().known.is_none());
+    connecting.refuse_if_banned(broker, Device { address, ..Device::default() }).await?;
     let needs_assigned_id = request.connect.client_id.is_empty();
     let authenticated =
         authenticate::authenticate_client(broker, &access, &socket, &ingress, tls.as_ref(), &mut request).await?;
@@ -97,6 +100,8 @@ async fn start_session(
         Ok(authorized) => authorized,
         Err(refused) => return Err(connecting.refuse(refused).await),
     };
+    let device = bans::device(&client_id, &client.authentication.identity, client.ingress.client_address.ip());
+    connecting.refuse_if_banned(broker, device).await?;
     let client_lock = match acquire_session::wait_unless_disconnected(
         broker,
         &client.socket,

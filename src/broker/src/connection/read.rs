@@ -4,11 +4,13 @@
 //! There is one backpressure mechanism: a publisher's packets are *held back*, in order and up to a limit, until the
 //! store or its rate limit allows them. Its acknowledgements and pings overtake the held packets.
 
+use crate::bans;
 use crate::connection::results::ReadResults;
 use crate::connection::{Connection, unfinished};
 use crate::disconnect::DisconnectCause;
 use crate::limits::overload::AllocationKind;
 use crate::limits::quotas::PublishThrottle;
+use crate::limits::quotas::RateLimit;
 use crate::limits::reached::LimitReached;
 use crate::limits::{Limits, overload};
 use crate::outbound::client::CloseReason;
@@ -372,18 +374,17 @@ impl Connection {
     /// Reloads the limits if they have changed.
     fn refresh_limits(&mut self) {
         let limits = self.client.info.ingress.listener.limits();
+        let rate = bans::publish_rate(&self.broker, &self.client, limits.client_publish_rate);
+        let old_rate = self.publish_throttle.as_ref().map(|throttle| throttle.connection_limit).unwrap_or_default();
+        if (rate, limits.user_publish_rate) != (old_rate, self.limits.user_publish_rate) {
+            self.refresh_rate_limits(rate, &limits);
+        }
         if !Arc::ptr_eq(&limits, &self.limits) {
-            let limits = limits.for_existing_connection(&self.limits);
-            if (limits.client_publish_rate, limits.user_publish_rate)
-                != (self.limits.client_publish_rate, self.limits.user_publish_rate)
-            {
-                self.refresh_rate_limits(&limits);
-            }
-            self.limits = limits;
+            self.limits = limits.for_existing_connection(&self.limits);
         }
     }
 
-    fn refresh_rate_limits(&mut self, limits: &Limits) {
+    fn refresh_rate_limits(&mut self, rate: RateLimit, limits: &Limits) {
         match &self.user_quota {
             Some(quota) => quota.set_publish_rate(limits.user_publish_rate),
             // User quotas were off when this client connected. Count it now, even if its user has too many connections.
@@ -397,7 +398,7 @@ impl Connection {
             }
         }
         let user = self.user_quota.as_ref().map(|quota| (limits.user_publish_rate, &quota.publish_rates));
-        self.publish_throttle = PublishThrottle::new(limits.client_publish_rate, user);
+        self.publish_throttle = PublishThrottle::new(rate, user);
     }
 
     /// Pauses or disconnects a client that exceeds its rate limit.

@@ -2,6 +2,7 @@
 
 use crate::Broker;
 use crate::admin_data::consoles::{ConsolePublish, report_console_publish};
+use crate::bans;
 use crate::connection::Connection;
 use crate::connection::bridge_inflow::BridgeInflow;
 use crate::connection::queued_jobs::PendingGroupQueues;
@@ -64,7 +65,7 @@ impl Connection {
         let announced = if is_v5 { limits.receive_maximum.into() } else { 65_535 };
         let alias_maximum = if is_v5 { limits.topic_alias_maximum } else { 0 };
         let throttle = PublishThrottle::new(
-            limits.client_publish_rate,
+            bans::publish_rate(broker, &client, limits.client_publish_rate),
             user_quota.as_ref().map(|quota| (limits.user_publish_rate, &quota.publish_rates)),
         );
         let is_own_bridge = client.info.ingress.listener.settings().bridge;

@@ -135,6 +135,8 @@ pub(super) fn describe_remaining_logins(broker: &Broker, user: &str) -> Vec<Stri
             LoginMethod::Certificate => ("with a client certificate", DISABLE_USER_ADVICE),
             LoginMethod::Jwt => ("with a token", DISABLE_USER_ADVICE),
             LoginMethod::Http => ("through the HTTP callout", DISABLE_USER_ADVICE),
+            LoginMethod::Sql => ("through the SQL database", DISABLE_USER_ADVICE),
+            LoginMethod::Ldap => ("through the LDAP directory", DISABLE_USER_ADVICE),
             _ => ("with another login method", DISABLE_USER_ADVICE),
         };
         let is_kept = access.has_listener_without_rules() && broker.dynsec.directory.read().keeps_access(method);

@@ -50,6 +50,11 @@ pub(super) struct Requester<'a> {
     pub(super) client: Option<&'a ClientHandle>,
 }
 
+/// Builds the operation for a request's ID and commands.
+type BuildOp = fn(u64, Vec<Command>) -> Op;
+/// Each command succeeds or fails independently.
+const INDEPENDENT_CHANGES: BuildOp = |request, commands| Op::ChangeUsers { request, commands };
+
 /// The queries of a dynamic security request, each with the number of changes that precede it in the request.
 type QueriesWithChangeCounts = Vec<(usize, Query)>;
 
@@ -89,7 +94,7 @@ pub(super) async fn serve_request(
         }
     }
     let RequestOutcomes { change_results: changes, query_results: mut queries } =
-        change_users(broker, commands, queries, requester).await;
+        change_users(broker, commands, queries, requester, INDEPENDENT_CHANGES).await;
     for result in queries.iter_mut().flatten() {
         if let Some(users) = result.users() {
             result.set_connections(user_connections::list_on_all_nodes(broker, users).await);
@@ -129,6 +134,7 @@ async fn change_users(
     commands: Vec<Command>,
     queries: QueriesWithChangeCounts,
     requester: Requester<'_>,
+    build_op: BuildOp,
 ) -> RequestOutcomes {
     let query_now = || broker.dynsec.directory.ask(queries.iter().map(|(_, query)| query));
     let count = commands.len();
@@ -141,7 +147,7 @@ async fn change_users(
         _ => None,
     });
     let deleted: Vec<_> = deleted.collect();
-    let outcomes = match commit_commands(broker, commands, &queries, requester).await {
+    let outcomes = match commit_commands(broker, commands, &queries, requester, build_op).await {
         Ok(Applied { mut outcomes, told, .. }) => {
             // Ignore a timeout: nodes that have not enforced the change by then have no quorum, and serve no clients.
             let _ = task::timeout(commit_timeout(count), wait_until_enforced(broker)).await;
@@ -172,6 +178,7 @@ async fn commit_commands(
     mut commands: Vec<Command>,
     queries: &QueriesWithChangeCounts,
     Requester { origin, client }: Requester<'_>,
+    build_op: BuildOp,
 ) -> Result<Applied, Refusal> {
     if !broker.cluster.supports(Feature::UserChanges) {
         return Err(OLD_NODES_REFUSAL);
@@ -186,7 +193,7 @@ async fn commit_commands(
         request,
         queries.iter().map(|(changes_before, query)| (changes_before + 1, query.clone())).collect(),
     );
-    let applied = submit_and_wait(broker, request, commands, client.map(|client| client.id)).await;
+    let applied = submit_and_wait(broker, request, commands, client.map(|client| client.id), build_op).await;
     directory.ask_within(request, Vec::new());
     applied.ok_or_else(|| {
         audit::log_request_timeout(origin, request);
@@ -200,11 +207,12 @@ async fn submit_and_wait(
     request: u64,
     commands: Vec<Command>,
     client: Option<u64>,
+    build_op: BuildOp,
 ) -> Option<Applied> {
     let (waiter, mut applied) = oneshot::channel();
     let limit = commit_timeout(commands.len());
     broker.dynsec.requests.lock().unapplied_requests.insert(request, (client, waiter));
-    broker.store.submit_ops(&mut vec![(USERS_SHARD, Op::ChangeUsers { request, commands })], None);
+    broker.store.submit_ops(&mut vec![(USERS_SHARD, build_op(request, commands))], None);
     if let Ok(applied) = task::timeout(limit, &mut applied).await {
         return applied.ok();
     }
@@ -217,7 +225,7 @@ async fn submit_and_wait(
 async fn wait_for_acknowledged_changes(broker: &Broker) -> bool {
     // Once this empty request is applied here, so is every earlier request.
     broker.cluster.supports(Feature::UserChanges)
-        && submit_and_wait(broker, entropy::u64(), Vec::new(), None).await.is_some()
+        && submit_and_wait(broker, entropy::u64(), Vec::new(), None, INDEPENDENT_CHANGES).await.is_some()
 }
 
 /// Waits until every node with a lease enforces the changes that this node has applied, using the same barrier as
@@ -333,9 +341,35 @@ impl Handle {
 
     /// Applies commands to users, groups and roles. Returns the first refusal, if any.
     pub(super) async fn change_all_users(&self, commands: Vec<Command>, origin: Origin) -> Result<(), Refusal> {
+        self.commit_for_operator(commands, origin, INDEPENDENT_CHANGES).await
+    }
+
+    /// Creates all the users of `changes`, or none. Their names must differ.
+    ///
+    /// # Errors
+    /// When a user cannot be created, or the change cannot be made durable now.
+    #[doc(hidden)]
+    pub async fn add_users(&self, changes: Vec<Change>, origin: Origin) -> Result<(), Refusal> {
+        if !self.broker.cluster.supports(Feature::UserImports) {
+            return Err(Refusal::invalid(Feature::UserImports.refusal()));
+        }
+        let mut commands = Vec::new();
+        // Hashing one password at a time leaves the other threads to the logins.
+        for change in changes {
+            commands.push(with_password_hash(&self.broker, change).await?);
+        }
+        self.commit_for_operator(commands, origin, |request, commands| Op::AddUsers { request, commands }).await
+    }
+
+    async fn commit_for_operator(
+        &self,
+        commands: Vec<Command>,
+        origin: Origin,
+        build_op: BuildOp,
+    ) -> Result<(), Refusal> {
         let outcomes = self.run_to_completion(|broker| async move {
-            change_users(&broker, commands, QueriesWithChangeCounts::new(), Requester { origin: &origin, client: None })
-                .await
+            let requester = Requester { origin: &origin, client: None };
+            change_users(&broker, commands, QueriesWithChangeCounts::new(), requester, build_op).await
         });
         outcomes.await?.change_results.into_iter().collect()
     }

@@ -4,7 +4,7 @@ use crate::delays::Delay;
 use crate::outbound::client::ClientHandle;
 use crate::publish::delayed;
 use crate::{Handle, Listener, tenant};
-use nightjar_auth::Identity;
+use nightjar_auth::{ConnectionDetails, Credentials, Identity, Refusal};
 use nightjar_config::internal::ClientIdNamespace;
 use nightjar_dynsec::Act;
 use nightjar_mqtt::topic;
@@ -38,17 +38,30 @@ fn denied_verdict(why: impl Into<String>) -> Verdict {
 
 impl Handle {
     /// Authorizes a request. Returns the verdict, and the request's topic including the mount point. If the client is
-    /// connected to this node, its connection supplies the values that `test` omits.
+    /// connected to this node, its connection supplies the values that `test` omits. Otherwise its account is looked up
+    /// in the databases.
     ///
     /// # Errors
     /// If the topic is invalid, or the listener is unknown.
     #[doc(hidden)]
-    pub fn test_access(&self, test: &AccessTest<'_>) -> Result<(Verdict, String), String> {
+    pub async fn test_access(&self, test: &AccessTest<'_>) -> Result<(Verdict, String), String> {
         let connected = self.connection_for_access_test(test)?;
         let address = test.address.or_else(|| connected.as_ref()?.info.ingress.client_address.ip());
         let listeners = self.listeners_for_access_test(test, connected.as_deref())?;
+        let stored = match listeners.first().filter(|_| connected.is_none() && test.groups.is_empty()) {
+            Some(listener) => self.look_up_in_database(listener, test).await,
+            None => None,
+        };
+        let identity = match &stored {
+            Some(Ok(Some(identity))) => Some(identity),
+            Some(Err(refusal)) => {
+                let why = format!("the client could not log in now: {refusal}");
+                return Ok((denied_verdict(why), test.topic.to_owned()));
+            }
+            _ => connected.as_ref().filter(|_| test.groups.is_empty()).map(|client| &*client.info.identity),
+        };
         let test_listener = |listener: Option<&Arc<Listener>>| {
-            self.test_on_listener(listener.map(Arc::as_ref), &AccessTest { address, ..*test }, connected.as_deref())
+            self.test_on_listener(listener.map(Arc::as_ref), &AccessTest { address, ..*test }, identity)
         };
         let (mut verdict, topic) = test_listener(listeners.first())?;
         for listener in listeners.iter().skip(1) {
@@ -61,6 +74,11 @@ impl Handle {
         }
         if connected.is_some() && test.groups.is_empty() {
             verdict.why.push_str("; tested with the login of the connected client");
+        } else if let Some(Ok(found)) = &stored {
+            verdict.why.push_str(match found {
+                Some(_) => "; tested with the client's account in the database",
+                None => "; no database has an account for this client",
+            });
         } else if self.broker.access.load().credentials_may_grant(test.user) {
             verdict.why.push_str("; a token or the login service may assign other permissions");
         }
@@ -68,6 +86,29 @@ impl Handle {
             verdict.why.push_str("; address rules were skipped, because no address was given");
         }
         Ok((verdict, topic))
+    }
+
+    /// Finds the tested client's account. Returns `None` if a login would not ask a database.
+    async fn look_up_in_database(
+        &self,
+        listener: &Listener,
+        test: &AccessTest<'_>,
+    ) -> Option<Result<Option<Identity>, Refusal>> {
+        let (access, settings) = (self.broker.access.load_full(), listener.settings().clone());
+        let user = test.user.filter(|user| access.auth.asks_database(user, settings.methods.as_deref()))?;
+        let attempt = Credentials {
+            client_id: sent_client_id(test.client_id),
+            user: Some(user),
+            password: None,
+            address: test.address,
+            listener: &listener.name,
+            certificate_user: None,
+            anonymous: false,
+            methods: settings.methods.as_deref(),
+        };
+        let mut details = ConnectionDetails::default();
+        details.mount_point.clone_from(&listener.limits().mount_point);
+        Some(access.auth.look_up(&attempt, &details).await)
     }
 
     fn connection_for_access_test(&self, test: &AccessTest<'_>) -> Result<Option<Arc<ClientHandle>>, String> {
@@ -136,15 +177,12 @@ impl Handle {
         &self,
         listener: Option<&Listener>,
         test: &AccessTest<'_>,
-        connected: Option<&ClientHandle>,
+        known: Option<&Identity>,
     ) -> Result<(Verdict, String), String> {
         let access = self.broker.access.load();
         let limits = listener.map_or_else(|| self.broker.limits.load_full(), Listener::limits);
         let listener_name = listener.map(|listener| Arc::clone(&listener.name)).unwrap_or_default();
-        let identity = match connected.filter(|_| test.groups.is_empty()) {
-            Some(client) => Arc::clone(&client.info.identity),
-            None => Arc::new(self.identity_for_access_test(listener, test)),
-        };
+        let identity = known.cloned().unwrap_or_else(|| self.identity_for_access_test(listener, test));
         let sent_id = test.user.filter(|_| limits.uses_user_as_client_id).unwrap_or(sent_client_id(test.client_id));
         let tenant::TenantPlacement { mount_point, client_id } =
             match tenant::determine_tenant_placement(&access, &limits, &identity, sent_id) {

@@ -400,7 +400,7 @@ impl Handle {
     pub fn forget_login(&self, client_id: &str) -> bool {
         let auth = &self.broker.access.load().auth;
         auth.forget_login(client_id);
-        auth.offers_method(AuthMethod::Http, None)
+        AuthMethod::SERVICES.into_iter().any(|method| auth.offers_method(method, None))
     }
 
     /// Disconnects the dashboard console with this address, because its credential was revoked.

@@ -212,7 +212,7 @@ impl Handle {
     }
 
     /// The subscriber of a client, connected or not.
-    pub(super) fn subscriber_of(&self, client: &str) -> Option<Arc<Subscriber>> {
+    pub(crate) fn subscriber_of(&self, client: &str) -> Option<Arc<Subscriber>> {
         let broker = &*self.broker;
         if let Some(subscriber) = broker.registry.find(client).and_then(|client| client.subscriber.upgrade()) {
             return Some(subscriber);

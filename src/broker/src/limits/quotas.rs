@@ -261,6 +261,7 @@ impl Rates {
 
 /// Applies a connection's own publish rate limit and that of its user.
 pub(crate) struct PublishThrottle {
+    pub(crate) connection_limit: RateLimit,
     connection_rates: Rates,
     user_rates: Option<Arc<Mutex<Rates>>>,
     uncharged_messages: u64,
@@ -273,6 +274,7 @@ impl PublishThrottle {
         let user = user.filter(|(limit, _)| !limit.is_unlimited()).map(|(_, rates)| Arc::clone(rates));
         (!own.is_unlimited() || user.is_some()).then(|| {
             Box::new(Self {
+                connection_limit: own,
                 connection_rates: Rates::new(own),
                 user_rates: user,
                 uncharged_messages: 0,

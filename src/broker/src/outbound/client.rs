@@ -111,6 +111,8 @@ pub(crate) enum CloseReason {
     Expired,
     /// An operator has disconnected the client.
     Kicked,
+    /// An operator has banned the client ID, the user or the address.
+    Banned,
     /// The client's user, or one of that user's roles or groups, has changed.
     RightsChanged,
     /// This node has been unable to acknowledge messages for a while, so the client should use another node.
@@ -130,7 +132,7 @@ impl CloseReason {
             Self::StoreFailed => ReasonCode::UnspecifiedError,
             Self::Revoked => ReasonCode::NotAuthorized,
             Self::Expired => ReasonCode::MaximumConnectTime,
-            Self::Kicked | Self::RightsChanged => ReasonCode::AdministrativeAction,
+            Self::Kicked | Self::Banned | Self::RightsChanged => ReasonCode::AdministrativeAction,
             Self::NoQuorum | Self::Draining => ReasonCode::UseAnotherServer,
         }
     }
