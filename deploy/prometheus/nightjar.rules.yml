@@ -92,6 +92,14 @@ groups:
           summary: "{{ $labels.instance }} cannot load its certificates, token keys or watched configuration files"
           description: "The previous files remain in use. `nightjar ctl status` shows the cause."
           runbook: docs/alerts.md#credentials_stale
+      - alert: NightjarLoginServiceFailing
+        expr: nightjar_alerts{alert="login_service_failing"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot check logins with its HTTP service, SQL database or LDAP directory"
+          description: "New clients are refused, and connected ones keep their permissions. `nightjar ctl status` shows the cause."
+          runbook: docs/alerts.md#login_service_failing
       - alert: NightjarRevocationList
         expr: nightjar_alerts{alert="revocation_list"} > 0
         labels: {severity: warning}

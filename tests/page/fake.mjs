@@ -265,7 +265,7 @@ export function fake(broker, many = 120) {
       case 'GET users/:id': return { username: id, roles: [], groups: [], connections: [] };
       case 'GET queues/:id': return queueAnswer(id, query, ODD);
       case 'GET dynsec': return { on: false, users: 1, roles: 0 };
-      case 'GET users': case 'GET groups': case 'GET roles': return { items: [], next: null };
+      case 'GET all-users': case 'GET bans': case 'GET groups': case 'GET roles': return { items: [], next: null };
       case 'GET roles/:id': return { rolename: id, acls: [{ acltype: 'publishClientSend', topic: '#', allow: true, priority: 0 }] };
       case 'GET streams': return { items: query.has('topic') ? [] : [stream], next: null };
       case 'GET replays': return { items: [replay], next: null };

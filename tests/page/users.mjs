@@ -1,5 +1,6 @@
 // Users and roles in the page on a real broker: `node tests/page/users.mjs URL TOKEN`. The user `pump` with the password `secret`
 // is left behind, who may publish below plant/pump.
+import { readFile } from 'node:fs/promises';
 import { browser, check, counted, equal, login, visit, watched, wellFormed } from './drive.mjs';
 
 const [base, token] = process.argv.slice(2);
@@ -90,6 +91,36 @@ async function makeGroup() {
   await main.locator('tbody tr').first().getByRole('link', { name: 'pump' }).waitFor();
 }
 
+async function importSheet() {
+  await visit(page, '#/users');
+  const choose = (buffer) => main.getByLabel('CSV file').setInputFiles({ name: 'devices.csv', mimeType: 'text/csv', buffer });
+  for (const [text, expected] of [['username\nm\xfcller\n', 'save it as "CSV UTF-8"'], ['username;role\nm1;none\n', 'line 2: Role not found']]) {
+    await choose(Buffer.from(text, 'latin1'));
+    await button('Preview').click();
+    await main.getByText(expected).waitFor();
+  }
+  await choose(Buffer.from('\ufeffMeters\r\n\r\nusername\tpassword\r\nmeter1\t\r\nmeter2\town\r\npump\tother\r\n', 'utf16le'));
+  await button('Preview').click();
+  await main.getByText('Users to add: 2. Existing users left unchanged: 1.').waitFor();
+  const [download] = await Promise.all([page.waitForEvent('download'), button('Import').click()]);
+  await main.getByText('Users added: 2.').waitFor();
+  const saved = await readFile(await download.path(), 'utf8');
+  check('the generated password is downloaded', /^\ufeffusername,password\r\nmeter1,[a-z][a-z2-9]{23}\r\n$/.test(saved));
+  await main.getByRole('link', { name: 'meter2' }).waitFor();
+}
+
+async function banAndLift() {
+  await visit(page, `#/clients/${encodeURIComponent(ODD)}`);
+  await button('Ban or limit').click();
+  await send('Ban or limit clients', { Reason: '<i>floods</i>' }, 'Add');
+  await page.getByRole('dialog').getByText('Connected clients affected: 0.').waitFor();
+  await page.getByRole('dialog').getByRole('button', { name: 'Ban' }).click();
+  const row = main.getByRole('row').filter({ hasText: ODD }).filter({ hasText: '<i>floods</i>' });
+  await row.getByRole('button', { name: 'Lift' }).click();
+  await page.getByRole('dialog').getByRole('button', { name: 'Lift' }).click();
+  await main.getByText('No client is banned or limited.').waitFor();
+}
+
 try {
   await login(page, base, token);
   await begin();
@@ -97,6 +128,8 @@ try {
   await makeUser();
   await removeUser();
   await makeGroup();
+  await importSheet();
+  await banAndLift();
   for (const width of [1280, 360]) {
     await page.setViewportSize({ width, height: 800 });
     for (const hash of ['#/users', '#/users/pump', '#/roles']) {

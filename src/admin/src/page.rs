@@ -36,6 +36,7 @@ pub const ASSETS: &[Asset] = &[
     asset!(JS_CONTENT_TYPE, "app.js"),
     asset!(JS_CONTENT_TYPE, "attention.js"),
     asset!(JS_CONTENT_TYPE, "audit.js"),
+    asset!(JS_CONTENT_TYPE, "bans.js"),
     asset!(JS_CONTENT_TYPE, "bridge-form.js"),
     asset!(JS_CONTENT_TYPE, "bridge-kinds.js"),
     asset!(JS_CONTENT_TYPE, "bridge-test.js"),
@@ -72,6 +73,7 @@ pub const ASSETS: &[Asset] = &[
     asset!(JS_CONTENT_TYPE, "tree.js"),
     asset!(JS_CONTENT_TYPE, "ui.js"),
     asset!(JS_CONTENT_TYPE, "upgrade.js"),
+    asset!(JS_CONTENT_TYPE, "user-import.js"),
     asset!(JS_CONTENT_TYPE, "users.js"),
 ];
 

@@ -16,7 +16,7 @@ use axum::http::Method;
 use futures_util::future::{join, join_all};
 use nightjar_base::internal::Owner;
 use nightjar_broker::inspect::Subject;
-use nightjar_broker::internal::AuditEntry;
+use nightjar_broker::internal::{AuditEntry, BanTarget};
 use nightjar_diagnostics::{Category, Report, Statement, named};
 use nightjar_mqtt::topic;
 use nightjar_policy::{Direction, TopicRule, overlaps};
@@ -84,7 +84,15 @@ pub(crate) async fn local_findings(
     Query(query): Query<FindingsQuery>,
 ) -> ApiResult<Report> {
     let subject = parse_subject(query.kind, &query.name).ok_or_else(|| ApiError::not_found("subject"))?;
-    Ok(Json(Report::of(state.handle.findings(subject, query.absent), state.handle.own_node().as_deref())))
+    let mut report = Report::of(state.handle.findings(subject, query.absent), state.handle.own_node().as_deref());
+    let target = BanTarget::parse(json!(query.kind).as_str().unwrap_or_default(), &query.name);
+    for (target, ban) in target.iter().flat_map(|target| state.handle.bans_of(target)) {
+        // A ban comes first, because it is the verdict.
+        let text = format!("By an operator's decision, {}.", ban.describe(&target));
+        report.state.insert(0, Statement::new(Category::Connection, false, text));
+        report.is_known = true;
+    }
+    Ok(Json(report))
 }
 
 /// For each topic filter, describes the last matching message on this node. Called by other nodes.

@@ -2,8 +2,10 @@
 
 pub(crate) mod accounts;
 pub(crate) mod alerts;
+pub(crate) mod all_users;
 pub(crate) mod audit;
 pub(crate) mod backup;
+pub(crate) mod bans;
 pub(crate) mod bridge_test;
 pub(crate) mod bridges;
 pub(crate) mod clients;
@@ -37,5 +39,6 @@ pub(crate) mod topic_tree;
 pub(crate) mod topics;
 pub(crate) mod trace;
 pub(crate) mod upgrade;
+pub(crate) mod user_import;
 pub(crate) mod users;
 pub(crate) mod webhooks;

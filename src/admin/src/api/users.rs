@@ -29,7 +29,7 @@ fn refusal_to_error(refusal: &Refusal, missing: StatusCode) -> ApiError {
     ApiError::new(status, refusal.to_string()).with_outcome_unknown(refusal.is_outcome_unknown())
 }
 
-fn rejected_change_error(refusal: Refusal) -> ApiError {
+pub(crate) fn rejected_change_error(refusal: Refusal) -> ApiError {
     refusal_to_error(&refusal, StatusCode::UNPROCESSABLE_ENTITY)
 }
 
@@ -140,8 +140,8 @@ impl From<Impact> for AffectedClients {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(crate) struct KeepAccessQuery {
     /// A comma-separated list of the authentication methods whose clients keep their access: `password`, `jwt`, `http`,
-    /// `certificate`, `bridge` and `anonymous`. Use `none` for no method. By default, the methods in use when dynamic
-    /// security is first enabled are kept, except `anonymous`.
+    /// `sql`, `ldap`, `certificate`, `bridge` and `anonymous`. Use `none` for no method. By default, the methods in use
+    /// when dynamic security is first enabled are kept, except `anonymous`.
     keep: Option<String>,
 }
 

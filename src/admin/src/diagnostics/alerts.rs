@@ -52,6 +52,7 @@ kinds! {
     Warning "clock_untrusted" "the clock differs from the last trusted time";
     Warning "certificate_expiring" "a certificate expires soon";
     Warning "credentials_stale" "certificates, token keys or watched configuration files cannot be loaded";
+    Warning "login_service_failing" "the HTTP service, SQL database or LDAP directory for logins fails";
     Warning "revocation_list" "a certificate revocation list has expired or is from an unknown CA";
     Warning "backup_failed" "a scheduled backup failed";
     Warning "shard_without_replica" "a shard is under-replicated";

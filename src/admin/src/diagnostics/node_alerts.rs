@@ -56,6 +56,8 @@ pub(crate) struct NodeFacts {
     pub(crate) concerns: Vec<Concern>,
     /// Why certificates or keys cannot be refreshed, by configuration section.
     pub(crate) credential_errors: BTreeMap<String, String>,
+    /// Why the last request to a login service has failed, by the name of its method.
+    pub(crate) login_service_errors: BTreeMap<&'static str, String>,
     /// Why the cluster secret prevents a connection, by the other node's address.
     pub(crate) secret_mismatches: BTreeMap<String, String>,
     /// When and why the most recent scheduled backup failed.
@@ -265,6 +267,12 @@ fn add_credential_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
             _ => (stale(), "Fix the files. The broker retries automatically."),
         };
         alert("credentials_stale", text, next).subject(section).command("nightjar ctl config").link("#/config")
+    }));
+    found.extend(facts.login_service_errors.iter().map(|(method, error)| {
+        let text = format!("The login method {method} fails: {}.", plain(error));
+        let next =
+            "Repair the service or its settings. Its clients cannot log in, and connected ones keep their permissions.";
+        alert("login_service_failing", text, next).subject(*method).command("nightjar ctl config").link("#/config")
     }));
 }
 
@@ -477,6 +485,7 @@ mod tests {
             trends: Trends::default(),
             concerns: Vec::new(),
             credential_errors: BTreeMap::new(),
+            login_service_errors: BTreeMap::new(),
             secret_mismatches: BTreeMap::new(),
             failed_backup: None,
             queues: QueueFacts::default(),

@@ -5,6 +5,7 @@ import { alertHistory } from './alerts.js';
 import { api, whenLoggedOut, whenWarned } from './api.js';
 import { sign, verdict } from './attention.js';
 import { auditLog } from './audit.js';
+import { bans } from './bans.js';
 import { editBridge, newBridge } from './bridge-form.js';
 import { bridge, bridges } from './bridges.js';
 import { client } from './client.js';
@@ -59,6 +60,7 @@ const SCREENS = [
   ['Broker', 'config', 'Config', config],
   ['Access', 'users', 'MQTT users', users, user],
   ['Access', 'roles', 'MQTT roles', roles, role],
+  ['Access', 'bans', 'Bans', bans],
   ['Access', 'groups', null, users, group],
   ['Access', 'accounts', 'Accounts', accounts, account, 'administrator'],
   ['Access', 'api-keys', 'API keys', apiKeys, null, 'administrator'],

@@ -36,7 +36,7 @@ function explainer(client) {
       const rule = await api('rules/test', { parameters: { ...asked, user: client.user, action: action.input.value } });
       const pairs = [['Authorization', { text: rule.allowed ? '✓ allowed' : '✕ denied', mark: rule.allowed ? 'is-good' : 'is-bad' }]];
       if (rule.why) pairs.push(['Reason', visible(rule.why)]);
-      if (rule.rule) pairs.push([`${rule.rule.file}, line ${rule.rule.line}`, { name: rule.rule.text }]);
+      if (rule.rule) pairs.push([rule.rule.line ? `${rule.rule.file}, line ${rule.rule.line}` : rule.rule.file, { name: rule.rule.text }]);
       if (action.input.value === 'receive' && may('viewer')) {
         const story = await api('explain', { parameters: { ...asked, topic: rule.topic } }).catch(answerOf);
         if (story) pairs.push(['Receives messages', visible(`${story.receives ? 'yes' : 'no'}: ${story.summary}`)], ...steps(story));
@@ -52,6 +52,7 @@ export function client(root, id) {
   const state = h('span', { class: 'state' });
   const disconnect = h('button', { type: 'button', class: 'danger', hidden: true }, 'Disconnect');
   const end = h('button', { type: 'button', class: 'danger', hidden: true }, 'Delete session');
+  const ban = h('button', { type: 'button', class: 'needs-operator', hidden: bridgeOf(id) !== null, onclick: () => { location.hash = `#/bans?client=${segment(id)}`; } }, 'Ban or limit');
   const connection = facts();
   const session = facts();
   const flow = facts();
@@ -85,7 +86,7 @@ export function client(root, id) {
   const unknown = h('p', { class: 'panel empty', hidden: true }, 'This client is not connected, and has no persistent session.', h('span', {}));
   root.append(
     h('p', { class: 'path' }, h('a', { href: '#/clients' }, 'Clients'), ' / ', state),
-    h('div', { class: 'heading' }, h('h1', {}, name(id, { class: 'whole' })), h('div', { class: 'row' }, disconnect, end)),
+    h('div', { class: 'heading' }, h('h1', {}, name(id, { class: 'whole' })), h('div', { class: 'row' }, ban, disconnect, end)),
     bridge === null ? '' : h('p', { class: 'note' }, 'This session belongs to ', h('a', { href: `#/bridges/${segment(bridge)}` }, 'the bridge ', name(bridge)), '.'),
     // Somebody who was never let in has a story too.
     result.element, unknown, story.element, known);

@@ -4,6 +4,7 @@ import { api, item, segment } from './api.js';
 import { count, visible, visibleName } from './format.js';
 import { inBrowser, keptAsDeadLetters, list } from './lists.js';
 import { confirm, facts, field, h, outcome, panel, run, table } from './ui.js';
+import { importPanel } from './user-import.js';
 
 const KINDS = {
   user: { path: 'users', title: 'username', remove: 'deleteClient' },
@@ -145,8 +146,8 @@ function beginning(result, refresh) {
 }
 
 /** The `ask` of a list that the broker has by name. For another order, or a filter, all of it is read. */
-function byName(kind, values) {
-  const { path, title } = KINDS[kind];
+function byName(kind, values, path = KINDS[kind].path) {
+  const { title } = KINDS[kind];
   const sorted = inBrowser(async () => {
     const items = [];
     for (let cursor = ''; cursor !== null;) {
@@ -156,7 +157,10 @@ function byName(kind, values) {
     }
     return items;
   }, (row) => row[title], values);
-  const unsorted = async (wanted) => ({ ...(await api(path, { parameters: wanted })), total: (await api('dynsec'))[path] });
+  const unsorted = async (wanted) => {
+    const page = await api(path, { parameters: wanted });
+    return { ...page, total: page.total ?? (await api('dynsec'))[path] };
+  };
   return (wanted) => (wanted.match || wanted.sort || wanted.order ? sorted : unsorted)(wanted);
 }
 
@@ -168,11 +172,12 @@ export function users(root, _rest, parameters) {
     ask: byName('user', {
       roles: (row) => held(row.roles, 'role'), groups: (row) => held(row.groups, 'group'),
       disabled: (row) => `${Boolean(row.disabled)} ${row.expires || 'never'}`, connections: (row) => (row.connections || []).length,
-    }),
+    }, 'all-users'),
     title: 'MQTT users', parameters, filters: NAME_FILTER, key: (row) => row.username, empty: 'No users found.',
-    note: 'The users and groups of dynamic security, with which MQTT clients connect. They cannot log in to the dashboard. Users from a password file are not listed.',
+    note: 'The users with which MQTT clients connect. They cannot log in to the dashboard. Change the users of the password file with nightjar passwd.',
     columns: [
-      { title: 'User', sort: 'username', value: (row) => link('user', row.username) },
+      { title: 'User', sort: 'username', value: (row) => (row.source === 'password_file' ? { name: row.username } : link('user', row.username)) },
+      { title: 'Source', sort: 'source', value: (row) => (row.source === 'password_file' ? 'password file' : 'dynamic security') },
       { title: 'Roles', sort: 'roles', value: (row) => ({ name: held(row.roles, 'role') || null }) },
       { title: 'Groups', sort: 'groups', value: (row) => ({ name: held(row.groups, 'group') || null }) },
       { title: 'Enabled', sort: 'disabled', value: (row) => (row.disabled ? { text: '✕ disabled', mark: 'is-bad' } : { text: row.expires ? `until ${row.expires}` : 'yes' }) },
@@ -211,7 +216,7 @@ export function users(root, _rest, parameters) {
     await (isOn ? switchOff(result) : enable(result));
     await refresh();
   }));
-  root.append(begin, add, panel('Groups', groups.element), addGroup, h('div', { class: 'row' }, toggle), result.element);
+  root.append(begin, add, importPanel(() => refresh()), panel('Groups', groups.element), addGroup, h('div', { class: 'row' }, toggle), result.element);
 
   async function refresh() {
     const [summary, some] = await Promise.all([api('dynsec'), api('groups', { parameters: { limit: 100 } }), all.refresh()]);

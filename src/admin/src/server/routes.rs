@@ -2,14 +2,14 @@
 
 use crate::api::trace::polled;
 use crate::api::{
-    alerts, clients, config, counts, explain, history, login, nodes, topic_history, topic_tree, topics, webhooks,
+    alerts, bans, clients, config, counts, explain, history, login, nodes, topic_history, topic_tree, topics, webhooks,
 };
 use crate::http::response::{ApiError, Json};
 use crate::server::access::authorize;
 use crate::server::forward::forward_to_named_node;
 use crate::server::{assets, console, operations, parameters};
 use crate::state::AdminState;
-use crate::state::body_limits::{USERS_IMPORT_PATH, USERS_PREVIEW_PATH, max_body_bytes};
+use crate::state::body_limits::{CSV_IMPORT_PATH, USERS_IMPORT_PATH, USERS_PREVIEW_PATH, max_body_bytes};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{Method, StatusCode};
@@ -36,6 +36,7 @@ pub fn document() -> Value {
 /// The router for queries from other nodes: the public operations, plus the internal `/peer/` paths.
 pub(crate) fn peer_router(state: Arc<AdminState>) -> Router {
     operations::routes()
+        .route("/peer/ban-matches", get(bans::local_ban_matches))
         .route("/peer/client-search", get(clients::list_clients))
         .route("/peer/config", get(config::local_config_report))
         .route("/peer/reload-preview", get(config::local_reload_preview))
@@ -88,7 +89,7 @@ async fn limit_body(State(state): State<Arc<AdminState>>, mut request: Request, 
 
 async fn limit_request_time(request: Request, next: Next) -> Response {
     // These requests have no time limit, because their duration grows with the number of users and passwords.
-    if matches!(request.uri().path(), USERS_IMPORT_PATH | USERS_PREVIEW_PATH | "/api/v1/dynsec")
+    if matches!(request.uri().path(), USERS_IMPORT_PATH | USERS_PREVIEW_PATH | CSV_IMPORT_PATH | "/api/v1/dynsec")
         && request.method() != Method::GET
     {
         return next.run(request).await;

@@ -110,6 +110,7 @@ impl AdminState {
             certificate_validities: self.node.certificate_validities(),
             concerns: self.node.concerns(),
             credential_errors: self.node.credential_errors(),
+            login_service_errors: self.handle.access().auth.service_failures().collect(),
             secret_mismatches: self.node.secret_mismatches(),
             trends: self.alert_cache.lock().trends.clone(),
             failed_backup: backup.failed_at.map(|at| (at, backup.error.unwrap_or_default())),

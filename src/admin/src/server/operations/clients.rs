@@ -1,6 +1,6 @@
-//! Clients, sessions and subscriptions.
+//! Clients, bans, sessions and subscriptions.
 
-use crate::api::{clients, subscriptions};
+use crate::api::{bans, clients, subscriptions};
 #[cfg(feature = "openapi")]
 use {
     super::meanings::*,
@@ -31,6 +31,37 @@ operations! {
             role = Operator, audit = "disconnect client";
             204 => "The connection is being closed. The session is kept, and the last will is published.",
             404 => CLIENT_NOT_CONNECTED,
+        }
+    }
+    "/api/v1/bans" in clients {
+        /// Lists the bans and limits of single devices.
+        get bans = bans::list_bans {
+            role = Monitor;
+            200 => "All bans and limits that have not ended.",
+        }
+        /// Bans or limits a client ID, user or address. Banned clients are disconnected, and their sessions are kept.
+        post add_ban = bans::add_ban {
+            role = Operator, audit = "add ban";
+            200 => "The ban was stored on all nodes.",
+            409 => "There are too many bans.",
+            422 => INVALID_BAN,
+            503 => CHANGE_NOT_STORED,
+        }
+        /// Lifts a ban or limit.
+        delete remove_ban = bans::remove_ban {
+            role = Operator, audit = "remove ban";
+            204 => "The ban was removed on all nodes.",
+            404 => "There is no such ban.",
+            422 => INVALID_BAN,
+            503 => CHANGE_NOT_STORED,
+        }
+    }
+    "/api/v1/bans/preview" in clients {
+        /// Counts the connected clients that a ban or limit would affect, without making it.
+        post preview_ban = bans::preview_ban {
+            role = Operator;
+            200 => "The effect that the ban would have.",
+            422 => INVALID_BAN,
         }
     }
     "/api/v1/disconnected-clients" in clients {

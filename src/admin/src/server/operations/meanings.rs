@@ -21,6 +21,7 @@ pub(crate) const PATH_PARAMETERS: &[(&str, &str)] = &[
 
 pub(crate) const CLIENT_NOT_CONNECTED: &str =
     "No such client is connected. `missing` lists unreachable nodes that the client may be connected to.";
+pub(crate) const INVALID_BAN: &str = "A field is invalid. The error names it.";
 pub(crate) const SESSION_NOT_FOUND: &str = "No session exists for this client ID.";
 pub(crate) const RETAINED_MESSAGE_NOT_FOUND: &str = "The topic has no retained message.";
 pub(crate) const BRIDGE_NOT_FOUND: &str = "There is no such bridge.";

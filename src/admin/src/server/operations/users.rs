@@ -1,6 +1,6 @@
 //! Dynamic security: MQTT users, groups and roles.
 
-use crate::api::users;
+use crate::api::{all_users, user_import, users};
 #[cfg(feature = "openapi")]
 use {
     super::meanings::*,
@@ -72,8 +72,32 @@ operations! {
             422 => "The file is invalid and nothing was changed, or the change cannot be committed now.",
         }
     }
+    "/api/v1/dynsec/csv" in users {
+        /// Adds the users of a CSV file. Existing users are not changed.
+        post import_csv = user_import::import_users {
+            role = Administrator, audit = "import users from CSV";
+            200 => "All new users were added on all nodes.",
+            409 => "A user was created during the import, and nothing was changed.",
+            422 => "The file has mistakes and nothing was changed, or the change cannot be committed now.",
+        }
+    }
+    "/api/v1/dynsec/csv/preview" in users {
+        /// Checks a CSV file of users, without importing it.
+        post preview_csv = user_import::preview_user_import {
+            role = Administrator;
+            200 => "What the import would do. A missing password is not a mistake in a preview.",
+            422 => "The file has mistakes. The error lists their lines.",
+        }
+    }
+    "/api/v1/all-users" in users {
+        /// Lists the users of dynamic security and of the password file.
+        get all_users = all_users::list_all_users {
+            role = Monitor;
+            200 => "A page of the users with their sources, sorted by name.",
+        }
+    }
     "/api/v1/users" in users {
-        /// Lists users.
+        /// Lists the users of dynamic security.
         get users = users::list_users {
             role = Monitor;
             200 => "A page of the users, sorted by name.",
