@@ -1,11 +1,12 @@
-//! The command line: `nightjar serve · check-config · ctl · health · passwd · cert · import · export ·
-//! mosquitto · version · store`.
+//! The command line: `nightjar serve · check-config · check-login · ctl · health · passwd · cert · import ·
+//! export · mosquitto · version · store`.
 //!
 //! Exit codes: 0 success, 1 failure, 2 invalid configuration or usage, 3 damaged store, 4 data directory in use.
 //! `ctl` adds 5 not found, 6 rejected and 7 broker unreachable.
 
 mod allocator;
 mod cert;
+mod check_login;
 mod ctl;
 mod exit_code;
 mod export;
@@ -128,6 +129,9 @@ enum Command {
         #[arg(long)]
         effective: bool,
     },
+    /// Try a login with the configured database, directory or other method, and show its permissions
+    #[command(after_help = check_login::EXAMPLES)]
+    CheckLogin(check_login::CheckLogin),
     /// Inspect and control a running broker
     #[command(after_help = CTL_EXAMPLES)]
     Ctl(Box<ctl::Ctl>),
@@ -243,6 +247,7 @@ pub fn main() -> ExitCode {
             serve::serve(&settings.into_sources(environment), log_packets)
         }
         Command::CheckConfig { settings, effective } => check_config(&settings.into_sources(environment), effective),
+        Command::CheckLogin(check) => check_login::run(check, environment),
         Command::Version => print(&format!("nightjar {}\n", env!("CARGO_PKG_VERSION"))),
         Command::Ctl(ctl) => ctl::run(*ctl, environment),
         Command::Health(health) => health::run(health, environment),

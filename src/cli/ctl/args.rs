@@ -143,6 +143,12 @@ pub(super) enum Command {
         #[command(flatten)]
         list: clients::List,
     },
+    /// Ban or limit a client ID, user or address
+    #[command(after_help = super::bans::EXAMPLES, visible_alias = "bans")]
+    Ban {
+        #[command(subcommand)]
+        command: Option<super::bans::Ban>,
+    },
     /// List, inspect or delete persistent sessions
     #[command(visible_alias = "session")]
     Sessions {
@@ -190,7 +196,7 @@ pub(super) enum Command {
     /// Show the cluster status and manage membership
     #[command(subcommand, after_help = CLUSTER_EXAMPLES, alias = "clusters")]
     Cluster(cluster::Cluster),
-    /// List and manage dynamic security users
+    /// List all MQTT users, and manage those of dynamic security
     #[command(after_help = users::USER_EXAMPLES, visible_alias = "users")]
     User {
         #[command(subcommand)]

@@ -9,6 +9,7 @@ mod args;
 mod audit;
 mod backlog;
 mod backup;
+mod bans;
 mod bridge;
 mod bridge_owner;
 mod bridge_test;
@@ -133,6 +134,7 @@ fn execute_command(session: &AdminSession, command: Command) -> Result<(), Failu
         Command::Clients { command, list } => {
             session.run_clients_command(command.unwrap_or(clients::Clients::List(list)))
         }
+        Command::Ban { command } => session.run_ban_command(command.unwrap_or(bans::Ban::List)),
         Command::Sessions { command } => session.run_sessions_command(command.unwrap_or(sessions::Sessions::List)),
         Command::Subscriptions { command } => session.list_subscriptions(command.unwrap_or_default()),
         Command::Retained { command: Some(_), filter: Some(_) } => {
@@ -156,7 +158,7 @@ fn execute_command(session: &AdminSession, command: Command) -> Result<(), Failu
             session.run_bridge_command(command.unwrap_or(bridge::Bridge::List { all: false }))
         }
         Command::Cluster(command) => session.run_cluster_command(command),
-        Command::User { command } => session.run_user_command(command.unwrap_or(users::User::List)),
+        Command::User { command } => session.run_user_command(command.unwrap_or(users::User::List { all: false })),
         Command::Group { command } => session.run_group_command(command.unwrap_or(users::Group::List)),
         Command::Role { command } => session.run_role_command(command.unwrap_or(users::Role::List)),
         Command::Publish { topic, message, qos, retain } => session.publish(&topic, &message, qos, retain),

@@ -28,10 +28,11 @@ impl Scope {
                 Self::Node("configuration")
             }
             Command::Store { .. } => Self::Node("store"),
-            Command::User { command: None | Some(users::User::List | users::User::Show { .. }) } => {
+            Command::User { command: None | Some(users::User::List { .. } | users::User::Show { .. }) } => {
                 Self::ReplicaAndConnections
             }
             Command::Sessions { .. }
+            | Command::Ban { .. }
             | Command::Retained { .. }
             | Command::DeadLetters { .. }
             | Command::Queue(_)

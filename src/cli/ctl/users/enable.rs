@@ -95,7 +95,8 @@ impl AdminSession {
         let limits = is_large.then(|| self.client.call(Method::GET, "/api/v1/dynsec/limits", None).ok()).flatten();
         let limit = limits.and_then(|limits| limits["max_file_bytes"].as_u64()).unwrap_or(MAX_FILE_BYTES);
         let text = access::read_text_limited(file, limit)?;
-        serde_json::from_str::<&RawValue>(&text).map_err(|error| format!("expected JSON: {error}"))?;
+        let hint = if text.trim_start().starts_with('{') { "" } else { "; for a CSV file, use `user import-csv`" };
+        serde_json::from_str::<&RawValue>(&text).map_err(|error| format!("expected JSON: {error}{hint}"))?;
         Ok(text.into())
     }
 

@@ -2,6 +2,7 @@
 
 mod enable;
 mod group;
+mod import_csv;
 mod role;
 mod user;
 

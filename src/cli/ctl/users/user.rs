@@ -1,9 +1,11 @@
 //! `nightjar ctl user`: manages dynamic security users.
 
 use super::enable::EnableOptions;
+use super::import_csv::ImportCsv;
 use super::{
     AdminSession, Assignment, assignments_to_json, dynsec_object_path, labelled_lines, parse_assignment, with_priority,
 };
+use crate::cli::ctl::client::EXIT_NOT_FOUND;
 use crate::cli::passwd::PasswordSource;
 use crate::cli::{Failure, input_path_parser};
 use clap::{Args, Subcommand};
@@ -18,6 +20,7 @@ Examples:
   nightjar ctl user add pump7 --role device --client-id pump7
   nightjar ctl user add guest --role reader --until 2027-01-31
   nightjar ctl user disable pump7
+  nightjar ctl user import-csv devices.csv --role device --generate-passwords passwords.csv
   nightjar ctl user import /etc/mosquitto/dynamic-security.json
 
 When the command returns, the change is durable and applies on every node that serves clients.
@@ -25,8 +28,12 @@ Affected clients are disconnected.";
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli::ctl) enum User {
-    /// List users (the default command)
-    List,
+    /// List the users of dynamic security and of the password file (the default command)
+    List {
+        /// Include the users of the password file with --json too
+        #[arg(long)]
+        all: bool,
+    },
     /// Show a user's details
     Show {
         /// The user name
@@ -114,6 +121,8 @@ pub(in crate::cli::ctl) enum User {
         #[command(flatten)]
         options: EnableOptions,
     },
+    /// Add the users in a CSV file; existing users are not changed
+    ImportCsv(ImportCsv),
     /// Print all users, groups and roles in mosquitto's dynamic-security.json format
     Export {
         /// The mosquitto version to export for
@@ -155,21 +164,34 @@ impl UserDetails {
     }
 }
 
+const USER_COLUMNS: &[(&str, &str)] = &[
+    ("USER", "/username"),
+    ("ROLES", "/roles"),
+    ("GROUPS", "/groups"),
+    ("CLIENT ID", "/clientid"),
+    ("DISABLED", "/disabled"),
+    ("EXPIRES", "/expires"),
+    ("CONNECTIONS", "/connections"),
+    ("SOURCE", "/source"),
+];
+
 impl AdminSession {
+    /// Without `all`, JSON output has only the users of dynamic security, because scripts go on to change them.
+    fn list_users(&self, all: bool) -> Result<(), Failure> {
+        let dynsec_only = || self.list_objects("/api/v1/users", USER_COLUMNS);
+        if self.json && !all {
+            return dynsec_only();
+        }
+        match self.list_objects("/api/v1/all-users", USER_COLUMNS) {
+            // An older broker has no combined list.
+            Err(Failure::Answered { code: EXIT_NOT_FOUND, .. }) if !all => dynsec_only(),
+            result => result,
+        }
+    }
+
     pub(in crate::cli::ctl) fn run_user_command(&self, command: User) -> Result<(), Failure> {
         match command {
-            User::List => self.list_objects(
-                "/api/v1/users",
-                &[
-                    ("USER", "/username"),
-                    ("ROLES", "/roles"),
-                    ("GROUPS", "/groups"),
-                    ("CLIENT ID", "/clientid"),
-                    ("DISABLED", "/disabled"),
-                    ("EXPIRES", "/expires"),
-                    ("CONNECTIONS", "/connections"),
-                ],
-            ),
+            User::List { all } => self.list_users(all),
             User::Show { name } => self.fetch_and_print(&dynsec_object_path("users", &name)),
             User::Init { name, from, options } => self.init_users(&name, &from, &options),
             User::On { options } => self.switch_users_on(&options),
@@ -214,6 +236,7 @@ impl AdminSession {
                 .watch_eviction(|| self.run_dynsec_command("deleteClient", json!({"username": name}), "removed"))
                 .map(drop),
             User::Import { file, options } => self.import_users(&file, &options),
+            User::ImportCsv(import) => self.import_csv(&import),
             User::Export { mosquitto } => {
                 let response =
                     self.client.call(Method::GET, &format!("/api/v1/dynsec/file?mosquitto={mosquitto}"), None)?;
