@@ -1,4 +1,4 @@
-//! `nightjar import mosquitto` with the files backend of mosquitto-go-auth.
+//! `nightjar import mosquitto` with the backends of mosquitto-go-auth.
 
 use super::import::MosquittoImport;
 use super::text_files::run_with_memory_limit;
@@ -131,4 +131,50 @@ fn converted_files_are_replaced_only_with_force() {
     assert!(
         imported_rights(&import, "ann").allows(Request::Publish { qos: AtMostOnce, retain: true }, &Name::routed("t"))
     );
+}
+
+const POSTGRES_OPTIONS: &str = "auth_opt_backends postgres\nauth_opt_pg_host db\nauth_opt_pg_dbname mqtt\n\
+    auth_opt_pg_user go@auth\nauth_opt_pg_password can${ary}\nauth_opt_pg_sslmode disable\n\
+    auth_opt_pg_userquery SELECT hash FROM \"user\" WHERE name = $1\nauth_opt_pg_superquery SELECT 1 WHERE $1 = 'root'\n";
+
+#[test]
+fn database_backends_are_converted() {
+    let acl = "SELECT topic FROM acl WHERE name = $1 AND rw = $2";
+    let import = prepare_import(&format!("{POSTGRES_OPTIONS}auth_opt_pg_aclquery {acl}"), None);
+    let report = import.run_and_get_report(&[]);
+    assert!(!report.contains("DENIED") && !report.contains("can$"), "{report}");
+    let auth = import.imported_config().auth;
+    assert_eq!(auth.sql_url.as_deref(), Some("postgres://go%40auth@db/mqtt?sslmode=disable"));
+    assert_eq!((auth.sql_acl_query.as_deref(), auth.sql_password.unwrap().reveal()), (Some(acl), "can${ary}"));
+    assert!(auth.sql_superuser_query.is_some() && auth.password_file.is_none());
+
+    let import = prepare_import(
+        "auth_opt_backends files, mysql, ldap\nauth_opt_disable_superuser true\nauth_opt_mysql_user u\n\
+         auth_opt_mysql_dbname d\nauth_opt_mysql_userquery SELECT h FROM u WHERE n = ?\nauth_opt_mysql_superquery SELECT 1\n\
+         auth_opt_ldap_user_dn ou=people\nauth_opt_ldap_user_filter (uid=%s)\nauth_opt_ldap_bind_dn cn=b\n\
+         auth_opt_ldap_bind_password p\nauth_opt_ldap_group_dn ou=groups\nauth_opt_ldap_acl_topic_pattern_attribute t",
+        None,
+    );
+    import.run_and_get_report(&[]);
+    let auth = import.imported_config().auth;
+    assert_eq!(auth.sql_url.as_deref(), Some("mysql://u@localhost/d?sslmode=disable"));
+    assert_eq!(auth.ldap_url.as_deref(), Some("ldap://localhost?sslmode=disable"));
+    assert_eq!(auth.ldap_permissions, nightjar_config::internal::LdapPermissions::GoAuth);
+    assert!(auth.sql_superuser_query.is_none() && auth.password_file.is_some());
+}
+
+#[test]
+fn a_database_backend_allows_everything_only_where_go_auth_does() {
+    for (options, is_open, expected) in [
+        ("", true, "postgres backend is converted"),
+        ("auth_opt_pg_aclquery SELECT t FROM a WHERE n = $1", false, "auth.sql_acl_query"),
+        ("auth_opt_backends postgres, redis\nauth_opt_pg_register user", false, "EVERYTHING IS DENIED"),
+        ("auth_opt_pg_register acl", false, "cannot provide only permissions"),
+        ("auth_opt_pg_host /run/postgresql", false, "Unix sockets are not supported"),
+    ] {
+        let import = prepare_import(&format!("{POSTGRES_OPTIONS}{options}"), None);
+        let report = import.run_and_get_report(&[]);
+        assert!(report.contains(expected), "{expected}: {report}");
+        assert_eq!(imported_rights(&import, "ann").receive("t"), is_open, "{report}");
+    }
 }

@@ -4,8 +4,19 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 /// The settings that can name one of mosquitto's files or directories.
-const PATH_SETTING_KEYS: &[&str] =
-    &["password_file", "mosquitto_acl", "certificate", "key", "intermediates", "client_ca", "crl", "ca"];
+const PATH_SETTING_KEYS: &[&str] = &[
+    "password_file",
+    "mosquitto_acl",
+    "certificate",
+    "key",
+    "intermediates",
+    "client_ca",
+    "crl",
+    "ca",
+    "sql_ca",
+    "sql_certificate",
+    "sql_key",
+];
 
 /// The generated config file under construction.
 #[derive(Debug, Default)]

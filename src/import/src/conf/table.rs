@@ -82,7 +82,8 @@ const NON_NEGATIVE_I32: ValueKind = ValueKind::Number(0, i32::MAX as i64);
 const ANY_I32: ValueKind = ValueKind::Number(i32::MIN as i64, i32::MAX as i64);
 const ANY_U16: ValueKind = ValueKind::Number(0, 65_535);
 pub(crate) const NO_PLUGINS_ADVICE: &str = "Nightjar has no plugins. For authentication, use a password file, JWTs (auth.jwt_*), client \
-    certificates or an HTTP service (auth.http_url). For authorization, use access.rules or access.mosquitto_acl";
+    certificates, a database (auth.sql_url, auth.ldap_url) or an HTTP service (auth.http_url). For authorization, use \
+    access.rules or access.mosquitto_acl";
 const ALWAYS_ON_DISK: &str = "not needed: messages are written to disk before they are acknowledged";
 const LOGS_TO_STDERR: &str = "logs go to standard error, where the service manager collects them";
 const PEM_KEYS_ONLY: &str = "private keys must be in PEM files";

@@ -1,9 +1,10 @@
-//! Translates the options of the mosquitto-go-auth plugin. Only its `files` backend is converted.
+//! Translates the options of the mosquitto-go-auth plugin, and converts its `files` backend.
 //!
 //! go-auth grants what any of its backends grants, so omitting the other backends never widens access.
 
 use super::Translator;
 use super::files::{loads_plugin_named, may_control_access};
+use super::go_auth_databases::{ConvertedDatabases, DATABASE_BACKENDS};
 use crate::go_auth::passwords::{self, HashFormat, HashesByUser};
 use crate::go_auth::{ConversionProblem, acl};
 use crate::report::OptionOutcome;
@@ -17,14 +18,14 @@ const CONVERTED_FILE_HEADER: &str = "# Converted from mosquitto-go-auth by `nigh
 
 /// The options of the go-auth plugin, by their name without `auth_opt_`. Each has its index in the configuration and
 /// its value.
-struct GoAuthOptions<'c>(BTreeMap<&'c str, (usize, &'c str)>);
+pub(super) struct GoAuthOptions<'c>(BTreeMap<&'c str, (usize, &'c str)>);
 
 impl<'c> GoAuthOptions<'c> {
-    fn value(&self, name: &str) -> Option<&'c str> {
+    pub(super) fn value(&self, name: &str) -> Option<&'c str> {
         self.0.get(name).map(|(_, value)| *value)
     }
 
-    fn option_index(&self, name: &str) -> Option<usize> {
+    pub(super) fn option_index(&self, name: &str) -> Option<usize> {
         self.0.get(name).map(|(at, _)| *at)
     }
 
@@ -32,15 +33,25 @@ impl<'c> GoAuthOptions<'c> {
         self.value(name).into_iter().flat_map(|list| list.split(',')).map(str::trim).collect()
     }
 
-    /// Whether go-auth uses its files backend for this check, which is `user` or `acl`.
+    pub(super) fn has_backend(&self, name: &str) -> bool {
+        self.list_value("backends").contains(&name)
+    }
+
+    /// Whether go-auth uses the backend whose options have this `prefix` for a check: `user`, `superuser` or `acl`.
+    pub(super) fn backend_handles(&self, prefix: &str, check: &str) -> bool {
+        let option = format!("{prefix}_register");
+        self.value(&option).is_none() || self.list_value(&option).contains(&check)
+    }
+
     fn files_backend_handles(&self, check: &str) -> bool {
-        self.value("files_register").is_none() || self.list_value("files_register").contains(&check)
+        self.has_backend("files") && self.backend_handles("files", check)
     }
 
     /// The indices of the options that name the password file and the ACL file. In early versions of go-auth, these
     /// options lack the `files_` prefix.
     fn file_option_indices(&self) -> (Option<usize>, Option<usize>) {
         match (self.option_index("files_password_path"), self.option_index("files_acl_path")) {
+            _ if !self.has_backend("files") => (None, None),
             (None, None) => (self.option_index("password_path"), self.option_index("acl_path")),
             (passwords, acl) => (passwords, acl.or(self.option_index("acl_path"))),
         }
@@ -57,25 +68,27 @@ impl<'c> GoAuthOptions<'c> {
 }
 
 impl<'c> Translator<'c> {
-    /// Converts go-auth's password and ACL files, if possible. Returns whether the converted files provide the users
-    /// and the access rules.
+    /// Converts go-auth's backends, if possible. Returns whether the result provides the users and the access rules.
     pub(super) fn translate_go_auth(&mut self, out: &Path) -> bool {
         let is_go_auth = |option| loads_plugin_named(option, "go-auth") || loads_plugin_named(option, "go_auth");
         let Some(plugin) = self.conf.options.iter().position(is_go_auth) else { return false };
         let options = self.plugin_options(plugin);
         self.report_http_backend(&options);
-        if let Err(why) =
-            self.check_go_auth_convertible(plugin, &options).and_then(|()| self.convert_go_auth_files(&options, out))
-        {
-            self.draft.set_outcome_as_loss(
-                plugin,
-                OptionOutcome::Unsupported,
-                format!("go-auth is not imported: {why}"),
-            );
-            return false;
-        }
-        self.draft.replace_outcome(plugin, OptionOutcome::Changed, "go-auth's files backend is converted");
-        self.report_go_auth_options(&options, out);
+        let converted = self
+            .check_go_auth_convertible(plugin, &options)
+            .and_then(|()| self.convert_go_auth_backends(&options, out));
+        let mut backends = match converted {
+            Ok(databases) => databases.backends,
+            Err(why) => {
+                let text = format!("go-auth is not imported: {why}");
+                self.draft.set_outcome_as_loss(plugin, OptionOutcome::Unsupported, text);
+                return false;
+            }
+        };
+        backends.extend(options.has_backend("files").then_some("files"));
+        let text = format!("go-auth's {} backend is converted", backends.join(" and "));
+        self.draft.replace_outcome(plugin, OptionOutcome::Changed, &text);
+        self.report_go_auth_options(&options, &backends, &text, out);
         self.imported_listeners.iter_mut().for_each(|kept| kept.allows_anonymous = false);
         for at in self.applicable_options_named(&["allow_anonymous", "listener_allow_anonymous"]) {
             self.report_honoured(at, "listeners.*.anonymous = false: go-auth rejects clients without a user name");
@@ -95,8 +108,8 @@ impl<'c> Translator<'c> {
 
     fn check_go_auth_convertible(&self, plugin: usize, options: &GoAuthOptions<'_>) -> Result<(), String> {
         let conf = self.conf;
-        if !options.list_value("backends").contains(&"files") {
-            return Err("only the files backend can be converted, and auth_opt_backends does not list it".to_owned());
+        if !options.has_backend("files") && !DATABASE_BACKENDS.iter().any(|(name, _)| options.has_backend(name)) {
+            return Err("only the files backend and the postgres, mysql and ldap backends can be converted".to_owned());
         }
         let is_on = |name: &&str| options.value(name) == Some("true");
         if let Some(name) = ["check_prefix", "use_clientid_as_username"].into_iter().find(is_on) {
@@ -125,12 +138,24 @@ impl<'c> Translator<'c> {
         if self.imported_listeners.is_empty() { Err("none of its listeners is imported".to_owned()) } else { Ok(()) }
     }
 
-    fn convert_go_auth_files(&mut self, options: &GoAuthOptions<'_>, out: &Path) -> Result<(), String> {
+    fn convert_go_auth_backends(
+        &mut self,
+        options: &GoAuthOptions<'_>,
+        out: &Path,
+    ) -> Result<ConvertedDatabases, String> {
         let (password_option, _) = options.file_option_indices();
         let text = password_option.map(|at| self.read_backend_file(at)).transpose()?;
         let mut problems = Vec::new();
         let users = text.as_deref().map(|text| passwords::parse(text, &mut problems));
-        let rules = self.convert_go_auth_acl(options, users.as_ref())?;
+        let mut rules = self.convert_go_auth_acl(options, users.as_ref())?;
+        let databases = self.convert_go_auth_databases(options);
+        if databases.backends.is_empty() && !options.has_backend("files") {
+            return Err("none of its backends can be converted".to_owned());
+        }
+        let has_acl_file = !self.applicable_options_named(&["acl_file", "plugin_opt_acl_file"]).is_empty();
+        if databases.allows_everything && !has_acl_file {
+            rules += "# A backend without an ACL query allows everything.\nallow authenticated to all on # $SYS/#\n";
+        }
         let passwords = match users.filter(|_| options.files_backend_handles("user")) {
             Some(users) => passwords::convert(&users, options.hash_format(), &mut problems),
             None => String::new(),
@@ -139,26 +164,26 @@ impl<'c> Translator<'c> {
             self.report_conversion_problems(at, problems);
         }
         let (password_path, rules_path) = (out.join(PASSWORD_FILE), out.join(RULES_FILE));
-        if passwords.is_empty() {
+        if passwords.is_empty() && databases.backends.is_empty() {
             let path = password_path.display();
             self.draft.add_loss_note(format!(
                 "go-auth's files provide no users: add them with `nightjar passwd add {path} NAME`"
             ));
         }
-        if !rules.lines().any(|rule| rule.starts_with("allow")) {
+        if !databases.has_acl && !rules.lines().any(|rule| rule.starts_with("allow")) {
             self.draft.add_loss_note(format!(
                 "EVERYTHING IS DENIED until you add rules to {}. If another backend granted all users full access, \
                     as in Home Assistant's add-on, add `allow authenticated to all on # $SYS/#`",
                 rules_path.display()
             ));
         }
-        self.set_path("auth", "password_file", &password_path);
+        if options.has_backend("files") {
+            self.set_path("auth", "password_file", &password_path);
+            self.converted_files.push((password_path, format!("{CONVERTED_FILE_HEADER}{passwords}")));
+        }
         self.set_path("access", "rules", &rules_path);
-        self.converted_files = vec![
-            (password_path, format!("{CONVERTED_FILE_HEADER}{passwords}")),
-            (rules_path, format!("{CONVERTED_FILE_HEADER}{rules}")),
-        ];
-        Ok(())
+        self.converted_files.push((rules_path, format!("{CONVERTED_FILE_HEADER}{rules}")));
+        Ok(databases)
     }
 
     fn convert_go_auth_acl(
@@ -214,12 +239,19 @@ impl<'c> Translator<'c> {
         access::error_lines(lines).into_iter().for_each(|line| self.draft.add_loss_note(line));
     }
 
-    fn report_go_auth_options(&mut self, options: &GoAuthOptions<'_>, out: &Path) {
+    fn report_go_auth_options(&mut self, options: &GoAuthOptions<'_>, backends: &[&str], summary: &str, out: &Path) {
+        let prefixes = DATABASE_BACKENDS.into_iter().chain([("files", "files")]);
+        let prefixes: Vec<_> = prefixes.filter(|(name, _)| backends.contains(name)).map(|(_, prefix)| prefix).collect();
         for (&name, &(at, _)) in &options.0 {
-            let (outcome, text) = match name {
-                "backends" | "files_register" => (OptionOutcome::Honoured, "the files backend is converted"),
-                _ if name.trim_start_matches("files_").starts_with("hasher") => {
-                    (OptionOutcome::Honoured, "each hash contains its parameters")
+            let own = name.split_once('_').filter(|(prefix, _)| prefixes.contains(prefix)).map_or(name, |(_, own)| own);
+            let (outcome, text) = match own {
+                "backends" | "register" | "disable_superuser" => (OptionOutcome::Honoured, summary),
+                _ if own.starts_with("hasher") => (OptionOutcome::Honoured, "each hash contains its parameters"),
+                "connect_tries" | "max_life_time" | "retry_count" | "allow_native_passwords" => {
+                    (OptionOutcome::Changed, "not needed: the broker connects to the database on demand")
+                }
+                _ if (name.contains("cache") || name.contains("jitter")) && backends != ["files"] => {
+                    (OptionOutcome::Changed, "auth.http_cache and auth.database_refresh apply")
                 }
                 _ if name.contains("cache") || name.contains("jitter") => {
                     (OptionOutcome::Changed, "not needed for files")
@@ -233,7 +265,8 @@ impl<'c> Translator<'c> {
             let text = format!("converted to {} (auth.password_file)", out.join(PASSWORD_FILE).display());
             self.draft.replace_outcome(at, OptionOutcome::Changed, text);
         }
-        let others: Vec<_> = options.list_value("backends").into_iter().filter(|backend| *backend != "files").collect();
+        let others: Vec<_> =
+            options.list_value("backends").into_iter().filter(|backend| !backends.contains(backend)).collect();
         if let Some(at) = options.option_index("backends").filter(|_| !others.is_empty()) {
             let text =
                 format!("the users, superusers and ACLs of these backends are not imported: {}", others.join(", "));
@@ -244,7 +277,7 @@ impl<'c> Translator<'c> {
     /// Adds a note that suggests settings for go-auth's `http` backend. They are not written, because Nightjar would
     /// not ask the service for ACL decisions.
     fn report_http_backend(&mut self, options: &GoAuthOptions<'_>) {
-        if !options.list_value("backends").contains(&"http") {
+        if !options.has_backend("http") {
             return;
         }
         for (_, &(at, _)) in options.0.iter().filter(|(name, _)| name.starts_with("http_")) {

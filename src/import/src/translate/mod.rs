@@ -6,7 +6,7 @@
 //! | `security` | authentication and authorization |
 //! | `files` | password files, ACL files and plugins, which mosquitto can set per listener |
 //! | `users` | users, groups and roles of mosquitto's dynamic security |
-//! | `go_auth` | the mosquitto-go-auth plugin |
+//! | `go_auth`, `go_auth_databases` | the mosquitto-go-auth plugin; its SQL and LDAP backends |
 //! | `limits` | sessions, queues, packets, persistence |
 //! | `log` | the log and the `$SYS` topics |
 //! | `bridges` | bridges |
@@ -19,6 +19,7 @@ mod bridges;
 mod drop_in;
 mod files;
 mod go_auth;
+mod go_auth_databases;
 mod limits;
 mod listeners;
 mod log;
