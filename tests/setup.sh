@@ -31,6 +31,10 @@ if [ "${1:-}" != --core ]; then
     [ -e "/usr/lib/$(uname -m)-linux-gnu/faketime" ] || need libfaketime
     docker compose version >/dev/null 2>&1 || have docker-compose || need docker-compose
     compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || have initdb || need postgresql
+    have mariadbd || [ -x /usr/sbin/mariadbd ] || need mariadb-server-core
+    have mariadb || need mariadb-client-core
+    have slapd || [ -x /usr/sbin/slapd ] || need slapd
+    have ldapmodify || need ldap-utils
     have pgbouncer || [ -x /usr/sbin/pgbouncer ] || need pgbouncer
     have prometheus-alertmanager || need prometheus-alertmanager
     have influxd || need influxdb

@@ -1,4 +1,4 @@
-//! Generates random access rules for every source of rules (files, roles, tokens and the HTTP service), and the clients
+//! Generates random access rules for every source of rules (files, roles, tokens, services), and the clients
 //! and requests that test them.
 
 use crate::site::{DEFAULT_CLIENT_ADDRESS, LISTENER_NAMES, role_acl};
@@ -29,6 +29,8 @@ pub(crate) enum LoginMethod {
     Password,
     Token,
     Http,
+    Sql,
+    Ldap,
     Dynsec,
 }
 
@@ -45,7 +47,7 @@ pub(crate) struct TestClient {
     pub(crate) login_method: LoginMethod,
     /// The client ID, and the user name unless the client is anonymous.
     pub(crate) name: &'static str,
-    /// The token's claims or the HTTP service's response, depending on the login method. Null for other methods.
+    /// The token's claims, the HTTP service's response or the account in a database. Null for other methods.
     pub(crate) credentials: Value,
     pub(crate) node: usize,
     pub(crate) listener: &'static str,
@@ -146,6 +148,9 @@ fn random_credentials(random: &mut Random, login: LoginMethod) -> Value {
     let mut credentials = match login {
         LoginMethod::Token => json!({"groups": [pick_random(random, &["staff", "guests"])]}),
         LoginMethod::Http => json!({"result": "allow"}),
+        LoginMethod::Sql | LoginMethod::Ldap => {
+            return json!({"acl": random_rules(random, 4, random_emqx_rule), "is_superuser": one_in(random, 6)});
+        }
         _ => return Value::Null,
     };
     match random.below(6) {
@@ -190,6 +195,10 @@ impl TestClient {
         }
     }
 
+    pub(crate) fn is_in_database(&self) -> bool {
+        matches!(self.login_method, LoginMethod::Sql | LoginMethod::Ldap)
+    }
+
     pub(crate) fn mount_point(&self) -> &str {
         self.credentials["mount_point"].as_str().unwrap_or(MOUNT_POINTS[usize::from(self.listener == "tenant")])
     }
@@ -222,6 +231,8 @@ impl Scenario {
             (LoginMethod::Password, "ann"),
             (LoginMethod::Token, "jwt"),
             (LoginMethod::Http, "http"),
+            (LoginMethod::Sql, "sql"),
+            (LoginMethod::Ldap, "ldap"),
         ];
         if has_roles {
             logins.extend([(LoginMethod::Dynsec, "dyn"); 2]);

@@ -5,6 +5,11 @@
 #[allow(dead_code, reason = "the sink tests use the rest")]
 mod endpoint;
 
+#[path = "../sink/servers.rs"]
+#[allow(dead_code, reason = "the sink tests use the rest")]
+mod postgres;
+
+mod databases;
 mod generate;
 mod model;
 mod site;

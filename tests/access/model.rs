@@ -2,6 +2,7 @@
 //!
 //! `NIGHTJAR_WORLD_ROUNDS` multiplies the number of generated scenarios.
 
+use crate::databases::Databases;
 use crate::generate::{
     DENIED_TOPIC, LoginMethod, MOUNT_POINTS, Message, READABLE_STREAM, RulesFormat, Scenario, TEST_TOPICS, TestClient,
     UNREADABLE_STREAMS,
@@ -93,6 +94,7 @@ fn expect_exact_deliveries<T: Ord + Clone + std::fmt::Debug>(
 struct AccessHarness {
     site: Site,
     login_service: HttpServer,
+    databases: Databases,
     /// An unrestricted publisher.
     unrestricted_publisher: Client,
     /// An unrestricted subscriber of all topics.
@@ -125,6 +127,7 @@ impl AccessHarness {
         Self {
             site,
             login_service: HttpServer::start(None),
+            databases: Databases::start(),
             unrestricted_publisher: source,
             witness_subscriber: witness,
             pending_for_witness: BTreeSet::new(),
@@ -136,6 +139,8 @@ impl AccessHarness {
         let url = &self.login_service.origin;
         let mut auth =
             format!("jwt_secret = '{JWT_SECRET}'\nhttp_url = '{url}/'\nhttp_format = 'emqx'\nhttp_cache = '0s'\n");
+        auth += &self.databases.settings();
+        world.test_clients.iter().for_each(|actor| self.databases.store_account(actor));
         for (setting, claim) in [("acl", "acl"), ("superuser", "is_superuser"), ("mount_point", "mount_point")] {
             if world
                 .test_clients
@@ -210,7 +215,7 @@ impl AccessHarness {
     fn connect(&self, actor: &TestClient, will: Option<Will>) -> (Client, u8) {
         let credentials = actor.credentials_with_marker();
         // The service is also asked about anonymous clients.
-        let approval = json!({"result": "allow"});
+        let approval = json!({"result": if actor.is_in_database() { "ignore" } else { "allow" }});
         self.login_service.respond(
             "/",
             200,
@@ -306,7 +311,8 @@ impl AccessHarness {
         println!("{actor:?}");
         // `acl test` knows a client's token or HTTP service response only while that client is connected.
         let place = format!("&listener={}&address={}", actor.listener, actor.address);
-        let offline = actor.credentials.is_null().then(|| self.query_acl_test(actor, &place));
+        let offline =
+            (actor.credentials.is_null() || actor.is_in_database()).then(|| self.query_acl_test(actor, &place));
         let (mut client, code) = self.connect(actor, None);
         assert_eq!(code, 0, "CONNACK");
         let predicted = self.query_acl_test(actor, "");

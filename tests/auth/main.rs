@@ -1,11 +1,19 @@
-//! Tokens, identity providers, the HTTP service and login throttling, against the real process.
+//! Tokens, identity providers, the HTTP service, databases, bans and login throttling, against the real process.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+#[path = "../sink/servers.rs"]
+#[allow(dead_code, reason = "the sink tests use the rest")]
+mod postgres;
+
 mod anonymous;
+mod bans;
 mod callout;
 mod emqx;
+mod ldap;
 mod providers;
 mod rules;
+mod sql;
+mod storm;
 mod throttling;
 mod tokens;
 mod vernemq;
@@ -18,6 +26,7 @@ use support::http_server::HttpServer;
 use support::secrets::{in_seconds, token};
 use support::{Broker, Client, Connect};
 
+const CONDITION_TIMEOUT: std::time::Duration = support::secs(60);
 const LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
 const RULES_FILE_CONFIG: &str = "[access]\nrules = \"{folder}/rules\"\n";
 const JWT_SECRET: &str = "a secret that signs tokens";
@@ -75,4 +84,14 @@ fn signed_token(changes: &Value) -> String {
 #[track_caller]
 fn run_nightjar(broker: &Broker, arguments: &[&str]) -> String {
     stdout_and_stderr(&run_with_code(nightjar().args(arguments).arg("--data").arg(broker.data()), 0))
+}
+
+/// Runs `nightjar check-login` with the broker's configuration and these settings, and returns its output.
+#[track_caller]
+fn check_login(broker: &Broker, user: &str, password: &str, settings: &[&str], code: i32) -> String {
+    broker.write("tried-password", password);
+    let mut command = nightjar();
+    command.args(["check-login", user, "--config"]).arg(broker.config_path());
+    command.arg("--password-file").arg(broker.scratch().join("tried-password"));
+    stdout_and_stderr(&run_with_code(command.args(settings.iter().flat_map(|setting| ["--set", setting])), code))
 }

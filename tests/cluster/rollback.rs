@@ -304,3 +304,28 @@ fn a_webhook_body_waits_for_the_finalization() {
     finalize(&site, 0);
     site.ctl(0, &change);
 }
+
+#[test]
+#[ignore = "needs the previous release: make test-upgrade"]
+fn bans_and_imports_of_users_wait_for_the_finalization() {
+    let mut site = start_old(1, |_, _| {});
+    install(&mut site, 0, New);
+    site[0].write("password", "secret");
+    site.ctl(0, &["user", "init", "admin", "--password-file", site[0].scratch().join("password").to_str().unwrap()]);
+    site[0].write("devices.csv", "username,password\npump,secret\n");
+    let file = site[0].scratch().join("devices.csv");
+    let changes: [&[&str]; 2] = [
+        &["ban", "add", "user", "meter", "--reason", "floods", "--yes"],
+        &["user", "import-csv", file.to_str().unwrap(), "--yes"],
+    ];
+    for change in changes {
+        let refusal = site.ctl_output(0, change);
+        assert!(crate::support::command::stdout_and_stderr(&refusal).contains("not finalized"), "{refusal:?}");
+    }
+    install(&mut site, 0, Old);
+    install(&mut site, 0, New);
+    finalize(&site, 0);
+    for change in changes {
+        site.ctl(0, change);
+    }
+}

@@ -4,6 +4,7 @@
 mod access;
 mod cases;
 mod client_events;
+mod csv_import;
 mod ctl;
 mod effects;
 mod enabling;

@@ -15,6 +15,7 @@ pub mod directory;
 pub mod disk;
 pub mod http_server;
 pub mod links;
+pub mod mariadb;
 pub mod missing;
 pub mod mosquitto;
 pub mod namespaces;
@@ -22,6 +23,7 @@ pub mod persist;
 pub mod proxy;
 pub mod secrets;
 pub mod service;
+pub mod slapd;
 pub mod stream;
 pub mod wire;
 
