@@ -404,6 +404,14 @@ const CHANGE_REQUESTS: &str = r##"
     200 POST /api/v1/dynsec?explain=true {"commands": [{"command": "modifyClient", "username": "u"}]}
     200 POST /api/v1/dynsec/init {"username": "admin", "password": "secret"}
     409 POST /api/v1/dynsec/init {"username": "admin", "password": "secret"}
+    200 POST /api/v1/dynsec/csv/preview {"csv": "user,site\npump,a\nadmin,b"}
+    200 POST /api/v1/dynsec/csv {"csv": "user\npump", "passwords": {"pump": "secret"}}
+    200 GET /api/v1/all-users
+    200 POST /api/v1/bans/preview {"kind": "user", "value": "pump", "reason": "floods"}
+    200 POST /api/v1/bans {"kind": "user", "value": "pump", "reason": "floods", "seconds": 60, "publish_rate": 5}
+    200 GET /api/v1/bans
+    204 DELETE /api/v1/bans?kind=user&value=pump
+    404 DELETE /api/v1/bans?kind=user&value=pump
     200 PATCH /api/v1/dynsec {"on": false}
     422 PUT /api/v1/users/u {"colour": "red"}
     200 DELETE /api/v1/users/u

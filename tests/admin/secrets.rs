@@ -35,6 +35,13 @@ fn config(receiver: &str, cluster_port: u16) -> String {
         jwt_secret = "hush-jwt-0123456789-0123456789-abcdef"
         http_url = "http://127.0.0.1:1/login?key=hush"
         http_token = "hush-http"
+        chain = ["dynsec", "jwt", "sql", "ldap", "http"]
+        sql_url = "postgres://reader:hush-url@127.0.0.1:1/mqtt?sslmode=disable"
+        sql_password = "hush-sql"
+        ldap_url = "ldap://127.0.0.1:1?sslmode=disable"
+        ldap_base_dn = "dc=test"
+        ldap_bind_dn = "cn=reader,dc=test"
+        ldap_password = "hush-ldap"
         [admin]
         token = "{ADMIN_TOKEN}"
         read_token = "{READ_TOKEN}"
