@@ -95,6 +95,13 @@ pub(super) fn run(check: CheckLogin, environment: Vec<(OsString, OsString)>) -> 
             }
         })?,
     };
+    let listener_bytes = listener.max_packet_size.unwrap_or(config.mqtt.max_packet_size) as u64;
+    if let Some(bytes) = identity.assignment().and_then(|one| one.max_packet_size).filter(|max| *max < listener_bytes) {
+        let text = format!(
+            "refused: the login limits messages to {bytes} bytes: give the listener a max_packet_size that is no larger"
+        );
+        return Err(Failure::Answered { code: 1, text });
+    }
     let user = escape_whole(identity.user.as_deref().unwrap_or_default());
     let verb = if check.no_password { "found" } else { "accepted" };
     print(&format!(

@@ -54,7 +54,9 @@ pub(super) fn log_startup(file: Option<&Path>, config: &Config) {
         warn!(durability = %config.store.durability, "with this store.durability, a power failure can lose acknowledged messages");
     }
     if config.access.rules.is_none() && config.access.mosquitto_acl.is_none() {
-        info!("there are no access rules: every client may publish and subscribe to every topic");
+        let has_database = config.auth.sql_url.is_some() || config.auth.ldap_url.is_some();
+        let unless = if has_database { ", unless its database has permissions" } else { "" };
+        info!("there are no access rules: every client may publish and subscribe to every topic{unless}");
     }
     for listener in &config.listeners {
         let protocols = listener.protocols.join("+");

@@ -117,11 +117,7 @@ fn tls_is_verified_and_check_login_names_mistakes() {
         (format!("auth.ldap_url=ldap://localhost:{}", plain.port), 7, "does not support TLS"),
         (format!("auth.ldap_ca={}", broker.scratch().join("other").display()), 7, "check auth.ldap_ca"),
         ("auth.ldap_password=canary".to_owned(), 7, "check auth.ldap_bind_dn and auth.ldap_password"),
-        (
-            "auth.ldap_base_dn=ou=typo,dc=test".to_owned(),
-            7,
-            "auth.ldap_base_dn: the search below ou=typo,dc=test failed",
-        ),
+        ("auth.ldap_base_dn=ou=typo,dc=test".to_owned(), 7, "auth.ldap_base_dn: ou=typo,dc=test does not exist"),
         ("auth.ldap_filter=(|(uid=${username})(uid=root))".to_owned(), 1, "more than one entry"),
         ("auth.ldap_filter=(uid=${username}".to_owned(), 2, "expected an LDAP filter"),
     ] {

@@ -55,7 +55,9 @@ pub(crate) fn determine_tenant_placement(
 
 fn check_assignment_enforceable(assignment: &Assignment, limits: &Limits) -> Result<(), &'static str> {
     if assignment.max_packet_size.is_some_and(|size| limits.max_packet_bytes as u64 > size) {
-        return Err("the login service sets max_message_size: give the listener a max_packet_size that is no larger");
+        return Err(
+            "the login sets max_message_size or max_payload_size: give the listener a max_packet_size that is no larger",
+        );
     }
     if assignment.publish_rate.is_some_and(|rate| !(1..=rate).contains(&limits.client_publish_rate.messages)) {
         return Err("the login service sets max_message_rate: give the listener a publish_rate that is no higher");

@@ -130,9 +130,8 @@ impl AdminSession {
             }
         }
         let effect = if new.dry_run { preview()? } else { self.client.call(Method::POST, BANS_PATH, Some(&body))? };
-        self.print(&effect, |effect| {
-            describe_effect(effect) + if new.dry_run { "dry run: nothing changed\n" } else { "" }
-        })?;
+        let heading = if new.dry_run { "dry run: nothing changed; the result would be:\n" } else { "" };
+        self.print(&effect, |effect| format!("{heading}{}", describe_effect(effect)))?;
         report_missing_nodes(&effect, false)
     }
 }

@@ -81,8 +81,8 @@ impl LoginMethod {
             Self::Certificate => "clients whose certificate names no dynamic-security user",
             Self::Bridge => "bridges whose local_user is not a dynamic-security user",
             Self::Anonymous => "anonymous clients",
-            Self::Sql => "clients of the SQL database, if it has no ACL query",
-            Self::Ldap => "clients of the LDAP directory, if it has no permissions",
+            Self::Sql => "SQL logins without an ACL query",
+            Self::Ldap => "LDAP logins without permissions",
         }
     }
 

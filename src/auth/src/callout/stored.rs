@@ -100,9 +100,18 @@ impl Callout {
         }
         let unknown = match self.method {
             AuthMethod::Ldap => "auth.ldap_filter matches no entry",
-            _ => "auth.sql_login_query returns no row",
+            _ => "auth.sql_login_query returns no row for this user and client ID",
         };
         Ok(first_cause.map_or(MethodResult::Unknown(Some(unknown)), refusal))
+    }
+}
+
+impl Identity {
+    /// Whether the login was read from an SQL database or an LDAP directory.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_from_database(&self) -> bool {
+        self.stored.is_some()
     }
 }
 
@@ -162,6 +171,20 @@ impl Auth {
         self.databases().any(|callout| self.is_method_allowed(callout.method, methods))
             && !self.is_dynsec_user(user)
             && !self.databases().all(|callout| self.is_shadowed_by_password_file(callout.method, user, methods))
+    }
+
+    /// Whether any database has an account for a client, even one that is disabled.
+    ///
+    /// # Errors
+    /// If a database fails.
+    #[doc(hidden)]
+    pub async fn has_database_account(&self, user: &str, client_id: &str) -> Result<bool, Denied> {
+        for callout in self.databases().filter(|callout| self.is_method_allowed(callout.method, None)) {
+            if !callout.look_up(Client::from_names(user, client_id), None).await?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// The identity that a client would get from a database if its password were correct. Returns `None` if no database

@@ -11,6 +11,8 @@ use std::net::IpAddr;
 const EMQX_RULE_FIELDS: [&str; 6] = ["permission", "action", "topic", "topics", "qos", "retain"];
 /// The conditions of EMQX that need regular expressions or zones.
 const EMQX_UNSUPPORTED_FIELDS: [&str; 5] = ["username_re", "clientid_re", "zone", "zone_re", "listener_re"];
+/// The fields that restrict an entry of VerneMQ.
+const VERNEMQ_LIMITS: [&str; 3] = ["allowed_retain", "max_qos", "max_payload_size"];
 /// VerneMQ's default for `max_payload_size`, which restricts nothing.
 const VERNEMQ_MAX_PAYLOAD_BYTES: u64 = 1 << 28;
 
@@ -72,7 +74,9 @@ impl<'a> Permissions<'a> {
             serde_json::from_slice(json).map_err(|_| format!("{column}: expected a JSON list of objects"))?;
         for (number, entry) in (1..).zip(entries.into_iter().flatten()) {
             let pattern = entry.get("pattern").and_then(Value::as_str);
-            let place = format!("{column} entry {number} ({})", pattern.unwrap_or_default());
+            let limits = VERNEMQ_LIMITS.iter().filter_map(|name| Some(format!(" {name}={}", entry.get(*name)?)));
+            let place =
+                format!("{column} entry {number} ({}{})", pattern.unwrap_or_default(), String::from_iter(limits));
             self.add_from(place, |this| {
                 let mut grant = Grant::default();
                 (grant.publish, grant.relative) = (column == "publish_acl", true);
@@ -96,7 +100,7 @@ impl<'a> Permissions<'a> {
             ("max_payload_size", _, Some(max)) => {
                 self.max_payload_bytes = Some(self.max_payload_bytes.map_or(max, |other| other.min(max)));
             }
-            ("allowed_retain" | "max_qos" | "max_payload_size", ..) => return Err(format!("{name} has a wrong value")),
+            _ if VERNEMQ_LIMITS.contains(&name) => return Err(format!("{name} has a wrong value")),
             _ => return Err(format!("the field {name:?} is not supported")),
         }
         Ok(())

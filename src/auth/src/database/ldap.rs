@@ -169,7 +169,7 @@ impl Directory {
         };
         let (connection, ldap) = LdapConnAsync::with_settings(settings, url).await.map_err(|error| match error {
             LdapError::LdapResult { .. } => NO_TLS_ERROR.to_owned(),
-            other => describe_error(&other, CA_KEY),
+            other => describe_error(&other, CA_KEY).replace("tls handshake eof", "no TLS on this port: try ldap://"),
         })?;
         task::spawn(connection.drive());
         Ok(ldap)
@@ -189,7 +189,7 @@ impl Directory {
         match result.rc {
             SUCCESS => Ok(PasswordCheck::Correct),
             code if BIND_REFUSALS.contains(&code) => {
-                Ok(PasswordCheck::Wrong(format!("the bind as {dn} failed: {result}")))
+                Ok(PasswordCheck::Wrong(format!("wrong password, or the directory refuses {dn}: {result}")))
             }
             _ => Err(Failure::Query(format!("the bind as {dn} failed: {result}"))),
         }
@@ -243,6 +243,10 @@ impl Search {
             LdapResult { rc: SIZE_LIMIT_EXCEEDED, .. } if entries.len() == limit => {}
             // A fixed base that is missing is a mistake or an outage, and must not revoke anybody.
             LdapResult { rc: NO_SUCH_OBJECT | INVALID_DN_SYNTAX, .. } if self.base.has_placeholders() => {}
+            LdapResult { rc: NO_SUCH_OBJECT, .. } => {
+                let why = format!("{}: {base} does not exist, or auth.ldap_bind_dn may not read it", self.base.key);
+                return Err(Failure::Query(why));
+            }
             _ => return Err(Failure::Query(format!("{}: the search below {base} failed: {result}", self.base.key))),
         }
         Ok(entries.into_iter().map(|entry| Entry(SearchEntry::construct(entry))).collect())

@@ -128,9 +128,9 @@ impl HashScheme {
         }
         let other = [SaltPosition::Prefix, SaltPosition::Suffix, SaltPosition::Disable].into_iter().find(matches);
         PasswordCheck::Wrong(match other {
-            Some(other) => format!("the password matches only with auth.sql_salt_position = {:?}", other.keyword()),
+            Some(other) => format!("the password matches only with auth.sql_salt_position={}", other.keyword()),
             None if salt.is_empty() => format!("wrong password (compared as {}, without a salt)", function.name()),
-            None => format!("wrong password (compared as {}, with a salt)", function.name()),
+            None => format!("wrong password (compared as {} with a salt; see auth.sql_hash)", function.name()),
         })
     }
 }
@@ -174,6 +174,6 @@ mod tests {
     #[test]
     fn a_wrong_salt_position_is_named() {
         let error = check(SqlHash::Auto, "900150983cd24fb0d6963f7d28e17f72", "c", "ab").expect_err("a suffix");
-        assert!(error.ends_with("auth.sql_salt_position = \"suffix\""), "{error}");
+        assert!(error.ends_with("auth.sql_salt_position=suffix"), "{error}");
     }
 }

@@ -81,6 +81,11 @@ impl Client {
         }
     }
 
+    /// A client of which only the names are known.
+    pub(crate) fn from_names(user: &str, id: &str) -> Self {
+        Self { user: Some(user.into()), id: id.into(), ..Self::default() }
+    }
+
     /// The same client under the user name that the database has stored.
     pub(super) fn named(&self, user: &str) -> Self {
         Self { user: Some(user.into()), ..self.clone() }

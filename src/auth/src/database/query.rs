@@ -80,6 +80,12 @@ impl Query {
         Ok(Self::render(key, &tokens, dialect))
     }
 
+    /// Whether the query has an `ORDER BY`.
+    pub(super) fn is_ordered(&self) -> bool {
+        let words: Vec<_> = self.text.split(|character: char| !is_word_character(character)).collect();
+        words.iter().any(|word| word.eq_ignore_ascii_case("order"))
+    }
+
     fn render(key: &'static str, tokens: &[Spaced<'_>], dialect: Dialect) -> Self {
         let (mut text, mut parameters) = (String::new(), Vec::new());
         for (space, token) in tokens {

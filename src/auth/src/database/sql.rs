@@ -225,7 +225,12 @@ impl<D: Driver> Sql<D> {
             (SqlFormat::VerneMq, _) => add_vernemq_row(&mut permissions, row)?,
             (_, None) => return Ok(Ok(Identity::default())),
             (SqlFormat::Emqx, Some(query)) => {
-                add_emqx_rows(&mut permissions, &Self::run(connection, query, client, 0).await?)?
+                let mut rows = Self::run(connection, query, client, 0).await?;
+                // PostgreSQL returns an updated row last, so editing a deny would move it behind an allow.
+                if !query.is_ordered() {
+                    rows.sort_by_key(|row| row.text("id").and_then(|id| id.parse::<i64>().ok()));
+                }
+                add_emqx_rows(&mut permissions, &rows)?
             }
             (SqlFormat::GoAuth, Some(query)) => {
                 let mut added = Ok(());

@@ -1,5 +1,6 @@
 //! Implements `acl test`, which authorizes a request with the same steps as a real connection.
 
+use crate::bans::{self, table::Device};
 use crate::delays::Delay;
 use crate::outbound::client::ClientHandle;
 use crate::publish::delayed;
@@ -71,6 +72,10 @@ impl Handle {
                 let result = if other.allowed { "allows" } else { "denies" };
                 let _ = write!(verdict.why, "; but listener {} {result} it ({})", listener.name, other.why);
             }
+        }
+        let user = identity.map_or(test.user, |identity| identity.user.as_deref());
+        if let Some(ban) = bans::refusal(&self.broker, Device { client_id: Some(test.client_id), user, address }) {
+            let _ = write!(verdict.why, "; the client cannot connect, because {ban}");
         }
         if connected.is_some() && test.groups.is_empty() {
             verdict.why.push_str("; tested with the login of the connected client");

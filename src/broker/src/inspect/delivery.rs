@@ -1,6 +1,7 @@
 //! Checks whether a client would receive a message on a topic.
 
 use crate::Handle;
+use crate::access::Access;
 use crate::edits::readers::parse_subscription;
 use crate::inspect::SubscriptionOfClient;
 use crate::inspect::queues::describe_stored_queue;
@@ -50,7 +51,7 @@ impl Handle {
             (None, None) => Presence::Offline,
         }));
         let highest_qos = self.check_subscriptions(subscriber, name, checks);
-        checks.push(check_access(subscriber, name));
+        checks.push(check_access(&self.broker.access.load(), subscriber, name));
         let is_reader =
             |subscription: &SubscriptionOfClient| self.reads_from_stream(subscriber, &subscription.filter, name);
         match (highest_qos, &client, node) {
@@ -143,8 +144,12 @@ impl Handle {
     }
 }
 
-fn check_access(subscriber: &Subscriber, name: &str) -> Check {
-    let verdict = subscriber.rights().verdict(Request::Receive, &Name::routed(name));
+fn check_access(access: &Access, subscriber: &Subscriber, name: &str) -> Check {
+    let mut verdict = subscriber.rights().verdict(Request::Receive, &Name::routed(name));
+    let has_database = || subscriber.user().is_some_and(|user| access.auth.asks_database(&user, None));
+    if verdict.allowed && !subscriber.has_login_rights() && has_database() {
+        verdict.why.push_str(", unless the client's permissions in its database deny it on delivery");
+    }
     if !verdict.allowed && subscriber.should_route_topic(name) {
         Check::DependsOnCredentials(verdict)
     } else if subscriber.may_receive(name) {
