@@ -115,6 +115,8 @@ fn emqx_tables_work_without_a_setting_and_the_deciding_row_is_named() {
         {
             assert_eq!(login_reason_code(&broker, "c1", user, password), WRONG_CREDENTIALS, "{user} {password}");
         }
+        // PostgreSQL now returns the deny after the allow.
+        server.query("update mqtt_acl set topic = 'a/secret' where id = 7");
         let offline = broker.ctl(&["acl", "test", "alice", "c1", "publish", "a/secret"]);
         assert!(offline.starts_with("denied: sql: ACL row with id 7 (deny publish a/secret)"), "{offline}");
         let topics = ["a/x", "a/secret", "own/alice/c1", "own/alice/c2", "b"];
@@ -190,7 +192,7 @@ fn vernemq_tables_work_with_their_hashes_fallback_rows_and_mount_points() {
                 ('', '*', 'ann', {any}, '[{{"pattern": "any/%c", "allowed_retain": false}}]', null),
                 ('', 'c1', 'ann', {own}, '[{{"pattern": "own/%u"}}]', '[{{"pattern": "s/#", "max_qos": 1}}]'),
                 ('', '*', 'modified', {own}, '[{{"pattern": "#", "modifiers": {{"topic": "x"}}}}]', '[]'),
-                ('', '*', 'small', {own}, '[{{"pattern": "#", "max_payload_size": 100}}]', '[]'),
+                ('', '*', 'small', {own}, '[{{"pattern": "#", "max_payload_size": 128}}]', '[]'),
                 ('site', '*', 'bob', {own}, '[{{"pattern": "%m/x"}}]', '[]')"##
         ));
         let auth = format!("[auth]\n{}sql_format = 'vernemq'\n", server.settings());
@@ -203,6 +205,8 @@ fn vernemq_tables_work_with_their_hashes_fallback_rows_and_mount_points() {
         for (user, id) in [("ann", "c2"), ("ann", "C1"), ("modified", "c3"), ("small", "c3"), ("bob", "c3")] {
             assert_ne!(login_reason_code(&broker, id, user, "own"), 0, "{user} {id}");
         }
+        assert!(check_login(&broker, "small", "own", &[], 1).contains("limits messages to 128 bytes"));
+        check_login(&broker, "small", "own", &["mqtt.max_packet_size=128B"], 0);
         let refusal = check_login(&broker, "modified", "own", &[], 1);
         assert!(refusal.contains("publish_acl entry 1 (#): the field \"modifiers\" is not supported"), "{refusal}");
         let tenant = Broker::configured(&format!("{LISTENER_CONFIG}mount_point = 'site/'\n{auth}"), &[]);
@@ -263,6 +267,35 @@ fn changed_rows_reach_connected_clients_and_keep_their_queues() {
             client.disconnect();
         }
     });
+}
+
+#[test]
+fn an_offline_session_queues_messages_for_a_permission_that_is_restored() {
+    let server = Server::postgres(None).with_emqx_tables();
+    let broker = start_with_auth(&(server.settings() + FAST_REFRESH + "http_cache = '0s'"), &[]);
+    let (alice, mut root) = (connect("alice", "c1", "c").persistent(), connect("root", "c2", "c").open(&broker));
+    let mut client = alice.open(&broker);
+    assert_eq!(client.subscribe("a/#", 1), 1);
+    server.query("update mqtt_acl set username = 'typo' where username = 'alice'");
+    client.expect_disconnect(&[ADMINISTRATIVE_ACTION]);
+    alice.open(&broker).disconnect();
+    wait_until("the session is offline", WAIT_TIMEOUT, || {
+        broker.ctl_text(&["explain", "c1", "a/x"]).contains("unless the client's permissions in its database deny it")
+    });
+    server.query("update mqtt_acl set username = 'alice' where username = 'typo'");
+    assert_eq!(root.publish("a/x", "kept", 1), 0);
+    alice.open(&broker).expect_payload("kept");
+}
+
+#[test]
+fn an_import_of_users_replaces_no_login_of_the_database() {
+    let mut server = Server::postgres(None).with_emqx_tables();
+    let broker = start_with_auth(&server.settings(), &[("devices.csv", "user,password\nalice,new\npump,new\n")]);
+    let file = broker.scratch().join("devices.csv");
+    let import = ["user", "import-csv", file.to_str().unwrap()];
+    assert!(broker.ctl(&import).contains("users added: 1; existing users left unchanged: 1"));
+    server.crash();
+    assert!(broker.ctl_text(&import).contains("cannot check which users the database has"));
 }
 
 #[test]
@@ -363,7 +396,7 @@ fn check_login_shows_the_permissions_or_names_the_mistake() {
             ("root", "log.level=info", 0, "superuser"),
             ("nobody", "log.level=info", 1, "auth.sql_login_query returns no row"),
             ("clear", "log.level=info", 1, "set auth.sql_hash"),
-            ("alice", "auth.sql_salt_position=suffix", 1, "only with auth.sql_salt_position = \"prefix\""),
+            ("alice", "auth.sql_salt_position=suffix", 1, "only with auth.sql_salt_position=prefix"),
             (
                 "alice",
                 &query("select password_hash as h from"),

@@ -71,8 +71,9 @@ fn one_mistake_imports_nothing_and_names_its_line() {
     let broker = start();
     for (row, expected) in [
         (&b"good,canary"[..], "line 3: the user good is also in line 2"),
+        (b"b,\"canary\nc,x\nd,\"y", "line 3: a name or password has several lines"),
         (b",canary", "line 3: the user name is empty"),
-        (b"b,canary,devcie", "line 3: Role not found: devcie"),
+        (b"b,canary,\"device,devcie\"", "line 3: Role not found: devcie"),
         (b"3.56938E+14,canary", "line 3: the spreadsheet has rounded"),
         (b"b,canary,,31.01.2027", "line 3: "),
         (b"b,,,,canary", "line 3: password_hash: "),

@@ -113,6 +113,9 @@ impl AdminSession {
             eprint!("{}", labelled_lines("note", &preview["notes"]).collect::<String>());
             return Err(in_file(&import.file, &why));
         }
+        if missing > 0 && !import.no_password {
+            eprintln!("note: passwords to generate: {missing}");
+        }
         if import.dry_run {
             return self.print(&preview, |preview| describe_preview(preview) + "dry run: nothing changed\n");
         }

@@ -11,6 +11,7 @@ use crate::http::response::{ApiError, ApiResult, Json};
 use crate::state::AdminState;
 use axum::Extension;
 use axum::extract::State;
+use axum::http::StatusCode;
 use nightjar_auth::hash::StoredHash;
 use nightjar_diagnostics::named;
 use nightjar_dynsec::{Change, Command, ObjectKind, PasswordHash, Refusal};
@@ -66,7 +67,7 @@ pub(crate) struct ImportedUser {
 pub(crate) struct UserImportResult {
     /// The new users.
     added: Vec<ImportedUser>,
-    /// The names that dynamic security or the password file already has. These users are not changed.
+    /// The names that dynamic security, the password file or a database already has. These users are not changed.
     existing: Vec<String>,
     /// Warnings, such as the columns that are ignored.
     notes: Vec<String>,
@@ -89,7 +90,12 @@ fn parse_flag(cell: &str) -> Result<bool, String> {
 /// Converts a row to the change that creates its user.
 fn read_user((line, cells): &sheet::Row, import: &UserImport) -> Result<(ImportedUser, Change), String> {
     let cell = |column| cells.get(&column).map(String::as_str);
-    if [Column::User, Column::Password, Column::ClientId].into_iter().filter_map(cell).any(is_rounded_number) {
+    let credentials = || [Column::User, Column::Password, Column::ClientId].into_iter().filter_map(cell);
+    // Two stray quotes make one cell of the rows between them.
+    if credentials().any(|text| text.contains('\n')) {
+        return Err("a name or password has several lines: check the quotes".into());
+    }
+    if credentials().any(is_rounded_number) {
         return Err("the spreadsheet has rounded a long number: format the column as text, and enter it again".into());
     }
     let name = cell(Column::User).ok_or("the user name is empty")?;
@@ -129,15 +135,30 @@ fn read_user((line, cells): &sheet::Row, import: &UserImport) -> Result<(Importe
 /// Checks that the roles and groups of a new user exist.
 fn check_references(state: &AdminState, user: &ImportedUser, change: &Change) -> Result<(), String> {
     let Command::CreateUser(name, details) = &change.command else { return Ok(()) };
-    state.handle.directory().read().check_new_user(name, details).map_err(|refusal: Refusal| {
-        let names = if refusal.text.starts_with("Group") { &user.groups } else { &user.roles };
-        let names: Vec<_> = names.iter().map(|name| named(name)).collect();
-        format!("{refusal}: {}; create it first", names.join(" or "))
+    let directory = state.handle.directory().read();
+    directory.check_new_user(name, details).map_err(|refusal: Refusal| {
+        let role = user.roles.iter().find(|name| directory.roles().all(|role| *role.name != **name));
+        match role.or_else(|| user.groups.iter().find(|name| directory.groups().all(|group| *group.name != **name))) {
+            Some(missing) => format!("{refusal}: {}; create it first", named(missing)),
+            None => refusal.to_string(),
+        }
+    })
+}
+
+/// Whether the user of a row can already log in. A new dynamic security user would replace that login.
+async fn has_login(state: &AdminState, (_, cells): &sheet::Row) -> Result<bool, ApiError> {
+    let (Some(name), access) = (cells.get(&Column::User), state.handle.access()) else { return Ok(false) };
+    if state.handle.directory().read().user(name).is_some() || access.auth.has_password_user(name) {
+        return Ok(true);
+    }
+    access.auth.has_database_account(name, cells.get(&Column::ClientId).unwrap_or(name)).await.map_err(|why| {
+        let text = format!("cannot check which users the database has, so nothing was imported: {why}");
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
     })
 }
 
 /// Checks the whole file. A user without a password is a mistake if `needs_passwords` is set.
-fn plan(
+async fn plan(
     state: &AdminState,
     import: &UserImport,
     needs_passwords: bool,
@@ -145,15 +166,15 @@ fn plan(
     let text = access::decode_text(import.csv.clone().into_bytes()).map_err(ApiError::invalid)?;
     let sheet = sheet::read(&text).map_err(ApiError::invalid)?;
     let (mut result, mut changes, mut mistakes) = (UserImportResult::default(), Vec::new(), Vec::new());
-    let (access, mut lines_by_name) = (state.handle.access(), HashMap::new());
+    let mut lines_by_name = HashMap::new();
     for row in &sheet.rows {
+        let exists = has_login(state, row).await?;
         let checked = read_user(row, import).and_then(|(user, change)| {
             let name = user.username.clone();
             if let Some(first) = lines_by_name.insert(name.clone(), user.line) {
                 return Err(format!("the user {} is also in line {first}", named(&name)));
             }
-            // A new dynamic security user would replace the login of the password file's user.
-            if state.handle.directory().read().user(&name).is_some() || access.auth.has_password_user(&name) {
+            if exists {
                 result.existing.push(name);
                 return Ok(());
             }
@@ -192,7 +213,7 @@ pub(crate) async fn preview_user_import(
     State(state): State<Arc<AdminState>>,
     Json(import): Json<UserImport>,
 ) -> ApiResult<UserImportResult> {
-    Ok(Json(plan(&state, &import, false)?.0))
+    Ok(Json(plan(&state, &import, false).await?.0))
 }
 
 /// Adds all new users of a CSV file, or none.
@@ -201,7 +222,7 @@ pub(crate) async fn import_users(
     Extension(caller): Extension<Caller>,
     Json(import): Json<UserImport>,
 ) -> ApiResult<UserImportResult> {
-    let (result, changes) = plan(&state, &import, !import.allow_no_password)?;
+    let (result, changes) = plan(&state, &import, !import.allow_no_password).await?;
     caller.audit_detail(format!("{} new users, {} existing", result.added.len(), result.existing.len()));
     state.handle.add_users(changes, caller.origin()).await.map_err(rejected_change_error)?;
     Ok(Json(result))
