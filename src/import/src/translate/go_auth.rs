@@ -247,7 +247,8 @@ impl<'c> Translator<'c> {
             let (outcome, text) = match own {
                 "backends" | "register" | "disable_superuser" => (OptionOutcome::Honoured, summary),
                 _ if own.starts_with("hasher") => (OptionOutcome::Honoured, "each hash contains its parameters"),
-                "connect_tries" | "max_life_time" | "retry_count" | "allow_native_passwords" => {
+                "allow_native_passwords" => (OptionOutcome::Changed, "native passwords are always allowed"),
+                "connect_tries" | "max_life_time" | "retry_count" => {
                     (OptionOutcome::Changed, "not needed: the broker connects to the database on demand")
                 }
                 _ if (name.contains("cache") || name.contains("jitter")) && backends != ["files"] => {

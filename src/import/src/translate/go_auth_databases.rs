@@ -104,10 +104,15 @@ impl Translator<'_> {
             &["host", "port", "user", "dbname", "protocol", "sslmode"],
             "auth.sql_url",
         );
-        if matches!(backend.value("sslmode"), Some("require" | "verify-ca" | "skip-verify" | "preferred")) {
-            self.draft.add_loss_note(
+        match (scheme, backend.value("sslmode")) {
+            (_, Some("require" | "verify-ca" | "skip-verify" | "preferred")) => self.draft.add_loss_note(
                 "the database's certificate and host name are now verified: set auth.sql_ca if a private CA has issued it",
-            );
+            ),
+            // go-auth has changed its default from `disable` to `verify-full`.
+            ("postgres", None) => self.draft.add_note(
+                "the database connection uses verified TLS: if the server has none, add ?sslmode=disable to auth.sql_url",
+            ),
+            _ => {}
         }
         self.copy_backend_options(backend, "user", &[("password", "sql_password"), ("userquery", "sql_login_query")]);
         self.copy_backend_options(backend, "superuser", &[("superquery", "sql_superuser_query")]);
