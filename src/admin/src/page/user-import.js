@@ -13,7 +13,7 @@ import { field, h, outcome, panel, table } from './ui.js';
 
 const MAX_FILE_BYTES = 4 * 1024 * 1024;
 const PREVIEWED_USERS = 10;
-/** The broker hashes each password. */
+/** The broker looks up each user in its databases, and hashes each password. */
 const IMPORT_SECONDS = 600;
 /** Letters and digits that cannot be confused. With 32 of them, every random byte selects one without bias. */
 const PASSWORD_ALPHABET = 'abcdefghijkmnpqrstuvwxyz23456789';
@@ -70,7 +70,7 @@ export function importPanel(onAdded) {
     showDetails([]);
     const body = { csv: await readText(file.input.files[0]), roles: [role.input.value.trim()].filter(Boolean), allow_no_password: !generate.input.checked };
     /** @type {Plan} */
-    const plan = await api('dynsec/csv/preview', { method: 'POST', body }).catch((error) => {
+    const plan = await api('dynsec/csv/preview', { method: 'POST', body, seconds: IMPORT_SECONDS }).catch((error) => {
       const lines = error.message.split('\n');
       showDetails(lines.slice(0, -1));
       throw new Error(visible(lines.at(-1)));

@@ -9,7 +9,9 @@ use crate::server::access::authorize;
 use crate::server::forward::forward_to_named_node;
 use crate::server::{assets, console, operations, parameters};
 use crate::state::AdminState;
-use crate::state::body_limits::{CSV_IMPORT_PATH, USERS_IMPORT_PATH, USERS_PREVIEW_PATH, max_body_bytes};
+use crate::state::body_limits::{
+    CSV_IMPORT_PATH, CSV_PREVIEW_PATH, USERS_IMPORT_PATH, USERS_PREVIEW_PATH, max_body_bytes,
+};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{Method, StatusCode};
@@ -89,9 +91,8 @@ async fn limit_body(State(state): State<Arc<AdminState>>, mut request: Request, 
 
 async fn limit_request_time(request: Request, next: Next) -> Response {
     // These requests have no time limit, because their duration grows with the number of users and passwords.
-    if matches!(request.uri().path(), USERS_IMPORT_PATH | USERS_PREVIEW_PATH | CSV_IMPORT_PATH | "/api/v1/dynsec")
-        && request.method() != Method::GET
-    {
+    let slow_paths = [USERS_IMPORT_PATH, USERS_PREVIEW_PATH, CSV_IMPORT_PATH, CSV_PREVIEW_PATH, "/api/v1/dynsec"];
+    if slow_paths.contains(&request.uri().path()) && request.method() != Method::GET {
         return next.run(request).await;
     }
     let response = task::timeout(REQUEST_TIMEOUT, next.run(request)).await;

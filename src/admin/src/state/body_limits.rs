@@ -13,7 +13,8 @@ const MAX_USERS_IMPORT_BYTES: usize = 128 << 20;
 pub(crate) const USERS_PREVIEW_PATH: &str = "/api/v1/dynsec/preview";
 /// The path that adds users from a CSV file.
 pub(crate) const CSV_IMPORT_PATH: &str = "/api/v1/dynsec/csv";
-const CSV_PREVIEW_PATH: &str = "/api/v1/dynsec/csv/preview";
+/// The path that previews such a file.
+pub(crate) const CSV_PREVIEW_PATH: &str = "/api/v1/dynsec/csv/preview";
 /// The body limit of both, unless `admin.max_body` is higher. It fits a file of 4 MiB and generated passwords.
 const MAX_CSV_IMPORT_BYTES: usize = 16 << 20;
 
