@@ -204,7 +204,7 @@ impl Auth {
         self.jwt.as_ref()?.download_error()
     }
 
-    /// Makes the next login of this client ask the HTTP service or the database again. Cached password checks need no invalidation,
+    /// Makes the next login of this client ask its login service again. Cached password checks need no invalidation,
     /// because each is keyed by the stored hash.
     pub fn forget_login(&self, client_id: &str) {
         self.callouts

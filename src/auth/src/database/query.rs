@@ -27,6 +27,8 @@ pub(super) struct Query {
     pub(super) key: &'static str,
     pub(super) text: String,
     pub(super) parameters: Vec<Placeholder>,
+    /// Whether the query has an `ORDER BY`.
+    pub(super) is_ordered: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -80,12 +82,6 @@ impl Query {
         Ok(Self::render(key, &tokens, dialect))
     }
 
-    /// Whether the query has an `ORDER BY`.
-    pub(super) fn is_ordered(&self) -> bool {
-        let words: Vec<_> = self.text.split(|character: char| !is_word_character(character)).collect();
-        words.iter().any(|word| word.eq_ignore_ascii_case("order"))
-    }
-
     fn render(key: &'static str, tokens: &[Spaced<'_>], dialect: Dialect) -> Self {
         let (mut text, mut parameters) = (String::new(), Vec::new());
         for (space, token) in tokens {
@@ -101,7 +97,8 @@ impl Query {
                 }
             }
         }
-        Self { key, text, parameters }
+        let is_ordered = tokens.windows(2).any(|pair| pair[0].1.is_any(&["order"]) && pair[1].1.is_any(&["by"]));
+        Self { key, text, parameters, is_ordered }
     }
 }
 
@@ -264,6 +261,17 @@ mod tests {
             "select hash from login($1)",
         ] {
             assert_eq!(login(text, Dialect::Postgres).as_deref(), Ok(text));
+        }
+    }
+
+    #[test]
+    fn only_an_order_by_clause_orders_a_query() {
+        for (text, expected) in [
+            ("select * from acl Order\n By id", true),
+            ("select * from acl where topic like 'order/%'", false),
+            ("select * from acl -- order by id", false),
+        ] {
+            assert_eq!(Query::new("key", text, Dialect::Postgres).expect(text).is_ordered, expected, "{text}");
         }
     }
 

@@ -195,7 +195,8 @@ impl<D: Driver> Sql<D> {
             return Ok(PasswordCheck::Wrong(why));
         }
         // VerneMQ uses pgcrypto, which has more hash formats than the broker.
-        let query = Query { key: LOGIN_KEY, text: "SELECT crypt($1, $2) = $2".to_owned(), parameters: Vec::new() };
+        let text = "SELECT crypt($1, $2) = $2".to_owned();
+        let query = Query { key: LOGIN_KEY, text, parameters: Vec::new(), is_ordered: false };
         let values = [password, hash].map(|value| std::str::from_utf8(value).ok());
         Ok(match D::query(connection, &query, &values).await {
             Ok(rows) if rows.first().and_then(Row::first) == Some(b"true") => PasswordCheck::Correct,
@@ -227,7 +228,7 @@ impl<D: Driver> Sql<D> {
             (SqlFormat::Emqx, Some(query)) => {
                 let mut rows = Self::run(connection, query, client, 0).await?;
                 // PostgreSQL returns an updated row last, so editing a deny would move it behind an allow.
-                if !query.is_ordered() {
+                if !query.is_ordered {
                     rows.sort_by_key(|row| row.text("id").and_then(|id| id.parse::<i64>().ok()));
                 }
                 add_emqx_rows(&mut permissions, &rows)?

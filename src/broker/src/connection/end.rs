@@ -84,8 +84,8 @@ impl Connection {
             // have sent.
             let certainty = if is_exact { FIRST_UNSENT_IS_EXACT } else { 0 };
             self.detach_session(binding, end, sent | certainty, &mut detach_ops, now);
-            // Permissions in a database can change while the client is offline, so a standalone broker forgets them
-            // too. It has needed them until now for the will.
+            // Permissions in a database can change while the client is offline, so a standalone broker forgets them.
+            // This must follow `detach_session`, which uses them to authorize the will.
             if self.broker.cluster.is_standalone() && session_continues && self.client.info.identity.is_from_database()
             {
                 rights::on_login(&self.broker, &self.subscriber, false);
