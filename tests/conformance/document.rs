@@ -1,6 +1,6 @@
 //! Checks that `docs/dev/conformance.md` lists every normative statement, and that the tests it names exist.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::fs;
 
 const DOCUMENT_PATH: &str = "docs/dev/conformance.md";
@@ -110,27 +110,23 @@ const V5_STATEMENTS: StatementRanges = &[
     ("6.0.0", 1, 4),
 ];
 
-/// A table row of the document: a statement's location, its summary, and the tests that cover it.
+/// A statement in the document, with the summary and the tests of its table row.
 struct StatementRow<'a> {
     version: &'a str,
-    section: &'a str,
     id: &'a str,
     statement: &'a str,
     covering_tests: &'a str,
 }
 
-/// Parses the table rows under `## MQTT 3.1.1` and `## MQTT 5.0`. Each table follows a `### section` heading.
+/// Parses the tables under `## Statements`. The first two cells of a row list its statement IDs in each version.
 fn parse_rows(text: &str) -> Vec<StatementRow<'_>> {
-    let (mut version, mut section, mut rows) = ("", "", Vec::new());
-    for line in text.lines() {
-        if let Some(heading) = line.strip_prefix("## MQTT ") {
-            version = heading.split_whitespace().next().unwrap();
-        } else if let Some(heading) = line.strip_prefix("### ") {
-            section = heading.split_whitespace().next().unwrap();
-        } else if line.starts_with("| MQTT-") {
-            let cells: Vec<&str> = line.trim_matches('|').split(" | ").map(str::trim).collect();
-            let [id, statement, coverage] = cells[..] else { panic!("three cells expected: {line}") };
-            rows.push(StatementRow { version, section, id, statement, covering_tests: coverage });
+    let (_, tables) = text.split_once("\n## Statements\n").expect("the heading of the tables");
+    let mut rows = Vec::new();
+    for line in tables.lines().filter(|line| line.starts_with('|') && line.contains("| MQTT-")) {
+        let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
+        let [v311_ids, v5_ids, statement, covering_tests] = cells[..] else { panic!("four cells expected: {line}") };
+        for (version, ids) in [("3.1.1", v311_ids), ("5.0", v5_ids)] {
+            rows.extend(ids.split_terminator(", ").map(|id| StatementRow { version, id, statement, covering_tests }));
         }
     }
     rows
@@ -192,23 +188,21 @@ fn every_named_test_exists() {
 fn every_statement_has_its_row() {
     let text = read_file(DOCUMENT_PATH);
     for (version, sections, count) in [("3.1.1", V311_STATEMENTS, 141), ("5.0", V5_STATEMENTS, 251)] {
-        let mut expected = BTreeMap::new();
+        let mut expected = BTreeSet::new();
         for (section, first, last) in sections {
             for n in *first..=*last {
-                expected.insert(format!("MQTT-{section}-{n}"), *section);
+                expected.insert(format!("MQTT-{section}-{n}"));
             }
         }
         assert_eq!(expected.len(), count, "statements of {version}");
-        let mut seen = BTreeMap::new();
+        let mut seen = BTreeSet::new();
         for row in parse_rows(&text).into_iter().filter(|row| row.version == version) {
             assert!(!row.statement.is_empty(), "{} says nothing", row.id);
-            assert_eq!(seen.insert(row.id.to_owned(), row.section), None, "{} of {version} twice", row.id);
+            assert!(expected.contains(row.id), "{version} has no statement {}", row.id);
+            assert!(seen.insert(row.id.to_owned()), "{} of {version} twice", row.id);
         }
-        let missing: Vec<_> = expected.keys().filter(|id| !seen.contains_key(*id)).collect();
+        let missing: Vec<_> = expected.difference(&seen).collect();
         assert!(missing.is_empty(), "{version} lacks {missing:?}");
-        for (id, section) in seen {
-            assert_eq!(expected.get(&id), Some(&section), "{id} of {version} is listed in section {section}");
-        }
     }
 }
 
