@@ -79,6 +79,7 @@ pub(crate) fn cluster(reader: &ManualReader) {
     reader.shell.stop(&one);
 
     reader.run_command("rm -r data?");
+    grow_from_one_node(reader);
     start_cluster_from_environment(reader);
     let _nodes = [1, 2, 3].map(|number| start_node(reader, number, &config(number, "")));
     let by_command = reader.take_block("sh nightjar ctl cluster form").steps();
@@ -89,6 +90,30 @@ pub(crate) fn cluster(reader: &ManualReader) {
     select_node(reader, 1);
     wait_for_voters(reader, ["node1", "node2", "node3"]);
     reader.run_block("sh nightjar ctl cluster drain");
+}
+
+/// The data of a standalone broker reaches the new nodes, which serve it only to clients with a password.
+fn grow_from_one_node(reader: &ManualReader) {
+    let existing = "auth.password_file = '/etc/nightjar/passwords'\nlisteners.main.address = '0.0.0.0:1883'\n";
+    let standalone = start_node(reader, 1, existing);
+    reader.shell.retry_until_success("mosquitto_sub -h node1 -u ann -P secret -c -i shop -q 1 -t orders -E");
+    reader.run_command("mosquitto_pub -h node1 -u ann -P secret -q 1 -t orders -m chairs");
+    reader.shell.stop(&standalone);
+
+    let config = format!("{existing}{}", reader.take_block("toml [cluster]").text);
+    let nodes = [1, 2, 3].map(|number| {
+        start_node(reader, number, &config.replace("advertise = \"node1", &format!("advertise = \"node{number}")))
+    });
+    select_node(reader, 1);
+    wait_for_voters(reader, ["node1", "node2", "node3"]);
+    reader.shell.retry_until_success("nightjar health --data data2 && nightjar health --data data3");
+    let checks = reader.run_block("console $ nightjar ctl cluster status");
+    assert!(checks[0].expect_success().contains("active"));
+    reader
+        .run_command("timeout 10 mosquitto_sub -h node3 -u ann -P secret -c -i shop -q 1 -t orders -C 1")
+        .expect_output("chairs");
+    nodes.iter().for_each(|node| reader.shell.stop(node));
+    reader.run_command("rm -r data?");
 }
 
 fn start_cluster_from_environment(reader: &ManualReader) {
