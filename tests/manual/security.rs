@@ -1,4 +1,4 @@
-//! The pages about authentication and authorization.
+//! The pages about logins, permissions, limits and configuration changes.
 
 use crate::grammar::generate_sentences;
 use crate::reader::ManualReader;
@@ -27,6 +27,8 @@ pub(crate) fn access_rules(reader: &ManualReader) {
 
 pub(crate) fn accounts(reader: &ManualReader) {
     reader.run_command("nightjar serve");
+    read_only_colleague(reader);
+
     let steps = reader.take_block("sh nightjar ctl account").steps();
     let [add, change_role, disable] = &steps[..] else { panic!("expected three commands") };
     reader.run_command(&format!("{} --stdin <<<a-long-password", add.command));
@@ -48,18 +50,35 @@ pub(crate) fn accounts(reader: &ManualReader) {
     reader.run_block("console $ nightjar ctl audit");
 }
 
+fn read_only_colleague(reader: &ManualReader) {
+    let add = &reader.take_block("sh nightjar ctl account add support").steps()[0];
+    reader.run_command(&format!("{} --stdin <<<a-long-password", add.command));
+    let request = |arguments: &str| {
+        let headers = "-H 'Content-Type: application/json' -H 'Origin: http://127.0.0.1:9883'";
+        reader.run_command(&format!("curl -s -b jar -c jar {headers} http://127.0.0.1:9883/api/v1/{arguments}"))
+    };
+    request(r#"login -d '{"username": "support", "password": "a-long-password"}'"#).expect_output(r#""role":"viewer""#);
+    request("clients").expect_output(r#""items":[]"#);
+    request(r#"publish -d '{"topic": "light", "payload": "on"}'"#).expect_output("operator");
+}
+
 pub(crate) fn authentication(reader: &ManualReader) {
-    reader.shell.write("nightjar.toml", &reader.take_block("toml [auth]\npassword_file").text);
-    reader.run_command("nightjar passwd add /etc/nightjar/passwords bob");
-    reader.run_command("nightjar serve --config nightjar.toml");
+    reader.shell.write("/etc/nightjar/nightjar.toml", &reader.take_block("toml [auth]\npassword_file").text);
     reader.run_block("sh nightjar passwd add /etc");
 
-    reader.run_command("nightjar passwd remove /etc/nightjar/passwords ann");
+    let ann = "-h broker -u ann -P secret -q 1 -t devices/ann/level";
+    reader.run_command(&format!("mosquitto_pub {ann} -r -m 3"));
+    reader.run_command(&format!("mosquitto_sub {ann} -c -i gw-1 -E")).expect_success();
+    reader.run_block("sh nightjar passwd remove")[3].expect_output("1 ");
+    assert_ne!(reader.shell.start(&format!("mosquitto_pub {ann} -m 4")).wait(), 0, "the user is removed");
+
     reader.run_block("sh nightjar passwd add --scram");
     reader.run_command("grep -i ^ann:.*scram /etc/nightjar/passwords");
 
     device_certificates(reader);
+}
 
+pub(crate) fn http_service(reader: &ManualReader) {
     let mut shown: Value = serde_json::from_str(&reader.take_block("json").text).unwrap();
     shown["address"] = "127.0.0.1".into();
     assert_eq!(capture_auth_request(), shown);
@@ -99,23 +118,21 @@ fn capture_auth_request() -> Value {
 }
 
 pub(crate) fn dynamic_security(reader: &ManualReader) {
-    reader.run_command("nightjar cert dev tls --name broker.example.org && cp tls/ca.crt ca.pem");
-    let broker = reader.run_command(
-        "nightjar serve --set listeners.main.address=127.0.0.1:1883 --set listeners.tls.address=127.0.0.1:8883 \
-         --set listeners.tls.certificate=tls/server.crt --set listeners.tls.key=tls/server.key",
-    );
+    reader.shell.write("nightjar.toml", &reader.take_block("toml [auth]").text);
+    let broker = reader.run_command("nightjar serve --config nightjar.toml");
     reader.run_block("sh nightjar ctl user init");
     reader.run_block("sh mosquitto_sub")[0].expect_output("\n7\n");
     reader.run_block("console $ nightjar ctl acl test");
     reader.run_block("console $ curl");
 
-    // Pass the password as an option, because `mosquitto_ctrl` would prompt for it.
-    let list = reader.take_block("sh mosquitto_ctrl").text.replace(" dynsec ", " -P secret dynsec ");
-    reader.run_command(&list).expect_output("pump");
-
-    reader.run_command("nightjar ctl user export > dynamic-security.json");
-    reader.run_block("sh nightjar ctl user import");
-    reader.run_command("grep pump dynamic-security.json");
+    reader.shell.write("devices.csv", &reader.take_block("csv").text);
+    reader.run_block("sh nightjar ctl user import-csv");
+    let publish = |topic: &str| {
+        let password = "$(grep ^meter-1, passwords.csv | cut -d, -f2 | tr -d '\\r')";
+        reader.run_command(&format!("mosquitto_pub -d -V 5 -u meter-1 -P {password} -q 1 -t {topic} -m 1"))
+    };
+    publish("plant/meter-1/level").expect_output("RC:0)");
+    publish("plant/meter-2/level").expect_output("RC:135)");
 
     let audit = reader.take_block("text INFO users changed").text;
     let fields = |line: &str| -> Vec<String> {
@@ -125,6 +142,85 @@ pub(crate) fn dynamic_security(reader: &ManualReader) {
     assert_eq!(fields(log.lines().find(|line| line.contains("INFO users changed")).unwrap()), fields(&audit));
 }
 
+pub(crate) fn mosquitto_tools(reader: &ManualReader) {
+    reader.run_command("nightjar cert dev tls --name broker.example.org && cp tls/ca.crt ca.pem");
+    reader.run_command(
+        "nightjar serve --set listeners.tls.address=127.0.0.1:8883 \
+         --set listeners.tls.certificate=tls/server.crt --set listeners.tls.key=tls/server.key",
+    );
+    reader.run_command("nightjar ctl user init admin");
+    reader.run_command("nightjar ctl user add pump");
+
+    // Pass the password as an option, because `mosquitto_ctrl` would prompt for it.
+    let list = reader.take_block("sh mosquitto_ctrl").text.replace(" dynsec ", " -P secret dynsec ");
+    reader.run_command(&list).expect_output("pump");
+
+    reader.run_command("nightjar ctl user export > dynamic-security.json");
+    reader.run_block("sh nightjar ctl user import");
+    reader.run_command("grep pump dynamic-security.json");
+}
+
+pub(crate) fn reload(reader: &ManualReader) {
+    reader.shell.write("nightjar.toml", "");
+    reader.run_command("nightjar serve --config nightjar.toml");
+    reader.shell.write("nightjar.toml", &reader.take_block("toml [limits]").text);
+    reader.run_block("console $ nightjar ctl reload");
+}
+
+pub(crate) fn flood(reader: &ManualReader) {
+    reader.run_command("nightjar serve");
+    reader.run_command("mosquitto_sub -i lamp -t light");
+    reader.shell.start("mosquitto_pub -i pump7 -t level -m 3 --repeat 100000 --repeat-delay 0.01");
+    reader.shell.retry_until_success("nightjar ctl clients --sort rate | sed -n 2p | grep '^pump7 .*[1-9].*/s'");
+    reader.run_block("console $ nightjar ctl clients");
+
+    let steps = reader.take_block("sh nightjar ctl ban").steps();
+    let [limit, ban, lift] = &steps[..] else { panic!("expected three commands") };
+    let publish = "mosquitto_pub -V 5 -i pump7 -t level -m 3";
+    reader.run_step(limit);
+    reader.run_command("nightjar ctl explain pump7").expect_output("limited to 5 messages per second");
+    reader.run_step(ban);
+    reader.shell.start(publish).expect_output("Banned");
+    reader.run_step(lift);
+    reader.run_command(publish);
+}
+
+/// Runs the first-aid commands of the troubleshooting page, and diagnoses a refused login.
+pub(crate) fn diagnose(reader: &ManualReader) {
+    reader.run_command("nightjar passwd add passwords ann");
+    reader.run_command("nightjar serve --anonymous --set auth.password_file=passwords");
+    reader.run_command("mosquitto_sub -i CLIENT -t TOPIC");
+    reader.run_command("mosquitto_sub -i NAME -t other");
+    for step in reader.take_block("sh nightjar ctl status").steps() {
+        reader.run_command(&step.command.replace("--for 30s", "--for 1s"));
+    }
+    reader.run_block("console $ mosquitto_pub");
+}
+
 pub(crate) fn tls(reader: &ManualReader) {
-    reader.run_block("sh nightjar cert dev");
+    let jobs = reader.run_block("sh nightjar cert dev");
+    reader.shell.stop(&jobs[1]);
+    lets_encrypt(reader);
+}
+
+/// Replaces certbot with a function that issues a certificate from a new CA, and runs the deploy hook.
+fn lets_encrypt(reader: &ManualReader) {
+    let stand_in = r#"certbot() {
+        nightjar cert dev live --name broker.example.org --new-authority --force
+        cp live/server.crt live/fullchain.pem; cp live/server.key live/privkey.pem
+        RENEWED_LINEAGE=live sh -c "${@: -1}"
+    }"#;
+    // The sandbox has only the user root.
+    let command = reader.take_block("sh sudo certbot").steps()[0].command.replace("-o nightjar", "-o root");
+    let certbot = format!("{stand_in}; {}", command.trim_start_matches("sudo "));
+    let publish = "mosquitto_pub -h broker.example.org -p 8883 --cafile live/ca.crt -t hello -m world";
+    reader.run_command(&certbot);
+    reader.run_command(
+        "nightjar serve --set listeners.tls.address=127.0.0.1:8883 \
+         --set listeners.tls.certificate=/etc/nightjar/fullchain.pem --set listeners.tls.key=/etc/nightjar/privkey.pem",
+    );
+    reader.run_command(publish);
+
+    reader.run_command(&certbot);
+    reader.shell.retry_until_success(publish);
 }
