@@ -1,6 +1,7 @@
-//! The examples of the page about sinks.
+//! The examples of the pages about sinks and dead letters.
 
 use crate::reader::ManualReader;
+use crate::support::need;
 
 /// Prints the body of each request.
 pub(crate) const WEBHOOK_RECEIVER_COMMAND: &str = "python3 -u -c 'import http.server as s
@@ -11,7 +12,16 @@ class H(s.BaseHTTPRequestHandler):
         self.end_headers()
 s.HTTPServer((\"127.0.0.1\", 8080), H).serve_forever()'";
 
-pub(crate) fn webhook(reader: &ManualReader) {
+/// Debian and upstream use different names for the setting that disables usage reports.
+const INFLUXDB_CONFIG: &str = "reporting-enabled = false\nreporting-disabled = true
+[meta]\ndir = 'influx/meta'\n[data]\ndir = 'influx/data'\nwal-dir = 'influx/wal'\n";
+
+pub(crate) fn webhook_and_database(reader: &ManualReader) {
+    webhook(reader);
+    database_for_grafana(reader);
+}
+
+fn webhook(reader: &ManualReader) {
     let config = reader.take_block("toml [bridges.hook]").text;
     reader.shell.write("hook.toml", &config.replace("https://hooks.example", "http://127.0.0.1:8080"));
     reader.shell.write("/run/secrets/hook", "token");
@@ -21,4 +31,30 @@ pub(crate) fn webhook(reader: &ManualReader) {
     for part in reader.take_block("json {").text.trim().split('…') {
         receiver.expect_output(part);
     }
+}
+
+/// Uses the running broker. Grafana does not run, so the test replaces the variables in its query.
+fn database_for_grafana(reader: &ManualReader) {
+    need("influxd", reader.shell.start("command -v influxd").wait() == 0);
+    reader.shell.write("influx.conf", INFLUXDB_CONFIG);
+    reader.shell.start("influxd -config influx.conf");
+    reader.shell.retry_until_success("curl -sf http://localhost:8086/ping");
+    reader.run_block("sh curl http://localhost:8086");
+    let query = reader.take_block("sql SELECT").text;
+    reader.shell.write("query", &query.replace("$timeFilter", "time > now() - 1h").replace("$__interval", "1m"));
+    let ask = "curl -s 'http://localhost:8086/query?db=plant' --data-urlencode q@query";
+    reader.shell.retry_until_success(&format!(r#"{ask} | grep '"line":"7".*,21.5]'"#));
+}
+
+pub(crate) fn replay_dead_letters(reader: &ManualReader) {
+    let config = reader.take_block("toml [bridges.report]").text;
+    reader.shell.write("report.toml", &config.replace("https://hooks.example", "http://127.0.0.1:8080"));
+    let receiver = reader.shell.start(WEBHOOK_RECEIVER_COMMAND);
+    reader.run_command("nightjar serve --config report.toml");
+    reader.run_command(r#"mosquitto_pub -q 1 -t plant/7 -m '{"temperature":21.5}'"#);
+    reader.shell.retry_until_success("nightjar ctl dead-letters list | grep expression");
+    reader.run_block("console $ nightjar ctl dead-letters list");
+    reader.run_block("console $ nightjar ctl bridge set");
+    receiver.expect_output(r#"{"celsius":21.5}"#);
+    assert!(!reader.shell.run("nightjar ctl dead-letters list").contains("report"));
 }
