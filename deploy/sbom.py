@@ -51,6 +51,14 @@ def component(crate: re.Match[str], checksum: str | None) -> Json:
     return described
 
 
+def chart_library() -> Json:
+    """Describe uPlot, which the dashboard embeds. The header of its file has the version."""
+    source = (ROOT / "src/admin/src/page/uPlot.esm.js").read_text(encoding="utf-8")
+    version = (re.search(r"/uPlot \(v([\d.]+)\)", source) or sys.exit("uPlot.esm.js names no version"))[1]
+    described: Json = {"type": "library", "bom-ref": f"npm:uplot@{version}", "name": "uplot", "version": version}
+    return described | {"licenses": [{"expression": "MIT"}], "purl": f"pkg:npm/uplot@{version}"}
+
+
 def bill_of_materials(target: str, features: str) -> Json:
     """Return the CycloneDX document."""
     locked = tomllib.loads((ROOT / "Cargo.lock").read_text(encoding="utf-8"))["package"]
@@ -67,6 +75,11 @@ def bill_of_materials(target: str, features: str) -> Json:
         if ancestors:
             dependencies[ancestors[-1]].add(reference)
         ancestors.append(reference)
+
+    library = chart_library()
+    components[library["bom-ref"]] = library
+    dependencies[library["bom-ref"]] = set()
+    dependencies[ancestors[0]].add(library["bom-ref"])
 
     metadata: Json = {
         "component": components.pop(ancestors[0]) | {"type": "application"},

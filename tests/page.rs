@@ -41,8 +41,13 @@ fn accounts_and_roles_with_a_fake_broker() {
 }
 
 #[test]
-fn bridge_forms_queues_and_gaps_with_a_fake_broker() {
+fn everyday_tasks_with_a_fake_broker() {
     run_and_expect_ok(script_command("tasks.mjs"));
+}
+
+#[test]
+fn the_topic_page_with_a_fake_broker() {
+    run_and_expect_ok(script_command("topic.mjs"));
 }
 
 #[test]

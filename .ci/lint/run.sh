@@ -5,8 +5,13 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 lint=.ci/lint
+# The exempt files, and the one vendored library.
+skipped() {
+    cat "$lint/exempt.txt"
+    echo src/admin/src/page/uPlot.esm.js
+}
 all_files() {
-    git ls-files --cached --others --exclude-standard | grep -vxFf "$lint/exempt.txt" |
+    git ls-files --cached --others --exclude-standard | grep -vxFf <(skipped) |
         while read -r file; do [ ! -f "$file" ] || echo "$file"; done
 }
 # The files whose name matches $1, and those without an extension whose first line names the interpreter $2.
@@ -45,7 +50,7 @@ if [ ${#sources[@]} -gt 0 ]; then
     report=$("$lint/node_modules/.bin/tsc" --allowJs --checkJs --noEmit --strict --pretty false \
         --target es2022 --module es2022 --moduleResolution bundler --lib es2022,dom,dom.iterable "${sources[@]}") ||
         grep -q 'error TS' <<<"$report"
-    if grep 'error TS' <<<"$report" | grep -vFf <(sed 's/$/(/' "$lint/exempt.txt"); then
+    if grep 'error TS' <<<"$report" | grep -vFf <(skipped | sed 's/$/(/'); then
         exit 1
     fi
 fi

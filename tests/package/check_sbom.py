@@ -19,6 +19,7 @@ components = {component["name"]: component for component in document["components
 assert {"nightjar-store", "sled", "rustls", "aws-lc-sys"} <= components.keys()
 assert not {"tempfile", "generator", "cc", "syn", "windows-sys"} & components.keys(), "these crates are not linked"
 assert components["sled"]["purl"].startswith("pkg:cargo/sled@")
+assert components["uplot"]["purl"].startswith("pkg:npm/uplot@")
 assert "purl" not in components["nightjar-store"], "the crate does not come from crates.io"
 
 described = [document["metadata"]["component"], *document["components"]]
@@ -28,4 +29,4 @@ assert all(set(entry["dependsOn"]) <= references for entry in document["dependen
 licensing = get_spdx_licensing()
 for component in described:
     licensing.parse(component["licenses"][0]["expression"], validate=True)
-print(f"the SBOM is valid and lists {len(document['components'])} crates")
+print(f"the SBOM is valid and lists {len(document['components'])} components")

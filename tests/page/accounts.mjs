@@ -101,6 +101,7 @@ async function failedSignOn() {
   team.sso = null;
   await main.getByText('Your single sign-on session has ended.').waitFor();
 
+  team.isSignOnRejected = true;
   for (const [status, error] of [[403, `${ODD.markup} has no role`], [401, 'single sign-on failed: wrong audience']]) {
     await page.route('**/api/v1/status', (route) => route.fulfill({ status, json: { error } }));
     await page.reload();
@@ -108,6 +109,7 @@ async function failedSignOn() {
     await inspect(`single-sign-on-${status}`);
     await page.unroute('**/api/v1/status');
   }
+  team.isSignOnRejected = false;
 }
 
 /** Each page with a text that it shows, the actions of an operator, and the further actions of an administrator. */
@@ -118,6 +120,8 @@ const ACTIONS = [
   ['#/dead-letters/0-1', 'lost/2', ['Replay', 'Discard'], []],
   ['#/bridges', 'night-shift', [], ['New bridge']],
   ['#/bridges/cloud', 'MQTT 5', ['Pause', 'Drain', 'Test'], ['Edit', 'Remove', 'Undo changes']],
+  ['#/backups', '/mnt/backups', [], ['Download a backup']],
+  ['#/delayed', 'lamp/hall', ['Cancel'], []],
   ['#/config', 'durability', ['Preview changes', 'Reload configuration'], []],
   ['#/notifications', 'pager', ['Test'], ['Remove', 'Add webhook']],
   ['#/users', 'No groups found.', [], ['Create MQTT administrator', 'Add', 'Save', 'Enable dynamic security']],

@@ -1,6 +1,7 @@
 // The page on a real broker: `node tests/page/broker.mjs URL TOKEN [SESSION]`. SESSION is the identifier of a persistent
 // session whose client is away and has subscribed to `page/#` with QoS 1. `NIGHTJAR_PAGE_PICTURES` names a folder for
 // pictures.
+import { statSync } from 'node:fs';
 import { connected, consoleScreen } from './console.mjs';
 import { browser, check, counted, equal, login, visit, watched, wellFormed } from './drive.mjs';
 
@@ -103,6 +104,14 @@ async function configuration() {
   await page.getByText('Log level set to warn.').waitFor();
 }
 
+async function backup() {
+  await visit(page, '#/backups');
+  await page.getByText('No backup is known').waitFor();
+  const [download] = await Promise.all([page.waitForEvent('download'), page.getByRole('button', { name: 'Download a backup' }).click()]);
+  check('the backup has content', download.suggestedFilename().endsWith('.backup') && statSync(await download.path()).size > 100);
+  await page.getByText('✓ Complete').waitFor();
+}
+
 /** The client of the other tab is disconnected from here. */
 async function kick() {
   await visit(page, '#/clients');
@@ -131,6 +140,7 @@ try {
   if (session) await absent();
   await retained();
   await configuration();
+  await backup();
   const all = [...wrong, ...second.wrong];
   check(`nothing went wrong beside:\n${all.join('\n')}`, all.length === 0);
   console.log(`ok: ${counted()} checks of the page on a broker`);

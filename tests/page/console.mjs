@@ -57,6 +57,14 @@ export async function consoleScreen(page, retained, picture) {
   check('markup is text', (await shown(page))[0].payload.includes('<img src=x onerror=1>'));
   await picture?.('console-messages');
 
+  await page.getByText('MQTT 5 properties').click();
+  const properties = { 'Content type': 'text/plain', 'Expiry (seconds)': '70000', 'Response topic': 'page/reply', 'Correlation data': 'é7', 'User properties': 'a=<b>\na=2' };
+  for (const [label, value] of Object.entries(properties)) await page.getByLabel(label).fill(value);
+  await publish(page, 'page/properties', 'x', 0);
+  await page.getByText(/^Content type: text\/plain, Expiry: (70000|699\d\d) s, Response topic: page\/reply, Correlation data: é7, a=<b>, a=2/).waitFor();
+  await picture?.('console-properties');
+  for (const label of Object.keys(properties)) await page.getByLabel(label).fill('');
+
   await page.getByRole('button', { name: 'Pause' }).click();
   await publish(page, 'page/paused', 'x', 1);
   await page.getByText('1 skipped while paused').waitFor();

@@ -66,8 +66,7 @@ async function firstScreen() {
   await alerts.getByText('bridge show hub').waitFor();
   await alerts.getByText('The bridge hub is not connected').click();
 
-  await until('the chart has a time axis', async () => (await chart.locator('.time-label').count()) > 0);
-  await chart.hover();
+  await chart.locator('.u-over').hover({ timeout: 60_000 });
   await page.locator('.chart time').filter({ hasText: /\d\d:\d\d:\d\d/ }).waitFor();
   await page.mouse.move(0, 0);
 }
@@ -126,21 +125,19 @@ async function plotTemperature() {
   await page.getByLabel('Search topics').fill('plant 142');
   await page.getByRole('link', { name: 'plant/1/sensor-142' }).click();
   const chart = page.getByRole('slider', { name: 'climate.temperature' });
-  await until('four values are plotted', async () => (await chart.locator('circle').count()) >= 4);
-  const labels = (await chart.locator('.value-label').allTextContents()).map(Number);
-  check(`the range fits the data: ${labels}`, labels[0] >= 20.5 && labels.at(-1) <= 22);
+  await until('four values are plotted', async () => (await chart.getAttribute('aria-valuemax')) >= 3);
   await chart.hover();
   check('the pointer selects a value', /: 21(\.\d)?$/.test(await chart.getAttribute('aria-valuetext')));
   await page.getByRole('button', { name: 'Difference' }).click();
   await page.locator('.payload del').filter({ hasText: '"temperature"' }).waitFor();
   await page.locator('.payload ins').filter({ hasText: '"temperature"' }).waitFor();
-  await page.getByRole('table', { name: 'Recent messages' }).getByRole('link', { name: 'sensor-142' }).first().waitFor();
+  await page.getByRole('table', { name: 'Messages' }).getByRole('link', { name: 'sensor-142' }).first().waitFor();
   await page.getByRole('table', { name: 'Subscriptions' }).getByRole('link', { name: MARKUP }).waitFor();
-  await page.getByLabel('Field').selectOption('humidity');
+  await page.getByLabel('humidity').check();
   await page.reload();
-  await page.getByRole('slider', { name: 'humidity' }).waitFor();
+  await page.getByRole('slider', { name: 'climate.temperature, humidity' }).waitFor();
   await page.goBack();
-  await page.getByLabel('Search topics').waitFor();
+  await page.getByRole('heading', { name: 'Topics' }).waitFor();
   equal('Back restores the search', await page.getByLabel('Search topics').inputValue(), 'plant 142');
 }
 
@@ -190,6 +187,7 @@ async function largeTree() {
   await row('unit-50100').getByRole('link').click();
   await page.locator('.payload').getByText('50100').waitFor();
   await page.goBack();
+  await page.getByRole('heading', { name: 'Topics' }).waitFor();
   await row('unit-50199').waitFor();
   check('the page has only the rows of its open branches', (await page.getByRole('row').count()) < 200);
   await timed('a search', async () => {
@@ -211,11 +209,11 @@ async function everyPage() {
   for (const [name, hash, text] of pages) {
     await visit(page, hash);
     await page.locator('main').filter({ hasText: text }).waitFor();
-    if (pictures && name === 'topic') await until('there are values to show', async () => (await page.locator('.plot circle').count()) >= 12);
+    if (pictures && name === 'topic') await until('there are values to show', async () => (await page.getByRole('slider').getAttribute('aria-valuemax')) >= 12);
     for (const [width, height] of [[1366, 768], [390, 844]]) {
       await page.setViewportSize({ width, height });
       await wellFormed(page, `${name} at ${width}`);
-      for (const link of await page.locator('nav a, #logout').all()) {
+      for (const link of await page.locator('#nav a, #menu, #logout').all()) {
         const box = await link.boundingBox();
         check(`the navigation of ${name} is on the screen at ${width}`, !box || box.x + box.width <= width);
       }

@@ -18,6 +18,9 @@ function settingsOf(bridge) {
 
 function invalid(name, settings) {
   const mistakes = Object.keys(settings).filter((key) => key.includes('<')).map((key) => `bridges.${name}.${key}: unknown setting`);
+  for (const line of settings.topics ?? []) {
+    if (line.includes('#/')) mistakes.push(`bridges.${name}.topics: ${JSON.stringify(line)}: # must be the last topic level`);
+  }
   return mistakes.length > 0 && { code: 422, error: 'the configuration is invalid: nothing was changed', mistakes };
 }
 

@@ -76,6 +76,7 @@ export function loginAnswer(team, request, action, body, token) {
     team.logins.delete(loginId(request));
     return { ...NO_CONTENT, cookie: 'nightjar=; Max-Age=0; Path=/' };
   }
+  if (!caller && request.url.endsWith('?optional=true') && !team.isSignOnRejected) return NO_CONTENT;
   if (!caller) return { code: 401, error: 'authentication required' };
   if (!action) return caller;
   const account = team.accounts.find(({ name }) => name === caller.account);

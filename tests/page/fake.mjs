@@ -77,7 +77,7 @@ function makeBridges() {
 
 /** The server; `state` may be changed while it runs. `broker` is the port of a WebSocket listener. */
 export function fake(broker, many = 120) {
-  const state = { clients: makeClients(many), bridges: makeBridges(), retained: makeRetained(), deadLetters: makeDeadLetters(ODD), team: makeTeam(ODD), sharedQueues: [], receiver: () => 'n1', mode: 'good', level: 'info', drops: 120, refusals: 0, gone: false };
+  const state = { clients: makeClients(many), bridges: makeBridges(), retained: makeRetained(), deadLetters: makeDeadLetters(ODD), team: makeTeam(ODD), sharedQueues: [], delayed: ['lamp/hall', ODD.markup], receiver: () => 'n1', mode: 'good', level: 'info', drops: 120, refusals: 0, gone: false };
 
   const CHECKS = {
     good: [['journal', true, 'written 12 ms ago'], ['disk', true, '61 GB free'], ['listeners', true, '3 open'], ['loops', true, '2 of 2 responding']],
@@ -268,6 +268,11 @@ export function fake(broker, many = 120) {
       case 'GET all-users': case 'GET bans': case 'GET groups': case 'GET roles': return { items: [], next: null };
       case 'GET roles/:id': return { rolename: id, acls: [{ acltype: 'publishClientSend', topic: '#', allow: true, priority: 0 }] };
       case 'GET streams': return { items: query.has('topic') ? [] : [stream], next: null };
+      case 'GET backup': return { running: false, every_seconds: 21_600, folder: '/mnt/backups', last_at: at(-3_600_000), ...(query.get('node') === 'n2' && { failed_at: at(-60_000), error: ODD.markup }) };
+      case 'GET delayed': return { items: state.delayed.map((topic) => ({ id: `id-${topic.length}`, topic, publish_at: at(600_000), client_id: ODD.markup, bytes: 3, payload_preview: 'off', qos: 1, retain: false })), next: null };
+      case 'DELETE delayed/:id':
+        state.delayed = state.delayed.filter((topic) => id !== `id-${topic.length}`);
+        return {};
       case 'GET replays': return { items: [replay], next: null };
       case 'GET listeners': return listeners();
       case 'GET bridges':

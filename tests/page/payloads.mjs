@@ -37,8 +37,12 @@ try {
     assert.deepEqual([side('+'), side('-'), found.filter(([change]) => change !== ' ').length], [before, after, changes]);
   }
 
-  for (const [low, high, expected] of [[21.03, 21.38, [21, 21.2, 21.4]], [0, 0, [0, 0.5, 1]], [-18, -18, [-19, -18, -17]], [3, 940, [0, 500, 1000]]]) {
-    assert.deepEqual(await call('plot', 'valueTicks', [low, high, 2]), expected);
+  for (const [times, expected] of [
+    [[], [[0, 100]]], [[0, 20, 40, 60, 80, 81, 82, 83, 84], [[84, 100]]], [[10, 11, 12, 70, 71, 72], [[0, 10], [12, 70], [72, 100]]], [[50], [[0, 50], [50, 100]]],
+  ]) assert.deepEqual(await call('topic-history', 'silences', [[0, 100], times, 2]), expected, String(times));
+  assert.deepEqual(await call('topic-history', 'except', [[0, 100], [[-5, 10], [40, 50], [70, 60]]]), [[10, 40], [50, 100]]);
+  for (const [line, expected] of [['a/#', 'a/# out 0'], ['"" BOTH 1 a "b c"', '"" both 1 a "b c"'], ['"a\\\\,\\"" in retain=drop', '"a\\\\,\\"" in 0 retain=drop']]) {
+    assert.equal(await call('bridge-rules', 'formatRule', [await call('bridge-rules', 'parseRule', [line])]), expected);
   }
   assert.deepEqual(await Promise.all([0, 1 / 600, 1 / 3, 1, 2500].map((rate) => call('format', 'messageRate', [rate]))), ['0', '6/h', '20/min', '1/s', '2.5 k/s']);
   const ages = await page.evaluate(async () => {

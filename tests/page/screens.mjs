@@ -30,6 +30,7 @@ const SCREENS = [
   ['bridge', '#/bridges/hub', 'refused: not authorized'], ['bridge-connected', '#/bridges/cloud', 'MQTT 5'],
   ['dead-letters', '#/dead-letters', 'pump-2'], ['dead-letter-queue', '#/dead-letters/0-1', 'lost/2'],
   ['streams', '#/streams', 'Failed at 42%'], ['console', '#/console', 'Publish'], ['trace', '#/trace', 'Address'],
+  ['backups', '#/backups', '/mnt/backups'], ['delayed', '#/delayed', 'lamp/hall'],
   ['bans', '#/bans', 'No client is banned'], ['config', '#/config', 'durability'], ['nowhere', '#/nowhere', 'Page not found'],
 ];
 

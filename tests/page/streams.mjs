@@ -24,14 +24,14 @@ const { nodes, base, ask } = cluster;
 const { context, close } = await browser({ viewport: { width: 1280, height: 900 }, timezoneId: 'Asia/Kolkata' });
 const { page, wrong } = await watched(context, base, ['401', '404', '422']);
 const main = page.locator('main');
-const history = main.locator('.panel').filter({ has: page.getByRole('heading', { name: 'History' }) });
+const history = main.getByRole('region', { name: 'History' });
 const button = (name, within = main) => within.getByRole('button', { name, exact: true });
 const label = (text) => main.getByLabel(text, { exact: true });
 const rows = (table) => main.getByRole('table', { name: table, exact: true }).locator('tbody tr');
 const streamRow = (name) => rows('Streams').filter({ has: page.getByText(name, { exact: true }) });
 const answer = (name) => button(name, page.getByRole('dialog')).click();
 const openTopic = (topic) => visit(page, `#/topics/${encodeURIComponent(topic)}`);
-const scale = async () => Math.max(...(await history.locator('.value-label').allTextContents()).map(Number));
+const scale = async () => Number((await history.getByRole('slider').getAttribute('aria-description')).split(' ').at(-1));
 const onEveryNode = (what, path, holds) => until(what, async () => (await Promise.all(nodes.map(async ({ admin }) => {
   const response = await fetch(`http://127.0.0.1:${admin}/api/v1/${path}`, { headers: { authorization: `Bearer ${TOKEN}` } });
   return holds(await response.json());
@@ -57,15 +57,15 @@ async function record() {
 
 async function plotAndMessages() {
   await openTopic(OVEN);
-  await history.getByText('3,000 messages from').waitFor();
-  await history.getByRole('slider', { name: 'History of temperature' }).waitFor();
+  await main.getByText('1 to 10 of 3,000').waitFor();
+  await main.getByText(/^Stored .* ago/).waitFor();
+  await history.getByRole('slider', { name: 'temperature' }).waitFor();
   check('the scale includes the spike', (await scale()) >= SPIKE);
-  await history.getByText('1 to 20', { exact: true }).waitFor();
-  await button('Next', history).click();
-  await history.getByText('21 to 40').waitFor();
-  equal('the first offset of the second page', await rows('Stored messages').first().locator('[data-label=Offset]').innerText(), '21');
-  await button('Previous', history).click();
-  await history.getByText('1 to 20', { exact: true }).waitFor();
+  await button('Older').click();
+  await main.getByText('11 to 20 of 3,000').waitFor();
+  await rows('Messages').first().getByText('"temperature":20.9').waitFor();
+  await button('Newer').click();
+  await main.getByText('1 to 10 of 3,000').waitFor();
 
   const [download] = await Promise.all([page.waitForEvent('download'), button('Download CSV').click()]);
   const lines = readFileSync(await download.path(), 'utf8').trim().split('\n');
@@ -73,47 +73,74 @@ async function plotAndMessages() {
   equal('spikes in the CSV', lines.filter((line) => line.includes(`:${SPIKE}}`)).length, 1);
 
   await label('Range').selectOption('All');
-  await history.getByText('1 to 20', { exact: true }).waitFor();
+  await main.getByText(/^1 to 10 of/).waitFor();
   await inspect('history');
-  await label('Plotted field').selectOption('humidity');
+  await label('humidity').check();
+  await label('temperature').uncheck();
   check('the scale follows the field', (await scale()) < 100);
 
   await label('Range').selectOption('Custom');
   await label('From').fill('2020-01-02T08:00');
   await label('To').fill('2020-01-01T08:00');
-  await button('Load').click();
+  await button('Apply').click();
   await history.getByText('“From” must be before “To”').waitFor();
   await label('To').fill('2020-01-03T08:00');
-  await button('Load').click();
-  await history.getByText('0 messages from 2020-01-02 08:00:00 to 2020-01-03 08:00:00.').waitFor();
+  await button('Apply').click();
+  await main.getByText('No messages in this range.').waitFor();
+  await page.waitForURL(/from=2020-01-02T02%3A30.*to=2020-01-03T02%3A30/);
+  await page.reload();
+  await history.getByText('Not recorded').waitFor();
+  equal('the range after a reload', await label('From').inputValue(), '2020-01-02T08:00');
   await inspect('history-custom');
 }
 
 /** A broker takes days to record a week, and seconds of reading to return a cursor, so these responses are made up. */
-async function gapsAndCursors() {
+async function cursors() {
   const [to, bucket] = [Date.now(), 1_209_600];
   const from = to - 500 * bucket;
   const part = (first, last, next) => ({
     stream: 'plant', from: new Date(from).toISOString(), to: new Date(to).toISOString(), bucket_ms: bucket, messages: last - first, next,
-    series: [{ field: 'value', points: Array.from({ length: last - first }, (_, i) => [from + (first + i) * bucket, first + i === 400 ? 90 : 20 + 5 * Math.sin(i / 11)]) }],
+    series: [{ field: 'humidity', points: Array.from({ length: last - first }, (_, i) => [from + (first + i) * bucket, first + i === 400 ? 90 : 20 + 5 * Math.sin(i / 11)]) }],
   });
   await page.route('**/stream-plot/**', (route) => route.fulfill({ json: route.request().url().includes('cursor=rest') ? part(300, 500, null) : part(0, 200, 'rest') }));
   await label('Range').selectOption('Last week');
-  await history.getByText('400 messages from').waitFor();
+  await main.getByText(/^1 to 10 of 400/).waitFor();
   check('the scale includes the second part', (await scale()) >= 90);
-  equal('pieces of the line', (await history.locator('.line').getAttribute('d')).match(/M/g).length, 2);
-  check('the axis has dates', (await history.locator('.time-label').allTextContents()).some((text) => /^\d\d-\d\d$/.test(text)));
-  await history.getByText('1 to 20', { exact: true }).waitFor();
+  await history.getByText('No messages').waitFor();
   await inspect('history-week');
   await page.unroute('**/stream-plot/**');
 }
 
 async function markup() {
   await openTopic(ODD_TOPIC);
-  await history.getByRole('slider', { name: `History of ${MARKUP}` }).waitFor();
-  await button('Show', rows('Stored messages').first()).click();
-  await history.locator('.payload').getByText(MARKUP, { exact: true }).waitFor();
+  await history.getByRole('slider', { name: MARKUP }).waitFor();
+  await button('Show', rows('Messages').last()).click();
+  await main.locator('.payload').getByText(MARKUP, { exact: true }).waitFor();
   await inspect('history-markup');
+}
+
+/** The page receives each of these messages twice: live, and from the stream. */
+async function liveAndStored() {
+  await openTopic('plant/belt');
+  await main.getByText('Waiting for the next message.').waitFor();
+  await client(nodes[1].mqtt, 'belt', Array.from({ length: 25 }, (_, number) => publish('plant/belt', String(number))));
+  await onEveryNode('the messages are recorded', 'streams/plant', (stream) => stream.messages === READINGS + 27);
+  await main.getByText('1 to 10 of 25').waitFor();
+  await page.reload();
+  for (const first of [0, 10]) {
+    await main.getByText(`${first + 1} to ${first + 10} of 25`).waitFor();
+    const listed = await rows('Messages').locator('[data-label=Payload]').allTextContents();
+    equal('each message is listed once', listed.join(), Array.from({ length: 10 }, (_, index) => 24 - first - index).join());
+    await button('Older').click();
+  }
+
+  await visit(page, '#/streams');
+  await streamRow('plant').getByRole('link').click();
+  await label('Topic filter').fill(ODD_TOPIC);
+  await main.getByText('1 to 2', { exact: true }).waitFor();
+  await inspect('stream-messages');
+  await main.getByRole('link', { name: ODD_TOPIC }).first().click();
+  await main.getByText('1 to 2 of 2').waitFor();
 }
 
 async function startRecording() {
@@ -126,11 +153,10 @@ async function startRecording() {
   await history.getByText(/Failed: .*max_age/).waitFor();
   await label('Maximum age').fill('7d');
   await button('Start recording').click();
-  await history.getByText('The stream yard-gate is recording').waitFor();
+  await history.getByText('The stream yard-gate records this topic').waitFor();
   await client(nodes[1].mqtt, 'gate', [publish('yard/gate', '1'), publish('yard/gate', '0')]);
   await onEveryNode('the messages are recorded', 'streams/yard-gate', (stream) => stream.messages === 2);
-  await button('Load').click();
-  await history.getByText('2 messages from').waitFor();
+  await main.getByText('1 to 2 of 2').waitFor();
 
   await openTopic('yard/lamp');
   await button('Record this topic').click();
@@ -142,7 +168,7 @@ async function startRecording() {
 
 async function manage() {
   await visit(page, '#/streams');
-  await streamRow('plant').getByText('3,002').waitFor();
+  await streamRow('plant').getByText('3,027').waitFor();
   equal('buttons of a configured stream', await streamRow('plant').getByRole('button').count(), 0);
   await button('New stream').click();
   await label('Name').fill('second');
@@ -172,9 +198,9 @@ async function manage() {
   await gate.waitFor({ state: 'detached' });
 
   await openTopic(OVEN);
-  await history.getByText('3,000 messages from').waitFor();
+  await main.getByText('1 to 10 of 3,000').waitFor();
   await label('Stream').selectOption('second');
-  await history.getByText(/^0 messages from/).waitFor();
+  await main.getByText('No messages in this range.').waitFor();
 }
 
 async function replay() {
@@ -183,7 +209,7 @@ async function replay() {
   await label('Stream').selectOption('plant');
   await label('Topic filter').fill('plant/#');
   await button('Preview').click();
-  await main.getByText('3,002 messages of the stream plant').waitFor();
+  await main.getByText('3,027 messages of the stream plant').waitFor();
   await label('Topic filter').fill(ODD_TOPIC);
   equal('a changed selection needs a new preview', await button('Start replay').count(), 0);
   const [preview] = await Promise.all([page.waitForResponse('**/replays/preview'), button('Preview').click()]);
@@ -218,7 +244,7 @@ async function viewer() {
   equal('buttons for a viewer', await main.getByRole('button').count(), 0);
   await openTopic('yard/lamp');
   await history.getByText('Ask an administrator').waitFor();
-  equal('buttons for a viewer', await history.getByRole('button').count(), 0);
+  equal('buttons for a viewer', await button('Record this topic').count(), 0);
 }
 
 try {
@@ -234,7 +260,7 @@ try {
     await route.fetch({ url: target.href, headers }).then((response) => route.fulfill({ response })).catch(() => route.abort().catch(() => {}));
   });
   await login(page, base, TOKEN);
-  for (const part of [plotAndMessages, gapsAndCursors, markup, startRecording, manage, replay, viewer]) await part();
+  for (const part of [plotAndMessages, cursors, markup, liveAndStored, startRecording, manage, replay, viewer]) await part();
   check(`the browser reported no errors:\n${wrong.join('\n')}`, wrong.length === 0);
   console.log(`ok: ${counted()} checks of history, streams and replays`);
 } catch (error) {

@@ -1,11 +1,12 @@
-// The bridge form, the queue browser, gaps in plots and the Config page on the fake broker: `node tests/page/tasks.mjs [FOLDER]`.
+// The bridge form, the queue browser, the overview and the smaller pages on the fake broker: `node tests/page/tasks.mjs [FOLDER]`.
+import { isDeepStrictEqual } from 'node:util';
 import { check, equal, login } from './drive.mjs';
 import { ODD, TOKEN } from './fake.mjs';
 import { fixture } from './fixture.mjs';
 
 const { page, state, base, main, button, row, label, answer, open, fill, sent, inspect, run } = await fixture(['401', '404', '422']);
 const link = (name) => main.getByRole('link', { name, exact: true });
-const same = (what, got, wanted) => equal(what, JSON.stringify(got), JSON.stringify(wanted));
+const same = (what, got, wanted) => check(`${what}: ${JSON.stringify(got)}`, isDeepStrictEqual(got, wanted));
 const currentTab = (name) => page.locator('#subnav [aria-current]').filter({ hasText: name }).waitFor();
 
 async function start() {
@@ -27,17 +28,30 @@ async function createBridge() {
   await open('#/bridges', 'night-shift');
   await inspect('bridges');
   await link('New bridge').click();
-  await fill({ Rules: 'a/#\nb/# out 0\n"c d" both retain=drop' });
-  await main.getByText('Add a QoS to a/#, "c d" both retain=drop, as in').waitFor();
-  await fill({ Name: 'cloud', Address: 'mqtt://one.example\nmqtt://two.example', Rules: 'a/# out 1\n\nb/# in 0', Password: '12345', 'MQTT version': '5' });
+  await fill({ Name: 'cloud', Address: 'mqtt://one.example\nmqtt://two.example', 'Topic filter': 'a/#', Password: '12345', 'MQTT version': '5' });
+  await button('Add a rule').click();
+  const rule = main.getByRole('group', { name: 'Rule' }).last();
+  await rule.getByLabel('Topic filter').fill('b "c"/#/d');
+  await rule.getByLabel('Direction').selectOption('in');
+  await rule.getByLabel('QoS').selectOption('0');
+  await rule.getByText('its messages are dropped during an outage').waitFor();
+  await rule.getByLabel('Remote prefix').fill('far/');
+  await rule.getByLabel('Clear retain').check();
   await button('Test').click();
   await main.getByText('a bridge with this name already exists').waitFor();
   await fill({ Name: 'edge', 'Sample topic': 'a/1', 'Sample payload': ODD.markup });
+  await button('Create bridge').click();
+  await rule.getByText('# must be the last topic level').waitFor();
+  const invalid = main.locator('[aria-invalid]:focus');
+  equal('the invalid field has the focus', await invalid.inputValue(), 'b "c"/#/d');
+  await inspect('bridge-invalid');
+  await invalid.fill('b "c"/#');
+  equal('marks after the correction', await main.locator('[aria-invalid], .invalid').count(), 0);
   await addSetting('max_inflight', '10');
   await addSetting('exclude', '["a/x"]');
   await addSetting('server_name', '"7"');
   const settings = {
-    address: ['mqtt://one.example', 'mqtt://two.example'], topics: ['a/# out 1', 'b/# in 0'], password: '12345', version: '5', max_inflight: 10, exclude: ['a/x'], server_name: '7',
+    address: ['mqtt://one.example', 'mqtt://two.example'], topics: ['a/# out 1', '"b \\"c\\"/#" in 0 "" far/ retain=drop'], password: '12345', version: '5', max_inflight: 10, exclude: ['a/x'], server_name: '7',
   };
   same('a test sends nothing by default', (await sent('Test', 'POST')).postDataJSON(), { settings, topic: 'a/1', payload: ODD.markup, send: false });
   await label('Preview').getByText(ODD.markup).waitFor();
@@ -50,6 +64,7 @@ async function createBridge() {
   await addSetting(ODD.markup, '1');
   await button('Create bridge').click();
   await main.locator('.mistakes').getByText(`${ODD.markup}: unknown setting`).waitFor();
+  equal('the invalid setting', await invalid.inputValue(), ODD.markup);
   await label('Setting').last().fill('version');
   await button('Create bridge').click();
   await main.getByText('version is set twice').waitFor();
@@ -69,7 +84,7 @@ async function createSinks() {
   ]) {
     await open('#/bridge-form', 'New bridge or sink');
     // The address survives the change of kind, and the MQTT setting does not.
-    await fill({ Name: kind, Address: address, Rules: 'a/# out 1', 'Client identifier': 'unused', Kind: kind, ...values });
+    await fill({ Name: kind, Address: address, 'Topic filter': 'a/#', 'Client identifier': 'unused', Kind: kind, ...values });
     await inspect(`bridge-new-${kind}`);
     same(kind, (await sent('Create bridge', 'PUT')).postDataJSON(), { ...(kind === 'influx' && { format: 'influx' }), address: [address], topics: ['a/# out 1'], ...expected });
     await main.getByText('Dropped: queue full').waitFor();
@@ -102,6 +117,11 @@ async function editBridge() {
   await fill({ 'User name': '', Filter: 'payload.level > 2', Value: '' });
   await addSetting('clean_start', 'true');
   same('only the changes are sent', (await sent('Save changes', 'PATCH')).postDataJSON(), { username: 'none', filter: 'payload.level > 2', keep_alive: null, clean_start: true });
+  await button('Undo changes').waitFor();
+  await link('Edit').click();
+  equal('the prefix of a rule', await label('Remote prefix').first().inputValue(), 'plant7/');
+  await label('QoS').last().selectOption('2');
+  same('only the changed rule is rewritten', (await sent('Save changes', 'PATCH')).postDataJSON(), { topics: ['"sensors/#" out 1 "" "plant7/"', 'commands/# in 2 "" plant7/'] });
   await button('Undo changes').waitFor();
   await open('#/bridge-form/nobody', 'Bridge not found.');
 }
@@ -149,25 +169,80 @@ async function offlineClient() {
   }
 }
 
-async function gaps() {
+async function charts() {
   await start();
-  const segments = async (chart) => (await chart.locator('.line').getAttribute('d')).split('M').length - 1;
-  const overview = page.getByRole('slider', { name: 'Connections' });
-  await overview.locator('.gap').first().waitFor();
-  equal('the overview breaks at each missing sample', await segments(overview), 5);
+  const chart = page.getByRole('slider', { name: 'Connections' });
+  await chart.locator('.gap').first().waitFor();
+  equal('the overview has a gap for each missing sample', await chart.locator('.gap').count(), 4);
+  equal('marks', await chart.locator('.marked').count(), 2);
   await inspect('overview');
+  await chart.press('+');
+  await main.locator('[aria-label="Messages in"][aria-valuemax^="17"]').waitFor();
+  await button('Reset zoom').click();
+  await main.locator('[aria-label="Messages in"][aria-valuemax="355"]').waitFor();
+}
 
-  const at = (seconds) => new Date(Date.UTC(2027, 0, 1, 12, 0, seconds)).toISOString();
-  const message = (seconds) => ({ at: at(seconds), client_id: 'pump', is_will: false, qos: 0, retain: false, bytes: 2, payload_base64: btoa(String(20 + (seconds % 7))), node: 'n1', sparkplug: null });
-  const responses = { null: [[0, 10, 20], null, 'a'], a: [[90, 100], { from: at(25), until: at(85) }, 'b'], b: [[], null, 'b'] };
-  await page.route('**/topic-history/**', (route) => {
-    const [times, gap, cursor] = responses[new URL(route.request().url()).searchParams.get('cursor')];
-    return route.fulfill({ json: { messages: times.map(message), retained: null, cursor, gap, missing: [] } });
-  });
-  await open('#/topics/level', 'Messages may not have been recorded from');
-  await main.locator('.gap text').getByText('Not recorded').waitFor();
-  equal('the line of the topic', await segments(main.getByRole('slider')), 2);
-  await inspect('topic-gap');
+/** A standalone broker whose only client is a bridge. */
+async function emptyBroker() {
+  await start();
+  const { clients } = state;
+  state.clients = [{ ...clients[0], client_id: '$bridge/cloud', node: null, clean_start: false }];
+  await page.route('**/api/v1/nodes', async (route) => route.fulfill({ json: [{ ...(await (await route.fetch()).json())[0], name: null }] }));
+  await page.route('**/api/v1/counts', (route) => route.fulfill({ json: { clients: state.clients.length, sessions: 1, subscriptions: 0, retained: 0, queued: 0, shared_queues: [] } }));
+  await page.reload();
+  await main.getByText('mqtts://127.0.0.1:8883 or wss://127.0.0.1:8883 needs a login.').waitFor();
+  await main.getByText('mosquitto_pub -h 127.0.0.1 -p 1883 -u USER -P PASSWORD -t').waitFor();
+  await main.getByText('docs/getting-started.md').waitFor();
+  await inspect('overview-empty');
+  await open('#/clients', 'No connected clients found.');
+  equal('Copy as CSV for an empty list', await button('Copy as CSV').count(), 0);
+  await open('#/sessions', 'Bridge cloud');
+  equal('the link of a bridge’s session', await link('Bridge cloud').getAttribute('href'), '#/bridges/cloud');
+  equal('Node columns', await main.getByRole('columnheader', { name: 'Node' }).count(), 0);
+  await open('#/', 'Connect a device');
+  state.clients = clients;
+  await main.getByText('Connect a device').waitFor({ state: 'hidden' });
+  await page.goto('about:blank');
+  await page.unrouteAll({ behavior: 'ignoreErrors' });
+  await start();
+  await open('#/sessions', 'plant-017');
+  await main.getByRole('columnheader', { name: 'Node' }).waitFor();
+}
+
+async function backups() {
+  await start();
+  state.mode = 'down';
+  await open('#/backups', 'every 6 h');
+  await row('n2').getByText(ODD.markup).waitFor();
+  await row('n3').getByText('does not answer').waitFor();
+  await inspect('backups');
+  state.mode = 'good';
+}
+
+async function delayed() {
+  await start();
+  await open('#/delayed', 'lamp/hall');
+  await inspect('delayed');
+  await button('Cancel', row('lamp/hall')).click();
+  await answer('Delete message');
+  await main.getByText('Cancelled the message.').waitFor();
+  same('the remaining messages', state.delayed, [ODD.markup]);
+}
+
+async function phone() {
+  await start();
+  await page.setViewportSize({ width: 760, height: 740 });
+  await open('#/alerts', 'was rejected');
+  equal('lines of the severity', await main.getByText('warning', { exact: true }).evaluate((cell) => getComputedStyle(cell).whiteSpace), 'nowrap');
+  await page.setViewportSize({ width: 360, height: 740 });
+  await open('#/audit', 'delete session');
+  check('the header has three rows', (await page.getByRole('banner').boundingBox()).height < 125);
+  const tab = await page.locator('#subnav [aria-current]').boundingBox();
+  check('the current page is scrolled into view', tab.x + tab.width <= 361);
+  await button('Menu', page).click();
+  await button('Log out', page).waitFor();
+  await page.getByLabel('Find a client').waitFor();
+  await inspect('phone-menu');
 }
 
 async function configuration() {
@@ -179,4 +254,4 @@ async function configuration() {
   await main.getByText('presence = false').waitFor();
 }
 
-await run('everyday tasks', [createBridge, createSinks, editBridge, queues, offlineClient, gaps, configuration]);
+await run('everyday tasks', [createBridge, createSinks, editBridge, queues, offlineClient, charts, emptyBroker, backups, delayed, phone, configuration]);

@@ -122,7 +122,7 @@ async function start() {
   // The browser does not know the test CA. `request` verifies the same certificate.
   ({ context, close: closeBrowser } = await browser({ ignoreHTTPSErrors: true }));
   context.setDefaultTimeout(60_000);
-  ({ page, wrong } = await watched(context, base, ['401', '404', '502', '503', 'net::ERR_']));
+  ({ page, wrong } = await watched(context, base, ['401', '404', '422', '502', '503', 'net::ERR_']));
 }
 
 async function logOut() {
@@ -169,7 +169,7 @@ async function createSink() {
   await open('#/bridge-form', 'New bridge or sink');
   await label('Kind').selectOption('http');
   await fill({
-    Name: 'hub', Address: remoteUrl('/readings?key=in-the-query'), Rules: 'plant/# out 1', 'API token': 'in-the-token',
+    Name: 'hub', Address: remoteUrl('/readings?key=in-the-query'), 'Topic filter': 'plant/#', 'API token': 'in-the-token',
     Headers: 'X-Key: in-the-header', 'Sample topic': 'plant/1', 'Sample payload': MARKUP,
   });
   await button('Test').click();
@@ -188,7 +188,12 @@ async function editSink() {
   await fill({ Headers: 'X-Key: ***\nX-Site: plant7' });
   await button('Save changes').click();
   await shown('Headers: replace *** with the hidden text');
-  await fill({ Headers: 'X-Key: ***', Rules: 'plant/# out 1\nyard/# out 1' });
+  await fill({ Headers: 'X-Key: ***' });
+  await button('Add a rule').click();
+  await label('Topic filter').last().fill('yard/#');
+  await label('Remote prefix').last().fill('+/');
+  await button('Save changes').click();
+  await label('Remote prefix').and(page.locator('[aria-invalid]')).fill('');
   await button('Save changes').click();
   await row('yard/# out 1').waitFor();
   await page.locator('.path').getByText('connected', { exact: true }).waitFor();

@@ -21,6 +21,27 @@ async function send(heading, values, action) {
   await form.getByRole('button', { name: action, exact: true }).click();
 }
 
+/** The outcome is in the panel with this heading, and inside the window. */
+async function outcomeBeside(heading, text) {
+  const outcome = main.locator('section').filter({ has: page.getByRole('heading', { name: heading, exact: true }) }).getByText(text);
+  await outcome.waitFor();
+  const box = await outcome.boundingBox();
+  check(`${text} is inside the window`, box.y >= 0 && box.y + box.height <= page.viewportSize().height);
+}
+
+async function inactiveUser() {
+  await visit(page, '#/users');
+  await send('Add a user', { 'User name': 'early', Roles: 'none' }, 'Add');
+  await outcomeBeside('Add a user', 'Role not found');
+  await send('Add a user', { Roles: '' }, 'Add');
+  await outcomeBeside('Add a user', 'Warning: dynamic security is off');
+  await main.getByText('The users of dynamic security are inactive').waitFor();
+  await main.getByRole('row').filter({ hasText: '! inactive' }).getByRole('link', { name: 'early' }).click();
+  await button('Delete').click();
+  await page.getByRole('dialog').getByRole('button', { name: 'Delete' }).click();
+  await main.getByText('No users found.').waitFor();
+}
+
 async function begin() {
   await visit(page, '#/users');
   const answer = (name) => page.getByRole('dialog').getByRole('button', { name }).click();
@@ -59,6 +80,8 @@ async function makeRole() {
 
 async function makeUser() {
   await visit(page, '#/users');
+  await main.getByLabel('Add to roles').selectOption(ODD);
+  equal('the picked role', await main.getByLabel('Roles', { exact: true }).and(page.locator('input')).inputValue(), ODD);
   await send('Add a user', { 'User name': 'pump', Password: 'secret', Roles: `${ODD}:5` }, 'Add');
   await main.getByRole('link', { name: 'pump' }).click();
   await main.getByText(`${ODD}:5`).first().waitFor();
@@ -123,6 +146,7 @@ async function banAndLift() {
 
 try {
   await login(page, base, token);
+  await inactiveUser();
   await begin();
   await makeRole();
   await makeUser();

@@ -23,6 +23,7 @@ macro_rules! asset {
 const HTML_CONTENT_TYPE: &str = "text/html; charset=utf-8";
 const CSS_CONTENT_TYPE: &str = "text/css; charset=utf-8";
 const JS_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
+const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 const SVG_CONTENT_TYPE: &str = "image/svg+xml";
 
 /// All files of the dashboard. They work with the content security policy `default-src 'self'`.
@@ -36,16 +37,20 @@ pub const ASSETS: &[Asset] = &[
     asset!(JS_CONTENT_TYPE, "app.js"),
     asset!(JS_CONTENT_TYPE, "attention.js"),
     asset!(JS_CONTENT_TYPE, "audit.js"),
+    asset!(JS_CONTENT_TYPE, "backups.js"),
     asset!(JS_CONTENT_TYPE, "bans.js"),
     asset!(JS_CONTENT_TYPE, "bridge-form.js"),
     asset!(JS_CONTENT_TYPE, "bridge-kinds.js"),
+    asset!(JS_CONTENT_TYPE, "bridge-rules.js"),
     asset!(JS_CONTENT_TYPE, "bridge-test.js"),
     asset!(JS_CONTENT_TYPE, "bridges.js"),
     asset!(JS_CONTENT_TYPE, "client.js"),
     asset!(JS_CONTENT_TYPE, "config.js"),
+    asset!(JS_CONTENT_TYPE, "connect.js"),
     asset!(JS_CONTENT_TYPE, "console.js"),
     asset!(JS_CONTENT_TYPE, "csv.js"),
     asset!(JS_CONTENT_TYPE, "dead-letters.js"),
+    asset!(JS_CONTENT_TYPE, "delayed.js"),
     asset!(JS_CONTENT_TYPE, "devices.js"),
     asset!(JS_CONTENT_TYPE, "format.js"),
     asset!(JS_CONTENT_TYPE, "forms.js"),
@@ -59,6 +64,7 @@ pub const ASSETS: &[Asset] = &[
     asset!(JS_CONTENT_TYPE, "overview.js"),
     asset!(JS_CONTENT_TYPE, "payload.js"),
     asset!(JS_CONTENT_TYPE, "plot.js"),
+    asset!(JS_CONTENT_TYPE, "properties.js"),
     asset!(JS_CONTENT_TYPE, "queues.js"),
     asset!(JS_CONTENT_TYPE, "range.js"),
     asset!(JS_CONTENT_TYPE, "reload.js"),
@@ -68,6 +74,8 @@ pub const ASSETS: &[Asset] = &[
     asset!(JS_CONTENT_TYPE, "stream-form.js"),
     asset!(JS_CONTENT_TYPE, "streams.js"),
     asset!(JS_CONTENT_TYPE, "topic-history.js"),
+    asset!(JS_CONTENT_TYPE, "topic-messages.js"),
+    asset!(JS_CONTENT_TYPE, "topic-plot.js"),
     asset!(JS_CONTENT_TYPE, "topic.js"),
     asset!(JS_CONTENT_TYPE, "trace.js"),
     asset!(JS_CONTENT_TYPE, "tree.js"),
@@ -75,6 +83,10 @@ pub const ASSETS: &[Asset] = &[
     asset!(JS_CONTENT_TYPE, "upgrade.js"),
     asset!(JS_CONTENT_TYPE, "user-import.js"),
     asset!(JS_CONTENT_TYPE, "users.js"),
+    // Unmodified release files. `docs/dev/dependencies.md` describes how to update them.
+    asset!(JS_CONTENT_TYPE, "uPlot.esm.js"),
+    asset!(CSS_CONTENT_TYPE, "uPlot.min.css"),
+    asset!(TEXT_CONTENT_TYPE, "uPlot.LICENSE.txt"),
 ];
 
 #[cfg(test)]
@@ -135,6 +147,10 @@ mod tests {
                 ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval(", "style=\"", "url("]
             {
                 assert!(!asset.text.contains(banned), "{} has {banned}", asset.path);
+            }
+            // The library is long, and its comments contain links.
+            if asset.path == "/page/uPlot.esm.js" {
+                continue;
             }
             let text = asset.text.replace("http://www.w3.org/2000/svg", "");
             assert!(!text.contains("http://") && !text.contains("https://"), "{} names another place", asset.path);

@@ -33,7 +33,7 @@ export function alertHistory(root, _rest, parameters) {
     filters: [{ name: 'match', label: 'Text', placeholder: 'partial match' }],
     columns: [
       { title: 'Alert', value: (/** @type {Occurrence} */ row) => ({ text: text(row), href: row.link ?? '#/' }) },
-      { title: 'Severity', sort: 'severity', minor: true, value: (/** @type {Occurrence} */ row) => row.severity },
+      { title: 'Severity', sort: 'severity', minor: true, value: (/** @type {Occurrence} */ row) => ({ text: row.severity, mark: 'nowrap' }) },
       { title: 'Began', sort: 'began_at', value: (/** @type {Occurrence} */ row) => time(row.began_at) },
       { title: 'Cleared', sort: 'cleared_at', value: (/** @type {Occurrence} */ row) => (row.cleared_at ? time(row.cleared_at) : { text: 'active', mark: row.severity === 'critical' ? 'is-bad' : 'is-warn' }) },
       { title: 'Duration', sort: 'seconds', number: true, minor: true, value: (/** @type {Occurrence} */ row) => ({ text: duration(seconds(row)), mark: 'nowrap' }) },

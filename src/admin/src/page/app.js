@@ -5,6 +5,7 @@ import { alertHistory } from './alerts.js';
 import { api, whenLoggedOut, whenWarned } from './api.js';
 import { sign, verdict } from './attention.js';
 import { auditLog } from './audit.js';
+import { backups } from './backups.js';
 import { bans } from './bans.js';
 import { editBridge, newBridge } from './bridge-form.js';
 import { bridge, bridges } from './bridges.js';
@@ -12,6 +13,7 @@ import { client } from './client.js';
 import { config } from './config.js';
 import { console_ } from './console.js';
 import { deadLetterQueue, deadLetters } from './dead-letters.js';
+import { delayed } from './delayed.js';
 import { disconnected } from './devices.js';
 import { visible } from './format.js';
 import { clients, sessions, subscriptions } from './lists.js';
@@ -23,7 +25,7 @@ import { overview } from './overview.js';
 import { queuePage } from './queues.js';
 import { message, retained } from './retained.js';
 import { explain } from './story.js';
-import { streamsPage } from './streams.js';
+import { streamMessages, streamsPage } from './streams.js';
 import { topicPage } from './topic.js';
 import { trace } from './trace.js';
 import { topicTree } from './tree.js';
@@ -47,6 +49,8 @@ const SCREENS = [
   ['Topics', 'topics', 'Explorer', topicTree, topicPage, 'viewer'],
   ['Topics', 'retained', 'Retained', retained, message, 'viewer'],
   ['Topics', 'streams', 'Streams', streamsPage],
+  ['Topics', 'stream-messages', null, streamsPage, streamMessages, 'viewer'],
+  ['Topics', 'delayed', 'Delayed', delayed, null, 'viewer'],
   ['Topics', 'console', 'Console', console_, null, 'operator'],
   ['Diagnose', 'explain', 'Explain', explain, null, 'viewer'],
   ['Diagnose', 'trace', 'Trace', trace, null, 'viewer'],
@@ -57,6 +61,7 @@ const SCREENS = [
   ['Broker', 'nodes', 'Nodes', nodes, node],
   ['Broker', 'bridges', 'Bridges', bridges, bridge],
   ['Broker', 'bridge-form', null, newBridge, editBridge, 'administrator'],
+  ['Broker', 'backups', 'Backups', backups],
   ['Broker', 'config', 'Config', config],
   ['Access', 'users', 'MQTT users', users, user],
   ['Access', 'roles', 'MQTT roles', roles, role],
@@ -93,6 +98,9 @@ function showNavigation(current) {
   const pages = SCREENS.filter((entry) => entry.title && entry.section === current?.section && may(entry.needs));
   subnav.replaceChildren(...pages.map((entry) => h('a', { href: `#/${entry.path}`, 'aria-current': entry === current && 'page' }, entry.title)));
   subnav.hidden = pages.length < 2;
+  // On a phone, the pages are one row that scrolls.
+  const link = subnav.querySelector('[aria-current]');
+  subnav.scrollLeft = link ? link.offsetLeft - (subnav.clientWidth - link.offsetWidth) / 2 : 0;
 }
 
 /** Highlights the page that a screen without a link of its own belongs to. */
@@ -158,9 +166,15 @@ async function ask() {
   try {
     const begun = Date.now();
     const before = currentLogin();
-    const [login, status, attention] = await Promise.all([api('login'), asking.status && readLocal('status'), before && api('alerts')]);
+    // A browser logs each 401 as an error, so the first request asks for an empty answer if nobody is logged in.
+    const [login, status, attention] = await Promise.all([api('login', { parameters: { optional: before ? null : true } }),
+      asking.status && readLocal('status'), before && api('alerts')]);
     known = true;
     if (mine !== turn) return;
+    if (!login.scope) {
+      showLogin(false);
+      return;
+    }
     setLogin(login);
     if (currentLogin().role !== before?.role || currentLogin().account !== before.account) {
       route(false);
@@ -201,7 +215,10 @@ function showHealth(attention) {
   const silent = attention.missing.map((node) => `${node.node} ${node.why}`).sort().join(', ');
   unheard.hidden = !silent || screen.title === 'Overview';
   say(unheard, unheard.hidden ? '' : visible(`Data is incomplete: ${silent}.`));
-  avoidNodes(attention.missing.map((node) => node.node)).then(localNode).then((node) => say(where, node ? `on ${visible(node)}` : ''), () => {});
+  avoidNodes(attention.missing.map((node) => node.node)).then(localNode).then((node) => {
+    say(where, node ? `on ${visible(node)}` : '');
+    document.body.classList.toggle('is-cluster', node !== null);
+  }, () => {});
 }
 
 // A warning stays until the next change, because most forms open another screen when they succeed.
@@ -211,17 +228,23 @@ whenWarned((text) => {
   say(warning, text ? `Warning: ${text}.` : '');
 });
 
-whenLoggedOut(async () => {
-  if (screen?.login || !(await isLoggedOut()) || screen?.login) return;
+function showLogin(wasRefused) {
   setLogin(null);
   document.body.classList.add('out');
   health.hidden = trouble.hidden = unheard.hidden = true;
   for (const dialog of document.querySelectorAll('dialog')) dialog.close();
-  show((root) => loginPage(root, () => {
+  show((root) => loginPage(root, wasRefused, () => {
     document.body.classList.remove('out');
     route(true);
   }));
+}
+
+whenLoggedOut(async () => {
+  if (!screen?.login && (await isLoggedOut()) && !screen?.login) showLogin(true);
 });
+
+const menu = document.getElementById('menu');
+menu.addEventListener('click', () => menu.setAttribute('aria-expanded', String(menu.getAttribute('aria-expanded') !== 'true')));
 
 document.getElementById('skip').addEventListener('click', (event) => {
   event.preventDefault();

@@ -63,7 +63,7 @@ export function auditLog(root, _rest, parameters) {
       { title: 'Detail', value: (/** @type {Entry} */ row) => wrapped(row.detail) },
       { title: 'Address', value: (/** @type {Entry} */ row) => ({ text: visible(row.address), mark: 'nowrap' }) },
       { title: 'Login', minor: true, value: (/** @type {Entry} */ row) => ({ text: [METHODS[row.method] ?? visible(row.method), row.role].filter(Boolean).join(', '), mark: 'words' }) },
-      { title: 'Node', minor: true, value: (/** @type {Entry} */ row) => (row.node ? { name: row.node } : '–') },
+      { title: 'Node', minor: true, clusterOnly: true, value: (/** @type {Entry} */ row) => (row.node ? { name: row.node } : '–') },
     ],
   });
   root.querySelector('table')?.classList.add('audit');

@@ -2,15 +2,17 @@
 
 import { api, segment } from './api.js';
 import { KINDS, kindOf } from './bridge-kinds.js';
+import { rulesEditor } from './bridge-rules.js';
 import { testPanel } from './bridge-test.js';
 import { visible } from './format.js';
-import { actionForm, mistakeList } from './forms.js';
+import { actionForm, clearInvalid, markInvalid, mistakeList } from './forms.js';
 import { field, h, name, outcome, panel, say } from './ui.js';
 
 /**
  * @typedef {{ key: string, value: unknown, is_secret: boolean, is_default: boolean, expected: string }} Setting
  * @typedef {[key: string, value: unknown]} Change
- * @typedef {{ element: HTMLElement, changes: () => Change[] }} Editor
+ * @typedef {{ element: HTMLElement, changes: () => Change[], mark: (key: string, reason: string) => void }} Editor
+ *   `mark` marks the editor's field for this setting as invalid, if it has one.
  */
 
 /** What the broker shows in place of a secret. */
@@ -48,6 +50,7 @@ function commonEditor({ key, label, unset, choices, isSecret, ...properties }, s
   return {
     element,
     input,
+    mark: (name, reason) => name === key && markInvalid(input, reason),
     changes() {
       /** @type {string} */
       const text = input.value;
@@ -101,6 +104,7 @@ function otherEditor(settings, existing) {
   describe();
   return {
     element: h('div', { class: 'fields halves setting' }, key.element, value.element),
+    mark: (name, reason) => name === keyText() && markInvalid(reason.startsWith('unknown') ? key.input : value.input, reason),
     changes() {
       const text = value.input.value.trim();
       if (text === before) return [];
@@ -132,19 +136,11 @@ function otherSettings(settings, common) {
   const note = 'Any setting of [bridges.NAME] in the configuration reference, such as keep_alive or queue_bytes. Write a list as ["a", "b"]. '
     + 'With an empty value, the configuration file or the default applies.';
   const names = h('datalist', { id: 'bridge-settings' }, others.filter((setting) => setting.is_default).map(({ key }) => h('option', { value: key })));
-  return { element: panel('Other settings', h('p', { class: 'note' }, note), rows, add, names), changes: () => editors.flatMap((editor) => editor.changes()) };
-}
-
-/** Matches a rule that ends before its QoS. */
-const RULE_WITHOUT_QOS = /^("(\\.|[^"\\])*"|\S+)(\s+(out|in|both))?(\s+retain=\w+)?$/i;
-
-/**
- * The warning for an MQTT bridge's rules without a QoS, or an empty string.
- * @param {string} rules One rule on each line.
- */
-function missingQosWarning(rules) {
-  const lines = rules.split('\n').map((line) => line.trim()).filter((line) => RULE_WITHOUT_QOS.test(line));
-  return lines.length ? `By default, a rule without a QoS queues nothing, so its messages are dropped during an outage. Add a QoS to ${visible(lines.join(', '))}, as in plant/# out 1.` : '';
+  return {
+    element: panel('Other settings', h('p', { class: 'note' }, note), rows, add, names),
+    changes: () => editors.flatMap((editor) => editor.changes()),
+    mark: (key, reason) => editors.forEach((editor) => editor.mark(key, reason)),
+  };
 }
 
 /**
@@ -156,12 +152,10 @@ function bridgeForm(id, settings) {
   const bridgeName = field('Name', { required: true, pattern: '[a-z0-9_\\-]+', autocapitalize: 'none', hint: 'Lower-case letters, digits, - and _.' });
   const kind = field('Kind', {}, Object.entries(KINDS).map(([key, { label }]) => [key, label]));
   kind.input.value = kindOf(String([settings.get('address')?.value].flat()[0] ?? ''), settings.get('format')?.value);
-  const [wide, narrow] = [h('div', { class: 'fields halves' }), h('div', { class: 'fields' })];
+  const [wide, narrow] = [h('div'), h('div', { class: 'fields' })];
   /** @type {Map<string, ReturnType<typeof commonEditor>>} */
   let editors = new Map();
-  const warning = h('p', { class: 'is-warn', 'aria-live': 'polite' });
-  const showWarning = () => say(warning, kind.input.value === 'mqtt' ? missingQosWarning(editors.get('topics')?.input.value ?? '') : '');
-  wide.addEventListener('input', showWarning);
+  const rules = rulesEditor(/** @type {string[]} */ (settings.get('topics')?.value ?? []));
 
   function showFields() {
     const previous = editors;
@@ -169,18 +163,30 @@ function bridgeForm(id, settings) {
     // What has been typed survives a change of kind.
     for (const [key, { input }] of editors) input.value = previous.get(key)?.input.value ?? input.value;
     const elements = [...editors.values()].map((editor) => editor.element);
-    wide.replaceChildren(...elements.slice(0, 2));
-    narrow.replaceChildren(...elements.slice(2));
-    showWarning();
+    wide.replaceChildren(elements[0]);
+    narrow.replaceChildren(...elements.slice(1));
+    rules.setSink(kind.input.value !== 'mqtt');
   }
 
   kind.input.addEventListener('change', showFields);
   showFields();
-  const others = otherSettings(settings, [...editors.keys(), ...Object.keys(KINDS[kind.input.value].implied ?? {})]);
+  const others = otherSettings(settings, ['topics', ...editors.keys(), ...Object.keys(KINDS[kind.input.value].implied ?? {})]);
+  /** @type {() => Editor[]} */
+  const allEditors = () => [...editors.values(), rules, others];
+
+  /** @param {string[]} mistakes Each begins with the setting, as in `bridges.hub.address: …`. */
+  function onMistakes(mistakes) {
+    for (const mistake of mistakes) {
+      const [, key, reason] = /\bbridges\.[\w-]+\.(.+?): (.*)/s.exec(mistake) ?? [];
+      if (key) for (const editor of allEditors()) editor.mark(key, visible(reason));
+    }
+    /** @type {HTMLElement | null} */ (form.querySelector('[aria-invalid]'))?.focus();
+  }
 
   /** The broker masks secrets, so only the settings that the user has changed may be sent. */
   async function subject() {
-    const changes = [...[...editors.values()], others].flatMap((editor) => editor.changes());
+    clearInvalid(form);
+    const changes = allEditors().flatMap((editor) => editor.changes());
     const repeated = changes.find(([key], index) => changes.findIndex(([other]) => other === key) !== index);
     if (repeated) throw new Error(`${visible(repeated[0])} is set twice`);
     if (id !== null) return { name: id, settings: Object.fromEntries(changes) };
@@ -193,9 +199,9 @@ function bridgeForm(id, settings) {
 
   // The button follows the test, which is a form of its own.
   const save = h('button', { form: 'bridge-form' }, id === null ? 'Create bridge' : 'Save changes');
-  const [result, mistakes] = [outcome(), mistakeList()];
+  const [result, mistakes] = [outcome(), mistakeList(onMistakes)];
   const identity = id === null && h('div', { class: 'fields halves' }, bridgeName.element, kind.element);
-  const content = [panel(id === null ? 'Settings' : `Settings: ${KINDS[kind.input.value].label}`, identity, wide, warning, narrow), others.element];
+  const content = [panel(id === null ? 'Settings' : `Settings: ${KINDS[kind.input.value].label}`, identity, wide, narrow), rules.element, others.element];
   const form = actionForm({ id: 'bridge-form', class: 'stack' }, content, save, result, async () => {
     mistakes.element.replaceChildren();
     const bridge = await subject();
@@ -204,7 +210,7 @@ function bridgeForm(id, settings) {
     if (form.isConnected) location.hash = `#/bridges/${segment(bridge.name)}`;
     return '';
   });
-  const test = testPanel(async () => (form.reportValidity() ? subject() : null), { note: 'Tests the settings above without saving them.', hasQueue: id !== null });
+  const test = testPanel(async () => (form.reportValidity() ? subject() : null), { note: 'Tests the settings above without saving them.', hasQueue: id !== null, onMistakes });
   const cancel = h('a', { href: id === null ? '#/bridges' : `#/bridges/${segment(id)}` }, 'Cancel');
   return [form, test, result.element, mistakes.element, h('div', { class: 'row submit' }, save, cancel)];
 }

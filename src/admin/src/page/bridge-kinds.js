@@ -17,10 +17,6 @@
 /** @type {(scheme: string, rest: string, hint: string) => FieldSpec} */
 const address = (scheme, rest, hint) => ({ key: 'address', label: 'Address', unset: [], required: true, placeholder: `${scheme}://${rest}`, hint });
 
-/** @type {(hint: string) => FieldSpec} */
-const rules = (hint) => ({ key: 'topics', label: 'Rules', unset: [], required: true, placeholder: 'plant/# out 1', hint });
-
-const SINK_RULES = rules('One on each line: a topic filter, out, and the QoS.');
 const USERNAME = { key: 'username', label: 'User name', unset: 'none' };
 const PASSWORD = { key: 'password', label: 'Password', unset: 'none', isSecret: true };
 const TOKEN = { key: 'token', label: 'API token', unset: 'none', isSecret: true };
@@ -34,7 +30,6 @@ export const KINDS = {
     label: 'MQTT broker',
     fields: [
       address('mqtts', 'hub.example:8883', 'The scheme is mqtt, mqtts, ws or wss. Put fallback addresses on further lines.'),
-      rules('One on each line: a topic filter, out, in or both, the QoS, and optionally a local and a remote prefix.'),
       USERNAME, PASSWORD,
       { key: 'client_id', label: 'Client identifier', unset: 'auto', placeholder: 'automatic' },
       { key: 'version', label: 'MQTT version', unset: 'auto', choices: ['auto', '5', '3.1.1', '3.1'] },
@@ -47,7 +42,7 @@ export const KINDS = {
   http: {
     label: 'HTTP endpoint',
     fields: [
-      address('https', 'hooks.example/mqtt', 'The URL that receives the POST requests.'), SINK_RULES,
+      address('https', 'hooks.example/mqtt', 'The URL that receives the POST requests.'),
       { key: 'format', label: 'Format', unset: 'json', choices: ['json', 'raw'], hint: 'A JSON object for each message, or the payload alone.' },
       TOKEN,
       { key: 'headers', label: 'Headers', unset: [], hint: 'One on each line, such as X-Site: plant7.' },
@@ -58,7 +53,7 @@ export const KINDS = {
     label: 'InfluxDB',
     implied: { format: 'influx' },
     fields: [
-      address('https', 'influx.example/api/v2/write?org=home&bucket=plant', 'The URL of the write API.'), SINK_RULES, TOKEN,
+      address('https', 'influx.example/api/v2/write?org=home&bucket=plant', 'The URL of the write API.'), TOKEN,
       { key: 'influx_topic', label: 'Topic pattern', unset: 'none', hint: 'Maps topic levels to tags and the measurement, such as plant/{line}/{_measurement}.' },
       FILTER, CA,
     ],
@@ -66,7 +61,7 @@ export const KINDS = {
   postgres: {
     label: 'PostgreSQL',
     fields: [
-      address('postgres', 'nightjar@db.example/plant', 'The URL with the user and the database.'), SINK_RULES, PASSWORD,
+      address('postgres', 'nightjar@db.example/plant', 'The URL with the user and the database.'), PASSWORD,
       { key: 'table', label: 'Table', unset: 'none', hint: 'Created if it is missing. Enter either a table or a statement.' },
       { key: 'statement', label: 'SQL statement', unset: 'none', hint: 'The parameters are $1 (time), $2 (topic), $3 (payload) and $4 (payload as JSON).' },
       FILTER, CA,
@@ -75,7 +70,7 @@ export const KINDS = {
   kafka: {
     label: 'Kafka',
     fields: [
-      address('kafkas', 'one.example:9093,two.example:9093/plant', 'The bootstrap servers and the Kafka topic. The scheme kafka connects without TLS.'), SINK_RULES,
+      address('kafkas', 'one.example:9093,two.example:9093/plant', 'The bootstrap servers and the Kafka topic. The scheme kafka connects without TLS.'),
       { key: 'sasl_mechanism', label: 'SASL mechanism', unset: 'none', choices: ['none', 'PLAIN', 'SCRAM-SHA-256', 'SCRAM-SHA-512'] },
       USERNAME, PASSWORD,
       { key: 'compression', label: 'Compression', unset: 'none', choices: ['none', 'gzip', 'lz4', 'snappy'] },

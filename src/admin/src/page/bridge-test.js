@@ -30,14 +30,14 @@ function connectionText({ sent, credentials_checked }) {
 /**
  * @param {() => Promise<{ name: string, settings?: object } | null>} subject The bridge and its unsaved settings, or `null` if
  *   they are incomplete.
- * @param {{ note: string, hasQueue: boolean }} options
+ * @param {{ note: string, hasQueue: boolean, onMistakes?: (mistakes: string[]) => void }} options
  */
-export function testPanel(subject, { note, hasQueue }) {
+export function testPanel(subject, { note, hasQueue, onMistakes }) {
   const topic = field('Sample topic', { placeholder: 'plant/7/temperature', hint: 'Without a sample, only the connection is tested.' });
   const payload = field('Sample payload', { rows: 2 });
   const queued = field('Use the oldest queued message as the sample', { type: 'checkbox' });
   const send = field('Send the sample to the remote', { type: 'checkbox' });
-  const [button, result, mistakes] = [h('button', {}, 'Test'), outcome(), mistakeList()];
+  const [button, result, mistakes] = [h('button', {}, 'Test'), outcome(), mistakeList(onMistakes)];
   const [caption, text] = [h('p'), h('pre', { class: 'payload', tabindex: '0', 'aria-label': 'Preview' })];
   const preview = h('div', { class: 'preview', hidden: true }, caption, text);
   queued.element.hidden = !hasQueue;

@@ -66,7 +66,7 @@ export function bridges(root, _rest, parameters) {
   const flat = (one) => ({ ...one, ...rates(one), remote: one.address || one.addresses[0], queued: one.queue.messages, dropped: one.queue.dropped, oldest_ms: one.queue.oldest_ms });
   const screen = list(root, {
     title: 'Bridges', parameters, key: (row) => row.name, ask: inBrowser(async () => (await ask()).map(flat), (row) => row.name),
-    note: 'Connections to other brokers, HTTP endpoints and databases. Messages for an offline remote are queued on disk.',
+    note: 'Connections to other brokers, HTTP endpoints and databases. While a remote is offline, its messages are queued on disk. By default, an MQTT bridge drops QoS 0 messages instead.',
     empty: 'No bridges found. An administrator can create one here, with nightjar ctl bridge add, or in the configuration file.',
     filters: [{ name: 'match', label: 'Name', placeholder: 'partial match' }],
     columns: [
@@ -78,7 +78,7 @@ export function bridges(root, _rest, parameters) {
       { title: 'Dropped', sort: 'dropped', number: true, value: (row) => ({ text: count(row.dropped), mark: row.dropped ? 'is-warn' : '' }) },
       { title: 'Out', sort: 'sent', number: true, value: (row) => ({ text: rate(row.sent), mark: 'nowrap' }) },
       { title: 'In', sort: 'received', number: true, value: (row) => ({ text: isSink(row) ? '–' : rate(row.received), mark: 'nowrap' }) },
-      { title: 'Node', sort: 'node', value: (row) => (row.node ? { name: row.node } : '–') },
+      { title: 'Node', sort: 'node', clusterOnly: true, value: (row) => (row.node ? { name: row.node } : '–') },
       { title: 'Last error', sort: 'last_error', value: reason },
     ],
   });
@@ -110,7 +110,7 @@ function mapper(bridge, status) {
 }
 
 const ACTIONS = {
-  pause: ['Pause this bridge? It disconnects and queues outbound messages until you resume it.', 'Pause', 'Paused.'],
+  pause: ['Pause this bridge? Until you resume it, it stays disconnected, and queues outbound messages as it does during an outage.', 'Pause', 'Paused.'],
   resume: ['Resume this bridge?', 'Resume', 'Resumed.'],
   drain: ['Drain this bridge? It stops accepting messages, forwards its backlog and then disconnects.', 'Drain', 'Draining.'],
   remove: ['Remove this bridge?', 'Remove', 'Removed.'],

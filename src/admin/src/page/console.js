@@ -3,6 +3,7 @@
 import { address, api } from './api.js';
 import { bytes, clockTime, count, hex, utf8, visible } from './format.js';
 import { Client, reason } from './mqtt.js';
+import { propertyFields, propertyText } from './properties.js';
 import { MOST, bounded } from './trace.js';
 import { field, h, name, outcome, panel, run, say } from './ui.js';
 
@@ -21,7 +22,7 @@ function line(message) {
   const marks = [`QoS ${message.qos}`, message.retain ? 'retained' : '', message.again ? 'redelivered' : ''].filter(Boolean).join(', ');
   return h('li', {},
     h('div', { class: 'head' }, h('time', {}, clockTime(message.at)), ' ', name(message.topic, { class: 'whole' }), ' ',
-      h('small', {}, `${marks}, ${bytes(message.payload.length)}`)), shown(message));
+      h('small', {}, `${marks}, ${bytes(message.payload.length)}`)), shown(message), h('small', {}, propertyText(message.properties)));
 }
 
 export function console_(root) {
@@ -36,6 +37,7 @@ export function console_(root) {
   const body = field('Payload', { rows: 3 });
   const qos = field('QoS', {}, QOS);
   const retain = field('Retain', { type: 'checkbox' });
+  const properties = propertyFields();
   const publish = h('button', {}, 'Publish');
   const published = outcome();
   const pause = h('button', { type: 'button', class: 'small', 'aria-pressed': 'false' }, 'Pause');
@@ -132,14 +134,14 @@ export function console_(root) {
     }).then(() => { subscribe.disabled = !open; });
   });
 
-  const publishing = h('form', {}, topic.element, body.element, h('div', { class: 'filters' }, qos.element, retain.element, publish), published.element);
+  const publishing = h('form', {}, topic.element, body.element, properties.element, h('div', { class: 'filters' }, qos.element, retain.element, publish), published.element);
   publishing.addEventListener('submit', (event) => {
     event.preventDefault();
     run(publish, published, async () => {
       published.show('');
       const level = Number(qos.input.value);
       const data = new TextEncoder().encode(body.input.value);
-      const code = await client.publish(topic.input.value, data, { qos: level, retain: retain.input.checked });
+      const code = await client.publish(topic.input.value, data, { qos: level, retain: retain.input.checked, properties: properties.values() });
       if (code >= 0x80) throw new Error(reason(code));
       return level ? `Acknowledged: ${reason(code)}.` : 'Sent. QoS 0 has no acknowledgement.';
     }).then(() => { publish.disabled = !open; });

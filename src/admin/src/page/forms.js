@@ -41,10 +41,47 @@ export function act(button, result, action) {
 }
 
 /**
+ * Lets the browser save a file.
+ * @param {string} name
+ * @param {Blob} content
+ */
+export function saveFile(name, content) {
+  const href = URL.createObjectURL(content);
+  h('a', { href, download: name }).click();
+  // The browser reads the file after the click has returned.
+  setTimeout(() => URL.revokeObjectURL(href), 60_000);
+}
+
+/**
+ * Marks a field as invalid until it is edited or `clearInvalid` is called, and shows the reason.
+ * @param {HTMLElement} input
+ * @param {string} reason
+ * @param {Element | null} [place] The element that gets the reason. By default, it is the field.
+ */
+export function markInvalid(input, reason, place = input.parentElement) {
+  const note = h('small', { class: 'invalid', id: `${input.id}e` }, reason);
+  document.getElementById(note.id)?.remove();
+  place?.append(note);
+  input.setAttribute('aria-invalid', 'true');
+  input.setAttribute('aria-errormessage', note.id);
+  input.addEventListener('input', () => unmark(input), { once: true });
+}
+
+/** @param {Element} input */
+function unmark(input) {
+  document.getElementById(`${input.id}e`)?.remove();
+  for (const name of ['aria-invalid', 'aria-errormessage']) input.removeAttribute(name);
+}
+
+/** @param {HTMLElement} form */
+export const clearInvalid = (form) => form.querySelectorAll('[aria-invalid]').forEach(unmark);
+
+/**
  * A list for the validation errors of a 422 response.
+ * @param {(mistakes: string[]) => void} [onMistakes]
  * @returns {{ element: HTMLElement, during: <T>(request: Promise<T>) => Promise<T> }}
  */
-export function mistakeList() {
+export function mistakeList(onMistakes) {
   const element = h('ul', { class: 'mistakes' });
   return {
     element,
@@ -54,6 +91,8 @@ export function mistakeList() {
         /** @type {string[]} */
         const mistakes = error.body?.mistakes ?? [];
         element.replaceChildren(...mistakes.map((mistake) => h('li', {}, mistake.split('\n').map(visible).join('\n'))));
+        element.scrollIntoView({ block: 'nearest' });
+        onMistakes?.(mistakes);
         throw error;
       });
     },

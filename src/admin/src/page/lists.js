@@ -7,8 +7,10 @@ import { confirm, field, h, outcome, rescueFocus, run, say, table } from './ui.j
 
 const PAGE = 50;
 
-/** The address of a client's own screen. */
+/** The address of a client's own screen, or that of the bridge whose session it is. */
 export function clientLink(id) {
+  const bridge = bridgeOf(id);
+  if (bridge !== null) return { name: `Bridge ${bridge}`, href: `#/bridges/${segment(bridge)}` };
   return { name: id, href: `#/clients/${segment(id)}` };
 }
 
@@ -53,6 +55,7 @@ export function list(root, { title, note = '', path = '', filters, columns, key,
   } });
   // The headings are not there on a narrow screen.
   const by = field('Sort by', {}, [['', 'default'], ...columns.filter((c) => c.sort).map((c) => [c.sort, c.title])]);
+  for (const option of by.input.options) option.classList.toggle('cluster-only', columns.some((c) => c.clusterOnly && c.sort === option.value));
   by.element.classList.add('narrow');
   by.input.value = order.sort;
   const way = field('Order', {}, [['', 'ascending'], ['desc', 'descending']]);
@@ -95,6 +98,7 @@ export function list(root, { title, note = '', path = '', filters, columns, key,
     say(size, total === null ? '' : count(total));
     shown = answer.items.length;
     back.hidden = before.length === 0;
+    copy.button.hidden = shown === 0 && back.hidden && next === null;
     more.hidden = next === null;
     // The broker looks at so much for one page; what fits may come later.
     place.textContent = shown ? `${count(first + 1)} to ${count(first + shown)}${total === null ? '' : ` of ${count(total)}`}` : next === null ? '' : 'No matches on this page';
@@ -166,7 +170,7 @@ export function list(root, { title, note = '', path = '', filters, columns, key,
     h('div', { class: 'row' }, h('h1', {}, title), size, toggle), note ? h('p', { class: 'note' }, note) : '',
     form, result.element, missing,
     h('section', { class: 'panel' }, rows.element, h('div', { class: 'row pages' }, copy.button, tools(wanted, result, now), place, back, more), copy.told));
-  back.hidden = more.hidden = true;
+  back.hidden = more.hidden = copy.button.hidden = true;
   return { title, refresh, close: () => clearTimeout(timer) };
 }
 
@@ -205,7 +209,7 @@ export async function endSession(id, its, button, result) {
   });
 }
 
-export const nodeColumn = { title: 'Node', sort: 'node', minor: true, value: (row) => (row.node ? { name: row.node } : '–') };
+export const nodeColumn = { title: 'Node', sort: 'node', minor: true, clusterOnly: true, value: (row) => (row.node ? { name: row.node } : '–') };
 
 /** A time as its age, with the full time as a tooltip. */
 export function timeCell(at, otherwise = '–') {
@@ -221,10 +225,17 @@ export function minutesAsSeconds(name) {
   return (minutes) => ({ [name]: minutes === '' ? '' : Math.min(1e9, Math.max(0, Math.round(minutes * 60))) });
 }
 
+/** A page of the connected clients. The broker also lists the connections of its bridges, which have their own screen. */
+export async function connectedClients(parameters) {
+  const page = await api('clients', { parameters });
+  const items = page.items.filter((row) => bridgeOf(row.client_id) === null);
+  return { ...page, items, total: page.total && page.total - (page.items.length - items.length) };
+}
+
 export function clients(root, _rest, parameters) {
   const node = parameters.get('node');
   return list(root, {
-    title: node ? `Clients on ${node}` : 'Clients', path: 'clients', parameters, key: (row) => `${row.client_id}\u0001${row.node}`, empty: 'No connected clients found.',
+    title: node ? `Clients on ${node}` : 'Clients', ask: connectedClients, parameters, key: (row) => `${row.client_id}\u0001${row.node}`, empty: 'No connected clients found.',
     fixed: node ? { node } : { nodes: 'all' },
     filters: [
       SEARCH,

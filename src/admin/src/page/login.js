@@ -79,9 +79,10 @@ function signOnNotice() {
 
 /**
  * @param {HTMLElement} root
+ * @param {boolean} wasRefused Whether the broker has answered with 401, for which there may be a reason to show.
  * @param {() => void} onLoggedIn
  */
-export function loginPage(root, onLoggedIn) {
+export function loginPage(root, wasRefused, onLoggedIn) {
   const account = field('Account', { name: 'username', autocomplete: 'username', autocapitalize: 'none' });
   const password = field('Password', { name: 'password', type: 'password', autocomplete: 'current-password' });
   // Password managers treat a form with two password fields as a password change, so the style sheet masks this one.
@@ -99,7 +100,7 @@ export function loginPage(root, onLoggedIn) {
     return { body: { token: password.input.value.trim() }, refusal: 'enter the account that this password belongs to' };
   }
 
-  const content = [h('h1', {}, 'Log in to Nightjar'), signOnNotice(), account.element, password.element,
+  const content = [h('h1', {}, 'Log in to Nightjar'), wasRefused && signOnNotice(), account.element, password.element,
     h('p', { class: 'divider' }, 'or, without an account'), token.element, button, result.element];
   root.append(actionForm({ class: 'panel login', method: 'post' }, content, button, result, async () => {
     const { body, refusal } = credentials();

@@ -50,6 +50,18 @@ function text(value) {
   return [...two(data.length), ...data];
 }
 
+/** The properties of a PUBLISH with their length. They have the names in `PROPERTIES`. */
+function publishProperties(values) {
+  const encoders = {
+    four: (value) => [...two(value >>> 16), ...two(value & 0xffff)], text, data: text, pair: (pair) => pair.flatMap(text),
+  };
+  const all = Object.entries(PROPERTIES).flatMap(([id, [name, kind]]) => {
+    const found = values[name] === undefined ? [] : kind === 'pair' ? values[name] : [values[name]];
+    return found.flatMap((value) => [Number(id), ...encoders[kind](value)]);
+  });
+  return [...variable(all.length), ...all];
+}
+
 /** A packet of these bytes and, at its end, this payload. */
 function packet(first, body, payload = new Uint8Array()) {
   const head = [first, ...variable(body.length + payload.length)];
@@ -137,12 +149,13 @@ export class Client {
   }
 
   /** Resolves with the reason code of the last acknowledgement, at once for QoS 0. */
-  publish(topic, payload, { qos = 0, retain = false } = {}) {
+  publish(topic, payload, { qos = 0, retain = false, properties = {} } = {}) {
+    const encoded = publishProperties(properties);
     if (qos === 0) {
-      this.#send(packet(0x30 | (retain ? 1 : 0), [...text(topic), 0], payload));
+      this.#send(packet(0x30 | (retain ? 1 : 0), [...text(topic), ...encoded], payload));
       return Promise.resolve(0);
     }
-    return this.#acknowledged((id) => packet(0x30 | (qos << 1) | (retain ? 1 : 0), [...text(topic), ...two(id), 0], payload), true);
+    return this.#acknowledged((id) => packet(0x30 | (qos << 1) | (retain ? 1 : 0), [...text(topic), ...two(id), ...encoded], payload), true);
   }
 
   /** Resolves with the granted QoS; fails when it is refused. */

@@ -128,12 +128,11 @@ export function numericFields(data, sparkplug = null) {
 }
 
 /**
- * The field to plot.
+ * The field to plot until the user chooses.
  * @param {string[]} names
- * @param {string | null} chosen The user's choice.
  */
-export function chooseField(names, chosen) {
-  return names.find((other) => other === chosen) ?? names.find((other) => PREFERRED.test(other)) ?? names.find((other) => !BOOKKEEPING.test(other)) ?? names[0];
+export function chooseField(names) {
+  return names.find((other) => PREFERRED.test(other)) ?? names.find((other) => !BOOKKEEPING.test(other)) ?? names[0];
 }
 
 /** A payload with a button for each of its forms. With a previous payload, it can also show the difference. */

@@ -53,14 +53,15 @@ async function readMessage(queue, sequence, cursor, limit) {
 }
 
 /**
- * @param {Queued} message
- * @param {string} payload In base64.
+ * Shows a payload in a dialog.
+ * @param {string} topic
+ * @param {Uint8Array} data
  */
-function showMessage(message, payload) {
+export function showMessage(topic, data) {
   const view = payloadView();
-  view.update(readings(fromBase64(payload)));
-  const dialog = h('dialog', { class: 'ask wide', 'aria-label': 'Queued message', onclose: () => dialog.remove() },
-    h('form', { method: 'dialog' }, h('h2', {}, name(message.topic)), view.element, h('div', { class: 'row end' }, h('button', {}, 'Close'))));
+  view.update(readings(data));
+  const dialog = h('dialog', { class: 'ask wide', 'aria-label': 'Message', onclose: () => dialog.remove() },
+    h('form', { method: 'dialog' }, h('h2', {}, name(topic)), view.element, h('div', { class: 'row end' }, h('button', {}, 'Close'))));
   document.body.append(dialog);
   dialog.showModal();
 }
@@ -96,10 +97,8 @@ export function queuePage(root, queue, parameters) {
   const show = (row, button) => act(button, result, async () => {
     const { cursor = null, limit = 1 } = positions.get(row) ?? {};
     const message = await readMessage(queue, row.sequence, cursor, limit);
-    if (!message) {
-      result.warn('This message has left the queue.');
-      result.element.scrollIntoView({ block: 'nearest' });
-    } else if (result.element.isConnected) showMessage(message, message.payload_base64 ?? '');
+    if (!message) result.warn('This message has left the queue.');
+    else if (result.element.isConnected) showMessage(message.topic, fromBase64(message.payload_base64 ?? ''));
   });
 
   root.append(h('p', { class: 'path' }, ownerLink(queue)));

@@ -3,6 +3,7 @@
 import { api, segment } from './api.js';
 import { visible } from './format.js';
 import { actionForm } from './forms.js';
+import { may } from './login.js';
 import { field, h, outcome, say } from './ui.js';
 
 /**
@@ -86,4 +87,34 @@ export function streamForm({ stream, topic = '', onSaved, onCancel }) {
   element.addEventListener('input', describe);
   describe();
   return { element, focus: () => (stream ? topics : name).input.focus() };
+}
+
+/**
+ * Says that no stream has the topic, and lets an administrator create one.
+ * @param {string} topic
+ * @param {() => Promise<void>} onStarted
+ */
+export function recordingOffer(topic, onStarted) {
+  if (topic.startsWith('$')) return h('p', { class: 'empty' }, 'Streams cannot record topics that begin with $.');
+  const missing = 'No stream records this topic, so its earlier messages are not stored.';
+  if (!may('administrator')) return h('p', { class: 'empty' }, `${missing} Ask an administrator to start recording it.`);
+  const button = h('button', { type: 'button', class: 'small' }, 'Record this topic');
+  const offer = h('div', { class: 'row spread' }, h('p', { class: 'empty' }, missing), button);
+  const element = h('div', {}, offer);
+
+  function close() {
+    element.replaceChildren(offer);
+    button.focus();
+  }
+
+  button.addEventListener('click', () => {
+    const form = streamForm({ topic, onCancel: close, async onSaved(saved) {
+      await onStarted();
+      // The offer stays visible if the filters do not match this topic.
+      element.replaceChildren(offer, element.offsetParent ? h('p', { class: 'outcome', role: 'status' }, `Created the stream ${saved.name}.`) : '');
+    } });
+    element.replaceChildren(form.element);
+    form.focus();
+  });
+  return element;
 }

@@ -1,11 +1,15 @@
-// The streams, which record the history of topics, and their replays.
+// The streams, which record the history of topics, their messages and their replays.
 
-import { api } from './api.js';
+import { api, segment } from './api.js';
 import { bytes, count, duration, fullTime, visibleName } from './format.js';
 import { act, actionTable, messageCount } from './forms.js';
-import { timeCell } from './lists.js';
+import { list, timeCell } from './lists.js';
+import { may } from './login.js';
+import { showMessage } from './queues.js';
 import { replayPanels } from './replays.js';
 import { sizeLimit, streamForm, streamPath } from './stream-form.js';
+import { fromRecorded } from './topic-history.js';
+import { summary } from './topic-messages.js';
 import { confirm, h, outcome, panel, say } from './ui.js';
 
 /** @typedef {import('./stream-form.js').Stream} Stream */
@@ -51,7 +55,7 @@ export function streamsPage(root) {
   });
   const needs = 'administrator';
   const rows = actionTable('Streams', [
-    { title: 'Stream', value: (/** @type {Stream} */ row) => ({ name: row.name }) },
+    { title: 'Stream', value: (/** @type {Stream} */ row) => ({ name: row.name, href: may('viewer') ? `#/stream-messages/${segment(row.name)}` : undefined }) },
     { title: 'State', value: stateOf },
     { title: 'Topics', value: (/** @type {Stream} */ row) => ({ text: row.topics.map(visibleName).join('\n'), mark: 'lines' }) },
     { title: 'Messages', number: true, value: (/** @type {Stream} */ row) => ({ text: count(row.messages), mark: 'nowrap' }) },
@@ -136,8 +140,35 @@ export function streamsPage(root) {
 
   root.append(
     h('div', { class: 'heading' }, h('h1', {}, 'Streams'), create),
-    h('p', { class: 'note' }, 'A stream records the messages of some topics. The page of each topic shows its history. '
+    h('p', { class: 'note' }, 'A stream records the messages of some topics. Open a stream to see its messages. '
       + 'A configured stream can be changed only in the configuration file.'),
     editor, result.element, h('section', { class: 'panel streams' }, rows.element, notes), ...replays.elements);
   return { title: 'Streams', refresh: () => Promise.all([refresh(), replays.refresh()]) };
+}
+
+/**
+ * The messages of one stream, newest first.
+ * @param {HTMLElement} root
+ * @param {string} stream
+ * @param {URLSearchParams} parameters
+ */
+export function streamMessages(root, stream, parameters) {
+  /** @typedef {import('./topic-history.js').Recorded} Recorded */
+  /** @param {Recorded} row */
+  const topicLink = (row) => ({ name: row.topic, href: `#/topics/${segment(row.topic)}?${new URLSearchParams({ stream, from: 'all' })}` });
+  root.append(h('p', { class: 'path' }, h('a', { href: '#/streams' }, 'Streams')));
+  const screen = list(root, {
+    title: `Messages in ${visibleName(stream)}`, parameters, key: (/** @type {Recorded} */ row) => String(row.offset), empty: 'No messages found.',
+    note: 'Newest first. Open a topic to plot or download its messages.',
+    ask: (/** @type {object} */ wanted) => api('stream-messages', { parameters: { ...wanted, stream, order: 'newest_first' } }),
+    filters: [{ name: 'filter', label: 'Topic filter', placeholder: 'plant/+/temperature or plant/#' }],
+    columns: [
+      { title: 'Topic', value: topicLink },
+      { title: 'Arrived', value: (/** @type {Recorded} */ row) => ({ text: fullTime(row.arrived_at), mark: 'nowrap' }) },
+      { title: 'Payload', value: (/** @type {Recorded} */ row) => ({ name: summary(fromRecorded(row)).name }) },
+      { title: 'Offset', number: true, minor: true, value: (/** @type {Recorded} */ row) => row.offset },
+    ],
+    actions: /** @type {any} */ ([{ title: 'Show', run: (/** @type {Recorded} */ row) => showMessage(row.topic, fromRecorded(row).data) }]),
+  });
+  return { ...screen, tab: () => 'streams' };
 }

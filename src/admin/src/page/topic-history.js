@@ -1,311 +1,261 @@
-// The history of a topic that a stream has recorded: a plot, the messages and a CSV file, or an offer to start recording.
+// The messages of one topic. The broker reports them from two sources, which overlap: live, and stored in a stream.
 
 import { api, item, open } from './api.js';
-import { bytes, count, fromBase64, fullTime, visible } from './format.js';
-import { act, messageCount, setChoices } from './forms.js';
-import { may } from './login.js';
-import { chooseField, payloadView, readings, textOf } from './payload.js';
-import { plot } from './plot.js';
-import { incompleteNote, rangeFields } from './range.js';
-import { streamForm } from './stream-form.js';
-import { field, h, outcome, panel, say, table } from './ui.js';
+import { brokerTime, bytes, fromBase64 } from './format.js';
+import { numericFields } from './payload.js';
 
 /**
  * @typedef {import('./plot.js').Point} Point
- * @typedef {import('./stream-form.js').Stream} Stream
- * @typedef {{ stream: string, filter: string, from: string, to: string }} Selection
- * @typedef {{ offset: number, arrived_at: string, qos: number, retain: boolean, payload: string | null, payload_base64: string | null }} Stored
- * @typedef {{ from: string, to: string, bucket_ms: number, messages: number, series: { field: string, points: Point[] }[],
- *   next: string | null } & import('./range.js').Completeness} PlotPart
+ * @typedef {import('./plot.js').Span} Span
+ * @typedef {import('./range.js').Completeness} Completeness
+ * @typedef {{ at: string, client_id: string | null, is_will: boolean, qos: number, retain: boolean, bytes: number,
+ *   payload_base64: string, sparkplug: string | null }} Received
+ * @typedef {{ offset: number, topic: string, arrived_at: string, qos: number, retain: boolean, payload: string | null,
+ *   payload_base64: string | null }} Recorded
+ * @typedef {{ id: string, source: 'live' | 'retained' | 'stream', at: number, client_id: string | null, is_will: boolean, qos: number,
+ *   retain: boolean, bytes: number, data: Uint8Array, sparkplug: string | null, fields: Map<string, number> }} Message
  */
 
-const PAGE = 20;
+/** The page keeps this many live messages, and this much of their payloads. */
+const MAX_MESSAGES = 2000;
+const MAX_BYTES = 16 << 20;
+const MAX_GAPS = 100;
+/** The page knows the broker's time only this well. The error must not appear as a gap after the stored messages. */
+const CLOCK_ERROR_MS = 2000;
 /** The browser holds the whole file in memory. */
 const MAX_CSV_BYTES = 100e6;
 
-/**
- * The longest distance between two points that is not a gap. It depends on how often the topic is usually published.
- * @param {Point[]} points
- * @param {number} bucket The length of an interval. The extremes of two adjacent ones can be twice as far apart.
- */
-function longestPause(points, bucket) {
-  const pauses = points.slice(1).map(([at], index) => at - points[index][0]).sort((one, other) => one - other);
-  return Math.max(2 * bucket, 4 * (pauses[Math.floor((pauses.length - 1) * 0.75)] ?? 0), 1000);
+let ids = 0;
+
+/** @type {(received: Received, source: Message['source']) => Message} */
+function fromReceived({ payload_base64: payload, ...received }, source) {
+  const data = fromBase64(payload);
+  const fields = data.length === received.bytes ? numericFields(data, received.sparkplug) : new Map();
+  return { ...received, id: String((ids += 1)), source, at: Date.parse(received.at), data, fields };
 }
 
-/** @param {Stored} message */
-const dataOf = (message) => (message.payload === null ? fromBase64(message.payload_base64 ?? '') : new TextEncoder().encode(message.payload));
+/**
+ * @param {Recorded} recorded
+ * @returns {Message}
+ */
+export function fromRecorded({ offset, arrived_at: at, qos, retain, payload, payload_base64: base64 }) {
+  const data = payload === null ? fromBase64(base64 ?? '') : new TextEncoder().encode(payload);
+  return { id: `offset ${offset}`, source: 'stream', at: Date.parse(at), client_id: null, is_will: false, qos, retain, bytes: data.length, data, sparkplug: null, fields: new Map() };
+}
 
-/** The messages of a selection, a page at a time. */
-function messageList() {
-  const [payload, caption, result] = [payloadView(), h('p', { class: 'note' }), outcome()];
-  const shown = h('div', { class: 'more', hidden: true }, caption, payload.element);
-  const rows = table('Stored messages', [
-    { title: 'Arrived', value: (/** @type {Stored} */ row) => ({ text: fullTime(row.arrived_at), title: row.arrived_at, mark: 'nowrap' }) },
-    { title: 'Payload', value: (/** @type {Stored} */ row) => ({ name: textOf(dataOf(row))?.slice(0, 120) ?? '(binary)', mark: 'long' }) },
-    { title: 'QoS', number: true, minor: true, value: (/** @type {Stored} */ row) => `${row.qos}${row.retain ? ', retain' : ''}` },
-    { title: 'Offset', number: true, minor: true, value: (/** @type {Stored} */ row) => row.offset },
-  ], { key: (/** @type {Stored} */ row) => String(row.offset), actions: /** @type {any} */ ([{ title: 'Show', run: show }]), empty: 'No further messages.' });
-  const place = h('span', { class: 'place' });
-  const [back, forward] = ['Previous', 'Next'].map((title) => h('button', { type: 'button', class: 'small', hidden: true }, title));
-  const download = h('button', { type: 'button', class: 'small' }, 'Download CSV');
-  const element = h('div', { class: 'stored', hidden: true },
-    h('div', { class: 'row spread' }, download, h('div', { class: 'row' }, place, back, forward)), result.element, rows.element, shown);
-  /** @type {Selection | null} */
-  let selection = null;
-  /** @type {{ cursor: string | null, first: number }[]} Where each page up to the shown one begins. */
-  let pages = [];
-  /** @type {(typeof pages)[number]} */
-  let following = { cursor: null, first: 0 };
-  let turns = 0;
+/**
+ * Whether two sources report the same message. They have no identifier in common, and either payload can be truncated.
+ * @param {Message} one
+ * @param {Message} other
+ */
+export const isSame = (one, other) => one.bytes === other.bytes && Math.abs(one.at - other.at) < 1000
+  && one.data.subarray(0, other.data.length).every((byte, index) => byte === other.data[index]);
 
-  /** @param {Stored} message */
-  function show(message) {
-    say(caption, `The message at offset ${message.offset} arrived at ${fullTime(message.arrived_at)}.`);
-    payload.update(readings(dataOf(message)));
-    shown.hidden = false;
-    shown.scrollIntoView({ block: 'nearest' });
-  }
+/**
+ * Both lists as one, newest first. A message that is in both appears once, with its publisher.
+ * @param {Message[]} live Oldest first.
+ * @param {Message[]} stored Newest first.
+ * @param {number} storedUntil No later message is among the stored ones.
+ * @param {boolean} isComplete Whether all stored messages have been read. Until then, older live ones must wait for their turn.
+ */
+export function merge(live, stored, storedUntil, isComplete) {
+  const unmatched = [...live].reverse();
+  const matched = stored.map((message) => {
+    const twins = unmatched.filter((other) => other.at <= storedUntil && isSame(message, other));
+    const [twin] = twins.sort((one, other) => Math.abs(one.at - message.at) - Math.abs(other.at - message.at));
+    if (!twin) return message;
+    unmatched.splice(unmatched.indexOf(twin), 1);
+    return { ...twin, at: message.at, data: message.data };
+  });
+  const newest = stored[0]?.at ?? storedUntil;
+  return [...unmatched.filter(({ at }) => isComplete || at > newest), ...matched].sort((one, other) => other.at - one.at);
+}
 
-  /** @param {typeof pages} wanted */
-  async function turnTo(wanted) {
-    const turn = (turns += 1);
-    const { first } = wanted[wanted.length - 1];
-    let { cursor } = wanted[wanted.length - 1];
-    /** @type {Stored[]} */
-    const items = [];
-    // A response can be empty while the broker reads past the messages of other topics.
-    do {
-      const answer = await api('stream-messages', { parameters: { ...selection, cursor, limit: PAGE - items.length } });
-      if (turn !== turns) return;
-      items.push(...answer.items);
-      cursor = answer.next;
-    } while (cursor && items.length < PAGE);
-    [pages, following] = [wanted, { cursor, first: first + items.length }];
-    rows.update(items);
-    say(place, items.length ? `${count(first + 1)} to ${count(first + items.length)}` : '');
-    [back.hidden, forward.hidden, shown.hidden, element.hidden] = [pages.length < 2, !cursor, true, following.first === 0];
-  }
-
-  async function saveCsv() {
-    const wanted = selection;
-    if (!wanted) return '';
-    /** @type {Blob[]} */
-    const parts = [];
-    let size = 0;
-    /** @type {string | null} */
-    let cursor = null;
-    do {
-      const options = { parameters: { ...wanted, cursor, format: 'csv', limit: 1000 }, signal: AbortSignal.timeout(30_000) };
-      const answer = await open('stream-messages', /** @type {any} */ (options));
-      const part = await answer.blob();
-      if (wanted !== selection) return '';
-      parts.push(part);
-      size += part.size;
-      if (size > MAX_CSV_BYTES) throw new Error(`the file would exceed ${bytes(MAX_CSV_BYTES)}. Choose a shorter range, or use nightjar ctl history`);
-      cursor = answer.headers.get('X-Next-Cursor');
-      result.show(`Downloading: ${bytes(size)} so far.`);
-    } while (cursor);
-    const href = URL.createObjectURL(new Blob(parts, { type: 'text/csv' }));
-    h('a', { href, download: `${wanted.filter.replace(/[^\w-]+/g, '_').slice(0, 100)}.csv` }).click();
-    // The browser reads the file after the click has returned.
-    setTimeout(() => URL.revokeObjectURL(href), 60_000);
-    return `Downloaded ${bytes(size)}.`;
-  }
-
-  back.addEventListener('click', () => act(back, result, () => turnTo(pages.slice(0, -1))));
-  forward.addEventListener('click', () => act(forward, result, () => turnTo([...pages, following])));
-  download.addEventListener('click', () => act(download, result, saveCsv));
-  return {
-    element,
-    /** @param {Selection | null} wanted `null` empties the list, and ends its requests. */
-    async select(wanted) {
-      selection = wanted;
-      turns += 1;
-      element.hidden = true;
-      result.show('');
-      if (wanted) await turnTo([{ cursor: null, first: 0 }]);
-    },
+/**
+ * The retained message, and the messages that arrive while the page is open.
+ * @param {string} topic
+ */
+export function liveMessages(topic) {
+  /** @type {string | null} */
+  let cursor = null;
+  /** @type {Promise<void>} Requests run one after the other, because each needs the cursor of the previous one. */
+  let polling = Promise.resolve();
+  const live = {
+    /** @type {Message[]} Oldest first. */
+    messages: [],
+    /** From this time on, all messages are known, except in the gaps. */
+    since: Infinity,
+    /** @type {Span[]} */
+    gaps: [],
+    hasRetained: false,
+    /** @type {object[]} The nodes that did not respond. */
+    missing: [],
+    poll: () => (polling = polling.catch(() => {}).then(read)),
   };
-}
 
-/**
- * The history is read only on request, because the broker scans the whole range for it.
- * @param {string} topic
- * @param {string | null} chosen The field to plot.
- */
-function historyView(topic, chosen) {
-  const [source, choice, range] = [field('Stream', {}, []), field('Plotted field', {}, []), rangeFields()];
-  const chart = plot('', (value) => String(Number(value.toPrecision(15))), { height: 260 });
-  const [about, status, result] = [h('p', { class: 'note whole' }), h('p', { class: 'note more', role: 'status' }), outcome()];
-  const list = messageList();
-  const form = h('form', { class: 'filters' }, source.element, ...range.elements, choice.element, h('button', {}, 'Load'));
-  /** @type {Stream[]} */
-  let streams = [];
-  /** @type {Map<string, Point[]>} */
-  let series = new Map();
-  let axis = { from: 0, to: 0, bucket: 0 };
-  let loads = 0;
-
-  function draw() {
-    const names = [...series.keys()];
-    chart.element.hidden = choice.element.hidden = names.length === 0;
-    if (names.length === 0) return;
-    setChoices(choice.input, names.map((name) => [name, visible(name)]));
-    const shown = (choice.input.value = chooseField(names, chosen));
-    const points = series.get(shown) ?? [];
-    chart.rename(`History of ${visible(shown)}`);
-    chart.update(points, { from: axis.from, to: axis.to, maxGap: longestPause(points, axis.bucket) });
-  }
-
-  function describe() {
-    const stream = streams.find((one) => one.name === source.input.value);
-    if (!stream) return;
-    const holds = stream.oldest_at ? `Its oldest message is from ${fullTime(stream.oldest_at)}.` : 'It has no messages.';
-    // The filters show whether the stream still has this topic, or only had it earlier.
-    const filters = visible(stream.topics.slice(0, 5).join(', ')) + (stream.topics.length > 5 ? ' and more' : '');
-    say(about, `The stream ${stream.name} ${stream.state === 'recording' ? `is recording ${filters}` : 'has stopped recording'}. ${holds}`);
-  }
-
-  /** @param {number} mine */
-  async function read(mine) {
-    const parameters = { stream: String(source.input.value), ...range.period() };
-    let messages = 0;
-    /** @type {string | null} */
-    let cursor = null;
-    do {
-      /** @type {PlotPart} */
-      const part = await api(item('stream-plot', topic), { parameters: { ...parameters, cursor } });
-      if (mine !== loads) return;
-      const { from, to } = part;
-      axis = { from: Date.parse(from), to: Date.parse(to), bucket: part.bucket_ms };
-      // In a cluster, messages are not strictly in the order of their times.
-      for (const one of part.series) series.set(one.field, [...series.get(one.field) ?? [], ...one.points].sort(([at], [other]) => at - other));
-      messages += part.messages;
-      cursor = part.next;
-      draw();
-      const found = `${messageCount(messages)} from ${fullTime(from)} to ${fullTime(to)}.`;
-      say(status, cursor ? `Loading: ${messageCount(messages)} so far.` : `${found}${messages && !series.size ? ' There are no numbers to plot.' : ''}`);
-      if (part.is_incomplete) result.warn(incompleteNote(part));
-      // The plot's absolute times give the list and the file the same messages.
-      if (!cursor && messages) await list.select({ stream: parameters.stream, filter: topic, from, to });
-    } while (cursor);
-  }
-
-  function stop() {
-    loads += 1;
-    list.select(null);
-  }
-
-  function load() {
-    stop();
-    const mine = loads;
-    series = new Map();
-    draw();
-    describe();
-    result.show('');
-    say(status, 'Loading…');
-    read(mine).catch((error) => {
-      if (mine !== loads) return;
-      say(status, series.size ? 'The history is incomplete.' : '');
-      result.show(error.message, true);
-    });
-  }
-
-  form.addEventListener('submit', (/** @type {Event} */ event) => {
-    event.preventDefault();
-    load();
-  });
-  source.input.addEventListener('change', load);
-  range.choice.addEventListener('change', () => range.isCustom() || load());
-  choice.input.addEventListener('change', () => {
-    chosen = String(choice.input.value);
-    draw();
-  });
-  return {
-    element: h('div', {}, about, form, range.note, status, result.element, chart.element, list.element),
-    stop,
-    /** @param {Stream[]} all The streams that have the topic. */
-    update(all) {
-      const before = source.input.value;
-      streams = all;
-      setChoices(source.input, all.map(({ name }) => [name, name]));
-      source.element.hidden = all.length < 2;
-      if (all.some(({ name }) => name === before)) {
-        describe();
-        return;
-      }
-      source.input.value = (all.find(({ state }) => state === 'recording') ?? all[0]).name;
-      load();
-    },
-  };
-}
-
-/**
- * @param {string} topic
- * @param {() => Promise<void>} onStarted
- */
-function recordingOffer(topic, onStarted) {
-  if (topic.startsWith('$')) return h('p', { class: 'empty' }, 'Streams cannot record topics that begin with $.');
-  const missing = 'No stream records this topic, so its earlier messages are not stored.';
-  if (!may('administrator')) return h('p', { class: 'empty' }, `${missing} Ask an administrator to start recording it.`);
-  const button = h('button', { type: 'button', class: 'small' }, 'Record this topic');
-  const offer = h('div', { class: 'row spread' }, h('p', { class: 'empty' }, missing), button);
-  const element = h('div', {}, offer);
-
-  function close() {
-    element.replaceChildren(offer);
-    button.focus();
-  }
-
-  button.addEventListener('click', () => {
-    const form = streamForm({ topic, onCancel: close, async onSaved(saved) {
-      await onStarted();
-      // The offer remains if the filters do not match this topic.
-      if (element.isConnected) element.replaceChildren(offer, h('p', { class: 'outcome', role: 'status' }, `Created the stream ${saved.name}.`));
-    } });
-    element.replaceChildren(form.element);
-    form.focus();
-  });
-  return element;
-}
-
-/**
- * @param {string} topic
- * @param {string | null} chosen The field to plot.
- */
-export function historyPanel(topic, chosen) {
-  const content = h('div');
-  const element = panel('History', content);
-  element.querySelector('h2').replaceWith(h('div', { class: 'row spread titled' }, h('h2', {}, 'History'), h('a', { href: '#/streams' }, 'All streams')));
-  element.hidden = true;
-  /** @type {ReturnType<typeof historyView> | null} */
-  let view = null;
-  let requests = 0;
-
-  async function refresh() {
-    const request = (requests += 1);
-    /** @type {{ items: Stream[] }} */
-    const { items } = await api('streams', { parameters: { topic } });
-    if (request !== requests) return;
-    if (items.length) {
-      if (!view) content.replaceChildren((view = historyView(topic, chosen)).element);
-      view.update(items);
-    } else if (view || element.hidden) {
-      view?.stop();
-      view = null;
-      // The periodic refresh reports its own failures.
-      content.replaceChildren(recordingOffer(topic, () => refresh().catch(() => {})));
+  async function read() {
+    /** @type {{ messages: Received[], retained: Received | null, cursor: string, missing: object[], gap?: { from: string, until: string } | null }} */
+    const answer = await api(item('topic-history', topic), { parameters: { cursor } });
+    const arrived = answer.messages.map((received) => fromReceived(received, 'live'));
+    if (cursor === null) live.since = Math.min(brokerTime() - CLOCK_ERROR_MS, arrived[0]?.at ?? Infinity);
+    cursor = answer.cursor;
+    if (answer.gap) live.gaps = [...live.gaps.slice(1 - MAX_GAPS), [Date.parse(answer.gap.from), Date.parse(answer.gap.until)]];
+    const messages = [...live.messages.filter(({ source }) => source === 'live'), ...arrived];
+    if (answer.retained) {
+      const retained = { ...fromReceived(answer.retained, 'retained'), id: `retained ${answer.retained.at}` };
+      const twin = messages.find((message) => isSame(message, retained));
+      if (!twin) messages.push(retained);
+      else if (twin.data.length < retained.data.length) Object.assign(twin, { data: retained.data, fields: retained.fields, sparkplug: retained.sparkplug });
     }
-    element.hidden = false;
+    messages.sort((one, other) => one.at - other.at);
+    let size = messages.reduce((sum, message) => sum + message.data.length, 0);
+    while (messages.length > MAX_MESSAGES || size > MAX_BYTES) {
+      const [dropped] = messages.splice(0, 1);
+      size -= dropped.data.length;
+      live.since = Math.max(live.since, dropped.at);
+    }
+    Object.assign(live, { messages, hasRetained: answer.retained !== null, missing: answer.missing });
   }
 
-  return {
-    element,
-    refresh,
-    close() {
-      requests += 1;
-      view?.stop();
-    },
+  return live;
+}
+
+/**
+ * The last message of a topic in a stream.
+ * @param {string} topic
+ * @param {string} stream
+ * @param {() => boolean} isWanted
+ */
+export async function lastStored(topic, stream, isWanted) {
+  /** @type {{ items: Recorded[], next: string | null }} */
+  let page = { items: [], next: null };
+  do page = await api('stream-topics', { parameters: { stream, filter: topic, cursor: page.next } });
+  while (!page.items.length && page.next && isWanted());
+  return page.items.map(fromRecorded).at(0);
+}
+
+/**
+ * The messages of a topic that a stream has stored in a period. The broker scans the whole period, so this is not refreshed.
+ * @param {string} topic
+ * @param {string} stream
+ * @param {import('./range.js').Period} period
+ */
+export function storedMessages(topic, stream, period) {
+  /** @type {string | null} */
+  let cursor = null;
+  /** @type {Promise<void>} */
+  let listing = Promise.resolve();
+  const stored = {
+    /** @type {Span | null} The period in absolute times, once the broker has answered. */
+    span: null,
+    /** The length of the intervals, of each of which the series have only the extremes. */
+    bucket: 0,
+    total: 0,
+    /** @type {Map<string, Point[]>} */
+    series: new Map(),
+    /** @type {Completeness} */
+    completeness: {},
+    isPlotted: false,
+    /** @type {Message[]} The newest messages, newest first. */
+    messages: [],
+    isListed: false,
+    /** Ends the requests. */
+    isClosed: false,
+    readPlot,
+    /** @param {number} wanted The number of messages that are needed. */
+    readList: (wanted) => (listing = listing.catch(() => {}).then(() => readList(wanted))),
+    readCsv,
   };
+
+  /** The plot's absolute times give the list and the file the same messages. */
+  function selection() {
+    const [from, to] = (stored.span ?? []).map((at) => new Date(at).toISOString());
+    return { stream, filter: topic, from, to };
+  }
+
+  /** @param {() => void} onProgress */
+  async function readPlot(onProgress) {
+    /** @type {string | null} */
+    let next = null;
+    do {
+      /** @type {{ from: string, to: string, bucket_ms: number, messages: number, series: { field: string, points: Point[] }[], next: string | null } & Completeness} */
+      const part = await api(item('stream-plot', topic), { parameters: { stream, ...period, cursor: next } });
+      if (stored.isClosed) return;
+      // In a cluster, messages are not strictly in the order of their times.
+      for (const { field, points } of part.series) stored.series.set(field, [...stored.series.get(field) ?? [], ...points].sort(([at], [other]) => at - other));
+      ({ next } = part);
+      Object.assign(stored, { span: [part.from, part.to].map(Date.parse), bucket: part.bucket_ms, total: stored.total + part.messages, completeness: part, isPlotted: !next });
+      onProgress();
+    } while (next);
+    stored.isListed = stored.total === 0;
+  }
+
+  /** @param {number} wanted */
+  async function readList(wanted) {
+    // A response can be empty while the broker reads past the messages of other topics.
+    while (stored.isPlotted && stored.messages.length < wanted && !stored.isListed && !stored.isClosed) {
+      const page = await api('stream-messages', { parameters: { ...selection(), order: 'newest_first', cursor, limit: wanted - stored.messages.length } });
+      const messages = page.items.map(fromRecorded);
+      // The last value need not be an extreme, but the plot should end with it.
+      for (const [name, value] of !stored.messages.length && messages.length ? numericFields(messages[0].data) : []) stored.series.get(name)?.push([messages[0].at, value]);
+      stored.messages.push(...messages);
+      cursor = page.next;
+      stored.isListed = !cursor;
+    }
+  }
+
+  /**
+   * @param {(size: number) => void} onProgress
+   * @returns {Promise<Blob | null>} `null` if the period has been closed in the meantime.
+   */
+  async function readCsv(onProgress) {
+    // An open end includes the messages that have arrived since the plot was read.
+    const parameters = { ...selection(), to: period.to, format: 'csv', limit: 1000 };
+    let file = new Blob();
+    /** @type {string | null} */
+    let next = null;
+    do {
+      const answer = await open('stream-messages', /** @type {any} */ ({ parameters: { ...parameters, cursor: next }, signal: AbortSignal.timeout(30_000) }));
+      file = new Blob([file, await answer.blob()], { type: 'text/csv' });
+      if (stored.isClosed) return null;
+      if (file.size > MAX_CSV_BYTES) throw new Error(`the file would exceed ${bytes(MAX_CSV_BYTES)}. Choose a shorter range, or use nightjar ctl history`);
+      next = answer.headers.get('X-Next-Cursor');
+      onProgress(file.size);
+    } while (next);
+    return file;
+  }
+
+  return stored;
+}
+
+/**
+ * The parts of `span` that are not in any of the `others`.
+ * @param {Span} span
+ * @param {Span[]} others
+ * @returns {Span[]}
+ */
+export function except(span, others) {
+  return others.filter(([start, end]) => start < end).reduce((parts, [start, end]) => parts
+    .flatMap(([from, until]) => /** @type {Span[]} */ ([[from, Math.min(until, start)], [Math.max(from, end), until]]))
+    .filter(([from, until]) => from < until), [span]);
+}
+
+/**
+ * The pauses in `span` that are much longer than those around them. A comparison with all pauses would let a burst turn slow
+ * readings into silence.
+ * @param {Span} span
+ * @param {number[]} times The times of the messages, oldest first.
+ * @param {number} shortest
+ * @returns {Span[]}
+ */
+export function silences([from, until], times, shortest) {
+  const edges = [from, ...times.filter((at) => at >= from && at <= until), until];
+  const pauses = edges.slice(1).map((at, index) => at - edges[index]);
+  return pauses.flatMap((pause, index) => {
+    // The first and the last pause are cut off, so they say nothing about the usual rate.
+    const around = [-2, -1, 1, 2].map((offset) => index + offset).filter((other) => other > 0 && other < pauses.length - 1);
+    // Two messages alone do not show whether their distance is unusual.
+    if (pauses.length === 3 && index === 1) return [];
+    return pause > Math.max(shortest, ...around.map((other) => 4 * pauses[other])) ? [/** @type {Span} */ ([edges[index], edges[index + 1]])] : [];
+  });
 }

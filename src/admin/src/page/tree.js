@@ -3,7 +3,7 @@
 
 import { api, segment } from './api.js';
 import { ago, bytes, count, fullTime, messageRate, visible, visibleName, without } from './format.js';
-import { field, h, keyed, name, say, setName } from './ui.js';
+import { field, h, keyed, name, say, setName, setQuery } from './ui.js';
 
 /**
  * @typedef {{ bytes: number | null, payload_preview: string | null, is_sparkplug: boolean, is_retained: boolean,
@@ -56,28 +56,43 @@ function rateMeter() {
 }
 
 /**
- * @param {HTMLElement} root
- * @param {string} _rest
- * @param {URLSearchParams} parameters
+ * A link that keeps the state of the tree and the time range, as they are when it is used.
+ * @param {string} path
+ * @param {string | HTMLElement} content
  */
-export function topicTree(root, _rest, parameters) {
-  const search = field('Search topics', { type: 'search', value: parameters.get('search') ?? '', placeholder: 'kitchen temp, or plant/+/state' });
-  let open = parameters.getAll('open').slice(0, MAX_OPEN);
+function keepingLink(path, content) {
+  const link = h('a', { href: path }, content);
+  for (const event of ['pointerdown', 'focus', 'click']) {
+    link.addEventListener(event, () => {
+      const query = new URLSearchParams(location.hash.split('?')[1]);
+      for (const key of ['field', 'stream']) query.delete(key);
+      link.href = `${path}${String(query) && '?'}${query}`;
+    });
+  }
+  return link;
+}
+
+/**
+ * @param {URLSearchParams} parameters
+ * @param {string} [current] The topic whose page is open. The tree then has only names and values.
+ */
+function tree(parameters, current) {
+  const headings = current === undefined ? HEADINGS : HEADINGS.slice(0, 2);
+  const search = field('Search topics', { type: 'search', value: parameters.get('search') ?? '', placeholder: current === undefined ? 'kitchen temp, or plant/+/state' : 'kitchen temp' });
+  const parents = (current ?? '').split('/').map((_, depth, levels) => levels.slice(0, depth).join('/')).slice(1, MAX_OPEN + 1);
+  let open = [...new Set([...parameters.getAll('open').filter((topic) => !parents.includes(topic)), ...parents])].slice(-MAX_OPEN);
   /** The cursor of each branch that is not on its first page. A cursor contains no colon. */
   const cursors = new Map(parameters.getAll('page').map((page) => [page.slice(page.indexOf(':') + 1), page.split(':')[0]]));
   const body = h('tbody');
   const none = h('p', { class: 'empty', hidden: true });
   const note = h('p', { class: 'note', role: 'status' });
-  const grid = h('table', { class: 'tree', 'aria-label': 'Topics' }, h('thead', {}, h('tr', {}, HEADINGS.map((text) => h('th', { scope: 'col' }, text)))), body);
+  const grid = h('table', { class: 'tree', 'aria-label': 'Topics' }, h('thead', {}, h('tr', {}, headings.map((text) => h('th', { scope: 'col' }, text)))), body);
   const isSearch = () => search.input.value.trim() !== '';
   let requests = 0;
   let timer = 0;
 
   function saveState() {
-    const query = new URLSearchParams(isSearch() ? { search: search.input.value } : {});
-    for (const topic of open) query.append('open', topic);
-    for (const [under, cursor] of cursors) query.append('page', `${cursor}:${under}`);
-    history.replaceState(history.state, '', `#/topics${String(query) && '?'}${query}`);
+    setQuery({ search: isSearch() ? search.input.value : null, open, page: [...cursors].map(([under, cursor]) => `${cursor}:${under}`) });
   }
 
   function changed() {
@@ -101,10 +116,11 @@ export function topicTree(root, _rest, parameters) {
   function levelRow({ topic }) {
     const fold = h('button', { type: 'button', class: 'fold', onclick: () => toggle(topic) });
     const [label, size, flag] = [name(''), h('small'), h('small', { class: 'flag' }, 'retained')];
-    const link = h('a', { href: `#/topics/${segment(topic)}` }, label);
+    const link = keepingLink(`#/topics/${segment(topic)}`, label);
+    if (topic === current) link.setAttribute('aria-current', 'page');
     // A level without a message has no page, so its name opens it.
     const plain = h('span', { class: 'level', onclick: () => toggle(topic) });
-    const cells = HEADINGS.slice(1).map((text) => h('td', { 'data-label': text }));
+    const cells = headings.slice(1).map((text) => h('td', { 'data-label': text }));
     const element = h('tr', {}, h('td', { class: 'branch' }, fold, link, plain, size, flag), cells);
     const rate = rateMeter();
     /** @param {Level} level */
@@ -120,10 +136,10 @@ export function topicTree(root, _rest, parameters) {
       if (label.parentElement !== parent) parent.append(label);
       [link.hidden, plain.hidden, flag.hidden] = [!value, Boolean(value), !value?.is_retained];
       setName(label, isSearch() ? topic : topic.slice(topic.lastIndexOf('/') + 1));
-      say(size, isBranch ? ` (${count(level.topics)} ${level.topics === 1 ? 'topic' : 'topics'})` : '');
+      say(size, isBranch && current === undefined ? ` (${count(level.topics)} ${level.topics === 1 ? 'topic' : 'topics'})` : '');
       const texts = [preview(value), rate(level), ago(level.last_message_at), publisher(value), value ? count(value.subscribers) : ''];
-      texts.forEach((text, index) => say(cells[index], text));
-      cells[2].title = fullTime(level.last_message_at);
+      cells.forEach((cell, index) => say(cell, texts[index]));
+      if (cells[2]) cells[2].title = fullTime(level.last_message_at);
     };
     return { element, update };
   }
@@ -140,7 +156,7 @@ export function topicTree(root, _rest, parameters) {
     const first = button('First page', () => cursors.delete(under));
     const more = button(`Next ${PAGE}`, () => cursors.set(under, next ?? ''));
     return {
-      element: h('tr', {}, h('td', { class: 'branch', colspan: HEADINGS.length }, first, ' ', more)),
+      element: h('tr', {}, h('td', { class: 'branch', colspan: headings.length }, first, ' ', more)),
       /** @param {string | null} cursor */
       update(cursor) {
         next = cursor;
@@ -193,8 +209,44 @@ export function topicTree(root, _rest, parameters) {
     clearTimeout(timer);
     timer = setTimeout(changed, 250);
   });
+  // The links to other topics then keep the branches of this one open.
+  for (const event of ['pointerdown', 'focusin', 'click']) body.addEventListener(event, saveState, { capture: true });
+  return { form, note, rows: h('div', {}, h('div', { class: 'table' }, grid), none), refresh, close: () => clearTimeout(timer) };
+}
+
+/**
+ * @param {HTMLElement} root
+ * @param {string} _rest
+ * @param {URLSearchParams} parameters
+ */
+export function topicTree(root, _rest, parameters) {
+  const { form, note, rows, refresh, close } = tree(parameters);
   root.append(h('h1', {}, 'Topics'),
-    h('p', { class: 'note' }, 'Retained messages are always listed. Other topics appear when they are published while this page is open, or up to 5 minutes after you leave it.'),
-    form, note, h('section', { class: 'panel' }, h('div', { class: 'table' }, grid), none));
-  return { title: 'Topics', refresh, close: () => clearTimeout(timer) };
+    h('p', { class: 'note' }, 'Retained and recorded topics are always listed. Others appear when they are published while this page is open, or up to 5 minutes after you leave it.'),
+    form, note, h('section', { class: 'panel' }, rows));
+  return { title: 'Topics', refresh, close };
+}
+
+/**
+ * The tree beside the page of a topic, and a link to the whole explorer, which replaces it on a narrow screen.
+ * @param {string} topic
+ * @param {URLSearchParams} parameters
+ */
+export function sideTree(topic, parameters) {
+  const { form, note, rows, refresh, close } = tree(parameters, topic);
+  const element = h('aside', { class: 'panel', 'aria-label': 'Topic tree' }, form, note, rows);
+  let isScrolled = false;
+  return {
+    element,
+    link: keepingLink('#/topics', 'Topics'),
+    close,
+    async refresh() {
+      if (!element.offsetParent) return;
+      await refresh();
+      const link = element.querySelector('[aria-current]');
+      if (!link || isScrolled) return;
+      isScrolled = true;
+      element.scrollTop = link.getBoundingClientRect().top - element.getBoundingClientRect().top - element.clientHeight / 2;
+    },
+  };
 }

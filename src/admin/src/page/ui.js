@@ -123,12 +123,28 @@ export function confirm(question, action, subject, { lost, choice } = {}) {
   });
 }
 
+/** Sets parameters in the address of the current screen, and keeps the others. A list repeats its parameter. */
+export function setQuery(values) {
+  const [path, text] = location.hash.split('?');
+  const query = new URLSearchParams(text);
+  for (const [key, value] of Object.entries(values)) {
+    query.delete(key);
+    for (const one of [value ?? []].flat()) query.append(key, one);
+  }
+  history.replaceState(history.state, '', `${path}${String(query) && '?'}${query}`);
+}
+
 /** A place for the outcome of an action. */
 export function outcome() {
   const element = h('p', { class: 'outcome', role: 'status', hidden: true });
+  // Keeps the element's place while it is beside a form.
+  const home = document.createComment('');
+  let isNew = false;
+  const goHome = () => home.replaceWith(element);
   return {
     element,
     show(text, bad = false) {
+      isNew = true;
       element.hidden = !text;
       element.classList.remove('warn');
       element.classList.toggle('bad', bad);
@@ -137,6 +153,23 @@ export function outcome() {
     warn(text) {
       this.show(text);
       element.classList.add('warn');
+    },
+    /** Begins an action. If its button is in the form of another panel, the outcome moves below that form. */
+    follow(button) {
+      goHome();
+      const form = button.closest('.panel form');
+      if (form && !form.closest('.panel').contains(element)) {
+        element.replaceWith(home);
+        form.after(element);
+        element.hidden = true;
+      }
+      isNew = false;
+    },
+    /** Ends an action, and scrolls to its outcome, unless the user has been taken to an invalid field. */
+    reveal() {
+      // The action may have hidden its form.
+      if (!element.parentElement?.offsetParent) goHome();
+      if (isNew && !document.activeElement.matches('[aria-invalid]')) element.scrollIntoView({ block: 'nearest' });
     },
   };
 }
@@ -152,6 +185,7 @@ export async function run(button, result, action) {
   // Not `disabled`, which takes the focus away.
   if (button.getAttribute('aria-disabled')) return false;
   button.setAttribute('aria-disabled', 'true');
+  result.follow(button);
   try {
     const text = await action();
     if (text) result.show(text);
@@ -162,6 +196,7 @@ export async function run(button, result, action) {
   } finally {
     button.removeAttribute('aria-disabled');
     rescueFocus(button);
+    result.reveal();
   }
 }
 
@@ -227,15 +262,16 @@ function fill(cell, value) {
 /**
  * A table whose rows stay the same elements while their values change, so that focus and selection stay too. On a
  * narrow screen each row is a card, unless the table is `compact` (the roles keep it a table to those who listen).
- * Columns: `{ title, value(item), number, sort, minor }`, where `sort` names what the broker sorts by, and a card omits a
+ * Columns: `{ title, value(item), number, sort, minor, clusterOnly }`, where `sort` names what the broker sorts by, and a card omits a
  * `minor` column unless the rows are sorted by it; actions:
  * `{ title, danger, needs, run(item, button) }`, where `needs` is the required role. `onSort(field)` is called when the heading of a column is chosen.
  */
 export function table(caption, columns, { key, actions = [], empty = 'No entries.', compact = false, onSort = null }) {
+  const classesOf = (c) => [c.number && 'number', c.minor && 'minor', c.clusterOnly && 'cluster-only'].filter(Boolean).join(' ');
   const heads = columns.map((c) => {
     // On a narrow screen the headings are only heard, and are no buttons.
     const title = onSort && c.sort ? h('button', { type: 'button', class: 'sort', onclick: () => onSort(c.sort) }, c.title) : null;
-    return h('th', { role: 'columnheader', scope: 'col', class: c.number ? 'number' : '' }, title, h('span', {}, c.title));
+    return h('th', { role: 'columnheader', scope: 'col', class: classesOf(c) }, title, h('span', {}, c.title));
   });
   const head = h('tr', { role: 'row' }, heads);
   if (actions.length) head.append(h('th', { role: 'columnheader', scope: 'col' }, h('span', { class: 'unseen' }, 'Actions')));
@@ -249,7 +285,7 @@ export function table(caption, columns, { key, actions = [], empty = 'No entries
     const row = h('tr', { role: 'row' });
     const cells = columns.map((c) => {
       const inner = h('span', { class: 'cell' });
-      row.append(h('td', { role: 'cell', 'data-label': c.title, class: `${c.number ? 'number' : ''} ${c.minor ? 'minor' : ''}` }, inner));
+      row.append(h('td', { role: 'cell', 'data-label': c.title, class: classesOf(c) }, inner));
       return inner;
     });
     if (actions.length) {

@@ -3,7 +3,7 @@
 import { api } from './api.js';
 import { csv } from './csv.js';
 import { count, visible } from './format.js';
-import { act, actionForm } from './forms.js';
+import { act, actionForm, saveFile } from './forms.js';
 import { field, h, outcome, panel, table } from './ui.js';
 
 /**
@@ -37,9 +37,7 @@ async function readText(file) {
 function download(passwords) {
   const rows = passwords.map(([username, password]) => ({ username, password }));
   // Excel needs the byte order mark to recognize UTF-8.
-  const url = URL.createObjectURL(new Blob(['\ufeff', csv(['username', 'password'], rows)], { type: 'text/csv' }));
-  h('a', { href: url, download: 'passwords.csv' }).click();
-  setTimeout(() => URL.revokeObjectURL(url), 60_000);
+  saveFile('passwords.csv', new Blob(['\ufeff', csv(['username', 'password'], rows)], { type: 'text/csv' }));
 }
 
 /** @type {(plan: Plan, verb: string) => string} */

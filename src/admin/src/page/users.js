@@ -2,8 +2,9 @@
 
 import { api, item, segment } from './api.js';
 import { count, visible, visibleName } from './format.js';
+import { setChoices } from './forms.js';
 import { inBrowser, keptAsDeadLetters, list } from './lists.js';
-import { confirm, facts, field, h, outcome, panel, run, table } from './ui.js';
+import { confirm, facts, field, h, outcome, panel, run, say, table } from './ui.js';
 import { importPanel } from './user-import.js';
 
 const KINDS = {
@@ -94,11 +95,55 @@ async function remove(kind, name, button, result) {
 /** Names with commas between them; a number behind one is its priority. */
 const LISTS = { placeholder: 'reader, device:5' };
 
+/** A field for roles or groups, with a list that adds an existing one to it. `offer(names)` fills that list. */
+function namesField(label, kind, items) {
+  const names = field(label, { value: held(items, kind), ...LISTS });
+  const picker = field(`Add to ${label.toLowerCase()}`, {}, []);
+  picker.element.querySelector('label').className = 'unseen';
+  picker.input.addEventListener('change', () => {
+    const present = parsed(names.input.value, kind);
+    if (!present.some((one) => one[KINDS[kind].title] === picker.input.value)) names.input.value = held([...present, { [KINDS[kind].title]: picker.input.value }], kind);
+    picker.input.value = '';
+  });
+  names.element.classList.add('picked');
+  names.element.append(picker.element);
+  return {
+    ...names,
+    offer(page) {
+      const all = page.items.map((one) => one[KINDS[kind].title]);
+      setChoices(picker.input, [['', 'Add…'], ...all.map((one) => [one, visibleName(one)])]);
+      picker.input.disabled = all.length === 0;
+    },
+  };
+}
+
+/** The first roles and groups, for the lists of `namesField`. Others can be typed. */
+const choices = () => Promise.all(['roles', 'groups'].map((path) => api(path, { parameters: { limit: 200 } })));
+
+/** Says why the users of dynamic security cannot log in, if that is so. */
+function inactiveNotice() {
+  const element = h('p', { class: 'notice', hidden: true });
+  return {
+    element,
+    update({ note, users: total }) {
+      element.hidden = !note || !total;
+      say(element, element.hidden ? '' : visible(`The users of dynamic security are inactive, because ${note}.`));
+    },
+  };
+}
+
+/** Whether a user can log in. `isInactive` says that dynamic security is not in use. */
+function enabled(row, isInactive) {
+  if (row.disabled) return { text: '✕ disabled', mark: 'is-bad' };
+  if (isInactive && row.source !== 'password_file') return { text: '! inactive', mark: 'is-warn' };
+  return { text: row.expires ? `until ${row.expires}` : 'yes' };
+}
+
 function userFields(user = {}) {
   return {
     password: field('Password', { type: 'password', autocomplete: 'new-password' }),
-    roles: field('Roles', { value: held(user.roles, 'role'), ...LISTS }),
-    groups: field('Groups', { value: held(user.groups, 'group'), ...LISTS }),
+    roles: namesField('Roles', 'role', user.roles),
+    groups: namesField('Groups', 'group', user.groups),
     client: field('Required client identifier', { value: user.clientid || '', placeholder: 'any' }),
     until: field('Expires', { value: user.expires || '', placeholder: '2027-01-31' }),
   };
@@ -168,6 +213,7 @@ const NAME_FILTER = [{ name: 'match', label: 'Name', placeholder: 'partial match
 
 export function users(root, _rest, parameters) {
   const result = listOutcome();
+  const inactive = inactiveNotice();
   const all = list(root, {
     ask: byName('user', {
       roles: (row) => held(row.roles, 'role'), groups: (row) => held(row.groups, 'group'),
@@ -180,7 +226,7 @@ export function users(root, _rest, parameters) {
       { title: 'Source', sort: 'source', value: (row) => (row.source === 'password_file' ? 'password file' : 'dynamic security') },
       { title: 'Roles', sort: 'roles', value: (row) => ({ name: held(row.roles, 'role') || null }) },
       { title: 'Groups', sort: 'groups', value: (row) => ({ name: held(row.groups, 'group') || null }) },
-      { title: 'Enabled', sort: 'disabled', value: (row) => (row.disabled ? { text: '✕ disabled', mark: 'is-bad' } : { text: row.expires ? `until ${row.expires}` : 'yes' }) },
+      { title: 'Enabled', sort: 'disabled', value: (row) => enabled(row, !inactive.element.hidden) },
       { title: 'Connections', sort: 'connections', number: true, value: (row) => count((row.connections || []).length) },
     ],
   });
@@ -199,7 +245,7 @@ export function users(root, _rest, parameters) {
     { title: 'Users', number: true, value: (row) => count((row.clients || []).length) },
   ], { key: (row) => row.groupname, empty: 'No groups found.' });
   const group = field('Group', { required: true });
-  const groupRoles = field('Group roles', LISTS);
+  const groupRoles = namesField('Group roles', 'role');
   const addGroup = form('Add or edit a group', [group, groupRoles], 'Save', result, async () => {
     const wanted = { groupname: group.input.value, roles: parsed(groupRoles.input.value, 'role') };
     const effect = await send({ command: 'modifyGroup', ...wanted }).catch((error) => {
@@ -216,10 +262,15 @@ export function users(root, _rest, parameters) {
     await (isOn ? switchOff(result) : enable(result));
     await refresh();
   }));
-  root.append(begin, add, importPanel(() => refresh()), panel('Groups', groups.element), addGroup, h('div', { class: 'row' }, toggle), result.element);
+  root.querySelector('.filters').before(inactive.element, result.element);
+  root.append(begin, add, importPanel(() => refresh()), panel('Groups', groups.element), addGroup, h('div', { class: 'row' }, toggle));
 
   async function refresh() {
-    const [summary, some] = await Promise.all([api('dynsec'), api('groups', { parameters: { limit: 100 } }), all.refresh()]);
+    const [summary, [someRoles, some]] = await Promise.all([api('dynsec'), choices()]);
+    inactive.update(summary);
+    await all.refresh();
+    for (const one of [fields.roles, groupRoles]) one.offer(someRoles);
+    fields.groups.offer(some);
     begin.hidden = isOn = summary.on;
     toggle.hidden = !isOn && !summary.users;
     toggle.textContent = `${isOn ? 'Disable' : 'Enable'} dynamic security`;
@@ -234,17 +285,19 @@ export function user(root, name) {
   const place = h('div');
   const disable = h('button', { type: 'button', class: 'needs-administrator' }, 'Disable');
   const gone = h('button', { type: 'button', class: 'danger needs-administrator' }, 'Delete');
+  const inactive = inactiveNotice();
   let now = null;
+  let fields = null;
   disable.addEventListener('click', () => run(disable, result, async () => {
     const effect = await send({ command: now.disabled ? 'enableClient' : 'disableClient', username: name });
     await refresh();
     report(result, effect, now.disabled ? 'Disabled.' : 'Enabled.');
   }));
   gone.addEventListener('click', async () => { if (await remove('user', name, gone, result)) location.hash = '#/users'; });
-  root.append(h('h1', {}, `User ${visibleName(name)}`), panel('Details', shown.element, h('div', { class: 'row' }, disable, gone)), place, result.element);
+  root.append(h('h1', {}, `User ${visibleName(name)}`), inactive.element, panel('Details', shown.element, h('div', { class: 'row' }, disable, gone), result.element), place);
 
   function change() {
-    const fields = userFields(now);
+    fields = userFields(now);
     return form('Edit user', Object.values(fields), 'Save', result, async () => {
       const effect = await send({ command: 'modifyClient', username: name, ...userBody(fields) });
       fields.password.input.value = '';
@@ -254,18 +307,21 @@ export function user(root, name) {
   }
 
   async function refresh() {
-    const first = now === null;
-    now = await api(item(KINDS.user.path, name));
+    const [found, summary, [someRoles, someGroups]] = await Promise.all([api(item(KINDS.user.path, name)), api('dynsec'), choices()]);
+    now = found;
+    inactive.update(summary);
     disable.textContent = now.disabled ? 'Enable' : 'Disable';
     shown.update([
-      ['Enabled', now.disabled ? { text: '✕ disabled', mark: 'is-bad' } : { text: now.expires ? `until ${now.expires}` : 'yes' }],
+      ['Enabled', enabled(now, !inactive.element.hidden)],
       ['Roles', { name: held(now.roles, 'role') || null }],
       ['Groups', { name: held(now.groups, 'group') || null }],
       ['Client identifier', { name: now.clientid || 'any' }],
       ['Connected from', { name: (now.connections || []).map((one) => one.address).join(', ') || null }],
     ]);
     // Made once, so that what is being typed stays.
-    if (first) place.append(change());
+    if (!fields) place.append(change());
+    fields.roles.offer(someRoles);
+    fields.groups.offer(someGroups);
   }
   return { title: visible(name), refresh };
 }
