@@ -127,6 +127,14 @@ fn wait_for_loop_detection(brokers: &[&Broker], version: &str) {
     });
 }
 
+/// Waits until `bridges` bridges of a broker have compared the retained messages. A bridge resends a value if it finds
+/// that both brokers have just changed the same topic, which the tests do all the time.
+fn wait_for_retained_comparison(broker: &Broker, bridges: usize) {
+    wait_until("the retained messages are compared", WAIT_TIMEOUT, || {
+        broker.log().matches("has compared the retained messages").count() >= bridges
+    });
+}
+
 /// Tests three brokers in a ring, each with a bridge to the next.
 fn run_ring_of_three(version: &str) {
     let lines = format!("version = \"{version}\"");
@@ -144,6 +152,7 @@ fn run_ring_of_three(version: &str) {
         wait_until_bridged(ports[from], ports[to], &format!("joined/{from}/{to}"), &format!("joined/{from}/{to}"));
     }
     wait_for_loop_detection(&brokers, version);
+    brokers.iter().for_each(|broker| wait_for_retained_comparison(broker, 1));
     expect_each_message_once(&ports, version == "3.1.1");
 }
 
@@ -167,6 +176,7 @@ fn run_two_bridges_to_one_hub(version: &str) {
     wait_until_bridged(broker.port(), hub.port(), "joined/1", "joined/1");
     wait_until_bridged(hub.port(), broker.port(), "joined/2", "joined/2");
     wait_for_loop_detection(&[&broker, &hub], version);
+    wait_for_retained_comparison(&broker, 2);
     expect_each_message_once(&[broker.port(), hub.port()], version == "3.1.1");
 }
 
@@ -193,6 +203,7 @@ fn run_star_around_mosquitto(version: &str) {
     for (from, to) in [(0, 2), (1, 2), (2, 0), (2, 1)] {
         wait_until_bridged(ports[from], ports[to], &format!("joined/{from}/{to}"), &format!("joined/{from}/{to}"));
     }
+    brokers.iter().for_each(|broker| wait_for_retained_comparison(broker, 1));
     expect_each_message_once(&ports, version == "3.1.1");
 }
 
@@ -212,9 +223,7 @@ fn two_bridges_in_opposite_directions_deliver_once() {
     let ports = [first.port(), second.port()];
     wait_until_bridged(ports[0], ports[1], "joined/1", "joined/1");
     wait_until_bridged(ports[1], ports[0], "joined/2", "joined/2");
-    wait_until("both bridges are connected", WAIT_TIMEOUT, || {
-        [&first, &second].iter().all(|b| b.log().contains("connected bridge="))
-    });
+    [&first, &second].into_iter().for_each(|broker| wait_for_retained_comparison(broker, 1));
     expect_each_message_once(&ports, false);
 }
 
@@ -235,6 +244,7 @@ fn opposite_bridges_of_nightjar_and_mosquitto_deliver_once() {
         broker.reload();
         broker.wait_log(&["the remote has a bridge to here too"]);
         wait_until_bridged(ports[1], ports[0], "joined/2", "joined/2");
+        wait_for_retained_comparison(&broker, 1);
         expect_each_message_once(&ports, false);
     }
 }

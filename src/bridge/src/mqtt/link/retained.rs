@@ -85,6 +85,7 @@ impl Relay {
                 self.splice.on_remote_reverted(cx.broker.queue().next);
             }
             ReconcilerTask::EndBacklog => {
+                tracing::info!(bridge = bridge.name, "the bridge has compared the retained messages of both brokers");
                 self.splice.handover.clear();
                 self.splice.filter_history.record_remote_backlog_end();
             }
