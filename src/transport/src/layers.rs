@@ -407,12 +407,28 @@ impl Write for MemoryStream<'_> {
 /// Adapts a socket and a send function to `Write`, so that rustls can write its output to the socket.
 struct RawSocketWriter<'a>(&'a RawSocket, SendFn);
 
+/// Copying more than this costs about as much as another system call.
+const MAX_JOINED_BYTES: usize = 16 << 10;
+
 /// A function that writes to the socket.
 type SendFn = fn(&RawSocket, &[u8]) -> io::Result<usize>;
 
 impl Write for RawSocketWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         (self.1)(self.0, bytes)
+    }
+
+    /// Joins small TLS records, such as those of a handshake, so that they take one system call and one segment.
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        let mut bytes = 0;
+        let fits = |slice: &&IoSlice<'_>| {
+            bytes += slice.len();
+            bytes <= MAX_JOINED_BYTES
+        };
+        match slices.iter().take_while(fits).count() {
+            0 | 1 => self.write(slices.iter().find(|slice| !slice.is_empty()).map_or(&[], |slice| slice)),
+            count => self.write(&slices[..count].iter().map(|slice| &**slice).collect::<Vec<_>>().concat()),
+        }
     }
 
     fn flush(&mut self) -> io::Result<()> {
