@@ -8,6 +8,7 @@ use nightjar_platform::clock::Clock;
 use nightjar_store::Store;
 use std::io;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 /// Creates the backup service for `store` and for the settings that were changed at run time.
 pub(super) fn create_backup_service(
@@ -28,12 +29,12 @@ pub(super) fn create_backup_service(
     Backups::new(store.clone(), handle, cluster::cluster_handle(member), clock.clone(), Box::new(files))
 }
 
-/// The schedule of automatic backups, if one is configured.
-pub(super) fn backup_schedule(shared: &NodeShared) -> Option<Schedule> {
+/// The schedule of automatic backups, if one is configured, and their time of day.
+pub(super) fn backup_schedule(shared: &NodeShared) -> Option<(Schedule, Option<Duration>)> {
     let state = shared.state.lock();
     let (backup, data) = (&state.loaded.config.backup, &state.loaded.config.node.data);
     let (every, keep, makes_folder) = (backup.every?, backup.keep, backup.folder.is_none());
     let folder = backup.folder.clone().unwrap_or_else(|| data.join(Schedule::FOLDER));
     let free_space_floor = state.loaded.config.store.free_space_floor;
-    Some(Schedule { every, keep, folder, makes_folder, free_space_floor })
+    Some((Schedule { every, keep, folder, makes_folder, free_space_floor }, backup.at))
 }

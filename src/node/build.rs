@@ -3,7 +3,8 @@
 
 use crate::node::cluster;
 use crate::node::config_warnings::{
-    access_rule_warnings, missing_qos_warning, tenant_warnings, topic_filter_warnings, warn_about_unmatchable_origins,
+    access_rule_warnings, backup_folder_warning, missing_qos_warning, tenant_warnings, topic_filter_warnings,
+    warn_about_unmatchable_origins,
 };
 pub(crate) use crate::node::config_warnings::{filter_warning, is_among, unused_file_warning};
 use nightjar_admin::internal::AccessSettings;
@@ -153,6 +154,7 @@ pub(super) fn build_parts_with(
         auth.settings_warnings(&config.auth),
         access_rule_warnings(config, &policy, &auth),
         tenant_warnings(config),
+        backup_folder_warning(config).into_iter().collect(),
         super::disk_budget::budget_warning(config, 0).into_iter().collect(),
         auth.sign_on_warnings(config),
         config.bridges.iter().filter_map(|bridge| missing_qos_warning(config, bridge)).collect(),

@@ -33,6 +33,16 @@ pub(crate) fn unused_file_warning(sources: &Sources, config: &Config, files: &[P
     Some(format!("{0} is not in use, because the broker uses {used}: add --config {0} to use it", path.display()))
 }
 
+/// Warns if scheduled backups would fail. This is not an error, because a disk may be mounted after the start.
+pub(super) fn backup_folder_warning(config: &Config) -> Option<String> {
+    let folder = config.backup.folder.as_ref().filter(|folder| config.backup.every.is_some() && !folder.is_dir())?;
+    // A URL may contain credentials, so it is not quoted.
+    Some(match folder.to_string_lossy().contains(":/") {
+        true => "backup.folder: expected a local directory, not a URL: copy the backups from there with a program such as rclone".to_owned(),
+        false => format!("backup.folder: {} is not a directory, so backups fail until you create or mount it", folder.display()),
+    })
+}
+
 /// Warnings about the topic filters of streams, bridges and topic policies.
 pub(super) fn topic_filter_warnings(config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();

@@ -373,9 +373,10 @@ impl Node {
             lifecycle.advance(Phase::Serving);
         }
         let shared = Arc::clone(&self.shared);
-        let backups = Arc::clone(&shared.backups).run(move || backups::backup_schedule(&shared));
+        let backups = Arc::clone(&shared.backups).run_schedule(move || backups::backup_schedule(&shared));
         let mut backups = std::pin::pin!(backups);
-        let yield_space = Arc::clone(&self.shared.backups).yield_space(|| backups::backup_schedule(&self.shared));
+        let yield_space =
+            Arc::clone(&self.shared.backups).yield_space(|| Some(backups::backup_schedule(&self.shared)?.0));
         let mut disk_care =
             std::pin::pin!(futures_util::future::join(yield_space, self.shared.watch_managed_streams()));
         let mut peer_rules = std::pin::pin!(self.shared.peer_rules.run(member.as_ref(), &self.shared.broker));

@@ -1,10 +1,12 @@
 //! Scheduled backups.
 
+use crate::support::command::{nightjar, stdout_and_stderr};
 use crate::support::{Broker, Disk, list_files, missing, secs, wait_until};
 use crate::{run_nightjar_ok, start_restored};
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 fn backup_status(broker: &Broker) -> Value {
     wait_until("the admin API is open", secs(10), || broker.data().join("admin.sock").exists());
@@ -46,6 +48,47 @@ fn a_failed_backup_is_reported_in_the_status_and_the_log() {
     let status = backup_status(&broker);
     assert!(status["error"].as_str().unwrap().contains("/dev/null/backups"), "{status}");
     broker.wait_log(&["ERROR", "the scheduled backup failed", "/dev/null/backups"]);
+}
+
+#[test]
+fn a_backup_runs_at_its_local_time_and_not_again_after_a_restart() {
+    let mut broker = Broker::prepare(&["backup.every=1d", "backup.at=00:00"]);
+    let count = |broker: &Broker| list_files(&broker.data().join("backups")).len();
+    // A POSIX zone may have any offset. In this one, midnight is some seconds after `now`.
+    let zone_with_midnight_in = |seconds: u64| {
+        let offset = (SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + seconds) % 86_400;
+        &*format!("XXX{}:{}:{}", offset / 3_600, offset / 60 % 60, offset % 60).leak()
+    };
+    broker.add_variable("TZ", zone_with_midnight_in(43_200));
+    broker.start_again();
+    broker.wait_log(&["scheduled backup completed"]);
+    broker.restart();
+    wait_until("the schedule is loaded", secs(30), || backup_status(&broker)["last_at"].is_string());
+    assert_eq!(count(&broker), 1, "only the first backup does not wait for its time");
+    broker.add_variable("TZ", zone_with_midnight_in(3));
+    broker.restart();
+    wait_until("the backup runs at midnight", secs(30), || count(&broker) == 2);
+}
+
+#[test]
+fn mistakes_in_a_schedule_are_reported_by_check_config() {
+    let check = |settings: &str| {
+        let output =
+            nightjar().arg("check-config").args(settings.split(' ').flat_map(|it| ["--set", it])).output().unwrap();
+        (output.status.success(), stdout_and_stderr(&output))
+    };
+    for (settings, is_valid, text) in [
+        ("backup.at=03:30", false, "needs backup.every in whole days"),
+        ("backup.at=03:30 backup.every=6h", false, "needs backup.every in whole days"),
+        ("backup.at=24:00 backup.every=1d", false, "a time of day from"),
+        ("backup.at=3:30 backup.every=1w", true, "no errors"),
+        ("backup.at=03:30 backup.every=off", true, "no errors"),
+        ("backup.every=1d backup.folder=s3://bucket/nightjar", true, "not a URL"),
+        ("backup.every=1d backup.folder=/no/such/disk", true, "is not a directory"),
+    ] {
+        let (has_passed, output) = check(settings);
+        assert!(has_passed == is_valid && output.contains(text), "{settings}: {output}");
+    }
 }
 
 #[test]

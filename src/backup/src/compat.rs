@@ -120,3 +120,10 @@ pub async fn publish(
 ) -> Result<Published, ImportError> {
     publish_from(&mut Source::from_path(path), selection, server, now, progress).await
 }
+
+impl crate::Backups {
+    /// Creates scheduled backups forever. Polls `schedule` for the current settings.
+    pub async fn run(self: std::sync::Arc<Self>, schedule: impl Fn() -> Option<crate::Schedule>) {
+        self.run_schedule(move || Some((schedule()?, None))).await;
+    }
+}

@@ -8,6 +8,7 @@ use crate::service::Backups;
 use crate::{BackupError, Summary};
 use nightjar_base::{Tick, Wall, millis};
 use nightjar_broker::inspect::Time;
+use nightjar_platform::clock::local_offset_ms;
 use nightjar_platform::task;
 use std::fs;
 use std::io;
@@ -20,6 +21,7 @@ use std::time::{Duration, UNIX_EPOCH};
 pub(crate) const SCHEDULE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before retrying a failed backup, unless the schedule's interval is shorter.
 const FAILED_BACKUP_RETRY_DELAY: Duration = Duration::from_secs(60);
+const DAY_MS: i64 = 86_400_000;
 const FILE_NAME_PREFIX: &str = "nightjar-";
 const FILE_NAME_SUFFIX: &str = ".backup";
 
@@ -43,25 +45,48 @@ impl Schedule {
     pub const FOLDER: &str = "backups";
 }
 
+/// Whether a backup that runs at the local time `at`, once in `every`, is due. `offset` gives the time zone's offset.
+///
+/// Days are counted on the wall clock, so a change to or from daylight saving time neither skips nor repeats a backup.
+fn is_due_at(at: Duration, every: Duration, (last, now): (Wall, Wall), offset: impl Fn(Wall) -> i64) -> bool {
+    let day = |time: Wall| (time.0.cast_signed() + offset(time) - millis(at).cast_signed()).div_euclid(DAY_MS);
+    // A last backup that is days ahead comes from a wrong clock, and must not delay the next one.
+    !(-1..millis(every).cast_signed() / DAY_MS).contains(&(day(now) - day(last)))
+}
+
 impl Backups {
-    /// Creates scheduled backups forever. Polls `schedule` for the current settings.
-    pub async fn run(self: Arc<Self>, schedule: impl Fn() -> Option<Schedule>) {
-        // `due` is the time of the next backup, on the monotonic clock.
-        let (mut current, mut due) = (None, Tick(0));
+    /// Creates scheduled backups forever. Polls `schedule` for the current settings, and for the local time of day of
+    /// backups, if there is one.
+    #[doc(hidden)]
+    pub async fn run_schedule(self: Arc<Self>, schedule: impl Fn() -> Option<(Schedule, Option<Duration>)>) {
+        // No backup starts before `due`, which is on the monotonic clock.
+        let (mut current, mut due, mut last) = (None, Tick(0), None);
         loop {
             let wanted = schedule();
             if wanted != current {
-                due = self.switch_to_schedule(wanted.as_ref());
+                last = self.switch_to_schedule(wanted.as_ref().map(|(schedule, _)| schedule));
+                let interval =
+                    wanted.as_ref().filter(|(_, at)| at.is_none()).map(|(schedule, _)| millis(schedule.every));
+                let rest = interval
+                    .zip(last)
+                    .map(|(every, last)| every.saturating_sub(self.clock.now().0.saturating_sub(last.0)));
+                due = Tick(self.clock.tick().0.saturating_add(rest.unwrap_or(0)));
                 current = wanted;
             }
-            if let Some(schedule) = current.as_ref().filter(|_| self.clock.tick() >= due) {
-                let (started, now) = (self.clock.now(), self.clock.tick());
+            let (started, now) = (self.clock.now(), self.clock.tick());
+            if let Some((schedule, at)) = current.as_ref().filter(|_| now >= due)
+                && at.zip(last).is_none_or(|(at, last)| is_due_at(at, schedule.every, (last, started), local_offset_ms))
+            {
                 let result = self.create_backup(schedule).await;
                 // If another backup is running, try again at the next poll.
                 if !matches!(result, Err(BackupError::Busy)) {
-                    let delay =
-                        if result.is_ok() { schedule.every } else { schedule.every.min(FAILED_BACKUP_RETRY_DELAY) };
+                    let delay = match (&result, at) {
+                        (Err(_), _) => schedule.every.min(FAILED_BACKUP_RETRY_DELAY),
+                        (Ok(_), None) => schedule.every,
+                        (Ok(_), Some(_)) => Duration::ZERO,
+                    };
                     due = Tick(now.0.saturating_add(millis(delay)));
+                    last = if result.is_ok() { Some(started) } else { last };
                     self.record_result(result, started);
                 }
             }
@@ -69,18 +94,16 @@ impl Backups {
         }
     }
 
-    /// Switches to a new schedule. Returns when its first backup is due, taking existing backup files into account.
-    fn switch_to_schedule(&self, schedule: Option<&Schedule>) -> Tick {
-        let (now, tick) = (self.clock.now(), self.clock.tick());
+    /// Switches to a new schedule. Returns the time of the newest backup in its directory.
+    fn switch_to_schedule(&self, schedule: Option<&Schedule>) -> Option<Wall> {
         let broker = self.broker_handle.broker_id_hex();
-        let newest = schedule.and_then(|schedule| newest_backup_time(&schedule.folder, &broker, now));
+        let newest = schedule.and_then(|schedule| newest_backup_time(&schedule.folder, &broker, self.clock.now()));
         let mut status = self.status.lock();
         status.every_seconds = schedule.map(|schedule| schedule.every.as_secs());
         status.folder = schedule.map(|schedule| schedule.folder.display().to_string());
         (status.failed_at, status.error) = (None, None);
         status.last_at = status.last_at.max(newest.map(Time));
-        let every = schedule.map_or(0, |schedule| millis(schedule.every));
-        newest.map_or(tick, |at| Tick(tick.0.saturating_add(every.saturating_sub(now.0 - at.0))))
+        newest
     }
 
     async fn create_backup(self: &Arc<Self>, schedule: &Schedule) -> Result<(PathBuf, Summary), BackupError> {
@@ -194,6 +217,26 @@ fn remove_old_backups(schedule: &Schedule, broker: &str, now: Wall) -> io::Resul
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn a_time_of_day_gives_one_backup_per_day_across_clock_changes() {
+        const MINUTE: u64 = 60_000;
+        let (at, day) = (Duration::from_secs(150 * 60), Duration::from_secs(86_400));
+        // The clocks go forward at 02:00 on day 2, and back at 03:00 on day 4. 02:30 is skipped once and repeated once.
+        let summer = (2 * 1_440 + 60) * MINUTE..(4 * 1_440 + 60) * MINUTE;
+        let offset = |time: Wall| if summer.contains(&time.0) { 7_200_000 } else { 3_600_000 };
+        let backups = |every| {
+            let mut all = vec![Wall(600 * MINUTE)];
+            for now in (600..6 * 1_440).map(|minute| Wall(minute * MINUTE)) {
+                all.extend(is_due_at(at, every, (all[all.len() - 1], now), offset).then_some(now));
+            }
+            all[1..].iter().map(|time| time.to_date_time()[8..16].to_owned()).collect::<Vec<_>>()
+        };
+        assert_eq!(backups(day), ["02T01:30", "03T01:00", "04T00:30", "05T00:30", "06T01:30"]);
+        assert_eq!(backups(2 * day), ["03T01:00", "05T00:30"]);
+        let year = Wall(365 * 1_440 * MINUTE);
+        assert!(is_due_at(at, day, (year, Wall(0)), |_| 0) && is_due_at(at, day, (Wall(0), year), |_| 0));
+    }
 
     #[test]
     fn pruning_keeps_the_newest_backups_and_other_files() {

@@ -237,7 +237,7 @@ section! {
         jwt_mount_point_claim: Option<String> = None, OrKeyword("none", AnyString) => protects("the mount point claim");
         /// CONNECT field that contains the token.
         jwt_from: TokenIn = TokenIn::Password, TOKEN_LOCATION_KEYWORDS;
-        /// URL of an HTTP authentication service (webhook). See docs/authentication.md for the request and response
+        /// URL of an HTTP authentication service (webhook). See docs/http-authentication.md for the request and response
         /// formats.
         http_url: Option<String> = None, OrKeyword("none", ServiceUrl) => enables_login();
         /// Request and response format. Set it to reuse a service that was written for another broker.

@@ -10,6 +10,7 @@ use crate::reader::Reader;
 use crate::sections::Section;
 use crate::{ConfigErrors, Durability, ListenAddress, Origin, Sources, access, layers, topics};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// The complete, validated configuration. The default is that of a broker without any settings.
 #[derive(Clone, Debug, PartialEq)]
@@ -222,6 +223,14 @@ impl Config {
             reader.report_error(
                 "access.mosquitto_acl",
                 "expected either access.rules or access.mosquitto_acl, not both".to_owned(),
+            );
+        }
+        // An explicit "off" lets one node opt out of a shared file's schedule.
+        let fits_days = |every: Duration| every.as_millis().is_multiple_of(86_400_000);
+        if self.backup.at.is_some() && !self.backup.every.map_or(reader.has_setting("backup.every"), fits_days) {
+            reader.report_error(
+                "backup.at",
+                r#"a time of day needs backup.every in whole days, such as "1d""#.to_owned(),
             );
         }
         if self.auth.backoff_first > self.auth.backoff_max {

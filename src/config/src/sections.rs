@@ -14,7 +14,9 @@ use crate::topics::{
     SharedStrategy, TopicPolicies, TopicPolicy,
 };
 use crate::value::network::StringList;
-use crate::value::{Count, DurationRange, FilePath, Flag, KeepAlive, OneOf, OrKeyword, OrUnlimited, Size, TopicPrefix};
+use crate::value::{
+    Count, DurationRange, FilePath, Flag, KeepAlive, OneOf, OrKeyword, OrUnlimited, Size, TimeOfDay, TopicPrefix,
+};
 use nightjar_platform::task;
 use std::fmt;
 use std::path::PathBuf;
@@ -204,9 +206,8 @@ section! {
         segment_size: u64 = 64 * MIB, Size(64 * KIB..=4 * GIB) => per_node();
         /// Maximum size of the journal, which bounds recovery time. At the limit, the broker applies backpressure to
         /// publishers until a checkpoint frees space. The value must be at least four times `segment_size`. On a small
-        /// disk, it is capped at a quarter of the journal size and free space combined. A cluster keeps up to a quarter
-        /// of the budget for offline nodes. For a node that is catching up, it keeps the largest of the budget, 64 MiB
-        /// and twice the database size.
+        /// disk, it is capped at a quarter of the journal size and free space combined. A cluster also keeps
+        /// [log entries for offline nodes](failover.md#catching-up-after-an-outage).
         journal_budget: u64 = 512 * MIB, Size(256 * KIB..=TIB) => per_node();
         /// Memory for changes since the last checkpoint, across all shards. Reaching this size starts a checkpoint. The
         /// value is capped at 1/32 of available memory.
@@ -339,7 +340,7 @@ section! {
         /// and subscription changes under `$SYS/brokers` instead, as EMQX does. `"both"` publishes them in both formats.
         client_event_format: ClientEventFormat = ClientEventFormat::Events, CLIENT_EVENT_FORMAT_KEYWORDS;
         /// How a shared subscription chooses the member for a message. `"hash_topic"` keeps each topic with one member,
-        /// and `"hash_clientid"` each publisher (see docs/queues.md). Use the same value on all nodes of a cluster.
+        /// and `"hash_clientid"` each publisher (see docs/shared-subscriptions.md). Use the same value on all nodes of a cluster.
         shared_strategy: SharedStrategy = SharedStrategy::RoundRobin, SHARED_STRATEGY_KEYWORDS;
         /// Overrides `shared_strategy` for individual groups.
         shared_group_strategies: Vec<(String, SharedStrategy)> = Vec::new(), GroupStrategies;
@@ -399,6 +400,10 @@ section! {
         /// Time between backups. `"off"` disables scheduled backups. A backup covers the whole cluster, so only one
         /// node needs a schedule.
         every: Option<Duration> = None, OrKeyword("off", DurationRange(SECOND, 365 * DAY)) => per_node();
+        /// The time of day of backups, such as `"03:30"`, in the machine's time zone (`TZ` or `/etc/localtime`). It needs
+        /// `every` in whole days. A backup that was missed runs at the next start. With `"any"`, `every` counts from the
+        /// previous backup.
+        at: Option<Duration> = None, OrKeyword("any", TimeOfDay) => per_node();
         /// Number of backups to keep. The broker deletes the oldest backup after a new backup is complete. On the data
         /// disk, it also deletes older backups when [space is short](sizing.md#a-short-disk), but never the newest.
         keep: usize = 7, Count(1..=100_000) => per_node();

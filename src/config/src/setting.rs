@@ -134,6 +134,6 @@ impl SettingRole {
     /// The sentences that the manual adds to the description of a setting with this role.
     pub(crate) fn describe(self) -> String {
         let protection = self.protects.map(|_| " This is a [protection](#automatic-reload).");
-        protection.into_iter().chain(self.is_per_node.then_some(" Each node may have its own value.")).collect()
+        protection.into_iter().chain(self.is_per_node.then_some(" Nodes do not compare this setting.")).collect()
     }
 }

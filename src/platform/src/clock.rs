@@ -189,6 +189,15 @@ pub fn wall() -> Wall {
     Wall(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis))
 }
 
+/// How many milliseconds the machine's time zone is ahead of UTC at this time. The zone comes from the variable `TZ` or
+/// from `/etc/localtime`, and is UTC without both.
+#[doc(hidden)]
+#[must_use]
+pub fn local_offset_ms(at: Wall) -> i64 {
+    let time = i64::try_from(at.0).ok().and_then(chrono::DateTime::from_timestamp_millis);
+    time.map_or(0, |time| i64::from(time.with_timezone(&chrono::Local).offset().local_minus_utc()) * 1_000)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

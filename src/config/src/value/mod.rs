@@ -187,6 +187,25 @@ where
     }
 }
 
+/// The value type of a time of day, `"HH:MM"`. The value is the time since midnight.
+pub(crate) struct TimeOfDay;
+
+impl ValueType<Duration> for TimeOfDay {
+    fn read(&self, found: &RawValue) -> Option<Duration> {
+        let time = nightjar_base::Wall::from_date_time(&format!("1970-01-01T{}:00Z", found.text()?))?;
+        Some(Duration::from_millis(time.0))
+    }
+
+    fn show(&self, value: &Duration) -> String {
+        let minutes = value.as_secs() / 60;
+        quote(&format!("{:02}:{:02}", minutes / 60, minutes % 60))
+    }
+
+    fn expected(&self) -> String {
+        r#"a time of day from "00:00" to "23:59""#.to_owned()
+    }
+}
+
 /// The factor by which a month of 30 days is longer than a minute.
 const MINUTES_PER_MONTH: u32 = 30 * 24 * 60;
 /// The duration that error messages and the manual show as an example.
