@@ -239,6 +239,15 @@ pub enum Fact {
     Matched(Publisher, String),
     /// A past event.
     Incident(Incident),
+    /// A rate limit delays the client's messages.
+    Throttled {
+        /// The client's ID.
+        client_id: String,
+        /// Describes each limit that applies to the client, and where it is set.
+        limits: Vec<String>,
+        /// The end of the last pause.
+        until: Wall,
+    },
 }
 
 impl Fact {
@@ -246,7 +255,7 @@ impl Fact {
     #[must_use]
     pub fn category(&self) -> Category {
         match self {
-            Self::Connected { .. } => Category::Connection,
+            Self::Connected { .. } | Self::Throttled { .. } => Category::Connection,
             Self::ConnectedElsewhere | Self::Offline(_) | Self::SessionEnded => Category::Session,
             Self::NoSubscriptions | Self::Subscription(..) | Self::MoreSubscriptions(_) => Category::Subscriptions,
             Self::Sent(_) | Self::Matched(..) => Category::Matched,
@@ -276,7 +285,7 @@ impl Fact {
     pub fn is_ok(&self) -> Option<bool> {
         match self {
             Self::Connected { .. } | Self::Client { .. } | Self::Published(_) => Some(true),
-            Self::QueueFull(..) | Self::SlowReader(_) | Self::WindowFull { .. } => Some(false),
+            Self::QueueFull(..) | Self::SlowReader(_) | Self::WindowFull { .. } | Self::Throttled { .. } => Some(false),
             Self::Subscription(_, _, permission) => {
                 Some(matches!(permission, Permission::Bridge | Permission::Allowed(_)))
             }

@@ -146,6 +146,17 @@ impl Display for Fact {
             Self::MoreSubscriptions(count) => write!(f, "Subscriptions not listed: {count}."),
             Self::Sent(0) => f.write_str("The broker has sent no messages on this connection."),
             Self::Sent(count) => write!(f, "The broker has sent {} on this connection.", messages(*count)),
+            Self::Throttled { client_id, limits, until } => write!(
+                f,
+                "The client {} is throttled: it has exceeded {}, so the broker delays its messages until {}.",
+                named(client_id),
+                if limits.is_empty() {
+                    "a former rate limit".to_owned()
+                } else {
+                    format!("the rate limit of {}", limits.join(" or "))
+                },
+                until.to_date_time()
+            ),
             Self::NoQueue => f.write_str("The client has no queue."),
             Self::Queued(0) => f.write_str("No messages are queued."),
             Self::Queued(count) => write!(f, "{}.", queued_phrase(*count)),

@@ -15,6 +15,7 @@ use crate::limits::reached::LimitReached;
 use crate::limits::{Limits, overload};
 use crate::outbound::client::CloseReason;
 use crate::stats;
+use nightjar_base::Wall;
 use nightjar_config::RatePolicy;
 use nightjar_mqtt::{Frame, PacketType, ReasonCode, frame};
 use nightjar_platform::task;
@@ -416,6 +417,7 @@ impl Connection {
                 "the client exceeded its publish rate limit",
             ));
         }
+        self.client.activity.record_throttled(Wall(self.broker.clock.now().0.saturating_add(wait)));
         self.backpressure_pause = Some(Box::pin(task::sleep(Duration::from_millis(wait))));
         Ok(())
     }

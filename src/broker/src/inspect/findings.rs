@@ -7,11 +7,12 @@ use crate::edits::readers::parse_subscription;
 use crate::groups::affinity;
 use crate::incidents::IncidentSeries;
 use crate::inspect::{ClientFilter, ClientSearch, SubscriptionOfClient};
+use crate::limits::quotas::RateLimit;
 use crate::names::{is_shortened, mqtt_version_name, shorten};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::Member;
 use crate::outbound::subscriber::Subscriber;
-use crate::{Handle, retained, routes};
+use crate::{Handle, bans, retained, routes};
 use nightjar_auth::shown_user;
 use nightjar_base::internal::Owner;
 use nightjar_config::SharedStrategy;
@@ -26,6 +27,9 @@ use std::sync::Arc;
 pub(super) const MAX_LISTED_ITEMS: usize = 8;
 /// How many subscriptions of one client are checked against the access rules.
 const MAX_EXAMINED_SUBSCRIPTIONS: usize = 1_000;
+
+/// A throttled client is read between its pauses, so it counts as throttled for this long after a pause.
+const THROTTLING_MEMORY_MS: u64 = 5_000;
 
 /// The subject of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +83,7 @@ impl Handle {
             findings
                 .state
                 .push(client.as_deref().map_or_else(|| self.session_fact(subscriber), connection_fact).into());
+            findings.state.extend(client.as_deref().and_then(|client| self.throttling_finding(client)));
             let subscriptions = self.subscriptions_of(subscriber);
             self.add_subscription_findings(&mut findings, subscriber, &subscriptions);
             findings.state.extend(client.as_deref().map(|client| Fact::Sent(client.lock().sent_publishes).into()));
@@ -101,6 +106,29 @@ impl Handle {
         // Remove the client ID from each event, because it would only link back to the queried client.
         findings.events.iter_mut().chain(&mut findings.replicated).for_each(|event| event.client_id = None);
         findings
+    }
+
+    /// Reports a client that a rate limit pauses, or has just paused, with the limits that apply to it.
+    fn throttling_finding(&self, client: &ClientHandle) -> Option<Finding> {
+        let now = self.broker.clock.now();
+        let until =
+            client.activity.throttled_until().filter(|until| until.0.saturating_add(THROTTLING_MEMORY_MS) > now.0)?;
+        let limits = client.info.ingress.listener.limits();
+        let (configured, user) = (limits.client_publish_rate, limits.user_publish_rate);
+        let own = bans::publish_rate(&self.broker, client, configured);
+        let source = |setting, is_configured| if is_configured { setting } else { "ctl ban limit" };
+        let user = if client.info.identity.user.is_some() { user } else { RateLimit::default() };
+        let all = [
+            (own.messages, "messages", source("publish_rate", own.messages == configured.messages)),
+            (own.bytes, "bytes", source("publish_bytes", own.bytes == configured.bytes)),
+            (user.messages, "messages", "limits.user_publish_rate"),
+            (user.bytes, "bytes", "limits.user_publish_bytes"),
+        ];
+        let limits = all
+            .into_iter()
+            .filter(|(rate, ..)| *rate > 0)
+            .map(|(rate, unit, source)| format!("{rate} {unit}/s ({source})"));
+        Some(Fact::Throttled { client_id: client.client_id.to_string(), limits: limits.collect(), until }.into())
     }
 
     /// Lists the connected clients that sent `sent_id` in CONNECT, but whose full client ID also includes a namespace.
@@ -195,6 +223,8 @@ impl Handle {
         let mut findings = Findings::default();
         let has_more = clients.len() > MAX_LISTED_ITEMS;
         (findings.is_here, findings.is_known) = (!clients.is_empty(), !clients.is_empty());
+        let connections = clients.iter().filter_map(|client| self.broker.registry.find(&client.client_id));
+        findings.state.extend(connections.filter_map(|client| self.throttling_finding(&client)));
         findings.state.extend(clients.into_iter().take(MAX_LISTED_ITEMS).map(|client| {
             let link = shorten(&client.client_id).into_owned();
             let since = client.connected_at.0;

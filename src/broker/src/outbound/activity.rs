@@ -21,6 +21,8 @@ pub(crate) struct PublishActivity {
     /// The older and the newer [`RateCheckpoint`], from which the publish rate is computed.
     rate_checkpoints: [AtomicU64; 2],
     last_topic: Mutex<Option<Arc<str>>>,
+    /// The end of the last pause that a rate limit has imposed, or 0 if there was none.
+    throttled_until_ms: AtomicU64,
 }
 
 /// The time of a published message and the client's message count at that time, each truncated to 32 bits. Only
@@ -66,6 +68,15 @@ impl PublishActivity {
             current.store(newer);
         }
         self.last_publish_ms.store(now.0, Relaxed);
+    }
+
+    pub(crate) fn record_throttled(&self, until: Wall) {
+        self.throttled_until_ms.store(until.0, Relaxed);
+    }
+
+    /// The end of the last pause that a rate limit has imposed.
+    pub(crate) fn throttled_until(&self) -> Option<Wall> {
+        Some(Wall(self.throttled_until_ms.load(Relaxed))).filter(|until| until.0 > 0)
     }
 
     /// Records the topic of the last message. This takes a lock, so it is called once per read and not per message.
