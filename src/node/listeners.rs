@@ -21,8 +21,8 @@ use std::time::Duration;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::watch;
 
-/// The maximum number of concurrent connections from the dashboard's MQTT console.
-const MAX_CONSOLE_CONNECTIONS: usize = 16;
+/// The maximum number of the dashboard's MQTT consoles and the admin API's subscriptions and requests, together.
+const MAX_CONSOLE_CONNECTIONS: usize = 64;
 
 /// The maximum number of commands in the queue of an event loop thread.
 pub(super) const MAX_PENDING_COMMANDS: usize = 64;

@@ -44,12 +44,12 @@ pub use server::routes::document;
 /// Unstable items for the other crates of this workspace.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::api::stream_messages::{CSV_COLUMNS, csv_row};
     pub use crate::http::response::WARNING_HEADER;
     pub use crate::model::BRIDGE_DROP_REASONS;
     pub use crate::model::access::AccessSettings;
     pub use crate::model::bridge_test::{BridgeTest, BridgeTested};
     pub use crate::model::catch_up::format_estimate;
+    pub use crate::model::columns::Fields;
     pub use crate::model::config::{Affected, ComparedValue, ConfigReport, ReloadPreview};
     pub use crate::model::upgrade::{FinalizeError, UpgradeStatus};
     pub use crate::server::listener::start;

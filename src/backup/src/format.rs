@@ -121,7 +121,7 @@ impl fmt::Display for Summary {
         let (sessions, retained) = (quantity(*sessions, "session"), quantity(*retained, "retained message"));
         write!(f, "of {} by Nightjar {version}: {sessions}, {queued} queued and {retained}", Time(*created))?;
         if *users > 0 {
-            write!(f, ", {users} users, groups and roles (including dashboard accounts, keys, webhooks and streams)")?;
+            write!(f, ", {users} administrative records (users, groups, roles, accounts, keys, webhooks and streams)")?;
         }
         if !self.files.is_empty() {
             write!(f, ", {}", self.files.join(", "))?;

@@ -16,7 +16,7 @@
 //! | `trouble`, `drop_reason`, `stats` | kinds of client problems; reasons for dropping a message; counters |
 //! | `births`, `topic_history`, `topics`, `sys_topics` | Sparkplug BIRTHs; a watched topic's messages; topic activity; `$SYS` topics |
 //! | `cluster`, `ids` | access to other nodes; IDs of brokers, subscribers and connections |
-//! | `handle` | the in-process API |
+//! | `handle`, `local_client` | the in-process API; a subscriber inside this process |
 //! | `limits`, `listener`, `access` | limits, quotas and overload; listeners; the current authentication and access rules |
 //! | `tenant`, `delays`, `topic_policies` | mount points and client ID namespaces; due times; options by topic |
 //! | `refusal`, `stream_refusal`, `trace` | reasons for refusing a connection or a stream subscription; the live trace |
@@ -87,6 +87,7 @@ mod incidents;
 pub mod inspect;
 mod limits;
 mod listener;
+mod local_client;
 mod login_refresh;
 mod loops;
 mod message;
@@ -174,6 +175,7 @@ pub mod internal {
     pub use crate::inspect::recorded_levels::{RecordedLevel, RecordedLevels, RecordedValue};
     pub use crate::inspect::retained::preview;
     pub use crate::limits::storage::DeadLetterLimits;
+    pub use crate::local_client::{LocalClient, LocalClientError};
     pub use crate::records::{Records, StoredRecord};
     pub use crate::request_error::RequestError;
     pub use crate::retention::budget::DeadLetterBudget;

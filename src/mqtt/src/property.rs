@@ -199,6 +199,45 @@ impl Forwarded<'_> {
     }
 }
 
+/// Encodes properties that do not come from a packet, and so may be invalid.
+///
+/// # Errors
+/// Names the first invalid property as the JSON formats do.
+#[doc(hidden)]
+pub fn encode_checked<'a>(properties: impl IntoIterator<Item = Forwarded<'a>>) -> Result<Vec<u8>, String> {
+    let mut block = Vec::new();
+    for property in properties {
+        match property {
+            Forwarded::PayloadFormat(_) => {}
+            Forwarded::ContentType(text) => check_string("content_type", text)?,
+            Forwarded::ResponseTopic(name) => {
+                topic::validate_name(name.as_bytes()).map_err(|error| format!("response_topic {name:?}: {error}"))?;
+            }
+            Forwarded::CorrelationData(data) => check_length("correlation_data", data)?,
+            Forwarded::User(name, value) => {
+                [name, value].into_iter().try_for_each(|text| check_string("user_properties", text))?;
+            }
+        }
+        property.encode(&mut block);
+    }
+    Ok(block)
+}
+
+fn check_length(field: &str, bytes: &[u8]) -> Result<(), String> {
+    let too_long = |_| format!("{field}: expected at most {} bytes, found {}", u16::MAX, bytes.len());
+    u16::try_from(bytes.len()).map(drop).map_err(too_long)
+}
+
+/// Checks that `text` is a valid MQTT string.
+///
+/// # Errors
+/// The message begins with `field`.
+#[doc(hidden)]
+pub fn check_string(field: &str, text: &str) -> Result<(), String> {
+    check_length(field, text.as_bytes())?;
+    if text.contains('\0') { Err(format!("{field}: MQTT does not allow the character U+0000")) } else { Ok(()) }
+}
+
 /// Iterates over a block of forwarded properties, such as [`Message::properties`](crate::Message::properties). Stops at
 /// the first invalid or non-forwarded property.
 pub fn forwarded_in(block: &[u8]) -> impl Iterator<Item = Forwarded<'_>> {

@@ -3,7 +3,7 @@
 use crate::api::accounts::hash_password;
 use crate::http::caller::{Caller, CallerAddress, Credential, Principal};
 use crate::http::cookie::{self, ArrivedOverTls};
-use crate::http::response::{ApiError, ApiResult, Json};
+use crate::http::response::{ApiError, Json, Query};
 use crate::http::token::random_token;
 use crate::model::Role;
 use crate::state::AdminState;
@@ -130,13 +130,28 @@ pub(crate) async fn login(
     Ok((cookie, Json(LoggedIn::new(&state, &caller.principal))).into_response())
 }
 
+/// How to report that nobody is logged in.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct CurrentLoginQuery {
+    /// Whether a request without credentials gets status 204 instead of 401, which a browser logs as an error.
+    #[serde(default)]
+    optional: bool,
+}
+
 /// Returns the identity and role of the current caller.
 pub(crate) async fn current_login(
     State(state): State<Arc<AdminState>>,
     caller: Option<Extension<Caller>>,
-) -> ApiResult<LoggedIn> {
-    let Some(Extension(caller)) = caller else { return Err(ApiError::new(StatusCode::UNAUTHORIZED, "not logged in")) };
-    Ok(Json(LoggedIn::new(&state, &caller.principal)))
+    Query(CurrentLoginQuery { optional }): Query<CurrentLoginQuery>,
+    headers: HeaderMap,
+) -> Response {
+    let has_failed_sign_on = state.access.load().sso_header().is_some_and(|name| headers.contains_key(name));
+    match caller {
+        Some(Extension(caller)) => Json(LoggedIn::new(&state, &caller.principal)).into_response(),
+        None if optional && !has_failed_sign_on => StatusCode::NO_CONTENT.into_response(),
+        None => ApiError::new(StatusCode::UNAUTHORIZED, "not logged in").into_response(),
+    }
 }
 
 /// Ends the login on every node, and deletes the cookie.

@@ -1,6 +1,6 @@
 //! Endpoints to list, read, edit and delete retained messages.
 
-use crate::api::publish::{Published, check_not_reserved, decode_payload};
+use crate::api::publish::{Published, check_not_reserved, decode_bytes};
 use crate::api::sorting::{Listed, OrderQuery};
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query};
@@ -61,7 +61,7 @@ pub(crate) async fn edit_retained_message(
     Name(topic): Name,
     Json(body): Json<EditBody>,
 ) -> ApiResult<Published> {
-    let payload = decode_payload(body.payload, body.payload_base64)?;
+    let payload = decode_bytes("payload", body.payload, body.payload_base64)?;
     if payload.is_empty() {
         return Err(ApiError::invalid("payload: must not be empty; use DELETE to remove the message"));
     }

@@ -3,22 +3,24 @@
 use crate::api::dead_letters::{decode_cursor, encode_cursor};
 use crate::api::topic_history::last_sparkplug_birth;
 use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query};
+use crate::model::columns::Fields;
 use crate::model::numbers::numeric_fields;
 use crate::model::sparkplug::{self, Birth};
 use crate::state::AdminState;
+use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderName, header};
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures_util::{StreamExt as _, stream};
 use nightjar_base::Wall;
 use nightjar_base::internal::{EXPECTED_TIME, parse_time};
 use nightjar_broker::STAMP_PROPERTY;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::{QueryScan, StoredEntry};
+use nightjar_broker::internal::{QueryScan, Scan, StoredEntry};
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use nightjar_mqtt::topic;
-use nightjar_telemetry::csv_line;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -34,20 +36,6 @@ const INCOMPLETE_HEADER: HeaderName = HeaderName::from_static("x-incomplete");
 const DEFAULT_PLOT_BUCKETS: u64 = 500;
 const MAX_PLOT_BUCKETS: u64 = 2_000;
 const MAX_PLOT_SERIES: usize = 64;
-
-/// The column names of stream messages in CSV output.
-pub const CSV_COLUMNS: [&str; 7] = ["offset", "arrived_at", "topic", "qos", "retain", "payload", "payload_base64"];
-
-/// Formats one stream message from the API's JSON response as a line of CSV.
-#[must_use]
-pub fn csv_row(message: &Value) -> String {
-    let cells = CSV_COLUMNS.map(|column| match &message[column] {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    });
-    csv_line(cells.iter().map(String::as_str))
-}
 
 /// A stream and a period.
 #[derive(Default, Deserialize)]
@@ -94,7 +82,7 @@ impl Completeness {
 }
 
 /// The format of a page of messages.
-#[derive(Clone, Copy, Default, Deserialize)]
+#[derive(Clone, Copy, Default, PartialEq, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(inline))]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Format {
@@ -127,6 +115,14 @@ pub(crate) struct MessagesQuery {
     /// Whether the oldest or the newest message comes first.
     #[serde(default)]
     order: Order,
+    /// Up to 64 fields of JSON payloads, separated by commas, such as `temperature,battery.level`. `value` selects a
+    /// payload that is a single value. CSV then has the columns `arrived_at`, `topic` and these fields. In the other
+    /// formats, each message also has the object `fields`.
+    fields: Option<String>,
+    /// Returns all pages in one response. It needs the format `jsonl` or `csv`. The response is aborted if the stream
+    /// trims messages before the caller has read them.
+    #[serde(default)]
+    all: bool,
 }
 
 /// A recorded message.
@@ -151,6 +147,9 @@ pub(crate) struct StreamMessage {
     content_type: Option<String>,
     /// The MQTT 5 user properties, each as a name and a value.
     user_properties: Vec<[String; 2]>,
+    /// The selected fields of the payload by their names, with `null` for a missing field. Omitted without `fields`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fields: Option<Value>,
 }
 
 fn arrival_time(entry: &StoredEntry) -> Wall {
@@ -180,6 +179,7 @@ impl StreamMessage {
             payload_base64: text.is_none().then(|| STANDARD.encode(message.payload())),
             content_type,
             user_properties,
+            fields: None,
         }
     }
 }
@@ -204,6 +204,49 @@ fn next_cursor(query: &QueryScan) -> Option<String> {
     (!query.scan.is_finished()).then(|| encode_cursor(query)).flatten()
 }
 
+/// Reads the next page of a scan, which is short or empty if the time limit ends first.
+async fn read_page(
+    state: &AdminState,
+    scan: &mut Scan,
+    fields: &Fields,
+    limit: usize,
+) -> Result<Vec<StreamMessage>, ApiError> {
+    let (began, mut items, mut bytes) = (state.handle.tick(), Vec::new(), 0);
+    while !scan.is_finished() && state.handle.tick().since(began) < TIME_LIMIT_MS {
+        for entry in state.handle.scan_page(scan).await? {
+            if items.len() == limit || bytes >= MAX_PAGE_PAYLOAD_BYTES {
+                scan.resume_at(entry.sequence);
+                return Ok(items);
+            }
+            bytes += entry.message.size();
+            let message = StreamMessage::new(&entry);
+            items.push(StreamMessage { fields: fields.select(message.payload.as_deref()), ..message });
+        }
+    }
+    Ok(items)
+}
+
+fn format_lines(format: Format, fields: &Fields, items: &[StreamMessage]) -> String {
+    let line = |item| if format == Format::Csv { fields.csv_row(&json!(item)) } else { format!("{}\n", json!(item)) };
+    items.iter().map(line).collect()
+}
+
+/// A body with `first` and the lines of all further pages. An error aborts the response, so that the caller cannot
+/// mistake a part for the whole.
+fn body_with_all_pages(state: Arc<AdminState>, scan: Scan, format: Format, fields: Fields, first: String) -> Body {
+    let rest = stream::try_unfold((state, scan, fields), move |(state, mut scan, fields)| async move {
+        if scan.skipped > 0 {
+            return Err("the stream has trimmed messages before they were read".to_owned());
+        }
+        if scan.is_finished() {
+            return Ok(None);
+        }
+        let items = read_page(&state, &mut scan, &fields, usize::MAX).await.map_err(|error| error.text().to_owned())?;
+        Ok(Some((format_lines(format, &fields, &items), (state, scan, fields))))
+    });
+    Body::from_stream(stream::iter([Ok(first)]).chain(rest))
+}
+
 /// Returns a page of a stream's messages.
 pub(crate) async fn list_messages(
     State(state): State<Arc<AdminState>>,
@@ -211,7 +254,11 @@ pub(crate) async fn list_messages(
     Query(period): Query<Period>,
     Query(page): Query<PageQuery>,
 ) -> Result<Response, ApiError> {
-    let began = state.handle.tick();
+    let fields = query.fields.as_deref().map_or(Ok(Fields::default()), str::parse);
+    let fields = fields.map_err(|problem| ApiError::invalid(format!("fields: {problem}")))?;
+    if query.all && (query.format == Format::Json || page.limit.is_some()) {
+        return Err(ApiError::invalid("all: expected format=csv or format=jsonl, and no limit"));
+    }
     let mut progress = match decode_cursor(&page)? {
         Some(progress) => progress,
         None => {
@@ -220,32 +267,19 @@ pub(crate) async fn list_messages(
             progress
         }
     };
-    let (scan, mut items, mut bytes) = (&mut progress.scan, Vec::new(), 0);
-    'pages: while !scan.is_finished() && state.handle.tick().since(began) < TIME_LIMIT_MS {
-        for entry in state.handle.scan_page(scan).await? {
-            if items.len() == page.limit() || bytes >= MAX_PAGE_PAYLOAD_BYTES {
-                scan.resume_at(entry.sequence);
-                break 'pages;
-            }
-            bytes += entry.message.size();
-            items.push(StreamMessage::new(&entry));
-        }
-    }
-    let (next, completeness) = (next_cursor(&progress), Completeness::of(&progress));
-    let (kind, body): (_, String) = match query.format {
+    let items = read_page(&state, &mut progress.scan, &fields, page.limit()).await?;
+    let (next, completeness) = (next_cursor(&progress).filter(|_| !query.all), Completeness::of(&progress));
+    let (kind, heading) = match query.format {
         Format::Json => {
             let (stream, skipped) = (progress.scan.stream, progress.scan.skipped);
             return Ok(Json(StreamMessages { stream, items, next, skipped, completeness }).into_response());
         }
-        Format::Jsonl => ("application/jsonl", items.iter().map(|item| format!("{}\n", json!(item))).collect()),
-        Format::Csv => {
-            let names = page.cursor.is_none().then(|| csv_line(CSV_COLUMNS));
-            (
-                "text/csv; charset=utf-8",
-                names.into_iter().chain(items.iter().map(|item| csv_row(&json!(item)))).collect(),
-            )
-        }
+        Format::Jsonl => ("application/jsonl", None),
+        Format::Csv => ("text/csv; charset=utf-8", page.cursor.is_none().then(|| fields.csv_heading())),
     };
+    let text = heading.unwrap_or_default() + &format_lines(query.format, &fields, &items);
+    let body =
+        if query.all { body_with_all_pages(state, progress.scan, query.format, fields, text) } else { text.into() };
     let incomplete = completeness.is_incomplete.then(|| (INCOMPLETE_HEADER, "true".to_owned()));
     let headers = next.map(|next| (NEXT_CURSOR_HEADER, next)).into_iter().chain(incomplete);
     Ok(([(header::CONTENT_TYPE, kind)], AppendHeaders(headers), body).into_response())

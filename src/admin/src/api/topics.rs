@@ -17,7 +17,8 @@ use std::sync::Arc;
 #[derive(Debug, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(crate) struct TopicsQuery {
-    /// The parent topic whose child levels are listed. By default, the top-level topics are listed.
+    /// The parent topic whose child levels are listed. By default, the top-level topics are listed. A topic filter
+    /// with wildcards lists the whole topics that match it.
     under: Option<String>,
 }
 

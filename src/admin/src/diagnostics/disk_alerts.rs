@@ -65,7 +65,7 @@ fn uses_by_size(facts: &NodeFacts) -> Vec<(&'static str, u64, Option<String>)> {
         (
             "dead letters",
             dead_letters,
-            advice("Replay the dead letters, or run `nightjar ctl dead-letters discard --all`."),
+            advice("Replay the dead letters, or run `nightjar ctl dead-letters remove --all`."),
         ),
         ("queues and other live data", other_live_data, queue_advice),
         ("unused database space", unused_database, None),

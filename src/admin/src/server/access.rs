@@ -59,16 +59,15 @@ pub(crate) async fn authorize(State(state): State<Arc<AdminState>>, mut request:
     if let Some(role) = requirement.role.filter(|role| !is_public && caller.principal.role < *role) {
         return audited::deny_and_audit(&state, &caller, requirement, request, missing_role_error(&caller, role)).await;
     }
-    let must_mask = masking::needs_masking(caller.principal.role, request.uri().path());
+    let masking_role = masking::masking_role(caller.principal.role, request.uri().path());
     let mut response = match requirement.action {
         Some(action) => audited::run_and_audit(&state, &caller, action, request, next).await,
         None => next.run(request).await,
     };
     caller.warnings.lock().drain(..).for_each(|warning| add_warning(response.headers_mut(), &warning));
-    if must_mask {
-        masking::mask_response(caller.principal.role, response).await
-    } else {
-        revocable::end_stream_on_revocation(state, caller, response)
+    match masking_role {
+        Some(role) => masking::mask_response(role, response).await,
+        None => revocable::end_stream_on_revocation(state, caller, response),
     }
 }
 

@@ -289,7 +289,11 @@ fn limit_traces(
     {
         return response;
     }
-    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("{MAX_TRACES} traces are running: end one")).into_response()
+    ApiError::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        format!("{MAX_TRACES} traces and subscriptions are running: end one"),
+    )
+    .into_response()
 }
 
 /// The context of an accepted connection: the caller's address, the router and the permits. The socket is passed

@@ -4,6 +4,7 @@
 //! Only administrators see the path of a bridge's HTTP address. Monitors do not see the errors of bridges and
 //! webhooks, because a receiver's error can quote a payload.
 
+use crate::api::support_bundle::SUPPORT_BUNDLE_PATH;
 use crate::http::response::ApiError;
 use crate::model::Role;
 use axum::body::{Body, to_bytes};
@@ -14,9 +15,14 @@ use serde_json::Value;
 
 const HIDDEN_ERROR: &str = "the role monitor does not see this error";
 
-pub(super) fn needs_masking(role: Role, path: &str) -> bool {
+/// The role for which the response to a caller with `role` must be masked, if any.
+pub(super) fn masking_role(role: Role, path: &str) -> Option<Role> {
+    if path == SUPPORT_BUNDLE_PATH {
+        return Some(Role::Monitor);
+    }
     let describes_bridges = path.starts_with("/api/v1/bridges") || path == "/api/v1/config";
-    (role < Role::Administrator && describes_bridges) || (role == Role::Monitor && path.starts_with("/api/v1/alert"))
+    let quotes_errors = role == Role::Monitor && path.starts_with("/api/v1/alert");
+    ((role < Role::Administrator && describes_bridges) || quotes_errors).then_some(role)
 }
 
 pub(super) async fn mask_response(role: Role, response: Response) -> Response {

@@ -1,5 +1,6 @@
 //! The routers for operators and for other nodes. The public API paths are in `operations`.
 
+use crate::api::subscribe::REQUEST_PATH;
 use crate::api::trace::polled;
 use crate::api::{
     alerts, bans, clients, config, counts, explain, history, login, nodes, topic_history, topic_tree, topics, webhooks,
@@ -90,8 +91,9 @@ async fn limit_body(State(state): State<Arc<AdminState>>, mut request: Request, 
 }
 
 async fn limit_request_time(request: Request, next: Next) -> Response {
-    // These requests have no time limit, because their duration grows with the number of users and passwords.
-    let slow_paths = [USERS_IMPORT_PATH, USERS_PREVIEW_PATH, CSV_IMPORT_PATH, CSV_PREVIEW_PATH, "/api/v1/dynsec"];
+    // The duration of these requests grows with the number of users and passwords, or is chosen by the caller.
+    let slow_paths =
+        [USERS_IMPORT_PATH, USERS_PREVIEW_PATH, CSV_IMPORT_PATH, CSV_PREVIEW_PATH, "/api/v1/dynsec", REQUEST_PATH];
     if slow_paths.contains(&request.uri().path()) && request.method() != Method::GET {
         return next.run(request).await;
     }

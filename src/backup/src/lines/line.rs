@@ -4,7 +4,7 @@ use crate::lines::timestamp::Timestamp;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_base::Wall;
-use nightjar_mqtt::property::{Forwarded, forwarded_in};
+use nightjar_mqtt::property::{Forwarded, encode_checked, forwarded_in};
 use nightjar_mqtt::{MAX_PACKET_SIZE, Message, QoS, RetainHandling, SubscriptionOptions, topic};
 use nightjar_shard::Will;
 use nightjar_shard::internal::{ArrivalTime, History};
@@ -14,8 +14,6 @@ use std::sync::Arc;
 /// The newest version of the export format. An export needs it only for dead letters, messages for bridges, mount
 /// points, and the users of delayed messages. Other exports have version 1, which older releases can read.
 pub(crate) const EXPORT_FORMAT_VERSION: u32 = 2;
-/// The maximum length of an MQTT string.
-const MAX_TEXT_BYTES: usize = 65_535;
 /// The highest subscription identifier.
 const MAX_SUBSCRIPTION_IDENTIFIER: u32 = 268_435_455;
 
@@ -246,14 +244,6 @@ fn decode_text_or_base64(key: &str, text: Option<&String>, base64: Option<&Strin
     }
 }
 
-/// Checks that `text` is a valid MQTT string. `field` names it in the error message.
-pub(crate) fn check_mqtt_string(field: &str, text: &str) -> Result<(), String> {
-    if text.len() > MAX_TEXT_BYTES {
-        return Err(format!("{field}: expected at most {MAX_TEXT_BYTES} bytes, found {}", text.len()));
-    }
-    if text.contains('\0') { Err(format!("{field}: MQTT does not allow the character U+0000")) } else { Ok(()) }
-}
-
 fn check_subscription_identifier(field: &str, identifier: u32) -> Result<(), String> {
     match identifier {
         1..=MAX_SUBSCRIPTION_IDENTIFIER => Ok(()),
@@ -297,28 +287,18 @@ impl MessageLine {
         let correlation = "correlation_data";
         let data =
             decode_text_or_base64(correlation, self.correlation_data.as_ref(), self.correlation_data_base64.as_ref())?;
-        if let Some(name) = &self.response_topic {
-            topic::validate_name(name.as_bytes()).map_err(|error| format!("response_topic {name:?}: {error}"))?;
-        }
-        if data.as_ref().is_some_and(|data| data.len() > MAX_TEXT_BYTES) {
-            return Err(format!("{correlation}: expected at most {MAX_TEXT_BYTES} bytes"));
-        }
-        self.content_type.iter().try_for_each(|text| check_mqtt_string("content_type", text))?;
-        let mut user = self.user_properties.iter().flat_map(|(name, value)| [name, value]);
-        user.try_for_each(|text| check_mqtt_string("user_properties", text))?;
         self.subscription_identifiers
             .iter()
             .try_for_each(|id| check_subscription_identifier("subscription_identifiers", *id))?;
         let payload = payload.unwrap_or_default();
-        let mut properties = Vec::new();
         let all = [
             self.payload_is_utf8.map(Forwarded::PayloadFormat),
             self.content_type.as_deref().map(Forwarded::ContentType),
             self.response_topic.as_deref().map(Forwarded::ResponseTopic),
             data.as_deref().map(Forwarded::CorrelationData),
         ];
-        all.into_iter().flatten().for_each(|property| property.encode(&mut properties));
-        self.user_properties.iter().for_each(|(name, value)| Forwarded::User(name, value).encode(&mut properties));
+        let user = self.user_properties.iter().map(|(name, value)| Forwarded::User(name, value));
+        let properties = encode_checked(all.into_iter().flatten().chain(user))?;
         if self.topic.len() + properties.len() + payload.len() > MAX_PACKET_SIZE {
             return Err("the message exceeds the maximum MQTT packet size of 256 MiB".to_owned());
         }

@@ -3,10 +3,11 @@
 use crate::Source;
 use crate::format::BACKUP_FILE_MAGIC;
 use crate::lines::Selector;
-use crate::lines::line::{DeliveryState, EXPORT_FORMAT_VERSION, Line, MessageLine, SessionLine, check_mqtt_string};
+use crate::lines::line::{DeliveryState, EXPORT_FORMAT_VERSION, Line, MessageLine, SessionLine};
 use crate::lines::long_line::{SHORT_LINE_BYTES, read_line};
 use crate::{Counts, Selection};
 use nightjar_broker::Limits;
+use nightjar_mqtt::property::check_string;
 use nightjar_mqtt::topic;
 use nightjar_platform::access;
 use nightjar_shard::internal::Reason;
@@ -134,7 +135,7 @@ fn check_line(line: &Line) -> Result<(), String> {
         Line::Queued(message) => check_queued_message(message),
         Line::Delayed(message) => message.to_message().map(drop),
         Line::DeadLetter(message) => {
-            check_mqtt_string("client_id", message.client_id.as_deref().ok_or("client_id: expected the destination")?)?;
+            check_string("client_id", message.client_id.as_deref().ok_or("client_id: expected the destination")?)?;
             Reason::of_dead_letter(message.reason.as_deref().unwrap_or_default())?;
             message.to_message().map(drop)
         }
@@ -161,8 +162,8 @@ fn check_session(session: &SessionLine) -> Result<(), String> {
     if session.client_id.is_empty() {
         return Err("client_id: expected a non-empty client ID".to_owned());
     }
-    check_mqtt_string("client_id", &session.client_id)?;
-    session.user.iter().try_for_each(|user| check_mqtt_string("user", user))?;
+    check_string("client_id", &session.client_id)?;
+    session.user.iter().try_for_each(|user| check_string("user", user))?;
     if session.expiry_seconds == Some(0) && session.will.is_none() {
         return Err("expiry_seconds: 0 expires the session immediately; use a positive number, or null for no expiry"
             .to_owned());

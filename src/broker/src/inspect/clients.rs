@@ -403,6 +403,13 @@ impl Handle {
         AuthMethod::SERVICES.into_iter().any(|method| auth.offers_method(method, None))
     }
 
+    /// The number of messages that were dropped for a client on its current connection to this node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn dropped_for_client(&self, client_id: &str) -> u64 {
+        self.broker.registry.find(client_id).map_or(0, |client| client.lock().drops.total())
+    }
+
     /// Disconnects the dashboard console with this address, because its credential was revoked.
     #[doc(hidden)]
     pub fn close_console(&self, address: std::net::SocketAddr) {

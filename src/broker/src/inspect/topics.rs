@@ -104,11 +104,13 @@ impl TopicLevel {
 }
 
 impl Handle {
-    /// Up to `limit` levels with live traffic that sort after `after`, directly below `under` or at the root. Also
-    /// enables topic tracking for the next few seconds.
+    /// Up to `limit` levels with live traffic that sort after `after`, directly below `under` or at the root. If `under`
+    /// has wildcards, the levels are the topics that match it. Also enables topic tracking for the next few seconds.
     #[must_use]
     pub fn moving_topics(&self, under: Option<&str>, after: Option<&str>, limit: usize) -> SeenLevels {
-        self.collect_live_levels(&TreeSelection::new(under, "", after, limit), |_| true)
+        let filter = under.filter(|text| nightjar_mqtt::topic::has_wildcard(text));
+        let parent = under.filter(|_| filter.is_none());
+        self.collect_live_levels(&TreeSelection::new(parent, filter.unwrap_or_default(), after, limit), |_| true)
     }
 
     /// The live traffic on the selected levels. `is_counted` chooses the topics that count in [`TopicLevel::topics`].

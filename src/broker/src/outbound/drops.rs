@@ -29,6 +29,7 @@ pub(crate) struct RecentDrops(Option<Box<DropRuns>>);
 
 #[derive(Debug, Default)]
 struct DropRuns {
+    total: u64,
     recent_runs: VecDeque<DropRun>,
     /// The unreported drops that were evicted from `recent_runs`. There is one entry per reason, without a topic.
     evicted_unreported_runs: Vec<DropRun>,
@@ -49,6 +50,7 @@ impl RecentDrops {
     pub(crate) fn record(&mut self, reason: DropReason, topic: &[u8]) {
         stats::count_dropped(reason);
         let runs = self.0.get_or_insert_default();
+        runs.total += 1;
         let now = clock::wall();
         if !runs.recent_runs.back().is_some_and(|last| last.reason == reason && last.topic.as_bytes() == topic) {
             let mut text = runs.evict_oldest_if_full();
@@ -73,6 +75,11 @@ impl RecentDrops {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_none()
+    }
+
+    /// The number of all drops on this connection.
+    pub(crate) fn total(&self) -> u64 {
+        self.0.as_ref().map_or(0, |runs| runs.total)
     }
 
     /// The recent series of drops, oldest first.

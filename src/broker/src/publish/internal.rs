@@ -115,6 +115,15 @@ impl Handle {
         self.broker.limits.load().check_topic(topic)
     }
 
+    /// Checks a topic filter against the node's current limits.
+    ///
+    /// # Errors
+    /// Names the limit that the filter exceeds.
+    #[doc(hidden)]
+    pub fn check_filter(&self, filter: &str) -> Result<(), String> {
+        self.broker.limits.load().check_filter(filter)
+    }
+
     /// Publishes `message` and waits for the durability that a PUBACK guarantees. Returns the PUBACK's reason code, or
     /// *Server unavailable* if a client would be redirected to another node.
     pub async fn publish(&self, message: Message) -> ReasonCode {

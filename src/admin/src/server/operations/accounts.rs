@@ -9,7 +9,8 @@ operations! {
         /// Returns the caller's permissions.
         get who = login::current_login {
             role = Anyone;
-            200 => "The caller's account and role.",
+            200: LoggedIn => "The caller's account and role.",
+            204 => "Nobody is logged in, and `optional` is set.",
         }
         /// Logs in. The response sets a cookie that every node accepts for twelve hours.
         post login = login::login {

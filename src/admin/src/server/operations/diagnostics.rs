@@ -1,6 +1,6 @@
 //! Topic activity, traces, explanations and tests of access rules.
 
-use crate::api::{explain, node, topic_history, topic_tree, topics, trace};
+use crate::api::{explain, node, support_bundle, topic_history, topic_tree, topics, trace};
 #[cfg(feature = "openapi")]
 use crate::openapi::{Lines, TraceEvent};
 
@@ -46,6 +46,13 @@ operations! {
             404 => "`node` is not a node of the cluster.",
             422 => "None of `client`, `topic` and `address` is given, or `topic`, `address` or `nodes` is invalid.",
             503 => "The maximum number of concurrent traces has been reached.",
+        }
+    }
+    "/api/v1/support-bundle" in operate {
+        /// Collects the state of all nodes for a bug report. It has no secrets or payloads, whatever the caller's role.
+        get support_bundle = support_bundle::collect_support_bundle {
+            role = Monitor;
+            200 => "The configuration, status, alerts and bridges of each node, and the state that they share.",
         }
     }
     "/api/v1/explain" in watch {

@@ -1,8 +1,8 @@
-//! Retained messages, delayed messages and publishing.
+//! Retained messages, delayed messages, publishing and subscribing.
 
-use crate::api::{delayed, publish, retained};
+use crate::api::{delayed, publish, retained, subscribe};
 #[cfg(feature = "openapi")]
-use {super::meanings::*, nightjar_broker::Handle};
+use {super::meanings::*, crate::openapi::Lines, nightjar_broker::Handle};
 
 operations! {
     "/api/v1/retained" in retained {
@@ -81,7 +81,29 @@ operations! {
             200 => "The result of the publish, with the same timing and durability as a PUBACK. `code` indicates \
                  whether the message was accepted.",
             422 => "The topic is invalid, reserved, or exceeds `mqtt.max_topic_length` or `mqtt.max_topic_levels`; the \
-                    payload is given twice or is not base64; or `qos` is above 2.",
+                    payload is given twice or is not base64; `qos` is above 2; or a property is invalid.",
+        }
+    }
+    "/api/v1/request" in publish {
+        /// Publishes a request with a response topic and correlation data, and returns the first reply. A reply with
+        /// other correlation data is ignored. Access rules do not apply.
+        post request = subscribe::send_request {
+            role = Operator, audit = "publish";
+            200 => "The first message that answers the request.",
+            404 => "No client subscribes to the topic.",
+            409 => "A limit prevented the request from being published.",
+            422 => "The message, `reply_topic` or `timeout` is invalid, `retain` is set, or a field is unknown.",
+            503 => "Too many consoles, subscriptions and requests are open, or this node does not serve clients.",
+            504 => "No reply arrived in time. The device may have got the request.",
+        }
+    }
+    "/api/v1/subscribe" in publish {
+        /// Streams the messages that match topic filters, from all nodes. Access rules do not apply.
+        post subscribe = subscribe::stream_messages {
+            role = Operator, audit = "subscribe";
+            200: Lines<subscribe::SubscriptionEvent> => "One JSON object per line. Empty lines keep the connection alive.",
+            422 => "A filter is invalid or is a shared subscription.",
+            503 => "Too many consoles, subscriptions and requests are open, or this node does not serve clients.",
         }
     }
 }

@@ -124,6 +124,18 @@ mod tests {
     }
 
     #[test]
+    fn a_monitor_may_read_every_section_of_a_support_bundle() {
+        use crate::api::support_bundle::{NODE_SECTIONS, SHARED_SECTIONS};
+        for section in NODE_SECTIONS.iter().chain(&SHARED_SECTIONS) {
+            assert_eq!(
+                Requirement::of(&Method::GET, &format!("/api/v1/{section}")).role,
+                Some(Role::Monitor),
+                "{section}"
+            );
+        }
+    }
+
+    #[test]
     fn every_change_needs_an_operator_and_is_audited() {
         for (method, path, Requirement { role, action }) in requirements() {
             assert_eq!(role.is_none(), PUBLIC_PATHS.contains(path), "{method} {path}");

@@ -1,0 +1,129 @@
+//! Turns recorded messages into rows, optionally with fields of their JSON payloads as columns.
+//!
+//! The functions work on the JSON form of a message, so that the API and `nightjar ctl history` share them.
+
+use crate::model::message::is_plain_text;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use nightjar_base::internal::parse_json_payload;
+use nightjar_telemetry::csv_line;
+use serde_json::Value;
+
+const MAX_FIELDS: usize = 64;
+/// The CSV columns without a selection of fields.
+const MESSAGE_COLUMNS: [&str; 7] = ["offset", "arrived_at", "topic", "qos", "retain", "payload", "payload_base64"];
+/// The CSV columns that precede selected fields.
+const LEADING_COLUMNS: [&str; 2] = ["arrived_at", "topic"];
+/// The field name for a payload that is a single value. Plots use the same name.
+const WHOLE_PAYLOAD_FIELD: &str = "value";
+
+/// The payload fields that a query selects. There may be none.
+#[derive(Clone, Debug, Default)]
+pub struct Fields(Vec<String>);
+
+impl std::str::FromStr for Fields {
+    type Err = String;
+
+    /// Parses names that are separated by commas.
+    fn from_str(list: &str) -> Result<Self, String> {
+        let names: Vec<String> = list.split(',').take(MAX_FIELDS + 1).map(|name| name.trim().to_owned()).collect();
+        if names.len() > MAX_FIELDS || names.iter().any(String::is_empty) {
+            return Err(format!(
+                "expected up to {MAX_FIELDS} names separated by commas, such as temperature,battery.level"
+            ));
+        }
+        Ok(Self(names))
+    }
+}
+
+/// Follows a path of keys and array positions. A key may itself contain dots.
+fn find<'v>(value: &'v Value, path: &str) -> Option<&'v Value> {
+    let child = |key: &str| value.get(key).or_else(|| value.get(key.parse::<usize>().ok()?));
+    child(path).or_else(|| path.match_indices('.').find_map(|(dot, _)| find(child(&path[..dot])?, &path[dot + 1..])))
+}
+
+fn csv_cell(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+impl Fields {
+    /// The names, in the order of the columns.
+    #[must_use]
+    pub fn names(&self) -> &[String] {
+        &self.0
+    }
+
+    /// The object `fields` of a message with this payload, if any are selected. A missing field is `null`.
+    #[must_use]
+    pub fn select(&self, payload: Option<&str>) -> Option<Value> {
+        if self.0.is_empty() {
+            return None;
+        }
+        let parse = |text: &str| parse_json_payload(text).unwrap_or_else(|_| Value::from(text.trim()));
+        let payload = payload.map(parse).unwrap_or_default();
+        let whole = |name: &str| Some(&payload).filter(|payload| name == WHOLE_PAYLOAD_FIELD && !payload.is_object());
+        let field = |name: &String| find(&payload, name).or_else(|| whole(name)).cloned().unwrap_or_default();
+        Some(self.0.iter().map(|name| (name.clone(), field(name))).collect())
+    }
+
+    /// The line with the names of the CSV columns.
+    #[must_use]
+    pub fn csv_heading(&self) -> String {
+        if self.0.is_empty() {
+            return csv_line(MESSAGE_COLUMNS);
+        }
+        let distinct = |name: &String| match LEADING_COLUMNS.contains(&name.as_str()) {
+            true => format!("payload.{name}"),
+            false => name.clone(),
+        };
+        let names: Vec<String> = self.0.iter().map(distinct).collect();
+        csv_line(LEADING_COLUMNS.into_iter().chain(names.iter().map(String::as_str)))
+    }
+
+    /// The line of CSV for a message, which has the result of [`Self::select`] as `fields`.
+    #[must_use]
+    pub fn csv_row(&self, message: &Value) -> String {
+        let binary = message["payload"].as_str().filter(|text| !is_plain_text(text));
+        let cell = |column: &str| match (column, binary) {
+            ("payload", Some(_)) => String::new(),
+            ("payload_base64", Some(bytes)) => STANDARD.encode(bytes),
+            _ => csv_cell(&message[column]),
+        };
+        let columns = if self.0.is_empty() { &MESSAGE_COLUMNS[..] } else { &LEADING_COLUMNS };
+        let fields = self.0.iter().map(|name| csv_cell(&message["fields"][name]));
+        let cells: Vec<String> = columns.iter().copied().map(cell).chain(fields).collect();
+        csv_line(cells.iter().map(String::as_str))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn row(fields: &Fields, payload: &str) -> String {
+        let message =
+            json!({"arrived_at": "T", "topic": "t", "payload": payload, "fields": fields.select(Some(payload))});
+        fields.csv_row(&message).trim_end().to_owned()
+    }
+
+    #[test]
+    fn fields_become_columns() {
+        let fields: Fields = "a.b, list.1,pm2.5,topic,value".parse().expect("the list is valid");
+        assert_eq!(fields.csv_heading(), "arrived_at,topic,a.b,list.1,pm2.5,payload.topic,value\r\n");
+        let payload = r#"{"a": {"b": -1.5}, "list": [1, true], "pm2.5": 7, "topic": "=x\u0000"}"#;
+        assert_eq!(row(&fields, payload), "T,t,-1.5,true,7,'=x\u{fffd},");
+        assert_eq!(row(&fields, " -3.5\n"), "T,t,,,,,-3.5");
+        assert_eq!(row(&fields, "ON"), "T,t,,,,,ON");
+        assert!(["", "a,,b", &"a,".repeat(65)].iter().all(|list| list.parse::<Fields>().is_err()));
+    }
+
+    #[test]
+    fn a_payload_with_control_characters_is_base64_in_csv() {
+        assert_eq!(row(&Fields::default(), "\u{8}\u{1}\u{10}\0"), ",T,t,,,,CAEQAA==");
+    }
+}
