@@ -18,7 +18,7 @@ Examples:
   nightjar check-login pump7 --config /etc/nightjar/nightjar.toml
   nightjar check-login pump7 --no-password --set auth.sql_url=postgres://nightjar@db/mqtt
 
-Dynamic security users are not checked, because only the running broker knows them.
+Dynamic security users are not checked, because only the running broker knows them. \
 Exit codes: 0 accepted, 1 refused, 2 invalid configuration or usage, 7 the service failed.";
 
 const EXIT_SERVICE_FAILED: u8 = 7;

@@ -30,8 +30,8 @@ Examples:
 To replace mosquitto with the service of the Debian package in one step, on the same ports:
   sudo nightjar import mosquitto --service --stop-mosquitto
 
-Stop mosquitto before the import, because it saves its database at shutdown. The import never modifies
-mosquitto's files. The report marks each option as honoured, changed (with the reason) or unsupported
+Stop mosquitto before the import, because it saves its database at shutdown. The import never modifies \
+mosquitto's files. The report marks each option as honoured, changed (with the reason) or unsupported \
 (with an alternative).
 
 Exit codes: 0 success, 1 the import is blocked or the output cannot be written, 2 invalid mosquitto files.";

@@ -46,7 +46,7 @@ Examples:
   nightjar check-config --config /etc/nightjar.toml --effective
   nightjar import mosquitto --conf /etc/mosquitto/mosquitto.conf --dry-run
 
-Exit codes: 0 success, 1 failure, 2 invalid configuration or usage, 3 damaged store,
+Exit codes: 0 success, 1 failure, 2 invalid configuration or usage, 3 damaged store, \
 4 data directory in use by another process.";
 
 const SERVE_EXAMPLES: &str = "\
@@ -73,13 +73,12 @@ Examples:
 const CTL_EXAMPLES: &str = "\
 Examples:
   nightjar ctl status
-  nightjar ctl clients list --user ann
-  nightjar ctl explain gateway-01 sensors/7
-  nightjar ctl trace --topic 'sensors/#' --for 30s
+  nightjar ctl subscribe 'plant/#'
+  nightjar ctl explain pump7
   nightjar ctl --url http://127.0.0.1:9883 --token-file admin.token reload
 
-Without --url, ctl connects to the admin socket in the data directory. The operating system user
-that runs the broker needs no token for this socket.
+Without --url, ctl connects to the admin socket in the data directory. The operating system user \
+that runs the broker needs no token for this socket. A noun can be singular or plural.
 
 Exit codes: 0 success, 1 failure, 2 invalid usage, 5 not found, 6 rejected, 7 broker unreachable.";
 
@@ -257,7 +256,7 @@ pub fn main() -> ExitCode {
             print(&String::from_utf8_lossy(&script))
         }
         Command::Man { dir } => std::fs::create_dir_all(&dir)
-            .and_then(|()| clap_mangen::generate_to(Cli::command(), &dir))
+            .and_then(|()| clap_mangen::generate_to(command_with_help(), &dir))
             .map_err(|error| Failure::Other(format!("{}: {error}", dir.display()).into())),
         Command::Passwd(command) => passwd::run(&command),
         Command::Cert(command) => cert::run(&command),
@@ -274,6 +273,10 @@ pub fn main() -> ExitCode {
     }
 }
 
+fn command_with_help() -> clap::Command {
+    Cli::command().mut_subcommand("ctl", ctl::with_help)
+}
+
 fn report_failure(failure: &Failure) -> ExitCode {
     nightjar_telemetry::print_failure(&failure.to_string());
     ExitCode::from(failure.code())
@@ -283,9 +286,12 @@ fn report_failure(failure: &Failure) -> ExitCode {
 fn report_usage_error(error: &clap::Error) -> ExitCode {
     let arguments: Vec<OsString> = mosquitto::command_line().into_iter().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(|argument| argument.to_str().unwrap_or_default()).collect();
-    match usage_hints::hint_for_error(error, &arguments) {
+    let hint = usage_hints::hint_for_error(error, &arguments).map(str::to_owned);
+    match hint.or_else(|| usage_hints::missing_ctl_hint(&Cli::command(), &arguments)) {
         Some(hint) => report_failure(&Failure::Input(hint.into())),
-        None => error.exit(),
+        None => {
+            command_with_help().try_get_matches_from(mosquitto::command_line()).err().as_ref().unwrap_or(error).exit()
+        }
     }
 }
 
@@ -306,9 +312,14 @@ fn check_config(sources: &Sources, effective: bool) -> Result<(), Failure> {
 
 /// Writes to standard output. A closed pipe is not a failure.
 fn print(text: &str) -> Result<(), Failure> {
+    print_while_open(text).map(drop)
+}
+
+/// Like [`print`], but returns whether the reader is still there.
+fn print_while_open(text: &str) -> Result<bool, Failure> {
     match std::io::stdout().lock().write_all(text.as_bytes()) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(Failure::Other(error.into())),
-        _ => Ok(()),
+        written => Ok(written.is_ok()),
     }
 }
 
@@ -318,7 +329,7 @@ mod tests {
 
     #[test]
     fn the_command_line_definition_is_valid() {
-        Cli::command().debug_assert();
+        command_with_help().debug_assert();
     }
 
     #[test]
@@ -326,8 +337,7 @@ mod tests {
         let cli = Cli::command();
         let ctl = cli.find_subcommand("ctl").expect("ctl is a command");
         let resolve = |name: &str| ctl.find_subcommand(name).expect(name).get_name().to_owned();
-        let nouns =
-            "alert node topic client session subscription listener bridge cluster user group role acl log config store";
+        let nouns = "alert node topic client session subscription listener bridge cluster user group role acl log config store queue dead-letter ban stream replay account api-key";
         for noun in nouns.split(' ') {
             assert_eq!(resolve(noun), resolve(&format!("{noun}s")));
         }

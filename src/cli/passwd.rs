@@ -18,6 +18,7 @@ pub(super) enum Command {
     /// Change a user's password
     Change(UserArgs),
     /// Remove a user
+    #[command(alias = "delete")]
     Remove {
         /// The password file
         #[arg(value_parser = non_stdin_path_parser())]

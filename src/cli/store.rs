@@ -18,15 +18,15 @@ use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
 const RECOVER_NOTES: &str = "\
-Use this command only if a majority of the nodes is permanently lost. Otherwise, restart the failed nodes or
+Use this command only if a majority of the nodes is permanently lost. Otherwise, restart the failed nodes or \
 replace them one at a time with `nightjar ctl cluster replace`.
 
-Stop all surviving nodes and choose the node with the most recent logs. Without the confirmation flag, this
-command changes no data and prints the log position of each Raft group. The log with the higher term is more
+Stop all surviving nodes and choose the node with the most recent logs. Without the confirmation flag, this \
+command changes no data and prints the log position of each Raft group. The log with the higher term is more \
 recent. If the terms are equal, the log with the higher index is more recent.
 
-Acknowledged messages, subscriptions and sessions are lost if this node had not received them. Changes that
-this node had received are committed, even if they were never acknowledged. The recovered cluster rejects the
+Acknowledged messages, subscriptions and sessions are lost if this node had not received them. Changes that \
+this node had received are committed, even if they were never acknowledged. The recovered cluster rejects the \
 old data directories of the other nodes. Those nodes can rejoin with empty data directories.";
 
 #[derive(Debug, Subcommand)]
@@ -47,7 +47,7 @@ pub(super) enum Command {
         #[arg(long, value_name = "DIR")]
         data: PathBuf,
         /// Quarantine the directory even if it is not damaged
-        #[arg(long)]
+        #[arg(short, long)]
         yes: bool,
     },
     /// Turn a surviving node into a new single-node cluster after a permanent loss of quorum

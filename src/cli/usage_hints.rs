@@ -1,4 +1,4 @@
-//! Short hints that replace clap's usage errors when the arguments are those of mosquitto or `mosquitto_passwd`.
+//! Short hints that replace clap's usage errors for common mistakes, such as the arguments of mosquitto.
 //!
 //! A hint never quotes an argument. clap's own errors do, and the argument may be a password.
 
@@ -49,6 +49,13 @@ pub(super) fn hint_for_error(error: &clap::Error, arguments: &[&str]) -> Option<
         }
         _ => None,
     }
+}
+
+/// Returns a hint if the first argument is a command of `ctl`, as in `nightjar status`.
+pub(super) fn missing_ctl_hint(cli: &clap::Command, arguments: &[&str]) -> Option<String> {
+    let word = arguments.first().filter(|word| cli.find_subcommand(word).is_none())?;
+    let name = cli.find_subcommand("ctl")?.find_subcommand(word)?.get_name();
+    Some(format!("`{name}` is a command for a running broker: use `nightjar ctl {name}`"))
 }
 
 fn passwd_flag_hint(arguments: &[&str]) -> Option<&'static str> {

@@ -335,6 +335,11 @@ const CHANGE_REQUESTS: &str = r##"
     200 POST /api/v1/publish {"topic": "t/s", "payload": "x", "qos": 1, "retain": true}
     422 POST /api/v1/publish {"topic": "#"}
     415 POST /api/v1/publish
+    200 POST /api/v1/publish {"topic": "t/s", "response_topic": "r", "user_properties": [["a", "b"]]}
+    404 POST /api/v1/request {"topic": "nobody"}
+    504 POST /api/v1/request {"topic": "t/s", "timeout": "100ms"}
+    422 POST /api/v1/subscribe {"filters": []}
+    200 GET /api/v1/stream-messages?fields=value&format=csv&all=true
     200 PUT /api/v1/retained/t%2Fr {"payload_base64": "eA=="}
     204 DELETE /api/v1/retained/t%2Fr?notify=true
     404 DELETE /api/v1/retained/t%2Fr
@@ -437,8 +442,9 @@ const CHANGE_REQUESTS: &str = r##"
 "##;
 
 /// Operations that succeed only with more nodes, or with a bridge in the config file. Each shares its response type
-/// with an operation that succeeds here.
-const OPERATIONS_TESTED_ONLY_FOR_ERRORS: [&str; 6] = ["drain_node", "form", "join", "leave", "replace", "reset"];
+/// with an operation that succeeds here. `request` and `subscribe` need a device, and succeed in `devices`.
+const OPERATIONS_TESTED_ONLY_FOR_ERRORS: [&str; 8] =
+    ["drain_node", "form", "join", "leave", "replace", "reset", "request", "subscribe"];
 
 #[test]
 fn responses_match_the_openapi_document() {
@@ -501,6 +507,8 @@ fn responses_match_the_openapi_document() {
     api.expect_status_with_headers(&[], 200, "POST /api/v1/login", &json!({"token": FULL_ACCESS_TOKEN}));
     let change = json!({"current_password": ACCOUNT_PASSWORD, "password": "another long password"});
     api.expect_status_with_headers(&api.admin.log_in("alice"), 204, "POST /api/v1/login/password", &change);
+    api.expect_status_with_headers(&[], 204, "GET /api/v1/login?optional=true", &Value::Null);
+    api.expect_status_with_headers(&[], 401, "GET /api/v1/login", &Value::Null);
     api.expect_status_with_headers(&[], 401, "GET /api/v1/status", &Value::Null);
     api.expect_status_with_headers(&[bearer_header(READ_ONLY_TOKEN)], 403, "POST /api/v1/reload", &Value::Null);
     api.expect_status_with_headers(&[bearer_header(READ_ONLY_TOKEN)], 403, "GET /api/v1/dynsec/file", &Value::Null);

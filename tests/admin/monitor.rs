@@ -35,6 +35,8 @@ fn a_monitor_finds_no_payload_on_any_route() {
     wait_until("the bridge reports the receiver's error", SLOW_TIMEOUT, quotes_payload);
 
     assert!(routes_with_payload(&admin, &admin.add_api_key("viewer", "viewer")).len() > 3);
+    let bundle = admin.broker.ctl(&["support-bundle", "-"]);
+    assert!(bundle.contains("last_error") && !bundle.contains(PAYLOAD), "{bundle}");
     for monitor in [[bearer_header(READ_ONLY_TOKEN)], admin.add_api_key("monitor", "monitor")] {
         assert_eq!(routes_with_payload(&admin, &monitor), [""; 0]);
         let status = |path| admin.request("GET", path, &monitor, None).status;

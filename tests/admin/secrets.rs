@@ -85,7 +85,9 @@ fn assert_masked(source: &str, output: &str) {
 fn subcommands(command: &[&str]) -> Vec<String> {
     let help = stdout_and_stderr(&nightjar().args(command).arg("--help").output().unwrap());
     let lines = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
-    lines.filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
+    // Headings are indented less than names, and continued descriptions more.
+    let names = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    names.filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
 fn check_commands(broker: &Broker) {
@@ -93,7 +95,8 @@ fn check_commands(broker: &Broker) {
     let commands = subcommands(&["ctl"]);
     assert!(commands.len() > 30, "{commands:?}");
     // Without arguments, a command shows something or prints its usage.
-    for command in &commands {
+    check(&["support-bundle", "-"]);
+    for command in commands.iter().filter(|command| *command != "support-bundle") {
         check(&[command]);
         if command != "bridge" {
             check(&["--json", command]);

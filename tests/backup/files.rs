@@ -121,7 +121,7 @@ fn users_and_roles_are_restored() {
     wait_until("the admin API is open", secs(10), || data.join("admin.sock").exists());
     run_nightjar_ok(&[&"ctl", &"--data", &data, &"user", &"init", &"admin", &"--password-file", &password]);
     let output_text = back_up(&data, &file);
-    assert!(output_text.contains(" users, groups and roles"), "{output_text}");
+    assert!(output_text.contains("2 administrative records (users"), "{output_text}");
     broker.kill();
     let mut restored = Broker::prepare(&[]);
     run_nightjar_ok(&[&"store", &"restore", &file, &"--data", &restored.data()]);

@@ -6,7 +6,7 @@ import { browser, check, counted, equal, login, visit, watched, wellFormed } fro
 const [base, token] = process.argv.slice(2);
 const ODD = '<b>odd</b>/name';
 const { context, close } = await browser();
-const { page, wrong } = await watched(context, base, ['401', '404', '422']);
+const { page, wrong } = await watched(context, base, ['404', '422']);
 const main = page.locator('main');
 const button = (name) => main.getByRole('button', { name, exact: true });
 

@@ -1,6 +1,6 @@
 //! `nightjar ctl account` and `nightjar ctl api-key`: manage the credentials for the dashboard and the API.
 
-use super::duration::parse_duration;
+use super::duration::{parse_duration, parse_time_until};
 use super::{AdminSession, table};
 use crate::cli::Failure;
 use crate::cli::passwd::PasswordSource;
@@ -10,18 +10,8 @@ use nightjar_telemetry::percent_encode;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-pub(super) const ACCOUNT_EXAMPLES: &str = "\
-Examples:
-  nightjar ctl account add oncall --role operator
-  nightjar ctl account role oncall viewer
-  nightjar ctl account disable oncall
-
+pub(super) const ACCOUNT_NOTES: &str = "\
 These accounts are for people who use the dashboard. For MQTT clients, see `nightjar ctl user`.";
-
-pub(super) const API_KEY_EXAMPLES: &str = "\
-Examples:
-  nightjar ctl api-key add grafana --role viewer --expires 90d > grafana.key
-  nightjar ctl --url https://mqtt.example:9883 --token-file grafana.key status";
 
 const ACCOUNTS_PATH: &str = "/api/v1/accounts";
 const API_KEYS_PATH: &str = "/api/v1/api-keys";
@@ -107,8 +97,11 @@ pub(super) enum ApiKey {
         #[arg(long, value_parser = ROLES)]
         role: String,
         /// The key's lifetime, such as 12h or 90d [default: unlimited]
-        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-        expires: Option<Duration>,
+        #[arg(long = "for", alias = "expires", value_name = "DURATION", value_parser = parse_duration)]
+        lifetime: Option<Duration>,
+        /// The expiry time, such as 2027-01-31 or 2027-01-31T12:00:00Z
+        #[arg(long, value_name = "DATE", value_parser = parse_time_until, conflicts_with = "lifetime")]
+        until: Option<Duration>,
     },
     /// Remove an API key and end its open streams
     #[command(alias = "delete")]
@@ -155,9 +148,8 @@ impl AdminSession {
     pub(super) fn run_api_key_command(&self, command: ApiKey) -> Result<(), Failure> {
         match command {
             ApiKey::List => self.fetch_and_print_list(API_KEYS_PATH, API_KEY_COLUMNS),
-            ApiKey::Add { name, role, expires } => {
-                let body =
-                    json!({"name": name, "role": role, "expires_in_seconds": expires.map(|time| time.as_secs())});
+            ApiKey::Add { name, role, lifetime, until } => {
+                let body = json!({"name": name, "role": role, "expires_in_seconds": lifetime.or(until).map(|time| time.as_secs())});
                 let created = self.client.call(Method::POST, API_KEYS_PATH, Some(&body))?;
                 self.print(&created, |created| format!("{}\n", table::cell(&created["key"])))
             }

@@ -2,38 +2,22 @@
 
 use super::client::{AdminEndpoint, Client};
 use super::{
-    accounts, acl, audit, bridge, clients, cluster, config, dead_letters, delayed, erase, history, log_level, queue,
-    retained, sessions, store, streams, subscriptions, trace, upgrade, users, webhooks,
+    accounts, acl, audit, bridge, clients, cluster, config, dead_letters, delayed, erase, history, log_level, publish,
+    queue, retained, sessions, store, streams, subscribe, subscriptions, support_bundle, trace, upgrade, users,
+    webhooks,
 };
 use crate::cli::{Failure, Settings, input_path_parser, non_stdin_path_parser};
 use clap::{Args, Parser, Subcommand};
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-const BRIDGE_EXAMPLES: &str = "\
-Examples:
-  nightjar ctl bridge list
-  nightjar ctl bridge add hub --address mqtts://hub.example --topic 'sensors/# out 1'
-  nightjar ctl bridge pause hub
-  nightjar ctl bridge map hub sensors/7
-
-Changes are saved to bridges.toml in the data directory. They override the configuration file and
+const BRIDGE_NOTES: &str = "\
+Changes are saved to bridges.toml in the data directory. They override the configuration file and \
 persist across restarts.";
 
-const BACKUP_EXAMPLES: &str = "\
-Examples:
-  nightjar ctl backup nightjar.backup
-  nightjar ctl backup - | ssh other 'umask 077; cat > nightjar.backup'
-  nightjar store restore nightjar.backup --data /var/lib/nightjar
-
-The backup contains everything that was acknowledged before the command started. In a cluster, it covers
+const BACKUP_NOTES: &str = "\
+The backup contains everything that was acknowledged before the command started. In a cluster, it covers \
 all nodes. The file is created or replaced only after the backup is complete.";
-
-const EXPLAIN_EXAMPLES: &str = "\
-Examples:
-  nightjar ctl explain gateway-01               show a client's activity, backlog and rejected requests
-  nightjar ctl explain hall/press/temp          show a topic's last publisher, rejections and subscribers
-  nightjar ctl explain gateway-01 sensors/7     check each step of delivery from the topic to the client";
 
 const CLUSTER_EXAMPLES: &str = "\
 Examples:
@@ -42,9 +26,11 @@ Examples:
   nightjar ctl cluster leave node3
   nightjar ctl cluster replace node2
 
-Identify a node by its ID, name or address. Run join and form on the node that they should change.
-The other commands work on any node.
+Identify a node by its ID, name or address. Run join and form on the node that they should change. \
+The other commands work on any node. \
 If a majority of the nodes is permanently lost, see `nightjar store recover --help`.";
+
+const GLOBAL_HEADING: &str = "Global options";
 
 /// The arguments of `nightjar ctl`.
 #[derive(Debug, Parser)]
@@ -52,10 +38,10 @@ pub(in crate::cli) struct Ctl {
     #[command(flatten)]
     pub(super) broker: BrokerArgs,
     /// Print the output as JSON
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING)]
     pub(super) json: bool,
     /// Send the request to this cluster node, and show only its response
-    #[arg(long = "node", value_name = "NAME", global = true)]
+    #[arg(long = "node", value_name = "NAME", global = true, help_heading = GLOBAL_HEADING)]
     pub(super) at_node: Option<String>,
     #[command(subcommand)]
     pub(super) command: Command,
@@ -65,19 +51,19 @@ pub(in crate::cli) struct Ctl {
 #[derive(Debug, Args)]
 pub(in crate::cli) struct BrokerArgs {
     /// The broker's configuration file
-    #[arg(short, long, value_name = "FILE", global = true, value_parser = non_stdin_path_parser())]
+    #[arg(short, long, value_name = "FILE", global = true, help_heading = GLOBAL_HEADING, value_parser = non_stdin_path_parser())]
     pub(super) config: Option<PathBuf>,
     /// The broker's data directory, which contains the admin socket
-    #[arg(long, value_name = "DIR", global = true)]
+    #[arg(long, value_name = "DIR", global = true, help_heading = GLOBAL_HEADING)]
     data: Option<PathBuf>,
     /// Connect to this admin API URL instead of the admin socket
-    #[arg(long, value_name = "http[s]://HOST:PORT", global = true)]
+    #[arg(long, value_name = "http[s]://HOST:PORT", global = true, help_heading = GLOBAL_HEADING)]
     url: Option<String>,
     /// Verify an https:// URL with the CA certificates in this file instead of the system's
-    #[arg(long, value_name = "FILE", global = true, value_parser = non_stdin_path_parser())]
+    #[arg(long, value_name = "FILE", global = true, help_heading = GLOBAL_HEADING, value_parser = non_stdin_path_parser())]
     ca: Option<PathBuf>,
     /// Read the admin token or API key from this file instead of $NIGHTJAR_ADMIN_TOKEN; - for standard input
-    #[arg(long, value_name = "FILE", global = true, value_parser = input_path_parser())]
+    #[arg(long, value_name = "FILE", global = true, help_heading = GLOBAL_HEADING, value_parser = input_path_parser())]
     token_file: Option<PathBuf>,
 }
 
@@ -116,7 +102,7 @@ pub(super) enum Command {
         figures: bool,
     },
     /// Show all active alerts, most severe first, or manage their notifications
-    #[command(visible_alias = "alert")]
+    #[command(alias = "alert")]
     Alerts {
         /// Show when active and recent alerts began and cleared
         #[arg(long)]
@@ -124,19 +110,21 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Option<webhooks::Alerts>,
     },
-    /// Count the clients, sessions, subscriptions, and retained and queued messages of the whole cluster
+    /// Count the clients, sessions, subscriptions and messages of the whole cluster
+    #[command(alias = "count")]
     Counts,
     /// List the cluster nodes and their statistics
-    #[command(visible_alias = "node")]
+    #[command(alias = "node")]
     Nodes,
     /// Sample live traffic and show message rates by topic level
-    #[command(visible_alias = "topic")]
+    #[command(alias = "topic")]
     Topics {
-        /// The parent topic; omit it to show the top level
+        /// A topic whose next level is shown, or a topic filter with wildcards [default: the top level]
+        #[arg(value_name = "TOPIC")]
         under: Option<String>,
     },
     /// List, inspect or disconnect clients
-    #[command(after_help = clients::EXAMPLES, visible_alias = "client")]
+    #[command(alias = "client")]
     Clients {
         #[command(subcommand)]
         command: Option<clients::Clients>,
@@ -144,51 +132,53 @@ pub(super) enum Command {
         list: clients::List,
     },
     /// Ban or limit a client ID, user or address
-    #[command(after_help = super::bans::EXAMPLES, visible_alias = "bans")]
+    #[command(after_help = super::bans::NOTES, alias = "bans")]
     Ban {
         #[command(subcommand)]
         command: Option<super::bans::Ban>,
     },
-    /// List, inspect or delete persistent sessions
-    #[command(visible_alias = "session")]
+    /// List, inspect or remove persistent sessions
+    #[command(alias = "session")]
     Sessions {
         #[command(subcommand)]
         command: Option<sessions::Sessions>,
     },
     /// List subscriptions
-    #[command(visible_alias = "subscription")]
+    #[command(alias = "subscription")]
     Subscriptions {
         #[command(subcommand)]
         command: Option<subscriptions::Subscriptions>,
     },
-    /// List, inspect, edit or delete retained messages
+    /// List, inspect, edit or remove retained messages
     Retained {
         #[command(subcommand)]
         command: Option<retained::Retained>,
         /// List only messages that match this topic filter
         filter: Option<String>,
     },
-    /// Show how many messages a queue has accepted, delivered and lost, or list its messages
+    /// Show what a queue has accepted, delivered and lost, or list its messages
+    #[command(alias = "queues")]
     Queue(queue::Queue),
-    /// List, export, replay or discard messages that could not be delivered
+    /// List, export, replay or remove messages that could not be delivered
+    #[command(alias = "dead-letter")]
     DeadLetters {
         #[command(subcommand)]
         command: Option<dead_letters::DeadLetters>,
     },
-    /// List or cancel delayed messages
+    /// List or remove delayed messages
     Delayed {
         #[command(subcommand)]
         command: Option<delayed::Delayed>,
     },
     /// List the listeners
-    #[command(visible_alias = "listener")]
+    #[command(alias = "listener")]
     Listeners {
         /// Query all nodes, even with --json; fail if a node does not respond
-        #[arg(long)]
+        #[arg(long = "all-nodes", alias = "all")]
         all: bool,
     },
     /// List and manage bridges to other brokers, HTTP endpoints and databases
-    #[command(after_help = BRIDGE_EXAMPLES, visible_alias = "bridges")]
+    #[command(after_help = BRIDGE_NOTES, alias = "bridges")]
     Bridge {
         #[command(subcommand)]
         command: Option<bridge::Bridge>,
@@ -197,31 +187,31 @@ pub(super) enum Command {
     #[command(subcommand, after_help = CLUSTER_EXAMPLES, alias = "clusters")]
     Cluster(cluster::Cluster),
     /// List all MQTT users, and manage those of dynamic security
-    #[command(after_help = users::USER_EXAMPLES, visible_alias = "users")]
+    #[command(after_help = users::USER_NOTES, alias = "users")]
     User {
         #[command(subcommand)]
         command: Option<users::User>,
     },
     /// List and manage dynamic security groups
-    #[command(after_help = users::GROUP_EXAMPLES, visible_alias = "groups")]
+    #[command(alias = "groups")]
     Group {
         #[command(subcommand)]
         command: Option<users::Group>,
     },
     /// List and manage dynamic security roles and their ACLs
-    #[command(after_help = users::ROLE_EXAMPLES, visible_alias = "roles")]
+    #[command(after_help = users::ROLE_NOTES, alias = "roles")]
     Role {
         #[command(subcommand)]
         command: Option<users::Role>,
     },
     /// List and manage the personal accounts of the dashboard
-    #[command(after_help = accounts::ACCOUNT_EXAMPLES, visible_alias = "accounts")]
+    #[command(after_help = accounts::ACCOUNT_NOTES, alias = "accounts")]
     Account {
         #[command(subcommand)]
         command: Option<accounts::Account>,
     },
     /// List and manage the API keys of programs
-    #[command(after_help = accounts::API_KEY_EXAMPLES, visible_alias = "api-keys")]
+    #[command(alias = "api-keys")]
     ApiKey {
         #[command(subcommand)]
         command: Option<accounts::ApiKey>,
@@ -229,43 +219,48 @@ pub(super) enum Command {
     /// Show administrative changes and logins, newest first
     Audit(audit::Audit),
     /// List and manage the streams that record the history of topics
-    #[command(after_help = streams::EXAMPLES, visible_alias = "streams")]
+    #[command(alias = "streams")]
     Stream {
         #[command(subcommand)]
         command: Option<streams::Stream>,
     },
     /// Show the recorded messages of topics
-    #[command(after_help = history::HISTORY_EXAMPLES)]
     History(history::History),
     /// Send recorded messages to a bridge, a sink or a session
-    #[command(after_help = history::REPLAY_EXAMPLES, visible_alias = "replays")]
+    #[command(alias = "replays")]
     Replay {
         #[command(subcommand)]
         command: Option<history::Replay>,
     },
     /// Erase topics from streams, dead letters and retained messages
-    #[command(after_help = erase::EXAMPLES)]
     Erase(erase::Erase),
     /// Publish a message
+    #[command(alias = "pub")]
     Publish {
-        /// The topic
-        topic: String,
-        /// The payload
-        message: String,
-        /// The QoS level
-        #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=2))]
-        qos: u8,
+        #[command(flatten)]
+        message: publish::NewMessage,
         /// Publish as a retained message
         #[arg(long)]
         retain: bool,
     },
+    /// Print the messages on topics as they arrive
+    #[command(alias = "sub", after_help = subscribe::NOTES)]
+    Subscribe(subscribe::Subscribe),
+    /// Publish a request, and print the device's reply
+    Request(publish::Request),
+    /// Write the state of all nodes to a file for a bug report, without secrets
+    #[command(after_help = support_bundle::NOTES)]
+    SupportBundle {
+        /// The file; - for standard output
+        #[arg(default_value = "nightjar-support.json")]
+        file: PathBuf,
+    },
     /// Test authorization rules
-    #[command(subcommand, visible_alias = "acls")]
+    #[command(subcommand, alias = "acls")]
     Acl(acl::Acl),
     /// Stream live events for a client, topic or address
     Trace(trace::Trace),
     /// Diagnose why a client cannot connect, publish or receive messages
-    #[command(after_help = EXPLAIN_EXAMPLES)]
     Explain {
         /// A client identifier, user name, address or topic
         about: String,
@@ -296,7 +291,7 @@ pub(super) enum Command {
         command: Option<upgrade::Upgrade>,
     },
     /// Back up a running broker or cluster to a file
-    #[command(after_help = BACKUP_EXAMPLES)]
+    #[command(after_help = BACKUP_NOTES)]
     Backup {
         /// The backup file, which only its owner can read; - for standard output
         file: PathBuf,

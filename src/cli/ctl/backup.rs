@@ -3,6 +3,7 @@
 use super::super::interrupt::on_interrupt;
 use super::super::progress::Progress;
 use super::{AdminSession, Failure};
+use hyper::Method;
 use nightjar_backup::{BackupError, NewFile, Source, Summary, inspect_from};
 use nightjar_broker::inspect::Time;
 use serde_json::{Value, json};
@@ -52,7 +53,16 @@ impl AdminSession {
         })?;
         file.finish().map_err(failed)?;
         let response = backup_summary_json(path, &summary);
-        self.print(&response, |_| format!("{}: a backup {summary}\n", path.display()))
+        self.print(&response, |_| format!("{}: a backup {summary}{}\n", path.display(), self.describe_streams()))
+    }
+
+    /// The backup file does not count the messages of streams, so the count comes from the broker.
+    fn describe_streams(&self) -> String {
+        let streams = self.client.call(Method::GET, "/api/v1/streams", None).unwrap_or_default();
+        let counts = streams["items"].as_array().into_iter().flatten().filter_map(|stream| stream["messages"].as_u64());
+        Some(counts.sum::<u64>())
+            .filter(|count| *count > 0)
+            .map_or_else(String::new, |count| format!("; the streams now hold {count} messages"))
     }
 
     fn stream_backup(&self, out: &mut dyn Write, failed: &dyn Fn(io::Error) -> Failure) -> Result<(), Failure> {

@@ -9,13 +9,7 @@ use nightjar_base::internal::parse_size;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-pub(super) const EXAMPLES: &str = "\
-Examples:
-  nightjar ctl ban add client pump7 --reason 'floods plant/#' --for 2h
-  nightjar ctl ban add address 192.0.2.0/24 --reason scanner --dry-run
-  nightjar ctl ban limit user meter --rate 5 --reason 'firmware 2.1'
-  nightjar ctl ban remove client pump7
-
+pub(super) const NOTES: &str = "\
 A ban disconnects the clients at once. Their sessions keep queueing messages.";
 
 const BANS_PATH: &str = "/api/v1/bans";

@@ -15,22 +15,6 @@ use nightjar_telemetry::percent_encode;
 use serde_json::{Map, Value, json};
 use std::io::IsTerminal as _;
 
-const ADD_EXAMPLES: &str = "\
-Examples:
-  nightjar ctl bridge add hub --address mqtts://hub.example --topic 'sensors/# out 1'
-  nightjar ctl bridge add hub --address mqtt://10.0.0.1 --topic 'sensors/# out 1 \"\" plant7/' \\
-      --topic 'commands/# in 1 \"\" plant7/' username=plant7 password_file=/etc/nightjar/hub.password
-  nightjar ctl bridge add hook --address https://hooks.example/mqtt --topic 'alarms/# out 1'";
-
-const SET_EXAMPLES: &str = "\
-Examples:
-  nightjar ctl bridge set hub keep_alive=30s queue_messages=1000000
-  nightjar ctl bridge set hub topics='[\"sensors/# out 1\", \"commands/# in 1\"]'";
-
-const MAP_EXAMPLES: &str = "\
-Examples:
-  nightjar ctl bridge map hub sensors/7";
-
 const BRIDGE_COLUMNS: &[(&str, &str)] = &[
     ("NAME", "/name"),
     ("STATE", "/state"),
@@ -67,7 +51,8 @@ fn format_bridges(bridges: &Value) -> String {
     for bridge in bridges.as_array().into_iter().flatten() {
         let error = &bridge["last_error"];
         let repeated_error = format!(": {}", error.as_str().unwrap_or_default());
-        let waits_for = bridge["queue"]["waits_for"].as_str().map(|what| what.trim_end_matches(&repeated_error)).into();
+        let waits_for: Value =
+            bridge["queue"]["waits_for"].as_str().map(|what| what.trim_end_matches(&repeated_error)).into();
         for (label, value) in [
             ("waiting for", &waits_for),
             ("time remaining", &bridge["catch_up"]["remaining_seconds"].as_u64().map(format_estimate).into()),
@@ -76,7 +61,11 @@ fn format_bridges(bridges: &Value) -> String {
             ("discarded", &format_reasons(&bridge["account"]["discarded"])),
             ("became dead letters", &format_reasons(&bridge["account"]["dead"])),
             ("remote limitations", &bridge["limitations"]),
-            ("last error", error),
+            // The error of a bridge that has recovered is only history, which `bridge show` has.
+            (
+                "last error",
+                if bridge["state"] == "connected" && waits_for == Value::Null { &Value::Null } else { error },
+            ),
         ] {
             let value = table::cell(value);
             if value != "-" {
@@ -98,7 +87,7 @@ pub(super) enum Bridge {
     /// List bridges (the default command)
     List {
         /// Query all nodes, even with --json; fail if a node does not respond
-        #[arg(long)]
+        #[arg(long = "all-nodes", alias = "all")]
         all: bool,
     },
     /// Show a bridge's details
@@ -106,11 +95,10 @@ pub(super) enum Bridge {
         /// The bridge name
         name: String,
         /// Query the node that runs the bridge, even with --json
-        #[arg(long)]
+        #[arg(long = "all-nodes", alias = "all")]
         all: bool,
     },
     /// Add a bridge without editing the configuration file
-    #[command(after_help = ADD_EXAMPLES)]
     Add {
         /// The bridge name; use lowercase letters, digits, - and _
         name: String,
@@ -127,7 +115,6 @@ pub(super) enum Bridge {
         secrets: Secrets,
     },
     /// Change a bridge's settings, overriding the configuration file
-    #[command(after_help = SET_EXAMPLES)]
     Set {
         /// The bridge name
         name: String,
@@ -168,17 +155,17 @@ pub(super) enum Bridge {
         new: String,
     },
     /// Remove a bridge. Its queued messages become dead letters
+    #[command(alias = "delete")]
     Remove {
         /// The bridge name
         name: String,
         /// Remove the bridge even if it has queued messages
-        #[arg(long)]
+        #[arg(short, long)]
         yes: bool,
     },
     /// Check the connection and credentials, and show what a bridge would write for a message
     Test(super::bridge_test::Test),
     /// Show how a topic is mapped in each direction and which rule applies
-    #[command(after_help = MAP_EXAMPLES)]
     Map {
         /// The bridge name
         name: String,

@@ -9,14 +9,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
-const EXAMPLES: &str = "\
-Examples:
-  nightjar ctl bridge test hook
-  nightjar ctl bridge test hook --topic alarms/pump --message '{\"level\":3}' 'filter=payload.level > 2'
-  nightjar ctl bridge test hook --queued --send";
-
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
 pub(super) struct Test {
     /// The bridge name
     name: String,

@@ -34,8 +34,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const USER_CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The idle timeout of a download. It is long because a backup waits for checkpoints, which may wait for a slow disk.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// The maximum length of a line in a streamed response.
-const MAX_LINE_BYTES: usize = 1 << 20;
+/// The timeout for a request to a device, which exceeds the broker's limit.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(90);
+/// The maximum length of a line in a streamed response. It fits the largest message with every character escaped.
+const MAX_LINE_BYTES: usize = 3 * nightjar_mqtt::MAX_PACKET_SIZE;
 /// The configuration file of the Debian package.
 const DEBIAN_CONFIG_PATH: &str = "/etc/nightjar/nightjar.toml";
 /// The admin socket of the Debian package. It is the last socket that is tried, and is skipped if the user has
@@ -110,6 +112,15 @@ pub(crate) struct AdminEndpoint<'a> {
     pub(crate) token: Option<String>,
 }
 
+/// A request whose response is a stream of lines.
+pub(super) struct StreamRequest<'a> {
+    pub(super) path: &'a str,
+    /// The body of a POST request. Without it, the method is GET.
+    pub(super) body: Option<Value>,
+    /// How long to read.
+    pub(super) span: Option<Duration>,
+}
+
 fn failure_with_exit_code(code: u8, text: impl Into<String>) -> Failure {
     Failure::Answered { code, text: text.into() }
 }
@@ -157,8 +168,11 @@ impl Client {
         path: &str,
         body: Option<Bytes>,
     ) -> Result<(StatusCode, Bytes), Failure> {
-        let changes_users = path.starts_with("/api/v1/dynsec") && body.is_some();
-        let limit = if changes_users { USER_CHANGE_TIMEOUT } else { RESPONSE_TIMEOUT };
+        let limit = match path {
+            "/api/v1/request" => REPLY_TIMEOUT,
+            _ if path.starts_with("/api/v1/dynsec") && body.is_some() => USER_CHANGE_TIMEOUT,
+            _ => RESPONSE_TIMEOUT,
+        };
         self.runtime.block_on(async {
             let round_trip = async {
                 let response = self.send(method, path, body).await?;
@@ -175,28 +189,40 @@ impl Client {
         })
     }
 
-    /// Sends a request and calls `each` for every line of the response as it arrives, until the response ends or `each`
-    /// fails.
-    pub(crate) fn read_lines(
+    /// Sends a request, and calls `each` for every line of the response as it arrives, while `each` returns true.
+    /// Returns whether the broker has ended the response.
+    pub(super) fn read_lines(
         &self,
-        path: &str,
-        mut each: impl FnMut(&str) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
+        StreamRequest { path, body, span }: StreamRequest<'_>,
+        mut each: impl FnMut(&str) -> Result<bool, Failure>,
+    ) -> Result<bool, Failure> {
         self.runtime.block_on(async {
-            let mut response = self.begin_stream(Method::GET, path).await?;
-            let mut pending = Vec::new();
-            while let Some(frame) = response.body_mut().frame().await {
-                let frame = frame.map_err(|error| self.incomplete_response(&error))?;
-                pending.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
-                if pending.len() > MAX_LINE_BYTES {
-                    return Err(failure_with_exit_code(1, "the broker's response contains an unterminated line"));
+            let method = if body.is_some() { Method::POST } else { Method::GET };
+            let mut response = self.begin_stream(method, path, body.map(|body| body.to_string().into())).await?;
+            let read = async {
+                let mut line = Vec::new();
+                while let Some(frame) = response.body_mut().frame().await {
+                    let frame = frame.map_err(|error| self.incomplete_response(&error))?;
+                    for part in
+                        frame.data_ref().into_iter().flat_map(|data| data.split_inclusive(|byte| *byte == b'\n'))
+                    {
+                        line.extend_from_slice(part);
+                        if line.len() > MAX_LINE_BYTES {
+                            return Err(failure_with_exit_code(
+                                1,
+                                "the broker's response contains an unterminated line",
+                            ));
+                        }
+                        if part.ends_with(b"\n")
+                            && !each(String::from_utf8_lossy(&std::mem::take(&mut line)).trim_end())?
+                        {
+                            return Ok(false);
+                        }
+                    }
                 }
-                while let Some(end) = pending.iter().position(|byte| *byte == b'\n') {
-                    let line: Vec<u8> = pending.drain(..=end).collect();
-                    each(String::from_utf8_lossy(&line).trim_end())?;
-                }
-            }
-            Ok(())
+                Ok(true)
+            };
+            task::timeout(span.unwrap_or(Duration::MAX), read).await.unwrap_or(Ok(false))
         })
     }
 
@@ -209,7 +235,7 @@ impl Client {
         mut each: impl FnMut(&[u8], u64) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         self.runtime.block_on(async {
-            let mut response = self.begin_stream(Method::POST, path).await?;
+            let mut response = self.begin_stream(Method::POST, path, None).await?;
             let expected = response.headers().get(size_header).and_then(|number| number.to_str().ok()?.parse().ok());
             let expected = expected.unwrap_or_default();
             loop {
@@ -227,8 +253,13 @@ impl Client {
     }
 
     /// Sends a request and returns the response with its body unread. Fails for an error status.
-    async fn begin_stream(&self, method: Method, path: &str) -> Result<Response<Incoming>, Failure> {
-        let response = self.send(method, &with_node_parameter(self.node.as_deref(), path), None).await?;
+    async fn begin_stream(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Bytes>,
+    ) -> Result<Response<Incoming>, Failure> {
+        let response = self.send(method, &with_node_parameter(self.node.as_deref(), path), body).await?;
         if response.status().is_success() {
             return Ok(response);
         }

@@ -7,12 +7,6 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::time::Duration;
 
-pub(super) const EXAMPLES: &str = "\
-Examples:
-  nightjar ctl clients --silent 10m --sort last-message
-  nightjar ctl clients --search 192.0.2.
-  nightjar ctl clients disconnected --within 1h";
-
 const CONNECTED_COLUMNS: &[(&str, &str)] = &[
     ("CLIENT", "/client_id"),
     ("USER", "/user"),
@@ -87,7 +81,7 @@ pub(super) struct List {
     #[arg(long, value_name = "ORDER", value_parser = ["last-message", "rate"])]
     sort: Option<String>,
     /// Query all nodes, even with --json; fail if a node does not respond
-    #[arg(long)]
+    #[arg(long = "all-nodes", alias = "all")]
     all: bool,
 }
 

@@ -24,7 +24,7 @@ Examples:
   nightjar ctl cluster replace node3                     replace node3 with an empty node at the same address
   nightjar ctl cluster replace node3 10.0.0.4:7883       replace node3 with an existing member
 
-The old node must be down. Its data is copied from the replicas on the other nodes. After the replacement,
+The old node must be down. Its data is copied from the replicas on the other nodes. After the replacement, \
 the cluster rejects the old node's data directory.";
 
 const NODE_COLUMNS: &[(&str, &str)] = &[

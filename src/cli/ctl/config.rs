@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, Args)]
 pub(super) struct Reload {
     /// Reload all nodes even with --json, and fail unless every node succeeds
-    #[arg(long)]
+    #[arg(long = "all-nodes", alias = "all")]
     pub(super) all: bool,
     /// Reload only one node
     #[arg(long, conflicts_with = "all")]

@@ -1,4 +1,4 @@
-//! `nightjar ctl dead-letters`: lists, exports, replays and discards dead letters.
+//! `nightjar ctl dead-letters`: lists, exports, replays and removes dead letters.
 
 use super::client::EXIT_NOT_FOUND;
 use super::{AdminSession, QueryParameters, path_with_query, table};
@@ -48,7 +48,7 @@ pub(super) enum DeadLetters {
         #[command(flatten)]
         selection: Selection,
         /// Replay to this client ID or shared subscription
-        #[arg(long, value_name = "DESTINATION")]
+        #[arg(long = "to-client", alias = "to", value_name = "DESTINATION")]
         to: Option<String>,
         /// Replay to this bridge
         #[arg(long, value_name = "NAME", conflicts_with = "to")]
@@ -57,8 +57,15 @@ pub(super) enum DeadLetters {
         #[arg(long)]
         include_expired: bool,
     },
-    /// Delete the messages permanently
-    Discard(Selection),
+    /// Remove the messages permanently
+    #[command(aliases = ["discard", "delete"])]
+    Remove {
+        #[command(flatten)]
+        selection: Selection,
+        /// Do not ask for confirmation in a terminal
+        #[arg(short, long)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, Default, Args)]
@@ -110,7 +117,7 @@ impl Selection {
 
 fn advice_for_unmoved(cause: &str) -> &str {
     match cause {
-        "no_destination" => "the session or bridge does not exist: create it first, or use --to or --to-bridge",
+        "no_destination" => "the session or bridge does not exist: create it first, or use --to-client or --to-bridge",
         "incoming" => "they came from a remote broker: correct the bridge's rules or filter, and it publishes them",
         "not_subscribed" => "the destination has no subscription or bridge rule for their topics",
         "denied" => "the destination is not authorized to receive them",
@@ -118,8 +125,8 @@ fn advice_for_unmoved(cause: &str) -> &str {
         "user_removed" => {
             "their user was removed: if the same user is back, replay them by ID or with --reason user_removed"
         }
-        "other_user" => "the client ID now belongs to another user: name it with --to if that is intended",
-        "expired" => "they have expired: add --include-expired to deliver them anyway, or discard them",
+        "other_user" => "the client ID now belongs to another user: name it with --to-client if that is intended",
+        "expired" => "they have expired: add --include-expired to deliver them anyway, or remove them",
         "queue_full" => "the destination's queue is full: repeat the command when it has room",
         "already_received" => {
             "they arrived while both bridges were subscribed, so the new bridge has them too; nothing needs to be done"
@@ -149,23 +156,20 @@ impl AdminSession {
                 parameters.push(("include_expired", include_expired.then(|| "true".to_owned())));
                 self.move_messages(REPLAY_PATH, &parameters, "replayed")
             }
-            DeadLetters::Discard(selection) => {
+            DeadLetters::Remove { selection, yes } => {
+                let parameters = self.validate_selection(selection)?;
+                self.confirm_removal(yes, "dead letters", MESSAGES_PATH, parameters.clone())?;
                 let mut discarded = 0;
-                self.for_each_response(
-                    &Method::DELETE,
-                    DEAD_LETTERS_PATH,
-                    &self.validate_selection(selection)?,
-                    |response| {
-                        discarded += response["discarded"].as_u64().unwrap_or_default();
-                        Ok(true)
-                    },
-                )?;
+                self.for_each_response(&Method::DELETE, DEAD_LETTERS_PATH, &parameters, |response| {
+                    discarded += response["discarded"].as_u64().unwrap_or_default();
+                    Ok(true)
+                })?;
                 self.print(&json!({"discarded": discarded}), |_| format!("{discarded} discarded\n"))
             }
         }
     }
 
-    /// Returns the parameters for a replay or discard. Fails if the selection has no condition or matches nothing,
+    /// Returns the parameters for a replay or a removal. Fails if the selection has no condition or matches nothing,
     /// unless `--all` is given.
     fn validate_selection(&self, selection: Selection) -> Result<QueryParameters, Failure> {
         let is_all = selection.all;

@@ -1,4 +1,4 @@
-//! `nightjar ctl delayed`: lists and cancels delayed messages.
+//! `nightjar ctl delayed`: lists and removes delayed messages.
 
 use super::{AdminSession, path_with_query};
 use crate::cli::Failure;
@@ -14,13 +14,17 @@ pub(super) enum Delayed {
         /// Show only messages that match this topic filter
         filter: Option<String>,
     },
-    /// Cancel a message, or all messages that match a filter
-    Cancel {
+    /// Remove a message, or all messages that match a filter
+    #[command(aliases = ["cancel", "delete"])]
+    Remove {
         /// The message ID, or a topic filter with --all
         id: String,
-        /// Cancel every message that matches the filter
+        /// Remove every message that matches the filter
         #[arg(long)]
         all: bool,
+        /// Do not ask for confirmation in a terminal
+        #[arg(short, long)]
+        yes: bool,
     },
 }
 
@@ -39,10 +43,16 @@ impl AdminSession {
                     ("PAYLOAD", "/payload_preview"),
                 ],
             ),
-            Delayed::Cancel { id, all: false } => {
+            Delayed::Remove { id, all: false, .. } => {
                 self.delete_and_print(&format!("/api/v1/delayed/{}", percent_encode(&id)), "cancelled")
             }
-            Delayed::Cancel { id: filter, all: true } => {
+            Delayed::Remove { id: filter, all: true, yes } => {
+                self.confirm_removal(
+                    yes,
+                    "delayed messages",
+                    "/api/v1/delayed",
+                    vec![("filter", Some(filter.clone()))],
+                )?;
                 let (mut cancelled, mut after) = (0, None);
                 loop {
                     let path =

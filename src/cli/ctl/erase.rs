@@ -7,11 +7,6 @@ use hyper::Method;
 use serde_json::json;
 use std::collections::BTreeMap;
 
-pub(super) const EXAMPLES: &str = "\
-Examples:
-  nightjar ctl erase 'tenants/flat7/#' --dry-run
-  nightjar ctl erase 'plant/7/#' --yes";
-
 const ERASURE_PATH: &str = "/api/v1/erasure";
 const REMAINING_COPIES_NOTE: &str = "note: queries and new readers no longer get these messages. Their bytes stay in the \
     database file until you run `nightjar ctl store compact` on each node, and in the journal until it is overwritten. \
@@ -25,7 +20,7 @@ pub(super) struct Erase {
     #[arg(long)]
     dry_run: bool,
     /// Do not ask for confirmation
-    #[arg(long)]
+    #[arg(short, long)]
     yes: bool,
 }
 

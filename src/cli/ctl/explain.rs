@@ -43,9 +43,14 @@ fn format_delivery_checks(response: &Value) -> String {
     text
 }
 
+/// Identifies an event, whichever subject's words describe it.
+fn event_key(sentence: &Value) -> [&Value; 3] {
+    ["about", "at", "node"].map(|field| &sentence[field])
+}
+
 /// Formats the verdict for each diagnosed client, user, address or topic, followed by its findings.
 fn format_diagnoses(response: &Value) -> String {
-    let mut text = String::new();
+    let (mut text, mut printed) = (String::new(), Vec::new());
     for subject in response["answers"].as_array().into_iter().flatten() {
         let state = match (subject["connected"].as_bool(), subject["node"].as_str()) {
             (Some(true), Some(node)) => format!(", connected to {node}"),
@@ -54,12 +59,18 @@ fn format_diagnoses(response: &Value) -> String {
             (None, _) => String::new(),
         };
         // Earlier releases send no summary.
-        let verdict = subject
-            .get("summary")
-            .map(|summary| format!(": {}", strip_control_characters(summary)))
+        let verdict = subject.get("summary").map(strip_control_characters);
+        let sentences = subject["sentences"].as_array().map_or(&[][..], Vec::as_slice);
+        // A client and its user often have one name, and the user's events are then those of the client.
+        let events: Vec<_> = sentences.iter().filter(|sentence| sentence["at"].is_string()).map(event_key).collect();
+        let is_new = |sentence: &&Value| !printed.contains(&event_key(sentence));
+        let is_repeated =
+            |text: &String| sentences.iter().any(|it| !is_new(&it) && strip_control_characters(&it["text"]) == *text);
+        let verdict = verdict
+            .map(|text| format!(": {}", if is_repeated(&text) { "See above." } else { &text }))
             .unwrap_or_default();
         text += &format!("{} {}{state}{verdict}\n", cell(&subject["kind"]), cell(&subject["name"]));
-        for sentence in subject["sentences"].as_array().into_iter().flatten() {
+        for sentence in sentences.iter().filter(is_new) {
             let mark = match sentence["ok"].as_bool() {
                 Some(true) => "ok",
                 Some(false) => "NO",
@@ -75,6 +86,7 @@ fn format_diagnoses(response: &Value) -> String {
                 .unwrap_or_default();
             text += &format!("  {mark}  {at}{node}{statement}\n");
         }
+        printed.extend(events);
     }
     for node in response["missing"].as_array().into_iter().flatten() {
         text += &format!("incomplete result: node {} {}\n", cell(&node["node"]), cell(&node["why"]));

@@ -4,24 +4,12 @@ use super::{AdminSession, prompt, table};
 use crate::cli::{Failure, print};
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
-use nightjar_admin::internal::{CSV_COLUMNS, csv_row};
-use nightjar_telemetry::{csv_line, percent_encode};
+use nightjar_admin::internal::Fields;
+use nightjar_base::Wall;
+use nightjar_platform::clock::local_offset_ms;
+use nightjar_telemetry::percent_encode;
 use serde_json::{Value, json};
 use std::time::Duration;
-
-pub(super) const HISTORY_EXAMPLES: &str = "\
-Examples:
-  nightjar ctl history 'plant/#' --from -12h --to -8h
-  nightjar ctl history plant/7/temperature --newest-first --limit 10
-  nightjar ctl history 'plant/+/temperature' --last
-  nightjar ctl history 'plant/#' --silent-for 2h
-  nightjar ctl history plant/7/temperature --from 2027-01-31 --format csv > readings.csv";
-
-pub(super) const REPLAY_EXAMPLES: &str = "\
-Examples:
-  nightjar ctl replay start database 'plant/#' --from -12h --to -8h
-  nightjar ctl replay start --session historian 'plant/#' --from -1h
-  nightjar ctl replay cancel 1f0c77a2";
 
 const MESSAGES_PATH: &str = "/api/v1/stream-messages";
 const TOPICS_PATH: &str = "/api/v1/stream-topics";
@@ -87,6 +75,12 @@ pub(super) struct History {
     /// Like --last, but only for the topics without a message for this long, such as 90m or 2d
     #[arg(long, value_name = "DURATION", conflicts_with = "to")]
     silent_for: Option<String>,
+    /// Show these fields of JSON payloads as columns, such as temperature,battery.level; value is a plain payload
+    #[arg(long, value_name = "NAMES")]
+    fields: Option<Fields>,
+    /// Show times, and read --from and --to, in this machine's time zone instead of UTC
+    #[arg(long)]
+    local_time: bool,
 }
 
 #[derive(Debug, Args)]
@@ -105,7 +99,7 @@ pub(super) struct Start {
     #[arg(long)]
     dry_run: bool,
     /// Do not ask for confirmation
-    #[arg(long)]
+    #[arg(short, long)]
     yes: bool,
     /// Return at once, instead of showing the progress
     #[arg(long)]
@@ -125,12 +119,37 @@ pub(super) enum Replay {
     },
 }
 
-fn message_table(items: &Value) -> String {
+fn message_table(fields: &Fields, items: &Value) -> String {
     let mut rows = items.as_array().cloned().unwrap_or_default();
     for row in rows.iter_mut().filter(|row| row["payload"].is_null()) {
         row["payload"] = format!("(Base64) {}", row["payload_base64"].as_str().unwrap_or_default()).into();
     }
-    table::table(MESSAGE_COLUMNS, &rows)
+    if fields.names().is_empty() {
+        return table::table(MESSAGE_COLUMNS, &rows);
+    }
+    let pointer = |name: &String| format!("/fields/{}", name.replace('~', "~0").replace('/', "~1"));
+    let pointers: Vec<String> = fields.names().iter().map(pointer).collect();
+    let columns = fields.names().iter().zip(&pointers).map(|(name, pointer)| (name.as_str(), pointer.as_str()));
+    table::table(&MESSAGE_COLUMNS[1..3].iter().copied().chain(columns).collect::<Vec<_>>(), &rows)
+}
+
+/// Formats a time of the API as local time without a zone, which spreadsheets read as a date.
+fn to_local_time(time: &Value) -> Option<String> {
+    let time = Wall::from_date_time(time.as_str()?)?;
+    Some(Wall(time.0.checked_add_signed(local_offset_ms(time))?).to_date_time().replace('T', " ").replace('Z', ""))
+}
+
+/// Converts a date or time without a zone from local time to UTC. Any other text is unchanged.
+fn from_local_time(text: String) -> String {
+    let Some(local) = Wall::from_date_time(&text)
+        .filter(|_| !text.ends_with('Z'))
+        .or_else(|| Wall::from_zoned_date_time(&format!("{text}Z")))
+    else {
+        return text;
+    };
+    // The offset depends on the result, so a first estimate selects it.
+    let with_offset_at = |time| Wall(local.0.saturating_add_signed(-local_offset_ms(time)));
+    with_offset_at(with_offset_at(local)).to_date_time()
 }
 
 fn describe_replay_preview(preview: &Value, is_for_session: bool) -> String {
@@ -163,8 +182,10 @@ fn replay_table(replay: &Value) -> String {
 
 impl AdminSession {
     pub(super) fn show_history(&self, history: History) -> Result<(), Failure> {
-        let History { selection, format, limit, newest_first, last, silent_for } = history;
-        let Selection { filter, from, to, stream } = selection;
+        let History { selection, format, limit, newest_first, last, silent_for, fields, local_time } = history;
+        let (Selection { filter, from, to, stream }, fields) = (selection, fields.unwrap_or_default());
+        let [from, to] = [from, to].map(|time| if local_time { time.map(from_local_time) } else { time });
+        let (mut missing_fields, mut has_messages) = (fields.names().to_vec(), false);
         let mut parameters = vec![("filter", Some(filter)), ("from", from), ("to", to), ("stream", stream)];
         let (path, hint) = match (last || silent_for.is_some(), newest_first) {
             (true, _) => (TOPICS_PATH, "more topics: narrow the filter"),
@@ -175,16 +196,23 @@ impl AdminSession {
         let is_table = format == Format::Table;
         let mut remaining = limit.unwrap_or(if is_table { DEFAULT_TABLE_ROWS } else { usize::MAX });
         parameters.push(("limit", Some(if is_table { remaining.saturating_add(1) } else { 1_000 }.to_string())));
-        let mut text = if format == Format::Csv { csv_line(CSV_COLUMNS) } else { String::new() };
+        let mut text = if format == Format::Csv { fields.csv_heading() } else { String::new() };
         let (mut rows, mut has_more, mut trimmed) = (Vec::new(), false, Value::Null);
         self.for_each_response(&Method::GET, path, &parameters, |page| {
             let items = page["items"].as_array().map_or(&[][..], Vec::as_slice);
             has_more = items.len() > remaining;
-            for item in items.iter().take(remaining) {
+            for mut item in items.iter().take(remaining).cloned() {
+                if let Some(selected) = fields.select(item["payload"].as_str()) {
+                    missing_fields.retain(|name| selected[name].is_null());
+                    (item["fields"], has_messages) = (selected, true);
+                }
+                if local_time {
+                    item["arrived_at"] = to_local_time(&item["arrived_at"]).into();
+                }
                 match format {
-                    Format::Table => rows.push(item.clone()),
+                    Format::Table => rows.push(item),
                     Format::Jsonl => text += &format!("{item}\n"),
-                    Format::Csv => text += &csv_row(item),
+                    Format::Csv => text += &fields.csv_row(&item),
                 }
                 remaining -= 1;
             }
@@ -192,10 +220,13 @@ impl AdminSession {
             print(&std::mem::take(&mut text)).map(|()| if is_table { !has_more } else { remaining > 0 })
         })?;
         if is_table {
-            self.print(&rows.into(), message_table)?;
+            self.print(&rows.into(), |rows| message_table(&fields, rows))?;
             if has_more && !(newest_first && limit.is_some()) {
                 eprintln!("note: there are {hint}, raise --limit, or use --format jsonl or csv");
             }
+        }
+        if has_messages && !missing_fields.is_empty() {
+            eprintln!("warning: no message has these fields: {}", missing_fields.join(", "));
         }
         warn_if_incomplete(&trimmed, "export");
         Ok(())

@@ -22,6 +22,7 @@ mod delayed;
 mod duration;
 mod erase;
 mod explain;
+mod help;
 mod history;
 mod listeners;
 mod log_level;
@@ -35,7 +36,9 @@ mod shrink;
 mod status;
 mod store;
 mod streams;
+mod subscribe;
 mod subscriptions;
+mod support_bundle;
 mod table;
 mod topics;
 mod trace;
@@ -44,6 +47,7 @@ mod users;
 mod webhooks;
 
 pub(super) use args::{BrokerArgs, Ctl};
+pub(super) use help::with_help;
 
 use super::{Failure, Settings};
 use crate::node;
@@ -112,14 +116,7 @@ fn connect_and_execute(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Resu
 fn execute_command(session: &AdminSession, command: Command) -> Result<(), Failure> {
     match command {
         Command::Status { figures } => session.show_status(figures),
-        Command::Alerts { command: Some(webhooks::Alerts::Webhook { command }), .. } => {
-            session.run_webhook_command(command.unwrap_or(webhooks::Webhook::List))
-        }
-        Command::Alerts { command: Some(webhooks::Alerts::Acknowledge { kind }), .. } => {
-            let response = session.client.call(Method::POST, &format!("/api/v1/alerts/{kind}/acknowledge"), None)?;
-            session
-                .print(&response, |response| format!("evicted dead letters acknowledged: {}\n", response["messages"]))
-        }
+        Command::Alerts { command: Some(command), .. } => session.run_alerts_command(command),
         Command::Alerts { history: false, .. } => session.show_alerts(),
         Command::Alerts { history: true, .. } => session.show_alert_history(),
         Command::Account { command } => session.run_account_command(command.unwrap_or(accounts::Account::List)),
@@ -161,7 +158,10 @@ fn execute_command(session: &AdminSession, command: Command) -> Result<(), Failu
         Command::User { command } => session.run_user_command(command.unwrap_or(users::User::List { all: false })),
         Command::Group { command } => session.run_group_command(command.unwrap_or(users::Group::List)),
         Command::Role { command } => session.run_role_command(command.unwrap_or(users::Role::List)),
-        Command::Publish { topic, message, qos, retain } => session.publish(&topic, &message, qos, retain),
+        Command::Publish { message, retain } => session.publish(message, retain),
+        Command::Subscribe(subscribe) => session.subscribe(subscribe),
+        Command::Request(request) => session.request(request),
+        Command::SupportBundle { file } => session.write_support_bundle(&file),
         Command::Acl(test) => session.test_acl(test),
         Command::Trace(trace) => trace::print_trace_events(session, &trace),
         Command::Explain { about, topic } => session.explain(about, topic),

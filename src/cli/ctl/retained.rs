@@ -1,5 +1,6 @@
-//! `nightjar ctl retained`: lists, shows, edits and deletes retained messages.
+//! `nightjar ctl retained`: lists, shows, edits and removes retained messages.
 
+use super::client::EXIT_NOT_FOUND;
 use super::item_path;
 use super::{AdminSession, path_with_query, table};
 use crate::cli::Failure;
@@ -28,16 +29,20 @@ pub(super) enum Retained {
         /// The new payload
         message: String,
     },
-    /// Delete a retained message, or all retained messages that match a filter
-    Delete {
+    /// Remove a retained message, or all retained messages that match a filter
+    #[command(alias = "delete")]
+    Remove {
         /// The topic, or a topic filter with --all
         topic: String,
-        /// Delete every retained message that matches the filter
+        /// Remove every retained message that matches the filter
         #[arg(long)]
         all: bool,
         /// Send subscribers an empty message, as if a client had deleted the retained message
         #[arg(long)]
         notify: bool,
+        /// Do not ask for confirmation in a terminal
+        #[arg(short, long)]
+        yes: bool,
     },
 }
 
@@ -61,11 +66,21 @@ impl AdminSession {
                 let response = self.client.call(Method::PUT, &path, Some(&json!({"payload": message})))?;
                 self.print(&response, |response| format!("{}\n", table::cell(&response["reason"])))
             }
-            Retained::Delete { topic, all: false, notify } => {
+            Retained::Remove { topic, all: false, .. } if nightjar_mqtt::topic::has_wildcard(&topic) => {
+                let text = "no such retained message: add --all to remove the messages that match a filter".to_owned();
+                Err(Failure::Answered { code: EXIT_NOT_FOUND, text })
+            }
+            Retained::Remove { topic, all: false, notify, .. } => {
                 let path = path_with_query(&item_path("retained", &topic, ""), &[("notify", Some(notify.to_string()))]);
                 self.delete_and_print(&path, "removed")
             }
-            Retained::Delete { topic: filter, all: true, notify } => {
+            Retained::Remove { topic: filter, all: true, notify, yes } => {
+                self.confirm_removal(
+                    yes,
+                    "retained messages",
+                    "/api/v1/retained",
+                    vec![("filter", Some(filter.clone()))],
+                )?;
                 let path = format!("/api/v1/retained?filter={}&notify={notify}", percent_encode(&filter));
                 let mut deleted = 0;
                 loop {

@@ -1,4 +1,4 @@
-//! `nightjar ctl sessions`: lists, shows and deletes persistent sessions.
+//! `nightjar ctl sessions`: lists, shows and removes persistent sessions.
 
 use super::item_path;
 use super::{AdminSession, table};
@@ -16,8 +16,9 @@ pub(super) enum Sessions {
         /// The client identifier
         client: String,
     },
-    /// Delete a session and disconnect its client. Its queued messages become dead letters
-    Delete {
+    /// Remove a session and disconnect its client; its messages become dead letters
+    #[command(alias = "delete")]
+    Remove {
         /// The client identifier
         client: String,
     },
@@ -43,7 +44,7 @@ impl AdminSession {
                 let session = self.client.call(Method::GET, &item_path("sessions", &client, ""), None)?;
                 self.print(&session, table::format_fields_with_limits)
             }
-            Sessions::Delete { client } => {
+            Sessions::Remove { client } => {
                 let path = item_path("sessions", &client, "");
                 // Take the count from the session, because a shared subscription may have the same name.
                 let queued = self.client.call(Method::GET, &path, None)?["queued"].as_u64().unwrap_or(0);

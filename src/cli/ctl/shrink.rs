@@ -15,7 +15,7 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   nightjar ctl cluster shrink 3      remove node5 and then node4 from a cluster of five
 
-The node names may differ only in their numbers.
+The node names may differ only in their numbers. \
 The command succeeds without a change if the cluster is small enough, or if the node is not in a cluster.";
 
 const STATUS_PATH: &str = "/api/v1/cluster";

@@ -7,12 +7,6 @@ use hyper::Method;
 use nightjar_telemetry::percent_encode;
 use serde_json::{Value, json};
 
-pub(super) const EXAMPLES: &str = "\
-Examples:
-  nightjar ctl stream set plant --topic 'plant/#' --max-age 7d --max-bytes 2GiB
-  nightjar ctl history 'plant/+/temperature' --from -12h --to -8h
-  mosquitto_sub -v -t '$history/plant@-1h/#'";
-
 const STREAMS_PATH: &str = "/api/v1/streams";
 const STREAM_COLUMNS: &[(&str, &str)] = &[
     ("NAME", "/name"),
@@ -60,7 +54,7 @@ pub(super) enum Stream {
         /// The stream's name
         name: String,
         /// Do not ask for confirmation
-        #[arg(long)]
+        #[arg(short, long)]
         yes: bool,
     },
     /// Remove a stream and delete its messages
@@ -69,7 +63,7 @@ pub(super) enum Stream {
         /// The stream's name
         name: String,
         /// Do not ask for confirmation
-        #[arg(long)]
+        #[arg(short, long)]
         yes: bool,
     },
 }
@@ -90,6 +84,7 @@ fn stream_table(streams: &[Value]) -> String {
     let with_age = |stream: &Value| {
         let mut row = stream.clone();
         row["max_age"] = format_age(&stream["max_age_seconds"]).into();
+        row["max_bytes"] = stream["max_bytes"].as_u64().map(table::format_size).into();
         row
     };
     let note = |stream: &Value| {

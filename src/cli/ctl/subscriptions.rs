@@ -15,7 +15,7 @@ pub(super) enum Subscriptions {
         #[arg(long)]
         topic: Option<String>,
         /// Query all nodes, even with --json; fail if a node does not respond
-        #[arg(long)]
+        #[arg(long = "all-nodes", alias = "all")]
         all: bool,
     },
 }

@@ -1,10 +1,36 @@
 //! Formats responses for the terminal, as aligned tables or as lines of names and values.
 
-use nightjar_telemetry::escape;
+use nightjar_base::internal::SIZE_UNITS;
+use nightjar_telemetry::escape_whole;
 use serde_json::Value;
+use std::io::IsTerminal as _;
 
 /// Maximum width of a cell.
 const MAX_CELL_CHARS: usize = 60;
+
+/// Longer text is cut.
+const MAX_TEXT_CHARS: usize = 200;
+
+/// Returns text as it is, or quoted and escaped if it has control or invisible characters.
+pub(super) fn one_line(text: &str) -> String {
+    let escaped = escape_whole(text).to_string();
+    let has_only_visible_escapes = escaped.len() == text.len() + text.matches(['"', '\\']).count() + 2;
+    if has_only_visible_escapes { text.to_owned() } else { escaped }
+}
+
+/// Formats the value of the field `name`. People see rounded sizes, and programs the exact number of bytes.
+fn field_cell(name: &str, value: &Value) -> String {
+    let is_size = name.trim_end_matches(" (limit)").ends_with("bytes") && std::io::stdout().is_terminal();
+    value.as_u64().filter(|_| is_size).map_or_else(|| cell(value), format_size)
+}
+
+pub(super) fn format_size(bytes: u64) -> String {
+    match SIZE_UNITS[..4].iter().find(|(_, factor)| bytes >= *factor) {
+        Some((unit, factor)) if bytes.is_multiple_of(*factor) => format!("{}{unit}", bytes / factor),
+        Some((unit, factor)) => format!("{:.1}{unit}", bytes as f64 / *factor as f64),
+        None => bytes.to_string(),
+    }
+}
 
 /// Formats a JSON value as one line without control characters.
 pub(super) fn cell(value: &Value) -> String {
@@ -14,15 +40,10 @@ pub(super) fn cell(value: &Value) -> String {
         Value::Bool(false) => "no".to_owned(),
         Value::String(text) if text.is_empty() => "-".to_owned(),
         Value::Array(list) if list.is_empty() => "-".to_owned(),
-        Value::String(text) => {
-            // Quotes are only kept if the text has characters that need escapes.
-            let escaped = escape(text).to_string();
-            if escaped.strip_prefix('"').and_then(|inner| inner.strip_suffix('"')) == Some(text) {
-                text.clone()
-            } else {
-                escaped
-            }
-        }
+        Value::String(text) => match text.char_indices().nth(MAX_TEXT_CHARS) {
+            Some((end, _)) => format!("{}... ({} bytes)", one_line(&text[..end]), text.len()),
+            None => one_line(text),
+        },
         Value::Array(list) => list.iter().map(cell).collect::<Vec<_>>().join(", "),
         Value::Object(_) => value.to_string(),
         Value::Number(number) => number.to_string(),
@@ -44,7 +65,7 @@ fn truncate_cell(text: String) -> String {
 
 /// A table of `items`. Each column has a heading and the JSON pointer of its value.
 pub(super) fn table(columns: &[(&str, &str)], items: &[Value]) -> String {
-    let get = |item: &Value, key: &str| truncate_cell(cell(item.pointer(key).unwrap_or(&Value::Null)));
+    let get = |item: &Value, key: &str| truncate_cell(field_cell(key, item.pointer(key).unwrap_or(&Value::Null)));
     let heading = columns.iter().map(|(heading, _)| (*heading).to_owned()).collect();
     let rows: Vec<Vec<String>> = std::iter::once(heading)
         .chain(items.iter().map(|item| columns.iter().map(|(_, key)| get(item, key)).collect()))
@@ -97,7 +118,7 @@ fn flatten_json_fields(prefix: &str, value: &Value, flat: &mut Vec<(String, Stri
                 .enumerate()
                 .for_each(|(index, value)| flatten_json_fields(&name(&(index + 1).to_string()), value, flat));
         }
-        other => flat.push((prefix.to_owned(), cell(other))),
+        other => flat.push((prefix.to_owned(), field_cell(prefix, other))),
     }
 }
 
@@ -115,6 +136,13 @@ mod tests {
         assert!(!text.contains('\u{1b}') && lines[2].ends_with("-  yes"), "{text}");
         let column = lines[0].find(" N ").expect("a column") + 1;
         assert_eq!(&lines[1][column..=column], "1");
+    }
+
+    #[test]
+    fn json_is_shown_without_escapes_and_sizes_with_units() {
+        assert_eq!(cell(&json!(r#"{"a": "b\n"}"#)), r#"{"a": "b\n"}"#);
+        assert_eq!(cell(&json!("\"a\"\n")), r#""\"a\"\u{a}""#);
+        assert_eq!([1_023, 1_536, 1 << 30].map(format_size), ["1023", "1.5KiB", "1GiB"]);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use super::{AdminSession, report_missing_nodes, table};
 use crate::cli::Failure;
 use hyper::Method;
+use nightjar_mqtt::topic;
 use nightjar_telemetry::percent_encode;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -12,6 +13,10 @@ const SAMPLE_PERIOD: Duration = Duration::from_secs(3);
 
 impl AdminSession {
     pub(super) fn show_topics(&self, under: Option<String>) -> Result<(), Failure> {
+        if let Some(filter) = under.as_deref().filter(|under| topic::has_wildcard(under)) {
+            topic::validate_filter(filter)
+                .map_err(|error| Failure::Input(format!("invalid topic filter: {error}").into()))?;
+        }
         let under = under.map(|under| format!("&under={}", percent_encode(&under))).unwrap_or_default();
         let path = format!("/api/v1/topics?limit=1000{under}");
         self.client.call(Method::GET, &path, None)?;

@@ -1,10 +1,10 @@
 //! `nightjar ctl trace`: streams live events.
 
 use super::AdminSession;
-use super::client::EXIT_UNREACHABLE;
+use super::client::{EXIT_UNREACHABLE, StreamRequest};
 use super::duration::parse_duration;
 use super::table::{cell, strip_control_characters};
-use crate::cli::Failure;
+use crate::cli::{Failure, print_while_open};
 use clap::{ArgGroup, Args};
 use nightjar_telemetry::percent_encode;
 use serde_json::Value;
@@ -27,7 +27,7 @@ pub(super) struct Trace {
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
     span: Option<Duration>,
     /// Trace all nodes, even with --json; fail if a node does not respond
-    #[arg(long)]
+    #[arg(long = "all-nodes", alias = "all")]
     all: bool,
 }
 
@@ -43,12 +43,12 @@ pub(super) fn print_trace_events(session: &AdminSession, trace: &Trace) -> Resul
     let cluster = if has_named_node { None } else { session.cluster_status() };
     let mut queried_node = cluster.map(|status| cell(&status["name"]));
     if let Some(name) = queried_node.take_if(|_| session.json && !trace.all) {
-        eprintln!("note: tracing on node {name} only; use --all for all nodes");
+        eprintln!("note: tracing on node {name} only; use --all-nodes for all nodes");
     } else if queried_node.is_some() {
         path += "&nodes=all";
     }
     let mut is_complete = true;
-    session.client.read_lines(&path, |line| {
+    session.client.read_lines(StreamRequest { path: &path, body: None, span: None }, |line| {
         let event: Value = serde_json::from_str(line).unwrap_or_default();
         // An older release ignores `nodes=all`. The first line of its response then has no `node` field.
         if let Some(name) = queried_node.take().filter(|_| event["node"].is_null()) {
@@ -56,7 +56,7 @@ pub(super) fn print_trace_events(session: &AdminSession, trace: &Trace) -> Resul
             is_complete = false;
         }
         is_complete &= event["event"] != "not_tracing";
-        if session.json { crate::cli::print(&format!("{line}\n")) } else { print_event(&event) }
+        if session.json { print_while_open(&format!("{line}\n")) } else { print_event(&event) }
     })?;
     if !is_complete && (trace.all || has_named_node) {
         return Err(Failure::Answered { code: EXIT_UNREACHABLE, text: "the trace is incomplete".into() });
@@ -64,18 +64,18 @@ pub(super) fn print_trace_events(session: &AdminSession, trace: &Trace) -> Resul
     Ok(())
 }
 
-fn print_event(event: &Value) -> Result<(), Failure> {
+fn print_event(event: &Value) -> Result<bool, Failure> {
     let node = cell(&event["node"]);
     match event["event"].as_str() {
         Some("tracing") => eprintln!("note: tracing on node {node}"),
         Some("not_tracing") => {
             eprintln!("warning: not tracing on node {node}, which {}", strip_control_characters(&event["detail"]))
         }
-        Some(_) => return crate::cli::print(&format_event(event)),
+        Some(_) => return print_while_open(&format_event(event)),
         // An empty line keeps the connection alive.
         None => {}
     }
-    Ok(())
+    Ok(true)
 }
 
 fn format_event(event: &Value) -> String {

@@ -9,11 +9,6 @@ use nightjar_telemetry::percent_encode;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
-const EXAMPLES: &str = "\
-Examples:
-  nightjar ctl alerts webhook set chat https://hooks.slack.com/services/T0/B0/XXXX --format slack
-  nightjar ctl alerts webhook set phone https://ntfy.sh/my-secret-topic --format ntfy --severity critical";
-
 const WEBHOOKS_PATH: &str = "/api/v1/alert-webhooks";
 const WEBHOOK_COLUMNS: &[(&str, &str)] = &[
     ("NAME", "/name"),
@@ -28,7 +23,7 @@ const WEBHOOK_COLUMNS: &[(&str, &str)] = &[
 #[derive(Debug, Subcommand)]
 pub(super) enum Alerts {
     /// List and manage the webhooks that are notified when an alert begins or clears
-    #[command(after_help = EXAMPLES, visible_alias = "webhooks")]
+    #[command(alias = "webhooks")]
     Webhook {
         #[command(subcommand)]
         command: Option<Webhook>,
@@ -88,7 +83,19 @@ fn webhook_path(name: &str) -> String {
 }
 
 impl AdminSession {
-    pub(super) fn run_webhook_command(&self, command: Webhook) -> Result<(), Failure> {
+    pub(super) fn run_alerts_command(&self, command: Alerts) -> Result<(), Failure> {
+        match command {
+            Alerts::Webhook { command } => self.run_webhook_command(command.unwrap_or(Webhook::List)),
+            Alerts::Acknowledge { kind } => {
+                let response = self.client.call(Method::POST, &format!("/api/v1/alerts/{kind}/acknowledge"), None)?;
+                self.print(&response, |response| {
+                    format!("evicted dead letters acknowledged: {}\n", response["messages"])
+                })
+            }
+        }
+    }
+
+    fn run_webhook_command(&self, command: Webhook) -> Result<(), Failure> {
         match command {
             Webhook::List => self.fetch_and_print_list(WEBHOOKS_PATH, WEBHOOK_COLUMNS),
             Webhook::Set { name, destination, format, body: expression, severity, authorization_file, no_test } => {

@@ -28,7 +28,7 @@ Examples:
   nightjar store export --backup nightjar.backup --client gateway-01 > gateway.jsonl
   nightjar store export --backup nightjar.backup --stream plant > history.jsonl
 
-Stop the broker before exporting its data directory. Unreadable data is reported in lines of type `damage`.
+Stop the broker before exporting its data directory. Unreadable data is reported in lines of type `damage`. \
 An export does not include users, roles or bridge settings. Use a backup to save those.";
 
 pub(super) const IMPORT_EXAMPLES: &str = "\
@@ -36,12 +36,12 @@ Examples:
   nightjar store import everything.jsonl --data /srv/nightjar
   nightjar store import everything.jsonl --data /srv/nightjar --client gateway-01 --merge
   zcat everything.jsonl.gz | nightjar store import - --data /srv/nightjar
-  nightjar store import sensors.jsonl --to mqtts://broker.example.org --user ann --password-file password
+  nightjar store import sensors.jsonl --to mqtts://hub.example --user ann --password-file password
 
 An import into a data directory is atomic. Repeating an import adds no message that is still there.
 
-Without --merge, imported retained messages and sessions replace existing ones. The command lists the replaced
-topics, and the messages of replaced queues become dead letters. With --merge and --to, every retained message
+Without --merge, imported retained messages and sessions replace existing ones. The command lists the replaced \
+topics, and the messages of replaced queues become dead letters. With --merge and --to, every retained message \
 on the server counts as newer, and the user needs permission to read the topics.
 
 Piped input is first copied to a temporary file on the file system of the data directory, or in $TMPDIR with --to.";

@@ -17,8 +17,8 @@ Examples:
   nightjar store restore nightjar.backup --data /srv/copy --pause-bridges
   ssh broker1 nightjar ctl backup - | nightjar store restore - --data /var/lib/nightjar
 
-The whole backup is verified before anything is written. The data directory must be empty or belong to an
-unused broker. After the restore, start the broker. To restore a cluster, start this node first and then start
+The whole backup is verified before anything is written. The data directory must be empty or belong to an \
+unused broker. After the restore, start the broker. To restore a cluster, start this node first and then start \
 the other nodes with empty data directories.
 
 A piped backup is first copied to a temporary file on the file system of the data directory.";

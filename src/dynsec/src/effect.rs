@@ -65,7 +65,7 @@ impl State {
             Command::AddAcl(name, Ok(acl)) if *refusal == Refusal::ACL_EXISTS => {
                 let role = self.roles.get(name)?;
                 let existing = &role.acls[role.find_acl_index(acl.kind, &acl.topic)?];
-                let fix = if existing == acl { "" } else { "; remove that ACL first (`role forget`)" };
+                let fix = if existing == acl { "" } else { "; remove that ACL first (`role remove-acl`)" };
                 Some(format!("role {name} already has `{existing}`{fix}"))
             }
             Command::RemoveAcl(name, Ok(spec)) if refusal.kind == RefusalKind::Missing => {

@@ -104,7 +104,7 @@ impl State {
             } else if first.kind != acl.kind || first.priority >= HIGHEST_PRIORITY {
                 "; no priority overrides that ACL, so remove it".to_owned()
             } else {
-                format!("; remove the new ACL (`role forget`) and add it with --priority {}", first.priority + 1)
+                format!("; remove the new ACL (`role remove-acl`) and add it with --priority {}", first.priority + 1)
             };
             effect.no_effect = Some(format!("the ACL is stored, but `{first}` of role {name} matches first{fix}"));
             return;

@@ -32,7 +32,7 @@ pub(in crate::cli::ctl) struct EnableOptions {
     #[arg(long)]
     dry_run: bool,
     /// Do not ask for confirmation; implied without a terminal
-    #[arg(long)]
+    #[arg(short, long)]
     yes: bool,
 }
 

@@ -5,12 +5,6 @@ use crate::cli::Failure;
 use clap::Subcommand;
 use serde_json::json;
 
-pub(in crate::cli::ctl) const GROUP_EXAMPLES: &str = "\
-Examples:
-  nightjar ctl group add plant7 --role device
-  nightjar ctl group join plant7 pump7
-  nightjar ctl group anonymous guests                set the group for anonymous clients";
-
 #[derive(Debug, Subcommand)]
 pub(in crate::cli::ctl) enum Group {
     /// List groups (the default command)
@@ -29,6 +23,7 @@ pub(in crate::cli::ctl) enum Group {
         role: Vec<Assignment>,
     },
     /// Remove a group without deleting its users
+    #[command(alias = "delete")]
     Remove {
         /// The group name
         name: String,

@@ -6,9 +6,9 @@ mod import_csv;
 mod role;
 mod user;
 
-pub(super) use group::{GROUP_EXAMPLES, Group};
-pub(super) use role::{ROLE_EXAMPLES, Role};
-pub(super) use user::{USER_EXAMPLES, User};
+pub(super) use group::Group;
+pub(super) use role::{ROLE_NOTES, Role};
+pub(super) use user::{USER_NOTES, User};
 
 use super::{AdminSession, table};
 use crate::cli::Failure;
@@ -135,11 +135,15 @@ fn labelled_lines(label: &str, sentences: &Value) -> impl Iterator<Item = String
 }
 
 /// The error message in one command's response. The broker keeps mosquitto's error texts for compatibility, so the
-/// misleading "Internal error" for a duplicate role is replaced here.
+/// misleading "Internal error" for a duplicate role, and "Client" for a user, are replaced here.
 fn command_error_message(entry: &Value) -> Option<String> {
     let error = entry["error"].as_str()?;
     let is_duplicate_role = error == "Internal error" && entry["command"] == "addClientRole";
-    Some(if is_duplicate_role { "the user already has this role".to_owned() } else { error.to_owned() })
+    Some(if is_duplicate_role {
+        "the user already has this role".to_owned()
+    } else {
+        error.replace("Client not found", "User not found")
+    })
 }
 
 #[cfg(test)]

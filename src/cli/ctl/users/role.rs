@@ -6,14 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
 use serde_json::{Value, json};
 
-pub(in crate::cli::ctl) const ROLE_EXAMPLES: &str = "\
-Examples:
-  nightjar ctl role add device
-  nightjar ctl role allow device publish 'plant/%u/#'
-  nightjar ctl role allow device subscribe,receive 'commands/%u'
-  nightjar ctl role deny device receive 'plant/+/secret' --priority 10
-  nightjar ctl role default subscribe deny
-
+pub(in crate::cli::ctl) const ROLE_NOTES: &str = "\
 In a topic filter, %u is the user name and %c is the client identifier. Each must be a whole topic level.";
 
 /// A client action that an ACL controls.
@@ -45,6 +38,19 @@ impl Action {
             Self::Unsubscribe => "unsubscribe",
         }
     }
+}
+
+/// Replaces mosquitto's names of ACL types with the actions that the commands take.
+fn with_action_names(acls: &Value) -> Vec<Value> {
+    let mut acls = acls.as_array().cloned().unwrap_or_default();
+    for kind in acls.iter_mut().map(|acl| &mut acl["acltype"]) {
+        *kind = match kind.as_str().unwrap_or_default() {
+            "publishClientSend" => "publish".into(),
+            "publishClientReceive" => "receive".into(),
+            other => other.replace("Pattern", "").replace("Literal", "-literal").into(),
+        };
+    }
+    acls
 }
 
 /// An ACL of a role.
@@ -92,11 +98,12 @@ pub(in crate::cli::ctl) enum Role {
         name: String,
     },
     /// Remove a role and revoke it from all users and groups
+    #[command(alias = "delete")]
     Remove {
         /// The role name
         name: String,
     },
-    /// Add an allow ACL; the first match decides, in order of priority and then of creation
+    /// Add an allow ACL; the first match by priority, and then by creation, decides
     Allow {
         #[command(flatten)]
         acl: Acl,
@@ -113,7 +120,8 @@ pub(in crate::cli::ctl) enum Role {
         priority: Option<i32>,
     },
     /// Remove an ACL
-    Forget {
+    #[command(aliases = ["forget", "delete-acl"])]
+    RemoveAcl {
         #[command(flatten)]
         acl: Acl,
     },
@@ -148,18 +156,16 @@ impl AdminSession {
             Role::Show { name } => {
                 let response = self.client.call(Method::GET, &dynsec_object_path("roles", &name), None)?;
                 self.print(&response, |response| {
-                    let acls = response["acls"].as_array().map_or(&[][..], Vec::as_slice);
-                    table::table(
-                        &[("TYPE", "/acltype"), ("ALLOW", "/allow"), ("TOPIC", "/topic"), ("PRIORITY", "/priority")],
-                        acls,
-                    )
+                    let columns =
+                        [("ACTION", "/acltype"), ("ALLOW", "/allow"), ("TOPIC", "/topic"), ("PRIORITY", "/priority")];
+                    table::table(&columns, &with_action_names(&response["acls"]))
                 })
             }
             Role::Add { name } => self.run_dynsec_command("createRole", json!({"rolename": name}), "added"),
             Role::Remove { name } => self.run_dynsec_command("deleteRole", json!({"rolename": name}), "removed"),
             Role::Allow { acl, priority } => add(acl, true, priority, "allowed"),
             Role::Deny { acl, priority } => add(acl, false, priority, "denied"),
-            Role::Forget { acl } => self.run_dynsec_commands(acl.commands("removeRoleACL"), "removed"),
+            Role::RemoveAcl { acl } => self.run_dynsec_commands(acl.commands("removeRoleACL"), "removed"),
             Role::Default { action: Some(action), access } => {
                 let allow = access.as_deref() == Some("allow");
                 let acls = json!([{"acltype": action.default_access_type(), "allow": allow}]);
@@ -169,10 +175,7 @@ impl AdminSession {
                 let request = json!({"commands": [{"command": "getDefaultACLAccess"}]});
                 let response = self.client.call(Method::POST, "/api/v1/dynsec", Some(&request))?;
                 self.print(&response["responses"][0]["data"]["acls"], |acls| {
-                    table::table(
-                        &[("TYPE", "/acltype"), ("ALLOW", "/allow")],
-                        acls.as_array().map_or(&[], Vec::as_slice),
-                    )
+                    table::table(&[("ACTION", "/acltype"), ("ALLOW", "/allow")], &with_action_names(acls))
                 })
             }
         }

@@ -6,24 +6,17 @@ use super::{
     AdminSession, Assignment, assignments_to_json, dynsec_object_path, labelled_lines, parse_assignment, with_priority,
 };
 use crate::cli::ctl::client::EXIT_NOT_FOUND;
+use crate::cli::ctl::duration::{end_of, parse_duration};
 use crate::cli::passwd::PasswordSource;
 use crate::cli::{Failure, input_path_parser};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Map, Value, json};
 use std::path::PathBuf;
+use std::time::Duration;
 
-pub(in crate::cli::ctl) const USER_EXAMPLES: &str = "\
-Examples:
-  nightjar ctl user init admin                       enable dynamic security with a first administrator
-  nightjar ctl user init admin --dry-run             show who would lose access
-  nightjar ctl user add pump7 --role device --client-id pump7
-  nightjar ctl user add guest --role reader --until 2027-01-31
-  nightjar ctl user disable pump7
-  nightjar ctl user import-csv devices.csv --role device --generate-passwords passwords.csv
-  nightjar ctl user import /etc/mosquitto/dynamic-security.json
-
-When the command returns, the change is durable and applies on every node that serves clients.
+pub(in crate::cli::ctl) const USER_NOTES: &str = "\
+When the command returns, the change is durable and applies on every node that serves clients. \
 Affected clients are disconnected.";
 
 #[derive(Debug, Subcommand)]
@@ -109,6 +102,7 @@ pub(in crate::cli::ctl) enum User {
         role: String,
     },
     /// Remove a user and the user's sessions. Their queued messages become dead letters
+    #[command(alias = "delete")]
     Remove {
         /// The user name
         name: String,
@@ -145,6 +139,9 @@ pub(in crate::cli::ctl) struct UserDetails {
     /// The expiry time, such as 2027-01-31 or 2027-01-31T12:00:00Z; "" for no expiry
     #[arg(long, value_name = "DATE")]
     until: Option<String>,
+    /// Expire after this time, such as 12h or 90d
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration, conflicts_with = "until")]
+    lifetime: Option<Duration>,
     /// The display name
     #[arg(long, value_name = "TEXT")]
     text: Option<String>,
@@ -152,7 +149,11 @@ pub(in crate::cli::ctl) struct UserDetails {
 
 impl UserDetails {
     fn into_fields(self) -> Map<String, Value> {
-        let texts = [("clientid", self.client_id), ("expires", self.until), ("textname", self.text)];
+        let texts = [
+            ("clientid", self.client_id),
+            ("expires", self.until.or(self.lifetime.map(end_of))),
+            ("textname", self.text),
+        ];
         let mut fields: Map<String, Value> =
             texts.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?.into()))).collect();
         for (list, field, assigned) in [("roles", "rolename", self.role), ("groups", "groupname", self.group)] {
