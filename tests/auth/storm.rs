@@ -1,4 +1,4 @@
-//! A fleet reconnects at once. docs/dev/measurements.md has the results of the benchmark.
+//! A fleet reconnects at once. docs/measurements.md has the results of the benchmark.
 
 use crate::sql::{SALTED_HASH, Server, connect, wait_for_service_alert};
 use crate::support::slapd::Slapd;
@@ -122,7 +122,7 @@ fn measure(auth: &str, count: usize, mut during: impl FnMut()) -> (Duration, Dur
 }
 
 #[test]
-#[ignore = "a benchmark: see docs/dev/measurements.md"]
+#[ignore = "a benchmark: see docs/measurements.md"]
 fn ten_thousand_devices() {
     const COUNT: usize = 10_000;
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);

@@ -70,7 +70,7 @@ pub(crate) fn home_assistant(reader: &ManualReader) {
     reader.shell.start("mosquitto_pub -u homeassistant -P wrong -t a -n").expect_output("Refused");
     reader.shell.retry_until_success("nightjar ctl explain homeassistant | grep 'wrong user name or password'");
 
-    reader.run_block("sh sudo nightjar ctl retained delete");
+    reader.run_block("sh sudo nightjar ctl retained remove");
     subscriber.expect_output(&format!("{DISCOVERY_TOPIC} (null)"));
     let remaining = reader.shell.run("nightjar ctl retained");
     assert!(remaining.contains(OTHER_DISCOVERY_TOPIC) && !remaining.contains(DISCOVERY_TOPIC), "{remaining}");

@@ -11,31 +11,6 @@ pub(crate) fn api(reader: &ManualReader) {
     reader.run_command("nightjar ctl sessions show lamp");
 }
 
-pub(crate) fn backup(reader: &ManualReader) {
-    let old = reader.run_command("nightjar serve --data old");
-    reader.run_command("mosquitto_sub -i gateway-01 -c -q 1 -t orders -E").expect_success();
-    reader.run_command("mosquitto_pub -q 1 -t orders -m chairs && mosquitto_pub -q 1 -r -t sensors/1 -m 21.5");
-    reader.run_command("nightjar ctl --data old backup nightjar.backup");
-    reader.shell.stop(&old);
-
-    let serve = "nightjar serve --data /var/lib/nightjar";
-    let mut service = reader.run_command(serve);
-    for step in reader.take_block("sh sudo systemctl stop").steps() {
-        match &*step.command {
-            "sudo systemctl stop nightjar" => reader.shell.stop(&service),
-            "sudo systemctl start nightjar" => service = reader.run_command(serve),
-            command => drop(reader.run_command(command)),
-        }
-    }
-    reader.run_command("nightjar ctl --data /var/lib/nightjar retained show sensors/1").expect_output("21.5");
-    reader.shell.stop(&service);
-
-    reader.run_command("nightjar serve");
-    reader.run_block("sh nightjar store export");
-    reader.run_command("nightjar ctl retained show sensors/1").expect_output("21.5");
-    reader.run_command("nightjar store export --data new").expect_output("chairs");
-}
-
 pub(crate) fn backup_format(reader: &ManualReader) {
     let lines = reader.take_block("json").text;
     reader.shell.write("lines.jsonl", &lines);
@@ -129,13 +104,4 @@ pub(crate) fn sys_topics(reader: &ManualReader) {
     reader.run_block("sh mosquitto_sub")[0].expect_output("$SYS/broker/version");
     reader.run_command("mosquitto_sub -i press-1 -t commands");
     reader.run_block("console $ mosquitto_sub");
-}
-
-pub(crate) fn troubleshooting(reader: &ManualReader) {
-    reader.run_command("nightjar serve");
-    reader.run_command("mosquitto_sub -i CLIENT -t TOPIC");
-    reader.run_command("mosquitto_sub -i NAME -t other");
-    for step in reader.take_block("sh nightjar ctl status").steps() {
-        reader.run_command(&step.command.replace("--for 30s", "--for 1s"));
-    }
 }

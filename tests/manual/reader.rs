@@ -41,6 +41,10 @@ impl ManualReader {
             return self.run_command(&step.command);
         }
         let job = self.start(&step.command);
+        // This pattern matches before the command has done anything.
+        if step.output.trim() == "…" {
+            job.wait();
+        }
         job.wait_for_output(&step.output, |output| {
             matches_pattern(step.output.trim_end(), without_debug_lines(output).trim_end())
         });

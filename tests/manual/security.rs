@@ -195,6 +195,8 @@ pub(crate) fn diagnose(reader: &ManualReader) {
         reader.run_command(&step.command.replace("--for 30s", "--for 1s"));
     }
     reader.run_block("console $ mosquitto_pub");
+    reader.run_block("sh nightjar ctl support-bundle");
+    reader.run_command("cat nightjar-support.json").expect_output("password_file");
 }
 
 pub(crate) fn tls(reader: &ManualReader) {

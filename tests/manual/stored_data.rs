@@ -1,6 +1,8 @@
 //! The pages about backing up, moving and deleting stored data.
 
 use crate::reader::ManualReader;
+use crate::support::need;
+use std::process::Command;
 
 /// Stores a queued message for `gateway-01` and a retained message. `login` has the clients' options for logging in.
 fn store_messages(reader: &ManualReader, login: &str) {
@@ -22,7 +24,7 @@ pub(crate) fn backup(reader: &ManualReader) {
     reader.run_block("console $ sudo nightjar ctl backup")[0].expect_success();
     reader.run_command("stat -c %a nightjar.backup nightjar-config.tar.gz | paste -s").expect_output("600\t600");
 
-    reader.run_command("nightjar ctl retained delete sensors/1 && rm /etc/nightjar/*");
+    reader.run_command("nightjar ctl retained remove sensors/1 && rm /etc/nightjar/*");
     for step in reader.take_block("console $ sudo systemctl stop").steps() {
         match &*step.command {
             "sudo systemctl stop nightjar" => reader.shell.stop(&service),
@@ -35,6 +37,25 @@ pub(crate) fn backup(reader: &ManualReader) {
         .run_command(&format!("timeout 10 mosquitto_sub {login} -i gateway-01 -c -q 1 -t orders -C 1"))
         .expect_output("chairs");
     reader.shell.start("mosquitto_pub -u ann -P wrong -t orders -n").expect_output("Connection Refused");
+    reader.shell.stop(&service);
+    copy_off_site(reader);
+}
+
+fn copy_off_site(reader: &ManualReader) {
+    need("rclone", Command::new("rclone").arg("version").output().is_ok());
+    reader.shell.write("schedule.toml", &reader.take_block("toml [backup]").text);
+    reader.run_command("cat schedule.toml >> /etc/nightjar/nightjar.toml && mkdir remote");
+    reader
+        .run_command("nightjar serve --config /etc/nightjar/nightjar.toml")
+        .expect_output("scheduled backup completed");
+    reader.shell.start("rclone serve webdav remote --addr 127.0.0.1:8080").expect_output("Server started");
+    reader.run_command("rclone config create storage webdav url=http://127.0.0.1:8080");
+    reader.run_block("sh sudo rclone config");
+    reader.run_command(reader.take_block("text 30 4").text.split_once(" root ").unwrap().1);
+    reader.run_command("! grep -r -e sensors/1 -e password_file remote");
+    let restore = reader.take_block("sh sudo rclone copy").text.replace("sudo ", "");
+    reader.run_command(&restore).expect_output("1 retained message");
+    reader.run_command("diff -r restored/config /etc/nightjar");
 }
 
 pub(crate) fn export_and_import(reader: &ManualReader) {

@@ -22,6 +22,8 @@ pub(crate) fn record_and_replay(reader: &ManualReader) {
     reader.run_block("console $ nightjar ctl history");
     reader.run_block("sh nightjar ctl history")[1].expect_output("plant/7/temperature");
     reader.run_block("console $ curl");
+    reader.run_block("console $ nightjar ctl publish");
+    reader.run_block("console $ nightjar ctl api-key");
     reader.run_command("mosquitto_pub -q 1 -r -t plant/9/temperature -m 20");
     reader.run_block("console $ nightjar ctl erase");
     reader.shell.stop(&broker);

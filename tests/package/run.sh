@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs Nightjar in every way that docs/install.md names, each time sends a message, and looks whether anything is left.
 #
-#   tests/package/run.sh [source|archive|deb|container|arm64|git|crate]...     all of them if none is named
+#   tests/package/run.sh [source|archive|deb|container|arm64|git]...     all of them if none is named
 #
 # PROFILE=release builds the packages quickly, PROGRAM=FILE not at all. `deb` needs root and a machine that it may install on.
 # `container` needs root for machines of its own with systemd; DEBIAN=FOLDER keeps their files for the next run. `arm64` needs
@@ -74,20 +74,6 @@ try_git() {
     sends_a_message "$work/git/bin/$program" --data "$work/data-git"
 }
 
-# What would be uploaded: every crate packed, unpacked elsewhere, and built from there alone.
-try_crate() {
-    cargo package --quiet --workspace --no-verify --allow-dirty --target-dir "$work/crates"
-    mkdir "$work/unpacked"
-    patches=()
-    for crate in "$work"/crates/package/nightjar*-"$version".crate; do
-        tar -C "$work/unpacked" -xzf "$crate"
-        name=$(basename "$crate" "-$version.crate")
-        [ "$name" = nightjar ] || patches+=(--config "patch.crates-io.$name.path='$work/unpacked/$name-$version'")
-    done
-    cargo install --quiet --path "$work/unpacked/nightjar-$version" --root "$work/crate" "${patches[@]}"
-    sends_a_message "$work/crate/bin/nightjar" serve --data "$work/data-crate"
-}
-
 try_deb() {
     deploy/package.sh amd64
     policy=/usr/sbin/policy-rc.d
@@ -153,7 +139,7 @@ try_container() {
     python3 -B tests/package/manual.py "$root" "$packages/nightjar_$version-1_amd64.deb"
 }
 
-for way in "${@:-source archive deb container arm64 git crate}"; do
+for way in "${@:-source archive deb container arm64 git}"; do
     for one in $way; do
         begun=$SECONDS
         "try_$one"

@@ -268,7 +268,7 @@ mod tests {
         answered
     }
 
-    /// docs/dev/authentication.md states the limits that this test asserts, rounded up.
+    /// docs/authentication.md states the limits that this test asserts, rounded up.
     #[test]
     fn guesses_per_hour_are_bounded() {
         let one_client = |_| ("client".to_owned(), "ann".to_owned());

@@ -145,7 +145,7 @@ fn check_delivery_order(
 
 /// Whether it is legitimate that the message `older` arrived after the same publisher's message number `newer`. A node
 /// may have skipped `older` as expired. If that node is lost, the next one must assume that both were sent, and repeats
-/// `older` (see docs/dev/delivery.md).
+/// `older` (see docs/durability.md).
 fn may_have_been_skipped(client: &ClientRecord, older: Publication, message: &PublishedMessage, newer: u64) -> bool {
     let (Some(late), Some(early)) = (client.arrivals.get(&older), client.arrivals.get(&(older.0, newer))) else {
         return false;

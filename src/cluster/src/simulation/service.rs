@@ -1,4 +1,4 @@
-//! Checks that clients can connect, subscribe and publish in time during a lasting fault, as docs/dev/failover.md
+//! Checks that clients can connect, subscribe and publish in time during a lasting fault, as docs/failover.md
 //! states. Sessions of offline clients must still exist afterwards, with their messages.
 
 use super::node::SimulatedNode;
