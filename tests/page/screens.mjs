@@ -157,9 +157,9 @@ async function clientsScreen() {
   check('no row has a dangerous button', (await page.locator('table .danger').count()) === 0);
   const { csv } = await page.evaluate(async () => {
     const module = await import(new URL('page/csv.js', document.baseURI));
-    return { csv: module.csv(['a', 'b'], [{ a: '=1+1', b: -3 }, { a: 'x,"y"', b: '@SUM' }, { a: '+49', b: null }, { a: 'x;=1', b: ' =1' }]) };
+    return { csv: module.csv(['a', 'b'], [{ a: '=1+1', b: -3 }, { a: 'x,"y"', b: '@SUM' }, { a: '+49', b: null }, { a: 'x;=1', b: ' =1' }, { a: '-3.5', b: '-3,5' }]) };
   });
-  equal('names are no formulas', csv, "a,b\r\n'=1+1,-3\r\n\"x,\"\"y\"\"\",'@SUM\r\n'+49,\r\n\"x;'=1\",' =1\r\n");
+  equal('names are no formulas', csv, "a,b\r\n'=1+1,-3\r\n\"x,\"\"y\"\"\",'@SUM\r\n'+49,\r\n\"x;'=1\",' =1\r\n-3.5,\"-3,5\"\r\n");
   await context.grantPermissions(['clipboard-read', 'clipboard-write']);
   await page.getByRole('button', { name: 'Copy as CSV' }).click();
   await page.getByText('Copied 10 rows.').waitFor();

@@ -5,9 +5,12 @@
 use crate::model::message::is_plain_text;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nightjar_base::internal::parse_json_payload;
+use nightjar_base::internal::{parse_json_payload, parse_json_payload_with};
 use nightjar_telemetry::csv_line;
 use serde_json::Value;
+use serde_json::value::RawValue;
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
 
 const MAX_FIELDS: usize = 64;
 /// The CSV columns without a selection of fields.
@@ -36,10 +39,25 @@ impl std::str::FromStr for Fields {
     }
 }
 
+/// The members of an object or the items of an array, by key or position.
+fn children(json: &RawValue) -> BTreeMap<String, &RawValue> {
+    let numbered =
+        |items: Vec<_>| items.into_iter().enumerate().map(|(index, item)| (index.to_string(), item)).collect();
+    parse_json_payload_with(json.get(), PhantomData)
+        .or_else(|_| parse_json_payload_with(json.get(), PhantomData).map(numbered))
+        .unwrap_or_default()
+}
+
 /// Follows a path of keys and array positions. A key may itself contain dots.
-fn find<'v>(value: &'v Value, path: &str) -> Option<&'v Value> {
-    let child = |key: &str| value.get(key).or_else(|| value.get(key.parse::<usize>().ok()?));
-    child(path).or_else(|| path.match_indices('.').find_map(|(dot, _)| find(child(&path[..dot])?, &path[dot + 1..])))
+fn find<'j>(level: &BTreeMap<String, &'j RawValue>, path: &str) -> Option<&'j RawValue> {
+    let below = |(dot, _)| find(&children(level.get(&path[..dot])?), &path[dot + 1..]);
+    level.get(path).copied().or_else(|| path.match_indices('.').find_map(below))
+}
+
+/// Parses a value. Text that is not JSON stays text, as does an integer that would be rounded, such as a SIM number.
+fn exact_value(text: &str) -> Value {
+    let is_rounded = |value: &Value| value.is_f64() && !text.contains(['.', 'e', 'E']);
+    parse_json_payload(text).ok().filter(|value| !is_rounded(value)).unwrap_or_else(|| text.into())
 }
 
 fn csv_cell(value: &Value) -> String {
@@ -63,10 +81,13 @@ impl Fields {
         if self.0.is_empty() {
             return None;
         }
-        let parse = |text: &str| parse_json_payload(text).unwrap_or_else(|_| Value::from(text.trim()));
-        let payload = payload.map(parse).unwrap_or_default();
-        let whole = |name: &str| Some(&payload).filter(|payload| name == WHOLE_PAYLOAD_FIELD && !payload.is_object());
-        let field = |name: &String| find(&payload, name).or_else(|| whole(name)).cloned().unwrap_or_default();
+        let payload = payload.map(str::trim);
+        let json = payload.and_then(|text| serde_json::from_str::<&RawValue>(text).ok());
+        let top = json.map(children).unwrap_or_default();
+        let whole = |name: &str| payload.filter(|text| name == WHOLE_PAYLOAD_FIELD && !text.starts_with('{'));
+        let field = |name: &String| {
+            find(&top, name).map(RawValue::get).or_else(|| whole(name)).map_or(Value::Null, exact_value)
+        };
         Some(self.0.iter().map(|name| (name.clone(), field(name))).collect())
     }
 
@@ -118,6 +139,8 @@ mod tests {
         let payload = r#"{"a": {"b": -1.5}, "list": [1, true], "pm2.5": 7, "topic": "=x\u0000"}"#;
         assert_eq!(row(&fields, payload), "T,t,-1.5,true,7,'=x\u{fffd},");
         assert_eq!(row(&fields, " -3.5\n"), "T,t,,,,,-3.5");
+        let long = "89014103211118510720";
+        assert_eq!(row(&fields, &format!(r#"{{"value": {long}}}"#)), format!("T,t,,,,,{long}"));
         assert_eq!(row(&fields, "ON"), "T,t,,,,,ON");
         assert!(["", "a,,b", &"a,".repeat(65)].iter().all(|list| list.parse::<Fields>().is_err()));
     }

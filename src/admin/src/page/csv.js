@@ -10,7 +10,7 @@ export function cell(value) {
   if (value === null || value === undefined) return '';
   if (typeof value === 'number') return String(value);
   const text = Array.isArray(value) ? value.join(' ') : String(value);
-  const isNumber = /^\s*[+-]?\d+([.,]\d+)?\s*$/.test(text);
+  const isNumber = /^\s*-\d+([.,]\d+)?\s*$/.test(text);
   const safe = isNumber ? text : text.replaceAll('\0', '\ufffd').replace(/(^|[;\t\r\n])(?=[ "]*[=+\-@])|^(?=[\t\r])/g, "$1'");
   return /[",;\t\r\n]|^ | $/.test(safe) ? `"${safe.replaceAll('"', '""')}"` : safe;
 }

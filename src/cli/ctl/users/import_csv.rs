@@ -126,8 +126,10 @@ impl AdminSession {
         if let Some(path) = passwords_file {
             let passwords =
                 names_without_password(&preview).map(|name| (name.to_owned(), generate_password().into())).collect();
-            save_passwords(path, &passwords)
-                .map_err(|error| in_file(path, &format!("{error}; nothing was imported")))?;
+            save_passwords(path, &passwords).map_err(|error| {
+                let advice = if error.kind() == io::ErrorKind::AlreadyExists { ": name a new file" } else { "" };
+                in_file(path, &format!("{error}; nothing was imported{advice}"))
+            })?;
             eprintln!("wrote the generated passwords to {}", path.display());
             body["passwords"] = Value::Object(passwords);
         }
