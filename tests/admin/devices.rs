@@ -2,11 +2,12 @@
 
 use crate::http::{AdminClient, FULL_ACCESS_TOKEN, bearer_header};
 use crate::support::command::stdout_and_stderr;
-use crate::support::{Broker, Client, Connect, Publish, WAIT_TIMEOUT, prop, wait_until, wire};
+use crate::support::{Broker, Client, Connect, Publish, WAIT_TIMEOUT, prop, secs, wait_until, wire};
 use crate::team::{expect_success, start_three_nodes};
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Child, ChildStderr, Stdio};
+use std::time::Instant;
 use std::{fs, thread};
 
 /// Starts `ctl subscribe`, and waits until it has subscribed.
@@ -80,7 +81,11 @@ fn a_publish_rejects_invalid_properties_and_names_unknown_fields() {
 
 #[test]
 fn a_subscription_shows_every_kind_of_payload_despite_a_short_keep_alive() {
-    let admin = AdminClient::open(&["mqtt.server_keep_alive=1s", "mqtt.allow_empty_client_id=false"]);
+    let admin = AdminClient::open(&[
+        "mqtt.server_keep_alive=1s",
+        "mqtt.allow_empty_client_id=false",
+        "mqtt.max_client_id_length=12",
+    ]);
     admin.broker.ctl(&["publish", "a/kept", r#"{"a": 1}"#, "--retain", "--qos", "1"]);
     let (text, _) = start_subscriber(&admin.broker, &["a/#", "b", "--count", "4"]);
     let (json, _) = start_subscriber(&admin.broker, &["a/#", "--count", "1", "--json", "--skip-retained"]);
@@ -120,6 +125,20 @@ fn a_slow_subscription_reports_its_drops_and_ends_with_its_reader() {
         publisher.publish("t", "x", 1);
         subscriber.try_wait().unwrap().is_some()
     });
+}
+
+#[test]
+fn a_timed_subscription_prints_or_counts_every_message_of_its_time() {
+    let admin = AdminClient::open(&["session.transient_queue_messages=50"]);
+    let (mut publisher, earliest_end) = (admin.broker.v5("publisher"), Instant::now() + secs(2));
+    let (subscriber, notes) = start_subscriber(&admin.broker, &["t", "--for", "2s"]);
+    // Nothing reads the command's output yet, so it falls behind.
+    let is_in_time = |_: &u32| publisher.publish("t", "x".repeat(50_000), 1) == 0 && Instant::now() < earliest_end;
+    let in_time = (0..400).filter(is_in_time).count();
+    let output = subscriber.wait_with_output().unwrap();
+    let dropped = notes.lines().map(|line| line.unwrap().rsplit(' ').next().unwrap().parse::<usize>().unwrap());
+    let accounted = output.stdout.lines().count() + dropped.sum::<usize>();
+    assert!(output.status.success() && (in_time..=400).contains(&accounted), "{accounted} of {in_time}");
 }
 
 #[test]
@@ -171,7 +190,7 @@ fn a_request_without_a_reply_fails_and_is_not_delivered_later() {
     let mut device = connect.open(&admin.broker);
     device.subscribe("door", 1);
     device.disconnect();
-    let response = admin.send("POST", "/api/v1/request", &json!({"topic": "door", "qos": 1, "timeout": "1s"}));
+    let response = admin.send("POST", "/api/v1/request", &json!({"topic": "door", "qos": 1, "timeout": "200ms"}));
     assert_eq!((response.status, &response.json()["outcome_unknown"]), (504, &json!(true)));
     let mut device = connect.open(&admin.broker);
     device.expect_nothing();

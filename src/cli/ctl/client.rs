@@ -112,15 +112,6 @@ pub(crate) struct AdminEndpoint<'a> {
     pub(crate) token: Option<String>,
 }
 
-/// A request whose response is a stream of lines.
-pub(super) struct StreamRequest<'a> {
-    pub(super) path: &'a str,
-    /// The body of a POST request. Without it, the method is GET.
-    pub(super) body: Option<Value>,
-    /// How long to read.
-    pub(super) span: Option<Duration>,
-}
-
 fn failure_with_exit_code(code: u8, text: impl Into<String>) -> Failure {
     Failure::Answered { code, text: text.into() }
 }
@@ -190,39 +181,30 @@ impl Client {
     }
 
     /// Sends a request, and calls `each` for every line of the response as it arrives, while `each` returns true.
-    /// Returns whether the broker has ended the response.
+    /// Returns whether the response has ended first. The method is POST if there is a body.
     pub(super) fn read_lines(
         &self,
-        StreamRequest { path, body, span }: StreamRequest<'_>,
+        path: &str,
+        body: Option<&Value>,
         mut each: impl FnMut(&str) -> Result<bool, Failure>,
     ) -> Result<bool, Failure> {
         self.runtime.block_on(async {
             let method = if body.is_some() { Method::POST } else { Method::GET };
             let mut response = self.begin_stream(method, path, body.map(|body| body.to_string().into())).await?;
-            let read = async {
-                let mut line = Vec::new();
-                while let Some(frame) = response.body_mut().frame().await {
-                    let frame = frame.map_err(|error| self.incomplete_response(&error))?;
-                    for part in
-                        frame.data_ref().into_iter().flat_map(|data| data.split_inclusive(|byte| *byte == b'\n'))
-                    {
-                        line.extend_from_slice(part);
-                        if line.len() > MAX_LINE_BYTES {
-                            return Err(failure_with_exit_code(
-                                1,
-                                "the broker's response contains an unterminated line",
-                            ));
-                        }
-                        if part.ends_with(b"\n")
-                            && !each(String::from_utf8_lossy(&std::mem::take(&mut line)).trim_end())?
-                        {
-                            return Ok(false);
-                        }
+            let mut line = Vec::new();
+            while let Some(frame) = response.body_mut().frame().await {
+                let frame = frame.map_err(|error| self.incomplete_response(&error))?;
+                for part in frame.data_ref().into_iter().flat_map(|data| data.split_inclusive(|byte| *byte == b'\n')) {
+                    line.extend_from_slice(part);
+                    if line.len() > MAX_LINE_BYTES {
+                        return Err(failure_with_exit_code(1, "the broker's response contains an unterminated line"));
+                    }
+                    if part.ends_with(b"\n") && !each(String::from_utf8_lossy(&std::mem::take(&mut line)).trim_end())? {
+                        return Ok(false);
                     }
                 }
-                Ok(true)
-            };
-            task::timeout(span.unwrap_or(Duration::MAX), read).await.unwrap_or(Ok(false))
+            }
+            Ok(true)
         })
     }
 

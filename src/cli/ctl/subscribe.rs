@@ -1,6 +1,6 @@
 //! `nightjar ctl subscribe`: prints messages as they arrive.
 
-use super::client::{EXIT_UNREACHABLE, StreamRequest};
+use super::client::EXIT_UNREACHABLE;
 use super::duration::parse_duration;
 use super::{AdminSession, table};
 use crate::cli::{Failure, print_while_open};
@@ -46,7 +46,8 @@ impl AdminSession {
         &self,
         Subscribe { filters, count, span, skip_retained }: Subscribe,
     ) -> Result<(), Failure> {
-        let body = Some(json!({"filters": filters, "skip_retained": skip_retained}));
+        let body =
+            json!({"filters": filters, "skip_retained": skip_retained, "seconds": span.map(|span| span.as_secs())});
         let mut received = 0;
         let mut print_event = |line: &str| {
             let event: Value = serde_json::from_str(line).unwrap_or_default();
@@ -65,12 +66,13 @@ impl AdminSession {
                 Some("dropped") => {
                     eprintln!("warning: messages dropped because this command reads too slowly: {}", event["messages"]);
                 }
+                Some("finished") => return Ok(false),
                 Some("ended") => return Err(ended(&table::cell(&event["reason"]))),
                 _ => {}
             }
             Ok(count != Some(received))
         };
-        if self.client.read_lines(StreamRequest { path: "/api/v1/subscribe", body, span }, &mut print_event)? {
+        if self.client.read_lines("/api/v1/subscribe", Some(&body), &mut print_event)? {
             return Err(ended("your access was revoked"));
         }
         match count.filter(|count| received < *count) {

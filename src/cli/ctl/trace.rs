@@ -1,7 +1,7 @@
 //! `nightjar ctl trace`: streams live events.
 
 use super::AdminSession;
-use super::client::{EXIT_UNREACHABLE, StreamRequest};
+use super::client::EXIT_UNREACHABLE;
 use super::duration::parse_duration;
 use super::table::{cell, strip_control_characters};
 use crate::cli::{Failure, print_while_open};
@@ -48,7 +48,7 @@ pub(super) fn print_trace_events(session: &AdminSession, trace: &Trace) -> Resul
         path += "&nodes=all";
     }
     let mut is_complete = true;
-    session.client.read_lines(StreamRequest { path: &path, body: None, span: None }, |line| {
+    session.client.read_lines(&path, None, |line| {
         let event: Value = serde_json::from_str(line).unwrap_or_default();
         // An older release ignores `nodes=all`. The first line of its response then has no `node` field.
         if let Some(name) = queried_node.take().filter(|_| event["node"].is_null()) {

@@ -14,6 +14,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::stream;
 use nightjar_base::internal::parse_duration;
+use nightjar_base::{Wall, millis};
 use nightjar_broker::AdoptedSocket;
 use nightjar_broker::internal::{CommitError, LocalClient, LocalClientError};
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
@@ -21,6 +22,8 @@ use nightjar_mqtt::{Message, Publish, QoS, ReasonCode, RetainHandling, Subscript
 use nightjar_platform::{entropy, net, task};
 use serde::{Deserialize, Serialize};
 use std::convert::Infallible;
+use std::future::ready;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -37,6 +40,8 @@ const MAX_FILTERS: usize = 100;
 /// connection.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
+const CLOSED_REASON: &str = "the node is stopping, or the messages were not read for limits.write_timeout";
+
 /// A subscription.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
@@ -47,6 +52,8 @@ pub(crate) struct SubscribeBody {
     /// Whether to omit the retained messages that exist when the subscription begins.
     #[serde(default)]
     skip_retained: bool,
+    /// Ends the subscription after this many seconds, once the caller has read the messages of that time.
+    seconds: Option<u32>,
 }
 
 /// A line of a subscription.
@@ -63,6 +70,8 @@ pub(crate) enum SubscriptionEvent {
         /// The number of messages since the last such line.
         messages: u64,
     },
+    /// `seconds` have passed. This is the last line.
+    Finished,
     /// The broker has ended the subscription. This is the last line.
     Ended {
         /// The reason.
@@ -102,13 +111,16 @@ async fn connect(
 ) -> Result<(LocalClient, String), ApiError> {
     let (ours, theirs) = net::socket_pair().map_err(|error| ApiError::internal(&error))?;
     state.node.adopt(AdoptedSocket::Pair(theirs));
-    let client_id = format!("admin-{:016x}", entropy::u64());
+    // The ID is short, because `mqtt.max_client_id_length` applies.
+    let client_id = format!("ctl-{:08x}", entropy::u64() >> 32);
     let options = SubscriptionOptions { qos: QoS::ExactlyOnce, retain_handling, ..SubscriptionOptions::default() };
     let filters = filters.into_iter().map(|filter| (filter, options)).collect();
     let why = match task::timeout(SUBSCRIBE_TIMEOUT, LocalClient::subscribe(ours, &client_id, filters)).await {
         Ok(Ok(client)) => return Ok((client, client_id)),
         Ok(Err(LocalClientError::Rejected(reason))) => reason.to_string(),
-        Ok(Err(LocalClientError::Closed(_))) => "too many consoles, subscriptions and requests are open".to_owned(),
+        Ok(Err(LocalClientError::Closed(_))) => {
+            "this node is not ready for clients, or has too many consoles, subscriptions and requests".to_owned()
+        }
         Err(_) => "it did not respond in time".to_owned(),
     };
     let text = format!("the broker did not accept the subscription: {why}");
@@ -119,7 +131,7 @@ async fn connect(
 pub(crate) async fn stream_messages(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Json(SubscribeBody { filters, skip_retained }): Json<SubscribeBody>,
+    Json(SubscribeBody { filters, skip_retained, seconds }): Json<SubscribeBody>,
 ) -> Result<Response, ApiError> {
     if !(1..=MAX_FILTERS).contains(&filters.len()) {
         return Err(ApiError::invalid(format!("filters: expected 1 to {MAX_FILTERS} topic filters")));
@@ -131,7 +143,8 @@ pub(crate) async fn stream_messages(
     // The backlog of a slow caller stays in the broker, within the limits of a clean session.
     let (sender, mut lines) = mpsc::channel(1);
     task::spawn_isolated(async move {
-        relay_messages(&state, &mut client, &client_id, &sender).await;
+        let duration = seconds.map_or(Duration::MAX, |seconds| Duration::from_secs(seconds.into()));
+        relay_messages(&state, (&mut client, &client_id), duration, &sender).await;
         client.disconnect().await;
     });
     let body = stream::poll_fn(move |context| lines.poll_recv(context).map(|line| line.map(Ok::<_, Infallible>)));
@@ -139,30 +152,48 @@ pub(crate) async fn stream_messages(
     Ok((headers, Body::from_stream(body)).into_response())
 }
 
-/// Sends the lines of a subscription until the caller leaves or the broker ends the connection.
-async fn relay_messages(state: &AdminState, client: &mut LocalClient, client_id: &str, lines: &mpsc::Sender<Bytes>) {
-    let (mut reports, mut reported) = (task::interval(REPORT_INTERVAL), 0);
+/// Sends the lines of a subscription until it is finished, the caller leaves or the broker ends the connection.
+async fn relay_messages(
+    state: &AdminState,
+    (client, id): (&mut LocalClient, &str),
+    duration: Duration,
+    lines: &mpsc::Sender<Bytes>,
+) {
+    let (mut reports, mut deadline) = (task::interval(REPORT_INTERVAL), pin!(task::sleep(duration)));
+    // `total` is the number of messages that had matched at the deadline.
+    let (mut relayed, mut reported, mut total) = (0, 0, None);
     let mut event = Some(SubscriptionEvent::Subscribed);
     loop {
         let mut line = event.iter().flat_map(serde_json::to_vec).next().unwrap_or_default();
         line.push(b'\n');
-        if lines.send(line.into()).await.is_err() || matches!(event, Some(SubscriptionEvent::Ended { .. })) {
+        let is_last = matches!(event, Some(SubscriptionEvent::Finished | SubscriptionEvent::Ended { .. }));
+        if lines.send(line.into()).await.is_err() || is_last {
             return;
         }
+        let is_complete = total.is_some_and(|total| relayed + reported >= total);
+        let mut new_drops = || {
+            let messages = state.handle.accepted_and_dropped(id).1.saturating_sub(reported);
+            reported += messages;
+            (messages > 0).then_some(SubscriptionEvent::Dropped { messages })
+        };
         event = tokio::select! {
             biased;
             () = lines.closed() => return,
-            _ = reports.tick() => {
-                let messages = state.handle.dropped_for_client(client_id).saturating_sub(reported);
-                reported += messages;
-                (messages > 0).then_some(SubscriptionEvent::Dropped { messages })
+            () = ready(()), if is_complete => Some(SubscriptionEvent::Finished),
+            () = &mut deadline, if total.is_none() => {
+                let (accepted, dropped) = state.handle.accepted_and_dropped(id);
+                total = Some(accepted + dropped);
+                new_drops()
             }
+            _ = reports.tick() => new_drops(),
             message = client.next_message() => Some(match message {
                 Ok(message) => {
                     client.acknowledge(message.qos, message.packet_id).await;
+                    relayed += 1;
                     SubscriptionEvent::Message(ReceivedMessage::new(message, state.handle.now().0))
                 }
-                Err(error) => SubscriptionEvent::Ended { reason: error.to_string() },
+                Err(LocalClientError::Rejected(reason)) => SubscriptionEvent::Ended { reason: reason.to_string() },
+                Err(LocalClientError::Closed(_)) => SubscriptionEvent::Ended { reason: CLOSED_REASON.to_owned() },
             }),
         };
     }
@@ -219,13 +250,19 @@ pub(crate) async fn send_request(
     if body.correlation_data_base64.is_none() {
         body.correlation_data.get_or_insert(id);
     }
-    // An offline device must not carry out the request after the caller has been told that it got no reply.
-    body.message_expiry_seconds.get_or_insert(timeout.as_secs_f64().ceil() as u32);
-    let request = body.into_message(&state, &caller)?;
+    let expires_with_timeout = body.message_expiry_seconds.is_none();
+    let mut request = body.into_message(&state, &caller)?;
     let (mut client, _) = connect(&state, vec![reply_topic.clone()], RetainHandling::Never).await?;
+    // An offline device must not carry out the request after the caller has been told that it got no reply.
+    if expires_with_timeout {
+        request.expires = Some(Wall(state.handle.now().0.0 + millis(timeout)));
+    }
     let reply = task::timeout(timeout, publish_and_wait(&state, &mut client, request)).await;
     client.disconnect().await;
-    let text = format!("no reply arrived on {reply_topic} within {timeout:?}; the device may have got the request");
+    let advice =
+        if field == "reply_topic" { "" } else { ". If it replies on a fixed topic, give that as the reply topic" };
+    let text =
+        format!("no reply arrived on {reply_topic} within {timeout:?}; the device may have got the request{advice}");
     let reply = reply.map_err(|_| ApiError::new(StatusCode::GATEWAY_TIMEOUT, text))??;
     Ok(Json(ReceivedMessage::new(reply, state.handle.now().0)))
 }

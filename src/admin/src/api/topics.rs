@@ -66,12 +66,15 @@ pub(crate) async fn list_active_topics(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-    // Only validated here. Each node parses the parameters from the forwarded query string.
-    _: Query<TopicsQuery>,
+    // Each node parses the parameters again from the forwarded query string.
+    Query(TopicsQuery { under }): Query<TopicsQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Levels> {
     page.cursor()?;
-    let path = format!("/peer/topics?{}", uri.query().unwrap_or_default());
+    // An older node would take a filter for a parent topic. It lacks the second path, and is reported as missing.
+    let route =
+        if under.as_deref().is_some_and(nightjar_mqtt::topic::has_wildcard) { "matching-topics" } else { "topics" };
+    let path = format!("/peer/{route}?{}", uri.query().unwrap_or_default());
     let responses = state.query_each_node(|node| (node.this || !caller.is_peer()).then(|| path.clone()), None).await;
     let (answers, mut missing) = parse_responses(responses);
     let mut seen = SeenLevels::default();

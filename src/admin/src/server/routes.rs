@@ -55,6 +55,7 @@ pub(crate) fn peer_router(state: Arc<AdminState>) -> Router {
         .route("/peer/topic-context", get(topic_history::local_topic_context))
         .route("/peer/topic-tree", get(topic_tree::local_topic_levels))
         .route("/peer/topics", get(topics::local_topic_levels))
+        .route("/peer/matching-topics", get(topics::local_topic_levels))
         .route("/peer/trace", get(polled::take_buffered_trace_events))
         .route("/peer/receivers", get(topics::local_subscriber_counts))
         .fallback(|| async { ApiError::not_found("path: this node may run an older release") })

@@ -403,11 +403,15 @@ impl Handle {
         AuthMethod::SERVICES.into_iter().any(|method| auth.offers_method(method, None))
     }
 
-    /// The number of messages that were dropped for a client on its current connection to this node.
+    /// The number of messages that were sent or are waiting on a clean session's connection to this node, and the
+    /// number that were dropped.
     #[doc(hidden)]
     #[must_use]
-    pub fn dropped_for_client(&self, client_id: &str) -> u64 {
-        self.broker.registry.find(client_id).map_or(0, |client| client.lock().drops.total())
+    pub fn accepted_and_dropped(&self, client_id: &str) -> (u64, u64) {
+        self.broker.registry.find(client_id).map_or((0, 0), |client| {
+            let state = client.lock();
+            (state.sent_publishes + state.send_stats().waiting_messages as u64, state.drops.total())
+        })
     }
 
     /// Disconnects the dashboard console with this address, because its credential was revoked.
