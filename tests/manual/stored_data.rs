@@ -53,9 +53,10 @@ fn copy_off_site(reader: &ManualReader) {
     reader.run_block("sh sudo rclone config");
     reader.run_command(reader.take_block("text 30 4").text.split_once(" root ").unwrap().1);
     reader.run_command("! grep -r -e sensors/1 -e password_file remote");
-    let restore = reader.take_block("sh sudo rclone copy").text.replace("sudo ", "");
-    reader.run_command(&restore).expect_output("1 retained message");
-    reader.run_command("diff -r restored/config /etc/nightjar");
+    reader.run_command("mv /etc/nightjar lost-config");
+    reader.run_block("sh sudo sh -c 'umask 027");
+    reader.run_command("diff -r lost-config /etc/nightjar && ! find restored /etc/nightjar -perm -o+r | grep .");
+    reader.run_command("nightjar store restore restored/*.backup --dry-run").expect_output("1 retained message");
 }
 
 pub(crate) fn export_and_import(reader: &ManualReader) {
