@@ -84,7 +84,7 @@ fn a_subscription_shows_every_kind_of_payload_despite_a_short_keep_alive() {
     let admin = AdminClient::open(&[
         "mqtt.server_keep_alive=1s",
         "mqtt.allow_empty_client_id=false",
-        "mqtt.max_client_id_length=12",
+        "mqtt.max_client_id_length=19",
     ]);
     admin.broker.ctl(&["publish", "a/kept", r#"{"a": 1}"#, "--retain", "--qos", "1"]);
     let (text, _) = start_subscriber(&admin.broker, &["a/#", "b", "--count", "4"]);

@@ -133,7 +133,9 @@ fn every_response_parameter_and_field_has_a_description() {
     }
     for (place, object) in nested_objects(&document, "") {
         for (name, field) in object_entries(&object["properties"]) {
-            assert!(field["description"].is_string(), "{place}: {name} has no doc comment");
+            // The tag of an enum has no doc comment of its own, so its variant describes it.
+            let described = if field["const"].is_null() { field } else { object };
+            assert!(described["description"].is_string(), "{place}: {name} has no doc comment");
         }
         let text = object["description"].as_str().unwrap_or_default();
         assert!(!text.contains("[`"), "{place}: readers of the document cannot follow the link in {text:?}");
