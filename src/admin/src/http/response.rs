@@ -97,20 +97,20 @@ impl ApiError {
     }
 
     pub(crate) fn invalid_config(mistakes: Vec<String>) -> Self {
-        Self::with_mistakes("the configuration is invalid", mistakes)
+        Self::with_mistakes("the configuration is invalid: nothing was changed", mistakes)
     }
 
     /// The error for a failed reload. Its text does not call the configuration file invalid, because the cause may be
-    /// an address in use or a node that is not ready.
+    /// an address in use or a node that is not ready. Nor does it say that nothing was changed, because a failed reload
+    /// still revokes passwords.
     pub(crate) fn not_reloaded(mistakes: Vec<String>) -> Self {
-        Self::with_mistakes("the configuration is invalid or cannot be applied now", mistakes)
+        Self::with_mistakes("the configuration is invalid or cannot be applied now: it was not reloaded", mistakes)
     }
 
-    fn with_mistakes(what: &str, mistakes: Vec<String>) -> Self {
-        let error = format!("{what}: nothing was changed");
+    fn with_mistakes(error: &str, mistakes: Vec<String>) -> Self {
         Self {
             status: StatusCode::UNPROCESSABLE_ENTITY,
-            body: ErrorBody { error, mistakes: Some(mistakes), ..ErrorBody::default() },
+            body: ErrorBody { error: error.to_owned(), mistakes: Some(mistakes), ..ErrorBody::default() },
         }
     }
 
