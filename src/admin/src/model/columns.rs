@@ -13,6 +13,8 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 
 const MAX_FIELDS: usize = 64;
+/// Each level of a name parses its part of the payload again, and takes a stack frame.
+const MAX_LEVELS: usize = 16;
 /// The CSV columns without a selection of fields.
 const MESSAGE_COLUMNS: [&str; 7] = ["offset", "arrived_at", "topic", "qos", "retain", "payload", "payload_base64"];
 /// The CSV columns that precede selected fields.
@@ -34,6 +36,9 @@ impl std::str::FromStr for Fields {
             return Err(format!(
                 "expected up to {MAX_FIELDS} names separated by commas, such as temperature,battery.level"
             ));
+        }
+        if let Some(name) = names.iter().find(|name| name.split('.').count() > MAX_LEVELS) {
+            return Err(format!("expected at most {MAX_LEVELS} levels in the name {name:.64}"));
         }
         Ok(Self(names))
     }
@@ -143,6 +148,14 @@ mod tests {
         assert_eq!(row(&fields, &format!(r#"{{"value": {long}}}"#)), format!("T,t,,,,,{long}"));
         assert_eq!(row(&fields, "ON"), "T,t,,,,,ON");
         assert!(["", "a,,b", &"a,".repeat(65)].iter().all(|list| list.parse::<Fields>().is_err()));
+    }
+
+    #[test]
+    fn the_depth_of_a_name_is_limited_but_not_that_of_a_payload() {
+        let name = |levels| vec!["0"; levels].join(".").parse::<Fields>();
+        assert!(name(MAX_LEVELS + 1).is_err());
+        let payload = "[".repeat(10_000) + &"]".repeat(10_000);
+        assert!(row(&name(MAX_LEVELS).expect("the name is valid"), &payload).starts_with("T,t,[[["));
     }
 
     #[test]
