@@ -6,13 +6,15 @@
 use crate::internal::{self, ImportMode};
 use crate::restore::Progress;
 use crate::{
-    BackupError, Exported, ImportError, Imported, Published, Restored, Selection, Server, Source, Summary, inspect_from,
+    BackupError, Backups, Exported, ImportError, Imported, Published, Restored, Schedule, Selection, Server, Source,
+    Summary, inspect_from,
 };
 use nightjar_base::Wall;
 use nightjar_config::Mqtt;
 use nightjar_store::Contents;
 use std::io::{self, Write};
 use std::path::Path;
+use std::sync::Arc;
 
 /// Writes the selected parts of `contents` to `out`, one item per line: first retained messages, then each session with
 /// its subscriptions and queue, then the queues of shared subscriptions, delayed messages and dead letters. `progress`
@@ -121,9 +123,9 @@ pub async fn publish(
     publish_from(&mut Source::from_path(path), selection, server, now, progress).await
 }
 
-impl crate::Backups {
+impl Backups {
     /// Creates scheduled backups forever. Polls `schedule` for the current settings.
-    pub async fn run(self: std::sync::Arc<Self>, schedule: impl Fn() -> Option<crate::Schedule>) {
+    pub async fn run(self: Arc<Self>, schedule: impl Fn() -> Option<Schedule>) {
         self.run_schedule(move || Some((schedule()?, None))).await;
     }
 }
