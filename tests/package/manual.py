@@ -140,9 +140,9 @@ def backups(start):
     broker = start("broker")
     install(broker)
     config, lines_of_unit = blocks("backup-and-upgrade.md", "Scheduled backups")
-    folder = re.search('folder = "(.*)"', config)[1]
+    folder = re.search("ReadWritePaths=(.*)", lines_of_unit)[1]
     broker.run("sudo install -d -o nightjar " + folder)
-    broker.write(CONFIG, broker.read(CONFIG) + re.sub('every = ".*"', 'every = "1s"', config))
+    broker.write(CONFIG, broker.read(CONFIG) + config + 'folder = "%s"\n' % folder)
     broker.works("sudo systemctl restart nightjar")
     wait_until("the folder is refused", lambda: re.search(folder + ".*read-only", broker.run("sudo journalctl -u nightjar"), re.I))
     assert broker.run("ls " + folder) == ""
@@ -236,7 +236,7 @@ def move_with_obstacles(start):
 def move_by_hand(start):
     broker = with_mosquitto(start)
     run("sh", "-c", 'dpkg-deb --fsys-tarfile "$0" | tar -C "$1" -x ./usr/bin/nightjar', sys.argv[2], broker.root)
-    *steps, serve = lines(blocks("migrating-from-mosquitto.md", "Import")[1])
+    *steps, serve = lines(blocks("migrating-from-mosquitto.md", "Import into a directory")[0])
     for line in steps:
         broker.run(line)
     # It ends with the machine.
