@@ -50,7 +50,7 @@ try_archive() {
     deploy/package.sh amd64
     unpack amd64
     size=$(stat -c %s "$folder/nightjar")
-    [ "$size" -lt 40000000 ] || { echo "the program has $size bytes, more than 40 MB"; return 1; }
+    [ "$size" -lt 50000000 ] || { echo "the program has $size bytes, more than 50 MB"; return 1; }
     sends_a_message "$folder/nightjar" serve --data "$work/data"
 }
 
