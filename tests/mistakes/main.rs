@@ -13,6 +13,7 @@ mod endpoint;
 
 mod bridge_figures;
 mod bridges;
+mod ctl_clock;
 mod deleted_bridges;
 mod drift;
 mod edits;

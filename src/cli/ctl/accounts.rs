@@ -1,11 +1,12 @@
 //! `nightjar ctl account` and `nightjar ctl api-key`: manage the credentials for the dashboard and the API.
 
-use super::duration::{parse_duration, parse_time_until};
+use super::duration::{parse_date, parse_duration};
 use super::{AdminSession, table};
 use crate::cli::Failure;
 use crate::cli::passwd::PasswordSource;
 use clap::Subcommand;
 use hyper::Method;
+use nightjar_base::Wall;
 use nightjar_telemetry::percent_encode;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -100,8 +101,8 @@ pub(super) enum ApiKey {
         #[arg(long = "for", alias = "expires", value_name = "DURATION", value_parser = parse_duration)]
         lifetime: Option<Duration>,
         /// The expiry time, such as 2027-01-31 or 2027-01-31T12:00:00Z
-        #[arg(long, value_name = "DATE", value_parser = parse_time_until, conflicts_with = "lifetime")]
-        until: Option<Duration>,
+        #[arg(long, value_name = "DATE", value_parser = parse_date, conflicts_with = "lifetime")]
+        until: Option<Wall>,
     },
     /// Remove an API key and end its open streams
     #[command(alias = "delete")]
@@ -149,7 +150,14 @@ impl AdminSession {
         match command {
             ApiKey::List => self.fetch_and_print_list(API_KEYS_PATH, API_KEY_COLUMNS),
             ApiKey::Add { name, role, lifetime, until } => {
-                let body = json!({"name": name, "role": role, "expires_in_seconds": lifetime.or(until).map(|time| time.as_secs())});
+                let seconds = match until {
+                    Some(end) => Some(self.broker_time()?.seconds_until(end)),
+                    None => lifetime.map(|lifetime| lifetime.as_secs()),
+                };
+                if seconds == Some(0) {
+                    return Err(Failure::Answered { code: 2, text: "--until: expected a future time".to_owned() });
+                }
+                let body = json!({"name": name, "role": role, "expires_in_seconds": seconds});
                 let created = self.client.call(Method::POST, API_KEYS_PATH, Some(&body))?;
                 self.print(&created, |created| format!("{}\n", table::cell(&created["key"])))
             }

@@ -1,7 +1,10 @@
-//! Parses the durations in arguments.
+//! The durations and times in arguments.
 
+use super::AdminSession;
+use crate::cli::Failure;
+use hyper::Method;
+use nightjar_base::Wall;
 use nightjar_base::internal::{self, AMBIGUOUS_UNIT_ADVICE, DurationError};
-use nightjar_base::{Wall, millis};
 use nightjar_platform::clock;
 use std::time::Duration;
 
@@ -14,17 +17,16 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
     }
 }
 
-/// The time at which a duration that begins now ends, as the admin API takes it.
-pub(super) fn end_of(duration: Duration) -> String {
-    Wall(clock::wall().0.saturating_add(millis(duration))).to_date_time()
+pub(super) fn parse_date(text: &str) -> Result<Wall, &'static str> {
+    Wall::from_zoned_date_time(text).ok_or("expected a date or time, such as 2099-01-31 or 2099-01-31T12:00:00Z")
 }
 
-/// Parses a future time, and returns the duration until then.
-pub(super) fn parse_time_until(text: &str) -> Result<Duration, &'static str> {
-    let now = clock::wall();
-    let end = internal::parse_time(text, now).filter(|end| *end > now);
-    end.map(|end| Duration::from_secs(now.seconds_until(end)))
-        .ok_or("expected a future time, such as 2099-01-31 or 2099-01-31T12:00:00Z")
+impl AdminSession {
+    /// The time on the broker's clock, which decides when a user or key expires. Older brokers do not report it.
+    pub(super) fn broker_time(&self) -> Result<Wall, Failure> {
+        let status = self.client.call(Method::GET, "/api/v1/status", None)?;
+        Ok(status["time"].as_str().and_then(Wall::from_zoned_date_time).unwrap_or_else(clock::wall))
+    }
 }
 
 #[cfg(test)]

@@ -26,6 +26,8 @@ pub(crate) struct Status {
     version: &'static str,
     /// The node ID, in hexadecimal.
     node_id: String,
+    /// The time on the node's clock.
+    time: Time,
     /// When the node started.
     started_at: Time,
     /// The time since the node started, in seconds.
@@ -77,6 +79,7 @@ pub(crate) async fn node_status(State(state): State<Arc<AdminState>>) -> Json<St
     Json(Status {
         version: env!("CARGO_PKG_VERSION"),
         node_id: state.handle.broker_id_hex(),
+        time: state.handle.now(),
         started_at: state.started_at,
         uptime_seconds: snapshot.tick.since(state.started_tick) / 1000,
         durability: state.handle.durability(),

@@ -6,7 +6,7 @@ use super::{
     AdminSession, Assignment, assignments_to_json, dynsec_object_path, labelled_lines, parse_assignment, with_priority,
 };
 use crate::cli::ctl::client::EXIT_NOT_FOUND;
-use crate::cli::ctl::duration::{end_of, parse_duration};
+use crate::cli::ctl::duration::parse_duration;
 use crate::cli::passwd::PasswordSource;
 use crate::cli::{Failure, input_path_parser};
 use clap::{Args, Subcommand};
@@ -148,12 +148,12 @@ pub(in crate::cli::ctl) struct UserDetails {
 }
 
 impl UserDetails {
-    fn into_fields(self) -> Map<String, Value> {
-        let texts = [
-            ("clientid", self.client_id),
-            ("expires", self.until.or(self.lifetime.map(end_of))),
-            ("textname", self.text),
-        ];
+    fn into_fields(self, session: &AdminSession) -> Result<Map<String, Value>, Failure> {
+        let expires = match self.lifetime {
+            Some(lifetime) => Some(session.broker_time()?.plus_seconds(lifetime.as_secs()).to_date_time()),
+            None => self.until,
+        };
+        let texts = [("clientid", self.client_id), ("expires", expires), ("textname", self.text)];
         let mut fields: Map<String, Value> =
             texts.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?.into()))).collect();
         for (list, field, assigned) in [("roles", "rolename", self.role), ("groups", "groupname", self.group)] {
@@ -161,7 +161,7 @@ impl UserDetails {
                 fields.insert(list.to_owned(), assignments_to_json(field, assigned));
             }
         }
-        fields
+        Ok(fields)
     }
 }
 
@@ -208,7 +208,7 @@ impl AdminSession {
                 self.print(&response, |_| done.to_owned())
             }
             User::Add { name, details, no_password, from } => {
-                let mut fields = details.into_fields();
+                let mut fields = details.into_fields(self)?;
                 fields.insert("username".to_owned(), name.into());
                 if !no_password {
                     fields.insert("password".to_owned(), from.read(true)?.into());
@@ -216,7 +216,7 @@ impl AdminSession {
                 self.run_dynsec_command("createClient", Value::Object(fields), "added")
             }
             User::Set { name, details } => {
-                let mut fields = details.into_fields();
+                let mut fields = details.into_fields(self)?;
                 fields.insert("username".to_owned(), name.into());
                 self.run_dynsec_command("modifyClient", Value::Object(fields), "changed")
             }
