@@ -128,6 +128,24 @@ fn a_slow_subscription_reports_its_drops_and_ends_with_its_reader() {
 }
 
 #[test]
+fn a_subscription_warns_of_a_gap_before_it_reaches_its_count() {
+    let admin = AdminClient::open(&["session.transient_queue_messages=5"]);
+    let (subscriber, mut notes) = start_subscriber(&admin.broker, &["t", "--count", "200"]);
+    let mut publisher = admin.broker.v5("publisher");
+    wait_until("the broker drops messages", WAIT_TIMEOUT, || {
+        assert_eq!(publisher.publish("t", "x".repeat(50_000), 1), 0);
+        admin.get("/api/v1/status").json()["dropped"]["queue_full"].as_u64() > Some(0)
+    });
+    let reader = thread::spawn(|| subscriber.wait_with_output().unwrap());
+    while !reader.is_finished() {
+        publisher.publish("t", "x", 1);
+    }
+    let mut warnings = String::new();
+    notes.read_to_string(&mut warnings).unwrap();
+    assert!(reader.join().unwrap().status.success() && warnings.starts_with("warning: messages dropped"), "{warnings}");
+}
+
+#[test]
 fn a_timed_subscription_prints_or_counts_every_message_of_its_time() {
     let admin = AdminClient::open(&["session.transient_queue_messages=50"]);
     let (mut publisher, earliest_end) = (admin.broker.v5("publisher"), Instant::now() + secs(2));

@@ -171,6 +171,8 @@ async fn relay_messages(
             return;
         }
         let is_complete = total.is_some_and(|total| relayed + reported >= total);
+        // The first drop is reported at once, because the caller may leave before the next report.
+        let has_first_drop = reported == 0 && state.handle.accepted_and_dropped(id).1 > 0;
         let mut new_drops = || {
             let messages = state.handle.accepted_and_dropped(id).1.saturating_sub(reported);
             reported += messages;
@@ -180,6 +182,7 @@ async fn relay_messages(
             biased;
             () = lines.closed() => return,
             () = ready(()), if is_complete => Some(SubscriptionEvent::Finished),
+            () = ready(()), if has_first_drop => new_drops(),
             () = &mut deadline, if total.is_none() => {
                 let (accepted, dropped) = state.handle.accepted_and_dropped(id);
                 total = Some(accepted + dropped);
