@@ -17,7 +17,7 @@ slow_crates=(nightjar-{admin,bench,cluster,import,shard,store})
 slow_modules='
     (binary(=cluster) - test(/^(failover|node_loss|qos2|routing|shared_subscriptions|takeover|wills)::/))
     | (binary(=broker) & test(/^(field|group_queues|memory|queue_model|rotation|server_certificates|windows)::|mqttjs/))
-    | (binary(=bridge) & test(/^(crash|loops|memory|refusing)::/))
+    | (binary(=bridge) & test(/^(crash|lagging_node|loops|memory|refusing)::/))
     | (package(nightjar-bridge) & test(/^mqtt::model::/))'
 core="(kind(lib)$(printf ' | binary(=%s)' "${core_binaries[@]}"))"
 core+=" - ($slow_modules$(printf ' | package(%s)' "${slow_crates[@]}"))"

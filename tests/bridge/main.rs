@@ -6,6 +6,7 @@ mod catch_up;
 mod corner_cases;
 mod crash;
 mod field;
+mod lagging_node;
 mod loops;
 mod measure;
 mod memory;

@@ -368,6 +368,13 @@ impl Broker {
         self.slow_subscribers.set_remote_filters(node, filters, self.clock.tick());
     }
 
+    /// Watches the queues that slow incoming bridges, until the future is dropped. A cluster must run this on the thread
+    /// that answers other nodes. They would otherwise keep sending while a stalled thread fails to announce a full queue.
+    #[doc(hidden)]
+    pub async fn watch_slow_subscribers(self: Arc<Self>) {
+        crate::slow_subscribers::run(self).await;
+    }
+
     /// Closes a client's local connection with this `epoch`, because the client is connecting to another node.
     pub async fn evict_client(&self, client_id: &str, epoch: u64) {
         takeover::evict_client(self, client_id, epoch).await;

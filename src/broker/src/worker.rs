@@ -60,7 +60,9 @@ impl Worker {
             task::spawn(crate::dynsec::enforce::run(Arc::clone(broker)));
             task::spawn(crate::bans::run(Arc::clone(broker)));
             task::spawn(crate::login_refresh::run(Arc::clone(broker)));
-            task::spawn(crate::slow_subscribers::run(Arc::clone(broker)));
+            if !broker.cluster.watches_slow_subscribers() {
+                task::spawn(Arc::clone(broker).watch_slow_subscribers());
+            }
             task::spawn(event_topics::run(Arc::clone(broker)));
             if let Some(interval) = sys_interval {
                 task::spawn(sys::run(Arc::clone(broker), interval));

@@ -106,6 +106,12 @@ pub trait ClusterHandle: Send + Sync {
     #[doc(hidden)]
     fn announce_slow_filters(&self, _filters: &[String]) {}
 
+    /// Whether the cluster runs `Broker::watch_slow_subscribers`. Otherwise an event loop does.
+    #[doc(hidden)]
+    fn watches_slow_subscribers(&self) -> bool {
+        false
+    }
+
     /// The name of the node that runs `incarnation`, or `None` if the process has ended.
     fn node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>>;
 

@@ -288,6 +288,11 @@ impl Cluster {
         }
     }
 
+    /// See [`ClusterHandle::watches_slow_subscribers`].
+    pub(crate) fn watches_slow_subscribers(&self) -> bool {
+        self.handle.as_ref().is_some_and(|handle| handle.watches_slow_subscribers())
+    }
+
     /// See [`ClusterHandle::announce_slow_filters`].
     pub(crate) fn announce_slow_filters(&self, filters: impl FnOnce() -> Vec<String>) {
         if let Some(handle) = &self.handle {

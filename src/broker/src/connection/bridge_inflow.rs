@@ -102,7 +102,6 @@ impl Connection {
         let must_settle = (route.remote_routes.is_some() && is_too_much(&limits.transient_queue))
             || (is_too_much(&limits.queue) && route.has_stored_queues());
         let slow = slow_recipient(&self.broker, route, now);
-        let slow_route = slow.is_some().then(|| Arc::clone(route));
         if let Some(subscriber) = slow {
             let bridge = &self.client.client_id;
             if inflow.slowdown.is_none() && is_active {
@@ -126,7 +125,7 @@ impl Connection {
         }
         inflow.in_transit = (0, 0);
         if inflow.slowdown.is_none() || inflow.is_slowed() {
-            let wait = wait_for_recipients(Arc::clone(&self.broker), slow_route);
+            let wait = wait_for_recipients(Arc::clone(&self.broker), Arc::clone(route));
             let limit = Duration::from_millis(max_pause_ms);
             self.backpressure_pause =
                 Some(Box::pin(async move { task::timeout(limit, wait).await.unwrap_or_default() }));
@@ -135,13 +134,17 @@ impl Connection {
 }
 
 /// Waits until the messages in transit have reached their queues, and no recipient of `route` is behind.
-async fn wait_for_recipients(broker: Arc<Broker>, route: Option<Arc<Route>>) {
+async fn wait_for_recipients(broker: Arc<Broker>, route: Arc<Route>) {
     #[expect(clippy::disallowed_methods, reason = "it acknowledges nothing")]
     broker.store.wait(broker.store.submitted()).await;
     if let Some(forwarded) = broker.cluster.wait_for_forwarded() {
         forwarded.await;
     }
-    while route.as_ref().is_some_and(|route| slow_recipient(&broker, route, broker.clock.tick()).is_some()) {
+    // A majority commits without the subscriber's node, which sees the queue grow only when it applies the messages.
+    if route.has_stored_queues() {
+        broker.cluster.subscription_barrier(&broker.store).await;
+    }
+    while slow_recipient(&broker, &route, broker.clock.tick()).is_some() {
         task::sleep(PAUSE_CHECK_INTERVAL).await;
     }
 }

@@ -163,6 +163,10 @@ impl ClusterHandle for Member {
         }
     }
 
+    fn watches_slow_subscribers(&self) -> bool {
+        true
+    }
+
     fn former_node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {
         self.node.former_node_name(incarnation)
     }

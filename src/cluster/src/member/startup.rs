@@ -80,6 +80,7 @@ impl Member {
         let mut tasks = vec![
             task::spawn_owned(Arc::clone(&running.replicator).run()),
             task::spawn_owned(Arc::clone(&running.barriers).run()),
+            task::spawn_owned(Arc::clone(broker).watch_slow_subscribers()),
         ];
         running.network.set_cluster(identity.name().into());
         running.network.set_peers(&identity.nodes);

@@ -184,6 +184,10 @@ impl ClusterHandle for FaultyClusterHandle {
         self.with_member(false, ClusterHandle::is_resuming)
     }
 
+    fn watches_slow_subscribers(&self) -> bool {
+        true
+    }
+
     fn leads(&self, shard: ShardId) -> bool {
         self.with_member(false, |member| member.leads(shard))
     }
