@@ -12,6 +12,8 @@ use super::{
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+const QUOTA_EXCEEDED: u8 = 0x97;
+
 /// Returns the configuration of a bridge to `port` that forwards `#` in both directions.
 fn two_way_bridge(name: &str, port: u16, lines: &str) -> String {
     format!(
@@ -282,6 +284,33 @@ fn the_bridge_with_the_higher_qos_forwards_when_two_overlap() {
         publish(broker.port(), "t/x", &number.to_string(), 1);
         assert_eq!(there.expect_payload(number.to_string()).qos, 1);
     }
+    there.expect_nothing();
+}
+
+/// The first attempt matches both bridges. By the second, the broker knows that its own bridge suffices.
+#[test]
+fn a_refused_message_crosses_opposite_bridges_when_it_is_published_again() {
+    let limits = ["session.queue_messages=10", "session.queue_overflow=refuse"];
+    let broker = Broker::configured_with(&config_with_listener(""), &[], &limits);
+    let mut reader = Connect::v5("reader").persistent().open(&broker);
+    reader.subscribe("t/full", 1);
+    reader.disconnect();
+    let mut publisher = broker.v5("publisher");
+    wait_until("the queue is full", WAIT_TIMEOUT, || publisher.publish("t/full", "filler", 1) == QUOTA_EXCEEDED);
+    let mosquitto = Mosquitto::with(&mosquitto_bridge_config(broker.port(), "topic t/# both 1"));
+    wait_until_bridged(broker.port(), mosquitto.port(), "t/joined", "t/joined");
+    broker.configure(&config_with_listener(&hub_bridge_config(mosquitto.port(), r##"["t/# both 1"]"##, "")));
+    broker.reload();
+    broker.wait_log(&["the remote has a bridge to here too"]);
+    let mut there = connect_subscriber(mosquitto.port(), "there", &["t/full", "t/probe"]);
+
+    assert_eq!(publisher.publish("t/full", "job", 1), QUOTA_EXCEEDED);
+    publisher.publish("t/probe", "probe", 1);
+    there.expect_payload("probe");
+    wait_until("the probe has returned", WAIT_TIMEOUT, || broker.log().contains("dropping duplicate messages"));
+    broker.v5("reader").disconnect();
+    wait_until("the queue is deleted", WAIT_TIMEOUT, || publisher.publish("t/full", "job", 1) == 0);
+    there.expect_payload("job");
     there.expect_nothing();
 }
 

@@ -416,7 +416,6 @@ pub(crate) fn check_for_loop(
         loops.count_drop(&from.subscriber.client_id, topic, now);
         return LoopVerdict::Duplicate;
     }
-    loops.reverse_bridges.track_routed_message(route, publish, now);
     let stamp = match stamp {
         Some(stamp) => Stamp { hops: stamp.hops.saturating_add(1), ..stamp },
         None if route.has_bridge_receiver || (publish.retain && from.is_bridge_connection) => {

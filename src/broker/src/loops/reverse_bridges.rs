@@ -6,10 +6,12 @@
 //! forward such messages.
 
 use crate::Handle;
+use crate::message::MessageView;
 use crate::outbound::subscriber::Subscriber;
 use crate::routes::route::Route;
 use nightjar_base::{ClientId, Tick, fnv1a};
-use nightjar_mqtt::{PublishRef, QoS, topic};
+use nightjar_mqtt::{QoS, topic};
+use nightjar_platform::clock::Clock;
 use nightjar_router::{Recipient, Recipients};
 use nightjar_telemetry::escape;
 use parking_lot::Mutex;
@@ -117,9 +119,9 @@ impl ReverseBridges {
         }
     }
 
-    /// Tracks a message if it is routed to both bridges of a pair.
-    #[inline]
-    pub(super) fn track_routed_message(&self, route: &Route, publish: &PublishRef<'_>, now: Tick) {
+    /// Tracks a message if it is routed to both bridges of a pair. This broker's bridge may then skip the message, so
+    /// the caller must be about to deliver it on exactly this route.
+    pub(crate) fn track_routed_message(&self, route: &Route, message: &MessageView<'_>, clock: &Clock) {
         if self.is_empty() {
             return;
         }
@@ -138,11 +140,11 @@ impl ReverseBridges {
             if pair.tracked_messages.len() >= MAX_TRACKED_MESSAGES {
                 pair.tracked_messages.clear();
             }
-            let new = TrackedMessage { remote_bridge_filter: filter, routed_at: now, held_copy_count: 0 };
-            let tracked =
-                pair.tracked_messages.entry(hash_topic_and_payload((&route.topic, publish.payload))).or_insert(new);
+            let new = TrackedMessage { remote_bridge_filter: filter, routed_at: clock.tick(), held_copy_count: 0 };
+            let key = hash_topic_and_payload((&route.topic, message.publish_parts().payload));
+            let tracked = pair.tracked_messages.entry(key).or_insert(new);
             // A QoS 0 copy on the remote broker's bridge cannot replace an acknowledged copy on this broker's bridge.
-            tracked.held_copy_count += u32::from(theirs.qos >= publish.qos.min(ours.qos).min(QoS::AtLeastOnce));
+            tracked.held_copy_count += u32::from(theirs.qos >= message.qos.min(ours.qos).min(QoS::AtLeastOnce));
         }
     }
 

@@ -171,6 +171,9 @@ pub(crate) fn deliver_admitted(
     let mut queued = QueuedDeliveries::new(now);
     (queued.queues_offline_qos0, queued.skips_live_subscribers) =
         (route.queues_offline_qos0, !should_deliver_live(broker, source));
+    if route.may_be_bridged && !queued.skips_live_subscribers {
+        broker.loop_detection.reverse_bridges.track_routed_message(route, source, &broker.clock);
+    }
     queued.was_admitted = route.may_refuse_messages && source.qos > QoS::AtMostOnce && !source.skip_full_queues;
     // A QoS 0 copy is never refused. If the copy is queued, it still needs a reservation, and later messages must not
     // overtake it.
