@@ -18,10 +18,15 @@ fn a_bridge_waits_until_the_node_of_a_subscriber_has_applied_its_messages() {
         reader.subscribe("plant/#", 1);
         let site = start_with_backlog(hub[0].port(), BACKLOG, "");
         disk.hang();
-        site.ctl_text(&["bridge", "resume", "hub"]);
-        // This is long enough to send the whole backlog, and too short for the disk to count as hung.
-        std::thread::sleep(secs(1));
-        disk.resume();
+        std::thread::scope(|scope| {
+            // This is long enough to send the whole backlog, and too short for the disk to count as hung. A slow
+            // command must not extend it.
+            scope.spawn(|| {
+                std::thread::sleep(secs(1));
+                disk.resume();
+            });
+            site.ctl_text(&["bridge", "resume", "hub"]);
+        });
         expect_numbers(&mut reader, 0..BACKLOG);
         reader.disconnect();
     }

@@ -302,6 +302,7 @@ fn a_refused_message_crosses_opposite_bridges_when_it_is_published_again() {
     broker.configure(&config_with_listener(&hub_bridge_config(mosquitto.port(), r##"["t/# both 1"]"##, "")));
     broker.reload();
     broker.wait_log(&["the remote has a bridge to here too"]);
+    wait_for_retained_comparison(&broker, 1);
     let mut there = connect_subscriber(mosquitto.port(), "there", &["t/full", "t/probe"]);
 
     assert_eq!(publisher.publish("t/full", "job", 1), QUOTA_EXCEEDED);
