@@ -1,17 +1,20 @@
 //! Pauses an incoming bridge while a subscriber of its messages is behind. The messages then wait in the queue of the
 //! sending broker, instead of overflowing the subscriber's queue.
 
-use crate::Broker;
 use crate::connection::Connection;
 use crate::loops::STAMP_PROPERTY;
 use crate::outbound::lag::{FULL, Fill};
 use crate::routes::route::Route;
 use crate::slow_subscribers::slow_recipient;
-use nightjar_base::{Tick, Wall};
+use crate::{Broker, SubscriptionScope};
+use futures_util::future::join_all;
+use nightjar_base::{ShardId, Tick, Wall};
 use nightjar_mqtt::PublishRef;
 use nightjar_platform::task;
 use nightjar_policy::{Stamp, bridge_of};
+use nightjar_router::Recipients;
 use nightjar_telemetry::escape;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -141,12 +144,23 @@ async fn wait_for_recipients(broker: Arc<Broker>, route: Arc<Route>) {
         forwarded.await;
     }
     // A majority commits without the subscriber's node, which sees the queue grow only when it applies the messages.
-    if route.has_stored_queues() {
-        broker.cluster.subscription_barrier(&broker.store).await;
-    }
+    let scope = |shard| SubscriptionScope { session: Some(shard), ..Default::default() };
+    let shards = shards_read_on_other_nodes(&broker, &route);
+    join_all(shards.into_iter().map(|shard| broker.cluster.subscription_barrier_for(scope(shard)))).await;
     while slow_recipient(&broker, &route, broker.clock.tick()).is_some() {
         task::sleep(PAUSE_CHECK_INTERVAL).await;
     }
+}
+
+/// The shards with a stored queue of `route` that a subscriber on another node may be reading.
+fn shards_read_on_other_nodes(broker: &Broker, route: &Route) -> BTreeSet<ShardId> {
+    let Recipients { receivers, groups, .. } = route.recipients();
+    let members = groups.iter().flat_map(|group| group.members.iter());
+    let subscribers = receivers.iter().chain(members).map(|receiver| &receiver.handle);
+    let sessions = subscribers.filter(|subscriber| subscriber.remote_incarnation().is_some());
+    let stored_groups = groups.iter().zip(&route.group_queue_limits).filter(|(_, limits)| limits.is_some());
+    let group_shards = stored_groups.map(|(group, _)| broker.store.shard_of(&group.share));
+    sessions.filter_map(|subscriber| Some(subscriber.session?.0)).chain(group_shards).collect()
 }
 
 #[cfg(test)]
