@@ -1,4 +1,4 @@
-//! The clock of the host that runs `ctl` does not affect when users and API keys expire.
+//! The expiry times of users, API keys and bans. The clock of the host that runs `ctl` does not affect them.
 
 use crate::fake_clocks::FAKETIME_LIBRARY;
 use crate::support::command::run_with_code;
@@ -30,4 +30,21 @@ fn expiry_times_follow_the_clock_of_the_broker() {
     let (user, keys) = (broker.ctl_json(&["user", "show", "ann"]), broker.ctl_json(&["api-key", "list"]));
     assert!(expected.contains(&millis(&user["expires"])), "{user}");
     assert!(expected.contains(&millis(&keys[0]["expires_at"])), "{keys}");
+}
+
+#[test]
+fn every_expiry_time_can_be_a_unix_time_or_have_a_zone() {
+    for until in ["4000000000", "2096-10-02T08:06:40+0100"] {
+        let broker = Broker::start();
+        for command in ["user add ann --no-password", "api-key add ci --role viewer", "ban add client pump --reason r"]
+        {
+            let arguments: Vec<_> = command.split(' ').chain(["--until", until]).collect();
+            broker.ctl_text(&arguments);
+        }
+        let (user, keys) = (broker.ctl_json(&["user", "show", "ann"]), broker.ctl_json(&["api-key", "list"]));
+        let bans = broker.ctl_json(&["ban", "list"]);
+        for time in [&user["expires"], &keys[0]["expires_at"], &bans[0]["until"]] {
+            assert!((4_000_000_000_000..4_000_000_060_000).contains(&millis(time)), "{until}: {time}");
+        }
+    }
 }

@@ -17,8 +17,10 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
     }
 }
 
+/// Parses an absolute time. Rejects times such as `-12h`, which depend on the clock of this host.
 pub(super) fn parse_date(text: &str) -> Result<Wall, &'static str> {
-    Wall::from_zoned_date_time(text).ok_or("expected a date or time, such as 2099-01-31 or 2099-01-31T12:00:00Z")
+    let time = internal::parse_time(text, Wall(0)).filter(|time| *time > Wall(0));
+    time.ok_or("expected a date or time, such as 2099-01-31 or 2099-01-31T12:00:00Z")
 }
 
 impl AdminSession {

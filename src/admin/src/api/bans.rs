@@ -9,6 +9,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::StatusCode;
 use nightjar_base::Wall;
+use nightjar_base::internal::parse_time;
 use nightjar_broker::inspect::{Page, Time};
 use nightjar_broker::internal::{Ban, BanTarget, Expected, StoredRecord as _};
 use serde::{Deserialize, Serialize};
@@ -72,7 +73,7 @@ impl NewBan {
             (Some(seconds @ 1..=MAX_SECONDS), None) => Some(now.plus_seconds(seconds)),
             (Some(_), None) => return Err("seconds: expected a time from one second to a hundred years"),
             (None, Some(text)) => Some(
-                Wall::from_zoned_date_time(text)
+                parse_time(text, now)
                     .filter(|until| *until > now)
                     .ok_or("until: expected a future date or time, such as 2027-01-31 or 2027-01-31T12:00:00Z")?,
             ),

@@ -6,11 +6,12 @@ use super::{
     AdminSession, Assignment, assignments_to_json, dynsec_object_path, labelled_lines, parse_assignment, with_priority,
 };
 use crate::cli::ctl::client::EXIT_NOT_FOUND;
-use crate::cli::ctl::duration::parse_duration;
+use crate::cli::ctl::duration::{parse_date, parse_duration};
 use crate::cli::passwd::PasswordSource;
 use crate::cli::{Failure, input_path_parser};
 use clap::{Args, Subcommand};
 use hyper::Method;
+use nightjar_base::Wall;
 use serde_json::{Map, Value, json};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -151,7 +152,8 @@ impl UserDetails {
     fn into_fields(self, session: &AdminSession) -> Result<Map<String, Value>, Failure> {
         let expires = match self.lifetime {
             Some(lifetime) => Some(session.broker_time()?.plus_seconds(lifetime.as_secs()).to_date_time()),
-            None => self.until,
+            // The broker accepts fewer notations. It also handles the empty text, and explains an invalid one.
+            None => self.until.map(|text| parse_date(&text).map_or(text, Wall::to_date_time)),
         };
         let texts = [("clientid", self.client_id), ("expires", expires), ("textname", self.text)];
         let mut fields: Map<String, Value> =
