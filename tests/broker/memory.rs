@@ -3,8 +3,18 @@
 use crate::support::bounds::assert_memory_growth;
 use crate::support::burst::publish_all;
 use crate::support::service::peak_kib;
-use crate::support::{Broker, Client, Connect, Packet, Publish, Read, V5, WAIT_TIMEOUT, prop, secs, wait_until};
+use crate::support::{Broker, Client, Connect, Packet, Publish, Read, V5, WAIT_TIMEOUT, Will, prop, secs, wait_until};
 use std::io::Read as _;
+
+/// Connects a client. After memory was above the watermark, the broker refuses connections until it measures again.
+fn connect_when_accepted(broker: &Broker) -> Client {
+    let mut client = None;
+    wait_until("a client can connect", secs(10), || {
+        client = Connect::v5("new").try_open(broker.port(), secs(5));
+        client.is_some()
+    });
+    client.expect("the condition held")
+}
 
 /// Sends `bytes`, and waits until the kernel's queues at both ends of the connection are empty.
 fn send_until_read(client: &mut Client, bytes: &[u8]) {
@@ -59,6 +69,27 @@ fn incomplete_packets_share_a_memory_limit() {
         client.try_send(&whole) && matches!(client.read_packet(secs(5)), Read::Packet(Packet::Ack { .. }))
     });
     honest.ping();
+}
+
+/// glibc keeps freed blocks that lie between blocks in use. They must not keep clients out, however far they take the
+/// broker above its watermark.
+#[test]
+fn connections_are_accepted_again_when_memory_has_been_freed() {
+    const LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
+    let broker = Broker::configured(LISTENER_CONFIG, &[]);
+    let before = broker.resident_kib();
+    let text = "v".repeat(60_000);
+    let will = || Will::new("t", &text).prop(prop::user("key", &text));
+    let connect_pair = |number: usize| {
+        (Connect::v5(&format!("large-{number}")).will(will()).open(&broker), broker.v5(&format!("small-{number}")))
+    };
+    let (large, _small): (Vec<Client>, Vec<Client>) = (0..240).map(connect_pair).unzip();
+    let watermark = before.midpoint(broker.resident_kib());
+    broker.configure(&format!("{LISTENER_CONFIG}[limits]\nmemory_high_watermark = \"{watermark}KiB\"\n"));
+    broker.reload();
+    broker.wait_log(&["memory is above limits.memory_high_watermark"]);
+    drop(large);
+    connect_when_accepted(&broker).ping();
 }
 
 /// Models a firmware image for devices on slow links, both queued for their sessions and retained.

@@ -191,11 +191,10 @@ pub(crate) fn update_memory_pressure(broker: &Broker) {
     let mark = broker.limits.load().memory_watermark;
     let (resident, _) = memory::resident_bytes();
     broker.resource_pressure.is_memory_tight.store(resident > mark / 2, Ordering::Relaxed);
-    // Freed memory affects the result only near the watermark.
+    // Freed memory affects the result only near or above the watermark.
     let is_near = resident > AllocationKind::RetainedTopic.memory_threshold(mark);
     let is_reused = is_near && memory::has_one_pool();
-    let needs_freed_bytes = is_reused || (is_near && resident <= mark.saturating_add(mark / MAX_FREED_MEMORY_DIVISOR));
-    let (freed, resident) = if needs_freed_bytes {
+    let (freed, resident) = if is_near {
         let freed = broker.resource_pressure.allocator_freed_bytes(&broker.clock, mark / MAX_FREED_MEMORY_DIVISOR);
         (freed, memory::resident_bytes().0)
     } else {
