@@ -6,6 +6,19 @@ use crate::support::service::peak_kib;
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, V5, WAIT_TIMEOUT, Will, prop, secs, wait_until};
 use std::io::Read as _;
 
+/// Gives client buffers a budget of 32 MiB, a quarter of the watermark. The watermark cannot be much lower, because up
+/// to 65 MiB of a debug build's code are resident, depending on the state of the page cache.
+const HIGH_WATERMARK_SETTING: &str = "limits.memory_high_watermark=128MiB";
+
+/// Starts a broker in which glibc unmaps each large buffer when it is freed. Otherwise, the resident memory also
+/// depends on which threads have allocated the freed buffers.
+fn start_with_unmapped_buffers(settings: &[&str]) -> Broker {
+    let mut broker = Broker::prepare(settings);
+    broker.add_variable("MALLOC_MMAP_THRESHOLD_", "131072");
+    broker.start_again();
+    broker
+}
+
 /// Connects a client. After memory was above the watermark, the broker refuses connections until it measures again.
 fn connect_when_accepted(broker: &Broker) -> Client {
     let mut client = None;
@@ -31,11 +44,10 @@ fn send_until_read(client: &mut Client, bytes: &[u8]) {
     });
 }
 
-/// The memory budget for client buffers is 16 MiB, a quarter of the high watermark. 300 incomplete packets of 64 KiB
-/// exceed it.
+/// Incomplete CONNECT packets have a budget of 8 MiB, and other incomplete packets one of 32 MiB.
 #[test]
 fn incomplete_packets_share_a_memory_limit() {
-    let broker = Broker::with(&["limits.memory_high_watermark=64MiB"]);
+    let broker = start_with_unmapped_buffers(&[HIGH_WATERMARK_SETTING]);
     let mut honest = broker.v5("honest");
     let before = broker.resident_kib();
     let connect = Connect::v5("x").user("u", Some(&[b'p'; 65_000])).encode();
@@ -50,7 +62,7 @@ fn incomplete_packets_share_a_memory_limit() {
     drop(partial);
 
     let publish = Publish::new("t", vec![1; 1 << 20]).encode(V5);
-    let mut partial: Vec<Client> = (0..40).map(|number| broker.v5(&format!("c{number}"))).collect();
+    let mut partial: Vec<Client> = (0..80).map(|number| broker.v5(&format!("c{number}"))).collect();
     // The broker spares the largest packet that is still growing, so the oldest packet must not be the largest.
     send_until_read(&mut partial[0], &publish[..publish.len() - 10]);
     send_until_read(&mut partial[1], &publish[..publish.len() - 5]);
@@ -59,6 +71,9 @@ fn incomplete_packets_share_a_memory_limit() {
     }
     // The client that has held its memory longest is disconnected first, even to make room for a larger packet.
     partial[0].expect_closed_by_broker(&[0x97]);
+    wait_until("the clients that exceed the budget are disconnected", WAIT_TIMEOUT, || {
+        broker.log().matches("buffer memory is exhausted").count() >= 80 - 32
+    });
     assert_memory_growth(before, broker.resident_kib(), 60);
     assert_eq!(honest.publish("t", vec![1; 3 << 20], 1), 0x10);
     drop(partial);
@@ -96,8 +111,8 @@ fn connections_are_accepted_again_when_memory_has_been_freed() {
 #[test]
 fn slow_readers_share_one_copy_of_a_large_message() {
     const DEVICE_COUNT: usize = 12;
-    const IMAGE_MIB: usize = 8;
-    let broker = Broker::with(&["store.checkpoint_interval=50ms", "store.shards=8"]);
+    const IMAGE_MIB: usize = 15;
+    let broker = start_with_unmapped_buffers(&["store.shards=8", "store.sled_cache=1MiB"]);
     let device = |number: usize| Connect::v5(&format!("device-{number}")).persistent().receive_buffer(4096);
     for number in 0..DEVICE_COUNT {
         let mut client = device(number).open(&broker);
@@ -105,22 +120,17 @@ fn slow_readers_share_one_copy_of_a_large_message() {
         client.disconnect();
     }
     let mut publisher = broker.v5("p");
-    // Further writes trigger checkpoints, which move the images from memory to the database.
-    let flush = |publisher: &mut Client| {
-        for number in 0..20 {
-            publisher.retain("flush", number.to_string(), 1);
-            std::thread::sleep(std::time::Duration::from_millis(20));
-        }
-    };
     let image = |topic: &str| Publish::new(topic, vec![7; IMAGE_MIB << 20]).qos(1);
     publisher.publish_as(image("queued"));
     publisher.publish_as(image("retained").retain());
-    flush(&mut publisher);
+    // The checkpoint moves the images from memory to the database.
+    broker.checkpoint();
     let before = broker.resident_kib();
     let mut clients: Vec<Client> = (0..DEVICE_COUNT).map(|number| device(number).open(&broker)).collect();
     for client in &mut clients {
         client.stream().read_exact(&mut [0; 64]).expect("the message begins");
     }
+    // The limit has room for sled, which caches at least one page in each of its 256 partitions.
     let limit_mib = 6 * IMAGE_MIB as u64;
     assert_memory_growth(before, broker.resident_kib(), limit_mib);
     drop(clients);
@@ -140,9 +150,6 @@ fn connect_stalled_subscriber(broker: &Broker, id: &str, filter: &str) -> Client
     assert_eq!(client.subscribe(filter, 1), 1);
     client
 }
-
-/// Gives client buffers a budget of 32 MiB, a quarter of the watermark.
-const HIGH_WATERMARK_SETTING: &str = "limits.memory_high_watermark=128MiB";
 
 /// Each queue stays within its own limit. Queues for the same topic share their messages.
 #[test]
@@ -174,7 +181,7 @@ fn transient_queues_share_a_memory_limit() {
 #[test]
 fn clients_are_disconnected_when_their_messages_cannot_be_dropped() {
     for (policy, messages, bytes) in [("refuse", 60, 50_000), ("drop_oldest", 1, 6 << 20)] {
-        let broker = Broker::with(&[
+        let broker = start_with_unmapped_buffers(&[
             HIGH_WATERMARK_SETTING,
             &format!("session.queue_overflow={policy}"),
             "session.max_inflight=1",
@@ -183,12 +190,15 @@ fn clients_are_disconnected_when_their_messages_cannot_be_dropped() {
         let _slow: Vec<Client> = (0..30)
             .map(|number| connect_stalled_subscriber(&broker, &format!("slow-{number}"), &format!("t/{number}")))
             .collect();
-        let message = |number: usize| Publish::new(&format!("t/{}", number % 30), vec![7; bytes]);
-        assert_eq!(publish_all(&mut broker.v5("p"), (0..30 * messages).map(message)), 0);
+        // Another thread enforces the budget. Waiting for each PUBACK keeps the publisher from running far ahead of it.
+        let mut publisher = broker.v5("p");
+        for number in 0..30 * messages {
+            assert!(publisher.publish(&format!("t/{}", number % 30), vec![7; bytes], 1) < 0x80);
+        }
         broker.wait_log(&["disconnected", "slow-", "limits.memory_high_watermark"]);
         assert_memory_growth(before, peak_kib(&broker), 85);
         assert!(broker.log().matches("buffer memory is exhausted").count() < 30, "{policy}: some may stay");
-        broker.v5("new").ping();
+        connect_when_accepted(&broker).ping();
     }
 }
 
@@ -210,7 +220,7 @@ fn slow_readers_share_properties_and_smaller_messages_too() {
 
 #[test]
 fn one_of_many_concurrent_uploads_completes_when_memory_is_short() {
-    let broker = Broker::with(&["limits.memory_high_watermark=128MiB"]);
+    let broker = Broker::with(&[HIGH_WATERMARK_SETTING]);
     let picture = Publish::new("t", vec![7; 8 << 20]).qos(1).id(1).encode(5);
     let mut cameras: Vec<Client> = (0..20).map(|number| broker.v5(&format!("camera-{number}"))).collect();
     for part in picture.chunks(256 << 10) {
