@@ -149,21 +149,33 @@ impl Scheduler {
         if must_compact || (is_bloated && self.compactor.is_due()) {
             self.compactor.start();
         }
-        // If followers still need the journal, another checkpoint cannot free it: retry less often.
-        thread::sleep(if self.core.is_journal_large() { MIN_RETRY_DELAY } else { MIN_PAUSE_BETWEEN_STEPS });
+        thread::sleep(self.pause_after_round());
         self.last_round_at = self.clock.tick();
         Ok(())
     }
 
-    /// Whether a periodic round should checkpoint the shards, rather than only the control group.
-    fn is_checkpoint_due(&self) -> bool {
+    /// How long the next round must wait. A journal that is large but checkpointed is freed by that round, and
+    /// publishers would fill its budget during a long pause. If a group could not be checkpointed, for example while it
+    /// installs a snapshot, frequent rounds would free nothing.
+    fn pause_after_round(&self) -> Duration {
+        let is_behind =
+            self.core.is_journal_large() && self.uncheckpointed_journal_bytes() > self.core.journal_budget() / 2;
+        if is_behind { MIN_RETRY_DELAY } else { MIN_PAUSE_BETWEEN_STEPS }
+    }
+
+    fn uncheckpointed_journal_bytes(&self) -> u64 {
         let checkpointed: Vec<u64> =
             (0..self.core.group_count()).map(|group| self.checkpointer.checkpointed_index(group)).collect();
+        self.core.segments.bytes_after_checkpoints(&checkpointed)
+    }
+
+    /// Whether a periodic round should checkpoint the shards, rather than only the control group.
+    fn is_checkpoint_due(&self) -> bool {
         let journal_limit = CHECKPOINT_JOURNAL_BYTES.min(self.core.journal_budget() / 4);
         // Without a disk, a checkpoint costs no writes and frees the rows of delivered messages.
         self.core.is_in_memory()
             || self.elapsed(self.last_checkpoint_at) >= self.core.config.checkpoint_interval
-            || self.core.segments.bytes_after_checkpoints(&checkpointed) >= journal_limit
+            || self.uncheckpointed_journal_bytes() >= journal_limit
             || self.core.overlay_bytes.load(Ordering::Relaxed) as u64 >= CHECKPOINT_JOURNAL_BYTES
             // Checkpoint changes to users promptly, because a cluster node that restarts without a quorum has only the
             // users and accounts of its last checkpoint.
@@ -184,5 +196,44 @@ impl Scheduler {
             self.checkpointer.request_and_wait(JournalRequest::NewSegment)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::Durability;
+    use crate::tests::{RecordingHandler, SimDisk, SimTables, open, retain_topic_op, small_config, submit_and_wait};
+
+    /// Ends the checkpoint thread of a standalone store, so that the test decides when a round runs.
+    fn take_over_rounds(core: &Arc<Core>) -> Scheduler {
+        core.checkpoint_signal.lock().stop = true;
+        core.checkpoint_wakeup.notify_one();
+        let checkpoint_thread = core.threads.lock().pop().unwrap();
+        checkpoint_thread.join();
+        core.checkpoint_signal.lock().stop = false;
+        Scheduler::new(Arc::clone(core))
+    }
+
+    #[test]
+    fn the_round_that_frees_a_checkpointed_journal_is_not_delayed() {
+        let disk = SimDisk::new(1);
+        let opened = open(small_config(Durability::Sync), &disk, &Arc::new(SimTables::new(&disk, 0))).unwrap();
+        let store = opened.start_standalone(Box::new(RecordingHandler::default())).unwrap();
+        let mut scheduler = take_over_rounds(&store.core);
+        for _ in 0..40 {
+            submit_and_wait(&store, vec![retain_topic_op(&store, "topic", &[1; 10_000])]);
+        }
+        assert_eq!(scheduler.pause_after_round(), MIN_RETRY_DELAY, "nothing is checkpointed");
+
+        assert!(scheduler.checkpointer.checkpoint_groups(true).is_ok());
+        assert!(store.core.is_journal_large(), "segments are freed one round later");
+        assert_eq!(scheduler.pause_after_round(), MIN_PAUSE_BETWEEN_STEPS);
+
+        assert!(scheduler.checkpointer.checkpoint_groups(true).is_ok());
+        assert!(!store.core.is_journal_large());
+        store.core.threads.lock().push(thread::Thread::spawn("checkpoint", || scheduler.run()).unwrap());
+        store.stop();
     }
 }
