@@ -154,9 +154,11 @@ impl Scheduler {
         Ok(())
     }
 
-    /// How long the next round must wait. A journal that is large but checkpointed is freed by that round, and
-    /// publishers would fill its budget during a long pause. If a group could not be checkpointed, for example while it
-    /// installs a snapshot, frequent rounds would free nothing.
+    /// How long to wait before the next round.
+    ///
+    /// The pause is normally short, because the next round frees the segments that this round has checkpointed. It is
+    /// long if much of the journal still has no checkpoint, for example while a group installs a snapshot. Frequent
+    /// rounds could not free that part.
     fn pause_after_round(&self) -> Duration {
         let is_behind =
             self.core.is_journal_large() && self.uncheckpointed_journal_bytes() > self.core.journal_budget() / 2;
