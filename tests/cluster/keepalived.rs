@@ -10,7 +10,7 @@ use crate::load::{Load, finish_and_check};
 use crate::support::broker::{free_port, program};
 use crate::support::{Connect, Will, ms, need, secs, wait_until};
 use crate::witness::{self, SERVER_NODES, WITNESS_NODE};
-use crate::{Cluster, connect_subscriber, is_publish_acknowledged, namespaces};
+use crate::{Cluster, connect_subscriber, is_publish_acknowledged};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::fs::{self, File};
@@ -149,7 +149,7 @@ fn the_shared_address_follows_a_ready_server_and_nothing_is_lost() {
     }
     let mut cluster = witness::start_witness_first(cluster);
     let _keepalived = SERVER_NODES.map(|node| Keepalived::start(&cluster, node));
-    namespaces::forward_port(SHARED_ADDRESS.to_owned(), port);
+    cluster.namespaces().forward_port(SHARED_ADDRESS.to_owned(), port);
     wait_for_service(&cluster, port, "the start", |_| true);
 
     // In the first stall the checks get no response. In the second, the server responds that it has no quorum.

@@ -53,7 +53,7 @@ use retrying_publisher::RetryingPublisher;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use support::{Client, Connect, Packet, Publish, Read, WAIT_TIMEOUT, ms};
-use support::{cluster, links, namespaces};
+use support::{cluster, links};
 
 /// Reads the next `count` messages, and returns their payloads.
 #[track_caller]

@@ -243,7 +243,7 @@ impl Cluster {
             NodeNetwork::NetworkNamespaces(namespaces) => {
                 for (number, node) in nodes.iter_mut().enumerate() {
                     node.set_namespace(namespaces.name(number));
-                    namespaces::forward_port(namespaces::node_ip_address(number), node.port());
+                    namespaces.forward_port(namespaces::node_ip_address(number), node.port());
                 }
                 listen_ports.clone()
             }

@@ -6,11 +6,17 @@
 //!                                                   ├─► node 1, 10.83.7.2
 //!                                                   └─► …
 //! ```
+//! The bridge has a namespace of its own, so the host gets no route to these addresses. Such a route would conflict
+//! with other tests, and would outlive a test that is killed.
+//!
 //! This requires root, iproute2 and nftables.
 
 use crate::links::LinkMode;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use std::fs::File;
 use std::io::{Write as _, copy};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::fd::AsFd as _;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
@@ -36,16 +42,16 @@ impl NetworkNamespaces {
             Mutex::new(PacketFilterRules { link_modes: vec![vec![LinkMode::Open; count]; count], loss_percent: 0 });
         let namespaces = Self { node_count: count, filter_rules: rules };
         namespaces.remove();
-        let bridge = namespaces.bridge_interface_name();
-        run_ip_command(&format!("link add {bridge} type bridge"));
-        run_ip_command(&format!("addr add 10.83.7.254/24 dev {bridge}"));
-        run_ip_command(&format!("link set {bridge} up"));
+        let bridge = namespaces.bridge_namespace();
+        run_ip_command(&format!("netns add {bridge}"));
+        run_ip_command(&format!("-n {bridge} link add switch type bridge"));
+        run_ip_command(&format!("-n {bridge} addr add 10.83.7.254/24 dev switch"));
+        run_ip_command(&format!("-n {bridge} link set switch up"));
         for node in 0..count {
-            let (namespace, veth_name, address) =
-                (namespaces.name(node), namespaces.veth_name(node), node_ip_address(node));
+            let (namespace, address) = (namespaces.name(node), node_ip_address(node));
             run_ip_command(&format!("netns add {namespace}"));
-            run_ip_command(&format!("link add {veth_name} type veth peer name eth0 netns {namespace}"));
-            run_ip_command(&format!("link set {veth_name} master {bridge} up"));
+            run_ip_command(&format!("-n {bridge} link add cable{node} type veth peer name eth0 netns {namespace}"));
+            run_ip_command(&format!("-n {bridge} link set cable{node} master switch up"));
             run_ip_command(&format!("-n {namespace} addr add {address}/24 dev eth0"));
             run_ip_command(&format!("-n {namespace} link set eth0 up"));
             run_ip_command(&format!("-n {namespace} link set lo up"));
@@ -58,21 +64,33 @@ impl NetworkNamespaces {
         format!("nj{}n{node}", std::process::id())
     }
 
-    fn bridge_interface_name(&self) -> String {
+    fn bridge_namespace(&self) -> String {
         format!("nj{}b", std::process::id())
     }
 
-    fn veth_name(&self, node: usize) -> String {
-        format!("nj{}v{node}", std::process::id())
+    fn remove(&self) {
+        for namespace in (0..self.node_count).map(|node| self.name(node)).chain([self.bridge_namespace()]) {
+            // The namespace may not exist.
+            let _ = Command::new("ip").args(["netns", "del", &namespace]).stderr(Stdio::null()).status();
+        }
     }
 
-    fn remove(&self) {
-        let remove = |arguments: &[&str]| {
-            // The namespace or bridge may not exist.
-            let _ = Command::new("ip").args(arguments).stderr(Stdio::null()).status();
-        };
-        (0..self.node_count).for_each(|node| remove(&["netns", "del", &self.name(node)]));
-        remove(&["link", "del", &self.bridge_interface_name()]);
+    /// Forwards connections to this loopback port to the same port at `address`, until the test ends.
+    pub fn forward_port(&self, address: String, port: u16) {
+        let listener = TcpListener::bind(("127.0.0.1", port)).expect("a port");
+        let bridge = File::open(format!("/run/netns/{}", self.bridge_namespace())).expect("the bridge's namespace");
+        std::thread::spawn(move || {
+            // The listener stays on the host. The threads that connect to `address` inherit the new namespace.
+            move_into_link_name_space(bridge.as_fd(), Some(LinkNameSpaceType::Network)).expect("enter the namespace");
+            for client in listener.incoming().flatten() {
+                let address = address.clone();
+                std::thread::spawn(move || {
+                    if let Ok(broker) = TcpStream::connect((address, port)) {
+                        relay_connection(&client, &broker);
+                    }
+                });
+            }
+        });
     }
 
     /// Sets the mode for everything that one node sends to another.
@@ -84,7 +102,8 @@ impl NetworkNamespaces {
 
     /// Connects or disconnects the network cable of a node.
     pub fn set_cable_connected(&self, node: usize, is_connected: bool) {
-        run_ip_command(&format!("link set {} {}", self.veth_name(node), if is_connected { "up" } else { "down" }));
+        let state = if is_connected { "up" } else { "down" };
+        run_ip_command(&format!("-n {} link set cable{node} {state}", self.bridge_namespace()));
     }
 
     /// Drops this percentage of packets between nodes.
@@ -131,21 +150,6 @@ impl Drop for NetworkNamespaces {
 /// The address of a node.
 pub fn node_ip_address(node: usize) -> String {
     format!("10.83.7.{}", node + 1)
-}
-
-/// Forwards connections to this loopback port to the same port at `address`, until the test ends.
-pub fn forward_port(address: String, port: u16) {
-    let listener = TcpListener::bind(("127.0.0.1", port)).expect("a port");
-    std::thread::spawn(move || {
-        for client in listener.incoming().flatten() {
-            let address = address.clone();
-            std::thread::spawn(move || {
-                if let Ok(broker) = TcpStream::connect((address, port)) {
-                    relay_connection(&client, &broker);
-                }
-            });
-        }
-    });
 }
 
 fn relay_connection(client: &TcpStream, broker: &TcpStream) {
