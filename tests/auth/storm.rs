@@ -1,6 +1,7 @@
 //! A fleet reconnects at once. docs/measurements.md has the results of the benchmark.
 
 use crate::sql::{SALTED_HASH, Server, connect, wait_for_service_alert};
+use crate::support::service::raise_file_limit;
 use crate::support::slapd::Slapd;
 use crate::support::{Broker, Client, Connect, Packet, Read, ms, processor_time, secs};
 use crate::{LISTENER_CONFIG, start_with_auth};
@@ -125,9 +126,7 @@ fn measure(auth: &str, count: usize, mut during: impl FnMut()) -> (Duration, Dur
 #[ignore = "a benchmark: see docs/measurements.md"]
 fn ten_thousand_devices() {
     const COUNT: usize = 10_000;
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
-    let raised = rustix::process::Rlimit { current: limit.maximum, ..limit };
-    rustix::process::setrlimit(rustix::process::Resource::Nofile, raised).unwrap();
+    raise_file_limit();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let http = format!("http_url = 'http://{}/'\nhttp_format = 'emqx'", listener.local_addr().unwrap());
     std::thread::spawn(move || {

@@ -4,7 +4,7 @@
 use crate::queues::{publish_numbers, read_payloads};
 use crate::support::burst::publish_all;
 use crate::support::client::ack_bytes;
-use crate::support::service::wait_until_idle;
+use crate::support::service::{raise_file_limit, wait_until_idle};
 use crate::support::wire::{self, PUBACK, PUBCOMP, PUBREC, PUBREL, Packet};
 use crate::support::{Broker, Client, Connect, Publish, Read, V311, ms, processor_time, prop, secs, wait_until};
 use std::collections::HashMap;
@@ -423,29 +423,39 @@ fn the_one_idle_member_that_can_take_a_job_is_found_among_many() {
     assert!(started.elapsed() < secs(15), "jobs wait for a timer");
 }
 
+/// The load of the machine affects CPU time, and so do the periodic checks of each connection. Both brokers therefore
+/// have the same number of clients, and dispatch their jobs in turn.
 #[test]
 fn busy_members_do_not_increase_the_cost_of_dispatch() {
-    let cost = |count: usize, expiry: u32| {
-        let broker = Broker::start();
-        let member = |id: &str| {
-            let mut member = Connect::v5(id).expiry(expiry).receive_maximum(1).manual().open(&broker);
-            member.subscribe("$share/g/t/#", 1);
-            member
-        };
-        let _busy: Vec<Client> = (0..count).map(|n| member(&format!("busy {n}"))).collect();
-        let mut publisher = broker.v5("p");
-        for start in (0..2_000).step_by(500) {
-            publish_numbers(&mut publisher, "t/1", start..start + 500);
-        }
-        let (before, mut worker) = (processor_time(broker.pid()), member("worker"));
-        for _ in 0..1_000 {
-            let job = worker.expect_publish();
-            worker.ack(PUBACK, job.id);
-        }
-        processor_time(broker.pid()) - before
-    };
+    raise_file_limit();
     for expiry in [0, 300] {
-        let (few, many) = (cost(8, expiry), cost(800, expiry));
+        let subscribe = |broker: &Broker, id: &str, filter: &str| {
+            let mut client = Connect::v5(id).expiry(expiry).receive_maximum(1).manual().open(broker);
+            client.subscribe(filter, 1);
+            client
+        };
+        let brokers = [8, 800].map(|members: usize| {
+            let broker = Broker::start();
+            let filter = |n: usize| if n < members { "$share/g/t/#" } else { "other" };
+            let clients: Vec<Client> =
+                (0..800).map(|n| subscribe(&broker, &format!("client {n}"), filter(n))).collect();
+            let mut publisher = broker.v5("p");
+            for start in (0..2_000).step_by(500) {
+                publish_numbers(&mut publisher, "t/1", start..start + 500);
+            }
+            (broker, clients)
+        });
+        let cpu_times = || brokers.each_ref().map(|(broker, _)| processor_time(broker.pid()));
+        let before = cpu_times();
+        let mut workers = brokers.each_ref().map(|(broker, _)| subscribe(broker, "worker", "$share/g/t/#"));
+        for _ in 0..1_000 {
+            for worker in &mut workers {
+                let job = worker.expect_publish();
+                worker.ack(PUBACK, job.id);
+            }
+        }
+        let after = cpu_times();
+        let (few, many) = (after[0] - before[0], after[1] - before[1]);
         assert!(many < 2 * few + ms(50), "expiry {expiry}: {few:?} beside few, {many:?} beside many");
     }
 }

@@ -10,9 +10,8 @@
 mod rows;
 
 use nightjar_test_support as support;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::time::Duration;
-use support::service::{peak_kib, thread_time, wait_until_idle};
+use support::service::{peak_kib, raise_file_limit, thread_time, wait_until_idle};
 use support::{Broker, ms};
 
 /// The maximum cost ratio for ten times the work. It exceeds 10 to allow for cache misses and for sorting.
@@ -95,8 +94,7 @@ fn measure_workload(row: &Workload, size: usize) -> Cost {
 #[test]
 #[ignore = "takes minutes: make growth"]
 fn nothing_grows_faster_than_the_work() {
-    let files = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files }).unwrap();
+    raise_file_limit();
     let wanted = std::env::var("NIGHTJAR_GROWTH").unwrap_or_default().to_lowercase();
     println!("\n| what | size | CPU | memory | ten times: CPU | memory | ratios |\n|{}", " --- |".repeat(7));
     let mut failures = Vec::new();

@@ -3,6 +3,7 @@
 
 use super::broker::program;
 use super::{Broker, WAIT_TIMEOUT, missing, ms, need, secs, wait_until};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -38,6 +39,12 @@ pub fn thread_time(broker: &Broker, name: &str) -> Duration {
     };
     let threads = fs::read_dir(format!("/proc/{}/task", broker.pid())).expect("the broker runs");
     threads.flatten().filter_map(cpu_time).map(Duration::from_nanos).sum()
+}
+
+/// Lets the test open as many files and sockets as its hard limit allows. The soft limit is often 1,024.
+pub fn raise_file_limit() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("raise the file limit");
 }
 
 /// A memory control group below that of the test. The kernel kills a broker that exceeds the limit. Drop the broker
