@@ -79,6 +79,12 @@ unsuccessful=$(($(count failures) + $(count errors)))
 # Matched by name, so that one test's missing tool never excuses the failure of another test.
 skipped=$(comm -12 <(unsuccessful_tests | sort -u) <(cut -d ' ' -f 1,2 "$NIGHTJAR_SKIPPED" | sort -u) | wc -l)
 failed=$((unsuccessful - skipped))
+if [ "$failed" -gt 0 ]; then
+    # The logs of a failed cluster test are so long that its message is hard to find.
+    printf '\nThe failures:\n'
+    sed -n '/^ *<failure /{N;s/^ *<failure [^>]*>//;p;}' "$report" | cut -c 1-300 |
+        sed "s/&apos;/'/g; s/&quot;/\"/g; s/&lt;/</g; s/&gt;/>/g; s/&amp;/\\&/g"
+fi
 printf '\n%d passed, %d failed, %d skipped (NIGHTJAR_SEED=%s)\n' \
     $(($(count tests) - unsuccessful)) "$failed" "$skipped" "$NIGHTJAR_SEED"
 # nextest exits with 100 if tests failed and nothing else went wrong.
