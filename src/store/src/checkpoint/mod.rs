@@ -22,6 +22,7 @@ use nightjar_base::{FrozenRows, ShardId};
 use nightjar_platform::thread;
 use nightjar_shard::Change;
 use nightjar_shard::internal::FreezeTask;
+use nightjar_telemetry::LogThrottle;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -52,6 +53,8 @@ const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often the checkpoint thread checks for a shutdown while it waits to retry after an error.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The shortest time between two warnings about the same fault. Under load, rounds are only milliseconds apart.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 struct Checkpointer {
     core: Arc<Core>,
@@ -66,6 +69,8 @@ struct Checkpointer {
     has_ample_space: bool,
     /// Whether the free space was less than the database when the current round of checkpoints began.
     is_cramped: bool,
+    free_space_warnings: LogThrottle,
+    segment_removal_warnings: LogThrottle,
 }
 
 /// The error for a round of checkpoints that was aborted because the store is stopping or the journal has failed.
@@ -84,6 +89,8 @@ impl Checkpointer {
             peak_history_bytes: streams + dead_letters,
             has_ample_space: false,
             is_cramped: false,
+            free_space_warnings: LogThrottle::new(WARNING_INTERVAL),
+            segment_removal_warnings: LogThrottle::new(WARNING_INTERVAL),
         }
     }
 
@@ -155,7 +162,9 @@ impl Checkpointer {
         let free = match self.core.segment_pool.measure_space(journal.allocated_bytes) {
             Ok(free) => free,
             Err(error) => {
-                tracing::warn!(%error, "cannot determine the free disk space");
+                if let Some(held_back) = self.free_space_warnings.admit(self.core.config.clock.tick()) {
+                    tracing::warn!(%error, held_back, "cannot determine the free disk space");
+                }
                 u64::MAX
             }
         };
@@ -416,7 +425,9 @@ impl Checkpointer {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
                 Err(error) => {
                     // Recovery skips the segment, so it only wastes space until the next start.
-                    tracing::warn!(%error, segment = %name, "cannot remove a segment of the journal");
+                    if let Some(held_back) = self.segment_removal_warnings.admit(self.core.config.clock.tick()) {
+                        tracing::warn!(%error, segment = %name, held_back, "cannot remove a segment of the journal");
+                    }
                     self.core.segments.put_back(old);
                     break;
                 }
