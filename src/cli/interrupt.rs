@@ -4,9 +4,13 @@
 use super::Failure;
 use nightjar_platform::signal::{Signal, Signals};
 use nightjar_platform::task;
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::runtime::Builder;
+
+/// The signal thread holds this lock from the start of its cleanup until the process exits.
+static CLEANUP_LOCK: Mutex<()> = Mutex::new(());
 
 /// On SIGINT or SIGTERM, runs `clean_up` concurrently with the command, and exits with the shell's code for that
 /// signal.
@@ -15,10 +19,17 @@ pub(super) fn on_interrupt(clean_up: impl FnOnce() + Send + 'static) -> Result<(
     on_first_signal(
         |signal| signal != Signal::Reload,
         move |signal| {
+            let _cleanup = CLEANUP_LOCK.lock();
             clean_up();
             std::process::exit(if signal == Signal::Stop("SIGINT") { 130 } else { 143 });
         },
     )
+}
+
+/// Never returns if the cleanup of [`on_interrupt`] has begun. That cleanup can make the command fail, and such a
+/// failure must not be reported in place of the signal.
+pub(super) fn wait_for_cleanup() {
+    drop(CLEANUP_LOCK.lock());
 }
 
 /// Makes SIGINT, SIGTERM and SIGHUP set the returned flag instead of ending the process. The command must check the

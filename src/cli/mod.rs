@@ -267,6 +267,7 @@ pub fn main() -> ExitCode {
         Command::ConfigDocs { metrics: true, .. } => print(&nightjar_admin::manual()),
         Command::ConfigDocs { example, .. } => print(&if example { Config::example() } else { Config::manual() }),
     };
+    interrupt::wait_for_cleanup();
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => report_failure(&failure),
