@@ -162,7 +162,7 @@ impl Membership {
         let (runner, broker) = (Arc::clone(&member), Arc::clone(broker));
         let thread = task::thread("cluster", move || {
             if let Err(error) = runner.run(opened, &broker) {
-                tracing::error!(%error, "this node is no longer a member of the cluster");
+                tracing::error!(%error, "this node cannot run as a member of the cluster, and stops");
                 // Sending fails only if the node is stopping, and then nobody waits for the error.
                 let _ = error_sender.send(error);
             }

@@ -148,3 +148,14 @@ fn a_node_of_another_cluster_is_rejected() {
     cluster[2].v5("publishes").publish("t", "all three again", 1);
     here.expect_payload("all three again");
 }
+
+#[test]
+fn a_cluster_port_that_is_in_use_is_named_in_the_error() {
+    let cluster = Cluster::prepare(3);
+    let address = format!("127.0.0.1:{}", cluster.advertised_port(0));
+    let _taken = std::net::TcpListener::bind(&address).unwrap();
+    let done = cluster[0].command().output().unwrap();
+    assert_eq!(done.status.code(), Some(1), "{done:?}");
+    let error = format!("cannot start: cannot listen on {address} (cluster.listen): Address already in use");
+    assert!(String::from_utf8_lossy(&done.stderr).contains(&error), "{done:?}");
+}

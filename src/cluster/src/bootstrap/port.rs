@@ -33,7 +33,10 @@ impl ClusterPort {
 
     /// Starts to listen, and passes the requests of other nodes to `handler`.
     pub(crate) fn open(&self, node: &LocalNode, handler: Arc<dyn RpcHandler>) -> io::Result<Arc<dyn Network>> {
-        let listener = net::bind(node.settings.listen, false, LISTEN_BACKLOG)?;
+        let address = node.settings.listen;
+        let listener = net::bind(address, false, LISTEN_BACKLOG).map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot listen on {address} (cluster.listen): {error}"))
+        })?;
         let own_peer = node.as_peer();
         let sources = SourceAddresses::open(&node.settings.folder);
         let network = {
@@ -49,7 +52,7 @@ impl ClusterPort {
             state.network = Some(Arc::downgrade(&network));
             network
         };
-        tracing::info!(address = %node.settings.listen, node = %node.id, "cluster port is open");
+        tracing::info!(%address, node = %node.id, "cluster port is open");
         Ok(network)
     }
 
