@@ -11,7 +11,7 @@ use std::fs;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Condvar, Mutex};
 
 /// How a link treats traffic in one direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +41,8 @@ struct LinkState {
     /// The open connections, with the connecting and the accepting node.
     open: Mutex<Vec<(usize, usize, TcpStream)>>,
     stopped: AtomicBool,
+    /// Signalled after a change of `link_modes` or `stopped`.
+    changed: (Mutex<()>, Condvar),
 }
 
 impl LinkState {
@@ -56,6 +58,20 @@ impl LinkState {
 
     fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::SeqCst)
+    }
+
+    /// Blocks while a link is silent. This must not poll: each attempt of a node to reconnect leaves two waiting
+    /// threads, and hundreds of polling threads would stall the brokers of all tests.
+    fn wait_while_silent(&self, from: usize, to: usize) {
+        let guard = self.changed.0.lock().expect("the mutex is not poisoned");
+        let is_silent = |(): &mut ()| self.has_mode(from, to, LinkMode::Silent) && !self.is_stopped();
+        drop(self.changed.1.wait_while(guard, is_silent).expect("the mutex is not poisoned"));
+    }
+
+    fn notify_change(&self) {
+        // The lock ensures that no thread is between its check and its wait.
+        let _guard = self.changed.0.lock().expect("the mutex is not poisoned");
+        self.changed.1.notify_all();
     }
 
     /// The node whose process has this socket.
@@ -115,6 +131,7 @@ impl Links {
             link_modes: listen_ports.iter().map(|_| row()).collect(),
             open: Mutex::default(),
             stopped: AtomicBool::new(false),
+            changed: (Mutex::new(()), Condvar::new()),
         });
         let links = Self { shared };
         for (to, listen_port) in listen_ports.iter().enumerate() {
@@ -145,6 +162,7 @@ impl Links {
     /// Sets the mode for everything that one node sends to another, requests and responses.
     pub(crate) fn set_mode(&self, from: usize, to: usize, mode: LinkMode) {
         self.shared.link_modes[from][to].store(mode as u8, Ordering::SeqCst);
+        self.shared.notify_change();
         let both_ways = mode == LinkMode::Closed;
         if both_ways || mode == LinkMode::Refused {
             self.close_connections(|one, other| {
@@ -168,6 +186,7 @@ impl Links {
 impl Drop for Links {
     fn drop(&mut self) {
         self.shared.stopped.store(true, Ordering::SeqCst);
+        self.shared.notify_change();
         self.close_connections(|_, _| true);
         self.proxy_ports().into_iter().for_each(wake_accept_thread);
     }
@@ -222,17 +241,12 @@ fn connect_streams(shared: &Arc<LinkState>, (from, one): (usize, TcpStream), (to
 
 fn forward_bytes(shared: &LinkState, mut source: TcpStream, mut sink: TcpStream, sender: usize, receiver: usize) {
     let mut buffer = [0; 64 * 1024];
-    let wait = || {
-        while shared.has_mode(sender, receiver, LinkMode::Silent) && !shared.is_stopped() {
-            std::thread::sleep(ms(5));
-        }
-    };
     loop {
-        wait();
+        shared.wait_while_silent(sender, receiver);
         match source.read(&mut buffer) {
             Ok(0) => break,
             Ok(count) => {
-                wait();
+                shared.wait_while_silent(sender, receiver);
                 if sink.write_all(&buffer[..count]).is_err() {
                     break;
                 }
