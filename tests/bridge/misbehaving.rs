@@ -274,11 +274,10 @@ fn a_message_that_makes_the_remote_close_becomes_a_dead_letter() {
     while got.last().is_none_or(|last| last != "four") {
         let payload = arrived.recv_timeout(WAIT_TIMEOUT).expect("the rest arrives");
         // Messages that arrived without an acknowledgement are repeated, as QoS 1 allows.
-        if got.last() != Some(&payload) {
+        if !got.contains(&payload) {
             got.push(payload);
         }
     }
-    got.dedup();
     assert_eq!(got, ["one", "two", "three", "four"]);
     assert_eq!(dead.expect_payload("poison").topic, "dead/a/x");
     wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
