@@ -2,7 +2,7 @@
 
 use crate::checker::{self, Delivery, History, PublisherHistory, SubscriberHistory, ViolationCounts};
 use crate::support::persist::{Delivered, Progress, Publisher, Subscriber};
-use crate::support::{Client, Connect, Random, V5, V31, V311, ms, secs, wait_until};
+use crate::support::{Connect, Random, V5, V31, V311, ms, secs, wait_until};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -57,10 +57,7 @@ impl Load {
         let (mut random, stop) = (Random(seed), Arc::new(AtomicBool::new(false)));
         let mut load = Self { stop, publishers: Vec::new(), subscribers: Vec::new(), publisher_progress: Vec::new() };
         for mut subscriber in create_subscribers() {
-            // On a busy machine, a node can briefly lose its lease and refuse the connection.
-            wait_until("the subscriber has a session", STALL_TIMEOUT, || {
-                subscriber.open(ports[0], secs(10)).map(Client::disconnect).is_some()
-            });
+            subscriber.open(ports[0], secs(10)).expect("first connect").disconnect();
             let (stop, mut random, ports) = (Arc::clone(&load.stop), Random(random.next()), ports.to_vec());
             load.subscribers.push(std::thread::spawn(move || {
                 while !stop.load(Ordering::SeqCst) {

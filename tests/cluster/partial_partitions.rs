@@ -19,7 +19,7 @@ fn clients_are_served_elsewhere(cut: impl Fn(&Cluster)) {
     assert_eq!(stays[1].publish("t", "served", 1), 0);
     client.expect_payload("served");
     stays[0].expect_payload("served");
-    wait_until("a well-connected node says that it serves", WAIT_TIMEOUT, || cluster.is_ready(0));
+    assert!(cluster.is_ready(0));
     cluster.restore_all_links();
     let mut client = cluster.connect_client(2, &moves);
     assert_eq!(client.publish("t", "again", 1), 0);
