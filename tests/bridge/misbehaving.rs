@@ -273,8 +273,9 @@ fn a_message_that_makes_the_remote_close_becomes_a_dead_letter() {
     let mut got: Vec<String> = Vec::new();
     while got.last().is_none_or(|last| last != "four") {
         let payload = arrived.recv_timeout(WAIT_TIMEOUT).expect("the rest arrives");
-        // Messages that arrived without an acknowledgement are repeated, as QoS 1 allows.
-        if !got.contains(&payload) {
+        // Closing at the poison can discard the acknowledgements of both earlier messages, which are then repeated.
+        let is_repeated = got.last() == Some(&payload) || (got == ["one", "two"] && payload == "one");
+        if !is_repeated {
             got.push(payload);
         }
     }
