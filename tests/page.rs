@@ -56,6 +56,11 @@ fn load_balancing_with_a_fake_broker() {
 }
 
 #[test]
+fn refreshes_continue_after_a_slow_response_or_a_change_of_the_clock() {
+    run_and_expect_ok(script_command("refresh.mjs"));
+}
+
+#[test]
 fn users_and_roles_on_a_real_broker() {
     let mut command = script_command("users.mjs");
     let port = free_port();

@@ -164,7 +164,7 @@ async function ask() {
   const asking = screen;
   let known = false;
   try {
-    const begun = Date.now();
+    const begun = performance.now();
     const before = currentLogin();
     // A browser logs each 401 as an error, so the first request asks for an empty answer if nobody is logged in.
     const [login, status, attention] = await Promise.all([api('login', { parameters: { optional: before ? null : true } }),
@@ -189,7 +189,7 @@ async function ask() {
     trouble.hidden = true;
     main.classList.remove('stale');
     // What costs the broker much is asked less often.
-    schedule(Math.max(EVERY, 5 * (Date.now() - begun)));
+    schedule(Math.min(SLOWEST, Math.max(EVERY, 5 * (performance.now() - begun))));
   } catch (error) {
     if (mine !== turn) return;
     // Not an answer of the broker but a mistake of this page: it is told, and the next round may go better.

@@ -11,7 +11,7 @@ export function figures() {
   let asked = 0;
   let of = null;
   return {
-    async get(span, now = Date.now()) {
+    async get(span, now = performance.now()) {
       if (answer && of === span && now - asked < answer.step_seconds * 1000) return answer;
       answer = await api('history', { parameters: { span } });
       asked = now;

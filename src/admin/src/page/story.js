@@ -135,12 +135,12 @@ export function storyPanel(kind, subject) {
   const none = h('p', { class: 'empty' }, 'No activity recorded yet.');
   const note = h('p', { class: 'note' });
   const summary = verdict();
-  let asked = 0;
+  let asked = -Infinity;
   let seen;
   return {
     element: panel(kind === 'topic' ? 'Publishers and subscribers' : 'Diagnostics', summary.element, note, list.element, none),
     /** Each look asks all nodes, and a story changes slowly: unless `state`, which is shown beside it, has changed. */
-    async refresh(state, now = Date.now()) {
+    async refresh(state, now = performance.now()) {
       if (now - asked < 8000 && state === seen) return;
       [asked, seen] = [now, state];
       const found = await known({ [kind]: subject });

@@ -130,7 +130,7 @@ export function messagePanels(topic, parameters, live, onShow) {
     // The plot of a young stream begins with its oldest message, and the broker's intervals must divide that time.
     const isYoung = !period.to && spanOf(period)[0] < Date.parse(stream?.oldest_at ?? '');
     const mine = (stored = stream ? storedMessages(topic, stream.name, isYoung ? {} : period) : null);
-    [first, loadedAt] = [0, Date.now()];
+    [first, loadedAt] = [0, performance.now()];
     for (const one of [result, listResult]) one.show('');
     draw();
     try {
@@ -179,7 +179,7 @@ export function messagePanels(topic, parameters, live, onShow) {
     [source.element.hidden, offer.hidden] = [items.length < 2, items.length > 0];
     const storedUntil = stored?.span?.[1] ?? Infinity;
     const isBehind = !period.to && (live.since > storedUntil || live.gaps.some(([, end]) => end > storedUntil));
-    if (isBehind && first === 0 && stored?.isPlotted && !download.hasAttribute('aria-disabled') && Date.now() - loadedAt > RELOAD_MS) load();
+    if (isBehind && first === 0 && stored?.isPlotted && !download.hasAttribute('aria-disabled') && performance.now() - loadedAt > RELOAD_MS) load();
     const name = stream?.name ?? parameters.get('stream');
     await useStream(items.find((one) => one.name === name) ?? items.find((one) => records(one, topic)) ?? items[0]);
     draw();
