@@ -93,7 +93,7 @@ async function main(program, many, ports) {
 
     nodes[2].process.kill('SIGKILL');
     await visit(page, '#/');
-    await alerts.getByText('n3 does not answer.').click({ timeout: 30_000 });
+    await alerts.getByText('n3 does not answer.').click();
     await page.locator('.headline.bad').waitFor();
     check('what to do about it', (await alerts.innerText()).includes('nightjar ctl cluster replace n3'));
     await row('n3').getByText('✕ does not answer').waitFor();

@@ -66,7 +66,7 @@ async function firstScreen() {
   await alerts.getByText('bridge show hub').waitFor();
   await alerts.getByText('The bridge hub is not connected').click();
 
-  await chart.locator('.u-over').hover({ timeout: 60_000 });
+  await chart.locator('.u-over').hover();
   await page.locator('.chart time').filter({ hasText: /\d\d:\d\d:\d\d/ }).waitFor();
   await page.mouse.move(0, 0);
 }
@@ -233,7 +233,7 @@ async function clearedAlertAndFailedNode() {
   await row('The bridge lab is not connected').locator('[data-label=Cleared]').getByText(/^20\d\d-/).waitFor();
   nodes[2].process.kill('SIGKILL');
   await visit(page, '#/nodes/n3');
-  await page.getByText('nightjar ctl cluster replace n3').waitFor({ timeout: 30_000 });
+  await page.getByText('nightjar ctl cluster replace n3').waitFor();
   await page.getByText('Last contact').waitFor();
   await page.getByRole('button', { name: 'Log out' }).click();
   await page.getByLabel('Token').waitFor();

@@ -11,7 +11,8 @@ const FLAGS = ['--headless', '--no-sandbox', '--disable-gpu', '--disable-quic', 
 export async function browser(options = {}) {
   const profile = mkdtempSync(join(tmpdir(), 'nightjar-page-'));
   const context = await chromium.launchPersistentContext(profile, { executablePath: EXECUTABLE, args: FLAGS, headless: true, ...options });
-  context.setDefaultTimeout(15_000);
+  // A step may wait for the next refresh. The page pauses for up to 30 s, and allows a request 15 s. refresh.mjs checks the pause.
+  context.setDefaultTimeout(60_000);
   return {
     context,
     async close() {

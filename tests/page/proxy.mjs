@@ -62,7 +62,6 @@ async function start() {
   run(process.env.NGINX ?? 'nginx', ['-e', 'stderr', '-p', folder, '-c', file('nginx.conf')]);
   await until('the broker is ready', async () => (await fetch(`http://127.0.0.1:${adminPort}/readyz`)).ok);
   ({ context, close: closeBrowser } = await browser({ ignoreHTTPSErrors: true, httpCredentials: BASIC }));
-  context.setDefaultTimeout(60_000);
   await until('nginx passes requests on', async () => (await context.request.get(`${base}livez`)).ok());
   // A 403 would be a request that the page makes although the role does not allow it.
   ({ page, wrong } = await watched(context, base, ['401', '404']));

@@ -121,7 +121,6 @@ async function start() {
   }
   // The browser does not know the test CA. `request` verifies the same certificate.
   ({ context, close: closeBrowser } = await browser({ ignoreHTTPSErrors: true }));
-  context.setDefaultTimeout(60_000);
   ({ page, wrong } = await watched(context, base, ['401', '404', '422', '502', '503', 'net::ERR_']));
 }
 
