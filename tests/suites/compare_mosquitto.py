@@ -10,13 +10,16 @@ with passwords and certificates made here, in a network namespace that has nothi
 mosquitto is filled with sessions and retained messages, and stopped; its files are imported. Then each broker is asked
 the same: who enters where, which sessions and messages are back, who may write what, who receives it, what is retained.
 
-Exit status: 0 Nightjar does the same, or less at listeners for which the report says so; 1 it does something else;
-3 mosquitto does not start with this configuration. $MOSQUITTO names another program than `mosquitto`.
+Exit status: 0 Nightjar does the same, or less at listeners for which the report says so; 1 it does something else,
+or there is nothing to compare; 3 mosquitto does not start with this configuration.
+$MOSQUITTO names another program than `mosquitto`.
 """
 import collections
 import fcntl
 import glob
+import itertools
 import json
+import operator
 import os
 import re
 import socket
@@ -56,8 +59,10 @@ class Certificates:
 
     def __init__(self, folder):
         self.folder, self.made = folder, {}
-        self.root = self.make("root", None, "basicConstraints=critical,CA:TRUE")
-        self.issuer = self.make("issuer", self.root, "basicConstraints=critical,CA:TRUE")
+        # Python verifies strictly, and so refuses an authority that does not state its key usage.
+        authority = "basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign,cRLSign"
+        self.root = self.make("root", None, *authority)
+        self.issuer = self.make("issuer", self.root, *authority)
         self.server = self.make("localhost", self.issuer, "basicConstraints=CA:FALSE", "subjectAltName=DNS:localhost")
 
     def make(self, name, issuer, *extensions):
@@ -112,7 +117,7 @@ class Copy:
     def find(self, named):
         """The file below the source whose path ends most like `named`."""
         parts = Path(named.replace("\\", "/")).parts[::-1]
-        alike = lambda path: len(os.path.commonprefix([parts, path.parts[::-1]]))
+        alike = lambda path: sum(itertools.takewhile(bool, map(operator.eq, parts, path.parts[::-1])))
         found = max(sorted(self.source.rglob("*")), key=alike)
         return found if alike(found) else None
 
@@ -373,6 +378,9 @@ def compare(nightjar, copy):
     show("only at Nightjar:", more)
     show("only at mosquitto:", less)
     if less or more:
+        return 1
+    if not after:
+        print("nothing was compared: no client can connect to Nightjar" + ("" if before else " or to mosquitto"))
         return 1
     for address, why in told.items() if before != after else ():
         print("less at %s, as the report says: %s" % (address, why))
