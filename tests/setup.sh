@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
 # Installs what the tests need besides Rust: other MQTT brokers and clients, databases and a browser. With --core, it
 # installs only what `make test` needs. It names the packages first, and uses sudo unless it runs as root. On systems
-# without apt, it lists the missing packages, and the tests that need them are skipped.
+# without apt, it lists the missing packages, and the tests that need them are skipped. It does not install the
+# toolchains of the extended tests (GCC, Node.js and Python), but fails if one is too old.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 have() { command -v "$1" >/dev/null; }
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
-sees_paho() { "$1" -c 'import paho.mqtt.client' 2>/dev/null; }
+
+[ "${1:-}" = --core ] || tests/require.sh cc node python
 
 missing=()
 need() { missing+=("$1"); }
@@ -40,15 +42,8 @@ if [ "${1:-}" != --core ]; then
     have prometheus-alertmanager || need prometheus-alertmanager
     have influxd || need influxdb
     have victoria-metrics || need victoria-metrics
-    have node || need nodejs
-    have npm || need npm
     have shellcheck || need shellcheck
     have chromium || need chromium
-    have python3 || need python3
-    # Only Debian's own Python sees Debian's paho.
-    case "$(command -v python3 || true)" in
-        "" | /usr/bin/python3) sees_paho python3 || need python3-paho-mqtt ;;
-    esac
     # Debian does not package these. If they cannot be installed, the tests that need them report it.
     for tool in helm actionlint; do
         tests/install-tool.sh "$tool" || true
@@ -74,14 +69,10 @@ fi
 
 [ "${1:-}" != --core ] || exit 0
 
-# Another Python than Debian's has packages of its own.
-if ! sees_paho python3 && ! sees_paho target/paho/bin/python; then
-    python3 -m venv target/paho
-    target/paho/bin/python -m pip install --quiet --disable-pip-version-check paho-mqtt==2.1.0
-fi
+tests/install-tool.sh paho
 
 for folder in tests/interop tests/page; do
     if [ "$folder/package-lock.json" -nt "$folder/node_modules/.package-lock.json" ]; then
-        npm ci --prefix "$folder" --no-audit --no-fund --silent
+        npm ci --prefix "$folder" --no-audit --no-fund --loglevel=error >/dev/null
     fi
 done

@@ -4,6 +4,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
+tests/require.sh go java maven node python
+
 lint=.ci/lint
 # The exempt files, and the one vendored library.
 skipped() {
@@ -34,15 +36,12 @@ fi
 shellcheck "${shell[@]}"
 
 if [ ${#python[@]} -gt 0 ]; then
-    if [ ! -x target/ruff/bin/ruff ]; then
-        python3 -m venv target/ruff
-        target/ruff/bin/python -m pip install --quiet --disable-pip-version-check ruff==0.17.8
-    fi
+    tests/install-tool.sh ruff
     target/ruff/bin/ruff check --no-cache --quiet "${python[@]}"
 fi
 
 [ "$lint/node_modules/.package-lock.json" -nt "$lint/package-lock.json" ] ||
-    npm ci --prefix "$lint" --no-audit --no-fund --silent
+    npm ci --prefix "$lint" --no-audit --no-fund --loglevel=error >/dev/null
 "$lint/node_modules/.bin/eslint" --config "$lint/eslint.config.mjs" --max-warnings 0 "${javascript[@]}"
 
 if [ ${#sources[@]} -gt 0 ]; then

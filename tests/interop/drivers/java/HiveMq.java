@@ -20,7 +20,7 @@ abstract class HiveMq extends Client {
                 .serverHost(server.getHost())
                 .serverPort(server.getPort())
                 .automaticReconnectWithDefaultConfig()
-                .addConnectedListener(context -> report("connected"))
+                .addConnectedListener(_ -> report("connected"))
                 .addDisconnectedListener(context -> report("error " + context.getCause()));
         return switch (server.getScheme()) {
             case "tcp" -> builder;
@@ -49,7 +49,7 @@ abstract class HiveMq extends Client {
         @Override
         protected void publish(String topic, int qos, String payload) {
             client.publishWith().topic(topic).qos(MqttQos.fromCode(qos)).payload(payload.getBytes(UTF_8)).send()
-                    .whenComplete((result, error) -> reportPublished(payload, error));
+                    .whenComplete((_, error) -> reportPublished(payload, error));
         }
     }
 

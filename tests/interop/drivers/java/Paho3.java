@@ -36,7 +36,7 @@ final class Paho3 extends Client implements MqttCallbackExtended {
     @Override
     protected void subscribe(String topic, int qos) throws MqttException {
         if (topic.startsWith("$history/")) {
-            client.subscribe(topic, qos, (name, message) -> report("matched " + message)).waitForCompletion();
+            client.subscribe(topic, qos, (_, message) -> report("matched " + message)).waitForCompletion();
         } else {
             client.subscribe(topic, qos).waitForCompletion();
         }
