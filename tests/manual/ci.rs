@@ -27,7 +27,7 @@ fn the_parallel_jobs_run_every_documented_target() {
 
 #[test]
 fn an_unknown_part_fails() {
-    for arguments in [&["none"][..], &["extended:"], &["core", "api"]] {
+    for arguments in [&["none"][..], &["extended:"], &["core", "kafka"]] {
         run_with_code(&mut ci_command(arguments), 2);
     }
 }
