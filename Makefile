@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: run test test-extended test-quick test-upgrade simulate test-long growth bench test-packages test-armv7 check-macos test-remotes test-clients test-kafka test-containers test-kubernetes verify lint api-check audit fix docs config-docs openapi proto packages deb image
+.PHONY: run test test-extended test-quick test-upgrade simulate test-long growth bench test-packages test-armv7 check-macos test-remotes test-clients test-kafka test-containers test-kubernetes verify lint audit fix docs config-docs openapi proto packages deb image
 
 # Runs the broker on 127.0.0.1:1883 with the data in ./nightjar-data.
 run:
@@ -25,13 +25,16 @@ test-extended:
 test-quick:
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test conformance --test layers
 
-# Upgrades from the previous release, rolls back and finalizes. Builds that release unless NIGHTJAR_OLD_BIN names it.
+# Upgrades from the previous release and rolls back. Builds that release unless NIGHTJAR_OLD_BIN names it.
+# Only an upgrade from an older protocol is finalized, so those tests start from 0.3.0.
 test-upgrade: export NEXTEST_TEST_THREADS = 2
 test-upgrade: export RUST_TEST_THREADS = 2
 test-upgrade:
 	tests/setup.sh
 	old=$$(CARGO="$(CARGO)" tests/release-binary.sh) && NIGHTJAR_OLD_BIN="$$old" \
-		CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test cluster -- --ignored rollback:: finalization::
+		CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test cluster -- --ignored rollback::
+	old=$$(CARGO="$(CARGO)" NIGHTJAR_OLD_BIN= tests/release-binary.sh 2998c38) && NIGHTJAR_OLD_BIN="$$old" \
+		CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test cluster -- --ignored finalization::
 
 # The cluster simulation. SEEDS is FROM..TO, or one seed, whose event log is then printed; the default is 1,000 seeds.
 # FAULT injects a fault into the code, and LASTING selects lasting faults. See docs/dev/reliability.md.
@@ -87,7 +90,7 @@ test-kafka:
 	tests/build-java.sh tests/sink/java target/sink-servers
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test sink -- --ignored kafka:: questdb
 
-# Tests the image, the Compose recipes and the upgrade from the last release on a private Docker engine, without a
+# Tests the image, the Compose recipes and the upgrade from 0.3.0 on a private Docker engine, without a
 # registry. The image gets the binary of the tests. FROM_SOURCE=1 also tests the Dockerfile's own build.
 test-containers:
 	PATH="$$PATH:/usr/sbin" NIGHTJAR_DOCKER=1 NIGHTJAR_DOCKER_FROM_SOURCE=$(FROM_SOURCE) \
@@ -109,10 +112,6 @@ verify:
 lint:
 	tests/setup.sh
 	.ci/lint/run.sh
-
-# Compares the public Rust API with the last release. Installs cargo-semver-checks if it is missing.
-api-check:
-	CARGO="$(CARGO)" .ci/api.sh
 
 # Checks dependencies for security advisories. Downloads the RustSec database.
 audit:

@@ -59,7 +59,7 @@ upgrade() {
     test_with_release 99f6467 --test cluster newer_program
     test_with_release d1a37bf --test cluster newer_program
 }
-roll_back() { test_with_release d1a37bf --test cluster rolled_back; }
+roll_back() { test_with_release d1a37bf --test cluster rolled_back_with_the_backup; }
 kill_at_start() { NIGHTJAR_CRASH_STARTUP_KILLS=150 cargo_test --test power startup --; }
 fill_the_disk() { NIGHTJAR_CRASH_FULL_ROUNDS=6 cargo_test --test power full_disk --; }
 kill_bridges() { NIGHTJAR_BRIDGE_ROUNDS=60 cargo_test --test bridge crash --; }

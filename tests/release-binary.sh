@@ -7,7 +7,7 @@ if [ -n "${NIGHTJAR_OLD_BIN:-}" ]; then
     exec realpath -e "$NIGHTJAR_OLD_BIN"
 fi
 cd "$(dirname "$0")/.."
-commit=${1:-2998c38}
+commit=${1:-c610e0aa}
 directory=$(realpath -m "${CARGO_TARGET_DIR:-target}/releases/$commit")
 if [ ! -x "$directory/nightjar" ]; then
     mkdir -p "$directory/source"

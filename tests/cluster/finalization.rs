@@ -1,5 +1,7 @@
 //! When an upgrade is finalized, and what operators see until then.
 
+mod old_protocol;
+
 use crate::Cluster;
 use crate::cluster::START_TIMEOUT;
 use crate::fake_clocks::{set_clock_offset, use_fake_clocks};
@@ -43,7 +45,7 @@ fn new_directories_start_finalized() {
 }
 
 #[test]
-#[ignore = "needs the previous release: make test-upgrade"]
+#[ignore = "needs a release with an older protocol: make test-upgrade"]
 fn the_period_survives_a_restart_and_a_wrong_clock_but_not_a_rollback() {
     let mut broker = start_old(1, |_, _| {});
     install(&mut broker, 0, New);
@@ -75,7 +77,7 @@ fn the_period_survives_a_restart_and_a_wrong_clock_but_not_a_rollback() {
 }
 
 #[test]
-#[ignore = "needs the previous release: make test-upgrade"]
+#[ignore = "needs a release with an older protocol: make test-upgrade"]
 fn every_node_must_be_upgraded_up_and_past_its_period() {
     let mut cluster = start_old(3, |_, _| {});
     for node in [0, 1] {
@@ -106,7 +108,7 @@ fn every_node_must_be_upgraded_up_and_past_its_period() {
 }
 
 #[test]
-#[ignore = "needs the previous release: make test-upgrade"]
+#[ignore = "needs a release with an older protocol: make test-upgrade"]
 fn a_witness_counts_its_period_and_can_finalize() {
     let mut cluster = Cluster::prepare(3);
     assign_roles(&cluster);

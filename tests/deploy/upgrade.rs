@@ -11,7 +11,7 @@ use crate::traffic::no_message_is_lost;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
-/// The commit of release 0.3.0.
+/// The commit of release 0.3.0, the last with an older protocol. An upgrade from a later one has nothing to finalize.
 const PREVIOUS_RELEASE: &str = "2998c38";
 
 /// A release that passes the checks and then cannot start.
