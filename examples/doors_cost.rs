@@ -154,7 +154,7 @@ fn main() {
     let tls = rest.first().filter(|ca| ca.as_str() != "-").map(|ca| {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = nightjar_crypto::tls_provider();
         let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         Arc::new(builder.with_root_certificates(roots).with_no_client_auth())
     });

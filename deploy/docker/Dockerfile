@@ -8,7 +8,7 @@
 #
 # See docs/deployment.md to run the image. Override the base images below to use a registry mirror. The build and
 # runtime images must use the same C library.
-ARG BUILD_IMAGE=rust:1.95-bookworm
+ARG BUILD_IMAGE=rust:1.100-bookworm
 ARG RUN_IMAGE=debian:bookworm-slim
 
 # The shared base. Bridges and HTTPS requests need CA certificates. If the runtime image already includes them,

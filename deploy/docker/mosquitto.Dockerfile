@@ -6,7 +6,7 @@
 # binary that runs on that image, add --build-arg BINARY=target/release/nightjar.
 #
 # See docs/migrating-from-mosquitto.md to run the image.
-ARG BUILD_IMAGE=rust:1.95-alpine
+ARG BUILD_IMAGE=rust:1.100-alpine
 ARG MOSQUITTO_IMAGE=eclipse-mosquitto:2
 
 # Rust links statically on Alpine, so the binary does not depend on the libraries of mosquitto's image.

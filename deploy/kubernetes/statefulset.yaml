@@ -62,7 +62,7 @@ spec:
       terminationGracePeriodSeconds: 90
       containers:
         - name: nightjar
-          image: "nightjar:0.4.0"
+          image: "nightjar:0.5.0"
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

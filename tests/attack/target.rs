@@ -259,7 +259,7 @@ pub fn send_until_closed(stream: &TcpStream, bytes: &[u8]) -> bool {
 
 /// The TLS ClientHello of a normal client.
 pub fn client_hello() -> Vec<u8> {
-    let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
+    let provider = nightjar_crypto::tls_provider();
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

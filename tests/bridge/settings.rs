@@ -199,7 +199,7 @@ fn the_handshake_sends_server_name_and_protocols() {
     let signed = authority.sign("remote", 1);
     let chain = vec![CertificateDer::from_pem_slice(signed.certificate.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(signed.key.as_bytes()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = nightjar_crypto::tls_provider();
     let tls = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let mut tls = tls.with_no_client_auth().with_single_cert(chain, key).unwrap();
     tls.alpn_protocols = vec![b"mqtt".to_vec()];

@@ -67,6 +67,25 @@ fn each_client_gets_a_certificate_that_it_supports() {
     }
 }
 
+/// Another choice costs the client a second round trip.
+#[test]
+fn the_key_exchange_that_a_client_has_begun_is_accepted() {
+    let mut broker = prepare_with_certificates(&["a"]);
+    run_shell(
+        &broker,
+        &format!("openssl req -x509 -nodes -newkey {P256_KEY_OPTIONS} -subj /CN=a -keyout a.key -out a.crt"),
+    );
+    broker.start_again();
+    for (groups, expected) in
+        [("X25519:P-256:P-384", "X25519"), ("P-256:P-384", "prime256v1"), ("P-384:X25519", "secp384r1")]
+    {
+        let command = format!("openssl s_client -connect 127.0.0.1:{} -tls1_3 -msg -groups {groups}", broker.port());
+        let output = run_shell(&broker, &command);
+        assert_eq!(output.matches(", ClientHello").count(), 1, "{groups}: {output}");
+        assert!(output.lines().any(|line| line.contains("Temp Key") && line.contains(expected)), "{groups}: {output}");
+    }
+}
+
 #[test]
 fn expiry_alerts_depend_on_the_lifetime_of_each_certificate() {
     let mut broker = prepare_with_certificates(&["short", "long"]);

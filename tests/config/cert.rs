@@ -1,6 +1,7 @@
 //! `nightjar cert`: development certificates for servers, clients and cluster nodes, and their revocation.
 
 use nightjar_test_support::command::{nightjar, stdout_and_stderr};
+use nightjar_test_support::need;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
@@ -8,7 +9,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, Server
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::process::Output;
+use std::process::{Command, Output};
 use std::sync::Arc;
 
 fn run_cert_dev(dir: &Path, arguments: &[&str]) -> Output {
@@ -32,7 +33,7 @@ fn tls_handshake(
     (to, server_name): (&Path, &str),
     host: &str,
 ) -> Result<(), rustls::Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = nightjar_crypto::tls_provider();
     let roots = |dir| {
         let mut roots = RootCertStore::empty();
         read_certificate_chain(dir, "cluster-ca").into_iter().for_each(|root| roots.add(root).unwrap());
@@ -101,6 +102,31 @@ fn certificates_of_nodes_work_in_both_directions() {
         fs::copy(dir.join(file), other.join(file)).unwrap();
     }
     assert!(tls_handshake((&dir, "node1"), (&other, "node1"), "node1").is_err(), "the accepting end");
+}
+
+/// Python's default TLS context verifies in this way, and rejects a certificate without key identifiers or key usage.
+#[test]
+fn all_certificates_pass_strict_verification() {
+    need("openssl", Command::new("openssl").arg("version").output().is_ok());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
+    // The later runs load the authority that an earlier run has saved.
+    for arguments in [&[][..], &["--client", "pump"], &["--client", "lost"], &["--node", "node1"], &["--node", "node2"]]
+    {
+        assert!(run_cert_dev(dir, arguments).status.success(), "{arguments:?}");
+    }
+    assert!(nightjar().args(["cert", "revoke"]).arg(dir).arg(dir.join("lost.crt")).output().unwrap().status.success());
+    for arguments in [
+        "-CAfile ca.crt -purpose sslserver -verify_hostname localhost server.crt",
+        "-CAfile ca.crt -purpose sslclient -CRLfile ca.crl -crl_check client.crt pump.crt",
+        "-CAfile cluster-ca.pem -purpose sslserver node1.pem node2.pem",
+        "-CAfile cluster-ca.pem -purpose sslclient node1.pem node2.pem",
+    ] {
+        let mut verify = Command::new("openssl");
+        let output =
+            verify.args(["verify", "-x509_strict"]).args(arguments.split(' ')).current_dir(dir).output().unwrap();
+        assert!(output.status.success(), "{arguments}: {}", stdout_and_stderr(&output));
+    }
 }
 
 #[test]

@@ -146,7 +146,21 @@ fn proxy_for(url: &str, variable: impl Fn(&str) -> Option<String>) -> Option<Pro
     if excluded.split([',', ' ']).any(|entry| no_proxy_matches(entry.trim(), host, port)) {
         return None;
     }
-    Proxy::new(&address).ok()
+    tunnelling_proxy(&address).ok()
+}
+
+/// The proxy at `address`, which gets every request through CONNECT. Otherwise its own answer to a plain HTTP request,
+/// such as a login page or a 403, would count as the decision of the authentication service.
+fn tunnelling_proxy(address: &str) -> Result<Proxy, ureq::Error> {
+    let parsed = Proxy::new(address)?;
+    let mut proxy = Proxy::builder(parsed.protocol()).host(parsed.host()).port(parsed.port()).force_tunnel(true);
+    if let Some(user) = parsed.username() {
+        proxy = proxy.username(user);
+    }
+    if let Some(password) = parsed.password() {
+        proxy = proxy.password(password);
+    }
+    proxy.build()
 }
 
 /// Whether a `NO_PROXY` entry matches the host. An entry is `*`, a network, or an address or domain with an optional
@@ -207,5 +221,19 @@ mod tests {
         }
         let everything = |name: &str| (name == "ALL_PROXY").then(|| "http://any:1".to_owned());
         assert!(proxy_for("https://auth.example/", everything).is_some());
+    }
+
+    #[test]
+    fn plain_requests_are_tunnelled_through_the_proxy_with_its_credentials() {
+        for (address, expected) in [
+            ("proxy:3128", ("proxy", 3128, None, None)),
+            ("https://[fd00::1]", ("[fd00::1]", 443, None, None)),
+            ("http://a%40b:p%3Aw@proxy:1", ("proxy", 1, Some("a@b"), Some("p:w"))),
+        ] {
+            let proxy = proxy_for("http://auth.example/", |name| (name == "http_proxy").then(|| address.to_owned()));
+            let proxy = proxy.expect(address);
+            assert!(proxy.force_tunnel(), "{address}");
+            assert_eq!((proxy.host(), proxy.port(), proxy.username(), proxy.password()), expected);
+        }
     }
 }

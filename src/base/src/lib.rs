@@ -4,6 +4,8 @@
 
 mod backoff;
 mod date;
+#[doc(hidden)]
+pub mod encoding;
 mod frozen;
 mod hash;
 mod ids;

@@ -2,8 +2,7 @@
 
 use crate::bridges::Owner;
 use crate::op::Settings;
-use bincode::Options;
-use nightjar_base::{IncarnationId, TablesError, Wall};
+use nightjar_base::{IncarnationId, TablesError, Wall, encoding};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -11,7 +10,7 @@ use std::sync::Arc;
 /// The newest row format that this release can read and write.
 const ROW_FORMAT_VERSION: u8 = 1;
 
-/// The size limit for a decoded row. The longest row holds a filter of 64 KiB with all its share names.
+/// The size limit for a row. The longest row holds a filter of 64 KiB with all its share names.
 const MAX_ROW_BYTES: u64 = 1 << 29;
 
 #[derive(Serialize, Deserialize)]
@@ -55,17 +54,11 @@ pub(crate) struct RouteV1 {
     pub(crate) groups: Vec<(String, u64)>,
 }
 
-fn bincode_options() -> impl Options {
-    bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(MAX_ROW_BYTES)
-}
-
 /// Encodes `value` after the format version.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(128);
     bytes.push(ROW_FORMAT_VERSION);
-    bincode_options()
-        .serialize_into(&mut bytes, value)
-        .expect("writing to a Vec cannot fail, and no row approaches the size limit");
+    encoding::append_within(MAX_ROW_BYTES, value, &mut bytes).expect("no row approaches the size limit");
     bytes
 }
 
@@ -73,10 +66,23 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
 pub(crate) fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, TablesError> {
     match bytes.split_first() {
         Some((&ROW_FORMAT_VERSION, rest)) => {
-            bincode_options().deserialize(rest).map_err(|error| TablesError::corrupt(key, error))
+            encoding::decode_within(MAX_ROW_BYTES, rest).map_err(|error| TablesError::corrupt(key, error))
         }
         Some((&found, _)) if found > ROW_FORMAT_VERSION => Err(TablesError::newer(key, found, ROW_FORMAT_VERSION)),
         Some((found, _)) => Err(TablesError::corrupt(key, format_args!("unknown format {found}"))),
         None => Err(TablesError::corrupt(key, "it is empty")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_equals_that_of_bincode_1() {
+        use nightjar_test_encoding::assert_encoding_is_unchanged as check;
+        check::<crate::ControlOp>();
+        check::<(MetaV1, NodeV1, Vec<BridgeV1>, RouteV1)>();
+        check::<(crate::Placement, crate::BridgeOverrides)>();
     }
 }

@@ -4,8 +4,7 @@
 //! behaviour of an existing variant must never change.
 
 use crate::placement::Placement;
-use bincode::Options;
-use nightjar_base::{IncarnationId, NodeId, Wall};
+use nightjar_base::{IncarnationId, NodeId, Wall, encoding};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use thiserror::Error;
@@ -197,10 +196,6 @@ pub enum OpError {
     TooLarge,
 }
 
-fn bincode_options() -> impl Options {
-    bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(MAX_OP)
-}
-
 impl ControlOp {
     /// Encodes the op.
     ///
@@ -208,8 +203,7 @@ impl ControlOp {
     /// Returns [`OpError::TooLarge`] if the encoded op would exceed [`MAX_OP`].
     pub fn encode(&self) -> Result<Vec<u8>, OpError> {
         let mut bytes = vec![OP_FORMAT_VERSION];
-        // Writing to a `Vec` only fails at the size limit.
-        bincode_options().serialize_into(&mut bytes, self).map_err(|_| OpError::TooLarge)?;
+        encoding::append_within(MAX_OP, self, &mut bytes).map_err(|_| OpError::TooLarge)?;
         Ok(bytes)
     }
 
@@ -220,7 +214,7 @@ impl ControlOp {
     pub fn decode(bytes: &[u8]) -> Result<Self, OpError> {
         match bytes.split_first() {
             Some((&OP_FORMAT_VERSION, rest)) => {
-                bincode_options().deserialize(rest).map_err(|error| OpError::Corrupt(error.to_string()))
+                encoding::decode_within(MAX_OP, rest).map_err(|error| OpError::Corrupt(error.to_string()))
             }
             Some((&found, _)) if found > OP_FORMAT_VERSION => Err(OpError::Newer(found)),
             Some((found, _)) => Err(OpError::Corrupt(format!("unknown format {found}"))),

@@ -13,7 +13,20 @@ use std::sync::Arc;
 /// Ciphers, key exchange and signatures for TLS.
 #[must_use]
 pub fn tls_provider() -> Arc<CryptoProvider> {
-    Arc::new(library::default_provider())
+    #[cfg_attr(
+        not(feature = "post-quantum"),
+        expect(deprecated, reason = "the only replacement is aws-lc-rs, whose build time the feature makes optional")
+    )]
+    let defaults = library::default_provider();
+    // A client begins the key exchange with the first group. rustls by itself would put the much slower P-384 first.
+    let kx_groups = vec![
+        #[cfg(feature = "post-quantum")]
+        library::kx_group::X25519MLKEM768,
+        library::kx_group::X25519,
+        library::kx_group::SECP256R1,
+        library::kx_group::SECP384R1,
+    ];
+    Arc::new(CryptoProvider { kx_groups, ..defaults })
 }
 
 /// Creates the encrypter for TLS session resumption tickets.
@@ -22,4 +35,15 @@ pub fn tls_provider() -> Arc<CryptoProvider> {
 /// If the operating system provides no random numbers.
 pub fn tls_ticketer() -> Result<Arc<dyn ProducesTickets>, rustls::Error> {
     library::Ticketer::new()
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::NamedGroup;
+
+    #[test]
+    fn the_first_classical_key_exchange_is_x25519() {
+        let groups: Vec<_> = super::tls_provider().kx_groups.iter().map(|group| group.name()).collect();
+        assert!(groups.ends_with(&[NamedGroup::X25519, NamedGroup::secp256r1, NamedGroup::secp384r1]), "{groups:?}");
+    }
 }

@@ -1,6 +1,6 @@
 //! The encoding of batches of operations.
 
-use bincode::Options;
+use nightjar_base::encoding::{self, DecodeError};
 use nightjar_shard::internal::{BASE_PROTOCOL, NEWEST_PROTOCOL, Op};
 
 /// The ID of a batch of operations. Each process numbers its batches for each shard from 1.
@@ -12,24 +12,17 @@ pub struct Batch {
     pub sequence: u64,
 }
 
-fn bincode_options() -> impl Options {
-    bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes()
-}
-
 /// Appends the encoded operations to `out`.
-///
-/// # Panics
-/// Never: operations hold only values that can be encoded.
 pub fn encode_ops(ops: &[Op], out: &mut Vec<u8>) {
-    bincode_options().serialize_into(out, ops).expect("ops are always serializable, and writing to a Vec cannot fail");
+    encoding::append(ops, out);
 }
 
 /// Decodes the result of [`encode_ops`].
 ///
 /// # Errors
 /// When the bytes are not a valid encoding of operations.
-pub fn decode_ops(bytes: &[u8]) -> Result<Vec<Op>, bincode::Error> {
-    bincode_options().with_limit(bytes.len() as u64).deserialize(bytes)
+pub fn decode_ops(bytes: &[u8]) -> Result<Vec<Op>, DecodeError> {
+    encoding::decode(bytes)
 }
 
 /// The format version of a batch that needs at most [`BASE_PROTOCOL`]. The format of any other batch is the protocol
@@ -93,8 +86,8 @@ pub(crate) fn decode_own_ops(entry: &[u8]) -> impl Iterator<Item = Op> {
 ///
 /// # Errors
 /// When the bytes are not whole batches with valid operations.
-pub fn decode_batches(mut bytes: &[u8]) -> Result<Vec<(Batch, Vec<Op>)>, bincode::Error> {
-    let malformed = |what: &str| Err(bincode::ErrorKind::Custom(what.to_owned()).into());
+pub fn decode_batches(mut bytes: &[u8]) -> Result<Vec<(Batch, Vec<Op>)>, DecodeError> {
+    let malformed = |what: &str| Err(DecodeError::Invalid(what.to_owned()));
     let mut batches = Vec::new();
     while let Some((&format, rest)) = bytes.split_first() {
         if protocol_of_format(format).is_none() {

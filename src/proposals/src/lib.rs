@@ -23,8 +23,6 @@ mod separation;
 mod shard_proposals;
 
 pub use batch::{Batch, first_batch};
-#[allow(deprecated)]
-pub use compat::{decode_batches, decode_ops, encode_batch, encode_ops};
 pub use forward::{ForwardDedup, ForwardQueue, Forwarded, Publication};
 pub use lease::{LEASE_MARGIN_MS, LEASE_MS, Lease, LeaseGrantor, RENEWAL_INTERVAL_MS, Streak};
 pub use local_routes::LocalRoutes;

@@ -101,7 +101,7 @@ impl<H: Clone> Router<H> {
     /// [`Recipient`](crate::Recipient). The publisher's own No Local subscriptions are skipped.
     #[must_use]
     pub fn plan(&self, topic: &str, publisher: u64) -> Recipients<H> {
-        let mut matched: SmallVec<[&Subscribers<H>; 8]> = SmallVec::new();
+        let mut matched: SmallVec<&Subscribers<H>, 8> = SmallVec::new();
         let _ = self.trie.walk(topic, |slot| {
             matched.push(&self.subscribers_by_slot[slot]);
             ControlFlow::Continue(())

@@ -11,8 +11,7 @@ use crate::login::Login;
 use crate::op::{QueueLimits, STANDALONE, Will};
 use crate::protocol::{BASE_PROTOCOL, NEWEST_PROTOCOL};
 use crate::streams::StreamPosition;
-use bincode::Options;
-use nightjar_base::{TablesError, Wall};
+use nightjar_base::{TablesError, Wall, encoding};
 use nightjar_mqtt::{Message, MessageStart, SubscriptionOptions};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -173,16 +172,6 @@ pub(crate) struct PublicationsV1 {
     pub(crate) retained: Vec<(u64, u64)>,
 }
 
-fn bincode_options() -> impl Options {
-    bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(MAX_ROW_BYTES)
-}
-
-/// Serializes `value` with bincode, without a format version, and appends it to `out`.
-pub(crate) fn serialize_value(value: &impl Serialize, out: &mut Vec<u8>) {
-    // Disable the size limit, or bincode would first traverse the value to measure it.
-    bincode_options().with_no_limit().serialize_into(&mut *out, value).expect("a Vec accepts every write");
-}
-
 /// Encodes `value`, with the format version in front.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     encode_with_version(DEFAULT_ROW_VERSION, value)
@@ -190,49 +179,26 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
 
 /// The length of the output of [`encode`].
 pub(crate) fn encoded_length(value: &impl Serialize) -> usize {
-    1 + bincode_options().serialized_size(value).expect("no value comes near the limit") as usize
+    1 + encoding::encoded_length(value)
 }
 
 /// Returns `range` of the output of [`encode`], truncated at its end. Payload bytes outside the range are not copied.
 pub(crate) fn encode_range(value: &impl Serialize, range: Range<usize>) -> Vec<u8> {
-    let mut writer = RangeWriter { bytes: Vec::with_capacity(range.len()), range, offset: 0 };
-    writer.add(&[DEFAULT_ROW_VERSION]);
-    bincode_options()
-        .serialize_into(&mut writer, value)
-        .expect("a RangeWriter accepts every write, and no value comes near the limit");
-    writer.bytes
-}
-
-/// A writer that keeps only the bytes at the offsets in `range`, and discards the rest.
-struct RangeWriter {
-    range: Range<usize>,
-    offset: usize,
-    bytes: Vec<u8>,
-}
-
-impl RangeWriter {
-    fn add(&mut self, bytes: &[u8]) {
-        let within = |offset: usize| offset.saturating_sub(self.offset).min(bytes.len());
-        self.bytes.extend_from_slice(&bytes[within(self.range.start)..within(self.range.end)]);
-        self.offset += bytes.len();
-    }
-}
-
-impl std::io::Write for RangeWriter {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.add(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
+    let (mut bytes, mut offset) = (Vec::with_capacity(range.len()), 0);
+    let mut keep_part_in_range = |piece: &[u8]| {
+        let within = |position: usize| position.saturating_sub(offset).min(piece.len());
+        bytes.extend_from_slice(&piece[within(range.start)..within(range.end)]);
+        offset += piece.len();
+    };
+    keep_part_in_range(&[DEFAULT_ROW_VERSION]);
+    encoding::for_each_piece(value, keep_part_in_range);
+    bytes
 }
 
 fn encode_with_version(version: u8, value: &impl Serialize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(256);
     bytes.push(version);
-    serialize_value(value, &mut bytes);
+    encoding::append(value, &mut bytes);
     bytes
 }
 
@@ -378,17 +344,17 @@ pub(crate) fn read_message_expiry(key: &[u8], bytes: &[u8]) -> Result<Option<Wal
     deserialize_leading_fields::<MessageStart>(key, bytes).map(|start| start.expires)
 }
 
-/// Deserializes only the leading fields of a value that [`serialize_value`] wrote.
+/// Deserializes only the leading fields of a value without a format version.
 pub(crate) fn deserialize_leading_fields<'a, T: Deserialize<'a>>(
     key: &[u8],
     bytes: &'a [u8],
 ) -> Result<T, TablesError> {
-    bincode_options().allow_trailing_bytes().deserialize(bytes).map_err(|error| TablesError::corrupt(key, error))
+    encoding::decode_prefix(bytes).map_err(|error| TablesError::corrupt(key, error))
 }
 
-/// The inverse of [`serialize_value`].
+/// Deserializes a value without a format version.
 pub(crate) fn deserialize_value<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, TablesError> {
-    bincode_options().deserialize(bytes).map_err(|error| TablesError::corrupt(key, error))
+    encoding::decode_within(MAX_ROW_BYTES, bytes).map_err(|error| TablesError::corrupt(key, error))
 }
 
 /// Checks a row's format version, and returns the bytes after it.
@@ -409,4 +375,25 @@ pub(crate) fn split_version<'a>(key: &[u8], bytes: &'a [u8], known: u8) -> Resul
 /// The inverse of [`encode`].
 pub(crate) fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, TablesError> {
     deserialize_value(key, strip_version(key, bytes)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_equals_that_of_bincode_1() {
+        use nightjar_test_encoding::assert_encoding_is_unchanged as check;
+        check::<Vec<crate::op::Op>>();
+        check::<(MetaV1, u64, Option<ShardLedger>, u16)>();
+        check::<(SessionRowV2, DeadLetterInfo, Login)>();
+        check::<(QueueV2, QueueV3, QueueLedger)>();
+        check::<(GroupV1, ProposerV1, PublicationsV1)>();
+        check::<(SubscriptionV1, StreamPosition)>();
+        check::<Vec<RetainedV1>>();
+        check::<(Message, MessageStart)>();
+        check::<(DelayedMessage, crate::login::Publisher)>();
+        check::<(Arc<str>, crate::records::Record)>();
+        check::<nightjar_dynsec::Row>();
+    }
 }

@@ -14,7 +14,7 @@ use crate::stored_entry::StoredEntry;
 use crate::summary::EntrySummary;
 use crate::weight::Weight;
 use crate::{codec, compression, keys};
-use nightjar_base::{SessionId, ShardId, TablesError, parts};
+use nightjar_base::{SessionId, ShardId, TablesError, encoding, parts};
 use nightjar_mqtt::{Message, MessageStart, QoS};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -72,6 +72,7 @@ struct BodyRef<'a> {
 }
 
 #[derive(Deserialize)]
+#[cfg_attr(test, derive(Serialize))]
 struct OwnedBody {
     qos: QoS,
     retain: bool,
@@ -166,14 +167,14 @@ impl PagePacker {
             message: (large_message == 0).then_some(&*entry.message),
         };
         self.scratch.clear();
-        codec::serialize_value(&body, &mut self.scratch);
+        encoding::append(&body, &mut self.scratch);
         let version = if entry.arrived.is_some() || entry.history.is_some() {
             VERSION_WITH_ARRIVAL_TIME
         } else {
             codec::DEFAULT_ROW_VERSION
         };
         if version == VERSION_WITH_ARRIVAL_TIME {
-            codec::serialize_value(&(entry.arrived, &entry.history), &mut self.scratch);
+            encoding::append(&(entry.arrived, &entry.history), &mut self.scratch);
         }
         let full = self.bytes.first() != Some(&version)
             || self.bytes.len() + RECORD_HEADER_BYTES + self.scratch.len() > self.limits.bytes
@@ -345,5 +346,16 @@ impl<'a> PageRecord<'a> {
             pubrec_received: false,
         };
         Ok(StoredEntry { entry, arrived, history })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_equals_that_of_bincode_1() {
+        use nightjar_test_encoding::assert_encoding_is_unchanged as check;
+        check::<(OwnedBody, Option<crate::stored_entry::ArrivalTime>, Option<Box<crate::stored_entry::History>>)>();
     }
 }

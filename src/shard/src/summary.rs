@@ -6,7 +6,7 @@
 
 use crate::codec;
 use crate::page::PageRef;
-use bincode::Options as _;
+use nightjar_base::encoding::compact;
 use nightjar_base::{TablesError, Wall};
 use serde::{Deserialize, Serialize};
 
@@ -88,7 +88,7 @@ pub(crate) fn decode_page(key: &[u8], value: &[u8]) -> Result<Option<PageSummary
 /// the row with the full contents.
 pub(crate) fn encode(version: u8, parts: u16, contents: &impl Serialize) -> Vec<u8> {
     let mut bytes = vec![version];
-    bincode::options().serialize_into(&mut bytes, &(parts, contents)).expect("a Vec accepts every write");
+    compact::append(&(parts, contents), &mut bytes);
     bytes
 }
 
@@ -100,9 +100,7 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(
     value: &'a [u8],
 ) -> Result<Option<(u16, T)>, TablesError> {
     let (found, rest) = codec::split_version(key, value, version)?;
-    (found == version)
-        .then(|| bincode::options().deserialize(rest).map_err(|error| TablesError::corrupt(key, error)))
-        .transpose()
+    (found == version).then(|| compact::decode(rest).map_err(|error| TablesError::corrupt(key, error))).transpose()
 }
 
 #[cfg(test)]
@@ -124,5 +122,12 @@ mod tests {
         };
         let summary = decode_page(b"key", &encode_compact_page(&page, &entries)).ok().flatten().expect("a summary");
         assert_eq!((summary.part_count, summary.saved_bytes, summary.entries), (2, 9, entries));
+    }
+
+    #[test]
+    fn the_encoding_equals_that_of_bincode_1() {
+        use nightjar_test_encoding::assert_compact_encoding_is_unchanged as check;
+        check::<(u16, CompactSummary<'_>)>();
+        check::<(u16, Option<Wall>)>();
     }
 }

@@ -4,7 +4,7 @@ use crate::levels::Levels;
 use crate::slab::{NONE, Slab};
 use crate::table::PartitionedTable;
 use hashbrown::DefaultHashBuilder;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::hash::BuildHasher;
 use std::ops::ControlFlow;
 
@@ -209,8 +209,8 @@ impl Trie {
     /// the next level, and none is active twice, so their number never exceeds the number of distinct filter prefixes
     /// of that length.
     pub fn walk(&self, topic: &str, mut visit: impl FnMut(u32) -> ControlFlow<()>) -> ControlFlow<()> {
-        let mut active: SmallVec<[u32; 16]> = smallvec![ROOT_NODE_NUMBER];
-        let mut next: SmallVec<[u32; 16]> = SmallVec::new();
+        let mut active: SmallVec<u32, 16> = SmallVec::inline([ROOT_NODE_NUMBER]);
+        let mut next: SmallVec<u32, 16> = SmallVec::new();
         // [MQTT-4.7.2-1]: no filter that begins with a wildcard matches a topic that begins with `$`.
         let mut wildcards = !topic.starts_with('$');
         for text in split_levels(Some(topic)) {
@@ -252,7 +252,7 @@ impl Trie {
     /// Rebuilds the text of the filter at `place`.
     #[must_use]
     pub fn filter(&self, place: Place) -> String {
-        let mut levels: SmallVec<[&str; 16]> = SmallVec::new();
+        let mut levels: SmallVec<&str, 16> = SmallVec::new();
         if place.ends_with_hash {
             levels.push("#");
         }

@@ -46,7 +46,7 @@ impl Stream {
         let Self::Tcp(stream) = self else { panic!("TLS is spoken over TCP here") };
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).unwrap()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = nightjar_crypto::tls_provider();
         let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let builder = builder.with_root_certificates(roots);
         let config = match client_certificate {

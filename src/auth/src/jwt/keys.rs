@@ -42,7 +42,10 @@ impl LocalKeySources {
         });
         read("auth.jwt_public_key", self.public_key_file.as_deref(), parse_public_key);
         if let Some(secret) = self.secret.as_ref().map(|secret| secret.reveal().as_bytes()) {
-            keys.push(Key { id: None, key: DecodingKey::from_secret(secret), fingerprint: fingerprint(&[secret]) });
+            match DecodingKey::from_secret(secret) {
+                Ok(key) => keys.push(Key { id: None, key, fingerprint: fingerprint(&[secret]) }),
+                Err(_) => errors.push(FileError { key: "auth.jwt_secret", text: "the secret is empty".to_owned() }),
+            }
         }
         if errors.is_empty() { Ok(keys.into()) } else { Err(errors) }
     }

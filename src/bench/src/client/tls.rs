@@ -25,7 +25,7 @@ impl Certificate {
         let made = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()]).map_err(io::Error::other)?;
         let mut roots = RootCertStore::empty();
         roots.add(made.cert.der().clone())?;
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = ClientConfig::builder_with_provider(nightjar_crypto::tls_provider());
         let mut client_config =
             builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
         client_config.resumption = Resumption::disabled();

@@ -33,7 +33,7 @@ pub(crate) struct QueuedDeliveries {
 
 #[derive(Default)]
 struct TargetQueues {
-    session_targets_by_shard: SmallVec<[(ShardId, Vec<Target>); 1]>,
+    session_targets_by_shard: SmallVec<(ShardId, Vec<Target>), 1>,
     shared_subscription_queues: Vec<(ShardId, GroupTarget)>,
     /// Recipients that keep the message only until the given time.
     age_limited_targets: Vec<(ShardId, Target, Wall)>,

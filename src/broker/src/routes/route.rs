@@ -56,7 +56,7 @@ pub(crate) struct Route {
     /// The subscribed bridges that are no longer configured. They are not in `recipients`, so they cause no refusal.
     pub(crate) deleted_bridges: Box<[Recipient<Arc<Subscriber>>]>,
     /// The streams that record the topic.
-    pub(crate) recording_streams: SmallVec<[(ShardId, SessionId); 1]>,
+    pub(crate) recording_streams: SmallVec<(ShardId, SessionId), 1>,
     /// Whether the topic is reserved, so that clients may not publish to it.
     pub(crate) is_reserved_topic: bool,
     /// Whether the topic is that of a Sparkplug BIRTH.

@@ -108,7 +108,7 @@ pub(crate) fn definitions<'a>(broker: &'a Broker, name: &str) -> Records<'a, Def
 }
 
 /// The streams that record a topic.
-pub(crate) fn streams_recording_topic(broker: &Broker, topic: &str) -> SmallVec<[QueueId; 1]> {
+pub(crate) fn streams_recording_topic(broker: &Broker, topic: &str) -> SmallVec<QueueId, 1> {
     let known = broker.stream_catalog.streams_by_name.load();
     // An older release would ignore the messages, so its replicas would differ.
     if known.is_empty() || !broker.cluster.supports(Feature::Streams) {

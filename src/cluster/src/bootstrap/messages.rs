@@ -2,9 +2,8 @@
 
 use crate::requests::error_code;
 use crate::rpc::RemoteError;
-use bincode::Options;
 use bytes::Bytes;
-use nightjar_base::NodeId;
+use nightjar_base::{NodeId, encoding};
 use nightjar_control::NodeRegistration;
 use serde::{Deserialize, Serialize};
 
@@ -42,16 +41,25 @@ pub(super) struct JoinResponse {
     pub(super) nodes: Vec<(u64, String)>,
 }
 
-fn bincode_options() -> impl Options {
-    bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(MAX_MESSAGE_BYTES)
-}
-
 pub(super) fn encode<T: Serialize>(value: &T) -> Bytes {
-    bincode_options().serialize(value).expect("a few names of bounded length are below the limit").into()
+    let mut bytes = Vec::new();
+    encoding::append_within(MAX_MESSAGE_BYTES, value, &mut bytes)
+        .expect("a few names of bounded length are below the limit");
+    bytes.into()
 }
 
 pub(super) fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, RemoteError> {
-    bincode_options()
-        .deserialize(bytes)
+    encoding::decode_within(MAX_MESSAGE_BYTES, bytes)
         .map_err(|error| RemoteError::new(error_code::JOIN_MALFORMED, error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_equals_that_of_bincode_1() {
+        use nightjar_test_encoding::assert_encoding_is_unchanged as check;
+        check::<(ProbeReply, JoinRequest, JoinResponse)>();
+    }
 }

@@ -9,7 +9,7 @@ use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError, RpcClient};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use nightjar_base::NodeId;
+use nightjar_base::{NodeId, encoding};
 use nightjar_broker::Broker;
 use nightjar_dynsec::UserRange;
 use nightjar_platform::task;
@@ -89,19 +89,30 @@ async fn ask_node_about_users<T: DeserializeOwned>(
     node: NodeId,
     question: &UserQuery<'_>,
 ) -> Option<T> {
-    let request = ClusterRequest::UserConnections.request_for_node(Bytes::from(bincode::serialize(question).ok()?));
+    let request = ClusterRequest::UserConnections.request_for_node(Bytes::from(encoding::encode(question)));
     let answer = rpc_client.call(node, ConnectionClass::Snapshot, request, QUERY_TIMEOUT).await;
-    bincode::deserialize(&answer.ok()?).ok()
+    encoding::decode_prefix(&answer.ok()?).ok()
 }
 
 /// Answers another node's question about the users that are connected to this node.
 pub(crate) fn answer_user_query(broker: &Broker, question: &[u8]) -> Result<Bytes, RemoteError> {
-    let malformed = |error: bincode::Error| RemoteError::new(error_code::REQUEST_MALFORMED, error.to_string());
-    let answer = match bincode::deserialize(question).map_err(malformed)? {
+    let malformed = |error: encoding::DecodeError| RemoteError::new(error_code::REQUEST_MALFORMED, error.to_string());
+    let answer = match encoding::decode_prefix(question).map_err(malformed)? {
         UserQuery::Connections(first, last) => {
-            bincode::serialize(&broker.user_connections_here(first.into()..=last.into()))
+            encoding::encode(&broker.user_connections_here(first.into()..=last.into()))
         }
-        UserQuery::IsFollowing => bincode::serialize(&broker.is_following_users()),
+        UserQuery::IsFollowing => encoding::encode(&broker.is_following_users()),
     };
-    answer.map(Bytes::from).map_err(malformed)
+    Ok(answer.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_equals_that_of_bincode_1() {
+        use nightjar_test_encoding::assert_encoding_is_unchanged as check;
+        check::<(UserQuery<'_>, Vec<(String, String)>, bool)>();
+    }
 }

@@ -3,8 +3,8 @@
 //! openraft numbers entries from 0 and uses `None` for an empty log. The journal numbers them from 1 and uses 0. The
 //! encodings are our own and versioned, so that changes to openraft's structs affect neither disk nor wire.
 
-use bincode::Options;
 use bytes::Bytes;
+use nightjar_base::encoding;
 use nightjar_store::{Content, EntryId, InitialGroupState, LogEntry, LogState};
 use openraft::entry::RaftEntry as _;
 use openraft::impls::leader_id_std::LeaderId;
@@ -94,21 +94,17 @@ const FORMAT_VERSION: u8 = 1;
 /// The size limit for an encoded membership, far above what any group needs.
 const MAX_MEMBERS_BYTES: u64 = 1 << 20;
 
-fn bincode_options() -> impl Options {
-    bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(MAX_MEMBERS_BYTES)
-}
-
 fn encode<T: Serialize>(value: &T) -> Bytes {
     let mut bytes = vec![FORMAT_VERSION];
-    bincode_options()
-        .serialize_into(&mut bytes, value)
-        .expect("the value is below the size limit, and writing to a Vec cannot fail");
+    encoding::append_within(MAX_MEMBERS_BYTES, value, &mut bytes).expect("no group approaches the size limit");
     bytes.into()
 }
 
 fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], what: &'static str) -> Result<T, RaftDecodeError> {
     match bytes.split_first() {
-        Some((&FORMAT_VERSION, rest)) => bincode_options().deserialize(rest).map_err(|_| RaftDecodeError(what)),
+        Some((&FORMAT_VERSION, rest)) => {
+            encoding::decode_within(MAX_MEMBERS_BYTES, rest).map_err(|_| RaftDecodeError(what))
+        }
         _ => Err(RaftDecodeError(what)),
     }
 }
@@ -240,5 +236,11 @@ mod tests {
         assert_eq!(log_id_of(EntryId { term: 0, index: 1 }), Some(first));
         let entry = RaftEntry::new(first, EntryPayload::normal(Proposal(Bytes::from_static(b"x"))));
         assert_eq!(from_journal_entry(to_journal_entry(entry.clone())).unwrap(), entry);
+    }
+
+    #[test]
+    fn the_encoding_equals_that_of_bincode_1() {
+        use nightjar_test_encoding::assert_encoding_is_unchanged as check;
+        check::<(MembersV1, StoredMembersV1, VoteV1)>();
     }
 }

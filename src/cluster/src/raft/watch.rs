@@ -20,7 +20,7 @@ struct Shared<T> {
     receivers: AtomicU64,
     next_receiver_id: AtomicU64,
     /// At most one waker for each receiver ID.
-    waiters: Mutex<SmallVec<[(u64, Waker); 4]>>,
+    waiters: Mutex<SmallVec<(u64, Waker), 4>>,
 }
 
 impl<T> Shared<T> {

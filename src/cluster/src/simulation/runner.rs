@@ -2,6 +2,7 @@
 
 use super::injected_faults::{self, InjectedFault};
 use super::{Outcome, lasting_faults, simulate};
+use nightjar_base::encoding;
 use nightjar_platform::task;
 use std::ops::{ControlFlow, Range};
 use std::process::{Command, Stdio};
@@ -54,7 +55,7 @@ pub(super) fn run_seed_for_parent() -> bool {
         std::process::abort();
     };
     task::thread("watchdog", watchdog).unwrap();
-    std::fs::write(file, bincode::serialize(&simulate(seed.parse().unwrap(), fault_from_env())).unwrap()).unwrap();
+    std::fs::write(file, encoding::encode(&simulate(seed.parse().unwrap(), fault_from_env()))).unwrap();
     true
 }
 
@@ -65,7 +66,7 @@ pub(super) fn run_seed(seed: u64, fault: InjectedFault) -> Outcome {
     command.args(["--exact", CHILD_TEST_NAME, "--nocapture"]).stdin(Stdio::null());
     command.env(CHILD_ENV_VARIABLE, format!("{seed} {}", file.path().display())).env(FAULT_ENV_VARIABLE, fault.name());
     let output = command.output().unwrap();
-    bincode::deserialize(&std::fs::read(file.path()).unwrap()).unwrap_or_else(|_| {
+    encoding::decode(&std::fs::read(file.path()).unwrap()).unwrap_or_else(|_| {
         let violation = format!("{CHILD_DIED} ({}): {}", output.status, String::from_utf8_lossy(&output.stderr));
         Outcome { violations: vec![violation], ..Outcome::default() }
     })

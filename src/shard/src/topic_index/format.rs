@@ -12,7 +12,7 @@ use super::Segment;
 use crate::compression::{self, Compressor};
 use crate::shard::Shard;
 use crate::{codec, keys, summary};
-use bincode::Options as _;
+use nightjar_base::encoding::compact;
 use nightjar_base::{SessionId, Tables, TablesError, parts};
 use std::ops::Range;
 
@@ -69,7 +69,7 @@ impl Encoder {
         }
         let previous = std::iter::once(&self.offsets.start).chain(offsets);
         let distances: Vec<u64> = offsets.iter().zip(previous).map(|(offset, previous)| offset - previous).collect();
-        let encoded = bincode::options().serialize(&distances).expect("numbers can be serialized");
+        let encoded = compact::encode(&distances);
         self.current_block_bytes += topic.len() + encoded.len();
         self.current_block.push((topic.to_owned(), encoded));
         if self.current_block_bytes >= BLOCK_BYTES {
@@ -79,7 +79,7 @@ impl Encoder {
 
     fn finish_block(&mut self) {
         let Some((first, _)) = self.current_block.first() else { return };
-        let block = bincode::options().serialize(&self.current_block).expect("text and bytes can be serialized");
+        let block = compact::encode(&self.current_block);
         let compressed = self.compressor.compress(&block);
         self.directory.push((separator(first).to_vec(), compressed.len() as u32));
         self.blocks.extend_from_slice(&compressed);
@@ -136,7 +136,7 @@ pub(crate) struct TopicOffsets<'a> {
 impl TopicOffsets<'_> {
     /// The offsets, in ascending order.
     pub(crate) fn decode(&self) -> Result<Vec<u64>, TablesError> {
-        let decoded = bincode::options().deserialize(self.encoded);
+        let decoded = compact::decode(self.encoded);
         let mut offsets: Vec<u64> = decoded.map_err(|error| TablesError::corrupt(&self.blocks.key, error))?;
         let mut previous = self.blocks.offsets.start;
         for offset in &mut offsets {
@@ -193,7 +193,7 @@ impl Blocks {
             rest = after;
             let block = compression::decompress(&self.key, compressed)?;
             let topics: Vec<(&str, &[u8])> =
-                bincode::options().deserialize(&block).map_err(|error| TablesError::corrupt(&self.key, error))?;
+                compact::decode(&block).map_err(|error| TablesError::corrupt(&self.key, error))?;
             for (topic, encoded) in topics {
                 if !visit(topic, TopicOffsets { blocks: self, encoded })? {
                     return Ok(());
@@ -201,5 +201,19 @@ impl Blocks {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_equals_that_of_bincode_1() {
+        use nightjar_test_encoding::assert_compact_encoding_is_unchanged as check;
+        check::<(u16, Directory)>();
+        check::<Vec<u64>>();
+        check::<Vec<(String, Vec<u8>)>>();
+        check::<Vec<(&str, &[u8])>>();
     }
 }

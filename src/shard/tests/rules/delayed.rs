@@ -1,7 +1,7 @@
 //! Delayed messages.
 
 use crate::fixture::{Fixture, write_changes};
-use bincode::Options;
+use nightjar_base::encoding;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_shard::internal::Op;
@@ -79,9 +79,8 @@ fn a_publisher_is_remembered_while_its_messages_may_be_repeated() {
 #[test]
 fn the_bytes_of_operations_and_rows_never_change() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let options = bincode::DefaultOptions::new().with_fixint_encoding();
     let mut lines: Vec<_> =
-        [delay_op(9, "x", None), remove_delayed_op(9, 1)].map(|op| hex(&options.serialize(&op).unwrap())).into();
+        [delay_op(9, "x", None), remove_delayed_op(9, 1)].map(|op| hex(&encoding::encode(&op))).into();
     let mut fixture = Fixture::new();
     fixture.apply(delay_op(9, "x", None));
     fixture.checkpoint();

@@ -1,7 +1,7 @@
 //! The stored formats of operations and rows, which must never change.
 
 use crate::fixture::{Attach, Fixture, Rows, enqueue_op, retain_op, subscribe_op, will_with_delay};
-use bincode::Options;
+use nightjar_base::encoding;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_shard::internal::Op;
 use nightjar_shard::{NEVER, Overflow, QueueLimits, Shard};
@@ -56,11 +56,10 @@ const V1_OPS_HEX: &str = include_str!("v1-ops.txt");
 
 #[test]
 fn op_encoding_is_stable() {
-    let options = || bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes();
-    let bytes: Vec<String> = sample_ops().iter().map(|op| to_hex(&options().serialize(op).unwrap())).collect();
+    let bytes: Vec<String> = sample_ops().iter().map(|op| to_hex(&encoding::encode(op))).collect();
     assert_eq!(bytes, V1_OPS_HEX.lines().collect::<Vec<_>>());
     for (bytes, op) in V1_OPS_HEX.lines().zip(sample_ops()) {
-        assert_eq!(options().deserialize::<Op>(&from_hex(bytes)).unwrap(), op);
+        assert_eq!(encoding::decode::<Op>(&from_hex(bytes)).unwrap(), op);
     }
 }
 
@@ -86,7 +85,6 @@ fn rows_of_an_older_release_are_readable() {
 /// Operations and rows that a cluster uses since version 3 of its protocol.
 #[test]
 fn protocol_3_op_and_row_encoding_is_stable() {
-    let options = || bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes();
     let (mut fixture, session) = (Fixture::new(), SessionId(1));
     fixture.attach(Attach::default());
     let ops = [
@@ -98,7 +96,7 @@ fn protocol_3_op_and_row_encoding_is_stable() {
         "1d0000000100000000000000010000000000000001000000000000000700".to_owned(),
     ];
     for (op, bytes) in ops.into_iter().zip(bytes) {
-        assert_eq!(to_hex(&options().serialize(&op).unwrap()), bytes);
+        assert_eq!(to_hex(&encoding::encode(&op)), bytes);
         fixture.apply(op);
     }
     fixture.checkpoint();
@@ -118,27 +116,25 @@ fn protocol_3_op_and_row_encoding_is_stable() {
 #[allow(deprecated)]
 fn released_and_internal_ops_have_the_same_encoding() {
     const RELEASED_VARIANT_COUNT: u32 = 34;
-    let options = || bincode::DefaultOptions::new().with_fixint_encoding().allow_trailing_bytes();
     let zeroed = |variant: u32| [&variant.to_le_bytes()[..], &[0; 256]].concat();
     for bytes in (0..RELEASED_VARIANT_COUNT).map(zeroed).chain(V1_OPS_HEX.lines().map(from_hex)) {
-        let released: nightjar_shard::Op = options().deserialize(&bytes).unwrap();
-        let internal: Op = options().deserialize(&bytes).unwrap();
+        let released: nightjar_shard::Op = encoding::decode_prefix(&bytes).unwrap();
+        let internal: Op = encoding::decode_prefix(&bytes).unwrap();
         assert_eq!(format!("{released:?}"), format!("{internal:?}"));
-        assert_eq!(options().serialize(&released).unwrap(), options().serialize(&internal).unwrap());
+        assert_eq!(encoding::encode(&released), encoding::encode(&internal));
         assert_eq!(released.clone().into_internal(), internal);
         assert_eq!(nightjar_shard::Op::from_internal(internal), Some(released));
     }
-    assert!(options().deserialize::<nightjar_shard::Op>(&zeroed(RELEASED_VARIANT_COUNT)).is_err());
+    assert!(encoding::decode_prefix::<nightjar_shard::Op>(&zeroed(RELEASED_VARIANT_COUNT)).is_err());
 }
 
 /// Fails if a new operation is listed under a protocol version that is already released.
 #[test]
 fn released_protocols_keep_their_operations() {
     const OPERATION_COUNTS: [u32; 5] = [20, 28, 32, 34, 58];
-    let options = bincode::DefaultOptions::new().with_fixint_encoding().allow_trailing_bytes();
     for variant in 0..u32::from(u8::MAX) {
         let expected = 1 + OPERATION_COUNTS.partition_point(|count| *count <= variant);
-        match options.deserialize::<Op>(&[&variant.to_le_bytes()[..], &[0; 256]].concat()) {
+        match encoding::decode_prefix::<Op>(&[&variant.to_le_bytes()[..], &[0; 256]].concat()) {
             Ok(Op::ActivateProtocol { .. }) | Err(_) => assert_eq!(expected, 6, "operation {variant}"),
             Ok(op) => assert_eq!(usize::from(op.min_protocol()), expected, "{op:?}"),
         }

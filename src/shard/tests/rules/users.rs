@@ -1,7 +1,7 @@
 //! Storage of users, groups and roles, including their formats in the tables and the log.
 
 use crate::fixture::{Fixture, Rows};
-use bincode::Options;
+use nightjar_base::encoding;
 use nightjar_base::{ShardId, Wall};
 use nightjar_dynsec::{
     Acl, AclKind, AclSpec, Act, Asker, AskingClient, Command, GroupDetails, List, Login, PasswordHash, Refusal,
@@ -87,12 +87,11 @@ const V3_ROWS_HEX: &str = include_str!("v3-user-rows.txt");
 /// The stored formats must never change, because existing logs and data directories use them.
 #[test]
 fn user_command_and_row_encoding_is_stable() {
-    let options = || bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes();
     let ops = sample_commands().into_iter().map(|command| Op::ChangeUsers { request: 7, commands: vec![command] });
     let (mut fixture, mut bytes) = (Fixture::new(), Vec::new());
     for op in ops {
-        bytes.push(to_hex(&options().serialize(&op).unwrap()));
-        assert_eq!(options().deserialize::<Op>(&from_hex(&bytes[bytes.len() - 1])).unwrap(), op);
+        bytes.push(to_hex(&encoding::encode(&op)));
+        assert_eq!(encoding::decode::<Op>(&from_hex(&bytes[bytes.len() - 1])).unwrap(), op);
         fixture.apply(op);
     }
     assert_eq!(bytes, V3_OPS_HEX.lines().collect::<Vec<_>>());

@@ -82,7 +82,7 @@ impl Applier {
         entry: &LogEntry,
         mut each: impl FnMut(Batch, BatchOutcome),
     ) -> io::Result<()> {
-        let invalid = |error: bincode::Error| io::Error::new(io::ErrorKind::InvalidData, error);
+        let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
         let mut rest = match self.partial_entries.remove(&shard) {
             Some(rest) => rest,
             None => PartialEntry {

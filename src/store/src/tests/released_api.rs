@@ -2,7 +2,7 @@
 #![allow(deprecated)]
 
 use super::{RecordingHandler, attach_op, retain_topic_op, retained_payload, small_config};
-use crate::{Batch, Durability, EffectHandler, Store, internal};
+use crate::{Durability, EffectHandler, Store, internal};
 use nightjar_base::{Position, ShardId};
 use nightjar_shard::{Effect, Op};
 use parking_lot::Mutex;
@@ -59,15 +59,4 @@ fn released_operations_are_applied_and_reach_both_kinds_of_handler() {
         assert!(matches!(recorded.effects[..], [(_, nightjar_shard::internal::Effect::Attached { .. })]));
         assert!(!recorded.applied_positions.is_empty());
     }
-}
-
-#[test]
-fn released_batches_have_the_internal_encoding() {
-    let batch = Batch { incarnation: 1, sequence: 2 };
-    let ops = vec![Op::RemoveRetained { topic: "a".into(), index: 3 }];
-    let mut bytes = Vec::new();
-    nightjar_proposals::encode_batch(batch, &ops, &mut bytes);
-    let internal = nightjar_proposals::internal::decode_batches(&bytes).unwrap();
-    assert_eq!(internal, [(batch, vec![ops[0].clone().into_internal()])]);
-    assert_eq!(nightjar_proposals::decode_batches(&bytes).unwrap(), [(batch, ops)]);
 }
