@@ -233,7 +233,6 @@ fn non_stdin_path_parser() -> impl TypedValueParser<Value = PathBuf> {
 }
 
 /// Parses the command line, runs the command and returns its exit code.
-#[must_use]
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse_from(mosquitto::command_line()) {
         Ok(cli) => cli,

@@ -155,7 +155,7 @@ fn bridge_status(snapshot: &BridgeSnapshot, changed: &[(String, String)], time: 
         unmatched: ledger(&[Reason::Unmatched]).max(counts.unmatched.get()),
         echoes: counts.echoes.get(),
         loops: loop_drops.messages,
-        loop_topic: Some(loop_drops.topic.clone()).filter(|_| loop_drops.messages > 0),
+        loop_topic: (loop_drops.messages > 0).then(|| loop_drops.topic.clone()),
         suspect: activity.suspect.as_ref().and_then(|suspect| suspect.topic.clone()),
         connects: counts.connects.get(),
         failures: counts.failures.get(),

@@ -310,7 +310,7 @@ fn the_metrics_count_the_messages_of_a_bridge() {
     local_client.expect_payload("123");
     let has = |lines: &[&str]| {
         let page = admin.get("/metrics").text();
-        let plain: Vec<&str> = page.lines().map(|line| line.strip_suffix(".0").unwrap_or(line)).collect();
+        let plain: Vec<&str> = page.lines().map(|line| line.trim_suffix(".0")).collect();
         lines.iter().all(|line| plain.contains(line))
     };
     wait_until("all is counted", WAIT_TIMEOUT, || {

@@ -89,7 +89,7 @@ fn the_document_is_valid() {
             assert!(parameter["schema"]["type"].is_string(), "{method} {path}: {parameter}");
         }
         let declared = parameters.iter().filter(|(place, _)| *place == "path").map(|(_, name)| *name);
-        let in_path = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+        let in_path = path.split('/').filter_map(|part| part.strip_circumfix('{', '}'));
         assert_eq!(declared.collect::<BTreeSet<_>>(), in_path.collect(), "{method} {path}");
         assert!(object_entries(&operation["responses"]).any(|(status, _)| status.starts_with('2')), "{method} {path}");
     }

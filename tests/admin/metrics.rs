@@ -51,7 +51,7 @@ fn exactly_the_documented_metrics_are_served() {
         "nightjar_bridge_messages_total{bridge=\"hub\",rule=\"1\",direction=\"out\"} 0",
         "nightjar_bridge_set_aside_total{bridge=\"hub\",reason=\"closed_at\"} 0",
     ] {
-        assert!(text.lines().any(|served| served.strip_suffix(".0").unwrap_or(served) == line), "{line}\n{text}");
+        assert!(text.lines().any(|served| served.trim_suffix(".0") == line), "{line}\n{text}");
     }
     let acks = series.iter().find(|line| line.starts_with("nightjar_ack_latency_seconds_count ")).unwrap();
     assert_ne!(acks.rsplit(' ').next(), Some("0"));
@@ -64,7 +64,7 @@ fn a_cluster_has_metrics_of_its_own() {
     for name in METRICS.iter().map(|metric| metric.name).filter(|name| name.starts_with("nightjar_cluster_")) {
         assert!(text.lines().any(|line| line.split(' ').next() == Some(name)), "{name}\n{text}");
     }
-    let is_served = |line: &str| text.lines().any(|served| served.strip_suffix(".0").unwrap_or(served) == line);
+    let is_served = |line: &str| text.lines().any(|served| served.trim_suffix(".0") == line);
     assert!(is_served("nightjar_cluster_nodes_up 1") && is_served("nightjar_cluster_in_touch 1"), "{text}");
 }
 

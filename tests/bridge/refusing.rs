@@ -432,7 +432,7 @@ fn lost_connections_are_not_mistaken_for_a_lack_of_qos_2() {
             3 => &at_message,
             _ => return RemoteReaction::Normal,
         };
-        match left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)) {
+        match left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)) {
             // The bridge sends the message a second after connecting, even if its PINGREQ is unanswered.
             Ok(_) if first >> 4 == 12 => RemoteReaction::Silence,
             Ok(_) => RemoteReaction::Close,

@@ -6,6 +6,7 @@ use crate::support::proxy::MessageKey;
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Client, Connect, Packet, Publish, Read, WAIT_TIMEOUT, ms, secs, wait_until};
 use std::collections::{HashMap, HashSet};
+use std::mem::DropGuard;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -25,19 +26,6 @@ pub(crate) struct MessageStream {
     acknowledged_count: Mutex<u64>,
     /// The numbers that arrived at the other side, in order.
     arrived_numbers: Mutex<Vec<u64>>,
-}
-
-/// Stops the clients of a run even on a panic, because a thread scope waits for its threads.
-struct StopOnDrop<'a> {
-    running: &'a AtomicBool,
-    stopped: &'a AtomicBool,
-}
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.running.store(false, Ordering::Relaxed);
-        self.stopped.store(true, Ordering::Relaxed);
-    }
 }
 
 /// Connects to the first of these ports that accepts the client.
@@ -237,7 +225,11 @@ impl MessageStreams {
         };
         let (running, stopped) = (&AtomicBool::new(true), &AtomicBool::new(false));
         std::thread::scope(|scope| {
-            let _end = StopOnDrop { running, stopped };
+            // Stop the clients even on a panic, because a thread scope waits for its threads.
+            let _end = DropGuard::new((), |()| {
+                running.store(false, Ordering::Relaxed);
+                stopped.store(true, Ordering::Relaxed);
+            });
             let mut publishers = Vec::new();
             for (from, to, streams, retained) in [
                 (local_ports, remote_ports, &all.outbound, &all.retained[0]),

@@ -48,7 +48,7 @@ fn read_sys_tree(client: &mut Client, tree: &mut BTreeMap<String, String>) {
     wait_until("all names of the tree", secs(10), || {
         while let Read::Packet(packet) = client.read_packet(ms(100)) {
             if let Packet::Publish(m) = packet {
-                let name = m.topic.strip_prefix("$SYS/broker/").unwrap_or(&m.topic).to_owned();
+                let name = m.topic.trim_prefix("$SYS/broker/").to_owned();
                 tree.insert(name, m.text());
             }
         }

@@ -146,7 +146,7 @@ fn test_functions(source: &str) -> BTreeSet<String> {
     let mut marked = false;
     let mut found = BTreeSet::new();
     for line in source.lines().map(str::trim) {
-        match line.strip_prefix("async ").unwrap_or(line).strip_prefix("fn ") {
+        match line.trim_prefix("async ").strip_prefix("fn ") {
             Some(rest) if marked => {
                 found.insert(rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect());
                 marked = false;

@@ -204,8 +204,9 @@ fn the_recovery_guard_fails_the_start_on_a_read_error() {
     let path = |name: &str| directory.path().join(name);
     on_disk_builder(&path("data")).start().unwrap().blocking_publish(Message::new("t", "kept").retained()).unwrap();
     let mut compile = Command::new("cc");
-    compile.args(["-shared", "-fPIC", "-o"]).arg(path("bad_reads.so")).args(["tests/support/src/bad_reads.c", "-ldl"]);
-    need("cc", compile.status().is_ok_and(|status| status.success()));
+    compile.args(["-std=c23", "-shared", "-fPIC", "-o"]).arg(path("bad_reads.so"));
+    compile.args(["tests/support/src/bad_reads.c", "-ldl"]);
+    need("GCC 16", compile.status().is_ok_and(|status| status.success()));
     fs::write(path("flag-fail-1"), "").unwrap();
     assert_passes(
         host_command(directory.path()).env("LD_PRELOAD", path("bad_reads.so")).env("BAD_READS", directory.path()),

@@ -69,7 +69,7 @@ pub(crate) fn code_blocks(page: &str) -> Vec<CodeBlock> {
     while let Some((fence, line)) = lines.next() {
         let Some((indent, language)) = fence.split_once("```") else { continue };
         let inside = lines.by_ref().map(|(text, _)| text).take_while(|text| text.trim() != "```");
-        let text = inside.map(|text| text.strip_prefix(indent).unwrap_or(text).to_owned() + "\n").collect();
+        let text = inside.map(|text| text.trim_prefix(indent).to_owned() + "\n").collect();
         blocks.push(CodeBlock { page: page.to_owned(), line_number: line, language: language.to_owned(), text });
     }
     blocks

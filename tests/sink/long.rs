@@ -8,6 +8,7 @@ use crate::support::{Broker, Publish, Random, ms, seed};
 use crate::{bridge_config, config_with_listener, start_with_sink, wait_for_bridge_state, wait_for_empty_queue};
 use bytes::Bytes;
 use futures_util::SinkExt as _;
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
@@ -18,15 +19,6 @@ const ROWS_PER_COPY: usize = 1_000;
 
 pub(crate) fn number_from_env(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |value| value.parse().expect(variable))
-}
-
-/// Sets its flag when it is dropped, so that a panic also stops the publishers.
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, SeqCst);
-    }
 }
 
 /// Runs `fail` once for each round while clients publish. Returns the number of acknowledged messages of each client.
@@ -41,7 +33,8 @@ pub(crate) fn publish_during_faults(ports: &[u16], mut fail: impl FnMut(&mut Ran
         };
         let threads: Vec<_> =
             (0..PUBLISHER_COUNT).map(|index| scope.spawn(move || publish(format!("t/{index}")))).collect();
-        let stop = StopOnDrop(is_over);
+        // A panic must also stop the publishers.
+        let stop = DropGuard::new(is_over, |is_over| is_over.store(true, SeqCst));
         for _ in 0..number_from_env("NIGHTJAR_SINK_ROUNDS", 10) {
             sleep(ms(100 + random.below(400)));
             fail(&mut random);

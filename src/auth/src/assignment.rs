@@ -31,9 +31,7 @@ pub(crate) fn parse_mount_point(text: &str) -> Result<Arc<str>, String> {
 /// Reads a mount point that must be present. Appends a slash, so that tenant `a` cannot reach tenant `ab`.
 pub(crate) fn read_required_mount_point(object: &Value, path: &str) -> Result<Arc<str>, String> {
     match find_json_field(object, path) {
-        Some(Value::String(text)) if !text.is_empty() => {
-            parse_mount_point(&format!("{}/", text.strip_suffix('/').unwrap_or(text)))
-        }
+        Some(Value::String(text)) if !text.is_empty() => parse_mount_point(&format!("{}/", text.trim_suffix('/'))),
         Some(Value::Number(number)) => parse_mount_point(&format!("{number}/")),
         _ => Err("expected the client's mount point".to_owned()),
     }

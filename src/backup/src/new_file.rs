@@ -29,7 +29,7 @@ impl NewFile {
     pub fn create(path: &Path) -> io::Result<Self> {
         // Keep a symbolic link, and replace its target.
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-        let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let directory = path.parent().filter(|directory| !directory.is_empty()).unwrap_or(Path::new("."));
         remove_abandoned_temporary_files(directory, &|name| path.file_name() == Some(name.as_ref()));
         let mut part = path.as_os_str().to_owned();
         part.push(format!(".{:08x}{TEMPORARY_SUFFIX}", entropy::u64() >> 32));

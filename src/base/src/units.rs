@@ -96,7 +96,7 @@ pub fn parse_size(text: &str) -> Option<u64> {
 #[must_use]
 pub fn parse_time(text: &str, now: Wall) -> Option<Wall> {
     let text = text.trim();
-    match text.strip_prefix("now").unwrap_or(text).strip_prefix('-') {
+    match text.trim_prefix("now").strip_prefix('-') {
         Some(ago) => Some(Wall(now.0.saturating_sub(crate::millis(parse_duration(ago).ok()?)))),
         None if text == "now" => Some(now),
         // An unescaped `+` in a URL's query arrives as a space.

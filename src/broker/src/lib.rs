@@ -234,9 +234,7 @@ mod tests {
         let this = include_str!("lib.rs");
         let rows = this.lines().filter_map(|line| line.strip_prefix("//! | `")?.split("` |").next());
         let order: Vec<&str> = rows.flat_map(|row| row.split("`, `")).collect();
-        for module in
-            this.lines().filter_map(|line| line.trim_start_matches("pub ").strip_prefix("mod ")?.strip_suffix(';'))
-        {
+        for module in this.lines().filter_map(|line| line.trim_start_matches("pub ").strip_circumfix("mod ", ';')) {
             let at =
                 order.iter().position(|listed| *listed == module).unwrap_or_else(|| panic!("{module} is not listed"));
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(module);

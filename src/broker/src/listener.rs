@@ -176,7 +176,7 @@ impl HalfOpenPermit {
         let increment = |clients| (replaces || clients < max_connections).then_some(clients + 1);
         self.0
             .client_count
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, increment)
             .map_err(|_| TOO_MANY_CONNECTIONS)?;
         Ok(ConnectionPermit(Arc::clone(&self.0)))
     }

@@ -476,7 +476,7 @@ fn presence_topic(client_id: &str, suffix: &str) -> Option<String> {
 
 /// The client ID in a `…/state` topic.
 fn client_id_from_topic(topic: &str) -> Option<String> {
-    let id = topic.strip_prefix(PRESENCE_TOPIC_PREFIX)?.strip_suffix(STATE_TOPIC_SUFFIX)?;
+    let id = topic.strip_circumfix(PRESENCE_TOPIC_PREFIX, STATE_TOPIC_SUFFIX)?;
     Some(id.replace("%23", "#").replace("%2B", "+").replace("%25", "%"))
 }
 

@@ -90,7 +90,7 @@ fn expand_mount_point(template: &str, user: Option<&str>, client_id: &str) -> Re
             Some(rest) => {
                 (user.ok_or("the listener's mount_point contains %u, which requires a verified user name")?, rest)
             }
-            None => (client_id, piece.strip_prefix('c').unwrap_or(piece)),
+            None => (client_id, piece.trim_prefix('c')),
         };
         let is_reserved = prefix.is_empty() && value.starts_with('$');
         if value.is_empty() || is_reserved || value.contains(['/', '+', '#']) || disallowed::in_text(value.as_bytes()) {
@@ -106,7 +106,7 @@ pub(crate) fn mount_point_of_user(template: &str, user: &str) -> Option<String> 
     let (before, _) = template.split_once("%u")?;
     let levels = template.split_inclusive('/').take(before.matches('/').count() + 1);
     let mount_point = levels.map(|level| if level.contains("%c") { "+/" } else { level }).collect::<String>();
-    Some(mount_point.replace("%u", user)).filter(|_| !user.contains(['/', '+', '#']))
+    (!user.contains(['/', '+', '#'])).then(|| mount_point.replace("%u", user))
 }
 
 #[cfg(test)]

@@ -67,10 +67,9 @@ thread_local! {
 
 impl Safeguard {
     pub(crate) fn is_on(self) -> bool {
-        #[cfg(test)]
-        if DISABLED_SAFEGUARDS.with_borrow(|off| off.contains(&self)) {
-            return false;
+        cfg_select! {
+            test => !DISABLED_SAFEGUARDS.with_borrow(|off| off.contains(&self)),
+            _ => true,
         }
-        true
     }
 }

@@ -293,7 +293,7 @@ pub fn is_host(text: &str) -> bool {
 
 fn is_host_name(text: &str) -> bool {
     // A dot at the end marks a fully qualified name.
-    let labels = text.strip_suffix('.').unwrap_or(text);
+    let labels = text.trim_suffix('.');
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(plain);
     // A name whose last label has only digits is a malformed IP address, not a host name.

@@ -67,7 +67,7 @@ pub(super) fn read_with_includes(
 fn matching_files(pattern: &Path) -> Result<Vec<PathBuf>, String> {
     let name = pattern.file_name().unwrap_or_default().to_string_lossy();
     let Some((start, end)) = name.split_once('*') else { return Ok(vec![pattern.to_owned()]) };
-    let directory = pattern.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let directory = pattern.parent().filter(|directory| !directory.is_empty()).unwrap_or(Path::new("."));
     let entries = std::fs::read_dir(directory)
         .map_err(|error| format!("{}: {}", directory.display(), access::explain(directory, "read", &error)))?;
     let is_match = |path: &PathBuf| {

@@ -158,7 +158,7 @@ impl TopicPolicy {
             filter = rest.trim_end();
         }
         // A filter with spaces must be quoted. Otherwise a misspelled option would become part of the filter.
-        let quoted = filter.strip_prefix('"').and_then(|filter| filter.strip_suffix('"'));
+        let quoted = filter.strip_circumfix('"', '"');
         let filter = quoted.or(Some(filter).filter(|filter| !filter.contains(char::is_whitespace)))?;
         let is_valid = topic::validate_filter(filter).is_ok() && !topic::is_shared(filter);
         (is_valid && (retain || expiry.is_some())).then(|| Self { filter: filter.to_owned(), retain, expiry })

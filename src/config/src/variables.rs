@@ -34,7 +34,7 @@ pub(crate) fn meaning_of(name: &str) -> Meaning {
     if [CONFIG_FILE_VARIABLE, CTL_TOKEN_VARIABLE].contains(&name) || is_kubernetes_service_variable(name) {
         return Meaning::Foreign;
     }
-    let rest = name.strip_prefix(PREFIX).unwrap_or(name).to_lowercase();
+    let rest = name.trim_prefix(PREFIX).to_lowercase();
     let first_word = rest.split('_').next().unwrap_or_default();
     let mut meaning = Meaning::Foreign;
     // The longest key wins, so that `client_ca` is not taken for `ca`.

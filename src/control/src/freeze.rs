@@ -152,7 +152,7 @@ fn freeze_routes(group: u16, routes: &mut Routes, changes: &mut Vec<Change>) {
 
 fn route_row(entry: &RouteEntry, filter: String) -> RouteV1 {
     let share = |key: &str| {
-        let rest = key.strip_prefix("$share/").unwrap_or(key);
+        let rest = key.trim_prefix("$share/");
         rest.split_once('/').map_or(rest, |(share, _)| share).to_owned()
     };
     let levels = |group: &GroupRoute| group.levels.iter().map(|nodes| (share(&group.key), nodes.0)).collect::<Vec<_>>();

@@ -153,8 +153,7 @@ impl<'t> Object<'t> {
     pub(crate) fn check_file_field_types(&self) -> Result<(), String> {
         let mut errors = TypeErrors::default();
         errors.check_fields(self, &String::new);
-        // Every value is a slice of the file's text, so pointer subtraction gives its offset in the file.
-        let offset = |value: &str| value.as_ptr().addr() - self.text.as_ptr().addr();
+        let offset = |value: &str| self.text.substr_range(value).expect("every value is a slice of the text").start;
         errors.described_errors.sort_by_key(|(value, _)| offset(value));
         let (mut line, mut counted, mut lines) = (1, 0, Vec::new());
         for (value, error) in &errors.described_errors {

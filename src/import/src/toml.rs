@@ -127,7 +127,7 @@ pub(super) fn quote(text: &str) -> String {
 
 /// The inverse of [`quote`]; `None` if the value is not a string.
 fn unquote(value: &str) -> Option<String> {
-    let mut rest = value.strip_prefix('"')?.strip_suffix('"')?.chars();
+    let mut rest = value.strip_circumfix('"', '"')?.chars();
     let mut text = String::with_capacity(value.len());
     while let Some(character) = rest.next() {
         text.push(match character {

@@ -37,7 +37,7 @@ pub fn check_folder(path: &Path) -> Result<(), String> {
 pub fn explain(path: &Path, needed: &str, error: &io::Error) -> String {
     match error.kind() {
         // A write would have created a missing file, so "not found" must refer to the file's directory.
-        io::ErrorKind::NotFound => match path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+        io::ErrorKind::NotFound => match path.parent().filter(|parent| !parent.is_empty()) {
             Some(parent) if needed == "write" && !parent.exists() => {
                 format!("the directory {} does not exist", parent.display())
             }
@@ -75,7 +75,7 @@ fn owner_and_mode(path: &Path) -> String {
 fn nearest_existing_path(path: &Path) -> PathBuf {
     let existing = path.ancestors().find(|path| path.exists());
     match existing {
-        Some(there) if !there.as_os_str().is_empty() => there.to_owned(),
+        Some(there) if !there.is_empty() => there.to_owned(),
         _ => PathBuf::from("."),
     }
 }

@@ -35,6 +35,6 @@ pub fn create_private(path: &Path) -> io::Result<File> {
 pub fn put_in_place(file: &File, from: &Path, to: &Path) -> io::Result<()> {
     file.sync_all()?;
     fs::rename(from, to)?;
-    let folder = to.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let folder = to.parent().filter(|folder| !folder.is_empty());
     File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
 }

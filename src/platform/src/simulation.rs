@@ -13,6 +13,7 @@ pub(crate) mod coroutine;
 pub use coroutine::current_thread;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -49,15 +50,11 @@ thread_local! {
 /// # Panics
 /// If `main` panics, or if tokio was built without `--cfg tokio_unstable`.
 pub fn run<F: Future>(seed: u64, main: F) -> F::Output {
-    struct ResetOnDrop;
-    impl Drop for ResetOnDrop {
-        fn drop(&mut self) {
-            START_INSTANT.set(None);
-            drop(OBSERVER.take());
-        }
-    }
     install_panic_hook();
-    let _reset = ResetOnDrop;
+    let _reset = DropGuard::new((), |()| {
+        START_INSTANT.set(None);
+        drop(OBSERVER.take());
+    });
     let idle = Arc::new(Notify::new());
     let mut builder = Builder::new_current_thread();
     builder.enable_all().start_paused(true).on_thread_unpark(report_elapsed_time).on_thread_park({

@@ -41,6 +41,6 @@ pub fn bridge_subscriptions_topic(name: &str) -> String {
 /// The name of the bridge whose state topic is `topic`, if any.
 #[must_use]
 pub fn bridge_of(topic: &str) -> Option<&str> {
-    let name = topic.strip_prefix(STATE_TOPIC_PREFIX)?.strip_suffix(STATE_TOPIC_SUFFIX)?;
+    let name = topic.strip_circumfix(STATE_TOPIC_PREFIX, STATE_TOPIC_SUFFIX)?;
     Some(name).filter(|name| !name.is_empty() && !name.contains('/'))
 }

@@ -109,7 +109,7 @@ impl RouterAndModel {
         assert_eq!(self.router.filters(), filters.len());
         let mut prefixes: Vec<&str> = Vec::new();
         for filter in filters {
-            let path = if filter == "#" { continue } else { filter.strip_suffix("/#").unwrap_or(filter) };
+            let path = if filter == "#" { continue } else { filter.trim_suffix("/#") };
             prefixes.extend(path.match_indices('/').map(|(at, _)| &path[..at]));
             prefixes.push(path);
         }

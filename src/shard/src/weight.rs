@@ -16,7 +16,7 @@ impl Weight {
     /// Encodes a size of `bytes`. 0 is rounded up to 1.
     pub(crate) fn from_bytes(bytes: u64) -> Self {
         let bytes = bytes.max(1);
-        let mut exponent = (64 - bytes.leading_zeros()).saturating_sub(11);
+        let mut exponent = bytes.bit_width().saturating_sub(11);
         let mut mantissa = bytes.div_ceil(1 << exponent);
         if mantissa > 0x7ff {
             mantissa = mantissa.div_ceil(2);

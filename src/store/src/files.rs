@@ -99,7 +99,7 @@ pub(crate) fn create_directory(directory: &Path) -> Result<(), StoreError> {
         .mode(0o700)
         .create(directory)
         .map_err(|source| StoreError::io("cannot create", directory, source))?;
-    if let Some(parent) = directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+    if let Some(parent) = directory.parent().filter(|parent| !parent.is_empty()) {
         sync_directory(parent).map_err(|source| StoreError::io("cannot sync", parent, source))?;
     }
     Ok(())

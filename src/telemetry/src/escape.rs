@@ -52,7 +52,7 @@ impl fmt::Display for Escaped<'_> {
 #[must_use]
 pub fn plain(text: &str) -> String {
     let escaped = escape(text).to_string();
-    escaped.strip_prefix('"').and_then(|inner| inner.strip_suffix('"')).map_or(escaped.clone(), str::to_owned)
+    escaped.strip_circumfix('"', '"').map_or(escaped.clone(), str::to_owned)
 }
 
 /// Percent-encodes `text` as one path segment or one query value.

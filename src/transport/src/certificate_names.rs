@@ -56,10 +56,7 @@ fn decode_attribute_value(attribute: &AttributeTypeAndValue<'_>) -> Option<Strin
     let value = attribute.attr_value();
     match value.tag() {
         Tag::T61String => Some(value.data.iter().copied().map(char::from).collect()),
-        Tag::BmpString => {
-            let (units, []) = value.data.as_chunks() else { return None };
-            char::decode_utf16(units.iter().copied().map(u16::from_be_bytes)).collect::<Result<_, _>>().ok()
-        }
+        Tag::BmpString => String::from_utf16be(value.data).ok(),
         _ => attribute.as_str().ok().map(str::to_owned),
     }
 }

@@ -144,7 +144,7 @@ fn is_local_origin(origin: &str) -> bool {
 #[must_use]
 pub fn parse_hop(text: &[u8]) -> Option<IpAddr> {
     let text = std::str::from_utf8(text).ok()?.trim().trim_matches('"');
-    let bracketed = || text.strip_prefix('[')?.strip_suffix(']')?.parse().ok();
+    let bracketed = || text.strip_circumfix('[', ']')?.parse().ok();
     let ip: Option<IpAddr> = text.parse().ok().or_else(bracketed);
     ip.or_else(|| text.parse::<SocketAddr>().ok().map(|address| address.ip())).map(|ip| ip.to_canonical())
 }

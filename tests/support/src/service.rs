@@ -94,8 +94,9 @@ impl BadReads {
         fs::create_dir(&directory).unwrap();
         let (source, library) = (directory.join("bad_reads.c"), directory.join("bad_reads.so"));
         fs::write(&source, include_str!("bad_reads.c")).unwrap();
-        let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(source).arg("-ldl").status();
-        need("cc", built.is_ok_and(|status| status.success()));
+        let mut compile = Command::new("cc");
+        compile.args(["-std=c23", "-shared", "-fPIC", "-o"]).arg(&library).arg(source).arg("-ldl");
+        need("GCC 16", compile.status().is_ok_and(|status| status.success()));
         run_before_start(
             broker,
             &format!("export LD_PRELOAD='{}' BAD_READS='{}'", library.display(), directory.display()),

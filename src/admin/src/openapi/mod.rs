@@ -139,8 +139,7 @@ impl Document {
         path: &'static str,
         _: H,
     ) -> Operation<'_> {
-        let parameters =
-            path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}')).map(path_parameter);
+        let parameters = path.split('/').filter_map(|part| part.strip_circumfix('{', '}')).map(path_parameter);
         let (parameters, responses) = (parameters.collect(), json!({}));
         let mut operation =
             Operation { document: self, method, path, parameters, request: None, success_content: None, responses };

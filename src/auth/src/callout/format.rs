@@ -86,7 +86,7 @@ pub(super) fn interpret_response(
     body: &[u8],
     now: Wall,
 ) -> Result<Verdict, String> {
-    let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body).trim_ascii();
+    let body = body.trim_prefix(b"\xef\xbb\xbf").trim_ascii();
     let form = || (format == HttpFormat::Emqx).then(|| emqx::parse_form(body));
     let response = serde_json::from_slice(body).ok().or_else(form);
     if response.is_none() && body.windows(10).any(|word| word == b"mountpoint") {

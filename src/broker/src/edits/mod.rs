@@ -33,11 +33,11 @@ pub(crate) struct Edits {
 /// The task that updates the watches and maintains the records.
 pub(crate) async fn run(broker: Arc<Broker>) {
     watch::watch_revoked_subscriptions(&broker).await;
-    for check in 1_u64.. {
+    for check in (1..=CHECKS_PER_CLEANUP).cycle() {
         bridges::watch_lost_topics(&broker);
         broker.edits.watches.update(&broker);
         storage::store_after_finalization(&broker);
-        if check.is_multiple_of(CHECKS_PER_CLEANUP) {
+        if check == CHECKS_PER_CLEANUP {
             storage::remove_orphans(&broker);
         }
         task::sleep(CHECK_INTERVAL).await;

@@ -262,7 +262,7 @@ impl ReaderPermissions {
     pub(crate) async fn save(&mut self, broker: &Broker) -> Result<(), CommitError> {
         if self.has_unsaved_changes {
             let owner = (&*self.client_id, &*self.subscription);
-            let history = Some(&self.history).filter(|_| self.is_persistent);
+            let history = self.is_persistent.then_some(&self.history);
             let loss = Some(&self.loss).filter(|loss| loss.wait.is_some() || loss.gap.is_some());
             storage::save(broker, [storage::set(broker, owner, history), storage::set(broker, owner, loss)]).await?;
             self.has_unsaved_changes = false;

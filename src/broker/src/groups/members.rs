@@ -130,7 +130,7 @@ pub(crate) fn on_queued_for_group(
     let Some(holder) = holder else {
         let group = broker.groups.get(&share)?;
         group.mark_backlog(BacklogLocation::Store);
-        return Some(group).filter(|_| incarnation == 0 || incarnation == own);
+        return (incarnation == 0 || incarnation == own).then_some(group);
     };
     if holder.incarnation == own {
         held::send_to_holder(

@@ -96,7 +96,7 @@ fn read_levels(
     let read = |offset: u64| -> Result<_, TablesError> {
         let entry = read_entry_headers(access, (stream, offset..offset + 1), false, 1)?.pop();
         Ok(entry.map(|entry| {
-            let payload = Some(entry.message.payload()).filter(|_| !entry.message.topic_bytes().is_empty());
+            let payload = (!entry.message.topic_bytes().is_empty()).then(|| entry.message.payload());
             let at = entry.arrived.map_or(Wall(0), |arrived| arrived.wall());
             RecordedValue { at, preview: payload.map(|payload| (payload.len(), preview(payload))) }
         }))

@@ -123,7 +123,7 @@ impl ResourcePressure {
         let started = clock.micros();
         let due = &self.next_freed_check;
         let is_due = |at| (at <= started).then_some(u64::MAX);
-        if due.fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_ok() {
+        if due.try_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_ok() {
             let mut freed = memory::freed_bytes();
             if freed > limit {
                 memory::trim();

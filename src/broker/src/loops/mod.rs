@@ -154,7 +154,7 @@ impl LoopDetection {
     fn new_stamp(&self, node: u64, payload: &[u8], qos: QoS, now: Wall) -> Stamp {
         let first = Stamp::first_number(now) | self.process_stamp_bits;
         let next = |last: u64| first.max((last | 1).saturating_add(1)) | u64::from(qos > QoS::AtMostOnce);
-        let last = self.last_stamp_number.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
+        let last = self.last_stamp_number.try_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
         let number = next(last.unwrap_or_else(|last| last));
         Stamp { node, number, hops: 0, payload_hash: Stamp::hash_payload(payload), is_timed: true }
     }

@@ -89,7 +89,7 @@ impl LagMark {
     /// Begins to hold bridges back if the queue has reached its threshold. Returns whether this call did that.
     pub(crate) fn hold_if_reached(&self, fill: Fill) -> bool {
         let hold = |threshold| (fill.level >= threshold).then_some(Self::HOLDS);
-        self.threshold.fetch_update(Ordering::Relaxed, Ordering::Relaxed, hold).is_ok()
+        self.threshold.try_update(Ordering::Relaxed, Ordering::Relaxed, hold).is_ok()
     }
 
     pub(crate) fn apply(&self, verdict: LagVerdict) {

@@ -54,7 +54,7 @@ impl ClockJumpDetector {
     /// deadline in this range was most likely computed after the jump, so callers that must not be late treat it as
     /// passed.
     pub(crate) fn range_since_untrusted_jump(&self) -> Option<(Wall, Wall)> {
-        Some((self.last_jump.0, self.last_wall_time)).filter(|_| self.untrusted_jump_ms > 0)
+        (self.untrusted_jump_ms > 0).then_some((self.last_jump.0, self.last_wall_time))
     }
 
     /// The time to compare with `deadline`, so that it expires neither early nor late.

@@ -146,7 +146,7 @@ pub(crate) fn grpc_client(channel: Channel) -> ClusterClient<Channel> {
 /// The host of an address, without the brackets of IPv6.
 fn host_of_address(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
+    host.strip_circumfix('[', ']').unwrap_or(host)
 }
 
 #[cfg(test)]

@@ -21,8 +21,8 @@ pub(super) fn start(world: &Arc<World>, slots: &[usize]) -> Vec<task::AbortOnDro
 
 async fn publish_large_messages(world: Arc<World>, slots: Vec<usize>, publisher: usize) {
     let (payload, mut number) = ("x".repeat(PAYLOAD_BYTES), 0);
-    for attempt in publisher.. {
-        let node = world.node(slots[attempt % slots.len()]);
+    for &slot in slots.iter().cycle().skip(publisher) {
+        let node = world.node(slot);
         let client = match &node {
             Some(node) => Client::connect(node, &format!("load {publisher}"), without_session).await,
             None => None,

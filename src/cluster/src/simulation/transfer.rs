@@ -65,7 +65,7 @@ fn measure_stalls_ms(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: D
             .map(|node| {
                 let store = node.store.clone();
                 task::spawn_owned(async move {
-                    for number in 0.. {
+                    for number in 0..u64::MAX {
                         store.submit_ops(&mut vec![retain_op(number)], None);
                         task::sleep(gap).await;
                     }

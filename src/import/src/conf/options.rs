@@ -320,7 +320,7 @@ fn parse_value(kind: ValueKind, rest: &str) -> Result<OptionValue, String> {
 pub(crate) fn parse_number(text: &str) -> Option<i64> {
     let (sign, rest) = match text.strip_prefix('-') {
         Some(rest) => (-1, rest),
-        None => (1, text.strip_prefix('+').unwrap_or(text)),
+        None => (1, text.trim_prefix('+')),
     };
     let digits = rest.find(|digit: char| !digit.is_ascii_digit()).map_or(rest, |end| &rest[..end]);
     if digits.is_empty() { Some(0) } else { digits.parse::<i64>().ok()?.checked_mul(sign) }

@@ -67,6 +67,6 @@ impl AclIndex {
 fn placeholder_value<'t>(pattern: &str, placeholder: &str, topic: &'t str) -> Option<&'t str> {
     pattern.split('/').zip(topic.split('/')).find_map(|(pattern_level, level)| {
         let (before, after) = pattern_level.split_once(placeholder)?;
-        level.strip_prefix(before)?.strip_suffix(after)
+        level.strip_circumfix(before, after)
     })
 }

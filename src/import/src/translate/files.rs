@@ -371,7 +371,7 @@ pub(super) fn may_control_access(option: &ConfOption) -> bool {
     let harmless = ["mosquitto_password_file", "mosquitto_acl_file", "mosquitto_persist_sqlite"];
     let file = plugin_file_name(option);
     let name = file.strip_suffix(".so").or_else(|| file.strip_suffix(".dll")).unwrap_or(file);
-    let name = name.strip_prefix("lib").unwrap_or(name);
+    let name = name.trim_prefix("lib");
     matches!(option.definition.canonical_name, "plugin" | "plugin_load") && !harmless.contains(&name)
 }
 

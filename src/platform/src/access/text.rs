@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::fd::AsFd as _;
 use std::path::Path;
+use std::string::FromUtf16Error;
 
 /// The size limit of [`read_text`]. A password file of this size holds about a million users.
 pub const MAX_TEXT_BYTES: u64 = 128 << 20;
@@ -51,8 +52,8 @@ pub(super) fn too_large_message(max_bytes: u64) -> String {
 /// Decodes UTF-8, or UTF-16 with a byte-order mark. Lines of the result end in `\n` and begin with no byte-order mark.
 pub fn decode_text(bytes: Vec<u8>) -> Result<String, String> {
     let mut bytes = match bytes[..] {
-        [0xff, 0xfe, ..] => utf16_to_utf8(&bytes, u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] => utf16_to_utf8(&bytes, u16::from_be_bytes)?,
+        [0xff, 0xfe, ..] => utf16_to_utf8(&bytes, String::from_utf16le)?,
+        [0xfe, 0xff, ..] => utf16_to_utf8(&bytes, String::from_utf16be)?,
         _ => bytes,
     };
     normalize_line_endings(&mut bytes);
@@ -79,12 +80,11 @@ fn wrong_encoding_message(found: &str) -> String {
     format!("expected text in UTF-8, found {found}: save the file as UTF-8")
 }
 
-fn utf16_to_utf8(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>, String> {
-    let (pairs, odd_byte) = bytes.as_chunks();
+fn utf16_to_utf8(bytes: &[u8], decode: fn(&[u8]) -> Result<String, FromUtf16Error>) -> Result<Vec<u8>, String> {
     // Detect a UTF-8 line that `echo >>` has appended to a UTF-16 file. It would decode as arbitrary characters.
     let ends_in_utf8 = matches!(bytes, [.., b'\r' | b' '..=b'~', b'\r' | b' '..=b'~', b'\n']);
-    match char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<String, _>>() {
-        Ok(text) if odd_byte.is_empty() && !ends_in_utf8 => Ok(text.into_bytes()),
+    match decode(bytes) {
+        Ok(text) if !ends_in_utf8 => Ok(text.into_bytes()),
         _ => Err(wrong_encoding_message("UTF-16 that is damaged or mixed with another encoding")),
     }
 }

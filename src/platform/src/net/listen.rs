@@ -116,8 +116,8 @@ fn overlapping_socket_links(address: SocketAddr) -> Vec<String> {
     const TCP_STATE_LISTEN: &str = "0A";
     // The kernel prints an address as 32-bit words in native byte order.
     let hex = |octets: &[u8]| -> String {
-        let word = |bytes: &[u8]| format!("{:08X}", u32::from_ne_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]));
-        octets.chunks_exact(4).map(word).collect()
+        let word = |bytes: &[u8; 4]| format!("{:08X}", u32::from_ne_bytes(*bytes));
+        octets.as_chunks().0.iter().map(word).collect()
     };
     let (table, ip) = match address.ip() {
         IpAddr::V4(ip) => ("/proc/self/net/tcp", hex(&ip.octets())),

@@ -5,6 +5,7 @@ use crate::task::process::Process;
 use generator::{Generator, Gn};
 use std::cell::RefCell;
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -36,15 +37,9 @@ struct Coroutine {
 
 impl Coroutine {
     fn resume(&mut self, waker: &Waker) -> Poll<()> {
-        struct ClearCurrentOnDrop;
-        impl Drop for ClearCurrentOnDrop {
-            fn drop(&mut self) {
-                CURRENT_COROUTINE.set(None);
-            }
-        }
         let Some(generator) = &mut self.generator else { return Poll::Ready(()) };
         CURRENT_COROUTINE.set(Some((Arc::clone(&self.name), waker.clone())));
-        let _clear_current = ClearCurrentOnDrop;
+        let _clear_current = DropGuard::new((), |()| CURRENT_COROUTINE.set(None));
         generator.resume();
         if !generator.is_done() {
             return Poll::Pending;

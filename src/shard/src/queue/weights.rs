@@ -20,7 +20,7 @@ impl Chunk {
     fn new(weights: &[u16]) -> Self {
         let present = || weights.iter().copied().filter(|&weight| weight != 0);
         let base = present().min().map_or(0, |smallest| smallest - 1);
-        let width = (u16::BITS - present().max().map_or(0, |largest| largest - base).leading_zeros()) as usize;
+        let width = present().max().map_or(0, |largest| largest - base).bit_width() as usize;
         let mut bits = vec![0; CHUNK_LEN * width / 8 + size_of::<u128>()];
         // Eight weights fill exactly `width` bytes.
         for (number, group) in weights.as_chunks::<8>().0.iter().enumerate() {

@@ -24,7 +24,7 @@ pub(crate) struct Series<'a> {
 }
 
 fn placeholder_name(level: &str) -> Option<&str> {
-    level.strip_prefix('{')?.strip_suffix('}')
+    level.strip_circumfix('{', '}')
 }
 
 /// Checks the setting `influx_topic`.

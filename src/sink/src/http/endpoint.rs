@@ -58,7 +58,7 @@ impl Endpoint {
             secrets: address.query().map(|(_, value)| value.to_owned()).chain(address.query().map(decoded)).collect(),
         };
         let (authority, default_port) = (address.authority(), if address.tls { ":443" } else { ":80" });
-        endpoint.set_header("address", HOST.as_str(), authority.strip_suffix(default_port).unwrap_or(&authority))?;
+        endpoint.set_header("address", HOST.as_str(), authority.trim_suffix(default_port))?;
         endpoint.headers.insert(USER_AGENT, HeaderValue::from_static(concat!("nightjar/", env!("CARGO_PKG_VERSION"))));
         for (name, value) in settings.headers.iter().filter_map(|line| line.split_once(':')) {
             endpoint.set_header("headers", name, value)?;

@@ -316,7 +316,7 @@ impl Checkpointer {
             self.check_not_abandoned()?;
             // The journal write limit is meant for publishers only, so raise it by the size of this checkpoint part.
             let with_part = |planned: u64| planned.checked_add(payload.len() as u64);
-            let _ = self.core.journal_write_limit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_part);
+            let _ = self.core.journal_write_limit.try_update(Ordering::Relaxed, Ordering::Relaxed, with_part);
             self.request_and_wait(JournalRequest::Part { shard, index, payload })?;
         }
         Ok(())

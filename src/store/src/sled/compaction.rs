@@ -207,7 +207,7 @@ fn unavailable_error(error: &io::Error) -> TablesError {
 }
 
 fn parent_of(directory: &Path) -> &Path {
-    directory.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    directory.parent().filter(|parent| !parent.is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Fails if the operator has put the database on another volume. A compaction would move it back.

@@ -5,6 +5,7 @@ use crate::backup::BackupFeed;
 use crate::{Contents, Durability, Restoration, RestoredShard, Store, StoreConfig};
 use nightjar_base::{FrozenRows, SessionId, ShardId, Wall};
 use nightjar_shard::Change;
+use std::mem::DropGuard;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -35,15 +36,6 @@ fn back_up_and_restore(store: &Store, directory: &Path) -> RestoredShard {
     restored
 }
 
-/// Sets a flag on drop, which stops a thread even if the test panics.
-struct SetWhenDropped<'a>(&'a AtomicBool);
-
-impl Drop for SetWhenDropped<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 #[test]
 fn a_backup_is_consistent_and_includes_earlier_writes() {
     let directory = tempfile::tempdir().unwrap();
@@ -66,7 +58,8 @@ fn a_backup_is_consistent_and_includes_earlier_writes() {
                 }
             }
         });
-        let _stop_writer = SetWhenDropped(&is_done);
+        // The writer must stop even if the test panics.
+        let _stop_writer = DropGuard::new(&is_done, |is_done| is_done.store(true, Ordering::Relaxed));
         wait_until("all topics are there", || retained_number(&store, "z") > 0);
         for round in 0..10 {
             let before = retained_number(&store, "a");

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 pub(super) const MAX_USERS: usize = 10_000;
 /// The header must be among this many first rows. The rows above it are a title.
 const MAX_TITLE_ROWS: usize = 10;
-const DELIMITERS: [u8; 3] = [b',', b';', b'\t'];
+const DELIMITERS: [u8; 3] = *b",;\t";
 
 /// The meaning of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -110,7 +110,7 @@ pub(super) fn read(text: &str) -> Result<Sheet, String> {
         let cell = |(column, cell): (&Option<Column>, &str)| {
             // Spaces can be part of a password.
             let cell = if *column == Some(Column::Password) && !cell.trim().is_empty() { cell } else { cell.trim() };
-            Some(((*column)?, cell.to_owned())).filter(|_| !cell.is_empty())
+            column.filter(|_| !cell.is_empty()).map(|column| (column, cell.to_owned()))
         };
         sheet.rows.push((line, columns.iter().zip(&record).filter_map(cell).collect()));
         last_line = line;

@@ -91,7 +91,10 @@ impl Link {
             data_directory_id: self.cx.broker.identity().data_directory_id,
         };
         let continuation = self.memory.record_connection(session, is_present, bridge.address.len() > 1, queue);
-        let unfinished = Some(self.memory.take_unfinished_sequences()).filter(|_| is_present).unwrap_or_default();
+        let mut unfinished = self.memory.take_unfinished_sequences();
+        if !is_present {
+            unfinished.clear();
+        }
         if continuation.has_changed || !unfinished.is_empty() {
             self.save_remote_session();
         }

@@ -317,7 +317,7 @@ impl RemoteRetainedHashes {
 
     /// Restores one saved record. Records must be restored in the order of their numbers.
     pub(crate) fn restore_record(&mut self, number: usize, bytes: &[u8]) {
-        for entry in bytes.chunks_exact(ENCODED_ENTRY_BYTES) {
+        for entry in bytes.as_chunks::<ENCODED_ENTRY_BYTES>().0 {
             let (topic, value) = entry.split_at(TOPIC_HASH_BYTES);
             let decode = |bytes: &[u8]| bytes.iter().fold(0, |number: u64, byte| number << 8 | u64::from(*byte));
             let (topic, entry) = (
