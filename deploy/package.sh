@@ -19,15 +19,9 @@ out=$PWD/target/package
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH
 
-# The Rust that can build for a target: the one on PATH, or Debian's.
-toolchain() {
-    for folder in "$(dirname "$(command -v cargo)")" /usr/bin; do
-        if [ -x "$folder/cargo" ] && ls "$("$folder/rustc" --print target-libdir --target "$1")"/libstd-* >/dev/null 2>&1; then
-            echo "$folder"
-            return
-        fi
-    done
-    echo "no installed Rust toolchain supports $1: run rustup target add $1, or see docs/dev/releasing.md" >&2
+check_rust_target() {
+    ls "$(rustc --print target-libdir --target "$1")"/libstd-* >/dev/null 2>&1 && return
+    echo "the Rust toolchain does not support $1: run rustup target add $1" >&2
     return 1
 }
 
@@ -44,7 +38,7 @@ build() {
         build_static "$1"
         return
     fi
-    rust=$(toolchain "$target")
+    check_rust_target "$target"
     tools= run= cross=()
     if [ "$1" != "$here" ]; then
         cross=(--target "$target")
@@ -57,7 +51,7 @@ build() {
     objcopy=("${tools}objcopy")
     binary=${PROGRAM:-}
     [ -z "$binary" ] || return 0
-    PATH="$rust:$PATH" "$rust/cargo" build --locked --profile "$profile" --features "$features" --bin nightjar "${cross[@]}"
+    cargo build --locked --profile "$profile" --features "$features" --bin nightjar "${cross[@]}"
     binary=${CARGO_TARGET_DIR:-target}/${cross[1]:+$target/}$profile/nightjar
 }
 

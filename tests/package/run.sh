@@ -46,11 +46,26 @@ unpack() {
     tests/package/sbom.sh "$folder/nightjar.cdx.json"
 }
 
+# A newer compiler on the build host must not add requirements to the binary $1.
+runs_on_debian_12() {
+    libraries=$(objdump -p "$1" | awk '$1 ~ /^(NEEDED|RPATH|RUNPATH)$/ { print $2 }')
+    ! grep -vE '^(libc|libm|libgcc_s|ld-linux[-a-z0-9]*)\.so' <<<"$libraries" ||
+        { echo "the program needs these libraries or directories, which Debian 12 may lack"; return 1; }
+    for newest in GLIBC_2.36 GCC_12.0.0; do
+        needed=$({ objdump -T "$1" | grep -oE "${newest%_*}_[0-9.]+"; echo "$newest"; } | sort -V | tail -n 1)
+        [ "$needed" = "$newest" ] || { echo "the program needs $needed, but Debian 12 has $newest"; return 1; }
+    done
+    for directory in "$(rustc --print sysroot)" "$(dirname "$(realpath "$(cc -print-libgcc-file-name)")")"; do
+        ! grep -qF "$directory/" "$1" || { echo "the program names the compiler's directory $directory"; return 1; }
+    done
+}
+
 try_archive() {
     deploy/package.sh amd64
     unpack amd64
     size=$(stat -c %s "$folder/nightjar")
     [ "$size" -lt 50000000 ] || { echo "the program has $size bytes, more than 50 MB"; return 1; }
+    runs_on_debian_12 "$folder/nightjar"
     sends_a_message "$folder/nightjar" serve --data "$work/data"
 }
 
