@@ -21,7 +21,7 @@ jobs:
     outputs:
       parts: ${{ steps.list.outputs.parts }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - id: list
@@ -40,21 +40,27 @@ jobs:
         part: ${{ fromJSON(needs.list.outputs.parts) }}
     container:
       # tests/setup.sh installs Debian 12's packages.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests create namespaces and mount file systems, so this job must run on a disposable machine.
       options: --init --privileged --shm-size 1g
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-          # The API check and the upgrade tests build the previous release.
+          # The upgrade tests build the previous release.
           fetch-depth: 0
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
+      - uses: actions/setup-go@v7
+        with:
+          go-version: "1.27"
+          cache: false
+      - uses: stCarolas/setup-maven@v5
+        with:
+          maven-version: 3.10.3
       - name: Prepare the container
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          apt-get update
-          apt-get install -y --no-install-recommends python3-venv
+          .github/toolchains.sh gcc java node python
           tests/install-tool.sh nextest
       - run: .ci/run "$CI_PART"
         env:

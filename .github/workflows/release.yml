@@ -24,7 +24,7 @@ jobs:
   check:
     runs-on: ubuntu-24.04
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Check the settings and the version
@@ -36,19 +36,21 @@ jobs:
     needs: check
     runs-on: ubuntu-24.04
     # The packages and the image must run with Debian 12's C library, which is older than the runner's.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v3
+      - run: .github/toolchains.sh python
       - name: Install the cross compiler
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update
-          apt-get install -y --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross python3 qemu-user
+          apt-get install -y --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
           rustup target add aarch64-unknown-linux-gnu
       - run: deploy/package.sh amd64 arm64
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: glibc
           path: |
@@ -61,13 +63,14 @@ jobs:
     needs: check
     runs-on: ubuntu-24.04
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
-      - run: rustup default 1.95
+      - uses: mamba-org/setup-micromamba@v3
+      - run: .github/toolchains.sh python
+      - run: rustup default 1.100
       - run: deploy/package.sh amd64-static arm64-static armv7-static
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: static
           path: |
@@ -81,10 +84,10 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           path: target/package
           merge-multiple: true
