@@ -8,9 +8,9 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-zig_version=0.15.2
-zigbuild_version=0.24.1
-rust_version=1.96.0
+zig_version=0.17.1
+zigbuild_version=0.25.1
+rust_version=1.100
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/nightjar/cross
 
 if [ $# -lt 2 ]; then
@@ -29,6 +29,7 @@ use_zig() {
     local prefix=$tools/zig-$zig_version-$zigbuild_version
     if [ ! -e "$prefix/installed" ]; then
         echo "installing Zig and cargo-zigbuild in $prefix" >&2
+        tests/require.sh python
         python3 -m venv --clear "$prefix"
         "$prefix/bin/pip" install --quiet --disable-pip-version-check \
             "ziglang==$zig_version" "cargo-zigbuild==$zigbuild_version" >&2
@@ -47,7 +48,10 @@ use_conda_rust() {
         echo "installing Rust $rust_version in $prefix" >&2
         rm -rf "$prefix"
         micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge \
-            "rust=$rust_version" "rust-src=$rust_version" "rust-std-aarch64-apple-darwin=$rust_version" >&2
+            "rust=$rust_version" "rust-src=$rust_version" "rust-std-aarch64-apple-darwin=$rust_version" >&2 || {
+            echo "cannot install Rust $rust_version from conda-forge: run rustup target add $target" >&2
+            exit 1
+        }
         touch "$prefix/installed"
     fi
     PATH=$prefix/bin:$PATH
