@@ -5,16 +5,20 @@ cd "$(dirname "$0")/../.."
 export PATH="$PATH:/usr/sbin"
 export NIGHTJAR_REMOTES="${CARGO_TARGET_DIR:-$PWD/target}/remotes"
 
+tests/require.sh node python
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
-if [ ! -d /usr/lib/rabbitmq/lib ] || ! python3 -c 'import ensurepip' 2>/dev/null; then
-    echo "installing for the tests: rabbitmq-server python3-venv"
-    as_root apt-get install -y --no-install-recommends rabbitmq-server python3-venv
+if [ ! -d /usr/lib/rabbitmq/lib ]; then
+    echo "installing for the tests: rabbitmq-server"
+    as_root apt-get install -y --no-install-recommends rabbitmq-server
 fi
 mkdir -p "$NIGHTJAR_REMOTES"
-[ -d "$NIGHTJAR_REMOTES/node_modules/aedes" ] || npm install --prefix "$NIGHTJAR_REMOTES" aedes@1
-if [ ! -x "$NIGHTJAR_REMOTES/venv/bin/amqtt" ]; then
-    python3 -m venv "$NIGHTJAR_REMOTES/venv"
-    "$NIGHTJAR_REMOTES/venv/bin/pip" install --quiet amqtt
+aedes=aedes@2.2.1 amqtt=amqtt==0.12.2
+versions="$aedes $amqtt $(python3 --version)"
+if ! grep -qsxF "$versions" "$NIGHTJAR_REMOTES/installed"; then
+    npm install --no-audit --no-fund --prefix "$NIGHTJAR_REMOTES" "$aedes"
+    python3 -m venv --clear "$NIGHTJAR_REMOTES/venv"
+    "$NIGHTJAR_REMOTES/venv/bin/pip" install --quiet --disable-pip-version-check "$amqtt"
+    echo "$versions" >"$NIGHTJAR_REMOTES/installed"
 fi
 # shellcheck disable=SC2086 # CARGOFLAGS is a list of flags.
 "${CARGO:-cargo}" test ${CARGOFLAGS:-} --test bridge servers -- --ignored --nocapture

@@ -3,20 +3,19 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 target=${CARGO_TARGET_DIR:-$PWD/target}
-folder=$target/clients
+tests/require.sh g++ node python
+# Packages that were installed for one version of Python may not work with another.
+folder=$target/clients/$(python3 -c 'import sys; print(sys.implementation.cache_tag)')
 mkdir -p "$folder"
 
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
 missing=()
-python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 command -v mosquitto_pub >/dev/null || missing+=(mosquitto-clients)
-command -v npm >/dev/null || missing+=(npm)
 [ -e /usr/lib/collectd/mqtt.so ] || missing+=(collectd-core libmosquitto1)
 command -v paho_c_sub >/dev/null || missing+=(paho.mqtt.c-examples)
 command -v prometheus-mqtt-exporter >/dev/null || missing+=(prometheus-mqtt-exporter)
 [ -e /usr/include/mqtt/client.h ] || missing+=(libpaho-mqttpp-dev)
 [ -e /usr/include/mosquittopp.h ] || missing+=(libmosquittopp-dev)
-command -v g++ >/dev/null || missing+=(g++)
 if [ ${#missing[@]} -gt 0 ]; then
     echo "installing for the tests: ${missing[*]}"
     as_root apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
@@ -47,7 +46,7 @@ try() {
 
 echo "| client | connects, subscribes, publishes and receives |"
 echo "| --- | --- |"
-for package in paho-mqtt==1.6.1 paho-mqtt==2.1.0 aiomqtt==2.4.0 asyncio-mqtt==0.16.2 gmqtt==0.7.0 amqtt==0.11.3 mqttools==0.50.0 awscrt==0.27.6; do
+for package in paho-mqtt==1.6.1 paho-mqtt==2.2.0 aiomqtt==2.5.1 asyncio-mqtt==0.16.2 gmqtt==0.10.0 amqtt==0.12.2 mqttools==0.50.0 awscrt==0.38.3; do
     [ -d "$folder/$package" ] || {
         [ -x "$folder/venv/bin/pip" ] || python3 -m venv "$folder/venv"
         # The older one needs an older paho than it says.
@@ -57,17 +56,18 @@ for package in paho-mqtt==1.6.1 paho-mqtt==2.1.0 aiomqtt==2.4.0 asyncio-mqtt==0.
     }
     PYTHONPATH="$folder/$package" try "${package/==/ } (Python)" "$folder/venv/bin/python" tests/interop/clients.py "${package%==*}" "$port"
 done
-for package in mqtt@2 mqtt@3 mqtt@4 mqtt@5 async-mqtt@2 u8-mqtt@0.6; do
-    [ -d "$folder/$package/node_modules" ] || npm install --silent --no-audit --no-fund --prefix "$folder/$package" "$package"
+for package in mqtt@2 mqtt@3 mqtt@4 mqtt@5.18.1 async-mqtt@2 u8-mqtt@0.6; do
+    [ -d "$folder/$package/node_modules" ] || npm install --loglevel=error --no-audit --no-fund --prefix "$folder/$package" "$package" >/dev/null
     NODE_PATH="$folder/$package/node_modules" try "$package (Node.js)" node tests/interop/clients.cjs "${package%@*}" "$port"
 done
-[ -d "$folder/node-red" ] || npm install --silent --no-audit --no-fund --prefix "$folder/node-red" node-red@3
+node_red=node-red@5.0.12
+[ -d "$folder/$node_red/node_modules" ] || npm install --loglevel=error --no-audit --no-fund --prefix "$folder/$node_red" "$node_red" >/dev/null
 mkdir "$work/node-red"
 mosquitto_pub -p "$port" -q 1 -t recorded/room -m hello
 sed "s/PORT/$port/" tests/interop/node-red.json >"$work/node-red/flows.json"
-timeout 40 node "$folder/node-red/node_modules/node-red/red.js" --userDir "$work/node-red" --port 0 "$work/node-red/flows.json" >/dev/null 2>&1 &
-try "Node-RED 3" mosquitto_sub -p "$port" -t clients/node-red/back -C 1 -W 35
-try "Node-RED 3, history" mosquitto_sub -p "$port" -t clients/node-red/history -C 1 -W 10
+timeout 40 node "$folder/$node_red/node_modules/node-red/red.js" --userDir "$work/node-red" --port 0 "$work/node-red/flows.json" >/dev/null 2>&1 &
+try "Node-RED 5" mosquitto_sub -p "$port" -t clients/node-red/back -C 1 -W 35
+try "Node-RED 5, history" mosquitto_sub -p "$port" -t clients/node-red/history -C 1 -W 10
 for version in 31 311 5; do
     mosquitto_pub -p "$port" -V "$version" -q 1 -r -t "clients/mosquitto_$version" -m hello
     try "mosquitto_sub, MQTT $version" mosquitto_sub -p "$port" -V "$version" -q 1 -t "clients/mosquitto_$version" -C 1 -W 10
@@ -76,9 +76,9 @@ for library in c cs; do
     mosquitto_pub -p "$port" -q 1 -r -t "clients/paho_$library" -m hello
     try "paho_${library}_sub (C)" sh -c "timeout 10 stdbuf -oL paho_${library}_sub clients/paho_$library -h 127.0.0.1 -p $port -q 1 | grep -m 1 hello"
 done
-g++ -DPAHO -o "$work/paho" tests/interop/clients.cpp -lpaho-mqttpp3 -lpaho-mqtt3as
+g++ -std=c++23 -DPAHO -o "$work/paho" tests/interop/clients.cpp -lpaho-mqttpp3 -lpaho-mqtt3as
 try "paho (C++)" "$work/paho" "$port"
-g++ -o "$work/mosquittopp" tests/interop/clients.cpp -lmosquittopp
+g++ -std=c++23 -o "$work/mosquittopp" tests/interop/clients.cpp -lmosquittopp
 try "mosquittopp (C++)" "$work/mosquittopp" "$port"
 sed "s/PORT/$port/" tests/interop/exporter.yaml >"$work/exporter.yaml"
 timeout 15 prometheus-mqtt-exporter -config "$work/exporter.yaml" -listen-address 127.0.0.1 -listen-port $((port + 1)) >/dev/null 2>&1 &
