@@ -6,15 +6,15 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define PATIENCE 10000L
+static constexpr unsigned long PATIENCE = 10'000;
 
 static const char *uri, *ca;
 static int version;
 
-static void fail(const char *what, ...)
+[[noreturn]] static void fail(const char *what, ...)
 {
     va_list arguments;
-    va_start(arguments, what);
+    va_start(arguments);
     vfprintf(stderr, what, arguments);
     fputc('\n', stderr);
     exit(1);
@@ -25,7 +25,7 @@ static MQTTClient open_client(const char *id, int clean, MQTTClient_willOptions 
     MQTTClient client;
     MQTTClient_createOptions create = MQTTClient_createOptions_initializer;
     create.MQTTVersion = version;
-    if (MQTTClient_createWithOptions(&client, uri, id, MQTTCLIENT_PERSISTENCE_NONE, NULL, &create) != MQTTCLIENT_SUCCESS)
+    if (MQTTClient_createWithOptions(&client, uri, id, MQTTCLIENT_PERSISTENCE_NONE, nullptr, &create) != MQTTCLIENT_SUCCESS)
         fail("cannot create %s", id);
     MQTTClient_SSLOptions ssl = MQTTClient_SSLOptions_initializer;
     ssl.trustStore = ca;
@@ -35,7 +35,7 @@ static MQTTClient open_client(const char *id, int clean, MQTTClient_willOptions 
     MQTTClient_connectOptions *used = version == MQTTVERSION_5 ? &options5 : &options;
     used->MQTTVersion = version;
     used->will = will;
-    used->ssl = ca ? &ssl : NULL;
+    used->ssl = ca ? &ssl : nullptr;
     if (version == MQTTVERSION_5) {
         MQTTProperties properties = MQTTProperties_initializer;
         MQTTProperty expiry;
@@ -44,7 +44,7 @@ static MQTTClient open_client(const char *id, int clean, MQTTClient_willOptions 
         if (!clean)
             MQTTProperties_add(&properties, &expiry);
         used->cleanstart = clean;
-        MQTTResponse response = MQTTClient_connect5(client, used, clean ? NULL : &properties, NULL);
+        MQTTResponse response = MQTTClient_connect5(client, used, clean ? nullptr : &properties, nullptr);
         if (response.reasonCode != MQTTREASONCODE_SUCCESS)
             fail("%s is not let in: %d", id, response.reasonCode);
         MQTTResponse_free(response);
@@ -62,7 +62,7 @@ static MQTTClient open_client(const char *id, int clean, MQTTClient_willOptions 
 static void subscribe(MQTTClient client, const char *filter, int qos)
 {
     if (version == MQTTVERSION_5) {
-        MQTTResponse response = MQTTClient_subscribe5(client, filter, qos, NULL, NULL);
+        MQTTResponse response = MQTTClient_subscribe5(client, filter, qos, nullptr, nullptr);
         if ((int)response.reasonCode != qos)
             fail("%s is granted %d", filter, response.reasonCode);
         MQTTResponse_free(response);
@@ -93,9 +93,9 @@ static void publish(MQTTClient client, const char *topic, const void *payload, i
 
 static void expect(MQTTClient client, const char *topic, const void *payload, int length, int qos, int retained)
 {
-    char *name = NULL;
+    char *name = nullptr;
     int size = 0;
-    MQTTClient_message *message = NULL;
+    MQTTClient_message *message = nullptr;
     /* The library reports here, once, that another of its connections ended. */
     for (int tries = 0; !message && tries < 3; tries++)
         MQTTClient_receive(client, &name, &size, &message, PATIENCE);
@@ -111,7 +111,7 @@ static void expect(MQTTClient client, const char *topic, const void *payload, in
 static void end(MQTTClient client)
 {
     if (version == MQTTVERSION_5)
-        MQTTClient_disconnect5(client, 1000, MQTTREASONCODE_SUCCESS, NULL);
+        MQTTClient_disconnect5(client, 1000, MQTTREASONCODE_SUCCESS, nullptr);
     else
         MQTTClient_disconnect(client, 1000);
     MQTTClient_destroy(&client);
@@ -123,12 +123,12 @@ int main(int count, char **arguments)
         fail("paho_flow URI VERSION [CA]");
     uri = arguments[1];
     version = atoi(arguments[2]);
-    ca = count > 3 ? arguments[3] : NULL;
+    ca = count > 3 ? arguments[3] : nullptr;
     MQTTClient_init_options init = MQTTClient_init_options_initializer;
     init.do_openssl_init = 1;
     MQTTClient_global_init(&init);
 
-    MQTTClient client = open_client("c-all", 1, NULL, NULL);
+    MQTTClient client = open_client("c-all", 1, nullptr, nullptr);
     for (int qos = 0; qos < 3; qos++) {
         char topic[16];
         snprintf(topic, sizeof topic, "c/%d", qos);
@@ -142,34 +142,34 @@ int main(int count, char **arguments)
     publish(client, "c/kept", "", 0, 1, 1);
     expect(client, "c/kept", "", 0, 1, 0);
 
-    char *large = malloc(1000000);
-    memset(large, 'x', 1000000);
+    char *large = malloc(1'000'000);
+    memset(large, 'x', 1'000'000);
     subscribe(client, "c/large", 1);
-    publish(client, "c/large", large, 1000000, 1, 0);
-    expect(client, "c/large", large, 1000000, 1, 0);
+    publish(client, "c/large", large, 1'000'000, 1, 0);
+    expect(client, "c/large", large, 1'000'000, 1, 0);
     free(large);
 
-    MQTTClient keeper = open_client("c-keeper", 0, NULL, NULL);
+    MQTTClient keeper = open_client("c-keeper", 0, nullptr, nullptr);
     subscribe(keeper, "c/away", 1);
     end(keeper);
     for (int n = 0; n < 50; n++)
         publish(client, "c/away", &n, sizeof n, 1, 0);
     int present = 0;
-    keeper = open_client("c-keeper", 0, NULL, &present);
+    keeper = open_client("c-keeper", 0, nullptr, &present);
     if (!present)
         fail("the session is gone");
     for (int n = 0; n < 50; n++)
         expect(keeper, "c/away", &n, sizeof n, 1, 0);
     end(keeper);
-    end(open_client("c-keeper", 1, NULL, NULL));
+    end(open_client("c-keeper", 1, nullptr, nullptr));
 
     subscribe(client, "c/will", 1);
     MQTTClient_willOptions will = MQTTClient_willOptions_initializer;
     will.topicName = "c/will";
     will.message = "gone";
     will.qos = 1;
-    MQTTClient taken = open_client("c-taken", 1, &will, NULL);
-    MQTTClient taker = open_client("c-taken", 1, NULL, NULL);
+    MQTTClient taken = open_client("c-taken", 1, &will, nullptr);
+    MQTTClient taker = open_client("c-taken", 1, nullptr, nullptr);
     expect(client, "c/will", "gone", 4, 1, 0);
     MQTTClient_destroy(&taken);
     end(taker);

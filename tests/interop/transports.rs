@@ -132,8 +132,8 @@ fn paho_for_c_over_every_transport() {
     let header = succeeds(Command::new("sh").args(["-c", "echo '#include <MQTTClient.h>' | cc -E - >/dev/null 2>&1"]));
     need("paho for C", header);
     let mut compile = Command::new("cc");
-    compile.arg("-o").arg(&program).arg(interop_directory().join("paho_flow.c")).arg("-lpaho-mqtt3cs");
-    expect_success("cc", compile.output().unwrap());
+    compile.args(["-std=c23", "-o"]).arg(&program).arg(interop_directory().join("paho_flow.c")).arg("-lpaho-mqtt3cs");
+    expect_success("cc, which must be GCC 16 or later", compile.output().unwrap());
     let flow = |scheme: &str, level: &str| {
         let listeners = MultiListenerBroker::open();
         let (plain, tls, ca) = (listeners.broker.port(), listeners.tls_port(), listeners.ca_path());

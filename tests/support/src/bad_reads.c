@@ -9,7 +9,7 @@
 #include <string.h>
 #include <unistd.h>
 
-static int is_tables(int file) {
+static bool is_tables(int file) {
     static const char end[] = "/sled/db";
     char link[64], path[PATH_MAX];
     snprintf(link, sizeof link, "/proc/self/fd/%d", file);
@@ -18,13 +18,13 @@ static int is_tables(int file) {
 }
 
 // Whether the flag is set. Then "met" is set too, for the test to see.
-static int meets(const char *flag) {
+static bool meets(const char *flag) {
     char path[PATH_MAX];
     snprintf(path, sizeof path, "%s/flag-%s", getenv("BAD_READS"), flag);
-    if (access(path, F_OK) != 0) return 0;
+    if (access(path, F_OK) != 0) return false;
     snprintf(path, sizeof path, "%s/flag-met", getenv("BAD_READS"));
     close(open(path, O_WRONLY | O_CREAT, 0600));
-    return 1;
+    return true;
 }
 
 ssize_t pread64(int file, void *buffer, size_t length, off64_t offset) {
@@ -39,6 +39,6 @@ ssize_t pread64(int file, void *buffer, size_t length, off64_t offset) {
         if (meets("slow")) usleep(10000);
         while (meets("hang")) usleep(10000);
     }
-    ssize_t (*next)(int, void *, size_t, off64_t) = dlsym(RTLD_NEXT, "pread64");
+    typeof(pread64) *next = dlsym(RTLD_NEXT, "pread64");
     return next(file, buffer, length, offset);
 }
