@@ -52,7 +52,7 @@ const THIRD_PARTY_BROKERS: [ThirdPartyBroker; 4] = [
     },
     ThirdPartyBroker {
         name: "aedes",
-        mqtt_version: V311,
+        mqtt_version: V5,
         start_commands: |port, _| {
             let script = format!(
                 "import('aedes').then(async ({{ Aedes }}) => {{ const broker = await Aedes.createBroker(); \
