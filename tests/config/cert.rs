@@ -130,6 +130,17 @@ fn all_certificates_pass_strict_verification() {
 }
 
 #[test]
+fn all_keys_use_the_curve_that_small_devices_support() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
+    assert!(run_cert_dev(dir, &[]).status.success() && run_cert_dev(dir, &["--node", "node1"]).status.success());
+    for name in ["ca", "server", "client", "cluster-ca", "node1"] {
+        let key = rcgen::KeyPair::try_from(&read_private_key(dir, name)).unwrap();
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256, "{name}");
+    }
+}
+
+#[test]
 fn files_are_only_replaced_with_force() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path();

@@ -17,7 +17,7 @@
 
 use nightjar_platform::access;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyUsagePurpose, PublicKeyData, SignatureAlgorithm, SigningKey, date_time_ymd,
 };
 use ring::hkdf::{HKDF_SHA256, Salt};
@@ -94,7 +94,7 @@ impl NodeCredentials {
         let mut node = certificate_params(NODE_NAME, &[NODE_NAME.to_owned()])?;
         node.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         node.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let key = KeyPair::generate()?;
+        let key = crate::dev_certificates::generate_key()?;
         let certificate = node.signed_by(&key, &Issuer::from_params(&ca, &keys[0]))?.into();
         Ok(Self { authorities, certificate, key: key.into() })
     }

@@ -4,7 +4,8 @@ use nightjar_base::Wall;
 use nightjar_platform::entropy;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, Error, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData as _, RevokedCertParams, SerialNumber,
+    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData as _, RevokedCertParams,
+    SerialNumber,
 };
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
@@ -18,6 +19,11 @@ const CERTIFICATE_VALID_DAYS: u64 = 825;
 /// The validity period of a CA certificate, in days. A CA must outlive the certificates that it issues later.
 const AUTHORITY_VALID_DAYS: u64 = 20 * 365;
 const DAY_MILLIS: u64 = 86_400_000;
+
+/// Generates a P-256 key. rcgen's default is P-384, which is slower, and which many small devices do not support.
+pub(crate) fn generate_key() -> Result<KeyPair, Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+}
 
 /// The date `days` after `now`, minus one day to tolerate clock differences.
 fn date_after_days(now: Wall, days: u64) -> OffsetDateTime {
@@ -47,7 +53,7 @@ impl Authority {
     /// # Errors
     /// When no key can be generated.
     pub fn new(name: &str, now: Wall) -> Result<Self, Error> {
-        let (params, key) = (authority_params(name, now)?, KeyPair::generate()?);
+        let (params, key) = (authority_params(name, now)?, generate_key()?);
         let certificate = params.self_signed(&key)?.pem();
         Ok(Self { issuer: Issuer::new(params, key), certificate, now })
     }
@@ -154,7 +160,7 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages.to_vec();
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let certificate = params.signed_by(&key, &self.issuer)?;
         Ok(Signed { certificate: certificate.pem(), key: key.serialize_pem(), serial })
     }

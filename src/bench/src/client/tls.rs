@@ -22,14 +22,16 @@ pub(crate) struct Certificate {
 
 impl Certificate {
     pub(crate) fn new() -> Result<Self, Fault> {
-        let made = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()]).map_err(io::Error::other)?;
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(io::Error::other)?;
+        let params = rcgen::CertificateParams::new([SERVER_NAME.to_owned()]);
+        let certificate = params.and_then(|params| params.self_signed(&key)).map_err(io::Error::other)?;
         let mut roots = RootCertStore::empty();
-        roots.add(made.cert.der().clone())?;
+        roots.add(certificate.der().clone())?;
         let builder = ClientConfig::builder_with_provider(nightjar_crypto::tls_provider());
         let mut client_config =
             builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
         client_config.resumption = Resumption::disabled();
-        Ok(Self { pem: made.cert.pem(), private_key_pem: made.signing_key.serialize_pem(), client_config })
+        Ok(Self { pem: certificate.pem(), private_key_pem: key.serialize_pem(), client_config })
     }
 }
 
