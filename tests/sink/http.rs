@@ -47,7 +47,7 @@ fn check_10_retry_after_is_obeyed_and_one_rejected_message_becomes_a_dead_letter
 fn a_request_has_the_message_its_credentials_and_a_valid_signature() {
     let (endpoint, key) = (Endpoint::start(200), [7; 32]);
     let lines = "topics = ['t/# out 2 \"\" site/']\nqueue_age = '1h'\ntoken_file = '{folder}/token'\n\
-                 signing_secret_file = '{folder}/secret'\nheaders = ['X-Site: 7']";
+                 signing_secret_file = '{folder}/secret'\nheaders = ['X-Site: Köln 7']";
     let secret = format!("whsec_{}\r\n", STANDARD.encode(key));
     let files = [("token", "\u{feff}abc\r\n"), ("secret", &secret)];
     let broker =
@@ -60,7 +60,7 @@ fn a_request_has_the_message_its_credentials_and_a_valid_signature() {
         "encoding": "json", "payload": {"v": 1.1}, "properties": {"user": [["unit", "K"]]},
     });
     assert_eq!((message, request.request_target.as_str()), (&expected, "/hook?a=1,2"));
-    assert_eq!(["authorization", "x-site", "content-type"].map(header), ["Bearer abc", "7", "application/json"]);
+    assert_eq!(["authorization", "x-site", "content-type"].map(header), ["Bearer abc", "Köln 7", "application/json"]);
     let signed = format!("{}.{}.{}", header("webhook-id"), header("webhook-timestamp"), request.body_text());
     let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), signed.as_bytes());
     assert_eq!(header("webhook-signature"), format!("v1,{}", STANDARD.encode(signature)));
@@ -73,12 +73,12 @@ fn the_raw_format_sends_the_payload_and_no_proxy_is_used() {
     let mut broker = Broker::prepare_with_config(&config_with_listener(&tables), &[]);
     run_before_start(&mut broker, &format!("export http_proxy={0} HTTP_PROXY={0} ALL_PROXY={0}", proxy.url));
     broker.start_again();
-    let message = Publish::new("t/é 1%", b"\0\xff").qos(1).prop(prop::content_type("image/png"));
+    let message = Publish::new("t/é 1%", b"\0\xff").qos(1).prop(prop::content_type("image/png; name=é"));
     broker.v5("publisher").publish_as(message);
     let request = &endpoint.wait_for_requests(1)[0];
     assert_eq!((&request.body[..], proxy.requests().len()), (&b"\0\xff"[..], 0));
     let headers = ["mqtt-topic", "content-type", "authorization"].map(|name| request.headers[name].as_str());
-    assert_eq!(headers, ["t/%C3%A9%201%25", "image/png", "Basic YW5uOnB3"]);
+    assert_eq!(headers, ["t/%C3%A9%201%25", "image/png; name=é", "Basic YW5uOnB3"]);
 }
 
 #[test]

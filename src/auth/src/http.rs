@@ -78,7 +78,7 @@ pub fn post(
     timeout: Duration,
 ) -> Result<Response<Vec<u8>>, String> {
     let request = build_agent(url, timeout, "", None).map_err(|error| error.text)?.post(url);
-    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
+    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value.as_bytes()));
     let response = request.send(body).map_err(|error| match &error {
         ureq::Error::Io(cause)
             if let Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) =

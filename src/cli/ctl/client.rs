@@ -257,7 +257,7 @@ impl Client {
             AdminAddress::Tcp(url, token) => {
                 request = request.uri(format!("{}{path}", url.prefix)).header("Host", &url.host);
                 if let Some(token) = token {
-                    request = request.header("Authorization", format!("Bearer {token}"));
+                    request = request.header("Authorization", format!("Bearer {token}").into_bytes());
                 }
             }
         }

@@ -91,7 +91,8 @@ pub(crate) async fn put_webhook(
              put credentials into authorization",
         ));
     }
-    let is_header = |value: &String| value.len() <= MAX_FIELD_BYTES && HeaderValue::from_str(value).is_ok();
+    let is_header =
+        |value: &String| value.len() <= MAX_FIELD_BYTES && HeaderValue::from_bytes(value.as_bytes()).is_ok();
     if !webhook.authorization.iter().all(is_header) {
         return Err(ApiError::invalid("authorization: expected one line of up to 4,096 bytes, such as `Bearer TOKEN`"));
     }

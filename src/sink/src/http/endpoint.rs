@@ -101,7 +101,8 @@ impl Endpoint {
     }
 
     fn set_header(&mut self, setting: &'static str, name: &str, value: &str) -> Result<(), SettingError> {
-        let header = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value.trim()).ok());
+        // Unlike text, bytes may be outside ASCII.
+        let header = HeaderName::try_from(name).ok().zip(HeaderValue::from_bytes(value.trim().as_bytes()).ok());
         let (name, value) =
             header.ok_or((setting, "contains a character that HTTP headers do not allow".to_owned()))?;
         self.headers.insert(name, value);
@@ -170,7 +171,7 @@ impl Endpoint {
             _ => batch
                 .iter()
                 .filter_map(|record| record.content_type().filter(|text| (1..=256).contains(&text.len())))
-                .find_map(|text| HeaderValue::try_from(text).ok())
+                .find_map(|text| HeaderValue::from_bytes(text.as_bytes()).ok())
                 .unwrap_or(HeaderValue::from_static("application/octet-stream")),
         }
     }
