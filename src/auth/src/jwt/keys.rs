@@ -81,6 +81,9 @@ fn parse_jwk(json: &Value, is_private: bool) -> Result<Key, String> {
     if json["kty"] == "oct" && !is_private {
         return Err("a symmetric key must not be published".to_owned());
     }
+    if json["k"] == "" {
+        return Err("the key's secret (k) is empty, so anyone could sign tokens".to_owned());
+    }
     let key = DecodingKey::from_jwk(&jwk).map_err(|error| error.to_string())?;
     // Fingerprint only the key material, so that changed metadata does not disconnect clients that used the key.
     let material = ["k", "n", "e", "x", "y"].map(|member| json[member].as_str().unwrap_or_default().as_bytes());

@@ -157,3 +157,10 @@ fn every_supported_key_type_works() {
         assert!(matches!(authenticate_token(&key_set_auth, &damaged), MethodResult::Rejected(_)), "{algorithm}");
     }
 }
+
+#[test]
+fn a_key_with_an_empty_secret_is_unusable() {
+    let set = json!({"keys": [{"kty": "oct", "k": ""}]});
+    let error = super::keys::parse_key_set(&set, true).err().unwrap();
+    assert!(error.starts_with("key 1: the key's secret (k) is empty"), "{error}");
+}
