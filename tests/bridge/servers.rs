@@ -21,6 +21,8 @@ struct ThirdPartyBroker {
     name: &'static str,
     /// The MQTT version that the bridge negotiates with this broker.
     mqtt_version: u8,
+    /// The lines that the manual requires in the table of a bridge to this broker.
+    bridge_settings: &'static str,
     start_commands: fn(u16, &Path) -> Vec<Command>,
 }
 
@@ -39,6 +41,7 @@ const THIRD_PARTY_BROKERS: [ThirdPartyBroker; 4] = [
     ThirdPartyBroker {
         name: "mosquitto",
         mqtt_version: V5,
+        bridge_settings: "",
         start_commands: |port, directory| {
             let user = if rustix::process::geteuid().is_root() { "root" } else { "mosquitto" };
             let text = format!(
@@ -53,6 +56,7 @@ const THIRD_PARTY_BROKERS: [ThirdPartyBroker; 4] = [
     ThirdPartyBroker {
         name: "aedes",
         mqtt_version: V5,
+        bridge_settings: "",
         start_commands: |port, _| {
             let script = format!(
                 "import('aedes').then(async ({{ Aedes }}) => {{ const broker = await Aedes.createBroker(); \
@@ -66,6 +70,7 @@ const THIRD_PARTY_BROKERS: [ThirdPartyBroker; 4] = [
     ThirdPartyBroker {
         name: "amqtt",
         mqtt_version: V311,
+        bridge_settings: "notifications_local_only = true\n",
         start_commands: |port, directory| {
             let text = format!(
                 "listeners:\n  default:\n    type: tcp\n    bind: 127.0.0.1:{port}\nplugins:\n  \
@@ -81,6 +86,7 @@ const THIRD_PARTY_BROKERS: [ThirdPartyBroker; 4] = [
     ThirdPartyBroker {
         name: "RabbitMQ",
         mqtt_version: V311,
+        bridge_settings: "",
         start_commands: |port, directory| {
             let (amqp, epmd, dist) = (free_port(), free_port().to_string(), free_port().to_string());
             let text = format!(
@@ -216,7 +222,7 @@ fn test_server(server: &ThirdPartyBroker) -> String {
     let mut broker = start_bridged_broker(&hub_bridge_config(
         link.port(),
         r##"["out/# out 2", "in/# in 2"]"##,
-        "connect_timeout = \"2s\"\n",
+        &format!("connect_timeout = \"2s\"\n{}", server.bridge_settings),
     ));
     wait_until(&format!("the bridge to {} is connected", server.name), secs(60), || {
         bridge_status(&broker)["state"] == "connected"
