@@ -49,7 +49,7 @@ case "${1:-}" in
         if command -v micromamba >/dev/null && (from_conda_forge nextest cargo-nextest cargo-nextest=0.9.132); then
             exit 0
         fi
-        version=0.9.155
+        version=0.9.154
         ;;
     deny) version=0.22.3 ;;
     mdbook) version=0.5.4 crate=mdbook tool=(mdbook) ;;
