@@ -32,8 +32,6 @@ pub(crate) fn run_source(source: ConfigSource, loaded: Loaded, autosave: Option<
         log_panic(source, panic);
         exit_after_fault();
     });
-    // The store logs a warning if another logger is already installed.
-    let _ = nightjar_store::install_recovery_guard(None);
     open_files::raise_limit();
     let runtime = Builder::new_current_thread().enable_all().build()?;
     // Signal handlers come first: an early SIGHUP, sent by a log rotation, must not end the process.

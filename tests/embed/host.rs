@@ -128,7 +128,7 @@ fn an_embedded_broker_leaves_process_state_unchanged() {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
     assert!(!tracing::dispatcher::has_been_set());
-    log::set_logger(&Recorder).expect("no logger is installed");
+    nightjar::install_recovery_guard(Some(Box::new(Recorder))).expect("the program can still choose its logger");
 }
 
 #[test]
@@ -172,7 +172,7 @@ impl log::Log for Recorder {
 
 #[test]
 fn the_recovery_guard_forwards_to_the_logger_of_the_host() {
-    fn install(logger: Recorder) -> Result<(), log::SetLoggerError> {
+    fn install(logger: Recorder) -> Result<(), Box<dyn std::error::Error>> {
         nightjar::install_recovery_guard(Some(Box::new(logger)))?;
         log::set_max_level(log::LevelFilter::Info);
         Ok(())
@@ -189,13 +189,18 @@ fn the_recovery_guard_forwards_to_the_logger_of_the_host() {
 }
 
 #[test]
-fn the_recovery_guard_fails_the_start_on_a_read_error() {
-    fn install() -> Result<(), log::SetLoggerError> {
-        nightjar::install_recovery_guard(None)?;
-        Ok(())
-    }
+fn a_logger_that_displaces_the_recovery_guard_fails_the_start() {
+    in_own_process(|directory| {
+        log::set_logger(&Recorder).unwrap();
+        let error = on_disk_builder(directory).start().unwrap_err().to_string();
+        assert!(error.contains("install_recovery_guard"), "{error}");
+        in_memory_builder().start().unwrap().shutdown().unwrap();
+    });
+}
+
+#[test]
+fn a_read_error_fails_the_start_without_any_extra_call() {
     if let Some(directory) = host_directory() {
-        install().unwrap();
         let error = on_disk_builder(&directory.join("data")).start().unwrap_err().to_string();
         assert!(error.contains("the disk has failed to read"), "{error}");
         return;

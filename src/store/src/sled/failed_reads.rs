@@ -7,7 +7,6 @@
 //!
 //! The sled version is pinned. `tests/power/failing.rs` fails each read during startup in turn.
 
-use nightjar_platform::supervisor::Scope;
 use parking_lot::Mutex;
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -35,7 +34,7 @@ const LOG_END_PREFIXES: [&str; 2] = ["unable to load new segment: ", "failed to 
 static UNREAD_SEGMENT_HEADERS: AtomicU64 = AtomicU64::new(0);
 static RECOVERY_LOCK: Mutex<()> = Mutex::new(());
 static IS_GUARD_INSTALLED: Mutex<bool> = Mutex::new(false);
-static HOST_LOGGER: OnceLock<Option<Box<dyn log::Log>>> = OnceLock::new();
+static HOST_LOGGER: OnceLock<Box<dyn log::Log>> = OnceLock::new();
 /// The log level that the host program has set. It is saved here while sled's recovery overrides the level.
 static HOST_LOG_LEVEL: Mutex<Option<log::LevelFilter>> = Mutex::new(None);
 
@@ -48,11 +47,14 @@ thread_local! {
 #[derive(Debug)]
 pub(super) struct FailedRead(pub(super) String);
 
+/// A program that returns `Box<dyn Error>` needs the feature `std` of `log`.
+const _: fn(log::SetLoggerError) -> Box<dyn std::error::Error> = Into::into;
+
 struct RecoveryGuard;
 
 /// The logger of the host program, if its level includes `level`.
 fn host_logger(level: log::Level) -> Option<&'static dyn log::Log> {
-    let logger = HOST_LOGGER.get()?.as_deref()?;
+    let logger = &**HOST_LOGGER.get()?;
     (level <= HOST_LOG_LEVEL.lock().unwrap_or_else(log::max_level)).then_some(logger)
 }
 
@@ -75,7 +77,7 @@ impl log::Log for RecoveryGuard {
     }
 
     fn flush(&self) {
-        if let Some(Some(logger)) = HOST_LOGGER.get() {
+        if let Some(logger) = HOST_LOGGER.get() {
             logger.flush();
         }
     }
@@ -112,32 +114,25 @@ pub(super) fn parse_os_error(text: &str) -> Option<std::io::Error> {
 /// `logger`.
 ///
 /// sled reports a failed disk read during recovery only through the `log` crate, and then overwrites the data that it
-/// could not read. The guard stops the recovery first. Call this function in place of [`log::set_logger`], and set the
-/// level with [`log::set_max_level`] as usual.
+/// could not read. The guard stops the recovery first. A broker installs the guard by itself, so only a program with its
+/// own logger needs this function. Call it in place of [`log::set_logger`], and set the level with
+/// [`log::set_max_level`] as usual.
 ///
 /// # Errors
-/// When the process already has a logger.
+/// When the process already has a logger, other than a guard that forwards nothing.
 pub fn install_recovery_guard(logger: Option<Box<dyn log::Log>>) -> Result<(), log::SetLoggerError> {
     let mut is_installed = IS_GUARD_INSTALLED.lock();
-    log::set_logger(&RecoveryGuard)?;
-    HOST_LOGGER.get_or_init(|| logger);
-    *is_installed = true;
-    Ok(())
+    let installed = log::set_logger(&RecoveryGuard);
+    *is_installed |= installed.is_ok();
+    if !*is_installed || logger.is_some_and(|logger| HOST_LOGGER.set(logger).is_err()) { installed } else { Ok(()) }
 }
 
 /// Runs `open`, which opens sled. If sled cannot read its log, it is stopped with its files unchanged.
 pub(super) fn stop_at_failed_read<T>(open: impl FnOnce() -> T) -> Result<T, FailedRead> {
-    // A node may be embedded in another program, so the program that starts it chooses the logger.
-    if Scope::current().is_none() {
-        // This fails if any logger is installed, including the guard.
-        let _ = install_recovery_guard(None);
-    }
-    if !*IS_GUARD_INSTALLED.lock() {
-        tracing::warn!(
-            "a disk read error while the database opens would go undetected and could damage it; call \
-             nightjar::install_recovery_guard in place of log::set_logger"
-        );
-        return Ok(open());
+    if install_recovery_guard(None).is_err() {
+        let why = "the program has installed a logger of the log crate, so a failed disk read could damage the database \
+                   unnoticed: pass the logger to nightjar::install_recovery_guard instead (see docs/embedding.md)";
+        return Err(FailedRead(why.to_owned()));
     }
     let _recovery_lock = RECOVERY_LOCK.lock();
     let host_level = log::max_level();
