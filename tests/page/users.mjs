@@ -114,6 +114,78 @@ async function makeGroup() {
   await main.locator('tbody tr').first().getByRole('link', { name: 'pump' }).waitFor();
 }
 
+/** Calls the API as another administrator would. */
+async function elsewhere(path, method = 'GET', body = undefined) {
+  const headers = { Authorization: `Bearer ${token}`, 'Content-Type': 'application/json' };
+  const response = await fetch(`${base}api/v1/${path}`, { method, headers, body: body && JSON.stringify(body) });
+  check(`${method} ${path} succeeds`, response.ok);
+  return response.json().catch(() => null);
+}
+
+const rolesOf = async (path) => (await elsewhere(path)).roles.map(({ rolename, priority = -1 }) => `${rolename}=${priority}`).sort().join();
+const withRoles = (...names) => ({ roles: names.map((rolename) => ({ rolename })) });
+
+async function editUserAndGroup() {
+  for (const role of ['line', 'line:1', 'a, b']) await elsewhere(`roles/${encodeURIComponent(role)}`, 'PUT', { acls: [] });
+  await elsewhere('users/edited', 'PUT', withRoles('line', 'a, b'));
+  await visit(page, '#/users/edited');
+  await main.getByLabel('Add to roles').selectOption('line:1');
+  await elsewhere('users/edited', 'PUT', { ...withRoles('a, b'), expires: '2099-01-01' });
+  await send('Edit user', { Password: 'new' }, 'Save');
+  await main.getByText('Saved.').waitFor();
+  equal('the revoked role stays revoked', await rolesOf('users/edited'), 'a, b=-1,line:1=-1');
+  check('the expiry stays', (await elsewhere('users/edited')).expires.startsWith('2099-01-01'));
+  await elsewhere('users/edited', 'PUT', { clientid: 'theirs' });
+  await send('Edit user', { 'Required client identifier': 'mine' }, 'Save');
+  await main.getByText('someone else has changed clientid').waitFor();
+
+  await elsewhere('groups/crew', 'PUT', withRoles('line'));
+  await visit(page, '#/users');
+  await main.getByLabel('Add to group roles').selectOption('line:1');
+  await send('Add or edit a group', { Group: 'crew' }, 'Save');
+  await main.getByText('Saved.').waitFor();
+  equal('the group keeps its role', await rolesOf('groups/crew'), 'line:1=-1,line=-1');
+  await visit(page, '#/groups/crew');
+  await send('Add a member', { 'User name': 'edited' }, 'Add');
+  await main.getByRole('link', { name: 'edited' }).waitFor();
+  await send('Edit group', { Roles: 'line:1' }, 'Save');
+  await main.getByText('Saved.').waitFor();
+  equal('a typed name is no priority', await rolesOf('groups/crew'), 'line:1=-1');
+  await wellFormed(page, 'a group');
+}
+
+async function editBridge() {
+  await elsewhere('bridges/hub', 'PUT', { address: 'mqtt://127.0.0.1:1', topics: ['a/# out 1'] });
+  await visit(page, '#/bridges/hub');
+  await main.getByRole('link', { name: 'Edit' }).click();
+  await main.getByLabel('Topic filter').fill('b/#');
+  await elsewhere('bridges/hub', 'PATCH', { topics: ['a/# out 1', 'c/# out 1'] });
+  await button('Save changes').click();
+  await main.getByRole('link', { name: 'Edit' }).waitFor();
+  const { items } = await elsewhere('bridges/hub/settings');
+  equal('both changes are kept', items.find(({ key }) => key === 'topics').value.join(), 'b/# out 1,c/# out 1');
+}
+
+async function importUnusualNames() {
+  await visit(page, '#/users');
+  for (const [name, file] of [['+49 170 1', 'passwords.csv'], ['=1+1', 'passwords.txt']]) {
+    const buffer = Buffer.from(`username\n${name}\nlate-${file}\n`);
+    await main.getByLabel('CSV file').setInputFiles({ name: 'devices.csv', mimeType: 'text/csv', buffer });
+    await button('Preview').click();
+    await main.getByText('Users to add: 2.').waitFor();
+    await elsewhere(`users/late-${file}`, 'PUT', {});
+    const texts = [];
+    for (const action of ['Import', 'Download again']) {
+      const [download] = await Promise.all([page.waitForEvent('download'), button(action).click()]);
+      await main.getByText('Users added: 1.').waitFor();
+      equal('the name of the file', download.suggestedFilename(), file);
+      texts.push(await readFile(await download.path(), 'utf8'));
+    }
+    equal('only the exact new name is saved', texts[0].replace(/,[a-z2-9]{24}\r\n$/, ''), `\ufeffusername,password\r\n${name}`);
+    equal('the second download is the same', texts[1], texts[0]);
+  }
+}
+
 async function importSheet() {
   await visit(page, '#/users');
   const choose = (buffer) => main.getByLabel('CSV file').setInputFiles({ name: 'devices.csv', mimeType: 'text/csv', buffer });
@@ -153,6 +225,9 @@ try {
   await removeUser();
   await makeGroup();
   await importSheet();
+  await importUnusualNames();
+  await editUserAndGroup();
+  await editBridge();
   await banAndLift();
   for (const width of [1280, 360]) {
     await page.setViewportSize({ width, height: 800 });

@@ -82,6 +82,8 @@ pub const ASSETS: &[Asset] = &[
     asset!(JS_CONTENT_TYPE, "ui.js"),
     asset!(JS_CONTENT_TYPE, "upgrade.js"),
     asset!(JS_CONTENT_TYPE, "user-import.js"),
+    asset!(JS_CONTENT_TYPE, "edits.js"),
+    asset!(JS_CONTENT_TYPE, "names-field.js"),
     asset!(JS_CONTENT_TYPE, "users.js"),
     // Unmodified release files. `docs/dev/dependencies.md` describes how to update them.
     asset!(JS_CONTENT_TYPE, "uPlot.esm.js"),

@@ -4,6 +4,7 @@ import { api, segment } from './api.js';
 import { KINDS, kindOf } from './bridge-kinds.js';
 import { rulesEditor } from './bridge-rules.js';
 import { testPanel } from './bridge-test.js';
+import { ownChanges } from './edits.js';
 import { visible } from './format.js';
 import { actionForm, clearInvalid, markInvalid, mistakeList } from './forms.js';
 import { field, h, name, outcome, panel, say } from './ui.js';
@@ -18,6 +19,9 @@ import { field, h, name, outcome, panel, say } from './ui.js';
 /** What the broker shows in place of a secret. */
 const MASK = '***';
 const SECRET_KEY = /^(password|token|signing_secret)$/;
+
+/** @param {Setting[]} settings */
+const valuesOf = (settings) => Object.fromEntries(settings.map(({ key, value }) => [key, value]));
 
 /**
  * Refuses to overwrite a secret with its mask.
@@ -189,7 +193,10 @@ function bridgeForm(id, settings) {
     const changes = allEditors().flatMap((editor) => editor.changes());
     const repeated = changes.find(([key], index) => changes.findIndex(([other]) => other === key) !== index);
     if (repeated) throw new Error(`${visible(repeated[0])} is set twice`);
-    if (id !== null) return { name: id, settings: Object.fromEntries(changes) };
+    if (id !== null) {
+      const readPresent = async () => valuesOf((await api(`bridges/${segment(id)}/settings`)).items);
+      return { name: id, settings: await ownChanges(valuesOf([...settings.values()]), Object.fromEntries(changes), readPresent) };
+    }
     /** @type {{ name: string }[]} */
     const existing = await api('bridges', { parameters: { nodes: 'all' } });
     // A test under an existing name would inherit that bridge's settings and credentials.

@@ -12,8 +12,11 @@ export function cell(value) {
   const text = Array.isArray(value) ? value.join(' ') : String(value);
   const isNumber = /^\s*-\d+([.,]\d+)?\s*$/.test(text);
   const safe = isNumber ? text : text.replaceAll('\0', '\ufffd').replace(/(^|[;\t\r\n])(?=[ "]*[=+\-@])|^(?=[\t\r])/g, "$1'");
-  return /[",;\t\r\n]|^ | $/.test(safe) ? `"${safe.replaceAll('"', '""')}"` : safe;
+  return quoted(safe);
 }
+
+/** Text exactly as it is, in quotes if it needs them. */
+export const quoted = (text) => (/[",;\t\r\n]|^ | $/.test(text) ? `"${text.replaceAll('"', '""')}"` : text);
 
 /** Lines of these fields, with their names first. */
 export function csv(fields, items) {

@@ -1,6 +1,7 @@
 // The form that creates or changes a stream.
 
 import { api, segment } from './api.js';
+import { ownChanges } from './edits.js';
 import { visible } from './format.js';
 import { actionForm } from './forms.js';
 import { may } from './login.js';
@@ -33,6 +34,9 @@ export const ageLimit = (stream) => (stream.max_age_seconds === null ? 'unlimite
 /** @param {Stream} stream */
 export const sizeLimit = (stream) => exact(stream.max_bytes, SIZE_UNITS);
 
+/** @param {Stream} stream */
+const valuesOf = (stream) => ({ topics: stream.topics, max_age: ageLimit(stream), max_bytes: sizeLimit(stream) });
+
 /** @param {string} name */
 export const streamPath = (name) => `streams/${segment(name)}`;
 
@@ -60,7 +64,6 @@ export function streamForm({ stream, topic = '', onSaved, onCancel }) {
     max_age: String(age.input.value).trim(),
     max_bytes: String(size.input.value).trim(),
   });
-  const initial = new Map(Object.entries(settings()).map(([key, value]) => [key, JSON.stringify(value)]));
 
   function describe() {
     const { topics: filters, max_age: maxAge, max_bytes: maxBytes } = settings();
@@ -75,8 +78,7 @@ export function streamForm({ stream, topic = '', onSaved, onCancel }) {
     if (!stream && (await api('streams')).items.some((/** @type {Stream} */ other) => other.name === name.input.value)) {
       throw new Error('a stream with this name already exists. Choose another name, or edit that stream to add the topics');
     }
-    // Unchanged settings are left out, because another user may have changed them in the meantime.
-    const body = Object.fromEntries(Object.entries(settings()).filter(([key, value]) => !stream || JSON.stringify(value) !== initial.get(key)));
+    const body = stream ? await ownChanges(valuesOf(stream), settings(), async () => valuesOf(await api(streamPath(stream.name)))) : settings();
     await onSaved(await api(streamPath(name.input.value), { method: 'PUT', body }));
   }
 

@@ -1,7 +1,7 @@
 // Adds MQTT users from a CSV file. Generated passwords are downloaded before they are sent, so a lost response loses none.
 
 import { api } from './api.js';
-import { csv } from './csv.js';
+import { cell, quoted } from './csv.js';
 import { count, visible } from './format.js';
 import { act, actionForm, saveFile } from './forms.js';
 import { field, h, outcome, panel, table } from './ui.js';
@@ -33,11 +33,18 @@ async function readText(file) {
   }
 }
 
-/** @param {[string, string][]} passwords */
+/**
+ * Saves the exact names, because a device could not log in with an altered one. If a spreadsheet would run a name as a
+ * formula, the file is named as text. A telephone number is harmless. Returns the file's name.
+ * @param {[string, string][]} passwords
+ */
 function download(passwords) {
-  const rows = passwords.map(([username, password]) => ({ username, password }));
+  const hasFormula = passwords.some(([username]) => cell(username) !== quoted(username) && !/^[+-][\d ()./-]+$/.test(username));
+  const [file, type] = hasFormula ? ['passwords.txt', 'text/plain'] : ['passwords.csv', 'text/csv'];
+  const lines = [['username', 'password'], ...passwords].map((row) => `${row.map(quoted).join(',')}\r\n`);
   // Excel needs the byte order mark to recognize UTF-8.
-  saveFile('passwords.csv', new Blob(['\ufeff', csv(['username', 'password'], rows)], { type: 'text/csv' }));
+  saveFile(file, new Blob(['\ufeff', ...lines], { type }));
+  return file;
 }
 
 /** @type {(plan: Plan, verb: string) => string} */
@@ -59,22 +66,40 @@ export function importPanel(onAdded) {
   const [planned, details] = [h('div', { class: 'stack', hidden: true }, rows.element, h('div', { class: 'row' }, commit)), h('ul', { class: 'mistakes' })];
   /** @param {string[]} lines */
   const showDetails = (lines) => details.replaceChildren(...lines.map((line) => h('li', {}, visible(line))));
-  /** @type {{ body: object, passwords: [string, string][] }} */
-  let pending = { body: {}, passwords: [] };
+  /** @type {{ csv?: string, roles?: string[], allow_no_password?: boolean }} */
+  let body = {};
+  /** @type {Map<string, string>} The passwords of the chosen file. A repeated import reuses them, because the first may still succeed. */
+  let generated = new Map();
+  /** @type {[string, string][]} */
+  let downloaded = [];
+  const again = h('button', { type: 'button', hidden: true, onclick: () => download(downloaded) }, 'Download again');
+
+  /** @returns {Promise<Plan>} */
+  const askForPlan = () => api('dynsec/csv/preview', { method: 'POST', body, seconds: IMPORT_SECONDS }).catch((error) => {
+    const lines = error.message.split('\n');
+    showDetails(lines.slice(0, -1));
+    throw new Error(visible(lines.at(-1)));
+  });
+
+  /**
+   * @param {string[]} names
+   * @returns {string} A sentence about the file, if there is one.
+   */
+  function offerPasswords(names) {
+    if (!names.length) return '';
+    downloaded = names.map((name) => [name, generated.get(name) ?? newPassword()]);
+    generated = new Map([...generated, ...downloaded]);
+    again.hidden = false;
+    return ` The generated passwords are only in the downloaded file ${download(downloaded)}. You can download it again until you leave this page.`;
+  }
 
   const content = [h('div', { class: 'fields' }, [file, role, generate].map((one) => one.element)), preview];
   const form = actionForm({ onchange: () => { planned.hidden = true; } }, content, preview, result, async () => {
     planned.hidden = true;
     showDetails([]);
-    const body = { csv: await readText(file.input.files[0]), roles: [role.input.value.trim()].filter(Boolean), allow_no_password: !generate.input.checked };
-    /** @type {Plan} */
-    const plan = await api('dynsec/csv/preview', { method: 'POST', body, seconds: IMPORT_SECONDS }).catch((error) => {
-      const lines = error.message.split('\n');
-      showDetails(lines.slice(0, -1));
-      throw new Error(visible(lines.at(-1)));
-    });
-    const lacking = plan.added.filter((user) => generate.input.checked && !user.has_password);
-    pending = { body, passwords: lacking.map((user) => [user.username, newPassword()]) };
+    body = { csv: await readText(file.input.files[0]), roles: [role.input.value.trim()].filter(Boolean), allow_no_password: !generate.input.checked };
+    generated = new Map();
+    const plan = await askForPlan();
     rows.update(plan.added.slice(0, PREVIEWED_USERS));
     showDetails(plan.notes.map((note) => `Note: ${note}.`));
     planned.hidden = plan.added.length === 0;
@@ -82,15 +107,21 @@ export function importPanel(onAdded) {
   });
 
   commit.addEventListener('click', () => act(commit, result, async () => {
-    const { body, passwords } = pending;
-    if (passwords.length) download(passwords);
-    const done = await api('dynsec/csv', { method: 'POST', body: { ...body, passwords: Object.fromEntries(passwords) }, seconds: IMPORT_SECONDS });
+    // Users may have been created or deleted since the preview.
+    const lacking = (await askForPlan()).added.filter((user) => !body.allow_no_password && !user.has_password).map((user) => user.username);
+    const about = offerPasswords(lacking);
+    /** @type {Plan} */
+    const done = await api('dynsec/csv', { method: 'POST', body: { ...body, passwords: Object.fromEntries(generated) }, seconds: IMPORT_SECONDS });
+    const existing = new Set(done.existing);
+    const taken = lacking.filter((name) => existing.has(name));
+    downloaded = downloaded.filter(([name]) => !taken.includes(name));
+    showDetails(taken.map((name) => `Someone else has just created ${name}, so its downloaded password was not set.`));
     planned.hidden = true;
     await onAdded();
-    return summary(done, 'added') + (passwords.length ? ' The generated passwords are only in the downloaded file passwords.csv.' : '');
+    return summary(done, 'added') + about;
   }));
 
-  const element = panel('Add users from a spreadsheet', form, result.element, details, planned);
+  const element = panel('Add users from a spreadsheet', form, result.element, details, planned, h('div', { class: 'row' }, again));
   element.classList.add('needs-administrator');
   return element;
 }

@@ -1,15 +1,16 @@
 // Users, groups and roles that change while the broker runs: who there is, and what each may do.
 
 import { api, item, segment } from './api.js';
+import { ownChanges } from './edits.js';
 import { count, visible, visibleName } from './format.js';
-import { setChoices } from './forms.js';
 import { inBrowser, keptAsDeadLetters, list } from './lists.js';
+import { formatNames, namesField, normalized } from './names-field.js';
 import { confirm, facts, field, h, outcome, panel, run, say, table } from './ui.js';
 import { importPanel } from './user-import.js';
 
 const KINDS = {
-  user: { path: 'users', title: 'username', remove: 'deleteClient' },
-  group: { path: 'groups', title: 'groupname', remove: 'deleteGroup' },
+  user: { path: 'users', title: 'username', modify: 'modifyClient', remove: 'deleteClient' },
+  group: { path: 'groups', title: 'groupname', modify: 'modifyGroup', remove: 'deleteGroup' },
   role: { path: 'roles', title: 'rolename', remove: 'deleteRole' },
 };
 
@@ -22,17 +23,10 @@ const ACTIONS = [
 const address = (kind, name) => `${KINDS[kind].path}/${segment(name)}`;
 const link = (kind, name) => ({ name, href: `#/${address(kind, name)}` });
 
-/** `reader, device:5`: names with priorities that are not as usual. */
-function held(items, kind) {
-  return (items || []).map((item) => item[KINDS[kind].title] + (item.priority === undefined || item.priority === -1 ? '' : `:${item.priority}`)).join(', ');
-}
+const held = (items, kind) => formatNames(items, KINDS[kind].title);
 
-function parsed(text, kind) {
-  return text.split(',').map((part) => part.trim()).filter(Boolean).map((part) => {
-    const [, name, priority] = /^(.*?)(?::(-?\d+))?$/.exec(part);
-    return { [KINDS[kind].title]: name, ...(priority === undefined ? {} : { priority: Number(priority) }) };
-  });
-}
+/** The most members that a group's page lists. */
+const LISTED_MEMBERS = 200;
 
 /** A form whose button does something, after which the screen is up to date. */
 function form(title, fields, button, result, action) {
@@ -92,31 +86,6 @@ async function remove(kind, name, button, result) {
   });
 }
 
-/** Names with commas between them; a number behind one is its priority. */
-const LISTS = { placeholder: 'reader, device:5' };
-
-/** A field for roles or groups, with a list that adds an existing one to it. `offer(names)` fills that list. */
-function namesField(label, kind, items) {
-  const names = field(label, { value: held(items, kind), ...LISTS });
-  const picker = field(`Add to ${label.toLowerCase()}`, {}, []);
-  picker.element.querySelector('label').className = 'unseen';
-  picker.input.addEventListener('change', () => {
-    const present = parsed(names.input.value, kind);
-    if (!present.some((one) => one[KINDS[kind].title] === picker.input.value)) names.input.value = held([...present, { [KINDS[kind].title]: picker.input.value }], kind);
-    picker.input.value = '';
-  });
-  names.element.classList.add('picked');
-  names.element.append(picker.element);
-  return {
-    ...names,
-    offer(page) {
-      const all = page.items.map((one) => one[KINDS[kind].title]);
-      setChoices(picker.input, [['', 'Add…'], ...all.map((one) => [one, visibleName(one)])]);
-      picker.input.disabled = all.length === 0;
-    },
-  };
-}
-
 /** The first roles and groups, for the lists of `namesField`. Others can be typed. */
 const choices = () => Promise.all(['roles', 'groups'].map((path) => api(path, { parameters: { limit: 200 } })));
 
@@ -142,19 +111,28 @@ function enabled(row, isInactive) {
 function userFields(user = {}) {
   return {
     password: field('Password', { type: 'password', autocomplete: 'new-password' }),
-    roles: namesField('Roles', 'role', user.roles),
-    groups: namesField('Groups', 'group', user.groups),
+    roles: namesField('Roles', 'rolename', user.roles),
+    groups: namesField('Groups', 'groupname', user.groups),
     client: field('Required client identifier', { value: user.clientid || '', placeholder: 'any' }),
     until: field('Expires', { value: user.expires || '', placeholder: '2027-01-31' }),
   };
 }
 
-function userBody(fields) {
-  const value = (name) => fields[name].input.value;
-  const body = {
-    roles: parsed(value('roles'), 'role'), groups: parsed(value('groups'), 'group'), clientid: value('client'), expires: value('until'),
-  };
-  return value('password') ? { ...body, password: value('password') } : body;
+function userBody({ roles: roleNames, groups, client, until, password }) {
+  const body = { roles: roleNames.value(), groups: groups.value(), clientid: client.input.value, expires: until.input.value };
+  return password.input.value ? { ...body, password: password.input.value } : body;
+}
+
+const userValues = ({ roles: roleNames, groups, clientid, expires }) => (
+  { roles: normalized(roleNames, 'rolename'), groups: normalized(groups, 'groupname'), clientid: clientid || '', expires: expires || '' });
+
+const groupValues = ({ roles: roleNames, textdescription }) => ({ roles: normalized(roleNames, 'rolename'), textdescription: textdescription || '' });
+
+/** Sends the changes that the user has made to a user or a group. `values` converts the object to the fields of `edited`. */
+async function save(kind, name, values, before, edited) {
+  const changes = await ownChanges(values(before), edited, async () => values(await api(item(KINDS[kind].path, name))));
+  if (!Object.keys(changes).length) return { no_effect: 'nothing was changed', warnings: [] };
+  return send({ command: KINDS[kind].modify, [KINDS[kind].title]: name, ...changes });
 }
 
 /** Enables dynamic security, after confirmation if clients would lose access. `first` is the administrator to create, if any. */
@@ -245,13 +223,13 @@ export function users(root, _rest, parameters) {
     { title: 'Users', number: true, value: (row) => count((row.clients || []).length) },
   ], { key: (row) => row.groupname, empty: 'No groups found.' });
   const group = field('Group', { required: true });
-  const groupRoles = namesField('Group roles', 'role');
+  const groupRoles = namesField('Group roles', 'rolename');
   const addGroup = form('Add or edit a group', [group, groupRoles], 'Save', result, async () => {
-    const wanted = { groupname: group.input.value, roles: parsed(groupRoles.input.value, 'role') };
-    const effect = await send({ command: 'modifyGroup', ...wanted }).catch((error) => {
-      if (error.message !== 'Group not found') throw error;
-      return send({ command: 'createGroup', ...wanted });
-    });
+    const [groupname, wanted] = [group.input.value, groupRoles.value()];
+    const existing = await api(item(KINDS.group.path, groupname)).catch((error) => (error.status === 404 ? null : Promise.reject(error)));
+    // The form has not shown the group's other roles, so they stay.
+    const named = { roles: existing?.roles?.filter((one) => wanted.some((other) => other.rolename === one.rolename)) };
+    const effect = await (existing ? save('group', groupname, groupValues, named, { roles: wanted }) : send({ command: 'createGroup', groupname, roles: wanted }));
     group.input.value = groupRoles.input.value = '';
     await refresh();
     report(result, effect, 'Saved.');
@@ -297,10 +275,11 @@ export function user(root, name) {
   root.append(h('h1', {}, `User ${visibleName(name)}`), inactive.element, panel('Details', shown.element, h('div', { class: 'row' }, disable, gone), result.element), place);
 
   function change() {
-    fields = userFields(now);
-    return form('Edit user', Object.values(fields), 'Save', result, async () => {
-      const effect = await send({ command: 'modifyClient', username: name, ...userBody(fields) });
-      fields.password.input.value = '';
+    const [before, own] = [now, userFields(now)];
+    fields = own;
+    return form('Edit user', Object.values(own), 'Save', result, async () => {
+      const effect = await save('user', name, userValues, before, userBody(own));
+      fields = null;
       await refresh();
       report(result, effect, 'Saved.');
     });
@@ -318,8 +297,8 @@ export function user(root, name) {
       ['Client identifier', { name: now.clientid || 'any' }],
       ['Connected from', { name: (now.connections || []).map((one) => one.address).join(', ') || null }],
     ]);
-    // Made once, so that what is being typed stays.
-    if (!fields) place.append(change());
+    // The form is replaced only after it was saved, so that what is being typed stays.
+    if (!fields) place.replaceChildren(change());
     fields.roles.offer(someRoles);
     fields.groups.offer(someGroups);
   }
@@ -331,18 +310,58 @@ export function group(root, name) {
   const shown = facts();
   const gone = h('button', { type: 'button', class: 'danger needs-administrator' }, 'Delete group');
   gone.addEventListener('click', async () => { if (await remove('group', name, gone, result)) location.hash = '#/users'; });
-  root.append(h('h1', {}, `Group ${visibleName(name)}`), panel('Details', shown.element, h('div', { class: 'row' }, gone)), result.element);
-  return {
-    title: visible(name),
-    async refresh() {
-      const now = await api(item(KINDS.group.path, name));
-      shown.update([
-        ['Description', { name: now.textdescription || null }],
-        ['Roles', { name: held(now.roles, 'role') || null }],
-        ['Users', count((now.clients || []).length)],
-      ]);
-    },
-  };
+  const place = h('div');
+  let roleNames = null;
+  async function changeMember(command, username, done) {
+    const effect = await send({ command, groupname: name, username });
+    await refresh();
+    report(result, effect, done);
+  }
+  async function removeMember({ username }, button) {
+    const lost = 'The user loses the roles of this group.';
+    if (await confirm('Remove this user from the group?', 'Remove', username, { lost })) run(button, result, () => changeMember('removeGroupClient', username, 'Removed.'));
+  }
+  const members = table('Members', [{ title: 'User', value: (row) => link('user', row.username) }], {
+    key: (row) => row.username, empty: 'This group has no members.',
+    actions: [{ title: 'Remove', danger: true, needs: 'administrator', run: removeMember }],
+  });
+  const more = h('p', { class: 'note' });
+  const member = field('User name', { required: true });
+  const addMember = form('Add a member', [member], 'Add', result, async () => {
+    await changeMember('addGroupClient', member.input.value, 'Added.');
+    member.input.value = '';
+  });
+  root.append(h('h1', {}, `Group ${visibleName(name)}`), panel('Details', shown.element, h('div', { class: 'row' }, gone)), result.element,
+    place, panel('Members', members.element, more), addMember);
+
+  function change(before) {
+    const [own, description] = [namesField('Roles', 'rolename', before.roles), field('Description', { value: before.textdescription || '' })];
+    // A field drops line breaks, which must not count as a change.
+    const shownText = description.input.value;
+    roleNames = own;
+    return form('Edit group', [own, description], 'Save', result, async () => {
+      const isEdited = description.input.value !== shownText;
+      const effect = await save('group', name, groupValues, before, { roles: own.value(), ...(isEdited && { textdescription: description.input.value }) });
+      roleNames = null;
+      await refresh();
+      report(result, effect, 'Saved.');
+    });
+  }
+
+  async function refresh() {
+    const [now, [someRoles]] = await Promise.all([api(item(KINDS.group.path, name)), choices()]);
+    const { clients = [] } = now;
+    shown.update([
+      ['Description', { name: now.textdescription || null }],
+      ['Roles', { name: held(now.roles, 'role') || null }],
+      ['Users', count(clients.length)],
+    ]);
+    members.update(clients.slice(0, LISTED_MEMBERS));
+    say(more, clients.length > LISTED_MEMBERS ? `Only the first ${LISTED_MEMBERS} members are shown. The list of users can be sorted by group.` : '');
+    if (!roleNames) place.replaceChildren(change(now));
+    roleNames.offer(someRoles);
+  }
+  return { title: visible(name), refresh };
 }
 
 export function roles(root, _rest, parameters) {

@@ -55,6 +55,12 @@ fn save_passwords(path: &Path, passwords: &Map<String, Value>) -> io::Result<()>
     let rows = passwords.iter().map(|(name, password)| csv_line([&**name, password.as_str().unwrap_or_default()]));
     // Excel needs the byte order mark to recognize UTF-8.
     let text = format!("\u{feff}{}{}", csv_line(["username", "password"]), rows.collect::<String>());
+    if let Some(name) = passwords
+        .keys()
+        .find(|name| !name.starts_with('\'') && csv_line([name.as_str()]).trim_prefix('"').starts_with('\''))
+    {
+        eprintln!("note: the file has an apostrophe before names such as {name:?}, so that no spreadsheet runs them");
+    }
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()
