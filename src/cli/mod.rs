@@ -150,7 +150,7 @@ enum Command {
     /// Manage the users in a password file
     #[command(subcommand, after_help = PASSWD_EXAMPLES)]
     Passwd(passwd::Command),
-    /// Generate test certificates, or inspect a certificate
+    /// Issue, renew, revoke or inspect certificates
     #[command(subcommand, after_help = CERT_EXAMPLES)]
     Cert(cert::Command),
     /// Import the configuration and data of another broker

@@ -131,7 +131,8 @@ impl NodeApi for NodeShared {
     }
 
     fn listeners(&self) -> Vec<ListenerStatus> {
-        self.state.lock().listeners.listeners().map(|listener| listener_status(listener)).collect()
+        let access = self.broker.access();
+        self.state.lock().listeners.listeners().map(|listener| listener_status(listener, &access.auth)).collect()
     }
 
     fn bridges(&self) -> Vec<BridgeStatus> {
@@ -237,6 +238,7 @@ impl NodeApi for NodeShared {
         if !state.settings_needing_restart.is_empty() {
             found.push(Concern::RestartPending(state.settings_needing_restart.clone()));
         }
+        found.extend(state.credential_watcher.expiring_authorities(self.clock.now()));
         for listener in state.listeners.listeners() {
             let (Some(tls), name) = (listener.tls(), || listener.name.to_string()) else { continue };
             let ended = tls.revocation_lists_end().filter(|end| *end <= self.clock.now());
@@ -259,8 +261,10 @@ impl NodeApi for NodeShared {
     }
 }
 
-fn listener_status(listener: &Listener) -> ListenerStatus {
+fn listener_status(listener: &Listener, auth: &nightjar_auth::Auth) -> ListenerStatus {
     let settings = listener.settings();
+    let requires_certificate = settings.transport.tls.as_ref().is_some_and(|tls| tls.requires_certificate());
+    let anonymous = settings.anonymous && !auth.closes(&listener.name) && !requires_certificate;
     let transports = [("mqtt", settings.transport.mqtt), ("websocket", settings.transport.websocket.is_some())];
     let tls = settings.transport.tls.as_ref();
     ListenerStatus {
@@ -268,7 +272,8 @@ fn listener_status(listener: &Listener) -> ListenerStatus {
         address: settings.address.to_string(),
         transports: transports.into_iter().filter(|(_, is_enabled)| *is_enabled).map(|(name, _)| name).collect(),
         tls: tls.is_some(),
-        anonymous: settings.anonymous,
+        anonymous,
+        anonymous_only_local: anonymous && settings.anonymous_is_local,
         connections: listener.connections(),
         max_connections: settings.max_connections,
         certificate_expires: tls.and_then(|tls| tls.expires()).map(Time),

@@ -5,11 +5,12 @@
 
 use super::config_warnings::log_warnings;
 use super::{NodeShared, NodeState, cluster};
-use nightjar_admin::Validity;
+use nightjar_admin::{Concern, Validity};
 use nightjar_base::Wall;
 use nightjar_bridge::internal::tls_settings;
 use nightjar_config::internal::{Config, Credential};
 use nightjar_transport::{DialTls, DialTlsSettings, FileVersions, Tls, certificate, certificates};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,6 +22,8 @@ pub(super) const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_UNSETTLED_POLLS: u32 = 4;
 /// A failed load is retried after this many polls, because its cause may be temporary, such as a lack of file descriptors.
 const POLLS_BEFORE_RETRY: u32 = 15;
+/// A file with more certificates is a public bundle, in which some CA is always about to expire.
+const MAX_PRIVATE_AUTHORITIES: usize = 20;
 const DAY_MILLIS: u64 = 86_400_000;
 
 /// The watched credentials of one configuration.
@@ -31,6 +34,10 @@ struct WatchedCredential {
     paths: Vec<PathBuf>,
     /// The subset of `paths` that contains this node's own certificates, whose expiry is monitored.
     certificate_paths: Vec<PathBuf>,
+    /// The subset of `paths` that may contain the certificates of CAs, each with its setting.
+    authority_paths: Vec<(String, PathBuf)>,
+    /// The setting, the subject and the validity period of each CA.
+    authorities: Vec<(String, String, Validity)>,
     change_detector: ChangeDetector,
     /// The load error that was last logged. Cleared when a load succeeds.
     load_error: Option<String>,
@@ -82,6 +89,9 @@ impl CredentialWatcher {
             if file.setting.ends_with(".certificate") {
                 watched.certificate_paths.push(file.path.clone());
             }
+            if [".certificate", ".intermediates", ".client_ca", ".ca"].iter().any(|end| file.setting.ends_with(end)) {
+                watched.authority_paths.push((file.setting, file.path.clone()));
+            }
             watched.paths.push(file.path);
         }
         all.values_mut()
@@ -109,6 +119,18 @@ impl CredentialWatcher {
         self.0
             .iter()
             .filter_map(|(credential, watched)| Some((credential.section(), watched.most_urgent_validity(now)?)))
+            .collect()
+    }
+
+    /// For each setting, the CA that needs renewal most urgently, if any does.
+    pub(super) fn expiring_authorities(&self, now: Wall) -> Vec<Concern> {
+        let all = self.0.values().flat_map(|watched| &watched.authorities);
+        let mut due: Vec<_> = all.filter(|(.., validity)| validity.needs_fleet_renewal(now)).cloned().collect();
+        // An expired CA that was left in a file must not hide the next one to expire.
+        due.sort_by_key(|(setting, _, validity)| (setting.clone(), validity.until <= now, validity.until));
+        due.dedup_by(|(one, ..), (other, ..)| one == other);
+        due.into_iter()
+            .map(|(setting, subject, validity)| Concern::AuthorityExpiring { setting, subject, validity })
             .collect()
     }
 
@@ -142,6 +164,22 @@ impl WatchedCredential {
         if self.validities != validities {
             (self.validities, self.last_expiry_warning) = (validities, None);
         }
+        self.authorities.clear();
+        for (setting, path) in &self.authority_paths {
+            let all = certificates("ca", path).unwrap_or_default();
+            let private = all.iter().filter(|_| all.len() <= MAX_PRIVATE_AUTHORITIES);
+            // A chain begins with the broker's own certificate.
+            let found = private
+                .skip(usize::from(setting.ends_with(".certificate")))
+                .filter_map(|der| certificate::summarize(der).ok());
+            let summaries =
+                found.map(|one| (setting.clone(), one.subject, Validity::new(one.valid_from, one.valid_until)));
+            self.authorities.extend(summaries);
+        }
+        // A renewed certificate supersedes the old one with its subject.
+        self.authorities
+            .sort_by_key(|(setting, subject, validity)| (setting.clone(), subject.clone(), Reverse(validity.until)));
+        self.authorities.dedup_by(|one, other| (&one.0, &one.1) == (&other.0, &other.1));
     }
 
     fn most_urgent_validity(&self, now: Wall) -> Option<Validity> {

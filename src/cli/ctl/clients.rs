@@ -22,6 +22,13 @@ const CONNECTED_COLUMNS: &[(&str, &str)] = &[
     ("NODE", "/node"),
 ];
 
+const EXPIRING_COLUMNS: &[(&str, &str)] = &[
+    ("CLIENT", "/client_id"),
+    ("USER", "/user"),
+    ("ADDRESS", "/address"),
+    ("CERTIFICATE EXPIRES", "/certificate_expires"),
+];
+
 const DISCONNECTED_COLUMNS: &[(&str, &str)] = &[
     ("CLIENT", "/client_id"),
     ("USER", "/user"),
@@ -77,6 +84,9 @@ pub(super) struct List {
     /// Show only clients that have not published for longer than this duration, such as 90s or 10m
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     silent: Option<Duration>,
+    /// Show only clients whose certificate expires within this duration, the most urgent first
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, num_args = 0..=1, default_missing_value = "90d")]
+    expiring: Option<Duration>,
     /// Sort by the time of the last message (oldest first), or by message rate (highest first)
     #[arg(long, value_name = "ORDER", value_parser = ["last-message", "rate"])]
     sort: Option<String>,
@@ -106,9 +116,9 @@ impl AdminSession {
     }
 
     fn list_connected_clients(&self, list: List) -> Result<(), Failure> {
-        let List { user, address, listener, part, search, silent, sort, all } = list;
+        let List { user, address, listener, part, search, silent, expiring, sort, all } = list;
         // Search all nodes, so that a script that looks for a device also finds it on another node.
-        let is_search = search.is_some() || silent.is_some() || sort.is_some();
+        let is_search = search.is_some() || silent.is_some() || expiring.is_some() || sort.is_some();
         let parameters = [
             ("user", user),
             ("address", address),
@@ -116,13 +126,20 @@ impl AdminSession {
             ("match", part),
             ("search", search),
             ("silent_seconds", seconds_parameter(silent)),
+            ("expiring_seconds", seconds_parameter(expiring)),
             self.nodes_parameter(all || is_search),
         ];
         let mut response = self.fetch_all_pages(&path_with_query("/api/v1/clients", &parameters))?;
+        if let Some(clients) = response["items"].as_array_mut().filter(|_| expiring.is_some()) {
+            clients.sort_by_cached_key(|client| client["certificate_expires"].to_string());
+        }
         if let Some((order, clients)) = sort.zip(response["items"].as_array_mut()) {
             sort_clients(clients, &order);
         }
-        self.print(&response["items"], format_clients)?;
+        self.print(&response["items"], |items| match expiring {
+            Some(_) => table::table_with_nodes(EXPIRING_COLUMNS, items),
+            None => format_clients(items),
+        })?;
         report_missing_nodes(&response, all)
     }
 }

@@ -3,6 +3,7 @@
 use super::tls::{CertificateId, CertificateUser};
 use nightjar_base::Wall;
 use rustls_pki_types::CertificateDer;
+use x509_parser::oid_registry::OID_X509_EXT_NAME_CONSTRAINTS;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _, GeneralName, X509Certificate};
 use x509_parser::signature_algorithm::SignatureAlgorithm;
 
@@ -52,6 +53,11 @@ pub(super) fn is_self_issued(der: &CertificateDer<'_>) -> bool {
 
 fn wall_from_unix_seconds(seconds: i64) -> Wall {
     Wall(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
+}
+
+/// The start of a certificate's validity period.
+pub(super) fn valid_from(der: &CertificateDer<'_>) -> Option<Wall> {
+    Some(wall_from_unix_seconds(parse(der).ok()?.validity().not_before.timestamp()))
 }
 
 /// The expiry and the host names of a server certificate.
@@ -147,15 +153,18 @@ pub(super) fn end_point_hash(der: &CertificateDer<'_>) -> Option<Vec<u8>> {
 /// The certificate's subject alternative names, as text.
 fn subject_alternative_names(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
-    let convert = |name: &GeneralName<'_>| match name {
+    extension.value.general_names.iter().filter_map(alternative_name_text).collect()
+}
+
+pub(super) fn alternative_name_text(name: &GeneralName<'_>) -> Option<String> {
+    match name {
         GeneralName::DNSName(name) | GeneralName::RFC822Name(name) | GeneralName::URI(name) => Some((*name).to_owned()),
         GeneralName::IPAddress([a, b, c, d]) => Some(std::net::Ipv4Addr::new(*a, *b, *c, *d).to_string()),
         GeneralName::IPAddress(bytes) => {
             <[u8; 16]>::try_from(*bytes).ok().map(|bytes| std::net::Ipv6Addr::from(bytes).to_string())
         }
         _ => None,
-    };
-    extension.value.general_names.iter().filter_map(convert).collect()
+    }
 }
 
 /// The user name in a client certificate.
@@ -196,6 +205,13 @@ pub(super) fn revoked_ids(list: &CertificateRevocationList<'_>) -> Vec<Certifica
         serial: entry.raw_serial().to_vec(),
     };
     list.iter_revoked_certificates().map(convert).collect()
+}
+
+/// The parts of a CA's certificate that decide whom it vouches for. A renewal keeps them.
+pub(super) fn authority_id(der: &CertificateDer<'_>) -> Vec<u8> {
+    let Ok(certificate) = parse(der) else { return der.to_vec() };
+    let constraints = certificate.extensions().iter().find(|one| one.oid == OID_X509_EXT_NAME_CONSTRAINTS);
+    [certificate.subject().as_raw(), certificate.public_key().raw, constraints.map_or(&[], |one| one.value)].concat()
 }
 
 /// The public key in a certificate, with its algorithm.

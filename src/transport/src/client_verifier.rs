@@ -5,7 +5,7 @@
 
 use super::certificate;
 use super::chain::{self, CertificatePurpose, ChainVerifier, SignedDer};
-use super::tls::{CertificateId, TlsSettings};
+use super::tls::{Authorities, CertificateId, TlsSettings};
 use super::tls_files::{TlsProblem, certificates, problem, read_file};
 use nightjar_base::Wall;
 use rustls::client::danger::HandshakeSignatureValid;
@@ -94,9 +94,9 @@ impl ClientVerifier {
         Ok(Some(Arc::new(verifier)))
     }
 
-    /// The certificates that the listener trusts to verify clients.
-    pub(super) fn trusted_certificates(&self) -> HashSet<CertificateDer<'static>> {
-        self.trusted.iter().cloned().collect()
+    /// The CAs that the listener trusts to verify clients.
+    pub(super) fn trusted_authorities(&self) -> Authorities {
+        self.trusted.iter().map(certificate::authority_id).collect()
     }
 
     /// The certificates in `others` that form the valid chain for `leaf`. Clients may also send unneeded or expired

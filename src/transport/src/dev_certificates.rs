@@ -1,5 +1,9 @@
 //! Issues certificates: an authority, and certificates for servers, clients and nodes.
 
+mod existing_keys;
+
+pub use existing_keys::Purpose;
+
 use nightjar_base::Wall;
 use nightjar_platform::entropy;
 use rcgen::{
@@ -13,7 +17,7 @@ use std::collections::BTreeSet;
 use time::{Duration, OffsetDateTime};
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
-/// The validity period of an issued certificate, in days. Some systems reject server certificates that are valid for
+/// The default validity period of an issued certificate, in days. Some systems reject server certificates that are valid for
 /// longer.
 const CERTIFICATE_VALID_DAYS: u64 = 825;
 /// The validity period of a CA certificate, in days. A CA must outlive the certificates that it issues later.
@@ -31,11 +35,31 @@ fn date_after_days(now: Wall, days: u64) -> OffsetDateTime {
     OffsetDateTime::UNIX_EPOCH.saturating_add(Duration::days(days_since_epoch.cast_signed()))
 }
 
+fn to_date(time: Wall) -> OffsetDateTime {
+    OffsetDateTime::UNIX_EPOCH.saturating_add(Duration::seconds((time.0 / 1000).cast_signed()))
+}
+
+fn read_pem(pem: &str) -> Result<CertificateDer<'static>, &'static str> {
+    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| "expected a PEM certificate")
+}
+
+fn random_serial() -> SerialNumber {
+    let mut serial = [0; 16];
+    entropy::fill(&mut serial);
+    // Make the serial number positive, with a fixed length.
+    serial[0] = serial[0] & 0x7f | 0x40;
+    SerialNumber::from_slice(&serial)
+}
+
 /// A certificate authority.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
     now: Wall,
+    /// When the authority's own certificate expires.
+    own_end: OffsetDateTime,
+    /// When the issued certificates expire, if the operator has chosen their lifetime.
+    chosen_end: Option<OffsetDateTime>,
 }
 
 /// A certificate and its key, both as PEM.
@@ -55,16 +79,7 @@ impl Authority {
     pub fn new(name: &str, now: Wall) -> Result<Self, Error> {
         let (params, key) = (authority_params(name, now)?, generate_key()?);
         let certificate = params.self_signed(&key)?.pem();
-        Ok(Self { issuer: Issuer::new(params, key), certificate, now })
-    }
-
-    /// Loads an authority that [`Self::new`] has created under this name from the PEM of its certificate and key.
-    ///
-    /// # Errors
-    /// When the key cannot be read.
-    pub fn load(name: &str, certificate: String, key: &str, now: Wall) -> Result<Self, Error> {
-        let issuer = Issuer::new(authority_params(name, now)?, KeyPair::from_pem(key)?);
-        Ok(Self { issuer, certificate, now })
+        Ok(Self { own_end: params.not_after, issuer: Issuer::new(params, key), certificate, now, chosen_end: None })
     }
 
     /// Loads any authority from the PEM of its certificate and its PKCS #8 key.
@@ -75,38 +90,64 @@ impl Authority {
     pub fn from_pem(certificate: String, key: &str, now: Wall) -> Result<Self, String> {
         let expected = "expected an unencrypted PKCS #8 key: convert it with `openssl pkcs8 -topk8 -nocrypt`";
         let key = KeyPair::from_pem(key).map_err(|_| expected)?;
-        let der = CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|_| "expected a PEM certificate")?;
+        let der = read_pem(&certificate)?;
         if crate::certificate::public_key(&der)? != key.subject_public_key_info() {
             return Err("the key does not belong to the certificate".to_owned());
         }
-        if crate::certificate::summarize(&der)?.valid_until <= now {
-            return Err("the CA certificate has expired".to_owned());
-        }
+        let own_end = to_date(crate::certificate::summarize(&der)?.valid_until);
         let issuer = Issuer::from_ca_cert_der(&der, key).map_err(|error| error.to_string())?;
-        Ok(Self { issuer, certificate, now })
+        Ok(Self { issuer, certificate, now, own_end, chosen_end: None })
     }
 
-    /// Returns a revocation list with the entries of `list` and with `certificate`. Both arguments and the result are
-    /// PEM.
+    /// Sets the lifetime of the certificates that the authority issues. `None` is the default.
+    #[must_use]
+    pub fn with_lifetime(self, days: Option<u16>) -> Self {
+        Self { chosen_end: days.map(|days| to_date(self.now).saturating_add(Duration::days(days.into()))), ..self }
+    }
+
+    /// Whether the authority's own certificate has expired.
+    #[must_use]
+    pub fn has_expired(&self) -> bool {
+        self.own_end <= to_date(self.now)
+    }
+
+    /// Whether the authority has signed this certificate, which is PEM.
+    #[must_use]
+    pub fn has_issued(&self, certificate: &str) -> bool {
+        let (Ok(own), Ok(other)) = (read_pem(&self.certificate), read_pem(certificate)) else { return false };
+        matches!((parse_x509_certificate(&own), parse_x509_certificate(&other)),
+            (Ok((_, own)), Ok((_, other))) if other.verify_signature(Some(own.public_key())).is_ok())
+    }
+
+    fn revoked_serials(&self, list: Option<&str>) -> Result<BTreeSet<Vec<u8>>, String> {
+        let Some(list) = list else { return Ok(BTreeSet::new()) };
+        let own = read_pem(&self.certificate)?;
+        let (_, own) = parse_x509_certificate(&own).map_err(|error| error.to_string())?;
+        let invalid = "the existing revocation list is not a valid PEM file of this CA: restore it, or delete it if the CA is new";
+        let list = CertificateRevocationListDer::from_pem_slice(list.as_bytes()).map_err(|_| invalid)?;
+        let (_, list) = parse_x509_crl(&list).map_err(|_| invalid)?;
+        list.verify_signature(own.public_key()).map_err(|_| invalid)?;
+        Ok(list.iter_revoked_certificates().map(|entry| entry.raw_serial().to_vec()).collect())
+    }
+
+    /// Returns a revocation list with the entries of `list`, with `certificate`, and with those of `others` that have
+    /// the same key. All arguments and the result are PEM.
     ///
     /// # Errors
     /// If an input cannot be parsed, or this authority has not issued the certificate.
     #[doc(hidden)]
-    pub fn revoke(&self, list: Option<&str>, certificate: &str) -> Result<String, String> {
-        let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| "expected a PEM certificate");
-        let (own, revoked) = (der(&self.certificate)?, der(certificate)?);
-        let (_, own) = parse_x509_certificate(&own).map_err(|error| error.to_string())?;
+    pub fn revoke(&self, list: Option<&str>, certificate: &str, others: &str) -> Result<String, String> {
+        let revoked = read_pem(certificate)?;
         let (_, revoked) = parse_x509_certificate(&revoked).map_err(|error| error.to_string())?;
-        if revoked.is_ca() || revoked.verify_signature(Some(own.public_key())).is_err() {
+        if revoked.is_ca() || !self.has_issued(certificate) {
             return Err("expected a certificate that this CA has issued".to_owned());
         }
-        let mut serials = BTreeSet::from([revoked.raw_serial().to_vec()]);
-        if let Some(list) = list {
-            let invalid = "the existing revocation list is not a valid PEM file of this CA: restore it, or delete it if the CA is new";
-            let list = CertificateRevocationListDer::from_pem_slice(list.as_bytes()).map_err(|_| invalid)?;
-            let (_, list) = parse_x509_crl(&list).map_err(|_| invalid)?;
-            list.verify_signature(own.public_key()).map_err(|_| invalid)?;
-            serials.extend(list.iter_revoked_certificates().map(|entry| entry.raw_serial().to_vec()));
+        let mut serials = self.revoked_serials(list)?;
+        serials.insert(revoked.raw_serial().to_vec());
+        for other in CertificateDer::pem_slice_iter(others.as_bytes()) {
+            let other = other.map_err(|error| format!("the list of renewed certificates is damaged: {error}"))?;
+            let (_, other) = parse_x509_certificate(&other).map_err(|error| error.to_string())?;
+            serials.extend((other.public_key() == revoked.public_key()).then(|| other.raw_serial().to_vec()));
         }
         self.sign_revocation_list(serials.iter().map(|serial| SerialNumber::from_slice(serial)))
             .map_err(|error| error.to_string())
@@ -150,16 +191,17 @@ impl Authority {
         self.sign(certificate_params(name, names, self.now)?, &both)
     }
 
-    fn sign(&self, mut params: CertificateParams, usages: &[ExtendedKeyUsagePurpose]) -> Result<Signed, Error> {
-        let mut serial = [0; 16];
-        entropy::fill(&mut serial);
-        // Make the serial number positive, with a fixed length.
-        serial[0] = serial[0] & 0x7f | 0x40;
-        let serial = SerialNumber::from_slice(&serial);
-        params.serial_number = Some(serial.clone());
+    /// Adds what every new certificate has besides its names. Returns the serial number.
+    fn complete(&self, params: &mut CertificateParams, usages: &[ExtendedKeyUsagePurpose]) -> SerialNumber {
+        params.not_after = self.chosen_end.unwrap_or(params.not_after);
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages.to_vec();
+        params.serial_number.insert(random_serial()).clone()
+    }
+
+    fn sign(&self, mut params: CertificateParams, usages: &[ExtendedKeyUsagePurpose]) -> Result<Signed, Error> {
+        let serial = self.complete(&mut params, usages);
         let key = generate_key()?;
         let certificate = params.signed_by(&key, &self.issuer)?;
         Ok(Signed { certificate: certificate.pem(), key: key.serialize_pem(), serial })

@@ -9,7 +9,6 @@ use arc_swap::ArcSwap;
 use nightjar_base::Wall;
 use parking_lot::Mutex;
 use rustls::{CertificateError, Connection, ServerConfig, ServerConnection};
-use rustls_pki_types::CertificateDer;
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -95,6 +94,8 @@ impl CertificateInfo {
 struct VerifiedChain {
     /// The certificate, and the intermediate CAs through which it was verified.
     chain: Vec<CertificateId>,
+    /// When the client's own certificate became valid.
+    valid_from: Wall,
     /// The earliest expiry time in the chain.
     expires: Wall,
     /// The CAs that were trusted at the time of the handshake.
@@ -105,15 +106,21 @@ impl TlsInfo {
     /// The earliest expiry time in the client's certificate chain, if the listener has verified one.
     #[must_use]
     pub fn expires(&self) -> Option<Wall> {
+        self.validity().map(|(_, until)| until)
+    }
+
+    /// When the client's certificate became valid, and when it [expires](Self::expires).
+    #[must_use]
+    pub fn validity(&self) -> Option<(Wall, Wall)> {
         match &self.certificate.as_ref()?.0 {
-            CertificateVerifiedBy::Listener(verified) => Some(verified.expires),
+            CertificateVerifiedBy::Listener(verified) => Some((verified.valid_from, verified.expires)),
             CertificateVerifiedBy::Proxy(_) => None,
         }
     }
 }
 
-/// A set of CA certificates.
-pub(super) type Authorities = HashSet<CertificateDer<'static>>;
+/// A set of CAs, each as its [`certificate::authority_id`].
+pub(super) type Authorities = HashSet<Vec<u8>>;
 
 /// A listener's TLS configuration, which can be reloaded.
 pub struct Tls {
@@ -263,6 +270,7 @@ impl Tls {
             certificate_user: certificate::user_name(leaf, self.settings.user).map(Into::into),
             certificate: Some(CertificateInfo(CertificateVerifiedBy::Listener(VerifiedChain {
                 chain,
+                valid_from: certificate::valid_from(leaf).unwrap_or_default(),
                 expires,
                 authorities,
             }))),
@@ -305,7 +313,7 @@ fn load_tls_config(settings: &TlsSettings) -> Result<LoadedTls, TlsProblem> {
         resolver.certificates.push(ServerCertificate { names, certified: Arc::new(certified) });
     }
     let verifier = ClientVerifier::new(settings, &intermediates)?;
-    let authorities = verifier.as_ref().map(|verifier| verifier.trusted_certificates()).unwrap_or_default();
+    let authorities = verifier.as_ref().map(|verifier| verifier.trusted_authorities()).unwrap_or_default();
     let unreported_crl_expiry = Mutex::new(verifier.as_ref().and_then(|verifier| verifier.crl_expiry));
     if let (Some(issuer), Some(file)) =
         (verifier.as_ref().and_then(|verifier| verifier.unknown_crl_issuer.as_ref()), &settings.crl)

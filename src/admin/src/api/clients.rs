@@ -35,6 +35,8 @@ pub(crate) struct ClientQuery {
     /// Return only clients that have not published for more than this many seconds. For a client that has not
     /// published yet, the time counts from its connection.
     silent_seconds: Option<u64>,
+    /// Return only clients whose certificate expires within this many seconds.
+    expiring_seconds: Option<u64>,
 }
 
 fn parse_search(text: Option<&str>) -> Search {
@@ -57,9 +59,10 @@ pub(crate) async fn list_clients(
 ) -> Result<Response, ApiError> {
     let all_nodes = nodes.covers_all_nodes()?;
     let order_by = order.order_or_first(Handle::CLIENT_COLUMNS, all_nodes)?;
-    let ClientQuery { user, address, listener, part, search: text, silent_seconds } = query;
+    let ClientQuery { user, address, listener, part, search: text, silent_seconds, expiring_seconds } = query;
     let mut search = ClientSearch::default();
     (search.words, search.silent_for) = (parse_search(text.as_deref()), silent_seconds.map(Duration::from_secs));
+    search.certificate_expires_within = expiring_seconds.map(Duration::from_secs);
     if let Some(order_by) = order_by.as_ref().filter(|_| all_nodes && !caller.is_peer()) {
         // A node of an older release would ignore the search conditions. Searches therefore use `/peer/client-search`,
         // which such a node lacks, so the response lists that node as missing.

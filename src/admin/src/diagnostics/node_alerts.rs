@@ -8,7 +8,7 @@ use crate::diagnostics::topic_alerts;
 use crate::diagnostics::trends::Trends;
 use crate::model::catch_up::CatchUpReport;
 use crate::model::{BridgeStatus, Concern, ListenerStatus, Validity};
-use nightjar_base::Wall;
+use nightjar_base::{ClientId, Wall};
 use nightjar_broker::inspect::{FullLimit, Memory, Notice, PrefixNotice, Time};
 use nightjar_broker::internal::{StreamLosses, StreamStatus};
 use nightjar_cluster::Status;
@@ -52,6 +52,8 @@ pub(crate) struct NodeFacts {
     pub(crate) node_certificate_expires: Option<Time>,
     /// Certificate validity periods, by configuration section.
     pub(crate) certificate_validities: BTreeMap<String, Validity>,
+    /// The connected clients whose certificates need renewal, the most urgent first.
+    pub(crate) expiring_clients: Vec<(Wall, ClientId)>,
     pub(crate) trends: Trends,
     pub(crate) concerns: Vec<Concern>,
     /// Why certificates or keys cannot be refreshed, by configuration section.
@@ -246,6 +248,20 @@ fn add_certificate_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
     found.extend(alert.map(|alert| alert.subject("admin.certificate").command("nightjar ctl config")));
     let alert = check("cluster", facts.node_certificate_expires, "this node (cluster.certificate)".to_owned());
     found.extend(alert.map(|alert| alert.subject("cluster.certificate").command("nightjar ctl config")));
+    found.extend(expiring_clients_alert(facts));
+}
+
+fn expiring_clients_alert(facts: &NodeFacts) -> Option<Alert> {
+    let (until, first) = facts.expiring_clients.first()?;
+    let (first, remaining) = (named(first), Validity::new(Wall(0), *until).remaining(facts.now));
+    let text = match facts.expiring_clients.len() {
+        1 => format!("The certificate of the client {first} expires in {remaining}."),
+        count => format!("The certificates of {count} connected clients expire soon, that of {first} in {remaining}."),
+    };
+    let next =
+        "Install renewed certificates on these devices. The broker disconnects a client when its certificate expires.";
+    let alert = alert("certificate_expiring", text, next).subject("client certificates");
+    Some(alert.command("nightjar ctl clients list --expiring").link("#/clients?expiring=90"))
 }
 
 fn add_credential_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
@@ -271,7 +287,7 @@ fn add_credential_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
     found.extend(facts.login_service_errors.iter().map(|(method, error)| {
         let text = format!("The login method {method} fails: {}.", plain(error));
         let next =
-            "Repair the service or its settings. Its clients cannot log in, and connected ones keep their permissions.";
+            "Repair the service or its settings. Logins that need it fail, and connected clients keep their permissions.";
         alert("login_service_failing", text, next).subject(*method).command("nightjar ctl config").link("#/config")
     }));
 }
@@ -296,6 +312,15 @@ fn add_concern_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
             let next = "Install the correct CRL. If its issuer is an intermediate CA of your clients, add that CA to \
                  intermediates.";
             crl_alert(listener, format!("was issued by {}, which is not in client_ca", plain(issuer)), next)
+        }
+        Concern::AuthorityExpiring { setting, subject, validity } => {
+            let state = match validity.until <= facts.now {
+                true => "has expired".to_owned(),
+                false => format!("expires in {}", validity.remaining(facts.now)),
+            };
+            let text = format!("The CA certificate {} in {setting} {state}.", plain(subject));
+            let next = "Renew it, here and on every device that trusts it. If it is no longer in use, remove it from the file.";
+            alert("certificate_expiring", text, next).subject(setting).command("nightjar ctl config").link("#/config")
         }
         Concern::OtherShards { address, shards } => {
             let own = facts.cluster.as_ref().map_or(0, |cluster| cluster.shards);
@@ -457,6 +482,7 @@ mod tests {
             connections: 0,
             max_connections: 1,
             certificate_expires: None,
+            anonymous_only_local: false,
         };
         NodeFacts {
             node: None,
@@ -481,6 +507,7 @@ mod tests {
             slowed_bridge: None,
             cluster: None,
             node_certificate_expires: None,
+            expiring_clients: Vec::new(),
             certificate_validities: BTreeMap::new(),
             trends: Trends::default(),
             concerns: Vec::new(),

@@ -25,7 +25,7 @@ pub struct ConfigReport {
     pub not_applied_ms: u64,
     /// A warning about environment variables that resemble settings and are ignored.
     pub stray_variables: Option<String>,
-    /// A warning about an assigned mount point that is nested with another one.
+    /// Why a client was recently refused for a nested mount point.
     pub nested_mount_points: Option<String>,
 }
 

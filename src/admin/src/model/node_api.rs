@@ -261,6 +261,8 @@ pub struct ListenerStatus {
     pub tls: bool,
     /// Whether clients may connect without credentials.
     pub anonymous: bool,
+    /// Whether only clients on the broker's own host may connect without credentials.
+    pub anonymous_only_local: bool,
     /// Current connections.
     pub connections: usize,
     /// Connection limit.
@@ -287,6 +289,15 @@ pub enum Concern {
         listener: String,
         /// The issuing CA.
         issuer: String,
+    },
+    /// The certificate of a CA expires soon, or has expired.
+    AuthorityExpiring {
+        /// The setting that names its file.
+        setting: String,
+        /// Its distinguished name.
+        subject: String,
+        /// Its validity period.
+        validity: Validity,
     },
     /// A node with a different shard count is trying to join.
     OtherShards {

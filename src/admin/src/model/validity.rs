@@ -7,6 +7,10 @@ const HOUR_MILLIS: u64 = 60 * MINUTE_MILLIS;
 const DAY_MILLIS: u64 = 24 * HOUR_MILLIS;
 /// The maximum time before a certificate's expiry at which the warning starts.
 const MAX_WARNING_PERIOD_MILLIS: u64 = 14 * DAY_MILLIS;
+/// The same for a CA or a device, whose replacement takes longer.
+const MAX_FLEET_WARNING_PERIOD_MILLIS: u64 = 90 * DAY_MILLIS;
+/// A device whose certificate has a shorter lifetime must be renewing it automatically.
+const MIN_WATCHED_LIFETIME_MILLIS: u64 = 2 * DAY_MILLIS;
 
 /// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +34,18 @@ impl Validity {
     /// Automatic renewal usually runs when a third remains, so a warning means that it has failed.
     #[must_use]
     pub fn needs_renewal(self, now: Wall) -> bool {
-        let notice = (self.until.0.saturating_sub(self.from.0) / 4).min(MAX_WARNING_PERIOD_MILLIS);
+        self.ends_within(MAX_WARNING_PERIOD_MILLIS, now)
+    }
+
+    /// Like [`Self::needs_renewal`], with 90 days, for the certificate of a CA or a device.
+    #[must_use]
+    pub fn needs_fleet_renewal(self, now: Wall) -> bool {
+        self.until.0.saturating_sub(self.from.0) >= MIN_WATCHED_LIFETIME_MILLIS
+            && self.ends_within(MAX_FLEET_WARNING_PERIOD_MILLIS, now)
+    }
+
+    fn ends_within(self, max_notice_millis: u64, now: Wall) -> bool {
+        let notice = (self.until.0.saturating_sub(self.from.0) / 4).min(max_notice_millis);
         now.0.saturating_add(notice) >= self.until.0
     }
 

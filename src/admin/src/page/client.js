@@ -100,6 +100,7 @@ export function client(root, id) {
       ['User', { name: c.user }],
       ['Authentication method', c.method],
       ['TLS', c.tls || 'no'],
+      ...(c.certificate_expires ? [['Certificate expires', fullTime(c.certificate_expires)]] : []),
       ['Address', c.address],
       ['Listener', `${c.listener}, ${c.transport}`],
       ['MQTT', c.version],

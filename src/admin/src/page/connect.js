@@ -4,7 +4,7 @@ import { visible } from './format.js';
 import { readLocal } from './local-node.js';
 import { h, panel } from './ui.js';
 
-/** @typedef {{ address: string, transports: string[], tls: boolean, anonymous: boolean }} Listener */
+/** @typedef {{ address: string, transports: string[], tls: boolean, anonymous: boolean, anonymous_only_local: boolean }} Listener */
 
 /** @param {Listener} listener */
 function endpoint(listener) {
@@ -15,9 +15,10 @@ function endpoint(listener) {
 }
 
 /** @param {ReturnType<typeof endpoint>} listener */
-function describe({ host, port, transports, tls, anonymous, isLocal }) {
+function describe({ host, port, transports, tls, anonymous, anonymous_only_local: onlyLocal, isLocal }) {
   const urls = transports.map((transport) => `${transport === 'websocket' ? 'ws' : 'mqtt'}${tls ? 's' : ''}://${host.includes(':') ? `[${host}]` : host}:${port}`);
-  return h('li', {}, h('strong', {}, visible(urls.join(' or '))), anonymous ? ' needs no login.' : ' needs a login.',
+  const withoutLogin = onlyLocal && !isLocal ? ' needs a login, except from the broker’s own machine.' : ' needs no login.';
+  return h('li', {}, h('strong', {}, visible(urls.join(' or '))), anonymous ? withoutLogin : ' needs a login.',
     isLocal && ' It accepts connections only from the broker’s own machine.');
 }
 
@@ -29,7 +30,7 @@ function instructions(all) {
   return [
     h('p', {}, listeners.length ? 'No device is connected. Point an MQTT client at this broker:' : 'This node has no network listener. Add one to the configuration.'),
     h('ul', {}, listeners.map(describe)),
-    listeners.some(({ anonymous }) => !anonymous) && h('p', {}, 'A device cannot use your dashboard login. Create an ', h('a', { href: '#/users' }, 'MQTT user'), ' for it, unless another login method is configured.'),
+    listeners.some(({ anonymous }) => !anonymous) && h('p', {}, 'A device cannot use your dashboard login. Create an ', h('a', { href: '#/users' }, 'MQTT user'), ' with a role for it, unless another login method is configured.'),
     listeners.length > 0 && listeners.every(({ isLocal }) => isLocal) && h('p', {}, 'For devices on other machines, give a listener an address such as 0.0.0.0:1883, and set up logins.'),
     command && h('pre', { class: 'payload', tabindex: '0', 'aria-label': 'Example command' }, visible(command.filter(Boolean).join(' '))),
     h('p', {}, 'Messages appear under ', h('a', { href: '#/topics' }, 'Topics'), '. The manual continues in ', h('code', {}, 'docs/getting-started.md'),

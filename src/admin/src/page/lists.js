@@ -244,6 +244,7 @@ export function clients(root, _rest, parameters) {
       { name: 'match', label: 'Client identifier', optional: true },
       { name: 'user', label: 'Exact user', optional: true },
       { name: 'address', label: 'Exact address', optional: true },
+      { name: 'expiring', label: 'Certificate expires within (days)', number: true, optional: true, toParameters: (days) => minutesAsSeconds('expiring_seconds')(days === '' ? '' : days * 1440) },
     ],
     columns: [
       { title: 'Client', sort: 'client_id', value: (row) => clientLink(row.client_id) },

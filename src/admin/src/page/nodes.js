@@ -108,7 +108,7 @@ export function nodeDetails(of) {
     { title: 'Address', value: (row) => row.address },
     { title: 'Transports', value: (row) => [row.transports].flat().join(', ') || '–' },
     { title: 'TLS', value: (row) => (row.tls ? 'yes' : 'no') },
-    { title: 'Anonymous', value: (row) => (row.anonymous ? { text: 'allowed', mark: 'is-warn' } : 'denied') },
+    { title: 'Anonymous', value: (row) => (row.anonymous ? { text: row.anonymous_only_local ? 'allowed from this machine' : 'allowed', mark: 'is-warn' } : 'denied') },
     { title: 'Connections', number: true, value: (row) => `${count(row.connections)} of ${bound(row.max_connections)}` },
     { title: 'Certificate expires', value: certificate },
   ], { key: (row) => row.name, empty: 'No open listeners.' });

@@ -5,6 +5,7 @@ use crate::diagnostics::cluster_alerts::{self, Report, Troubled};
 use crate::diagnostics::node_alerts::{self, NodeFacts};
 use crate::diagnostics::queue_alerts::QueueFacts;
 use crate::model::Missing;
+use crate::model::Validity;
 use crate::model::catch_up::CatchUpReport;
 use crate::state::AdminState;
 use crate::state::alert_cache::PeerReports;
@@ -108,6 +109,9 @@ impl AdminState {
             cluster,
             node_certificate_expires: self.node.node_certificate_expires(),
             certificate_validities: self.node.certificate_validities(),
+            expiring_clients: self
+                .handle
+                .clients_with_certificates(|from, until| Validity::new(from, until).needs_fleet_renewal(snapshot.now)),
             concerns: self.node.concerns(),
             credential_errors: self.node.credential_errors(),
             login_service_errors: self.handle.access().auth.service_failures().collect(),

@@ -9,7 +9,7 @@ use crate::names::mqtt_version_name;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::SendStats;
 use nightjar_auth::shown_user;
-use nightjar_base::{IncarnationId, SessionId, ShardId, Wall, millis};
+use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId, Wall, millis};
 use nightjar_config::internal::AuthMethod;
 use serde::Serialize;
 use std::sync::Arc;
@@ -39,6 +39,8 @@ pub struct ClientSearch {
     /// Selects only the clients that have not published for longer than this. Before a client's first message, the time
     /// counts from its CONNECT.
     pub silent_for: Option<Duration>,
+    /// Selects only the clients whose certificate expires within this time.
+    pub certificate_expires_within: Option<Duration>,
 }
 
 /// A connected client with its publishing activity.
@@ -97,6 +99,8 @@ pub struct ClientSummary {
     pub queued: u64,
     /// The number of messages sent to the client and not yet acknowledged.
     pub inflight: usize,
+    /// When the client's certificate, or an intermediate that it needs, expires. `null` if the broker has verified none.
+    pub certificate_expires: Option<Time>,
     /// The name of the cluster node that the client is connected to. `null` on a standalone node.
     pub node: Option<String>,
 }
@@ -257,6 +261,19 @@ impl Handle {
         let mut count = 0;
         self.broker.registry.for_each(|client| count += usize::from(search.matches(client, now)));
         count
+    }
+
+    /// The connected clients whose certificates have a validity period that `is_wanted`, each with its end, in the
+    /// order in which they expire.
+    pub fn clients_with_certificates(&self, is_wanted: impl Fn(Wall, Wall) -> bool) -> Vec<(Wall, ClientId)> {
+        let mut found = Vec::new();
+        self.broker.registry.for_each(|client| {
+            let validity = client.info.tls.as_ref().and_then(|tls| tls.validity());
+            let wanted = validity.filter(|(from, until)| is_wanted(*from, *until));
+            found.extend(wanted.map(|(_, until)| (until, Arc::clone(&client.client_id))));
+        });
+        found.sort_unstable();
+        found
     }
 
     /// A client's value in one column, computed without building its whole summary.
@@ -456,6 +473,7 @@ impl Handle {
             subscriptions: stored.subscription_count,
             queued: waiting,
             inflight: send_stats.in_flight_messages,
+            certificate_expires: info.tls.as_ref().and_then(|tls| tls.expires()).map(Time),
             node: None,
         };
         (summary, stored, send_stats)
@@ -498,7 +516,13 @@ impl ClientSearch {
             let user = info.identity.user.as_deref().map(shown_user).unwrap_or_default();
             self.words.matches(&[&client.client_id, user, &address_without_port(&info.ingress.client_address)])
         };
-        self.filter.matches(client) && self.silent_for.is_none_or(is_silent) && (self.words.is_empty() || has_words())
+        let expires_within = |time| {
+            info.tls.as_ref().and_then(|tls| tls.expires()).is_some_and(|at| at.0 <= now.0.saturating_add(millis(time)))
+        };
+        self.filter.matches(client)
+            && self.certificate_expires_within.is_none_or(expires_within)
+            && self.silent_for.is_none_or(is_silent)
+            && (self.words.is_empty() || has_words())
     }
 }
 
