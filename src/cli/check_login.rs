@@ -13,6 +13,9 @@ use std::ffi::OsString;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+/// Takes the place of the login method for a name that has permissions in a database, but no account.
+const OTHER_METHOD: &str = "its ACL rows alone";
+
 pub(super) const EXAMPLES: &str = "\
 Examples:
   nightjar check-login pump7 --config /etc/nightjar/nightjar.toml
@@ -86,15 +89,19 @@ pub(super) fn run(check: CheckLogin, environment: Vec<(OsString, OsString)>) -> 
     details.mount_point.clone_from(&listener.mount_point);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::Other(error.into()))?;
-    let identity = match password {
+    let mut identity = match password {
         Some(_) => runtime.block_on(auth.login(&attempt, &details)).map_err(failure_of)?,
-        None => runtime.block_on(auth.look_up(&attempt, &details)).map_err(failure_of)?.ok_or_else(|| {
-            Failure::Answered {
-                code: 1,
-                text: "refused: no SQL database or LDAP directory knows this client".to_owned(),
-            }
-        })?,
+        None => runtime.block_on(auth.look_up(&attempt, &details)).map_err(failure_of)?.unwrap_or_else(|| {
+            let mut identity = Identity::anonymous(Some(&check.user));
+            identity.method = OTHER_METHOD;
+            identity
+        }),
     };
+    runtime.block_on(auth.add_database_rules(&mut identity, &attempt, &details)).map_err(failure_of)?;
+    if identity.method == OTHER_METHOD && !identity.has_database_rules() {
+        let text = "refused: no SQL database or LDAP directory knows this client".to_owned();
+        return Err(Failure::Answered { code: 1, text });
+    }
     let listener_bytes = listener.max_packet_size.unwrap_or(config.mqtt.max_packet_size) as u64;
     if let Some(bytes) = identity.assignment().and_then(|one| one.max_packet_size).filter(|max| *max < listener_bytes) {
         let text = format!(
@@ -128,7 +135,14 @@ fn describe_permissions(identity: &Identity, config: &Config, listener: &Listene
         None if !has_rules => "allowed, because there are no access rules",
         _ => "decided by the access rules",
     };
-    let plain = |rule: &String| rule.replace(char::is_control, " ");
-    let rules: String = rules.iter().map(|rule| format!("  {}\n", plain(rule))).collect();
-    format!("permissions, in order:\n{rules}  everything else: {rest}\n")
+    let lines = |prefix: &str, rules: &[String]| -> String {
+        rules.iter().map(|rule| format!("{prefix}{}\n", rule.replace(char::is_control, " "))).collect()
+    };
+    let mut text = format!("permissions, in order:\n{}  everything else: {rest}\n", lines("  ", &rules));
+    for grants in identity.restrictions() {
+        text +=
+            &format!("restricted by a database, in order:\n{}", lines("  ", &grants.describe().unwrap_or_default()));
+    }
+    text.extend(identity.grants.iter().chain(identity.restrictions()).map(|grants| lines("warning: ", grants.notes())));
+    text
 }

@@ -4,7 +4,7 @@
 use crate::node::cluster;
 use crate::node::config_warnings::{
     access_rule_warnings, backup_folder_warning, missing_qos_warning, tenant_warnings, topic_filter_warnings,
-    warn_about_unmatchable_origins,
+    unverified_name_warning, warn_about_unmatchable_origins,
 };
 pub(crate) use crate::node::config_warnings::{filter_warning, is_among, unused_file_warning};
 use nightjar_admin::internal::AccessSettings;
@@ -154,6 +154,7 @@ pub(super) fn build_parts_with(
         auth.settings_warnings(&config.auth),
         access_rule_warnings(config, &policy, &auth),
         tenant_warnings(config),
+        unverified_name_warning(config, &policy, &auth).into_iter().collect(),
         backup_folder_warning(config).into_iter().collect(),
         super::disk_budget::budget_warning(config, 0).into_iter().collect(),
         auth.sign_on_warnings(config),
@@ -221,6 +222,8 @@ fn build_access(loaded: &Loaded, auth: Auth, policy: Policy) -> Access {
             nightjar_config::ForeignSession::Refuse => ForeignSession::Refuse,
             nightjar_config::ForeignSession::End => ForeignSession::End,
         },
+        allows_unverified_names: config.access.unverified_names,
+        parent_mount_points: config.access.parent_mount_points.clone(),
     }
 }
 

@@ -134,6 +134,23 @@ pub(super) fn access_rule_warnings(config: &Config, policy: &Policy, auth: &Auth
     warnings
 }
 
+/// Warns if the rules or a mount point distinguish users, and no configured method verifies their names.
+pub(super) fn unverified_name_warning(config: &Config, policy: &Policy, auth: &Auth) -> Option<String> {
+    const REFUSED: &str = "clients that send a user name are refused";
+    let has_tenants = config.listeners.iter().filter_map(|one| one.mount_point.as_ref()).any(|one| one.contains("%u"));
+    let (cause, effect) = match policy {
+        _ if !auth.is_empty() || config.access.unverified_names => return None,
+        _ if has_tenants => ("a mount point contains %u", REFUSED),
+        _ if !policy.names_users() => return None,
+        Policy::Mosquitto(_) => ("the access rules name users", "any client can claim any user's permissions"),
+        _ => ("the access rules name users", REFUSED),
+    };
+    Some(format!(
+        "{cause}, but authentication is not configured, so {effect} unless dynamic security is \
+         enabled; set auth.password_file or another login method, or accept any name with access.unverified_names = true"
+    ))
+}
+
 /// Warnings about mount points and client ID namespaces.
 pub(super) fn tenant_warnings(config: &Config) -> Vec<String> {
     let may_be_assigned = config.auth.http_url.is_some() || config.auth.jwt_mount_point_claim.is_some();

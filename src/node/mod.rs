@@ -238,7 +238,6 @@ impl Node {
         let (watcher, parts) = watcher::CredentialWatcher::start(config, || build::build_parts(&loaded, &clock, None))?;
         config_warnings::log_warnings(&parts.warnings);
         tracing::info!(limit = open_files::limit(), connections = parts.limits.max_sockets(), "file descriptor limit");
-        parts.access.warn_of_unproved_names();
         let period = rollback_period::RollbackPeriod::load(&config.node.data, config.upgrade.finalize_after);
         let (opened, member) =
             cluster::open_store(StoreConfig { fatal, ..store_config(config) }, parts.cluster, &clock)?;

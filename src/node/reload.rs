@@ -220,7 +220,6 @@ impl NodeShared {
                 false => format!("{key}: this change has turned off {what}"),
             }
         }));
-        new.access.warn_of_unproved_names();
         let listeners = std::mem::take(&mut new.listeners);
         let new_cluster = new.cluster.take();
         let admin_access = std::mem::take(&mut new.admin);

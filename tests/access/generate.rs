@@ -133,7 +133,7 @@ fn emqx_acl_entry(allow: bool, action: &str, topic: &str) -> Value {
     json!({"permission": permission_keyword(allow), "action": action, "topic": topic})
 }
 
-fn random_emqx_rule(random: &mut Random, allow: bool) -> Value {
+pub(crate) fn random_emqx_rule(random: &mut Random, allow: bool) -> Value {
     let topic = [pick_random(random, &["", "", "", "eq "]), pick_random(random, &TEST_FILTERS)].concat();
     let mut rule = emqx_acl_entry(allow, pick_random(random, &["all", "publish", "subscribe"]), &topic);
     match random.below(4) {

@@ -13,6 +13,7 @@ mod databases;
 mod generate;
 mod model;
 mod site;
+mod sources;
 mod tenants;
 mod users;
 

@@ -1,6 +1,8 @@
 //! Namespaces for client IDs, changes of mount points, and the limits that tenants share.
 
-use crate::site::{DEFAULT_CLIENT_ADDRESS, NOT_AUTHORIZED, NodeSetup, Site, password_login, publish};
+use crate::site::{
+    DEFAULT_CLIENT_ADDRESS, JWT_SECRET, NOT_AUTHORIZED, NodeSetup, Site, password_login, publish, token_login,
+};
 use crate::support::command::nightjar;
 use crate::support::{Client, Connect, Publish, burst};
 use serde_json::json;
@@ -204,5 +206,25 @@ fn due_messages_wait_while_their_copies_exceed_the_total_limit() {
         for reader in &mut readers {
             reader.expect_payload(number.to_string());
         }
+    }
+}
+
+#[test]
+fn a_nested_tenant_is_refused_on_every_node_and_after_a_kill() {
+    for nodes in [1, 3] {
+        let auth = format!("jwt_secret = '{JWT_SECRET}'\njwt_mount_point_claim = 'tenant'");
+        let mut site = Site::start(&vec![NodeSetup { auth_config: &auth, ..NodeSetup::default() }; nodes]);
+        let admits = |site: &Site, node, tenant: &str| {
+            let stream = site.open_proxied_stream(node, "plain", DEFAULT_CLIENT_ADDRESS);
+            token_login("device", json!({"tenant": tenant})).open_any_over(stream).1 == 0
+        };
+        assert_eq!(["acme", "beta/labs"].map(|tenant| admits(&site, 0, tenant)), [true; 2]);
+        let check = |site: &Site| {
+            let tenants = ["acme/labs", "beta", "acme", "beta/labs", "acme-labs", "beta/lab"];
+            assert_eq!(tenants.map(|tenant| admits(site, nodes - 1, tenant)), [false, false, true, true, true, true]);
+        };
+        check(&site);
+        site.kill_and_restart();
+        check(&site);
     }
 }

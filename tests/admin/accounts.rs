@@ -15,7 +15,7 @@ const ACCOUNT_ROLES: [&str; 4] = ["monitor", "viewer", "operator", "administrato
 #[test]
 fn every_route_accepts_exactly_its_role_and_higher_ones() {
     let admin = AdminClient::open(&["admin.open_metrics=false"]);
-    let mut callers = vec![(1, [bearer_header(READ_ONLY_TOKEN)])];
+    let mut callers = vec![(0, [bearer_header(READ_ONLY_TOKEN)])];
     for (rank, role) in ACCOUNT_ROLES.into_iter().enumerate() {
         admin.add_account(role, role);
         callers.extend([(rank, admin.log_in(role)), (rank, admin.add_api_key(role, role))]);

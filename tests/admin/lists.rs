@@ -253,7 +253,7 @@ fn the_api_tests_rules_sets_the_log_level_and_reloads() {
     let directory = tempfile::tempdir().unwrap();
     let rules = directory.path().join("rules");
     std::fs::write(&rules, "allow user alice to publish on a/#\n").unwrap();
-    let admin = AdminClient::open(&[&format!("access.rules={}", rules.display())]);
+    let admin = AdminClient::open(&[&format!("access.rules={}", rules.display()), "access.unverified_names=true"]);
     let allowed = |query: &str| admin.get(&format!("/api/v1/rules/test?client=c&{query}")).json()["allowed"] == true;
     assert!(!allowed("user=bob&action=publish&topic=a%2Fb") && !allowed("user=alice&action=publish&topic=b"));
     assert_eq!(admin.get("/api/v1/log").json()["level"], "info");
@@ -265,7 +265,10 @@ fn the_api_tests_rules_sets_the_log_level_and_reloads() {
     assert_eq!(reloaded, json!({"applied": [], "needs_restart": [], "fixed": [], "others": []}));
     // The reload has restored the configured log level.
     assert_eq!(admin.get("/api/v1/log").json()["level"], "info");
-    assert_eq!(admin.request("GET", "/api/v1/login", &[bearer_header(READ_ONLY_TOKEN)], None).json()["scope"], "read");
+    assert_eq!(
+        admin.request("GET", "/api/v1/login", &[bearer_header(READ_ONLY_TOKEN)], None).json()["scope"],
+        "monitor"
+    );
 }
 
 #[test]

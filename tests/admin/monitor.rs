@@ -23,7 +23,7 @@ fn routes_with_payload(admin: &AdminClient, credential: &Credential) -> Vec<Stri
 
 #[test]
 fn a_monitor_finds_no_payload_on_any_route() {
-    let admin = AdminClient::open(&["admin.read_token_role=monitor"]);
+    let admin = AdminClient::open(&[]);
     let receiver = HttpServer::start(None);
     receiver.respond("/", 500, format!("cannot read {PAYLOAD}"));
     expect_success(admin.send("PUT", "/api/v1/bridges/x", &json!({"address": receiver.origin, "topics": ["x out 1"]})));

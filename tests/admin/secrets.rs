@@ -38,6 +38,7 @@ fn config(receiver: &str, cluster_port: u16) -> String {
         chain = ["dynsec", "jwt", "sql", "ldap", "http"]
         sql_url = "postgres://reader:hush-url@127.0.0.1:1/mqtt?sslmode=disable"
         sql_password = "hush-sql"
+        database_acl_for_all = false
         ldap_url = "ldap://127.0.0.1:1?sslmode=disable"
         ldap_base_dn = "dc=test"
         ldap_bind_dn = "cn=reader,dc=test"
@@ -45,6 +46,7 @@ fn config(receiver: &str, cluster_port: u16) -> String {
         [admin]
         token = "{ADMIN_TOKEN}"
         read_token = "{READ_TOKEN}"
+        read_token_role = "viewer"
         [bridges.hub]
         address = "ws://127.0.0.1:1/${{{VARIABLE}}}"
         topics = ["t out 1"]

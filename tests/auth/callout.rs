@@ -105,7 +105,11 @@ fn a_response_may_replace_the_mount_point_of_the_listener() {
 
 #[test]
 fn a_configured_mount_point_field_is_required() {
-    let (service, broker) = start_with_login_service("emqx", "", "http_mount_point_field = 'client_attrs.tns'");
+    let (service, broker) = start_with_login_service(
+        "emqx",
+        "",
+        "http_mount_point_field = 'client_attrs.tns'\n[access]\nparent_mount_points = ['7']",
+    );
     let assign = |tenant: &Value| {
         service.respond("/", 200, json!({"result": "allow", "mount_point": "other", "client_attrs": {"tns": tenant}}));
     };

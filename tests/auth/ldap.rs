@@ -100,6 +100,96 @@ fn changed_entries_disconnect_their_clients_but_an_outage_does_not() {
     );
 }
 
+fn replace_attribute(directory: &Slapd, user: &str, line: &str) {
+    let (name, _) = line.split_once(':').unwrap();
+    directory.modify(&format!("dn: uid={user},dc=test\nchangetype: modify\nreplace: {name}\n{line}\n"));
+}
+
+#[test]
+fn only_a_new_password_disconnects_although_the_directory_changes_entries() {
+    let policy = "dn: cn=policy,dc=test\nobjectClass: device\nobjectClass: pwdPolicy\npwdAttribute: userPassword\n\
+                  pwdLockout: TRUE\npwdMaxFailure: 2\n\n";
+    for lines in ["lastbind on", "overlay ppolicy\nppolicy_default cn=policy,dc=test"] {
+        let directory = Slapd::configured(None, lines);
+        // An entry that is older than the policy has no pwdChangedTime.
+        directory
+            .modify(&(["alice", "one", "two"].map(|name| Slapd::entry(name, "userPassword: pw")).concat() + policy));
+        let broker = start_with_auth(&(settings(&directory, "dc=test") + FAST_REFRESH), &[]);
+        let mut alice = connect("alice", "c1", "pw").open(&broker);
+        replace_attribute(&directory, "alice", "description: moved");
+        for password in ["first", "second", "third"] {
+            assert_eq!(login_reason_code(&broker, "other", "alice", password), WRONG_CREDENTIALS);
+        }
+        for canary in ["one", "two"] {
+            let mut client = connect(canary, canary, "pw").open(&broker);
+            directory.modify(&format!("dn: uid={canary},dc=test\nchangetype: delete\n"));
+            client.expect_disconnect(&[NOT_AUTHORIZED]);
+        }
+        alice.ping();
+        replace_attribute(&directory, "alice", "userPassword: new");
+        alice.expect_disconnect(&[NOT_AUTHORIZED]);
+    }
+}
+
+#[test]
+fn the_connections_of_a_user_try_an_old_password_only_once() {
+    let lines = "overlay ppolicy\nppolicy_default cn=policy,dc=test\n\
+                 access to attrs=pwdChangedTime,pwdFailureTime,pwdAccountLockedTime by * none";
+    let directory = Slapd::configured(None, lines);
+    let policy = "dn: cn=policy,dc=test\nobjectClass: device\nobjectClass: pwdPolicy\npwdAttribute: userPassword\n\
+                  pwdLockout: TRUE\npwdMaxFailure: 2\n";
+    directory.modify(&(Slapd::entry("alice", "userPassword: pw") + policy));
+    let broker = start_with_auth(&(settings(&directory, "dc=test") + FAST_REFRESH), &[]);
+    let clients = ["c1", "c2", "c3", "c4"].map(|id| connect("alice", id, "pw").open(&broker));
+    replace_attribute(&directory, "alice", "userPassword: new");
+    clients.into_iter().for_each(|mut client| client.expect_disconnect(&[NOT_AUTHORIZED]));
+    assert_eq!(login_reason_code(&broker, "c1", "alice", "new"), 0);
+}
+
+#[test]
+fn a_new_entry_does_not_inherit_the_session_of_its_name() {
+    let directory = start_directory(None);
+    let broker = start_with_auth(&(settings(&directory, "dc=test") + "http_cache = '0s'"), &[]);
+    let resumes = |password| connect("alice", "c1", password).persistent().open(&broker).session_present;
+    assert!(!resumes("pw"));
+    replace_attribute(&directory, "alice", "userPassword: changed");
+    assert!(resumes("changed"));
+    directory.modify(&format!(
+        "dn: uid=alice,dc=test\nchangetype: delete\n\n{}",
+        Slapd::entry("alice", "userPassword: new")
+    ));
+    assert_eq!([resumes("new"), resumes("new")], [false, true]);
+}
+
+#[test]
+fn an_attribute_that_users_can_edit_does_not_name_them() {
+    let directory = start_directory(None);
+    replace_attribute(&directory, "bare", "mail: boss");
+    let broker = start_with_auth(
+        &(settings(&directory, "dc=test") + "ldap_filter = '(|(mail=${username})(uid=${username}))'"),
+        &[],
+    );
+    assert!(check_login(&broker, "boss", "pw", &[], 0).contains(r#"as the user "bare""#));
+    let filter = "auth.ldap_filter=(|(mail=${username})(cn=${username}))";
+    assert!(check_login(&broker, "boss", "pw", &[filter], 2).contains("auth.ldap_name_attribute"));
+    assert!(
+        check_login(&broker, "boss", "pw", &[filter, "auth.ldap_name_attribute=uid"], 0)
+            .contains(r#"as the user "bare""#)
+    );
+}
+
+#[test]
+fn a_silently_dropped_connection_fails_no_login() {
+    let directory = start_directory(None);
+    let (port, generation) = crate::sql_defaults::forgetful_relay(directory.port);
+    let auth = settings(&directory, "dc=test").replace(&format!(":{}?", directory.port), &format!(":{port}?"));
+    let broker = start_with_auth(&(auth + "http_timeout = '3s'"), &[]);
+    for id in ["c1", "c2", "c3"] {
+        assert_eq!(login_reason_code(&broker, id, "alice", "pw"), 0);
+        generation.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
+    }
+}
+
 #[test]
 fn tls_is_verified_and_check_login_names_mistakes() {
     let (authority, other) = (Authority::new(), Authority::new());

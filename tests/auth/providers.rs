@@ -114,7 +114,10 @@ fn the_cognito_recipe_works() {
 fn start_with_key(key: &SigningKey) -> (HttpServer, Broker) {
     let provider = HttpServer::start(None);
     provider.respond("/keys", 200, json!({"keys": [key.jwk]}));
-    let broker = start_with_auth(&format!("jwt_jwks = \"{}/keys\"\njwt_refresh = \"10s\"", provider.origin), &[]);
+    let broker = start_with_auth(
+        &format!("jwt_jwks = \"{}/keys\"\njwt_audience = \"mqtt\"\njwt_refresh = \"10s\"", provider.origin),
+        &[],
+    );
     (provider, broker)
 }
 
@@ -160,7 +163,10 @@ fn the_last_good_keys_survive_an_outage_and_a_crash() {
     }
     provider.respond("/keys", 200, json!({"keys": [new.jwk]}));
     wait_until("the new key works", WAIT_TIMEOUT, || login_reason_code(&broker, "c", "jwt", &new.default_token()) == 0);
-    broker.configure(&format!("{LISTENER_CONFIG}[auth]\njwt_jwks = \"{}/other\"", provider.origin));
+    broker.configure(&format!(
+        "{LISTENER_CONFIG}[auth]\njwt_audience = \"mqtt\"\njwt_jwks = \"{}/other\"",
+        provider.origin
+    ));
     broker.crash();
     assert_eq!(
         login_reason_code(&broker, "c", "jwt", &new.default_token()),
@@ -176,7 +182,8 @@ fn discovery_requires_the_configured_issuer() {
     let discovery = json!({"issuer": format!("{origin}/"), "jwks_uri": format!("{origin}/keys")});
     provider.respond("/.well-known/openid-configuration", 200, discovery);
     provider.respond("/keys", 200, json!({"keys": [key.jwk]}));
-    let broker = start_with_auth(&format!("jwt_discovery = true\njwt_issuer = \"{origin}\""), &[]);
+    let broker =
+        start_with_auth(&format!("jwt_discovery = true\njwt_audience = \"mqtt\"\njwt_issuer = \"{origin}\""), &[]);
     assert_eq!(
         login_reason_code(&broker, "c", "jwt", &key.sign_token("JWT", &json!({"iss": origin}))),
         Connect::CLOSED

@@ -46,3 +46,36 @@ fn a_deny_that_is_written_like_the_filter_of_a_stream_reader_is_reported() {
         broker.wait_log(&["WARN", "rules:1", "never matches the reader of a stream"]);
     }
 }
+
+#[test]
+fn a_name_that_nothing_verifies_selects_no_rule_and_no_tenant() {
+    let rules = [("rules", "allow user ann to all on #\nallow anonymous to all on open")];
+    for lines in ["[access]\nrules = '{folder}/rules'\n", "mount_point = 't/%u/'\n[access]\n"] {
+        let start =
+            |more| crate::support::Broker::configured(&format!("{}{lines}{more}", crate::LISTENER_CONFIG), &rules);
+        let broker = start("");
+        assert_eq!(crate::login_reason_code(&broker, "c", "ann", "any"), 0x87);
+        broker.wait_log(&["refused", "access.unverified_names = true"]);
+        assert_eq!(crate::login_reason_code(&start("unverified_names = true"), "c", "ann", "any"), 0);
+    }
+}
+
+#[test]
+fn a_client_id_cannot_leave_its_level_of_a_mosquitto_pattern() {
+    let config = format!("{}[access]\nmosquitto_acl = '{{folder}}/acl'", crate::LISTENER_CONFIG);
+    let broker = crate::support::Broker::configured(&config, &[("acl", "pattern write d/%c/#\npattern write open")]);
+    let topics = ["d/pump/keys/x", "open"];
+    assert_eq!(crate::writable_topics(&mut broker.v5("pump"), &topics), topics);
+    assert_eq!(crate::writable_topics(&mut broker.v5("pump/keys"), &topics), ["open"]);
+    broker.wait_log(&["WARN", "client ID with a slash"]);
+}
+
+#[test]
+fn a_listener_is_shown_as_anonymous_only_while_it_admits_anonymous_clients() {
+    let broker = crate::support::Broker::configured(crate::LISTENER_CONFIG, &[("password", "secret")]);
+    let is_anonymous = || broker.ctl_json(&["listeners"])[0]["anonymous"] == true;
+    assert!(is_anonymous());
+    let password = broker.scratch().join("password");
+    broker.ctl(&["user", "init", "admin", "--yes", "--password-file", password.to_str().unwrap()]);
+    assert!(!is_anonymous());
+}

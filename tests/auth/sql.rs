@@ -32,7 +32,7 @@ impl Server {
     }
 
     /// Runs a test with each kind of server.
-    fn each(test: impl Fn(Self)) {
+    pub(crate) fn each(test: impl Fn(Self)) {
         test(Self::postgres(None));
         test(Self::mariadb(None));
     }
@@ -45,7 +45,14 @@ impl Server {
         }
     }
 
-    fn url(&self, host: &str) -> String {
+    pub(crate) fn port(&self) -> u16 {
+        match self {
+            Self::Postgres(server) => server.port,
+            Self::MariaDb(server) => server.port,
+        }
+    }
+
+    pub(crate) fn url(&self, host: &str) -> String {
         match self {
             Self::Postgres(server) => format!("postgres://nightjar@{host}:{}/postgres", server.port),
             Self::MariaDb(server) => format!("mysql://nightjar@{host}:{}/mqtt", server.port),
@@ -404,7 +411,7 @@ fn check_login_shows_the_permissions_or_names_the_mistake() {
                 "a column named password_hash or password, found h;",
             ),
             ("alice", &query("select passwort from"), 7, "passwort"),
-            ("alice", &query("select 'x' as password union select salt from"), 7, "AS username"),
+            ("alice", &query("select 'x' as password union select salt from"), 2, "AS username"),
             (
                 "alice",
                 "auth.sql_acl_query=select topic from mqtt_acl",
@@ -414,8 +421,8 @@ fn check_login_shows_the_permissions_or_names_the_mistake() {
             (
                 "alice",
                 "auth.sql_acl_query=select mqtt_acl.*, '^a' as clientid_re from mqtt_acl",
-                1,
-                "clientid_re is not",
+                0,
+                "is ignored: the condition clientid_re is not",
             ),
             ("alice", "auth.sql_password=canary", 7, "cannot connect to 127.0.0.1"),
             ("alice", "auth.sql_login_query=select 1", 2, "expected a placeholder"),

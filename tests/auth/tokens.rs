@@ -1,7 +1,7 @@
 //! The claims of tokens, and the reasons for refusing one.
 
 use crate::support::secrets::{in_seconds, token};
-use crate::support::{Broker, WAIT_TIMEOUT, wait_until};
+use crate::support::{Broker, Connect, WAIT_TIMEOUT, wait_until};
 use crate::{
     JWT_SECRET, RULES_FILE_CONFIG, claims_with, connect_as_ann, login_reason_code, observe_full_topic, run_nightjar,
     signed_token, writable_topics,
@@ -13,12 +13,74 @@ fn start_with_jwt(auth: &str, rules: &str) -> Broker {
 }
 
 #[test]
-fn a_configured_claim_that_is_missing_grants_nothing() {
-    for setting in
-        ["jwt_publish_claim = \"acl.pbu\"", "jwt_subscribe_claim = \"subscribe\"", "jwt_acl_claim = \"acls\""]
-    {
+fn an_outer_tenant_is_disconnected_when_it_is_no_longer_allowed() {
+    let broker = start_with_jwt("jwt_mount_point_claim = 'org'\n[access]\nparent_mount_points = ['a/']", "");
+    let [mut outer, mut inner] =
+        ["a", "a/b"].map(|org| connect_as_ann(&broker, org, &signed_token(&json!({"org": org}))));
+    broker.configure(&std::fs::read_to_string(broker.config_path()).unwrap().replace("['a/']", "[]"));
+    broker.reload();
+    outer.expect_disconnect(&[0x87]);
+    inner.ping();
+}
+
+#[test]
+fn the_claims_of_emqx_restrict_a_token_without_a_setting() {
+    let (broker, topics) = (start_with_jwt("", ""), ["own/c", "own/fixed", "other"]);
+    let rules = json!([{"permission": "allow", "action": "all", "topic": "own/${clientid}"}]);
+    for (claims, expected) in [
+        (json!({"acl": {"pub": ["own/${clientid}"]}}), &topics[..1]),
+        (json!({"acl": rules}), &topics[..1]),
+        (json!({"acl": rules, "clientid_override": "fixed"}), &topics[1..2]),
+        (json!({"acl": []}), &[]),
+        (json!({}), &topics),
+    ] {
+        assert_eq!(
+            writable_topics(&mut connect_as_ann(&broker, "c", &signed_token(&claims)), &topics),
+            expected,
+            "{claims}"
+        );
+    }
+    let foreign = signed_token(&json!({"acl": "editor"}));
+    assert_eq!(login_reason_code(&broker, "c", "", &foreign), 0x86);
+    broker.wait_log(&["refused", "auth.jwt_acl_claim"]);
+    assert_eq!(login_reason_code(&start_with_jwt("jwt_acl_claim = 'none'", ""), "c", "", &foreign), 0);
+}
+
+#[test]
+fn a_token_for_another_application_needs_an_explicit_setting() {
+    let tokens = [json!(null), json!(["web", "mqtt"]), json!("wiki")].map(|aud| signed_token(&json!({"aud": aud})));
+    for (setting, expected) in [("", [0, 0, 0x86]), ("jwt_audience = 'any'", [0; 3])] {
         let broker = start_with_jwt(setting, "");
-        let mut client = connect_as_ann(&broker, "c", &signed_token(&json!({"acl": {"pub": ["a"]}})));
+        assert_eq!(tokens.each_ref().map(|token| login_reason_code(&broker, "c", "", token)), expected, "{setting}");
+    }
+    let refusal =
+        crate::check_login(&start_with_jwt("", ""), "ann", "pw", &["auth.jwt_jwks=http://127.0.0.1:1/keys"], 2);
+    assert!(refusal.contains("auth.jwt_audience: expected the audience"), "{refusal}");
+}
+
+#[test]
+fn an_offline_session_queues_what_its_next_token_allows() {
+    let broker = start_with_jwt("", "");
+    let login =
+        |claims: Value| Connect::v5("c").user("ann", Some(signed_token(&claims).as_bytes())).persistent().open(&broker);
+    let mut client = login(json!({}));
+    assert_eq!(client.subscribe("a", 1), 1);
+    client.disconnect();
+    login(json!({"subscribe": ["b"]})).disconnect();
+    wait_until("the session is offline", WAIT_TIMEOUT, || broker.ctl_json(&["clients", "list"]) == json!([]));
+    assert_eq!(connect_as_ann(&broker, "p", &signed_token(&json!({}))).publish("a", "kept", 1), 0);
+    login(json!({})).expect_payload("kept");
+}
+
+#[test]
+fn a_configured_claim_that_is_missing_grants_nothing() {
+    for (setting, claim) in [
+        ("jwt_publish_claim = \"acl.pbu\"", "acl"),
+        ("jwt_subscribe_claim = \"subscribe\"", "other"),
+        ("jwt_acl_claim = \"acls\"", "acl"),
+    ] {
+        let broker = start_with_jwt(setting, "");
+        let mut client = connect_as_ann(&broker, "c", &signed_token(&json!({claim: {"pub": ["a"]}})));
         assert_eq!((client.publish("a", "x", 1), client.subscribe("a", 1)), (0x87, 0x87), "{setting}");
         broker.wait_log(&["WARN", "lacks the configured permission claim"]);
     }
@@ -95,7 +157,7 @@ fn a_token_needs_one_of_the_audiences() {
 
 #[test]
 fn a_configured_mount_point_claim_is_required() {
-    let broker = start_with_jwt("jwt_mount_point_claim = 'org.id'", "");
+    let broker = start_with_jwt("jwt_mount_point_claim = 'org.id'\n[access]\nparent_mount_points = ['7/']", "");
     let token_for = |tenant: &Value| signed_token(&json!({"org": {"id": tenant}}));
     let mut observer = connect_as_ann(&broker, "observer", &token_for(&json!(7)));
     for (tenant, topic) in [("7", "x"), ("7/a", "a/x"), ("7/b/", "b/x")] {
@@ -108,7 +170,8 @@ fn a_configured_mount_point_claim_is_required() {
         assert_eq!(login_reason_code(&broker, "c", "", &token_for(invalid)), 0x86, "{invalid}");
     }
     broker.wait_log(&["refused", "org.id", "mount point"]);
-    broker.wait_log(&["WARN", "two mount points are nested", "7/a/"]);
+    assert_eq!(login_reason_code(&broker, "c", "", &token_for(&"7/a/x".into())), 0x87);
+    broker.wait_log(&["refused", "access.parent_mount_points", "7/a/"]);
     let is_raised = || broker.ctl_text(&["alerts", "--json"]).contains("mount_points_nested");
     wait_until("the alert is raised", WAIT_TIMEOUT, is_raised);
 }

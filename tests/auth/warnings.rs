@@ -46,14 +46,18 @@ fn likely_mistakes_in_a_mount_point_are_reported() {
         (" t/", Some("white space")),
         ("t", Some("no final slash")),
     ] {
-        assert_warning(&check_config(&format!("mount_point = {mount_point:?}"), ""), expected, mount_point);
+        assert_warning(
+            &check_config(&format!("mount_point = {mount_point:?}\n[access]\nunverified_names = true"), ""),
+            expected,
+            mount_point,
+        );
     }
 }
 
 #[test]
 fn filters_in_files_that_cannot_match_are_reported() {
     for (setting, rule) in [("rules", "allow everyone to all on"), ("mosquitto_acl", "pattern readwrite")] {
-        let config = format!("{MOUNT_POINT_CONFIG}[access]\n{setting} = '{{folder}}/rules'\n");
+        let config = format!("{MOUNT_POINT_CONFIG}[access]\nunverified_names = true\n{setting} = '{{folder}}/rules'\n");
         for (filter, expected) in FILTERS_WITH_WARNINGS {
             let line = format!("{rule} {filter}");
             assert_warning(&check_config(&config, &line), expected, &line);
@@ -153,7 +157,7 @@ fn mistakes_in_a_response_are_reported() {
         (("t/{user}/", "data"), "is used literally"),
     ] {
         let (service, broker) = start_with_login_service("emqx", "", "");
-        for (client_id, (prefix, filter)) in [("correct", ("t/", "data")), ("mistaken", mistake)] {
+        for (client_id, (prefix, filter)) in [("correct", ("other/", "data")), ("mistaken", mistake)] {
             service.respond("/", 200, json!({"result": "allow", "mountpoint": prefix, "acl": {"pub": [filter]}}));
             connect_as_ann(&broker, client_id, "pw");
         }

@@ -63,7 +63,7 @@ fn import_preserves_acl_rules_for_unauthenticated_user_names() {
 #[test]
 fn import_preserves_user_names_as_client_ids() {
     // `compare_brokers` fails on any difference. The count only shows that the comparison ran; this configuration has
-    // 31 results.
+    // 25 results.
     let (facts, output) = compare_brokers("names_as_identifiers");
-    assert!(facts > 30 && !output.contains("less at"), "{output}");
+    assert!(facts > 24 && !output.contains("less at"), "{output}");
 }

@@ -10,6 +10,7 @@ use std::net::TcpListener;
 pub(crate) fn access_rules(reader: &ManualReader) {
     reader.shell.write("nightjar.toml", &reader.take_block("toml [access]").text);
     reader.shell.write("/etc/nightjar/rules", &reader.take_block("text group").text);
+    reader.run_command("nightjar passwd add /etc/nightjar/passwords ann");
     reader.run_command("nightjar serve --config nightjar.toml");
     reader.run_block("console $ nightjar ctl acl test");
 
@@ -91,7 +92,9 @@ fn device_certificates(reader: &ManualReader) {
                     key = 'tls/server.key'\nclient_ca = 'tls/ca.crt'\ncrl = 'tls/ca.crl'\nidentity = 'cn'\n";
     reader.shell.write("devices.toml", listener);
     reader.run_command("nightjar serve --config devices.toml --data devices --set admin.address=off");
-    reader.run_command("nightjar cert dev tls --client pump-8");
+    reader.run_block("sh openssl req")[1].expect_output("CN=pump-8");
+    reader.run_block("sh nightjar ctl clients list --expiring")[1].expect_output("CN=pump-8");
+    reader.run_command("mv pump-8.key tls");
     let publish = |name: &str| {
         let files = format!("--cafile tls/ca.crt --cert tls/{name}.crt --key tls/{name}.key");
         reader.shell.start(&format!("mosquitto_pub -p 8883 {files} -q 1 -t level -m 3")).wait()

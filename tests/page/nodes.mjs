@@ -84,7 +84,7 @@ export async function startCluster(program, ports, { bridges = ['hub'], settings
       '[store]\nsegment_size = "8MiB"',
       `[listeners.main]\naddress = "127.0.0.1:${mqtt}"\nanonymous = true`,
       `[access]\nrules = "${folder}/rules"`,
-      `[admin]\naddress = "127.0.0.1:${admin}"\ntoken = "${TOKEN}"\nread_token = "${READ_TOKEN}"`,
+      `[admin]\naddress = "127.0.0.1:${admin}"\ntoken = "${TOKEN}"\nread_token = "${READ_TOKEN}"\nread_token_role = "viewer"`,
       adminSettings,
       `[cluster]\nlisten = "${listen}"\nname = "${name}"\nnodes = ${JSON.stringify(members)}\ninsecure = true\nelection = "3s"`,
       ...bridges.map((bridge) => `[bridges.${bridge}]\naddress = "mqtt://127.0.0.1:1"\ntopics = ["far/${bridge}/# out 1"]`),

@@ -53,7 +53,7 @@ function proxyConfig() {
 async function start() {
   execFileSync(program, ['cert', 'dev', folder], { stdio: 'pipe' });
   const settings = [
-    `admin.address=127.0.0.1:${adminPort}`, `admin.token=${TOKEN}`, `admin.read_token=${READ_TOKEN}`, 'admin.read_token_role=monitor',
+    `admin.address=127.0.0.1:${adminPort}`, `admin.token=${TOKEN}`, `admin.read_token=${READ_TOKEN}`,
     'admin.trusted_proxies=127.0.0.1', 'store.segment_size=8MiB', 'bridges.hub.address=mqtt://127.0.0.1:1', 'bridges.hub.topics=far/# out 1',
   ].flatMap((setting) => ['--set', setting]);
   run(program, ['serve', '--data', file('data'), '--listen', `127.0.0.1:${mqttPort}`, '--anonymous', ...settings]);

@@ -365,7 +365,9 @@ def compare(nightjar, copy):
     retains = {person for person in persons if person.door.address not in told}
     with mosquitto():
         before = observe(persons, topics, retains)
-    awaited = {fact for fact in before if all(person in retains for person in fact[1])}
+    # mosquitto 2.0 lets %c expand to several levels. Nightjar denies that, as mosquitto 2.1 does.
+    leaves_level = lambda fact: any("/" in person.client_id and person.client_id in str(fact[2]) for person in fact[1])
+    awaited = {fact for fact in before if all(person in retains for person in fact[1]) and not leaves_level(fact)}
     # Wrong passwords come on purpose, and all from one address.
     command = [nightjar, "serve", "--config", out / "nightjar.toml", "--set", "auth.backoff_after=1000000"]
     with Broker(command, copy.folder / "nightjar.log", doors | {Door(1883, False, None)}):

@@ -19,6 +19,7 @@ pub struct Auth {
     pub(super) method_order: Vec<AuthMethod>,
     has_configured_method: bool,
     uses_certificate_user_names: bool,
+    has_mount_point_claim: bool,
     /// The listeners that accept anonymous clients only because no authentication method is configured.
     anonymous_by_default_listeners: Vec<String>,
     /// Whether any listener has an empty list of authentication methods, and so does not verify user names.
@@ -27,6 +28,7 @@ pub struct Auth {
     pub(super) jwt: Option<Jwt>,
     pub(super) callouts: Vec<Callout>,
     pub(super) database_refresh: Duration,
+    pub(super) applies_database_acl_to_all: bool,
     /// Single sign-on, which applies only to the admin API.
     pub(super) sso: Option<SingleSignOn>,
     /// The directory of dynamic security users, which the broker sets once.
@@ -78,12 +80,14 @@ impl Auth {
             },
             has_configured_method: settings.is_configured(certificates),
             uses_certificate_user_names: certificates,
+            has_mount_point_claim: settings.jwt_mount_point_claim.is_some(),
             anonymous_by_default_listeners: Vec::new(),
             has_unchecked_listener: false,
             password_file: file.map(Arc::new),
             jwt,
             callouts,
             database_refresh: settings.database_refresh,
+            applies_database_acl_to_all: settings.database_acl_for_all,
             sso: None,
             dynsec_directory: OnceLock::new(),
             password_verifier: verifier,
@@ -268,6 +272,12 @@ impl Auth {
         })
     }
 
+    /// Whether a token or the HTTP service can assign a mount point.
+    #[must_use]
+    pub fn may_assign_mount_points(&self) -> bool {
+        self.has_mount_point_claim || self.callout(AuthMethod::Http).is_some()
+    }
+
     /// Whether `method` is in `auth.chain` and among a listener's `methods`, regardless of whether it is configured.
     pub(crate) fn is_method_allowed(&self, method: AuthMethod, methods: Option<&[String]>) -> bool {
         self.method_order.contains(&method)
@@ -285,7 +295,9 @@ impl Auth {
             "anonymous" => listener.anonymous && (identity.user.is_none() || self.is_empty()),
             name => AuthMethod::from_name(name).is_some_and(|method| self.is_method_allowed(method, listener.methods)),
         };
-        is_allowed_here && self.is_proof_valid(identity) && !self.has_borrowed_name(identity)
+        // While there is a database, the refresh notices changed permissions.
+        let has_lost_database = identity.has_database_rules() && self.refresh_pace().is_none();
+        is_allowed_here && self.is_proof_valid(identity) && !self.has_borrowed_name(identity) && !has_lost_database
     }
 
     fn is_proof_valid(&self, identity: &Identity) -> bool {

@@ -49,6 +49,7 @@ pub use users::check_hashes;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::callout::LoginChange;
+    pub use crate::database::RowId;
     pub use crate::http::{check_url, post};
     pub use crate::jwt::is_token;
     pub use crate::operators::{NameKind, SignedOn};
@@ -79,6 +80,15 @@ pub struct Credentials<'a> {
     pub anonymous: bool,
     /// The methods that the listener accepts; `None` for all.
     pub methods: Option<&'a [String]>,
+}
+
+impl<'a> Credentials<'a> {
+    /// Describes a client for a lookup that verifies nothing.
+    #[must_use]
+    pub fn without_secrets(client_id: &'a str, listener: &'a str, address: Option<IpAddr>) -> Self {
+        let (user, password, certificate_user, methods) = (None, None, None, None);
+        Self { client_id, user, password, address, listener, certificate_user, anonymous: false, methods }
+    }
 }
 
 /// Details about a client's connection for the HTTP authentication service and for the queries of a database.
@@ -117,6 +127,8 @@ pub struct Identity {
     lacks_credentials: bool,
     /// Set if a database has accepted this client.
     stored: Option<Arc<callout::StoredLogin>>,
+    /// Set if a database that has not accepted this client was asked for its permissions.
+    database_rules: Option<Arc<callout::DatabaseRules>>,
 }
 
 /// A fingerprint of whatever verified the credentials, used later to check that they are still valid.
@@ -148,7 +160,8 @@ impl Identity {
     #[must_use]
     pub fn shared(self) -> Arc<Self> {
         static ANONYMOUS_IDENTITY: LazyLock<Arc<Identity>> = LazyLock::new(|| Arc::new(Identity::anonymous(None)));
-        if self.user.is_none() && self.method == ANONYMOUS_IDENTITY.method && !self.lacks_credentials {
+        let is_plain = !self.lacks_credentials && self.database_rules.is_none();
+        if self.user.is_none() && self.method == ANONYMOUS_IDENTITY.method && is_plain {
             Arc::clone(&ANONYMOUS_IDENTITY)
         } else {
             Arc::new(self)
@@ -164,6 +177,12 @@ impl Identity {
 
     fn assignment_mut(&mut self) -> &mut Assignment {
         self.assignment.get_or_insert_default()
+    }
+
+    /// Whether the client's next login may bring other permissions, although the configuration is the same.
+    #[must_use]
+    pub fn has_external_permissions(&self) -> bool {
+        matches!(self.proof, Proof::Key(_) | Proof::Service(_)) || self.database_rules.is_some()
     }
 
     /// The fingerprint of the password file's entry that authenticated the client.

@@ -108,19 +108,20 @@ impl Auth {
         let (Some(issuer), Some(audience)) = (&admin.sso_issuer, &admin.sso_audience) else { return Ok(self) };
         let settings = nightjar_config::internal::Auth {
             jwt_issuer: Some(issuer.clone()),
-            jwt_audience: Audiences(vec![audience.clone()]),
+            jwt_audience: Audiences::OneOf(vec![audience.clone()]),
             jwt_discovery: admin.sso_jwks.is_none(),
             jwt_jwks: admin.sso_jwks.clone(),
             jwt_ca: admin.sso_ca.clone(),
             jwt_user_claim: admin.sso_user_claim.clone(),
             jwt_groups_claim: admin.sso_groups_claim.clone(),
             jwt_client_id_claim: None,
+            jwt_acl_claim: None,
             ..Default::default()
         };
         let previous = previous.and_then(|previous| Some(&previous.sso.as_ref()?.jwt));
         let jwt =
             Jwt::new(&settings, previous).map_err(|all| all.into_iter().map(into_sso_error).collect::<Vec<_>>())?;
-        let mqtt_client_audiences = config.auth.jwt_audience.0.clone();
+        let mqtt_client_audiences = config.auth.jwt_audience.named().to_vec();
         self.sso = jwt.map(|jwt| SingleSignOn {
             jwt,
             mqtt_client_audiences,

@@ -41,7 +41,10 @@ pub(crate) fn add_acl(grants: &mut Grants, acl: &Value) -> Result<(), String> {
         Value::Object(lists) => {
             grants.make_exclusive();
             let mut present = lists.iter().filter(|(_, filters)| !filters.is_null());
-            present.try_for_each(|(action, filters)| add_each_filter(grants, emqx_grant_for(action)?, filters))
+            present.try_for_each(|(action, filters)| match action.as_str() {
+                "pub" | "sub" | "all" => add_each_filter(grants, emqx_grant_for(action)?, filters),
+                _ => Err(format!("expected the field pub, sub or all, found {action:?}")),
+            })
         }
         _ => Err("expected a list of rules, or an object with pub, sub or all".to_owned()),
     }
@@ -58,6 +61,8 @@ pub(crate) fn add_rule(grants: &mut Grants, rule: &Value) -> Result<(), String> 
         return Err(format!("the rule field {field:?} is not supported"));
     }
     let mut grant = emqx_grant_for(rule["action"].as_str().unwrap_or_default())?;
+    // Rules are a format of EMQX 5, in which `%u` and `%c` are ordinary text.
+    grant.has_escapes = true;
     grant.deny = match rule["permission"].as_str() {
         Some("allow") => false,
         Some("deny") => true,
@@ -103,15 +108,23 @@ fn grant_for_action(action: &str) -> Result<Grant, String> {
 
 /// Adds one filter, which may use EMQX's `eq` prefix and placeholders.
 fn add_filter(grants: &mut Grants, mut grant: Grant, filter: &str) -> Result<(), String> {
-    // Ignore a rule that allows `$share/…`. EMQX accepts such a rule, but never matches a subscription against it.
-    if grant.relative && !grant.deny && filter.starts_with("$share/") {
+    // EMQX accepts a rule for `$share/…`, but never matches a subscription against it. Only a deny applies here.
+    grant.includes_share_prefix = grant.relative && filter.starts_with("$share/");
+    if grant.includes_share_prefix && !grant.deny {
         return Ok(());
     }
     if let Some(literal) = filter.strip_prefix("eq ") {
         grant.literal = true;
         return grants.add(grant, literal);
     }
-    let translated = filter.replace("${username}", "%u").replace("${clientid}", "%c");
+    if grant.has_escapes && grant.deny && filter.split('/').any(|level| matches!(level, "%u" | "%c")) {
+        // The author probably meant a placeholder, so deny both readings.
+        let mut substituted = grant;
+        substituted.has_escapes = false;
+        add_filter(grants, substituted, filter)?;
+    }
+    let escaped = if grant.has_escapes { filter.replace('%', "%%") } else { filter.to_owned() };
+    let translated = escaped.replace("${username}", "%u").replace("${clientid}", "%c");
     if translated.contains("${") {
         return Err(format!("{filter:?} has a placeholder other than ${{username}} and ${{clientid}}"));
     }

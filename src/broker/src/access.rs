@@ -1,6 +1,6 @@
 //! Authentication and access rules. A configuration reload replaces both together.
 
-use crate::listener::ConnectionIngress;
+use crate::listener::{ConnectionIngress, Listener};
 use nightjar_auth::{AllowedMethods, Auth, Denied, Identity};
 use nightjar_config::internal::AuthMethod;
 use nightjar_dynsec::LoginMethod;
@@ -41,6 +41,10 @@ pub struct Access {
     pub denied_publish: DeniedPublish,
     /// What happens to a session when another user connects with its client identifier.
     pub other_user: ForeignSession,
+    /// Whether rules and mount points may depend on a user name that nothing has verified.
+    pub allows_unverified_names: bool,
+    /// The mount points that may contain those of other tenants.
+    pub parent_mount_points: Vec<String>,
 }
 
 impl Access {
@@ -70,8 +74,11 @@ impl Access {
         mount_point: Option<&Arc<str>>,
     ) -> Rights {
         let policy = if self.exempt_listeners.contains(listener) { &Policy::Open } else { &self.policy };
+        let client = subject_for_access_rules(client_id, identity);
+        let rights = self.collect_rights(policy, &client, address, identity.method);
+        let client = Subject { client_id: sent_client_id(client_id), ..client };
         let rights =
-            self.collect_rights(policy, &subject_for_access_rules(client_id, identity), address, identity.method);
+            identity.restrictions().iter().fold(rights, |rights, grants| rights.restricted_by(grants, &client));
         match mount_point {
             Some(prefix) => rights.mounted_at(Arc::clone(prefix)),
             None => rights,
@@ -319,6 +326,7 @@ impl Access {
         if let Some(why) = self.auth.keeps_out(identity, client_id) {
             return Err(Denied::KeptOut(why));
         }
+        self.check_claimed_name(identity, &ingress.listener).map_err(|_| Denied::NoCredentials)?;
         let settings = ingress.listener.settings().clone();
         let allowed =
             AllowedMethods { anonymous: self.accepts_anonymous(ingress), methods: settings.methods.as_deref() };
@@ -329,14 +337,19 @@ impl Access {
         }
     }
 
-    /// Warns if the rules distinguish users, and any client can claim to be any of them.
-    pub fn warn_of_unproved_names(&self) {
-        if self.auth.is_empty() && self.policy.names_users() {
-            tracing::warn!(
-                "the access rules name users, but authentication is not configured, so any client can claim any user's \
-                 permissions; set auth.password_file or another authentication method"
-            );
+    /// Refuses a user name that would select permissions or a tenant, although nothing has verified it. A mosquitto ACL
+    /// file trusts such a name, as mosquitto does.
+    pub(crate) fn check_claimed_name(&self, identity: &Identity, listener: &Listener) -> Result<(), &'static str> {
+        if identity.user.is_none() || identity.owner().is_some() || self.allows_unverified_names {
+            return Ok(());
         }
+        let has_rules = matches!(self.policy, Policy::Rules(_)) && !self.exempt_listeners.contains(&listener.name);
+        let has_tenants = listener.limits().mount_point.as_ref().is_some_and(|template| template.contains("%u"));
+        if has_tenants || (has_rules && self.policy.names_users()) {
+            return Err("nothing verifies the user name for the rules or the mount point: set auth.password_file, or \
+                 access.unverified_names = true");
+        }
+        Ok(())
     }
 
     /// Whether CONNECT is refused if the client has no right to publish its will. With a mosquitto ACL file, such a

@@ -27,6 +27,7 @@ use crate::limits::memory_budget::MemoryBudget;
 use crate::limits::overload::{ResourcePressure, Shortage};
 use crate::listener::{Listener, OpenListeners};
 use crate::loops::LoopDetection;
+use crate::nested_tenants::Tenants;
 use crate::notices::TopicNotices;
 use crate::outbound::bridge_queue::ExpectedBridges;
 use crate::outbound::client::CloseReason;
@@ -81,6 +82,7 @@ pub struct Broker {
     pub(crate) limits: ArcSwap<Limits>,
     pub(crate) access: ArcSwap<Access>,
     pub(crate) password_file_changes: PasswordFileChanges,
+    pub(crate) tenants: Tenants,
     pub(crate) credential_checks: CredentialChecks,
     pub(crate) pending_pins: PendingPins,
     pub(crate) dynsec: DynamicSecurity,
@@ -162,6 +164,7 @@ impl Broker {
             limits: ArcSwap::from_pointee(limits),
             access: ArcSwap::from_pointee(access),
             password_file_changes: PasswordFileChanges::default(),
+            tenants: Tenants::default(),
             credential_checks: CredentialChecks::default(),
             pending_pins: PendingPins::default(),
             dynsec,
@@ -438,11 +441,11 @@ impl Broker {
         self.resource_pressure.shortage()
     }
 
-    /// Describes the latest pair of nested mount points since the node started, if there is one.
+    /// Why a client was recently refused for a nested mount point, if one was.
     #[doc(hidden)]
     #[must_use]
     pub fn nested_mount_point_warning(&self) -> Option<String> {
-        crate::notices::nested_mount_point_warning(self)
+        crate::nested_tenants::recent_refusal(self)
     }
 
     /// Whether backpressure has kept publishers waiting for seconds without interruption.

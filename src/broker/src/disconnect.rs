@@ -117,7 +117,7 @@ impl DisconnectCause {
                 CloseReason::StoreFailed => "the client's queue cannot be read",
                 CloseReason::Revoked => "the client's credentials were revoked",
                 CloseReason::Expired => "the client's credentials have expired",
-                CloseReason::RightsChanged => "the client's user, roles or groups have changed",
+                CloseReason::RightsChanged => "the client's user, roles, groups or permissions have changed",
                 CloseReason::Kicked => "disconnected by an operator",
                 CloseReason::Banned => "banned by an operator",
                 CloseReason::NoQuorum => "this node is temporarily unable to acknowledge messages",

@@ -26,6 +26,7 @@
 //! | `events` | collects client events |
 //! | `incidents`, `users` | recent refusals, drops and disconnections; the shared state of dynamic security |
 //! | `bans`, `login_refresh` | bans and limits of single devices; checks logins from a database again |
+//! | `nested_tenants` | refuses a tenant whose mount point contains another, or lies inside one |
 //! | `reporting` | passes each client event to the log, the trace, `incidents` and `events` |
 //! | `notices` | topics that are accepted, but probably do not do what their clients expect |
 //! | `routes`, `retained` | subscriptions; retained messages in the store |
@@ -46,7 +47,7 @@
 //! | `retention` | deletes old stream messages and dead letters |
 //! | `sys`, `presence` | publish `$SYS`, and which clients are connected |
 //! | `event_topics` | publishes client events under `$events` |
-//! | `former_users` | cleans up after removed users |
+//! | `former_users`, `replaced_users` | cleans up after removed users; notices a reused name in a database |
 //! | `dynsec` | changes users, groups and roles at run time |
 //! | `connection` | reads and handles packets; timeouts; connection teardown |
 //! | `connect` | from an accepted socket to a connection: handshake, authentication, CONNACK |
@@ -92,6 +93,7 @@ mod login_refresh;
 mod loops;
 mod message;
 mod names;
+mod nested_tenants;
 mod notices;
 mod outbound;
 mod presence;
@@ -99,6 +101,7 @@ mod publish;
 mod records;
 mod refusal;
 mod registry;
+mod replaced_users;
 mod reporting;
 mod request_error;
 mod retained;

@@ -7,7 +7,7 @@ use nightjar_base::ClientId;
 use nightjar_base::internal::Owner;
 use nightjar_dynsec::{Role, User};
 use nightjar_policy::internal::mount_point_warning;
-use nightjar_policy::{Bucket, Rights, RuleRef};
+use nightjar_policy::{Bucket, Policy, Rights, RuleRef};
 use nightjar_telemetry::{LogThrottle, escape, escape_whole};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,10 +39,12 @@ impl Default for CredentialChecks {
 pub(crate) fn warn_of_credential_mistakes(broker: &Broker, client_id: &str, identity: &Identity, rights: &Rights) {
     let CredentialChecks { check_rate_limiter: rate, log_throttle: log } = &broker.credential_checks;
     let mount_point = identity.assignment().and_then(|assignment| assignment.mount_point.as_deref());
-    if (mount_point.is_none() && identity.grants.is_none()) || !rate.lock().try_take(1, broker.clock.tick()) {
+    let mut all_grants = identity.grants.iter().chain(identity.restrictions()).peekable();
+    if (mount_point.is_none() && all_grants.peek().is_none()) || !rate.lock().try_take(1, broker.clock.tick()) {
         return;
     }
     let problem = (mount_point.and_then(mount_point_warning))
+        .or_else(|| all_grants.find_map(|grants| grants.notes().first().cloned()))
         .or_else(|| broker.limits.load().reachable_topics.credentials_warning(rights))
         .or_else(|| {
             rights.overridden_denies().first().map(|(deny, why)| describe_overridden_deny(deny, "this client", why))
@@ -53,6 +55,18 @@ pub(crate) fn warn_of_credential_mistakes(broker: &Broker, client_id: &str, iden
         tracing::warn!(
             client = %escape(client_id), method = identity.method, problem = %escape_whole(&problem), held_back,
             "the client's credentials probably do not do what was intended"
+        );
+    }
+}
+
+/// Logs that a client ID gets nothing from the `%c` lines of a mosquitto ACL file. mosquitto 2.0 applies them.
+pub(crate) fn warn_of_skipped_patterns(broker: &Broker, policy: &Policy, client_id: &str) {
+    if matches!(policy, Policy::Mosquitto(acl) if acl.skips_patterns_for(client_id))
+        && let Some(held_back) = broker.credential_checks.log_throttle.admit(broker.clock.tick())
+    {
+        tracing::warn!(
+            client = %escape(client_id), held_back,
+            "a pattern with %c allows nothing to a client ID with a slash; allow its topics with a `topic` line"
         );
     }
 }

@@ -81,7 +81,11 @@ fn check_assignment_enforceable(assignment: &Assignment, limits: &Limits) -> Res
 ///
 /// # Errors
 /// Returns the message for the log if the client cannot have a mount point of its own.
-fn expand_mount_point(template: &str, user: Option<&str>, client_id: &str) -> Result<Arc<str>, &'static str> {
+pub(crate) fn expand_mount_point(
+    template: &str,
+    user: Option<&str>,
+    client_id: &str,
+) -> Result<Arc<str>, &'static str> {
     let mut pieces = template.split('%');
     let mut prefix = pieces.next().unwrap_or_default().to_owned();
     // The configuration allows `%` only in `%u/` and `%c/`.

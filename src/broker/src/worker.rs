@@ -60,6 +60,7 @@ impl Worker {
             task::spawn(crate::dynsec::enforce::run(Arc::clone(broker)));
             task::spawn(crate::bans::run(Arc::clone(broker)));
             task::spawn(crate::login_refresh::run(Arc::clone(broker)));
+            task::spawn(crate::nested_tenants::run(Arc::clone(broker)));
             if !broker.cluster.watches_slow_subscribers() {
                 task::spawn(Arc::clone(broker).watch_slow_subscribers());
             }

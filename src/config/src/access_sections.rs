@@ -4,14 +4,16 @@ use crate::admin_roles::{AdminRole, READ_ROLE_KEYWORDS, UserRoles};
 use crate::auth_method::AuthMethod;
 use crate::database::{
     LDAP_PERMISSIONS_KEYWORDS, LdapPermissions, SALT_POSITION_KEYWORDS, SQL_FORMAT_KEYWORDS, SQL_HASH_KEYWORDS,
-    SaltPosition, SqlFormat, SqlHash,
+    SaltPosition, SqlFormat, SqlHash, SqlText,
 };
 use crate::reader::Reader;
 use crate::referenced_files::Credential;
 use crate::sections::{Section, section};
 use crate::setting::{SettingInfo, When};
 use crate::value::network::{IpAddress, NetworkList, PathList, Secret, SecretString, ServiceUrl, StringList};
-use crate::value::{AnyString, Count, DurationRange, FilePath, Flag, OneOf, OrKeyword, RawValue, Size, ValueType};
+use crate::value::{
+    AnyString, Count, DurationRange, FilePath, Flag, OneOf, OrKeyword, RawValue, Size, ValueType, quote,
+};
 use ipnet::IpNet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -31,6 +33,7 @@ const JWT_ALGORITHM_LIST: StringList = StringList {
 };
 
 const HOST_NAME_LIST: StringList = StringList { is_valid: crate::is_host, description: "host names without a port" };
+const MOUNT_POINT_LIST: StringList = StringList { is_valid: crate::is_mount_point, description: "mount points" };
 const GROUP_NAME_LIST: StringList = StringList { is_valid: |name| !name.is_empty(), description: "group names" };
 
 /// Where a client sends its token.
@@ -82,35 +85,52 @@ pub enum HttpFormat {
     Emqx4,
 }
 
-/// The value of `auth.jwt_audience`. An empty list accepts any audience.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Audiences(pub Vec<String>);
+/// The value of `auth.jwt_audience`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Audiences {
+    /// A token may name no audience, or `mqtt`. This is not enough for the keys of an identity provider.
+    Auto,
+    /// The audience is not checked.
+    Any,
+    /// A token must name one of these.
+    OneOf(Vec<String>),
+}
+
+impl Audiences {
+    /// The audiences that the operator has named.
+    #[must_use]
+    pub fn named(&self) -> &[String] {
+        if let Self::OneOf(list) = self { list } else { &[] }
+    }
+}
 
 struct AudienceList;
 
 impl ValueType<Audiences> for AudienceList {
     fn read(&self, found: &RawValue) -> Option<Audiences> {
         let list = match (found, found.text()) {
-            (_, Some("any")) => return Some(Audiences::default()),
+            (_, Some("auto")) => return Some(Audiences::Auto),
+            (_, Some("any")) => return Some(Audiences::Any),
             (RawValue::List(list), _) => list.clone(),
             // An audience may contain a comma, so a list in an environment variable or a flag must be written in
             // brackets.
             (_, Some(text)) => serde_json::from_str(text).unwrap_or_else(|_| vec![text.to_owned()]),
             _ => return None,
         };
-        (!list.is_empty() && list.iter().all(|audience| !audience.is_empty())).then_some(Audiences(list))
+        (!list.is_empty() && list.iter().all(|audience| !audience.is_empty())).then_some(Audiences::OneOf(list))
     }
 
     fn show(&self, value: &Audiences) -> String {
-        match &value.0[..] {
-            [] => OrKeyword("any", AnyString).show(&None),
-            [one] => AnyString.show(one),
-            _ => crate::topics::format_toml_list(value.0.iter().cloned()),
+        match (value, value.named()) {
+            (Audiences::Auto, _) => quote("auto"),
+            (Audiences::Any, _) => quote("any"),
+            (_, [one]) => quote(one),
+            (_, list) => crate::topics::format_toml_list(list.iter().cloned()),
         }
     }
 
     fn expected(&self) -> String {
-        "a string, a non-empty list of strings, or \"any\"".to_owned()
+        "a string, a non-empty list of strings, \"auto\" or \"any\"".to_owned()
     }
 }
 
@@ -209,8 +229,9 @@ section! {
             => protects("the restriction of token algorithms");
         /// Required token issuer (`iss`).
         jwt_issuer: Option<String> = None, OrKeyword("any", AnyString) => protects("the check of the issuer");
-        /// Accepted token audiences. A token must have at least one of them.
-        jwt_audience: Audiences = Audiences::default(), AudienceList => protects("the check of the audience");
+        /// Accepted token audiences. A token must have at least one of them. `"auto"` accepts tokens for `mqtt` and
+        /// tokens without an audience, and is an error with downloaded keys. `"any"` disables the check.
+        jwt_audience: Audiences = Audiences::Auto, AudienceList => protects("the check of the audience");
         /// Claim that is compared with `jwt_audience`.
         jwt_audience_claim: String = "aud".to_owned(), AnyString => protects("a custom audience claim");
         /// Claim that must equal the MQTT client ID. `"none"` disables the check. `"auto"` checks `client_id` if the
@@ -228,9 +249,11 @@ section! {
         /// subscribe permissions. `"auto"` reads `subscribe`, and does not restrict tokens that have no permission
         /// claim.
         jwt_subscribe_claim: String = "auto".to_owned(), AnyString => protects("a custom subscribe claim");
-        /// Claim that contains an ACL in one of EMQX's formats, usually `acl`. A token without this claim grants no
-        /// permissions.
-        jwt_acl_claim: Option<String> = None, OrKeyword("none", AnyString) => protects("the ACL claim");
+        /// Claim that contains an ACL in one of EMQX's formats. A token without this claim grants no permissions.
+        /// `"auto"` reads `acl` unless another setting names a part of it, and does not restrict tokens that have no
+        /// permission claim.
+        jwt_acl_claim: Option<String> = Some("auto".to_owned()), OrKeyword("none", AnyString)
+            => protects("a custom ACL claim");
         /// Claim that exempts the client from the access rules if it is true. EMQX 5 uses `is_superuser`.
         jwt_superuser_claim: Option<String> = None, OrKeyword("none", AnyString);
         /// Claim that contains the client's mount point. A token without this claim is rejected.
@@ -279,12 +302,12 @@ section! {
         /// Broker for which the tables were made. It selects the default queries and the meaning of their columns.
         sql_format: SqlFormat = SqlFormat::Emqx, SQL_FORMAT_KEYWORDS;
         /// Query that returns a client's password hash. Placeholders such as `${username}` become parameters.
-        sql_login_query: Option<String> = None, OrKeyword("default", AnyString);
+        sql_login_query: Option<String> = None, OrKeyword("default", SqlText);
         /// Query that returns a client's permissions. With `"none"`, only the access rules restrict the client. That
         /// is the default for `go-auth`.
-        sql_acl_query: Option<String> = None, OrKeyword("default", AnyString) => protects("a custom ACL query");
+        sql_acl_query: Option<String> = None, OrKeyword("default", SqlText) => protects("a custom ACL query");
         /// Query that returns a positive number or true if the client is a superuser.
-        sql_superuser_query: Option<String> = None, OrKeyword("none", AnyString);
+        sql_superuser_query: Option<String> = None, OrKeyword("none", SqlText);
         /// Encoding of the password column. `"auto"` recognizes the [hash formats](database-logins.md#password-hashes)
         /// by their prefix or length.
         sql_hash: SqlHash = SqlHash::Auto, SQL_HASH_KEYWORDS;
@@ -305,6 +328,9 @@ section! {
         ldap_base_dn: Option<String> = None, OrKeyword("none", AnyString);
         /// Filter that selects a client's entry.
         ldap_filter: String = "(uid=${username})".to_owned(), AnyString => protects("a custom LDAP filter");
+        /// Attribute that contains the user name. `"auto"` is the attribute that `ldap_filter` compares with the name.
+        /// Of several alternatives, it is `uid` or `sAMAccountName`.
+        ldap_name_attribute: Option<String> = None, OrKeyword("auto", AnyString) => protects("a custom name attribute");
         /// Where the directory keeps permissions: in EMQX's attributes of the user, or in groups as for
         /// mosquitto-go-auth. With `"none"`, only the access rules restrict the client.
         ldap_permissions: LdapPermissions = LdapPermissions::Emqx, LDAP_PERMISSIONS_KEYWORDS;
@@ -320,6 +346,9 @@ section! {
         /// group without the attribute has all three.
         ldap_access_attribute: Option<String> = None, OrKeyword("none", AnyString)
             => protects("the access attribute of groups");
+        /// Applies the permissions in the SQL database and the LDAP directory also to clients that log in
+        /// [by another method](database-logins.md#other-login-methods).
+        database_acl_for_all: bool = true, Flag;
         /// Time within which a change in the SQL database or the LDAP directory applies to connected clients. The
         /// broker repeats each connected client's queries about once in this time.
         database_refresh: Duration = MINUTE, DurationRange(SECOND, DAY);
@@ -385,6 +414,11 @@ section! {
         /// Policy for an MQTT 3 client that publishes without permission. `"drop"` acknowledges and discards the
         /// message. `"disconnect"` closes the connection. MQTT 5 clients receive reason code 0x87.
         denied_publish: DeniedPublish = DeniedPublish::Drop, DENIED_PUBLISH_KEYWORDS;
+        /// Lets clients choose their user name while no login method is configured, although `rules` or a mount point
+        /// depends on that name. Otherwise the broker rejects a client that sends a name.
+        unverified_names: bool = false, Flag;
+        /// Mount points that may contain the [mount points of other tenants](topic-features.md#nested-tenants).
+        parent_mount_points: Vec<String> = Vec::new(), MOUNT_POINT_LIST;
     }
 }
 
@@ -405,7 +439,7 @@ section! {
         /// API token with read-only access.
         read_token: Option<Secret> = None, OrKeyword("none", SecretString(16)) => bearer_token();
         /// [Role](accounts.md#roles) of `read_token`. Unlike a viewer, a monitor sees no payloads and no audit log.
-        read_token_role: AdminRole = AdminRole::Viewer, READ_ROLE_KEYWORDS => protects("the limit on admin.read_token");
+        read_token_role: AdminRole = AdminRole::Monitor, READ_ROLE_KEYWORDS;
         /// Serves `/metrics` without a token. Metrics contain no client IDs or topic names.
         open_metrics: bool = true, Flag => protects("the token for metrics");
         /// Enables the web dashboard.
@@ -482,7 +516,7 @@ impl Admin {
         let problem = "single sign-on needs its own audience: set this to the proxy's client ID";
         require(self.sso_audience.is_some(), "admin.sso_audience", problem);
         let is_device_audience =
-            self.sso_audience.as_ref().is_some_and(|audience| auth.jwt_audience.0.contains(audience));
+            self.sso_audience.as_ref().is_some_and(|audience| auth.jwt_audience.named().contains(audience));
         let problem = "this is also in auth.jwt_audience, so the tokens of devices would be accepted: \
              register the dashboard as a separate application";
         require(!is_device_audience, "admin.sso_audience", problem);

@@ -123,7 +123,7 @@ mod tests {
             ("listeners.main.mount_point=a/", "listeners.main.mount_point=b/", 0),
             ("listeners.other.mount_point=a/", "", 0),
             ("access.rules=a", "access.mosquitto_acl=b", 0),
-            ("auth.jwt_audience=a admin.open_metrics=false", "auth.jwt_audience=any", 2),
+            ("auth.jwt_audience=a admin.open_metrics=false", "auth.jwt_audience=auto", 2),
             ("session.max_inflight=5", "", 0),
         ] {
             assert_eq!(load_config(old).config.removed_protections(&load_config(new)).len(), count, "{old}");

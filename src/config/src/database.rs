@@ -1,7 +1,7 @@
 //! The values of the settings for logins from SQL databases and LDAP directories.
 
 use crate::sink_address::{ChannelBinding, SinkAddress, SinkKind};
-use crate::value::{OneOf, RawValue};
+use crate::value::{AnyString, OneOf, RawValue, ValueType};
 
 /// The settings whose values contain placeholders such as `${username}`.
 const TEMPLATE_KEYS: [&str; 8] = [
@@ -28,6 +28,49 @@ pub(crate) fn escape_placeholders(key: &str, found: RawValue) -> RawValue {
         escaped.push(character);
     }
     RawValue::Text(escaped)
+}
+
+/// The value type of an SQL query. Its string literals are masked, because they may contain a key.
+pub(crate) struct SqlText;
+
+impl ValueType<String> for SqlText {
+    const IS_FREE_TEXT: bool = true;
+
+    fn read(&self, found: &RawValue) -> Option<String> {
+        AnyString.read(found)
+    }
+
+    fn show(&self, value: &String) -> String {
+        AnyString.show(&mask_sql_strings(value))
+    }
+
+    fn expected(&self) -> String {
+        AnyString.expected()
+    }
+
+    fn masked_text(&self, value: &String) -> Option<String> {
+        (mask_sql_strings(value) != *value).then(|| value.clone())
+    }
+}
+
+/// Masks MySQL's hexadecimal strings, and everything from the first quote to the last. Pairing the quotes would fail for
+/// an apostrophe in a comment, and for escapes, which differ between servers.
+#[must_use]
+pub fn mask_sql_strings(text: &str) -> String {
+    let mask_digits = |rest: &str| format!("0x***{}", rest.trim_start_matches(|digit: char| digit.is_ascii_hexdigit()));
+    let mut pieces = text.split("0x");
+    let text = &(pieces.next().unwrap_or_default().to_owned() + &pieces.map(mask_digits).collect::<String>());
+    let is_quote = |&(at, character): &(usize, char)| match character {
+        '\'' | '"' => true,
+        // PostgreSQL's `$$` and `$tag$`, but not a placeholder.
+        '$' => !text[at + 1..].starts_with(|next: char| next == '{' || next.is_ascii_digit()),
+        _ => false,
+    };
+    let mut quotes = text.char_indices().filter(is_quote).map(|(at, _)| at);
+    match (quotes.next(), quotes.next_back()) {
+        (Some(first), last) => format!("{}'***'{}", &text[..first], last.map_or("", |last| &text[last + 1..])),
+        (None, _) => text.to_owned(),
+    }
 }
 
 /// The broker for which the tables were made.
@@ -135,6 +178,8 @@ pub struct DatabaseUrl {
     pub kind: DatabaseKind,
     /// The hosts, the credentials and the database.
     pub address: SinkAddress,
+    /// Whether the URL has `sslmode=verify-ca`, which asks not to check the host name.
+    pub verifies_only_ca: bool,
 }
 
 impl DatabaseUrl {
@@ -171,10 +216,12 @@ impl DatabaseUrl {
         let (scheme, rest) = text.split_once("://")?;
         let (_, kind, port) = schemes.iter().find(|(known, ..)| known.eq_ignore_ascii_case(scheme))?;
         let address = SinkAddress::parse_after_scheme(text, (SinkKind::Postgres, *port, true), rest);
+        let verifies_only_ca =
+            rest.split(['?', '&']).rfind(|part| part.starts_with("sslmode=")) == Some("sslmode=verify-ca");
         Some(address.and_then(|address| match (address.channel_binding, &address.options) {
             (ChannelBinding::Require, _) => Err("remove channel_binding=require, which logins do not support".into()),
             (_, Some(_)) if *kind != DatabaseKind::Postgres => Err("remove options, which is for PostgreSQL".into()),
-            _ => Ok(Self { kind: *kind, address }),
+            _ => Ok(Self { kind: *kind, address, verifies_only_ca }),
         }))
     }
 }
@@ -203,6 +250,20 @@ mod tests {
             for result in [DatabaseUrl::parse_sql(text), DatabaseUrl::parse_ldap(text)] {
                 assert!(!result.expect_err(text).contains("canary"));
             }
+        }
+    }
+
+    #[test]
+    fn no_string_of_a_query_is_shown() {
+        for (text, expected) in [
+            ("select h from u where n = ${username} or n = $1", "select h from u where n = ${username} or n = $1"),
+            ("select decrypt(h, 'key') from u", "select decrypt(h, '***') from u"),
+            ("select -- it's\n decrypt(h, 'key') from u", "select -- it'***') from u"),
+            ("select decrypt(h, $k$key$k$), \"key\" from u", "select decrypt(h, '***' from u"),
+            ("select aes_decrypt(h, 0xDEADbeef) from u", "select aes_decrypt(h, 0x***) from u"),
+            ("select decrypt(h, 'key", "select decrypt(h, '***'"),
+        ] {
+            assert_eq!(mask_sql_strings(text), expected);
         }
     }
 

@@ -82,7 +82,9 @@ pub mod internal {
     pub use crate::bridge::{Bridge, BridgeOverflow, ShownSetting};
     pub use crate::cluster::Cluster;
     pub use crate::comparison::SharedValue;
-    pub use crate::database::{DatabaseKind, DatabaseUrl, LdapPermissions, SaltPosition, SqlFormat, SqlHash};
+    pub use crate::database::{
+        DatabaseKind, DatabaseUrl, LdapPermissions, SaltPosition, SqlFormat, SqlHash, mask_sql_strings,
+    };
     pub use crate::layers::BaseLayer;
     pub use crate::limits::Limits;
     pub use crate::listener::Listener;

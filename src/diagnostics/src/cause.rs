@@ -96,7 +96,9 @@ impl Cause {
             Self::NoQuorum => "The node had no quorum. Check that it has recovered: nightjar ctl cluster status.",
             Self::DuplicateClientId => "Give each client a unique client ID.",
             Self::ForeignSession => "Give the client a different client ID, or delete the other user's session.",
-            Self::NotAuthorized => "Allow the topic in the access rules or the client's roles, or fix the client.",
+            Self::NotAuthorized => {
+                "Allow the topic in the access rules, or in the client's roles, token or database rows, or fix the client."
+            }
             Self::Quota => "Reduce the usage, or raise the limit named in this alert.",
             Self::Setting => "Fix the client, or change the setting that it violates.",
             Self::Protocol => "Fix the client, or update its MQTT library.",

@@ -55,6 +55,12 @@ impl Acl {
         lines.iter().map(|line| line.filter.to_string()).collect()
     }
 
+    /// Whether a `pattern` line would allow this client something if its ID had no slash.
+    #[must_use]
+    pub fn skips_patterns_for(&self, client_id: &str) -> bool {
+        client_id.contains('/') && self.pattern_lines.iter().any(|line| line.allow && line.filter.contains("%c"))
+    }
+
     /// Parses `text`, the content of `file`.
     ///
     /// # Errors
@@ -98,6 +104,7 @@ impl Acl {
                     filter: filter.into(),
                     exact: false,
                     is_relative: false,
+                    share_group: None,
                     source,
                 };
                 let list = match (keyword, user) {
@@ -152,7 +159,13 @@ impl Acl {
         let filled = |line: &Entry| {
             Some(Entry { filter: substitute_placeholders(&line.filter, subject)?.into(), ..line.clone() })
         };
-        let patterns = self.pattern_lines.iter().filter(|_| !unsafe_name).filter_map(filled);
+        // A client chooses its ID. With a slash, it could reach below the topics of another client.
+        let stays_in_place = |line: &&Entry| {
+            let leaves = (line.filter.contains("%c") && subject.client_id.contains('/'))
+                || (line.filter.starts_with("%c") && subject.client_id.starts_with('$'));
+            !(line.allow && leaves)
+        };
+        let patterns = self.pattern_lines.iter().filter(|_| !unsafe_name).filter(stays_in_place).filter_map(filled);
         File::Mosquitto(list.iter().cloned().chain(patterns).collect())
     }
 }

@@ -32,6 +32,8 @@ pub enum Request {
 pub(crate) enum Decision<'r> {
     OutsideMountPoint,
     Credentials(&'r Entry),
+    /// The client's permissions in a database allow only what they list, and do not list the request.
+    NotInDatabase,
     /// A dynamic security role, or the default access of dynamic security, has decided. This is also the result if the
     /// roles leave the request undecided and no other source of permissions exists.
     Roles(RoleDecision<'r>),
@@ -50,7 +52,7 @@ impl Decision<'_> {
             Self::Credentials(entry) | Self::File(entry) => entry.allow,
             Self::Roles(decision) => decision.allows() == Some(true),
             Self::Superuser | Self::NoRules | Self::Unchecked => true,
-            Self::OutsideMountPoint | Self::ReservedByMosquitto | Self::NoMatch => false,
+            Self::OutsideMountPoint | Self::NotInDatabase | Self::ReservedByMosquitto | Self::NoMatch => false,
         }
     }
 }
@@ -85,6 +87,13 @@ impl Sources {
             && self.strip_mount_point(name).is_none_or(str::is_empty)
         {
             return Decision::OutsideMountPoint;
+        }
+        for restriction in self.restrictions.iter().filter(|_| request != Request::Unsubscribe) {
+            match restriction.entries.iter().find(|entry| self.entry_applies(entry, request, name)) {
+                Some(deny) if !deny.allow => return Decision::Credentials(deny),
+                None if restriction.is_exclusive => return Decision::NotInDatabase,
+                _ => {}
+            }
         }
         let credentials = self.credential_rules.iter().find(|entry| self.entry_applies(entry, request, name));
         if let Some(deny) = credentials.filter(|entry| !entry.allow) {
@@ -195,7 +204,11 @@ impl Sources {
             Request::Subscribe(_) => overlaps(&entry.filter, text),
             _ => topic::matches(&entry.filter, text),
         };
-        if entry.actions & action == 0 || entry.qos_mask & qos == 0 {
+        let is_other_group = |group: &str| action == bits::SHARE && name.stored().split('/').nth(1) != Some(group);
+        if entry.actions & action == 0
+            || entry.qos_mask & qos == 0
+            || entry.share_group.as_deref().is_some_and(is_other_group)
+        {
             return false;
         }
         let Some(mount_point) = self.mount_point.as_deref().filter(|_| entry.is_relative) else {

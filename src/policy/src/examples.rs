@@ -31,8 +31,9 @@ impl Rights {
     pub fn filters(&self, allow: bool) -> Vec<Arc<str>> {
         let Some(sources) = self.sources() else { return Vec::new() };
         let acls = sources.roles.iter().flat_map(RoleRights::acls).filter(|(_, acl, _)| acl.allow == allow);
-        let entries =
-            sources.credential_rules.iter().chain(sources.file.entries()).filter(|entry| entry.allow == allow);
+        let restricting = sources.restrictions.iter().flat_map(|restriction| &restriction.entries);
+        let entries = restricting.chain(&sources.credential_rules).chain(sources.file.entries());
+        let entries = entries.filter(|entry| entry.allow == allow);
         let mounted = entries.map(|entry| match self.mount_point().filter(|_| entry.is_relative) {
             Some(mount_point) => format!("{mount_point}{}", entry.filter).into(),
             None => Arc::clone(&entry.filter),

@@ -22,9 +22,13 @@ impl Rights {
             Decision::File(entry) if is_mosquitto && entry.allow => "this line allows it".into(),
             Decision::File(_) if is_mosquitto => "this line denies it, and deny lines take precedence".into(),
             Decision::File(entry) | Decision::Credentials(entry) => describe_rule(entry, request, name),
+            Decision::NotInDatabase => "the client's permissions in the database do not list it".into(),
             Decision::Superuser => "the credentials make the client a superuser".into(),
             Decision::NoRules | Decision::Unchecked if request == Request::Unsubscribe => {
                 "access rules do not restrict UNSUBSCRIBE".into()
+            }
+            Decision::NoRules if self.sources().is_some_and(|sources| !sources.restrictions.is_empty()) => {
+                "the database does not deny it, and there are no other rules".into()
             }
             Decision::NoRules => "there are no rules: everything is allowed".into(),
             Decision::Unchecked => {
@@ -33,10 +37,18 @@ impl Rights {
             }
             Decision::ReservedByMosquitto => "a mosquitto ACL file cannot allow publishing under $SYS".into(),
             Decision::NoMatch if is_mosquitto => "no line matches, so access is denied by default".into(),
+            Decision::NoMatch if self.sources().is_some_and(|sources| !sources.credential_rules.is_empty()) => {
+                "no rule matches, not even one from the client's token, login service or database".into()
+            }
             Decision::NoMatch => "no rule matches, so access is denied by default".into(),
         };
         if self.has_roles()
-            && !matches!(decision, Decision::OutsideMountPoint | Decision::Credentials(Entry { allow: false, .. }))
+            && !matches!(
+                decision,
+                Decision::OutsideMountPoint
+                    | Decision::NotInDatabase
+                    | Decision::Credentials(Entry { allow: false, .. })
+            )
         {
             why.insert_str(0, "no role decides this, so the other permissions apply: ");
         }

@@ -4,6 +4,7 @@
 use crate::Subject;
 use crate::pattern::Pattern;
 use crate::rights::{Entry, RuleSource, bits};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Rules that come with a client's credentials. They are checked in order, before the rules file.
@@ -13,6 +14,8 @@ pub struct Grants {
     /// Whether every request that these rules do not allow is denied, regardless of the rules file.
     pub(crate) is_exclusive: bool,
     pub(crate) is_superuser: bool,
+    /// A description of each stored rule that cannot be applied as it is written.
+    notes: Vec<String>,
 }
 
 /// One rule for [`Grants::add`]. The default allows no action.
@@ -36,6 +39,10 @@ pub struct Grant {
     pub literal: bool,
     /// Whether the filter is written without the client's mount point, as in EMQX.
     pub relative: bool,
+    /// Whether `%%` in the filter stands for a percent sign, so that `%%c` is no placeholder.
+    pub has_escapes: bool,
+    /// Whether the filter is compared with the whole filter of a subscription, including `$share/GROUP/`.
+    pub includes_share_prefix: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,6 +53,8 @@ struct ParsedGrant {
     exact: bool,
     is_relative: bool,
     pattern: Pattern,
+    /// The only group in which the rule applies to a shared subscription.
+    share_group: Option<Pattern>,
     /// The row or attribute that contains the rule.
     source: Option<Arc<RuleSource>>,
 }
@@ -74,16 +83,42 @@ impl Grants {
     /// # Errors
     /// If the filter is invalid.
     pub fn add(&mut self, grant: Grant, filter: &str) -> Result<(), String> {
+        if !grant.includes_share_prefix {
+            return self.add_rule(grant, filter, None, u8::MAX);
+        }
+        if !filter.starts_with("$share/") {
+            self.add_rule(grant, filter, None, !bits::SHARE)?;
+        }
+        // These brokers let a wildcard match `$share` too.
+        let shared = match filter.split_once('/').unwrap_or((filter, "")) {
+            ("#", "") | ("$share" | "+", "#") => Some(("+", "#")),
+            ("$share" | "+", rest) => rest.split_once('/').filter(|(_, topics)| !topics.is_empty()),
+            _ => None,
+        };
+        let Some((group, topics)) = shared.filter(|_| grant.subscribe) else { return Ok(()) };
+        let actions = if grant.deny { bits::SHARE } else { bits::SHARE | bits::RECEIVE };
+        self.add_rule(grant, topics, Some(group).filter(|group| *group != "+"), actions)
+    }
+
+    /// Appends a rule for those actions of `grant` that are in the bit set `only`.
+    fn add_rule(&mut self, grant: Grant, filter: &str, share_group: Option<&str>, only: u8) -> Result<(), String> {
         let (allow, exact) = (!grant.deny, grant.literal);
-        let pattern = Pattern::parse(filter)?;
-        let pattern = if exact { pattern.without_placeholders() } else { pattern };
+        let parse = |text| {
+            Pattern::parse(text).map(|pattern| match (exact, grant.has_escapes) {
+                (true, _) => pattern.without_placeholders(),
+                (false, true) => pattern.with_escapes(),
+                (false, false) => pattern,
+            })
+        };
+        let (pattern, share_group) = (parse(filter)?, share_group.map(parse).transpose()?);
         let qos = grant.qos.map_or(bits::ANY_QOS, |levels| (0..3).map(|qos| u8::from(levels[qos]) << qos).sum());
         let publish = if grant.publish { grant.retain.map_or(bits::PUBLISH, bits::publish_bit) } else { 0 };
         let subscribe = if grant.subscribe { bits::SUBSCRIBE & !bits::RECEIVE } else { 0 };
         let receive = if grant.receive.unwrap_or(grant.subscribe) { bits::RECEIVE } else { 0 };
-        let actions = bits::actions_at_qos(publish | subscribe | receive, allow, qos);
+        let actions = bits::actions_at_qos(publish | subscribe | receive, allow, qos) & only;
+        let is_relative = grant.relative;
         let rule =
-            ParsedGrant { allow, actions, qos_mask: qos, exact, is_relative: grant.relative, pattern, source: None };
+            ParsedGrant { allow, actions, qos_mask: qos, exact, is_relative, pattern, share_group, source: None };
         if allow && exact && receive != 0 {
             // The subscription must equal the filter literally, but the topics of its messages only match the filter.
             self.rules.push(ParsedGrant { actions: bits::RECEIVE, exact: false, ..rule.clone() });
@@ -95,6 +130,50 @@ impl Grants {
     /// Denies everything that these rules do not allow, regardless of the rules file.
     pub fn make_exclusive(&mut self) {
         self.is_exclusive = true;
+    }
+
+    /// Records that a stored rule cannot be applied as it is written.
+    pub fn add_note(&mut self, note: String) {
+        self.notes.push(note);
+    }
+
+    /// The texts from [`Self::add_note`].
+    #[must_use]
+    pub fn notes(&self) -> &[String] {
+        &self.notes
+    }
+
+    /// Whether these are the grants of [`Self::superuser`].
+    #[must_use]
+    pub fn is_superuser(&self) -> bool {
+        self.is_superuser
+    }
+
+    /// Whether these grants say nothing about any request.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.rules.is_empty() && self.notes.is_empty() && !self.is_exclusive && !self.is_superuser
+    }
+
+    /// Whether both decide every request alike, wherever their rules are stored. The order of adjacent rules matters
+    /// only between an allow and a deny.
+    #[must_use]
+    pub fn has_same_effect(&self, other: &Self) -> bool {
+        fn runs(grants: &Grants) -> impl Iterator<Item = BTreeSet<impl Ord>> {
+            fn effect(rule: &ParsedGrant) -> impl Ord {
+                (
+                    rule.allow,
+                    rule.actions,
+                    rule.qos_mask,
+                    rule.exact,
+                    rule.is_relative,
+                    &rule.pattern,
+                    &rule.share_group,
+                )
+            }
+            grants.rules.chunk_by(|one, next| one.allow == next.allow).map(|run| run.iter().map(effect).collect())
+        }
+        (self.is_exclusive, self.is_superuser) == (other.is_exclusive, other.is_superuser) && runs(self).eq(runs(other))
     }
 
     /// Names the origin of the rules that were added since the last call, for explanations.
@@ -139,7 +218,18 @@ impl Grants {
             let filter = pattern.for_subject(subject).or_else(|| (!allow).then(|| widest_filter(pattern.text())))?;
             let unnamed = || if allow { Arc::clone(&granted) } else { source("denied by the credentials") };
             let source = rule.source.clone().unwrap_or_else(unnamed);
-            Some(Entry { allow, actions, qos_mask: qos, filter, exact, is_relative, source })
+            let share_group = rule.share_group.as_ref().and_then(|group| group.for_subject(subject));
+            let lacks_group = allow && share_group.is_none() && rule.share_group.is_some();
+            (!lacks_group).then_some(Entry {
+                allow,
+                actions,
+                qos_mask: qos,
+                filter,
+                exact,
+                is_relative,
+                share_group,
+                source,
+            })
         };
         self.rules.iter().filter_map(entry).collect()
     }

@@ -7,11 +7,13 @@ use nightjar_mqtt::topic;
 use std::sync::Arc;
 
 /// A topic filter that may contain `%u` for the user name and `%c` for the client identifier.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Pattern {
     text: Arc<str>,
     /// Whether `text` has placeholders to substitute.
     has_placeholders: bool,
+    /// Whether `%%` stands for a percent sign.
+    has_escapes: bool,
 }
 
 impl Pattern {
@@ -25,7 +27,12 @@ impl Pattern {
             ));
         }
         topic::validate_filter(text).map_err(|error| format!("{text:?} is not a valid topic filter: {error}"))?;
-        Ok(Self { text: text.into(), has_placeholders: text.contains("%u") || text.contains("%c") })
+        Ok(Self { text: text.into(), has_placeholders: text.contains("%u") || text.contains("%c"), has_escapes: false })
+    }
+
+    /// The same text, in which `%%` stands for a percent sign.
+    pub(crate) fn with_escapes(self) -> Self {
+        Self { has_placeholders: self.text.contains('%'), has_escapes: true, ..self }
     }
 
     /// The same text, with `%u` and `%c` as ordinary characters.
@@ -58,9 +65,9 @@ impl Pattern {
             let value = match rest.as_bytes().get(at + 1) {
                 Some(b'u') => subject.user?,
                 Some(b'c') => subject.client_id,
-                _ => {
+                next => {
                     filter.push('%');
-                    rest = &rest[at + 1..];
+                    rest = &rest[at + 1 + usize::from(self.has_escapes && next == Some(&b'%'))..];
                     continue;
                 }
             };
@@ -103,6 +110,12 @@ mod tests {
             let filter = Pattern::parse(pattern).unwrap().for_subject(&subject(user, client));
             assert_eq!(filter.as_deref(), expected, "{pattern} {user:?} {client}");
         }
+    }
+
+    #[test]
+    fn an_escaped_percent_sign_begins_no_placeholder() {
+        let filter = Pattern::parse("caf%%c3/%%%c").unwrap().with_escapes().for_subject(&subject(None, "id"));
+        assert_eq!(filter.as_deref(), Some("caf%c3/%id"));
     }
 
     #[test]

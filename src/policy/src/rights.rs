@@ -2,6 +2,7 @@
 
 use crate::decide::{Decision, Request};
 use crate::name::{Name, STREAM_PREFIX};
+use crate::{Grants, Subject};
 use nightjar_dynsec::{Act, Decision as RoleDecision, RoleRights};
 use nightjar_mqtt::QoS;
 use std::mem::discriminant;
@@ -56,7 +57,17 @@ pub(crate) struct Entry {
     pub(crate) exact: bool,
     /// Whether the filter is written without the client's mount point.
     pub(crate) is_relative: bool,
+    /// The only group in which the entry applies to a shared subscription. `None` for all groups.
+    pub(crate) share_group: Option<Arc<str>>,
     pub(crate) source: Arc<RuleSource>,
+}
+
+/// Rules that can only take access away. They deny a request if the first matching rule is a deny.
+#[derive(Clone, Debug)]
+pub(crate) struct Restriction {
+    pub(crate) entries: Box<[Entry]>,
+    /// Whether they also deny a request that no rule matches.
+    pub(crate) is_exclusive: bool,
 }
 
 /// An action of a client that needs permission.
@@ -114,6 +125,8 @@ pub(crate) struct Sources {
     pub(crate) roles: Box<[RoleRights]>,
     /// The rules from a token, the login service or a database.
     pub(crate) credential_rules: Box<[Entry]>,
+    /// The rules from databases for a client that has its permissions from elsewhere.
+    pub(crate) restrictions: Vec<Restriction>,
     pub(crate) file: File,
     /// Whether the client is a bridge. Its subscriptions come from the configuration, so only its messages are
     /// authorized.
@@ -165,22 +178,21 @@ impl Rights {
         self.0.as_ref().map(Arc::as_ptr) == other.0.as_ref().map(Arc::as_ptr)
     }
 
-    /// Whether both rights consist of the same rules. This quick check does not compare roles, and is false with them.
+    /// Whether both rights consist of the same rules. This quick check is false with roles or restrictions.
     #[doc(hidden)]
     #[must_use]
     pub fn has_same_rules(&self, other: &Self) -> bool {
         fn rules(entries: &[Entry]) -> impl Iterator<Item = impl PartialEq> {
-            entries.iter().map(|e| (e.allow, e.actions, e.qos_mask, &e.filter, e.exact, e.is_relative))
+            entries.iter().map(|e| (e.allow, e.actions, e.qos_mask, &e.filter, e.exact, e.is_relative, &e.share_group))
         }
         let (Some(one), Some(other)) = (self.sources(), other.sources()) else { return self.is_clone_of(other) };
-        one.roles.is_empty()
-            && other.roles.is_empty()
+        [one, other].iter().all(|sources| sources.roles.is_empty() && sources.restrictions.is_empty())
             && (&one.mount_point, discriminant(&one.file)) == (&other.mount_point, discriminant(&other.file))
             && rules(&one.credential_rules).eq(rules(&other.credential_rules))
             && rules(one.file.entries()).eq(rules(other.file.entries()))
     }
 
-    /// Whether nothing but a mount point restricts the client.
+    /// Whether no source of permissions is needed to allow the client's requests.
     #[doc(hidden)]
     #[must_use]
     pub fn has_no_rules(&self) -> bool {
@@ -213,6 +225,14 @@ impl Rights {
     #[must_use]
     pub fn mounted_at(mut self, prefix: Arc<str>) -> Self {
         self.sources_mut().mount_point = Some(prefix);
+        self
+    }
+
+    /// These rights without what `grants` deny. Their allow rules are only exceptions to their own denials.
+    #[must_use]
+    pub fn restricted_by(mut self, grants: &Grants, subject: &Subject<'_>) -> Self {
+        let restriction = Restriction { entries: grants.entries(subject).into(), is_exclusive: grants.is_exclusive };
+        self.sources_mut().restrictions.push(restriction);
         self
     }
 
@@ -305,8 +325,11 @@ impl Rights {
             let manages_user = |roles: &RoleRights| roles.decide(Act::Subscribe, sent) != RoleDecision::Unknown;
             !sources.is_bridge && (matches!(sources.file, File::Absent) || sources.roles.iter().any(manages_user))
         };
-        self.sources().is_some_and(depends_on_roles)
-            && self.granted_qos(&Name::subscribed(sent), QoS::ExactlyOnce).is_none()
+        let is_denied = |rights: &Self| rights.granted_qos(&Name::subscribed(sent), QoS::ExactlyOnce).is_none();
+        self.sources().filter(|sources| depends_on_roles(sources) && is_denied(self)).is_some_and(|sources| {
+            sources.restrictions.is_empty()
+                || is_denied(&Self(Some(Arc::new(Sources { restrictions: Vec::new(), ..sources.clone() }))))
+        })
     }
 
     /// Whether an explicit ACL of a role allows the action, as `$CONTROL` topics require.

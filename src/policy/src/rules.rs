@@ -159,6 +159,7 @@ impl Rules {
                     filter,
                     exact,
                     is_relative: false,
+                    share_group: None,
                     source: Arc::clone(&rule.source),
                 });
             }

@@ -59,14 +59,12 @@ fn patterns_come_last_with_names_inserted() {
 }
 
 #[test]
-fn placeholders_may_appear_anywhere_and_expand_to_several_levels() {
+fn placeholders_may_appear_anywhere_but_only_a_user_name_expands_to_several_levels() {
     let text = "pattern readwrite dev/%c/#\npattern readwrite mix-%c/%%u%x/#\n";
     let bob = rights(text, Some("%c"), "bob");
     assert!(may_write(&bob, "dev/bob/x") && may_write(&bob, "mix-bob/%%c%x/y") && !may_write(&bob, "mix-%c/x"));
-    let site = rights(text, None, "site/7");
-    assert!(
-        may_write(&site, "dev/site/7/y") && !may_write(&site, "dev/site/8") && !may_write(&site, "mix-site/7/%%u%x/y")
-    );
+    assert!(!may_write(&rights(text, None, "site/7"), "dev/site/7/y"));
+    assert!(may_write(&rights(text, Some("site/7"), "c"), "mix-c/%site/7%x/y"));
 }
 
 #[test]

@@ -17,7 +17,7 @@ const ESTIMATED_ROW_BYTES: usize = 512;
 /// does not justify a checkpoint.
 #[must_use]
 pub fn is_housekeeping_record(key: &str) -> bool {
-    key.starts_with("retention/") || key.starts_with("edit/")
+    ["retention/", "edit/", "tenant/", "database-user/"].iter().any(|prefix| key.starts_with(prefix))
 }
 
 /// A value in the key-value table. This is a stored format.

@@ -198,10 +198,16 @@ impl Connect {
     /// Opens a connection over this stream. Returns the reason code of the CONNACK too.
     #[track_caller]
     pub fn open_any_over(&self, stream: Stream) -> (Client, u8) {
+        Self::read_connack(self.send_over(stream))
+    }
+
+    /// Sends the CONNECT over this stream and reads nothing.
+    #[track_caller]
+    pub fn send_over(&self, stream: Stream) -> Client {
         let mut client = Client::over(stream, self.version);
         client.auto_ack = self.auto_ack;
         client.send(&self.encode());
-        Self::read_connack(client)
+        client
     }
 
     #[track_caller]

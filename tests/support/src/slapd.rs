@@ -37,6 +37,11 @@ pub struct Slapd {
 impl Slapd {
     /// Starts a server, with TLS if it gets a certificate.
     pub fn start(certificate: Option<&SignedCertificate>) -> Self {
+        Self::configured(certificate, "")
+    }
+
+    /// Like [`Self::start`], with further lines for the database, which may use the overlay `ppolicy`.
+    pub fn configured(certificate: Option<&SignedCertificate>, lines: &str) -> Self {
         need("slapd", Command::new("slapd").arg("-VV").output().is_ok());
         let (port, tls_port) = (free_port(), certificate.map(|_| free_port()));
         let mut server = Self { directory: tempfile::tempdir().unwrap(), child: None, port, tls_port };
@@ -53,9 +58,9 @@ impl Slapd {
                 &format!("TLSCertificateFile {directory}/server.crt\nTLSCertificateKeyFile {directory}/server.key\n");
         }
         config += &format!(
-            "allow bind_anon_dn\nmodulepath /usr/lib/ldap\nmoduleload back_mdb\ndatabase mdb\nmaxsize 100000000\ndbnosync\n\
+            "allow bind_anon_dn\nmodulepath /usr/lib/ldap\nmoduleload back_mdb\nmoduleload ppolicy\ndatabase mdb\nmaxsize 100000000\ndbnosync\n\
              suffix dc=test\nrootdn cn=admin,dc=test\nrootpw admin\ndirectory {directory}\nindex objectClass,uid eq\n\
-             access to attrs=userPassword by * auth\naccess to * by * read\n"
+             {lines}\naccess to attrs=userPassword by * auth\naccess to * by * read\n"
         );
         fs::write(format!("{directory}/slapd.conf"), config).unwrap();
         server.start_again();

@@ -87,7 +87,7 @@ kinds! {
     Warning "config_drift" "the configurations of the nodes differ";
     Warning "config_not_applied" "an edited configuration file is not in effect";
     Warning "variable_ignored" "an environment variable resembles a setting, but is ignored";
-    Warning "mount_points_nested" "one tenant's mount point contains another's";
+    Warning "mount_points_nested" "a tenant is refused because of a nested mount point";
     Warning "restart_pending" "a changed setting requires a restart";
     Warning "presence_differs" "client presence is enabled on only some nodes";
     Warning "webhook_failing" "a webhook does not receive its notifications";

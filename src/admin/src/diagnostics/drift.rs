@@ -77,8 +77,8 @@ pub(super) fn config_drift_alerts(reports: &ConfigReportsByNode<'_>) -> impl Ite
         alert("variable_ignored", format!("An environment variable has no effect{text}"), next)
     });
     let nested = format_nodes_and_first_problem(reports, |report| report.nested_mount_points.as_ref()).map(|text| {
-        let next = "Assign mount points of which none begins with another. A restart clears this alert.";
-        alert("mount_points_nested", format!("Two mount points are nested{text}"), next)
+        let next = "Assign mount points of which none begins with another.";
+        alert("mount_points_nested", format!("A tenant cannot log in{text}"), next)
     });
     let compared = [failed, config_drift_alert(reports), edited].into_iter().flatten();
     compared.map(|alert| alert.command(DIFF_COMMAND)).chain(stray).chain(nested).map(|alert| alert.link("#/config"))

@@ -75,7 +75,7 @@ pub(crate) async fn authorize(State(state): State<Arc<AdminState>>, mut request:
 pub(crate) fn missing_role_error(caller: &Caller, needed: Role) -> ApiError {
     let Principal { name, role, method } = &caller.principal;
     let text = match *method {
-        "token" if needed == Role::Viewer => "this token has the role monitor: see admin.read_token_role".to_owned(),
+        "token" if needed == Role::Viewer => "this token has the role monitor; to let it read payloads and the audit log, set admin.read_token_role = \"viewer\"".to_owned(),
         "token" => "this token is read-only".to_owned(),
         _ => format!("this request needs the role {}, but {name} has the role {}", needed.name(), role.name()),
     };

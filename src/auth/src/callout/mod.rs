@@ -1,12 +1,14 @@
 //! Asks another service about credentials: an HTTP service, an SQL database or an LDAP directory. All three use the
 //! same timeout, cache, bounded queue and report of outages.
 
+mod database_rules;
 mod emqx;
 mod endpoint;
 mod format;
 mod stored;
 mod vernemq;
 
+pub(crate) use database_rules::DatabaseRules;
 pub use stored::LoginChange;
 pub(crate) use stored::StoredLogin;
 
@@ -23,7 +25,7 @@ use nightjar_config::internal::{self as config, AuthMethod};
 use nightjar_platform::clock::Clock;
 use nightjar_telemetry::{LogThrottle, escape_whole};
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The maximum number of queued requests per thread.
@@ -40,6 +42,8 @@ pub(crate) struct Callout {
     cache_ttl_millis: u64,
     /// The service's most recent verdict for each client, keyed by [`cache_key`].
     verdict_cache: Mutex<RecentMap<Digest, CachedVerdict>>,
+    /// The passwords of the connected clients that only a bind can check, by user and password.
+    hidden_passwords: Mutex<RecentMap<Digest, Weak<stored::HiddenPassword>>>,
     /// When and why the last request has failed.
     failure: Mutex<Option<(Tick, String)>>,
     failure_log: LogThrottle,
@@ -86,6 +90,7 @@ impl Callout {
             clock: clock.clone(),
             cache_ttl_millis: millis(cache_ttl),
             verdict_cache: Mutex::new(RecentMap::new(settings.http_cache_size)),
+            hidden_passwords: Mutex::new(RecentMap::new(settings.http_cache_size)),
             failure: Mutex::default(),
             failure_log: LogThrottle::new(Duration::from_secs(60)),
         }))

@@ -1,10 +1,11 @@
-//! Converts the permissions of EMQX, VerneMQ and mosquitto-go-auth. A restriction that cannot be enforced is an error.
+//! Converts the permissions of EMQX, VerneMQ and mosquitto-go-auth. A rule that cannot be applied never widens access.
 
 use super::placeholders::Client;
-use crate::permissions::add_rule;
+use crate::permissions::{add_rule, parse_string_list};
 use ipnet::IpNet;
+use nightjar_config::internal::AuthMethod;
 use nightjar_policy::{Grant, Grants};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use std::net::IpAddr;
 
 /// The fields that describe a rule of EMQX.
@@ -24,7 +25,7 @@ pub(super) struct Permissions<'a> {
     pub(super) grants: Grants,
     pub(super) max_payload_bytes: Option<u64>,
     method: &'static str,
-    client: &'a Client,
+    pub(super) client: &'a Client,
 }
 
 impl<'a> Permissions<'a> {
@@ -39,33 +40,76 @@ impl<'a> Permissions<'a> {
         Ok(())
     }
 
-    /// Adds one rule of EMQX. As in EMQX, unknown fields such as `username` and `ipaddress` are ignored, because the
-    /// query has already compared them.
+    /// Adds one rule of EMQX. An allow rule that cannot be applied is ignored, and any other such rule denies all that
+    /// it might mean.
     pub(super) fn add_emqx_rule(&mut self, place: &str, mut rule: Map<String, Value>) -> Result<(), String> {
         rule.retain(|_, value| !value.is_null());
-        let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let show = |name: &&str| {
-            let value = text(rule.get(*name)?);
+            let value = as_text(rule.get(*name)?);
             Some(if matches!(*name, "qos" | "retain") { format!("{name}={value}") } else { value })
         };
-        let shown: Vec<_> = EMQX_RULE_FIELDS.iter().filter_map(show).collect();
-        self.add_from(format!("{place} ({})", shown.join(" ")), |this| {
-            if let Some(field) = EMQX_UNSUPPORTED_FIELDS.iter().find(|field| rule.contains_key(**field)) {
-                return Err(format!("the condition {field} is not supported"));
-            }
-            if rule.contains_key("listener") {
-                return Err("the condition listener is not supported: compare it with ${listener} in the query".into());
-            }
-            if let Some(network) = rule.get("ipaddr").map(text) {
-                let network = network.parse::<IpNet>().or_else(|_| network.parse::<IpAddr>().map(IpNet::from));
-                let network = network.map_err(|_| "expected ipaddr to be an IP address or a network")?;
-                if !this.client.address.is_some_and(|address| network.contains(&address.to_canonical())) {
-                    return Ok(());
-                }
-            }
-            rule.retain(|name, _| EMQX_RULE_FIELDS.contains(&name.as_str()));
-            add_rule(&mut this.grants, &Value::Object(rule))
+        let place = format!("{place} ({})", EMQX_RULE_FIELDS.iter().filter_map(show).collect::<Vec<_>>().join(" "));
+        self.add_from(place.clone(), |this| {
+            let filters = rule.get("topic").or(rule.get("topics")).and_then(|topics| parse_string_list(topics).ok());
+            let Some(filters) = filters else { return this.replace_emqx_rule(&place, &rule, "#", "expected a topic") };
+            // EMQX accepts an empty filter, which matches nothing.
+            filters.into_iter().filter(|filter| !filter.is_empty()).try_for_each(|filter| {
+                let filter = this.with_common_name(filter);
+                let added = this.add_emqx_filter(&rule, &filter);
+                added.or_else(|cause| this.replace_emqx_rule(&place, &rule, &filter, &cause))
+            })
         })
+    }
+
+    /// Fills in `${cert_common_name}`, if the client has a name that fits into one level.
+    fn with_common_name(&self, filter: &str) -> String {
+        let name = self.client.certificate_common_name.as_deref().filter(|name| !name.contains(['/', '+', '#', '$']));
+        let name = name.filter(|_| !filter.starts_with("eq "));
+        name.map_or_else(|| filter.to_owned(), |name| filter.replace("${cert_common_name}", name))
+    }
+
+    /// As in EMQX, unknown fields such as `username` are ignored, because the query has already compared them.
+    fn add_emqx_filter(&mut self, rule: &Map<String, Value>, filter: &str) -> Result<(), String> {
+        if let Some(field) = EMQX_UNSUPPORTED_FIELDS.iter().find(|field| rule.contains_key(**field)) {
+            return Err(format!("the condition {field} is not supported"));
+        }
+        if rule.contains_key("listener") {
+            return Err("the condition listener is not supported: compare it with ${listener} in the query".into());
+        }
+        if let Some(network) = rule.get("ipaddr").map(as_text)
+            && !self.is_in_network(&network).ok_or("expected ipaddr to be an IP address or a network")?
+        {
+            return Ok(());
+        }
+        let mut rule = rule.clone();
+        rule.retain(|name, _| name != "topics" && EMQX_RULE_FIELDS.contains(&name.as_str()));
+        rule.insert("topic".to_owned(), filter.into());
+        add_rule(&mut self.grants, &Value::Object(rule))
+    }
+
+    /// Whether the client's address is in a network. Returns `None` for text that is neither an address nor a network.
+    pub(super) fn is_in_network(&self, text: &str) -> Option<bool> {
+        let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok()?;
+        Some(self.client.address.is_some_and(|address| network.contains(&address.to_canonical())))
+    }
+
+    fn replace_emqx_rule(
+        &mut self,
+        place: &str,
+        rule: &Map<String, Value>,
+        filter: &str,
+        cause: &str,
+    ) -> Result<(), String> {
+        if rule.get("permission").is_some_and(|permission| as_text(permission).eq_ignore_ascii_case("allow")) {
+            self.grants.add_note(format!("{place} is ignored: {cause}"));
+            return Ok(());
+        }
+        let action = rule.get("action").and_then(Value::as_str);
+        let action =
+            action.filter(|action| matches!(*action, "publish" | "pub" | "subscribe" | "sub")).unwrap_or("all");
+        let topic = widest_reading(filter);
+        self.grants.add_note(format!("{place} is read as deny {action} {topic}: {cause}"));
+        add_rule(&mut self.grants, &json!({"permission": "deny", "action": action, "topic": topic}))
     }
 
     /// Adds VerneMQ's column `publish_acl` or `subscribe_acl`.
@@ -82,8 +126,13 @@ impl<'a> Permissions<'a> {
                 (grant.publish, grant.relative) = (column == "publish_acl", true);
                 grant.subscribe = !grant.publish;
                 entry.iter().try_for_each(|(name, value)| this.apply_vernemq_field(&mut grant, name, value))?;
-                let levels = without_share(pattern.ok_or("expected a pattern")?).split('/');
-                let levels = levels.map(|level| if level == "%m" { &*this.client.mount_point } else { level });
+                (grant.includes_share_prefix, grant.has_escapes) = (true, true);
+                // In VerneMQ, a placeholder is a whole level.
+                let levels = pattern.ok_or("expected a pattern")?.split('/').map(|level| match level {
+                    "%u" | "%c" => level.to_owned(),
+                    "%m" => this.client.mount_point.replace('%', "%%"),
+                    _ => level.replace('%', "%%"),
+                });
                 this.grants.add(grant, &levels.collect::<Vec<_>>().join("/"))
             })?;
         }
@@ -112,11 +161,9 @@ impl<'a> Permissions<'a> {
         self.add_from(format!("{place} (allow {} {filter})", actions.join(", ")), |this| {
             let mut grant = Grant::default();
             (grant.receive, grant.publish, grant.subscribe) = (Some(access & 1 != 0), access & 2 != 0, access & 4 != 0);
-            // Only SUBSCRIBE carries the prefix of a shared subscription.
-            if without_share(filter) != filter {
-                (grant.receive, grant.publish) = (Some(false), false);
-            }
-            this.grants.add(grant, without_share(filter))?;
+            // Only the SQL backends of go-auth have placeholders.
+            (grant.includes_share_prefix, grant.has_escapes) = (true, this.method == AuthMethod::Ldap.name());
+            this.grants.add(grant, &if grant.has_escapes { filter.replace('%', "%%") } else { filter.to_owned() })?;
             // In go-auth, `#` also matches the broker's statistics.
             grant.publish = false;
             if filter == "#" { this.grants.add(grant, "$SYS/#") } else { Ok(()) }
@@ -124,7 +171,24 @@ impl<'a> Permissions<'a> {
     }
 }
 
-/// Removes the prefix of a shared subscription, because rules apply to the filter after it.
-fn without_share(filter: &str) -> &str {
-    filter.strip_prefix("$share/").and_then(|rest| rest.split_once('/')).map_or(filter, |(_, topics)| topics)
+fn as_text(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+/// `filter`, with `#` in place of everything from its first level that is invalid or has an unknown placeholder.
+fn widest_reading(filter: &str) -> String {
+    let is_usable = |level: &&str| {
+        let text = level.replace("${username}", "").replace("${clientid}", "");
+        *level == "+" || !(text.contains(['+', '#', '\0']) || text.contains("${"))
+    };
+    let levels: Vec<_> = filter.trim_prefix("eq ").split('/').collect();
+    let usable = levels.iter().copied().take_while(is_usable).count();
+    if usable == levels.len() { levels.join("/") } else { [&levels[..usable], &["#"]].concat().join("/") }
+}
+
+#[cfg(test)]
+#[test]
+fn a_filter_is_widened_from_its_first_unusable_level() {
+    let filters = ["a/+/${username}", "a/${zone}/b", "a/#/b", "a#", "eq a/#"];
+    assert_eq!(filters.map(widest_reading), ["a/+/${username}", "a/#", "a/#", "#", "a/#"]);
 }

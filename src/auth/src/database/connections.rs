@@ -3,7 +3,7 @@
 //! Lookups run on the callout's threads, and each uses one connection. The number of threads therefore bounds the
 //! number of connections. A connection has its own runtime, so that a driver never delays an event loop.
 
-use super::{Account, Client, Database};
+use super::{Account, Client, Database, FoundPermissions};
 use crate::FileError;
 use nightjar_base::Tick;
 use nightjar_config::internal::{self as config, DatabaseUrl};
@@ -21,8 +21,12 @@ use tokio::runtime::{Builder, Runtime};
 /// For how long lookups fail at once after a connection has failed. The pause empties the queue of waiting logins, and
 /// spares a server that is starting.
 const PAUSE_AFTER_FAILURE_MS: u64 = 500;
-/// A connection that was idle for longer is not used again, because a firewall may have dropped it silently.
+/// A connection that was idle for longer is closed.
 const MAX_IDLE_MS: u64 = 120_000;
+/// A connection that was idle for longer is tested first, because a firewall may have dropped it silently.
+const MAX_UNTESTED_IDLE_MS: u64 = 100;
+/// The test may take this fraction of the timeout.
+const TEST_TIMEOUT_DIVISOR: u32 = 5;
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a lookup has failed.
@@ -31,6 +35,17 @@ pub(super) enum Failure {
     Connection(String),
     /// The server has rejected a query, or the result has the wrong form.
     Query(String),
+    /// The server has rejected a query, because one of the client's values does not fit its column.
+    Value(String),
+    /// The server has rejected a query, because a column is missing or cannot be read.
+    Column(String),
+}
+
+impl Failure {
+    pub(super) fn text_mut(&mut self) -> &mut String {
+        let (Self::Connection(why) | Self::Query(why) | Self::Value(why) | Self::Column(why)) = self;
+        why
+    }
 }
 
 /// The protocol and the queries of a database.
@@ -47,8 +62,21 @@ pub(super) trait Source: Send + Sync {
         password: Option<&[u8]>,
     ) -> Result<Vec<Account>, Failure>;
 
+    /// See [`Database::permissions`].
+    async fn permissions(
+        &self,
+        connection: &mut Self::Connection,
+        client: &Client,
+    ) -> Result<FoundPermissions, Failure>;
+
+    /// Whether the server still answers on this connection.
+    async fn is_alive(&self, connection: &mut Self::Connection) -> bool;
+
     /// Stops a query that has timed out, if closing the connection does not.
-    async fn cancel(&self, _: &Self::Connection) {}
+    async fn cancel(&self, _: &mut Self::Connection) {}
+
+    /// See [`Database::has_permissions`].
+    fn has_permissions(&self) -> bool;
 
     /// See [`Database::needs_password`].
     fn needs_password(&self) -> bool {
@@ -108,17 +136,17 @@ impl<S: Source> Connections<S> {
     }
 
     /// Runs a lookup, and keeps the connection unless it has failed. Returns `None` after a timeout.
-    fn run(
+    fn run<T>(
         &self,
         mut open: OpenConnection<S::Connection>,
-        client: &Client,
-        password: Option<&[u8]>,
-    ) -> Option<Result<Vec<Account>, Failure>> {
-        let lookup = self.source.look_up(&mut open.connection, client, password);
-        let result = open.runtime.block_on(task::timeout(self.timeout, lookup)).ok();
+        lookup: &impl AsyncFn(&mut S::Connection) -> Result<T, Failure>,
+    ) -> Option<Result<T, Failure>> {
+        let result = open.runtime.block_on(task::timeout(self.timeout, lookup(&mut open.connection))).ok();
         match result {
             // If the cancellation fails too, the server is unreachable.
-            None => drop(open.runtime.block_on(task::timeout(CANCEL_TIMEOUT, self.source.cancel(&open.connection)))),
+            None => {
+                drop(open.runtime.block_on(task::timeout(CANCEL_TIMEOUT, self.source.cancel(&mut open.connection))))
+            }
             Some(Err(Failure::Connection(_))) => {}
             Some(_) => self.idle.lock().push(OpenConnection { last_used: self.clock.tick(), ..open }),
         }
@@ -126,9 +154,21 @@ impl<S: Source> Connections<S> {
     }
 
     fn take_idle(&self) -> Option<OpenConnection<S::Connection>> {
-        let (mut idle, now) = (self.idle.lock(), self.clock.tick());
-        idle.retain(|open| now.since(open.last_used) < MAX_IDLE_MS);
-        idle.pop()
+        let now = self.clock.tick();
+        let mut open = {
+            let mut idle = self.idle.lock();
+            idle.retain(|open| now.since(open.last_used) < MAX_IDLE_MS);
+            idle.pop()?
+        };
+        let is_alive = now.since(open.last_used) < MAX_UNTESTED_IDLE_MS || {
+            let test = self.source.is_alive(&mut open.connection);
+            open.runtime.block_on(task::timeout(self.timeout / TEST_TIMEOUT_DIVISOR, test)).unwrap_or(false)
+        };
+        if !is_alive {
+            // The others have been idle for even longer.
+            self.idle.lock().clear();
+        }
+        is_alive.then_some(open)
     }
 
     /// Starts the pause, and closes the idle connections, which have probably failed too.
@@ -137,26 +177,37 @@ impl<S: Source> Connections<S> {
         self.idle.lock().clear();
         why
     }
-}
 
-impl<S: Source> Database for Connections<S> {
-    fn look_up(&self, client: &Client, password: Option<&[u8]>) -> Result<Vec<Account>, String> {
+    fn ask<T>(&self, lookup: impl AsyncFn(&mut S::Connection) -> Result<T, Failure>) -> Result<T, String> {
         let is_recent = |(at, _): &(Tick, String)| self.clock.tick().since(*at) < PAUSE_AFTER_FAILURE_MS;
         if let Some((_, why)) = self.last_failure.lock().clone().filter(is_recent) {
             return Err(why);
         }
-        let result = match self.take_idle().map(|open| self.run(open, client, password)) {
-            // The server may have closed an idle connection.
-            None | Some(Some(Err(Failure::Connection(_)))) => {
-                self.run(self.open().map_err(|why| self.record_failure(why))?, client, password)
+        let result = match self.take_idle().map(|open| self.run(open, &lookup)) {
+            // Only the failure of a new connection shows that the server has failed.
+            None | Some(None | Some(Err(Failure::Connection(_)))) => {
+                self.run(self.open().map_err(|why| self.record_failure(why))?, &lookup)
             }
             Some(result) => result,
         };
         match result {
-            Some(Ok(accounts)) => Ok(accounts),
-            Some(Err(Failure::Query(why) | Failure::Connection(why))) => Err(why),
+            Some(result) => result.map_err(|mut failure| std::mem::take(failure.text_mut())),
             None => Err(self.record_failure("the query has timed out (auth.http_timeout)".to_owned())),
         }
+    }
+}
+
+impl<S: Source> Database for Connections<S> {
+    fn look_up(&self, client: &Client, password: Option<&[u8]>) -> Result<Vec<Account>, String> {
+        self.ask(async |connection| self.source.look_up(connection, client, password).await)
+    }
+
+    fn permissions(&self, client: &Client) -> Result<FoundPermissions, String> {
+        self.ask(async |connection| self.source.permissions(connection, client).await)
+    }
+
+    fn has_permissions(&self) -> bool {
+        self.source.has_permissions()
     }
 
     fn needs_password(&self) -> bool {

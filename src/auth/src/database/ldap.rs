@@ -6,7 +6,7 @@ use super::ldap_template::Template;
 use super::password::PasswordCheck;
 use super::placeholders::{Client, Placeholder};
 use super::sql::NO_TLS_ERROR;
-use super::{Account, MAX_ROWS};
+use super::{Account, FoundPermissions, MAX_ROWS, RowId};
 use crate::permissions::is_superuser;
 use crate::{FileError, Identity, fingerprint};
 use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapError, LdapResult, Scope, SearchEntry, SearchOptions};
@@ -24,12 +24,19 @@ const CA_KEY: &str = "auth.ldap_ca";
 const PASSWORD_ATTRIBUTES: [&str; 3] = ["userPassword", "pwdChangedTime", "pwdLastSet"];
 /// The attributes that change with any part of an entry.
 const VERSION_ATTRIBUTES: [&str; 2] = ["entryCSN", "modifyTimestamp"];
+/// The attributes that identify an entry in OpenLDAP, Active Directory and 389 Directory Server.
+const ID_ATTRIBUTES: [&str; 3] = ["entryUUID", "objectGUID", "nsUniqueId"];
+/// The attributes in which OpenLDAP's password policy records wrong passwords.
+const FAILURE_ATTRIBUTES: [&str; 2] = ["pwdFailureTime", "pwdAccountLockedTime"];
 /// The attributes that disable an account in EMQX's schema, Active Directory, 389 Directory Server and OpenLDAP.
 const STATE_ATTRIBUTES: [&str; 4] = ["isEnabled", "userAccountControl", "nsAccountLock", "pwdAccountLockedTime"];
 /// EMQX's attributes with allowed filters, in the order in which EMQX checks them.
 const EMQX_FILTER_ATTRIBUTES: [(&str, &str); 3] =
     [("mqttPubSubTopic", "all"), ("mqttPublishTopic", "publish"), ("mqttSubscriptionTopic", "subscribe")];
 const EMQX_OTHER_ATTRIBUTES: [&str; 3] = ["mqttAclRule", "isSuperuser", "clientIdOverride"];
+
+/// Asks for no attributes (RFC 4511 section 4.5.1.8).
+const NO_ATTRIBUTES: &str = "1.1";
 
 // Result codes of RFC 4511.
 const SUCCESS: u32 = 0;
@@ -57,7 +64,7 @@ pub(super) struct Directory {
     tls: Option<Arc<ClientConfig>>,
     account: Option<(String, Secret)>,
     users: Search,
-    /// The attribute that the search compares with the client's name.
+    /// The attribute with the client's name.
     name_attribute: String,
     /// The attribute that the search compares with the client ID.
     client_id_attribute: Option<String>,
@@ -103,14 +110,36 @@ impl Entry {
             || self.value(locked_at) == Some(LOCKED_BY_ADMINISTRATOR)
     }
 
-    /// Changes with the password. If the server hides that, it changes with the entry.
-    fn fingerprint(&self, name: &str) -> u64 {
-        let values = |attributes: &[&str]| attributes.iter().flat_map(|one| self.values(one)).collect::<Vec<_>>();
-        let known = Some(values(&PASSWORD_ATTRIBUTES)).filter(|values| !values.is_empty());
-        let values = known.unwrap_or_else(|| values(&VERSION_ATTRIBUTES));
-        let parts: Vec<_> =
-            values.into_iter().map(String::as_bytes).chain([name.as_bytes(), self.0.dn.as_bytes()]).collect();
-        fingerprint(&parts)
+    /// The values of the first of `attributes` that the entry has, whether or not they are text.
+    fn first_present(&self, attributes: &[&str]) -> Option<Vec<&[u8]>> {
+        attributes.iter().find_map(|attribute| {
+            let binary = self.0.bin_attrs.iter().filter(|(name, _)| name.eq_ignore_ascii_case(attribute));
+            let binary = binary.flat_map(|(_, values)| values).map(Vec::as_slice);
+            let values: Vec<_> = self.values(attribute).iter().map(String::as_bytes).chain(binary).collect();
+            (!values.is_empty()).then_some(values)
+        })
+    }
+
+    fn to_account(
+        &self,
+        name: &str,
+        password: PasswordCheck,
+        identity: Result<Identity, String>,
+        is_per_client: bool,
+    ) -> Account {
+        let secret = self.first_present(&PASSWORD_ATTRIBUTES);
+        let hash = self.first_present(&PASSWORD_ATTRIBUTES[..1]);
+        let version = || fingerprint(&self.first_present(&VERSION_ATTRIBUTES).unwrap_or_default());
+        Account {
+            row: self.first_present(&ID_ATTRIBUTES).map(|id| RowId::new(id[0], hash.as_deref(), is_per_client)),
+            version: secret.is_none().then(version),
+            counts_failures: self.first_present(&FAILURE_ATTRIBUTES).is_some(),
+            ..Account::new(
+                fingerprint(&[secret.unwrap_or_default(), vec![name.as_bytes()]].concat()),
+                password,
+                identity,
+            )
+        }
     }
 }
 
@@ -133,11 +162,11 @@ impl Directory {
         let base =
             ("auth.ldap_base_dn", required("auth.ldap_base_dn", settings.ldap_base_dn.as_ref(), "ldap_url is set")?);
         let users = search(base, ("auth.ldap_filter", &settings.ldap_filter))?;
-        let attribute = |wanted| users.filter.attribute_for(wanted).or_else(|| users.base.attribute_for(wanted));
-        let name_attribute = Placeholder::NAMING.into_iter().find_map(attribute).ok_or_else(|| FileError {
-            key: "auth.ldap_filter",
-            text: "expected an attribute that is compared with the client's name, as in (uid=${username})".to_owned(),
-        })?;
+        if !users.base.has_placeholders() && !users.filter.has_placeholders() {
+            let text = "expected a placeholder that identifies the client, as in (uid=${username})".to_owned();
+            return Err(FileError { key: "auth.ldap_filter", text });
+        }
+        let name_attribute = settings.ldap_name_attribute.clone().map_or_else(|| users.name_attribute(), Ok)?;
         let groups = (settings.ldap_permissions == LdapPermissions::GoAuth).then(|| {
             let why = "ldap_permissions is \"go-auth\"";
             let base = ("auth.ldap_group_dn", required("auth.ldap_group_dn", settings.ldap_group_dn.as_ref(), why)?);
@@ -148,12 +177,13 @@ impl Directory {
                 access_attribute: settings.ldap_access_attribute.clone(),
             })
         });
+        let client_id_attribute = users.attributes_for(Placeholder::ClientId).next();
         let superusers = settings.ldap_superuser_filter.as_deref();
         Ok(Self {
             is_ldaps: url.kind == DatabaseKind::Ldaps,
             tls: url.address.tls.then(|| tls_config(CA_KEY, settings.ldap_ca.as_deref(), None)).transpose()?,
             account: settings.ldap_bind_dn.clone().zip(settings.ldap_password.clone()),
-            client_id_attribute: attribute(Placeholder::ClientId),
+            client_id_attribute,
             name_attribute,
             has_emqx_attributes: settings.ldap_permissions == LdapPermissions::Emqx,
             superusers: superusers.map(|filter| search(base, ("auth.ldap_superuser_filter", filter))).transpose()?,
@@ -195,37 +225,70 @@ impl Directory {
         }
     }
 
-    /// An identity with the client's permissions. The inner error is a mistake in the client's own entries.
-    async fn permissions(
+    /// The client's entry, if it has one. The inner error says why the entry cannot be used.
+    async fn find_entry(&self, ldap: &mut Ldap, client: &Client) -> Result<Result<Option<Entry>, String>, Failure> {
+        let mut attributes =
+            [&PASSWORD_ATTRIBUTES[..], &VERSION_ATTRIBUTES, &ID_ATTRIBUTES, &FAILURE_ATTRIBUTES, &STATE_ATTRIBUTES]
+                .concat();
+        attributes.extend(self.client_id_attribute.iter().chain([&self.name_attribute]).map(String::as_str));
+        if self.has_emqx_attributes {
+            attributes.extend(EMQX_FILTER_ATTRIBUTES.map(|(name, _)| name).into_iter().chain(EMQX_OTHER_ATTRIBUTES));
+        }
+        let mut entries = self.users.run(ldap, client, attributes, 2).await?;
+        Ok(match &entries[..] {
+            [entry] if entry.is_disabled() => Err("the entry is disabled".to_owned()),
+            [] | [_] => Ok(entries.pop()),
+            _ => Err("auth.ldap_filter matches more than one entry".to_owned()),
+        })
+    }
+
+    async fn is_superuser(&self, ldap: &mut Ldap, client: &Client) -> Result<bool, Failure> {
+        let Some(search) = &self.superusers else { return Ok(false) };
+        Ok(search.run(ldap, client, vec![NO_ATTRIBUTES], 2).await?.len() == 1)
+    }
+
+    /// The permissions in the client's groups or in its entry.
+    async fn rules(
         &self,
         ldap: &mut Ldap,
-        entry: &Entry,
+        entry: Option<&Entry>,
         client: &Client,
-    ) -> Result<Result<Identity, String>, Failure> {
-        let mut is_superuser = self.has_emqx_attributes && entry.flag("isSuperuser") == Some(true);
-        if let Some(search) = self.superusers.as_ref().filter(|_| !is_superuser) {
-            is_superuser = search.run(ldap, client, vec!["1.1"], 2).await?.len() == 1;
-        }
+    ) -> Result<FoundPermissions, Failure> {
         let mut permissions = Permissions::new(AuthMethod::Ldap.name(), client);
-        let added = match &self.groups {
-            _ if is_superuser => Ok(Some(Grants::superuser())),
-            Some(groups) => {
+        let added = match (&self.groups, entry) {
+            (Some(groups), _) => {
                 let attributes = groups.access_attribute.iter().chain([&groups.topic_attribute]).map(String::as_str);
                 let mut found = groups.search.run(ldap, client, attributes.collect(), MAX_ROWS).await?;
                 found.sort_by(|one, other| one.0.dn.cmp(&other.0.dn));
-                let added = found.iter().try_for_each(|group| groups.add_group(&mut permissions, group));
-                added.map(|()| Some(permissions.grants))
+                found.iter().try_for_each(|group| groups.add_group(&mut permissions, group))
             }
-            None if self.has_emqx_attributes => {
-                add_emqx_entry(&mut permissions, entry).map(|()| Some(permissions.grants))
-            }
-            None => Ok(None),
+            (None, Some(entry)) if self.has_emqx_attributes => add_emqx_entry(&mut permissions, entry),
+            (None, _) => return Ok(Ok(None)),
         };
-        Ok(added.map(|grants| Identity { grants: grants.map(Arc::new), ..Identity::default() }))
+        Ok(added.map(|()| Some(permissions.grants)))
     }
 }
 
 impl Search {
+    fn attributes_for(&self, wanted: Placeholder) -> impl Iterator<Item = String> {
+        self.filter.attributes_for(wanted).chain(self.base.attributes_for(wanted))
+    }
+
+    /// The attribute with the user name. Of several alternatives, one may be an attribute that users can edit.
+    fn name_attribute(&self) -> Result<String, FileError> {
+        let mut compared: Vec<_> = Placeholder::NAMING.into_iter().flat_map(|name| self.attributes_for(name)).collect();
+        compared.dedup();
+        if compared.len() > 1 && self.filter.has_alternatives() {
+            compared.retain(|name| ["uid", "sAMAccountName"].iter().any(|login| login.eq_ignore_ascii_case(name)));
+        }
+        compared.into_iter().next().ok_or_else(|| FileError {
+            key: "auth.ldap_filter",
+            text: "expected one attribute that is compared with the client's name, as in (uid=${username}); otherwise \
+                   name it in auth.ldap_name_attribute"
+                .to_owned(),
+        })
+    }
+
     /// Returns up to `limit` entries.
     async fn run(
         &self,
@@ -308,18 +371,11 @@ impl Source for Directory {
         client: &Client,
         password: Option<&[u8]>,
     ) -> Result<Vec<Account>, Failure> {
-        let mut attributes = [&PASSWORD_ATTRIBUTES[..], &VERSION_ATTRIBUTES, &STATE_ATTRIBUTES].concat();
-        attributes.extend(self.client_id_attribute.iter().chain([&self.name_attribute]).map(String::as_str));
-        if self.has_emqx_attributes {
-            attributes.extend(EMQX_FILTER_ATTRIBUTES.map(|(name, _)| name).into_iter().chain(EMQX_OTHER_ATTRIBUTES));
-        }
         let unusable = |why: &str| Ok(vec![Account::unusable(why)]);
-        let entries = self.users.run(&mut connection.searches, client, attributes, 2).await?;
-        let entry = match &entries[..] {
-            [] => return Ok(Vec::new()),
-            [entry] if entry.is_disabled() => return unusable("the entry is disabled"),
-            [entry] => entry,
-            _ => return unusable("auth.ldap_filter matches more than one entry"),
+        let entry = match self.find_entry(&mut connection.searches, client).await? {
+            Ok(Some(entry)) => entry,
+            Ok(None) => return Ok(Vec::new()),
+            Err(why) => return unusable(&why),
         };
         // An entry with several names always gets the same one, so that a ban on the user holds.
         let Some(name) = entry.value(&self.name_attribute) else {
@@ -330,13 +386,48 @@ impl Source for Directory {
             return unusable("the client ID is not spelled exactly as in the entry");
         }
         let password = self.bind(connection, &entry.0.dn, password.unwrap_or_default()).await?;
-        let mut identity = self.permissions(&mut connection.searches, entry, &client.named(name)).await?;
+        let (ldap, assigned_id) = (&mut connection.searches, entry.value("clientIdOverride"));
+        let client = &client.named(name).with_id(assigned_id);
+        let has_flag = self.has_emqx_attributes && entry.flag("isSuperuser") == Some(true);
+        let grants = match has_flag || self.is_superuser(ldap, client).await? {
+            true => Ok(Some(Grants::superuser())),
+            false => self.rules(ldap, Some(&entry), client).await?,
+        };
+        let mut identity = grants.map(|grants| Identity { grants: grants.map(Arc::new), ..Identity::default() });
         if let Ok(identity) = &mut identity {
             identity.user = Some(name.into());
-            if let Some(client_id) = entry.value("clientIdOverride") {
+            if let Some(client_id) = assigned_id {
                 identity.assignment_mut().client_id = Some(client_id.into());
             }
         }
-        Ok(vec![Account { fingerprint: entry.fingerprint(name), password, identity }])
+        Ok(vec![entry.to_account(name, password, identity, self.client_id_attribute.is_some())])
+    }
+
+    /// go-auth allows nothing without a group. EMQX leaves a client without rules to its other sources.
+    async fn permissions(&self, connection: &mut Connection, client: &Client) -> Result<FoundPermissions, Failure> {
+        let ldap = &mut connection.searches;
+        let entry = match self.find_entry(ldap, client).await? {
+            Ok(entry) => entry,
+            Err(why) => return Ok(Err(why)),
+        };
+        if self.groups.is_some() && self.is_superuser(ldap, client).await? {
+            return Ok(Ok(Some(Grants::superuser())));
+        }
+        let grants = self.rules(ldap, entry.as_ref(), client).await?;
+        Ok(grants.map(|grants| grants.filter(|grants| self.groups.is_some() || !grants.is_empty())))
+    }
+
+    async fn is_alive(&self, connection: &mut Connection) -> bool {
+        for ldap in [&mut connection.searches].into_iter().chain(&mut connection.binds) {
+            // Any result code is an answer.
+            if ldap.search("", Scope::Base, "(objectClass=*)", vec![NO_ATTRIBUTES]).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
+    fn has_permissions(&self) -> bool {
+        self.has_emqx_attributes || self.groups.is_some()
     }
 }

@@ -57,10 +57,15 @@ impl Template {
         !self.parts.is_empty()
     }
 
-    /// The first attribute whose whole value is compared with `wanted`.
-    pub(super) fn attribute_for(&self, wanted: Placeholder) -> Option<String> {
+    /// Whether the filter has an OR.
+    pub(super) fn has_alternatives(&self) -> bool {
+        self.parts.iter().any(|(before, _)| before.contains("(|"))
+    }
+
+    /// The attributes whose whole value is compared with `wanted`.
+    pub(super) fn attributes_for(&self, wanted: Placeholder) -> impl Iterator<Item = String> {
         let following = self.parts.iter().skip(1).map(|(before, _)| before).chain([&self.end]);
-        self.parts.iter().zip(following).find_map(|((before, placeholder), after)| {
+        self.parts.iter().zip(following).filter_map(move |((before, placeholder), after)| {
             let attribute = before.strip_suffix('=')?.rsplit(['(', ',']).next()?.trim();
             let is_name =
                 !attribute.is_empty() && attribute.chars().all(|one| one.is_ascii_alphanumeric() || one == '-');
@@ -101,7 +106,7 @@ mod tests {
             ("(member=uid=${username},dc=org)", None),
             ("(uid~=${username})", None),
         ] {
-            let attribute = Template::filter("key", text).expect(text).attribute_for(Placeholder::User);
+            let attribute = Template::filter("key", text).expect(text).attributes_for(Placeholder::User).next();
             assert_eq!(attribute.as_deref(), expected);
         }
     }

@@ -23,10 +23,11 @@ mod sql;
 pub(crate) use password::PasswordCheck;
 pub(crate) use placeholders::Client;
 
-use crate::{FileError, Identity};
+use crate::{FileError, Identity, fingerprint};
 use connections::Connections;
 use nightjar_config::internal::{self as config, DatabaseKind, DatabaseUrl};
 use nightjar_platform::clock::Clock;
+use nightjar_policy::Grants;
 
 /// The most rows or entries that a query may return.
 const MAX_ROWS: usize = 10_000;
@@ -38,13 +39,44 @@ pub(crate) struct Account {
     pub(crate) password: PasswordCheck,
     /// The stored user name with its permissions, or why the account cannot be used.
     pub(crate) identity: Result<Identity, String>,
+    pub(crate) row: Option<RowId>,
+    /// Changes with any part of the entry. It is set only if `fingerprint` cannot show a new password.
+    pub(crate) version: Option<u64>,
+    /// Whether the directory has recorded wrong passwords. A login might then fail with the correct one, or would reset
+    /// the count. Such a directory also records when a password changes.
+    pub(crate) counts_failures: bool,
 }
 
+/// Tells a user from an earlier one with the same name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RowId {
+    /// The fingerprint of the row's `id`, or of the entry's UUID.
+    pub id: u64,
+    /// The fingerprint of the stored password hash, if the broker can read it. It is short, because it is stored.
+    pub password: Option<u32>,
+    /// Whether the row is for one client ID of the user.
+    pub is_per_client: bool,
+}
+
+impl RowId {
+    fn new(id: &[u8], password: Option<&[&[u8]]>, is_per_client: bool) -> Self {
+        let password = password.map(|parts| (fingerprint(parts) >> 32) as u32);
+        Self { id: fingerprint(&[id]), password, is_per_client }
+    }
+}
+
+/// The permissions that a database has for a name, if any. The error says why they cannot be used.
+pub(crate) type FoundPermissions = Result<Option<Grants>, String>;
+
 impl Account {
+    fn new(fingerprint: u64, password: PasswordCheck, identity: Result<Identity, String>) -> Self {
+        Self { fingerprint, password, identity, row: None, version: None, counts_failures: false }
+    }
+
     /// An account that refuses every password.
     fn unusable(why: impl Into<String>) -> Self {
         let why = why.into();
-        Self { fingerprint: 0, password: PasswordCheck::Wrong(why.clone()), identity: Err(why) }
+        Self::new(0, PasswordCheck::Wrong(why.clone()), Err(why))
     }
 }
 
@@ -53,6 +85,12 @@ pub(crate) trait Database: Send + Sync {
     /// Finds the client's accounts, in the order in which its password is tried. Blocks for up to the timeout. An error
     /// says nothing about the client, and contains no secret.
     fn look_up(&self, client: &Client, password: Option<&[u8]>) -> Result<Vec<Account>, String>;
+
+    /// Like [`Self::look_up`], but reads only the permissions, for a client that has logged in by another method.
+    fn permissions(&self, client: &Client) -> Result<FoundPermissions, String>;
+
+    /// Whether the database is configured to have permissions.
+    fn has_permissions(&self) -> bool;
 
     /// Whether a query needs [`Client::password`].
     fn needs_password(&self) -> bool;

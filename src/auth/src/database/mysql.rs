@@ -2,7 +2,7 @@
 
 use super::MAX_ROWS;
 use super::connections::{Failure, describe_error, sql_key_pair, tls_config};
-use super::query::{Dialect, Query};
+use super::query::Dialect;
 use super::sql::{Driver, NO_TLS_ERROR, Row, too_many_rows};
 use crate::FileError;
 use mysql_async::prelude::Queryable as _;
@@ -12,11 +12,17 @@ use nightjar_transport::certificates;
 
 /// The errors for a parameter that the character set of its column cannot represent.
 const IMPOSSIBLE_VALUE_CODES: [u16; 3] = [1267, 1270, 3988];
+/// The errors for a column that is ambiguous, missing, not grouped or not readable.
+const UNUSABLE_COLUMN_CODES: [u16; 5] = [1052, 1054, 1055, 1140, 1143];
+const SYNTAX_ERROR_CODE: u16 = 1064;
 
 pub(super) struct Mysql(OptsBuilder);
 
 impl Mysql {
-    pub(super) fn new(settings: &config::Auth, DatabaseUrl { address, .. }: &DatabaseUrl) -> Result<Self, FileError> {
+    pub(super) fn new(
+        settings: &config::Auth,
+        DatabaseUrl { address, verifies_only_ca, .. }: &DatabaseUrl,
+    ) -> Result<Self, FileError> {
         let password = settings.sql_password.as_ref().map(|secret| secret.reveal());
         let options = OptsBuilder::default()
             .user(address.user.as_deref())
@@ -24,12 +30,14 @@ impl Mysql {
             .db_name(Some(&address.resource).filter(|name| !name.is_empty()))
             // The driver would otherwise switch to a Unix socket that the server names.
             .prefer_socket(false)
-            .ssl_opts(address.tls.then(|| tls_options(settings)).transpose()?);
+            // Without autocommit, a connection would keep reading the snapshot of its first query.
+            .init(vec!["SET autocommit = 1"])
+            .ssl_opts(address.tls.then(|| tls_options(settings, *verifies_only_ca)).transpose()?);
         Ok(Self(options))
     }
 }
 
-fn tls_options(settings: &config::Auth) -> Result<SslOpts, FileError> {
+fn tls_options(settings: &config::Auth, verifies_only_ca: bool) -> Result<SslOpts, FileError> {
     // The driver cannot use this configuration, but loading it reports unusable files at the start.
     let pair = sql_key_pair(settings)?;
     tls_config("auth.sql_ca", settings.sql_ca.as_deref(), pair.clone())?;
@@ -44,7 +52,13 @@ fn tls_options(settings: &config::Auth) -> Result<SslOpts, FileError> {
     };
     // The driver fails on a certificate that it cannot parse.
     let usable = roots.into_iter().filter(|root| rustls::RootCertStore::empty().add(root.clone()).is_ok());
+    // The certificates that MySQL generates name no host. Anyone can get a certificate from a public CA, so the name is
+    // always checked without a private one.
+    let ignores_name = verifies_only_ca && settings.sql_ca.is_some();
     Ok(SslOpts::default()
+        .with_danger_skip_domain_validation(ignores_name)
+        // The driver skips an error whose text contains this word. rustls has reworded the error, but quotes the name.
+        .with_danger_tls_hostname_override(ignores_name.then_some("NotValidForName"))
         .with_disable_built_in_roots(true)
         .with_root_certs(usable.map(|root| root.to_vec().into()).collect())
         .with_client_identity(pair.map(|(chain, key)| ClientIdentity::new(chain.into(), key.into()))))
@@ -58,10 +72,10 @@ impl Driver for Mysql {
         Conn::new(self.0.clone().ip_or_hostname(host).tcp_port(port)).await.map_err(|error| describe(&error))
     }
 
-    async fn query(connection: &mut Conn, query: &Query, values: &[Option<&str>]) -> Result<Vec<Row>, Failure> {
+    async fn query(connection: &mut Conn, text: &str, values: &[Option<&str>]) -> Result<Vec<Row>, Failure> {
         let result = async {
             let parameters = Params::from(values.iter().map(|value| Value::from(*value)).collect::<Vec<_>>());
-            let (mut result, mut rows) = (connection.exec_iter(query.text.as_str(), parameters).await?, Vec::new());
+            let (mut result, mut rows) = (connection.exec_iter(text, parameters).await?, Vec::new());
             while let Some(row) = result.next().await? {
                 if rows.len() == MAX_ROWS {
                     return Ok(None);
@@ -75,11 +89,14 @@ impl Driver for Mysql {
         match result.await {
             Ok(rows) => rows.ok_or_else(too_many_rows),
             // Every column can represent ASCII, so the error would then be a mistake in the query.
-            Err(Error::Server(error))
-                if IMPOSSIBLE_VALUE_CODES.contains(&error.code)
+            Err(ref error @ Error::Server(ref cause))
+                if IMPOSSIBLE_VALUE_CODES.contains(&cause.code)
                     && !values.iter().flatten().all(|text| text.is_ascii()) =>
             {
-                Ok(Vec::new())
+                Err(Failure::Value(describe(error)))
+            }
+            Err(ref error @ Error::Server(ref cause)) if UNUSABLE_COLUMN_CODES.contains(&cause.code) => {
+                Err(Failure::Column(describe(error)))
             }
             // The classes 08 and 70 are lost or killed connections.
             Err(ref error @ Error::Server(ref cause)) if !matches!(cause.state.get(..2), Some("08" | "70")) => {
@@ -102,8 +119,19 @@ fn to_text(value: Value) -> Option<Vec<u8>> {
 
 fn describe(error: &Error) -> String {
     match error {
+        // This message quotes the rest of the query.
+        Error::Server(error) if error.code == SYNTAX_ERROR_CODE => {
+            let (_, rest) = error.message.split_once(" near '").unwrap_or_default();
+            let word: String = rest.chars().take_while(char::is_ascii_alphabetic).collect();
+            format!("MySQL error {}: syntax error near '{word}'", error.code)
+        }
         Error::Server(error) => format!("MySQL error {}: {}", error.code, error.message),
         Error::Driver(DriverError::NoClientSslFlagFromServer) => NO_TLS_ERROR.to_owned(),
-        _ => describe_error(error, "auth.sql_ca"),
+        _ => match describe_error(error, "auth.sql_ca") {
+            why if why.contains("not valid for any names") => {
+                format!("{why}; for a certificate that MySQL has generated, end the URL with ?sslmode=verify-ca")
+            }
+            why => why,
+        },
     }
 }

@@ -62,7 +62,7 @@ impl FastHash {
     }
 }
 
-fn decode_hex(text: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn decode_hex(text: &[u8]) -> Option<Vec<u8>> {
     let digit = |byte: u8| char::from(byte).to_digit(16);
     let byte = |pair: &[u8]| u8::try_from(digit(pair[0])? * 16 + digit(*pair.get(1)?)?).ok();
     text.chunks(2).map(byte).collect()

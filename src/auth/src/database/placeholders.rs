@@ -62,7 +62,7 @@ pub(crate) struct Client {
     pub(super) listener: Box<str>,
     pub(super) mount_point: Box<str>,
     certificate_subject: Option<Box<str>>,
-    certificate_common_name: Option<Box<str>>,
+    pub(super) certificate_common_name: Option<Box<str>>,
 }
 
 impl Client {
@@ -87,8 +87,18 @@ impl Client {
     }
 
     /// The same client under the user name that the database has stored.
-    pub(super) fn named(&self, user: &str) -> Self {
+    pub(crate) fn named(&self, user: &str) -> Self {
         Self { user: Some(user.into()), ..self.clone() }
+    }
+
+    /// The same client under the client ID that the database assigns, if any.
+    pub(super) fn with_id(mut self, id: Option<&str>) -> Self {
+        self.id = id.map_or(self.id, Into::into);
+        self
+    }
+
+    pub(super) fn has_name(&self) -> bool {
+        self.user.as_deref().is_some_and(|user| !user.is_empty())
     }
 
     pub(super) fn value(&self, placeholder: Placeholder) -> Option<Cow<'_, str>> {

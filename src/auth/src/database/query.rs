@@ -1,10 +1,11 @@
 //! Turns the placeholders of a configured query into bound parameters.
 //!
 //! A server may match `ALICE` or `alice ` to the row of `alice`. Rules and bans compare names exactly, so the client
-//! must get the stored name. The queries of other brokers do not return it. [`Query::for_login`] therefore adds the
-//! column that the query compares with the name.
+//! must get the stored name. The queries of other brokers do not return it. [`LoginQuery`] therefore adds the column
+//! that must equal the name in every row of the result. A query without such a column has to return the name itself.
 
 use super::placeholders::Placeholder;
+use nightjar_config::internal::mask_sql_strings;
 use std::ops::Range;
 
 /// The added column with the stored user name.
@@ -13,6 +14,14 @@ pub(super) const USER_COLUMN: &str = "nightjar_user";
 pub(super) const NAME_COLUMN: &str = "nightjar_name";
 /// The added column with the stored client ID. It is null unless the server considers it equal to the client's.
 pub(super) const CLIENT_ID_COLUMN: &str = "nightjar_client_id";
+
+/// The added column that tells a row from an earlier one with the same name.
+pub(super) const ID_COLUMN: &str = "nightjar_id";
+
+/// The words with which a query combines rows, so that no column can be added to it.
+const COMBINING_WORDS: [&str; 4] = ["union", "intersect", "except", "group"];
+const AGGREGATE_FUNCTIONS: [&str; 9] =
+    ["count", "max", "min", "sum", "bool_and", "bool_or", "string_agg", "group_concat", "any_value"];
 
 /// How a server writes parameters and strings.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -31,6 +40,13 @@ pub(super) struct Query {
     pub(super) is_ordered: bool,
 }
 
+/// The query that finds a client's accounts, with the added columns.
+pub(super) struct LoginQuery {
+    pub(super) plain: Query,
+    /// The same query with [`ID_COLUMN`], if one `id` could identify the user. The table may lack that column.
+    pub(super) with_id: Option<Query>,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Token<'a> {
     /// A keyword, a number, or a name with its quotes and qualifiers.
@@ -41,6 +57,14 @@ enum Token<'a> {
 }
 
 impl Token<'_> {
+    /// Whether this is the column `name`, with or without quotes and a table.
+    fn is_column(self, name: &str) -> bool {
+        let column = |word: &str| {
+            word.rsplit('.').next().is_some_and(|last| last.trim_matches(['"', '`']).eq_ignore_ascii_case(name))
+        };
+        matches!(self, Self::Word(word) if column(word))
+    }
+
     fn is_any(self, keywords: &[&str]) -> bool {
         matches!(self, Self::Word(text) | Self::Other(text) if keywords.iter().any(|one| one.eq_ignore_ascii_case(text)))
     }
@@ -54,32 +78,14 @@ impl Query {
         Ok(Self::render(key, &tokenize(text, dialect)?, dialect))
     }
 
-    /// Like [`Self::new`], and adds the columns with the stored names if the query is simple enough.
-    pub(super) fn for_login(key: &'static str, text: &str, dialect: Dialect) -> Result<Self, String> {
-        let mut tokens = tokenize(text, dialect)?;
-        let uses = |placeholder: &Placeholder| tokens.iter().any(|(_, token)| *token == Token::Parameter(*placeholder));
-        let naming = Placeholder::NAMING.into_iter().find(uses);
-        if naming.is_none() && !uses(&Placeholder::Password) {
-            return Err("expected a placeholder that identifies the client, such as ${username}".to_owned());
-        }
-        if let Some(from) = end_of_select_list(&tokens) {
-            let word = |text| (" ", Token::Word(text));
-            let mut added = Vec::new();
-            let ends_with_name =
-                |pair: &[Spaced<'_>]| pair[0].1.is_any(&["username"]) && pair[1].1.is_any(&[",", "from"]);
-            let naming = naming.filter(|_| !tokens[..=from].windows(2).any(ends_with_name));
-            if let Some((column, _)) = naming.and_then(|naming| find_comparison(&tokens, from, naming)) {
-                let alias = if naming == Some(Placeholder::User) { USER_COLUMN } else { NAME_COLUMN };
-                added.extend([word(","), word(column), word("AS"), word(alias)]);
-            }
-            if let Some((column, condition)) = find_comparison(&tokens, from, Placeholder::ClientId) {
-                added.extend([word(", CASE WHEN ")].into_iter().chain(tokens[condition].iter().copied()));
-                added.extend([word("THEN"), word(column), word("END AS"), word(CLIENT_ID_COLUMN)]);
-            }
-            added.push(word(""));
-            tokens.splice(from..from, added);
-        }
-        Ok(Self::render(key, &tokens, dialect))
+    /// The pieces of the query that may be string literals, which an error of the server can quote.
+    pub(super) fn strings(&self) -> impl Iterator<Item = &str> {
+        let shown = mask_sql_strings(&self.text);
+        // A quoted name in PostgreSQL is no secret, and errors need it.
+        let quoted = self.text.split(['\'', '$']).filter(|piece| !piece.contains('"'));
+        let hexadecimal =
+            self.text.split(|character| !is_word_character(character)).filter(|word| word.starts_with("0x"));
+        quoted.chain(hexadecimal).filter(move |piece| !shown.contains(piece))
     }
 
     fn render(key: &'static str, tokens: &[Spaced<'_>], dialect: Dialect) -> Self {
@@ -99,6 +105,54 @@ impl Query {
         }
         let is_ordered = tokens.windows(2).any(|pair| pair[0].1.is_any(&["order"]) && pair[1].1.is_any(&["by"]));
         Self { key, text, parameters, is_ordered }
+    }
+}
+
+impl LoginQuery {
+    pub(super) fn new(key: &'static str, text: &str, dialect: Dialect) -> Result<Self, String> {
+        let tokens = tokenize(text, dialect)?;
+        let outline = Outline::new(&tokens);
+        let uses = |placeholder: &Placeholder| outline.tokens.contains(&Token::Parameter(*placeholder));
+        let naming = Placeholder::NAMING.into_iter().find(uses);
+        if naming.is_none() && !uses(&Placeholder::Password) {
+            return Err("expected a placeholder that identifies the client, such as ${username}".to_owned());
+        }
+        let compared = naming.and_then(|naming| outline.find_comparison(naming));
+        let name_column =
+            compared.filter(|(_, condition)| !outline.is_alternative(condition.start)).map(|(column, _)| column);
+        if name_column.is_none() && !outline.may_return_username() {
+            return Err("cannot tell which column has the user name: add that column to the result, as in \
+                        SELECT password_hash, name AS username FROM …"
+                .to_owned());
+        }
+        let word = |text| (" ", Token::Word(text));
+        let mut added = Vec::new();
+        if let Some(column) = name_column.filter(|_| !outline.returns(|token| token.is_any(&["username"]))) {
+            let alias = if naming == Some(Placeholder::User) { USER_COLUMN } else { NAME_COLUMN };
+            added.extend([word(","), word(column), word("AS"), word(alias)]);
+        }
+        let client_id = outline.find_comparison(Placeholder::ClientId);
+        if let Some((column, condition)) = client_id.clone() {
+            added.extend([word(", CASE WHEN ")].into_iter().chain(tokens[condition].iter().copied()));
+            added.extend([word("THEN"), word(column), word("END AS"), word(CLIENT_ID_COLUMN)]);
+        }
+        // With other conditions or an order, one user can have several rows.
+        let selects_by_names = outline.tokens.iter().all(|token| match token {
+            Token::Parameter(Placeholder::ClientId) => client_id.is_some(),
+            Token::Parameter(other) => Some(*other) == naming,
+            word => !word.is_any(&["order", ID_COLUMN]),
+        });
+        let id = name_column.filter(|_| selects_by_names).and_then(|column| match column.rsplit_once('.') {
+            Some((table, _)) => Some(format!(", {table}.id AS {ID_COLUMN}")),
+            None => (!outline.joins_tables()).then(|| format!(", id AS {ID_COLUMN}")),
+        });
+        let render = |id: Option<&str>| {
+            let (list, rest) = tokens.split_at(outline.from);
+            let id = id.map(|text| (" ", Token::Word(text)));
+            let space = (!added.is_empty() || id.is_some()).then_some(word(""));
+            Query::render(key, &[list, &added, id.as_slice(), space.as_slice(), rest].concat(), dialect)
+        };
+        Ok(Self { plain: render(None), with_id: id.map(|id| render(Some(&id))) })
     }
 }
 
@@ -169,42 +223,105 @@ fn token_length(text: &str, dialect: Dialect) -> Result<usize, String> {
     if quote.is_some() { Err("expected the closing quote of a string or name".to_owned()) } else { Ok(text.len()) }
 }
 
-/// The position of the `FROM` of a single `SELECT`.
-fn end_of_select_list(tokens: &[Spaced<'_>]) -> Option<usize> {
-    let is_combined = tokens.iter().any(|(_, token)| token.is_any(&["union", "intersect", "except"]));
-    if is_combined || !tokens.first()?.1.is_any(&["select"]) {
-        return None;
-    }
-    let mut depth = 0;
-    tokens.iter().position(|(_, token)| {
-        depth += i32::from(token.is_any(&["("])) - i32::from(token.is_any(&[")"]));
-        depth == 0 && token.is_any(&["from"])
-    })
+/// The structure of a query.
+struct Outline<'a> {
+    tokens: Vec<Token<'a>>,
+    /// The number of parentheses around each token.
+    depths: Vec<usize>,
+    /// The position of the outermost `FROM`, or the number of tokens.
+    from: usize,
 }
 
-/// Finds the first condition `column = placeholder` after the token `from`, outside of subqueries. Either side may be
-/// the argument of a function such as `lower`. Returns the column and the tokens of the condition.
-fn find_comparison<'a>(tokens: &[Spaced<'a>], from: usize, wanted: Placeholder) -> Option<(&'a str, Range<usize>)> {
-    use Token::{Other, Parameter, Word};
-    let plain: Vec<Token<'a>> = tokens.iter().map(|(_, token)| *token).collect();
-    let mut outer = (from..plain.len()).take_while(|at| !plain[*at].is_any(&["select"]));
-    outer.find_map(|at| {
-        let is_function_call = plain[at] == Other("(") && !plain[at - 1].is_any(&["where", "and", "or", "on", "("]);
-        if is_function_call || !plain[at].is_any(&["where", "and", "or", "on", "("]) {
-            return None;
-        }
-        let (column, right) = match &plain[at + 1..] {
-            [Word(column), Other("="), right @ ..] => (*column, right),
-            [Word(_), Other("("), Word(column), Other(")"), Other("="), right @ ..] => (*column, right),
-            _ => return None,
+impl<'a> Outline<'a> {
+    fn new(spaced: &[Spaced<'a>]) -> Self {
+        let (tokens, mut depth): (Vec<_>, usize) = (spaced.iter().map(|(_, token)| *token).collect(), 0);
+        let depth_of = |token: &Token<'_>| {
+            let own = depth.saturating_sub(usize::from(token.is_any(&[")"])));
+            depth = own + usize::from(token.is_any(&["("]));
+            own
         };
-        let (found, rest) = match right {
-            [Parameter(found), rest @ ..] => (*found, rest),
-            [Word(_), Other("("), Parameter(found), Other(")"), rest @ ..] => (*found, rest),
-            _ => return None,
+        let depths: Vec<_> = tokens.iter().map(depth_of).collect();
+        let from = (0..tokens.len()).find(|at| depths[*at] == 0 && tokens[*at].is_any(&["from"]));
+        Self { from: from.unwrap_or(tokens.len()), tokens, depths }
+    }
+
+    fn outermost(&self, range: Range<usize>) -> impl Iterator<Item = (usize, Token<'a>)> {
+        range.filter(|at| self.depths[*at] == 0).map(|at| (at, self.tokens[at]))
+    }
+
+    /// Whether an item of the select list ends with such a token.
+    fn returns(&self, is_wanted: impl Fn(Token<'a>) -> bool) -> bool {
+        let is_last = |at: usize| self.tokens.get(at + 1).is_none_or(|next| next.is_any(&[",", "from", ";"]));
+        self.outermost(0..self.from).any(|(at, token)| is_wanted(token) && is_last(at))
+    }
+
+    fn may_return_username(&self) -> bool {
+        let is_username = |token: Token<'_>| token.is_column("username");
+        self.returns(is_username)
+            || (self.returns(|token| token.is_any(&["*"])) && self.tokens.iter().copied().any(is_username))
+    }
+
+    fn joins_tables(&self) -> bool {
+        let tables = self.outermost(self.from..self.tokens.len());
+        tables.take_while(|(_, token)| !token.is_any(&["where"])).any(|(_, token)| token.is_any(&["join", ","]))
+    }
+
+    /// Whether the result has a row for each matching row of the tables, so that their columns can be added.
+    fn is_plain_select(&self) -> bool {
+        let is_aggregate = |at: usize| {
+            self.tokens[at].is_any(&AGGREGATE_FUNCTIONS) && self.tokens.get(at + 1) == Some(&Token::Other("("))
         };
-        (found == wanted).then_some((column, at + 1..plain.len() - rest.len()))
-    })
+        let is_in_subquery = |at: usize| {
+            (0..at)
+                .rev()
+                .take_while(|before| self.depths[*before] > 0)
+                .any(|before| self.tokens[before].is_any(&["select"]))
+        };
+        self.tokens.first().is_some_and(|first| first.is_any(&["select", "with"]))
+            && !self.outermost(0..self.tokens.len()).any(|(_, token)| token.is_any(&COMBINING_WORDS))
+            && !(0..self.from).any(|at| is_aggregate(at) && (self.depths[at] == 0 || !is_in_subquery(at)))
+    }
+
+    /// Whether an `OR` lets a row into the result without the condition at this position.
+    fn is_alternative(&self, at: usize) -> bool {
+        // The parentheses around such an `OR` also enclose the condition.
+        let encloses = |or: usize| self.depths[at.min(or)..=at.max(or)].iter().all(|depth| *depth >= self.depths[or]);
+        (self.from..self.tokens.len()).any(|other| self.tokens[other].is_any(&["or"]) && encloses(other))
+    }
+
+    /// Finds the first condition that compares a column with a placeholder, outside of subqueries. Returns the column
+    /// and the tokens of the condition.
+    fn find_comparison(&self, wanted: Placeholder) -> Option<(&'a str, Range<usize>)> {
+        const OPENERS: [&str; 5] = ["where", "and", "or", "on", "("];
+        let tokens = self.is_plain_select().then_some(&self.tokens)?;
+        let mut outer = (self.from..tokens.len()).take_while(|at| !tokens[*at].is_any(&["select"]));
+        outer.find_map(|at| {
+            let is_function_call = tokens[at] == Token::Other("(") && !tokens[at - 1].is_any(&OPENERS);
+            let (left, rest) =
+                split_operand(&tokens[at + 1..]).filter(|_| tokens[at].is_any(&OPENERS) && !is_function_call)?;
+            let (operator, rest) = rest.split_first()?;
+            let (right, rest) = split_operand(rest).filter(|_| operator.is_any(&["=", "like", "ilike"]))?;
+            match (left, right) {
+                (Token::Word(column), Token::Parameter(found)) | (Token::Parameter(found), Token::Word(column)) => {
+                    (found == wanted).then_some((column, at + 1..tokens.len() - rest.len()))
+                }
+                _ => None,
+            }
+        })
+    }
+}
+
+/// Reads one side of a comparison, and returns its value and the following tokens. The value may have a cast, or be the
+/// argument of a function such as `lower`.
+fn split_operand<'t, 'a>(tokens: &'t [Token<'a>]) -> Option<(Token<'a>, &'t [Token<'a>])> {
+    use Token::{Other, Word};
+    let (value, rest) = match tokens {
+        [Word(_), Other("("), value, Other(")"), rest @ ..] => (*value, rest),
+        [first, rest @ ..] if first.is_any(&["binary"]) => return split_operand(rest),
+        [value, rest @ ..] => (*value, rest),
+        [] => return None,
+    };
+    Some((value, if let [Other(":"), Other(":"), Word(_), rest @ ..] = rest { rest } else { rest }))
 }
 
 #[cfg(test)]
@@ -212,7 +329,7 @@ mod tests {
     use super::*;
 
     fn login(text: &str, dialect: Dialect) -> Result<String, String> {
-        let query = Query::for_login("key", text, dialect)?;
+        let query = LoginQuery::new("key", text, dialect)?.plain;
         Ok(query.text.split_whitespace().collect::<Vec<_>>().join(" "))
     }
 
@@ -241,6 +358,14 @@ mod tests {
                 "select* , u.\"Name\" AS nightjar_user from \"user\" u where active and (lower(u.\"Name\")=lower($1))",
             ),
             (
+                "select h from u where $1 = binary n::text",
+                "select h , n AS nightjar_user from u where $1 = binary n::text",
+            ),
+            (
+                "with a as (select max(x) from b) select h from u, a where (x or y) and n ilike $1",
+                "with a as (select max(x) from b) select h , n AS nightjar_user from u, a where (x or y) and n ilike $1",
+            ),
+            (
                 "select hash -- c\n from u where id = ${clientid}",
                 "select hash , id AS nightjar_name , CASE WHEN id = $1 THEN id END AS nightjar_client_id -- c \
                  from u where id = $2",
@@ -251,16 +376,44 @@ mod tests {
     }
 
     #[test]
-    fn no_column_is_added_if_it_might_not_be_the_name() {
-        for text in [
-            "select hash, mail as username from u where name = $1",
-            "select hash from u where site || name = $1",
-            "select hash from u where name <> $1",
-            "select hash from u where id in (select id from v where name = $1)",
-            "select hash from u where name = $1 union select hash from v",
-            "select hash from login($1)",
+    fn a_query_must_return_the_name_if_no_column_is_certain_to_have_it() {
+        for rest in [
+            "from u where site || name = $1",
+            "from u where name <> $1",
+            "from u where email = $1 or name = $1",
+            "from u where (active and name = $1) or id = ${clientid}",
+            "from u where $1 in (email, name)",
+            "from u where id in (select id from v where name = $1)",
+            "from u where name = $1 union select hash, name from v",
+            "from u where name = $1 group by hash",
+            ", coalesce(max(salt), '') from u where name = $1",
+            "from u where token = ${password}",
+            "from login($1)",
         ] {
-            assert_eq!(login(text, Dialect::Postgres).as_deref(), Ok(text));
+            let error = login(&format!("select hash {rest}"), Dialect::Postgres).expect_err(rest);
+            assert!(error.contains("AS username"), "{error}");
+            let corrected = login(&format!("select hash, name as username {rest}"), Dialect::Postgres).expect(rest);
+            assert!(!corrected.contains(USER_COLUMN), "{corrected}");
+        }
+        let text = "select * from u where email = $1 or username = $1";
+        assert_eq!(login(text, Dialect::Mysql), Ok(text.replace("$1", "?")));
+    }
+
+    #[test]
+    fn an_id_is_read_only_if_it_identifies_the_user() {
+        for (rest, expected) in [
+            ("u where name = $1", Some(" id AS")),
+            ("u join p using (x) where u.name = $1 and client = ${clientid}", Some(" u.id AS")),
+            ("u join p using (x) where name = $1", None),
+            ("u where name = $1 order by created desc", None),
+            ("u where name = $1 and token = ${password}", None),
+        ] {
+            let query = LoginQuery::new("key", &format!("select hash from {rest}"), Dialect::Postgres).expect(rest);
+            assert_eq!(
+                query.with_id.map(|query| query.text.contains(expected.unwrap_or_default())),
+                expected.map(|_| true),
+                "{rest}"
+            );
         }
     }
 

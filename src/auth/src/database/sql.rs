@@ -4,19 +4,22 @@ use super::acl::{GO_AUTH_ACCESSES, Permissions};
 use super::connections::{Failure, Source};
 use super::password::{HashScheme, PasswordCheck};
 use super::placeholders::{Client, Placeholder};
-use super::query::{CLIENT_ID_COLUMN, Dialect, NAME_COLUMN, Query, USER_COLUMN};
-use super::{Account, MAX_ROWS};
+use super::query::{CLIENT_ID_COLUMN, Dialect, ID_COLUMN, LoginQuery, NAME_COLUMN, Query, USER_COLUMN};
+use super::{Account, FoundPermissions, MAX_ROWS, RowId};
 use crate::permissions::is_superuser;
 use crate::{FileError, Identity, fingerprint};
-use nightjar_config::internal::{self as config, AuthMethod, SqlFormat};
+use nightjar_config::internal::{self as config, AuthMethod, SqlFormat, mask_sql_strings};
 use nightjar_policy::Grants;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(super) const NO_TLS_ERROR: &str =
     "the server does not support TLS: enable it there, or add ?sslmode=disable to the URL";
 
 const LOGIN_KEY: &str = "auth.sql_login_query";
 const ACL_KEY: &str = "auth.sql_acl_query";
+/// Shorter strings of a query are not masked in errors, because they occur in ordinary words.
+const MIN_MASKED_BYTES: usize = 6;
 const EMQX_LOGIN_QUERY: &str =
     "SELECT password_hash, salt, is_superuser FROM mqtt_user WHERE username = ${username} LIMIT 1";
 /// Selects all columns, because `qos` and `retain` are optional, and omitting them would widen a rule.
@@ -41,7 +44,8 @@ impl Row {
         let found = columns.iter().find(|column| self.0.iter().any(|(name, _)| name == *column));
         found.map(|column| self.get(column)).ok_or_else(|| {
             let names = self.0.iter().map(|(name, _)| name.as_str()).filter(|name| !name.starts_with("nightjar_"));
-            let (wanted, found) = (columns.join(" or "), names.collect::<Vec<_>>().join(", "));
+            // MySQL names a column without `AS` after its expression.
+            let (wanted, found) = (columns.join(" or "), names.map(mask_sql_strings).collect::<Vec<_>>().join(", "));
             Failure::Query(format!("{key}: expected a column named {wanted}, found {found}; rename it with AS"))
         })
     }
@@ -58,14 +62,11 @@ pub(super) trait Driver: Send + Sync {
 
     async fn connect(&self, host: &str, port: u16) -> Result<Self::Connection, String>;
 
-    async fn query(
-        connection: &mut Self::Connection,
-        query: &Query,
-        values: &[Option<&str>],
-    ) -> Result<Vec<Row>, Failure>;
+    async fn query(connection: &mut Self::Connection, text: &str, values: &[Option<&str>])
+    -> Result<Vec<Row>, Failure>;
 
     /// See [`Source::cancel`].
-    async fn cancel(_: &Self::Connection) {}
+    async fn cancel(_: &mut Self::Connection) {}
 }
 
 /// The rest of the result is unread, so the connection cannot be used again.
@@ -77,8 +78,11 @@ pub(super) struct Sql<D> {
     driver: D,
     format: SqlFormat,
     hashes: HashScheme,
-    login: Query,
+    login: LoginQuery,
+    /// Whether the server has rejected the column `id`.
+    lacks_id: AtomicBool,
     acl: Option<Query>,
+    has_default_acl: bool,
     superuser: Option<Query>,
 }
 
@@ -107,11 +111,15 @@ impl<D: Driver> Sql<D> {
             query => query.map_err(|text| FileError { key, text }),
         };
         let optional = |key, text: Option<&str>| text.map(|text| checked(key, Query::new(key, text, D::DIALECT)));
+        let LoginQuery { plain, with_id } =
+            LoginQuery::new(LOGIN_KEY, login, D::DIALECT).map_err(|text| FileError { key: LOGIN_KEY, text })?;
         Ok(Self {
             driver,
             format,
             hashes: HashScheme::new(settings),
-            login: checked(LOGIN_KEY, Query::for_login(LOGIN_KEY, login, D::DIALECT))?,
+            login: LoginQuery { plain: checked(LOGIN_KEY, Ok(plain))?, with_id },
+            lacks_id: AtomicBool::new(false),
+            has_default_acl: settings.sql_acl_query.is_none(),
             acl: optional(ACL_KEY, acl).transpose()?,
             superuser: optional("auth.sql_superuser_query", settings.sql_superuser_query.as_deref()).transpose()?,
         })
@@ -125,19 +133,47 @@ impl<D: Driver> Sql<D> {
     ) -> Result<Vec<Row>, Failure> {
         let value = |placeholder: &Placeholder| match placeholder {
             Placeholder::Access => Some(access.to_string().into()),
+            // As in EMQX, a missing name is empty. A comparison with NULL would leave out deny rows.
+            name if query.key == ACL_KEY && Placeholder::NAMING.contains(name) => {
+                client.value(*name).or(Some("".into()))
+            }
             other => client.value(*other),
         };
         let values: Vec<_> = query.parameters.iter().map(value).collect();
         let values: Vec<_> = values.iter().map(Option::as_deref).collect();
-        // An error of the server can quote a parameter.
-        let describe = |why: String| match client.value(Placeholder::Password) {
-            Some(password) => format!("{}: {}", query.key, why.replace(&*password, "***")),
-            None => format!("{}: {why}", query.key),
-        };
-        D::query(connection, query, &values).await.map_err(|failure| match failure {
-            Failure::Connection(why) => Failure::Connection(describe(why)),
-            Failure::Query(why) => Failure::Query(describe(why)),
+        D::query(connection, &query.text, &values).await.map_err(|mut failure| {
+            // An error of the server can quote a parameter, or a key in the query.
+            let (password, why) = (client.value(Placeholder::Password), failure.text_mut());
+            let secrets = query.strings().filter(|text| text.len() >= MIN_MASKED_BYTES).chain(password.as_deref());
+            *why = format!("{}: {}", query.key, secrets.fold(why.clone(), |why, secret| why.replace(secret, "***")));
+            failure
         })
+    }
+
+    /// Like [`Self::run`], for a query whose rows only grant something. A value that fits no row finds none.
+    async fn find(connection: &mut D::Connection, query: &Query, client: &Client) -> Result<Vec<Row>, Failure> {
+        match Self::run(connection, query, client, 0).await {
+            Err(Failure::Value(_)) => Ok(Vec::new()),
+            result => result,
+        }
+    }
+
+    /// The client's rows, in the order in which they are tried.
+    async fn login_rows(&self, connection: &mut D::Connection, client: &Client) -> Result<Vec<Row>, Failure> {
+        let with_id = self.login.with_id.as_ref().filter(|_| !self.lacks_id.load(Ordering::Relaxed));
+        let mut rows = match Self::find(connection, with_id.unwrap_or(&self.login.plain), client).await {
+            Err(Failure::Column(_)) if with_id.is_some() => {
+                let rows = Self::find(connection, &self.login.plain, client).await?;
+                self.lacks_id.store(true, Ordering::Relaxed);
+                rows
+            }
+            rows => rows?,
+        };
+        // VerneMQ tries the client's own row, and then the row for any client ID.
+        let is_vernemq = self.format == SqlFormat::VerneMq;
+        rows.sort_by_key(|row| is_vernemq && row.text("client_id") == Some("*"));
+        rows.truncate(if is_vernemq { 2 } else { 1 });
+        Ok(rows)
     }
 
     async fn account(
@@ -170,14 +206,20 @@ impl<D: Driver> Sql<D> {
             Some(password) => self.check_password(connection, hash, salt, password).await?,
             None => PasswordCheck::Wrong(String::new()),
         };
-        let mut identity = self.permissions(connection, row, &client.named(name)).await?;
+        let assigned_id = row.text("clientid_override").filter(|id| !id.is_empty());
+        let mut identity = self.identity(connection, row, &client.named(name).with_id(assigned_id)).await?;
         if let Ok(identity) = &mut identity {
             identity.user = Some(name.into());
-            if let Some(client_id) = row.text("clientid_override").filter(|id| !id.is_empty()) {
+            if let Some(client_id) = assigned_id {
                 identity.assignment_mut().client_id = Some(client_id.into());
             }
         }
-        Ok(Account { fingerprint: fingerprint(&[name.as_bytes(), hash, salt]), password, identity })
+        let secret = [name.as_bytes(), hash, salt];
+        let is_per_client = self.login.plain.parameters.contains(&Placeholder::ClientId);
+        // A row for any client ID would otherwise count as another user than the client's own row.
+        let id = row.get(ID_COLUMN).filter(|_| !is_per_client || row.get(CLIENT_ID_COLUMN).is_some());
+        let row = id.map(|id| RowId::new(id, Some(&secret), is_per_client));
+        Ok(Account { row, ..Account::new(fingerprint(&secret), password, identity) })
     }
 
     async fn check_password(
@@ -195,68 +237,111 @@ impl<D: Driver> Sql<D> {
             return Ok(PasswordCheck::Wrong(why));
         }
         // VerneMQ uses pgcrypto, which has more hash formats than the broker.
-        let text = "SELECT crypt($1, $2) = $2".to_owned();
-        let query = Query { key: LOGIN_KEY, text, parameters: Vec::new(), is_ordered: false };
         let values = [password, hash].map(|value| std::str::from_utf8(value).ok());
-        Ok(match D::query(connection, &query, &values).await {
+        Ok(match D::query(connection, "SELECT crypt($1, $2) = $2", &values).await {
             Ok(rows) if rows.first().and_then(Row::first) == Some(b"true") => PasswordCheck::Correct,
             Ok(_) => PasswordCheck::Wrong("wrong password (compared by PostgreSQL's crypt)".to_owned()),
-            Err(Failure::Query(_)) => PasswordCheck::Wrong(why),
-            Err(lost) => return Err(lost),
+            Err(lost @ Failure::Connection(_)) => return Err(lost),
+            Err(_) => PasswordCheck::Wrong(why),
         })
     }
 
     /// An identity with the client's permissions. The inner error is a mistake in the client's own rows.
-    async fn permissions(
+    async fn identity(
         &self,
         connection: &mut D::Connection,
         row: &Row,
         client: &Client,
     ) -> Result<Result<Identity, String>, Failure> {
-        let is_set = |flag: Option<&[u8]>| is_superuser(&String::from_utf8_lossy(flag.unwrap_or_default()).into());
-        let mut is_superuser = self.format == SqlFormat::Emqx && is_set(row.get("is_superuser"));
-        if let Some(query) = self.superuser.as_ref().filter(|_| !is_superuser) {
-            is_superuser = is_set(Self::run(connection, query, client, 0).await?.first().and_then(Row::first));
-        }
-        if is_superuser {
-            return Ok(Ok(Identity { grants: Some(Arc::new(Grants::superuser())), ..Identity::default() }));
+        let granted = |grants| Identity { grants: Some(Arc::new(grants)), ..Identity::default() };
+        let has_flag = self.format == SqlFormat::Emqx && is_set(row.get("is_superuser"));
+        if has_flag || self.is_superuser(connection, client).await? {
+            return Ok(Ok(granted(Grants::superuser())));
         }
         let mut permissions = Permissions::new(AuthMethod::Sql.name(), client);
         let added = match (self.format, &self.acl) {
             (SqlFormat::VerneMq, _) => add_vernemq_row(&mut permissions, row)?,
             (_, None) => return Ok(Ok(Identity::default())),
-            (SqlFormat::Emqx, Some(query)) => {
-                let mut rows = Self::run(connection, query, client, 0).await?;
-                // PostgreSQL returns an updated row last, so editing a deny would move it behind an allow.
-                if !query.is_ordered {
-                    rows.sort_by_key(|row| row.text("id").and_then(|id| id.parse::<i64>().ok()));
-                }
-                add_emqx_rows(&mut permissions, &rows)?
-            }
-            (SqlFormat::GoAuth, Some(query)) => {
-                let mut added = Ok(());
-                for (access, _) in GO_AUTH_ACCESSES {
-                    let rows = Self::run(connection, query, client, access).await?;
-                    added = added.and_then(|()| add_go_auth_rows(&mut permissions, access, &rows));
-                }
-                added
-            }
+            (_, Some(query)) => self.add_acl_rows(connection, query, &mut permissions).await?.map(drop),
         };
         Ok(added.map(|()| {
-            let mut identity = Identity { grants: Some(Arc::new(permissions.grants)), ..Identity::default() };
+            let mut identity = granted(permissions.grants);
             if permissions.max_payload_bytes.is_some() {
                 identity.assignment_mut().max_packet_size = permissions.max_payload_bytes;
             }
             identity
         }))
     }
+
+    async fn is_superuser(&self, connection: &mut D::Connection, client: &Client) -> Result<bool, Failure> {
+        let Some(query) = &self.superuser else { return Ok(false) };
+        Ok(is_set(Self::find(connection, query, client).await?.first().and_then(Row::first)))
+    }
+
+    /// Runs the ACL query, and returns whether it has any rows. The inner error concerns only this client.
+    async fn add_acl_rows(
+        &self,
+        connection: &mut D::Connection,
+        query: &Query,
+        permissions: &mut Permissions<'_>,
+    ) -> Result<Result<bool, String>, Failure> {
+        let is_emqx = self.format == SqlFormat::Emqx;
+        let mut has_rows = false;
+        for (access, _) in GO_AUTH_ACCESSES.into_iter().take(if is_emqx { 1 } else { GO_AUTH_ACCESSES.len() }) {
+            let mut rows = match Self::run(connection, query, permissions.client, access).await {
+                // Other conditions of the query may select deny rows, so this does not mean that there are none.
+                Err(Failure::Value(why)) => return Ok(Err(why)),
+                rows => rows?,
+            };
+            has_rows |= !rows.is_empty();
+            // PostgreSQL returns an updated row last, so editing a deny would move it behind an allow.
+            if !query.is_ordered {
+                rows.sort_by_key(|row| row.text("id").and_then(|id| id.parse::<i64>().ok()));
+            }
+            let added = match is_emqx {
+                true => add_emqx_rows(permissions, &rows, self.has_default_acl)?,
+                false => add_go_auth_rows(permissions, access, &rows),
+            };
+            if let Err(why) = added {
+                return Ok(Err(why));
+            }
+        }
+        Ok(Ok(has_rows))
+    }
 }
 
-fn add_emqx_rows(permissions: &mut Permissions<'_>, rows: &[Row]) -> Result<Result<(), String>, Failure> {
+fn is_set(flag: Option<&[u8]>) -> bool {
+    is_superuser(&String::from_utf8_lossy(flag.unwrap_or_default()).into())
+}
+
+/// Whether the columns `clientid` and `ipaddress` reserve an allow row for another client. EMQX's default query ignores
+/// them, so a deny row stays in force for all clients of the user.
+fn allows_another_client(permissions: &mut Permissions<'_>, row: &Row) -> bool {
+    let condition = |column| row.get(column).filter(|value| !value.is_empty());
+    row.text("permission") == Some("allow")
+        && (condition("clientid").is_some_and(|id| id != permissions.client.id.as_bytes())
+            || condition("ipaddress").map(String::from_utf8_lossy).is_some_and(|network| {
+                let is_inside = permissions.is_in_network(&network);
+                if is_inside.is_none() {
+                    let note = format!("an ACL row is ignored: its ipaddress {network:?} is no IP address or network");
+                    permissions.grants.add_note(note);
+                }
+                is_inside != Some(true)
+            }))
+}
+
+fn add_emqx_rows(
+    permissions: &mut Permissions<'_>,
+    rows: &[Row],
+    is_default_query: bool,
+) -> Result<Result<(), String>, Failure> {
     for column in ["permission", "action", "topic"] {
         rows.first().map(|row| row.require(ACL_KEY, &[column])).transpose()?;
     }
     Ok((1..).zip(rows).try_for_each(|(number, row)| {
+        if is_default_query && allows_another_client(permissions, row) {
+            return Ok(());
+        }
         let field = |(name, value): &(String, Option<Vec<u8>>)| {
             (name.clone(), value.as_deref().map(String::from_utf8_lossy).into())
         };
@@ -296,23 +381,46 @@ impl<D: Driver> Source for Sql<D> {
         client: &Client,
         password: Option<&[u8]>,
     ) -> Result<Vec<Account>, Failure> {
-        let mut rows = Self::run(connection, &self.login, client, 0).await?;
-        // VerneMQ tries the client's own row, and then the row for any client ID.
-        let is_vernemq = self.format == SqlFormat::VerneMq;
-        rows.sort_by_key(|row| is_vernemq && row.text("client_id") == Some("*"));
         let mut accounts = Vec::new();
-        for row in rows.iter().take(if is_vernemq { 2 } else { 1 }) {
-            accounts.push(self.account(connection, row, client, password).await?);
+        for row in self.login_rows(connection, client).await? {
+            accounts.push(self.account(connection, &row, client, password).await?);
         }
         Ok(accounts)
     }
 
-    async fn cancel(&self, connection: &D::Connection) {
+    /// go-auth and VerneMQ allow nothing without a row. EMQX leaves such a client to its other sources.
+    async fn permissions(&self, connection: &mut D::Connection, client: &Client) -> Result<FoundPermissions, Failure> {
+        if self.format == SqlFormat::GoAuth && client.has_name() && self.is_superuser(connection, client).await? {
+            return Ok(Ok(Some(Grants::superuser())));
+        }
+        let mut permissions = Permissions::new(AuthMethod::Sql.name(), client);
+        let has_rows = match &self.acl {
+            Some(query) => self.add_acl_rows(connection, query, &mut permissions).await?,
+            None => match self.login_rows(connection, client).await?.first() {
+                Some(row) => add_vernemq_row(&mut permissions, row)?.map(|()| true),
+                None => Ok(false),
+            },
+        };
+        if permissions.max_payload_bytes.is_some() {
+            return Ok(Err("max_payload_size can be enforced only for a login with the row's password".to_owned()));
+        }
+        Ok(has_rows.map(|has_rows| (has_rows || self.format != SqlFormat::Emqx).then_some(permissions.grants)))
+    }
+
+    async fn is_alive(&self, connection: &mut D::Connection) -> bool {
+        D::query(connection, "SELECT 1", &[]).await.is_ok()
+    }
+
+    async fn cancel(&self, connection: &mut D::Connection) {
         D::cancel(connection).await;
     }
 
+    fn has_permissions(&self) -> bool {
+        self.acl.is_some() || self.format == SqlFormat::VerneMq
+    }
+
     fn needs_password(&self) -> bool {
-        let mut queries = [&self.acl, &self.superuser].into_iter().flatten().chain([&self.login]);
+        let mut queries = [&self.acl, &self.superuser].into_iter().flatten().chain([&self.login.plain]);
         queries.any(|query| query.parameters.contains(&Placeholder::Password))
     }
 }

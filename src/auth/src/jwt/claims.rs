@@ -5,13 +5,15 @@ use crate::Identity;
 use crate::assignment::read_required_mount_point;
 use crate::permissions::{add_acl, add_filters, find_json_field, is_superuser, parse_string_list};
 use nightjar_base::Wall;
-use nightjar_config::internal::AuthMethod;
+use nightjar_config::internal::{Audiences, AuthMethod};
 use nightjar_policy::Grants;
 use serde_json::Value;
 use std::sync::{Arc, Once};
 
 /// The value of a `jwt_*_claim` setting that means: use the claim with the conventional name, if the token has it.
 const AUTO_CLAIM_NAME: &str = "auto";
+/// The audience that is accepted unless `auth.jwt_audience` names another.
+const DEFAULT_AUDIENCE: &str = "mqtt";
 
 /// Extracts the user name, groups and permissions from a token's claims, according to the `auth.jwt_*` settings.
 pub(super) struct ClaimReader {
@@ -35,7 +37,17 @@ impl ClaimReader {
     ) -> Result<Identity, String> {
         let settings = &self.settings;
         require_claim(claims, "issuer", "iss", settings.jwt_issuer.as_slice())?;
-        require_claim(claims, "audience", &settings.jwt_audience_claim, &settings.jwt_audience.0)?;
+        require_claim(claims, "audience", &settings.jwt_audience_claim, settings.jwt_audience.named())?;
+        if settings.jwt_audience == Audiences::Auto
+            && let Some(found) = find_json_field(claims, &settings.jwt_audience_claim).filter(|found| !found.is_null())
+            && !parse_string_list(found).is_ok_and(|audiences| audiences.contains(&DEFAULT_AUDIENCE))
+        {
+            let found = parse_string_list(found).unwrap_or_default().join(", ");
+            return Err(format!(
+                "the token is for another audience ({found}): name this broker's in auth.jwt_audience, or set \
+                 auth.jwt_audience = 'any'"
+            ));
+        }
         let name = &settings.jwt_user_claim;
         let user = find_json_field(claims, name).and_then(Value::as_str).filter(|user| !user.is_empty());
         let user =
@@ -63,6 +75,10 @@ impl ClaimReader {
             method: AuthMethod::Jwt.name(),
             ..Identity::default()
         };
+        // In EMQX, this claim decides what `${clientid}` means in the token's ACL.
+        if let Some(assigned) = claims["clientid_override"].as_str().filter(|id| !id.is_empty()) {
+            identity.assignment_mut().client_id = Some(assigned.into());
+        }
         if let Some(name) = &settings.jwt_mount_point_claim {
             let prefix = read_required_mount_point(claims, name).map_err(|cause| invalid_claim_error(name, &cause))?;
             identity.assignment_mut().mount_point = Some(prefix);
@@ -103,8 +119,16 @@ impl ClaimReader {
         let lists = [("publish", &*self.settings.jwt_publish_claim), ("subscribe", &self.settings.jwt_subscribe_claim)];
         let mut grants = None;
         // Add the ACL before the lists of allowed filters, so that its deny rules take precedence.
-        if let Some((name, acl)) = acl_claim.and_then(|name| Some((name, find_json_field(claims, name)?))) {
-            add_acl(grants.get_or_insert_default(), acl).map_err(|cause| invalid_claim_error(name, &cause))?;
+        let acl_name = acl_claim.and_then(|setting| match setting {
+            // A setting such as `acl.pub` says how the operator wants that claim to be read.
+            AUTO_CLAIM_NAME => lists.iter().all(|(_, name)| name.split('.').next() != Some("acl")).then_some("acl"),
+            name => Some(name),
+        });
+        if let Some((name, acl)) = acl_name.and_then(|name| Some((name, find_json_field(claims, name)?))) {
+            add_acl(grants.get_or_insert_default(), acl).map_err(|cause| {
+                let advice = "if the claim is meant for another application, set auth.jwt_acl_claim = 'none'";
+                invalid_claim_error(name, &format!("{cause}; {advice}"))
+            })?;
         }
         for (action, setting) in lists {
             let name = if setting == AUTO_CLAIM_NAME { action } else { setting };
@@ -113,7 +137,7 @@ impl ClaimReader {
                     .map_err(|cause| invalid_claim_error(name, &cause))?;
             }
         }
-        let configured = acl_claim.or(lists.into_iter().map(|(_, name)| name).find(|name| *name != AUTO_CLAIM_NAME));
+        let configured = acl_claim.into_iter().chain(lists.map(|(_, name)| name)).find(|name| *name != AUTO_CLAIM_NAME);
         if let (None, Some(claim)) = (&grants, configured) {
             self.missing_permissions_log.call_once(|| {
                 tracing::warn!(

@@ -14,6 +14,7 @@ use jsonwebtoken::{Algorithm, Header, Validation, decode, decode_header};
 use keys::{Key, LocalKeySources};
 use nightjar_base::Tick;
 use nightjar_config::TokenIn;
+use nightjar_config::internal::Audiences;
 use parking_lot::Mutex;
 use provider::Provider;
 use serde_json::Value;
@@ -74,6 +75,11 @@ impl Jwt {
         let local_keys = local.read()?;
         let provider = Provider::new(settings, previous.and_then(|previous| previous.provider.as_ref()));
         let provider = provider.map_err(|error| vec![error])?;
+        if provider.is_some() && settings.jwt_audience == Audiences::Auto {
+            let text = "expected the audience of this broker's tokens, because an identity provider also issues tokens \
+                        for other applications; jwt_audience = \"any\" accepts all of them";
+            return Err(vec![FileError { key: "auth.jwt_audience", text: text.to_owned() }]);
+        }
         if local_keys.is_empty() && provider.is_none() {
             return Ok(None);
         }
@@ -92,8 +98,8 @@ impl Jwt {
     /// Warnings about settings that accept more tokens than the operator probably intends.
     pub(crate) fn settings_warnings(&self, settings: &nightjar_config::internal::Auth) -> Vec<&'static str> {
         let mut warnings = Vec::new();
-        if settings.jwt_audience.0.is_empty() {
-            warnings.push("auth.jwt_audience is not set: tokens that were issued for other services are accepted");
+        if settings.jwt_audience == Audiences::Any {
+            warnings.push("auth.jwt_audience is \"any\": tokens that were issued for other services are accepted");
         }
         if self.provider.is_some() && settings.jwt_issuer.is_none() {
             warnings.push("auth.jwt_issuer is not set: a provider may sign other tenants' tokens with the same keys");

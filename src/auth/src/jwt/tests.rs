@@ -64,7 +64,7 @@ fn claims_become_an_identity() {
 fn invalid_tokens_are_refused() {
     let jwt = jwt_with_settings(|auth| {
         auth.jwt_issuer = Some("us".into());
-        auth.jwt_audience.0 = vec!["web".into(), "mqtt".into()];
+        auth.jwt_audience = Audiences::OneOf(vec!["web".into(), "mqtt".into()]);
         auth.jwt_algorithms = Some(vec!["HS256".into()]);
     });
     let good = json!({"sub": "ann", "exp": expiry_in(60), "iss": "us", "aud": "mqtt"});

@@ -70,6 +70,13 @@ pub(super) async fn authenticate_client(
             None => Ok(authenticated),
             Some(why) => Err(AuthFailure::Denied(Denied::KeptOut(why).into())),
         });
+    let result = match result {
+        Ok(authenticated) if access.auth.reads_database_rules(&authenticated.identity) => {
+            Box::pin(add_database_rules(access, authenticated, ConnectingClient { socket, ingress, connect }, tls))
+                .await
+        }
+        other => other,
+    };
     let connecting = ConnectingClient { socket, ingress, connect };
     match result {
         Ok(authenticated) => Ok(authenticated),
@@ -135,17 +142,12 @@ async fn authenticate_by_credentials(
         anonymous: access.accepts_anonymous(ingress),
         methods: settings.methods.as_deref(),
     };
-    let mut details = ConnectionDetails::default();
-    if AuthMethod::SERVICES.into_iter().any(|method| access.auth.offers_method(method, attempt.methods)) {
-        details.mount_point.clone_from(&ingress.listener.limits().mount_point);
-        if let Some(names) = socket.client_certificate_names(tls) {
-            (details.certificate_subject, details.certificate_common_name) = (names.subject, names.common_name);
-        }
-        if let ClientAddress::Ip(address) = ingress.client_address {
-            details.port = address.port();
-        }
-        details.clean_start = connect.clean_start;
-    }
+    let asks_service =
+        AuthMethod::SERVICES.into_iter().any(|method| access.auth.offers_method(method, attempt.methods));
+    let details = match asks_service {
+        true => connection_details(ConnectingClient { socket, ingress, connect }, tls),
+        false => ConnectionDetails::default(),
+    };
     let identity = access.auth.login(&attempt, &details).await.map_err(|refusal| match refusal.denied {
         Denied::NoCredentials if settings.anonymous && !access.auth.closes(&ingress.listener.name) => {
             AuthFailure::NotLocal
@@ -153,6 +155,37 @@ async fn authenticate_by_credentials(
         _ => AuthFailure::Denied(refusal),
     })?;
     Ok(AuthenticationResult { identity: identity.shared(), auth_method: None, auth_data: None })
+}
+
+fn connection_details(
+    ConnectingClient { socket, ingress, connect }: ConnectingClient<'_>,
+    tls: Option<&TlsInfo>,
+) -> ConnectionDetails {
+    let mut details = ConnectionDetails::default();
+    details.mount_point.clone_from(&ingress.listener.limits().mount_point);
+    if let Some(names) = socket.client_certificate_names(tls) {
+        (details.certificate_subject, details.certificate_common_name) = (names.subject, names.common_name);
+    }
+    if let ClientAddress::Ip(address) = ingress.client_address {
+        details.port = address.port();
+    }
+    details.clean_start = connect.clean_start;
+    details
+}
+
+/// Adds the permissions that a database has for a client that it has not authenticated.
+async fn add_database_rules(
+    access: &Access,
+    authenticated: AuthenticationResult,
+    connecting: ConnectingClient<'_>,
+    tls: Option<&TlsInfo>,
+) -> Result<AuthenticationResult, AuthFailure> {
+    let ConnectingClient { ingress, connect, .. } = connecting;
+    let attempt = Credentials::without_secrets(&connect.client_id, &ingress.listener.name, ingress.client_address.ip());
+    let mut identity = Arc::unwrap_or_clone(authenticated.identity);
+    let added = access.auth.add_database_rules(&mut identity, &attempt, &connection_details(connecting, tls)).await;
+    added.map_err(AuthFailure::Denied)?;
+    Ok(AuthenticationResult { identity: Arc::new(identity), ..authenticated })
 }
 
 /// Enhanced authentication (v5 section 4.12): exchanges AUTH packets until the method succeeds or fails.

@@ -61,6 +61,14 @@ impl ConnectingClient<'_> {
         Err(ConnectRefused::Banned { client_id, reason })
     }
 
+    /// Refuses an authenticated client because of a setting.
+    pub(super) async fn refuse_for_setting(self, user: &str, reason: String) -> ConnectRefused {
+        stats::add(|s| &s.refused_connect, 1);
+        self.send_refusal(&ConnAck::new(false, ReasonCode::NotAuthorized)).await;
+        let (client_id, user) = (self.connect.client_id.clone(), user.to_owned());
+        ConnectRefused::Denied { client_id, user, cause: Cause::Setting, reason }
+    }
+
     async fn refuse_with_connack(self, connack: &ConnAck, error: ConnectError) -> ConnectRefused {
         stats::add(|s| &s.refused_connect, 1);
         self.send_refusal(connack).await;

@@ -20,10 +20,12 @@ use crate::refusal::{ConnectError, ConnectRefused, SHUTTING_DOWN};
 use crate::session::takeover::NO_QUORUM;
 use crate::session::wills::interval_as_expiry;
 use crate::topic_policies::TopicOptions;
-use crate::{Broker, rule_warnings, stats, tenant};
+use crate::{Broker, nested_tenants, replaced_users, rule_warnings, stats, tenant};
+use nightjar_auth::shown_user;
 use nightjar_base::ClientId;
 use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{Message, ReasonCode, Version};
+use nightjar_platform::task;
 use nightjar_policy::internal::{Name, Request};
 use nightjar_policy::{Rights, is_bridge};
 use nightjar_shard::Will;
@@ -31,6 +33,10 @@ use nightjar_shard::internal::{Login, PasswordEntry};
 use nightjar_transport::{Socket, TlsInfo};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// How long a client waits for [`separate_from_others`], which may need a quorum and disk space.
+const SEPARATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Handles a CONNECT: authenticates the client, binds it to its session, and creates its connection.
 pub(super) async fn handle_connect(
@@ -102,6 +108,10 @@ async fn start_session(
     };
     let device = bans::device(&client_id, &client.authentication.identity, client.ingress.client_address.ip());
     connecting.refuse_if_banned(broker, device).await?;
+    if client.login.mount_point.is_some() || client.access.auth.database_methods().next().is_some() {
+        // The box keeps the future of other clients small.
+        Box::pin(separate_from_others(broker, &client, &client_id)).await?;
+    }
     let client_lock = match acquire_session::wait_unless_disconnected(
         broker,
         &client.socket,
@@ -138,24 +148,50 @@ async fn start_session(
     Ok((establish::establish_connection(broker, client, &client_lock, rights, will, start, user_quota), permits))
 }
 
+/// Ensures that the client reaches neither another tenant's topics, nor the messages of a former user with its name.
+async fn separate_from_others(
+    broker: &Broker,
+    client: &AuthenticatedClient,
+    client_id: &str,
+) -> Result<(), ConnectRefused> {
+    let AuthenticatedClient { socket, ingress, connect, limits, access, .. } = client;
+    let (connecting, identity) = (ConnectingClient { socket, ingress, connect }, &client.authentication.identity);
+    let is_tenant = nested_tenants::is_tenant(access, identity, limits.mount_point.as_deref());
+    let may_store = limits.session_expiry_for(connect) > 0 || limits.is_delayed_publish_enabled;
+    let work = async {
+        if let Some(mount_point) = client.login.mount_point.as_ref().filter(|_| is_tenant) {
+            nested_tenants::admit(broker, access, mount_point).await?;
+        }
+        Ok(replaced_users::admit(broker, identity, client_id, may_store).await)
+    };
+    let why = match task::timeout(SEPARATION_TIMEOUT, work).await {
+        Ok(Ok(Ok(()))) => return Ok(()),
+        Ok(Err(reason)) => {
+            let user = identity.user.as_deref().map(shown_user).unwrap_or_default();
+            return Err(connecting.refuse_for_setting(user, reason).await);
+        }
+        Ok(Ok(Err(_))) => "the user's row has just changed, or its former sessions cannot be ended now",
+        Err(_) => "the record of the client's tenant or user was not stored in time",
+    };
+    Err(connecting.refuse(ConnectError::new(ReasonCode::ServerUnavailable, NO_QUORUM.cause, why)).await)
+}
+
 /// Fills in the client's login. Returns its client ID including any namespace, its rights and its will.
 fn authorize_client(
     broker: &Broker,
     client: &mut AuthenticatedClient,
 ) -> Result<(ClientId, Rights, Option<Will>), ConnectError> {
     let identity = &client.authentication.identity;
+    let refused = |why| ConnectError::new(ReasonCode::NotAuthorized, Cause::Setting, why);
+    client.access.check_claimed_name(identity, &client.ingress.listener).map_err(refused)?;
     let generated = client.connect.client_id.is_empty().then(generate_client_id);
     let sent_id = generated.as_deref().unwrap_or(&client.connect.client_id);
     let tenant::TenantPlacement { mount_point, client_id } =
-        tenant::determine_tenant_placement(&client.access, &client.limits, identity, sent_id)
-            .map_err(|why| ConnectError::new(ReasonCode::NotAuthorized, Cause::Setting, why))?;
+        tenant::determine_tenant_placement(&client.access, &client.limits, identity, sent_id).map_err(refused)?;
     handshake::check_new_session(broker, &client.connect, &client.limits, &client_id)?;
     let rights = client.access.rights_for_ingress(&client.ingress, &client_id, identity, mount_point.as_ref());
-    if let Some(mount_point) = &mount_point {
-        let is_assigned = identity.assignment().is_some_and(|assignment| assignment.mount_point.is_some());
-        crate::notices::record_mount_point(broker, mount_point, is_assigned);
-    }
-    if mount_point.is_some() || identity.grants.is_some() {
+    rule_warnings::warn_of_skipped_patterns(broker, &client.access.policy, sent_id);
+    if mount_point.is_some() || identity.grants.is_some() || !identity.restrictions().is_empty() {
         broker.routes.has_restricted_clients.store(true, Ordering::SeqCst);
         rule_warnings::warn_of_credential_mistakes(broker, &client_id, identity, &rights);
     }

@@ -84,9 +84,11 @@ impl Connection {
             // have sent.
             let certainty = if is_exact { FIRST_UNSENT_IS_EXACT } else { 0 };
             self.detach_session(binding, end, sent | certainty, &mut detach_ops, now);
-            // Permissions in a database can change while the client is offline, so a standalone broker forgets them.
-            // This must follow `detach_session`, which uses them to authorize the will.
-            if self.broker.cluster.is_standalone() && session_continues && self.client.info.identity.is_from_database()
+            // The next login may bring other permissions, so a standalone broker forgets these too. This must follow
+            // `detach_session`, which uses them to authorize the will.
+            if self.broker.cluster.is_standalone()
+                && session_continues
+                && self.client.info.identity.has_external_permissions()
             {
                 rights::on_login(&self.broker, &self.subscriber, false);
             }

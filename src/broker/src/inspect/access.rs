@@ -81,7 +81,7 @@ impl Handle {
             verdict.why.push_str("; tested with the login of the connected client");
         } else if let Some(Ok(found)) = &stored {
             verdict.why.push_str(match found {
-                Some(_) => "; tested with the client's account in the database",
+                Some(_) => "; tested with the client's permissions in the database",
                 None => "; no database has an account for this client",
             });
         } else if self.broker.access.load().credentials_may_grant(test.user) {
@@ -93,27 +93,29 @@ impl Handle {
         Ok((verdict, topic))
     }
 
-    /// Finds the tested client's account. Returns `None` if a login would not ask a database.
+    /// The tested client's identity, if a database has an account or permissions for it. Returns `None` if a login
+    /// would not ask a database.
     async fn look_up_in_database(
         &self,
         listener: &Listener,
         test: &AccessTest<'_>,
     ) -> Option<Result<Option<Identity>, Refusal>> {
         let (access, settings) = (self.broker.access.load_full(), listener.settings().clone());
-        let user = test.user.filter(|user| access.auth.asks_database(user, settings.methods.as_deref()))?;
-        let attempt = Credentials {
-            client_id: sent_client_id(test.client_id),
-            user: Some(user),
-            password: None,
-            address: test.address,
-            listener: &listener.name,
-            certificate_user: None,
-            anonymous: false,
-            methods: settings.methods.as_deref(),
-        };
+        let (methods, mut other) = (settings.methods.as_deref(), self.identity_for_access_test(Some(listener), test));
+        let user = test.user.filter(|user| access.auth.asks_database(user, methods));
+        if user.is_none() && !access.auth.reads_database_rules(&other) {
+            return None;
+        }
+        let attempt = Credentials::without_secrets(sent_client_id(test.client_id), &listener.name, test.address);
+        let attempt = Credentials { user, methods, ..attempt };
         let mut details = ConnectionDetails::default();
         details.mount_point.clone_from(&listener.limits().mount_point);
-        Some(access.auth.look_up(&attempt, &details).await)
+        let found = async {
+            let mut account = if user.is_some() { access.auth.look_up(&attempt, &details).await? } else { None };
+            access.auth.add_database_rules(account.as_mut().unwrap_or(&mut other), &attempt, &details).await?;
+            Ok(account.or(Some(other).filter(Identity::has_database_rules)))
+        };
+        Some(found.await)
     }
 
     fn connection_for_access_test(&self, test: &AccessTest<'_>) -> Result<Option<Arc<ClientHandle>>, String> {
@@ -189,16 +191,18 @@ impl Handle {
         let listener_name = listener.map(|listener| Arc::clone(&listener.name)).unwrap_or_default();
         let identity = known.cloned().unwrap_or_else(|| self.identity_for_access_test(listener, test));
         let sent_id = test.user.filter(|_| limits.uses_user_as_client_id).unwrap_or(sent_client_id(test.client_id));
-        let tenant::TenantPlacement { mount_point, client_id } =
-            match tenant::determine_tenant_placement(&access, &limits, &identity, sent_id) {
-                Ok(placement) => placement,
-                Err(why) => {
-                    return Ok((
-                        denied_verdict(format!("listener {listener_name} rejects the client: {why}")),
-                        test.topic.to_owned(),
-                    ));
-                }
-            };
+        let tenant::TenantPlacement { mount_point, client_id } = match listener
+            .map_or(Ok(()), |listener| access.check_claimed_name(&identity, listener))
+            .and_then(|()| tenant::determine_tenant_placement(&access, &limits, &identity, sent_id))
+        {
+            Ok(placement) => placement,
+            Err(why) => {
+                return Ok((
+                    denied_verdict(format!("listener {listener_name} rejects the client: {why}")),
+                    test.topic.to_owned(),
+                ));
+            }
+        };
         if sent_client_id(test.client_id) != test.client_id && *client_id != *test.client_id {
             let why = format!(
                 "listener {listener_name} gives this client the ID {client_id}; if its credentials assign the mount point, connect it and test again"

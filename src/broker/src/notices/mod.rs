@@ -1,6 +1,5 @@
 //! Remembers the clients whose topics are accepted, but probably do not do what they expect. Alerts report them.
 
-mod nesting;
 pub(crate) mod prefixes;
 
 use crate::Broker;
@@ -19,7 +18,6 @@ use std::time::Duration;
 /// The maximum number of clients that are remembered for having published control characters.
 const MAX_CONTROL_CHARACTER_CLIENTS: usize = 32;
 
-static NESTING_LOG: LogThrottle = LogThrottle::new(Duration::from_secs(10));
 static CONTROL_CHARACTER_LOG: LogThrottle = LogThrottle::new(Duration::from_secs(10));
 
 /// A client's use of a topic that needs an operator's attention.
@@ -62,7 +60,6 @@ pub(crate) struct TopicNotices {
     /// The last use of each foreign prefix. A prefix has one entry for each different advice.
     foreign_prefix_uses: Mutex<Vec<ForeignPrefixUse>>,
     control_character_uses: Mutex<Vec<Notice>>,
-    mount_points: Mutex<nesting::MountPoints>,
 }
 
 impl Notice {
@@ -131,22 +128,6 @@ pub(crate) fn record_control_character_use(broker: &Broker, client: &ClientHandl
             "a client publishes a control character in a topic or property"
         );
     }
-}
-
-/// Records the mount point of a client that logs in, and warns if it is nested with another one.
-pub(crate) fn record_mount_point(broker: &Broker, mount_point: &Arc<str>, is_assigned: bool) {
-    if broker.topic_notices.mount_points.lock().add(mount_point, is_assigned)
-        && let Some(held_back) = NESTING_LOG.admit(broker.clock.tick())
-        && let Some(warning) = nested_mount_point_warning(broker)
-    {
-        tracing::warn!(held_back, "two mount points are nested: {warning}");
-    }
-}
-
-pub(crate) fn nested_mount_point_warning(broker: &Broker) -> Option<String> {
-    let (outer, inner) = broker.topic_notices.mount_points.lock().nested.clone()?;
-    let (outer, inner) = (shorten(&outer), shorten(&inner));
-    Some(format!("the clients of {outer:?} can reach the topics of {inner:?}"))
 }
 
 /// The prefixes that were used recently or are still subscribed to, with the advice for the current settings.

@@ -97,7 +97,7 @@ fn settings_causing_refusal(reason: AckReason) -> &'static str {
     }
     match reason.code {
         _ if reason.delay_error.is_some() => "mqtt.delayed_publish",
-        ReasonCode::NotAuthorized => "access.rules, access.mosquitto_acl, or a role",
+        ReasonCode::NotAuthorized => "access.rules, access.mosquitto_acl, a role, or the ACL of a token or database",
         _ if reason.stream_refusal.is_some() => "streams",
         ReasonCode::TopicFilterInvalid | ReasonCode::TopicNameInvalid => "mqtt.max_topic_length, mqtt.max_topic_levels",
         _ => "none",

@@ -246,6 +246,8 @@ pub(crate) mod tests {
             exempt_listeners: Vec::new(),
             denied_publish: DeniedPublish::Drop,
             other_user: ForeignSession::Refuse,
+            allows_unverified_names: false,
+            parent_mount_points: Vec::new(),
         }
     }
 

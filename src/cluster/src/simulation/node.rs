@@ -106,6 +106,8 @@ impl SimulatedNode {
             exempt_listeners: Vec::new(),
             denied_publish: DeniedPublish::Drop,
             other_user: ForeignSession::Refuse,
+            allows_unverified_names: false,
+            parent_mount_points: Vec::new(),
         };
         let cluster_handle = FaultyClusterHandle { member: Arc::downgrade(&member), fault };
         let broker =

@@ -89,6 +89,8 @@ impl RunningNode {
             exempt_listeners: Vec::new(),
             denied_publish: DeniedPublish::Drop,
             other_user: ForeignSession::Refuse,
+            allows_unverified_names: false,
+            parent_mount_points: Vec::new(),
         };
         let store = opened.store().clone();
         let broker = Broker::new(store.clone(), clock, Limits::for_clients(&config, None), access, None);

@@ -237,13 +237,13 @@ impl From<internal::BridgeOverflow> for QueueOverflow {
 
 impl From<Option<String>> for internal::Audiences {
     fn from(audience: Option<String>) -> Self {
-        Self(audience.into_iter().collect())
+        audience.map_or(Self::Auto, |audience| Self::OneOf(vec![audience]))
     }
 }
 
 impl From<internal::Audiences> for Option<String> {
     fn from(audiences: internal::Audiences) -> Self {
-        audiences.0.into_iter().next()
+        audiences.named().first().cloned()
     }
 }
 

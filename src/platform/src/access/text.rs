@@ -56,6 +56,10 @@ pub fn decode_text(bytes: Vec<u8>) -> Result<String, String> {
         [0xfe, 0xff, ..] => utf16_to_utf8(&bytes, String::from_utf16be)?,
         _ => bytes,
     };
+    // MySQL ends the PEM files that it generates with a NUL.
+    if bytes.ends_with(b"-----\n\0") {
+        bytes.pop();
+    }
     normalize_line_endings(&mut bytes);
     let line_number = |before: &[u8]| before.split(|byte| *byte == b'\n').count();
     let text = String::from_utf8(bytes).or_else(|error| String::from_utf8(with_lossy_comments(error.into_bytes())));
