@@ -25,7 +25,7 @@
 //! | `disconnect`, `registry`, `drain` | disconnect causes; connected clients; moving clients to other nodes |
 //! | `events` | collects client events |
 //! | `incidents`, `users` | recent refusals, drops and disconnections; the shared state of dynamic security |
-//! | `bans`, `login_refresh` | bans and limits of single devices; checks logins from a database again |
+//! | `bans` | bans and limits of single devices |
 //! | `nested_tenants` | refuses a tenant whose mount point contains another, or lies inside one |
 //! | `reporting` | passes each client event to the log, the trace, `incidents` and `events` |
 //! | `notices` | topics that are accepted, but probably do not do what their clients expect |
@@ -48,6 +48,7 @@
 //! | `sys`, `presence` | publish `$SYS`, and which clients are connected |
 //! | `event_topics` | publishes client events under `$events` |
 //! | `former_users`, `replaced_users` | cleans up after removed users; notices a reused name in a database |
+//! | `login_refresh` | checks logins from a database again |
 //! | `dynsec` | changes users, groups and roles at run time |
 //! | `connection` | reads and handles packets; timeouts; connection teardown |
 //! | `connect` | from an accepted socket to a connection: handshake, authentication, CONNACK |
