@@ -23,6 +23,7 @@ have mosquitto_pub || need mosquitto-clients
 if [ "${1:-}" != --core ]; then
     have pkill || need procps
     have sqlite3 || need sqlite3
+    have zstd || need zstd
     have rclone || need rclone
     have strace || need strace
     have valgrind || need valgrind
