@@ -241,16 +241,3 @@ fn admin_modules_import_only_earlier_modules() {
         }
     }
 }
-
-/// The `deprecated` attribute makes Clippy reject each use of a `compat.rs` file by product code.
-#[test]
-fn compat_modules_are_deprecated_for_clippy() {
-    let files: Vec<_> = rust_sources("src").into_iter().filter(|(file, _)| file.ends_with("/compat.rs")).collect();
-    assert!(!files.is_empty(), "the files were found");
-    for (file, text) in files {
-        assert!(
-            text.contains("\n#![cfg_attr(all(clippy, not(test)), deprecated"),
-            "{file}: copy the attribute from another compat.rs"
-        );
-    }
-}

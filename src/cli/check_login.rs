@@ -5,7 +5,7 @@ use super::{Failure, Settings, print};
 use crate::node;
 use clap::Args;
 use nightjar_auth::{ConnectionDetails, Credentials, Denied, Identity, Refusal};
-use nightjar_config::internal::{AuthMethod, Config, Listener};
+use nightjar_config::{AuthMethod, Config, Listener};
 use nightjar_platform::clock::Clock;
 use nightjar_policy::Grants;
 use nightjar_telemetry::escape_whole;

@@ -10,7 +10,7 @@ const DAMAGE_ADVICE: &str =
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub(crate) enum Failure {
     /// The configuration is invalid; nothing was started.
     #[error("{mistakes}\nnothing was started: {} in the configuration", format_error_count(mistakes))]
     Config {
@@ -42,7 +42,7 @@ pub enum Failure {
 impl Failure {
     /// The exit code that scripts and service managers see.
     #[must_use]
-    pub fn code(&self) -> u8 {
+    pub(crate) fn code(&self) -> u8 {
         match self {
             Self::Answered { code, .. } => *code,
             Self::Other(_) => 1,

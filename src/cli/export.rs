@@ -4,7 +4,7 @@ use super::{Failure, non_stdin_path_parser, print};
 use crate::node::mosquitto::{Exporter, MosquittoSource};
 use clap::Subcommand;
 use nightjar_config::Sources;
-use nightjar_import::internal::{ExportReport, MosquittoArguments};
+use nightjar_import::{ExportReport, MosquittoArguments};
 use nightjar_store::{Store, StoreError, quantity};
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -22,13 +22,12 @@ mod serve;
 mod store;
 mod usage_hints;
 
-pub use crate::cli::exit_code::Failure;
+use crate::cli::exit_code::Failure;
 
 use crate::node;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
-use nightjar_config::Sources;
-use nightjar_config::internal::Config;
+use nightjar_config::{Config, Sources};
 use nightjar_platform::clock::Clock;
 use std::ffi::OsString;
 use std::io::Write as _;

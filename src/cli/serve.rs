@@ -2,8 +2,7 @@
 
 use super::{Failure, allocator};
 use crate::node;
-use nightjar_config::internal::Config;
-use nightjar_config::{Durability, Sources};
+use nightjar_config::{Config, Durability, Sources};
 use nightjar_platform::clock::Clock;
 use std::path::Path;
 use tracing::{error, info, warn};

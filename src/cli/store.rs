@@ -7,7 +7,7 @@ mod restore;
 use super::Failure;
 use super::interrupt::on_interrupt;
 use clap::Subcommand;
-use nightjar_admin::internal::audit_offline_action;
+use nightjar_admin::audit_offline_action;
 use nightjar_backup::Schedule;
 use nightjar_cluster::{RecoverError, Recovered};
 use nightjar_platform::clock::Clock;

@@ -2,8 +2,7 @@
 
 use super::{Broker, Error};
 use crate::node::{self, ConfigSource, RunningNode};
-use nightjar_config::internal::{Config, Loaded};
-use nightjar_config::{Durability, Sources};
+use nightjar_config::{Config, Durability, Loaded, Sources};
 use nightjar_platform::clock::Clock;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -18,13 +17,21 @@ use std::path::PathBuf;
 #[must_use = "a builder does nothing until `start` is called"]
 pub struct Builder {
     sources: Sources,
-    pub(super) config: Option<Config>,
+    config: Option<Config>,
 }
 
 impl Builder {
     /// Creates a builder without any settings.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Creates a builder for a complete configuration, such as one from [`Config::load`].
+    ///
+    /// The broker uses the values as they are, including `admin.address`, and does not check their ranges.
+    /// [`start`](Self::start) fails if another method has added settings.
+    pub fn from_config(config: Config) -> Self {
+        Self { config: Some(config), ..Self::default() }
     }
 
     /// Stores sessions and messages in `directory`, which is created if necessary.

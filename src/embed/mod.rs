@@ -4,7 +4,6 @@
 
 mod broker;
 mod builder;
-mod compat;
 mod subscription;
 
 pub use broker::Broker;

@@ -2,7 +2,7 @@
 
 use super::{Error, Message, block_on};
 use crate::node::{Lifecycle, LocalListener, Phase};
-use nightjar_broker::internal::{LocalClient, LocalClientError};
+use nightjar_broker::{LocalClient, LocalClientError};
 use nightjar_mqtt::{Publish, QoS, SubscriptionOptions, topic};
 use nightjar_platform::task;
 use std::convert::Infallible;

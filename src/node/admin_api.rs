@@ -8,23 +8,18 @@ use crate::node::peer_rules::AnnouncementProgress;
 use crate::node::reload::{ReloadError, ReloadOutcome};
 use futures_util::future;
 use hyper::body::Bytes;
-use nightjar_admin::internal::{
-    AccessSettings, BridgeTest, BridgeTested, ConfigReport, FinalizeError, ReloadPreview, UpgradeStatus,
-};
 use nightjar_admin::{
-    BridgeChange, BridgeChangeError, BridgeStatus, Concern, ListenerStatus, MappedTopic, NodeApi, Reloaded, Validity,
+    AccessSettings, BridgeChange, BridgeChangeError, BridgeStatus, BridgeTest, BridgeTested, Concern, ConfigReport,
+    FinalizeError, ListenerStatus, MappedTopic, NodeApi, ReloadPreview, Reloaded, UpgradeStatus, Validity,
 };
 use nightjar_backup::Backups;
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{AdoptedSocket, BoxFuture, Handle, Listener};
 use nightjar_cluster::{ClusterCommand, CommandError, NodeReload, Status};
-use nightjar_config::internal::{Config, Credential, ShownSetting};
-use nightjar_config::{Changes, Durability, Level};
-use nightjar_policy::{Rights, Subject};
+use nightjar_config::{Changes, Config, Credential, Durability, Level, ShownSetting};
 use nightjar_transport::Tls;
 use std::collections::BTreeMap;
 use std::io;
-use std::net::IpAddr;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,11 +37,7 @@ const LOG_LEVELS: &[(&str, Level)] = &[
 const MAX_LOOP_PAUSE: Duration = Duration::from_secs(10);
 
 impl NodeApi for NodeShared {
-    fn reload(&self) -> Result<Reloaded, Vec<String>> {
-        self.reload_with_warnings().map(|(reloaded, _)| reloaded)
-    }
-
-    fn reload_with_warnings(&self) -> Result<(Reloaded, Vec<String>), Vec<String>> {
+    fn reload(&self) -> Result<(Reloaded, Vec<String>), Vec<String>> {
         match NodeShared::reload(self) {
             Ok(ReloadOutcome { changes: Changes { applied, needs_restart, fixed }, warnings }) => {
                 Ok((Reloaded { applied, needs_restart, fixed }, warnings))
@@ -70,11 +61,11 @@ impl NodeApi for NodeShared {
         self.heartbeats.have_all_run_within(MAX_LOOP_PAUSE)
     }
 
-    fn reload_others_with_warnings(&self, ask: bool) -> BoxFuture<Vec<(NodeReload, Vec<String>)>> {
+    fn reload_others(&self, ask: bool) -> BoxFuture<Vec<(NodeReload, Vec<String>)>> {
         match &self.member {
             Some(member) => {
                 let both = future::join(
-                    Arc::clone(member).reload_others_with_warnings(ask),
+                    Arc::clone(member).reload_others(ask),
                     self.peer_rules.wait_until_announced(AnnouncementProgress::ToAll),
                 );
                 Box::pin(async { both.await.0 })
@@ -83,12 +74,12 @@ impl NodeApi for NodeShared {
         }
     }
 
-    fn backups(&self) -> Option<&Arc<Backups>> {
-        Some(&self.backups)
+    fn backups(&self) -> &Arc<Backups> {
+        &self.backups
     }
 
-    fn upgrade_status(&self) -> Option<UpgradeStatus> {
-        Some(self.describe_upgrade())
+    fn upgrade_status(&self) -> UpgradeStatus {
+        self.describe_upgrade()
     }
 
     fn finalize_upgrade(&self) -> future::BoxFuture<'_, Result<(), FinalizeError>> {
@@ -116,14 +107,6 @@ impl NodeApi for NodeShared {
             nightjar_telemetry::set_level(*level);
         }
         found.is_some()
-    }
-
-    fn rights(&self, user: Option<&str>, client_id: &str, groups: &[Arc<str>]) -> Rights {
-        self.broker.access().rights_of(&Subject { user, client_id, groups, ..Subject::default() })
-    }
-
-    fn rights_from(&self, user: Option<&str>, client_id: &str, groups: &[Arc<str>], address: IpAddr) -> Rights {
-        self.broker.access().rights_from(&Subject { user, client_id, groups, ..Subject::default() }, Some(address))
     }
 
     fn adopt(&self, adopted: AdoptedSocket) {
@@ -306,7 +289,7 @@ pub(super) fn start_admin_api(shared: &Arc<NodeShared>, access: AccessSettings) 
     let start = |settings| {
         let handle = Handle::new(Arc::clone(&shared.broker));
         let node = Arc::clone(shared) as Arc<dyn NodeApi>;
-        nightjar_admin::internal::start(settings, access.clone(), directory.as_deref(), handle, node)
+        nightjar_admin::start(settings, access.clone(), directory.as_deref(), handle, node)
     };
     let server = match start(settings.clone()) {
         // The default socket is optional. If it cannot be opened, for example because its path is too long, the TCP

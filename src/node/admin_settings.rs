@@ -1,8 +1,7 @@
 //! Derives the admin API's settings from the configuration.
 
 use nightjar_admin::{ReloadableSettings, file_token};
-use nightjar_config::Durability;
-use nightjar_config::internal::Config;
+use nightjar_config::{Config, Durability};
 use std::path::PathBuf;
 
 /// The file that stores the generated admin token.

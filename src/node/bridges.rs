@@ -1,16 +1,14 @@
 //! Connects bridges to the node, and converts their state for the admin API.
 
 use super::NodeShared;
-use nightjar_admin::internal::{BRIDGE_DROP_REASONS, BridgeTest, BridgeTested};
 use nightjar_admin::{
-    BridgeChangeError, BridgeQueue, BridgeRule, BridgeStatus, Carried, Mapped, MappedTopic, NotTaken, SetAside,
+    BRIDGE_DROP_REASONS, BridgeChangeError, BridgeQueue, BridgeRule, BridgeStatus, BridgeTest, BridgeTested, Carried,
+    Mapped, MappedTopic, NotTaken, SetAside,
 };
 use nightjar_base::Wall;
-use nightjar_bridge::internal::{BridgeConfig, BridgeSnapshot, Sample, Trial};
-use nightjar_bridge::{BridgeActivity, BridgeHost, BridgeState};
-use nightjar_broker::Listener;
+use nightjar_bridge::{BridgeActivity, BridgeConfig, BridgeHost, BridgeSnapshot, BridgeState, Sample, Trial};
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::Reason;
+use nightjar_broker::{Listener, Reason};
 use nightjar_config::{Mode, Origin};
 use nightjar_policy::{Direction, TopicRule};
 use nightjar_transport::{DialTls, DialTlsSettings};
@@ -203,7 +201,7 @@ pub(super) fn map_topic(bridge_config: &BridgeConfig, topic: &str) -> MappedTopi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nightjar_config::internal::Config;
+    use nightjar_config::Config;
 
     #[test]
     fn every_state_has_its_name_in_the_metrics() {
@@ -214,7 +212,7 @@ mod tests {
     fn topic_mapping_reports_the_rule_in_both_directions() {
         let config = Config::default();
         let topics = ["a/#  out 1", "a/# OUT 1", "b/# both 1 here/ there/"].map(str::to_owned).to_vec();
-        let bridge = nightjar_config::internal::Bridge { topics, ..nightjar_config::internal::Bridge::default() };
+        let bridge = nightjar_config::Bridge { topics, ..nightjar_config::Bridge::default() };
         let bridge_config = crate::node::build::build_bridge(&bridge, &config).expect("the bridge is valid");
         assert_eq!(topic_rule_lines(&bridge_config), ["a/#  out 1", "b/# both 1 here/ there/"]);
         let name = |mapped: Option<Mapped>| mapped.map(|mapped| (mapped.rule, mapped.topic, mapped.line));

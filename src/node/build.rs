@@ -7,13 +7,13 @@ use crate::node::config_warnings::{
     unverified_name_warning, warn_about_unmatchable_origins,
 };
 pub(crate) use crate::node::config_warnings::{filter_warning, is_among, unused_file_warning};
-use nightjar_admin::internal::AccessSettings;
+use nightjar_admin::AccessSettings;
 use nightjar_auth::Auth;
-use nightjar_bridge::internal::{BridgeConfig, tls_settings};
+use nightjar_bridge::{BridgeConfig, tls_settings};
 use nightjar_broker::{Access, Broker, DeniedPublish, ForeignSession, Limits, ListenerSettings};
-use nightjar_config::internal::{Config, Loaded};
-use nightjar_config::{Anonymous, ConfigError, ConfigErrors, Durability, Sources, access};
-use nightjar_config::{Origin, OverridesFile};
+use nightjar_config::{
+    Anonymous, Config, ConfigError, ConfigErrors, Durability, Loaded, Origin, OverridesFile, Sources, access,
+};
 use nightjar_platform::clock::Clock;
 use nightjar_policy::{Acl, Direction, FileError, Policy, Rules, TopicRule, TopicRules};
 use nightjar_transport::{
@@ -51,18 +51,18 @@ pub(crate) struct NodeParts {
 pub(crate) type BrokenBridges = BTreeMap<String, ConfigError>;
 
 /// The parts that are currently in use. A reload reuses those that have not changed.
-pub struct Previous<'a> {
+pub(crate) struct Previous<'a> {
     /// The access rules in use.
     pub access: &'a Access,
     /// The TLS configuration of each open listener.
     pub tls: Vec<Arc<Tls>>,
 }
 
-/// Reads the configuration.
+/// Reads the configuration for [`run`](super::run).
 ///
 /// # Errors
 /// Returns all errors in the configuration and in the files that it names.
-pub(crate) fn load(sources: &Sources, clock: &Clock) -> Result<Loaded, ConfigErrors> {
+pub fn load(sources: &Sources, clock: &Clock) -> Result<Loaded, ConfigErrors> {
     complete(Config::load_partly(sources)?, clock)
 }
 
@@ -151,7 +151,7 @@ pub(super) fn build_parts_with(
         config.secret_warnings(),
         config.stray_variable_warning().into_iter().collect(),
         topic_filter_warnings(config),
-        auth.settings_warnings(&config.auth),
+        auth.warnings(&config.auth),
         access_rule_warnings(config, &policy, &auth),
         tenant_warnings(config),
         unverified_name_warning(config, &policy, &auth).into_iter().collect(),
@@ -189,8 +189,8 @@ fn build_authentication(
     clock: &Clock,
     previous: Option<&Auth>,
 ) -> Result<Auth, Vec<nightjar_auth::FileError>> {
-    let certificates = config.listeners.iter().any(nightjar_config::internal::Listener::uses_certificate_names);
-    Auth::from_settings(&config.auth, certificates, clock.clone(), previous)?.with_single_sign_on(config, previous)
+    let certificates = config.listeners.iter().any(nightjar_config::Listener::uses_certificate_names);
+    Auth::new(&config.auth, certificates, clock.clone(), previous)?.with_single_sign_on(config, previous)
 }
 
 /// Reads the files for authentication again, and keeps the access rules of `current`. `None` if a file is invalid.
@@ -209,7 +209,7 @@ fn build_access(loaded: &Loaded, auth: Auth, policy: Policy) -> Access {
     let default_anonymous =
         config.listeners.iter().map(|listener| &listener.name).filter(has_default_anonymous).cloned().collect();
     let is_unchecked =
-        |listener: &nightjar_config::internal::Listener| listener.authentication.as_ref().is_some_and(Vec::is_empty);
+        |listener: &nightjar_config::Listener| listener.authentication.as_ref().is_some_and(Vec::is_empty);
     Access {
         auth: auth.with_unsaid(default_anonymous).with_unchecked_listener(config.listeners.iter().any(is_unchecked)),
         policy,
@@ -273,7 +273,7 @@ fn load_or_reuse_tls(
     }
 }
 
-fn listener_tls_settings(listener: &nightjar_config::internal::Listener) -> TlsSettings {
+fn listener_tls_settings(listener: &nightjar_config::Listener) -> TlsSettings {
     TlsSettings {
         pairs: listener.certificate.iter().cloned().zip(listener.key.iter().cloned()).collect(),
         intermediates: listener.intermediates.clone(),
@@ -288,11 +288,7 @@ fn listener_tls_settings(listener: &nightjar_config::internal::Listener) -> TlsS
     }
 }
 
-fn listener_settings(
-    listener: &nightjar_config::internal::Listener,
-    config: &Config,
-    tls: Option<Arc<Tls>>,
-) -> ListenerSettings {
+fn listener_settings(listener: &nightjar_config::Listener, config: &Config, tls: Option<Arc<Tls>>) -> ListenerSettings {
     let websocket = WebSocket { origins: listener.origins.clone(), paths: listener.paths.clone() };
     let limits = Limits::for_clients(config, Some(listener));
     ListenerSettings {
@@ -321,7 +317,7 @@ fn listener_settings(
 /// Parses and checks the settings of a bridge. On failure, returns the name of the invalid setting and the error
 /// message.
 pub(super) fn build_bridge(
-    bridge: &nightjar_config::internal::Bridge,
+    bridge: &nightjar_config::Bridge,
     config: &Config,
 ) -> Result<BridgeConfig, (&'static str, String)> {
     let rule = |line: &String| line.parse().map_err(|problem| ("topics", format!("{line:?}: {problem}")));
@@ -333,7 +329,7 @@ pub(super) fn build_bridge(
     {
         return Err(("topics", format!("{line:?}: a sink only receives messages: change the direction to out")));
     }
-    nightjar_bridge::internal::check_sink(bridge)?;
+    nightjar_bridge::check_sink(bridge)?;
     if bridge.address.iter().any(|address| address.scheme.tls) || bridge.sink.iter().any(|sink| sink.address.tls) {
         DialTls::new(&tls_settings(bridge)).map_err(|problem| (problem.key, problem.text))?;
     }
@@ -342,12 +338,12 @@ pub(super) fn build_bridge(
         read.map_err(|problem| ("password_file", format!("{}: {problem}", path.display())))?;
     }
     let limits = Arc::new(Limits::for_bridge(config, bridge));
-    let selector = nightjar_bridge::internal::Selector::new(bridge)?.map(Arc::new);
+    let selector = nightjar_bridge::Selector::new(bridge)?.map(Arc::new);
     Ok(BridgeConfig { bridge: bridge.clone(), rules: Arc::new(rules), selector, limits })
 }
 
 /// Reads the access rules. On failure, returns the setting that names the rules file, and all errors in that file.
-fn read_access_policy(settings: &nightjar_config::internal::Access) -> Result<Policy, (&'static str, Vec<String>)> {
+fn read_access_policy(settings: &nightjar_config::Access) -> Result<Policy, (&'static str, Vec<String>)> {
     fn read_rules_file<T>(
         key: &'static str,
         path: &Path,

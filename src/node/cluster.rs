@@ -1,19 +1,17 @@
 //! Sets up and runs the node's cluster membership.
 
 use super::{Error, NodeShared};
-use nightjar_base::internal::Owner;
-use nightjar_bridge::internal::BridgeConfig;
-use nightjar_broker::internal::BASE_PROTOCOL;
-use nightjar_broker::{Broker, ClusterHandle, Handle};
+use nightjar_base::Owner;
+use nightjar_bridge::BridgeConfig;
+use nightjar_broker::{BASE_PROTOCOL, Broker, ClusterHandle, Handle};
 use nightjar_cluster::{
     BridgeAssignment, ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member, PROTOCOL, RaftTiming, Security,
     Status, Tls, TlsFiles, is_restored_after_quarantine, prepare_rejoin, shards_before,
 };
-use nightjar_config::internal::Config;
+use nightjar_config::Config;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
-use nightjar_store::internal::set_unused_store_aside;
-use nightjar_store::{DiscardEffects, RecoveredStore, Store, StoreConfig, StoreError};
+use nightjar_store::{DiscardEffects, RecoveredStore, Store, StoreConfig, StoreError, set_unused_store_aside};
 use nightjar_transport::TlsProblem;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -80,7 +78,7 @@ pub(super) fn member_options(config: &Config) -> nightjar_cluster::MemberOptions
 }
 
 /// Loads the credentials for connections between nodes.
-fn load_cluster_security(cluster: &nightjar_config::internal::Cluster) -> Result<Security, TlsProblem> {
+fn load_cluster_security(cluster: &nightjar_config::Cluster) -> Result<Security, TlsProblem> {
     let tls = if let Some(path) = &cluster.secret_file {
         Tls::from_secret_file(path)?
     } else if let Some(secret) = &cluster.secret {

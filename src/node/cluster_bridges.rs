@@ -10,11 +10,9 @@ use super::watcher::CredentialWatcher;
 use super::{NodeShared, NodeState, peers};
 use futures_util::future::join_all;
 use nightjar_admin::BridgeChangeError;
-use nightjar_broker::internal::Feature;
+use nightjar_broker::Feature;
 use nightjar_cluster::Member;
-use nightjar_config::BridgeOverrides;
-use nightjar_config::internal::Loaded;
-use nightjar_config::{ConfigError, ConfigErrors, OverridesFile};
+use nightjar_config::{BridgeOverrides, ConfigError, ConfigErrors, Loaded, OverridesFile};
 use std::path::PathBuf;
 use std::sync::Arc;
 

@@ -4,10 +4,9 @@
 use super::build::{BrokenBridges, Previous, build_bridges, build_parts};
 use super::files::{FileContents, digest};
 use super::{NodeShared, NodeState};
-use nightjar_admin::internal::{ComparedValue, ConfigReport};
+use nightjar_admin::{ComparedValue, ConfigReport};
 use nightjar_base::Tick;
-use nightjar_config::internal::{ReferencedFile, SharedValue};
-use nightjar_config::{Changes, ConfigErrors, NodeRole};
+use nightjar_config::{Changes, ConfigErrors, NodeRole, ReferencedFile, SharedValue};
 use nightjar_platform::access::shorten;
 use nightjar_transport::FileVersions;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,11 +1,12 @@
 //! Warnings about settings and access rules that are valid but probably unintended.
 
 use nightjar_auth::Auth;
-use nightjar_config::internal::{Bridge, ClientIdNamespace, Config};
-use nightjar_config::{HttpFormat, Sources, access};
+use nightjar_config::{Bridge, ClientIdNamespace, Config, HttpFormat, Sources, access};
 use nightjar_mqtt::QoS;
-use nightjar_policy::internal::{FilterUse, Reach, bridge_filter_warnings, mount_point_warning, topic_filter_warning};
-use nightjar_policy::{Direction, FileError, Policy, TopicRule};
+use nightjar_policy::{
+    Direction, FileError, FilterUse, Policy, Reach, TopicRule, bridge_filter_warnings, mount_point_warning,
+    topic_filter_warning,
+};
 use std::path::{Path, PathBuf};
 
 /// The places where an operator may expect the broker to find a config file.
@@ -62,7 +63,7 @@ pub(super) fn topic_filter_warnings(config: &Config) -> Vec<String> {
 
 /// Warns about origins with a path or a wildcard, which no browser sends. This is not an error, because the other
 /// origins still work.
-pub(super) fn warn_about_unmatchable_origins(listener: &nightjar_config::internal::Listener) {
+pub(super) fn warn_about_unmatchable_origins(listener: &nightjar_config::Listener) {
     let has_path_or_wildcard =
         |origin: &&String| origin.trim_end_matches('/').matches('/').count() > 2 || origin.contains(['*', '?', '#']);
     for origin in listener.origins.iter().flatten().filter(has_path_or_wildcard) {
@@ -105,7 +106,7 @@ pub(super) fn missing_qos_warning(config: &Config, bridge: &Bridge) -> Option<St
 pub(super) fn access_rule_warnings(config: &Config, policy: &Policy, auth: &Auth) -> Vec<String> {
     let mut warnings = Vec::new();
     if config.access.rules.is_none()
-        && config.auth.jwt_groups_claim != nightjar_config::internal::Auth::default().jwt_groups_claim
+        && config.auth.jwt_groups_claim != nightjar_config::Auth::default().jwt_groups_claim
     {
         warnings.push("auth.jwt_groups_claim has no effect without access.rules".to_owned());
     }

@@ -3,10 +3,9 @@
 //! A cluster also forgets a bridge while all nodes that have it are down. Such a bridge must keep all its messages.
 
 use super::NodeShared;
-use nightjar_base::Tick;
-use nightjar_base::internal::Owner;
+use nightjar_base::{Owner, Tick};
 use nightjar_broker::Handle;
-use nightjar_config::internal::Config;
+use nightjar_config::Config;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

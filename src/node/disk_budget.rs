@@ -3,12 +3,10 @@
 //! Defaults that adapt to the disk, such as those of the journal and the dead letters, are not counted.
 
 use crate::node::NodeShared;
-use nightjar_broker::Handle;
-use nightjar_broker::internal::StreamState;
-use nightjar_config::internal::Config;
-use nightjar_config::{Durability, NodeRole};
+use nightjar_broker::{Handle, StreamState};
+use nightjar_config::{Config, Durability, NodeRole};
 use nightjar_platform::{disk, task};
-use nightjar_store::internal::{SPACE_PER_STORED_BYTE, short_disk_threshold};
+use nightjar_store::{SPACE_PER_STORED_BYTE, short_disk_threshold};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
 //! Detects configuration files that look partly written.
 
 use super::ConfigSource;
-use nightjar_config::internal::Config;
-use nightjar_config::{ConfigError, Origin};
+use nightjar_config::{Config, ConfigError, Origin};
 use nightjar_platform::access::read_text;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;

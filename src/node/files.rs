@@ -1,6 +1,6 @@
 //! Detects which of the files that a configuration names have changed between two reloads.
 
-use nightjar_config::internal::{Config, ReferencedFile};
+use nightjar_config::{Config, ReferencedFile};
 use nightjar_platform::access::read_text;
 use nightjar_transport::files_at;
 use ring::digest::{Context, SHA256};

@@ -6,8 +6,7 @@
 use crate::node::Error;
 use nightjar_auth::Identity;
 use nightjar_broker::{AdoptedSocket, Limits, Listener, ListenerSettings};
-use nightjar_config::internal::Config;
-use nightjar_config::{ListenAddress, TemporaryRefusal};
+use nightjar_config::{Config, ListenAddress, TemporaryRefusal};
 use nightjar_platform::net::{self, can_reuse_port, ensure_alone, ensure_free};
 use nightjar_transport::{Bound, Options, Tls};
 use parking_lot::Mutex;

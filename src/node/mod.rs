@@ -30,7 +30,6 @@
 //! | `admin_api` | the node operations of the admin API |
 //! | `running` | runs a node on its own thread: the only way to start and stop one |
 //! | `process` | adds what the program needs: signals, systemd, limits and exit codes |
-//! | `compat` | released API that the product no longer uses |
 
 mod admin_api;
 mod admin_settings;
@@ -41,7 +40,6 @@ mod bridges;
 pub(crate) mod build;
 mod cluster;
 mod cluster_bridges;
-mod compat;
 mod config_status;
 mod config_warnings;
 mod config_watch;
@@ -74,24 +72,18 @@ pub(crate) use crate::node::listeners::LocalListener;
 use crate::node::listeners::{ListenerChange, LoopCommand, MAX_PENDING_COMMANDS, OpenListeners};
 pub(crate) use crate::node::running::{Lifecycle, Phase, RunningNode, StopError};
 pub(crate) use crate::node::source::ConfigSource;
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::build_parts as parts;
-#[allow(deprecated)]
-pub use compat::{build_parts, load, run};
+pub use build::load;
 use futures_util::FutureExt as _;
 use nightjar_backup::Backups;
-use nightjar_bridge::Bridges;
-use nightjar_bridge::internal::BridgeConfig;
+use nightjar_bridge::{BridgeConfig, Bridges};
 use nightjar_broker::{Broker, Handle, Limits};
 use nightjar_cluster::Member;
-use nightjar_config::ConfigErrors;
-use nightjar_config::internal::{Config, Loaded};
+use nightjar_config::{Config, ConfigErrors, Loaded};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::{memory, open_files, task};
 use nightjar_store::{Durability, Fatal, Store, StoreConfig, StoreError};
 use parking_lot::Mutex;
-pub use reload::ReloadError;
+pub use process::run;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -99,7 +91,7 @@ use std::sync::mpsc::sync_channel;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use systemd::LoopHeartbeats;
-pub use systemd::notify_failed;
+pub(crate) use systemd::notify_failed;
 use thiserror::Error;
 use tokio::runtime::Builder;
 use tokio::sync::mpsc::{Receiver, channel};
@@ -251,9 +243,8 @@ impl Node {
         let broker = Broker::new(store.clone(), clock.clone(), parts.limits, parts.access, cluster);
         resources.broker = Some(Arc::clone(&broker));
         config_warnings::log_warnings(&broker.role_warnings());
-        let is_closed = |listener: &&nightjar_config::internal::Listener| {
-            listener.anonymous && broker.access().auth.closes(&listener.name)
-        };
+        let is_closed =
+            |listener: &&nightjar_config::Listener| listener.anonymous && broker.access().auth.closes(&listener.name);
         for listener in config.listeners.iter().filter(is_closed) {
             tracing::info!(name = %listener.name, "dynamic security is enabled: this listener accepts only authenticated clients");
         }
@@ -306,7 +297,7 @@ impl Node {
         });
         if let Some(member) = &shared.member {
             let shared = Arc::downgrade(&shared);
-            member.on_reload_with_warnings(move || reload::reload_for_peer(shared.clone()));
+            member.on_reload(move || reload::reload_for_peer(shared.clone()));
         }
         shared.record_config_applied(&mut shared.state.lock(), &parts.broken_bridges);
         resources.shared = Some(Arc::clone(&shared));
@@ -372,7 +363,7 @@ impl Node {
             lifecycle.advance(Phase::Serving);
         }
         let shared = Arc::clone(&self.shared);
-        let backups = Arc::clone(&shared.backups).run_schedule(move || backups::backup_schedule(&shared));
+        let backups = Arc::clone(&shared.backups).run(move || backups::backup_schedule(&shared));
         let mut backups = std::pin::pin!(backups);
         let yield_space =
             Arc::clone(&self.shared.backups).yield_space(|| Some(backups::backup_schedule(&self.shared)?.0));

@@ -1,9 +1,8 @@
 //! The configuration and the exports of a node that runs in mosquitto's place.
 
 use nightjar_base::ShardId;
-use nightjar_config::internal::{Config, Loaded};
-use nightjar_config::{ConfigErrors, Durability, OverridesFile, Sources};
-use nightjar_import::internal::{DropIn, ExportReport, ExportSource, MosquittoArguments, Volume, VolumeError};
+use nightjar_config::{Config, ConfigErrors, Durability, Loaded, OverridesFile, Sources};
+use nightjar_import::{DropIn, ExportReport, ExportSource, MosquittoArguments, Volume, VolumeError};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::signal::UserSignal;
 use nightjar_platform::task;

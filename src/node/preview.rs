@@ -3,10 +3,9 @@
 use super::NodeShared;
 use super::build::build_parts;
 use super::files::FileContents;
-use nightjar_admin::internal::ReloadPreview;
-use nightjar_base::internal::Owner;
-use nightjar_broker::internal::Candidate;
-use nightjar_broker::{Handle, Listener};
+use nightjar_admin::ReloadPreview;
+use nightjar_base::Owner;
+use nightjar_broker::{Candidate, Handle, Listener};
 use nightjar_config::{Changes, ConfigErrors};
 use std::sync::Arc;
 

@@ -2,7 +2,7 @@
 //! release may have left wider permissions.
 
 use nightjar_backup::Schedule;
-use nightjar_store::internal::is_auxiliary_file;
+use nightjar_store::is_auxiliary_file;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;

@@ -4,8 +4,7 @@ use super::mosquitto::Exporter;
 use super::running::log_panic;
 use super::systemd::{self, StartupNotifier, Watchdog};
 use super::{ConfigSource, Error, Phase, RunningNode, StopError, allocator, cluster};
-use nightjar_config::Sources;
-use nightjar_config::internal::Loaded;
+use nightjar_config::{Loaded, Sources};
 use nightjar_platform::signal::{Signal, Signals, UserSignal};
 use nightjar_platform::{open_files, supervisor, task};
 use std::sync::Arc;
@@ -20,8 +19,14 @@ const SHUTDOWN_TIMEOUT_MARGIN: Duration = Duration::from_secs(3);
 /// The exit code after a panic or a failure of the store (`EX_SOFTWARE`).
 const FAULT_EXIT_CODE: i32 = 70;
 
-/// Runs a node until SIGTERM or SIGINT. SIGHUP reloads the configuration from `sources`. A fault ends the process.
-pub(crate) fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
+/// Runs a node until SIGTERM or SIGINT, then stops it cleanly. SIGHUP reloads the configuration from `sources`.
+///
+/// A failure of the store, or a panic in a thread or task that the node depends on, ends the process with exit code 70.
+/// To run a broker beside other work, use [`Builder`](crate::Builder).
+///
+/// # Errors
+/// When the node cannot start, or when its membership in the cluster ends.
+pub fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
     run_source(ConfigSource::Layers(sources.clone()), loaded, None)
 }
 

@@ -8,10 +8,9 @@ use crate::node::config_warnings::log_warnings;
 use crate::node::file_texts::FileTexts;
 use crate::node::files::FileContents;
 use crate::node::watcher::CredentialWatcher;
-use nightjar_bridge::internal::BridgeConfig;
+use nightjar_bridge::BridgeConfig;
 use nightjar_broker::{BoxFuture, Limits};
-use nightjar_config::internal::{Bridge, Config, Loaded};
-use nightjar_config::{Changes, ConfigError, ConfigErrors, Origin, OverridesFile};
+use nightjar_config::{Bridge, Changes, Config, ConfigError, ConfigErrors, Loaded, Origin, OverridesFile};
 use nightjar_platform::task;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -19,7 +18,7 @@ use thiserror::Error as ThisError;
 
 /// Why a new configuration was not applied. The previous configuration remains in effect.
 #[derive(Debug, ThisError)]
-pub enum ReloadError {
+pub(super) enum ReloadError {
     /// The configuration has errors.
     #[error(transparent)]
     Mistakes(#[from] ConfigErrors),

@@ -4,7 +4,7 @@
 //! to any async runtime.
 
 use super::{ConfigSource, Error, FINAL_CHECKPOINT_TIMEOUT, Node, NodeResources, NodeShared};
-use nightjar_config::internal::{Config, Loaded};
+use nightjar_config::{Config, Loaded};
 use nightjar_platform::supervisor::Scope;
 use nightjar_platform::task;
 use nightjar_store::Fatal;

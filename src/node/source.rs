@@ -1,8 +1,7 @@
 //! Where a node reads its configuration at a reload.
 
 use super::mosquitto::MosquittoSource;
-use nightjar_config::internal::{Config, Loaded};
-use nightjar_config::{ConfigError, ConfigErrors, OverridesFile, Sources};
+use nightjar_config::{Config, ConfigError, ConfigErrors, Loaded, OverridesFile, Sources};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
 //! Warnings about what a reload does to streams and dead letters.
 
-use nightjar_broker::internal::DeadLetterLimits;
-use nightjar_config::internal::{Config, Stream};
+use nightjar_broker::DeadLetterLimits;
+use nightjar_config::{Config, Stream};
 use nightjar_policy::covers;
 
 const LOWERED_LIMIT: &str = "the lower limit deletes messages after one hour, unless it is raised again";

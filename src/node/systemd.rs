@@ -66,7 +66,7 @@ fn first_line(text: &str) -> String {
 }
 
 /// Reports why the node failed to start or to continue.
-pub fn notify_failed(why: &str) {
+pub(crate) fn notify_failed(why: &str) {
     notify(&[NotifyState::Status(&first_line(why))]);
 }
 

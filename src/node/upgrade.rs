@@ -3,10 +3,9 @@
 use super::rollback_period::RollbackPeriod;
 use super::{NodeShared, peers};
 use futures_util::future::join_all;
-use nightjar_admin::internal::{FinalizeError, UpgradeStatus};
-use nightjar_broker::ClusterHandle as _;
+use nightjar_admin::{FinalizeError, UpgradeStatus};
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::{Feature, ROLLBACK_RELEASE};
+use nightjar_broker::{ClusterHandle as _, Feature, ROLLBACK_RELEASE};
 use nightjar_cluster::{CommandError, PROTOCOL};
 use nightjar_platform::task;
 use parking_lot::Mutex;

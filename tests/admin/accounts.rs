@@ -20,7 +20,7 @@ fn every_route_accepts_exactly_its_role_and_higher_ones() {
         admin.add_account(role, role);
         callers.extend([(rank, admin.log_in(role)), (rank, admin.add_api_key(role, role))]);
     }
-    let document = nightjar::admin::document();
+    let document = nightjar_admin::document();
     for (method, path, operation) in api_operations(&document).filter(|(.., operation)| operation["x-role"] != "anyone")
     {
         let needed = ACCOUNT_ROLES.iter().position(|role| operation["x-role"] == *role).unwrap();

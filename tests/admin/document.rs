@@ -74,7 +74,7 @@ fn the_checksum_covers_only_source_that_affects_the_document() {
 
 #[test]
 fn the_document_is_valid() {
-    let document = nightjar::admin::document();
+    let document = nightjar_admin::document();
     assert_eq!(
         (&document["openapi"], &document["info"]["version"]),
         (&json!("3.1.0"), &json!(env!("CARGO_PKG_VERSION")))
@@ -108,7 +108,7 @@ fn the_document_is_valid() {
 fn every_response_parameter_and_field_has_a_description() {
     const STOCK_PHRASES: [&str; 6] =
         ["it is done", "no such thing", "has a mistake", "present state", "says why", "says which"];
-    let document = nightjar::admin::document();
+    let document = nightjar_admin::document();
     let mut successes = BTreeSet::new();
     for (method, path, operation) in api_operations(&document) {
         let summary = operation["summary"].as_str().unwrap();
@@ -201,7 +201,7 @@ fn schema_mismatches(document: &Value, schema: &Value, value: &Value, place: &st
 
 #[test]
 fn the_schema_check_detects_mismatches() {
-    let document = nightjar::admin::document();
+    let document = nightjar_admin::document();
     let check =
         |name: &str, value: Value| schema_mismatches(&document, &document["components"]["schemas"][name], &value, "it");
     assert_eq!(

@@ -3,7 +3,7 @@
 use crate::http::{AdminClient, single_node_cluster_settings};
 use crate::support::wire::PUBACK;
 use crate::support::{Connect, secs, wait_until};
-use nightjar::admin::{METRICS, MetricKind, manual};
+use nightjar_admin::{METRICS, MetricKind, manual};
 use std::collections::BTreeSet;
 use std::fs;
 

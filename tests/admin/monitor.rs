@@ -12,7 +12,7 @@ const PAYLOAD: &str = "confidential";
 
 /// The routes whose responses contain [`PAYLOAD`] as text or in base64.
 fn routes_with_payload(admin: &AdminClient, credential: &Credential) -> Vec<String> {
-    let document = nightjar::admin::document();
+    let document = nightjar_admin::document();
     let routes = api_operations(&document).filter(|(method, path, _)| *method == "get" && !path.ends_with("trace"));
     let has_payload = |path: &String| {
         let text = admin.request("GET", path, credential, None).text();

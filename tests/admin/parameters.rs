@@ -37,7 +37,7 @@ fn stored_data(admin: &AdminClient) -> [usize; 4] {
 #[test]
 fn every_route_refuses_or_names_an_unknown_parameter() {
     let admin = start_with_data();
-    for (method, route, _) in api_operations(&nightjar::admin::document()) {
+    for (method, route, _) in api_operations(&nightjar_admin::document()) {
         let path = format!("{}?toppic=x", with_names(route, "x"));
         let response = admin.send(&method.to_uppercase(), &path, &json!({}));
         if method == "delete" || (method != "get" && DESTRUCTIVE_SUFFIXES.iter().any(|end| route.ends_with(end))) {
@@ -53,7 +53,7 @@ fn every_route_refuses_or_names_an_unknown_parameter() {
 #[test]
 fn no_route_deletes_or_replays_because_of_an_empty_parameter() {
     let admin = start_with_data();
-    for (method, route, operation) in api_operations(&nightjar::admin::document()) {
+    for (method, route, operation) in api_operations(&nightjar_admin::document()) {
         let parameters = operation["parameters"].as_array().into_iter().flatten();
         let in_query = parameters.filter(|parameter| parameter["in"] == "query" && parameter["name"] != "node");
         for name in in_query.filter_map(|parameter| parameter["name"].as_str()) {

@@ -123,7 +123,7 @@ fn check_commands(broker: &Broker) {
 }
 
 fn check_routes(admin: &AdminClient) {
-    let document = nightjar::admin::document();
+    let document = nightjar_admin::document();
     for (_, route, _) in api_operations(&document).filter(|(method, ..)| *method == "get") {
         let names = if route.contains("{bridge}") { &BRIDGES[..] } else { &["t"] };
         for path in names.iter().map(|name| with_names(route, name)) {

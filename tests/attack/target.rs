@@ -4,7 +4,7 @@ use crate::honest_clients::{HONEST_CLIENT_COUNT, HonestClients, PASSWORD, PASSWO
 use crate::support::broker::free_port;
 use crate::support::command::nightjar;
 use crate::support::{Client, Connect, Packet, Random, Read, Stream, V311, secs, wait_until};
-use nightjar::auth::hash::Hash;
+use nightjar_auth::hash::Hash;
 use socket2::{Domain, Socket, Type};
 use std::fs::{self, File};
 use std::io::Write as _;

@@ -23,9 +23,8 @@ use std::ffi::OsStr;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::Output;
-use support::cluster;
 use support::command::{nightjar, run_ok, run_with_code};
-use support::{Broker, wait_until};
+use support::{Broker, cluster, wait_until};
 
 /// Runs `nightjar` with these arguments.
 fn run_nightjar(arguments: &[&dyn AsRef<OsStr>]) -> Output {

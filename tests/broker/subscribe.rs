@@ -1,8 +1,7 @@
 //! SUBSCRIBE and UNSUBSCRIBE: matching, options, codes.
 
-use crate::support::processor_time;
 use crate::support::wire::{self, packet, prop};
-use crate::support::{Broker, Connect, Packet, Publish, V5, VERSIONS, ms};
+use crate::support::{Broker, Connect, Packet, Publish, V5, VERSIONS, ms, processor_time};
 
 #[test]
 fn filters_match_as_the_specification_says() {

@@ -52,8 +52,7 @@ use nightjar_test_support as support;
 use retrying_publisher::RetryingPublisher;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use support::{Client, Connect, Packet, Publish, Read, WAIT_TIMEOUT, ms};
-use support::{cluster, links};
+use support::{Client, Connect, Packet, Publish, Read, WAIT_TIMEOUT, cluster, links, ms};
 
 /// Reads the next `count` messages, and returns their payloads.
 #[track_caller]

@@ -2,14 +2,13 @@
 
 mod leaders;
 
-use crate::Cluster;
 use crate::bridges::streams::{DeliveryGuarantee, MessageStreams, check_guarantee};
 use crate::cluster::START_TIMEOUT;
 use crate::journal::SMALL_JOURNAL_SETTINGS;
 use crate::support::burst::offline_subscriber;
 use crate::support::{Broker, Connect, wait_until};
 use crate::upgrade::{old_program, run_successfully};
-use crate::{RetryingPublisher, expect_in_order};
+use crate::{Cluster, RetryingPublisher, expect_in_order};
 use serde_json::Value;
 use std::collections::HashSet;
 use std::fs;

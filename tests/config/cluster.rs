@@ -1,8 +1,7 @@
 //! The `[cluster]` section: valid settings, and the errors for invalid or incompatible ones.
 
 use super::ConfigSetup;
-use nightjar::config::Changes;
-use nightjar::config::internal::Config;
+use nightjar_config::{Changes, Config};
 use std::path::Path;
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
 //! The cluster secret: its settings, its file, and the certificates that are derived from it.
 
 use super::ConfigSetup;
-use nightjar::config::Changes;
-use nightjar::config::internal::Config;
+use nightjar_config::{Changes, Config};
 use nightjar_test_support::command::{nightjar, stdout_and_stderr};
 use nightjar_transport::cluster_secret::NodeCredentials;
 use rustls::RootCertStore;

@@ -264,7 +264,8 @@ fn version_and_help_are_complete() {
 fn log_lines_have_a_priority_prefix_only_for_the_systemd_journal() {
     use std::io::{BufRead as _, BufReader};
     use std::os::fd::OwnedFd;
-    use std::os::unix::{fs::MetadataExt as _, net::UnixStream};
+    use std::os::unix::fs::MetadataExt as _;
+    use std::os::unix::net::UnixStream;
 
     let directory = tempfile::tempdir().unwrap();
     let (ours, theirs) = UnixStream::pair().unwrap();

@@ -1,7 +1,7 @@
 //! Checks that every example configuration in the manual is valid and that every example command exists.
 
 use super::ConfigSetup;
-use nightjar::config::internal::Config;
+use nightjar_config::Config;
 use nightjar_test_support::command::nightjar;
 use std::fs;
 use std::path::Path;

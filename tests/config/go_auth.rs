@@ -3,8 +3,7 @@
 use super::import::MosquittoImport;
 use super::text_files::run_with_memory_limit;
 use nightjar_mqtt::QoS::AtMostOnce;
-use nightjar_policy::internal::{Name, Request};
-use nightjar_policy::{Policy, Rights, Rules, Subject};
+use nightjar_policy::{Name, Policy, Request, Rights, Rules, Subject};
 use std::fs;
 
 /// This and the following constants are hashes of the password "secret".
@@ -159,7 +158,7 @@ fn database_backends_are_converted() {
     let auth = import.imported_config().auth;
     assert_eq!(auth.sql_url.as_deref(), Some("mysql://u@localhost/d?sslmode=disable"));
     assert_eq!(auth.ldap_url.as_deref(), Some("ldap://localhost?sslmode=disable"));
-    assert_eq!(auth.ldap_permissions, nightjar_config::internal::LdapPermissions::GoAuth);
+    assert_eq!(auth.ldap_permissions, nightjar_config::LdapPermissions::GoAuth);
     assert!(auth.sql_superuser_query.is_none() && auth.password_file.is_some());
 }
 

@@ -1,11 +1,9 @@
 //! The `nightjar import mosquitto` command: its output files, errors and exit codes.
 
 use super::sorted_entry_names;
-use nightjar::config::Sources;
-use nightjar::config::internal::Config;
+use nightjar_config::{Config, Sources};
 use nightjar_mqtt::QoS;
-use nightjar_policy::internal::{Name, Request};
-use nightjar_policy::{Policy, Rules, Subject};
+use nightjar_policy::{Name, Policy, Request, Rules, Subject};
 use nightjar_test_support::command::nightjar;
 use std::fs;
 use std::path::PathBuf;

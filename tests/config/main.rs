@@ -16,8 +16,7 @@ mod overlay;
 mod precedence;
 mod text_files;
 
-use nightjar::config::internal::{Config, Loaded};
-use nightjar::config::{ConfigErrors, Sources};
+use nightjar_config::{Config, ConfigErrors, Loaded, Sources};
 use std::ffi::OsString;
 use std::fs;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! The precedence of configuration sources, and the reported origin of each value.
 
 use super::ConfigSetup;
-use nightjar::config::{Anonymous, Durability, Overflow};
+use nightjar_config::{Anonymous, Durability, Overflow};
 use std::path::Path;
 use std::time::Duration;
 
@@ -164,6 +164,6 @@ fn listeners_can_be_a_list() {
     assert_eq!(ConfigSetup::with_file(&setup().load().unwrap().effective()).load_config(), config);
 }
 
-fn listener_port(listener: &nightjar::config::internal::Listener) -> u16 {
+fn listener_port(listener: &nightjar_config::Listener) -> u16 {
     listener.address.ip().expect("an IP address").port()
 }

@@ -1,7 +1,7 @@
 //! Encodings, whitespace, size limits and error limits of user-edited files.
 
 use super::ConfigSetup;
-use nightjar::config::access;
+use nightjar_config::access;
 use std::fs;
 use std::path::Path;
 use std::process::Command;

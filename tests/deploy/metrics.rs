@@ -186,7 +186,7 @@ fn every_alert_kind_has_a_runbook_section_and_a_prometheus_rule() {
         assert!(asked.is_none_or(|kind| kind == section), "{name} asks for {asked:?}, and its runbook is {runbook}");
         covered.extend(asked.map(|kind| (kind, rule["labels"]["severity"].as_str().unwrap().to_owned())));
     }
-    for kind in nightjar::admin::ALERT_KINDS {
+    for kind in nightjar_admin::ALERT_KINDS {
         assert!(manual.contains(kind.name), "docs/alerts.md has no section {}", kind.name);
         let severity = format!("{:?}", kind.severity).to_lowercase();
         assert!(

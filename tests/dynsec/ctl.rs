@@ -115,7 +115,7 @@ fn explain_names_the_role() {
 /// Imported users apply from the first start on.
 #[test]
 fn a_mosquitto_import_includes_the_users() {
-    let shards = format!("store.shards={}", nightjar::config::internal::Config::default().store.shards);
+    let shards = format!("store.shards={}", nightjar_config::Config::default().store.shards);
     let mut broker = Broker::prepare(&[&shards]);
     let directory = broker.scratch().to_owned();
     broker.write("dynamic-security.json", &crate::fixture::recorded_cases("about")[0]["start_file"].to_string());

@@ -31,7 +31,7 @@ fn dynsec_file(start: &Value) -> Value {
 }
 
 fn start_with_imported_users() -> Broker {
-    let shards = format!("store.shards={}", nightjar::config::internal::Config::default().store.shards);
+    let shards = format!("store.shards={}", nightjar_config::Config::default().store.shards);
     let mut broker = Broker::prepare(&[&shards]);
     let directory = broker.scratch().to_owned();
     broker.write(

@@ -182,6 +182,17 @@ fn invalid_settings_name_the_fix() {
 }
 
 #[test]
+fn a_config_holds_every_setting() {
+    let directory = tempfile::tempdir().unwrap();
+    let set = ["streams.plant.topics=plant/#", "admin.address=off"].map(str::to_owned).into();
+    let (data, listen) = (Some(directory.path().into()), vec!["127.0.0.1:0".to_owned()]);
+    let config = Config::load(&Sources { set, data, listen, ..Sources::default() }).unwrap().config;
+    let broker = Builder::from_config(config).start().unwrap();
+    broker.blocking_publish(Message::new("plant/level", "recorded")).unwrap();
+    assert!(ctl(directory.path(), &["history", "plant/#"]).contains("recorded"));
+}
+
+#[test]
 fn settings_come_from_a_file_from_variables_or_from_a_config() {
     let directory = tempfile::tempdir().unwrap();
     let (file, data) = (directory.path().join("nightjar.toml"), directory.path().join("data"));

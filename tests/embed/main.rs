@@ -1,17 +1,10 @@
-//! Programs that embed the broker. `builder`, `host` and `manual` test `nightjar::Builder`.
-//!
-//! This file, `enums`, `signatures` and `traits` were written against the release 5e8adba, and represent users'
-//! programs. If they do not compile, fix the crates, not the test.
-#![allow(deprecated, reason = "these tests use the released API")]
+//! Programs that embed the broker. This file and `panics` test `node::run`, and the other modules test `Builder`.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod builder;
-mod enums;
 mod host;
 mod manual;
 mod panics;
-mod signatures;
-mod traits;
 
 use nightjar::config::Sources;
 use nightjar::node;

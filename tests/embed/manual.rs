@@ -4,7 +4,9 @@
 #[path = "../../examples/embed.rs"]
 mod example;
 
-use nightjar::{Builder, Message};
+use nightjar::config::Sources;
+use nightjar::platform::clock::Clock;
+use nightjar::{Builder, Message, node};
 use std::path::Path;
 
 #[tokio::main]
@@ -15,6 +17,18 @@ async fn run(directory: &Path) -> Result<(), nightjar::Error> {
     let mut states = broker.subscribe("plant/state").await?;
     assert_eq!(states.recv().await?.payload, b"running");
     broker.shutdown()
+}
+
+fn run_as_process(file: &Path) -> Result<(), Box<dyn std::error::Error>> {
+    let sources = Sources { file: Some(file.into()), ..Sources::default() };
+    let loaded = node::load(&sources, &Clock::machine())?;
+    node::run(&sources, loaded)?;
+    Ok(())
+}
+
+#[test]
+fn a_process_reports_its_missing_config_file() {
+    assert!(run_as_process(Path::new("missing.toml")).unwrap_err().to_string().contains("missing.toml"));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use crate::endpoint::Endpoint;
 use crate::site::{ALLOW_ALL_RULES, DENY_READER_RULES, Site, bridge_config, expect_numbers, reader_connect};
 use crate::support::{Client, Connect, prop, wait_until};
 use nightjar_base::{ShardId, Wall};
-use nightjar_shard::internal::{Expected, Op, Record, RecordChange};
+use nightjar_shard::{Expected, Op, Record, RecordChange};
 use nightjar_store::{DiscardEffects, Store, StoreConfig};
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -256,7 +256,7 @@ fn restart_after_running_for(site: &mut Site, minutes: u64) {
     clock["running_ms"] = json!(clock["running_ms"].as_u64().unwrap() + minutes * 60_000);
     let record = Some(Record { value: clock.to_string().into(), expires: None });
     let changes = vec![RecordChange { key: KEY.into(), expected: Expected::Any, record }];
-    store.submit_ops(&mut vec![(ShardId(0), Op::ChangeRecords { changes, now: Wall(0) })], None);
+    store.submit(&mut vec![(ShardId(0), Op::ChangeRecords { changes, now: Wall(0) })], None);
     store.stop();
     site.cluster.start_again(0);
 }

@@ -4,12 +4,11 @@
 //! After a failed write, Linux still serves the unwritten data from the page cache until the power is cut. A broker
 //! that relied on that data would lose everything that it wrote afterwards.
 
-use crate::incompressible_bytes;
 use crate::load::Load;
 use crate::support::burst::{offline_subscriber, publish_all};
 use crate::support::service::BadReads;
 use crate::support::{Broker, Connect, Disk, Publish, copy_directory, missing, ms, secs, wait_until};
-use crate::{number_from_env, seeded_random};
+use crate::{incompressible_bytes, number_from_env, seeded_random};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 

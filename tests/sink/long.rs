@@ -9,7 +9,8 @@ use crate::{bridge_config, config_with_listener, start_with_sink, wait_for_bridg
 use bytes::Bytes;
 use futures_util::SinkExt as _;
 use std::mem::DropGuard;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 use tokio_postgres::{Client, NoTls};

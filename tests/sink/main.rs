@@ -31,9 +31,8 @@ mod trial;
 use nightjar_test_support as support;
 use serde_json::Value;
 use std::time::Duration;
-use support::cluster;
 use support::command::stdout_and_stderr;
-use support::{Broker, Publish, secs, wait_until};
+use support::{Broker, Publish, cluster, secs, wait_until};
 
 /// The time limit for a condition that involves a database on a loaded machine.
 const CONDITION_TIMEOUT: Duration = secs(60);

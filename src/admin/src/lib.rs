@@ -14,12 +14,10 @@
 //! | `state` | the state that all requests share, and the queries between nodes |
 //! | `api` | the request handlers |
 //! | `server` | sockets, middleware and routes |
-//! | `compat` | released API that the product no longer uses |
 //!
 //! `openapi` is compiled only for `make openapi`. It generates `openapi.json` from the routes and the handlers' types.
 
 mod api;
-mod compat;
 mod diagnostics;
 mod http;
 mod model;
@@ -29,9 +27,17 @@ pub mod page;
 mod server;
 mod state;
 
+pub use crate::http::response::WARNING_HEADER;
+pub use crate::model::BRIDGE_DROP_REASONS;
+pub use crate::model::access::AccessSettings;
+pub use crate::model::bridge_test::{BridgeTest, BridgeTested};
+pub use crate::model::catch_up::format_estimate;
+pub use crate::model::columns::Fields;
+pub use crate::model::config::{Affected, ComparedValue, ConfigReport, ReloadPreview};
+pub use crate::model::upgrade::{FinalizeError, UpgradeStatus};
+pub use crate::server::listener::start;
+pub use crate::state::outbox::audit_offline_action;
 pub use api::metrics::{METRICS, Metric, MetricKind, manual};
-#[allow(deprecated)]
-pub use compat::start;
 pub use diagnostics::alerts::{Alert, AlertKind, KINDS as ALERT_KINDS, Other, Severity};
 pub use http::token::file_token;
 pub use model::{
@@ -40,18 +46,3 @@ pub use model::{
 };
 pub use server::listener::Server;
 pub use server::routes::document;
-
-/// Unstable items for the other crates of this workspace.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::http::response::WARNING_HEADER;
-    pub use crate::model::BRIDGE_DROP_REASONS;
-    pub use crate::model::access::AccessSettings;
-    pub use crate::model::bridge_test::{BridgeTest, BridgeTested};
-    pub use crate::model::catch_up::format_estimate;
-    pub use crate::model::columns::Fields;
-    pub use crate::model::config::{Affected, ComparedValue, ConfigReport, ReloadPreview};
-    pub use crate::model::upgrade::{FinalizeError, UpgradeStatus};
-    pub use crate::server::listener::start;
-    pub use crate::state::outbox::audit_offline_action;
-}

@@ -128,7 +128,7 @@ mod tests {
     /// The API describes only the settings of existing bridges, so the form for a new one needs the names.
     #[test]
     fn the_bridge_form_masks_every_secret() {
-        let line = format!("const SECRET_KEY = /^({})$/;", nightjar_config::internal::Bridge::secret_names().join("|"));
+        let line = format!("const SECRET_KEY = /^({})$/;", nightjar_config::Bridge::secret_names().join("|"));
         assert!(include_str!("page/bridge-form.js").contains(&line), "bridge-form.js needs this line: {line}");
     }
 

@@ -7,7 +7,7 @@ use crate::operators::SingleSignOn;
 use crate::throttle::Throttle;
 use crate::verifier::PasswordVerifier;
 use crate::{AllowedMethods, FileError, Identity, Proof};
-use nightjar_config::internal::AuthMethod;
+use nightjar_config::AuthMethod;
 use nightjar_dynsec::Directory;
 use nightjar_platform::clock::Clock;
 use std::path::Path;
@@ -44,9 +44,8 @@ impl Auth {
     ///
     /// # Errors
     /// Returns every error in the configured files and keys.
-    #[doc(hidden)]
-    pub fn from_settings(
-        settings: &nightjar_config::internal::Auth,
+    pub fn new(
+        settings: &nightjar_config::Auth,
         certificates: bool,
         clock: Clock,
         previous: Option<&Self>,
@@ -101,7 +100,6 @@ impl Auth {
     }
 
     /// The services whose last request has failed, each with the name of its method and the cause.
-    #[doc(hidden)]
     pub fn service_failures(&self) -> impl Iterator<Item = (&'static str, String)> {
         self.callouts.iter().filter_map(|callout| Some((callout.method.name(), callout.failure()?)))
     }
@@ -161,10 +159,9 @@ impl Auth {
 
     /// Warnings about settings and files that probably do not do what the operator intends.
     #[must_use]
-    #[doc(hidden)]
-    pub fn settings_warnings(&self, settings: &nightjar_config::internal::Auth) -> Vec<String> {
+    pub fn warnings(&self, settings: &nightjar_config::Auth) -> Vec<String> {
         let token_warnings = match &self.jwt {
-            Some(jwt) => jwt.settings_warnings(settings),
+            Some(jwt) => jwt.warnings(settings),
             None if settings.jwt_issuer.is_some() => {
                 vec!["auth.jwt_issuer has no effect without keys: set auth.jwt_discovery or auth.jwt_jwks"]
             }
@@ -213,7 +210,7 @@ impl Auth {
     pub fn forget_login(&self, client_id: &str) {
         self.callouts
             .iter()
-            .for_each(|callout| callout.forget_cached_verdicts(nightjar_policy::internal::sent_client_id(client_id)));
+            .for_each(|callout| callout.forget_cached_verdicts(nightjar_policy::sent_client_id(client_id)));
     }
 
     /// The names in the password file, in no particular order.
@@ -228,14 +225,12 @@ impl Auth {
     }
 
     /// The fingerprint of a user's entry in the password file.
-    #[doc(hidden)]
     #[must_use]
     pub fn password_entry(&self, name: &str) -> Option<u64> {
         Some(self.password_file.as_ref()?.get(name)?.fingerprint)
     }
 
     /// Whether the HTTP service is asked about clients without credentials, on a listener that allows `methods`.
-    #[doc(hidden)]
     #[must_use]
     pub fn asks_about_anonymous(&self, methods: Option<&[String]>) -> bool {
         self.callout(AuthMethod::Http).is_some_and(Callout::decides_anonymous_logins)
@@ -249,7 +244,6 @@ impl Auth {
     }
 
     /// Like [`Self::offers`], for a parsed method.
-    #[doc(hidden)]
     #[must_use]
     pub fn offers_method(&self, method: AuthMethod, methods: Option<&[String]>) -> bool {
         let is_configured = match method {

@@ -164,7 +164,6 @@ impl PasswordFile {
 impl crate::Auth {
     /// Removes the users that the password file of `accepted` lacks. Returns in how many users the result differs from
     /// the file of `current`.
-    #[doc(hidden)]
     pub fn keep_only_users_of(&mut self, accepted: &Self, current: &Self) -> usize {
         let file = self.password_file.as_mut().and_then(std::sync::Arc::get_mut);
         let (Some(file), Some(accepted), Some(current)) = (file, &accepted.password_file, &current.password_file)

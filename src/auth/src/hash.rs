@@ -143,7 +143,6 @@ impl Hash {
     }
 
     /// A new hash of `password` that mosquitto 2.0 and 2.1 can read.
-    #[doc(hidden)]
     #[must_use]
     pub fn make_for_mosquitto(password: &[u8]) -> Self {
         // mosquitto 2.0 accepts no other length of the salt.

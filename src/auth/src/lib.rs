@@ -23,7 +23,6 @@ mod assignment;
 mod cache;
 mod callout;
 mod chain;
-mod compat;
 mod database;
 pub mod file;
 pub mod hash;
@@ -38,23 +37,17 @@ mod throttle;
 mod users;
 mod verifier;
 
-#[doc(hidden)]
+pub use crate::callout::LoginChange;
+pub use crate::database::RowId;
+pub use crate::http::{check_url, post};
+pub use crate::jwt::is_token;
+pub use crate::operators::{NameKind, SignedOn};
 pub use assignment::Assignment;
 pub use chain::Auth;
 pub use jwt::shown_user;
+pub use nightjar_dynsec::LoginMethod;
 pub use scram::{Exchange, Step};
 pub use users::check_hashes;
-
-/// Unstable: for Nightjar's own crates only. Any release may change these items.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::callout::LoginChange;
-    pub use crate::database::RowId;
-    pub use crate::http::{check_url, post};
-    pub use crate::jwt::is_token;
-    pub use crate::operators::{NameKind, SignedOn};
-    pub use nightjar_dynsec::LoginMethod;
-}
 
 use nightjar_base::Wall;
 use nightjar_dynsec::KeptOut;
@@ -93,7 +86,6 @@ impl<'a> Credentials<'a> {
 
 /// Details about a client's connection for the HTTP authentication service and for the queries of a database.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct ConnectionDetails {
     /// The subject of the verified client certificate (RFC 4514).
     pub certificate_subject: Option<String>,
@@ -104,7 +96,6 @@ pub struct ConnectionDetails {
     /// The Clean Start flag of CONNECT.
     pub clean_start: bool,
     /// The mount point of the listener.
-    #[doc(hidden)]
     pub mount_point: Option<String>,
 }
 
@@ -169,7 +160,6 @@ impl Identity {
     }
 
     /// The connection settings that the credentials assign.
-    #[doc(hidden)]
     #[must_use]
     pub fn assignment(&self) -> Option<&Assignment> {
         self.assignment.as_deref()
@@ -186,7 +176,6 @@ impl Identity {
     }
 
     /// The fingerprint of the password file's entry that authenticated the client.
-    #[doc(hidden)]
     #[must_use]
     pub fn password_entry(&self) -> Option<u64> {
         if let Proof::PasswordEntry(entry) = self.proof { Some(entry) } else { None }
@@ -260,7 +249,6 @@ pub enum Denied {
 /// A refused login.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
-#[non_exhaustive]
 pub struct Refusal {
     /// Determines the reason code for the client.
     pub denied: Denied,

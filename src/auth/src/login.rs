@@ -5,7 +5,7 @@ use crate::scram::{self, Exchange, Step};
 use crate::throttle::{Guess, LoginSource};
 use crate::users::can_authenticate_dynsec_users;
 use crate::{ConnectionDetails, Credentials, Denied, Identity, MethodResult, Proof, Refusal, fingerprint};
-use nightjar_config::internal::AuthMethod;
+use nightjar_config::AuthMethod;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -217,7 +217,7 @@ mod tests {
     struct Fixture {
         dir: tempfile::TempDir,
         clock: Clock,
-        settings: nightjar_config::internal::Auth,
+        settings: nightjar_config::Auth,
     }
 
     impl Fixture {
@@ -225,16 +225,16 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("passwords");
             fs::write(&path, users).unwrap();
-            let settings = nightjar_config::internal::Auth {
+            let settings = nightjar_config::Auth {
                 password_file: Some(path),
                 backoff_after: 2,
-                ..nightjar_config::internal::Auth::default()
+                ..nightjar_config::Auth::default()
             };
             Self { dir, clock: Clock::manual(Wall(1_000)), settings }
         }
 
         fn build_auth(&self, previous: Option<&Auth>) -> Auth {
-            Auth::from_settings(&self.settings, false, self.clock.clone(), previous).unwrap()
+            Auth::new(&self.settings, false, self.clock.clone(), previous).unwrap()
         }
 
         fn write_password_file(&self, users: &str) {
@@ -313,9 +313,7 @@ mod tests {
                 "an empty name is wrong if credentials are required"
             );
         }
-        let unconfigured =
-            Auth::from_settings(&nightjar_config::internal::Auth::default(), false, fixture.clock.clone(), None)
-                .unwrap();
+        let unconfigured = Auth::new(&nightjar_config::Auth::default(), false, fixture.clock.clone(), None).unwrap();
         let claimed = unconfigured.authenticate(&open(Some("eve"), Some("x"))).await.unwrap();
         assert!(claimed.user.is_some() && claimed.owner().is_none());
         assert_eq!(unconfigured.authenticate(&credentials(None, None)).await.err(), Some(Denied::NoCredentials));
@@ -344,8 +342,7 @@ mod tests {
             "the cached password is tied to the old hash"
         );
         fixture.write_password_file("ann:nonsense\n");
-        let problems =
-            Auth::from_settings(&fixture.settings, false, fixture.clock.clone(), Some(&after)).err().unwrap();
+        let problems = Auth::new(&fixture.settings, false, fixture.clock.clone(), Some(&after)).err().unwrap();
         assert!(problems[0].text.contains("passwords:1: expected a hash"), "{problems:?}");
     }
 

@@ -11,7 +11,7 @@ use crate::throttle::LoginSource;
 use crate::{Denied, FileError, MethodResult, fingerprint};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use nightjar_config::internal::{Audiences, Config};
+use nightjar_config::{Audiences, Config};
 use serde_json::Value;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -102,11 +102,10 @@ impl Auth {
     ///
     /// # Errors
     /// Returns every error in the single sign-on settings and files.
-    #[doc(hidden)]
     pub fn with_single_sign_on(mut self, config: &Config, previous: Option<&Self>) -> Result<Self, Vec<FileError>> {
         let admin = &config.admin;
         let (Some(issuer), Some(audience)) = (&admin.sso_issuer, &admin.sso_audience) else { return Ok(self) };
-        let settings = nightjar_config::internal::Auth {
+        let settings = nightjar_config::Auth {
             jwt_issuer: Some(issuer.clone()),
             jwt_audience: Audiences::OneOf(vec![audience.clone()]),
             jwt_discovery: admin.sso_jwks.is_none(),
@@ -131,7 +130,6 @@ impl Auth {
     }
 
     /// Warnings about single sign-on settings that probably do not do what the operator intends.
-    #[doc(hidden)]
     #[must_use]
     pub fn sign_on_warnings(&self, config: &Config) -> Vec<String> {
         let admin = &config.admin;
@@ -153,7 +151,6 @@ impl Auth {
     ///
     /// # Errors
     /// Returns the reason for rejecting the token.
-    #[doc(hidden)]
     pub async fn sign_on(&self, token: &str) -> Result<SignedOn, String> {
         let sso = self.sso.as_ref().ok_or("single sign-on is not configured")?;
         let identity = match sso.jwt.authenticate(None, Some(token.as_bytes()), "", self.clock.tick()).await {
@@ -173,13 +170,11 @@ impl Auth {
     ///
     /// # Errors
     /// If the file is invalid. The previous keys then stay in use.
-    #[doc(hidden)]
     pub fn reload_sign_on_keys(&self) -> Result<(), Vec<FileError>> {
         self.sso.as_ref().map_or(Ok(()), |sso| sso.jwt.reload_key_files())
     }
 
     /// Why the last download of the keys for single sign-on failed, if it did.
-    #[doc(hidden)]
     #[must_use]
     pub fn sign_on_download_error(&self) -> Option<String> {
         self.sso.as_ref()?.jwt.download_error().as_deref().map(rename_settings_for_sso)
@@ -190,7 +185,6 @@ impl Auth {
     ///
     /// # Errors
     /// If the password is wrong, or cannot be checked now.
-    #[doc(hidden)]
     pub async fn check_account_password(
         &self,
         name: &str,

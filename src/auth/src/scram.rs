@@ -12,7 +12,7 @@ use super::hash::{Hash, ScramKeys, constant_time_eq, hmac_sha256};
 use super::{Identity, Proof};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nightjar_config::internal::AuthMethod;
+use nightjar_config::AuthMethod;
 use nightjar_platform::entropy;
 use std::sync::Arc;
 

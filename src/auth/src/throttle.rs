@@ -86,7 +86,7 @@ pub(crate) struct LoginSource<'a> {
 }
 
 impl Throttle {
-    pub(crate) fn new(settings: &nightjar_config::internal::Auth, clock: Clock, previous: Option<&Self>) -> Self {
+    pub(crate) fn new(settings: &nightjar_config::Auth, clock: Clock, previous: Option<&Self>) -> Self {
         let empty = || ThrottleTables {
             last_logins: RecentMap::new(THROTTLE_TABLE_CAPACITY),
             accepted_users: RecentMap::new(THROTTLE_TABLE_CAPACITY),
@@ -235,7 +235,7 @@ mod tests {
     use std::time::Duration;
 
     fn new_throttle() -> Arc<Throttle> {
-        Arc::new(Throttle::new(&nightjar_config::internal::Auth::default(), Clock::manual(Wall(0)), None))
+        Arc::new(Throttle::new(&nightjar_config::Auth::default(), Clock::manual(Wall(0)), None))
     }
 
     fn begin_guess(throttle: &Arc<Throttle>, client_id: &str, user: &str, password: usize) -> Guess {

@@ -4,10 +4,10 @@ use crate::chain::Auth;
 use crate::hash::{Hash, StoredHash};
 use crate::throttle::Guess;
 use crate::{Credentials, Denied, Identity, MethodResult, Proof, fingerprint};
-use nightjar_config::internal::AuthMethod;
+use nightjar_config::AuthMethod;
 use nightjar_dynsec::{Command, Directory, FileNotes, KeptOut, Login, Password, PasswordHash, RoleRights};
 use nightjar_platform::task;
-use nightjar_policy::internal::sent_client_id;
+use nightjar_policy::sent_client_id;
 use std::sync::Arc;
 use std::time::Duration;
 use zeroize::Zeroizing;
@@ -171,7 +171,7 @@ mod tests {
         let (case, directory) = (case.unwrap(), Directory::default());
         directory.apply(1, nightjar_dynsec::read_file(&case["file"].to_string()).unwrap().0);
         let clock = Clock::manual(Wall(1_700_000_000_000));
-        let auth = Auth::from_settings(&nightjar_config::internal::Auth::default(), false, clock, None).unwrap();
+        let auth = Auth::new(&nightjar_config::Auth::default(), false, clock, None).unwrap();
         auth.use_directory(directory.clone());
         for login in case["logins"].as_array().unwrap() {
             let text = |field: &str| login[field].as_str().unwrap();

@@ -46,11 +46,7 @@ impl VerificationCache {
 
 impl PasswordVerifier {
     /// Creates a verifier that reuses the cache of `previous`, and also its threads unless their settings have changed.
-    pub(crate) fn new(
-        settings: &nightjar_config::internal::Auth,
-        clock: Clock,
-        previous: Option<&Self>,
-    ) -> io::Result<Self> {
+    pub(crate) fn new(settings: &nightjar_config::Auth, clock: Clock, previous: Option<&Self>) -> io::Result<Self> {
         let pool = previous.map(|previous| &previous.pool);
         let empty = || VerificationCache {
             correct_passwords: RecentMap::new(CORRECT_CACHE_CAPACITY),
@@ -117,7 +113,7 @@ mod tests {
 
     #[tokio::test]
     async fn repeated_passwords_are_hashed_once() {
-        let (settings, clock) = (nightjar_config::internal::Auth::default(), Clock::manual(Wall(0)));
+        let (settings, clock) = (nightjar_config::Auth::default(), Clock::manual(Wall(0)));
         let verifier = PasswordVerifier::new(&settings, clock.clone(), None).unwrap();
         let throttle = Arc::new(Throttle::new(&settings, clock.clone(), None));
         let (stored, mut hashed) = (Hash::make(b"right").to_text(), 0);

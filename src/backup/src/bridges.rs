@@ -4,7 +4,7 @@
 //! that the original broker ran.
 
 use nightjar_config::{BridgeOverrides, ConfigErrors, OverridesFile};
-use nightjar_store::internal::track_bridge_sessions;
+use nightjar_store::track_bridge_sessions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 

@@ -316,7 +316,6 @@ impl Reader {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::inspect;
 
     /// Writes a backup with a header of the given format, followed by `parts`.
     fn write_test_backup(path: &std::path::Path, format: u32, parts: &[(PartKind, &[u8])]) {
@@ -333,7 +332,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("backup");
         let end = serde_json::to_vec(&End { held: ShardTotals::default() }).unwrap();
-        let read = || inspect(&path, &mut |_, _| {});
+        let read = || crate::inspect_from(&mut crate::Source::from_path(&path), &mut |_, _| {});
         write_test_backup(&path, BACKUP_FORMAT_VERSION, &[(PartKind::File, b"bridges.toml\0x"), (PartKind::End, &end)]);
         assert_eq!(read().unwrap().files, ["bridges.toml"]);
         for (format, named) in

@@ -16,7 +16,6 @@
 //! | `lines` | exports and imports |
 
 mod bridges;
-mod compat;
 mod error;
 mod format;
 mod lines;
@@ -27,8 +26,13 @@ mod service;
 mod source;
 mod space;
 
-#[allow(deprecated)]
-pub use compat::{export, import, import_from, inspect, publish, publish_from, restore, restore_from};
+pub use crate::bridges::{StoredBridge, StoredBridges};
+pub use crate::lines::conflicts::{Conflicts, ImportMode};
+pub use crate::lines::export::export;
+pub use crate::lines::import::import;
+pub use crate::lines::publish::publish;
+pub use crate::lines::stream::{export_stream, stream_names};
+pub use crate::restore::{inspect, restore};
 pub use error::BackupError;
 pub use format::Summary;
 pub use lines::export::Exported;
@@ -41,15 +45,3 @@ pub use restore::{Restored, inspect_from};
 pub use schedule::Schedule;
 pub use service::{Backup, BackupStatus, Backups, KeptFile};
 pub use source::Source;
-
-/// Unstable: for Nightjar's own crates only. Any release may change these items.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::bridges::{StoredBridge, StoredBridges};
-    pub use crate::lines::conflicts::{Conflicts, ImportMode};
-    pub use crate::lines::export::export;
-    pub use crate::lines::import::import;
-    pub use crate::lines::publish::publish;
-    pub use crate::lines::stream::{export_stream, stream_names};
-    pub use crate::restore::{inspect, restore};
-}

@@ -3,8 +3,7 @@
 use crate::bridges::{OVERRIDES_FILE_NAME, StoredBridges};
 use crate::format::{End, PartKind, Reader, ShardEnd, Summary};
 use crate::{BackupError, Source};
-use nightjar_base::internal::Owner;
-use nightjar_base::{ShardId, Wall};
+use nightjar_base::{Owner, ShardId, Wall};
 use nightjar_broker::LASTING;
 use nightjar_platform::entropy;
 use nightjar_shard::Shard;

@@ -10,12 +10,11 @@ use nightjar_base::{Tick, Wall, millis};
 use nightjar_broker::inspect::Time;
 use nightjar_platform::clock::local_offset_ms;
 use nightjar_platform::task;
-use std::fs;
-use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
+use std::{fs, io};
 
 /// How often to check whether a backup is due or the settings have changed.
 pub(crate) const SCHEDULE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,8 +56,7 @@ fn is_due_at(at: Duration, every: Duration, (last, now): (Wall, Wall), offset: i
 impl Backups {
     /// Creates scheduled backups forever. Polls `schedule` for the current settings, and for the local time of day of
     /// backups, if there is one.
-    #[doc(hidden)]
-    pub async fn run_schedule(self: Arc<Self>, schedule: impl Fn() -> Option<(Schedule, Option<Duration>)>) {
+    pub async fn run(self: Arc<Self>, schedule: impl Fn() -> Option<(Schedule, Option<Duration>)>) {
         // No backup starts before `due`, which is on the monotonic clock.
         let (mut current, mut due, mut last) = (None, Tick(0), None);
         loop {

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 /// A backup or an export, with the name that error messages give it. It must be a regular file, because it is read
 /// more than once.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Source {
     name: PathBuf,
     /// The open file, or `None` if it must still be opened by using `name` as its path.

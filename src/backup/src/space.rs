@@ -7,8 +7,7 @@ use crate::new_file::NewFile;
 use crate::schedule::{SCHEDULE_POLL_INTERVAL, Schedule, backups_by_age, delete_backup};
 use crate::service::Backups;
 use nightjar_platform::task;
-use nightjar_store::Store;
-use nightjar_store::internal::TemporarySpace;
+use nightjar_store::{Store, TemporarySpace};
 use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
@@ -30,7 +29,6 @@ fn file_bytes(path: &Path) -> u64 {
 
 impl Backups {
     /// The size of the files in the backup directory, if that directory is on the data disk.
-    #[doc(hidden)]
     #[must_use]
     pub fn bytes_on_data_disk(&self) -> u64 {
         self.bytes_on_data_disk.load(Ordering::Relaxed)
@@ -38,7 +36,6 @@ impl Backups {
 
     /// Deletes older backups whenever the data disk would otherwise be short. Runs forever, and apart from
     /// [`Self::run`], because a backup can wait for disk space itself.
-    #[doc(hidden)]
     pub async fn yield_space(self: Arc<Self>, schedule: impl Fn() -> Option<Schedule>) {
         let (mut measured, mut has_warned) = (None, false);
         loop {

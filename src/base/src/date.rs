@@ -43,7 +43,6 @@ impl Wall {
 
     /// Parses a date, or a time with any UTC offset. Beyond RFC 3339, it accepts the forms that people and databases
     /// write: without seconds, and with an offset in whole hours, without a colon or after a space.
-    #[doc(hidden)]
     #[must_use]
     pub fn from_zoned_date_time(text: &str) -> Option<Self> {
         let text = text.to_ascii_uppercase();

@@ -4,7 +4,6 @@
 
 mod backoff;
 mod date;
-#[doc(hidden)]
 pub mod encoding;
 mod frozen;
 mod hash;
@@ -17,6 +16,13 @@ mod tables;
 mod time;
 mod units;
 
+pub use crate::backoff::backoff_delay_ms;
+pub use crate::json::{JsonError, JsonSize, MAX_JSON_VALUES, parse_json_payload, parse_json_payload_with};
+pub use crate::queue_owner::{BRIDGE_PREFIX, Owner};
+pub use crate::units::{
+    AMBIGUOUS_UNIT_ADVICE, DURATION_UNITS, DurationError, EXPECTED_TIME, SIZE_UNITS, parse_duration, parse_size,
+    parse_time,
+};
 pub use frozen::{ChangedRow, ChangedRows, FrozenRows};
 pub use hash::fnv1a;
 pub use ids::{ClientId, IncarnationId, NodeId, Position, SessionId, ShardId};
@@ -28,17 +34,5 @@ pub use time::{Tick, Wall, millis};
 /// other operations of its shard. The size limit for messages between nodes is derived from this value.
 pub const LARGEST_CLUSTER_PACKET: u32 = 16 << 20;
 
-/// Unstable items for the other crates of this workspace.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::backoff::backoff_delay_ms;
-    pub use crate::json::{JsonError, JsonSize, MAX_JSON_VALUES, parse_json_payload, parse_json_payload_with};
-    pub use crate::queue_owner::{BRIDGE_PREFIX, Owner};
-    pub use crate::units::{
-        AMBIGUOUS_UNIT_ADVICE, DURATION_UNITS, DurationError, EXPECTED_TIME, SIZE_UNITS, parse_duration, parse_size,
-        parse_time,
-    };
-
-    /// Identifies a queue of any owner.
-    pub type QueueId = (crate::ShardId, crate::SessionId);
-}
+/// Identifies a queue of any owner.
+pub type QueueId = (crate::ShardId, crate::SessionId);

@@ -14,7 +14,6 @@ pub struct Tick(pub u64);
 
 impl Wall {
     /// Whether this time is before 2020, and so comes from a clock that was never set.
-    #[doc(hidden)]
     #[inline]
     #[must_use]
     pub fn is_unset(self) -> bool {

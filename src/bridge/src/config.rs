@@ -1,10 +1,10 @@
 //! The configuration of a bridge, and the subscriptions that follow from it.
 
 use nightjar_broker::Limits;
-use nightjar_config::internal::Bridge;
+use nightjar_config::Bridge;
 use nightjar_mqtt::{QoS, RetainHandling, SubscriptionOptions};
 use nightjar_policy::{Direction, TopicRules};
-use nightjar_sink::internal::Selector;
+use nightjar_sink::Selector;
 use std::sync::Arc;
 
 /// The configuration of one bridge.

@@ -3,19 +3,18 @@
 //! A message that was queued before an edit becomes a dead letter if the new filter rejects it, and an earlier filter
 //! would have accepted it. The broker remembers the earlier filters.
 
-use crate::internal::BridgeConfig;
+use crate::BridgeConfig;
 use crate::mqtt::selection::exclusion_reason;
 use crate::queue::Queue;
 use nightjar_base::{SessionId, Tick, Wall};
-use nightjar_broker::internal::{
-    EarlierFilter, EditWatch, EditedSetting, FilterSettings, GRACE_PERIOD_MS, StoredEntry,
-};
-use nightjar_config::internal::Bridge;
+use nightjar_broker::{EarlierFilter, EditWatch, EditedSetting, FilterSettings, GRACE_PERIOD_MS, StoredEntry};
+use nightjar_config::Bridge;
 use nightjar_mqtt::Message;
 use nightjar_policy::{Direction, overlaps};
-use nightjar_sink::internal::Selector;
+use nightjar_sink::Selector;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The description in the dead letter of a message that only the edited filter rejects.
 pub(crate) const FILTER_CHANGED: &str =

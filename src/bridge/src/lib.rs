@@ -21,7 +21,6 @@
 //! | `connection` | A buffered socket |
 //! | `status`, `counts` | State and statistics for the API |
 
-mod compat;
 mod config;
 mod connection;
 mod counts;
@@ -37,28 +36,20 @@ mod status;
 mod task;
 mod trial;
 
-#[allow(deprecated)]
-pub use compat::{BridgeConfig, BridgeSnapshot, check_sink, tls_settings};
+pub use crate::config::BridgeConfig;
+pub use crate::manager::BridgeSnapshot;
+pub use crate::mqtt::tls_settings;
+pub use crate::sink::check_sink;
+pub use crate::trial::{Preview, Sample, Trial};
 pub use counts::{Count, Counts, RuleCounts, Traffic};
 pub use manager::Bridges;
+pub use nightjar_sink::{Selector, expression_needs_protocol_6};
 pub use status::{BridgeActivity, BridgeState, Suspect};
 
 use nightjar_broker::Listener;
 use nightjar_transport::{DialTls, DialTlsSettings};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-
-/// Unstable: for Nightjar's own crates only. Any release may change these items.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::config::BridgeConfig;
-    pub use crate::manager::BridgeSnapshot;
-    pub use crate::mqtt::tls_settings;
-    pub use crate::sink::check_sink;
-    pub use crate::trial::{Preview, Sample, Trial};
-    pub use nightjar_sink::internal::Selector;
-    pub use nightjar_sink::internal::expression_needs_protocol_6;
-}
 
 /// The size limit for a response to a packet that the bridge itself creates, such as CONNACK or SUBACK.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
@@ -74,13 +65,9 @@ pub trait BridgeHost: Send + Sync {
 
     /// The TLS configuration that was last loaded successfully from these settings. A bridge uses it while its files
     /// are invalid, for example halfway through a renewal.
-    fn last_valid_tls(&self, _settings: &DialTlsSettings) -> Option<DialTls> {
-        None
-    }
+    fn last_valid_tls(&self, settings: &DialTlsSettings) -> Option<DialTls>;
 
     /// A value that distinguishes this node's data directory from copies of it. `None` in a cluster, where bridges move
     /// between data directories.
-    fn place(&self) -> Option<u32> {
-        None
-    }
+    fn place(&self) -> Option<u32>;
 }

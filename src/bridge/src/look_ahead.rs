@@ -6,7 +6,7 @@
 //! stays queued.
 
 use nightjar_base::fnv1a;
-use nightjar_broker::internal::StoredEntry;
+use nightjar_broker::StoredEntry;
 use std::collections::{HashSet, VecDeque};
 
 /// The search for a control message ends when this many topics have failed.

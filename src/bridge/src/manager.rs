@@ -1,18 +1,15 @@
 //! Starts, changes and stops the bridges of a node, each on its own thread, so that a slow remote delays no other
 //! bridge.
 
-use super::internal::BridgeConfig;
 use super::status::{BridgeActivity, BridgeState, BridgeStatus};
-use super::{BridgeHost, Counts};
+use super::{BridgeConfig, BridgeHost, Counts};
 use crate::mqtt::MqttRemote;
 use crate::mqtt::selection::exclusion_reason;
 use crate::queue::{self, NodeContext, Queue, local_client_id, session_settings};
 use crate::task::{BridgeCommand, BridgeTask, StartupGuard};
 use crate::trial::{self, Sample, Trial};
-use nightjar_base::internal::Owner;
-use nightjar_base::{Wall, millis};
-use nightjar_broker::internal::{CommitError, ReasonCounts, Start};
-use nightjar_broker::{BridgeQueue, Handle, Listener, LoopDrops, bridge_state_topic};
+use nightjar_base::{Owner, Wall, millis};
+use nightjar_broker::{BridgeQueue, CommitError, Handle, Listener, LoopDrops, ReasonCounts, Start, bridge_state_topic};
 use nightjar_config::Mode;
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::clock::Clock;
@@ -21,7 +18,8 @@ use nightjar_policy::Direction;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
-use std::sync::{Arc, mpsc::sync_channel};
+use std::sync::Arc;
+use std::sync::mpsc::sync_channel;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::runtime::Builder;
@@ -115,7 +113,6 @@ impl Bridges {
     ///
     /// # Errors
     /// When a thread for a new bridge cannot be started.
-    #[doc(hidden)]
     pub fn reconfigure(&self, configs: Vec<BridgeConfig>, removed: &[String]) -> io::Result<()> {
         let (startup_guard, _) = sync_channel(1);
         self.replace_bridges(configs, removed, &startup_guard)
@@ -126,7 +123,6 @@ impl Bridges {
     ///
     /// # Errors
     /// When a thread for a bridge cannot be started.
-    #[doc(hidden)]
     pub fn start_all(&self, configs: Vec<BridgeConfig>) -> io::Result<()> {
         let (startup_guard, all_started) = sync_channel(1);
         self.replace_bridges(configs, &[], &startup_guard)?;
@@ -294,7 +290,6 @@ impl Bridges {
 
     /// The names and queue lengths of the bridges that have a session, but are not configured on this node.
     #[must_use]
-    #[doc(hidden)]
     pub fn unconfigured(&self) -> BTreeMap<String, u64> {
         let handle = &self.node.handle;
         let describe = |id: &Arc<str>| {
@@ -306,7 +301,6 @@ impl Bridges {
 
     /// Whether this node queues messages for all outgoing rules of the bridge. Also true if the bridge needs no
     /// subscriptions.
-    #[doc(hidden)]
     pub fn is_subscribed(&self, name: &str) -> bool {
         let Some(config) = self.state.lock().bridges.get(name).map(|entry| entry.config.clone()) else { return true };
         let id = local_client_id(name);
@@ -319,7 +313,6 @@ impl Bridges {
     }
 
     /// Waits for a bridge that is stopping on this node.
-    #[doc(hidden)]
     pub async fn stopped(&self, name: &str) {
         let stopping = self.state.lock().stopping_bridges.get(name).cloned();
         if let Some(stopping) = stopping {
@@ -331,7 +324,6 @@ impl Bridges {
     ///
     /// # Errors
     /// When the commit fails.
-    #[doc(hidden)]
     pub async fn purge(&self, name: &str) -> Result<(), CommitError> {
         self.stopped(name).await;
         if self.state.lock().bridges.contains_key(name) {
@@ -345,26 +337,23 @@ impl Bridges {
                 CommitError::from_reason_code(handle.publish(deletion).await).map_or(Ok(()), Err)?;
             }
         }
-        handle.try_end_session(&local_client_id(name)).await.map(drop)
+        handle.end_session(&local_client_id(name)).await.map(drop)
     }
 
     /// The state of all bridges, by name.
     #[must_use]
-    #[doc(hidden)]
     pub fn inspect_all(&self) -> Vec<BridgeSnapshot> {
         self.state.lock().bridges.values().map(|entry| self.take_snapshot(entry)).collect()
     }
 
     /// The state of the bridge `name`.
     #[must_use]
-    #[doc(hidden)]
     pub fn inspect(&self, name: &str) -> Option<BridgeSnapshot> {
         self.state.lock().bridges.get(name).map(|entry| self.take_snapshot(entry))
     }
 
     /// How many messages each bridge has filtered on this node.
     #[must_use]
-    #[doc(hidden)]
     pub fn filtered(&self) -> BTreeMap<String, u64> {
         self.state
             .lock()
@@ -376,7 +365,6 @@ impl Bridges {
 
     /// The bridges on this node whose filter probably has a misspelled field, each with a description.
     #[must_use]
-    #[doc(hidden)]
     pub fn filter_warnings(&self) -> BTreeMap<String, String> {
         let state = self.state.lock();
         let running = state.bridges.iter().filter(|(_, entry)| entry.runs_here);
@@ -387,7 +375,6 @@ impl Bridges {
     ///
     /// # Errors
     /// When the thread cannot be started.
-    #[doc(hidden)]
     pub async fn test(&self, config: BridgeConfig, sample: Option<Sample>, sends: bool) -> io::Result<Trial> {
         let queue = Queue::new(self.node.clone(), config);
         let run = move || {

@@ -2,18 +2,16 @@
 //!
 //! A bridge holds its session as an MQTT 5 client, through a socket pair and a listener of its own.
 
-use crate::BridgeHost;
 use crate::connection::{ConnectionError, MqttConnection};
 use crate::edits::{FILTER_CHANGED, FilterHistory, IncomingActivity};
-use crate::internal::BridgeConfig;
 use crate::parallel::ParallelBridges;
 use crate::status::{BridgeState, BridgeStatus};
+use crate::{BridgeConfig, BridgeHost};
 use nightjar_auth::Identity;
-use nightjar_base::internal::Owner;
-use nightjar_base::millis;
-use nightjar_broker::internal::Reason;
+use nightjar_base::{Owner, millis};
 use nightjar_broker::{
-    BridgeQueue, BridgeSession, BridgeSessionState, Handle, Limits, Listener, ListenerSettings, bridge_state_topic,
+    BridgeQueue, BridgeSession, BridgeSessionState, Handle, Limits, Listener, ListenerSettings, Reason,
+    bridge_state_topic,
 };
 use nightjar_config::{ListenAddress, Mode, Start};
 use nightjar_mqtt::{Connect, Message, Packet, QoS, Version, encode};
@@ -104,7 +102,7 @@ impl Queue {
     /// Deletes the session and the state topic. The queued messages become dead letters.
     pub(crate) async fn remove(&self) {
         // After a failure, an alert reports the remaining queue.
-        let _ = self.node.handle.try_end_session(&self.client_id).await;
+        let _ = self.node.handle.end_session(&self.client_id).await;
         self.publish_retained(&self.state_topic(), b"").await;
     }
 

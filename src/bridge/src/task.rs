@@ -2,13 +2,12 @@
 //!
 //! This file knows nothing about the protocol of the remote. A [`Destination`] runs one connection at a time.
 
+use crate::BridgeConfig;
 use crate::destination::{ConnectionOutcome, Destination};
 use crate::edits::FilterHistory;
-use crate::internal::BridgeConfig;
 use crate::queue::Queue;
 use crate::status::BridgeState;
-use nightjar_base::internal::backoff_delay_ms;
-use nightjar_base::{Wall, millis};
+use nightjar_base::{Wall, backoff_delay_ms, millis};
 use nightjar_broker::BridgeQueue;
 use nightjar_config::{Mode, Start};
 use nightjar_platform::{entropy, task};

@@ -4,12 +4,11 @@ use crate::mqtt::selection::exclusion_reason;
 use crate::mqtt::test_connection;
 use crate::queue::Queue;
 use crate::sink::{load_tls, sample_record};
-use nightjar_broker::internal::StoredEntry;
+use nightjar_broker::StoredEntry;
 use nightjar_mqtt::Message;
 use nightjar_platform::task;
 use nightjar_policy::Direction;
-use nightjar_sink::internal::{NotWritten, readable};
-use nightjar_sink::{Record, Sink};
+use nightjar_sink::{NotWritten, Record, Sink, readable};
 use std::time::Duration;
 
 /// The time limit for testing a bridge. It is shorter than the timeout of an API request.
@@ -44,7 +43,7 @@ pub struct Trial {
 
 pub(crate) async fn run(queue: &Queue, sample: Option<Sample>, sends: bool) -> Trial {
     let bridge = &queue.config.bridge;
-    let sink = bridge.sink.as_ref().map(|settings| Sink::for_bridge(bridge, settings));
+    let sink = bridge.sink.as_ref().map(|settings| Sink::new(bridge, settings));
     let explained = |sample| {
         prepare_sample(queue, sink.as_ref(), &sample).map_err(|preview| add_preview_details(preview, queue, &sample))
     };

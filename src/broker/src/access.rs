@@ -2,12 +2,11 @@
 
 use crate::listener::{ConnectionIngress, Listener};
 use nightjar_auth::{AllowedMethods, Auth, Denied, Identity};
-use nightjar_config::internal::AuthMethod;
+use nightjar_config::AuthMethod;
 use nightjar_dynsec::LoginMethod;
 use nightjar_mqtt::QoS;
-use nightjar_policy::internal::{Name, Request, sent_client_id};
-use nightjar_policy::{Grants, Policy, Rights, Subject, is_bridge};
-use nightjar_shard::internal::Publisher;
+use nightjar_policy::{Grants, Name, Policy, Request, Rights, Subject, is_bridge, sent_client_id};
+use nightjar_shard::Publisher;
 use std::net::IpAddr;
 use std::sync::Arc;
 

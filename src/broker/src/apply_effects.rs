@@ -12,17 +12,14 @@ use crate::session::takeover::AttachedSession;
 use crate::session::{shard_replacement, takeover};
 use crate::slow_subscribers::WatchedQueue;
 use crate::{Broker, bans, dynsec, groups, routes, stats, stream_catalog};
-use nightjar_base::internal::Owner;
-use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
+use nightjar_base::{ClientId, IncarnationId, Owner, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{PacketType, ReasonCode, SubscriptionOptions};
 use nightjar_platform::collections::HashMap;
-use nightjar_shard::internal::{Effect, Op};
-use nightjar_shard::{DropReason as StoreDrop, Entry, Holder, PublicationId};
-use nightjar_store::internal::EffectHandler;
+use nightjar_shard::{DropReason as StoreDrop, Effect, Entry, Holder, Op, PublicationId};
+use nightjar_store::EffectHandler;
 use nightjar_telemetry::escape;
-use std::collections::BTreeMap;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 /// Handles the effects of applied operations. It runs on the journal's thread, or the cluster's, so it must never wait.
@@ -351,7 +348,7 @@ impl EffectHandler for EffectApplier {
             }
         }
         if !self.pending_ops.is_empty() {
-            self.broker.store.submit_ops(&mut self.pending_ops, None);
+            self.broker.store.submit(&mut self.pending_ops, None);
         }
         flush::flush();
     }

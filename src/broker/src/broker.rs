@@ -1,8 +1,8 @@
 //! The shared state of a node, and the entry points for other crates.
 //!
 //! Each field of [`Broker`] is a component with its own methods: `broker.routes.invalidate()`. Logic that needs several
-//! components is a free function in its module: `wills::publish(broker, …)`. Apart from `compat`, no other module
-//! defines methods of [`Broker`], and this crate calls none of them.
+//! components is a free function in its module: `wills::publish(broker, …)`. No other module defines
+//! methods of [`Broker`], and this crate calls none of them.
 
 use crate::access::Access;
 use crate::admin_data::consoles::ConsoleObservers;
@@ -39,7 +39,8 @@ use crate::presence::Presence;
 use crate::publish::delayed::DelayedMessages;
 use crate::publish::forwarded;
 use crate::registry::Registry;
-use crate::retention::{self, status::PendingDeletions};
+use crate::retention::status::PendingDeletions;
+use crate::retention::{self};
 use crate::rights::RightsUpdateLocks;
 use crate::routes::Routes;
 use crate::rule_warnings::CredentialChecks;
@@ -61,9 +62,8 @@ use nightjar_platform::clock::Clock;
 use nightjar_platform::entropy;
 use nightjar_policy::Policy;
 use nightjar_proposals::Forwarded;
-use nightjar_shard::internal::Feature;
-use nightjar_store::Store;
-use nightjar_store::internal::EffectHandler;
+use nightjar_shard::Feature;
+use nightjar_store::{EffectHandler, Store};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -220,7 +220,6 @@ impl Broker {
 
     /// Creates the handler that passes the effects of applied store operations on to connected clients.
     #[must_use]
-    #[doc(hidden)]
     pub fn effect_applier(self: &Arc<Self>) -> Box<dyn EffectHandler> {
         Box::new(EffectApplier::new(Arc::clone(self)))
     }
@@ -312,7 +311,6 @@ impl Broker {
 
     /// Warnings about the stored data that password-file users would lose if `new` replaced the current access
     /// settings.
-    #[doc(hidden)]
     #[must_use]
     pub fn removal_warnings(&self, new: &Access) -> Vec<String> {
         new.auth.use_directory(self.dynsec.directory.clone());
@@ -323,14 +321,12 @@ impl Broker {
     }
 
     /// Warnings about likely mistakes in the dynamic-security roles, given the current rules file and settings.
-    #[doc(hidden)]
     #[must_use]
     pub fn role_warnings(&self) -> Vec<String> {
         crate::rule_warnings::all_role_warnings(self)
     }
 
     /// Sets the access rules of the nodes whose rules differ from this node's.
-    #[doc(hidden)]
     pub fn set_other_policies(&self, policies: Vec<Arc<Policy>>) {
         self.other_node_policies.store(Arc::new(policies));
         self.routes.invalidate();
@@ -366,14 +362,12 @@ impl Broker {
     }
 
     /// Handles a [`ClusterHandle::announce_slow_filters`] of another node.
-    #[doc(hidden)]
     pub fn set_slow_filters(&self, node: NodeId, filters: Vec<String>) {
         self.slow_subscribers.set_remote_filters(node, filters, self.clock.tick());
     }
 
     /// Watches the queues that slow incoming bridges, until the future is dropped. A cluster must run this on the thread
     /// that answers other nodes. They would otherwise keep sending while a stalled thread fails to announce a full queue.
-    #[doc(hidden)]
     pub async fn watch_slow_subscribers(self: Arc<Self>) {
         crate::slow_subscribers::run(self).await;
     }
@@ -397,7 +391,6 @@ impl Broker {
     }
 
     /// Whether this node's disk is so full that streams and dead letters should stop growing.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_disk_short(&self) -> bool {
         self.resource_pressure.is_disk_short()
@@ -442,14 +435,12 @@ impl Broker {
     }
 
     /// Why a client was recently refused for a nested mount point, if one was.
-    #[doc(hidden)]
     #[must_use]
     pub fn nested_mount_point_warning(&self) -> Option<String> {
         crate::nested_tenants::recent_refusal(self)
     }
 
     /// Whether backpressure has kept publishers waiting for seconds without interruption.
-    #[doc(hidden)]
     #[must_use]
     pub fn blocks_publishers(&self) -> bool {
         crate::limits::overload::has_prolonged_backpressure(self)

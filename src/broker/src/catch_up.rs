@@ -10,7 +10,7 @@ use crate::outbound::pace::Pace;
 use crate::outbound::send_state::CatchUp;
 use crate::outbound::subscriber::Subscriber;
 use crate::{Broker, Handle};
-use nightjar_base::internal::Owner;
+use nightjar_base::Owner;
 use nightjar_mqtt::Connect;
 use nightjar_platform::task;
 use nightjar_shard::Session;
@@ -27,7 +27,6 @@ const MIN_LOGGED_SECONDS: u64 = 10;
 
 /// How one of this broker's bridges sends its backlog.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CatchUpStatus {
     /// The current catch-up rate in messages per second, or 0 for unlimited.
     pub rate: u64,
@@ -93,7 +92,6 @@ impl Handle {
     }
 
     /// How the bridge `name` sends its backlog. Only the node that runs the bridge knows this.
-    #[doc(hidden)]
     #[must_use]
     pub fn catch_up_status(&self, name: &str) -> Option<CatchUpStatus> {
         let pace = self.pace_of_bridge(name)?;
@@ -102,7 +100,6 @@ impl Handle {
     }
 
     /// Records that the remote of a bridge has dropped messages, and slows a catch-up that may have caused that.
-    #[doc(hidden)]
     pub fn record_remote_drops(&self, bridge: &str, dropped: u64) {
         let Some(pace) = self.pace_of_bridge(bridge) else { return };
         if pace.lock().record_remote_drops(dropped, self.broker.clock.tick()) {

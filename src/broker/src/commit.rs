@@ -8,7 +8,7 @@ use crate::{Broker, Handle};
 use nightjar_base::{Position, ShardId};
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::task;
-use nightjar_shard::internal::{Feature, Op, refusal_for};
+use nightjar_shard::{Feature, Op, refusal_for};
 use std::time::Duration;
 
 /// How often a commit checks for a lease, or for the end of congestion. Neither sends a notification.
@@ -98,7 +98,7 @@ impl<'a> Committer<'a> {
             }
         }
         ops.splice(..0, prerequisites);
-        let position = self.broker.store.submit_ops(&mut ops, None);
+        let position = self.broker.store.submit(&mut ops, None);
         flush::flush();
         self.confirm(position).await
     }
@@ -140,7 +140,7 @@ pub(crate) async fn commit(broker: &Broker, ops: Vec<(ShardId, Op)>) -> Result<(
 /// proposes those again that would otherwise never be repeated.
 pub(crate) async fn submit_housekeeping(broker: &Broker, mut ops: Vec<(ShardId, Op)>) {
     #[expect(clippy::disallowed_methods, reason = "it acknowledges nothing")]
-    broker.store.wait(broker.store.submit_ops(&mut ops, None)).await;
+    broker.store.wait(broker.store.submit(&mut ops, None)).await;
 }
 
 /// Fails if a change that needs `feature` would be refused, or would wait for a quorum or for disk space.
@@ -179,7 +179,6 @@ impl Handle {
     ///
     /// # Errors
     /// When this node has no quorum.
-    #[doc(hidden)]
     pub async fn catch_up(&self) -> Result<(), CommitError> {
         for shard in self.broker.shard_ids() {
             if !self.broker.cluster.read_barrier(shard).await {

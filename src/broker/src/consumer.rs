@@ -7,11 +7,9 @@ use crate::outbound::flush;
 use crate::outbound::subscriber::Subscriber;
 use crate::request_error::RequestError;
 use crate::{Broker, Handle};
-use nightjar_base::internal::QueueId;
-use nightjar_base::{Overflow, SessionId, ShardId, Wall};
+use nightjar_base::{Overflow, QueueId, SessionId, ShardId, Wall};
 use nightjar_platform::task;
-use nightjar_shard::internal::{Op, Reason, StoredEntry};
-use nightjar_shard::{Session, Shard};
+use nightjar_shard::{Op, Reason, Session, Shard, StoredEntry};
 use std::sync::Arc;
 
 pub(crate) const MAX_PAGE_ENTRIES: usize = 1_024;
@@ -166,9 +164,9 @@ impl Consumer {
         let refuses = store.lock(shard).session(session).is_some_and(|queue| queue.limits().policy == Overflow::Refuse);
         // Until the removal is applied, the messages take up room in the queue.
         if refuses || self.has_unread() || self.broker.limits.load().may_refuse_messages() {
-            store.submit_ops_unsynced(&mut ops);
+            store.submit_unsynced(&mut ops);
         } else {
-            store.submit_ops_deferred(&mut ops);
+            store.submit_deferred(&mut ops);
         }
         flush::flush();
     }
@@ -176,7 +174,6 @@ impl Consumer {
 
 impl Handle {
     /// A consumer for the session of a sink, if the sink is connected to this node.
-    #[doc(hidden)]
     #[must_use]
     pub fn consumer(&self, client_id: &str) -> Option<Consumer> {
         let queue = self.queue_id(client_id)?;
@@ -194,7 +191,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the queue cannot be read.
-    #[doc(hidden)]
     pub fn browse(&self, name: &str, start: Start, limit: usize) -> Result<Vec<StoredEntry>, String> {
         let from = match start {
             Start::Sequence(sequence) => sequence,
@@ -217,7 +213,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the queue cannot be read.
-    #[doc(hidden)]
     pub async fn queue_page(&self, name: &str, from: u64, limit: usize) -> Result<Option<QueuePage>, RequestError> {
         let Some(queue) = self.queue_id(name) else { return Ok(None) };
         let (entries, end) = read_queue_page(&self.broker, queue, from, limit).await?;
@@ -231,7 +226,6 @@ impl Handle {
 
     /// Reads a page of a session's queue without consuming it, and omits denied and expired messages. Also returns the
     /// sequence after the page. Returns `None` if nothing more can be read.
-    #[doc(hidden)]
     #[must_use]
     pub fn peek(&self, client_id: &str, from: u64) -> Option<(Vec<StoredEntry>, u64)> {
         let (shard, session) = self.queue_id(client_id).filter(|_| self.broker.cluster.may_acknowledge())?;

@@ -2,7 +2,7 @@
 
 use nightjar_base::Wall;
 use nightjar_mqtt::ReasonCode;
-use nightjar_policy::internal::{Name, Prefix};
+use nightjar_policy::{Name, Prefix};
 
 /// The longest delay in seconds, as in EMQX. A larger number is a Unix timestamp.
 const MAX_DELAY_SECONDS: u64 = 42_949_669;
@@ -63,7 +63,7 @@ impl Delay {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nightjar_policy::internal::Resolver;
+    use nightjar_policy::Resolver;
 
     #[test]
     fn a_delay_is_an_interval_or_a_timestamp() {

@@ -17,7 +17,6 @@ impl Handle {
     }
 
     /// The authentication methods and access rules that are in effect.
-    #[doc(hidden)]
     #[must_use]
     pub fn access(&self) -> Arc<crate::Access> {
         self.broker.access.load_full()

@@ -55,7 +55,6 @@
 //! | `apply_effects` | passes durable changes on to connected clients |
 //! | `worker`, `inspect` | the tasks of one event-loop thread; queries and actions for operators |
 //! | `broker` | the shared state, and the entry points for other crates |
-//! | `compat` | released API that the product no longer uses |
 
 mod access;
 mod admin_data;
@@ -67,7 +66,6 @@ mod broker;
 mod catch_up;
 mod cluster;
 mod commit;
-mod compat;
 mod connect;
 mod connection;
 mod consumer;
@@ -129,20 +127,55 @@ mod users;
 mod worker;
 
 pub use crate::access::{Access, DeniedPublish, ForeignSession};
+pub use crate::admin_data::audit::{AuditEntry, AuditLog, AuditResult, UserChange, user_changes};
+pub use crate::admin_data::consoles::{ConsoleObserverGuard, ConsolePublish};
 #[cfg(feature = "simulation")]
 pub use crate::backlog_reader::run_once as read_backlog_once;
+pub use crate::bans::table::{Ban, BanTarget};
 pub use crate::broker::Broker;
+pub use crate::catch_up::CatchUpStatus;
 pub use crate::cluster::api::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, SubscriptionScope};
+pub use crate::commit::CommitError;
+pub use crate::consumer::{Consumer, QueuePage, Start};
+pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
+pub use crate::dead_letters::scan::{Cursor, DeadLetterId, DeadLetterQueue, Selection};
 pub use crate::deliver::forward::count_dropped;
 pub use crate::drop_reason::DropReason;
 pub use crate::dynsec::enable::{Enabling, Impact};
 pub use crate::dynsec::requests::Origin;
+pub use crate::edits::bridges::{EarlierFilter, FilterSettings};
+pub use crate::edits::readers::{DeniedReader, DeniedReaderState};
+pub use crate::edits::watch::{EditWatch, EditedSetting, StoppedDestination};
 pub use crate::handle::Handle;
 pub use crate::ids::LASTING;
+pub use crate::inspect::access::AccessTest;
+pub use crate::inspect::accounts::{DeadLetterSummary, FillingQueue};
+pub use crate::inspect::preview::Candidate;
+pub use crate::inspect::recorded_levels::{RecordedLevel, RecordedLevels, RecordedValue};
+pub use crate::inspect::retained::preview;
 pub use crate::limits::Limits;
 pub use crate::limits::overload::Shortage;
 pub use crate::limits::quotas::{RateLimit, Rates};
+pub use crate::limits::storage::DeadLetterLimits;
 pub use crate::listener::{Listener, ListenerSettings};
+pub use crate::local_client::{LocalClient, LocalClientError};
+pub use crate::records::{Records, StoredRecord};
+pub use crate::request_error::RequestError;
+pub use crate::retention::budget::DeadLetterBudget;
+pub use crate::retention::policy::SizeCause;
+pub use crate::retention::status::{ClockJump, EarlyTrim, Evictions, PendingDeletions, RetentionStatus};
+pub use crate::stream_catalog::definition::{Definition, StreamLimits, StreamSettings, StreamState};
+pub use crate::streams::erase::{Erased, ErasureCursor};
+pub use crate::streams::manage::{StreamLosses, StreamStatus};
+pub use crate::streams::query::QueryScan;
+pub use crate::streams::replay::{ReplayCounts, ReplayDestination, ReplayEnd, StreamReplay};
+pub use crate::streams::scan::Scan;
+pub use crate::streams::topics::TopicCursor;
+pub use crate::time::GRACE_PERIOD_MS;
+pub use nightjar_shard::{
+    Account, BASE_PROTOCOL, Expected, Feature, ROLLBACK_RELEASE, Reason, ReasonCounts, Record, RecordChange,
+    StoredEntry,
+};
 
 pub use crate::loops::reverse_bridges::OtherWay;
 pub use crate::loops::{BRIDGE_PROPERTY, CLOCK_PROPERTY, LoopDrops, STAMP_PROPERTY};
@@ -158,46 +191,6 @@ pub use nightjar_policy::{
     BRIDGE_PREFIX, bridge_of, bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic, bridge_values_topic,
 };
 pub use nightjar_proposals::{Forwarded, Publication};
-
-/// Unstable: for Nightjar's own crates only. Any release may change these items.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::admin_data::audit::{AuditEntry, AuditLog, AuditResult, UserChange, user_changes};
-    pub use crate::admin_data::consoles::{ConsoleObserverGuard, ConsolePublish};
-    pub use crate::bans::table::{Ban, BanTarget};
-    pub use crate::catch_up::CatchUpStatus;
-    pub use crate::commit::CommitError;
-    pub use crate::consumer::{Consumer, QueuePage, Start};
-    pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
-    pub use crate::dead_letters::scan::{Cursor, DeadLetterId, DeadLetterQueue, Selection};
-    pub use crate::edits::bridges::{EarlierFilter, FilterSettings};
-    pub use crate::edits::readers::{DeniedReader, DeniedReaderState};
-    pub use crate::edits::watch::{EditWatch, EditedSetting, StoppedDestination};
-    pub use crate::inspect::access::AccessTest;
-    pub use crate::inspect::accounts::{DeadLetterSummary, FillingQueue};
-    pub use crate::inspect::preview::Candidate;
-    pub use crate::inspect::recorded_levels::{RecordedLevel, RecordedLevels, RecordedValue};
-    pub use crate::inspect::retained::preview;
-    pub use crate::limits::storage::DeadLetterLimits;
-    pub use crate::local_client::{LocalClient, LocalClientError};
-    pub use crate::records::{Records, StoredRecord};
-    pub use crate::request_error::RequestError;
-    pub use crate::retention::budget::DeadLetterBudget;
-    pub use crate::retention::policy::SizeCause;
-    pub use crate::retention::status::{ClockJump, EarlyTrim, Evictions, PendingDeletions, RetentionStatus};
-    pub use crate::stream_catalog::definition::{Definition, StreamLimits, StreamSettings, StreamState};
-    pub use crate::streams::erase::{Erased, ErasureCursor};
-    pub use crate::streams::manage::{StreamLosses, StreamStatus};
-    pub use crate::streams::query::QueryScan;
-    pub use crate::streams::replay::{ReplayCounts, ReplayDestination, ReplayEnd, StreamReplay};
-    pub use crate::streams::scan::Scan;
-    pub use crate::streams::topics::TopicCursor;
-    pub use crate::time::GRACE_PERIOD_MS;
-    pub use nightjar_shard::internal::{
-        Account, BASE_PROTOCOL, Expected, Feature, ROLLBACK_RELEASE, Reason, ReasonCounts, Record, RecordChange,
-        StoredEntry,
-    };
-}
 
 #[cfg(test)]
 mod tests {
@@ -243,7 +236,7 @@ mod tests {
                 order.iter().position(|listed| *listed == module).unwrap_or_else(|| panic!("{module} is not listed"));
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(module);
             let code = read_product_code(&if path.is_dir() { path } else { path.with_extension("rs") });
-            let has_methods = ["broker", "compat"].contains(&module);
+            let has_methods = module == "broker";
             assert_eq!(code.contains("impl Broker {"), has_methods, "the methods of Broker belong in broker.rs");
             for rest in code.split("crate::").skip(1) {
                 let is_other = |c: char| !c.is_alphanumeric() && c != '_';

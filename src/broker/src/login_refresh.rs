@@ -3,10 +3,9 @@
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::{Broker, replaced_users};
 use futures_util::{StreamExt as _, stream};
-use nightjar_auth::internal::LoginChange;
-use nightjar_auth::{ConnectionDetails, Credentials};
+use nightjar_auth::{ConnectionDetails, Credentials, LoginChange};
 use nightjar_platform::task;
-use nightjar_policy::internal::sent_client_id;
+use nightjar_policy::sent_client_id;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 

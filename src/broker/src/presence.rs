@@ -20,8 +20,7 @@ use nightjar_base::{ClientId, Tick, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::clock::Clock;
 use nightjar_policy::is_bridge;
-use nightjar_shard::RetainedMessage;
-use nightjar_shard::internal::Op;
+use nightjar_shard::{Op, RetainedMessage};
 use parking_lot::{Condvar, Mutex};
 use serde_json::json;
 use std::collections::VecDeque;
@@ -315,7 +314,7 @@ fn publish_state(
         let options = InternalPublishOptions { skip_full_queues: true, ..InternalPublishOptions::default() };
         internal::publish(broker, &Arc::new(message), options, &mut ops, now);
         if !ops.is_empty() {
-            broker.store.submit_ops(&mut ops, None);
+            broker.store.submit(&mut ops, None);
         }
     }
     flush::flush();
@@ -406,7 +405,7 @@ fn remove_presence_topics_where(broker: &Broker, is_unwanted: impl Fn(&Message) 
         if let Ok(Some((message, index))) = broker.store.read(shard, |shard, tables| shard.retained(tables, &topic))
             && is_unwanted(&message)
         {
-            broker.store.submit_ops_deferred(&mut vec![(shard, Op::RemoveRetained { topic, index })]);
+            broker.store.submit_deferred(&mut vec![(shard, Op::RemoveRetained { topic, index })]);
         }
     }
 }

@@ -4,7 +4,7 @@ use crate::commit::{CommitError, check_writable, commit};
 use crate::request_error::RequestError;
 use crate::{Broker, SubscriptionScope};
 use nightjar_base::{ShardId, Wall};
-use nightjar_shard::internal::{Expected, Feature, Op, Record, RecordChange};
+use nightjar_shard::{Expected, Feature, Op, Record, RecordChange};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::marker::PhantomData;

@@ -10,12 +10,11 @@ use crate::outbound::send_state::MutedFilters;
 use crate::outbound::subscriber::Subscriber;
 use crate::{Broker, bans, edits, routes, tenant};
 use nightjar_auth::Denied;
-use nightjar_config::internal::AuthMethod;
+use nightjar_config::AuthMethod;
 use nightjar_dynsec::KeptOut;
 use nightjar_mqtt::{Message, SubscriptionOptions};
-use nightjar_policy::internal::{Name, Request, sent_client_id};
-use nightjar_policy::{Policy, Rights};
-use nightjar_shard::internal::Publisher;
+use nightjar_policy::{Name, Policy, Request, Rights, sent_client_id};
+use nightjar_shard::Publisher;
 use parking_lot::Mutex;
 use std::sync::Arc;
 

@@ -3,11 +3,9 @@
 
 use crate::{Broker, Handle};
 use nightjar_auth::Identity;
-use nightjar_base::ClientId;
-use nightjar_base::internal::Owner;
+use nightjar_base::{ClientId, Owner};
 use nightjar_dynsec::{Role, User};
-use nightjar_policy::internal::mount_point_warning;
-use nightjar_policy::{Bucket, Policy, Rights, RuleRef};
+use nightjar_policy::{Bucket, Policy, Rights, RuleRef, mount_point_warning};
 use nightjar_telemetry::{LogThrottle, escape, escape_whole};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -135,7 +133,6 @@ pub(crate) fn denied_bridges(broker: &Broker) -> BTreeMap<String, String> {
 
 impl Handle {
     /// For each affected bridge, by name, the reason why its `local_user` prevents forwarding.
-    #[doc(hidden)]
     #[must_use]
     pub fn denied_bridges(&self) -> BTreeMap<String, String> {
         denied_bridges(&self.broker)

@@ -130,7 +130,6 @@ impl SlowSubscribers {
 
 impl Handle {
     /// The client ID of an incoming bridge that has been slowed for a while, and the subscriber for which it waits.
-    #[doc(hidden)]
     #[must_use]
     pub fn slowed_bridge(&self) -> Option<(String, String)> {
         let (bridge, subscriber, until) = self.broker.slow_subscribers.reported.lock().clone()?;

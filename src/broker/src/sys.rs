@@ -152,7 +152,7 @@ fn publish_value(broker: &Broker, name: &str, value: &str) {
     publish::deliver(broker, &source, &route, &mut ops, now);
     // QoS 0 produces operations only if it is queued for offline sessions, or recorded in a stream.
     if !ops.is_empty() {
-        broker.store.submit_ops(&mut ops, None);
+        broker.store.submit(&mut ops, None);
     }
 }
 

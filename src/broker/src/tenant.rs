@@ -4,9 +4,9 @@ use crate::access::Access;
 use crate::limits::Limits;
 use nightjar_auth::{Assignment, Identity};
 use nightjar_base::ClientId;
-use nightjar_config::internal::ClientIdNamespace;
+use nightjar_config::ClientIdNamespace;
 use nightjar_mqtt::{disallowed, topic};
-use nightjar_policy::internal::{qualified_client_id, sent_client_id};
+use nightjar_policy::{qualified_client_id, sent_client_id};
 use std::sync::Arc;
 
 /// A client's mount point and full client ID, as determined by its listener and credentials.

@@ -5,7 +5,7 @@ use super::{AdminSession, path_with_query, prompt, report_missing_nodes, table};
 use crate::cli::Failure;
 use clap::{Args, Subcommand};
 use hyper::Method;
-use nightjar_base::internal::parse_size;
+use nightjar_base::parse_size;
 use serde_json::{Value, json};
 use std::time::Duration;
 

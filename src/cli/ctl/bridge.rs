@@ -7,9 +7,8 @@ use crate::cli::Failure;
 use crate::node::build::filter_warning;
 use clap::Subcommand;
 use hyper::Method;
-use nightjar_admin::internal::format_estimate;
-use nightjar_config::internal::mask_http_paths;
-use nightjar_config::parse_argument;
+use nightjar_admin::format_estimate;
+use nightjar_config::{mask_http_paths, parse_argument};
 use nightjar_platform::access::read_password_line;
 use nightjar_telemetry::percent_encode;
 use serde_json::{Map, Value, json};
@@ -177,7 +176,7 @@ pub(super) enum Bridge {
 #[derive(Debug, clap::Args)]
 pub(super) struct Secrets {
     /// Read this secret from a line of standard input; add and set store it on all nodes; can be repeated
-    #[arg(long, value_name = "KEY", value_parser = nightjar_config::internal::Bridge::secret_names())]
+    #[arg(long, value_name = "KEY", value_parser = nightjar_config::Bridge::secret_names())]
     stdin: Vec<String>,
 }
 

@@ -5,7 +5,7 @@ use super::{AdminSession, QueryParameters, path_with_query, table};
 use crate::cli::{Failure, print};
 use clap::{Args, Subcommand};
 use hyper::Method;
-use nightjar_base::internal::Owner;
+use nightjar_base::Owner;
 use serde_json::json;
 use std::collections::BTreeMap;
 

@@ -3,14 +3,13 @@
 use super::AdminSession;
 use crate::cli::Failure;
 use hyper::Method;
-use nightjar_base::Wall;
-use nightjar_base::internal::{self, AMBIGUOUS_UNIT_ADVICE, DurationError};
+use nightjar_base::{AMBIGUOUS_UNIT_ADVICE, DurationError, Wall};
 use nightjar_platform::clock;
 use std::time::Duration;
 
 /// Parses a duration of at least one second, because the admin API takes whole seconds.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
-    match internal::parse_duration(text) {
+    match nightjar_base::parse_duration(text) {
         Ok(duration) if duration.as_secs() > 0 => Ok(duration),
         Err(DurationError::Ambiguous(_)) => Err(AMBIGUOUS_UNIT_ADVICE),
         _ => Err("expected a duration of at least one second, such as 30s, 1h30m or 2w"),
@@ -19,7 +18,7 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
 
 /// Parses an absolute time. Rejects times such as `-12h`, which depend on the clock of this host.
 pub(super) fn parse_date(text: &str) -> Result<Wall, &'static str> {
-    let time = internal::parse_time(text, Wall(0)).filter(|time| *time > Wall(0));
+    let time = nightjar_base::parse_time(text, Wall(0)).filter(|time| *time > Wall(0));
     time.ok_or("expected a date or time, such as 2099-01-31 or 2099-01-31T12:00:00Z")
 }
 

@@ -4,7 +4,7 @@ use super::{AdminSession, prompt, table};
 use crate::cli::{Failure, print};
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
-use nightjar_admin::internal::Fields;
+use nightjar_admin::Fields;
 use nightjar_base::Wall;
 use nightjar_platform::clock::local_offset_ms;
 use nightjar_telemetry::percent_encode;

@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use hyper::Method;
-use nightjar_broker::internal::CommitError;
+use nightjar_broker::CommitError;
 use nightjar_mqtt::{MAX_PACKET_SIZE, ReasonCode};
 use serde_json::{Value, json};
 use std::fs::File;

@@ -1,8 +1,7 @@
 //! `nightjar ctl retained`: lists, shows, edits and removes retained messages.
 
 use super::client::EXIT_NOT_FOUND;
-use super::item_path;
-use super::{AdminSession, path_with_query, table};
+use super::{AdminSession, item_path, path_with_query, table};
 use crate::cli::Failure;
 use clap::Subcommand;
 use hyper::Method;

@@ -1,11 +1,10 @@
 //! `nightjar ctl sessions`: lists, shows and removes persistent sessions.
 
-use super::item_path;
-use super::{AdminSession, table};
+use super::{AdminSession, item_path, table};
 use crate::cli::Failure;
 use clap::Subcommand;
 use hyper::Method;
-use nightjar_base::internal::Owner;
+use nightjar_base::Owner;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Sessions {

@@ -1,6 +1,6 @@
 //! Formats responses for the terminal, as aligned tables or as lines of names and values.
 
-use nightjar_base::internal::SIZE_UNITS;
+use nightjar_base::SIZE_UNITS;
 use nightjar_telemetry::escape_whole;
 use serde_json::Value;
 use std::io::IsTerminal as _;

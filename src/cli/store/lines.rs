@@ -6,11 +6,11 @@ use super::super::progress::Progress;
 use super::super::{Failure, STDIN_PATH, input_path_parser, non_stdin_path_parser, print};
 use super::{input, print_note};
 use clap::Args;
-use nightjar_backup::internal::{self as backup, Conflicts, ImportMode};
-use nightjar_backup::{Counts, Exported, Imported, Published, Selection, Server};
+use nightjar_backup::{
+    self as backup, Conflicts, Counts, Exported, ImportMode, Imported, Published, Selection, Server,
+};
 use nightjar_base::Wall;
-use nightjar_config::Remote;
-use nightjar_config::internal::Mqtt;
+use nightjar_config::{Mqtt, Remote};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::{access, entropy};
 use nightjar_store::{Contents, quantity};
@@ -262,7 +262,7 @@ pub(super) fn import(import: &Import) -> Result<(), Failure> {
     let data = import.data.as_deref().ok_or_else(|| Failure::Input("expected --data or --to".into()))?;
     let mut source = input::open(&import.file, Some(data))?;
     let (progress, now) = (Progress::count("import"), Clock::machine().now());
-    let shards = import.shards.unwrap_or(nightjar_config::internal::Store::default().shards);
+    let shards = import.shards.unwrap_or(nightjar_config::Store::default().shards);
     let mut step = |done, all| progress.set(done, all);
     let Import { max_topic_levels, max_topic_length, .. } = *import;
     let mqtt = Mqtt { max_topic_levels, max_topic_length, ..Mqtt::default() };

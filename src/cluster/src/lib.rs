@@ -24,12 +24,10 @@
 //! | `operator` | the commands of operators, and the status that they see |
 //! | `bootstrap` | forms, joins and rejoins a cluster, and reports when this node is ready |
 //! | `member` | assembles the parts, and routes the calls of the broker, the program and other nodes to them |
-//! | `compat` | released API that the product no longer uses |
 //! | `simulation` | whole nodes under random faults, in tests |
 
 mod bootstrap;
 mod cluster_time;
-mod compat;
 mod control_group;
 mod eviction;
 mod failure_detector;
@@ -55,9 +53,7 @@ mod simulation;
 mod tests;
 
 pub use crate::bootstrap::recover::{RecoverError, Recovered, recover};
-#[doc(hidden)]
-pub use crate::bootstrap::rejoin::is_restored_after_quarantine;
-pub use crate::bootstrap::rejoin::{prepare_rejoin, shards_before};
+pub use crate::bootstrap::rejoin::{is_restored_after_quarantine, prepare_rejoin, shards_before};
 pub use crate::operator::commands::ClusterCommand;
 pub use crate::operator::error::CommandError;
 pub use crate::operator::queries::QueryHandler;
@@ -65,8 +61,6 @@ pub use crate::operator::reload::NodeReload;
 pub use crate::operator::status::{NodeStatus, Status};
 pub use crate::reconcile::bridge_assignment::BridgeAssignment;
 pub use crate::rpc::{PROTOCOL, Security, Tls, TlsFiles};
-#[allow(deprecated)]
-pub use compat::ReloadHandler;
 pub use member::Member;
 pub use raft::RaftTiming;
 pub use settings::{ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, MemberOptions};

@@ -6,7 +6,7 @@ use nightjar_base::{IncarnationId, NodeId, Position, ShardId};
 use nightjar_control::{Control, NodeRegistration};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::entropy;
-use nightjar_shard::internal::Op;
+use nightjar_shard::Op;
 use nightjar_store::Store;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -91,6 +91,6 @@ impl LocalNode {
     ) -> Position {
         let now = self.clock.now();
         let mut ops = shards.map(|shard| (shard, Op::DetachIncarnation { incarnation: incarnation.0, now })).collect();
-        self.store.submit_ops(&mut ops, None)
+        self.store.submit(&mut ops, None)
     }
 }

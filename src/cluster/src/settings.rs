@@ -55,7 +55,6 @@ pub enum InitialMembers {
 
 /// The optional settings of a cluster member.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct MemberOptions {
     /// How long clients stay connected to a node that has lost its lease.
     pub grace_period: Duration,

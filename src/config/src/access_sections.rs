@@ -65,7 +65,6 @@ pub enum DeniedPublish {
 
 /// The request and response format of the HTTP authentication service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum HttpFormat {
     /// Nightjar's native format.
     Nightjar,
@@ -136,7 +135,6 @@ impl ValueType<Audiences> for AudienceList {
 
 /// The encoding of requests to the HTTP authentication service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum HttpBody {
     /// `application/json`.
     Json,

@@ -1,7 +1,7 @@
 //! Finds the settings that differ between two configurations, and which of them a reload can apply.
 
+use crate::Config;
 use crate::effective::all_settings;
-use crate::internal::Config;
 use crate::setting::{SettingInfo, When};
 use std::collections::BTreeMap;
 

@@ -1,9 +1,8 @@
 //! Settings of a cluster, and the format of host names and ports.
 
-use super::ListenAddress;
-use super::internal::Config;
 use super::reader::Reader;
 use super::sections::{Durability, Section, section};
+use super::{Config, ListenAddress};
 use crate::referenced_files::Credential;
 use crate::setting::{SettingInfo, When};
 use crate::value::network::{IpAddress, Secret, SecretString, StringList};
@@ -22,7 +21,6 @@ const MAX_CLUSTER_NODES: usize = 64;
 
 /// What a node does in its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum NodeRole {
     /// Votes, stores data and serves clients.
     #[default]

@@ -1,9 +1,9 @@
 //! Compares configurations: those of two nodes, and the versions before and after a reload.
 
 use crate::effective::all_settings;
-use crate::internal::{Bridge, Config, Listener, Loaded, Stream};
 use crate::names::documented_setting_name;
 use crate::setting::SettingInfo;
+use crate::{Bridge, Config, Listener, Loaded, Stream};
 use std::collections::BTreeMap;
 use zeroize::Zeroizing;
 

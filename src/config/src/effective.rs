@@ -2,12 +2,12 @@
 
 use super::bridge::{self, Bridge};
 use super::changes::Changes;
-use super::internal::{Config, Loaded};
 use super::listener::{self, Listener};
 use super::names::documented_setting_name;
 use super::preset::Preset;
 use super::sections::Section;
 use super::stream::{self, Stream};
+use super::{Config, Loaded};
 use crate::setting::{SettingInfo, SettingRole};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

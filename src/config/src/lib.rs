@@ -19,7 +19,6 @@ mod bridge;
 mod changes;
 mod cluster;
 mod comparison;
-mod compat;
 mod database;
 mod effective;
 mod error;
@@ -46,23 +45,38 @@ mod topics;
 mod value;
 mod variables;
 
-pub use crate::access_sections::{DeniedPublish, ForeignSession, HttpBody, HttpFormat, TokenIn};
+pub use crate::access_sections::{
+    Access, Admin, Audiences, Auth, DeniedPublish, ForeignSession, HttpBody, HttpFormat, TokenIn,
+};
+pub use crate::admin_roles::AdminRole;
+pub use crate::auth_method::AuthMethod;
+pub use crate::bridge::{Bridge, BridgeOverflow, ShownSetting};
+pub use crate::cluster::Cluster;
+pub use crate::comparison::SharedValue;
+pub use crate::database::{
+    DatabaseKind, DatabaseUrl, LdapPermissions, SaltPosition, SqlFormat, SqlHash, mask_sql_strings,
+};
 pub use crate::error::{ConfigError, ConfigErrors};
+pub use crate::layers::BaseLayer;
+pub use crate::limits::Limits;
+pub use crate::listener::Listener;
+pub use crate::masking::{Substitutions, mask_http_paths};
+pub use crate::preset::MOSQUITTO_CATCH_UP_RATE;
+pub use crate::referenced_files::{Credential, ReferencedFile};
+pub use crate::root::{Config, Loaded};
+pub use crate::sections::{Backup, Log, Mqtt, Node, Session, Store, Sys, Upgrade};
+pub use crate::sink::{Compression, KafkaTimestamp, SaslMechanism};
+pub use crate::sink_address::{ChannelBinding, SinkProtocol, is_sink_url};
+pub use crate::stream::{MAX_STREAMS, Stream};
+pub use crate::topics::{ClientIdNamespace, EscapeProperties};
 pub use crate::value::network::{ListenAddress, Secret, shown_address};
 pub use bridge::{Mode, QueueOverflow, Start, Version};
 pub use changes::Changes;
 pub use cluster::{NodeRole, is_host};
-#[allow(deprecated)]
-pub use compat::{
-    Access, Admin, Auth, Backup, Bridge, Cluster, Config, Limits, Listener, Loaded, Log, Mqtt, Node, Session, Store,
-    Sys,
-};
 pub use layers::Sources;
 pub use limits::RatePolicy;
 pub use listener::{Anonymous, Identity};
-#[doc(hidden)]
 pub use nightjar_base::LARGEST_CLUSTER_PACKET;
-#[doc(hidden)]
 pub use nightjar_platform::access;
 pub use overlay::{BridgeOverrides, OverridesFile, parse_argument};
 pub use preset::Preset;
@@ -72,29 +86,3 @@ pub use sections::{Durability, Format, Level, Overflow, TemporaryRefusal};
 pub use sink::{Sink, SinkFormat};
 pub use sink_address::{SinkAddress, SinkKind};
 pub use topics::{ClientEventFormat, ControlCharacters, SharedStrategy, TopicPolicy, is_mount_point};
-
-/// Unstable: for Nightjar's own crates only. Any release may change these items.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::access_sections::{Access, Admin, Audiences, Auth};
-    pub use crate::admin_roles::AdminRole;
-    pub use crate::auth_method::AuthMethod;
-    pub use crate::bridge::{Bridge, BridgeOverflow, ShownSetting};
-    pub use crate::cluster::Cluster;
-    pub use crate::comparison::SharedValue;
-    pub use crate::database::{
-        DatabaseKind, DatabaseUrl, LdapPermissions, SaltPosition, SqlFormat, SqlHash, mask_sql_strings,
-    };
-    pub use crate::layers::BaseLayer;
-    pub use crate::limits::Limits;
-    pub use crate::listener::Listener;
-    pub use crate::masking::{Substitutions, mask_http_paths};
-    pub use crate::preset::MOSQUITTO_CATCH_UP_RATE;
-    pub use crate::referenced_files::{Credential, ReferencedFile};
-    pub use crate::root::{Config, Loaded};
-    pub use crate::sections::{Backup, Log, Mqtt, Node, Session, Store, Sys, Upgrade};
-    pub use crate::sink::{Compression, KafkaTimestamp, SaslMechanism};
-    pub use crate::sink_address::{ChannelBinding, SinkProtocol, is_sink_url};
-    pub use crate::stream::{MAX_STREAMS, Stream};
-    pub use crate::topics::{ClientIdNamespace, EscapeProperties};
-}

@@ -1,7 +1,7 @@
 //! Generates the example config file and the manual's reference page from the settings tables.
 
+use crate::Config;
 use crate::effective::{Table, documented_tables};
-use crate::internal::Config;
 use crate::names::{documented_setting_name, old_names_section};
 use crate::setting::When;
 use std::fmt::Write as _;

@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn every_suggested_setting_exists() {
-        let manual = crate::internal::Config::manual();
+        let manual = crate::Config::manual();
         for (_, setting) in MOSQUITTO_OPTION_SETTINGS.iter().filter(|(_, setting)| *setting != "include") {
             assert!(manual.contains(&format!("### `{setting}`")), "{setting}");
         }

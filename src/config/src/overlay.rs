@@ -8,20 +8,17 @@ use super::files;
 use super::names::old_setting_name;
 use super::reader::{Origin, RawConfig, is_valid_table_name, unknown_setting_message};
 use super::sections::Node;
-use crate::SinkAddress;
-use crate::SinkKind;
 use crate::error::{ConfigError, ConfigErrors};
 use crate::value::network::StringList;
 use crate::value::{RawValue, quote, show_duration};
-use nightjar_base::internal::{DurationError, parse_duration};
-use nightjar_platform::access;
-use nightjar_platform::atomic_file;
+use crate::{SinkAddress, SinkKind};
+use nightjar_base::{DurationError, parse_duration};
+use nightjar_platform::{access, atomic_file};
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 /// The name of the overrides file in the data directory.
 const OVERRIDES_FILE_NAME: &str = "bridges.toml";
@@ -272,7 +269,6 @@ impl BridgeOverrides {
     }
 
     /// The name of an overridden setting that releases before cluster protocol 5 would reject, if there is one.
-    #[doc(hidden)]
     #[must_use]
     pub fn setting_of_protocol_5(&self) -> Option<&str> {
         let is_new = |(field, value): &(&String, &RawValue)| match field.as_str() {
@@ -286,9 +282,8 @@ impl BridgeOverrides {
     }
 
     /// The name of an overridden setting that releases before cluster protocol 6 would reject, if there is one.
-    #[doc(hidden)]
     #[must_use]
-    pub fn setting_of_protocol_6(&self, config: &crate::internal::Config) -> Option<&str> {
+    pub fn setting_of_protocol_6(&self, config: &crate::Config) -> Option<&str> {
         // Older releases accept `hold_rejected = false` only for the other sinks.
         let discards_for_kafka = |name: &String| {
             let sink =
@@ -302,7 +297,6 @@ impl BridgeOverrides {
     }
 
     /// The overridden settings that are expressions, with their names.
-    #[doc(hidden)]
     pub fn expressions(&self) -> impl Iterator<Item = (&str, &str)> {
         const NAMES: [&str; 8] = ["filter", "time", "body", "each", "measurement", "tags", "fields", "kafka_key"];
         let settings = self.0.values().flat_map(|bridge| &bridge.settings);
@@ -333,7 +327,6 @@ impl BridgeOverrides {
     }
 
     /// The new name of the bridge that the config file calls `old`, if it was renamed at run time.
-    #[doc(hidden)]
     pub fn new_name(&self, old: &str) -> Option<&str> {
         let is_renamed =
             |changed: &BridgeOverride| changed.settings.get(RENAMED_FROM_KEY).and_then(RawValue::text) == Some(old);
@@ -344,7 +337,6 @@ impl BridgeOverrides {
     ///
     /// # Errors
     /// When the new name is invalid, or belongs to another bridge of the config file.
-    #[doc(hidden)]
     pub fn rename(&mut self, old: &str, new: &str, configured: [bool; 2]) -> Result<(), String> {
         check_setting_exists(new, "address")?;
         let mut renamed = self.0.get(old).cloned().unwrap_or_default();

@@ -1,7 +1,7 @@
 //! The files that a configuration names.
 
+use crate::Config;
 use crate::effective::all_settings;
-use crate::internal::Config;
 use std::path::PathBuf;
 
 /// A group of credential files, such as a certificate and its key, that are rotated and reloaded together.

@@ -1,14 +1,13 @@
 //! The whole configuration: its sections, and the checks that span several of them.
 
 use crate::effective::setting_keys;
-use crate::internal::{
-    Access, Admin, Auth, Backup, Bridge, Cluster, Limits, Listener, Log, Mqtt, Node, Session, Store, Stream, Sys,
-    Upgrade,
-};
 use crate::masking::Substitutions;
 use crate::reader::Reader;
 use crate::sections::Section;
-use crate::{ConfigErrors, Durability, ListenAddress, Origin, Sources, access, layers, topics};
+use crate::{
+    Access, Admin, Auth, Backup, Bridge, Cluster, ConfigErrors, Durability, Limits, ListenAddress, Listener, Log, Mqtt,
+    Node, Origin, Session, Sources, Store, Stream, Sys, Upgrade, access, layers, topics,
+};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -269,7 +269,6 @@ section! {
 
 /// How the broker rejects a client during a temporary condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum TemporaryRefusal {
     /// The broker closes the connection.
     Close,

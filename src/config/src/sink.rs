@@ -31,7 +31,6 @@ const RESERVED_HEADERS: &[&str] = &[
 
 /// The body of an HTTP sink's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SinkFormat {
     /// A JSON object for each message.
     Json,
@@ -91,7 +90,6 @@ macro_rules! sink {
     ($( $(#[doc = $doc:literal])+ $([$hidden:meta])? $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:expr)?))*; )+) => {
         /// The bridge settings that apply only to sinks.
         #[derive(Clone, Debug, PartialEq)]
-        #[non_exhaustive]
         pub struct Sink {
             /// The endpoint or database.
             pub address: SinkAddress,

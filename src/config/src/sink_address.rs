@@ -9,7 +9,6 @@ use zeroize::Zeroizing;
 
 /// The protocol of a sink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SinkKind {
     /// Messages are sent in POST requests.
     Http,
@@ -54,7 +53,6 @@ pub enum ChannelBinding {
 
 /// The address of a sink. `Display` and `Debug` mask the query, which may contain a token.
 #[derive(Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SinkAddress {
     /// The sink's protocol: HTTP, PostgreSQL or Kafka.
     pub kind: SinkKind,
@@ -70,13 +68,10 @@ pub struct SinkAddress {
     pub user: Option<String>,
     other_hosts: Vec<(String, u16)>,
     /// The password in a PostgreSQL URL.
-    #[doc(hidden)]
     pub password: Option<Zeroizing<String>>,
     /// The parameter `options` of a PostgreSQL URL.
-    #[doc(hidden)]
     pub options: Option<String>,
     /// The parameter `channel_binding` of a PostgreSQL URL.
-    #[doc(hidden)]
     pub channel_binding: ChannelBinding,
     /// Whether the URL uses syntax that releases before cluster protocol 5 reject.
     pub(crate) needs_protocol_5: bool,
@@ -95,7 +90,6 @@ impl SinkAddress {
     }
 
     /// The sink's `kind`, for exhaustive matches.
-    #[doc(hidden)]
     #[must_use]
     pub fn protocol(&self) -> SinkProtocol {
         match self.kind {
@@ -106,7 +100,6 @@ impl SinkAddress {
     }
 
     /// All hosts with their ports.
-    #[doc(hidden)]
     #[must_use]
     pub fn hosts(&self) -> Vec<(String, u16)> {
         [&[(self.host.clone(), self.port)][..], &self.other_hosts].concat()

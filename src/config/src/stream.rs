@@ -164,8 +164,7 @@ impl Stream {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Sources;
-    use crate::internal::Config;
+    use crate::{Config, Sources};
     use serde_json::json;
 
     fn load_config(settings: &str) -> (Config, String) {

@@ -1,16 +1,14 @@
 //! Value types of the topic-related settings: shared subscriptions, mount points, topic policies and client events.
 
-use crate::HttpFormat;
-use crate::internal::{Config, Listener, Mqtt};
 use crate::reader::Reader;
 use crate::value::network::StringList;
 use crate::value::{DurationRange, OneOf, RawValue, ValueType};
+use crate::{Config, HttpFormat, Listener, Mqtt};
 use nightjar_mqtt::{disallowed, topic};
 use std::time::Duration;
 
 /// How a shared subscription chooses the member for a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SharedStrategy {
     /// The group's members receive messages in turn.
     RoundRobin,
@@ -62,7 +60,6 @@ pub(crate) const ESCAPE_PROPERTIES_KEYWORDS: OneOf<EscapeProperties> = OneOf(&[
 
 /// The treatment of control characters in topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ControlCharacters {
     /// The broker accepts control characters, and percent-encodes them for subscribers.
     Escape,
@@ -80,7 +77,6 @@ pub(crate) const CONTROL_CHARACTER_KEYWORDS: OneOf<ControlCharacters> = OneOf(&[
 
 /// The topics and payloads of client events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ClientEventFormat {
     /// Client events are published under `$events`.
     Events,
@@ -132,7 +128,6 @@ impl ValueType<Vec<(String, SharedStrategy)>> for GroupStrategies {
 
 /// Message options that the broker applies to matching topics, for publishers that cannot set them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TopicPolicy {
     /// The topic filter.
     pub filter: String,

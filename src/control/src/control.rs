@@ -147,7 +147,7 @@ impl Control {
         self.nodes.values().filter(move |node| node.slot.is_some_and(|slot| set.contains(slot)))
     }
 
-    /// The desired placement; empty until it is set. [`Self::plan_with_witnesses`] computes a balanced one.
+    /// The desired placement; empty until it is set. [`Self::plan`] computes a balanced one.
     #[must_use]
     pub fn placement(&self) -> &Placement {
         &self.placement

@@ -7,7 +7,6 @@
 mod apply;
 mod bridges;
 mod codec;
-mod compat;
 mod control;
 mod effect;
 mod freeze;

@@ -57,7 +57,7 @@ impl Control {
     ///
     /// A node in `witnesses` votes. It is a preferred leader or the only voter of a group only if no other node can be.
     #[must_use]
-    pub fn plan_with_witnesses(&self, away: &BTreeSet<NodeId>, witnesses: &BTreeSet<NodeId>) -> Placement {
+    pub fn plan(&self, away: &BTreeSet<NodeId>, witnesses: &BTreeSet<NodeId>) -> Placement {
         let active = self.nodes.values().filter(|node| node.stage == Stage::Active);
         let (away, present): (Vec<&Node>, Vec<&Node>) = active.partition(|node| away.contains(&node.id));
         let Some(settings) = self.settings.filter(|_| !present.is_empty()) else { return self.placement.clone() };

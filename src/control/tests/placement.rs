@@ -1,5 +1,4 @@
 //! Placement plans are balanced, move few votes, and are stable once applied.
-#![allow(deprecated, reason = "these tests also cover the released functions")]
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use nightjar_base::{IncarnationId, NodeId, Wall};
@@ -32,7 +31,7 @@ impl Cluster {
 
     /// Applies the plan. Returns the previous and the new placement.
     fn apply_plan(&mut self) -> (Placement, Placement) {
-        let (before, placement) = (self.control.placement().clone(), self.control.plan());
+        let (before, placement) = (self.control.placement().clone(), self.control.plan(&[].into(), &[].into()));
         self.apply(ControlOp::PlacementSet { placement: placement.clone() });
         assert_eq!(self.control.placement(), &placement);
         (before, placement)
@@ -43,7 +42,11 @@ impl Cluster {
         self.next_node_number += 1;
         let (id, incarnation) = (start.id, start.incarnation);
         self.apply(ControlOp::NodeJoined { start, now: NOW });
-        assert_eq!(&self.control.plan(), self.control.placement(), "a joining node gets nothing yet");
+        assert_eq!(
+            &self.control.plan(&[].into(), &[].into()),
+            self.control.placement(),
+            "a joining node gets nothing yet"
+        );
         self.apply(ControlOp::NodeUp { id, incarnation, now: NOW });
         id
     }
@@ -128,7 +131,7 @@ proptest! {
             }
             let (_, placement) = cluster.apply_plan();
             assert_balanced(&cluster, &placement);
-            prop_assert_eq!(cluster.control.plan(), placement);
+            prop_assert_eq!(cluster.control.plan(&[].into(), &[].into()), placement);
         }
     }
 
@@ -148,7 +151,7 @@ proptest! {
             if !away.remove(&id) && away.len() as u64 + 2 < nodes {
                 away.insert(id);
             }
-            let placement = cluster.control.plan_without(&away);
+            let placement = cluster.control.plan(&away, &[].into());
             let (present, replicas) = (nodes as usize - away.len(), usize::from(replicas));
             let shards = placement.shards.iter().map(|group| (group, replicas));
             for (group, limit) in shards.chain([(&placement.control, replicas.max(5))]) {
@@ -163,10 +166,10 @@ proptest! {
                 prop_assert!(!away.contains(&group[0]), "an absent node is the preferred leader");
             }
             cluster.apply(ControlOp::PlacementSet { placement: placement.clone() });
-            prop_assert_eq!(cluster.control.plan_without(&away), placement, "the plan is stable");
+            prop_assert_eq!(cluster.control.plan(&away, &[].into()), placement, "the plan is stable");
         }
         // With all nodes present again, the plan is balanced.
-        assert_balanced(&cluster, &cluster.control.plan());
+        assert_balanced(&cluster, &cluster.control.plan(&[].into(), &[].into()));
     }
 
     #[test]
@@ -197,7 +200,7 @@ proptest! {
         if leaves > 0 && active.len() > 4 {
             cluster.apply(ControlOp::NodeLeft { id: active[leaves], now: NOW });
         }
-        let after = cluster.control.plan();
+        let after = cluster.control.plan(&[].into(), &[].into());
         assert_balanced(&cluster, &after);
         let added = shard_voter_pairs(&after).difference(&shard_voter_pairs(&before)).count();
         prop_assert_eq!(added, min_added_votes(&cluster.serving_nodes(), &before.shards));
@@ -241,7 +244,7 @@ fn a_node_that_is_down_keeps_its_shards() {
     let (_, placement) = cluster.apply_plan();
     let (id, incarnation) = (registration(2).id, registration(2).incarnation);
     cluster.apply(ControlOp::NodeDown { id, incarnation, now: NOW });
-    assert_eq!(cluster.control.plan(), placement);
+    assert_eq!(cluster.control.plan(&[].into(), &[].into()), placement);
 }
 
 #[test]
@@ -256,7 +259,7 @@ fn a_node_takes_over_the_shards_of_the_one_that_it_replaces() {
     let wanted =
         Placement { shards: placement.shards.iter().map(renamed).collect(), control: renamed(&placement.control) };
     assert_eq!(cluster.control.placement(), &wanted);
-    assert_eq!(cluster.control.plan(), wanted);
+    assert_eq!(cluster.control.plan(&[].into(), &[].into()), wanted);
 }
 
 #[test]
@@ -277,8 +280,8 @@ fn two_nodes_have_one_voter_and_no_nodes_have_none() {
     for id in cluster.serving_nodes() {
         cluster.apply(ControlOp::NodeDraining { id, now: NOW });
     }
-    assert_eq!(cluster.control.plan(), placement);
-    assert_eq!(Control::new(0).plan(), Placement::default());
+    assert_eq!(cluster.control.plan(&[].into(), &[].into()), placement);
+    assert_eq!(Control::new(0).plan(&[].into(), &[].into()), Placement::default());
 }
 
 #[test]
@@ -288,7 +291,7 @@ fn a_witness_votes_but_is_no_preferred_leader() {
             let mut cluster = Cluster::new(nodes, shards, replicas);
             // A node is not known to be a witness until it has sent a heartbeat.
             let (_, before) = cluster.apply_plan();
-            let plan = |cluster: &Cluster| cluster.control.plan_with_witnesses(&BTreeSet::new(), &[witness].into());
+            let plan = |cluster: &Cluster| cluster.control.plan(&BTreeSet::new(), &[witness].into());
             let placement = plan(&cluster);
             let case = format!("{nodes} nodes, {replicas} replicas: {placement:?}");
             for (voters, before) in placement.shards.iter().zip(&before.shards) {

@@ -370,7 +370,7 @@ fn damage_and_newer_formats_are_refused() {
     let mut cluster = Cluster::new(2);
     cluster.want_bridge("one", 1);
     cluster.change_routes(1, &["a/+", "$share/g/b"], &[]);
-    cluster.apply(ControlOp::PlacementSet { placement: cluster.control.plan_with_witnesses(&[].into(), &[].into()) });
+    cluster.apply(ControlOp::PlacementSet { placement: cluster.control.plan(&[].into(), &[].into()) });
     let valid = freeze_to_rows(&mut cluster);
     assert!(Control::load(4, &valid).is_ok());
     for key in valid.keys() {

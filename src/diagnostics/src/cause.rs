@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// Nodes exchange the variant names, so the names must not change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Cause {
     /// The credentials are missing, wrong or no longer valid, or logins are throttled after repeated failures.
     Credentials,
@@ -110,7 +109,6 @@ impl Cause {
 
 /// The reason for one incident.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Reason {
     /// An access rule or role denies publishing on the topic.
     PublishDenied,

@@ -5,7 +5,6 @@ use nightjar_policy::Verdict;
 
 /// Where a subscriber is connected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Presence {
     /// The client is connected to this node.
     Here,
@@ -17,7 +16,6 @@ pub enum Presence {
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Check {
     /// Where the client is connected.
     Client(Presence),
@@ -139,7 +137,6 @@ impl Check {
 
 /// All checks between a topic and a subscriber, in the order in which the broker applies them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Delivery {
     /// The result of each check.
     pub checks: Vec<Check>,

@@ -15,7 +15,6 @@ const REPEATED_DISCONNECT_THRESHOLD: u64 = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(inline))]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "with doc comments, the schema would list each value as a separate type")]
 pub enum Category {
     Connection,
@@ -40,7 +39,6 @@ pub enum Category {
 
 /// The result of checking a subscription against the access rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Permission {
     /// The subscription belongs to a bridge without access restrictions.
     Bridge,
@@ -54,7 +52,6 @@ pub enum Permission {
 
 /// Whether a dynamic security user can log in.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Login {
     /// The user can log in with any client ID.
     Allowed,
@@ -68,7 +65,6 @@ pub enum Login {
 
 /// The origin of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Publisher {
     /// The client with this ID.
     Client(String),
@@ -82,7 +78,6 @@ pub enum Publisher {
 
 /// The access rule that currently denies a refused request. The rules may have changed since the request was made.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Denial {
     /// The decision.
     pub verdict: Verdict,
@@ -102,7 +97,6 @@ impl Denial {
 
 /// The kind of incident that happened to a client, such as a refusal or a dropped message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum IncidentKind {
     /// The client's connection was refused.
     ConnectRefused,
@@ -120,7 +114,6 @@ pub enum IncidentKind {
 
 /// One or more similar incidents.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Incident {
     /// The kind of incident.
     pub kind: IncidentKind,
@@ -160,7 +153,6 @@ impl Incident {
 
 /// One observation about a client, user, address or topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Fact {
     /// The client is connected to this node.
     Connected {
@@ -314,7 +306,6 @@ impl Fact {
 
 /// A fact, with its time and the client that it concerns.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Finding {
     /// The fact.
     pub fact: Fact,
@@ -341,7 +332,6 @@ impl From<Fact> for Finding {
 /// Counts of the subscribers of a topic that are not listed individually. Nodes exchange this type, so the field names
 /// must not change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct OtherReceivers {
     /// Subscribers that receive the topic.
     pub served: usize,
@@ -353,7 +343,6 @@ pub struct OtherReceivers {
 
 /// Everything that one node knows about a client, user, address or topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Findings {
     /// Whether the client in question is connected to this node. For a user or address, whether any of its clients is.
     pub is_here: bool,

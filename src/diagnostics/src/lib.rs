@@ -1,8 +1,7 @@
 //! Diagnostics as data: the broker's findings about a client or a topic, and the text of each finding.
 //!
 //! The broker builds the types, and the admin API formats and merges them. All decisions use the types, so a change of
-//! wording changes no behaviour. The broker depends on this crate, because the broker's released API also returns the
-//! text.
+//! wording changes no behaviour.
 //!
 //! | module | contents |
 //! | --- | --- |

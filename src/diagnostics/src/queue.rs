@@ -1,10 +1,9 @@
 //! The state of a queue.
 
-use nightjar_base::internal::Owner;
+use nightjar_base::Owner;
 
 /// What happens to a new message when a queue is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum WhenFull {
     /// The message replaces an older one.
     DropOldest,
@@ -18,7 +17,6 @@ pub enum WhenFull {
 
 /// The queue of a client, bridge or shared subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Queue {
     /// The number of queued messages.
     pub messages: u64,

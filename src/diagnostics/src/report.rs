@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 /// One finding, as text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Sentence"))]
-#[non_exhaustive]
 pub struct Statement {
     /// The category. Findings are sorted in the order of these values.
     pub about: Category,
@@ -47,7 +46,6 @@ impl Statement {
 
 /// The [`Findings`] of one node, as text.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Report {
     /// See [`Findings::is_here`].
     pub is_here: bool,

@@ -5,7 +5,7 @@ use crate::delivery::{Check, Delivery, Presence};
 use crate::finding::{Denial, Fact, Incident, IncidentKind, Login, Permission, Publisher};
 use crate::names::{messages, named};
 use crate::queue::{Queue, WhenFull, queue_settings};
-use nightjar_base::internal::Owner;
+use nightjar_base::Owner;
 use nightjar_policy::Verdict;
 use nightjar_telemetry::plain;
 use std::fmt::{Display, Formatter, Result};

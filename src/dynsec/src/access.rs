@@ -26,7 +26,6 @@ pub enum Act {
 
 impl AclKind {
     /// The action that ACLs of this kind decide.
-    #[doc(hidden)]
     #[must_use]
     pub fn act(self) -> Act {
         match self {
@@ -172,7 +171,6 @@ impl RoleRights {
     }
 
     /// The ACLs that can match for this client, in order, each with its role and its filter without placeholders.
-    #[doc(hidden)]
     pub fn acls(&self) -> impl Iterator<Item = (&Role, &Acl, Cow<'_, str>)> {
         let all = self.roles.iter().flat_map(|role| role.acls.iter().map(move |acl| (&**role, acl)));
         all.filter_map(|(role, acl)| {
@@ -181,7 +179,6 @@ impl RoleRights {
     }
 
     /// Decides whether the client may have any unshared subscription that matches `topic`.
-    #[doc(hidden)]
     #[must_use]
     pub fn decide_subscription_to(&self, topic: &str) -> Decision<'_> {
         let decides = |acl: &&Acl| match acl.kind {

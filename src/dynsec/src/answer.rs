@@ -106,7 +106,6 @@ fn serialize_error_text<S: serde::Serializer>(error: &Option<Refusal>, serialize
 
 impl Reply {
     /// The error, if the command failed.
-    #[doc(hidden)]
     #[must_use]
     pub fn refusal(&self) -> Option<&Refusal> {
         self.error.as_ref()

@@ -197,7 +197,6 @@ impl State {
     }
 
     /// Checks whether a user could be created.
-    #[doc(hidden)]
     pub fn check_new_user(&self, name: &str, details: &UserDetails) -> Result<(), Refusal> {
         self.roles_and_groups_of_new_user(name, details).map(drop)
     }

@@ -84,7 +84,6 @@ fn describe_import(commands: &[Command]) -> String {
 
 impl Command {
     /// The command's name, and a description of its arguments without passwords.
-    #[doc(hidden)]
     #[must_use]
     pub fn describe(&self) -> (&'static str, String) {
         match self {

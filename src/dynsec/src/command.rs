@@ -248,8 +248,7 @@ pub struct Refusal {
 impl Refusal {
     /// The sender is not authorized.
     pub const NOT_AUTHORIZED: Self = Self::invalid("Not authorized");
-    /// The change was submitted, but not confirmed. It is a constant because the released `RefusalKind` is exhaustive.
-    #[doc(hidden)]
+    /// The change was submitted, but not confirmed.
     pub const NOT_COMMITTED: Self = Self::invalid(
         "the change could not be committed in time (no quorum, or the disk is full); it may still be applied",
     );
@@ -260,7 +259,6 @@ impl Refusal {
     pub(crate) const ACL_EXISTS: Self = Self::exists("ACL with this topic already exists");
 
     /// Whether the command may have taken effect.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_outcome_unknown(&self) -> bool {
         *self == Self::NOT_COMMITTED

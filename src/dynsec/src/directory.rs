@@ -87,7 +87,6 @@ impl Directory {
     }
 
     /// Like [`Self::apply`], but refuses all commands if any of the new users cannot be created.
-    #[doc(hidden)]
     pub fn add_users(&self, request: u64, commands: Vec<Command>) -> Applied {
         let checked = commands.iter().try_for_each(|command| match command {
             Command::CreateUser(name, details) => self.read().check_new_user(name, details),

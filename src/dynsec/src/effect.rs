@@ -13,7 +13,6 @@ use serde::Serialize;
 /// What an operator should know about the outcome of a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "DynsecEffect"))]
-#[non_exhaustive]
 pub struct Effect {
     /// Why the command succeeded without changing anyone's access.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -214,7 +213,6 @@ fn login_warning(user: &User, change: &UserDetails, now: Wall) -> Option<String>
 
 impl Acl {
     /// Returns a warning if the ACL's filter is valid, but probably does not match what its author meant.
-    #[doc(hidden)]
     #[must_use]
     pub fn typo(&self) -> Option<String> {
         const QUOTE_CHARACTERS: [char; 7] = ['\'', '"', '`', '‘', '’', '“', '”'];

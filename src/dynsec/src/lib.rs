@@ -43,6 +43,7 @@ mod state;
 mod unrestricted;
 mod view;
 
+pub use crate::access::filter_for_deny;
 pub use access::{Act, Decision, RoleRights};
 pub use answer::{Page, Query, Reply, Response, Told, UserRange};
 pub use audit::{Asker, AskingClient, Audit};
@@ -61,9 +62,3 @@ pub use request::{Asked, Change, ObjectKind, Password, Task, read_request, read_
 pub use state::{KeptOut, Login, State};
 pub use unrestricted::LoginMethod;
 pub use view::{GroupView, RoleView, UserConnections, UserView};
-
-/// Unstable: for Nightjar's own crates only. Any release may change these items.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::access::filter_for_deny;
-}

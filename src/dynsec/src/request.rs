@@ -5,8 +5,7 @@ use crate::command::{AclSpec, Command, GroupDetails, List, Refusal, RoleDetails,
 use crate::json::{Fields, validate_name};
 use crate::model::{Acl, AclKind, DefaultAccess, PasswordHash};
 use crate::schema::check_command_field_types;
-use nightjar_base::Wall;
-use nightjar_base::internal::JsonSize;
+use nightjar_base::{JsonSize, Wall};
 use nightjar_mqtt::topic;
 use serde_json::Value;
 use std::collections::HashMap;

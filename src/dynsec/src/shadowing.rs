@@ -74,7 +74,6 @@ impl State {
     }
 
     /// A bounded selection of the users that have a role, directly or through a group.
-    #[doc(hidden)]
     pub fn users_with_role<'s>(&'s self, role: &'s Role) -> impl Iterator<Item = &'s User> {
         let groups = self.groups.values().filter(|group| group.roles.iter().any(|held| held.id == role.id));
         self.sample_holders(role.id).chain(groups.flat_map(|group| self.sample_holders(group.id)))

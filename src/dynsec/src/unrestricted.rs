@@ -11,7 +11,6 @@ const UNRESTRICTED_GROUP_PREFIX: &str = "@unrestricted-";
 
 /// How a client that is not a dynamic-security user logs in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum LoginMethod {
     /// The client logs in through the password file, with a plain password or SCRAM.
     Password,

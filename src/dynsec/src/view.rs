@@ -118,7 +118,6 @@ struct Connection {
 
 impl UserView {
     /// A user that dynamic security does not manage.
-    #[doc(hidden)]
     #[must_use]
     pub fn unmanaged(username: Arc<str>, connections: &UserConnections) -> Self {
         let addresses = connections.get(&*username).into_iter().flatten();

@@ -4,8 +4,7 @@ use crate::conf::{Conf, ConfError};
 use crate::export::ExportTarget;
 use crate::report::{Entry, OptionOutcome};
 use crate::translate::{DropInParts, ProcessOptions, Translation, translate_for_drop_in};
-use nightjar_config::internal::BaseLayer;
-use nightjar_config::{ConfigError, ConfigErrors, Origin};
+use nightjar_config::{BaseLayer, ConfigError, ConfigErrors, Origin};
 use std::path::{Path, PathBuf};
 
 /// The arguments of mosquitto that affect its configuration.
@@ -19,7 +18,6 @@ pub struct MosquittoArguments {
 
 /// mosquitto's configuration in Nightjar's terms.
 #[derive(Clone)]
-#[non_exhaustive]
 pub struct DropIn {
     /// The settings.
     pub layer: BaseLayer,

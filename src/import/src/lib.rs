@@ -28,25 +28,19 @@ mod translate;
 mod volume;
 
 pub use crate::convert::Counts;
+pub use crate::drop_in::{DropIn, MosquittoArguments};
+pub use crate::export::{ExportReport, ExportSource};
+pub use crate::translate::ProcessOptions;
+pub use crate::volume::{Volume, VolumeError, VolumeImport};
 pub use error::ImportError;
 pub use load::LoadError;
 pub use output::{BEFORE_IMPORT, content_of};
 pub use report::{Entry, OptionOutcome, Report};
 pub use running::{process_of, working_folder_of};
 
-/// Unstable: for Nightjar's own crates only. Any release may change these items.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::drop_in::{DropIn, MosquittoArguments};
-    pub use crate::export::{ExportReport, ExportSource};
-    pub use crate::translate::ProcessOptions;
-    pub use crate::volume::{Volume, VolumeError, VolumeImport};
-}
-
 use crate::convert::Conversion;
 use nightjar_base::Wall;
-use nightjar_config::internal::Config;
-use nightjar_config::{Sources, access};
+use nightjar_config::{Config, Sources, access};
 use nightjar_store::StoreConfig;
 use output::{UnfinishedOutput, move_directory_content, write_private_file};
 use persistence::{convert_database, queue_limits, read_database, set_queue_limits, set_subscription_limit};

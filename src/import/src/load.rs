@@ -4,10 +4,8 @@ use crate::convert::{Conversion, QueueEntry, Session};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_dynsec::Command;
 use nightjar_mqtt::Message;
-use nightjar_shard::internal::{Effect, Op};
-use nightjar_shard::{FIRST_UNSENT_IS_EXACT, QueueLimits, Target};
-use nightjar_store::internal::EffectHandler;
-use nightjar_store::{Store, StoreConfig, StoreError};
+use nightjar_shard::{Effect, FIRST_UNSENT_IS_EXACT, Op, QueueLimits, Target};
+use nightjar_store::{EffectHandler, Store, StoreConfig, StoreError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -221,7 +219,7 @@ impl Loader {
     /// Writes the current batch and waits until it is on disk.
     fn flush(&mut self) -> Result<(), LoadError> {
         self.batch_bytes = 0;
-        self.store.apply_ops_blocking(&mut self.ops).map_err(LoadError::Stalled)
+        self.store.apply_blocking(&mut self.ops).map_err(LoadError::Stalled)
     }
 
     /// Checks that the store contains all the converted data.

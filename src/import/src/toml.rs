@@ -145,8 +145,7 @@ fn unquote(value: &str) -> Option<String> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use nightjar_config::Sources;
-    use nightjar_config::internal::Config;
+    use nightjar_config::{Config, Sources};
 
     #[test]
     fn strings_survive_a_round_trip() {

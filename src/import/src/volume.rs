@@ -12,8 +12,7 @@ use crate::load::load_into_store;
 use crate::new_file::NewFile;
 use crate::persistence::{convert_database, queue_limits, read_database};
 use nightjar_base::{Wall, hex};
-use nightjar_config::access;
-use nightjar_config::internal::Config;
+use nightjar_config::{Config, access};
 use nightjar_platform::atomic_file;
 use nightjar_store::{StoreConfig, StoreError};
 use ring::digest::{Context, SHA256};
@@ -31,7 +30,6 @@ const BUFFER_BYTES: usize = 256 << 10;
 
 /// Why the volume cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum VolumeError {
     /// mosquitto's database cannot be imported.
     #[error(transparent)]
@@ -77,7 +75,6 @@ fn failed<'a>(action: &'a str, path: &'a Path) -> impl Fn(io::Error) -> VolumeEr
 
 /// The result of an import into the volume.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct VolumeImport {
     /// The numbers of imported items.
     pub counts: Counts,

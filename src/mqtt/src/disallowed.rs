@@ -9,7 +9,6 @@ use std::fmt::Write as _;
 
 /// The replacement for a disallowed code point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Replacement {
     /// The code point's percent-encoded UTF-8 bytes. Falls back to underscores if the string would become too long.
     Percent,

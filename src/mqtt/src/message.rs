@@ -45,7 +45,6 @@ pub struct MessageStart {
 
 impl MessageStart {
     /// The length of the topic, with which the message's body begins.
-    #[doc(hidden)]
     #[must_use]
     pub fn topic_length(&self) -> usize {
         self.topic_length.into()
@@ -88,7 +87,6 @@ impl Message {
     }
 
     /// Copies the message, replacing its payload with the concatenation of `pieces`.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_payload(&self, pieces: &[&[u8]]) -> Self {
         let body = [&[self.topic_bytes(), self.properties()], pieces].concat().concat();

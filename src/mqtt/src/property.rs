@@ -203,7 +203,6 @@ impl Forwarded<'_> {
 ///
 /// # Errors
 /// Names the first invalid property as the JSON formats do.
-#[doc(hidden)]
 pub fn encode_checked<'a>(properties: impl IntoIterator<Item = Forwarded<'a>>) -> Result<Vec<u8>, String> {
     let mut block = Vec::new();
     for property in properties {
@@ -232,7 +231,6 @@ fn check_length(field: &str, bytes: &[u8]) -> Result<(), String> {
 ///
 /// # Errors
 /// The message begins with `field`.
-#[doc(hidden)]
 pub fn check_string(field: &str, text: &str) -> Result<(), String> {
     check_length(field, text.as_bytes())?;
     if text.contains('\0') { Err(format!("{field}: MQTT does not allow the character U+0000")) } else { Ok(()) }

@@ -10,10 +10,9 @@ pub use text::{MAX_CONFIG_BYTES, MAX_TEXT_BYTES, decode_text, read_text, read_te
 
 use rustix::fs::{Access, AtFlags, CWD};
 use std::fmt::Write as _;
-use std::fs;
-use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 /// Checks that a directory is writable, or could be created. Changes nothing.
 pub fn check_folder(path: &Path) -> Result<(), String> {

@@ -61,14 +61,12 @@ impl Clock {
     }
 
     /// Makes wall-clock time continue from `last_known` for as long as the machine's clock is unset.
-    #[doc(hidden)]
     pub fn continue_if_unset(&self, last_known: Wall) {
         let start_time = if last_known.is_unset() { 0 } else { last_known.0.saturating_sub(self.tick().0) };
         self.fallback_start_time.store(start_time, Ordering::Relaxed);
     }
 
     /// The time that replaces an unset clock: see [`Self::continue_if_unset`].
-    #[doc(hidden)]
     #[cold]
     #[must_use]
     pub fn fallback_time(&self) -> Wall {
@@ -191,7 +189,6 @@ pub fn wall() -> Wall {
 
 /// How many milliseconds the machine's time zone is ahead of UTC at this time. The zone comes from the variable `TZ` or
 /// from `/etc/localtime`, and is UTC without both.
-#[doc(hidden)]
 #[must_use]
 pub fn local_offset_ms(at: Wall) -> i64 {
     let time = i64::try_from(at.0).ok().and_then(chrono::DateTime::from_timestamp_millis);

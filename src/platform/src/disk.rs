@@ -86,7 +86,6 @@ pub fn bytes_read_since_last_call() -> Option<usize> {
 }
 
 /// The size of the file system that holds `path`, or that would hold it once it is created.
-#[doc(hidden)]
 #[must_use]
 pub fn capacity(path: &Path) -> Option<u64> {
     let space = std::path::absolute(path).ok()?.ancestors().find_map(|path| rustix::fs::statvfs(path).ok())?;

@@ -11,7 +11,6 @@ pub mod access;
 pub mod atomic_file;
 pub mod clock;
 pub mod collections;
-mod compat;
 pub mod disk;
 pub mod entropy;
 pub mod memory;
@@ -27,5 +26,4 @@ pub mod simulation;
 pub mod supervisor;
 pub mod task;
 pub mod thread;
-#[doc(hidden)]
 pub mod user;

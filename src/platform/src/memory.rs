@@ -6,10 +6,8 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 #[cfg(not(all(feature = "jemalloc", target_os = "linux", any(target_env = "gnu", target_pointer_width = "64"))))]
-#[doc(hidden)]
 pub use std::alloc::System as Allocator;
 #[cfg(all(feature = "jemalloc", target_os = "linux", any(target_env = "gnu", target_pointer_width = "64")))]
-#[doc(hidden)]
 pub use tikv_jemallocator::Jemalloc as Allocator;
 
 /// The address space that a process can rely on: 2 GiB on 32-bit systems. The kernel, stacks, code and the gaps between
@@ -49,7 +47,6 @@ pub fn has_glibc_allocator() -> bool {
 }
 
 /// Records that the program's global allocator is [`Allocator`]. This crate cannot detect that by itself.
-#[doc(hidden)]
 pub fn declare_allocator() {
     HAS_JEMALLOC.store(
         cfg!(all(feature = "jemalloc", target_os = "linux", any(target_env = "gnu", target_pointer_width = "64"))),
@@ -58,14 +55,12 @@ pub fn declare_allocator() {
 }
 
 /// Whether the program's global allocator is jemalloc.
-#[doc(hidden)]
 #[must_use]
 pub fn has_jemalloc() -> bool {
     HAS_JEMALLOC.load(Ordering::Relaxed)
 }
 
 /// Returns the free pages of glibc's allocator to the system. It locks each arena in turn.
-#[doc(hidden)]
 pub fn trim() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
@@ -81,14 +76,12 @@ pub fn trim() {
 }
 
 /// Whether the program must call [`decay`] regularly. jemalloc's background threads do not support musl.
-#[doc(hidden)]
 #[must_use]
 pub fn needs_decay() -> bool {
     cfg!(target_env = "musl") && has_jemalloc()
 }
 
 /// Returns the pages that jemalloc has not used for its decay time to the system.
-#[doc(hidden)]
 pub fn decay() {
     #[cfg(all(feature = "jemalloc", target_env = "musl", target_pointer_width = "64"))]
     {

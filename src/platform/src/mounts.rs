@@ -5,7 +5,6 @@ use std::collections::HashMap;
 
 /// A mounted file or directory.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Mount {
     /// The kernel's identifier of the mount.
     pub id: String,

@@ -34,7 +34,6 @@ pub fn working_directory(process: u32) -> Option<PathBuf> {
 }
 
 /// Sets the name under which `ps` and `pidof` know this process, where the system allows it.
-#[doc(hidden)]
 pub fn set_name(name: &str) {
     os::proc_path("self/comm").into_iter().for_each(|path| drop(fs::write(path, name)));
 }

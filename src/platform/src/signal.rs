@@ -47,7 +47,6 @@ impl Signals {
 ///
 /// # Errors
 /// When a handler cannot be installed.
-#[doc(hidden)]
 pub fn ignore_control_signals() -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let _context = runtime.enter();
@@ -57,7 +56,6 @@ pub fn ignore_control_signals() -> io::Result<()> {
 }
 
 /// Handles SIGUSR1.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct UserSignal(unix::Signal);
 

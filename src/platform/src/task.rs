@@ -3,8 +3,6 @@
 #[cfg(feature = "simulation")]
 pub mod process;
 
-#[allow(deprecated)]
-pub use crate::compat::on_disk_thread;
 use crate::supervisor::{inherit_scope, supervise};
 use crate::thread::Thread;
 use nightjar_base::Tick;
@@ -19,7 +17,8 @@ use std::time::Duration;
 const BACKGROUND_NICENESS: i32 = 10;
 
 pub use tokio::task::JoinHandle as Task;
-pub use tokio::time::{Interval, Sleep, error::Elapsed};
+pub use tokio::time::error::Elapsed;
+pub use tokio::time::{Interval, Sleep};
 
 /// How many cores this process may use.
 #[must_use]

@@ -34,7 +34,6 @@ impl Acl {
     }
 
     /// The user and the filter of each `topic` line that allows writing.
-    #[doc(hidden)]
     pub fn writable_topics(&self) -> impl Iterator<Item = (Option<&str>, &str)> {
         let by_user = self.lines_by_user.iter().map(|(user, lines)| (Some(user.as_str()), lines));
         let lists = [(None, &self.anonymous_lines)].into_iter().chain(by_user);
@@ -42,13 +41,11 @@ impl Acl {
     }
 
     /// The filter of each `pattern` line that allows writing.
-    #[doc(hidden)]
     pub fn writable_patterns(&self) -> impl Iterator<Item = &str> {
         writable_filters(&self.pattern_lines)
     }
 
     /// The filters of all lines that apply to a client.
-    #[doc(hidden)]
     #[must_use]
     pub fn filters_for(&self, subject: &Subject<'_>) -> Vec<String> {
         let File::Mosquitto(lines) = self.entries_for_client(subject) else { return Vec::new() };

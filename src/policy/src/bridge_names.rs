@@ -1,12 +1,12 @@
 //! The names that belong to a bridge: its client identifier, and its topics under `$SYS`.
 
 /// The prefix of bridges' client identifiers. Other clients may not use it.
-pub const BRIDGE_PREFIX: &str = nightjar_base::internal::BRIDGE_PREFIX;
+pub const BRIDGE_PREFIX: &str = nightjar_base::BRIDGE_PREFIX;
 
 /// Whether `client_id` is a bridge's.
 #[must_use]
 pub fn is_bridge(client_id: &str) -> bool {
-    nightjar_base::internal::Owner::bridge_name(client_id).is_some()
+    nightjar_base::Owner::bridge_name(client_id).is_some()
 }
 
 /// The part of a bridge's state topic before the bridge's name.

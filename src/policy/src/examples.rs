@@ -26,7 +26,6 @@ pub(crate) fn example_topics<'a>(filter: &'a str, rules: &'a [Arc<str>]) -> impl
 
 impl Rights {
     /// The filters of the client's allow rules, or of its deny rules, from all sources. They include the mount point.
-    #[doc(hidden)]
     #[must_use]
     pub fn filters(&self, allow: bool) -> Vec<Arc<str>> {
         let Some(sources) = self.sources() else { return Vec::new() };
@@ -52,7 +51,6 @@ impl Rights {
     }
 
     /// The reason for the denial, if the client may receive no topic of `filter`.
-    #[doc(hidden)]
     #[must_use]
     pub fn withholds_all(&self, filter: &str) -> Option<Verdict> {
         let receives_some = example_topics(filter, &self.filters(true)).any(|name| self.receive(&name));
@@ -61,7 +59,6 @@ impl Rights {
 
     /// Finds a request that these rights allow but the rights `new` deny. Returns the request and its topic filter.
     /// Receiving is checked only for the topics of `subscriptions`.
-    #[doc(hidden)]
     #[must_use]
     pub fn lost_in(&self, new: &Self, subscriptions: &[Arc<str>]) -> Option<(Request, Arc<str>)> {
         let subscribed: Vec<Arc<str>> =
@@ -85,7 +82,6 @@ impl Rights {
     }
 
     /// Whether a subscription gets a message under these rights that it does not get under the rights `new`.
-    #[doc(hidden)]
     #[must_use]
     pub fn loses_messages_in(&self, new: &Self, subscription: &str) -> bool {
         let (rules, is_muted) = ([self.filters(true), new.filters(false)].concat(), new.mutes(subscription));
@@ -95,7 +91,6 @@ impl Rights {
 
     /// Divides `filter` at the boundaries of the client's rules, and returns each region with an example topic. A topic
     /// gets the same decisions as the example of the narrowest region that matches it.
-    #[doc(hidden)]
     #[must_use]
     pub fn regions_of(&self, filter: &str) -> Vec<(String, String)> {
         let mounted = self.mount_point().map(|prefix| format!("{prefix}#").into());

@@ -9,7 +9,6 @@ use nightjar_mqtt::topic;
 
 impl Rights {
     /// Decides a request, and returns the decision together with the rule that made it.
-    #[doc(hidden)]
     #[must_use]
     pub fn verdict(&self, request: Request, name: &Name<'_>) -> Verdict {
         let decision = self.decide(request, name);

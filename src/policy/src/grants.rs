@@ -20,7 +20,6 @@ pub struct Grants {
 
 /// One rule for [`Grants::add`]. The default allows no action.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Grant {
     /// Whether the rule denies its actions.
     pub deny: bool,
@@ -29,7 +28,6 @@ pub struct Grant {
     /// Whether the rule covers subscribing and receiving.
     pub subscribe: bool,
     /// Whether the rule covers receiving, if that differs from `subscribe`.
-    #[doc(hidden)]
     pub receive: Option<bool>,
     /// The QoS levels that the rule covers, indexed by level; `None` for all.
     pub qos: Option<[bool; 3]>,
@@ -72,7 +70,6 @@ impl Grants {
     }
 
     /// Allows everything, regardless of the rules file.
-    #[doc(hidden)]
     #[must_use]
     pub fn superuser() -> Self {
         Self { is_superuser: true, ..Self::default() }
@@ -177,7 +174,6 @@ impl Grants {
     }
 
     /// Names the origin of the rules that were added since the last call, for explanations.
-    #[doc(hidden)]
     pub fn name_new_rules(&mut self, method: &str, text: String) {
         let source = Arc::new(RuleSource { file: method.into(), line: 0, text });
         let unnamed = self.rules.iter_mut().rev().take_while(|rule| rule.source.is_none());
@@ -185,7 +181,6 @@ impl Grants {
     }
 
     /// Describes each rule in one line. Returns `None` for a superuser.
-    #[doc(hidden)]
     #[must_use]
     pub fn describe(&self) -> Option<Vec<String>> {
         let describe = |rule: &ParsedGrant| match &rule.source {
@@ -203,7 +198,6 @@ impl Grants {
     }
 
     /// Whether the rules file is ignored for requests that these rules do not decide.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_exclusive(&self) -> bool {
         self.is_exclusive

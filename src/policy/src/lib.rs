@@ -23,7 +23,6 @@ mod bridge;
 mod bridge_names;
 mod bucket;
 mod client_ids;
-mod compat;
 mod decide;
 mod examples;
 mod explain;
@@ -42,7 +41,12 @@ mod stamps;
 mod tokens;
 mod warnings;
 
-pub use crate::filter_sets::{common_topic, covers, overlaps};
+pub use crate::client_ids::{qualified_client_id, sent_client_id};
+pub use crate::decide::Request;
+pub use crate::filter_sets::{common_topic, covers, intersection, overlaps};
+pub use crate::lint::{FilterUse, bridge_filter_warnings, topic_filter_warning};
+pub use crate::name::{HISTORY_PREFIX, Name, Prefix, Resolver, STREAM_PREFIX, history_stream};
+pub use crate::warnings::{Reach, mount_point_warning};
 pub use acl::Acl;
 pub use bridge::{Direction, RuleDirection, TopicRule, TopicRules};
 pub use bridge_names::{
@@ -50,27 +54,13 @@ pub use bridge_names::{
     bridge_values_topic, is_bridge,
 };
 pub use bucket::Bucket;
-#[allow(deprecated)]
-pub use compat::receive_denials_of_roles;
 pub use grants::{Grant, Grants};
 pub use loops::{LoopGuard, PublisherKind, Quality, Way};
-pub use rights::{Action, Rights, RuleRef, Verdict};
+pub use rights::{Rights, RuleRef, Verdict};
 pub use rules::Rules;
 pub use stamps::{Published, Stamp};
 
-/// Unstable: for Nightjar's own crates only. Any release may change these items.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::client_ids::{qualified_client_id, sent_client_id};
-    pub use crate::decide::Request;
-    pub use crate::filter_sets::intersection;
-    pub use crate::lint::{FilterUse, bridge_filter_warnings, topic_filter_warning};
-    pub use crate::name::{HISTORY_PREFIX, Name, Prefix, Resolver, STREAM_PREFIX, history_stream};
-    pub use crate::warnings::{Reach, mount_point_warning};
-}
-
-use crate::decide::{Decision, Request};
-use crate::name::Name;
+use crate::decide::Decision;
 use crate::rights::File;
 use core::net::IpAddr;
 use nightjar_mqtt::QoS;
@@ -120,7 +110,6 @@ impl Policy {
 
     /// The widest rights that the rules can give a client with an unknown address. With `any_group`, its groups are
     /// unknown too.
-    #[doc(hidden)]
     #[must_use]
     pub fn widest_rights(&self, subject: &Subject<'_>, any_group: bool) -> Rights {
         match self {

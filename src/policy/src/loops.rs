@@ -83,13 +83,11 @@ pub struct Quality {
 
 impl Quality {
     /// Records whether the bridge that delivered the copy carries its topic in one direction only.
-    #[doc(hidden)]
     pub fn one_way(self, is_one_way: bool) -> Self {
         Self { is_one_way, ..self }
     }
 
     /// Records whether an MQTT bridge forwards the copy from this broker.
-    #[doc(hidden)]
     #[must_use]
     pub fn forwarded(self, is_forwarded: bool) -> Self {
         Self { ends_at_this_broker: !is_forwarded, ..self }
@@ -420,13 +418,11 @@ impl LoopGuard {
     }
 
     /// Whether the message that was just compared must be passed on without its retain flag, as a test for a loop.
-    #[doc(hidden)]
     pub fn take_marking(&mut self) -> bool {
         std::mem::take(&mut self.should_clear_retain_of_last)
     }
 
     /// Forgets a message that was refused, so that its next attempt is not a duplicate.
-    #[doc(hidden)]
     pub fn forget_refused(&mut self, stamp: &Stamp, topic: &str) {
         self.seen_stamps.forget_stamp(stamp, topic);
     }

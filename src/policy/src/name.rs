@@ -143,11 +143,6 @@ impl<'t> Name<'t> {
         Resolver::default().filter(stored).unwrap_or_else(|_| Self::routed(stored))
     }
 
-    /// A shared subscription whose group is unknown.
-    pub(crate) fn shared(filter: &'t str) -> Self {
-        Self { prefix: Prefix::Share, ..Self::routed(filter) }
-    }
-
     /// The name as the client sent it.
     #[must_use]
     pub fn sent(&self) -> &'t str {

@@ -2,7 +2,7 @@
 
 use crate::Subject;
 use crate::acl::substitute_placeholders;
-use nightjar_dynsec::internal::filter_for_deny;
+use nightjar_dynsec::filter_for_deny;
 use nightjar_mqtt::topic;
 use std::sync::Arc;
 

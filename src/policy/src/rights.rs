@@ -70,27 +70,6 @@ pub(crate) struct Restriction {
     pub(crate) is_exclusive: bool,
 }
 
-/// An action of a client that needs permission.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// Publish a message.
-    Publish {
-        /// QoS of the message.
-        qos: QoS,
-        /// Whether it has the retain flag.
-        retain: bool,
-    },
-    /// Subscribe to a filter.
-    Subscribe {
-        /// Requested QoS.
-        qos: QoS,
-        /// Whether it is a shared subscription.
-        shared: bool,
-    },
-    /// Receive a message.
-    Receive,
-}
-
 /// Identifies the access rule that has decided a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RuleRef {
@@ -172,14 +151,12 @@ impl Rights {
     }
 
     /// Whether these rights are a clone of `other`. Rights that were computed separately are not, unless they are open.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_clone_of(&self, other: &Self) -> bool {
         self.0.as_ref().map(Arc::as_ptr) == other.0.as_ref().map(Arc::as_ptr)
     }
 
     /// Whether both rights consist of the same rules. This quick check is false with roles or restrictions.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_same_rules(&self, other: &Self) -> bool {
         fn rules(entries: &[Entry]) -> impl Iterator<Item = impl PartialEq> {
@@ -193,7 +170,6 @@ impl Rights {
     }
 
     /// Whether no source of permissions is needed to allow the client's requests.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_no_rules(&self) -> bool {
         self.sources().is_none_or(|sources| matches!(sources.file, File::Unrestricted) && sources.roles.is_empty())
@@ -238,7 +214,6 @@ impl Rights {
 
     /// Marks these rights as a bridge's. A bridge receives only the topics to which its user could subscribe, however
     /// wide its topic rules are.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_bridge(mut self) -> Self {
         self.sources_mut().is_bridge = true;
@@ -246,7 +221,6 @@ impl Rights {
     }
 
     /// Extends these rights with those that the client's roles would give it on a listener without a rules file.
-    #[doc(hidden)]
     #[must_use]
     pub fn or_exempt(mut self) -> Self {
         self.sources_mut().may_be_exempt = true;
@@ -267,21 +241,18 @@ impl Rights {
     }
 
     /// Whether a request is allowed.
-    #[doc(hidden)]
     #[must_use]
     pub fn allows(&self, request: Request, name: &Name<'_>) -> bool {
         self.decide(request, name).allows()
     }
 
     /// Whether the client's credentials allow a request, whatever the rules file says.
-    #[doc(hidden)]
     #[must_use]
     pub fn credentials_allow(&self, request: Request, name: &Name<'_>) -> bool {
         matches!(self.decide(request, name), Decision::Credentials(Entry { allow: true, .. }) | Decision::Superuser)
     }
 
     /// The highest QoS, up to `qos`, at which the client may subscribe.
-    #[doc(hidden)]
     #[must_use]
     pub fn granted_qos(&self, name: &Name<'_>, qos: QoS) -> Option<QoS> {
         let levels = [QoS::ExactlyOnce, QoS::AtLeastOnce, QoS::AtMostOnce];
@@ -296,14 +267,12 @@ impl Rights {
 
     /// Whether the client may read a stream. That needs the rights for a subscription to the topic `$stream/NAME`,
     /// which no mount point changes.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_read_stream(&self, stream: &str) -> bool {
         self.decide_stream(stream, Self::allows)
     }
 
     /// Calls `decide` with the request that decides whether the client may read a stream.
-    #[doc(hidden)]
     pub fn decide_stream<T>(&self, stream: &str, decide: impl FnOnce(&Self, Request, &Name<'_>) -> T) -> T {
         let (mut rights, topic) = (self.clone(), format!("{STREAM_PREFIX}{stream}"));
         if self.mount_point().is_some() {

@@ -43,7 +43,6 @@ pub struct Published {
 
 impl Published {
     /// The time on the clock of the publisher's broker.
-    #[doc(hidden)]
     #[must_use]
     pub fn time(&self) -> Wall {
         Wall(self.number >> COUNTER_BITS)

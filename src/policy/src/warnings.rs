@@ -5,8 +5,7 @@ use crate::decide::{Decision, Request, strip_share_prefix};
 use crate::examples::example_topics;
 use crate::filter_sets::overlaps;
 use crate::lint::{FilterUse, suspicious_text_warning, topic_filter_warning};
-use crate::name::Name;
-use crate::name::{HISTORY_PREFIX, STREAM_PREFIX};
+use crate::name::{HISTORY_PREFIX, Name, STREAM_PREFIX};
 use crate::rights::{Entry, bits};
 use crate::{FileError, Policy, Rights, RuleRef};
 use nightjar_dynsec::{Acl, Decision as RoleDecision};
@@ -130,7 +129,6 @@ pub fn mount_point_warning(text: &str) -> Option<String> {
 
 impl Rights {
     /// The deny rules of the file that the client's roles or credentials override, each with the cause and the fix.
-    #[doc(hidden)]
     #[must_use]
     pub fn overridden_denies(&self) -> Vec<(RuleRef, String)> {
         let Some(sources) = self.sources() else { return Vec::new() };

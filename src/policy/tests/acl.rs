@@ -1,12 +1,13 @@
 //! Mosquitto's ACL file, as mosquitto reads it.
 #![allow(clippy::unwrap_used)]
 
+use crate::requests::Requests as _;
 use nightjar_mqtt::QoS::{AtMostOnce, ExactlyOnce};
-use nightjar_policy::{Acl, Action, Policy, Rights, Subject};
+use nightjar_policy::{Acl, Name, Policy, Request, Rights, Subject};
 
 fn rights(text: &str, user: Option<&str>, client_id: &str) -> Rights {
     let acl = Acl::parse("acl", text).unwrap_or_else(|problems| panic!("{problems:?}"));
-    Policy::Mosquitto(acl).rights(&Subject { user, client_id, ..Subject::default() })
+    Policy::Mosquitto(acl).rights_from(&Subject { user, client_id, ..Subject::default() }, None)
 }
 
 fn may_write(rights: &Rights, topic: &str) -> bool {
@@ -34,7 +35,7 @@ fn deny_lines_come_first_in_any_position() {
     let text = "user u\ntopic readwrite a/#\ntopic deny a/b\n";
     let u = rights(text, Some("u"), "c");
     assert!(may_write(&u, "a/c") && !may_write(&u, "a/b") && !u.receive("a/b"));
-    let verdict = u.explain(Action::Receive, "a/b");
+    let verdict = u.verdict(Request::Receive, &Name::routed("a/b"));
     assert_eq!(verdict.rule.map(|rule| (rule.line, rule.text)), Some((3, "topic deny a/b".to_owned())));
 }
 

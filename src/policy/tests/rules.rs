@@ -1,13 +1,14 @@
 //! Nightjar's rules file: its grammar and its decisions.
 #![allow(clippy::unwrap_used)]
 
+use crate::requests::Requests as _;
 use nightjar_mqtt::QoS::{self, AtLeastOnce, AtMostOnce, ExactlyOnce};
-use nightjar_policy::{Action, Grants, Policy, Rights, Rules, Subject};
+use nightjar_policy::{Grants, Name, Policy, Request, Rights, Rules, Subject};
 use proptest::prelude::*;
 
 fn rights(text: &str, user: Option<&str>, client_id: &str) -> Rights {
     let rules = Rules::parse("rules", text).unwrap_or_else(|problems| panic!("{problems:?}"));
-    Policy::Rules(rules).rights(&Subject { user, client_id, ..Subject::default() })
+    Policy::Rules(rules).rights_from(&Subject { user, client_id, ..Subject::default() }, None)
 }
 
 #[test]
@@ -79,11 +80,11 @@ fn conditions_select_clients() {
     }
     let rules = Rules::parse("rules", text).unwrap();
     let claimed = Subject { user: Some("eve"), is_claimed: true, client_id: "x", ..Subject::default() };
-    let claimed = Policy::Rules(Rules::parse("rules", text).unwrap()).rights(&claimed);
+    let claimed = Policy::Rules(Rules::parse("rules", text).unwrap()).rights_from(&claimed, None);
     assert!(claimed.publish("open", AtMostOnce, false) && !claimed.publish("named", AtMostOnce, false));
     assert_eq!(rules.groups_of("ann").collect::<Vec<_>>(), ["ops"]);
     let with_group = Subject { user: Some("eve"), client_id: "x", groups: &["ops".into()], ..Subject::default() };
-    assert!(Policy::Rules(rules).rights(&with_group).publish("ops", AtMostOnce, false));
+    assert!(Policy::Rules(rules).rights_from(&with_group, None).publish("ops", AtMostOnce, false));
 }
 
 #[test]
@@ -124,12 +125,12 @@ fn a_filter_is_allowed_completely_or_denied() {
     ] {
         assert_eq!(u.subscribe(filter, false, AtMostOnce).is_some(), expected, "{filter}");
     }
-    let verdict = u.explain(Action::Subscribe { qos: AtMostOnce, shared: false }, "a/#");
+    let verdict = u.verdict(Request::Subscribe(AtMostOnce), &Name::subscribed("a/#"));
     assert!(!verdict.allowed && verdict.why.contains("overlaps the requested filter"), "{verdict:?}");
     assert_eq!(verdict.rule.map(|rule| rule.line), Some(3));
     // With the prefix, as the client sends it: rules apply to the filter after the group name.
     for (sent, expected) in [("$share/g/a/b", (true, Some(4))), ("$share/g/a/secret/x", (false, Some(3)))] {
-        let verdict = u.explain(Action::Subscribe { qos: AtMostOnce, shared: true }, sent);
+        let verdict = u.verdict(Request::Subscribe(AtMostOnce), &Name::subscribed(sent));
         assert_eq!((verdict.allowed, verdict.rule.map(|rule| rule.line)), expected, "{sent}");
     }
 }
@@ -162,10 +163,10 @@ fn f63_a_shared_subscription_is_checked_by_its_inner_filter() {
 fn a_verdict_names_its_rule() {
     let text = "\n\nallow user u to publish on a/%u";
     let u = rights(text, Some("u"), "c");
-    let verdict = u.explain(Action::Publish { qos: AtMostOnce, retain: false }, "a/u");
+    let verdict = u.verdict(Request::Publish { qos: AtMostOnce, retain: false }, &Name::routed("a/u"));
     let rule = verdict.rule.unwrap();
     assert_eq!((rule.file.as_ref(), rule.line, rule.text.as_str()), ("rules", 3, "allow user u to publish on a/%u"));
-    let verdict = u.explain(Action::Receive, "a/u");
+    let verdict = u.verdict(Request::Receive, &Name::routed("a/u"));
     assert_eq!((verdict.allowed, verdict.rule), (false, None));
 }
 
@@ -175,7 +176,7 @@ fn grants_are_checked_before_the_rules() {
     let rules = Rules::parse("rules", "deny everyone to all on #").unwrap();
     let subject = Subject { user: Some("u"), client_id: "c", groups: &[], grants: Some(&grants), ..Subject::default() };
     for policy in [Policy::Rules(rules), Policy::Open] {
-        let rights = policy.rights(&subject);
+        let rights = policy.rights_from(&subject, None);
         assert!(rights.publish("up/c", ExactlyOnce, true) && !rights.publish("up/d", AtMostOnce, false));
         assert!(rights.receive("down/u/x") && !rights.receive("other"));
     }
@@ -223,8 +224,8 @@ proptest! {
         let rights = rights(&text, None, "c");
         let verdict = if publish { rights.publish(topic, QoS::AtMostOnce, false) } else { rights.receive(topic) };
         prop_assert_eq!(verdict, model_allows(&rules, publish, topic));
-        let action = if publish { Action::Publish { qos: QoS::AtMostOnce, retain: false } } else { Action::Receive };
-        prop_assert_eq!(rights.explain(action, topic).allowed, verdict);
+        let action = if publish { Request::Publish { qos: QoS::AtMostOnce, retain: false } } else { Request::Receive };
+        prop_assert_eq!(rights.verdict(action, &Name::routed(topic)).allowed, verdict);
     }
 }
 

@@ -1,6 +1,7 @@
 //! Comments, white space and typos in rules never widen access.
 #![allow(clippy::unwrap_used)]
 
+use crate::requests::Requests as _;
 use nightjar_mqtt::QoS::AtMostOnce;
 use nightjar_policy::{Acl, Policy, Rules, Subject};
 use proptest::prelude::*;
@@ -12,7 +13,7 @@ const SAMPLE_TOPICS: [&str; 8] = ["a", "a/b", "c/b", "lobby", "door/open", "$SYS
 /// Every decision for a few clients and topics.
 fn sample_decisions(policy: &Policy) -> Vec<bool> {
     let for_user = |user| {
-        let rights = policy.rights(&Subject { user, client_id: "c", ..Subject::default() });
+        let rights = policy.rights_from(&Subject { user, client_id: "c", ..Subject::default() }, None);
         SAMPLE_TOPICS.map(|topic| {
             let may_subscribe = rights.subscribe(topic, false, AtMostOnce).is_some();
             [rights.publish(topic, AtMostOnce, false), rights.receive(topic), may_subscribe]

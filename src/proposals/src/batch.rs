@@ -1,7 +1,7 @@
 //! The encoding of batches of operations.
 
 use nightjar_base::encoding::{self, DecodeError};
-use nightjar_shard::internal::{BASE_PROTOCOL, NEWEST_PROTOCOL, Op};
+use nightjar_shard::{BASE_PROTOCOL, NEWEST_PROTOCOL, Op};
 
 /// The ID of a batch of operations. Each process numbers its batches for each shard from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -97,7 +97,6 @@ impl ForwardQueue {
 
     /// Declares that the receiver supports cluster protocol 5. From then on, a message is queued only once, however
     /// many shared subscriptions it is for.
-    #[doc(hidden)]
     pub fn enable_compact_continuations(&mut self) {
         self.receiver_merges_continuations = true;
     }

@@ -13,7 +13,6 @@
 
 mod batch;
 mod commit_history;
-mod compat;
 mod forward;
 mod lease;
 mod local_routes;
@@ -22,6 +21,7 @@ mod renewal;
 mod separation;
 mod shard_proposals;
 
+pub use crate::batch::{decode_batches, decode_ops, encode_batch, encode_ops, required_protocol};
 pub use batch::{Batch, first_batch};
 pub use forward::{ForwardDedup, ForwardQueue, Forwarded, Publication};
 pub use lease::{LEASE_MARGIN_MS, LEASE_MS, Lease, LeaseGrantor, RENEWAL_INTERVAL_MS, Streak};
@@ -29,9 +29,3 @@ pub use local_routes::LocalRoutes;
 pub use proposals::ProposalQueue;
 pub use renewal::{Denial, Renewal};
 pub use separation::Separation;
-
-/// Unstable: for Nightjar's own crates only. Any release may change these items.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::batch::{decode_batches, decode_ops, encode_batch, encode_ops, required_protocol};
-}

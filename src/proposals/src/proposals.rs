@@ -11,8 +11,7 @@ use crate::batch::Batch;
 use crate::shard_proposals::ShardProposals;
 use bytes::Bytes;
 use nightjar_base::{Position, ShardId, Tick, Wall};
-use nightjar_shard::BatchOutcome;
-use nightjar_shard::internal::Op;
+use nightjar_shard::{BatchOutcome, Op};
 use std::collections::VecDeque;
 
 /// The submitted operations that are not applied on this node yet.
@@ -43,8 +42,7 @@ impl ProposalQueue {
 
     /// Adds submissions to the queue. `counts` holds the number of operations in each submission, and `ops` holds all
     /// their operations in order.
-    #[doc(hidden)]
-    pub fn submit_ops(&mut self, counts: &[usize], ops: &mut VecDeque<(ShardId, Op)>, now: Tick) {
+    pub fn submit(&mut self, counts: &[usize], ops: &mut VecDeque<(ShardId, Op)>, now: Tick) {
         for &count in counts {
             let submission = self.first_open_submission + self.batches_left_by_submission.len() as u64;
             self.batches_left_by_submission.push_back(0);
@@ -247,7 +245,7 @@ mod tests {
             .iter()
             .flat_map(|shards| shards.iter().map(|shard| (ShardId(*shard), end_session_op(1))))
             .collect();
-        queue.submit_ops(&counts, &mut ops, Tick(0));
+        queue.submit(&counts, &mut ops, Tick(0));
     }
 
     fn apply_batch(queue: &mut ProposalQueue, shard: u16, sequence: u64) -> u64 {
@@ -315,7 +313,7 @@ mod tests {
         assert_eq!((queue.ready(Tick(0)).count(), queue.next_batches(shard, Tick(0)).len()), (0, 0));
         assert_eq!(apply_batch(&mut queue, 0, 1), 1);
         assert_eq!(queue.next_batches(shard, Tick(CLIENT_REGROUP_DELAY_MS)).len(), 1);
-        queue.submit_ops(&[1], &mut [(shard, retain_op(FULL_BATCH_BYTES))].into(), Tick(0));
+        queue.submit(&[1], &mut [(shard, retain_op(FULL_BATCH_BYTES))].into(), Tick(0));
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1, "many bytes");
         assert_eq!(apply_batch(&mut queue, 0, 3), 4);
         assert_eq!(queue.shards[0].pending_bytes, 0);
@@ -340,13 +338,13 @@ mod tests {
     fn acks_wait_for_the_next_op_or_a_second() {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
         let acknowledge = |sequence| Op::RemoveEntries { session: SessionId(9), sequences: vec![sequence] };
-        queue.submit_ops(&[1], &mut [(shard, acknowledge(1))].into(), Tick(5));
+        queue.submit(&[1], &mut [(shard, acknowledge(1))].into(), Tick(5));
         assert_eq!(queue.completed().0, 1, "nobody waits for it");
         assert_eq!((queue.ready(Tick(5)).count(), queue.due()), (0, Some(Tick(5 + SMALL_ACK_BATCH_MAX_DELAY_MS))));
         submit(&mut queue, &[&[0]]);
         let batches = queue.next_batches(shard, Tick(6));
         assert_eq!(decode_entry_ops(&batches[0]), [acknowledge(1), end_session_op(1)], "in its order");
-        queue.submit_ops(&[1], &mut [(shard, acknowledge(2))].into(), Tick(7));
+        queue.submit(&[1], &mut [(shard, acknowledge(2))].into(), Tick(7));
         assert_eq!(queue.due(), None, "acks always wait for the batch in flight");
         assert_eq!(apply_batch(&mut queue, 0, 1), 3);
         assert!(queue.next_batches(shard, Tick(6 + SMALL_ACK_BATCH_MAX_DELAY_MS)).is_empty());
@@ -355,7 +353,7 @@ mod tests {
         // A large number of acknowledgements is sent sooner, because acknowledged messages count against the queue
         // limits until then.
         for sequence in 0..=MAX_SMALL_BATCH_OPS as u64 {
-            queue.submit_ops(&[1], &mut [(shard, acknowledge(sequence))].into(), Tick(9));
+            queue.submit(&[1], &mut [(shard, acknowledge(sequence))].into(), Tick(9));
         }
         assert_eq!(queue.due(), Some(Tick(9 + LARGE_ACK_BATCH_MAX_DELAY_MS)));
     }
@@ -397,7 +395,7 @@ mod tests {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
         let large = [(shard, retain_op(MAX_BATCH_BYTES)), (shard, retain_op(MAX_BATCH_BYTES))];
         let small = (0..FULL_BATCH_OPS as u64).map(|session| (shard, end_session_op(session)));
-        queue.submit_ops(&[2 + FULL_BATCH_OPS], &mut large.into_iter().chain(small).collect(), Tick(0));
+        queue.submit(&[2 + FULL_BATCH_OPS], &mut large.into_iter().chain(small).collect(), Tick(0));
         let batches = queue.next_batches(shard, Tick(0));
         let counts: Vec<usize> = batches.iter().map(|batch| decode_entry_ops(batch).len()).collect();
         assert_eq!(counts, [1, 1, FULL_BATCH_OPS]);
@@ -410,7 +408,7 @@ mod tests {
     #[test]
     fn copies_of_a_large_batch_do_not_pile_up_on_a_slow_link() {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
-        queue.submit_ops(&[1], &mut [(shard, retain_op(100_000))].into(), Tick(0));
+        queue.submit(&[1], &mut [(shard, retain_op(100_000))].into(), Tick(0));
         let is_sent = |now: &u64| {
             queue.resend_overdue(Tick(*now));
             !queue.next_batches(shard, Tick(*now)).is_empty()
@@ -424,7 +422,7 @@ mod tests {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
         let small = FULL_BATCH_SHARDS.iter().map(|_| (shard, end_session_op(1)));
         let ops = std::iter::once((shard, retain_op(MAX_IN_FLIGHT_BYTES))).chain(small).collect();
-        queue.submit_ops(&[1, FULL_BATCH_SHARDS.len()], &mut { ops }, Tick(0));
+        queue.submit(&[1, FULL_BATCH_SHARDS.len()], &mut { ops }, Tick(0));
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1);
         assert_eq!(apply_batch(&mut queue, 0, 1), 1);
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1);
@@ -460,7 +458,7 @@ mod tests {
         let received = Op::PubrecReceived { session: SessionId(9), sequences: vec![78] };
         let acknowledged = Op::RemoveEntries { session: SessionId(9), sequences: vec![77] };
         let ops = [(ShardId(0), received), (ShardId(0), acknowledged.clone())];
-        queue.submit_ops(&[2], &mut ops.into(), Tick(0));
+        queue.submit(&[2], &mut ops.into(), Tick(0));
         assert_eq!(queue.next_batches(ShardId(0), Tick(0)).len(), 1);
         queue.restart_as(8, Wall(5));
         let batches = queue.next_batches(ShardId(0), Tick(1));
@@ -474,12 +472,12 @@ mod tests {
         let received = || Op::PubrecReceived { session: SessionId(9), sequences: vec![1] };
         let all = || [(ShardId(0), received()), (ShardId(0), done()), (ShardId(1), end_session_op(2))];
         for number in 0..5 {
-            queue.submit_ops(&[2, 1], &mut all().into(), Tick(0));
+            queue.submit(&[2, 1], &mut all().into(), Tick(0));
             assert_eq!(queue.next_batches(ShardId(0), Tick(0)).len(), usize::from(number == 0));
         }
         assert_eq!(apply_batch(&mut queue, 0, 1), 1);
         assert_eq!(queue.next_batches(ShardId(0), Tick(0)).len(), 1);
-        queue.submit_ops(&[2, 1], &mut all().into(), Tick(0));
+        queue.submit(&[2, 1], &mut all().into(), Tick(0));
         queue.applied(ShardId(0), Batch { incarnation: 7, sequence: 2 }, BatchOutcome::Gone, Tick(1));
         queue.restart_as(8, Wall(5));
         assert_eq!((queue.incarnation(ShardId(0)), queue.incarnation(ShardId(1))), (8, 8));

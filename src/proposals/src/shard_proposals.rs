@@ -3,7 +3,7 @@
 use crate::batch::{Batch, decode_own_ops, encode_batch};
 use bytes::Bytes;
 use nightjar_base::{SessionId, Tick, Wall};
-use nightjar_shard::internal::Op;
+use nightjar_shard::Op;
 use std::collections::VecDeque;
 
 /// The maximum number of operations in a batch.

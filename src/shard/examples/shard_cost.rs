@@ -4,8 +4,7 @@
 
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::internal::Op;
-use nightjar_shard::{NEVER, QueueLimits, Shard, Target};
+use nightjar_shard::{NEVER, Op, QueueLimits, Shard, Target};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -25,7 +24,7 @@ fn attach_clients(shard: &mut Shard, clients: u64) {
             limits: QueueLimits::UNLIMITED,
             now: Wall(0),
         };
-        shard.apply_op(1, op, &mut effects);
+        shard.apply(1, op, &mut effects);
     }
 }
 
@@ -72,7 +71,7 @@ fn enqueue_and_acknowledge(sessions: u64) {
         let start = Instant::now();
         index += 1;
         for op in ops.into_iter().chain(acknowledgements) {
-            shard.apply_op(index, op, &mut effects);
+            shard.apply(index, op, &mut effects);
             if effects.len() > 1000 {
                 effects.clear();
             }
@@ -93,7 +92,7 @@ fn measure_backlog() {
     let start = Instant::now();
     let mut rows = 0;
     for index in 1..=MESSAGE_COUNT {
-        shard.apply_op(index, enqueue_op(1, 100), &mut effects);
+        shard.apply(index, enqueue_op(1, 100), &mut effects);
         effects.clear();
         if index.is_multiple_of(100_000) {
             rows += write_checkpoint(&mut shard, &mut tables);
@@ -118,7 +117,7 @@ fn measure_backlog() {
 
     let start = Instant::now();
     for from in (1..=MESSAGE_COUNT).step_by(20) {
-        shard.apply_op(
+        shard.apply(
             MESSAGE_COUNT + from,
             Op::RemoveEntries { session: SessionId(1), sequences: (from..from + 20).collect() },
             &mut effects,
@@ -144,7 +143,7 @@ fn measure_retained_messages() {
         let ops: Vec<Op> = (0..MESSAGE_COUNT).map(retain).collect();
         let start = Instant::now();
         for op in ops {
-            shard.apply_op(1, op, &mut effects);
+            shard.apply(1, op, &mut effects);
         }
         print_nanoseconds_per_item(what, MESSAGE_COUNT, start);
     }

@@ -23,18 +23,16 @@ impl Shard {
     /// changes for a checkpoint) between operations with the same index.
     ///
     /// Never fails: an operation for a session or epoch that no longer exists is ignored.
-    #[doc(hidden)]
     #[inline]
-    pub fn apply_op(&mut self, index: u64, op: Op, effects: &mut Vec<Effect>) {
+    pub fn apply(&mut self, index: u64, op: Op, effects: &mut Vec<Effect>) {
         self.begin_op(index, op, effects);
         while self.is_within_op() {
             self.continue_op(effects);
         }
     }
 
-    /// Like [`Self::apply_op`], but leaves the queueing of a message with very many recipients to
+    /// Like [`Self::apply`], but leaves the queueing of a message with very many recipients to
     /// [`Self::continue_op`].
-    #[doc(hidden)]
     #[expect(clippy::too_many_lines, reason = "one arm for each operation")]
     pub fn begin_op(&mut self, index: u64, mut op: Op, effects: &mut Vec<Effect>) {
         self.applied_index = index;

@@ -8,12 +8,11 @@
 //! publish their wills. An old batch could also be applied twice. Once the incarnation is forgotten, all its batches
 //! except the first are still rejected, as gaps.
 
-use crate::codec;
 use crate::codec::ProposerV1;
 use crate::effect::Effect;
-use crate::keys;
 use crate::op::{Op, STANDALONE};
 use crate::shard::Shard;
+use crate::{codec, keys};
 use nightjar_base::{Change, ShardId, TablesError, parts};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,8 +65,7 @@ impl Shard {
     /// entry `index` counts as applied in either case.
     ///
     /// A standalone node never resends, so batches of [`STANDALONE`] are always applied, regardless of their sequence.
-    #[doc(hidden)]
-    pub fn apply_ops(
+    pub fn apply_batch(
         &mut self,
         index: u64,
         incarnation: u64,
@@ -82,7 +80,7 @@ impl Shard {
             self.batch_dedup.check_and_record_batch(incarnation, sequence)
         };
         if outcome == BatchOutcome::Applied {
-            ops.into_iter().for_each(|op| self.apply_op(index, op, effects));
+            ops.into_iter().for_each(|op| self.apply(index, op, effects));
         }
         outcome
     }

@@ -46,7 +46,6 @@ impl CrowdedQueues {
 impl Shard {
     /// Visits up to `limit` of the fullest queues, each with its client ID or shared subscription. Skips queues that
     /// are less than half full, counting in-flight messages.
-    #[doc(hidden)]
     pub fn for_each_crowded_queue(&mut self, limit: usize, mut visit: impl FnMut(&Arc<str>, &Session)) {
         let fullest: Vec<_> = self.crowded_queues.0.iter().rev().take(limit).map(|(_, id)| *id).collect();
         for id in fullest {

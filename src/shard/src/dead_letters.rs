@@ -16,8 +16,7 @@ use crate::session::{RowState, Session};
 use crate::shard::Shard;
 use crate::stored_entry::StoredEntry;
 use crate::weight::Weight;
-use nightjar_base::internal::Owner;
-use nightjar_base::{SessionId, Wall};
+use nightjar_base::{Owner, SessionId, Wall};
 use nightjar_mqtt::Message;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -109,7 +108,6 @@ impl std::iter::Sum for DeadLetterTotals {
 impl Session {
     /// The metadata of a dead-letter queue, or `None` for any other queue. A dead-letter queue's client ID names the
     /// original destination of its messages.
-    #[doc(hidden)]
     #[must_use]
     pub fn dead_letter_info(&self) -> Option<DeadLetterInfo> {
         self.dead_letter_info.as_deref().copied()
@@ -118,13 +116,11 @@ impl Session {
 
 impl Shard {
     /// The dead-letter queues whose ID is at least `from`, in ID order. None of them is empty.
-    #[doc(hidden)]
     pub fn dead_letter_queues(&self, from: SessionId) -> impl DoubleEndedIterator<Item = &Session> {
         self.sessions.dead_letters.range(from..).map(|(_, queue)| &**queue)
     }
 
     /// The dead-letter queues of one destination and reason, oldest first.
-    #[doc(hidden)]
     pub fn dead_letters_for(
         &self,
         destination: &Arc<str>,
@@ -136,7 +132,6 @@ impl Shard {
     }
 
     /// The dead-letter queues whose [`Reason::needs_attention`] equals `needs_attention`, oldest first.
-    #[doc(hidden)]
     pub fn dead_letters_by_age(&self, needs_attention: bool) -> impl Iterator<Item = &Session> {
         self.dead_letters.by_age[usize::from(needs_attention)]
             .iter()
@@ -144,21 +139,18 @@ impl Shard {
     }
 
     /// Two sets of totals: first for the dead letters that raise no alert, then for the dead letters that raise one.
-    #[doc(hidden)]
     #[must_use]
     pub fn dead_letter_totals(&self) -> [DeadLetterTotals; 2] {
         self.dead_letters.totals
     }
 
     /// The number of dead letters.
-    #[doc(hidden)]
     #[must_use]
     pub fn dead_letter_count(&self) -> u64 {
         self.dead_letters.totals.iter().map(|totals| totals.messages).sum()
     }
 
     /// Appends dead letters without removing them from any queue. Only an import may call this directly.
-    #[doc(hidden)]
     pub fn add_dead_letters(
         &mut self,
         destination: Arc<str>,

@@ -2,19 +2,14 @@
 //!
 //! Each message has a row that never changes. After the next freeze, only its ID and size remain in memory.
 
-use crate::Entry;
-use crate::PublicationId;
-use crate::codec;
 use crate::freezer::Freezer;
-use crate::keys;
 use crate::ledger::Reason;
 use crate::login::Publisher;
 use crate::publication_dedup::PublicationKind;
 use crate::shard::Shard;
 use crate::stored_entry::StoredEntry;
-use nightjar_base::fnv1a;
-use nightjar_base::internal::Owner;
-use nightjar_base::{SessionId, ShardId, Tables, TablesError, Wall, parts};
+use crate::{Entry, PublicationId, codec, keys};
+use nightjar_base::{Owner, SessionId, ShardId, Tables, TablesError, Wall, fnv1a, parts};
 use nightjar_mqtt::Message;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -30,7 +25,6 @@ const PSEUDO_SESSION_ID_BIT: u64 = 1 << 63;
 
 /// Identifies a delayed message within its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DelayedId {
     /// When the message is due.
     pub due: Wall,
@@ -55,7 +49,6 @@ impl DelayedId {
 
 /// A message whose publication is delayed. This struct is also the stored format of the message's row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DelayedMessage {
     /// The message, with the topic to which it will be published.
     pub message: Arc<Message>,
@@ -65,7 +58,6 @@ pub struct DelayedMessage {
     pub client_id: Option<Arc<str>>,
     /// The publisher's login. Not serialized with this struct: since cluster protocol 5, operations and rows store it
     /// separately.
-    #[doc(hidden)]
     #[serde(skip)]
     pub publisher: Option<Box<Publisher>>,
 }
@@ -79,7 +71,6 @@ impl DelayedMessage {
 
     /// Reconstructs the delayed message from its dead letter, if `entry` is one. The due time is rounded up to a
     /// second.
-    #[doc(hidden)]
     #[must_use]
     pub fn of_dead_letter(destination: Owner<'_>, entry: &StoredEntry) -> Option<Self> {
         let Owner::Delayed(client_id) = destination else { return None };
@@ -90,7 +81,6 @@ impl DelayedMessage {
     }
 
     /// The user name of its publisher, if that is known.
-    #[doc(hidden)]
     #[must_use]
     pub fn user(&self) -> Option<&Arc<str>> {
         self.publisher.as_ref()?.user.as_ref()
@@ -236,13 +226,11 @@ impl Shard {
     }
 
     /// The pending delayed messages whose publisher has a user name, each with the [`fnv1a`] hash of that name.
-    #[doc(hidden)]
     pub fn delayed_users(&self) -> impl Iterator<Item = (DelayedId, u64)> {
         self.delayed.index.iter().map(|(id, slot)| (*id, slot.user_hash)).filter(|(_, hash)| *hash != 0)
     }
 
     /// The size of the pending delayed messages.
-    #[doc(hidden)]
     #[must_use]
     pub fn delayed_bytes(&self) -> u64 {
         self.delayed.total_message_bytes

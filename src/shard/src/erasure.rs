@@ -107,7 +107,6 @@ impl Erasure {
 
 impl Shard {
     /// The approximate size of the rows that the next checkpoint rewrites, because they have erased messages.
-    #[doc(hidden)]
     #[must_use]
     pub fn unwritten_erasure_bytes(&self) -> usize {
         self.erasures.unwritten_bytes

@@ -24,7 +24,6 @@ impl Shard {
 
     /// Whether an operation started by [`Self::begin_op`] is unfinished. No other operation or freeze may begin until
     /// it finishes.
-    #[doc(hidden)]
     #[must_use]
     #[inline]
     pub fn is_within_op(&self) -> bool {
@@ -32,7 +31,6 @@ impl Shard {
     }
 
     /// Queues the message of the unfinished operation, if there is one, for its next batch of recipients.
-    #[doc(hidden)]
     pub fn continue_op(&mut self, effects: &mut Vec<Effect>) {
         let Some((message, mut targets)) = self.pending_fan_outs.pop_front() else { return };
         for target in targets.by_ref().take(RECIPIENTS_PER_STEP) {

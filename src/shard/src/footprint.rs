@@ -46,7 +46,6 @@ impl Shard {
     /// The part of [`Self::overlay_bytes`] that is limited to a constant amount per session. Backpressure should ignore
     /// this part, because a single message to all sessions brings it to its maximum, and blocking publishers would not
     /// reduce it.
-    #[doc(hidden)]
     #[must_use]
     pub fn bounded_overlay_bytes(&self) -> usize {
         let total_without_broadcasts = self.added_bytes.total_without_broadcasts(self.sessions.len());
@@ -93,7 +92,6 @@ impl Shard {
     }
 
     /// The disk space that compression saves in queues and dead letters.
-    #[doc(hidden)]
     #[must_use]
     pub fn queue_bytes_saved(&self) -> u64 {
         self.sessions.freezer.savings.in_other_queues
@@ -110,7 +108,6 @@ impl Shard {
 
     /// An estimate of the disk space of a stream's messages and its index. It is at most the size of the messages,
     /// at which those that await a checkpoint are counted.
-    #[doc(hidden)]
     #[must_use]
     pub fn stream_stored_bytes(&self, log: &Session) -> u64 {
         self.stream_table_bytes(log).min(log.queued_bytes())

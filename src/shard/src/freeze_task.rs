@@ -76,7 +76,6 @@ impl FreezeTask {
 
 impl Shard {
     /// The task that the freeze in progress waits for, if any.
-    #[doc(hidden)]
     #[must_use]
     pub fn freeze_task(&self) -> Option<Arc<FreezeTask>> {
         self.freeze_task.clone()

@@ -35,7 +35,6 @@ impl Shard {
 
     /// Removes an entry that the import queues again, from a queue or from the dead letters. The entry counts neither
     /// as delivered nor as undelivered.
-    #[doc(hidden)]
     pub fn withdraw_entry(&mut self, id: SessionId, sequence: u64) {
         if let Some(info) = self.sessions.get_any_queue(&id).and_then(Session::dead_letter_info) {
             self.remove_dead_letters(id, &[sequence], None);
@@ -53,7 +52,6 @@ impl Shard {
     }
 
     /// Makes a disconnected session's expiry interval count from `now`, unless that would shorten its life.
-    #[doc(hidden)]
     pub fn restart_session_expiry(&mut self, id: SessionId, now: Wall) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         session.expires_at = session.expires_at.map(|at| at.max(now.plus_seconds(session.expiry_seconds.into())));

@@ -4,8 +4,7 @@
 //! never in keys, because they may be 64 KiB long.
 
 use crate::delayed::DelayedId;
-use nightjar_base::internal::QueueId;
-use nightjar_base::{SessionId, ShardId};
+use nightjar_base::{QueueId, SessionId, ShardId};
 
 /// The kind of a row. Its number is part of the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

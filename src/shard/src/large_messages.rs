@@ -1,11 +1,10 @@
 //! Messages that are stored in their own rows instead of inline in pages: large messages that several queues share, and
 //! all very large messages.
 
-use crate::codec;
-use crate::keys;
 use crate::loaded::{self, LoadedMessages};
 use crate::rows::RowReader;
 use crate::weight::Weight;
+use crate::{codec, keys};
 use nightjar_base::{ShardId, TablesError};
 use nightjar_mqtt::{Message, MessageStart};
 use std::collections::{BTreeMap, HashMap};

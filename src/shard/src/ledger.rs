@@ -191,14 +191,12 @@ pub(crate) fn count_undelivered(
 
 impl Session {
     /// The options with which a bridge last used this session.
-    #[doc(hidden)]
     #[must_use]
     pub fn bridge_options(&self) -> Option<BridgeOptions> {
         self.ledger.exceptions.as_ref()?.bridge
     }
 
     /// The outcomes of the queue's messages.
-    #[doc(hidden)]
     #[must_use]
     pub fn account(&self) -> Account {
         let QueueLedgerDetails { undelivered, never_queued, .. } =
@@ -211,7 +209,6 @@ impl Session {
     }
 
     /// Whether the backlog exceeds a lowered limit, so that the queue drops new messages instead of old ones.
-    #[doc(hidden)]
     #[must_use]
     pub fn exceeds_lowered_limit(&self) -> bool {
         let (messages, bytes) = self.waiting();
@@ -235,21 +232,18 @@ impl Session {
 
 impl Shard {
     /// Whether the shard records arrival times, keeps dead letters and counts undelivered messages.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_ledger(&self) -> bool {
         self.ledger.is_some()
     }
 
     /// The arrival time of the shard's last message.
-    #[doc(hidden)]
     #[must_use]
     pub fn last_arrival(&self) -> Option<Wall> {
         self.last_arrival_time().map(ArrivalTime::wall)
     }
 
     /// The number of undelivered messages by reason, summed over all queues of the shard.
-    #[doc(hidden)]
     #[must_use]
     pub fn undelivered(&self) -> ReasonCounts {
         self.ledger.as_ref().map(|ledger| ledger.undelivered.clone()).unwrap_or_default()

@@ -1,10 +1,10 @@
 //! The shard: a deterministic state machine for durable state.
 //!
-//! [`Shard::apply_op`] applies operations in order and returns their effects. The same operations in the same order
+//! [`Shard::apply`] applies operations in order and returns their effects. The same operations in the same order
 //! produce the same state on every node, regardless of when each node *freezes* its changes, that is, encodes them as
 //! table rows for a checkpoint. This crate uses no clock or disk, and no state depends on random numbers.
 //!
-//! In a cluster, operations arrive in batches, which may be duplicated: see [`Shard::apply_ops`].
+//! In a cluster, operations arrive in batches, which may be duplicated: see [`Shard::apply_batch`].
 
 mod access;
 mod added_bytes;
@@ -13,7 +13,6 @@ mod assignments;
 mod attach;
 mod batch_dedup;
 mod codec;
-mod compat;
 mod compression;
 mod crowded;
 mod dead_letters;
@@ -62,8 +61,20 @@ mod topic_index;
 mod users;
 mod weight;
 
-#[allow(deprecated)]
-pub use compat::{Effect, Op};
+pub use crate::access::{ReadStep, ShardAccess};
+pub use crate::dead_letters::{DeadLetterInfo, DeadLetterTotals};
+pub use crate::effect::Effect;
+pub use crate::freeze_task::FreezeTask;
+pub use crate::ledger::{Account, BridgeOptions, Reason, ReasonCounts};
+pub use crate::loaded::share_message;
+pub use crate::login::{Login, PasswordEntry, Publisher};
+pub use crate::op::Op;
+pub use crate::protocol::{BASE_PROTOCOL, Feature, NEWEST_PROTOCOL, ROLLBACK_RELEASE, refusal_for};
+pub use crate::records::{Expected, Record, RecordChange, is_housekeeping_record};
+pub use crate::stored_entry::{ArrivalTime, History, StoredEntry};
+pub use crate::streams::read::{IndexLookup, StreamRead};
+pub use crate::streams::topics::{TopicList, TopicQuery};
+pub use crate::streams::{StreamPosition, stream_id};
 pub use nightjar_base::{Change, Overflow, RowVisitor, Tables, TablesError};
 
 pub use crate::batch_dedup::BatchOutcome;
@@ -78,22 +89,3 @@ pub use reserve::{Quantity, QueueKey, QueueOwner, RetainedReservation, Stored, b
 pub use retained::{RetainedAge, RetainedMessage, RetainedTopic, STAMP_PROPERTY, stamp_of};
 pub use session::{RetainedCursor, Session, SubscriptionState};
 pub use shard::Shard;
-
-/// Unstable: for Nightjar's own crates only. Any release may change these items.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::access::{ReadStep, ShardAccess};
-    pub use crate::dead_letters::{DeadLetterInfo, DeadLetterTotals};
-    pub use crate::effect::Effect;
-    pub use crate::freeze_task::FreezeTask;
-    pub use crate::ledger::{Account, BridgeOptions, Reason, ReasonCounts};
-    pub use crate::loaded::share_message;
-    pub use crate::login::{Login, PasswordEntry, Publisher};
-    pub use crate::op::Op;
-    pub use crate::protocol::{BASE_PROTOCOL, Feature, NEWEST_PROTOCOL, ROLLBACK_RELEASE, refusal_for};
-    pub use crate::records::{Expected, Record, RecordChange, is_housekeeping_record};
-    pub use crate::stored_entry::{ArrivalTime, History, StoredEntry};
-    pub use crate::streams::read::{IndexLookup, StreamRead};
-    pub use crate::streams::topics::{TopicList, TopicQuery};
-    pub use crate::streams::{StreamPosition, stream_id};
-}

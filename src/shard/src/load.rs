@@ -15,8 +15,7 @@ use crate::shard::Shard;
 use crate::small_map::SmallMap;
 use crate::summary::{self, EntrySummary, PageSummary};
 use crate::weight::Weight;
-use nightjar_base::internal::Owner;
-use nightjar_base::{SessionId, ShardId, Tables, TablesError, Wall, parts};
+use nightjar_base::{Owner, SessionId, ShardId, Tables, TablesError, Wall, parts};
 use std::collections::BTreeMap;
 
 impl Shard {

@@ -58,7 +58,6 @@ static DEFAULT_LOGIN: Login = Login { mount_point: None, password_entry: None, w
 
 impl Session {
     /// The last login to this session. `None` if it happened before the cluster used protocol 5, which stores logins.
-    #[doc(hidden)]
     #[must_use]
     pub fn login(&self) -> Option<&Login> {
         self.is_login_known.then(|| self.login.as_deref().unwrap_or(&DEFAULT_LOGIN))

@@ -11,8 +11,7 @@ use crate::session::Session;
 use crate::shard::Shard;
 use crate::stored_entry::StoredEntry;
 use crate::weight::Weight;
-use nightjar_base::internal::Owner;
-use nightjar_base::{SessionId, Wall};
+use nightjar_base::{Owner, SessionId, Wall};
 use nightjar_mqtt::{Message, QoS};
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,7 +24,6 @@ pub(crate) fn new_log(id: SessionId, name: &str) -> Box<Session> {
 
 impl Shard {
     /// The log with this name, if anything was ever appended to it. [`Self::read_stored`] reads the log's entries.
-    #[doc(hidden)]
     #[must_use]
     pub fn log(&self, name: &str) -> Option<&Session> {
         let mut logs = self.sessions.logs.values().map(|log| &**log);

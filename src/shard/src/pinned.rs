@@ -88,13 +88,11 @@ impl PinnedMessages {
 
 impl Shard {
     /// The pinned messages with their keys.
-    #[doc(hidden)]
     pub fn pinned(&self) -> impl Iterator<Item = (u64, &Arc<Message>)> {
         self.pinned_messages.by_key.iter().map(|(key, pin)| (*key, &pin.message))
     }
 
     /// The keys of the pinned messages whose last use is more than `millis` before or after `now`.
-    #[doc(hidden)]
     #[must_use]
     pub fn idle_pins(&self, now: Wall, millis: u64) -> Vec<u64> {
         self.pinned_messages

@@ -189,7 +189,6 @@ pub(crate) fn allows_row(active: u16, key: &[u8], value: &[u8]) -> bool {
 
 impl Shard {
     /// The protocol version that the shard's rows may use. It is at least [`BASE_PROTOCOL`].
-    #[doc(hidden)]
     #[must_use]
     pub fn protocol(&self) -> u16 {
         self.protocol

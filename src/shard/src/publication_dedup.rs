@@ -4,13 +4,11 @@
 //! publication is then repeated under the same ID, and those shards ignore it. The ID is forgotten when the publisher's
 //! own shard has recorded that the publication is complete.
 
-use crate::codec;
 use crate::codec::PublicationsV1;
-use crate::keys;
 use crate::op::PublicationId;
 use crate::shard::Shard;
-use nightjar_base::internal::QueueId;
-use nightjar_base::{Change, SessionId, ShardId, TablesError, parts};
+use crate::{codec, keys};
+use nightjar_base::{Change, QueueId, SessionId, ShardId, TablesError, parts};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Whether a publication was queued or retained in this shard. One publication may be both.

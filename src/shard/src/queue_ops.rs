@@ -16,8 +16,7 @@ use crate::shard::{Shard, Totals};
 use crate::stored_entry::{ArrivalTime, StoredEntry};
 use crate::streams::is_stream;
 use crate::weight::Weight;
-use nightjar_base::internal::Owner;
-use nightjar_base::{Overflow, SessionId, Wall};
+use nightjar_base::{Overflow, Owner, SessionId, Wall};
 use nightjar_mqtt::Message;
 use std::sync::Arc;
 

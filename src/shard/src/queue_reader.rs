@@ -210,7 +210,6 @@ impl Shard {
     ///
     /// # Errors
     /// When the tables cannot be read or are damaged.
-    #[doc(hidden)]
     pub fn read_stored(
         &self,
         tables: &dyn Tables,

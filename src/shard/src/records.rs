@@ -157,14 +157,12 @@ impl Shard {
     }
 
     /// The key-value record with this key. The record is returned even if it has expired.
-    #[doc(hidden)]
     #[must_use]
     pub fn record(&self, key: &str) -> Option<&Record> {
         self.visible_records().by_key.get(key).map(|(_, record)| record)
     }
 
     /// The records whose keys begin with `prefix`, in key order. Some may have expired.
-    #[doc(hidden)]
     pub fn records<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a Arc<str>, &'a Record)> {
         let from = self.visible_records().by_key.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         from.take_while(move |(key, _)| key.starts_with(prefix)).map(|(key, (_, record))| (key, record))

@@ -18,8 +18,7 @@ use crate::keys::Kind;
 use crate::op::{PublicationId, STANDALONE};
 use crate::session::Session;
 use crate::shard::Shard;
-use nightjar_base::internal::Owner;
-use nightjar_base::{SessionId, Wall};
+use nightjar_base::{Owner, SessionId, Wall};
 
 /// The minimum number of sequences that a restored queue skips: half of the packet identifier space.
 const MIN_SKIPPED_SEQUENCES: u64 = 32_768;
@@ -31,7 +30,6 @@ const SKIPPED_SESSION_IDS: u64 = 1 << 32;
 
 impl Shard {
     /// The name of the bridge whose session a row of a backup stores, if any.
-    #[doc(hidden)]
     #[must_use]
     pub fn bridge_of_row(key: &[u8], value: &[u8]) -> Option<String> {
         // A bridge has no will, so its row has one part.
@@ -146,7 +144,7 @@ mod tests {
     use std::sync::Arc;
 
     fn apply(shard: &mut Shard, op: Op) {
-        shard.apply_op(shard.applied() + 1, op, &mut Vec::new());
+        shard.apply(shard.applied() + 1, op, &mut Vec::new());
     }
 
     fn attach(shard: &mut Shard, name: &str) -> SessionId {

@@ -9,8 +9,7 @@ use crate::op::{FIRST_UNSENT_IS_EXACT, NEVER, QueueLimits, STANDALONE, Will};
 use crate::queue::Queue;
 use crate::small_map::SmallMap;
 use crate::streams::StreamPosition;
-use nightjar_base::internal::Owner;
-use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_base::{Owner, SessionId, ShardId, Wall};
 use nightjar_mqtt::SubscriptionOptions;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -69,7 +68,7 @@ pub struct Session {
     pub(crate) will: Option<Box<Will>>,
     pub(crate) will_due_at: Option<Wall>,
     /// The first sequence that was never sent, with the `FIRST_UNSENT_IS_EXACT` flag. See
-    /// [`Op::Detach`](crate::internal::Op::Detach).
+    /// [`Op::Detach`](crate::Op::Detach).
     pub(crate) first_unsent: u64,
     pub(crate) limits: QueueLimits,
     pub(crate) subscriptions: SmallMap<Arc<str>, SubscriptionState>,
@@ -137,7 +136,6 @@ pub(crate) struct SubscriptionChanges {
 
 impl Session {
     /// The owner of this queue. For dead letters, see `DeadLetterInfo::destination`.
-    #[doc(hidden)]
     #[must_use]
     pub fn owner(&self) -> Owner<'_> {
         Owner::of_client_id(&self.client_id)
@@ -432,7 +430,6 @@ impl Session {
     }
 
     /// The waiting entries that have expired at `now`.
-    #[doc(hidden)]
     pub fn expired_entries(&self, now: Wall) -> impl Iterator<Item = u64> {
         self.queue.expired_sequences(now).into_iter().filter(|&sequence| self.is_entry_waiting(sequence))
     }
@@ -472,7 +469,7 @@ impl Session {
         self.first_unsent = self.first_unsent().max(self.queue.next_sequence());
     }
 
-    /// Records the first sequence that was never sent, as reported by an [`Op::Detach`](crate::internal::Op::Detach).
+    /// Records the first sequence that was never sent, as reported by an [`Op::Detach`](crate::Op::Detach).
     /// The recorded sequence never decreases.
     pub(crate) fn record_first_unsent(&mut self, first_unsent: u64) {
         if first_unsent > 0 {

@@ -242,7 +242,6 @@ impl Shard {
     }
 
     /// The sessions that have a connection. The cost does not depend on the number of disconnected sessions.
-    #[doc(hidden)]
     pub fn connected_sessions(&self) -> impl Iterator<Item = &Session> {
         self.sessions.connected()
     }

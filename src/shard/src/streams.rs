@@ -49,7 +49,6 @@ pub enum StreamPosition {
 
 impl SubscriptionState {
     /// The position of the next message to queue, if this subscription reads a stream.
-    #[doc(hidden)]
     #[must_use]
     pub fn stream_position(&self) -> Option<StreamPosition> {
         self.stream_position.as_deref().copied()
@@ -58,7 +57,6 @@ impl SubscriptionState {
 
 impl Session {
     /// The sequence and the size in bytes of each queued entry at or after `from`, in ascending order.
-    #[doc(hidden)]
     pub fn entry_sizes_from(&self, from: u64) -> impl Iterator<Item = (u64, u64)> {
         self.queue.entry_weights_from(from).map(|(sequence, weight)| (sequence, weight.bytes()))
     }
@@ -66,20 +64,17 @@ impl Session {
 
 impl Shard {
     /// The stream with this ID, if it has ever had a message. [`Self::read_stored`] reads its entries.
-    #[doc(hidden)]
     #[must_use]
     pub fn stream(&self, id: SessionId) -> Option<&Session> {
         self.sessions.logs.get(&id).map(|log| &**log)
     }
 
     /// The streams that have ever had a message.
-    #[doc(hidden)]
     pub fn streams(&self) -> impl Iterator<Item = &Session> {
         self.sessions.logs.range(SessionId(FIRST_STREAM_ID)..).map(|(_, log)| &**log)
     }
 
     /// The offsets of a stream's messages.
-    #[doc(hidden)]
     #[must_use]
     pub fn stream_offsets(&self, id: SessionId) -> Range<u64> {
         self.stream(id).map_or(FIRST_SEQUENCE..FIRST_SEQUENCE, |log| log.first_unfinished()..log.next_sequence())

@@ -3,9 +3,8 @@
 //! Each user, group or role has its own row, keyed by its ID. A freeze takes immutable copies of the changed rows, so
 //! no row has to be written before it changes.
 
-use crate::codec;
 use crate::freezer::Freezer;
-use crate::keys;
+use crate::{codec, keys};
 use nightjar_base::{ShardId, TablesError, parts};
 use nightjar_dynsec::{Applied, Command, Directory, Id, Row};
 use std::collections::BTreeMap;

@@ -3,8 +3,7 @@
 
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::Message;
-use nightjar_shard::Shard;
-use nightjar_shard::internal::Op;
+use nightjar_shard::{Op, Shard};
 use std::sync::Arc;
 
 /// The resident memory in bytes, if the platform reports it.
@@ -21,7 +20,7 @@ fn a_retained_topic_costs_at_most_250_bytes_beyond_its_message() {
     let messages: Vec<_> = (0..TOPIC_COUNT).map(|at| Arc::new(Message::new(&topic(at), &[], &[7; 40]))).collect();
     let before = resident_bytes();
     for message in messages {
-        shard.apply_op(1, Op::Retain { message, now: Wall(0) }, &mut effects);
+        shard.apply(1, Op::Retain { message, now: Wall(0) }, &mut effects);
     }
     assert_eq!(shard.retained_count(), TOPIC_COUNT);
     if let (Some(before), Some(after)) = (before, resident_bytes()) {

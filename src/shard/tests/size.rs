@@ -3,8 +3,7 @@
 
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::internal::Op;
-use nightjar_shard::{NEVER, QueueLimits, Shard, Target};
+use nightjar_shard::{NEVER, Op, QueueLimits, Shard, Target};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -36,7 +35,7 @@ fn shard_with_session() -> Shard {
         limits: QueueLimits::UNLIMITED,
         now: Wall(0),
     };
-    shard.apply_op(1, op, &mut Vec::new());
+    shard.apply(1, op, &mut Vec::new());
     shard
 }
 
@@ -52,7 +51,7 @@ fn a_million_entries_leave_memory_and_come_back_in_order() {
     const MESSAGE_COUNT: u64 = 1_000_000;
     let (mut shard, mut tables, mut effects) = (shard_with_session(), Rows::new(), Vec::new());
     for number in 1..=MESSAGE_COUNT {
-        shard.apply_op(number + 1, enqueue_op(number), &mut effects);
+        shard.apply(number + 1, enqueue_op(number), &mut effects);
         effects.clear();
         if number.is_multiple_of(300_000) {
             write_checkpoint(&mut shard, &mut tables);
@@ -76,7 +75,7 @@ fn a_million_entries_leave_memory_and_come_back_in_order() {
             wanted += 1;
         }
         index += 1;
-        shard.apply_op(index, Op::RemoveEntries { session: SESSION, sequences }, &mut effects);
+        shard.apply(index, Op::RemoveEntries { session: SESSION, sequences }, &mut effects);
         if index.is_multiple_of(300) {
             write_checkpoint(&mut shard, &mut tables);
         }
@@ -92,8 +91,8 @@ fn a_queue_that_was_consumed_between_two_freezes_costs_only_its_counters() {
     let (mut shard, mut tables, mut effects) = (shard_with_session(), Rows::new(), Vec::new());
     write_checkpoint(&mut shard, &mut tables);
     for number in 1..=1000 {
-        shard.apply_op(number + 1, enqueue_op(number), &mut effects);
-        shard.apply_op(number + 1, Op::RemoveEntries { session: SESSION, sequences: vec![number] }, &mut effects);
+        shard.apply(number + 1, enqueue_op(number), &mut effects);
+        shard.apply(number + 1, Op::RemoveEntries { session: SESSION, sequences: vec![number] }, &mut effects);
     }
     assert_eq!(write_checkpoint(&mut shard, &mut tables), 2, "the shard's row and the session's counters");
 }

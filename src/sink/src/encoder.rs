@@ -7,8 +7,7 @@ use crate::record::{MappedOutput, Reading};
 use crate::{Record, SettingError};
 use minijinja::Value;
 use minijinja::value::ValueKind;
-use nightjar_config::internal::SinkProtocol;
-use nightjar_config::{Sink, SinkFormat};
+use nightjar_config::{Sink, SinkFormat, SinkProtocol};
 
 const MAX_EACH_ITEMS: usize = 10_000;
 

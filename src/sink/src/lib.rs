@@ -18,7 +18,6 @@
 //! | `stream` | Lets the client libraries use the broker's TCP and TLS sockets |
 
 mod activity;
-mod compat;
 mod encoder;
 mod expression;
 mod format;
@@ -30,28 +29,20 @@ mod record;
 mod stream;
 mod trial;
 
+pub use crate::activity::slow_transit_time;
+pub use crate::encoder::{BodyExpression, NotWritten};
+pub use crate::expression::{Input, Selector, expression_needs_protocol_6};
+pub use crate::http::{classify_status, quote_response};
+pub use crate::trial::readable;
 pub use postgres::Progress;
 pub use record::{Origin, Record};
 
-/// Unstable: for Nightjar's own crates only. Any release may change these items.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::activity::slow_transit_time;
-    pub use crate::encoder::{BodyExpression, NotWritten};
-    pub use crate::expression::{Input, Selector, expression_needs_protocol_6};
-    pub use crate::http::{classify_status, quote_response};
-    pub use crate::trial::readable;
-}
-
-use encoder::{Encoder, NotWritten};
-use expression::Selector;
-use nightjar_config::access;
-use nightjar_config::internal::{Bridge, SinkProtocol};
+use encoder::Encoder;
+use nightjar_config::{Bridge, SinkProtocol, access};
 use nightjar_platform::clock::Clock;
 use nightjar_transport::{DialTls, Target};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,15 +58,13 @@ pub type SettingError = (&'static str, String);
 pub struct Sink {
     bridge: Bridge,
     settings: nightjar_config::Sink,
-    // `AssertUnwindSafe` keeps `Sink` unwind safe, as in earlier releases. A panic leaves both fields valid.
-    encoder: AssertUnwindSafe<Result<Encoder, SettingError>>,
-    field_renamer: AssertUnwindSafe<Arc<Mutex<http::FieldRenamer>>>,
+    encoder: Result<Encoder, SettingError>,
+    field_renamer: Arc<Mutex<http::FieldRenamer>>,
     /// The PostgreSQL table existed at an earlier connection. If it is missing now, the operator has dropped it.
     has_seen_table: bool,
 }
 
 /// An established connection to a sink.
-#[non_exhaustive]
 pub struct Connection {
     /// At least one writer. Different writers can work concurrently.
     pub writers: Vec<Writer>,
@@ -102,7 +91,6 @@ enum WriterKind {
 
 /// Why a batch was not committed, or may not have been.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct WriteError {
     /// The description of the error, without secrets.
     pub why: String,
@@ -111,22 +99,17 @@ pub struct WriteError {
     /// How long the server asks the sink to wait.
     pub retry_after: Option<Duration>,
     /// The server has responded with this error, so the writer remains usable.
-    #[doc(hidden)]
     pub is_response: bool,
     /// The indexes of the records that the server has rejected, with its reasons. Empty if it has named none.
-    #[doc(hidden)]
     pub blamed: BTreeMap<usize, String>,
     /// Whether each record is committed despite the error. Empty if that is unknown.
-    #[doc(hidden)]
     pub is_stored: Vec<bool>,
     /// Set if the request has begun, but the server has not completed it.
-    #[doc(hidden)]
     pub interruption: Option<Interruption>,
 }
 
 /// Why a request was not completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum Interruption {
     /// The connection was closed.
     Closed,
@@ -136,7 +119,6 @@ pub enum Interruption {
 
 /// Why the server has rejected a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Rejection {
     /// The batch contains an invalid message.
     Invalid,
@@ -167,7 +149,6 @@ impl WriteError {
 
     /// Whether the size of the batch may have caused the error.
     #[must_use]
-    #[doc(hidden)]
     pub fn suggests_smaller_batch(&self) -> bool {
         self.interruption.is_some() || self.rejection == Some(Rejection::TooLarge)
     }
@@ -176,14 +157,12 @@ impl WriteError {
 impl Sink {
     /// Prepares the sink of `bridge`, whose settings are `settings`.
     #[must_use]
-    #[doc(hidden)]
-    pub fn for_bridge(bridge: &Bridge, settings: &nightjar_config::Sink) -> Self {
-        let (encoder, names) = (AssertUnwindSafe(Encoder::new(settings)), AssertUnwindSafe::default());
+    pub fn new(bridge: &Bridge, settings: &nightjar_config::Sink) -> Self {
         Self {
             bridge: bridge.clone(),
             settings: settings.clone(),
-            encoder,
-            field_renamer: names,
+            encoder: Encoder::new(settings),
+            field_renamer: Arc::default(),
             has_seen_table: false,
         }
     }
@@ -222,7 +201,6 @@ impl Sink {
     ///
     /// # Errors
     /// When the message must not be written.
-    #[doc(hidden)]
     pub fn prepare(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), NotWritten> {
         let invalid = |(setting, problem): &SettingError| NotWritten::Expression(format!("{setting}: {problem}"));
         self.encoder.as_ref().map_err(invalid)?.encode(record, selector)
@@ -308,7 +286,6 @@ impl Writer {
 
     /// Whether this newly connected writer can repeat the failed write of `previous`: the server responds, and has
     /// recorded no further progress.
-    #[doc(hidden)]
     pub async fn can_replace(&self, previous: &Self) -> bool {
         match (&self.kind, &previous.kind) {
             (WriterKind::Http(client), _) => client.is_responding().await,

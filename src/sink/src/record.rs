@@ -16,7 +16,6 @@ const IDEMPOTENCY_ID_BYTES: usize = 16;
 
 /// Identifies a message among all messages of all brokers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Origin {
     /// The IDs of the broker and the session that own the queue.
     pub queue: (u64, u64),
@@ -27,10 +26,8 @@ pub struct Origin {
     /// Distinguishes messages that have neither a sequence nor a stamp.
     pub nonce: u64,
     /// The arrival time in microseconds, which replaces the stamp in the ID. Messages of older releases have none.
-    #[doc(hidden)]
     pub arrived: Option<u64>,
     /// For a replayed dead letter: its original session ID and sequence number, which determine its idempotency ID.
-    #[doc(hidden)]
     pub first_position: Option<(u64, u64)>,
 }
 
@@ -51,7 +48,6 @@ impl Origin {
     }
 
     /// The arrival time in nanoseconds since 1970, if the origin has one.
-    #[doc(hidden)]
     #[must_use]
     pub fn time_ns(&self, now: Wall) -> Option<u64> {
         let stamped = |stamp: Stamp| arrival_ns(&stamp, now);
@@ -82,7 +78,6 @@ impl Origin {
 
 /// A message for a sink.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Record {
     /// The message with its local topic, and without the broker's internal properties.
     pub message: Message,

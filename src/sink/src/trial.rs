@@ -2,7 +2,7 @@
 
 use crate::{Record, Sink, http, kafka, postgres};
 use nightjar_base::{Wall, hex};
-use nightjar_config::internal::SinkProtocol;
+use nightjar_config::SinkProtocol;
 use nightjar_platform::clock::Clock;
 use nightjar_transport::DialTls;
 use std::borrow::Cow;
@@ -12,7 +12,6 @@ impl Sink {
     ///
     /// # Errors
     /// When a file with a secret cannot be read.
-    #[doc(hidden)]
     pub fn preview(&self, record: &Record, now: Wall) -> Result<String, String> {
         let text = match self.settings.address.protocol() {
             SinkProtocol::Postgres => postgres::preview(record),
@@ -29,7 +28,6 @@ impl Sink {
     ///
     /// # Errors
     /// Returns a description that contains no secrets.
-    #[doc(hidden)]
     pub async fn test(&self, tls: Option<DialTls>, record: Option<&Record>, clock: &Clock) -> Result<bool, String> {
         let (dialer, batch) = (self.new_dialer(tls), record.as_slice());
         match self.settings.address.protocol() {

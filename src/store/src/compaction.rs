@@ -40,7 +40,6 @@ const MAX_DELAY_AFTER_NO_GAIN_MS: u64 = 86_400_000;
 
 /// A store's disk usage and compaction status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DiskUsage {
     /// An estimate of the bytes in the tables that are still needed.
     pub live_bytes: u64,

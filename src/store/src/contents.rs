@@ -19,9 +19,8 @@ use crate::table_engine::{MemoryEngine, StoreIdentity, TableEngine};
 use crate::{Store, StoreError};
 use nightjar_base::{Change, SessionId, ShardId};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_proposals::internal::{decode_batches, decode_ops};
-use nightjar_shard::internal::Op;
-use nightjar_shard::{RowVisitor, Shard, Tables, TablesError, Target};
+use nightjar_proposals::{decode_batches, decode_ops};
+use nightjar_shard::{Op, RowVisitor, Shard, Tables, TablesError, Target};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
@@ -180,7 +179,7 @@ fn apply_log(files: &dyn Files, shard: &mut Shard, log: &Log) -> io::Result<()> 
             for (batch, ops) in decode_batches(&entry.payload).map_err(io::Error::other)? {
                 // Ignore the outcome, because the running node rejects the same batches: duplicates, batches that
                 // follow a missing one, and batches from a fenced process.
-                let _ = shard.apply_ops(entry.point.index, batch.incarnation, batch.sequence, ops, &mut effects);
+                let _ = shard.apply_batch(entry.point.index, batch.incarnation, batch.sequence, ops, &mut effects);
                 effects.clear();
             }
         }
@@ -295,7 +294,7 @@ fn apply_ops(shard: &mut Shard, index: u64, ops: Vec<Op>, strays: &mut Vec<Stray
     let mut effects = Vec::new();
     for op in ops {
         collect_stray_messages(shard, &op, strays);
-        shard.apply_op(index, op, &mut effects);
+        shard.apply(index, op, &mut effects);
         effects.clear();
     }
 }

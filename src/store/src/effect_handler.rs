@@ -1,7 +1,7 @@
 //! The interface through which the store reports applied operations.
 
 use nightjar_base::{Position, ShardId};
-use nightjar_shard::internal::Effect;
+use nightjar_shard::Effect;
 
 /// Handles the effects of applied operations. The handler runs after a batch is durable and applied, so every
 /// acknowledgement waits for it. It runs on the journal thread, or in a cluster on the thread of the Raft groups.

@@ -5,7 +5,7 @@
 //! (sled).
 //!
 //! ```text
-//! submit ─► queue ─► journal thread: one write, one sync ─► Shard::apply_op ─► EffectHandler, waiters
+//! submit ─► queue ─► journal thread: one write, one sync ─► Shard::apply ─► EffectHandler, waiters
 //!                                ▲ checkpoint records             │ changes in memory
 //!                                └──────── checkpoint thread ◄────┘ ─► tables, chunk by chunk
 //! ```
@@ -33,7 +33,6 @@ mod account;
 mod backup;
 mod checkpoint;
 mod compaction;
-mod compat;
 mod config;
 mod contents;
 mod core;
@@ -73,15 +72,17 @@ mod tests;
 mod unlocked_reads;
 mod writer;
 
+pub use crate::effect_handler::EffectHandler;
 pub use crate::group_log::{Content, EntryId, LogEntry, LogState};
+pub use crate::quarantine::set_unused_store_aside;
 pub use crate::replicated::{Applier, BatchOutcome, GroupLog, SnapshotWriter, SubmissionQueue};
+pub use crate::restore::{is_auxiliary_file, track_bridge_sessions};
 pub use crate::sled::install_recovery_guard;
 pub use crate::snapshot_copy::{SnapshotCopy, SnapshotReader};
+pub use crate::space::{SPACE_PER_STORED_BYTE, SpaceUsage, TemporarySpace, short_disk_threshold};
 pub use account::Full;
 pub use backup::ShardTotals;
 pub use compaction::DiskUsage;
-#[allow(deprecated)]
-pub use compat::EffectHandler;
 pub use config::{Durability, Fatal, StoreConfig};
 pub use contents::{Contents, Damage, Stray};
 pub use effect_handler::DiscardEffects;
@@ -100,19 +101,9 @@ pub use table_engine::AppliedState;
 use self::core::Core;
 pub use self::state_machine::{LoadedState, Loader, StateMachine};
 use nightjar_base::{ShardId, fnv1a};
-use nightjar_shard::internal::NEWEST_PROTOCOL;
-use nightjar_shard::{Shard, Tables, TablesError};
+use nightjar_shard::{NEWEST_PROTOCOL, Shard, Tables, TablesError};
 use parking_lot::MutexGuard;
 use std::sync::Arc;
-
-/// Unstable: for Nightjar's own crates only. Any release may change these items.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::effect_handler::EffectHandler;
-    pub use crate::quarantine::set_unused_store_aside;
-    pub use crate::restore::{is_auxiliary_file, track_bridge_sessions};
-    pub use crate::space::{SPACE_PER_STORED_BYTE, SpaceUsage, TemporarySpace, short_disk_threshold};
-}
 
 /// A handle to the store; clones share it.
 ///
@@ -143,7 +134,6 @@ impl Store {
     ///
     /// # Errors
     /// As for [`Self::open`].
-    #[doc(hidden)]
     pub fn open_or_create_at(config: StoreConfig, initial_protocol: u16) -> Result<RecoveredStore, StoreError> {
         RecoveredStore::open(config, initial_protocol)
     }
@@ -205,7 +195,6 @@ impl Store {
 
     /// Like [`Self::compaction_targets`], for use while a node is offline. The journal may then grow to the size of the
     /// data, so that the node needs no snapshot when it returns.
-    #[doc(hidden)]
     #[must_use]
     pub fn compaction_targets_for_outage(&self) -> Option<Vec<u64>> {
         self.compaction_targets()?;

@@ -4,9 +4,7 @@ use super::checkpoint::scheduler::Scheduler;
 use super::config::{Durability, StoreConfig};
 use super::core::{CheckpointSignal, Core, JournalQueue, ReplicationState};
 use super::files::{DirectoryLock, DiskFiles, Files, is_disk_full};
-use super::internal::EffectHandler;
 use super::journal::{AppendError, Journal, SegmentList};
-use super::log_writer;
 use super::quarantine::finish_pending_moves;
 use super::record::{EntryKind, RecordBuilder};
 use super::recovery::{RecoveredState, recover, tables_error};
@@ -15,7 +13,7 @@ use super::sled::{OpenError, SledEngine};
 use super::state_machine::StateMachine;
 use super::stats::{Counters, HealthCell};
 use super::writer::{JournalThread, STANDALONE_RAFT_TERM};
-use super::{DiscardEffects, Store, StoreError};
+use super::{DiscardEffects, EffectHandler, Store, StoreError, log_writer};
 use crate::account::UsageTotals;
 use crate::backup::ShardTotals;
 use crate::checkpoint::feed::CheckpointFeed;
@@ -29,8 +27,7 @@ use bytes::Bytes;
 use nightjar_base::ShardId;
 use nightjar_platform::entropy;
 use nightjar_platform::thread::{self, Condvar, Thread};
-use nightjar_shard::Shard;
-use nightjar_shard::internal::BASE_PROTOCOL;
+use nightjar_shard::{BASE_PROTOCOL, Shard};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -189,7 +186,6 @@ impl RecoveredStore {
     ///
     /// # Errors
     /// When the directory belongs to a cluster node, or a thread cannot be started.
-    #[doc(hidden)]
     pub fn start_standalone(self, handler: Box<dyn EffectHandler>) -> Result<Store, StoreError> {
         if self.logs.is_some() {
             return Err(StoreError::Setting(
@@ -264,7 +260,6 @@ impl RecoveredStore {
 
     /// Whether the store has no sessions, messages, users, accounts, streams or dynamic security settings. It may still
     /// have counters, an audit log and dashboard logins.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_unused(&self) -> bool {
         let has_other_data = |shard: &Shard| shard.streams().next().is_some() || shard.directory().has_been_on();
@@ -287,7 +282,6 @@ impl RecoveredStore {
     /// # Errors
     /// When a standalone node has left data that is only in the journal (start and stop it once), there is no journal,
     /// or an I/O operation fails.
-    #[doc(hidden)]
     pub fn start_replica(
         mut self,
         handler: Box<dyn EffectHandler>,

@@ -3,7 +3,7 @@
 use crate::Store;
 use crate::core::Core;
 use nightjar_base::{Position, ShardId};
-use nightjar_shard::internal::{NEWEST_PROTOCOL, Op};
+use nightjar_shard::{NEWEST_PROTOCOL, Op};
 use std::sync::atomic::Ordering;
 
 impl Core {
@@ -26,7 +26,6 @@ impl Core {
 
 impl Store {
     /// The newest protocol version that the journal, a shard or the control group records. It never decreases.
-    #[doc(hidden)]
     #[must_use]
     pub fn active_protocol(&self) -> u16 {
         self.core.active_protocol()
@@ -34,11 +33,10 @@ impl Store {
 
     /// Activates the newest protocol version in every shard, after which older releases reject the data. Returns the
     /// position of the submission, or `None` if all shards already have that version.
-    #[doc(hidden)]
     #[must_use]
     pub fn activate_newest_protocol(&self) -> Option<Position> {
         let older = (0..self.shard_count()).map(ShardId).filter(|shard| self.lock(*shard).protocol() < NEWEST_PROTOCOL);
         let mut ops: Vec<_> = older.map(|shard| (shard, Op::ActivateProtocol { version: NEWEST_PROTOCOL })).collect();
-        (!ops.is_empty()).then(|| self.submit_ops(&mut ops, None))
+        (!ops.is_empty()).then(|| self.submit(&mut ops, None))
     }
 }

@@ -1,11 +1,9 @@
 //! Moves damaged or unused data aside, so that the broker can start with an empty data directory.
 
-use super::StoreError;
 use super::export::lock_data_directory;
 use super::files::{DirectoryLock, DiskFiles, Files, create_directory, sync_directory};
-use super::segment;
 use super::sled::is_database_directory;
-use super::snapshot;
+use super::{StoreError, segment, snapshot};
 use nightjar_base::ShardId;
 use std::fs::DirEntry;
 use std::io;

@@ -18,7 +18,7 @@ use crate::snapshot_install::{install_rows, must_truncate};
 use crate::table_engine::{AppliedState, StoreIdentity, TableEngine, split_into_write_chunks};
 use bytes::Bytes;
 use nightjar_base::ShardId;
-use nightjar_proposals::internal::decode_ops;
+use nightjar_proposals::decode_ops;
 use nightjar_shard::{Shard, TablesError};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -471,18 +471,14 @@ fn replay_journal(files: &dyn Files, segments: &[Segment], shards: &mut [Shard])
     Ok(())
 }
 
-fn replay_entry(
-    shard: &mut Shard,
-    entry: &Entry<'_>,
-    effects: &mut Vec<nightjar_shard::internal::Effect>,
-) -> Result<(), String> {
+fn replay_entry(shard: &mut Shard, entry: &Entry<'_>, effects: &mut Vec<nightjar_shard::Effect>) -> Result<(), String> {
     let (id, at) = (entry.shard, shard.applied());
     if entry.index != at + 1 {
         return Err(format!("shard {id}: the database ends with {at}, but the journal continues with {}", entry.index));
     }
     let ops = decode_ops(entry.payload).map_err(|error| format!("shard {id}, entry {}: {error}", entry.index))?;
     for op in ops {
-        shard.apply_op(entry.index, op, effects);
+        shard.apply(entry.index, op, effects);
         // Discard the effects, because no clients are connected during recovery.
         effects.clear();
     }

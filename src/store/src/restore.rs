@@ -24,13 +24,11 @@ use crate::table_engine::AppliedState;
 use crate::{Store, StoreError};
 use nightjar_base::{ShardId, Wall};
 use nightjar_platform::atomic_file;
-use nightjar_shard::internal::{BASE_PROTOCOL, NEWEST_PROTOCOL};
-use nightjar_shard::{Change, Shard, Tables, TablesError};
+use nightjar_shard::{BASE_PROTOCOL, Change, NEWEST_PROTOCOL, Shard, Tables, TablesError};
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 /// A restore or import fails below this much free disk space, because sled handles a full disk badly.
 const MIN_FREE_BYTES: u64 = 16 << 20;
@@ -287,7 +285,6 @@ impl Restoration {
     ///
     /// # Errors
     /// When `read` fails.
-    #[doc(hidden)]
     pub fn read<T>(
         &self,
         shard: ShardId,

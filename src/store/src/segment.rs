@@ -5,7 +5,7 @@
 
 use super::StoreError;
 use super::record::{Record, u32_at, u64_at};
-use nightjar_shard::internal::NEWEST_PROTOCOL;
+use nightjar_shard::NEWEST_PROTOCOL;
 use std::path::Path;
 
 /// The size of a segment's header block, after which the records begin. It has room for the start indexes of 1024

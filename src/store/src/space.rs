@@ -143,34 +143,29 @@ impl Core {
 
 impl Store {
     /// The bytes that may be written before the disk is short. The result is negative on a short disk.
-    #[doc(hidden)]
     #[must_use]
     pub fn disk_headroom(&self) -> i64 {
         self.core.disk_headroom()
     }
 
     /// The headroom that optional data must leave, so that it does not make the disk short.
-    #[doc(hidden)]
     #[must_use]
     pub fn disk_margin(&self) -> u64 {
         self.core.files.capacity().map_or(0, margin_bytes)
     }
 
     /// Sets the free space below which the broker rejects messages. The disk is short before that point.
-    #[doc(hidden)]
     pub fn set_low_watermark(&self, bytes: u64) {
         self.core.low_watermark.store(bytes, Ordering::Relaxed);
     }
 
     /// Registers files on the store's disk that must not make it short.
-    #[doc(hidden)]
     #[must_use]
     pub fn temporary_space(&self) -> TemporarySpace {
         self.core.temporary_space()
     }
 
     /// The size of all streams and dead letters.
-    #[doc(hidden)]
     #[must_use]
     pub fn history_bytes(&self) -> u64 {
         let (streams, dead_letters) = self.core.history_bytes();
@@ -178,7 +173,6 @@ impl Store {
     }
 
     /// What uses the disk, on which the caller has found `backups` bytes of backups.
-    #[doc(hidden)]
     #[must_use]
     pub fn space_usage(&self, backups: u64) -> SpaceUsage {
         let (core, disk) = (&self.core, self.disk_usage());

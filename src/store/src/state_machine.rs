@@ -3,8 +3,7 @@
 use crate::backup::ShardTotals;
 use nightjar_base::{Change, FrozenRows};
 use nightjar_control::Control;
-use nightjar_shard::internal::FreezeTask;
-use nightjar_shard::{Shard, Stored, Tables, TablesError};
+use nightjar_shard::{FreezeTask, Shard, Stored, Tables, TablesError};
 use std::any::Any;
 use std::sync::Arc;
 
@@ -38,7 +37,6 @@ pub trait StateMachine: Send {
         Ok(Some(self.freeze(tables)?.iter().cloned().collect()))
     }
     /// Work that the caller should do without the lock, before it continues the freeze.
-    #[doc(hidden)]
     fn freeze_task(&self) -> Option<Arc<FreezeTask>> {
         None
     }
@@ -48,18 +46,15 @@ pub trait StateMachine: Send {
     fn overlay_bytes(&self) -> usize;
 
     /// The part of [`Self::overlay_bytes`] that does not count towards backpressure.
-    #[doc(hidden)]
     fn bounded_overlay_bytes(&self) -> usize {
         0
     }
 
     /// Whether a log entry is only partly applied. A checkpoint must not start until the entry is complete.
-    #[doc(hidden)]
     fn is_within_entry(&self) -> bool {
         false
     }
     /// The protocol version that this state records, or 0 if it records none.
-    #[doc(hidden)]
     fn protocol(&self) -> u16 {
         0
     }

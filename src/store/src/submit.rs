@@ -3,15 +3,15 @@
 use crate::core::Submission;
 use crate::{Health, Store};
 use nightjar_base::{Position, ShardId};
-use nightjar_shard::internal::Op;
+use nightjar_shard::Op;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The maximum time that a [deferred submission](Store::submit_ops_deferred) waits to share a write.
+/// The maximum time that a [deferred submission](Store::submit_deferred) waits to share a write.
 pub const DEFERRAL: Duration = Duration::from_millis(5);
-/// How often [`Store::apply_ops_blocking`] checks whether the store is writable.
+/// How often [`Store::apply_blocking`] checks whether the store is writable.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A callback for the completion of a submission.
@@ -38,7 +38,7 @@ struct SubmitAfterPending {
 impl Waiter for SubmitAfterPending {
     fn durable(self: Arc<Self>, _: Position) {
         let mut ops = std::mem::take(&mut *self.ops.lock());
-        self.store.submit_ops(&mut ops, None);
+        self.store.submit(&mut ops, None);
     }
 }
 
@@ -49,8 +49,7 @@ impl Store {
     /// commits independently, so one shard's operations can be durable without those of another.
     ///
     /// Never waits for a disk. After [`Store::stop`] `ops` are dropped and `waiter` is never called.
-    #[doc(hidden)]
-    pub fn submit_ops(&self, ops: &mut Vec<(ShardId, Op)>, waiter: Option<Arc<dyn Waiter>>) -> Position {
+    pub fn submit(&self, ops: &mut Vec<(ShardId, Op)>, waiter: Option<Arc<dyn Waiter>>) -> Position {
         self.enqueue_submission(ops, waiter, SubmissionPriority::Synced)
     }
 
@@ -59,15 +58,13 @@ impl Store {
     /// A standalone node writes and applies them at once, so they survive a crash of the process. They share the next
     /// sync, which follows within a few seconds or when a caller [waits](Self::wait) for them. In a cluster they are
     /// committed like any other submission.
-    #[doc(hidden)]
-    pub fn submit_ops_unsynced(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
+    pub fn submit_unsynced(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
         self.enqueue_submission(ops, None, SubmissionPriority::Unsynced)
     }
 
-    /// Like [`Self::submit_ops_unsynced`], but `ops` may wait up to [`DEFERRAL`] to share a write with other
+    /// Like [`Self::submit_unsynced`], but `ops` may wait up to [`DEFERRAL`] to share a write with other
     /// submissions.
-    #[doc(hidden)]
-    pub fn submit_ops_deferred(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
+    pub fn submit_deferred(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
         self.enqueue_submission(ops, None, SubmissionPriority::Deferred)
     }
 
@@ -120,17 +117,16 @@ impl Store {
 
     /// Calls `waiter` when everything submitted before is durable and applied.
     pub fn barrier(&self, waiter: Arc<dyn Waiter>) -> Position {
-        self.submit_ops(&mut Vec::new(), Some(waiter))
+        self.submit(&mut Vec::new(), Some(waiter))
     }
 
     /// Submits `ops` after everything submitted before them is applied.
-    #[doc(hidden)]
-    pub fn submit_ops_after_pending(&self, ops: Vec<(ShardId, Op)>) {
+    pub fn submit_after_pending(&self, ops: Vec<(ShardId, Op)>) {
         self.barrier(Arc::new(SubmitAfterPending { store: self.clone(), ops: Mutex::new(ops) }));
     }
 
     /// The position of the newest applied submission. All submissions up to it are durable, except trailing
-    /// [unsynced](Self::submit_ops_unsynced) ones.
+    /// [unsynced](Self::submit_unsynced) ones.
     #[must_use]
     pub fn applied(&self) -> Position {
         Position(self.core.applied_position.load(Ordering::Acquire))
@@ -173,9 +169,8 @@ impl Store {
     ///
     /// # Errors
     /// The reason, as soon as the store is found to be stalled or failed.
-    #[doc(hidden)]
-    pub fn apply_ops_blocking(&self, ops: &mut Vec<(ShardId, Op)>) -> Result<(), String> {
-        let position = self.submit_ops(ops, None);
+    pub fn apply_blocking(&self, ops: &mut Vec<(ShardId, Op)>) -> Result<(), String> {
+        let position = self.submit(ops, None);
         while !self.wait_blocking(position, HEALTH_CHECK_INTERVAL) {
             if let Health::Stalled { why, .. } | Health::Failed { why } = self.health() {
                 return Err(why);

@@ -5,8 +5,7 @@ use crate::Store;
 use crate::core::Core;
 use nightjar_base::ShardId;
 use nightjar_platform::task;
-use nightjar_shard::internal::{ReadStep, ShardAccess};
-use nightjar_shard::{RowVisitor, Shard, Tables, TablesError};
+use nightjar_shard::{ReadStep, RowVisitor, Shard, ShardAccess, Tables, TablesError};
 use parking_lot::Mutex;
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -142,7 +141,6 @@ impl Store {
     ///
     /// # Errors
     /// The same as those of [`Self::read_in_task`].
-    #[doc(hidden)]
     pub async fn read_in_steps<T: Send + 'static>(
         &self,
         shard: ShardId,

@@ -6,16 +6,15 @@
 
 use super::config::Durability;
 use super::core::{CheckpointJob, Core, JournalQueue, JournalRequest, LogJob, LogWrite, Submission};
-use super::internal::EffectHandler;
 use super::journal::{AppendError, Journal};
 use super::log_writer::LogJobs;
 use super::record::{EntryKind, RecordBuilder};
 use super::stats::Counters;
-use super::{Content, DEFERRAL, Waiter};
+use super::{Content, DEFERRAL, EffectHandler, Waiter};
 use nightjar_base::{Position, ShardId, Tick};
 use nightjar_platform::thread;
-use nightjar_proposals::internal::{encode_ops, required_protocol};
-use nightjar_shard::internal::{Effect, NEWEST_PROTOCOL, Op};
+use nightjar_proposals::{encode_ops, required_protocol};
+use nightjar_shard::{Effect, NEWEST_PROTOCOL, Op};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -422,7 +421,7 @@ impl JournalThread {
             {
                 let mut shard = self.core.shards[usize::from(id.0)].lock();
                 for op in bucket.drain(..) {
-                    shard.apply_op(index, op, &mut self.effects);
+                    shard.apply(index, op, &mut self.effects);
                 }
                 self.core.update_state_totals(usize::from(id.0), &*shard);
             }

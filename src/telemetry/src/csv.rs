@@ -2,7 +2,6 @@
 
 /// One line with these cells. Text that a spreadsheet would take for a formula gets a leading apostrophe. NUL
 /// is replaced, because many programs stop reading at it.
-#[doc(hidden)]
 pub fn csv_line<'a>(cells: impl IntoIterator<Item = &'a str>) -> String {
     let cell = |text: &str| {
         // Devices send numbers with padding, a line end or a decimal comma.

@@ -3,7 +3,6 @@
 //! Two rules apply: logging never blocks a connection's thread (see `writer`), and text from the network must pass
 //! through [`escape`] before it is logged.
 
-mod compat;
 mod csv;
 mod escape;
 mod log_file;
@@ -11,15 +10,11 @@ mod log_throttle;
 mod writer;
 
 pub use crate::log_throttle::LogThrottle;
-#[allow(deprecated)]
-pub use compat::{setup, setup_with_private_folder};
-#[doc(hidden)]
 pub use csv::csv_line;
 pub use escape::{Escaped, escape, escape_whole, percent_encode, plain};
 pub use writer::{flush, written};
 
-use nightjar_config::internal::Log;
-use nightjar_config::{Format, Level};
+use nightjar_config::{Format, Level, Log};
 use parking_lot::Mutex;
 use std::io::{IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
@@ -34,7 +29,6 @@ use tracing_subscriber::{Registry, reload};
 pub const AUDIT: &str = "audit";
 
 /// The target of the lines that `log.connections` controls.
-#[doc(hidden)]
 pub const CONNECTIONS: &str = "connections";
 
 /// Writes the remaining lines of the log when it is dropped.
@@ -68,7 +62,6 @@ pub enum Error {
 }
 
 /// Sets up logging for the whole process. A log file inside the directory `private` is readable only by its owner.
-#[doc(hidden)]
 pub fn install(log: &Log, private: Option<&Path>) -> Result<Guard, Error> {
     let format_lost: writer::LostLinesFormatter = match log.format {
         Format::Text => |count| format!("WARN log lines lost count={count}"),

@@ -1,18 +1,14 @@
 //! Turns a new socket into a stream of MQTT bytes.
 
 use crate::acceptor::NewSocket;
-use crate::certificate;
-use crate::client_hello;
 use crate::client_verifier::take_refused_name;
 use crate::handshake::{HandshakeError, LayeredHandshake, MayHold};
-use crate::http;
 use crate::http::Request;
 use crate::layers::Layers;
-use crate::proxy;
 use crate::proxy::ProxyHeader;
 use crate::socket::{RawSocket, Socket};
 use crate::tls::{CertificateInfo, Tls, TlsInfo};
-use crate::{ClientAddress, TransportKind};
+use crate::{ClientAddress, TransportKind, certificate, client_hello, http, proxy};
 use ipnet::IpNet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};

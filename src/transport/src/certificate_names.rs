@@ -21,7 +21,6 @@ const ATTRIBUTE_SHORT_NAMES: [(&str, &str); 11] = [
 
 /// The names in a verified client certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CertificateNames {
     /// The subject in RFC 4514 form, such as `CN=pump,O=Example`. The PROXY protocol does not provide it.
     pub subject: Option<String>,

@@ -49,7 +49,6 @@ const HOW_TO_GENERATE: &str = "generate a secret with `openssl rand -hex 32`, an
 
 /// The TLS credentials of one node.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct NodeCredentials {
     /// The CA certificate of each secret.
     pub authorities: Vec<CertificateDer<'static>>,

@@ -86,7 +86,6 @@ impl Authority {
     ///
     /// # Errors
     /// Returns the reason why the authority cannot issue certificates.
-    #[doc(hidden)]
     pub fn from_pem(certificate: String, key: &str, now: Wall) -> Result<Self, String> {
         let expected = "expected an unencrypted PKCS #8 key: convert it with `openssl pkcs8 -topk8 -nocrypt`";
         let key = KeyPair::from_pem(key).map_err(|_| expected)?;
@@ -135,7 +134,6 @@ impl Authority {
     ///
     /// # Errors
     /// If an input cannot be parsed, or this authority has not issued the certificate.
-    #[doc(hidden)]
     pub fn revoke(&self, list: Option<&str>, certificate: &str, others: &str) -> Result<String, String> {
         let revoked = read_pem(certificate)?;
         let (_, revoked) = parse_x509_certificate(&revoked).map_err(|error| error.to_string())?;

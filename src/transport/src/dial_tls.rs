@@ -75,7 +75,6 @@ impl DialTls {
     }
 
     /// The configuration, for a client that does its own handshakes.
-    #[doc(hidden)]
     #[must_use]
     pub fn client_config(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.0)

@@ -30,7 +30,6 @@ mod client_address;
 mod client_hello;
 mod client_verifier;
 pub mod cluster_secret;
-mod compat;
 pub mod dev_certificates;
 mod dial;
 mod dial_tls;
@@ -50,13 +49,10 @@ pub use crate::accept::{AcceptError, Accepted, Options, WebSocket, accept_within
 pub use crate::client_address::{ClientAddress, TransportKind};
 pub use acceptor::{Acceptor, Bound, NewSocket};
 pub use certificate_names::CertificateNames;
-#[allow(deprecated)]
-pub use compat::accept;
 pub use dial::{DialError, Target, dial, dial_with};
 pub use dial_tls::{DialTls, DialTlsSettings};
 pub use file_versions::{FileVersions, files_at};
 pub use handshake::MayHold;
-#[doc(hidden)]
 pub use http::parse_hop;
 pub use socket::Socket;
 pub use tls::{CertificateInfo, CertificateUser, Renewal, Tls, TlsInfo, TlsSettings, unreadable_files};

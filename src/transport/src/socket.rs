@@ -133,7 +133,6 @@ impl Socket {
     }
 
     /// The channel binding `tls-server-end-point` of an outgoing TLS connection.
-    #[doc(hidden)]
     #[must_use]
     pub fn channel_binding(&self) -> Option<Vec<u8>> {
         let SocketKind::Layered(layered) = &self.0 else { return None };

@@ -44,7 +44,7 @@ async fn accept_from<T: Send + 'static>(
     })
     .unwrap();
     let fresh = bound.start().unwrap().accept().await.unwrap();
-    (accept(fresh, options).await, thread)
+    (accept_within(fresh, options, &|_| true, None).await, thread)
 }
 
 /// Reads until there are `count` bytes.

@@ -186,7 +186,6 @@ impl Tls {
     }
 
     /// The current configuration, for a server that does its own handshakes.
-    #[doc(hidden)]
     #[must_use]
     pub fn server_config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.loaded.load().config)

@@ -4,7 +4,7 @@ use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_
 use crate::state::AdminState;
 use axum::extract::State;
 use nightjar_broker::inspect::{Page, Search};
-use nightjar_broker::internal::{AuditEntry, AuditLog};
+use nightjar_broker::{AuditEntry, AuditLog};
 use serde::Deserialize;
 use serde_json::json;
 use std::sync::Arc;

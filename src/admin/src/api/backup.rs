@@ -20,13 +20,12 @@ const EXPECTED_BYTES_HEADER: &str = "nightjar-expected-bytes";
 
 /// Returns the backup status.
 pub(crate) async fn backup_status(State(state): State<Arc<AdminState>>) -> Json<BackupStatus> {
-    Json(state.node.backup_status())
+    Json(state.node.backups().status())
 }
 
 /// Creates a backup and streams it.
 pub(crate) async fn create_backup(State(state): State<Arc<AdminState>>) -> Result<Response, ApiError> {
-    let missing = || ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "this binary does not support backups".to_owned());
-    let backup = state.node.backups().ok_or_else(missing)?.begin().await.map_err(|error| match error {
+    let backup = state.node.backups().begin().await.map_err(|error| match error {
         BackupError::Busy => ApiError::new(StatusCode::CONFLICT, error.to_string()),
         error => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     })?;

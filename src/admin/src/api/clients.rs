@@ -9,7 +9,7 @@ use axum::extract::State;
 use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::join_all;
-use nightjar_base::internal::Owner;
+use nightjar_base::Owner;
 use nightjar_broker::Handle;
 use nightjar_broker::inspect::{ClientFilter, ClientSearch, Order, Search, SessionDetail, SessionSummary};
 use serde::Deserialize;
@@ -125,7 +125,7 @@ pub(crate) async fn show_client(
     uri: Uri,
     Name(client_id): Name,
 ) -> Result<Response, ApiError> {
-    match state.handle.client_with_activity(&client_id) {
+    match state.handle.client(&client_id) {
         Some(detail) => Ok(Json(detail).into_response()),
         None => forward_to_client_node(&state, &caller, &Method::GET, &uri, &client_id, "client is connected").await,
     }
@@ -244,7 +244,7 @@ pub(crate) async fn end_session(
         // The client's node must close the connection before the session is deleted.
         return forward_to_client_node(&state, &caller, &Method::DELETE, &uri, &client_id, "session").await;
     }
-    if state.handle.try_end_session(&client_id).await? {
+    if state.handle.end_session(&client_id).await? {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     Err(ApiError::not_found("session"))

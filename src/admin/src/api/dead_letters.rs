@@ -8,9 +8,9 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nightjar_base::internal::Owner;
+use nightjar_base::Owner;
 use nightjar_broker::inspect::{Page, Time};
-use nightjar_broker::internal::{self, Feature, Reason, Replay, ReplayOutcome, Selection, StoredEntry};
+use nightjar_broker::{Feature, Reason, Replay, ReplayOutcome, Selection, StoredEntry};
 use nightjar_mqtt::topic;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -141,7 +141,7 @@ pub(crate) struct DeadLetter {
 }
 
 impl DeadLetter {
-    fn new(queue: &internal::DeadLetterQueue, entry: &StoredEntry, has_payload: bool) -> Self {
+    fn new(queue: &nightjar_broker::DeadLetterQueue, entry: &StoredEntry, has_payload: bool) -> Self {
         let payload = entry.message.payload();
         Self {
             id: queue.id.of_message(entry.sequence).to_string(),
@@ -153,7 +153,7 @@ impl DeadLetter {
             qos: entry.qos as u8,
             retain: entry.retain,
             bytes: payload.len(),
-            payload_preview: internal::preview(payload),
+            payload_preview: nightjar_broker::preview(payload),
             payload_base64: has_payload.then(|| STANDARD.encode(payload)),
         }
     }
@@ -239,7 +239,7 @@ pub(crate) async fn list_dead_letter_queues(
 
 /// Returns the size of the dead letters, and its limit.
 pub(crate) async fn show_budget(State(state): State<Arc<AdminState>>) -> Json<DeadLetterBudget> {
-    let internal::DeadLetterBudget { bytes, max_bytes, free_bytes, evicted } = state.handle.dead_letter_budget();
+    let nightjar_broker::DeadLetterBudget { bytes, max_bytes, free_bytes, evicted } = state.handle.dead_letter_budget();
     Json(DeadLetterBudget { bytes, max_bytes, free_bytes, evicted })
 }
 

@@ -75,7 +75,7 @@ pub(crate) async fn cancel_matching_messages(
         let page = state.handle.delayed(Some(filter), result.next.as_deref(), CANCEL_BATCH_SIZE).await;
         let page = page.map_err(|error| ApiError::internal(&error))?;
         let ids: Vec<&str> = page.items.iter().map(|message| message.id.as_str()).collect();
-        result.cancelled += state.handle.try_cancel_delayed(&ids).await?;
+        result.cancelled += state.handle.cancel_delayed(&ids).await?;
         result.next = page.next;
         if result.next.is_none() || state.handle.totals().0.since(started) > CANCEL_TIME_LIMIT_MS {
             return Ok(Json(result));
@@ -88,7 +88,7 @@ pub(crate) async fn cancel_delayed_message(
     State(state): State<Arc<AdminState>>,
     Name(id): Name,
 ) -> Result<StatusCode, ApiError> {
-    if state.handle.try_cancel_delayed(&[&id]).await? == 0 {
+    if state.handle.cancel_delayed(&[&id]).await? == 0 {
         return Err(ApiError::not_found("delayed message"));
     }
     Ok(StatusCode::NO_CONTENT)

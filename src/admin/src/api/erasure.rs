@@ -9,7 +9,7 @@ use crate::state::AdminState;
 use axum::Extension;
 use axum::extract::State;
 use futures_util::future::join_all;
-use nightjar_broker::internal::{Erased, ErasureCursor};
+use nightjar_broker::{Erased, ErasureCursor};
 use nightjar_mqtt::topic;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

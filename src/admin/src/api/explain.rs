@@ -14,9 +14,9 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::Method;
 use futures_util::future::{join, join_all};
-use nightjar_base::internal::Owner;
+use nightjar_base::Owner;
 use nightjar_broker::inspect::Subject;
-use nightjar_broker::internal::{AuditEntry, BanTarget};
+use nightjar_broker::{AuditEntry, BanTarget};
 use nightjar_diagnostics::{Category, Report, Statement, named};
 use nightjar_mqtt::topic;
 use nightjar_policy::{Direction, TopicRule, overlaps};
@@ -280,7 +280,7 @@ async fn check_delivery(
 
 fn local_checklist(state: &AdminState, client: &str, name: &str) -> Option<Checklist> {
     let delivery = state.handle.delivery(client, name)?;
-    let drops = state.handle.client_with_activity(client).map(|found| found.client.drops).unwrap_or_default();
+    let drops = state.handle.client(client).map(|found| found.drops).unwrap_or_default();
     let mut checklist = Checklist::new(&delivery, &drops);
     if let Some(cluster) = state.node.cluster().filter(|cluster| !cluster.has_quorum) {
         checklist.add_lost_quorum(&cluster.name);

@@ -14,7 +14,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use nightjar_auth::Denied;
-use nightjar_broker::internal::AuditLog;
+use nightjar_broker::AuditLog;
 use nightjar_platform::task;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

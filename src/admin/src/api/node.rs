@@ -6,10 +6,10 @@ use crate::model::Reloaded;
 use crate::state::AdminState;
 use axum::Extension;
 use axum::extract::State;
-use nightjar_broker::internal::AccessTest;
+use nightjar_broker::AccessTest;
 use nightjar_cluster::NodeReload;
 use nightjar_mqtt::QoS;
-use nightjar_policy::internal::Request;
+use nightjar_policy::Request;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -63,10 +63,10 @@ pub(crate) async fn reload_config(
         Some(_) => return Err(ApiError::invalid("nodes: expected all")),
     };
     caller.audit_target(if all { "all nodes" } else { "" });
-    let (here, mut warnings) = state.node.reload_with_warnings().map_err(ApiError::not_reloaded)?;
+    let (here, mut warnings) = state.node.reload().map_err(ApiError::not_reloaded)?;
     caller.audit_detail(here.applied.join(" "));
     let mut others = Vec::new();
-    for (other, other_warnings) in state.node.reload_others_with_warnings(all).await {
+    for (other, other_warnings) in state.node.reload_others(all).await {
         warnings.extend(other_warnings.iter().map(|warning| format!("node {}: {warning}", other.node)));
         others.push(other);
     }

@@ -49,7 +49,7 @@ pub(crate) async fn serve_metrics(
         bridge_accounts: state.handle.bridge_accounts(),
         filtered_by_bridge: state.node.filtered_by_bridge(),
         cluster,
-        backup: state.node.backup_status(),
+        backup: state.node.backups().status(),
         users: DynsecSummary::of(&state.handle),
         delayed_messages: state.handle.delayed_count(),
         dead_letters: state.handle.dead_letter_summary(),

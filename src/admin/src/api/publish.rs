@@ -8,7 +8,7 @@ use axum::extract::State;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_base::Wall;
-use nightjar_broker::internal::{AuditResult, CommitError};
+use nightjar_broker::{AuditResult, CommitError};
 use nightjar_mqtt::property::{Forwarded, encode_checked};
 use nightjar_mqtt::{Message, QoS, ReasonCode, topic};
 use serde::de::IgnoredAny;

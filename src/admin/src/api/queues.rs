@@ -7,7 +7,7 @@ use axum::extract::State;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::{StoredEntry, preview};
+use nightjar_broker::{StoredEntry, preview};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;

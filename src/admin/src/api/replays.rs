@@ -7,7 +7,7 @@ use crate::state::AdminState;
 use axum::Extension;
 use axum::extract::{Path, State};
 use nightjar_broker::inspect::{Page, Time};
-use nightjar_broker::internal::{QueryScan, ReplayCounts, ReplayDestination, ReplayEnd, Scan, StreamReplay};
+use nightjar_broker::{QueryScan, ReplayCounts, ReplayDestination, ReplayEnd, Scan, StreamReplay};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

@@ -5,10 +5,8 @@ use crate::model::Missing;
 use crate::state::AdminState;
 use crate::state::peers::{NodeResponse, split_responses_from_missing};
 use axum::response::{IntoResponse, Response};
-use nightjar_broker::inspect::Page;
-use nightjar_broker::inspect::{Order, SortValue, Sorting, Time};
-use serde::Deserialize;
-use serde::Serialize;
+use nightjar_broker::inspect::{Order, Page, SortValue, Sorting, Time};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::sync::Arc;
 

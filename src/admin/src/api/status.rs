@@ -67,7 +67,7 @@ pub(crate) struct Status {
     /// The backup status.
     backup: BackupStatus,
     /// The state of the last upgrade.
-    upgrade: Option<UpgradeStatus>,
+    upgrade: UpgradeStatus,
 }
 
 /// Returns the status of this node.
@@ -98,7 +98,7 @@ pub(crate) async fn node_status(State(state): State<Arc<AdminState>>) -> Json<St
         refused: snapshot.totals.refused().collect(),
         denied: snapshot.totals.denied().collect(),
         rates,
-        backup: state.node.backup_status(),
+        backup: state.node.backups().status(),
         upgrade: state.node.upgrade_status(),
     })
 }

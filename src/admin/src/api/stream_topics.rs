@@ -5,8 +5,8 @@ use crate::api::stream_messages::{Period, StreamMessage, TIME_LIMIT_MS};
 use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query};
 use crate::state::AdminState;
 use axum::extract::State;
-use nightjar_base::internal::parse_time;
-use nightjar_broker::internal::{Scan, TopicCursor};
+use nightjar_base::parse_time;
+use nightjar_broker::{Scan, TopicCursor};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

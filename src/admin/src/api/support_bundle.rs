@@ -11,7 +11,7 @@ use axum::Extension;
 use axum::extract::State;
 use futures_util::future::join_all;
 use nightjar_broker::inspect::Time;
-use nightjar_config::internal::mask_http_paths;
+use nightjar_config::mask_http_paths;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

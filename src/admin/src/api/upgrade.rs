@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use std::sync::Arc;
 
 pub(crate) async fn upgrade_status(State(state): State<Arc<AdminState>>) -> ApiResult<UpgradeStatus> {
-    state.node.upgrade_status().map(Json).ok_or_else(|| ApiError::not_found("upgrade status"))
+    Ok(Json(state.node.upgrade_status()))
 }
 
 pub(crate) async fn finalize_upgrade(state: State<Arc<AdminState>>) -> ApiResult<UpgradeStatus> {

@@ -9,8 +9,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use nightjar_broker::inspect::Page;
-use nightjar_broker::internal::user_changes;
-use nightjar_broker::{Enabling, Handle, Impact};
+use nightjar_broker::{Enabling, Handle, Impact, user_changes};
 use nightjar_dynsec::{
     Change, Command, Edition, File, GroupView, LoginMethod, ObjectKind, Query as Question, Refusal, RefusalKind,
     RoleView, Told, User, UserConnections, UserView,

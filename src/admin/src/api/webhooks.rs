@@ -13,7 +13,7 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::{HeaderValue, StatusCode};
 use nightjar_broker::inspect::{Page, Time};
-use nightjar_sink::internal::BodyExpression;
+use nightjar_sink::BodyExpression;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,7 +85,7 @@ pub(crate) async fn put_webhook(
     webhook.authorization =
         webhook.authorization.map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
     // Discard the URL check's own error. It quotes the URL, which is a secret and would reach the audit log.
-    if webhook.url.len() > MAX_FIELD_BYTES || nightjar_auth::internal::check_url(&webhook.url).is_err() {
+    if webhook.url.len() > MAX_FIELD_BYTES || nightjar_auth::check_url(&webhook.url).is_err() {
         return Err(ApiError::invalid(
             "url: expected an http:// or https:// URL without spaces, a user name or a password; \
              put credentials into authorization",

@@ -2,7 +2,7 @@
 
 use crate::diagnostics::alerts::{Alert, alert, shell_quote};
 use crate::diagnostics::node_alerts::NodeFacts;
-use nightjar_store::internal::SpaceUsage;
+use nightjar_store::SpaceUsage;
 use std::cmp::Reverse;
 
 /// An alert is raised if the free disk space falls below this size or a third of the disk's capacity, whichever is

@@ -1,9 +1,9 @@
 //! Alerts about edits of topics, filters or permissions that keep messages from their destination.
 
 use crate::diagnostics::alerts::{Alert, Other, alert, shell_quote};
-use nightjar_base::internal::Owner;
+use nightjar_base::Owner;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::{DeniedReader, DeniedReaderState, EditedSetting, StoppedDestination};
+use nightjar_broker::{DeniedReader, DeniedReaderState, EditedSetting, StoppedDestination};
 use nightjar_diagnostics::{messages, named};
 use nightjar_telemetry::percent_encode;
 

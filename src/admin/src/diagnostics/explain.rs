@@ -3,11 +3,10 @@
 use crate::diagnostics::alerts::Alert;
 use crate::diagnostics::edit_alerts::denied_reader_alert;
 use crate::model::Missing;
-use nightjar_base::Wall;
-use nightjar_base::internal::Owner;
-use nightjar_broker::internal::{AuditEntry, AuditResult, DeniedReader};
+use nightjar_base::{Owner, Wall};
+use nightjar_broker::{AuditEntry, AuditResult, DeniedReader};
 use nightjar_diagnostics::{Category, OtherReceivers, Report, Statement, named};
-use nightjar_policy::internal::{HISTORY_PREFIX, STREAM_PREFIX};
+use nightjar_policy::{HISTORY_PREFIX, STREAM_PREFIX};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 

@@ -3,18 +3,16 @@
 use crate::diagnostics::alerts::{Alert, alert, shell_quote, sort_by_severity};
 use crate::diagnostics::disk_alerts::{add_disk_alert, disk_space_alert};
 use crate::diagnostics::queue_alerts::{self, QueueFacts};
-use crate::diagnostics::stream_alerts;
-use crate::diagnostics::topic_alerts;
 use crate::diagnostics::trends::Trends;
+use crate::diagnostics::{stream_alerts, topic_alerts};
 use crate::model::catch_up::CatchUpReport;
 use crate::model::{BridgeStatus, Concern, ListenerStatus, Validity};
 use nightjar_base::{ClientId, Wall};
 use nightjar_broker::inspect::{FullLimit, Memory, Notice, PrefixNotice, Time};
-use nightjar_broker::internal::{StreamLosses, StreamStatus};
+use nightjar_broker::{StreamLosses, StreamStatus};
 use nightjar_cluster::Status;
 use nightjar_diagnostics::{messages, named};
-use nightjar_store::internal::SpaceUsage;
-use nightjar_store::{DiskUsage, Health};
+use nightjar_store::{DiskUsage, Health, SpaceUsage};
 use nightjar_telemetry::{escape, plain};
 use std::collections::BTreeMap;
 
@@ -67,7 +65,7 @@ pub(crate) struct NodeFacts {
     pub(crate) queues: QueueFacts,
     pub(crate) streams: Vec<StreamStatus>,
     pub(crate) stream_losses: StreamLosses,
-    pub(crate) retention: nightjar_broker::internal::RetentionStatus,
+    pub(crate) retention: nightjar_broker::RetentionStatus,
     /// For each affected bridge, the reason why the permissions of its `local_user` prevent forwarding.
     pub(crate) denied_bridges: BTreeMap<String, String>,
     /// By bridge name: a warning that the bridge's `filter` refers to a field that no message has, which is probably a
@@ -518,7 +516,7 @@ mod tests {
             queues: QueueFacts::default(),
             streams: Vec::new(),
             stream_losses: StreamLosses::default(),
-            retention: nightjar_broker::internal::RetentionStatus::default(),
+            retention: nightjar_broker::RetentionStatus::default(),
             denied_bridges: BTreeMap::new(),
             filter_warnings: BTreeMap::new(),
             foreign_prefixes: Vec::new(),

@@ -5,9 +5,9 @@ use crate::diagnostics::alerts::{Alert, alert, shell_quote};
 use crate::diagnostics::edit_alerts::{denied_reader_alerts, stopped_delivery_alerts};
 use crate::model::BRIDGE_DROP_REASONS;
 use crate::model::catch_up::format_estimate;
-use nightjar_base::internal::Owner;
+use nightjar_base::Owner;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::{Account, DeadLetterSummary, DeniedReader, FillingQueue, Reason, StoppedDestination};
+use nightjar_broker::{Account, DeadLetterSummary, DeniedReader, FillingQueue, Reason, StoppedDestination};
 use nightjar_diagnostics::{messages, named, queue_settings};
 use std::collections::BTreeMap;
 

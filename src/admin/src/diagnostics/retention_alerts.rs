@@ -5,7 +5,7 @@ use crate::diagnostics::stream_alerts::{LIST_STREAMS_COMMAND, STREAMS_PAGE_LINK}
 use crate::model::catch_up::format_estimate;
 use nightjar_base::Wall;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::{EarlyTrim, Evictions, RetentionStatus, SizeCause};
+use nightjar_broker::{EarlyTrim, Evictions, RetentionStatus, SizeCause};
 use nightjar_diagnostics::named;
 
 const DAY_MS: u64 = 86_400_000;

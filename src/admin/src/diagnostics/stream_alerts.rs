@@ -1,7 +1,7 @@
 //! Alerts about streams that do not record.
 
 use crate::diagnostics::alerts::{Alert, alert, shell_quote};
-use nightjar_broker::internal::{StreamLosses, StreamState, StreamStatus};
+use nightjar_broker::{StreamLosses, StreamState, StreamStatus};
 use nightjar_diagnostics::{messages, named};
 
 pub(super) const LIST_STREAMS_COMMAND: &str = "nightjar ctl stream";

@@ -4,7 +4,7 @@ use crate::diagnostics::alerts::Severity;
 use crate::diagnostics::notices::Notice;
 use nightjar_base::fnv1a;
 use nightjar_policy::Direction;
-use nightjar_sink::internal::{BodyExpression, Input};
+use nightjar_sink::{BodyExpression, Input};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

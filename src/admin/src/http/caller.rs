@@ -2,8 +2,7 @@
 
 use crate::http::token::Token;
 use crate::model::Role;
-use nightjar_broker::Origin;
-use nightjar_broker::internal::{AuditResult, UserChange};
+use nightjar_broker::{AuditResult, Origin, UserChange};
 use parking_lot::Mutex;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use nightjar_broker::inspect::Page;
-use nightjar_broker::internal::{CommitError, RequestError};
+use nightjar_broker::{CommitError, RequestError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

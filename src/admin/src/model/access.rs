@@ -1,8 +1,8 @@
 //! The settings for HTTPS, reverse proxies and single sign-on.
 
 use crate::model::Role;
-use nightjar_auth::internal::SignedOn;
-use nightjar_config::internal::Admin;
+use nightjar_auth::SignedOn;
+use nightjar_config::Admin;
 use nightjar_transport::Tls;
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The status of a bridge, and changes to it.
 
+use nightjar_broker::Reason;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::Reason;
 use nightjar_cluster::CommandError;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -80,7 +80,7 @@ impl BridgeStatus {
 
     /// Whether the remote is an HTTP endpoint, a database or Kafka.
     pub(crate) fn is_sink(&self) -> bool {
-        self.addresses.iter().any(|address| nightjar_config::internal::is_sink_url(address))
+        self.addresses.iter().any(|address| nightjar_config::is_sink_url(address))
     }
 
     /// Whether the bridge should be connected but is not. The first connection attempt does not count until it fails.

@@ -1,6 +1,6 @@
 //! A test of a bridge's settings.
 
-use nightjar_broker::internal::StoredEntry;
+use nightjar_broker::StoredEntry;
 use nightjar_mqtt::Message;
 use serde::Serialize;
 use serde_json::{Map, Value};

@@ -2,8 +2,7 @@
 
 use crate::model::bridge::BridgeStatus;
 use crate::model::node_api::NodeApi;
-use nightjar_broker::Handle;
-use nightjar_broker::internal::CatchUpStatus;
+use nightjar_broker::{CatchUpStatus, Handle};
 use serde::Serialize;
 use std::collections::BTreeMap;
 

@@ -5,7 +5,7 @@
 use crate::model::message::is_plain_text;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nightjar_base::internal::{parse_json_payload, parse_json_payload_with};
+use nightjar_base::{parse_json_payload, parse_json_payload_with};
 use nightjar_telemetry::csv_line;
 use serde_json::Value;
 use serde_json::value::RawValue;

@@ -7,47 +7,28 @@ use crate::model::bridge::{BridgeChange, BridgeChangeError, BridgeStatus, Mapped
 use crate::model::validity::Validity;
 use axum::body::Bytes;
 use futures_util::future;
-use nightjar_backup::{BackupStatus, Backups};
+use nightjar_backup::Backups;
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{AdoptedSocket, BoxFuture};
 use nightjar_cluster::{ClusterCommand, CommandError, NodeReload, Status};
-use nightjar_policy::Rights;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 /// The operations that the node provides to the admin API.
 pub trait NodeApi: Send + Sync {
-    /// Reads the configuration again and applies it.
+    /// Reads the configuration again and applies it. Also returns warnings about it.
     ///
     /// # Errors
     /// Returns all configuration errors. Nothing has changed in that case.
-    fn reload(&self) -> Result<Reloaded, Vec<String>>;
-
-    /// Like [`Self::reload`], but also returns warnings about the new configuration.
-    ///
-    /// # Errors
-    /// Returns all configuration errors. Nothing has changed in that case.
-    fn reload_with_warnings(&self) -> Result<(Reloaded, Vec<String>), Vec<String>> {
-        Ok((self.reload()?, Vec::new()))
-    }
+    fn reload(&self) -> Result<(Reloaded, Vec<String>), Vec<String>>;
 
     /// Whether all event loops have run within the last few seconds.
-    fn loops_run(&self) -> bool {
-        true
-    }
+    fn loops_run(&self) -> bool;
 
-    /// Lists the other cluster nodes. If `ask` is set, each of them also reloads its configuration.
-    fn reload_others(&self, _ask: bool) -> BoxFuture<Vec<NodeReload>> {
-        Box::pin(future::ready(Vec::new()))
-    }
-
-    /// Like [`Self::reload_others`], but also returns the warnings of each node.
-    fn reload_others_with_warnings(&self, ask: bool) -> BoxFuture<Vec<(NodeReload, Vec<String>)>> {
-        let others = self.reload_others(ask);
-        Box::pin(async { others.await.into_iter().map(|node| (node, Vec::new())).collect() })
-    }
+    /// Lists the other cluster nodes. If `ask` is set, each of them also reloads its configuration, and returns its
+    /// warnings.
+    fn reload_others(&self, ask: bool) -> BoxFuture<Vec<(NodeReload, Vec<String>)>>;
 
     /// The effective configuration in TOML format, with secrets masked.
     fn effective_config(&self) -> String;
@@ -57,14 +38,6 @@ pub trait NodeApi: Send + Sync {
 
     /// Sets the log level. Returns false if the level is unknown.
     fn set_log_level(&self, level: &str) -> bool;
-
-    /// The access rights of a client.
-    fn rights(&self, user: Option<&str>, client_id: &str, groups: &[Arc<str>]) -> Rights;
-
-    /// The access rights of a client at an address. By default, the address has no effect.
-    fn rights_from(&self, user: Option<&str>, client_id: &str, groups: &[Arc<str>], _address: IpAddr) -> Rights {
-        self.rights(user, client_id, groups)
-    }
 
     /// Accepts a WebSocket connection from the dashboard as an MQTT client with all rights.
     fn adopt(&self, adopted: AdoptedSocket);
@@ -79,69 +52,38 @@ pub trait NodeApi: Send + Sync {
     fn bridge(&self, name: &str) -> Option<BridgeStatus>;
 
     /// The settings of the bridge `name`, with secrets masked.
-    #[doc(hidden)]
-    fn bridge_settings(&self, _name: &str) -> Option<Vec<nightjar_config::internal::ShownSetting>> {
-        None
-    }
+    fn bridge_settings(&self, name: &str) -> Option<Vec<nightjar_config::ShownSetting>>;
 
     /// The absolute paths of the configuration file, its includes and its secret files.
-    #[doc(hidden)]
-    fn config_files(&self) -> Vec<String> {
-        Vec::new()
-    }
+    fn config_files(&self) -> Vec<String>;
 
     /// Maps a topic by the bridge's rules; `None` if there is no such bridge.
     fn map_topic(&self, bridge: &str, topic: &str) -> Option<MappedTopic>;
 
     /// Tests a bridge from this node.
-    #[doc(hidden)]
     fn test_bridge<'a>(
         &'a self,
-        _name: &'a str,
-        _test: BridgeTest,
-    ) -> future::BoxFuture<'a, Result<BridgeTested, BridgeChangeError>> {
-        Box::pin(async { Err(BridgeChangeError::Unknown) })
-    }
+        name: &'a str,
+        test: BridgeTest,
+    ) -> future::BoxFuture<'a, Result<BridgeTested, BridgeChangeError>>;
 
     /// A warning about the bridge's rules that queue nothing because they have no QoS.
-    #[doc(hidden)]
-    fn bridge_rule_warning(&self, _name: &str) -> Option<String> {
-        None
-    }
+    fn bridge_rule_warning(&self, name: &str) -> Option<String>;
 
     /// A warning if the configured budgets cannot fit this node's disk.
-    #[doc(hidden)]
-    fn disk_budget_warning(&self) -> Option<String> {
-        None
-    }
+    fn disk_budget_warning(&self) -> Option<String>;
 
     /// By how many messages per second the bridge's queue has recently shrunk, if this node runs the bridge.
-    #[doc(hidden)]
-    fn bridge_drain_rate(&self, _name: &str) -> Option<f64> {
-        None
-    }
+    fn bridge_drain_rate(&self, name: &str) -> Option<f64>;
 
     /// By bridge name: the number of messages that the bridge's `exclude` or `filter` has removed on this node.
-    #[doc(hidden)]
-    fn filtered_by_bridge(&self) -> BTreeMap<String, u64> {
-        BTreeMap::new()
-    }
+    fn filtered_by_bridge(&self) -> BTreeMap<String, u64>;
 
     /// By bridge name: a warning that the `filter` of a bridge on this node refers to a field that no message has.
-    #[doc(hidden)]
-    fn filter_warnings(&self) -> BTreeMap<String, String> {
-        BTreeMap::new()
-    }
+    fn filter_warnings(&self) -> BTreeMap<String, String>;
 
     /// Renames a bridge on all nodes. The old queue remains, and is reported by [`Self::missing_bridges`].
-    #[doc(hidden)]
-    fn rename_bridge<'a>(
-        &'a self,
-        _old: &'a str,
-        _new: &'a str,
-    ) -> future::BoxFuture<'a, Result<(), BridgeChangeError>> {
-        Box::pin(async { Err(BridgeChangeError::Unknown) })
-    }
+    fn rename_bridge<'a>(&'a self, old: &'a str, new: &'a str) -> future::BoxFuture<'a, Result<(), BridgeChangeError>>;
 
     /// Changes a bridge permanently on all nodes. If this returns an error, nothing has changed, except that a change
     /// that the cluster did not confirm in time may still take effect.
@@ -151,85 +93,49 @@ pub trait NodeApi: Send + Sync {
         change: BridgeChange,
     ) -> future::BoxFuture<'a, Result<(), BridgeChangeError>>;
 
-    /// The backup service, if there is one.
-    fn backups(&self) -> Option<&Arc<Backups>> {
-        None
-    }
+    /// The backup service.
+    fn backups(&self) -> &Arc<Backups>;
 
-    /// The status of the backups.
-    fn backup_status(&self) -> BackupStatus {
-        self.backups().map(|backups| backups.status()).unwrap_or_default()
-    }
-
-    /// The state of the last upgrade, if this node tracks it.
-    #[doc(hidden)]
-    fn upgrade_status(&self) -> Option<UpgradeStatus> {
-        None
-    }
+    /// The state of the last upgrade.
+    fn upgrade_status(&self) -> UpgradeStatus;
 
     /// Finalizes the upgrade on all nodes, unless it is already finalized.
-    #[doc(hidden)]
-    fn finalize_upgrade(&self) -> future::BoxFuture<'_, Result<(), FinalizeError>> {
-        Box::pin(async { Err(FinalizeError::Blocked(vec!["this node cannot finalize upgrades".to_owned()])) })
-    }
+    fn finalize_upgrade(&self) -> future::BoxFuture<'_, Result<(), FinalizeError>>;
 
     /// The cluster status as seen by this node, or `None` on a standalone node.
     fn cluster(&self) -> Option<Status>;
 
     /// The IDs of the cluster's witnesses.
-    fn witnesses(&self) -> Vec<String> {
-        Vec::new()
-    }
+    fn witnesses(&self) -> Vec<String>;
 
     /// The expiry time of this node's cluster certificate.
-    fn node_certificate_expires(&self) -> Option<Time> {
-        None
-    }
+    fn node_certificate_expires(&self) -> Option<Time>;
 
     /// The validity periods of the certificates in use, by configuration section: `listeners.NAME`, `bridges.NAME`,
     /// `admin` or `cluster`. A listener with several certificates reports the one that most urgently needs renewal.
-    fn certificate_validities(&self) -> BTreeMap<String, Validity> {
-        BTreeMap::new()
-    }
+    fn certificate_validities(&self) -> BTreeMap<String, Validity>;
 
     /// Why certificates or keys cannot be refreshed, by configuration section.
-    fn credential_errors(&self) -> BTreeMap<String, String> {
-        BTreeMap::new()
-    }
+    fn credential_errors(&self) -> BTreeMap<String, String>;
 
     /// The state of this node's configuration.
-    #[doc(hidden)]
-    fn config_report(&self) -> ConfigReport {
-        ConfigReport::default()
-    }
+    fn config_report(&self) -> ConfigReport;
 
     /// Previews a reload. It reads files and queues, so it may block.
-    #[doc(hidden)]
-    fn preview_reload(&self) -> ReloadPreview {
-        ReloadPreview { errors: vec!["this node cannot preview a reload".to_owned()], ..ReloadPreview::default() }
-    }
+    fn preview_reload(&self) -> ReloadPreview;
 
     /// The names and queue lengths of the bridges that have a queue, but that no node has configured.
-    #[doc(hidden)]
-    fn missing_bridges(&self) -> BTreeMap<String, u64> {
-        BTreeMap::new()
-    }
+    fn missing_bridges(&self) -> BTreeMap<String, u64>;
 
     /// The nodes that cannot be reached because of the cluster secret. Maps each node's address to a text that
     /// describes the cause and the fix.
-    fn secret_mismatches(&self) -> BTreeMap<String, String> {
-        BTreeMap::new()
-    }
+    fn secret_mismatches(&self) -> BTreeMap<String, String>;
 
     /// Returns the node's problems that no other method of this trait reports, such as a pending restart.
-    fn concerns(&self) -> Vec<Concern> {
-        Vec::new()
-    }
+    fn concerns(&self) -> Vec<Concern>;
 
     /// Sends a query to the admin API of the node with this ID. The error says why the node did not respond.
-    fn query(&self, _node: &str, _question: Bytes) -> BoxFuture<Result<Bytes, String>> {
-        Box::pin(future::ready(Err("this node cannot query other nodes".to_owned())))
-    }
+    fn query(&self, node: &str, question: Bytes) -> BoxFuture<Result<Bytes, String>>;
 
     /// Runs an operator command; `None` if this node is standalone.
     fn run_cluster_command(&self, command: ClusterCommand) -> Option<BoxFuture<Result<Status, CommandError>>>;

@@ -1,7 +1,7 @@
 //! Finds the numeric fields in a payload. The dashboard's `payload.js` does the same for live messages, and gives the
 //! fields the same names.
 
-use nightjar_base::internal::{JsonError, parse_json_payload};
+use nightjar_base::{JsonError, parse_json_payload};
 use serde_json::Value;
 
 const MAX_NUMERIC_FIELDS: usize = 64;

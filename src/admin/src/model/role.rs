@@ -1,7 +1,7 @@
 //! The roles of the admin API.
 
-use nightjar_broker::internal::Feature;
-use nightjar_config::internal::AdminRole;
+use nightjar_broker::Feature;
+use nightjar_config::AdminRole;
 use serde::{Deserialize, Serialize};
 
 /// What a caller may do. Each role includes the previous one.

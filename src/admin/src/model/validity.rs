@@ -14,7 +14,6 @@ const MIN_WATCHED_LIFETIME_MILLIS: u64 = 2 * DAY_MILLIS;
 
 /// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Validity {
     /// When the certificate becomes valid.
     pub from: Wall,

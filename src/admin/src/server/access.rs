@@ -15,8 +15,8 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use nightjar_auth::internal::is_token;
-use nightjar_broker::internal::AuditLog;
+use nightjar_auth::is_token;
+use nightjar_broker::AuditLog;
 use nightjar_platform::task;
 use std::sync::Arc;
 

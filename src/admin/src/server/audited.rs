@@ -11,7 +11,7 @@ use axum::extract::{Query, RawPathParams, Request};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use nightjar_broker::internal::{AuditEntry, AuditLog, AuditResult};
+use nightjar_broker::{AuditEntry, AuditLog, AuditResult};
 use nightjar_platform::task;
 use std::sync::Arc;
 

@@ -20,12 +20,10 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use nightjar_base::Tick;
-use nightjar_broker::Handle;
-use nightjar_broker::internal::{AuditEntry, AuditLog, AuditResult};
+use nightjar_broker::{AuditEntry, AuditLog, AuditResult, Handle};
 use nightjar_cluster::QueryHandler;
-use nightjar_platform::clock;
 use nightjar_platform::net::{self, TcpListener, TcpStream, UnixListener};
-use nightjar_platform::task;
+use nightjar_platform::{clock, task};
 use parking_lot::Mutex;
 use std::io;
 use std::net::SocketAddr;
@@ -146,20 +144,17 @@ impl Server {
     }
 
     /// The settings for HTTPS, proxies and single sign-on that are in use.
-    #[doc(hidden)]
     #[must_use]
     pub fn access(&self) -> Arc<AccessSettings> {
         self.state.access.load_full()
     }
 
     /// Replaces the settings for HTTPS, proxies and single sign-on. Open connections keep their certificates.
-    #[doc(hidden)]
     pub fn replace_access(&self, access: AccessSettings) {
         self.state.access.store(Arc::new(access));
     }
 
     /// Audits an action that was not requested through the API. `outcome` has the details or the error.
-    #[doc(hidden)]
     pub fn audit_system_action(&self, action: &str, trigger: &str, outcome: Result<String, String>) {
         let result = if outcome.is_ok() { AuditResult::Ok } else { AuditResult::Failed };
         let detail = Some(outcome.unwrap_or_else(|error| error)).filter(|text| !text.is_empty());

@@ -10,7 +10,7 @@ use crate::model::Role;
 use axum::body::{Body, to_bytes};
 use axum::http::header::CONTENT_LENGTH;
 use axum::response::{IntoResponse as _, Response};
-use nightjar_config::internal::mask_http_paths;
+use nightjar_config::mask_http_paths;
 use serde_json::Value;
 
 const HIDDEN_ERROR: &str = "the role monitor does not see this error";

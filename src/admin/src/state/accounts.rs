@@ -3,7 +3,7 @@
 use crate::http::token::{Token, random_token};
 use crate::model::Role;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::{Feature, StoredRecord};
+use nightjar_broker::{Feature, StoredRecord};
 use serde::{Deserialize, Serialize};
 
 /// The prefix of every API key, so that secret scanners can recognize one.

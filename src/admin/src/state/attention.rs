@@ -4,9 +4,8 @@ use crate::diagnostics::alerts::{Alert, headline};
 use crate::diagnostics::cluster_alerts::{self, Report, Troubled};
 use crate::diagnostics::node_alerts::{self, NodeFacts};
 use crate::diagnostics::queue_alerts::QueueFacts;
-use crate::model::Missing;
-use crate::model::Validity;
 use crate::model::catch_up::CatchUpReport;
+use crate::model::{Missing, Validity};
 use crate::state::AdminState;
 use crate::state::alert_cache::PeerReports;
 use crate::state::peers::parse_responses;
@@ -60,7 +59,7 @@ impl AdminState {
         }
         self.sample_counters();
         let facts = self.collect_alert_facts();
-        let mut troubled: Vec<_> = self.handle.troubled_clients_with_causes().into_iter().map(Troubled::new).collect();
+        let mut troubled: Vec<_> = self.handle.troubled_clients().into_iter().map(Troubled::new).collect();
         let counters = [(Trouble::QueueFull, facts.trends.queue_full), (Trouble::Dropped, facts.trends.dropped)];
         for (trouble, counter) in counters {
             troubled.extend(counter.active_streak(facts.now).map(|streak| Troubled::unattributed(trouble, streak)));
@@ -80,13 +79,13 @@ impl AdminState {
         report
     }
 
-    pub(crate) fn space_usage(&self) -> nightjar_store::internal::SpaceUsage {
-        self.handle.space_usage(self.node.backups().map_or(0, |backups| backups.bytes_on_data_disk()))
+    pub(crate) fn space_usage(&self) -> nightjar_store::SpaceUsage {
+        self.handle.space_usage(self.node.backups().bytes_on_data_disk())
     }
 
     fn collect_alert_facts(&self) -> NodeFacts {
         let (snapshot, cluster) = (self.handle.snapshot(), self.node.cluster());
-        let backup = self.node.backup_status();
+        let backup = self.node.backups().status();
         NodeFacts {
             node: cluster.as_ref().map(|cluster| cluster.name.clone()),
             now: snapshot.now,

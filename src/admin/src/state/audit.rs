@@ -4,7 +4,7 @@ use crate::http::caller::{Caller, CallerAddress};
 use crate::state::AdminState;
 use crate::state::logins::Login;
 use nightjar_base::Tick;
-use nightjar_broker::internal::{AuditEntry, AuditLog, AuditResult};
+use nightjar_broker::{AuditEntry, AuditLog, AuditResult};
 use nightjar_platform::task;
 use nightjar_telemetry::{AUDIT, escape};
 use std::sync::Arc;

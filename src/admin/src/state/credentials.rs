@@ -5,7 +5,7 @@ use crate::http::response::ApiError;
 use crate::state::AdminState;
 use crate::state::accounts::ApiKey;
 use axum::http::StatusCode;
-use nightjar_auth::internal::NameKind;
+use nightjar_auth::NameKind;
 use nightjar_platform::task;
 use std::sync::Arc;
 use std::time::Duration;

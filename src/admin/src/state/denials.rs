@@ -5,7 +5,7 @@
 //! entry at the end of a period. The period doubles while the denials continue.
 
 use nightjar_base::Tick;
-use nightjar_broker::internal::AuditEntry;
+use nightjar_broker::AuditEntry;
 use std::collections::BTreeMap;
 
 const FIRST_PERIOD_MS: u64 = 60_000;
@@ -85,8 +85,8 @@ impl Denials {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nightjar_broker::AuditResult;
     use nightjar_broker::inspect::Time;
-    use nightjar_broker::internal::AuditResult;
 
     fn denial(account: &str, address: &str, target: u64) -> AuditEntry {
         AuditEntry {

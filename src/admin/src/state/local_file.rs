@@ -3,10 +3,9 @@
 use nightjar_platform::{atomic_file, task};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fs, io};
 use tokio::sync::Semaphore;
 
 pub(crate) struct LocalFile {

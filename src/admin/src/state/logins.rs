@@ -14,7 +14,7 @@ use crate::state::AdminState;
 use crate::state::accounts::Account;
 use crate::state::peers::parse_responses;
 use nightjar_base::Wall;
-use nightjar_broker::internal::{Expected, Feature, Record, RecordChange, StoredRecord};
+use nightjar_broker::{Expected, Feature, Record, RecordChange, StoredRecord};
 use nightjar_platform::task;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

@@ -10,7 +10,7 @@ use crate::state::AdminState;
 use crate::state::peers::parse_responses;
 use crate::state::webhook_delivery::{WebhookAttempt, WebhookDelivery};
 use futures_util::future::{join, join_all};
-use nightjar_broker::internal::{Feature, StoredRecord};
+use nightjar_broker::{Feature, StoredRecord};
 use nightjar_platform::task;
 use nightjar_telemetry::{AUDIT, escape_whole};
 use serde::{Deserialize, Serialize};

@@ -7,7 +7,7 @@ use crate::state::local_file::LocalFile;
 use crate::state::logins::{Login, MAX_LOGINS_PER_OWNER, owner_prefix};
 use nightjar_base::Wall;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::internal::{AuditEntry, AuditLog, AuditResult};
+use nightjar_broker::{AuditEntry, AuditLog, AuditResult};
 use nightjar_platform::{atomic_file, entropy, net};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

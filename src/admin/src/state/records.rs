@@ -3,7 +3,7 @@
 use crate::http::response::ApiError;
 use crate::state::AdminState;
 use axum::http::StatusCode;
-use nightjar_broker::internal::{CommitError, StoredRecord};
+use nightjar_broker::{CommitError, StoredRecord};
 use nightjar_platform::task;
 use std::time::Duration;
 

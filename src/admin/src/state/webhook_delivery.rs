@@ -9,13 +9,11 @@ use crate::diagnostics::webhook::Webhook;
 use crate::state::AdminState;
 use axum::http::header::RETRY_AFTER;
 use futures_util::future::BoxFuture;
-use nightjar_base::internal::backoff_delay_ms;
-use nightjar_base::{Tick, millis};
+use nightjar_base::{Tick, backoff_delay_ms, millis};
 use nightjar_broker::inspect::Time;
-use nightjar_config::internal::Bridge;
+use nightjar_config::Bridge;
 use nightjar_platform::{entropy, net, task};
-use nightjar_sink::internal::{classify_status, quote_response};
-use nightjar_sink::{Rejection, WriteError};
+use nightjar_sink::{Rejection, WriteError, classify_status, quote_response};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -198,7 +196,7 @@ impl AdminState {
         let Some((headers, body)) = request? else { return Ok(false) };
         let url = webhook.url.clone();
         // Unlike the sinks' HTTP client, this one uses the proxy in the environment.
-        let post = task::blocking("webhook", move || nightjar_auth::internal::post(&url, &headers, &body, timeout));
+        let post = task::blocking("webhook", move || nightjar_auth::post(&url, &headers, &body, timeout));
         let response = post.await.unwrap_or_else(|error| Err(error.to_string())).map_err(WriteError::retry)?;
         let status = response.status().as_u16();
         let advice = match status {

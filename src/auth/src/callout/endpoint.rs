@@ -25,7 +25,7 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    pub(super) fn new(settings: &nightjar_config::internal::Auth, url: &str) -> Result<Self, FileError> {
+    pub(super) fn new(settings: &nightjar_config::Auth, url: &str) -> Result<Self, FileError> {
         let hint = if url.contains('@') { "; set secrets in auth.http_token" } else { "" };
         http::check_url(url).map_err(|cause| FileError { key: "auth.http_url", text: cause + hint })?;
         Ok(Self {

@@ -10,7 +10,7 @@ use crate::throttle::Guess;
 use crate::verifier::PasswordVerifier;
 use crate::{Auth, ConnectionDetails, Credentials, Denied, Identity, MethodResult, Refusal, fingerprint};
 use nightjar_base::{Tick, millis};
-use nightjar_config::internal::AuthMethod;
+use nightjar_config::AuthMethod;
 use nightjar_policy::Grants;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -205,7 +205,6 @@ impl Auth {
 
     /// How often to search the connected clients for logins that need a refresh, and how many to refresh at once.
     /// Returns `None` if there is no database.
-    #[doc(hidden)]
     #[must_use]
     pub fn refresh_pace(&self) -> Option<(Duration, usize)> {
         // Half of the connections stay available for logins.
@@ -220,7 +219,6 @@ impl Auth {
     }
 
     /// Whether `identity` comes from a database that should be asked again.
-    #[doc(hidden)]
     #[must_use]
     pub fn needs_refresh(&self, identity: &Identity) -> bool {
         identity
@@ -231,7 +229,6 @@ impl Auth {
 
     /// Asks the database about a connected client again. Returns `None` if nothing has changed, or if the database has
     /// not answered.
-    #[doc(hidden)]
     pub async fn refresh(&self, identity: &Identity) -> Option<LoginChange> {
         let stored = identity.stored.as_ref()?;
         let callout = self.databases().find(|callout| callout.method.name() == identity.method)?;
@@ -250,7 +247,6 @@ impl Auth {
     }
 
     /// Whether a listener with these `methods` would ask a database about `user`.
-    #[doc(hidden)]
     #[must_use]
     pub fn asks_database(&self, user: &str, methods: Option<&[String]>) -> bool {
         self.databases().any(|callout| self.is_method_allowed(callout.method, methods))
@@ -262,7 +258,6 @@ impl Auth {
     ///
     /// # Errors
     /// If a database fails.
-    #[doc(hidden)]
     pub async fn has_database_account(&self, user: &str, client_id: &str) -> Result<bool, Denied> {
         for callout in self.databases().filter(|callout| self.is_method_allowed(callout.method, None)) {
             if self.has_account_in(callout.method.name(), user, client_id).await? {
@@ -291,7 +286,6 @@ impl Auth {
     ///
     /// # Errors
     /// If a database fails, or would refuse the client.
-    #[doc(hidden)]
     pub async fn look_up(
         &self,
         attempt: &Credentials<'_>,

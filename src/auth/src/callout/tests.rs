@@ -32,10 +32,10 @@ fn start_service(answer: &'static str) -> (String, Arc<AtomicUsize>) {
 }
 
 fn new_callout(url: &str, clock: &Clock) -> Callout {
-    let settings = nightjar_config::internal::Auth {
+    let settings = nightjar_config::Auth {
         http_url: Some(url.to_owned()),
         http_timeout: Duration::from_millis(500),
-        ..nightjar_config::internal::Auth::default()
+        ..nightjar_config::Auth::default()
     };
     Callout::new(AuthMethod::Http, &settings, clock, None).unwrap().unwrap()
 }
@@ -54,7 +54,7 @@ fn credentials_with_password<'a>(password: &'a [u8]) -> Credentials<'a> {
 }
 
 async fn authenticate_password(callout: &Callout, password: &[u8], clock: &Clock) -> Result<MethodResult, Denied> {
-    let throttle = Arc::new(Throttle::new(&nightjar_config::internal::Auth::default(), clock.clone(), None));
+    let throttle = Arc::new(Throttle::new(&nightjar_config::Auth::default(), clock.clone(), None));
     let mut guess = throttle.begin_attempt(LoginSource { address: None, certificate: None, client_id: "" }, None, None);
     let verifier = PasswordVerifier::new(&config::Auth::default(), clock.clone(), None).unwrap();
     callout

@@ -3,7 +3,7 @@
 use super::placeholders::Client;
 use crate::permissions::{add_rule, parse_string_list};
 use ipnet::IpNet;
-use nightjar_config::internal::AuthMethod;
+use nightjar_config::AuthMethod;
 use nightjar_policy::{Grant, Grants};
 use serde_json::{Map, Value, json};
 use std::net::IpAddr;

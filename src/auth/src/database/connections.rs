@@ -6,7 +6,7 @@
 use super::{Account, Client, Database, FoundPermissions};
 use crate::FileError;
 use nightjar_base::Tick;
-use nightjar_config::internal::{self as config, DatabaseUrl};
+use nightjar_config::{self as config, DatabaseUrl};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
 use nightjar_transport::{DialTls, DialTlsSettings};

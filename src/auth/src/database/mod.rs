@@ -25,7 +25,7 @@ pub(crate) use placeholders::Client;
 
 use crate::{FileError, Identity, fingerprint};
 use connections::Connections;
-use nightjar_config::internal::{self as config, DatabaseKind, DatabaseUrl};
+use nightjar_config::{self as config, DatabaseKind, DatabaseUrl};
 use nightjar_platform::clock::Clock;
 use nightjar_policy::Grants;
 

@@ -7,7 +7,7 @@ use super::sql::{Driver, NO_TLS_ERROR, Row, too_many_rows};
 use crate::FileError;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{ClientIdentity, Conn, DriverError, Error, OptsBuilder, Params, SslOpts, Value};
-use nightjar_config::internal::{self as config, DatabaseUrl};
+use nightjar_config::{self as config, DatabaseUrl};
 use nightjar_transport::certificates;
 
 /// The errors for a parameter that the character set of its column cannot represent.

@@ -2,7 +2,7 @@
 
 use crate::hash::{StoredHash, constant_time_eq};
 use md5::{Digest as _, Md5};
-use nightjar_config::internal::{self as config, SaltPosition, SqlHash};
+use nightjar_config::{self as config, SaltPosition, SqlHash};
 use ring::{digest, pbkdf2};
 use zeroize::Zeroizing;
 

@@ -11,7 +11,7 @@ use super::sql::{Driver, NO_TLS_ERROR, Row, too_many_rows};
 use crate::FileError;
 use bytes::BytesMut;
 use fallible_iterator::FallibleIterator as _;
-use nightjar_config::internal::{self as config, DatabaseUrl};
+use nightjar_config::{self as config, DatabaseUrl};
 use nightjar_platform::net;
 use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};

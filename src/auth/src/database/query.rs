@@ -5,7 +5,7 @@
 //! that must equal the name in every row of the result. A query without such a column has to return the name itself.
 
 use super::placeholders::Placeholder;
-use nightjar_config::internal::mask_sql_strings;
+use nightjar_config::mask_sql_strings;
 use std::ops::Range;
 
 /// The added column with the stored user name.

@@ -8,7 +8,7 @@ use super::query::{CLIENT_ID_COLUMN, Dialect, ID_COLUMN, LoginQuery, NAME_COLUMN
 use super::{Account, FoundPermissions, MAX_ROWS, RowId};
 use crate::permissions::is_superuser;
 use crate::{FileError, Identity, fingerprint};
-use nightjar_config::internal::{self as config, AuthMethod, SqlFormat, mask_sql_strings};
+use nightjar_config::{self as config, AuthMethod, SqlFormat, mask_sql_strings};
 use nightjar_policy::Grants;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -8,7 +8,6 @@ use std::num::NonZeroU32;
 /// A password hash: a [`Hash`], bcrypt (`$2a$`, `$2b$`, `$2y$`), or mosquitto-go-auth's `PBKDF2$…` and
 /// `$pbkdf2-sha512$…`.
 #[derive(Clone)]
-#[non_exhaustive]
 pub struct StoredHash(HashFormat);
 
 #[derive(Clone)]

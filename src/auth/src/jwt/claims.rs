@@ -5,7 +5,7 @@ use crate::Identity;
 use crate::assignment::read_required_mount_point;
 use crate::permissions::{add_acl, add_filters, find_json_field, is_superuser, parse_string_list};
 use nightjar_base::Wall;
-use nightjar_config::internal::{Audiences, AuthMethod};
+use nightjar_config::{Audiences, AuthMethod};
 use nightjar_policy::Grants;
 use serde_json::Value;
 use std::sync::{Arc, Once};
@@ -17,13 +17,13 @@ const DEFAULT_AUDIENCE: &str = "mqtt";
 
 /// Extracts the user name, groups and permissions from a token's claims, according to the `auth.jwt_*` settings.
 pub(super) struct ClaimReader {
-    settings: nightjar_config::internal::Auth,
+    settings: nightjar_config::Auth,
     missing_groups_log: Once,
     missing_permissions_log: Once,
 }
 
 impl ClaimReader {
-    pub(super) fn new(settings: &nightjar_config::internal::Auth) -> Self {
+    pub(super) fn new(settings: &nightjar_config::Auth) -> Self {
         Self { settings: settings.clone(), missing_groups_log: Once::new(), missing_permissions_log: Once::new() }
     }
 

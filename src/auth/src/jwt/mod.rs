@@ -13,8 +13,7 @@ use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Header, Validation, decode, decode_header};
 use keys::{Key, LocalKeySources};
 use nightjar_base::Tick;
-use nightjar_config::TokenIn;
-use nightjar_config::internal::Audiences;
+use nightjar_config::{Audiences, TokenIn};
 use parking_lot::Mutex;
 use provider::Provider;
 use serde_json::Value;
@@ -64,7 +63,7 @@ enum TokenError {
 impl Jwt {
     /// Creates the verifier from the settings. Returns `None` if they specify neither keys nor a provider.
     pub(crate) fn new(
-        settings: &nightjar_config::internal::Auth,
+        settings: &nightjar_config::Auth,
         previous: Option<&Self>,
     ) -> Result<Option<Self>, Vec<FileError>> {
         let local = LocalKeySources {
@@ -96,7 +95,7 @@ impl Jwt {
     }
 
     /// Warnings about settings that accept more tokens than the operator probably intends.
-    pub(crate) fn settings_warnings(&self, settings: &nightjar_config::internal::Auth) -> Vec<&'static str> {
+    pub(crate) fn warnings(&self, settings: &nightjar_config::Auth) -> Vec<&'static str> {
         let mut warnings = Vec::new();
         if settings.jwt_audience == Audiences::Any {
             warnings.push("auth.jwt_audience is \"any\": tokens that were issued for other services are accepted");

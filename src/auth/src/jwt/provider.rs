@@ -50,10 +50,7 @@ struct DownloadState {
 
 impl Provider {
     /// Creates the provider from the settings, without downloading anything. Returns `None` if none is configured.
-    pub(super) fn new(
-        settings: &nightjar_config::internal::Auth,
-        previous: Option<&Self>,
-    ) -> Result<Option<Self>, FileError> {
+    pub(super) fn new(settings: &nightjar_config::Auth, previous: Option<&Self>) -> Result<Option<Self>, FileError> {
         let error = |text: &str| Err(FileError { key: "auth.jwt_discovery", text: text.to_owned() });
         let (key, url, issuer) = match (settings.jwt_discovery, settings.jwks_url(), &settings.jwt_issuer) {
             (false, None, _) => return Ok(None),

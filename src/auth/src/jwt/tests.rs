@@ -11,13 +11,13 @@ const HMAC_SECRET: &str = "a secret of some length";
 
 type Signer<'a> = &'a dyn Fn(&[u8]) -> Vec<u8>;
 
-fn jwt_with_settings(settings: impl FnOnce(&mut nightjar_config::internal::Auth)) -> Jwt {
+fn jwt_with_settings(settings: impl FnOnce(&mut nightjar_config::Auth)) -> Jwt {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("secret");
     std::fs::write(&file, HMAC_SECRET).unwrap();
     let environment = vec![("NIGHTJAR_AUTH__JWT_SECRET_FILE".into(), file.into_os_string())];
     let sources = nightjar_config::Sources { environment, ..nightjar_config::Sources::default() };
-    let mut auth = nightjar_config::internal::Config::load(&sources).unwrap().config.auth;
+    let mut auth = nightjar_config::Config::load(&sources).unwrap().config.auth;
     settings(&mut auth);
     Jwt::new(&auth, None).unwrap().unwrap()
 }

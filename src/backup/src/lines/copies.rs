@@ -3,12 +3,10 @@
 //! Messages have no global ID, so a line and a stored message are compared by their content and arrival times. Each
 //! stored message matches one line at most, so equal messages keep their number.
 
-use nightjar_base::internal::QueueId;
-use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_base::{QueueId, SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
-use nightjar_shard::internal::{ArrivalTime, Reason, StoredEntry};
-use nightjar_shard::{DelayedMessage, Session};
+use nightjar_shard::{ArrivalTime, DelayedMessage, Reason, Session, StoredEntry};
 use nightjar_store::{Restoration, StoreError};
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};

@@ -7,12 +7,10 @@ use crate::lines::line::{
 };
 use crate::lines::timestamp::Timestamp;
 use crate::{Counts, Selection};
-use nightjar_base::internal::Owner;
-use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_base::{Owner, SessionId, ShardId, Wall};
 use nightjar_flow::packet_id;
 use nightjar_mqtt::QoS;
-use nightjar_shard::internal::StoredEntry;
-use nightjar_shard::{DelayedMessage, Entry, Holder, NEVER, RetainedMessage, Session, Shard, TablesError};
+use nightjar_shard::{DelayedMessage, Entry, Holder, NEVER, RetainedMessage, Session, Shard, StoredEntry, TablesError};
 use nightjar_store::{Contents, Damage};
 use std::collections::HashMap;
 use std::io::{self, Write};

@@ -12,13 +12,11 @@ use crate::lines::copies::{Copies, SnapshotTime, has_same_content};
 use crate::lines::line::{DeliveryState, Line, MessageLine, parse_qos};
 use crate::lines::read::{ExportReader, is_selected, validate_export};
 use crate::{Counts, ImportError, Selection, Source};
-use nightjar_base::internal::QueueId;
-use nightjar_base::{ShardId, Wall, fnv1a};
+use nightjar_base::{QueueId, ShardId, Wall, fnv1a};
 use nightjar_broker::Limits;
-use nightjar_config::internal::{Config, Mqtt};
+use nightjar_config::{Config, Mqtt};
 use nightjar_mqtt::Message;
-use nightjar_shard::internal::{Op, Publisher, Reason, StoredEntry};
-use nightjar_shard::{DelayedMessage, Entry, QueueLimits, Shard};
+use nightjar_shard::{DelayedMessage, Entry, Op, Publisher, QueueLimits, Reason, Shard, StoredEntry};
 use nightjar_store::{Restoration, StoreError};
 use queues::ImportedQueue;
 use std::collections::{HashMap, HashSet, hash_map};
@@ -310,5 +308,5 @@ impl Importer {
 }
 
 fn apply_op(shard: &mut Shard, op: Op) {
-    shard.apply_op(shard.applied() + 1, op, &mut Vec::new());
+    shard.apply(shard.applied() + 1, op, &mut Vec::new());
 }

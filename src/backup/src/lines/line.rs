@@ -6,8 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use nightjar_base::Wall;
 use nightjar_mqtt::property::{Forwarded, encode_checked, forwarded_in};
 use nightjar_mqtt::{MAX_PACKET_SIZE, Message, QoS, RetainHandling, SubscriptionOptions, topic};
-use nightjar_shard::Will;
-use nightjar_shard::internal::{ArrivalTime, History};
+use nightjar_shard::{ArrivalTime, History, Will};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

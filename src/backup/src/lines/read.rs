@@ -1,16 +1,15 @@
 //! Reads exports. The whole file is validated before any line is used.
 
-use crate::Source;
 use crate::format::BACKUP_FILE_MAGIC;
 use crate::lines::Selector;
 use crate::lines::line::{DeliveryState, EXPORT_FORMAT_VERSION, Line, MessageLine, SessionLine};
 use crate::lines::long_line::{SHORT_LINE_BYTES, read_line};
-use crate::{Counts, Selection};
+use crate::{Counts, Selection, Source};
 use nightjar_broker::Limits;
 use nightjar_mqtt::property::check_string;
 use nightjar_mqtt::topic;
 use nightjar_platform::access;
-use nightjar_shard::internal::Reason;
+use nightjar_shard::Reason;
 use serde_json::error::Category;
 use serde_json::{Map, Value, json};
 use std::fs::File;

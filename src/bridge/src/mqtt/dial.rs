@@ -3,8 +3,7 @@
 use crate::connection::MqttConnection;
 use crate::queue::Queue;
 use crate::{BridgeHost, MAX_RESPONSE_BYTES};
-use nightjar_config::Remote;
-use nightjar_config::internal::Bridge;
+use nightjar_config::{Bridge, Remote};
 use nightjar_mqtt::Version;
 use nightjar_platform::task;
 use nightjar_transport::{DialTls, DialTlsSettings, Target};

@@ -10,10 +10,8 @@ use crate::mqtt::selection::exclusion_reason;
 use crate::mqtt::splice::LocalLimits;
 use crate::queue::{NodeContext, Queue};
 use crate::task::{BridgeCommand, CommandReceiver};
-use nightjar_broker::internal::Reason;
-use nightjar_broker::internal::StoredEntry;
 use nightjar_broker::{
-    BridgeQueue, BridgeSessionState, Listener, OtherWay, RetainedValue, bridge_session_topic,
+    BridgeQueue, BridgeSessionState, Listener, OtherWay, Reason, RetainedValue, StoredEntry, bridge_session_topic,
     bridge_subscriptions_topic, bridge_values_topic,
 };
 use nightjar_mqtt::{Message, Version};

@@ -4,8 +4,7 @@ use crate::sink::find_stamp;
 use nightjar_base::Wall;
 use nightjar_mqtt::Message;
 use nightjar_policy::Direction;
-use nightjar_sink::Origin;
-use nightjar_sink::internal::{Input, Selector};
+use nightjar_sink::{Input, Origin, Selector};
 
 /// Why `exclude` or `filter` removes a message with the local topic `topic`. `None` if the message is forwarded.
 pub(crate) fn exclusion_reason(

@@ -7,7 +7,7 @@
 //! the queue while later messages are tried, and becomes a dead letter once the endpoint accepts one of them.
 
 use nightjar_base::fnv1a;
-use nightjar_broker::internal::{Reason, StoredEntry};
+use nightjar_broker::{Reason, StoredEntry};
 use nightjar_sink::{Record, Rejection};
 use std::collections::{BTreeMap, HashSet, VecDeque};
 

@@ -1,8 +1,7 @@
 //! Decides when repeated errors justify a search for a message that causes them, without I/O.
 
 use nightjar_base::{Tick, millis};
-use nightjar_sink::Interruption;
-use nightjar_sink::internal::slow_transit_time;
+use nightjar_sink::{Interruption, slow_transit_time};
 
 /// How many times the same batch must fail before the search for a message that causes errors begins.
 const MIN_FAILURES_BEFORE_SEARCH: usize = 3;

@@ -13,14 +13,11 @@ use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use nightjar_base::{Tick, millis};
-use nightjar_broker::internal::{Reason, StoredEntry};
-use nightjar_broker::{RateLimit, Rates};
-use nightjar_config::internal::mask_http_paths;
-use nightjar_config::{Mode, SinkKind, Start};
+use nightjar_broker::{RateLimit, Rates, Reason, StoredEntry};
+use nightjar_config::{Mode, SinkKind, Start, mask_http_paths};
 use nightjar_platform::task;
 use nightjar_policy::Direction;
-use nightjar_sink::internal::NotWritten;
-use nightjar_sink::{Connection, Interruption, Record, WriteError, Writer};
+use nightjar_sink::{Connection, Interruption, NotWritten, Record, WriteError, Writer};
 use std::time::Duration;
 
 /// How often the queue's state is sampled.

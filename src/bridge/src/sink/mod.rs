@@ -17,13 +17,13 @@ mod reader;
 pub(crate) use reader::{find_stamp, sample_record};
 
 use crate::destination::{ConnectionOutcome, RetryHint};
-use crate::internal::tls_settings;
 use crate::look_ahead::ControlMessageSearch;
 use crate::queue::Queue;
 use crate::task::CommandReceiver;
+use crate::tls_settings;
 use forward::Forwarder;
 use nightjar_broker::LASTING;
-use nightjar_config::internal::Bridge;
+use nightjar_config::Bridge;
 use nightjar_platform::task;
 use nightjar_sink::{Connection, SettingError, Sink};
 use nightjar_transport::DialTls;
@@ -34,7 +34,7 @@ use reader::Reader;
 /// # Errors
 /// With the name of the first invalid setting, and the problem.
 pub fn check_sink(bridge: &Bridge) -> Result<(), SettingError> {
-    bridge.sink.as_ref().map_or(Ok(()), |settings| Sink::for_bridge(bridge, settings).check())
+    bridge.sink.as_ref().map_or(Ok(()), |settings| Sink::new(bridge, settings).check())
 }
 
 /// A sink, with the state that outlives a connection.
@@ -52,7 +52,7 @@ pub(crate) struct SinkRemote {
 
 impl SinkRemote {
     pub(crate) fn new(bridge: &Bridge, settings: &nightjar_config::Sink) -> Self {
-        let (sink, retry_hint) = (Sink::for_bridge(bridge, settings), RetryHint::default());
+        let (sink, retry_hint) = (Sink::new(bridge, settings), RetryHint::default());
         Self {
             sink,
             is_failing: false,

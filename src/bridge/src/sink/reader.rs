@@ -8,8 +8,7 @@ use crate::queue::Queue;
 use crate::sink::batches::PendingMessage;
 use crate::sink::stable_broker_id;
 use nightjar_base::SessionId;
-use nightjar_broker::internal::{Consumer, Reason, Start, StoredEntry};
-use nightjar_broker::{ORIGINAL_EXPIRY_PROPERTY, STAMP_PROPERTY};
+use nightjar_broker::{Consumer, ORIGINAL_EXPIRY_PROPERTY, Reason, STAMP_PROPERTY, Start, StoredEntry};
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use nightjar_mqtt::{
     MAX_PACKET_SIZE, Message, Packet, PacketType, ReasonCode, Version, decode, decode_publish_from_server, encode_ack,

@@ -9,7 +9,7 @@ use crate::{Broker, Handle};
 use nightjar_dynsec::{Asked, Response, Task};
 use nightjar_mqtt::Message;
 use nightjar_platform::entropy;
-use nightjar_shard::internal::Op;
+use nightjar_shard::Op;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::sync::Arc;
@@ -169,7 +169,6 @@ pub(crate) async fn append(broker: &Broker, entries: &[(AuditLog, AuditEntry)]) 
 
 impl Handle {
     /// Creates an audit entry for a successful action, with the current time and without a role or target.
-    #[doc(hidden)]
     #[must_use]
     pub fn new_audit_entry(&self, account: &str, method: &str, address: &str, action: &str) -> AuditEntry {
         new_entry(&self.broker, account, method, address, action)
@@ -179,13 +178,11 @@ impl Handle {
     ///
     /// # Errors
     /// If the node has no quorum, or another node runs an older release.
-    #[doc(hidden)]
     pub async fn append_audit(&self, entries: &[(AuditLog, AuditEntry)]) -> Result<(), CommitError> {
         append(&self.broker, entries).await
     }
 
     /// The range of sequence numbers of the entries in one part of the audit log.
-    #[doc(hidden)]
     #[must_use]
     pub fn audit_range(&self, log: AuditLog) -> Range<u64> {
         let shard = self.broker.store.lock(USERS_SHARD);
@@ -196,7 +193,6 @@ impl Handle {
     ///
     /// # Errors
     /// If the log cannot be read.
-    #[doc(hidden)]
     pub async fn read_audit(
         &self,
         log: AuditLog,

@@ -57,7 +57,6 @@ pub(crate) fn report_console_publish(broker: &Broker, client: &ClientHandle, pub
 
 impl Handle {
     /// Calls `observer` for each message of the console with this address. It runs on an event loop, and must not block.
-    #[doc(hidden)]
     #[must_use]
     pub fn observe_console(
         &self,

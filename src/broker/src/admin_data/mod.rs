@@ -7,18 +7,16 @@ use crate::Handle;
 use crate::commit::check_writable;
 use crate::records::{Records, StoredRecord};
 use crate::users::USERS_SHARD;
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 
 impl Handle {
     /// The admin API's records of one kind.
-    #[doc(hidden)]
     #[must_use]
     pub fn records<T: StoredRecord>(&self) -> Records<'_, T> {
         Records::new(&self.broker, USERS_SHARD)
     }
 
     /// Whether a change to the records or the audit log would be committed without waiting for a quorum or for disk space.
-    #[doc(hidden)]
     #[must_use]
     pub fn can_store_admin_data(&self) -> bool {
         check_writable(&self.broker, Feature::AdminData).is_ok()

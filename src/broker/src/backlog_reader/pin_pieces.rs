@@ -7,7 +7,7 @@
 use nightjar_base::{Position, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_platform::entropy;
-use nightjar_shard::internal::Op;
+use nightjar_shard::Op;
 use nightjar_store::Store;
 use std::sync::Arc;
 
@@ -55,7 +55,7 @@ impl PiecewisePin {
             return None;
         }
         let key = entropy::u64();
-        let submit = |op| Some(store.submit_ops(&mut vec![(self.shard, op)], None));
+        let submit = |op| Some(store.submit(&mut vec![(self.shard, op)], None));
         while !self.unpinned_piece_indexes.is_empty() {
             let index =
                 self.unpinned_piece_indexes.swap_remove(entropy::u64() as usize % self.unpinned_piece_indexes.len());

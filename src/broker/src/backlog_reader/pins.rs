@@ -8,7 +8,7 @@ use crate::limits::memory_budget::MemoryPool;
 use nightjar_base::{Position, ShardId};
 use nightjar_mqtt::Message;
 use nightjar_platform::{entropy, task};
-use nightjar_shard::internal::Op;
+use nightjar_shard::Op;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -124,7 +124,7 @@ pub(super) fn find_or_create_pin(broker: &Broker, shard: ShardId, message: &Arc<
     let key = entropy::u64();
     let incarnation = broker.cluster.incarnation();
     let pin = Op::Pin { key, message: Arc::clone(message), now: broker.clock.now() };
-    let position = broker.store.submit_ops(&mut vec![(shard, pin)], None);
+    let position = broker.store.submit(&mut vec![(shard, pin)], None);
     pending.push(SubmittedPin {
         shard,
         pin_key: key,

@@ -8,11 +8,9 @@ use crate::outbound::retained_replay::{ReplayQosScope, RetainedReplay};
 use crate::outbound::send_state::{DeliveryOptions, SendState};
 use crate::outbound::subscriber::Subscriber;
 use crate::{Broker, loops};
-use nightjar_base::SessionId;
-use nightjar_base::{ShardId, Wall};
+use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS, topic};
-use nightjar_shard::internal::Op;
-use nightjar_shard::{RetainedDelivery, RetainedMessage};
+use nightjar_shard::{Op, RetainedDelivery, RetainedMessage};
 use std::sync::Arc;
 
 /// The maximum number of topics that one step examines, which takes about 50 µs.
@@ -246,7 +244,7 @@ impl RetainedReplay {
         if let (Some((shard, session)), false) = (session, entries.is_empty()) {
             let mut ops =
                 self.build_enqueue_ops(session, entries, &pinned, now).into_iter().map(|op| (shard, op)).collect();
-            self.start_position = broker.store.submit_ops(&mut ops, Some(Arc::clone(client) as _));
+            self.start_position = broker.store.submit(&mut ops, Some(Arc::clone(client) as _));
         }
         complete
     }
@@ -327,7 +325,7 @@ impl RetainedReplay {
         if let Some((shard, session)) = session {
             let filter = Arc::clone(&self.filter);
             let op = Op::QueueRetained { session, filter, entries: Vec::new(), after: None };
-            broker.store.submit_ops(&mut vec![(shard, op)], None);
+            broker.store.submit(&mut vec![(shard, op)], None);
         }
     }
 }

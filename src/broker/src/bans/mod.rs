@@ -106,14 +106,12 @@ pub(crate) async fn run(broker: Arc<Broker>) {
 
 impl Handle {
     /// All stored bans and limits, including those that have ended.
-    #[doc(hidden)]
     #[must_use]
     pub fn bans(&self) -> Vec<(BanTarget, Ban)> {
         stored_bans(&self.broker).collect()
     }
 
     /// The number of clients on this node to which a ban of `target` applies.
-    #[doc(hidden)]
     #[must_use]
     pub fn count_ban_matches(&self, target: BanTarget) -> usize {
         let (table, now) = (BanTable::from_iter([(target, Ban::default())]), self.broker.clock.now());
@@ -122,7 +120,6 @@ impl Handle {
 
     /// The bans and limits that apply to the client, user or address `subject`. For a client, these include the bans
     /// of its user and address, as far as this node knows them.
-    #[doc(hidden)]
     #[must_use]
     pub fn bans_of(&self, subject: &BanTarget) -> Vec<(BanTarget, Ban)> {
         let matching = |device: Device<'_>| {

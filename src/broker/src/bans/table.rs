@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use nightjar_base::Wall;
 use nightjar_diagnostics::named;
 use nightjar_mqtt::topic;
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;

@@ -39,13 +39,11 @@ pub trait ClusterHandle: Send + Sync {
     }
 
     /// Whether another serving node applies no backpressure.
-    #[doc(hidden)]
     fn others_accept_publishers(&self) -> bool {
         false
     }
 
     /// Whether so many voters are short of disk space that the others are no majority.
-    #[doc(hidden)]
     fn is_short_of_disk_space(&self) -> bool {
         false
     }
@@ -86,7 +84,6 @@ pub trait ClusterHandle: Send + Sync {
     /// The processes that do not respond to this node, but have not been fenced.
     ///
     /// Unstable: not part of the public API.
-    #[doc(hidden)]
     fn suspected_processes(&self) -> Vec<IncarnationId> {
         Vec::new()
     }
@@ -103,11 +100,9 @@ pub trait ClusterHandle: Send + Sync {
 
     /// Tells the other nodes to slow the incoming bridges whose messages match `filters`. The announcement replaces the
     /// previous one, and may be lost.
-    #[doc(hidden)]
     fn announce_slow_filters(&self, _filters: &[String]) {}
 
     /// Whether the cluster runs `Broker::watch_slow_subscribers`. Otherwise an event loop does.
-    #[doc(hidden)]
     fn watches_slow_subscribers(&self) -> bool {
         false
     }
@@ -116,7 +111,6 @@ pub trait ClusterHandle: Send + Sync {
     fn node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>>;
 
     /// The names of all members, including those that are down.
-    #[doc(hidden)]
     fn member_names(&self) -> Option<Vec<Arc<str>>> {
         None
     }

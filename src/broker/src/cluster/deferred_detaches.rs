@@ -4,7 +4,7 @@
 
 use nightjar_base::ShardId;
 use nightjar_platform::task;
-use nightjar_shard::internal::Op;
+use nightjar_shard::Op;
 use nightjar_store::Store;
 use parking_lot::Mutex;
 use std::time::Duration;
@@ -40,7 +40,7 @@ impl DeferredDetaches {
     pub(crate) fn submit(&self, store: &Store) {
         let mut ops = std::mem::take(&mut *self.ops.lock());
         if !ops.is_empty() {
-            store.submit_ops(&mut ops, None);
+            store.submit(&mut ops, None);
         }
     }
 

@@ -14,15 +14,14 @@ use crate::refusal::{CLIENT_DISCONNECTED, ConnectError};
 use crate::session::takeover::{AttachRequest, CLIENT_ID_IN_USE, MAX_TAKEOVER_TRIES, NO_QUORUM};
 use crate::session::{SessionBinding, previous, takeover};
 use crate::{Broker, routes, stats};
-use nightjar_base::internal::QueueId;
-use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId, Tick};
+use nightjar_base::{ClientId, IncarnationId, QueueId, SessionId, ShardId, Tick};
 use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{Connect, ReasonCode};
 use nightjar_platform::task;
-use nightjar_policy::Rights;
-use nightjar_policy::internal::Name;
-use nightjar_shard::internal::{Feature, Login, Op, PasswordEntry, Reason};
-use nightjar_shard::{PublicationId, Session, Shard, SubscriptionState, Will};
+use nightjar_policy::{Name, Rights};
+use nightjar_shard::{
+    Feature, Login, Op, PasswordEntry, PublicationId, Reason, Session, Shard, SubscriptionState, Will,
+};
 use nightjar_telemetry::escape;
 use nightjar_transport::{Socket, TlsInfo};
 use std::fmt::Display;
@@ -180,7 +179,7 @@ async fn try_acquire_session(
     if broker.cluster.is_standalone() && !must_store && !resumes {
         if let Some(session) = existing {
             ops.push((shard, Op::End { session }));
-            let position = broker.store.submit_ops(&mut ops, None);
+            let position = broker.store.submit(&mut ops, None);
             #[expect(clippy::disallowed_methods, reason = "a standalone node is never fenced")]
             wait_unless_disconnected(broker, &client.socket, broker.store.wait(position)).await?;
         }
@@ -217,7 +216,7 @@ async fn try_acquire_session(
         ops.push((shard, Op::SetOwnExpiry { client_id: Arc::clone(client_id), epoch }));
     }
     let attach_guard = broker.cluster.pending_attaches.register(epoch);
-    let position = broker.store.submit_ops(&mut ops, None);
+    let position = broker.store.submit(&mut ops, None);
     #[expect(clippy::disallowed_methods, reason = "the outcome is read from the shard")]
     let applied = broker.cluster.wait_until_applied_or_timeout(broker.store.wait(position));
     let attached = wait_unless_disconnected(broker, &client.socket, applied).await;
@@ -280,7 +279,7 @@ async fn finish_previous_connection(
         return Err(NO_QUORUM);
     }
     if !ops.is_empty() && client.has_abandoned_connect(broker) {
-        broker.store.submit_ops(&mut ops, None);
+        broker.store.submit(&mut ops, None);
         return Err(CLIENT_DISCONNECTED);
     }
     Ok(ops)
@@ -360,7 +359,7 @@ fn read_attached_session(
         let received = u16::try_from(start.incomplete_exchanges.pubrec_received_sequences.len()).unwrap_or(u16::MAX);
         let window = limits.send_window_for(connect).saturating_add(received);
         let op = Op::SetWindow { client_id: Arc::clone(client_id), epoch, window };
-        broker.store.submit_ops(&mut vec![(shard, op)], None);
+        broker.store.submit(&mut vec![(shard, op)], None);
     }
     Ok(start)
 }

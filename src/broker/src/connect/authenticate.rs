@@ -10,7 +10,7 @@ use crate::refusal::{ConnectRefused, cause_of_denial};
 use crate::{Broker, stats};
 use nightjar_auth::{ConnectionDetails, Credentials, Denied, Identity, Refusal, Step};
 use nightjar_base::millis;
-use nightjar_config::internal::AuthMethod;
+use nightjar_config::AuthMethod;
 use nightjar_diagnostics::Cause;
 use nightjar_dynsec::KeptOut;
 use nightjar_mqtt::{ConnAck, Connect, Packet, ReasonCode, Version, decode, frame};

@@ -14,7 +14,7 @@ use nightjar_mqtt::{
     disallowed, frame,
 };
 use nightjar_platform::task;
-use nightjar_policy::internal::Name;
+use nightjar_policy::Name;
 use nightjar_transport::Socket;
 use std::io;
 

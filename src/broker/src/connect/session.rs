@@ -5,7 +5,8 @@
 //! ```
 //! On a standalone node a transient session without a will stores nothing, so it waits for nothing.
 
-use crate::bans::{self, table::Device};
+use crate::bans::table::Device;
+use crate::bans::{self};
 use crate::connect::acquire_session::AuthenticatedClient;
 use crate::connect::handshake::ConnectRequest;
 use crate::connect::negotiate::generate_client_id;
@@ -26,10 +27,8 @@ use nightjar_base::ClientId;
 use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{Message, ReasonCode, Version};
 use nightjar_platform::task;
-use nightjar_policy::internal::{Name, Request};
-use nightjar_policy::{Rights, is_bridge};
-use nightjar_shard::Will;
-use nightjar_shard::internal::{Login, PasswordEntry};
+use nightjar_policy::{Name, Request, Rights, is_bridge};
+use nightjar_shard::{Login, PasswordEntry, Will};
 use nightjar_transport::{Socket, TlsInfo};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

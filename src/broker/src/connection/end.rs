@@ -9,9 +9,8 @@ use crate::reporting::report_client_drops;
 use crate::session::{SessionBinding, takeover, wills};
 use crate::{Broker, groups, rights, routes, stats};
 use nightjar_base::{ShardId, Wall};
-use nightjar_policy::internal::Request;
-use nightjar_shard::internal::Op;
-use nightjar_shard::{FIRST_UNSENT_IS_EXACT, Session, Will};
+use nightjar_policy::Request;
+use nightjar_shard::{FIRST_UNSENT_IS_EXACT, Op, Session, Will};
 use std::sync::Arc;
 
 impl Connection {
@@ -219,10 +218,10 @@ fn submit_after_pending(broker: &Broker, mut ops: Vec<(ShardId, Op)>, mut detach
         ops.append(&mut detach_ops);
     }
     if !ops.is_empty() {
-        broker.store.submit_ops(&mut ops, None);
+        broker.store.submit(&mut ops, None);
     }
     if !detach_ops.is_empty() {
-        broker.store.submit_ops_after_pending(detach_ops);
+        broker.store.submit_after_pending(detach_ops);
     }
 }
 

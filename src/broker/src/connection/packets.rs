@@ -21,9 +21,8 @@ use nightjar_mqtt::{
     Disconnect, Frame, Packet, PacketType, PublishRef, QoS, ReasonCode, Version, decode, decode_publish,
     decode_with_any_failure_code, disallowed,
 };
-use nightjar_policy::internal::{Name, Request};
-use nightjar_shard::internal::{Feature, Publisher};
-use nightjar_shard::internal::{Op, Reason};
+use nightjar_policy::{Name, Request};
+use nightjar_shard::{Feature, Op, Publisher, Reason};
 use std::sync::Arc;
 
 impl Connection {

@@ -13,8 +13,7 @@ use nightjar_base::ShardId;
 use nightjar_flow::Arrival;
 use nightjar_mqtt::{Message, PublishRef, QoS};
 use nightjar_proposals::Publication;
-use nightjar_shard::PublicationId;
-use nightjar_shard::internal::Op;
+use nightjar_shard::{Op, PublicationId};
 use std::sync::Arc;
 
 impl Connection {

@@ -7,8 +7,7 @@
 use crate::message::PendingGroupQueue;
 use nightjar_base::Position;
 use nightjar_mqtt::QoS;
-use nightjar_shard::GroupTarget;
-use nightjar_shard::internal::Op;
+use nightjar_shard::{GroupTarget, Op};
 use std::sync::Arc;
 
 /// The shared-subscription queues for which one connection has messages that are not applied yet.

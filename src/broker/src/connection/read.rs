@@ -4,17 +4,15 @@
 //! There is one backpressure mechanism: a publisher's packets are *held back*, in order and up to a limit, until the
 //! store or its rate limit allows them. Its acknowledgements and pings overtake the held packets.
 
-use crate::bans;
 use crate::connection::results::ReadResults;
 use crate::connection::{Connection, unfinished};
 use crate::disconnect::DisconnectCause;
 use crate::limits::overload::AllocationKind;
-use crate::limits::quotas::PublishThrottle;
-use crate::limits::quotas::RateLimit;
+use crate::limits::quotas::{PublishThrottle, RateLimit};
 use crate::limits::reached::LimitReached;
 use crate::limits::{Limits, overload};
 use crate::outbound::client::CloseReason;
-use crate::stats;
+use crate::{bans, stats};
 use nightjar_base::Wall;
 use nightjar_config::RatePolicy;
 use nightjar_mqtt::{Frame, PacketType, ReasonCode, frame};

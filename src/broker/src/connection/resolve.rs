@@ -14,7 +14,7 @@ use nightjar_base::fnv1a;
 use nightjar_config::ControlCharacters;
 use nightjar_flow::Violation;
 use nightjar_mqtt::{PublishRef, ReasonCode, disallowed, topic};
-use nightjar_policy::internal::Resolver;
+use nightjar_policy::Resolver;
 use std::sync::Arc;
 
 /// An alias may be set for a topic up to this length even while memory use is above its watermark.

@@ -11,7 +11,7 @@ use crate::session::SessionBinding;
 use nightjar_base::{Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::PacketType;
 use nightjar_platform::task;
-use nightjar_shard::internal::Op;
+use nightjar_shard::Op;
 use nightjar_store::Waiter;
 use std::cell::Cell;
 use std::sync::Arc;
@@ -142,12 +142,12 @@ impl ReadResults {
                 Some(if broker.limits.load().may_refuse_messages() {
                     // Apply the operations soon, because the acknowledged messages take up queue space until then, and a
                     // full queue refuses publishers.
-                    store.submit_ops_unsynced(&mut self.ops)
+                    store.submit_unsynced(&mut self.ops)
                 } else {
-                    store.submit_ops_deferred(&mut self.ops)
+                    store.submit_deferred(&mut self.ops)
                 })
             }
-            waiter if !self.ops.is_empty() => Some(store.submit_ops(&mut self.ops, waiter)),
+            waiter if !self.ops.is_empty() => Some(store.submit(&mut self.ops, waiter)),
             Some(waiter) => Some(store.barrier(waiter)),
             None => None,
         };

@@ -1,8 +1,6 @@
 //! Creates a [`Connection`] once its client has a session and CONNACK is queued.
 
-use crate::Broker;
 use crate::admin_data::consoles::{ConsolePublish, report_console_publish};
-use crate::bans;
 use crate::connection::Connection;
 use crate::connection::bridge_inflow::BridgeInflow;
 use crate::connection::queued_jobs::PendingGroupQueues;
@@ -17,6 +15,7 @@ use crate::outbound::subscriber::Subscriber;
 use crate::routes::route::RouteCache;
 use crate::session::SessionBinding;
 use crate::streams::readers::ConnectionStreamReaders;
+use crate::{Broker, bans};
 use nightjar_base::Wall;
 use nightjar_flow::{Inbound, Liveness};
 use nightjar_mqtt::{Connect, ReasonCode, Version};

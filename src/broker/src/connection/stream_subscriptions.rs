@@ -8,8 +8,8 @@ use crate::streams::readers::ConnectionStreamReaders;
 use crate::streams::start;
 use crate::{edits, stats, stream_catalog};
 use nightjar_mqtt::Subscribe;
-use nightjar_policy::internal::{Name, Resolver};
-use nightjar_shard::internal::{Feature, Op, StreamPosition};
+use nightjar_policy::{Name, Resolver};
+use nightjar_shard::{Feature, Op, StreamPosition};
 use std::sync::Arc;
 
 /// How far a requested start offset may lie beyond the end of this node's copy of a stream. The client may have seen

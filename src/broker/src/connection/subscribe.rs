@@ -23,9 +23,8 @@ use nightjar_mqtt::property::AckProperties;
 use nightjar_mqtt::{
     Packet, ReasonCode, RetainHandling, SubAck, Subscribe, SubscriptionOptions, UnsubAck, Unsubscribe, encode, topic,
 };
-use nightjar_policy::internal::{Name, Prefix, Request};
-use nightjar_shard::Subscription;
-use nightjar_shard::internal::Op;
+use nightjar_policy::{Name, Prefix, Request};
+use nightjar_shard::{Op, Subscription};
 use std::collections::HashSet;
 use std::sync::Arc;
 

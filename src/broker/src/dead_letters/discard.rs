@@ -4,9 +4,8 @@ use crate::commit::ensure_ledger;
 use crate::consumer::Consumer;
 use crate::outbound::flush;
 use crate::{Broker, Handle};
-use nightjar_base::ShardId;
-use nightjar_base::internal::QueueId;
-use nightjar_shard::internal::{Op, Reason};
+use nightjar_base::{QueueId, ShardId};
+use nightjar_shard::{Op, Reason};
 
 fn build_discard_ops(
     broker: &Broker,
@@ -35,15 +34,9 @@ impl Consumer {
 impl Handle {
     /// Removes the messages that an MQTT bridge has filtered out. If the process dies before the removal is durable,
     /// the bridge filters them out again.
-    #[doc(hidden)]
     pub fn discard_filtered(&self, client_id: &str, sequences: Vec<u64>) {
         if let Some(queue) = self.queue_id(client_id).filter(|_| !sequences.is_empty()) {
-            self.broker.store.submit_ops_unsynced(&mut build_discard_ops(
-                &self.broker,
-                queue,
-                Reason::Filtered,
-                sequences,
-            ));
+            self.broker.store.submit_unsynced(&mut build_discard_ops(&self.broker, queue, Reason::Filtered, sequences));
             flush::flush();
         }
     }

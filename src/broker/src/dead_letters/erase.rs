@@ -5,14 +5,13 @@ use crate::Handle;
 use crate::commit::commit;
 use crate::consumer::MAX_PAGE_ENTRIES;
 use crate::request_error::RequestError;
-use nightjar_shard::internal::{Op, Reason};
+use nightjar_shard::{Op, Reason};
 
 impl Handle {
     /// Durably erases the next page of dead letters. Returns the number erased, or `None` when none are left.
     ///
     /// # Errors
     /// When the messages cannot be read, or this node has lost contact with its cluster.
-    #[doc(hidden)]
     pub async fn erase_dead_letters(
         &self,
         selection: &Selection,

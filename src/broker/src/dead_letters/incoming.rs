@@ -9,12 +9,11 @@ use crate::message::MessageView;
 use crate::publish::RoutingOutcome;
 use crate::request_error::RequestError;
 use crate::{Handle, loops, publish};
-use nightjar_base::internal::Owner;
-use nightjar_base::{ShardId, fnv1a};
+use nightjar_base::{Owner, ShardId, fnv1a};
 use nightjar_config::ControlCharacters;
 use nightjar_mqtt::{Message, QoS, disallowed, topic};
 use nightjar_platform::task;
-use nightjar_shard::internal::{Op, Reason};
+use nightjar_shard::{Op, Reason};
 use std::sync::Arc;
 
 /// The destination name under which a bridge's incoming messages are stored as dead letters. No client may use this
@@ -28,7 +27,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the disk is full, or this node has lost contact with its cluster. The caller must then not acknowledge them.
-    #[doc(hidden)]
     pub async fn keep_unmatched(&self, client_id: &str, messages: Vec<Arc<Message>>) -> Result<(), CommitError> {
         let broker = &*self.broker;
         if broker.store.lacks_space() {
@@ -58,7 +56,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the disk is full, the messages cannot be read, or this node has lost contact with its cluster.
-    #[doc(hidden)]
     pub async fn move_unmatched(&self, from: &str, to: &str) -> Result<(), RequestError> {
         let Some(selection) = self.select_incoming_dead_letters(from) else { return Ok(()) };
         let mut cursor = Cursor::default();
@@ -76,7 +73,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the messages cannot be read, or this node has lost contact with its cluster.
-    #[doc(hidden)]
     pub async fn publish_unmatched(
         &self,
         client_id: &str,
@@ -118,7 +114,6 @@ impl Handle {
     }
 
     /// Whether a connected bridge may publish a message on the local topic `sent`.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_bridge_publish(&self, client_id: &str, sent: &str, message: &Message) -> bool {
         self.authorize_bridge_topic(client_id, sent, (message.qos, message.retain)).is_some()

@@ -20,10 +20,9 @@ pub(crate) mod set_aside;
 
 use crate::Broker;
 use crate::commit::ensure_ledger;
-use nightjar_base::ShardId;
-use nightjar_base::internal::QueueId;
+use nightjar_base::{QueueId, ShardId};
 use nightjar_platform::task;
-use nightjar_shard::internal::{Op, Reason};
+use nightjar_shard::{Op, Reason};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -9,13 +9,11 @@ use crate::outbound::bridge_queue::{with_queue_age, without_queue_age};
 use crate::outbound::subscriber::Subscriber;
 use crate::request_error::RequestError;
 use crate::{Broker, Handle, groups};
-use nightjar_base::internal::{Owner, QueueId};
-use nightjar_base::{ShardId, Wall};
+use nightjar_base::{Owner, QueueId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS, topic};
 use nightjar_platform::task;
 use nightjar_policy::is_bridge;
-use nightjar_shard::internal::{Op, Reason, StoredEntry};
-use nightjar_shard::{QueueKey, QueueLimits, Session, SubscriptionState, bytes_in_queue};
+use nightjar_shard::{Op, QueueKey, QueueLimits, Reason, Session, StoredEntry, SubscriptionState, bytes_in_queue};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -281,7 +279,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the messages cannot be read, or this node has lost contact with its cluster.
-    #[doc(hidden)]
     pub async fn replay_dead_letters(
         &self,
         replay: &Replay,
@@ -325,7 +322,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the messages cannot be read, or this node has lost contact with its cluster.
-    #[doc(hidden)]
     pub async fn move_backlog(
         &self,
         from: &str,

@@ -7,9 +7,8 @@ use crate::message::MessageView;
 use crate::publish::delayed::{self, OriginalPublisher};
 use crate::{Broker, publish};
 use nightjar_base::ShardId;
-use nightjar_policy::internal::{Name, Request};
-use nightjar_shard::DelayedMessage;
-use nightjar_shard::internal::{Op, Publisher, StoredEntry};
+use nightjar_policy::{Name, Request};
+use nightjar_shard::{DelayedMessage, Op, Publisher, StoredEntry};
 use std::sync::Arc;
 
 /// Takes the delayed messages out of a page of dead letters, and schedules those that their user may publish.

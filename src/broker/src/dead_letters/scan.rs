@@ -3,11 +3,9 @@
 use crate::Handle;
 use crate::consumer::read_queue_page;
 use crate::request_error::RequestError;
-use nightjar_base::internal::Owner;
-use nightjar_base::{SessionId, ShardId};
+use nightjar_base::{Owner, SessionId, ShardId};
 use nightjar_mqtt::topic;
-use nightjar_shard::Session;
-use nightjar_shard::internal::{DeadLetterInfo, Reason, StoredEntry};
+use nightjar_shard::{DeadLetterInfo, Reason, Session, StoredEntry};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -127,7 +125,6 @@ impl DeadLetterQueue {
 impl Handle {
     /// Moves the cursor to the next selected dead-letter queue, unless the cursor already points into such a queue. The
     /// selection's topic filter is ignored.
-    #[doc(hidden)]
     pub fn seek_dead_letters(&self, selection: &Selection, cursor: &mut Cursor) -> Option<DeadLetterQueue> {
         while cursor.shard < self.broker.store.shard_count() {
             let shard = self.broker.store.lock(ShardId(cursor.shard));
@@ -152,7 +149,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the messages cannot be read.
-    #[doc(hidden)]
     pub async fn read_dead_letters(
         &self,
         selection: &Selection,

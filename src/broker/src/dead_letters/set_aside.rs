@@ -9,12 +9,10 @@ use crate::consumer::{MAX_PAGE_ENTRIES, read_queue_page};
 use crate::outbound::bridge_queue::without_queue_age;
 use crate::outbound::share_label;
 use crate::{Broker, Handle, groups};
-use nightjar_base::ShardId;
-use nightjar_base::internal::QueueId;
+use nightjar_base::{QueueId, ShardId};
 use nightjar_mqtt::QoS;
 use nightjar_platform::task;
-use nightjar_shard::internal::{Op, Reason, StoredEntry};
-use nightjar_shard::{QueueKey, Session};
+use nightjar_shard::{Op, QueueKey, Reason, Session, StoredEntry};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -203,7 +201,6 @@ impl Handle {
     ///
     /// # Errors
     /// When this node has lost contact with its cluster. The caller must then not acknowledge the entries.
-    #[doc(hidden)]
     pub async fn set_aside(
         &self,
         client_id: &str,

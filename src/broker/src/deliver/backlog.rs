@@ -11,8 +11,7 @@ use crate::outbound::send_state::{
 };
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
-use nightjar_shard::Entry;
-use nightjar_shard::internal::Op;
+use nightjar_shard::{Entry, Op};
 use std::sync::Arc;
 
 /// The maximum number of entries in one page of a session's queue.
@@ -119,7 +118,7 @@ fn send_page(
     }
     drop(state);
     if !done.is_empty() {
-        broker.store.submit_ops(&mut vec![(shard, Op::RemoveEntries { session, sequences: done })], None);
+        broker.store.submit(&mut vec![(shard, Op::RemoveEntries { session, sequences: done })], None);
     }
 }
 

@@ -12,8 +12,7 @@ use crate::outbound::send_state::{HeldMessage, HeldMessageOutcome, PendingResend
 use nightjar_base::{Position, SessionId, ShardId};
 use nightjar_flow::SharedMessage;
 use nightjar_mqtt::SubscriptionOptions;
-use nightjar_shard::Holder;
-use nightjar_shard::internal::{Op, Reason};
+use nightjar_shard::{Holder, Op, Reason};
 use nightjar_store::Waiter;
 use std::sync::Arc;
 
@@ -108,7 +107,7 @@ pub(super) fn resend_to_holder(broker: &Broker, pending: &PendingResend, may_rea
             .for_each(|client| client.cancel_shared_reservation(holder.packet_id)),
     }
     if !ops.is_empty() {
-        broker.store.submit_ops(&mut ops, None);
+        broker.store.submit(&mut ops, None);
     }
     true
 }
@@ -158,7 +157,7 @@ pub(crate) fn submit_and_track_move(
         round.transits.moves_by_session.entry(session).or_default().pending_move_count += 1;
     }
     let waiter = TransitWaiter { group: Arc::clone(group), backlog_reader: Arc::clone(&broker.backlog_reader) };
-    round.transits.pending_moves.push_back((broker.store.submit_ops(&mut ops, Some(Arc::new(waiter))), transit));
+    round.transits.pending_moves.push_back((broker.store.submit(&mut ops, Some(Arc::new(waiter))), transit));
 }
 
 /// Returns a message to the shared subscription's queue, after it was assigned to a persistent session but never sent.

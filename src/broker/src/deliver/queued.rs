@@ -8,8 +8,7 @@ use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::QoS;
 use nightjar_proposals::Publication;
-use nightjar_shard::internal::Op;
-use nightjar_shard::{GroupTarget, PublishDetails, Target};
+use nightjar_shard::{GroupTarget, Op, PublishDetails, Target};
 use smallvec::SmallVec;
 use std::sync::Arc;
 

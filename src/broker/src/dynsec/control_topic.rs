@@ -133,7 +133,7 @@ pub(super) fn identify_requester(
         audit::log_denied_request(origin, broker.clock.tick());
         return Err(Refusal::NOT_AUTHORIZED);
     }
-    Ok(AskingClient { user, client_id: nightjar_policy::internal::sent_client_id(&client.client_id).into(), login })
+    Ok(AskingClient { user, client_id: nightjar_policy::sent_client_id(&client.client_id).into(), login })
 }
 
 /// The local subscribers that are authorized to receive the responses of `endpoint`.

@@ -2,8 +2,7 @@
 
 use crate::access::Access;
 use crate::dynsec::requests::{Origin, with_password_hash};
-use crate::rule_warnings;
-use crate::{Broker, Handle, routes};
+use crate::{Broker, Handle, routes, rule_warnings};
 use nightjar_auth::check_hashes;
 use nightjar_dynsec::{Change, Command, LoginMethod, Refusal, read_file};
 use nightjar_telemetry::escape_whole;
@@ -14,7 +13,6 @@ use std::sync::Arc;
 const MAX_LISTED_NAMES: usize = 10;
 
 /// A change that enables dynamic security.
-#[non_exhaustive]
 pub enum Enabling {
     /// Creates the first administrator, or switches dynamic security on.
     Change(Change),
@@ -24,7 +22,6 @@ pub enum Enabling {
 
 /// How enabling dynamic security affects existing clients.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Impact {
     /// The clients that keep unrestricted access, one sentence per group of clients.
     pub keeps_access: Vec<String>,

@@ -11,7 +11,7 @@ use nightjar_base::{SessionId, ShardId};
 use nightjar_dynsec::{Command, Id};
 use nightjar_platform::task;
 use nightjar_policy::is_bridge;
-use nightjar_shard::internal::Op;
+use nightjar_shard::Op;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;

@@ -10,7 +10,7 @@ use nightjar_dynsec::{
     read_typed_request,
 };
 use nightjar_platform::{entropy, task};
-use nightjar_shard::internal::{Feature, Op};
+use nightjar_shard::{Feature, Op};
 use nightjar_telemetry::escape_whole;
 use std::sync::Arc;
 use std::time::Duration;
@@ -212,7 +212,7 @@ async fn submit_and_wait(
     let (waiter, mut applied) = oneshot::channel();
     let limit = commit_timeout(commands.len());
     broker.dynsec.requests.lock().unapplied_requests.insert(request, (client, waiter));
-    broker.store.submit_ops(&mut vec![(USERS_SHARD, build_op(request, commands))], None);
+    broker.store.submit(&mut vec![(USERS_SHARD, build_op(request, commands))], None);
     if let Ok(applied) = task::timeout(limit, &mut applied).await {
         return applied.ok();
     }
@@ -348,7 +348,6 @@ impl Handle {
     ///
     /// # Errors
     /// When a user cannot be created, or the change cannot be made durable now.
-    #[doc(hidden)]
     pub async fn add_users(&self, changes: Vec<Change>, origin: Origin) -> Result<(), Refusal> {
         if !self.broker.cluster.supports(Feature::UserImports) {
             return Err(Refusal::invalid(Feature::UserImports.refusal()));

@@ -8,7 +8,7 @@ use crate::time::GRACE_PERIOD_MS;
 use crate::{Broker, Handle};
 use nightjar_base::SessionId;
 use nightjar_policy::covers;
-use nightjar_shard::internal::{Feature, StoredEntry};
+use nightjar_shard::{Feature, StoredEntry};
 use serde::{Deserialize, Serialize};
 
 /// The number of earlier filters that are remembered for a bridge.
@@ -96,7 +96,7 @@ pub(super) fn watch_lost_topics(broker: &Broker) {
             || !storage::owner_exists(broker, (&client_id, ""));
         if is_over && check_writable(broker, Feature::AdminData).is_ok() {
             let removal = storage::set::<TopicEdit>(broker, (&client_id, ""), None);
-            broker.store.submit_ops(&mut Vec::from_iter(removal), None);
+            broker.store.submit(&mut Vec::from_iter(removal), None);
         } else if !is_over && watch.is_none() {
             let TopicEdit { lost, current, expected, until_ms } = edit;
             let filters = [&lost[..], &expected].concat();
@@ -110,7 +110,6 @@ pub(super) fn watch_lost_topics(broker: &Broker) {
 impl Handle {
     /// Durably records the settings with which a bridge is about to run, and returns its earlier filters. The bridge's
     /// session must exist. `edited_at` is the queue's next sequence number when the filter was edited, if known.
-    #[doc(hidden)]
     pub async fn record_bridge_settings(
         &self,
         client_id: &str,
@@ -153,7 +152,6 @@ impl Handle {
     }
 
     /// Records that a bridge has received everything that its remote had queued before the last edit of its filter.
-    #[doc(hidden)]
     pub async fn record_remote_backlog_end(&self, client_id: &str) {
         let (broker, owner) = (&*self.broker, (client_id, ""));
         if let Some(mut history) = storage::get::<BridgeHistory>(broker, owner) {

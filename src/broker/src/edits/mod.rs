@@ -46,7 +46,6 @@ pub(crate) async fn run(broker: Arc<Broker>) {
 
 impl Handle {
     /// A receiver that is notified whenever the permissions of a bridge may have changed.
-    #[doc(hidden)]
     #[must_use]
     pub fn bridge_rights_changes(&self) -> tokio::sync::watch::Receiver<()> {
         self.broker.edits.bridge_rights_changes.subscribe()

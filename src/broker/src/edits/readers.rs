@@ -10,10 +10,8 @@ use crate::time::GRACE_PERIOD_MS;
 use crate::{Broker, Handle};
 use nightjar_base::ShardId;
 use nightjar_mqtt::{QoS, topic};
-use nightjar_policy::internal::{Name, Resolver};
-use nightjar_policy::{Rights, covers};
-use nightjar_shard::Session;
-use nightjar_shard::internal::Op;
+use nightjar_policy::{Name, Resolver, Rights, covers};
+use nightjar_shard::{Op, Session};
 use nightjar_telemetry::escape;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -321,7 +319,6 @@ fn describe_wait(broker: &Broker, owner: RecordOwner<'_>, wait: Wait) -> Option<
 
 impl Handle {
     /// The stream readers of all nodes that wait for a lost permission, or have recently skipped messages.
-    #[doc(hidden)]
     #[must_use]
     pub fn denied_readers(&self) -> Vec<DeniedReader> {
         let broker = &*self.broker;

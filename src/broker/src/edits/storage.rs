@@ -4,7 +4,7 @@
 use crate::Broker;
 use crate::commit::{CommitError, check_writable, commit};
 use nightjar_base::ShardId;
-use nightjar_shard::internal::{Expected, Feature, Op, Record, RecordChange};
+use nightjar_shard::{Expected, Feature, Op, Record, RecordChange};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -100,7 +100,7 @@ pub(super) fn store_after_finalization(broker: &Broker) {
         if broker.store.lock(broker.store.shard_of(owner_of(&key).0)).record(&key).is_some() {
             broker.edits.unstored_records.lock().remove(&key);
         } else {
-            broker.store.submit_ops(&mut vec![change_op(broker, key, Expected::Absent, Some(value))], None);
+            broker.store.submit(&mut vec![change_op(broker, key, Expected::Absent, Some(value))], None);
         }
     }
 }
@@ -135,6 +135,6 @@ pub(super) fn remove_orphans(broker: &Broker) {
         }
     }
     if !ops.is_empty() {
-        broker.store.submit_ops(&mut ops, None);
+        broker.store.submit(&mut ops, None);
     }
 }

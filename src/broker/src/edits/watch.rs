@@ -11,13 +11,13 @@ use crate::{Broker, Handle};
 use nightjar_base::{ClientId, Tick, Wall};
 use nightjar_mqtt::{QoS, SubscriptionOptions, topic};
 use nightjar_platform::task;
-use nightjar_policy::internal::Name;
-use nightjar_policy::{Rights, is_bridge};
+use nightjar_policy::{Name, Rights, is_bridge};
 use nightjar_router::Router;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The maximum number of subscribers that are watched at a time.
 const MAX_WATCHED_SUBSCRIBERS: usize = 10_000;
@@ -300,7 +300,6 @@ pub(super) async fn watch_revoked_subscriptions(broker: &Broker) {
 impl Handle {
     /// Starts a watch to which a bridge reports its messages. It lasts until the running time `until_ms`, or by default
     /// for the grace period.
-    #[doc(hidden)]
     #[must_use]
     pub fn watch_edit(&self, client_id: &str, setting: EditedSetting, until_ms: Option<u64>) -> Arc<EditWatch> {
         let broker = &*self.broker;
@@ -309,7 +308,6 @@ impl Handle {
     }
 
     /// The destinations whose messages an edit has stopped, as far as this node has seen.
-    #[doc(hidden)]
     #[must_use]
     pub fn stopped_destinations(&self) -> Vec<StoppedDestination> {
         let now = self.broker.clock.tick();

@@ -188,12 +188,11 @@ fn publish_event_message(broker: &Broker, message: &Message) -> Option<Position>
     let options = InternalPublishOptions { skip_full_queues: true, ..InternalPublishOptions::default() };
     let mut ops = Vec::new();
     internal::publish_without_stamping(broker, &message, options, &mut ops, broker.clock.now());
-    (!ops.is_empty()).then(|| broker.store.submit_ops(&mut ops, None))
+    (!ops.is_empty()).then(|| broker.store.submit(&mut ops, None))
 }
 
 impl Handle {
     /// Publishes an alert notification like a client event. Returns false if the node cannot do so at present.
-    #[doc(hidden)]
     #[must_use]
     pub fn publish_alert(&self, kind: &str, payload: &str) -> bool {
         let mut message = Message::new(&format!("{ALERT_TOPIC_PREFIX}{kind}"), &[], payload.as_bytes());

@@ -17,7 +17,7 @@ use crate::{Broker, deliver};
 use nightjar_base::{IncarnationId, fnv1a};
 use nightjar_config::SharedStrategy;
 use nightjar_mqtt::{QoS, topic};
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 use std::sync::Arc;
 
 /// The member or node that gets all messages with one hash key.

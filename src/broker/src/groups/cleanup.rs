@@ -6,8 +6,7 @@ use crate::deliver::held;
 use crate::deliver::held::return_to_queue;
 use crate::outbound::local_group::{BacklogLocation, persistent_member_count};
 use nightjar_base::{SessionId, ShardId};
-use nightjar_shard::internal::Op;
-use nightjar_shard::{Holder, NEVER, Session};
+use nightjar_shard::{Holder, NEVER, Op, Session};
 use std::sync::Arc;
 
 /// The state of a shared subscription's stored queue at the time of a cleanup.
@@ -68,7 +67,7 @@ pub(crate) async fn sweep_group_queues(broker: &Broker) {
             ops.push((shard, op));
         }
         if !ops.is_empty() {
-            broker.store.submit_ops(&mut ops, None);
+            broker.store.submit(&mut ops, None);
         }
     }
 }

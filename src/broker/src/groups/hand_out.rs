@@ -22,8 +22,7 @@ use crate::outbound::{flush, lanes};
 use crate::reporting::report_group_drop;
 use nightjar_base::SessionId;
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::internal::{Feature, Reason};
-use nightjar_shard::{Entry, Session};
+use nightjar_shard::{Entry, Feature, Reason, Session};
 use std::cell::Cell;
 use std::convert::identity;
 use std::sync::Arc;
@@ -254,7 +253,7 @@ fn begin_dispatch_round(broker: &Broker, group: &Arc<LocalGroup>, members: &Grou
     round.is_open = round.pending_take_results > 0 || continues;
     drop(round);
     if !ops.is_empty() {
-        broker.store.submit_ops(&mut ops, None);
+        broker.store.submit(&mut ops, None);
     }
     if continues {
         lanes::request_dispatch_from_disk(&broker.backlog_reader, group);

@@ -10,17 +10,15 @@ use crate::drop_reason::DropReason;
 use crate::groups::redistribute::redistribute_message;
 use crate::groups::stored_queue::queue_limits_with;
 use crate::message::MessageView;
-use crate::outbound::lanes;
 use crate::outbound::local_group::progress::QueueStallDetector;
 use crate::outbound::local_group::transits::Transit;
 use crate::outbound::local_group::{BacklogLocation, LocalGroup, persistent_member_count};
 use crate::outbound::send_state::SharedInFlight;
-use crate::outbound::share_label;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
+use crate::outbound::{lanes, share_label};
 use crate::reporting::report_group_drop;
 use nightjar_base::Wall;
-use nightjar_shard::internal::Feature;
-use nightjar_shard::{GroupTarget, QueueLimits};
+use nightjar_shard::{Feature, GroupTarget, QueueLimits};
 use std::sync::Arc;
 
 /// How many milliseconds a message may wait for this node's members of a shared subscription before it is offered to
@@ -42,7 +40,7 @@ pub(crate) fn return_to_groups(broker: &Broker, mut messages: Vec<SharedInFlight
         redistribute_message(broker, &keyed, None, None, &mut ops, now);
     }
     if !ops.is_empty() {
-        broker.store.submit_ops(&mut ops, None);
+        broker.store.submit(&mut ops, None);
     }
     messages.sort_by(|one, other| one.share.cmp(&other.share));
     for group_messages in messages.chunk_by(|one, next| one.share == next.share) {
@@ -141,7 +139,7 @@ pub(super) fn hand_over_memory_queue(broker: &Broker, group: &Arc<LocalGroup>) {
         );
     }
     if !ops.is_empty() {
-        broker.store.submit_ops(&mut ops, None);
+        broker.store.submit(&mut ops, None);
     }
 }
 

@@ -10,8 +10,7 @@ use crate::outbound::local_group::{BacklogLocation, LocalGroup};
 use crate::outbound::send_state::HeldMessage;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
-use nightjar_shard::internal::Op;
-use nightjar_shard::{GroupEntry, Session, TakeResult};
+use nightjar_shard::{GroupEntry, Op, Session, TakeResult};
 use std::sync::Arc;
 
 /// Adds a locally connected client to the group `share`.

@@ -16,8 +16,7 @@ use crate::reporting::report_group_drop;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::QoS;
 use nightjar_proposals::Publication;
-use nightjar_shard::internal::Op;
-use nightjar_shard::{Entry, GroupTarget, QueueLimits, Session};
+use nightjar_shard::{Entry, GroupTarget, Op, QueueLimits, Session};
 use std::sync::Arc;
 
 /// The number of entries that are read at a time from the queue of an ending session.

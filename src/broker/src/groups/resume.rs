@@ -8,8 +8,7 @@ use crate::outbound::local_group::{DispatchRound, LocalGroup};
 use crate::outbound::send_state::PendingResend;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_flow::SharedMessage;
-use nightjar_shard::Holder;
-use nightjar_shard::internal::Op;
+use nightjar_shard::{Holder, Op};
 use std::sync::Arc;
 
 /// Claims the messages that the session holds for its new connection. The client may acknowledge them at once. Once the

@@ -12,8 +12,7 @@ use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::{GroupMembers, Member, persistent_member_count};
 use crate::outbound::send_state::{MemberReadiness, SendState};
 use nightjar_base::IncarnationId;
-use nightjar_shard::internal::Feature;
-use nightjar_shard::{GroupTarget, Holder, Overflow, QueueLimits};
+use nightjar_shard::{Feature, GroupTarget, Holder, Overflow, QueueLimits};
 use std::sync::Arc;
 
 /// The receiver of a new entry in a shared subscription's stored queue.

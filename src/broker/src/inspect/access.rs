@@ -1,16 +1,16 @@
 //! Implements `acl test`, which authorizes a request with the same steps as a real connection.
 
-use crate::bans::{self, table::Device};
+use crate::bans::table::Device;
+use crate::bans::{self};
 use crate::delays::Delay;
 use crate::outbound::client::ClientHandle;
 use crate::publish::delayed;
 use crate::{Handle, Listener, tenant};
 use nightjar_auth::{ConnectionDetails, Credentials, Identity, Refusal};
-use nightjar_config::internal::ClientIdNamespace;
+use nightjar_config::ClientIdNamespace;
 use nightjar_dynsec::Act;
 use nightjar_mqtt::topic;
-use nightjar_policy::internal::{Prefix, Request, Resolver, STREAM_PREFIX, sent_client_id};
-use nightjar_policy::{Rights, Verdict, is_bridge};
+use nightjar_policy::{Prefix, Request, Resolver, Rights, STREAM_PREFIX, Verdict, is_bridge, sent_client_id};
 use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -44,7 +44,6 @@ impl Handle {
     ///
     /// # Errors
     /// If the topic is invalid, or the listener is unknown.
-    #[doc(hidden)]
     pub async fn test_access(&self, test: &AccessTest<'_>) -> Result<(Verdict, String), String> {
         let connected = self.connection_for_access_test(test)?;
         let address = test.address.or_else(|| connected.as_ref()?.info.ingress.client_address.ip());

@@ -4,9 +4,8 @@ use crate::Handle;
 use crate::consumer::{Start, queue_by_name};
 use crate::dead_letters::scan::DeadLetterQueue;
 use crate::inspect::queues::describe_stored_queue;
-use nightjar_base::internal::Owner;
-use nightjar_shard::Session;
-use nightjar_shard::internal::{Account, DeadLetterTotals, ReasonCounts};
+use nightjar_base::Owner;
+use nightjar_shard::{Account, DeadLetterTotals, ReasonCounts, Session};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -42,7 +41,6 @@ pub struct FillingQueue {
 
 impl Handle {
     /// The delivery accounting of a client, bridge or shared subscription.
-    #[doc(hidden)]
     #[must_use]
     pub fn account(&self, name: &str) -> Option<Account> {
         let shard = self.broker.store.lock(self.broker.store.shard_of(name));
@@ -50,7 +48,6 @@ impl Handle {
     }
 
     /// The delivery accounting of each bridge that has a queue, by name.
-    #[doc(hidden)]
     #[must_use]
     pub fn bridge_accounts(&self) -> BTreeMap<String, Account> {
         let account = |id: &Arc<str>| Some((Owner::bridge_name(id)?.to_owned(), self.account(id).unwrap_or_default()));
@@ -58,7 +55,6 @@ impl Handle {
     }
 
     /// The dead letters of the whole broker.
-    #[doc(hidden)]
     #[must_use]
     pub fn dead_letter_summary(&self) -> DeadLetterSummary {
         let mut summary = DeadLetterSummary::default();
@@ -78,7 +74,6 @@ impl Handle {
     }
 
     /// The fullest stored queue that is nearly full. Full queues have their own alert.
-    #[doc(hidden)]
     #[must_use]
     pub fn filling_queue(&self) -> Option<FillingQueue> {
         let mut fullest: Option<(f64, Arc<str>)> = None;

@@ -10,7 +10,7 @@ use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::SendStats;
 use nightjar_auth::shown_user;
 use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId, Wall, millis};
-use nightjar_config::internal::AuthMethod;
+use nightjar_config::AuthMethod;
 use serde::Serialize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,6 @@ pub struct ClientFilter {
 
 /// The conditions of [`Handle::search_clients`]. A client must meet all of them.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct ClientSearch {
     /// The conditions on the client's user, address, listener and client ID.
     pub filter: ClientFilter,
@@ -41,34 +40,6 @@ pub struct ClientSearch {
     pub silent_for: Option<Duration>,
     /// Selects only the clients whose certificate expires within this time.
     pub certificate_expires_within: Option<Duration>,
-}
-
-/// A connected client with its publishing activity.
-#[derive(Clone, Debug, Serialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "{T}"))]
-#[non_exhaustive]
-pub struct WithActivity<T> {
-    /// The client.
-    #[serde(flatten)]
-    pub client: T,
-    /// When the client last published. `null` if it has not published since it connected to this node.
-    pub last_message_at: Option<Time>,
-    /// The messages per second that the client publishes, averaged over up to two minutes or two of its intervals.
-    pub message_rate: f64,
-    /// The topic of the last message on this connection, including any mount point. `null` if there is none.
-    pub last_topic: Option<String>,
-}
-
-impl<T> WithActivity<T> {
-    fn new(client: T, handle: &ClientHandle, now: Wall) -> Self {
-        let activity = &handle.activity;
-        Self {
-            client,
-            last_message_at: activity.last_message_time().map(Time),
-            message_rate: activity.messages_per_second(now),
-            last_topic: activity.last_topic().map(|topic| crate::names::shorten(&topic).into_owned()),
-        }
-    }
 }
 
 /// A connected client.
@@ -103,6 +74,12 @@ pub struct ClientSummary {
     pub certificate_expires: Option<Time>,
     /// The name of the cluster node that the client is connected to. `null` on a standalone node.
     pub node: Option<String>,
+    /// When the client last published. `null` if it has not published since it connected to this node.
+    pub last_message_at: Option<Time>,
+    /// The messages per second that the client publishes, averaged over up to two minutes or two of its intervals.
+    pub message_rate: f64,
+    /// The topic of the last message on this connection, including any mount point. `null` if there is none.
+    pub last_topic: Option<String>,
 }
 
 /// The details of a connected client.
@@ -229,7 +206,7 @@ impl Handle {
         search: &ClientSearch,
         cursor: Option<&str>,
         limit: usize,
-    ) -> Page<WithActivity<ClientSummary>> {
+    ) -> Page<ClientSummary> {
         let node = self.own_node();
         let now = self.broker.clock.now();
         let page = if let Some(order) = order {
@@ -249,9 +226,7 @@ impl Handle {
             });
             paging.into_page()
         };
-        page.map(|client| {
-            WithActivity::new(ClientSummary { node: node.clone(), ..self.summarize_client(&client).0 }, &client, now)
-        })
+        page.map(|client| ClientSummary { node: node.clone(), ..self.summarize_client(&client).0 })
     }
 
     /// The number of clients that [`Self::search_clients`] lists.
@@ -335,9 +310,9 @@ impl Handle {
         cluster.node_name(subscriber.remote_incarnation().or_else(here)?).map(|name| name.to_string())
     }
 
-    /// One client with its activity, if it is connected.
+    /// One client, if it is connected.
     #[must_use]
-    pub fn client_with_activity(&self, client_id: &str) -> Option<WithActivity<ClientDetail>> {
+    pub fn client(&self, client_id: &str) -> Option<ClientDetail> {
         let client = self.broker.registry.find(client_id)?;
         let (mut summary, stored, send_stats) = self.summarize_client(&client);
         summary.node = self.own_node();
@@ -356,7 +331,7 @@ impl Handle {
             reason: run.reason.name(),
             count: run.count,
         };
-        let detail = ClientDetail {
+        Some(ClientDetail {
             summary,
             method: client.info.identity.method,
             tls: client.info.tls.as_ref().map(|tls| tls.version),
@@ -384,8 +359,7 @@ impl Handle {
             drops: drops.into_iter().map(run).collect(),
             subscriptions: subscriptions.unwrap_or_default(),
             will: stored.will,
-        };
-        Some(WithActivity::new(detail, &client, self.broker.clock.now()))
+        })
     }
 
     /// The name of the other cluster node that a client is connected to, if any.
@@ -422,7 +396,6 @@ impl Handle {
 
     /// The number of messages that were sent or are waiting on a clean session's connection to this node, and the
     /// number that were dropped.
-    #[doc(hidden)]
     #[must_use]
     pub fn accepted_and_dropped(&self, client_id: &str) -> (u64, u64) {
         self.broker.registry.find(client_id).map_or((0, 0), |client| {
@@ -432,7 +405,6 @@ impl Handle {
     }
 
     /// Disconnects the dashboard console with this address, because its credential was revoked.
-    #[doc(hidden)]
     pub fn close_console(&self, address: std::net::SocketAddr) {
         let address = nightjar_transport::ClientAddress::Ip(address);
         let has_address = |client: &Arc<ClientHandle>| client.info.ingress.client_address == address;
@@ -475,6 +447,9 @@ impl Handle {
             inflight: send_stats.in_flight_messages,
             certificate_expires: info.tls.as_ref().and_then(|tls| tls.expires()).map(Time),
             node: None,
+            last_message_at: client.activity.last_message_time().map(Time),
+            message_rate: client.activity.messages_per_second(self.broker.clock.now()),
+            last_topic: client.activity.last_topic().map(|topic| crate::names::shorten(&topic).into_owned()),
         };
         (summary, stored, send_stats)
     }

@@ -7,8 +7,7 @@ use crate::inspect::{Page, Time};
 use crate::publish::delayed;
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::topic;
-use nightjar_shard::internal::Op;
-use nightjar_shard::{DelayedId, DelayedMessage, TablesError};
+use nightjar_shard::{DelayedId, DelayedMessage, Op, TablesError};
 use serde::Serialize;
 
 /// The maximum number of delayed messages that are read together.
@@ -19,7 +18,6 @@ const BATCHES_PER_PAGE: usize = 16;
 /// A pending delayed message.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct DelayedSummary {
     /// The ID by which the message can be cancelled.
     pub id: String,
@@ -149,8 +147,7 @@ impl Handle {
     ///
     /// # Errors
     /// When the commit fails.
-    #[doc(hidden)]
-    pub async fn try_cancel_delayed(&self, ids: &[&str]) -> Result<usize, CommitError> {
+    pub async fn cancel_delayed(&self, ids: &[&str]) -> Result<usize, CommitError> {
         let (store, cluster) = (&self.broker.store, &self.broker.cluster);
         let committer = Committer::with_lease(&self.broker).await?;
         let positions: Vec<DelayedMessageKey> = ids.iter().filter_map(|id| parse_delayed_id(id)).collect();

@@ -11,7 +11,7 @@ use crate::outbound::subscriber::Subscriber;
 use crate::publish::deleted_bridges::has_spare_room;
 use nightjar_diagnostics::{Check, Delivery, Presence, Queue, WhenFull};
 use nightjar_mqtt::{QoS, topic};
-use nightjar_policy::internal::{Name, Request};
+use nightjar_policy::{Name, Request};
 use std::borrow::Cow;
 use std::sync::Arc;
 

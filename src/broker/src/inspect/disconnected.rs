@@ -13,7 +13,6 @@ use std::time::Duration;
 /// A client that has disconnected, and is not connected to any node.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct DisconnectedClient {
     /// The client ID. An ID of more than 256 bytes is shortened.
     pub client_id: String,

@@ -2,10 +2,10 @@
 
 use crate::Handle;
 use crate::incidents::{IncidentReason, IncidentSeries, address_without_port};
-use nightjar_base::internal::Owner;
+use nightjar_base::Owner;
 use nightjar_diagnostics::{Denial, Fact, Finding, Findings, Incident, IncidentKind, Reason};
 use nightjar_mqtt::QoS;
-use nightjar_policy::internal::{Name, Request};
+use nightjar_policy::{Name, Request};
 use std::collections::BTreeMap;
 
 /// How many of the newest events of each kind are reported.

@@ -14,12 +14,11 @@ use crate::outbound::local_group::Member;
 use crate::outbound::subscriber::Subscriber;
 use crate::{Handle, bans, retained, routes};
 use nightjar_auth::shown_user;
-use nightjar_base::internal::Owner;
+use nightjar_base::Owner;
 use nightjar_config::SharedStrategy;
 use nightjar_diagnostics::{Fact, Finding, Findings, IncidentKind, Login, Permission};
 use nightjar_mqtt::{QoS, topic};
-use nightjar_policy::internal::{Name, Request, sent_client_id};
-use nightjar_policy::{Rights, is_bridge};
+use nightjar_policy::{Name, Request, Rights, is_bridge, sent_client_id};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -218,8 +217,7 @@ impl Handle {
         is_selected: impl Fn(&str, &IncidentSeries) -> bool,
     ) -> Findings {
         let search = ClientSearch { filter: filter.clone(), ..ClientSearch::default() };
-        let clients =
-            self.search_clients(None, &search, None, MAX_LISTED_ITEMS + 1).map(|findings| findings.client).items;
+        let clients = self.search_clients(None, &search, None, MAX_LISTED_ITEMS + 1).items;
         let mut findings = Findings::default();
         let has_more = clients.len() > MAX_LISTED_ITEMS;
         (findings.is_here, findings.is_known) = (!clients.is_empty(), !clients.is_empty());

@@ -18,7 +18,6 @@
 //! | `queues` | queue lengths, and queues and limits that are full |
 //! | `accounts` | delivery accounting, and queues that are nearly full |
 //! | `troubles` | clients that are repeatedly refused or lose messages |
-//! | `compat` | released API that the product no longer uses |
 //! | `topics` | topics with current traffic |
 //! | `topic_tree` | retained and live topics by level, and the recent messages of a topic |
 //! | `page`, `order`, `search` | pages of lists, their order, and free-text search |
@@ -26,7 +25,6 @@
 pub(crate) mod access;
 pub(crate) mod accounts;
 mod clients;
-mod compat;
 mod delayed;
 mod delivery;
 mod disconnected;
@@ -51,11 +49,7 @@ pub use crate::notices::{Notice, PrefixNotice};
 pub use crate::time::streak::Streak;
 pub use crate::time::timestamp::Time;
 pub use crate::trouble::Trouble;
-pub use clients::{
-    ClientDetail, ClientFilter, ClientLimits, ClientSearch, ClientSummary, DroppedRun, SessionOfClient, WithActivity,
-};
-#[allow(deprecated)]
-pub use compat::{Explanation, Sentence, Step, Story, Unnamed, messages, named, queue_settings};
+pub use clients::{ClientDetail, ClientFilter, ClientLimits, ClientSearch, ClientSummary, DroppedRun, SessionOfClient};
 pub use delayed::DelayedSummary;
 pub use disconnected::DisconnectedClient;
 pub use findings::Subject;

@@ -6,8 +6,7 @@ use crate::listener::ConnectionIngress;
 use crate::outbound::client::ClientHandle;
 use crate::stream_catalog::KnownStream;
 use crate::{Access, Handle, Limits, Listener, rights};
-use nightjar_policy::internal::{Request, intersection};
-use nightjar_policy::{Direction, TopicRules, is_bridge};
+use nightjar_policy::{Direction, Request, TopicRules, intersection, is_bridge};
 use nightjar_shard::QueueLimits;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,7 +35,6 @@ type EffectsByName = Vec<(String, String)>;
 impl Handle {
     /// Returns the connected clients that would lose access under `candidate`, and the backlogs that would be affected.
     /// This reads from disk.
-    #[doc(hidden)]
     #[must_use]
     pub fn preview(&self, candidate: &Candidate) -> (EffectsByName, EffectsByName) {
         candidate.access.auth.use_directory(self.broker.dynsec.directory.clone());

@@ -5,7 +5,7 @@ use crate::inspect::topic_tree::TreeSelection;
 use crate::streams::pages::read_entry_headers;
 use crate::{Handle, stream_catalog};
 use nightjar_base::{SessionId, TablesError, Wall};
-use nightjar_shard::internal::{ShardAccess, TopicQuery};
+use nightjar_shard::{ShardAccess, TopicQuery};
 use std::collections::BTreeMap;
 
 /// The number of topics that are counted together. If they all belong to one level, the rest of it is not counted.
@@ -113,7 +113,6 @@ fn read_levels(
 
 impl Handle {
     /// The levels that contain recorded messages. The arguments are those of [`TreeSelection::new`].
-    #[doc(hidden)]
     pub async fn recorded_levels(
         &self,
         under: Option<&str>,

@@ -11,8 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use nightjar_base::ShardId;
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use nightjar_mqtt::{Message, ReasonCode, topic};
-use nightjar_shard::internal::Op;
-use nightjar_shard::{RetainedMessage, RetainedTopic, TablesError};
+use nightjar_shard::{Op, RetainedMessage, RetainedTopic, TablesError};
 use serde::Serialize;
 use std::ops::Bound;
 

@@ -19,7 +19,7 @@ impl Search {
         self.0.is_empty()
     }
 
-    #[doc(hidden)]
+    /// Whether each word occurs in one of `fields`.
     #[must_use]
     pub fn matches(&self, fields: &[&str]) -> bool {
         self.0.iter().all(|word| fields.iter().any(|field| field.to_lowercase().contains(word)))

@@ -10,8 +10,7 @@ use crate::outbound::subscriber::Subscriber;
 use crate::session::previous;
 use nightjar_auth::shown_user;
 use nightjar_base::ClientId;
-use nightjar_shard::internal::Reason;
-use nightjar_shard::{NEVER, Will};
+use nightjar_shard::{NEVER, Reason, Will};
 use serde::Serialize;
 use std::sync::Arc;
 
@@ -224,8 +223,7 @@ impl Handle {
     ///
     /// # Errors
     /// When the commit fails.
-    #[doc(hidden)]
-    pub async fn try_end_session(&self, client_id: &str) -> Result<bool, CommitError> {
+    pub async fn end_session(&self, client_id: &str) -> Result<bool, CommitError> {
         let broker = &*self.broker;
         let client_id: ClientId = client_id.into();
         let shard = broker.store.shard_of(&client_id);

@@ -5,8 +5,7 @@ use crate::inspect::Time;
 use crate::limits::overload;
 use crate::{Handle, Totals, ids, sys};
 use nightjar_base::{Tick, Wall};
-use nightjar_store::internal::SpaceUsage;
-use nightjar_store::{DiskUsage, Durability, Health, Stats};
+use nightjar_store::{DiskUsage, Durability, Health, SpaceUsage, Stats};
 use serde::Serialize;
 use std::sync::atomic::Ordering;
 
@@ -164,14 +163,12 @@ impl Handle {
     }
 
     /// What uses the disk, which has `backups` bytes of backups.
-    #[doc(hidden)]
     #[must_use]
     pub fn space_usage(&self, backups: u64) -> SpaceUsage {
         self.broker.store.space_usage(backups)
     }
 
     /// Whether this node's disk is short of space.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_disk_short(&self) -> bool {
         self.broker.resource_pressure.is_disk_short()
@@ -189,7 +186,6 @@ impl Handle {
     }
 
     /// The time of the monotonic clock.
-    #[doc(hidden)]
     #[must_use]
     pub fn tick(&self) -> Tick {
         self.broker.clock.tick()
@@ -214,7 +210,6 @@ impl Handle {
     }
 
     /// Whether another node of the cluster applies no backpressure.
-    #[doc(hidden)]
     #[must_use]
     pub fn others_accept_publishers(&self) -> bool {
         self.broker.cluster.others_accept_publishers()

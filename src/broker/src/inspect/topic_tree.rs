@@ -58,7 +58,6 @@ impl<'a> TreeSelection<'a> {
 
 /// The retained messages at and below one level of the tree.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct RetainedLevel {
     /// The number of retained messages.
     pub topics: usize,
@@ -73,7 +72,6 @@ pub struct RetainedLevel {
 /// A message on a topic.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct TopicMessage {
     /// When the broker received the message.
     pub at: Time,
@@ -169,7 +167,6 @@ impl Handle {
 
     /// The time from which this node has every message on a watched topic after the sequence number `after`. `None` if
     /// there is no gap since `since`.
-    #[doc(hidden)]
     #[must_use]
     pub fn end_of_gap(&self, name: &str, after: u64, since: Wall) -> Option<Wall> {
         let now = self.broker.clock.now();
@@ -180,7 +177,6 @@ impl Handle {
     }
 
     /// The arrival time and payload of the last Sparkplug BIRTH that this node received on a topic.
-    #[doc(hidden)]
     #[must_use]
     pub fn last_birth(&self, name: &str) -> Option<(Wall, std::sync::Arc<[u8]>)> {
         self.broker.topic_activity.sparkplug_births.last_on_topic(name)

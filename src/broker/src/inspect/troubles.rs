@@ -32,7 +32,7 @@ pub struct Troubled {
 impl Handle {
     /// The clients with incidents in the last ten minutes, once for each kind of trouble and cause.
     #[must_use]
-    pub fn troubled_clients_with_causes(&self) -> Vec<(Troubled, Cause)> {
+    pub fn troubled_clients(&self) -> Vec<(Troubled, Cause)> {
         self.collect_connection_drops();
         let now = self.broker.clock.now();
         let mut found = Vec::new();

@@ -9,12 +9,13 @@ pub(crate) mod storage;
 
 use crate::limits::quotas::RateLimit;
 use nightjar_base::millis;
-use nightjar_config::internal::{ClientIdNamespace, Config, EscapeProperties};
-use nightjar_config::{ClientEventFormat, ControlCharacters, SharedStrategy, TopicPolicy};
+use nightjar_config::{
+    ClientEventFormat, ClientIdNamespace, Config, ControlCharacters, EscapeProperties, SharedStrategy, TopicPolicy,
+};
 use nightjar_flow::TransferLimits;
 use nightjar_mqtt::{MAX_PACKET_SIZE, QoS, topic};
 use nightjar_platform::{memory, open_files};
-use nightjar_policy::internal::{Name, Reach, Resolver};
+use nightjar_policy::{Name, Reach, Resolver};
 use nightjar_shard::{NEVER, Overflow, QueueLimits, Stored};
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,7 +66,7 @@ pub struct Limits {
     pub(crate) is_delayed_publish_enabled: bool,
     pub(crate) ordinary_prefixes: Vec<String>,
     pub(crate) topic_policies: Vec<TopicPolicy>,
-    pub(crate) streams: Vec<nightjar_config::internal::Stream>,
+    pub(crate) streams: Vec<nightjar_config::Stream>,
     pub(crate) control_characters: ControlCharacters,
     /// The listener's mount point, with its placeholders.
     pub(crate) mount_point: Option<String>,
@@ -142,8 +143,7 @@ impl Limits {
 
     /// The limits that `config` sets, for connections of `listener` if one is given.
     #[must_use]
-    #[doc(hidden)]
-    pub fn for_clients(config: &Config, listener: Option<&nightjar_config::internal::Listener>) -> Self {
+    pub fn for_clients(config: &Config, listener: Option<&nightjar_config::Listener>) -> Self {
         let node = Self::for_node(config);
         let Some(listener) = listener else { return node };
         Self {
@@ -167,8 +167,7 @@ impl Limits {
     /// The limits of a bridge's session and its connections. Client limits do not apply, because messages that the
     /// remote has accepted from its own clients must not end the bridge's connection.
     #[must_use]
-    #[doc(hidden)]
-    pub fn for_bridge(config: &Config, bridge: &nightjar_config::internal::Bridge) -> Self {
+    pub fn for_bridge(config: &Config, bridge: &nightjar_config::Bridge) -> Self {
         let node = Self::for_node(config);
         // A sink quotes topics itself. A remote broker may close the connection if it receives a control character, as
         // mosquitto does.

@@ -1,7 +1,6 @@
 //! The default limits that depend on the size of the disk.
 
-use nightjar_config::Durability;
-use nightjar_config::internal::{Bridge, Config, Session};
+use nightjar_config::{Bridge, Config, Durability, Session};
 use nightjar_platform::{disk, memory};
 use nightjar_shard::QueueLimits;
 

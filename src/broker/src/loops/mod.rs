@@ -17,8 +17,7 @@ use nightjar_base::{ClientId, Tick, Wall};
 use nightjar_mqtt::property::append_user;
 use nightjar_mqtt::{Connect, Message, PublishRef, QoS, without_user};
 use nightjar_policy::{LoopGuard, Published, PublisherKind, Quality, Stamp, Way, bridge_of, is_bridge};
-use nightjar_shard::RetainedAge;
-use nightjar_shard::internal::Feature;
+use nightjar_shard::{Feature, RetainedAge};
 use nightjar_telemetry::escape;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -228,7 +227,6 @@ pub(crate) fn connects_as_bridge(connect: &Connect) -> bool {
 
 impl Handle {
     /// Records whether two of this broker's MQTT bridges have the same remote.
-    #[doc(hidden)]
     pub fn set_parallel_bridges(&self, are_parallel: bool) {
         self.broker.loop_detection.has_parallel_bridges.store(are_parallel, Ordering::Relaxed);
     }

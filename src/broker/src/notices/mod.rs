@@ -22,7 +22,6 @@ static CONTROL_CHARACTER_LOG: LogThrottle = LogThrottle::new(Duration::from_secs
 
 /// A client's use of a topic that needs an operator's attention.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Notice {
     /// The client ID, shortened if it is long.
     pub client_id: String,
@@ -36,7 +35,6 @@ pub struct Notice {
 
 /// The last use of a prefix that another broker reserves.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct PrefixNotice {
     /// The topic prefix that the other broker reserves.
     pub prefix: &'static str,

@@ -6,7 +6,8 @@
 use nightjar_base::Wall;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The minimum time between two checkpoints, in milliseconds.
 const CHECKPOINT_INTERVAL_MS: u32 = 60_000;

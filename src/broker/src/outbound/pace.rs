@@ -6,7 +6,7 @@
 //!    It also includes the backlog of another broker that passes through this one.
 
 use nightjar_base::Tick;
-use nightjar_config::internal::MOSQUITTO_CATCH_UP_RATE;
+use nightjar_config::MOSQUITTO_CATCH_UP_RATE;
 
 /// If nothing is sent for this long, the waiting messages become part of the backlog. A network can fail and recover
 /// without ending the connection.

@@ -3,7 +3,7 @@
 //!
 //! A queued message of a subscription to `$history/` is instead labelled with the levels that precede its topic.
 
-use nightjar_policy::internal::HISTORY_PREFIX;
+use nightjar_policy::HISTORY_PREFIX;
 use std::sync::Arc;
 
 /// Separates the shared subscription from the hash key in a label. No filter contains this character [MQTT-1.5.4-2].

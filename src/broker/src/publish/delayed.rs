@@ -20,14 +20,13 @@ use crate::sys_topics::is_reserved_topic;
 use crate::topics::API_CLIENT_ID;
 use crate::{Broker, rights, stats};
 use nightjar_base::{ShardId, Wall, fnv1a};
-use nightjar_config::internal::AuthMethod;
+use nightjar_config::AuthMethod;
 use nightjar_dynsec::LoginMethod;
 use nightjar_mqtt::{QoS, ReasonCode};
 use nightjar_platform::task;
-use nightjar_policy::internal::Name;
+use nightjar_policy::Name;
 use nightjar_proposals::Publication;
-use nightjar_shard::internal::{Feature, Op, Publisher, Reason};
-use nightjar_shard::{DelayedId, DelayedMessage, Stored};
+use nightjar_shard::{DelayedId, DelayedMessage, Feature, Op, Publisher, Reason, Stored};
 use nightjar_store::Durability;
 use nightjar_telemetry::LogThrottle;
 use parking_lot::Mutex;
@@ -206,7 +205,7 @@ async fn publish_due_batch(broker: &Broker, shard: ShardId) -> bool {
     due.iter().for_each(|(id, delayed)| publish_due_message(broker, shard, *id, delayed, &mut ops, now));
     flush::flush();
     if !cluster.is_standalone() {
-        let position = broker.store.submit_ops(&mut ops, None);
+        let position = broker.store.submit(&mut ops, None);
         if let Some(forwarded) = cluster.wait_for_forwarded() {
             forwarded.await;
         }

@@ -16,8 +16,7 @@ use crate::{Broker, deliver, groups, publish};
 use nightjar_base::{IncarnationId, ShardId, Wall};
 use nightjar_mqtt::QoS;
 use nightjar_proposals::Forwarded;
-use nightjar_shard::internal::Op;
-use nightjar_shard::{GroupTarget, QueueLimits};
+use nightjar_shard::{GroupTarget, Op, QueueLimits};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -50,7 +49,7 @@ pub(crate) fn deliver_forwarded_message(broker: &Broker, forwarded: &Forwarded, 
     let mut ops = Vec::new();
     groups.iter().for_each(|share| deliver_to_local_group(broker, &source, &route, share, (*hops, now), &mut ops));
     if !ops.is_empty() {
-        broker.store.submit_ops(&mut ops, None);
+        broker.store.submit(&mut ops, None);
     }
 }
 

@@ -10,7 +10,7 @@ use crate::{Broker, Handle, loops, publish};
 use nightjar_base::{ShardId, Wall, fnv1a};
 use nightjar_mqtt::{Message, QoS, ReasonCode};
 use nightjar_proposals::Publication;
-use nightjar_shard::internal::Op;
+use nightjar_shard::Op;
 use std::sync::Arc;
 
 /// The options of a message that the broker itself publishes.
@@ -119,7 +119,6 @@ impl Handle {
     ///
     /// # Errors
     /// Names the limit that the filter exceeds.
-    #[doc(hidden)]
     pub fn check_filter(&self, filter: &str) -> Result<(), String> {
         self.broker.limits.load().check_filter(filter)
     }
@@ -149,7 +148,7 @@ impl Handle {
         }
         crate::outbound::flush::flush();
         let position =
-            if ops.is_empty() { self.broker.store.submitted() } else { self.broker.store.submit_ops(&mut ops, None) };
+            if ops.is_empty() { self.broker.store.submitted() } else { self.broker.store.submit(&mut ops, None) };
         // A topic policy may have retained the message, even if the topic has no subscribers.
         if message.retain || code == ReasonCode::Success || !self.broker.limits.load().topic_policies.is_empty() {
             return committer.confirm(position).await.map_or_else(CommitError::reason_code, |()| code);

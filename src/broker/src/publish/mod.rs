@@ -31,8 +31,7 @@ use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::{QoS, ReasonCode};
 use nightjar_policy::{Policy, is_bridge};
 use nightjar_proposals::Publication;
-use nightjar_shard::internal::{Feature, Op};
-use nightjar_shard::{Overflow, QueueKey, QueueOwner};
+use nightjar_shard::{Feature, Op, Overflow, QueueKey, QueueOwner};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -259,7 +258,7 @@ pub(crate) fn retain_and_deliver(
     append_retain_op(broker, source, &mut retained, now);
     // Defer the write, so that the messages of one read share a sync. A caller that waits for durability causes that
     // sync.
-    broker.store.submit_ops_deferred(&mut retained);
+    broker.store.submit_deferred(&mut retained);
     deliver_on_newest_route(broker, source, route, admitted, ops, now)
 }
 

@@ -3,7 +3,7 @@
 use super::dead_letters::{QUEUE_OVERHEAD_BYTES, total_bytes};
 use super::limits;
 use crate::Handle;
-use nightjar_shard::internal::Reason;
+use nightjar_shard::Reason;
 
 /// The size of the dead letters and its limit, as this node sees them.
 #[derive(Clone, Copy, Debug)]
@@ -20,7 +20,6 @@ pub struct DeadLetterBudget {
 
 impl Handle {
     /// The size of the dead letters and its limit.
-    #[doc(hidden)]
     #[must_use]
     pub fn dead_letter_budget(&self) -> DeadLetterBudget {
         let (broker, bytes) = (&*self.broker, total_bytes(&self.broker));

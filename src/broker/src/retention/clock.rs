@@ -7,7 +7,7 @@ use crate::records::{Records, StoredRecord};
 use crate::request_error::RequestError;
 use crate::time::timeline::Timeline;
 use nightjar_base::{Tick, Wall};
-use nightjar_shard::internal::{Expected, Feature};
+use nightjar_shard::{Expected, Feature};
 
 /// The timeline is stored after a tenth of the process's lifetime, within these limits. A restart therefore extends a
 /// grace period only slightly, and an idle broker rarely writes.

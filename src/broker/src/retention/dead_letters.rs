@@ -7,7 +7,7 @@ use crate::dead_letters::scan::DeadLetterQueue;
 use crate::records::{Records, StoredRecord};
 use crate::{Broker, names};
 use nightjar_base::{ShardId, Wall};
-use nightjar_shard::internal::{DeadLetterTotals, Expected, Feature, Op, Reason};
+use nightjar_shard::{DeadLetterTotals, Expected, Feature, Op, Reason};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@ use crate::Broker;
 use crate::records::{Records, StoredRecord};
 use crate::stream_catalog::definition::{Definition, StreamLimits, StreamSettings, StreamState};
 use crate::streams::manage::update_definition;
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 use serde::{Deserialize, Serialize};
 
 /// The limits of the dead letters. They follow the same rules as those of a configured stream. This is a stored format.

@@ -5,11 +5,12 @@ pub use super::streams::EarlyTrim;
 use super::{RECORD_SHARD, dead_letters, limits, policy, streams};
 use crate::records::Records;
 use crate::request_error::RequestError;
-use crate::stream_catalog::{self, definition::Definition};
+use crate::stream_catalog::definition::Definition;
+use crate::stream_catalog::{self};
 use crate::time::GRACE_PERIOD_MS;
 use crate::{Broker, Handle};
 use nightjar_base::Wall;
-use nightjar_shard::internal::Expected;
+use nightjar_shard::Expected;
 
 /// The deletions that wait for a grace period.
 #[derive(Clone, Debug, Default)]
@@ -93,7 +94,6 @@ pub(super) async fn find_pending_deletions(broker: &Broker) {
 
 impl Handle {
     /// The past and pending deletions that an operator must know about.
-    #[doc(hidden)]
     #[must_use]
     pub fn retention_status(&self) -> RetentionStatus {
         let broker = &*self.broker;
@@ -114,7 +114,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the change cannot be stored.
-    #[doc(hidden)]
     pub async fn acknowledge_evictions(&self) -> Result<Option<Evictions>, RequestError> {
         let records = Records::<Evictions>::new(&self.broker, RECORD_SHARD);
         records.prepare_change().await?;

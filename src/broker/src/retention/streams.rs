@@ -8,11 +8,9 @@ use crate::stream_catalog::definition::{Definition, StreamLimits};
 use crate::streams::manage::{MAX_MESSAGES_PER_TRIM, trim_before_offset, unknown_stream_error, update_definition};
 use crate::streams::scan;
 use crate::{Broker, Handle, names, stream_catalog};
-use nightjar_base::internal::QueueId;
-use nightjar_base::{Tick, Wall};
+use nightjar_base::{QueueId, Tick, Wall};
 use nightjar_platform::task;
-use nightjar_shard::Session;
-use nightjar_shard::internal::{Expected, Feature, Record};
+use nightjar_shard::{Expected, Feature, Record, Session};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -210,7 +208,6 @@ impl Handle {
     ///
     /// # Errors
     /// If there is no such stream, or the change cannot be stored.
-    #[doc(hidden)]
     pub async fn trim_stream(&self, name: &str) -> Result<(), RequestError> {
         let broker = &*self.broker;
         limits::synchronize(broker, false).await;

@@ -15,8 +15,7 @@ use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_flow::sequence_of;
 use nightjar_mqtt::{Message, QoS, RetainHandling, SubscriptionOptions};
 use nightjar_policy::{Published, Stamp, is_bridge};
-use nightjar_shard::internal::{BridgeOptions, Op, StoredEntry};
-use nightjar_shard::{NEVER, QueueLimits, Session, Subscription, Target};
+use nightjar_shard::{BridgeOptions, NEVER, Op, QueueLimits, Session, StoredEntry, Subscription, Target};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -145,7 +144,6 @@ impl Handle {
 
     /// Registers one of this broker's bridges, which may run on another node. The bridge's session gets the queue
     /// policy of `wanted`.
-    #[doc(hidden)]
     pub fn expect_session(&self, wanted: &BridgeSession, is_sink: bool) {
         let client_id: ClientId = wanted.client_id.as_str().into();
         let bridge = BridgeOptions { max_age: wanted.max_age, queue_qos0: wanted.queue_qos0, is_sink };
@@ -159,7 +157,6 @@ impl Handle {
     }
 
     /// Sets the client IDs of the bridges that no node has in its configuration. Their queues cause no refusals.
-    #[doc(hidden)]
     pub fn set_deleted_bridges(&self, client_ids: Vec<ClientId>) {
         self.broker.expected_bridges.deleted.store(Arc::new(client_ids));
         self.broker.routes.invalidate();
@@ -171,7 +168,7 @@ impl Handle {
         let shard = store.shard_of(client_id);
         let session = store.lock(shard).session_id_by_client(client_id);
         if let Some(session) = session {
-            store.submit_ops(&mut vec![(shard, Op::SetLimits { sessions: vec![session], limits })], None);
+            store.submit(&mut vec![(shard, Op::SetLimits { sessions: vec![session], limits })], None);
             flush::flush();
         }
     }
@@ -216,7 +213,6 @@ impl Handle {
     }
 
     /// The client IDs of all stored bridge sessions, including those of bridges that are not configured.
-    #[doc(hidden)]
     #[must_use]
     pub fn bridge_sessions(&self) -> Vec<ClientId> {
         self.broker.expected_bridges.client_ids_with_sessions().into_iter().filter(|id| self.has_session(id)).collect()
@@ -226,14 +222,12 @@ impl Handle {
     ///
     /// # Errors
     /// When this node has lost contact with its cluster.
-    #[doc(hidden)]
     pub async fn acknowledge_peeked(&self, client_id: &str, sequence: u64) -> Result<(), CommitError> {
         let remove = |(shard, session)| (shard, Op::RemoveEntries { session, sequences: vec![sequence] });
         commit(&self.broker, self.queue_id(client_id).map(remove).into_iter().collect()).await
     }
 
     /// Counts QoS 0 messages that a bridge has dropped because its connection ended.
-    #[doc(hidden)]
     pub fn count_missed_qos0(&self, client_id: &str, messages: u64) {
         if let Some(subscriber) = subscriber_of(&self.broker, client_id) {
             subscriber.bridge_queue_policy_or_default().missed_qos0_count.fetch_add(messages, Ordering::Relaxed);
@@ -245,7 +239,6 @@ impl Handle {
     ///
     /// # Errors
     /// When this node has lost contact with its cluster.
-    #[doc(hidden)]
     pub async fn hand_over_subscriptions(&self, old: &str, new: &str) -> Result<(), CommitError> {
         let broker = &*self.broker;
         let (Some(subscriber), Some((shard, session))) = (subscriber_of(broker, old), self.queue_id(old)) else {
@@ -262,7 +255,6 @@ impl Handle {
     }
 
     /// Whether the session of `client_id` is subscribed to `filter`.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_subscription(&self, client_id: &str, filter: &str) -> bool {
         self.with_session(client_id, |session| session.subscriptions().any(|(known, _)| **known == *filter))
@@ -272,7 +264,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the queue cannot be read.
-    #[doc(hidden)]
     pub fn bridge_entry(&self, client_id: &str, packet_id: u16) -> Result<Option<StoredEntry>, String> {
         self.read_queue_entry(client_id, |session| {
             let (head, renamed) = (session.first_unfinished(), session.packet_ids().collect::<HashMap<u64, u16>>());
@@ -337,7 +328,7 @@ impl Handle {
         if let Some(session) = session {
             let qos = message.qos.min(qos).max(QoS::AtLeastOnce);
             let target = Target { session, qos, retain: true, identifiers: Vec::new(), share: None };
-            store.submit_ops(&mut vec![(shard, Op::Enqueue { message, targets: vec![target], now })], None);
+            store.submit(&mut vec![(shard, Op::Enqueue { message, targets: vec![target], now })], None);
             flush::flush();
         }
     }
@@ -347,7 +338,7 @@ impl Handle {
         let mut message = Message::new(topic, &[], payload);
         (message.qos, message.retain) = (QoS::AtLeastOnce, true);
         let op = Op::Retain { message: Arc::new(message), now: self.broker.clock.now() };
-        self.broker.store.submit_ops(&mut vec![(self.broker.store.shard_of(topic), op)], None);
+        self.broker.store.submit(&mut vec![(self.broker.store.shard_of(topic), op)], None);
         flush::flush();
     }
 
@@ -401,7 +392,7 @@ pub(crate) fn sync_options_and_drop_counts(broker: &Broker) {
             && broker.store.lock(shard).has_ledger()
         {
             if let messages @ 1.. = policy.missed_qos0_count.swap(0, Ordering::Relaxed) {
-                broker.store.submit_ops_unsynced(&mut vec![(shard, Op::CountMissed { session, messages })]);
+                broker.store.submit_unsynced(&mut vec![(shard, Op::CountMissed { session, messages })]);
             }
             if let messages @ 1.. = policy.missed_while_deleted_count.swap(0, Ordering::Relaxed) {
                 record_missed_while_deleted(broker, &subscriber, (shard, session), messages);
@@ -432,7 +423,7 @@ fn record_missed_while_deleted(
             ops.push((shard, Op::Subscribe { session, subscriptions, now: broker.clock.now() }));
         }
     }
-    broker.store.submit_ops_unsynced(&mut ops);
+    broker.store.submit_unsynced(&mut ops);
 }
 
 /// Changes the subscriptions of an offline session to `wanted`, and returns the operations. The retained messages of a

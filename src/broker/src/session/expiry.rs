@@ -11,8 +11,7 @@ use crate::{Broker, groups, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_platform::task;
 use nightjar_policy::is_bridge;
-use nightjar_shard::internal::{Feature, Op, Reason};
-use nightjar_shard::{Due, Session};
+use nightjar_shard::{Due, Feature, Op, Reason, Session};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -150,7 +149,7 @@ fn expire_deduplication_entries(broker: &Broker, ended: &mut EndedSessions) {
     }
     *ended = newly_ended;
     if !ops.is_empty() {
-        broker.store.submit_ops(&mut ops, None);
+        broker.store.submit(&mut ops, None);
     }
 }
 
@@ -171,7 +170,7 @@ async fn handle_deadline(broker: &Broker, shard: ShardId, due: Due, mut permit: 
         }
         Due::Messages { .. } => {}
         Due::Retained { topic, index } => {
-            broker.store.submit_ops(&mut vec![(shard, Op::RemoveRetained { topic, index })], None);
+            broker.store.submit(&mut vec![(shard, Op::RemoveRetained { topic, index })], None);
         }
     }
 }
@@ -229,7 +228,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::{Access, DeniedPublish, ForeignSession, Limits};
     use nightjar_auth::Auth;
-    use nightjar_config::internal::Config;
+    use nightjar_config::Config;
     use nightjar_mqtt::Message;
     use nightjar_platform::clock::Clock;
     use nightjar_policy::Policy;
@@ -241,7 +240,7 @@ pub(crate) mod tests {
     /// Admits every client to every topic.
     pub(crate) fn open_access(clock: &Clock) -> Access {
         Access {
-            auth: Auth::from_settings(&nightjar_config::internal::Auth::default(), false, clock.clone(), None).unwrap(),
+            auth: Auth::new(&nightjar_config::Auth::default(), false, clock.clone(), None).unwrap(),
             policy: Policy::Open,
             exempt_listeners: Vec::new(),
             denied_publish: DeniedPublish::Drop,
@@ -273,11 +272,11 @@ pub(crate) mod tests {
         let client_id = client_id.into();
         let attach =
             Op::Attach { client_id, user: None, clean_start: false, expiry, epoch, will: Some(will), limits, now };
-        let position = broker.store.submit_ops(&mut vec![(shard, attach)], None);
+        let position = broker.store.submit(&mut vec![(shard, attach)], None);
         assert!(broker.store.wait_blocking(position, TEST_TIMEOUT));
         let session = broker.store.lock(shard).sessions().find(|session| session.epoch() == epoch).unwrap().id();
         let detach = Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: 0, now };
-        let position = broker.store.submit_ops(&mut vec![(shard, detach)], None);
+        let position = broker.store.submit(&mut vec![(shard, detach)], None);
         assert!(broker.store.wait_blocking(position, TEST_TIMEOUT));
     }
 
@@ -315,7 +314,7 @@ pub(crate) mod tests {
             now: Wall(time),
         };
         let ops = [Op::EnableLedger, enqueue(10), enqueue(20), enqueue(30)];
-        broker.store.apply_ops_blocking(&mut ops.map(|op| (shard, op)).into()).unwrap();
+        broker.store.apply_blocking(&mut ops.map(|op| (shard, op)).into()).unwrap();
         let starts = [Start::Sequence(3), Start::Time(Wall(20)), Start::Time(Wall(31)), Start::Time(Wall(0))];
         assert_eq!(starts.map(|start| handle.browse("reader", start, 9).unwrap().len()), [1, 2, 0, 3]);
         broker.store.clone().stop();

@@ -3,8 +3,7 @@
 use crate::session::wills;
 use crate::{Broker, groups};
 use nightjar_base::{SessionId, ShardId, Wall};
-use nightjar_shard::Session;
-use nightjar_shard::internal::{Op, Reason};
+use nightjar_shard::{Op, Reason, Session};
 
 /// The time that decides whether a client's session has expired or can be resumed. A downtime that is not trusted yet
 /// protects only the sessions that were offline during it.

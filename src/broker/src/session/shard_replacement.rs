@@ -81,8 +81,7 @@ mod tests {
     use crate::publish;
     use crate::session::expiry::tests::{connect_and_disconnect, new_test_broker};
     use nightjar_mqtt::SubscriptionOptions;
-    use nightjar_shard::Subscription;
-    use nightjar_shard::internal::Op;
+    use nightjar_shard::{Op, Subscription};
     use std::time::Duration;
 
     #[test]
@@ -95,7 +94,7 @@ mod tests {
         let subscriptions =
             vec![Subscription { filter: "t".into(), options: SubscriptionOptions::default(), replay: false }];
         let subscribe = Op::Subscribe { session, subscriptions, now: clock.now() };
-        let position = broker.store.submit_ops(&mut vec![(shard, subscribe)], None);
+        let position = broker.store.submit(&mut vec![(shard, subscribe)], None);
         assert!(broker.store.wait_blocking(position, Duration::from_secs(30)));
         stored::load_subscribers_and_routes(&broker, shard);
         let receivers = || publish::find_route(&broker, "t", 0).recipients().receivers.len();

@@ -6,8 +6,7 @@ use crate::session::stored;
 use crate::{Broker, groups};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_policy::is_bridge;
-use nightjar_shard::internal::Op;
-use nightjar_shard::{STANDALONE, Session};
+use nightjar_shard::{Op, STANDALONE, Session};
 
 /// Detaches the sessions of connections that no longer exist, so that their wills become due. Also releases the
 /// shared-subscription messages of those sessions to other members, and applies the current limits to the queues.
@@ -25,7 +24,7 @@ pub(crate) async fn recover_sessions(broker: &Broker) {
         let mut ops = Vec::new();
         if broker.cluster.is_standalone() && ensure_ledger(broker, shard, &mut ops) && !ops.is_empty() {
             // Later operations follow this one in the journal, so startup need not wait for it.
-            broker.store.submit_ops(&mut ops, None);
+            broker.store.submit(&mut ops, None);
         }
         let mut ops: Vec<_> = {
             let store = broker.store.lock(shard);
@@ -36,7 +35,7 @@ pub(crate) async fn recover_sessions(broker: &Broker) {
             ops
         };
         if !ops.is_empty() {
-            last = Some(broker.store.submit_ops(&mut ops, None));
+            last = Some(broker.store.submit(&mut ops, None));
         }
     }
     if let Some(position) = last {

@@ -3,8 +3,7 @@
 use crate::{Broker, routes};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_policy::is_bridge;
-use nightjar_shard::Session;
-use nightjar_shard::internal::Op;
+use nightjar_shard::{Op, Session};
 
 /// The maximum number of sessions whose limits one operation changes.
 const SESSIONS_PER_OP: usize = 10_000;
@@ -48,7 +47,7 @@ pub(crate) fn update_queue_limits(broker: &Broker, shard: ShardId) {
     let op = |sessions: &[SessionId]| (shard, Op::SetLimits { sessions: sessions.to_vec(), limits });
     let mut ops: Vec<_> = sessions.chunks(SESSIONS_PER_OP).map(op).collect();
     if !ops.is_empty() {
-        broker.store.submit_ops(&mut ops, None);
+        broker.store.submit(&mut ops, None);
     }
 }
 

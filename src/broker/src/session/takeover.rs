@@ -18,8 +18,7 @@ use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall}
 use nightjar_diagnostics::Cause;
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::task;
-use nightjar_shard::internal::{Feature, Op};
-use nightjar_shard::{QueueLimits, Session, Will};
+use nightjar_shard::{Feature, Op, QueueLimits, Session, Will};
 use nightjar_store::Store;
 use std::sync::Arc;
 
@@ -73,7 +72,7 @@ fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
         ops.extend(missing.map(|incarnation| (other, Op::DetachIncarnation { incarnation: *incarnation, now })));
     }
     if !ops.is_empty() {
-        store.submit_ops(&mut ops, None);
+        store.submit(&mut ops, None);
     }
 }
 
@@ -130,7 +129,7 @@ pub(crate) fn detach_when_attached(
         if let Some(session) = session {
             let now = broker.clock.now();
             let detach = Op::Detach { session, epoch, expiry: None, discard_will: true, first_unsent: 0, now };
-            broker.store.submit_ops(&mut vec![(shard, detach)], None);
+            broker.store.submit(&mut vec![(shard, detach)], None);
         }
     });
 }

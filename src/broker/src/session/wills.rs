@@ -20,8 +20,7 @@ use crate::{Broker, rights, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_proposals::Publication;
-use nightjar_shard::Session;
-use nightjar_shard::internal::{Op, Publisher};
+use nightjar_shard::{Op, Publisher, Session};
 use nightjar_telemetry::escape;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
@@ -157,7 +156,7 @@ pub(super) async fn publish_pending_will(
         let mut published = Vec::new();
         publish(broker, author, &message, Some(publication), &mut published, broker.clock.now());
         flush::flush();
-        let position = broker.store.submit_ops(&mut published, None);
+        let position = broker.store.submit(&mut published, None);
         let forwarded = broker.cluster.wait_for_forwarded();
         if committer.confirm(position).await.is_err() {
             return false;

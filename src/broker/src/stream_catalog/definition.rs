@@ -42,17 +42,17 @@ pub struct StreamSettings {
 impl StreamSettings {
     /// The settings of a configured stream.
     #[must_use]
-    pub fn of(stream: &nightjar_config::internal::Stream) -> Self {
+    pub fn of(stream: &nightjar_config::Stream) -> Self {
         let limits = StreamLimits { max_age_ms: stream.max_age.map_or(u64::MAX, millis), max_bytes: stream.max_bytes };
         Self { topics: stream.topics.clone(), limits }
     }
 
     /// The inverse of [`Self::of`].
     #[must_use]
-    pub fn to_config(&self, name: &str) -> nightjar_config::internal::Stream {
+    pub fn to_config(&self, name: &str) -> nightjar_config::Stream {
         let StreamLimits { max_age_ms, max_bytes } = self.limits;
         let max_age = (max_age_ms != u64::MAX).then(|| Duration::from_millis(max_age_ms));
-        nightjar_config::internal::Stream { name: name.to_owned(), topics: self.topics.clone(), max_age, max_bytes }
+        nightjar_config::Stream { name: name.to_owned(), topics: self.topics.clone(), max_age, max_bytes }
     }
 
     pub(super) fn merge(mut self, other: &Self) -> Self {

@@ -11,11 +11,10 @@ use crate::records::{Records, StoredRecord};
 use crate::stream_catalog::definition::{Definition, StreamSettings};
 use crate::stream_catalog::watchers::StreamWatchers;
 use arc_swap::ArcSwap;
-use nightjar_base::Wall;
-use nightjar_base::internal::QueueId;
+use nightjar_base::{QueueId, Wall};
 use nightjar_mqtt::topic;
-use nightjar_policy::internal::{Resolver, STREAM_PREFIX, history_stream};
-use nightjar_shard::internal::{Expected, Feature, Op, Record, stream_id};
+use nightjar_policy::{Resolver, STREAM_PREFIX, history_stream};
+use nightjar_shard::{Expected, Feature, Op, Record, stream_id};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -133,7 +132,7 @@ fn submit_definition(broker: &Broker, name: &str, settings: Option<&StreamSettin
     definition.apply_node_configuration(&broker.cluster.own_node_name().unwrap_or_default(), settings, |_| true, now);
     let changes = vec![definitions(broker, name).change(name, Expected::Absent, Some(&definition))];
     let ops = [Op::EnableLedger, Op::ChangeRecords { changes, now }];
-    broker.store.submit_ops(&mut ops.map(|op| (id_of(broker, name).0, op)).into(), None);
+    broker.store.submit(&mut ops.map(|op| (id_of(broker, name).0, op)).into(), None);
 }
 
 /// Reloads the stream catalog if a stream definition is among the changed records. Other records, such as accounts,

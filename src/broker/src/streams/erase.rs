@@ -7,10 +7,9 @@ use crate::consumer::MAX_PAGE_ENTRIES;
 use crate::dead_letters::scan::{Cursor, Selection};
 use crate::request_error::RequestError;
 use crate::{Broker, Handle, stream_catalog};
-use nightjar_base::ShardId;
-use nightjar_base::internal::QueueId;
+use nightjar_base::{QueueId, ShardId};
 use nightjar_platform::task;
-use nightjar_shard::internal::{Feature, Op, StreamRead};
+use nightjar_shard::{Feature, Op, StreamRead};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -79,7 +78,6 @@ impl Handle {
     ///
     /// # Errors
     /// If the node has no quorum, or cannot erase now.
-    #[doc(hidden)]
     pub async fn begin_erasure(&self, is_preview: bool) -> Result<ErasureCursor, RequestError> {
         let broker = &*self.broker;
         if !is_preview {
@@ -97,7 +95,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the messages cannot be read, or the change cannot be stored.
-    #[doc(hidden)]
     pub async fn continue_erasure(
         &self,
         filter: &str,
@@ -145,7 +142,6 @@ impl Handle {
     }
 
     /// Waits until every running node has applied an erasure.
-    #[doc(hidden)]
     pub async fn finish_erasure(&self) {
         self.broker.cluster.subscription_barrier(&self.broker.store).await;
         self.broker.store.checkpoint();

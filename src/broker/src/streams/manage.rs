@@ -7,10 +7,9 @@ use crate::request_error::RequestError;
 use crate::stream_catalog::definition::{Definition, StreamSettings, StreamState};
 use crate::stream_catalog::{self, KnownStream};
 use crate::{Broker, Handle};
-use nightjar_base::Wall;
-use nightjar_base::internal::QueueId;
-use nightjar_config::internal::{MAX_STREAMS, Stream};
-use nightjar_shard::internal::{Feature, Op, stream_id};
+use nightjar_base::{QueueId, Wall};
+use nightjar_config::{MAX_STREAMS, Stream};
+use nightjar_shard::{Feature, Op, stream_id};
 use serde_json::{Map, Value};
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -81,7 +80,6 @@ pub(crate) async fn trim_before_offset(broker: &Broker, stream: QueueId, before:
 
 impl Handle {
     /// All streams, sorted by name.
-    #[doc(hidden)]
     #[must_use]
     pub fn streams(&self) -> Vec<StreamStatus> {
         let status = |(name, stream): (&String, &KnownStream)| {
@@ -109,7 +107,6 @@ impl Handle {
     }
 
     /// The arrival times of a stream's oldest and newest message, if it has any that can be read.
-    #[doc(hidden)]
     pub async fn stream_times(&self, stream: &StreamStatus) -> Option<(Wall, Wall)> {
         let id = stream_catalog::id_of(&self.broker, &stream.name);
         let oldest = scan::arrival_time_at_offset(&self.broker, id, stream.offsets.start).await.ok()??;
@@ -117,7 +114,6 @@ impl Handle {
     }
 
     /// The messages that streams or their readers have missed on this node.
-    #[doc(hidden)]
     #[must_use]
     pub fn stream_losses(&self) -> StreamLosses {
         let (streams, cluster) = (&self.broker.stream_catalog, &self.broker.cluster);
@@ -154,7 +150,6 @@ impl Handle {
     ///
     /// # Errors
     /// If the settings are invalid, the stream is in the configuration, or the change cannot be stored.
-    #[doc(hidden)]
     pub async fn set_stream(&self, name: &str, settings: &Map<String, Value>) -> Result<(), RequestError> {
         let set = |definition: Option<Definition>| {
             let known = self.broker.stream_catalog.all();
@@ -182,7 +177,6 @@ impl Handle {
     ///
     /// # Errors
     /// If there is no such stream, it is in the configuration, or the change cannot be stored.
-    #[doc(hidden)]
     pub async fn stop_stream(&self, name: &str) -> Result<(), RequestError> {
         let stop = |definition: Option<Definition>| {
             let mut definition = definition.ok_or_else(|| unknown_stream_error(&self.broker))?;
@@ -196,7 +190,6 @@ impl Handle {
     ///
     /// # Errors
     /// As for [`Self::stop_stream`].
-    #[doc(hidden)]
     pub async fn remove_stream(&self, name: &str) -> Result<(), RequestError> {
         // Remove the stream's definition last, so that an interrupted removal can be repeated.
         self.stop_stream(name).await?;

@@ -31,7 +31,7 @@ use nightjar_base::Wall;
 use nightjar_mqtt::Message;
 use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
 use nightjar_platform::task;
-use nightjar_shard::internal::StoredEntry;
+use nightjar_shard::StoredEntry;
 use std::sync::Arc;
 
 /// The user property that carries a stream message's arrival time.

@@ -3,10 +3,9 @@
 use crate::Broker;
 use crate::limits::memory_budget::{MemoryCharge, MemoryPool};
 use crate::request_error::RequestError;
-use nightjar_base::internal::QueueId;
-use nightjar_base::{SessionId, TablesError};
+use nightjar_base::{QueueId, SessionId, TablesError};
 use nightjar_platform::task;
-use nightjar_shard::internal::{IndexLookup, ShardAccess, StoredEntry, StreamRead};
+use nightjar_shard::{IndexLookup, ShardAccess, StoredEntry, StreamRead};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;

@@ -34,7 +34,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the stream cannot be read.
-    #[doc(hidden)]
     pub async fn check_period(&self, scan: Scan) -> Result<QueryScan, RequestError> {
         let stream = stream_catalog::id_of(&self.broker, &scan.stream);
         let oldest = stream_offset_range(&self.broker, stream).start;

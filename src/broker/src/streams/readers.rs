@@ -5,7 +5,6 @@
 
 use super::pages::{MAX_PAGE_BYTES, MAX_PAGE_ENTRIES, PageReader};
 use super::{scan, with_stream_properties};
-use crate::Broker;
 use crate::commit::commit;
 use crate::deliver::backlog;
 use crate::edits::readers::{ReaderPermissions, Verdict, delivered_prefix, parse_subscription};
@@ -15,15 +14,13 @@ use crate::outbound::flush;
 use crate::outbound::send_state::{DeliveryOptions, DeniedEntry, SendState};
 use crate::outbound::subscriber::Subscriber;
 use crate::request_error::RequestError;
-use crate::stream_catalog;
 use crate::stream_catalog::watchers::StreamWatch;
-use nightjar_base::internal::QueueId;
-use nightjar_base::{SessionId, ShardId, Tick};
+use crate::{Broker, stream_catalog};
+use nightjar_base::{QueueId, SessionId, ShardId, Tick};
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
 use nightjar_platform::task;
 use nightjar_policy::Rights;
-use nightjar_shard::internal::{Op, StoredEntry, StreamPosition, StreamRead, share_message};
-use nightjar_shard::{Entry, Session, bytes_in_queue};
+use nightjar_shard::{Entry, Op, Session, StoredEntry, StreamPosition, StreamRead, bytes_in_queue, share_message};
 use nightjar_telemetry::escape;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};

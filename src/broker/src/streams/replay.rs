@@ -12,11 +12,9 @@ use crate::dead_letters::replay::{DestinationQueue, has_expired, without_expiry}
 use crate::records::{Records, StoredRecord};
 use crate::request_error::RequestError;
 use crate::{Broker, Handle, loops, stream_catalog};
-use nightjar_base::internal::Owner;
-use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_base::{Owner, SessionId, ShardId, Wall};
 use nightjar_platform::{entropy, task};
-use nightjar_shard::QueueKey;
-use nightjar_shard::internal::{Expected, Feature, Op, Record, StoredEntry};
+use nightjar_shard::{Expected, Feature, Op, QueueKey, Record, StoredEntry};
 use nightjar_telemetry::escape;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -293,7 +291,6 @@ async fn commit_page_and_progress(
 
 impl Handle {
     /// All replays, oldest first.
-    #[doc(hidden)]
     #[must_use]
     pub fn stream_replays(&self) -> Vec<StreamReplay> {
         stored_replays(&self.broker).into_iter().map(|(replay, _)| replay).collect()
@@ -303,7 +300,6 @@ impl Handle {
     ///
     /// # Errors
     /// If there is no such destination, or the stream cannot be read.
-    #[doc(hidden)]
     pub async fn preview_replay_page(
         &self,
         destination: &ReplayDestination,
@@ -323,7 +319,6 @@ impl Handle {
     ///
     /// # Errors
     /// If there is no such destination, too many replays run, or the replay cannot be stored.
-    #[doc(hidden)]
     pub async fn start_replay(
         &self,
         destination: ReplayDestination,
@@ -374,7 +369,6 @@ impl Handle {
     ///
     /// # Errors
     /// If there is no such replay, or the change cannot be stored.
-    #[doc(hidden)]
     pub async fn cancel_replay(&self, id: &str) -> Result<StreamReplay, RequestError> {
         let broker = &*self.broker;
         let find = || {

@@ -3,13 +3,11 @@
 use super::arrival_time;
 use super::pages::{MAX_PAGE_ENTRIES, PageReader, read_entry_headers, unreadable_stream_error};
 use crate::request_error::RequestError;
-use crate::stream_catalog;
-use crate::{Broker, Handle};
-use nightjar_base::Wall;
-use nightjar_base::internal::QueueId;
+use crate::{Broker, Handle, stream_catalog};
+use nightjar_base::{QueueId, Wall};
 use nightjar_mqtt::topic;
 use nightjar_policy::{covers, overlaps};
-use nightjar_shard::internal::{StoredEntry, StreamRead};
+use nightjar_shard::{StoredEntry, StreamRead};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -244,7 +242,6 @@ impl Handle {
     ///
     /// # Errors
     /// If the filter or the range is invalid, no single stream has the messages, or the stream cannot be read.
-    #[doc(hidden)]
     pub async fn begin_scan(
         &self,
         stream: Option<&str>,
@@ -297,7 +294,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the stream cannot be read.
-    #[doc(hidden)]
     pub async fn scan_page(&self, scan: &mut Scan) -> Result<Vec<StoredEntry>, RequestError> {
         scan.read_page(&self.broker).await
     }

@@ -1,9 +1,8 @@
 //! Parses the start position of a reader. This module does no I/O.
 
 use crate::stream_refusal::StreamRefusal;
-use nightjar_base::Wall;
-use nightjar_base::internal::parse_time;
-use nightjar_shard::internal::StreamPosition;
+use nightjar_base::{Wall, parse_time};
+use nightjar_shard::StreamPosition;
 use std::ops::Range;
 
 /// A start position of at least this value is a Unix time in microseconds, as in EMQX. As a time, this value lies in

@@ -7,7 +7,7 @@ use crate::request_error::RequestError;
 use crate::{Handle, stream_catalog};
 use nightjar_base::Wall;
 use nightjar_mqtt::topic;
-use nightjar_shard::internal::{StoredEntry, StreamRead, TopicQuery};
+use nightjar_shard::{StoredEntry, StreamRead, TopicQuery};
 use serde::{Deserialize, Serialize};
 
 /// A page of last messages ends when it has this size.
@@ -29,7 +29,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the stream cannot be read.
-    #[doc(hidden)]
     pub async fn begin_topic_list(&self, scan: &Scan, silent_since: Option<Wall>) -> Result<TopicCursor, RequestError> {
         let Some(time) = silent_since else { return Ok(TopicCursor::default()) };
         let offset = find_offset_by_time(&self.broker, stream_catalog::id_of(&self.broker, &scan.stream), time).await?;
@@ -41,7 +40,6 @@ impl Handle {
     ///
     /// # Errors
     /// When the stream cannot be read.
-    #[doc(hidden)]
     pub async fn last_messages(
         &self,
         scan: &Scan,
@@ -85,7 +83,6 @@ impl Handle {
 
     /// The stream with the newest message on a topic, and the arrival time of that message. Unreadable streams are
     /// ignored.
-    #[doc(hidden)]
     pub async fn last_recording(&self, name: &str) -> Option<(Wall, String)> {
         let mut newest = None;
         for stream_name in self.broker.stream_catalog.streams_that_recorded(name) {

@@ -8,7 +8,7 @@ use crate::cli::passwd::PasswordSource;
 use clap::Args;
 use hyper::Method;
 use hyper::body::Bytes;
-use nightjar_auth::internal::LoginMethod;
+use nightjar_auth::LoginMethod;
 use nightjar_platform::access;
 use nightjar_telemetry::percent_encode;
 use serde_json::value::RawValue;

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use nightjar_base::NodeId;
 use nightjar_platform::{net, task};
-use nightjar_shard::internal::BASE_PROTOCOL;
+use nightjar_shard::BASE_PROTOCOL;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -41,7 +41,7 @@ impl ClusterPort {
         let sources = SourceAddresses::open(&node.settings.folder);
         let network = {
             let mut state = self.0.lock();
-            let network: Arc<dyn Network> = Arc::new(GrpcNetwork::start_with_sources(
+            let network: Arc<dyn Network> = Arc::new(GrpcNetwork::start(
                 listener,
                 own_peer,
                 state.security.clone(),

@@ -196,7 +196,7 @@ fn remove_other_nodes(
     let removed: Vec<NodeId> = plan.members().map(Node::id).filter(|node| *node != own).collect();
     ops.extend(removed.iter().map(|&id| ControlOp::NodeLeft { id, now }));
     ops.iter().try_for_each(|op| apply_or_fail(plan, op))?;
-    let placement = ControlOp::PlacementSet { placement: plan.plan_with_witnesses(&[].into(), &[].into()) };
+    let placement = ControlOp::PlacementSet { placement: plan.plan(&[].into(), &[].into()) };
     apply_or_fail(plan, &placement)?;
     ops.push(placement);
     Ok((ops, removed))

@@ -46,7 +46,6 @@ pub fn shards_before(folder: &Path) -> Result<Option<u16>, StoreError> {
 ///
 /// # Errors
 /// Fails if the quarantined identity cannot be read.
-#[doc(hidden)]
 pub fn is_restored_after_quarantine(store: &Store) -> Result<bool, StoreError> {
     Ok(former_identity(store.folder())?.is_some_and(|former| former.shares_origin_with(store.node().into())))
 }

@@ -13,7 +13,7 @@ use crate::safeguard::Safeguard;
 use nightjar_base::millis;
 use nightjar_broker::Shortage;
 use nightjar_platform::task;
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 use std::sync::Arc;
 
 impl FailureDetector {

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use nightjar_base::{NodeId, Wall};
 use nightjar_control::Node;
 use nightjar_platform::task;
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

@@ -22,7 +22,7 @@ use nightjar_broker::{BoxFuture, Broker};
 use nightjar_platform::collections::HashMap;
 use nightjar_platform::task;
 use nightjar_proposals::{ForwardDedup, Forwarded};
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 use parking_lot::Mutex;
 use std::sync::Arc;
 

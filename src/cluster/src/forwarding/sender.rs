@@ -12,7 +12,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use nightjar_base::{IncarnationId, NodeId};
 use nightjar_platform::task;
 use nightjar_proposals::ForwardQueue;
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,7 +6,7 @@ use crate::health::view::HealthView;
 use crate::raft::{Leadership, Members};
 use nightjar_base::{NodeId, ShardId};
 use nightjar_control::{Control, Node, Stage};
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 
 /// A node's drawbacks as a leader, most important first. The node with the lowest rank should lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -170,7 +170,7 @@ mod tests {
         check: impl Fn(GroupHealth<'_>, [NodeId; 3]),
     ) {
         let mut control = formed_control(3);
-        let placement = control.plan_with_witnesses(&[].into(), &[].into());
+        let placement = control.plan(&[].into(), &[].into());
         let ids: [NodeId; 3] = placement.of(SHARD).try_into().expect("three nodes vote");
         apply_control_op(&mut control, ControlOp::PlacementSet { placement });
         let mut view = HealthView::new(

@@ -15,7 +15,7 @@ use nightjar_broker::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, Fo
 use nightjar_control::{Node, NodeSet};
 use nightjar_dynsec::UserRange;
 use nightjar_platform::task;
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -59,7 +59,6 @@ impl Member {
     ///
     /// # Errors
     /// [`CommandError::NoAgreement`], or [`CommandError::Overtaken`] if a member runs an older release.
-    #[doc(hidden)]
     pub async fn finalize_upgrade(&self) -> Result<(), CommandError> {
         commands::raise_protocol(self.control_client()?, self.node.settings.protocol).await
     }
@@ -96,16 +95,13 @@ impl Member {
 
     /// Sets the handler that reloads this node's configuration when another node requests it. The handler returns
     /// warnings for the requesting node.
-    pub fn on_reload_with_warnings(
-        &self,
-        handler: impl Fn() -> BoxFuture<Result<Vec<String>, String>> + Send + Sync + 'static,
-    ) {
+    pub fn on_reload(&self, handler: impl Fn() -> BoxFuture<Result<Vec<String>, String>> + Send + Sync + 'static) {
         self.reloader.set_handler(Box::new(handler));
     }
 
     /// Lists the other nodes of the cluster. If `ask` is true, each node reloads its configuration and reports its
     /// result and warnings.
-    pub async fn reload_others_with_warnings(self: Arc<Self>, ask: bool) -> Vec<(NodeReload, Vec<String>)> {
+    pub async fn reload_others(self: Arc<Self>, ask: bool) -> Vec<(NodeReload, Vec<String>)> {
         reload::reload_other_nodes(&self.node, self.rpc_client(), ask).await
     }
 
@@ -148,7 +144,6 @@ impl Member {
     }
 
     /// Whether any node has this bridge in its configuration, or still runs it.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_bridge(&self, name: &str) -> bool {
         self.node.control.lock().bridge(name).is_some()

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use nightjar_base::{NodeId, ShardId};
 use nightjar_control::{ControlOp, Stage};
 use nightjar_platform::task;
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -251,7 +251,7 @@ async fn start_groups(
     };
     let started = opened.start_replica(broker.effect_applier(), replication);
     let (store, applier, submissions) = started.map_err(io::Error::other)?;
-    let replicator_state = ReplicatorState::with_shared_incarnation(
+    let replicator_state = ReplicatorState::new(
         node.shared_incarnation(),
         store.shard_count(),
         submissions,

@@ -156,12 +156,9 @@ mod tests {
         for (nodes, expects_advice) in [(2, false), (3, true), (4, false)] {
             let mut control = formed_control(nodes);
             assert_eq!(single_voter_advice(&control), None);
-            let voters = control.plan_with_witnesses(&[].into(), &[].into()).shards[0].len();
+            let voters = control.plan(&[].into(), &[].into()).shards[0].len();
             apply_control_op(&mut control, ControlOp::NodeDraining { id: NodeId(1), now: Wall(0) });
-            assert_eq!(
-                voters > 1 && control.plan_with_witnesses(&[].into(), &[].into()).shards[0].len() == 1,
-                expects_advice
-            );
+            assert_eq!(voters > 1 && control.plan(&[].into(), &[].into()).shards[0].len() == 1, expects_advice);
             assert_eq!(single_voter_advice(&control).is_some(), expects_advice, "of {nodes}");
         }
     }

@@ -15,7 +15,7 @@ use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{Broker, ClusterCounts, Handle};
 use nightjar_control::{Control, Node, Stage};
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -14,7 +14,8 @@ use nightjar_platform::task;
 use openraft::entry::RaftEntry as _;
 use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
-use openraft::type_config::{TypeConfigExt as _, alias::InstantOf};
+use openraft::type_config::TypeConfigExt as _;
+use openraft::type_config::alias::InstantOf;
 use openraft::{EntryPayload, Instant as _};
 use std::time::Duration;
 

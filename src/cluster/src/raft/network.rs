@@ -2,12 +2,11 @@
 
 use super::types::{RaftDecodeError, RaftLogId, RaftSnapshot, RaftVote, Types};
 use crate::raft::append_pace::AppendPace;
-use crate::raft::append_pipeline;
-use crate::raft::codec;
 use crate::raft::commit_notices::{self, Proposers};
 use crate::raft::snapshot_sender::SnapshotSendError;
 use crate::raft::state_machine::SnapshotData;
 use crate::raft::timing::DiskTiming;
+use crate::raft::{append_pipeline, codec};
 use crate::requests::{ClusterRequest, RaftRpc};
 use crate::rpc::{CallError, ConnectionClass, RpcClient};
 use bytes::Bytes;

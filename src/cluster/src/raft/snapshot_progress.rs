@@ -3,7 +3,8 @@
 use crate::raft::codec::ChunkId;
 use crate::raft::types::Types;
 use openraft::Instant as _;
-use openraft::type_config::{TypeConfigExt as _, alias::InstantOf};
+use openraft::type_config::TypeConfigExt as _;
+use openraft::type_config::alias::InstantOf;
 use parking_lot::Mutex;
 use std::time::Duration;
 

@@ -13,8 +13,7 @@ use openraft::vote::RaftLeaderId as _;
 use openraft::{EmptyNode, EntryPayload, LogId, Membership, StoredMembership};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 /// The payload of an entry, which only the state machine decodes.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,7 +7,8 @@ use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver,
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use smallvec::SmallVec;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
 use std::task::{Context, Poll, Waker, ready};
 
 pub(super) struct RaftWatch;

@@ -26,7 +26,7 @@ use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, ShardId};
 use nightjar_control::{ControlOp, Node, Stage};
 use nightjar_platform::task;
-use nightjar_shard::internal::BASE_PROTOCOL;
+use nightjar_shard::BASE_PROTOCOL;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -144,7 +144,7 @@ impl Reconciler {
             let control = self.control.state();
             let wanted_placement = control
                 .settings()
-                .map(|_| control.plan_with_witnesses(long_absent, &witnesses))
+                .map(|_| control.plan(long_absent, &witnesses))
                 .filter(|wanted_placement| wanted_placement != control.placement());
             (wanted_placement, control.next_protocol().filter(|next| *next <= BASE_PROTOCOL))
         };

@@ -14,7 +14,7 @@ use nightjar_base::{IncarnationId, NodeId, Tick};
 use nightjar_control::Node;
 use nightjar_platform::task;
 use nightjar_proposals::{Denial, LeaseGrantor, Renewal};
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

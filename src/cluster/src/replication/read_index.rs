@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use nightjar_base::{NodeId, ShardId};
 use nightjar_platform::task;
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 use nightjar_store::EntryId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

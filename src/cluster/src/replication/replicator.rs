@@ -76,7 +76,7 @@ pub struct ReplicatorState {
 impl ReplicatorState {
     /// Creates the replicator's state. The ID in `incarnation` is replaced when the cluster declares this process dead.
     /// `wake` is notified when the broker has submitted operations.
-    pub(crate) fn with_shared_incarnation(
+    pub(crate) fn new(
         incarnation: Arc<AtomicU64>,
         shards: u16,
         submissions: SubmissionQueue,
@@ -160,8 +160,8 @@ impl ReplicatorState {
     fn take_submissions(&self) {
         let (mut counts, mut ops) = (Vec::new(), VecDeque::new());
         let mut proposals = self.proposal_queue.lock();
-        self.submissions.lock().take_ops(&mut counts, &mut ops);
-        proposals.submit_ops(&counts, &mut ops, self.clock.tick());
+        self.submissions.lock().take(&mut counts, &mut ops);
+        proposals.submit(&counts, &mut ops, self.clock.tick());
     }
 
     /// Completes the submissions that are applied on this node.

@@ -113,7 +113,7 @@ impl GrpcNetwork {
     ///
     /// Must be called within a runtime. The handler often holds a reference to the network, so call [`Network::stop`]
     /// instead of relying on drop.
-    pub(crate) fn start_with_sources(
+    pub(crate) fn start(
         socket: TcpListener,
         me: Peer,
         security: Security,

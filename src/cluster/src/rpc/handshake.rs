@@ -3,7 +3,7 @@
 use crate::rpc::api::{ConnectionClass, Peer};
 use crate::rpc::proto;
 use nightjar_base::{IncarnationId, NodeId};
-use nightjar_shard::internal::{BASE_PROTOCOL, NEWEST_PROTOCOL};
+use nightjar_shard::{BASE_PROTOCOL, NEWEST_PROTOCOL};
 use nightjar_telemetry::escape;
 use std::sync::Arc;
 

@@ -13,10 +13,10 @@ use crate::safeguard::{DISABLED_SAFEGUARDS, Safeguard};
 use bytes::Bytes;
 use nightjar_base::{ClientId, IncarnationId, NodeId, ShardId};
 use nightjar_broker::{BoxFuture as Future, ClusterCounts, ClusterHandle, ClusterRoutes, Forwarded, SubscriptionScope};
-use nightjar_platform::task::{self, process::Process};
-use nightjar_proposals::Batch;
-use nightjar_proposals::internal::{decode_batches, encode_batch};
-use nightjar_shard::internal::Op;
+use nightjar_platform::task::process::Process;
+use nightjar_platform::task::{self};
+use nightjar_proposals::{Batch, decode_batches, encode_batch};
+use nightjar_shard::Op;
 use nightjar_store::Store;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashSet};
@@ -267,7 +267,7 @@ impl ClusterHandle for FaultyClusterHandle {
                 let Some(session) = session else { return true };
                 let over = Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: 0, now };
                 #[expect(clippy::disallowed_methods, reason = "it acknowledges nothing")]
-                store.wait(store.submit_ops(&mut vec![(shard, over)], None)).await;
+                store.wait(store.submit(&mut vec![(shard, over)], None)).await;
                 true
             })
         })

@@ -18,7 +18,8 @@ use nightjar_broker::{
 use nightjar_config::ListenAddress;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::net::{self, UnixStream};
-use nightjar_platform::task::{self, process::Process};
+use nightjar_platform::task::process::Process;
+use nightjar_platform::task::{self};
 use nightjar_policy::Policy;
 use nightjar_shard::QueueLimits;
 use nightjar_store::simulated_disk::SimDisk;
@@ -101,7 +102,7 @@ impl SimulatedNode {
         let member = Member::new(&opened, settings, clock.clone()).unwrap();
         member.set_options(options);
         let access = Access {
-            auth: Auth::from_settings(&nightjar_config::internal::Auth::default(), false, clock.clone(), None).unwrap(),
+            auth: Auth::new(&nightjar_config::Auth::default(), false, clock.clone(), None).unwrap(),
             policy: Policy::Open,
             exempt_listeners: Vec::new(),
             denied_publish: DeniedPublish::Drop,

@@ -109,7 +109,7 @@ fn describe_entries(node: &SimulatedNode, shard: ShardId, from: u64, to: u64) ->
     let log = node.store.group_log(shard);
     let read = log.read(from.max(log.state().first), to + 1, usize::MAX);
     let describe = |entry: &nightjar_store::LogEntry| {
-        format!("{}: {:?}", entry.point.index, nightjar_proposals::internal::decode_batches(&entry.payload))
+        format!("{}: {:?}", entry.point.index, nightjar_proposals::decode_batches(&entry.payload))
     };
     let entries = read.map(|entries| entries.iter().map(describe).collect::<Vec<_>>().join("\n    "));
     entries.unwrap_or_else(|error| error.to_string()).chars().take(MAX_ENTRIES_TEXT_CHARS).collect()

@@ -20,8 +20,7 @@ use nightjar_base::{NodeId, ShardId};
 use nightjar_broker::Handle;
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::{simulation, task};
-use nightjar_shard::Session;
-use nightjar_shard::internal::Op;
+use nightjar_shard::{Op, Session};
 use nightjar_store::simulated_disk::Random;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
@@ -592,5 +591,5 @@ fn detach_session(node: &SimulatedNode, client_id: &str) {
     let (session, epoch) = read_session(node, client_id, |state| (state.id(), state.epoch())).unwrap();
     let now = node.member.node.clock.now();
     let detach = Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: 0, now };
-    node.store.submit_ops(&mut vec![(node.store.shard_of(client_id), detach)], None);
+    node.store.submit(&mut vec![(node.store.shard_of(client_id), detach)], None);
 }

@@ -11,7 +11,7 @@ use crate::rpc::LinkConditions;
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_platform::{simulation, task};
-use nightjar_shard::internal::Op;
+use nightjar_shard::Op;
 use nightjar_store::simulated_disk::Random;
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +66,7 @@ fn measure_stalls_ms(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: D
                 let store = node.store.clone();
                 task::spawn_owned(async move {
                     for number in 0..u64::MAX {
-                        store.submit_ops(&mut vec![retain_op(number)], None);
+                        store.submit(&mut vec![retain_op(number)], None);
                         task::sleep(gap).await;
                     }
                 })

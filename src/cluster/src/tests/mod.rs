@@ -14,10 +14,8 @@ use nightjar_base::{IncarnationId, NodeId, Position, SessionId, ShardId, Wall};
 use nightjar_control::{ControlEffect, ControlOp, NodeRegistration, Settings};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::task;
-use nightjar_shard::internal::{Effect, Op};
-use nightjar_shard::{NEVER, QueueLimits, Target};
-use nightjar_store::internal::EffectHandler;
-use nightjar_store::{Batch, Store, StoreConfig, Waiter};
+use nightjar_shard::{Effect, NEVER, Op, QueueLimits, Target};
+use nightjar_store::{Batch, EffectHandler, Store, StoreConfig, Waiter};
 use node::TestNode;
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -87,7 +85,7 @@ impl Node {
 
     fn submit(&mut self, ops: Vec<(ShardId, Op)>) {
         let (mut ops, waiter) = (ops, Arc::clone(&self.acknowledged));
-        self.submission_count = self.store.submit_ops(&mut ops, Some(waiter as _)).0;
+        self.submission_count = self.store.submit(&mut ops, Some(waiter as _)).0;
     }
 
     fn acknowledged_count(&self) -> u64 {
@@ -356,7 +354,7 @@ fn a_retried_batch_is_not_proposed_twice() {
         wait_until("it leads", || group.leads()).await;
         let mut batch = Vec::new();
         let (_, op) = attach_op(1);
-        nightjar_proposals::internal::encode_batch(Batch { incarnation: 7, sequence: 1 }, &[op], &mut batch);
+        nightjar_proposals::encode_batch(Batch { incarnation: 7, sequence: 1 }, &[op], &mut batch);
         let batch = Bytes::from(batch);
         let propose = || node.replicator.handle_proposal(node.id, group.id(), &batch);
         // The proposer retries before the response arrives, and again as if the response had been lost.

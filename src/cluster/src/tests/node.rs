@@ -101,8 +101,16 @@ impl TestNode {
         let (store, applier, proposals) = opened.start_replica(Box::new(IgnoreEffects), replication).unwrap();
         let peer = Peer { node: id, incarnation, name: "node".into(), address: "".into(), version: PROTOCOL };
         let rpc_client: Arc<dyn RpcClient> = Arc::new(network.join(peer, Arc::clone(&handler) as _));
-        let replicator_state =
-            ReplicatorState::new(incarnation, shards, proposals, control, Arc::new(IgnoreEffects), wake, clock.clone());
+        let shared_incarnation = Arc::new(incarnation.0.into());
+        let replicator_state = ReplicatorState::new(
+            shared_incarnation,
+            shards,
+            proposals,
+            control,
+            Arc::new(IgnoreEffects),
+            wake,
+            clock.clone(),
+        );
         let config = GroupsConfig {
             store: store.clone(),
             applier: Arc::new(Mutex::new(applier)),

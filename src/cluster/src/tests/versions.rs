@@ -4,7 +4,7 @@ use super::{SHARD_COUNT, TIMEOUT, run, temp_directories, wait_until};
 use crate::{ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member, RaftTiming, Security};
 use nightjar_auth::Auth;
 use nightjar_broker::{Access, Broker, DeniedPublish, ForeignSession, Limits};
-use nightjar_config::internal::Config;
+use nightjar_config::Config;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
 use nightjar_policy::Policy;
@@ -83,7 +83,7 @@ impl RunningNode {
         let member = Member::new(&opened, settings, clock.clone()).unwrap();
         let config = Config::default();
         let access = Access {
-            auth: Auth::from_settings(&config.auth, false, clock.clone(), None)
+            auth: Auth::new(&config.auth, false, clock.clone(), None)
                 .unwrap_or_else(|_| panic!("the default settings are valid")),
             policy: Policy::Open,
             exempt_listeners: Vec::new(),

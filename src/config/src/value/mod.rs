@@ -5,10 +5,9 @@
 
 pub(crate) mod network;
 
-use nightjar_base::internal::{
-    AMBIGUOUS_UNIT_ADVICE, DURATION_UNITS, DurationError, SIZE_UNITS, parse_duration, parse_size,
+use nightjar_base::{
+    AMBIGUOUS_UNIT_ADVICE, DURATION_UNITS, DurationError, SIZE_UNITS, millis, parse_duration, parse_size,
 };
-use nightjar_base::millis;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;

@@ -42,7 +42,7 @@ fn observable_state(control: &Control) -> ObservableState {
         protocol: control.protocol(),
         nodes: control.nodes().cloned().collect(),
         placement: control.placement().clone(),
-        plan: control.plan_with_witnesses(&[].into(), &[].into()),
+        plan: control.plan(&[].into(), &[].into()),
         bridges: control.bridges().map(|(name, bridge)| (name.clone(), *bridge)).collect(),
         overlay: control.overlay().clone(),
         routes_epoch: control.routes_epoch(),

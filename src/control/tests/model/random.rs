@@ -105,7 +105,7 @@ pub fn op(rng: &mut Rng, state: &Control, now: Wall) -> ControlOp {
         6 => ControlOp::NodeDraining { id, now },
         7 if many || rng.one_in(20) => ControlOp::NodeLeft { id, now },
         8 if many || rng.one_in(20) => ControlOp::NodeReplaced { old: id, new: random_node(rng, state).0, now },
-        9 | 10 => ControlOp::PlacementSet { placement: state.plan_with_witnesses(&[].into(), &[].into()) },
+        9 | 10 => ControlOp::PlacementSet { placement: state.plan(&[].into(), &[].into()) },
         11 => ControlOp::PlacementSet { placement: Placement { shards: vec![vec![id]], control: vec![id] } },
         12 => ControlOp::ReplicasSet { replicas: rng.below(6) as u8 },
         13 => ControlOp::ProtocolRaised { to: state.protocol() + rng.below(3) as u16 },

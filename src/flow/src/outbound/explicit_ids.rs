@@ -151,7 +151,6 @@ impl Outbound {
     }
 
     /// Whether a message with this packet identifier is in flight.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_packet_id_in_use(&self, packet_id: u16) -> bool {
         let slot = sequence_of(packet_id, self.base_sequence)

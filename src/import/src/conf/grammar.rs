@@ -3,10 +3,9 @@
 use super::container::ContainerPaths;
 use super::table::is_path_option;
 use nightjar_config::access;
-use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, fs};
 
 /// The file and line number of an option.
 #[derive(Clone, Debug, PartialEq, Eq)]

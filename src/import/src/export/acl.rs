@@ -5,8 +5,7 @@
 
 use crate::db::write::Publisher;
 use nightjar_mqtt::{QoS, SubscriptionOptions};
-use nightjar_policy::internal::{Name, Request};
-use nightjar_policy::{Acl, Policy, Subject};
+use nightjar_policy::{Acl, Name, Policy, Request, Subject};
 use nightjar_router::Router;
 use std::path::Path;
 

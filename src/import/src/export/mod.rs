@@ -5,12 +5,10 @@ mod acl;
 use crate::db::write::{DatabaseWriter, Publisher};
 use crate::db::{Client, ClientMessage, DeliveryState};
 use acl::AclIndex;
-use nightjar_base::internal::Owner;
-use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_base::{Owner, SessionId, ShardId, Wall};
 use nightjar_flow::packet_id;
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::internal::is_housekeeping_record;
-use nightjar_shard::{Entry, NEVER, Session, Shard, Tables, TablesError};
+use nightjar_shard::{Entry, NEVER, Session, Shard, Tables, TablesError, is_housekeeping_record};
 use nightjar_store::{Contents, Store};
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
@@ -76,7 +74,6 @@ pub(crate) struct BridgeClientId {
 
 /// What an export contains and lacks.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct ExportReport {
     /// The number of sessions, including those of bridges.
     pub sessions: u64,

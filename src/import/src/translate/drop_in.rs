@@ -18,7 +18,6 @@ const AUTOSAVE_ON_CHANGES_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The options that concern the process, for which Nightjar has no settings.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct ProcessOptions {
     /// The user that replaces root, if the configuration names one.
     pub user: Option<String>,

@@ -3,7 +3,7 @@
 use super::Translator;
 use super::go_auth::GoAuthOptions;
 use crate::report::OptionOutcome;
-use nightjar_config::internal::DatabaseUrl;
+use nightjar_config::DatabaseUrl;
 use nightjar_telemetry::percent_encode;
 
 /// The backends that can be converted, each with the prefix of its options.

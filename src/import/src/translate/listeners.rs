@@ -79,7 +79,7 @@ impl Translator<'_> {
     /// Moves the admin API to another port if a listener uses its default one, because clients depend on the listener's
     /// port.
     fn avoid_admin_port_conflict(&mut self) {
-        let Some(usual) = nightjar_config::internal::Config::default().admin.address else { return };
+        let Some(usual) = nightjar_config::Config::default().admin.address else { return };
         let Some(kept) = self.imported_listeners.iter().find(|kept| kept.port == usual.port()) else { return };
         let Some(port) =
             (usual.port()..=u16::MAX).find(|port| self.imported_listeners.iter().all(|kept| kept.port != *port))

@@ -7,8 +7,7 @@ mod users;
 
 use super::*;
 use crate::report::Entry;
-use nightjar_config::internal::Config;
-use nightjar_config::{Anonymous, Sources};
+use nightjar_config::{Anonymous, Config, Sources};
 
 /// The result of an import.
 struct ImportResult {

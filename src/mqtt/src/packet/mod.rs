@@ -92,7 +92,6 @@ pub fn decode(frame: &Frame<'_>, version: Version) -> Result<Packet, DecodeError
 
 /// Like [`decode`], but accepts any failure code in an acknowledgement. For example, mosquitto rejects a large message
 /// with 0x95, which MQTT does not list for PUBACK. A failure code that MQTT does not define becomes Protocol Error.
-#[doc(hidden)]
 pub fn decode_with_any_failure_code(frame: &Frame<'_>, version: Version) -> Result<Packet, DecodeError> {
     decode_with(frame, version, |kind, cursor| match cursor.read_u8()? {
         code @ 0x80.. => Ok(ReasonCode::from_u8(code).unwrap_or(ReasonCode::ProtocolError)),

@@ -81,7 +81,6 @@ pub struct RetainedAge<'a> {
 
 /// A topic with a retained message, without the message's content.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct RetainedTopic {
     /// The topic name.
     pub topic: Arc<str>,

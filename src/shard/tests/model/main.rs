@@ -10,8 +10,7 @@ mod session;
 
 use naive::{Batch, NaiveShard};
 use nightjar_base::{SessionId, Wall};
-use nightjar_shard::internal::Op;
-use nightjar_shard::{BatchOutcome, STANDALONE};
+use nightjar_shard::{BatchOutcome, Op, STANDALONE};
 use proptest::prelude::*;
 use random::Rng;
 use replica::{Replica, SHARD_ID};

@@ -3,10 +3,9 @@
 use super::session::{NaiveEntry, NaiveSession, entry_size_bytes};
 use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::internal::Op;
 use nightjar_shard::{
-    BatchOutcome, FIRST_UNSENT_IS_EXACT, GroupTarget, Holder, NEVER, Overflow, PublicationId, QueueLimits, STANDALONE,
-    Target, Will,
+    BatchOutcome, FIRST_UNSENT_IS_EXACT, GroupTarget, Holder, NEVER, Op, Overflow, PublicationId, QueueLimits,
+    STANDALONE, Target, Will,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

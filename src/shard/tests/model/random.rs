@@ -3,9 +3,8 @@
 use super::naive::{Batch, NaiveShard};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
-use nightjar_shard::internal::Op;
 use nightjar_shard::{
-    FIRST_UNSENT_IS_EXACT, GroupTarget, Holder, NEVER, Overflow, PublicationId, PublishDetails, QueueLimits,
+    FIRST_UNSENT_IS_EXACT, GroupTarget, Holder, NEVER, Op, Overflow, PublicationId, PublishDetails, QueueLimits,
     RetainedDelivery, STANDALONE, Subscription, Target, Will,
 };
 use std::sync::Arc;

@@ -3,8 +3,7 @@
 use super::naive::{Batch, NaiveShard};
 use super::random::Rng;
 use nightjar_base::ShardId;
-use nightjar_shard::internal::Effect;
-use nightjar_shard::{BatchOutcome, Change, Shard};
+use nightjar_shard::{BatchOutcome, Change, Effect, Shard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -111,6 +110,6 @@ impl Replica {
 
 fn apply_batch_to_shard(shard: &mut Shard, index: u64, batch: &Batch) -> (BatchOutcome, Vec<Effect>) {
     let mut effects = Vec::new();
-    let outcome = shard.apply_ops(index, batch.incarnation, batch.sequence, batch.ops.iter().cloned(), &mut effects);
+    let outcome = shard.apply_batch(index, batch.incarnation, batch.sequence, batch.ops.iter().cloned(), &mut effects);
     (outcome, effects)
 }

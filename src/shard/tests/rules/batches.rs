@@ -2,8 +2,7 @@
 
 use crate::fixture::{Attach, Fixture, enqueue_op};
 use nightjar_base::Wall;
-use nightjar_shard::internal::{Effect, Op};
-use nightjar_shard::{BatchOutcome, STANDALONE};
+use nightjar_shard::{BatchOutcome, Effect, Op, STANDALONE};
 
 const NODE_A: u64 = 0xaaaa;
 const NODE_B: u64 = 0xbbbb;
@@ -11,7 +10,7 @@ const NODE_B: u64 = 0xbbbb;
 fn apply_batch(fixture: &mut Fixture, incarnation: u64, sequence: u64, ops: Vec<Op>) -> (BatchOutcome, Vec<Effect>) {
     let mut effects = Vec::new();
     fixture.index += 1;
-    let outcome = fixture.shard.apply_ops(fixture.index, incarnation, sequence, ops, &mut effects);
+    let outcome = fixture.shard.apply_batch(fixture.index, incarnation, sequence, ops, &mut effects);
     assert_eq!(fixture.shard.applied(), fixture.index, "the index advances for every outcome");
     (outcome, effects)
 }

@@ -2,8 +2,7 @@
 
 use crate::fixture::{Attach, Fixture, retain_op};
 use nightjar_base::{SessionId, ShardId, Wall};
-use nightjar_shard::internal::Op;
-use nightjar_shard::{STANDALONE, Shard};
+use nightjar_shard::{Op, STANDALONE, Shard};
 
 /// Simulates restoring a backup that was taken at the time `copied`, on a node that starts at the time `now`.
 fn simulate_restore(fixture: &mut Fixture, copied: u64, now: u64) {
@@ -83,7 +82,7 @@ fn a_restore_forgets_all_incarnations() {
     let (session, _) = fixture.attach(Attach { incarnation: 7, ..Attach::default() });
     let mut effects = Vec::new();
     fixture.index += 1;
-    let _ = fixture.shard.apply_ops(fixture.index, 9, 1, [], &mut effects);
+    let _ = fixture.shard.apply_batch(fixture.index, 9, 1, [], &mut effects);
     assert_eq!(fixture.shard.proposed(9), 1);
     simulate_restore(&mut fixture, 0, 0);
     let head = fixture.shard.session(session).unwrap();

@@ -1,10 +1,8 @@
 //! Dead letters, and the arrival times and counters of queued messages.
 
 use crate::fixture::{Attach, Fixture, enqueue_op, subscribe_op, write_changes};
-use nightjar_base::internal::Owner;
-use nightjar_base::{SessionId, ShardId, Wall, fnv1a};
-use nightjar_shard::internal::{Op, Reason, StoredEntry};
-use nightjar_shard::{QueueKey, Session, Shard};
+use nightjar_base::{Owner, SessionId, ShardId, Wall, fnv1a};
+use nightjar_shard::{Op, QueueKey, Reason, Session, Shard, StoredEntry};
 
 fn fixture_with_dead_letters_enabled() -> (Fixture, SessionId) {
     let mut fixture = Fixture::new();

@@ -1,11 +1,9 @@
 //! Delayed messages.
 
 use crate::fixture::{Fixture, write_changes};
-use nightjar_base::encoding;
-use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_base::{SessionId, ShardId, Wall, encoding};
 use nightjar_mqtt::Message;
-use nightjar_shard::internal::Op;
-use nightjar_shard::{DelayedId, DelayedMessage, PublicationId, Shard};
+use nightjar_shard::{DelayedId, DelayedMessage, Op, PublicationId, Shard};
 use std::sync::Arc;
 
 fn delay_op(due: u64, payload: &str, publication: Option<(PublicationId, u64)>) -> Op {

@@ -2,8 +2,7 @@
 
 use nightjar_base::{Change, SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
-use nightjar_shard::internal::{Effect, Op};
-use nightjar_shard::{Due, Entry, NEVER, QueueLimits, STANDALONE, Shard, Subscription, Target, Will};
+use nightjar_shard::{Due, Effect, Entry, NEVER, Op, QueueLimits, STANDALONE, Shard, Subscription, Target, Will};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -34,7 +33,7 @@ impl Fixture {
     pub fn apply(&mut self, op: Op) -> Vec<Effect> {
         let mut effects = Vec::new();
         self.index += 1;
-        self.shard.apply_op(self.index, op, &mut effects);
+        self.shard.apply(self.index, op, &mut effects);
         effects
     }
 

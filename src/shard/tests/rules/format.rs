@@ -1,10 +1,8 @@
 //! The stored formats of operations and rows, which must never change.
 
 use crate::fixture::{Attach, Fixture, Rows, enqueue_op, retain_op, subscribe_op, will_with_delay};
-use nightjar_base::encoding;
-use nightjar_base::{SessionId, ShardId, Wall};
-use nightjar_shard::internal::Op;
-use nightjar_shard::{NEVER, Overflow, QueueLimits, Shard};
+use nightjar_base::{SessionId, ShardId, Wall, encoding};
+use nightjar_shard::{NEVER, Op, Overflow, QueueLimits, Shard};
 
 /// Operations that create each kind of row in format version 1, except the row of a large shared message.
 fn sample_ops() -> Vec<Op> {
@@ -45,7 +43,7 @@ fn from_hex(text: &str) -> Vec<u8> {
 fn sample_rows_as_hex() -> Vec<String> {
     let (mut shard, mut effects) = (Shard::new(ShardId(2)), Vec::new());
     for (index, op) in (1..).zip(sample_ops()) {
-        shard.apply_op(index, op, &mut effects);
+        shard.apply(index, op, &mut effects);
     }
     let changes = shard.freeze(&Rows::new()).unwrap();
     changes.iter().map(|change| format!("{} {}", to_hex(&change.key), to_hex(change.value.as_ref().unwrap()))).collect()
@@ -111,21 +109,16 @@ fn protocol_3_op_and_row_encoding_is_stable() {
     assert_eq!(loaded.packet_ids().collect::<Vec<_>>(), [(1, 7)]);
 }
 
-/// Fails if a variant or a field of the internal enum is inserted, moved or changed.
+/// Fails if a variant or a field of a released operation is inserted, moved or changed.
 #[test]
-#[allow(deprecated)]
-fn released_and_internal_ops_have_the_same_encoding() {
-    const RELEASED_VARIANT_COUNT: u32 = 34;
-    let zeroed = |variant: u32| [&variant.to_le_bytes()[..], &[0; 256]].concat();
-    for bytes in (0..RELEASED_VARIANT_COUNT).map(zeroed).chain(V1_OPS_HEX.lines().map(from_hex)) {
-        let released: nightjar_shard::Op = encoding::decode_prefix(&bytes).unwrap();
-        let internal: Op = encoding::decode_prefix(&bytes).unwrap();
-        assert_eq!(format!("{released:?}"), format!("{internal:?}"));
-        assert_eq!(encoding::encode(&released), encoding::encode(&internal));
-        assert_eq!(released.clone().into_internal(), internal);
-        assert_eq!(nightjar_shard::Op::from_internal(internal), Some(released));
-    }
-    assert!(encoding::decode_prefix::<nightjar_shard::Op>(&zeroed(RELEASED_VARIANT_COUNT)).is_err());
+fn released_operations_keep_their_fields() {
+    let describe = |variant: u32| {
+        let op: Op = encoding::decode_prefix(&[&variant.to_le_bytes()[..], &[0; 256]].concat()).unwrap();
+        format!("{} {op:?}", encoding::encode(&op).len())
+    };
+    let recorded: Vec<_> = include_str!("released_ops.txt").lines().collect();
+    assert_eq!(recorded.len(), 58);
+    (0..).zip(recorded).for_each(|(variant, line)| assert_eq!(describe(variant), line));
 }
 
 /// Fails if a new operation is listed under a protocol version that is already released.

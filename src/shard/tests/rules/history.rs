@@ -4,8 +4,7 @@
 use crate::fixture::{Attach, Fixture, Rows, write_changes};
 use nightjar_base::{RowVisitor, SessionId, ShardId, Tables, TablesError, Wall};
 use nightjar_mqtt::{Message, QoS, topic};
-use nightjar_shard::internal::{NEWEST_PROTOCOL, Op, Reason, StoredEntry, StreamRead, TopicQuery, stream_id};
-use nightjar_shard::{Shard, Target};
+use nightjar_shard::{NEWEST_PROTOCOL, Op, Reason, Shard, StoredEntry, StreamRead, Target, TopicQuery, stream_id};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -130,7 +129,7 @@ impl Recorder {
         Shard::load_without_retained(ShardId(0), tables).expect("all rows are consistent");
         shard.reload(tables).unwrap();
         for (index, op) in (1..).zip(&self.journal).skip(shard.applied() as usize) {
-            shard.apply_op(index, op.clone(), &mut Vec::new());
+            shard.apply(index, op.clone(), &mut Vec::new());
         }
     }
 

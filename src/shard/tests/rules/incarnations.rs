@@ -2,8 +2,7 @@
 
 use crate::fixture::{Attach, Fixture, subscribe_op, will_with_delay};
 use nightjar_base::{SessionId, Wall};
-use nightjar_shard::internal::{Effect, Op};
-use nightjar_shard::{Due, FIRST_UNSENT_IS_EXACT, STANDALONE, Will};
+use nightjar_shard::{Due, Effect, FIRST_UNSENT_IS_EXACT, Op, STANDALONE, Will};
 use std::sync::Arc;
 
 const NODE_A: u64 = 0xaaaa;

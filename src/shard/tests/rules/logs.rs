@@ -3,8 +3,7 @@
 use crate::fixture::{Fixture, write_changes};
 use nightjar_base::{ShardId, Wall, fnv1a};
 use nightjar_mqtt::Message;
-use nightjar_shard::Shard;
-use nightjar_shard::internal::{Op, StoredEntry};
+use nightjar_shard::{Op, Shard, StoredEntry};
 use std::sync::Arc;
 
 const LOG_NAMES: [&str; 2] = ["a", "b"];

@@ -3,8 +3,7 @@
 use crate::fixture::{Attach, Fixture};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::internal::Op;
-use nightjar_shard::{PublicationId, Target};
+use nightjar_shard::{Op, PublicationId, Target};
 use std::sync::Arc;
 
 const PUBLISHER: (ShardId, SessionId) = (ShardId(9), SessionId(7));

@@ -4,8 +4,7 @@ use crate::fixture::{Attach, Fixture, enqueue_op};
 use nightjar_base::Wall;
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::clock::thread_processor_time;
-use nightjar_shard::internal::{Effect, Op};
-use nightjar_shard::{DropReason, Entry, Overflow, QueueLimits, Target};
+use nightjar_shard::{DropReason, Effect, Entry, Op, Overflow, QueueLimits, Target};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 
 use crate::fixture::Fixture;
 use nightjar_base::Wall;
-use nightjar_shard::internal::{Expected, Op, Record, RecordChange};
+use nightjar_shard::{Expected, Op, Record, RecordChange};
 
 fn record_change(key: &str, expected: Expected, value: Option<&str>, expires: Option<u64>) -> RecordChange {
     let record = value.map(|value| Record { value: value.into(), expires: expires.map(Wall) });

@@ -1,8 +1,7 @@
 //! Retained messages.
 
 use crate::fixture::{Fixture, retain_op};
-use nightjar_shard::Due;
-use nightjar_shard::internal::Op;
+use nightjar_shard::{Due, Op};
 use std::sync::Arc;
 
 #[test]

@@ -4,8 +4,7 @@
 use crate::fixture::{Attach, Fixture, enqueue_op, subscribe_op};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::internal::Op;
-use nightjar_shard::{QueueLimits, Shard};
+use nightjar_shard::{Op, QueueLimits, Shard};
 use std::sync::Arc;
 
 /// The row kind of a pinned message, as stored in the third byte of a key.

@@ -3,8 +3,7 @@
 use crate::fixture::{Attach, Fixture, subscribe_op, will_with_delay};
 use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::internal::{Effect, Op};
-use nightjar_shard::{Due, QueueLimits, RetainedCursor, RetainedDelivery, STANDALONE};
+use nightjar_shard::{Due, Effect, Op, QueueLimits, RetainedCursor, RetainedDelivery, STANDALONE};
 use std::sync::Arc;
 
 #[test]

@@ -4,8 +4,7 @@
 use crate::fixture::{Attach, Fixture, Rows, enqueue_op, retain_op, subscribe_op, write_changes};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::internal::Op;
-use nightjar_shard::{PublicationId, RetainedDelivery, Shard};
+use nightjar_shard::{Op, PublicationId, RetainedDelivery, Shard};
 use std::sync::Arc;
 
 /// The work limit of one checkpoint step, in units of one queue entry or one KiB.

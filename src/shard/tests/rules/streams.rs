@@ -3,7 +3,7 @@
 use crate::fixture::{Attach, Fixture, enqueue_op, subscribe_op};
 use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::Message;
-use nightjar_shard::internal::{Expected, Op, Record, RecordChange, StoredEntry, StreamPosition, stream_id};
+use nightjar_shard::{Expected, Op, Record, RecordChange, StoredEntry, StreamPosition, stream_id};
 use std::sync::Arc;
 
 fn read_stored_entries(fixture: &Fixture, queue: SessionId) -> Vec<StoredEntry> {

@@ -3,8 +3,7 @@
 use crate::fixture::{Attach, Fixture, Rows, enqueue_op, retain_op, subscribe_op};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
-use nightjar_shard::internal::Op;
-use nightjar_shard::{BatchOutcome, PublicationId, RowVisitor, Shard, Tables, TablesError};
+use nightjar_shard::{BatchOutcome, Op, PublicationId, RowVisitor, Shard, Tables, TablesError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -131,7 +130,7 @@ fn a_load_reports_truncated_rows_and_newer_formats() {
     fixture.index += 1;
     let id = PublicationId { session: (ShardId(1), session), number: 1 };
     let ops = [Op::RetainOnce { id, digest: 1, message: Arc::new(Message::new("r", &[], b"r")), now: Wall(0) }];
-    assert_eq!(fixture.shard.apply_ops(fixture.index, 9, 1, ops, &mut Vec::new()), BatchOutcome::Applied);
+    assert_eq!(fixture.shard.apply_batch(fixture.index, 9, 1, ops, &mut Vec::new()), BatchOutcome::Applied);
     fixture.checkpoint();
     let kinds: BTreeSet<u8> = fixture.tables.keys().map(|key| key[2]).collect();
     assert_eq!(kinds.into_iter().collect::<Vec<_>>(), [0, 1, 2, 3, 4, 6, 7, 8]);

@@ -1,14 +1,12 @@
 //! Storage of users, groups and roles, including their formats in the tables and the log.
 
 use crate::fixture::{Fixture, Rows};
-use nightjar_base::encoding;
-use nightjar_base::{ShardId, Wall};
+use nightjar_base::{ShardId, Wall, encoding};
 use nightjar_dynsec::{
     Acl, AclKind, AclSpec, Act, Asker, AskingClient, Command, GroupDetails, List, Login, PasswordHash, Refusal,
     RoleDetails, UserDetails,
 };
-use nightjar_shard::internal::{Effect, Op};
-use nightjar_shard::{NEVER, QueueLimits, Shard};
+use nightjar_shard::{Effect, NEVER, Op, QueueLimits, Shard};
 use std::sync::Arc;
 
 /// One command of each kind, ordered so that each has an effect.

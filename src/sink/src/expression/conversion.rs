@@ -115,7 +115,7 @@ pub(super) fn parse_json(state: &State, value: &Value) -> Result<Value, Error> {
     }
     let text = require_text(value)?;
     // A parsed value needs much more memory than its text.
-    state.consume_fuel(nightjar_base::internal::JsonSize::of(text.as_bytes()).memory() / 64)?;
+    state.consume_fuel(nightjar_base::JsonSize::of(text.as_bytes()).memory() / 64)?;
     let long_numbers = state.lookup(super::scope::LONG_NUMBERS_NAME);
     let long_numbers = long_numbers.as_ref().and_then(Value::downcast_object_ref);
     let parsed = payload::parse_json(text, long_numbers.unwrap_or(&payload::LongNumbers::default()));

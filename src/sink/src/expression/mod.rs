@@ -118,7 +118,6 @@ impl Expression {
 }
 
 /// Whether an expression uses a name that releases before cluster protocol 6 would reject.
-#[doc(hidden)]
 #[must_use]
 pub fn expression_needs_protocol_6(source: &str) -> bool {
     Expression::compile("body", Some(source), true).ok().flatten().is_some_and(|expression| {

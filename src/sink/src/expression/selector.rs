@@ -3,9 +3,10 @@
 use super::field::Field;
 use super::{EvaluationError, EvaluationScope, Expression, Input};
 use crate::SettingError;
-use nightjar_config::internal::Bridge;
+use nightjar_config::Bridge;
 use nightjar_mqtt::topic;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 const MISSING_FIELD_REASON: &str = "the message lacks a field that the filter needs";
 /// A field is probably misspelled if this many rejected messages have lacked it, and no message has had it.

@@ -3,7 +3,7 @@ use crate::record::tests::sample_record;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use minijinja::Value;
-use nightjar_config::internal::Bridge;
+use nightjar_config::Bridge;
 
 fn filter_accepts(filter: &str, payload: &str) -> Result<bool, String> {
     let bridge = Bridge { filter: Some(filter.to_owned()), ..Bridge::default() };

@@ -1,7 +1,7 @@
 //! Reads a payload as a value, without changing its numbers.
 
 use minijinja::value::Object;
-use nightjar_base::internal::{JsonError, parse_json_payload_with};
+use nightjar_base::{JsonError, parse_json_payload_with};
 use parking_lot::Mutex;
 use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use std::collections::HashMap;
@@ -214,7 +214,7 @@ impl<'de, T: Tree> Visitor<'de> for TreeBuilder<'_, '_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nightjar_base::internal::{JsonSize, MAX_JSON_VALUES};
+    use nightjar_base::{JsonSize, MAX_JSON_VALUES};
     use serde_json::Value;
 
     fn parse_value(text: &str) -> Result<Value, &'static str> {

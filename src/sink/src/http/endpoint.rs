@@ -10,8 +10,7 @@ use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION, USER_AGENT};
 use hyper::{Method, Request, Response, Uri};
 use nightjar_base::Wall;
-use nightjar_config::internal::{Bridge, mask_http_paths};
-use nightjar_config::{Sink, SinkAddress, SinkFormat, SinkKind, access};
+use nightjar_config::{Bridge, Sink, SinkAddress, SinkFormat, SinkKind, access, mask_http_paths};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use crate::{Dialer, Sink, load_password, one_line_excerpt};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use nightjar_config::internal::SaslMechanism;
+use nightjar_config::SaslMechanism;
 use nightjar_platform::task;
 use nightjar_transport::dial;
 use rskafka::SaslError;

@@ -12,7 +12,7 @@ use crate::{Dialer, Interruption, Record, Rejection, Sink, WriteError};
 use cluster::{Cluster, Connector, describe_error};
 use futures_util::future::join_all;
 use nightjar_base::Tick;
-use nightjar_config::internal::{Compression, KafkaTimestamp};
+use nightjar_config::{Compression, KafkaTimestamp};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
 use rskafka::protocol::error::Error;

@@ -3,7 +3,7 @@
 use crate::Record;
 use crate::trial::readable;
 use nightjar_base::Wall;
-use nightjar_config::internal::{Compression, KafkaTimestamp};
+use nightjar_config::{Compression, KafkaTimestamp};
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use rskafka::protocol::record::{
     self as kafka, ControlBatchOrRecords, RecordBatch, RecordBatchCompression, RecordBatchTimestampType, RecordHeader,

@@ -14,7 +14,6 @@ const PROGRESS_COLUMNS: &str = "bridge text not null, broker text not null, upto
 
 /// The queue position up to which all messages are stored in the database, or have become dead letters.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Progress {
     /// The queue sequence number of the last stored message.
     pub upto: u64,

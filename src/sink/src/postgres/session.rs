@@ -4,7 +4,7 @@ use crate::activity::Activity;
 use crate::postgres::errors::describe_error;
 use crate::stream::Stream;
 use crate::{Dialer, Sink, load_password};
-use nightjar_config::internal::ChannelBinding;
+use nightjar_config::ChannelBinding;
 use nightjar_platform::net::{TcpStream, socket_pair};
 use nightjar_platform::task::{self, AbortOnDrop};
 use nightjar_transport::{Socket, Target, dial_with};

@@ -6,11 +6,10 @@
 use crate::core::Core;
 use nightjar_platform::disk;
 use parking_lot::Mutex;
-use std::fs;
-use std::io;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fs, io};
 
 /// The prefix makes every release treat the file as preallocated space, which it may delete.
 pub(crate) const COMPACTION_RESERVE_FILE: &str = "spare-compaction";

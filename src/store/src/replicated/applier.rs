@@ -1,16 +1,14 @@
 //! Applies committed log entries to the groups' state machines.
 
+use crate::EffectHandler;
 use crate::core::Core;
 use crate::group_log::{EntryId, LogEntry};
-use crate::internal::EffectHandler;
 use crate::state_machine::StateMachine;
 use crate::stats::Counters;
 use bytes::Bytes;
 use nightjar_base::{Position, ShardId};
-use nightjar_proposals::Batch;
-use nightjar_proposals::internal::decode_batches;
-use nightjar_shard::BatchOutcome;
-use nightjar_shard::internal::{Effect, Op};
+use nightjar_proposals::{Batch, decode_batches};
+use nightjar_shard::{BatchOutcome, Effect, Op};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
@@ -54,7 +52,7 @@ impl Applier {
     /// these calls, because learning that this process is fenced ends its work in every shard.
     ///
     /// # Errors
-    /// When the entry was not encoded by [`encode_batch`](nightjar_proposals::internal::encode_batch). Nothing is
+    /// When the entry was not encoded by [`encode_batch`](nightjar_proposals::encode_batch). Nothing is
     /// applied in that case.
     pub fn apply_batches(
         &mut self,
@@ -75,7 +73,6 @@ impl Applier {
     ///
     /// # Errors
     /// As for [`Self::apply_batches`].
-    #[doc(hidden)]
     pub fn apply_slice(
         &mut self,
         shard: ShardId,
@@ -116,7 +113,7 @@ impl Applier {
                 Counters::add(&self.core.counters.applied_ops, ops.len() as u64);
                 // Pass no operations, so that this call only checks and records the batch ID. The loop applies the
                 // operations one at a time.
-                let outcome = state.apply_ops(point.index, batch.incarnation, batch.sequence, [], &mut self.effects);
+                let outcome = state.apply_batch(point.index, batch.incarnation, batch.sequence, [], &mut self.effects);
                 rest.outcomes.push((batch, outcome));
                 if outcome == BatchOutcome::Applied {
                     rest.remaining_ops = ops.into_iter();
@@ -131,14 +128,12 @@ impl Applier {
     }
 
     /// Whether [`Self::apply_slice`] has applied only part of the group's current entry.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_within_entry(&self, group: ShardId) -> bool {
         self.partial_entries.contains_key(&group)
     }
 
     /// Whether enough work was done that the caller should yield to other tasks on its thread.
-    #[doc(hidden)]
     pub fn should_yield(&mut self) -> bool {
         let is_due = self.effects_since_yield >= EFFECTS_PER_YIELD;
         self.effects_since_yield %= EFFECTS_PER_YIELD;

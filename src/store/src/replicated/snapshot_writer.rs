@@ -14,7 +14,7 @@ use crate::state_machine::StateMachine;
 use crate::table_engine::{AppliedState, MemoryEngine};
 use nightjar_base::{ShardId, Tables};
 use nightjar_platform::thread;
-use nightjar_shard::internal::Feature;
+use nightjar_shard::Feature;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;

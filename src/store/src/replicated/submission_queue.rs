@@ -3,7 +3,7 @@
 use crate::Waiter;
 use crate::core::{Core, Submission};
 use nightjar_base::{Position, ShardId};
-use nightjar_shard::internal::Op;
+use nightjar_shard::Op;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,8 +21,7 @@ impl SubmissionQueue {
 
     /// Takes all new submissions. Appends their operations to `ops`, and each submission's number of operations to
     /// `counts`. Returns the position of the last submission.
-    #[doc(hidden)]
-    pub fn take_ops(&mut self, counts: &mut Vec<usize>, ops: &mut VecDeque<(ShardId, Op)>) -> Position {
+    pub fn take(&mut self, counts: &mut Vec<usize>, ops: &mut VecDeque<(ShardId, Op)>) -> Position {
         let mut queue = self.core.queue.lock();
         (queue.must_notify_on_submit, queue.has_urgent_submission) = (true, false);
         ops.append(&mut queue.ops);

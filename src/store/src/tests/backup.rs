@@ -42,7 +42,7 @@ fn a_backup_is_consistent_and_includes_earlier_writes() {
     let store = start(&directory.path().join("data"));
     // Retain enough topics that the backup needs several chunks.
     let mut ops = (0..4_000).map(|n| retain_topic_op(&store, &format!("many/{n}"), &[9; 200])).collect();
-    store.submit_ops(&mut ops, None);
+    store.submit(&mut ops, None);
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -51,7 +51,7 @@ fn a_backup_is_consistent_and_includes_earlier_writes() {
                 // "a" sorts before all other topics, and "z" after them.
                 let mut ops =
                     ["a", "many/17", "z"].map(|topic| retain_topic_op(&store, topic, text.as_bytes())).to_vec();
-                let position = store.submit_ops(&mut ops, None);
+                let position = store.submit(&mut ops, None);
                 assert!(store.wait_blocking(position, super::WAIT_TIMEOUT));
                 if is_done.load(Ordering::Relaxed) {
                     break;
@@ -79,7 +79,7 @@ fn a_copy_in_memory_mode_needs_no_disk() {
     let directory = tempfile::tempdir().unwrap();
     let config = StoreConfig { durability: Durability::Memory, ..config(directory.path()) };
     let store = Store::open(config).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
-    store.submit_ops(&mut vec![retain_topic_op(&store, "a", b"1")], None);
+    store.submit(&mut vec![retain_topic_op(&store, "a", b"1")], None);
     wait_until("it is applied", || retained_number(&store, "a") == 1);
     assert_eq!(back_up_and_restore(&store, &directory.path().join("copy")).totals.retained, 1);
     store.stop();
@@ -113,7 +113,7 @@ fn readable_data_is_salvaged_from_a_damaged_directory() {
     let mut ops = (0..50).map(|n| retain_topic_op(&store, &format!("t/{n}"), &[9; 300])).collect::<Vec<_>>();
     // Enqueue a message for a session that does not exist.
     ops.push(enqueue_op(ShardId(0), SessionId(77), b"stray"));
-    let position = store.submit_ops(&mut ops, None);
+    let position = store.submit(&mut ops, None);
     assert!(store.wait_blocking(position, super::WAIT_TIMEOUT));
     // Copy only the journal, as a killed process leaves it, and truncate its segments.
     std::fs::create_dir(&damaged).unwrap();

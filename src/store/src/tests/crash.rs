@@ -145,7 +145,7 @@ impl CrashTest {
         for _ in 0..steps {
             let mut ops = self.next_submission(&store);
             history.push(self.model.clone());
-            store.submit_ops(&mut ops, Some(Arc::clone(&acknowledged) as _));
+            store.submit(&mut ops, Some(Arc::clone(&acknowledged) as _));
             if self.random.below(8) == 0 {
                 std::thread::sleep(Duration::from_micros(self.random.below(400)));
             }

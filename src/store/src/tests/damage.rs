@@ -50,7 +50,7 @@ fn submissions_are_applied_and_reported_in_order() {
     let waiter = Arc::new(LastPosition::default());
     for number in 0..1000 {
         let mut ops = vec![attach_op(&store, &format!("client {number}"))];
-        let position = store.submit_ops(&mut ops, Some(Arc::clone(&waiter) as _));
+        let position = store.submit(&mut ops, Some(Arc::clone(&waiter) as _));
         assert!(ops.is_empty());
         assert_eq!(position, Position(number + 1));
     }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::DEFERRAL;
 use nightjar_platform::clock::Clock;
-use nightjar_shard::internal::BASE_PROTOCOL;
+use nightjar_shard::BASE_PROTOCOL;
 
 fn start() -> Store {
     start_store_on(SimDisk::new(1), Clock::machine())
@@ -22,7 +22,7 @@ fn deferred_submissions_are_stored_without_later_submissions() {
     let store = start();
     let (began, mut last) = (Instant::now(), Position::default());
     for number in 0..500_u16 {
-        last = store.submit_ops_deferred(&mut vec![retain_topic_op(&store, "t", &number.to_be_bytes())]);
+        last = store.submit_deferred(&mut vec![retain_topic_op(&store, "t", &number.to_be_bytes())]);
         std::thread::sleep(Duration::from_micros(100));
     }
     wait_until("the last one is applied", || store.applied() == last);
@@ -38,7 +38,7 @@ fn deferred_submissions_are_stored_without_later_submissions() {
 fn a_stop_writes_deferred_submissions() {
     let store = start();
     for payload in [b"1", b"2", b"3"] {
-        let position = store.submit_ops_deferred(&mut vec![retain_topic_op(&store, "t", payload)]);
+        let position = store.submit_deferred(&mut vec![retain_topic_op(&store, "t", payload)]);
         wait_until("it is taken or deferred", || payload != b"1" || store.applied() == position);
     }
     store.clone().stop();
@@ -50,7 +50,7 @@ fn unsynced_submissions_are_synced_when_a_caller_waits_or_time_has_passed() {
     let clock = Clock::manual(Wall(1));
     let store = start_store_on(SimDisk::new(1), clock.clone());
     let apply = |payload: &[u8]| {
-        let position = store.submit_ops_unsynced(&mut vec![retain_topic_op(&store, "t", payload)]);
+        let position = store.submit_unsynced(&mut vec![retain_topic_op(&store, "t", payload)]);
         wait_until("it is applied", || store.applied() == position);
         assert_eq!(retained_payload(&store, "t").unwrap(), payload);
         position

@@ -8,17 +8,14 @@ mod damage;
 mod deferred;
 mod protocol;
 mod real_disk;
-mod released_api;
 mod replica;
 mod unlocked_reads;
 
-use super::internal::EffectHandler;
-use super::{Durability, RecoveredStore, Store, StoreConfig, StoreError, Waiter};
+use super::{Durability, EffectHandler, RecoveredStore, Store, StoreConfig, StoreError, Waiter};
 pub(super) use crate::simulated_disk::{Random, SimDisk, SimTables, open};
 use nightjar_base::{Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::internal::{Effect, Op};
-use nightjar_shard::{NEVER, QueueLimits, Target};
+use nightjar_shard::{Effect, NEVER, Op, QueueLimits, Target};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -127,7 +124,7 @@ pub(super) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 
 pub(super) fn submit(store: &Store, ops: Vec<(ShardId, Op)>) -> Position {
     let mut ops = ops;
-    store.submit_ops(&mut ops, None)
+    store.submit(&mut ops, None)
 }
 
 pub(super) fn submit_and_wait(store: &Store, ops: Vec<(ShardId, Op)>) {

@@ -5,8 +5,8 @@ use crate::recovery::list_segments;
 use crate::segment::{Header, file_name};
 use crate::{Batch, Content, DiscardEffects, EntryId, LogEntry, Replication};
 use nightjar_control::Control;
-use nightjar_proposals::internal::encode_batch;
-use nightjar_shard::internal::{BASE_PROTOCOL, NEWEST_PROTOCOL};
+use nightjar_proposals::encode_batch;
+use nightjar_shard::{BASE_PROTOCOL, NEWEST_PROTOCOL};
 
 fn open_simulated() -> RecoveredStore {
     let disk = SimDisk::new(1);
@@ -23,7 +23,7 @@ fn protocol_of_last_segment(store: &Store) -> u16 {
 #[test]
 fn a_standalone_store_changes_its_format_only_when_it_is_finalized() {
     let store = open_simulated().start_standalone(Box::new(DiscardEffects)).unwrap();
-    store.apply_ops_blocking(&mut vec![retain_topic_op(&store, "topic", &[1; 100_000])]).unwrap();
+    store.apply_blocking(&mut vec![retain_topic_op(&store, "topic", &[1; 100_000])]).unwrap();
     assert_eq!([store.active_protocol(), protocol_of_last_segment(&store)], [BASE_PROTOCOL; 2]);
     assert!(store.wait_blocking(store.activate_newest_protocol().unwrap(), WAIT_TIMEOUT));
     assert_eq!([store.active_protocol(), protocol_of_last_segment(&store)], [NEWEST_PROTOCOL; 2]);

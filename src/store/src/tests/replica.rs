@@ -46,7 +46,7 @@ fn retain_op(value: u64) -> Op {
 fn retain_entry(point: EntryId, value: u64) -> LogEntry {
     let mut payload = Vec::new();
     let batch = Batch { incarnation: 9, sequence: point.index };
-    nightjar_proposals::internal::encode_batch(batch, &[retain_op(value), retain_op(value)], &mut payload);
+    nightjar_proposals::encode_batch(batch, &[retain_op(value), retain_op(value)], &mut payload);
     LogEntry { point, content: Content::Batches, payload: payload.into() }
 }
 
@@ -370,7 +370,7 @@ fn a_snapshot_copy_is_consistent_despite_concurrent_checkpoints() {
         };
         let ops: Vec<Op> = topics.iter().enumerate().map(retain).collect();
         let mut payload = Vec::new();
-        nightjar_proposals::internal::encode_batch(Batch { incarnation: 9, sequence: index }, &ops, &mut payload);
+        nightjar_proposals::encode_batch(Batch { incarnation: 9, sequence: index }, &ops, &mut payload);
         let entry = LogEntry { point: EntryId { term: 1, index }, content: Content::Batches, payload: payload.into() };
         node.applier.lock().apply_batches(group, &entry, |_, _| {}).unwrap();
         node.store.checkpoint();

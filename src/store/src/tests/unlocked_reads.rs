@@ -2,8 +2,7 @@
 
 use super::*;
 use crate::table_engine::{EngineError, MemoryEngine, TableEngine};
-use nightjar_shard::internal::BASE_PROTOCOL;
-use nightjar_shard::{Change, RowVisitor, Tables, TablesError};
+use nightjar_shard::{BASE_PROTOCOL, Change, RowVisitor, Tables, TablesError};
 use parking_lot::Condvar;
 use std::sync::atomic::Ordering;
 

@@ -6,7 +6,7 @@ use {
     super::meanings::*,
     crate::api::sorting::Listed,
     nightjar_broker::Handle,
-    nightjar_broker::inspect::{ClientDetail, ClientSummary, DisconnectedClient, SubscriptionSummary, WithActivity},
+    nightjar_broker::inspect::{ClientDetail, ClientSummary, DisconnectedClient, SubscriptionSummary},
 };
 
 operations! {
@@ -15,7 +15,7 @@ operations! {
         get clients = clients::list_clients {
             role = Monitor;
             sort = Handle::CLIENT_COLUMNS;
-            200: Listed<WithActivity<ClientSummary>> => "A page of matching clients, sorted by client ID unless `sort` is given.",
+            200: Listed<ClientSummary> => "A page of matching clients, sorted by client ID unless `sort` is given.",
             422 => "`sort`, `order` or `nodes` has an unknown value.",
         }
     }
@@ -23,7 +23,7 @@ operations! {
         /// Returns the details of a client that is connected to any node.
         get client = clients::show_client {
             role = Monitor;
-            200: WithActivity<ClientDetail> => "The client's connection, session, limits and subscriptions.",
+            200: ClientDetail => "The client's connection, session, limits and subscriptions.",
             404 => CLIENT_NOT_CONNECTED,
         }
         /// Disconnects a client from any node. MQTT 5 clients receive reason code 0x98 (administrative action).

@@ -8,11 +8,11 @@ use super::{Importer, LineFailure, apply_op};
 use crate::lines::conflicts::ImportMode;
 use crate::lines::copies::{Copies, QueuePages};
 use crate::lines::line::{DeliveryState, MessageLine, SessionLine, SubscriptionLine};
-use nightjar_base::internal::{Owner, QueueId};
-use nightjar_base::{SessionId, ShardId};
+use nightjar_base::{Owner, QueueId, SessionId, ShardId};
 use nightjar_flow::sequence_of;
-use nightjar_shard::internal::{Login, Op, Reason, StoredEntry};
-use nightjar_shard::{Holder, NEVER, QueueKey, QueueLimits, STANDALONE, Session, Shard, Subscription};
+use nightjar_shard::{
+    Holder, Login, NEVER, Op, QueueKey, QueueLimits, Reason, STANDALONE, Session, Shard, StoredEntry, Subscription,
+};
 use nightjar_store::StoreError;
 use std::ops::Range;
 use std::sync::Arc;

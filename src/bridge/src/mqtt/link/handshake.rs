@@ -6,8 +6,7 @@ use crate::MAX_RESPONSE_BYTES;
 use crate::mqtt::capabilities::{ConnectionFailure, ConnectionStage, FailureVerdict, Feature};
 use nightjar_base::{Tick, millis};
 use nightjar_broker::{BRIDGE_PROPERTY, CLOCK_PROPERTY, bridge_state_topic};
-use nightjar_config::Remote;
-use nightjar_config::internal::Bridge;
+use nightjar_config::{Bridge, Remote};
 use nightjar_mqtt::{
     ConnAck, Connect, DecodeError, Disconnect, MAX_PACKET_SIZE, Packet, QoS, ReasonCode, Version, Will, decode, encode,
     frame,

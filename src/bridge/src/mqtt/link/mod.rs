@@ -36,8 +36,8 @@ mod verdict;
 pub(super) use end::EndReason;
 pub(super) use io::{BrokerIdentity, DriverAction, LinkIo, LocalBroker, Now, StateRecord};
 
+use crate::BridgeConfig;
 use crate::destination::ConnectionOutcome;
-use crate::internal::BridgeConfig;
 use crate::mqtt::capabilities::Capabilities;
 use crate::mqtt::memory::RemoteSessionMemory;
 use crate::mqtt::retained::UnmarkedReplays;

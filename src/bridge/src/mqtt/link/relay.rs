@@ -11,7 +11,7 @@ use crate::mqtt::progress::{InflowMeter, OldestUnacked, PingTracker, max_transit
 use crate::mqtt::splice::{Splice, SpliceEvent, SuspectTrial};
 use crate::queue::DROPPED_MESSAGE_LOG_INTERVAL;
 use nightjar_base::{Tick, millis};
-use nightjar_broker::internal::StoredEntry;
+use nightjar_broker::StoredEntry;
 use nightjar_config::{Mode, Start};
 use nightjar_mqtt::PacketType;
 use nightjar_telemetry::{LogThrottle, escape};

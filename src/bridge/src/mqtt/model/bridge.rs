@@ -3,13 +3,12 @@
 
 use super::broker::{Broker, RetainedMessages, publication_time};
 use super::{Fault, Random, Time};
-use crate::internal::BridgeConfig;
+use crate::BridgeConfig;
 use crate::mqtt::link::{BrokerIdentity, DriverAction, EndReason, Link, LocalBroker, Now};
 use crate::mqtt::splice::LocalLimits;
 use crate::status::BridgeStatus;
-use nightjar_broker::internal::StoredEntry;
-use nightjar_broker::{BRIDGE_PROPERTY, BridgeQueue, BridgeSessionState, Limits, OtherWay, RetainedValue};
-use nightjar_config::internal::Config;
+use nightjar_broker::{BRIDGE_PROPERTY, BridgeQueue, BridgeSessionState, Limits, OtherWay, RetainedValue, StoredEntry};
+use nightjar_config::Config;
 use nightjar_mqtt::{
     ConnAck, MAX_PACKET_SIZE, Message, Packet, ReasonCode, Unsubscribe, Version, decode, encode, frame, topic,
 };
@@ -119,12 +118,12 @@ pub(super) struct Bridge {
 impl Bridge {
     pub(super) fn new(number: usize, endpoints: [usize; 2], local: &Broker, fault: Fault) -> Self {
         static LIMITS: LazyLock<Arc<Limits>> = LazyLock::new(|| Limits::for_clients(&Config::default(), None).into());
-        let bridge = nightjar_config::internal::Bridge {
+        let bridge = nightjar_config::Bridge {
             address: vec!["mqtt://remote".parse().expect("an address")],
             client_id: Some(number.to_string()),
             notifications: false,
             ack_timeout: ACK_TIMEOUT,
-            ..nightjar_config::internal::Bridge::default()
+            ..nightjar_config::Bridge::default()
         };
         let rules = Arc::new(TopicRules::new(Vec::new()).expect("an empty rule set is valid"));
         let config = BridgeConfig { bridge, rules, selector: None, limits: Arc::clone(&LIMITS) };

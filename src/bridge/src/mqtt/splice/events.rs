@@ -1,6 +1,6 @@
 //! The events and errors that a splice reports to the link.
 
-use nightjar_broker::internal::Reason;
+use nightjar_broker::Reason;
 use nightjar_mqtt::{DecodeError, Disconnect, Message, PacketType, QoS, ReasonCode, SubAck};
 use nightjar_policy::Stamp;
 

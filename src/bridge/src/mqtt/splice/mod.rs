@@ -50,7 +50,7 @@ use nightjar_base::{Tick, Wall};
 use nightjar_broker::OtherWay;
 use nightjar_mqtt::{Message, PacketType, PublishRef, QoS, ReasonCode, Version, encode_ack};
 use nightjar_policy::{Direction, TopicRules};
-use nightjar_sink::internal::Selector;
+use nightjar_sink::Selector;
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 

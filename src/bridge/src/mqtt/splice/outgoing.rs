@@ -6,8 +6,7 @@ use crate::mqtt::selection;
 use crate::mqtt::splice::pacer::OutgoingMessage;
 use crate::mqtt::splice::{DeadLetterReason, PerBrokerBuffers, SentMessage, Splice, SpliceError, SpliceEvent};
 use nightjar_base::{Tick, Wall, fnv1a};
-use nightjar_broker::internal::StoredEntry;
-use nightjar_broker::{ORIGINAL_EXPIRY_PROPERTY, OtherWay};
+use nightjar_broker::{ORIGINAL_EXPIRY_PROPERTY, OtherWay, StoredEntry};
 use nightjar_mqtt::{
     Delivery, Frame, MAX_PACKET_SIZE, Message, PacketType, PublishParts, PublishRef, QoS, ReasonCode, Version,
     decode_publish_from_server, encode_ack, encode_publish, frame, publish_size, topic, without_user,

@@ -5,7 +5,7 @@
 //! one message in flight, and each accepted message allows one more.
 
 use nightjar_base::{Tick, millis};
-use nightjar_config::internal::Bridge;
+use nightjar_config::Bridge;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 /// After this many consecutive refusals on a topic, the refused message is suspected of being at fault, provided that

@@ -344,7 +344,7 @@ fn messages_that_cannot_be_sent_become_dead_letters() {
 #[test]
 fn a_temporarily_refused_message_stays_in_the_queue_and_delays_only_its_topic() {
     let mut splice = splice_with_rules(&["# out 2"], remote_limits(V5));
-    splice.pacer = TopicPacer::new(&nightjar_config::internal::Bridge::default());
+    splice.pacer = TopicPacer::new(&nightjar_config::Bridge::default());
     feed_and_describe(&mut splice, true, &publish_packet(V5, "a", QoS::AtLeastOnce, 3, b""));
     assert_eq!(
         feed_and_describe(&mut splice, false, &ack_packet(PacketType::PubAck, 3, ReasonCode::QuotaExceeded)).0,

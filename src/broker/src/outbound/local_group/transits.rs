@@ -5,8 +5,7 @@
 //! as having a backlog: new messages go to its queue, and the affected session gets no others.
 
 use crate::outbound::send_state::PendingResend;
-use nightjar_base::Position;
-use nightjar_base::internal::QueueId;
+use nightjar_base::{Position, QueueId};
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 /// A move of shared-subscription messages that is submitted to the store, but may not be applied yet.

@@ -9,8 +9,7 @@ use crate::outbound::share_label;
 use nightjar_base::{Position, Wall};
 use nightjar_flow::Offer;
 use nightjar_mqtt::{QoS, Version};
-use nightjar_shard::Entry;
-use nightjar_shard::internal::{Feature, Op, Reason};
+use nightjar_shard::{Entry, Feature, Op, Reason};
 use std::sync::Arc;
 
 /// mosquitto acknowledges and drops the QoS 2 messages beyond this many in flight. MQTT 3 cannot announce that limit.
@@ -207,6 +206,6 @@ pub(crate) fn reassign_packet_id(broker: &Broker, client: &Arc<ClientHandle>, st
         return;
     }
     let op = Op::SetPacketIds { session, packet_ids };
-    let position = broker.store.submit_ops(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
+    let position = broker.store.submit(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
     state.next_entry_blocked_by = Some(EntryBlockReason::NewPacketId(position));
 }

@@ -4,7 +4,7 @@ use crate::delays::DelayError;
 use crate::limits::reached::LimitReached;
 use crate::stream_refusal::StreamRefusal;
 use nightjar_mqtt::{Message, PacketType, QoS, ReasonCode};
-use nightjar_shard::internal::Reason;
+use nightjar_shard::Reason;
 use std::sync::Arc;
 
 /// The reason code of an acknowledgement, and the cause of a refusal.

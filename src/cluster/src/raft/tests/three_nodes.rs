@@ -14,8 +14,7 @@ use bytes::Bytes;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_platform::task;
-use nightjar_shard::Shard;
-use nightjar_shard::internal::Op;
+use nightjar_shard::{Op, Shard};
 use nightjar_store::{Applier, Batch, LogEntry, Replication, StateMachine, Store, StoreConfig};
 use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
@@ -161,7 +160,7 @@ fn encode_test_batch(sequence: u64) -> Bytes {
     let large = (sequence >= FIRST_LARGE_BATCH).then(|| retain(&format!("large/{}", sequence % 20), &[7; 100_000]));
     let mut entry = Vec::new();
     let ops: Vec<Op> = large.into_iter().chain([last]).collect();
-    nightjar_proposals::internal::encode_batch(Batch { incarnation: 5, sequence }, &ops, &mut entry);
+    nightjar_proposals::encode_batch(Batch { incarnation: 5, sequence }, &ops, &mut entry);
     entry.into()
 }
 

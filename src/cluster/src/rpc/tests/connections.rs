@@ -1,9 +1,8 @@
 //! Calls, responses and reconnection.
 
-use crate::rpc::dial;
 use crate::rpc::handshake::Handshake;
-use crate::rpc::proto;
 use crate::rpc::tests::*;
+use crate::rpc::{dial, proto};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -262,7 +261,14 @@ async fn a_node_without_a_cluster_answers_only_probes() {
     let address = listener.local_addr().unwrap();
     let handler = EchoHandler::new();
     let rpc_handler = Arc::<EchoHandler>::clone(&handler);
-    let b = GrpcNetwork::start(listener, test_peer(2), Security::Plain, RpcSettings::default(), rpc_handler);
+    let b = GrpcNetwork::start(
+        listener,
+        test_peer(2),
+        Security::Plain,
+        RpcSettings::default(),
+        rpc_handler,
+        Default::default(),
+    );
     let a = NodeConfig::node(1).start().await;
     let probe = |kind| a.network.probe(&address.to_string(), kind, "who?".into(), TIMEOUT);
     assert_eq!(probe(ECHO_REQUEST).await, Ok("who?".into()));

@@ -146,7 +146,7 @@ impl NodeConfig {
         let address = listener.local_addr().unwrap();
         let rpc_handler = Arc::<EchoHandler>::clone(&handler);
         let me = Peer { version: self.version, ..test_peer(self.id) };
-        let network = GrpcNetwork::start(listener, me, self.security, self.settings, rpc_handler);
+        let network = GrpcNetwork::start(listener, me, self.security, self.settings, rpc_handler, Default::default());
         network.set_cluster(self.cluster.into());
         Node { id: NodeId(self.id), address, network, handler }
     }

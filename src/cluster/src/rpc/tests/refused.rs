@@ -1,11 +1,10 @@
 //! Tests that connections fail for a wrong cluster, node, protocol version or certificate.
 
-use crate::rpc::dial;
 use crate::rpc::dial::DialError;
 use crate::rpc::handshake::{Handshake, HandshakeError};
-use crate::rpc::proto;
 use crate::rpc::tests::*;
 use crate::rpc::tls::{Tls, TlsFiles};
+use crate::rpc::{dial, proto};
 use nightjar_platform::clock::wall;
 use nightjar_transport::dev_certificates::Authority;
 use rustls::{ClientConfig, RootCertStore};

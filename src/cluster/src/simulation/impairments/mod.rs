@@ -13,7 +13,7 @@ use crate::simulation::world::{FaultProfile, World};
 use nightjar_base::ShardId;
 use nightjar_mqtt::{Message, ReasonCode};
 use nightjar_platform::task;
-use nightjar_shard::internal::Op;
+use nightjar_shard::Op;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,7 @@ async fn wait_for_shard_roles(world: &World) -> (usize, Vec<usize>, Vec<usize>) 
 fn submit_retained(node: &SimulatedNode, bytes: usize) {
     let message = Arc::new(Message::new("large", &[], &vec![0; bytes]));
     let retain = Op::Retain { message, now: node.member.node.clock.now() };
-    node.store.submit_ops(&mut vec![(node.store.shard_of("large"), retain)], None);
+    node.store.submit(&mut vec![(node.store.shard_of("large"), retain)], None);
 }
 
 /// A profile with enough space for large entries, so that no checkpoint delays them.
