@@ -33,12 +33,12 @@ pub use crate::model::access::AccessSettings;
 pub use crate::model::bridge_test::{BridgeTest, BridgeTested};
 pub use crate::model::catch_up::format_estimate;
 pub use crate::model::columns::Fields;
-pub use crate::model::config::{Affected, ComparedValue, ConfigReport, ReloadPreview};
+pub use crate::model::config::{ComparedValue, ConfigReport, ReloadPreview};
 pub use crate::model::upgrade::{FinalizeError, UpgradeStatus};
 pub use crate::server::listener::start;
 pub use crate::state::outbox::audit_offline_action;
-pub use api::metrics::{METRICS, Metric, MetricKind, manual};
-pub use diagnostics::alerts::{Alert, AlertKind, KINDS as ALERT_KINDS, Other, Severity};
+pub use api::metrics::{METRICS, MetricKind, manual};
+pub use diagnostics::alerts::{KINDS as ALERT_KINDS, Other, Severity};
 pub use http::token::file_token;
 pub use model::{
     AdminSettings, BRIDGE_STATES, BridgeChange, BridgeChangeError, BridgeQueue, BridgeRule, BridgeStatus, Carried,

@@ -27,7 +27,7 @@ const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 const SVG_CONTENT_TYPE: &str = "image/svg+xml";
 
 /// All files of the dashboard. They work with the content security policy `default-src 'self'`.
-pub const ASSETS: &[Asset] = &[
+pub(crate) const ASSETS: &[Asset] = &[
     asset!(HTML_CONTENT_TYPE, "index.html", "/"),
     asset!(CSS_CONTENT_TYPE, "style.css"),
     asset!(SVG_CONTENT_TYPE, "icon.svg"),

@@ -237,12 +237,6 @@ impl Auth {
             && self.is_method_allowed(AuthMethod::Http, methods)
     }
 
-    /// Whether `method` is configured, and usable on a listener that allows `methods`.
-    #[must_use]
-    pub fn offers(&self, method: &str, methods: Option<&[String]>) -> bool {
-        AuthMethod::from_name(method).is_some_and(|method| self.offers_method(method, methods))
-    }
-
     /// Like [`Self::offers`], for a parsed method.
     #[must_use]
     pub fn offers_method(&self, method: AuthMethod, methods: Option<&[String]>) -> bool {

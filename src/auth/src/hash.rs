@@ -92,7 +92,7 @@ impl Hash {
     ///
     /// # Errors
     /// Returns a message that does not contain the hash.
-    pub fn parse(text: &str) -> Result<Self, &'static str> {
+    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
         let parts: Vec<&str> = text.splitn(7, '$').collect();
         match parts[..] {
             ["", "argon2id", "v=19", costs, salt, hash] => {
@@ -162,7 +162,7 @@ impl Hash {
 
     /// Whether `password` matches this hash. The time that the check takes depends on the hash's cost parameters.
     #[must_use]
-    pub fn verify(&self, password: &[u8]) -> bool {
+    pub(crate) fn verify(&self, password: &[u8]) -> bool {
         match self {
             Self::Argon2id { costs, salt, hash } => {
                 argon2id(password, *costs, salt, hash.len()).is_some_and(|computed| constant_time_eq(&computed, hash))

@@ -14,7 +14,8 @@ impl Auth {
     ///
     /// # Errors
     /// When the client is refused.
-    pub async fn authenticate(&self, attempt: &Credentials<'_>) -> Result<Identity, Denied> {
+    #[cfg(test)]
+    pub(crate) async fn authenticate(&self, attempt: &Credentials<'_>) -> Result<Identity, Denied> {
         self.login(attempt, &ConnectionDetails::default()).await.map_err(|refusal| refusal.denied)
     }
 

@@ -21,7 +21,7 @@ use std::sync::atomic::AtomicU64;
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
 
 /// The name and content of a file in the data directory that is part of the broker's state.
-pub type KeptFile = (&'static str, Vec<u8>);
+pub(crate) type KeptFile = (&'static str, Vec<u8>);
 /// Reads the files to include in a backup.
 type FileSource = Box<dyn Fn() -> io::Result<Vec<KeptFile>> + Send + Sync>;
 

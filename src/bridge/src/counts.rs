@@ -78,7 +78,8 @@ impl Counts {
 
     /// The number of messages that were not forwarded because the remote will never accept them.
     #[must_use]
-    pub fn dead_letters(&self) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn dead_letters(&self) -> u64 {
         self.too_large.get() + self.refused.get() + self.closed_at.get()
     }
 }

@@ -40,11 +40,12 @@ pub use crate::config::BridgeConfig;
 pub use crate::manager::BridgeSnapshot;
 pub use crate::mqtt::tls_settings;
 pub use crate::sink::check_sink;
-pub use crate::trial::{Preview, Sample, Trial};
-pub use counts::{Count, Counts, RuleCounts, Traffic};
+pub use crate::trial::{Sample, Trial};
+pub(crate) use counts::{Count, Counts};
+pub use counts::{RuleCounts, Traffic};
 pub use manager::Bridges;
 pub use nightjar_sink::{Selector, expression_needs_protocol_6};
-pub use status::{BridgeActivity, BridgeState, Suspect};
+pub use status::{BridgeActivity, BridgeState};
 
 use nightjar_broker::Listener;
 use nightjar_transport::{DialTls, DialTlsSettings};

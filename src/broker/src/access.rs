@@ -86,13 +86,13 @@ impl Access {
 
     /// The rights of an authenticated client.
     #[must_use]
-    pub fn rights_of(&self, client: &Subject<'_>) -> Rights {
+    pub(crate) fn rights_of(&self, client: &Subject<'_>) -> Rights {
         self.rights_from(client, None)
     }
 
     /// Like [`Self::rights_of`], for a client at `address`.
     #[must_use]
-    pub fn rights_from(&self, client: &Subject<'_>, address: Option<IpAddr>) -> Rights {
+    pub(crate) fn rights_from(&self, client: &Subject<'_>, address: Option<IpAddr>) -> Rights {
         self.collect_rights(&self.policy, client, address, "")
     }
 

@@ -128,7 +128,7 @@ mod worker;
 
 pub use crate::access::{Access, DeniedPublish, ForeignSession};
 pub use crate::admin_data::audit::{AuditEntry, AuditLog, AuditResult, UserChange, user_changes};
-pub use crate::admin_data::consoles::{ConsoleObserverGuard, ConsolePublish};
+pub use crate::admin_data::consoles::ConsolePublish;
 #[cfg(feature = "simulation")]
 pub use crate::backlog_reader::run_once as read_backlog_once;
 pub use crate::bans::table::{Ban, BanTarget};
@@ -136,9 +136,9 @@ pub use crate::broker::Broker;
 pub use crate::catch_up::CatchUpStatus;
 pub use crate::cluster::api::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, SubscriptionScope};
 pub use crate::commit::CommitError;
-pub use crate::consumer::{Consumer, QueuePage, Start};
+pub use crate::consumer::{Consumer, Start};
 pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
-pub use crate::dead_letters::scan::{Cursor, DeadLetterId, DeadLetterQueue, Selection};
+pub use crate::dead_letters::scan::{Cursor, DeadLetterQueue, Selection};
 pub use crate::deliver::forward::count_dropped;
 pub use crate::drop_reason::DropReason;
 pub use crate::dynsec::enable::{Enabling, Impact};
@@ -151,7 +151,7 @@ pub use crate::ids::LASTING;
 pub use crate::inspect::access::AccessTest;
 pub use crate::inspect::accounts::{DeadLetterSummary, FillingQueue};
 pub use crate::inspect::preview::Candidate;
-pub use crate::inspect::recorded_levels::{RecordedLevel, RecordedLevels, RecordedValue};
+pub use crate::inspect::recorded_levels::RecordedLevel;
 pub use crate::inspect::retained::preview;
 pub use crate::limits::Limits;
 pub use crate::limits::overload::Shortage;
@@ -159,12 +159,12 @@ pub use crate::limits::quotas::{RateLimit, Rates};
 pub use crate::limits::storage::DeadLetterLimits;
 pub use crate::listener::{Listener, ListenerSettings};
 pub use crate::local_client::{LocalClient, LocalClientError};
-pub use crate::records::{Records, StoredRecord};
+pub use crate::records::StoredRecord;
 pub use crate::request_error::RequestError;
 pub use crate::retention::budget::DeadLetterBudget;
 pub use crate::retention::policy::SizeCause;
-pub use crate::retention::status::{ClockJump, EarlyTrim, Evictions, PendingDeletions, RetentionStatus};
-pub use crate::stream_catalog::definition::{Definition, StreamLimits, StreamSettings, StreamState};
+pub use crate::retention::status::{EarlyTrim, Evictions, RetentionStatus};
+pub use crate::stream_catalog::definition::{Definition, StreamSettings, StreamState};
 pub use crate::streams::erase::{Erased, ErasureCursor};
 pub use crate::streams::manage::{StreamLosses, StreamStatus};
 pub use crate::streams::query::QueryScan;
@@ -188,9 +188,9 @@ pub use crate::stats::Totals;
 pub use crate::trace::{Event, TraceFilter, TraceStream, subscribe};
 pub use crate::worker::{AdoptedSocket, Worker};
 pub use nightjar_policy::{
-    BRIDGE_PREFIX, bridge_of, bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic, bridge_values_topic,
+    bridge_of, bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic, bridge_values_topic,
 };
-pub use nightjar_proposals::{Forwarded, Publication};
+pub use nightjar_proposals::Forwarded;
 
 #[cfg(test)]
 mod tests {

@@ -490,12 +490,6 @@ section! {
 }
 
 impl Admin {
-    /// `sso_jwks`, if it names a file.
-    #[must_use]
-    pub fn sso_jwks_file(&self) -> Option<&Path> {
-        self.sso_jwks.as_deref().filter(|path| path_as_url(path).is_none())
-    }
-
     /// Checks settings that depend on each other.
     pub(super) fn check(&self, auth: &Auth, reader: &mut Reader) {
         let mut require = |holds: bool, key: &str, problem: &str| {

@@ -170,7 +170,7 @@ impl Config {
 
     /// Whether any authentication method is configured.
     #[must_use]
-    pub fn has_authentication(&self) -> bool {
+    pub(crate) fn has_authentication(&self) -> bool {
         self.auth.is_configured(self.listeners.iter().any(Listener::uses_certificate_names))
     }
 

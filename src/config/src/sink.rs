@@ -101,7 +101,7 @@ macro_rules! sink {
         impl Sink {
             /// The default settings for this address.
             #[must_use]
-            pub fn new(address: SinkAddress) -> Self {
+            pub(crate) fn new(address: SinkAddress) -> Self {
                 Self { address, $( $field: $default, )+ }
             }
 

@@ -131,13 +131,13 @@ impl Control {
 
     /// The node in this slot.
     #[must_use]
-    pub fn node_at(&self, slot: NodeSlot) -> Option<&Node> {
+    pub(crate) fn node_at(&self, slot: NodeSlot) -> Option<&Node> {
         self.nodes.values().find(|node| node.slot == Some(slot))
     }
 
     /// The slots of all nodes that have not left.
     #[must_use]
-    pub fn slots(&self) -> NodeSet {
+    pub(crate) fn slots(&self) -> NodeSet {
         let slots = self.nodes.values().filter_map(|node| node.slot);
         slots.fold(NodeSet::default(), |set, slot| set.union(NodeSet::only(slot)))
     }

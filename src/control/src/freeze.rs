@@ -30,7 +30,7 @@ pub(crate) struct DirtyRows {
 impl Control {
     /// Whether any log entry was applied since the state was last frozen for a checkpoint.
     #[must_use]
-    pub fn is_dirty(&self) -> bool {
+    pub(crate) fn is_dirty(&self) -> bool {
         self.applied_index != self.dirty_rows.last_frozen_index
     }
 

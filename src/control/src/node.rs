@@ -140,7 +140,7 @@ pub struct NodeSet(pub(crate) u64);
 impl NodeSet {
     /// Whether the set is empty.
     #[must_use]
-    pub fn is_empty(self) -> bool {
+    pub(crate) fn is_empty(self) -> bool {
         self.0 == 0
     }
 
@@ -158,31 +158,26 @@ impl NodeSet {
 
     /// A set with only this node.
     #[must_use]
-    pub fn only(slot: NodeSlot) -> Self {
+    pub(crate) fn only(slot: NodeSlot) -> Self {
         Self(1 << slot.0)
     }
 
     /// The set without this node.
     #[must_use]
-    pub fn without(self, slot: NodeSlot) -> Self {
+    pub(crate) fn without(self, slot: NodeSlot) -> Self {
         Self(self.0 & !Self::only(slot).0)
     }
 
     /// The nodes in either set.
     #[must_use]
-    pub fn union(self, other: Self) -> Self {
+    pub(crate) fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
     /// The nodes in both sets.
     #[must_use]
-    pub fn intersection(self, other: Self) -> Self {
+    pub(crate) fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
-    }
-
-    /// The slots, in order.
-    pub fn iter(self) -> impl Iterator<Item = NodeSlot> {
-        (0..MAX_NODES as u8).map(NodeSlot).filter(move |&slot| self.contains(slot))
     }
 
     /// The lowest slot that is not in the set.

@@ -13,7 +13,7 @@ use thiserror::Error;
 const OP_FORMAT_VERSION: u8 = 1;
 
 /// The size limit for an encoded op, in bytes. It is well below the size limit for messages between nodes.
-pub const MAX_OP: u64 = 4 * 1024 * 1024;
+pub(crate) const MAX_OP: u64 = 4 * 1024 * 1024;
 
 /// A change of the control group's state.
 ///

@@ -245,7 +245,7 @@ pub enum Fact {
 impl Fact {
     /// The category of this fact.
     #[must_use]
-    pub fn category(&self) -> Category {
+    pub(crate) fn category(&self) -> Category {
         match self {
             Self::Connected { .. } | Self::Throttled { .. } => Category::Connection,
             Self::ConnectedElsewhere | Self::Offline(_) | Self::SessionEnded => Category::Session,

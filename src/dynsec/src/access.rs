@@ -191,21 +191,6 @@ impl RoleRights {
         first.unwrap_or(if by_default { Decision::Default } else { Decision::Open })
     }
 
-    /// Whether roles or default access allow any subscription that matches `topic`.
-    #[must_use]
-    pub fn allows_subscription_to(&self, topic: &str) -> bool {
-        let decides = |acl: &&Acl| match (acl.kind, acl.allow) {
-            (AclKind::SubscribeLiteral, true) => matches(strip_share_prefix(&acl.topic), topic),
-            (AclKind::SubscribePattern, true) => self
-                .substitute_placeholders(&acl.topic)
-                .is_some_and(|pattern| matches(strip_share_prefix(&pattern), topic)),
-            // Only a pattern can deny: despite a literal deny ACL, the client could use another filter for the topic.
-            _ => acl.kind == AclKind::SubscribePattern && self.acl_matches(acl, Act::Subscribe, topic),
-        };
-        let first = self.roles.iter().flat_map(|role| &role.acls).find(decides);
-        first.map_or_else(|| self.defaults.is_some_and(|defaults| defaults.subscribe), |acl| acl.allow)
-    }
-
     fn acl_matches(&self, acl: &Acl, act: Act, topic: &str) -> bool {
         let pattern =
             |compare: fn(&str, &str) -> bool| self.filter_of(acl).is_some_and(|pattern| compare(&pattern, topic));
@@ -273,12 +258,6 @@ pub fn filter_for_deny(pattern: &str, fill: impl Fn(&str) -> Option<String>) -> 
     Some(levels(pattern).map(fill_level).collect::<Option<Vec<_>>>()?.join("/"))
 }
 
-/// Strips the `$share/GROUP/` prefix from an ACL's filter. `$share/#` becomes `#`, since it allows every shared
-/// subscription.
-fn strip_share_prefix(filter: &str) -> &str {
-    filter.strip_prefix("$share/").map_or(filter, |rest| rest.split_once('/').map_or(rest, |(_, filter)| filter))
-}
-
 /// Whether `pattern` covers `filter` level by level, as in mosquitto 2.1: a leading wildcard covers nothing that begins
 /// with `$`, and `+/#` does not cover `#`.
 pub(crate) fn covers(pattern: &str, filter: &str) -> bool {
@@ -311,29 +290,6 @@ mod tests {
         ] {
             covered.iter().for_each(|filter| assert!(covers(pattern, filter), "{pattern} {filter}"));
             others.iter().for_each(|filter| assert!(!covers(pattern, filter), "{pattern} {filter}"));
-        }
-    }
-
-    #[test]
-    fn the_first_matching_subscribe_acl_decides_allows_subscription_to() {
-        use AclKind::{SubscribeLiteral as Literal, SubscribePattern as Pattern};
-        for (acls, expected) in [
-            (&[][..], false),
-            (&[(Pattern, "a/%u", true)], true),
-            (&[(Pattern, "b/#", true)], false),
-            (&[(Literal, "a/+", true)], true),
-            (&[(Pattern, "$share/g/a/#", true)], true),
-            (&[(Pattern, "$share/#", true)], true),
-            (&[(Pattern, "a/#", false), (Pattern, "a/ann", true)], false),
-            (&[(Literal, "#", false), (Pattern, "$share/#", false), (Pattern, "a/#", true)], true),
-            (&[(AclKind::PublishClientSend, "#", true)], false),
-        ] {
-            let list = acls.iter().map(|&(kind, topic, allow)| Acl { kind, topic: topic.into(), priority: 0, allow });
-            let (name, texts) = ("role".into(), Default::default());
-            let role = Role { id: Default::default(), name, texts, allows_wildcards: true, acls: list.collect() };
-            let (roles, user) = (vec![Arc::new(role)], Some("ann".into()));
-            let rights = RoleRights { roles, defaults: None, kept_out: None, user, client_id: "c".into() };
-            assert_eq!(rights.allows_subscription_to("a/ann"), expected, "{acls:?}");
         }
     }
 

@@ -20,7 +20,7 @@ pub struct List {
 
 impl List {
     /// Creates a list of these names without priorities.
-    pub fn of(names: impl IntoIterator<Item = Arc<str>>) -> Self {
+    pub(crate) fn of(names: impl IntoIterator<Item = Arc<str>>) -> Self {
         Self { members: names.into_iter().map(|name| (name, crate::NO_PRIORITY)).collect(), is_malformed: false }
     }
 }
@@ -266,13 +266,13 @@ impl Refusal {
 
     /// A refusal because an object does not exist.
     #[must_use]
-    pub const fn missing(text: &'static str) -> Self {
+    pub(crate) const fn missing(text: &'static str) -> Self {
         Self { kind: RefusalKind::Missing, text: Cow::Borrowed(text) }
     }
 
     /// A refusal because an object already exists.
     #[must_use]
-    pub const fn exists(text: &'static str) -> Self {
+    pub(crate) const fn exists(text: &'static str) -> Self {
         Self { kind: RefusalKind::Exists, text: Cow::Borrowed(text) }
     }
 

@@ -54,10 +54,8 @@ pub use effect::Effect;
 pub use endpoint::{Endpoint, OpenListener, answer_about_broker, is_control_topic};
 pub use export::{Edition, File};
 pub use import::{FileNotes, read_file};
-pub use model::{
-    Acl, AclKind, DefaultAccess, Group, HIGHEST_PRIORITY, Held, Id, NO_PRIORITY, PasswordHash, Role, Row, Settings,
-    Texts, User,
-};
+pub(crate) use model::NO_PRIORITY;
+pub use model::{Acl, AclKind, Group, Held, Id, PasswordHash, Role, Row, User};
 pub use request::{Asked, Change, ObjectKind, Password, Task, read_request, read_typed_request};
 pub use state::{KeptOut, Login, State};
 pub use unrestricted::LoginMethod;

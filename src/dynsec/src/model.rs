@@ -14,9 +14,9 @@ use std::sync::Arc;
 pub type Id = u64;
 
 /// The value for an unspecified priority. Responses omit it.
-pub const NO_PRIORITY: i32 = -1;
+pub(crate) const NO_PRIORITY: i32 = -1;
 /// The highest priority; its negative is the lowest.
-pub const HIGHEST_PRIORITY: i32 = 100_000;
+pub(crate) const HIGHEST_PRIORITY: i32 = 100_000;
 
 /// A password hash in the format of the password file.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -159,7 +159,7 @@ impl AclKind {
 
     /// The kind's name in commands and files.
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::PublishClientSend => "publishClientSend",
             Self::PublishClientReceive => "publishClientReceive",
@@ -172,7 +172,7 @@ impl AclKind {
 
     /// The kind with this name, ignoring case.
     #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.name().eq_ignore_ascii_case(name))
     }
 }

@@ -30,12 +30,12 @@ mod volume;
 pub use crate::convert::Counts;
 pub use crate::drop_in::{DropIn, MosquittoArguments};
 pub use crate::export::{ExportReport, ExportSource};
-pub use crate::translate::ProcessOptions;
 pub use crate::volume::{Volume, VolumeError, VolumeImport};
 pub use error::ImportError;
 pub use load::LoadError;
 pub use output::{BEFORE_IMPORT, content_of};
-pub use report::{Entry, OptionOutcome, Report};
+pub use report::OptionOutcome;
+pub(crate) use report::Report;
 pub use running::{process_of, working_folder_of};
 
 use crate::convert::Conversion;

@@ -247,7 +247,7 @@ impl ReasonCode {
 
     /// The closest CONNACK return code of 3.1 and 3.1.1 (3.1.1 table 3.1).
     #[must_use]
-    pub fn to_connack_v3(self) -> u8 {
+    pub(crate) fn to_connack_v3(self) -> u8 {
         match self {
             Self::Success => 0,
             Self::UnsupportedProtocolVersion => 1,

@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-pub use tokio::io::Interest;
+pub(crate) use tokio::io::Interest;
 pub use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 /// The idle time after which the kernel starts to send TCP keep-alive probes.

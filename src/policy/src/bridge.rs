@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 /// The directions in which a topic rule forwards messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RuleDirection {
+pub(crate) enum RuleDirection {
     /// From this broker to the remote.
     Out,
     /// From the remote to this broker.
@@ -174,7 +174,7 @@ impl TopicRule {
     /// The inverse of [`Self::map`]: the topic that this rule maps to `name`; `None` if the rule does not apply. Used
     /// for response topics.
     #[must_use]
-    pub fn map_back(&self, direction: Direction, name: &str) -> Option<String> {
+    pub(crate) fn map_back(&self, direction: Direction, name: &str) -> Option<String> {
         self.carries(direction).then(|| self.map_topic(direction.reverse(), name))?
     }
 

@@ -48,7 +48,7 @@ pub use crate::lint::{FilterUse, bridge_filter_warnings, topic_filter_warning};
 pub use crate::name::{HISTORY_PREFIX, Name, Prefix, Resolver, STREAM_PREFIX, history_stream};
 pub use crate::warnings::{Reach, mount_point_warning};
 pub use acl::Acl;
-pub use bridge::{Direction, RuleDirection, TopicRule, TopicRules};
+pub use bridge::{Direction, TopicRule, TopicRules};
 pub use bridge_names::{
     BRIDGE_PREFIX, bridge_of, bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic,
     bridge_values_topic, is_bridge,

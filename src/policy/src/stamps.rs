@@ -96,7 +96,7 @@ impl Stamp {
     /// Whether the message had QoS 1 or 2 when it was stamped. A copy's QoS does not show this, because bridges raise
     /// the QoS of retained QoS 0 messages.
     #[must_use]
-    pub fn was_acknowledged(&self) -> bool {
+    pub(crate) fn was_acknowledged(&self) -> bool {
         self.number & 1 != 0
     }
 

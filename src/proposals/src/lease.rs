@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 /// The duration of a lease, in milliseconds.
 pub const LEASE_MS: u64 = 300;
 /// The tolerated drift between two nodes' clocks over [`LEASE_MS`], in milliseconds.
-pub const LEASE_MARGIN_MS: u64 = 50;
+pub(crate) const LEASE_MARGIN_MS: u64 = 50;
 /// The interval between lease renewals, in milliseconds. A lease lasts four intervals, so it survives the loss of two
 /// renewals in a row.
 pub const RENEWAL_INTERVAL_MS: u64 = 75;
@@ -43,7 +43,7 @@ fn lease_expiry_ms(version: u16) -> u64 {
 /// the grantor's term and the time of the first grant.
 ///
 /// Other nodes wait for the holder throughout a streak, so a renewal that merely arrives late needs no catch-up.
-pub type Streak = (u64, u64);
+pub(crate) type Streak = (u64, u64);
 
 /// The lease of this node.
 #[derive(Debug, Default)]
@@ -234,7 +234,7 @@ impl LeaseGrantor {
     /// Grants a lease to `incarnation` of `node`, unless it was revoked. `proved` is when the leadership was last
     /// confirmed. It must not precede the request by more than the `age` reported to the holder.
     #[must_use]
-    pub fn grant(&mut self, node: NodeId, incarnation: IncarnationId, proved: Tick) -> bool {
+    pub(crate) fn grant(&mut self, node: NodeId, incarnation: IncarnationId, proved: Tick) -> bool {
         if self.is_revoked(node, incarnation) {
             return false;
         }

@@ -24,7 +24,7 @@ mod shard_proposals;
 pub use crate::batch::{decode_batches, decode_ops, encode_batch, encode_ops, required_protocol};
 pub use batch::{Batch, first_batch};
 pub use forward::{ForwardDedup, ForwardQueue, Forwarded, Publication};
-pub use lease::{LEASE_MARGIN_MS, LEASE_MS, Lease, LeaseGrantor, RENEWAL_INTERVAL_MS, Streak};
+pub use lease::{LEASE_MS, Lease, LeaseGrantor, RENEWAL_INTERVAL_MS};
 pub use local_routes::LocalRoutes;
 pub use proposals::ProposalQueue;
 pub use renewal::{Denial, Renewal};

@@ -79,7 +79,7 @@ impl ProposalQueue {
         self.shards[usize::from(shard.0)].schedule_resend(0);
     }
 
-    /// Schedules the in-flight batches of every [overdue](Self::overdue) shard for resending.
+    /// Schedules the in-flight batches of every overdue shard for resending.
     pub fn resend_overdue(&mut self, now: Tick) {
         for shard_proposals in self.shards.iter_mut().filter(|shard_proposals| shard_proposals.is_overdue(now)) {
             shard_proposals.schedule_resend(shard_proposals.consecutive_timeouts + 1);
@@ -100,7 +100,8 @@ impl ProposalQueue {
     }
 
     /// The shards whose batches in flight have made no progress for too long.
-    pub fn overdue(&self, now: Tick) -> impl Iterator<Item = ShardId> {
+    #[cfg(test)]
+    pub(crate) fn overdue(&self, now: Tick) -> impl Iterator<Item = ShardId> {
         self.shards
             .iter()
             .enumerate()
@@ -180,11 +181,13 @@ impl ProposalQueue {
     }
 
     /// The time at which the next batch is due, if nothing else happens.
-    pub fn due(&self) -> Option<Tick> {
+    #[cfg(test)]
+    pub(crate) fn due(&self) -> Option<Tick> {
         self.shards.iter().filter_map(ShardProposals::next_batch_due_at).min()
     }
 
-    /// Like [`Self::due`], but ignores batches that were due by `last`, because those are waiting for a leader.
+    /// The time at which the next batch is due. Ignores batches that were due by `last`, because those are waiting for
+    /// a leader.
     pub fn due_after(&self, last: Tick) -> Option<Tick> {
         self.shards.iter().filter_map(ShardProposals::next_batch_due_at).filter(|due| *due > last).min()
     }

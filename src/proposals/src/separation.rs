@@ -45,7 +45,12 @@ impl Separation {
     ///
     /// The grantor wins against a single peer, which could hardly renew its lease anyway. If the grantor cannot reach
     /// several peers, the fault is probably its own, so it excludes itself instead of all of them.
-    pub fn set_aside(&mut self, grantor: NodeId, clients: &BTreeMap<NodeId, u32>, now: Tick) -> &BTreeSet<NodeId> {
+    pub(crate) fn set_aside(
+        &mut self,
+        grantor: NodeId,
+        clients: &BTreeMap<NodeId, u32>,
+        now: Tick,
+    ) -> &BTreeSet<NodeId> {
         let wants_lease = |node: &NodeId| clients.contains_key(node);
         let is_persistent = |since: Tick| now.since(since) >= PARTITION_GRACE_MS;
         let pairs = self

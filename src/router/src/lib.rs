@@ -7,5 +7,5 @@ mod recipients;
 mod router;
 mod subscribers;
 
-pub use crate::recipients::{Identifiers, Recipient, Recipients, SharedRecipients};
+pub use crate::recipients::{Recipient, Recipients, SharedRecipients};
 pub use router::Router;

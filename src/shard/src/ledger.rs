@@ -101,7 +101,7 @@ impl Reason {
 
     /// Whether dead letters with this reason raise an alert.
     #[must_use]
-    pub fn needs_attention(self) -> bool {
+    pub(crate) fn needs_attention(self) -> bool {
         !matches!(self, Self::SessionExpired | Self::QueueAge | Self::Duplicate)
     }
 

@@ -73,7 +73,7 @@ pub use crate::protocol::{BASE_PROTOCOL, Feature, NEWEST_PROTOCOL, ROLLBACK_RELE
 pub use crate::records::{Expected, Record, RecordChange, is_housekeeping_record};
 pub use crate::stored_entry::{ArrivalTime, History, StoredEntry};
 pub use crate::streams::read::{IndexLookup, StreamRead};
-pub use crate::streams::topics::{TopicList, TopicQuery};
+pub use crate::streams::topics::TopicQuery;
 pub use crate::streams::{StreamPosition, stream_id};
 pub use nightjar_base::{Change, Overflow, RowVisitor, Tables, TablesError};
 
@@ -85,7 +85,7 @@ pub use op::{
     FIRST_UNSENT_IS_EXACT, GroupTarget, NEVER, PublicationId, PublishDetails, QueueLimits, RetainedDelivery,
     STANDALONE, Subscription, Target, Will,
 };
-pub use reserve::{Quantity, QueueKey, QueueOwner, RetainedReservation, Stored, bytes_in_queue};
+pub use reserve::{Quantity, QueueKey, QueueOwner, Stored, bytes_in_queue};
 pub use retained::{RetainedAge, RetainedMessage, RetainedTopic, STAMP_PROPERTY, stamp_of};
 pub use session::{RetainedCursor, Session, SubscriptionState};
 pub use shard::Shard;

@@ -185,18 +185,6 @@ impl Sink {
         &self.settings
     }
 
-    /// Encodes a record in the sink's format. This must precede [`Writer::write`].
-    ///
-    /// # Errors
-    /// When the format cannot represent the message.
-    pub fn encode(&self, record: &mut Record) -> Result<(), &'static str> {
-        self.prepare(record, None).map_err(|cause| match cause {
-            NotWritten::NoValues => "the payload contains no value for an InfluxDB field",
-            NotWritten::Expression(_) => "an expression has failed",
-            NotWritten::Filtered(why) | NotWritten::Format(why) => why,
-        })
-    }
-
     /// Filters, maps and encodes a record. This must precede [`Writer::write`].
     ///
     /// # Errors

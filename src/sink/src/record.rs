@@ -132,7 +132,7 @@ impl Record {
 
     /// The record's idempotency ID, which is the same on every attempt to write it.
     #[must_use]
-    pub fn id(&self) -> String {
+    pub(crate) fn id(&self) -> String {
         self.origin.id(&self.message)
     }
 

@@ -342,6 +342,7 @@ impl Log {
     }
 
     /// The term of the entry at `index`, which may be the last purged entry.
+    #[cfg(test)]
     pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
         if index == self.last_purged.index {
             return Some(self.last_purged.term);

@@ -84,7 +84,7 @@ pub use account::Full;
 pub use backup::ShardTotals;
 pub use compaction::DiskUsage;
 pub use config::{Durability, Fatal, StoreConfig};
-pub use contents::{Contents, Damage, Stray};
+pub use contents::{Contents, Damage};
 pub use effect_handler::DiscardEffects;
 pub use error::StoreError;
 pub use export::export;
@@ -99,7 +99,7 @@ pub use submit::{DEFERRAL, Waiter};
 pub use table_engine::AppliedState;
 
 use self::core::Core;
-pub use self::state_machine::{LoadedState, Loader, StateMachine};
+pub use self::state_machine::{Loader, StateMachine};
 use nightjar_base::{ShardId, fnv1a};
 use nightjar_shard::{NEWEST_PROTOCOL, Shard, Tables, TablesError};
 use parking_lot::MutexGuard;
@@ -189,7 +189,7 @@ impl Store {
     /// For each Raft group, the index up to which its log must be compacted to free old journal segments. `None` unless
     /// the journal holds more than a quarter of its budget.
     #[must_use]
-    pub fn compaction_targets(&self) -> Option<Vec<u64>> {
+    pub(crate) fn compaction_targets(&self) -> Option<Vec<u64>> {
         self.core.segments.newest_before_recent(self.core.journal_budget() / 4)
     }
 

@@ -24,7 +24,7 @@ pub use submission_queue::SubmissionQueue;
 use crate::Store;
 use crate::group_log::EntryId;
 use crate::snapshot::SnapshotFile;
-use crate::snapshot_copy::{SnapshotCopy, SnapshotReader};
+use crate::snapshot_copy::SnapshotCopy;
 use crate::table_engine::AppliedState;
 use nightjar_base::ShardId;
 use std::io;
@@ -51,15 +51,6 @@ impl Store {
     /// When there is no disk space for the changes of the running checkpoint, or a snapshot is replacing the group.
     pub fn copy_snapshot(&self, group: ShardId) -> io::Result<SnapshotCopy> {
         SnapshotCopy::create(&self.core, group)
-    }
-
-    /// Copies the state of `group`, and returns a reader for the copy. On failure, logs the error and returns `None`.
-    #[must_use]
-    pub fn send_snapshot(&self, group: ShardId) -> Option<SnapshotReader> {
-        let copy = self.copy_snapshot(group);
-        let copy =
-            copy.inspect_err(|error| tracing::error!(%error, group = group.0, "cannot create a snapshot to send"));
-        Some(SnapshotReader::new(Arc::new(copy.ok()?)))
     }
 
     /// Starts receiving the state of `group` as of `point`.

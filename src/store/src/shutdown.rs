@@ -15,7 +15,7 @@ impl Store {
 
     /// Like [`Self::stop`], but abandons the checkpoint after about `timeout`. No data is lost: the next start reads
     /// more of the journal.
-    pub fn stop_within(self, timeout: Duration) {
+    pub(crate) fn stop_within(self, timeout: Duration) {
         self.stop_threads(timeout);
         *self.core.lock.lock() = None;
     }

@@ -214,11 +214,6 @@ impl SimDisk {
         self.latency.advance(millis);
     }
 
-    /// Whether the journal thread is waiting for the disk, so that the simulation may advance time.
-    pub fn holds_journal(&self) -> bool {
-        self.latency.is_blocking_journal()
-    }
-
     /// Makes all later syncs report success without effect, except the first sync of each file.
     pub fn drop_syncs(&self) {
         self.state.lock().drops_syncs = true;
@@ -536,10 +531,4 @@ pub fn open(config: StoreConfig, disk: &SimDisk, tables: &Arc<SimTables>) -> Res
     RecoveredStore::open_with(config, Arc::new(disk.clone()), Arc::clone(tables) as _, None, BASE_PROTOCOL)
 }
 
-impl Store {
-    /// Whether the journal thread is idle, so that a test may advance the time.
-    pub fn is_idle(&self) -> bool {
-        let queue = self.core.queue.lock();
-        queue.closed || (queue.is_writer_asleep && queue.log_jobs.is_empty() && queue.checkpoint_job.is_none())
-    }
-}
+impl Store {}

@@ -186,12 +186,6 @@ impl SnapshotReader {
         Self { copy, next_chunk_number: 0 }
     }
 
-    /// The last entry that the snapshot includes, and the members at that time.
-    #[must_use]
-    pub fn applied_state(&self) -> AppliedState {
-        self.copy.state.clone()
-    }
-
     /// The next chunk; `None` after the last. Reads from disk.
     ///
     /// # Errors

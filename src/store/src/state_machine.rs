@@ -85,7 +85,7 @@ pub trait StateMachine: Send {
 /// A function that builds a state machine's state from the tables.
 pub type Loader = Box<dyn Fn(&dyn Tables) -> Result<LoadedState, TablesError> + Send>;
 /// A type-erased state returned by a [`Loader`].
-pub type LoadedState = Box<dyn Any + Send>;
+pub(crate) type LoadedState = Box<dyn Any + Send>;
 
 impl StateMachine for Shard {
     fn protocol(&self) -> u16 {

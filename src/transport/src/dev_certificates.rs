@@ -68,7 +68,6 @@ pub struct Signed {
     pub certificate: String,
     /// The private key.
     pub key: String,
-    serial: SerialNumber,
 }
 
 impl Authority {
@@ -189,28 +188,20 @@ impl Authority {
         self.sign(certificate_params(name, names, self.now)?, &both)
     }
 
-    /// Adds what every new certificate has besides its names. Returns the serial number.
-    fn complete(&self, params: &mut CertificateParams, usages: &[ExtendedKeyUsagePurpose]) -> SerialNumber {
+    /// Adds what every new certificate has besides its names.
+    fn complete(&self, params: &mut CertificateParams, usages: &[ExtendedKeyUsagePurpose]) {
         params.not_after = self.chosen_end.unwrap_or(params.not_after);
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages.to_vec();
-        params.serial_number.insert(random_serial()).clone()
+        params.serial_number = Some(random_serial());
     }
 
     fn sign(&self, mut params: CertificateParams, usages: &[ExtendedKeyUsagePurpose]) -> Result<Signed, Error> {
-        let serial = self.complete(&mut params, usages);
+        self.complete(&mut params, usages);
         let key = generate_key()?;
         let certificate = params.signed_by(&key, &self.issuer)?;
-        Ok(Signed { certificate: certificate.pem(), key: key.serialize_pem(), serial })
-    }
-
-    /// Creates a revocation list as PEM.
-    ///
-    /// # Errors
-    /// When the list cannot be signed.
-    pub fn revocations(&self, revoked: &[&Signed]) -> Result<String, Error> {
-        self.sign_revocation_list(revoked.iter().map(|signed| signed.serial.clone()))
+        Ok(Signed { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 
     fn sign_revocation_list(&self, serials: impl Iterator<Item = SerialNumber>) -> Result<String, Error> {

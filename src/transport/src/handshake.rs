@@ -21,7 +21,7 @@ pub(super) enum HandshakeError {
 }
 
 /// A callback that decides whether the given number of bytes of an incomplete handshake or packet may be buffered.
-pub type MayHold<'a> = &'a (dyn Fn(usize) -> bool + Send + Sync);
+pub(crate) type MayHold<'a> = &'a (dyn Fn(usize) -> bool + Send + Sync);
 
 impl From<io::Error> for HandshakeError {
     fn from(error: io::Error) -> Self {

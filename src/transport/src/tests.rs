@@ -351,7 +351,10 @@ async fn client_certificates_name_their_user_until_revoked() {
     let files = TlsFiles::new();
     let good = files.authority.client("dev-1", &["dev1.example.org".into()]).unwrap();
     let bad = files.authority.client("dev-2", &[]).unwrap();
-    files.write("crl.pem", &files.authority.revocations(&[]).unwrap());
+    files.write(
+        "crl.pem",
+        &files.authority.revoke(None, &files.authority.client("other", &[]).unwrap().certificate, "").unwrap(),
+    );
     let settings = TlsSettings {
         client_ca: Some(files.path("ca.crt")),
         client_required: true,
@@ -379,7 +382,7 @@ async fn client_certificates_name_their_user_until_revoked() {
     }
     let (tls, bad_id) = (options.tls.as_ref().unwrap(), identity.unwrap());
     assert!(tls.still_accepts(&bad_id) && tls.load_if_changed().unwrap().is_none());
-    files.write("crl.pem", &files.authority.revocations(&[&bad]).unwrap());
+    files.write("crl.pem", &files.authority.revoke(None, &bad.certificate, "").unwrap());
     let renewal = tls.load_if_changed().unwrap().unwrap();
     assert!(tls.still_accepts(&bad_id), "the CRL is not in effect yet");
     renewal.commit();
@@ -388,7 +391,10 @@ async fn client_certificates_name_their_user_until_revoked() {
     assert!(matches!(accepted.err(), Some(AcceptError::Certificate { name, .. }) if name == "dev-2"));
     thread.join().unwrap();
 
-    files.write("crl.pem", &files.authority.revocations(&[]).unwrap());
+    files.write(
+        "crl.pem",
+        &files.authority.revoke(None, &files.authority.client("other", &[]).unwrap().certificate, "").unwrap(),
+    );
     let first_authority = fs::read_to_string(files.path("ca.crt")).unwrap();
     let other = Authority::new("another", Clock::machine().now()).unwrap().certificate();
     for (authorities, is_accepted) in

@@ -22,5 +22,5 @@ mod slab;
 mod table;
 mod trie;
 
-pub use slab::{NONE, Slab};
+pub use slab::Slab;
 pub use trie::{Place, Trie};

@@ -4,7 +4,7 @@ use std::mem::size_of;
 use std::ops::{Index, IndexMut};
 
 /// The number that represents a missing entry.
-pub const NONE: u32 = u32::MAX;
+pub(crate) const NONE: u32 = u32::MAX;
 
 /// Numbered entries of one type. The numbers of removed entries are reused.
 pub struct Slab<T> {

@@ -97,7 +97,7 @@ kinds! {
 /// A problem that needs an operator's attention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct Alert {
+pub(crate) struct Alert {
     /// The kind of alert, such as `bridge_down`. The manual's Alerts page lists all kinds.
     pub kind: String,
     /// The severity of the alert.

@@ -109,7 +109,7 @@ impl Ban {
 
     /// Whether the clients may stay connected.
     #[must_use]
-    pub fn is_limit(&self) -> bool {
+    pub(crate) fn is_limit(&self) -> bool {
         self.publish_rate.is_some() || self.publish_bytes.is_some()
     }
 

@@ -6,8 +6,7 @@ use crate::outbound::client::ClientHandle;
 use crate::users::USERS_SHARD;
 use crate::{Broker, Handle, SubscriptionScope, stats};
 use nightjar_dynsec::{
-    Applied, Asked, Asker, Change, Command, Directory, FileNotes, Query, Refusal, Reply, Response, Task, Told,
-    read_typed_request,
+    Applied, Asked, Asker, Change, Command, Directory, Query, Refusal, Reply, Response, Task, Told, read_typed_request,
 };
 use nightjar_platform::{entropy, task};
 use nightjar_shard::{Feature, Op};
@@ -329,14 +328,6 @@ impl Handle {
         }
         let command = with_password_hash(&self.broker, change).await?;
         self.change_all_users(vec![command], origin).await
-    }
-
-    /// Atomically replaces all users, groups and roles with the content of mosquitto's `dynamic-security.json`.
-    ///
-    /// # Errors
-    /// When the text is not such a file, or the change cannot be made durable now.
-    pub async fn import_users(&self, text: String, origin: Origin) -> Result<FileNotes, Refusal> {
-        self.enable_users(Enabling::Import(text), None, origin).await.map(|impact| FileNotes { notes: impact.notes })
     }
 
     /// Applies commands to users, groups and roles. Returns the first refusal, if any.

@@ -29,7 +29,7 @@ impl Handle {
 
     /// Whether an access rule has an `address` condition.
     #[must_use]
-    pub fn has_address_rules(&self) -> bool {
+    pub(crate) fn has_address_rules(&self) -> bool {
         self.broker.access.load().policy.names_addresses()
     }
 

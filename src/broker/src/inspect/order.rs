@@ -143,7 +143,7 @@ impl<T> Sorting<T> {
 
     /// Returns the page. Its cursor is the position of its last item.
     #[must_use]
-    pub fn page(self) -> Page<T> {
+    pub(crate) fn page(self) -> Page<T> {
         self.page_of_parts(false)
     }
 

@@ -119,7 +119,7 @@ impl Limits {
     /// Creates limits so high that simulated clients never reach them.
     #[cfg(feature = "simulation")]
     #[must_use]
-    pub fn unlimited() -> Self {
+    pub(crate) fn unlimited() -> Self {
         Self {
             queue: QueueLimits::UNLIMITED,
             takeovers_per_minute: 1_000_000,

@@ -240,7 +240,7 @@ pub struct Rates {
 
 impl Rates {
     /// Creates buckets that allow a burst of one second's traffic.
-    pub fn new(limit: RateLimit) -> Self {
+    pub(crate) fn new(limit: RateLimit) -> Self {
         Self::with_burst(limit, 1)
     }
 

@@ -42,14 +42,14 @@ pub struct StreamSettings {
 impl StreamSettings {
     /// The settings of a configured stream.
     #[must_use]
-    pub fn of(stream: &nightjar_config::Stream) -> Self {
+    pub(crate) fn of(stream: &nightjar_config::Stream) -> Self {
         let limits = StreamLimits { max_age_ms: stream.max_age.map_or(u64::MAX, millis), max_bytes: stream.max_bytes };
         Self { topics: stream.topics.clone(), limits }
     }
 
     /// The inverse of [`Self::of`].
     #[must_use]
-    pub fn to_config(&self, name: &str) -> nightjar_config::Stream {
+    pub(crate) fn to_config(&self, name: &str) -> nightjar_config::Stream {
         let StreamLimits { max_age_ms, max_bytes } = self.limits;
         let max_age = (max_age_ms != u64::MAX).then(|| Duration::from_millis(max_age_ms));
         nightjar_config::Stream { name: name.to_owned(), topics: self.topics.clone(), max_age, max_bytes }
@@ -113,7 +113,7 @@ impl Definition {
 
     /// Whether new messages are recorded.
     #[must_use]
-    pub fn is_recording(&self) -> bool {
+    pub(crate) fn is_recording(&self) -> bool {
         matches!(self.state, StreamState::Configured | StreamState::Managed)
     }
 

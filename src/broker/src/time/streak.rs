@@ -31,7 +31,7 @@ impl Streak {
 
     /// Whether an occurrence at the time `at` would continue this streak.
     #[must_use]
-    pub fn reaches(&self, at: Wall) -> bool {
+    pub(crate) fn reaches(&self, at: Wall) -> bool {
         at.0 < self.last.0.0 + STREAK_TIMEOUT_MS
     }
 

@@ -37,7 +37,7 @@ const MAX_TRANSFER_TRIES: usize = 4;
 
 /// The reason why a group refused a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum GroupError {
+pub(crate) enum GroupError {
     /// This node does not lead the group. Nothing was proposed.
     #[error("this node does not lead group {group}")]
     NotLeader {
@@ -70,7 +70,7 @@ pub enum GroupError {
 
 /// A Raft term and its leader. The term distinguishes separate periods in which the same node leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Leadership {
+pub(crate) struct Leadership {
     /// The Raft term.
     pub term: u64,
     /// The leader, if there is one.
@@ -84,7 +84,7 @@ impl Leadership {
 }
 
 /// A Raft group on this node.
-pub struct Group {
+pub(crate) struct Group {
     id: ShardId,
     pub(super) node: NodeId,
     pub(super) raft: Raft<Types, GroupStateMachine>,
@@ -170,7 +170,7 @@ impl Group {
 
     /// The group's ID: its shard number, or the shard count for the control group.
     #[must_use]
-    pub fn id(&self) -> ShardId {
+    pub(crate) fn id(&self) -> ShardId {
         self.id
     }
 
@@ -178,7 +178,7 @@ impl Group {
     ///
     /// # Errors
     /// When this node does not lead the group, or loses its leadership.
-    pub async fn propose(&self, entry: Bytes) -> Result<EntryId, GroupError> {
+    pub(crate) async fn propose(&self, entry: Bytes) -> Result<EntryId, GroupError> {
         let mut result = self.raft.client_write(Proposal(entry.clone())).await;
         // openraft rejects writes until a majority has acknowledged a new leader, which takes one round trip.
         if let Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) = &result
@@ -198,7 +198,7 @@ impl Group {
     /// The notice is empty unless this node leads in the term of `point`. A member that mistook this node for the
     /// leader of that term would reject the real leader until the next election.
     #[must_use]
-    pub fn commit_notice(&self, point: EntryId) -> Bytes {
+    pub(crate) fn commit_notice(&self, point: EntryId) -> Bytes {
         if self.leadership() != (Leadership { term: point.term, leader: Some(self.node) }) {
             return Bytes::new();
         }
@@ -226,7 +226,7 @@ impl Group {
     }
 
     /// Handles a commit notice from the leader by applying the committed entries.
-    pub async fn on_commit_notice(&self, notice: Bytes) {
+    pub(crate) async fn on_commit_notice(&self, notice: Bytes) {
         let Ok(request) = codec::decode_append_request(notice.clone()) else { return };
         // The log entry arrives on another connection, possibly after the notice, so wait for it first.
         let index = entry_id_of(request.prev_log_id).index;
@@ -242,7 +242,7 @@ impl Group {
     ///
     /// # Errors
     /// Fails if this node is not in `members`, or the group cannot start.
-    pub async fn initialize(&self, members: &BTreeSet<NodeId>) -> Result<(), GroupError> {
+    pub(crate) async fn initialize(&self, members: &BTreeSet<NodeId>) -> Result<(), GroupError> {
         let nodes: BTreeMap<u64, EmptyNode> = members.iter().map(|node| (node.0, EmptyNode::new())).collect();
         match self.raft.initialize(nodes).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
@@ -254,7 +254,7 @@ impl Group {
     ///
     /// # Errors
     /// Fails in the same cases as [`propose`](Self::propose), and during another membership change.
-    pub async fn add_learner(&self, node: NodeId, wait: bool) -> Result<(), GroupError> {
+    pub(crate) async fn add_learner(&self, node: NodeId, wait: bool) -> Result<(), GroupError> {
         // Do not use openraft's own wait, which would return at once because `raft_config` sets an unlimited lag
         // threshold.
         let added = self.raft.add_learner(node.0, EmptyNode::new(), false).await;
@@ -278,7 +278,11 @@ impl Group {
     ///
     /// # Errors
     /// Fails in the same cases as [`propose`](Self::propose), and during another membership change.
-    pub async fn change_voters(&self, voters: &BTreeSet<NodeId>, removed: &BTreeSet<NodeId>) -> Result<(), GroupError> {
+    pub(crate) async fn change_voters(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        removed: &BTreeSet<NodeId>,
+    ) -> Result<(), GroupError> {
         let voters: BTreeSet<u64> = voters.iter().map(|node| node.0).collect();
         let changed = self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), true).await;
         changed.map_err(|error| self.convert_write_error(error))?;
@@ -294,7 +298,7 @@ impl Group {
     ///
     /// # Errors
     /// Fails in the same cases as [`propose`](Self::propose), and while the joint configuration is not committed.
-    pub async fn finish_change_of_voters(&self) -> Result<(), GroupError> {
+    pub(crate) async fn finish_change_of_voters(&self) -> Result<(), GroupError> {
         let changed = self.raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), true).await;
         changed.map(drop).map_err(|error| self.convert_write_error(error))
     }
@@ -305,7 +309,7 @@ impl Group {
     ///
     /// # Errors
     /// When the group has stopped.
-    pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), GroupError> {
+    pub(crate) async fn transfer_leadership(&self, to: NodeId) -> Result<(), GroupError> {
         let leadership = self.leadership();
         if !self.leads() || leadership.leader == Some(to) {
             return Ok(());
@@ -380,7 +384,7 @@ impl Group {
     ///
     /// # Errors
     /// When the group has stopped.
-    pub async fn campaign(&self, leadership: Leadership) -> Result<(), GroupError> {
+    pub(crate) async fn campaign(&self, leadership: Leadership) -> Result<(), GroupError> {
         let (vote, now) = {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow_watched();
@@ -405,7 +409,7 @@ impl Group {
     ///
     /// # Errors
     /// When the group has stopped.
-    pub async fn campaign_if_alone(&self) -> Result<(), GroupError> {
+    pub(crate) async fn campaign_if_alone(&self) -> Result<(), GroupError> {
         let node = self.node.0;
         let is_alone =
             self.raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([node]));
@@ -420,7 +424,7 @@ impl Group {
     ///
     /// # Errors
     /// When this node does not lead, or no majority answers.
-    pub async fn read_index(&self) -> Result<u64, GroupError> {
+    pub(crate) async fn read_index(&self) -> Result<u64, GroupError> {
         match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => Ok(entry_id_of(Some(*read.log_id())).index),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
@@ -435,19 +439,19 @@ impl Group {
 
     /// The leader as far as this node knows, which may be stale.
     #[must_use]
-    pub fn leader(&self) -> Option<NodeId> {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
         self.raft.server_metrics().borrow_watched().current_leader.map(NodeId)
     }
 
     /// Whether this node is the leader as far as it knows.
     #[must_use]
-    pub fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         self.raft.is_leader()
     }
 
     /// The time in milliseconds since a majority last acknowledged this leader. `None` if this node does not lead.
     #[must_use]
-    pub fn last_quorum_ack(&self) -> Option<u64> {
+    pub(crate) fn last_quorum_ack(&self) -> Option<u64> {
         let metrics = self.raft.data_metrics();
         let acknowledged = metrics.borrow_watched().last_quorum_acked;
         acknowledged.filter(|_| self.leads()).map(|acknowledged| millis(acknowledged.into_inner().elapsed()))
@@ -455,7 +459,7 @@ impl Group {
 
     /// The term, the last index of the log, and the last index that this node has applied.
     #[must_use]
-    pub fn progress(&self) -> (u64, u64, u64) {
+    pub(crate) fn progress(&self) -> (u64, u64, u64) {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log_index.map_or(0, |index| index + 1);
@@ -465,7 +469,7 @@ impl Group {
     /// The followers that lack the newest entry, each with its last replicated index. Only the leader has this
     /// information.
     #[must_use]
-    pub fn lagging_followers(&self) -> Vec<(NodeId, u64)> {
+    pub(crate) fn lagging_followers(&self) -> Vec<(NodeId, u64)> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log_index.map_or(0, |index| index + 1);
@@ -476,7 +480,7 @@ impl Group {
 
     /// The members of the group.
     #[must_use]
-    pub fn members(&self) -> Members {
+    pub(crate) fn members(&self) -> Members {
         Members::from_stored(&self.raft.server_metrics().borrow_watched().membership_config)
     }
 
@@ -487,12 +491,12 @@ impl Group {
 
     /// The term and its leader, as far as this node knows.
     #[must_use]
-    pub fn leadership(&self) -> Leadership {
+    pub(crate) fn leadership(&self) -> Leadership {
         Leadership::from_metrics(&self.raft.server_metrics().borrow_watched())
     }
 
     /// Waits until the leadership differs from `known`, and returns it. Never returns if the group stops.
-    pub async fn leadership_changed(&self, known: Leadership) -> Leadership {
+    pub(crate) async fn leadership_changed(&self, known: Leadership) -> Leadership {
         // Watch only the server metrics, because openraft's other metrics change several times for each entry.
         let mut metrics = self.raft.server_metrics();
         loop {
@@ -513,7 +517,7 @@ impl Group {
     ///
     /// # Errors
     /// When the group has stopped.
-    pub async fn compact(&self, up_to: Option<u64>) -> Result<(), GroupError> {
+    pub(crate) async fn compact(&self, up_to: Option<u64>) -> Result<(), GroupError> {
         let trigger = self.raft.trigger();
         let (checkpointed, members) = {
             let metrics = self.raft.metrics();
@@ -540,7 +544,7 @@ impl Group {
 
     /// The fatal error that stopped this group, if any.
     #[must_use]
-    pub fn fatal_error(&self) -> Option<String> {
+    pub(crate) fn fatal_error(&self) -> Option<String> {
         let mut metrics = self.raft.metrics();
         // If the group's task panics, it reports no error and only closes the metrics channel. Poll the channel twice,
         // because the first result may be a pending change.
@@ -561,7 +565,7 @@ impl Group {
     }
 
     /// Stops the group on this node.
-    pub async fn stop(&self) {
+    pub(crate) async fn stop(&self) {
         self.is_stop_requested.store(true, Ordering::SeqCst);
         // Ignore the error, which means that the group has already stopped.
         let _ = self.raft.shutdown().await;

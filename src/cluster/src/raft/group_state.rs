@@ -7,7 +7,7 @@ use openraft::type_config::async_runtime::WatchReceiver as _;
 
 /// One member's view of its group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct GroupState {
+pub(crate) struct GroupState {
     /// The latest term in which the member has voted or followed a leader. It rejects leaders of earlier terms.
     pub term: u64,
     /// The commit index, if the member leads in this term and has committed an entry in it. Otherwise 0.
@@ -18,7 +18,7 @@ pub struct GroupState {
 
 impl Group {
     /// This node's view of the group.
-    pub async fn state(&self) -> GroupState {
+    pub(crate) async fn state(&self) -> GroupState {
         if self.leads() {
             let node = self.node.0;
             let state = self.raft.with_raft_state(move |state| {
@@ -37,7 +37,7 @@ impl Group {
 
     /// The newest term in which this node has voted or followed, as [`GroupState::term`].
     #[must_use]
-    pub fn voted_term(&self) -> u64 {
+    pub(crate) fn voted_term(&self) -> u64 {
         // Read the vote from the log, where it is written before any response. openraft's metrics may be stale.
         let vote = self.log.state().vote.and_then(|vote| decode_vote(&vote).ok());
         vote.map_or(0, |vote| vote.leader_id.term)
@@ -45,7 +45,7 @@ impl Group {
 
     /// The ID of the latest membership entry that this node knows.
     #[must_use]
-    pub fn members_entry(&self) -> EntryId {
+    pub(crate) fn members_entry(&self) -> EntryId {
         entry_id_of(*self.raft.server_metrics().borrow_watched().membership_config.log_id())
     }
 }

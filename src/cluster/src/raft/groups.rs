@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The store, network client and timing that all Raft groups of a node share.
-pub struct GroupsConfig {
+pub(crate) struct GroupsConfig {
     /// The replicated store.
     pub store: Store,
     /// Applies entries to the store.
@@ -42,7 +42,7 @@ impl Groups {
     ///
     /// # Errors
     /// Fails if a group cannot start.
-    pub async fn start(config: GroupsConfig) -> Result<Self, GroupError> {
+    pub(crate) async fn start(config: GroupsConfig) -> Result<Self, GroupError> {
         let node = NodeId(config.store.node());
         // A power failure may lose unsynced entries, which the leader then sends again.
         let may_lose_entries = config.store.durability() != Durability::Sync;
@@ -61,7 +61,7 @@ impl Groups {
     }
 
     /// Sets the nodes that are up. Log entries are retained for those nodes while they catch up.
-    pub fn set_up_nodes(&self, nodes: BTreeSet<NodeId>) {
+    pub(crate) fn set_up_nodes(&self, nodes: BTreeSet<NodeId>) {
         *self.up_nodes.lock() = nodes;
     }
 
@@ -94,23 +94,23 @@ impl Groups {
 
     /// The group with this ID, which may be the control group.
     #[must_use]
-    pub fn get(&self, id: ShardId) -> Option<&Arc<Group>> {
+    pub(crate) fn get(&self, id: ShardId) -> Option<&Arc<Group>> {
         self.groups.get(usize::from(id.0))
     }
 
     /// The control group.
     #[must_use]
-    pub fn control(&self) -> &Arc<Group> {
+    pub(crate) fn control(&self) -> &Arc<Group> {
         self.groups.last().expect("there is one group more than there are shards")
     }
 
     /// The groups of all shards.
-    pub fn shards(&self) -> impl Iterator<Item = &Arc<Group>> {
+    pub(crate) fn shards(&self) -> impl Iterator<Item = &Arc<Group>> {
         self.groups.iter().take(self.groups.len() - 1)
     }
 
     /// All groups; the control group comes last.
-    pub fn all(&self) -> impl Iterator<Item = &Arc<Group>> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Group>> {
         self.groups.iter()
     }
 
@@ -126,7 +126,7 @@ impl Groups {
     }
 
     /// Stops all groups.
-    pub async fn stop(&self) {
+    pub(crate) async fn stop(&self) {
         for group in &self.groups {
             group.stop().await;
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 /// The membership of a group, according to its log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Members {
+pub(crate) struct Members {
     /// The voters. During joint consensus, this is the union of the old and the new voters.
     pub voters: BTreeSet<u64>,
     /// The members that replicate and do not vote.
@@ -42,7 +42,7 @@ impl Members {
 
     /// Whether `node` is a voter or a learner.
     #[must_use]
-    pub fn contains(&self, node: u64) -> bool {
+    pub(crate) fn contains(&self, node: u64) -> bool {
         self.voters.contains(&node) || self.learners.contains(&node)
     }
 }

@@ -38,7 +38,7 @@ mod watch;
 
 /// The initial state of each group when a standalone node with data founds a cluster.
 #[must_use]
-pub fn initial_state(node: nightjar_base::NodeId) -> nightjar_store::InitialGroupState {
+pub(crate) fn initial_state(node: nightjar_base::NodeId) -> nightjar_store::InitialGroupState {
     types::initial_group_state(node.0)
 }
 
@@ -59,10 +59,11 @@ pub(super) fn is_members_entry(entry: &nightjar_store::LogEntry) -> bool {
     entry.content == nightjar_store::Content::Members
 }
 
-pub use crate::raft::state_machine::ApplyHandler;
-pub use group::{Group, GroupError, Leadership};
-pub use group_state::GroupState;
-pub use groups::{Groups, GroupsConfig};
-pub use members::Members;
+pub(crate) use crate::raft::state_machine::ApplyHandler;
+pub(crate) use group::{Group, GroupError, Leadership};
+pub(crate) use group_state::GroupState;
+pub use groups::Groups;
+pub(crate) use groups::GroupsConfig;
+pub(crate) use members::Members;
 pub(crate) use snapshot_progress::SnapshotProgress;
 pub use timing::RaftTiming;

@@ -31,7 +31,7 @@ pub(super) enum SnapshotData {
 }
 
 /// Handles committed entries, on the thread that runs the groups.
-pub trait ApplyHandler: Send + Sync {
+pub(crate) trait ApplyHandler: Send + Sync {
     /// Applies an entry with operations to the state of `group`.
     ///
     /// # Errors

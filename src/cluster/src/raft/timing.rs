@@ -105,7 +105,7 @@ impl RaftTiming {
     /// Derives the timing of shard groups. They send fewer heartbeats, because the failure detector finds their dead
     /// leaders.
     #[must_use]
-    pub fn for_shards(self) -> Self {
+    pub(crate) fn for_shards(self) -> Self {
         Self {
             heartbeat: self.heartbeat * SHARD_HEARTBEAT_FACTOR,
             election_timeout: self.election_timeout.max(self.heartbeat * SHARD_HEARTBEAT_FACTOR * 5 / 2),

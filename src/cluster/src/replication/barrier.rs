@@ -50,14 +50,14 @@ pub struct BarrierScope {
 impl BarrierScope {
     /// A scope that covers all groups of a cluster with `shards` shards.
     #[must_use]
-    pub fn everything(shards: u16) -> Self {
+    pub(crate) fn everything(shards: u16) -> Self {
         let all: BTreeSet<ShardId> = (0..=shards).map(ShardId).collect();
         Self { subscription_groups: all.clone(), retained_message_groups: all }
     }
 
     /// The scope of one SUBSCRIBE. The routes of transient sessions are in the control group.
     #[must_use]
-    pub fn of(scope: SubscriptionScope, shards: u16) -> Self {
+    pub(crate) fn of(scope: SubscriptionScope, shards: u16) -> Self {
         Self {
             subscription_groups: [scope.session.unwrap_or(ShardId(shards))].into(),
             retained_message_groups: scope.retained,
@@ -105,7 +105,7 @@ pub struct Barriers {
 impl Barriers {
     /// Creates the barriers. Call [`Self::run`] to drive them.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         node: NodeId,
         store: Store,
         groups: Arc<Groups>,
@@ -133,14 +133,9 @@ impl Barriers {
         })
     }
 
-    /// Starts a subscription barrier. It first waits until every node with a lease has applied the entries that this
-    /// node has applied so far, and then until this node has applied all committed entries.
-    pub fn subscription_barrier(&self) -> oneshot::Receiver<()> {
-        self.subscription_barrier_for(BarrierScope::everything(self.store.shard_count()))
-    }
-
-    /// Like [`Self::subscription_barrier`], but only for the groups in `scope`.
-    pub fn subscription_barrier_for(&self, scope: BarrierScope) -> oneshot::Receiver<()> {
+    /// Starts a subscription barrier for the groups in `scope`. It first waits until every node with a lease has applied
+    /// the entries that this node has applied so far, and then until this node has applied all committed entries.
+    pub(crate) fn subscription_barrier_for(&self, scope: BarrierScope) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.waiters.lock().push((scope, sender));
         self.wake_barrier_task.notify_one();
@@ -148,7 +143,7 @@ impl Barriers {
     }
 
     /// Waits until this node has applied the read index of `group`. False if no leader has answered in time.
-    pub async fn read_barrier(&self, group: ShardId) -> bool {
+    pub(crate) async fn read_barrier(&self, group: ShardId) -> bool {
         let (groups, begin) = ([group].into(), self.clock.tick());
         while self.clock.tick().since(begin) < millis(REQUEST_TIMEOUT) {
             if self.read_barrier_of(&groups).await {
@@ -160,7 +155,7 @@ impl Barriers {
     }
 
     /// Renews this node's lease, grants leases and runs barriers, until the task is dropped.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         tokio::join!(
             self.renew_lease(),
             self.catch_up_on_each_new_lease(),
@@ -170,7 +165,7 @@ impl Barriers {
     }
 
     /// Waits until this node has applied the read index of every group. False if one of them has no leader.
-    pub async fn read_barrier_all(&self) -> bool {
+    pub(crate) async fn read_barrier_all(&self) -> bool {
         self.read_barrier_of(&BarrierScope::everything(self.store.shard_count()).retained_message_groups).await
     }
 

@@ -217,7 +217,7 @@ impl Barriers {
     /// Stops granting leases to the process `incarnation` if it has been silent for `silence_ms` and its last lease has
     /// expired. Returns whether its lease is revoked, which is false unless this node leads the control group.
     #[must_use]
-    pub fn revoke(&self, node: &Node, incarnation: IncarnationId, silence_ms: u64) -> bool {
+    pub(crate) fn revoke(&self, node: &Node, incarnation: IncarnationId, silence_ms: u64) -> bool {
         let mut lease_grantor = self.lease_grantor.lock();
         let now = self.clock.tick();
         lease_grantor.as_mut().is_some_and(|(_, lease_grantor)| {
@@ -227,7 +227,7 @@ impl Barriers {
 
     /// Whether `node` is denied a lease but still has clients. Always false unless this node leads the control group.
     #[must_use]
-    pub fn is_stranded(&self, node: &Node) -> bool {
+    pub(crate) fn is_stranded(&self, node: &Node) -> bool {
         let lease_grantor = self.lease_grantor.lock();
         let strands = |incarnation| {
             lease_grantor.as_ref().is_some_and(|(_, grantor)| grantor.is_stranded(node.id(), incarnation))
@@ -238,7 +238,7 @@ impl Barriers {
     /// Whether the lease of `node` is revoked, although it is not marked as down yet. Always false unless this node
     /// leads the control group.
     #[must_use]
-    pub fn is_revoked(&self, node: &Node) -> bool {
+    pub(crate) fn is_revoked(&self, node: &Node) -> bool {
         let lease_grantor = self.lease_grantor.lock();
         let revokes =
             |incarnation| lease_grantor.as_ref().is_some_and(|(_, grantor)| grantor.is_revoked(node.id(), incarnation));

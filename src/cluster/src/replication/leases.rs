@@ -23,13 +23,13 @@ pub(super) const LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_millis(LEASE_M
 impl Barriers {
     /// Whether this node holds its lease, and so may acknowledge QoS 1 and 2 messages.
     #[must_use]
-    pub fn may_acknowledge(&self) -> bool {
+    pub(crate) fn may_acknowledge(&self) -> bool {
         self.replicator_state.lease.lock().is_held(self.clock.tick())
     }
 
     /// Whether this node holds its lease, or has lost it less than `patience_ms` milliseconds ago.
     #[must_use]
-    pub fn had_quorum(&self, patience_ms: u64) -> bool {
+    pub(crate) fn had_quorum(&self, patience_ms: u64) -> bool {
         self.replicator_state.lease.lock().was_held(patience_ms, self.clock.tick())
     }
 

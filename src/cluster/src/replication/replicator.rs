@@ -143,7 +143,7 @@ impl ReplicatorState {
 
     /// Returns a receiver that is notified whenever this node has applied entries.
     #[must_use]
-    pub fn applied_signal(&self) -> watch::Receiver<()> {
+    pub(crate) fn applied_signal(&self) -> watch::Receiver<()> {
         self.entries_applied.subscribe()
     }
 
@@ -172,7 +172,7 @@ impl ReplicatorState {
 
     /// The ID of this process. It changes when the cluster declares the process dead.
     #[must_use]
-    pub fn incarnation(&self) -> IncarnationId {
+    pub(crate) fn incarnation(&self) -> IncarnationId {
         IncarnationId(self.incarnation.load(Ordering::SeqCst))
     }
 
@@ -186,7 +186,7 @@ impl ReplicatorState {
     }
 
     /// Gives this process a new ID if its current one is `incarnation`, which the cluster has declared dead.
-    pub fn replace_incarnation(&self, incarnation: IncarnationId) {
+    pub(crate) fn replace_incarnation(&self, incarnation: IncarnationId) {
         let next = IncarnationId(entropy::u64());
         let is_own =
             self.incarnation.compare_exchange(incarnation.0, next.0, Ordering::SeqCst, Ordering::SeqCst).is_ok();
@@ -293,7 +293,7 @@ pub struct Replicator {
 impl Replicator {
     /// Creates the replicator. Call [`Self::run`] to drive it.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         node: NodeId,
         state: Arc<ReplicatorState>,
         store: Store,
@@ -305,7 +305,7 @@ impl Replicator {
     }
 
     /// Sends submitted operations to the shard leaders, until the task is dropped.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let watch = |group: &Arc<Group>| task::spawn_owned(Arc::clone(&self).resend_to_new_leaders(Arc::clone(group)));
         let _watches: Vec<task::AbortOnDrop> = self.groups.shards().map(watch).collect();
         let (mut poll, mut compaction) =

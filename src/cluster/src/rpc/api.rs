@@ -16,7 +16,7 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// The maximum payload of a request or response, in bytes. It is far above the packet size limit, because an operation
 /// may hold several forms of a message and all its recipients. A message stored before the node joined, or before a
 /// limit was lowered, may have MQTT's maximum of 256 MiB. An oversized payload would be retried and rejected forever.
-pub const MAX_PAYLOAD_BYTES: usize = 32 * LARGEST_CLUSTER_PACKET as usize;
+pub(crate) const MAX_PAYLOAD_BYTES: usize = 32 * LARGEST_CLUSTER_PACKET as usize;
 
 /// The time added to a call's timeout for a payload of this size. Without it, a large payload on a slow network would
 /// time out and be sent again for ever.
@@ -53,7 +53,7 @@ pub enum ConnectionClass {
 
 impl ConnectionClass {
     /// All connection classes.
-    pub const ALL: [Self; 3] = [Self::Heartbeat, Self::Bulk, Self::Snapshot];
+    pub(crate) const ALL: [Self; 3] = [Self::Heartbeat, Self::Bulk, Self::Snapshot];
 }
 
 impl fmt::Display for ConnectionClass {
@@ -80,7 +80,7 @@ pub struct Request {
 
 /// The reason why a call has no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CallError {
+pub(crate) enum CallError {
     /// The node is not connected, or the connection was lost during the call. The request may have been handled.
     #[error("the node cannot be reached")]
     Unreachable,
@@ -101,7 +101,7 @@ pub enum CallError {
 /// The reason why a node refused a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text} ({code})")]
-pub struct RemoteError {
+pub(crate) struct RemoteError {
     /// The error code. Codes from [`RemoteError::WIRE`] on belong to the RPC layer, all others to its users.
     pub code: u32,
     /// The reason as text.
@@ -110,23 +110,23 @@ pub struct RemoteError {
 
 impl RemoteError {
     /// The lowest error code that is reserved for the RPC layer.
-    pub const WIRE: u32 = 1 << 16;
+    pub(crate) const WIRE: u32 = 1 << 16;
     /// The answer is larger than [`MAX_PAYLOAD_BYTES`]. The caller sees [`CallError::TooLarge`].
-    pub const TOO_LARGE: u32 = Self::WIRE;
+    pub(crate) const TOO_LARGE: u32 = Self::WIRE;
     /// The group or kind is out of range, or a probe comes from a node with no protocol version in common.
-    pub const NOT_UNDERSTOOD: u32 = Self::WIRE + 1;
+    pub(crate) const NOT_UNDERSTOOD: u32 = Self::WIRE + 1;
     /// A probe failed because the nodes do not share a cluster secret. The caller creates this error itself; it is
     /// never sent over the network.
-    pub const SECRET_MISMATCH: u32 = Self::WIRE + 2;
+    pub(crate) const SECRET_MISMATCH: u32 = Self::WIRE + 2;
 
     /// An error with this code and text.
-    pub fn new(code: u32, text: impl Into<String>) -> Self {
+    pub(crate) fn new(code: u32, text: impl Into<String>) -> Self {
         Self { code, text: text.into() }
     }
 }
 
 /// Calls other nodes.
-pub trait RpcClient: Send + Sync {
+pub(crate) trait RpcClient: Send + Sync {
     /// Sends a request and waits for its answer. The wait lasts at most `timeout` plus a millisecond for each KiB of
     /// the request. The request is queued when this method returns, before the future is polled. Dropping the future
     /// drops only the answer.
@@ -158,7 +158,7 @@ pub trait RpcClient: Send + Sync {
 }
 
 /// One node's access to the cluster network: calls to other nodes, and the configuration of its connections.
-pub trait Network: RpcClient {
+pub(crate) trait Network: RpcClient {
     /// Sets the cluster that this node belongs to. Connections are made from then on.
     fn set_cluster(&self, id: Arc<str>);
 
@@ -188,7 +188,7 @@ pub trait Network: RpcClient {
 }
 
 /// Handles the requests of other nodes.
-pub trait RpcHandler: Send + Sync + 'static {
+pub(crate) trait RpcHandler: Send + Sync + 'static {
     /// Handles a request. Requests from one node on one connection class arrive in order. Their futures run
     /// concurrently, and complete even if the connection is lost.
     fn handle(

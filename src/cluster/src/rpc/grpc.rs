@@ -32,7 +32,7 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = MAX_PAYLOAD_BYTES + 64 * 1024;
 
 /// The limits of each connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RpcSettings {
+pub(crate) struct RpcSettings {
     /// The maximum number of concurrent calls, for both caller and callee. Further calls fail with [`CallError::Full`],
     /// and further incoming requests wait.
     pub max_in_flight: usize,
@@ -74,7 +74,7 @@ impl fmt::Debug for SharedRpcState {
 /// The [`Network`] that uses gRPC over TCP. Its tasks run on the runtime that it was started in; it may be called from
 /// any thread.
 #[derive(Debug)]
-pub struct GrpcNetwork {
+pub(crate) struct GrpcNetwork {
     shared: Arc<SharedRpcState>,
     peers: Arc<OutboundConnections>,
     inbound: Arc<InboundConnections>,

@@ -43,15 +43,18 @@ mod tls;
 #[rustfmt::skip]
 mod proto;
 
-pub(crate) use crate::rpc::api::payload_time_allowance;
-pub use crate::rpc::api::{
-    BoxFuture, CallError, ConnectionClass, MAX_PAYLOAD_BYTES, Network, Peer, RemoteError, Request, RpcClient,
-    RpcHandler,
+pub use crate::rpc::api::{BoxFuture, Peer, Request};
+pub(crate) use crate::rpc::api::{
+    CallError, ConnectionClass, Network, RemoteError, RpcClient, RpcHandler, payload_time_allowance,
 };
-pub use crate::rpc::grpc::{GrpcNetwork, RpcSettings};
+pub(crate) use crate::rpc::grpc::{GrpcNetwork, RpcSettings};
 pub use crate::rpc::handshake::PROTOCOL;
 pub(crate) use crate::rpc::handshake::{version_for_legacy_peers, version_to_present, version_to_register};
 #[cfg(any(test, feature = "simulation"))]
-pub use crate::rpc::sim_network::{LinkConditions, SimEndpoint, SimNetwork};
+pub(crate) use crate::rpc::sim_network::LinkConditions;
+#[cfg(any(test, feature = "simulation"))]
+pub(crate) use crate::rpc::sim_network::SimEndpoint;
+#[cfg(any(test, feature = "simulation"))]
+pub(crate) use crate::rpc::sim_network::SimNetwork;
 pub(crate) use crate::rpc::source_addresses::SourceAddresses;
 pub use crate::rpc::tls::{Security, Tls, TlsFiles};

@@ -26,7 +26,7 @@ const MAX_IN_FLIGHT: usize = 4096;
 /// The simulated delay, loss, duplication and bandwidth in one direction between two nodes. The default is a perfect
 /// link.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct LinkConditions {
+pub(crate) struct LinkConditions {
     /// The shortest and the longest delay of a request or an answer. Requests of one connection class keep their order;
     /// answers may overtake each other.
     pub delay: (Duration, Duration),
@@ -47,7 +47,7 @@ impl LinkConditions {
 
 /// The network that [`SimEndpoint`]s are connected to.
 #[derive(Debug)]
-pub struct SimNetwork {
+pub(crate) struct SimNetwork {
     state: Mutex<NetworkState>,
     /// Ends the calls that wait for a lost answer.
     fail_lost_calls: watch::Sender<()>,
@@ -126,7 +126,7 @@ impl NetworkState {
 impl SimNetwork {
     /// Creates an empty network whose faults are determined by `seed`.
     #[must_use]
-    pub fn new(seed: u64) -> Arc<Self> {
+    pub(crate) fn new(seed: u64) -> Arc<Self> {
         let state = NetworkState {
             nodes: BTreeMap::new(),
             cut_links: BTreeSet::new(),
@@ -139,7 +139,7 @@ impl SimNetwork {
 
     /// Connects a node to all others; an earlier run of the same node is disconnected first. Must be called within a
     /// runtime.
-    pub fn join(self: &Arc<Self>, peer: Peer, handler: Arc<dyn RpcHandler>) -> SimEndpoint {
+    pub(crate) fn join(self: &Arc<Self>, peer: Peer, handler: Arc<dyn RpcHandler>) -> SimEndpoint {
         let node = peer.node;
         self.leave(node);
         let others: Vec<NodeId> = {
@@ -155,7 +155,7 @@ impl SimNetwork {
     }
 
     /// Disconnects a node in both directions, as when its process is killed.
-    pub fn leave(&self, node: NodeId) {
+    pub(crate) fn leave(&self, node: NodeId) {
         let (others, is_known) = {
             let state = self.state.lock();
             let others: Vec<NodeId> = state.nodes.keys().copied().filter(|other| *other != node).collect();
@@ -171,19 +171,19 @@ impl SimNetwork {
     }
 
     /// Cuts the connections on which `from` calls `to`: calls in flight fail, and so do new ones.
-    pub fn cut(&self, from: NodeId, to: NodeId) {
+    pub(crate) fn cut(&self, from: NodeId, to: NodeId) {
         self.state.lock().cut_links.insert((from, to));
         self.disconnect(from, to);
     }
 
     /// Undoes [`Self::cut`]. Must be called within a runtime.
-    pub fn restore(self: &Arc<Self>, from: NodeId, to: NodeId) {
+    pub(crate) fn restore(self: &Arc<Self>, from: NodeId, to: NodeId) {
         self.state.lock().cut_links.remove(&(from, to));
         self.connect(from, to);
     }
 
     /// Sets the faults of everything that `from` sends to `to` from now on, requests and answers.
-    pub fn set_conditions(&self, from: NodeId, to: NodeId, conditions: LinkConditions) {
+    pub(crate) fn set_conditions(&self, from: NodeId, to: NodeId, conditions: LinkConditions) {
         self.state.lock().conditions.insert((from, to), conditions);
     }
 
@@ -316,7 +316,7 @@ fn to_call_result(outcome: Result<Bytes, RemoteError>) -> Result<Bytes, CallErro
 
 /// A node's client for the other nodes of a [`SimNetwork`].
 #[derive(Clone, Debug)]
-pub struct SimEndpoint {
+pub(crate) struct SimEndpoint {
     network: Arc<SimNetwork>,
     node: NodeId,
 }

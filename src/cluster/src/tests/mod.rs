@@ -7,6 +7,7 @@ mod node;
 mod versions;
 
 use crate::raft::GroupError;
+use crate::replication::barrier::BarrierScope;
 use crate::replication::replicator::ControlListener;
 use crate::rpc::{PROTOCOL, SimNetwork};
 use bytes::Bytes;
@@ -298,7 +299,11 @@ fn barriers_wait_for_a_node_only_while_it_has_a_lease() {
         register_nodes(&nodes).await;
         wait_until("all have leases", || nodes.iter().all(|node| node.barriers.may_acknowledge())).await;
         let index = |node: &Node| node.store.applied_state(ShardId(0)).point.index;
-        nodes[0].barriers.subscription_barrier().await.unwrap();
+        nodes[0]
+            .barriers
+            .subscription_barrier_for(BarrierScope::everything(nodes[0].store.shard_count()))
+            .await
+            .unwrap();
 
         // Isolate the leader of the control group, so that another node grants leases.
         let position = nodes.iter().position(|node| node.groups.control().leads()).unwrap_or(0);
@@ -312,7 +317,8 @@ fn barriers_wait_for_a_node_only_while_it_has_a_lease() {
             nodes.iter().all(|node| node.acknowledged_count() == node.submission_count)
         })
         .await;
-        let barrier = nodes[0].barriers.subscription_barrier().await;
+        let barrier =
+            nodes[0].barriers.subscription_barrier_for(BarrierScope::everything(nodes[0].store.shard_count())).await;
         assert!(barrier.is_ok() && !isolated.barriers.may_acknowledge(), "only when it has no lease any more");
         assert!(index(&isolated) < index(&nodes[0]));
 
@@ -323,7 +329,11 @@ fn barriers_wait_for_a_node_only_while_it_has_a_lease() {
         let behind = index(&nodes[0]);
         wait_until("it may acknowledge again", || isolated.barriers.may_acknowledge()).await;
         assert!(index(&isolated) >= behind, "not before it had caught up");
-        nodes[1].barriers.subscription_barrier().await.unwrap();
+        nodes[1]
+            .barriers
+            .subscription_barrier_for(BarrierScope::everything(nodes[1].store.shard_count()))
+            .await
+            .unwrap();
         for node in nodes.into_iter().chain([isolated]) {
             node.stop(&network).await;
         }

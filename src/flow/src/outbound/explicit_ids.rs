@@ -117,7 +117,7 @@ impl Outbound {
 
     /// Whether another message is using the packet identifier that the next sequence maps to.
     #[must_use]
-    pub fn is_next_taken(&self) -> bool {
+    pub(crate) fn is_next_taken(&self) -> bool {
         self.explicit_ids.is_some() && self.is_explicit_id(packet_id(self.next()))
     }
 

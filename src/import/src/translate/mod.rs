@@ -33,7 +33,7 @@ use nightjar_dynsec::Command;
 use std::path::{Path, PathBuf};
 
 pub(super) use drop_in::DropInParts;
-pub use drop_in::ProcessOptions;
+pub(crate) use drop_in::ProcessOptions;
 pub(super) use limits::QueueBounds;
 
 /// The result of translating mosquitto's configuration to Nightjar's settings.

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::string::FromUtf16Error;
 
 /// The size limit of [`read_text`]. A password file of this size holds about a million users.
-pub const MAX_TEXT_BYTES: u64 = 128 << 20;
+pub(crate) const MAX_TEXT_BYTES: u64 = 128 << 20;
 /// The size limit of a configuration file. Its syntax tree can be a hundred times as large.
 pub const MAX_CONFIG_BYTES: u64 = 4 << 20;
 

@@ -114,7 +114,8 @@ impl GroupLog {
 
     /// The term of the entry at `index`, if it is known.
     #[must_use]
-    pub fn term_at(&self, index: u64) -> Option<u64> {
+    #[cfg(test)]
+    pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
         self.lock_log().term_at(index)
     }
 

@@ -37,11 +37,6 @@ impl DiskLatency {
         self.state.lock().now_millis += millis;
     }
 
-    pub(super) fn is_blocking_journal(&self) -> bool {
-        let state = self.state.lock();
-        state.latency > 0 && state.now_millis < state.journal_blocked_until
-    }
-
     /// Blocks for the disk's latency. Only simulated threads wait, so recovery, which runs in a task, takes no time.
     pub(super) fn wait(&self) {
         let Some(name) = simulation::current_thread() else { return };

@@ -280,7 +280,7 @@ fn installing_a_snapshot_keeps_later_log_entries() {
     // The follower has applied nothing yet, and appends more entries while it receives the snapshot.
     let log = to.store.group_log(group);
     log.append((1..=4).map(|index| retain_entry(point(index), index)).collect(), Box::new(|| {})).unwrap();
-    let mut outgoing = from.store.send_snapshot(group).unwrap();
+    let mut outgoing = crate::SnapshotReader::new(from.store.copy_snapshot(group).unwrap().into());
     let mut received = to.store.receive_snapshot(group, point(3)).unwrap();
     while let Some(chunk) = outgoing.next_chunk().unwrap() {
         received.write_chunk(&chunk).unwrap();

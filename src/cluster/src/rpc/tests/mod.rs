@@ -7,10 +7,11 @@ mod connections;
 mod refused;
 mod sim_network;
 
+use crate::rpc::api::MAX_PAYLOAD_BYTES;
 use crate::rpc::tls::Security;
 use crate::rpc::{
-    BoxFuture, CallError, ConnectionClass, GrpcNetwork, MAX_PAYLOAD_BYTES, Network, Peer, RemoteError, Request,
-    RpcClient, RpcHandler, RpcSettings,
+    BoxFuture, CallError, ConnectionClass, GrpcNetwork, Network, Peer, RemoteError, Request, RpcClient, RpcHandler,
+    RpcSettings,
 };
 use bytes::Bytes;
 use nightjar_base::{IncarnationId, NodeId};
