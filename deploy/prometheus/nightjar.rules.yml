@@ -558,7 +558,7 @@ groups:
       - alert: NightjarBridgeLoses
         expr: >-
           (increase(nightjar_bridge_dropped_total{reason!="expired"}[10m]) > 0
-          or increase(nightjar_bridge_set_aside_total[10m]) > 0)
+          or increase(nightjar_bridge_dead_letters_total[10m]) > 0)
           unless on (job, instance, bridge) nightjar_bridge_state{state="elsewhere"} == 1
         labels: {severity: warning}
         annotations:
@@ -566,7 +566,7 @@ groups:
           description: "`nightjar ctl bridge show {{ $labels.bridge }}` shows the counts, and the log shows the topics."
           runbook: docs/bridges-operating.md#a-message-did-not-arrive
       - alert: NightjarFollowsSlowly
-        expr: nightjar_cluster_behind_entries > 10000
+        expr: nightjar_cluster_apply_lag_entries > 10000
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -218,7 +218,7 @@ fn build_access(loaded: &Loaded, auth: Auth, policy: Policy) -> Access {
             nightjar_config::DeniedPublish::Drop => DeniedPublish::Drop,
             nightjar_config::DeniedPublish::Disconnect => DeniedPublish::Disconnect,
         },
-        other_user: match config.auth.session_of_other_user {
+        other_user: match config.auth.foreign_session {
             nightjar_config::ForeignSession::Refuse => ForeignSession::Refuse,
             nightjar_config::ForeignSession::End => ForeignSession::End,
         },

@@ -52,7 +52,7 @@ pub(super) fn cluster_settings(config: &Config) -> Result<Option<ClusterSettings
         listen,
         address: address.into(),
         name: cluster.name().into(),
-        client_address: cluster.clients.as_deref().map(Arc::from),
+        client_address: cluster.advertise_clients.as_deref().map(Arc::from),
         initial_members: first,
         replicas: cluster.replicas,
         security,

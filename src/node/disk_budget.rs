@@ -40,7 +40,7 @@ pub(super) fn budget_warning(config: &Config, other_stream_bytes: u64) -> Option
         ("journal", journal),
         (
             "free space",
-            short_disk_threshold(capacity, capacity, config.store.free_space_floor, config.limits.disk_mark),
+            short_disk_threshold(capacity, capacity, config.store.free_space_floor, config.limits.disk_low_watermark),
         ),
     ];
     let parts = || budgets.iter().chain(&overheads).filter(|(_, bytes)| *bytes > 0);

@@ -49,7 +49,7 @@ fn exactly_the_documented_metrics_are_served() {
         "nightjar_bridge_connected{bridge=\"hub\"} 0",
         "nightjar_bridge_state{bridge=\"hub\",state=\"connected\"} 0",
         "nightjar_bridge_messages_total{bridge=\"hub\",rule=\"1\",direction=\"out\"} 0",
-        "nightjar_bridge_set_aside_total{bridge=\"hub\",reason=\"closed_at\"} 0",
+        "nightjar_bridge_dead_letters_total{bridge=\"hub\",reason=\"closed_at\"} 0",
     ] {
         assert!(text.lines().any(|served| served.trim_suffix(".0") == line), "{line}\n{text}");
     }
@@ -65,7 +65,7 @@ fn a_cluster_has_metrics_of_its_own() {
         assert!(text.lines().any(|line| line.split(' ').next() == Some(name)), "{name}\n{text}");
     }
     let is_served = |line: &str| text.lines().any(|served| served.trim_suffix(".0") == line);
-    assert!(is_served("nightjar_cluster_nodes_up 1") && is_served("nightjar_cluster_in_touch 1"), "{text}");
+    assert!(is_served("nightjar_cluster_nodes_up 1") && is_served("nightjar_cluster_has_quorum 1"), "{text}");
 }
 
 #[test]

@@ -88,7 +88,7 @@ fn clients_that_send_a_byte_a_second_time_out() {
 /// A thousand clients with large wills are killed at the same moment.
 #[test]
 fn a_flood_of_wills_does_not_affect_other_clients() {
-    let target = AttackedBroker::start("memory_mark = \"1GiB\"");
+    let target = AttackedBroker::start("memory_high_watermark = \"1GiB\"");
     let payload = vec![b'w'; 48 * 1024];
     let count = 1_000;
     let mut clients: Vec<_> = (0..count)

@@ -119,7 +119,7 @@ fn messages_beyond_the_limits_of_the_remote_become_dead_letters() {
     publish(broker.port(), "t/1/23456", "just right", 1);
     there.expect_payload("just right");
     there.expect_nothing();
-    assert_eq!(metric_value(&broker, "nightjar_bridge_set_aside_total{bridge=\"hub\",reason=\"too_large\"}"), 3);
+    assert_eq!(metric_value(&broker, "nightjar_bridge_dead_letters_total{bridge=\"hub\",reason=\"too_large\"}"), 3);
 }
 
 /// Returns the retained bridge states at `port`, each as its topic and payload.

@@ -333,7 +333,7 @@ fn a_single_remaining_node_can_recover_the_cluster() {
     // A removed node is rejected and changes nothing. It can join again with an empty data directory.
     two.launch();
     std::thread::sleep(std::time::Duration::from_secs(3));
-    assert_eq!(two.cluster_status()["in_touch"], false);
+    assert_eq!(two.cluster_status()["has_quorum"], false);
     assert_eq!(one.cluster_status()["nodes"].as_array().map(Vec::len), Some(1));
     two.lose_disk();
     two.launch();

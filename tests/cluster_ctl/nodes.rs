@@ -174,7 +174,9 @@ impl Node {
             let up = |node: &&Value| node["up"] == true && node["stage"] == "active";
             let nodes = seen["nodes"].as_array().map_or(&[][..], Vec::as_slice);
             let led: u64 = nodes.iter().filter_map(|node| node["leads"].as_u64()).sum();
-            seen["in_touch"] == true && nodes.iter().filter(up).count() == count && Some(led) == seen["shards"].as_u64()
+            seen["has_quorum"] == true
+                && nodes.iter().filter(up).count() == count
+                && Some(led) == seen["shards"].as_u64()
         })
     }
 

@@ -31,7 +31,7 @@ fn every_key_is_read() {
     assert_eq!(cluster.ca.as_deref(), Some(Path::new("ca.pem")));
     assert_eq!(cluster.certificate.as_deref(), Some(Path::new("node1.pem")));
     assert_eq!(cluster.key.as_deref(), Some(Path::new("node1.key")));
-    assert_eq!(cluster.clients.as_deref(), Some("mqtt1.example.org:8883"));
+    assert_eq!(cluster.advertise_clients.as_deref(), Some("mqtt1.example.org:8883"));
     assert_eq!([cluster.heartbeat, cluster.election], [100, 250].map(Duration::from_millis));
     // The effective configuration can be read again.
     let effective = loaded.effective();
@@ -94,7 +94,7 @@ fn values_out_of_range_are_refused() {
         ("replicas = 8", "cluster.replicas: expected an integer from 1 to 7, found 8"),
         ("dns = \"a:1\"\nmembers = 65", "cluster.members: expected an integer from 1 to 64, found 65"),
         ("advertise = \"node1\"", "cluster.advertise: expected a host and a port, such as"),
-        ("clients = \"mqtt://a:1883\"", "cluster.clients: expected a host and a port, such as"),
+        ("advertise_clients = \"mqtt://a:1883\"", "cluster.advertise_clients: expected a host and a port, such as"),
         ("dns = \"nodes\"", "cluster.dns: expected a host and a port, such as"),
         ("nodes = [\"10.0.0.1:7883\", \"b\"]", "cluster.nodes: expected a list of hosts and ports, such as"),
         ("name = \"\"", "cluster.name: expected a string"),

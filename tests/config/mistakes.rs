@@ -54,6 +54,7 @@ fn an_invalid_value_is_reported_with_the_expected_one() {
 fn an_unknown_key_is_reported_with_a_similar_one() {
     for (file, expected) in [
         ("[stroe]\nshards = 1", "FILE:2: stroe.shards: no such setting; did you mean store.shards?"),
+        ("[limits]\ndisk_mark = 1", "FILE:2: limits.disk_mark: this setting is now called limits.disk_low_watermark"),
         ("[Store]\nshards = 1", "FILE:2: Store.shards: no such setting; did you mean store.shards?"),
         ("shards = 1", "FILE:1: shards: no such setting; did you mean store.shards?"),
         ("[node]\nshards = 1", "FILE:2: node.shards: no such setting; did you mean store.shards?"),

@@ -278,7 +278,7 @@ pub(crate) fn is_cluster_serving(status: &Value, nodes: &[&str]) -> bool {
     let up = status["nodes"].as_array().unwrap().iter().filter(|node| node["up"] == true);
     let up: Vec<_> = up.map(|node| node["name"].as_str().unwrap()).collect();
     let all = up.len() == nodes.len() && nodes.iter().all(|node| up.contains(node));
-    all && status["in_touch"] == true && status["shards_without_leader"].as_array().unwrap().is_empty()
+    all && status["has_quorum"] == true && status["shards_without_leader"].as_array().unwrap().is_empty()
 }
 
 /// The nodes that are up according to HAProxy's metrics.

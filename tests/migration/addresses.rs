@@ -34,7 +34,7 @@ fn rules_use_the_client_address_from_the_proxy_header(nodes: usize) {
     ] {
         let code = connect_through_proxy(&site, 0, address, &Connect::v5("client")).publish("plant/a", "x", 1);
         assert_eq!(code != 0x87, is_allowed, "{address}");
-        let verdict = site.ctl(0, &["acl", "test", "-", "client", "publish", "plant/a", "--from", address]);
+        let verdict = site.ctl(0, &["acl", "test", "-", "client", "publish", "plant/a", "--address", address]);
         assert_eq!(verdict["allowed"], is_allowed, "{address}");
     }
     let sessions = ["stays", "moves"].map(|name| Connect::v5(name).persistent());

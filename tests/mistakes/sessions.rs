@@ -90,7 +90,7 @@ fn dead_letters_survive_a_backup_and_an_export_and_can_go_to_another_destination
         let mut client = site.connect(&Connect::v5(name.trim_start_matches('$')).persistent());
         client.subscribe(if name.len() > 1 { name } else { "t/#" }, 1);
         let id = site.ctl("dead-letters show")[0]["id"].as_str().unwrap().to_owned();
-        assert_eq!(site.ctl(&format!("dead-letters replay {id} --to {name}"))["replayed"], 1);
+        assert_eq!(site.ctl(&format!("dead-letters replay {id} --to-client {name}"))["replayed"], 1);
         expect_numbers(&mut client, number..number + 1);
     }
     assert!(site.ctl("dead-letters discard").is_null());
@@ -205,7 +205,7 @@ fn clients_named_like_other_owners_get_their_dead_letters() {
     let site = Site::start(&[""]);
     for name in ["$share/g/t/#", "$delayed/reader", "$audit/changes", "out/in"] {
         let connect = Connect::v5(name).persistent();
-        for destination in [String::new(), format!(" --to {name}")] {
+        for destination in [String::new(), format!(" --to-client {name}")] {
             site.create_offline_session(&connect);
             site.publish_numbers("t/n", 0..3);
             site.ctl(&format!("sessions delete {name}"));

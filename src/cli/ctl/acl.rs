@@ -28,7 +28,7 @@ pub(super) enum Acl {
         #[arg(long)]
         group: Vec<String>,
         /// The client's IP address, for rules with an address condition
-        #[arg(long = "address", alias = "from", value_name = "IP")]
+        #[arg(long = "address", value_name = "IP")]
         from: Option<std::net::IpAddr>,
         /// The client's listener, which determines its mount point and whether the rules apply
         #[arg(long, value_name = "NAME")]

@@ -227,10 +227,6 @@ fn format_status(response: &Value) -> String {
     if let Some(status) = status.as_object_mut() {
         status.remove("nodes");
         status.remove("witnesses");
-        // Hide `in_touch`, which is an older name for `has_quorum`.
-        if status.contains_key("has_quorum") {
-            status.remove("in_touch");
-        }
         for key in ["node", "control_leader"] {
             status.insert(key.to_owned(), node_name(response, &response[key]).clone());
         }

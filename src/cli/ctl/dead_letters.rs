@@ -48,7 +48,7 @@ pub(super) enum DeadLetters {
         #[command(flatten)]
         selection: Selection,
         /// Replay to this client ID or shared subscription
-        #[arg(long = "to-client", alias = "to", value_name = "DESTINATION")]
+        #[arg(long = "to-client", value_name = "DESTINATION")]
         to: Option<String>,
         /// Replay to this bridge
         #[arg(long, value_name = "NAME", conflicts_with = "to")]

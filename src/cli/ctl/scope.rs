@@ -64,7 +64,7 @@ impl AdminSession {
         let name = table::cell(&status["name"]);
         match scope {
             Scope::Node(what) => eprintln!("note: {what} of node {name} only; use --node NAME for another node"),
-            _ if status["in_touch"] == false => {
+            _ if status["has_quorum"] == false => {
                 eprintln!("warning: node {name} has no quorum, so its data may be out of date");
             }
             Scope::ReplicaAndConnections => {

@@ -367,7 +367,7 @@ section! {
         backoff_max: Duration = MINUTE, DurationRange(SECOND, DAY);
         /// Policy for a client whose client ID belongs to another user's session. `"refuse"` rejects the client.
         /// `"end"` deletes the existing session and its queue.
-        session_of_other_user: ForeignSession = ForeignSession::Refuse, FOREIGN_SESSION_KEYWORDS;
+        foreign_session: ForeignSession = ForeignSession::Refuse, FOREIGN_SESSION_KEYWORDS;
     }
 }
 

@@ -191,7 +191,7 @@ bridge! {
     round_robin: bool = false, Flag;
     /// Time between checks of the primary address while the bridge uses a fallback address. The interval doubles after
     /// each failed attempt to return.
-    home_interval: Duration = Duration::from_secs(30), DurationRange(SECOND, DAY);
+    primary_check_interval: Duration = Duration::from_secs(30), DurationRange(SECOND, DAY);
     /// Controls when the bridge connects. `"automatic"` connects immediately and reconnects after failures. `"lazy"`
     /// connects when `lazy_threshold` messages are queued. `"once"` does not reconnect after losing the connection.
     start: Start = Start::Automatic, START_MODE_KEYWORDS => used_by(Remotes::All);

@@ -84,7 +84,7 @@ section! {
         insecure: bool = false, Flag;
         /// Host and port that clients use to reach this node. MQTT 5 clients that are redirected to this node receive
         /// the value as Server Reference.
-        clients: Option<String> = None, OrKeyword("none", HostPort) => per_node();
+        advertise_clients: Option<String> = None, OrKeyword("none", HostPort) => per_node();
         /// Time between heartbeats. A shorter interval detects node failures sooner but increases the load on idle
         /// nodes. Use the same value on all nodes.
         heartbeat: Duration = 400 * MILLISECOND, DurationRange(50 * MILLISECOND, 10 * SECOND);

@@ -1,7 +1,6 @@
 //! Compares configurations: those of two nodes, and the versions before and after a reload.
 
 use crate::effective::all_settings;
-use crate::names::documented_setting_name;
 use crate::setting::SettingInfo;
 use crate::{Bridge, Config, Listener, Loaded, Stream};
 use std::collections::BTreeMap;
@@ -14,11 +13,6 @@ pub struct SharedValue {
     /// The value including its secrets, for detecting differences. `None` if nodes compare only whether the setting is
     /// set.
     pub exact: Option<Zeroizing<String>>,
-}
-
-/// Converts `section.name` to the spelling that the manual uses, which differs for renamed settings.
-fn documented_setting_key(key: &str) -> String {
-    format!("{}.{}", table_name_of_key(key), documented_setting_name(key))
 }
 
 fn table_name_of_key(key: &str) -> &str {
@@ -61,7 +55,7 @@ impl Config {
                 let shown = config.substitutions.show(&setting);
                 let SettingInfo { key, value, masked_text, role, .. } = setting;
                 let exact = Zeroizing::new(format!("{value}{}", masked_text.as_ref().map_or("", |text| text)));
-                (documented_setting_key(&key), SharedValue { shown, exact: (!role.is_per_node).then_some(exact) })
+                (key, SharedValue { shown, exact: (!role.is_per_node).then_some(exact) })
             };
             settings.into_iter().map(share).collect::<Vec<_>>()
         };
@@ -79,7 +73,7 @@ impl Config {
             config
                 .non_default_settings()
                 .into_iter()
-                .filter_map(|SettingInfo { key, role, .. }| Some((documented_setting_key(&key), role.protects?)))
+                .filter_map(|SettingInfo { key, role, .. }| Some((key, role.protects?)))
                 .collect()
         };
         let remaining = protections(&new.config);

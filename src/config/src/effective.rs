@@ -3,7 +3,6 @@
 use super::bridge::{self, Bridge};
 use super::changes::Changes;
 use super::listener::{self, Listener};
-use super::names::documented_setting_name;
 use super::preset::Preset;
 use super::sections::Section;
 use super::stream::{self, Stream};
@@ -137,7 +136,7 @@ impl Loaded {
                     || presets.get(&setting.key).map_or_else(|| "default".into(), |preset| format!("preset {preset}"));
                 let origin = self.origins.get(&setting.key).map_or_else(default, ToString::to_string);
                 let (key, value) = (&setting.key, self.config.substitutions.show(&setting));
-                let name = documented_setting_name(key);
+                let name = setting.name();
                 let _ = match old.get(key).filter(|_| needs_restart.contains(key) || fixed.contains(key)) {
                     Some(old) => {
                         writeln!(text, "{name} = {old} # in effect since startup; not applied: {value}, {origin}")

@@ -2,7 +2,6 @@
 
 use super::effective::{is_secret, loadable_secret_keys, setting_keys};
 use super::mosquitto;
-use super::names::old_setting_key;
 use super::reader::{Origin, RawConfig};
 use crate::error::ConfigError;
 use crate::value::RawValue;
@@ -142,7 +141,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<(String, RawValue, Op
     let lines = line_numbers_by_key(text);
     let with_line = |(key, found): (String, RawValue)| {
         let line = line_number_of_key(&lines, &key);
-        (old_setting_key(key), found, line)
+        (key, found, line)
     };
     Ok(flat.into_iter().map(with_line).collect())
 }

@@ -2,7 +2,6 @@
 
 use super::files;
 use super::listener::DEFAULT_LISTENER_NAME;
-use super::names::old_setting_key;
 use super::overlay::{self, OverridesFile};
 use super::reader::{Origin, RawConfig};
 use crate::error::{ConfigError, ConfigErrors};
@@ -114,7 +113,7 @@ fn apply_environment(variables: &[(OsString, OsString)], raw: &mut RawConfig) {
     for (key, value) in values {
         let ValueKind::String(text) = value.kind else { continue };
         let name = format!("{PREFIX}{}", key.replace('.', "__").to_uppercase());
-        raw.values.insert(old_setting_key(key), (RawValue::Untyped(text), Origin::Environment(name)));
+        raw.values.insert(key, (RawValue::Untyped(text), Origin::Environment(name)));
     }
 }
 
@@ -123,7 +122,7 @@ fn apply_set_flags(settings: &[String], raw: &mut RawConfig) {
         match setting.split_once('=') {
             Some((key, value)) => {
                 let found = RawValue::Untyped(value.trim().to_owned());
-                raw.values.insert(old_setting_key(key.trim().to_owned()), (found, Origin::Flag("--set")));
+                raw.values.insert(key.trim().to_owned(), (found, Origin::Flag("--set")));
             }
             None => raw.errors.push(ConfigError {
                 origin: Some(Origin::Flag("--set")),

@@ -102,11 +102,11 @@ section! {
         /// are rejected slightly earlier, with reason code 0x97. Incomplete packets and the backlog of connected
         /// clients may each use a quarter of this value. `"auto"` is 80% of the host's memory, or of the service or
         /// container limit (MemoryMax, MemoryHigh). A 32-bit broker counts on at most 2 GiB.
-        memory_mark: Option<u64> = None, OrKeyword("auto", Size(16 << 20..=1 << 50)) => per_node();
+        memory_high_watermark: Option<u64> = None, OrKeyword("auto", Size(16 << 20..=1 << 50)) => per_node();
         /// Free disk space below which the broker rejects messages that must be stored. MQTT 5 publishers receive
         /// reason code 0x97, and MQTT 3 publishers are disconnected. With `"0B"`, messages instead remain
         /// unacknowledged until space is available.
-        disk_mark: u64 = 0, Size(0..=1 << 50) => per_node();
+        disk_low_watermark: u64 = 0, Size(0..=1 << 50) => per_node();
         /// Time after which a [dead letter](dead-letters.md) is deleted.
         dead_letter_age: Option<Duration> = Some(Duration::from_secs(14 * 86_400)),
             OrKeyword("unlimited", DurationRange(Duration::from_secs(1), Duration::from_secs(3_650 * 86_400)));

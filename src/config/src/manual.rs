@@ -2,7 +2,6 @@
 
 use crate::Config;
 use crate::effective::{Table, documented_tables};
-use crate::names::{documented_setting_name, old_names_section};
 use crate::setting::When;
 use std::fmt::Write as _;
 
@@ -20,13 +19,7 @@ impl Config {
             let _ = write!(text, "\n{}{off}[{}]\n", toml_comment(&table.description), table.name);
             for setting in table.settings {
                 let about = format!("{}\nExpected: {}.", setting.description.trim(), setting.expected);
-                let _ = write!(
-                    text,
-                    "{}{off}{} = {}\n\n",
-                    toml_comment(&about),
-                    documented_setting_name(&setting.key),
-                    setting.value
-                );
+                let _ = write!(text, "{}{off}{} = {}\n\n", toml_comment(&about), setting.name(), setting.value);
             }
             text.truncate(text.trim_end().len());
             text.push('\n');
@@ -49,7 +42,7 @@ impl Config {
             let name = name(table);
             let _ = write!(text, "\n## `[{name}]`\n\n{}\n", manual_paragraph(&table.description));
             for setting in &table.settings {
-                let (key, value, expected) = (documented_setting_name(&setting.key), &setting.value, &setting.expected);
+                let (key, value, expected) = (setting.name(), &setting.value, &setting.expected);
                 let when = match setting.role.takes_effect {
                     When::Reload | When::ReloadIfStillEncrypted => "",
                     When::Restart => ". Takes effect after a restart",
@@ -62,7 +55,7 @@ impl Config {
                     write!(text, "\n### `{name}.{key}`\n\n{about}\n\nDefault: `{value}`. Values: {expected}{when}.\n");
             }
         }
-        text + &old_names_section()
+        text
     }
 }
 

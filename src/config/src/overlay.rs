@@ -5,7 +5,7 @@
 
 use super::bridge::{Bridge, SETTING_KEYS};
 use super::files;
-use super::names::old_setting_name;
+use super::names::replacement_key;
 use super::reader::{Origin, RawConfig, is_valid_table_name, unknown_setting_message};
 use super::sections::Node;
 use crate::error::{ConfigError, ConfigErrors};
@@ -68,6 +68,12 @@ impl OverridesFile {
         }
     }
 
+    /// The keys, values and line numbers. Releases up to 0.4.0 have stored a setting under its former name.
+    fn parse(&self) -> Result<Vec<(String, RawValue, Option<usize>)>, ConfigError> {
+        let values = files::parse(&self.path, &self.text)?.into_iter();
+        Ok(values.map(|(key, found, line)| (replacement_key(&key).unwrap_or(key), found, line)).collect())
+    }
+
     /// Writes the file atomically, readable by the broker's user only, since it may contain passwords.
     ///
     /// # Errors
@@ -91,7 +97,7 @@ fn read_from_data_directory(raw: &mut RawConfig) -> Option<OverridesFile> {
 /// Applies the overrides. They take precedence over the config file, but not over the environment and flags.
 pub(super) fn apply_overrides(given: Option<&OverridesFile>, raw: &mut RawConfig) {
     let Some(overrides) = given.cloned().or_else(|| read_from_data_directory(raw)) else { return };
-    let values = match files::parse(&overrides.path, &overrides.text) {
+    let values = match overrides.parse() {
         Ok(values) => values,
         Err(error) => return raw.errors.push(error),
     };
@@ -202,7 +208,7 @@ impl BridgeOverrides {
     /// # Errors
     /// When the file is malformed.
     pub fn parse(overrides: &OverridesFile) -> Result<Self, ConfigErrors> {
-        let values = files::parse(&overrides.path, &overrides.text).map_err(|error| ConfigErrors(vec![error]))?;
+        let values = overrides.parse().map_err(|error| ConfigErrors(vec![error]))?;
         let mut overrides = Self::default();
         for (key, found, _) in values {
             let Some((name, field)) = split_bridge_key(&key) else { continue };
@@ -252,7 +258,6 @@ impl BridgeOverrides {
         let mut errors = Vec::new();
         let changed = self.0.entry(bridge.to_owned()).or_default();
         for (field, value) in settings {
-            let field = old_setting_name("bridges", field);
             let key = format!("bridges.{bridge}.{field}");
             if let Err(problem) = check_setting_exists(bridge, field) {
                 errors.push(ConfigError { origin: None, key, problem });
@@ -314,7 +319,6 @@ impl BridgeOverrides {
             self.0.remove(bridge);
             return Ok(());
         };
-        let field = old_setting_name("bridges", field);
         check_setting_exists(bridge, field).map_err(|problem| {
             let key = format!("bridges.{bridge}.{field}");
             ConfigErrors(vec![ConfigError { origin: None, key, problem }])

@@ -307,16 +307,13 @@ fn unknown_key_error(key: &str, found: &RawValue, known: &[String], suggest: boo
 }
 
 pub(super) fn is_key_or_table(name: &str) -> bool {
-    unknown_key_error(
-        &crate::names::old_setting_key(name.to_owned()),
-        &RawValue::Table,
-        &effective::section_setting_keys(),
-        false,
-    )
-    .is_none()
+    unknown_key_error(name, &RawValue::Table, &effective::section_setting_keys(), false).is_none()
 }
 
 pub(super) fn unknown_setting_message(key: &str, known: &[String]) -> String {
+    if let Some(new) = crate::names::replacement_key(key) {
+        return format!("this setting is now called {new}");
+    }
     match closest_known_key(key, known) {
         Some(closest_known_key) => format!("no such setting; did you mean {closest_known_key}?"),
         None => "no such setting".to_owned(),

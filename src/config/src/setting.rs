@@ -22,6 +22,11 @@ pub(crate) struct SettingInfo {
 }
 
 impl SettingInfo {
+    /// The key without its section or table.
+    pub(crate) fn name(&self) -> &str {
+        self.key.rsplit('.').next().unwrap_or_default()
+    }
+
     pub(crate) fn new<T, V: ValueType<T>>(
         key: String,
         doc: &'static str,

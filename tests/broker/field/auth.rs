@@ -69,7 +69,7 @@ fn f61_another_user_cannot_take_over_the_session() {
 #[test]
 fn f61_a_setting_gives_the_other_user_a_new_session() {
     let passwords = password_line("admin", "admin") + &password_line("sensor", "sensor");
-    let config = BROKER_CONFIG.replace("[access]", "session_of_other_user = \"end\"\n[access]");
+    let config = BROKER_CONFIG.replace("[access]", "foreign_session = \"end\"\n[access]");
     let broker = Broker::configured(&config, &[("passwords", &passwords), ("rules", ACCESS_RULES)]);
     let mut admin = connect_as(V5, "admin", "gateway-01").persistent().open(&broker);
     admin.subscribe("factory/secret", 1);

@@ -304,7 +304,6 @@ metrics! {
     "nightjar_bridge_remote_dropped_messages" Gauge "" "bridge" "Messages that the remote broker dropped during recent catch-ups."
         |f| series_by_bridge(f, |bridge| f.catch_ups.get(&bridge.name).map_or(0, |report| report.remote_dropped));
     "nightjar_bridge_inflight_messages" Gauge "" "bridge" "Messages sent to the remote and not yet acknowledged." |f| series_by_bridge(f, |bridge| bridge.queue.under_way as u64);
-    "nightjar_bridge_under_way" Gauge "" "bridge" "Older name of `nightjar_bridge_inflight_messages`." |f| series_by_bridge(f, |bridge| bridge.queue.under_way as u64);
     "nightjar_bridge_messages_total" Counter "" "bridge, rule, direction" "Messages sent to (`out`) or received from (`in`) the remote, including retransmissions. Rules are numbered from 1 in configuration order."
         |f| by_bridge_rule(f, |carried| carried.messages);
     "nightjar_bridge_payload_bytes_total" Counter "bytes" "bridge, rule, direction" "Payload bytes sent to (`out`) or received from (`in`) the remote." |f| by_bridge_rule(f, |carried| carried.bytes);
@@ -312,8 +311,6 @@ metrics! {
     "nightjar_bridge_dropped_total" Counter "" "bridge, reason" "Messages dropped from a full queue (`queue_full`), at QoS 0 during an outage (`qos0_offline`), or on expiry (`expired`). All nodes report the same durable counts."
         bridge_drop_series;
     "nightjar_bridge_dead_letters_total" Counter "" "bridge, reason" "Undeliverable outgoing messages: too large for the remote (`too_large`), rejected (`refused`), or repeatedly followed by a disconnect (`closed_at`). Only the node that runs the bridge reports them."
-        dead_letter_series;
-    "nightjar_bridge_set_aside_total" Counter "" "bridge, reason" "Older name of `nightjar_bridge_dead_letters_total`."
         dead_letter_series;
     "nightjar_bridge_not_taken_total" Counter "" "bridge, reason" "Incoming messages that this broker rejected (`too_large` or `refused`)."
         |f| by_bridge_and_reason(f, |bridge| vec![("too_large", bridge.not_taken.too_large), ("refused", bridge.not_taken.refused)]);
@@ -327,12 +324,10 @@ metrics! {
     "nightjar_cluster_nodes" Gauge "" "" "Nodes in the cluster." |f| cluster_only_value(f, |cluster| cluster.nodes.len() as u64);
     "nightjar_cluster_nodes_up" Gauge "" "" "Cluster nodes that this node considers up." |f| cluster_only_value(f, |cluster| cluster.nodes_up() as u64);
     "nightjar_cluster_witness" Gauge "" "" "1 if this node is a witness, else 0. `nightjar_ready` is always 0 on a witness." |f| cluster_only_value(f, |_| u64::from(f.is_witness));
-    "nightjar_cluster_has_quorum" Gauge "" "" "1 if this node has quorum and may acknowledge messages, else 0." |f| cluster_only_value(f, |cluster| u64::from(cluster.in_touch));
-    "nightjar_cluster_in_touch" Gauge "" "" "Older name of `nightjar_cluster_has_quorum`." |f| cluster_only_value(f, |cluster| u64::from(cluster.in_touch));
+    "nightjar_cluster_has_quorum" Gauge "" "" "1 if this node has quorum and may acknowledge messages, else 0." |f| cluster_only_value(f, |cluster| u64::from(cluster.has_quorum));
     "nightjar_cluster_shards_led" Gauge "" "" "Shards that this node leads." |f| cluster_only_value(f, |cluster| cluster.shards_led as u64);
     "nightjar_cluster_shards_without_leader" Gauge "" "" "Shards that have no leader with quorum, as seen by this node." |f| cluster_only_value(f, |cluster| cluster.shards_without_leader.len() as u64);
     "nightjar_cluster_apply_lag_entries" Gauge "" "" "Committed entries that this node has not applied yet." |f| cluster_only_value(f, |cluster| cluster.behind_entries);
-    "nightjar_cluster_behind_entries" Gauge "" "" "Older name of `nightjar_cluster_apply_lag_entries`." |f| cluster_only_value(f, |cluster| cluster.behind_entries);
     "nightjar_cluster_forward_waiting_bytes" Gauge "bytes" "" "Total size of the messages queued for forwarding to other nodes." |f| cluster_only_value(f, |cluster| cluster.forward_waiting_bytes);
 
     "nightjar_ack_latency_seconds" Histogram "seconds" "" "Longest acknowledgement delay in each journal batch: the time from the first submission until the batch is durable." |f| MetricValues::Histogram(f.snapshot.store.ack_times);

@@ -550,7 +550,6 @@ mod tests {
             address: String::new(),
             state: "active",
             waiting_for: None,
-            in_touch: true,
             has_quorum: true,
             control_leader: None,
             replicas: 3,

@@ -391,9 +391,9 @@ impl Limits {
             max_queued_messages: limits.queued_messages_total,
             max_queued_bytes: limits.queued_bytes_total,
             memory_watermark: limits
-                .memory_mark
+                .memory_high_watermark
                 .map_or_else(|| memory::available_bytes() / 5 * 4, |mark| mark.min(memory::ADDRESSABLE_BYTES)),
-            disk_watermark: limits.disk_mark,
+            disk_watermark: limits.disk_low_watermark,
             dead_letters: storage::DeadLetterLimits::new(config),
             has_queue_consumer: false,
             takeovers_per_minute: limits.takeovers_per_minute,

@@ -37,8 +37,6 @@ pub struct Status {
     /// What this node is waiting for, if anything.
     pub waiting_for: Option<String>,
     /// Whether this node holds a lease from a majority, and so may acknowledge messages.
-    pub in_touch: bool,
-    /// The same as `in_touch`.
     pub has_quorum: bool,
     /// The leader of the control group, if this node knows one.
     pub control_leader: Option<String>,
@@ -240,7 +238,7 @@ pub(crate) struct StatusInputs<'a> {
 
 pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
     let StatusInputs { local, requests, broker, groups, cluster_id: cluster, view, .. } = inputs;
-    let in_touch = !view.node(local.id).report.condition.lacks_quorum;
+    let has_quorum = !view.node(local.id).report.condition.lacks_quorum;
     let has_backpressure = broker.is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
     let control = local.control.lock();
     let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
@@ -274,12 +272,12 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
     };
     let shards_missing_replicas: Vec<u16> = shards.iter().filter(lacks_replica).map(|shard| shard.id.0).collect();
     // A node that lacks its data also lacks a lease, and may know no leader. The transfer is the cause of both.
-    let cannot_acknowledge = cannot_acknowledge_reason(inputs, &control, in_touch).map(|why| transfer.unwrap_or(why));
+    let cannot_acknowledge = cannot_acknowledge_reason(inputs, &control, has_quorum).map(|why| transfer.unwrap_or(why));
     let is_witness = view.node(local.id).report.is_witness;
     let lack_of_room = serving::lack_of_room(view, &control).filter(|_| !is_witness);
     let mut advice = suggested_actions(
         &nodes,
-        &impaired_nodes(view, &control, in_touch),
+        &impaired_nodes(view, &control, has_quorum),
         cannot_acknowledge.as_deref(),
         shards_missing_replicas.len(),
     );
@@ -294,8 +292,7 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
         address: local.settings.address.to_string(),
         state,
         waiting_for,
-        in_touch,
-        has_quorum: in_touch,
+        has_quorum,
         control_leader: groups.last().and_then(|control| control.leader).map(|leader| leader.to_string()),
         replicas: u8::try_from(voters).unwrap_or(u8::MAX),
         shards: local.store.shard_count(),

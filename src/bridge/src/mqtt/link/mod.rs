@@ -257,8 +257,8 @@ impl Link {
         let bridge = &self.cx.config.bridge;
         // Returning to the first address ends a working connection, so the interval grows if that address accepts TCP
         // connections but rejects the bridge.
-        let interval =
-            bridge.home_interval * (1 << self.transient.failed_primary_returns.min(MAX_PROBE_INTERVAL_DOUBLINGS));
+        let interval = bridge.primary_check_interval
+            * (1 << self.transient.failed_primary_returns.min(MAX_PROBE_INTERVAL_DOUBLINGS));
         (!bridge.round_robin && self.transient.address_index != 0).then(|| (bridge.address[0].clone(), interval))
     }
 
