@@ -73,24 +73,6 @@ pub enum Version {
     V5,
 }
 
-/// What happens to a new message if the bridge's queue is full.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum QueueOverflow {
-    /// The oldest message in the queue is dropped.
-    DropOldest,
-    /// The new message is not queued for this bridge.
-    DropNewest,
-}
-
-impl From<QueueOverflow> for nightjar_base::Overflow {
-    fn from(setting: QueueOverflow) -> Self {
-        match setting {
-            QueueOverflow::DropOldest => Self::DropOldest,
-            QueueOverflow::DropNewest => Self::DropNewest,
-        }
-    }
-}
-
 /// A bridge's `queue_overflow` setting. `None` means `"default"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BridgeOverflow(pub Option<Overflow>);

@@ -87,13 +87,13 @@ const KAFKA_TIMESTAMP_KEYWORDS: OneOf<KafkaTimestamp> =
     OneOf(&[("message", KafkaTimestamp::Message), ("send", KafkaTimestamp::Send)]);
 
 macro_rules! sink {
-    ($( $(#[doc = $doc:literal])+ $([$hidden:meta])? $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:expr)?))*; )+) => {
+    ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:expr)?))*; )+) => {
         /// The bridge settings that apply only to sinks.
         #[derive(Clone, Debug, PartialEq)]
         pub struct Sink {
             /// The endpoint or database.
             pub address: SinkAddress,
-            $( $(#[doc = $doc])+ $(#[doc($hidden)])? pub $field: $type, )+
+            $( $(#[doc = $doc])+ pub $field: $type, )+
         }
 
         pub(super) const SETTING_KEYS: &[&str] = &[$(stringify!($field)),+];
@@ -176,29 +176,29 @@ sink! {
     statement: Option<String> = None, OrKeyword("none", AnyString) => used_by(POSTGRES);
     /// Sinks only. An [expression](expressions.md#times) for the time of a reading, such as `"payload.timestamp"`. By
     /// default, it is the arrival time.
-    [hidden] time: Option<String> = None, OrKeyword("none", AnyString);
+    time: Option<String> = None, OrKeyword("none", AnyString);
     /// Sinks only. An [expression](expressions.md#map-messages) whose result is written instead of the message.
-    [hidden] body: Option<String> = None, OrKeyword("none", AnyString);
+    body: Option<String> = None, OrKeyword("none", AnyString);
     /// Sinks only. An [expression](expressions.md#map-messages) for a list, whose items become separate points, rows or
     /// records.
-    [hidden] each: Option<String> = None, OrKeyword("none", AnyString);
+    each: Option<String> = None, OrKeyword("none", AnyString);
     /// HTTP sinks only. An [expression](expressions.md#map-messages) for the measurement of `format = "influx"`.
-    [hidden] measurement: Option<String> = None, OrKeyword("none", AnyString) => used_by(HTTP);
+    measurement: Option<String> = None, OrKeyword("none", AnyString) => used_by(HTTP);
     /// HTTP sinks only. An expression for additional tags of `format = "influx"`, such as `"{'room': payload.room}"`.
-    [hidden] tags: Option<String> = None, OrKeyword("none", AnyString) => used_by(HTTP);
+    tags: Option<String> = None, OrKeyword("none", AnyString) => used_by(HTTP);
     /// HTTP sinks only. An expression for the fields of `format = "influx"`, such as `"{'watts': payload.power}"`. By
     /// default, the whole payload is stored.
-    [hidden] fields: Option<String> = None, OrKeyword("none", AnyString) => used_by(HTTP);
+    fields: Option<String> = None, OrKeyword("none", AnyString) => used_by(HTTP);
     /// Kafka sinks only. An [expression](expressions.md) for the record key. `"auto"` is the MQTT topic, and `"none"`
     /// writes no key.
-    [hidden] kafka_key: Option<String> = None, OrKeyword("auto", AnyString) => used_by(KAFKA);
+    kafka_key: Option<String> = None, OrKeyword("auto", AnyString) => used_by(KAFKA);
     /// Kafka sinks only. The timestamp of a record. `"message"` is the arrival time or the result of `time`. `"send"`
     /// is the time of the request, so that Kafka's retention does not delete replayed messages at once.
-    [hidden] kafka_timestamp: KafkaTimestamp = KafkaTimestamp::Message, KAFKA_TIMESTAMP_KEYWORDS => used_by(KAFKA);
+    kafka_timestamp: KafkaTimestamp = KafkaTimestamp::Message, KAFKA_TIMESTAMP_KEYWORDS => used_by(KAFKA);
     /// Kafka sinks only. The SASL mechanism for `username` and the password.
-    [hidden] sasl_mechanism: Option<SaslMechanism> = None, OrKeyword("none", SASL_MECHANISM_KEYWORDS) => used_by(KAFKA);
+    sasl_mechanism: Option<SaslMechanism> = None, OrKeyword("none", SASL_MECHANISM_KEYWORDS) => used_by(KAFKA);
     /// Kafka sinks only. The compression of record batches.
-    [hidden] compression: Option<Compression> = None, OrKeyword("none", COMPRESSION_KEYWORDS) => used_by(KAFKA);
+    compression: Option<Compression> = None, OrKeyword("none", COMPRESSION_KEYWORDS) => used_by(KAFKA);
 }
 
 impl Sink {

@@ -18,17 +18,6 @@ pub enum SinkKind {
     Kafka,
 }
 
-/// [`SinkKind`] as a closed enum, which other crates can match without a wildcard arm.
-#[derive(Clone, Copy, Debug)]
-pub enum SinkProtocol {
-    /// See [`SinkKind::Http`].
-    Http,
-    /// See [`SinkKind::Postgres`].
-    Postgres,
-    /// See [`SinkKind::Kafka`].
-    Kafka,
-}
-
 /// The URL scheme names of sinks, each with its protocol, its default port and whether it uses TLS by default.
 const SINK_URL_SCHEMES: &[(&str, SinkKind, u16, bool)] = &[
     ("http", SinkKind::Http, 80, false),
@@ -86,16 +75,6 @@ impl SinkAddress {
             format!("[{}]:{}", self.host, self.port)
         } else {
             format!("{}:{}", self.host, self.port)
-        }
-    }
-
-    /// The sink's `kind`, for exhaustive matches.
-    #[must_use]
-    pub fn protocol(&self) -> SinkProtocol {
-        match self.kind {
-            SinkKind::Http => SinkProtocol::Http,
-            SinkKind::Postgres => SinkProtocol::Postgres,
-            SinkKind::Kafka => SinkProtocol::Kafka,
         }
     }
 

@@ -7,7 +7,7 @@ use crate::record::{MappedOutput, Reading};
 use crate::{Record, SettingError};
 use minijinja::Value;
 use minijinja::value::ValueKind;
-use nightjar_config::{Sink, SinkFormat, SinkProtocol};
+use nightjar_config::{Sink, SinkFormat, SinkKind};
 
 const MAX_EACH_ITEMS: usize = 10_000;
 
@@ -45,7 +45,7 @@ impl From<&'static str> for EncodeError {
 
 /// Encodes the records of one sink.
 pub(crate) struct Encoder {
-    kind: SinkProtocol,
+    kind: SinkKind,
     format: SinkFormat,
     influx_topic: Option<String>,
     /// Whether any of the following expressions, which transform a message, is set.
@@ -66,13 +66,13 @@ impl Encoder {
         }
         let per_item =
             |name, source: &Option<String>| Expression::compile(name, source.as_deref(), settings.each.is_some());
-        let kind = settings.address.protocol();
+        let kind = settings.address.kind;
         let Sink { each, time, body, fields, measurement, tags, kafka_key, .. } = settings;
         Ok(Self {
             kind,
             format: match kind {
-                SinkProtocol::Kafka => SinkFormat::Raw,
-                SinkProtocol::Http | SinkProtocol::Postgres => settings.format,
+                SinkKind::Kafka => SinkFormat::Raw,
+                SinkKind::Http | SinkKind::Postgres => settings.format,
             },
             influx_topic: settings.influx_topic.clone(),
             has_mappings: [each, time, body, fields, measurement, tags, kafka_key].into_iter().any(Option::is_some),
@@ -90,8 +90,8 @@ impl Encoder {
             self.filter_and_map(record, selector)?;
         }
         match (self.kind, self.format, &record.encoded_body) {
-            (SinkProtocol::Http, SinkFormat::Json, None) => record.encoded_body = Some(json::encode_object(record)),
-            (SinkProtocol::Http, SinkFormat::Influx, None) => {
+            (SinkKind::Http, SinkFormat::Json, None) => record.encoded_body = Some(json::encode_object(record)),
+            (SinkKind::Http, SinkFormat::Influx, None) => {
                 let payload = influx::parse(record.message.payload()).map_err(NotWritten::Format)?;
                 let line = influx::encode_line(&self.influx_series(record), &payload, record.time_ns)
                     .map_err(NotWritten::Format)?;
@@ -100,8 +100,8 @@ impl Encoder {
                 }
                 record.encoded_body = Some(line.into_bytes());
             }
-            (SinkProtocol::Kafka, ..) => record.overhead_bytes = crate::kafka::overhead_bytes(record),
-            (SinkProtocol::Http | SinkProtocol::Postgres, ..) => {}
+            (SinkKind::Kafka, ..) => record.overhead_bytes = crate::kafka::overhead_bytes(record),
+            (SinkKind::Http | SinkKind::Postgres, ..) => {}
         }
         Ok(())
     }
@@ -131,7 +131,7 @@ impl Encoder {
         }
         let mut mapped = self.apply_mappings(record, &mut scope)?;
         let first = mapped.readings.first().ok_or(EncodeError::Other(NotWritten::NoValues))?;
-        if matches!(self.kind, SinkProtocol::Http) {
+        if matches!(self.kind, SinkKind::Http) {
             record.time_ns = first.time_ns;
             let bodies: Option<Vec<_>> = mapped.readings.drain(..).map(|reading| reading.body).collect();
             record.encoded_body = bodies.map(|bodies| match bodies.concat() {

@@ -38,7 +38,7 @@ pub use postgres::Progress;
 pub use record::{Origin, Record};
 
 use encoder::Encoder;
-use nightjar_config::{Bridge, SinkProtocol, access};
+use nightjar_config::{Bridge, SinkKind, access};
 use nightjar_platform::clock::Clock;
 use nightjar_transport::{DialTls, Target};
 use parking_lot::Mutex;
@@ -173,9 +173,9 @@ impl Sink {
     /// Returns the first unusable setting.
     pub fn check(&self) -> Result<(), SettingError> {
         self.encoder.as_ref().map_err(Clone::clone)?;
-        match self.settings.address.protocol() {
-            SinkProtocol::Http => http::Endpoint::new(&self.bridge, &self.settings).map(drop),
-            SinkProtocol::Postgres | SinkProtocol::Kafka => Ok(()),
+        match self.settings.address.kind {
+            SinkKind::Http => http::Endpoint::new(&self.bridge, &self.settings).map(drop),
+            SinkKind::Postgres | SinkKind::Kafka => Ok(()),
         }
     }
 
@@ -202,17 +202,17 @@ impl Sink {
     pub async fn connect(&mut self, tls: Option<DialTls>, broker: u64, clock: &Clock) -> Result<Connection, String> {
         let dialer = self.new_dialer(tls);
         let max_part_bytes = self.settings.each.as_ref().map(|_| self.settings.batch_bytes as usize);
-        let (writers, protocol) = match self.settings.address.protocol() {
-            SinkProtocol::Postgres => {
+        let (writers, protocol) = match self.settings.address.kind {
+            SinkKind::Postgres => {
                 let connection = postgres::connect(self, &dialer, broker).await?;
                 self.has_seen_table = true;
                 return Ok(connection);
             }
-            SinkProtocol::Kafka => {
+            SinkKind::Kafka => {
                 let client = kafka::Client::connect(self, dialer, true, clock).await?;
                 (vec![Writer { kind: WriterKind::Kafka(Box::new(client)), max_part_bytes }], "Kafka")
             }
-            SinkProtocol::Http => {
+            SinkKind::Http => {
                 let client = http::connect(self, &dialer, clock).await?;
                 let writer = |_| Writer { kind: WriterKind::Http(client.clone()), max_part_bytes };
                 ((0..self.settings.connection_count()).map(writer).collect(), "HTTP/1.1")

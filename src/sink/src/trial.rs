@@ -2,7 +2,7 @@
 
 use crate::{Record, Sink, http, kafka, postgres};
 use nightjar_base::{Wall, hex};
-use nightjar_config::SinkProtocol;
+use nightjar_config::SinkKind;
 use nightjar_platform::clock::Clock;
 use nightjar_transport::DialTls;
 use std::borrow::Cow;
@@ -13,10 +13,10 @@ impl Sink {
     /// # Errors
     /// When a file with a secret cannot be read.
     pub fn preview(&self, record: &Record, now: Wall) -> Result<String, String> {
-        let text = match self.settings.address.protocol() {
-            SinkProtocol::Postgres => postgres::preview(record),
-            SinkProtocol::Kafka => kafka::preview(record, self.settings.kafka_timestamp, now),
-            SinkProtocol::Http => self.new_http_endpoint()?.preview(record, now),
+        let text = match self.settings.address.kind {
+            SinkKind::Postgres => postgres::preview(record),
+            SinkKind::Kafka => kafka::preview(record, self.settings.kafka_timestamp, now),
+            SinkKind::Http => self.new_http_endpoint()?.preview(record, now),
         };
         Ok(self.bridge.substitutions.mask(&text))
     }
@@ -30,14 +30,14 @@ impl Sink {
     /// Returns a description that contains no secrets.
     pub async fn test(&self, tls: Option<DialTls>, record: Option<&Record>, clock: &Clock) -> Result<bool, String> {
         let (dialer, batch) = (self.new_dialer(tls), record.as_slice());
-        match self.settings.address.protocol() {
-            SinkProtocol::Postgres => postgres::test_connection(self, &dialer, batch).await?,
-            SinkProtocol::Kafka => {
+        match self.settings.address.kind {
+            SinkKind::Postgres => postgres::test_connection(self, &dialer, batch).await?,
+            SinkKind::Kafka => {
                 let mut client = kafka::Client::connect(self, dialer, record.is_some(), clock).await?;
                 client.check_leaders_reachable()?;
                 client.write(batch).await.map_err(|error| error.why)?;
             }
-            SinkProtocol::Http => {
+            SinkKind::Http => {
                 let client = http::connect(self, &dialer, clock).await?;
                 if batch.is_empty() {
                     return client.check_credentials().await.map_err(|error| error.why);
