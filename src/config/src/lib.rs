@@ -70,6 +70,7 @@ pub use crate::sink_address::{ChannelBinding, is_sink_url};
 pub use crate::stream::{MAX_STREAMS, Stream};
 pub use crate::topics::{ClientIdNamespace, EscapeProperties};
 pub use crate::value::network::{ListenAddress, Secret, shown_address};
+pub use crate::value::quote;
 pub use bridge::{Mode, Start, Version};
 pub use changes::Changes;
 pub use cluster::{NodeRole, is_host};

@@ -109,36 +109,12 @@ impl Toml {
 
 /// Formats `text` as a TOML string. `${` is escaped, so that the config loader does not expand it.
 pub(super) fn quote(text: &str) -> String {
-    let mut quoted = String::with_capacity(text.len() + 2);
-    quoted.push('"');
-    for character in text.replace("${", "$${").chars() {
-        match character {
-            '"' => quoted.push_str("\\\""),
-            '\\' => quoted.push_str("\\\\"),
-            control if control.is_control() => {
-                let _ = write!(quoted, "\\u{:04X}", u32::from(control));
-            }
-            plain => quoted.push(plain),
-        }
-    }
-    quoted.push('"');
-    quoted
+    nightjar_config::quote(&text.replace("${", "$${"))
 }
 
 /// The inverse of [`quote`]; `None` if the value is not a string.
 fn unquote(value: &str) -> Option<String> {
-    let mut rest = value.strip_circumfix('"', '"')?.chars();
-    let mut text = String::with_capacity(value.len());
-    while let Some(character) = rest.next() {
-        text.push(match character {
-            '\\' => match rest.next()? {
-                'u' => char::from_u32(u32::from_str_radix(&rest.by_ref().take(4).collect::<String>(), 16).ok()?)?,
-                escaped => escaped,
-            },
-            plain => plain,
-        });
-    }
-    Some(text.replace("$${", "${"))
+    Some(::toml::de::DeValue::parse(value).ok()?.get_ref().as_str()?.replace("$${", "${"))
 }
 
 #[cfg(test)]

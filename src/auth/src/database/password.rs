@@ -1,6 +1,7 @@
 //! Compares a password with the hashes that other brokers keep in SQL tables.
 
 use crate::hash::{StoredHash, constant_time_eq};
+use data_encoding::HEXLOWER_PERMISSIVE as HEX;
 use md5::{Digest as _, Md5};
 use nightjar_config::{self as config, SaltPosition, SqlHash};
 use ring::{digest, pbkdf2};
@@ -28,10 +29,12 @@ enum FastHash {
 impl FastHash {
     /// Recognizes a hash by its length, and decodes it.
     fn recognize(stored: &[u8]) -> Option<(Self, Vec<u8>)> {
-        if let Some(hash) = stored.strip_prefix(b"*").and_then(decode_hex).filter(|hash| hash.len() == 20) {
+        if let Some(hash) =
+            stored.strip_prefix(b"*").and_then(|hex| HEX.decode(hex).ok()).filter(|hash| hash.len() == 20)
+        {
             return Some((Self::MysqlPassword, hash));
         }
-        let hash = decode_hex(stored)?;
+        let hash = HEX.decode(stored).ok()?;
         let function = match hash.len() {
             16 => Self::Md5,
             20 => Self::Sha("SHA-1", &digest::SHA1_FOR_LEGACY_USE_ONLY),
@@ -62,12 +65,6 @@ impl FastHash {
     }
 }
 
-pub(super) fn decode_hex(text: &[u8]) -> Option<Vec<u8>> {
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let byte = |pair: &[u8]| u8::try_from(digit(pair[0])? * 16 + digit(*pair.get(1)?)?).ok();
-    text.chunks(2).map(byte).collect()
-}
-
 /// The settings that describe the password column.
 pub(super) struct HashScheme {
     hash: SqlHash,
@@ -94,7 +91,8 @@ impl HashScheme {
             SqlHash::Pbkdf2Sha384 => pbkdf2::PBKDF2_HMAC_SHA384,
             SqlHash::Pbkdf2Sha512 => pbkdf2::PBKDF2_HMAC_SHA512,
         };
-        let hash = decode_hex(stored).ok_or("the password hash is not hexadecimal: set auth.sql_hash = \"auto\"")?;
+        let hash =
+            HEX.decode(stored).map_err(|_| "the password hash is not hexadecimal: set auth.sql_hash = \"auto\"")?;
         let hash = StoredHash::pbkdf2(algorithm, self.iterations, vec![salt.to_vec()], hash);
         hash.map(PasswordCheck::Slow).map_err(|why| format!("the password hash is invalid: {why}"))
     }

@@ -10,6 +10,7 @@ use super::query::Dialect;
 use super::sql::{Driver, NO_TLS_ERROR, Row, too_many_rows};
 use crate::FileError;
 use bytes::BytesMut;
+use data_encoding::HEXLOWER;
 use fallible_iterator::FallibleIterator as _;
 use nightjar_config::{self as config, DatabaseUrl};
 use nightjar_platform::net;
@@ -165,7 +166,7 @@ impl Connection {
 fn convert(kind: Oid, text: &[u8]) -> Vec<u8> {
     match kind {
         BOOL => (text == b"t").to_string().into_bytes(),
-        BYTEA => text.strip_prefix(b"\\x").and_then(super::password::decode_hex).unwrap_or_else(|| text.to_vec()),
+        BYTEA => text.strip_prefix(b"\\x").and_then(|hex| HEXLOWER.decode(hex).ok()).unwrap_or_else(|| text.to_vec()),
         PADDED_TEXT => text.trim_ascii_end().to_vec(),
         _ => text.to_vec(),
     }

@@ -400,9 +400,7 @@ impl ValueType<[u8; 32]> for Sha256 {
     fn read(&self, found: &RawValue) -> Option<[u8; 32]> {
         let text = found.text()?;
         let digits = text.rsplit('=').next()?.trim().replace([':', ' '], "");
-        let byte = |at: usize| u8::from_str_radix(digits.get(at * 2..at * 2 + 2)?, 16).ok();
-        let bytes: Vec<u8> = (0..32).map_while(byte).collect();
-        <[u8; 32]>::try_from(bytes).ok().filter(|_| digits.len() == 64)
+        data_encoding::HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?.try_into().ok()
     }
 
     fn show(&self, value: &[u8; 32]) -> String {
@@ -416,21 +414,9 @@ impl ValueType<[u8; 32]> for Sha256 {
 }
 
 /// Formats `text` as a quoted TOML string.
-pub(crate) fn quote(text: &str) -> String {
-    let mut quoted = String::with_capacity(text.len() + 2);
-    quoted.push('"');
-    for character in text.chars() {
-        match character {
-            '"' => quoted.push_str("\\\""),
-            '\\' => quoted.push_str("\\\\"),
-            '\n' => quoted.push_str("\\n"),
-            '\t' => quoted.push_str("\\t"),
-            control if control.is_control() => quoted.push_str(&format!("\\u{:04X}", u32::from(control))),
-            plain => quoted.push(plain),
-        }
-    }
-    quoted.push('"');
-    quoted
+#[must_use]
+pub fn quote(text: &str) -> String {
+    toml_writer::ToTomlValue::to_toml_value(&toml_writer::TomlStringBuilder::new(text).as_basic())
 }
 
 pub(crate) fn show_size(bytes: u64) -> String {
