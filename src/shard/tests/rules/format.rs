@@ -117,7 +117,7 @@ fn released_operations_keep_their_fields() {
         format!("{} {op:?}", encoding::encode(&op).len())
     };
     let recorded: Vec<_> = include_str!("released_ops.txt").lines().collect();
-    assert_eq!(recorded.len(), 58);
+    assert_eq!(recorded.len(), 62);
     (0..).zip(recorded).for_each(|(variant, line)| assert_eq!(describe(variant), line));
 }
 
