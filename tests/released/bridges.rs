@@ -1,9 +1,12 @@
 //! Users, and the backlogs of bridges and sinks.
 
 use crate::archive::{HUB_PORT, connect, expect_messages, numbered_text, parts, reserve_stored_ports, start_hub};
+use crate::support::broker::program;
 use crate::support::http_server::HttpServer;
 use crate::support::{Broker, Connect, WAIT_TIMEOUT, wait_until};
 use serde_json::Value;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 
 /// `managed` has the user `pump` with a role, and a bridge that was added at run time and has five messages.
 #[test]
@@ -54,21 +57,8 @@ fn the_volumes_of_mosquitto_open_on_the_stored_ports() {
     for (name, runs) in [("drop-in-stopped", 2), ("drop-in-killed", 3), ("drop-in-returned", 3)] {
         for part in parts(name, 6) {
             let (_hub, mut reader) = start_hub(&ports);
-            let mut broker = Broker::prepare_with_config(
-                &format!(
-                    "user root\nlistener {{port}} 127.0.0.1\nallow_anonymous true\npersistence true\n\
-                     persistence_location {{folder}}/data/\nconnection hub\naddress 127.0.0.1:{HUB_PORT}\n\
-                     remote_clientid site\nlocal_clientid local.site\ntopic plant/# out 1\n"
-                ),
-                &[],
-            );
+            let mut broker = prepare_drop_in();
             part.extract("/data", broker.scratch());
-            let script = broker.scratch().join("drop-in");
-            let (program, config) = (crate::support::broker::program(), broker.config_path());
-            std::fs::write(&script, format!("#!/bin/sh\nexec '{program}' mosquitto -c '{}'\n", config.display()))
-                .unwrap();
-            std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-            broker.set_program(script.to_str());
             broker.launch();
             let mut old = connect(&broker, Connect::v311("old"));
             let expected: Vec<_> = (0..50 * runs).map(|n| ("plant/level".to_owned(), numbered_text(n))).collect();
@@ -78,4 +68,21 @@ fn the_volumes_of_mosquitto_open_on_the_stored_ports() {
             old.expect_payload((runs - 1).to_string());
         }
     }
+}
+
+/// Prepares a broker that runs as `nightjar mosquitto`.
+fn prepare_drop_in() -> Broker {
+    let mut broker = Broker::prepare(&[]);
+    let (port, directory) = (broker.port(), broker.scratch().display().to_string());
+    let config = format!(
+        "user root\nlistener {port} 127.0.0.1\nallow_anonymous true\npersistence true\n\
+         persistence_location {directory}/data/\nconnection hub\naddress 127.0.0.1:{HUB_PORT}\n\
+         remote_clientid site\nlocal_clientid local.site\ntopic plant/# out 1\n"
+    );
+    broker.write("mosquitto.conf", &config);
+    broker.write("drop-in", &format!("#!/bin/sh\nexec '{}' mosquitto -c '{directory}/mosquitto.conf'\n", program()));
+    let script = format!("{directory}/drop-in");
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    broker.set_program(Some(&script));
+    broker
 }
