@@ -13,7 +13,7 @@ const CRATE_LAYERS: &[&[&str]] = &[
     &["platform", "crypto"],
     &["config"],
     &["telemetry"],
-    &["store", "transport", "diagnostics"],
+    &["store", "transport", "diagnostics", "expression"],
     &["auth"],
     &["broker"],
     &["cluster", "backup", "sink"],

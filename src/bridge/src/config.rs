@@ -2,9 +2,9 @@
 
 use nightjar_broker::Limits;
 use nightjar_config::Bridge;
+use nightjar_expression::Selector;
 use nightjar_mqtt::{QoS, RetainHandling, SubscriptionOptions};
 use nightjar_policy::{Direction, TopicRules};
-use nightjar_sink::Selector;
 use std::sync::Arc;
 
 /// The configuration of one bridge.

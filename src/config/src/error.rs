@@ -6,6 +6,9 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use strsim::levenshtein;
 
+/// An invalid setting of a bridge: its name and the problem.
+pub type SettingError = (&'static str, String);
+
 /// A configuration error with its location, key and description.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {

@@ -56,7 +56,7 @@ pub use crate::comparison::SharedValue;
 pub use crate::database::{
     DatabaseKind, DatabaseUrl, LdapPermissions, SaltPosition, SqlFormat, SqlHash, mask_sql_strings,
 };
-pub use crate::error::{ConfigError, ConfigErrors};
+pub use crate::error::{ConfigError, ConfigErrors, SettingError};
 pub use crate::layers::BaseLayer;
 pub use crate::limits::Limits;
 pub use crate::listener::Listener;

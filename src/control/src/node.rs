@@ -140,7 +140,7 @@ pub struct NodeSet(pub(crate) u64);
 impl NodeSet {
     /// Whether the set is empty.
     #[must_use]
-    pub(crate) fn is_empty(self) -> bool {
+    pub fn is_empty(self) -> bool {
         self.0 == 0
     }
 

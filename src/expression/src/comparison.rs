@@ -20,7 +20,7 @@ fn charge(state: &State, value: &Value) -> Result<(), Error> {
 }
 
 /// Devices and users write numbers and flags both with and without quotes, so text equals the value that it spells.
-pub(super) fn is_equal(state: &State, a: &Value, b: &Value) -> Result<bool, Error> {
+pub(crate) fn is_equal(state: &State, a: &Value, b: &Value) -> Result<bool, Error> {
     Ok(match (a.kind(), b.kind()) {
         (ValueKind::Number | ValueKind::Bool, ValueKind::String) => return is_equal(state, b, a),
         (ValueKind::String, ValueKind::Number) => {
@@ -40,7 +40,7 @@ pub(super) fn is_equal(state: &State, a: &Value, b: &Value) -> Result<bool, Erro
 }
 
 /// The order of two numbers or two texts, or `None` if a value is missing or null.
-pub(super) fn order(state: &State, a: &Value, b: &Value) -> Result<Option<Ordering>, Error> {
+pub(crate) fn order(state: &State, a: &Value, b: &Value) -> Result<Option<Ordering>, Error> {
     charge(state, a).and_then(|()| charge(state, b))?;
     let ordering = match (a.kind(), b.kind()) {
         (ValueKind::Undefined | ValueKind::None, _) | (_, ValueKind::Undefined | ValueKind::None) => return Ok(None),
@@ -57,7 +57,7 @@ pub(super) fn order(state: &State, a: &Value, b: &Value) -> Result<Option<Orderi
 }
 
 /// Whether `value` is an item of a list, a key of a map or a part of a text.
-pub(super) fn is_in(state: &State, value: &Value, container: &Value) -> Result<bool, Error> {
+pub(crate) fn is_in(state: &State, value: &Value, container: &Value) -> Result<bool, Error> {
     if let Some(text) = container.as_str() {
         charge(state, container)?;
         return Ok(value.as_str().map_or_else(|| text.contains(&value.to_string()), |part| text.contains(part)));

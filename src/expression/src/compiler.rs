@@ -20,12 +20,12 @@ const CACHED_TESTS: u8 = 50;
 const UNCACHED: u8 = u8::MAX;
 
 /// The byte offset of an error in the source, and its description.
-pub(super) type CompileError = (usize, String);
+pub(crate) type CompileError = (usize, String);
 type Compiled = Result<(), CompileError>;
 
 /// How the result of an expression is used.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Usage {
+pub(crate) enum Usage {
     Value,
     /// False and unknown have the same effect, so `and` skips its right operand after either.
     Condition,
@@ -33,17 +33,17 @@ pub(super) enum Usage {
 
 /// What the compiler has found out about an expression.
 #[derive(Default)]
-pub(super) struct Traits {
+pub(crate) struct Traits {
     /// The indexes in [`VARIABLE_NAMES`] that the expression reads. The other variables are never computed.
-    pub(super) variable_indexes: Vec<usize>,
+    pub(crate) variable_indexes: Vec<usize>,
     /// Whether the expression contains `or` or `if`, and so may have a result although a field is missing.
-    pub(super) has_alternatives: bool,
+    pub(crate) has_alternatives: bool,
     /// The filters that the expression applies.
-    pub(super) filter_names: Vec<String>,
+    pub(crate) filter_names: Vec<String>,
 }
 
 /// Compiles an expression. Unknown names are errors, because a typo would otherwise discard every message.
-pub(super) fn compile<'s>(
+pub(crate) fn compile<'s>(
     source: &'s str,
     tree: &Expr<'s>,
     usage: Usage,

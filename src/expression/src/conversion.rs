@@ -3,7 +3,7 @@
 //! A conversion never invents a value. Without a default, a null becomes unknown, and unsuitable input is an error.
 
 use super::environment::invalid_operation;
-use crate::format::payload;
+use crate::payload;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use minijinja::value::{Kwargs, Rest, ValueKind, ValueOrKwargs, from_args};
@@ -42,13 +42,13 @@ fn finite_number(value: &Value) -> Option<f64> {
     number.filter(|number| number.is_finite())
 }
 
-pub(super) fn to_float(value: &Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error> {
+pub(crate) fn to_float(value: &Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error> {
     let arguments = arguments.into_values();
     let (arguments, named): (&[Value], Kwargs) = from_args(&arguments)?;
     convert_or_default(value, arguments, &named, "a number", || finite_number(value).map(Value::from))
 }
 
-pub(super) fn to_integer(state: &State, value: &Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error> {
+pub(crate) fn to_integer(state: &State, value: &Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error> {
     let arguments = arguments.into_values();
     let (arguments, named): (&[Value], Kwargs) = from_args(&arguments)?;
     let base = arguments.get(1).cloned().map(u32::try_from).transpose()?.or(named.get("base")?);
@@ -61,7 +61,7 @@ pub(super) fn to_integer(state: &State, value: &Value, arguments: Rest<ValueOrKw
     })
 }
 
-pub(super) fn to_boolean(value: &Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error> {
+pub(crate) fn to_boolean(value: &Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error> {
     let arguments = arguments.into_values();
     let (arguments, named): (&[Value], Kwargs) = from_args(&arguments)?;
     convert_or_default(value, arguments, &named, "true or false", || {
@@ -71,7 +71,7 @@ pub(super) fn to_boolean(value: &Value, arguments: Rest<ValueOrKwargs>) -> Resul
     })
 }
 
-pub(super) fn to_text(state: &State, value: &Value) -> Result<Value, Error> {
+pub(crate) fn to_text(state: &State, value: &Value) -> Result<Value, Error> {
     match value.kind() {
         ValueKind::None => Ok(Value::UNDEFINED),
         ValueKind::Bytes => require_text(value).map(Value::from),
@@ -80,7 +80,7 @@ pub(super) fn to_text(state: &State, value: &Value) -> Result<Value, Error> {
 }
 
 /// The content of text, or of bytes in UTF-8.
-pub(super) fn require_text(value: &Value) -> Result<&str, Error> {
+pub(crate) fn require_text(value: &Value) -> Result<&str, Error> {
     value.as_str().ok_or_else(|| {
         invalid_operation(match value.kind() {
             ValueKind::Bytes => "the bytes are not text in UTF-8: add `| base64_encode`".to_owned(),
@@ -89,13 +89,13 @@ pub(super) fn require_text(value: &Value) -> Result<&str, Error> {
     })
 }
 
-pub(super) fn encode_base64(value: &Value) -> Result<String, Error> {
+pub(crate) fn encode_base64(value: &Value) -> Result<String, Error> {
     let error = || format!("expected text or bytes, found {}: use `bytes` for the whole payload", value.kind());
     Ok(STANDARD.encode(value.as_bytes().ok_or_else(|| invalid_operation(error()))?))
 }
 
 /// Decodes to text, or to bytes if the encoding is `none`. Padding is optional, and the URL-safe alphabet is accepted.
-pub(super) fn decode_base64(value: &Value, encoding: Rest<Value>) -> Result<Value, Error> {
+pub(crate) fn decode_base64(value: &Value, encoding: Rest<Value>) -> Result<Value, Error> {
     let text = require_text(value)?.trim_end_matches(['=', '\r', '\n']).replace(['\r', '\n'], "");
     let bytes = STANDARD_NO_PAD.decode(text.replace('-', "+").replace('_', "/"));
     let bytes = bytes.map_err(|_| invalid_operation("the text is not base64".to_owned()))?;
@@ -108,7 +108,7 @@ pub(super) fn decode_base64(value: &Value, encoding: Rest<Value>) -> Result<Valu
     }
 }
 
-pub(super) fn parse_json(state: &State, value: &Value) -> Result<Value, Error> {
+pub(crate) fn parse_json(state: &State, value: &Value) -> Result<Value, Error> {
     // `payload | from_json` is the usual way to read JSON in Home Assistant, but `payload` is already parsed.
     if value.as_bytes().is_none() {
         return Ok(value.clone());

@@ -13,10 +13,10 @@ use std::sync::LazyLock;
 const MAX_FUEL_PER_EVALUATION: u64 = 500_000;
 
 // Expressions cannot call the following names, because they are not identifiers.
-pub(super) const AND_FILTER: &str = "?and";
-pub(super) const OR_FILTER: &str = "?or";
-pub(super) const IN_TEST: &str = "?in";
-pub(super) const NOT_IN_TEST: &str = "?not-in";
+pub(crate) const AND_FILTER: &str = "?and";
+pub(crate) const OR_FILTER: &str = "?or";
+pub(crate) const IN_TEST: &str = "?in";
+pub(crate) const NOT_IN_TEST: &str = "?not-in";
 
 /// The names of the tests that compare by order, and the orderings for which they hold.
 type OrderTest = (&'static [&'static str], fn(Ordering) -> bool);
@@ -29,7 +29,7 @@ const ORDER_TESTS: [OrderTest; 4] = [
 
 /// A test that the compiler applies to an operand.
 #[derive(Clone, Copy)]
-pub(super) enum Guard {
+pub(crate) enum Guard {
     Known,
     /// Known and not null.
     NotNull,
@@ -63,7 +63,7 @@ impl Guard {
         Self::NotFalse,
     ];
 
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Known => "?known",
             Self::NotNull => "?not-null",
@@ -109,7 +109,7 @@ impl Guard {
 
 /// The value of `a if condition` without `else`, for a false condition. It is undefined, but MiniJinja accepts it as
 /// empty text, as in `topic ~ (' hot' if payload.t > 80)`. Only MiniJinja's own compiler can create it.
-pub(super) static OMITTED_BRANCH: LazyLock<Value> = LazyLock::new(|| {
+pub(crate) static OMITTED_BRANCH: LazyLock<Value> = LazyLock::new(|| {
     let environment = Environment::empty();
     environment.compile_expression("0 if false").and_then(|branch| branch.eval(())).expect("the expression is valid")
 });
@@ -120,7 +120,7 @@ fn is_unknown(state: &State, value: &Value) -> bool {
 }
 
 /// The guard for the input of a filter. `None` if the filter handles unknown values itself.
-pub(super) fn guard_of_filter(name: &str) -> Option<Guard> {
+pub(crate) fn guard_of_filter(name: &str) -> Option<Guard> {
     match name {
         "default" | "d" => None,
         "sum" => Some(Guard::AnyKnown),
@@ -135,12 +135,12 @@ pub(super) fn guard_of_filter(name: &str) -> Option<Guard> {
 }
 
 /// The guard for the input of a test. The other tests, such as `is number`, are false for an unknown value.
-pub(super) fn guard_of_test(name: &str) -> Option<Guard> {
+pub(crate) fn guard_of_test(name: &str) -> Option<Guard> {
     let compares = ORDER_TESTS.iter().any(|(names, _)| names.contains(&name));
     (compares || matches!(name, "startingwith" | "endingwith" | "lower" | "upper")).then_some(Guard::NotNull)
 }
 
-pub(super) static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
+pub(crate) static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
     let mut environment = Environment::new();
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
     environment.set_fuel(Some(MAX_FUEL_PER_EVALUATION));
@@ -195,11 +195,11 @@ fn add_comparisons(environment: &mut Environment<'static>) {
         .add_test(NOT_IN_TEST, |state: &State, a: &Value, b: &Value| comparison::is_in(state, a, b).map(|is| !is));
 }
 
-pub(super) fn is_known_filter(name: &str) -> bool {
+pub(crate) fn is_known_filter(name: &str) -> bool {
     tests::is_filter(&ENVIRONMENT.empty_state(), name)
 }
 
-pub(super) fn is_known_test(name: &str) -> bool {
+pub(crate) fn is_known_test(name: &str) -> bool {
     tests::is_test(&ENVIRONMENT.empty_state(), name)
 }
 
@@ -223,13 +223,13 @@ fn select_keys(state: &State, map: &Value, keys: &[Value], keeps_listed: bool) -
     Ok(Value::from_pairs(pairs.filter(|(key, _)| !keys.contains(key))))
 }
 
-pub(super) fn invalid_operation(why: String) -> Error {
+pub(crate) fn invalid_operation(why: String) -> Error {
     Error::new(ErrorKind::InvalidOperation, why)
 }
 
 /// Whether a missing field or a null has caused the error. The guards leave such errors only inside filters, such as
 /// `map`, and some of those report only the operand's type.
-pub(super) fn is_missing_value_error(error: &Error) -> bool {
+pub(crate) fn is_missing_value_error(error: &Error) -> bool {
     let names_type = |detail: &str| {
         detail
             .split_once(" type")

@@ -5,18 +5,18 @@ use minijinja::Value;
 use minijinja::machinery::{Instruction, Instructions};
 
 /// A variable with at least one constant key, such as `payload.meter['L1']`.
-pub(super) struct Field {
+pub(crate) struct Field {
     /// The index of the field's variable in [`VARIABLE_NAMES`].
-    pub(super) variable_index: usize,
+    pub(crate) variable_index: usize,
     keys: Vec<Value>,
     /// The field's path in expression syntax.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// Whether the expression begins with this field, so that every evaluation reads it.
-    pub(super) starts_expression: bool,
+    pub(crate) starts_expression: bool,
 }
 
 impl Field {
-    pub(super) fn value_in(&self, variable: &Value) -> Option<Value> {
+    pub(crate) fn value_in(&self, variable: &Value) -> Option<Value> {
         let found = self.keys.iter().try_fold(variable.clone(), |value, key| value.get_item(key).ok());
         found.filter(|value| !value.is_undefined())
     }
@@ -28,7 +28,7 @@ impl Field {
 }
 
 /// The fields that a program reads, except those that it guards with `is defined` or `default`.
-pub(super) fn required_fields(program: &Instructions<'_>) -> Vec<Field> {
+pub(crate) fn required_fields(program: &Instructions<'_>) -> Vec<Field> {
     let instructions: Vec<_> = (0..).map_while(|index| program.get(index)).collect();
     let (mut required, mut optional) = (Vec::new(), Vec::new());
     for (field, rest) in (0..instructions.len()).filter_map(|index| parse(&instructions[index..], index == 0)) {

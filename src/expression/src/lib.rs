@@ -6,6 +6,7 @@
 //! | `environment` | The filters and tests that expressions can use |
 //! | `comparison`, `conversion` | The tests that compare values, and the filters that convert them |
 //! | `field` | The fields that an expression reads by name |
+//! | `payload` | Reads a payload as a value, without changing its numbers |
 //! | `scope` | The variables of one message, and its limits on work and memory |
 //! | `selector` | The settings `exclude` and `filter` |
 //! | `time` | Reads the times that devices send |
@@ -15,20 +16,21 @@ mod compiler;
 mod conversion;
 mod environment;
 mod field;
+pub mod payload;
 mod scope;
 mod selector;
 #[cfg(test)]
 mod tests;
-pub(crate) mod time;
+pub mod time;
 
-pub(crate) use scope::EvaluationScope;
-pub use scope::Input;
+pub use scope::{EvaluationScope, Input};
 pub use selector::Selector;
 
-use crate::{SettingError, one_line_excerpt};
 use compiler::{CompileError, Traits, Usage};
 use field::Field;
 use minijinja::machinery::{CodeGenerator, Instructions, Token, ast, parse_expr, tokenize};
+use nightjar_config::SettingError;
+use nightjar_telemetry::one_line_excerpt;
 use scope::VARIABLE_NAMES;
 use std::fmt;
 
@@ -47,7 +49,7 @@ self_cell::self_cell! {
 }
 
 /// The compiled expression of one setting.
-pub(crate) struct Expression {
+pub struct Expression {
     setting_name: &'static str,
     program: Program,
     traits: Traits,
@@ -57,11 +59,11 @@ pub(crate) struct Expression {
 
 /// Why an expression has no usable result.
 #[derive(Debug)]
-pub(crate) struct EvaluationError {
+pub struct EvaluationError {
     setting_name: &'static str,
     why: String,
     /// The message lacks a field that the expression needs.
-    pub(crate) is_field_missing: bool,
+    pub is_field_missing: bool,
 }
 
 impl fmt::Display for EvaluationError {
@@ -72,11 +74,7 @@ impl fmt::Display for EvaluationError {
 
 impl Expression {
     /// Compiles a setting, if it has a value. `has_item` allows the variable `item`.
-    pub(crate) fn compile(
-        setting: &'static str,
-        source: Option<&str>,
-        has_item: bool,
-    ) -> Result<Option<Self>, SettingError> {
+    pub fn compile(setting: &'static str, source: Option<&str>, has_item: bool) -> Result<Option<Self>, SettingError> {
         let Some(source) = source else { return Ok(None) };
         let usage = if setting == "filter" { Usage::Condition } else { Usage::Value };
         let (mut traits, mut required_fields) = Default::default();
@@ -94,7 +92,8 @@ impl Expression {
         Ok(Some(Self { setting_name: setting, program, traits, required_fields }))
     }
 
-    pub(crate) fn error(&self, why: &str) -> EvaluationError {
+    /// An error that concerns this expression's result.
+    pub fn error(&self, why: &str) -> EvaluationError {
         self.error_at(why, None)
     }
 

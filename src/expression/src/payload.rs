@@ -12,7 +12,7 @@ use std::marker::PhantomData;
 const MAX_SHORT_NUMBER_BYTES: usize = 16;
 
 /// The payload as text, without surrounding white space, byte order mark and trailing NULs. `None` if it is not UTF-8.
-pub(crate) fn trimmed_text(payload: &[u8]) -> Option<&str> {
+pub fn trimmed_text(payload: &[u8]) -> Option<&str> {
     // Windows programs can start a text with a byte order mark, and C programs can send its terminating NUL.
     Some(str::from_utf8(payload).ok()?.trim_start_matches('\u{feff}').trim_end_matches('\0').trim())
 }
@@ -20,7 +20,7 @@ pub(crate) fn trimmed_text(payload: &[u8]) -> Option<&str> {
 /// The text of those numbers in a payload that may have more digits than an `f64`, by the bits of that `f64`. The text
 /// is `None` if different numbers have the same bits.
 #[derive(Debug, Default)]
-pub(crate) struct LongNumbers(Mutex<HashMap<u64, Option<String>>>);
+pub struct LongNumbers(Mutex<HashMap<u64, Option<String>>>);
 
 impl Object for LongNumbers {}
 
@@ -40,10 +40,12 @@ impl LongNumbers {
 }
 
 /// A type that holds a parsed payload.
-pub(crate) trait Tree:
+pub trait Tree:
     for<'a> From<&'a str> + From<()> + From<bool> + From<u64> + From<i64> + From<f64> + From<Vec<Self>>
 {
+    /// The name of an object's member.
     type Key: DeserializeOwned;
+    /// The object with these members.
     fn from_members(members: Vec<(Self::Key, Self)>) -> Self;
     /// The integer in `text`, which needs more than 64 bits, if this type can hold it.
     fn from_wide_integer(text: &str) -> Option<Self>;
@@ -74,7 +76,7 @@ impl Tree for serde_json::Value {
 }
 
 /// Parses `text` as JSON or a number. Empty text becomes null, and anything else stays text.
-pub(crate) fn parse<T: Tree>(text: &str, long_numbers: &LongNumbers) -> Result<T, &'static str> {
+pub fn parse<T: Tree>(text: &str, long_numbers: &LongNumbers) -> Result<T, &'static str> {
     match parse_json(text, long_numbers) {
         Ok(value) => Ok(value),
         Err(JsonError::Invalid) if text.is_empty() => Ok(().into()),

@@ -3,7 +3,7 @@
 use super::environment::{ENVIRONMENT, is_missing_value_error};
 use super::field::Field;
 use super::{EvaluationError, Expression, time};
-use crate::format::payload::{self, LongNumbers};
+use crate::payload::{self, LongNumbers};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use minijinja::value::{Object, ValueIter, ValueKind};
@@ -14,12 +14,12 @@ use serde_json::Value as Json;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub(super) const VARIABLE_NAMES: [&str; 10] =
+pub(crate) const VARIABLE_NAMES: [&str; 10] =
     ["payload", "text", "bytes", "topic", "levels", "properties", "retain", "arrival", "direction", "item"];
 const PAYLOAD_VARIABLE_INDEX: usize = 0;
 const ITEM_VARIABLE_INDEX: usize = VARIABLE_NAMES.len() - 1;
 /// The name under which `from_json` finds the message's [`LongNumbers`]. Expressions cannot read it.
-pub(super) const LONG_NUMBERS_NAME: &str = "?numbers";
+pub(crate) const LONG_NUMBERS_NAME: &str = "?numbers";
 
 /// The limit on the work of all evaluations for one message, in MiniJinja's units of fuel.
 const MAX_FUEL_PER_MESSAGE: u64 = 1_500_000;
@@ -114,27 +114,30 @@ impl Object for VariableValues {
 }
 
 /// The variables and the used resources of all expression evaluations for one message.
-pub(crate) struct EvaluationScope<'a> {
-    pub(crate) input: Input<'a>,
+pub struct EvaluationScope<'a> {
+    /// The message.
+    pub input: Input<'a>,
     variables: Arc<VariableValues>,
     used_fuel: u64,
     remaining_output_bytes: usize,
 }
 
 impl<'a> EvaluationScope<'a> {
-    pub(crate) fn new(input: Input<'a>) -> Self {
+    /// The scope of a message for which nothing has been evaluated.
+    pub fn new(input: Input<'a>) -> Self {
         let size = input.topic.len() + input.properties.len() + input.payload.len();
         let remaining_output_bytes =
             size.saturating_mul(OUTPUT_PER_INPUT_BYTE).min(MAX_OUTPUT_BYTES) + BASE_OUTPUT_BYTES;
         Self { input, variables: Arc::default(), used_fuel: 0, remaining_output_bytes }
     }
 
-    pub(crate) fn set_item(&mut self, item: Value) {
+    /// Sets the variable `item`.
+    pub fn set_item(&mut self, item: Value) {
         Arc::make_mut(&mut self.variables).values[ITEM_VARIABLE_INDEX] = Some(item);
     }
 
     /// Evaluates an expression. The result is never undefined.
-    pub(crate) fn evaluate(&mut self, expression: &Expression) -> Result<Value, EvaluationError> {
+    pub fn evaluate(&mut self, expression: &Expression) -> Result<Value, EvaluationError> {
         for &index in &expression.traits.variable_indexes {
             if self.variables.values[index].is_none() {
                 let value = self.input.compute_variable(VARIABLE_NAMES[index], &self.variables.long_numbers);
@@ -170,7 +173,7 @@ impl<'a> EvaluationScope<'a> {
     }
 
     /// Whether the message has `field`. The field's expression must already have been evaluated.
-    pub(super) fn has_field(&self, field: &Field) -> bool {
+    pub(crate) fn has_field(&self, field: &Field) -> bool {
         self.value_of(field).is_some()
     }
 
@@ -179,7 +182,7 @@ impl<'a> EvaluationScope<'a> {
     }
 
     /// Builds the error for an expression whose result is unknown, and names the responsible field if possible.
-    pub(crate) fn missing_field_error(&self, expression: &Expression) -> EvaluationError {
+    pub fn missing_field_error(&self, expression: &Expression) -> EvaluationError {
         let fields = || expression.required_fields.iter();
         let missing = fields().find(|field| !self.has_field(field));
         let null = fields().find(|field| self.value_of(field).is_some_and(|value| value.is_none()));
@@ -206,7 +209,7 @@ impl<'a> EvaluationScope<'a> {
     }
 
     /// Counts output of `expression` towards the message's limit.
-    pub(crate) fn charge_output(&mut self, expression: &Expression, bytes: usize) -> Result<(), EvaluationError> {
+    pub fn charge_output(&mut self, expression: &Expression, bytes: usize) -> Result<(), EvaluationError> {
         let rest = self.remaining_output_bytes.checked_sub(bytes);
         self.remaining_output_bytes =
             rest.ok_or_else(|| expression.error("the result is too large for a message of this size"))?;
@@ -230,11 +233,7 @@ impl<'a> EvaluationScope<'a> {
     }
 
     /// Converts a result of `expression` to InfluxDB fields. Unknown values become null.
-    pub(crate) fn convert_to_fields(
-        &mut self,
-        expression: &Expression,
-        value: &Value,
-    ) -> Result<Json, EvaluationError> {
+    pub fn convert_to_fields(&mut self, expression: &Expression, value: &Value) -> Result<Json, EvaluationError> {
         Ok(match (self.visit(expression, value)?, value.kind()) {
             (Some(keys), ValueKind::Map) => {
                 let member = |key: Value| {
@@ -254,7 +253,7 @@ impl<'a> EvaluationScope<'a> {
     }
 
     /// Appends a result of `expression` to `out` as JSON. An unknown value is an error.
-    pub(crate) fn write_json(
+    pub fn write_json(
         &mut self,
         expression: &Expression,
         value: &Value,
@@ -299,11 +298,7 @@ impl<'a> EvaluationScope<'a> {
     }
 
     /// Converts a result of `expression` to text that serves as a name, a tag or a key.
-    pub(crate) fn convert_to_name(
-        &mut self,
-        expression: &Expression,
-        value: &Value,
-    ) -> Result<String, EvaluationError> {
+    pub fn convert_to_name(&mut self, expression: &Expression, value: &Value) -> Result<String, EvaluationError> {
         let name = match value.kind() {
             ValueKind::String | ValueKind::Number => {
                 self.copied_digits(expression, value)?.unwrap_or_else(|| value.to_string())

@@ -2,8 +2,7 @@
 
 use super::field::Field;
 use super::{EvaluationError, EvaluationScope, Expression, Input};
-use crate::SettingError;
-use nightjar_config::Bridge;
+use nightjar_config::{Bridge, SettingError};
 use nightjar_mqtt::topic;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -78,10 +77,8 @@ impl Selector {
         Some(format!("the filter discards messages that lack {field}, and no message has had that field"))
     }
 
-    pub(crate) fn rejection_reason(
-        &self,
-        scope: &mut EvaluationScope<'_>,
-    ) -> Result<Option<&'static str>, EvaluationError> {
+    /// Why the message of `scope` is not selected, if it is not.
+    pub fn rejection_reason(&self, scope: &mut EvaluationScope<'_>) -> Result<Option<&'static str>, EvaluationError> {
         if self.exclude.iter().any(|filter| topic::matches(filter, scope.input.topic)) {
             return Ok(Some("the topic is excluded"));
         }

@@ -1,21 +1,24 @@
 use super::*;
-use crate::record::tests::sample_record;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use minijinja::Value;
 use nightjar_config::Bridge;
 
+fn sample_input(payload: &[u8]) -> Input<'_> {
+    let (arrival_ns, direction) = (1_800_000_000_000_000_000, nightjar_policy::Direction::Out);
+    Input { topic: "a/b", payload, properties: &[], retain: false, arrival_ns, direction }
+}
+
 fn filter_accepts(filter: &str, payload: &str) -> Result<bool, String> {
     let bridge = Bridge { filter: Some(filter.to_owned()), ..Bridge::default() };
     let selector = Selector::new(&bridge).map_err(|(_, problem)| problem)?.expect("there is a filter");
-    Ok(selector.check(sample_record("a/b", payload.as_bytes()).expression_input())?.is_none())
+    Ok(selector.check(sample_input(payload.as_bytes()))?.is_none())
 }
 
 /// The body that `source` makes of `payload`, as a sink with the format `raw` would send it.
 fn body_of(source: &str, payload: &[u8]) -> Result<Vec<u8>, String> {
     let expression = Expression::compile("body", Some(source), false).map_err(|(_, why)| why)?.expect("a source");
-    let record = sample_record("a/b", payload);
-    let mut scope = EvaluationScope::new(record.expression_input());
+    let mut scope = EvaluationScope::new(sample_input(payload));
     let value = scope.evaluate(&expression).map_err(|error| error.to_string())?;
     let mut body = value.as_bytes().unwrap_or_default().to_vec();
     if value.as_bytes().is_none() {
@@ -217,9 +220,7 @@ fn a_field_that_no_message_has_is_reported() {
     ] {
         let bridge = Bridge { filter: Some(filter.to_owned()), ..Bridge::default() };
         let selector = Selector::new(&bridge).expect("valid").expect("there is a filter");
-        let check = |payload: &str| {
-            selector.check(sample_record("a/b", payload.as_bytes()).expression_input()).expect("no error")
-        };
+        let check = |payload: &str| selector.check(sample_input(payload.as_bytes())).expect("no error");
         for _ in 0..20 {
             assert_eq!(selector.warning(), None, "{filter}");
             check("");

@@ -9,7 +9,7 @@ const MAX_PLAUSIBLE_SECONDS: i64 = 100_000_000_000;
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 /// Converts an RFC 3339 time or a Unix time to nanoseconds since 1970.
-pub(crate) fn to_unix_nanos(value: &Value) -> Result<u64, String> {
+pub fn to_unix_nanos(value: &Value) -> Result<u64, String> {
     let nanos = match value.as_str().map(str::trim) {
         Some(text) => text_to_nanos(text)?,
         None if value.is_integer() => value.as_i64().and_then(integer_to_nanos),
@@ -20,7 +20,7 @@ pub(crate) fn to_unix_nanos(value: &Value) -> Result<u64, String> {
 }
 
 /// Converts nanoseconds to seconds, with microsecond precision.
-pub(super) fn nanos_to_seconds(nanos: u64) -> f64 {
+pub(crate) fn nanos_to_seconds(nanos: u64) -> f64 {
     (nanos / 1_000) as f64 / 1e6
 }
 

@@ -1,13 +1,13 @@
 //! Applies the expressions of a sink to a message, and encodes the results in the sink's format.
 
-use crate::expression::{EvaluationError, EvaluationScope, Expression, Input, Selector, time};
 use crate::format::influx::{self, Series};
-use crate::format::{json, lines, payload};
+use crate::format::{json, lines};
 use crate::record::{MappedOutput, Reading};
 use crate::{Record, SettingError};
 use minijinja::Value;
 use minijinja::value::ValueKind;
 use nightjar_config::{Sink, SinkFormat, SinkKind};
+use nightjar_expression::{EvaluationError, EvaluationScope, Expression, Input, Selector, payload, time};
 
 const MAX_EACH_ITEMS: usize = 10_000;
 

@@ -7,7 +7,6 @@
 //! | --- | --- |
 //! | `record` | A message with its stable time and ID |
 //! | `format` | JSON and InfluxDB line protocol, without I/O |
-//! | `expression` | Compiles and evaluates expressions |
 //! | `encoder` | Filters, maps and encodes a record |
 //! | `http` | Requests, credentials, signatures and the meaning of responses |
 //! | `postgres` | Transactions, the progress table and the meaning of errors |
@@ -19,7 +18,6 @@
 
 mod activity;
 mod encoder;
-mod expression;
 mod format;
 mod http;
 mod kafka;
@@ -31,9 +29,11 @@ mod trial;
 
 pub use crate::activity::slow_transit_time;
 pub use crate::encoder::{BodyExpression, NotWritten};
-pub use crate::expression::{Input, Selector, expression_needs_protocol_6};
 pub use crate::http::{classify_status, quote_response};
 pub use crate::trial::readable;
+use nightjar_config::SettingError;
+use nightjar_expression::Selector;
+use nightjar_telemetry::one_line_excerpt;
 pub use postgres::Progress;
 pub use record::{Origin, Record};
 
@@ -47,12 +47,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-
-/// The longest text from a server that an error quotes, in characters.
-const MAX_QUOTED_CHARS: usize = 300;
-
-/// An invalid setting: its name and the problem.
-pub type SettingError = (&'static str, String);
 
 /// A configured HTTP endpoint, database or Kafka topic to which a bridge writes.
 pub struct Sink {
@@ -319,12 +313,6 @@ fn read_setting_file<T>(
     read: impl Fn(&Path) -> Result<T, String>,
 ) -> Result<Option<T>, SettingError> {
     path.map(|path| read(path).map_err(|problem| (setting, format!("{}: {problem}", path.display())))).transpose()
-}
-
-/// Shortens a server's text to one line of bounded length.
-fn one_line_excerpt(text: &str) -> String {
-    let printable = |character: char| if character.is_control() { ' ' } else { character };
-    text.trim().chars().map(printable).take(MAX_QUOTED_CHARS).collect()
 }
 
 /// Formats an error with its causes, which often have the useful details in the client libraries.

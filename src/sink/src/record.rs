@@ -1,7 +1,7 @@
 //! A message for a sink, with a time and an ID that are the same on every attempt.
 
-use crate::expression::Input;
 use nightjar_base::{Wall, fnv1a, hex};
+use nightjar_expression::Input;
 use nightjar_mqtt::Message;
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use nightjar_policy::{Direction, Stamp};

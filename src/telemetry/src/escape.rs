@@ -79,6 +79,16 @@ fn is_invisible_or_control(character: char) -> bool {
         )
 }
 
+/// The longest text from a server or an expression that an error quotes, in characters.
+const MAX_QUOTED_CHARS: usize = 300;
+
+/// Shortens a text to one line of bounded length.
+#[must_use]
+pub fn one_line_excerpt(text: &str) -> String {
+    let printable = |character: char| if character.is_control() { ' ' } else { character };
+    text.trim().chars().map(printable).take(MAX_QUOTED_CHARS).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,7 +11,7 @@ mod writer;
 
 pub use crate::log_throttle::LogThrottle;
 pub use csv::csv_line;
-pub use escape::{escape, escape_whole, percent_encode, plain};
+pub use escape::{escape, escape_whole, one_line_excerpt, percent_encode, plain};
 pub use writer::{flush, written};
 
 use nightjar_config::{Format, Level, Log};

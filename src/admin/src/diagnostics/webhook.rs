@@ -3,8 +3,9 @@
 use crate::diagnostics::alerts::Severity;
 use crate::diagnostics::notices::Notice;
 use nightjar_base::fnv1a;
+use nightjar_expression::Input;
 use nightjar_policy::Direction;
-use nightjar_sink::{BodyExpression, Input};
+use nightjar_sink::BodyExpression;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

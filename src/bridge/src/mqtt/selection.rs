@@ -2,9 +2,10 @@
 
 use crate::sink::find_stamp;
 use nightjar_base::Wall;
+use nightjar_expression::{Input, Selector};
 use nightjar_mqtt::Message;
 use nightjar_policy::Direction;
-use nightjar_sink::{Input, Origin, Selector};
+use nightjar_sink::Origin;
 
 /// Why `exclude` or `filter` removes a message with the local topic `topic`. `None` if the message is forwarded.
 pub(crate) fn exclusion_reason(

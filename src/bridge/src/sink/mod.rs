@@ -23,9 +23,9 @@ use crate::task::CommandReceiver;
 use crate::tls_settings;
 use forward::Forwarder;
 use nightjar_broker::LASTING;
-use nightjar_config::Bridge;
+use nightjar_config::{Bridge, SettingError};
 use nightjar_platform::task;
-use nightjar_sink::{Connection, SettingError, Sink};
+use nightjar_sink::{Connection, Sink};
 use nightjar_transport::DialTls;
 use reader::Reader;
 

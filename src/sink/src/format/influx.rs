@@ -1,6 +1,6 @@
 //! InfluxDB line protocol: `MEASUREMENT,TAG=VALUE FIELD=VALUE TIME`.
 
-use crate::format::payload;
+use nightjar_expression::payload;
 use serde_json::Value;
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;

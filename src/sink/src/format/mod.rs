@@ -3,4 +3,3 @@
 pub(crate) mod influx;
 pub(crate) mod json;
 pub(crate) mod lines;
-pub(crate) mod payload;

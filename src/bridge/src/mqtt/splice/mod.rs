@@ -48,9 +48,9 @@ pub(super) use crate::mqtt::splice::trial::{NetworkTest, SuspectTrial};
 use crate::parallel::ParallelView;
 use nightjar_base::{Tick, Wall};
 use nightjar_broker::OtherWay;
+use nightjar_expression::Selector;
 use nightjar_mqtt::{Message, PacketType, PublishRef, QoS, ReasonCode, Version, encode_ack};
 use nightjar_policy::{Direction, TopicRules};
-use nightjar_sink::Selector;
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
