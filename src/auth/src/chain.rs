@@ -237,7 +237,7 @@ impl Auth {
             && self.is_method_allowed(AuthMethod::Http, methods)
     }
 
-    /// Like [`Self::offers`], for a parsed method.
+    /// Whether `method` is configured, and usable on a listener that allows `methods`.
     #[must_use]
     pub fn offers_method(&self, method: AuthMethod, methods: Option<&[String]>) -> bool {
         let is_configured = match method {

@@ -12,7 +12,7 @@ mod latency;
 
 use self::latency::DiskLatency;
 use super::files::{File, Files};
-use super::{RecoveredStore, Store, StoreConfig, StoreError};
+use super::{RecoveredStore, StoreConfig, StoreError};
 use crate::table_engine::{EngineError, MemoryEngine, TableEngine};
 use nightjar_base::ChangedRow;
 use nightjar_platform::thread::Condvar;
@@ -526,9 +526,7 @@ impl TableEngine for SimTables {
 /// Opens the store with this disk and these tables.
 ///
 /// # Errors
-/// Like [`Store::open`].
+/// Like [`Store::open`](crate::Store::open).
 pub fn open(config: StoreConfig, disk: &SimDisk, tables: &Arc<SimTables>) -> Result<RecoveredStore, StoreError> {
     RecoveredStore::open_with(config, Arc::new(disk.clone()), Arc::clone(tables) as _, None, BASE_PROTOCOL)
 }
-
-impl Store {}
