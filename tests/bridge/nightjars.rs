@@ -210,7 +210,7 @@ fn the_next_address_is_tried_and_the_first_is_preferred() {
     let table = |lines: &str| {
         format!(
             "[bridges.hub]\naddress = [\"mqtt://127.0.0.1:{}\", \"mqtt://127.0.0.1:{}\"]\ntopics = [\"a/# out 1\"]\n\
-             retry_base = \"100ms\"\nretry_cap = \"200ms\"\nhome_interval = \"1s\"\n{lines}",
+             retry_base = \"100ms\"\nretry_cap = \"200ms\"\nprimary_check_interval = \"1s\"\n{lines}",
             first.port(),
             second.port()
         )

@@ -371,7 +371,7 @@ fn new_work_is_rejected_above_the_memory_watermark() {
     let broker = Broker::configured(&format!("{MAIN_LISTENER_CONFIG}anonymous = true\n"), &[]);
     let mut client = broker.v5("c");
     assert_eq!((client.subscribe("a", 1), client.retain("r/old", "x", 1)), (1, 0));
-    let config = format!("{MAIN_LISTENER_CONFIG}anonymous = true\n[limits]\nmemory_mark = \"16MiB\"\n");
+    let config = format!("{MAIN_LISTENER_CONFIG}anonymous = true\n[limits]\nmemory_high_watermark = \"16MiB\"\n");
     // The test needs a process larger than this watermark, which the store's cache alone exceeds once it is in use.
     if broker.resident_kib() < 17 * 1024 {
         return println!("the process is below the smallest mark");
@@ -400,7 +400,7 @@ fn nothing_is_stored_below_the_disk_watermark() {
     session.disconnect();
     let mut client = broker.v5("c");
     assert_eq!(client.publish("t", "kept", 1), 0);
-    broker.configure(&format!("{MAIN_LISTENER_CONFIG}anonymous = true\n[limits]\ndisk_mark = \"1024TiB\"\n"));
+    broker.configure(&format!("{MAIN_LISTENER_CONFIG}anonymous = true\n[limits]\ndisk_low_watermark = \"1024TiB\"\n"));
     broker.reload();
     broker.wait_log(&["WARN", "free space is below limits.disk_low_watermark"]);
     assert_eq!(client.publish("t", "too late", 1), 0x97);

@@ -68,7 +68,7 @@ impl Node {
         let config = format!(
             "[node]\ndata = {:?}\n[store]\nsegment_size = \"8MiB\"\n[listeners.mqtt]\naddress = \"127.0.0.1:{}\"\n\
              anonymous = true\n[admin]\naddress = \"off\"\n[sys]\ninterval = \"1s\"\npresence = {}\n[cluster]\nlisten = \"{}\"\n\
-             drain_delay = \"1s\"\nnodes = [{}]\nname = \"{}\"\nclients = \"127.0.0.1:{}\"\n{}",
+             drain_delay = \"1s\"\nnodes = [{}]\nname = \"{}\"\nadvertise_clients = \"127.0.0.1:{}\"\n{}",
             self.data_directory(),
             self.mqtt_port,
             self.publishes_presence,

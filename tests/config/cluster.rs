@@ -18,7 +18,7 @@ fn every_key_is_read() {
     let setup = ConfigSetup::with_file(
         "[cluster]\nlisten = \"0.0.0.0:7883\"\nadvertise = \"Node1.example.org:7883\"\nname = \"north\"\n\
          nodes = [\"node1.example.org:7883\", \"10.0.0.2:7883\", \"[::1]:7883\"]\nreplicas = 5\nca = \"ca.pem\"\n\
-         certificate = \"node1.pem\"\nkey = \"node1.key\"\nclients = \"mqtt1.example.org:8883\"\n\
+         certificate = \"node1.pem\"\nkey = \"node1.key\"\nadvertise_clients = \"mqtt1.example.org:8883\"\n\
          heartbeat = \"100ms\"\nelection = \"250ms\"\n",
     );
     let loaded = setup.load().unwrap();
@@ -50,8 +50,8 @@ fn a_node_without_cluster_listen_is_a_single_node() {
     }
     let errors = ConfigSetup::with_file(
         "[cluster]\nadvertise = \"a:1\"\nname = \"a\"\nnodes = [\"a:1\"]\ndns = \"a:1\"\nmembers = 2\nreplicas = 1\n\
-         ca = \"a\"\ncertificate = \"a\"\nkey = \"a\"\ninsecure = true\nclients = \"a:1\"\nheartbeat = \"1s\"\n\
-         election = \"3s\"\n",
+         ca = \"a\"\ncertificate = \"a\"\nkey = \"a\"\ninsecure = true\nadvertise_clients = \"a:1\"\n\
+         heartbeat = \"1s\"\nelection = \"3s\"\n",
     )
     .load_errors();
     assert_eq!(errors.len(), 13, "{errors:?}");
