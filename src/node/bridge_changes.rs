@@ -5,7 +5,7 @@ use crate::node::cluster_bridges::check_on_other_nodes;
 use crate::node::reload::{ReloadCause, ReloadError, bridge_config_error};
 use crate::node::{NodeShared, NodeState, build};
 use nightjar_admin::{BridgeChange, BridgeChangeError};
-use nightjar_bridge::{BridgeConfig, expression_needs_protocol_6};
+use nightjar_bridge::BridgeConfig;
 use nightjar_broker::{Feature, Handle};
 use nightjar_cluster::Member;
 use nightjar_config::{BridgeOverrides, Config, ConfigError, ConfigErrors, Durability, Loaded, Origin, OverridesFile};
@@ -240,14 +240,6 @@ impl NodeShared {
         let loaded = loaded.map_err(|errors| invalid_change_error(errors, &new))?;
         if let Some(error) = bridge_config_error(state, &loaded, name) {
             return Err(invalid_change_error(ConfigErrors(vec![error]), &new));
-        }
-        let feature = Feature::OutageBridgeSettings;
-        let new_expression = || overrides.expressions().find(|(_, text)| expression_needs_protocol_6(text));
-        if !feature.is_in(self.active_protocol())
-            && let Some(setting) =
-                overrides.setting_of_protocol_6(&loaded.config).or_else(|| new_expression().map(|(name, _)| name))
-        {
-            return Err(BridgeChangeError::Conflict(format!("{setting}: {}", feature.refusal())));
         }
         if !removes {
             check_change_takes_effect(&loaded, &new, name, &changed_keys).map_err(invalid_config_error)?;

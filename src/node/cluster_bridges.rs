@@ -87,12 +87,6 @@ pub(super) async fn check_on_other_nodes(
     name: &str,
     text: &str,
 ) -> Result<(), BridgeChangeError> {
-    if !Feature::ExtendedBridgeSettings.is_in(member.status().protocol)
-        && let Ok(overrides) = BridgeOverrides::parse(&OverridesFile { path: PathBuf::new(), text: text.to_owned() })
-        && let Some(setting) = overrides.setting_of_protocol_5()
-    {
-        return Err(BridgeChangeError::Conflict(format!("{setting}: {}", Feature::ExtendedBridgeSettings.refusal())));
-    }
     let request = serde_json::json!({"kind": "check_bridge", "bridge": name, "overrides": text});
     let nodes = peers::reachable_peers(member);
     let responses = join_all(nodes.iter().map(|node| peers::send_config_request(member, node, &request))).await;

@@ -44,7 +44,7 @@ pub use crate::trial::{Sample, Trial};
 pub(crate) use counts::{Count, Counts};
 pub use counts::{RuleCounts, Traffic};
 pub use manager::Bridges;
-pub use nightjar_expression::{Selector, expression_needs_protocol_6};
+pub use nightjar_expression::Selector;
 pub use status::{BridgeActivity, BridgeState};
 
 use nightjar_broker::Listener;

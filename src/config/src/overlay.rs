@@ -273,43 +273,6 @@ impl BridgeOverrides {
         if errors.is_empty() { Ok(()) } else { Err(ConfigErrors(errors)) }
     }
 
-    /// The name of an overridden setting that releases before cluster protocol 5 would reject, if there is one.
-    #[must_use]
-    pub fn setting_of_protocol_5(&self) -> Option<&str> {
-        let is_new = |(field, value): &(&String, &RawValue)| match field.as_str() {
-            "address" => SinkAddress::extract_sink_url(value)
-                .is_some_and(|url| url.parse().is_ok_and(|url: SinkAddress| url.needs_protocol_5)),
-            "token" | "signing_secret" | "exclude" | "filter" | "time" | "body" | "each" | "measurement" | "tags"
-            | "fields" | "kafka_key" | "sasl_mechanism" | "compression" => true,
-            _ => false,
-        };
-        self.0.values().flat_map(|bridge| &bridge.settings).find(is_new).map(|(field, _)| field.as_str())
-    }
-
-    /// The name of an overridden setting that releases before cluster protocol 6 would reject, if there is one.
-    #[must_use]
-    pub fn setting_of_protocol_6(&self, config: &crate::Config) -> Option<&str> {
-        // Older releases accept `hold_rejected = false` only for the other sinks.
-        let discards_for_kafka = |name: &String| {
-            let sink =
-                config.bridges.iter().find(|bridge| bridge.name == *name).and_then(|bridge| bridge.sink.as_ref());
-            sink.is_some_and(|sink| sink.address.kind == SinkKind::Kafka && !sink.hold_rejected)
-        };
-        let mut fields = self.0.values().flat_map(|bridge| bridge.settings.keys()).map(String::as_str);
-        fields
-            .find(|field| matches!(*field, "catch_up_rate" | "kafka_timestamp"))
-            .or_else(|| self.0.keys().any(discards_for_kafka).then_some("hold_rejected"))
-    }
-
-    /// The overridden settings that are expressions, with their names.
-    pub fn expressions(&self) -> impl Iterator<Item = (&str, &str)> {
-        const NAMES: [&str; 8] = ["filter", "time", "body", "each", "measurement", "tags", "fields", "kafka_key"];
-        let settings = self.0.values().flat_map(|bridge| &bridge.settings);
-        settings
-            .filter(|(field, _)| NAMES.contains(&field.as_str()))
-            .filter_map(|(field, found)| Some((field.as_str(), found.text()?)))
-    }
-
     /// Removes the override of the setting `field` of a bridge, or all of the bridge's overrides if `field` is `None`.
     ///
     /// # Errors

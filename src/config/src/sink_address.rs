@@ -62,8 +62,6 @@ pub struct SinkAddress {
     pub options: Option<String>,
     /// The parameter `channel_binding` of a PostgreSQL URL.
     pub channel_binding: ChannelBinding,
-    /// Whether the URL uses syntax that releases before cluster protocol 5 reject.
-    pub(crate) needs_protocol_5: bool,
     shown: String,
 }
 
@@ -122,9 +120,6 @@ impl SinkAddress {
     fn parse_postgres_resource(&mut self, resource: &str) -> Result<(), String> {
         let (path, query) = resource.split_once('?').unwrap_or((resource, ""));
         self.resource = percent_decode(path.trim_start_matches('/'))?;
-        self.needs_protocol_5 = !self.other_hosts.is_empty()
-            || self.password.is_some()
-            || query_parameters(query).any(|(name, _)| name != "sslmode");
         for parameter in query_parameters(query) {
             match parameter {
                 ("sslmode", "disable") => self.tls = false,
@@ -169,7 +164,7 @@ impl SinkAddress {
                         letters, digits, `.`, `_` and `-`"
                 .into());
         }
-        (self.resource, self.needs_protocol_5) = (topic.to_owned(), true);
+        topic.clone_into(&mut self.resource);
         Ok(())
     }
 }
@@ -220,7 +215,6 @@ impl SinkAddress {
             password: None,
             options: None,
             channel_binding: ChannelBinding::default(),
-            needs_protocol_5: false,
             shown: shown_address(text),
         };
         credentials.map_or(Ok(()), |credentials| address.parse_url_credentials(credentials))?;

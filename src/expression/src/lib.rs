@@ -116,16 +116,6 @@ impl Expression {
     }
 }
 
-/// Whether an expression uses a name that releases before cluster protocol 6 would reject.
-#[must_use]
-pub fn expression_needs_protocol_6(source: &str) -> bool {
-    Expression::compile("body", Some(source), true).ok().flatten().is_some_and(|expression| {
-        let is_used =
-            |name| expression.applies_filter(name) || (expression.applies_filter("map") && source.contains(name));
-        expression.reads_variable("bytes") || ["base64_encode", "base64_decode", "from_json"].into_iter().any(is_used)
-    })
-}
-
 /// The end of an error message that gives the position of a byte offset in `source`.
 fn describe_position(source: &str, at: usize) -> String {
     let before = source.get(..at).unwrap_or(source);
