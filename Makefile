@@ -25,16 +25,16 @@ test-extended:
 test-quick:
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test conformance --test layers
 
-# Upgrades from the previous release and rolls back. Builds that release unless NIGHTJAR_OLD_BIN names it.
-# Only an upgrade from an older protocol is finalized, so those tests start from 0.3.0.
+# Upgrades from the previous release, rolls back and finalizes. Builds that release unless NIGHTJAR_OLD_BIN names it.
+# The migration tests also need the release before it.
 test-upgrade: export NEXTEST_TEST_THREADS = 2
 test-upgrade: export RUST_TEST_THREADS = 2
 test-upgrade:
 	tests/setup.sh
-	old=$$(CARGO="$(CARGO)" tests/release-binary.sh) && NIGHTJAR_OLD_BIN="$$old" \
-		CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test cluster -- --ignored rollback::
-	old=$$(CARGO="$(CARGO)" NIGHTJAR_OLD_BIN= tests/release-binary.sh 2998c38) && NIGHTJAR_OLD_BIN="$$old" \
-		CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test cluster -- --ignored finalization::
+	old=$$(CARGO="$(CARGO)" tests/release-binary.sh) && \
+		older=$$(CARGO="$(CARGO)" NIGHTJAR_OLD_BIN= tests/release-binary.sh 2998c38) && \
+		NIGHTJAR_OLD_BIN="$$old" NIGHTJAR_OLDER_BIN="$$older" CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" \
+		tests/run.sh --test cluster -- --ignored rollback:: finalization:: migration::
 
 # The cluster simulation. SEEDS is FROM..TO, or one seed, whose event log is then printed; the default is 1,000 seeds.
 # FAULT injects a fault into the code, and LASTING selects lasting faults. See docs/dev/reliability.md.
@@ -90,7 +90,7 @@ test-kafka:
 	tests/build-java.sh tests/sink/java target/sink-servers
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test sink -- --ignored kafka:: questdb
 
-# Tests the image, the Compose recipes and the upgrade from 0.3.0 on a private Docker engine, without a
+# Tests the image, the Compose recipes and the upgrade from 0.4.0 on a private Docker engine, without a
 # registry. The image gets the binary of the tests. FROM_SOURCE=1 also tests the Dockerfile's own build.
 test-containers:
 	PATH="$$PATH:/usr/sbin" NIGHTJAR_DOCKER=1 NIGHTJAR_DOCKER_FROM_SOURCE=$(FROM_SOURCE) \

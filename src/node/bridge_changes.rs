@@ -6,7 +6,7 @@ use crate::node::reload::{ReloadCause, ReloadError, bridge_config_error};
 use crate::node::{NodeShared, NodeState, build};
 use nightjar_admin::{BridgeChange, BridgeChangeError};
 use nightjar_bridge::BridgeConfig;
-use nightjar_broker::{Feature, Handle};
+use nightjar_broker::Handle;
 use nightjar_cluster::Member;
 use nightjar_config::{BridgeOverrides, Config, ConfigError, ConfigErrors, Durability, Loaded, Origin, OverridesFile};
 use nightjar_platform::task;

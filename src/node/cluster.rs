@@ -3,7 +3,7 @@
 use super::{Error, NodeShared};
 use nightjar_base::Owner;
 use nightjar_bridge::BridgeConfig;
-use nightjar_broker::{BASE_PROTOCOL, Broker, ClusterHandle, Handle};
+use nightjar_broker::{Broker, ClusterHandle, Handle, OLDEST_SERVED_PROTOCOL};
 use nightjar_cluster::{
     BridgeAssignment, ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member, PROTOCOL, RaftTiming, Security,
     Status, Tls, TlsFiles, is_restored_after_quarantine, prepare_rejoin, shards_before,
@@ -128,7 +128,7 @@ fn open_store_and_member(
     let shards = shards_before(&config.folder)?.unwrap_or(config.shards);
     let config = StoreConfig { shards, ..config.clone() };
     // A new node takes its version from the cluster, whose upgrade may not be finalized.
-    let open = || Store::open_or_create_at(config.clone(), BASE_PROTOCOL);
+    let open = || Store::open_or_create_at(config.clone(), OLDEST_SERVED_PROTOCOL);
     let mut opened = open()?;
     if opened.has_state() {
         // Quarantined nodes wait for a restored founder, even if its backup was empty.

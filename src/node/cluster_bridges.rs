@@ -10,10 +10,8 @@ use super::watcher::CredentialWatcher;
 use super::{NodeShared, NodeState, peers};
 use futures_util::future::join_all;
 use nightjar_admin::BridgeChangeError;
-use nightjar_broker::Feature;
 use nightjar_cluster::Member;
-use nightjar_config::{BridgeOverrides, ConfigError, ConfigErrors, Loaded, OverridesFile};
-use std::path::PathBuf;
+use nightjar_config::{ConfigError, ConfigErrors, Loaded, OverridesFile};
 use std::sync::Arc;
 
 /// Whether `key` is a bridge setting. Also matches the misspelled table `[bridge.NAME]`.

@@ -7,8 +7,7 @@ use nightjar_platform::task;
 use serde_json::{Value, json};
 use std::sync::{Arc, Weak};
 
-/// The prefix that distinguishes configuration requests from admin API queries. Older releases answer such a request
-/// with an error.
+/// The prefix that distinguishes configuration requests from admin API queries.
 const CONFIG_REQUEST_PREFIX: &[u8] = b"config ";
 
 /// The other nodes that are up.
@@ -16,8 +15,7 @@ pub(super) fn reachable_peers(member: &Member) -> Vec<NodeStatus> {
     member.status().nodes.into_iter().filter(|node| node.up && !node.this).collect()
 }
 
-/// Sends a configuration request to `node`, and returns the response. Returns `None` if the node does not respond, or
-/// runs an older release.
+/// Sends a configuration request to `node`, and returns the response. Returns `None` if the node does not respond.
 pub(super) async fn send_config_request(member: &Arc<Member>, node: &NodeStatus, request: &Value) -> Option<Value> {
     let request = [CONFIG_REQUEST_PREFIX, request.to_string().as_bytes()].concat();
     serde_json::from_slice(&Arc::clone(member).query(node.id.clone(), request.into()).await.ok()?).ok()

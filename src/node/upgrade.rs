@@ -5,7 +5,7 @@ use super::{NodeShared, peers};
 use futures_util::future::join_all;
 use nightjar_admin::{FinalizeError, UpgradeStatus};
 use nightjar_broker::inspect::Time;
-use nightjar_broker::{ClusterHandle as _, Feature, ROLLBACK_RELEASE};
+use nightjar_broker::{ClusterHandle as _, ROLLBACK_RELEASE, WAITING_FEATURES};
 use nightjar_cluster::{CommandError, PROTOCOL};
 use nightjar_platform::task;
 use parking_lot::Mutex;
@@ -116,7 +116,7 @@ impl NodeShared {
             rollback_release: is_pending.then_some(ROLLBACK_RELEASE),
             finalizes_at: seconds.map(|seconds| Time(self.clock.now().plus_seconds(seconds))),
             blocked_by: remaining.err().unwrap_or_default(),
-            waiting_features: Feature::waiting(active_protocol).filter(|_| active_protocol > 0).collect(),
+            waiting_features: if is_pending { WAITING_FEATURES.to_vec() } else { Vec::new() },
         }
     }
 
@@ -146,7 +146,7 @@ impl NodeShared {
             while !self.has_quorum() {
                 task::sleep(SECOND).await;
             }
-            let Some(position) = self.store.activate_newest_protocol() else { return };
+            let Some(position) = self.store.activate_protocol(PROTOCOL) else { return };
             #[expect(clippy::disallowed_methods, reason = "the loop checks the outcome")]
             self.store.wait(position).await;
         }

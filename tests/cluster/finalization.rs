@@ -45,12 +45,12 @@ fn new_directories_start_finalized() {
 }
 
 #[test]
-#[ignore = "needs a release with an older protocol: make test-upgrade"]
+#[ignore = "needs the previous release: make test-upgrade"]
 fn the_period_survives_a_restart_and_a_wrong_clock_but_not_a_rollback() {
     let mut broker = start_old(1, |_, _| {});
     install(&mut broker, 0, New);
     let status = ctl_text(&broker[0], &["status"]);
-    assert!(status.contains("you can roll back to 0.3.0. Automatic finalization: 2"), "{status}");
+    assert!(status.contains("you can roll back to 0.4.0. Automatic finalization: 2"), "{status}");
     wait_until("the broker has run for a while", START_TIMEOUT, || {
         broker.ctl(0, &["status"])["uptime_seconds"].as_u64() > Some(3)
     });
@@ -77,7 +77,7 @@ fn the_period_survives_a_restart_and_a_wrong_clock_but_not_a_rollback() {
 }
 
 #[test]
-#[ignore = "needs a release with an older protocol: make test-upgrade"]
+#[ignore = "needs the previous release: make test-upgrade"]
 fn every_node_must_be_upgraded_up_and_past_its_period() {
     let mut cluster = start_old(3, |_, _| {});
     for node in [0, 1] {
@@ -86,7 +86,6 @@ fn every_node_must_be_upgraded_up_and_past_its_period() {
     }
     cluster.wait_for_contact();
     assert!(ctl_text(&cluster[0], &["upgrade", "finalize"]).contains("node n3 is not upgraded yet"));
-    assert!(ctl_text(&cluster[2], &["upgrade", "finalize"]).contains("this node runs an older release"));
     wait_until("the node has run for longer than its period", START_TIMEOUT, || {
         cluster.ctl(1, &["status"])["uptime_seconds"].as_u64() > Some(5)
     });
@@ -108,7 +107,7 @@ fn every_node_must_be_upgraded_up_and_past_its_period() {
 }
 
 #[test]
-#[ignore = "needs a release with an older protocol: make test-upgrade"]
+#[ignore = "needs the previous release: make test-upgrade"]
 fn a_witness_counts_its_period_and_can_finalize() {
     let mut cluster = Cluster::prepare(3);
     assign_roles(&cluster);

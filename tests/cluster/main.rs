@@ -22,6 +22,7 @@ mod large_messages;
 mod load;
 mod machines;
 mod measure;
+mod migration;
 mod minority;
 mod node_loss;
 mod partial_partitions;

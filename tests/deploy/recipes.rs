@@ -46,7 +46,7 @@ fn enable_tls(deployment: &ComposeDeployment) {
     deployment.run(&format!("{nightjar} cert dev right; {nightjar} cert dev wrong; echo MQTTS_PORT={port} >>.env"));
     deployment.run("cp right/server.crt mqtts.crt; cp wrong/server.key mqtts.key");
     deployment.expect_refusal(&recipe, "cannot use mqtts.crt and mqtts.key");
-    // The manual of release 0.3.0 has this command instead.
+    // A plain start must not take the plaintext port down either.
     deployment.run_failing("docker compose up -d");
     wait_until("the plaintext port works", secs(60), || {
         succeeds(deployment.nightjar_client("mosquitto_pub").args(MESSAGE))

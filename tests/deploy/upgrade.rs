@@ -11,8 +11,8 @@ use crate::traffic::no_message_is_lost;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
-/// The commit of release 0.3.0, the last with an older protocol. An upgrade from a later one has nothing to finalize.
-const PREVIOUS_RELEASE: &str = "2998c38";
+/// The commit of release 0.4.0.
+const PREVIOUS_RELEASE: &str = "c610e0aa";
 
 /// A release that passes the checks and then cannot start.
 const BUILD_BROKEN_RELEASE: &str = r#"printf '%s\n' "FROM $NIGHTJAR_IMAGE" 'CMD ["serve", "--broken"]' |

@@ -6,7 +6,7 @@ cd "$(dirname "$0")/../.."
 tests/install-tool.sh helm
 tests/install-tool.sh kubernetes
 # The tests finalize an upgrade, which needs a release with an older protocol.
-NIGHTJAR_OLD_BIN=$(tests/release-binary.sh 2998c38)
+NIGHTJAR_OLD_BIN=$(tests/release-binary.sh)
 export NIGHTJAR_OLD_BIN
 # Each test starts its own control plane and up to five brokers.
 export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-2}" RUST_TEST_THREADS="${RUST_TEST_THREADS:-2}"

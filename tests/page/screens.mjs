@@ -36,7 +36,7 @@ const SCREENS = [
 
 async function pendingUpgrade() {
   const notice = page.getByRole('region', { name: 'Upgrade' });
-  state.upgrade = { rollback_release: '0.3.0', finalizes_at: '2027-06-15T12:00:00Z', blocked_by: [], waiting_features: ['streams'] };
+  state.upgrade = { rollback_release: '0.4.0', finalizes_at: '2027-06-15T12:00:00Z', blocked_by: [], waiting_features: ['streams'] };
   await visit(page, '#/');
   await notice.getByText(/roll back to 0\.3\.0\. Automatic finalization: 2027-06-.*: streams\./).waitFor();
   state.upgrade.blocked_by = [`node ${ODD.markup} is down`];

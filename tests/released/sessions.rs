@@ -44,6 +44,9 @@ fn clusters_with_a_lost_node_open_on_the_stored_ports() {
 
 pub(crate) fn check(nodes: &[Broker]) {
     let (first, last) = (&nodes[0], nodes.last().unwrap());
+    // Clients are served only after the migration, and 0.4.0 can still be put back.
+    let upgrade = first.ctl_json(&["upgrade"]);
+    assert_eq!((&upgrade["active_protocol"], &upgrade["rollback_release"]), (&6.into(), &"0.4.0".into()));
     check_queues(last);
     check_exchanges(first, last);
     check_retained(first);

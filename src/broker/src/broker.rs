@@ -62,7 +62,6 @@ use nightjar_platform::clock::Clock;
 use nightjar_platform::entropy;
 use nightjar_policy::Policy;
 use nightjar_proposals::Forwarded;
-use nightjar_shard::Feature;
 use nightjar_store::{EffectHandler, Store};
 use std::sync::Arc;
 use std::time::Duration;
@@ -287,7 +286,7 @@ impl Broker {
         let before = self.limits.swap(Arc::new(limits));
         stream_catalog::reload_catalog(self);
         self.routes.invalidate();
-        if before.queue != self.limits.load().queue && self.cluster.supports(Feature::GroupQueues) {
+        if before.queue != self.limits.load().queue {
             let leads = |shard: &ShardId| self.cluster.leads_shard(*shard);
             (0..self.store.shard_count())
                 .map(ShardId)

@@ -8,7 +8,7 @@ use crate::{Broker, Handle};
 use nightjar_base::{Position, ShardId};
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::task;
-use nightjar_shard::{Feature, Op, refusal_for};
+use nightjar_shard::Op;
 use std::time::Duration;
 
 /// How often a commit checks for a lease, or for the end of congestion. Neither sends a notification.
@@ -20,9 +20,9 @@ pub enum CommitError {
     /// Nothing was submitted, because this node has no lease.
     #[error("this node has no quorum: repeat the command on another node, or see `nightjar ctl status`")]
     NoQuorum,
-    /// Nothing was submitted, because this protocol version is not active yet.
-    #[error("{}", refusal_for(*.0))]
-    OlderNode(u16),
+    /// Nothing was submitted, because an operation needs the newest protocol version.
+    #[error("the upgrade is not finalized: run `nightjar ctl upgrade finalize`, after which you cannot roll back")]
+    NotFinalized,
     /// Nothing was submitted, because the disk is full.
     #[error("the disk is full: free some space on this node, and try again")]
     DiskFull,
@@ -91,13 +91,9 @@ impl<'a> Committer<'a> {
     /// Submits operations if the active protocol version has them, and waits until they are durable and applied. On a
     /// full disk, it waits for space.
     pub(crate) async fn commit(self, mut ops: Vec<(ShardId, Op)>) -> Result<(), CommitError> {
-        let mut prerequisites = Vec::new();
-        for (shard, op) in &ops {
-            if !prepare_shard(self.broker, *shard, op.min_protocol(), &mut prerequisites) {
-                return Err(CommitError::OlderNode(op.min_protocol()));
-            }
+        if ops.iter().any(|(_, op)| op.min_protocol() > self.broker.cluster.protocol()) {
+            return Err(CommitError::NotFinalized);
         }
-        ops.splice(..0, prerequisites);
         let position = self.broker.store.submit(&mut ops, None);
         flush::flush();
         self.confirm(position).await
@@ -143,35 +139,16 @@ pub(crate) async fn submit_housekeeping(broker: &Broker, mut ops: Vec<(ShardId, 
     broker.store.wait(broker.store.submit(&mut ops, None)).await;
 }
 
-/// Fails if a change that needs `feature` would be refused, or would wait for a quorum or for disk space.
-pub(crate) fn check_writable(broker: &Broker, feature: Feature) -> Result<(), CommitError> {
+/// Fails if a change would wait for a quorum or for disk space.
+pub(crate) fn check_writable(broker: &Broker) -> Result<(), CommitError> {
     // Check the disk first, because a full disk also costs the node its lease.
     if !broker.store.is_writable() {
         Err(CommitError::DiskFull)
     } else if !broker.cluster.may_acknowledge() {
         Err(CommitError::NoQuorum)
-    } else if !broker.cluster.supports(feature) {
-        Err(CommitError::OlderNode(feature.min_protocol()))
     } else {
         Ok(())
     }
-}
-
-/// Returns whether a shard accepts the operations of a protocol version. Appends any operation that must precede them.
-fn prepare_shard(broker: &Broker, shard: ShardId, version: u16, ops: &mut Vec<(ShardId, Op)>) -> bool {
-    let is_active = version <= broker.cluster.protocol().max(1);
-    let state = broker.store.lock(shard);
-    if state.has_ledger() {
-        return is_active || version <= state.protocol();
-    }
-    ops.extend((is_active && Feature::DeadLetters.is_in(version)).then_some((shard, Op::EnableLedger)));
-    is_active
-}
-
-/// Returns whether a shard can count undelivered messages and keep dead letters, once `ops` are applied. It is for
-/// callers that otherwise use an older operation.
-pub(crate) fn ensure_ledger(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op)>) -> bool {
-    broker.store.lock(shard).has_ledger() || prepare_shard(broker, shard, Feature::DeadLetters.min_protocol(), ops)
 }
 
 impl Handle {

@@ -13,14 +13,13 @@ pub(crate) enum DelayError {
     Malformed,
     OutOfRange,
     ExpiresFirst,
-    OlderNodes,
 }
 
 impl DelayError {
     pub(crate) fn code(self) -> ReasonCode {
         match self {
             Self::Malformed | Self::OutOfRange => ReasonCode::TopicNameInvalid,
-            Self::ExpiresFirst | Self::OlderNodes => ReasonCode::ImplementationSpecificError,
+            Self::ExpiresFirst => ReasonCode::ImplementationSpecificError,
         }
     }
 
@@ -29,7 +28,6 @@ impl DelayError {
             Self::Malformed => "expected $delayed/SECONDS/TOPIC, with a whole number of seconds",
             Self::OutOfRange => "the delay must be at most 42949669 seconds, or a Unix timestamp within that range",
             Self::ExpiresFirst => "the message expiry interval ends before the delay does",
-            Self::OlderNodes => "delayed publishing requires an upgrade of all cluster nodes",
         }
     }
 }

@@ -4,7 +4,7 @@
 //! queueing. They end if the name is added again with a different entry.
 
 use crate::access::Access;
-use crate::commit::{CommitError, commit, ensure_ledger};
+use crate::commit::{CommitError, commit};
 use crate::dead_letters::{self};
 use crate::publish::delayed;
 use crate::request_error::RequestError;
@@ -161,10 +161,7 @@ pub(crate) async fn end_sessions(
         let queues: Vec<_> =
             broker.store.lock(shard).groups().map(|(share, queue)| (Arc::clone(share), queue.id())).collect();
         for (share, queue) in queues {
-            if belongs_to_users(&share, users, &templates)
-                && !share_has_remaining_members(broker, &share, users)
-                && ensure_ledger(broker, shard, &mut ops)
-            {
+            if belongs_to_users(&share, users, &templates) && !share_has_remaining_members(broker, &share, users) {
                 dead_letters::end_session_keeping_messages(broker, (shard, queue), Reason::UserRemoved, &mut ops);
             }
         }

@@ -173,8 +173,8 @@ pub use crate::streams::scan::Scan;
 pub use crate::streams::topics::TopicCursor;
 pub use crate::time::GRACE_PERIOD_MS;
 pub use nightjar_shard::{
-    Account, BASE_PROTOCOL, Expected, Feature, ROLLBACK_RELEASE, Reason, ReasonCounts, Record, RecordChange,
-    StoredEntry,
+    Account, Expected, OLDEST_SERVED_PROTOCOL, ROLLBACK_RELEASE, Reason, ReasonCounts, Record, RecordChange,
+    StoredEntry, WAITING_FEATURES,
 };
 
 pub use crate::loops::reverse_bridges::OtherWay;

@@ -15,7 +15,7 @@ use nightjar_auth::Identity;
 use nightjar_base::Tick;
 use nightjar_platform::task;
 use nightjar_policy::sent_client_id;
-use nightjar_shard::{Expected, Feature, Session};
+use nightjar_shard::{Expected, Session};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -35,7 +35,6 @@ struct Tenant {}
 impl StoredRecord for Tenant {
     const KEY_PREFIX: &'static str = "tenant/";
     const KIND_NAME: &'static str = "tenant";
-    const FEATURE: Feature = Feature::AdminData;
 }
 
 #[derive(Default)]
@@ -103,8 +102,8 @@ async fn store_some_records(broker: &Broker) -> bool {
     let names: Vec<_> = unrecorded(broker).lock().iter().take(RECORDS_PER_COMMIT).cloned().collect();
     let missing = names.iter().filter(|name| records.get(name).is_none());
     let changes: Vec<_> = missing.map(|name| records.change(name, Expected::Any, Some(&Tenant {}))).collect();
-    let is_stored = changes.is_empty()
-        || (check_writable(broker, Tenant::FEATURE).is_ok() && records.commit(vec![changes]).await.is_ok());
+    let is_stored =
+        changes.is_empty() || (check_writable(broker).is_ok() && records.commit(vec![changes]).await.is_ok());
     if is_stored {
         let mut unrecorded = unrecorded(broker).lock();
         for name in &names {
@@ -162,7 +161,7 @@ pub(crate) async fn admit(broker: &Broker, access: &Access, mount_point: &Arc<st
     let mut nesting = find_nesting(broker, access, mount_point, is_in_use);
     if nesting.is_none() && !is_recorded {
         let store = async |tenant| {
-            check_writable(broker, Tenant::FEATURE)?;
+            check_writable(broker)?;
             records.commit(vec![vec![records.change(mount_point, Expected::Any, tenant)]]).await
         };
         if store(Some(&Tenant {})).await.is_err() {

@@ -4,7 +4,7 @@ use crate::commit::{CommitError, check_writable, commit};
 use crate::request_error::RequestError;
 use crate::{Broker, SubscriptionScope};
 use nightjar_base::{ShardId, Wall};
-use nightjar_shard::{Expected, Feature, Op, Record, RecordChange};
+use nightjar_shard::{Expected, Op, Record, RecordChange};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::marker::PhantomData;
@@ -16,15 +16,8 @@ pub trait StoredRecord: Serialize + DeserializeOwned {
     const KEY_PREFIX: &'static str;
     /// The name of this kind of record in error messages.
     const KIND_NAME: &'static str;
-    /// The feature that must be active before [`Records::update`] writes such a record.
-    const FEATURE: Feature;
     /// The number of records in a shard at which [`Records::update`] creates no more.
     const MAX_RECORDS: usize = usize::MAX;
-
-    /// The feature that this value needs. It is newer than [`Self::FEATURE`] if the value uses a newer field.
-    fn required_feature(&self) -> Feature {
-        Self::FEATURE
-    }
 
     /// Encodes the value. This is a stored format.
     fn to_record(&self, _now: Wall) -> Record {
@@ -104,7 +97,7 @@ impl<'a, T: StoredRecord> Records<'a, T> {
     pub async fn prepare_change(&self) -> Result<(), RequestError> {
         let cluster = &self.broker.cluster;
         let is_current = cluster.read_barrier(self.shard).await && cluster.wait_for_lease().await;
-        check_writable(self.broker, T::FEATURE).map_err(RequestError::NotStarted)?;
+        check_writable(self.broker).map_err(RequestError::NotStarted)?;
         is_current.then_some(()).ok_or(RequestError::NotStarted(CommitError::NoQuorum))
     }
 
@@ -121,9 +114,6 @@ impl<'a, T: StoredRecord> Records<'a, T> {
         let (old, kind) = (self.get_encoded(name), T::KIND_NAME);
         let unreadable = || RequestError::Conflict(format!("a newer release has defined this {kind}"));
         let new = change(old.as_ref().map(|old| T::from_record(old).ok_or_else(unreadable)).transpose()?)?;
-        if let Some(new) = &new {
-            check_writable(self.broker, new.required_feature()).map_err(RequestError::NotStarted)?;
-        }
         if old.is_none() && self.list_encoded("").len() >= T::MAX_RECORDS {
             let text = format!("the limit of {} {kind}s is reached: remove one first", T::MAX_RECORDS);
             return Err(RequestError::Conflict(text).into());

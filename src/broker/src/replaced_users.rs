@@ -12,7 +12,7 @@ use crate::request_error::RequestError;
 use crate::users::USERS_SHARD;
 use nightjar_auth::{Identity, RowId};
 use nightjar_policy::{is_bridge, sent_client_id};
-use nightjar_shard::{Expected, Feature, Session};
+use nightjar_shard::{Expected, Session};
 use nightjar_telemetry::escape;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -27,7 +27,6 @@ struct LastRow {
 impl StoredRecord for LastRow {
     const KEY_PREFIX: &'static str = "database-user/";
     const KIND_NAME: &'static str = "database user";
-    const FEATURE: Feature = Feature::AdminData;
 }
 
 impl LastRow {
@@ -43,7 +42,7 @@ fn record_name(method: &str, user: &str, only_client: Option<&str>) -> String {
 }
 
 async fn store(broker: &Broker, name: &str, expected: Expected, row: Option<LastRow>) -> Result<(), RequestError> {
-    check_writable(broker, LastRow::FEATURE)?;
+    check_writable(broker)?;
     let records = Records::new(broker, USERS_SHARD);
     Ok(records.commit(vec![vec![records.change(name, expected, row.as_ref())]]).await?)
 }

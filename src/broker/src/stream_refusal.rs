@@ -11,8 +11,6 @@ pub(crate) enum StreamRefusal {
     BeyondEnd,
     Shared,
     TooMany,
-    OldNodes,
-    NotFinalized,
 }
 
 impl StreamRefusal {
@@ -22,7 +20,6 @@ impl StreamRefusal {
             Self::Unknown | Self::NoFilter | Self::InvalidStart | Self::BeyondEnd => ReasonCode::TopicFilterInvalid,
             Self::Shared => ReasonCode::SharedSubscriptionsNotSupported,
             Self::TooMany => ReasonCode::QuotaExceeded,
-            Self::OldNodes | Self::NotFinalized => ReasonCode::ImplementationSpecificError,
         }
     }
 
@@ -37,10 +34,6 @@ impl StreamRefusal {
             Self::BeyondEnd => "the offset is beyond the end of the stream; a Unix time must be in microseconds",
             Self::Shared => "a stream cannot be read through a shared subscription",
             Self::TooMany => "a client can have at most 16 subscriptions to streams",
-            Self::OldNodes => "streams cannot be read until all nodes are upgraded",
-            Self::NotFinalized => {
-                "a persistent session cannot read $history/ until the upgrade is finalized: see `nightjar ctl upgrade`"
-            }
         }
     }
 }

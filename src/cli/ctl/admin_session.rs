@@ -64,8 +64,7 @@ impl AdminSession {
         self.print(&response, |_| format!("{done}\n"))
     }
 
-    /// Returns the number of messages in a queue. Returns `None` if the queue does not exist, or if a node runs an
-    /// older release that lacks queue counts.
+    /// Returns the number of messages in a queue. Returns `None` if the queue does not exist.
     pub(super) fn queue_length(&self, name: &str) -> Option<u64> {
         self.client.call(Method::GET, &item_path("queues", name, ""), None).ok()?["queued"].as_u64()
     }

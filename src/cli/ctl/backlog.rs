@@ -14,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of polls without an eviction after which a command stops waiting.
 const MAX_IDLE_POLLS: u32 = 50;
 
-/// The API's dead-letter budget. It is `null` if the broker runs an older release.
+/// The API's dead-letter budget.
 struct Budget(Value);
 
 impl Budget {
@@ -74,7 +74,7 @@ impl AdminSession {
             let mut page = self.fetch_all_pages(&path_with_query("/api/v1/dead-letters", &selection)).ok()?;
             page["items"].as_array_mut().map(std::mem::take)
         };
-        let (has_ledger, earlier) = (self.queue_length(destination).is_some(), list());
+        let earlier = list();
         let (response, has_evicted) = self.watch_eviction(delete)?;
         // The backlog becomes a dead-letter queue of its own.
         let kept = earlier.zip(list()).map(|(earlier, queues)| {
@@ -82,7 +82,6 @@ impl AdminSession {
             new.filter_map(|queue| queue["messages"].as_u64()).sum::<u64>()
         });
         let fate = match kept {
-            _ if !has_ledger && queued > 0 => format!("; the backlog is lost (messages: {queued})"),
             Some(kept) if has_evicted && kept < queued => {
                 format!(
                     "; the broker evicted {} of {queued} queued messages, and {kept} remain as dead letters",

@@ -45,7 +45,7 @@ impl AdminSession {
     /// Warns if the broker does not read the config file `path`. The option `--config` only locates the broker.
     pub(super) fn warn_if_unused(&self, path: &Path) {
         let mut response = self.client.call(Method::GET, "/api/v1/config", None).unwrap_or_default();
-        // Older releases do not report their files, and the command itself reports an unreachable broker.
+        // The command itself reports an unreachable broker.
         let Ok(files) = serde_json::from_value::<Vec<PathBuf>>(response["files"].take()) else { return };
         if !is_among(path, &files) {
             let used = files.first().map_or("no configuration file".to_owned(), |file| file.display().to_string());

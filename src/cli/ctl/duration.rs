@@ -23,7 +23,7 @@ pub(super) fn parse_date(text: &str) -> Result<Wall, &'static str> {
 }
 
 impl AdminSession {
-    /// The time on the broker's clock, which decides when a user or key expires. Older brokers do not report it.
+    /// The time on the broker's clock, which decides when a user or key expires.
     pub(super) fn broker_time(&self) -> Result<Wall, Failure> {
         let status = self.client.call(Method::GET, "/api/v1/status", None)?;
         Ok(status["time"].as_str().and_then(Wall::from_zoned_date_time).unwrap_or_else(clock::wall))

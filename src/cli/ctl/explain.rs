@@ -58,7 +58,6 @@ fn format_diagnoses(response: &Value) -> String {
             (Some(false), _) => ", not connected".to_owned(),
             (None, _) => String::new(),
         };
-        // Earlier releases send no summary.
         let verdict = subject.get("summary").map(strip_control_characters);
         let sentences = subject["sentences"].as_array().map_or(&[][..], Vec::as_slice);
         // A client and its user often have one name, and the user's events are then those of the client.

@@ -249,10 +249,7 @@ impl AdminSession {
         let Selection { filter, from, to, stream } = selection;
         let mut request = json!({"filter": filter, "from": from, "to": to, "stream": stream});
         request[if session { "session" } else { "bridge" }] = destination.into();
-        // An older broker rejects the field, whatever its value.
-        if include_expired {
-            request["include_expired"] = true.into();
-        }
+        request["include_expired"] = include_expired.into();
         if dry_run || (!yes && prompt::is_interactive()) {
             let preview = self.client.call(Method::POST, &format!("{REPLAYS_PATH}/preview"), Some(&request))?;
             let text = describe_replay_preview(&preview, session);

@@ -1,6 +1,6 @@
 //! `nightjar ctl publish` and `nightjar ctl request`: publish a message, and wait for a reply.
 
-use super::client::{EXIT_NOT_FOUND, EXIT_REFUSED};
+use super::client::EXIT_REFUSED;
 use super::duration::parse_duration;
 use super::subscribe::{payload_bytes, readable_payload};
 use super::{AdminSession, table};
@@ -80,7 +80,7 @@ fn read_payload(path: &Path) -> Result<Vec<u8>, Failure> {
 }
 
 impl NewMessage {
-    /// The body of the API request. It omits the unused fields, which an older broker would warn about.
+    /// The body of the API request. It omits the unused fields.
     fn into_body(self) -> Result<Value, Failure> {
         let file = self.file.as_deref().map(read_payload).transpose()?;
         let mut body = json!({
@@ -106,15 +106,6 @@ impl AdminSession {
         if retain && body["payload_base64"] == "" {
             let text = "the file is empty, and would delete the retained message: use `nightjar ctl retained remove`";
             return Err(Failure::Input(text.into()));
-        }
-        let is_property = |field: &String| !["topic", "payload", "payload_base64", "qos"].contains(&field.as_str());
-        // Version 0.3.0 would silently drop the properties. It is the last version without this route.
-        let is_old =
-            || self.client.call(Method::GET, "/api/v1/upgrade", None).is_err_and(|it| it.code() == EXIT_NOT_FOUND);
-        if body.as_object().is_some_and(|fields| fields.keys().any(is_property)) && is_old() {
-            return Err(Failure::Other(
-                "nothing was published: MQTT 5 properties need a broker of version 0.4.0 or later".into(),
-            ));
         }
         body["retain"] = retain.into();
         let response = self.client.call(Method::POST, "/api/v1/publish", Some(&body))?;

@@ -88,7 +88,7 @@ impl AdminSession {
             return Ok(());
         }
         let nodes = match self.client.call(Method::GET, "/api/v1/nodes", None) {
-            // Ignore the error: older releases lack this endpoint, and the command's output has been printed already.
+            // Ignore the error, because the command's output has been printed already.
             Err(_) if !all => return Ok(()),
             nodes => nodes?,
         };

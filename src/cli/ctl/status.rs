@@ -28,15 +28,8 @@ impl AdminSession {
         if self.json {
             return self.fetch_and_print("/api/v1/status");
         }
-        let attention = match self.client.call(Method::GET, "/api/v1/alerts", None) {
-            Ok(attention) => attention,
-            // Older releases have no alerts endpoint.
-            Err(Failure::Answered { code: super::client::EXIT_NOT_FOUND, .. }) => {
-                return self.fetch_and_print("/api/v1/status");
-            }
-            Err(failure) => return Err(failure),
-        };
-        let upgrade = self.upgrade_status()?.as_ref().and_then(pending_upgrade_line).unwrap_or_default();
+        let attention = self.client.call(Method::GET, "/api/v1/alerts", None)?;
+        let upgrade = pending_upgrade_line(&self.upgrade_status()?).unwrap_or_default();
         let max_alerts = if figures { usize::MAX } else { MAX_STATUS_ALERTS - upgrade.lines().count() };
         super::super::print(&(format_alerts(&attention, max_alerts) + &upgrade))?;
         if figures {

@@ -41,20 +41,14 @@ pub(super) fn print_trace_events(session: &AdminSession, trace: &Trace) -> Resul
     }
     let has_named_node = session.client.node.is_some();
     let cluster = if has_named_node { None } else { session.cluster_status() };
-    let mut queried_node = cluster.map(|status| cell(&status["name"]));
-    if let Some(name) = queried_node.take_if(|_| session.json && !trace.all) {
-        eprintln!("note: tracing on node {name} only; use --all-nodes for all nodes");
-    } else if queried_node.is_some() {
+    if let Some(status) = cluster.as_ref().filter(|_| session.json && !trace.all) {
+        eprintln!("note: tracing on node {} only; use --all-nodes for all nodes", cell(&status["name"]));
+    } else if cluster.is_some() {
         path += "&nodes=all";
     }
     let mut is_complete = true;
     session.client.read_lines(&path, None, |line| {
         let event: Value = serde_json::from_str(line).unwrap_or_default();
-        // An older release ignores `nodes=all`. The first line of its response then has no `node` field.
-        if let Some(name) = queried_node.take().filter(|_| event["node"].is_null()) {
-            eprintln!("warning: node {name} runs an older release and traces only its own clients");
-            is_complete = false;
-        }
         is_complete &= event["event"] != "not_tracing";
         if session.json { print_while_open(&format!("{line}\n")) } else { print_event(&event) }
     })?;

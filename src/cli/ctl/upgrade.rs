@@ -1,7 +1,7 @@
 //! `nightjar ctl upgrade`: shows and finalizes an upgrade.
 
 use super::table::strip_control_characters;
-use super::{AdminSession, client, prompt};
+use super::{AdminSession, prompt};
 use crate::cli::Failure;
 use clap::Subcommand;
 use hyper::Method;
@@ -21,10 +21,7 @@ pub(super) enum Upgrade {
 
 impl AdminSession {
     pub(super) fn run_upgrade_command(&self, command: &Upgrade) -> Result<(), Failure> {
-        let mut status = self.upgrade_status()?.ok_or_else(|| Failure::Answered {
-            code: client::EXIT_NOT_FOUND,
-            text: "this node runs an older release: upgrade it, or run the command on an upgraded node".to_owned(),
-        })?;
+        let mut status = self.upgrade_status()?;
         if let Upgrade::Finalize { yes } = command {
             if !yes && prompt::is_interactive() && status["rollback_release"].is_string() {
                 let release = strip_control_characters(&status["rollback_release"]);
@@ -41,12 +38,8 @@ impl AdminSession {
         })
     }
 
-    /// The state of the upgrade, or `None` if the node runs a release that does not report it.
-    pub(super) fn upgrade_status(&self) -> Result<Option<Value>, Failure> {
-        match self.client.call(Method::GET, "/api/v1/upgrade", None) {
-            Err(Failure::Answered { code: client::EXIT_NOT_FOUND, .. }) => Ok(None),
-            status => status.map(Some),
-        }
+    pub(super) fn upgrade_status(&self) -> Result<Value, Failure> {
+        self.client.call(Method::GET, "/api/v1/upgrade", None)
     }
 }
 

@@ -1,6 +1,6 @@
 //! The basic facts about this node, which exist before it knows its cluster.
 
-use crate::rpc::{Peer, version_to_present, version_to_register};
+use crate::rpc::{Peer, version_to_register};
 use crate::settings::ClusterSettings;
 use nightjar_base::{IncarnationId, NodeId, Position, ShardId};
 use nightjar_control::{Control, NodeRegistration};
@@ -10,7 +10,7 @@ use nightjar_shard::Op;
 use nightjar_store::Store;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// This node's IDs, settings, clock and replicated state. State that only one task uses belongs in that task's own
 /// struct.
@@ -24,6 +24,7 @@ pub(crate) struct LocalNode {
     /// The random ID of this process. The replicator shares this value, and replaces it when the cluster declares this
     /// process dead.
     incarnation: Arc<AtomicU64>,
+    is_migrated: AtomicBool,
 }
 
 impl LocalNode {
@@ -36,6 +37,7 @@ impl LocalNode {
             store,
             control: Arc::new(Mutex::new(control)),
             incarnation: Arc::new(AtomicU64::new(entropy::u64())),
+            is_migrated: AtomicBool::new(false),
         }
     }
 
@@ -50,6 +52,16 @@ impl LocalNode {
     /// The protocol version that the cluster uses. Locks the control state.
     pub(crate) fn cluster_protocol(&self) -> u16 {
         self.control.lock().protocol()
+    }
+
+    /// Whether the data is ready for this release. Until then, the broker neither serves nor maintains anything.
+    #[inline]
+    pub(crate) fn is_migrated(&self) -> bool {
+        self.is_migrated.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn record_migration(&self) {
+        self.is_migrated.store(true, Ordering::Release);
     }
 
     /// The name of the node on which the process `incarnation` ran, if that process has ended.
@@ -73,13 +85,7 @@ impl LocalNode {
     /// Describes this process in the handshake with other nodes.
     pub(crate) fn as_peer(&self) -> Peer {
         let NodeRegistration { id: node, incarnation, name, address, .. } = self.registration();
-        Peer {
-            node,
-            incarnation,
-            name,
-            address,
-            version: version_to_present(self.settings.protocol, self.cluster_protocol()),
-        }
+        Peer { node, incarnation, name, address, version: self.settings.protocol }
     }
 
     /// Submits operations to `shards` that detach the sessions of the dead process `incarnation` and make the shards

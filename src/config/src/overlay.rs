@@ -11,7 +11,6 @@ use super::sections::Node;
 use crate::error::{ConfigError, ConfigErrors};
 use crate::value::network::StringList;
 use crate::value::{RawValue, quote, show_duration};
-use crate::{SinkAddress, SinkKind};
 use nightjar_base::{DurationError, parse_duration};
 use nightjar_platform::{access, atomic_file};
 use serde_json::{Map, Value};
@@ -150,28 +149,15 @@ fn as_minutes(field: &str, found: &RawValue) -> Option<RawValue> {
     (!Bridge::is_valid_value(field, found) && Bridge::is_valid_value(field, &minutes)).then_some(minutes)
 }
 
-/// Rewrites `1h30m` and a quoted number of bytes in forms that release 0.3.0 can read, so that a rollback works.
 /// Rejects masked and ambiguous values.
-fn to_stored_form(field: &str, found: RawValue) -> Result<RawValue, String> {
+fn check_storable(field: &str, found: RawValue) -> Result<RawValue, String> {
     if found.texts().iter().any(|text| crate::masking::is_masked(text)) {
         return Err("*** only hides a value: write the real value, or omit this setting to keep it".to_owned());
     }
     if as_minutes(field, &found).is_some() {
         return Err(format!("expected a duration, found {}{}", found.describe(), found.unit_advice()));
     }
-    let takes_any_text = |text: &&str| Bridge::is_valid_value(field, &RawValue::Text(format!("{text}x")));
-    let Some(text) = found.text().filter(|text| Bridge::is_valid_value(field, &found) && !takes_any_text(text)) else {
-        return Ok(found);
-    };
-    let has_several_units = text.trim_start_matches(|next: char| !next.is_alphabetic()).contains(char::is_numeric);
-    let number = text.trim().replace('_', "").parse().map(RawValue::Number);
-    Ok(match (parse_duration(text), number) {
-        (Ok(duration) | Err(DurationError::Ambiguous(duration)), _) if has_several_units => {
-            RawValue::Text(show_duration(duration))
-        }
-        (_, Ok(number)) if Bridge::is_valid_value(field, &number) => number,
-        _ => RawValue::Text(text.trim().to_owned()),
-    })
+    Ok(found)
 }
 
 /// The settings of the bridge `old` that the bridge `new` does not have itself, under their new keys.
@@ -263,7 +249,7 @@ impl BridgeOverrides {
                 errors.push(ConfigError { origin: None, key, problem });
                 continue;
             }
-            match to_raw_value(value).and_then(|found| found.map(|found| to_stored_form(field, found)).transpose()) {
+            match to_raw_value(value).and_then(|found| found.map(|found| check_storable(field, found)).transpose()) {
                 Ok(Some(found)) => drop(changed.settings.insert(field.to_owned(), found)),
                 Ok(None) => drop(changed.settings.remove(field)),
                 Err(problem) => errors.push(ConfigError { origin: None, key, problem }),

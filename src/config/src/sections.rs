@@ -418,8 +418,7 @@ section! {
     /// Upgrades. Until an upgrade is finalized, the previous release can use the data directory.
     Upgrade = "upgrade" {
         /// Finalizes an upgrade once every node has run the new release for this long. Changing the value restarts the
-        /// period. With `"never"` on any node, only `nightjar ctl upgrade finalize` finalizes. Version 0.3.0 rejects this
-        /// setting, so remove it before a rollback.
+        /// period. With `"never"` on any node, only `nightjar ctl upgrade finalize` finalizes.
         finalize_after: Option<Duration> = Some(3 * DAY), OrKeyword("never", DurationRange(SECOND, 365 * DAY))
             => per_node();
     }

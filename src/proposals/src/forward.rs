@@ -78,8 +78,6 @@ pub struct ForwardQueue {
     last_batch_number: u64,
     /// The total number of messages that this queue has packed into batches.
     packed_messages: u64,
-    /// Whether the receiver merges continuation records, which then do not have to repeat the message.
-    receiver_merges_continuations: bool,
 }
 
 impl ForwardQueue {
@@ -89,16 +87,10 @@ impl ForwardQueue {
         if self.queued_bytes >= if is_droppable { SOFT_MAX_QUEUED_BYTES } else { HARD_MAX_QUEUED_BYTES } {
             return false;
         }
-        let bytes = encode(forwarded, self.receiver_merges_continuations);
+        let bytes = encode(forwarded);
         self.queued_bytes += bytes.len();
         self.queued_messages.push_back(bytes);
         true
-    }
-
-    /// Declares that the receiver supports cluster protocol 5. From then on, a message is queued only once, however
-    /// many shared subscriptions it is for.
-    pub fn enable_compact_continuations(&mut self) {
-        self.receiver_merges_continuations = true;
     }
 
     /// Tells the receiver, before any further messages, to reject batches from the ended `incarnation`. The next
@@ -161,12 +153,7 @@ impl ForwardQueue {
 
     /// Drops all messages, which then count as [sent](Self::sent). The receiver may already have the batch in flight.
     pub fn clear(&mut self) {
-        *self = Self {
-            last_batch_number: self.last_batch_number,
-            packed_messages: self.pushed(),
-            receiver_merges_continuations: self.receiver_merges_continuations,
-            ..Self::default()
-        };
+        *self = Self { last_batch_number: self.last_batch_number, packed_messages: self.pushed(), ..Self::default() };
     }
 }
 
@@ -232,43 +219,37 @@ const FLAG_RETAIN: u8 = 8;
 const FLAG_HAS_EXPIRY: u8 = 16;
 const FLAG_HAS_PUBLICATION: u8 = 32;
 const FLAG_RETRANSMITTED: u8 = 64;
-/// The record only adds shared subscriptions to the previous record. Releases before cluster protocol 5 ignore this
-/// flag and deliver the record separately, so for them it repeats the message. Otherwise its message is empty.
+/// The record only adds shared subscriptions to the previous record. Its message is empty.
 const FLAG_CONTINUATION: u8 = 128;
 
 const MAX_GROUPS_PER_RECORD: usize = u8::MAX as usize;
 
 /// Encodes a message as one record, followed by continuation records if its shared subscriptions do not fit.
-fn encode(forwarded: &Forwarded, receiver_merges_continuations: bool) -> Bytes {
+fn encode(forwarded: &Forwarded) -> Bytes {
     let mut out = BytesMut::with_capacity(64 + forwarded.message.size());
     let mut groups = forwarded.groups.chunks(MAX_GROUPS_PER_RECORD);
-    encode_record(&mut out, forwarded, groups.next().unwrap_or_default(), false);
+    encode_record(&mut out, forwarded, groups.next().unwrap_or_default());
     for groups in groups {
-        if receiver_merges_continuations {
-            encode_compact_continuation(&mut out, groups);
-        } else {
-            encode_record(&mut out, forwarded, groups, true);
-        }
+        encode_continuation(&mut out, groups);
     }
     out.freeze()
 }
 
 /// Encodes a continuation record with no hops, and with an empty topic, properties and payload.
-fn encode_compact_continuation(out: &mut BytesMut, groups: &[Arc<str>]) {
+fn encode_continuation(out: &mut BytesMut, groups: &[Arc<str>]) {
     out.put_slice(&[FLAG_CONTINUATION, 0]);
     (0..3).for_each(|_| put_length_prefixed(out, &[]));
     put_groups(out, groups);
 }
 
-fn encode_record(out: &mut BytesMut, forwarded: &Forwarded, groups: &[Arc<str>], is_continuation: bool) {
+fn encode_record(out: &mut BytesMut, forwarded: &Forwarded, groups: &[Arc<str>]) {
     let Forwarded { message, plain, hops, .. } = forwarded;
-    let publication = forwarded.publication.filter(|_| !is_continuation);
+    let publication = forwarded.publication;
     let flag = |is_set: bool, bit| if is_set { bit } else { 0 };
     let again = publication.is_some_and(|publication| publication.again);
     out.put_u8(
         message.qos as u8
-            | flag(is_continuation, FLAG_CONTINUATION)
-            | flag(*plain && !is_continuation, FLAG_NON_SHARED_DELIVERY)
+            | flag(*plain, FLAG_NON_SHARED_DELIVERY)
             | flag(message.retain, FLAG_RETAIN)
             | flag(message.expires.is_some(), FLAG_HAS_EXPIRY)
             | flag(publication.is_some(), FLAG_HAS_PUBLICATION)
@@ -381,13 +362,11 @@ mod tests {
         for count in [0, 255, 256, 510, 511, 2_000] {
             let groups = (0..count).map(|number| Arc::from(format!("$share/{number}/a/+"))).collect();
             let sent = vec![Forwarded { groups, ..forwarded_message(1, 10) }, forwarded_message(2, 10)];
-            for receiver_merges_continuations in [false, true] {
-                let mut queue = ForwardQueue { receiver_merges_continuations, ..ForwardQueue::default() };
-                assert!(sent.iter().all(|one| queue.push(one)));
-                let batch = queue.next_batch(INCARNATION_A, INCARNATION_B).unwrap();
-                let received = ForwardDedup::default().accept(INCARNATION_B, batch);
-                assert_eq!(received.as_ref(), Some(&sent), "{count} groups");
-            }
+            let mut queue = ForwardQueue::default();
+            assert!(sent.iter().all(|one| queue.push(one)));
+            let batch = queue.next_batch(INCARNATION_A, INCARNATION_B).unwrap();
+            let received = ForwardDedup::default().accept(INCARNATION_B, batch);
+            assert_eq!(received.as_ref(), Some(&sent), "{count} groups");
         }
     }
 
@@ -396,24 +375,8 @@ mod tests {
         const PAYLOAD_BYTES: usize = 1 << 20;
         let groups = (0..2_000).map(|number| Arc::from(format!("$share/{number}/a/+"))).collect();
         let mut queue = ForwardQueue::default();
-        queue.enable_compact_continuations();
-        // The setting must survive a partition, which clears the queue.
-        queue.clear();
         assert!(queue.push(&Forwarded { groups, ..forwarded_message(1, PAYLOAD_BYTES) }));
         assert!(queue.waiting_bytes() < 2 * PAYLOAD_BYTES, "{} bytes", queue.waiting_bytes());
-    }
-
-    #[test]
-    fn a_release_without_continuation_records_delivers_to_each_subscription_once() {
-        let groups: Vec<Arc<str>> = (0..300).map(|number| Arc::from(format!("$share/{number}/a/+"))).collect();
-        let sent = Forwarded { groups: groups.clone(), ..forwarded_message(1, 10) };
-        let mut bytes = encode(&sent, false);
-        let records: Vec<Forwarded> = std::iter::from_fn(|| decode_record(&mut bytes)).collect();
-        let first = Forwarded { groups: groups[..255].to_vec(), ..sent.clone() };
-        assert_eq!(
-            records,
-            [first, Forwarded { groups: groups[255..].to_vec(), plain: false, publication: None, ..sent }]
-        );
     }
 
     #[test]

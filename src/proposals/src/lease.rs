@@ -31,13 +31,6 @@ pub(crate) const LEASE_MARGIN_MS: u64 = 50;
 /// The interval between lease renewals, in milliseconds. A lease lasts four intervals, so it survives the loss of two
 /// renewals in a row.
 pub const RENEWAL_INTERVAL_MS: u64 = 75;
-/// The lease duration of cluster protocol version 1, including the margin.
-const VERSION_1_LEASE_EXPIRY_MS: u64 = 1_750;
-
-/// The time after which a lease has certainly expired, given the holder's protocol version.
-fn lease_expiry_ms(version: u16) -> u64 {
-    if version < 2 { VERSION_1_LEASE_EXPIRY_MS } else { LEASE_MS + LEASE_MARGIN_MS }
-}
 
 /// Identifies an unbroken run of grants, during which the grantor never considered the lease expired. It consists of
 /// the grantor's term and the time of the first grant.
@@ -244,17 +237,16 @@ impl LeaseGrantor {
         true
     }
 
-    /// Whether the last lease of `node` has certainly expired, including any lease from an earlier grantor. `version`
-    /// is the node's protocol version.
+    /// Whether the last lease of `node` has certainly expired, including any lease from an earlier grantor.
     #[must_use]
-    pub fn has_ended(&self, node: NodeId, version: u16, now: Tick) -> bool {
+    pub fn has_ended(&self, node: NodeId, now: Tick) -> bool {
         let last = self
             .lease_starts
             .get(&node)
             .copied()
             .unwrap_or(self.predecessor_confirmed_at)
             .max(self.predecessor_confirmed_at);
-        now.since(last) >= lease_expiry_ms(version)
+        now.since(last) >= LEASE_MS + LEASE_MARGIN_MS
     }
 
     /// Revokes the leases of an incarnation that was silent for `silence_ms` milliseconds and whose last lease has
@@ -262,14 +254,7 @@ impl LeaseGrantor {
     /// earliest. Returns whether the incarnation is revoked. That is final, because other nodes are told that it is
     /// dead.
     #[must_use]
-    pub fn revoke(
-        &mut self,
-        node: NodeId,
-        incarnation: IncarnationId,
-        version: u16,
-        silence_ms: u64,
-        now: Tick,
-    ) -> bool {
+    pub fn revoke(&mut self, node: NodeId, incarnation: IncarnationId, silence_ms: u64, now: Tick) -> bool {
         let first_suspected = self.suspected_dead_since.entry(node).or_insert((incarnation, now));
         if first_suspected.0 != incarnation {
             *first_suspected = (incarnation, now);
@@ -277,7 +262,7 @@ impl LeaseGrantor {
         let silent = now.since(
             self.lease_starts.get(&node).copied().unwrap_or(self.predecessor_confirmed_at).max(first_suspected.1),
         );
-        if silent >= silence_ms && self.has_ended(node, version, now) {
+        if silent >= silence_ms && self.has_ended(node, now) {
             self.revoked_incarnations.insert(node, incarnation);
         }
         self.is_revoked(node, incarnation)
@@ -296,7 +281,6 @@ mod tests {
     use super::*;
 
     const NODE: NodeId = NodeId(7);
-    const PROTOCOL_VERSION: u16 = 2;
 
     #[test]
     fn a_late_renewal_needs_no_catch_up_within_a_streak() {
@@ -317,7 +301,7 @@ mod tests {
         let (node, mut grantor) = (NodeId(1), LeaseGrantor::new(Tick(0)));
         let renewal = Renewal { incarnation: IncarnationId(1), clients: 0, commit_ms: 0, applied: Vec::new() };
         let seen = [10, 359, 709].map(Tick).map(|now| {
-            let has_ended = grantor.has_ended(node, 3, now);
+            let has_ended = grantor.has_ended(node, now);
             assert_eq!(grantor.renew((node, &renewal), (node, &mut Separation::default()), now, now), Ok(()));
             (has_ended, grantor.streak_start(node))
         });
@@ -374,25 +358,15 @@ mod tests {
     }
 
     #[test]
-    fn protocol_version_1_has_longer_leases() {
-        let lease_grantor = LeaseGrantor::new(Tick(0));
-        let end = |version| (0..).find(|now| lease_grantor.has_ended(NODE, version, Tick(*now)));
-        assert_eq!(
-            [1, 2, 3].map(end),
-            [Some(1_750), Some(LEASE_MS + LEASE_MARGIN_MS), Some(LEASE_MS + LEASE_MARGIN_MS)]
-        );
-    }
-
-    #[test]
     fn a_new_grantor_waits_for_the_leases_of_the_old_one() {
         let begin = Tick(10_000);
         let mut lease_grantor = LeaseGrantor::new(begin);
-        assert!(!lease_grantor.has_ended(NODE, PROTOCOL_VERSION, begin.plus_millis(LEASE_MS + LEASE_MARGIN_MS - 1)));
-        assert!(lease_grantor.has_ended(NODE, PROTOCOL_VERSION, begin.plus_millis(LEASE_MS + LEASE_MARGIN_MS)));
+        assert!(!lease_grantor.has_ended(NODE, begin.plus_millis(LEASE_MS + LEASE_MARGIN_MS - 1)));
+        assert!(lease_grantor.has_ended(NODE, begin.plus_millis(LEASE_MS + LEASE_MARGIN_MS)));
         let granted = begin.plus_millis(500);
         assert!(lease_grantor.grant(NODE, IncarnationId(1), granted));
-        assert!(!lease_grantor.has_ended(NODE, PROTOCOL_VERSION, granted.plus_millis(LEASE_MS + LEASE_MARGIN_MS - 1)));
-        assert!(lease_grantor.has_ended(NODE, PROTOCOL_VERSION, granted.plus_millis(LEASE_MS + LEASE_MARGIN_MS)));
+        assert!(!lease_grantor.has_ended(NODE, granted.plus_millis(LEASE_MS + LEASE_MARGIN_MS - 1)));
+        assert!(lease_grantor.has_ended(NODE, granted.plus_millis(LEASE_MS + LEASE_MARGIN_MS)));
     }
 
     #[test]
@@ -401,22 +375,20 @@ mod tests {
         let (old, new) = (IncarnationId(1), IncarnationId(2));
         let mut lease_grantor = LeaseGrantor::new(Tick(0));
         assert!(lease_grantor.grant(NODE, old, Tick(500)));
-        assert!(!lease_grantor.revoke(NODE, old, PROTOCOL_VERSION, SILENCE_BEFORE_REVOCATION_MS, Tick(500)));
+        assert!(!lease_grantor.revoke(NODE, old, SILENCE_BEFORE_REVOCATION_MS, Tick(500)));
         assert!(!lease_grantor.revoke(
             NODE,
             old,
-            PROTOCOL_VERSION,
             SILENCE_BEFORE_REVOCATION_MS,
             Tick(500 + SILENCE_BEFORE_REVOCATION_MS - 1)
         ));
         assert!(
-            !lease_grantor.revoke(NODE, old, PROTOCOL_VERSION, 3, Tick(500 + LEASE_MS)),
+            !lease_grantor.revoke(NODE, old, 3, Tick(500 + LEASE_MS)),
             "the lease may be valid even after the silence limit"
         );
         assert!(lease_grantor.revoke(
             NODE,
             old,
-            PROTOCOL_VERSION,
             SILENCE_BEFORE_REVOCATION_MS,
             Tick(500 + SILENCE_BEFORE_REVOCATION_MS)
         ));
@@ -428,24 +400,21 @@ mod tests {
         assert!(lease_grantor.revoke(
             NODE,
             old,
-            PROTOCOL_VERSION,
             SILENCE_BEFORE_REVOCATION_MS,
             Tick(700 + SILENCE_BEFORE_REVOCATION_MS)
         ));
         // The revocation does not affect the node's next incarnation.
         assert!(lease_grantor.grant(NODE, new, Tick(9_000)));
-        assert!(!lease_grantor.revoke(NODE, new, PROTOCOL_VERSION, SILENCE_BEFORE_REVOCATION_MS, Tick(9_000)));
+        assert!(!lease_grantor.revoke(NODE, new, SILENCE_BEFORE_REVOCATION_MS, Tick(9_000)));
         assert!(!lease_grantor.revoke(
             NODE,
             new,
-            PROTOCOL_VERSION,
             SILENCE_BEFORE_REVOCATION_MS,
             Tick(9_000 + SILENCE_BEFORE_REVOCATION_MS - 1)
         ));
         assert!(lease_grantor.revoke(
             NODE,
             new,
-            PROTOCOL_VERSION,
             SILENCE_BEFORE_REVOCATION_MS,
             Tick(9_000 + SILENCE_BEFORE_REVOCATION_MS)
         ));
@@ -476,7 +445,7 @@ mod tests {
             separation.record(&pairs.iter().copied().collect(), Tick(now));
             let renewal = Renewal { incarnation: IncarnationId(1), clients: 1, commit_ms: 0, applied: vec![applied] };
             let renewed = lease_grantor.renew((node, &renewal), (NodeId(9), &mut separation), Tick(now), Tick(now));
-            (renewed, lease_grantor.has_ended(node, PROTOCOL_VERSION, Tick(now)))
+            (renewed, lease_grantor.has_ended(node, Tick(now)))
         };
         for now in (0..1_000).step_by(100) {
             assert_eq!([renew(NODE, 5, &[], now), renew(OTHER_NODE, 4, &[], now)], [(Ok(()), false); 2]);
@@ -514,8 +483,8 @@ mod tests {
                     // At the earliest, the next grantor is elected when a majority last confirmed the current one.
                     let next = LeaseGrantor::new(Tick(granted.0 - age));
                     for now in (900..2_700).step_by(11).map(Tick) {
-                        assert!(!(lease.is_held(now) && lease_grantor.has_ended(NODE, PROTOCOL_VERSION, now)));
-                        assert!(!(lease.is_held(now) && next.has_ended(NODE, PROTOCOL_VERSION, now)));
+                        assert!(!(lease.is_held(now) && lease_grantor.has_ended(NODE, now)));
+                        assert!(!(lease.is_held(now) && next.has_ended(NODE, now)));
                     }
                 }
             }

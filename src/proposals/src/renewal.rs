@@ -12,7 +12,7 @@ pub struct Renewal {
     pub clients: u32,
     /// The commit latency in milliseconds of the groups that the node leads.
     pub commit_ms: u32,
-    /// The node's applied index for each group. Empty if the node runs an older version.
+    /// The node's applied index for each group.
     pub applied: Vec<u64>,
 }
 

@@ -8,7 +8,7 @@ use crate::apply::mark_dirty;
 use crate::effect::{Effect, Entry, GroupEntry};
 use crate::ledger::{self, Reason};
 use crate::op::{QueueLimits, STANDALONE};
-use crate::protocol::Feature;
+use crate::protocol::BASE_PROTOCOL;
 use crate::queue::ReleasedEntry;
 use crate::queue_ops::queue_name;
 use crate::reserve::QueueKey;
@@ -181,13 +181,10 @@ impl Shard {
     }
 
     /// The user of a queue's dead letters. An anonymous client that is named like a group gets an empty user name,
-    /// which keeps its dead letters apart from those of the group.
+    /// which keeps its dead letters apart from those of the group. Logs from before protocol 6 replay without that.
     fn dead_letter_user(&self, queue: &Session) -> Option<Arc<str>> {
         let is_ambiguous = matches!(Owner::of_name(&queue.client_id), Owner::Group(_));
-        queue
-            .user
-            .clone()
-            .or_else(|| (is_ambiguous && Feature::AnonymousDeadLetters.is_in(self.protocol)).then(Arc::default))
+        queue.user.clone().or_else(|| (is_ambiguous && self.protocol > BASE_PROTOCOL).then(Arc::default))
     }
 
     pub(crate) fn move_to_dead_letters(

@@ -9,7 +9,7 @@ use crate::freezer::Freezer;
 use crate::keys;
 use crate::ledger::ShardLedger;
 use crate::page::PageRef;
-use crate::protocol::{Feature, allows_row};
+use crate::protocol::{BASE_PROTOCOL, allows_row};
 use crate::rows::RowReader;
 use crate::session::Session;
 use crate::shard::Shard;
@@ -183,7 +183,7 @@ impl Shard {
             retained_rows_to_write: retained,
             user_rows_to_write: self.users.directory.take_changed_rows(),
             erasures: self.take_erasures(),
-            index_updates: match Feature::CompressedHistory.is_in(self.protocol) {
+            index_updates: match self.protocol > BASE_PROTOCOL {
                 true => self.plan_index_updates(),
                 false => Vec::new(),
             },
@@ -217,7 +217,7 @@ impl Shard {
             return Ok(false);
         }
         let Some(freeze_progress) = &mut self.freeze_progress else { return Ok(true) };
-        if Feature::CompressedHistory.is_in(freeze_progress.protocol)
+        if freeze_progress.protocol > BASE_PROTOCOL
             && let Some((id, batch)) = self.sessions.freezer.next_batch()
         {
             self.freeze_task = Some(FreezeTask::new(id, Work::Pack(batch)));

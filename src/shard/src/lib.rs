@@ -69,7 +69,9 @@ pub use crate::ledger::{Account, BridgeOptions, Reason, ReasonCounts};
 pub use crate::loaded::share_message;
 pub use crate::login::{Login, PasswordEntry, Publisher};
 pub use crate::op::Op;
-pub use crate::protocol::{BASE_PROTOCOL, Feature, NEWEST_PROTOCOL, ROLLBACK_RELEASE, refusal_for};
+pub use crate::protocol::{
+    BASE_PROTOCOL, MIGRATION_NOTICE, NEWEST_PROTOCOL, OLDEST_SERVED_PROTOCOL, ROLLBACK_RELEASE, WAITING_FEATURES,
+};
 pub use crate::records::{Expected, Record, RecordChange, is_housekeeping_record};
 pub use crate::stored_entry::{ArrivalTime, History, StoredEntry};
 pub use crate::streams::read::{IndexLookup, StreamRead};

@@ -1,4 +1,4 @@
-//! The table of protocol versions: the version that each feature, operation and row format requires.
+//! The table of protocol versions: the version that each operation and row format requires.
 //!
 //! A node writes only what its *active* version allows. Installing a release does not change that version, so the
 //! previous release can read the data until the upgrade is finalized. See `docs/dev/upgrades.md`.
@@ -8,89 +8,17 @@ use crate::op::Op;
 use crate::shard::Shard;
 
 /// The newest version that this release supports. New data directories and clusters start with it.
-pub const NEWEST_PROTOCOL: u16 = 6;
-/// The newest version that is activated without finalization.
+pub const NEWEST_PROTOCOL: u16 = 7;
+/// The version of [`ROLLBACK_RELEASE`]. Older data is migrated to it before anything is served.
+pub const OLDEST_SERVED_PROTOCOL: u16 = NEWEST_PROTOCOL - 1;
+/// The version that is assumed for data that records none.
 pub const BASE_PROTOCOL: u16 = 5;
 /// The release that can replace this one until the upgrade is finalized.
-pub const ROLLBACK_RELEASE: &str = "0.3.0";
-
-macro_rules! features {
-    ($($name:ident = $version:literal, $description:literal;)*) => {
-        /// A feature that is available only from a certain protocol version.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Feature {
-            $(#[doc = $description] $name,)*
-        }
-
-        /// The version and description of each [`Feature`], in the order of its variants.
-        const FEATURES: &[(u16, &str)] = &[$(($version, $description),)*];
-    };
-}
-
-// Operators see the descriptions of the features that wait for an upgrade.
-features! {
-    GroupQueues = 2, "stored queues for shared subscriptions";
-    PacketIds = 3, "stored packet identifiers and message digests";
-    QueueHandover = 3, "stored queues for shared subscriptions without persistent members";
-    UserChanges = 3, "changes to dynamic security";
-    FullHealthReports = 3, "detection of slow nodes and links";
-    GroupStateRequests = 3, "batched leadership checks";
-    DelaysAndHashing = 4, "delayed messages and hash strategies";
-    DeadLetters = 5, "dead letters";
-    Streams = 5, "streams";
-    AdminData = 5, "accounts, API keys, webhooks and the audit log";
-    ExtendedBridgeSettings = 5, "run-time changes to newer bridge settings";
-    BackpressureReports = 5, "backpressure between nodes";
-    CompactForwarding = 5, "forwarding one payload to many shared subscriptions";
-    AnonymousDeadLetters = 6, "separate dead letters for client IDs that begin with $share/";
-    OutageBridgeSettings = 6, "run-time changes to the newest bridge settings, such as catch_up_rate";
-    SessionReplays = 6, "replays of streams into sessions";
-    WebhookBodies = 6, "body expressions for alert webhooks";
-    EditHistory = 6, "protection of backlogs from edits across restarts and failovers";
-    CompressedHistory = 6, "compressed queues and streams, and the index of recorded topics";
-    HistorySessions = 6, "subscriptions of persistent sessions to $history/";
-    SnapshotsInPlace = 6, "replacing a node whose disk is more than a third full";
-    Erasure = 6, "erasing topics from streams";
-    MonitorRole = 6, "accounts and API keys with the role monitor";
-    Bans = 6, "bans and limits of single devices";
-    UserImports = 6, "imports of users from CSV files";
-}
-
-impl Feature {
-    /// The first protocol version that has this feature.
-    #[must_use]
-    pub fn min_protocol(self) -> u16 {
-        FEATURES[self as usize].0
-    }
-
-    /// Whether the feature may be used while the version `active` is active.
-    #[inline]
-    #[must_use]
-    pub fn is_in(self, active: u16) -> bool {
-        self.min_protocol() <= active
-    }
-
-    /// The descriptions of the features that need a newer version than `active`.
-    pub fn waiting(active: u16) -> impl Iterator<Item = &'static str> {
-        FEATURES.iter().filter(move |(version, _)| *version > active).map(|(_, description)| *description)
-    }
-
-    /// The error message for a command that needs this feature before it is active.
-    #[must_use]
-    pub fn refusal(self) -> &'static str {
-        refusal_for(self.min_protocol())
-    }
-}
-
-/// The error message for a command that needs this version before it is active.
-#[must_use]
-pub fn refusal_for(version: u16) -> &'static str {
-    if version > BASE_PROTOCOL {
-        "the upgrade is not finalized: run `nightjar ctl upgrade finalize`, after which you cannot roll back"
-    } else {
-        "a node runs an older release: finish the upgrade first"
-    }
-}
+pub const ROLLBACK_RELEASE: &str = "0.4.0";
+/// What a node logs when it has migrated older data.
+pub const MIGRATION_NOTICE: &str = "migrated the data to the formats of 0.4.0: earlier releases can no longer open it";
+/// The features that need [`NEWEST_PROTOCOL`], as operators see them until the upgrade is finalized.
+pub const WAITING_FEATURES: &[&str] = &[];
 
 impl Op {
     /// The first protocol version that has this operation.
@@ -207,18 +135,5 @@ mod tests {
         let allowed = |active| [0, 3, 4, 5].map(|format| allows_row(active, &key, &[format]));
         assert_eq!(allowed(5), [false, true, false, false]);
         assert_eq!(allowed(6), [false, true, true, false]);
-    }
-
-    #[test]
-    fn features_wait_for_their_version() {
-        assert!(!Feature::Streams.is_in(4) && Feature::Streams.is_in(5));
-        assert!(Feature::waiting(4).any(|description| description == "streams"));
-        assert_eq!(Feature::waiting(NEWEST_PROTOCOL).count(), 0);
-    }
-
-    #[test]
-    fn a_refusal_advises_finalization_only_if_it_is_needed() {
-        assert!(refusal_for(NEWEST_PROTOCOL).contains("nightjar ctl upgrade finalize"));
-        assert!(!Feature::Streams.refusal().contains("finalize"));
     }
 }

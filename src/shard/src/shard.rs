@@ -87,7 +87,7 @@ pub struct Shard {
     pub(crate) reservations: Reservations,
     pub(crate) users: Users,
     pub(crate) records: Records,
-    /// The counts of undelivered messages and the last arrival time. `None` until all nodes support cluster protocol 5.
+    /// The counts of undelivered messages and the last arrival time. `None` until [`Op::EnableLedger`](crate::Op).
     pub(crate) ledger: Option<ShardLedger>,
     pub(crate) dead_letters: DeadLetterIndex,
     pub(crate) added_bytes: AddedBytes,

@@ -31,12 +31,24 @@ impl Store {
         self.core.active_protocol()
     }
 
-    /// Activates the newest protocol version in every shard, after which older releases reject the data. Returns the
-    /// position of the submission, or `None` if all shards already have that version.
+    fn shards_below(&self, version: u16) -> impl Iterator<Item = ShardId> {
+        (0..self.shard_count()).map(ShardId).filter(move |shard| {
+            let shard = self.lock(*shard);
+            shard.protocol() < version || !shard.has_ledger()
+        })
+    }
+
+    /// Whether every shard has applied [`Self::activate_protocol`] with `version` or a newer one.
     #[must_use]
-    pub fn activate_newest_protocol(&self) -> Option<Position> {
-        let older = (0..self.shard_count()).map(ShardId).filter(|shard| self.lock(*shard).protocol() < NEWEST_PROTOCOL);
-        let mut ops: Vec<_> = older.map(|shard| (shard, Op::ActivateProtocol { version: NEWEST_PROTOCOL })).collect();
+    pub fn has_activated(&self, version: u16) -> bool {
+        self.shards_below(version).next().is_none()
+    }
+
+    /// Enables the ledger and activates `version` in every shard, after which releases without that version reject the
+    /// data. Returns the position of the submission, or `None` if no shard needs it.
+    pub fn activate_protocol(&self, version: u16) -> Option<Position> {
+        let activate = |shard| [(shard, Op::EnableLedger), (shard, Op::ActivateProtocol { version })];
+        let mut ops: Vec<_> = self.shards_below(version).flat_map(activate).collect();
         (!ops.is_empty()).then(|| self.submit(&mut ops, None))
     }
 }

@@ -7,7 +7,7 @@
 groups:
   # One rule for each built-in alert, with the same severity. Every node reports the cluster-wide alerts, so those rules
   # aggregate by job. nightjar_alert_subjects adds the bridge or listener label. The rules fall back to nightjar_alerts for
-  # a node's own certificate, and for older releases.
+  # a node's own certificate.
   - name: nightjar-headline
     rules:
       - alert: NightjarNotWritable

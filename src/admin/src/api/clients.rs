@@ -64,11 +64,7 @@ pub(crate) async fn list_clients(
     (search.words, search.silent_for) = (parse_search(text.as_deref()), silent_seconds.map(Duration::from_secs));
     search.certificate_expires_within = expiring_seconds.map(Duration::from_secs);
     if let Some(order_by) = order_by.as_ref().filter(|_| all_nodes && !caller.is_peer()) {
-        // A node of an older release would ignore the search conditions. Searches therefore use `/peer/client-search`,
-        // which such a node lacks, so the response lists that node as missing.
-        let is_plain = search.words.is_empty() && search.silent_for.is_none();
-        let path = if is_plain { "/api/v1/clients" } else { "/peer/client-search" };
-        let path = format!("{path}?{}", uri.query().unwrap_or_default());
+        let path = format!("/api/v1/clients?{}", uri.query().unwrap_or_default());
         return Ok(merge_node_pages(&state, &path, order_by, &page_query, client_id_of).await?.into_response());
     }
     search.filter = ClientFilter {

@@ -19,7 +19,7 @@ pub(crate) struct ConfigDiff {
     differences: Vec<ConfigDifference>,
     /// The nodes that responded.
     nodes: Vec<NodeConfigState>,
-    /// The nodes that did not respond, or run an older release.
+    /// The nodes that did not respond.
     missing: Vec<Missing>,
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct PreviewQuery {
 pub(crate) struct ReloadPreviews {
     /// The result for each node that responded.
     nodes: Vec<ReloadPreview>,
-    /// The nodes that did not respond, or run an older release.
+    /// The nodes that did not respond.
     missing: Vec<Missing>,
 }
 

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_base::Owner;
 use nightjar_broker::inspect::{Page, Time};
-use nightjar_broker::{Feature, Reason, Replay, ReplayOutcome, Selection, StoredEntry};
+use nightjar_broker::{Reason, Replay, ReplayOutcome, Selection, StoredEntry};
 use nightjar_mqtt::topic;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -331,11 +331,6 @@ pub(crate) async fn rename_bridge(
     let conflict = |why| Err(ApiError::new(StatusCode::CONFLICT, why));
     if !state.handle.has_session(&Owner::Bridge(&name).client_id()) {
         return Err(ApiError::not_found("bridge"));
-    }
-    // Refuse to rename during a rolling upgrade, because older nodes could not read the change. `Handle::account`
-    // returns no message counts until the upgrade is complete, which is how the upgrade is detected here.
-    if state.handle.account(&Owner::Bridge(&name).client_id()).is_none() {
-        return conflict(Feature::DeadLetters.refusal());
     }
     caller.audit_detail(format!("to {to}"));
     let is_renamed_now = state.node.bridge(&name).is_some();

@@ -73,7 +73,7 @@ impl OrderQuery {
 pub(crate) struct Listed<T = Value> {
     #[serde(flatten)]
     page: Page<T>,
-    /// The number of items on all pages. Only the first page has it, and only if all nodes support it.
+    /// The number of items on all pages. Only the first page has it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) total: Option<usize>,
     /// The nodes that did not respond, so their items are missing. Only with `nodes=all`.

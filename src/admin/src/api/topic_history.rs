@@ -151,7 +151,6 @@ pub(crate) async fn show_topic_history(
         state.query_each_node(path, Some(&json!(name))).await
     };
     let (answers, missing) = parse_responses::<Vec<(u64, TopicMessage)>>(ask("topic-history").await);
-    // Fetch each node's `TopicContext` with a separate query, because older nodes do not support it.
     let (contexts, _) = parse_responses::<TopicContext>(ask("topic-context").await);
     let end_of_gap = contexts.iter().filter_map(|(_, context)| context.end_of_gap).max();
     let gap = since

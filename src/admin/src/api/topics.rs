@@ -67,14 +67,11 @@ pub(crate) async fn list_active_topics(
     Extension(caller): Extension<Caller>,
     uri: Uri,
     // Each node parses the parameters again from the forwarded query string.
-    Query(TopicsQuery { under }): Query<TopicsQuery>,
+    _: Query<TopicsQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Levels> {
     page.cursor()?;
-    // An older node would take a filter for a parent topic. It lacks the second path, and is reported as missing.
-    let route =
-        if under.as_deref().is_some_and(nightjar_mqtt::topic::has_wildcard) { "matching-topics" } else { "topics" };
-    let path = format!("/peer/{route}?{}", uri.query().unwrap_or_default());
+    let path = format!("/peer/topics?{}", uri.query().unwrap_or_default());
     let responses = state.query_each_node(|node| (node.this || !caller.is_peer()).then(|| path.clone()), None).await;
     let (answers, mut missing) = parse_responses(responses);
     let mut seen = SeenLevels::default();

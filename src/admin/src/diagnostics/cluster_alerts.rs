@@ -39,8 +39,7 @@ pub(crate) struct Report {
     /// By name of each bridge that should be running: whether this node runs that bridge.
     pub(crate) bridges: BTreeMap<String, bool>,
     pub(crate) publishes_presence: bool,
-    /// The state of the node's configuration. Older nodes do not send it.
-    #[serde(default)]
+    /// The state of the node's configuration.
     pub(crate) config: ConfigReport,
 }
 
@@ -54,8 +53,7 @@ pub(crate) struct Troubled {
     address: Option<String>,
     topic: Option<String>,
     reason: String,
-    /// The cause of the last incident. Older nodes do not send it.
-    #[serde(default)]
+    /// The cause of the last incident.
     cause: Cause,
     streak: Streak,
 }
@@ -125,11 +123,7 @@ pub(crate) fn compute_cluster_alerts(reports: &[Report], missing: &[Missing], no
         if trouble == Trouble::QueueFull && !queues.is_empty() {
             all.retain(|entry| entry.name.as_ref().is_some_and(|name| queues.iter().all(|queue| queue.name != *name)));
         }
-        found.extend(match (trouble, cause) {
-            // Nodes of release 0.3.0 report these refusals, although their own alerts cover the cause.
-            (Trouble::Connect, Cause::NoQuorum | Cause::Maintenance) => None,
-            _ => incident_alert(&all),
-        });
+        found.extend(incident_alert(&all));
     }
     sort_by_severity(&mut found);
     found

@@ -138,10 +138,6 @@ mod tests {
         );
         assert_eq!(text(allowing("bridges")), None);
         assert_eq!(text(ConfigReport { stable_ms: 0, ..report_with_settings(&[]) }), None);
-        assert_eq!(
-            text(ConfigReport { values: None, ..report_with_settings(&[]) }),
-            None,
-            "a witness or an older release"
-        );
+        assert_eq!(text(ConfigReport { values: None, ..report_with_settings(&[]) }), None, "a witness");
     }
 }

@@ -8,8 +8,8 @@ use crate::diagnostics::{stream_alerts, topic_alerts};
 use crate::model::catch_up::CatchUpReport;
 use crate::model::{BridgeStatus, Concern, ListenerStatus, Validity};
 use nightjar_base::{ClientId, Wall};
+use nightjar_broker::StreamStatus;
 use nightjar_broker::inspect::{FullLimit, Memory, Notice, PrefixNotice, Time};
-use nightjar_broker::{StreamLosses, StreamStatus};
 use nightjar_cluster::Status;
 use nightjar_diagnostics::{messages, named};
 use nightjar_store::{DiskUsage, Health, SpaceUsage};
@@ -64,7 +64,6 @@ pub(crate) struct NodeFacts {
     pub(crate) failed_backup: Option<(Time, String)>,
     pub(crate) queues: QueueFacts,
     pub(crate) streams: Vec<StreamStatus>,
-    pub(crate) stream_losses: StreamLosses,
     pub(crate) retention: nightjar_broker::RetentionStatus,
     /// For each affected bridge, the reason why the permissions of its `local_user` prevent forwarding.
     pub(crate) denied_bridges: BTreeMap<String, String>,
@@ -100,7 +99,7 @@ pub(crate) fn compute_node_alerts(facts: &NodeFacts) -> Vec<Alert> {
     let mut found: Vec<Alert> = own.into_iter().map(|alert| alert.at_node(facts.node.as_deref())).collect();
     found.extend(facts.full_limits.iter().filter(|limit| limit.is_of_cluster).map(limit_reached_alert));
     found.extend(queue_alerts::compute_queue_alerts(&facts.queues));
-    found.extend(stream_alerts::cluster_wide_stream_alerts(&facts.streams, &facts.stream_losses));
+    found.extend(stream_alerts::cluster_wide_stream_alerts(&facts.streams));
     found.extend(super::retention_alerts::cluster_wide_retention_alerts(&facts.retention));
     if let Some(status) = &facts.cluster {
         add_cluster_node_alerts(status, &mut found);
@@ -515,7 +514,6 @@ mod tests {
             failed_backup: None,
             queues: QueueFacts::default(),
             streams: Vec::new(),
-            stream_losses: StreamLosses::default(),
             retention: nightjar_broker::RetentionStatus::default(),
             denied_bridges: BTreeMap::new(),
             filter_warnings: BTreeMap::new(),

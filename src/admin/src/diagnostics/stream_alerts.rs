@@ -1,14 +1,14 @@
 //! Alerts about streams that do not record.
 
 use crate::diagnostics::alerts::{Alert, alert, shell_quote};
-use nightjar_broker::{StreamLosses, StreamState, StreamStatus};
+use nightjar_broker::{StreamState, StreamStatus};
 use nightjar_diagnostics::{messages, named};
 
 pub(super) const LIST_STREAMS_COMMAND: &str = "nightjar ctl stream";
 pub(super) const STREAMS_PAGE_LINK: &str = "#/streams";
 
 /// The alerts that are the same on all nodes of a cluster.
-pub(super) fn cluster_wide_stream_alerts(streams: &[StreamStatus], losses: &StreamLosses) -> Vec<Alert> {
+pub(super) fn cluster_wide_stream_alerts(streams: &[StreamStatus]) -> Vec<Alert> {
     let unconfigured = |StreamStatus { name, messages: count, .. }: &StreamStatus| {
         let kept = messages(*count);
         let text =
@@ -19,10 +19,6 @@ pub(super) fn cluster_wide_stream_alerts(streams: &[StreamStatus], losses: &Stre
         );
         alert("stream_not_recording", text, next).subject(name)
     };
-    let old_nodes = losses.waits_for_upgrade.then(|| {
-        alert("stream_not_recording", "No stream records, because a node runs an older release.", "Finish the upgrade.")
-    });
     let streams = streams.iter().filter(|stream| stream.definition.state == StreamState::Unconfigured);
-    let alerts = streams.map(unconfigured).chain(old_nodes);
-    alerts.map(|alert| alert.command(LIST_STREAMS_COMMAND).link(STREAMS_PAGE_LINK)).collect()
+    streams.map(unconfigured).map(|alert| alert.command(LIST_STREAMS_COMMAND).link(STREAMS_PAGE_LINK)).collect()
 }

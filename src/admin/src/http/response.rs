@@ -122,9 +122,9 @@ impl ApiError {
 
 impl From<CommitError> for ApiError {
     fn from(error: CommitError) -> Self {
-        use CommitError::{DiskFull, Fenced, NoQuorum, OlderNode, TimedOut};
+        use CommitError::{DiskFull, Fenced, NoQuorum, NotFinalized, TimedOut};
         let status = match error {
-            NoQuorum | OlderNode(_) | DiskFull | Fenced => StatusCode::SERVICE_UNAVAILABLE,
+            NoQuorum | NotFinalized | DiskFull | Fenced => StatusCode::SERVICE_UNAVAILABLE,
             TimedOut => StatusCode::GATEWAY_TIMEOUT,
         };
         Self::new(status, error.to_string()).with_outcome_unknown(error.is_outcome_unknown())

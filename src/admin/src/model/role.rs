@@ -1,6 +1,5 @@
 //! The roles of the admin API.
 
-use nightjar_broker::Feature;
 use nightjar_config::AdminRole;
 use serde::{Deserialize, Serialize};
 
@@ -31,11 +30,6 @@ impl From<AdminRole> for Role {
 }
 
 impl Role {
-    /// The feature that must be active before an account or API key may have this role.
-    pub(crate) fn required_feature(self) -> Feature {
-        if self == Self::Monitor { Feature::MonitorRole } else { Feature::AdminData }
-    }
-
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Monitor => "monitor",

@@ -37,11 +37,10 @@ export const may = (role) => current !== null && ROLES.indexOf(current.role) >= 
 
 /**
  * Shows a login in the header, and enables the elements of the classes `needs-operator` and `needs-administrator`.
- * @param {(Partial<Login> & { scope?: string }) | null} login
+ * @param {Login | null} login
  */
 export function setLogin(login) {
-  // During a rolling upgrade, a node of the previous release reports only a scope.
-  current = login && { role: login.scope === 'read' ? 'viewer' : 'administrator', account: null, method: 'token', logout_url: null, ...login };
+  current = login;
   if (current) wasSignedOn = current.method === 'sso';
   for (const role of ROLES) document.body.classList.toggle(`is-${role}`, may(role));
   byId('account').hidden = !current;

@@ -71,8 +71,7 @@ function replayForm(onStarted) {
     const mine = edits;
     const isSession = destination.input.value === SESSION;
     const name = String((isSession ? client : destination).input.value);
-    // An older node rejects `include_expired`, whatever its value.
-    const wanted = { [isSession ? 'session' : 'bridge']: name, filter: String(filter.input.value), include_expired: expired.input.checked || undefined };
+    const wanted = { [isSession ? 'session' : 'bridge']: name, filter: String(filter.input.value), include_expired: expired.input.checked };
     const body = { ...wanted, stream: stream.input.value || undefined, ...range.period() };
     /** @type {Preview} */
     const found = await api('replays/preview', { method: 'POST', body, seconds: PREVIEW_SECONDS });

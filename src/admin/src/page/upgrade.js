@@ -18,7 +18,7 @@ export function upgradeNotice() {
   element.hidden = true;
   return {
     element,
-    /** @param {Upgrade | null | undefined} upgrade Undefined if an older node answered. */
+    /** @param {Upgrade | null | undefined} upgrade */
     update(upgrade) {
       element.hidden = !upgrade?.rollback_release;
       if (!upgrade?.rollback_release) return;

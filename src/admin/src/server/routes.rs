@@ -40,6 +40,7 @@ pub fn document() -> Value {
 pub(crate) fn peer_router(state: Arc<AdminState>) -> Router {
     operations::routes()
         .route("/peer/ban-matches", get(bans::local_ban_matches))
+        // Nodes of 0.4.0 use this path and `/peer/matching-topics` for searches.
         .route("/peer/client-search", get(clients::list_clients))
         .route("/peer/config", get(config::local_config_report))
         .route("/peer/reload-preview", get(config::local_reload_preview))

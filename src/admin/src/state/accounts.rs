@@ -2,8 +2,8 @@
 
 use crate::http::token::{Token, random_token};
 use crate::model::Role;
+use nightjar_broker::StoredRecord;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::{Feature, StoredRecord};
 use serde::{Deserialize, Serialize};
 
 /// The prefix of every API key, so that secret scanners can recognize one.
@@ -24,12 +24,7 @@ pub(crate) struct Account {
 impl StoredRecord for Account {
     const KEY_PREFIX: &'static str = "account/";
     const KIND_NAME: &'static str = "account";
-    const FEATURE: Feature = Feature::AdminData;
     const MAX_RECORDS: usize = 1_000;
-
-    fn required_feature(&self) -> Feature {
-        self.role.required_feature()
-    }
 }
 
 /// An API key, without its secret. This is a stored format.
@@ -46,12 +41,7 @@ pub(crate) struct ApiKey {
 impl StoredRecord for ApiKey {
     const KEY_PREFIX: &'static str = "api-key/";
     const KIND_NAME: &'static str = "API key";
-    const FEATURE: Feature = Feature::AdminData;
     const MAX_RECORDS: usize = 1_000;
-
-    fn required_feature(&self) -> Feature {
-        self.role.required_feature()
-    }
 }
 
 impl ApiKey {

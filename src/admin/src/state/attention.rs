@@ -126,7 +126,6 @@ impl AdminState {
                 denied_readers: self.handle.denied_readers(),
             },
             streams: self.handle.streams(),
-            stream_losses: self.handle.stream_losses(),
             retention: self.handle.retention_status(),
             slowed_bridge: self.handle.slowed_bridge(),
             catch_ups: CatchUpReport::by_bridge(&self.handle, &*self.node),

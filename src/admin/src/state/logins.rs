@@ -14,7 +14,7 @@ use crate::state::AdminState;
 use crate::state::accounts::Account;
 use crate::state::peers::parse_responses;
 use nightjar_base::Wall;
-use nightjar_broker::{Expected, Feature, Record, RecordChange, StoredRecord};
+use nightjar_broker::{Expected, Record, RecordChange, StoredRecord};
 use nightjar_platform::task;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -56,7 +56,6 @@ impl Login {
 impl StoredRecord for Login {
     const KEY_PREFIX: &'static str = "login/";
     const KIND_NAME: &'static str = "login";
-    const FEATURE: Feature = Feature::AdminData;
 
     fn to_record(&self, _: Wall) -> Record {
         Record { value: self.state.as_str().into(), expires: Some(self.expires) }

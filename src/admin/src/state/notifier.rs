@@ -10,7 +10,7 @@ use crate::state::AdminState;
 use crate::state::peers::parse_responses;
 use crate::state::webhook_delivery::{WebhookAttempt, WebhookDelivery};
 use futures_util::future::{join, join_all};
-use nightjar_broker::{Feature, StoredRecord};
+use nightjar_broker::StoredRecord;
 use nightjar_platform::task;
 use nightjar_telemetry::{AUDIT, escape_whole};
 use serde::{Deserialize, Serialize};
@@ -30,12 +30,7 @@ const MQTT_DESTINATION: &str = "$mqtt";
 impl StoredRecord for Webhook {
     const KEY_PREFIX: &'static str = "alert-webhook/";
     const KIND_NAME: &'static str = "webhook";
-    const FEATURE: Feature = Feature::AdminData;
     const MAX_RECORDS: usize = 16;
-
-    fn required_feature(&self) -> Feature {
-        if self.body.is_some() { Feature::WebhookBodies } else { Self::FEATURE }
-    }
 }
 
 /// A node's notices, and its last request to each webhook.

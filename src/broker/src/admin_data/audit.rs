@@ -177,7 +177,7 @@ impl Handle {
     /// Appends entries to the audit log, and waits until they are durable.
     ///
     /// # Errors
-    /// If the node has no quorum, or another node runs an older release.
+    /// If the node has no quorum.
     pub async fn append_audit(&self, entries: &[(AuditLog, AuditEntry)]) -> Result<(), CommitError> {
         append(&self.broker, entries).await
     }

@@ -7,7 +7,6 @@ use crate::Handle;
 use crate::commit::check_writable;
 use crate::records::{Records, StoredRecord};
 use crate::users::USERS_SHARD;
-use nightjar_shard::Feature;
 
 impl Handle {
     /// The admin API's records of one kind.
@@ -19,6 +18,6 @@ impl Handle {
     /// Whether a change to the records or the audit log would be committed without waiting for a quorum or for disk space.
     #[must_use]
     pub fn can_store_admin_data(&self) -> bool {
-        check_writable(&self.broker, Feature::AdminData).is_ok()
+        check_writable(&self.broker).is_ok()
     }
 }

@@ -59,9 +59,6 @@ fn find_pinned_message(
     shard: ShardId,
     message: &Arc<Message>,
 ) -> PinLookup {
-    if !broker.store.lock(shard).has_ledger() {
-        return PinLookup::Unavailable;
-    }
     remove_finished_pin_ops(broker, pending);
     let mut known: Vec<_> = pending.iter().map(|pin| (pin.shard, pin.pin_key, Arc::clone(&pin.message))).collect();
     for other in broker.shard_ids() {

@@ -6,7 +6,6 @@ use ipnet::IpNet;
 use nightjar_base::Wall;
 use nightjar_diagnostics::named;
 use nightjar_mqtt::topic;
-use nightjar_shard::Feature;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -96,7 +95,6 @@ pub struct Ban {
 impl StoredRecord for Ban {
     const KEY_PREFIX: &'static str = "ban/";
     const KIND_NAME: &'static str = "ban";
-    const FEATURE: Feature = Feature::Bans;
     const MAX_RECORDS: usize = 10_000;
 }
 

@@ -25,7 +25,7 @@ use nightjar_base::{ClientId, IncarnationId, ShardId};
 use nightjar_dynsec::UserRange;
 use nightjar_platform::task;
 use nightjar_proposals::Forwarded;
-use nightjar_shard::{Feature, STANDALONE, Session};
+use nightjar_shard::{STANDALONE, Session};
 use nightjar_store::Store;
 use std::pin::pin;
 use std::sync::Arc;
@@ -326,12 +326,6 @@ impl Cluster {
             Some(handle) => handle.others_follow_users().await,
             None => false,
         }
-    }
-
-    /// Whether the active protocol version has `feature`.
-    #[inline]
-    pub(crate) fn supports(&self, feature: Feature) -> bool {
-        feature.is_in(self.protocol())
     }
 
     /// The active protocol version.

@@ -2,7 +2,6 @@
 
 use crate::access::{Access, ForeignSession, belongs_to_another};
 use crate::cluster::pending_attaches::AttachOutcome;
-use crate::commit::ensure_ledger;
 use crate::connect::authenticate::{AuthenticationResult, denial_reason_code};
 use crate::limits::Limits;
 use crate::limits::quotas::CountGuard;
@@ -19,9 +18,7 @@ use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{Connect, ReasonCode};
 use nightjar_platform::task;
 use nightjar_policy::{Name, Rights};
-use nightjar_shard::{
-    Feature, Login, Op, PasswordEntry, PublicationId, Reason, Session, Shard, SubscriptionState, Will,
-};
+use nightjar_shard::{Login, Op, PasswordEntry, PublicationId, Reason, Session, Shard, SubscriptionState, Will};
 use nightjar_telemetry::escape;
 use nightjar_transport::{Socket, TlsInfo};
 use std::fmt::Display;
@@ -165,9 +162,8 @@ async fn try_acquire_session(
     if let Some(session) = existing {
         ops = finish_previous_connection(broker, client, (shard, session), resumes).await?;
     }
-    let has_ledger = (must_store || existing.is_some()) && ensure_ledger(broker, shard, &mut ops);
     // The old session's owner did not ask to end it, so its messages become dead letters.
-    if let Some(session) = existing.filter(|_| has_ledger && (is_foreign || resume_blocker.is_some())) {
+    if let Some(session) = existing.filter(|_| is_foreign || resume_blocker.is_some()) {
         let epoch = broker.store.lock(shard).session(session).map(Session::epoch);
         let reason = resume_blocker.map_or(Reason::SessionReplaced, |(reason, _)| reason);
         ops.push((shard, Op::Retire { session, epoch, reason, now: broker.clock.now() }));
@@ -204,15 +200,15 @@ async fn try_acquire_session(
     };
     ops.append(&mut broker.cluster.deferred_detaches.take_for_shard(shard));
     ops.push((shard, takeover::build_attach_op(broker, attach)));
-    if broker.cluster.supports(Feature::GroupQueues) && (expiry > 0 || resumes) {
+    if expiry > 0 || resumes {
         let client_id = Arc::clone(client_id);
         let window = limits.send_window_for(connect);
         ops.push((shard, Op::SetWindow { client_id, epoch, window }));
     }
-    if has_ledger && (must_store || resumes) {
+    if must_store || resumes {
         ops.push((shard, Op::SetLogin { client_id: Arc::clone(client_id), epoch, login: client.login.clone() }));
     }
-    if has_ledger && expiry > 0 && expiry == connect.properties.session_expiry {
+    if expiry > 0 && expiry == connect.properties.session_expiry {
         ops.push((shard, Op::SetOwnExpiry { client_id: Arc::clone(client_id), epoch }));
     }
     let attach_guard = broker.cluster.pending_attaches.register(epoch);
@@ -353,8 +349,7 @@ fn read_attached_session(
         session_binding: Some(binding),
     };
     drop(store);
-    if broker.cluster.supports(Feature::GroupQueues) && !start.incomplete_exchanges.pubrec_received_sequences.is_empty()
-    {
+    if !start.incomplete_exchanges.pubrec_received_sequences.is_empty() {
         // Messages that await PUBCOMP use no slot in the send window, but the store counts them as in flight.
         let received = u16::try_from(start.incomplete_exchanges.pubrec_received_sequences.len()).unwrap_or(u16::MAX);
         let window = limits.send_window_for(connect).saturating_add(received);

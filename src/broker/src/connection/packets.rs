@@ -22,7 +22,7 @@ use nightjar_mqtt::{
     decode_with_any_failure_code, disallowed,
 };
 use nightjar_policy::{Name, Request};
-use nightjar_shard::{Feature, Op, Publisher, Reason};
+use nightjar_shard::{Op, Publisher, Reason};
 use std::sync::Arc;
 
 impl Connection {
@@ -175,7 +175,6 @@ impl Connection {
                 self.check_receive_maximum(results, 1)
             }
             QoS::ExactlyOnce => {
-                let digest = if route.supports_qos2_digests { digest } else { 0 };
                 if is_reused && reason.code.is_error() {
                     // The refusal also ends the exchange of the earlier message with this packet identifier.
                     self.end_inbound_qos2_exchange(results, publish.packet_id, true);
@@ -624,9 +623,7 @@ impl Connection {
         self.client.schedule_flush(&mut state);
         let window = state.outbound.window_beside(packet_id).filter(|_| matches!(acked, Acked::Received(_)));
         drop(state);
-        if let (Some(window), Some(binding)) = (window, self.session_binding)
-            && self.broker.cluster.supports(Feature::GroupQueues)
-        {
+        if let (Some(window), Some(binding)) = (window, self.session_binding) {
             // Enlarge the stored send window. Otherwise the store would count the next message sent as still waiting,
             // and a full queue could drop it.
             let client_id = Arc::clone(&self.client.client_id);

@@ -9,7 +9,7 @@ use crate::streams::start;
 use crate::{edits, stats, stream_catalog};
 use nightjar_mqtt::Subscribe;
 use nightjar_policy::{Name, Resolver};
-use nightjar_shard::{Feature, Op, StreamPosition};
+use nightjar_shard::{Op, StreamPosition};
 use std::sync::Arc;
 
 /// How far a requested start offset may lie beyond the end of this node's copy of a stream. The client may have seen
@@ -39,15 +39,8 @@ impl Connection {
         if !broker.stream_catalog.all().contains_key(stream) {
             return Err(StreamRefusal::Unknown);
         }
-        if !broker.cluster.supports(Feature::Streams) {
-            return Err(StreamRefusal::OldNodes);
-        }
         if name.is_history() && name.delivered_prefix().is_none() {
             return Err(StreamRefusal::NoFilter);
-        }
-        let is_stored = self.session_binding.is_some_and(|binding| binding.has_stored_queue);
-        if name.is_history() && is_stored && !broker.cluster.supports(Feature::HistorySessions) {
-            return Err(StreamRefusal::NotFinalized);
         }
         match &self.stream_readers {
             Some(readers) if readers.contains(name.stored()) => return Ok(None),

@@ -3,7 +3,7 @@
 
 use super::scan::{Cursor, Selection};
 use crate::access::TopicPublishRights;
-use crate::commit::{CommitError, Committer, POLL_INTERVAL, commit, ensure_ledger};
+use crate::commit::{CommitError, Committer, POLL_INTERVAL, commit};
 use crate::consumer::MAX_PAGE_ENTRIES;
 use crate::message::MessageView;
 use crate::publish::RoutingOutcome;
@@ -34,11 +34,8 @@ impl Handle {
         }
         let destination = incoming_dead_letter_destination(client_id);
         let shard = broker.store.shard_of(&destination);
-        let mut ops = Vec::new();
-        if ensure_ledger(broker, shard, &mut ops) {
-            ops.push((shard, Op::KeepUnmatched { destination: destination.into(), messages, now: broker.clock.now() }));
-        }
-        commit(broker, ops).await
+        let op = Op::KeepUnmatched { destination: destination.into(), messages, now: broker.clock.now() };
+        commit(broker, vec![(shard, op)]).await
     }
 
     /// Selects a bridge's incoming dead letters. Returns `None` if it has none, which saves a scan of all dead letters.

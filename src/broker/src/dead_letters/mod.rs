@@ -19,7 +19,6 @@ pub(crate) mod scan;
 pub(crate) mod set_aside;
 
 use crate::Broker;
-use crate::commit::ensure_ledger;
 use nightjar_base::{QueueId, ShardId};
 use nightjar_platform::task;
 use nightjar_shard::{Op, Reason};
@@ -42,9 +41,5 @@ pub(crate) fn end_session_keeping_messages(
     ops: &mut Vec<(ShardId, Op)>,
 ) {
     let (shard, session) = queue;
-    let op = match ensure_ledger(broker, shard, ops) {
-        true => Op::Retire { session, epoch: None, reason, now: broker.trusted_time.bounds().latest },
-        false => Op::End { session },
-    };
-    ops.push((shard, op));
+    ops.push((shard, Op::Retire { session, epoch: None, reason, now: broker.trusted_time.bounds().latest }));
 }

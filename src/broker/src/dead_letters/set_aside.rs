@@ -4,7 +4,7 @@
 //! submits their removal a page at a time, so a long backlog that the client may not receive is never in memory at
 //! once. If the process dies before the removal, the messages are still in their queue.
 
-use crate::commit::{CommitError, commit, ensure_ledger};
+use crate::commit::{CommitError, commit};
 use crate::consumer::{MAX_PAGE_ENTRIES, read_queue_page};
 use crate::outbound::bridge_queue::without_queue_age;
 use crate::outbound::share_label;
@@ -153,10 +153,7 @@ impl RemovalPlan {
         let shard = broker.store.shard_of(share);
         let (messages, bytes) = broker.store.lock(shard).group(share).map_or((0, 0), Session::waiting);
         let limits = groups::stored_queue_limits(broker, broker.routes.members_of(share).as_ref());
-        if !may_move
-            || limits.reached(messages, bytes, 0).is_some()
-            || !ensure_ledger(broker, shard, &mut self.copy_ops)
-        {
+        if !may_move || limits.reached(messages, bytes, 0).is_some() {
             return false;
         }
         let entries = vec![entry.clone().leaving(queue.1, "")];
@@ -184,9 +181,7 @@ pub(super) fn remove(
 ) {
     let (shard, queue) = queue;
     let sequences = entries.iter().map(|entry| entry.sequence).collect();
-    let op = if !ensure_ledger(broker, shard, ops) {
-        Op::RemoveEntries { session: queue, sequences }
-    } else if reason.keeps_message() {
+    let op = if reason.keeps_message() {
         let entries = entries.into_iter().map(|entry| entry.leaving(queue, detail)).collect();
         Op::SetAside { queue, reason, entries, now: broker.trusted_time.bounds().latest }
     } else {

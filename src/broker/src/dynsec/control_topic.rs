@@ -77,7 +77,7 @@ async fn append_changes_to_audit(broker: &Broker, client: &ClientHandle, command
     };
     let entries: Vec<_> = user_changes(commands, response).into_iter().map(entry).collect();
     if !entries.is_empty() {
-        // This fails only during a rolling upgrade or without a quorum. The broker's log has the changes in any case.
+        // This fails only without a quorum. The broker's log has the changes in any case.
         let _ = task::timeout(AUDIT_APPEND_TIMEOUT, append(broker, &entries)).await;
     }
 }

@@ -9,7 +9,7 @@ use nightjar_dynsec::{
     Applied, Asked, Asker, Change, Command, Directory, Query, Refusal, Reply, Response, Task, Told, read_typed_request,
 };
 use nightjar_platform::{entropy, task};
-use nightjar_shard::{Feature, Op};
+use nightjar_shard::{OLDEST_SERVED_PROTOCOL, Op};
 use nightjar_telemetry::escape_whole;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +19,6 @@ use tokio::sync::oneshot;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The additional time allowed per command.
 const TIMEOUT_PER_COMMAND: Duration = Duration::from_micros(500);
-const OLD_NODES_REFUSAL: Refusal =
-    Refusal::invalid("a cluster node's version does not support this change; upgrade all nodes and try again");
 const PASSWORD_HASHING_BUSY: Refusal =
     Refusal::invalid("cannot hash the new password: too many logins are in progress; try again");
 const INTERNAL_ERROR: Refusal = Refusal::invalid("internal error; see the broker's log");
@@ -179,8 +177,9 @@ async fn commit_commands(
     Requester { origin, client }: Requester<'_>,
     build_op: BuildOp,
 ) -> Result<Applied, Refusal> {
-    if !broker.cluster.supports(Feature::UserChanges) {
-        return Err(OLD_NODES_REFUSAL);
+    // The request is submitted even without a lease, so nothing else keeps it from the nodes of an older release.
+    if broker.cluster.protocol() < OLDEST_SERVED_PROTOCOL {
+        return Err(Refusal::NOT_COMMITTED);
     }
     let asking_client = client.map(|client| control_topic::identify_requester(broker, client, origin)).transpose()?;
     let Origin { who, address } = origin.clone();
@@ -223,8 +222,7 @@ async fn submit_and_wait(
 /// Waits until this node has applied every change that any node has acknowledged. Returns false if that fails.
 async fn wait_for_acknowledged_changes(broker: &Broker) -> bool {
     // Once this empty request is applied here, so is every earlier request.
-    broker.cluster.supports(Feature::UserChanges)
-        && submit_and_wait(broker, entropy::u64(), Vec::new(), None, INDEPENDENT_CHANGES).await.is_some()
+    submit_and_wait(broker, entropy::u64(), Vec::new(), None, INDEPENDENT_CHANGES).await.is_some()
 }
 
 /// Waits until every node with a lease enforces the changes that this node has applied, using the same barrier as
@@ -340,9 +338,6 @@ impl Handle {
     /// # Errors
     /// When a user cannot be created, or the change cannot be made durable now.
     pub async fn add_users(&self, changes: Vec<Change>, origin: Origin) -> Result<(), Refusal> {
-        if !self.broker.cluster.supports(Feature::UserImports) {
-            return Err(Refusal::invalid(Feature::UserImports.refusal()));
-        }
         let mut commands = Vec::new();
         // Hashing one password at a time leaves the other threads to the logins.
         for change in changes {
@@ -368,9 +363,7 @@ impl Handle {
     /// while it was down. Returns false after a timeout.
     pub async fn catch_up_with_users(&self, limit: Duration) -> bool {
         let has_caught_up = async {
-            while self.broker.cluster.supports(Feature::UserChanges)
-                && !wait_for_acknowledged_changes(&self.broker).await
-            {
+            while !wait_for_acknowledged_changes(&self.broker).await {
                 task::sleep(COMMIT_RETRY_DELAY).await;
             }
             self.broker.dynsec.change_backlog.wait_until_applied().await;

@@ -8,7 +8,7 @@ use crate::time::GRACE_PERIOD_MS;
 use crate::{Broker, Handle};
 use nightjar_base::SessionId;
 use nightjar_policy::covers;
-use nightjar_shard::{Feature, StoredEntry};
+use nightjar_shard::StoredEntry;
 use serde::{Deserialize, Serialize};
 
 /// The number of earlier filters that are remembered for a bridge.
@@ -94,7 +94,7 @@ pub(super) fn watch_lost_topics(broker: &Broker) {
         let is_over = watch.as_ref().is_some_and(|watch| watch.has_ended())
             || broker.trusted_time.running_ms() >= edit.until_ms
             || !storage::owner_exists(broker, (&client_id, ""));
-        if is_over && check_writable(broker, Feature::AdminData).is_ok() {
+        if is_over && check_writable(broker).is_ok() {
             let removal = storage::set::<TopicEdit>(broker, (&client_id, ""), None);
             broker.store.submit(&mut Vec::from_iter(removal), None);
         } else if !is_over && watch.is_none() {

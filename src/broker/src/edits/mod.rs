@@ -24,7 +24,6 @@ const CHECKS_PER_CLEANUP: u64 = 60;
 /// This node's state about edits.
 #[derive(Default)]
 pub(crate) struct Edits {
-    unstored_records: storage::UnstoredRecords,
     pub(crate) watches: watch::Watches,
     /// Signals that the permissions of one of this broker's bridges may have changed.
     pub(crate) bridge_rights_changes: tokio::sync::watch::Sender<()>,
@@ -36,7 +35,6 @@ pub(crate) async fn run(broker: Arc<Broker>) {
     for check in (1..=CHECKS_PER_CLEANUP).cycle() {
         bridges::watch_lost_topics(&broker);
         broker.edits.watches.update(&broker);
-        storage::store_after_finalization(&broker);
         if check == CHECKS_PER_CLEANUP {
             storage::remove_orphans(&broker);
         }

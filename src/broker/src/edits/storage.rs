@@ -1,22 +1,17 @@
 //! Keeps the records about edits. A record belongs to a session or to one of its subscriptions, and is in that
-//! session's shard. Until the upgrade is finalized, the records are only in this node's memory.
+//! session's shard.
 
 use crate::Broker;
 use crate::commit::{CommitError, check_writable, commit};
 use nightjar_base::ShardId;
-use nightjar_shard::{Expected, Feature, Op, Record, RecordChange};
-use parking_lot::Mutex;
+use nightjar_shard::{Expected, Op, Record, RecordChange};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const KEY_PREFIX: &str = "edit/";
 /// Separates the parts of a key. MQTT strings cannot contain it [MQTT-1.5.4-2].
 const SEPARATOR: char = '\0';
-
-/// The values of the records that cannot be stored yet, by key.
-pub(super) type UnstoredRecords = Mutex<BTreeMap<Arc<str>, Arc<str>>>;
 
 /// The client ID that owns a record, and the filter of its subscription. The filter is empty for the whole session.
 pub(super) type RecordOwner<'a> = (&'a str, &'a str);
@@ -36,8 +31,7 @@ fn owner_of(key: &str) -> RecordOwner<'_> {
 
 fn encoded_value(broker: &Broker, key: &str) -> Option<Arc<str>> {
     let shard = broker.store.shard_of(owner_of(key).0);
-    let stored = broker.store.lock(shard).record(key).map(|record| Arc::clone(&record.value));
-    stored.or_else(|| broker.edits.unstored_records.lock().get(key).cloned())
+    broker.store.lock(shard).record(key).map(|record| Arc::clone(&record.value))
 }
 
 fn change_op(broker: &Broker, key: Arc<str>, expected: Expected, value: Option<Arc<str>>) -> (ShardId, Op) {
@@ -60,8 +54,7 @@ pub(super) fn list<T: EditRecord>(broker: &Broker) -> Vec<(String, String, T)> {
 }
 
 fn keys_with_prefix(broker: &Broker, prefix: &str) -> Vec<Arc<str>> {
-    let mut keys: Vec<_> =
-        broker.edits.unstored_records.lock().keys().filter(|key| key.starts_with(prefix)).cloned().collect();
+    let mut keys = Vec::new();
     for shard in broker.shard_ids() {
         keys.extend(broker.store.lock(shard).records(prefix).map(|(key, _)| Arc::clone(key)));
     }
@@ -72,37 +65,12 @@ fn keys_with_prefix(broker: &Broker, prefix: &str) -> Vec<Arc<str>> {
 pub(super) fn set<T: EditRecord>(broker: &Broker, owner: RecordOwner<'_>, new: Option<&T>) -> Option<(ShardId, Op)> {
     let key = key_of::<T>(owner);
     let value = new.map(|new| Arc::from(serde_json::to_string(new).expect("records have only text keys")));
-    if broker.cluster.supports(Feature::EditHistory) {
-        broker.edits.unstored_records.lock().remove(&key);
-        return (encoded_value(broker, &key) != value).then(|| change_op(broker, key, Expected::Any, value));
-    }
-    let mut unstored = broker.edits.unstored_records.lock();
-    match value {
-        Some(value) => unstored.insert(key, value),
-        None => unstored.remove(&key),
-    };
-    None
+    (encoded_value(broker, &key) != value).then(|| change_op(broker, key, Expected::Any, value))
 }
 
 /// Commits the results of [`set`].
 pub(super) async fn save<const N: usize>(broker: &Broker, ops: [Option<(ShardId, Op)>; N]) -> Result<(), CommitError> {
     commit(broker, ops.into_iter().flatten().collect()).await
-}
-
-/// Moves the records from memory into the store, once the protocol allows it.
-pub(super) fn store_after_finalization(broker: &Broker) {
-    if check_writable(broker, Feature::EditHistory).is_err() {
-        return;
-    }
-    let unstored = broker.edits.unstored_records.lock().clone();
-    for (key, value) in unstored {
-        // The copy in memory answers queries until the operation is applied.
-        if broker.store.lock(broker.store.shard_of(owner_of(&key).0)).record(&key).is_some() {
-            broker.edits.unstored_records.lock().remove(&key);
-        } else {
-            broker.store.submit(&mut vec![change_op(broker, key, Expected::Absent, Some(value))], None);
-        }
-    }
 }
 
 /// Whether the owner's session and subscription still exist. Only a transient session's own node knows its
@@ -123,12 +91,12 @@ pub(super) fn owner_exists(broker: &Broker, (client_id, filter): RecordOwner<'_>
 
 /// Removes the records whose session or subscription has ended.
 pub(super) fn remove_orphans(broker: &Broker) {
-    let may_write = check_writable(broker, Feature::EditHistory).is_ok();
+    if check_writable(broker).is_err() {
+        return;
+    }
     let mut ops = Vec::new();
     for key in keys_with_prefix(broker, KEY_PREFIX).into_iter().filter(|key| !owner_exists(broker, owner_of(key))) {
-        broker.edits.unstored_records.lock().remove(&key);
-        if may_write
-            && broker.cluster.leads_shard(broker.store.shard_of(owner_of(&key).0))
+        if broker.cluster.leads_shard(broker.store.shard_of(owner_of(&key).0))
             && let Some(value) = encoded_value(broker, &key)
         {
             ops.push(change_op(broker, key, Expected::Value(value), None));

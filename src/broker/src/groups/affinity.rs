@@ -17,7 +17,6 @@ use crate::{Broker, deliver};
 use nightjar_base::{IncarnationId, fnv1a};
 use nightjar_config::SharedStrategy;
 use nightjar_mqtt::{QoS, topic};
-use nightjar_shard::Feature;
 use std::sync::Arc;
 
 /// The member or node that gets all messages with one hash key.
@@ -110,7 +109,7 @@ fn hash_key_for(limits: &Limits, share: &str, route: &Route) -> Option<u64> {
 /// gets the route's messages.
 pub(crate) fn assign_hashed_members(broker: &Broker, limits: &Limits, route: &mut Route) {
     let is_used = limits.shared_strategy != SharedStrategy::RoundRobin || !limits.group_strategies.is_empty();
-    if !is_used || !broker.cluster.supports(Feature::DelaysAndHashing) {
+    if !is_used {
         return;
     }
     let remote_shares = route.remote_routes.iter().flat_map(|routes| &routes.members_by_share).map(|(share, _)| share);

@@ -60,11 +60,7 @@ pub(crate) async fn sweep_group_queues(broker: &Broker) {
             && members.is_none_or(|members| persistent_member_count(&members) == 0);
         if is_unused || is_abandoned {
             let QueueSnapshot { shard, queue, next_sequence: next, .. } = found;
-            let op = match broker.store.lock(shard).has_ledger() {
-                true => Op::RetireGroup { queue, next, now: broker.clock.now() },
-                false => Op::EndGroup { queue, next },
-            };
-            ops.push((shard, op));
+            ops.push((shard, Op::RetireGroup { queue, next, now: broker.clock.now() }));
         }
         if !ops.is_empty() {
             broker.store.submit(&mut ops, None);

@@ -22,7 +22,7 @@ use crate::outbound::{flush, lanes};
 use crate::reporting::report_group_drop;
 use nightjar_base::SessionId;
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::{Entry, Feature, Reason, Session};
+use nightjar_shard::{Entry, Reason, Session};
 use std::cell::Cell;
 use std::convert::identity;
 use std::sync::Arc;
@@ -106,7 +106,6 @@ pub(crate) fn hand_out_from_disk(broker: &Broker, group: &Arc<LocalGroup>) {
 
 /// Whether the group has a queue in the store.
 fn has_stored_queue(broker: &Broker, group: &LocalGroup, members: &GroupMembers) -> bool {
-    let has_queues = broker.cluster.supports(Feature::GroupQueues);
     let mut round = group.dispatch_round.lock();
     if round.members_changed(members)
         && round.largest_skipped_bytes > 0
@@ -116,10 +115,10 @@ fn has_stored_queue(broker: &Broker, group: &LocalGroup, members: &GroupMembers)
         round.largest_skipped_bytes = 0;
         round.roster.reset_backlog_scans();
     }
-    let has_persistent = has_queues && persistent_member_count(members) > 0;
+    let has_persistent = persistent_member_count(members) > 0;
     let in_store = has_persistent || {
         let shard = broker.store.lock(group.shard);
-        let has_queue = has_queues && shard.group(&group.share).is_some();
+        let has_queue = shard.group(&group.share).is_some();
         if !has_queue {
             // Clear the backlog flag under the shard's lock, so that any later message sets it again.
             group.clear_backlog(BacklogLocation::Store);

@@ -12,13 +12,13 @@ use crate::groups::stored_queue::queue_limits_with;
 use crate::message::MessageView;
 use crate::outbound::local_group::progress::QueueStallDetector;
 use crate::outbound::local_group::transits::Transit;
-use crate::outbound::local_group::{BacklogLocation, LocalGroup, persistent_member_count};
+use crate::outbound::local_group::{BacklogLocation, LocalGroup};
 use crate::outbound::send_state::SharedInFlight;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
 use crate::outbound::{lanes, share_label};
 use crate::reporting::report_group_drop;
 use nightjar_base::Wall;
-use nightjar_shard::{Feature, GroupTarget, QueueLimits};
+use nightjar_shard::{GroupTarget, QueueLimits};
 use std::sync::Arc;
 
 /// How many milliseconds a message may wait for this node's members of a shared subscription before it is offered to
@@ -108,39 +108,21 @@ pub(super) fn hand_over_memory_queue(broker: &Broker, group: &Arc<LocalGroup>) {
     {
         return move_to_store(broker, group);
     }
-    if members.as_ref().is_some_and(|members| persistent_member_count(members) < members.members.len() as u64) {
+    if members.is_some() {
         // A transient member is about to join.
         return;
     }
     let mut queue = group.memory_queue.lock();
     let now = broker.clock.now();
-    if members.is_none() && broker.routes.members_of(&group.share).is_some() {
+    if broker.routes.members_of(&group.share).is_some() {
         // A member has joined meanwhile, and messages may have been accepted for it.
         return;
     }
     let messages = take_all_unexpired(broker, group, &mut queue, now);
     group.dispatch_round.lock().stall_detector = QueueStallDetector::default();
     group.clear_backlog(BacklogLocation::Memory);
-    if members.is_none() {
-        // Forward under the lock, so that the messages arrive in order.
-        return messages.iter().for_each(|entry| forward_to_remote_member(broker, group, &message_view_of(entry, now)));
-    }
-    drop(queue);
-    // While the cluster has nodes of an older release, shared subscriptions have no queue in the store.
-    let mut ops = Vec::new();
-    for TransientMessage { message, qos, .. } in messages {
-        redistribute_message(
-            broker,
-            &SharedInFlight { message, qos, share: Arc::clone(&group.share) },
-            None,
-            None,
-            &mut ops,
-            now,
-        );
-    }
-    if !ops.is_empty() {
-        broker.store.submit(&mut ops, None);
-    }
+    // Forward under the lock, so that the messages arrive in order.
+    messages.iter().for_each(|entry| forward_to_remote_member(broker, group, &message_view_of(entry, now)));
 }
 
 fn forward_to_remote_member(broker: &Broker, group: &LocalGroup, source: &MessageView<'_>) {
@@ -150,22 +132,12 @@ fn forward_to_remote_member(broker: &Broker, group: &LocalGroup, source: &Messag
     };
     let mut targets = ForwardTargets::default();
     targets.add(*incarnation, Some(&group.share));
-    forward::forward_to_other_nodes(
-        broker,
-        source,
-        targets,
-        if broker.cluster.supports(Feature::QueueHandover) { ALREADY_QUEUED_FLAG } else { 0 },
-    );
+    forward::forward_to_other_nodes(broker, source, targets, ALREADY_QUEUED_FLAG);
 }
 
 /// Moves a stalled in-memory queue to the store, where the members of all nodes can consume it.
 pub(super) fn move_if_stalled(broker: &Broker, group: &Arc<LocalGroup>) {
-    // This requires that no node runs an older release. As the shard's leader, such a node would remove a queue without
-    // persistent members, including the messages that members hold.
-    if broker.cluster.is_standalone()
-        || !broker.cluster.supports(Feature::QueueHandover)
-        || broker.resource_pressure.is_disk_low()
-    {
+    if broker.cluster.is_standalone() || broker.resource_pressure.is_disk_low() {
         return;
     }
     let Some(oldest) = group.oldest_in_memory() else { return };

@@ -12,7 +12,7 @@ use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::{GroupMembers, Member, persistent_member_count};
 use crate::outbound::send_state::{MemberReadiness, SendState};
 use nightjar_base::IncarnationId;
-use nightjar_shard::{Feature, GroupTarget, Holder, Overflow, QueueLimits};
+use nightjar_shard::{GroupTarget, Holder, Overflow, QueueLimits};
 use std::sync::Arc;
 
 /// The receiver of a new entry in a shared subscription's stored queue.
@@ -103,8 +103,7 @@ pub(crate) fn queue_limits(broker: &Broker, share: &str) -> Option<QueueLimits> 
 pub(super) fn queue_limits_with(broker: &Broker, share: &str, members: Option<&GroupMembers>) -> Option<QueueLimits> {
     let has_persistent = members.is_some_and(|members| persistent_member_count(members) > 0);
     let has_queue = || broker.store.lock(broker.store.shard_of(share)).group(share).is_some();
-    (broker.cluster.supports(Feature::GroupQueues) && (has_persistent || has_queue()))
-        .then(|| stored_queue_limits(broker, members))
+    (has_persistent || has_queue()).then(|| stored_queue_limits(broker, members))
 }
 
 /// The limits that a stored queue has, or would have, for a group with these members.
@@ -114,11 +113,7 @@ pub(crate) fn stored_queue_limits(broker: &Broker, members: Option<&GroupMembers
     let QueueLimits { messages, bytes, policy } = if persistent > 0 { limits.queue } else { limits.transient_queue };
     // The limits shrink with the number of members, which must not drop the accepted backlog. `ReplaceOldest` drops old
     // messages only while the queue is within its limits, and otherwise drops the new message.
-    let policy = if policy == Overflow::DropOldest && broker.cluster.supports(Feature::PacketIds) {
-        Overflow::ReplaceOldest
-    } else {
-        policy
-    };
+    let policy = if policy == Overflow::DropOldest { Overflow::ReplaceOldest } else { policy };
     let members = persistent.max(1);
     QueueLimits { messages: messages.saturating_mul(members), bytes: bytes.saturating_mul(members), policy }
 }

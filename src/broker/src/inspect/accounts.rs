@@ -44,7 +44,7 @@ impl Handle {
     #[must_use]
     pub fn account(&self, name: &str) -> Option<Account> {
         let shard = self.broker.store.lock(self.broker.store.shard_of(name));
-        queue_by_name(&shard, name).filter(|_| shard.has_ledger()).map(Session::account)
+        queue_by_name(&shard, name).map(Session::account)
     }
 
     /// The delivery accounting of each bridge that has a queue, by name.

@@ -17,7 +17,7 @@ use nightjar_base::{ClientId, Tick, Wall};
 use nightjar_mqtt::property::append_user;
 use nightjar_mqtt::{Connect, Message, PublishRef, QoS, without_user};
 use nightjar_policy::{LoopGuard, Published, PublisherKind, Quality, Stamp, Way, bridge_of, is_bridge};
-use nightjar_shard::{Feature, RetainedAge};
+use nightjar_shard::RetainedAge;
 use nightjar_telemetry::escape;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -319,10 +319,7 @@ pub(crate) fn stamp_retained_for_bridge(broker: &Broker, message: &Arc<Message>,
 
 /// Stamps an internal message, such as a will or an operator's message, if bridges may forward it.
 pub(crate) fn stamp_if_needed(broker: &Broker, message: &Arc<Message>) -> Arc<Message> {
-    // Until all nodes record arrival times, sinks take a message's time from its stamp. The message then needs a stamp
-    // even if no MQTT bridge exists.
-    let is_for_sink = || !broker.cluster.supports(Feature::DeadLetters) && !broker.expected_bridges.is_empty();
-    if (broker.loop_detection.bridge_count() == 0 && !is_for_sink()) || is_reserved_topic(message.topic()) {
+    if broker.loop_detection.bridge_count() == 0 || is_reserved_topic(message.topic()) {
         return Arc::clone(message);
     }
     with_new_stamp(broker, message)

@@ -184,10 +184,6 @@ impl ExpectedBridges {
         self.bridges_with_sessions.lock().iter().cloned().collect()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.options_by_client_id.lock().is_empty()
-    }
-
     pub(crate) fn any_keeps_qos0(&self) -> bool {
         self.options_by_client_id.lock().values().any(|bridge| bridge.queue_qos0)
     }

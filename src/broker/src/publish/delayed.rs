@@ -4,7 +4,7 @@
 //! deliveries and the removal are one submission. In a cluster the removal follows the deliveries, which have a publication
 //! ID. If a new leader repeats the deliveries, the shards ignore the duplicates.
 
-use crate::commit::{Committer, ensure_ledger};
+use crate::commit::Committer;
 use crate::delays::DelayError;
 use crate::drop_reason::DropReason;
 use crate::limits::overload::{self, AllocationKind};
@@ -26,7 +26,7 @@ use nightjar_mqtt::{QoS, ReasonCode};
 use nightjar_platform::task;
 use nightjar_policy::Name;
 use nightjar_proposals::Publication;
-use nightjar_shard::{DelayedId, DelayedMessage, Feature, Op, Publisher, Reason, Stored};
+use nightjar_shard::{DelayedId, DelayedMessage, Op, Publisher, Reason, Stored};
 use nightjar_store::Durability;
 use nightjar_telemetry::LogThrottle;
 use parking_lot::Mutex;
@@ -98,9 +98,6 @@ pub(crate) fn accept_delayed_message(
     author: Option<OriginalPublisher<'_>>,
     ops: &mut Vec<(ShardId, Op)>,
 ) -> AckReason {
-    if !broker.cluster.supports(Feature::DelaysAndHashing) {
-        return DelayError::OlderNodes.into();
-    }
     if source.expires().is_some_and(|expires| expires <= due) {
         return DelayError::ExpiresFirst.into();
     }
@@ -125,7 +122,7 @@ pub(crate) fn accept_delayed_message(
     }
     let publication = source.publication.map(|Publication { id, digest, .. }| (id, digest));
     let shard = broker.store.shard_of(&route.topic);
-    match author.and_then(|author| author.publisher).filter(|_| ensure_ledger(broker, shard, ops)) {
+    match author.and_then(|author| author.publisher) {
         Some(publisher) => {
             ops.push((shard, Op::DelayFor { delayed, publisher: Box::new(publisher.clone()), publication }));
         }

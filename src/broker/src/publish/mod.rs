@@ -31,7 +31,7 @@ use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::{QoS, ReasonCode};
 use nightjar_policy::{Policy, is_bridge};
 use nightjar_proposals::Publication;
-use nightjar_shard::{Feature, Op, Overflow, QueueKey, QueueOwner};
+use nightjar_shard::{Op, Overflow, QueueKey, QueueOwner};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -91,16 +91,14 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
     let has_bridge_receiver = plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection());
     let is_forwarded =
         plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection() && !receiver.handle.is_sink());
-    let has_queues = broker.cluster.supports(Feature::GroupQueues);
     let group_queues = plan.groups.iter().map(|group| groups::queue_limits(broker, &group.share)).collect();
     let deleted = broker.expected_bridges.deleted.load();
     let deleted_bridges: Box<[_]> =
-        plan.receivers.extract_if(.., |receiver| has_queues && deleted.contains(&receiver.handle.client_id)).collect();
+        plan.receivers.extract_if(.., |receiver| deleted.contains(&receiver.handle.client_id)).collect();
     // An operation releases a reservation in each of its queues, so all must reserve if a deleted bridge does.
-    let may_refuse = has_queues
-        && (limits.may_refuse_messages()
-            || !deleted_bridges.is_empty()
-            || plan.receivers.iter().any(|receiver| is_refusing_bridge(broker, &receiver.handle)));
+    let may_refuse = limits.may_refuse_messages()
+        || !deleted_bridges.is_empty()
+        || plan.receivers.iter().any(|receiver| is_refusing_bridge(broker, &receiver.handle));
     let name: Arc<str> = topic.into();
     Route {
         routes_version: version,
@@ -124,8 +122,6 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         publish_rights: TopicPublishRights::ALL,
         group_queue_limits: group_queues,
         queues_offline_qos0: limits.queues_offline_qos0,
-        supports_queue_reservations: has_queues,
-        supports_qos2_digests: broker.cluster.supports(Feature::PacketIds),
         may_refuse_messages: may_refuse,
         has_bridge_receiver,
         may_be_bridged: is_forwarded,
@@ -176,8 +172,7 @@ pub(crate) fn deliver_admitted(
     queued.was_admitted = route.may_refuse_messages && source.qos > QoS::AtMostOnce && !source.skip_full_queues;
     // A QoS 0 copy is never refused. If the copy is queued, it still needs a reservation, and later messages must not
     // overtake it.
-    let may_queue_qos0 = route.supports_queue_reservations
-        && (route.queues_offline_qos0 || route.may_refuse_messages)
+    let may_queue_qos0 = (route.queues_offline_qos0 || route.may_refuse_messages)
         && (source.qos == QoS::AtMostOnce || route.has_session_at_qos0());
     let reserves_one_by_one = (route.may_refuse_messages && source.skip_full_queues) || may_queue_qos0;
     if admitted.has_queue_reservations() || reserves_one_by_one || !route.deleted_bridges.is_empty() {

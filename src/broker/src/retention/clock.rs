@@ -7,7 +7,7 @@ use crate::records::{Records, StoredRecord};
 use crate::request_error::RequestError;
 use crate::time::timeline::Timeline;
 use nightjar_base::{Tick, Wall};
-use nightjar_shard::{Expected, Feature};
+use nightjar_shard::Expected;
 
 /// The timeline is stored after a tenth of the process's lifetime, within these limits. A restart therefore extends a
 /// grace period only slightly, and an idle broker rarely writes.
@@ -17,7 +17,6 @@ const MAX_SAVE_INTERVAL_MS: u64 = 600_000;
 impl StoredRecord for Timeline {
     const KEY_PREFIX: &'static str = "retention/clock";
     const KIND_NAME: &'static str = "clock history";
-    const FEATURE: Feature = Feature::DeadLetters;
 }
 
 fn records(broker: &Broker) -> Records<'_, Timeline> {
@@ -84,7 +83,7 @@ impl ClockKeeper {
     }
 
     pub(super) async fn save(&mut self, broker: &Broker) -> Result<(), RequestError> {
-        check_writable(broker, Timeline::FEATURE).map_err(RequestError::NotStarted)?;
+        check_writable(broker).map_err(RequestError::NotStarted)?;
         let (timeline, jumps) = broker.trusted_time.timeline();
         records(broker).commit(vec![vec![records(broker).change("", Expected::Any, Some(&timeline))]]).await?;
         (self.stored, self.stored_at, self.saved_jumps) = (Some(timeline), broker.clock.tick(), jumps);

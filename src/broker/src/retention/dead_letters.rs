@@ -7,7 +7,7 @@ use crate::dead_letters::scan::DeadLetterQueue;
 use crate::records::{Records, StoredRecord};
 use crate::{Broker, names};
 use nightjar_base::{ShardId, Wall};
-use nightjar_shard::{DeadLetterTotals, Expected, Feature, Op, Reason};
+use nightjar_shard::{DeadLetterTotals, Expected, Op, Reason};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -37,7 +37,6 @@ pub struct Evictions {
 impl StoredRecord for Evictions {
     const KEY_PREFIX: &'static str = "retention/evictions";
     const KIND_NAME: &'static str = "eviction count";
-    const FEATURE: Feature = Feature::DeadLetters;
 }
 
 /// The size of all dead letters, as the budget counts it.

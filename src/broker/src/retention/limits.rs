@@ -5,7 +5,6 @@ use crate::Broker;
 use crate::records::{Records, StoredRecord};
 use crate::stream_catalog::definition::{Definition, StreamLimits, StreamSettings, StreamState};
 use crate::streams::manage::update_definition;
-use nightjar_shard::Feature;
 use serde::{Deserialize, Serialize};
 
 /// The limits of the dead letters. They follow the same rules as those of a configured stream. This is a stored format.
@@ -16,7 +15,6 @@ struct DeadLetterDefinition(Definition);
 impl StoredRecord for DeadLetterDefinition {
     const KEY_PREFIX: &'static str = "retention/dead-letters";
     const KIND_NAME: &'static str = "set of dead-letter limits";
-    const FEATURE: Feature = Feature::DeadLetters;
 }
 
 pub(super) fn dead_letter_definition(broker: &Broker) -> Option<Definition> {
@@ -66,7 +64,7 @@ pub(super) async fn synchronize(broker: &Broker, is_responsible: bool) -> bool {
     };
     let stored = dead_letter_definition(broker);
     let wanted = change(stored.clone());
-    if Some(&wanted) != stored.as_ref() && broker.cluster.supports(Feature::DeadLetters) {
+    if Some(&wanted) != stored.as_ref() {
         let records = Records::<DeadLetterDefinition>::new(broker, RECORD_SHARD);
         let wrapped = |old: Option<DeadLetterDefinition>| Ok(Some(DeadLetterDefinition(change(old.map(|old| old.0)))));
         let result: Result<_, crate::request_error::RequestError> = records.update("", wrapped).await;

@@ -22,7 +22,6 @@ pub(crate) mod status;
 mod streams;
 
 use crate::Broker;
-use crate::commit::{commit, ensure_ledger};
 use crate::dead_letters::BACKGROUND_CHECK_INTERVAL;
 use nightjar_base::ShardId;
 use nightjar_platform::task;
@@ -59,11 +58,6 @@ impl Retention {
             if is_responsible {
                 let _ = self.clock.save_if_due(broker).await;
             }
-            let mut ops = Vec::new();
-            for shard in broker.shard_ids().filter(|shard| cluster.leads_shard(*shard)) {
-                ensure_ledger(broker, shard, &mut ops);
-            }
-            let _ = commit(broker, ops).await;
             // A new grace period counts on this node's running time, so the other nodes must adopt that time.
             if limits::synchronize(broker, is_responsible).await && is_responsible {
                 let _ = self.clock.save(broker).await;

@@ -10,7 +10,7 @@ use crate::streams::scan;
 use crate::{Broker, Handle, names, stream_catalog};
 use nightjar_base::{QueueId, Tick, Wall};
 use nightjar_platform::task;
-use nightjar_shard::{Expected, Feature, Record, Session};
+use nightjar_shard::{Expected, Record, Session};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -40,7 +40,6 @@ pub struct EarlyTrim {
 impl StoredRecord for EarlyTrim {
     const KEY_PREFIX: &'static str = "retention/early-trim/";
     const KIND_NAME: &'static str = "early trim";
-    const FEATURE: Feature = Feature::Streams;
 
     fn to_record(&self, _: Wall) -> Record {
         let expires = Some(Wall(self.at.0.saturating_add(EARLY_TRIM_LIFETIME_MS)));

@@ -66,10 +66,6 @@ pub(crate) struct Route {
     /// For each shared subscription in `recipients`, the limits of its stored queue, if it has one.
     pub(crate) group_queue_limits: Vec<Option<QueueLimits>>,
     pub(crate) queues_offline_qos0: bool,
-    /// Whether all nodes support reserving space in queues.
-    pub(crate) supports_queue_reservations: bool,
-    /// Whether the digest of a QoS 2 message can be stored with its packet identifier.
-    pub(crate) supports_qos2_digests: bool,
     /// Whether a limit can refuse a message, so that admission must check for room first.
     pub(crate) may_refuse_messages: bool,
     /// Whether a bridge is among the recipients.
@@ -276,8 +272,6 @@ mod tests {
             publish_rights: TopicPublishRights::ALL,
             group_queue_limits: Vec::new(),
             queues_offline_qos0: false,
-            supports_queue_reservations: false,
-            supports_qos2_digests: false,
             may_refuse_messages: false,
             has_bridge_receiver: false,
             may_be_bridged: false,

@@ -1,7 +1,7 @@
 //! The session of a bridge. It is persistent, exists before the remote is ever reached, and has a queue with its own
 //! limits.
 
-use crate::commit::{CommitError, Committer, commit, ensure_ledger};
+use crate::commit::{CommitError, Committer, commit};
 use crate::consumer::Start;
 use crate::loops::with_stamp;
 use crate::outbound::flush;
@@ -122,9 +122,7 @@ impl Handle {
             // The configuration determines the session's owner, so the bridge may take over another user's session.
             may_take_foreign_session: true,
         };
-        let mut ops = Vec::new();
-        let has_ledger = ensure_ledger(broker, shard, &mut ops);
-        ops.push((shard, takeover::build_attach_op(broker, attach)));
+        let ops = vec![(shard, takeover::build_attach_op(broker, attach))];
         let committer = Committer::without_lease(broker);
         committer.commit(ops).await?;
         let Some(id) = broker.store.lock(shard).session_id_by_client(&client_id) else { return Ok(()) };
@@ -134,7 +132,7 @@ impl Handle {
         let options =
             BridgeOptions { max_age: wanted.max_age, queue_qos0: wanted.queue_qos0, is_sink: subscriber.is_sink() };
         subscriber.set_bridge_options(options);
-        let mut ops = Vec::from_iter(has_ledger.then_some((shard, Op::SetBridgeOptions { session: id, options })));
+        let mut ops = vec![(shard, Op::SetBridgeOptions { session: id, options })];
         ops.extend(replace_subscriptions(broker, shard, id, &subscriber, &wanted.filters));
         let now = broker.clock.now();
         ops.push((shard, Op::Detach { session: id, epoch, expiry: None, discard_will: true, first_unsent: 0, now }));
@@ -389,7 +387,6 @@ pub(crate) fn sync_options_and_drop_counts(broker: &Broker) {
         if let (Some((shard, session)), Some(policy)) = (subscriber.session, subscriber.bridge_queue_policy())
             && broker.cluster.may_acknowledge()
             && broker.store.is_writable()
-            && broker.store.lock(shard).has_ledger()
         {
             if let messages @ 1.. = policy.missed_qos0_count.swap(0, Ordering::Relaxed) {
                 broker.store.submit_unsynced(&mut vec![(shard, Op::CountMissed { session, messages })]);
@@ -409,10 +406,7 @@ fn record_missed_while_deleted(
     (shard, session): (ShardId, SessionId),
     messages: u64,
 ) {
-    // Before protocol 6, the only available operation counts them as `qos0_offline`.
-    let count =
-        Some(Op::CountOverflow { session, messages }).filter(|op| op.min_protocol() <= broker.cluster.protocol());
-    let mut ops = vec![(shard, count.unwrap_or(Op::CountMissed { session, messages }))];
+    let mut ops = vec![(shard, Op::CountOverflow { session, messages })];
     if !subscriber.is_sink()
         && broker.expected_bridges.deleted.load().contains(&subscriber.client_id)
         && let Some(stored) = broker.store.lock(shard).session(session)

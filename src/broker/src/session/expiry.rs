@@ -11,7 +11,7 @@ use crate::{Broker, groups, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_platform::task;
 use nightjar_policy::is_bridge;
-use nightjar_shard::{Due, Feature, Op, Reason, Session};
+use nightjar_shard::{Due, Op, Reason, Session};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -161,14 +161,13 @@ async fn handle_deadline(broker: &Broker, shard: ShardId, due: Due, mut permit: 
         Due::Expired { session, client_id, expires } => {
             end_expired_session(broker, shard, session, &client_id, expires).await
         }
-        Due::Messages { session } if broker.cluster.supports(Feature::GroupQueues) => {
+        Due::Messages { session } => {
             let now = broker.trusted_time.bounds().earliest;
             if report_expired_of_bridge(broker, shard, session, now) {
                 return;
             }
             submit_housekeeping(broker, vec![(shard, Op::DropExpired { session, now })]).await;
         }
-        Due::Messages { .. } => {}
         Due::Retained { topic, index } => {
             broker.store.submit(&mut vec![(shard, Op::RemoveRetained { topic, index })], None);
         }
@@ -203,7 +202,7 @@ async fn end_expired_session(broker: &Broker, shard: ShardId, session: SessionId
     let now = expires.max(broker.trusted_time.bounds().latest);
     // A deadline that is long past may come from a wrong clock, so the messages are kept even if the client has chosen
     // the expiry interval.
-    let op = match now.0 - expires.0 > TRUSTED_DOWNTIME_MS && broker.store.lock(shard).has_ledger() {
+    let op = match now.0 - expires.0 > TRUSTED_DOWNTIME_MS {
         true => Op::Retire { session, epoch: Some(epoch), reason: Reason::SessionExpired, now },
         false => Op::Expire { session, now },
     };

@@ -1,16 +1,24 @@
 //! Recovers from a crash, a shutdown or an upgrade before the broker accepts clients.
 
-use crate::commit::{ensure_ledger, submit_housekeeping};
+use crate::commit::submit_housekeeping;
 use crate::session::expiry::MAX_EXPIRY_SCAN_ENTRIES;
 use crate::session::stored;
 use crate::{Broker, groups};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_policy::is_bridge;
-use nightjar_shard::{Op, STANDALONE, Session};
+use nightjar_shard::{MIGRATION_NOTICE, OLDEST_SERVED_PROTOCOL, Op, STANDALONE, Session};
 
-/// Detaches the sessions of connections that no longer exist, so that their wills become due. Also releases the
+/// Migrates older data, and detaches the sessions of connections that no longer exist, so that their wills become due. Also releases the
 /// shared-subscription messages of those sessions to other members, and applies the current limits to the queues.
 pub(crate) async fn recover_sessions(broker: &Broker) {
+    if broker.cluster.is_standalone() {
+        let is_old = broker.store.active_protocol() < OLDEST_SERVED_PROTOCOL;
+        // Later operations follow these in the journal, so startup need not wait for them.
+        broker.store.activate_protocol(OLDEST_SERVED_PROTOCOL);
+        if is_old {
+            tracing::info!("{MIGRATION_NOTICE}");
+        }
+    }
     let mut last = None;
     for shard in broker.shard_ids() {
         let now = broker.clock.now();
@@ -21,11 +29,6 @@ pub(crate) async fn recover_sessions(broker: &Broker) {
         };
         // In a cluster, other attached sessions may have live connections on other nodes.
         let attached = |session: &&Session| session.attached() && session.incarnation() == STANDALONE;
-        let mut ops = Vec::new();
-        if broker.cluster.is_standalone() && ensure_ledger(broker, shard, &mut ops) && !ops.is_empty() {
-            // Later operations follow this one in the journal, so startup need not wait for it.
-            broker.store.submit(&mut ops, None);
-        }
         let mut ops: Vec<_> = {
             let store = broker.store.lock(shard);
             let mut ops: Vec<_> = store.sessions_where(attached).map(detach).collect();

@@ -18,7 +18,7 @@ use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall}
 use nightjar_diagnostics::Cause;
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::task;
-use nightjar_shard::{Feature, Op, QueueLimits, Session, Will};
+use nightjar_shard::{Op, QueueLimits, Session, Will};
 use nightjar_store::Store;
 use std::sync::Arc;
 
@@ -94,8 +94,7 @@ pub(crate) fn build_attach_op(broker: &Broker, request: AttachRequest) -> Op {
     }
     let incarnation = broker.cluster.incarnation();
     let will = will.map(Box::new);
-    // Older nodes cannot check the owner while applying the operation.
-    if may_take_foreign_session || !broker.cluster.supports(Feature::UserChanges) {
+    if may_take_foreign_session {
         Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
     } else {
         Op::AttachOwn { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
@@ -152,14 +151,9 @@ pub(crate) async fn take_over_remote_session(
     }
     let shard = broker.store.shard_of(client_id);
     let is_unknown = || broker.store.lock(shard).session_by_client(client_id).is_none();
-    // Skip the read barrier only with one shard and no older nodes. With several shards, `fence_on_all_shards` needs
-    // the newest state, and older nodes do not check the session's owner.
-    if is_optimistic
-        && broker.store.shard_count() == 1
-        && cluster.supports(Feature::UserChanges)
-        && cluster.may_acknowledge()
-        && is_unknown()
-    {
+    // Skip the read barrier only with one shard. With several shards, `fence_on_all_shards` needs
+    // the newest state.
+    if is_optimistic && broker.store.shard_count() == 1 && cluster.may_acknowledge() && is_unknown() {
         return may_take(None, None);
     }
     if !apply_deferred_detach(broker, shard, client_id).await {

@@ -14,7 +14,7 @@ use arc_swap::ArcSwap;
 use nightjar_base::{QueueId, Wall};
 use nightjar_mqtt::topic;
 use nightjar_policy::{Resolver, STREAM_PREFIX, history_stream};
-use nightjar_shard::{Expected, Feature, Op, Record, stream_id};
+use nightjar_shard::{Expected, Op, Record, stream_id};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -24,7 +24,6 @@ use std::sync::atomic::AtomicU64;
 impl StoredRecord for Definition {
     const KEY_PREFIX: &'static str = "stream/";
     const KIND_NAME: &'static str = "stream";
-    const FEATURE: Feature = Feature::Streams;
 
     fn to_record(&self, _: Wall) -> Record {
         // The stored format has sorted keys.
@@ -109,10 +108,6 @@ pub(crate) fn definitions<'a>(broker: &'a Broker, name: &str) -> Records<'a, Def
 /// The streams that record a topic.
 pub(crate) fn streams_recording_topic(broker: &Broker, topic: &str) -> SmallVec<QueueId, 1> {
     let known = broker.stream_catalog.streams_by_name.load();
-    // An older release would ignore the messages, so its replicas would differ.
-    if known.is_empty() || !broker.cluster.supports(Feature::Streams) {
-        return SmallVec::new();
-    }
     let id = |(name, stream): (&String, &KnownStream)| {
         if stream.definition.is_none() {
             submit_definition(broker, name, stream.configured_settings.as_ref());

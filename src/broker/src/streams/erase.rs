@@ -9,7 +9,7 @@ use crate::request_error::RequestError;
 use crate::{Broker, Handle, stream_catalog};
 use nightjar_base::{QueueId, ShardId};
 use nightjar_platform::task;
-use nightjar_shard::{Feature, Op, StreamRead};
+use nightjar_shard::{Op, StreamRead};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -81,7 +81,7 @@ impl Handle {
     pub async fn begin_erasure(&self, is_preview: bool) -> Result<ErasureCursor, RequestError> {
         let broker = &*self.broker;
         if !is_preview {
-            check_writable(broker, Feature::Erasure).map_err(RequestError::NotStarted)?;
+            check_writable(broker).map_err(RequestError::NotStarted)?;
         }
         self.catch_up().await.map_err(RequestError::NotStarted)?;
         let offsets = |name: &String| {

@@ -9,7 +9,7 @@ use crate::stream_catalog::{self, KnownStream};
 use crate::{Broker, Handle};
 use nightjar_base::{QueueId, Wall};
 use nightjar_config::{MAX_STREAMS, Stream};
-use nightjar_shard::{Feature, Op, stream_id};
+use nightjar_shard::{Op, stream_id};
 use serde_json::{Map, Value};
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -43,8 +43,6 @@ pub struct StreamLosses {
     pub unrecorded: u64,
     /// The number of messages that were trimmed before a reader got them.
     pub skipped: u64,
-    /// Whether nothing is recorded, because another node runs an older release.
-    pub waits_for_upgrade: bool,
 }
 
 pub(crate) fn unknown_stream_error(broker: &Broker) -> RequestError {
@@ -116,11 +114,10 @@ impl Handle {
     /// The messages that streams or their readers have missed on this node.
     #[must_use]
     pub fn stream_losses(&self) -> StreamLosses {
-        let (streams, cluster) = (&self.broker.stream_catalog, &self.broker.cluster);
+        let streams = &self.broker.stream_catalog;
         StreamLosses {
             unrecorded: streams.unrecorded_messages.load(Ordering::Relaxed),
             skipped: streams.skipped_messages.load(Ordering::Relaxed),
-            waits_for_upgrade: !streams.is_empty() && cluster.may_acknowledge() && !cluster.supports(Feature::Streams),
         }
     }
 

@@ -6,7 +6,7 @@
 use super::query::QueryScan;
 use super::scan::Scan;
 use super::with_stream_properties;
-use crate::commit::{CommitError, check_writable, commit};
+use crate::commit::{CommitError, commit};
 use crate::dead_letters::BACKGROUND_CHECK_INTERVAL;
 use crate::dead_letters::replay::{DestinationQueue, has_expired, without_expiry};
 use crate::records::{Records, StoredRecord};
@@ -14,7 +14,7 @@ use crate::request_error::RequestError;
 use crate::{Broker, Handle, loops, stream_catalog};
 use nightjar_base::{Owner, SessionId, ShardId, Wall};
 use nightjar_platform::{entropy, task};
-use nightjar_shard::{Expected, Feature, Op, QueueKey, Record, StoredEntry};
+use nightjar_shard::{Expected, Op, QueueKey, Record, StoredEntry};
 use nightjar_telemetry::escape;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -100,7 +100,7 @@ pub struct StreamReplay {
     /// The destination session's ID. A later session with the same client ID may belong to another user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     session_id: Option<SessionId>,
-    /// Whether an MQTT destination gets only unexpired messages. Release 0.3.0 ignores this field, and sends all.
+    /// Whether an MQTT destination gets only unexpired messages.
     #[serde(default)]
     skips_expired: bool,
     /// The time before which the stream had trimmed its messages at the start, if that affects the period.
@@ -139,14 +139,6 @@ impl StreamReplay {
 impl StoredRecord for StreamReplay {
     const KEY_PREFIX: &'static str = "replay/";
     const KIND_NAME: &'static str = "replay";
-    const FEATURE: Feature = Feature::Streams;
-
-    fn required_feature(&self) -> Feature {
-        match self.destination {
-            ReplayDestination::Bridge(_) => Self::FEATURE,
-            ReplayDestination::Session(_) => Feature::SessionReplays,
-        }
-    }
 
     fn to_record(&self, now: Wall) -> Record {
         // No clock may end a running replay. Its record still needs an expiry time, so that a restore removes it.
@@ -341,7 +333,6 @@ impl Handle {
             end: None,
         };
         replay.records(broker).prepare_change().await?;
-        check_writable(broker, replay.required_feature()).map_err(RequestError::NotStarted)?;
         let target = replay.destination.find_queue(broker)?;
         if let (ReplayDestination::Session(_), QueueKey::Session(id)) = (&replay.destination, target.queue_key()) {
             if !target.has_subscriptions() {

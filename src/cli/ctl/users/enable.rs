@@ -2,7 +2,6 @@
 
 use super::{AdminSession, labelled_lines, print_dynsec_note};
 use crate::cli::Failure;
-use crate::cli::ctl::client::EXIT_NOT_FOUND;
 use crate::cli::ctl::prompt;
 use crate::cli::passwd::PasswordSource;
 use clap::Args;
@@ -115,14 +114,10 @@ impl AdminSession {
         }
         let mut shown = String::new();
         if !options.yes && !self.json && prompt::is_interactive() {
-            match preview() {
-                Ok(response) if response["loses_access"].is_array() => {
-                    shown = format_access_changes(&response);
-                    prompt::confirm(&shown)?;
-                }
-                // An older broker has no preview.
-                Ok(_) | Err(Failure::Answered { code: EXIT_NOT_FOUND, .. }) => {}
-                Err(failure) => return Err(failure),
+            let response = preview()?;
+            if response["loses_access"].is_array() {
+                shown = format_access_changes(&response);
+                prompt::confirm(&shown)?;
             }
         }
         let response = enable()?;

@@ -5,7 +5,6 @@ use super::import_csv::ImportCsv;
 use super::{
     AdminSession, Assignment, assignments_to_json, dynsec_object_path, labelled_lines, parse_assignment, with_priority,
 };
-use crate::cli::ctl::client::EXIT_NOT_FOUND;
 use crate::cli::ctl::duration::{parse_date, parse_duration};
 use crate::cli::passwd::PasswordSource;
 use crate::cli::{Failure, input_path_parser};
@@ -181,15 +180,7 @@ const USER_COLUMNS: &[(&str, &str)] = &[
 impl AdminSession {
     /// Without `all`, JSON output has only the users of dynamic security, because scripts go on to change them.
     fn list_users(&self, all: bool) -> Result<(), Failure> {
-        let dynsec_only = || self.list_objects("/api/v1/users", USER_COLUMNS);
-        if self.json && !all {
-            return dynsec_only();
-        }
-        match self.list_objects("/api/v1/all-users", USER_COLUMNS) {
-            // An older broker has no combined list.
-            Err(Failure::Answered { code: EXIT_NOT_FOUND, .. }) if !all => dynsec_only(),
-            result => result,
-        }
+        self.list_objects(if self.json && !all { "/api/v1/users" } else { "/api/v1/all-users" }, USER_COLUMNS)
     }
 
     pub(in crate::cli::ctl) fn run_user_command(&self, command: User) -> Result<(), Failure> {

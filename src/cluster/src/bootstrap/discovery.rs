@@ -14,13 +14,12 @@ use crate::health::timeouts::{MULTI_STEP_OPERATION_TIMEOUT, PERIODIC_CHECK_INTER
 use crate::identity::{ClusterIdentity, IdentityFile};
 use crate::local_node::LocalNode;
 use crate::operator::pending::OperatorRequests;
-use crate::rpc::{CallError, RemoteError, RpcClient, version_for_legacy_peers};
+use crate::rpc::{CallError, RemoteError, RpcClient};
 use crate::settings::InitialMembers;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use nightjar_base::NodeId;
 use nightjar_platform::{net, task};
-use nightjar_shard::BASE_PROTOCOL;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -205,21 +204,8 @@ impl Discovery {
         }
         let former = former.and_then(|former| former.own).map(|(node, _)| node);
         let registration = self.node.registration();
-        let mut request = JoinRequest { registration, shards: self.node.store.shard_count(), former };
-        let mut answer =
-            rpc_client.probe(address, JOIN_REQUEST_KIND, encode(&request), MULTI_STEP_OPERATION_TIMEOUT).await;
-        // Older releases refuse a version that is too far ahead, so retry with versions that they accept. If the
-        // retries fail too, the first refusal is reported.
-        let own = self.node.settings.protocol;
-        for version in [own.min(BASE_PROTOCOL), version_for_legacy_peers(own)] {
-            if !matches!(answer, Err(CallError::Refused(_))) {
-                break;
-            }
-            request.registration.version = version;
-            let older =
-                rpc_client.probe(address, JOIN_REQUEST_KIND, encode(&request), MULTI_STEP_OPERATION_TIMEOUT).await;
-            answer = older.or(answer);
-        }
+        let request = JoinRequest { registration, shards: self.node.store.shard_count(), former };
+        let answer = rpc_client.probe(address, JOIN_REQUEST_KIND, encode(&request), MULTI_STEP_OPERATION_TIMEOUT).await;
         let answer = answer.map_err(|error| match error {
             CallError::Refused(refusal) => refusal.text,
             error => error.to_string(),

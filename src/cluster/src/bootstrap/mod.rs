@@ -9,6 +9,7 @@
 pub(crate) mod admission;
 pub(crate) mod discovery;
 mod messages;
+pub(crate) mod migration;
 pub(crate) mod moved_nodes;
 pub(crate) mod port;
 pub(crate) mod readiness;

@@ -33,6 +33,7 @@ impl ReadinessLoop<'_> {
             let has_joined = stage.is_some_and(|stage| stage != Stage::Joining);
             // Serving clients requires the cluster time, because replicated operations carry timestamps.
             let has_quorum = has_joined
+                && self.node.is_migrated()
                 && self.time.is_known()
                 && if had_quorum { self.health.has_quorum() } else { self.barriers.may_acknowledge() };
             if has_quorum && !had_quorum {

@@ -13,7 +13,6 @@ use crate::safeguard::Safeguard;
 use nightjar_base::millis;
 use nightjar_broker::Shortage;
 use nightjar_platform::task;
-use nightjar_shard::Feature;
 use std::sync::Arc;
 
 impl FailureDetector {
@@ -41,7 +40,6 @@ impl FailureDetector {
 
     fn find_stall(&self, view: &HealthView) -> Option<StallReason> {
         let HealthMonitor { node, groups, replicator_state, .. } = &*self.health;
-        let is_reported = Feature::FullHealthReports.is_in(node.cluster_protocol());
         let now = node.clock.tick();
         let lags =
             self.health.checkpoint_lag.lock().record_and_check_sustained(node.store.is_behind_with_checkpoints(), now);
@@ -51,7 +49,7 @@ impl FailureDetector {
                 serves && report.condition.is_healthy() && report.condition.shortage < Shortage::Messages
             })
         };
-        if lags && is_reported && another_keeps_up() && Safeguard::GiveUpWhenCheckpointsLag.is_on() {
+        if lags && another_keeps_up() && Safeguard::GiveUpWhenCheckpointsLag.is_on() {
             return Some(StallReason::Checkpoints);
         }
         let timeout_ms = self.health.timeouts().stalled_after_ms();
@@ -60,7 +58,7 @@ impl FailureDetector {
         awaited.retain(|(_, waited_ms, bytes)| *waited_ms >= timeout_ms + millis(payload_time_allowance(*bytes)));
         let mut late_groups = awaited.into_iter().filter_map(|(shard, ..)| groups.get(shard));
         late_groups
-            .any(|group| stall::should_stop_renewing_lease(view, group.leader(), &group.members(), is_reported))
+            .any(|group| stall::should_stop_renewing_lease(view, group.leader(), &group.members()))
             .then_some(StallReason::Submissions)
     }
 

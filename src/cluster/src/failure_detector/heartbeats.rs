@@ -15,7 +15,6 @@ use bytes::Bytes;
 use nightjar_base::{NodeId, Wall};
 use nightjar_control::Node;
 use nightjar_platform::task;
-use nightjar_shard::Feature;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,9 +80,7 @@ impl FailureDetector {
         let HealthMonitor { node, peers, replicator_state, .. } = &*self.health;
         let report = encode(&self.build_own_report());
         let sent_at = node.clock.tick();
-        let is_padded = Feature::FullHealthReports.is_in(node.cluster_protocol())
-            && Safeguard::PadHeartbeats.is_on()
-            && peers.lock().needs_padding(peer, sent_at);
+        let is_padded = Safeguard::PadHeartbeats.is_on() && peers.lock().needs_padding(peer, sent_at);
         let request = ClusterRequest::Heartbeat.request_for_node(if is_padded { pad_report(report) } else { report });
         let timeout = Duration::from_millis(self.health.timeouts().suspect_after_ms());
         let answer = self.rpc_client.call(peer, ConnectionClass::Heartbeat, request, timeout).await;
@@ -133,30 +130,18 @@ impl FailureDetector {
         Ok(encode(&self.build_own_report()))
     }
 
-    /// The report to send to other nodes, limited to the fields of the cluster's protocol version.
+    /// The report to send to other nodes.
     fn build_own_report(&self) -> HealthReport {
         let HealthMonitor { node, broker, groups, replicator_state, .. } = &*self.health;
         let mut own = std::mem::take(&mut self.health.health_snapshot().node_mut(node.id).report);
         let now = node.clock.tick();
-        if Feature::FullHealthReports.is_in(node.cluster_protocol()) {
-            let late_ms = self.health.timeouts().late_after_ms();
-            let awaited = replicator_state.shards_with_pending_batches();
-            own.condition.late_shards = awaited
-                .into_iter()
-                .filter(|(_, waited_ms, _)| *waited_ms >= late_ms)
-                .map(|(shard, ..)| shard)
-                .collect();
-            own.cluster_time = self.time.time_to_report();
-            own.condition.blocks_publishers =
-                Feature::BackpressureReports.is_in(node.cluster_protocol()) && broker.blocks_publishers();
-            own.large_entry_ms = replicator_state.large_entries.own_allowance_ms(now);
-        } else {
-            own = HealthReport {
-                suspected_nodes: own.suspected_nodes,
-                is_witness: own.is_witness,
-                ..HealthReport::default()
-            };
-        }
+        let late_ms = self.health.timeouts().late_after_ms();
+        let awaited = replicator_state.shards_with_pending_batches();
+        own.condition.late_shards =
+            awaited.into_iter().filter(|(_, waited_ms, _)| *waited_ms >= late_ms).map(|(shard, ..)| shard).collect();
+        own.cluster_time = self.time.time_to_report();
+        own.condition.blocks_publishers = broker.blocks_publishers();
+        own.large_entry_ms = replicator_state.large_entries.own_allowance_ms(now);
         HealthReport {
             led_groups: groups.all().filter(|group| group.leads()).map(|group| group.id()).collect(),
             system_clock: Wall(node.clock.machine_start_time().0.saturating_add(now.0)),

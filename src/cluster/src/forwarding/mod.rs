@@ -22,7 +22,6 @@ use nightjar_broker::{BoxFuture, Broker};
 use nightjar_platform::collections::HashMap;
 use nightjar_platform::task;
 use nightjar_proposals::{ForwardDedup, Forwarded};
-use nightjar_shard::Feature;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -97,7 +96,6 @@ impl Forwarding {
     pub(super) fn update_peer_queues(&self, local: &LocalNode, sender: &Arc<ForwardSender>) {
         let nodes: Vec<(NodeId, IncarnationId)> =
             local.control.lock().members().filter_map(|node| Some((node.id(), node.incarnation()?))).collect();
-        let protocol = local.cluster_protocol();
         let mut peers = self.peers.lock();
         let has_ended = |incarnation: &IncarnationId| nodes.iter().all(|(_, current)| current != incarnation);
         let ended: Vec<IncarnationId> = peers.keys().copied().filter(has_ended).collect();
@@ -120,9 +118,6 @@ impl Forwarding {
                 let sender_task = task::spawn_owned(Arc::clone(sender).run(Arc::clone(&peer), incarnation));
                 (peer, sender_task)
             });
-        }
-        if Feature::CompactForwarding.is_in(protocol) {
-            peers.values().for_each(|(peer, _)| peer.queue.lock().enable_compact_continuations());
         }
     }
 

@@ -12,7 +12,6 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use nightjar_base::{IncarnationId, NodeId};
 use nightjar_platform::task;
 use nightjar_proposals::ForwardQueue;
-use nightjar_shard::Feature;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,13 +129,9 @@ impl ForwardSender {
             // would cost a system call for each batch.
             task::sleep(remaining().max(RETRY_INTERVAL)).await;
             // Keep the queue if the leader does not answer this node's lease requests, because this node will then be
-            // fenced. Also keep the queue in clusters with older releases, whose nodes do not disconnect their clients.
+            // fenced.
             let is_decided = || self.barriers.may_acknowledge() || self.barriers.lease_denial_reason().is_some();
-            if remaining().is_zero()
-                && Feature::FullHealthReports.is_in(self.node.cluster_protocol())
-                && is_decided()
-                && !self.replicator_state.is_resuming_from_pause()
-            {
+            if remaining().is_zero() && is_decided() && !self.replicator_state.is_resuming_from_pause() {
                 return;
             }
         }

@@ -6,7 +6,6 @@ use crate::health::view::HealthView;
 use crate::raft::{Leadership, Members};
 use nightjar_base::{NodeId, ShardId};
 use nightjar_control::{Control, Node, Stage};
-use nightjar_shard::Feature;
 
 /// A node's drawbacks as a leader, most important first. The node with the lowest rank should lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,19 +51,15 @@ pub(crate) struct GroupHealth<'a> {
 impl GroupHealth<'_> {
     fn rank_as_leader(&self, id: NodeId) -> LeaderRank {
         let (view, node) = (self.view, self.view.node(id));
-        // Ignore reported health while the cluster has older nodes, which report none. Otherwise those nodes would
-        // always look healthier than this one.
-        let is_reported = Feature::FullHealthReports.is_in(self.control.protocol());
         LeaderRank {
             is_draining: self.control.node(id).is_some_and(|node| node.stage() == Stage::Draining),
-            is_unready: !node.is_reachable
-                || is_reported && (node.report.condition.lacks_quorum || node.has_hung_disk()),
+            is_unready: !node.is_reachable || node.report.condition.lacks_quorum || node.has_hung_disk(),
             unreachable_node_count: view
                 .unreachable_from(id)
                 .filter(|other| !view.majority_suspects(*other, &self.members))
                 .count(),
             is_witness: node.report.is_witness,
-            slowness: node.report.slowness.filter(|_| is_reported),
+            slowness: node.report.slowness,
             preference_position: self
                 .control
                 .placement()

@@ -4,8 +4,7 @@ use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::Shortage;
 use std::collections::BTreeSet;
 
-/// A node's report of its own health. Without `Feature::FullHealthReports`, it contains only the clock, the unreachable
-/// nodes, the led groups, `has_no_clients_left` and `is_witness`.
+/// A node's report of its own health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HealthReport {
     /// The nodes that do not answer the sender's heartbeats.

@@ -56,14 +56,8 @@ pub(crate) fn is_blocked_by_disks(view: &HealthView, members: &Members) -> bool 
         && Safeguard::NoticeHangingMajority.is_on()
 }
 
-/// Whether an overdue batch for a group means that this node should stop renewing its lease. `is_lateness_reported` is
-/// false if the cluster has older nodes, which do not report overdue batches.
-pub(crate) fn should_stop_renewing_lease(
-    view: &HealthView,
-    leader: Option<NodeId>,
-    members: &Members,
-    is_lateness_reported: bool,
-) -> bool {
+/// Whether an overdue batch for a group means that this node should stop renewing its lease.
+pub(crate) fn should_stop_renewing_lease(view: &HealthView, leader: Option<NodeId>, members: &Members) -> bool {
     match leader.filter(|leader| view.can_lead(*leader, members) && !is_blocked_by_disks(view, members)) {
         None => true,
         Some(leader) if leader == view.own_id => !view.is_voter_majority(members, |id, node| {
@@ -74,7 +68,7 @@ pub(crate) fn should_stop_renewing_lease(
                 view.reachable_peer_reports().filter(|(_, report)| report.condition.has_overdue_batches()).count();
             let is_shared = view.node(leader).report.condition.has_overdue_batches()
                 || is_majority_late(late + 1, view.reachable_peer_reports().count());
-            is_lateness_reported && !is_shared
+            !is_shared
         }
     }
 }

@@ -15,7 +15,6 @@ use nightjar_broker::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, Fo
 use nightjar_control::{Node, NodeSet};
 use nightjar_dynsec::UserRange;
 use nightjar_platform::task;
-use nightjar_shard::Feature;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,7 +54,7 @@ impl ClusterHandle for Member {
     }
 
     fn may_acknowledge(&self) -> bool {
-        self.running.get().is_some_and(|running| running.barriers.may_acknowledge())
+        self.node.is_migrated() && self.running.get().is_some_and(|running| running.barriers.may_acknowledge())
     }
 
     fn has_lost_quorum(&self) -> bool {
@@ -67,10 +66,7 @@ impl ClusterHandle for Member {
     }
 
     fn others_accept_publishers(&self) -> bool {
-        // Older protocol versions do not report backpressure, so all nodes could wrongly rely on each other and become
-        // unready at once.
-        Feature::BackpressureReports.is_in(self.protocol())
-            && serving::another_accepts_publishers(&self.health_snapshot(), &self.node.control.lock())
+        serving::another_accepts_publishers(&self.health_snapshot(), &self.node.control.lock())
     }
 
     fn is_short_of_disk_space(&self) -> bool {
@@ -88,7 +84,8 @@ impl ClusterHandle for Member {
     }
 
     fn leads(&self, shard: ShardId) -> bool {
-        self.running.get().and_then(|running| running.groups.get(shard)).is_some_and(|group| group.leads())
+        let group = self.running.get().and_then(|running| running.groups.get(shard));
+        self.node.is_migrated() && group.is_some_and(|group| group.leads())
     }
 
     fn route_added(&self, filter: &str) {

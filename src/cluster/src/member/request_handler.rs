@@ -13,7 +13,6 @@ use bytes::Bytes;
 use nightjar_base::{NodeId, ShardId};
 use nightjar_control::{ControlOp, Stage};
 use nightjar_platform::task;
-use nightjar_shard::Feature;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,11 +76,6 @@ impl Member {
         let limit = match request {
             ClusterRequest::Propose | ClusterRequest::ProposeControl => SINGLE_ATTEMPT_TIMEOUT,
             ClusterRequest::Reload | ClusterRequest::Query => SINGLE_ATTEMPT_TIMEOUT,
-            // Allow more time for a caller with an older release, which does not detect by itself that the evicted
-            // connection has ended.
-            ClusterRequest::Evict if !Feature::FullHealthReports.is_in(self.node.cluster_protocol()) => {
-                SINGLE_ATTEMPT_TIMEOUT
-            }
             _ => IN_PROGRESS_REPLY_AFTER,
         };
         task::timeout(limit, answer).await.map_err(not_yet)?

@@ -3,7 +3,7 @@
 use crate::bootstrap::moved_nodes::MovedNodeSearch;
 use crate::bootstrap::readiness::ReadinessLoop;
 use crate::bootstrap::registration::ProcessRegistrar;
-use crate::bootstrap::rejoin;
+use crate::bootstrap::{migration, rejoin};
 use crate::cluster_time::{ClusterTime, LatestRecordedTime};
 use crate::control_group::ControlClient;
 use crate::eviction::Evictor;
@@ -25,6 +25,7 @@ use crate::replication::replicator::{ControlListener, Replicator, ReplicatorStat
 use crate::rpc::{Network, RpcClient};
 use nightjar_broker::Broker;
 use nightjar_platform::task;
+use nightjar_shard::OLDEST_SERVED_PROTOCOL;
 use nightjar_store::{RecoveredStore, Replication};
 use parking_lot::Mutex;
 use std::io;
@@ -73,7 +74,8 @@ impl Member {
         // Forming a cluster from existing data, such as a restored backup, must not finalize its upgrade.
         let newest = self.node.settings.protocol;
         let is_new = opened.is_unused() && !opened.has_state();
-        let initial_protocol = if is_new { newest } else { newest.min(self.node.store.active_protocol()) };
+        let initial_protocol =
+            if is_new { newest } else { self.node.store.active_protocol().clamp(OLDEST_SERVED_PROTOCOL, newest) };
         let (groups, replicator_state) =
             start_groups(&self.node, broker, Arc::clone(&network) as _, opened, identity.founder, listener).await?;
         let running = self.assemble_running_cluster(broker, network, groups, replicator_state, recorded_time);
@@ -224,6 +226,7 @@ impl Member {
                 Arc::clone(control),
             )),
             task::spawn_owned(Arc::clone(reconciler).run()),
+            task::spawn_owned(migration::run(Arc::clone(&self.node), Arc::clone(control), Arc::clone(barriers))),
             task::spawn_owned(drain.run(Arc::clone(health))),
         ];
         let is_witness = self.options().is_witness;

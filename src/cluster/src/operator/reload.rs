@@ -24,8 +24,7 @@ impl Reloader {
         let _ = self.0.set(handler);
     }
 
-    /// Reloads this node's configuration at the request of another node. The response has one warning per line. This
-    /// format is compatible with older nodes, which send an empty response and ignore the one that they receive.
+    /// Reloads this node's configuration at the request of another node. The response has one warning per line.
     pub(crate) async fn handle_reload_request(&self) -> Result<Bytes, RemoteError> {
         let reload = self.0.get();
         let reload =

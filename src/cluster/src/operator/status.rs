@@ -1,5 +1,6 @@
 //! The cluster status that operators see, from the perspective of one node.
 
+use crate::bootstrap::migration;
 use crate::health::serving;
 use crate::health::stall::{self, StallReason};
 use crate::health::view::HealthView;
@@ -15,7 +16,6 @@ use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{Broker, ClusterCounts, Handle};
 use nightjar_control::{Control, Node, Stage};
-use nightjar_shard::Feature;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -334,6 +334,9 @@ fn up_to_date_nodes(view: &HealthView, up: &BTreeSet<NodeId>) -> BTreeSet<NodeId
 fn cannot_acknowledge_reason(inputs: &StatusInputs<'_>, control: &Control, has_quorum: bool) -> Option<String> {
     const NO_MAJORITY_REASON: &str = "no majority of the nodes is reachable, or no leader is elected yet";
     let view = &inputs.view;
+    if let Some(why) = migration::describe_blocker(control, view) {
+        return Some(why);
+    }
     let Some((barriers, (control_group, shards))) = inputs.barriers.zip(inputs.groups.split_last()) else {
         return Some(NO_MAJORITY_REASON.to_owned());
     };
@@ -353,9 +356,7 @@ fn cannot_acknowledge_reason(inputs: &StatusInputs<'_>, control: &Control, has_q
         match barriers.stall_reason() {
             Some(StallReason::Submissions) => "its writes are not reaching the shard's leader or voters",
             Some(StallReason::Checkpoints) => "its checkpoints lag behind those of other nodes",
-            None if Feature::FullHealthReports.is_in(control.protocol()) && others_have_leases => {
-                "its replicas lag behind those of other nodes"
-            }
+            None if others_have_leases => "its replicas lag behind those of other nodes",
             None => NO_MAJORITY_REASON,
         }
     };
@@ -373,11 +374,11 @@ fn last_seen(view: &HealthView, node: &Node, now: Wall) -> Wall {
     view.node(node.id()).silence_ms.map_or(node.since(), |silence| Wall(now.0.saturating_sub(silence)))
 }
 
-/// Whether a draining node has no clients left. Nodes with older releases do not report that.
+/// Whether a draining node has no clients left.
 pub(super) fn has_no_clients_left(broker: Option<&Broker>, view: &HealthView, node: &Node) -> bool {
     match broker.filter(|_| node.id() == view.own_id) {
         Some(broker) => broker.is_emptied(),
-        None => node.version() < 2 || node.incarnation().is_none() || view.node(node.id()).report.has_no_clients_left,
+        None => node.incarnation().is_none() || view.node(node.id()).report.has_no_clients_left,
     }
 }
 

@@ -26,7 +26,6 @@ use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, ShardId};
 use nightjar_control::{ControlOp, Node, Stage};
 use nightjar_platform::task;
-use nightjar_shard::BASE_PROTOCOL;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -135,27 +134,20 @@ impl Reconciler {
         }
     }
 
-    /// Marks unresponsive nodes as down, replaces the `long_absent` nodes as voters, and raises the protocol version
-    /// when all nodes support it, unless that needs finalization. Runs on the control group's leader.
+    /// Marks unresponsive nodes as down, and replaces the `long_absent` nodes as voters.
+    /// Runs on the control group's leader.
     async fn reconcile_nodes(&self, long_absent: &BTreeSet<NodeId>) {
         self.fencer.mark_silent_nodes().await;
         let witnesses = self.health.health_snapshot().witnesses();
-        let (wanted_placement, next_protocol) = {
+        let wanted_placement = {
             let control = self.control.state();
-            let wanted_placement = control
+            control
                 .settings()
                 .map(|_| control.plan(long_absent, &witnesses))
-                .filter(|wanted_placement| wanted_placement != control.placement());
-            (wanted_placement, control.next_protocol().filter(|next| *next <= BASE_PROTOCOL))
+                .filter(|wanted_placement| wanted_placement != control.placement())
         };
         if let Some(placement) = wanted_placement.filter(|wanted_placement| !wanted_placement.control.is_empty()) {
             self.control.commit(&ControlOp::PlacementSet { placement }).await;
-        }
-        if let Some(to) = next_protocol
-            && self.control.commit(&ControlOp::ProtocolRaised { to }).await
-            && self.control.state().protocol() == to
-        {
-            tracing::info!(version = to, "all nodes are upgraded: switching to a newer cluster protocol version");
         }
     }
 

@@ -14,7 +14,6 @@ use nightjar_base::{IncarnationId, NodeId, Tick};
 use nightjar_control::Node;
 use nightjar_platform::task;
 use nightjar_proposals::{Denial, LeaseGrantor, Renewal};
-use nightjar_shard::Feature;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -95,9 +94,7 @@ impl Barriers {
         let control = self.groups.control();
         let requested_at = self.clock.tick();
         let (leadership, members) = (control.leadership(), control.members());
-        let is_possible = leadership.leader == Some(self.node)
-            && Safeguard::FollowDisks.is_on()
-            && Feature::GroupStateRequests.is_in(self.replicator_state.control().protocol());
+        let is_possible = leadership.leader == Some(self.node) && Safeguard::FollowDisks.is_on();
         if !is_possible {
             return false;
         }
@@ -180,11 +177,8 @@ impl Barriers {
         // A `LeaseEnded` request carries a node ID in place of the incarnation.
         let renewal = Renewal::decode(payload.clone()).ok_or_else(malformed_error)?;
         let id = if is_renewal { from } else { NodeId(renewal.incarnation.0) };
-        let (is_registered, version) = {
-            let state = self.replicator_state.control();
-            let node = state.node(id);
-            (node.and_then(Node::incarnation) == Some(renewal.incarnation), node.map_or(0, Node::version))
-        };
+        let is_registered =
+            self.replicator_state.control().node(id).and_then(Node::incarnation) == Some(renewal.incarnation);
         self.record_leader_contact(self.node);
         let mut lease_grantor = self.lease_grantor.lock();
         // Use the record of granted leases only if it is from the current term, because other leaders may have granted
@@ -194,7 +188,7 @@ impl Barriers {
             lease_grantor.ok_or_else(|| not_leader_error("this node has only just become the leader"))?;
         if !is_renewal {
             // Judge expiry at the time of the request, because another leader may have granted leases since then.
-            return Ok(Bytes::copy_from_slice(&[lease_grantor.has_ended(id, version, requested_at).into()]));
+            return Ok(Bytes::copy_from_slice(&[lease_grantor.has_ended(id, requested_at).into()]));
         }
         let now = self.clock.tick();
         let age = recent_proof.unwrap_or(0);
@@ -206,7 +200,6 @@ impl Barriers {
         } else {
             Err(Denial::Fenced)
         };
-        // Older releases read only the first field, the age of the leadership confirmation.
         let answer = [age, leadership.term, lease_grantor.streak_start(from).unwrap_or(now).0];
         granted.map(|()| answer.into_iter().flat_map(u64::to_le_bytes).collect()).map_err(|denial| {
             let code = if denial == Denial::Fenced { error_code::LEASE_FENCED } else { error_code::LEASE_DENIED };
@@ -220,9 +213,9 @@ impl Barriers {
     pub(crate) fn revoke(&self, node: &Node, incarnation: IncarnationId, silence_ms: u64) -> bool {
         let mut lease_grantor = self.lease_grantor.lock();
         let now = self.clock.tick();
-        lease_grantor.as_mut().is_some_and(|(_, lease_grantor)| {
-            lease_grantor.revoke(node.id(), incarnation, node.version(), silence_ms, now)
-        })
+        lease_grantor
+            .as_mut()
+            .is_some_and(|(_, lease_grantor)| lease_grantor.revoke(node.id(), incarnation, silence_ms, now))
     }
 
     /// Whether `node` is denied a lease but still has clients. Always false unless this node leads the control group.

@@ -19,7 +19,6 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use nightjar_base::{NodeId, ShardId};
 use nightjar_platform::task;
-use nightjar_shard::Feature;
 use nightjar_store::EntryId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,10 +29,7 @@ type GroupStates = BTreeMap<NodeId, BTreeMap<ShardId, GroupState>>;
 impl Barriers {
     /// The read indexes of `groups`, omitting any group without a leader.
     pub(super) async fn read_indexes(&self, groups: &BTreeSet<ShardId>) -> LogIndexes {
-        let mut indexes = LogIndexes::new();
-        if Feature::GroupStateRequests.is_in(self.replicator_state.control().protocol()) {
-            indexes = self.read_indexes_from_members(groups).await;
-        }
+        let mut indexes = self.read_indexes_from_members(groups).await;
         let others = groups.iter().filter(|group| !indexes.contains_key(group)).filter_map(|id| self.groups.get(*id));
         let others = others.map(|group| async move { Some((group.id(), self.read_index(group).await?)) });
         indexes.extend(join_all(others.collect::<Vec<_>>()).await.into_iter().flatten());

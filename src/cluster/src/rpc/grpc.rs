@@ -6,7 +6,6 @@ use crate::rpc::api::{
 };
 use crate::rpc::connection::PeerConnection;
 use crate::rpc::dial::{DialError, dial, grpc_client};
-use crate::rpc::handshake::version_for_legacy_peers;
 use crate::rpc::listener::RpcListener;
 use crate::rpc::pending_calls::to_call_error;
 use crate::rpc::proto;
@@ -224,9 +223,8 @@ impl RpcClient for GrpcNetwork {
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let security = self.shared.security.subscribe();
         let address = address.to_owned();
-        let own = self.shared.local_peer.version;
-        let (protocol, newest) = (version_for_legacy_peers(own).into(), own.into());
-        let request = proto::ProbeQuestion { protocol, newest, kind: kind.into(), payload };
+        let request =
+            proto::ProbeQuestion { newest: self.shared.local_peer.version.into(), kind: kind.into(), payload };
         Box::pin(async move {
             let answer = task::timeout(timeout, probe_address(&address, security, request));
             answer.await.unwrap_or(Err(CallError::TimedOut))

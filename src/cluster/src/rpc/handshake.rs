@@ -3,7 +3,7 @@
 use crate::rpc::api::{ConnectionClass, Peer};
 use crate::rpc::proto;
 use nightjar_base::{IncarnationId, NodeId};
-use nightjar_shard::{BASE_PROTOCOL, NEWEST_PROTOCOL};
+use nightjar_shard::NEWEST_PROTOCOL;
 use nightjar_telemetry::escape;
 use std::sync::Arc;
 
@@ -11,8 +11,12 @@ use std::sync::Arc;
 /// stored formats. A cluster uses [`Control::protocol`](nightjar_control::Control::protocol), which reaches this version
 /// when the upgrade is finalized. `docs/dev/upgrades.md` has the rules for changing a format.
 pub const PROTOCOL: u16 = NEWEST_PROTOCOL;
-/// The number of older protocol versions that a program supports.
-const OLDER_VERSIONS_SUPPORTED: u16 = 4;
+/// The oldest version that a peer may present. Release 0.4.0 presents this one until it has loaded its cluster's state,
+/// so only its registration tells it from 0.3.0.
+const OLDEST_PRESENTED_VERSION: u16 = 5;
+/// What to do about a node whose release is too old to share a cluster with this one.
+pub(crate) const OLD_PEER_ADVICE: &str =
+    "upgrade all nodes to 0.4.0 and finalize first, or stop all nodes and start them with this release";
 /// The maximum length of a node's name or address.
 const MAX_NAME_BYTES: usize = 256;
 
@@ -21,11 +25,10 @@ const MAX_NAME_BYTES: usize = 256;
 pub(crate) enum HandshakeError {
     #[error("the peer sent no handshake")]
     Missing,
-    #[error(
-        "cluster protocol version {0} is incompatible with version {1}: the newer version may be \
-         at most {OLDER_VERSIONS_SUPPORTED} ahead"
-    )]
-    Protocol(u32, u16),
+    #[error("the peer runs a release before 0.4.0: {OLD_PEER_ADVICE}")]
+    OldRelease,
+    #[error("cluster protocol version {0} is incompatible with version {1}: upgrade one release at a time")]
+    NewRelease(u32, u16),
     #[error("the peer belongs to cluster {0}, but this node belongs to {1:?}")]
     Cluster(String, Arc<str>),
     #[error("the peer expected node {0}, but this is node {1}: the address now belongs to a different node")]
@@ -51,7 +54,6 @@ impl Handshake<'_> {
     /// The handshake message for `to`.
     pub(crate) fn build_hello(&self, to: NodeId, class: ConnectionClass) -> proto::Hello {
         proto::Hello {
-            protocol: version_for_legacy_peers(self.local_peer.version).into(),
             newest: self.local_peer.version.into(),
             cluster: self.cluster.as_ref().to_owned(),
             node: self.local_peer.node.0,
@@ -72,9 +74,7 @@ impl Handshake<'_> {
     ) -> Result<(Peer, ConnectionClass), HandshakeError> {
         let hello = hello.ok_or(HandshakeError::Missing)?;
         let node = NodeId(hello.node);
-        let newest = hello.newest.max(hello.protocol);
-        let version = compatible_peer_version(self.local_peer.version, newest);
-        let version = version.ok_or(HandshakeError::Protocol(newest, self.local_peer.version))?;
+        let version = check_peer_version(self.local_peer.version, hello.newest)?;
         if hello.cluster != **self.cluster {
             return Err(HandshakeError::Cluster(escape(&hello.cluster).to_string(), Arc::clone(self.cluster)));
         }
@@ -101,32 +101,20 @@ impl Handshake<'_> {
     }
 }
 
-/// Returns the peer's `newest` version if it is compatible with `own`.
-pub(crate) fn compatible_peer_version(own: u16, newest: u32) -> Option<u16> {
-    u16::try_from(newest).ok().filter(|version| version.abs_diff(own) <= OLDER_VERSIONS_SUPPORTED)
-}
-
-/// The protocol version to announce to releases with protocol 1 or 2, which accept only a version adjacent to their
-/// own. Later releases read the handshake's field `newest` instead.
-pub(crate) fn version_for_legacy_peers(own: u16) -> u16 {
-    (own - 1).clamp(1, 2)
-}
-
-/// The version that a node presents if it supports up to `own` and the cluster uses `protocol`. Some releases before
-/// [`BASE_PROTOCOL`] reject any version above it, so the node withholds such a version while they may be members.
-pub(crate) fn version_to_present(own: u16, protocol: u16) -> u16 {
-    if protocol < BASE_PROTOCOL { own.min(BASE_PROTOCOL) } else { own }
+/// Returns the peer's `newest` version if the peer may share a cluster with a node of version `own`.
+pub(crate) fn check_peer_version(own: u16, newest: u32) -> Result<u16, HandshakeError> {
+    match u16::try_from(newest) {
+        Ok(..OLDEST_PRESENTED_VERSION) => Err(HandshakeError::OldRelease),
+        Ok(version) if version <= own + 1 => Ok(version),
+        _ => Err(HandshakeError::NewRelease(newest, own)),
+    }
 }
 
 /// The protocol version that a node registers if it supports up to `own` and the cluster uses `protocol`. A cluster
 /// raises its protocol one step at a time, and admits no node that claims to be further ahead.
 pub(crate) fn version_to_register(own: u16, protocol: u16) -> u16 {
     let is_formed = protocol > 0;
-    if !is_formed {
-        return own;
-    }
-    let own = version_to_present(own, protocol);
-    if own.saturating_sub(protocol) <= OLDER_VERSIONS_SUPPORTED { own.min(protocol + 1) } else { own }
+    if is_formed { own.min(protocol + 1) } else { own }
 }
 
 impl From<ConnectionClass> for i32 {

@@ -49,7 +49,7 @@ pub(crate) use crate::rpc::api::{
 };
 pub(crate) use crate::rpc::grpc::{GrpcNetwork, RpcSettings};
 pub use crate::rpc::handshake::PROTOCOL;
-pub(crate) use crate::rpc::handshake::{version_for_legacy_peers, version_to_present, version_to_register};
+pub(crate) use crate::rpc::handshake::{OLD_PEER_ADVICE, version_to_register};
 #[cfg(any(test, feature = "simulation"))]
 pub(crate) use crate::rpc::sim_network::LinkConditions;
 #[cfg(any(test, feature = "simulation"))]

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// The ID of a request that needs no answer. Older nodes answer anyway, and that answer is dropped.
+/// The ID of a request that needs no answer.
 pub(crate) const NO_ANSWER_ID: u64 = 0;
 
 type CallOutcome = Result<Bytes, CallError>;

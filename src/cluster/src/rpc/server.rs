@@ -3,7 +3,7 @@
 
 use crate::rpc::api::{BoxFuture, ConnectionClass, MAX_PAYLOAD_BYTES, Peer, RemoteError, Request};
 use crate::rpc::grpc::{OutboundConnections, SharedRpcState};
-use crate::rpc::handshake::{Handshake, HandshakeError, LoggedFailureCauses, compatible_peer_version};
+use crate::rpc::handshake::{Handshake, LoggedFailureCauses, check_peer_version};
 use crate::rpc::pending_calls::NO_ANSWER_ID;
 use crate::rpc::proto;
 use crate::rpc::proto::cluster_server::Cluster;
@@ -137,14 +137,11 @@ impl Cluster for RpcServer {
         &self,
         request: tonic::Request<proto::ProbeQuestion>,
     ) -> Result<Response<proto::ProbeAnswer>, Status> {
-        let proto::ProbeQuestion { protocol, newest, kind, payload } = request.into_inner();
-        let (own, newest) = (self.shared.local_peer.version, newest.max(protocol));
-        let outcome = match u8::try_from(kind) {
-            Ok(kind) if compatible_peer_version(own, newest).is_some() => {
-                reject_oversized_answer(self.shared.handler.probe(kind, payload).await)
-            }
-            Ok(_) => Err(not_understood_error(HandshakeError::Protocol(newest, own).to_string())),
-            Err(_) => Err(not_understood_error(format!("kind {kind}"))),
+        let proto::ProbeQuestion { newest, kind, payload } = request.into_inner();
+        let outcome = match (check_peer_version(self.shared.local_peer.version, newest), u8::try_from(kind)) {
+            (Ok(_), Ok(kind)) => reject_oversized_answer(self.shared.handler.probe(kind, payload).await),
+            (Err(error), _) => Err(not_understood_error(error.to_string())),
+            (_, Err(_)) => Err(not_understood_error(format!("kind {kind}"))),
         };
         let outcome = Some(match outcome {
             Ok(payload) => probe_answer::Outcome::Payload(payload),

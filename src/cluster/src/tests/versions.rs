@@ -136,44 +136,35 @@ fn the_protocol_version_rises_when_the_upgrade_is_finalized() {
         let slots: Vec<NodeSlot> = temp_directories(3).into_iter().map(NodeSlot::new).collect();
         let mut nodes = Vec::new();
         for number in 0..3 {
-            nodes.push(RunningNode::start(&slots, number, 5));
+            nodes.push(RunningNode::start(&slots, number, 6));
         }
         for node in &nodes {
             node.wait_until_ready().await;
         }
         for number in 0..3 {
             assert!(
-                nodes.iter().all(|node| node.cluster_protocol() == 5),
+                nodes.iter().all(|node| node.cluster_protocol() == 6),
                 "before node {number} has the newer program"
             );
-            assert_eq!(nodes[0].member.finalize_upgrade().await.is_ok(), number == 0, "only version 5 can be active");
+            assert_eq!(nodes[0].member.finalize_upgrade().await.is_ok(), number == 0, "only version 6 can be active");
             nodes.remove(number).stop_and_join().unwrap();
-            // A node with version 10 is too far ahead to connect to one with version 5, but a node with version 6 is
-            // not.
             let newest = RunningNode::start(&slots, number, 10);
-            match number {
-                // The other nodes refuse the node's handshake, so it cannot know whether they have upgraded.
-                0 => {
-                    let why = || newest.member.status().unready().unwrap_or_default();
-                    wait_until("the node reports why it cannot join", || why().contains("version 10")).await;
-                    newest.stop_and_join().unwrap();
-                }
-                2 => newest.expect_failure("version 10").await,
-                // Ignore the result, which depends on which node leads.
-                _ => drop(newest.stop_and_join()),
-            }
-            nodes.insert(number, RunningNode::start(&slots, number, 6));
+            // The other nodes refuse the node's handshake, so it cannot know whether they have upgraded.
+            let why = || newest.member.status().unready().unwrap_or_default();
+            wait_until("the node reports why it cannot join", || why().contains("version 10")).await;
+            newest.stop_and_join().unwrap();
+            nodes.insert(number, RunningNode::start(&slots, number, 7));
             nodes[number].wait_until_ready().await;
         }
-        assert!(nodes.iter().all(|node| node.cluster_protocol() == 5), "before the finalization");
+        assert!(nodes.iter().all(|node| node.cluster_protocol() == 6), "before the finalization");
         nodes[0].member.finalize_upgrade().await.unwrap();
-        wait_until("all speak the newest version", || nodes.iter().all(|node| node.cluster_protocol() == 6)).await;
+        wait_until("all speak the newest version", || nodes.iter().all(|node| node.cluster_protocol() == 7)).await;
         let versions = nodes[0].member.status().nodes.iter().map(|node| node.version).collect::<Vec<_>>();
-        assert_eq!(versions, [6; 3]);
+        assert_eq!(versions, [7; 3]);
 
         nodes.remove(1).stop_and_join().unwrap();
-        RunningNode::start(&slots, 1, 5).expect_failure("version 5").await;
-        nodes.insert(1, RunningNode::start(&slots, 1, 6));
+        RunningNode::start(&slots, 1, 6).expect_failure("version 6").await;
+        nodes.insert(1, RunningNode::start(&slots, 1, 7));
         nodes[1].wait_until_ready().await;
         nodes.into_iter().for_each(|node| node.stop_and_join().unwrap());
     });

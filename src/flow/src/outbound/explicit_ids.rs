@@ -168,14 +168,6 @@ impl Outbound {
                 .is_some_and(|explicit_ids| explicit_ids.sequences_with_freed_ids.contains(&sequence))
     }
 
-    /// Allows recently freed packet identifiers to be reused immediately. Use this when [`Self::rename`] is not
-    /// possible. Returns whether there were any such identifiers.
-    pub fn forget_freed(&mut self) -> bool {
-        self.explicit_ids
-            .as_mut()
-            .is_some_and(|explicit_ids| !std::mem::take(&mut explicit_ids.sequences_with_freed_ids).is_empty())
-    }
-
     fn record_freed_id(&mut self, packet_id: u16) {
         let next = self.next();
         let soon = sequence_of(packet_id, next)

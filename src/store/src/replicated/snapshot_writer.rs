@@ -14,7 +14,6 @@ use crate::state_machine::StateMachine;
 use crate::table_engine::{AppliedState, MemoryEngine};
 use nightjar_base::{ShardId, Tables};
 use nightjar_platform::thread;
-use nightjar_shard::Feature;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
@@ -53,7 +52,7 @@ impl SnapshotWriter {
         let kept = TableSize::measure(core).live_bytes.saturating_sub(replaced);
         let reusable = core.engine.size().0.saturating_sub(kept);
         // Rows that take the place of their file are packed densely.
-        let fits_in_place = may_truncate(core) && free >= WORKING_SPACE_BYTES + (received / 4).saturating_sub(reusable);
+        let fits_in_place = free >= WORKING_SPACE_BYTES + (received / 4).saturating_sub(reusable);
         if fits_in_place || free + reusable >= SPACE_PER_STORED_BYTE * received {
             return Ok(());
         }
@@ -81,7 +80,7 @@ impl SnapshotWriter {
             // exempt: it does not read the tables, and its routes are needed until the new ones are loaded.
             replace_state(&core, at, &MemoryEngine::default(), |_, _| {})?;
         }
-        let truncates = may_truncate(&core) && must_truncate(&*core.files, &install);
+        let truncates = must_truncate(&*core.files, &install);
         let finished =
             install_rows(&*core.files, &*core.engine, (group, &install), truncates).map_err(io::Error::other);
         let applied_state = finished.and_then(|()| load_state(&core, group)).inspect_err(|error| {
@@ -97,11 +96,6 @@ impl SnapshotWriter {
         }
         Ok(applied_state)
     }
-}
-
-/// Whether a snapshot's file may be truncated. An older release could not complete such an installation after a crash.
-fn may_truncate(core: &Core) -> bool {
-    Feature::SnapshotsInPlace.is_in(core.active_protocol.load(Ordering::Relaxed))
 }
 
 /// The polling interval while a checkpoint waits for a log entry to be fully applied, or a snapshot installation waits

@@ -25,9 +25,9 @@ fn a_standalone_store_changes_its_format_only_when_it_is_finalized() {
     let store = open_simulated().start_standalone(Box::new(DiscardEffects)).unwrap();
     store.apply_blocking(&mut vec![retain_topic_op(&store, "topic", &[1; 100_000])]).unwrap();
     assert_eq!([store.active_protocol(), protocol_of_last_segment(&store)], [BASE_PROTOCOL; 2]);
-    assert!(store.wait_blocking(store.activate_newest_protocol().unwrap(), WAIT_TIMEOUT));
+    assert!(store.wait_blocking(store.activate_protocol(NEWEST_PROTOCOL).unwrap(), WAIT_TIMEOUT));
     assert_eq!([store.active_protocol(), protocol_of_last_segment(&store)], [NEWEST_PROTOCOL; 2]);
-    assert_eq!(store.activate_newest_protocol(), None);
+    assert_eq!(store.activate_protocol(NEWEST_PROTOCOL), None);
     store.stop();
 }
 

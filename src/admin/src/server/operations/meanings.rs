@@ -38,7 +38,7 @@ pub(crate) const UNREADABLE_STREAM: &str = "This node cannot read the stream.";
 pub(crate) const WEBHOOK_NOT_FOUND: &str = "There is no such webhook.";
 pub(crate) const TOO_MANY_WRONG_PASSWORDS: &str =
     "There were too many wrong passwords. The error says how long to wait.";
-pub(crate) const CHANGE_NOT_STORED: &str = "The node has no quorum, its disk is full, or a node runs an older release.";
+pub(crate) const CHANGE_NOT_STORED: &str = "The node has no quorum, or its disk is full.";
 pub(crate) const USER_NOT_FOUND: &str = "There is no such user.";
 pub(crate) const GROUP_NOT_FOUND: &str = "There is no such group.";
 pub(crate) const ROLE_NOT_FOUND: &str = "There is no such role.";

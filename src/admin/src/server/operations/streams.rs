@@ -88,7 +88,7 @@ operations! {
             role = Administrator, audit = "erase topics";
             200 => "The counts of this request. After the last one, every running node has erased the messages.",
             422 => INVALID_ERASURE,
-            503 => "The node has no quorum, its disk is full, or the upgrade is not finalized.",
+            503 => "The node has no quorum, or its disk is full.",
         }
     }
     "/api/v1/stream-plot/{topic}" in streams {

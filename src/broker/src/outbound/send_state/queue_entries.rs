@@ -9,7 +9,7 @@ use crate::outbound::share_label;
 use nightjar_base::{Position, Wall};
 use nightjar_flow::Offer;
 use nightjar_mqtt::{QoS, Version};
-use nightjar_shard::{Entry, Feature, Op, Reason};
+use nightjar_shard::{Entry, Op, Reason};
 use std::sync::Arc;
 
 /// mosquitto acknowledges and drops the QoS 2 messages beyond this many in flight. MQTT 3 cannot announce that limit.
@@ -22,8 +22,7 @@ pub(super) enum EntryBlockReason {
     Window,
     /// The entry has a new packet identifier, which becomes durable at this position.
     NewPacketId(Position),
-    /// Another message still uses the entry's packet identifier. A cluster with older nodes cannot assign a different
-    /// one.
+    /// Another message still uses the entry's packet identifier.
     PacketIdInUse,
     /// A bridge has reached its catch-up rate, or its size limit is being tested. A timer resumes the queue.
     Pace,
@@ -192,13 +191,6 @@ impl SendState {
 pub(crate) fn reassign_packet_id(broker: &Broker, client: &Arc<ClientHandle>, state: &mut SendState) {
     let Some((shard, session)) = state.session else { return };
     if state.next_entry_blocked_by != Some(EntryBlockReason::PacketIdInUse) {
-        return;
-    }
-    if !broker.cluster.supports(Feature::PacketIds) {
-        if state.outbound.forget_freed() {
-            state.next_entry_blocked_by = None;
-            client.schedule_flush(state);
-        }
         return;
     }
     let packet_ids = state.outbound.rename(state.outbound.next());

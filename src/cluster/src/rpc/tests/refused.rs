@@ -30,11 +30,12 @@ fn every_field_of_a_handshake_is_checked() {
         change(&mut hello);
         check(&hello).unwrap_err()
     };
-    let old_program = |protocol| proto::Hello { protocol, newest: 0, ..theirs.clone() };
-    assert!(check(&old_program(2)).is_ok());
-    assert_eq!(check(&old_program(1)), Err(HandshakeError::Protocol(1, TEST_PROTOCOL_VERSION)));
-    assert_eq!(changed(|hello| hello.newest = 11), HandshakeError::Protocol(11, TEST_PROTOCOL_VERSION));
-    assert_eq!(changed(|hello| hello.newest = 65_542), HandshakeError::Protocol(65_542, TEST_PROTOCOL_VERSION));
+    // Release 0.4.0 presents version 5 while it starts.
+    assert!(check(&proto::Hello { newest: 5, ..theirs.clone() }).is_ok());
+    assert_eq!(changed(|hello| hello.newest = 4), HandshakeError::OldRelease);
+    assert_eq!(changed(|hello| hello.newest = 0), HandshakeError::OldRelease);
+    assert_eq!(changed(|hello| hello.newest = 8), HandshakeError::NewRelease(8, TEST_PROTOCOL_VERSION));
+    assert_eq!(changed(|hello| hello.newest = 65_542), HandshakeError::NewRelease(65_542, TEST_PROTOCOL_VERSION));
     assert_eq!(
         changed(|hello| hello.cluster = "herd".to_owned()),
         HandshakeError::Cluster("\"herd\"".to_owned(), "flock".into())
@@ -74,7 +75,7 @@ async fn a_foreign_node_is_refused_with_the_reason() {
     send_hello(&b, hello.clone()).await.unwrap();
     let changes: [(HelloModifier, &str); 4] = [
         (|hello| hello.cluster = "herd".to_owned(), "\"herd\""),
-        (|hello| hello.protocol = 11, "version 11"),
+        (|hello| hello.newest = 11, "version 11"),
         (|hello| hello.node = 2, "own id"),
         (|hello| hello.to = 3, "belongs to a different node"),
     ];
@@ -122,8 +123,8 @@ async fn nodes_connect_if_they_have_a_version_in_common() {
     let start = |id, version| NodeConfig { version, ..NodeConfig::node(id) }.start();
     let (old, new, newest) = (
         start(1, TEST_PROTOCOL_VERSION).await,
-        start(2, TEST_PROTOCOL_VERSION + 4).await,
-        start(3, TEST_PROTOCOL_VERSION + 5).await,
+        start(2, TEST_PROTOCOL_VERSION + 1).await,
+        start(3, TEST_PROTOCOL_VERSION + 2).await,
     );
     let nodes = [&old, &new, &newest];
     for node in nodes {

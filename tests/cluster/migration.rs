@@ -1,0 +1,90 @@
+//! Upgrades that skip the previous release. `tests/released` covers the data of every release.
+
+use crate::cluster::START_TIMEOUT;
+use crate::rollback::Release::{New, Old};
+use crate::rollback::{install, select};
+use crate::support::burst::offline_subscriber;
+use crate::support::{Connect, wait_until};
+use crate::upgrade::{finalize, wait_until_unblocked};
+use crate::{Cluster, RetryingPublisher, expect_in_order};
+
+fn older_program() -> String {
+    std::env::var("NIGHTJAR_OLDER_BIN").expect("NIGHTJAR_OLDER_BIN names the release before the previous one")
+}
+
+/// A cluster of the release before the previous one, with one queued message.
+fn start_older() -> (Cluster, Connect) {
+    let cluster = Cluster::start_with_program(3, Some(&older_program()));
+    let reader = offline_subscriber(&cluster[0], "reader", "queued");
+    publish(&cluster, "older");
+    (cluster, reader)
+}
+
+fn publish(cluster: &Cluster, text: &str) {
+    RetryingPublisher::for_port(cluster.mqtt_port(0), text).publish("queued", text, 2);
+}
+
+fn expect_queue(cluster: &Cluster, node: usize, reader: &Connect, texts: &[&str]) {
+    let texts: Vec<_> = texts.iter().map(|text| (*text).to_owned()).collect();
+    expect_in_order(&mut cluster.connect_client(node, reader), &texts);
+}
+
+/// Kills all nodes, and starts the first two with the program under test.
+fn migrate_without_third_node(cluster: &mut Cluster) {
+    (0..3).for_each(|node| cluster.kill(node));
+    select(cluster, New);
+    (0..2).for_each(|node| cluster.launch(node));
+    publish(cluster, "migrated");
+    let status = cluster.ctl(0, &["upgrade"]);
+    assert_eq!((&status["active_protocol"], &status["rollback_release"]), (&6.into(), &"0.4.0".into()));
+}
+
+#[test]
+#[ignore = "needs two earlier releases: make test-upgrade"]
+fn a_node_beside_older_ones_says_what_to_do_and_can_go_back() {
+    let (mut cluster, reader) = start_older();
+    cluster.terminate(2);
+    select(&mut cluster, New);
+    cluster.launch(2);
+    wait_until("the node names the cause", START_TIMEOUT, || {
+        cluster[2].log().contains("runs a release before 0.4.0: upgrade all nodes to 0.4.0")
+    });
+    publish(&cluster, "mixed");
+    assert!(!cluster[2].log().contains("migrated the data"));
+    assert_eq!(cluster.status(0)["protocol"], 5);
+
+    cluster.terminate(2);
+    cluster.set_program(Some(&older_program()));
+    cluster.start_again(2);
+    expect_queue(&cluster, 2, &reader, &["older", "mixed"]);
+}
+
+#[test]
+#[ignore = "needs two earlier releases: make test-upgrade"]
+fn the_previous_release_opens_what_a_majority_has_migrated() {
+    let (mut cluster, reader) = start_older();
+    migrate_without_third_node(&mut cluster);
+    (0..2).for_each(|node| cluster.kill(node));
+    select(&mut cluster, Old);
+    (0..3).for_each(|node| cluster.launch(node));
+    cluster.wait_until_all_serving();
+    publish(&cluster, "previous");
+    (0..3).for_each(|node| install(&mut cluster, node, New));
+    finalize(&cluster, 2);
+    expect_queue(&cluster, 2, &reader, &["older", "migrated", "previous"]);
+}
+
+#[test]
+#[ignore = "needs two earlier releases: make test-upgrade"]
+fn a_node_that_missed_the_migration_returns_only_with_a_newer_release() {
+    let (mut cluster, reader) = start_older();
+    migrate_without_third_node(&mut cluster);
+    cluster.set_program(Some(&older_program()));
+    cluster.launch(2);
+    assert!(!cluster.wait_exit(2).success());
+
+    select(&mut cluster, New);
+    cluster.start_again(2);
+    assert_eq!(wait_until_unblocked(&cluster, 2)["finalized"], false);
+    expect_queue(&cluster, 2, &reader, &["older", "migrated"]);
+}
