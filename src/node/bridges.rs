@@ -7,21 +7,21 @@ use nightjar_admin::{
 };
 use nightjar_base::Wall;
 use nightjar_bridge::{BridgeActivity, BridgeConfig, BridgeHost, BridgeSnapshot, BridgeState, Sample, Trial};
+use nightjar_broker::AdoptedSocket;
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{Listener, Reason};
 use nightjar_config::{Mode, Origin};
 use nightjar_policy::{Direction, TopicRule};
 use nightjar_transport::{DialTls, DialTlsSettings};
-use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Weak};
 
 /// Gives the bridges access to the node, which owns them.
 struct NodeBridgeHost(Weak<NodeShared>);
 
 impl BridgeHost for NodeBridgeHost {
-    fn adopt(&self, pair: UnixStream, listener: &Arc<Listener>) {
+    fn adopt(&self, client: AdoptedSocket, listener: &Arc<Listener>) {
         if let Some(shared) = self.0.upgrade() {
-            shared.state.lock().listeners.adopt_bridge_connection(pair, listener);
+            shared.state.lock().listeners.adopt_bridge_connection(client, listener);
         }
     }
 

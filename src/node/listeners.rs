@@ -14,7 +14,6 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
-use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc::Sender;
@@ -285,11 +284,11 @@ impl OpenListeners {
 
     /// Passes a bridge's local connection to an event loop thread. `listener` belongs to that bridge, and each bridge
     /// always gets the same thread.
-    pub(super) fn adopt_bridge_connection(&self, pair: UnixStream, listener: &Arc<Listener>) {
+    pub(super) fn adopt_bridge_connection(&self, client: AdoptedSocket, listener: &Arc<Listener>) {
         let number = listener.name.bytes().fold(0_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
         if let Some(thread) = self.loop_senders.get(number % self.loop_senders.len().max(1)) {
             // If the thread's command queue is full, the connection is closed and the bridge reconnects.
-            let _ = thread.try_send(LoopCommand::Adopt(AdoptedSocket::Pair(pair), Arc::clone(listener)));
+            let _ = thread.try_send(LoopCommand::Adopt(client, Arc::clone(listener)));
         }
     }
 

@@ -51,7 +51,7 @@ fn an_upgrade_can_be_rolled_back_until_it_is_finalized() {
     deployment.install_binary(&program());
     deployment.run(build);
     deployment.expect_refusal(rollback, "nothing to roll back");
-    let new_setting = "echo 'upgrade.finalize_after = \"never\"' >deploy/compose/new.local.toml";
+    let new_setting = "echo 'access.unverified_names = true' >deploy/compose/new.local.toml";
     deployment.expect_refusal(&format!("{new_setting}; {upgrade}"), "could not restart with its present release");
     deployment.run("rm deploy/compose/new.local.toml");
 

@@ -47,9 +47,9 @@ pub use manager::Bridges;
 pub use nightjar_expression::Selector;
 pub use status::{BridgeActivity, BridgeState};
 
+use nightjar_broker::AdoptedSocket;
 use nightjar_broker::Listener;
 use nightjar_transport::{DialTls, DialTlsSettings};
-use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 /// The size limit for a response to a packet that the bridge itself creates, such as CONNACK or SUBACK.
@@ -57,8 +57,8 @@ const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// The services that bridges need from the node.
 pub trait BridgeHost: Send + Sync {
-    /// Handles `pair` as a new connection that `listener` accepted.
-    fn adopt(&self, pair: UnixStream, listener: &Arc<Listener>);
+    /// Handles `client` as a new connection that `listener` accepted.
+    fn adopt(&self, client: AdoptedSocket, listener: &Arc<Listener>);
 
     /// Whether this node is the only one in its cluster that runs `bridge`. `None` while the node has no quorum and
     /// cannot know.

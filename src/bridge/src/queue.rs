@@ -10,8 +10,8 @@ use crate::{BridgeConfig, BridgeHost};
 use nightjar_auth::Identity;
 use nightjar_base::{Owner, millis};
 use nightjar_broker::{
-    BridgeQueue, BridgeSession, BridgeSessionState, Handle, Limits, Listener, ListenerSettings, Reason,
-    bridge_state_topic,
+    AdoptedSocket, BridgeQueue, BridgeSession, BridgeSessionState, Consumer, Handle, Limits, Listener,
+    ListenerSettings, Reason, bridge_state_topic,
 };
 use nightjar_config::{ListenAddress, Mode, Start};
 use nightjar_mqtt::{Connect, Message, Packet, QoS, Version, encode};
@@ -25,6 +25,7 @@ use std::time::Duration;
 
 /// Timeout for this broker's CONNACK.
 const LOCAL_CONNACK_TIMEOUT: Duration = Duration::from_secs(30);
+const NO_RESPONSE: &str = "the local broker did not respond to the bridge";
 /// How often a node without a quorum checks whether it still runs the bridge.
 const QUORUM_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Messages that were not forwarded are logged at most once in this interval, with a count.
@@ -130,7 +131,7 @@ impl Queue {
         connect.properties.user_properties.extend(nightjar.map(|id| (nightjar_broker::BRIDGE_PROPERTY.to_owned(), id)));
         let connecting = async {
             let (ours, theirs) = net::socket_pair()?;
-            self.node.host.adopt(theirs, &self.listener);
+            self.node.host.adopt(AdoptedSocket::Pair(theirs), &self.listener);
             let mut connection = MqttConnection::new(Socket::unix(ours));
             encode(&Packet::Connect(Box::new(connect)), Version::V5, &mut connection.output);
             connection.flush_all().await?;
@@ -142,8 +143,16 @@ impl Queue {
             }
             Ok(Ok((Packet::ConnAck(_), connection))) => Ok(connection),
             Ok(Err(error)) => Err(format!("local broker error: {error}")),
-            _ => Err("the local broker did not respond to the bridge".to_owned()),
+            _ => Err(NO_RESPONSE.to_owned()),
         }
+    }
+
+    /// Takes over the session at this broker, to read its queue directly.
+    pub(crate) async fn open_consumer(&self) -> Result<Consumer, String> {
+        let adopt = |request| self.node.host.adopt(AdoptedSocket::Consumer(request), &self.listener);
+        let opening = Consumer::open(&self.node.handle, &self.client_id, self.config.bridge.max_inflight, adopt);
+        let opened = task::timeout(LOCAL_CONNACK_TIMEOUT, opening).await.map_err(|_| NO_RESPONSE)?;
+        opened.map_err(|why| format!("the local broker rejected the bridge: {why}"))
     }
 
     /// Logs that the remote will never accept a message, and publishes the message under the `dead_letter` prefix if

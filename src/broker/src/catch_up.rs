@@ -4,8 +4,9 @@
 //! and the bridges with which other brokers connect to it.
 
 use crate::deliver::backlog;
-use crate::loops::{connects_as_bridge, is_nightjar_bridge};
+use crate::loops::is_nightjar_bridge;
 use crate::outbound::client::ClientHandle;
+use crate::outbound::client_kind::ClientKind;
 use crate::outbound::pace::Pace;
 use crate::outbound::send_state::CatchUp;
 use crate::outbound::subscriber::Subscriber;
@@ -38,7 +39,7 @@ pub struct CatchUpStatus {
 /// Starts pacing the queue of a new connection, if the connection is a bridge that may need it.
 pub(crate) fn start(broker: &Arc<Broker>, client: &Arc<ClientHandle>, subscriber: &Subscriber, connect: &Connect) {
     let Some((shard, session)) = subscriber.session else {
-        if !connect.clean_start && connects_as_bridge(connect) && !is_nightjar_bridge(connect) {
+        if !connect.clean_start && client.kind.is_bridge() && !is_nightjar_bridge(connect) {
             tracing::warn!(
                 client = %escape(&client.client_id),
                 "the bridge requests no session expiry interval, so nothing is queued for it during an outage: set an \
@@ -48,9 +49,9 @@ pub(crate) fn start(broker: &Arc<Broker>, client: &Arc<ClientHandle>, subscriber
         return;
     };
     let listener = &client.info.ingress.listener;
-    let (pace, setting) = if listener.settings().bridge {
+    let (pace, setting) = if client.kind.is_own_bridge() {
         (Arc::clone(&subscriber.bridge_queue_policy_or_default().pace), "the bridge's catch_up_rate")
-    } else if connects_as_bridge(connect) && !is_nightjar_bridge(connect) {
+    } else if client.kind.is_bridge() && !is_nightjar_bridge(connect) {
         broker.size_searches.resume(client);
         (Arc::default(), "session.bridge_catch_up_rate")
     } else {
@@ -60,7 +61,7 @@ pub(crate) fn start(broker: &Arc<Broker>, client: &Arc<ClientHandle>, subscriber
     pace.lock().start(listener.limits().catch_up_rate, messages, broker.clock.tick());
     let rate = pace.lock().rate();
     // Without a rate, the pace only reacts to the drops of a remote. Sinks and Nightjar brokers report none.
-    if rate == 0 && (subscriber.is_sink() || is_nightjar_bridge(connect)) {
+    if rate == 0 && (client.kind == ClientKind::Sink || is_nightjar_bridge(connect)) {
         return;
     }
     if let Some(seconds @ MIN_LOGGED_SECONDS..) = messages.checked_div(rate) {

@@ -4,13 +4,16 @@
 use crate::catch_up::PACE_INTERVAL;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::flush;
+use crate::outbound::send_state::SendState;
 use crate::outbound::subscriber::Subscriber;
 use crate::request_error::RequestError;
-use crate::{Broker, Handle};
+use crate::{Broker, Handle, stats};
 use nightjar_base::{Overflow, QueueId, SessionId, ShardId, Wall};
+use nightjar_mqtt::Message;
 use nightjar_platform::task;
 use nightjar_shard::{Op, Reason, Session, Shard, StoredEntry};
 use std::sync::Arc;
+use tokio::sync::{oneshot, watch};
 
 pub(crate) const MAX_PAGE_ENTRIES: usize = 1_024;
 const MAX_PAGE_BYTES: usize = 1 << 20;
@@ -58,17 +61,63 @@ pub(crate) fn queue_by_name<'a>(shard: &'a Shard, name: &str) -> Option<&'a Sess
     shard.group(name).or_else(|| shard.session_by_client(name))
 }
 
-/// Consumes the queue of a sink's session. The sink's connection owns the session, and determines the consumer's
-/// permissions.
+/// Asks an event-loop thread to attach a consumer to its session.
+pub struct ConsumerRequest {
+    pub(crate) client_id: String,
+    /// How many messages at the head of the queue count as in flight.
+    pub(crate) window: u16,
+    /// Closes when the consumer is dropped, or no longer waits for the reply.
+    pub(crate) owner: watch::Sender<()>,
+    pub(crate) reply: oneshot::Sender<Result<AttachedClient, String>>,
+}
+
+type AttachedClient = (Arc<ClientHandle>, Arc<Subscriber>);
+
+/// Owns the session of a sink, and consumes its queue. Dropping the consumer detaches the session.
 pub struct Consumer {
     pub(crate) broker: Arc<Broker>,
     subscriber: Arc<Subscriber>,
     client: Arc<ClientHandle>,
     pub(crate) queue: QueueId,
     first_unread_sequence: u64,
+    owner: watch::Receiver<()>,
 }
 
 impl Consumer {
+    /// Takes over the session `client_id`. `adopt` must pass the request to an event-loop thread, together with the
+    /// listener that has the consumer's identity and limits.
+    ///
+    /// # Errors
+    /// When the broker refuses the session, for example because this node has no quorum.
+    pub async fn open(
+        handle: &Handle,
+        client_id: &str,
+        window: u16,
+        adopt: impl FnOnce(ConsumerRequest),
+    ) -> Result<Self, String> {
+        let ((sender, owner), (reply, attached)) = (watch::channel(()), oneshot::channel());
+        adopt(ConsumerRequest { client_id: client_id.to_owned(), window, owner: sender, reply });
+        let (client, subscriber) = attached.await.map_err(|_| "the broker is busy or stopping")??;
+        let queue = subscriber.session.ok_or("the session is not persistent")?;
+        let broker = Arc::clone(&handle.broker);
+        // These QoS 2 messages were delivered while the session belonged to a bridge to an MQTT broker.
+        let delivered = broker.store.lock(queue.0).session(queue.1).map(|session| session.received().collect());
+        let consumer = Self { broker, subscriber, client, queue, first_unread_sequence: 0, owner };
+        consumer.acknowledge(delivered.unwrap_or_default());
+        Ok(consumer)
+    }
+
+    /// Detaches the session, and waits until the broker has done so.
+    pub async fn close(self) {
+        drop(self.owner);
+        self.client.wait_closed().await;
+    }
+
+    fn check_attached(state: &SendState) -> Result<(), String> {
+        let is_closed = state.is_closed() || state.close_reason.is_some();
+        if is_closed { Err("the local broker has closed the bridge's connection".to_owned()) } else { Ok(()) }
+    }
+
     /// The session's ID.
     #[must_use]
     pub fn session(&self) -> SessionId {
@@ -89,11 +138,15 @@ impl Consumer {
             .is_some_and(|session| session.next_sequence() > self.first_unread_sequence)
     }
 
-    /// Waits until [`Self::read`] may have messages. The caller must also poll periodically, because there is no wakeup
+    /// Waits until [`Self::read`] or [`Self::read_unqueued`] may have messages. The caller must also poll periodically, because there is no wakeup
     /// when this node regains its lease.
     pub async fn ready(&self) {
+        let policy = self.subscriber.bridge_queue_policy_or_default();
+        if policy.has_unqueued() {
+            return;
+        }
         if !(self.broker.cluster.may_acknowledge() && self.has_unread()) {
-            self.subscriber.bridge_queue_policy_or_default().on_queued.notified().await;
+            policy.on_queued.notified().await;
         } else if self.client.lock().pace_allowance() == 0 {
             task::sleep(PACE_INTERVAL).await;
         }
@@ -102,8 +155,9 @@ impl Consumer {
     /// Returns up to `limit` unread messages, without waiting for new ones. Expired and denied messages are skipped.
     ///
     /// # Errors
-    /// When the connection has lost the session, or the queue cannot be read.
+    /// When the consumer has lost the session, or the queue cannot be read.
     pub async fn read(&mut self, limit: usize) -> Result<Vec<StoredEntry>, String> {
+        Self::check_attached(&self.client.lock())?;
         let limit = limit.min(self.client.lock().pace_allowance());
         if limit == 0 || !self.broker.cluster.may_acknowledge() {
             return Ok(Vec::new());
@@ -123,12 +177,19 @@ impl Consumer {
         Ok(page)
     }
 
+    /// Returns up to `limit` QoS 0 messages that have bypassed the queue, each with its retain flag.
+    #[must_use]
+    pub fn read_unqueued(&self, limit: usize) -> Vec<(Arc<Message>, bool)> {
+        let policy = self.subscriber.bridge_queue_policy_or_default();
+        let messages: Vec<_> = std::iter::from_fn(|| policy.pop_unqueued()).take(limit).collect();
+        count_as_sent(&mut self.client.lock(), messages.iter().map(|(message, _)| &**message));
+        messages
+    }
+
     /// Removes the expired and denied messages from a page and returns them. Counts the remaining messages as sent.
     fn take_undeliverable(&self, page: &mut Vec<StoredEntry>) -> Result<Vec<(StoredEntry, Reason, String)>, String> {
         let mut state = self.client.lock();
-        if state.is_closed() || state.close_reason.is_some() {
-            return Err("the local broker has closed the bridge's connection".to_owned());
-        }
+        Self::check_attached(&state)?;
         let now = self.broker.clock.now();
         let mut undeliverable = Vec::new();
         page.retain(|entry| {
@@ -141,12 +202,7 @@ impl Consumer {
             skip_reason.is_none()
         });
         state.catch_up.iter().for_each(|catch_up| catch_up.record_sent(page.len() as u64));
-        state.sent_publishes += page.len() as u64;
-        crate::stats::add(|stats| &stats.publish_sent, page.len() as u64);
-        crate::stats::add(
-            |stats| &stats.publish_bytes_sent,
-            page.iter().map(|entry| entry.message.payload().len() as u64).sum(),
-        );
+        count_as_sent(&mut state, page.iter().map(|entry| &*entry.message));
         Ok(undeliverable)
     }
 
@@ -172,16 +228,13 @@ impl Consumer {
     }
 }
 
-impl Handle {
-    /// A consumer for the session of a sink, if the sink is connected to this node.
-    #[must_use]
-    pub fn consumer(&self, client_id: &str) -> Option<Consumer> {
-        let queue = self.queue_id(client_id)?;
-        let subscriber = self.broker.routes.subscriber(queue.0, queue.1)?;
-        let client = subscriber.client().clone()?;
-        Some(Consumer { broker: Arc::clone(&self.broker), subscriber, client, queue, first_unread_sequence: 0 })
-    }
+fn count_as_sent<'a>(state: &mut SendState, messages: impl ExactSizeIterator<Item = &'a Message>) {
+    state.sent_publishes += messages.len() as u64;
+    stats::add(|stats| &stats.publish_sent, messages.len() as u64);
+    stats::add(|stats| &stats.publish_bytes_sent, messages.map(|message| message.payload().len() as u64).sum());
+}
 
+impl Handle {
     pub(crate) fn queue_id(&self, name: &str) -> Option<QueueId> {
         let shard = self.broker.store.shard_of(name);
         queue_by_name(&self.broker.store.lock(shard), name).map(|queue| (shard, queue.id()))

@@ -60,7 +60,7 @@ impl Drain {
 
     /// Whether the node is being drained, and no client is left.
     pub(crate) fn is_drained(&self, registry: &Registry) -> bool {
-        self.is_draining() && registry.clients().iter().all(|client| client.info.ingress.listener.settings().bridge)
+        self.is_draining() && registry.clients().iter().all(|client| client.kind.is_own_bridge())
     }
 
     /// Tells up to `limit` clients to use another node.
@@ -68,7 +68,7 @@ impl Drain {
         let mut remaining = self.clients_to_disconnect.lock();
         if remaining.is_empty() {
             let clients = registry.clients();
-            let movable = clients.iter().filter(|client| !client.info.ingress.listener.settings().bridge);
+            let movable = clients.iter().filter(|client| !client.kind.is_own_bridge());
             remaining.extend(movable.map(Arc::downgrade));
         }
         let from = remaining.len().saturating_sub(limit);
@@ -104,7 +104,7 @@ impl Drain {
 /// other node would serve them better.
 pub(crate) fn disconnect_unservable_clients(broker: &Broker, others_serve: bool) {
     for client in broker.registry.clients() {
-        let is_own_bridge = client.info.ingress.listener.settings().bridge;
+        let is_own_bridge = client.kind.is_own_bridge();
         if client.lock().has_pending_acks() || (!is_own_bridge && (others_serve || client.expects_reliable_delivery()))
         {
             client.close(CloseReason::NoQuorum);

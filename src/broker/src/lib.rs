@@ -3,7 +3,7 @@
 //! Start with [`Broker`], the state that all threads share; `connection::Connection`, the task of one client; and
 //! `outbound::client::ClientHandle`, through which other threads send to that client.
 //!
-//! A PUBLISH goes through `connection/packets.rs` (validation), `publish/mod.rs` (routing), `deliver/mod.rs` (live or
+//! A PUBLISH goes through `connection/publish.rs` (validation), `publish/mod.rs` (routing), `deliver/mod.rs` (live or
 //! queued delivery), the store, `apply_effects.rs` (sends durable messages to connected clients), and
 //! `outbound/flush.rs` (one write per client).
 //!
@@ -136,7 +136,7 @@ pub use crate::broker::Broker;
 pub use crate::catch_up::CatchUpStatus;
 pub use crate::cluster::api::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, SubscriptionScope};
 pub use crate::commit::CommitError;
-pub use crate::consumer::{Consumer, Start};
+pub use crate::consumer::{Consumer, ConsumerRequest, Start};
 pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
 pub use crate::dead_letters::scan::{Cursor, DeadLetterQueue, Selection};
 pub use crate::deliver::forward::count_dropped;

@@ -11,6 +11,7 @@ use crate::limits::overload;
 use crate::names::is_assigned_client_id;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::flush;
+use crate::publish::Origin;
 use crate::publish::internal;
 use crate::publish::internal::InternalPublishOptions;
 use crate::sys_topics::{PRESENCE_TOPIC_PREFIX, is_presence_topic};
@@ -311,7 +312,7 @@ fn publish_state(
             let before = retained::read_retained_message(broker, &topic).map(|(before, _)| before.size());
             broker.presence_topics.count_replaced_message(before, message.size());
         }
-        let options = InternalPublishOptions { skip_full_queues: true, ..InternalPublishOptions::default() };
+        let options = InternalPublishOptions { origin: Origin::Broker, ..InternalPublishOptions::default() };
         internal::publish(broker, &Arc::new(message), options, &mut ops, now);
         if !ops.is_empty() {
             broker.store.submit(&mut ops, None);

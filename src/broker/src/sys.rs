@@ -149,7 +149,7 @@ fn publish_value(broker: &Broker, name: &str, value: &str) {
     source.retain = true;
     let route: Route = publish::route_with_hashed_members(broker, message.topic(), 0, None);
     let mut ops = Vec::new();
-    publish::deliver(broker, &source, &route, &mut ops, now);
+    publish::accept(broker, &mut source, &route, publish::Origin::Statistics, &mut ops, now);
     // QoS 0 produces operations only if it is queued for offline sessions, or recorded in a stream.
     if !ops.is_empty() {
         broker.store.submit(&mut ops, None);

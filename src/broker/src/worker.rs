@@ -1,6 +1,8 @@
 //! One event-loop thread's part of the broker: its tasks, and its socket of each listener.
 
 use crate::connect::accept::admit_socket;
+use crate::connect::consumer;
+use crate::consumer::ConsumerRequest;
 use crate::listener::Listener;
 use crate::outbound::event_loop::EventLoop;
 use crate::outbound::flush;
@@ -107,7 +109,7 @@ impl Worker {
     }
 }
 
-/// A socket that was accepted elsewhere, and belongs to no runtime.
+/// A client that was accepted elsewhere, and belongs to no runtime.
 pub enum AdoptedSocket {
     /// A socket on which a WebSocket connection has begun.
     WebSocket {
@@ -120,16 +122,23 @@ pub enum AdoptedSocket {
     },
     /// One end of a socket pair whose other end is in this process.
     Pair(std::os::unix::net::UnixStream),
+    /// A consumer, which needs no socket.
+    Consumer(ConsumerRequest),
 }
 
 impl Worker {
-    /// Serves the socket on this thread as a connection of `listener`.
+    /// Serves the client on this thread as a connection of `listener`.
     pub fn adopt(&self, adopted: AdoptedSocket, listener: &Arc<Listener>) {
         let socket = match adopted {
             AdoptedSocket::WebSocket { stream, address, rest } => {
                 TcpStream::from_std(stream).map(|stream| NewSocket::WebSocket(stream, address, rest))
             }
             AdoptedSocket::Pair(stream) => UnixStream::from_std(stream).map(NewSocket::Unix),
+            AdoptedSocket::Consumer(request) => {
+                let (broker, event_loop) = (Arc::clone(&self.broker), Arc::clone(&self.event_loop));
+                task::spawn_isolated(consumer::serve(broker, event_loop, Arc::clone(listener), request));
+                return;
+            }
         };
         match socket {
             Ok(socket) => admit_socket(&self.broker, &self.event_loop, listener, socket),

@@ -11,6 +11,7 @@ use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::IpAddr;
 use std::task::{Context, Poll};
+use tokio::sync::watch;
 
 /// A connection's socket.
 pub struct Socket(SocketKind);
@@ -19,6 +20,7 @@ enum SocketKind {
     Tcp(TcpStream),
     Unix(UnixStream),
     Layered(Box<LayeredSocket>),
+    Absent(watch::Sender<()>),
 }
 
 struct LayeredSocket {
@@ -106,6 +108,13 @@ impl Socket {
         Self(SocketKind::Unix(stream))
     }
 
+    /// The placeholder of a client in this process that exchanges no bytes. It has no input, and discards its output. It
+    /// has ended once the receiver of `owner` is dropped.
+    #[must_use]
+    pub fn absent(owner: watch::Sender<()>) -> Self {
+        Self(SocketKind::Absent(owner))
+    }
+
     /// The peer's IP address, if it has one.
     #[must_use]
     pub fn peer_ip(&self) -> Option<IpAddr> {
@@ -115,7 +124,7 @@ impl Socket {
                 RawSocket::Tcp(stream) => stream,
                 RawSocket::Unix(_) => return None,
             },
-            SocketKind::Unix(_) => return None,
+            SocketKind::Unix(_) | SocketKind::Absent(_) => return None,
         };
         stream.peer_addr().ok().map(|address| address.ip().to_canonical())
     }
@@ -158,6 +167,7 @@ impl Socket {
         match &self.0 {
             SocketKind::Tcp(stream) => net::receive(stream, buffer),
             SocketKind::Unix(stream) => net::receive(stream, buffer),
+            SocketKind::Absent(_) => Err(io::ErrorKind::WouldBlock.into()),
             SocketKind::Layered(layered) => {
                 let raw = &layered.raw;
                 layered.layers.lock().read(raw, buffer, |raw, into| raw.receive(into))
@@ -170,6 +180,7 @@ impl Socket {
         match &self.0 {
             SocketKind::Tcp(stream) => net::receive_unannounced(stream, buffer),
             SocketKind::Unix(stream) => net::receive_unannounced(stream, buffer),
+            SocketKind::Absent(_) => Err(io::ErrorKind::WouldBlock.into()),
             SocketKind::Layered(layered) => {
                 let raw = &layered.raw;
                 layered.layers.lock().read(raw, buffer, |raw, into| raw.receive_unannounced(into))
@@ -184,6 +195,7 @@ impl Socket {
         match &self.0 {
             SocketKind::Tcp(stream) => stream.try_write(bytes),
             SocketKind::Unix(stream) => stream.try_write(bytes),
+            SocketKind::Absent(_) => Ok(bytes.len()),
             SocketKind::Layered(layered) => layered.layers.lock().write(&layered.raw, &[IoSlice::new(bytes)]),
         }
     }
@@ -195,6 +207,7 @@ impl Socket {
         match &self.0 {
             SocketKind::Tcp(stream) => net::send_unannounced(stream, first),
             SocketKind::Unix(stream) => net::send_unannounced(stream, first),
+            SocketKind::Absent(_) => Ok(first.len()),
             SocketKind::Layered(layered) => {
                 layered.layers.lock().write_with(&layered.raw, slices, RawSocket::send_unannounced)
             }
@@ -216,6 +229,7 @@ impl Socket {
         match &self.0 {
             SocketKind::Tcp(stream) => stream.try_write_vectored(slices),
             SocketKind::Unix(stream) => stream.try_write_vectored(slices),
+            SocketKind::Absent(_) => Ok(slices.iter().map(|slice| slice.len()).sum()),
             SocketKind::Layered(layered) => layered.layers.lock().write(&layered.raw, slices),
         }
     }
@@ -265,6 +279,7 @@ impl Socket {
         match &self.0 {
             SocketKind::Tcp(stream) => stream.poll_read_ready(context),
             SocketKind::Unix(stream) => stream.poll_read_ready(context),
+            SocketKind::Absent(_) => Poll::Pending,
             SocketKind::Layered(layered) if layered.layers.lock().has_input() => Poll::Ready(Ok(())),
             SocketKind::Layered(layered) => layered.raw.poll_read_ready(context),
         }
@@ -275,6 +290,7 @@ impl Socket {
         match &self.0 {
             SocketKind::Tcp(stream) => stream.poll_write_ready(context),
             SocketKind::Unix(stream) => stream.poll_write_ready(context),
+            SocketKind::Absent(_) => Poll::Ready(Ok(())),
             SocketKind::Layered(layered) => layered.raw.poll_write_ready(context),
         }
     }
@@ -295,6 +311,7 @@ impl Socket {
         match &self.0 {
             SocketKind::Tcp(stream) => net::has_ended(stream),
             SocketKind::Unix(stream) => net::has_ended(stream),
+            SocketKind::Absent(owner) => owner.is_closed(),
             SocketKind::Layered(layered) => layered.raw.has_ended(),
         }
     }
@@ -313,6 +330,7 @@ impl Socket {
         match &self.0 {
             SocketKind::Tcp(stream) => net::shutdown_write(stream),
             SocketKind::Unix(stream) => net::shutdown_write(stream),
+            SocketKind::Absent(_) => {}
             SocketKind::Layered(layered) => {
                 layered.layers.lock().close(&layered.raw);
                 layered.raw.shutdown_write();
@@ -325,6 +343,7 @@ impl Socket {
         match &self.0 {
             SocketKind::Tcp(stream) => net::shutdown(stream),
             SocketKind::Unix(stream) => net::shutdown(stream),
+            SocketKind::Absent(_) => {}
             SocketKind::Layered(layered) => {
                 layered.layers.lock().close(&layered.raw);
                 layered.raw.shutdown();

@@ -155,7 +155,6 @@ impl<'a> Forwarder<'a> {
             if stall.is_none() {
                 self.start_writes();
             }
-            self.reader.flush()?;
             self.queue.status.update_activity(|status| status.in_flight = self.batches.len());
             if self.connected_at.is_none() && !self.remote.is_failing {
                 self.report_connected().await;
@@ -181,7 +180,7 @@ impl<'a> Forwarder<'a> {
                     return Ok(());
                 },
                 () = task::sleep_until(now, self.next_write_at), if now < self.next_write_at => {}
-                () = self.reader.wait_until_ready(has_buffer_room) => {
+                () = self.reader.wait_until_ready(), if has_buffer_room => {
                     // A long backlog is always readable, and must not starve the tasks of the sink's connections.
                     task::yield_now().await;
                 }

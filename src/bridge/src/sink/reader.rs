@@ -1,19 +1,12 @@
 //! Reads the messages of a sink as records, and acknowledges them.
-//!
-//! A [`Consumer`] reads the queue. The MQTT connection only holds the session, and receives the QoS 0 messages that
-//! bypass the queue.
 
-use crate::connection::{ConnectionError, MqttConnection};
 use crate::queue::Queue;
 use crate::sink::batches::PendingMessage;
 use crate::sink::stable_broker_id;
 use nightjar_base::SessionId;
 use nightjar_broker::{Consumer, ORIGINAL_EXPIRY_PROPERTY, Reason, STAMP_PROPERTY, Start, StoredEntry};
+use nightjar_mqtt::Message;
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
-use nightjar_mqtt::{
-    MAX_PACKET_SIZE, Message, Packet, PacketType, ReasonCode, Version, decode, decode_publish_from_server, encode_ack,
-    frame,
-};
 use nightjar_platform::{entropy, task};
 use nightjar_policy::{Direction, Stamp};
 use nightjar_sink::{Origin, Progress, Record};
@@ -21,14 +14,10 @@ use std::time::Duration;
 
 /// Timeout for disconnecting from the bridge's session at this broker.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// An MQTT DISCONNECT without a reason.
-const DISCONNECT_PACKET: [u8; 2] = [0xe0, 0];
 
 /// Reads and acknowledges the messages in a sink's session at this broker.
 pub(super) struct Reader {
     consumer: Consumer,
-    connection: MqttConnection,
-    input: Vec<u8>,
     /// The IDs of this broker and of the bridge's session, which together identify the queue.
     queue_id: (u64, u64),
     /// The position up to which the sink has already stored this queue's messages. `None` unless the queue still has
@@ -43,31 +32,17 @@ impl Reader {
         // The last stored message is looked up both before and after connecting, because acknowledgements of an earlier
         // connection can remove it at either time.
         let was_confirmed = progress.as_ref().is_some_and(|progress| queue_has_last_stored_message(queue, progress));
-        let mut input = Vec::new();
-        let connection = queue.connect(queue.config.bridge.max_inflight, None, &mut input).await?;
-        let consumer = queue.node.handle.consumer(&queue.client_id).ok_or("the bridge has lost its local session")?;
+        let consumer = queue.open_consumer().await?;
         let stored = progress.filter(|progress| was_confirmed || queue_has_last_stored_message(queue, progress));
-        Ok(Self {
-            queue_id: (stable_broker_id(queue), consumer.session().0),
-            consumer,
-            connection,
-            input,
-            stored_progress: stored,
-        })
+        Ok(Self { queue_id: (stable_broker_id(queue), consumer.session().0), consumer, stored_progress: stored })
     }
 
-    /// Waits until [`Self::read`] or [`Self::flush`] has work.
-    pub(super) async fn wait_until_ready(&self, wants_input: bool) {
-        // Socket errors are ignored here, because the next read or write reports them.
-        tokio::select! {
-            () = self.consumer.ready(), if wants_input => {}
-            _ = self.connection.socket.readable(), if wants_input => {}
-            _ = self.connection.socket.writable(), if self.connection.wants_write() => {}
-            else => std::future::pending().await,
-        }
+    /// Waits until [`Self::read`] may have messages.
+    pub(super) async fn wait_until_ready(&self) {
+        self.consumer.ready().await;
     }
 
-    /// Returns up to `limit` queued messages, plus the QoS 0 messages that have bypassed the queue. Does not wait for
+    /// Returns up to `limit` queued messages, plus as many QoS 0 messages that have bypassed the queue. Does not wait for
     /// new messages.
     pub(super) async fn read(&mut self, queue: &Queue, limit: usize) -> Result<Vec<PendingMessage>, String> {
         let mut items = Vec::new();
@@ -90,7 +65,13 @@ impl Reader {
         if !unmatched.is_empty() {
             queue.node.handle.set_aside(&queue.client_id, unmatched).await.map_err(|error| error.to_string())?;
         }
-        self.read_unqueued_messages(queue, &mut items).map_err(|error| format!("local broker error: {error}"))?;
+        for (message, retain) in self.consumer.read_unqueued(limit) {
+            let mut origin = Origin::new(self.queue_id, None, find_stamp(message.properties()));
+            origin.nonce = entropy::u64();
+            let mut received = Message::new(message.topic(), message.properties(), message.payload());
+            received.retain = retain;
+            items.extend(pending_message(queue, &received, None, origin));
+        }
         Ok(items)
     }
 
@@ -107,38 +88,6 @@ impl Reader {
         pending_message(queue, &entry.message, Some(entry), entry_origin(self.queue_id, entry))
     }
 
-    fn read_unqueued_messages(
-        &mut self,
-        queue: &Queue,
-        items: &mut Vec<PendingMessage>,
-    ) -> Result<(), ConnectionError> {
-        self.connection.read(&mut self.input)?;
-        let mut length = 0;
-        while let Some(frame) = frame::peek(&self.input[length..], MAX_PACKET_SIZE, Version::V5)? {
-            length += frame.size;
-            if frame.kind == PacketType::Publish {
-                let publish = decode_publish_from_server(&frame, Version::V5)?;
-                let topic = String::from_utf8_lossy(publish.topic);
-                let mut message = Message::new(&topic, publish.properties.forwarded(&mut Vec::new()), publish.payload);
-                message.retain = publish.retain;
-                let mut origin = Origin::new(self.queue_id, None, find_stamp(message.properties()));
-                origin.nonce = entropy::u64();
-                items.extend(pending_message(queue, &message, None, origin));
-            } else if let Packet::PubRel(release) = decode(&frame, Version::V5)? {
-                // This QoS 2 exchange is left over from when the bridge forwarded to an MQTT broker.
-                encode_ack(
-                    PacketType::PubComp,
-                    Version::V5,
-                    release.packet_id,
-                    ReasonCode::Success,
-                    &mut self.connection.output,
-                );
-            }
-        }
-        self.input.drain(..length);
-        Ok(())
-    }
-
     /// Removes the messages from the queue. Returns how many of them were queued.
     pub(super) fn acknowledge(&self, batch: &[PendingMessage]) -> usize {
         let sequences: Vec<u64> = batch.iter().filter_map(PendingMessage::sequence).collect();
@@ -151,15 +100,9 @@ impl Reader {
         self.consumer.discard(reason, sequences);
     }
 
-    /// Writes the packets that the socket accepts now.
-    pub(super) fn flush(&mut self) -> Result<(), String> {
-        self.connection.flush().map_err(|error| format!("local broker error: {error}"))
-    }
-
     /// Disconnects from the session at this broker.
-    pub(super) async fn close(mut self) {
-        self.connection.output.extend(DISCONNECT_PACKET);
-        let _ = task::timeout(DISCONNECT_TIMEOUT, self.connection.flush_and_await_close()).await;
+    pub(super) async fn close(self) {
+        let _ = task::timeout(DISCONNECT_TIMEOUT, self.consumer.close()).await;
     }
 }
 

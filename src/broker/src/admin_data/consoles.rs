@@ -3,7 +3,7 @@
 use crate::outbound::client::ClientHandle;
 use crate::{Broker, Handle};
 use nightjar_mqtt::ReasonCode;
-use nightjar_transport::{ClientAddress, TransportKind};
+use nightjar_transport::ClientAddress;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -37,14 +37,6 @@ pub struct ConsoleObserverGuard {
 impl Drop for ConsoleObserverGuard {
     fn drop(&mut self) {
         self.broker.console_observers.0.lock().remove(&self.address);
-    }
-}
-
-impl ClientHandle {
-    /// Bridges and an embedding program have the same rights as a console, but use no token and connect through a
-    /// socket pair.
-    pub(crate) fn is_console(&self) -> bool {
-        self.info.identity.is_operator() && self.info.ingress.transport != TransportKind::Unix
     }
 }
 

@@ -173,7 +173,7 @@ impl RetainedReplay {
         let (ceiling, request_indexes) = (for_shard(&self.last_log_indexes), for_shard(&self.log_indexes_at_request));
         let mut entries = Vec::new();
         let subscriber = client.subscriber.upgrade();
-        let is_bridge = subscriber.as_ref().is_some_and(|subscriber| subscriber.is_bridge_connection());
+        let is_bridge = subscriber.as_ref().is_some_and(|subscriber| subscriber.kind.get().is_bridge());
         let overlaps = subscriber
             .as_ref()
             .map(|subscriber| subscriber.overlapping_bridge_filters(&self.filter))
@@ -257,7 +257,7 @@ impl RetainedReplay {
     ) -> impl Iterator<Item = (ShardId, &'p Arc<Message>)> + use<'p> {
         // A bridge gets a separate copy of each message with a loop-detection stamp, so it cannot use a pinned one.
         let session =
-            subscriber.session.filter(|_| self.bytes_via_session_queue(page) > 0 && !subscriber.is_bridge_connection());
+            subscriber.session.filter(|_| self.bytes_via_session_queue(page) > 0 && !subscriber.kind.get().is_bridge());
         page.iter().filter_map(move |retained| Some((session?.0, &retained.message))).filter(|(_, message)| {
             message.qos > QoS::AtMostOnce
                 && message.size() >= pins::MIN_PINNED_MESSAGE_BYTES

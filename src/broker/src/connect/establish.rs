@@ -8,9 +8,11 @@ use crate::connection::start::InitialConnectionState;
 use crate::deliver::backlog;
 use crate::limits::Limits;
 use crate::limits::quotas::UserQuota;
+use crate::listener::ConnectionIngress;
 use crate::loops::{BRIDGE_PROPERTY, CLOCK_PROPERTY, connects_as_bridge, is_nightjar_bridge};
 use crate::notices::prefixes::{self, TopicUsage};
 use crate::outbound::client::{ClientHandle, CloseReason, ConnectionInfo};
+use crate::outbound::client_kind::ClientKind;
 use crate::outbound::event_loop::EventLoop;
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::send_state::SendState;
@@ -19,13 +21,14 @@ use crate::reporting::{ClientEvent, report};
 use crate::session::{SessionBinding, takeover};
 use crate::streams::readers::ConnectionStreamReaders;
 use crate::{Broker, catch_up, groups, ids, notices, rights, stats};
+use nightjar_auth::Identity;
 use nightjar_config::{ControlCharacters, EscapeProperties};
 use nightjar_flow::Outbound;
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{ConnAck, Connect, Packet, PacketType, ReasonCode, disallowed, encode};
-use nightjar_policy::{Prefix, Rights, is_bridge, sent_client_id};
+use nightjar_policy::{Prefix, Rights, sent_client_id};
 use nightjar_shard::Will;
-use nightjar_transport::Socket;
+use nightjar_transport::{Socket, TransportKind};
 use std::sync::{Arc, Weak};
 
 /// Creates the connection and sends CONNACK; the session's messages follow [MQTT-3.2.0-1].
@@ -53,7 +56,8 @@ pub(super) fn establish_connection(
         ..
     } = client;
     let AuthenticationResult { identity, auth_method: method, auth_data: data } = authenticated;
-    let state = new_send_state(broker, &connect, &limits, &start, &rights);
+    let kind = client_kind(&ingress, &identity, &connect, &limits);
+    let state = new_send_state(broker, &connect, kind, &limits, &start, &rights);
     start.subscriber.set_owner(&identity, rights);
     let info = ConnectionInfo {
         ingress,
@@ -67,7 +71,7 @@ pub(super) fn establish_connection(
         connection_epoch: start.session_binding.as_ref().map_or(0, |binding| binding.connection_epoch),
         connected_at: broker.clock.now(),
     };
-    let client = new_client_handle(broker, &start, info, socket, event_loop, state);
+    let client = new_client_handle(broker, &start, kind, info, socket, event_loop, state);
     let credentials_expire_at = client.info.auth_expiry(client.info.identity.expires);
 
     let mut connack = build_connack(broker, &client, &connect, &limits, is_assigned);
@@ -117,10 +121,24 @@ pub(super) fn establish_connection(
     Connection::new(broker, &connect, start)
 }
 
+fn client_kind(ingress: &ConnectionIngress, identity: &Identity, connect: &Connect, limits: &Limits) -> ClientKind {
+    if ingress.listener.settings().bridge {
+        if limits.has_queue_consumer { ClientKind::Sink } else { ClientKind::Bridge }
+    } else if identity.is_operator() && ingress.transport != TransportKind::Unix {
+        // An embedding program has the same rights, but uses a socket pair. A console is audited whatever it claims to be.
+        ClientKind::Console
+    } else if connects_as_bridge(connect) {
+        ClientKind::RemoteBridge
+    } else {
+        ClientKind::Ordinary
+    }
+}
+
 /// Creates the send state, which continues from the session's last connection.
 fn new_send_state(
     broker: &Broker,
     connect: &Connect,
+    kind: ClientKind,
     limits: &Arc<Limits>,
     start: &SessionStart,
     rights: &Rights,
@@ -142,9 +160,7 @@ fn new_send_state(
     state.set_rights(rights, None);
     state.escapes_properties = match limits.escape_properties {
         EscapeProperties::Never => false,
-        EscapeProperties::Bridges => {
-            (is_bridge(&connect.client_id) || connects_as_bridge(connect)) && !is_nightjar_bridge(connect)
-        }
+        EscapeProperties::Bridges => kind.is_bridge() && !is_nightjar_bridge(connect),
         EscapeProperties::Always => true,
     };
     start.filters.keys().for_each(|filter| state.stop_escaping_if_filter_has_controls(filter));
@@ -154,6 +170,7 @@ fn new_send_state(
 fn new_client_handle(
     broker: &Broker,
     start: &SessionStart,
+    kind: ClientKind,
     info: ConnectionInfo,
     socket: Socket,
     event_loop: Arc<EventLoop>,
@@ -166,7 +183,7 @@ fn new_client_handle(
     let backlog_reader = Arc::clone(&broker.backlog_reader);
     Arc::new_cyclic(|client| {
         state.client = Weak::clone(client);
-        ClientHandle::new(id, client_id, state.version, info, socket, event_loop, backlog_reader, subscriber, state)
+        ClientHandle::new(id, client_id, kind, info, socket, event_loop, backlog_reader, subscriber, state)
     })
 }
 
@@ -232,8 +249,7 @@ fn report_suspicious_topics(
             notices::record_control_character_use(broker, client, &will.topic);
         }
     }
-    let is_bridge = client.info.ingress.listener.settings().bridge || connects_as_bridge(connect);
-    for filter in start.filters.keys().filter(|_| !is_bridge) {
+    for filter in start.filters.keys().filter(|_| !client.kind.is_bridge()) {
         // Do not report a `$queue/` filter if the client has subscribed to it again since `mqtt.queue_prefix` was set.
         let Ok(name) = limits.topic_resolver(None).filter(filter) else { continue };
         if let Some(prefix) = prefixes::find_foreign_prefix(broker, limits, TopicUsage::Subscribe, filter)

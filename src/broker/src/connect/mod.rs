@@ -11,10 +11,12 @@
 //! | `acquire_session` | Finds or creates the session |
 //! | `negotiate` | Determines the keep alive, expiry and limits in CONNACK |
 //! | `establish` | Sends CONNACK, and resumes the session's subscriptions and queue |
+//! | `consumer` | Does the same for a consumer, which has no socket |
 
 pub(crate) mod accept;
 pub(crate) mod acquire_session;
 pub(crate) mod authenticate;
+pub(crate) mod consumer;
 pub(crate) mod establish;
 pub(crate) mod handshake;
 mod handshake_memory;

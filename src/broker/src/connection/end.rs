@@ -19,12 +19,11 @@ impl Connection {
     pub(crate) fn tear_down(&mut self, end: &DisconnectCause) {
         self.cancel_deadline();
         stats::add(|s| &s.disconnections, 1);
-        if self.is_bridge_connection {
-            let is_own_bridge = self.client.info.ingress.listener.settings().bridge;
+        if self.client.kind.is_bridge() {
             self.broker.loop_detection.record_bridge_disconnected(
                 &self.client.client_id,
                 self.subscriber.id,
-                is_own_bridge,
+                self.client.kind.is_own_bridge(),
             );
             self.broker.routes.invalidate();
         }

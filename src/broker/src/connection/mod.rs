@@ -10,6 +10,7 @@ pub(crate) mod end;
 pub(crate) mod flush_outbox;
 pub(crate) mod packets;
 mod publications;
+mod publish;
 pub(crate) mod queued_jobs;
 pub(crate) mod read;
 pub(crate) mod reauthentication;
@@ -107,8 +108,6 @@ pub(crate) struct Connection {
     /// shard.
     #[allow(clippy::box_collection, reason = "seldom there")]
     unconfirmed_packet_ids: Option<Box<HashSet<u16>>>,
-    /// Whether the client is a bridge. The bridge may belong to this broker or to another broker.
-    is_bridge_connection: bool,
     /// Whether the client is a bridge that may discard a message that this broker refuses. Only the outgoing half of a
     /// Nightjar bridge is known to keep such a message.
     may_discard_refused_messages: bool,
@@ -169,6 +168,10 @@ enum ConnectionEvent {
 }
 
 impl Connection {
+    pub(crate) fn client_and_subscriber(&self) -> (Arc<ClientHandle>, Arc<Subscriber>) {
+        (Arc::clone(&self.client), Arc::clone(&self.subscriber))
+    }
+
     /// Closes the connection and completes its teardown.
     pub(crate) async fn close(&mut self, end: ConnectionEnd) {
         let end = match end {
@@ -326,7 +329,7 @@ impl Connection {
         let node_stops = matches!(end, DisconnectCause::ClosedByBroker(CloseReason::ShuttingDown));
         let is_temporary = (is_redirected || node_stops) && !self.broker.cluster.is_standalone();
         let gets_reason = !is_temporary
-            || self.is_bridge_connection
+            || self.client.kind.is_bridge()
             || self.client.info.ingress.listener.limits().sends_temporary_reasons;
         let plain_disconnect = end.reason_code().filter(|_| gets_reason).map(|reason| [0xe0, 1, reason.as_u8()]);
         {

@@ -23,7 +23,7 @@ impl Connection {
     /// discard a refused message, but sends an unanswered message again. The broker's own bridges stay on their node.
     pub(super) fn close_if_other_node_has_room(&self, reason: AckReason) -> Result<(), DisconnectCause> {
         let has_room_elsewhere = reason.limit.is_some_and(LimitReached::is_machine_resource)
-            && !self.client.info.ingress.listener.settings().bridge
+            && !self.client.kind.is_own_bridge()
             && self.broker.cluster.others_have_more_room();
         if has_room_elsewhere { Err(DisconnectCause::ClosedByBroker(CloseReason::NoQuorum)) } else { Ok(()) }
     }

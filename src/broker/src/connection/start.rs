@@ -9,8 +9,9 @@ use crate::connection::reauthentication::Reauthentication;
 use crate::connection::unfinished::UnfinishedPacket;
 use crate::limits::Limits;
 use crate::limits::quotas::{PublishThrottle, UserQuota};
-use crate::loops::{connects_as_bridge, is_nightjar_bridge};
+use crate::loops::is_nightjar_bridge;
 use crate::outbound::client::ClientHandle;
+use crate::outbound::client_kind::ClientKind;
 use crate::outbound::subscriber::Subscriber;
 use crate::routes::route::RouteCache;
 use crate::session::SessionBinding;
@@ -67,25 +68,27 @@ impl Connection {
             bans::publish_rate(broker, &client, limits.client_publish_rate),
             user_quota.as_ref().map(|quota| (limits.user_publish_rate, &quota.publish_rates)),
         );
-        let is_own_bridge = client.info.ingress.listener.settings().bridge;
-        let is_bridge_connection = is_own_bridge || connects_as_bridge(connect);
-        if is_bridge_connection {
-            broker.loop_detection.record_bridge_connected(&client.client_id, subscriber.id, is_own_bridge);
+        let (kind, earlier_kind) = (client.kind, subscriber.kind.get());
+        if kind.is_bridge() {
+            broker.loop_detection.record_bridge_connected(&client.client_id, subscriber.id, kind.is_own_bridge());
         }
-        if subscriber.set_bridge_connection(is_bridge_connection) {
+        // The configuration decides whether a session belongs to a sink, and may be newer than this connection.
+        if !earlier_kind.is_own_bridge() {
+            subscriber.kind.set(kind);
+        }
+        if kind.is_bridge() != earlier_kind.is_bridge() {
             broker.routes.invalidate();
         }
-        if let Some(will) = connect.will.as_ref().filter(|_| client.is_console()) {
+        if let Some(will) = connect.will.as_ref().filter(|_| client.kind == ClientKind::Console) {
             let (topic, deletes_retained) = (&*will.topic, will.retain && will.payload.is_empty());
             let publish = ConsolePublish { topic, is_will: true, deletes_retained, code: ReasonCode::Success };
             report_console_publish(broker, &client, publish);
         }
         Self {
             broker: Arc::clone(broker),
-            is_bridge_connection,
-            may_discard_refused_messages: is_own_bridge || (is_bridge_connection && !is_nightjar_bridge(connect)),
+            may_discard_refused_messages: kind.is_own_bridge() || (kind.is_bridge() && !is_nightjar_bridge(connect)),
             has_bridge_flag: connect.bridge,
-            bridge_inflow: is_bridge_connection.then(|| BridgeInflow::new(is_nightjar_bridge(connect), now)),
+            bridge_inflow: kind.is_bridge().then(|| BridgeInflow::new(is_nightjar_bridge(connect), now)),
             stream_readers,
             subscriber,
             session_binding: binding,

@@ -146,7 +146,7 @@ impl Connection {
         if !matches!(name.prefix(), Prefix::Queue | Prefix::Stream)
             && let Some(prefix) =
                 prefixes::find_foreign_prefix(&self.broker, &self.limits, TopicUsage::Subscribe, name.sent())
-            && !self.is_bridge_connection
+            && !self.client.kind.is_bridge()
         {
             notices::record_prefix_use(&self.broker, &self.client, prefix, name.sent(), Some(name.stored()));
         }
@@ -247,7 +247,7 @@ impl Connection {
     /// The time from which retained messages are sent for this SUBSCRIBE. A bridge can request only the recently
     /// retained messages, because it already has the older ones.
     fn requested_retained_since(&self, subscribe: &Subscribe) -> Wall {
-        let properties = subscribe.properties.user_properties.iter().filter(|_| self.is_bridge_connection);
+        let properties = subscribe.properties.user_properties.iter().filter(|_| self.client.kind.is_bridge());
         let within =
             properties.filter(|(name, _)| name == RETAINED_WITHIN_PROPERTY).find_map(|(_, value)| value.parse().ok());
         within.map_or(Wall::default(), |within: u64| {

@@ -151,6 +151,13 @@ impl Handle {
         let message =
             if loops::stamp_of(&message).is_some() { message } else { loops::stamp_if_needed(broker, &message) };
         let route = publish::route_with_hashed_members(broker, &topic, publisher, Some(fnv1a(client_id.as_bytes())));
-        Some(publish::deliver(broker, &MessageView::from_message(&message, now), &route, ops, now))
+        Some(publish::accept(
+            broker,
+            &mut MessageView::from_message(&message, now),
+            &route,
+            publish::Origin::Publisher,
+            ops,
+            now,
+        ))
     }
 }

@@ -6,6 +6,7 @@ use crate::commit::commit;
 use crate::consumer::{MAX_PAGE_ENTRIES, read_queue_page};
 use crate::edits::readers;
 use crate::outbound::bridge_queue::{with_queue_age, without_queue_age};
+use crate::outbound::client_kind::ClientKind;
 use crate::outbound::subscriber::Subscriber;
 use crate::request_error::RequestError;
 use crate::{Broker, Handle, groups};
@@ -216,13 +217,14 @@ impl DestinationQueue {
         &self.queue_key
     }
 
-    pub(crate) fn is_sink(&self) -> bool {
-        self.receivers.iter().any(|receiver| receiver.is_sink())
-    }
-
-    /// Whether the destination is a bridge of this or another broker.
-    pub(crate) fn is_bridge_connection(&self) -> bool {
-        self.receivers.iter().any(|receiver| is_bridge(&receiver.client_id) || receiver.is_bridge_connection())
+    /// The kind of the destination's client. For a shared subscription, it is that of a member that is a bridge, if any.
+    pub(crate) fn kind(&self) -> ClientKind {
+        let kind = |receiver: &Arc<Subscriber>| match receiver.kind.get() {
+            // This node may not know the bridge's configuration.
+            ClientKind::Ordinary if is_bridge(&receiver.client_id) => ClientKind::Bridge,
+            kind => kind,
+        };
+        self.receivers.iter().map(kind).find(|kind| kind.is_bridge()).unwrap_or(ClientKind::Ordinary)
     }
 
     pub(crate) fn has_subscriptions(&self) -> bool {

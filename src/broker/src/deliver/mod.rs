@@ -19,6 +19,7 @@ use crate::limits::overload::{self, AllocationKind};
 use crate::message::MessageView;
 use crate::outbound::bridge_queue::{BridgeQueuePolicy, effective_total_limits};
 use crate::outbound::client::ClientHandle;
+use crate::outbound::client_kind::ClientKind;
 use crate::outbound::send_state::DeliveryOptions;
 use crate::outbound::subscriber::Subscriber;
 use crate::reporting::{ClientEvent, report};
@@ -47,7 +48,7 @@ pub(crate) fn to_subscriber(
     let subscriber = &receiver.handle;
     // The retain flag is passed on as published [MQTT-3.3.1-13]. A bridge also gets it for a message that a topic
     // policy retains, because the bridge mirrors this broker's retained messages.
-    let has_retain_flag = source.retain || (source.is_retained_by_policy && subscriber.is_bridge_connection());
+    let has_retain_flag = source.retain || (source.is_retained_by_policy && subscriber.kind.get().is_bridge());
     let qos = subscriber.delivery_qos(source.qos.min(receiver.qos), has_retain_flag);
     let identifiers = receiver.identifiers.as_slice();
     let retain = has_retain_flag && receiver.retain_as_published;
@@ -92,7 +93,7 @@ pub(crate) fn to_subscriber(
         // Queueing QoS 0 for an offline session is optional [MQTT-3.1.2-5]. A retained message is always queued for a
         // bridge that subscribed with Retain As Published, so that the other broker misses no update.
         let should_queue = queued.queues_offline_qos0
-            || (retain && subscriber.is_bridge_connection())
+            || (retain && subscriber.kind.get().is_bridge())
             || subscriber.bridge_queue_policy().is_some_and(BridgeQueuePolicy::keeps_qos0);
         if let (Some(session), true) = (subscriber.session, should_queue) {
             let options = DeliveryOptions { qos, retain, subscription_ids: identifiers, share, topic_prefix: None };
@@ -203,6 +204,10 @@ fn deliver_live(
     let mut state = client.lock();
     if state.is_closed() {
         return false;
+    }
+    if client.kind == ClientKind::Sink {
+        state.deliver_to_consumer(subscriber.bridge_queue_policy_or_default(), source, options.retain);
+        return true;
     }
     let sent = state.deliver_live_message(source, options, by_reference);
     // Record a retained message only if it was sent or queued. Otherwise a running replay of retained messages must

@@ -141,7 +141,7 @@ fn response_subscribers(broker: &Broker, endpoint: Endpoint) -> Vec<Recipient<Ar
     let topic = endpoint.response_topic();
     let mut receivers = broker.routes.router().plan(topic, 0).receivers;
     receivers.retain(|receiver| {
-        receiver.handle.rights().allows_by_name(Act::Receive, topic) && !receiver.handle.is_bridge_connection()
+        receiver.handle.rights().allows_by_name(Act::Receive, topic) && !receiver.handle.kind.get().is_bridge()
     });
     receivers
 }

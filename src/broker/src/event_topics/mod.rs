@@ -11,6 +11,7 @@ use crate::cluster::api::BoxFuture;
 use crate::events::DROPPED_EVENT_TOPIC;
 use crate::events::event::EventKind;
 use crate::limits::overload::Shortage;
+use crate::publish::Origin;
 use crate::publish::internal::{self, InternalPublishOptions};
 use crate::sys_topics::ALERT_TOPIC_PREFIX;
 use crate::{Broker, Handle, loops, publish, reporting};
@@ -185,7 +186,7 @@ fn publish_event_message(broker: &Broker, message: &Message) -> Option<Position>
     // Always add a loop-detection stamp. `loops::stamp_if_needed` may omit the stamp while no bridge runs, for example
     // during shutdown, but a bridge's queue can still receive the event then.
     let message = loops::with_new_stamp(broker, message);
-    let options = InternalPublishOptions { skip_full_queues: true, ..InternalPublishOptions::default() };
+    let options = InternalPublishOptions { origin: Origin::Broker, ..InternalPublishOptions::default() };
     let mut ops = Vec::new();
     internal::publish_without_stamping(broker, &message, options, &mut ops, broker.clock.now());
     (!ops.is_empty()).then(|| broker.store.submit(&mut ops, None))

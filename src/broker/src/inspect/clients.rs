@@ -7,6 +7,7 @@ use crate::inspect::page::PageCollector;
 use crate::inspect::{Order, Page, Search, SortValue, Sorting, SubscriptionOfClient, Time, WillSummary};
 use crate::names::mqtt_version_name;
 use crate::outbound::client::{ClientHandle, CloseReason};
+use crate::outbound::client_kind::ClientKind;
 use crate::outbound::send_state::SendStats;
 use nightjar_auth::shown_user;
 use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId, Wall, millis};
@@ -412,7 +413,7 @@ impl Handle {
     }
 
     pub(crate) fn dashboard_console_clients(&self) -> impl Iterator<Item = Arc<ClientHandle>> {
-        self.broker.registry.clients().into_iter().filter(|client| client.is_console())
+        self.broker.registry.clients().into_iter().filter(|client| client.kind == ClientKind::Console)
     }
 
     fn summarize_client(&self, client: &Arc<ClientHandle>) -> (ClientSummary, StoredSessionState, SendStats) {

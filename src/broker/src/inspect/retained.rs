@@ -4,6 +4,7 @@ use crate::Handle;
 use crate::commit::{CommitError, Committer};
 use crate::inspect::order::columns;
 use crate::inspect::{Order, Page, SortValue, Sorting, Time};
+use crate::publish::Origin;
 use crate::publish::internal::InternalPublishOptions;
 use crate::topics::payload_as_text;
 use base64::Engine as _;
@@ -279,7 +280,7 @@ impl Handle {
         }
         let mut message = Message::new(topic, &[], &[]);
         (message.qos, message.retain) = (previous.qos, true);
-        let options = InternalPublishOptions { skip_full_queues: true, ..InternalPublishOptions::default() };
+        let options = InternalPublishOptions { origin: Origin::Broker, ..InternalPublishOptions::default() };
         Ok(Some(self.publish_with_options(message, options).await))
     }
 

@@ -109,8 +109,7 @@ pub struct Limits {
     /// The free disk space in bytes below which no more messages are stored.
     pub(crate) disk_watermark: u64,
     pub(crate) dead_letters: storage::DeadLetterLimits,
-    /// Whether a `Consumer` reads the session's queue, so that the connection gets only the messages that bypass the
-    /// queue.
+    /// Whether a `Consumer` reads the session's queue.
     pub(crate) has_queue_consumer: bool,
     pub(crate) takeovers_per_minute: u64,
 }

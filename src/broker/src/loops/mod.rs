@@ -9,6 +9,7 @@ pub(crate) mod reverse_bridges;
 
 use crate::drop_reason::DropReason;
 use crate::loops::reverse_bridges::ReverseBridges;
+use crate::outbound::client_kind::ClientKind;
 use crate::outbound::subscriber::Subscriber;
 use crate::routes::route::Route;
 use crate::sys_topics::is_reserved_topic;
@@ -354,7 +355,7 @@ pub(crate) fn is_nightjar_bridge(connect: &Connect) -> bool {
 /// The connection on which a message arrived.
 pub(crate) struct SendingConnection<'a> {
     pub(crate) subscriber: &'a Subscriber,
-    pub(crate) is_bridge_connection: bool,
+    pub(crate) kind: ClientKind,
     /// When the connection was established.
     pub(crate) connected_at: Wall,
     /// When the message was read.
@@ -374,13 +375,13 @@ pub(crate) fn check_for_loop(
     let topic = &*route.topic;
     let content = (&*route.topic, publish.payload);
     let publisher =
-        if from.is_bridge_connection { PublisherKind::Bridge(from.subscriber.id) } else { PublisherKind::Client };
+        if from.kind.is_bridge() { PublisherKind::Bridge(from.subscriber.id) } else { PublisherKind::Client };
     // A stamp is trusted only if it comes from a bridge and matches the payload.
-    let carried = if from.is_bridge_connection { publish.properties.user(STAMP_PROPERTY) } else { None };
+    let carried = if from.kind.is_bridge() { publish.properties.user(STAMP_PROPERTY) } else { None };
     let stamp = carried.and_then(|text| text.parse::<Stamp>().ok());
     let stamp = stamp.filter(|stamp| stamp.payload_hash == Stamp::hash_payload(publish.payload));
     let quality = Quality::new(publish.qos, publish.retain).with_stamp(stamp.as_ref());
-    if from.is_bridge_connection && loops.reverse_bridges.record_arrival(from.subscriber.id, content) {
+    if from.kind.is_bridge() && loops.reverse_bridges.record_arrival(from.subscriber.id, content) {
         broker.routes.invalidate();
     }
     let known = match &stamp {
@@ -393,13 +394,13 @@ pub(crate) fn check_for_loop(
         }
         None => false,
     };
-    let can_loop = from.is_bridge_connection || route.may_be_bridged;
+    let can_loop = from.kind.is_bridge() || route.may_be_bridged;
     let is_one_way = || !from.subscriber.filters().keys().any(|filter| nightjar_mqtt::topic::matches(filter, topic));
     let quality = match loops.has_parallel_bridges.load(Ordering::Relaxed) {
         true => quality,
         false => quality
             .forwarded(route.may_be_bridged)
-            .one_way(route.may_be_bridged && from.is_bridge_connection && is_one_way()),
+            .one_way(route.may_be_bridged && from.kind.is_bridge() && is_one_way()),
     };
     let (is_duplicate, is_marked) = match can_loop && !known {
         true => loops.compare_with_recent_messages(content, (publisher, stamp.as_ref()), (quality, publish.dup), now),
@@ -413,10 +414,10 @@ pub(crate) fn check_for_loop(
     }
     let stamp = match stamp {
         Some(stamp) => Stamp { hops: stamp.hops.saturating_add(1), ..stamp },
-        None if route.has_bridge_receiver || (publish.retain && from.is_bridge_connection) => {
+        None if route.has_bridge_receiver || (publish.retain && from.kind.is_bridge()) => {
             // The publication time of an unstamped message from a remote broker is unknown, because it may have been
             // queued there.
-            let is_timed = !from.is_bridge_connection;
+            let is_timed = !from.kind.is_bridge();
             if is_timed && publish.retain && !loops.recent_messages.lock().knows_value(topic) {
                 advance_clock_past_retained(broker, topic, from.now);
             }

@@ -209,7 +209,7 @@ impl Handle {
     /// trusted only if the connection of `theirs` comes from the remote's `address`.
     pub fn record_reverse_bridge(&self, ours: &str, theirs: &str, is_connected: bool, address: Option<IpAddr>) {
         let loops = &self.broker.loop_detection;
-        let client = self.broker.registry.find(theirs).filter(|client| !client.info.ingress.listener.settings().bridge);
+        let client = self.broker.registry.find(theirs).filter(|client| !client.kind.is_own_bridge());
         let is_same_address =
             client.is_some_and(|client| address.is_some() && client.info.ingress.client_address.ip() == address);
         // Hold the lock during the change, so that neither bridge disconnects unnoticed.

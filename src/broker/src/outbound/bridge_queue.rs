@@ -1,6 +1,7 @@
 //! Special rules for this broker's own bridges: their queues, and their replays of retained messages.
 
 use crate::Broker;
+use crate::outbound::client_kind::ClientKind;
 use crate::outbound::pace::Pace;
 use crate::outbound::subscriber::Subscriber;
 use arc_swap::ArcSwap;
@@ -10,10 +11,14 @@ use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic, without_user};
 use nightjar_policy::{is_bridge, overlaps};
 use nightjar_shard::{BridgeOptions, Stored};
 use parking_lot::Mutex;
+use std::collections::VecDeque;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Notify;
+
+/// The approximate memory of an unqueued message, besides its content.
+const UNQUEUED_OVERHEAD_BYTES: usize = 128;
 
 /// The options and counters of a bridge's queue.
 #[derive(Debug, Default)]
@@ -22,7 +27,6 @@ pub(crate) struct BridgeQueuePolicy {
     max_age_ms: AtomicU64,
     /// Whether QoS 0 messages are queued.
     queues_qos0: AtomicBool,
-    is_sink: AtomicBool,
     /// The number of messages that were dropped because the queue was full.
     overflow_drop_count: AtomicU64,
     /// The number of QoS 0 messages that were dropped while the bridge was disconnected, and that are not yet counted
@@ -30,21 +34,56 @@ pub(crate) struct BridgeQueuePolicy {
     pub(crate) missed_qos0_count: AtomicU64,
     /// Likewise, the number of messages that found no room while the bridge was deleted.
     pub(crate) missed_while_deleted_count: AtomicU64,
-    /// Wakes a sink's consumer when a message is queued.
+    /// The QoS 0 messages for a sink's consumer that bypass the queue.
+    unqueued: Mutex<UnqueuedMessages>,
+    /// Wakes a sink's consumer when a message arrives, or its session has ended.
     pub(crate) on_queued: Notify,
     /// The pace of the backlog. It outlives a connection, so that a reduced rate does too.
     pub(crate) pace: Arc<Mutex<Pace>>,
 }
 
+/// Messages in their order of arrival, each with the retain flag that its recipient gets.
+#[derive(Debug, Default)]
+struct UnqueuedMessages {
+    messages: VecDeque<(Arc<Message>, bool)>,
+    bytes: usize,
+}
+
 impl BridgeQueuePolicy {
+    /// Keeps a message for the consumer. Returns false if more than `max_bytes` are waiting already.
+    pub(crate) fn push_unqueued(&self, message: &Arc<Message>, retain: bool, max_bytes: usize) -> bool {
+        let mut unqueued = self.unqueued.lock();
+        if unqueued.bytes > max_bytes {
+            return false;
+        }
+        unqueued.bytes += message.size() + UNQUEUED_OVERHEAD_BYTES;
+        unqueued.messages.push_back((Arc::clone(message), retain));
+        self.on_queued.notify_one();
+        true
+    }
+
+    pub(crate) fn has_unqueued(&self) -> bool {
+        !self.unqueued.lock().messages.is_empty()
+    }
+
+    pub(crate) fn pop_unqueued(&self) -> Option<(Arc<Message>, bool)> {
+        let mut unqueued = self.unqueued.lock();
+        let (message, retain) = unqueued.messages.pop_front()?;
+        unqueued.bytes -= message.size() + UNQUEUED_OVERHEAD_BYTES;
+        Some((message, retain))
+    }
+
+    /// Counts the messages that the consumer has left unread, and wakes it.
+    pub(crate) fn end_consumer(&self) {
+        let unread = std::mem::take(&mut *self.unqueued.lock()).messages.len();
+        self.missed_qos0_count.fetch_add(unread as u64, Ordering::Relaxed);
+        self.on_queued.notify_one();
+    }
+
     /// Whether QoS 0 messages are queued. They are upgraded to QoS 1, because they would otherwise leave the queue
     /// before the remote broker has them.
     pub(crate) fn keeps_qos0(&self) -> bool {
         self.queues_qos0.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn is_sink(&self) -> bool {
-        self.is_sink.load(Ordering::Relaxed)
     }
 
     /// When a message queued at `now` reaches the age limit, if there is one.
@@ -99,10 +138,9 @@ impl Subscriber {
 
     pub(crate) fn set_bridge_options(&self, options: BridgeOptions) {
         let policy = self.bridge_queue_policy_or_default();
-        self.set_bridge_connection(true);
+        self.kind.set(if options.is_sink { ClientKind::Sink } else { ClientKind::Bridge });
         policy.max_age_ms.store(options.max_age, Ordering::Relaxed);
         policy.queues_qos0.store(options.queue_qos0, Ordering::Relaxed);
-        policy.is_sink.store(options.is_sink, Ordering::Relaxed);
     }
 }
 

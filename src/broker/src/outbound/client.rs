@@ -6,6 +6,7 @@
 
 use crate::listener::ConnectionIngress;
 use crate::outbound::activity::PublishActivity;
+use crate::outbound::client_kind::ClientKind;
 use crate::outbound::event_loop::EventLoop;
 use crate::outbound::flush;
 use crate::outbound::lanes::BacklogReader;
@@ -45,6 +46,7 @@ pub(crate) struct ClientHandle {
     pub(crate) id: u64,
     pub(crate) client_id: ClientId,
     pub(crate) version: Version,
+    pub(crate) kind: ClientKind,
     pub(crate) info: ConnectionInfo,
     pub(crate) stream: Socket,
     /// The event loop that runs the connection's task.
@@ -143,7 +145,7 @@ impl ClientHandle {
     pub(crate) fn new(
         id: u64,
         client_id: ClientId,
-        version: Version,
+        kind: ClientKind,
         info: ConnectionInfo,
         stream: Socket,
         event_loop: Arc<EventLoop>,
@@ -154,7 +156,8 @@ impl ClientHandle {
         Self {
             id,
             client_id,
-            version,
+            version: state.version,
+            kind,
             info,
             stream,
             event_loop,

@@ -17,6 +17,7 @@
 pub(crate) mod activity;
 pub(crate) mod bridge_queue;
 pub(crate) mod client;
+pub(crate) mod client_kind;
 pub(crate) mod drops;
 pub(crate) mod event_loop;
 pub(crate) mod flush;

@@ -2,6 +2,7 @@
 
 use crate::outbound::bridge_queue::BridgeQueuePolicy;
 use crate::outbound::client::ClientHandle;
+use crate::outbound::client_kind::SharedKind;
 use crate::outbound::lag::LagMark;
 use nightjar_auth::Identity;
 use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId};
@@ -67,8 +68,8 @@ pub(crate) struct Subscriber {
     first_unsent_sequence: AtomicU64,
     /// The queue policy, if the session belongs to one of this broker's bridges.
     bridge_queue_policy: OnceLock<Box<BridgeQueuePolicy>>,
-    /// Whether the session belongs to a bridge of this or another broker.
-    is_bridge_connection: AtomicBool,
+    /// The kind of the last client, or the configured kind of one of this broker's bridges.
+    pub(crate) kind: SharedKind,
     /// Whether a QoS 0 message may have been submitted to the session's queue, and not be applied yet.
     has_queued_qos0: AtomicBool,
     pub(crate) lag: LagMark,
@@ -90,7 +91,6 @@ impl Subscriber {
         let bridge_queue = OnceLock::new();
         let incarnation = AtomicU64::new(0);
         let first_unsent = AtomicU64::new(0);
-        let is_bridge_connection = AtomicBool::new(false);
         Self {
             id,
             client_id,
@@ -101,7 +101,7 @@ impl Subscriber {
             remote_incarnation: incarnation,
             first_unsent_sequence: first_unsent,
             bridge_queue_policy: bridge_queue,
-            is_bridge_connection,
+            kind: SharedKind::default(),
             has_queued_qos0: AtomicBool::new(false),
             lag: LagMark::default(),
         }
@@ -117,24 +117,10 @@ impl Subscriber {
         self.remote_incarnation.store(incarnation.map_or(0, |incarnation| incarnation.0), Ordering::Relaxed);
     }
 
-    /// Whether the session belongs to a bridge of this or another broker.
-    pub(crate) fn is_bridge_connection(&self) -> bool {
-        self.is_bridge_connection.load(Ordering::Relaxed)
-    }
-
-    /// Sets whether the session belongs to a bridge. Returns true if that has changed.
-    pub(crate) fn set_bridge_connection(&self, is_bridge_connection: bool) -> bool {
-        self.is_bridge_connection.swap(is_bridge_connection, Ordering::Relaxed) != is_bridge_connection
-    }
-
     /// The queue policy, if the session belongs to one of this broker's bridges.
     #[inline]
     pub(crate) fn bridge_queue_policy(&self) -> Option<&BridgeQueuePolicy> {
         self.bridge_queue_policy.get().map(|bridge_queue| &**bridge_queue)
-    }
-
-    pub(crate) fn is_sink(&self) -> bool {
-        self.bridge_queue_policy().is_some_and(BridgeQueuePolicy::is_sink)
     }
 
     pub(crate) fn bridge_queue_policy_or_default(&self) -> &BridgeQueuePolicy {

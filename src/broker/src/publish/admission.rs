@@ -46,7 +46,7 @@ impl AdmissionReservations {
 /// # Errors
 /// When a limit leaves no room. Nothing is reserved then, and the caller must refuse the message.
 #[inline(always)]
-pub(crate) fn admit(
+pub(super) fn admit(
     broker: &Broker,
     source: &MessageView<'_>,
     route: &Route,
@@ -197,7 +197,7 @@ fn report_full_queue(broker: &Broker, name: &str, full: Full) -> LimitReached {
 }
 
 /// Releases the reservations of a message that will not be published.
-pub(crate) fn release_reservations(broker: &Broker, admitted: AdmissionReservations) {
+pub(super) fn release_reservations(broker: &Broker, admitted: AdmissionReservations) {
     for (shard, queue_key, bytes) in admitted.queue_reservations {
         broker.store.cancel(shard, &queue_key, bytes);
     }
@@ -210,7 +210,7 @@ pub(crate) fn release_reservations(broker: &Broker, admitted: AdmissionReservati
 ///
 /// # Errors
 /// When a limit is reached. Deleting a retained message always succeeds.
-pub(crate) fn admit_retained_message(broker: &Broker, source: &MessageView<'_>) -> Result<(), LimitReached> {
+pub(super) fn admit_retained_message(broker: &Broker, source: &MessageView<'_>) -> Result<(), LimitReached> {
     if is_accepted_retransmission(broker, source) {
         return Ok(());
     }

@@ -13,6 +13,7 @@ use crate::message::MessageView;
 use crate::outbound::bridge_queue::effective_total_limits;
 use crate::outbound::flush;
 use crate::outbound::send_state::AckReason;
+use crate::publish::Origin;
 use crate::publish::admission;
 use crate::publish::internal::{self, InternalPublishOptions};
 use crate::routes::route::Route;
@@ -307,8 +308,7 @@ fn publish_due_message(
     let options = InternalPublishOptions {
         publication: is_repeatable.then(|| Publication::new((shard, id.publisher()), id.number, message, true)),
         client_id_hash: client_id.as_ref().map(|client_id| fnv1a(client_id.as_bytes())),
-        is_already_acknowledged: true,
-        skip_full_queues: false,
+        origin: Origin::Acknowledged,
     };
     broker.topic_activity.record_internal_message(message, client_id.as_deref().unwrap_or(API_CLIENT_ID), now);
     internal::publish(broker, message, options, ops, now);

@@ -4,7 +4,7 @@ use crate::commit::{CommitError, Committer};
 use crate::delays::Delay;
 use crate::message::MessageView;
 use crate::outbound::send_state::AckReason;
-use crate::publish::{RoutingOutcome, admission, delayed};
+use crate::publish::{Origin, RoutingOutcome, delayed};
 use crate::topics::API_CLIENT_ID;
 use crate::{Broker, Handle, loops, publish};
 use nightjar_base::{ShardId, Wall, fnv1a};
@@ -18,10 +18,7 @@ use std::sync::Arc;
 pub(crate) struct InternalPublishOptions {
     /// Identifies the publication if it may be published again through another node.
     pub(crate) publication: Option<Publication>,
-    /// Whether full queues are skipped, instead of causing the message to be refused.
-    pub(crate) skip_full_queues: bool,
-    /// Whether the message was already acknowledged, so that no limit may refuse it.
-    pub(crate) is_already_acknowledged: bool,
+    pub(crate) origin: Origin,
     /// The hash of the client ID on whose behalf the broker publishes.
     pub(crate) client_id_hash: Option<u64>,
 }
@@ -46,30 +43,10 @@ pub(crate) fn publish_without_stamping(
     now: Wall,
 ) -> RoutingOutcome {
     let mut source = MessageView::from_message(message, now);
-    (source.publication, source.skip_full_queues) = (options.publication, options.skip_full_queues);
+    source.publication = options.publication;
     let route = publish::route_with_hashed_members(broker, message.topic(), 0, options.client_id_hash);
     source.is_retained_by_policy = route.options.forces_retain(message.retain, message.payload());
-    let admitted = match options.is_already_acknowledged {
-        true => Ok(admission::find_members_with_room(broker, &source, &route)),
-        false => admission::admit(broker, &source, &route),
-    };
-    let admitted = match admitted {
-        Ok(admitted) => admitted,
-        Err(limit) => return RoutingOutcome::Refused(limit),
-    };
-    if !source.updates_retained() {
-        return publish::deliver_admitted(broker, &source, &route, admitted, ops, now);
-    }
-    match admission::admit_retained_message(broker, &source) {
-        Ok(()) => publish::retain_and_deliver(broker, &source, &route, admitted, ops, now),
-        Err(_) if source.skip_full_queues || source.is_retained_by_policy || options.is_already_acknowledged => {
-            publish::deliver_on_newest_route(broker, &source, &route, admitted, ops, now)
-        }
-        Err(limit) => {
-            admission::release_reservations(broker, admitted);
-            RoutingOutcome::Refused(limit)
-        }
-    }
+    publish::accept(broker, &mut source, &route, options.origin, ops, now)
 }
 
 /// Like [`publish`], but stores a message for `$delayed/…` until it is due.
@@ -97,7 +74,7 @@ pub(crate) fn publish_or_delay(
     (delayed.qos, delayed.retain, delayed.expires) = (message.qos, message.retain, message.expires);
     let delayed = Arc::new(delayed);
     let mut source = MessageView::from_message(&delayed, now);
-    (source.publication, source.skip_full_queues) = (options.publication, options.skip_full_queues);
+    (source.publication, source.skip_full_queues) = (options.publication, options.origin == Origin::Broker);
     match delay.and_then(|delay| delay.due_time(now)) {
         Ok(due) => {
             delayed::accept_delayed_message(broker, &source, &publish::find_route(broker, target, 0), due, author, ops)

@@ -88,9 +88,8 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         .observe_route(broker, topic, |subscriber| may_receive_on_other_node(broker, subscriber, topic));
     broker.loop_detection.reverse_bridges.remove_redundant_bridge(&mut plan, topic, publisher);
     let limits = broker.limits.load();
-    let has_bridge_receiver = plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection());
-    let is_forwarded =
-        plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection() && !receiver.handle.is_sink());
+    let has_bridge_receiver = plan.receivers.iter().any(|receiver| receiver.handle.kind.get().is_bridge());
+    let is_forwarded = plan.receivers.iter().any(|receiver| receiver.handle.kind.get().can_loop());
     let group_queues = plan.groups.iter().map(|group| groups::queue_limits(broker, &group.share)).collect();
     let deleted = broker.expected_bridges.deleted.load();
     let deleted_bridges: Box<[_]> =
@@ -137,22 +136,55 @@ fn is_refusing_bridge(broker: &Broker, subscriber: &Subscriber) -> bool {
     })
 }
 
-/// Routes one message: delivers live copies, and appends the operations for queues to `ops`.
-pub(crate) fn deliver(
+/// Where a message comes from, which decides what a limit does to it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// A client, a bridge or an operator. A limit refuses the message.
+    #[default]
+    Publisher,
+    /// The broker, as for a will or an event. Nobody could be refused, so full queues are skipped.
+    Broker,
+    /// A publisher that already has its acknowledgement, as for a delayed message. No limit applies.
+    Acknowledged,
+    /// The `$SYS` topics, whose current values are kept in memory instead of being retained.
+    Statistics,
+}
+
+/// Accepts a message from any origin: admits it, retains it, delivers its live copies, and appends the operations for
+/// its queues to `ops`. It is always inlined, because a call would cost 3 % more instructions per message.
+#[inline(always)]
+pub(crate) fn accept(
     broker: &Broker,
-    source: &MessageView<'_>,
+    source: &mut MessageView<'_>,
     route: &Route,
+    origin: Origin,
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
 ) -> RoutingOutcome {
-    match admission::admit(broker, source, route) {
-        Ok(admitted) => deliver_admitted(broker, source, route, admitted, ops, now),
-        Err(limit) => RoutingOutcome::Refused(limit),
+    source.skip_full_queues = origin == Origin::Broker;
+    let admitted = match origin {
+        Origin::Acknowledged => admission::find_members_with_room(broker, source, route),
+        _ => match admission::admit(broker, source, route) {
+            Ok(admitted) => admitted,
+            Err(limit) => return RoutingOutcome::Refused(limit),
+        },
+    };
+    if source.updates_retained() && origin != Origin::Statistics {
+        match admission::admit_retained_message(broker, source) {
+            Ok(()) => return retain_and_deliver(broker, source, route, admitted, ops, now),
+            Err(limit) if origin == Origin::Publisher && !source.is_retained_by_policy => {
+                admission::release_reservations(broker, admitted);
+                return RoutingOutcome::Refused(limit);
+            }
+            // The message is delivered without being retained.
+            Err(_) => source.is_retained_by_policy = false,
+        }
     }
+    deliver_admitted(broker, source, route, admitted, ops, now)
 }
 
-/// Like [`deliver()`], for a message that is already admitted.
-pub(crate) fn deliver_admitted(
+/// Delivers live copies of an admitted message, and appends the operations for queues to `ops`.
+fn deliver_admitted(
     broker: &Broker,
     source: &MessageView<'_>,
     route: &Route,
@@ -240,7 +272,7 @@ fn append_retain_op(broker: &Broker, source: &MessageView<'_>, ops: &mut Vec<(Sh
 
 /// Retains a message and delivers it. The message is submitted to the store first, and `route` is then computed again
 /// if the subscriptions have changed. A client that subscribes meanwhile gets the message either live or as retained.
-pub(crate) fn retain_and_deliver(
+fn retain_and_deliver(
     broker: &Broker,
     source: &MessageView<'_>,
     route: &Route,
@@ -254,18 +286,6 @@ pub(crate) fn retain_and_deliver(
     // Defer the write, so that the messages of one read share a sync. A caller that waits for durability causes that
     // sync.
     broker.store.submit_deferred(&mut retained);
-    deliver_on_newest_route(broker, source, route, admitted, ops, now)
-}
-
-/// Delivers a retained message, including to clients that have subscribed since `route` was computed.
-fn deliver_on_newest_route(
-    broker: &Broker,
-    source: &MessageView<'_>,
-    route: &Route,
-    admitted: AdmissionReservations,
-    ops: &mut Vec<(ShardId, Op)>,
-    now: Wall,
-) -> RoutingOutcome {
     if route.routes_version == broker.routes.version() {
         return deliver_admitted(broker, source, route, admitted, ops, now);
     }

@@ -4,6 +4,7 @@
 use crate::commit::{CommitError, Committer, commit};
 use crate::consumer::Start;
 use crate::loops::with_stamp;
+use crate::outbound::client_kind::ClientKind;
 use crate::outbound::flush;
 use crate::outbound::subscriber::Subscriber;
 use crate::refusal::ConnectError;
@@ -129,8 +130,11 @@ impl Handle {
         let subscriber = routes::add_subscriber(broker, shard, id, &client_id, wanted.identity.owner());
         subscriber
             .set_owner(&wanted.identity, broker.access.load().rights_without_address(&client_id, &wanted.identity));
-        let options =
-            BridgeOptions { max_age: wanted.max_age, queue_qos0: wanted.queue_qos0, is_sink: subscriber.is_sink() };
+        let options = BridgeOptions {
+            max_age: wanted.max_age,
+            queue_qos0: wanted.queue_qos0,
+            is_sink: subscriber.kind.get() == ClientKind::Sink,
+        };
         subscriber.set_bridge_options(options);
         let mut ops = vec![(shard, Op::SetBridgeOptions { session: id, options })];
         ops.extend(replace_subscriptions(broker, shard, id, &subscriber, &wanted.filters));
@@ -407,7 +411,7 @@ fn record_missed_while_deleted(
     messages: u64,
 ) {
     let mut ops = vec![(shard, Op::CountOverflow { session, messages })];
-    if !subscriber.is_sink()
+    if subscriber.kind.get() != ClientKind::Sink
         && broker.expected_bridges.deleted.load().contains(&subscriber.client_id)
         && let Some(stored) = broker.store.lock(shard).session(session)
     {
@@ -453,7 +457,7 @@ fn replace_subscriptions(
     if !subscriptions.is_empty() {
         ops.push((shard, Op::Subscribe { session, subscriptions, now: broker.clock.now() }));
     }
-    if subscriber.is_sink() {
+    if subscriber.kind.get() == ClientKind::Sink {
         // A sink stores only new messages, so mark its replays of retained messages as finished at once.
         let finish =
             |filter: &str| Op::QueueRetained { session, filter: filter.into(), entries: Vec::new(), after: None };

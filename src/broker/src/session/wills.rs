@@ -12,6 +12,7 @@ use crate::commit::{Committer, submit_housekeeping};
 use crate::delays::DelayError;
 use crate::limits::reached::LimitReached;
 use crate::outbound::flush;
+use crate::publish::Origin;
 use crate::publish::delayed::OriginalPublisher;
 use crate::publish::internal;
 use crate::publish::internal::InternalPublishOptions;
@@ -103,7 +104,7 @@ pub(crate) fn publish(
         return;
     }
     broker.topic_activity.record_internal_message(will, WILL_CLIENT_ID, now);
-    let options = InternalPublishOptions { publication, skip_full_queues: true, ..InternalPublishOptions::default() };
+    let options = InternalPublishOptions { publication, origin: Origin::Broker, ..InternalPublishOptions::default() };
     let reason = internal::publish_or_delay(broker, &with_expiry_from_now(will, now), Some(author), options, ops, now);
     if reason.code.is_error() {
         let why = reason.delay_error.map(DelayError::text).or(reason.limit.map(LimitReached::setting_name));

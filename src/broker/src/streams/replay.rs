@@ -9,6 +9,7 @@ use super::with_stream_properties;
 use crate::commit::{CommitError, commit};
 use crate::dead_letters::BACKGROUND_CHECK_INTERVAL;
 use crate::dead_letters::replay::{DestinationQueue, has_expired, without_expiry};
+use crate::outbound::client_kind::ClientKind;
 use crate::records::{Records, StoredRecord};
 use crate::request_error::RequestError;
 use crate::{Broker, Handle, loops, stream_catalog};
@@ -195,7 +196,7 @@ fn copy_for_destination(
         counts.excluded += 1;
         return None;
     }
-    stored.entry.message = if target.is_sink() {
+    stored.entry.message = if target.kind() == ClientKind::Sink {
         without_expiry(stored.entry.message)
     } else if skips_expired && has_expired(broker, &stored.message) {
         counts.expired += 1;
@@ -207,7 +208,7 @@ fn copy_for_destination(
         // Clear the retain flag, so that the message cannot replace a newer retained value.
         stored.entry.retain = false;
         // With its old loop-detection stamp, the message would count as a loop.
-        if target.is_bridge_connection() { loops::with_new_stamp(broker, &message) } else { Arc::new(message) }
+        if target.kind().is_bridge() { loops::with_new_stamp(broker, &message) } else { Arc::new(message) }
     };
     let fits = target.fits_in_empty_queue(&stored);
     counts.excluded += u64::from(!fits);

@@ -28,6 +28,7 @@ use crate::drop_reason::DropReason;
 use crate::limits::Limits;
 use crate::limits::memory_budget::MemoryBudget;
 use crate::message::MessageView;
+use crate::outbound::bridge_queue::BridgeQueuePolicy;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::drops::RecentDrops;
 use crate::outbound::lag::Fill;
@@ -370,6 +371,15 @@ impl SendState {
             return false;
         }
         self.send_qos1_or_2(source, options, by_reference)
+    }
+
+    /// Passes a QoS 0 message that bypasses the queue to the session's consumer.
+    #[cold]
+    pub(crate) fn deliver_to_consumer(&mut self, policy: &BridgeQueuePolicy, source: &MessageView<'_>, retain: bool) {
+        let topic = source.publish_parts().topic;
+        if self.may_receive(topic) && !policy.push_unqueued(source.message(), retain, self.limits.max_outbox_bytes) {
+            self.record_drop(DropReason::Slow, topic);
+        }
     }
 
     fn send_qos1_or_2(&mut self, source: &MessageView<'_>, options: &DeliveryOptions<'_>, by_reference: bool) -> bool {
