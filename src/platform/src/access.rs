@@ -6,7 +6,7 @@ mod text;
 
 pub use errors::{MAX_COUNTED_ERRORS, error_lines, shorten};
 pub use secret::{read_password, read_password_line, read_secret, whitespace_warning};
-pub use text::{MAX_CONFIG_BYTES, decode_text, read_text, read_text_limited};
+pub use text::{MAX_CONFIG_BYTES, decode_text, read_text, read_text_limited, read_text_without_comments};
 
 use rustix::fs::{Access, AtFlags, CWD};
 use std::fmt::Write as _;

@@ -107,7 +107,8 @@ impl AdminSession {
         {
             return Err(in_file(&import.file, "expected a CSV file: save the workbook as \"CSV UTF-8\""));
         }
-        let csv = access::read_text_limited(&import.file, MAX_FILE_BYTES).map_err(|why| in_file(&import.file, &why))?;
+        let csv = access::read_text_without_comments(&import.file, MAX_FILE_BYTES)
+            .map_err(|why| in_file(&import.file, &why))?;
         let mut body = json!({"csv": csv, "roles": import.role, "allow_no_password": import.no_password});
         let preview = match self.client.call(Method::POST, &format!("{IMPORT_PATH}/preview"), Some(&body)) {
             Err(Failure::Answered { code: 1, text }) => return Err(in_file(&import.file, &text)),

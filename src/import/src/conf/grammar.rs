@@ -145,7 +145,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("m.conf");
         fs::write(&path, b"port 1883\nuser \xff\n").unwrap();
-        let why = "expected text in UTF-8, found the byte 0xff in line 2: save the file as UTF-8";
+        let why = "expected text in UTF-8, found another encoding, such as Latin-1 or UTF-16, in line 2: save the file \
+                   as UTF-8";
         assert_eq!(read_lines_and_errors(&path).1, [format!("{}: {why}", path.display())]);
         assert!(read_lines_and_errors(dir.path()).1[0].contains(", expected a file"));
         assert!(read_lines_and_errors(&dir.path().join("none")).1[0].contains("does not exist"));

@@ -1,6 +1,7 @@
 //! Reads tokens and passwords. Errors never contain the secret.
 
-use super::text::{decode_text, read_text_limited, too_large_message};
+use super::text::{decode_text, read_text_without_comments, too_large_message};
+use encoding_rs::{Encoding, UTF_8};
 use std::io::{BufRead, Read as _};
 use std::path::Path;
 
@@ -9,7 +10,7 @@ const MAX_SECRET_BYTES: u64 = 1 << 20;
 
 /// Reads a bearer token. Removes surrounding whitespace, which an HTTP header cannot contain.
 pub fn read_secret(path: &Path) -> Result<String, String> {
-    let text = read_text_limited(path, MAX_SECRET_BYTES)?;
+    let text = read_text_without_comments(path, MAX_SECRET_BYTES)?;
     let token = text.trim_matches(is_whitespace_or_invisible);
     match token.chars().find(|&character| is_whitespace_or_invisible(character) && !matches!(character, ' ' | '\t')) {
         Some('\n') => Err("expected a token on one line, found several lines".to_owned()),
@@ -23,7 +24,7 @@ pub fn read_secret(path: &Path) -> Result<String, String> {
 ///
 /// Other whitespace is kept, because the peer may expect it. Callers show the [`whitespace_warning`].
 pub fn read_password(path: &Path) -> Result<String, String> {
-    let mut text = read_text_limited(path, MAX_SECRET_BYTES)?;
+    let mut text = read_text_without_comments(path, MAX_SECRET_BYTES)?;
     text.truncate(text.trim_end_matches('\n').len());
     Ok(text)
 }
@@ -33,7 +34,7 @@ pub fn read_password_line(input: impl BufRead) -> Result<String, String> {
     let (mut input, mut bytes) = (input.take(MAX_SECRET_BYTES + 1), Vec::new());
     input.read_until(b'\n', &mut bytes).map_err(|error| error.to_string())?;
     // In UTF-16, the byte `\n` is only half of a character, so read all input before splitting it into lines.
-    if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+    if Encoding::for_bom(&bytes).is_some_and(|(encoding, _)| encoding != UTF_8) {
         input.read_to_end(&mut bytes).map_err(|error| error.to_string())?;
     }
     if input.limit() == 0 {

@@ -5,22 +5,30 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::fd::AsFd as _;
 use std::path::Path;
-use std::string::FromUtf16Error;
+use zeroize::Zeroizing;
 
 /// The size limit of [`read_text`]. A password file of this size holds about a million users.
 pub(crate) const MAX_TEXT_BYTES: u64 = 128 << 20;
 /// The size limit of a configuration file. Its syntax tree can be a hundred times as large.
 pub const MAX_CONFIG_BYTES: u64 = 4 << 20;
 
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-
 /// Reads a text file of at most [`MAX_TEXT_BYTES`]. The error is one line that says what to change, without the path.
 pub fn read_text(path: &Path) -> Result<String, String> {
     read_text_limited(path, MAX_TEXT_BYTES)
 }
 
-/// Like [`read_text`], with another size limit. The limit also applies to pipes and devices.
+/// Like [`read_text`], with another size limit. Comment lines may have any encoding, as in mosquitto's files.
 pub fn read_text_limited(path: &Path, max_bytes: u64) -> Result<String, String> {
+    decode(read_bytes(path, max_bytes)?, |line| line.trim_start().starts_with('#'))
+}
+
+/// Like [`read_text_limited`], for a format in which `#` starts no comment.
+pub fn read_text_without_comments(path: &Path, max_bytes: u64) -> Result<String, String> {
+    decode_text(read_bytes(path, max_bytes)?)
+}
+
+/// The limit also applies to pipes and devices.
+fn read_bytes(path: &Path, max_bytes: u64) -> Result<Vec<u8>, String> {
     if path.is_dir() {
         return Err(format!("is a directory, expected a file{}", owner_and_mode(path)));
     }
@@ -41,7 +49,7 @@ pub fn read_text_limited(path: &Path, max_bytes: u64) -> Result<String, String> 
     if bytes.len() as u64 > max_bytes {
         return Err(too_large_message(max_bytes));
     }
-    decode_text(bytes)
+    Ok(bytes)
 }
 
 pub(super) fn too_large_message(max_bytes: u64) -> String {
@@ -51,74 +59,34 @@ pub(super) fn too_large_message(max_bytes: u64) -> String {
 
 /// Decodes UTF-8, or UTF-16 with a byte-order mark. Lines of the result end in `\n` and begin with no byte-order mark.
 pub fn decode_text(bytes: Vec<u8>) -> Result<String, String> {
-    let mut bytes = match bytes[..] {
-        [0xff, 0xfe, ..] => utf16_to_utf8(&bytes, String::from_utf16le)?,
-        [0xfe, 0xff, ..] => utf16_to_utf8(&bytes, String::from_utf16be)?,
-        _ => bytes,
-    };
+    decode(bytes, |_| false)
+}
+
+fn decode(bytes: Vec<u8>, is_comment: fn(&str) -> bool) -> Result<String, String> {
+    let bytes = Zeroizing::new(bytes);
+    let (decoded, encoding, has_errors) = encoding_rs::UTF_8.decode(&bytes);
+    let failure = |found: &str| Err(format!("expected text in UTF-8, found {found}: save the file as UTF-8"));
+    // A line that `echo >>` has appended to a UTF-16 file decodes without errors, but as arbitrary characters.
+    let ends_in_ascii = matches!(bytes[..], [.., b'\r' | b' '..=b'~', b'\r' | b' '..=b'~', b'\n']);
+    if encoding != encoding_rs::UTF_8 && (has_errors || ends_in_ascii) {
+        return failure("UTF-16 that is damaged or mixed with another encoding");
+    }
     // MySQL ends the PEM files that it generates with a NUL.
-    if bytes.ends_with(b"-----\n\0") {
-        bytes.pop();
-    }
-    normalize_line_endings(&mut bytes);
-    let line_number = |before: &[u8]| before.split(|byte| *byte == b'\n').count();
-    let text = String::from_utf8(bytes).or_else(|error| String::from_utf8(with_lossy_comments(error.into_bytes())));
-    let text = text.map_err(|error| {
-        let (valid, rest) = error.as_bytes().split_at(error.utf8_error().valid_up_to());
-        let found = match rest {
-            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "UTF-16".to_owned(),
-            _ => format!("the byte 0x{:02x}", rest[0]),
-        };
-        wrong_encoding_message(&format!("{found} in line {}", line_number(valid)))
-    })?;
-    match text.split_once('\0') {
-        Some((before, _)) => Err(wrong_encoding_message(&format!(
-            "a NUL byte in line {} (UTF-16 without a byte-order mark, UTF-32 or binary data)",
-            line_number(before.as_bytes())
-        ))),
-        None => Ok(text),
-    }
-}
-
-fn wrong_encoding_message(found: &str) -> String {
-    format!("expected text in UTF-8, found {found}: save the file as UTF-8")
-}
-
-fn utf16_to_utf8(bytes: &[u8], decode: fn(&[u8]) -> Result<String, FromUtf16Error>) -> Result<Vec<u8>, String> {
-    // Detect a UTF-8 line that `echo >>` has appended to a UTF-16 file. It would decode as arbitrary characters.
-    let ends_in_utf8 = matches!(bytes, [.., b'\r' | b' '..=b'~', b'\r' | b' '..=b'~', b'\n']);
-    match decode(bytes) {
-        Ok(text) if !ends_in_utf8 => Ok(text.into_bytes()),
-        _ => Err(wrong_encoding_message("UTF-16 that is damaged or mixed with another encoding")),
-    }
-}
-
-/// Converts CRLF and CR to LF. Removes byte-order marks from the start of every line, where concatenation leaves them.
-fn normalize_line_endings(bytes: &mut Vec<u8>) {
-    if !bytes.contains(&b'\r') && !bytes.contains(&BYTE_ORDER_MARK[0]) {
-        return;
-    }
-    let (mut read, mut written) = (0, 0);
-    while let Some(&byte) = bytes.get(read) {
-        if (written == 0 || bytes[written - 1] == b'\n') && bytes[read..].starts_with(BYTE_ORDER_MARK) {
-            read += BYTE_ORDER_MARK.len();
-            continue;
+    let decoded = decoded.strip_suffix('\0').filter(|rest| rest.ends_with("-----\n")).unwrap_or(&decoded);
+    let mut text = String::with_capacity(decoded.len() + 1);
+    for (number, line) in (1_u64..).zip(decoded.split("\r\n").flat_map(|part| part.split(['\r', '\n']))) {
+        if line.contains('\0') {
+            return failure(&format!("a NUL byte (UTF-16 without a byte-order mark, or binary data) in line {number}"));
         }
-        read += if matches!(bytes[read..], [b'\r', b'\n', ..]) { 2 } else { 1 };
-        bytes[written] = if byte == b'\r' { b'\n' } else { byte };
-        written += 1;
-    }
-    bytes.truncate(written);
-}
-
-/// Replaces invalid UTF-8 in comment lines, whose encoding does not matter.
-fn with_lossy_comments(mut bytes: Vec<u8>) -> Vec<u8> {
-    for line in bytes.split_mut(|byte| *byte == b'\n') {
-        if line.trim_ascii_start().starts_with(b"#") && std::str::from_utf8(line).is_err() {
-            line.iter_mut().filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
+        // Concatenated files have byte-order marks in later lines.
+        let line = line.trim_start_matches('\u{feff}');
+        if has_errors && line.contains(char::REPLACEMENT_CHARACTER) && !is_comment(line) {
+            return failure(&format!("another encoding, such as Latin-1 or UTF-16, in line {number}"));
         }
+        text.extend([line, "\n"]);
     }
-    bytes
+    text.pop();
+    Ok(text)
 }
 
 #[cfg(test)]
@@ -139,9 +107,30 @@ mod tests {
         ] {
             assert_eq!(decode_text(bytes.clone()).as_deref(), Ok("a ä\nb"), "{bytes:?}");
         }
-        let why = decode_text(b"a\n\xe4".to_vec()).unwrap_err();
-        assert_eq!(why, "expected text in UTF-8, found the byte 0xe4 in line 2: save the file as UTF-8");
-        assert!(decode_text(vec![0xff, 0xfe, 0x00, 0xd8]).is_err());
-        assert_eq!(decode_text(b"# T\xfcren\na".to_vec()).as_deref(), Ok("# T?ren\na"));
+        assert_eq!(decode_text(b"-----END-----\n\0".to_vec()).as_deref(), Ok("-----END-----\n"));
+        assert_eq!(decode_text("\u{fffd}\n\n".into()).as_deref(), Ok("\u{fffd}\n\n"));
+    }
+
+    #[test]
+    fn other_encodings_are_rejected_with_the_cause() {
+        for (bytes, found) in [
+            (&b"a\r\n\xe4"[..], "another encoding, such as Latin-1 or UTF-16, in line 2"),
+            (b"a\nb\0\n\0", "a NUL byte (UTF-16 without a byte-order mark, or binary data) in line 2"),
+            (b"\xff\xfe\0\xd8", "UTF-16 that is damaged or mixed with another encoding"),
+            (b"\xff\xfea\0\n\0bcd\n", "UTF-16 that is damaged or mixed with another encoding"),
+        ] {
+            let why = format!("expected text in UTF-8, found {found}: save the file as UTF-8");
+            assert_eq!(decode_text(bytes.to_vec()), Err(why));
+        }
+    }
+
+    #[test]
+    fn only_a_comment_may_have_another_encoding() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, b"\xef\xbb\xbf # T\xfcren\n\xc3\xa4").unwrap();
+        assert_eq!(read_text(file.path()).as_deref(), Ok(" # T\u{fffd}ren\nä"));
+        assert!(crate::access::read_password(file.path()).unwrap_err().contains("in line 1"));
+        std::fs::write(&file, b"# T\xfcren\ntopic t\xfcren/#").unwrap();
+        assert!(read_text(file.path()).unwrap_err().contains("in line 2"));
     }
 }
