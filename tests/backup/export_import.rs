@@ -145,6 +145,7 @@ fn invalid_input_is_rejected_with_its_line_number() {
         refuse(text.as_bytes(), expected);
     }
     refuse(b"\xff\xfe{\0", "UTF-16");
+    refuse(b"{\0}\0\n\0", "UTF-16");
     refuse(b"{\"type\":\"\xe4\"}", "lines:1: column 10: expected UTF-8");
     refuse(b"NIGHTJAR BACKUP\n", "this is a backup");
     fs::write(&file, format!("\u{feff}{}\r\n", retained(r#","retained_at":"2026-12-23 08:00:00.123456+01:00""#)))

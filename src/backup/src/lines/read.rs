@@ -16,8 +16,7 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
 
-/// Some editors write this mark at the start of a UTF-8 file.
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+const WRONG_ENCODING: &str = "expected UTF-8, found UTF-16 or another encoding: save the file as UTF-8";
 
 /// An error in an export, with its location.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +47,7 @@ pub(crate) fn validate_export(
     let truncated = |found: &str| format!("expected the line of type \"end\", found {found}: the export is truncated");
     let mut errors = Vec::new();
     while errors.len() < access::MAX_COUNTED_ERRORS
-        && let Some(text) = lines.next_line_bytes()?
+        && let Some(text) = lines.next_line_text()?
     {
         let checked = parse(text).and_then(|line| {
             check_line(&line)?;
@@ -225,24 +224,21 @@ impl ExportReader {
             return Err(failed(&"expected a regular file, because the input is read twice"));
         }
         let mut input = BufReader::new(file);
-        match input.fill_buf().map_err(|error| failed(&error))? {
-            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{', 0, ..] | [0, b'{', ..] => {
-                Err(failed(&"expected UTF-8, found UTF-16: save the file as UTF-8"))
-            }
-            begin if begin.starts_with(BACKUP_FILE_MAGIC) => Err(failed(
+        if input.fill_buf().map_err(|error| failed(&error))?.starts_with(BACKUP_FILE_MAGIC) {
+            return Err(failed(
                 &"this is a backup: restore it with `nightjar store restore`, or convert it to JSON Lines with \
                      `store export --backup`",
-            )),
-            _ => Ok(Self { path: path.to_owned(), input, line_buffer: Vec::new(), line_number: 0 }),
+            ));
         }
+        Ok(Self { path: path.to_owned(), input, line_buffer: Vec::new(), line_number: 0 })
     }
 
     /// Reads and parses the next non-empty line. Returns `None` at the end of the file.
     pub(crate) fn next(&mut self) -> Result<Option<Line>, LineError> {
-        self.next_line_bytes()?.map(parse).transpose().map_err(|what| self.error_at_current_line(what))
+        self.next_line_text()?.map(parse).transpose().map_err(|what| self.error_at_current_line(what))
     }
 
-    fn next_line_bytes(&mut self) -> Result<Option<&[u8]>, LineError> {
+    fn next_line_text(&mut self) -> Result<Option<&str>, LineError> {
         loop {
             self.line_number += 1;
             read_line(&mut self.input, &mut self.line_buffer)
@@ -250,10 +246,18 @@ impl ExportReader {
             if self.line_buffer.is_empty() {
                 return Ok(None);
             }
-            if !trim_line(&self.line_buffer).is_empty() {
-                return Ok(Some(trim_line(&self.line_buffer)));
+            if !self.line_text()?.is_empty() {
+                return self.line_text().map(Some);
             }
         }
+    }
+
+    /// The line read last, without byte-order marks and trailing whitespace.
+    fn line_text(&self) -> Result<&str, LineError> {
+        let text = str::from_utf8(&self.line_buffer).map_err(|error| {
+            self.error_at_current_line(format!("column {}: {WRONG_ENCODING}", error.valid_up_to() + 1))
+        })?;
+        Ok(text.trim_start_matches('\u{feff}').trim_ascii_end())
     }
 
     /// The number of the line read last.
@@ -266,17 +270,7 @@ impl ExportReader {
     }
 }
 
-/// Returns `line` without byte-order marks and trailing whitespace.
-fn trim_line(mut line: &[u8]) -> &[u8] {
-    while let Some(rest) = line.strip_prefix(BYTE_ORDER_MARK) {
-        line = rest;
-    }
-    line.trim_ascii_end()
-}
-
-fn parse(bytes: &[u8]) -> Result<Line, String> {
-    let not_text = |error: std::str::Utf8Error| format!("column {}: expected UTF-8", error.valid_up_to() + 1);
-    let text = std::str::from_utf8(bytes).map_err(not_text)?;
+fn parse(text: &str) -> Result<Line, String> {
     serde_json::from_str(text).map_err(|error| {
         let what = error.to_string();
         let what = what.strip_suffix(&format!(" at line 1 column {}", error.column())).unwrap_or(&what);
@@ -287,6 +281,7 @@ fn parse(bytes: &[u8]) -> Result<Line, String> {
             Category::Data => {
                 find_invalid_field(text, what).map_or_else(|| what.to_owned(), |name| format!("{name}: {what}"))
             }
+            Category::Syntax if text.contains("{\0") => WRONG_ENCODING.to_owned(),
             Category::Syntax if text.contains("}\r") => "expected lines that end in LF or CRLF, found CR".to_owned(),
             Category::Syntax | Category::Io => format!("column {}: {what}", error.column()),
         }
