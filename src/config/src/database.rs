@@ -1,6 +1,7 @@
 //! The values of the settings for logins from SQL databases and LDAP directories.
 
 use crate::sink_address::{ChannelBinding, SinkAddress, SinkKind};
+use crate::url_parts::UrlParts;
 use crate::value::{AnyString, OneOf, RawValue, ValueType};
 
 /// The settings whose values contain placeholders such as `${username}`.
@@ -162,14 +163,14 @@ pub enum DatabaseKind {
     Ldaps,
 }
 
-const SQL_SCHEMES: &[(&str, DatabaseKind, u16)] = &[
-    ("postgres", DatabaseKind::Postgres, 5432),
-    ("postgresql", DatabaseKind::Postgres, 5432),
-    ("mysql", DatabaseKind::Mysql, 3306),
-    ("mariadb", DatabaseKind::Mysql, 3306),
+const SQL_SCHEMES: &[(&str, u16, DatabaseKind)] = &[
+    ("postgres", 5432, DatabaseKind::Postgres),
+    ("postgresql", 5432, DatabaseKind::Postgres),
+    ("mysql", 3306, DatabaseKind::Mysql),
+    ("mariadb", 3306, DatabaseKind::Mysql),
 ];
-const LDAP_SCHEMES: &[(&str, DatabaseKind, u16)] =
-    &[("ldap", DatabaseKind::Ldap, 389), ("ldaps", DatabaseKind::Ldaps, 636)];
+const LDAP_SCHEMES: &[(&str, u16, DatabaseKind)] =
+    &[("ldap", 389, DatabaseKind::Ldap), ("ldaps", 636, DatabaseKind::Ldaps)];
 
 /// The value of `auth.sql_url` or `auth.ldap_url`. All schemes have the syntax of a PostgreSQL sink's address.
 #[derive(Clone, Debug)]
@@ -212,16 +213,15 @@ impl DatabaseUrl {
     }
 
     /// Returns `None` for an unknown scheme.
-    fn parse(text: &str, schemes: &[(&str, DatabaseKind, u16)]) -> Option<Result<Self, String>> {
-        let (scheme, rest) = text.split_once("://")?;
-        let (_, kind, port) = schemes.iter().find(|(known, ..)| known.eq_ignore_ascii_case(scheme))?;
-        let address = SinkAddress::parse_after_scheme(text, (SinkKind::Postgres, *port, true), rest);
+    fn parse(text: &str, schemes: &[(&str, u16, DatabaseKind)]) -> Option<Result<Self, String>> {
+        let url = UrlParts::split(text, schemes)?;
+        let (kind, address) = (url.scheme, SinkAddress::from_parts(text, (SinkKind::Postgres, true), url));
         let verifies_only_ca =
-            rest.split(['?', '&']).rfind(|part| part.starts_with("sslmode=")) == Some("sslmode=verify-ca");
+            text.split(['?', '&']).rfind(|part| part.starts_with("sslmode=")) == Some("sslmode=verify-ca");
         Some(address.and_then(|address| match (address.channel_binding, &address.options) {
             (ChannelBinding::Require, _) => Err("remove channel_binding=require, which logins do not support".into()),
-            (_, Some(_)) if *kind != DatabaseKind::Postgres => Err("remove options, which is for PostgreSQL".into()),
-            _ => Ok(Self { kind: *kind, address, verifies_only_ca }),
+            (_, Some(_)) if kind != DatabaseKind::Postgres => Err("remove options, which is for PostgreSQL".into()),
+            _ => Ok(Self { kind, address, verifies_only_ca }),
         }))
     }
 }

@@ -42,6 +42,7 @@ mod sink;
 mod sink_address;
 mod stream;
 mod topics;
+mod url_parts;
 mod value;
 mod variables;
 

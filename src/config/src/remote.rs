@@ -1,5 +1,6 @@
 //! The address of a remote broker.
 
+use crate::url_parts::{UrlParts, authority};
 use crate::value::network::{StringList, shown_address};
 use crate::value::{RawValue, ValueType, quote};
 use std::fmt;
@@ -45,42 +46,21 @@ impl Remote {
     /// The `HOST:PORT` address to connect to.
     #[must_use]
     pub fn authority(&self) -> String {
-        if self.host.contains(':') {
-            format!("[{}]:{}", self.host, self.port)
-        } else {
-            format!("{}:{}", self.host, self.port)
-        }
-    }
-
-    /// Splits `HOST[:PORT]`, if it is valid.
-    pub(super) fn split_authority(authority: &str, default_port: u16) -> Option<(&str, u16)> {
-        let (host, port) = match authority.strip_prefix('[') {
-            Some(bracketed) => {
-                let (host, rest) = bracketed.split_once(']')?;
-                host.parse::<std::net::Ipv6Addr>().ok()?;
-                (host, if rest.is_empty() { default_port } else { rest.strip_prefix(':')?.parse().ok()? })
-            }
-            None => match authority.split_once(':') {
-                Some((host, port)) => (host, port.parse().ok()?),
-                None => (authority, default_port),
-            },
-        };
-        let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':');
-        (!host.is_empty() && host.len() <= 253 && host.chars().all(plain) && port != 0).then_some((host, port))
+        authority(&self.host, self.port)
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let (name, rest) = text.split_once("://")?;
-        let (_, port, scheme) = MQTT_URL_SCHEMES.iter().find(|(known, ..)| known.eq_ignore_ascii_case(name))?;
-        let (authority, path) = rest.find('/').map_or((rest, ""), |at| rest.split_at(at));
-        let (host, port) = Self::split_authority(authority, *port)?;
-        let path = match path {
+        let UrlParts { scheme, credentials: None, hosts, resource } = UrlParts::split(text, MQTT_URL_SCHEMES)? else {
+            return None;
+        };
+        let [(host, port)] = hosts?.try_into().ok()?;
+        let path = match resource {
             "" if scheme.websocket => DEFAULT_WEBSOCKET_PATH,
             "/" if !scheme.websocket => "",
             path => path,
         };
-        let fits = path.chars().all(|c| c.is_ascii_graphic()) && (scheme.websocket || path.is_empty());
-        fits.then(|| Self { scheme: *scheme, host: host.to_owned(), port, path: path.to_owned() })
+        let fits = path.is_empty() || (scheme.websocket && path.starts_with('/'));
+        (fits && path.chars().all(|c| c.is_ascii_graphic())).then(|| Self { scheme, host, port, path: path.to_owned() })
     }
 }
 

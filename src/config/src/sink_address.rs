@@ -1,6 +1,7 @@
 //! The address of a sink: an HTTP endpoint, a PostgreSQL database or a Kafka topic.
 
 use crate::remote::{Remote, RemoteAddressList};
+use crate::url_parts::{UrlParts, authority};
 use crate::value::network::{StringList, shown_address};
 use crate::value::{RawValue, ValueType};
 use percent_encoding::percent_decode_str;
@@ -18,14 +19,14 @@ pub enum SinkKind {
     Kafka,
 }
 
-/// The URL scheme names of sinks, each with its protocol, its default port and whether it uses TLS by default.
-const SINK_URL_SCHEMES: &[(&str, SinkKind, u16, bool)] = &[
-    ("http", SinkKind::Http, 80, false),
-    ("https", SinkKind::Http, 443, true),
-    ("postgres", SinkKind::Postgres, 5432, true),
-    ("postgresql", SinkKind::Postgres, 5432, true),
-    ("kafka", SinkKind::Kafka, 9092, false),
-    ("kafkas", SinkKind::Kafka, 9093, true),
+/// The URL scheme names of sinks, each with its default port, its protocol and whether it uses TLS by default.
+const SINK_URL_SCHEMES: &[(&str, u16, (SinkKind, bool))] = &[
+    ("http", 80, (SinkKind::Http, false)),
+    ("https", 443, (SinkKind::Http, true)),
+    ("postgres", 5432, (SinkKind::Postgres, true)),
+    ("postgresql", 5432, (SinkKind::Postgres, true)),
+    ("kafka", 9092, (SinkKind::Kafka, false)),
+    ("kafkas", 9093, (SinkKind::Kafka, true)),
 ];
 
 /// Whether PostgreSQL's SCRAM authentication also verifies the TLS connection.
@@ -69,11 +70,7 @@ impl SinkAddress {
     /// The `HOST:PORT` address to connect to.
     #[must_use]
     pub fn authority(&self) -> String {
-        if self.host.contains(':') {
-            format!("[{}]:{}", self.host, self.port)
-        } else {
-            format!("{}:{}", self.host, self.port)
-        }
+        authority(&self.host, self.port)
     }
 
     /// All hosts with their ports.
@@ -176,27 +173,18 @@ impl std::str::FromStr for SinkAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (scheme, rest) = split_scheme(text).ok_or("expected an HTTP, PostgreSQL or Kafka URL")?;
-        Self::parse_after_scheme(text, scheme, rest)
+        let url = UrlParts::split(text, SINK_URL_SCHEMES).ok_or("expected an HTTP, PostgreSQL or Kafka URL")?;
+        Self::from_parts(text, url.scheme, url)
     }
 }
 
 impl SinkAddress {
-    /// Parses `rest`, the part of the URL `text` that follows `://`.
-    pub(crate) fn parse_after_scheme(
-        text: &str,
-        (kind, default_port, tls): (SinkKind, u16, bool),
-        rest: &str,
-    ) -> Result<Self, String> {
+    /// Interprets the parts of the URL `text`.
+    pub(crate) fn from_parts<T>(text: &str, (kind, tls): (SinkKind, bool), url: UrlParts<T>) -> Result<Self, String> {
         if !text.chars().all(|character| character.is_ascii_graphic() && !"#\"<>`".contains(character)) {
             return Err("the URL contains a space, `#` or another special character: percent-encode it".to_owned());
         }
-        let (authority, resource) = rest.find(['/', '?']).map_or((rest, ""), |at| rest.split_at(at));
-        let (credentials, authority) =
-            authority.rsplit_once('@').map_or((None, authority), |(user, rest)| (Some(user), rest));
-        let split =
-            |authority| Remote::split_authority(authority, default_port).map(|(host, port)| (host.to_owned(), port));
-        let hosts: Option<Vec<_>> = authority.split(',').map(split).collect();
+        let UrlParts { credentials, hosts, resource, .. } = url;
         let mut hosts =
             hosts.filter(|hosts| kind != SinkKind::Http || hosts.len() == 1).ok_or(if resource.contains('@') {
                 "the password in the URL contains `/` or `?`: percent-encode it, or set password_file"
@@ -242,13 +230,7 @@ impl fmt::Debug for SinkAddress {
 /// Whether `text` has the URL scheme of a sink.
 #[must_use]
 pub fn is_sink_url(text: &str) -> bool {
-    split_scheme(text).is_some()
-}
-
-fn split_scheme(text: &str) -> Option<((SinkKind, u16, bool), &str)> {
-    let (scheme, rest) = text.split_once("://")?;
-    let (_, kind, port, tls) = SINK_URL_SCHEMES.iter().find(|(known, ..)| known.eq_ignore_ascii_case(scheme))?;
-    Some(((*kind, *port, *tls), rest))
+    UrlParts::split(text, SINK_URL_SCHEMES).is_some()
 }
 
 fn query_parameters(query: &str) -> impl Iterator<Item = (&str, &str)> {
