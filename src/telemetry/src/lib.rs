@@ -9,8 +9,8 @@ mod log_file;
 mod log_throttle;
 mod writer;
 
+pub use crate::csv::csv_line;
 pub use crate::log_throttle::LogThrottle;
-pub use csv::csv_line;
 pub use escape::{escape, escape_whole, one_line_excerpt, percent_encode, plain};
 pub use writer::{flush, written};
 
