@@ -266,7 +266,7 @@ impl NodeShared {
         }
         // Keep the old default client ID, which contains the bridge's name: the remote broker may hold messages for
         // that session.
-        let client_id = format!("{old}.{}", Handle::new(Arc::clone(&self.broker)).lasting_id());
+        let client_id = format!("{old}.{}", Handle::new(Arc::clone(&self.broker)).operator().lasting_id());
         overrides
             .set(new, &[("client_id".to_owned(), client_id.into())].into_iter().collect())
             .map_err(invalid_config_error)

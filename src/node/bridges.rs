@@ -7,9 +7,8 @@ use nightjar_admin::{
 };
 use nightjar_base::Wall;
 use nightjar_bridge::{BridgeActivity, BridgeConfig, BridgeHost, BridgeSnapshot, BridgeState, Sample, Trial};
-use nightjar_broker::AdoptedSocket;
 use nightjar_broker::inspect::Time;
-use nightjar_broker::{Listener, Reason};
+use nightjar_broker::{AdoptedSocket, Listener, Reason};
 use nightjar_config::{Mode, Origin};
 use nightjar_policy::{Direction, TopicRule};
 use nightjar_transport::{DialTls, DialTlsSettings};

@@ -262,11 +262,11 @@ pub(super) async fn create_bridge_sessions(
     shared.bridges.reconfigure(bridges, &[])?;
     member.want_bridges(names.clone());
     let started = shared.clock.tick();
-    let has_session = |name: &String| handle.has_session(&Owner::Bridge(name).client_id());
+    let has_session = |name: &String| handle.bridging().has_session(&Owner::Bridge(name).client_id());
     while !names.iter().all(has_session) && shared.clock.tick().since(started) < BRIDGE_SESSIONS_TIMEOUT_MS {
         task::sleep(SESSION_POLL_INTERVAL).await;
     }
-    if !handle.catch_up_with_users(USER_CATCH_UP_TIMEOUT).await {
+    if !handle.access().catch_up_with_users(USER_CATCH_UP_TIMEOUT).await {
         tracing::warn!("this node has not caught up with the cluster: its users, groups and roles may be outdated");
     }
     shared.peer_rules.announce_own_rules();

@@ -50,7 +50,7 @@ impl NodeShared {
         });
         if names != known.names {
             let client_ids = names.iter().map(|name| Owner::Bridge(name).client_id().into()).collect();
-            Handle::new(Arc::clone(&self.broker)).set_deleted_bridges(client_ids);
+            Handle::new(Arc::clone(&self.broker)).bridging().set_deleted_bridges(client_ids);
             known.names = names;
         }
     }

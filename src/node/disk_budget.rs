@@ -85,7 +85,7 @@ fn backups_on_data_disk(config: &Config) -> u64 {
 impl NodeShared {
     /// The total of `max_bytes` over the streams that were created at run time.
     pub(super) fn managed_stream_budget(&self) -> u64 {
-        let streams = Handle::new(Arc::clone(&self.broker)).streams().into_iter();
+        let streams = Handle::new(Arc::clone(&self.broker)).history().streams().into_iter();
         let managed = streams.filter(|stream| stream.definition.state == StreamState::Managed);
         total(managed.map(|stream| stream.definition.settings.limits.max_bytes))
     }

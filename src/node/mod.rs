@@ -190,7 +190,7 @@ impl NodeShared {
         let Some(password) = self.state.lock().loaded.config.auth.admin_password.clone() else { return };
         let handle = Handle::new(Arc::clone(&self.broker));
         let creation = task::spawn(async move {
-            if let Err(why) = handle.ensure_administrator("admin", password.reveal()).await {
+            if let Err(why) = handle.access().ensure_administrator("admin", password.reveal()).await {
                 tracing::error!(%why, "cannot create the initial administrator from auth.admin_password");
             }
         });

@@ -38,7 +38,7 @@ impl NodeShared {
             listeners: parts.listeners.into_iter().map(|(name, settings)| Listener::new(name, settings)).collect(),
         };
         drop(state);
-        let (clients, backlogs) = Handle::new(Arc::clone(&self.broker)).preview(&candidate);
+        let (clients, backlogs) = Handle::new(Arc::clone(&self.broker)).operator().preview(&candidate);
         let mut warnings = [self.config_mount_warnings(&loaded.config), parts.warnings, removals].concat();
         let mount_points = applied.iter().filter(|key| key.ends_with(".mount_point"));
         warnings.extend(

@@ -94,7 +94,7 @@ impl Backups {
 
     /// Switches to a new schedule. Returns the time of the newest backup in its directory.
     fn switch_to_schedule(&self, schedule: Option<&Schedule>) -> Option<Wall> {
-        let broker = self.broker_handle.broker_id_hex();
+        let broker = self.broker_handle.operator().broker_id_hex();
         let newest = schedule.and_then(|schedule| newest_backup_time(&schedule.folder, &broker, self.clock.now()));
         let mut status = self.status.lock();
         status.every_seconds = schedule.map(|schedule| schedule.every.as_secs());
@@ -106,7 +106,8 @@ impl Backups {
 
     async fn create_backup(self: &Arc<Self>, schedule: &Schedule) -> Result<(PathBuf, Summary), BackupError> {
         let backup = self.begin().await?;
-        let (broker, now, schedule) = (self.broker_handle.broker_id_hex(), self.clock.now(), schedule.clone());
+        let (broker, now, schedule) =
+            (self.broker_handle.operator().broker_id_hex(), self.clock.now(), schedule.clone());
         let work = move || {
             let (directory, name) = (&schedule.folder, backup_file_name(now, &broker));
             let write = || {

@@ -162,7 +162,7 @@ impl Backup {
         task::lower_priority();
         let Backups { store, broker_handle: handle, .. } = &*self.backups;
         let out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, out);
-        let mut writer = Writer::begin(out, self.started_at, handle.broker_id_hex(), store.shard_count())?;
+        let mut writer = Writer::begin(out, self.started_at, handle.operator().broker_id_hex(), store.shard_count())?;
         match self.write_parts(&mut writer) {
             Ok((totals, files)) => {
                 let (bytes, version) = (writer.finish()?, env!("CARGO_PKG_VERSION").to_owned());

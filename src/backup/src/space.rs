@@ -86,7 +86,7 @@ impl Backups {
 
     /// Registers the older backups as temporary space. Returns them, oldest first, and the size of the newest backup.
     fn measure_backups(&self, folder: &Path) -> io::Result<(Vec<PathBuf>, u64)> {
-        let mut paths = backups_by_age(folder, &self.broker_handle.broker_id_hex(), self.clock.now())?;
+        let mut paths = backups_by_age(folder, &self.broker_handle.operator().broker_id_hex(), self.clock.now())?;
         let newest_bytes = paths.pop().map_or(0, |newest| file_bytes(&newest));
         self.older_backups.set(paths.iter().map(|path| file_bytes(path)).sum());
         Ok((paths, newest_bytes))

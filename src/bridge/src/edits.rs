@@ -46,7 +46,7 @@ impl FilterHistory {
         let topics = queue.config.subscriptions(Direction::Out).into_iter().map(|(filter, _)| filter).collect();
         let settings = FilterSettings { filter: bridge.filter.clone(), exclude: bridge.exclude.clone() };
         let edited_at = queue.status.filter_edited_at.lock().take();
-        let earlier = handle.record_bridge_settings(&queue.client_id, topics, settings, edited_at).await;
+        let earlier = handle.history().record_bridge_settings(&queue.client_id, topics, settings, edited_at).await;
         let until_ms = earlier.last().map(|last| last.watch_until_ms);
         if until_ms == queue.status.filter_history().earlier.last().map(|(last, _)| last.watch_until_ms) {
             return;
@@ -57,7 +57,7 @@ impl FilterHistory {
             let selector = Selector::new(&Bridge { filter, exclude, ..bridge.clone() }).ok().flatten();
             (earlier, selector.map(Selector::without_warnings))
         };
-        let watch = |setting| handle.watch_edit(&queue.client_id, setting, until_ms);
+        let watch = |setting| handle.history().watch_edit(&queue.client_id, setting, until_ms);
         let watches = until_ms.map(|_| [EditedSetting::OutgoingFilter, EditedSetting::IncomingFilter].map(watch));
         let earlier = earlier.into_iter().map(compile).collect();
         queue.status.set_filter_history(Self { earlier, watches, ..Self::default() });
@@ -132,7 +132,7 @@ impl IncomingActivity {
             && let Some((rule, _)) =
                 used.find(|(rule, counts)| counts.received.messages.get() > 0 && is_lost(rule.remote_filter()))
         {
-            let watch = queue.node.handle.watch_edit(&queue.client_id, EditedSetting::IncomingTopics, None);
+            let watch = queue.node.handle.history().watch_edit(&queue.client_id, EditedSetting::IncomingTopics, None);
             watch.record_miss(rule.remote_filter(), now);
             queue.incoming_activity.watch = Some((rule.remote_filter().to_owned(), watch));
         }

@@ -47,8 +47,7 @@ pub use manager::Bridges;
 pub use nightjar_expression::Selector;
 pub use status::{BridgeActivity, BridgeState};
 
-use nightjar_broker::AdoptedSocket;
-use nightjar_broker::Listener;
+use nightjar_broker::{AdoptedSocket, Listener};
 use nightjar_transport::{DialTls, DialTlsSettings};
 use std::sync::Arc;
 

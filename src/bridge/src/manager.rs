@@ -141,20 +141,20 @@ impl Bridges {
         let to_brokers = || configs.iter().map(|config| &config.bridge).filter(|bridge| bridge.sink.is_none());
         let loop_window = to_brokers().filter_map(|bridge| bridge.loop_window).max();
         let max_hops = to_brokers().map(|bridge| bridge.max_hops).max().unwrap_or_default();
-        self.node.handle.guard_loops(to_brokers().count(), loop_window.map_or(0, millis), max_hops);
+        self.node.handle.bridging().guard_loops(to_brokers().count(), loop_window.map_or(0, millis), max_hops);
         let mut remotes = BTreeSet::new();
         let mut addresses = to_brokers().filter_map(|bridge| bridge.address.first());
-        self.node.handle.set_parallel_bridges(addresses.any(|address| !remotes.insert(address.authority())));
+        self.node.handle.bridging().set_parallel_bridges(addresses.any(|address| !remotes.insert(address.authority())));
         for config in &configs {
             let session = session_settings(config, &config.limits, false, false);
-            self.node.handle.expect_session(&session, config.bridge.sink.is_some());
+            self.node.handle.bridging().expect_session(&session, config.bridge.sink.is_some());
         }
         let mut state = self.state.lock();
         let is_configured = |name: &String| configs.iter().any(|config| config.bridge.name == *name);
         let missing: Vec<String> = state.bridges.keys().filter(|name| !is_configured(name)).cloned().collect();
         for name in missing {
             if let Some(entry) = state.bridges.remove(&name) {
-                let queued = self.node.handle.bridge_queue(&local_client_id(&name)).messages;
+                let queued = self.node.handle.bridging().bridge_queue(&local_client_id(&name)).messages;
                 // In a cluster another node may still run the bridge and need its session.
                 let command = if state.assigned_names.is_none() && removed.contains(&name) {
                     match queued {
@@ -189,7 +189,7 @@ impl Bridges {
                     } else if entry.runs_here {
                         self.test_filter_on_backlog(&config);
                         // A cluster node's copy of the queue may still lack acknowledged messages.
-                        let queue_end = self.node.handle.bridge_queue(&local_client_id(&new.name)).next;
+                        let queue_end = self.node.handle.bridging().bridge_queue(&local_client_id(&new.name)).next;
                         *entry.status.filter_edited_at.lock() = is_standalone.then_some(queue_end);
                     }
                     entry.config = config.clone();
@@ -197,7 +197,10 @@ impl Bridges {
                         let _ = entry.commands.send(BridgeCommand::Run(Box::new(config)));
                     } else if !has_same_limits && entry.runs_here {
                         // Changed queue limits are applied directly, without a new connection.
-                        self.node.handle.set_queue_limits(&local_client_id(&config.bridge.name), config.limits.queue());
+                        self.node
+                            .handle
+                            .bridging()
+                            .set_queue_limits(&local_client_id(&config.bridge.name), config.limits.queue());
                         entry.listener.replace(queue::listener_settings(&config));
                     }
                 }
@@ -294,9 +297,9 @@ impl Bridges {
         let handle = &self.node.handle;
         let describe = |id: &Arc<str>| {
             let name = Owner::bridge_name(id).filter(|name| !self.state.lock().bridges.contains_key(*name))?;
-            Some((name.to_owned(), handle.bridge_queue(id).messages))
+            Some((name.to_owned(), handle.bridging().bridge_queue(id).messages))
         };
-        handle.bridge_sessions().iter().filter_map(describe).collect()
+        handle.bridging().bridge_sessions().iter().filter_map(describe).collect()
     }
 
     /// Whether this node queues messages for all outgoing rules of the bridge. Also true if the bridge needs no
@@ -309,7 +312,7 @@ impl Bridges {
             || config
                 .subscriptions(Direction::Out)
                 .iter()
-                .all(|(filter, _)| self.node.handle.has_subscription(&id, filter))
+                .all(|(filter, _)| self.node.handle.bridging().has_subscription(&id, filter))
     }
 
     /// Waits for a bridge that is stopping on this node.
@@ -331,13 +334,13 @@ impl Bridges {
         }
         let handle = &self.node.handle;
         for topic in MqttRemote::state_record_topics(name).into_iter().chain([bridge_state_topic(name)]) {
-            if handle.retained_payload(&topic).is_some() {
+            if handle.bridging().retained_payload(&topic).is_some() {
                 let mut deletion = Message::new(&topic, &[], &[]);
                 (deletion.qos, deletion.retain) = (QoS::AtLeastOnce, true);
                 CommitError::from_reason_code(handle.publish(deletion).await).map_or(Ok(()), Err)?;
             }
         }
-        handle.end_session(&local_client_id(name)).await.map(drop)
+        handle.operator().end_session(&local_client_id(name)).await.map(drop)
     }
 
     /// The state of all bridges, by name.
@@ -389,7 +392,7 @@ impl Bridges {
 
     fn take_snapshot(&self, entry: &BridgeEntry) -> BridgeSnapshot {
         let client_id = local_client_id(&entry.config.bridge.name);
-        let queue = self.node.handle.bridge_queue(&client_id);
+        let queue = self.node.handle.bridging().bridge_queue(&client_id);
         let read_arrival =
             || Some(self.node.handle.browse(&client_id, Start::Sequence(0), 1).ok()?.pop()?.arrived?.wall());
         BridgeSnapshot {
@@ -397,10 +400,10 @@ impl Bridges {
             activity: entry.status.activity(),
             counts: entry.status.counts(),
             oldest_ms: entry.status.oldest_message_age_ms(&queue, &self.node.clock, read_arrival),
-            undelivered: self.node.handle.account(&client_id).unwrap_or_default().undelivered,
+            undelivered: self.node.handle.operator().account(&client_id).unwrap_or_default().undelivered,
             drain_rate: entry.status.drain_rate(&queue, self.node.clock.tick()),
             queue,
-            loop_drops: self.node.handle.loop_drops(&client_id),
+            loop_drops: self.node.handle.bridging().loop_drops(&client_id),
         }
     }
 

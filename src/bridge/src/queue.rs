@@ -74,7 +74,7 @@ impl Queue {
     async fn configure_session(&self, subscribes: bool, clean: bool) -> BridgeSessionState {
         let subscribes = subscribes && self.config.bridge.mode != Mode::Draining;
         let limits = Arc::clone(&self.listener.settings().limits);
-        self.node.handle.prepare_bridge(&session_settings(&self.config, &limits, subscribes, clean)).await
+        self.node.handle.bridging().prepare_bridge(&session_settings(&self.config, &limits, subscribes, clean)).await
     }
 
     /// Applies a configuration. Returns the state of the session if the bridge's settings have changed.
@@ -103,13 +103,13 @@ impl Queue {
     /// Deletes the session and the state topic. The queued messages become dead letters.
     pub(crate) async fn remove(&self) {
         // After a failure, an alert reports the remaining queue.
-        let _ = self.node.handle.end_session(&self.client_id).await;
+        let _ = self.node.handle.operator().end_session(&self.client_id).await;
         self.publish_retained(&self.state_topic(), b"").await;
     }
 
     /// The queue's current size and its range of sequence numbers.
     pub(crate) fn state(&self) -> BridgeQueue {
-        self.node.handle.bridge_queue(&self.client_id)
+        self.node.handle.bridging().bridge_queue(&self.client_id)
     }
 
     pub(crate) fn set_bridge_state(&self, state: BridgeState) {
@@ -200,7 +200,7 @@ impl Queue {
 
     /// The payload that is retained on `topic`.
     pub(crate) fn retained_payload(&self, topic: &str) -> Option<Vec<u8>> {
-        self.node.handle.retained_payload(topic).map(|(payload, _)| payload)
+        self.node.handle.bridging().retained_payload(topic).map(|(payload, _)| payload)
     }
 
     /// Durably publishes a retained message with the bridge's state. If the bridge has moved to another node, this

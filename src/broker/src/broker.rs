@@ -4,57 +4,59 @@
 //! components is a free function in its module: `wills::publish(broker, …)`. No other module defines
 //! methods of [`Broker`], and this crate calls none of them.
 
-use crate::access::Access;
-use crate::admin_data::consoles::ConsoleObservers;
-use crate::apply_effects::EffectApplier;
-use crate::backlog_reader::pins::PendingPins;
-use crate::bans::{self, Bans};
-use crate::cluster::Cluster;
-use crate::cluster::api::ClusterHandle;
-use crate::connection::unfinished::UnfinishedPackets;
-use crate::dead_letters::set_aside::UndeliverableEntries;
-use crate::drain::Drain;
-use crate::edits::Edits;
-use crate::event_topics::EventPublisher;
-use crate::events::Events;
-use crate::events::event::EventKinds;
-use crate::former_users::PasswordFileChanges;
-use crate::ids::IdGenerator;
-use crate::incidents::Incidents;
-use crate::limits::Limits;
-use crate::limits::counts::ConnectionCounts;
-use crate::limits::memory_budget::MemoryBudget;
-use crate::limits::overload::{ResourcePressure, Shortage};
-use crate::listener::{Listener, OpenListeners};
-use crate::loops::LoopDetection;
-use crate::nested_tenants::Tenants;
-use crate::notices::TopicNotices;
-use crate::outbound::bridge_queue::ExpectedBridges;
-use crate::outbound::client::CloseReason;
-use crate::outbound::lanes::BacklogReader;
-use crate::outbound::local_group::LocalGroups;
-use crate::outbound::send_state::escaping::StrictClients;
-use crate::outbound::send_state::size_search::SizeSearches;
-use crate::presence::Presence;
-use crate::publish::delayed::DelayedMessages;
-use crate::publish::forwarded;
-use crate::registry::Registry;
-use crate::retention::status::PendingDeletions;
-use crate::retention::{self};
-use crate::rights::RightsUpdateLocks;
-use crate::routes::Routes;
-use crate::rule_warnings::CredentialChecks;
-use crate::session::shard_replacement::ReplacedShards;
-use crate::session::{startup, stored, takeover};
-use crate::slow_subscribers::SlowSubscribers;
-use crate::stats::CounterRegistry;
-use crate::stream_catalog::{self, StreamCatalog};
-use crate::sys_topics::{PresenceTopics, SysTopics};
-use crate::time::steps::TrustedTime;
-use crate::topics::TopicActivity;
-use crate::users::DynamicSecurity;
-use crate::worker::Worker;
-use crate::{backlog_reader, drain, event_topics, presence, rights};
+use crate::access::bans::{self, Bans};
+use crate::access::former_users::PasswordFileChanges;
+use crate::access::nested_tenants::Tenants;
+use crate::access::rights;
+use crate::access::rights::RightsUpdateLocks;
+use crate::access::rule_warnings::CredentialChecks;
+use crate::access::rules::Access;
+use crate::access::users::DynamicSecurity;
+use crate::bridging::loops::LoopDetection;
+use crate::bridging::slow_subscribers::SlowSubscribers;
+use crate::core::apply_effects::EffectApplier;
+use crate::core::backlog_reader::pins::PendingPins;
+use crate::core::cluster::Cluster;
+use crate::core::cluster::api::ClusterHandle;
+use crate::core::connection::unfinished::UnfinishedPackets;
+use crate::core::drain::Drain;
+use crate::core::ids::IdGenerator;
+use crate::core::limits::Limits;
+use crate::core::limits::counts::ConnectionCounts;
+use crate::core::limits::memory_budget::MemoryBudget;
+use crate::core::limits::overload::{ResourcePressure, Shortage};
+use crate::core::listener::{Listener, OpenListeners};
+use crate::core::outbound::bridge_queue::ExpectedBridges;
+use crate::core::outbound::client::CloseReason;
+use crate::core::outbound::lanes::BacklogReader;
+use crate::core::outbound::local_group::LocalGroups;
+use crate::core::outbound::send_state::escaping::StrictClients;
+use crate::core::outbound::send_state::size_search::SizeSearches;
+use crate::core::publish::delayed::DelayedMessages;
+use crate::core::publish::forwarded;
+use crate::core::registry::Registry;
+use crate::core::routes::Routes;
+use crate::core::session::shard_replacement::ReplacedShards;
+use crate::core::session::{startup, stored, takeover};
+use crate::core::stats::CounterRegistry;
+use crate::core::time::steps::TrustedTime;
+use crate::core::worker::Worker;
+use crate::core::{backlog_reader, drain};
+use crate::history::dead_letters::set_aside::UndeliverableEntries;
+use crate::history::edits::Edits;
+use crate::history::retention::status::PendingDeletions;
+use crate::history::retention::{self};
+use crate::history::stream_catalog::{self, StreamCatalog};
+use crate::observe::event_topics::EventPublisher;
+use crate::observe::events::Events;
+use crate::observe::events::event::EventKinds;
+use crate::observe::incidents::Incidents;
+use crate::observe::notices::TopicNotices;
+use crate::observe::presence::Presence;
+use crate::observe::sys_topics::{PresenceTopics, SysTopics};
+use crate::observe::topics::TopicActivity;
+use crate::observe::{event_topics, presence};
+use crate::operator::admin_data::consoles::ConsoleObservers;
 use arc_swap::ArcSwap;
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_dynsec::UserRange;
@@ -263,7 +265,7 @@ impl Broker {
 
     /// Starts a shutdown: disconnects every client, and refuses new connections.
     pub fn begin_stop(&self) {
-        crate::session::bridge::sync_options_and_drop_counts(self);
+        crate::bridging::bridge_sessions::sync_options_and_drop_counts(self);
         self.drain.stop();
         for client in self.registry.clients() {
             client.close(CloseReason::ShuttingDown);
@@ -313,16 +315,17 @@ impl Broker {
     #[must_use]
     pub fn removal_warnings(&self, new: &Access) -> Vec<String> {
         new.auth.use_directory(self.dynsec.directory.clone());
-        let effects =
-            crate::former_users::preview_reload_effects(self, new).into_iter().take(crate::rule_warnings::MAX_WARNINGS);
+        let effects = crate::access::former_users::preview_reload_effects(self, new)
+            .into_iter()
+            .take(crate::access::rule_warnings::MAX_WARNINGS);
         let effects = effects.map(|(user, effect)| format!("auth.password_file: user {user} {effect}"));
-        effects.chain(crate::former_users::history_warnings(self, new)).collect()
+        effects.chain(crate::access::former_users::history_warnings(self, new)).collect()
     }
 
     /// Warnings about likely mistakes in the dynamic-security roles, given the current rules file and settings.
     #[must_use]
     pub fn role_warnings(&self) -> Vec<String> {
-        crate::rule_warnings::all_role_warnings(self)
+        crate::access::rule_warnings::all_role_warnings(self)
     }
 
     /// Sets the access rules of the nodes whose rules differ from this node's.
@@ -368,7 +371,7 @@ impl Broker {
     /// Watches the queues that slow incoming bridges, until the future is dropped. A cluster must run this on the thread
     /// that answers other nodes. They would otherwise keep sending while a stalled thread fails to announce a full queue.
     pub async fn watch_slow_subscribers(self: Arc<Self>) {
-        crate::slow_subscribers::run(self).await;
+        crate::bridging::slow_subscribers::run(self).await;
     }
 
     /// Closes a client's local connection with this `epoch`, because the client is connecting to another node.
@@ -423,7 +426,7 @@ impl Broker {
     /// the shard.
     #[cfg(feature = "simulation")]
     pub fn drop_routes_too_early(&self) {
-        crate::session::shard_replacement::drop_routes_too_early(self);
+        crate::core::session::shard_replacement::drop_routes_too_early(self);
     }
 
     // Moving clients to other nodes.
@@ -436,13 +439,13 @@ impl Broker {
     /// Why a client was recently refused for a nested mount point, if one was.
     #[must_use]
     pub fn nested_mount_point_warning(&self) -> Option<String> {
-        crate::nested_tenants::recent_refusal(self)
+        crate::access::nested_tenants::recent_refusal(self)
     }
 
     /// Whether backpressure has kept publishers waiting for seconds without interruption.
     #[must_use]
     pub fn blocks_publishers(&self) -> bool {
-        crate::limits::overload::has_prolonged_backpressure(self)
+        crate::core::limits::overload::has_prolonged_backpressure(self)
     }
 
     /// Sets the known `host:port` addresses of the other nodes, to which clients are redirected.

@@ -25,7 +25,7 @@ pub(crate) async fn hash_password(state: &AdminState, password: String) -> Resul
     if !PASSWORD_LENGTH_RANGE.contains(&password.chars().count()) {
         return Err(ApiError::invalid("password: expected 12 to 1,024 characters"));
     }
-    let hash = state.handle.access().auth.hash_password(Password(password)).await;
+    let hash = state.handle.access().rules().auth.hash_password(Password(password)).await;
     hash.map(|hash| hash.0.to_string()).map_err(|busy| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, busy.to_string()))
 }
 
@@ -57,7 +57,7 @@ impl AccountView {
 
 /// Lists all accounts.
 pub(crate) async fn list_accounts(State(state): State<Arc<AdminState>>) -> Json<Page<AccountView>> {
-    let accounts = state.handle.records().list("");
+    let accounts = state.handle.operator().records().list("");
     let items = accounts.into_iter().map(|(name, account)| AccountView::new(&state, name, account)).collect();
     Json(Page { items, next: None })
 }
@@ -169,7 +169,8 @@ pub(crate) async fn remove_account(
     Path(name): Path<String>,
 ) -> ApiResult<RemovedAccount> {
     state.remove_record::<Account>(&name).await?;
-    let created = state.handle.records::<ApiKey>().list("").into_iter().filter(|(_, key)| key.created_by == name);
+    let created =
+        state.handle.operator().records::<ApiKey>().list("").into_iter().filter(|(_, key)| key.created_by == name);
     Ok(Json(RemovedAccount { api_keys: created.map(|(name, _)| name).collect() }))
 }
 
@@ -200,7 +201,10 @@ impl ApiKeyView {
 
 /// Lists all API keys.
 pub(crate) async fn list_api_keys(State(state): State<Arc<AdminState>>) -> Json<Page<ApiKeyView>> {
-    Json(Page { items: state.handle.records().list("").into_iter().map(ApiKeyView::new).collect(), next: None })
+    Json(Page {
+        items: state.handle.operator().records().list("").into_iter().map(ApiKeyView::new).collect(),
+        next: None,
+    })
 }
 
 /// A new API key.

@@ -52,7 +52,7 @@ pub(crate) async fn acknowledge_evictions(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
 ) -> ApiResult<AcknowledgedEvictions> {
-    let messages = state.handle.acknowledge_evictions().await?.map_or(0, |evictions| evictions.messages);
+    let messages = state.handle.history().acknowledge_evictions().await?.map_or(0, |evictions| evictions.messages);
     caller.audit_detail(format!("messages: {messages}"));
     Ok(Json(AcknowledgedEvictions { messages }))
 }

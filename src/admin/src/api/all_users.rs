@@ -46,9 +46,9 @@ pub(crate) async fn list_all_users(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<PageQuery>,
 ) -> ApiResult<AllUsers> {
-    let (after, limit, access) = (query.cursor()?.unwrap_or_default(), query.limit(), state.handle.access());
+    let (after, limit, access) = (query.cursor()?.unwrap_or_default(), query.limit(), state.handle.access().rules());
     let (mut names, total) = {
-        let directory = state.handle.directory().read();
+        let directory = state.handle.access().directory().read();
         let mut names: BTreeSet<&str> =
             directory.users_behind(&after).take(limit + 1).map(|user| &*user.name).collect();
         let mut total = directory.counts().0;
@@ -63,10 +63,10 @@ pub(crate) async fn list_all_users(
     let next = (names.len() > limit).then(|| encode_cursor_text(names[limit - 1].to_string()));
     names.truncate(limit);
     let connections = match names.first().zip(names.last()) {
-        Some((first, last)) => state.handle.user_connections(Arc::clone(first)..=Arc::clone(last)).await,
+        Some((first, last)) => state.handle.access().user_connections(Arc::clone(first)..=Arc::clone(last)).await,
         None => UserConnections::default(),
     };
-    let directory = state.handle.directory().read();
+    let directory = state.handle.access().directory().read();
     let view = |name: Arc<str>| {
         let has_file_login = access.auth.has_password_user(&name);
         match directory.user(&name).filter(|_| directory.settings().is_on || !has_file_login) {

@@ -35,11 +35,11 @@ struct ReverseAuditReader {
 
 impl ReverseAuditReader {
     async fn read_chunk_if_empty(&mut self, state: &AdminState) -> Result<(), ApiError> {
-        let stored = state.handle.audit_range(self.log);
+        let stored = state.handle.operator().audit_range(self.log);
         self.end_sequence = self.end_sequence.min(stored.end);
         if self.chunk.is_empty() && self.end_sequence > stored.start {
             let start = self.end_sequence.saturating_sub(ENTRIES_PER_READ).max(stored.start);
-            self.chunk = state.handle.read_audit(self.log, start..self.end_sequence).await?;
+            self.chunk = state.handle.operator().read_audit(self.log, start..self.end_sequence).await?;
         }
         Ok(())
     }
@@ -74,7 +74,7 @@ pub(crate) async fn list_audit_entries(
     if ends.is_none() {
         // Wait until this node has applied the latest commits: behind a load balancer, the caller's last change may
         // have been committed through another node.
-        if state.handle.can_store_admin_data() {
+        if state.handle.operator().can_store_admin_data() {
             let _ = state.handle.catch_up().await;
         }
         // Without a quorum, the latest entries are only in this node's outbox.
@@ -114,9 +114,9 @@ fn newest_first(mut items: Vec<AuditEntry>, next: Option<String>) -> Page<AuditE
 
 /// Returns the latest administrative changes from the audit log, oldest first.
 pub(crate) async fn recent_admin_changes(state: &AdminState) -> Vec<AuditEntry> {
-    let stored = state.handle.audit_range(AuditLog::Changes);
+    let stored = state.handle.operator().audit_range(AuditLog::Changes);
     let start = stored.end.saturating_sub(MAX_RECENT_CHANGES).max(stored.start);
     // Ignore a read error, because the rest of a diagnosis is still useful.
-    let entries = state.handle.read_audit(AuditLog::Changes, start..stored.end).await.unwrap_or_default();
+    let entries = state.handle.operator().read_audit(AuditLog::Changes, start..stored.end).await.unwrap_or_default();
     entries.into_iter().map(|(_, entry)| entry).collect()
 }

@@ -128,7 +128,7 @@ pub(crate) struct BanEffect {
 /// Lists the bans and limits that have not ended.
 pub(crate) async fn list_bans(State(state): State<Arc<AdminState>>) -> Json<Page<BanView>> {
     let now = state.handle.now().0;
-    let active = state.handle.bans().into_iter().filter(|(_, ban)| ban.is_active(now));
+    let active = state.handle.access().bans().into_iter().filter(|(_, ban)| ban.is_active(now));
     Json(Page { items: active.map(|(target, ban)| BanView::new(&target, ban)).collect(), next: None })
 }
 
@@ -139,7 +139,7 @@ async fn plan_ban(state: &Arc<AdminState>, new: NewBan) -> Result<(BanTarget, Ba
     let target = key.parse()?;
     let responses = state.query_each_node(|_| Some("/peer/ban-matches".to_owned()), Some(&json!(key))).await;
     let (counts, missing) = parse_responses::<usize>(responses);
-    let old = state.handle.records::<Ban>().get(&target.record_name()).filter(|old| old.is_active(now));
+    let old = state.handle.operator().records::<Ban>().get(&target.record_name()).filter(|old| old.is_active(now));
     let effect = BanEffect {
         ban: BanView::new(&target, ban.clone()),
         replaces: old.map(|old| BanView::new(&target, old)),
@@ -170,7 +170,8 @@ pub(crate) async fn add_ban(
 
 /// Ended bans are otherwise kept, because a clock that is ahead makes them only appear to have ended.
 async fn remove_ended_bans_if_full(state: &AdminState) -> Result<(), ApiError> {
-    let (all, records, now) = (state.handle.bans(), state.handle.records::<Ban>(), state.handle.now().0);
+    let (all, records, now) =
+        (state.handle.access().bans(), state.handle.operator().records::<Ban>(), state.handle.now().0);
     if all.len() < Ban::MAX_RECORDS {
         return Ok(());
     }
@@ -196,5 +197,5 @@ pub(crate) async fn local_ban_matches(
     State(state): State<Arc<AdminState>>,
     Json(key): Json<BanKey>,
 ) -> ApiResult<usize> {
-    Ok(Json(state.handle.count_ban_matches(key.parse()?)))
+    Ok(Json(state.handle.access().count_ban_matches(key.parse()?)))
 }

@@ -62,7 +62,7 @@ impl TestRequest {
             Some(id) => {
                 let id = id.parse().map_err(|_| ApiError::invalid("dead_letter: expected an ID such as 0-7-1"))?;
                 let selection = Selection { id: Some(id), ..Selection::default() };
-                let found = state.handle.read_dead_letters(&selection, &mut Cursor::default(), 1).await;
+                let found = state.handle.history().read_dead_letters(&selection, &mut Cursor::default(), 1).await;
                 (
                     found.map_err(|why| ApiError::internal(&std::io::Error::other(why)))?.map(|(_, page)| page),
                     "dead letter",

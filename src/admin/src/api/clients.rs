@@ -10,7 +10,7 @@ use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::join_all;
 use nightjar_base::Owner;
-use nightjar_broker::Handle;
+use nightjar_broker::OperatorHandle;
 use nightjar_broker::inspect::{ClientFilter, ClientSearch, Order, Search, SessionDetail, SessionSummary};
 use serde::Deserialize;
 use serde_json::Value;
@@ -58,7 +58,7 @@ pub(crate) async fn list_clients(
     Query(page_query): Query<PageQuery>,
 ) -> Result<Response, ApiError> {
     let all_nodes = nodes.covers_all_nodes()?;
-    let order_by = order.order_or_first(Handle::CLIENT_COLUMNS, all_nodes)?;
+    let order_by = order.order_or_first(OperatorHandle::CLIENT_COLUMNS, all_nodes)?;
     let ClientQuery { user, address, listener, part, search: text, silent_seconds, expiring_seconds } = query;
     let mut search = ClientSearch::default();
     (search.words, search.silent_for) = (parse_search(text.as_deref()), silent_seconds.map(Duration::from_secs));
@@ -74,8 +74,8 @@ pub(crate) async fn list_clients(
         part: non_empty(part),
     };
     let (cursor, limit) = (page_query.cursor()?, page_query.limit());
-    let page = state.handle.search_clients(order_by.as_ref(), &search, cursor.as_deref(), limit);
-    Ok(Listed::new(page, &page_query, || state.handle.count_clients(&search)).into_response())
+    let page = state.handle.operator().search_clients(order_by.as_ref(), &search, cursor.as_deref(), limit);
+    Ok(Listed::new(page, &page_query, || state.handle.operator().count_clients(&search)).into_response())
 }
 
 /// Filters for the list of disconnected clients.
@@ -99,14 +99,14 @@ pub(crate) async fn list_disconnected_clients(
     Query(page_query): Query<PageQuery>,
 ) -> Result<Response, ApiError> {
     let newest_first = || Order { column: "disconnected_at".to_owned(), descending: true };
-    let order = order.order(Handle::DISCONNECTED_COLUMNS)?.unwrap_or_else(newest_first);
+    let order = order.order(OperatorHandle::DISCONNECTED_COLUMNS)?.unwrap_or_else(newest_first);
     if !caller.is_peer() {
         let path = format!("/api/v1/disconnected-clients?{}", uri.query().unwrap_or_default());
         return Ok(merge_node_pages(&state, &path, &order, &page_query, client_id_of).await?.into_response());
     }
     let (search, within) = (parse_search(query.search.as_deref()), query.within_seconds.map(Duration::from_secs));
     let (cursor, limit) = (page_query.cursor()?, page_query.limit());
-    let (page, total) = state.handle.disconnected_clients(&order, &search, within, cursor.as_deref(), limit);
+    let (page, total) = state.handle.operator().disconnected_clients(&order, &search, within, cursor.as_deref(), limit);
     Ok(Listed::new(page, &page_query, || total).into_response())
 }
 
@@ -121,7 +121,7 @@ pub(crate) async fn show_client(
     uri: Uri,
     Name(client_id): Name,
 ) -> Result<Response, ApiError> {
-    match state.handle.client(&client_id) {
+    match state.handle.operator().client(&client_id) {
         Some(detail) => Ok(Json(detail).into_response()),
         None => forward_to_client_node(&state, &caller, &Method::GET, &uri, &client_id, "client is connected").await,
     }
@@ -136,7 +136,7 @@ async fn forward_to_client_node(
     client_id: &str,
     what: &str,
 ) -> Result<Response, ApiError> {
-    let Some(node) = state.handle.node_of(client_id).filter(|_| !caller.is_peer()) else {
+    let Some(node) = state.handle.operator().node_of(client_id).filter(|_| !caller.is_peer()) else {
         return Err(not_on_this_node_error(state, client_id, what));
     };
     let path = uri.path_and_query().map_or_else(String::new, ToString::to_string);
@@ -146,7 +146,7 @@ async fn forward_to_client_node(
 /// Builds the error for a client that is not connected to this node. If the client is connected to another node, the
 /// error names that node.
 pub(crate) fn not_on_this_node_error(state: &AdminState, client_id: &str, what: &str) -> ApiError {
-    match state.handle.node_of(client_id) {
+    match state.handle.operator().node_of(client_id) {
         Some(node) => ApiError::new(
             StatusCode::NOT_FOUND,
             format!("the client is connected to node {node}: send the request to that node"),
@@ -163,7 +163,7 @@ pub(crate) async fn kick_client(
     Name(client_id): Name,
 ) -> Result<Response, ApiError> {
     drop_cached_login(&state, &caller, &uri, &client_id).await;
-    match state.handle.kick(&client_id) {
+    match state.handle.operator().kick(&client_id) {
         true => Ok(StatusCode::NO_CONTENT.into_response()),
         false => {
             forward_to_client_node(&state, &caller, &Method::DELETE, &uri, &client_id, "client is connected").await
@@ -174,12 +174,12 @@ pub(crate) async fn kick_client(
 /// Drops a client's cached authentication result on every node that the client might reconnect to. Called before the
 /// client is disconnected.
 async fn drop_cached_login(state: &Arc<AdminState>, caller: &Caller, uri: &Uri, client_id: &str) {
-    if !state.handle.forget_login(client_id) || caller.is_peer() {
+    if !state.handle.operator().forget_login(client_id) || caller.is_peer() {
         return;
     }
     // On a node without the client, a kick only drops the cached login.
     let path = uri.path().replacen("/api/v1/sessions/", "/api/v1/clients/", 1);
-    let connected_to = state.handle.node_of(client_id);
+    let connected_to = state.handle.operator().node_of(client_id);
     let nodes = state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
     // Include nodes that are not `up`: a node may already serve clients before its first heartbeat arrives here.
     let others = nodes.iter().filter(|node| !node.this && connected_to.as_deref() != Some(&node.name));
@@ -206,12 +206,14 @@ pub(crate) async fn list_sessions(
 ) -> ApiResult<Listed<SessionSummary>> {
     let (cursor, limit) = (page_query.cursor()?, page_query.limit());
     let (part, search) = (non_empty(query.part), parse_search(query.search.as_deref()));
-    let order = order.order_or_first(Handle::SESSION_COLUMNS, part.is_some() || !search.is_empty())?;
+    let order = order.order_or_first(OperatorHandle::SESSION_COLUMNS, part.is_some() || !search.is_empty())?;
     let page = match order {
-        Some(order) => state.handle.search_sessions(&order, part.as_deref(), &search, cursor.as_deref(), limit),
-        None => state.handle.sessions(cursor.as_deref(), limit),
+        Some(order) => {
+            state.handle.operator().search_sessions(&order, part.as_deref(), &search, cursor.as_deref(), limit)
+        }
+        None => state.handle.operator().sessions(cursor.as_deref(), limit),
     };
-    Ok(Json(Listed::new(page, &page_query, || state.handle.count_sessions(part.as_deref(), &search))))
+    Ok(Json(Listed::new(page, &page_query, || state.handle.operator().count_sessions(part.as_deref(), &search))))
 }
 
 /// Details of one persistent session.
@@ -219,7 +221,7 @@ pub(crate) async fn show_session(
     State(state): State<Arc<AdminState>>,
     Name(client_id): Name,
 ) -> ApiResult<SessionDetail> {
-    state.handle.session(&client_id).map(Json).ok_or_else(|| ApiError::not_found("session"))
+    state.handle.operator().session(&client_id).map(Json).ok_or_else(|| ApiError::not_found("session"))
 }
 
 /// Deletes a session with its queue and subscriptions. A connected client is disconnected.
@@ -229,18 +231,18 @@ pub(crate) async fn end_session(
     uri: Uri,
     Name(client_id): Name,
 ) -> Result<Response, ApiError> {
-    if state.handle.session(&client_id).is_none() {
+    if state.handle.operator().session(&client_id).is_none() {
         return Err(ApiError::not_found("session"));
     }
     if Owner::bridge_name(&client_id).is_some() {
         return Err(ApiError::new(StatusCode::CONFLICT, "this session belongs to a bridge: remove the bridge instead"));
     }
     drop_cached_login(&state, &caller, &uri, &client_id).await;
-    if !caller.is_peer() && state.handle.node_of(&client_id).is_some() {
+    if !caller.is_peer() && state.handle.operator().node_of(&client_id).is_some() {
         // The client's node must close the connection before the session is deleted.
         return forward_to_client_node(&state, &caller, &Method::DELETE, &uri, &client_id, "session").await;
     }
-    if state.handle.end_session(&client_id).await? {
+    if state.handle.operator().end_session(&client_id).await? {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     Err(ApiError::not_found("session"))

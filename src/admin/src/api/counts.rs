@@ -54,8 +54,8 @@ pub(crate) struct LocalNodeCounts {
 /// Returns this node's counts to a peer node.
 pub(crate) async fn local_node_counts(State(state): State<Arc<AdminState>>) -> Json<LocalNodeCounts> {
     Json(LocalNodeCounts {
-        clients: state.handle.count_clients(&ClientSearch::default()),
-        transient_subscriptions: state.handle.count_subscriptions(None, None, false),
+        clients: state.handle.operator().count_clients(&ClientSearch::default()),
+        transient_subscriptions: state.handle.operator().count_subscriptions(None, None, false),
     })
 }
 
@@ -67,13 +67,13 @@ pub(crate) async fn cluster_counts(
     let path = |node: Peer<'_>| (node.this || !caller.is_peer()).then(|| "/peer/counts".to_owned());
     let (nodes, missing) = parse_responses::<LocalNodeCounts>(state.query_each_node(path, None).await);
     let transient: usize = nodes.iter().map(|(_, counts)| counts.transient_subscriptions).sum();
-    let shared_queues = state.handle.longest_shared_queues(MAX_SHARED_QUEUES);
+    let shared_queues = state.handle.operator().longest_shared_queues(MAX_SHARED_QUEUES);
     Json(Counts {
         clients: nodes.iter().map(|(_, counts)| counts.clients).sum(),
-        sessions: state.handle.count_sessions(None, &Search::default()),
-        subscriptions: transient + state.handle.count_subscriptions(None, None, true),
-        retained: state.handle.count_retained("#"),
-        queued: state.handle.count_queued(),
+        sessions: state.handle.operator().count_sessions(None, &Search::default()),
+        subscriptions: transient + state.handle.operator().count_subscriptions(None, None, true),
+        retained: state.handle.operator().count_retained("#"),
+        queued: state.handle.operator().count_queued(),
         shared_queues: shared_queues.into_iter().map(|(filter, queued)| SharedQueue { filter, queued }).collect(),
         missing,
     })

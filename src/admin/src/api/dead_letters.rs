@@ -206,8 +206,8 @@ pub(crate) fn encode_cursor(cursor: impl Serialize) -> Option<String> {
 
 /// Returns a function that says whether the request has reached its time limit.
 fn time_limit_check(state: &AdminState) -> impl Fn() -> bool {
-    let started = state.handle.totals().0;
-    move || state.handle.totals().0.since(started) > TIME_LIMIT_MS
+    let started = state.handle.operator().totals().0;
+    move || state.handle.operator().totals().0.since(started) > TIME_LIMIT_MS
 }
 
 /// Lists the dead-letter queues.
@@ -219,7 +219,7 @@ pub(crate) async fn list_dead_letter_queues(
     let selection = query.parse(false)?;
     let mut cursor = decode_cursor(&page)?;
     let mut items = Vec::new();
-    while let Some(queue) = state.handle.seek_dead_letters(&selection, &mut cursor) {
+    while let Some(queue) = state.handle.history().seek_dead_letters(&selection, &mut cursor) {
         if items.len() >= page.limit() {
             return Ok(Json(Page { items, next: encode_cursor(cursor) }));
         }
@@ -239,7 +239,8 @@ pub(crate) async fn list_dead_letter_queues(
 
 /// Returns the size of the dead letters, and its limit.
 pub(crate) async fn show_budget(State(state): State<Arc<AdminState>>) -> Json<DeadLetterBudget> {
-    let nightjar_broker::DeadLetterBudget { bytes, max_bytes, free_bytes, evicted } = state.handle.dead_letter_budget();
+    let nightjar_broker::DeadLetterBudget { bytes, max_bytes, free_bytes, evicted } =
+        state.handle.history().dead_letter_budget();
     Json(DeadLetterBudget { bytes, max_bytes, free_bytes, evicted })
 }
 
@@ -256,12 +257,12 @@ pub(crate) async fn list_dead_letters(
     let mut items = Vec::new();
     let mut bytes = 0;
     while items.len() < page.limit() && bytes < MAX_PAGE_PAYLOAD_BYTES && !is_out_of_time() {
-        let read = state.handle.read_dead_letters(&selection, &mut cursor, page.limit() - items.len()).await;
+        let read = state.handle.history().read_dead_letters(&selection, &mut cursor, page.limit() - items.len()).await;
         let Some((queue, entries)) = read? else { break };
         bytes += entries.iter().map(|entry| entry.message.size()).sum::<usize>();
         items.extend(entries.iter().map(|entry| DeadLetter::new(&queue, entry, payloads == Some(true))));
     }
-    let next = state.handle.seek_dead_letters(&selection, &mut cursor).and_then(|_| encode_cursor(cursor));
+    let next = state.handle.history().seek_dead_letters(&selection, &mut cursor).and_then(|_| encode_cursor(cursor));
     Ok(Json(Page { items, next }))
 }
 
@@ -281,7 +282,7 @@ pub(crate) async fn replay_dead_letters(
     let is_out_of_time = time_limit_check(&state);
     let mut outcome = ReplayOutcome::default();
     let mut next = None;
-    while next.is_none() && state.handle.replay_dead_letters(&replay, &mut cursor, &mut outcome).await? {
+    while next.is_none() && state.handle.history().replay_dead_letters(&replay, &mut cursor, &mut outcome).await? {
         next = encode_cursor(cursor).filter(|_| is_out_of_time());
     }
     Ok(Json(Replayed { replayed: outcome.replayed, kept: outcome.kept, next }))
@@ -302,7 +303,7 @@ pub(crate) async fn discard_dead_letters(
     let is_out_of_time = time_limit_check(&state);
     let mut result = Discarded { discarded: 0, next: None };
     while result.next.is_none()
-        && let Some(count) = state.handle.erase_dead_letters(&selection, &mut cursor).await?
+        && let Some(count) = state.handle.history().erase_dead_letters(&selection, &mut cursor).await?
     {
         result.discarded += count;
         result.next = encode_cursor(cursor).filter(|_| is_out_of_time());
@@ -329,7 +330,7 @@ pub(crate) async fn rename_bridge(
 ) -> ApiResult<Replayed> {
     state.handle.catch_up().await?;
     let conflict = |why| Err(ApiError::new(StatusCode::CONFLICT, why));
-    if !state.handle.has_session(&Owner::Bridge(&name).client_id()) {
+    if !state.handle.bridging().has_session(&Owner::Bridge(&name).client_id()) {
         return Err(ApiError::not_found("bridge"));
     }
     caller.audit_detail(format!("to {to}"));
@@ -345,13 +346,13 @@ pub(crate) async fn rename_bridge(
         return conflict("neither name is configured: restore the bridge's configuration first");
     }
     let [from, to] = [name, to].map(|name| Owner::Bridge(&name).client_id());
-    state.handle.hand_over_subscriptions(&from, &to).await?;
-    state.handle.move_unmatched(&from, &to).await?;
+    state.handle.bridging().hand_over_subscriptions(&from, &to).await?;
+    state.handle.history().move_unmatched(&from, &to).await?;
     let mut sequence = decode_cursor(&page)?;
     let is_out_of_time = time_limit_check(&state);
     let mut outcome = ReplayOutcome::default();
     let mut next = None;
-    while next.is_none() && state.handle.move_backlog(&from, &to, &mut sequence, &mut outcome).await? {
+    while next.is_none() && state.handle.history().move_backlog(&from, &to, &mut sequence, &mut outcome).await? {
         next = encode_cursor(sequence).filter(|_| is_out_of_time());
     }
     Ok(Json(Replayed { replayed: outcome.replayed, kept: outcome.kept, next }))

@@ -56,7 +56,7 @@ pub(crate) async fn list_delayed_messages(
     Query(query): Query<DelayedQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Page<DelayedSummary>> {
-    let found = state.handle.delayed(query.filter()?, page.cursor()?.as_deref(), page.limit()).await;
+    let found = state.handle.operator().delayed(query.filter()?, page.cursor()?.as_deref(), page.limit()).await;
     Ok(Json(encode_cursor(found.map_err(|error| ApiError::internal(&error))?)))
 }
 
@@ -70,14 +70,14 @@ pub(crate) async fn cancel_matching_messages(
     let missing = || ApiError::invalid("filter: expected a topic filter; use # to cancel all delayed messages");
     let filter = query.filter()?.ok_or_else(missing)?;
     caller.audit_target(filter);
-    let (started, mut result) = (state.handle.totals().0, Cancelled { cancelled: 0, next: after });
+    let (started, mut result) = (state.handle.operator().totals().0, Cancelled { cancelled: 0, next: after });
     loop {
-        let page = state.handle.delayed(Some(filter), result.next.as_deref(), CANCEL_BATCH_SIZE).await;
+        let page = state.handle.operator().delayed(Some(filter), result.next.as_deref(), CANCEL_BATCH_SIZE).await;
         let page = page.map_err(|error| ApiError::internal(&error))?;
         let ids: Vec<&str> = page.items.iter().map(|message| message.id.as_str()).collect();
-        result.cancelled += state.handle.cancel_delayed(&ids).await?;
+        result.cancelled += state.handle.operator().cancel_delayed(&ids).await?;
         result.next = page.next;
-        if result.next.is_none() || state.handle.totals().0.since(started) > CANCEL_TIME_LIMIT_MS {
+        if result.next.is_none() || state.handle.operator().totals().0.since(started) > CANCEL_TIME_LIMIT_MS {
             return Ok(Json(result));
         }
     }
@@ -88,7 +88,7 @@ pub(crate) async fn cancel_delayed_message(
     State(state): State<Arc<AdminState>>,
     Name(id): Name,
 ) -> Result<StatusCode, ApiError> {
-    if state.handle.cancel_delayed(&[&id]).await? == 0 {
+    if state.handle.operator().cancel_delayed(&[&id]).await? == 0 {
         return Err(ApiError::not_found("delayed message"));
     }
     Ok(StatusCode::NO_CONTENT)

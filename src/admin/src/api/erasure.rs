@@ -58,7 +58,7 @@ impl Progress {
     /// Erases or counts the next messages. Returns whether any remain.
     async fn step(&mut self, state: &AdminState, counts: &mut Erasure) -> Result<bool, ApiError> {
         if let Some(cursor) = &mut self.history {
-            match state.handle.continue_erasure(&self.filter, cursor, self.is_preview).await? {
+            match state.handle.history().continue_erasure(&self.filter, cursor, self.is_preview).await? {
                 Some(Erased::Stream(_, 0)) => {}
                 Some(Erased::Stream(name, count)) => *counts.streams.entry(name).or_default() += count,
                 Some(Erased::DeadLetters(count)) => counts.dead_letters += count,
@@ -66,7 +66,7 @@ impl Progress {
             }
             return Ok(true);
         }
-        let page = state.handle.retained(&self.filter, self.retained.as_deref(), RETAINED_BATCH_SIZE);
+        let page = state.handle.operator().retained(&self.filter, self.retained.as_deref(), RETAINED_BATCH_SIZE);
         let page = page.map_err(|error| ApiError::internal(&error))?;
         if self.is_preview {
             counts.retained += page.items.len() as u64;
@@ -89,7 +89,7 @@ async fn run(state: &AdminState, query: ErasureQuery, is_preview: bool, counts: 
         Some(progress) if (&progress.filter, progress.is_preview) == (&filter, is_preview) => progress,
         Some(_) => return Err(ApiError::invalid("cursor: it belongs to a request with another filter or method")),
         None => Progress {
-            history: Some(state.handle.begin_erasure(is_preview).await?),
+            history: Some(state.handle.history().begin_erasure(is_preview).await?),
             filter,
             is_preview,
             retained: None,
@@ -102,7 +102,7 @@ async fn run(state: &AdminState, query: ErasureQuery, is_preview: bool, counts: 
         }
     }
     if !is_preview {
-        state.handle.finish_erasure().await;
+        state.handle.history().finish_erasure().await;
     }
     Ok(())
 }

@@ -84,9 +84,12 @@ pub(crate) async fn local_findings(
     Query(query): Query<FindingsQuery>,
 ) -> ApiResult<Report> {
     let subject = parse_subject(query.kind, &query.name).ok_or_else(|| ApiError::not_found("subject"))?;
-    let mut report = Report::of(state.handle.findings(subject, query.absent), state.handle.own_node().as_deref());
+    let mut report = Report::of(
+        state.handle.operator().findings(subject, query.absent),
+        state.handle.operator().own_node().as_deref(),
+    );
     let target = BanTarget::parse(json!(query.kind).as_str().unwrap_or_default(), &query.name);
-    for (target, ban) in target.iter().flat_map(|target| state.handle.bans_of(target)) {
+    for (target, ban) in target.iter().flat_map(|target| state.handle.access().bans_of(target)) {
         // A ban comes first, because it is the verdict.
         let text = format!("By an operator's decision, {}.", ban.describe(&target));
         report.state.insert(0, Statement::new(Category::Connection, false, text));
@@ -100,8 +103,13 @@ pub(crate) async fn local_last_matches(
     State(state): State<Arc<AdminState>>,
     Json(filters): Json<Vec<String>>,
 ) -> Json<Vec<Option<Statement>>> {
-    let node = state.handle.own_node();
-    Json(filters.iter().map(|filter| Some(Statement::of(state.handle.last_match(filter)?, node.as_deref()))).collect())
+    let node = state.handle.operator().own_node();
+    Json(
+        filters
+            .iter()
+            .map(|filter| Some(Statement::of(state.handle.operator().last_match(filter)?, node.as_deref())))
+            .collect(),
+    )
 }
 
 /// Diagnoses a client, user, address or topic, or checks whether a client would receive a message on a topic.
@@ -128,7 +136,9 @@ async fn diagnose_each_subject_kind(
     kinds: &[Kind],
 ) -> Result<Answers, ApiError> {
     let (mut answers, mut missing) = (Vec::new(), Vec::new());
-    let name = |kind| if kind == Kind::Share { state.handle.routed_filter(&about).into_owned() } else { about.clone() };
+    let name = |kind| {
+        if kind == Kind::Share { state.handle.operator().routed_filter(&about).into_owned() } else { about.clone() }
+    };
     let mut subjects: Vec<(Kind, String)> = kinds.iter().map(|kind| (*kind, name(*kind))).collect();
     if kinds.len() > 1 && state.node.bridges().iter().any(|bridge| bridge.name == about) {
         subjects.insert(0, (Kind::Client, Owner::Bridge(&about).client_id()));
@@ -162,7 +172,7 @@ async fn diagnose_subject(
     let query = format!("kind={}&name={}", json!(kind).as_str().unwrap_or_default(), percent_encode(name));
     let path = |node: Peer<'_>| Some(format!("/peer/story?{query}&absent={}", node.this));
     let (mut reports, missing) = parse_responses::<Report>(state.query_each_node(path, None).await);
-    let own = state.handle.own_node();
+    let own = state.handle.operator().own_node();
     reports.sort_by_key(|(node, _)| *node != own);
     let with_state = reports.iter().find(|(_, report)| report.is_here).or(reports.first());
     let filters = with_state.map(|(_, report)| report.filters.clone()).unwrap_or_default();
@@ -177,7 +187,7 @@ async fn diagnose_subject(
         answer.add_unresponsive_node(node);
     }
     if kind == Kind::Client {
-        let readers = state.handle.denied_readers();
+        let readers = state.handle.history().denied_readers();
         readers.iter().filter(|reader| reader.client_id == name).for_each(|reader| answer.add_denied_reader(reader));
     }
     if !filters.is_empty() {
@@ -205,7 +215,7 @@ async fn diagnose_subject(
 /// Adds the stream that has a topic to the first report. Its last message stands in for a publisher that no node
 /// remembers.
 async fn add_last_recording(state: &AdminState, name: &str, reports: &mut [(Option<String>, Report)]) {
-    let Some((at, stream)) = state.handle.last_recording(name).await else { return };
+    let Some((at, stream)) = state.handle.history().last_recording(name).await else { return };
     let knows_publisher = reports.iter().any(|(_, report)| {
         report.state.iter().chain(&report.events).any(|statement| statement.about == Category::Published)
     });
@@ -242,7 +252,7 @@ async fn bridges_of_client(state: &Arc<AdminState>, node: &str, client: &str, fi
 
 /// Returns the entry in `missing` for the node that `client` is connected to, if that node did not respond.
 fn unresponsive_node_of<'a>(state: &AdminState, client: &str, missing: &'a [Missing]) -> Option<&'a Missing> {
-    let node = state.handle.node_of(client)?;
+    let node = state.handle.operator().node_of(client)?;
     missing.iter().find(|down| down.node == *node)
 }
 
@@ -257,13 +267,13 @@ async fn check_delivery(
         return local_checklist(state, client, name).ok_or_else(|| not_on_this_node_error(state, client, "client"));
     }
     // Only the client's node knows the state of the connection.
-    let remote = async { remote_checklist(state, &state.handle.node_of(client)?, client, name).await };
+    let remote = async { remote_checklist(state, &state.handle.operator().node_of(client)?, client, name).await };
     let (remote, (topic, missing)) = join(remote, diagnose_subject(state, Kind::Topic, name, &[])).await;
     if let Some(node) = unresponsive_node_of(state, client, &missing).filter(|_| remote.is_none()) {
         return Ok(Checklist::for_unresponsive_node(node));
     }
     let Some(mut checklist) = remote.or_else(|| local_checklist(state, client, name)) else {
-        return Err(match state.handle.node_of(client) {
+        return Err(match state.handle.operator().node_of(client) {
             Some(_) => not_on_this_node_error(state, client, "client"),
             None => {
                 let what = "client: it is offline and has no session; omit the topic to see its recent events";
@@ -279,8 +289,8 @@ async fn check_delivery(
 }
 
 fn local_checklist(state: &AdminState, client: &str, name: &str) -> Option<Checklist> {
-    let delivery = state.handle.delivery(client, name)?;
-    let drops = state.handle.client(client).map(|found| found.drops).unwrap_or_default();
+    let delivery = state.handle.operator().delivery(client, name)?;
+    let drops = state.handle.operator().client(client).map(|found| found.drops).unwrap_or_default();
     let mut checklist = Checklist::new(&delivery, &drops);
     if let Some(cluster) = state.node.cluster().filter(|cluster| !cluster.has_quorum) {
         checklist.add_lost_quorum(&cluster.name);

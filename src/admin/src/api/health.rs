@@ -73,11 +73,13 @@ impl IntoResponse for HealthReport {
 /// Checks whether this node can serve clients.
 pub(crate) fn check_readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: Option<&Status>) -> HealthReport {
     const BACKPRESSURE_DETAIL: &str = "storage cannot keep up, so publishers are under backpressure";
-    let is_blocked = handle.holds_publishers_back();
-    let failure = match handle.health() {
+    let is_blocked = handle.operator().holds_publishers_back();
+    let failure = match handle.operator().health() {
         // Backpressure fails the check only while another node accepts publishers. If no node were ready, the consumers
         // that would free the space could not connect through a load balancer.
-        Health::Writable if is_blocked && handle.others_accept_publishers() => Some(BACKPRESSURE_DETAIL.to_owned()),
+        Health::Writable if is_blocked && handle.operator().others_accept_publishers() => {
+            Some(BACKPRESSURE_DETAIL.to_owned())
+        }
         Health::Writable => None,
         Health::Stalled { why, .. } => Some(format!("temporarily unwritable: {why}")),
         Health::Failed { why } => Some(format!("failed: {why}")),
@@ -103,7 +105,7 @@ pub(crate) fn check_readiness(handle: &Handle, listeners: &[ListenerStatus], clu
         Check { degraded, ..Check::new("certificates", all_expired, certificates) },
         Check::new(
             "running",
-            handle.is_stopping().then(|| "the broker is shutting down".to_owned()),
+            handle.operator().is_stopping().then(|| "the broker is shutting down".to_owned()),
             "not shutting down",
         ),
     ];

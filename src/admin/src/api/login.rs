@@ -74,10 +74,10 @@ async fn verify_password(
     password: &str,
 ) -> Result<Account, ApiError> {
     state.wait_for_accounts().await;
-    let account = state.handle.records::<Account>().get(name);
+    let account = state.handle.operator().records::<Account>().get(name);
     let shown = if account.is_some() { name } else { UNKNOWN_ACCOUNT_NAME };
     let hash = account.as_ref().map(|account| account.password_hash.as_str());
-    let why = match state.handle.access().auth.check_account_password(name, hash, password, from.ip()).await {
+    let why = match state.handle.access().rules().auth.check_account_password(name, hash, password, from.ip()).await {
         Ok(()) => match account.filter(|account| !account.disabled) {
             Some(account) => return Ok(account),
             None => "this account is disabled: ask an administrator to enable it",

@@ -182,7 +182,7 @@ pub(crate) async fn test_access_rule(
         request,
         topic: &test.topic,
     };
-    let (verdict, topic) = state.handle.test_access(&test).await.map_err(ApiError::invalid)?;
+    let (verdict, topic) = state.handle.operator().test_access(&test).await.map_err(ApiError::invalid)?;
     let location =
         |rule: nightjar_policy::RuleRef| RuleLocation { file: rule.file.to_string(), line: rule.line, text: rule.text };
     Ok(Json(RuleVerdict { allowed: verdict.allowed, rule: verdict.rule.map(location), why: verdict.why, topic }))

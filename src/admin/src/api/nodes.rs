@@ -72,7 +72,7 @@ pub(crate) struct NodeSummary {
 
 /// Collects this node's statistics.
 fn local_statistics(state: &AdminState) -> NodeFigures {
-    let snapshot = state.handle.snapshot();
+    let snapshot = state.handle.operator().snapshot();
     let rates = state.counter_samples.lock().rates(snapshot.tick, &snapshot.totals);
     let runs = |bridge: &crate::model::BridgeStatus| (bridge.state != "elsewhere").then(|| bridge.name.clone());
     NodeFigures {

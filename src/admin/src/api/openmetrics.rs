@@ -31,30 +31,30 @@ pub(crate) async fn serve_metrics(
 ) -> Result<Response, ApiError> {
     let mut alerts = state.collect_active_alerts(PEER_ALERTS_TIMEOUT).await.alerts;
     let listeners = state.node.listeners();
-    let (snapshot, cluster) = (state.handle.snapshot(), state.node.cluster());
+    let (snapshot, cluster) = (state.handle.operator().snapshot(), state.node.cluster());
     // Other nodes report their own alerts in their metrics.
     alerts.retain(|alert| alert.node.is_none() || alert.node.as_ref() == cluster.as_ref().map(|cluster| &cluster.name));
     let sources = MetricSources {
         ready: check_readiness(&state.handle, &listeners, cluster.as_ref()).ok,
         is_witness: cluster.as_ref().is_some_and(|cluster| state.node.witnesses().contains(&cluster.node)),
         uptime_seconds: snapshot.tick.since(state.started_tick) / 1000,
-        node_id: state.handle.broker_id_hex(),
-        durability: state.handle.durability(),
-        disk: state.handle.disk_usage(),
+        node_id: state.handle.operator().broker_id_hex(),
+        durability: state.handle.operator().durability(),
+        disk: state.handle.operator().disk_usage(),
         alerts,
         snapshot,
         listeners,
         bridges: state.node.bridges(),
         catch_ups: CatchUpReport::by_bridge(&state.handle, &*state.node),
-        bridge_accounts: state.handle.bridge_accounts(),
+        bridge_accounts: state.handle.operator().bridge_accounts(),
         filtered_by_bridge: state.node.filtered_by_bridge(),
         cluster,
         backup: state.node.backups().status(),
         users: DynsecSummary::of(&state.handle),
-        delayed_messages: state.handle.delayed_count(),
-        dead_letters: state.handle.dead_letter_summary(),
-        streams: state.handle.streams(),
-        stream_losses: state.handle.stream_losses(),
+        delayed_messages: state.handle.operator().delayed_count(),
+        dead_letters: state.handle.operator().dead_letter_summary(),
+        streams: state.handle.history().streams(),
+        stream_losses: state.handle.history().stream_losses(),
     };
     let mut registry = Registry::default();
     registry.register_collector(Box::new(sources));

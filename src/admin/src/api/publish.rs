@@ -161,7 +161,7 @@ pub(crate) fn check_not_reserved(state: &AdminState, topic: &str) -> Result<(), 
     if topic == "$SYS" || topic.starts_with("$SYS/") {
         return Err(ApiError::invalid("topic: $SYS is reserved for the broker"));
     }
-    if state.handle.directory().has_been_on() && nightjar_dynsec::is_control_topic(topic) {
+    if state.handle.access().directory().has_been_on() && nightjar_dynsec::is_control_topic(topic) {
         return Err(ApiError::invalid(
             "topic: $CONTROL is reserved for the broker; send these requests to /api/v1/dynsec",
         ));

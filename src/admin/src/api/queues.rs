@@ -30,7 +30,7 @@ pub(crate) struct QueueAccount {
 
 impl QueueAccount {
     pub(crate) fn of(state: &AdminState, name: &str) -> Option<Self> {
-        let account = state.handle.account(name)?;
+        let account = state.handle.operator().account(name)?;
         let counts = |is_dead| {
             account
                 .undelivered

@@ -90,7 +90,7 @@ pub(crate) async fn preview_replay(
     let mut query = request.begin_scan(&state).await?;
     let (first, mut counts) = (query.scan.next, ReplayCounts::default());
     loop {
-        state.handle.preview_replay_page(&destination, &mut query.scan, include_expired, &mut counts).await?;
+        state.handle.history().preview_replay_page(&destination, &mut query.scan, include_expired, &mut counts).await?;
         if query.scan.is_finished() || state.handle.tick().since(began) >= PREVIEW_TIME_LIMIT_MS {
             break;
         }
@@ -200,7 +200,10 @@ impl ReplayView {
 
 /// Lists the replays, newest first.
 pub(crate) async fn list_replays(State(state): State<Arc<AdminState>>) -> Json<Page<ReplayView>> {
-    Json(Page { items: state.handle.stream_replays().into_iter().rev().map(ReplayView::new).collect(), next: None })
+    Json(Page {
+        items: state.handle.history().stream_replays().into_iter().rev().map(ReplayView::new).collect(),
+        next: None,
+    })
 }
 
 /// Starts a replay.
@@ -219,7 +222,8 @@ pub(crate) async fn start_replay(
     let Scan { filter, stream, from, to, .. } = &query.scan;
     let expired = if include_expired { ", including expired messages" } else { "" };
     caller.audit_detail(format!("{filter} of {stream} from {} to {}{kind}{expired}", Time(*from), Time(*to)));
-    let replay = state.handle.start_replay(destination, query, include_expired, &caller.principal.name).await?;
+    let replay =
+        state.handle.history().start_replay(destination, query, include_expired, &caller.principal.name).await?;
     Ok(Json(ReplayView::new(replay)))
 }
 
@@ -228,5 +232,5 @@ pub(crate) async fn cancel_replay(
     State(state): State<Arc<AdminState>>,
     Path(id): Path<String>,
 ) -> ApiResult<ReplayView> {
-    Ok(Json(ReplayView::new(state.handle.cancel_replay(&id).await?)))
+    Ok(Json(ReplayView::new(state.handle.history().cancel_replay(&id).await?)))
 }

@@ -10,7 +10,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use futures_util::future::join_all;
 use nightjar_broker::inspect::{RetainedDetail, RetainedSummary};
-use nightjar_broker::{CommitError, Handle};
+use nightjar_broker::{CommitError, ObserveHandle, OperatorHandle};
 use nightjar_mqtt::{ReasonCode, topic};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -35,13 +35,13 @@ pub(crate) async fn list_retained_messages(
     let filter = query.filter.filter(|filter| !filter.is_empty()).unwrap_or_else(|| "#".to_owned());
     topic::validate_filter(&filter).map_err(|error| ApiError::invalid(format!("filter: {error}")))?;
     let (cursor, limit) = (page_query.cursor()?, page_query.limit());
-    let found = match order.order(Handle::RETAINED_COLUMNS)? {
-        None => state.handle.retained(&filter, cursor.as_deref(), limit).map(Some),
-        Some(order) => state.handle.retained_by(&order, &filter, cursor.as_deref(), limit),
+    let found = match order.order(OperatorHandle::RETAINED_COLUMNS)? {
+        None => state.handle.operator().retained(&filter, cursor.as_deref(), limit).map(Some),
+        Some(order) => state.handle.operator().retained_by(&order, &filter, cursor.as_deref(), limit),
     };
     let found = found.map_err(|error| ApiError::internal(&error))?;
     let too_many = || ApiError::invalid("filter: too many messages to sort; use a narrower filter");
-    Ok(Json(Listed::new(found.ok_or_else(too_many)?, &page_query, || state.handle.count_retained(&filter))))
+    Ok(Json(Listed::new(found.ok_or_else(too_many)?, &page_query, || state.handle.operator().count_retained(&filter))))
 }
 
 /// The new payload of a retained message.
@@ -65,7 +65,8 @@ pub(crate) async fn edit_retained_message(
         return Err(ApiError::invalid("payload: must not be empty; use DELETE to remove the message"));
     }
     check_not_reserved(&state, &topic)?;
-    let edited = state.handle.edit_retained(&topic, &payload).await.map_err(|error| ApiError::internal(&error))?;
+    let edited =
+        state.handle.operator().edit_retained(&topic, &payload).await.map_err(|error| ApiError::internal(&error))?;
     let reason = edited.ok_or_else(|| ApiError::not_found("retained message"))?;
     check_reason_code(reason, "the message was not changed")?;
     Ok(Json(Published::new(reason)))
@@ -122,7 +123,8 @@ const DELETE_TIME_LIMIT: Duration = Duration::from_secs(20);
 
 /// Deletes the retained message of one topic.
 pub(super) async fn delete_retained_on_topic(state: &AdminState, topic: &str, notify: bool) -> Result<bool, ApiError> {
-    let code = state.handle.delete_retained(topic, notify).await.map_err(|error| ApiError::internal(&error))?;
+    let code =
+        state.handle.operator().delete_retained(topic, notify).await.map_err(|error| ApiError::internal(&error))?;
     code.map_or(Ok(false), |code| check_reason_code(code, "the message was not deleted").map(|()| true))
 }
 
@@ -141,17 +143,18 @@ pub(crate) async fn delete_matching_retained(
         check_not_reserved(&state, &filter)?;
     }
     caller.audit_target(&filter);
-    let started = state.handle.totals().0;
+    let started = state.handle.operator().totals().0;
     let (mut deleted, mut cursor) = (0, None);
     loop {
-        let page = state.handle.retained(&filter, cursor.as_deref(), DELETE_BATCH_SIZE);
+        let page = state.handle.operator().retained(&filter, cursor.as_deref(), DELETE_BATCH_SIZE);
         let page = page.map_err(|error| ApiError::internal(&error))?;
         let all = page.items.iter().map(|message| delete_retained_on_topic(&state, &message.topic, notify));
         for done in join_all(all).await {
             deleted += usize::from(done?);
         }
         cursor = page.next;
-        let is_out_of_time = state.handle.totals().0.since(started) > nightjar_base::millis(DELETE_TIME_LIMIT);
+        let is_out_of_time =
+            state.handle.operator().totals().0.since(started) > nightjar_base::millis(DELETE_TIME_LIMIT);
         if cursor.is_none() || is_out_of_time {
             return Ok(Json(Deleted { deleted, more: cursor.is_some() }));
         }
@@ -163,7 +166,7 @@ pub(crate) async fn show_retained_message(
     State(state): State<Arc<AdminState>>,
     Name(topic): Name,
 ) -> ApiResult<RetainedDetail> {
-    let found = state.handle.retained_message(&topic).map_err(|error| ApiError::internal(&error))?;
+    let found = state.handle.operator().retained_message(&topic).map_err(|error| ApiError::internal(&error))?;
     found.map(Json).ok_or_else(|| ApiError::not_found("retained message"))
 }
 
@@ -173,7 +176,7 @@ pub(crate) async fn delete_retained_message(
     Query(NotifyQuery { notify }): Query<NotifyQuery>,
     Name(topic): Name,
 ) -> Result<StatusCode, ApiError> {
-    if notify || Handle::is_presence_topic(&topic) {
+    if notify || ObserveHandle::is_presence_topic(&topic) {
         check_not_reserved(&state, &topic)?;
     }
     if !delete_retained_on_topic(&state, &topic, notify).await? {

@@ -72,18 +72,18 @@ pub(crate) struct Status {
 
 /// Returns the status of this node.
 pub(crate) async fn node_status(State(state): State<Arc<AdminState>>) -> Json<Status> {
-    let snapshot = state.handle.snapshot();
+    let snapshot = state.handle.operator().snapshot();
     let checked = check_readiness(&state.handle, &state.node.listeners(), state.node.cluster().as_ref());
     let rates = state.counter_samples.lock().rates(snapshot.tick, &snapshot.totals);
     let by_reason = |name: &str| ["dropped_", "refused_", "denied_"].iter().any(|reason| name.starts_with(reason));
     Json(Status {
         version: env!("CARGO_PKG_VERSION"),
-        node_id: state.handle.broker_id_hex(),
+        node_id: state.handle.operator().broker_id_hex(),
         time: state.handle.now(),
         started_at: state.started_at,
         uptime_seconds: snapshot.tick.since(state.started_tick) / 1000,
-        durability: state.handle.durability(),
-        data_folder: state.handle.data_folder(),
+        durability: state.handle.operator().durability(),
+        data_folder: state.handle.operator().data_folder(),
         ready: checked.ok,
         checks: checked.checks,
         clients: snapshot.clients,

@@ -39,7 +39,7 @@ pub(crate) struct StoreStatus {
 }
 
 pub(crate) async fn store_status(State(state): State<Arc<AdminState>>) -> Json<StoreStatus> {
-    let (usage, space) = (state.handle.disk_usage(), state.space_usage());
+    let (usage, space) = (state.handle.operator().disk_usage(), state.space_usage());
     Json(StoreStatus {
         live_bytes: usage.live_bytes,
         allocated_bytes: usage.allocated_bytes,
@@ -47,7 +47,7 @@ pub(crate) async fn store_status(State(state): State<Arc<AdminState>>) -> Json<S
         compacting: usage.is_compacting,
         compactions: usage.compactions,
         compaction_error: usage.compaction_error,
-        is_disk_short: state.handle.is_disk_short(),
+        is_disk_short: state.handle.operator().is_disk_short(),
         stream_bytes: space.streams,
         dead_letter_bytes: space.dead_letters,
         backup_bytes: space.backups,
@@ -59,6 +59,6 @@ pub(crate) async fn store_status(State(state): State<Arc<AdminState>>) -> Json<S
 
 /// Starts a compaction. Does not wait for the result, because a compaction can outlast the request timeout.
 pub(crate) async fn start_compaction(state: State<Arc<AdminState>>) -> Json<StoreStatus> {
-    state.handle.compact_store();
+    state.handle.operator().compact_store();
     store_status(state).await
 }

@@ -58,8 +58,8 @@ impl Period {
 
     pub(crate) async fn begin_scan(&self, state: &AdminState, filter: &str) -> Result<QueryScan, ApiError> {
         let times = self.parse_time_range(state.handle.now().0)?;
-        let scan = state.handle.begin_scan(self.stream.as_deref(), filter, times).await?;
-        Ok(state.handle.check_period(scan).await?)
+        let scan = state.handle.history().begin_scan(self.stream.as_deref(), filter, times).await?;
+        Ok(state.handle.history().check_period(scan).await?)
     }
 }
 
@@ -211,7 +211,7 @@ async fn read_page(
 ) -> Result<Vec<StreamMessage>, ApiError> {
     let (began, mut items, mut bytes) = (state.handle.tick(), Vec::new(), 0);
     while !scan.is_finished() && state.handle.tick().since(began) < TIME_LIMIT_MS {
-        for entry in state.handle.scan_page(scan).await? {
+        for entry in state.handle.history().scan_page(scan).await? {
             if items.len() == limit || bytes >= MAX_PAGE_PAYLOAD_BYTES {
                 scan.resume_at(entry.sequence);
                 return Ok(items);
@@ -377,7 +377,7 @@ pub(crate) async fn plot_topic_values(
     let births = sparkplug::is_sparkplug(&name).then(|| [Birth::default(), Birth::new(&definitions)]);
     let (mut extremes, mut messages) = (BucketExtremes::default(), 0);
     while !scan.is_finished() && state.handle.tick().since(began) < TIME_LIMIT_MS {
-        for entry in state.handle.scan_page(scan).await? {
+        for entry in state.handle.history().scan_page(scan).await? {
             let (payload, at) = (entry.message.payload(), arrival_time(&entry).0);
             let decoded =
                 births.as_ref().and_then(|births| sparkplug::decode(payload, &births[usize::from(at >= born.0.0)]));
@@ -406,8 +406,8 @@ pub(crate) async fn plot_topic_values(
 /// intervals and requested again.
 pub(crate) async fn resolve_open_period(state: &AdminState, mut query: QueryScan) -> QueryScan {
     let scan = &mut query.scan;
-    let times = match state.handle.streams().iter().find(|stream| stream.name == scan.stream) {
-        Some(stream) => state.handle.stream_times(stream).await,
+    let times = match state.handle.history().streams().iter().find(|stream| stream.name == scan.stream) {
+        Some(stream) => state.handle.history().stream_times(stream).await,
         None => None,
     };
     let now = state.handle.now().0;

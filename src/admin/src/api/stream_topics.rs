@@ -42,7 +42,7 @@ async fn begin_list(state: &AdminState, query: &TopicsQuery, period: &Period) ->
     };
     let silent_since = query.silent_for.as_ref().map(parse).transpose()?;
     let scan = period.begin_scan(state, query.filter.as_deref().unwrap_or("#")).await?.scan;
-    let cursor = state.handle.begin_topic_list(&scan, silent_since).await?;
+    let cursor = state.handle.history().begin_topic_list(&scan, silent_since).await?;
     Ok((scan, cursor))
 }
 
@@ -61,7 +61,7 @@ pub(crate) async fn list_last_messages(
     let step = if query.silent_for.is_some() { SILENT_TOPICS_PER_STEP } else { page.limit() };
     let mut entries = Vec::new();
     while entries.is_empty() && !cursor.is_finished {
-        entries = state.handle.last_messages(&scan, &mut cursor, step, page.limit()).await?;
+        entries = state.handle.history().last_messages(&scan, &mut cursor, step, page.limit()).await?;
         if state.handle.tick().since(began) >= TIME_LIMIT_MS {
             break;
         }

@@ -49,7 +49,7 @@ pub(crate) struct StreamView {
 }
 
 async fn build_stream_view(state: &AdminState, stream: StreamStatus) -> StreamView {
-    let (oldest, newest) = state.handle.stream_times(&stream).await.unzip();
+    let (oldest, newest) = state.handle.history().stream_times(&stream).await.unzip();
     let StreamStatus { name, definition, offsets, messages, bytes, stored_bytes } = stream;
     let limits = definition.settings.limits;
     StreamView {
@@ -88,7 +88,7 @@ pub(crate) async fn list_streams(
     Query(query): Query<StreamsQuery>,
 ) -> Json<Page<StreamView>> {
     let mut items = Vec::new();
-    for stream in state.handle.streams() {
+    for stream in state.handle.history().streams() {
         let filters = &stream.definition.recorded_topics;
         if query.topic.as_ref().is_none_or(|name| filters.iter().any(|filter| topic::matches(filter, name))) {
             items.push(build_stream_view(&state, stream).await);
@@ -98,7 +98,7 @@ pub(crate) async fn list_streams(
 }
 
 fn find_stream(state: &AdminState, name: &str) -> Option<StreamStatus> {
-    state.handle.streams().into_iter().find(|stream| stream.name == name)
+    state.handle.history().streams().into_iter().find(|stream| stream.name == name)
 }
 
 /// Returns one stream.
@@ -124,7 +124,7 @@ pub(crate) async fn create_or_update_stream(
 ) -> ApiResult<StreamView> {
     let old = find_stream(&state, &name).map(|old| format!("; was {}", json!(old.definition.settings)));
     caller.audit_detail(format!("{}{}", json!(settings), old.unwrap_or_default()));
-    state.handle.set_stream(&name, &settings).await?;
+    state.handle.history().set_stream(&name, &settings).await?;
     let stream = find_stream(&state, &name).filter(|_| settings.contains_key("topics"));
     let filters = stream.iter().flat_map(|stream| &stream.definition.settings.topics);
     caller.warn(filters.filter_map(|filter| topic_filter_warning(filter, FilterUse::Stream)));
@@ -136,7 +136,7 @@ pub(crate) async fn stop_stream(
     State(state): State<Arc<AdminState>>,
     Path(name): Path<String>,
 ) -> ApiResult<StreamView> {
-    state.handle.stop_stream(&name).await?;
+    state.handle.history().stop_stream(&name).await?;
     show_stream(State(state), Path(name)).await
 }
 
@@ -145,7 +145,7 @@ pub(crate) async fn trim_stream(
     State(state): State<Arc<AdminState>>,
     Path(name): Path<String>,
 ) -> ApiResult<StreamView> {
-    state.handle.trim_stream(&name).await?;
+    state.handle.history().trim_stream(&name).await?;
     show_stream(State(state), Path(name)).await
 }
 
@@ -157,6 +157,6 @@ pub(crate) async fn remove_stream(
 ) -> Result<StatusCode, ApiError> {
     let messages = find_stream(&state, &name).map_or(0, |stream| stream.messages);
     caller.audit_detail(format!("messages: {messages}"));
-    state.handle.remove_stream(&name).await?;
+    state.handle.history().remove_stream(&name).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -95,7 +95,7 @@ fn check_filter(state: &AdminState, field: &str, filter: &str) -> Result<(), Api
     let invalid = |problem: &dyn std::fmt::Display| ApiError::invalid(format!("{field}: {problem}"));
     topic::validate_filter(filter).map_err(|error| invalid(&error))?;
     state.handle.check_filter(filter).map_err(|problem| invalid(&problem))?;
-    if topic::is_shared(&state.handle.routed_filter(filter)) {
+    if topic::is_shared(&state.handle.operator().routed_filter(filter)) {
         return Err(invalid(&"a shared subscription would take messages from its members: use its plain filter"));
     }
     Ok(())
@@ -170,9 +170,9 @@ async fn relay_messages(
         }
         let is_complete = total.is_some_and(|total| relayed + reported >= total);
         // The first drop is reported at once, because the caller may leave before the next report.
-        let has_first_drop = reported == 0 && state.handle.accepted_and_dropped(id).1 > 0;
+        let has_first_drop = reported == 0 && state.handle.operator().accepted_and_dropped(id).1 > 0;
         let mut new_drops = || {
-            let messages = state.handle.accepted_and_dropped(id).1.saturating_sub(reported);
+            let messages = state.handle.operator().accepted_and_dropped(id).1.saturating_sub(reported);
             reported += messages;
             (messages > 0).then_some(SubscriptionEvent::Dropped { messages })
         };
@@ -182,7 +182,7 @@ async fn relay_messages(
             () = ready(()), if is_complete => Some(SubscriptionEvent::Finished),
             () = ready(()), if has_first_drop => new_drops(),
             () = &mut deadline, if total.is_none() => {
-                let (accepted, dropped) = state.handle.accepted_and_dropped(id);
+                let (accepted, dropped) = state.handle.operator().accepted_and_dropped(id);
                 total = Some(accepted + dropped);
                 new_drops()
             }

@@ -8,7 +8,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
-use nightjar_broker::Handle;
+use nightjar_broker::OperatorHandle;
 use nightjar_broker::inspect::{Page, SubscriptionSummary};
 use nightjar_mqtt::topic;
 use serde::Deserialize;
@@ -35,7 +35,7 @@ pub(crate) async fn list_subscriptions(
     Query(nodes): Query<NodesQuery>,
     Query(page_query): Query<PageQuery>,
 ) -> Result<Response, ApiError> {
-    let columns = Handle::SUBSCRIPTION_COLUMNS;
+    let columns = OperatorHandle::SUBSCRIPTION_COLUMNS;
     let all_nodes = nodes.covers_all_nodes()?;
     let order_by = order.order_or_first(columns, all_nodes)?;
     let client = query.client.filter(|client| !client.is_empty());
@@ -45,7 +45,7 @@ pub(crate) async fn list_subscriptions(
     }
     let cursor = page_query.cursor()?;
     let (client, name, cursor, limit) = (client.as_deref(), name.as_deref(), cursor.as_deref(), page_query.limit());
-    let count = |persistent| state.handle.count_subscriptions(client, name, persistent);
+    let count = |persistent| state.handle.operator().count_subscriptions(client, name, persistent);
     if let Some(order_by) = order_by.as_ref().filter(|_| all_nodes && !caller.is_peer()) {
         let path = format!("/api/v1/subscriptions?{}", uri.query().unwrap_or_default());
         let mut merged = merge_node_pages(&state, &path, order_by, &page_query, subscription_key).await?;
@@ -53,8 +53,8 @@ pub(crate) async fn list_subscriptions(
         return Ok(merged.into_response());
     }
     let found: Page<SubscriptionSummary> = match order_by {
-        Some(order) => state.handle.subscriptions_by(&order, client, name, cursor, limit),
-        None => state.handle.subscriptions(client, name, cursor, limit),
+        Some(order) => state.handle.operator().subscriptions_by(&order, client, name, cursor, limit),
+        None => state.handle.operator().subscriptions(client, name, cursor, limit),
     };
     Ok(Listed::new(found, &page_query, || count(false) + if nodes.merging { 0 } else { count(true) }).into_response())
 }

@@ -103,9 +103,9 @@ pub(crate) async fn local_topic_context(
     Json(name): Json<String>,
 ) -> Json<TopicContext> {
     let since = since.map(|since| Wall(since.saturating_add(CLOCK_TOLERANCE_MS)));
-    let birth = sparkplug::birth_topic(&name).and_then(|topic| state.handle.last_birth(&topic));
+    let birth = sparkplug::birth_topic(&name).and_then(|topic| state.handle.operator().last_birth(&topic));
     Json(TopicContext {
-        end_of_gap: since.and_then(|since| state.handle.end_of_gap(&name, after, since)),
+        end_of_gap: since.and_then(|since| state.handle.operator().end_of_gap(&name, after, since)),
         birth: birth.map(|(at, payload)| (Time(at), sparkplug::parse_birth_definitions(&payload))),
     })
 }
@@ -128,7 +128,7 @@ pub(crate) async fn local_topic_messages(
     Query(query): Query<MessagesAfterQuery>,
     Json(name): Json<String>,
 ) -> Json<Vec<(u64, TopicMessage)>> {
-    Json(state.handle.watch_topic(&name, query.after))
+    Json(state.handle.operator().watch_topic(&name, query.after))
 }
 
 /// Returns the recorded messages of a topic. A peer node receives only this node's messages.
@@ -171,7 +171,8 @@ pub(crate) async fn show_topic_history(
         messages.extend(recorded.into_iter().map(|(_, message)| decode(message)));
     }
     messages.sort_by_key(|decoded| decoded.message.at);
-    let retained = state.handle.retained_topic_message(&name).map_err(|error| ApiError::internal(&error))?.map(decode);
+    let retained =
+        state.handle.operator().retained_topic_message(&name).map_err(|error| ApiError::internal(&error))?.map(decode);
     positions.insert(RESPONSE_TIME_KEY.to_owned(), state.handle.now().0.0);
     Ok(Json(TopicHistory {
         messages,

@@ -131,7 +131,7 @@ pub(crate) async fn local_topic_levels(
     Query(query): Query<TreeQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<SeenLevels> {
-    Ok(Json(state.handle.live_levels(&query.selection(page.cursor()?.as_deref(), page.limit()))))
+    Ok(Json(state.handle.operator().live_levels(&query.selection(page.cursor()?.as_deref(), page.limit()))))
 }
 
 /// Lists the levels below a topic, or the topics that match a search. A peer node receives only this node's live traffic.
@@ -149,11 +149,12 @@ pub(crate) async fn show_topic_tree(
     );
     let mut live = SeenLevels::default();
     answers.into_iter().for_each(|(_, levels)| live.merge(levels, limit));
-    let retained = state.handle.retained_levels(&query.selection(after.as_deref(), limit));
+    let retained = state.handle.operator().retained_levels(&query.selection(after.as_deref(), limit));
     let (retained, has_more_retained) = retained.map_err(|error| ApiError::internal(&error))?;
 
     let search = query.search.as_deref().unwrap_or_default();
-    let recorded = state.handle.recorded_levels(query.under.as_deref(), search, after.as_deref(), limit).await;
+    let recorded =
+        state.handle.operator().recorded_levels(query.under.as_deref(), search, after.as_deref(), limit).await;
 
     let (has_more_live, too_many) = (live.has_more, live.has_forgotten || recorded.is_partial);
     let mut levels: BTreeMap<String, TreeLevel> =

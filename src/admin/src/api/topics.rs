@@ -42,7 +42,7 @@ pub(crate) async fn local_topic_levels(
     Query(query): Query<TopicsQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<SeenLevels> {
-    Ok(Json(state.handle.moving_topics(query.under.as_deref(), page.cursor()?.as_deref(), page.limit())))
+    Ok(Json(state.handle.operator().moving_topics(query.under.as_deref(), page.cursor()?.as_deref(), page.limit())))
 }
 
 /// A peer node's query for subscriber counts. `absent` says whether to count offline subscribers too.
@@ -57,7 +57,7 @@ pub(crate) async fn local_subscriber_counts(
     Query(query): Query<SubscriberCountQuery>,
     Json(topics): Json<Vec<String>>,
 ) -> Json<Vec<Option<usize>>> {
-    Json(state.handle.count_receivers(&topics, query.absent))
+    Json(state.handle.operator().count_receivers(&topics, query.absent))
 }
 
 /// Lists the levels below a topic that have had traffic since recording started. Recording continues for five minutes

@@ -55,8 +55,8 @@ pub(crate) struct DynsecSummary {
 
 impl DynsecSummary {
     pub(crate) fn of(handle: &Handle) -> Self {
-        let note = handle.users_note();
-        let directory = handle.directory().read();
+        let note = handle.access().users_note();
+        let directory = handle.access().directory().read();
         let ((users, groups, roles), settings) = (directory.counts(), directory.settings());
         Self {
             on: settings.is_on,
@@ -102,8 +102,8 @@ pub(crate) async fn run_dynsec_commands(
     let (payload, origin) = (into_raw_text(request).into_bytes(), caller.origin());
     let commands = nightjar_dynsec::read_typed_request(&payload);
     let response = match query.explain {
-        Some(true) => state.handle.serve_and_explain_users_request(payload, origin).await,
-        _ => state.handle.serve_users_request(payload, origin).await,
+        Some(true) => state.handle.access().serve_and_explain_users_request(payload, origin).await,
+        _ => state.handle.access().serve_users_request(payload, origin).await,
     };
     let response = response.map_err(rejected_change_error)?;
     caller.notes.lock().parts = Some(user_changes(&commands, &response));
@@ -177,7 +177,8 @@ pub(crate) async fn preview_enabling_dynsec(
         Some(user) => Change::initialize(&user, "unused in a preview").map_err(rejected_change_error)?,
         None => Change { command: Command::Switch(true), password: None },
     };
-    let impact = state.handle.preview_users(Enabling::Change(change), keep.parse_login_methods()?.as_deref()).await;
+    let impact =
+        state.handle.access().preview_users(Enabling::Change(change), keep.parse_login_methods()?.as_deref()).await;
     Ok(Json(impact.map_err(rejected_change_error)?.into()))
 }
 
@@ -228,7 +229,7 @@ pub(crate) async fn set_dynsec_enabled(
     if on {
         return enable_dynsec(&state, &caller, &keep, change).await;
     }
-    state.handle.change_users(change, caller.origin()).await.map_err(rejected_change_error)?;
+    state.handle.access().change_users(change, caller.origin()).await.map_err(rejected_change_error)?;
     Ok(dynsec_status(State(state)).await)
 }
 
@@ -240,6 +241,7 @@ async fn enable_dynsec(
 ) -> ApiResult<DynsecSummary> {
     let impact = state
         .handle
+        .access()
         .enable_users(Enabling::Change(change), keep.parse_login_methods()?.as_deref(), caller.origin())
         .await;
     Ok(Json(DynsecSummary {
@@ -282,7 +284,7 @@ pub(crate) async fn export_dynsec_file(
         let text = "the file contains password hashes: request it as an administrator, without naming a node";
         return Err(ApiError::new(StatusCode::FORBIDDEN, text));
     }
-    let (file, notes) = state.handle.directory().read().to_file(edition, state.handle.now().0);
+    let (file, notes) = state.handle.access().directory().read().to_file(edition, state.handle.now().0);
     Ok(Json(ExportedFile { file, notes: notes.notes }))
 }
 
@@ -318,7 +320,8 @@ pub(crate) async fn import_dynsec_file(
     Json(ImportedFile(file)): Json<ImportedFile>,
 ) -> ApiResult<Imported> {
     let import = Enabling::Import(into_raw_text(file));
-    let impact = state.handle.enable_users(import, keep.parse_login_methods()?.as_deref(), caller.origin()).await;
+    let impact =
+        state.handle.access().enable_users(import, keep.parse_login_methods()?.as_deref(), caller.origin()).await;
     Ok(Json(impact.map_err(rejected_change_error)?.into()))
 }
 
@@ -328,8 +331,11 @@ pub(crate) async fn preview_import(
     Query(keep): Query<KeepAccessQuery>,
     Json(ImportedFile(file)): Json<ImportedFile>,
 ) -> ApiResult<Imported> {
-    let impact =
-        state.handle.preview_users(Enabling::Import(into_raw_text(file)), keep.parse_login_methods()?.as_deref()).await;
+    let impact = state
+        .handle
+        .access()
+        .preview_users(Enabling::Import(into_raw_text(file)), keep.parse_login_methods()?.as_deref())
+        .await;
     Ok(Json(impact.map_err(rejected_change_error)?.into()))
 }
 
@@ -369,14 +375,14 @@ pub(crate) async fn list_users(
     Query(query): Query<PageQuery>,
 ) -> ApiResult<Page<UserView>> {
     let after = query.cursor()?.unwrap_or_default();
-    let directory = state.handle.directory();
+    let directory = state.handle.access().directory();
     let range = {
         let directory = directory.read();
         let mut names = directory.users_behind(&after).map(|user| Arc::clone(&user.name)).take(query.limit());
         names.next().map(|first| first.clone()..=names.last().unwrap_or(first))
     };
     let connections = match range {
-        Some(users) => state.handle.user_connections(users).await,
+        Some(users) => state.handle.access().user_connections(users).await,
         None => UserConnections::default(),
     };
     let directory = directory.read();
@@ -390,7 +396,7 @@ pub(crate) async fn list_groups(
     Query(query): Query<PageQuery>,
 ) -> ApiResult<Page<GroupView>> {
     let after = query.cursor()?.unwrap_or_default();
-    let directory = state.handle.directory().read();
+    let directory = state.handle.access().directory().read();
     let after_cursor = directory.groups().filter(|group| *group.name > *after);
     Ok(Json(encode_cursor(paginate_by_name(
         &query,
@@ -406,7 +412,7 @@ pub(crate) async fn list_roles(
     Query(query): Query<PageQuery>,
 ) -> ApiResult<Page<RoleView>> {
     let after = query.cursor()?.unwrap_or_default();
-    let directory = state.handle.directory().read();
+    let directory = state.handle.access().directory().read();
     let after_cursor = directory.roles().filter(|role| *role.name > *after);
     Ok(Json(encode_cursor(paginate_by_name(&query, after_cursor, |role| &role.name, RoleView::of))))
 }
@@ -417,10 +423,10 @@ async fn show_dynsec_object(state: &AdminState, kind: ObjectKind, name: &str) ->
         ObjectKind::Group => Question::Group(name.into()),
         ObjectKind::Role => Question::Role(name.into()),
     };
-    let result = state.handle.directory().read().tell(&question);
+    let result = state.handle.access().directory().read().tell(&question);
     let mut result = result.map_err(|refusal| refusal_to_error(&refusal, StatusCode::NOT_FOUND))?;
     if let Some(users) = result.users() {
-        result.set_connections(state.handle.user_connections(users).await);
+        result.set_connections(state.handle.access().user_connections(users).await);
     }
     Ok(match result {
         Told::User { client } => Json(client).into_response(),
@@ -462,7 +468,7 @@ async fn put_dynsec_object(
     let change = Change::put(kind, name, fields).map_err(rejected_change_error)?;
     caller
         .audit_detail(fields.as_object().into_iter().flat_map(|all| all.keys().cloned()).collect::<Vec<_>>().join(" "));
-    state.handle.change_users(change, caller.origin()).await.map_err(rejected_change_error)?;
+    state.handle.access().change_users(change, caller.origin()).await.map_err(rejected_change_error)?;
     show_dynsec_object(state, kind, name).await
 }
 
@@ -477,7 +483,7 @@ async fn delete_dynsec_object(state: &AdminState, caller: &Caller, kind: ObjectK
         ObjectKind::Group => Command::DeleteGroup(name.into()),
         ObjectKind::Role => Command::DeleteRole(name.into()),
     };
-    let done = state.handle.change_users(Change { command, password: None }, caller.origin()).await;
+    let done = state.handle.access().change_users(Change { command, password: None }, caller.origin()).await;
     done.map_err(|refusal| refusal_to_error(&refusal, StatusCode::NOT_FOUND))?;
     Ok(Json(Removed {}))
 }

@@ -70,7 +70,7 @@ pub(crate) async fn list_webhooks(State(state): State<Arc<AdminState>>) -> Json<
         let attempts: Vec<_> = by_node.iter().filter_map(|attempts| attempts.get(&name)).collect();
         WebhookView::new(name, &webhook, &attempts)
     };
-    Json(Page { items: state.handle.records().list("").into_iter().map(view).collect(), next: None })
+    Json(Page { items: state.handle.operator().records().list("").into_iter().map(view).collect(), next: None })
 }
 
 /// Creates or replaces a webhook.
@@ -127,7 +127,8 @@ pub(crate) async fn send_test_notification(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> ApiResult<WebhookTested> {
-    let webhook: Webhook = state.handle.records().get(&name).ok_or_else(|| ApiError::not_found("webhook"))?;
+    let webhook: Webhook =
+        state.handle.operator().records().get(&name).ok_or_else(|| ApiError::not_found("webhook"))?;
     let alert = test_notification_alert(&name);
     let now = state.handle.now();
     let notice = Notice { key: "test".to_owned(), number: 1, at: now, began_at: now, alert, undelivered: [].into() };

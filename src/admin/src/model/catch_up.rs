@@ -63,7 +63,7 @@ pub(crate) struct CatchUpReport {
 
 impl CatchUpReport {
     pub(crate) fn new(handle: &Handle, node: &dyn NodeApi, bridge: &BridgeStatus) -> Self {
-        let pace = handle.catch_up_status(&bridge.name).unwrap_or_default();
+        let pace = handle.bridging().catch_up_status(&bridge.name).unwrap_or_default();
         Self {
             catch_up: CatchUp::new(bridge, pace, node.bridge_drain_rate(&bridge.name)),
             remote_dropped: pace.remote_dropped,

@@ -87,7 +87,7 @@ async fn relay_websocket_frames(
         let (state, caller) = (Arc::clone(&state), caller.clone());
         move |publish: ConsolePublish<'_>| audit_console_publish(&state, &caller, publish)
     };
-    let _guard = state.handle.observe_console(address, observer);
+    let _guard = state.handle.operator().observe_console(address, observer);
     state.node.adopt(AdoptedSocket::WebSocket { stream, address, rest: Vec::new() });
     let (mut from_browser, mut to_browser) = tokio::io::split(TokioIo::new(upgraded));
     let (mut from_broker, mut to_broker) = ours.split();
@@ -96,7 +96,7 @@ async fn relay_websocket_frames(
         tokio::select! {
             result = tokio::io::copy(&mut from_browser, &mut to_broker) => return result,
             result = &mut outgoing => return result,
-            () = Arc::clone(&state).wait_until_revoked(caller) => state.handle.close_console(address),
+            () = Arc::clone(&state).wait_until_revoked(caller) => state.handle.operator().close_console(address),
         }
         task::timeout(DISCONNECT_TIMEOUT, outgoing).await.unwrap_or(Ok(0))
     }

@@ -158,7 +158,7 @@ impl Server {
     pub fn audit_system_action(&self, action: &str, trigger: &str, outcome: Result<String, String>) {
         let result = if outcome.is_ok() { AuditResult::Ok } else { AuditResult::Failed };
         let detail = Some(outcome.unwrap_or_else(|error| error)).filter(|text| !text.is_empty());
-        let entry = self.state.handle.new_audit_entry(trigger, "system", "local", action);
+        let entry = self.state.handle.operator().new_audit_entry(trigger, "system", "local", action);
         self.state.audit(AuditLog::Changes, AuditEntry { result, detail, ..entry }, None);
     }
 
@@ -213,16 +213,20 @@ fn run(
 async fn sample_rates(state: Arc<AdminState>) {
     let mut seconds = task::interval(RATE_SAMPLE_INTERVAL);
     loop {
-        let (now, totals) = state.handle.totals();
+        let (now, totals) = state.handle.operator().totals();
         state.counter_samples.lock().add(now, totals);
         if state.history.lock().is_sample_due(state.handle.now().0) {
-            let snapshot = state.handle.snapshot();
-            state.history.lock().record_sample(&snapshot, state.handle.stored_drops(), clock::processor_time());
+            let snapshot = state.handle.operator().snapshot();
+            state.history.lock().record_sample(
+                &snapshot,
+                state.handle.operator().stored_drops(),
+                clock::processor_time(),
+            );
         }
         state.sample_counters();
         state.record_merged_denials(now);
         state.traces.lock().drop_abandoned(now);
-        state.handle.rest_from_topics();
+        state.handle.operator().rest_from_topics();
         seconds.tick().await;
     }
 }

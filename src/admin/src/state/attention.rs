@@ -45,13 +45,13 @@ pub(crate) struct Attention {
 impl AdminState {
     /// Samples the counters and the bridge states. Called each second.
     pub(crate) fn sample_counters(&self) {
-        let (totals, bridges) = (self.handle.totals().1, self.node.bridges());
+        let (totals, bridges) = (self.handle.operator().totals().1, self.node.bridges());
         self.alert_cache.lock().trends.sample(&totals, &bridges, self.handle.now().0);
     }
 
     /// Returns this node's report for the cluster's alerts. The report is cached briefly.
     pub(crate) fn own_alert_report(&self) -> Report {
-        let now = self.handle.totals().0;
+        let now = self.handle.operator().totals().0;
         if let Some((_, report)) =
             self.alert_cache.lock().own.as_ref().filter(|(at, _)| now.since(*at) < REPORT_CACHE_MS)
         {
@@ -59,7 +59,7 @@ impl AdminState {
         }
         self.sample_counters();
         let facts = self.collect_alert_facts();
-        let mut troubled: Vec<_> = self.handle.troubled_clients().into_iter().map(Troubled::new).collect();
+        let mut troubled: Vec<_> = self.handle.operator().troubled_clients().into_iter().map(Troubled::new).collect();
         let counters = [(Trouble::QueueFull, facts.trends.queue_full), (Trouble::Dropped, facts.trends.dropped)];
         for (trouble, counter) in counters {
             troubled.extend(counter.active_streak(facts.now).map(|streak| Troubled::unattributed(trouble, streak)));
@@ -67,42 +67,42 @@ impl AdminState {
         let running = facts.bridges.iter().filter(|bridge| bridge.mode == "running");
         let report = Report {
             alerts: [node_alerts::compute_node_alerts(&facts), self.webhook_alerts(facts.node.as_deref())].concat(),
-            full_queues: self.handle.full_queues(),
+            full_queues: self.handle.operator().full_queues(),
             troubled,
             bridges: running.map(|bridge| (bridge.name.clone(), bridge.state != "elsewhere")).collect(),
-            publishes_presence: self.handle.publishes_presence(),
+            publishes_presence: self.handle.observe().publishes_presence(),
             config: self.node.config_report(),
             node: facts.node,
         };
         let report = report.truncated();
-        self.alert_cache.lock().own = Some((self.handle.totals().0, report.clone()));
+        self.alert_cache.lock().own = Some((self.handle.operator().totals().0, report.clone()));
         report
     }
 
     pub(crate) fn space_usage(&self) -> nightjar_store::SpaceUsage {
-        self.handle.space_usage(self.node.backups().bytes_on_data_disk())
+        self.handle.operator().space_usage(self.node.backups().bytes_on_data_disk())
     }
 
     fn collect_alert_facts(&self) -> NodeFacts {
-        let (snapshot, cluster) = (self.handle.snapshot(), self.node.cluster());
+        let (snapshot, cluster) = (self.handle.operator().snapshot(), self.node.cluster());
         let backup = self.node.backups().status();
         NodeFacts {
             node: cluster.as_ref().map(|cluster| cluster.name.clone()),
             now: snapshot.now,
-            durability: self.handle.durability(),
+            durability: self.handle.operator().durability(),
             health: snapshot.health.clone(),
-            has_backpressure: self.handle.holds_publishers_back(),
+            has_backpressure: self.handle.operator().holds_publishers_back(),
             event_loops_running: self.node.loops_run(),
-            is_stopping: self.handle.is_stopping(),
+            is_stopping: self.handle.operator().is_stopping(),
             disk_free_bytes: snapshot.disk_free,
-            disk: self.handle.disk_usage(),
-            is_disk_short: self.handle.is_disk_short(),
+            disk: self.handle.operator().disk_usage(),
+            is_disk_short: self.handle.operator().is_disk_short(),
             space: self.space_usage(),
             checkpoint_waits_for_space: snapshot.store.checkpoint_held,
             queued_bytes: snapshot.queued.bytes,
             hours_until_disk_full: self.history.lock().hours_until_disk_full(),
             memory: snapshot.memory,
-            full_limits: self.handle.full_limits(),
+            full_limits: self.handle.operator().full_limits(),
             listeners: self.node.listeners(),
             bridges: self.node.bridges(),
             cluster,
@@ -110,29 +110,30 @@ impl AdminState {
             certificate_validities: self.node.certificate_validities(),
             expiring_clients: self
                 .handle
+                .operator()
                 .clients_with_certificates(|from, until| Validity::new(from, until).needs_fleet_renewal(snapshot.now)),
             concerns: self.node.concerns(),
             credential_errors: self.node.credential_errors(),
-            login_service_errors: self.handle.access().auth.service_failures().collect(),
+            login_service_errors: self.handle.access().rules().auth.service_failures().collect(),
             secret_mismatches: self.node.secret_mismatches(),
             trends: self.alert_cache.lock().trends.clone(),
             failed_backup: backup.failed_at.map(|at| (at, backup.error.unwrap_or_default())),
             queues: QueueFacts {
-                dead_letters: self.handle.dead_letter_summary(),
-                filling_queue: self.handle.filling_queue(),
-                bridge_accounts: self.handle.bridge_accounts(),
+                dead_letters: self.handle.operator().dead_letter_summary(),
+                filling_queue: self.handle.operator().filling_queue(),
+                bridge_accounts: self.handle.operator().bridge_accounts(),
                 missing_bridges: self.node.missing_bridges(),
-                stopped_destinations: self.handle.stopped_destinations(),
-                denied_readers: self.handle.denied_readers(),
+                stopped_destinations: self.handle.history().stopped_destinations(),
+                denied_readers: self.handle.history().denied_readers(),
             },
-            streams: self.handle.streams(),
-            retention: self.handle.retention_status(),
-            slowed_bridge: self.handle.slowed_bridge(),
+            streams: self.handle.history().streams(),
+            retention: self.handle.history().retention_status(),
+            slowed_bridge: self.handle.bridging().slowed_bridge(),
             catch_ups: CatchUpReport::by_bridge(&self.handle, &*self.node),
-            denied_bridges: self.handle.denied_bridges(),
+            denied_bridges: self.handle.access().denied_bridges(),
             filter_warnings: self.node.filter_warnings(),
-            foreign_prefixes: self.handle.foreign_prefixes(),
-            control_character_publishers: self.handle.control_character_publishers(),
+            foreign_prefixes: self.handle.operator().foreign_prefixes(),
+            control_character_publishers: self.handle.operator().control_character_publishers(),
         }
     }
 
@@ -145,7 +146,7 @@ impl AdminState {
     /// Fetches the other nodes' alert reports. If they do not arrive within `timeout`, returns recent cached reports
     /// instead.
     async fn peer_alert_reports(self: &Arc<Self>, timeout: Duration) -> Option<(Vec<Report>, Vec<Missing>)> {
-        let now = self.handle.totals().0;
+        let now = self.handle.operator().totals().0;
         let is_within = |received: &Option<PeerReports>, age| {
             received.as_ref().is_some_and(|received| now.since(received.at) < age)
         };
@@ -158,7 +159,11 @@ impl AdminState {
                     let (reports, missing) = state.query_peer_reports().await;
                     let mut last = state.alert_cache.lock();
                     last.is_querying = false;
-                    last.peers.send_replace(Some(PeerReports { at: state.handle.totals().0, reports, missing }));
+                    last.peers.send_replace(Some(PeerReports {
+                        at: state.handle.operator().totals().0,
+                        reports,
+                        missing,
+                    }));
                 });
             }
             last.peers.subscribe()
@@ -203,7 +208,7 @@ pub(crate) async fn record_alerts_periodically(state: Arc<AdminState>) {
         // only once.
         let elapsed = state.handle.now().0.0 % ALERT_HISTORY_INTERVAL_MS;
         task::sleep(Duration::from_millis(ALERT_HISTORY_INTERVAL_MS - elapsed)).await;
-        if state.handle.totals().0.since(state.started_tick) >= ALERT_HISTORY_INTERVAL_MS {
+        if state.handle.operator().totals().0.since(state.started_tick) >= ALERT_HISTORY_INTERVAL_MS {
             state.observe_alerts().await;
         }
     }
@@ -218,15 +223,16 @@ impl Attention {
 /// Removes the presence topics once no cluster node has `sys.presence` enabled. Returns immediately on a standalone
 /// node, and on a node that has the setting enabled.
 pub(crate) async fn remove_presence_when_disabled(state: Arc<AdminState>) {
-    while let Some(cluster) = state.node.cluster().filter(|_| !state.handle.publishes_presence()) {
+    while let Some(cluster) = state.node.cluster().filter(|_| !state.handle.observe().publishes_presence()) {
         if cluster.unready().is_none() {
-            if !state.handle.has_presence_topics() {
+            if !state.handle.operator().has_presence_topics() {
                 return;
             }
             let (reports, missing) = state.query_peer_reports().await;
             if missing.is_empty() && !reports.iter().any(|report| report.publishes_presence) {
                 let handle = state.handle.clone();
-                if let Err(error) = task::blocking("presence", move || handle.remove_presence_topics()).await {
+                if let Err(error) = task::blocking("presence", move || handle.observe().remove_presence_topics()).await
+                {
                     tracing::warn!(%error, "cannot remove the sys.presence topics");
                 }
             }

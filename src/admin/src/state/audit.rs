@@ -47,7 +47,8 @@ impl AdminState {
     /// Creates an audit entry for a caller's action, with a successful result and no target.
     pub(crate) fn new_audit_entry(&self, caller: &Caller, action: &str) -> AuditEntry {
         let principal = &caller.principal;
-        let entry = self.handle.new_audit_entry(&principal.name, principal.method, &caller.from.to_string(), action);
+        let entry =
+            self.handle.operator().new_audit_entry(&principal.name, principal.method, &caller.from.to_string(), action);
         AuditEntry { role: Some(principal.role.name().to_owned()), ..entry }
     }
 
@@ -71,7 +72,7 @@ impl AdminState {
     }
 
     fn new_failed_login(&self, account: &str, method: &str, from: CallerAddress, why: String) -> AuditEntry {
-        let entry = self.handle.new_audit_entry(account, method, &from.to_string(), "log in");
+        let entry = self.handle.operator().new_audit_entry(account, method, &from.to_string(), "log in");
         AuditEntry { result: AuditResult::Denied, detail: Some(why), ..entry }.bounded()
     }
 
@@ -83,7 +84,7 @@ impl AdminState {
     /// Like [`Self::audit_failed_login`], for failures that anyone can cause at any rate. The broker's log gets at most
     /// one line per second, with a count of the omitted ones.
     pub(crate) fn audit_failed_login_throttled(&self, account: &str, method: &str, from: CallerAddress, why: &str) {
-        if let Some(omitted) = self.rejection_throttle.admit(self.handle.totals().0) {
+        if let Some(omitted) = self.rejection_throttle.admit(self.handle.operator().totals().0) {
             let why =
                 if omitted == 0 { why.to_owned() } else { format!("{why} ({omitted} earlier rejections omitted)") };
             log_entry(AuditLog::Denials, &self.new_failed_login(account, method, from, why), None);
@@ -97,7 +98,9 @@ impl AdminState {
         let version = self.outbox.version();
         let mut stored = self.outbox.replicated_version.subscribe();
         let replicated = async { stored.wait_for(|stored| *stored >= version).await.is_ok() };
-        if !self.handle.can_store_admin_data() || task::timeout(REPLICATION_TIMEOUT, replicated).await.is_err() {
+        if !self.handle.operator().can_store_admin_data()
+            || task::timeout(REPLICATION_TIMEOUT, replicated).await.is_err()
+        {
             // Limit the wait, because a stalled disk must not keep an operator from logging in.
             let _ = task::timeout(REPLICATION_TIMEOUT, self.outbox.save()).await;
         }
@@ -119,10 +122,10 @@ pub(crate) async fn replicate_outbox(state: Arc<AdminState>) {
                 pending.logins.iter().map(|(key, login)| state.changes_for_login(key, login)).collect();
             // Store the logins before the audit entries: if the second step fails, repeating the first creates no
             // duplicates.
-            state.handle.records::<Login>().commit(logins).await?;
-            state.handle.append_audit(&pending.audit).await
+            state.handle.operator().records::<Login>().commit(logins).await?;
+            state.handle.operator().append_audit(&pending.audit).await
         };
-        if state.handle.can_store_admin_data() && store.await.is_ok() {
+        if state.handle.operator().can_store_admin_data() && store.await.is_ok() {
             state.outbox.remove_replicated(&pending);
             state.outbox.save_if_file_exists().await;
             continue;

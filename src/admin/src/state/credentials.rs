@@ -30,7 +30,7 @@ impl AdminState {
     /// The name of the API key `text`, even if it has expired.
     pub(crate) fn name_of_api_key<'t>(&self, text: &'t str) -> Option<&'t str> {
         ApiKey::parse_name(text)
-            .filter(|name| self.handle.records::<ApiKey>().get(name).is_some_and(|key| key.matches(text)))
+            .filter(|name| self.handle.operator().records::<ApiKey>().get(name).is_some_and(|key| key.matches(text)))
     }
 
     pub(crate) async fn principal_of_bearer(&self, text: &str) -> Result<Principal, ApiError> {
@@ -39,7 +39,7 @@ impl AdminState {
         }
         let name = ApiKey::parse_name(text).ok_or_else(|| unauthorized_error("wrong token"))?;
         self.wait_for_accounts().await;
-        let key = self.handle.records::<ApiKey>().get(name).filter(|key| key.matches(text));
+        let key = self.handle.operator().records::<ApiKey>().get(name).filter(|key| key.matches(text));
         let key = key.ok_or_else(|| unauthorized_error("this API key is wrong, or has been removed"))?;
         match key.expires_at.filter(|at| *at <= self.handle.now()) {
             Some(at) => {
@@ -50,7 +50,7 @@ impl AdminState {
     }
 
     pub(crate) async fn principal_of_sign_on(&self, token: &str) -> Result<Principal, ApiError> {
-        let signed_on = self.handle.access().auth.sign_on(token).await;
+        let signed_on = self.handle.access().rules().auth.sign_on(token).await;
         let person = signed_on.map_err(|why| unauthorized_error(format!("single sign-on failed: {why}")))?;
         let role = self.access.load().role_of(&person).ok_or_else(|| {
             let by_name = match person.name_kind {

@@ -80,7 +80,8 @@ impl AdminState {
             match self.tokens.load().find_by_name(owner, self.access.load().read_token_role()) {
                 Some((token, principal)) => (token.to_hex(), principal, String::new()),
                 None => {
-                    let account = self.handle.records::<Account>().get(owner).filter(|account| !account.disabled)?;
+                    let account =
+                        self.handle.operator().records::<Account>().get(owner).filter(|account| !account.disabled)?;
                     let principal = Principal { name: owner.into(), role: account.role, method: "password" };
                     (account.login_epoch.clone(), principal, account.login_epoch)
                 }
@@ -93,7 +94,7 @@ impl AdminState {
     pub(crate) fn local_login(&self, key: &str) -> Option<Login> {
         // Read the outbox first, because a login leaves the outbox only after it is stored.
         let pending = self.outbox.login(key).filter(|login| login.expires > self.handle.now().0);
-        let stored = key.strip_prefix(Login::KEY_PREFIX).and_then(|name| self.handle.records().get(name));
+        let stored = key.strip_prefix(Login::KEY_PREFIX).and_then(|name| self.handle.operator().records().get(name));
         pending.into_iter().chain(stored).max_by_key(Login::has_ended)
     }
 
@@ -139,7 +140,7 @@ impl AdminState {
 
     /// The number of an account's active logins.
     pub(crate) fn count_logins(&self, name: &str, account: &Account) -> usize {
-        let logins = self.handle.records::<Login>().list(&format!("{name}/"));
+        let logins = self.handle.operator().records::<Login>().list(&format!("{name}/"));
         logins.iter().filter(|(_, login)| login.state == account.login_epoch).count()
     }
 
@@ -147,7 +148,7 @@ impl AdminState {
     /// [`MAX_LOGINS_PER_OWNER`].
     pub(crate) fn changes_for_login(&self, key: &str, login: &Login) -> Vec<RecordChange> {
         let Some(name) = key.strip_prefix(Login::KEY_PREFIX) else { return Vec::new() };
-        let records = self.handle.records::<Login>();
+        let records = self.handle.operator().records::<Login>();
         let mut others = records.list(owner_prefix(name));
         others.retain(|(other, _)| other != name);
         others.sort_by_key(|(_, login)| Reverse(login.expires));

@@ -76,7 +76,7 @@ impl AdminState {
         let sender = self.sender_name();
         loop {
             let Some(notice) = self.notifications.lock().notices.next_undelivered(MQTT_DESTINATION) else { break };
-            if !self.handle.publish_alert(&notice.alert.kind, &notice.to_event(&sender).to_string()) {
+            if !self.handle.observe().publish_alert(&notice.alert.kind, &notice.to_event(&sender).to_string()) {
                 break;
             }
             self.notifications.lock().notices.mark_delivered(&notice, MQTT_DESTINATION);
@@ -100,13 +100,13 @@ impl AdminState {
     /// cleared.
     async fn add_notices(self: &Arc<Self>, webhooks: &[(String, Webhook)], debounce: &mut PendingAlertChanges) {
         let attention = self.observe_alerts().await;
-        let tick = self.handle.totals().0;
+        let tick = self.handle.operator().totals().0;
         let may_clear = tick.since(self.started_tick) >= STARTUP_GRACE_MS || !self.has_earlier_notices;
         let observation = AlertObservation {
             alerts: &attention.alerts,
             missing: &attention.missing,
             may_clear,
-            is_restarting: self.handle.is_stopping() || self.node.listeners().is_empty(),
+            is_restarting: self.handle.operator().is_stopping() || self.node.listeners().is_empty(),
             tick,
             now: self.handle.now(),
         };
@@ -142,7 +142,7 @@ pub(crate) async fn run(state: Arc<AdminState>) {
             .into_iter()
             .flat_map(|other| other.notices)
             .for_each(|other| state.notifications.lock().notices.merge(other));
-        let webhooks = state.handle.records::<Webhook>().list("");
+        let webhooks = state.handle.operator().records::<Webhook>().list("");
         let exists = |name: &str| name == MQTT_DESTINATION || webhooks.iter().any(|(known, _)| known == name);
         if is_notifier {
             state.add_notices(&webhooks, &mut debounce).await;
@@ -156,7 +156,7 @@ pub(crate) async fn run(state: Arc<AdminState>) {
             let Notifications { notices, attempts, .. } = &mut *state.notifications.lock();
             attempts.retain(|name, _| exists(name));
             // Forget removed webhooks only with a quorum. Without one, this node may not know of a newly added webhook.
-            if is_notifier && state.handle.can_store_admin_data() {
+            if is_notifier && state.handle.operator().can_store_admin_data() {
                 notices.retain_destinations(exists);
             }
             let discarded = notices.prune(state.handle.now());

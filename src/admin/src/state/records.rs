@@ -31,7 +31,7 @@ impl AdminState {
         name: &str,
         change: impl FnOnce(Option<T>) -> Result<Option<T>, ApiError>,
     ) -> Result<Option<T>, ApiError> {
-        let records = self.handle.records::<T>();
+        let records = self.handle.operator().records::<T>();
         // Detect a missing quorum outside the time limit, so that the error says that nothing was submitted.
         records.prepare_change().await?;
         let new =
@@ -46,6 +46,7 @@ impl AdminState {
         // Names that differ only in case would be confused in the audit log.
         let create = |_| match self
             .handle
+            .operator()
             .records::<T>()
             .list("")
             .into_iter()

@@ -79,7 +79,7 @@ impl AdminState {
         listens_on_loopback: bool,
         peer_router: PeerRouter,
     ) -> Self {
-        let (since, _) = handle.totals();
+        let (since, _) = handle.operator().totals();
         let notices_file = LocalFile::new(directory, "alert-notices.json");
         let notices = notices_file.read().unwrap_or_default();
         Self {

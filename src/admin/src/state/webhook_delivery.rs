@@ -63,7 +63,8 @@ impl WebhookDelivery {
     pub(super) fn start_round(&mut self, state: &Arc<AdminState>) {
         let pending: Vec<_> = state.notifications.lock().notices.undelivered(&self.definition.0).cloned().collect();
         let newest = pending.last().map(|notice| notice.at);
-        let is_due = state.handle.totals().0 >= self.retry_at || (self.suspects_notice && newest != self.newest_tried);
+        let is_due = state.handle.operator().totals().0 >= self.retry_at
+            || (self.suspects_notice && newest != self.newest_tried);
         if is_due && self.round.is_none() {
             let round = Round { state: Arc::clone(state), definition: self.definition.clone(), requests: 0 };
             self.round = Some(Box::pin(round.run(pending, self.failed_rounds)));
@@ -82,7 +83,7 @@ impl WebhookDelivery {
         };
         let Bridge { retry_base, retry_cap, .. } = Bridge::default();
         let delay = backoff_delay_ms(millis(retry_base), millis(retry_cap), self.failed_rounds, entropy::u64());
-        self.retry_at = state.handle.totals().0.plus_millis(delay.max(error.retry_after.map_or(0, millis)));
+        self.retry_at = state.handle.operator().totals().0.plus_millis(delay.max(error.retry_after.map_or(0, millis)));
         (self.failed_rounds, self.suspects_notice) = (self.failed_rounds.saturating_add(1), may_blame_notice(&error));
     }
 }
@@ -155,7 +156,7 @@ impl Round {
 
 impl AdminState {
     pub(super) fn sender_name(&self) -> String {
-        self.handle.own_node().unwrap_or_else(net::hostname)
+        self.handle.operator().own_node().unwrap_or_else(net::hostname)
     }
 
     /// Sends one notice to a webhook, and records the result. Returns false if the webhook's `body` skips the notice.

@@ -183,10 +183,11 @@ impl MqttRemote {
             }
         });
         let mut probes_primary = true;
-        let (mut rights_changes, history) = (queue.node.handle.bridge_rights_changes(), queue.status.filter_history());
+        let (mut rights_changes, history) =
+            (queue.node.handle.history().bridge_rights_changes(), queue.status.filter_history());
         loop {
             if history.take_unsaved_backlog_end() {
-                queue.node.handle.record_remote_backlog_end(&queue.client_id).await;
+                queue.node.handle.history().record_remote_backlog_end(&queue.client_id).await;
             }
             if self.link.has_pending_actions() {
                 self.perform_actions(queue, sockets).await?;
@@ -304,7 +305,8 @@ impl MqttRemote {
     async fn store_dead_letters(&mut self, queue: &mut Queue) -> Result<(), String> {
         let (mut letters, mut filtered) = (Vec::new(), Vec::new());
         let mut finished = Vec::new();
-        let (history, session) = (queue.status.filter_history(), queue.node.handle.bridge_session_id(&queue.client_id));
+        let (history, session) =
+            (queue.status.filter_history(), queue.node.handle.bridging().bridge_session_id(&queue.client_id));
         while let Some(DriverAction::DeadLetter { packet_id, qos, why, message }) =
             self.link.io.actions.pop_front_if(|action| matches!(action, DriverAction::DeadLetter { .. }))
         {
@@ -321,7 +323,7 @@ impl MqttRemote {
             if qos > nightjar_mqtt::QoS::AtMostOnce {
                 let is_protected =
                     |entry: &StoredEntry| session.is_some_and(|session| history.protects_queued(session, entry, now));
-                match queue.node.handle.bridge_entry(&queue.client_id, packet_id)? {
+                match queue.node.handle.bridging().bridge_entry(&queue.client_id, packet_id)? {
                     Some(entry) if reason == Reason::Filtered && is_protected(&entry) => {
                         queue.status.counts().refused.add(1);
                         queue.announce_dead_letter(Reason::Expression, FILTER_CHANGED, message.as_ref()).await?;
@@ -334,8 +336,8 @@ impl MqttRemote {
             finished.push((packet_id, qos));
         }
         queue.status.filtered_count.add(filtered.len() as u64);
-        queue.node.handle.discard_filtered(&queue.client_id, filtered);
-        queue.node.handle.set_aside(&queue.client_id, letters).await.map_err(|error| error.to_string())?;
+        queue.node.handle.history().discard_filtered(&queue.client_id, filtered);
+        queue.node.handle.history().set_aside(&queue.client_id, letters).await.map_err(|error| error.to_string())?;
         finished.into_iter().for_each(|(packet_id, qos)| self.link.on_dead_letter_stored(packet_id, qos));
         Ok(())
     }
@@ -353,12 +355,12 @@ impl MqttRemote {
             }
         }
         let handle = &queue.node.handle;
-        handle.keep_unmatched(&queue.client_id, messages.clone()).await.map_err(|error| error.to_string())?;
+        handle.history().keep_unmatched(&queue.client_id, messages.clone()).await.map_err(|error| error.to_string())?;
         finished.into_iter().for_each(|(packet_id, qos)| self.link.on_unmatched_stored(packet_id, qos));
         // The permissions may have been corrected after this broker denied a message, and before it was stored.
         let is_allowed = |message: &Arc<Message>| {
             local_topic(queue, message)
-                .is_some_and(|topic| handle.may_bridge_publish(&queue.client_id, &topic, message))
+                .is_some_and(|topic| handle.history().may_bridge_publish(&queue.client_id, &topic, message))
         };
         if messages.iter().any(is_allowed) { publish_incoming_dead_letters(queue).await } else { Ok(()) }
     }
@@ -379,7 +381,7 @@ impl MqttRemote {
                     publish_incoming_dead_letters(queue).await.map_err(EndReason::Lost)?;
                 }
                 DriverAction::Save(record @ StateRecord::Values(_), payload) => {
-                    handle.note(&topic_for_state_record(queue, record), &payload)
+                    handle.bridging().note(&topic_for_state_record(queue, record), &payload)
                 }
                 DriverAction::Save(record, payload) => {
                     queue.publish_retained(&topic_for_state_record(queue, record), &payload).await
@@ -401,19 +403,22 @@ impl MqttRemote {
                     self.store_unmatched_messages(queue).await.map_err(EndReason::Lost)?;
                 }
                 DriverAction::ResendRetained { topic, qos, older } => {
-                    handle.send_retained_again(&queue.client_id, &topic, qos, older);
+                    handle.bridging().send_retained_again(&queue.client_id, &topic, qos, older);
                 }
                 DriverAction::Acknowledge { sequence } => handle
+                    .bridging()
                     .acknowledge_peeked(&queue.client_id, sequence)
                     .await
                     .map_err(|error| EndReason::Lost(error.to_string()))?,
-                DriverAction::ObserveClock(clock) => handle.observe_clock(&clock),
-                DriverAction::RecordRemoteDrops(count) => handle.record_remote_drops(&queue.config.bridge.name, count),
-                DriverAction::RecordRoundTrip(time) => handle.record_round_trip(time),
+                DriverAction::ObserveClock(clock) => handle.bridging().observe_clock(&clock),
+                DriverAction::RecordRemoteDrops(count) => {
+                    handle.bridging().record_remote_drops(&queue.config.bridge.name, count)
+                }
+                DriverAction::RecordRoundTrip(time) => handle.bridging().record_round_trip(time),
                 DriverAction::RecordReverseBridge { client_id, is_connected } => {
                     let address = sockets.remote.as_ref().and_then(|remote| remote.socket.peer_ip());
-                    handle.record_reverse_bridge(&queue.client_id, &client_id, is_connected, address);
-                    if is_connected && handle.has_reverse_bridge(&queue.client_id) {
+                    handle.bridging().record_reverse_bridge(&queue.client_id, &client_id, is_connected, address);
+                    if is_connected && handle.bridging().has_reverse_bridge(&queue.client_id) {
                         self.link.watch_reverse_bridge();
                     }
                 }
@@ -432,7 +437,8 @@ fn local_topic(queue: &Queue, message: &Message) -> Option<String> {
 
 /// Publishes the incoming dead letters that the bridge's rules, filter and permissions accept now.
 async fn publish_incoming_dead_letters(queue: &Queue) -> Result<(), String> {
-    let published = queue.node.handle.publish_unmatched(&queue.client_id, |message| local_topic(queue, message)).await;
+    let published =
+        queue.node.handle.history().publish_unmatched(&queue.client_id, |message| local_topic(queue, message)).await;
     published.map_err(|error| error.to_string())
 }
 
@@ -487,9 +493,9 @@ impl LocalBroker for ThisBroker {
     fn identity(&self) -> BrokerIdentity {
         let handle = &self.node.handle;
         BrokerIdentity {
-            id: handle.broker_id(),
-            id_hex: handle.broker_id_hex().to_string(),
-            stable_id: handle.lasting_id().to_string(),
+            id: handle.bridging().broker_id(),
+            id_hex: handle.operator().broker_id_hex().to_string(),
+            stable_id: handle.operator().lasting_id().to_string(),
             data_directory_id: self.node.host.place(),
         }
     }
@@ -500,36 +506,36 @@ impl LocalBroker for ThisBroker {
     }
 
     fn queue(&self) -> BridgeQueue {
-        self.node.handle.bridge_queue(&self.client_id)
+        self.node.handle.bridging().bridge_queue(&self.client_id)
     }
 
     fn queued_message(&self, packet_id: u16) -> Option<Message> {
-        self.node.handle.bridge_message(&self.client_id, packet_id)
+        self.node.handle.bridging().bridge_message(&self.client_id, packet_id)
     }
 
     fn unreleased_packet_ids(&self) -> Vec<u16> {
-        self.node.handle.bridge_inbound(&self.client_id)
+        self.node.handle.bridging().bridge_inbound(&self.client_id)
     }
 
     fn pending_replay_filters(&self) -> Vec<String> {
-        self.node.handle.bridge_replays(&self.client_id)
+        self.node.handle.bridging().bridge_replays(&self.client_id)
     }
 
     fn retained(&self, topic: &str) -> Option<RetainedValue> {
-        self.node.handle.retained_value(topic)
+        self.node.handle.bridging().retained_value(topic)
     }
 
     fn retained_topics(&self, filter: &str, cursor: Option<&str>, limit: usize) -> (Vec<String>, Option<String>) {
         // The store reports a failed read itself, and stops the node.
-        let Ok(page) = self.node.handle.retained(filter, cursor, limit) else { return Default::default() };
+        let Ok(page) = self.node.handle.operator().retained(filter, cursor, limit) else { return Default::default() };
         (page.items.into_iter().map(|item| item.topic).collect(), page.next)
     }
 
     fn has_several_bridges(&self) -> bool {
-        self.node.handle.has_several_bridges()
+        self.node.handle.bridging().has_several_bridges()
     }
 
     fn check_reverse_bridge(&self, content: (&str, &[u8]), timeout_ms: Option<u64>) -> OtherWay {
-        self.node.handle.other_way(&self.client_id, content, timeout_ms)
+        self.node.handle.bridging().other_way(&self.client_id, content, timeout_ms)
     }
 }

@@ -117,7 +117,7 @@ impl<'a> Forwarder<'a> {
         let _ = task::timeout(FINISH_WRITES_TIMEOUT, finish).await;
         self.writes_in_flight.clear();
         let uptime_ms = self.connected_at.map(|at| self.now().since(at));
-        self.queue.node.handle.count_missed_qos0(&self.queue.client_id, self.batches.unqueued_count);
+        self.queue.node.handle.bridging().count_missed_qos0(&self.queue.client_id, self.batches.unqueued_count);
         self.reader.close().await;
         self.queue.status.update_activity(|status| status.in_flight = 0);
         ConnectionOutcome { uptime_ms, error }
@@ -246,7 +246,13 @@ impl<'a> Forwarder<'a> {
         if letters.is_empty() {
             Ok(())
         } else {
-            self.queue.node.handle.set_aside(&self.queue.client_id, letters).await.map_err(|error| error.to_string())
+            self.queue
+                .node
+                .handle
+                .history()
+                .set_aside(&self.queue.client_id, letters)
+                .await
+                .map_err(|error| error.to_string())
         }
     }
 
@@ -477,7 +483,7 @@ impl<'a> Forwarder<'a> {
             return Ok(false);
         }
         if !is_probe {
-            handle.acknowledge_peeked(client_id, entry.sequence).await.map_err(|error| error.to_string())?;
+            handle.bridging().acknowledge_peeked(client_id, entry.sequence).await.map_err(|error| error.to_string())?;
             self.queue.status.counts().acknowledged.add(1);
         }
         self.batches.blame_held_topics();

@@ -103,5 +103,5 @@ pub(crate) fn load_tls(queue: &Queue, sink: &Sink) -> Result<Option<DialTls>, St
 
 /// An ID of this broker or cluster that stays the same after a restore or a conversion to a cluster.
 fn stable_broker_id(queue: &Queue) -> u64 {
-    queue.node.handle.broker_id() & LASTING
+    queue.node.handle.bridging().broker_id() & LASTING
 }

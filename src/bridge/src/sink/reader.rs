@@ -63,7 +63,13 @@ impl Reader {
         }
         self.consumer.acknowledge(skipped);
         if !unmatched.is_empty() {
-            queue.node.handle.set_aside(&queue.client_id, unmatched).await.map_err(|error| error.to_string())?;
+            queue
+                .node
+                .handle
+                .history()
+                .set_aside(&queue.client_id, unmatched)
+                .await
+                .map_err(|error| error.to_string())?;
         }
         for (message, retain) in self.consumer.read_unqueued(limit) {
             let mut origin = Origin::new(self.queue_id, None, find_stamp(message.properties()));
@@ -152,7 +158,10 @@ pub(crate) fn sample_record(queue: &Queue, message: &Message, entry: Option<&Sto
 }
 
 fn queue_id(queue: &Queue) -> (u64, u64) {
-    (stable_broker_id(queue), queue.node.handle.bridge_session_id(&queue.client_id).map_or(0, |session| session.0))
+    (
+        stable_broker_id(queue),
+        queue.node.handle.bridging().bridge_session_id(&queue.client_id).map_or(0, |session| session.0),
+    )
 }
 
 fn entry_origin(queue_id: (u64, u64), entry: &StoredEntry) -> Origin {

@@ -239,7 +239,8 @@ pub(crate) struct StatusInputs<'a> {
 pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> Status {
     let StatusInputs { local, requests, broker, groups, cluster_id: cluster, view, .. } = inputs;
     let has_quorum = !view.node(local.id).report.condition.lacks_quorum;
-    let has_backpressure = broker.is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
+    let has_backpressure =
+        broker.is_some_and(|broker| Handle::new(Arc::clone(broker)).operator().holds_publishers_back());
     let control = local.control.lock();
     let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
     let state = state_name(&control, local.id, local.incarnation(), cluster.is_some());

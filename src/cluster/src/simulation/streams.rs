@@ -27,11 +27,11 @@ pub(super) async fn create_stream(world: &World) -> Result<(), String> {
     let node = Arc::clone(&world.running_nodes()[0]);
     let handle = Handle::new(Arc::clone(&node.broker));
     node.process.spawn(async move {
-        while handle.set_stream(NAME, &STREAM_SETTINGS.parse().unwrap()).await.is_err() {
+        while handle.history().set_stream(NAME, &STREAM_SETTINGS.parse().unwrap()).await.is_err() {
             task::sleep(WORKLOAD_RETRY_INTERVAL).await;
         }
     });
-    let lacks_stream = |node: &Arc<SimulatedNode>| Handle::new(Arc::clone(&node.broker)).streams().is_empty();
+    let lacks_stream = |node: &Arc<SimulatedNode>| Handle::new(Arc::clone(&node.broker)).history().streams().is_empty();
     quiescence::wait_until(|| {
         world.running_nodes().into_iter().find(lacks_stream).map(|node| format!("{} has no stream", node.id))
     })

@@ -48,7 +48,7 @@ struct NodeTraceCollector {
 
 impl NodeTraceCollector {
     async fn run(self, seconds: u64) {
-        let now = || self.state.handle.totals().0;
+        let now = || self.state.handle.operator().totals().0;
         let (start, mut is_failing) = (now(), false);
         loop {
             let last = self.lines.is_closed() || now().since(start) >= seconds * 1000;

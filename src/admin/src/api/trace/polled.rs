@@ -19,7 +19,7 @@ pub(crate) async fn take_buffered_trace_events(
     Query(poll): Query<TracePollQuery>,
     Query(query): Query<TraceQuery>,
 ) -> ApiResult<TraceEventBatch> {
-    let (filter, now) = (query.filter()?, state.handle.totals().0);
+    let (filter, now) = (query.filter()?, state.handle.operator().totals().0);
     let take = poll_fn(|context| Poll::Ready(state.traces.lock().take_events(&poll, &filter, now, context)));
     // Tokio's cooperative budget would otherwise end each batch after 128 events.
     let batch = unconstrained(take).await;

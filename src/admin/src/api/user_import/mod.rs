@@ -135,7 +135,7 @@ fn read_user((line, cells): &sheet::Row, import: &UserImport) -> Result<(Importe
 /// Checks that the roles and groups of a new user exist.
 fn check_references(state: &AdminState, user: &ImportedUser, change: &Change) -> Result<(), String> {
     let Command::CreateUser(name, details) = &change.command else { return Ok(()) };
-    let directory = state.handle.directory().read();
+    let directory = state.handle.access().directory().read();
     directory.check_new_user(name, details).map_err(|refusal: Refusal| {
         let role = user.roles.iter().find(|name| directory.roles().all(|role| *role.name != **name));
         match role.or_else(|| user.groups.iter().find(|name| directory.groups().all(|group| *group.name != **name))) {
@@ -147,8 +147,8 @@ fn check_references(state: &AdminState, user: &ImportedUser, change: &Change) ->
 
 /// Whether the user of a row can already log in. A new dynamic security user would replace that login.
 async fn has_login(state: &AdminState, (_, cells): &sheet::Row) -> Result<bool, ApiError> {
-    let (Some(name), access) = (cells.get(&Column::User), state.handle.access()) else { return Ok(false) };
-    if state.handle.directory().read().user(name).is_some() || access.auth.has_password_user(name) {
+    let (Some(name), access) = (cells.get(&Column::User), state.handle.access().rules()) else { return Ok(false) };
+    if state.handle.access().directory().read().user(name).is_some() || access.auth.has_password_user(name) {
         return Ok(true);
     }
     access.auth.has_database_account(name, cells.get(&Column::ClientId).unwrap_or(name)).await.map_err(|why| {
@@ -204,7 +204,7 @@ async fn plan(
         0 => {}
         count => result.notes.push(format!("new users without a role or group: {count}")),
     }
-    result.notes.extend(state.handle.users_note().map(str::to_owned));
+    result.notes.extend(state.handle.access().users_note().map(str::to_owned));
     Ok((result, changes))
 }
 
@@ -224,6 +224,6 @@ pub(crate) async fn import_users(
 ) -> ApiResult<UserImportResult> {
     let (result, changes) = plan(&state, &import, !import.allow_no_password).await?;
     caller.audit_detail(format!("{} new users, {} existing", result.added.len(), result.existing.len()));
-    state.handle.add_users(changes, caller.origin()).await.map_err(rejected_change_error)?;
+    state.handle.access().add_users(changes, caller.origin()).await.map_err(rejected_change_error)?;
     Ok(Json(result))
 }

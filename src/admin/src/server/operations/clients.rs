@@ -1,11 +1,11 @@
 //! Clients, bans, sessions and subscriptions.
 
 use crate::api::{bans, clients, subscriptions};
+use nightjar_broker::OperatorHandle;
 #[cfg(feature = "openapi")]
 use {
     super::meanings::*,
     crate::api::sorting::Listed,
-    nightjar_broker::Handle,
     nightjar_broker::inspect::{ClientDetail, ClientSummary, DisconnectedClient, SubscriptionSummary},
 };
 
@@ -14,7 +14,7 @@ operations! {
         /// Lists connected clients.
         get clients = clients::list_clients {
             role = Monitor;
-            sort = Handle::CLIENT_COLUMNS;
+            sort = OperatorHandle::CLIENT_COLUMNS;
             200: Listed<ClientSummary> => "A page of matching clients, sorted by client ID unless `sort` is given.",
             422 => "`sort`, `order` or `nodes` has an unknown value.",
         }
@@ -69,7 +69,7 @@ operations! {
         /// disconnections in memory.
         get disconnected_clients = clients::list_disconnected_clients {
             role = Monitor;
-            sort = Handle::DISCONNECTED_COLUMNS;
+            sort = OperatorHandle::DISCONNECTED_COLUMNS;
             200: Listed<DisconnectedClient> => "A page of matching clients, most recent first unless `sort` is given.",
             422 => "`sort` or `order` has an unknown value.",
         }
@@ -78,7 +78,7 @@ operations! {
         /// Lists online and offline persistent sessions. Every node has the complete list.
         get sessions = clients::list_sessions {
             role = Monitor;
-            sort = Handle::SESSION_COLUMNS;
+            sort = OperatorHandle::SESSION_COLUMNS;
             200 => "A page of matching sessions, sorted by client ID unless `sort` is given.",
             422 => "`sort` or `order` has an unknown value.",
         }
@@ -103,7 +103,7 @@ operations! {
         /// Lists the subscriptions of persistent sessions and of this node's clients.
         get subscriptions = subscriptions::list_subscriptions {
             role = Monitor;
-            sort = Handle::SUBSCRIPTION_COLUMNS;
+            sort = OperatorHandle::SUBSCRIPTION_COLUMNS;
             200: Listed<SubscriptionSummary> =>
                 "A page of matching subscriptions, sorted by client ID and filter unless `sort` is given.",
             422 => "`topic` is not a valid topic name, or `sort`, `order` or `nodes` has an unknown value.",

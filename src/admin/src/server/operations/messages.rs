@@ -1,15 +1,16 @@
 //! Retained messages, delayed messages, publishing and subscribing.
 
 use crate::api::{delayed, publish, retained, subscribe};
+use nightjar_broker::OperatorHandle;
 #[cfg(feature = "openapi")]
-use {super::meanings::*, crate::openapi::Lines, nightjar_broker::Handle};
+use {super::meanings::*, crate::openapi::Lines};
 
 operations! {
     "/api/v1/retained" in retained {
         /// Lists retained messages. Without `sort`, the order is arbitrary but stable.
         get list = retained::list_retained_messages {
             role = Viewer;
-            sort = Handle::RETAINED_COLUMNS;
+            sort = OperatorHandle::RETAINED_COLUMNS;
             200 => "A page of matching messages. Each request scans a limited number of topics, so a short or \
                  empty page can still have a `next`.",
             422 => "`filter` is invalid or matches too many messages to sort, or `sort` or `order` has an unknown value.",
