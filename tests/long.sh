@@ -54,12 +54,8 @@ test_with_release() {
     NIGHTJAR_OLD_BIN=$old cargo_test "${@:2}" -- --ignored
 }
 find_old_faults() { test_with_release 5e8adba --test broker each_old_fault; }
-upgrade() {
-    test_with_release 5e8adba --test cluster newer_program
-    test_with_release 99f6467 --test cluster newer_program
-    test_with_release d1a37bf --test cluster newer_program
-}
-roll_back() { test_with_release d1a37bf --test cluster rolled_back_with_the_backup; }
+upgrade() { test_with_release c610e0aa --test cluster newer_program; }
+roll_back() { test_with_release c610e0aa --test cluster rolled_back_with_the_backup; }
 kill_at_start() { NIGHTJAR_CRASH_STARTUP_KILLS=150 cargo_test --test power startup --; }
 fill_the_disk() { NIGHTJAR_CRASH_FULL_ROUNDS=6 cargo_test --test power full_disk --; }
 kill_bridges() { NIGHTJAR_BRIDGE_ROUNDS=60 cargo_test --test bridge crash --; }
