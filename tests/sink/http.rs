@@ -246,6 +246,29 @@ fn without_queue_qos0_only_a_connected_sink_gets_qos0_messages() {
 }
 
 #[test]
+fn a_stalled_sink_keeps_a_bounded_number_of_unqueued_messages_and_counts_the_rest() {
+    let (endpoint, (resume, resumed)) = (Endpoint::start(200), std::sync::mpsc::channel::<()>());
+    endpoint.set_response_script(move |_| {
+        // This returns once the sender is dropped.
+        let _ = resumed.recv();
+        (200, String::new())
+    });
+    let sink = bridge_config(&endpoint.url, "queue_qos0 = false\nmax_inflight = 10");
+    let limits = "[limits]\noutbox_high = '8KiB'\noutbox_max = '64KiB'\n";
+    let broker = Broker::configured(&config_with_listener(&format!("{limits}{sink}")), &[]);
+    wait_for_bridge_state(&broker, "connected");
+    publish_numbers_at_qos0(&broker, 0..2_000);
+    drop(resume);
+
+    let dropped = broker.ctl_json(&["status", "--figures"])["dropped"]["slow"].as_u64().unwrap();
+    assert!((1_000..1_900).contains(&dropped), "{dropped}");
+    wait_until("the others arrive", CONDITION_TIMEOUT, || {
+        endpoint.accepted_payload_numbers().len() as u64 == 2_000 - dropped
+    });
+    assert!(endpoint.accepted_payload_numbers().is_sorted());
+}
+
+#[test]
 fn removing_a_sink_with_a_backlog_logs_a_warning() {
     let endpoint = Endpoint::start(503);
     let broker = start_with_sink(&endpoint.url, "");

@@ -163,6 +163,12 @@ impl Limits {
         }
     }
 
+    /// The backlog at which QoS 0 messages are dropped. It is well below `max_outbox_bytes`, so that they never cause a
+    /// disconnect.
+    pub(crate) fn max_qos0_backlog_bytes(&self) -> usize {
+        self.max_outbox_bytes / 4 * 3
+    }
+
     /// The limits of a bridge's session and its connections. Client limits do not apply, because messages that the
     /// remote has accepted from its own clients must not end the bridge's connection.
     #[must_use]

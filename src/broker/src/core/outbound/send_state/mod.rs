@@ -377,8 +377,8 @@ impl SendState {
     /// Passes a QoS 0 message that bypasses the queue to the session's consumer.
     #[cold]
     pub(crate) fn deliver_to_consumer(&mut self, policy: &BridgeQueuePolicy, source: &MessageView<'_>, retain: bool) {
-        let topic = source.publish_parts().topic;
-        if self.may_receive(topic) && !policy.push_unqueued(source.message(), retain, self.limits.max_outbox_bytes) {
+        let (topic, max_bytes) = (source.publish_parts().topic, self.limits.max_qos0_backlog_bytes());
+        if self.may_receive(topic) && !policy.push_unqueued(source.message(), retain, max_bytes) {
             self.record_drop(DropReason::Slow, topic);
         }
     }

@@ -52,8 +52,7 @@ impl SendState {
     }
 
     fn exceeds_lag_limits(&mut self, bytes: usize) -> bool {
-        // Stay well below `max_outbox_bytes`, so that QoS 0 messages never cause a disconnect.
-        if self.outbox.backlog_bytes() + bytes > self.limits.max_outbox_bytes / 4 * 3 {
+        if self.outbox.backlog_bytes() + bytes > self.limits.max_qos0_backlog_bytes() {
             return true;
         }
         let Some(client) = self.client.upgrade() else { return true };
